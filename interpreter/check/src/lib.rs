@@ -38,7 +38,7 @@ use serde::Serialize;
 use data_cache::{DataCache, RowLoader, Stamp};
 use finding::Finding;
 pub use local_code::local_code;
-pub use prompts::prompt_tokens;
+pub use prompts::{prompt_images, prompt_tokens};
 use result_cache::{ResultCache, stamp};
 pub use reward_timing::reward_seconds;
 use rule::reward_trial::{Trial, TrialWorkers};
@@ -149,6 +149,7 @@ impl Session {
         found.extend(self.rows(graph, &view, &mut loader, extent, sources));
         found.extend(rule::unchecked::check(graph, &view));
         found.extend(rule::checkpoint::check(graph, folder));
+        found.extend(rule::images::check(graph, &view));
         found.extend(graph.models.iter().filter_map(|model| read_template(model, folder).err().map(|d| *d)));
         let rewards = graph.rewards.iter();
         let unresolved: Vec<Option<Diagnostic>> = rewards.map(|r| rule::reward::check(r, folder)).collect();

@@ -1,9 +1,13 @@
-//! The mean prompt length of a program, for the planner.
+//! The mean prompt length of a program and its images, for the planner.
 
 use std::path::Path;
 
 use rlhf_data::Extent;
+use rlhf_image::tokens::SequenceImages;
 use rlhf_lang::graph::{Graph, Scope};
+use rlhf_plan::tower::PromptImages;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::data_cache;
 use super::encoder::Encoder;
@@ -16,7 +20,28 @@ pub fn prompt_tokens(graph: &Graph, folder: &Path) -> Option<f64> {
     prompt_tokens_in(&mut ResultCache::user(), graph, folder)
 }
 
+/// The images in the prompts of the first call that has any.
+pub fn prompt_images(graph: &Graph, folder: &Path) -> Option<PromptImages> {
+    measure("images", &mut ResultCache::user(), graph, folder, |prompts| {
+        let spans = prompts.iter().flat_map(|prompt| Vec::from_iter(SequenceImages::of(prompt).spans()));
+        PromptImages::of(&Vec::from_iter(spans.map(|span| span.tokens as u64)), prompts.len())
+    })
+}
+
 fn prompt_tokens_in(cache: &mut ResultCache<Option<f64>>, graph: &Graph, folder: &Path) -> Option<f64> {
+    measure("prompts", cache, graph, folder, |prompts| {
+        (!prompts.is_empty()).then(|| prompts.iter().map(Vec::len).sum::<usize>() as f64 / prompts.len() as f64)
+    })
+}
+
+/// A `statistic` of the first prompts of a call, cached under `name`.
+fn measure<T: Clone + Serialize + DeserializeOwned>(
+    name: &str,
+    cache: &mut ResultCache<Option<T>>,
+    graph: &Graph,
+    folder: &Path,
+    statistic: impl Fn(&[Vec<u32>]) -> Option<T>,
+) -> Option<T> {
     let view = View::of(graph, folder);
     let calls = view.calls.iter().enumerate();
     let mut step = calls.filter(|(_, call)| call.scope == Scope::Step);
@@ -25,15 +50,13 @@ fn prompt_tokens_in(cache: &mut ResultCache<Option<f64>>, graph: &Graph, folder:
         let files = data_cache::locate(data, folder, Extent::Head).ok()??;
         let prompt = (&call.prompt, call.chat);
         let read = (&data.format, data.options, &files.stamps);
-        let key = result_cache::key(&("prompts", prompt, read, (own, own.stamps())))?;
+        let key = result_cache::key(&(name, prompt, read, (own, own.stamps())))?;
         cache.get_or_compute(&key, || {
             let rows = rlhf_data::read_files(&files.parts, Extent::Head).ok()?.rows;
             let tokens = own.load().ok()?;
             let encoder = Encoder::new(&view, index, &tokens)?;
             let prompts = rows.iter().filter_map(|row| encoder.example(row).prompt);
-            let lengths: Vec<usize> = prompts.map(|prompt| prompt.len()).collect();
-            let count = lengths.len();
-            Some((count > 0).then(|| lengths.iter().sum::<usize>() as f64 / count as f64))
+            Some(statistic(&Vec::from_iter(prompts)))
         })
     })
 }

@@ -3,6 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use rlhf_base::{Result, files, untrusted};
+use rlhf_checkpoint::Config;
+use rlhf_image::ImageLayout;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Graph, Model, ModelId};
 use rlhf_text::{TemplateOptions, Tokenizer};
@@ -15,11 +17,14 @@ use crate::result_cache::stamp;
 /// Bytes of a `template:`. The longest published ones have 30 kB.
 const MAX_TEMPLATE_BYTES: u64 = 1 << 20;
 
-/// A checkpoint's folder, and the text of the model's `template:`.
+/// A checkpoint's folder, the text of the model's `template:`, and its `image_tokens:`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 pub struct TokenizerSource {
     pub folder: PathBuf,
+    /// The folder of `config.json`, which differs for an adapter.
+    base: Option<PathBuf>,
     template: Option<String>,
+    image_tokens: Option<usize>,
 }
 
 /// Reads a model's `template:`; `folder` is the program's. D310 if it cannot be read.
@@ -46,16 +51,28 @@ impl TokenizerSource {
         Some(TokenizerSource {
             folder: rlhf_hub::local_tokenizer(graph.head(model).checkpoint()?, folder)?,
             template: read_template(declared, folder).ok()?,
+            base: rlhf_hub::local_config(graph.head(model).checkpoint()?, folder),
+            image_tokens: graph.image_tokens(model),
         })
     }
 
     /// The tokenizer, which knows the model's context length.
     pub fn load(&self) -> Result<Tokenizer> {
-        let tokens = Tokenizer::load_with(&self.folder, TemplateOptions { time: None, source: self.template.clone() })?;
+        let mut tokens =
+            Tokenizer::load_with(&self.folder, TemplateOptions { time: None, source: self.template.clone() })?;
+        if let Some(images) = self.images() {
+            tokens = tokens.with_images(images);
+        }
         Ok(match encoder::shape(&self.folder) {
             Some(shape) => tokens.with_context_length(shape.positions as usize),
             None => tokens,
         })
+    }
+
+    /// The model's rule for images, or D328; none without a readable configuration.
+    pub fn images(&self) -> Option<Result<ImageLayout>> {
+        let base = self.base.as_ref()?;
+        Some(ImageLayout::load(&Config::load(base).ok()?, &[&self.folder, base], self.image_tokens))
     }
 
     /// The stamps of the checkpoint's files, for cache keys.

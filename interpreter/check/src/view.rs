@@ -31,6 +31,10 @@ pub struct Call {
     pub chat: bool,
     /// Whether each row decides that, as with `trl:`.
     pub has_trl_forms: bool,
+    /// Whether the prompt has `images:`.
+    pub has_images: bool,
+    /// Whether inference servers sample it.
+    pub has_engine: bool,
     /// The text of the data that `answer` takes as the response.
     pub response: Option<RowExpr>,
     /// The dataset of its rows.
@@ -190,6 +194,8 @@ impl View {
             response: response.and_then(RowExpr::known),
             data: load.map(|(data, ..)| data.0 as usize),
             has_trl_forms: load.is_some_and(|(data, ..)| graph.data[data.0 as usize].options.trl.is_some()),
+            has_images: super::rule::images::has_images(graph, prompt),
+            has_engine: matches!(node.kind, NodeKind::Generate { engine: Some(_), .. }),
             is_reprompt: matches!(node.kind, NodeKind::Select { .. }),
             axis: axis.name.clone(),
             limit,

@@ -10,6 +10,7 @@ use super::LoadedTokenizer;
 use super::data_cache::RowLoader;
 use super::encoder::{Encoder, Example};
 use super::finding::{Finding, Subject};
+use super::rule::images::ImageStats;
 use super::rule::length::{LengthStats, ResponsePair};
 use super::rule::template::TemplateStats;
 use super::rule::tokenizer::SpecialTokenStats;
@@ -82,6 +83,7 @@ pub fn check(
     for (encoder, stats) in encoders.iter().zip(stats.calls) {
         found.extend(stats.template.findings(encoder));
         found.extend(turns::check(encoder));
+        found.extend(stats.images.findings(encoder, view));
         found.extend(stats.lengths.findings(encoder));
         found.extend(stats.special.findings(encoder));
         let here = Subject::Call(encoder.index);
@@ -113,6 +115,7 @@ struct CallStats {
     template: TemplateStats,
     lengths: LengthStats,
     special: SpecialTokenStats,
+    images: ImageStats,
 }
 
 impl RowStats {
@@ -134,6 +137,7 @@ impl RowStats {
                 stats.template.observe(encoder, row, example);
                 stats.lengths.observe(encoder, row, example);
                 stats.special.observe(encoder, row, example);
+                stats.images.observe(encoder, row, example);
             }
             for pair in &mut self.pairs {
                 pair.observe(encoders, &examples);

@@ -1,10 +1,11 @@
-//! Checkpoints that hold a decoder beside other modules, such as a vision tower. Only the decoder is run.
+//! Checkpoints that hold a decoder beside other modules, such as a vision tower. Only the decoder is trained.
 
 use serde_json::{Map, Value, json};
 
 use crate::architecture::{CLASSIFICATION, classification};
 use crate::families::FAMILIES;
 use crate::fields::Fields;
+use crate::vision::families::TowerFamily;
 use crate::{Error, Result};
 
 /// A transformers class of composite checkpoints.
@@ -22,6 +23,10 @@ pub struct Composite {
     others: &'static [&'static str],
     /// The export format of a trained language model.
     pub saved: Saved,
+    /// The module in which transformers keeps the decoder: one of [`DECODERS`].
+    decoder_module: &'static str,
+    /// The vision tower, if it is supported.
+    pub(crate) tower: Option<TowerFamily>,
 }
 
 /// The exported part of a composite checkpoint.
@@ -33,8 +38,12 @@ pub enum Saved {
     Decoder,
 }
 
-/// The module in which transformers keeps the decoder.
-pub const DECODER: &str = "language_model";
+/// The modules in which transformers keeps a decoder.
+pub const DECODERS: [&str; 2] = [LANGUAGE_MODEL, TEXT_MODEL];
+/// That of most families.
+pub const LANGUAGE_MODEL: &str = "language_model";
+/// That of Idefics3.
+pub const TEXT_MODEL: &str = "text_model";
 
 const GEMMA3: Composite = Composite {
     architecture: "Gemma3ForConditionalGeneration",
@@ -43,6 +52,8 @@ const GEMMA3: Composite = Composite {
     defaults: "{}",
     others: &["vision_tower", "multi_modal_projector"],
     saved: Saved::Whole,
+    decoder_module: LANGUAGE_MODEL,
+    tower: None,
 };
 
 const QWEN3_5: Composite = Composite {
@@ -50,6 +61,27 @@ const QWEN3_5: Composite = Composite {
     model_type: "qwen3_5",
     family: "qwen3_5_text",
     others: &["visual", "mtp"],
+    tower: Some(TowerFamily::Qwen3_5),
+    ..GEMMA3
+};
+
+const QWEN3_VL: Composite = Composite {
+    architecture: "Qwen3VLForConditionalGeneration",
+    model_type: "qwen3_vl",
+    family: "qwen3",
+    defaults: r#"{"max_position_embeddings": 128000, "rope_theta": 5e5}"#,
+    others: &["visual"],
+    tower: Some(TowerFamily::Qwen3),
+    ..GEMMA3
+};
+
+const IDEFICS3: Composite = Composite {
+    architecture: "Idefics3ForConditionalGeneration",
+    model_type: "idefics3",
+    family: "llama",
+    others: &["vision_model", "connector"],
+    decoder_module: TEXT_MODEL,
+    tower: Some(TowerFamily::Idefics3),
     ..GEMMA3
 };
 
@@ -65,16 +97,21 @@ pub static COMPOSITES: &[Composite] = &[
             "num_attention_heads": 64, "num_key_value_heads": 8, "rms_norm_eps": 1e-5, "max_window_layers": 80,
             "rope_theta": 1e6}"#,
         others: &["visual"],
-        saved: Saved::Whole,
+        tower: Some(TowerFamily::Qwen2_5),
+        ..GEMMA3
     },
+    QWEN3_VL,
     Composite {
-        architecture: "Qwen3VLForConditionalGeneration",
-        model_type: "qwen3_vl",
-        family: "qwen3",
-        defaults: r#"{"max_position_embeddings": 128000, "rope_theta": 5e5}"#,
-        others: &["visual"],
-        saved: Saved::Whole,
+        architecture: "Qwen3VLMoeForConditionalGeneration",
+        model_type: "qwen3_vl_moe",
+        family: "qwen3_moe",
+        defaults: r#"{"intermediate_size": 5632, "num_attention_heads": 16, "num_key_value_heads": 16,
+            "max_position_embeddings": 128000, "rope_theta": 5e5, "moe_intermediate_size": 1408, "num_experts_per_tok": 4,
+            "num_local_experts": 60, "norm_topk_prob": true}"#,
+        ..QWEN3_VL
     },
+    IDEFICS3,
+    Composite { architecture: "SmolVLMForConditionalGeneration", model_type: "smolvlm", ..IDEFICS3 },
     Composite {
         architecture: "MiMoForCausalLM",
         model_type: "mimo",
@@ -82,6 +119,7 @@ pub static COMPOSITES: &[Composite] = &[
         defaults: "{}",
         others: &["mtp_layers"],
         saved: Saved::Decoder,
+        ..GEMMA3
     },
     QWEN3_5,
     Composite {
@@ -156,9 +194,8 @@ impl Composite {
 
 /// Maps a module's name in the decoder's family to its name in transformers and PEFT.
 pub fn module_name(composite: Option<&Composite>, module: &str) -> String {
-    let saved = composite.map(|class| class.saved);
-    match (saved, module.strip_prefix("model.")) {
-        (Some(Saved::Whole), Some(rest)) => format!("model.{DECODER}.{rest}"),
+    match (composite.filter(|class| class.saved == Saved::Whole), module.strip_prefix("model.")) {
+        (Some(class), Some(rest)) => format!("model.{}.{rest}", class.decoder_module),
         _ => module.into(),
     }
 }

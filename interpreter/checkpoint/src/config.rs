@@ -1,6 +1,7 @@
 //! A model's configuration, parsed from `config.json` before any weight is read.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use serde_json::Value;
 
@@ -16,6 +17,8 @@ use crate::quantization::Quantization;
 use crate::rope::{self, Rope, Ropes};
 use crate::routing;
 pub use crate::routing::Routing;
+use crate::vision::Tower;
+use crate::vision::families::unsupported;
 use crate::{Activation, Error, NormKind, Result};
 
 /// The configuration of a decoder.
@@ -25,6 +28,8 @@ pub struct Config {
     pub family: &'static Family,
     /// The checkpoint's class, if it has modules besides the decoder.
     pub composite: Option<&'static Composite>,
+    /// The vision tower, or the reason why the model reads no images.
+    pub tower: Result<Arc<Tower>>,
     /// Vocabulary size.
     pub vocab: usize,
     /// Hidden size.
@@ -205,7 +210,9 @@ impl Config {
     pub fn from_json(json: &Value) -> Result<Config> {
         if let Some(class) = Composite::of(json) {
             let decoder = Config::from_json(&class.decoder(json)?.into())?;
-            return Ok(Config { composite: Some(class), ..decoder });
+            let family = class.tower.ok_or_else(|| unsupported(class.architecture));
+            let tower = family.and_then(|family| family.tower(json, &decoder)).map(Arc::new);
+            return Ok(Config { composite: Some(class), tower, ..decoder });
         }
         let (family, head) = architecture::of_config(json)?;
         let fields = Fields(json);
@@ -244,6 +251,7 @@ impl Config {
             mixer: None,
             mlp: None,
             composite: None,
+            tower: Err(unsupported(family.architecture)),
             qk_norm: has_qk_norm.then_some(family.qk_norm.1),
             delta: match family.names.delta {
                 Some(_) => Some(delta::read(&fields, layers, eps)?),
@@ -378,12 +386,19 @@ fn attention(family: &Family, fields: &Fields, hidden: usize) -> Result<(usize, 
 }
 
 fn activation(family: &Family, fields: &Fields) -> Result<Activation> {
-    let key = family.activation_field;
+    Ok(match named_activation(fields, family.activation_field)? {
+        Some(Activation::Gelu) => family.gelu,
+        named => named.unwrap_or(family.activation),
+    })
+}
+
+/// The activation function that a key names.
+pub(crate) fn named_activation(fields: &Fields, key: &str) -> Result<Option<Activation>> {
     match fields.text(key)? {
-        None => Ok(family.activation),
-        Some("silu" | "swish") => Ok(Activation::Silu),
-        Some("gelu") => Ok(family.gelu),
-        Some("gelu_new" | "gelu_fast" | "gelu_pytorch_tanh") => Ok(Activation::GeluTanh),
+        None => Ok(None),
+        Some("silu" | "swish") => Ok(Some(Activation::Silu)),
+        Some("gelu") => Ok(Some(Activation::Gelu)),
+        Some("gelu_new" | "gelu_fast" | "gelu_pytorch_tanh") => Ok(Some(Activation::GeluTanh)),
         Some(other) => {
             let error = Error::new(format!("`{key}`: activation `{other}` is not supported"));
             Err(error.help("supported: silu, gelu, gelu_new, gelu_pytorch_tanh"))

@@ -36,26 +36,27 @@ pub const TEXT: [&str; 6] = [
     "generation_config.json",
 ];
 
-/// Files that only other tools read: slow tokenizers, converters, image preprocessors.
-pub const OTHER_TOOLS: [&str; 8] = [
+/// The settings of the image processor, in the order in which transformers looks.
+pub const PROCESSOR: [&str; 2] = ["processor_config.json", "preprocessor_config.json"];
+
+/// Files that only other tools read: slow tokenizers, converters, video preprocessors.
+pub const OTHER_TOOLS: [&str; 6] = [
     "added_tokens.json",
     "vocab.json",
     "merges.txt",
     "tokenizer.model",
     "tekken.json",
-    "preprocessor_config.json",
-    "processor_config.json",
     "video_preprocessor_config.json",
 ];
 
 /// The files read from a checkpoint besides its weights.
 pub fn without_weights() -> impl Iterator<Item = &'static str> {
-    [CONFIG].into_iter().chain(TEXT)
+    [CONFIG].into_iter().chain(TEXT).chain(PROCESSOR)
 }
 
 /// The files that training does not change; an export copies them.
 pub fn untouched() -> impl Iterator<Item = &'static str> {
-    TEXT.into_iter().chain(OTHER_TOOLS)
+    TEXT.into_iter().chain(PROCESSOR).chain(OTHER_TOOLS)
 }
 
 /// The folder of a model's tokenizer and chat template: the adapter's, if it has a tokenizer.

@@ -21,6 +21,7 @@ pub mod quantization;
 pub mod rope;
 pub mod routing;
 pub mod shard;
+pub mod vision;
 
 pub use architecture::HeadKind;
 pub use config::Config;

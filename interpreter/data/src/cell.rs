@@ -10,6 +10,7 @@ use rlhf_text::row::{Cells, Scalar};
 use serde_json::{Map, Value as Json};
 
 use crate::conversation::{CellError, conversation};
+use crate::images::{Access, ImageReader};
 use crate::{Row, advice, coerce, describe, path, trl_forms};
 
 /// Column names that a message lists at most.
@@ -19,18 +20,18 @@ pub(crate) const MAX_SHOWN: usize = 24;
 /// Integers below 2^53 are exact in f64.
 const EXACT: f64 = 9_007_199_254_740_992.0;
 
-/// Checks a row's cell of a column: D301 if it is missing, D302 if it has the wrong type.
+/// Checks a row's cell of a column: D301 if it is missing, D302 if it has the wrong type, D329 if an image cannot be decoded.
 pub fn problem(data: &Data, column: &Column, row: &Row) -> Option<Diagnostic> {
     match row.object.get(&column.source) {
         None => Some(missing(data, column, row)),
-        Some(_) => read(data, column, row).err().map(|d| *d),
+        Some(_) => read(data, column, row, Access::Decode).err().map(|d| *d),
     }
 }
 
 /// A row's cell of a column; D302 if it has the wrong type. A missing cell counts as none.
-pub(crate) fn read(data: &Data, column: &Column, row: &Row) -> Result<Scalar> {
+pub(crate) fn read(data: &Data, column: &Column, row: &Row, access: Access) -> Result<Scalar> {
     let cell = row.object.get(&column.source).unwrap_or(&Json::Null);
-    scalar(column.elem, cell, &row.object).map_err(|odd| {
+    scalar(column.elem, cell, ImageReader { row, source: &column.source, access }).map_err(|odd| {
         let (source, elem) = (&column.source, column.elem.name());
         let (problem, help) = match odd {
             CellError::Kind => {
@@ -39,6 +40,7 @@ pub(crate) fn read(data: &Data, column: &Column, row: &Row) -> Result<Scalar> {
             }
             CellError::Item(problem) => (problem, advice::of(column, cell)),
             CellError::Part(problem, help) => (problem, help),
+            CellError::Image(error) => return Box::new(error.label(column.span, "")),
         };
         let message = format!("{} of `{}`: {problem}", row.place(), row.file(&data.path));
         Box::new(Diagnostic::error("D302", column.span, message).help(help))
@@ -109,8 +111,8 @@ fn shown(cell: &Json) -> String {
     }
 }
 
-/// Casts a cell of `row` to a type.
-fn scalar(elem: Elem, cell: &Json, row: &Map<String, Json>) -> std::result::Result<Scalar, CellError> {
+/// Casts a cell to a type.
+fn scalar(elem: Elem, cell: &Json, images: ImageReader) -> std::result::Result<Scalar, CellError> {
     let cast = coerce::cast(elem, cell, &|| None);
     Ok(match (elem, cast.as_ref().unwrap_or(cell)) {
         (Elem::Float | Elem::Int, Json::Null) => Scalar::Num(f64::NAN),
@@ -122,7 +124,11 @@ fn scalar(elem: Elem, cell: &Json, row: &Map<String, Json>) -> std::result::Resu
         (Elem::Bool, Json::Bool(b)) => Scalar::Bool(*b),
         (Elem::Text, Json::Null) => Scalar::Text(None),
         (Elem::Text, Json::String(text)) => Scalar::Text(Some(text.as_str().into())),
-        (Elem::Chat, cell) => Scalar::Chat(conversation(cell, row)?),
+        (Elem::Chat, cell) => {
+            Scalar::Chat(images.conversation(conversation(cell, &images.row.object)?).map_err(CellError::Image)?)
+        }
+        (Elem::Image, cell) => Scalar::Json(Arc::new(images.one(cell).map_err(CellError::Image)?)),
+        (Elem::ImageList, cell) => Scalar::Json(Arc::new(images.list(cell).map_err(CellError::Image)?.into())),
         (Elem::Json, cell) => Scalar::Json(Arc::new(cell.clone())),
         (Elem::TextList | Elem::IntList | Elem::FloatList, cell @ Json::Array(items)) => {
             check_items(elem, items)?;
@@ -150,6 +156,6 @@ fn check_items(list: Elem, items: &[Json]) -> std::result::Result<(), CellError>
 
 impl Cells for Row {
     fn cell(&self, source: &str, elem: Elem) -> Option<Scalar> {
-        scalar(elem, self.object.get(source)?, &self.object).ok()
+        scalar(elem, self.object.get(source)?, ImageReader { row: self, source, access: Access::Read(None) }).ok()
     }
 }

@@ -5,18 +5,25 @@
 
 use std::borrow::Cow;
 
+use rlhf_graph::diag::Diagnostic;
 use rlhf_graph::{Data, Elem};
 use rlhf_text::{Conversation, Message, big_integers, python_literal};
 use serde_json::{Map, Value as Json, json};
 
 use crate::describe;
+use crate::images::is_image_part;
+use crate::trl_forms::image_columns;
 
 /// Columns that a conversation reads implicitly, as in TRL.
 const IMPLICIT_COLUMNS: [&str; 2] = ["tools", "chat_template_kwargs"];
 
 /// The implicit columns of a declaration.
-pub(crate) fn implicit_columns(data: &Data) -> &'static [&'static str] {
-    if data.columns.iter().any(|c| c.elem == Elem::Chat) { &IMPLICIT_COLUMNS } else { &[] }
+pub(crate) fn implicit_columns(data: &Data) -> Vec<&'static str> {
+    if data.columns.iter().any(|c| c.elem == Elem::Chat) {
+        [&IMPLICIT_COLUMNS, image_columns(data)].concat()
+    } else {
+        vec![]
+    }
 }
 
 /// A mismatch between a cell and its declared type.
@@ -28,6 +35,8 @@ pub enum CellError {
     Item(String),
     /// A conversation is malformed: the message and the help text.
     Part(String, String),
+    /// An image cannot be read.
+    Image(Box<Diagnostic>),
 }
 
 fn malformed(problem: impl Into<String>, help: impl Into<String>) -> CellError {
@@ -157,7 +166,7 @@ fn is_data(content: &Json) -> bool {
     content.is_object() || content.as_array().is_some_and(|items| !items.iter().any(is_media))
 }
 
-/// Rejects content that is neither text nor a list of text parts.
+/// Rejects content that is neither text nor a list of texts and images.
 fn check_content(content: &Json, key: &str, number: usize) -> Result<(), CellError> {
     let parts = match content {
         Json::String(_) => return Ok(()),
@@ -167,19 +176,19 @@ fn check_content(content: &Json, key: &str, number: usize) -> Result<(), CellErr
             return Err(malformed(problem, FORM));
         }
     };
-    let silent = |part: &&Json| !part.is_string() && !part.get("text").is_some_and(Json::is_string);
+    let silent =
+        |part: &&Json| !is_image_part(part) && !part.is_string() && !part.get("text").is_some_and(Json::is_string);
     let Some(other) = parts.iter().find(silent) else {
         return Ok(());
     };
     let what = match other.get("type").and_then(Json::as_str) {
-        Some("image_url" | "input_image") => "an image".into(),
         Some(kind) if kind.starts_with(['a', 'i']) => format!("an {kind}"),
         Some(kind) => format!("a {kind}"),
         None => describe(other).into(),
     };
     Err(malformed(
-        format!("`{key}` of message {number} contains {what}; only text is supported"),
-        "leave out such rows, or remove the content parts that are not text",
+        format!("`{key}` of message {number} contains {what}; only text and images are supported"),
+        "leave out such rows, or remove these content parts",
     ))
 }
 

@@ -20,6 +20,7 @@ mod conversation;
 mod files;
 mod formats;
 pub mod huggingface;
+mod images;
 pub mod media;
 mod missing_columns;
 mod path;
@@ -105,11 +106,13 @@ pub struct Row {
     pub file: Option<Arc<str>>,
     /// The cells by the file's column names.
     pub object: Map<String, Json>,
+    /// The file with its declaration, for the row's images.
+    part: Option<Arc<DataFile>>,
 }
 
 impl Row {
     fn new(number: usize, line: Option<usize>, object: Map<String, Json>) -> Row {
-        Row { number, line, file: None, object }
+        Row { number, line, file: None, object, part: None }
     }
 
     /// The row's position for messages: `row 2 (line 3)`.
@@ -127,6 +130,17 @@ impl Row {
         }
         let cell = |name| Some((String::from(name), self.object.get(name)?.clone()));
         FOR_REWARDS.into_iter().filter_map(cell).collect()
+    }
+
+    /// The name and the cell of the column whose images go into the prompt without a declaration, as in TRL.
+    pub fn implicit_images(&self) -> Option<(&str, &Json)> {
+        let part = self.part.as_ref()?;
+        let names = trl_forms::image_columns(&part.data).iter();
+        let file =
+            |cell: &Json| rlhf_base::files::find(part.path.parent()?, cell.as_str()?).filter(|path| path.is_file());
+        names
+            .filter_map(|name| Some((*name, self.object.get(*name)?)))
+            .find(|(name, cell)| media::has_media(name, cell) || file(cell).is_some())
     }
 
     /// The row's file; `data` is the dataset's path.
@@ -204,6 +218,7 @@ fn feed(
     extent: Extent,
     sink: &mut (dyn Sink + Send),
 ) -> std::result::Result<bool, Box<ReadError>> {
+    let sink = &mut FileSink { part: Arc::new(DataFile { data: data.clone(), path: path.into() }), sink };
     match data.format {
         DataFormat::Jsonl | DataFormat::Json => match json::has_lines(data, path) {
             Ok(true) => jsonl::read(data, path, sink),
@@ -217,6 +232,22 @@ fn feed(
         DataFormat::Hf => {
             Err(ReadError::new(data, format!("`{}` is a dataset, not one file", data.path), "name one of its files"))
         }
+    }
+}
+
+/// A sink that tells rows their file, and passes them on.
+struct FileSink<'a> {
+    part: Arc<DataFile>,
+    sink: &'a mut (dyn Sink + Send),
+}
+
+impl Sink for FileSink<'_> {
+    fn full(&self) -> bool {
+        self.sink.full()
+    }
+
+    fn take(&mut self, row: Row, line: Option<(u64, &str)>) {
+        self.sink.take(Row { part: Some(self.part.clone()), ..row }, line)
     }
 }
 
@@ -280,7 +311,7 @@ pub fn load(data: &Data, folder: &Path, scratch: &Path) -> Result<Table> {
         let file = File::open(&part.path).map_err(fail)?;
         let mut rows = IndexBuilder::new(&part.data, file, scratch, &mut seen);
         feed(&part.data, &part.path, Extent::All, &mut rows).map_err(|u| u.into_diagnostic())?;
-        opened.push(rows.finish()?);
+        opened.push(Arc::new(rows.finish(&part)?));
     }
     let table = Table { data: data.clone(), parts: opened, names: std::mem::take(&mut seen.names) };
     let wrong = match table.rows() {

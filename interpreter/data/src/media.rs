@@ -1,4 +1,4 @@
-//! D326: rows with images, videos or audio, which no model here sees.
+//! D326: rows with videos, audio, or images that the program does not read.
 
 use std::sync::LazyLock;
 
@@ -8,6 +8,7 @@ use rlhf_graph::diag::Diagnostic;
 use serde_json::Value as Json;
 
 use crate::Row;
+use crate::images::is_image_column;
 
 /// The placeholders of verl and LLaMA-Factory, and those that processors expand. Within a sentence, `<video>` is HTML.
 static MARKER: LazyLock<Regex> = LazyLock::new(|| {
@@ -24,15 +25,20 @@ static REFERENCE: LazyLock<Regex> =
 pub fn check<'r>(data: &Data, mut rows: impl Iterator<Item = &'r Row>) -> Option<Diagnostic> {
     let is_declared = |name: &str| data.columns.iter().any(|column| column.source == name);
     let (row, found) = rows.find_map(|row| {
+        let is_read = |name: &str| is_media_column(name) && is_image_column(data, name);
+        let has_images =
+            data.has_images() || row.object.iter().any(|(name, cell)| is_read(name) && has_media(name, cell));
         let found = row.object.iter().find_map(|(name, cell)| {
-            let within =
-                || in_cell(Some(cell).filter(|_| is_declared(name))?).map(|found| format!("{found} in `{name}`"));
-            has_media(name, cell).then(|| format!("the column `{name}`")).or_else(within)
+            let within = || {
+                in_cell(Some(cell).filter(|_| is_declared(name) && !has_images)?)
+                    .map(|found| format!("{found} in `{name}`"))
+            };
+            (has_media(name, cell) && !is_read(name)).then(|| format!("the column `{name}`")).or_else(within)
         });
         Some((row, found?))
     })?;
-    let message = format!("{} of `{}` has {found}, and the model gets only text", row.place(), row.file(&data.path));
-    let help = "images, videos and audio are not read: leave out the rows that need them, or write `// allow(D326)` if the text is enough";
+    let message = format!("{} of `{}` has {found}, and the model does not see it", row.place(), row.file(&data.path));
+    let help = "declare a column as `image` or `image[]`, and pass it to `chat(…, images: …)`; videos and audio are not read. `// allow(D326)` says that the text is enough";
     Some(Diagnostic::warning("D326", data.span, message).help(help))
 }
 

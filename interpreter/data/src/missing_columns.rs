@@ -4,6 +4,7 @@ use rlhf_graph::Data;
 use rlhf_graph::diag::Diagnostic;
 use serde_json::Value as Json;
 
+use crate::images::Access;
 use crate::{ColumnNames, Row, cell};
 
 /// The declared columns that the rows so far have.
@@ -32,7 +33,7 @@ impl SeenColumns {
             if row.object.contains_key(&column.source) {
                 *seen = true;
             } else if self.gap.is_none() {
-                self.gap = cell::read(data, column, row).err().map(|d| *d);
+                self.gap = cell::read(data, column, row, Access::Read(None)).err().map(|d| *d);
             }
         }
         if !self.all() && self.first.is_none() {

@@ -14,6 +14,8 @@ use crate::{DataFile, Extent, ReadError, Row, Sink, feed_parts};
 const ROWS: usize = 2048;
 /// Bytes after which a batch is sent early.
 const BYTES: usize = 4 << 20;
+/// Batches whose images stay in memory, among all streams of the process.
+const IMAGE_BATCHES: usize = 16;
 
 /// Passes the rows of all files to `see` in batches, while a thread reads ahead. With several files each row names its file; an
 /// error always does. Returns whether all rows were passed.
@@ -42,6 +44,8 @@ pub fn stream(
             Ok(complete && sink.sender.is_some())
         });
         for batch in batches {
+            // The images of earlier batches are no longer needed.
+            rlhf_image::store::expire(IMAGE_BATCHES, Default::default);
             // The reader stops once the receiver is dropped.
             if see(&batch).is_break() {
                 break;

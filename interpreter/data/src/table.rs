@@ -1,5 +1,6 @@
 //! Random access to a dataset on disk, with only the row offsets in memory.
 
+use std::cell::Cell;
 use std::fs::File;
 use std::io::{BufWriter, Write};
 use std::os::unix::fs::FileExt;
@@ -15,8 +16,9 @@ use serde_json::{Map, Value as Json};
 
 use crate::conversation::implicit_columns;
 use crate::formats::object;
+use crate::images::Access;
 use crate::missing_columns::SeenColumns;
-use crate::{ColumnNames, Row, Sink, cell, data_error, for_rewards, media};
+use crate::{ColumnNames, DataFile, Row, Sink, cell, data_error, for_rewards, media};
 
 /// Cells of one column.
 #[derive(Clone, Debug, PartialEq)]
@@ -31,7 +33,7 @@ pub enum Column {
     Text(Vec<Option<Arc<str>>>),
     /// Conversations.
     Chat(Vec<Conversation>),
-    /// Lists and `json` values; null is none.
+    /// Lists, `json` values and references to images; null is none.
     Json(Vec<Arc<Json>>),
 }
 
@@ -43,7 +45,9 @@ impl Column {
             Elem::Bool => Column::Bool(vec![]),
             Elem::Text => Column::Text(vec![]),
             Elem::Chat => Column::Chat(vec![]),
-            Elem::TextList | Elem::IntList | Elem::FloatList | Elem::Json => Column::Json(vec![]),
+            Elem::TextList | Elem::IntList | Elem::FloatList | Elem::Json | Elem::Image | Elem::ImageList => {
+                Column::Json(vec![])
+            }
         }
     }
 
@@ -64,7 +68,7 @@ impl Column {
 #[derive(Debug)]
 pub struct Table {
     pub(crate) data: Data,
-    pub(crate) parts: Vec<FileIndex>,
+    pub(crate) parts: Vec<Arc<FileIndex>>,
     /// All columns, if a reward may ask for any.
     pub names: ColumnNames,
 }
@@ -72,10 +76,10 @@ pub struct Table {
 /// The row index of one file.
 #[derive(Debug)]
 pub(crate) struct FileIndex {
-    /// The declaration with this file's path.
-    data: Data,
+    part: Arc<DataFile>,
     file: File,
     offsets: Vec<RowOffset>,
+    has_images: bool,
     /// Checksum of the row checksums. In a scratch file, the columns that only rewards get do not count.
     checksum: crc32fast::Hasher,
 }
@@ -93,6 +97,11 @@ impl Table {
     /// The number of rows; at least 1.
     pub fn rows(&self) -> usize {
         self.parts.iter().map(|part| part.offsets.len()).sum()
+    }
+
+    /// Whether the declared cells of any row have an image.
+    pub fn has_images(&self) -> bool {
+        self.parts.iter().any(|part| part.has_images)
     }
 
     /// The number of columns.
@@ -125,7 +134,7 @@ impl Table {
             let (part, number) = self.part(*row)?;
             let row = part.row(number)?;
             for (column, cells) in declared.iter().zip(&mut cells) {
-                cells.push(cell::read(&part.data, column, &row)?);
+                cells.push(cell::read(part.data(), column, &row, Access::Read(Some(part)))?);
             }
         }
         Ok(cells)
@@ -134,19 +143,19 @@ impl Table {
     /// The cells that rewards get without a declaration, for a row below [`Table::rows`].
     pub fn for_rewards(&self, row: usize) -> Result<Map<String, Json>> {
         let (part, number) = self.part(row)?;
-        Ok(self.names.filled(part.row(number)?.for_rewards(&part.data)))
+        Ok(self.names.filled(part.row(number)?.for_rewards(part.data())))
     }
 
     /// D326 for the first of `rows` that has media.
     pub fn unseen_media(&self, rows: &[usize]) -> Option<Diagnostic> {
         rows.iter().find_map(|row| {
             let (part, number) = self.part(*row).ok()?;
-            media::check(&part.data, std::iter::once(&part.row(number).ok()?))
+            media::check(part.data(), std::iter::once(&part.row(number).ok()?))
         })
     }
 
     /// A row's file, and its index there.
-    fn part(&self, row: usize) -> Result<(&FileIndex, usize)> {
+    fn part(&self, row: usize) -> Result<(&Arc<FileIndex>, usize)> {
         let mut index = row;
         for part in &self.parts {
             match part.offsets.len() {
@@ -160,19 +169,25 @@ impl Table {
 }
 
 impl FileIndex {
-    fn row(&self, index: usize) -> Result<Row> {
+    /// The declaration with this file's path.
+    fn data(&self) -> &Data {
+        &self.part.data
+    }
+
+    pub(crate) fn row(&self, index: usize) -> Result<Row> {
         let place = self.offsets[index];
         let mut bytes = vec![0; place.length as usize];
         let read = self.file.read_exact_at(&mut bytes, place.at);
         let same = read.is_ok() && crc32fast::hash(&bytes) == place.checksum;
         let text = std::str::from_utf8(&bytes).ok().filter(|_| same);
-        if let Some(Ok(Json::Object(object))) = text.map(|text| object::read(&self.data, text)) {
-            return Ok(Row::new(index + 1, None, object));
+        if let Some(Ok(Json::Object(object))) = text.map(|text| object::read(self.data(), text)) {
+            return Ok(Row { part: Some(self.part.clone()), ..Row::new(index + 1, None, object) });
         }
-        let (path, number) = (&self.data.path, index + 1);
+        let path = &self.data().path;
+        let number = index + 1;
         let message = format!("`{path}` changed while being read: row {number} is different");
         let help = "a run reads rows from the file as it needs them; use a copy if the file is still being written";
-        Err(data_error(&self.data, message, help))
+        Err(data_error(self.data(), message, help))
     }
 }
 
@@ -181,6 +196,7 @@ pub(crate) struct IndexBuilder<'a> {
     data: &'a Data,
     source: File,
     offsets: Vec<RowOffset>,
+    has_images: Cell<bool>,
     checksum: crc32fast::Hasher,
     scratch: Option<BufWriter<File>>,
     folder: &'a Path,
@@ -195,6 +211,7 @@ impl<'a> IndexBuilder<'a> {
             data,
             source,
             offsets: vec![],
+            has_images: Cell::new(false),
             checksum: crc32fast::Hasher::new(),
             scratch: None,
             folder,
@@ -204,7 +221,7 @@ impl<'a> IndexBuilder<'a> {
     }
 
     /// The finished index, or the first type error.
-    pub(crate) fn finish(mut self) -> Result<FileIndex> {
+    pub(crate) fn finish(mut self, part: &DataFile) -> Result<FileIndex> {
         if let Some(fault) = self.fault {
             return Err(fault);
         }
@@ -216,12 +233,18 @@ impl<'a> IndexBuilder<'a> {
                 Err(e) => return Err(unwritten(self.data, self.folder, e.error())),
             },
         };
-        Ok(FileIndex { data: self.data.clone(), file, offsets: self.offsets, checksum: self.checksum })
+        Ok(FileIndex {
+            part: Arc::new(part.clone()),
+            file,
+            offsets: self.offsets,
+            has_images: self.has_images.get(),
+            checksum: self.checksum,
+        })
     }
 
     fn keep(&mut self, object: &Map<String, Json>) -> Result<()> {
         let declared = self.data.columns.iter().map(|c| c.source.as_str());
-        let wanted = declared.chain(implicit_columns(self.data).iter().copied());
+        let wanted = declared.chain(implicit_columns(self.data));
         let cell = |source: &str| Some((source.to_string(), object.get(source)?.clone()));
         let mut cells: Map<String, Json> = wanted.filter_map(cell).collect();
         let others =
@@ -259,7 +282,7 @@ impl Sink for IndexBuilder<'_> {
         self.seen.record(self.data, &row);
         let columns = self.data.columns.iter();
         let mut cells = columns.filter(|c| row.object.contains_key(&c.source));
-        self.fault = cells.find_map(|c| cell::read(self.data, c, &row).err());
+        self.fault = cells.find_map(|c| cell::read(self.data, c, &row, Access::Locate(&self.has_images)).err());
         if self.fault.is_some() {
             return;
         }

@@ -12,6 +12,8 @@ use crate::formats::raw_json;
 
 /// The names of the columns that are converted.
 const CONVERTED: [&str; 4] = ["prompt", "completion", "chosen", "rejected"];
+/// Columns that hold the images of a conversation.
+const IMAGES: [&str; 2] = ["images", "image"];
 /// Columns that hold a whole conversation.
 const CONVERSATIONS: [&str; 2] = ["messages", "conversations"];
 
@@ -27,6 +29,20 @@ pub(crate) fn other_columns(data: &Data) -> &'static [&'static str] {
     } else {
         &[]
     }
+}
+
+/// The columns whose images go into the prompt without a declaration, in the order of precedence.
+pub(crate) fn image_columns(data: &Data) -> &'static [&'static str] {
+    let is_declared = data.has_images() || data.columns.iter().any(|column| IMAGES.contains(&&*column.source));
+    if source(data, "prompt").is_some() && !is_declared { &IMAGES } else { &[] }
+}
+
+/// The prompt and the response of which a converted column is one, by their names in the file.
+pub(crate) fn exchange<'d>(data: &'d Data, column: &str) -> Option<[Option<&'d str>; 2]> {
+    let [prompt, responses @ ..] = CONVERTED.map(|name| source(data, name));
+    let is_prompt = prompt == Some(column);
+    let response = responses.into_iter().flatten().find(|response| is_prompt || *response == column);
+    (is_prompt || response.is_some()).then_some([prompt, response])
 }
 
 /// Converts a row, whose raw JSON is `line`. A row of no known form stays as it is, for the checks of its columns.

@@ -82,14 +82,15 @@ impl Fault {
     }
 }
 
-/// The payload of an unwinding that carries a communication failure from a model's pass up to [`guarded`].
-#[derive(Debug)]
-struct ConnectionLost(CommError);
-
 /// Returns the result of a collective, or unwinds to the [`guarded`] around the program's call.
 pub fn unwind_if_lost<T>(result: rlhf_comm::Result<T>) -> T {
+    unwind_if_failed(result.map_err(Fault::from))
+}
+
+/// Returns a result within a model's pass, or unwinds with its failure to the [`guarded`] around the program's call.
+pub(crate) fn unwind_if_failed<T>(result: Result<T>) -> T {
     // Unlike a panic, this prints nothing.
-    result.unwrap_or_else(|broken| std::panic::resume_unwind(Box::new(ConnectionLost(broken))))
+    result.unwrap_or_else(|fault| std::panic::resume_unwind(Box::new(fault)))
 }
 
 /// Counts a step of a model's call as progress, and unwinds out of that call once it is cancelled.
@@ -107,8 +108,8 @@ pub fn guarded<T>(call: impl FnOnce() -> Result<T>) -> Result<T> {
 }
 
 fn unwound(payload: Box<dyn std::any::Any + Send>) -> Fault {
-    if let Some(ConnectionLost(broken)) = payload.downcast_ref::<ConnectionLost>() {
-        return Fault::from(broken.clone());
+    if let Some(fault) = payload.downcast_ref::<Fault>() {
+        return fault.clone();
     }
     let text = payload.downcast_ref::<String>().map(String::as_str);
     let text = text.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or("no message");

@@ -18,6 +18,7 @@ pub mod params;
 mod passes;
 mod routing_replay;
 pub mod sizes;
+mod vision;
 
 use std::any::Any;
 use std::path::Path;
@@ -61,6 +62,7 @@ pub use passes::pack::{Packed, PrefixSharing};
 pub use passes::scalar::{ScalarPass, ScalarValues, ValuedStates};
 pub use rlhf_checkpoint::shard::ModelShard;
 pub use routing_replay::{NO_RECORD, RoutingDetail, RoutingRecords};
+pub use vision::{TowerSource, VisionTower};
 
 /// The dtype of parameters and GEMMs. Norms, softmax and losses are in f32 at least.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -124,6 +126,8 @@ pub struct ModelPart {
     pub rounding: Rounding,
     /// Whether the residual stream is in f32 at least. Its gradient stays in the model's dtype.
     pub f32_residual: bool,
+    /// The vision tower, if the model shares one with others. Otherwise a checkpoint gives it its own.
+    pub tower: Option<Arc<VisionTower>>,
 }
 
 impl ModelPart {
@@ -136,6 +140,7 @@ impl ModelPart {
             base: BaseFormat::Full,
             rounding: Rounding::default(),
             f32_residual: false,
+            tower: None,
         }
     }
 
@@ -151,6 +156,7 @@ impl ModelPart {
             base: BaseFormat::Full,
             rounding: Rounding::default(),
             f32_residual: false,
+            tower: None,
         }))
     }
 }
@@ -182,6 +188,7 @@ pub struct Model {
     dtype: Dtype,
     rounding: Rounding,
     f32_residual: bool,
+    tower: Option<Arc<VisionTower>>,
 }
 
 impl Model {
@@ -237,6 +244,7 @@ impl Model {
             shard: part.shard,
             rounding: part.rounding,
             f32_residual: part.f32_residual,
+            tower: part.tower.clone(),
             groups: part.groups.clone(),
             layout: Arc::new(layout),
             zero_shards: shares,
@@ -267,6 +275,7 @@ impl Model {
             shard: self.shard,
             rounding: self.rounding,
             f32_residual: self.f32_residual,
+            tower: self.tower.clone(),
             groups: self.groups.clone(),
             layout: self.layout.clone(),
             zero_shards: shares,

@@ -30,6 +30,9 @@ pub struct Counts {
     /// Decode steps and prefill chunks of responses, in a `generate` call.
     #[serde(default)]
     pub decode_steps: u64,
+    /// Images that went through a vision tower.
+    #[serde(default)]
+    pub tower_passes: u64,
 }
 
 /// The counts of one rank since the run last started or resumed.
@@ -65,6 +68,7 @@ impl Counts {
             value_bytes: f(self.value_bytes, other.value_bytes),
             text_tokens: f(self.text_tokens, other.text_tokens),
             decode_steps: f(self.decode_steps, other.decode_steps),
+            tower_passes: f(self.tower_passes, other.tower_passes),
         }
     }
 }

@@ -20,4 +20,5 @@ pub mod program;
 pub mod reallocate;
 pub mod rehearse;
 pub mod shape;
+pub mod tower;
 pub mod weight_sync;

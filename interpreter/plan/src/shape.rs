@@ -10,6 +10,7 @@ use serde_json::Value;
 
 use crate::kv_cache::CachedLayers;
 use crate::layout::Layout;
+use crate::tower::TowerShape;
 
 /// Sizes of a causal decoder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,6 +84,8 @@ pub struct PassShape {
     pub window: u64,
     /// Elements that the KV cache of an MLA layer holds per token.
     pub latent: Option<u64>,
+    /// The vision tower, if the program has images.
+    pub tower: Option<TowerShape>,
 }
 
 /// Sizes of token mixers that head counts do not determine: gated DeltaNet, MLA, or QK norms over all heads.
@@ -253,6 +256,7 @@ impl ModelShape {
                 branch_norms: per_layer(totals.post_norms),
                 fused_delta: totals.fused_delta,
                 latent: totals.latent,
+                tower: None,
                 windowed_layers: totals.attention_layers.min(config.windows.iter().flatten().count() as u64),
                 window: config.windows.iter().flatten().max().map_or(0, |window| *window as u64),
             },

@@ -57,7 +57,7 @@ fn card(sample: &Sample, calls: &[&str]) -> String {
     let facts: Vec<String> = facts.into_iter().flatten().collect();
     format!(
         "<article>\n<div class=\"prompt\">{}</div>\n<div class=\"response\">{}</div>\n<footer>{}</footer>\n</article>\n",
-        prompt(&sample.prompt),
+        thumbnails(sample) + &prompt(&sample.prompt),
         if sample.messages.is_empty() {
             after_thought(sample.thought.as_deref(), sample.answer.as_ref().unwrap_or(&sample.response))
         } else {
@@ -65,6 +65,22 @@ fn card(sample: &Sample, calls: &[&str]) -> String {
         },
         facts.join(" · ")
     )
+}
+
+/// The images of a sample, in the order in which its messages name them. Only embedded ones are shown, so a page loads nothing.
+fn thumbnails(sample: &Sample) -> String {
+    let mut embedded =
+        Vec::from_iter(sample.thumbnails.iter().filter(|(_, uri)| uri.starts_with("data:image/jpeg;base64,")));
+    embedded.sort_by_cached_key(|(digest, _)| {
+        serde_json::json!([sample.prompt, sample.messages]).to_string().find(*digest)
+    });
+    let image = |(digest, uri): (&String, &String)| {
+        format!("<img alt=\"image {0}\" title=\"{0}\" src=\"{1}\"/>", escaped(digest), escaped(uri))
+    };
+    match String::from_iter(embedded.into_iter().map(image)).as_str() {
+        "" => String::new(),
+        images => format!("<div>{images}</div>"),
+    }
 }
 
 /// The messages of an episode, the assistant's with their tool calls and turn rewards.

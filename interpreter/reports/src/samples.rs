@@ -1,6 +1,7 @@
 //! Selection of a few responses worth reading, from any number.
 
 use std::cmp::Ordering;
+use std::collections::BTreeMap;
 
 use serde::Deserialize;
 use serde_json::Value;
@@ -36,6 +37,9 @@ pub struct Sample {
     /// The parts of a response that has a thought.
     pub thought: Option<String>,
     pub answer: Option<String>,
+    /// Data URIs of its first images, by digest.
+    #[serde(default)]
+    pub thumbnails: BTreeMap<String, String>,
 }
 
 /// The responses of a run's first and last iterations, and those with the highest and lowest rewards. Collected from
@@ -149,6 +153,7 @@ mod tests {
             messages: vec![],
             turn_rewards: vec![],
             end: None,
+            thumbnails: Default::default(),
         }
     }
 

@@ -49,13 +49,14 @@ static ALGORITHMS: Files = files![".rlhf":
     "sft", "reward", "ppo", "rlvr", "ppo_ema", "dpo", "raft", "grpo", "remax", "rloo", "reinforce_pp", "dapo", "dr_grpo",
     "async_grpo", "replay_grpo", "ttrl", "gigpo", "gspo", "cispo", "ipo", "kto", "orpo", "simpo", "online_dpo",
     "best_of_n", "distill", "opsd", "gdpo", "dppo", "vineppo", "gsm8k", "retry", "guess", "spiral", "sentiment",
-    "family", "calculator", "countdown", "treepo", "prefix_rft",
+    "family", "calculator", "countdown", "treepo", "prefix_rft", "digits", "geometry3k",
 ];
 
 static DATA: Files = files!["":
     "envs/arithmetic.py", "envs/family.py", "envs/last_number.py", "envs/checker.py", "envs/kuhn.py", "data/deals.jsonl", "envs/secret.py",
     "data/words.jsonl", "data/words.held.jsonl", "data/demos.jsonl", "data/demos.held.jsonl", "data/labels.jsonl",
     "data/pairs.jsonl", "data/pairs.held.jsonl", "data/prompts.jsonl", "data/prompts.held.jsonl", "data/sums.jsonl", "data/sums.held.jsonl",
+    "data/digits.jsonl", "data/digits.held.jsonl",
 ];
 
 /// The checkout that `./rlhf` names, which may have been moved since the build, and then the one of the build.

@@ -4,6 +4,7 @@
 pub mod as_text;
 pub mod big_integers;
 mod conversation;
+pub mod images;
 mod jinja;
 pub mod numbers;
 pub mod prefix;

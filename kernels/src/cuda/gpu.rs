@@ -54,7 +54,7 @@ pub fn gpu(ordinal: usize) -> Result<Gpu, String> {
 }
 
 /// Whether a device is a GPU of compute capability 8.0 or higher.
-pub(crate) fn is_ampere_or_later(device: tch::Device) -> bool {
+pub fn is_ampere_or_later(device: tch::Device) -> bool {
     let capability = |ordinal| gpu(ordinal)?.capability();
     matches!(device, tch::Device::Cuda(ordinal) if capability(ordinal).is_ok_and(|c| c >= (8, 0)))
 }

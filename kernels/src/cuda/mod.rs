@@ -31,7 +31,7 @@ use std::ffi::c_void;
 
 pub use compile::{cubin, ptx};
 pub use driver::{Card, card, uuids, version as driver_version, why_no_gpu};
-pub(crate) use gpu::is_ampere_or_later;
+pub use gpu::is_ampere_or_later;
 pub use gpu::{Gpu, gpu};
 pub use graph::CudaGraph;
 pub use libtorch::libtorch;

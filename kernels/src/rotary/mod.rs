@@ -19,13 +19,18 @@ impl Rotary {
 
     /// [`Rotary::new`] with cosines and sines multiplied by `scale`, as in YaRN.
     pub fn scaled(frequencies: &[f32], scale: f32, positions: usize) -> Self {
-        let mut table = Vec::with_capacity(positions * 2 * frequencies.len());
-        for position in 0..positions {
-            let angles = || frequencies.iter().map(|f| position as f32 * f);
-            table.extend(angles().map(|angle| angle.cos() * scale));
-            table.extend(angles().map(|angle| angle.sin() * scale));
+        let angles = (0..positions).flat_map(|position| frequencies.iter().map(move |f| position as f32 * f));
+        Rotary::of_angles(&Vec::from_iter(angles), frequencies.len(), scale)
+    }
+
+    /// A table of any angles, `[positions, half]`.
+    pub fn of_angles(angles: &[f32], half: usize, scale: f32) -> Self {
+        let mut table = Vec::with_capacity(2 * angles.len());
+        for row in angles.chunks(half.max(1)) {
+            table.extend(row.iter().map(|angle| angle.cos() * scale));
+            table.extend(row.iter().map(|angle| angle.sin() * scale));
         }
-        Rotary { table, half: frequencies.len() }
+        Rotary { table, half }
     }
 
     /// Rotary dimension: the rotated elements per head.

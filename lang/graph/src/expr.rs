@@ -34,6 +34,10 @@ pub enum Elem {
     FloatList,
     /// Any value of a row, for rewards and environments.
     Json,
+    /// An image, or none.
+    Image,
+    /// A list of images.
+    ImageList,
 }
 
 impl Elem {
@@ -49,7 +53,14 @@ impl Elem {
             Elem::IntList => "int[]",
             Elem::FloatList => "float[]",
             Elem::Json => "json",
+            Elem::Image => "image",
+            Elem::ImageList => "image[]",
         }
+    }
+
+    /// Whether values are images, which go only to `chat`, rewards and environments.
+    pub fn is_image(self) -> bool {
+        matches!(self, Elem::Image | Elem::ImageList)
     }
 
     /// Whether values are lists or objects, which programs pass on unchanged.

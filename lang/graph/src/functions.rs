@@ -112,6 +112,8 @@ functions! {
         Reply,
         /// A user's text or a conversation, with an option of its template: the second operand, a JSON object.
         Options,
+        /// A user's text or a conversation, with the images of the second operand in their places.
+        Images,
     }
 }
 

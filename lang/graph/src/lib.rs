@@ -270,6 +270,13 @@ pub struct Data {
     pub path_span: Span,
 }
 
+impl Data {
+    /// Whether a column is declared as `image` or `image[]`.
+    pub fn has_images(&self) -> bool {
+        self.columns.iter().any(|column| column.elem.is_image())
+    }
+}
+
 /// The options of a dataset beside its source.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default)]

@@ -38,6 +38,9 @@ pub struct Model {
     /// That template's text as a resumed run stored it, which replaces the file.
     #[serde(skip)]
     pub stored_template: Option<String>,
+    /// Maximum tokens of an image; `None` leaves it to the checkpoint's processor.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image_tokens: Option<usize>,
 }
 
 impl super::Graph {
@@ -47,6 +50,19 @@ impl super::Graph {
             ModelKind::Frozen(origin) => self.models.get(origin.0 as usize)?.template.as_deref(),
             _ => self.model(id).template.as_deref(),
         }
+    }
+
+    /// The `image_tokens:` of a model, or of a frozen model's origin.
+    pub fn image_tokens(&self, id: ModelId) -> Option<usize> {
+        match self.model(id).kind {
+            ModelKind::Frozen(origin) => self.models.get(origin.0 as usize)?.image_tokens,
+            _ => self.model(id).image_tokens,
+        }
+    }
+
+    /// Whether the program has a column of images, or a model with `image_tokens:`.
+    pub fn declares_images(&self) -> bool {
+        self.data.iter().any(super::Data::has_images) || self.models.iter().any(|model| model.image_tokens.is_some())
     }
 
     /// The environment variables that the program names for rewards, headers and engines.

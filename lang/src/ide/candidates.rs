@@ -101,7 +101,7 @@ impl<'d> Candidates<'d> {
                 self.entry(0, CompletionKind::Type, entry);
             }
         }
-        for word in ["chat", "json", "model"] {
+        for word in ["chat", "image", "json", "model"] {
             self.push(0, CompletionKind::Type, word);
         }
     }

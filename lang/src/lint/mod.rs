@@ -120,6 +120,8 @@ rules! {
     D325 d325_unmarked_thought: Outside,
     D326 d326_unseen_media: Outside,
     D327 d327_prompted_in_other_format: Outside,
+    D328 d328_images_without_tower: Outside,
+    D329 d329_invalid_image: Outside,
     D330 d330_adapter_as_start: Outside,
     E001 e001_syntax: Compiler,
     E010 e010_unknown_name: Compiler,

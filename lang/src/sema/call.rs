@@ -232,7 +232,7 @@ impl Sema<'_> {
             let ty = self.quote(p.ty.span);
             return self
                 .fail(Diagnostic::error("E017", p.ty.span, format!("a function argument cannot be {ty}")).help(
-                "arguments are `float`, `int`, `bool`, `text`, `chat`, `json`, `axis`, `axes`, `model` or `rollout`",
+                "arguments are `float`, `int`, `bool`, `text`, `chat`, `json`, `image`, `axis`, `axes`, `model` or `rollout`",
             ));
         };
         let ok = match (ty.as_str(), val) {
@@ -246,6 +246,7 @@ impl Sema<'_> {
                 | ("text", Elem::Text)
                 | ("chat", Elem::Chat) => true,
                 ("json", elem) => elem.is_json(),
+                ("image", elem) => elem.is_image(),
                 ("float" | "int" | "bool" | "text" | "chat", _) => false,
                 _ => {
                     return self.fail(

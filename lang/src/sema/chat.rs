@@ -1,6 +1,6 @@
 //! `chat(…)`: prompts that go through a model's template.
 
-use crate::ast::{Arg, Expr, Name};
+use crate::ast::{Arg, Expr, ExprKind, Name};
 use crate::diag::Diagnostic;
 use crate::graph::{Elem, ExprRef, Op, TextOp, Type};
 use crate::source::Span;
@@ -17,15 +17,22 @@ impl Sema<'_> {
     pub(crate) fn prompt(&mut self, span: Span, callee: &Name, args: &[Arg], env: &mut Env) -> Option<Val> {
         let labels = args.iter().filter_map(|arg| Some(arg.label.as_ref()?.text.as_str()));
         let options = labels.filter(|name| !TAKEN.contains(name) && nearest(name, TAKEN.into_iter()).is_none());
-        let mut slots = vec![required("message"), optional("reply"), label("system")];
-        slots.extend(options.map(label));
+        let mut slots = vec![required("message"), optional("reply"), label("system"), label("images")];
+        slots.extend(options.filter(|name| *name != "images").map(label));
         let found = self.arguments("E016", callee, args, &slots)?;
         let first = found[0]?;
+        let named = slots.iter().zip(&found).skip(3).filter_map(|(slot, value)| Some((slot.name, (*value)?)));
+        // Without a column, `images:` is an option of the template like any other.
+        let is_column = |e: &Expr| {
+            self.graph.declares_images() || matches!(&e.kind, ExprKind::Name(name) if self.item(name, 0).is_none())
+        };
+        let (images, options): (Vec<_>, Vec<_>) = named.partition(|(name, e)| *name == "images" && is_column(e));
+        let images = images.first().map(|(_, e)| *e);
         let mut chat = match (self.val(first, env)?, found[1], found[2]) {
             (Val::Rollout(r), Some(reply), None) => {
                 let history = self.history(r, first.span);
                 let said = self.val(reply, env)?;
-                let said = self.chat_operand(said, reply)?;
+                let said = self.chat_operand(said, reply, images, env)?;
                 self.joined(TextOp::Reply, [(history, first.span), (said, reply.span)], span)?
             }
             (Val::Rollout(_), ..) => {
@@ -43,9 +50,9 @@ impl Sema<'_> {
                 let d = Diagnostic::error("E016", reply.span, "`chat` takes a second message only after a rollout");
                 return self.fail(d.help("pass a system message by name: `chat(question, system: \"…\")`"));
             }
-            (said, None, None) => self.chat_operand(said, first)?,
+            (said, None, None) => self.chat_operand(said, first, images, env)?,
             (said, None, Some(system)) => {
-                let said = self.chat_operand(said, first)?;
+                let said = self.chat_operand(said, first, images, env)?;
                 let (s, place) = self.operand(Some(system), env)?;
                 if self.elem(s) != Elem::Text {
                     return self.wrong_type("`system` of `chat`", "text", s, place);
@@ -53,9 +60,13 @@ impl Sema<'_> {
                 self.joined(TextOp::System, [(s, place), (said, first.span)], span)?
             }
         };
-        for (slot, value) in slots.iter().zip(&found).skip(3) {
-            let value = self.constant_of((*value)?, env, slot.name)?;
-            let option = Op::Text(serde_json::json!({ slot.name: value }).to_string());
+        for (name, value) in options {
+            if name == "image" && self.graph.declares_images() {
+                let d = Diagnostic::error("E016", value.span, "`chat` has no argument `image`");
+                return self.fail(d.help("`images:` takes one image or a list"));
+            }
+            let value = self.constant_of(value, env, name)?;
+            let option = Op::Text(serde_json::json!({ name: value }).to_string());
             let option = self.emit(option, vec![], Type::scalar(Elem::Text), span);
             chat = self.on_chat(TextOp::Options, vec![chat, option], span);
         }
@@ -92,11 +103,18 @@ impl Sema<'_> {
         self.joined(TextOp::Tokens, [(prompt, span), (model, span)], span)
     }
 
-    /// A chat operand: a user's text, or messages.
-    fn chat_operand(&mut self, val: Val, e: &Expr) -> Option<ExprRef> {
+    /// A chat operand: a user's text, or messages, with `images` in their places.
+    fn chat_operand(&mut self, val: Val, e: &Expr, images: Option<&Expr>, env: &mut Env) -> Option<ExprRef> {
         let x = self.as_expr(val, e)?;
         if matches!(self.elem(x), Elem::Text | Elem::Chat) {
-            return Some(x);
+            if images.is_none() {
+                return Some(x);
+            }
+            let (images, at) = self.operand(images, env)?;
+            if !self.elem(images).is_image() {
+                return self.wrong_type("`images` of `chat`", "`image` or `image[]`", images, at);
+            }
+            return self.joined(TextOp::Images, [(x, e.span), (images, at)], e.span);
         }
         let what = self.quote(e.span);
         let is = describe(self.elem(x));

@@ -196,6 +196,7 @@ impl Sema<'_> {
             (Elem::Float | Elem::Int | Elem::Bool, "text" | "text or a chat") => d.help(
                 "`text(…)` converts a number to text and `number(…)` parses one; declare a column of strings as `text`",
             ),
+            (Elem::Image | Elem::ImageList, _) => d.help("a model gets images by `chat(question, images: …)`"),
             (elem, "text" | "text or a chat") if elem.is_json() => {
                 d.help("`text(…)` writes it as JSON, and `join(…, \", \")` writes the items of a list")
             }

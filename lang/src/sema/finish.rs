@@ -31,10 +31,11 @@ impl Sema<'_> {
     }
 }
 
-/// Assigns each `answer` the tokenizer of the first model that scores it, preferring one with a `template:`.
+/// Assigns each `answer` the tokenizer of the first model that scores it, preferring one with a `template:` or `image_tokens:`.
 fn assign_tokenizers(nodes: &mut [Node], graph: &Graph) {
     let prefer = |chosen: &mut ModelId, other: ModelId| {
-        if graph.template(*chosen).is_none() && graph.template(other).is_some() {
+        let settings = |id| (graph.template(id).is_some(), graph.image_tokens(id).is_some());
+        if settings(*chosen) < settings(other) {
             *chosen = other;
         }
     };

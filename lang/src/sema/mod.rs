@@ -393,5 +393,7 @@ pub(crate) fn describe(elem: Elem) -> &'static str {
         Elem::IntList => "a list of whole numbers",
         Elem::FloatList => "a list of numbers",
         Elem::Json => "a `json` value",
+        Elem::Image => "an image",
+        Elem::ImageList => "a list of images",
     }
 }

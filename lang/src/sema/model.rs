@@ -14,6 +14,9 @@ const KINDS: [&str; 3] = ["causal", "scalar", "frozen"];
 /// The largest rank of an adapter.
 const RANK: usize = 65_536;
 
+/// The range of `image_tokens:`. Rounding to whole rows and columns leaves too little of fewer.
+const IMAGE_TOKENS: (usize, usize) = (16, 1 << 20);
+
 fn is_labelled(arg: &Arg, name: &str) -> bool {
     arg.label.as_ref().is_some_and(|l| l.text == name)
 }
@@ -59,6 +62,7 @@ impl Sema<'_> {
             span: m.name.span,
             template: None,
             stored_template: None,
+            image_tokens: None,
         })
     }
 
@@ -135,6 +139,7 @@ impl Sema<'_> {
                 label("balance"),
                 label("f32_residual"),
                 label("template"),
+                label("image_tokens"),
             ],
             _ => &[
                 optional("checkpoint"),
@@ -145,6 +150,7 @@ impl Sema<'_> {
                 label("balance"),
                 label("f32_residual"),
                 label("template"),
+                label("image_tokens"),
             ],
         };
         let Some(found) = self.arguments("E016", callee, args, slots) else {
@@ -173,6 +179,10 @@ impl Sema<'_> {
         if let Some(e) = named("template") {
             self.graph.models[id.0 as usize].template =
                 self.text_of(e, &mut Env::of(0), "template").filter(|path| !path.is_empty());
+        }
+        if let Some(e) = named("image_tokens") {
+            self.graph.models[id.0 as usize].image_tokens =
+                self.integer(e, &mut Env::of(0), "image_tokens", IMAGE_TOKENS);
         }
         if let Some(e) = named("balance") {
             let is_weight = |v: f64| v >= 0.0 && v.is_finite();

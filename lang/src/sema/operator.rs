@@ -24,7 +24,7 @@ impl Sema<'_> {
             Binary::Eq | Binary::Ne => {
                 let x = family(self.elem(a.0));
                 let y = family(self.elem(b.0));
-                if x != y || x == Elem::Chat || x.is_json() {
+                if x != y || x == Elem::Chat || x.is_json() || x.is_image() {
                     return self.different(sign, a, b, span);
                 }
                 self.pair(op, a, b, Elem::Bool, span)

@@ -154,12 +154,14 @@ impl Sema<'_> {
                 "float" => Some(Elem::Float),
                 "bool" => Some(Elem::Bool),
                 "json" => Some(Elem::Json),
+                "image" => Some(Elem::Image),
                 _ => None,
             },
             TypeKind::List(n) => match n.as_str() {
                 "text" => Some(Elem::TextList),
                 "int" => Some(Elem::IntList),
                 "float" => Some(Elem::FloatList),
+                "image" => Some(Elem::ImageList),
                 _ => None,
             },
             _ => None,
@@ -170,7 +172,7 @@ impl Sema<'_> {
         let text = self.quote(ty.span);
         self.fail(
             Diagnostic::error("E017", ty.span, format!("{text} is not an element type")).help(
-                "use `text`, `chat`, `int`, `float`, `bool`, `text[]`, `int[]`, `float[]`, or `json` for any value",
+                "use `text`, `chat`, `int`, `float`, `bool`, `image`, `text[]`, `int[]`, `float[]`, `image[]`, or `json` for any value",
             ),
         )
     }

@@ -64,7 +64,9 @@ impl Sema<'_> {
             let columns = &self.graph.data[data.0 as usize].columns;
             Some((
                 data,
-                Some(columns.iter().position(|c| c.name == of.text && !c.elem.is_json() && c.elem != Elem::Chat)?),
+                Some(columns.iter().position(|c| {
+                    c.name == of.text && !c.elem.is_json() && !c.elem.is_image() && c.elem != Elem::Chat
+                })?),
             ))
         });
         let (data, key) = match keyed.filter(|_| self.item(&of.text, 0).is_none()) {

@@ -122,7 +122,9 @@ impl Sema<'_> {
         let ty = Type { elem: Elem::Text, axes: self.ty(x).axes.clone() };
         let known = match (self.elem(x), self.as_const(x)) {
             (Elem::Text, _) => return Some(x),
-            (Elem::Chat, _) => return self.wrong_type("`text`", "a number or a list", x, at),
+            (Elem::Chat | Elem::Image | Elem::ImageList, _) => {
+                return self.wrong_type("`text`", "a number or a list", x, at);
+            }
             (_, Some(Const::Bool(truth))) => Some(truth.to_string()),
             (elem, constant) => constant.and_then(|c| c.number()).and_then(|x| in_prompt(x, elem, decimals)),
         };
@@ -213,7 +215,7 @@ pub(super) fn signature(op: TextOp) -> (Option<&'static str>, Elem) {
         TextOp::Words | TextOp::Chars | TextOp::Tokens => (None, Elem::Int),
         TextOp::Concat | TextOp::CommonPrefix | TextOp::RemovePrefix => (Some("b"), Elem::Text),
         TextOp::Opening => (None, Elem::Chat),
-        TextOp::System | TextOp::Reply | TextOp::Options => (Some("message"), Elem::Chat),
+        TextOp::System | TextOp::Reply | TextOp::Options | TextOp::Images => (Some("message"), Elem::Chat),
     }
 }
 

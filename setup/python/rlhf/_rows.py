@@ -1,7 +1,9 @@
 """Rows in memory as JSON Lines. No library of tables is imported: each is recognized by its methods."""
 
+import base64
 import datetime
 import decimal
+import io
 import json
 import os
 import uuid
@@ -11,6 +13,8 @@ from typing import Any
 from ._records import refusal
 
 FORMS = "give a DataFrame, a `Dataset`, a list of dicts, a dict of columns, or paths of existing files"
+IMAGE_SIGNATURES = {b"\x89PNG": "png", b"\xff\xd8\xff": "jpeg", b"RIFF": "webp"}
+PNG_MODES = ("1", "L", "LA", "P", "RGB", "RGBA")
 
 
 def lines_of(name: str, table: object) -> Iterator[str]:
@@ -67,4 +71,11 @@ def _plain(cell: Any) -> object:
         return str(cell)
     if hasattr(cell, "tolist"):
         return cell.tolist()
+    if hasattr(cell, "getexif"):  # Pillow
+        file = io.BytesIO()
+        (cell if cell.mode in PNG_MODES else cell.convert("RGBA")).save(file, "PNG", compress_level=1)
+        return file.getvalue()
+    for signature, kind in IMAGE_SIGNATURES.items():
+        if isinstance(cell, bytes) and cell.startswith(signature):
+            return f"data:image/{kind};base64,{base64.b64encode(cell).decode()}"
     raise TypeError(f"JSON has no {type(cell).__name__}")

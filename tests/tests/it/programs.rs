@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 const CHECKPOINTS: [(&str, &str); 3] = [("base", "./model"), ("judge_at", "./judge"), ("teacher_at", "./model")];
 
 /// The programs on public tasks, which have tests of their own.
-const TASKS: [&str; 4] = ["sentiment", "family", "calculator", "countdown"];
+const TASKS: [&str; 6] = ["sentiment", "family", "calculator", "countdown", "digits", "geometry3k"];
 
 fn scene() -> Scene {
     let scene = Scene::new();

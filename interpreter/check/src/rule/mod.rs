@@ -4,6 +4,7 @@ pub mod adapter;
 pub mod checkpoint;
 pub mod columns;
 pub mod environment;
+pub mod images;
 pub mod length;
 pub mod nones;
 pub mod overlap;

@@ -90,7 +90,7 @@ impl<'a> Overlap<'a> {
             let digest = |row: &Row| -> Option<u64> {
                 let cells = pair.columns.iter().map(|c| row.object.get(*c));
                 let cells: Option<Vec<_>> = cells.collect();
-                let text = serde_json::to_string(&cells?).ok()?;
+                let text = serde_json::to_string(&(cells?, row.implicit_images().map(|(_, cell)| cell))).ok()?;
                 Some(self.state.hash_one(text))
             };
             if pair.train == data {

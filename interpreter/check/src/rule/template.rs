@@ -49,6 +49,7 @@ impl TemplateStats {
             return;
         };
         match (&example.fault, example.misnamed_assistant(encoder)) {
+            (Some(EncodeError::Refused(why)), _) if rlhf_image::is_image_error(why) => {}
             (Some(EncodeError::Refused(why)), _) if ["D308", "D324"].contains(&why.code.as_str()) => {
                 let finding = || Finding::in_row(&encoder.place(row), why, Subject::Call(encoder.index));
                 self.broken.get_or_insert_with(finding);

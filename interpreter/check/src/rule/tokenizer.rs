@@ -44,9 +44,9 @@ impl SpecialTokenStats {
             }
         }
         let embedding = encoder.embedding.map_or(u32::MAX, |rows| rows as u32);
-        if let Some(id) = ids.into_iter().flatten().find(|id| **id >= embedding) {
+        if let Some(id) = rlhf_image::tokens::text_ids(ids.into_iter().flatten()).find(|id| *id >= embedding) {
             self.beyond.add(encoder, row);
-            self.unknown.get_or_insert(*id);
+            self.unknown.get_or_insert(id);
         }
     }
 

@@ -240,7 +240,9 @@ fn layout<'a>(data: &Data, text: &'a str) -> Result<Layout<'a>, SyntaxError> {
     // A column is a list, or an object with a key for each row.
     let column = |(elem, field): &(Elem, &str)| match elem {
         Elem::Chat if data.options.trl.is_some() && begins(field, "[\"") => true,
-        _ if *elem == Elem::Chat || elem.is_json() => begins(field, "[[") || begins(field, "{"),
+        _ if *elem == Elem::Chat || elem.is_json() || *elem == Elem::ImageList => {
+            begins(field, "[[") || begins(field, "{")
+        }
         _ => begins(field, "[") || begins(field, "{"),
     };
     let all = |with: char| fields.values().all(|field| field.starts_with(with));

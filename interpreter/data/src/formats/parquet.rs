@@ -16,11 +16,15 @@ use serde_json::{Map, Value as Json};
 
 use super::jsonl;
 use crate::conversation::implicit_columns;
+use crate::images::{self, is_image_column};
 use crate::media::is_media_column;
 use crate::read_error::ReadError;
 use crate::{Row, Sink, coerce, for_rewards, path, trl_forms};
 
 const HELP: &str = "`pyarrow.parquet.read_table(path)` checks whether the file is intact";
+
+/// Values of a column that are decoded at a time. Each may be an image.
+const BATCH_VALUES: usize = 64;
 
 /// Name of the decoding thread. The decoder may panic on a damaged file; such a panic becomes a diagnostic.
 pub const DECODER: &str = "parquet";
@@ -53,7 +57,7 @@ fn decode(data: &Data, path: &Path, sink: &mut dyn Sink) -> Result<bool, Box<Rea
     let all =
         fields.iter().map(|field| field.name()).filter(|name| data.options.reads_all_columns && !is_media_column(name));
     let read =
-        [&paths[..], &Vec::from_iter(all), implicit_columns(data), trl_forms::other_columns(data), for_rewards(data)]
+        [&paths[..], &Vec::from_iter(all), &implicit_columns(data), trl_forms::other_columns(data), for_rewards(data)]
             .concat();
     let wanted = needed(fields, &read).map_err(|e| failed(data, &e))?;
     let there = |path: &&str| reaches(fields, path);
@@ -94,10 +98,15 @@ fn decode(data: &Data, path: &Path, sink: &mut dyn Sink) -> Result<bool, Box<Rea
     }
     let projection = Type::group_type_builder(schema.name()).with_fields(wanted);
     let projection = projection.build().map_err(|e| failed(data, &e))?;
-    let mut rows = RowIter::from_file(Some(projection), &reader).map_err(|e| failed(data, &e))?;
+    let mut rows =
+        RowIter::from_file(Some(projection), &reader).map_err(|e| failed(data, &e))?.with_batch_size(BATCH_VALUES);
+    let cell = |(name, cell): (String, Field)| {
+        let value = json(&cell, if is_image_column(data, &name) { images::from_bytes } else { |bytes| bytes.into() });
+        (name, value)
+    };
     while let Some(row) = rows.next() {
         let cells = row.map_err(|e| failed(data, &e))?.into_columns().into_iter();
-        if take(cells.map(|(name, cell)| (name, json(&cell))).collect()) {
+        if take(cells.map(cell).collect()) {
             return Ok(rows.next().is_none());
         }
     }
@@ -192,7 +201,9 @@ fn failed(data: &Data, error: &ParquetError) -> Box<ReadError> {
 }
 
 /// Converts a cell to JSON. Non-finite numbers are null, bytes are a string if they are UTF-8, dates and times are strings.
-fn json(field: &Field) -> Json {
+/// `binary` converts other bytes.
+fn json(field: &Field, binary: fn(&[u8]) -> Json) -> Json {
+    let json = |field| json(field, binary);
     match field {
         Field::Null => Json::Null,
         Field::Bool(b) => Json::Bool(*b),
@@ -212,7 +223,7 @@ fn json(field: &Field) -> Json {
         Field::Str(s) => Json::String(s.clone()),
         Field::Bytes(bytes) => match std::str::from_utf8(bytes.data()) {
             Ok(text) => Json::String(text.into()),
-            Err(_) => Json::from(bytes.data()),
+            Err(_) => binary(bytes.data()),
         },
         Field::Date(_)
         | Field::TimeMillis(_)

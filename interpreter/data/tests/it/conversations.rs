@@ -115,8 +115,8 @@ fn what_is_no_conversation_says_which_message_lacks_what() {
         (json!([user, {"role": "assistant", "content": 5}]), "`content` of message 2 is a number, not text"),
         (json!(["hi"]), "message 1 is text, not an object"),
         (
-            json!([{"role": "user", "content": [{"type": "text", "text": "?"}, {"type": "image_url", "image_url": {}}]}]),
-            "`content` of message 1 contains an image; only text is supported",
+            json!([{"role": "user", "content": [{"type": "text", "text": "?"}, {"type": "video", "video": "a.mp4"}]}]),
+            "`content` of message 1 contains a video; only text and images are supported",
         ),
     ] {
         let (said, way_out) = said(chat);

@@ -266,7 +266,7 @@ pub fn unknown_device(kind: &str, span: Span) -> Diagnostic {
 pub fn local(graph: &Graph, folder: &Path) -> Vec<ModelShape> {
     let shapes = workload::per_model(graph, |_, model, checkpoint, _| {
         let directory = hub::local_config(checkpoint, folder).ok_or(())?;
-        workload::declared(&directory, model, folder).map_err(drop)
+        workload::declared(&directory, graph, model, folder).map_err(drop)
     });
     shapes.unwrap_or_default()
 }
@@ -274,5 +274,5 @@ pub fn local(graph: &Graph, folder: &Path) -> Vec<ModelShape> {
 /// Reads the shapes of all models from their checkpoint directories.
 pub fn shapes(graph: &Graph, checkpoints: &[PathBuf], folder: &Path) -> Result<Vec<ModelShape>> {
     let models = graph.models.iter().zip(checkpoints);
-    models.map(|(model, dir)| workload::declared(dir, model, folder)).collect()
+    models.map(|(model, dir)| workload::declared(dir, graph, model, folder)).collect()
 }

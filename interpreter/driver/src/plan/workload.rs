@@ -17,12 +17,15 @@ use rlhf_plan::estimate::simulate::Calls;
 use rlhf_plan::estimate::work::{Batch, MeanLengths, PassLimits, RewardTime, Work, Workload};
 use rlhf_plan::placement::Placement;
 use rlhf_plan::shape::{self, ModelShape};
+use rlhf_plan::tower::{PromptImages, TowerShape};
 
 use super::{PlanOptions, like};
 use crate::{Error, Result};
 
 /// Prompt length in tokens if the data does not give one.
 const PROMPT: f64 = 128.0;
+/// Tokens of an image if neither the data nor `image_tokens:` gives them.
+const IMAGE_TOKENS: usize = 1024;
 
 /// Computes a value for each model from the earlier models' values and its checkpoint. A frozen model gets its origin's.
 pub fn per_model<T: Clone, E>(
@@ -48,7 +51,7 @@ pub fn models(graph: &Graph, folder: &Path, observer: &dyn Observer) -> Result<(
         let found = resolve(checkpoint);
         if found.is_ok() || !checkpoint.starts_with("runs/") {
             let dir = found?;
-            return Ok((declared(&dir, model, folder)?, read(&dir, span)?.1));
+            return Ok((declared(&dir, graph, model, folder)?, read(&dir, span)?.1));
         }
         // PPO is planned before its reward model is trained.
         let (known, like) = match (earlier.first(), hub::DEFAULT_MODEL) {
@@ -177,8 +180,14 @@ pub fn calls<'g>(
 }
 
 /// Returns a model's shape with the program's options applied. `dir` has its `config.json`.
-pub fn declared(dir: &Path, model: &Model, folder: &Path) -> Result<ModelShape> {
-    let mut shape = read(dir, model.span)?.0.declared(model);
+pub fn declared(dir: &Path, graph: &Graph, model: &Model, folder: &Path) -> Result<ModelShape> {
+    let (shape, config) = read(dir, model.span)?;
+    let mut shape = shape.declared(model);
+    shape.passes.tower = config.tower.ok().and_then(|tower| {
+        let assumed = model.image_tokens.or(graph.declares_images().then_some(IMAGE_TOKENS));
+        let images = rlhf_check::prompt_images(graph, folder).or_else(|| PromptImages::of(&[assumed? as u64], 1))?;
+        Some(TowerShape::new(&tower, images))
+    });
     let is_adapter = |name| hub::adapter(name, folder).is_some();
     shape.passes.starts_from_adapter = model.kind.checkpoint().is_some_and(is_adapter);
     Ok(shape)

@@ -9,6 +9,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use rlhf_checkpoint::layers::{AttentionConfig, AttentionOp, Block, DeltaOp, Layer, Op};
+use rlhf_image::tokens::{ImageToken, SequenceImages};
 use rlhf_kernels::attention::{Prefix, TokenSlot};
 use rlhf_kernels::delta::{self, States};
 use tch::Tensor;
@@ -21,9 +22,11 @@ use cache_layout::Growth;
 pub(crate) type SlotPrompts<'p> = &'p [(usize, Arc<[u32]>)];
 
 /// Consecutive tokens of a sequence, which follow those in its slot of the cache.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct PrefillChunk<'t> {
     pub tokens: &'t [u32],
+    /// The images of the whole sequence.
+    pub images: SequenceImages,
     /// The prompt, if the slot holds a response.
     pub context: Option<Prefix>,
     pub slot: usize,
@@ -39,7 +42,7 @@ impl PrefillChunk<'_> {
         self.start + self.tokens.len()
     }
 
-    /// The tokens' positions in the whole sequence.
+    /// The tokens' indices in the whole sequence. After an image, RoPE may have lower positions.
     pub fn positions(&self) -> Range<usize> {
         let before = self.context.map_or(0, |prompt| prompt.len);
         before + self.start..before + self.end()
@@ -53,16 +56,28 @@ impl PrefillChunk<'_> {
     /// The tokens as rows of a decode step.
     pub fn places(&self) -> impl Iterator<Item = TokenSlot> {
         let (context, slot) = (self.context, self.slot);
-        let place = move |(position, len)| TokenSlot { position, context, own: Prefix { slot, len } };
+        let place =
+            move |(index, len)| TokenSlot { position: self.images.position(index), context, own: Prefix { slot, len } };
         self.positions().zip(self.start + 1..).map(place)
     }
 
     /// The first `count` tokens, and the others.
     pub fn split_at(self, count: usize) -> (Self, Self) {
         let (tokens, others) = self.tokens.split_at(count);
-        let rest = PrefillChunk { tokens: others, start: self.start + count, source: None, ..self };
+        let rest = PrefillChunk { tokens: others, start: self.start + count, source: None, ..self.clone() };
         (PrefillChunk { tokens, ..self }, rest)
     }
+}
+
+/// The image tokens among the concatenated tokens of some chunks.
+pub(crate) fn image_rows(chunks: &[PrefillChunk]) -> Vec<(usize, ImageToken)> {
+    let mut rows = vec![];
+    let mut before = 0;
+    for chunk in chunks {
+        rows.extend(chunk.images.tokens(chunk.positions()).map(|(row, token)| (before + row, token)));
+        before += chunk.tokens.len();
+    }
+    rows
 }
 
 impl Model {

@@ -101,11 +101,12 @@ impl TrainExecutor {
         let like = (model.flat.kind(), device);
         let plan = |shape| PackedAttention::new(shape, &packed.branches, context, like);
         TrainExecutor {
+            embedding: EmbeddingLookup::new(model, packed, &tp),
             tp,
             kind: model.flat.kind(),
             expert_replicas: model.exchanges_tokens().then(|| model.groups.clone()),
-            embedding: EmbeddingLookup::new(model, packed),
-            rope: RopeTables::new(&model.config, &packed.positions, device),
+
+            rope: RopeTables::with_images(&model.config, &packed.positions, &packed.images, device),
             attention: model.attention_shapes().into_iter().map(plan).collect(),
             delta: model
                 .delta_ops()
@@ -249,7 +250,7 @@ impl TrainExecutor {
             x = replaced(&x, rows, output);
             blocks.push(saved);
         }
-        (x, blocks)
+        (self.embedding.after_layer(index, x), blocks)
     }
 
     /// The gradient of a layer's input, given that of its output, which it may overwrite.

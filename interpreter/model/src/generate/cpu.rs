@@ -12,9 +12,10 @@ use super::prefix_cache::PrefixCache;
 use super::sampling::{DrawResult, VocabParallelLogits};
 use crate::Model;
 use crate::executors::cpu_decode::{CpuExecutor, CpuHead};
-use crate::executors::{PrefillChunk, SlotPrompts};
+use crate::executors::{PrefillChunk, SlotPrompts, image_rows};
 use crate::fault::Result;
 use crate::sizes::SIZES;
+use crate::vision::ImageRows;
 
 /// This rank's shard of a model, with its KV cache.
 pub(super) struct CpuBackend<'m> {
@@ -39,9 +40,9 @@ impl<'m> CpuBackend<'m> {
         })
     }
 
-    fn forward(&mut self, tokens: &[u32], places: &[TokenSlot]) -> Result<()> {
+    fn forward(&mut self, tokens: &[u32], places: &[TokenSlot], images: &ImageRows) -> Result<()> {
         crate::fault::heartbeat();
-        self.executor.forward(tokens, places)
+        self.executor.forward(tokens, places, images)
     }
 
     /// Prefills chunks of distinct slots, and returns the residual at the last token of each, `[chunks, hidden]`.
@@ -59,8 +60,10 @@ impl<'m> CpuBackend<'m> {
         let each = tokens.len().div_ceil(self.model.shard.pp.count);
         let each = each.next_multiple_of(LANES).min(SIZES.cpu_prefill_tokens);
         let mut last = vec![];
+        let mut images = image_rows(chunks).into_iter().peekable();
         for (i, (tokens, places)) in tokens.chunks(each).zip(places.chunks(each)).enumerate() {
-            self.forward(tokens, places)?;
+            let own = std::iter::from_fn(|| images.next_if(|(row, _)| row / each == i));
+            self.forward(tokens, places, &Vec::from_iter(own.map(|(row, token)| (row % each, token))))?;
             let here = ends.iter().filter(|end| *end / each == i);
             let here: Vec<usize> = here.map(|end| end % each).collect();
             last.extend(self.executor.residual().gather(&here).to_rows());
@@ -123,7 +126,7 @@ impl Backend for CpuBackend<'_> {
     }
 
     fn step(&mut self, step: &DecodeStep, selected: Option<&mut Vec<Tensor>>) -> Result<Vec<DrawResult>> {
-        self.forward(&step.tokens, &step.places)?;
+        self.forward(&step.tokens, &step.places, &[])?;
         if let Some(selected) = selected {
             selected.push(self.executor.selected_experts().index_select(1, &step.drawn_rows()));
         }

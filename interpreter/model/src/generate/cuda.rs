@@ -140,7 +140,7 @@ impl<'a> CudaBackend<'a> {
         // An environment's prompts are not known when the KV cache is sized, so no memory is left for a longer pass.
         for rest in chunks.iter_mut().filter(|_| turns == Turns::Several) {
             while rest.tokens.len() > budget {
-                let (first, others) = rest.split_at(budget);
+                let (first, others) = rest.clone().split_at(budget);
                 executor.prefill(&[first])?;
                 *rest = others;
             }

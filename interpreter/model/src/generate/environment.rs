@@ -1,5 +1,9 @@
 //! The environment of multi-turn rollouts, as a sampler sees it: turns go out as tokens, and observations arrive later.
 
+use std::collections::BTreeSet;
+
+use rlhf_image::ImageId;
+use rlhf_image::tokens::images;
 use serde::{Deserialize, Serialize};
 
 use crate::fault::Result;
@@ -55,6 +59,17 @@ pub enum Observation {
     Reply(Vec<u32>),
     /// The episode has ended, or is paused.
     Over,
+}
+
+impl Observation {
+    /// The images in its tokens.
+    pub fn images(&self) -> BTreeSet<ImageId> {
+        match self {
+            Observation::Prompt(tokens) | Observation::Reply(tokens) => images([&tokens[..]]),
+            Observation::Resumed { prompt, context, .. } => images([&prompt[..], context]),
+            Observation::Limits(_) | Observation::Over => BTreeSet::new(),
+        }
+    }
 }
 
 /// The limits that an agent's request sets on one turn, beside those of the call.

@@ -17,6 +17,7 @@ mod uncached;
 
 use std::sync::Arc;
 
+use rlhf_image::tokens::text_ids;
 use rlhf_kernels::philox::Stream;
 use rlhf_kernels::sample::Rule;
 pub use rlhf_plan::kv_cache::CacheSize;
@@ -463,7 +464,7 @@ pub fn check(model: &Model, request: &GenerationRequest) -> Result<()> {
                 .help("a prompt has at least one token; a template or a beginning-of-sequence token gives one"));
         }
         let vocab = model.config.vocab;
-        if let Some(token) = prompt.iter().find(|t| **t as usize >= vocab) {
+        if let Some(token) = text_ids(&**prompt).find(|t| *t as usize >= vocab) {
             return Err(
                 Fault::new(format!("the prompt of row {row} has token {token}; the model has {vocab}")).help(RESIZE)
             );

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use rlhf_image::tokens::{SequenceImages, without_last_image};
+
 use crate::Model;
 use crate::executors::{PrefillChunk, SlotPrompts};
 
@@ -43,9 +45,10 @@ impl PrefixCache {
         };
         let shared = |(_, other): &(usize, Arc<[u32]>)| self.shared(&first[..first.len() - 1], other);
         let prefix = others.iter().map(shared).min().unwrap_or(0);
-        let (mut common, mut rest) = (None, self.uncached(*slot, first));
-        if prefix > rest.start {
-            let (before, after) = rest.split_at(prefix - rest.start);
+        let mut common = None;
+        let mut rest = self.uncached(*slot, first);
+        if let count @ 1.. = prefix.saturating_sub(rest.start) {
+            let (before, after) = rest.split_at(count);
             (common, rest) = (Some(before), after);
             self.by_slot.insert(*slot, first[..prefix].into());
         }
@@ -69,13 +72,23 @@ impl PrefixCache {
         });
         let (start, source) = sources.max().unzip();
         let start = start.unwrap_or(0);
-        PrefillChunk { tokens: &prompt[start..], context: None, slot, start, source }
+        PrefillChunk {
+            tokens: &prompt[start..],
+            images: SequenceImages::of(prompt),
+            context: None,
+            slot,
+            start,
+            source,
+        }
     }
 
-    /// Tokens of the whole blocks with which both begin. A prompt's last token is never shared: its logits are needed.
+    /// Tokens of the whole blocks with which both begin. A prompt's last token is never shared: its logits are needed. An image is
+    /// shared only if all its ids are equal.
     fn shared(&self, cached: &[u32], prompt: &[u32]) -> usize {
         let pairs = cached.iter().zip(&prompt[..prompt.len() - 1]);
-        pairs.take_while(|(a, b)| a == b).count() / self.block * self.block
+        let equal = pairs.take_while(|(a, b)| a == b).count();
+        let known = if equal == cached.len() { equal } else { without_last_image(&prompt[..equal]) };
+        known / self.block * self.block
     }
 }
 

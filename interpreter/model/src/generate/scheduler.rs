@@ -14,6 +14,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
+use rlhf_image::tokens::{SequenceImages, is_image};
 use rlhf_kernels::attention::Prefix;
 use rlhf_kernels::sample::{Draw, SampleError};
 use rlhf_plan::kv_cache::LayerGroups;
@@ -87,6 +88,8 @@ struct ResponseState {
     limits: TurnLimits,
     /// All tokens after the prompt, environment replies included.
     context: Vec<u32>,
+    /// The images of the prompt and the context.
+    images: SequenceImages,
     /// The length of `context` at the start of the call.
     prefix: usize,
     /// The context tokens in the KV cache, and the most that ever were.
@@ -305,6 +308,8 @@ impl<'a, 'p> Scheduler<'a, 'p> {
     fn enqueue(&mut self, s: usize, tokens: Arc<[u32]>, context: Vec<u32>) {
         let sequence = &mut self.sequences[s];
         sequence.computed = 0;
+        sequence.images = SequenceImages::of(&tokens);
+        sequence.images.extend(tokens.len(), &context);
         (sequence.prefix, sequence.context) = (context.len(), context);
         let group = s / self.call.request.group;
         let mut own = self.groups[group].prompts.iter().copied();
@@ -337,6 +342,9 @@ impl<'a, 'p> Scheduler<'a, 'p> {
                     let sequence = &mut self.sequences[s];
                     self.replied += tokens.len();
                     let last_sampled = sequence.context.len() - 1;
+                    sequence
+                        .images
+                        .extend(self.prompts[sequence.prompt].tokens.len() + sequence.context.len(), &tokens);
                     sequence.context.extend(tokens);
                     sequence.add_chunks(last_sampled, &self.backend.limits());
                     sequence.turn = sequence.tokens.len();
@@ -538,7 +546,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         let prompt = &self.prompts[response.prompt].tokens;
         let u = request.stream(s).uniform(s as u64, 1, response.tokens.len() as u32);
         let mut picks = prompt.iter().skip((u * prompt.len() as f64) as usize);
-        let token = eos.first().filter(|_| ends).or(picks.find(|token| !eos.contains(token)));
+        let token = eos.first().filter(|_| ends).or(picks.find(|token| !eos.contains(token) && !is_image(**token)));
         Draw { token: token.copied().unwrap_or(0), logp: 0.0 }
     }
 
@@ -645,7 +653,8 @@ impl ResponseState {
     /// less. The last token is left to a step, which samples after it.
     fn add_chunks(&mut self, start: usize, limits: &BatchLimits) {
         let len = self.context.len().saturating_sub(start + 1);
-        if len > limits.rows_per_response {
+        // A step has no images.
+        if len > limits.rows_per_response || self.context[start..].iter().any(|id| is_image(*id)) {
             let count = len.div_ceil(limits.chunk_tokens);
             let boundary = |i: usize| start + i * len / count;
             self.chunks.extend((0..count).map(|i| boundary(i)..boundary(i + 1)));
@@ -672,6 +681,7 @@ impl ResponseState {
     fn next_tokens(&self, slot: usize, prompt: Prefix, count: usize) -> PrefillChunk<'_> {
         PrefillChunk {
             tokens: &self.context[self.cached..][..count],
+            images: self.images.clone(),
             context: Some(prompt),
             slot,
             start: self.cached,

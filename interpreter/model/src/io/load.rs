@@ -16,16 +16,18 @@ use crate::io::rectangle::Rectangle;
 use crate::io::tensor_order::read_rectangle;
 use crate::io::weight_files::{SavedTensor, TensorSource, WeightFiles};
 use crate::lora::peft::PeftAdapter;
+use crate::names::Form;
 use crate::params::map::ParameterMap;
 use crate::params::rounding_loss::RoundingLoss;
 use crate::params::weights::{Parameter, StackEntry};
 use crate::params::{init, nf4};
-use crate::{BaseFormat, Buffer, Dtype, HeadKind, Model, ModelPart, Rounding, WeightInit};
+use crate::{BaseFormat, Buffer, Dtype, HeadKind, Model, ModelPart, Rounding, TowerSource, VisionTower, WeightInit};
 
 /// Name segments that wrappers insert: `torch.compile`, DDP, FSDP, activation checkpointing, TRL's value-head models, and composite
 /// models with a vision tower.
-const WRAPPERS: [&str; 6] = [
-    composite::DECODER,
+const WRAPPERS: [&str; 7] = [
+    composite::LANGUAGE_MODEL,
+    composite::TEXT_MODEL,
     "_orig_mod",
     "module",
     "_fsdp_wrapped_module",
@@ -84,8 +86,17 @@ impl Location {
         parameter.stack.as_ref().filter(|_| self.is_stacked)
     }
 
+    /// Whether stacked experts are stored `[experts, in, out]`, as Qwen3-VL's are. As in transformers, the shape tells.
+    fn is_transposed(&self, parameter: &Parameter) -> bool {
+        let shape = self.stack(parameter).filter(|_| parameter.form == Form::Plain).map(|stack| &stack.shape[..]);
+        matches!(shape, Some(&[experts, outputs, inputs]) if outputs != inputs && self.tensor.shape() == [experts, inputs, outputs])
+    }
+
     /// The shape of the tensor that holds a parameter.
     fn shape(&self, parameter: &Parameter) -> Vec<i64> {
+        if self.is_transposed(parameter) {
+            return self.tensor.shape();
+        }
         let alone = || parameter.form.shape(&parameter.extent.whole);
         self.stack(parameter).map_or_else(alone, |stack| stack.shape.clone())
     }
@@ -201,7 +212,7 @@ impl Checkpoint {
         let stored_name = |name: &str| match self.locations.get(name) {
             Some(location) => {
                 let parts = location.tensor.name.split('.');
-                let kept = |part: &&str| *part == composite::DECODER || !WRAPPERS.contains(part);
+                let kept = |part: &&str| composite::DECODERS.contains(part) || !WRAPPERS.contains(part);
                 parts.filter(kept).collect::<Vec<_>>().join(".")
             }
             None => composite::module_name(self.config.composite, name),
@@ -210,6 +221,12 @@ impl Checkpoint {
         let is_stacked = |name: &str| self.locations.get(name).is_some_and(|location| location.is_stacked);
         let mut tensors = SavedTensor::of_decoder(whole, &layout, dtype, is_stacked);
         for tensor in &mut tensors {
+            if let TensorSource::Parameters(indices) = &tensor.source
+                && let parameter = &layout.parameters[indices[0]]
+                && self.location(&parameter.name).is_some_and(|location| location.is_transposed(parameter))
+            {
+                tensor.shape.swap(1, 2);
+            }
             tensor.name = match &tensor.source {
                 TensorSource::Parameters(indices) => stored_name(&layout.parameters[indices[0]].name),
                 _ => stored_name(&tensor.name),
@@ -237,7 +254,10 @@ impl Checkpoint {
     /// Loads all stored parameters. Only the one named `drawn` may be missing: the caller initializes it.
     fn load(&self, dtype: Dtype, part: &ModelPart, drawn: Option<&str>) -> Result<Model> {
         self.check(drawn)?;
-        let model = Model::blank(&self.config, dtype, part)?;
+        let mut model = Model::blank(&self.config, dtype, part)?;
+        let source =
+            TowerSource { checkpoint: self.dir.clone(), text_folder: self.dir.clone(), dtype, device: part.device };
+        model.tower.get_or_insert_with(|| VisionTower::new(source));
         if part.base == BaseFormat::Full {
             self.fill(&model, Buffer::Weights, &model.flat)?;
             return Ok(model);
@@ -335,6 +355,13 @@ impl Checkpoint {
         let whole = &parameter.extent.whole;
         location.tensor.expect(&location.shape(parameter))?;
         let index = location.stack(parameter).map_or(0, |stack| stack.index);
+        if location.is_transposed(parameter) {
+            let outputs = location.tensor.shape()[2];
+            let before = index as i64 * whole[0];
+            let columns = before % outputs + wanted.rows.start..before % outputs + wanted.rows.end;
+            let stored = Rectangle { rows: wanted.columns.clone(), columns };
+            return Ok(location.tensor.rectangle((before / outputs * outputs * whole[1], outputs), &stored)?.tr());
+        }
         let first = index as i64 * whole.iter().product::<i64>();
         read_rectangle(parameter.form, whole, wanted, |columns, stored| {
             location.tensor.rectangle((first, columns), stored)

@@ -150,7 +150,14 @@ impl WeightFiles {
                     // The writer's own experts are on its GPU, and those of other ranks on the host.
                     let on_host = |index| Ok(parameter(index)?.f_to_device(Device::Cpu)?);
                     let experts: Result<Vec<_>> = several.iter().map(on_host).collect();
-                    Ok(Tensor::f_cat(&experts?, 0)?)
+                    let all = Tensor::f_cat(&experts?, 0)?;
+                    // Experts that the source stores transposed are saved that way.
+                    let stack =
+                        self.layout.parameters[several[0]].stack.as_ref().filter(|stack| stack.shape != tensor.shape);
+                    Ok(match stack {
+                        Some(stack) => all.f_reshape(&stack.shape)?.f_transpose(1, 2)?.contiguous(),
+                        None => all,
+                    })
                 }
             },
             TensorSource::Constant(values) => Ok(Tensor::from_slice(values)),

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::path::Path;
 
 use rlhf_checkpoint::adapter::{EXPERTS, INNER, PREFIX, ROUTER, STACKED, Training};
-use rlhf_checkpoint::composite::{DECODER, module_name};
+use rlhf_checkpoint::composite::{DECODERS, module_name};
 use rlhf_checkpoint::files;
 use serde_json::{Value, json};
 use tch::Tensor;
@@ -168,7 +168,8 @@ impl AdapterMap {
         let taken: HashSet<&str> = others.flat_map(|module| suffixes(module)).collect();
         let shortest = |module: &'t str| {
             // A vision tower has modules with the same last names.
-            let free = suffixes(module).find(|end| !taken.contains(end) && !module.contains(DECODER));
+            let free = suffixes(module)
+                .find(|end| !taken.contains(end) && !DECODERS.iter().any(|decoder| module.contains(decoder)));
             free.unwrap_or(module)
         };
         modules.iter().copied().map(shortest).collect()

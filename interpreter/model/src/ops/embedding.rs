@@ -1,9 +1,10 @@
-//! The vocab-parallel token embedding and learned position embeddings of a packed pass, with their gradients.
+//! The vocab-parallel token embedding, learned position embeddings and image features of a packed pass, with their gradients.
 
 use rlhf_checkpoint::config::Positions;
 use rlhf_checkpoint::family::EmbedScale;
 use tch::Tensor;
 
+use crate::fault::unwind_if_failed;
 use crate::ops::wide;
 use crate::parallel::tensor_parallel::TensorParallel;
 use crate::params::gradients::Gradients;
@@ -18,10 +19,18 @@ pub(crate) struct EmbeddingLookup {
     tokens: Option<Tensor>,
     /// Rows of the learned position embedding.
     positions: Option<Tensor>,
+    /// The image tokens among this rank's rows of the residual, if this pipeline stage needs their features.
+    image_rows: Option<Tensor>,
+    /// See [`Model::image_features`].
+    image_features: Vec<Tensor>,
 }
 
 impl EmbeddingLookup {
-    pub fn new(model: &Model, packed: &Packed) -> EmbeddingLookup {
+    pub fn new(model: &Model, packed: &Packed, tp: &TensorParallel) -> EmbeddingLookup {
+        let local = tp.local_range();
+        let images = Vec::from_iter(packed.images.iter().copied().filter(|(row, _)| local.contains(&(*row as i64))));
+        let image_features = unwind_if_failed(model.image_features(&images));
+        let image_rows = Vec::from_iter(images.iter().map(|(row, _)| *row as i64 - local.start));
         let (ids, own) = (&packed.ids, model.shard.vocabulary(&model.config));
         let is_local = || ids.ge(own.start as i64).logical_and(&ids.lt(own.end as i64));
         let tokens = (model.shard.tp.count > 1).then(|| is_local().nonzero().view(-1));
@@ -33,6 +42,8 @@ impl EmbeddingLookup {
             },
             tokens,
             positions: (model.config.encoding == Positions::Learned).then(positions),
+            image_rows: image_features.first().map(|_| Tensor::from_slice(&image_rows).to_device(model.device())),
+            image_features,
         }
     }
 
@@ -50,7 +61,22 @@ impl EmbeddingLookup {
         if let (Some(table), Some(positions)) = (&model.weights.positions, &self.positions) {
             x += tp.local_rows(&table.index_select(0, positions));
         }
+        if let Some((rows, features)) = self.image_output(0, &x) {
+            let _ = x.index_copy_(0, rows, &features);
+        }
         x
+    }
+
+    /// Adds the image features that follow a local layer (DeepStack) to the residual after it.
+    pub fn after_layer(&self, layer: usize, x: Tensor) -> Tensor {
+        match self.image_output(layer + 1, &x) {
+            Some((rows, features)) => x.index_add(0, rows, &features),
+            None => x,
+        }
+    }
+
+    fn image_output(&self, index: usize, like: &Tensor) -> Option<(&Tensor, Tensor)> {
+        Some((self.image_rows.as_ref()?, self.image_features.get(index)?.to_device(like.device()).to_kind(like.kind())))
     }
 
     /// Accumulates the gradients of the embeddings, unless they are frozen.
@@ -58,7 +84,8 @@ impl EmbeddingLookup {
         let Some((d_embed, d_positions)) = grads.tables() else {
             return;
         };
-        let mut d_x = tp.gather(d_x);
+        let of_text = self.image_rows.as_ref().map(|rows| d_x.index_fill(0, rows, 0));
+        let mut d_x = tp.gather(of_text.as_ref().unwrap_or(d_x));
         if let Some(scale) = model.embed_scale() {
             let _ = d_x.g_mul_scalar_(scale);
         }

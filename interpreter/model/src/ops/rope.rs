@@ -4,10 +4,12 @@
 use rlhf_checkpoint::Config;
 use rlhf_checkpoint::layers::AttentionOp;
 use rlhf_checkpoint::rope::Rope;
+use rlhf_checkpoint::vision::RopeAxis;
 use rlhf_kernels::rotary::Rotary;
-use tch::{Device, Kind, Tensor};
+use tch::{Device, Tensor};
 
 use crate::ops::{expect_kernel, variant};
+use crate::vision::ImageRows;
 
 /// Cosines and sines at the positions of packed tokens, f32 `[tokens, width / 2]`, for each of the model's RoPE settings.
 #[derive(Debug)]
@@ -15,9 +17,14 @@ pub struct RopeTables(Vec<[Tensor; 2]>);
 
 impl RopeTables {
     pub fn new(config: &Config, positions: &[i64], device: Device) -> RopeTables {
+        RopeTables::with_images(config, positions, &[], device)
+    }
+
+    /// The tables of tokens of which some belong to images.
+    pub(crate) fn with_images(config: &Config, positions: &[i64], images: &ImageRows, device: Device) -> RopeTables {
         let table = |rope: &Rope| {
-            let frequencies = Tensor::from_slice(&rope.frequencies());
-            let angles = Tensor::from_slice(positions).to_kind(Kind::Float).outer(&frequencies);
+            let angles = angles(config, rope, positions, images);
+            let angles = Tensor::from_slice(&angles).view([positions.len() as i64, rope.width as i64 / 2]);
             [angles.cos(), angles.sin()].map(|part| (part * rope.attention).to_device(device))
         };
         RopeTables(config.ropes().iter().map(table).collect())
@@ -41,4 +48,34 @@ impl RopeTables {
 pub fn decoding_tables(config: &Config, positions: usize) -> Vec<Rotary> {
     let table = |rope: &Rope| Rotary::scaled(&rope.frequencies(), rope.attention as f32, positions);
     config.ropes().iter().map(table).collect()
+}
+
+/// The decoding kernels' tables with a row for each of these tokens, of which some belong to images.
+pub(crate) fn tables_by_token(config: &Config, positions: &[i64], images: &ImageRows) -> Vec<Rotary> {
+    let table = |rope: &Rope| {
+        Rotary::of_angles(&angles(config, rope, positions, images), rope.width / 2, rope.attention as f32)
+    };
+    config.ropes().iter().map(table).collect()
+}
+
+/// Angles `[tokens, width / 2]`. Under M-RoPE, some frequencies of an image's token add its row or its column to the position.
+fn angles(config: &Config, rope: &Rope, positions: &[i64], images: &ImageRows) -> Vec<f32> {
+    let frequencies = rope.frequencies();
+    let mut all = Vec::with_capacity(positions.len() * frequencies.len());
+    for position in positions {
+        all.extend(frequencies.iter().map(|frequency| *position as f32 * frequency));
+    }
+    let axes = config.tower.as_ref().map_or(&[][..], |tower| &tower.rope_axes);
+    for (at, token) in images {
+        let [row, column] = token.offsets();
+        for ((angle, frequency), axis) in all[at * frequencies.len()..].iter_mut().zip(&frequencies).zip(axes) {
+            let offset = match axis {
+                RopeAxis::Time => 0,
+                RopeAxis::Row => row,
+                RopeAxis::Column => column,
+            };
+            *angle = (positions[*at] + offset as i64) as f32 * frequency;
+        }
+    }
+    all
 }

@@ -49,6 +49,11 @@ impl TensorParallel {
         self.tokens
     }
 
+    /// The tokens of the pass that this rank's residual has.
+    pub fn local_range(&self) -> Range<i64> {
+        self.local.clone().unwrap_or(0..self.tokens)
+    }
+
     /// Tokens of this rank's residual.
     pub fn local_tokens(&self) -> i64 {
         self.local.as_ref().map_or(self.tokens, length)

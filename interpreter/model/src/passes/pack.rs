@@ -3,9 +3,10 @@
 //! Sequences are the branches of a prefix tree, so a shared prefix is computed once. The last token of a response predicts nothing
 //! that is needed, so it is a target and not an input, unless its hidden state is wanted.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 
+use rlhf_image::tokens::{ImageToken, SequenceImages, is_image};
 use rlhf_kernels::tree_attention::Branch;
 use tch::{Device, Tensor};
 
@@ -27,9 +28,11 @@ pub enum PrefixSharing {
 /// A packed batch.
 #[derive(Debug)]
 pub struct Packed {
-    /// Input tokens, `[packed]`.
+    /// Input tokens, `[packed]`; 0 for those of images.
     pub ids: Tensor,
-    /// Position of each input token in its sequence.
+    /// The packed tokens of images, ascending.
+    pub images: Vec<(usize, ImageToken)>,
+    /// Position of each input token in its sequence. Under M-RoPE, the tokens of an image share one.
     pub positions: Vec<i64>,
     /// For each response token, the index of the packed token whose hidden state predicts it, `[tokens]`.
     pub predicting: Tensor,
@@ -69,11 +72,15 @@ impl Packed {
                 distinct.len() as i64 - 1
             }));
         }
+        let in_vocabulary = |ids: &[i64]| {
+            Tensor::from_slice(&Vec::from_iter(ids.iter().map(|id| if is_image(*id as u32) { 0 } else { *id })))
+        };
         Packed {
-            ids: Tensor::from_slice(ids),
+            ids: in_vocabulary(ids),
+            images: vec![],
             positions,
             predicting: Tensor::from_slice(predicting),
-            targets: Tensor::from_slice(targets),
+            targets: in_vocabulary(targets),
             last: Tensor::from_slice::<i64>(&[]),
             branches,
             distinct: Tensor::from_slice(&distinct),
@@ -156,6 +163,7 @@ impl Packed {
 #[derive(Default)]
 struct Packing {
     ids: Vec<i64>,
+    images: BTreeMap<usize, ImageToken>,
     positions: Vec<i64>,
     predicting: Vec<i64>,
     targets: Vec<i64>,
@@ -173,7 +181,7 @@ impl Packing {
     /// Adds a prompt; returns the index of its last token.
     fn prompt(&mut self, ids: &[u32]) -> usize {
         let start = self.ids.len();
-        let last = self.insert(None, ids.iter().copied())[ids.len() - 1];
+        let last = self.insert(None, ids, 0)[ids.len() - 1];
         self.prompts.push(start..self.ids.len());
         last
     }
@@ -185,15 +193,15 @@ impl Packing {
         self.predicting.resize(self.targets.len(), 0);
         let mut ends = vec![];
         for thread in threads(tokens, env_tokens) {
-            let inputs = thread[..thread.len() - unread].iter().map(|(token, _)| *token);
+            let inputs = Vec::from_iter(thread[..thread.len() - unread].iter().map(|(token, _)| *token));
             // A later thread begins with tokens of the environment, so `prompt` predicts none of it.
-            let mut shared = if ends.is_empty() { vec![] } else { self.repeated_prompt(&thread) };
+            let mut shared = if ends.is_empty() { vec![] } else { self.repeated_prompt(&thread, &inputs) };
             if self.sharing == PrefixSharing::Prompts && !shared.is_empty() {
                 self.repeated.resize(self.ids.len(), false);
                 self.repeated.extend(shared.drain(..).map(|_| true));
             }
             let after = if ends.is_empty() { Some(prompt) } else { shared.last().copied() };
-            let own = self.insert(after, inputs.skip(shared.len()));
+            let own = self.insert(after, &inputs, shared.len());
             let indices = [vec![prompt], shared, own].concat();
             for (index, own) in indices.iter().zip(thread).filter_map(|(index, (_, own))| Some((*index, own?))) {
                 self.predicting[first + own] = index as i64;
@@ -211,20 +219,27 @@ impl Packing {
     }
 
     /// The packed tokens of the last prompt with which a thread begins. One that predicts a sampled token keeps its own routing.
-    fn repeated_prompt(&self, thread: &[(u32, Option<usize>)]) -> Vec<usize> {
+    fn repeated_prompt(&self, thread: &[(u32, Option<usize>)], ids: &[u32]) -> Vec<usize> {
         let prompt =
             self.prompts.last().filter(|_| self.sharing != PrefixSharing::Prefixes).cloned().unwrap_or_default();
-        let pairs = prompt.zip(thread.windows(2));
-        pairs
-            .take_while(|(at, own)| self.ids[*at] == i64::from(own[0].0) && own[1].1.is_none())
-            .map(|(at, _)| at)
-            .collect()
+        let images = image_tokens(ids);
+        let is_repeated = |(index, at): &(usize, usize)| {
+            thread.get(index + 1).is_some_and(|(_, sampled)| sampled.is_none())
+                && self.ids[*at] == i64::from(ids[*index])
+                && self.images.get(at) == images.get(index)
+        };
+        prompt.enumerate().take_while(is_repeated).map(|(_, at)| at).collect()
     }
 
-    /// Inserts tokens after a packed token, along existing edges and then as a new branch; returns their indices.
-    fn insert(&mut self, mut after: Option<usize>, ids: impl Iterator<Item = u32>) -> Vec<usize> {
-        let (mut ids, mut indices) = (ids.peekable(), vec![]);
-        while let Some(&index) = ids.peek().and_then(|id| self.next.get(&(after, *id))) {
+    /// Inserts the tokens from index `start` on after a packed token, along existing edges and then as a new branch; returns their indices.
+    fn insert(&mut self, mut after: Option<usize>, ids: &[u32], start: usize) -> Vec<usize> {
+        let images = image_tokens(ids);
+        let mut ids = ids.iter().copied().enumerate().skip(start).peekable();
+        let mut indices = vec![];
+        while let Some((at, id)) = ids.peek()
+            && let Some(&index) = self.next.get(&(after, *id))
+            && self.images.get(&index) == images.get(at)
+        {
             ids.next();
             indices.push(*after.insert(index));
         }
@@ -234,7 +249,10 @@ impl Packing {
             branch.before.clone_from(&parent.before);
             branch.before.push(parent.tokens.start..after + 1);
         }
-        for (position, id) in (branch.position() as i64..).zip(ids) {
+        for (at, id) in ids {
+            let position = after
+                .map_or(0, |last| self.positions[last] + self.images.get(&last).map_or(1, |token| token.step() as i64));
+            self.images.extend(images.get(&at).map(|token| (self.ids.len(), *token)));
             if self.sharing == PrefixSharing::Prefixes {
                 self.next.insert((after, id), branch.tokens.end);
             }
@@ -254,12 +272,18 @@ impl Packing {
         let inputs = (&self.ids[..], self.positions);
         Packed {
             prompts: self.prompts,
+            images: self.images.into_iter().collect(),
             repeated: self.repeated,
             routing: self.routing,
             last: Tensor::from_slice(&self.last),
             ..Packed::new(inputs, self.branches, [&self.predicting, &self.targets])
         }
     }
+}
+
+/// The image tokens of a sequence, by index. One id alone does not tell two images apart.
+fn image_tokens(ids: &[u32]) -> BTreeMap<usize, ImageToken> {
+    SequenceImages::of(ids).tokens(0..ids.len()).collect()
 }
 
 #[cfg(test)]
@@ -334,6 +358,20 @@ mod tests {
         assert_eq!(Vec::<i64>::try_from(&packed.predicting)?, [1, 2, 4]);
         assert_eq!(Vec::<i64>::try_from(&packed.last)?, [3, 1, 4, 5]);
         Ok(())
+    }
+
+    #[test]
+    fn images_whose_first_ids_are_equal_share_no_token() {
+        let prompt = |columns| {
+            let span = rlhf_image::tokens::ImageSpan {
+                image: rlhf_image::ImageId::of(b""),
+                view: rlhf_image::tokens::View::Grid { columns },
+                tokens: 4,
+            };
+            [5].into_iter().chain(span.ids()).chain([6]).collect()
+        };
+        let packed = Packed::whole(&TokenBatch::unanswered([2, 4, 4].map(prompt).into()), PrefixSharing::Prefixes);
+        assert_eq!(packed.positions, [0, 1, 1, 1, 1, 3, 1, 1, 1, 1, 5]);
     }
 
     #[test]

@@ -186,8 +186,11 @@ impl Partition {
         let (predicting, targets): (Vec<_>, Vec<_>) = pairs.into_iter().unzip();
         let own = |all: &[i64]| Vec::from_iter(tokens.iter().map(|token| all[*token]));
         let inputs = (&own(&numbers(&all.ids))[..], own(&all.positions));
+        let images =
+            all.images.iter().filter_map(|(at, token)| Some((tokens.binary_search(at).ok()?, *token))).collect();
         let tokens = ContextParallel { group: group.clone(), width: self.width as i64 };
         Packed {
+            images,
             repeated,
             routing,
             shard: Some(TokenShard { tokens, is_filler }),

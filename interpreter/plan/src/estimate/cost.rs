@@ -1,6 +1,6 @@
 //! The time of a call in a layout: the passes of its slowest replica, with their communication and the host's work between them.
 
-use rlhf_graph::{Dtype, ModelId};
+use rlhf_graph::{Dtype, ModelId, NodeKind, Scope};
 
 use crate::estimate::cluster::{Basis, Cluster};
 use crate::estimate::collectives::ProcessGroup;
@@ -65,7 +65,7 @@ impl Costs<'_> {
             let budget = rows.budget(&self.workload, (work, model), &layout, pass_tokens);
             rows.passes(&layout, budget, Pace::of(work, &layout))
         };
-        match work {
+        let of_decoder = match work {
             Work::Generate(_) => {
                 let concurrent = layout.decode.unwrap_or(limits.decoding as usize);
                 let replicas = rows.sampling(layout.dp, concurrent);
@@ -88,6 +88,24 @@ impl Costs<'_> {
                 updates * (update + offloaded + cost.messages(&passes) + agreement)
             }
             Work::Reward(seconds) => seconds,
+        };
+        of_decoder + shape.passes.tower.map_or(0.0, |_| self.uncached_prompts(work, &layout) * cost.shard.tower())
+    }
+
+    /// The prompts of a call whose images a rank has to encode. It has those of the prompts that it has sampled, and a trained model
+    /// shares them with its reference.
+    fn uncached_prompts(&self, work: Work, layout: &Layout) -> f64 {
+        let graph = self.workload.graph;
+        let samples =
+            graph.order(Scope::Step).into_iter().any(|id| matches!(graph.dag.node(id).kind, NodeKind::Generate { .. }));
+        let elsewhere = 1.0 - (layout.tp * layout.pp) as f64 / self.cluster.ranks() as f64;
+        match work {
+            Work::Generate(batch) => batch.own(layout.dp).prompts,
+            Work::Score(batch, _) => elsewhere * batch.own(layout.batch_shards()).prompts,
+            Work::Train(batch, _, updates) => {
+                updates * batch.own(layout.batch_shards()).prompts * if samples { elsewhere } else { 1.0 }
+            }
+            Work::Reward(_) => 0.0,
         }
     }
 

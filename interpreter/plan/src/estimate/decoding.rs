@@ -68,6 +68,7 @@ impl Decoding {
         // On GPUs each halving of the rows has a CUDA graph with buffers of its own.
         let logits = product(&[rows as u64, shape.vocab.div_ceil(layout.tp as u64), 2, F32]);
         let buffers = memory::prefill(shape, prefill as u64, layout, width)
+            .max(memory::tower_pass(shape, width))
             .saturating_add(logits)
             .saturating_add(memory::gathered(workload, *model, layout));
         Some(Decoding {

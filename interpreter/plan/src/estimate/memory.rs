@@ -3,6 +3,8 @@
 //! Static: weights, gradients, master weights and Adam's moments of every copy on it. Dynamic: the largest call. The estimates
 //! are meant to be slightly high.
 
+use std::collections::BTreeSet;
+
 use rlhf_graph::{Base, Dtype, Forward, ForwardOutput, Lora, ModelId, ModelKind, Moments, NodeId, NodeKind};
 
 use crate::estimate::cluster::DeviceSpec;
@@ -223,7 +225,9 @@ pub(crate) fn activation_bytes(workload: &Workload, model: ModelId, work: Work, 
         PassKind::Training => limits.of_training(shape, layout, limits.training as usize),
     };
     let tokens = largest_pass(&batch, layout, budget).div_ceil(layout.cp as u64);
-    pass(shape, tokens, head, kind, layout, width).saturating_add(in_flight(workload, model, kind, layout))
+    pass(shape, tokens, head, kind, layout, width)
+        .max(tower_pass(shape, width))
+        .saturating_add(in_flight(workload, model, kind, layout))
 }
 
 /// Bytes that a GPU holds during a call for reductions over the vocabulary: its replica's hidden states, and in training also
@@ -302,6 +306,20 @@ pub(super) fn gathered(workload: &Workload, model: ModelId, layout: &Layout) -> 
     let shape = &workload.shapes[model.0 as usize];
     let is_sharded = layout.dp > 1 && workload.layout(model, layout).zero == 3;
     product(&[is_sharded.into(), element_size(workload.dtype(model)), share(shape.parameters(), shape, layout)])
+}
+
+/// Activations of a vision tower's largest pass, which ends before the decoder's begins.
+pub(super) fn tower_pass(shape: &ModelShape, width: u64) -> u64 {
+    shape.passes.tower.map_or(0, |tower| product(&[tower.activations, width]))
+}
+
+/// Bytes of the vision towers of these models on a device. Models of one checkpoint and dtype share theirs.
+pub(super) fn towers(workload: &Workload, models: impl Iterator<Item = ModelId>) -> u64 {
+    let distinct = BTreeSet::from_iter(models.filter_map(|id| {
+        let tower = workload.shapes[id.0 as usize].passes.tower?;
+        Some((workload.graph.head(id).checkpoint(), product(&[tower.parameters, element_size(workload.dtype(id))])))
+    }));
+    distinct.into_iter().map(|(_, bytes)| bytes).fold(0, u64::saturating_add)
 }
 
 /// Activations of a prefill pass over `tokens`.
@@ -537,6 +555,7 @@ mod tests {
             windowed_layers: 0,
             window: 0,
             latent: None,
+            tower: None,
         },
     };
 

@@ -56,6 +56,14 @@ impl Roofline<'_> {
         self.specified(op, pass) * correction.unwrap_or(1.0)
     }
 
+    /// Seconds of the vision tower for the images of a mean prompt. Every rank runs the whole tower.
+    pub fn tower(&self) -> f64 {
+        self.shape
+            .passes
+            .tower
+            .map_or(0.0, |tower| self.matmul(tower.products as f64 + tower.attention_products as f64 / ATTENTION, 0.0))
+    }
+
     /// Kernels of a layer's operation.
     pub fn kernels(&self, op: Op) -> f64 {
         let kind = usize::from(self.shape.experts > 0);

@@ -255,6 +255,7 @@ fn scalar(json: &Json, elem: Elem) -> Option<Scalar> {
         (Elem::IntList, _) => json.as_array()?.iter().all(Json::is_i64),
         (Elem::FloatList, _) => json.as_array()?.iter().all(Json::is_number),
         (Elem::Json, _) => true,
+        (Elem::Image | Elem::ImageList, _) => false,
     };
     fits.then(|| Scalar::Json(Arc::new(json.clone())))
 }

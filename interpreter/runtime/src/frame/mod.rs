@@ -1,6 +1,7 @@
 //! The values of one iteration or evaluation: what the calls of a program read and write.
 
 mod episode;
+mod images;
 mod pool;
 mod response_index;
 mod reward_info;

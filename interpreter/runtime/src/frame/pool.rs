@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, HashMap};
 use std::rc::Rc;
 
 use rlhf_graph::{Append, AxisId, DataId, Elem, ExprRef, Graph, Pool, PoolColumn, RolloutId, ValueId};
+use rlhf_image::{ImageId, reference};
 use rlhf_text::Conversation;
 use rlhf_text::row::Scalar;
+use serde_json::json;
 
 use super::{Episode, Frame, Response, ResponseInfo, Rollout};
 use crate::expr;
@@ -34,6 +36,32 @@ pub struct PooledResponse {
     pub info: ResponseInfo,
     pub held: Option<Rc<Response>>,
     pub chat: Conversation,
+}
+
+impl PoolRow {
+    /// The images of its cells, and of the responses that this rank holds.
+    pub fn images(&self) -> Vec<ImageId> {
+        let mut images = vec![];
+        for cell in self.cells.values().flatten() {
+            let text = match cell {
+                Scalar::Chat(chat) => json!(chat).to_string(),
+                Scalar::Json(json) => json.to_string(),
+                other => other.text().unwrap_or_default().into(),
+            };
+            images.extend(reference::images(&text));
+        }
+        for PooledResponse { held, chat, .. } in self.responses.values().flatten() {
+            let messages = held
+                .iter()
+                .flat_map(|own| &own.episode)
+                .flat_map(|episode| episode.request.iter().chain(&episode.messages));
+            for message in chat.messages.iter().chain(messages) {
+                images.extend(reference::images(&message.text()));
+            }
+            images.extend(held.iter().flat_map(|own| own.images()));
+        }
+        images
+    }
 }
 
 impl PoolRows {
@@ -185,7 +213,7 @@ fn empty_cell(elem: Elem) -> Scalar {
         Elem::Bool => Scalar::Bool(false),
         Elem::Text => Scalar::Text(Some("".into())),
         Elem::Chat => Scalar::Chat(Conversation::new(vec![])),
-        Elem::Json => Scalar::Json(Default::default()),
-        _ => Scalar::Json(serde_json::json!([]).into()),
+        Elem::Json | Elem::Image => Scalar::Json(Default::default()),
+        _ => Scalar::Json(json!([]).into()),
     }
 }

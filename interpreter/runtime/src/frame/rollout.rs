@@ -1,11 +1,13 @@
 //! A rollout: prompts with their responses. Every rank knows the lengths of all responses, and has the tokens of those it holds.
 
+use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::Range;
 use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 
 use rlhf_graph::{Elem, ExprRef, Graph, RolloutId};
+use rlhf_image::{ImageId, tokens};
 use rlhf_plan::micro_batch::Lengths;
 use rlhf_plan::partition::Slot;
 use rlhf_text::{Conversation, SplitTurn, Tokenizer, Tools};
@@ -13,6 +15,7 @@ use serde_json::{Value as Json, json};
 use tch::Tensor;
 
 use super::episode::{Episode, EpisodeEnd};
+use super::images;
 use crate::batch::{self, EnvTokens, TokenBatch};
 use crate::fault::{Fault, Result};
 use crate::model::RoutingRecords;
@@ -50,6 +53,9 @@ pub struct ResponseInfo {
     pub episode_words: usize,
     /// The length of its routing records; 0 where they are not read.
     pub routing_words: usize,
+    /// The packed lengths of the images in its prompt, and of those after it.
+    pub prompt_image_words: usize,
+    pub image_words: usize,
     /// Whether it ended by EOS or a stop string; an episode, by its environment.
     pub finished: bool,
     /// For an episode: whether a request failed, its number of turns, and its reward.
@@ -117,6 +123,20 @@ impl Response {
         batch::context(&self.prompt, &self.tokens[..position], &self.env_tokens[..replies])
     }
 
+    pub fn prompt_images(&self) -> BTreeSet<ImageId> {
+        tokens::images([&*self.prompt])
+    }
+
+    /// The images after the prompt: an environment's, or those in the later messages of a dataset's conversation.
+    pub fn later_images(&self) -> BTreeSet<ImageId> {
+        tokens::images(self.env_tokens.iter().map(|reply| &*reply.tokens).chain([&*self.tokens]))
+    }
+
+    /// The images that a pass over it reads.
+    pub fn images(&self) -> impl Iterator<Item = ImageId> + use<> {
+        self.prompt_images().into_iter().chain(self.later_images())
+    }
+
     /// The routing records of some of its tokens.
     pub fn routing_of(&self, tokens: &Range<usize>) -> RoutingRecords {
         let width = self.routing.len() / self.tokens.len().max(1);
@@ -168,6 +188,8 @@ impl ResponseInfo {
                 .map(|reply| reply.tokens.len() + usize::from(reply.thread > 0))
                 .sum(),
             routing_words: response.routing.len(),
+            prompt_image_words: images::packed_len(response.prompt_images())?,
+            image_words: images::packed_len(response.later_images())?,
             finished,
             ..ResponseInfo::default()
         };
@@ -316,7 +338,7 @@ impl Rollout {
     pub fn largest_token(&self) -> Option<u32> {
         let largest = |(_, own): (usize, &Response)| {
             let replies = own.env_tokens.iter().flat_map(|reply| &reply.tokens);
-            own.prompt.iter().chain(&own.tokens).chain(replies).max().copied()
+            tokens::text_ids(own.prompt.iter().chain(&own.tokens).chain(replies)).max()
         };
         self.own().filter_map(largest).max()
     }

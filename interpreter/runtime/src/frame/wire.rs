@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use rlhf_comm::Group;
 use rlhf_plan::partition::Slot;
-use tch::Tensor;
+use tch::{Kind, Tensor};
 
+use super::images;
 use super::rollout::{Response, ResponseInfo, Rollout};
 use crate::batch::EnvTokens;
 use crate::fault::Result;
@@ -15,6 +16,8 @@ use crate::value::{Routes, all_gather_items, pack_json, unpack_json};
 /// The parts of a response that a receiver needs. Each includes those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Contents {
+    /// The images that the tokens refer to.
+    Images,
     /// The tokens of the prompt and the response.
     Tokens,
     /// The MoE routing of the sampled tokens, for a forward call.
@@ -26,13 +29,14 @@ pub enum Contents {
 }
 
 impl Contents {
-    pub const ALL: [Contents; 4] = [Contents::Tokens, Contents::Routing, Contents::Logp, Contents::Episode];
+    pub const ALL: [Contents; 5] =
+        [Contents::Images, Contents::Tokens, Contents::Routing, Contents::Logp, Contents::Episode];
 }
 
 impl ResponseInfo {
-    const WORDS: usize = 6;
+    const WORDS: usize = 7;
 
-    /// i64 `[infos, 6]`, without identities.
+    /// i64 `[infos, 7]`, without identities.
     pub fn pack(infos: &[ResponseInfo]) -> Tensor {
         let pair = |high: usize, low: usize| ((high as u64) << 32 | low as u64) as i64;
         let words = infos.iter().flat_map(|info| {
@@ -47,6 +51,7 @@ impl ResponseInfo {
                 pair(info.episode_words, flags),
                 info.reward.to_bits() as i64,
                 pair(info.given, info.routing_words),
+                pair(info.prompt_image_words, info.image_words),
             ]
         });
         Tensor::from_slice(&words.collect::<Vec<_>>()).view([infos.len() as i64, Self::WORDS as i64])
@@ -55,10 +60,11 @@ impl ResponseInfo {
     /// Reads the output of [`ResponseInfo::pack`].
     pub fn unpack(words: &Tensor) -> Result<Vec<ResponseInfo>> {
         let pair = |word: i64| ((word as u64 >> 32) as usize, word as u32 as usize);
-        let info = |&[hash, prompt, lengths, episode, reward, routing]: &[i64; Self::WORDS]| {
+        let info = |&[hash, prompt, lengths, episode, reward, routing, images]: &[i64; Self::WORDS]| {
             let [(slot, prompt_tokens), (tokens, env_tokens), (episode_words, flags)] =
                 [prompt, lengths, episode].map(pair);
             let (given, routing_words) = pair(routing);
+            let (prompt_image_words, image_words) = pair(images);
             ResponseInfo {
                 id: 0,
                 slot: Slot(slot as u32),
@@ -69,6 +75,8 @@ impl ResponseInfo {
                 episode_words,
                 routing_words,
                 given,
+                prompt_image_words,
+                image_words,
                 finished: flags & 2 != 0,
                 has_failed: flags & 1 != 0,
                 has_metrics: flags & 4 != 0,
@@ -121,6 +129,7 @@ impl Rollout {
     /// repeats the previous one, its tokens, and a position and an id for each token of the environment. A negative id
     /// before a reply is its thread.
     pub fn pack(&self, responses: &[usize], part: Contents) -> Result<Tensor> {
+        let mut encoded = vec![];
         let mut ids = vec![];
         let mut routing = vec![];
         let mut logp = vec![];
@@ -128,6 +137,12 @@ impl Rollout {
         for (response, has_prompt) in self.with_prompts(responses) {
             let own = self.held(response)?;
             match part {
+                Contents::Images => {
+                    if has_prompt {
+                        images::pack(own.prompt_images(), &mut encoded)?;
+                    }
+                    images::pack(own.later_images(), &mut encoded)?;
+                }
                 Contents::Tokens => {
                     let prompt = own.prompt.iter().filter(|_| has_prompt);
                     ids.extend(prompt.chain(&own.tokens).map(|id| *id as i32));
@@ -142,6 +157,7 @@ impl Rollout {
             }
         }
         Ok(match part {
+            Contents::Images => Tensor::f_from_data_size(&encoded, &[encoded.len() as i64 / 8], Kind::Int64)?,
             Contents::Tokens => Tensor::f_from_slice(&ids)?,
             Contents::Routing => Tensor::f_from_slice::<i64>(&routing)?,
             Contents::Logp => Tensor::f_from_slice::<f32>(&logp)?,
@@ -155,6 +171,7 @@ impl Rollout {
             let info = &self.infos[response];
             match part {
                 Contents::Tokens => usize::from(has_prompt) * info.prompt_tokens + info.tokens + 2 * info.env_tokens,
+                Contents::Images => usize::from(has_prompt) * info.prompt_image_words + info.image_words,
                 Contents::Routing => info.routing_words,
                 Contents::Logp => info.tokens,
                 Contents::Episode => info.episode_words,
@@ -166,7 +183,11 @@ impl Rollout {
     /// Deserializes some responses from their first `parts`, as [`Rollout::pack`] gives them.
     pub fn unpack(&mut self, responses: &[usize], parts: &[Tensor]) -> Result<()> {
         let part = |contents: Contents| parts.get(contents as usize);
-        let mut ids = Vec::<i32>::try_from(&parts[0])?.into_iter().map(|id| id as u32);
+        let encoded = &parts[Contents::Images as usize];
+        if encoded.numel() > 0 {
+            images::unpack(&Vec::<u8>::try_from(encoded.f_view_dtype(Kind::Uint8)?)?);
+        }
+        let mut ids = Vec::<i32>::try_from(&parts[Contents::Tokens as usize])?.into_iter().map(|id| id as u32);
         let mut routing = &part(Contents::Routing).map_or(Ok(vec![]), Vec::<i64>::try_from)?[..];
         let mut logp = part(Contents::Logp).map_or(Ok(vec![]), Vec::<f32>::try_from)?.into_iter();
         let mut episodes = part(Contents::Episode).map_or(Ok(vec![]), unpack_json)?.into_iter();

@@ -21,6 +21,8 @@ use crate::value::{Data, Shapes, Value};
 
 /// Rows on which a `where` condition is evaluated at a time.
 const BLOCK: usize = 1024;
+/// Iterations for which an image in memory outlasts its rollout. Sampling may be two iterations ahead of a save.
+const IMAGE_ITERATIONS: usize = 3;
 
 /// A dataset of the step, the axis of its rows, and its `where`.
 pub(super) type Load = (DataId, AxisId, Option<ExprRef>);
@@ -77,6 +79,10 @@ impl<'a> Schedule<'a> {
                 self.position.pools.entry(data).or_default().extend(rows, pool);
             }
         }
+        let graph = self.setup.graph;
+        let staleness = graph.dag.order().map(|id| graph.staleness(graph.dag.node(id)).oldest).max().unwrap_or(0);
+        let pooled = self.position.pools.values().flat_map(|pool| pool.0.values());
+        rlhf_image::store::expire(staleness + IMAGE_ITERATIONS, || pooled.flat_map(|row| row.images()).collect());
     }
 
     /// A frame over some rows, with nothing computed yet.
@@ -249,10 +255,10 @@ impl<'a> Schedule<'a> {
         let all = self.setup.tables[data.0 as usize].rows();
         let batch = graph.most(axis).unwrap_or(1);
         let (mut taken, mut read) = (vec![], 0);
-        // Tokenizing is slow, so few rows beyond the batch are tried.
+        // Tokenizing and reading images are slow, so few rows beyond the batch are tried.
         let counts_tokens =
             expr::subexpressions(graph, filter).into_iter().any(|e| graph.expr(e).op == Op::OnText(TextOp::Tokens));
-        let block_rows = if counts_tokens { batch } else { BLOCK };
+        let block_rows = if counts_tokens || self.setup.tables[data.0 as usize].has_images() { batch } else { BLOCK };
         // The rest of this epoch and the next one show every row.
         for (epoch, first) in [(cursor / all, cursor % all), (cursor / all + 1, 0)] {
             for block in data::batch_rows(self.order(data), epoch as u64, all, all, 0)?[first..].chunks(block_rows) {

@@ -9,7 +9,7 @@ use rlhf_plan::layout::Mesh;
 use rlhf_plan::program::{CopyId, Instruction};
 use tch::{Device, Tensor};
 
-use super::loading::{model_dtype, model_rounding};
+use super::loading::{model_dtype, model_rounding, towers};
 use super::messages::{Messages, Topic};
 use super::rendezvous::Machines;
 use super::reshard::ReshardPlan;
@@ -50,11 +50,18 @@ pub struct WeightCopies<'a> {
 impl<'a> WeightCopies<'a> {
     /// Creates the process groups of every copy. Nothing is loaded yet.
     pub fn connect(setup: &'a Setup, world: &dyn World, machines: Machines) -> Result<Self> {
+        let towers = towers(setup);
         let parts = setup.program.copies.iter();
         let parts = parts.map(|copy| {
             let rounding = model_rounding(setup.job, copy.model);
             let f32_residual = setup.graph.model(origin(setup.graph, copy.model)).f32_residual;
-            Ok(ModelPart::of(world, &copy.mesh, setup.device)?.map(|part| ModelPart { rounding, f32_residual, ..part }))
+            let tower = Some(towers[copy.model.0 as usize].clone());
+            Ok(ModelPart::of(world, &copy.mesh, setup.device)?.map(|part| ModelPart {
+                rounding,
+                f32_residual,
+                tower,
+                ..part
+            }))
         });
         let parts = parts.collect::<rlhf_comm::Result<Vec<_>>>()?;
         let mut call_groups = BTreeMap::new();

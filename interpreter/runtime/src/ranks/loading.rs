@@ -1,6 +1,7 @@
 //! Loads this rank's shard of every copy of every model.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use rlhf_checkpoint::continuation::Continuation;
 use rlhf_graph::{self as graph, Base, Graph, Init, ModelId, ModelKind, NodeKind};
@@ -12,8 +13,8 @@ use super::copies::{LocalCopy, WeightCopies};
 use super::messages::Messages;
 use crate::events;
 use crate::fault::{Fault, Result};
-use crate::model::{self, AdamW, Checkpoint, Ema, HeadKind, Model, ModelPart, WeightInit};
-use crate::setup::{Setup, adapter, continuation, origin};
+use crate::model::{self, AdamW, Checkpoint, Ema, HeadKind, Model, ModelPart, TowerSource, VisionTower, WeightInit};
+use crate::setup::{Setup, adapter, continuation, origin, text_folder};
 
 /// A model's own dtype, else its origin's, else the run's.
 pub(super) fn model_dtype(job: &Job, id: ModelId) -> model::Dtype {
@@ -32,6 +33,21 @@ pub(super) fn model_rounding(job: &Job, id: ModelId) -> model::Rounding {
         graph::Rounding::Stochastic => model::Rounding::Stochastic { seed: job.seed },
         graph::Rounding::Nearest => model::Rounding::Nearest,
     }
+}
+
+/// The vision tower of each model. Models of one checkpoint and dtype share theirs.
+pub(super) fn towers(setup: &Setup) -> Vec<Arc<VisionTower>> {
+    let mut all: Vec<Arc<VisionTower>> = vec![];
+    for (id, checkpoint) in (0..).map(ModelId).zip(&setup.job.checkpoints) {
+        let source = TowerSource {
+            checkpoint: checkpoint.into(),
+            text_folder: text_folder(setup.job, id).into(),
+            dtype: model_dtype(setup.job, id),
+            device: setup.device,
+        };
+        all.push(all.iter().find(|tower| tower.source == source).cloned().unwrap_or_else(|| VisionTower::new(source)));
+    }
+    all
 }
 
 /// The directory of the PEFT adapter that a model's `lora:` continues.

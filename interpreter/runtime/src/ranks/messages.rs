@@ -15,10 +15,11 @@ use tch::{Device, Kind, Tensor};
 
 use crate::counts::{self, Payload};
 use crate::fault::{Fault, Result, guarded, unwind_if_lost};
+use crate::frame::Contents;
 use crate::value::{pack_json, unpack_json};
 
-/// Tensors of one parcel at most: those of a rollout.
-const MAX_TENSORS: usize = 7;
+/// Tensors of one parcel at most: a rollout's contents and infos, its weight sync and its seconds.
+const MAX_TENSORS: usize = Contents::ALL.len() + 3;
 
 /// Bytes of the header before every parcel.
 #[cfg(test)]

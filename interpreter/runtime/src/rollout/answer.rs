@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use rlhf_comm::Combine;
 use rlhf_graph::{ExprRef, Member, Node, NodeKind};
+use rlhf_image::tokens::{is_image, without_last_image};
 use rlhf_plan::partition::Slot;
 use rlhf_text::{EncodedExample, TextOrChatRef};
 use tch::Tensor;
@@ -51,7 +52,16 @@ pub fn answer(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
     for (r, mut answer) in own.into_iter().zip(answers) {
         let finished = answer.response.len() <= max;
         answer.response.truncate(max);
-        assistant.extend(answer.assistant.into_iter().take(max));
+        answer.response.truncate(without_last_image(&answer.response));
+        if answer.response.iter().any(|id| is_image(*id)) && !setup.graph.reads(call.rollout, Member::Assistant) {
+            let message = format!(
+                "the response of row {} has an image, whose tokens cannot be scored",
+                row_number(&call.rows(frame)?, r)
+            );
+            return Err(Fault::code(rlhf_image::INVALID, message)
+                .help("mask the loss with `.assistant`, or make those messages part of the prompt"));
+        }
+        assistant.extend(answer.assistant.into_iter().take(answer.response.len()));
         let response = Response {
             prompt: answer.prompt.into(),
             logp: vec![0.0; answer.response.len()],

@@ -145,7 +145,9 @@ fn with_prompts(
     let slots = Vec::from_iter(whole.infos.iter().map(|info| info.slot));
     let infos = ResponseInfo::all_gather((shapes.group(), shapes.place().1), &slots, infos)?;
     for (info, new) in prompted.infos.iter_mut().zip(infos) {
-        (info.prompt_hash, info.prompt_tokens) = (new.prompt_hash, new.prompt_tokens);
+        info.prompt_hash = new.prompt_hash;
+        info.prompt_tokens = new.prompt_tokens;
+        info.prompt_image_words = new.prompt_image_words;
     }
     Ok(prompted)
 }

@@ -24,7 +24,7 @@ pub struct OpenResponse {
     pub prompt: Option<u64>,
     #[serde(skip)]
     pub tokens: Vec<u32>,
-    /// The first tokens, which come from `prefix:`.
+    /// The first tokens, which come from `prefix:`. Since format 6.
     #[serde(default)]
     pub given: usize,
     #[serde(skip)]

@@ -29,6 +29,7 @@ pub fn infos(sampled: &[Option<ResponseInfo>], group: usize, slots: &[Slot]) -> 
                 slot: slots[all.len()],
                 prompt_hash: prompt.prompt_hash,
                 prompt_tokens: prompt.prompt_tokens,
+                prompt_image_words: prompt.prompt_image_words,
                 ..member.unwrap_or(like(all.len()))
             });
         }
@@ -49,7 +50,8 @@ pub fn responses(
         let prompt = &prompts[r * prompts.len() / slots.len()];
         let (tokens, is_held) = (1 + below(limit, r, 0), slot.holder(ranks) == place);
         let len = if is_held { tokens } else { 0 };
-        let pick = |position| prompt[below(prompt.len(), r, 1 + position as u32)];
+        let text = Vec::from_iter(rlhf_image::tokens::text_ids(&**prompt));
+        let pick = |position| text[below(text.len(), r, 1 + position as u32)];
         let ids = (0..len).map(pick).collect();
         let response = Response::sampled(prompt.clone(), (ids, vec![0.0; len]), None);
         infos.push(ResponseInfo { slot, tokens, ..ResponseInfo::of(&response, tokens < limit)? });

@@ -15,7 +15,10 @@ use crate::setup::{Setup, adapter};
 pub fn fingerprints(setup: &Setup) -> Result<BTreeMap<String, u32>> {
     let graph = setup.graph;
     let mut found = BTreeMap::new();
-    for mut id in (0..graph.models.len() as u32).map(ModelId).filter(|id| !setup.is_stored_whole(*id)) {
+    for mut id in (0..graph.models.len() as u32)
+        .map(ModelId)
+        .filter(|id| !setup.is_stored_whole(*id) || setup.config(*id).tower.is_ok())
+    {
         while let ModelKind::Frozen(origin) = graph.model(id).kind {
             id = origin;
         }

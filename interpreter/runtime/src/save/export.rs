@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use rlhf_checkpoint::composite::Saved;
 use rlhf_checkpoint::files;
+use rlhf_data::Table;
 use rlhf_graph::ModelId;
 use rlhf_text::{Padding, Tokenizer};
 use serde::Serialize;
@@ -27,6 +28,8 @@ pub struct SourceCheckpoint {
     tokens: Arc<Tokenizer>,
     /// The chat template that replaces the checkpoint's.
     template: Option<String>,
+    /// Whether the model has read images, so that it needs its tower with any head.
+    has_images: bool,
 }
 
 /// The files of one model's directory.
@@ -54,6 +57,7 @@ pub fn write_narrowed(dir: &Path, saved: &Path) -> Result<()> {
         text: saved.into(),
         tokens: Arc::new(Tokenizer::load(saved)?),
         template: None,
+        has_images: checkpoint.config.tower.is_ok(),
     };
     let export = Export::new(&checkpoint.config, Dtype::Bf16, source, 1)?;
     for file in 0..export.files.sizes().len() {
@@ -70,7 +74,7 @@ impl Export {
         let has_weights = [files::WEIGHTS, files::INDEX].iter().any(|file| source.dir.join(file).is_file());
         // transformers has no class for most composite models with a scalar head, and a random model has no other parts.
         let has_other_parts = whole.composite.is_some_and(|class| class.saved == Saved::Whole)
-            && whole.head == HeadKind::Language
+            && (whole.head == HeadKind::Language || source.has_images)
             && has_weights;
         let files = if has_other_parts {
             Checkpoint::open(&source.dir, None)?.weight_files(whole, dtype, writers)?
@@ -113,6 +117,8 @@ impl SourceCheckpoint {
             text: text_folder(setup.job, model).into(),
             tokens: setup.tokenizer(model).clone(),
             template: template(setup.job, model).cloned(),
+            has_images: setup.config(model).tower.is_ok()
+                && (setup.graph.declares_images() || setup.tables.iter().any(Table::has_images)),
         }
     }
 
@@ -120,6 +126,9 @@ impl SourceCheckpoint {
     fn copy_tokenizer(&self, dir: &Path) -> Result<()> {
         for name in files::untouched().filter(|name| self.template.is_none() || !name.starts_with("chat_template")) {
             copy(&self.text.join(name), &dir.join(name))?;
+        }
+        if !files::PROCESSOR.iter().any(|name| self.text.join(name).is_file()) {
+            files::PROCESSOR.iter().try_for_each(|name| copy(&self.dir.join(name), &dir.join(name)))?;
         }
         if let Some(template) = &self.template {
             return write_text(&dir.join("chat_template.jinja"), template);

@@ -41,7 +41,10 @@ pub fn describe(entries: &mut Entries, (whole, dtype): (&Config, Dtype), padding
     if whole.head == HeadKind::Language {
         return;
     }
-    let class = classification(whole.family);
+    let class = match whole.composite.filter(|_| entries.contains_key("vision_config")) {
+        Some(class) => class.architecture.replace("ConditionalGeneration", "SequenceClassification"),
+        None => classification(whole.family),
+    };
     entries.insert("architectures".into(), json!([class]));
     // transformers counts the labels here; without them it would make a head of two.
     entries.insert("id2label".into(), json!({ "0": "LABEL_0" }));

@@ -60,6 +60,9 @@ pub struct Sample<'a> {
     /// The extra data of external rewards, by their names.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub extra: BTreeMap<&'a str, &'a Map<String, Value>>,
+    /// Thumbnails of its first images as data URIs, by digest.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub thumbnails: BTreeMap<String, String>,
 }
 
 /// The thought and the answer of a response.

@@ -47,6 +47,9 @@ struct StoredResponse {
     given: usize,
     finished: bool,
     prompt: Arc<[u32]>,
+    /// References to the images in its tokens, which are stored with them. Since format 6, as is `given`.
+    #[serde(default)]
+    images: String,
     chat: ExactConversation,
     episode: Option<Episode>,
     /// Runs of equal ages, with their lengths.
@@ -79,6 +82,7 @@ pub fn vectors(setup: &Setup, data: DataId, pool: &PoolRows) -> Result<Vec<(Stri
                     given: info.given,
                     finished: info.finished,
                     prompt: own.prompt.clone(),
+                    images: own.images().map(rlhf_image::reference::of).collect(),
                     chat: chat.exact(),
                     episode: own.episode.clone(),
                     ages: own.ages.chunk_by(PartialEq::eq).map(|run| (run[0], run.len())).collect(),

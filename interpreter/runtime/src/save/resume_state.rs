@@ -25,7 +25,7 @@ use crate::setup::step_load;
 use crate::value::{Data, Value};
 
 /// Changes when an older reader would go wrong.
-const FORMAT_VERSION: u32 = 5;
+const FORMAT_VERSION: u32 = 6;
 
 /// The contents of `state.json`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

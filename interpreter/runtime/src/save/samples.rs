@@ -1,18 +1,27 @@
 //! The responses of an iteration that `samples.jsonl` keeps.
 
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap};
+
 use rlhf_graph::{Member, NodeKind, Scope};
+use rlhf_image::{ImageId, data_uri, reference, tokens};
 use rlhf_plan::needs;
 
 use super::logs::{EpisodeRecord, ResponseParts, Sample, json_line};
 use crate::fault::Result;
-use crate::frame::{Frame, LOGGED_SAMPLES, prompt_json};
+use crate::frame::{Frame, LOGGED_SAMPLES, Response, prompt_json};
 use crate::setup::Setup;
 use crate::value::{Value, gather_json};
+
+/// Images of a sample that get a thumbnail.
+const MAX_THUMBNAILS: usize = 4;
 
 /// The lines of the first responses of every rollout that the step sampled, on the first rank of the section. Their holders make
 /// them. Collective.
 pub fn sample_lines(setup: &Setup, frame: &Frame) -> Result<Vec<String>> {
-    let (graph, mut lines) = (setup.graph, vec![]);
+    let graph = setup.graph;
+    let mut lines = vec![];
+    let mut thumbnails = Thumbnails::default();
     for (call, id) in graph.order(Scope::Step).into_iter().enumerate() {
         let node = graph.dag.node(id);
         let NodeKind::Generate { prompt, rollout, .. } = &node.kind else {
@@ -56,8 +65,9 @@ pub fn sample_lines(setup: &Setup, frame: &Frame) -> Result<Vec<String>> {
                     end: episode.end,
                 }),
                 extra: frame.reward_extras(*rollout, r),
+                thumbnails: thumbnails.of(own)?,
             })?;
-            lines.push(((call, r), line));
+            lines.push(((call, r), reference::shown(&line).into_owned()));
         }
     }
     if let Some(section) = frame.env.shapes.ranks() {
@@ -65,4 +75,21 @@ pub fn sample_lines(setup: &Setup, frame: &Frame) -> Result<Vec<String>> {
         lines.sort_unstable();
     }
     Ok(lines.into_iter().map(|(_, line)| line).collect())
+}
+
+/// The thumbnails made so far.
+#[derive(Default)]
+struct Thumbnails(HashMap<ImageId, String>);
+
+impl Thumbnails {
+    fn of(&mut self, response: &Response) -> Result<BTreeMap<String, String>> {
+        let replies = response.env_tokens.iter().flat_map(|reply| tokens::images([&*reply.tokens]));
+        let thumbnail = |image: ImageId| {
+            if let Entry::Vacant(entry) = self.0.entry(image) {
+                entry.insert(data_uri::thumbnail(image)?);
+            }
+            Ok((image.to_string(), self.0[&image].clone()))
+        };
+        response.prompt_images().into_iter().chain(replies).take(MAX_THUMBNAILS).map(thumbnail).collect()
+    }
 }

@@ -14,6 +14,7 @@ use rlhf_checkpoint::continuation::Continuation;
 use rlhf_checkpoint::files;
 use rlhf_data::Table;
 use rlhf_graph::{Graph, Init, ModelId, ModelKind, NodeId, NodeKind, RolloutId, Schedule, Scope};
+use rlhf_image::ImageLayout;
 use rlhf_plan::job::Job;
 use rlhf_plan::layout::Layout;
 use rlhf_plan::program::{CopyId, RankProgram};
@@ -230,14 +231,22 @@ fn tokenizers(job: &Job, configs: &[Config], time: Option<i64>) -> Result<Vec<Ar
     for (id, model) in (0..).map(ModelId).zip(&job.graph.models) {
         let dir = text_folder(job, id);
         let source = template(job, id);
-        if let Entry::Vacant(entry) = loaded.entry((dir, source)) {
+        let image_tokens = job.graph.image_tokens(id);
+        let key = (dir, source, image_tokens);
+        if let Entry::Vacant(entry) = loaded.entry(key) {
             let options = TemplateOptions { time, source: source.cloned() };
             let tokens = Tokenizer::load_with(dir, options).map_err(|d| Fault::from(d).at(model.span))?;
+            let index = id.0 as usize;
+            let tokens = tokens.with_images(ImageLayout::load(
+                &configs[index],
+                &[dir, Path::new(&job.checkpoints[index])],
+                image_tokens,
+            ));
             // Models may share a tokenizer.
             let positions = configs.iter().map(|config| config.positions).max();
             entry.insert(Arc::new(tokens.with_context_length(positions.unwrap_or(0))));
         }
-        all.push(loaded[&(dir, source)].clone());
+        all.push(loaded[&key].clone());
     }
     Ok(all)
 }

@@ -132,7 +132,9 @@ impl Value {
             Elem::Bool => Data::Bool(tensor()?.f_to_kind(Kind::Bool)?),
             Elem::Text => Data::Text(texts),
             Elem::Chat => Data::Chat(chats),
-            Elem::TextList | Elem::IntList | Elem::FloatList | Elem::Json => Data::Json(jsons),
+            Elem::TextList | Elem::IntList | Elem::FloatList | Elem::Json | Elem::Image | Elem::ImageList => {
+                Data::Json(jsons)
+            }
         };
         Ok(Value { axes, data })
     }

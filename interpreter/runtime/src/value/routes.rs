@@ -5,6 +5,7 @@
 use std::ops::Range;
 
 use rlhf_comm::Group;
+use rlhf_image::reference;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tch::{Device, Tensor};
@@ -203,12 +204,10 @@ pub fn gather_json<T: Clone + Serialize + DeserializeOwned>(
     Ok(all.into_iter().flat_map(|(_, values)| values).collect())
 }
 
-/// Serializes values as JSON, eight bytes to an i64. Such tensors can be concatenated.
+/// Serializes values as JSON, eight bytes to an i64, with the images that they refer to. Such tensors can be concatenated.
 pub fn pack_json<T: Serialize>(values: &[T]) -> Result<Tensor> {
-    let mut bytes = vec![];
-    for value in values {
-        serde_json::to_writer(&mut bytes, value).map_err(|e| Fault::new(e.to_string()))?;
-    }
+    let text: serde_json::Result<String> = values.iter().map(serde_json::to_string).collect();
+    let mut bytes = reference::with_bytes(&text.map_err(|e| Fault::new(e.to_string()))?)?.into_owned().into_bytes();
     bytes.resize(bytes.len().next_multiple_of(8), b' ');
     let words = bytes.as_chunks().0.iter().copied().map(i64::from_le_bytes);
     Ok(Tensor::f_from_slice(&words.collect::<Vec<_>>())?)
@@ -217,6 +216,7 @@ pub fn pack_json<T: Serialize>(values: &[T]) -> Result<Tensor> {
 /// Reads the output of [`pack_json`].
 pub fn unpack_json<T: DeserializeOwned>(words: &Tensor) -> Result<Vec<T>> {
     let bytes: Vec<u8> = Vec::<i64>::try_from(words)?.into_iter().flat_map(i64::to_le_bytes).collect();
-    let values = serde_json::Deserializer::from_slice(&bytes).into_iter();
+    let text = reference::without_bytes(std::str::from_utf8(&bytes).map_err(|e| Fault::new(e.to_string()))?);
+    let values = serde_json::Deserializer::from_str(&text).into_iter();
     values.map(|value| value.map_err(|e| Fault::new(e.to_string()))).collect()
 }

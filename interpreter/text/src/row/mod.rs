@@ -225,7 +225,9 @@ impl RowExpr {
         loop {
             let operand = match node.kind {
                 Kind::Op(Op::OnText(System)) => 1,
-                Kind::Op(Op::OnText(Trim | Lower | Upper | Text | Join | Opening | RemovePrefix | Options)) => 0,
+                Kind::Op(Op::OnText(
+                    Trim | Lower | Upper | Text | Join | Opening | RemovePrefix | Options | Images,
+                )) => 0,
                 _ => return Some(node.column()?.0),
             };
             node = &self.nodes[node.args[operand]];

@@ -11,7 +11,7 @@ use rlhf_graph::{Binary, Elem, TextOp, Unary};
 use serde_json::Value as Json;
 
 use crate::numbers::{last_number, parse_number};
-use crate::{Conversation, Message, as_text, prefix};
+use crate::{Conversation, Message, as_text, images, prefix};
 
 /// One element of a value.
 #[derive(Clone, Debug, PartialEq)]
@@ -24,7 +24,7 @@ pub enum Scalar {
     Text(Option<Arc<str>>),
     /// A conversation.
     Chat(Conversation),
-    /// A list or a `json` value; null is none.
+    /// A list, a `json` value, or the reference to an image; null is none.
     Json(Arc<Json>),
 }
 
@@ -110,9 +110,10 @@ pub fn text_op(op: TextOp, (x, elem): (&Scalar, Elem), y: Option<&Scalar>, regex
             Chat(rest.with([&[system], &rest.messages[..]].concat()))
         }
         (TextOp::Reply, Chat(x), _) => Chat(x.followed_by(&y?.chat().messages)),
+        (TextOp::Images, _, Some(Scalar::Json(all))) => Chat(images::insert(&x.chat(), all)),
         (TextOp::Options, ..) => Chat(x.chat().with_options(b.unwrap_or_default())),
         (TextOp::Text | TextOp::Join | TextOp::Opening | TextOp::Reply | TextOp::Tokens, ..)
-        | (TextOp::CommonPrefix | TextOp::RemovePrefix, ..) => return None,
+        | (TextOp::CommonPrefix | TextOp::RemovePrefix | TextOp::Images, ..) => return None,
     })
 }
 

@@ -212,6 +212,10 @@ impl Tokenizer {
     /// tokenized, which is longer than any response may be.
     pub(crate) fn encode_after(&self, before: &str, text: &str) -> Result<TokenSpans> {
         let text = self.bounded_text(text);
+        crate::images::check_places(text)?;
+        if rlhf_image::reference::has_images(text) {
+            return self.encode_with_images(text);
+        }
         if !self.text_start.is_context_free {
             let first = self.encode(before, false)?;
             if let Some(pieces) = self.rest(&first, before.len(), &format!("{before}{text}"))? {

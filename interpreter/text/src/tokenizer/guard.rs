@@ -124,6 +124,7 @@ fn missing(text: &str) -> Box<Diagnostic> {
 }
 
 fn quoted(text: &str) -> String {
+    let text = rlhf_image::reference::shown(text);
     let shown = String::from_iter(text.chars().take(QUOTED));
     format!("{shown:?}{}", if shown.len() < text.len() { "…" } else { "" })
 }

@@ -117,7 +117,9 @@ impl Class {
             ("GPTNeoXTokenizer", _) | ("", "gpt_neox") => TokenizerClass::GptNeoX,
             ("Qwen2Tokenizer" | "Qwen3_5Tokenizer", _)
             | ("", "qwen3_5" | "qwen3_5_text" | "qwen3_5_moe" | "qwen3_5_moe_text")
-            | ("", "qwen2" | "qwen3" | "qwen3_moe" | "qwen2_5_vl" | "qwen3_vl") => TokenizerClass::Qwen2,
+            | ("", "qwen2" | "qwen3" | "qwen3_moe" | "qwen2_5_vl" | "qwen3_vl" | "qwen3_vl_moe") => {
+                TokenizerClass::Qwen2
+            }
             ("", "llama" | "mistral" | "mixtral" | "phi3") if four => TokenizerClass::Llama,
             _ => TokenizerClass::Plain,
         };

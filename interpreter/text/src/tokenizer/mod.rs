@@ -4,6 +4,7 @@ mod dropped_fields;
 pub(crate) mod eos;
 mod example;
 mod guard;
+mod images;
 mod length;
 mod loading;
 mod padding;
@@ -20,6 +21,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use rlhf_base::{Result, failure};
 use rlhf_graph::diag::Diagnostic;
+use rlhf_image::{ImageLayout, reference};
 use serde_json::{Map, Value as Json};
 
 use crate::split::channels::ChannelTokens;
@@ -63,6 +65,8 @@ pub struct Tokenizer {
     rendered_roles: RwLock<HashSet<guard::RolePosition>>,
     /// The context length of the model.
     positions: usize,
+    /// The model's rule for images, or the error for any image.
+    images: Result<ImageLayout>,
 }
 
 /// The end of a rendered conversation.
@@ -97,7 +101,7 @@ impl Tokenizer {
         let TokenizerFiles { tokenizer, special, config } = loading::read(dir)?;
         let listed = eos_ids(dir)?;
         let source = match options.source {
-            Some(text) => Some(template::Source { text, with_tools: None }),
+            Some(text) => Some(template::Source { text, with_tools: None, with_images: None }),
             None => template::source(dir, &config)?,
         };
         let time = options.time.unwrap_or_else(crate::local_time);
@@ -122,6 +126,7 @@ impl Tokenizer {
             rendered_roles: RwLock::default(),
             listed,
             positions: length::POSITIONS,
+            images: Err(failure("the model's config.json cannot be read, and images need it")),
         };
         let stops = [&tokens.listed[..], own.as_slice()].concat();
         tokens.turn_format = TurnFormat::of(&tokens, &stops);
@@ -145,6 +150,10 @@ impl Tokenizer {
     pub fn encode(&self, text: &str, special: bool) -> Result<Vec<u32>> {
         rlhf_base::progress::advance();
         self.check_length(text)?;
+        crate::images::check_places(text)?;
+        if reference::has_images(text) {
+            return Ok(self.encode_with_images(text)?.0);
+        }
         let encoding =
             self.backend.encode_fast(text, special).map_err(|e| failure(format!("the tokenizer failed: {e}")))?;
         Ok(encoding.get_ids().to_vec())
@@ -232,7 +241,8 @@ impl Tokenizer {
             let help = "use an instruction-tuned checkpoint, give the model a `template:`, or pass the text itself as the prompt";
             return Err(Box::new(Diagnostic::bare("D310", message).help(help)));
         };
-        template.render(chat, turn)
+        let has_images = chat.messages.iter().any(|message| reference::has_images(&message.text()));
+        template.render(chat, turn, has_images.then(|| self.images.clone()).transpose()?)
     }
 
     /// The chat template's source.

@@ -59,9 +59,9 @@ impl Tokenizer {
     fn render_reply(&self, history: &Conversation, messages: &[Message], turn: Turn) -> Result<Bridge> {
         let render = |earlier: &[Message], answer: Message| -> Result<_> {
             let chat = history.with([earlier, &[answer], messages].concat());
-            let bridge = self
-                .bridge(&chat, earlier.len(), turn)
-                .map_err(|d| if self.has_template() { no_reply(&d.message) } else { d })?;
+            let bridge = self.bridge(&chat, earlier.len(), turn).map_err(|d| {
+                if self.has_template() && !rlhf_image::is_image_error(&d) { no_reply(&d.message) } else { d }
+            })?;
             Ok((bridge.ok_or_else(|| no_reply("it drops earlier answers"))?, chat))
         };
         // A prompt may have begun the answer.

@@ -9,10 +9,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use minijinja::value::Value;
 use minijinja::{Environment, Error, ErrorKind};
 use rlhf_base::{Result, failure};
+use rlhf_image::ImageLayout;
 use serde_json::{Map, Value as Json, json};
 
 use super::Turn;
 use super::eos::CONTINUATION;
+use super::images::render_as_parts;
 use super::template_message::{MessageForms, simplified};
 use crate::jinja;
 use crate::{Conversation, Message};
@@ -24,6 +26,8 @@ const BLOCK_END: char = '\u{fdd1}';
 /// Names of the default template and of the one for conversations with tools.
 const CHAT: &str = "chat";
 const TOOLS: &str = "tool_use";
+/// Name of the processor's template.
+const IMAGES: &str = "images";
 
 /// Bytes that a template may output in addition to the conversation's content.
 const MAX_OWN_TEXT: usize = 1 << 20;
@@ -61,6 +65,8 @@ pub(super) struct Source {
     pub text: String,
     /// The `tool_use` template, if there is one.
     pub with_tools: Option<String>,
+    /// The processor's template, if it differs from the tokenizer's.
+    pub with_images: Option<String>,
 }
 
 /// Finds the templates as `AutoTokenizer` does: in `chat_template.jinja` and `additional_chat_templates/`, else in the tokenizer's
@@ -69,19 +75,23 @@ pub(super) fn source(dir: &Path, config: &Map<String, Json>) -> Result<Option<So
     let written = |name: &str| super::read_text(&dir.join(name));
     if let Some(text) = written("chat_template.jinja")? {
         let with_tools = written("additional_chat_templates/tool_use.jinja")?;
-        return Ok(Some(Source { text, with_tools }));
+        return Ok(Some(Source { text, with_tools, with_images: None }));
     }
     let separate = super::object(&dir.join("chat_template.json"))?;
     // Only the processors of multimodal models read the second file.
     let entry = [config, &separate].into_iter().find_map(|c| c.get("chat_template"));
+    let of_processor = separate.get("chat_template").filter(|own| Some(*own) != entry);
+    let with_images = of_processor.and_then(Json::as_str).map(String::from);
     Ok(match entry {
-        Some(Json::String(text)) => Some(Source { text: text.clone(), with_tools: None }),
+        Some(Json::String(text)) => Some(Source { text: text.clone(), with_tools: None, with_images }),
         Some(Json::Array(named)) => {
             let text = |json: &Json| json["template"].as_str().map(String::from);
             let find = |name: &str| named.iter().find(|t| t["name"] == name);
-            find("default")
-                .and_then(text)
-                .map(|default| Source { text: default, with_tools: find("tool_use").and_then(text) })
+            find("default").and_then(text).map(|default| Source {
+                text: default,
+                with_tools: find("tool_use").and_then(text),
+                with_images,
+            })
         }
         _ => None,
     })
@@ -95,7 +105,8 @@ impl Template {
             environment.add_global(name.clone(), jinja::data(token));
         }
         let bad = |e: Error| failure(format!("the chat template does not parse: {}", line(&e)));
-        let texts = [(CHAT, Some(&source.text)), (TOOLS, source.with_tools.as_ref())];
+        let texts =
+            [(CHAT, Some(&source.text)), (TOOLS, source.with_tools.as_ref()), (IMAGES, source.with_images.as_ref())];
         for (name, text) in texts {
             let text = text.map(|text| jinja::rewritten(&with_blocks(text)));
             let added = text.map(|text| environment.add_template_owned(name, text));
@@ -113,16 +124,26 @@ impl Template {
         &self.text
     }
 
-    pub(super) fn render(&self, conversation: &Conversation, turn: Turn) -> Result<Rendered> {
+    /// `images` is the model's layout, if the conversation has images. A template for text alone gets their references as text.
+    pub(super) fn render(
+        &self,
+        conversation: &Conversation,
+        turn: Turn,
+        images: Option<ImageLayout>,
+    ) -> Result<Rendered> {
         if turn == Turn::Continued {
-            return self.render_continued(conversation);
+            return self.render_continued(conversation, images);
         }
         let messages = &conversation.messages;
         let forms = self.forms.get_or_init(|| {
-            MessageForms::probe(|messages| self.write(&Conversation::new([]), messages, Turn::Open).ok())
+            MessageForms::probe(|messages| self.write(CHAT, &Conversation::new([]), messages, Turn::Open).ok())
         });
         let write = |messages: &[Message]| {
-            self.write(conversation, messages.iter().map(|message| forms.convert(message)).collect(), turn)
+            let messages = Vec::from_iter(messages.iter().map(|message| forms.convert(message)));
+            let as_parts = images.and_then(|layout| {
+                render_as_parts(&messages, &layout, |messages| self.write(IMAGES, conversation, messages, turn).ok())
+            });
+            as_parts.map_or_else(|| self.write(CHAT, conversation, messages, turn), Ok)
         };
         let written = write(messages).or_else(|refused| {
             let plain = Vec::from_iter(messages.iter().map(simplified));
@@ -132,9 +153,9 @@ impl Template {
         Ok(Rendered::of(written.map_err(refused)?))
     }
 
-    fn render_continued(&self, conversation: &Conversation) -> Result<Rendered> {
+    fn render_continued(&self, conversation: &Conversation, images: Option<ImageLayout>) -> Result<Rendered> {
         let marked = conversation.with(conversation.messages.clone()).extended(&format!("{CONTINUATION} "));
-        let whole = self.render(&marked, Turn::Closed)?.text;
+        let whole = self.render(&marked, Turn::Closed, images)?.text;
         let Some((begun, after)) = whole.rsplit_once(CONTINUATION) else {
             return Err(failure("the chat template drops the assistant message with which the prompt ends"));
         };
@@ -143,9 +164,10 @@ impl Template {
         Ok(Rendered { text: text.into(), generated: vec![] })
     }
 
-    /// Runs the template on the converted `messages` of a conversation.
+    /// Runs a template on the converted `messages` of a conversation: that for tools, or the `preferred` one, or else the default.
     fn write(
         &self,
+        preferred: &str,
         conversation: &Conversation,
         messages: Vec<Json>,
         turn: Turn,
@@ -157,11 +179,8 @@ impl Template {
         variables.insert("messages", jinja::of_json(messages.into()));
         variables.insert("add_generation_prompt", Value::from(turn == Turn::Open));
         let with_tools = variables.get("tools").is_some_and(|tools| !tools.is_none());
-        let own = with_tools.then(|| self.environment.get_template(TOOLS).ok());
-        let template = match own.flatten() {
-            Some(template) => template,
-            None => self.environment.get_template(CHAT)?,
-        };
+        let own = self.environment.get_template(if with_tools { TOOLS } else { preferred });
+        let template = own.or_else(|_| self.environment.get_template(CHAT))?;
         let excessive = || Error::new(ErrorKind::OutOfFuel, "it takes too many steps or produces too much text");
         let given = || json!([conversation, Vec::from_iter(conversation.variables())]).to_string().len();
         let failing_size = self.failing_size.load(Ordering::Relaxed);

@@ -13,7 +13,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from failures import OUTAGES, InterfaceError, cause_of
-from observations import Transcript, plain
+from images import IMAGE_START
+from observations import Transcript, as_text, plain, with_images
 from tool_schema import of_function
 from user_code import attribute, import_code
 
@@ -21,7 +22,7 @@ Json = dict[str, Any]
 
 # A URL or a host as a tool's argument. If it is unreachable, that is the model's mistake and no outage.
 ADDRESS = re.compile(r"\w+://\S+|(localhost|[\w-]+(\.[\w-]+)*\.[a-z]{2,}|\d+(\.\d+){3})(:\d+)?(/\S*)?")
-MEDIA = ("image", "image_url", "video", "audio")
+MEDIA = ("video", "audio")
 MAX_LIST_DEPTH = 64
 MAX_LIST_CHARS = 8 << 20
 
@@ -82,7 +83,7 @@ class Adapter:
         for call in calls:
             result = self.call(**call)
             found.observations.append(result_text(result, call["name"]))
-            found.lists.append(as_json(result) if isinstance(result, list) else None)
+            found.lists.append(as_json(result) if isinstance(result, list) and IMAGE_START not in found.observations[-1] else None)
         return found
 
     def final_reward(self) -> float:
@@ -150,7 +151,7 @@ class GymAdapter(ToolAdapter):
         found = awaited(self.instance.step(text))
         if found is None:
             return StepResult([], done=True)
-        if isinstance(found, str):
+        if isinstance(found := with_images(found) or found, str):
             return StepResult([found])
         self.has_rewarded = True
         return step_result(found, self.transcript)
@@ -227,10 +228,14 @@ def result_text(result: Any, tool: str) -> str:
     """A tool's result for the model. As in TRL, a list of content parts stands for their texts."""
     parts = result if isinstance(result, list) and all(isinstance(part, dict) for part in result) else []
     if media := next((kind for part in parts for kind in MEDIA if part.keys() == {"type", kind} and part["type"] == kind), None):
-        raise InterfaceError(f"`{tool}` returned a content part of the type `{media}`; only text is supported")
+        raise InterfaceError(f"`{tool}` returned a content part of the type `{media}`; only text and images are supported")
     if parts and all(part.keys() == {"type", "text"} and part["type"] == "text" for part in parts):
         return "".join(str(part["text"]) for part in parts)
-    return str(result)
+    if shown := with_images(result):
+        return shown
+    text = str(result)
+    # Pillow's classes name themselves in the text of whatever holds an image.
+    return as_text(plain(result)) if "<PIL." in text else text
 
 
 def as_json(result: list[Any]) -> Any:

@@ -1,6 +1,7 @@
 """The JSON of OpenAI's chat completions API: requests are validated and normalised, and answers are written."""
 
 import contextlib
+import itertools
 import json
 import sys
 import time
@@ -8,6 +9,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from adapters import Json
+from images import image_text
 from request_fields import MAX_NAME, REASONING, ignored_fields
 
 ROLES = {"system": "system", "developer": "system", "user": "user", "assistant": "assistant", "tool": "tool"}
@@ -95,8 +97,7 @@ def read_message(message: Any, path: str, called: dict[str, str]) -> Json:
     require(role in ROLES, f"{path}.role", "one of " + ", ".join(ROLES))
     content = field(message, f"{path}.content", str | list, "" if role == "assistant" else ...)
     if isinstance(content, list):
-        require(all(field(part, f"{path}.content[].type", str) == "text" for part in content), f"{path}.content", "text parts only")
-        content = "\n".join(field(part, f"{path}.content[].text", str) for part in content)
+        content = read_parts(content, f"{path}.content", ("text",))
     found: Json = {"role": ROLES[role], "content": content}
     for at, call in enumerate(field(message, f"{path}.tool_calls", list, [])):
         own = f"{path}.tool_calls[{at}]"
@@ -114,6 +115,19 @@ def read_message(message: Any, path: str, called: dict[str, str]) -> Json:
     elif name := field(message, f"{path}.name", str, None):
         found["name"] = name
     return found
+
+
+def read_parts(parts: list[Any], path: str, text_types: tuple[str, ...]) -> str:
+    """Content parts as one text. A line break separates adjacent texts."""
+    pieces: list[str | None] = []
+    for is_text, group in itertools.groupby(parts, lambda part: field(part, f"{path}[].type", str) in text_types):
+        run = list(group)
+        try:
+            pieces += ["\n".join(field(part, f"{path}[].text", str) for part in run)] if is_text else map(image_text, run)
+        except ValueError:
+            pieces.append(None)
+    require(None not in pieces, path, "text parts, and images as data URIs")
+    return "".join(filter(None, pieces))
 
 
 def write_completion(body: Json, request: Json, answer: Json, turn: int) -> Json:

@@ -12,6 +12,7 @@ from typing import Any, NoReturn
 from adapters import Adapter, Json, StepResult, adapter_for
 from agent import AgentAdapter
 from failures import check_signals, failure, received_signals, survive_job_signals
+from images import as_data_uri, as_pillow_image, load_with_images, truncated
 from openenv_client import OpenEnvAdapter
 from seeding import seed_generators
 from trl_environment import ScoredAdapter, ScoredSource, load_environment
@@ -54,7 +55,8 @@ def work(channel: socket.socket, target: Json, source: Any) -> NoReturn:
         if adapter.closes:
             signal.signal(signal.SIGHUP, stop)
         send(channel, {"ready": True, "closes": adapter.closes})
-        for request in map(json.loads, channel.makefile("rb")):
+        for line in channel.makefile("rb"):
+            request = load_with_images(line, as_data_uri if target["is_agent"] or target["url"] else as_pillow_image)
             if request["do"] == "hold":
                 adapter.hold()
                 continue
@@ -98,4 +100,5 @@ def answer(adapter: Adapter, request: Json) -> Json:
         found = adapter.score(request)
     else:
         found = StepResult([], adapter.final_reward())
-    return dataclasses.asdict(found) | {"observations": [text[:MAX_CHARS] for text in found.observations], "warnings": warnings}
+    observations = [truncated(text, MAX_CHARS) for text in found.observations]
+    return dataclasses.asdict(found) | {"observations": observations, "warnings": warnings}

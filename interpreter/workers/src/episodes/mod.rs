@@ -15,6 +15,7 @@ use rlhf_base::Result;
 use rlhf_base::progress::{PULSE, advance, is_given_up, is_stopping};
 use rlhf_graph::Reward;
 use rlhf_graph::diag::Diagnostic;
+use rlhf_image::{reference, store};
 use rlhf_text::tool_calls::ToolCall;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value as Json, json};
@@ -100,6 +101,8 @@ pub struct Environment {
     paused: BTreeMap<usize, Instant>,
     /// The latest successful episode, replayed as a probe.
     probe: Option<Arc<EpisodeLog>>,
+    /// Keeps the images of the probe's requests from expiring.
+    probe_images: Vec<store::Image>,
     outage: Outage,
     counts: FailureCounts,
     admission: Admission,
@@ -121,6 +124,7 @@ impl Environment {
             in_flight: BTreeSet::new(),
             paused: BTreeMap::new(),
             probe: None,
+            probe_images: vec![],
             outage: outage(declared),
             counts: FailureCounts::default(),
             admission: Admission::default(),
@@ -172,6 +176,8 @@ impl Environment {
     pub fn release(&mut self, episode: usize) {
         let left = self.slot(Some(episode)).and_then(|slot| self.slots[slot].take());
         if let Some(slot) = left.filter(|slot| !slot.has_failed && slot.played.len() > 1) {
+            let requests = String::from_iter(slot.played.iter().map(|(request, _)| request.to_string()));
+            self.probe_images = reference::images(&requests).flat_map(store::get).collect();
             self.probe = Some(Arc::new(slot.played));
         }
     }
@@ -187,6 +193,9 @@ impl Environment {
                 self.send(slot);
             }
             self.admit();
+            if let Some(why) = self.supervisor.lost_image.take() {
+                return Err(Diagnostic::error(rlhf_image::INVALID, self.declared.span, why).into());
+            }
             if !self.paused.is_empty() || !self.in_flight.is_empty() && self.declared.timeout.is_some() {
                 advance();
             }

@@ -1,11 +1,13 @@
-"""Observations as text for a model."""
+"""Observations as text for a model, with their images in the form of `images.py`."""
 
+import contextlib
 import dataclasses
 import json
 from collections.abc import Mapping
 from typing import Any
 
 from failures import InterfaceError
+from images import IMAGE_START, image_text
 
 # Fields that would tell the model its reward.
 HIDDEN = ("reward", "done", "truncated", "metadata")
@@ -47,6 +49,10 @@ def plain(value: Any, depth: int = 1000) -> Any:
         raise RecursionError
     if value is None or isinstance(value, str | int | float):
         return value
+    # A part with a URL, such as a search result, stays data.
+    with contextlib.suppress(InterfaceError):
+        if (shown := with_images(value)) is not None:
+            return shown
     for method in ("model_dump", "_asdict", "tolist"):
         if hasattr(value, method):
             return plain(getattr(value, method)(), depth - 1)
@@ -60,6 +66,23 @@ def plain(value: Any, depth: int = 1000) -> Any:
         if public := {name: item for name, item in getattr(value, "__dict__", {}).items() if not name.startswith("_")}:
             return plain(public, depth - 1)
     return str(value)
+
+
+def with_images(value: Any) -> str | None:
+    """The text for an image, or for a list of images, texts and text parts. None for any other value."""
+    items = value if isinstance(value, list | tuple) else [value]
+    texts = []
+    for item in items:
+        if isinstance(item, dict) and item.keys() == {"type", "text"} and item["type"] == "text":
+            item = str(item["text"])
+        try:
+            text = item if isinstance(item, str) else image_text(item)
+        except ValueError as error:
+            raise InterfaceError(str(error)) from None
+        if text is None:
+            return None
+        texts.append(text)
+    return "".join(texts) if any(IMAGE_START in text for text in texts) else None
 
 
 def field(observation: dict[str, Any], path: str) -> Any:

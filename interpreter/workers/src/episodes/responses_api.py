@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from adapters import Json
-from chat_api import ApiError, field, require
+from chat_api import ApiError, field, read_parts, require
 
 # Fields that chat completions have under another name. All others keep theirs.
 RENAMED = {
@@ -118,8 +118,7 @@ def text_of(item: Json, key: str) -> str:
     path = f"input[].{key}"
     if isinstance(content := field(item, path, str | list), str):
         return content
-    require(all(field(part, f"{path}[].type", str) in TEXT_PARTS for part in content), path, "text parts only")
-    return "\n".join(field(part, f"{path}[].text", str) for part in content)
+    return read_parts(content, path, TEXT_PARTS)
 
 
 def output_items(message: Json, turn: str) -> Iterator[Json]:

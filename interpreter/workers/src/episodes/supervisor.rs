@@ -17,21 +17,22 @@ use crate::cause::Cause;
 use crate::failure::Failure;
 use crate::process::Code;
 use crate::process::guard::{GUARD, GuardedProcess, describe_exit};
-use crate::process::json_lines::JsonChannel;
+use crate::process::json_lines::{ChannelError, JsonChannel};
 use crate::process::log::{Log, Tail};
-use crate::reward::worker::{FAILURES, IMPORT_LOG, SEEDING, USER_CODE};
+use crate::reward::worker::{FAILURES, IMAGES, IMPORT_LOG, SEEDING, USER_CODE};
 use crate::reward::{IMPORT_TIMEOUT, Python};
 
 /// Timeout of an environment's `close`.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The embedded Python modules, in import order.
-const MODULES: [(&str, &str); 21] = [
+const MODULES: [(&str, &str); 22] = [
     ("guard", GUARD),
     ("failures", FAILURES),
     ("seeding", SEEDING),
     ("import_log", IMPORT_LOG),
     ("user_code", USER_CODE),
+    ("images", IMAGES),
     ("tool_schema", include_str!("tool_schema.py")),
     ("observations", include_str!("observations.py")),
     ("adapters", include_str!("adapters.py")),
@@ -89,6 +90,8 @@ pub(super) struct Supervisor {
     tail: Tail,
     /// Whether its environments have a `close` to wait for.
     closes: bool,
+    /// The reason why an image of a request could not be read.
+    pub lost_image: Option<String>,
 }
 
 impl Supervisor {
@@ -109,13 +112,13 @@ impl Supervisor {
         });
         let (code, span, help) = match &env.source {
             RewardSource::Python { file, function, span } => {
-                let code = Code::require(base, file, *span)?.target(base, (file, function), &env.options);
+                let code = Code::require(base, file, *span)?.target(base, (file, function), Some(env));
                 for (key, value) in code.as_object().into_iter().flatten() {
                     target[key] = value.clone();
                 }
                 let reward = |path: &String| {
                     let (file, function) = path.rsplit_once(':').unwrap_or((file, path));
-                    Ok(Code::require(base, file, *span)?.target(base, (file, function), &Default::default()))
+                    Ok(Code::require(base, file, *span)?.target(base, (file, function), None))
                 };
                 target["rewards"] = env.options.rewards.iter().map(reward).collect::<Result<_>>()?;
                 ("D312", *span, "`rlhf doc env` describes the kinds of environment")
@@ -161,19 +164,24 @@ impl Supervisor {
         std::thread::spawn(move || {
             let mut answers = std::iter::from_fn(|| {
                 let line = reader.receive(None).ok()?;
-                serde_json::from_str(&rlhf_text::big_integers::wrap(&String::from_utf8_lossy(&line))).ok()
+                let line = String::from_utf8_lossy(&line);
+                serde_json::from_str(&rlhf_text::big_integers::wrap(&rlhf_image::reference::without_bytes(&line))).ok()
             });
             answers.try_for_each(|answer| sender.send(answer).ok());
             // On cancellation, all environments start to close at once.
             reader.shutdown();
         });
-        Ok(Supervisor { channel: JsonChannel::new(own), answers, process, tail, closes: false })
+        Ok(Supervisor { channel: JsonChannel::new(own), answers, process, tail, closes: false, lost_image: None })
     }
 
     /// Sends a request. A process that cannot be written to is killed, which [`Supervisor::receive`] then reports.
     pub(super) fn send(&mut self, request: &Json) {
-        if self.channel.send(request, Some(Instant::now() + IMPORT_TIMEOUT)).is_err() && !is_given_up() {
-            self.process.end();
+        match self.channel.send(request, Some(Instant::now() + IMPORT_TIMEOUT)) {
+            Err(ChannelError::Image(why)) => self.lost_image = Some(why),
+            Err(_) if !is_given_up() => {
+                self.process.end();
+            }
+            _ => {}
         }
     }
 

@@ -73,10 +73,11 @@ impl Code {
         rewards.iter().filter_map(checksum).collect()
     }
 
-    /// The target of `import_code` in `user_code.py`.
-    pub(crate) fn target(&self, folder: &Path, (name, function): (&str, &str), options: &PythonOptions) -> Json {
+    /// The target of `import_code` in `user_code.py`, with the options of its declaration, if it has its own.
+    pub(crate) fn target(&self, folder: &Path, (name, function): (&str, &str), reward: Option<&Reward>) -> Json {
         let folder = std::path::absolute(folder.join(".")).unwrap_or_else(|_| folder.into());
-        let mut target = json!(options);
+        let mut target = json!(reward.map_or(&PythonOptions::default(), |reward| &reward.options));
+        target["needs_pillow"] = reward.is_some_and(crate::python::needs_pillow).into();
         target["name"] = function.into();
         target["folder"] = folder.to_string_lossy().into();
         (target["file"], target["source"]) = match self {

@@ -22,7 +22,7 @@ pub(crate) struct JsonChannel {
 }
 
 /// The failure of a send or a receive.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ChannelError {
     /// The deadline has passed.
     Timeout,
@@ -30,6 +30,8 @@ pub(crate) enum ChannelError {
     Closed,
     /// The reply exceeds the size limit.
     TooLong,
+    /// An image of the request can no longer be read.
+    Image(String),
 }
 
 impl JsonChannel {
@@ -47,6 +49,7 @@ impl JsonChannel {
         // Messages hold only numbers and strings, so serialization does not fail.
         let text = serde_json::to_string(message).map_err(|_| ChannelError::Closed)? + "\n";
         let text = rlhf_text::big_integers::unwrap(&text);
+        let text = rlhf_image::reference::with_bytes(&text).map_err(|error| ChannelError::Image(error.message))?;
         let mut rest = text.as_bytes();
         while !rest.is_empty() {
             pulse(deadline)?;

@@ -14,6 +14,8 @@ from typing import Any
 
 def import_code(target: dict[str, Any]) -> ModuleType:
     """The `file` of a target is an absolute path, or the name of a module, which comes with its `source` if it is shipped."""
+    if target["needs_pillow"]:
+        importlib.import_module("PIL.Image")
     name = target["file"]
     if target["source"]:
         module = sys.modules[name] = ModuleType(name)

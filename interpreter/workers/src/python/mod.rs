@@ -9,7 +9,7 @@ use std::sync::Mutex;
 use std::time::SystemTime;
 
 use rlhf_base::disk;
-use rlhf_graph::{Graph, RewardSource};
+use rlhf_graph::{Graph, Reward, RewardSource};
 
 use crate::lock;
 use crate::process::Code;
@@ -18,7 +18,7 @@ const MISSING: &str = include_str!("missing.py");
 
 /// Modules that rewards may import from the packages that `setup/complete` installs.
 const INSTALLABLE: &str = "torch transformers tokenizers safetensors numpy huggingface_hub sympy mpmath networkx jinja2 regex \
-                         yaml tqdm httpx filelock fsspec packaging typing_extensions markupsafe rich typer";
+                         yaml tqdm httpx filelock fsspec packaging typing_extensions markupsafe rich typer PIL";
 
 /// The user's Python: `RLHF_PYTHON`, else that of the active environment, else `python3`.
 pub fn of_user() -> String {
@@ -58,7 +58,8 @@ pub fn for_rewards(graph: &Graph, folder: &Path) -> String {
             _ if name == "std.classifier" => vec!["torch".into(), "transformers".into()],
             _ => vec![],
         });
-    let stamped = scripts.map(|path| {
+    let pillow = graph.rewards.iter().any(needs_pillow).then(|| "PIL".into());
+    let stamped = scripts.chain(pillow).map(|path| {
         let modified = path.metadata().and_then(|m| m.modified()).ok();
         (path, modified)
     });
@@ -68,6 +69,13 @@ pub fn for_rewards(graph: &Graph, folder: &Path) -> String {
         choose(&needs)
     });
     python.clone()
+}
+
+/// Whether a reward or an environment declares an argument that it gets as Pillow images.
+pub(crate) fn needs_pillow(reward: &Reward) -> bool {
+    matches!(reward.source, RewardSource::Python { .. })
+        && reward.options.agent.is_none()
+        && reward.params.iter().any(|(_, elem)| elem.is_image())
 }
 
 /// `needs` are names of packages and absolute paths of scripts.

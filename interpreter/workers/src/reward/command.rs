@@ -96,11 +96,12 @@ impl RewardCommand {
     }
 
     fn share(&self, reward: &Reward, at: usize, calls: &[Vec<Json>], seed: u32) -> CallResults {
-        let lines = calls
-            .iter()
-            .map(|call| format!("{}\n", rlhf_text::big_integers::unwrap(&object(reward, call).to_string())));
+        let lines = calls.iter().map(|call| Ok(crate::external_json(&object(reward, call))? + "\n"));
         let longest = MAX_REPLY_BYTES * (1 + calls.len() as u64);
-        let ran = match self.run(lines.collect(), longest, reward, seed) {
+        let ran = match lines
+            .collect::<std::result::Result<_, Failure>>()
+            .and_then(|lines| self.run(lines, longest, reward, seed))
+        {
             Ok(ran) => ran,
             Err(failure) => return CallResults::failed(at, calls.len(), &failure),
         };

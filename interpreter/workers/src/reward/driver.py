@@ -90,7 +90,7 @@ class Worker:
         """Serves requests until the interpreter disconnects."""
         for request in self.channel.makefile("rb"):
             self.forked.reap()
-            asked = json.loads(request)
+            asked = load_with_images(request, as_pillow_image)
             received_signals.clear()
             if how.style == "concurrent":
                 self.wait(self.run_concurrently(function, how, asked))

@@ -114,7 +114,7 @@ impl RewardWorkers {
                 let code = Code::require(base, file, *span)?;
                 let target = worker::Target {
                     python: python.clone(),
-                    code: code.target(base, (file, function), &reward.options),
+                    code: code.target(base, (file, function), Some(reward)),
                     function: (file.clone(), function.clone(), *span),
                     reward: reward.clone(),
                     log: Log::open(python.log.as_deref()),
@@ -420,7 +420,7 @@ pub fn argument(param: &str, elem: Elem, value: &Scalar) -> Json {
         Scalar::Num(x) => json!(x),
         Scalar::Bool(b) => json!(b),
         Scalar::Text(_) if elem == Elem::Chat => json!([{"role": role, "content": value.text()}]),
-        Scalar::Text(_) => json!(value.text()),
+        Scalar::Text(_) => json!(value.text().map(rlhf_image::reference::shown)),
         Scalar::Chat(chat) if chat.plain_text().is_some() => json!([{"role": role, "content": chat.plain_text()}]),
         Scalar::Chat(chat) => json!(Vec::from_iter(chat.messages.iter().map(rlhf_text::tool_calls::for_rewards))),
         Scalar::Json(json) => Json::clone(json),

@@ -22,6 +22,7 @@ pub(crate) const USER_CODE: &str = include_str!("../process/user_code.py");
 pub(crate) const FAILURES: &str = include_str!("../process/failures.py");
 pub(crate) const SEEDING: &str = include_str!("../process/seeding.py");
 pub(crate) const IMPORT_LOG: &str = include_str!("../process/import_log.py");
+pub(crate) const IMAGES: &str = include_str!("../process/images.py");
 const COLUMNS: &str = include_str!("columns.py");
 const CALLING: &str = include_str!("calling.py");
 const DRIVER: &str = include_str!("driver.py");
@@ -118,7 +119,11 @@ impl Worker {
         code["import_log"] = target.python.import_log().into();
         let mut command = Command::new(python);
         command
-            .args(["-u", "-c", &[GUARD, FAILURES, IMPORT_LOG, SEEDING, USER_CODE, COLUMNS, CALLING, DRIVER].concat()])
+            .args([
+                "-u",
+                "-c",
+                &[GUARD, FAILURES, IMPORT_LOG, SEEDING, USER_CODE, IMAGES, COLUMNS, CALLING, DRIVER].concat(),
+            ])
             .arg(std::process::id().to_string())
             .args([&code.to_string(), reward.result.name()])
             .args(&params);
@@ -231,6 +236,10 @@ impl Worker {
 
     /// Kills the process after a channel error, and describes the failure.
     fn broken(&mut self, broken: ChannelError, limit: Option<Duration>) -> Failure {
+        if let ChannelError::Image(why) = broken {
+            self.process.end();
+            return Failure::new(Cause::Unavailable, why);
+        }
         if broken != ChannelError::Closed {
             self.process.end();
             let seconds = limit.unwrap_or_default().as_secs_f64();

@@ -192,7 +192,7 @@ impl Service {
     /// Runs one request in a thread, so that the timeout holds whatever hangs.
     fn send_with_timeout(&self, body: Option<&Json>, longest: u64) -> Result<Vec<u8>, Failure> {
         let service = self.clone();
-        let body = body.map(|body| rlhf_text::big_integers::unwrap(&body.to_string()).to_string());
+        let body = body.map(crate::external_json).transpose()?;
         let (send, answer) = channel();
         // The receiver may be gone.
         let thread = std::thread::Builder::new().spawn(move || drop(send.send(service.send(body.as_deref(), longest))));

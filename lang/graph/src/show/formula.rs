@@ -109,7 +109,9 @@ impl Writer<'_> {
             // These operations are evident from the result's axes.
             Op::Restrict(_) | Op::Regroup(_) | Op::AtSteps => self.write(args[0], outer),
             Op::OnText(TextOp::Concat) => self.binary(Binary::Add, args[0], args[1], outer),
-            Op::OnText(TextOp::System | TextOp::Reply | TextOp::Options) => self.call(Builtin::Chat, args, &[]),
+            Op::OnText(TextOp::System | TextOp::Reply | TextOp::Options | TextOp::Images) => {
+                self.call(Builtin::Chat, args, &[])
+            }
             Op::OnText(t) => self.call(Builtin::Text(*t), args, &[]),
         }
     }

@@ -11,7 +11,8 @@ use super::params::CpuParams;
 use crate::Model;
 use crate::executors::cache_layout::{CacheLayer, CacheLayout, Growth};
 use crate::ops::attention::kernel_scores;
-use crate::ops::rope::decoding_tables;
+use crate::ops::rope::{decoding_tables, tables_by_token};
+use crate::vision::ImageRows;
 
 /// The KV cache, the RoPE tables and the temporaries of attention.
 pub(super) struct CpuAttention {
@@ -22,6 +23,8 @@ pub(super) struct CpuAttention {
     /// The log-sum-exp of the last op, if it asked for it.
     pub lse: Panels,
     rope: Vec<Rotary>,
+    /// The tables of a pass with images, whose `places` then have their rows as positions.
+    rope_by_token: Option<Vec<Rotary>>,
     /// Positions that the RoPE tables cover.
     positions: usize,
     /// Queries, keys and values without the output gates.
@@ -39,6 +42,7 @@ impl CpuAttention {
             cache: KvCache::new(shape, []),
             lse: Panels::new(shape.heads),
             rope: vec![],
+            rope_by_token: None,
             positions: 0,
             ungated: Panels::new(0),
             queries: vec![],
@@ -46,9 +50,15 @@ impl CpuAttention {
     }
 
     /// Allocates KV pages and extends the RoPE tables for these tokens.
-    pub fn reserve(&mut self, config: &Config, places: &[TokenSlot]) {
+    pub fn reserve(&mut self, config: &Config, places: &[TokenSlot], images: &ImageRows) {
         self.cache.update(|table| self.layout.advance(table, &Growth::of_steps(places, 1)));
         self.places = (0..self.layout.attention.len()).map(|group| self.layout.places(places, group)).collect();
+        self.rope_by_token = (!images.is_empty()).then(|| {
+            for (row, place) in self.places.iter_mut().flat_map(|group| group.iter_mut().enumerate()) {
+                place.position = row;
+            }
+            tables_by_token(config, &Vec::from_iter(places.iter().map(|place| place.position as i64)), images)
+        });
         for place in places {
             if place.position >= self.positions {
                 self.positions = (place.position + 1).next_power_of_two();
@@ -88,7 +98,7 @@ impl CpuAttention {
             let (weight, eps) = (params.vector(norm.weight), norm.rule.eps as f32);
             rms_norm_heads(qkv, first, width / norm.width, weight, eps);
         }
-        let rope = op.rope.map(|index| &self.rope[index]);
+        let rope = op.rope.map(|index| &self.rope_by_token.as_ref().unwrap_or(&self.rope)[index]);
         store(&mut self.cache, layer, qkv, places, rope, &mut self.queries);
         let lse = op.lse.map(|_| &mut self.lse);
         let scores = kernel_scores(&op.shape);

@@ -5,10 +5,12 @@ use rlhf_kernels::attention::TokenSlot;
 use rlhf_kernels::linear::logits;
 use rlhf_kernels::panel::Panels;
 use rlhf_kernels::storage::Matrix;
+use tch::{Kind, Tensor};
 
 use super::params::{matrix, norm, vector};
 use crate::Model;
 use crate::fault::Result;
+use crate::vision::ImageRows;
 
 /// The local rows of the token embedding.
 pub(super) struct CpuEmbedding<'m> {
@@ -51,6 +53,20 @@ impl<'m> CpuEmbedding<'m> {
             }
         }
     }
+}
+
+/// [`Model::image_features`] among the `rows` of a pass.
+pub(super) fn image_features(model: &Model, images: &ImageRows, rows: usize) -> Result<Vec<Panels>> {
+    let spread = |features: Tensor| {
+        let values = Vec::<f32>::try_from(features.to_kind(Kind::Float).view(-1))?;
+        let mut all = Panels::new(model.config.hidden);
+        all.clear(rows);
+        for ((row, _), own) in images.iter().zip(values.chunks(model.config.hidden)) {
+            all.set_row(*row, own.iter().copied());
+        }
+        Ok(all)
+    };
+    model.image_features(images)?.into_iter().map(spread).collect()
 }
 
 /// The final norm and the local rows of the LM head.

@@ -22,6 +22,7 @@ use super::{StateLayers, begin_states, delta_weights};
 use crate::Model;
 use crate::fault::Result;
 use crate::ops::function;
+use crate::vision::ImageRows;
 use attention::CpuAttention;
 use embedding::CpuEmbedding;
 pub(crate) use embedding::CpuHead;
@@ -49,6 +50,8 @@ struct CpuWorkspace {
     attention: CpuAttention,
     states: Option<States>,
     mlp: CpuMlp,
+    /// See [`Model::image_features`]. The rows of other tokens are zeros.
+    image_features: Vec<Panels>,
 }
 
 impl<'m> CpuExecutor<'m> {
@@ -69,6 +72,7 @@ impl<'m> CpuExecutor<'m> {
                 attention: CpuAttention::new(model),
                 states: model.recurrent_states(),
                 mlp: CpuMlp::default(),
+                image_features: vec![],
             },
         })
     }
@@ -107,18 +111,23 @@ impl<'m> CpuExecutor<'m> {
     }
 
     /// Runs the local layers on one token per place, and sends the residual on to the next pipeline stage.
-    pub fn forward(&mut self, tokens: &[u32], places: &[TokenSlot]) -> Result<()> {
+    pub fn forward(&mut self, tokens: &[u32], places: &[TokenSlot], images: &ImageRows) -> Result<()> {
         let (stages, tensor) = (&*self.model.groups.stages, &*self.model.groups.tensor);
         let tensor = Some(tensor).filter(|group| group.members().len() > 1);
         let (work, layers) = (&mut self.work, &self.layers);
         begin_states(&mut work.states, places);
-        work.attention.reserve(&self.model.config, places);
+        work.attention.reserve(&self.model.config, places, images);
+        work.image_features = embedding::image_features(self.model, images, places.len())?;
         work.residual.resize(places.len());
         work.mlp.selected.clear();
         match &self.embedding {
             Some(embedding) => {
                 embedding.forward(tokens, places, &mut work.residual);
                 all_reduce(tensor, &mut work.residual)?;
+                // No rank has an embedding for the id of an image token.
+                if let Some(features) = work.image_features.first() {
+                    work.residual.add(features);
+                }
             }
             None => {
                 let received = Panels::empty_tensor(places.len(), work.residual.features());
@@ -146,7 +155,7 @@ impl CpuWorkspace {
         tensor: Option<&dyn Group>,
     ) -> rlhf_comm::Result<()> {
         let mut numbering = StateLayers::default();
-        for (layer, params) in layers {
+        for (index, (layer, params)) in layers.iter().enumerate() {
             // Parallel blocks share one all-reduce.
             for blocks in layer.blocks.chunks(1 + usize::from(layer.is_parallel)) {
                 let post_norm = blocks[0].post_norm.as_ref();
@@ -176,6 +185,9 @@ impl CpuWorkspace {
                     params.norm(post_norm, &self.partial, &mut self.inputs[0]);
                     self.residual.add(&self.inputs[0]);
                 }
+            }
+            if let Some(features) = self.image_features.get(index + 1) {
+                self.residual.add(features);
             }
         }
         Ok(())

@@ -10,7 +10,7 @@ use super::{CudaExecutor, Launched, kernel_fault};
 use crate::batch::TokenBatch;
 use crate::executors::cache_layout::CacheLayer;
 use crate::executors::train::{Observers, TrainExecutor};
-use crate::executors::{PrefillChunk, StateLayers, delta_weights};
+use crate::executors::{PrefillChunk, StateLayers, delta_weights, image_rows};
 use crate::fault::Result;
 use crate::ops::linear::Weight;
 use crate::{Packed, PrefixSharing};
@@ -31,9 +31,10 @@ impl CudaExecutor<'_> {
     pub fn prefill(&self, chunks: &[PrefillChunk]) -> Result<Option<Tensor>> {
         let model = self.model;
         let rows = TokenBatch::unanswered(chunks.iter().map(|chunk| chunk.tokens.into()).collect());
-        let positions = chunks.iter().flat_map(PrefillChunk::positions);
+
         let packed = Packed {
-            positions: positions.map(|position| position as i64).collect(),
+            positions: chunks.iter().flat_map(PrefillChunk::places).map(|place| place.position as i64).collect(),
+            images: image_rows(chunks),
             ..Packed::whole(&rows, PrefixSharing::Prompts).on(model.device())
         };
         let executor = TrainExecutor::new(model, &packed);

@@ -178,6 +178,8 @@ impl Calls<'_> {
             calls.iter().map(|(call, mesh)| Decoding::of(self, call, &mesh.layout)).collect();
         for share in &mut shares {
             let rank = share.devices.start;
+            let models = copies.iter().filter(|copy| copy.mesh.ranks().contains(&rank)).map(|copy| copy.model);
+            share.memory.weights = share.memory.weights.saturating_add(memory::towers(workload, models));
             share.overhead = device.process;
             if device.is_host() {
                 continue;

@@ -97,6 +97,9 @@ impl Sampler for RemoteSampler<'_> {
                         ..Generated::default()
                     });
                 };
+                if prompt.iter().any(|id| rlhf_image::tokens::is_image(*id)) {
+                    return Err(rlhf_image::unsupported_by_engine().into());
+                }
                 let iteration = request.key.iteration as usize;
                 let mut sync = WeightSync::run(self.engine, servers, self.id, iteration, prompt, &mut ranks, state)?;
                 let mut external = External {

@@ -56,6 +56,11 @@ impl Environment for ReplicaEnvironment<'_> {
 
     fn observations(&mut self, load: EngineLoad) -> Result<Vec<(usize, Observation)>> {
         let own = self.runner.as_mut().map(|runner| runner.observations(load)).transpose()?;
-        self.broadcast(own.unwrap_or_default())
+        // A reference takes its image to the other ranks.
+        let with_images = |own: (usize, Observation)| {
+            (String::from_iter(own.1.images().into_iter().map(rlhf_image::reference::of)), own)
+        };
+        let all = self.broadcast(own.into_iter().flatten().map(with_images).collect())?;
+        Ok(all.into_iter().map(|(_, observation)| observation).collect())
     }
 }

@@ -57,7 +57,6 @@ struct RemoteSequence {
     end: usize,
     /// The index in `tokens` at which the current turn begins.
     turn: usize,
-    /// Whether it begins with tokens from `prefix:`.
     /// The number of leading tokens that come from `prefix:`.
     given: usize,
     limits: TurnLimits,
@@ -121,6 +120,9 @@ impl External<'_> {
                 })?);
             }
             for (s, observation) in observations {
+                if !observation.images().is_empty() {
+                    return Err(rlhf_image::unsupported_by_engine().into());
+                }
                 match observation {
                     Observation::Prompt(tokens) | Observation::Reply(tokens) => {
                         sequences[s].context.extend(tokens);

@@ -153,7 +153,7 @@ impl EpisodeRunner<'_> {
             RequestError::Refused(end, Refusal::EpisodeLimit, format!("The episode has used up its {what}."))
         };
         let invalid = |fault: Fault| {
-            if rlhf_text::is_unread(&fault.diagnostic) {
+            if rlhf_text::is_unread(&fault.diagnostic) || rlhf_image::is_image_error(&fault.diagnostic) {
                 RequestError::Unread(fault)
             } else {
                 RequestError::Refused(EpisodeEnd::Done, Refusal::InvalidPrompt, fault.diagnostic.message.clone())

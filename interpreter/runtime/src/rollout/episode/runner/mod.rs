@@ -8,6 +8,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use rlhf_graph::{ModelId, Thoughts};
+use rlhf_image::store;
+use rlhf_image::tokens::{images, text_ids};
 use rlhf_text::tool_calls::{self, CallFormat, ParsedCall};
 use rlhf_text::{Conversation, MAX_BYTES_PER_TOKEN, Message, ThoughtMarks, Tokenizer, Tools};
 use rlhf_workers::episodes::{ChatRequest, Environment, EpisodeFailure, EpisodeLog, Request, StepResult};
@@ -416,7 +418,9 @@ impl<'a> EpisodeRunner<'a> {
             Err(too_long) if too_long.code == "M119" => return Ok(None),
             tokens => (tokens?, self.model.vocab),
         };
-        if let Some(token) = tokens.iter().find(|token| **token as usize >= vocab) {
+        // Damage shows here with its row and turn, and not in a pass.
+        images([&*tokens]).into_iter().try_for_each(|image| store::get(image)?.verify())?;
+        if let Some(token) = text_ids(&tokens).find(|token| *token as usize >= vocab) {
             let name = &self.env.declared.name;
             return Err(
                 Fault::new(format!("the reply of `{name}` has token {token}; the model has {vocab}")).help(RESIZE)
@@ -443,7 +447,11 @@ impl<'a> EpisodeRunner<'a> {
         let score = self.env.declared.has_reward_functions().then(|| Request::Score {
             prompts: json!(self.start(e).chat.with_opening(&episode.opening)),
             completions: json!(Vec::from_iter(episode.messages.iter().map(tool_calls::for_rewards))),
-            completion_ids: batch::context(&[], &self.sampled[e], &episode.env_tokens),
+            completion_ids: self.config.tokens.with_placeholders(&batch::context(
+                &[],
+                &self.sampled[e],
+                &episode.env_tokens,
+            )),
         });
         self.env.submit(self.id(e), &score.unwrap_or(Request::Reward));
     }

@@ -1,0 +1,89 @@
+//! D326, D328 and D329: images against the calls and the models that get them.
+
+use rlhf_data::Row;
+use rlhf_image::tokens::is_image;
+use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::graph::{ExprRef, Graph, Op, TextOp};
+
+use crate::encoder::{EncodeError, Encoder, Example};
+use crate::finding::{Finding, Subject};
+use crate::view::{Call, View};
+
+/// The images in the rows of one call.
+#[derive(Default)]
+pub struct ImageStats {
+    /// The place of the first row with an image.
+    first: Option<String>,
+    /// The first row whose images cannot be tokenized.
+    refused: Option<Finding>,
+}
+
+impl ImageStats {
+    /// Adds the next row.
+    pub fn observe(&mut self, encoder: &Encoder, row: &Row, example: &Example) {
+        if self.first.is_none() && example.prompt.iter().flatten().any(|id| is_image(*id)) {
+            self.first = Some(encoder.place(row));
+        }
+        if let Some(EncodeError::Refused(why)) = &example.fault
+            && rlhf_image::is_image_error(why)
+            && self.refused.is_none()
+        {
+            let place = encoder.place(row);
+            let message = why.message.trim_start_matches(&format!("{place}: ")).into();
+            self.refused =
+                Some(Finding::in_row(&place, &Diagnostic { message, ..*why.clone() }, Subject::Prompt(encoder.index)));
+        }
+    }
+
+    /// The findings about the call, its engine, and the other models that read its tokens.
+    pub fn findings(self, encoder: &Encoder, view: &View) -> Vec<Finding> {
+        let mut found = Vec::from_iter(self.refused);
+        let Some(row) = &self.first else {
+            return found;
+        };
+        // `check` reports a call that has `images:`.
+        if encoder.call.has_engine && !encoder.call.has_images {
+            found.push(Finding::in_row(row, &rlhf_image::unsupported_by_engine(), Subject::Call(encoder.index)));
+        }
+        for (index, reader) in view.readers.iter().enumerate().filter(|(_, reader)| reader.call == encoder.index) {
+            if let Some(Err(why)) = reader.tokenizer.images() {
+                found.push(Finding::in_row(row, &why, Subject::TokenReader(index)));
+            }
+        }
+        found
+    }
+}
+
+/// Whether a prompt comes from a `chat` with `images:`.
+pub fn has_images(graph: &Graph, prompt: ExprRef) -> bool {
+    graph.declares_images()
+        && graph.unfolded(prompt).into_iter().any(|part| graph.expr(part).op == Op::OnText(TextOp::Images))
+}
+
+/// The findings that need no rows: images for an engine, and a block whose models never get the images of its dataset.
+pub fn check(graph: &Graph, view: &View) -> Vec<Diagnostic> {
+    let mut found = vec![];
+    for (index, call) in view.calls.iter().enumerate() {
+        if call.has_images && call.has_engine {
+            found.push(rlhf_image::unsupported_by_engine().label(view.span(Subject::Call(index)), ""));
+        }
+        let is_alike = |other: &&Call| other.scope == call.scope && other.data == call.data;
+        let column = call.data.and_then(|data| view.data[data].columns.iter().find(|column| column.elem.is_image()));
+        let is_seen =
+            view.calls.iter().filter(is_alike).any(|call| call.has_images || gives_images_to_environment(graph, call));
+        if let Some(column) =
+            column.filter(|_| !is_seen && !view.calls[..index].iter().any(|earlier| is_alike(&earlier)))
+        {
+            let message = format!("`{}` does not get the images in `{}`", call.model, column.name);
+            let help = format!("write `chat(…, images: {})`, or `// allow(D326)` if the text is enough", column.name);
+            found.push(Diagnostic::warning("D326", view.span(Subject::Prompt(index)), message).help(help));
+        }
+    }
+    found
+}
+
+fn gives_images_to_environment(graph: &Graph, call: &Call) -> bool {
+    graph
+        .environment(call.rollout)
+        .is_some_and(|env| graph.rewards[env.0 as usize].params.iter().any(|(_, elem)| elem.is_image()))
+}

@@ -1,0 +1,71 @@
+//! Images as data URIs: in datasets, for services and commands, and as thumbnails.
+
+use base64::prelude::{BASE64_STANDARD, BASE64_STANDARD_NO_PAD, Engine};
+use rlhf_base::{Result, failure};
+use serde_json::{Value as Json, json};
+
+use crate::reference::{self, Part};
+use crate::{Format, ImageId, Pixels, store};
+
+/// Pixels of a thumbnail's longer side, at most.
+const THUMBNAIL_SIDE: usize = 128;
+
+pub fn encode(bytes: &[u8]) -> String {
+    let media_type = match Format::of(bytes) {
+        Some(Format::Png) => "image/png",
+        Some(Format::Jpeg) => "image/jpeg",
+        Some(Format::WebP) => "image/webp",
+        None => "application/octet-stream",
+    };
+    format!("data:{media_type};base64,{}", BASE64_STANDARD.encode(bytes))
+}
+
+/// The Base64 of a data URI, or a text that is the bare Base64 of an image.
+pub fn payload(text: &str) -> Option<&str> {
+    match text.strip_prefix("data:") {
+        Some(uri) => Some(uri.split_once(',').map_or(uri, |(_, payload)| payload)),
+        None => Format::of(&decode(text.get(..16)?)?).map(|_| text),
+    }
+}
+
+/// Decodes Base64, which may have line breaks and lack its padding.
+pub fn decode(payload: &str) -> Option<Vec<u8>> {
+    let decode = |text: &str| BASE64_STANDARD_NO_PAD.decode(text.trim_end_matches('=')).ok();
+    decode(payload).or_else(|| decode(&payload.split_ascii_whitespace().collect::<String>()))
+}
+
+/// Replaces the references in a value for a service: an image by its data URI, and a message's content by OpenAI's content parts.
+pub fn resolve(value: &mut Json) -> Result<()> {
+    let uri = |image: ImageId| Ok(Json::from(encode(&store::get(image)?.bytes()?)));
+    if let Some(text) = value["content"].as_str().filter(|text| reference::has_images(text)) {
+        let part = |image| uri(image).map(|url| json!({ "type": "image_url", "image_url": { "url": url } }));
+        value["content"] = reference::content_parts(text, part)?;
+    }
+    match value {
+        Json::Array(items) => items.iter_mut().try_for_each(resolve)?,
+        Json::Object(fields) => fields.values_mut().try_for_each(resolve)?,
+        Json::String(text) => {
+            if let [Part::Image(image)] = reference::parts(text)[..] {
+                *value = uri(image)?;
+            }
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+/// A small JPEG of an image.
+pub fn thumbnail(image: ImageId) -> Result<String> {
+    let pixels = store::get(image)?.pixels()?;
+    let longer = pixels.size.longer_side().max(THUMBNAIL_SIDE);
+    let small = pixels.lanczos(pixels.size.map(|side| (side * THUMBNAIL_SIDE).div_ceil(longer)));
+    Ok(encode(&jpeg(&small).map_err(|error| failure(error.to_string()))?))
+}
+
+fn jpeg(pixels: &Pixels) -> std::io::Result<Vec<u8>> {
+    let mut settings = mozjpeg::Compress::new(mozjpeg::ColorSpace::JCS_RGB);
+    settings.set_size(pixels.size.width, pixels.size.height);
+    let mut encoder = settings.start_compress(vec![])?;
+    encoder.write_scanlines(pixels.rgb.as_flattened())?;
+    encoder.finish()
+}

@@ -1,0 +1,177 @@
+//! The tokens that an image becomes in a prompt, by the rules of transformers' processors. They follow from its size alone.
+
+use std::path::Path;
+
+use rlhf_base::Result;
+use rlhf_checkpoint::vision::processor::{GridSizing, Processor, Sizing, TileSizing};
+use rlhf_checkpoint::{Config, Error};
+
+use crate::decode::MAX_PIXELS;
+use crate::tokens::{ImageSpan, MAX_TILES, MIN_TOKENS, View};
+use crate::{ImageId, Size, invalid, store, unsupported};
+
+/// Qwen's limit on the ratio of an image's sides.
+const MAX_ASPECT: usize = 200;
+/// Idefics3's limit on an image's side in pixels.
+const MAX_EDGE: usize = 4096;
+const TILE_BOUNDARY: &str = "<fake_token_around_image>";
+
+/// A model's rule for the tokens of an image.
+#[derive(Clone, Copy, Debug)]
+pub struct ImageLayout {
+    sizing: Sizing,
+    /// The model's `image_tokens:`.
+    max_tokens: usize,
+}
+
+/// A part of what replaces an image's placeholder.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PromptPiece {
+    Text(String),
+    Span(ImageSpan),
+}
+
+/// The tiles of an image.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Tiling {
+    /// The size in pixels to which the image is resized first.
+    pub scaled: Size,
+    /// The rows and columns of tiles to which it is then stretched. Several are followed by a tile of the whole.
+    pub tiles: Size,
+}
+
+impl ImageLayout {
+    /// The layout of a model whose processor is in one of these folders; D328 if it reads no images.
+    pub fn load(config: &Config, folders: &[&Path], max_tokens: Option<usize>) -> Result<ImageLayout> {
+        let tower = config.tower.as_ref().map_err(unsupported)?;
+        let sizing = Processor::load(folders, tower).map_err(|why| unsupported(&why))?.sizing;
+        let max_tokens = max_tokens.unwrap_or(u32::MAX as usize);
+        match sizing {
+            Sizing::Tiles(TileSizing { tokens, .. }) if !(MIN_TOKENS..=max_tokens).contains(&tokens) => {
+                let why = Error::new(format!("one tile alone has {tokens} tokens"));
+                Err(unsupported(
+                    &why.help(format!(
+                        "a tile needs at least {MIN_TOKENS} tokens, and `image_tokens:` those of a tile"
+                    )),
+                ))
+            }
+            _ => Ok(ImageLayout { sizing, max_tokens }),
+        }
+    }
+
+    /// The token that a chat template writes for an image, and that a processor repeats.
+    pub fn placeholder(&self) -> &'static str {
+        match self.sizing {
+            Sizing::Grid(_) => "<|image_pad|>",
+            Sizing::Tiles(_) => "<image>",
+        }
+    }
+
+    /// The tokens that the family's chat template writes before and after the placeholder.
+    pub fn delimiters(&self) -> [&'static str; 2] {
+        match self.sizing {
+            Sizing::Grid(_) => ["<|vision_start|>", "<|vision_end|>"],
+            Sizing::Tiles(_) => [""; 2],
+        }
+    }
+
+    /// The replacement of an image's placeholder; D329 for an invalid image.
+    pub fn pieces(&self, image: ImageId) -> Result<Vec<PromptPiece>> {
+        let stored = store::get(image)?;
+        let size = stored.size()?;
+        match self.sizing {
+            Sizing::Tiles(sizing) => Ok(self.tile_pieces(image, size, sizing)),
+            Sizing::Grid(sizing) => {
+                let refused =
+                    |why: String| invalid(&stored.name, &format!("has {} × {} pixels, {why}", size.width, size.height));
+                if size.longer_side() > MAX_ASPECT * size.height.min(size.width) {
+                    return Err(refused(format!("and the model's processor takes ratios up to {MAX_ASPECT}")));
+                }
+                let grid = self.grid(size, sizing);
+                if grid.area() < MIN_TOKENS {
+                    return Err(refused(format!(
+                        "and the processor's `min_pixels` leaves it under {MIN_TOKENS} tokens"
+                    )));
+                }
+                Ok(vec![PromptPiece::Span(ImageSpan {
+                    image,
+                    view: View::Grid { columns: grid.width },
+                    tokens: grid.area(),
+                })])
+            }
+        }
+    }
+
+    /// The rows and columns of tokens by Qwen's `smart_resize`.
+    fn grid(&self, size: Size, sizing: GridSizing) -> Size {
+        let token_area = sizing.token_side.pow(2);
+        let max_pixels = sizing.max_pixels.min(self.max_tokens.saturating_mul(token_area)).min(MAX_PIXELS);
+        let min_pixels = sizing.min_pixels.min(max_pixels);
+        let token_side = sizing.token_side as f64;
+        let shrunk = || {
+            let factor = (size.area() as f64 / max_pixels as f64).sqrt();
+            size.map(|side| ((side as f64 / factor / token_side) as usize).clamp(1, self.max_tokens))
+        };
+        let nearest = size.map(|side| (side as f64 / token_side).round_ties_even() as usize);
+        if nearest.area() * token_area > max_pixels {
+            return shrunk();
+        }
+        if nearest.area() * token_area >= min_pixels {
+            return nearest;
+        }
+        let factor = (min_pixels as f64 / size.area() as f64).sqrt();
+        let enlarged = size.map(|side| (side as f64 * factor / token_side).ceil() as usize);
+        if enlarged.area() > self.max_tokens { shrunk() } else { enlarged }
+    }
+
+    fn tile_pieces(&self, image: ImageId, size: Size, sizing: TileSizing) -> Vec<PromptPiece> {
+        let max_tiles = (self.max_tokens / sizing.tokens - 1).isqrt().clamp(1, MAX_TILES);
+        let tiles = Tiling::of(size, sizing, max_tiles).tiles;
+        let count = if tiles.area() > 1 { tiles.area() } else { 0 };
+        let mut pieces = vec![];
+        for index in 0..=count {
+            let row = index / tiles.width + 1;
+            let column = index % tiles.width + 1;
+            let breaks = if index == 0 || column > 1 {
+                ""
+            } else if index < count {
+                "\n"
+            } else {
+                "\n\n"
+            };
+            let label = if index < count { format!("<row_{row}_col_{column}>") } else { "<global-img>".into() };
+            pieces.push(PromptPiece::Text(format!("{breaks}{TILE_BOUNDARY}{label}")));
+            pieces.push(PromptPiece::Span(ImageSpan {
+                image,
+                view: View::Tile { max_tiles, index },
+                tokens: sizing.tokens,
+            }));
+        }
+        pieces.push(PromptPiece::Text(TILE_BOUNDARY.into()));
+        pieces
+    }
+}
+
+impl Tiling {
+    /// Idefics3's tiles of an image, with at most `max_tiles` along a side.
+    pub fn of(size: Size, sizing: TileSizing, max_tiles: usize) -> Tiling {
+        let edge = sizing.longest_edge.min(max_tiles * sizing.tile);
+        let mut scaled = with_longer_side(size, edge, 2);
+        if scaled.longer_side() > MAX_EDGE {
+            scaled = with_longer_side(scaled, MAX_EDGE, 1);
+        }
+        let stretched = with_longer_side(scaled, scaled.longer_side().next_multiple_of(sizing.tile), 1);
+        Tiling { scaled, tiles: stretched.map(|side| if sizing.splits { side.div_ceil(sizing.tile) } else { 1 }) }
+    }
+}
+
+/// A size with the same aspect ratio. Its shorter side is truncated, and then rounded up to a `multiple`.
+fn with_longer_side(size: Size, longer: usize, multiple: usize) -> Size {
+    let ratio = size.width as f64 / size.height as f64;
+    let shorter = |exact: f64| (exact as usize).next_multiple_of(multiple).max(1);
+    if size.width >= size.height {
+        Size { height: shorter(longer as f64 / ratio), width: longer }
+    } else {
+        Size { height: longer, width: shorter(longer as f64 * ratio) }
+    }
+}

@@ -1,0 +1,112 @@
+//! Images within texts, between two Unicode noncharacters: `DIGEST` within a process, and `DIGEST:BASE64` on the way to another.
+//!
+//! JSON escapes neither form, so these functions also apply to serialized values. `images.py` of the workers is the other end.
+
+use std::borrow::Cow;
+use std::collections::HashSet;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use rlhf_base::Result;
+use serde_json::{Value as Json, json};
+
+use crate::{ImageId, store};
+
+const OPEN: &str = "\u{fdd2}";
+const CLOSE: &str = "\u{fdd3}";
+
+/// The place of an image in a dataset's text, as in verl and LLaMA-Factory.
+pub const MARKER: &str = "<image>";
+/// A place that has no image yet.
+pub const VACANT: &str = "\u{fdd2}vacant\u{fdd3}";
+/// An image that has found no place.
+pub const SURPLUS: &str = "\u{fdd2}surplus\u{fdd3}";
+
+/// A part of a text.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Part<'t> {
+    Text(&'t str),
+    Image(ImageId),
+}
+
+/// The reference to an image.
+pub fn of(image: ImageId) -> String {
+    format!("{OPEN}{image}{CLOSE}")
+}
+
+/// The non-empty parts of a text.
+pub fn parts(text: &str) -> Vec<Part<'_>> {
+    let mut parts = vec![];
+    let mut done = 0;
+    for (place, inner) in delimited(text) {
+        if let Some(image) = ImageId::parse(inner) {
+            parts.extend([Part::Text(&text[done..place.start]), Part::Image(image)]);
+            done = place.end;
+        }
+    }
+    parts.push(Part::Text(&text[done..]));
+    parts.retain(|part| *part != Part::Text(""));
+    parts
+}
+
+/// The images of a text, in order.
+pub fn images(text: &str) -> impl Iterator<Item = ImageId> {
+    delimited(text).filter_map(|(_, inner)| ImageId::parse(inner))
+}
+
+pub fn has_images(text: &str) -> bool {
+    images(text).next().is_some()
+}
+
+/// A text as the content parts of a message.
+pub fn content_parts(text: &str, image_part: impl Fn(ImageId) -> Result<Json>) -> Result<Json> {
+    let part = |part| match part {
+        Part::Text(text) => Ok(json!({ "type": "text", "text": text })),
+        Part::Image(image) => image_part(image),
+    };
+    parts(text).into_iter().map(part).collect()
+}
+
+/// A text for people, with `<image DIGEST>` for each image.
+pub fn shown(text: &str) -> Cow<'_, str> {
+    replaced(text, |inner| Some(format!("<image {}>", ImageId::parse(inner)?)))
+}
+
+/// Adds its bytes to the first reference to each image.
+pub fn with_bytes(text: &str) -> Result<Cow<'_, str>> {
+    let mut sent = HashSet::new();
+    let mut failure = None;
+    let whole = replaced(text, |inner| {
+        let image = store::get(ImageId::parse(inner).filter(|id| sent.insert(*id))?).ok()?;
+        let bytes = image.bytes().map_err(|error| failure = Some(error)).ok()?;
+        Some(format!("{OPEN}{inner}:{}{CLOSE}", BASE64_STANDARD.encode(bytes)))
+    });
+    failure.map_or(Ok(whole), Err)
+}
+
+/// Moves the bytes of a text's images into the store. A sender may omit their digests.
+pub fn without_bytes(text: &str) -> Cow<'_, str> {
+    replaced(text, |inner| Some(of(store::add_received(&BASE64_STANDARD.decode(inner.split_once(':')?.1).ok()?).id)))
+}
+
+fn replaced(text: &str, mut replacement: impl FnMut(&str) -> Option<String>) -> Cow<'_, str> {
+    let mut new = String::new();
+    let mut done = 0;
+    for (place, inner) in delimited(text) {
+        if let Some(other) = replacement(inner) {
+            new.extend([&text[done..place.start], &other]);
+            done = place.end;
+        }
+    }
+    if done == 0 { text.into() } else { (new + &text[done..]).into() }
+}
+
+/// The bytes of each pair of delimiters, and the text between them.
+fn delimited(text: &str) -> impl Iterator<Item = (std::ops::Range<usize>, &str)> {
+    // `contains` is the fastest search, and most texts have no image.
+    let text = if text.contains(OPEN) { text } else { "" };
+    text.match_indices(OPEN).filter_map(|(start, _)| {
+        let rest = &text[start + OPEN.len()..];
+        let (inner, after) = rest.split_at(rest.bytes().position(|byte| !byte.is_ascii())?);
+        after.starts_with(CLOSE).then(|| (start..text.len() - after.len() + CLOSE.len(), inner))
+    })
+}

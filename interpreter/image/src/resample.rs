@@ -1,0 +1,76 @@
+//! Lanczos resampling with Pillow's rounding, which SmolVLM's processor has and libtorch lacks.
+
+use std::f64::consts::PI;
+
+use crate::{Pixels, Size};
+
+/// Lobes of the filter on each side.
+const SUPPORT: f64 = 3.0;
+/// Fractional bits of a coefficient.
+const PRECISION: u32 = 22;
+
+/// The coefficients of one output pixel, for consecutive input pixels.
+struct Taps {
+    first: usize,
+    weights: Vec<i32>,
+}
+
+impl Pixels {
+    /// Resamples one axis and then the other, and rounds after each. Like Pillow 13, it begins with the height if that shrinks by
+    /// more than twice as much as the width.
+    pub fn lanczos(&self, size: Size) -> Pixels {
+        if self.size.height.saturating_sub(size.height) > 2 * self.size.width.saturating_sub(size.width) {
+            return self.width_then_height(Size { width: self.size.width, ..size }).width_then_height(size);
+        }
+        self.width_then_height(size)
+    }
+
+    fn width_then_height(&self, size: Size) -> Pixels {
+        let across = Taps::of_axis(self.size.width, size.width);
+        let rows = self
+            .rgb
+            .chunks(self.size.width)
+            .flat_map(|row| across.iter().map(|taps| taps.apply(row[taps.first..].iter())));
+        let rows = &Vec::from_iter(rows);
+        let down = Taps::of_axis(self.size.height, size.height);
+        let rgb = down.iter().flat_map(|taps| {
+            (0..size.width)
+                .map(move |column| taps.apply(rows[taps.first * size.width + column..].iter().step_by(size.width)))
+        });
+        Pixels { size, rgb: rgb.collect() }
+    }
+}
+
+impl Taps {
+    fn of_axis(inputs: usize, outputs: usize) -> Vec<Taps> {
+        let step = inputs as f64 / outputs as f64;
+        let stretch = step.max(1.0);
+        let sinc = |x: f64| if x == 0.0 { 1.0 } else { (PI * x).sin() / (PI * x) };
+        let taps = |output: usize| {
+            let centre = (output as f64 + 0.5) * step;
+            let first = (centre - SUPPORT * stretch + 0.5) as usize;
+            let end = inputs.min((centre + SUPPORT * stretch + 0.5) as usize);
+            let distances = (first..end).map(|input| (input as f64 - centre + 0.5) / stretch);
+            let exact = Vec::from_iter(distances.map(|x| sinc(x) * sinc(x / SUPPORT)));
+            let total: f64 = exact.iter().sum();
+            Taps {
+                first,
+                weights: exact
+                    .iter()
+                    .map(|weight| (weight / total * f64::from(1 << PRECISION)).round() as i32)
+                    .collect(),
+            }
+        };
+        (0..outputs).map(taps).collect()
+    }
+
+    fn apply<'p>(&self, inputs: impl Iterator<Item = &'p [u8; 3]>) -> [u8; 3] {
+        let mut sums = [1i32 << (PRECISION - 1); 3];
+        for (weight, pixel) in self.weights.iter().zip(inputs) {
+            for (sum, level) in sums.iter_mut().zip(pixel) {
+                *sum += weight * i32::from(*level);
+            }
+        }
+        sums.map(|sum| (sum >> PRECISION).clamp(0, 255) as u8)
+    }
+}

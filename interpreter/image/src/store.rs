@@ -1,0 +1,139 @@
+//! The images that this process knows, by their digests.
+//!
+//! A dataset's images stay on disk, and are read again when they are needed. Others, such as an environment's, are held in memory
+//! until they have been unused for some generations.
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use rlhf_base::Result;
+
+use crate::{ImageId, Pixels, Size, decode, invalid};
+
+/// Reads an image again; `None` if it is gone.
+pub type Reader = Arc<dyn Fn(ImageId) -> Option<Vec<u8>> + Send + Sync>;
+
+static STORE: Mutex<Store> = Mutex::new(Store { images: BTreeMap::new(), ages: BTreeMap::new() });
+
+struct Store {
+    images: BTreeMap<ImageId, Image>,
+    /// The generations since each image in memory was last added.
+    ages: BTreeMap<ImageId, usize>,
+}
+
+/// An encoded image, which may be invalid.
+#[derive(Clone)]
+pub struct Image {
+    pub id: ImageId,
+    /// The image's name in messages, with its row.
+    pub name: Arc<str>,
+    /// Encoded bytes.
+    pub len: usize,
+    size: std::result::Result<Size, Arc<str>>,
+    source: Source,
+    /// Whether it has been decoded without an error.
+    is_intact: Arc<AtomicBool>,
+}
+
+#[derive(Clone)]
+enum Source {
+    Memory(Arc<[u8]>),
+    Disk(Reader),
+}
+
+/// Adds an image. Without a `reader`, its bytes stay in memory.
+pub fn add(bytes: &[u8], name: &str, reader: Option<Reader>) -> Image {
+    let id = ImageId::of(bytes);
+    let size = decode::size(bytes).map_err(Arc::from);
+    let source = reader.map_or_else(|| Source::Memory(bytes.into()), Source::Disk);
+    let mut store = lock();
+    let is_intact = store.images.get(&id).map(|known| known.is_intact.clone()).unwrap_or_default();
+    let image = Image { id, name: name.into(), len: bytes.len(), size, source, is_intact };
+    match (&image.source, store.images.get(&id).map(|known| &known.source)) {
+        (Source::Memory(_), Some(Source::Disk(_))) => return image,
+        (Source::Memory(_), _) => store.ages.insert(id, 0),
+        (Source::Disk(_), _) => store.ages.remove(&id),
+    };
+    store.images.insert(id, image.clone());
+    image
+}
+
+/// Adds an image that another process has sent.
+pub fn add_received(bytes: &[u8]) -> Image {
+    add(bytes, "an image", None)
+}
+
+/// D329 for an unknown image.
+pub fn get(id: ImageId) -> Result<Image> {
+    lock().images.get(&id).cloned().ok_or_else(|| invalid(&format!("the image {id}"), "is unknown"))
+}
+
+/// Begins a generation, and drops the images in memory that are older than `max_age`, not `in_use`, and held as no [`Image`].
+pub fn expire(max_age: usize, in_use: impl FnOnce() -> HashSet<ImageId>) {
+    let is_any_old = lock().ages.values().any(|age| *age >= max_age);
+    let in_use = if is_any_old { in_use() } else { HashSet::new() };
+    let Store { images, ages } = &mut *lock();
+    ages.retain(|id, age| {
+        let is_held = Arc::strong_count(&images[id].is_intact) > 1;
+        *age = if is_held || in_use.contains(id) { 0 } else { *age + 1 };
+        if *age > max_age {
+            images.remove(id);
+        }
+        *age <= max_age
+    });
+}
+
+impl Image {
+    /// The upright size in pixels; D329 if the header is invalid or the image too large.
+    pub fn size(&self) -> Result<Size> {
+        self.size.clone().map_err(|problem| invalid(&self.name, &problem))
+    }
+
+    /// The encoded bytes; D329 if their file has changed.
+    pub fn bytes(&self) -> Result<Arc<[u8]>> {
+        match &self.source {
+            Source::Memory(bytes) => Ok(bytes.clone()),
+            Source::Disk(read) => {
+                let same = read(self.id).filter(|bytes| ImageId::of(bytes) == self.id);
+                same.map(Arc::from)
+                    .ok_or_else(|| invalid(&self.name, "has changed or disappeared since the run read it"))
+            }
+        }
+    }
+
+    /// D329 if the image is damaged. It is decoded once to find out.
+    pub fn verify(&self) -> Result<()> {
+        if !self.is_intact.load(Ordering::Relaxed) {
+            self.pixels()?;
+            self.is_intact.store(true, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Decodes the image; D329 if it is damaged.
+    pub fn pixels(&self) -> Result<Pixels> {
+        decode::pixels(&self.bytes()?).map_err(|problem| invalid(&self.name, &problem))
+    }
+}
+
+fn lock() -> MutexGuard<'static, Store> {
+    STORE.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_unused_images_in_memory_expire() {
+        let on_disk = add(b"row", "an image", Some(Arc::new(|_| Some(b"changed".into())))).id;
+        let [pooled, unused] = [b"pooled", b"unused"].map(|bytes| add_received(bytes).id);
+        add_received(b"row");
+        for generation in 1..9 {
+            expire(2, || [pooled].into());
+            assert_eq!([on_disk, pooled, unused].map(|id| get(id).is_ok()), [true, true, generation <= 2]);
+        }
+        assert!(get(on_disk).and_then(|image| image.bytes()).is_err_and(|error| error.message.contains("has changed")));
+    }
+}

@@ -1,0 +1,216 @@
+//! Executes the description of a tower (`rlhf_checkpoint::vision`), forward only. It knows no model family.
+//!
+//! Patches are in the order of their tokens: the `merge × merge` patches of a token are adjacent.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use rlhf_checkpoint::vision::{Linear, NormLayer, PositionTable, Projector, Tower, TowerBlock};
+use rlhf_checkpoint::{Activation, NormKind};
+use rlhf_kernels::cuda::{is_ampere_or_later, nvtx};
+use tch::{Device, Kind, Tensor};
+
+use super::TowerSource;
+use crate::fault::{Fault, Result, heartbeat};
+use crate::io::checkpoint_tensor::{CheckpointTensor, INCOMPLETE};
+use crate::io::load::full_name;
+use crate::ops::{biased, times, wide};
+
+/// A tower with its tensors, by name.
+#[derive(Debug)]
+pub(super) struct TowerWeights {
+    tower: Arc<Tower>,
+    tensors: HashMap<String, Tensor>,
+    kind: Kind,
+    device: Device,
+}
+
+/// The rows and columns of a tile's patches.
+type Grid = [i64; 2];
+
+impl TowerWeights {
+    pub fn load(source: &TowerSource, tower: Arc<Tower>) -> Result<TowerWeights> {
+        let kind = source.dtype.kind();
+        let mut missing = BTreeMap::from_iter(tower.tensors());
+        let mut tensors = HashMap::new();
+        for stored in CheckpointTensor::list(&source.checkpoint)? {
+            let name = full_name(&stored.name, "model.", |name| missing.contains_key(name));
+            let Some((name, shape)) = name.and_then(|name| missing.remove_entry(&name)) else {
+                continue;
+            };
+            let values = stored.whole()?;
+            let values = if values.dim() > 2 { values.flatten(1, -1) } else { values };
+            stored.raw.expect_shape(&values.size(), &shape)?;
+            tensors.insert(name, values.to_kind(kind).to_device(source.device));
+            heartbeat();
+        }
+        if let Some(name) = missing.keys().next() {
+            let message =
+                format!("the model gets an image, and `{}` has no tensor `{name}`", source.checkpoint.display());
+            return Err(Fault::code(rlhf_image::UNSUPPORTED, message).help(INCOMPLETE));
+        }
+        Ok(TowerWeights { tower, tensors, kind, device: source.device })
+    }
+
+    /// The projectors' outputs `[projectors, tokens, hidden]` for a normalized tile `[height, width, 3]`.
+    pub fn forward(&self, tile: &Tensor) -> Tensor {
+        let _range = nvtx::range("vision tower");
+        let tower = &*self.tower;
+        let side = tower.patch as i64;
+        let grid = [0, 1].map(|axis| tile.size()[axis] / side);
+        let patches = tile.to_kind(self.kind).unfold(0, side, side).unfold(1, side, side).unsqueeze(3);
+        let patches = patches.expand([-1, -1, -1, tower.frames as i64, -1, -1], false);
+        let mut x = self.linear(&tower.patch_embedding, &self.in_token_order(&patches.flatten(2, -1)));
+        if let Some(table) = &tower.positions {
+            x += self.in_token_order(&self.learned_positions(table, grid));
+        }
+        let rope = tower.theta.map(|theta| self.rope(theta, grid));
+        let windows = tower.blocks.iter().find_map(|block| block.window).map(|side| self.windows(side, grid));
+        let mut outputs = BTreeMap::new();
+        for (index, block) in tower.blocks.iter().enumerate() {
+            heartbeat();
+            x += self.attention(block, &x, rope.as_ref(), block.window.and(windows.as_deref()));
+            x += self.mlp(block, &x);
+            let own = tower.projectors.iter().enumerate().filter(|(_, projector)| projector.block == index);
+            outputs.extend(own.map(|(at, projector)| (at, self.project(projector, &x))));
+        }
+        Tensor::stack(&Vec::from_iter(outputs.into_values()), 0)
+    }
+
+    /// Reorders `[rows, columns, features]` to `[patches, features]`.
+    fn in_token_order(&self, by_place: &Tensor) -> Tensor {
+        let merge = self.tower.merge as i64;
+        by_place.unflatten(1, [-1, merge]).unflatten(0, [-1, merge]).transpose(1, 2).flatten(0, 3)
+    }
+
+    /// The table, interpolated to `[rows, columns, hidden]`.
+    fn learned_positions(&self, table: &PositionTable, grid: Grid) -> Tensor {
+        let side = table.side as i64;
+        let square = self.weight(table.name).view([side, side, -1]);
+        if self.tower.tile.is_none() {
+            let planes = square.to_kind(wide(self.kind)).unsqueeze(0).permute([0, 3, 1, 2]);
+            return planes.upsample_bilinear2d(grid, true, None, None).get(0).permute([1, 2, 0]).to_kind(self.kind);
+        }
+        // transformers finds a patch's entry by comparing fractions in f32, which for some sides gives its neighbour's.
+        let on_host = (Kind::Float, Device::Cpu);
+        let step = 1.0 / side as f64;
+        let entries = (Tensor::arange(side, on_host) * step).bucketize(
+            &Tensor::arange_start_step(step, 1.0, step, on_host),
+            false,
+            true,
+        );
+        let entries = entries.to_device(self.device);
+        square.index_select(0, &entries).index_select(1, &entries)
+    }
+
+    /// Cosines and sines `[patches, 1, dim / 2]`. Half of the frequencies read the row, and half the column.
+    fn rope(&self, theta: f64, grid: Grid) -> [Tensor; 2] {
+        let count = self.tower.hidden / self.tower.heads / 4;
+        let frequencies =
+            Tensor::from_slice(&Vec::from_iter((0..count).map(|i| theta.powf(-(i as f64) / count as f64) as f32)));
+        let [rows, columns] = grid.map(|side| Tensor::arange(side, (Kind::Float, Device::Cpu)).outer(&frequencies));
+        let angles = Tensor::cat(&Tensor::broadcast_tensors(&[rows.unsqueeze(1), columns.unsqueeze(0)]), 2);
+        let angles = self.in_token_order(&angles).unsqueeze(1);
+        [angles.cos(), angles.sin()].map(|part| part.to_device(self.device))
+    }
+
+    /// The patches of the attention windows, i64 `[windows, patches]` for each size of window.
+    fn windows(&self, side: usize, grid: Grid) -> Vec<Tensor> {
+        let merge = self.tower.merge;
+        let columns = grid[1] as usize / merge;
+        let mut windows: BTreeMap<_, Vec<i64>> = BTreeMap::new();
+        for patch in 0..grid[0] * grid[1] {
+            let token = patch as usize / merge.pow(2);
+            windows.entry([token / columns / side, token % columns / side]).or_default().push(patch);
+        }
+        let mut windows = Vec::from_iter(windows.into_values());
+        windows.sort_by_key(Vec::len);
+        windows
+            .chunk_by(|a, b| a.len() == b.len())
+            .map(|alike| Tensor::from_slice2(alike).to_device(self.device))
+            .collect()
+    }
+
+    fn attention(
+        &self,
+        block: &TowerBlock,
+        x: &Tensor,
+        rope: Option<&[Tensor; 2]>,
+        windows: Option<&[Tensor]>,
+    ) -> Tensor {
+        let normed = self.norm(&block.attention_norm, x);
+        let parts = block.qkv.iter().flat_map(|linear| self.linear(linear, &normed).split(self.tower.hidden as i64, 1));
+        let mut qkv = Vec::from_iter(parts.map(|part| part.unflatten(1, [self.tower.heads as i64, -1])));
+        if let Some([cos, sin]) = rope {
+            for heads in &mut qkv[..2] {
+                let halves = heads.chunk(2, 2);
+                *heads = Tensor::cat(&[&halves[0] * cos - &halves[1] * sin, &halves[1] * cos + &halves[0] * sin], 2)
+                    .to_kind(self.kind);
+            }
+        }
+        let Some(windows) = windows else {
+            return self.linear(&block.out, &self.attend(&qkv, |all| all.unsqueeze(0)));
+        };
+        let mut out = x.empty_like();
+        for alike in windows {
+            let patches = alike.view(-1);
+            let _ = out.index_copy_(
+                0,
+                &patches,
+                &self.attend(&qkv, |all| all.index_select(0, &patches).unflatten(0, alike.size())),
+            );
+        }
+        self.linear(&block.out, &out)
+    }
+
+    /// Attention within sequences, `[patches, hidden]`. `batched` makes `[sequences, patches, heads, dim]` of each of `qkv`.
+    fn attend(&self, qkv: &[Tensor], batched: impl Fn(&Tensor) -> Tensor) -> Tensor {
+        // Before Ampere, libtorch has no bf16 kernel in linear memory.
+        let kind = if is_ampere_or_later(self.device) { self.kind } else { wide(self.kind) };
+        let [q, k, v] = [0, 1, 2].map(|part| batched(&qkv[part]).to_kind(kind).transpose(1, 2));
+        let out = Tensor::scaled_dot_product_attention(&q, &k, &v, None::<Tensor>, 0.0, false, None, false);
+        out.transpose(1, 2).reshape([-1, self.tower.hidden as i64]).to_kind(self.kind)
+    }
+
+    fn mlp(&self, block: &TowerBlock, x: &Tensor) -> Tensor {
+        let normed = self.norm(&block.mlp_norm, x);
+        let mut up = self.linear(&block.up, &normed);
+        let mut activated = match self.tower.activation {
+            Activation::Silu => up.silu_(),
+            Activation::Gelu => up.gelu_("none"),
+            Activation::GeluTanh => up.gelu_("tanh"),
+        };
+        if let Some(multiplier) = &block.multiplier {
+            activated *= self.linear(multiplier, &normed);
+        }
+        self.linear(&block.down, &activated)
+    }
+
+    fn project(&self, projector: &Projector, x: &Tensor) -> Tensor {
+        let first = &projector.linears[0];
+        let tokens = self.linear(first, &self.norm(&projector.norm, x).view([-1, first.inputs as i64]));
+        projector.linears[1..].iter().fold(tokens, |x, linear| self.linear(linear, &x.gelu("none")))
+    }
+
+    fn linear(&self, linear: &Linear, x: &Tensor) -> Tensor {
+        biased(times(x, &self.weight(&linear.name).tr()), self.bias(&linear.name).map(Tensor::shallow_clone))
+    }
+
+    fn norm(&self, norm: &NormLayer, x: &Tensor) -> Tensor {
+        let width = norm.width as i64;
+        let x = x.view([-1, width]);
+        let weight = Some(self.weight(&norm.name));
+        match self.tower.norm.kind {
+            NormKind::Layer => x.layer_norm([width], weight, self.bias(&norm.name), self.tower.norm.eps, false),
+            NormKind::Rms => x.rms_norm([width], weight, self.tower.norm.eps),
+        }
+    }
+
+    fn weight(&self, module: &str) -> &Tensor {
+        &self.tensors[&format!("{module}.weight")]
+    }
+
+    fn bias(&self, module: &str) -> Option<&Tensor> {
+        self.tensors.get(&format!("{module}.bias"))
+    }
+}

@@ -1,0 +1,110 @@
+//! Renders and tokenizes conversations with images, as a checkpoint's processor does.
+
+use rlhf_base::Result;
+use rlhf_graph::diag::Diagnostic;
+use rlhf_image::reference::{self, Part};
+use rlhf_image::tokens::is_image;
+use rlhf_image::{ImageLayout, PromptPiece};
+use serde_json::{Value as Json, json};
+
+use super::Tokenizer;
+use super::example::TokenSpans;
+
+/// A Unicode noncharacter that stands for a placeholder in a message's own text during rendering.
+const ESCAPED: &str = "\u{fdd4}";
+
+impl Tokenizer {
+    /// Sets the model's rule for images, or the error for any image.
+    pub fn with_images(self, images: Result<ImageLayout>) -> Tokenizer {
+        Tokenizer { images, ..self }
+    }
+
+    /// Token ids as transformers has them, with the placeholder for each token of an image.
+    pub fn with_placeholders(&self, ids: &[u32]) -> Vec<u32> {
+        let placeholder = self.images.as_ref().ok().and_then(|layout| self.id_of(layout.placeholder()));
+        ids.iter().map(|id| placeholder.filter(|_| is_image(*id)).unwrap_or(*id)).collect()
+    }
+
+    /// Tokenizes a text with images. Special tokens surround each, so the texts between them are tokenized on their own.
+    pub(super) fn encode_with_images(&self, text: &str) -> Result<TokenSpans> {
+        let layout = self.images.clone()?;
+        let mut ids = vec![];
+        let mut offsets = vec![];
+        let mut done = 0;
+        for part in reference::parts(text) {
+            match part {
+                Part::Text(text) => {
+                    let (own, places) = self.encode_after("", text)?;
+                    ids.extend(own);
+                    offsets.extend(places.into_iter().map(|place| done + place.start..done + place.end));
+                    done += text.len();
+                }
+                Part::Image(_) if ids.len() > self.positions => return Err(self.too_many_images(text)),
+                Part::Image(image) => {
+                    let end = done + reference::of(image).len();
+                    let [open, close] = layout.delimiters();
+                    let open = (!text[..done].ends_with(open)).then(|| PromptPiece::Text(open.into()));
+                    let close = (!text[end..].starts_with(close)).then(|| PromptPiece::Text(close.into()));
+                    for piece in open.into_iter().chain(layout.pieces(image)?).chain(close) {
+                        match piece {
+                            PromptPiece::Text(text) => ids.extend(self.encode(&text, false)?),
+                            PromptPiece::Span(span) => ids.extend(span.ids()),
+                        }
+                    }
+                    // A token without bytes is never trained on.
+                    offsets.resize(ids.len(), done..done);
+                    done = end;
+                }
+            }
+        }
+        Ok((ids, offsets))
+    }
+
+    fn too_many_images(&self, text: &str) -> Box<Diagnostic> {
+        let message = format!(
+            "a prompt with {} images exceeds the model's {} positions",
+            reference::images(text).count(),
+            self.positions
+        );
+        Box::new(Diagnostic::bare("M119", message).help("`image_tokens:` of the model makes each smaller"))
+    }
+}
+
+/// Renders messages whose images are content parts, and puts each image's reference in place of its placeholder. `None` unless
+/// the template writes one placeholder for each.
+pub(super) fn render_as_parts(
+    messages: &[Json],
+    layout: &ImageLayout,
+    write: impl Fn(Vec<Json>) -> Option<String>,
+) -> Option<String> {
+    let placeholder = layout.placeholder();
+    let mut messages = messages.to_vec();
+    let mut images = vec![];
+    for message in &mut messages {
+        escape(message, placeholder);
+        let content = &message["content"];
+        if let Some(text) = content.as_str().or(content[0]["text"].as_str()).filter(|text| reference::has_images(text))
+        {
+            images.extend(reference::images(text));
+            message["content"] = reference::content_parts(text, |_| Ok(json!({ "type": "image" }))).ok()?;
+        }
+    }
+    let written = write(messages).filter(|text| text.matches(placeholder).count() == images.len())?;
+    let references = images.into_iter().map(reference::of).chain([String::new()]);
+    Some(
+        written
+            .split(placeholder)
+            .zip(references)
+            .map(|(text, image)| text.replace(ESCAPED, placeholder) + &image)
+            .collect(),
+    )
+}
+
+fn escape(value: &mut Json, placeholder: &str) {
+    match value {
+        Json::String(text) => *text = text.replace(placeholder, ESCAPED),
+        Json::Array(items) => items.iter_mut().for_each(|item| escape(item, placeholder)),
+        Json::Object(fields) => fields.values_mut().for_each(|field| escape(field, placeholder)),
+        _ => {}
+    }
+}

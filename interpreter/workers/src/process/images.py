@@ -1,0 +1,94 @@
+"""Images between a rank and user code. Within a text, an image is `DIGEST:BASE64` between two Unicode noncharacters.
+
+A rank sends the Base64 of an image once per message, and a worker omits the digest. `rlhf_image::reference` is the other end.
+"""
+
+import base64
+import io
+import json
+import re
+from collections.abc import Callable
+from typing import Any
+
+IMAGE_START = "\ufdd2"
+IMAGE_REFERENCE = re.compile("\ufdd2([0-9a-f]{24})(?::([A-Za-z0-9+/=]*))?\ufdd3")
+IMAGE_PARTS = ("image", "image_url", "input_image")
+# The beginnings of the formats in Base64.
+MEDIA_TYPES = {"iVBO": "image/png", "/9j/": "image/jpeg", "UklG": "image/webp"}
+PNG_MODES = ("1", "L", "LA", "P", "RGB", "RGBA")
+
+
+def load_with_images(line: bytes, convert: Callable[[str], Any]) -> Any:
+    """Parses a rank's message. `convert` makes an image of its Base64, and a message with images gets content parts."""
+    text = line.decode()
+    if IMAGE_START not in text:
+        return json.loads(text)
+    encoded = {digest: payload for digest, payload in IMAGE_REFERENCE.findall(text) if payload}
+
+    def content_part(digest: str) -> dict[str, Any]:
+        image = convert(encoded[digest])
+        return {"type": "image_url", "image_url": {"url": image}} if isinstance(image, str) else {"type": "image", "image": image}
+
+    def resolve(value: Any, key: str = "") -> Any:
+        if isinstance(value, dict):
+            return {name: resolve(item, name if "role" in value else "") for name, item in value.items()}
+        if isinstance(value, list):
+            return [resolve(item) for item in value]
+        pieces = IMAGE_REFERENCE.split(value) if isinstance(value, str) else []
+        texts = pieces[::3]
+        digests = pieces[1::3]
+        if not digests or not all(digest in encoded for digest in digests):
+            return value
+        if key != "content":
+            return convert(encoded[digests[0]]) if texts == ["", ""] else "<image>".join(texts)
+        parts = [{"type": "text", "text": texts[0]}]
+        for digest, after in zip(digests, texts[1:], strict=True):
+            parts += [content_part(digest), {"type": "text", "text": after}]
+        return [part for part in parts if part.get("text") != ""]
+
+    return resolve(json.loads(text))
+
+
+def as_pillow_image(payload: str) -> Any:
+    """An upright image, as `datasets` gives it. Pillow reads its pixels when they are first used.
+
+    Code that declares an image does not start without Pillow. Any other then gets data URIs in its messages.
+    """
+    try:
+        from PIL import ExifTags, Image, ImageOps
+    except ImportError:
+        return as_data_uri(payload)
+    data = base64.b64decode(payload)
+    image = Image.open(io.BytesIO(data))
+    is_rotated = "exif" in image.info and image.getexif().get(ExifTags.Base.Orientation, 1) != 1
+    return ImageOps.exif_transpose(image) if is_rotated else image
+
+
+def as_data_uri(payload: str) -> str:
+    return f"data:{MEDIA_TYPES.get(payload[:4], 'application/octet-stream')};base64,{payload}"
+
+
+def image_text(value: Any) -> str | None:
+    """The text for a Pillow image or a content part with an image; None for any other value. ValueError for a URL or a path."""
+    is_part = isinstance(value, dict) and value.get("type") in IMAGE_PARTS and value.keys() - {"type", "detail"} in ({"image"}, {"image_url"})
+    if is_part:
+        value = value.get("image", value.get("image_url"))
+        value = value.get("url") if isinstance(value, dict) else value
+    if any((base.__module__, base.__name__) == ("PIL.Image", "Image") for base in type(value).__mro__):
+        file = io.BytesIO()
+        (value if value.mode in PNG_MODES else value.convert("RGBA")).save(file, "PNG", compress_level=1)
+        value = file.getvalue()
+    elif not is_part:
+        return None
+    elif isinstance(value, str) and value.startswith("data:"):
+        value = base64.b64decode(value.partition(",")[2] + "==")
+    if not isinstance(value, bytes):
+        raise ValueError("an image must be a Pillow image, bytes or a data URI; no URL or path is opened")  # noqa: TRY004
+    return f"{IMAGE_START}:{base64.b64encode(value).decode()}\ufdd3"
+
+
+def truncated(text: str, max_chars: int) -> str:
+    """Truncates each text around the images."""
+    pieces = re.split("(\ufdd2:[A-Za-z0-9+/=]*\ufdd3)", text)
+    pieces[::2] = [piece[:max_chars] for piece in pieces[::2]]
+    return "".join(pieces)
