@@ -26,7 +26,7 @@ class Feature(NamedTuple):
     values: Sequence[Any] = (True,)
 
 
-FAMILIES = {
+TEXT_FAMILIES = {
     "llama-tied-gqa": Family(max_tp=4, layers=2),
     "qwen3": Family(max_tp=4, layers=2),
     "gemma2": Family(max_tp=4, layers=3),
@@ -46,15 +46,25 @@ FAMILIES = {
     "deepseek-v3": Family(max_tp=4, layers=2, experts=8),
     "glm4-moe-lite": Family(max_tp=4, layers=2, experts=8),
 }
+VISION_FAMILIES = {
+    "vision/qwen2_5_vl": Family(max_tp=2, layers=3),
+    "vision/qwen3_vl": Family(max_tp=4, layers=3),
+    "vision/qwen3_vl_moe": Family(max_tp=2, layers=3, experts=4),
+    "vision/qwen3_5": Family(max_tp=2, layers=4, is_recurrent=True),
+    "vision/idefics3": Family(max_tp=4, layers=3),
+}
+FAMILIES = TEXT_FAMILIES | VISION_FAMILIES
 DEFAULT_FAMILY = "llama-tied-gqa"
 BALANCE_LOSS_FAMILIES = ["mixtral", "qwen3-moe", "qwen3-5-moe", "gpt-oss"]
-DELTA_FAMILIES = [name for name, family in FAMILIES.items() if family.is_recurrent]
+DELTA_FAMILIES = [name for name, family in TEXT_FAMILIES.items() if family.is_recurrent]
 # GPT-2 learns its positions, and the fixture has 128.
-LONG_CONTEXT_FAMILIES = [name for name in FAMILIES if name != "gpt2"]
+LONG_CONTEXT_FAMILIES = [name for name in TEXT_FAMILIES if name != "gpt2"]
 
 FEATURES = {
     # Models and optimizers.
-    "family": Feature(1, list(FAMILIES)),
+    "family": Feature(1, list(TEXT_FAMILIES)),
+    # Rows, environments and agents have images. This family replaces the other, unless a scenario chose that.
+    "images": Feature(0.3, list(VISION_FAMILIES)),
     "balance_loss": Feature(0.6, ["config", "option"]),
     "lora": Feature(0.3, ["plain", "plain", "4-bit"]),
     "from_adapter": Feature(0.5, ["continued", "continued", "merged"]),
@@ -184,6 +194,8 @@ def draw_features(seed: int) -> Features:
             features[name] = rng.choice(scenario(seed)[name])
         elif rng.random() < feature.probability:
             features[name] = rng.choice(feature.values)
+    if "family" in scenario(seed):
+        features["images"] = None
     return consistent({name: value for name, value in features.items() if value is not None})
 
 
@@ -201,6 +213,9 @@ def consistent(drawn: Features) -> Features:
         for name in names:
             features.pop(name, None)
 
+    if family := get("images"):
+        features |= {name: family for name in ("family", "teacher") if get(name)}
+        drop("engine", "raw_prompts")
     if get("second_data_set") == "long":
         drop("cuda")
     if get("cuda"):

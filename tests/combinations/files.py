@@ -7,6 +7,7 @@ from pathlib import Path
 from cases import Case
 from features import Features
 from program import BALANCE_COEFFICIENT, Program, first_adapter
+from user_code import image_uri
 
 HERE = Path(__file__).resolve().parent
 FIXTURES = HERE.parents[1] / "interpreter/runtime/tests/fixtures"
@@ -58,11 +59,15 @@ def data_sets(features: Features) -> dict[str, list[dict[str, str]]]:
         # Long prompts exceed a KV page and a chunk of a gated delta layer at the default sizes.
         return " is one?" * (2 * row + 3) if features.get("long_prompts") else "?" * (row % 5)
 
+    def images(row: int) -> dict[str, list[str]]:
+        # None, one or two, some of which other rows have too.
+        return {"images": [image_uri((row + at) % 7) for at in range(row % 3)]} if features.get("images") else {}
+
     lengths = LONG_DEMO_LENGTHS if features.get("second_data_set") == "long" else SHORT_DEMO_LENGTHS
     words = ["one ", "three ", "eleven ", "six ", "no "]
     return {
-        "sums": [{"question": f"{i}+{i * i}={suffix(i)}", "answer": str(i + i * i)} | row_values(i) for i in range(11)],
-        "held_out": [{"question": f"{i}+1 is", "answer": str(i + 1)} for i in (7, 30, 512)],
+        "sums": [{"question": f"{i}+{i * i}={suffix(i)}", "answer": str(i + i * i)} | row_values(i) | images(i) for i in range(11)],
+        "held_out": [{"question": f"{i}+1 is", "answer": str(i + 1)} | images(i) for i in (7, 30, 512)],
         "demos": [{"question": word[0], "shown": (word * length)[:length]} for word, length in zip(words, lengths)],
     }
 
@@ -74,8 +79,9 @@ def row_values(i: int) -> dict[str, object]:
 
 def write_checkpoint(fixture: Path, folder: Path, features: Features) -> None:
     """Copies a fixture and adds a character-level tokenizer."""
-    folder.mkdir()
-    shutil.copy(fixture / "model.safetensors", folder)
+    folder.mkdir(parents=True)
+    for file in [fixture / "model.safetensors", *fixture.glob("preprocessor_config.json")]:
+        shutil.copy(file, folder)
     config = json.loads((fixture / "config.json").read_text())
     for section in (config, config.get("text_config", {})):
         if "max_position_embeddings" in section:

@@ -101,9 +101,10 @@ class Program:
 
     def add_policy_and_data(self) -> None:
         values = ", nums: int[], truth: json" if self.get("row_values") else ""
+        images = ", images: image[]" if self.get("images") else ""
         self.items += [
-            f'data sums = jsonl("sums.jsonl") {{ question: text, answer: text{values} }}',
-            'data held_out = jsonl("held_out.jsonl") { question: text, answer: text }',
+            f'data sums = jsonl("sums.jsonl") {{ question: text, answer: text{values}{images} }}',
+            f'data held_out = jsonl("held_out.jsonl") {{ question: text, answer: text{images} }}',
         ]
         balance = f"balance: {BALANCE_COEFFICIENT}" if self.get("balance_loss") == "option" else None
         self.trained_model("policy", "causal", LORA.get(self.get("lora", "")), balance)
@@ -373,7 +374,7 @@ class Program:
         else:
             self.items.append('data demos = jsonl("demos.jsonl") { question: text, shown: text }')
         self.batches.append(f"demos[C: {2 if kind == 'sampled' else 3}]")
-        prompt = self.prompt("demos.question")
+        prompt = self.prompt("demos.question", images=None)
         if kind == "sampled":
             self.generate("demo", f"generate(policy, {prompt})[W: ..3]")
         else:
@@ -407,11 +408,14 @@ class Program:
             "responses": ("said: rollout, gain: float", f"[{rows}, G], said: roll, gain: r, where: r > 0"),
             "prompts": ("said: text, gain: float", f"{rows}, said: {self.question}, gain: mean(r, G)"),
         }[kind]
+        if kind == "prompts" and self.get("images"):
+            columns += ", seen_then: image[]"
+            cells += ", seen_then: images"
         self.items.append(f"data kept = pool(size: 5) {{ {columns} }}")
         self.batches.append("kept[R: 3]")
         self.after_training.append(f"next kept = append({cells})")
         if kind == "prompts":
-            self.generate("replayed", f"generate(policy, {self.prompt('kept.said')})[P: ..3]")
+            self.generate("replayed", f"generate(policy, {self.prompt('kept.said', images='kept.seen_then')})[P: ..3]")
         else:
             self.before_training.append("replayed = kept.said")
         self.loss_terms.append("-0.3 * mean(exp(logp(policy, replayed) - replayed.logp) * (kept.gain + 0.1 * replayed.age))")
@@ -423,7 +427,8 @@ class Program:
         start = f"{SFT_RUN}/policy-adapter" if name == "policy" and self.get("from_adapter") else family
         residual = "f32_residual: true" if self.get("f32_residual") else None
         template = 'template: "thinking.jinja"' if self.get("thoughts") and name == "policy" else None
-        arguments = ", ".join(filter(None, [f'"./{start}"', *options, dtype, residual, template]))
+        image_tokens = "image_tokens: 45" if self.get("images") else None
+        arguments = ", ".join(filter(None, [f'"./{start}"', *options, dtype, residual, template, image_tokens]))
         self.items.append(f"model {name} = {head}({arguments})")
 
     def trained_model(self, name: str, head: str, *options: str | None) -> None:
@@ -442,7 +447,9 @@ class Program:
         self.before_training.append(f"{name} = {expression}")
         self.calls[name] = Call(CallKind.FORWARD, self.family)
 
-    def prompt(self, text: str) -> str:
+    def prompt(self, text: str, images: str | None = "images") -> str:
+        if images and self.get("images"):
+            return f"chat({text}, images: {images})"
         return text if self.get("raw_prompts") else f"chat({text})"
 
     def opening(self, text: str) -> str:

@@ -1,22 +1,41 @@
 """The environments and the reward that generated programs call. Copied beside each program."""
 
+import base64
 import json
 import os
 import random
+import struct
 import urllib.request
 import zlib
 from pathlib import Path
 from typing import Any
 
 
+def image_uri(seed: int) -> str:
+    """A PNG file of noise. The generator needs no packages."""
+    rng = random.Random(seed)
+    width, height = (rng.randint(3, 8), rng.randint(17, 20))[:: rng.choice([1, -1])]
+    rows = b"".join(b"\0" + rng.randbytes(3 * width) for _ in range(height))
+    chunks = [b"IHDR" + struct.pack(">IIBB3x", width, height, 8, 2), b"IDAT" + zlib.compress(rows, 0), b"IEND"]
+    file = b"".join(struct.pack(">I", len(chunk) - 4) + chunk + struct.pack(">I", zlib.crc32(chunk)) for chunk in chunks)
+    return "data:image/png;base64," + base64.b64encode(b"\x89PNG\r\n\x1a\n" + file).decode()
+
+
+def content(text: str) -> Any:
+    """A text, with a new image if the case has a vision-language model."""
+    if not Path(__file__).with_name("vision").exists():
+        return text
+    return [{"type": "image_url", "image_url": {"url": image_uri(random.randrange(1000))}}, {"type": "text", "text": text}]
+
+
 class Game:
     def reset(self, answer: str) -> None:
         self.answer, self.padding = answer, random.randint(0, 3)
 
-    def step(self, text: str) -> tuple[str, float, bool]:
+    def step(self, text: str) -> tuple[Any, float, bool]:
         if "z" in text:
             return "yes", 1, True
-        return "no" + "!" * self.padding + self.answer, 0.1 * (len(text) % 3), False
+        return content("no" + "!" * self.padding + self.answer), 0.1 * (len(text) % 3), False
 
 
 class FailingGame(Game):
@@ -27,7 +46,7 @@ class FailingGame(Game):
         if answer in ("6", "20", "42", "90"):
             raise RuntimeError("reset fails")
 
-    def step(self, text: str) -> tuple[str, float, bool]:
+    def step(self, text: str) -> tuple[Any, float, bool]:
         if "b" in text:
             raise RuntimeError("step fails")
         return super().step(text)
@@ -45,8 +64,9 @@ class WithHistory:
 
     def step(self, text: str) -> tuple[dict[str, Any], float, bool]:
         reply, reward, done = self.game.step(text)
-        self.history += reply + "\n"
-        return {"history": self.history, "hint": None}, reward, done
+        hint = None if isinstance(reply, str) else reply[0]
+        self.history += (reply[1]["text"] if hint else reply) + "\n"
+        return {"history": self.history, "hint": hint}, reward, done
 
     def close(self) -> None:
         del self.game
@@ -60,7 +80,7 @@ def agent(answer: str, fails: bool = False) -> dict[str, float]:
     """Three threads: the first is continued after a sub-agent's, and the last is a summary."""
 
     def say(role: str, history: list[dict[str, str]], text: str, **limits: Any) -> list[dict[str, str]]:
-        messages = [*history, {"role": "user", "content": text}]
+        messages = [*history, {"role": "user", "content": content(text)}]
         body = json.dumps({"model": role, "messages": messages, "max_tokens": 4} | limits).encode()
         key = {"Authorization": "Bearer " + os.environ["OPENAI_API_KEY"]}
         with urllib.request.urlopen(urllib.request.Request(os.environ["OPENAI_BASE_URL"] + "/chat/completions", body, key)) as reply:
