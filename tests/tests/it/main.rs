@@ -16,6 +16,7 @@ mod gated_delta;
 mod gpu;
 mod grpo_step;
 mod hostile_files;
+mod images;
 mod kept_checkpoints;
 mod library;
 mod methods;

@@ -9,7 +9,7 @@ use rlhf_test_support::{executable, ran, root, variable};
 const FIXTURES: &str = "interpreter/runtime/tests/fixtures";
 
 /// Runs a command in the root of the repository, and fails with its output unless it succeeds.
-fn assert_succeeds(command: &mut Command) {
+pub fn assert_succeeds(command: &mut Command) {
     let output = command.current_dir(root()).output();
     let ran = ran(output.unwrap_or_else(|e| panic!("{command:?}: {e}")));
     assert!(ran.code == 0, "{command:?} ended with {}:\n{}{}", ran.code, ran.out, ran.err);

@@ -1,0 +1,271 @@
+"""Runs on images with a tiny Qwen3-VL. `images.rs` starts each class, with `tests/combinations` and the Python package on the path."""
+
+import base64
+import contextlib
+import io
+import json
+import os
+import shutil
+import struct
+import subprocess
+import tempfile
+import threading
+import unittest
+import zlib
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+
+import rlhf
+from files import FIXTURES, add_tool_calls, write_checkpoint
+from PIL import Image
+from user_code import image_uri
+
+STORED = Path(__file__).resolve().parents[1] / "stored/run-format-6"
+URIS = [image_uri(seed) for seed in range(4)]
+FILES = [base64.b64decode(uri.partition(",")[2]) for uri in URIS]
+IMAGES = [Image.open(io.BytesIO(file)) for file in FILES]
+ROWS = [{"question": "what?", "images": [uri]} for uri in URIS]
+PROGRAM = """
+data rows = jsonl("rows.jsonl") {{ question: text, images: image[] }}
+model policy = causal("./model", optim: adamw(1e-5))
+model anchor = frozen(policy)
+{items}
+step over rows[B: 4], iterations: 2 {{
+  roll = generate(policy, {prompt})[G: 4, T: ..12]
+  ref = logp(anchor, roll)
+  r = {reward}
+  train policy, epochs: 2 {{ minimize -mean(exp(logp(policy, roll) - roll.logp) * (r + ref)) }}
+  log reward: mean(r), sure: mean(roll.logp)
+}}
+"""
+PROMPT = "chat(question, images: images)"
+AGENTS = """
+from openai import OpenAI
+def completions(images):
+    parts = [{"type": "image_url", "image_url": {"url": images[0], "detail": "auto"}}, {"type": "text", "text": "what?"}]
+    return len(OpenAI().chat.completions.create(model="policy", messages=[{"role": "user", "content": parts}]).choices)
+def responses(images):
+    parts = [{"type": "input_image", "image_url": images[0], "detail": "auto"}, {"type": "input_text", "text": "what?"}]
+    return len(OpenAI().responses.create(model="policy", input=[{"role": "user", "content": parts}]).output_text)
+"""
+
+
+def read_lines(path):
+    return [json.loads(line) for line in Path(path).read_text().splitlines()]
+
+
+def write_rows(rows):
+    Path("rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+
+
+def write_program(items="", prompt=PROMPT, reward="chars(roll.text)"):
+    Path("p.rlhf").write_text(PROGRAM.format(items=items, prompt=prompt, reward=reward))
+
+
+def command(*words, **variables):
+    return subprocess.run([os.environ["RLHF_EXECUTABLE"], *words], env=os.environ | variables, capture_output=True, text=True, check=False)
+
+
+def train(*words, program="p.rlhf", **variables):
+    """The metrics of each step of a new run in `run`."""
+    shutil.rmtree("run", ignore_errors=True)
+    done = command("run", program, "--out=run", "--threads=1", *words, **variables)
+    assert done.returncode == 0, done.stderr
+    return steps("run")
+
+
+def steps(run):
+    return [line["metrics"] for line in read_lines(f"{run}/metrics.jsonl") if "policy.loss" in line["metrics"] or "loss" in line["metrics"]]
+
+
+def user(*parts):
+    return [{"role": "user", "content": [*parts, {"type": "text", "text": "what?"}]}]
+
+
+def assistant(text):
+    return [{"role": "assistant", "content": [{"type": "text", "text": text}]}]
+
+
+class Scene(unittest.TestCase):
+    def setUp(self):
+        self.enterContext(contextlib.chdir(self.enterContext(tempfile.TemporaryDirectory())))
+        write_checkpoint(FIXTURES / "vision/qwen3_vl", Path("model"), {})
+        write_rows(ROWS)
+        write_program()
+        for at, file in enumerate(FILES):
+            Path(f"{at}.png").write_bytes(file)
+
+    def serve(self):
+        """The URL of a judge that answers 1, and the list of its requests."""
+        requests = []
+
+        class Judge(BaseHTTPRequestHandler):
+            def do_POST(self):
+                requests.append(self.rfile.read(int(self.headers["Content-Length"] or 0)))
+                reply = b'{"choices": [{"message": {"content": "1"}, "finish_reason": "stop"}]}'
+                self.wfile.write(b"HTTP/1.0 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (len(reply), reply))
+
+            do_GET = do_POST
+
+        server = self.enterContext(HTTPServer(("127.0.0.1", 0), Judge))
+        threading.Thread(target=server.serve_forever, args=[0.01]).start()
+        self.addCleanup(server.shutdown)
+        return f"http://127.0.0.1:{server.server_port}", requests
+
+
+class Runs(Scene):
+    def test_an_image_passes_the_tower_once_and_a_full_cache_changes_no_number(self):
+        def tower_passes():
+            return sum(call["tower_passes"] for call in json.loads(Path("run/ranks/0.counts.json").read_text())["calls"].values())
+
+        expected = train("--layout=p2")
+        self.assertEqual(tower_passes(), len(URIS))
+        self.assertEqual(train("--layout=p2", RLHF_IMAGE_CACHE_MIB="0"), expected)
+        self.assertGreater(tower_passes(), len(URIS))
+
+    def test_paths_and_pillow_images_train_like_data_uris(self):
+        expected = train()
+        self.assertEqual(command("report", "run").returncode, 0)
+        self.assertRegex(Path("run/report.html").read_text(), '<img[^>]* src="data:image/')
+        write_rows({"question": "<image>what?", "images": [{"path": f"{at}.png", "bytes": None}]} for at in range(4))
+        self.assertEqual(train(), expected)
+        rows = [{"question": "what?", "images": [image]} for image in IMAGES]
+        rlhf.run("p.rlhf", rows=rows, out="python", quiet=True, options={"threads": 1}).wait()
+        self.assertEqual(steps("python"), expected)
+
+    def test_a_run_of_format_6_resumes(self):
+        """The sample is of `d2` after two iterations, with images and given tokens in open responses and in a pool."""
+        shutil.copytree(STORED, "stored")
+        shutil.copy(STORED / "program.rlhf", "p.rlhf")
+        shutil.copy(STORED / "rows.jsonl", ".")
+        done = command("run", "--resume", "stored")
+        self.assertEqual(done.returncode, 0, done.stderr)
+        for resumed, unbroken in zip(steps("stored"), train(), strict=True):
+            self.assertAlmostEqual(resumed["sure"], unbroken["sure"], places=3)
+
+    def test_digits_runs(self):
+        self.assertEqual(len(train("base=./model", "images=2", "group=2", "--iterations=2", program="digits")), 2)
+
+
+class UserCode(Scene):
+    def test_a_reward_gets_pillow_images_and_a_judge_content_parts(self):
+        url, requests = self.serve()
+        Path("user.py").write_text("def red(text, images):\n    return images[0].getpixel((1, 2))[0]\n")
+        items = f"""reward red(text: text, images: image[]) -> float = python("user.py:red", timeout: 60, workers: 1)
+        reward judge(text: text, images: image[]) -> float = grade("m", "{{images}} Right? {{text}}", url: "{url}", proxy: "")"""
+        write_program(items, reward="red(roll.text, images) + judge(roll.text, images)")
+        self.assertEqual(train()[0]["reward"], 1 + sum(image.getpixel((1, 2))[0] for image in IMAGES) / 4)
+        contents = [json.loads(body)["messages"][-1]["content"] for body in requests if body]
+        self.assertEqual({parts[0]["image_url"]["url"] for parts in contents if isinstance(parts, list)}, set(URIS))
+
+    def test_the_model_sees_the_image_of_a_tool(self):
+        add_tool_calls(Path("model"))
+        Path("user.py").write_text('from PIL import Image\ndef count():\n    "Looks."\n    return Image.open("0.png")\n')
+        write_program('env camera() = python("user.py:count", turns: 3, timeout: 60, workers: 1)', PROMPT + ", with: camera()")
+        before = train()[0]["sure"]
+        IMAGES[0].rotate(180).save("0.png")
+        self.assertNotEqual(train()[0]["sure"], before)
+
+    def test_an_image_that_disappears_stops_the_run_and_is_no_failed_episode(self):
+        write_rows({"question": "what?", "images": [f"{at}.png"]} for at in range(4))
+        reset = "def reset(self, images):\n        if Path('run').exists(): Path('1.png').write_text(''); Path('2.png').write_text('')"
+        Path("user.py").write_text(f"from pathlib import Path\nclass Eraser:\n    {reset}\n    def step(self, text): return '', 1, True\n")
+        items = 'env eraser(images: image[]) = python("user.py:Eraser", turns: 1, timeout: 60, otherwise: 0, workers: 1)'
+        write_program(items, "chat(question), with: eraser(images)", "roll.reward")
+        self.assertIn("disappeared", command("run", "p.rlhf", "--out=run").stderr)
+        self.assertEqual(steps("run"), [])
+
+
+class BadInput(Scene):
+    def assert_refused(self, *words):
+        done = command("check", "p.rlhf")
+        self.assertEqual(done.returncode, 1, done.stderr)
+        for word in words:
+            self.assertIn(word, " ".join(done.stderr.replace("│", "").split()))
+
+    def test_a_bad_image_is_named_with_its_row(self):
+        url, requests = self.serve()
+        header = b"IHDR" + struct.pack(">II", 60000, 60000) + FILES[0][24:29]
+        Path("huge.png").write_bytes(FILES[0][:12] + header + struct.pack(">I", zlib.crc32(header)) + FILES[0][33:])
+        Path("cut.png").write_bytes(FILES[0][:-60])
+        IMAGES[0].resize((200, 200)).save("cut.jpg")
+        os.truncate("cut.jpg", 1500)
+        Path("long.png").touch()
+        os.truncate("long.png", 1 << 33)
+        problems = {"absent.png": "does not exist", "huge.png": "60000", "cut.png": "damaged", "cut.jpg": "damaged"}
+        problems |= {"long.png": "the limit", "p.rlhf": "PNG", url: "never fetched"}
+        for name, problem in problems.items():
+            with self.subTest(name):
+                write_rows([*ROWS, {"question": "what?", "images": [name]}])
+                self.assert_refused("D329", "row 5", problem)
+        self.assertEqual(requests, [])
+
+    def test_markers_must_match(self):
+        write_rows([*ROWS, {"question": "<image><image>", "images": ["0.png"]}])
+        self.assert_refused("D329", "row 5", "2")
+
+    def test_a_run_names_a_bad_row_that_check_does_not_read(self):
+        Path("cut.png").write_bytes(FILES[0][:-60])
+        Path("p.rlhf").write_text(Path("p.rlhf").read_text().replace("[B: 4]", '[B: 1] where question != "what?"'))
+        for question, name in (("x", "cut.png"), ("x", "absent.png"), ("<image><image>", "0.png")):
+            with self.subTest(name):
+                write_rows([*ROWS * 100, {"question": question, "images": [name]}])
+                done = command("run", "p.rlhf")
+                self.assertEqual(done.returncode, 1, done.stderr)
+                self.assertRegex(done.stderr, r"(?s)D329.*row 401")
+
+    def test_a_model_without_a_tower_and_an_engine_are_refused(self):
+        write_checkpoint(FIXTURES / "qwen3", Path("text"), {})
+        write_program('model other = causal("./text")\n', reward="logp(other, roll)")
+        self.assert_refused("D328", "row 1")
+        write_program(prompt=f'{PROMPT}, engine: vllm("{self.serve()[0]}")')
+        self.assert_refused("D328", "engine")
+
+
+class Libraries(Scene):
+    """These need `datasets`, `openai` and `math-verify`."""
+
+    def write_parquet(self, rows, path="rows.parquet"):
+        from datasets import Dataset
+
+        Dataset.from_list(list(rows)).to_parquet(path)
+
+    def test_the_forms_of_trl_and_verl_train_alike(self):
+        forms = [
+            [{"prompt": user({"type": "image_url", "image_url": {"url": uri}})} for uri in URIS],
+            [{"prompt": user({"type": "image"}), "images": [image]} for image in IMAGES],
+            [{"prompt": [{"role": "user", "content": "what?"}], "image": image} for image in IMAGES],
+            [{"prompt": [{"role": "user", "content": "<image>what?"}], "images": [{"bytes": file}]} for file in FILES],
+            [{"prompt": user(), "image": image.rotate(180)} for image in IMAGES],
+        ]
+        pair = {"chosen": assistant("one"), "rejected": assistant("no")}
+        for program, data, more in (("sft", "demos", {"completion": assistant("one")}), ("dpo", "pairs", pair), ("reward", "pairs", pair)):
+            results = []
+            for rows in forms:
+                self.write_parquet(row | more for row in rows)
+                results.append(train("base=./model", f"{data}=rows.parquet", "batch=2", "epochs=3", "--iterations=2", program=program))
+            self.assertEqual([result == results[0] for result in results], [True] * 4 + [False], program)
+        # The saved reward model still has its tower.
+        shutil.move("run/judge", "judge")
+        write_program('model judge = scalar("./judge", per: response)', reward="score(judge, roll)")
+        self.assertNotEqual(train()[0]["reward"], 0)
+
+    def test_an_agent_sends_its_images_through_either_api(self):
+        Path("user.py").write_text(AGENTS)
+        results = []
+        for agent in ("completions", "responses"):
+            items = f'env viewer(images: image[]) = agent("user.py:{agent}", turns: 1, timeout: 100, workers: 4)'
+            write_program(items, "with: viewer(images)", "roll.reward")
+            results.append(train("--iterations=1")[0]["sure"])
+        write_program()
+        for result in results:
+            self.assertAlmostEqual(result, train("--iterations=1")[0]["sure"], places=5)
+
+    def test_geometry3k_runs(self):
+        for split in ("train", "test"):
+            self.write_parquet(({"images": [image], "problem": "<image>find x.", "answer": "3"} for image in IMAGES), f"geo/data/{split}-00000-of-00001.parquet")
+        self.assertEqual(len(train("base=./model", "dataset=geo", "batch=2", "limit=4", "problems=2", "--iterations=2", program="geometry3k")), 2)
+
+
+if __name__ == "__main__":
+    unittest.main()
