@@ -6,6 +6,8 @@ import shutil
 from collections.abc import Iterable
 from pathlib import Path
 
+from PIL import Image
+
 # Each is one token in the tokenizers of English models.
 WORDS = (
     "the", "of", "and", "to", "in", "is", "that", "for", "it", "as", "with", "on", "by", "at", "from", "this", "we",
@@ -37,6 +39,18 @@ def episodes(folder: Path) -> None:
     """Questions, and the environment that replies to the turns."""
     questions(folder)
     shutil.copy(Path(__file__).parent / "programs/reader.py", folder)
+
+
+def diagrams(folder: Path) -> None:
+    """Questions with an image of 300 to 1,000 pixels a side."""
+    generator = random.Random(0)
+
+    def row(index: int) -> dict[str, str]:
+        size = (generator.randrange(300, 1000), generator.randrange(300, 1000))
+        Image.new("L", size, index).save(folder / f"data/{index}.png")
+        return {"question": text(generator, generator.randrange(30, 200)), "image": f"{index}.png", "answer": str(generator.choice(ANSWERS))}
+
+    write_rows(folder / "data/sums.jsonl", map(row, range(128)))
 
 
 def pairs(folder: Path) -> None:

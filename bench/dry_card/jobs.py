@@ -67,6 +67,13 @@ JOBS = {
         "Qwen3-8B with LoRA, GRPO, 32 × 8 responses of up to 8,192 tokens",
         mean_length=3000,
     ),
+    "images": made_up(
+        PROGRAMS / "images.rlhf",
+        {"base": "Qwen3-VL-8B"},
+        "Qwen3-VL-8B with LoRA, GRPO, 64 images × 8 responses of up to 2,048 tokens",
+        data=data.diagrams,
+        mean_length=600,
+    ),
     "distill": made_up(
         PROGRAMS / "distill.rlhf",
         {"base": "Qwen3-8B", "teacher_at": "Qwen3-8B"},

@@ -19,7 +19,8 @@ Json = dict[str, Any]
 
 SHAPES = Path(__file__).parent / "shapes"
 TOKENIZER_FILES = ("tokenizer*", "special_tokens_map.json", "added_tokens.json", "vocab.json", "merges.txt",
-                   "chat_template.*", "generation_config.json")
+                   "chat_template.*", "generation_config.json", "*processor_config.json")
+QWEN3_VL_PROCESSOR = {"image_processor_type": "Qwen2VLImageProcessorFast", "patch_size": 16, "min_pixels": 2**16, "max_pixels": 2**24}
 # Rows of the embedding without a token, as in Qwen3. The sampler has to ban them.
 VACANT_IDS = 267
 BF16_BYTES = 2
@@ -36,7 +37,10 @@ def write_model(source: str, layers: int | None, folder: Path, cache: Path) -> N
     folder.mkdir(parents=True)
     if source in shape_names():
         config = read_json(SHAPES / f"{source}.json")
-        config["eos_token_id"] = write_padded_tokenizer(config["vocab_size"] - VACANT_IDS, folder)
+        text = config.get("text_config", config)
+        text["eos_token_id"] = write_padded_tokenizer(text["vocab_size"] - VACANT_IDS, folder)
+        if config["model_type"] == "qwen3_vl":
+            (folder / "preprocessor_config.json").write_text(json.dumps(QWEN3_VL_PROCESSOR))
     elif Path(source, "config.json").is_file():
         config = read_json(Path(source, "config.json"))
         for pattern in TOKENIZER_FILES:
