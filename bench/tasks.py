@@ -11,7 +11,7 @@ from pathlib import Path
 
 from sweeps import ROOT, evaluations, local, outcome, rlhf
 
-DTYPES = {"sentiment": "f32", "family": "f32", "calculator": "bf16"}
+DTYPES = {"sentiment": "f32", "family": "f32", "calculator": "bf16", "digits": "f32"}
 SEEDS = 3
 
 
