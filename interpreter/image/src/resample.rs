@@ -20,24 +20,25 @@ impl Pixels {
     /// more than twice as much as the width.
     pub fn lanczos(&self, size: Size) -> Pixels {
         if self.size.height.saturating_sub(size.height) > 2 * self.size.width.saturating_sub(size.width) {
-            return self.width_then_height(Size { width: self.size.width, ..size }).width_then_height(size);
+            return self.with_height(size.height).with_width(size.width);
         }
-        self.width_then_height(size)
+        self.with_width(size.width).with_height(size.height)
     }
 
-    fn width_then_height(&self, size: Size) -> Pixels {
-        let across = Taps::of_axis(self.size.width, size.width);
-        let rows = self
-            .rgb
-            .chunks(self.size.width)
-            .flat_map(|row| across.iter().map(|taps| taps.apply(row[taps.first..].iter())));
-        let rows = &Vec::from_iter(rows);
-        let down = Taps::of_axis(self.size.height, size.height);
-        let rgb = down.iter().flat_map(|taps| {
-            (0..size.width)
-                .map(move |column| taps.apply(rows[taps.first * size.width + column..].iter().step_by(size.width)))
+    fn with_width(&self, width: usize) -> Pixels {
+        let columns = Taps::of_axis(self.size.width, width);
+        let rows = self.rgb.chunks(self.size.width);
+        let rgb = rows.flat_map(|row| columns.iter().map(|taps| taps.apply(row[taps.first..].iter())));
+        Pixels { size: Size { width, ..self.size }, rgb: rgb.collect() }
+    }
+
+    fn with_height(&self, height: usize) -> Pixels {
+        let width = self.size.width;
+        let rows = Taps::of_axis(self.size.height, height);
+        let rgb = rows.iter().flat_map(|taps| {
+            (0..width).map(move |column| taps.apply(self.rgb[taps.first * width + column..].iter().step_by(width)))
         });
-        Pixels { size, rgb: rgb.collect() }
+        Pixels { size: Size { height, width }, rgb: rgb.collect() }
     }
 }
 
