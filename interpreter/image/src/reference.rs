@@ -53,6 +53,16 @@ pub fn images(text: &str) -> impl Iterator<Item = ImageId> {
     delimited(text).filter_map(|(_, inner)| ImageId::parse(inner))
 }
 
+/// The images in the strings of a value.
+pub fn images_in(value: &Json) -> Vec<ImageId> {
+    match value {
+        Json::String(text) => images(text).collect(),
+        Json::Array(items) => items.iter().flat_map(images_in).collect(),
+        Json::Object(fields) => fields.values().flat_map(images_in).collect(),
+        _ => vec![],
+    }
+}
+
 pub fn has_images(text: &str) -> bool {
     images(text).next().is_some()
 }
@@ -69,6 +79,11 @@ pub fn content_parts(text: &str, image_part: impl Fn(ImageId) -> Result<Json>) -
 /// A text for people, with `<image DIGEST>` for each image.
 pub fn shown(text: &str) -> Cow<'_, str> {
     replaced(text, |inner| Some(format!("<image {}>", ImageId::parse(inner)?)))
+}
+
+/// A text with a [`MARKER`] for each image.
+pub(crate) fn with_markers(text: &str) -> Cow<'_, str> {
+    replaced(text, |inner| ImageId::parse(inner).map(|_| MARKER.into()))
 }
 
 /// Adds its bytes to the first reference to each image.

@@ -17,23 +17,22 @@ pub type Reader = Arc<dyn Fn(ImageId) -> Option<Vec<u8>> + Send + Sync>;
 static STORE: Mutex<Store> = Mutex::new(Store { images: BTreeMap::new(), ages: BTreeMap::new() });
 
 struct Store {
-    images: BTreeMap<ImageId, Image>,
+    images: BTreeMap<ImageId, Arc<Image>>,
     /// The generations since each image in memory was last added.
     ages: BTreeMap<ImageId, usize>,
 }
 
 /// An encoded image, which may be invalid.
-#[derive(Clone)]
 pub struct Image {
     pub id: ImageId,
     /// The image's name in messages, with its row.
-    pub name: Arc<str>,
+    pub name: String,
     /// Encoded bytes.
     pub len: usize,
-    size: std::result::Result<Size, Arc<str>>,
+    size: std::result::Result<Size, String>,
     source: Source,
     /// Whether it has been decoded without an error.
-    is_intact: Arc<AtomicBool>,
+    is_intact: AtomicBool,
 }
 
 #[derive(Clone)]
@@ -42,40 +41,48 @@ enum Source {
     Disk(Reader),
 }
 
-/// Adds an image. Without a `reader`, its bytes stay in memory.
-pub fn add(bytes: &[u8], name: &str, reader: Option<Reader>) -> Image {
+/// Adds a dataset's image under its latest name. Without a `reader`, its bytes stay in memory, unless they are known on disk.
+pub fn add(bytes: &[u8], name: &str, reader: Option<Reader>) -> Arc<Image> {
     let id = ImageId::of(bytes);
-    let size = decode::size(bytes).map_err(Arc::from);
-    let source = reader.map_or_else(|| Source::Memory(bytes.into()), Source::Disk);
+    let known = get(id).ok();
+    let source = reader.map(Source::Disk).or_else(|| Some(known.as_ref()?.source.clone()));
+    insert(Arc::new(Image {
+        id,
+        name: name.into(),
+        len: bytes.len(),
+        size: known.as_ref().map_or_else(|| decode::size(bytes), |known| known.size.clone()),
+        source: source.unwrap_or_else(|| Source::Memory(bytes.into())),
+        is_intact: known.is_some_and(|known| known.is_intact.load(Ordering::Relaxed)).into(),
+    }))
+}
+
+/// Adds an image that another process has sent, or resets its age.
+pub fn add_received(bytes: &[u8]) -> Arc<Image> {
+    get(ImageId::of(bytes)).map_or_else(|_| add(bytes, "an image", None), insert)
+}
+
+fn insert(image: Arc<Image>) -> Arc<Image> {
     let mut store = lock();
-    let is_intact = store.images.get(&id).map(|known| known.is_intact.clone()).unwrap_or_default();
-    let image = Image { id, name: name.into(), len: bytes.len(), size, source, is_intact };
-    match (&image.source, store.images.get(&id).map(|known| &known.source)) {
-        (Source::Memory(_), Some(Source::Disk(_))) => return image,
-        (Source::Memory(_), _) => store.ages.insert(id, 0),
-        (Source::Disk(_), _) => store.ages.remove(&id),
+    match image.source {
+        Source::Memory(_) => store.ages.insert(image.id, 0),
+        Source::Disk(_) => store.ages.remove(&image.id),
     };
-    store.images.insert(id, image.clone());
+    store.images.insert(image.id, image.clone());
     image
 }
 
-/// Adds an image that another process has sent.
-pub fn add_received(bytes: &[u8]) -> Image {
-    add(bytes, "an image", None)
-}
-
 /// D329 for an unknown image.
-pub fn get(id: ImageId) -> Result<Image> {
+pub fn get(id: ImageId) -> Result<Arc<Image>> {
     lock().images.get(&id).cloned().ok_or_else(|| invalid(&format!("the image {id}"), "is unknown"))
 }
 
-/// Begins a generation, and drops the images in memory that are older than `max_age`, not `in_use`, and held as no [`Image`].
+/// Begins a generation, and drops the images in memory that are older than `max_age`, not `in_use`, and held by no one.
 pub fn expire(max_age: usize, in_use: impl FnOnce() -> HashSet<ImageId>) {
     let is_any_old = lock().ages.values().any(|age| *age >= max_age);
     let in_use = if is_any_old { in_use() } else { HashSet::new() };
     let Store { images, ages } = &mut *lock();
     ages.retain(|id, age| {
-        let is_held = Arc::strong_count(&images[id].is_intact) > 1;
+        let is_held = Arc::strong_count(&images[id]) > 1;
         *age = if is_held || in_use.contains(id) { 0 } else { *age + 1 };
         if *age > max_age {
             images.remove(id);

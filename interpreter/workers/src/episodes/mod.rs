@@ -102,7 +102,7 @@ pub struct Environment {
     /// The latest successful episode, replayed as a probe.
     probe: Option<Arc<EpisodeLog>>,
     /// Keeps the images of the probe's requests from expiring.
-    probe_images: Vec<store::Image>,
+    probe_images: Vec<Arc<store::Image>>,
     outage: Outage,
     counts: FailureCounts,
     admission: Admission,
@@ -176,8 +176,8 @@ impl Environment {
     pub fn release(&mut self, episode: usize) {
         let left = self.slot(Some(episode)).and_then(|slot| self.slots[slot].take());
         if let Some(slot) = left.filter(|slot| !slot.has_failed && slot.played.len() > 1) {
-            let requests = String::from_iter(slot.played.iter().map(|(request, _)| request.to_string()));
-            self.probe_images = reference::images(&requests).flat_map(store::get).collect();
+            let images = slot.played.iter().flat_map(|(request, _)| reference::images_in(request));
+            self.probe_images = images.flat_map(store::get).collect();
             self.probe = Some(Arc::new(slot.played));
         }
     }
