@@ -3,9 +3,11 @@
 import base64
 import datetime
 import decimal
+import importlib
 import io
 import json
 import os
+import re
 import uuid
 from collections.abc import Iterable, Iterator, Mapping, Sized
 from typing import Any
@@ -13,7 +15,7 @@ from typing import Any
 from ._records import refusal
 
 FORMS = "give a DataFrame, a `Dataset`, a list of dicts, a dict of columns, or paths of existing files"
-IMAGE_SIGNATURES = {b"\x89PNG": "png", b"\xff\xd8\xff": "jpeg", b"RIFF": "webp"}
+IMAGE_SIGNATURES = {b"\x89PNG": "png", b"\xff\xd8\xff": "jpeg", b"(?s)RIFF....WEBP": "webp"}
 PNG_MODES = ("1", "L", "LA", "P", "RGB", "RGBA")
 
 
@@ -72,10 +74,11 @@ def _plain(cell: Any) -> object:
     if hasattr(cell, "tolist"):
         return cell.tolist()
     if hasattr(cell, "getexif"):  # Pillow
+        cell = importlib.import_module("PIL.ImageOps").exif_transpose(cell)
         file = io.BytesIO()
         (cell if cell.mode in PNG_MODES else cell.convert("RGBA")).save(file, "PNG", compress_level=1)
         return file.getvalue()
     for signature, kind in IMAGE_SIGNATURES.items():
-        if isinstance(cell, bytes) and cell.startswith(signature):
+        if isinstance(cell, bytes) and re.match(signature, cell):
             return f"data:image/{kind};base64,{base64.b64encode(cell).decode()}"
     raise TypeError(f"JSON has no {type(cell).__name__}")

@@ -75,6 +75,9 @@ def image_text(value: Any) -> str | None:
         value = value.get("image", value.get("image_url"))
         value = value.get("url") if isinstance(value, dict) else value
     if any((base.__module__, base.__name__) == ("PIL.Image", "Image") for base in type(value).__mro__):
+        from PIL import ImageOps
+
+        value = ImageOps.exif_transpose(value)
         file = io.BytesIO()
         (value if value.mode in PNG_MODES else value.convert("RGBA")).save(file, "PNG", compress_level=1)
         value = file.getvalue()
