@@ -35,6 +35,7 @@ pub fn decode(payload: &str) -> Option<Vec<u8>> {
 }
 
 /// Replaces the references in a value for a service: an image by its data URI, and a message's content by OpenAI's content parts.
+/// Within any other text, an image becomes a marker.
 pub fn resolve(value: &mut Json) -> Result<()> {
     let uri = |image: ImageId| Ok(Json::from(encode(&store::get(image)?.bytes()?)));
     if let Some(text) = value["content"].as_str().filter(|text| reference::has_images(text)) {
@@ -44,11 +45,10 @@ pub fn resolve(value: &mut Json) -> Result<()> {
     match value {
         Json::Array(items) => items.iter_mut().try_for_each(resolve)?,
         Json::Object(fields) => fields.values_mut().try_for_each(resolve)?,
-        Json::String(text) => {
-            if let [Part::Image(image)] = reference::parts(text)[..] {
-                *value = uri(image)?;
-            }
-        }
+        Json::String(text) => match reference::parts(text)[..] {
+            [Part::Image(image)] => *value = uri(image)?,
+            _ => *text = reference::with_markers(text).into(),
+        },
         _ => {}
     }
     Ok(())

@@ -22,6 +22,7 @@ use rlhf_base::{Result, failure, secrets};
 use rlhf_graph::diag::Diagnostic;
 use rlhf_graph::source::Span;
 use rlhf_graph::{Const, Elem, Reward, RewardSource};
+use rlhf_image::reference::{self, Part};
 use rlhf_text::row::Scalar;
 use serde_json::{Map, Value as Json, json};
 
@@ -420,7 +421,11 @@ pub fn argument(param: &str, elem: Elem, value: &Scalar) -> Json {
         Scalar::Num(x) => json!(x),
         Scalar::Bool(b) => json!(b),
         Scalar::Text(_) if elem == Elem::Chat => json!([{"role": role, "content": value.text()}]),
-        Scalar::Text(_) => json!(value.text().map(rlhf_image::reference::shown)),
+        // A reference alone would arrive as an `image`.
+        Scalar::Text(Some(text)) if matches!(reference::parts(text)[..], [Part::Image(_)]) => {
+            json!(format!("{text}\n"))
+        }
+        Scalar::Text(_) => json!(value.text()),
         Scalar::Chat(chat) if chat.plain_text().is_some() => json!([{"role": role, "content": chat.plain_text()}]),
         Scalar::Chat(chat) => json!(Vec::from_iter(chat.messages.iter().map(rlhf_text::tool_calls::for_rewards))),
         Scalar::Json(json) => Json::clone(json),
