@@ -28,7 +28,7 @@ pub(crate) fn time(forecast: &Forecast) -> String {
 pub fn network_note(forecast: &Forecast) -> Option<String> {
     let gbps = forecast.network_gbps?;
     Some(format!(
-        "network {} Gb/s per machine is assumed; plan for another as in `--on 2x8:h200@200gbps`",
+        "network {} Gb/s per machine in this forecast; plan for another as in `--on 2x8:h200@200gbps`",
         number(gbps)
     ))
 }
