@@ -17,7 +17,7 @@ from pathlib import Path
 
 import rlhf
 from files import FIXTURES, add_tool_calls, write_checkpoint
-from PIL import Image
+from PIL import ExifTags, Image
 from user_code import image_uri
 
 STORED = Path(__file__).resolve().parents[1] / "stored/run-format-6"
@@ -39,6 +39,13 @@ step over rows[B: 4], iterations: 2 {{
 }}
 """
 PROMPT = "chat(question, images: images)"
+CAMERA = """
+from PIL import Image
+class Camera:
+    def reset(self): pass
+    def step(self, text): return Image.open("0.png"), 0, False
+def marked(seen): return (seen or "").count("<image>")
+"""
 AGENTS = """
 from openai import OpenAI
 def completions(images):
@@ -86,6 +93,13 @@ def assistant(text):
     return [{"role": "assistant", "content": [{"type": "text", "text": text}]}]
 
 
+def save_rotated(image, path):
+    """Saves an image that is upright only by its EXIF tag."""
+    exif = Image.Exif()
+    exif[ExifTags.Base.Orientation] = 3
+    image.rotate(180).save(path, exif=exif)
+
+
 class Scene(unittest.TestCase):
     def setUp(self):
         self.enterContext(contextlib.chdir(self.enterContext(tempfile.TemporaryDirectory())))
@@ -129,7 +143,8 @@ class Runs(Scene):
         self.assertRegex(Path("run/report.html").read_text(), '<img[^>]* src="data:image/')
         write_rows({"question": "<image>what?", "images": [{"path": f"{at}.png", "bytes": None}]} for at in range(4))
         self.assertEqual(train(), expected)
-        rows = [{"question": "what?", "images": [image]} for image in IMAGES]
+        save_rotated(IMAGES[0], "0.png")
+        rows = [{"question": "what?", "images": [image]} for image in (Image.open("0.png"), *IMAGES[1:])]
         rlhf.run("p.rlhf", rows=rows, out="python", quiet=True, options={"threads": 1}).wait()
         self.assertEqual(steps("python"), expected)
 
@@ -142,6 +157,14 @@ class Runs(Scene):
         self.assertEqual(done.returncode, 0, done.stderr)
         for resumed, unbroken in zip(steps("stored"), train(), strict=True):
             self.assertAlmostEqual(resumed["sure"], unbroken["sure"], places=3)
+
+    def test_resuming_warns_of_a_replaced_image_file(self):
+        write_rows({"question": "what?", "images": [f"{at}.png"]} for at in range(4))
+        train("--iterations=1")
+        shutil.copytree("run", "copy")
+        self.assertNotIn("has changed", command("run", "--resume", "copy", "--iterations=2").stderr)
+        IMAGES[0].resize((50, 50)).save("0.png")
+        self.assertIn("one of its images has changed", command("run", "--resume", "run", "--iterations=2").stderr)
 
     def test_digits_runs(self):
         self.assertEqual(len(train("base=./model", "images=2", "group=2", "--iterations=2", program="digits")), 2)
@@ -158,11 +181,32 @@ class UserCode(Scene):
         contents = [json.loads(body)["messages"][-1]["content"] for body in requests if body]
         self.assertEqual({parts[0]["image_url"]["url"] for parts in contents if isinstance(parts, list)}, set(URIS))
 
+    def test_an_observation_has_its_image_for_a_judge_and_a_marker_for_python(self):
+        url, requests = self.serve()
+        Path("user.py").write_text(CAMERA)
+        items = f"""env camera() = python("user.py:Camera", turns: 2, timeout: 60, workers: 1)
+        reward marked(seen: text) -> float = python("user.py:marked", timeout: 60, workers: 1)
+        reward judge(seen: text) -> float = grade("m", "Right? {{seen}}", url: "{url}", proxy: "")"""
+        reward = "sum(marked(turns.observation) * judge(turns.observation), S)"
+        write_program(items, "chat(question), with: camera()", reward)
+        Path("p.rlhf").write_text(Path("p.rlhf").read_text().replace("..12]", "..200]\n  turns = split(roll)[S: ..2]"))
+        self.assertGreater(train()[0]["reward"], 0)
+        self.assertIn(b'"url":"data:image/png', b"".join(requests))
+
+    def test_a_reward_in_the_form_of_trl_gets_the_image_column(self):
+        for column, cell, first in (("image", str, "cell"), ("images", lambda uri: [uri], "cell[0]")):
+            write_rows({"prompt": user(), column: cell(uri)} for uri in URIS)
+            Path("user.py").write_text(f"def red(completions, {column}, **kwargs):\n    return [{first}.getpixel((1, 2))[0] for cell in {column}]\n")
+            metrics = train("base=./model", "prompts=rows.jsonl", "score=user.py:red", "batch=4", "limit=4", "--iterations=1", program="rlvr")
+            self.assertEqual(metrics[0]["reward"], sum(image.getpixel((1, 2))[0] for image in IMAGES) / 4)
+
     def test_the_model_sees_the_image_of_a_tool(self):
         add_tool_calls(Path("model"))
         Path("user.py").write_text('from PIL import Image\ndef count():\n    "Looks."\n    return Image.open("0.png")\n')
         write_program('env camera() = python("user.py:count", turns: 3, timeout: 60, workers: 1)', PROMPT + ", with: camera()")
         before = train()[0]["sure"]
+        save_rotated(IMAGES[0], "0.png")
+        self.assertEqual(train()[0]["sure"], before)
         IMAGES[0].rotate(180).save("0.png")
         self.assertNotEqual(train()[0]["sure"], before)
 

@@ -24,7 +24,10 @@ impl ColumnNames {
         let path = row.file(&data.path);
         let mut file = self.files.pop_if(|(last, _)| last == path).unwrap_or_else(|| (path.into(), BTreeSet::new()));
         for (name, cell) in &row.object {
-            if file.1.len() < MAX_NAMES && !file.1.contains(name) && !media::has_media(name, cell) {
+            if file.1.len() < MAX_NAMES
+                && !file.1.contains(name)
+                && (!media::has_media(name, cell) || row.reads_images(data, name))
+            {
                 file.1.insert(name.clone());
                 self.all.insert(name.clone());
             }

@@ -26,12 +26,20 @@ const QUOTED: usize = 120;
 /// The work that reading a cell does for each image.
 #[derive(Clone, Copy)]
 pub(crate) enum Access<'a> {
-    /// Checks only the cell's form, and that a file exists. It sets the flag for an image.
-    Locate(&'a Cell<bool>),
+    /// Checks only the cell's form, and that a file exists. It adds the image to the totals.
+    Locate(&'a Cell<ImageTotals>),
     /// Reads the image and its header. If it is in the row and the row has an index, its bytes do not stay in memory.
     Read(Option<&'a Arc<FileIndex>>),
     /// Also decodes it, to find damage.
     Decode,
+}
+
+/// The images of a data file.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ImageTotals {
+    pub count: usize,
+    /// A checksum of the sizes of the files that they name; 0 without any. Reading them all would delay every start.
+    pub file_sizes: u32,
 }
 
 /// Reads the images in one cell.
@@ -68,7 +76,35 @@ pub(crate) fn from_bytes(bytes: &[u8]) -> Json {
     Format::of(bytes).map_or_else(|| bytes.into(), |_| data_uri::encode(bytes).into())
 }
 
+impl ImageTotals {
+    fn with_image(self, file_size: Option<u64>) -> ImageTotals {
+        let mut file_sizes = crc32fast::Hasher::new_with_initial(self.file_sizes);
+        if let Some(size) = file_size {
+            file_sizes.update(&size.to_le_bytes());
+        }
+        ImageTotals { count: self.count + 1, file_sizes: file_sizes.finalize() }
+    }
+}
+
+impl Row {
+    /// Whether the program reads a column as images, with or without a declaration.
+    pub(crate) fn reads_images(&self, data: &Data, name: &str) -> bool {
+        data.columns.iter().any(|column| column.elem.is_image() && column.source == name)
+            || self.implicit_images().is_some_and(|(implicit, _)| implicit == name)
+    }
+}
+
 impl ImageReader<'_> {
+    /// A cell as one reference or a list of them, as the file has it.
+    pub fn as_stored(&self, cell: &Json) -> Result<Json> {
+        let parsed = parse_text(cell);
+        if as_list(parsed.as_ref().unwrap_or(cell)).is_some() {
+            self.list(cell).map(Json::from)
+        } else {
+            self.one(cell)
+        }
+    }
+
     /// An `image` cell as a reference, or null.
     pub fn one(&self, cell: &Json) -> Result<Json> {
         match &self.list(cell)?[..] {
@@ -83,10 +119,8 @@ impl ImageReader<'_> {
     /// An `image[]` cell as references. A single image counts as a list.
     pub fn list(&self, cell: &Json) -> Result<Vec<Json>> {
         let parsed = parse_text(cell);
-        let items = match parsed.as_ref().unwrap_or(cell) {
-            Json::Array(items) if !items.first().is_some_and(Json::is_number) => &items[..],
-            single => std::slice::from_ref(single),
-        };
+        let cell = parsed.as_ref().unwrap_or(cell);
+        let items = as_list(cell).unwrap_or(std::slice::from_ref(cell));
         items.iter().filter_map(|item| self.read(item).transpose()).map(|found| found.map(Json::from)).collect()
     }
 
@@ -142,11 +176,11 @@ impl ImageReader<'_> {
             file = Some(self.find(path).map_err(|problem| invalid(&name, &problem))?);
         }
         let (bytes, reader) = match (file, self.access) {
-            (_, Access::Locate(found)) => {
-                found.set(true);
+            (file, Access::Locate(totals)) => {
+                totals.set(totals.get().with_image(file.map(|(_, size)| size)));
                 return Ok(Some(reference::VACANT.into()));
             }
-            (Some(file), _) => {
+            (Some((file, _)), _) => {
                 let bytes = std::fs::read(&file).map_err(|e| invalid(&name, &format!("cannot be read: {e}")))?;
                 (bytes, Some(Arc::new(move |_| std::fs::read(&file).ok()) as Reader))
             }
@@ -172,8 +206,8 @@ impl ImageReader<'_> {
         Some(Arc::new(move |id| search(&index.row(row).ok()?.object.into(), id)))
     }
 
-    /// Resolves a path against the data file's folder, then the working directory.
-    fn find(&self, path: &str) -> std::result::Result<PathBuf, String> {
+    /// Resolves a path against the data file's folder, then the working directory. Also returns the file's size.
+    fn find(&self, path: &str) -> std::result::Result<(PathBuf, u64), String> {
         if path.contains("://") {
             return Err("is a URL, which is never fetched".into());
         }
@@ -183,7 +217,7 @@ impl ImageReader<'_> {
             bytes if bytes > MAX_BYTES as u64 => {
                 Err(format!("has {}; the limit is {} MiB", number::bytes(bytes), MAX_BYTES >> 20))
             }
-            _ => Ok(file),
+            bytes => Ok((file, bytes)),
         }
     }
 
@@ -223,6 +257,11 @@ impl<'c> Location<'c> {
             Location::Path(_) => None,
         }
     }
+}
+
+/// The items of a list, unless they are the bytes of one image.
+fn as_list(cell: &Json) -> Option<&[Json]> {
+    cell.as_array().map(Vec::as_slice).filter(|items| !items.first().is_some_and(Json::is_number))
 }
 
 /// The list or object that a text encodes, as in a CSV file.

@@ -29,6 +29,8 @@ mod stream;
 mod table;
 mod trl_forms;
 
+use crate::images::{Access, ImageReader};
+
 use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
@@ -121,15 +123,26 @@ impl Row {
     }
 
     /// The row's cells that Python rewards get without a declaration.
+    /// A row with an invalid image has none.
     pub fn for_rewards(&self, data: &Data) -> Map<String, Json> {
-        if data.options.reads_all_columns {
-            let cells = self.object.iter().filter(|(name, cell)| !media::has_media(name, cell));
-            let mut cells = Map::from_iter(cells.map(|(name, cell)| (name.clone(), cell.clone())));
-            trl_forms::restore_texts(data, &mut cells);
-            return cells;
+        self.reward_cells(data, Access::Read(None)).unwrap_or_default()
+    }
+
+    fn reward_cells(&self, data: &Data, access: Access) -> Result<Map<String, Json>> {
+        if !data.options.reads_all_columns {
+            let cell = |name| Some((String::from(name), self.object.get(name)?.clone()));
+            return Ok(FOR_REWARDS.into_iter().filter_map(cell).collect());
         }
-        let cell = |name| Some((String::from(name), self.object.get(name)?.clone()));
-        FOR_REWARDS.into_iter().filter_map(cell).collect()
+        let mut cells = Map::new();
+        for (name, cell) in &self.object {
+            if self.reads_images(data, name) {
+                cells.insert(name.clone(), ImageReader { row: self, source: name, access }.as_stored(cell)?);
+            } else if !media::has_media(name, cell) {
+                cells.insert(name.clone(), cell.clone());
+            }
+        }
+        trl_forms::restore_texts(data, &mut cells);
+        Ok(cells)
     }
 
     /// The name and the cell of the column whose images go into the prompt without a declaration, as in TRL.

@@ -16,7 +16,7 @@ use serde_json::{Map, Value as Json};
 
 use crate::conversation::implicit_columns;
 use crate::formats::object;
-use crate::images::Access;
+use crate::images::{Access, ImageTotals};
 use crate::missing_columns::SeenColumns;
 use crate::{ColumnNames, DataFile, Row, Sink, cell, data_error, for_rewards, media};
 
@@ -79,7 +79,7 @@ pub(crate) struct FileIndex {
     part: Arc<DataFile>,
     file: File,
     offsets: Vec<RowOffset>,
-    has_images: bool,
+    images: ImageTotals,
     /// Checksum of the row checksums. In a scratch file, the columns that only rewards get do not count.
     checksum: crc32fast::Hasher,
 }
@@ -101,7 +101,7 @@ impl Table {
 
     /// Whether the declared cells of any row have an image.
     pub fn has_images(&self) -> bool {
-        self.parts.iter().any(|part| part.has_images)
+        self.parts.iter().any(|part| part.images.count > 0)
     }
 
     /// The number of columns.
@@ -109,8 +109,17 @@ impl Table {
         self.data.columns.len()
     }
 
-    /// A checksum of all rows in their order.
+    /// A checksum of all rows in their order, and of the sizes of their image files.
     pub fn checksum(&self) -> u32 {
+        self.parts.iter().fold(self.row_checksum(), |sum, part| sum.wrapping_add(part.images.file_sizes))
+    }
+
+    /// Whether a stored checksum is this table's. One of format 6 may cover only the rows.
+    pub fn has_checksum(&self, stored: u32) -> bool {
+        [self.checksum(), self.row_checksum()].contains(&stored)
+    }
+
+    fn row_checksum(&self) -> u32 {
         let mut all = crc32fast::Hasher::new();
         for part in &self.parts {
             all.combine(&part.checksum);
@@ -143,7 +152,7 @@ impl Table {
     /// The cells that rewards get without a declaration, for a row below [`Table::rows`].
     pub fn for_rewards(&self, row: usize) -> Result<Map<String, Json>> {
         let (part, number) = self.part(row)?;
-        Ok(self.names.filled(part.row(number)?.for_rewards(part.data())))
+        Ok(self.names.filled(part.row(number)?.reward_cells(part.data(), Access::Read(Some(part)))?))
     }
 
     /// D326 for the first of `rows` that has media.
@@ -196,7 +205,7 @@ pub(crate) struct IndexBuilder<'a> {
     data: &'a Data,
     source: File,
     offsets: Vec<RowOffset>,
-    has_images: Cell<bool>,
+    images: Cell<ImageTotals>,
     checksum: crc32fast::Hasher,
     scratch: Option<BufWriter<File>>,
     folder: &'a Path,
@@ -211,7 +220,7 @@ impl<'a> IndexBuilder<'a> {
             data,
             source,
             offsets: vec![],
-            has_images: Cell::new(false),
+            images: Cell::default(),
             checksum: crc32fast::Hasher::new(),
             scratch: None,
             folder,
@@ -237,7 +246,7 @@ impl<'a> IndexBuilder<'a> {
             part: Arc::new(part.clone()),
             file,
             offsets: self.offsets,
-            has_images: self.has_images.get(),
+            images: self.images.get(),
             checksum: self.checksum,
         })
     }
@@ -282,7 +291,7 @@ impl Sink for IndexBuilder<'_> {
         self.seen.record(self.data, &row);
         let columns = self.data.columns.iter();
         let mut cells = columns.filter(|c| row.object.contains_key(&c.source));
-        self.fault = cells.find_map(|c| cell::read(self.data, c, &row, Access::Locate(&self.has_images)).err());
+        self.fault = cells.find_map(|c| cell::read(self.data, c, &row, Access::Locate(&self.images)).err());
         if self.fault.is_some() {
             return;
         }

@@ -35,7 +35,7 @@ impl Saver<'_> {
     /// The datasets whose rows differ from those of the resumed state.
     pub(super) fn changed_data(&self) -> Vec<DataId> {
         let tables = (0..).map(DataId).zip(&self.setup.tables).zip(&self.resumed.data);
-        tables.filter(|((_, table), before)| table.checksum() != **before).map(|((id, _), _)| id).collect()
+        tables.filter(|((_, table), before)| !table.has_checksum(**before)).map(|((id, _), _)| id).collect()
     }
 
     /// Warns of changed data and reward code, and refuses changed weights unless the job allows them.
@@ -44,8 +44,10 @@ impl Saver<'_> {
         let has_changed = |now: &BTreeMap<String, u32>, before: &BTreeMap<String, u32>, name: &str| {
             now.get(name).zip(before.get(name)).is_some_and(|(now, before)| now != before)
         };
-        for data in self.changed_data().into_iter().map(|id| &graph.data[id.0 as usize]) {
-            let message = format!("`{}` has changed since the run read it", data.path);
+        for id in self.changed_data() {
+            let data = &graph.data[id.0 as usize];
+            let images = if self.setup.tables[id.0 as usize].has_images() { " or one of its images" } else { "" };
+            let message = format!("`{}`{images} has changed since the run read it", data.path);
             self.setup.warn(Fault::new(message).at(data.path_span).help(
                 "the run resumes with the rows as they are now; its results will differ from those of an uninterrupted run",
             ));
