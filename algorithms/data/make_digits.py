@@ -14,7 +14,7 @@ from pathlib import Path
 
 from PIL import Image
 
-ROWS_PER_DIGIT = {"digits.jsonl": slice(0, 8), "digits.held.jsonl": slice(8, 18)}
+ROWS_PER_DIGIT = {"digits.jsonl": slice(0, 12), "digits.held.jsonl": slice(12, 27)}
 MAX_COUNT = 16
 
 
