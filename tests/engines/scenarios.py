@@ -146,7 +146,7 @@ def tools(scene):
 def agent(scene):
     """Threads, and the limits of single requests."""
     shutil.copy(HERE.parent / "combinations/user_code.py", scene.folder)
-    items = 'env solver(answer: text) = agent("user_code.py:agent", turns: 4, timeout: 900)'
+    items = 'env solver(answer: text) = agent("user_code.py:agent", turns: 4, roles: ["solver", "adviser"], timeout: 900)'
     after = "turns = split(roll)[S: ..4]\n  log threads: min(roll.threads), longest: max(len(turns, T))"
     run = scene.run("agent", items=items, prompt="", options="with: solver(question)", limit=40, after=after).wait()
     assert run.curve("threads") == [3, 3] and run.curve("longest") == [4, 4], run.said()
