@@ -167,7 +167,7 @@ fn is_data(content: &Json) -> bool {
 }
 
 /// Rejects content that is neither text nor a list of texts and images.
-fn check_content(content: &Json, key: &str, number: usize) -> Result<(), CellError> {
+pub(crate) fn check_content(content: &Json, key: &str, number: usize) -> Result<(), CellError> {
     let parts = match content {
         Json::String(_) => return Ok(()),
         Json::Array(parts) => parts,

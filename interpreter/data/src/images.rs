@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rlhf_base::{Result, files};
+use rlhf_graph::diag::Diagnostic;
 use rlhf_graph::display::number;
 use rlhf_graph::{Data, Elem};
 use rlhf_image::store::{self, Reader};
@@ -12,7 +13,7 @@ use rlhf_image::{Format, ImageId, MAX_BYTES, data_uri, invalid, reference};
 use rlhf_text::{Conversation, Message};
 use serde_json::Value as Json;
 
-use crate::conversation::{conversation, parse_container};
+use crate::conversation::{CellError, check_content, conversation, parse_container};
 use crate::table::FileIndex;
 use crate::{Row, describe, trl_forms};
 
@@ -74,6 +75,19 @@ pub(crate) fn is_image_column(data: &Data, name: &str) -> bool {
 /// Bytes of such a column as JSON. A list of numbers would take 70 times their memory.
 pub(crate) fn from_bytes(bytes: &[u8]) -> Json {
     Format::of(bytes).map_or_else(|| bytes.into(), |_| data_uri::encode(bytes).into())
+}
+
+/// Reads the images in the content parts of a conversation that is in no dataset. D300 for any other part but text.
+pub fn with_images(chat: Conversation) -> Result<Conversation> {
+    let row = Row::new(1, None, Default::default());
+    for (number, message) in (1..).zip(chat.messages.iter()).filter(|(_, message)| message.role() != "tool") {
+        if let Some(parts) = message.get("content").filter(|content| content.is_array())
+            && let Err(CellError::Part(problem, help)) = check_content(parts, "content", number)
+        {
+            return Err(Diagnostic::bare("D300", problem).help(help).into());
+        }
+    }
+    ImageReader { row: &row, source: "", access: Access::Decode }.with_parts(chat)
 }
 
 impl ImageTotals {
@@ -222,7 +236,7 @@ impl ImageReader<'_> {
     }
 
     fn name(&self) -> String {
-        let file = self.row.part.as_ref().map_or("", |part| &part.data.path);
+        let Some(file) = self.row.part.as_ref().map(|part| &part.data.path) else { return "the image".into() };
         format!("{} of `{file}`: the image in `{}`", self.row.place(), self.source)
     }
 }

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use rlhf_checkpoint::files;
+use rlhf_image::{ImageLayout, store};
 use rlhf_kernels::philox;
 use rlhf_plan::job::{ChatJob, Event};
 use rlhf_text::{Conversation, Message, TextOrChatRef, Tokenizer};
@@ -21,10 +22,12 @@ pub fn run(job: &ChatJob, lines: impl Iterator<Item = String>, stop: &AtomicBool
     device::set_threads(job.threads)?;
     let dir = Path::new(&job.checkpoint);
     let adapter = job.adapter.as_deref().map(Path::new);
-    let tokens = Tokenizer::load(files::text_folder(dir, adapter))?;
+    let text_folder = files::text_folder(dir, adapter);
+    let tokens = Tokenizer::load(text_folder)?;
     let part = ModelPart { device: device::first(job.device)?, ..ModelPart::whole() };
     let stored = Checkpoint::open(dir, adapter)?;
     let model = stored.language(job.dtype.into(), &part)?;
+    let tokens = tokens.with_images(ImageLayout::load(&model.config, &[text_folder, dir], None));
     if !tokens.has_template() {
         let text = "this model has no chat template: it continues each line as plain text".into();
         emit(Event::Note { text });
@@ -52,9 +55,11 @@ impl Chat<'_> {
     /// Streams one answer. Returns whether it ended by EOS.
     fn answer(&self, messages: Vec<Message>, turn: u64, stop: &AtomicBool) -> Result<bool> {
         let Chat { job, tokens, model, padding_ids } = self;
-        let prompt = match messages.last().filter(|_| !tokens.has_template()) {
+        store::expire(0, Default::default);
+        let conversation = rlhf_data::with_images(Conversation::new(messages))?;
+        let prompt = match conversation.messages.last().filter(|_| !tokens.has_template()) {
             Some(last) => tokens.prompt(TextOrChatRef::Text(&last.text()))?,
-            None => tokens.prompt(TextOrChatRef::Chat(&Conversation::new(messages)))?,
+            None => tokens.prompt(TextOrChatRef::Chat(&conversation))?,
         };
         let length = prompt.len();
         let positions = model.config.positions;
