@@ -91,10 +91,10 @@ def load(folder):
     return AutoModelForImageTextToText.from_pretrained(folder, dtype=torch.float32)
 
 
-def processor_of(folder, **settings):
+def processor_of(folder):
     """torchvision lacks the Lanczos filter that Idefics3 asks for."""
     is_idefics3 = "Idefics3" in (folder / "preprocessor_config.json").read_text()
-    return AutoProcessor.from_pretrained(folder, **settings | ({"backend": "pil"} if is_idefics3 else {}))
+    return AutoProcessor.from_pretrained(folder, **({"backend": "pil"} if is_idefics3 else {}))
 
 
 def prompt_of(processor, folder, question, names):
@@ -183,8 +183,11 @@ def tiny(kind, folder):
         report(f"{kind} {layout}, gradient", (gap / max(step.abs().max() for step in steps.values())).item(), 1e-3)
     with torch.no_grad():
         episode(kind, folder, model)
-        run = Run(folder, rows[:3], options=", lora: { rank: 2, alpha: 32 }")
-        inputs = prompt_of(processor_of(run.out / "policy-adapter"), folder, *rows[1])
+        run = Run(folder, rows[:3], options=", lora: { rank: 2, alpha: 32 }, image_tokens: 16")
+        processor = processor_of(run.out / "policy-adapter")
+        (gap, _), _ = run.compare(model, processor)
+        report(f"{kind}, the saved processor with `image_tokens:`", gap, 1e-4)
+        inputs = prompt_of(processor, folder, *rows[1])
         before = model(**inputs).logits
         merged = load(run.out / "policy")(**inputs).logits
         adapted = PeftModel.from_pretrained(model, run.out / "policy-adapter")(**inputs).logits
@@ -217,7 +220,9 @@ def smolvlm(folder):
     # A tile takes seconds, so only a narrow image has the default size.
     for names, option, edge in ((list(FILES)[:3], ", image_tokens: 64", 512), (["rgb.jpg"], ", image_tokens: 320", 1024), (["alpha.png"], "", 2048)):
         run = Run(folder, [("What is this?", [name]) for name in names], options=", lora: { rank: 1 }" + option)
-        (gap, _), _ = run.compare(model, processor_of(run.out / "policy", size={"longest_edge": edge}))
+        processor = processor_of(run.out / "policy")
+        assert processor.image_processor.size["longest_edge"] == edge
+        (gap, _), _ = run.compare(model, processor)
         report(f"SmolVLM, {names} at {edge} pixels", gap, 1e-3)
 
 

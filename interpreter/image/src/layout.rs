@@ -5,6 +5,7 @@ use std::path::Path;
 use rlhf_base::Result;
 use rlhf_checkpoint::vision::processor::{GridSizing, Processor, Sizing, TileSizing};
 use rlhf_checkpoint::{Config, Error};
+use serde_json::{Map, Value as Json, json};
 
 use crate::decode::MAX_PIXELS;
 use crate::tokens::{ImageSpan, MAX_TILES, MIN_TOKENS, View};
@@ -102,10 +103,48 @@ impl ImageLayout {
         }
     }
 
+    /// Whether this model's processor can make the pixels for the tokens of `other`.
+    pub fn reads(&self, other: &ImageLayout) -> bool {
+        match (self.sizing, other.sizing) {
+            (Sizing::Grid(_), Sizing::Grid(_)) => true,
+            (Sizing::Tiles(own), Sizing::Tiles(theirs)) => {
+                let max_tiles = other.max_tiles(theirs);
+                limited(own, max_tiles) == limited(theirs, max_tiles)
+            }
+            _ => false,
+        }
+    }
+
+    /// Writes the limit of `image_tokens:` into the settings of an image processor.
+    pub fn write_limit(&self, settings: &mut Map<String, Json>) {
+        let size = match self.sizing {
+            Sizing::Tiles(sizing) => json!({ "longest_edge": limited(sizing, self.max_tiles(sizing)).longest_edge }),
+            Sizing::Grid(sizing) => {
+                let max_pixels = self.max_pixels(sizing);
+                let min_pixels = sizing.min_pixels.min(max_pixels);
+                // These older keys would override `size`.
+                settings.entry("min_pixels").and_modify(|value| *value = min_pixels.into());
+                settings.entry("max_pixels").and_modify(|value| *value = max_pixels.into());
+                json!({ "shortest_edge": min_pixels, "longest_edge": max_pixels })
+            }
+        };
+        settings.insert("size".into(), size);
+    }
+
+    fn max_pixels(&self, sizing: GridSizing) -> usize {
+        sizing.max_pixels.min(self.max_tokens.saturating_mul(sizing.token_side.pow(2))).min(MAX_PIXELS)
+    }
+
+    /// The most tiles along a side. The tokens carry it to other models, whose processors may allow more.
+    fn max_tiles(&self, sizing: TileSizing) -> usize {
+        let by_tokens = (self.max_tokens / sizing.tokens - 1).isqrt();
+        by_tokens.min(sizing.longest_edge.div_ceil(sizing.tile)).clamp(1, MAX_TILES)
+    }
+
     /// The rows and columns of tokens by Qwen's `smart_resize`.
     fn grid(&self, size: Size, sizing: GridSizing) -> Size {
         let token_area = sizing.token_side.pow(2);
-        let max_pixels = sizing.max_pixels.min(self.max_tokens.saturating_mul(token_area)).min(MAX_PIXELS);
+        let max_pixels = self.max_pixels(sizing);
         let min_pixels = sizing.min_pixels.min(max_pixels);
         let token_side = sizing.token_side as f64;
         let shrunk = || {
@@ -125,7 +164,7 @@ impl ImageLayout {
     }
 
     fn tile_pieces(&self, image: ImageId, size: Size, sizing: TileSizing) -> Vec<PromptPiece> {
-        let max_tiles = (self.max_tokens / sizing.tokens - 1).isqrt().clamp(1, MAX_TILES);
+        let max_tiles = self.max_tiles(sizing);
         let tiles = Tiling::of(size, sizing, max_tiles).tiles;
         let count = if tiles.area() > 1 { tiles.area() } else { 0 };
         let mut pieces = vec![];
@@ -155,7 +194,7 @@ impl ImageLayout {
 impl Tiling {
     /// Idefics3's tiles of an image, with at most `max_tiles` along a side.
     pub fn of(size: Size, sizing: TileSizing, max_tiles: usize) -> Tiling {
-        let edge = sizing.longest_edge.min(max_tiles * sizing.tile);
+        let edge = limited(sizing, max_tiles).longest_edge;
         let mut scaled = with_longer_side(size, edge, 2);
         if scaled.longer_side() > MAX_EDGE {
             scaled = with_longer_side(scaled, MAX_EDGE, 1);
@@ -163,6 +202,10 @@ impl Tiling {
         let stretched = with_longer_side(scaled, scaled.longer_side().next_multiple_of(sizing.tile), 1);
         Tiling { scaled, tiles: stretched.map(|side| if sizing.splits { side.div_ceil(sizing.tile) } else { 1 }) }
     }
+}
+
+fn limited(sizing: TileSizing, max_tiles: usize) -> TileSizing {
+    TileSizing { longest_edge: sizing.longest_edge.min(max_tiles * sizing.tile), ..sizing }
 }
 
 /// A size with the same aspect ratio. Its shorter side is truncated, and then rounded up to a `multiple`.

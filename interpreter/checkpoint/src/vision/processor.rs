@@ -1,6 +1,6 @@
 //! The settings of a checkpoint's image processor, with the defaults of transformers.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
@@ -59,13 +59,15 @@ pub enum Filter {
 }
 
 impl Processor {
+    /// The files of a folder that may have the settings, each with their JSON pointer. transformers 5 nests them in the first.
+    pub fn files(dir: &Path) -> impl Iterator<Item = (PathBuf, &'static str)> {
+        let paths = files::PROCESSOR.map(|name| dir.join(name));
+        paths.into_iter().zip(["/image_processor", ""]).filter(|(path, _)| path.is_file())
+    }
+
     /// Reads the processor in the first of these folders that has one.
     pub fn load(folders: &[&Path], tower: &Tower) -> Result<Processor> {
-        // transformers 5 nests the settings in the first file.
-        let places = folders
-            .iter()
-            .flat_map(|dir| files::PROCESSOR.map(|name| dir.join(name)).into_iter().zip(["/image_processor", ""]));
-        for (path, pointer) in places.filter(|(path, _)| path.is_file()) {
+        for (path, pointer) in folders.iter().flat_map(|dir| Processor::files(dir)) {
             let place = format!("`{}`", path.display());
             let json = std::fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice::<Value>(&bytes)?));
             if let Some(settings) =

@@ -92,6 +92,7 @@ fn metadata(model: &SavedModel, graph: &Graph, folder: &Path) -> String {
     let library = if model.name.ends_with(&own) { "transformers" } else { "peft" };
     let task = match kind {
         Some(ModelKind::Scalar { .. }) => "text-classification",
+        _ if graph.declares_images() => "image-text-to-text",
         _ => "text-generation",
     };
     let base = base_checkpoint(graph, &own).and_then(|base| on_hub(&base, RepoKind::Model));

@@ -7,8 +7,10 @@ use std::sync::Arc;
 
 use rlhf_checkpoint::composite::Saved;
 use rlhf_checkpoint::files;
+use rlhf_checkpoint::vision::processor::Processor;
 use rlhf_data::Table;
 use rlhf_graph::ModelId;
+use rlhf_image::ImageLayout;
 use rlhf_text::{Padding, Tokenizer};
 use serde::Serialize;
 use tch::Tensor;
@@ -30,6 +32,8 @@ pub struct SourceCheckpoint {
     template: Option<String>,
     /// Whether the model has read images, so that it needs its tower with any head.
     has_images: bool,
+    /// The sizes of its images, if `image_tokens:` limits them.
+    image_limit: Option<ImageLayout>,
 }
 
 /// The files of one model's directory.
@@ -58,6 +62,7 @@ pub fn write_narrowed(dir: &Path, saved: &Path) -> Result<()> {
         tokens: Arc::new(Tokenizer::load(saved)?),
         template: None,
         has_images: checkpoint.config.tower.is_ok(),
+        image_limit: None,
     };
     let export = Export::new(&checkpoint.config, Dtype::Bf16, source, 1)?;
     for file in 0..export.files.sizes().len() {
@@ -119,6 +124,7 @@ impl SourceCheckpoint {
             template: template(setup.job, model).cloned(),
             has_images: setup.config(model).tower.is_ok()
                 && (setup.graph.declares_images() || setup.tables.iter().any(Table::has_images)),
+            image_limit: setup.graph.image_tokens(model).and(setup.tokenizer(model).image_layout()),
         }
     }
 
@@ -142,12 +148,26 @@ impl SourceCheckpoint {
         Ok(())
     }
 
+    /// Makes the copied processor scale images as in training.
+    fn limit_processor(&self, dir: &Path) -> Result<()> {
+        let Some(layout) = self.image_limit else { return Ok(()) };
+        for (path, pointer) in Processor::files(dir) {
+            let mut whole = serde_json::Value::from(object(&path)?);
+            if let Some(settings) = whole.pointer_mut(pointer).and_then(|settings| settings.as_object_mut()) {
+                layout.write_limit(settings);
+                write_json(&path, &whole)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Writes the tokenizer, chat templates and generation settings. The source's other files are left out: its description, its
     /// licence, the files of other tools.
     ///
     /// Returns the padding token of a model that scores the last token of a text.
     fn write_text(&self, dir: &Path, head: HeadKind, config: &Entries) -> Result<Option<Padding>> {
         self.copy_tokenizer(dir)?;
+        self.limit_processor(dir)?;
         // An adapter has no settings for generation.
         let settings = "generation_config.json";
         copy(&self.dir.join(settings), &dir.join(settings))?;

@@ -19,6 +19,11 @@ impl Tokenizer {
         Tokenizer { images, ..self }
     }
 
+    /// The model's rule for images, if it reads any.
+    pub fn image_layout(&self) -> Option<ImageLayout> {
+        self.images.as_ref().ok().copied()
+    }
+
     /// Token ids as transformers has them, with the placeholder for each token of an image.
     pub fn with_placeholders(&self, ids: &[u32]) -> Vec<u32> {
         let placeholder = self.images.as_ref().ok().and_then(|layout| self.id_of(layout.placeholder()));
