@@ -75,6 +75,11 @@ impl TokenizerSource {
         Some(ImageLayout::load(&Config::load(base).ok()?, &[&self.folder, base], self.image_tokens))
     }
 
+    /// Whether the model has an `image_tokens:` that the tokens of `other` do not follow.
+    pub fn limits_images_unlike(&self, other: &TokenizerSource) -> bool {
+        self.image_tokens.is_some() && self.image_tokens != other.image_tokens
+    }
+
     /// The stamps of the checkpoint's files, for cache keys.
     pub fn stamps(&self) -> Vec<Stamp> {
         rlhf_checkpoint::files::without_weights().map(|file| stamp(&self.folder.join(file))).collect()

@@ -62,7 +62,7 @@ pub struct Call {
     spans: [Span; 4],
 }
 
-/// A model that scores tokens from another checkpoint's tokenizer.
+/// A model that scores tokens from another checkpoint's tokenizer, or with another `image_tokens:`.
 #[derive(Clone, Debug, Serialize)]
 pub struct TokenReader {
     /// The model's name.
@@ -222,7 +222,10 @@ impl View {
             for (model, rollout, span) in forwards.chain(continued) {
                 if let Some(call) = self.call_of(rollout)
                     && let Some(tokenizer) = &tokenizers[model.0 as usize]
-                    && self.calls[call].tokenizer.iter().any(|own| own.folder != tokenizer.folder)
+                    && self.calls[call]
+                        .tokenizer
+                        .iter()
+                        .any(|own| own.folder != tokenizer.folder || tokenizer.limits_images_unlike(own))
                 {
                     self.readers.push(TokenReader {
                         model: graph.model(model).name.clone(),

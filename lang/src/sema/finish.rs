@@ -31,10 +31,12 @@ impl Sema<'_> {
     }
 }
 
-/// Assigns each `answer` the tokenizer of the first model that scores it, preferring one with a `template:` or `image_tokens:`.
+/// Assigns each `answer` the tokenizer of the first model that scores it, preferring one with a `template:`. With images, it then
+/// prefers a trained model, and one with `image_tokens:`.
 fn assign_tokenizers(nodes: &mut [Node], graph: &Graph) {
     let prefer = |chosen: &mut ModelId, other: ModelId| {
-        let settings = |id| (graph.template(id).is_some(), graph.image_tokens(id).is_some());
+        let trains_on_images = |id| graph.declares_images() && graph.model(id).optim.is_some();
+        let settings = |id| [graph.template(id).is_some(), trains_on_images(id), graph.image_tokens(id).is_some()];
         if settings(*chosen) < settings(other) {
             *chosen = other;
         }

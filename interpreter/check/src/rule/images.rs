@@ -7,7 +7,7 @@ use rlhf_lang::graph::{ExprRef, Graph, Op, TextOp};
 
 use crate::encoder::{EncodeError, Encoder, Example};
 use crate::finding::{Finding, Subject};
-use crate::view::{Call, View};
+use crate::view::{Call, TokenReader, View};
 
 /// The images in the rows of one call.
 #[derive(Default)]
@@ -46,12 +46,32 @@ impl ImageStats {
             found.push(Finding::in_row(row, &rlhf_image::unsupported_by_engine(), Subject::Call(encoder.index)));
         }
         for (index, reader) in view.readers.iter().enumerate().filter(|(_, reader)| reader.call == encoder.index) {
-            if let Some(Err(why)) = reader.tokenizer.images() {
-                found.push(Finding::in_row(row, &why, Subject::TokenReader(index)));
-            }
+            let why = reader
+                .tokenizer
+                .images()
+                .and_then(Result::err)
+                .map(|why| *why)
+                .or_else(|| other_sizes(reader, encoder.call));
+            found.extend(why.map(|why| Finding::in_row(row, &why, Subject::TokenReader(index))));
         }
         found
     }
+}
+
+/// D328 for a model that would get the images of a call in other sizes than its own.
+fn other_sizes(reader: &TokenReader, call: &Call) -> Option<Diagnostic> {
+    let source = call.tokenizer.as_ref()?;
+    let setting = if !reader.tokenizer.images()?.ok()?.reads(&source.images()?.ok()?) {
+        "image processor"
+    } else if reader.tokenizer.limits_images_unlike(source) {
+        "`image_tokens:`"
+    } else {
+        return None;
+    };
+    let message =
+        format!("`{}` gets images that are scaled for `{}`, whose {setting} differs", reader.model, call.model);
+    let help = format!("give both the same {setting}, or add `prompt:` to this call, which tokenizes the prompt again");
+    Some(Diagnostic::bare(rlhf_image::UNSUPPORTED, message).help(help))
 }
 
 /// Whether a prompt comes from a `chat` with `images:`.
@@ -63,6 +83,13 @@ pub fn has_images(graph: &Graph, prompt: ExprRef) -> bool {
 /// The findings that need no rows: images for an engine, and a block whose models never get the images of its dataset.
 pub fn check(graph: &Graph, view: &View) -> Vec<Diagnostic> {
     let mut found = vec![];
+    for (index, reader) in view.readers.iter().enumerate() {
+        let call = &view.calls[reader.call];
+        // The rows do not show an environment's images.
+        if !call.has_images && graph.declares_images() && graph.environment(call.rollout).is_some() {
+            found.extend(other_sizes(reader, call).map(|why| why.label(view.span(Subject::TokenReader(index)), "")));
+        }
+    }
     for (index, call) in view.calls.iter().enumerate() {
         if call.has_images && call.has_engine {
             found.push(rlhf_image::unsupported_by_engine().label(view.span(Subject::Call(index)), ""));
