@@ -4,6 +4,7 @@ A rank sends the Base64 of an image once per message, and a worker omits the dig
 """
 
 import base64
+import importlib.util
 import io
 import json
 import re
@@ -16,6 +17,8 @@ IMAGE_PARTS = ("image", "image_url", "input_image")
 # The beginnings of the formats in Base64.
 MEDIA_TYPES = {"iVBO": "image/png", "/9j/": "image/jpeg", "UklG": "image/webp"}
 PNG_MODES = ("1", "L", "LA", "P", "RGB", "RGBA")
+# Smaller arrays, such as the grids of MiniGrid, are symbols.
+MIN_FRAME_SIDE = 32
 
 
 def load_with_images(line: bytes, convert: Callable[[str], Any]) -> Any:
@@ -68,12 +71,20 @@ def as_data_uri(payload: str) -> str:
     return f"data:{MEDIA_TYPES.get(payload[:4], 'application/octet-stream')};base64,{payload}"
 
 
+def is_frame(value: Any) -> bool:
+    """Whether a value is a NumPy array of pixels, as Gymnasium renders them."""
+    is_bytes = type(value).__name__ == "ndarray" and value.dtype == "uint8"
+    return bool(is_bytes and value.shape[2:] in ((3,), (4,)) and min(value.shape[:2]) >= MIN_FRAME_SIDE)
+
+
 def image_text(value: Any) -> str | None:
-    """The text for a Pillow image or a content part with an image; None for any other value. ValueError for a URL or a path."""
+    """The text for a Pillow image, a frame or a content part with an image; None for any other value. ValueError for a URL or a path."""
     is_part = isinstance(value, dict) and value.get("type") in IMAGE_PARTS and value.keys() - {"type", "detail"} in ({"image"}, {"image_url"})
     if is_part:
         value = value.get("image", value.get("image_url"))
         value = value.get("url") if isinstance(value, dict) else value
+    if is_frame(value) and importlib.util.find_spec("PIL"):
+        value = importlib.import_module("PIL.Image").fromarray(value)
     if any((base.__module__, base.__name__) == ("PIL.Image", "Image") for base in type(value).__mro__):
         from PIL import ImageOps
 
