@@ -5,6 +5,7 @@ import contextlib
 import io
 import json
 import os
+import re
 import shutil
 import struct
 import subprocess
@@ -39,6 +40,14 @@ step over rows[B: 4], iterations: 2 {{
 }}
 """
 PROMPT = "chat(question, images: images)"
+GREEDY = """
+data rows = jsonl("rows.jsonl") { question: text, images: image[] }
+model policy = causal("./model")
+step over rows[B: 4], iterations: 1 {
+  roll = generate(policy, chat(question, images: images), temperature: 0)[T: ..12]
+  log length: mean(len(roll, T))
+}
+"""
 CAMERA = """
 from PIL import Image
 class Camera:
@@ -69,8 +78,12 @@ def write_program(items="", prompt=PROMPT, reward="chars(roll.text)"):
     Path("p.rlhf").write_text(PROGRAM.format(items=items, prompt=prompt, reward=reward))
 
 
-def command(*words, **variables):
-    return subprocess.run([os.environ["RLHF_EXECUTABLE"], *words], env=os.environ | variables, capture_output=True, text=True, check=False)
+def edit_program(old, new):
+    Path("p.rlhf").write_text(Path("p.rlhf").read_text().replace(old, new))
+
+
+def command(*words, stdin="", **variables):
+    return subprocess.run([os.environ["RLHF_EXECUTABLE"], *words], input=stdin, env=os.environ | variables, capture_output=True, text=True, check=False)
 
 
 def train(*words, program="p.rlhf", **variables):
@@ -166,6 +179,37 @@ class Runs(Scene):
         IMAGES[0].resize((50, 50)).save("0.png")
         self.assertIn("one of its images has changed", command("run", "--resume", "run", "--iterations=2").stderr)
 
+    def test_chat_answers_as_a_run_does(self):
+        def chat(*parts):
+            lines = "".join(json.dumps(user(part)) + "\n" for part in parts)
+            return command("chat", "./model", "--json", "--temperature=0", "--max-tokens=12", "--dtype=f32", stdin=lines)
+
+        Path("p.rlhf").write_text(GREEDY)
+        train()
+        expected = [sample["response"] for sample in sorted(read_lines("run/samples.jsonl"), key=lambda sample: sample["row"])]
+        answers = chat(*({"type": "image", "image": image} for image in ("0.png", *URIS[1:]))).stdout
+        self.assertEqual(re.findall(r'"content": ?(".*")', answers), [json.dumps(text, ensure_ascii=False) for text in expected])
+        self.assertGreater(len(set(expected)), 1)
+        self.assertIn("does not exist", chat({"type": "image", "image": "absent.png"}).stderr)
+        self.assertIn("audio", chat({"type": "audio", "audio": "0.wav"}).stderr)
+
+    def test_a_saved_model_scales_images_as_in_training(self):
+        IMAGES[0].resize((200, 150)).save("0.png")
+        write_rows([{"question": "what?", "images": ["0.png"]}] * 4)
+
+        def train_from(base, options=""):
+            write_program()
+            edit_program('"./model"', f'"./{base}"{options}')
+            return train("--iterations=1")
+
+        for family in ("qwen3_vl", "idefics3"):
+            write_checkpoint(FIXTURES / "vision" / family, Path(family), {})
+            lora = ", lora: { rank: 2 }"
+            self.assertNotEqual(train_from(family, lora), train_from(family, lora + ", image_tokens: 16"))
+            shutil.move("run", f"{family}-run")
+            for saved in (f"{family}-run/policy", f"{family}-run/policy-adapter"):
+                self.assertEqual(train_from(saved), train_from(saved, ", image_tokens: 16"))
+
     def test_digits_runs(self):
         self.assertEqual(len(train("base=./model", "images=2", "group=2", "--iterations=2", program="digits")), 2)
 
@@ -189,14 +233,15 @@ class UserCode(Scene):
         reward judge(seen: text) -> float = grade("m", "Right? {{seen}}", url: "{url}", proxy: "")"""
         reward = "sum(marked(turns.observation) * judge(turns.observation), S)"
         write_program(items, "chat(question), with: camera()", reward)
-        Path("p.rlhf").write_text(Path("p.rlhf").read_text().replace("..12]", "..200]\n  turns = split(roll)[S: ..2]"))
+        edit_program("..12]", "..200]\n  turns = split(roll)[S: ..2]")
         self.assertGreater(train()[0]["reward"], 0)
         self.assertIn(b'"url":"data:image/png', b"".join(requests))
 
     def test_a_reward_in_the_form_of_trl_gets_the_image_column(self):
         for column, cell, first in (("image", str, "cell"), ("images", lambda uri: [uri], "cell[0]")):
-            write_rows({"prompt": user(), column: cell(uri)} for uri in URIS)
-            Path("user.py").write_text(f"def red(completions, {column}, **kwargs):\n    return [{first}.getpixel((1, 2))[0] for cell in {column}]\n")
+            write_rows({"prompt": "what?", column: cell(uri)} for uri in URIS)
+            reds = f"[{first}.getpixel((1, 2))[0] for cell in {column}]"
+            Path("user.py").write_text(f"def red(prompts, completions, {column}, **kwargs):\n    assert set(prompts) == {{'what?'}}\n    return {reds}\n")
             metrics = train("base=./model", "prompts=rows.jsonl", "score=user.py:red", "batch=4", "limit=4", "--iterations=1", program="rlvr")
             self.assertEqual(metrics[0]["reward"], sum(image.getpixel((1, 2))[0] for image in IMAGES) / 4)
 
@@ -209,6 +254,15 @@ class UserCode(Scene):
         self.assertEqual(train()[0]["sure"], before)
         IMAGES[0].rotate(180).save("0.png")
         self.assertNotEqual(train()[0]["sure"], before)
+
+    def test_a_numpy_frame_is_an_image(self):
+        IMAGES[0].resize((40, 32)).save("0.png")
+        write_program('env camera() = python("user.py:Camera", turns: 2, timeout: 60, workers: 1)', "chat(question), with: camera()")
+        edit_program("..12]", "..200]")
+        Path("user.py").write_text(CAMERA)
+        expected = train()[0]["sure"]
+        Path("user.py").write_text("import numpy" + CAMERA.replace('Image.open("0.png")', 'numpy.array(Image.open("0.png"))'))
+        self.assertAlmostEqual(train()[0]["sure"], expected, places=5)
 
     def test_an_image_that_disappears_stops_the_run_and_is_no_failed_episode(self):
         write_rows({"question": "what?", "images": [f"{at}.png"]} for at in range(4))
@@ -250,13 +304,21 @@ class BadInput(Scene):
 
     def test_a_run_names_a_bad_row_that_check_does_not_read(self):
         Path("cut.png").write_bytes(FILES[0][:-60])
-        Path("p.rlhf").write_text(Path("p.rlhf").read_text().replace("[B: 4]", '[B: 1] where question != "what?"'))
+        edit_program("[B: 4]", '[B: 1] where question != "what?"')
         for question, name in (("x", "cut.png"), ("x", "absent.png"), ("<image><image>", "0.png")):
             with self.subTest(name):
                 write_rows([*ROWS * 100, {"question": question, "images": [name]}])
                 done = command("run", "p.rlhf")
                 self.assertEqual(done.returncode, 1, done.stderr)
                 self.assertRegex(done.stderr, r"(?s)D329.*row 401")
+
+    def test_models_that_share_tokens_need_the_same_image_sizes(self):
+        write_checkpoint(FIXTURES / "vision/idefics3", Path("tiled"), {})
+        for model, setting in (('"./model", image_tokens: 16', "image_tokens"), ('"./tiled"', "image processor")):
+            write_program(f"model other = causal({model})\n", reward="logp(other, roll)")
+            self.assert_refused("D328", "scaled for `policy`", setting)
+            edit_program("other, roll", f"other, roll, prompt: {PROMPT}")
+            self.assertEqual(len(train()), 2)
 
     def test_a_model_without_a_tower_and_an_engine_are_refused(self):
         write_checkpoint(FIXTURES / "qwen3", Path("text"), {})
