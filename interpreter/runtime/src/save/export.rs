@@ -223,8 +223,10 @@ fn object(path: &Path) -> Result<Entries> {
 
 fn copy(from: &Path, to: &Path) -> Result<()> {
     if from.is_file() {
-        fs::copy(from, to)?;
-        File::open(to)?.sync_all()?;
+        // `fs::copy` would keep a source's read-only mode, and some copies are rewritten.
+        let mut file = File::create(to)?;
+        std::io::copy(&mut File::open(from)?, &mut file)?;
+        file.sync_all()?;
     }
     Ok(())
 }
