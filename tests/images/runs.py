@@ -255,6 +255,16 @@ class UserCode(Scene):
         IMAGES[0].rotate(180).save("0.png")
         self.assertNotEqual(train()[0]["sure"], before)
 
+    def test_a_frame_within_the_result_of_a_tool_is_an_image(self):
+        add_tool_calls(Path("model"))
+        IMAGES[0].resize((40, 32)).save("0.png")
+        write_program('env camera() = python("user.py:count", turns: 3, timeout: 60, workers: 1)', PROMPT + ", with: camera()")
+        results = []
+        for screen in ('Image.open("0.png")', 'numpy.array(Image.open("0.png"))'):
+            Path("user.py").write_text(f'import numpy\nfrom PIL import Image\ndef count():\n    "Looks."\n    return {{"screen": {screen}}}\n')
+            results.append(train()[0]["sure"])
+        self.assertAlmostEqual(*results, places=5)
+
     def test_a_numpy_frame_is_an_image(self):
         IMAGES[0].resize((40, 32)).save("0.png")
         write_program('env camera() = python("user.py:Camera", turns: 2, timeout: 60, workers: 1)', "chat(question), with: camera()")

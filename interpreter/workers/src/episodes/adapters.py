@@ -234,8 +234,9 @@ def result_text(result: Any, tool: str) -> str:
     if shown := with_images(result):
         return shown
     text = str(result)
-    # Pillow's classes name themselves in the text of whatever holds an image.
-    return as_text(plain(result)) if "<PIL." in text else text
+    # Pillow's classes and NumPy's dtype appear in the text of whatever holds an image.
+    converted = as_text(plain(result)) if "<PIL." in text or "dtype=uint8" in text else ""
+    return converted if IMAGE_START in converted else text
 
 
 def as_json(result: list[Any]) -> Any:

@@ -4,7 +4,7 @@ A rank sends the Base64 of an image once per message, and a worker omits the dig
 """
 
 import base64
-import importlib.util
+import importlib
 import io
 import json
 import re
@@ -17,7 +17,7 @@ IMAGE_PARTS = ("image", "image_url", "input_image")
 # The beginnings of the formats in Base64.
 MEDIA_TYPES = {"iVBO": "image/png", "/9j/": "image/jpeg", "UklG": "image/webp"}
 PNG_MODES = ("1", "L", "LA", "P", "RGB", "RGBA")
-# Smaller arrays, such as the grids of MiniGrid, are symbols.
+# Smaller arrays, such as MiniGrid's, are symbolic observations.
 MIN_FRAME_SIDE = 32
 
 
@@ -83,7 +83,7 @@ def image_text(value: Any) -> str | None:
     if is_part:
         value = value.get("image", value.get("image_url"))
         value = value.get("url") if isinstance(value, dict) else value
-    if is_frame(value) and importlib.util.find_spec("PIL"):
+    if is_frame(value):
         value = importlib.import_module("PIL.Image").fromarray(value)
     if any((base.__module__, base.__name__) == ("PIL.Image", "Image") for base in type(value).__mro__):
         from PIL import ImageOps
