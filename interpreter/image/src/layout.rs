@@ -15,6 +15,8 @@ use crate::{ImageId, Size, invalid, store, unsupported};
 const MAX_ASPECT: usize = 200;
 /// Idefics3's limit on an image's side in pixels.
 const MAX_EDGE: usize = 4096;
+/// Tiles along a side in the published processors. Their tokens carry no limit, and stored runs compare those tokens.
+const PUBLISHED_TILES: usize = 4;
 const TILE_BOUNDARY: &str = "<fake_token_around_image>";
 
 /// A model's rule for the tokens of an image.
@@ -104,7 +106,7 @@ impl ImageLayout {
     }
 
     /// Whether this model's processor can make the pixels for the tokens of `other`.
-    pub fn reads(&self, other: &ImageLayout) -> bool {
+    pub fn is_compatible_with(&self, other: &ImageLayout) -> bool {
         match (self.sizing, other.sizing) {
             (Sizing::Grid(_), Sizing::Grid(_)) => true,
             (Sizing::Tiles(own), Sizing::Tiles(theirs)) => {
@@ -115,10 +117,18 @@ impl ImageLayout {
         }
     }
 
+    /// The largest image, as a processor's `longest_edge`: a side for tiles, and an area for a grid.
+    pub fn longest_edge(&self) -> usize {
+        match self.sizing {
+            Sizing::Tiles(sizing) => limited(sizing, self.max_tiles(sizing)).longest_edge,
+            Sizing::Grid(sizing) => self.max_pixels(sizing),
+        }
+    }
+
     /// Writes the limit of `image_tokens:` into the settings of an image processor.
     pub fn write_limit(&self, settings: &mut Map<String, Json>) {
         let size = match self.sizing {
-            Sizing::Tiles(sizing) => json!({ "longest_edge": limited(sizing, self.max_tiles(sizing)).longest_edge }),
+            Sizing::Tiles(_) => json!({ "longest_edge": self.longest_edge() }),
             Sizing::Grid(sizing) => {
                 let max_pixels = self.max_pixels(sizing);
                 let min_pixels = sizing.min_pixels.min(max_pixels);
@@ -138,7 +148,8 @@ impl ImageLayout {
     /// The most tiles along a side. The tokens carry it to other models, whose processors may allow more.
     fn max_tiles(&self, sizing: TileSizing) -> usize {
         let by_tokens = (self.max_tokens / sizing.tokens - 1).isqrt();
-        by_tokens.min(sizing.longest_edge.div_ceil(sizing.tile)).clamp(1, MAX_TILES)
+        let by_edge = Some(sizing.longest_edge.div_ceil(sizing.tile)).filter(|tiles| *tiles < PUBLISHED_TILES);
+        by_tokens.min(by_edge.unwrap_or(MAX_TILES)).clamp(1, MAX_TILES)
     }
 
     /// The rows and columns of tokens by Qwen's `smart_resize`.

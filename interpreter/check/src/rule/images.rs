@@ -51,7 +51,7 @@ impl ImageStats {
                 .images()
                 .and_then(Result::err)
                 .map(|why| *why)
-                .or_else(|| other_sizes(reader, encoder.call));
+                .or_else(|| size_mismatch(reader, encoder.call));
             found.extend(why.map(|why| Finding::in_row(row, &why, Subject::TokenReader(index))));
         }
         found
@@ -59,11 +59,13 @@ impl ImageStats {
 }
 
 /// D328 for a model that would get the images of a call in other sizes than its own.
-fn other_sizes(reader: &TokenReader, call: &Call) -> Option<Diagnostic> {
+fn size_mismatch(reader: &TokenReader, call: &Call) -> Option<Diagnostic> {
     let source = call.tokenizer.as_ref()?;
-    let setting = if !reader.tokenizer.images()?.ok()?.reads(&source.images()?.ok()?) {
+    let own = reader.tokenizer.images()?.ok()?;
+    let given = source.images()?.ok()?;
+    let setting = if !own.is_compatible_with(&given) {
         "image processor"
-    } else if reader.tokenizer.limits_images_unlike(source) {
+    } else if reader.tokenizer.limits_images_unlike(source) && own.longest_edge() != given.longest_edge() {
         "`image_tokens:`"
     } else {
         return None;
@@ -87,7 +89,7 @@ pub fn check(graph: &Graph, view: &View) -> Vec<Diagnostic> {
         let call = &view.calls[reader.call];
         // The rows do not show an environment's images.
         if !call.has_images && graph.declares_images() && graph.environment(call.rollout).is_some() {
-            found.extend(other_sizes(reader, call).map(|why| why.label(view.span(Subject::TokenReader(index)), "")));
+            found.extend(size_mismatch(reader, call).map(|why| why.label(view.span(Subject::TokenReader(index)), "")));
         }
     }
     for (index, call) in view.calls.iter().enumerate() {
