@@ -40,7 +40,7 @@ pub(crate) enum Access<'a> {
 pub(crate) struct ImageTotals {
     pub count: usize,
     /// A checksum of the sizes of the files that they name; 0 without any. Reading them all would delay every start.
-    pub file_sizes: u32,
+    pub size_checksum: u32,
 }
 
 /// Reads the images in one cell.
@@ -82,9 +82,9 @@ pub fn with_images(chat: Conversation) -> Result<Conversation> {
     let row = Row::new(1, None, Default::default());
     for (number, message) in (1..).zip(chat.messages.iter()).filter(|(_, message)| message.role() != "tool") {
         if let Some(parts) = message.get("content").filter(|content| content.is_array())
-            && let Err(CellError::Part(problem, help)) = check_content(parts, "content", number)
+            && let Err(CellError::Part(problem, _)) = check_content(parts, "content", number)
         {
-            return Err(Diagnostic::bare("D300", problem).help(help).into());
+            return Err(Diagnostic::bare("D300", problem).help("a content part is a text or an image").into());
         }
     }
     ImageReader { row: &row, source: "", access: Access::Decode }.with_parts(chat)
@@ -92,11 +92,11 @@ pub fn with_images(chat: Conversation) -> Result<Conversation> {
 
 impl ImageTotals {
     fn with_image(self, file_size: Option<u64>) -> ImageTotals {
-        let mut file_sizes = crc32fast::Hasher::new_with_initial(self.file_sizes);
+        let mut size_checksum = crc32fast::Hasher::new_with_initial(self.size_checksum);
         if let Some(size) = file_size {
-            file_sizes.update(&size.to_le_bytes());
+            size_checksum.update(&size.to_le_bytes());
         }
-        ImageTotals { count: self.count + 1, file_sizes: file_sizes.finalize() }
+        ImageTotals { count: self.count + 1, size_checksum: size_checksum.finalize() }
     }
 }
 

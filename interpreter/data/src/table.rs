@@ -111,10 +111,10 @@ impl Table {
 
     /// A checksum of all rows in their order, and of the sizes of their image files.
     pub fn checksum(&self) -> u32 {
-        self.parts.iter().fold(self.row_checksum(), |sum, part| sum.wrapping_add(part.images.file_sizes))
+        self.parts.iter().fold(self.row_checksum(), |sum, part| sum.wrapping_add(part.images.size_checksum))
     }
 
-    /// Whether a stored checksum is this table's. One of format 6 may cover only the rows.
+    /// Whether a stored checksum is this table's. A checksum from format 6 may cover only the rows.
     pub fn has_checksum(&self, stored: u32) -> bool {
         [self.checksum(), self.row_checksum()].contains(&stored)
     }
