@@ -16,6 +16,7 @@ import zlib
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
+import numpy
 import rlhf
 from files import FIXTURES, add_tool_calls, write_checkpoint
 from PIL import ExifTags, Image
@@ -54,6 +55,16 @@ class Camera:
     def reset(self): pass
     def step(self, text): return Image.open("0.png"), 0, False
 def marked(seen): return (seen or "").count("<image>")
+"""
+BROWSER = """
+import dataclasses, numpy
+from PIL import Image
+@dataclasses.dataclass(repr=False)
+class Page:
+    screen: object
+def count():
+    "Looks."
+    return {result}
 """
 AGENTS = """
 from openai import OpenAI
@@ -260,19 +271,22 @@ class UserCode(Scene):
         IMAGES[0].resize((40, 32)).save("0.png")
         write_program('env camera() = python("user.py:count", turns: 3, timeout: 60, workers: 1)', PROMPT + ", with: camera()")
         results = []
-        for screen in ('Image.open("0.png")', 'numpy.array(Image.open("0.png"))'):
-            Path("user.py").write_text(f'import numpy\nfrom PIL import Image\ndef count():\n    "Looks."\n    return {{"screen": {screen}}}\n')
+        for result in ('{"screen": Image.open("0.png")}', 'Page(numpy.array(Image.open("0.png")))'):
+            Path("user.py").write_text(BROWSER.format(result=result))
             results.append(train()[0]["sure"])
         self.assertAlmostEqual(*results, places=5)
 
-    def test_a_numpy_frame_is_an_image(self):
+    def test_a_numpy_frame_is_an_image_even_without_pillow(self):
         IMAGES[0].resize((40, 32)).save("0.png")
         write_program('env camera() = python("user.py:Camera", turns: 2, timeout: 60, workers: 1)', "chat(question), with: camera()")
         edit_program("..12]", "..200]")
         Path("user.py").write_text(CAMERA)
         expected = train()[0]["sure"]
-        Path("user.py").write_text("import numpy" + CAMERA.replace('Image.open("0.png")', 'numpy.array(Image.open("0.png"))'))
-        self.assertAlmostEqual(train()[0]["sure"], expected, places=5)
+        camera = CAMERA.replace("from PIL import Image", 'import sys, numpy\nsys.modules["PIL"] = None')
+        Path("user.py").write_text(camera.replace('Image.open("0.png")', 'numpy.load("0.npy")'))
+        for mode in ("RGB", "RGBA"):
+            numpy.save("0.npy", numpy.asfortranarray(Image.open("0.png").convert(mode)))
+            self.assertAlmostEqual(train()[0]["sure"], expected, places=5)
 
     def test_an_image_that_disappears_stops_the_run_and_is_no_failed_episode(self):
         write_rows({"question": "what?", "images": [f"{at}.png"]} for at in range(4))

@@ -14,7 +14,7 @@ from typing import Any
 
 from failures import OUTAGES, InterfaceError, cause_of
 from images import IMAGE_START
-from observations import Transcript, as_text, plain, with_images
+from observations import Transcript, as_text, contains_image, plain, with_images
 from tool_schema import of_function
 from user_code import attribute, import_code
 
@@ -231,12 +231,7 @@ def result_text(result: Any, tool: str) -> str:
         raise InterfaceError(f"`{tool}` returned a content part of the type `{media}`; only text and images are supported")
     if parts and all(part.keys() == {"type", "text"} and part["type"] == "text" for part in parts):
         return "".join(str(part["text"]) for part in parts)
-    if shown := with_images(result):
-        return shown
-    text = str(result)
-    # Pillow's classes and NumPy's dtype appear in the text of whatever holds an image.
-    converted = as_text(plain(result)) if "<PIL." in text or "dtype=uint8" in text else ""
-    return converted if IMAGE_START in converted else text
+    return with_images(result) or (as_text(plain(result)) if contains_image(result) else str(result))
 
 
 def as_json(result: list[Any]) -> Any:

@@ -4,10 +4,11 @@ import contextlib
 import dataclasses
 import json
 from collections.abc import Mapping
+from types import SimpleNamespace
 from typing import Any
 
 from failures import InterfaceError
-from images import IMAGE_START, image_text
+from images import IMAGE_START, image_text, is_frame, is_pillow_image
 
 # Fields that would tell the model its reward.
 HIDDEN = ("reward", "done", "truncated", "metadata")
@@ -83,6 +84,28 @@ def with_images(value: Any) -> str | None:
             return None
         texts.append(text)
     return "".join(texts) if any(IMAGE_START in text for text in texts) else None
+
+
+def contains_image(value: Any) -> bool:
+    """Whether a Pillow image or a frame is anywhere in nested containers, dataclasses and Pydantic models."""
+    pending = [value]
+    seen: dict[int, Any] = {}
+    while pending:
+        item = pending.pop()
+        if isinstance(item, str | int | float | type) or id(item) in seen:
+            continue
+        seen[id(item)] = item
+        if is_frame(item) or is_pillow_image(item):
+            return True
+        if isinstance(item, Mapping):
+            pending += item.values()
+        elif isinstance(item, list | tuple):
+            pending += item
+        elif dataclasses.is_dataclass(item):
+            pending += [getattr(item, one.name, None) for one in dataclasses.fields(item)]
+        elif isinstance(item, SimpleNamespace) or hasattr(type(item), "model_dump"):
+            pending += getattr(item, "__dict__", {}).values()
+    return False
 
 
 def field(observation: dict[str, Any], path: str) -> Any:

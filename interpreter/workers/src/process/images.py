@@ -4,10 +4,11 @@ A rank sends the Base64 of an image once per message, and a worker omits the dig
 """
 
 import base64
-import importlib
 import io
 import json
 import re
+import struct
+import zlib
 from collections.abc import Callable
 from typing import Any
 
@@ -17,6 +18,9 @@ IMAGE_PARTS = ("image", "image_url", "input_image")
 # The beginnings of the formats in Base64.
 MEDIA_TYPES = {"iVBO": "image/png", "/9j/": "image/jpeg", "UklG": "image/webp"}
 PNG_MODES = ("1", "L", "LA", "P", "RGB", "RGBA")
+PNG_SIGNATURE = b"\x89PNG\r\n\x1a\n"
+# PNG's color types for RGB and RGBA, by their channels.
+PNG_COLOR_TYPES = {3: 2, 4: 6}
 # Smaller arrays, such as MiniGrid's, are symbolic observations.
 MIN_FRAME_SIDE = 32
 
@@ -77,6 +81,19 @@ def is_frame(value: Any) -> bool:
     return bool(is_bytes and value.shape[2:] in ((3,), (4,)) and min(value.shape[:2]) >= MIN_FRAME_SIDE)
 
 
+def is_pillow_image(value: Any) -> bool:
+    return any((base.__module__, base.__name__) == ("PIL.Image", "Image") for base in type(value).__mro__)
+
+
+def frame_png(frame: Any) -> bytes:
+    """Encodes a frame without Pillow: no program declares frames, so its absence would only show as a failed episode."""
+    height, width, channels = frame.shape
+    header = struct.pack(">IIBB3x", width, height, 8, PNG_COLOR_TYPES[channels])
+    scanlines = b"".join(b"\0" + row.tobytes() for row in frame)
+    chunks = (b"IHDR" + header, b"IDAT" + zlib.compress(scanlines, 1), b"IEND")
+    return PNG_SIGNATURE + b"".join(struct.pack(">I", len(chunk) - 4) + chunk + struct.pack(">I", zlib.crc32(chunk)) for chunk in chunks)
+
+
 def image_text(value: Any) -> str | None:
     """The text for a Pillow image, a frame or a content part with an image; None for any other value. ValueError for a URL or a path."""
     is_part = isinstance(value, dict) and value.get("type") in IMAGE_PARTS and value.keys() - {"type", "detail"} in ({"image"}, {"image_url"})
@@ -84,8 +101,8 @@ def image_text(value: Any) -> str | None:
         value = value.get("image", value.get("image_url"))
         value = value.get("url") if isinstance(value, dict) else value
     if is_frame(value):
-        value = importlib.import_module("PIL.Image").fromarray(value)
-    if any((base.__module__, base.__name__) == ("PIL.Image", "Image") for base in type(value).__mro__):
+        value = frame_png(value)
+    elif is_pillow_image(value):
         from PIL import ImageOps
 
         value = ImageOps.exif_transpose(value)
