@@ -54,7 +54,7 @@ from PIL import Image
 class Camera:
     def reset(self): pass
     def step(self, text): return Image.open("0.png"), 0, False
-def marked(seen): return (seen or "").count("<image>")
+def marked(seen): return float(seen == "<image>")
 """
 BROWSER = """
 import dataclasses, numpy

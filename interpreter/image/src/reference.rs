@@ -82,7 +82,7 @@ pub fn shown(text: &str) -> Cow<'_, str> {
 }
 
 /// A text with a [`MARKER`] for each image.
-pub(crate) fn with_markers(text: &str) -> Cow<'_, str> {
+pub fn with_markers(text: &str) -> Cow<'_, str> {
     replaced(text, |inner| ImageId::parse(inner).map(|_| MARKER.into()))
 }
 

@@ -1,7 +1,7 @@
 //! External rewards over values: one call for each element of the arguments.
 
 use rlhf_graph::{AxisId, Elem, Reward};
-use rlhf_workers::reward::argument;
+use rlhf_workers::reward::{argument, argument_at};
 use serde_json::Value as Json;
 
 use crate::fault::Result;
@@ -16,10 +16,10 @@ pub fn arguments(
     calls: &[usize],
 ) -> Result<Vec<Vec<Json>>> {
     let mut all = vec![vec![]; calls.len()];
-    for (arg, (name, elem)) in args.iter().zip(&reward.params) {
+    for (position, arg) in args.iter().enumerate() {
         let scalars = align(arg, axes, shapes)?.scalars()?;
         for (own, call) in all.iter_mut().zip(calls) {
-            own.push(argument(name, *elem, &scalars[*call]));
+            own.push(argument_at(reward, position, &scalars[*call]));
         }
     }
     Ok(all)

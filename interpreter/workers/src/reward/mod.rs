@@ -22,7 +22,7 @@ use rlhf_base::{Result, failure, secrets};
 use rlhf_graph::diag::Diagnostic;
 use rlhf_graph::source::Span;
 use rlhf_graph::{Const, Elem, Reward, RewardSource};
-use rlhf_image::reference::{self, Part};
+use rlhf_image::reference;
 use rlhf_text::row::Scalar;
 use serde_json::{Map, Value as Json, json};
 
@@ -406,8 +406,17 @@ pub fn no_function<'a>(
     }
 }
 
+/// Encodes the [`argument`] at a `position` of a reward. A judge also gets the images within a text.
+pub fn argument_at(reward: &Reward, position: usize, value: &Scalar) -> Json {
+    let (param, elem) = &reward.params[position];
+    match (&reward.source, value) {
+        (RewardSource::Http { judge: Some(_), .. }, Scalar::Text(_)) if *elem == Elem::Text => json!(value.text()),
+        _ => argument(param, *elem, value),
+    }
+}
+
 /// Encodes a reward's argument as JSON. A text for a `chat` parameter becomes one message: the user's for a prompt, else
-/// the assistant's.
+/// the assistant's. In any other text, an image becomes a marker.
 pub fn argument(param: &str, elem: Elem, value: &Scalar) -> Json {
     let role = match param {
         "prompt" | "prompts" | "question" => "user",
@@ -421,10 +430,7 @@ pub fn argument(param: &str, elem: Elem, value: &Scalar) -> Json {
         Scalar::Num(x) => json!(x),
         Scalar::Bool(b) => json!(b),
         Scalar::Text(_) if elem == Elem::Chat => json!([{"role": role, "content": value.text()}]),
-        // A reference alone would arrive as an `image`.
-        Scalar::Text(Some(text)) if matches!(reference::parts(text)[..], [Part::Image(_)]) => {
-            json!(format!("{text}\n"))
-        }
+        Scalar::Text(Some(text)) => json!(reference::with_markers(text)),
         Scalar::Text(_) => json!(value.text()),
         Scalar::Chat(chat) if chat.plain_text().is_some() => json!([{"role": role, "content": chat.plain_text()}]),
         Scalar::Chat(chat) => json!(Vec::from_iter(chat.messages.iter().map(rlhf_text::tool_calls::for_rewards))),
