@@ -43,7 +43,7 @@ step over rows[B: 4], iterations: 2 {{
 PROMPT = "chat(question, images: images)"
 GREEDY = """
 data rows = jsonl("rows.jsonl") { question: text, images: image[] }
-model policy = causal("./model")
+model policy = causal("./adapter")
 step over rows[B: 4], iterations: 1 {
   roll = generate(policy, chat(question, images: images), temperature: 0)[T: ..12]
   log length: mean(len(roll, T))
@@ -190,11 +190,16 @@ class Runs(Scene):
         IMAGES[0].resize((50, 50)).save("0.png")
         self.assertIn("one of its images has changed", command("run", "--resume", "run", "--iterations=2").stderr)
 
-    def test_chat_answers_as_a_run_does(self):
-        def chat(*parts):
-            lines = "".join(json.dumps(user(part)) + "\n" for part in parts)
-            return command("chat", "./model", "--json", "--temperature=0", "--max-tokens=12", "--dtype=f32", stdin=lines)
+    def test_chat_answers_as_a_run_does_with_the_image_processor_of_an_adapter(self):
+        def chat(*parts, role="user"):
+            lines = "".join(json.dumps([user(part)[0] | {"role": role}]) + "\n" for part in parts)
+            return command("chat", "./adapter", "--json", "--temperature=0", "--max-tokens=12", "--dtype=f32", stdin=lines)
 
+        edit_program('"./model"', '"./model", lora: { rank: 2 }')
+        train("--iterations=1")
+        shutil.move("run/policy-adapter", "adapter")
+        processor = Path("adapter/preprocessor_config.json")
+        processor.write_text(json.dumps(json.loads(processor.read_text()) | {"image_mean": [0, 1, 0]}))
         Path("p.rlhf").write_text(GREEDY)
         train()
         expected = [sample["response"] for sample in sorted(read_lines("run/samples.jsonl"), key=lambda sample: sample["row"])]
@@ -202,7 +207,8 @@ class Runs(Scene):
         self.assertEqual(re.findall(r'"content": ?(".*")', answers), [json.dumps(text, ensure_ascii=False) for text in expected])
         self.assertGreater(len(set(expected)), 1)
         self.assertIn("does not exist", chat({"type": "image", "image": "absent.png"}).stderr)
-        self.assertIn("audio", chat({"type": "audio", "audio": "0.wav"}).stderr)
+        for role in ("user", "tool"):
+            self.assertIn("contains an audio", chat({"type": "audio", "audio": "0.wav"}, role=role).stderr)
 
     def test_a_saved_model_scales_images_as_in_training(self):
         IMAGES[0].resize((200, 150)).save("0.png")

@@ -159,7 +159,7 @@ fn calls(content: &Json) -> Option<Json> {
 }
 
 /// Whether a tool's result is a list or an object without media.
-fn is_data(content: &Json) -> bool {
+pub(crate) fn is_data(content: &Json) -> bool {
     let is_media = |part: &Json| {
         part["type"].as_str().is_some_and(|kind| ["image", "video", "audio"].iter().any(|media| kind.contains(media)))
     };

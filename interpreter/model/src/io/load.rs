@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
 
 use rlhf_base::progress;
-use rlhf_checkpoint::composite;
+use rlhf_checkpoint::{composite, files};
 use tch::{Kind, Tensor};
 
 use crate::ModelShard;
@@ -43,6 +43,8 @@ pub struct Checkpoint {
     /// The model's configuration. The head is tied if only one matrix is stored, whatever config.json says.
     pub config: Config,
     dir: PathBuf,
+    /// The folder of the tokenizer and the image processor.
+    text_folder: PathBuf,
     /// The location of each parameter, by name.
     locations: BTreeMap<String, Location>,
     /// Tensors outside the decoder, such as a vision tower's.
@@ -118,6 +120,7 @@ impl Checkpoint {
             // An adapter on one of two tied matrices unties them.
             checkpoint.config.tied &= !peft.unties_head(&checkpoint.config);
             checkpoint.peft = Some(peft);
+            checkpoint.text_folder = files::text_folder(dir, Some(adapter)).into();
         }
         Ok(checkpoint)
     }
@@ -134,6 +137,7 @@ impl Checkpoint {
         let mut checkpoint = Checkpoint {
             config,
             dir: dir.to_path_buf(),
+            text_folder: dir.to_path_buf(),
             locations: BTreeMap::new(),
             others: vec![],
             shares_embedding,
@@ -255,8 +259,12 @@ impl Checkpoint {
     fn load(&self, dtype: Dtype, part: &ModelPart, drawn: Option<&str>) -> Result<Model> {
         self.check(drawn)?;
         let mut model = Model::blank(&self.config, dtype, part)?;
-        let source =
-            TowerSource { checkpoint: self.dir.clone(), text_folder: self.dir.clone(), dtype, device: part.device };
+        let source = TowerSource {
+            checkpoint: self.dir.clone(),
+            text_folder: self.text_folder.clone(),
+            dtype,
+            device: part.device,
+        };
         model.tower.get_or_insert_with(|| VisionTower::new(source));
         if part.base == BaseFormat::Full {
             self.fill(&model, Buffer::Weights, &model.flat)?;
