@@ -344,7 +344,11 @@ class BadInput(Scene):
 
     def test_models_that_share_tokens_need_the_same_image_sizes(self):
         write_checkpoint(FIXTURES / "vision/idefics3", Path("tiled"), {})
-        for model, setting in (('"./model", image_tokens: 16', "image_tokens"), ('"./tiled"', "image processor")):
+        edit_program('"./model"', '"./model", image_tokens: 16')
+        train("--iterations=1")
+        shutil.move("run/policy", "limited")
+        settings = {'"./model", image_tokens: 16': "image_tokens", '"./tiled"': "image processor", '"./limited"': "image processor"}
+        for model, setting in settings.items():
             write_program(f"model other = causal({model})\n", reward="logp(other, roll)")
             self.assert_refused("D328", "scaled for `policy`", setting)
             edit_program("other, roll", f"other, roll, prompt: {PROMPT}")

@@ -105,10 +105,12 @@ impl ImageLayout {
         }
     }
 
-    /// Whether this model's processor can make the pixels for the tokens of `other`.
+    /// Whether this model's processor can make the pixels for the tokens of `other`, within its size limit.
     pub fn is_compatible_with(&self, other: &ImageLayout) -> bool {
         match (self.sizing, other.sizing) {
-            (Sizing::Grid(_), Sizing::Grid(_)) => true,
+            (Sizing::Grid(own), Sizing::Grid(theirs)) => {
+                other.max_pixels(theirs) / theirs.token_side.pow(2) <= own.max_pixels / own.token_side.pow(2)
+            }
             (Sizing::Tiles(own), Sizing::Tiles(theirs)) => {
                 let max_tiles = other.max_tiles(theirs);
                 limited(own, max_tiles) == limited(theirs, max_tiles)

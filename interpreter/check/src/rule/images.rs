@@ -1,6 +1,7 @@
 //! D326, D328 and D329: images against the calls and the models that get them.
 
 use rlhf_data::Row;
+use rlhf_image::ImageLayout;
 use rlhf_image::tokens::is_image;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{ExprRef, Graph, Op, TextOp};
@@ -46,12 +47,10 @@ impl ImageStats {
             found.push(Finding::in_row(row, &rlhf_image::unsupported_by_engine(), Subject::Call(encoder.index)));
         }
         for (index, reader) in view.readers.iter().enumerate().filter(|(_, reader)| reader.call == encoder.index) {
-            let why = reader
-                .tokenizer
-                .images()
-                .and_then(Result::err)
-                .map(|why| *why)
-                .or_else(|| size_mismatch(reader, encoder.call));
+            let why = reader.tokenizer.images().and_then(|layout| match layout {
+                Ok(own) => size_mismatch(reader, &own, encoder.call),
+                Err(why) => Some(*why),
+            });
             found.extend(why.map(|why| Finding::in_row(row, &why, Subject::TokenReader(index))));
         }
         found
@@ -59,9 +58,9 @@ impl ImageStats {
 }
 
 /// D328 for a model that would get the images of a call in other sizes than its own.
-fn size_mismatch(reader: &TokenReader, call: &Call) -> Option<Diagnostic> {
+fn size_mismatch(reader: &TokenReader, own: &ImageLayout, call: &Call) -> Option<Diagnostic> {
     let source = call.tokenizer.as_ref()?;
-    let own = reader.tokenizer.images()?.ok()?;
+
     let given = source.images()?.ok()?;
     let setting = if !own.is_compatible_with(&given) {
         "image processor"
@@ -88,8 +87,14 @@ pub fn check(graph: &Graph, view: &View) -> Vec<Diagnostic> {
     for (index, reader) in view.readers.iter().enumerate() {
         let call = &view.calls[reader.call];
         // The rows do not show an environment's images.
-        if !call.has_images && graph.declares_images() && graph.environment(call.rollout).is_some() {
-            found.extend(size_mismatch(reader, call).map(|why| why.label(view.span(Subject::TokenReader(index)), "")));
+        if !call.has_images
+            && graph.declares_images()
+            && graph.environment(call.rollout).is_some()
+            && let Some(Ok(own)) = reader.tokenizer.images()
+        {
+            found.extend(
+                size_mismatch(reader, &own, call).map(|why| why.label(view.span(Subject::TokenReader(index)), "")),
+            );
         }
     }
     for (index, call) in view.calls.iter().enumerate() {
