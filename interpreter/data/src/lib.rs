@@ -29,8 +29,6 @@ mod stream;
 mod table;
 mod trl_forms;
 
-use crate::images::{Access, ImageReader};
-
 use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
@@ -43,6 +41,7 @@ use rlhf_text::big_integers;
 use serde_json::{Map, Value as Json};
 
 use formats::{csv, json, jsonl, parquet, range};
+use images::{Access, ImageReader};
 use missing_columns::SeenColumns;
 use table::IndexBuilder;
 
@@ -123,10 +122,9 @@ impl Row {
         place(self.number, self.line)
     }
 
-    /// The row's cells that Python rewards get without a declaration.
-    /// A row with an invalid image has none.
-    pub fn for_rewards(&self, data: &Data) -> Map<String, Json> {
-        self.reward_cells(data, Access::Read(None)).unwrap_or_default()
+    /// The row's cells that Python rewards get without a declaration; D329 for an invalid image.
+    pub fn for_rewards(&self, data: &Data) -> Result<Map<String, Json>> {
+        self.reward_cells(data, Access::Read(None))
     }
 
     fn reward_cells(&self, data: &Data, access: Access) -> Result<Map<String, Json>> {

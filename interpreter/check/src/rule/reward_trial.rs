@@ -201,7 +201,7 @@ impl TrialStats {
         arguments: &[Vec<Json>],
         context: &RewardContext,
     ) -> Result<(), Box<Diagnostic>> {
-        let setting = context.setting(workers, rows);
+        let setting = context.setting(workers, rows)?;
         let values = workers.score(arguments, &setting, &|i| place(rows[i]))?.values;
         // NaN marks a row that the reward leaves to other rewards.
         for value in values.into_iter().filter(|value| !value.is_nan()) {
@@ -263,7 +263,7 @@ pub fn seconds_per_call(
     let (rows, arguments) = calls(scoring, reward, &first.rows, source, ROWS);
     let workers = start_workers(reward, folder, python).ok()?;
     workers.start_all().ok()?;
-    let setting = RewardContext::new(view, scoring, (source, data)).setting(&workers, &rows);
+    let setting = RewardContext::new(view, scoring, (source, data)).setting(&workers, &rows).ok()?;
     let score = |arguments: &[Vec<Json>]| {
         let start = Instant::now();
         let scored = workers.score(arguments, &setting, &|_| String::new());
@@ -445,7 +445,7 @@ impl<'v> RewardContext<'v> {
     }
 
     /// The context for one call of the reward per row.
-    fn setting(&self, workers: &RewardWorkers, rows: &[&Row]) -> RunContext {
+    fn setting(&self, workers: &RewardWorkers, rows: &[&Row]) -> Result<RunContext, Box<Diagnostic>> {
         let mut setting = RunContext {
             data_source: self.data.path.clone(),
             trainer_state: TrainerState {
@@ -463,12 +463,14 @@ impl<'v> RewardContext<'v> {
             setting.prompts = rows.iter().map(text).collect();
         }
         if workers.asks(ContextField::Rows) {
-            setting.rows = rows.iter().map(|row| self.names.filled(row.for_rewards(self.data)).into()).collect();
+            for row in rows {
+                setting.rows.push(self.names.filled(row.for_rewards(self.data)?).into());
+            }
         }
         if workers.asks(ContextField::CompletionIds) {
             setting.completion_ids = rows.iter().map(|row| self.ids(row)).collect();
         }
-        setting
+        Ok(setting)
     }
 
     /// The tokens of a row's answer; one per word if there is no tokenizer.
