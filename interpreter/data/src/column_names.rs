@@ -26,7 +26,7 @@ impl ColumnNames {
         for (name, cell) in &row.object {
             if file.1.len() < MAX_NAMES
                 && !file.1.contains(name)
-                && (!media::has_media(name, cell) || row.reads_images(data, name))
+                && (!media::has_media(name, cell) || row.image_columns(data).contains(&name.as_str()))
             {
                 file.1.insert(name.clone());
                 self.all.insert(name.clone());

@@ -38,7 +38,7 @@ pub(crate) enum Access<'a> {
 /// The images of a data file.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ImageTotals {
-    pub count: usize,
+    pub has_images: bool,
     /// A checksum of the sizes of the files that they name; 0 without any. Reading them all would delay every start.
     pub size_checksum: u32,
 }
@@ -97,15 +97,15 @@ impl ImageTotals {
         if let Some(size) = file_size {
             size_checksum.update(&size.to_le_bytes());
         }
-        ImageTotals { count: self.count + 1, size_checksum: size_checksum.finalize() }
+        ImageTotals { has_images: true, size_checksum: size_checksum.finalize() }
     }
 }
 
 impl Row {
-    /// Whether the program reads a column as images, with or without a declaration.
-    pub(crate) fn reads_images(&self, data: &Data, name: &str) -> bool {
-        data.columns.iter().any(|column| column.elem.is_image() && column.source == name)
-            || self.implicit_images().is_some_and(|(implicit, _)| implicit == name)
+    /// The columns that the program reads as images, with or without a declaration.
+    pub(crate) fn image_columns<'a>(&'a self, data: &'a Data) -> Vec<&'a str> {
+        let declared = data.columns.iter().filter(|column| column.elem.is_image()).map(|column| column.source.as_str());
+        declared.chain(self.implicit_images().map(|(name, _)| name)).collect()
     }
 }
 
@@ -113,11 +113,8 @@ impl ImageReader<'_> {
     /// A cell as one reference or a list of them, as the file has it.
     pub fn as_stored(&self, cell: &Json) -> Result<Json> {
         let parsed = parse_text(cell);
-        if as_list(parsed.as_ref().unwrap_or(cell)).is_some() {
-            self.list(cell).map(Json::from)
-        } else {
-            self.one(cell)
-        }
+        let cell = parsed.as_ref().unwrap_or(cell);
+        if as_list(cell).is_some() { self.list(cell).map(Json::from) } else { self.one(cell) }
     }
 
     /// An `image` cell as a reference, or null.

@@ -132,9 +132,10 @@ impl Row {
             let cell = |name| Some((String::from(name), self.object.get(name)?.clone()));
             return Ok(FOR_REWARDS.into_iter().filter_map(cell).collect());
         }
+        let image_columns = self.image_columns(data);
         let mut cells = Map::new();
         for (name, cell) in &self.object {
-            if self.reads_images(data, name) {
+            if image_columns.contains(&name.as_str()) {
                 cells.insert(name.clone(), ImageReader { row: self, source: name, access }.as_stored(cell)?);
             } else if !media::has_media(name, cell) {
                 cells.insert(name.clone(), cell.clone());

@@ -101,7 +101,7 @@ impl Table {
 
     /// Whether the declared cells of any row have an image.
     pub fn has_images(&self) -> bool {
-        self.parts.iter().any(|part| part.images.count > 0)
+        self.parts.iter().any(|part| part.images.has_images)
     }
 
     /// The number of columns.

@@ -43,7 +43,16 @@ enum Source {
 
 /// Adds a dataset's image under its latest name. Without a `reader`, its bytes stay in memory, unless they are known on disk.
 pub fn add(bytes: &[u8], name: &str, reader: Option<Reader>) -> Arc<Image> {
+    add_as(ImageId::of(bytes), bytes, name, reader)
+}
+
+/// Adds an image that another process has sent, or resets its age.
+pub fn add_received(bytes: &[u8]) -> Arc<Image> {
     let id = ImageId::of(bytes);
+    get(id).map_or_else(|_| add_as(id, bytes, "an image", None), insert)
+}
+
+fn add_as(id: ImageId, bytes: &[u8], name: &str, reader: Option<Reader>) -> Arc<Image> {
     let known = get(id).ok();
     let source = reader.map(Source::Disk).or_else(|| Some(known.as_ref()?.source.clone()));
     insert(Arc::new(Image {
@@ -54,11 +63,6 @@ pub fn add(bytes: &[u8], name: &str, reader: Option<Reader>) -> Arc<Image> {
         source: source.unwrap_or_else(|| Source::Memory(bytes.into())),
         is_intact: known.is_some_and(|known| known.is_intact.load(Ordering::Relaxed)).into(),
     }))
-}
-
-/// Adds an image that another process has sent, or resets its age.
-pub fn add_received(bytes: &[u8]) -> Arc<Image> {
-    get(ImageId::of(bytes)).map_or_else(|_| add(bytes, "an image", None), insert)
 }
 
 fn insert(image: Arc<Image>) -> Arc<Image> {

@@ -26,7 +26,7 @@ impl Tokenizer {
 
     /// Token ids as transformers has them, with the placeholder for each token of an image.
     pub fn with_placeholders(&self, ids: &[u32]) -> Vec<u32> {
-        let placeholder = self.images.as_ref().ok().and_then(|layout| self.id_of(layout.placeholder()));
+        let placeholder = self.image_layout().and_then(|layout| self.id_of(layout.placeholder()));
         ids.iter().map(|id| placeholder.filter(|_| is_image(*id)).unwrap_or(*id)).collect()
     }
 

@@ -274,7 +274,7 @@ def as_messages(prompt: Any) -> Any:
 
 def as_text(prompt: Any) -> Any:
     content = prompt[-1].get("content") if isinstance(prompt, list) and prompt else prompt
-    has_images = isinstance(content, list) and any(isinstance(part, dict) and part.get("type") in ("image", "image_url") for part in content)
+    has_images = isinstance(content, list) and any(isinstance(part, dict) and part.get("type") in IMAGE_PARTS for part in content)
     return "".join(part.get("text", "") for part in content) if has_images else content
 
 
