@@ -260,6 +260,7 @@ class UserCode(Scene):
             reds = f"[{first}.getpixel((1, 2))[0] for cell in {column}]"
             Path("user.py").write_text(f"def red(prompts, completions, {column}, **kwargs):\n    assert set(prompts) == {{'what?'}}\n    return {reds}\n")
             metrics = train("base=./model", "prompts=rows.jsonl", "score=user.py:red", "batch=4", "limit=4", "--iterations=1", program="rlvr")
+            self.assertIn("image-text-to-text", Path("run/policy/README.md").read_text())
             self.assertEqual(metrics[0]["reward"], sum(image.getpixel((1, 2))[0] for image in IMAGES) / 4)
 
     def test_the_model_sees_the_image_of_a_tool(self):
