@@ -57,11 +57,13 @@ class Camera:
 def marked(seen): return float(seen == "<image>")
 """
 BROWSER = """
-import dataclasses, numpy
+import collections, dataclasses, numpy
 from PIL import Image
 @dataclasses.dataclass(repr=False)
 class Page:
     screen: object
+class Window:
+    def __init__(self, screen): self.screen = screen
 def count():
     "Looks."
     return {result}
@@ -109,6 +111,10 @@ def steps(run):
     return [line["metrics"] for line in read_lines(f"{run}/metrics.jsonl") if "policy.loss" in line["metrics"] or "loss" in line["metrics"]]
 
 
+def tower_passes():
+    return sum(call["tower_passes"] for call in json.loads(Path("run/ranks/0.counts.json").read_text())["calls"].values())
+
+
 def user(*parts):
     return [{"role": "user", "content": [*parts, {"type": "text", "text": "what?"}]}]
 
@@ -153,9 +159,6 @@ class Scene(unittest.TestCase):
 
 class Runs(Scene):
     def test_an_image_passes_the_tower_once_and_a_full_cache_changes_no_number(self):
-        def tower_passes():
-            return sum(call["tower_passes"] for call in json.loads(Path("run/ranks/0.counts.json").read_text())["calls"].values())
-
         expected = train("--layout=p2")
         self.assertEqual(tower_passes(), len(URIS))
         self.assertEqual(train("--layout=p2", RLHF_IMAGE_CACHE_MIB="0"), expected)
@@ -273,15 +276,16 @@ class UserCode(Scene):
         IMAGES[0].rotate(180).save("0.png")
         self.assertNotEqual(train()[0]["sure"], before)
 
-    def test_a_frame_within_the_result_of_a_tool_is_an_image(self):
+    def test_an_image_anywhere_in_the_result_of_a_tool_reaches_the_tower(self):
         add_tool_calls(Path("model"))
         IMAGES[0].resize((40, 32)).save("0.png")
         write_program('env camera() = python("user.py:count", turns: 3, timeout: 60, workers: 1)', PROMPT + ", with: camera()")
-        results = []
-        for result in ('{"screen": Image.open("0.png")}', 'Page(numpy.array(Image.open("0.png")))'):
-            Path("user.py").write_text(BROWSER.format(result=result))
-            results.append(train()[0]["sure"])
-        self.assertAlmostEqual(*results, places=5)
+        edit_program("..12]", "..200]")
+        for form in ("Page(numpy.array({}))", "Window({})", "collections.deque([{}])", '[dict(content="one", screen={})]'):
+            with self.subTest(form):
+                Path("user.py").write_text(BROWSER.format(result=form.format('Image.open("0.png")')))
+                train("--iterations=1", "--layout=p2")
+                self.assertEqual(tower_passes(), len(URIS) + 1)
 
     def test_a_numpy_frame_is_an_image_even_without_pillow(self):
         IMAGES[0].resize((40, 32)).save("0.png")

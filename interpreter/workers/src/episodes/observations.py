@@ -3,8 +3,9 @@
 import contextlib
 import dataclasses
 import json
-from collections.abc import Mapping
-from types import SimpleNamespace
+from collections import deque
+from collections.abc import Iterable, Mapping
+from types import ModuleType
 from typing import Any
 
 from failures import InterfaceError
@@ -39,9 +40,15 @@ def as_text(value: Any) -> str:
     """Messages become their contents, one per line; other lists and objects become JSON."""
     if value is None or isinstance(value, list | dict) and not value:
         return ""
-    if isinstance(value, list) and all(isinstance(item, dict) and isinstance(item.get("content"), str) for item in value):
+    if isinstance(value, list) and all(map(is_message, value)):
         return "\n".join(item["content"] for item in value)
     return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+
+
+def is_message(item: Any) -> bool:
+    """Whether an object has a text as its `content`, and no image beside it."""
+    has_content = isinstance(item, dict) and isinstance(item.get("content"), str)
+    return has_content and IMAGE_START not in json.dumps(item | {"content": None}, ensure_ascii=False)
 
 
 def plain(value: Any, depth: int = 1000) -> Any:
@@ -59,13 +66,10 @@ def plain(value: Any, depth: int = 1000) -> Any:
             return plain(getattr(value, method)(), depth - 1)
     if isinstance(value, Mapping):
         return {str(name): plain(item, depth - 1) for name, item in value.items()}
-    if isinstance(value, list | tuple):
+    if isinstance(value, list | tuple) or isinstance(value, deque) and contains_image(value):
         return [plain(item, depth - 1) for item in value]
-    if not any("__str__" in vars(base) for base in type(value).__mro__[:-1]):
-        if dataclasses.is_dataclass(value):
-            return {one.name: plain(getattr(value, one.name), depth - 1) for one in dataclasses.fields(value)}
-        if public := {name: item for name, item in getattr(value, "__dict__", {}).items() if not name.startswith("_")}:
-            return plain(public, depth - 1)
+    if (fields := attributes(value)) is not None:
+        return {name: plain(item, depth - 1) for name, item in fields.items()}
     return str(value)
 
 
@@ -87,25 +91,42 @@ def with_images(value: Any) -> str | None:
 
 
 def contains_image(value: Any) -> bool:
-    """Whether a Pillow image or a frame is anywhere in nested containers, dataclasses and Pydantic models."""
+    """Whether a Pillow image or a frame is anywhere in a value, which may have cycles."""
     pending = [value]
+    # Holding the items keeps their ids from being reused.
     seen: dict[int, Any] = {}
     while pending:
         item = pending.pop()
-        if isinstance(item, str | int | float | type) or id(item) in seen:
+        if isinstance(item, str | int | float) or id(item) in seen:
             continue
         seen[id(item)] = item
         if is_frame(item) or is_pillow_image(item):
             return True
-        if isinstance(item, Mapping):
-            pending += item.values()
-        elif isinstance(item, list | tuple):
-            pending += item
-        elif dataclasses.is_dataclass(item):
-            pending += [getattr(item, one.name, None) for one in dataclasses.fields(item)]
-        elif isinstance(item, SimpleNamespace) or hasattr(type(item), "model_dump"):
-            pending += getattr(item, "__dict__", {}).values()
+        pending += children(item)
     return False
+
+
+def children(value: Any) -> Iterable[Any]:
+    if isinstance(value, type | ModuleType):
+        return ()
+    if isinstance(value, Mapping):
+        return value.values()
+    if isinstance(value, list | tuple | deque):
+        return value
+    if type(value).__name__ == "ndarray":
+        return value.flat if value.dtype == object else ()
+    if hasattr(type(value), "model_extra"):
+        return dict(value).values()
+    return (attributes(value) or {}).values()
+
+
+def attributes(value: Any) -> dict[str, Any] | None:
+    """A dataclass's fields or an object's public attributes. None for an object that only has its `str`."""
+    if any("__str__" in vars(base) for base in type(value).__mro__[:-1]):
+        return None
+    if dataclasses.is_dataclass(value):
+        return {one.name: getattr(value, one.name, None) for one in dataclasses.fields(value)}
+    return {name: item for name, item in getattr(value, "__dict__", {}).items() if not name.startswith("_")} or None
 
 
 def field(observation: dict[str, Any], path: str) -> Any:

@@ -86,7 +86,7 @@ def is_pillow_image(value: Any) -> bool:
 
 
 def frame_png(frame: Any) -> bytes:
-    """Encodes a frame without Pillow: no program declares frames, so its absence would only show as a failed episode."""
+    """Encodes a frame without Pillow. No program declares frames, so a missing Pillow would only show as failed episodes."""
     height, width, channels = frame.shape
     header = struct.pack(">IIBB3x", width, height, 8, PNG_COLOR_TYPES[channels])
     scanlines = b"".join(b"\0" + row.tobytes() for row in frame)
