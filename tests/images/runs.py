@@ -352,10 +352,10 @@ class BadInput(Scene):
         edit_program('"./model"', '"./model", image_tokens: 16')
         train("--iterations=1")
         shutil.move("run/policy", "limited")
-        settings = {'"./model", image_tokens: 16': "image_tokens", '"./tiled"': "image processor", '"./limited"': "image processor"}
+        settings = {'"./model", image_tokens: 16': "`image_tokens:`", '"./tiled"': "image processor", '"./limited"': "image processor"}
         for model, setting in settings.items():
             write_program(f"model other = causal({model})\n", reward="logp(other, roll)")
-            self.assert_refused("D328", "scaled for `policy`", setting)
+            self.assert_refused("D328", "scaled for `policy`", f"whose {setting} differs")
             edit_program("other, roll", f"other, roll, prompt: {PROMPT}")
             self.assertEqual(len(train()), 2)
 

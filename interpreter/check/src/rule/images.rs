@@ -60,7 +60,6 @@ impl ImageStats {
 /// D328 for a model that would get the images of a call in other sizes than its own.
 fn size_mismatch(reader: &TokenReader, own: &ImageLayout, call: &Call) -> Option<Diagnostic> {
     let source = call.tokenizer.as_ref()?;
-
     let given = source.images()?.ok()?;
     let setting = if !own.is_compatible_with(&given) {
         "image processor"
@@ -71,7 +70,7 @@ fn size_mismatch(reader: &TokenReader, own: &ImageLayout, call: &Call) -> Option
     };
     let message =
         format!("`{}` gets images that are scaled for `{}`, whose {setting} differs", reader.model, call.model);
-    let help = format!("give both the same {setting}, or add `prompt:` to this call, which tokenizes the prompt again");
+    let help = "give both the same image processor and `image_tokens:`, which a saved model keeps from its training; or add `prompt:` to this call, which tokenizes the prompt again";
     Some(Diagnostic::bare(rlhf_image::UNSUPPORTED, message).help(help))
 }
 
