@@ -1,5 +1,6 @@
 """A session on an OpenEnv server. Only `/ws` keeps an episode: `/reset` and `/step` make a new environment per request."""
 
+import base64
 import contextlib
 import json
 import os
@@ -9,6 +10,7 @@ from typing import Any
 
 from adapters import Adapter, Json, StepResult, error, step_result
 from failures import InterfaceError
+from images import encoded_image_text
 from observations import Transcript, as_text
 from tool_schema import tool
 
@@ -156,8 +158,21 @@ def tool_result(observation: Json) -> str:
     if observation.get("error"):
         return error(observation["error"]["message"])
     if isinstance(result, dict) and isinstance(result.get("content"), list):
-        return "\n".join(part.get("text", "") for part in result["content"])
+        return "\n".join(map(content_text, result["content"]))
     return as_text(result)
+
+
+def content_text(block: Json) -> str:
+    """An MCP content block for the model: its text, its image, or a link's URI."""
+    content = block.get("resource", block)
+    if "text" in content:
+        return str(content["text"])
+    if block.get("type") == "resource_link":
+        return str(block["uri"])
+    media_type = content.get("mimeType") or block.get("type")
+    if not str(media_type).startswith("image"):
+        raise InterfaceError(f"a tool returned content of the type `{media_type}`; only text and images are supported")
+    return encoded_image_text(base64.b64decode(content.get("data") or content["blob"]))
 
 
 def without_ids(state: Any) -> Any:

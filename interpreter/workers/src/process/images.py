@@ -115,7 +115,11 @@ def image_text(value: Any) -> str | None:
         value = base64.b64decode(value.partition(",")[2] + "==")
     if not isinstance(value, bytes):
         raise ValueError("an image must be a Pillow image, bytes or a data URI; no URL or path is opened")  # noqa: TRY004
-    return f"{IMAGE_START}:{base64.b64encode(value).decode()}\ufdd3"
+    return encoded_image_text(value)
+
+
+def encoded_image_text(file: bytes) -> str:
+    return f"{IMAGE_START}:{base64.b64encode(file).decode()}\ufdd3"
 
 
 def truncated(text: str, max_chars: int) -> str:

@@ -104,6 +104,12 @@ fn slow_an_openenv_server_is_played_by_text_by_fields_and_by_its_tools() {
     let done = all.chunks(1).find(|sample| sample[0]["end"] == "done").unwrap();
     assert_eq!((said(done, "user"), &done[0]["reward"]), (vec!["step 1", "step 2"], &json!(1.0)));
     assert!(said(&play("mcp", "mcp", 2).unwrap(), "tool").contains(&"5"));
+    assert!(said(&play("resources", "resources", 2).unwrap(), "tool").contains(&"five\nsum:5"));
+    // This model has no vision tower.
+    for (path, expected) in [("image", "D328"), ("audio", "audio/wav")] {
+        let refused = play(path, path, 2).unwrap_err();
+        assert!(refused.contains(expected), "{refused}");
+    }
     scene.write("model/tokenizer.json", &scene.read("model/tokenizer.json").replace("\\\"add", "\\\"act"));
     assert!(said(&play("fields", "fields", 2).unwrap(), "tool").contains(&"step 2"));
     let full = play("full", "text", 8).unwrap_err();
