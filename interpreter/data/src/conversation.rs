@@ -109,8 +109,8 @@ fn message((index, item): (usize, &Json)) -> Result<Message, CellError> {
         "value"
     };
     let content = keys.get(content_key).filter(|content| !content.is_null());
-    if let Some(content) = content.filter(|content| named(role) != "tool" || !is_data(content)) {
-        check_content(content, content_key, number)?;
+    if let Some(content) = content {
+        check_content(named(role), content, content_key, number)?;
     }
     let mut made = Map::new();
     for (key, part) in keys {
@@ -159,16 +159,17 @@ fn calls(content: &Json) -> Option<Json> {
 }
 
 /// Whether a tool's result is a list or an object without media.
-pub(crate) fn is_data(content: &Json) -> bool {
+fn is_data(content: &Json) -> bool {
     let is_media = |part: &Json| {
         part["type"].as_str().is_some_and(|kind| ["image", "video", "audio"].iter().any(|media| kind.contains(media)))
     };
     content.is_object() || content.as_array().is_some_and(|items| !items.iter().any(is_media))
 }
 
-/// Rejects content that is neither text nor a list of texts and images.
-pub(crate) fn check_content(content: &Json, key: &str, number: usize) -> Result<(), CellError> {
+/// Rejects content that is neither text nor a list of texts and images, nor a tool's data.
+pub(crate) fn check_content(role: &str, content: &Json, key: &str, number: usize) -> Result<(), CellError> {
     let parts = match content {
+        _ if role == "tool" && is_data(content) => return Ok(()),
         Json::String(_) => return Ok(()),
         Json::Array(parts) => parts,
         other => {

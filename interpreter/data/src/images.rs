@@ -13,7 +13,7 @@ use rlhf_image::{Format, ImageId, MAX_BYTES, data_uri, invalid, reference};
 use rlhf_text::{Conversation, Message};
 use serde_json::Value as Json;
 
-use crate::conversation::{CellError, check_content, conversation, is_data, parse_container};
+use crate::conversation::{CellError, check_content, conversation, parse_container};
 use crate::table::FileIndex;
 use crate::{Row, describe, trl_forms};
 
@@ -82,8 +82,7 @@ pub fn with_images(chat: Conversation) -> Result<Conversation> {
     let row = Row::new(1, None, Default::default());
     for (number, message) in (1..).zip(chat.messages.iter()) {
         if let Some(parts) = message.get("content").filter(|content| content.is_array())
-            && (message.role() != "tool" || !is_data(parts))
-            && let Err(CellError::Part(problem, _)) = check_content(parts, "content", number)
+            && let Err(CellError::Part(problem, _)) = check_content(message.role(), parts, "content", number)
         {
             return Err(Diagnostic::bare("D300", problem).help("a content part is a text or an image").into());
         }
