@@ -59,6 +59,11 @@ pub fn untouched() -> impl Iterator<Item = &'static str> {
     TEXT.into_iter().chain(PROCESSOR).chain(OTHER_TOOLS)
 }
 
+/// Whether a folder has the settings of an image processor.
+pub fn has_image_processor(dir: &Path) -> bool {
+    PROCESSOR.iter().any(|name| dir.join(name).is_file())
+}
+
 /// The folder of a model's tokenizer and chat template: the adapter's, if it has a tokenizer.
 pub fn text_folder<'a>(checkpoint: &'a Path, adapter: Option<&'a Path>) -> &'a Path {
     adapter.filter(|dir| dir.join(TEXT[0]).is_file()).unwrap_or(checkpoint)

@@ -105,7 +105,7 @@ impl ImageLayout {
         }
     }
 
-    /// Whether this model's processor can make the pixels for the tokens of `other`, within its size limit.
+    /// Whether this model's image processor can make the pixels for the tokens of `other`, within its size limit.
     pub fn is_compatible_with(&self, other: &ImageLayout) -> bool {
         match (self.sizing, other.sizing) {
             (Sizing::Grid(own), Sizing::Grid(theirs)) => {

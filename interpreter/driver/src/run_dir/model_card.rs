@@ -6,7 +6,7 @@ use std::path::Path;
 
 use rlhf_base::secrets::without_credentials;
 use rlhf_base::{disk, files, untrusted};
-use rlhf_checkpoint::files::PROCESSOR;
+use rlhf_checkpoint::files::has_image_processor;
 use rlhf_hub::{RepoId, RepoKind};
 use rlhf_lang::graph::{DataFormat, Graph, ModelKind};
 use rlhf_reports::{Phase, Run, Score, short_name, summaries};
@@ -93,7 +93,7 @@ fn metadata(model: &SavedModel, graph: &Graph, folder: &Path) -> String {
     let library = if model.name.ends_with(&own) { "transformers" } else { "peft" };
     let task = match kind {
         Some(ModelKind::Scalar { .. }) => "text-classification",
-        _ if PROCESSOR.iter().any(|name| model.folder().join(name).is_file()) => "image-text-to-text",
+        _ if has_image_processor(&model.folder()) => "image-text-to-text",
         _ => "text-generation",
     };
     let base = base_checkpoint(graph, &own).and_then(|base| on_hub(&base, RepoKind::Model));

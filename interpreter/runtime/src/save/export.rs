@@ -133,7 +133,7 @@ impl SourceCheckpoint {
         for name in files::untouched().filter(|name| self.template.is_none() || !name.starts_with("chat_template")) {
             copy(&self.text.join(name), &dir.join(name))?;
         }
-        if !files::PROCESSOR.iter().any(|name| self.text.join(name).is_file()) {
+        if !files::has_image_processor(&self.text) {
             files::PROCESSOR.iter().try_for_each(|name| copy(&self.dir.join(name), &dir.join(name)))?;
         }
         if let Some(template) = &self.template {
