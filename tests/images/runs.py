@@ -43,7 +43,7 @@ step over rows[B: 4], iterations: 2 {{
 PROMPT = "chat(question, images: images)"
 GREEDY = """
 data rows = jsonl("rows.jsonl") { question: text, images: image[] }
-model policy = causal("./adapter")
+model policy = causal("./model")
 step over rows[B: 4], iterations: 1 {
   roll = generate(policy, chat(question, images: images), temperature: 0)[T: ..12]
   log length: mean(len(roll, T))
@@ -193,22 +193,23 @@ class Runs(Scene):
         IMAGES[0].resize((50, 50)).save("0.png")
         self.assertIn("one of its images has changed", command("run", "--resume", "run", "--iterations=2").stderr)
 
-    def test_chat_answers_as_a_run_does_with_the_image_processor_of_an_adapter(self):
-        def chat(*parts, role="user"):
+    def test_chat_answers_as_a_run_does_also_with_the_image_processor_of_an_adapter(self):
+        def chat(*parts, role="user", model="./model"):
             lines = "".join(json.dumps([user(part)[0] | {"role": role}]) + "\n" for part in parts)
-            return command("chat", "./adapter", "--json", "--temperature=0", "--max-tokens=12", "--dtype=f32", stdin=lines)
+            return command("chat", model, "--json", "--temperature=0", "--max-tokens=12", "--dtype=f32", stdin=lines)
 
         edit_program('"./model"', '"./model", lora: { rank: 2 }')
         train("--iterations=1")
         shutil.move("run/policy-adapter", "adapter")
         processor = Path("adapter/preprocessor_config.json")
         processor.write_text(json.dumps(json.loads(processor.read_text()) | {"image_mean": [0, 1, 0]}))
-        Path("p.rlhf").write_text(GREEDY)
-        train()
-        expected = [sample["response"] for sample in sorted(read_lines("run/samples.jsonl"), key=lambda sample: sample["row"])]
-        answers = chat(*({"type": "image", "image": image} for image in ("0.png", *URIS[1:]))).stdout
-        self.assertEqual(re.findall(r'"content": ?(".*")', answers), [json.dumps(text, ensure_ascii=False) for text in expected])
-        self.assertGreater(len(set(expected)), 1)
+        for model in ("./model", "./adapter"):
+            Path("p.rlhf").write_text(GREEDY.replace("./model", model))
+            train()
+            expected = [sample["response"] for sample in sorted(read_lines("run/samples.jsonl"), key=lambda sample: sample["row"])]
+            answers = chat(*({"type": "image", "image": image} for image in ("0.png", *URIS[1:])), model=model).stdout
+            self.assertEqual(re.findall(r'"content": ?(".*")', answers), [json.dumps(text, ensure_ascii=False) for text in expected])
+            self.assertGreater(len(set(expected)), 1)
         self.assertIn("does not exist", chat({"type": "image", "image": "absent.png"}).stderr)
         for role in ("user", "tool"):
             self.assertIn("contains an audio", chat({"type": "audio", "audio": "0.wav"}, role=role).stderr)
@@ -280,6 +281,11 @@ class UserCode(Scene):
         add_tool_calls(Path("model"))
         IMAGES[0].resize((40, 32)).save("0.png")
         write_program('env camera() = python("user.py:count", turns: 3, timeout: 60, workers: 1)', PROMPT + ", with: camera()")
+        results = []
+        for screen in ('Image.open("0.png")', 'numpy.array(Image.open("0.png"))'):
+            Path("user.py").write_text(BROWSER.format(result=f"dict(screen={screen})"))
+            results.append(train()[0]["sure"])
+        self.assertAlmostEqual(*results, places=5)
         edit_program("..12]", "..200]")
         for form in ("Page(numpy.array({}))", "Window({})", "collections.deque([{}])", '[dict(content="one", screen={})]'):
             with self.subTest(form):
