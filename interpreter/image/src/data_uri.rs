@@ -15,6 +15,9 @@ pub fn encode(bytes: &[u8]) -> String {
         Some(Format::Png) => "image/png",
         Some(Format::Jpeg) => "image/jpeg",
         Some(Format::WebP) => "image/webp",
+        Some(Format::Gif) => "image/gif",
+        Some(Format::Tiff) => "image/tiff",
+        Some(Format::Bmp) => "image/bmp",
         None => "application/octet-stream",
     };
     format!("data:{media_type};base64,{}", BASE64_STANDARD.encode(bytes))
@@ -24,7 +27,7 @@ pub fn encode(bytes: &[u8]) -> String {
 pub fn payload(text: &str) -> Option<&str> {
     match text.strip_prefix("data:") {
         Some(uri) => Some(uri.split_once(',').map_or(uri, |(_, payload)| payload)),
-        None => Format::of(&decode(text.get(..16)?)?).map(|_| text),
+        None => Format::of(&decode(text.get(..Format::SIGNATURE_BYTES / 3 * 4)?)?).map(|_| text),
     }
 }
 
@@ -37,7 +40,7 @@ pub fn decode(payload: &str) -> Option<Vec<u8>> {
 /// Replaces the references in a value for a service: an image by its data URI, and a message's content by OpenAI's content parts.
 /// Within any other text, an image becomes a marker.
 pub fn resolve(value: &mut Json) -> Result<()> {
-    let uri = |image: ImageId| Ok(Json::from(encode(&store::get(image)?.bytes()?)));
+    let uri = |image: ImageId| for_service(image).map(Json::from);
     if let Some(text) = value["content"].as_str().filter(|text| reference::has_images(text)) {
         let part = |image| uri(image).map(|url| json!({ "type": "image_url", "image_url": { "url": url } }));
         value["content"] = reference::content_parts(text, part)?;
@@ -52,6 +55,24 @@ pub fn resolve(value: &mut Json) -> Result<()> {
         _ => {}
     }
     Ok(())
+}
+
+/// The data URI of an image in a format that every service takes.
+fn for_service(image: ImageId) -> Result<String> {
+    let image = store::get(image)?;
+    let bytes = image.bytes()?;
+    if !matches!(Format::of(&bytes), Some(Format::Gif | Format::Tiff | Format::Bmp)) {
+        return Ok(encode(&bytes));
+    }
+    Ok(encode(&png(&image.pixels()?).map_err(|error| failure(error.to_string()))?))
+}
+
+fn png(pixels: &Pixels) -> std::io::Result<Vec<u8>> {
+    let mut bytes = vec![];
+    let mut encoder = png::Encoder::new(&mut bytes, pixels.size.width as u32, pixels.size.height as u32);
+    encoder.set_color(png::ColorType::Rgb);
+    encoder.write_header()?.write_image_data(pixels.rgb.as_flattened())?;
+    Ok(bytes)
 }
 
 /// A small JPEG of an image.

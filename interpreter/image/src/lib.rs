@@ -95,7 +95,7 @@ pub fn unsupported_by_engine() -> Box<Diagnostic> {
 
 /// D329. `problem` continues a sentence that begins with the image's `name`.
 pub fn invalid(name: &str, problem: &str) -> Box<Diagnostic> {
-    let help = "an image is a whole PNG, JPEG or WebP: its bytes, a data URI, or a path relative to the data file; replace it, or leave it out";
+    let help = "an image is a whole PNG, JPEG, WebP, GIF, TIFF or BMP: its bytes, a data URI, or a path relative to the data file; replace it, or leave it out";
     Box::new(Diagnostic::bare(INVALID, format!("{name} {problem}")).help(help))
 }
 

@@ -16,6 +16,8 @@ pub type Reader = Arc<dyn Fn(ImageId) -> Option<Vec<u8>> + Send + Sync>;
 
 static STORE: Mutex<Store> = Mutex::new(Store { images: BTreeMap::new(), ages: BTreeMap::new() });
 
+static HAS_SEEN_MORE_FRAMES: AtomicBool = AtomicBool::new(false);
+
 struct Store {
     images: BTreeMap<ImageId, Arc<Image>>,
     /// The generations since each image in memory was last added.
@@ -29,6 +31,8 @@ pub struct Image {
     pub name: String,
     /// Encoded bytes.
     pub len: usize,
+    /// Whether frames or pages follow the first, which alone is decoded.
+    pub has_more_frames: bool,
     size: std::result::Result<Size, String>,
     source: Source,
     /// Whether it has been decoded without an error.
@@ -55,11 +59,16 @@ pub fn add_received(bytes: &[u8]) -> Arc<Image> {
 fn add_as(id: ImageId, bytes: &[u8], name: &str, reader: Option<Reader>) -> Arc<Image> {
     let known = get(id).ok();
     let source = reader.map(Source::Disk).or_else(|| Some(known.as_ref()?.source.clone()));
+    let size = known.as_ref().map_or_else(|| decode::size(bytes), |known| known.size.clone());
+    let has_more_frames = size.is_ok() && decode::has_more_frames(bytes);
+    HAS_SEEN_MORE_FRAMES.fetch_or(has_more_frames, Ordering::Relaxed);
+
     insert(Arc::new(Image {
         id,
         name: name.into(),
         len: bytes.len(),
-        size: known.as_ref().map_or_else(|| decode::size(bytes), |known| known.size.clone()),
+        has_more_frames,
+        size,
         source: source.unwrap_or_else(|| Source::Memory(bytes.into())),
         is_intact: known.is_some_and(|known| known.is_intact.load(Ordering::Relaxed)).into(),
     }))
@@ -73,6 +82,11 @@ fn insert(image: Arc<Image>) -> Arc<Image> {
     };
     store.images.insert(image.id, image.clone());
     image
+}
+
+/// Whether any image so far has had several frames. If not, no row needs to be searched for one.
+pub fn has_seen_more_frames() -> bool {
+    HAS_SEEN_MORE_FRAMES.load(Ordering::Relaxed)
 }
 
 /// D329 for an unknown image.

@@ -9,6 +9,7 @@ import json
 import os
 import re
 import uuid
+import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sized
 from typing import Any
 
@@ -16,6 +17,7 @@ from ._records import refusal
 
 FORMS = "give a DataFrame, a `Dataset`, a list of dicts, a dict of columns, or paths of existing files"
 IMAGE_SIGNATURES = {b"\x89PNG": "png", b"\xff\xd8\xff": "jpeg", b"(?s)RIFF....WEBP": "webp"}
+IMAGE_SIGNATURES |= {b"GIF8[79]a": "gif", b"II[*+]\0|MM\0[*+]": "tiff", b"(?s)BM.{13}\0\0\0": "bmp"}
 PNG_MODES = ("1", "L", "LA", "P", "RGB", "RGBA")
 
 
@@ -74,6 +76,8 @@ def _plain(cell: Any) -> object:
     if hasattr(cell, "tolist"):
         return cell.tolist()
     if hasattr(cell, "getexif"):  # Pillow
+        if getattr(cell, "is_animated", False) and cell.format != "MPO":
+            warnings.warn("an image has several frames, and the model sees only the current one", stacklevel=1)
         cell = importlib.import_module("PIL.ImageOps").exif_transpose(cell)
         file = io.BytesIO()
         (cell if cell.mode in PNG_MODES else cell.convert("RGBA")).save(file, "PNG", compress_level=1)

@@ -78,11 +78,11 @@ fn archived(file: File) -> Result<Box<dyn Read>> {
     let unfit = |why: String| Error::new(ErrorKind::Unsupported, why);
     let mut archive = ZipArchive::new(file).map_err(|e| Error::new(ErrorKind::InvalidData, e))?;
     let is_file = |name: &str| !name.ends_with('/') && !name.starts_with("__MACOSX/");
-    let names = archive.file_names().enumerate();
+    let names = archive.file_names().map(|name| name.unwrap_or_default().into_owned()).enumerate();
     let files = Vec::from_iter(names.filter(|(_, name)| is_file(name)));
-    let index = match files[..] {
+    let index = match &files[..] {
         [] => return Err(unfit("it is an empty archive".into())),
-        [(index, _)] => index,
+        [(index, _)] => *index,
         [(_, first), (_, second), ..] => {
             let count = files.len();
             return Err(unfit(format!("it is an archive of {count} files, such as `{first}` and `{second}`")));
@@ -95,7 +95,7 @@ fn archived(file: File) -> Result<Box<dyn Read>> {
     }
     drop(packed);
     let mut file = archive.into_inner();
-    file.seek(SeekFrom::Start(at))?;
+    file.seek(SeekFrom::Start(at.ok_or(ErrorKind::InvalidData)?))?;
     let bytes = file.take(size);
     match method {
         CompressionMethod::STORE => Ok(Box::new(bytes)),

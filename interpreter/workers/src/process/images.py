@@ -16,7 +16,7 @@ IMAGE_START = "\ufdd2"
 IMAGE_REFERENCE = re.compile("\ufdd2([0-9a-f]{24})(?::([A-Za-z0-9+/=]*))?\ufdd3")
 IMAGE_PARTS = ("image", "image_url", "input_image")
 # The beginnings of the formats in Base64.
-MEDIA_TYPES = {"iVBO": "image/png", "/9j/": "image/jpeg", "UklG": "image/webp"}
+MEDIA_TYPES = {"iVBO": "image/png", "/9j/": "image/jpeg", "UklG": "image/webp", "R0lG": "image/gif", "SUk": "image/tiff", "TU0A": "image/tiff", "Qk": "image/bmp"}
 PNG_MODES = ("1", "L", "LA", "P", "RGB", "RGBA")
 PNG_SIGNATURE = b"\x89PNG\r\n\x1a\n"
 # PNG's color types for RGB and RGBA, by their channels.
@@ -72,7 +72,8 @@ def as_pillow_image(payload: str) -> Any:
 
 
 def as_data_uri(payload: str) -> str:
-    return f"data:{MEDIA_TYPES.get(payload[:4], 'application/octet-stream')};base64,{payload}"
+    media_type = next((name for start, name in MEDIA_TYPES.items() if payload.startswith(start)), "application/octet-stream")
+    return f"data:{media_type};base64,{payload}"
 
 
 def is_frame(value: Any) -> bool:

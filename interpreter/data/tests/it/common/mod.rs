@@ -69,3 +69,13 @@ pub fn said(format: &str, text: impl AsRef<[u8]>, columns: &[(&str, Elem)]) -> [
     assert_eq!(d.labels.len(), 1, "it points at the program");
     [d.code, d.message, d.help.unwrap()]
 }
+
+/// A folder with the files that a script of `tests/reference` writes. `python` is the variable that names its interpreter.
+pub fn written_by(python: &str, script: &str) -> tempfile::TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    let mut command = std::process::Command::new(rlhf_test_support::variable(python));
+    command.arg(rlhf_test_support::root().join("tests/reference").join(script));
+    let output = command.current_dir(dir.path()).env("HF_HUB_OFFLINE", "1").output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    dir
+}

@@ -1,8 +1,13 @@
 //! Decoding to the pixels that `datasets` and transformers' processors get from Pillow: upright by EXIF, and on white where
 //! transparent. An error continues a sentence about the image.
 
+mod gif;
+mod tiff;
+
 use std::io::{self, BufReader, Cursor, Read};
 
+use image::ImageDecoder;
+use image::codecs::bmp::BmpDecoder;
 use image_webp::WebPDecoder;
 use mozjpeg::{ColorSpace, Decompress};
 
@@ -23,15 +28,25 @@ pub enum Format {
     Png,
     Jpeg,
     WebP,
+    Gif,
+    Tiff,
+    Bmp,
 }
 
 impl Format {
+    /// Bytes that [`Format::of`] needs.
+    pub const SIGNATURE_BYTES: usize = 18;
+
     /// The format by a file's first bytes.
     pub fn of(bytes: &[u8]) -> Option<Format> {
         match bytes {
             [0x89, b'P', b'N', b'G', ..] => Some(Format::Png),
             [0xff, 0xd8, 0xff, ..] => Some(Format::Jpeg),
             [b'R', b'I', b'F', b'F', _, _, _, _, b'W', b'E', b'B', b'P', ..] => Some(Format::WebP),
+            [b'G', b'I', b'F', b'8', b'7' | b'9', b'a', ..] => Some(Format::Gif),
+            [b'I', b'I', 42 | 43, 0, ..] | [b'M', b'M', 0, 42 | 43, ..] => Some(Format::Tiff),
+            // A text may begin with these letters too, so the length of the second header must follow.
+            [b'B', b'M', ..] if matches!(bytes.get(14..18), Some([12..=124, 0, 0, 0])) => Some(Format::Bmp),
             _ => None,
         }
     }
@@ -42,12 +57,29 @@ pub(crate) fn size(bytes: &[u8]) -> Result<Size, String> {
     Ok(Orientation::of(bytes).size(stored_size(bytes)?))
 }
 
+/// Whether frames or pages follow the first, which alone is decoded.
+pub(crate) fn has_more_frames(bytes: &[u8]) -> bool {
+    let has_more = by_format(bytes, |format| {
+        Ok(match format {
+            Format::Png => png_reader(bytes)?.info().animation_control.is_some_and(|control| control.num_frames > 1),
+            Format::WebP => WebPDecoder::new(Cursor::new(bytes))?.num_frames() > 1,
+            Format::Gif => gif::has_more_frames(bytes)?,
+            Format::Tiff => tiff::open(bytes)?.more_images(),
+            Format::Jpeg | Format::Bmp => false,
+        })
+    });
+    has_more.unwrap_or(false)
+}
+
 pub(crate) fn pixels(bytes: &[u8]) -> Result<Pixels, String> {
     let size = stored_size(bytes)?;
     let samples = by_format(bytes, |format| match format {
         Format::Png => png_samples(bytes),
         Format::Jpeg => jpeg_samples(bytes),
         Format::WebP => webp_samples(bytes),
+        Format::Gif => gif::samples(bytes),
+        Format::Tiff => tiff::samples(bytes, size),
+        Format::Bmp => bmp_samples(bytes),
     })?;
     let rgb = samples.chunks_exact(samples.len() / size.area()).map(|pixel| match *pixel {
         [r, g, b] => [r, g, b],
@@ -65,6 +97,9 @@ fn stored_size(bytes: &[u8]) -> Result<Size, String> {
             Format::Png => widened(png::Decoder::new(Cursor::new(bytes)).read_header_info()?.size()),
             Format::Jpeg => Decompress::new_mem(bytes)?.size(),
             Format::WebP => widened(WebPDecoder::new(Cursor::new(bytes))?.dimensions()),
+            Format::Gif => gif::dimensions(bytes)?,
+            Format::Tiff => widened(tiff::open(bytes)?.dimensions()?),
+            Format::Bmp => widened(BmpDecoder::new(Cursor::new(bytes))?.dimensions()),
         })
     })?;
     let size = Size { height, width };
@@ -79,20 +114,30 @@ fn stored_size(bytes: &[u8]) -> Result<Size, String> {
 
 /// Runs a decoder. libjpeg reports an error by unwinding.
 fn by_format<T>(bytes: &[u8], decode: impl FnOnce(Format) -> Decoded<T> + std::panic::UnwindSafe) -> Result<T, String> {
-    let format = Format::of(bytes).ok_or("is not a PNG, JPEG or WebP")?;
+    let format = Format::of(bytes).ok_or("is not a PNG, JPEG, WebP, GIF, TIFF or BMP")?;
     let decoded = std::panic::catch_unwind(move || decode(format));
     let decoded = decoded.unwrap_or_else(|payload| {
         Err(payload.downcast_ref::<String>().map_or("it cannot be decoded", String::as_str).into())
     });
-    decoded.map_err(|why| format!("is damaged: {why}"))
+    decoded.map_err(|why| {
+        if tiff::is_unsupported(&*why) {
+            format!("is a kind of TIFF that must be converted to PNG first: {why}")
+        } else {
+            format!("is damaged: {why}")
+        }
+    })
 }
 
-fn png_samples(bytes: &[u8]) -> Decoded<Vec<u8>> {
+fn png_reader(bytes: &[u8]) -> Decoded<png::Reader<Cursor<&[u8]>>> {
     let mut decoder = png::Decoder::new(Cursor::new(bytes));
     decoder.set_transformations(png::Transformations::normalize_to_color8());
     decoder.set_ignore_text_chunk(true);
     decoder.set_ignore_iccp_chunk(true);
-    let mut reader = decoder.read_info()?;
+    Ok(decoder.read_info()?)
+}
+
+fn png_samples(bytes: &[u8]) -> Decoded<Vec<u8>> {
+    let mut reader = png_reader(bytes)?;
     let mut samples = vec![0; reader.output_buffer_size().unwrap_or(0)];
     reader.next_frame(&mut samples)?;
     Ok(samples)
@@ -102,6 +147,27 @@ fn webp_samples(bytes: &[u8]) -> Decoded<Vec<u8>> {
     let mut decoder = WebPDecoder::new(Cursor::new(bytes))?;
     let mut samples = vec![0; decoder.output_buffer_size().unwrap_or(0)];
     decoder.read_image(&mut samples)?;
+    Ok(samples)
+}
+
+fn bmp_samples(bytes: &[u8]) -> Decoded<Vec<u8>> {
+    let decoder = BmpDecoder::new(Cursor::new(bytes))?;
+    let mut samples = vec![0; decoder.total_bytes().try_into()?];
+    let has_alpha = decoder.color_type().has_alpha();
+    decoder.read_image(&mut samples)?;
+
+    // With 16 bits per pixel, Pillow rounds levels down, and this decoder to the nearest.
+    let depth_and_compression = bytes.get(28..34);
+    let green_mask = bytes.get(58..60);
+    let maxima: [u8; 3] = match (depth_and_compression, green_mask) {
+        _ if has_alpha => return Ok(samples),
+        (Some([16, 0, 3, 0, 0, 0]), Some([0xe0, 0x07])) => [31, 63, 31],
+        (Some([16, 0, 0 | 3, 0, 0, 0]), _) => [31; 3],
+        _ => return Ok(samples),
+    };
+    for (level, maximum) in samples.iter_mut().zip(maxima.into_iter().cycle()) {
+        *level = (u32::from(scaled(*level, maximum)) * 255 / u32::from(maximum)) as u8;
+    }
     Ok(samples)
 }
 
@@ -139,10 +205,17 @@ struct Orientation(u32);
 
 impl Orientation {
     fn of(bytes: &[u8]) -> Orientation {
-        let read = exif::Reader::new().continue_on_error(true).read_from_container(&mut Cursor::new(bytes));
-        let tags = read.or_else(|error| error.distill_partial_result(drop)).ok();
-        let value = tags.and_then(|tags| tags.get_field(exif::Tag::Orientation, exif::In::PRIMARY)?.value.get_uint(0));
+        let value = match Format::of(bytes) {
+            Some(Format::Tiff) => by_format(bytes, |_| tiff::orientation(bytes)).ok(),
+            _ => Orientation::in_exif(bytes),
+        };
         Orientation(value.filter(|value| (1..=8).contains(value)).unwrap_or(1))
+    }
+
+    fn in_exif(bytes: &[u8]) -> Option<u32> {
+        let read = exif::Reader::new().continue_on_error(true).read_from_container(&mut Cursor::new(bytes));
+        let tags = read.or_else(|error| error.distill_partial_result(drop)).ok()?;
+        tags.get_field(exif::Tag::Orientation, exif::In::PRIMARY)?.value.get_uint(0)
     }
 
     fn is_transposed(self) -> bool {
