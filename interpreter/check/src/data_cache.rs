@@ -1,6 +1,6 @@
 //! The datasets of a check: their files, and their rows, read on demand.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,14 +16,16 @@ use rlhf_hub::progress::{Observer, Task};
 /// A file's path, length and mtime; none for a missing file.
 pub type Stamp = Option<(PathBuf, u64, u128)>;
 
-/// The cache key of rows: paths, format, columns, extent and options.
-type RowsKey = (Vec<PathBuf>, DataFormat, Vec<(String, Elem)>, Extent, DataOptions);
+/// The cache key of rows: paths, format, columns, extent, options, and the split or sheet.
+type RowsKey = (Vec<PathBuf>, DataFormat, Vec<(String, Elem)>, Extent, DataOptions, Option<String>);
 
 /// A dataset's files.
 pub struct Files {
     key: RowsKey,
     pub parts: Vec<DataFile>,
     pub stamps: Vec<Stamp>,
+    /// Files of the split that are not read.
+    unread: Vec<String>,
 }
 
 /// The files of a dataset; none of one on the hub that is not on this machine.
@@ -40,13 +42,23 @@ pub fn locate(data: &Data, folder: &Path, extent: Extent) -> Result<Option<Files
     }
     let parts = rlhf_data::data_files(&data, folder)?;
     let paths: Vec<PathBuf> = parts.iter().map(|p| p.path.clone()).collect();
-    let stamps = match data.format {
+    let mut stamps = match data.format {
         DataFormat::Range => vec![Some((data.path.as_str().into(), 0, 0))],
         _ => paths.iter().map(|p| stamp(p)).collect(),
     };
+
+    // Findings also depend on the choice of a sheet or a split, and on the other files of a folder.
+    stamps.extend(data.split.iter().chain(&data.config).map(|name| Some((name.into(), 0, 0))));
+    let root = Path::new(&data.path);
+    let split = if data.format == DataFormat::Hf { rlhf_data::split_files(&data, root)? } else { Default::default() };
+    let folders =
+        BTreeSet::from_iter(split.images.iter().chain(&split.unread).filter_map(|file| Path::new(file).parent()));
+    stamps.extend(folders.into_iter().map(|folder| stamp(&root.join(folder))));
+
     // Cells of a csv file are read as the program declares them.
     let columns = data.columns.iter().map(|c| (c.source.clone(), c.elem));
-    Ok(Some(Files { key: (paths, data.format, columns.collect(), extent, data.options), parts, stamps }))
+    let key = (paths, data.format, columns.collect(), extent, data.options, data.split);
+    Ok(Some(Files { key, parts, stamps, unread: split.unread }))
 }
 
 /// The first rows of datasets, kept between checks.
@@ -76,6 +88,12 @@ impl<'a> RowLoader<'a> {
         data_cache.tables.retain(|key, _| asked(key));
         let counts = vec![None; files.len()];
         RowLoader { data_cache, files, counts, observer: &() }
+    }
+
+    /// D339 for the parts of a dataset that give no rows or values.
+    pub fn unread_parts(&self, index: usize, data: &Data) -> Vec<Diagnostic> {
+        let Some(files) = &self.files[index] else { return vec![] };
+        rlhf_data::unread_parts::check(data, &files.parts, &files.unread, files.key.3)
     }
 
     /// The file stamps of each dataset.

@@ -4,9 +4,9 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Each entry is `Variant "name" "paragraph in the reference"`. The name is also the file extension.
+/// Each entry is `Variant "name" ("further options")? "paragraph in the reference"`. The name is also the file extension.
 macro_rules! formats {
-    ($($variant:ident $name:literal $doc:literal,)*) => {
+    ($($variant:ident $name:literal $(($options:literal))? $doc:literal,)*) => {
         /// The source format of a `data` item.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
         pub enum DataFormat {
@@ -20,6 +20,9 @@ macro_rules! formats {
             /// Rows that the run appends; see [`super::Pool`].
             #[serde(rename = "pool")]
             Pool,
+            /// A `.txt` file that replaces a source, with one row per line.
+            #[serde(rename = "txt")]
+            Lines,
         }
 
         impl DataFormat {
@@ -28,7 +31,7 @@ macro_rules! formats {
 
             /// The reference sections of the file formats.
             pub const REFERENCE: &str = concat!($(
-                "\n## ", $name, "\n\n    ", $name, "(path: path, trl?: chat | plain)\n\n", $doc,
+                "\n## ", $name, "\n\n    ", $name, "(path: path, ", $($options, ", ",)? "trl?: chat | plain)\n\n", $doc,
                 "\n\n    data m = ", $name, "(\"more.", $name, "\") { question: text }\n",
             )*);
 
@@ -39,6 +42,7 @@ macro_rules! formats {
                     DataFormat::Hf => "hf",
                     DataFormat::Range => "range",
                     DataFormat::Pool => "pool",
+                    DataFormat::Lines => "txt",
                 }
             }
         }
@@ -46,10 +50,11 @@ macro_rules! formats {
 }
 
 formats! {
-    Jsonl "jsonl" "Reads a JSON Lines file, with one object per line. It also accepts every file that `json` reads. The path is relative to the program's directory. In every format, a list of paths or a glob such as `\"part-*.jsonl\"` is read as one dataset. With `trl:`, the `chat` columns `prompt`, `completion`, `chosen` and `rejected` are read from any of TRL's dataset forms; a prompt that is text becomes a user's message (`chat`) or is continued as it is (`plain`).",
+    Jsonl "jsonl" "Reads a JSON Lines file, with one object per line. It also accepts every file that `json` reads. The path is relative to the program's directory. In every format, a list of paths or a glob such as `\"part-*.jsonl\"` is read as one dataset. With `trl:`, the `chat` columns `prompt`, `completion`, `chosen` and `rejected` are read from any known form, such as TRL's, Alpaca or ShareGPT; a prompt that is text becomes a user's message (`chat`) or is continued as it is (`plain`).",
     Json "json" "Reads a JSON file that contains a list of objects, or a table as written by pandas.",
     Csv "csv" "Reads a CSV file with a header row. The delimiter can be a comma, a semicolon, a tab or `|`.",
     Parquet "parquet" "Reads a Parquet file, decoding only the declared columns. A list of structs with `role` and `content` fields is read as a `chat`.",
+    Xlsx "xlsx" ("sheet?: text") "Reads one sheet of an Excel workbook, by default the first visible one that has cells. A formula gives its stored result, and a date gives text in ISO 8601.",
 }
 
 impl DataFormat {
@@ -68,6 +73,8 @@ impl DataFormat {
             "gz" | "bz2" | "xz" | "zst" | "zip" => DataFormat::of_file(stem),
             "tsv" => Some(DataFormat::Csv),
             "ndjson" => Some(DataFormat::Jsonl),
+            // The reader says how to convert the workbooks that it cannot read.
+            "xlsm" | "xlsb" | "xls" | "ods" => Some(DataFormat::Xlsx),
             "pq" => Some(DataFormat::Parquet),
             name => DataFormat::named(name).filter(|format| DataFormat::FILES.contains(format)),
         }

@@ -57,7 +57,8 @@ impl Sema<'_> {
         let (item, column) = name.split_once('.')?;
         let span = Span { lo: 0, ..self.option_value(name)?.span };
         if data.columns.iter().all(|declared| declared.name.text != column) {
-            if DATA_OPTIONS.contains(&column) || data.is_pool() {
+            let is_workbook = matches!(&data.source.kind, ExprKind::Call { callee, .. } if callee.text == "xlsx");
+            if DATA_OPTIONS.contains(&column) || is_workbook && column == "sheet" || data.is_pool() {
                 return None;
             }
             let declared = Vec::from_iter(data.columns.iter().map(|column| column.name.text.as_str()));

@@ -100,7 +100,7 @@ impl Sema<'_> {
         Some(self.constant(&Const::Bool(is_replaced), span))
     }
 
-    /// Reads files by their extension, and anything else as `ID`, `ID:SPLIT` or `ID:CONFIG:SPLIT` of `hf`.
+    /// Reads files by their extension, a sheet as `FILE:SHEET`, and anything else as `ID`, `ID:SPLIT` or `ID:CONFIG:SPLIT` of `hf`.
     pub(super) fn replace_data(&mut self, declared: Data) -> Option<Data> {
         let Some(given) = self.replacement(&declared.name) else { return Some(declared) };
         if given.is_empty() || given.contains("://") {
@@ -110,16 +110,27 @@ impl Sema<'_> {
             ));
         }
         let data = Data { path: given.into(), split: None, config: None, path_span: declared.span, ..declared.clone() };
+        if let Some((path, sheet)) = given.rsplit_once(':')
+            && DataFormat::of_file(path) == Some(DataFormat::Xlsx)
+        {
+            return Some(Data { format: DataFormat::Xlsx, path: path.into(), split: Some(sheet.into()), ..data });
+        }
+
         let first = listed_paths(given)[0];
+        if first.ends_with(".txt") && data.options.trl.is_some() && !first.contains('*') {
+            return Some(Data { format: DataFormat::Lines, ..data });
+        }
         // Each file of a glob is read by its own extension.
         if let Some(format) = DataFormat::of_file(first).or(first.contains('*').then_some(DataFormat::Jsonl)) {
-            return Some(Data { format, ..data });
+            let sheet = declared.split.filter(|_| format == DataFormat::Xlsx && declared.format == format);
+            return Some(Data { format, split: sheet, ..data });
         }
         let (folders, name) = given.split_at(given.rfind('/').unwrap_or(0));
         let mut parts = name.splitn(3, ':').map(String::from);
         let path = format!("{folders}{}", parts.next()?);
         let mut parts = Vec::from_iter(parts);
-        Some(Data { format: DataFormat::Hf, path, split: parts.pop().or(declared.split), config: parts.pop(), ..data })
+        let split = parts.pop().or(declared.split.filter(|_| declared.format == DataFormat::Hf));
+        Some(Data { format: DataFormat::Hf, path, split, config: parts.pop(), ..data })
     }
 
     pub(super) fn replace_reward(&mut self, reward: Reward) -> Option<Reward> {

@@ -119,7 +119,7 @@ fn a_choice_or_a_gap_is_told_with_the_names_there_are() {
     );
     assert_eq!(
         plain(&["notes.txt"], None, None),
-        "`set` has no file with rows; supported files end in .jsonl, .json, .csv, .parquet"
+        "`set` has no file with rows; supported files end in .jsonl, .json, .csv, .parquet, .xlsx"
     );
     assert!(
         plain(&["data-00000-of-00001.arrow", "state.json"], None, None)
