@@ -158,6 +158,20 @@ class Scene(unittest.TestCase):
 
 
 class Runs(Scene):
+    def test_image_folders_and_workbooks_train_like_json_lines(self):
+        def sft(source):
+            return train("base=./model", f"demos={source}", "batch=2", "--iterations=1", program="sft")
+
+        Path("set").mkdir()
+        IMAGES[0].save("set/0.tiff")
+        IMAGES[1].save("set/1.bmp")
+        Path("set/metadata.csv").write_text("file_name,prompt,completion\n0.tiff,what?,one\n1.bmp,what?,one\n")
+        write_rows({"image": f"{at}.png", "prompt": "what?", "completion": "one"} for at in range(2))
+        convert = "import pandas; pandas.read_json('rows.jsonl', lines=True).to_excel('rows.xlsx', sheet_name='My rows')"
+        subprocess.run([os.environ["RLHF_TOOLS_PYTHON"], "-c", convert], check=True)
+
+        self.assertEqual([sft("set"), sft("rows.xlsx:My rows")], [sft("rows.jsonl")] * 2)
+
     def test_an_image_passes_the_tower_once_and_a_full_cache_changes_no_number(self):
         expected = train("--layout=p2")
         self.assertEqual(tower_passes(), len(URIS))

@@ -5,18 +5,26 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use rlhf_base::{Result, files};
+use rlhf_graph::diag::Diagnostic;
 use rlhf_graph::{Data, DataFormat, listed_paths};
 
 use crate::data_error;
-use crate::huggingface::dataset_files;
+use crate::huggingface::dataset_files::{self, SplitFiles};
 
-/// One file of a dataset.
+/// One file of a dataset, or a folder whose images are the rows.
 #[derive(Clone, Debug, PartialEq)]
 pub struct DataFile {
     /// The declaration with this file's format, and its path as messages show it.
     pub data: Data,
     /// The path on disk.
     pub path: PathBuf,
+}
+
+impl DataFile {
+    /// The folder against which the paths in its rows are resolved.
+    pub(crate) fn folder(&self) -> &Path {
+        if self.data.format == DataFormat::Hf { &self.path } else { self.path.parent().unwrap_or(Path::new("")) }
+    }
 }
 
 /// Maximum depth at which a dataset's directory is searched.
@@ -42,16 +50,33 @@ pub fn data_files(data: &Data, folder: &Path) -> Result<Vec<DataFile>> {
     }
     let root = find(data, folder, "directory")?;
     if !root.is_dir() {
-        let message = format!("`{}` is a file, and `hf` reads a directory", data.path);
-        let format = DataFormat::of_path(&data.path).unwrap_or(DataFormat::Jsonl);
-        let help = format!(
-            "`{format}(\"{}\")` reads it; on the command line, a file ends in .jsonl, .json, .csv, .tsv or .parquet",
-            data.path
-        );
-        return Err(data_error(data, message, help));
+        return Err(not_a_directory(data));
     }
-    let names = dataset_files::select(data, &names(&root), &|name| card(&root, name))?;
-    Ok(names.iter().map(|name| of_directory(data, &root, name)).collect())
+
+    let tables = split_files(data, &root)?.tables;
+    if tables.is_empty() {
+        return Ok(vec![DataFile { data: data.clone(), path: root }]);
+    }
+    Ok(tables.iter().map(|name| of_directory(data, &root, name)).collect())
+}
+
+/// The files of the declared split in the directory of an `hf` dataset.
+pub fn split_files(data: &Data, root: &Path) -> Result<SplitFiles> {
+    dataset_files::split_files(data, &names(root), &|name| card(root, name))
+}
+
+/// D300 for a file in place of an `hf` dataset. The command line takes every path without a known extension for one.
+fn not_a_directory(data: &Data) -> Box<Diagnostic> {
+    let path = &data.path;
+    let Some(format) = DataFormat::of_file(path) else {
+        let help = "save the rows as .jsonl, .json, .csv, .tsv, .parquet or .xlsx; if they are in such a format, rename the file";
+        return data_error(data, format!("`{path}` does not have the extension of a data file"), help);
+    };
+    data_error(
+        data,
+        format!("`{path}` is a file, and `hf` reads a directory"),
+        format!("`{format}(\"{path}\")` reads it"),
+    )
 }
 
 /// The files that a glob matches, sorted by path; none if `pattern` is no glob. The folders before the first wildcard are literal.
@@ -65,6 +90,8 @@ pub fn glob_files(folder: &Path, pattern: &str) -> Vec<PathBuf> {
         let options = glob::MatchOptions { require_literal_leading_dot: true, ..glob::MatchOptions::new() };
         // An unreadable folder stays, so that it is reported.
         let paths = glob::glob_with(escaped.to_str()?, options).ok()?.filter_map(|entry| match entry {
+            // Excel keeps a lock file beside an open workbook.
+            Ok(path) if path.file_name()?.as_encoded_bytes().starts_with(b"~$") => None,
             Ok(path) => (!path.is_dir()).then_some(path),
             Err(error) => Some(error.path().into()),
         });
@@ -75,7 +102,10 @@ pub fn glob_files(folder: &Path, pattern: &str) -> Vec<PathBuf> {
 
 fn listed_files(data: &Data, folder: &Path) -> Result<Vec<DataFile>> {
     if files::find(folder, &data.path).is_some() {
-        return Ok(vec![DataFile { data: data.clone(), path: locate(data, folder)? }]);
+        // A program's path may be a param, and no other reader could make sense of a workbook.
+        let format =
+            DataFormat::of_path(&data.path).filter(|format| *format == DataFormat::Xlsx).unwrap_or(data.format);
+        return Ok(vec![DataFile { data: Data { format, ..data.clone() }, path: locate(data, folder)? }]);
     }
     let part = |path: &str, folder: &Path| -> Result<DataFile> {
         let data = Data { format: DataFormat::of_file(path).unwrap_or(data.format), path: path.into(), ..data.clone() };
@@ -112,7 +142,8 @@ fn of_directory(data: &Data, root: &Path, name: &str) -> DataFile {
         other => other,
     };
     let shown = Path::new(&data.path).join(name);
-    DataFile { data: Data { format, path: shown.display().to_string(), ..data.clone() }, path }
+    // A workbook would take the split for the name of a sheet.
+    DataFile { data: Data { format, path: shown.display().to_string(), split: None, ..data.clone() }, path }
 }
 
 /// Whether the text starts with an object rather than a list.

@@ -3,12 +3,15 @@
 use std::sync::LazyLock;
 
 use regex::Regex;
-use rlhf_graph::Data;
 use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::{Data, Elem};
+use rlhf_image::{reference, store};
+use rlhf_text::row::{Cells, Scalar};
 use serde_json::Value as Json;
 
 use crate::Row;
 use crate::images::is_image_column;
+use crate::media_value::{self, MediaValue};
 
 /// The placeholders of verl and LLaMA-Factory, and those that processors expand. Within a sentence, `<video>` is HTML.
 static MARKER: LazyLock<Regex> = LazyLock::new(|| {
@@ -21,24 +24,70 @@ static MARKER: LazyLock<Regex> = LazyLock::new(|| {
 static REFERENCE: LazyLock<Regex> =
     LazyLock::new(|| rlhf_text::pattern(r"(?i-u)\.[a-z][a-z0-9]{2,3}($|[?'\x22])|^data:|://|^[a-z0-9+/]{80}"));
 
-/// A warning for the first of some rows that has media, or a marker for them in a declared column.
+/// A warning for the first of some rows that has media that the model does not get. The rows' cells must have been read.
 pub fn check<'r>(data: &Data, mut rows: impl Iterator<Item = &'r Row>) -> Option<Diagnostic> {
-    let is_declared = |name: &str| data.columns.iter().any(|column| column.source == name);
-    let (row, found) = rows.find_map(|row| {
-        let is_read = |name: &str| is_media_column(name) && is_image_column(data, name);
-        let has_images =
-            data.has_images() || row.object.iter().any(|(name, cell)| is_read(name) && has_media(name, cell));
-        let found = row.object.iter().find_map(|(name, cell)| {
-            let within = || {
-                in_cell(Some(cell).filter(|_| is_declared(name) && !has_images)?)
-                    .map(|found| format!("{found} in `{name}`"))
-            };
-            (has_media(name, cell) && !is_read(name)).then(|| format!("the column `{name}`")).or_else(within)
-        });
-        Some((row, found?))
+    rows.find_map(|row| unread_media(data, row).or_else(|| unread_frames(data, row)))
+}
+
+/// A warning for a column of media that is not read, or for a marker in a declared column of a row without images.
+fn unread_media(data: &Data, row: &Row) -> Option<Diagnostic> {
+    let is_read = |name: &str| is_image_column(data, name);
+    let has_images = data.has_images() || row.object.iter().any(|(name, cell)| has_media(name, cell) && is_read(name));
+
+    let is_media = |name: &str, cell: &Json| match media_value::find(cell) {
+        None => false,
+        Some(MediaValue::Embedded) => true,
+        // A file's name may be the answer to a question, or tell where the row's image comes from.
+        Some(MediaValue::File(_)) if is_declared(data, name) => false,
+        Some(MediaValue::File(file)) if has_images => exists(row, file) && !is_read_as_image(data, row, file),
+        Some(MediaValue::File(file)) => !file.contains(char::is_whitespace) || exists(row, file),
+    };
+    let unseen = row.object.iter().find_map(|(name, cell)| {
+        if (has_media(name, cell) || is_media(name, cell)) && !is_read(name) {
+            return Some(format!("the column `{name}`"));
+        }
+        let marker = in_cell(Some(cell).filter(|_| is_declared(data, name) && !has_images)?)?;
+        Some(format!("{marker} in `{name}`"))
     })?;
-    let message = format!("{} of `{}` has {found}, and the model does not see it", row.place(), row.file(&data.path));
-    let help = "declare a column as `image` or `image[]`, and pass it to `chat(…, images: …)`; videos and audio are not read. `// allow(D326)` says that the text is enough";
+
+    let message = format!("{} of `{}` has {unseen}, and the model does not see it", row.place(), row.file(&data.path));
+    let help = if data.options.trl.is_some() && !data.has_images() {
+        "put a row's images into one column `image` or `images`; videos and audio are not read. If the text is enough, remove the column"
+    } else {
+        "declare a column as `image` or `image[]`, and pass it to `chat(…, images: …)`; videos and audio are not read. `// allow(D326)` says that the text is enough"
+    };
+    Some(Diagnostic::warning("D326", data.span, message).help(help))
+}
+
+fn is_declared(data: &Data, name: &str) -> bool {
+    data.columns.iter().any(|column| column.source == name)
+}
+
+fn exists(row: &Row, file: &str) -> bool {
+    row.part.as_ref().is_some_and(|part| rlhf_base::files::find(part.folder(), file).is_some())
+}
+
+fn is_read_as_image(data: &Data, row: &Row, file: &str) -> bool {
+    let mut cells = row.image_columns(data).into_iter().filter_map(|name| row.object.get(name));
+    cells.any(|cell| matches!(media_value::find(cell), Some(MediaValue::File(read)) if read == file))
+}
+
+/// A warning for an animation, or an image with several pages.
+fn unread_frames(data: &Data, row: &Row) -> Option<Diagnostic> {
+    if !store::has_seen_more_frames() {
+        return None;
+    }
+
+    let columns = data.columns.iter().filter(|column| column.elem.is_image() || column.elem == Elem::Chat);
+    let ids = columns.flat_map(|column| match row.cell(&column.source, column.elem) {
+        Some(Scalar::Json(images)) => reference::images_in(&images),
+        Some(Scalar::Chat(chat)) => reference::images_in(&serde_json::json!(chat.messages[..])),
+        _ => vec![],
+    });
+    let image = ids.filter_map(|id| store::get(id).ok()).find(|image| image.has_more_frames)?;
+
+    let message = format!("{} has several frames or pages, and the model sees only the first", image.name);
+    let help = "save those that matter as separate images, and list them in the row";
     Some(Diagnostic::warning("D326", data.span, message).help(help))
 }
 
@@ -68,10 +117,11 @@ fn in_cell(cell: &Json) -> Option<String> {
     }
 }
 
+/// Whether a column that is named for media has some. With such a name, any URL or file counts.
 pub(crate) fn has_media(name: &str, value: &Json) -> bool {
     is_media_column(name)
         && match value {
-            Json::Null => false,
+            Json::Null | Json::Number(_) | Json::Bool(false) => false,
             Json::String(text) => REFERENCE.is_match(text),
             Json::Array(items) => !items.is_empty(),
             _ => true,

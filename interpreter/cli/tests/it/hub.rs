@@ -113,6 +113,21 @@ fn a_data_set_is_downloaded_once_and_then_found_in_the_cache() {
 }
 
 #[test]
+fn image_folder_is_downloaded_with_the_images_of_its_split() {
+    let hub = Hub::new(&[
+        ("datasets/org/sums/train/metadata.jsonl", ROWS),
+        ("datasets/org/sums/train/scans/1.png", "one"),
+        ("datasets/org/sums/test/metadata.jsonl", ROWS),
+        ("datasets/org/sums/test/2.png", "two"),
+    ]);
+    let scene = with_data("org/sums");
+    let run = ran(&mut online(&scene, &hub, &["run", "sums.rlhf"]));
+
+    assert_eq!(run.code, 0, "{}", said(&run));
+    assert_eq!(sent(&hub.asked()), ["metadata.jsonl", "1.png"]);
+}
+
+#[test]
 fn a_part_of_a_data_set_is_not_the_data_set() {
     let more = ROWS.lines().next().expect("a row");
     let hub = Hub::new(&[

@@ -136,6 +136,12 @@ impl<'n> File<'n> {
 }
 
 impl ConfigFiles<'_> {
+    /// The paths of the files that belong to any split.
+    pub fn paths_in_splits(&self) -> Vec<&str> {
+        let files = self.files.iter().filter(|file| self.splits.iter().any(|split| split.has(file.inner)));
+        files.map(|file| file.path).collect()
+    }
+
     /// Selects the declared split, else `train` or the only one. Synonyms match too, and so does the name of shards outside `data/`
     /// if no card declares the splits.
     pub fn split(&self, data: &Data) -> Result<Split, SelectError> {

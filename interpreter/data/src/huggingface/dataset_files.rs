@@ -1,20 +1,24 @@
 //! Resolves a split of a Hugging Face dataset to the files that `datasets` would read.
 //!
 //! The card may declare configurations, splits and files (`card.rs`); otherwise they are inferred from file names (`splits.rs`). A
-//! split has one format: that of most of its files.
+//! split has one format: that of most of its files. Workbooks, and then images, are its rows only in a folder without other tables.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 use rlhf_base::Result;
 use rlhf_graph::{Data, DataFormat};
 
 use super::configuration::{self, File};
+use super::image_folder::{self, is_metadata};
+use super::pattern::Pattern;
 use super::splits::{Shard, Split};
+use crate::media_value::is_image_file;
 
 pub use super::card::CARDS;
 
 /// Extensions of data files with their formats. The first wins a tie.
-const EXTENSIONS: [(&str, &str); 11] = [
+const EXTENSIONS: [(&str, &str); 12] = [
     ("parquet", "parquet"),
     ("arrow", "Arrow"),
     ("jsonl", "json"),
@@ -26,15 +30,26 @@ const EXTENSIONS: [(&str, &str); 11] = [
     ("ndjson", "json"),
     ("gpq", "parquet"),
     ("geoparquet", "parquet"),
+    ("xlsx", "xlsx"),
 ];
 
-/// Metadata files, which do not count towards the choice of a format.
-const METADATA_FILES: [&str; 3] = ["metadata.csv", "metadata.jsonl", "metadata.parquet"];
+/// The files of a split, by their paths within the dataset.
+#[derive(Debug, Default)]
+pub struct SplitFiles {
+    /// The files with rows, in order. Without any, each image is a row.
+    pub tables: Vec<String>,
+    /// The images of an image folder.
+    pub images: Vec<String>,
+    /// The labels of an image folder without tables, each with an image of any split.
+    pub classes: BTreeMap<String, String>,
+    /// Tables in another format, except those that are named like a table that is read.
+    pub unread: Vec<String>,
+}
 
 /// An error message and its help text.
 pub(crate) type SelectError = (String, String);
 
-/// The files of the split and configuration that an `hf` dataset declares, in row order.
+/// The files of the split and configuration that an `hf` dataset declares: its tables in row order, then its images.
 ///
 /// `names` are the `/`-separated paths of all its files; an incomplete list may change the result. `text` reads a file of [`CARDS`]
 /// if the dataset has it, so a downloader must also fetch those of them that are in `names`.
@@ -42,24 +57,79 @@ pub(crate) type SelectError = (String, String);
 /// D300 if the split does not exist or is ambiguous, or if a file is missing that the card or a shard name such as `-of-00003`
 /// implies.
 pub fn select(data: &Data, names: &[String], text: &dyn Fn(&str) -> Option<String>) -> Result<Vec<String>> {
-    files(data, names, text).map_err(|(message, help)| crate::data_error(data, message, help))
+    let split = split_files(data, names, text)?;
+    // With an image of every class, a partial download numbers the labels as the whole dataset does.
+    let images = BTreeSet::from_iter(split.images.into_iter().chain(split.classes.into_values()));
+    Ok(split.tables.into_iter().chain(images).collect())
 }
 
-fn files(
-    data: &Data,
-    names: &[String],
-    text: &dyn Fn(&str) -> Option<String>,
-) -> std::result::Result<Vec<String>, SelectError> {
-    let id = &data.path;
-    let mut files: Vec<File> =
-        names.iter().filter(|name| extensions(name).next().is_some()).map(|name| File::new(name)).collect();
+/// The files of [`select`] by their roles.
+pub(crate) fn split_files(data: &Data, names: &[String], text: &dyn Fn(&str) -> Option<String>) -> Result<SplitFiles> {
+    let mut files = Vec::from_iter(names.iter().map(|name| File::new(name)));
     files.sort_by_key(|file| file.path);
-    let set = configuration::choose(data, files, text)?;
+    let (images, mut tables): (Vec<File>, Vec<File>) = files.into_iter().partition(|file| is_image_file(file.path));
+    // Excel keeps a lock file `~$NAME` beside an open workbook.
+    tables.retain(|file| extensions(file.path).next().is_some() && !file.path.contains("~$"));
+
+    let any_file = Pattern::new("**");
+    let has_rows = |file: &File| any_file.as_ref().is_ok_and(|pattern| pattern.matches(file.path));
+    let is_workbook = |file: &File| format(file.path) == DataFormat::Xlsx;
+    if tables.iter().any(|file| has_rows(file) && !is_workbook(file)) {
+        tables.retain(|file| !is_workbook(file));
+    }
+
+    let split = if images.is_empty() || tables.iter().any(has_rows) {
+        split_of_tables(data, tables, &images, text)
+    } else {
+        split_of_images(data, images, text)
+    };
+    split.map_err(|(message, help)| crate::data_error(data, message, help))
+}
+
+fn split_of_tables(
+    data: &Data,
+    tables: Vec<File>,
+    images: &[File],
+    text: &dyn Fn(&str) -> Option<String>,
+) -> std::result::Result<SplitFiles, SelectError> {
+    let set = configuration::choose(data, tables, text)?;
     let split = set.split(data)?;
     let named = in_order(&split, &set.files);
-    let files = one_format(id, &named)?;
-    whole(id, &split, &named, &files)?;
-    Ok(files.iter().map(|file| file.path.to_string()).collect())
+
+    // It is an image folder if the images beside and below the metadata outnumber the other tables.
+    let (metadata, others): (Vec<File>, Vec<File>) = named.iter().partition(|file| is_metadata(file.path));
+    let folders = BTreeSet::from_iter(metadata.iter().filter_map(|file| Path::new(file.path).parent()));
+    let is_described = |image: &&File| Path::new(image.path).ancestors().any(|folder| folders.contains(folder));
+    let images = Some(paths(images.iter().filter(is_described))).filter(|images| images.len() > others.len());
+    let read = one_format(&data.path, if images.is_some() { &metadata } else { &named })?;
+    whole(&data.path, &split, &named, &read)?;
+
+    let stems = BTreeSet::from_iter(read.iter().map(|file| stem(file.path)));
+    let unread = paths(others.iter().filter(|file| !stems.contains(stem(file.path))));
+    Ok(SplitFiles { tables: paths(&read), images: images.unwrap_or_default(), unread, ..SplitFiles::default() })
+}
+
+fn split_of_images(
+    data: &Data,
+    images: Vec<File>,
+    text: &dyn Fn(&str) -> Option<String>,
+) -> std::result::Result<SplitFiles, SelectError> {
+    let set = configuration::choose(data, images, text)?;
+    let split = set.split(data)?;
+    let images = in_order(&split, &set.files);
+    whole(&data.path, &split, &images, &[])?;
+
+    let classes = image_folder::classes(&set.paths_in_splits());
+    Ok(SplitFiles { images: paths(&images), classes, ..SplitFiles::default() })
+}
+
+fn paths<'a, 'n: 'a>(files: impl IntoIterator<Item = &'a File<'n>>) -> Vec<String> {
+    files.into_iter().map(|file| file.path.into()).collect()
+}
+
+/// A file's name without its extensions.
+fn stem(path: &str) -> &str {
+    path.rsplit('/').next().and_then(|name| name.split('.').next()).unwrap_or(path)
 }
 
 /// The files of a split in the order of its patterns.
@@ -75,7 +145,7 @@ fn in_order<'n>(split: &Split, files: &[File<'n>]) -> Vec<File<'n>> {
 
 /// The files of the most frequent format.
 fn one_format<'n>(id: &str, files: &[File<'n>]) -> std::result::Result<Vec<File<'n>>, SelectError> {
-    let about = |f: &File| METADATA_FILES.contains(&f.path.rsplit('/').next().unwrap_or_default());
+    let about = |f: &File| is_metadata(f.path);
     let own = !files.iter().all(about);
     let counted = || files.iter().filter(|f| !own || !about(f));
     let count = |ending: &str| counted().filter(|f| extensions(f.path).any(|e| e == ending)).count();
@@ -98,7 +168,7 @@ fn one_format<'n>(id: &str, files: &[File<'n>]) -> std::result::Result<Vec<File<
 
 /// Rejects a split with a missing file. `named` are its files, `read` the subset that is read.
 fn whole(id: &str, split: &Split, named: &[File], read: &[File]) -> std::result::Result<(), SelectError> {
-    let exact = split.patterns.iter().filter(|p| p.is_exact());
+    let exact = split.patterns.iter().filter(|p| p.is_exact() && !is_image_file(p.text()));
     let exact = exact.filter(|p| !named.iter().any(|f| p.matches(f.inner)));
     let mut missing: Vec<String> = exact.map(|p| p.text().to_string()).collect();
     let shards = read.iter().filter_map(|f| Some((f, Shard::of(f.path)?)));

@@ -3,6 +3,7 @@
 mod card;
 mod configuration;
 pub mod dataset_files;
+pub(crate) mod image_folder;
 mod pattern;
 mod splits;
 mod yaml;
