@@ -67,6 +67,7 @@ FEATURES = {
     "images": Feature(0.3, list(VISION_FAMILIES)),
     "balance_loss": Feature(0.6, ["config", "option"]),
     "lora": Feature(0.3, ["plain", "plain", "4-bit"]),
+    "lora_tables": Feature(0.5, ["tokens", "head"]),
     "from_adapter": Feature(0.5, ["continued", "continued", "merged"]),
     "bf16": Feature(0.08),
     # The dtype comes from `--dtype` rather than from the declarations.
@@ -271,7 +272,7 @@ def consistent(drawn: Features) -> Features:
     if get("engine") or not FAMILIES[features["family"]].experts:
         drop("replay_routing")
     if not get("lora"):
-        drop("from_adapter")
+        drop("from_adapter", "lora_tables")
     if get("ranks", 1) == 1:
         drop("data_parallel", "zero")
     if get("interruption") == "failure":

@@ -11,6 +11,7 @@ EVAL_EVERY = 2
 TASK = "task.rlhf"
 LIBRARY = {"ppo": ["clipped"], "kl": ["k3", "full_kl", "renormalised"], "advantage": ["gae"]}
 LORA = {"plain": "lora: { rank: 4, alpha: 16 }", "4-bit": "lora: { rank: 4, alpha: 16, bits: 4 }"}
+LORA_TABLES = {"tokens": 'tokens: ["1", "a", "e"]', "head": 'targets: ["all-linear", "lm_head"]'}
 
 # Large, so that a wrong share of the balance loss shows in the gradient norm.
 BALANCE_COEFFICIENT = 1.0
@@ -39,6 +40,7 @@ class Program:
 
     def __init__(self, features: Features) -> None:
         self.get = features.get
+        self.lora = policy_lora(features)
         self.family: str = features["family"]
         self.question = "sums.question" if self.get("second_data_set") else "question"
         self.loss_rows = "D" if self.get("selection") and not self.get("train_over_selection") else "B"
@@ -116,7 +118,7 @@ class Program:
         else:
             self.items += data
         balance = f"balance: {BALANCE_COEFFICIENT}" if self.get("balance_loss") == "option" else None
-        self.trained_model("policy", "causal", LORA.get(self.get("lora", "")), balance)
+        self.trained_model("policy", "causal", self.lora, balance)
         conditions = {
             "column": f"chars({self.question}) % 5 < 1 + iteration",
             "few": "number(answer) < 4 + iteration",
@@ -473,10 +475,17 @@ class Program:
         return f"mean({per_token}, [{self.loss_rows}, G, {tokens}])"
 
 
+def policy_lora(features: Features) -> str:
+    """The policy's `lora:`; empty without one."""
+    lora = LORA.get(features.get("lora", ""), "")
+    tables = LORA_TABLES.get(features.get("lora_tables", ""))
+    return lora.replace(" }", f", {tables} }}") if tables else lora
+
+
 def first_adapter(features: Features) -> str:
     """An SFT program whose adapter fits into the policy's rank if it is to be continued, and else does not."""
     rank = 3 if features["from_adapter"] == "continued" else 5
-    lora = LORA[features["lora"]].replace("rank: 4", f"rank: {rank}")
+    lora = policy_lora(features).replace("rank: 4", f"rank: {rank}")
     step = ["gold = answer(question, answer)[W: ..8]", "train policy { minimize -mean(logp(policy, gold)) }"]
     lines = [
         'data sums = jsonl("sums.jsonl") { question: text, answer: text }',

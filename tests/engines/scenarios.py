@@ -267,6 +267,25 @@ def nccl(scene):
         )
 
 
+def saved_defaults(scene: Scene) -> float:
+    """Token rows train through the server. Requests without settings then sample the saved model as the run did."""
+    recommended = {"temperature": 0.3, "top_k": 3, "top_p": 0.7, "repetition_penalty": 1.5}
+    shutil.copytree(scene.folder / "model", scene.folder / "recommending")
+    (scene.folder / "recommending/generation_config.json").write_text(json.dumps(recommended | {"do_sample": True}))
+    gap = apart(scene.run("rows", model='"./recommending", lora: { rank: 4, tokens: ["a", "e"] }'))
+
+    with scene.new_server(free_url(), model='"./rows/policy"') as server:
+        wait_until(server.is_up)
+
+        def sample(settings: dict[str, float]) -> str:
+            request = {"prompt": [5, 9, 7], "seed": 1, "max_tokens": 24, "ignore_eos": True} | settings
+            return json.loads(server.ask("/v1/completions", request))["choices"][0]["text"]
+
+        of_run = {"temperature": 0.8, "top_k": -1, "top_p": 1, "repetition_penalty": 1}
+        assert sample({}) == sample(of_run) != sample(recommended)
+    return gap
+
+
 def smollm2(scene):
     url = free_url()
     model = f'"{os.environ["RLHF_SMOLLM2"]}", lora: {{ rank: 16 }}'
@@ -280,7 +299,7 @@ def smollm2(scene):
 
 
 BOTH = [grpo, adapters, tools, agent, stale, partial, resumed, truncated, padding, stops, context, refusals, restarted]
-SCENARIOS = {"vllm": [*BOTH, two_servers, nccl, smollm2], "sglang": BOTH}
+SCENARIOS = {"vllm": [*BOTH, two_servers, nccl, saved_defaults, smollm2], "sglang": BOTH}
 
 
 def main(kind, *names):

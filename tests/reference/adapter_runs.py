@@ -91,6 +91,7 @@ class Scene:
         options = ", ".join(filter(None, [options, f"optim: adamw({lr}, rounding: {rounding})"]))
         (self.folder / f"{name}.rlhf").write_text(DATA + PROGRAM.replace("START", start).replace("OPTIONS", options))
         said = self.command("run", f"{name}.rlhf", "--out", name, "--threads", "1", *flags)
+        assert "R420" not in said, said
         logged = lines(self.folder / name / "metrics.jsonl")
         evaluations = [line["metrics"] for line in logged if line["kind"] == "eval"]
         return Run(evaluations[0], evaluations[-1], said)

@@ -65,7 +65,7 @@ def lines(path):
 
 
 def prepare(fixture, folder):
-    shutil.copytree(fixture, folder / "model")
+    shutil.copytree(fixture, folder / "model", ignore=shutil.ignore_patterns("expected.safetensors", "lora.safetensors"))
     tokenizer = Tokenizer(models.WordLevel({f"w{i:02}": i for i in range(SMALL["vocab_size"])}, "w00"))
     tokenizer.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
     tokenizer.save(str(folder / "model/tokenizer.json"))

@@ -7,7 +7,8 @@ use std::path::Path;
 use regex::Regex;
 use serde_json::{Value, json};
 
-use crate::fields::{Fields, short};
+use crate::fields::{Fields, Ledger, is_off, short};
+use crate::targets::{ALL_LINEAR, Table};
 use crate::{Error, Result, files};
 
 /// A LoRA adapter (Hu et al., 2022, arXiv:2106.09685): W + s · B·A.
@@ -21,6 +22,18 @@ pub struct Adapter {
     pub is_dora: bool,
     /// The `lora:` that trained the adapter, if its directory records it.
     pub training: Option<Training>,
+    /// `ensure_weight_tying`: whether a tied head shares the embedding's adapter.
+    pub ensures_tying: bool,
+    /// The settings that have no effect here, as `key: value`.
+    pub unread: Vec<String>,
+    /// `trainable_token_indices`, by the end of a module's name. A plain list has no name, and is for the embedding.
+    pub(crate) tokens: Vec<(Option<String>, Vec<u32>)>,
+    targets: Selector,
+    excluded: Selector,
+    /// `layers_to_transform`; empty for all.
+    layers: Vec<u64>,
+    /// `modules_to_save`.
+    saved_modules: Vec<String>,
     /// `target_parameters`.
     parameters: Vec<String>,
     rank: usize,
@@ -29,6 +42,15 @@ pub struct Adapter {
     alphas: Vec<(Regex, f64)>,
     /// Whether s is alpha / √rank (rsLoRA: Kalajdzievski, 2023, arXiv:2312.03732).
     is_rslora: bool,
+}
+
+/// The value of `target_modules` or `exclude_modules`.
+#[derive(Clone, Debug)]
+enum Selector {
+    Names(Vec<String>),
+    AllLinear,
+    /// A regex for full names; `None` if only Python reads it.
+    Pattern(Option<Regex>),
 }
 
 /// The options of `lora:` that PEFT's files cannot express.
@@ -57,6 +79,12 @@ pub const PREFIX: &str = "base_model.model.";
 /// PEFT's name for the module inside a wrapper.
 pub const INNER: &str = "base_layer";
 
+/// PEFT's name for the wrapper of a table with trained rows.
+pub const TOKEN_ADAPTER: &str = "token_adapter";
+
+/// The name of those rows. They replace the base's, in spite of the name.
+pub const TOKEN_ROWS: &str = "trainable_tokens_delta";
+
 /// An adapter's `init_lora_weights`. PEFT subtracts the initial B·A from W, so that the model starts unchanged;
 /// loading the trained adapter must do the same.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,16 +107,37 @@ pub struct Scale {
 }
 
 /// Options under which an adapter does more than W + s · B·A.
-const UNSUPPORTED: [&str; 9] = [
+const UNSUPPORTED: [&str; 8] = [
     "layer_replication",
     "alora_invocation_tokens",
-    "trainable_token_indices",
     "use_qalora",
     "use_bdlora",
     "kasa_config",
     "monteclora_config",
     "arrow_config",
     "megatron_config",
+];
+
+/// Settings that mattered only in the adapter's training, or that its tensors show too.
+const HARMLESS: [&str; 18] = [
+    "astra_config",
+    "auto_mapping",
+    "bias",
+    "corda_config",
+    "eva_config",
+    "fan_in_fan_out",
+    "inference_mode",
+    "layers_pattern",
+    "loftq_config",
+    "lora_bias",
+    "lora_dropout",
+    "lora_ga_config",
+    "megatron_core",
+    "peft_version",
+    "qalora_group_size",
+    "runtime_config",
+    "task_type",
+    "velora_config",
 ];
 
 const MERGE_HELP: &str = "merge it with PEFT's `merge_and_unload()` and name the merged checkpoint";
@@ -106,7 +155,8 @@ impl Adapter {
 
     /// Parses the contents of an `adapter_config.json`.
     pub fn from_json(json: &Value) -> Result<Adapter> {
-        let fields = Fields(json);
+        let ledger = Ledger::new(json);
+        let fields = ledger.fields();
         let other = |what: &str| {
             let error = Error::new(format!("{what} adapters are not supported"));
             Err(error.help(MERGE_HELP))
@@ -115,12 +165,7 @@ impl Adapter {
             Some("LORA") => {}
             kind => return other(kind.unwrap_or("unknown")),
         }
-        let is_on = |key: &&&str| match fields.get(key) {
-            None | Some(Value::Bool(false)) => false,
-            Some(Value::Array(list)) => !list.is_empty(),
-            Some(Value::Object(entries)) => !entries.is_empty(),
-            Some(_) => true,
-        };
+        let is_on = |key: &&&str| fields.get(key).is_some_and(|value| !is_off(value));
         if let Some(key) = UNSUPPORTED.iter().find(is_on) {
             return other(&format!("LoRA with `{key}`"));
         }
@@ -135,7 +180,47 @@ impl Adapter {
             ranks: pattern(&fields, "rank_pattern")?,
             alphas: pattern(&fields, "alpha_pattern")?,
             is_rslora: fields.bool_or("use_rslora", false)?,
+            ensures_tying: fields.bool_or("ensure_weight_tying", false)?,
+            tokens: token_indices(&fields)?,
+            targets: Selector::read(&fields, "target_modules")?,
+            excluded: Selector::read(&fields, "exclude_modules")?,
+            layers: match fields.get("layers_to_transform") {
+                Some(Value::Array(layers)) => layers.iter().filter_map(Value::as_u64).collect(),
+                one => one.and_then(Value::as_u64).into_iter().collect(),
+            },
+            saved_modules: texts(&fields, "modules_to_save")?,
+            // Last, when all else has been read.
+            unread: ledger.unread(&HARMLESS),
         })
+    }
+
+    /// The tokens whose rows of a module are trained, in the order of those rows.
+    pub fn tokens_of(&self, module: &str) -> Option<&[u32]> {
+        let table = Table::named(module)?;
+        let is_own = |name: Option<&str>| name.map_or(Some(Table::Embedding), Table::named) == Some(table);
+        self.tokens.iter().find(|(name, ids)| is_own(name.as_deref()) && !ids.is_empty()).map(|(_, ids)| &ids[..])
+    }
+
+    /// The tokens with a trained row in any module.
+    pub fn tokens(&self) -> impl Iterator<Item = u32> {
+        self.tokens.iter().flat_map(|(_, ids)| ids).copied()
+    }
+
+    /// Whether PEFT is certain to give LoRA factors to a linear layer or a table.
+    pub fn is_target(&self, module: &str) -> bool {
+        let layer = module.split('.').find_map(|part| part.parse().ok());
+        let is_in_layers = self.layers.is_empty() || layer.is_some_and(|layer| self.layers.contains(&layer));
+        is_in_layers && self.targets.selects(module) == Some(true) && self.excluded.selects(module) == Some(false)
+    }
+
+    /// Whether `target_parameters` has a parameter.
+    pub fn is_target_parameter(&self, name: &str) -> bool {
+        self.parameters.iter().any(|target| is_named(name, target))
+    }
+
+    /// Whether `modules_to_save` has a module, or one that contains it.
+    pub fn saves_whole(&self, module: &str) -> bool {
+        self.saved_modules.iter().any(|name| format!(".{module}.").contains(&format!(".{name}.")))
     }
 
     /// Whether the adapter was trained on an NF4-quantised base (QLoRA).
@@ -150,7 +235,7 @@ impl Adapter {
         let holder = holder.join(".");
         let own: &[&str] = if is_named(&holder, EXPERTS) { &[STACKED[1].0, STACKED[0].0] } else { &["weight"] };
         let names = own.iter().map(|name| format!("{holder}.{name}"));
-        names.filter(|name| self.parameters.iter().any(|target| is_named(name, target))).nth(inner.len())
+        names.filter(|name| self.is_target_parameter(name)).nth(inner.len())
     }
 
     /// Rank and scaling of a module or [parameter](Adapter::parameter), such as `model.layers.0.self_attn.q_proj`.
@@ -166,6 +251,25 @@ impl Adapter {
     }
 }
 
+impl Selector {
+    fn read(fields: &Fields, key: &str) -> Result<Selector> {
+        Ok(match fields.get(key).and_then(Value::as_str) {
+            Some(ALL_LINEAR) => Selector::AllLinear,
+            Some(pattern) => Selector::Pattern(Regex::new(&format!("^(?:{pattern})$")).ok()),
+            None => Selector::Names(texts(fields, key)?),
+        })
+    }
+
+    /// Whether it selects a module, if that is known.
+    fn selects(&self, module: &str) -> Option<bool> {
+        Some(match self {
+            Selector::Names(names) => names.iter().any(|name| is_named(module, name)),
+            Selector::AllLinear => Table::named(module).is_none(),
+            Selector::Pattern(pattern) => pattern.as_ref()?.is_match(module),
+        })
+    }
+}
+
 impl Training {
     /// The contents of [`files::ADAPTER_TRAINING`].
     pub fn to_json(&self) -> Value {
@@ -173,7 +277,7 @@ impl Training {
     }
 
     fn from_json(json: &Value) -> Result<Training> {
-        let fields = Fields(json);
+        let fields = Fields::new(json);
         Ok(Training {
             rank: fields.count("rank")?.ok_or_else(|| Error::new("`rank` is missing"))?,
             targets: texts(&fields, "targets")?,
@@ -206,6 +310,22 @@ fn texts(fields: &Fields, key: &str) -> Result<Vec<String>> {
     let wrong = |value| Error::new(format!("`{key}` should list names; it has {}", short(value)));
     let values = fields.list(key)?.into_iter().flatten();
     values.map(|value| value.as_str().map(String::from).ok_or_else(|| wrong(value))).collect()
+}
+
+fn token_indices(fields: &Fields) -> Result<Vec<(Option<String>, Vec<u32>)>> {
+    let key = "trainable_token_indices";
+    let ids = |value: &Value| -> Result<Vec<u32>> {
+        serde_json::from_value(value.clone())
+            .map_err(|_| Error::new(format!("`{key}` should list token ids; it has {}", short(value))))
+    };
+
+    match fields.get(key) {
+        None => Ok(vec![]),
+        Some(Value::Object(modules)) => {
+            modules.iter().map(|(name, list)| Ok((Some(name.clone()), ids(list)?))).collect()
+        }
+        Some(list) => Ok(vec![(None, ids(list)?)]),
+    }
 }
 
 fn init(fields: &Fields) -> Result<AdapterInit> {

@@ -157,7 +157,7 @@ impl Composite {
 
     /// Builds the `config.json` that the decoder would have as a standalone checkpoint.
     pub fn decoder(&self, json: &Value) -> Result<Map<String, Value>> {
-        let outer = Fields(json);
+        let outer = Fields::new(json);
         let mut own: Map<String, Value> = serde_json::from_str(self.defaults).expect("the table holds JSON");
         let inner = outer.object("text_config")?.or(json.as_object());
         own.extend(inner.cloned().unwrap_or_default());

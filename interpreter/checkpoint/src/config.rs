@@ -215,7 +215,7 @@ impl Config {
             return Ok(Config { composite: Some(class), tower, ..decoder });
         }
         let (family, head) = architecture::of_config(json)?;
-        let fields = Fields(json);
+        let fields = Fields::new(json);
         fields.refuse(family.unsupported)?;
         Quantization::from_json(json)?;
         let sizes = &family.sizes;

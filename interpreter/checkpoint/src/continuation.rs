@@ -7,10 +7,11 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use crate::adapter::{Adapter, AdapterInit, EXPERTS, PREFIX, ROUTER, STACKED, is_named};
+use crate::adapter::{Adapter, AdapterInit, EXPERTS, PREFIX, ROUTER, STACKED, TOKEN_ROWS};
 use crate::architecture::SCALAR_HEAD;
 use crate::composite::COMPOSITES;
 use crate::families::FAMILIES;
+use crate::targets::{Table, Targets};
 use crate::{Error, Result, files};
 
 /// The initialisation of a model with `lora:` from an existing adapter.
@@ -44,19 +45,39 @@ impl Continuation {
         if adapter.init != AdapterInit::Zero {
             return kind("changed its base when it was initialised".into());
         }
-        let is_target = |module: &str| targets.iter().any(|target| is_named(module, target));
+
+        let targets = Targets(targets);
+        let is_target = |module: &str| targets.selects(module);
         let trained = adapter.training.as_ref();
-        let has_all_targets = targets.is_empty()
-            || trained.is_some_and(|own| !own.targets.is_empty() && own.targets.iter().all(|t| is_target(t)));
+        let trained_targets = trained.map(|own| Targets(&own.targets));
+        let has_all_targets = targets.has_all_linear()
+            || trained_targets.is_some_and(|own| !own.has_all_linear() && own.linears().all(|t| is_target(t)));
+
+        // Other trainers may change tied tables separately, which `lora:` cannot. And a table has rows or factors, never both.
+        let trained_tables = trained_targets.map(Targets::tables).unwrap_or_default();
+        let has_all_tables = trained_tables.iter().all(|table| targets.tables().contains(table));
+        let keeps_tying = trained.is_some() || adapter.tokens.iter().all(|(module, _)| module.is_none());
+        let continues_rows = keeps_tying && targets.tables().iter().all(|table| trained_tables.contains(table));
+
         let (mut highest, mut outside) = (0, None);
         for (name, tensor) in header(&dir.join(files::ADAPTER_WEIGHTS))? {
             let name = name.strip_prefix(PREFIX).unwrap_or(&name);
             if name == "__metadata__"
                 || name.split('.').any(|part| part == SCALAR_HEAD) && !name.contains(".lora_")
                 || COMPOSITES.iter().any(|class| class.is_other(name))
+                || name.ends_with(TOKEN_ROWS) && continues_rows
             {
                 continue;
             }
+
+            if let Some(((module, _), own)) = name.split_once(".lora_").zip(trained)
+                && Table::named(module).is_some()
+            {
+                highest = highest.max(own.rank);
+                outside = outside.or((!has_all_tables).then(|| module.to_string()));
+                continue;
+            }
+
             let is_matrix = tensor["shape"].as_array().is_some_and(|shape| shape.len() == 2);
             let is_in_layer = name.split('.').any(|part| part.parse::<usize>().is_ok());
             let factor = name.split_once(".lora_A.").or(name.split_once(".lora_B."));

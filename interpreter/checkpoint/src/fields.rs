@@ -2,22 +2,97 @@
 //!
 //! A null entry counts as absent. An entry of the wrong type is an error that names its key and value.
 
+use std::cell::RefCell;
+use std::collections::HashSet;
+
 use serde_json::{Map, Value};
 
 use crate::family::{Flag, Size};
 use crate::{Error, Result};
 
-/// The entries of a JSON object.
+/// The entries of a JSON object, and the ledger in which reading marks them, if there is one.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Fields<'a>(pub(crate) &'a Value);
+pub(crate) struct Fields<'a>(pub(crate) &'a Value, Option<&'a Ledger<'a>>);
+
+/// A JSON object with a record of the entries that were read.
+#[derive(Debug)]
+pub(crate) struct Ledger<'a> {
+    json: &'a Value,
+    /// The addresses of the values that were read, at any depth.
+    read: RefCell<HashSet<*const Value>>,
+}
+
+impl<'a> Ledger<'a> {
+    pub(crate) fn new(json: &'a Value) -> Self {
+        Ledger { json, read: RefCell::default() }
+    }
+
+    pub(crate) fn fields(&self) -> Fields<'_> {
+        Fields(self.json, Some(self))
+    }
+
+    /// The entries that nothing has read, as `key: value`, except those that are switched off or have a `harmless` key.
+    pub(crate) fn unread(&self, harmless: &[&str]) -> Vec<String> {
+        self.unread_in(self.json, harmless)
+    }
+
+    fn unread_in(&self, object: &Value, harmless: &[&str]) -> Vec<String> {
+        let mut unread = vec![];
+        for (key, value) in object.as_object().into_iter().flatten() {
+            if is_off(value)
+                || harmless.contains(&key.as_str())
+                || self.read.borrow().contains(&std::ptr::from_ref(value))
+            {
+                continue;
+            }
+
+            if value.is_object() {
+                unread.extend(self.unread_in(value, harmless).iter().map(|inner| format!("{key}.{inner}")));
+            } else {
+                unread.push(format!("{key}: {}", short(value)));
+            }
+        }
+        unread
+    }
+}
+
+/// Whether an option is null, false or empty.
+pub(crate) fn is_off(value: &Value) -> bool {
+    match value {
+        Value::Null | Value::Bool(false) => true,
+        Value::Array(list) => list.is_empty(),
+        Value::Object(entries) => entries.is_empty(),
+        _ => false,
+    }
+}
 
 /// Exclusive upper bound of sizes.
 const MAX_SIZE: u64 = 1 << 31;
 
 impl<'a> Fields<'a> {
+    pub(crate) fn new(json: &'a Value) -> Self {
+        Fields(json, None)
+    }
+
+    /// The entries of the object at a key, which are marked one by one.
+    pub(crate) fn nested(&self, key: &str) -> Fields<'a> {
+        Fields(&self.0[key], self.1)
+    }
+
+    /// Marks an entry as read if it only repeats a number that is known from elsewhere.
+    pub(crate) fn confirm(&self, key: &str, known: usize) {
+        if self.0[key] == known {
+            self.get(key);
+        }
+    }
+
     /// The non-null value of a key.
     pub(crate) fn get(&self, key: &str) -> Option<&'a Value> {
-        self.0.get(key).filter(|value| !value.is_null())
+        let value = self.0.get(key).filter(|value| !value.is_null())?;
+        if let Some(ledger) = self.1 {
+            ledger.read.borrow_mut().insert(std::ptr::from_ref(value));
+        }
+        Some(value)
     }
 
     /// Whether a key is present, even as null.

@@ -5,6 +5,9 @@ use std::path::Path;
 /// The model configuration.
 pub const CONFIG: &str = "config.json";
 
+/// The defaults of generation.
+pub const GENERATION: &str = "generation_config.json";
+
 /// Unsharded weights.
 pub const WEIGHTS: &str = "model.safetensors";
 
@@ -33,7 +36,7 @@ pub const TEXT: [&str; 6] = [
     "special_tokens_map.json",
     "chat_template.jinja",
     "chat_template.json",
-    "generation_config.json",
+    GENERATION,
 ];
 
 /// The settings of the image processor, in the order in which transformers looks.
@@ -67,4 +70,9 @@ pub fn has_image_processor(dir: &Path) -> bool {
 /// The folder of a model's tokenizer and chat template: the adapter's, if it has a tokenizer.
 pub fn text_folder<'a>(checkpoint: &'a Path, adapter: Option<&'a Path>) -> &'a Path {
     adapter.filter(|dir| dir.join(TEXT[0]).is_file()).unwrap_or(checkpoint)
+}
+
+/// The folder of a model's generation settings: that of its tokenizer, if it has any.
+pub fn generation_folder<'a>(checkpoint: &'a Path, text_folder: &'a Path) -> &'a Path {
+    if text_folder.join(GENERATION).is_file() { text_folder } else { checkpoint }
 }

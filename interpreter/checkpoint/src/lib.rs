@@ -14,6 +14,7 @@ pub mod families;
 pub mod family;
 mod fields;
 pub mod files;
+pub mod generation;
 mod granite;
 pub mod layers;
 pub mod names;
@@ -21,6 +22,7 @@ pub mod quantization;
 pub mod rope;
 pub mod routing;
 pub mod shard;
+pub mod targets;
 pub mod vision;
 
 pub use architecture::HeadKind;

@@ -34,8 +34,8 @@ impl Quantization {
 
     /// Reads the format from the contents of a `config.json`, or else from its `text_config`.
     pub fn from_json(json: &Value) -> Result<Option<Quantization>> {
-        let config = Fields(json).get(KEY).or(Fields(&json["text_config"]).get(KEY));
-        let format = config.map(|config| of_method(Fields(config))).transpose();
+        let config = Fields::new(json).get(KEY).or(Fields::new(&json["text_config"]).get(KEY));
+        let format = config.map(|config| of_method(Fields::new(config))).transpose();
         format.map_err(|error| error.context(&format!("`{KEY}`")))
     }
 }
@@ -63,11 +63,11 @@ fn compressed_tensors(config: Fields) -> Result<Option<[usize; 2]>> {
     if transforms.is_some_and(|transforms| !transforms.is_empty()) {
         return Err(unsupported("`transform_config`"));
     }
-    let sparsity = Fields(&config.0["sparsity_config"]);
+    let sparsity = Fields::new(&config.0["sparsity_config"]);
     expect(sparsity, "format", "dense".into())?;
     let mut block = None;
     for (_, group) in config.object("config_groups")?.into_iter().flatten() {
-        let Some(weights) = Fields(group).get("weights").map(Fields) else {
+        let Some(weights) = Fields::new(group).get("weights").map(Fields::new) else {
             continue;
         };
         let (kind, bits) = (weights.text("type")?, weights.count("num_bits")?);

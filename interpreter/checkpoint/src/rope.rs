@@ -88,7 +88,7 @@ pub(crate) fn by_layer(
         });
     };
     fields.object("rope_parameters")?;
-    let by_kind = Fields(&fields.0["rope_parameters"]);
+    let by_kind = Fields::new(&fields.0["rope_parameters"]);
     let mut full = by_kind.object("full_attention")?.cloned().unwrap_or_default();
     full.extend(fields.object("rope_scaling")?.cloned().unwrap_or_default());
     let full = json!({ "rope_parameters": full, "rope_theta": fields.get("rope_theta") });
@@ -97,7 +97,7 @@ pub(crate) fn by_layer(
         "rope_theta": fields.positive("rope_local_base_freq")?.unwrap_or(local),
     });
     Ok(Ropes {
-        kinds: vec![read(&Fields(&full))?, read(&Fields(&sliding))?],
+        kinds: vec![read(&Fields::new(&full))?, read(&Fields::new(&sliding))?],
         of_layer: windows.iter().map(|window| Some(usize::from(window.is_some()))).collect(),
     })
 }
@@ -137,7 +137,7 @@ fn read(fields: &Fields, family: &Family, head_dim: usize, positions: usize) -> 
         Some(map) => Value::Object(map.clone()),
         None => serde_json::from_str(family.rope_parameters).expect("the table holds JSON"),
     };
-    let inner = Fields(&nested);
+    let inner = Fields::new(&nested);
     let either = |keys: &[&str]| -> Result<Option<f64>> {
         for fields in [&inner, fields] {
             for key in keys {

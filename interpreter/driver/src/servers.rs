@@ -5,7 +5,7 @@ use std::path::Path;
 use rlhf_checkpoint::Config;
 use rlhf_lang::graph::{Dtype, EngineKind, Graph, Transfer};
 use rlhf_plan::estimate::work;
-use rlhf_plan::weight_sync::servers_read_adapters;
+use rlhf_plan::weight_sync::{changes_tables, servers_read_adapters};
 use url::Url;
 
 use crate::shell::quoted;
@@ -61,7 +61,11 @@ impl ServerCommand {
         });
         let models =
             adapted.flat_map(|(id, model, _)| graph.dag.node(id).kind.other_models().into_iter().chain([model]));
-        let rank = models.filter_map(|model| Some(graph.lora(model)?.rank)).max();
+        let rank = models
+            .filter_map(|model| graph.lora(model))
+            .filter(|lora| !changes_tables(lora))
+            .map(|lora| lora.rank)
+            .max();
         let rank = rank.and_then(|rank| LORA_RANKS.into_iter().find(|most| rank <= *most));
         let name = quoted(&rlhf_hub::portable_name(checkpoint, folder));
         let mut words: Vec<String> = vec![];

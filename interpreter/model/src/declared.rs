@@ -3,7 +3,7 @@
 use rlhf_graph::{self as graph, Base, Forward, Truncation};
 use rlhf_kernels::sample::Rule;
 
-use crate::{BaseFormat, Dtype, LoraConfig, MomentFormat, Softmax};
+use crate::{BaseFormat, Dtype, MomentFormat, Softmax};
 
 impl From<Base> for BaseFormat {
     fn from(base: Base) -> Self {
@@ -20,12 +20,6 @@ impl From<graph::Moments> for MomentFormat {
             graph::Moments::Full => Self::Full,
             graph::Moments::Bytes => Self::Bytes,
         }
-    }
-}
-
-impl From<&graph::Lora> for LoraConfig {
-    fn from(lora: &graph::Lora) -> Self {
-        Self { rank: lora.rank, alpha: lora.alpha, targets: lora.targets.clone() }
     }
 }
 

@@ -41,7 +41,7 @@ pub use ops::{linear_backward, logits, times, wide};
 pub use rlhf_checkpoint::{Config, HeadKind, architecture, config, names};
 
 pub use io::fingerprint::fingerprint;
-pub use io::load::Checkpoint;
+pub use io::load::{Checkpoint, Leftovers};
 pub use io::rectangle::Rectangle;
 pub use io::save::{LazyTensor, write_tensors};
 pub use io::weight_files::WeightFiles;

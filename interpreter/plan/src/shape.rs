@@ -270,6 +270,7 @@ impl ModelShape {
     /// The shape with the options of a model's declaration.
     pub fn declared(mut self, model: &Model) -> ModelShape {
         self.passes.f32_residual = model.f32_residual;
+        self.passes.servers_read_adapters &= !model.lora.as_ref().is_some_and(crate::weight_sync::changes_tables);
         if let Some(weight) = model.balance {
             self.passes.has_balance_loss = weight > 0.0 && self.experts > 0;
         }

@@ -1,6 +1,8 @@
 //! The rules of weight sync with inference servers, which the ranks follow and the planner prices.
 
 use rlhf_checkpoint::Config;
+use rlhf_checkpoint::targets::Targets;
+use rlhf_graph::Lora;
 
 /// Loads into a server between two probes.
 pub const PROBE_EVERY: usize = 50;
@@ -29,4 +31,9 @@ const SERVED_ADAPTERS: [&str; 14] = [
 /// Whether servers are given a model's LoRA adapters rather than merged weights.
 pub fn servers_read_adapters(config: &Config) -> bool {
     config.composite.is_none() && SERVED_ADAPTERS.contains(&config.family.model_type)
+}
+
+/// Whether a `lora:` changes the embedding or the LM head. Servers then get merged weights.
+pub fn changes_tables(lora: &Lora) -> bool {
+    !lora.tokens.is_empty() || !Targets(&lora.targets).tables().is_empty()
 }

@@ -181,11 +181,14 @@ pub struct Lora {
     pub rank: usize,
     /// The numerator of the scale.
     pub alpha: f64,
-    /// Names of the adapted projections; empty adapts every linear layer of the body.
+    /// Names of the adapted modules. None, or `all-linear` among them, means every linear layer of the body.
     pub targets: Vec<String>,
     /// Storage format of the frozen base weights.
     #[serde(default)]
     pub base: Base,
+    /// Tokens whose rows of the embedding and the LM head are trained in full.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tokens: Vec<String>,
 }
 
 /// Storage format of a model's layer matrices.

@@ -255,6 +255,8 @@ rules! {
     R412 r412_episode_repeated: Outside,
     R413 r413_side_call: Outside,
     R414 r414_responses_truncated: Outside,
+    R420 r420_unused_checkpoint_part: Outside,
+    R421 r421_untrained_end_token: Outside,
 }
 
 /// A diagnostic code with its explanation.

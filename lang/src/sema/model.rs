@@ -219,7 +219,7 @@ impl Sema<'_> {
             return self.bad_option(e, "lora", "a record such as `{rank: 16, alpha: 32}`");
         };
         let callee = Name { text: "lora".into(), span: e.span };
-        let slots = [label("rank"), label("alpha"), label("targets"), label("bits")];
+        let slots = [label("rank"), label("alpha"), label("targets"), label("bits"), label("tokens")];
         let found = self.arguments("E016", &callee, args, &slots)?;
         let mut env = Env::of(0);
         let Some(rank) = found[0] else {
@@ -243,7 +243,12 @@ impl Sema<'_> {
             Some(t) => self.texts_of(t, &mut env, "targets")?,
             None => vec![],
         };
-        Some(Lora { rank, alpha, targets, base: self.bits(found[3], [(4, Base::Nf4), (16, Base::Full)])? })
+        let base = self.bits(found[3], [(4, Base::Nf4), (16, Base::Full)])?;
+        let tokens = match found[4] {
+            Some(tokens) => self.texts_of(tokens, &mut env, "tokens")?,
+            None => vec![],
+        };
+        Some(Lora { rank, alpha, targets, base, tokens })
     }
 
     fn frozen_model(&mut self, e: &Expr, id: ModelId) -> Option<ModelId> {

@@ -86,6 +86,16 @@ fn slow_adapters_give_the_same_numbers_in_peft() {
 }
 
 #[test]
+fn slow_adapters_of_tokens_and_heads_give_the_same_numbers_in_peft() {
+    assert_runs_agree("table_adapters.py");
+}
+
+#[test]
+fn slow_saved_models_generate_as_the_run_and_unused_parts_are_named() {
+    assert_runs_agree("saved_models.py");
+}
+
+#[test]
 fn the_maths_verifier_judges_known_answers() {
     assert_succeeds(Command::new(variable("RLHF_TOOLS_PYTHON")).arg("stdlib/tests/maths_test.py"));
 }

@@ -93,7 +93,7 @@ fn critic() -> Model {
 }
 
 fn adapted() -> Model {
-    let lora = rlhf_runtime::model::LoraConfig { rank: 2, alpha: 2.0, targets: vec![] };
+    let lora = rlhf_runtime::model::LoraConfig { rank: 2, alpha: 2.0, targets: vec![], tokens: vec![] };
     let mut model = critic();
     model.adapt(&model.config.clone(), &lora, &DRAWS).expect("layers to adapt");
     model

@@ -1,12 +1,15 @@
-//! D330: how a model with `lora:` starts from a checkpoint that is an adapter.
+//! D330: how a model with `lora:` starts from a checkpoint that is an adapter; and whether its options fit the model.
 
 use std::path::Path;
 
 use rlhf_checkpoint::adapter::Adapter;
 use rlhf_checkpoint::continuation::Continuation;
+use rlhf_checkpoint::targets::{Targets, token_id};
+use rlhf_checkpoint::{Config, HeadKind};
 use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{Base, Init, Model};
+use rlhf_lang::graph::{Base, Init, Model, ModelKind};
 use rlhf_lang::source::Span;
+use rlhf_text::Tokenizer;
 
 use rlhf_hub::{self as hub, unloadable};
 
@@ -42,4 +45,17 @@ pub fn check(model: &Model, span: Span, folder: &Path) -> Option<Diagnostic> {
         }
     };
     Some(Diagnostic::hint("D330", span, message).help(help))
+}
+
+/// Fails for `targets:` or `tokens:` that the model does not have.
+pub fn check_options(model: &Model, config: &Config, folder: &Path) -> rlhf_checkpoint::Result<()> {
+    let Some(lora) = &model.lora else { return Ok(()) };
+    let mut config = config.clone();
+    config.head = if matches!(model.kind, ModelKind::Scalar { .. }) { HeadKind::Scalar } else { HeadKind::Language };
+    Targets(&lora.targets).check(lora.tokens.len(), &config, &model.name)?;
+
+    let checkpoint = model.kind.checkpoint().filter(|_| !lora.tokens.is_empty());
+    let tokenizer = checkpoint.and_then(|name| Tokenizer::load(&hub::local_tokenizer(name, folder)?).ok());
+    let Some(tokenizer) = tokenizer else { return Ok(()) };
+    lora.tokens.iter().try_for_each(|token| token_id(token, tokenizer.id_of(token), &config, &model.name).map(drop))
 }

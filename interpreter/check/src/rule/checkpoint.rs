@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use rlhf_checkpoint::adapter::{Adapter, is_named};
+use rlhf_checkpoint::adapter::Adapter;
 use rlhf_checkpoint::architecture::classification;
-use rlhf_checkpoint::layers::Layer;
 use rlhf_checkpoint::{Config, HeadKind};
 use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::graph::{Graph, Init, Model, ModelKind, Node, NodeKind};
@@ -81,14 +80,8 @@ fn of(checkpoint: &str, span: Span, folder: &Path) -> Option<Diagnostic> {
 fn declaration(model: &Model, checkpoint: &str, span: Span, folder: &Path) -> Option<Diagnostic> {
     let config = Config::load(&hub::local_config(checkpoint, folder)?).ok()?;
     let reads_language_head = matches!(model.kind, ModelKind::Causal { .. }) && model.init == Init::Checkpoint;
-    if let Some(lora) = &model.lora {
-        let known = Layer::adaptable_modules(&config);
-        let is_known = |target: &&String| known.iter().any(|name| is_named(target, name));
-        if let Some(target) = lora.targets.iter().find(|target| !is_known(target)) {
-            let message = format!("`{}` has no linear layer `{target}` to adapt", model.name);
-            let help = format!("its linear layers are {}", known.join(", "));
-            return Some(Diagnostic::error(CODE, span, message).help(help));
-        }
+    if let Err(error) = super::adapter::check_options(model, &config, folder) {
+        return Some(Diagnostic::error(CODE, span, error.message).help(error.help.unwrap_or_default()));
     }
     let (message, help) = if reads_language_head && config.head == HeadKind::Scalar {
         let class = classification(config.family);

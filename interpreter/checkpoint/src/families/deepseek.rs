@@ -181,8 +181,8 @@ impl DescribeBlock for LatentAttention {
 /// YaRN's attention temperature by `mscale_all_dim`, which multiplies queries and keys alike.
 fn yarn_scale(fields: &Fields) -> Result<f64> {
     let options = match fields.object("rope_scaling")? {
-        Some(options) if !options.is_empty() => Fields(&fields.0["rope_scaling"]),
-        _ => Fields(&fields.0["rope_parameters"]),
+        Some(options) if !options.is_empty() => Fields::new(&fields.0["rope_scaling"]),
+        _ => Fields::new(&fields.0["rope_parameters"]),
     };
     let is_scaled = options.text("rope_type")?.or(options.text("type")?).is_some_and(|kind| kind != "default");
     let factor = options.positive("factor")?.filter(|_| is_scaled).map_or(1.0, |factor| factor.max(1.0));

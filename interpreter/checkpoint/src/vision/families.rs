@@ -28,9 +28,9 @@ pub(crate) fn unsupported(architecture: &str) -> Error {
 impl TowerFamily {
     /// Describes the tower of a `config.json` whose decoder is `decoder`.
     pub(crate) fn tower(self, json: &Value, decoder: &Config) -> Result<Tower> {
-        let fields = Fields(&json["vision_config"]);
+        let fields = Fields::new(&json["vision_config"]);
         let tower = match self {
-            TowerFamily::Idefics3 => idefics3(fields, size(Fields(json), "scale_factor", 2)?, decoder.hidden)?,
+            TowerFamily::Idefics3 => idefics3(fields, size(Fields::new(json), "scale_factor", 2)?, decoder.hidden)?,
             TowerFamily::Qwen2_5 => qwen2_5(fields, decoder.hidden)?,
             TowerFamily::Qwen3 => {
                 qwen3(fields, decoder.hidden, &indices(fields, "deepstack_visual_indexes", &[8, 16, 24])?)?
@@ -54,7 +54,7 @@ impl TowerFamily {
             TowerFamily::Qwen3 => [24, 20, 20],
             TowerFamily::Qwen3_5 => [11, 11, 10],
         };
-        let rope = Fields(Fields(text).get("rope_scaling").unwrap_or(&text["rope_parameters"]));
+        let rope = Fields::new(Fields::new(text).get("rope_scaling").unwrap_or(&text["rope_parameters"]));
         let [time, rows, columns] = indices(rope, "mrope_section", &default)?[..] else {
             return Err(Error::new("`mrope_section` should have three numbers"));
         };
@@ -159,7 +159,7 @@ fn qwen3(fields: Fields, outputs: usize, deepstack: &[usize]) -> Result<Tower> {
             name: "visual.pos_embed",
             side: size(fields, "num_position_embeddings", 2304)?.isqrt(),
         }),
-        theta: Some(Fields(&fields.0["rope_parameters"]).positive("rope_theta")?.unwrap_or(1e4)),
+        theta: Some(Fields::new(&fields.0["rope_parameters"]).positive("rope_theta")?.unwrap_or(1e4)),
         blocks: (0..depth).map(block).collect(),
         projectors: [projector(Module("visual.merger".into()), depth - 1, hidden)].into_iter().chain(further).collect(),
         rope_axes: vec![],
@@ -173,7 +173,7 @@ fn qwen2_5(fields: Fields, outputs: usize) -> Result<Tower> {
     for (key, value) in fields.0.as_object().into_iter().flatten() {
         filled[key] = value.clone();
     }
-    let mut tower = qwen3(Fields(&filled), outputs, &[])?;
+    let mut tower = qwen3(Fields::new(&filled), outputs, &[])?;
     let window = (size(fields, "window_size", 112)? / tower.token_side()).max(1);
     let full = indices(fields, "fullatt_block_indexes", &[7, 15, 23, 31])?;
     for (index, block) in tower.blocks.iter_mut().enumerate() {

@@ -5,11 +5,31 @@ use std::path::{Path, PathBuf};
 use serde_json::Value;
 
 use super::Tower;
-use crate::fields::{Fields, short};
+use crate::fields::{Fields, Ledger, short};
 use crate::{Error, Result, files};
 
 const CLIP_MEAN: [f64; 3] = [0.48145466, 0.4578275, 0.40821073];
 const CLIP_STD: [f64; 3] = [0.26862954, 0.26130258, 0.27577711];
+
+/// Settings that change no pixel of one RGB image: names of classes, the form of batches, and videos.
+const HARMLESS: [&str; 16] = [
+    "chat_template",
+    "crop_size",
+    "data_format",
+    "default_to_square",
+    "device",
+    "disable_grouping",
+    "do_convert_rgb",
+    "do_pad",
+    "feature_extractor_type",
+    "image_processor_type",
+    "input_data_format",
+    "processor_class",
+    "return_row_col_info",
+    "return_tensors",
+    "video_processor",
+    "video_sampling",
+];
 
 /// Image preprocessing settings.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -67,15 +87,31 @@ impl Processor {
 
     /// Reads the processor in the first of these folders that has one.
     pub fn load(folders: &[&Path], tower: &Tower) -> Result<Processor> {
+        Ok(Processor::load_with_unread(folders, tower)?.0)
+    }
+
+    /// [`Processor::load`] with the settings that have no effect on it, as `key: value`.
+    pub fn load_with_unread(folders: &[&Path], tower: &Tower) -> Result<(Processor, Vec<String>)> {
+        let mut unread = vec![];
         for (path, pointer) in folders.iter().flat_map(|dir| Processor::files(dir)) {
             let place = format!("`{}`", path.display());
             let json = std::fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice::<Value>(&bytes)?));
-            if let Some(settings) =
-                json.map_err(|e| Error::new(format!("{place} cannot be read: {e}")))?.pointer(pointer)
-            {
-                return Processor::of(Fields(settings), tower).map_err(|error| error.context(&place));
+            let json = json.map_err(|e| Error::new(format!("{place} cannot be read: {e}")))?;
+
+            let ledger = Ledger::new(&json);
+            let outer = ledger.fields();
+            if let Some(tile) = tower.tile {
+                outer.confirm("image_seq_len", (tile / tower.token_side()).pow(2));
+            }
+            let settings = pointer.strip_prefix('/').map_or(outer, |key| outer.nested(key));
+            let processor = json.pointer(pointer).map(|_| Processor::of(settings, tower));
+
+            unread.extend(ledger.unread(&HARMLESS));
+            if let Some(processor) = processor {
+                return Ok((processor.map_err(|error| error.context(&place))?, unread));
             }
         }
+
         let help = "save its processor beside the weights: `AutoProcessor.from_pretrained(…).save_pretrained(…)`";
         Err(Error::new(format!("the checkpoint has no {}", files::PROCESSOR[1])).help(help))
     }
@@ -124,17 +160,19 @@ impl Processor {
 fn grid(fields: Fields, tower: &Tower) -> Result<GridSizing> {
     expect_equal("patch_size", fields.count("patch_size")?, tower.patch)?;
     expect_equal("merge_size", fields.count("merge_size")?, tower.merge)?;
-    let size = Fields(&fields.0["size"]);
-    Ok(GridSizing {
-        token_side: tower.token_side(),
-        min_pixels: fields.count("min_pixels")?.or(size.count("shortest_edge")?).unwrap_or(56 * 56),
-        max_pixels: fields.count("max_pixels")?.or(size.count("longest_edge")?).unwrap_or(28 * 28 * 1280),
-    })
+    fields.confirm("temporal_patch_size", tower.frames);
+
+    let size = fields.nested("size");
+    let min_pixels = fields.count("min_pixels")?.or(size.count("shortest_edge")?).unwrap_or(56 * 56);
+    let max_pixels = fields.count("max_pixels")?.or(size.count("longest_edge")?).unwrap_or(28 * 28 * 1280);
+    size.confirm("min_pixels", min_pixels);
+    size.confirm("max_pixels", max_pixels);
+    Ok(GridSizing { token_side: tower.token_side(), min_pixels, max_pixels })
 }
 
 fn tiles(fields: Fields, tile: usize, tower: &Tower) -> Result<TileSizing> {
-    let edge = |key: &str| Fields(&fields.0[key]).count("longest_edge");
-    Fields(&fields.0["size"]).refuse(&["height", "width"])?;
+    let edge = |key: &str| fields.nested(key).count("longest_edge");
+    fields.nested("size").refuse(&["height", "width"])?;
     expect_equal("max_image_size", edge("max_image_size")?, tile)?;
     Ok(TileSizing {
         tile,

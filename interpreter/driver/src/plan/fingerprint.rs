@@ -60,8 +60,8 @@ fn digests(graph: &Graph) -> Vec<(String, String)> {
             (checkpoint, workload.dtype(id), &graph.model(id).lora)
         });
         let text = format!("{:?} {model:?}", workload.of(id)?);
-        // Omitting the default keeps the digests of plans from before `base` existed.
-        let digest = sha256(&text.replace(", base: Full", ""));
+        // Omitting the defaults keeps the digests of plans from before these options existed.
+        let digest = sha256(&text.replace(", base: Full", "").replace(", tokens: []", ""));
         Some((graph.dag.node(id).name.clone(), digest[..8].into()))
     };
     graph.order(Scope::Step).into_iter().filter_map(digest).collect()

@@ -1,5 +1,8 @@
 //! Loading a checkpoint: maps its tensors to parameters and reads a rank's shard of each.
 
+mod leftovers;
+mod untrained;
+
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
 
@@ -22,6 +25,7 @@ use crate::params::rounding_loss::RoundingLoss;
 use crate::params::weights::{Parameter, StackEntry};
 use crate::params::{init, nf4};
 use crate::{BaseFormat, Buffer, Dtype, HeadKind, Model, ModelPart, Rounding, TowerSource, VisionTower, WeightInit};
+pub use leftovers::Leftovers;
 
 /// Name segments that wrappers insert: `torch.compile`, DDP, FSDP, activation checkpointing, TRL's value-head models, and composite
 /// models with a vision tower.
@@ -49,6 +53,8 @@ pub struct Checkpoint {
     locations: BTreeMap<String, Location>,
     /// Tensors outside the decoder, such as a vision tower's.
     others: Vec<CheckpointTensor>,
+    /// The names of the tensors that are neither read nor saved: multi-token prediction layers and TRL's value head.
+    skipped: Vec<String>,
     /// Whether a missing embedding is read from the head's tensor, and the reverse.
     shares_embedding: bool,
     peft: Option<PeftAdapter>,
@@ -140,6 +146,7 @@ impl Checkpoint {
             text_folder: dir.to_path_buf(),
             locations: BTreeMap::new(),
             others: vec![],
+            skipped: vec![],
             shares_embedding,
             peft: None,
             merges: true,
@@ -197,16 +204,25 @@ impl Checkpoint {
         self.load(dtype, part, None)
     }
 
+    /// Whether the checkpoint or its adapter holds a scalar head.
+    pub fn has_scalar_head(&self) -> bool {
+        let is_in_adapter = self.peft.as_ref().is_some_and(|peft| peft.replaces(&format!("{SCALAR_HEAD}.weight")));
+        self.config.head == HeadKind::Scalar || is_in_adapter
+    }
+
     /// Loads a shard of the scalar model, without the LM head. A sequence classifier's head is read; on a language model a new one
     /// is initialized, unless the adapter has one.
     pub fn scalar(mut self, dtype: Dtype, draws: &WeightInit, part: &ModelPart) -> Result<Model> {
-        let stored = std::mem::replace(&mut self.config.head, HeadKind::Scalar);
-        let head = format!("{SCALAR_HEAD}.weight");
-        let is_changed = self.peft.as_ref().is_some_and(|c| c.replaces(&head));
-        if stored == HeadKind::Scalar || is_changed {
+        let has_head = self.has_scalar_head();
+        self.config.head = HeadKind::Scalar;
+        if let Some(peft) = &mut self.peft {
+            peft.remove_lm_head(&self.config);
+        }
+        if has_head {
             return self.load(dtype, part, None);
         }
-        let model = self.load(dtype, part, Some(&head))?;
+
+        let model = self.load(dtype, part, Some(&format!("{SCALAR_HEAD}.weight")))?;
         init::fill_head(&model, draws);
         Ok(model)
     }
@@ -430,8 +446,10 @@ impl Checkpoint {
                 continue;
             }
             let Some(full) = full_name(name, names.body, |name| contents.contains_key(name)) else {
-                let is_ignored = names.ignored.iter().any(|end| name.ends_with(end)) || self.config.is_mtp(name);
-                if !is_ignored && !name.starts_with(VALUE_HEAD) {
+                // The ignored tensors are buffers that follow from the configuration.
+                if self.config.is_mtp(name) || name.starts_with(VALUE_HEAD) {
+                    self.skipped.push(name.clone());
+                } else if !names.ignored.iter().any(|end| name.ends_with(end)) {
                     unknown.push(name.clone());
                 }
                 continue;

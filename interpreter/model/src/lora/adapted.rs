@@ -6,14 +6,16 @@ use std::path::Path;
 use std::rc::Rc;
 
 use rlhf_checkpoint::layers::{Replication, Role};
+use rlhf_checkpoint::targets::{TOKEN_ALIGNMENT, Table};
 use rlhf_comm::Combine;
-use tch::{Device, Kind, Tensor};
+use tch::{Device, Tensor};
 
 use crate::architecture::SCALAR_HEAD;
 use crate::counts::{self, Payload};
 use crate::fault::Result;
 use crate::lora::adapters::{AdapterMap, Adapters, TargetModule};
 use crate::lora::peft::PeftAdapter;
+use crate::lora::tables::TableUpdate;
 use crate::ops::linear::LoraTerm;
 use crate::ops::wide;
 use crate::parallel::zero::{Storage, length};
@@ -30,6 +32,8 @@ pub(crate) struct LocalAdapters {
     pub(crate) working: Tensor,
     /// Slots of A and B in `working`, by the offset of their projection.
     terms: HashMap<i64, [Slot; 2]>,
+    /// Views of the terms of the embedding and of the LM head, in the order of [`Table::ALL`].
+    pub(crate) table_terms: [Option<LoraTerm>; 2],
     pub(crate) head: Option<Slot>,
     links: Vec<WorkingCopyLink>,
     /// The target index of each adapted parameter, by name.
@@ -43,6 +47,8 @@ struct WorkingCopyLink {
     master: Submatrix,
     working: Submatrix,
     scale: f64,
+    /// The base's values, where the adapters replace those and the working copy holds the difference.
+    replaced: Option<Tensor>,
     /// Whether this rank contributes the gradient: of ranks with identical gradients, only one does.
     counted: bool,
 }
@@ -76,13 +82,15 @@ impl WorkingCopyLink {
             master: rectangle(master),
             working: rectangle(working),
             scale,
+            replaced: None,
             counted: rows.replication != Replication::Replicated || rows.is_primary,
         }
     }
 }
 
 impl LocalAdapters {
-    fn new(adapters: Adapters, layout: &ParameterMap, like: (Kind, Device), rounding: Rounding) -> LocalAdapters {
+    fn new(adapters: Adapters, model: &Model) -> LocalAdapters {
+        let layout = &*model.layout;
         let map = &adapters.map;
         let targets: HashMap<String, usize> = map.targets.iter().map(|target| target.weight.clone()).zip(0..).collect();
         let params = (0..layout.layers.len()).flat_map(|layer| layout.params(layer));
@@ -111,13 +119,35 @@ impl LocalAdapters {
             }
             terms.insert(slot.offset, term);
         }
+
+        for table in &map.tables {
+            if let Some(parameter) = table.parameter(layout) {
+                let (term, own_links) = table_links(&adapters, model, parameter, &table.update, &mut cursor);
+                terms.insert(parameter.slot.offset, term);
+                links.extend(own_links);
+            }
+        }
+
         let head = map.head.as_ref().zip(scalar_head(layout));
         let head = head.map(|(flat, parameter)| {
             let working = cursor.slot(&flat.shape);
             links.push(WorkingCopyLink::new((flat, [0, 0]), (&working, [0, 0]), [1, flat.shape[1]], 1.0, parameter));
             working
         });
-        LocalAdapters { working: Tensor::zeros([cursor.0], like), adapters, terms, head, links, targets, rounding }
+
+        let working = Tensor::zeros([cursor.0], (model.flat.kind(), model.device()));
+        for parameter in map.token_rows().filter_map(|(table, _)| table.parameter(layout)) {
+            let selector = terms[&parameter.slot.offset][1].view(&working);
+            for (index, row) in map.local_tokens(parameter) {
+                let _ = selector.get(row).get(index).fill_(1);
+            }
+        }
+
+        let table_terms = Table::ALL.map(|table| {
+            let [a, b] = terms.get(&layout.table(table)?.slot.offset)?;
+            Some(LoraTerm { a: a.view(&working), b: b.view(&working) })
+        });
+        LocalAdapters { working, adapters, terms, table_terms, head, links, targets, rounding: model.rounding }
     }
 
     pub(crate) fn adapts(&self, parameter: &Parameter) -> bool {
@@ -133,7 +163,11 @@ impl LocalAdapters {
     /// Copies the adapters into the working copy, in place, so that captured CUDA graphs stay valid.
     pub(crate) fn refresh(&self) {
         for link in &self.links {
-            link.working.view(&self.working).copy_(&(link.master.view(&self.adapters.flat) * link.scale));
+            let mut values = link.master.view(&self.adapters.flat) * link.scale;
+            if let Some(replaced) = &link.replaced {
+                values -= replaced;
+            }
+            link.working.view(&self.working).copy_(&values);
         }
         // Unlike A and B, a head starts on bf16 numbers.
         if let Some((master, working)) = self.adapters.map.head.as_ref().zip(self.head.as_ref()) {
@@ -175,9 +209,37 @@ fn module_links(
     links
 }
 
+/// Allocates the term of a table, and links it.
+fn table_links(
+    adapters: &Adapters,
+    model: &Model,
+    parameter: &Parameter,
+    update: &TableUpdate,
+    cursor: &mut Cursor,
+) -> ([Slot; 2], Vec<WorkingCopyLink>) {
+    let map = &adapters.map;
+    let shape = &parameter.slot.shape;
+    let mut term_of_rank = |rank: i64| [[rank, shape[1]], [shape[0], rank]].map(|shape| cursor.slot(&shape));
+
+    match update {
+        TableUpdate::LowRank(target) => {
+            let term = term_of_rank(map.rank);
+            let links = module_links(map, (parameter, target), &term, 0, [0, 0]);
+            (term, links)
+        }
+        TableUpdate::Rows(rows) => {
+            let term = term_of_rank(map.lora.tokens.len().next_multiple_of(TOKEN_ALIGNMENT) as i64);
+            let link =
+                WorkingCopyLink::new((rows, [0, 0]), (&term[0], [0, 0]), [rows.shape[0], shape[1]], 1.0, parameter);
+            let replaced = Some(model.base_rows(map, parameter).to_device(adapters.flat.device()));
+            (term, vec![WorkingCopyLink { replaced, ..link }])
+        }
+    }
+}
+
 /// The head of a scalar model, if this shard has it.
 fn scalar_head(layout: &ParameterMap) -> Option<&Parameter> {
-    layout.within(&layout.weights.head).first()
+    layout.table(Table::Head)
 }
 
 impl Model {
@@ -193,6 +255,14 @@ impl Model {
             }
             unwind_if_lost(self.groups.stages.all_reduce(&head, Combine::Sum));
         }
+        for (table, slot) in map.token_rows() {
+            let mut rows = slot.view(&flat);
+            if let Some(parameter) = table.parameter(&self.layout).filter(|p| p.extent.rows[0].is_primary) {
+                rows.copy_(&self.base_rows(&map, parameter));
+            }
+            self.sum_within_replica(&rows);
+        }
+
         let adapters = map.over(flat);
         adapters.draw(draws);
         self.attach(adapters);
@@ -216,6 +286,12 @@ impl Model {
         // The base has the head.
         map.head = None;
         let flat = Tensor::zeros([map.count], (wide(self.flat.kind()), Device::Cpu));
+        for (table, slot) in map.token_rows() {
+            if let Some(parameter) = table.parameter(&self.layout) {
+                slot.view(&flat).copy_(&self.base_rows(&map, parameter));
+            }
+        }
+
         let adapters = map.over(flat);
         PeftAdapter::open(dir, whole)?.continue_in(&adapters)?;
         self.attach(adapters);
@@ -223,7 +299,7 @@ impl Model {
     }
 
     fn attach(&mut self, adapters: Adapters) {
-        let adapted = LocalAdapters::new(adapters, &self.layout, (self.flat.kind(), self.device()), self.rounding);
+        let adapted = LocalAdapters::new(adapters, self);
         adapted.refresh();
         self.adapted = Some(Rc::new(adapted));
         self.view();
@@ -283,7 +359,7 @@ impl Model {
     }
 
     /// This rank's shard of a parameter, with its adapter merged and not yet rounded: its offset in a plain [`Model::flat`], and
-    /// its values. With an NF4 base they are valid until the next call.
+    /// its values. With an NF4 base they are valid until the next call. Only a table is rounded already, for its size.
     pub(crate) fn merged_piece(&self, parameter: &Parameter) -> Option<(i64, Tensor)> {
         let (own, _) = self.zero_shards.piece(&parameter.slot)?;
         let (at, base) = self.base_piece(parameter)?;
@@ -300,7 +376,7 @@ impl Model {
                 piece(b.mm(&a)) * map.scale() + base
             }
             (None, Some(head)) if scalar_head(&self.layout) == Some(parameter) => piece(head.view(flat)),
-            _ => base,
+            _ => self.merged_table(parameter).map_or(base, piece),
         };
         Some((at, merged))
     }

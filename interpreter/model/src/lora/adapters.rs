@@ -1,14 +1,17 @@
 //! LoRA (Hu et al., 2022, arXiv:2106.09685): W + alpha/rank · B·A with only A and B trained.
 //!
-//! All else is frozen, except the head of a scalar model. Adapters are small, so every rank has all of them, in an order that does
-//! not depend on the parallel layout; [`crate::lora::adapted`] derives a shard's working copy from them.
+//! All else is frozen, except the head of a scalar model and the rows of chosen tokens. Adapters are small, so every rank has all of
+//! them, in an order that does not depend on the parallel layout.
+//! [`crate::lora::adapted`] derives a shard's working copy from them.
 
 use rlhf_checkpoint::adapter::is_named;
 use rlhf_checkpoint::composite::module_name;
-use rlhf_checkpoint::layers::{Layer, Role};
+use rlhf_checkpoint::layers::Role;
+use rlhf_checkpoint::targets::{Targets, unknown_target};
 use tch::Tensor;
 
-use crate::fault::{Fault, Result};
+use crate::fault::Result;
+use crate::lora::tables::{AdaptedTable, TableUpdate};
 use crate::names::Form;
 use crate::params::map::ParameterMap;
 use crate::params::weights::{Cursor, Parameter, Slot};
@@ -23,6 +26,8 @@ pub struct LoraConfig {
     pub alpha: f64,
     /// Names of the target modules; empty for every linear layer of the body.
     pub targets: Vec<String>,
+    /// Tokens whose rows are trained in the tables that are not targets; distinct and ascending.
+    pub tokens: Vec<u32>,
 }
 
 /// Storage format of the matrices of a model's layers.
@@ -42,7 +47,7 @@ pub struct Adapters {
     pub(crate) flat: Tensor,
 }
 
-/// The layout of the adapters' flat buffer: A and B of each target, then the head.
+/// The layout of the adapters' flat buffer: A and B of each linear layer, then the tables, then a scalar head.
 #[derive(Clone, Debug)]
 pub struct AdapterMap {
     pub(crate) rank: i64,
@@ -50,13 +55,14 @@ pub struct AdapterMap {
     /// The unsharded configuration.
     pub(crate) whole: Config,
     pub(crate) targets: Vec<TargetModule>,
+    pub(crate) tables: Vec<AdaptedTable>,
     /// The head of a scalar model.
     pub(crate) head: Option<Slot>,
     /// Elements of the buffer.
     pub count: i64,
 }
 
-/// A target module: a linear layer with its adapter.
+/// A target module: a linear layer or a table with its adapter.
 #[derive(Clone, Debug)]
 pub(crate) struct TargetModule {
     /// `model.layers.0.self_attn.q_proj`
@@ -75,16 +81,16 @@ impl AdapterMap {
     /// Lays out adapters for the target modules of `lora`, or for all linear layers of the body if it names none. Fails for a
     /// target that matches no linear layer of `model`.
     pub fn new(whole: &Config, lora: &LoraConfig, model: &str) -> Result<AdapterMap> {
+        let wanted = Targets(&lora.targets);
+        wanted.check(lora.tokens.len(), whole, model)?;
+
         let layout = ParameterMap::new(whole, &ModelShard::WHOLE);
         let linears = linears(&layout);
         let mut cursor = Cursor(0);
         let rank = lora.rank as i64;
         let targets: Vec<TargetModule> = linears
             .iter()
-            .filter(|(module, _)| {
-                let module = &module_name(whole.composite, module);
-                lora.targets.is_empty() || lora.targets.iter().any(|t| is_named(module, t))
-            })
+            .filter(|(module, _)| wanted.selects(&module_name(whole.composite, module)))
             .map(|(module, parameter)| TargetModule {
                 module: module_name(whole.composite, module),
                 a: cursor.slot(&[rank, parameter.slot.shape[1]]),
@@ -94,13 +100,22 @@ impl AdapterMap {
             })
             .collect();
         let absent = |t: &&String| !targets.iter().any(|found| is_named(&found.module, t));
-        if let Some(target) = lora.targets.iter().find(absent) {
-            let known = Layer::adaptable_modules(whole).join(", ");
-            let fault = Fault::new(format!("`{model}` has no linear layer `{target}` to adapt"));
-            return Err(fault.help(format!("its linear layers are {known}")));
+        if let Some(target) = wanted.linears().find(absent) {
+            return Err(unknown_target(target, whole, model).into());
         }
+
+        let tables = AdaptedTable::all(whole, lora, &mut cursor);
         let head = (whole.head == HeadKind::Scalar).then(|| cursor.slot(&layout.weights.head.shape));
-        Ok(AdapterMap { rank, lora: lora.clone(), whole: whole.clone(), targets, head, count: cursor.0 })
+        Ok(AdapterMap { rank, lora: lora.clone(), whole: whole.clone(), targets, tables, head, count: cursor.0 })
+    }
+
+    /// The linear layers and the tables that have an A and a B.
+    pub(crate) fn low_rank_modules(&self) -> impl Iterator<Item = &TargetModule> {
+        let tables = self.tables.iter().filter_map(|table| match &table.update {
+            TableUpdate::LowRank(target) => Some(target),
+            TableUpdate::Rows(_) => None,
+        });
+        self.targets.iter().chain(tables)
     }
 
     /// The factor of B·A.
@@ -115,13 +130,18 @@ impl AdapterMap {
 }
 
 impl Adapters {
-    /// Initializes A as PEFT does: uniform within ±1/√in.
+    /// Initializes A as PEFT does for a linear layer: uniform within ±1/√in.
     pub(crate) fn draw(&self, draws: &WeightInit) {
-        for target in &self.map.targets {
+        for target in self.map.low_rank_modules() {
             let name = format!("{}.lora_A", target.module);
             let bound = 1.0 / (target.a.shape[1] as f64).sqrt();
             target.a.view(&self.flat).copy_(&draws.uniform(&name, &target.a.shape, bound));
         }
+    }
+
+    /// Whether they change the embedding or the LM head.
+    pub fn changes_tables(&self) -> bool {
+        !self.map.tables.is_empty()
     }
 
     /// The flat buffer of trained parameters, f32 at least.

@@ -4,3 +4,4 @@ pub(crate) mod adapted;
 pub(crate) mod adapters;
 pub(crate) mod peft;
 pub(crate) mod peft_export;
+pub(crate) mod tables;

@@ -1,13 +1,17 @@
-//! Reading a PEFT adapter (LoRA, DoRA, PiSSA, OLoRA), to merge it into its base or to continue training it.
+//! Reading a PEFT adapter (LoRA, DoRA, PiSSA, OLoRA, trainable tokens), to merge it into its base or to continue training it.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::{Path, PathBuf};
 
-use rlhf_checkpoint::adapter::{Adapter, AdapterInit, EXPERTS, INNER, PREFIX, ROUTER, STACKED, Scale};
+use rlhf_checkpoint::adapter::{
+    Adapter, AdapterInit, EXPERTS, INNER, PREFIX, ROUTER, STACKED, Scale, TOKEN_ADAPTER, TOKEN_ROWS,
+};
 use rlhf_checkpoint::composite::module_name;
 use rlhf_checkpoint::files;
+use rlhf_checkpoint::layers::Role;
 use rlhf_checkpoint::names::Form;
+use rlhf_checkpoint::targets::Table;
 use tch::{Kind, Tensor};
 
 use crate::ModelShard;
@@ -16,22 +20,27 @@ use crate::fault::{Fault, Result};
 use crate::io::load::full_name;
 use crate::io::tensor_file::{RawTensor, SafetensorsFile};
 use crate::io::tensor_order::from_stored;
+use crate::lora::tables::LM_HEAD;
 use crate::params::map::ParameterMap;
 use crate::params::weights::Parameter;
 use crate::{Adapters, Dtype};
 
 /// Name segments of PEFT's wrappers around fully trained and around adapted modules.
-const WRAPPERS: [&str; 2] = ["modules_to_save", INNER];
+const WRAPPERS: [&str; 3] = ["modules_to_save", TOKEN_ADAPTER, INNER];
 
 /// An open PEFT adapter.
 pub(crate) struct PeftAdapter {
     pub(crate) adapter: Adapter,
     /// The weight file.
-    path: PathBuf,
+    pub(crate) path: PathBuf,
     /// The adapted modules, by their names in the model.
     low_rank: BTreeMap<String, LowRank>,
     /// Tensors that replace a parameter (`modules_to_save`), by the parameter's name.
     whole: BTreeMap<String, RawTensor>,
+    /// Tensors that replace rows of a table, with the token of each row, by the parameter's name.
+    rows: BTreeMap<String, (RawTensor, Vec<u32>)>,
+    /// Whether the head is tied to the embedding, and changes with it.
+    is_tied: bool,
     /// Cache of the last A and B read, in f32, with A's name. The experts of a stack share them and are read consecutively.
     latest: RefCell<Option<(String, [Tensor; 2])>>,
 }
@@ -76,6 +85,8 @@ impl PeftAdapter {
             latest: RefCell::default(),
             low_rank: BTreeMap::new(),
             whole: BTreeMap::new(),
+            rows: BTreeMap::new(),
+            is_tied: false,
             path,
         };
         let layout = ParameterMap::new(config, &ModelShard::WHOLE);
@@ -89,7 +100,59 @@ impl PeftAdapter {
                 peft.add_tensor(tensor, config, &is_known)?;
             }
         }
+        peft.tie_head(config);
         Ok(peft)
+    }
+
+    /// Keeps a tied head tied where PEFT does. The file's tensors of the head then only repeat those of the embedding.
+    fn tie_head(&mut self, config: &Config) {
+        let names = config.family.names;
+        let [embed, head] = [names.embed, names.head].map(|module| format!("{module}.weight"));
+        let shares_rows = self.rows.contains_key(&embed) && !self.rows.contains_key(&head);
+        let shares_adapter = self.adapter.ensures_tying && (self.adapts(&embed) || self.replaces(&embed));
+        self.is_tied = config.tied && (shares_rows || shares_adapter);
+
+        if self.is_tied && self.adapts(&embed) {
+            self.low_rank.remove(names.head);
+        }
+        if self.is_tied && self.replaces(&embed) {
+            self.whole.remove(&head);
+        }
+    }
+
+    /// Leaves out the changes of the LM head, for a model that has a scalar head in its place.
+    pub(crate) fn remove_lm_head(&mut self, config: &Config) {
+        let head = config.family.names.head;
+        self.low_rank.remove(head);
+        self.whole.remove(&format!("{head}.weight"));
+        self.rows.remove(&format!("{head}.weight"));
+    }
+
+    /// The modules that the configuration lists, and of which the file has no tensor.
+    pub(crate) fn unfilled(&self, config: &Config) -> Vec<String> {
+        let experts = config.family.names.experts.as_ref();
+
+        let mut unfilled = vec![];
+        for parameter in &ParameterMap::new(config, &ModelShard::WHOLE).parameters {
+            let is_filled = self.changes(&parameter.name) || self.replaces(&parameter.name);
+            let Some(module) = parameter.name.strip_suffix(".weight").filter(|_| !is_filled) else { continue };
+            let module = module_name(config.composite, parameter.stack.as_ref().map_or(module, |stack| &stack.name));
+
+            // In transformers 5 experts and routers are parameters, which `target_modules` need not select.
+            let is_listed = if parameter.stack.is_some() {
+                self.adapter.is_target_parameter(&module)
+            } else if experts.is_some_and(|names| module.ends_with(names.router)) {
+                self.adapter.is_target_parameter(&format!("{module}.weight"))
+            } else {
+                let is_adaptable = parameter.role == Role::Linear || Table::named(&module).is_some();
+                (is_adaptable && self.adapter.is_target(&module)) || self.adapter.tokens_of(&module).is_some()
+            };
+            if is_listed || self.adapter.saves_whole(&module) {
+                unfilled.push(module);
+            }
+        }
+        unfilled.dedup();
+        unfilled
     }
 
     /// Fails for a non-zero adapter outside the decoder, which the saved model would lack. Training on text leaves it at zero.
@@ -105,6 +168,7 @@ impl PeftAdapter {
         let name = &tensor.name;
         let wrapped = name.strip_prefix(PREFIX).unwrap_or(name);
         let parts = wrapped.split('.').filter(|part| !WRAPPERS.contains(part));
+        let parts = parts.map(|part| if part == LM_HEAD { config.family.names.head } else { part });
         let plain = parts.collect::<Vec<_>>().join(".");
         if plain.contains(".original_module.") {
             // PEFT's frozen copy of a fully trained module.
@@ -114,11 +178,18 @@ impl PeftAdapter {
             let full = full_name(parameter, config.family.names.body, is_known);
             full.unwrap_or_else(|| parameter.to_string())
         };
+        if let Some((module, TOKEN_ROWS)) = plain.rsplit_once('.') {
+            return self.add_rows(full(&format!("{module}.weight")), module, &tensor, config);
+        }
         let Some((module, part)) = plain.split_once(".lora_") else {
-            let found = full(&plain);
-            self.whole.insert(found, tensor);
-            return Ok(());
+            return match self.whole.insert(full(&plain), tensor.clone()) {
+                Some(other) if !other.is_same(&tensor)? => {
+                    Err(self.unreadable(format!("has different values in `{}` and `{name}`", other.name)))
+                }
+                _ => Ok(()),
+            };
         };
+
         let parameter = wrapped.split_once(".lora_").and_then(|(module, _)| self.adapter.parameter(module));
         if parameter.is_some() && config.family.names.matrices == Form::Transposed {
             return Err(self.unreadable(format!("adapts the transposed `{module}` through `target_parameters`")));
@@ -153,6 +224,29 @@ impl PeftAdapter {
         Ok(())
     }
 
+    fn add_rows(&mut self, parameter: String, module: &str, tensor: &RawTensor, config: &Config) -> Result<()> {
+        let Some(tokens) = self.adapter.tokens_of(module) else {
+            return Err(
+                self.unreadable(format!("has rows of `{module}`, for which `trainable_token_indices` lists no tokens"))
+            );
+        };
+        if let Some(token) = tokens.iter().find(|token| **token as usize >= config.vocab) {
+            return Err(self.unreadable(format!("trains token {token}, and the base has {} tokens", config.vocab)));
+        }
+
+        tensor.expect_shape(&tensor.shape(), &[tokens.len() as i64, config.hidden as i64])?;
+        self.rows.insert(parameter, (tensor.clone(), tokens.to_vec()));
+        Ok(())
+    }
+
+    /// Reads the trained rows of a parameter, each with its token.
+    fn token_rows(&self, parameter: &str) -> Result<Vec<(u32, Tensor)>> {
+        let Some((rows, tokens)) = self.rows.get(parameter) else {
+            return Ok(vec![]);
+        };
+        Ok(tokens.iter().copied().zip(rows.read(&rows.shape())?.unbind(0)).collect())
+    }
+
     fn unreadable(&self, why: String) -> Fault {
         let path = self.path.display();
         let fault = Fault::new(format!("`{path}` {why}"));
@@ -167,9 +261,8 @@ impl PeftAdapter {
     /// Whether the adapter unties embedding and head.
     pub(crate) fn unties_head(&self, config: &Config) -> bool {
         let names = config.family.names;
-        [names.embed, names.head]
-            .iter()
-            .any(|module| self.low_rank.contains_key(*module) || self.replaces(&format!("{module}.weight")))
+        let tables = [names.embed, names.head].map(|module| format!("{module}.weight"));
+        !self.is_tied && tables.iter().any(|table| self.changes(table) || self.replaces(table))
     }
 
     /// Fails if the adapter changes a parameter that the model does not have.
@@ -177,7 +270,7 @@ impl PeftAdapter {
         let weights = self.low_rank.keys().map(|module| format!("{module}.weight"));
         let with_bias = self.low_rank.iter().filter(|(_, change)| change.bias.is_some());
         let biases = with_bias.map(|(module, _)| format!("{module}.bias"));
-        let wanted = weights.chain(biases).chain(self.whole.keys().cloned());
+        let wanted = weights.chain(biases).chain(self.whole.keys().chain(self.rows.keys()).cloned());
         let known = parameter_names(layout);
         for wanted in wanted {
             if !known.contains(wanted.as_str()) {
@@ -194,10 +287,12 @@ impl PeftAdapter {
         parameter.strip_suffix(".weight").is_some_and(|module| self.low_rank.contains_key(module))
     }
 
-    /// Whether merging changes a parameter: by LoRA factors, or by the bias of B.
+    /// Whether merging changes a parameter: by LoRA factors, by trained rows, or by the bias of B.
     pub(crate) fn changes(&self, parameter: &str) -> bool {
         let biased = parameter.strip_suffix(".bias").and_then(|module| self.low_rank.get(module));
-        self.adapts(parameter) || biased.is_some_and(|change| change.bias.is_some())
+        self.adapts(parameter)
+            || self.rows.contains_key(parameter)
+            || biased.is_some_and(|change| change.bias.is_some())
     }
 
     /// Reads the tensor that replaces a parameter, whole and in the decoder's layout.
@@ -210,6 +305,12 @@ impl PeftAdapter {
     /// Merges the adapter into the `stored` parameter. Both are whole and in the decoder's layout; the result is not yet rounded to
     /// `dtype`.
     pub(crate) fn merged(&self, parameter: &Parameter, stored: Tensor, dtype: Dtype) -> Result<Tensor> {
+        let rows = self.token_rows(&parameter.name)?;
+        let stored = if rows.is_empty() { stored } else { stored.to_dtype(dtype.wide().kind(), false, true) };
+        for (token, row) in rows {
+            stored.get(token.into()).copy_(&row);
+        }
+
         let shape = &parameter.extent.whole;
         let changed = parameter.name.rsplit_once('.').and_then(|(module, kind)| {
             let change = self.low_rank.get(module)?;
@@ -246,7 +347,16 @@ impl PeftAdapter {
     /// Copies this adapter into `adapters`, whose B are 0. Its factors take the first ranks; the other ranks are unchanged.
     pub(crate) fn continue_in(&self, adapters: &Adapters) -> Result<()> {
         let Adapters { map, flat } = adapters;
-        let targets: HashMap<&str, _> = map.targets.iter().map(|t| (t.weight.as_str(), t)).collect();
+        for (table, slot) in map.token_rows() {
+            for (token, row) in self.token_rows(&table.weight)? {
+                let index = map.lora.tokens.binary_search(&token);
+                let index = index
+                    .map_err(|_| self.unreadable(format!("trains token {token}, which `lora:` does not cover")))?;
+                slot.view(flat).get(index as i64).copy_(&row);
+            }
+        }
+
+        let targets: HashMap<&str, _> = map.low_rank_modules().map(|t| (t.weight.as_str(), t)).collect();
         for parameter in &ParameterMap::new(&map.whole, &ModelShard::WHOLE).parameters {
             let module = parameter.name.strip_suffix(".weight");
             let Some((module, change)) = module.and_then(|module| self.low_rank.get_key_value(module)) else {

@@ -6,9 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::path::Path;
 
-use rlhf_checkpoint::adapter::{EXPERTS, INNER, PREFIX, ROUTER, STACKED, Training};
+use rlhf_checkpoint::adapter::{EXPERTS, INNER, PREFIX, ROUTER, STACKED, TOKEN_ADAPTER, TOKEN_ROWS, Training};
 use rlhf_checkpoint::composite::{DECODERS, module_name};
 use rlhf_checkpoint::files;
+use rlhf_checkpoint::targets::Table;
 use serde_json::{Value, json};
 use tch::Tensor;
 
@@ -17,6 +18,7 @@ use crate::fault::Result;
 use crate::io::save::{self, LazyTensor};
 use crate::io::tensor_order::to_stored;
 use crate::lora::adapters::{AdapterMap, Adapters, TargetModule, linears};
+use crate::lora::tables::{TableUpdate, peft_name};
 use crate::names::Form;
 use crate::{BaseFormat, ModelShard, ParameterMap};
 
@@ -73,13 +75,36 @@ impl Adapters {
             let head = LazyTensor::of(place.view(&self.flat));
             tensors.push((named(SCALAR_HEAD, ""), head));
         }
+        tensors.extend(self.table_tensors());
         save::write_tensors(Some(dir), files::ADAPTER_WEIGHTS, tensors)?;
-        if held == BaseFormat::Nf4 || !targets.stacks.is_empty() {
+        if held == BaseFormat::Nf4 || !targets.stacks.is_empty() || self.changes_tables() {
             let training =
                 Training { rank: map.lora.rank, targets: map.lora.targets.clone(), is_on_nf4: held == BaseFormat::Nf4 };
             save::write_text(dir, files::ADAPTER_TRAINING, &training.to_json())?;
         }
         save::write_text(dir, files::ADAPTER_CONFIG, &map.description(base, &targets))
+    }
+
+    /// The rows and factors of the embedding and the LM head.
+    fn table_tensors(&self) -> Vec<(String, LazyTensor<'_>)> {
+        let mut tensors = vec![];
+        let mut add = |table: Table, part: &str, values: Tensor| {
+            let module = peft_name(table, &self.map.whole);
+            tensors.push((format!("{PREFIX}{module}.{part}"), LazyTensor::of(values.contiguous())));
+        };
+
+        for (adapted, rows) in self.map.token_rows() {
+            add(adapted.table, &format!("{TOKEN_ADAPTER}.{TOKEN_ROWS}"), rows.view(&self.flat));
+        }
+        for (table, target) in self.map.low_rank_tables() {
+            let [a, b] = [&target.a, &target.b].map(|factor| factor.view(&self.flat));
+            let factors = match table {
+                Table::Embedding => [("lora_embedding_A", b.tr()), ("lora_embedding_B", a.tr())],
+                Table::Head => [("lora_A.weight", a), ("lora_B.weight", b)],
+            };
+            factors.into_iter().for_each(|(part, values)| add(table, part, values));
+        }
+        tensors
     }
 
     /// A `[experts · r, in]` and B `[parts · out, r · experts]` of a stack with `parts` matrices per expert, where r is `parts`
@@ -111,6 +136,22 @@ impl Adapters {
 }
 
 impl AdapterMap {
+    /// The tables that are among PEFT's targets. A tied head repeats the embedding's factors.
+    fn low_rank_tables(&self) -> Vec<(Table, &TargetModule)> {
+        let mut tables = vec![];
+        for adapted in &self.tables {
+            if let TableUpdate::LowRank(target) = &adapted.update {
+                tables.push((adapted.table, target));
+                tables.extend(self.has_tied_head().then_some((Table::Head, target)));
+            }
+        }
+        tables
+    }
+
+    fn has_tied_head(&self) -> bool {
+        self.whole.tied && self.head.is_none()
+    }
+
     fn peft_targets(&self) -> PeftTargets<'_> {
         let (mut all, keeps_modules) = (PeftTargets::default(), self.peft_converts());
         for target in &self.targets {
@@ -202,6 +243,10 @@ impl AdapterMap {
             Some(_) => ("SEQ_CLS", json!([SCALAR_HEAD])),
             None => ("CAUSAL_LM", Value::Null),
         };
+        let tables = Vec::from_iter(self.low_rank_tables().iter().map(|(table, _)| peft_name(*table, &self.whole)));
+        let mut modules = self.target_modules(targets.modules.iter().copied());
+        modules.extend(tables.iter().map(String::as_str));
+
         let mut config = json!({
             "peft_type": "LORA",
             "task_type": task,
@@ -209,7 +254,7 @@ impl AdapterMap {
             "r": self.rank,
             "lora_alpha": self.lora.alpha,
             "lora_dropout": 0.0,
-            "target_modules": self.target_modules(targets.modules.iter().copied()),
+            "target_modules": modules,
             "modules_to_save": whole,
             "bias": "none",
             "fan_in_fan_out": self.targets.iter().any(|t| t.form == Form::Transposed),
@@ -218,6 +263,14 @@ impl AdapterMap {
             "use_dora": false,
             "inference_mode": true,
         });
+
+        if self.has_tied_head() && !tables.is_empty() {
+            config["ensure_weight_tying"] = true.into();
+        }
+        for (adapted, _) in self.token_rows() {
+            config["trainable_token_indices"][peft_name(adapted.table, &self.whole)] = json!(self.lora.tokens);
+        }
+
         let parameters = self.target_parameters(targets);
         if !parameters.is_empty() {
             config["target_parameters"] = parameters.into();

@@ -2,10 +2,13 @@
 
 use rlhf_checkpoint::config::Positions;
 use rlhf_checkpoint::family::EmbedScale;
+use rlhf_checkpoint::targets::Table;
+use rlhf_kernels::product::add_product;
 use tch::Tensor;
 
 use crate::fault::unwind_if_failed;
-use crate::ops::wide;
+use crate::ops::linear::LoraTerm;
+use crate::ops::{times, wide};
 use crate::parallel::tensor_parallel::TensorParallel;
 use crate::params::gradients::Gradients;
 use crate::{Model, Packed};
@@ -49,7 +52,7 @@ impl EmbeddingLookup {
 
     /// This rank's rows of the residual before the first layer.
     pub fn forward(&self, model: &Model, tp: &TensorParallel) -> Tensor {
-        let mut x = model.weights.embed.index_select(0, &self.ids);
+        let mut x = model.embedding_rows(&self.ids);
         if let Some(tokens) = &self.tokens {
             let shape = [tp.tokens(), model.config.hidden as i64];
             let mut partial = Tensor::zeros(shape, (x.kind(), x.device()));
@@ -79,28 +82,46 @@ impl EmbeddingLookup {
         Some((self.image_rows.as_ref()?, self.image_features.get(index)?.to_device(like.device()).to_kind(like.kind())))
     }
 
-    /// Accumulates the gradients of the embeddings, unless they are frozen.
+    /// Accumulates the gradients of the embeddings or of their LoRA term, unless they are frozen.
     pub fn backward(&self, model: &Model, grads: &mut Gradients, tp: &TensorParallel, d_x: &Tensor) {
-        let Some((d_embed, d_positions)) = grads.tables() else {
+        let term = model.table_term(Table::Embedding).zip(grads.table_term(Table::Embedding));
+        let tables = grads.tables();
+        if term.is_none() && tables.is_none() {
             return;
-        };
+        }
+
         let of_text = self.image_rows.as_ref().map(|rows| d_x.index_fill(0, rows, 0));
         let mut d_x = tp.gather(of_text.as_ref().unwrap_or(d_x));
         if let Some(scale) = model.embed_scale() {
             let _ = d_x.g_mul_scalar_(scale);
         }
         let d_x = d_x.to_kind(wide(d_x.kind()));
-        let _ = match &self.tokens {
-            Some(tokens) => d_embed.index_add_(0, &self.ids, &d_x.index_select(0, tokens)),
-            None => d_embed.index_add_(0, &self.ids, &d_x),
-        };
-        if let (Some(table), Some(positions)) = (d_positions, &self.positions) {
-            let _ = table.index_add_(0, positions, &d_x);
+        let d_rows = self.tokens.as_ref().map_or_else(|| d_x.shallow_clone(), |tokens| d_x.index_select(0, tokens));
+
+        if let Some((LoraTerm { a, b }, mut d_term)) = term {
+            let [a, b] = [a, &b.index_select(0, &self.ids)].map(|factor| factor.to_kind(d_rows.kind()));
+            add_product(&mut d_term.a, &b.tr(), &d_rows);
+            let _ = d_term.b.index_add_(0, &self.ids, &times(&d_rows, &a.tr()));
+        }
+        if let Some((d_embed, d_positions)) = tables {
+            let _ = d_embed.index_add_(0, &self.ids, &d_rows);
+            if let (Some(table), Some(positions)) = (d_positions, &self.positions) {
+                let _ = table.index_add_(0, positions, &d_x);
+            }
         }
     }
 }
 
 impl Model {
+    /// Rows of the local embedding with their LoRA term, `[rows, hidden]`.
+    pub(crate) fn embedding_rows(&self, rows: &Tensor) -> Tensor {
+        let mut x = self.weights.embed.index_select(0, rows);
+        if let Some(LoraTerm { a, b }) = self.table_term(Table::Embedding) {
+            add_product(&mut x, &b.index_select(0, rows), a);
+        }
+        x
+    }
+
     /// Factor of the embeddings. transformers rounds Gemma's to the model's dtype.
     pub(crate) fn embed_scale(&self) -> Option<f64> {
         let scale = self.config.embed_scale?;

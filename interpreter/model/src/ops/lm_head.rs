@@ -6,10 +6,12 @@ mod fused;
 mod truncation;
 
 use rlhf_comm::{Combine, Group};
+use rlhf_kernels::product::add_product;
 use rlhf_kernels::sample::Rule;
 use tch::{Device, Kind, Tensor};
 
-use crate::ops::{expect_kernel, times, wide};
+use crate::ops::linear::{GradBuffer, LoraTerm};
+use crate::ops::{expect_kernel, linear_backward, times, wide};
 use crate::parallel::process_groups::unwind_if_lost;
 use crate::sizes::SIZES;
 
@@ -18,6 +20,8 @@ use crate::sizes::SIZES;
 pub struct LmHead<'m> {
     /// This rank's vocabulary shard of the weight, `[shard, hidden]`.
     pub weight: &'m Tensor,
+    /// The LoRA term of that shard.
+    pub term: Option<&'m LoraTerm>,
     /// The first token id of the shard.
     pub first: i64,
     /// Tokens of all shards.
@@ -73,6 +77,31 @@ impl LmHead<'_> {
         }
     }
 
+    /// The logits of `width` tokens of this shard from `start` on, before soft-capping, `[rows, width]`.
+    pub(crate) fn project(&self, hidden: &Tensor, start: i64, width: i64) -> Tensor {
+        let mut logits = crate::ops::logits(hidden, &self.weight.narrow(0, start, width));
+        if let Some(LoraTerm { a, b }) = self.term {
+            add_product(&mut logits, &times(hidden, &a.tr()), &b.narrow(0, start, width).tr());
+        }
+        logits
+    }
+
+    /// Accumulates the gradient of the weight or of its term, given that of [`LmHead::project`]. Adds the term's part of the
+    /// gradient of `hidden` to `d_hidden`.
+    fn accumulate(&self, hidden: &Tensor, start: i64, d_logits: &Tensor, grad: &GradBuffer, d_hidden: &mut Tensor) {
+        let chunk = |table: &Tensor| table.narrow(0, start, d_logits.size()[1]);
+        match (grad, self.term) {
+            (GradBuffer::Dense(d_weight), _) => linear_backward(hidden, d_logits, &mut chunk(d_weight)),
+            (GradBuffer::Lora(Some(d_term)), Some(LoraTerm { a, b })) => {
+                let d_low_rank = times(d_logits, &chunk(b));
+                add_product(d_hidden, &d_low_rank, a);
+                linear_backward(hidden, &d_low_rank, &mut d_term.a.shallow_clone());
+                linear_backward(&times(hidden, &a.tr()), d_logits, &mut chunk(&d_term.b));
+            }
+            (GradBuffer::Lora(_), _) => {}
+        }
+    }
+
     fn is_alone(&self) -> bool {
         self.group.members().len() == 1
     }
@@ -122,7 +151,7 @@ impl LmHead<'_> {
         scores: TokenScores,
         d_logp: &Tensor,
         d_entropy: Option<&Tensor>,
-        mut d_weight: Option<Tensor>,
+        d_weight: &GradBuffer,
     ) -> Tensor {
         let entropy = scores.entropy.as_ref().zip(d_entropy);
         if let Some(saved) = scores.saved {
@@ -154,10 +183,9 @@ impl LmHead<'_> {
                 let _ = d_logits.g_mul_(derivative);
             }
             let d_logits = d_logits.to_kind(hidden.kind());
-            d_hidden.narrow(0, start, len).copy_(&times(&d_logits, self.weight));
-            if let Some(d_weight) = &mut d_weight {
-                crate::ops::linear_backward(&rows, &d_logits, d_weight);
-            }
+            let mut d_rows = times(&d_logits, self.weight);
+            self.accumulate(&rows, 0, &d_logits, d_weight, &mut d_rows);
+            d_hidden.narrow(0, start, len).copy_(&d_rows);
         }
         self.sum(d_hidden)
     }
@@ -222,7 +250,7 @@ impl SoftmaxBuffer {
     /// Logits over temperature, f32 at least.
     fn logits(&mut self, head: &LmHead, hidden: &Tensor, targets: &Tensor) -> Tensor {
         let truncation = head.truncate(hidden, targets);
-        let logits = crate::ops::logits(hidden, head.weight);
+        let logits = head.project(hidden, 0, head.weight.size()[0]);
         let mut logits = logits.to_kind(wide(hidden.kind()));
         if let Some(cap) = head.cap {
             let mut softcapped = logits.g_div_scalar_(cap).tanh_();

@@ -4,12 +4,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use rlhf_checkpoint::layers::{Param, Replication, Role};
+use rlhf_checkpoint::targets::Table;
 use rlhf_comm::Combine;
 use tch::Tensor;
 
 use crate::counts::{self, Payload};
 use crate::lora::adapted::LocalAdapters;
-use crate::ops::linear::GradBuffer;
+use crate::ops::linear::{GradBuffer, LoraTerm};
 use crate::ops::{expect_kernel, variant, wide};
 use crate::parallel::bucket::{Bucket, ReplicaGroup, WholeLayer};
 use crate::parallel::grad_reduce::{GradDestination, GradReducer};
@@ -56,6 +57,16 @@ impl Gradients {
     pub(crate) fn tables(&mut self) -> Option<(&mut Tensor, Option<&mut Tensor>)> {
         let tables = (&mut self.ends.embed, self.ends.positions.as_mut());
         self.adapted.is_none().then_some(tables)
+    }
+
+    /// Gradient of [`Model::table_term`].
+    pub(crate) fn table_term(&self, table: Table) -> Option<LoraTerm> {
+        self.adapted.as_ref()?.term(&self.layout.table(table)?.slot, &self.buffer)
+    }
+
+    /// Gradient of the LM head, or of its LoRA term.
+    pub(crate) fn lm_head(&self) -> GradBuffer {
+        self.head().map_or_else(|| GradBuffer::Lora(self.table_term(Table::Head)), GradBuffer::Dense)
     }
 
     /// Gradients of the final norm.

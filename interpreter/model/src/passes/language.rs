@@ -4,6 +4,7 @@
 //! layer and no collective. Under context parallelism a rank computes its own tokens; outputs and their gradients are those of the
 //! whole batch.
 
+use rlhf_checkpoint::targets::Table;
 use rlhf_kernels::sample::Rule;
 use tch::{Device, Tensor};
 
@@ -105,7 +106,7 @@ impl Model {
     /// Logits of rows of the residual, over this rank's vocabulary shard.
     pub fn logits(&self, residual: &Tensor) -> Tensor {
         let hidden = self.last_norm(residual);
-        let logits = crate::ops::logits(&hidden, &self.weights.head);
+        let logits = head(self, Softmax::from(1.0)).project(&hidden, 0, self.weights.head.size()[0]);
         let logits = logits.to_kind(wide(logits.kind()));
         match self.config.logit_cap {
             None => logits,
@@ -163,6 +164,7 @@ fn predicting(packed: &Packed) -> Tensor {
 fn head(model: &Model, softmax: Softmax) -> LmHead<'_> {
     LmHead {
         weight: &model.weights.head,
+        term: model.table_term(Table::Head),
         first: model.shard.vocabulary(&model.config).start as i64,
         group: &*model.groups.tensor,
         cap: model.config.logit_cap,
@@ -326,9 +328,9 @@ impl LivePass {
         };
         let (d_logp, d_entropy) = (summed(d_logp), d_entropy.map(summed));
         let d_hidden = self.trunk.hidden(model).map(|hidden| {
-            let (head, d_weight) = (head(model, self.softmax), grads.head());
+            let (head, d_weight) = (head(model, self.softmax), grads.lm_head());
             let (states, targets) = (packed.once(&hidden), packed.once(&packed.targets));
-            let through_head = head.backward(&states, &targets, self.scores, &d_logp, d_entropy.as_ref(), d_weight);
+            let through_head = head.backward(&states, &targets, self.scores, &d_logp, d_entropy.as_ref(), &d_weight);
             let direct = self.d_states.unwrap_or_else(|| hidden.zeros_like());
             direct.index_add(0, &packed.distinct, &through_head)
         });

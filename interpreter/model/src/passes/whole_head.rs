@@ -1,20 +1,26 @@
 //! The unsharded LM head on every rank, for losses over the whole vocabulary. Its functions are collective over the mesh.
 
+use rlhf_checkpoint::targets::Table;
 use rlhf_comm::Combine;
+use rlhf_kernels::product::add_product;
 use tch::Tensor;
 
+use crate::ops::linear::{GradBuffer, LoraTerm};
 use crate::ops::wide;
 use crate::{Model, unwind_if_lost};
 
 impl Model {
-    /// The head's weight, `[vocabulary, hidden]`. Without `tp` and `pp` it is a view, which training changes.
+    /// The head's weight, `[vocabulary, hidden]`. Without `tp` and `pp` it may be a view, which training changes.
     pub fn whole_head(&self) -> Tensor {
+        let merged = self.layout.table(Table::Head).and_then(|head| self.merged_table(head));
+        let shard = merged.unwrap_or_else(|| self.weights.head.shallow_clone());
         if self.has_whole_head() {
-            return self.weights.head.shallow_clone();
+            return shard;
         }
+
         let whole = self.head_of_zeros();
         if self.shard.is_last() {
-            self.own_tokens(&whole).copy_(&self.weights.head);
+            self.own_tokens(&whole).copy_(&shard);
         }
         self.sum_within_replica(&whole);
         whole.to_kind(self.flat.kind())
@@ -22,19 +28,33 @@ impl Model {
 
     /// Calls `add` with a buffer for this rank's contribution to the gradient of [`Model::whole_head`]; none if the head is frozen.
     pub fn add_head_gradient<T>(&mut self, add: impl FnOnce(Option<&Tensor>) -> T) -> T {
-        let Some(mut d_head) = self.gradients().head() else {
-            return add(None);
-        };
-        if self.has_whole_head() {
-            return add(Some(&d_head));
+        let d_head = self.gradients().lm_head();
+        match &d_head {
+            GradBuffer::Dense(d_head) if self.has_whole_head() => return add(Some(d_head)),
+            GradBuffer::Lora(_) if !self.adapts_head() => return add(None),
+            _ => {}
         }
+
         let whole = self.head_of_zeros();
         let result = add(Some(&whole));
         self.sum_within_replica(&whole);
-        if self.shard.is_last() {
-            d_head += self.own_tokens(&whole);
+
+        let d_shard = self.own_tokens(&whole);
+        match (d_head, self.table_term(Table::Head)) {
+            (GradBuffer::Dense(mut d_head), _) if self.shard.is_last() => d_head += d_shard,
+            (GradBuffer::Lora(Some(mut d_term)), Some(LoraTerm { a, b })) => {
+                add_product(&mut d_term.a, &b.to_kind(whole.kind()).tr(), &d_shard);
+                add_product(&mut d_term.b, &d_shard, &a.to_kind(whole.kind()).tr());
+            }
+            _ => {}
         }
         result
+    }
+
+    /// Whether adapters change the LM head. All pipeline stages agree.
+    fn adapts_head(&self) -> bool {
+        let mut tables = self.adapters().into_iter().flat_map(|adapters| &adapters.map.tables);
+        tables.any(|adapted| adapted.table == Table::Head || self.config.tied)
     }
 
     fn has_whole_head(&self) -> bool {

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use rlhf_checkpoint::targets::{TOKEN_ALIGNMENT, Targets};
 use rlhf_graph::{Base, Dtype, Forward, ForwardOutput, Lora, ModelId, ModelKind, Moments, NodeId, NodeKind};
 
 use crate::estimate::cluster::DeviceSpec;
@@ -12,6 +13,7 @@ use crate::estimate::work::{Batch, Head, Work, Workload};
 use crate::layout::Layout;
 use crate::micro_batch::Budget;
 use crate::shape::ModelShape;
+use crate::weight_sync::changes_tables;
 
 /// Bytes by purpose.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -103,7 +105,12 @@ pub(crate) fn static_memory(workload: &Workload, id: ModelId, layout: &Layout, r
             _ => adapted(elements, dtype, trained, layout),
         };
         let borrowed = if role == Role::Borrows { 0 } else { base };
-        return Memory { weights: own.weights.saturating_add(borrowed), ..own };
+        let selectors = resident(token_selectors(shape, lora).div_ceil(layout.tp as u64), dtype, trained);
+        return Memory {
+            weights: own.weights.saturating_add(borrowed).saturating_add(selectors.weights),
+            gradients: own.gradients.saturating_add(selectors.gradients),
+            ..own
+        };
     }
     let all = resident(count, dtype, trained);
     // ZeRO shards the layers; of the embedding and the LM head it shards only the optimizer state.
@@ -251,7 +258,11 @@ pub(crate) fn distribution_bytes(workload: &Workload, call: NodeId, layout: &Lay
         NodeKind::Train(train) if train.forwards.iter().any(is_full) => {
             let [states, logits] = sizes(call);
             let width = element_size(workload.dtype(train.model));
-            let own = [states, states, logits * (F32 + width)];
+            // An adapted head is merged for these reductions, and gets a dense gradient.
+            let shape = &workload.shapes[train.model.0 as usize];
+            let is_merged = graph.lora(train.model).is_some_and(changes_tables);
+            let head = product(&[is_merged.into(), shape.vocab, shape.hidden, F32 + width]);
+            let own = [states, states, logits * (F32 + width), head];
             let scored = graph.dag.order().filter(is_scored).map(sizes);
             let scored = scored.flat_map(|[states, logits]| [states, logits * F32]);
             scored.chain(own).fold(0, u64::saturating_add)
@@ -348,13 +359,31 @@ pub fn adapters(shape: &ModelShape, lora: &Lora) -> u64 {
         ("down_proj", wide, narrow),
     ];
     let known = |target: &String| layers.iter().any(|(name, ..)| target.ends_with(name));
-    let all = lora.targets.is_empty() || !lora.targets.iter().all(known);
+    let targets = Targets(&lora.targets);
+    let all = targets.has_all_linear() || !targets.linears().all(known);
     let rows = layers
         .iter()
         .take(if shape.passes.has_frozen_experts { 4 } else { layers.len() })
         .filter(|(name, ..)| all || lora.targets.iter().any(|t| t.ends_with(name)))
         .fold(0u64, |sum, (_, input, output)| sum.saturating_add(*input).saturating_add(*output));
+
+    let [low_rank_tables, other_tables] = table_counts(shape, lora);
     product(&[rows, lora.rank as u64, shape.layers])
+        .saturating_add(product(&[low_rank_tables, lora.rank as u64, shape.vocab + hidden]))
+        .saturating_add(product(&[other_tables, lora.tokens.len() as u64, hidden]))
+}
+
+/// Of the embedding and an untied head, the number that are LoRA targets, and the number of the others.
+fn table_counts(shape: &ModelShape, lora: &Lora) -> [u64; 2] {
+    let tables: u64 = if shape.tied { 1 } else { 2 };
+    let targets = tables.min(Targets(&lora.targets).tables().len() as u64);
+    [targets, tables - targets]
+}
+
+/// Elements of the one-hot matrices by which passes add the rows of trained tokens.
+fn token_selectors(shape: &ModelShape, lora: &Lora) -> u64 {
+    let [_, tables] = table_counts(shape, lora);
+    product(&[tables, shape.vocab, lora.tokens.len().next_multiple_of(TOKEN_ALIGNMENT) as u64])
 }
 
 /// The way a model's weights are updated.
@@ -579,6 +608,7 @@ mod tests {
             alpha: 4.0,
             targets: targets.iter().map(|t| t.to_string()).collect(),
             base: Base::Full,
+            tokens: vec![],
         };
         // Widths 8 → 8, 8 → 4 twice, 8 → 8, 8 → 16 twice, 16 → 8, in each of three layers.
         let all = 3 * 2 * (16 + 12 + 12 + 16 + 24 + 24 + 24);
@@ -586,6 +616,14 @@ mod tests {
         let some = 3 * 2 * (16 + 12);
         assert_eq!(adapters(&SMALL, &lora(&["q_proj", "self_attn.v_proj"])), some);
         assert_eq!(adapters(&SMALL, &lora(&["c_attn"])), all);
+
+        let untied = ModelShape { tied: false, ..SMALL };
+        let head = 2 * (SMALL.vocab + 8);
+        let with_token = |targets| Lora { tokens: vec!["<end>".into()], ..lora(targets) };
+        assert_eq!(adapters(&untied, &with_token(&[])), all + 2 * 8);
+        assert_eq!(adapters(&untied, &with_token(&["all-linear", "lm_head"])), all + head + 8);
+        assert_eq!(adapters(&ModelShape { tied: true, ..SMALL }, &lora(&["lm_head", "embed_tokens"])), head);
+
         let held = adapted(10, Dtype::Bf16, Trained::By(Moments::Bytes), &Layout::default());
         assert_eq!((held.weights, held.gradients, held.optimizer), (40 + 30, 40 + 60, 20));
     }

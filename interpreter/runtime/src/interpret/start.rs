@@ -4,9 +4,10 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use rlhf_graph::{ExprRef, ModelId, NodeKind};
+use rlhf_graph::{ExprRef, ModelId, NodeId, NodeKind};
 use rlhf_plan::job::Job;
 use rlhf_plan::program::RankProgram;
+use rlhf_text::TextOrChatRef;
 use tch::Device;
 
 use super::Rank;
@@ -71,9 +72,10 @@ impl<'a> Rank<'a> {
         let mut schedule = Schedule::new(setup, comm.group(setup.program.section(setup.rank)).clone())?;
         schedule.announce_length(resumed.iteration);
         let engines = Engines::connect(setup, writers.clone())?;
-        check_lengths(setup, &schedule, &engines)?;
+        let plain_calls = check_lengths(setup, &schedule, &engines)?;
         setup.check_vocabularies()?;
         setup.warn_of_assumed_positions();
+        setup.review_checkpoints(&plain_calls);
         warn_of_soft_caps(setup);
         copies.warm_up(comm.messages())?;
         let sizes = sizing::agree(job, device, comm.all())?;
@@ -128,9 +130,10 @@ fn warn_of_soft_caps(setup: &Setup) {
 }
 
 /// Tokenizes the prompts that depend on data alone, and refuses those that leave too few positions for the response, before any
-/// weight is read.
-fn check_lengths(setup: &Setup, schedule: &Schedule, engines: &Engines) -> Result<()> {
+/// weight is read. Returns the calls in which all of those prompts are plain text.
+fn check_lengths(setup: &Setup, schedule: &Schedule, engines: &Engines) -> Result<Vec<NodeId>> {
     let graph = setup.graph;
+    let mut plain_calls = vec![];
     for id in graph.dag.order() {
         let node = graph.dag.node(id);
         let Ok(call) = RolloutCall::of(setup, node) else {
@@ -155,8 +158,11 @@ fn check_lengths(setup: &Setup, schedule: &Schedule, engines: &Engines) -> Resul
         }
         let asked = call.prompts(&frame).map_err(|f| f.at(node.span))?;
         call.within(engines.context(id)).tokenize(&asked, 0..asked.len(), &frame).map_err(|f| f.at(node.span))?;
+        if asked.iter().all(|prompt| matches!(prompt.said(), TextOrChatRef::Text(_))) {
+            plain_calls.push(id);
+        }
     }
-    Ok(())
+    Ok(plain_calls)
 }
 
 /// The dataset whose columns are all that an expression reads, if that is so.

@@ -267,7 +267,7 @@ impl<'a> WeightCopies<'a> {
                 let name = &self.setup.graph.model(model).name;
                 unknown.insert(match trained_lora(self.setup, model) {
                     Some(lora) => {
-                        let count = AdapterMap::new(config, &lora.into(), name)?.count;
+                        let count = AdapterMap::new(config, &self.setup.lora_config(model, lora)?, name)?.count;
                         ReshardPlan::whole(count as u64, source, target, &self.machines)?
                     }
                     None => ReshardPlan::new(config, (source, buffer), target, &self.machines)?,

@@ -199,7 +199,8 @@ impl WeightCopies<'_> {
                 None => base_of(copy.model, dtype)?,
             };
             let init = WeightInit { seed: self.setup.job.seed, model: &declared.name };
-            model.adapt(&self.setup.model_shape(copy.model), &lora.into(), &init).map_err(|f| f.at(declared.span))?;
+            let lora = self.setup.lora_config(copy.model, lora)?;
+            model.adapt(&self.setup.model_shape(copy.model), &lora, &init).map_err(|f| f.at(declared.span))?;
             if let Some(dir) = continued(self.setup.job, copy.model)? {
                 model.continue_from(dir).map_err(|f| f.at(declared.span))?;
             }
@@ -227,7 +228,7 @@ impl WeightCopies<'_> {
     fn with_first_adapters(&self, id: ModelId, mut base: Model) -> Result<Model> {
         let declared = self.setup.graph.model(id);
         if let (Some(dir), Some(lora)) = (continued(self.setup.job, id)?, &declared.lora) {
-            base.adapt_frozen(&self.setup.model_shape(id), &lora.into(), &declared.name, dir)
+            base.adapt_frozen(&self.setup.model_shape(id), &self.setup.lora_config(id, lora)?, &declared.name, dir)
                 .map_err(|f| f.at(declared.span))?;
         }
         Ok(base)
@@ -254,6 +255,7 @@ pub fn read_model(setup: &Setup, id: ModelId, dtype: model::Dtype, part: &ModelP
     let adapter = adapter(setup.job, id);
     let base = declared.lora.as_ref().map_or(Base::Full, |lora| lora.base);
     let part = &ModelPart { base: base.into(), rounding: model_rounding(setup.job, id), ..part.clone() };
+    let mut has_scalar_head = setup.config(id).head == HeadKind::Scalar;
     let model = match declared.init {
         Init::Random => {
             note(format!("initialising {} randomly from {checkpoint}", declared.name));
@@ -270,6 +272,10 @@ pub fn read_model(setup: &Setup, id: ModelId, dtype: model::Dtype, part: &ModelP
                 Some((_, Continuation::Continued)) => stored = stored.unmerged(),
                 Some((_, Continuation::Merged(why))) => text += &format!(", merged since {why}"),
                 None => {}
+            }
+            has_scalar_head = stored.has_scalar_head();
+            if head == HeadKind::Scalar && !has_scalar_head {
+                text += ", with a new `score.weight`";
             }
             note(text);
             if part.groups.all.place() == 0
@@ -288,8 +294,7 @@ pub fn read_model(setup: &Setup, id: ModelId, dtype: model::Dtype, part: &ModelP
         }
     };
     let model = model.map_err(|f| f.at(span))?;
-    let read = setup.config(id).head == HeadKind::Scalar || adapter.is_some();
-    if head == HeadKind::Scalar && !read && !trained && !is_origin(setup.graph, index) {
+    if head == HeadKind::Scalar && !has_scalar_head && !trained && !is_origin(setup.graph, index) {
         let name = &declared.name;
         let message = format!("`{name}` gives random scores: `{checkpoint}` has no scalar head and nothing trains one");
         let help = "use a trained reward model or critic, such as `runs/reward/judge`";

@@ -7,18 +7,18 @@ use std::sync::Arc;
 
 use rlhf_checkpoint::composite::Saved;
 use rlhf_checkpoint::files;
+use rlhf_checkpoint::generation::{Decoding, SavedSettings};
 use rlhf_checkpoint::vision::processor::Processor;
-use rlhf_data::Table;
 use rlhf_graph::ModelId;
 use rlhf_image::ImageLayout;
 use rlhf_text::{Padding, Tokenizer};
 use serde::Serialize;
 use tch::Tensor;
 
-use super::export_config::{Entries, describe, stopping};
+use super::export_config::{Entries, describe};
 use crate::fault::{Fault, Result};
 use crate::model::{Checkpoint, Config, Dtype, HeadKind, Model, WeightFiles};
-use crate::setup::{ScorePosition, Setup, template, text_folder};
+use crate::setup::{ScorePosition, Setup, json_object, template, text_folder};
 
 /// The checkpoint that a model started from, which provides the files beside its weights.
 #[derive(Clone, Debug)]
@@ -28,6 +28,7 @@ pub struct SourceCheckpoint {
     /// The directory of its tokenizer; an adapter may have one of its own.
     text: PathBuf,
     tokens: Arc<Tokenizer>,
+    decoding: Decoding,
     /// The chat template that replaces the checkpoint's.
     template: Option<String>,
     /// Whether the model has read images, so that it needs its tower with any head.
@@ -62,6 +63,7 @@ pub fn write_narrowed(dir: &Path, saved: &Path) -> Result<()> {
         dir: saved.into(),
         text: saved.into(),
         tokens: Arc::new(Tokenizer::load(saved)?),
+        decoding: Decoding::default(),
         template: None,
         has_images: checkpoint.config.tower.is_ok(),
         image_limit: None,
@@ -109,14 +111,14 @@ impl Export {
         // An adapter has no `config.json`, and PEFT warns of unknown keys in its own.
         let Some(position) = self.source.score_position else { return Ok(()) };
         let path = dir.join(ScorePosition::ADAPTER_FILE);
-        let mut entries = object(&path)?;
+        let mut entries = json_object(&path)?;
         entries.extend([position.entry()]);
         write_json(&path, &entries)
     }
 
     /// The source's `config.json`, or the decoder's part of it where that is saved alone.
     fn config(&self) -> Result<Entries> {
-        let config = object(&self.source.dir.join(files::CONFIG))?;
+        let config = json_object(&self.source.dir.join(files::CONFIG))?;
         let class = self.whole.composite.filter(|_| !self.has_other_parts);
         Ok(match class {
             Some(class) => class.decoder(&config.into())?,
@@ -132,9 +134,9 @@ impl SourceCheckpoint {
             dir: PathBuf::from(&setup.job.checkpoints[model.0 as usize]),
             text: text_folder(setup.job, model).into(),
             tokens: setup.tokenizer(model).clone(),
+            decoding: setup.decoding(model),
             template: template(setup.job, model).cloned(),
-            has_images: setup.config(model).tower.is_ok()
-                && (setup.graph.declares_images() || setup.tables.iter().any(Table::has_images)),
+            has_images: setup.reads_images(model),
             image_limit: setup.graph.image_tokens(model).and(setup.tokenizer(model).image_layout()),
             score_position: setup.score_rule(model).filter(|rule| !rule.is_assumed).map(|rule| rule.position),
         }
@@ -164,7 +166,7 @@ impl SourceCheckpoint {
     fn limit_processor(&self, dir: &Path) -> Result<()> {
         let Some(layout) = self.image_limit else { return Ok(()) };
         for (path, pointer) in Processor::files(dir) {
-            let mut whole = serde_json::Value::from(object(&path)?);
+            let mut whole = serde_json::Value::from(json_object(&path)?);
             if let Some(settings) = whole.pointer_mut(pointer).and_then(|settings| settings.as_object_mut()) {
                 layout.write_limit(settings);
                 write_json(&path, &whole)?;
@@ -180,13 +182,13 @@ impl SourceCheckpoint {
     fn write_text(&self, dir: &Path, head: HeadKind, config: &Entries) -> Result<Option<Padding>> {
         self.copy_tokenizer(dir)?;
         self.limit_processor(dir)?;
-        // An adapter has no settings for generation.
-        let settings = "generation_config.json";
-        copy(&self.dir.join(settings), &dir.join(settings))?;
-        let generation = object(&self.dir.join(settings))?;
-        if let Some(stopping) = stopping(&generation, config, self.tokens.eos()) {
-            write_json(&dir.join(settings), &stopping)?;
+
+        let generation = files::generation_folder(&self.dir, &self.text).join(files::GENERATION);
+        match SavedSettings::new(&json_object(&generation)?, config, &self.decoding).changed {
+            Some(settings) => write_json(&dir.join(files::GENERATION), &settings)?,
+            None => copy(&generation, &dir.join(files::GENERATION))?,
         }
+
         let padding = match head {
             HeadKind::Language => None,
             _ => self.tokens.padding(),
@@ -196,7 +198,7 @@ impl SourceCheckpoint {
             write_text(&dir.join("tokenizer.json"), tokenizer)?;
         }
         for name in ["tokenizer_config.json", "special_tokens_map.json"] {
-            let before = object(&self.text.join(name))?;
+            let before = json_object(&self.text.join(name))?;
             let mut entries = before.clone();
             if let Some(padding) = &padding {
                 entries.insert("pad_token".into(), padding.text.clone().into());
@@ -221,16 +223,6 @@ impl SourceCheckpoint {
         }
         Ok(padding)
     }
-}
-
-/// A JSON object in a file; empty where there is no file.
-fn object(path: &Path) -> Result<Entries> {
-    if !path.exists() {
-        return Ok(Entries::new());
-    }
-    let text = fs::read_to_string(path)?;
-    let not_json = |e| Fault::new(format!("`{}` is not a JSON object: {e}", path.display()));
-    serde_json::from_str(&text).map_err(not_json)
 }
 
 fn copy(from: &Path, to: &Path) -> Result<()> {

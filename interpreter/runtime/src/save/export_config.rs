@@ -1,4 +1,4 @@
-//! The `config.json` and `generation_config.json` of an exported model, so that every tool computes with it as the run did.
+//! The `config.json` of an exported model, so that every tool computes with it as the run did.
 
 use rlhf_text::Padding;
 use serde_json::{Map, Value, json};
@@ -112,37 +112,6 @@ fn rotary(entries: &mut Entries) {
     entries.insert("rope_scaling".into(), scaling.into());
 }
 
-/// The source's `generation_config.json` with all `stops`, the EOS tokens that the model was trained with; none if it has them
-/// already. `config` is the `config.json`, which counts where there is no such file.
-pub fn stopping(generation: &Entries, config: &Entries, stops: &[u32]) -> Option<Entries> {
-    let known = generation.get("eos_token_id").or(config.get("eos_token_id"));
-    let mut ids = match known {
-        Some(Value::Array(ids)) => ids.clone(),
-        Some(Value::Null) | None => vec![],
-        Some(id) => vec![id.clone()],
-    };
-    let before = ids.len();
-    for id in stops {
-        if !ids.contains(&json!(id)) {
-            ids.push(json!(id));
-        }
-    }
-    if ids.len() == before {
-        return None;
-    }
-    let mut generation = generation.clone();
-    if generation.is_empty() {
-        for key in ["bos_token_id", "pad_token_id"] {
-            generation.extend(config.get(key).map(|id| (key.into(), id.clone())));
-        }
-    }
-    // With this mark, transformers 4 would take the end token of config.json.
-    generation.remove("_from_model_config");
-    let one = ids.first().filter(|_| ids.len() == 1).cloned();
-    generation.insert("eos_token_id".into(), one.unwrap_or(ids.into()));
-    Some(generation)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -169,20 +138,5 @@ mod tests {
             // Their own words stay.
             assert_eq!(made.get("rope_parameters"), model["five"].get("rope_parameters"));
         }
-    }
-
-    #[test]
-    fn a_saved_model_stops_where_it_was_taught_to_and_keeps_the_rest() {
-        let source = entries(json!({"eos_token_id": [7, 8], "temperature": 0.6}));
-        let config = entries(json!({"eos_token_id": 7, "pad_token_id": 0, "vocab_size": 9}));
-        assert_eq!(stopping(&source, &config, &[8]), None);
-        let taught = entries(json!({"eos_token_id": [7, 8, 5], "temperature": 0.6}));
-        assert_eq!(stopping(&source, &config, &[5, 7]), Some(taught));
-        assert_eq!(stopping(&Entries::new(), &config, &[7]), None);
-        let made = entries(json!({"eos_token_id": [7, 5], "pad_token_id": 0}));
-        assert_eq!(stopping(&Entries::new(), &config, &[5]), Some(made));
-        let marked = entries(json!({"_from_model_config": true}));
-        let one = entries(json!({"eos_token_id": 5}));
-        assert_eq!(stopping(&marked, &Entries::new(), &[5]), Some(one));
     }
 }

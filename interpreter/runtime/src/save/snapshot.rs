@@ -139,7 +139,7 @@ impl Saver<'_> {
         let Some(lora) = &declared.lora else {
             return Ok(());
         };
-        let map = AdapterMap::new(&self.setup.model_shape(id), &lora.into(), &declared.name)?;
+        let map = AdapterMap::new(&self.setup.model_shape(id), &self.setup.lora_config(id, lora)?, &declared.name)?;
         let parts = local.map(|model| {
             let parts = model.owned_adapters(model.trained(), replicas);
             snapshot.add_parts(parts, model.trained().kind(), str::to_string)

@@ -1,8 +1,11 @@
 //! The read-only facts of a run, which every call may consult: the job, this rank's instructions, datasets, tokenizers and
 //! model configurations. It also shows warnings, each once.
 
+mod decoding;
+mod lora;
 mod score_rule;
 mod token_checks;
+mod unused;
 
 use std::cell::RefCell;
 use std::collections::hash_map::Entry;
@@ -48,6 +51,8 @@ pub struct Setup<'a> {
     /// By model; models of one checkpoint share theirs.
     pub tokenizers: Vec<Arc<Tokenizer>>,
     configs: Vec<Config>,
+    /// By model: the tokens with trained rows in the adapter that it continues.
+    continued_tokens: Vec<Vec<u32>>,
     score_rules: Vec<Option<ScoreRule>>,
     /// Whether a model reads the tokens of another, for the pairs compared so far.
     shared_vocabularies: RefCell<HashMap<(ModelId, ModelId), bool>>,
@@ -85,6 +90,7 @@ impl<'a> Setup<'a> {
             scheduled,
             last: scheduled.min(job.iterations.unwrap_or(usize::MAX)),
             tokenizers: tokenizers(job, &configs, template_time)?,
+            continued_tokens: lora::continued_tokens(job)?,
             score_rules: score_rule::by_model(job, &configs)?,
             shared_vocabularies: RefCell::default(),
             configs,
@@ -117,6 +123,11 @@ impl<'a> Setup<'a> {
             _ => HeadKind::Language,
         };
         config
+    }
+
+    /// Whether a model has a vision tower, and the run has images.
+    pub fn reads_images(&self, model: ModelId) -> bool {
+        self.config(model).tower.is_ok() && (self.graph.declares_images() || self.tables.iter().any(Table::has_images))
     }
 
     /// The layout that the plan gives a call. Its copy of the weights may have the `micro` and `decode` of another call.
@@ -281,4 +292,14 @@ pub fn origin(graph: &Graph, model: ModelId) -> ModelId {
 /// The directory of the PEFT adapter that a model's checkpoint is, if it is one.
 pub fn adapter(job: &Job, model: ModelId) -> Option<&Path> {
     job.adapters.get(model.0 as usize)?.as_deref().map(Path::new)
+}
+
+/// A JSON object in a file; empty where there is no file.
+pub fn json_object(path: &Path) -> Result<serde_json::Map<String, serde_json::Value>> {
+    if !path.exists() {
+        return Ok(serde_json::Map::new());
+    }
+
+    let text = std::fs::read_to_string(path)?;
+    serde_json::from_str(&text).map_err(|e| Fault::new(format!("`{}` is not a JSON object: {e}", path.display())))
 }

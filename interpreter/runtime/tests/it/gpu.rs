@@ -395,7 +395,7 @@ fn moe(name: &str, lora: Option<usize>) -> Result<Model, Box<dyn std::error::Err
     let base = lora.map_or(BaseFormat::Full, |_| BaseFormat::Nf4);
     let mut model = model_with(name, Dtype::Bf16, ModelPart { base, ..on(GPU) }, &[])?;
     if let Some(rank) = lora {
-        let lora = LoraConfig { rank, alpha: 8.0, targets: vec![] };
+        let lora = LoraConfig { rank, alpha: 8.0, targets: vec![], tokens: vec![] };
         let draws = WeightInit { seed: 6, model: name };
         model.adapt(&model.config.clone(), &lora, &draws)?;
         let weight = Tensor::ones([rows().tokens() as i64], (Kind::Float, Device::Cpu));

@@ -188,7 +188,20 @@ impl Tokenizer {
         self.backend.id_to_token(id)
     }
 
-    pub(crate) fn id_of(&self, token: &str) -> Option<u32> {
+    /// The added tokens that the chat template spells out, ascending.
+    pub fn template_tokens(&self) -> Vec<u32> {
+        let template = self.template().unwrap_or_default();
+        let added = self.backend.get_added_vocabulary().get_added_tokens_decoder();
+        let spelled =
+            added.iter().filter(|(_, token)| !token.content.trim().is_empty() && template.contains(&token.content));
+
+        let mut ids = Vec::from_iter(spelled.map(|(id, _)| *id));
+        ids.sort_unstable();
+        ids
+    }
+
+    /// The id of an entry of the vocabulary.
+    pub fn id_of(&self, token: &str) -> Option<u32> {
         self.backend.token_to_id(token)
     }
 

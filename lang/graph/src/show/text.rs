@@ -74,6 +74,9 @@ fn models(graph: &Graph) -> Vec<String> {
             if l.base == crate::Base::Nf4 {
                 text += " on 4 bits";
             }
+            if !l.tokens.is_empty() {
+                text += &format!(" with {}", super::count(l.tokens.len(), "token"));
+            }
         }
         if let Some(weight) = m.balance {
             text += &format!(", balance {weight}");

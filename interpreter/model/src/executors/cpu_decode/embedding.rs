@@ -1,8 +1,9 @@
 //! The token embedding and the LM head on panels of rows, both vocab-parallel.
 
 use rlhf_checkpoint::config::Norm;
+use rlhf_checkpoint::targets::Table;
 use rlhf_kernels::attention::TokenSlot;
-use rlhf_kernels::linear::logits;
+use rlhf_kernels::linear::{LowRank, logits};
 use rlhf_kernels::panel::Panels;
 use rlhf_kernels::storage::Matrix;
 use tch::{Kind, Tensor};
@@ -15,6 +16,7 @@ use crate::vision::ImageRows;
 /// The local rows of the token embedding.
 pub(super) struct CpuEmbedding<'m> {
     embed: Matrix<'m>,
+    term: Option<LowRank<'m>>,
     /// Token of the first local row.
     first: usize,
     scale: f32,
@@ -31,6 +33,7 @@ impl<'m> CpuEmbedding<'m> {
         let positions = model.weights.positions.as_ref().filter(|_| model.shard.tp.index == 0);
         Ok(Some(CpuEmbedding {
             embed: matrix(&model.weights.embed)?,
+            term: table_term(model, Table::Embedding)?,
             first: model.shard.vocabulary(&model.config).start,
             scale: model.embed_scale().map_or(1.0, |scale| scale as f32),
             positions: positions.map(matrix).transpose()?,
@@ -42,7 +45,7 @@ impl<'m> CpuEmbedding<'m> {
         for (r, (&token, place)) in tokens.iter().zip(places).enumerate() {
             let row = (token as usize).checked_sub(self.first);
             let row = row.filter(|row| *row < self.embed.rows);
-            let row = row.map(|row| self.embed.row(row).map(|x| x * self.scale));
+            let row = row.map(|row| self.row(row).into_iter().map(|x| x * self.scale));
             let table = self.positions.as_ref();
             let position = table.map(|table| table.row(place.position));
             match (row, position) {
@@ -53,6 +56,21 @@ impl<'m> CpuEmbedding<'m> {
             }
         }
     }
+
+    /// A local row with its LoRA term.
+    fn row(&self, row: usize) -> Vec<f32> {
+        let mut values = Vec::from_iter(self.embed.row(row));
+        if let Some(LowRank { a, b }) = &self.term {
+            for (rank, factor) in b.row(row).enumerate().filter(|(_, factor)| *factor != 0.0) {
+                values.iter_mut().zip(a.row(rank)).for_each(|(value, a)| *value += factor * a);
+            }
+        }
+        values
+    }
+}
+
+fn table_term(model: &Model, table: Table) -> Result<Option<LowRank<'_>>> {
+    model.table_term(table).map(|term| Ok(LowRank { a: matrix(&term.a)?, b: matrix(&term.b)? })).transpose()
 }
 
 /// [`Model::image_features`] among the `rows` of a pass.
@@ -75,6 +93,9 @@ pub(crate) struct CpuHead<'m> {
     weight: Vec<f32>,
     bias: Vec<f32>,
     head: Matrix<'m>,
+    term: Option<LowRank<'m>>,
+    /// The term's part of the logits.
+    term_logits: Vec<f32>,
     cap: Option<f32>,
     normed: Panels,
 }
@@ -93,6 +114,8 @@ impl<'m> CpuHead<'m> {
             weight: weight.iter().map(|w| w * scale).collect(),
             bias: final_norm.bias.as_ref().map_or(Ok(vec![]), |bias| vector(bias, 0.0))?,
             head: matrix(&model.weights.head)?,
+            term: table_term(model, Table::Head)?,
+            term_logits: vec![],
             cap: config.logit_cap.map(|cap| cap as f32),
             normed: Panels::new(config.hidden),
         }))
@@ -109,6 +132,15 @@ impl<'m> CpuHead<'m> {
         norm(&self.rule, &self.weight, &self.bias, residual, normed);
         out.resize(residual.rows() * self.tokens(), 0.0);
         logits(&self.normed, &self.head, out);
+
+        if let Some(LowRank { a, b }) = &self.term {
+            let mut low_rank = vec![0.0; residual.rows() * a.rows];
+            logits(&self.normed, a, &mut low_rank);
+            self.term_logits.resize(out.len(), 0.0);
+            logits(&Panels::from_rows(&low_rank, a.rows), b, &mut self.term_logits);
+            out.iter_mut().zip(&self.term_logits).for_each(|(logit, term)| *logit += term);
+        }
+
         if let Some(cap) = self.cap {
             out.iter_mut().for_each(|x| *x = cap * (*x / cap).tanh());
         }

@@ -12,6 +12,7 @@ mod prefill;
 
 use rlhf_checkpoint::config;
 use rlhf_checkpoint::layers::{ActivationOp, AttentionOp, Block, INPUT, Layer, LinearOp, NormOp, Op, Output};
+use rlhf_checkpoint::targets::Table;
 use rlhf_comm::Combine;
 use rlhf_kernels::activation::gpu as activation;
 use rlhf_kernels::attention::gpu::{KvTensors, LARGEST_HEAD, PagedLayout};
@@ -19,6 +20,7 @@ use rlhf_kernels::cuda::{Gpu, Out, Span};
 use rlhf_kernels::delta::States;
 use rlhf_kernels::moe::MoePath;
 use rlhf_kernels::norm::gpu::Norm;
+use rlhf_kernels::product::add_product;
 use rlhf_kernels::rotary::gpu::{QkNormWeights, QkvInput, QkvOutput, RopeTable};
 use rlhf_kernels::{FastPath, Variant};
 use tch::Tensor;
@@ -104,11 +106,14 @@ impl CudaExecutor<'_> {
         let x = if is_widened { &mut *partial } else { &mut *residual };
         if model.shard.tp.count == 1 {
             let _ = embed.index_select_out(x, 0, tokens);
+            if let Some(LoraTerm { a, b }) = model.table_term(Table::Embedding) {
+                add_product(x, &b.index_select(0, tokens), a);
+            }
         } else {
             let own = model.shard.vocabulary(&model.config);
             let ids = tokens - own.start as i64;
             let is_local = ids.ge(0).logical_and(&ids.lt(own.len() as i64));
-            let rows = embed.index_select(0, &ids.clamp(0, own.len() as i64 - 1));
+            let rows = model.embedding_rows(&ids.clamp(0, own.len() as i64 - 1));
             x.copy_(&(rows * is_local.unsqueeze(1)));
             model.groups.tensor.all_reduce(x, Combine::Sum)?;
         }
@@ -155,7 +160,11 @@ impl CudaExecutor<'_> {
         if let Some(scale) = config.state_scale() {
             let _ = normed.g_mul_scalar_(scale);
         }
-        let logits = logits_into(&buffers.logits, &normed, &model.weights.head);
+        let mut logits = logits_into(&buffers.logits, &normed, &model.weights.head);
+        if let Some(LoraTerm { a, b }) = model.table_term(Table::Head) {
+            let low_rank = buffers.view(&buffers.low_rank, a.size()[0] as usize);
+            add_product(&mut logits, &normed.mm_out(&low_rank, &a.tr()), &b.tr());
+        }
         if let Some((cap, softcapped)) = config.logit_cap.zip(buffers.softcapped.as_ref()) {
             let mut softcapped = softcapped.shallow_clone();
             softcapped.copy_(&logits);

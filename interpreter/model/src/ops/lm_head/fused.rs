@@ -9,7 +9,7 @@ use tch::{Kind, Tensor};
 
 use super::truncation::Truncation;
 use super::{LmHead, TokenScores};
-use crate::ops::{linear_backward, logits};
+use crate::ops::linear::GradBuffer;
 use crate::parallel::process_groups::unwind_if_lost;
 use crate::sizes::SIZES;
 
@@ -63,7 +63,7 @@ impl LmHead<'_> {
         saved: FusedSaved,
         d_logp: &Tensor,
         d_entropy: Option<&Tensor>,
-        d_weight: Option<Tensor>,
+        d_weight: &GradBuffer,
     ) -> Result<Tensor, String> {
         let (rows, kind) = (hidden.size()[0], hidden.kind());
         let active = d_logp.logical_or(d_entropy.unwrap_or(d_logp)).nonzero().view(-1);
@@ -82,16 +82,14 @@ impl LmHead<'_> {
                 .map_or_else(|| self.chunk_logits(&states, start, width, truncation.as_ref()), |all| own(&all));
             let d_logits = distributions.gradient(&logits, self.first + start, &d_logp, d_entropy.as_ref(), kind)?;
             add_product(&mut d_states, &d_logits, &weight);
-            if let Some(d_weight) = &d_weight {
-                linear_backward(&states, &d_logits, &mut d_weight.narrow(0, start, width));
-            }
+            self.accumulate(&states, start, &d_logits, d_weight, &mut d_states);
         }
         Ok(hidden.zeros_like().index_copy_(0, &active, &self.sum(d_states.to_kind(kind))))
     }
 
     /// The logits of a vocabulary chunk, with those of removed tokens masked.
     fn chunk_logits(&self, hidden: &Tensor, start: i64, width: i64, truncation: Option<&Truncation>) -> Tensor {
-        let mut logits = logits(hidden, &self.weight.narrow(0, start, width));
+        let mut logits = self.project(hidden, start, width);
         if let Some(truncation) = truncation {
             truncation.mask(&mut logits, self.first + start);
         }

@@ -7,7 +7,7 @@ use rlhf_kernels::sample::Rule;
 use tch::{Kind, Tensor};
 
 use super::LmHead;
-use crate::ops::{logits, wide};
+use crate::ops::wide;
 use crate::parallel::process_groups::unwind_if_lost;
 use crate::sizes::SIZES;
 
@@ -99,7 +99,7 @@ impl LmHead<'_> {
         let mut largest = Tensor::full([rows, count], f64::NEG_INFINITY, (kind, hidden.device()));
         let mut lse = largest.narrow(1, 0, 1).copy();
         for (start, width) in self.vocabulary_chunks(rows) {
-            let mut logits = logits(hidden, &self.weight.narrow(0, start, width)).to_kind(kind);
+            let mut logits = self.project(hidden, start, width).to_kind(kind);
             if let Some(cap) = self.cap {
                 let _ = logits.g_div_scalar_(cap).tanh_().g_mul_scalar_(cap);
             }

@@ -108,7 +108,7 @@ impl<'a, 'r> WeightSync<'a, 'r> {
     /// Brings some servers up to date: with an adapter if they take it, and else with merged weights.
     fn update(&mut self, servers: &[&Server]) -> Result<()> {
         let model = self.ranks.model;
-        let mut sends_adapter = model.shard.adapters().is_some()
+        let mut sends_adapter = model.shard.adapters().is_some_and(|adapters| !adapters.changes_tables())
             && self.engine.transfer == Transfer::Disk
             && weight_sync::servers_read_adapters(&model.shard.config)
             && !self.state.merged.contains(&model.id);

@@ -16,7 +16,7 @@ use super::{Expected, Outcome, apart, expected, folder, load_nearest, relative};
 const DRAWS: WeightInit = WeightInit { seed: 3, model: "policy" };
 
 fn lora(targets: &[&str]) -> LoraConfig {
-    LoraConfig { rank: 4, alpha: 6.0, targets: targets.iter().map(|t| t.to_string()).collect() }
+    LoraConfig { rank: 4, alpha: 6.0, targets: targets.iter().map(|t| t.to_string()).collect(), tokens: vec![] }
 }
 
 fn language(dtype: Dtype) -> Result<Model, Box<dyn std::error::Error>> {
@@ -255,15 +255,43 @@ fn the_configuration_says_what_peft_needs() -> Outcome {
 }
 
 #[test]
+fn lora_on_tables_changes_the_chosen_rows_and_survives_saving() -> Outcome {
+    let with_tokens = LoraConfig { tokens: vec![3, 7], ..lora(&["q_proj"]) };
+    for config in [with_tokens, lora(&["q_proj", "lm_head"])] {
+        let base = folder("llama-tied-gqa");
+        let mut model = Model::load(&base, Dtype::F32)?;
+        model.adapt(&model.config.clone(), &config, &DRAWS)?;
+        language_steps(&mut model)?;
+
+        let plain = model.snapshot();
+        let changed = plain.weights.embed.ne_tensor(&model.weights.embed).any_dim(1, false).nonzero().view(-1);
+        let wanted = if config.tokens.is_empty() { Vec::from_iter(0..model.config.vocab as i64) } else { vec![3, 7] };
+        assert_eq!(Vec::<i64>::try_from(changed)?, wanted);
+
+        let dir = tempfile::tempdir()?;
+        model.adapters().ok_or("adapters")?.save(dir.path(), "base", BaseFormat::Full)?;
+        let loaded = Checkpoint::open(&base, Some(dir.path()))?.language(Dtype::F32, &ModelPart::whole())?;
+        assert!(loaded.config.tied);
+        for other in [plain, loaded] {
+            assert!(other.forward_logits(&[3, 5, 7]).allclose(&model.forward_logits(&[3, 5, 7]), 1e-4, 1e-4, false));
+        }
+    }
+    Ok(())
+}
+
+#[test]
 fn a_target_that_no_layer_has_is_named_with_those_there_are() -> Outcome {
     let mut model = Model::load(&folder("llama-tied-gqa"), Dtype::F32)?;
-    for target in ["c_attn", "_proj", "embed_tokens"] {
+    for target in ["c_attn", "_proj", "layers.9.mlp.up_proj"] {
         let fault =
             model.adapt(&model.config.clone(), &lora(&["q_proj", target]), &DRAWS).err().ok_or("no such layer")?;
         assert_eq!(fault.to_string(), format!("`policy` has no linear layer `{target}` to adapt"));
         assert_eq!(
             fault.diagnostic.help.as_deref(),
-            Some("its linear layers are q_proj, k_proj, v_proj, o_proj, gate_proj, up_proj, down_proj")
+            Some(
+                "its linear layers are q_proj, k_proj, v_proj, o_proj, gate_proj, up_proj, down_proj; \
+                 other targets are all-linear, embed_tokens and lm_head"
+            )
         );
     }
     assert!(model.is_plain());

@@ -1,0 +1,117 @@
+//! R420: one line per checkpoint that names what the run does not use of it, and what it does not find there.
+
+use std::collections::HashSet;
+use std::path::Path;
+
+use rlhf_checkpoint::files;
+use rlhf_checkpoint::generation::SavedSettings;
+use rlhf_checkpoint::vision::processor::Processor;
+use rlhf_graph::{Init, ModelId, NodeId};
+use rlhf_plan::job::Event;
+
+use super::{Setup, adapter, json_object, text_folder};
+use crate::events;
+use crate::fault::{Fault, Result};
+use crate::model::{Checkpoint, HeadKind};
+
+/// Names of one kind that the line spells out. Settings are few, and each matters; tensors are many and alike.
+const SHOWN_SETTINGS: usize = 24;
+const SHOWN_TENSORS: usize = 3;
+
+/// The clauses of a checkpoint's line.
+struct Account {
+    /// Clauses by which the model may differ from the one that its author ran.
+    unexpected: Vec<String>,
+    /// Clauses that are usual for published models.
+    usual: Vec<String>,
+}
+
+impl Setup<'_> {
+    /// Reports the unused parts and the untrained end tokens of all checkpoints. Only rank 0 reads anything.
+    /// `plain_calls` are those whose rows turn out to need no chat template.
+    pub fn review_checkpoints(&self, plain_calls: &[NodeId]) {
+        if self.rank != 0 {
+            return;
+        }
+
+        let mut shown = HashSet::new();
+        for id in (0..self.graph.models.len() as u32).map(ModelId) {
+            // A checkpoint that cannot be read fails on all ranks when it is loaded, with the better message.
+            self.review(id, plain_calls, &mut shown).unwrap_or_default().into_iter().for_each(events::emit);
+        }
+    }
+
+    /// The messages about a model, without the clauses that were `shown` for its checkpoint already.
+    fn review(&self, id: ModelId, plain_calls: &[NodeId], shown: &mut HashSet<(String, String)>) -> Result<Vec<Event>> {
+        let declared = self.graph.model(id);
+        let Some((name, span)) = declared.kind.checkpoint_at().filter(|_| declared.init == Init::Checkpoint) else {
+            return Ok(vec![]);
+        };
+        let checkpoint = Checkpoint::open(Path::new(&self.job.checkpoints[id.0 as usize]), adapter(self.job, id))?;
+
+        let Account { mut unexpected, mut usual } = self.account(id, &checkpoint)?;
+        for clauses in [&mut unexpected, &mut usual] {
+            clauses.retain(|clause| shown.insert((name.into(), clause.clone())));
+        }
+        let text = format!("`{name}`: {}", [&unexpected[..], &usual[..]].concat().join("; "));
+
+        let mut messages = vec![];
+        if !unexpected.is_empty() {
+            let help = "the model may differ from the one that its author ran; `rlhf explain R420` has the remedy for each kind";
+            messages.push(Fault::code("R420", text).at(span).help(help).warning());
+        } else if !usual.is_empty() {
+            messages.push(Event::Note { text });
+        }
+
+        let untrained = self.untrained_end(id, &checkpoint, plain_calls)?;
+        messages.extend(untrained.map(|fault| fault.at(declared.span).warning()));
+        Ok(messages)
+    }
+
+    fn account(&self, id: ModelId, checkpoint: &Checkpoint) -> Result<Account> {
+        let dir = Path::new(&self.job.checkpoints[id.0 as usize]);
+        let text_folder = text_folder(self.job, id);
+        let leftovers = checkpoint.leftovers()?;
+
+        let mut tensors = leftovers.value_head;
+        let mut processor = vec![];
+        if let Some(tower) = self.config(id).tower.as_ref().ok().filter(|_| self.reads_images(id)) {
+            tensors.extend(leftovers.tower);
+            processor = Processor::load_with_unread(&[text_folder, dir], tower).map_or(vec![], |(_, unread)| unread);
+        }
+
+        // A model that only scores has no use for generation settings, and passes none on.
+        let decoding = self.decoding(id);
+        let mut generation = vec![];
+        if self.model_shape(id).head == HeadKind::Language && (self.graph.changes(id) || decoding.max_tokens > 0) {
+            let source = json_object(&files::generation_folder(dir, text_folder).join(files::GENERATION))?;
+            generation = SavedSettings::new(&source, &json_object(&dir.join(files::CONFIG))?, &decoding).unused;
+        }
+
+        let unexpected = [
+            clause("no adapter weights for", &leftovers.unfilled, SHOWN_TENSORS),
+            clause("unused tensors", &tensors, SHOWN_TENSORS),
+            clause("unused files", &leftovers.files, SHOWN_TENSORS),
+            clause("unused adapter settings", &leftovers.adapter_settings, SHOWN_SETTINGS),
+            clause("unused processor settings", &processor, SHOWN_SETTINGS),
+        ];
+        let usual = [
+            clause("unused generation settings", &generation, SHOWN_SETTINGS),
+            clause("unused multi-token prediction tensors", &leftovers.mtp, 1),
+        ];
+        Ok(Account {
+            unexpected: unexpected.into_iter().flatten().collect(),
+            usual: usual.into_iter().flatten().collect(),
+        })
+    }
+}
+
+/// A kind with its first names, if there are any.
+fn clause(kind: &str, names: &[String], limit: usize) -> Option<String> {
+    let listed = Vec::from_iter(names.iter().take(limit).map(|name| format!("`{name}`"))).join(", ");
+    match names.len() {
+        0 => None,
+        count if count <= limit => Some(format!("{kind} {listed}")),
+        count => Some(format!("{kind} {listed} and {} more", count - limit)),
+    }
+}
