@@ -6,7 +6,7 @@ shares=(
     "slow-1 combinations"
     "slow-2 adapters"
     "slow-3 granite agent-soak"
-    "vllm sglang"
+    "vllm sglang gguf"
     "served budgets soak"
     "agents trl site"
     "dry"
@@ -51,7 +51,11 @@ long_trl() {
     "$root/.venv-long/bin/python" tests/agents/trl_runs.py "$rlhf"
     "$root/.venv-long/bin/python" tests/reference/trl_forms.py "$rlhf"
 }
-long_adapters() { "$RLHF_PYTHON" tests/reference/adapter_runs.py "$rlhf" "$fixtures" --all; }
+long_adapters() {
+    "$RLHF_PYTHON" tests/reference/adapter_runs.py "$rlhf" "$fixtures" --all
+    "$RLHF_PYTHON" tests/reference/table_adapters.py "$rlhf" "$fixtures" --all
+}
+long_gguf() { tests/gguf/run "$rlhf"; }
 long_granite() { "$RLHF_PYTHON" tests/reference/granite_from_hub.py "$rlhf"; }
 long_dry() { bench/dry --all --check; }
 long_budgets() { bench/dry --budgets; }
