@@ -3,12 +3,12 @@
 import re
 
 
-def is_right(response: str, answer: str) -> bool:
+def is_right(final_response: str, answer: str) -> bool:
     """Whether the response ends with the same number as the answer. A thought does not count."""
     expected = last_number(str(answer))
     if expected is None:
         raise ValueError(f"the answer {answer!r:.60} has no number; give your own reward as `score=FILE.py:NAME`")
-    return last_number(response.rpartition("</think>")[2].partition("<think>")[0]) == expected
+    return last_number(final_response) == expected
 
 
 def last_number(text: str) -> float | None:

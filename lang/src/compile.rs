@@ -75,9 +75,10 @@ pub fn compile(request: &Request) -> Compiled {
     let (graph, sources) = if failed || !runs {
         (None, sema.sources)
     } else {
-        let (graph, sources) = sema.finish();
+        let (mut graph, sources) = sema.finish();
         diagnostics.extend(crate::lint::check(&graph, &sources));
         diagnostics.extend(crate::lint::bare_constants(&file, &sources));
+        crate::sema::unscored::add_masks(&mut graph);
         (Some(graph), sources)
     };
     for file in &written {

@@ -113,6 +113,8 @@ class Program:
         ]
         if self.get("task"):
             self.task = [*data, "fn score(roll: rollout) = (chars(roll.text) + chars(answer)) % 3"]
+            if self.get("python_reward"):
+                self.task[-1] = 'reward score(response: text) -> float = python("user_code.py:partial_score", timeout: 100, workers: 1)'
             columns = re.findall(r"(\w+):", data[0])
             self.items.append(f'use "{TASK}" {{ sums, held_out, score, {", ".join(columns)} }}')
         else:

@@ -22,7 +22,7 @@ PATIENCE_SECONDS = 90
 INTERRUPTED_CODE = 130
 NO_ROWS = "rows meet this condition"
 ONE_RANK = ["--layout", "d1"]
-TASK_SETTINGS = ["score=task,user_code.py:by_name", "weights=0.1,0.5", "score.workers=1", "policy.optim.beta2=0.9"]
+TASK_SETTINGS = ["weights=0.1,0.5", "score.workers=1", "policy.optim.beta2=0.9"]
 KEEP_FLAGS = {"last": ["--keep", "2"], "best": ["--keep-best", "max:confidence"]}
 
 
@@ -36,7 +36,8 @@ class CaseRuns:
         self.servers = ""
         self.on_gpu = bool(self.get("cuda") and os.environ.get("RLHF_CUDA"))
         self.sources = ["sums=sums-*.jsonl", "given=user_code.py:by_name"] if self.get("replaced_sources") else []
-        self.sources += TASK_SETTINGS if self.get("task") else []
+        second_score = "partial_score" if self.get("python_reward") else "by_name"
+        self.sources += [f"score=task,user_code.py:{second_score}", *TASK_SETTINGS] if self.get("task") else []
         self.program = [PROGRAM, *self.sources, "--seed", str(case.seed), *KEEP_FLAGS.get(self.get("keep", ""), [])]
         self.program += ["--skip-non-finite", "8"] if self.get("skip_non_finite") else []
         self.program += ["--dtype", "bf16" if self.get("bf16") else "f32"] if self.get("dtype_flag") else []
@@ -51,7 +52,8 @@ class CaseRuns:
         if self.get("cuda") and not self.on_gpu:
             self.notes.append("on the CPU, since RLHF_CUDA is not set")
         if self.get("from_adapter"):
-            self.run_to_end(SFT_RUN, [SFT_PROGRAM, *self.sources[:1], "--out", SFT_RUN], {}, Property.RUNS)
+            data = [source for source in self.sources if source.startswith("sums=")]
+            self.run_to_end(SFT_RUN, [SFT_PROGRAM, *data, "--out", SFT_RUN], {}, Property.RUNS)
         with engine_server(self.folder) if self.get("engine") else nullcontext("") as self.servers:
             self.run_planned()
             assert_identity(self.folder / "planned")

@@ -96,6 +96,11 @@ def agent(answer: str, fails: bool = False) -> dict[str, float]:
     return {"solver": len(say("solver", [], "so " + summary)[-1]["content"]) / 4, "adviser": -0.1 * len(summary)}
 
 
+def partial_score(final_response: str) -> int | None:
+    """Leaves about a quarter of the responses unscored."""
+    return sum(final_response.encode()) % 4 or None
+
+
 def compute_score(data_source: str, solution_str: str, ground_truth: Any, extra_info: Any, weight: float) -> float:
     """Fails unless all its arguments are of one row."""
     index = extra_info["index"]

@@ -227,7 +227,8 @@ impl Session {
         let (users, stamps) = (python::of_user(), loader.stamps());
         let what = match extent {
             Extent::All => "gold of all",
-            _ => "gold",
+            _ if self.scripts == Scripts::BeforeRun => "gold",
+            _ => "gold and result",
         };
         let mut found = vec![];
         let python = || python::for_rewards(graph, folder);
@@ -248,7 +249,15 @@ impl Session {
             };
             let mut unremembered = None;
             found.extend(self.cache.get_or_compute(&key, || {
-                match rule::reward_trial::check(view, scoring, &workers[index], loader, extent) {
+                let trial = rule::reward_trial::check(view, scoring, &workers[index], loader, extent);
+                // A run shows a wrong result in its first batch, and makes no calls that the data does not ask for.
+                if self.scripts != Scripts::BeforeRun
+                    && let Some(wrong) =
+                        rule::reward_trial::check_result(view, scoring, &workers[index], loader, &trial)
+                {
+                    return Some(vec![wrong]);
+                }
+                match trial {
                     Trial::Sound => Some(vec![]),
                     Trial::Wrong(finding) => Some(vec![finding]),
                     Trial::Inconclusive(finding) => {

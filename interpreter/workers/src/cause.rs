@@ -32,6 +32,8 @@ pub enum Cause {
     Diverged,
     /// An agent ended without a turn of the policy.
     Unasked,
+    /// The user's own code lacks a package, a name or an executable. The run stops at once.
+    Installation,
 }
 
 impl Cause {

@@ -6,6 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::cause::Cause;
 
+/// The help for [`Cause::Installation`].
+pub(crate) const INSTALLATION_HELP: &str = "no response has caused this, so it cannot become a reward; install what is missing or correct the code, then resume the run";
+
 /// The failure of a call.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Failure {
@@ -25,6 +28,9 @@ pub(crate) struct Failure {
     /// The pause that a service's `Retry-After` asks for, else zero.
     #[serde(skip)]
     pub retry_after: Duration,
+    /// Whether several calls have failed together, so that this one may not be the cause.
+    #[serde(default)]
+    pub is_shared: bool,
 }
 
 impl Failure {

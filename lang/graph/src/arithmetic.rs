@@ -8,6 +8,7 @@ impl Unary {
         match self {
             Unary::Neg => -x,
             Unary::Not => f64::from(x == 0.0),
+            Unary::IsScored => f64::from(!x.is_nan()),
             Unary::Exp => x.exp(),
             Unary::Log => x.ln(),
             Unary::Log1p => x.ln_1p(),

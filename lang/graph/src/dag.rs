@@ -51,6 +51,13 @@ impl Dag {
         }
     }
 
+    /// Replaces a node's operation by one that reads and makes the same values, so that no edge changes.
+    pub fn set_kind(&mut self, id: NodeId, kind: super::NodeKind) {
+        if let Some(node) = petgraph::data::DataMapMut::node_weight_mut(&mut self.inner, index(id)) {
+            node.kind = kind;
+        }
+    }
+
     /// All nodes in an order in which every source precedes its targets.
     pub fn order(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.inner.nodes_iter().map(|i| NodeId(i.index() as u32))

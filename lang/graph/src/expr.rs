@@ -105,7 +105,7 @@ impl Expr {
         use {Binary as B, Unary as U};
         match &self.op {
             Op::Stop | Op::Keyed { .. } | Op::Len(_) | Op::Index(_) | Op::OnText(_) => &[],
-            Op::Unary(U::Not | U::Sign | U::Floor | U::Ceil | U::Round) => &[],
+            Op::Unary(U::Not | U::IsScored | U::Sign | U::Floor | U::Ceil | U::Round) => &[],
             Op::Binary(B::Eq | B::Ne | B::Lt | B::Le | B::Gt | B::Ge | B::And | B::Or) => &[],
             Op::Reduce { op: Reduce::Any | Reduce::All | Reduce::Count | Reduce::Argmax, .. } => &[],
             // No gradient flows through the condition.

@@ -46,6 +46,9 @@ functions! {
         Floor = "floor",
         Ceil = "ceil",
         Round = "round",
+        /// False where the operand is none because a response has no score. As the last operand of a reduction, it leaves
+        /// those elements out.
+        IsScored,
     }
 
     /// Reductions.

@@ -320,9 +320,12 @@ pub struct PythonOptions {
     /// Whether the run has replaced the declared code. A reward then gets only the `args` that it takes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_replaced: bool,
+    /// Whether the reward is a term of a task's `score`, whose first argument is the response.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_score: bool,
 }
 
-/// The place of a thought in the turns that an environment gets.
+/// The place of a thought in the turns that an environment or a reward gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Thoughts {
     /// In the text, before the answer.
@@ -338,9 +341,15 @@ impl Reward {
             || matches!(&self.source, RewardSource::Python { function, .. } if function == "GRPOTrainer")
     }
 
-    /// Whether this is code of the standard library that gets a response without its thought.
+    /// Whether a result of none stays none, instead of becoming `otherwise`.
+    pub fn may_leave_unscored(&self) -> bool {
+        self.options.is_score && matches!(self.result, Elem::Float | Elem::Int)
+    }
+
+    /// Whether the first argument is a response that is passed without its thought.
     pub fn reads_answers(&self) -> bool {
         matches!(&self.source, RewardSource::Python { file, .. } if file == "std.maths" || file == "std.envs")
+            || self.options.is_score && self.options.thoughts == Some(Thoughts::Separate)
     }
 }
 

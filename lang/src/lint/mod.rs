@@ -255,6 +255,10 @@ rules! {
     R412 r412_episode_repeated: Outside,
     R413 r413_side_call: Outside,
     R414 r414_responses_truncated: Outside,
+    R415 r415_thought_scored: Outside,
+    R416 r416_constant_reward: Outside,
+    R417 r417_hidden_variable: Outside,
+    R418 r418_stripped_token: Outside,
     R420 r420_unused_checkpoint_part: Outside,
     R421 r421_untrained_end_token: Outside,
 }

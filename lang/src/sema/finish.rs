@@ -208,7 +208,7 @@ fn compact(mut nodes: Vec<Node>, graph: &mut Graph) -> Vec<Node> {
     nodes
 }
 
-fn renumber(kind: &mut NodeKind, expr: &impl Fn(&mut ExprRef), value: &impl Fn(&mut ValueId)) {
+pub(super) fn renumber(kind: &mut NodeKind, expr: &impl Fn(&mut ExprRef), value: &impl Fn(&mut ValueId)) {
     let pass = |f: &mut Forward| f.outputs.iter_mut().for_each(|(_, v)| value(v));
     match kind {
         NodeKind::Load { columns, filter, priority, .. } => {

@@ -49,6 +49,7 @@ mod text;
 mod train;
 mod tree;
 mod unknown_param;
+pub(crate) mod unscored;
 mod unused;
 mod verb;
 mod vocabulary;

@@ -2,7 +2,7 @@
 
 use crate::ast::{Arg, Expr, ExprKind, Name};
 use crate::diag::Diagnostic;
-use crate::graph::{AxisId, Elem, ExprRef, Node, NodeKind, Op, RewardId, Type, With};
+use crate::graph::{AxisId, Elem, ExprRef, Node, NodeKind, Op, RewardId, Thoughts, Type, With};
 use crate::source::Span;
 
 use super::args::{label, required};
@@ -49,7 +49,12 @@ impl Sema<'_> {
         }
         let mut operands = self.declared_arguments(r, callee, args, env)?;
         // Only the tokens show a thought that the prompt has opened, or that special tokens mark.
-        if let Some((response, _)) = operands.first_mut().filter(|_| self.graph.rewards[r.0 as usize].reads_answers()) {
+        let reward = &self.graph.rewards[r.0 as usize];
+        let without_thought = match reward.options.thoughts {
+            Some(Thoughts::Separate) => reward.params.len(),
+            _ => usize::from(reward.reads_answers()),
+        };
+        for (response, _) in operands.iter_mut().take(without_thought) {
             *response = self.answer_in(*response).unwrap_or(*response);
         }
         let axes = self.join(&mut operands, span)?;

@@ -96,6 +96,7 @@ impl Sema<'_> {
             "max_tokens",
             "body",
             "proxy",
+            "thoughts",
         ];
         let slots: Vec<_> = ["model", "prompt", "url"].map(required).into_iter().chain(options.map(label)).collect();
         let found = self.arguments("E016", callee, args, &slots)?;
@@ -136,6 +137,9 @@ impl Sema<'_> {
         let source = self.http_source((url, found[2]?.span), found[7], Some(judge))?;
         let mut reward = self.reward_of(r, (params, result), source, "token", &found[3..7])?;
         reward.timeout.get_or_insert(300.0);
+        if let Some(e) = found[15] {
+            reward.options.thoughts = Some(self.thoughts(e)?);
+        }
         Some(reward)
     }
 

@@ -221,7 +221,7 @@ impl Sema<'_> {
         slots.extend((is_python || is_agent).then(|| label("args")));
         slots.extend(is_env.then(|| label(if is_agent { "tokens" } else { "show" })));
         slots.extend((is_env && is_python).then(|| label("tools")));
-        slots.extend(is_env.then(|| label("thoughts")));
+        slots.push(label("thoughts"));
         slots.extend(is_agent.then(|| label("roles")));
         slots.extend((is_python && !is_env).then(|| label("columns")));
         slots.extend((is_env && is_python).then(|| label("reward")));
@@ -244,8 +244,7 @@ impl Sema<'_> {
             reward.options.agent = Some(Agent { tokens });
         }
         if let Some(e) = option("thoughts") {
-            reward.options.thoughts =
-                Some(self.keyword(e, "thoughts", [("inline", Thoughts::Inline), ("separate", Thoughts::Separate)])?);
+            reward.options.thoughts = Some(self.thoughts(e)?);
         }
         for (name, texts) in [("roles", &mut reward.options.roles), ("reward", &mut reward.options.rewards)] {
             match option(name) {
@@ -271,6 +270,11 @@ impl Sema<'_> {
             reward.turns = Some(self.integer(e, &mut env, "turns", (1, TOKENS))?);
         }
         Some(reward)
+    }
+
+    /// `thoughts: separate`
+    pub(super) fn thoughts(&mut self, e: &Expr) -> Option<Thoughts> {
+        self.keyword(e, "thoughts", [("inline", Thoughts::Inline), ("separate", Thoughts::Separate)])
     }
 
     /// A reward with the common options: `timeout`, `otherwise`, `workers`, and the option named by `secrets`.

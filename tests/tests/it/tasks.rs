@@ -1,4 +1,4 @@
-//! The shipped algorithms on users' tasks: the tests of `tests/tasks/runs.py`.
+//! The shipped algorithms on users' tasks: the tests of `tests/tasks/`.
 
 use std::process::Command;
 
@@ -7,11 +7,15 @@ use rlhf_test_support::{Scene, executable, root, variable};
 use crate::references::assert_succeeds;
 
 fn assert_passes(test: &str) {
+    assert_script_passes("tests/tasks/runs.py", test);
+}
+
+fn assert_script_passes(script: &str, test: &str) {
     let scene = Scene::new();
     let path = std::env::join_paths(["tests/combinations", "setup/python"].map(|folder| root().join(folder)));
     assert_succeeds(
         Command::new(variable("RLHF_TOOLS_PYTHON"))
-            .args(["tests/tasks/runs.py", test])
+            .args([script, test])
             .env("PYTHONPATH", path.expect("paths"))
             .env("RLHF_PYTHON", variable("RLHF_TOOLS_PYTHON"))
             .env("RLHF_EXECUTABLE", executable("rlhf"))
@@ -43,4 +47,19 @@ fn every_algorithm_trains_on_images_or_says_why() {
 #[test]
 fn tasks_and_settings_reach_the_run() {
     assert_passes("Runs");
+}
+
+#[test]
+fn unscored_responses_are_left_out_of_reductions() {
+    assert_script_passes("tests/tasks/rewards.py", "Unscored");
+}
+
+#[test]
+fn slow_unscored_responses_have_no_advantage_in_any_algorithm() {
+    assert_script_passes("tests/tasks/rewards.py", "EveryAlgorithmUnscored");
+}
+
+#[test]
+fn slow_reward_diagnostics_name_failures_constants_and_hidden_variables() {
+    assert_script_passes("tests/tasks/rewards.py", "Diagnostics");
 }

@@ -1,6 +1,6 @@
 //! D313: a Python or command reward that is never positive, even for the gold answer.
 
-use std::cell::OnceCell;
+use std::cell::{Cell, OnceCell};
 use std::collections::VecDeque;
 use std::fs::DirEntry;
 use std::ops::ControlFlow;
@@ -35,6 +35,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for an import, which may load large packages. It does not count for the calls.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// The response with which the type of a result is tried.
+const MADE_UP_RESPONSE: &str = "42";
 /// Time for a trial on all rows.
 const TIME_FOR_ALL: Duration = Duration::from_secs(60);
 /// Last words of the name of a column that identifies a problem, and is no answer to it.
@@ -60,11 +62,13 @@ pub struct TrialWorkers<'a> {
     /// The Python executable. Finding it starts a process, so that waits for the first use too.
     python: &'a dyn Fn() -> String,
     started: OnceCell<Result<RewardWorkers, EarlyEnd>>,
+    /// Whether any trial had gold answers.
+    has_gold: Cell<bool>,
 }
 
 impl<'a> TrialWorkers<'a> {
     pub fn new(reward: &'a Reward, folder: &'a Path, python: &'a dyn Fn() -> String) -> Self {
-        TrialWorkers { reward, folder, python, started: OnceCell::new() }
+        TrialWorkers { reward, folder, python, started: OnceCell::new(), has_gold: Cell::new(false) }
     }
 
     /// The workers of a reward that takes columns by name, if they start.
@@ -104,6 +108,7 @@ pub fn check(
     let Some((name, source, data)) = gold(view, scoring, reward).or(undeclared) else {
         return import(workers, place);
     };
+    workers.has_gold.set(true);
     let (most, slice, timeout) = match extent {
         Extent::All => (usize::MAX, SLICE * 32, TIME_FOR_ALL),
         _ => (ROWS, SLICE, TIMEOUT),
@@ -142,6 +147,38 @@ pub fn check(
             None => Trial::Sound,
         },
     }
+}
+
+/// R403 if a function that takes columns returns something other than a score for a made-up response. This needs no gold answers,
+/// and adds to a `trial` that had none or has failed.
+pub fn check_result(
+    view: &View,
+    scoring: &RewardCall,
+    workers: &TrialWorkers,
+    loader: &mut RowLoader,
+    trial: &Trial,
+) -> Option<Finding> {
+    let reward = workers.reward;
+    match trial {
+        Trial::Sound if !workers.has_gold.get() => {}
+        Trial::Wrong(finding) if finding.code == "R403" => {}
+        _ => return None,
+    }
+
+    let names = reward_columns::find(view, scoring, workers, loader).ok()?.names;
+    let workers = workers.with_columns()?;
+    let data = *scoring.data.first()?;
+    let head = loader.head(data)?;
+    let calls = head.rows.iter().filter_map(|row| Some((row, arguments_with(scoring, reward, row, MADE_UP_RESPONSE)?)));
+    let (rows, calls): (Vec<_>, Vec<_>) = calls.take(SLICE).unzip();
+    let context = RewardContext { names, ..RewardContext::new(view, scoring, ("", data)) };
+    let wrong = workers.wrong_result(&calls, &context.setting(workers, &rows).ok()?)?;
+
+    // Another value, such as an empty list of matches, may be peculiar to this response.
+    let level = if wrong.starts_with("returned {") { Level::Error } else { Level::Warning };
+    let message = format!("for the response {MADE_UP_RESPONSE:?}, `{}` {wrong}", reward.name);
+    let help = "for each response, return a number, a boolean, or a dict with one of those under `score`";
+    Some(Finding::warning("R403", Subject::Reward(scoring.reward.0 as usize), message, help).with_level(level))
 }
 
 /// Only importing shows whether an installed module has a function, and whether `args:` fit it.
@@ -191,6 +228,8 @@ struct TrialStats {
     /// The first score; `differ` is set once a score is positive or another one.
     value: Option<f64>,
     differ: bool,
+    /// Whether the function scores one response, so that it may lack a `return` if all results are none.
+    calls_singly: bool,
 }
 
 impl TrialStats {
@@ -211,11 +250,16 @@ impl TrialStats {
         let first = || (place(rows[0]), brief(&rows[0].object[context.answers]));
         self.first.get_or_insert_with(first);
         self.rows += rows.len();
+        self.calls_singly = workers.calls_singly();
         Ok(())
     }
 
     fn never_positive(&self, place: Subject, name: &str, reward: &Reward) -> Option<Finding> {
-        let value = self.value.filter(|_| !self.differ)?;
+        let value = match self.value {
+            Some(value) if !self.differ => value.to_string(),
+            None if self.calls_singly => "None".into(),
+            _ => return None,
+        };
         let (row, answer) = self.first.as_ref()?;
         Some(Finding::warning(
             "D313",
@@ -411,10 +455,14 @@ fn arguments(scoring: &RewardCall, reward: &Reward, row: &Row, gold: &str) -> Op
         number @ Json::Number(_) => number.to_string(),
         _ => return None,
     };
+    arguments_with(scoring, reward, row, &response)
+}
+
+fn arguments_with(scoring: &RewardCall, reward: &Reward, row: &Row, response: &str) -> Option<Vec<Json>> {
     let args = scoring.args.iter().zip(&reward.params);
     args.map(|(arg, (param, elem))| {
         let value = match arg {
-            Argument::Response { .. } => Scalar::Text(Some(response.as_str().into())),
+            Argument::Response { .. } => Scalar::Text(Some(response.into())),
             Argument::Row(expr) => Some(expr.eval(row)).filter(|v| !v.is_filtered_out)?.value?,
         };
         Some(argument(param, *elem, &value))

@@ -10,6 +10,10 @@ const SKIPPED: [&str; 4] = ["examples", "benches", "manual", "release"];
 
 /// Upper-case names in the sources that are not settings of the product.
 const NOT_VARIABLES: &[&str] = &[
+    // Python's opcodes.
+    "LOAD_GLOBAL",
+    "LOAD_NAME",
+    "RAISE_VARARGS",
     // Cargo's variables for build scripts, and the shell's own.
     "CARGO_CFG_TARGET_OS",
     "CARGO_FEATURE_CLONE",

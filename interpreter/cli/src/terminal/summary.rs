@@ -1,8 +1,10 @@
 //! The summary printed at the end of a run.
 
+use std::collections::BTreeSet;
+
 use rlhf_driver::{RunSummary, Status, shell};
 use rlhf_lang::display::number;
-use rlhf_plan::job::{BEST, CURVES, METRICS, RESUME, Report, SAMPLES, is_shown};
+use rlhf_plan::job::{BEST, CURVES, FAILED, METRICS, RESUME, Report, SAMPLES, is_shown};
 use rlhf_reports::Summary;
 
 use super::table;
@@ -26,12 +28,15 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
     }
     let mut rows = vec![];
     let described = |summary: Summary, phase: &str| format!("{summary}  ({phase}{})", summary.basis());
-    for name in names(&run.evals) {
+    for name in names(&run.evals).filter(|name| !is_share_without_score(name)) {
         rows.push((name, described(Summary::of(name, &[], &run.evals), "eval, ")));
     }
-    for name in names(&run.steps).filter(|name| table::is_own(name)) {
+    for name in names(&run.steps).filter(|name| table::is_own(name) && !is_share_without_score(name)) {
         rows.push((name, described(Summary::of(name, &run.steps, &[]), "")));
     }
+    rows.extend(shares_without_score(&run.steps, "iteration"));
+    rows.extend(shares_without_score(&run.evals, "evaluation"));
+
     let last = run.steps.last().map_or(0, |r| r.iteration);
     for path in &run.checkpoints {
         let of = match run.saved_iteration {
@@ -72,4 +77,21 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
 fn names(reports: &[Report]) -> impl Iterator<Item = &str> {
     let all = reports.iter().take(1).flat_map(|r| r.metrics.keys());
     all.map(String::as_str).filter(move |name| is_shown(name, reports))
+}
+
+/// The totals of failed and of unscored responses. `first → last` would hide those in the middle of a run.
+fn shares_without_score<'r>(reports: &'r [Report], unit: &str) -> Vec<(&'r str, String)> {
+    let names = reports.iter().flat_map(|report| report.metrics.keys()).filter(|name| is_share_without_score(name));
+    let row = |name: &'r String| {
+        let shares = reports.iter().filter_map(|report| *report.metrics.get(name)?).filter(|share| *share > 0.0);
+        let affected = shares.clone().count();
+        let percent = number::metric(100.0 * shares.sum::<f64>() / reports.len() as f64);
+        let all = number::count(reports.len(), unit);
+        (affected > 0).then(|| (name.as_str(), format!("{percent} % in total  (in {affected} of {all})")))
+    };
+    BTreeSet::from_iter(names).into_iter().filter_map(row).collect()
+}
+
+fn is_share_without_score(metric: &str) -> bool {
+    metric.rsplit_once('/').is_some_and(|(_, last)| last == FAILED || last == "unscored")
 }

@@ -26,6 +26,7 @@ pub(super) fn apply(op: &Op, args: &[&Value], axes: &[AxisId], shapes: &Shapes) 
     };
     let mut data = match op {
         Op::Unary(Unary::Not) => Data::Bool(flags(0)?.f_logical_not()?),
+        Op::Unary(Unary::IsScored) => Data::Bool(unary(Unary::IsScored, &tensor(0)?)?),
         Op::Unary(op) => Data::Num(unary(*op, &tensor(0)?)?),
         Op::Binary(Binary::And) => Data::Bool(flags(0)?.f_logical_and(&flags(1)?)?),
         Op::Binary(Binary::Or) => Data::Bool(flags(0)?.f_logical_or(&flags(1)?)?),
@@ -55,6 +56,7 @@ fn unary(op: Unary, x: &Tensor) -> Result<Tensor> {
     Ok(match op {
         Unary::Neg => x.f_neg()?,
         Unary::Not => x.f_logical_not()?,
+        Unary::IsScored => x.f_isnan()?.f_logical_not()?,
         Unary::Exp => x.f_exp()?,
         Unary::Log => x.f_log()?,
         Unary::Log1p => x.f_log1p()?,

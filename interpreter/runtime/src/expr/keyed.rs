@@ -4,7 +4,7 @@ use rlhf_graph::{AxisId, KeyMatch, Reduce};
 use rlhf_kernels::philox;
 use tch::Device;
 
-use super::reduce::present;
+use super::reduce::{Nones, present};
 use super::sharded::with_all_tokens;
 use crate::fault::Result;
 use crate::value::{Data, Shapes, Value, align, flat_indices, row_index};
@@ -27,6 +27,7 @@ pub(super) fn reduce(
     along: &[AxisId],
     axes: &[AxisId],
     shapes: &Shapes,
+    nones: Nones,
 ) -> Result<Value> {
     let x = Value::num(x.axes.clone(), &if op == Reduce::Count { present(x)? } else { x.tensor()? });
     let (mut x, mut key, mut whole) =
@@ -48,7 +49,8 @@ pub(super) fn reduce(
             if matching == KeyMatch::Equal {
                 statistics = Statistics::default();
             }
-            equal.iter().for_each(|(.., i)| statistics.add(x[*i as usize]));
+            let elements = equal.iter().map(|(.., i)| x[*i as usize]);
+            elements.filter(|x| nones == Nones::Propagated || !x.is_nan()).for_each(|x| statistics.add(x));
             equal.iter().for_each(|(.., i)| results[*i as usize] = statistics.result(op, biased));
         }
     }

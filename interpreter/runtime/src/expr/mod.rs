@@ -23,7 +23,7 @@ mod weighted_terms;
 use std::collections::{BTreeSet, HashMap};
 use std::rc::Rc;
 
-use rlhf_graph::{AxisId, ExprRef, Graph, Op, Reduce, StateId, TextOp, Unary, ValueId};
+use rlhf_graph::{AxisId, ExprRef, Graph, NodeKind, Op, Reduce, StateId, TextOp, Unary, ValueId};
 use tch::Tensor;
 
 use crate::fault::{Fault, Result};
@@ -34,6 +34,7 @@ pub use demand::{Demand, demand};
 pub use finite::{NonFinite, first_non_finite, require_finite};
 pub use keyed::keys;
 pub use random::RandomKey;
+use reduce::Nones;
 use sequence::RowEnd;
 pub use tape::{Tape, all_reduce};
 pub use token_counts::TokenCounts;
@@ -61,6 +62,8 @@ pub struct Env {
     pub token_counts: Rc<TokenCounts>,
     /// Values that replace those of these expressions while rounds are joined.
     pub pinned: HashMap<ExprRef, Value>,
+    /// Whether a score of this batch is none. Until then [`Unary::IsScored`] masks nothing, and a NaN ends the run as usual.
+    pub has_unscored: bool,
 }
 
 impl Env {
@@ -81,8 +84,17 @@ impl Env {
 
     /// Fixes the rows of every subset (`rows … where …`, or `top` along the rows) whose condition is
     /// known by now. From then on a minibatch takes the subset's rows that it contains, whatever the
-    /// condition would say of the minibatch alone.
+    /// condition would say of the minibatch alone. Also updates [`Env::has_unscored`].
     pub fn settle(&mut self, graph: &Graph) -> Result<()> {
+        for kind in graph.kinds() {
+            if let NodeKind::Reward { reward, value, .. } = kind
+                && graph.rewards[reward.0 as usize].may_leave_unscored()
+                && let Some(scores) = self.values.get(value)
+            {
+                self.has_unscored |= scores.numbers()?.iter().any(|score| score.is_nan());
+            }
+        }
+
         for expr in &graph.exprs {
             let (part, of) = match expr.op {
                 Op::Restrict(part) => (part, graph.axis(part).of.unwrap_or(part)),
@@ -243,11 +255,18 @@ impl<'a> Evaluation<'a> {
             },
             Op::Vocabulary(_) => self.distributions(e).is_some_and(|of| of.grad.is_some()),
             Op::Stop | Op::Len(_) | Op::Index(_) | Op::OnText(_) | Op::Keyed { .. } => false,
-            Op::Unary(Unary::Not) => false,
+            Op::Unary(Unary::Not | Unary::IsScored) => false,
             Op::Binary(op) if elementwise::gives_bool(*op) => false,
             Op::Reduce { op: Reduce::Any | Reduce::All | Reduce::Count | Reduce::Argmax, .. } => false,
             _ => expr.args.iter().any(|a| self.live[a.0 as usize]),
         }
+    }
+
+    /// The treatment of none by a reduction.
+    fn nones(&self, reduction: ExprRef) -> Nones {
+        let is_mask = |arg: &ExprRef| self.graph.expr(*arg).op == Op::Unary(Unary::IsScored);
+        let is_masked = self.env.has_unscored && self.graph.expr(reduction).args.iter().any(is_mask);
+        if is_masked { Nones::Skipped } else { Nones::Propagated }
     }
 
     fn one(&self, e: ExprRef) -> Result<Value> {
@@ -270,6 +289,9 @@ impl<'a> Evaluation<'a> {
             }),
             Op::Iteration => Ok(Value::scalar(self.env.iteration)),
             Op::Iterations => Ok(Value::scalar(self.env.iterations)),
+            Op::Unary(Unary::IsScored) if !self.env.has_unscored => {
+                align(&Value::bool(vec![], &Tensor::from(true)), axes, shapes)
+            }
             Op::Unary(_) | Op::Binary(_) | Op::Clamp => elementwise::apply(&expr.op, &args(), axes, shapes),
             Op::Select => self.select(e),
             Op::Stop => match &arg(0)?.data {
@@ -277,11 +299,11 @@ impl<'a> Evaluation<'a> {
                 _ => arg(0).cloned(),
             },
             Op::Reduce { op, axes: removed, biased } => {
-                let share = arg(1).map_or(Ok(0.0), Value::as_f64)?;
-                reduce::reduce(arg(0)?, *op, removed, (*biased, share), axes, taped)
+                let share = if *op == Reduce::Quantile { arg(1)?.as_f64()? } else { 0.0 };
+                reduce::reduce(arg(0)?, *op, removed, (*biased, share), axes, taped, self.nones(e))
             }
             Op::Keyed { op, axes: along, biased, matching } => {
-                keyed::reduce([arg(0)?, arg(1)?], (*op, *biased, *matching), along, axes, shapes)
+                keyed::reduce([arg(0)?, arg(1)?], (*op, *biased, *matching), along, axes, shapes, self.nones(e))
             }
             Op::JoinAlong(_) => strings::join_along(arg(0)?, arg(1)?, axes, shapes),
             Op::Uniform(stream) => random::uniform(self.graph, *stream, self.env, axes, shapes),
@@ -305,6 +327,9 @@ impl<'a> Evaluation<'a> {
             }
             // Selections add axes, so `Evaluation::run` handles them.
             Op::Pick(_) | Op::Top { .. } | Op::Restrict(_) => Err(Fault::new("a selection is evaluated by itself")),
+            Op::OnText(TextOp::Tokens) if expr.args.len() > 2 => {
+                self.env.token_counts.of_responses(arg(0)?, arg(2)?, arg(1)?.as_f64()? as usize, axes, shapes)
+            }
             Op::OnText(TextOp::Tokens) => self.env.token_counts.of(arg(0)?, arg(1)?.as_f64()? as usize, shapes),
             Op::OnText(op) => strings::apply(*op, expr, &args(), self.graph, shapes),
         }

@@ -18,6 +18,14 @@ use crate::value::{
     Data, Ragged, Shapes, Value, align, arange, dims, flat_indices, ragged_of, storage, to_f64s, to_i64s,
 };
 
+/// The treatment of elements that are none.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Nones {
+    Propagated,
+    /// They belong to unscored responses. The result is none only if all elements are.
+    Skipped,
+}
+
 /// Reduces `value` along `removed`; the result is over `axes`. `share` is a quantile's q.
 pub(super) fn reduce(
     value: &Value,
@@ -26,6 +34,7 @@ pub(super) fn reduce(
     (biased, share): (bool, f64),
     axes: &[AxisId],
     (shapes, tape): (&Shapes, Option<&Tape>),
+    nones: Nones,
 ) -> Result<Value> {
     if let Some(lost) = removed.iter().find(|a| !value.axes.contains(a)) {
         return Err(Fault::new(format!("axis {} is not there to remove", lost.0)));
@@ -33,7 +42,7 @@ pub(super) fn reduce(
     let is_across = |ragged: &Arc<Ragged>| ragged.parents.iter().any(|a| removed.contains(a));
     if op == Reduce::Quantile && shapes.sharded(&value.axes).is_some_and(is_across) {
         let (all, whole) = with_all_tokens(value, shapes, tape)?;
-        return reduce(&all, op, removed, (biased, share), axes, (&whole, tape));
+        return reduce(&all, op, removed, (biased, share), axes, (&whole, tape), nones);
     }
     let x = match op {
         Reduce::Count => present(value)?,
@@ -43,6 +52,7 @@ pub(super) fn reduce(
     let fold = Fold::new(&x, &value.axes, removed, (shapes, tape))?;
     let x = &fold.x;
     let mut data = match op {
+        _ if nones == Nones::Skipped => Data::Num(fold.without_nones(op, biased, share)?),
         Reduce::Sum | Reduce::Count => Data::Num(fold.sum(x)?),
         Reduce::Mean => Data::Num(fold.mean()?),
         Reduce::Var => Data::Num(fold.var(biased)?),
@@ -51,7 +61,7 @@ pub(super) fn reduce(
         Reduce::Min => Data::Num(fold.max(&x.f_neg()?)?.f_neg()?),
         Reduce::Any => Data::Bool(fold.sum(x)?.f_gt(0.0)?),
         Reduce::All => Data::Bool(fold.sum(x)?.f_eq_tensor(&fold.counts)?),
-        Reduce::Quantile => Data::Num(fold.quantile(share)?),
+        Reduce::Quantile => Data::Num(fold.quantile(x, share)?),
         Reduce::Argmax => Data::Num(fold.argmax()?),
     };
     if let Data::Num(t) | Data::Bool(t) = &mut data {
@@ -214,6 +224,41 @@ impl<'a> Fold<'a> {
         Ok(squares.f_div(&free.f_masked_fill(&none, 1.0)?)?)
     }
 
+    /// A reduction over the elements that are not none. The variance of a single one is 0.
+    fn without_nones(&self, op: Reduce, biased: bool, share: f64) -> Result<Tensor> {
+        let is_none = self.x.f_isnan()?;
+        let zeroed = self.x.f_masked_fill(&is_none, 0.0)?;
+        let counts = self.sum(&is_none.f_logical_not()?.f_to_kind(Kind::Double)?)?;
+
+        let max = |x: &Tensor| self.max(&x.f_masked_fill(&is_none, f64::NEG_INFINITY)?);
+        let min = || -> Result<Tensor> { Ok(max(&self.x.f_neg()?)?.f_neg()?) };
+        // Clamping undoes the rounding in the mean of equal elements, whose advantages must be 0.
+        let mean = || -> Result<Tensor> {
+            let mean = self.sum(&zeroed)?.f_div(&counts.f_clamp_min(1.0)?)?;
+            Ok(mean.f_maximum(&min()?)?.f_minimum(&max(&self.x)?)?)
+        };
+        let variance = || -> Result<Tensor> {
+            let centred = self.x.f_sub(&self.broadcast(&mean()?)?)?.f_masked_fill(&is_none, 0.0)?;
+            let degrees = counts.f_sub_scalar(f64::from(!biased))?.f_clamp_min(1.0)?;
+            Ok(self.sum(&centred.f_square()?)?.f_div(&degrees)?)
+        };
+
+        let result = match op {
+            Reduce::Sum => self.sum(&zeroed)?,
+            Reduce::Mean => mean()?,
+            Reduce::Var => variance()?,
+            Reduce::Std => variance()?.f_sqrt()?,
+            Reduce::Max => max(&self.x)?,
+            Reduce::Min => min()?,
+            Reduce::Quantile => self.quantile(&zeroed, share)?,
+            Reduce::Any | Reduce::All | Reduce::Count | Reduce::Argmax => {
+                return Err(Fault::new(format!("the reduction {op:?} takes no mask")));
+            }
+        };
+        let is_all_none = counts.f_eq(0.0)?.f_logical_and(&self.counts.f_gt(0.0)?)?;
+        Ok(result.f_masked_fill(&is_all_none, f64::NAN)?)
+    }
+
     /// Maximum; ties share the gradient.
     fn max(&self, x: &Tensor) -> Result<Tensor> {
         let Some(ids) = &self.segments else {
@@ -252,13 +297,14 @@ impl<'a> Fold<'a> {
         Ok(best.f_masked_fill(&self.counts.f_eq(0.0)?, 0.0)?)
     }
 
-    /// Quantile, interpolated between two elements that share the gradient. None if any element is.
-    fn quantile(&self, share: f64) -> Result<Tensor> {
+    /// Quantile, interpolated between two elements that share the gradient. None if any element is, unless
+    /// `x`, the input, has it replaced.
+    fn quantile(&self, x: &Tensor, share: f64) -> Result<Tensor> {
         let numbers = to_f64s(&self.x)?;
         let width = self.x.size().last().copied().unwrap_or(0) as usize;
         let ids = self.segments.as_ref().map_or(Ok(vec![0; width]), to_i64s)?;
         let result = |i: &usize| (i / width, ids[i % width]);
-        let mut order: Vec<usize> = (0..numbers.len()).collect();
+        let mut order: Vec<usize> = (0..numbers.len()).filter(|i| !numbers[*i].is_nan()).collect();
         order.sort_by(|a, b| result(a).cmp(&result(b)).then(numbers[*a].total_cmp(&numbers[*b])));
         let mut weights = vec![0.0; numbers.len()];
         for sorted in order.chunk_by(|a, b| result(a) == result(b)) {
@@ -267,7 +313,7 @@ impl<'a> Fold<'a> {
             weights[sorted[at.ceil() as usize]] += at.fract();
         }
         let weights = Tensor::f_from_slice(&weights)?.f_reshape(self.x.size())?;
-        self.sum(&self.x.f_mul(&weights)?)
+        self.sum(&x.f_mul(&weights)?)
     }
 
     /// Index of the first maximum. None never wins; if all elements are none the index is 0.

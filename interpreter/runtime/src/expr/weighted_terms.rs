@@ -24,6 +24,7 @@ pub struct WeightedTerms {
     constants: HashMap<ExprRef, Value>,
     /// d loss / d term; none for a term through which no gradient flows.
     weights: HashMap<ExprRef, Value>,
+    has_unscored: bool,
 }
 
 impl WeightedTerms {
@@ -63,6 +64,7 @@ impl WeightedTerms {
         });
         let constants = terms.constants.iter().map(|e| stored(upper.value(*e), *e));
         Ok(WeightedTerms {
+            has_unscored: env.has_unscored,
             weights: weights.collect::<Result<_>>()?,
             constants: constants.collect::<Result<_>>()?,
             shapes: upper.shapes.clone().among(None),
@@ -74,6 +76,7 @@ impl WeightedTerms {
     pub fn restrict(&self, axis: AxisId, positions: &[usize]) -> Result<WeightedTerms> {
         let (shapes, constants) = restrict(&self.shapes, &self.constants, axis, positions)?;
         Ok(WeightedTerms {
+            has_unscored: self.has_unscored,
             terms: self.terms.clone(),
             weights: restrict(&self.shapes, &self.weights, axis, positions)?.1,
             shapes,
@@ -86,7 +89,7 @@ impl WeightedTerms {
         let own = self.terms.terms.iter();
         let own = own.filter(|(term, forward)| forwards.contains(forward) && self.weights.contains_key(term));
         let roots: Vec<ExprRef> = own.map(|(term, _)| *term).collect();
-        let env = Env { shapes: self.shapes.clone(), values: live, ..Env::default() };
+        let env = Env { shapes: self.shapes.clone(), values: live, has_unscored: self.has_unscored, ..Env::default() };
         let mut lower = Evaluation::new(graph, &env, &roots, &self.constants);
         lower.run()?;
         let mut sum = Tensor::from(0.0);

@@ -157,7 +157,7 @@ impl Response {
     }
 
     /// The tokens between the last turn and the one before it, or else the prompt.
-    fn last_prompt(&self) -> &[u32] {
+    pub fn last_prompt(&self) -> &[u32] {
         self.env_tokens.last().map_or(&self.prompt, |reply| &reply.tokens)
     }
 

@@ -4,6 +4,7 @@
 //! batch; `run_list` walks this rank's instructions; `execute` does one. `calls.rs` hands each kind of call to its owner.
 
 mod calls;
+mod constant_rewards;
 mod drawn_rows;
 mod gpu_usage;
 mod iteration_end;
@@ -12,8 +13,10 @@ mod lookahead;
 mod refill;
 mod row_usage;
 mod schedule;
+mod scored_thoughts;
 mod shutdown;
 mod start;
+mod stripped_tokens;
 mod summary;
 mod transfer;
 mod truncation;
@@ -39,6 +42,7 @@ use crate::setup::Setup;
 use crate::train::Trainer;
 use crate::watchdog::Watchdog;
 use crate::{device, events};
+use constant_rewards::ConstantRewards;
 use gpu_usage::GpuUsage;
 use iteration_end::OpenIteration;
 use ledger::Ledger;
@@ -60,6 +64,7 @@ struct Rank<'a> {
     gpu_usage: Option<GpuUsage>,
     ledger: Ledger,
     truncation: TruncationCounts,
+    constant_rewards: ConstantRewards,
 }
 
 /// Runs a job to its end, or until `stop` is raised: then calls that have changed no model are cancelled, and the state is saved.

@@ -33,6 +33,7 @@ impl Rank<'_> {
         for (id, rollout) in rounds.iter().flat_map(|round| &round.rollouts) {
             frame.joined_slots.entry(*id).or_default().extend(rollout.infos.iter().map(|info| info.slot));
         }
+        frame.env.has_unscored = rounds.iter().any(|round| round.env.has_unscored);
         keep_inputs(graph, &mut rounds, frame)?;
         for &instruction in list {
             match instruction {

@@ -157,7 +157,9 @@ impl<'a> Schedule<'a> {
         let graph = self.setup.graph;
         let mut value = tch::no_grad(|| expr::eval(graph, value, &frame.env))?;
         let numbers = value.numbers()?;
-        if let Some(number) = numbers.iter().find(|number| !number.is_finite()) {
+        // A state keeps its value where no response was scored.
+        let is_unscored = |number: &f64| frame.env.has_unscored && number.is_nan();
+        if let Some(number) = numbers.iter().find(|number| !number.is_finite() && !is_unscored(number)) {
             let message = format!("`{}` became {number} at iteration {}", node.name, frame.iteration);
             return Err(Fault::code("R401", message)
                 .help("every later iteration would read it; `if` or `clamp` keeps it finite"));
@@ -166,7 +168,8 @@ impl<'a> Schedule<'a> {
         if let Some((data, batch, _)) = graph.loads(Scope::Step).find(|(data, ..)| Some(*data) == per) {
             let mut all = self.position.states[&state].numbers()?;
             let rows = frame.data_rows(graph, *value.axes.first().unwrap_or(&batch))?;
-            let written = rows.into_iter().zip(numbers.iter().copied().cycle());
+            let written =
+                rows.into_iter().zip(numbers.iter().copied().cycle()).filter(|(_, number)| !is_unscored(number));
             match key {
                 Some(column) => set_by_key(&mut all, written, &self.row_keys(data, batch, column)?),
                 None => written.for_each(|(row, number)| all[row] = number),
@@ -176,6 +179,8 @@ impl<'a> Schedule<'a> {
                 Data::Bool(_) => Value::bool(vec![], &all),
                 _ => Value::num(vec![], &all),
             };
+        } else if numbers.iter().any(is_unscored) {
+            value = frame.env.states[&state].clone();
         }
         frame.next.insert(state, value);
         Ok(())

@@ -11,6 +11,7 @@ use rlhf_text::TextOrChatRef;
 use tch::Device;
 
 use super::Rank;
+use super::constant_rewards::ConstantRewards;
 use super::gpu_usage::GpuUsage;
 use super::ledger::Ledger;
 use super::schedule::Schedule;
@@ -111,6 +112,7 @@ impl<'a> Rank<'a> {
             gpu_usage,
             ledger: Ledger::after_loading(setup.rank),
             truncation: TruncationCounts::default(),
+            constant_rewards: ConstantRewards::default(),
         })
     }
 }

@@ -6,7 +6,7 @@ use rlhf_plan::estimate::lengths::RunLengths;
 use rlhf_plan::job::Report;
 use serde::{Deserialize, Serialize};
 
-use super::Rank;
+use super::{Rank, scored_thoughts, stripped_tokens};
 use crate::fault::{Fault, Result, guarded};
 use crate::frame::Frame;
 use crate::ranks::{Topic, pack_json, unpack_json};
@@ -32,6 +32,11 @@ impl Rank<'_> {
             frame.report_metric(setup.graph, metric)?;
         }
         self.truncation.record(setup, frame);
+        if setup.job.only_rank.is_none() {
+            self.constant_rewards.record(setup, frame)?;
+            scored_thoughts::check(setup, &self.rewards, frame)?;
+            stripped_tokens::check(setup, &self.rewards, frame);
+        }
 
         let summary = Summary {
             samples: sample_lines(setup, frame)?,

@@ -29,6 +29,7 @@ pub struct EarlyCalls {
     texts: Vec<TextParam>,
     rule: TextRule,
     asks_tokens: bool,
+    asks_texts: bool,
 }
 
 /// A parameter of a reward that takes the text of a response, or a part of it.
@@ -110,6 +111,7 @@ impl Rewards<'_> {
                 texts: texts.collect(),
                 rule: TextRule::of(setup, call.rollout),
                 asks_tokens: started.asks_tokens,
+                asks_texts: started.asks_texts,
             });
         }
         Ok(found)
@@ -132,10 +134,12 @@ impl EarlyCalls {
         let rule = self.rule.clone();
         let texts = self.texts.clone();
         let asks_tokens = self.asks_tokens;
+        let asks_texts = self.asks_texts;
         self.stream.submit(own.index, move || {
             for TextParam { position, name, elem, member } in texts {
                 arguments[position] = argument(&name, elem, &Scalar::Text(Some(rule.member(member, &response))));
             }
+            context.texts.extend(asks_texts.then(|| rule.for_rewards(&response)));
             context.completion_ids.extend(asks_tokens.then_some(response.tokens));
             (arguments, context)
         });

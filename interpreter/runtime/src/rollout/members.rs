@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use rlhf_graph::{self as graph, Member, NodeKind, RolloutId, ValueId};
 use rlhf_text::{Conversation, Message, Tokenizer};
+use rlhf_workers::reward::ResponseTexts;
 
 use super::episode;
 use crate::fault::Result;
@@ -136,6 +137,17 @@ impl TextRule {
         }
         let stop = &response.text(&self.tokenizer)[text().len()..];
         part.strip_suffix(stop).or(part.strip_suffix(stop.trim())).unwrap_or(&part).into()
+    }
+
+    /// The forms of a response that a reward can ask for by name.
+    pub fn for_rewards(&self, response: &Response) -> ResponseTexts {
+        let turn = self.tokenizer.decode_with_tags(response.last_turn());
+        let stop = &response.text(&self.tokenizer)[self.text(response).len()..];
+        ResponseTexts {
+            final_response: self.member(Member::Answer, response).to_string(),
+            full_response: self.tokenizer.opened_thought(response.last_prompt())
+                + turn.strip_suffix(stop).unwrap_or(&turn),
+        }
     }
 
     /// `.text` of a response.

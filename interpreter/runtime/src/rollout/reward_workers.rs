@@ -25,9 +25,10 @@ pub struct StartedReward {
     /// Present on the ranks that call it.
     workers: Option<Arc<RewardWorkers>>,
     max_callers: usize,
-    /// Whether its function takes the tokens of responses, and their prompts.
+    /// Whether its function takes the tokens of responses, their prompts, and their texts by name.
     pub asks_tokens: bool,
     pub asks_prompts: bool,
+    pub asks_texts: bool,
 }
 
 /// The ranks that call a reward, evenly spaced over its mesh.
@@ -55,13 +56,18 @@ impl StartingRewards {
         for (id, thread) in (0..).map(RewardId).zip(self.0) {
             let mut workers = thread.map(joined).transpose()?;
             let asks = |workers: &RewardWorkers, field| i64::from(workers.asks(field));
-            let known = workers.as_ref().map_or([0; 3], |workers| {
+            let known = workers.as_ref().map_or([0; 4], |workers| {
                 let callers = workers.max_callers().min(all.members().len()) as i64;
-                [callers, asks(workers, ContextField::CompletionIds), asks(workers, ContextField::Prompts)]
+                [
+                    callers,
+                    asks(workers, ContextField::CompletionIds),
+                    asks(workers, ContextField::Prompts),
+                    asks(workers, ContextField::Texts),
+                ]
             });
             let known = Tensor::from_slice(&known);
             all.all_reduce(&known, Combine::Max)?;
-            let [callers, asks_tokens, asks_prompts] = [0, 1, 2].map(|at| known.int64_value(&[at]));
+            let [callers, asks_tokens, asks_prompts, asks_texts] = [0, 1, 2, 3].map(|at| known.int64_value(&[at]));
             let max_callers = callers.max(1) as usize;
             let own = meshes(job, id).map(|mesh| Callers::new(mesh, max_callers));
             if let Some(count) = own.filter(|callers| callers.has(rank)).map(|callers| callers.count).max() {
@@ -73,6 +79,7 @@ impl StartingRewards {
                 max_callers,
                 asks_tokens: asks_tokens > 0,
                 asks_prompts: asks_prompts > 0,
+                asks_texts: asks_texts > 0,
             });
         }
         Ok(rewards)

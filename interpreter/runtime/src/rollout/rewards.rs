@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use rlhf_comm::Group;
-use rlhf_graph::{AxisId, Elem, ExprRef, Graph, Node, NodeId, NodeKind, RewardId, RolloutId, Scope, ValueId};
+use rlhf_graph::{AxisId, Elem, ExprRef, Graph, Node, NodeId, NodeKind, Op, RewardId, RolloutId, Scope, ValueId};
 use rlhf_kernels::philox::{self, Stream};
 use rlhf_plan::job::FAILED;
 use rlhf_plan::needs::scored_rollout;
@@ -13,6 +13,7 @@ use rlhf_workers::reward::{Answers, CallStream, ContextField, RewardWorkers, Run
 use serde_json::{Map, Value as Json, json};
 use tch::Tensor;
 
+use super::members::TextRule;
 use super::reward_calls;
 use super::reward_workers::{Callers, StartedReward};
 use crate::fault::{Fault, Result};
@@ -88,6 +89,11 @@ impl<'a> Rewards<'a> {
         frame.env.values.insert(value, scores);
         frame.record_reward_info(id, info);
         Ok(())
+    }
+
+    /// Whether a reward's function names the form of the response that it takes.
+    pub fn asks_texts(&self, reward: RewardId) -> bool {
+        self.rewards[reward.0 as usize].asks_texts
     }
 
     /// The elements of a reward's result for which it is called, ascending. Collective over the section.
@@ -201,7 +207,7 @@ impl<'a> Rewards<'a> {
         let context = workers.map(|workers| self.context(id, workers, &indices, frame));
         let mut context = context.transpose()?.unwrap_or_default();
         if let Some((sampled, responses)) = &target {
-            self.add_responses(&mut context, started, sampled, responses, &member, frame)?;
+            self.add_responses(&mut context, id, sampled, responses, &member, frame)?;
         }
         Ok(OwnCalls {
             node: id,
@@ -234,7 +240,10 @@ impl<'a> Rewards<'a> {
         let stream = Stream::new(self.setup.job.seed, key, frame.iteration as u64);
         // 31 bits, which every generator takes.
         let seed = |number: usize| (stream.uniform(number as u64, 0, 0) * f64::from(i32::MAX)) as u32;
+        let axes = &graph.value(parts(node)?.2).ty.axes;
+        let group_size = numel(axes.get(1..).unwrap_or_default(), &frame.env.shapes)?.max(1);
         let mut context = RunContext {
+            groups: calls.iter().map(|call| call / group_size).collect(),
             seed: seed(0),
             seeds: calls.iter().map(|call| seed(call + 1)).collect(),
             trainer_state: self.progress(node.scope, frame.iteration),
@@ -246,7 +255,6 @@ impl<'a> Rewards<'a> {
         };
         workers.check_columns(self.setup.tables[data].names.by_source(&graph.data[data].name))?;
         context.data_source = graph.data[data].path.clone();
-        let axes = &graph.value(parts(node)?.2).ty.axes;
         let rows = data_rows(graph, axes, frame)?;
         if workers.asks(ContextField::Rows) && !rows.is_empty() {
             let each = numel(axes, &frame.env.shapes)? / rows.len();
@@ -261,19 +269,26 @@ impl<'a> Rewards<'a> {
         Ok(context)
     }
 
-    /// Adds the tokens and the prompts of the scored `responses` to the context of this rank's calls, if the function takes them.
+    /// Adds the tokens, prompts and texts of the scored `responses` to the context of this rank's calls, if the function takes them.
     /// `caller` gives the member of the section that makes a call. Collective over the section.
     fn add_responses(
         &self,
         context: &mut RunContext,
-        started: &StartedReward,
+        id: NodeId,
         sampled: &Rollout,
         responses: &[usize],
         caller: &dyn Fn(usize) -> Option<usize>,
         frame: &Frame,
     ) -> Result<()> {
         let graph = self.setup.graph;
-        let Some(section) = frame.env.shapes.group().filter(|_| started.asks_tokens || started.asks_prompts) else {
+        let (reward, args, _) = parts(graph.dag.node(id))?;
+        let started = &self.rewards[reward.0 as usize];
+        // A score's argument may join a response to the text that it continues. The workers split that text instead.
+        let is_joined = graph.rewards[reward.0 as usize].options.is_score
+            && args.first().is_some_and(|text| matches!(graph.expr(*text).op, Op::OnText(_) | Op::Select));
+        let rule = (started.asks_texts && !is_joined).then(|| TextRule::of(self.setup, sampled.id));
+        let is_asked = started.asks_tokens || started.asks_prompts || rule.is_some();
+        let Some(section) = frame.env.shapes.group().filter(|_| is_asked) else {
             return Ok(());
         };
         let asked = prompt(graph, sampled.id);
@@ -284,7 +299,8 @@ impl<'a> Rewards<'a> {
                 Some(asked) => prompt_json(graph, asked, &sampled.chats[r]),
                 None => json!(sampled.chat(r)),
             });
-            (tokens, Vec::from_iter(prompt))
+            let texts = rule.as_ref().zip(sampled.held[r].as_ref()).map(|(rule, own)| rule.for_rewards(own));
+            (tokens, Vec::from_iter(prompt), texts)
         };
         let moves = responses.iter().enumerate().filter_map(|(item, r)| {
             let from = sampled.infos[*r].slot.holder(section.members().len());
@@ -292,7 +308,8 @@ impl<'a> Rewards<'a> {
         });
         let mut own = Routes::new(section, moves).items(of_call)?;
         own.sort_by_key(|(call, _)| *call);
-        for (_, (tokens, prompt)) in own {
+        for (_, (tokens, prompt, texts)) in own {
+            context.texts.extend(texts);
             context.completion_ids.extend(tokens);
             context.prompts.extend(prompt);
         }

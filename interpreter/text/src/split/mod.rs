@@ -92,6 +92,13 @@ impl Tokenizer {
         self.channels.is_some() || TAG.is_match(text) || TAG.is_match(self.template().unwrap_or_default())
     }
 
+    /// The end of `prompt` from the tag that opens the next turn's thought; empty if it opens none.
+    pub fn opened_thought(&self, prompt: &[u32]) -> String {
+        let TurnStart::InThought([tag, _]) = self.turn_start(prompt) else { return String::new() };
+        let text = self.decode_with_tags(prompt);
+        text.rfind(tag).map_or(tag, |at| &text[at..]).into()
+    }
+
     /// Probes how the template marks a thought.
     pub fn thought_marks(&self) -> ThoughtMarks {
         const THOUGHT: &str = "let me see";
@@ -127,7 +134,7 @@ impl Tokenizer {
     }
 
     /// The text of token ids, with those special tokens that mark a thought.
-    fn decode_with_tags(&self, ids: &[u32]) -> String {
+    pub fn decode_with_tags(&self, ids: &[u32]) -> String {
         let is_kept = |id: &u32| !self.is_special(*id) || self.text_of(*id).is_some_and(|text| begins_tag(&text));
         self.decode_all(&Vec::from_iter(ids.iter().copied().filter(is_kept)))
     }

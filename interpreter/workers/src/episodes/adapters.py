@@ -98,7 +98,7 @@ class Adapter:
         except (Exception, SystemExit) as raised:
             cause = cause_of(raised)
             is_outage = cause in OUTAGES or cause == "transient" and not self.is_last_try
-            if cause == "exhausted" or is_outage and not any(isinstance(x, str) and ADDRESS.fullmatch(x) for x in arguments.values()):
+            if cause in ("exhausted", "installation") or is_outage and not any(isinstance(x, str) and ADDRESS.fullmatch(x) for x in arguments.values()):
                 raise
             return error(str(raised))
         if not self.has_state and hasattr(result, "reset") and hasattr(result, "step"):

@@ -137,7 +137,8 @@ class AgentEpisode:
             return {"error": raised}
         if code:
             how = f"was killed by signal {-code}" if code < 0 else f"ended with exit status {code}"
-            return failed(f"the agent {how}; its error output is in rewards.log", printed_cause(errors) or exit_cause(code))
+            cause = printed_cause(errors.rpartition("\n")[2]) or exit_cause(code)
+            return failed(f"the agent {how}; its error output is in rewards.log", cause) | {"stderr": errors}
         try:
             found = rewards(json.loads(line) if line.startswith("{") else float(line), "the command") if self.target["is_scored"] else 0
         except ValueError:

@@ -20,6 +20,7 @@ from typing import Any, NoReturn
 
 from adapters import Json, awaited, is_metric, load, number
 from failures import MAX_MESSAGE, InterfaceError, exception_chain, failure
+from hidden_variables import hidden_reads, take_hidden_reads
 from lazy_imports import Preloaded, can_fork
 from seeding import seed_generators
 
@@ -81,7 +82,7 @@ class AgentProcess:
                 os._exit(127)
 
     def result(self) -> tuple[int, str, str] | None:
-        """The exit code and the last lines of its output and its errors, once it has exited. What it has left running is killed."""
+        """The exit code with the last line of its output and the end of its errors, once it has exited. What it has left running is killed."""
         self.log_errors()
         if not os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT):
             return None
@@ -89,7 +90,11 @@ class AgentProcess:
         self.log_errors()
         with self.output:
             self.output.seek(max(0, self.output.seek(0, os.SEEK_END) - MAX_RESULT_BYTES))
-            return code, last_line(self.output.read()), last_line(self.last_errors)
+            output = self.output.read()
+        if not self.errors:
+            for name in output.rpartition(b"\n")[0].decode(errors="replace").split():
+                hidden_reads.setdefault(name, False)
+        return code, last_line(output), self.last_errors.decode(errors="replace").strip()
 
     def log_errors(self) -> None:
         while self.errors and (part := os.pread(self.errors.fileno(), MAX_RESULT_BYTES, self.logged)):
@@ -118,7 +123,10 @@ def become_agent(target: Json, preloaded: Preloaded | None) -> NoReturn:
 
 
 def run_function(target: Json) -> NoReturn:
-    """Calls the agent, and writes its reward, or with exit code 1 its failure. What it prints goes to the log."""
+    """Calls the agent, and writes a line with the hidden variables that it has read, then its reward, or with exit code 1 its failure.
+
+    What it prints goes to the log.
+    """
     output, own = os.dup(1), os.getpid()
     os.dup2(2, 1)
     # Only the exit handlers and the files of this episode are finished below.
@@ -141,7 +149,7 @@ def run_function(target: Json) -> NoReturn:
         for file in [sys.stdout, *(x for x in gc.get_objects() if type(x) in (io.TextIOWrapper, io.BufferedWriter))]:
             with contextlib.suppress(OSError, ValueError):
                 file.flush()
-        os.write(output, json.dumps(result).encode())
+        os.write(output, f"{' '.join(take_hidden_reads())}\n{json.dumps(result)}".encode())
     os._exit(code)
 
 

@@ -12,6 +12,7 @@ from typing import Any, NoReturn
 from adapters import Adapter, Json, StepResult, adapter_for
 from agent import AgentAdapter
 from failures import check_signals, failure, received_signals, survive_job_signals
+from hidden_variables import take_hidden_reads
 from images import as_data_uri, as_pillow_image, load_with_images, truncated
 from openenv_client import OpenEnvAdapter
 from seeding import seed_generators
@@ -64,10 +65,10 @@ def work(channel: socket.socket, target: Json, source: Any) -> NoReturn:
             if os.getpid() != own:  # A tool has forked, and this is its child.
                 break
             check_signals()
-            send(channel, found)
+            send(channel, found | {"hidden": take_hidden_reads()})
     except BaseException as raised:  # noqa: BLE001
         if os.getpid() == own:
-            send(channel, {"error": failure(raised, target["file"])})
+            send(channel, {"error": failure(raised, target["file"]), "hidden": take_hidden_reads()})
     finally:
         try:
             if os.getpid() == own:

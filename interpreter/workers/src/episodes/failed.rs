@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Environment;
 use crate::cause::Cause;
-use crate::failure::Failure;
+use crate::failure::{Failure, INSTALLATION_HELP};
 
 /// New starts of an episode in one sampling round, after which the run stops.
 const MAX_RESTARTS: u32 = 8;
@@ -98,6 +98,12 @@ impl Environment {
         };
         let help = format!("{} of {episodes} episodes had a failure; {then}", failures.len());
         Ok(self.counts.is_warning_due().then(|| self.diagnostic(place, first, &help)))
+    }
+
+    /// R406 for [`Cause::Installation`].
+    pub(super) fn installation_error(&self, failure: &Failure) -> Box<Diagnostic> {
+        let failed = EpisodeFailure { failure: failure.clone(), is_lost: false };
+        Box::new(self.diagnostic("an episode", &failed, INSTALLATION_HELP))
     }
 
     fn diagnostic(&self, place: &str, EpisodeFailure { failure, .. }: &EpisodeFailure, help: &str) -> Diagnostic {

@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 
 use rlhf_base::Result;
 use rlhf_base::progress::{PULSE, advance, is_given_up, is_stopping};
-use rlhf_graph::Reward;
 use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::{Reward, RewardSource};
 use rlhf_image::{reference, store};
 use rlhf_text::tool_calls::ToolCall;
 use serde::{Deserialize, Serialize};
@@ -23,6 +23,8 @@ use serde_json::{Value as Json, json};
 use crate::cause::Cause;
 use crate::failure::Failure;
 use crate::failure_counts::FailureCounts;
+use crate::process::hidden_variables;
+use crate::process::installation::Installation;
 use crate::reward::{Python, interrupted, keep_answer, outage};
 use crate::service::outage::Outage;
 use admission::Admission;
@@ -106,12 +108,18 @@ pub struct Environment {
     outage: Outage,
     counts: FailureCounts,
     admission: Admission,
+    installation: Installation,
 }
 
 impl Environment {
     /// Imports the user's file and constructs one instance, or connects to the server. `base` is the program's folder.
     pub fn start(declared: &Reward, rewards: RewardUse, base: &Path, python: &Python) -> Result<Environment> {
         let (supervisor, reply) = Supervisor::start(declared, rewards, base, python)?;
+        hidden_variables::warn(declared, &reply.hidden);
+        if let RewardSource::Command { command, .. } = &declared.source {
+            hidden_variables::warn(declared, &hidden_variables::in_command(command, base, declared));
+        }
+
         Ok(Environment {
             declared: declared.clone(),
             tools: reply.tools,
@@ -128,6 +136,7 @@ impl Environment {
             outage: outage(declared),
             counts: FailureCounts::default(),
             admission: Admission::default(),
+            installation: Installation::new(base),
         })
     }
 
@@ -208,7 +217,14 @@ impl Environment {
             match received {
                 Ok(None) if left.is_zero() => return Ok(results),
                 Ok(None) => {}
-                Ok(Some(answer)) => {
+                Ok(Some(mut answer)) => {
+                    hidden_variables::warn(&self.declared, &answer.hidden);
+                    if let Some(failure) = answer.error.as_mut().filter(|_| self.installation.is_broken(&answer.stderr))
+                    {
+                        failure.cause = Cause::Installation;
+                        failure.trace = answer.stderr.lines().last().unwrap_or_default().into();
+                    }
+
                     let warnings = answer.warnings.iter();
                     self.warnings.extend(warnings.map(|w| w.about(&self.declared)));
                     let result = answer.error.map_or(Ok(answer.outcome), Err);
@@ -301,6 +317,9 @@ impl Environment {
             return Err(interrupted(&self.declared));
         }
         if let Err(failure) = &answer {
+            if failure.cause == Cause::Installation {
+                return Err(self.installation_error(failure));
+            }
             self.admission.live.remove(&index);
             if failure.cause == Cause::Exhausted && self.admission.shrink() {
                 let message =

@@ -24,6 +24,7 @@ from agent_process import preload, run_function
 from episode_worker import send, work
 from failures import InterfaceError, exit_cause, failure, survive_job_signals
 from guard import POLL_INTERVAL, descendants, guard
+from hidden_variables import watch_hidden_variables
 from import_log import log_imports
 from lazy_imports import Preloaded, can_fork
 from seeding import seed_generators
@@ -241,6 +242,7 @@ def lines(received: bytearray, chunk: bytes) -> list[Json]:
 
 
 def main(settings: str, *roles: str) -> None:
+    watch_hidden_variables(json.loads(settings)["file"])
     if "agent" in roles:
         run_function(json.loads(settings))
     target, channel = json.loads(settings), take_socket()

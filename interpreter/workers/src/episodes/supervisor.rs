@@ -19,16 +19,17 @@ use crate::process::Code;
 use crate::process::guard::{GUARD, GuardedProcess, describe_exit};
 use crate::process::json_lines::{ChannelError, JsonChannel};
 use crate::process::log::{Log, Tail};
-use crate::reward::worker::{FAILURES, IMAGES, IMPORT_LOG, SEEDING, USER_CODE};
+use crate::reward::worker::{FAILURES, HIDDEN_VARIABLES, IMAGES, IMPORT_LOG, SEEDING, USER_CODE};
 use crate::reward::{IMPORT_TIMEOUT, Python};
 
 /// Timeout of an environment's `close`.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The embedded Python modules, in import order.
-const MODULES: [(&str, &str); 22] = [
+const MODULES: [(&str, &str); 23] = [
     ("guard", GUARD),
     ("failures", FAILURES),
+    ("hidden_variables", HIDDEN_VARIABLES),
     ("seeding", SEEDING),
     ("import_log", IMPORT_LOG),
     ("user_code", USER_CODE),
@@ -57,11 +58,15 @@ const MODULES: [(&str, &str); 22] = [
 pub(super) struct WorkerReply {
     pub slot: usize,
     pub error: Option<Failure>,
+    /// The end of the error output of an agent's command that has failed.
+    pub stderr: String,
     pub tools: Vec<Json>,
     pub has_state: bool,
     pub closes: bool,
     pub schemas: Vec<Json>,
     pub warnings: Vec<Warning>,
+    /// The hidden variables that the user's code has read since the last reply.
+    pub hidden: Vec<String>,
     #[serde(flatten)]
     pub outcome: StepResult,
 }

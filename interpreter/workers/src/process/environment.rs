@@ -1,6 +1,7 @@
 //! Environment variables of reward processes: hides secrets and restores the library path.
 
 use std::env;
+use std::ffi::{OsStr, OsString};
 use std::process::Command;
 
 use rlhf_base::secrets::is_secret;
@@ -11,23 +12,28 @@ pub const LIBRARY_PATH: &str = if cfg!(target_os = "macos") { "DYLD_LIBRARY_PATH
 /// A rank's copy of [`LIBRARY_PATH`] from before libtorch was added.
 pub const USERS_LIBRARY_PATH: &str = "RLHF_USERS_LIBRARY_PATH";
 
-/// Lists the hidden variables for the worker, so that it can explain a failure that names one.
+/// Lists the hidden variables for the worker, so that it can tell when the user's code needs one.
 const HIDDEN: &str = "RLHF_HIDDEN";
 
 /// Gives a command the user's environment without secrets, except those that are `named`.
 pub(crate) fn prepare(command: &mut Command, named: &[String]) {
-    let mut hidden = vec![];
-    for (name, value) in env::vars_os() {
-        let shown = name.to_string_lossy().into_owned();
-        if is_secret(&shown, &value.to_string_lossy()) && !named.contains(&shown) {
-            command.env_remove(name);
-            hidden.push(shown);
-        }
+    let hidden = hidden_names(named);
+    for name in &hidden {
+        command.env_remove(name);
     }
-    command.env(HIDDEN, hidden.join(" "));
+    command.env(HIDDEN, hidden.join(OsStr::new(" ")));
     // The iteration order of a set of strings must be reproducible.
     command.env("PYTHONHASHSEED", env::var_os("PYTHONHASHSEED").unwrap_or("0".into()));
     restore_libraries(command);
+}
+
+/// The variables that look like secrets, except those that are `named`.
+pub(super) fn hidden_names(named: &[String]) -> Vec<OsString> {
+    let is_hidden = |(name, value): &(OsString, OsString)| {
+        let name = name.to_string_lossy().into_owned();
+        is_secret(&name, &value.to_string_lossy()) && !named.contains(&name)
+    };
+    env::vars_os().filter(is_hidden).map(|(name, _)| name).collect()
 }
 
 /// Restores the user's library path: their Python may have another torch, which must not load the rank's libtorch.

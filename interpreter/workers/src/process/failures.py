@@ -1,11 +1,16 @@
-"""Describes an exception of the user's code, and its cause: the response, an outage, or a signal to the whole job."""
+"""Describes an exception of the user's code, and its cause: the response, an outage, a broken installation, or a signal to the whole job."""
 
 import errno
 import importlib
+import linecache
+import opcode
 import os
+import re
 import signal
 import sys
+import time
 import traceback
+from types import FrameType, TracebackType
 from typing import Any
 
 # Maximum characters of an exception's message and of its traceback.
@@ -36,6 +41,11 @@ PRINTED = {
 EXHAUSTED = (errno.EAGAIN, errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOSPC)
 # The causes that a run waits for.
 OUTAGES = ("disconnected", "unavailable", "exhausted")
+
+# A file that is newer than this process may be the model's work.
+PROCESS_START = time.time()
+# A shell's exit status for a missing executable.
+COMMAND_NOT_FOUND = 127
 
 
 class InterfaceError(Exception):
@@ -109,6 +119,8 @@ def cause_of(error: BaseException) -> str:
     """A name of `cause.rs`. The innermost exception of the chain that is known decides."""
     if received_signals:
         return "transient"
+    if is_installation_error(error):
+        return "installation"
     chain = exception_chain(error)
     if any(map(is_from_response, chain)):
         return "call"
@@ -160,3 +172,94 @@ def is_from_response(error: BaseException) -> bool:
     """Whether code that `exec` or `eval` ran has raised it. A response's own connections say nothing about a sandbox."""
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     return any(frame.f_code.co_filename == "<string>" and frame.f_globals is not globals() for frame in frames)
+
+
+def is_installation_error(error: BaseException) -> bool:
+    """Whether the user's code, or a package that it calls, lacks a module, a name or an executable."""
+    entries: list[TracebackType] = []
+    for link in exception_chain(error):
+        entries += user_traceback(link)
+        if not entries or not all(is_installed_frame(entry.tb_frame, entries[0].tb_frame) for entry in entries):
+            return False
+        if is_missing_dependency(link, entries):
+            return True
+        # An error in the fallback for an optional import is one of its own.
+        if link.__context__ and not link.__cause__ and instruction_name(entries[-1]) != "RAISE_VARARGS":
+            return False
+    return False
+
+
+def user_traceback(error: BaseException) -> list[TracebackType]:
+    """The entries of a traceback outside this worker and the standard library, the outermost first."""
+    entries = []
+    entry = error.__traceback__
+    while entry:
+        file = entry.tb_frame.f_code.co_filename
+        is_internal = file.startswith(("<frozen", "<rlhf", os.path.dirname(os.__file__))) and "-packages/" not in file
+        if not is_internal and entry.tb_frame.f_globals is not globals():
+            entries.append(entry)
+        entry = entry.tb_next
+    return entries
+
+
+def is_installed_frame(frame: FrameType, outermost: FrameType) -> bool:
+    """Whether the model cannot have written a frame's code. A function from a notebook has no file."""
+    file = frame.f_code.co_filename
+    return frame is outermost or file == outermost.f_code.co_filename != "<string>" or is_installed_file(file)
+
+
+def is_installed_file(file: str) -> bool:
+    try:
+        return "-packages/" in file or os.stat(file).st_mtime <= PROCESS_START
+    except (OSError, ValueError):
+        return False
+
+
+def is_missing_dependency(error: BaseException, entries: list[TracebackType]) -> bool:
+    """A name that comes from the response, as in `import_module(name)`, is no dependency."""
+    if isinstance(error, ImportError) and error.path and not is_installed_file(error.path):
+        return False
+
+    if isinstance(error, (ImportError, NameError)) and type(error.__cause__).__name__.endswith("RemoteTraceback"):
+        # Of an error in a process pool, only the text of its traceback is left.
+        files = re.findall(r'^  File "(?!<frozen)(.+)", line', str(error.__cause__), re.MULTILINE)
+        return not isinstance(error, UnboundLocalError) and all(map(is_installed_file, files))
+
+    instruction = instruction_name(entries[-1])
+    if isinstance(error, ImportError):
+        is_explicit = instruction == "RAISE_VARARGS" and error.name is None
+        return instruction.startswith("IMPORT_") or is_explicit or is_literal(error.name, entries)
+    if isinstance(error, NameError):
+        # An unbound local depends on the path that the response has taken.
+        return instruction in ("LOAD_GLOBAL", "LOAD_NAME")
+    return is_literal(missing_executable(error), entries)
+
+
+def instruction_name(entry: TracebackType) -> str:
+    code = entry.tb_frame.f_code.co_code
+    return opcode.opname[code[entry.tb_lasti]] if 0 <= entry.tb_lasti < len(code) else ""
+
+
+def missing_executable(error: BaseException) -> str | None:
+    """The program that `subprocess` has not found. One outside a `bin` folder may be a response that did not compile."""
+    functions = [frame.f_code.co_name for frame, _ in traceback.walk_tb(error.__traceback__)]
+    command = getattr(error, "cmd", None) if type(error).__name__ == "CalledProcessError" else None
+    if isinstance(error, FileNotFoundError) and "_execute_child" in functions:
+        program = str(error.filename)
+    elif isinstance(command, str) and getattr(error, "returncode", None) == COMMAND_NOT_FOUND:
+        program = command.strip() if re.search(r"[;&|\n=`$(]", command) else command.strip().partition(" ")[0]
+    else:
+        return None
+
+    is_tool = re.fullmatch(r"(/.*bin/)?[\w.+-]+", program) and program not in ("exit", "exec", "eval", ".")
+    exists = any(os.path.exists(os.path.join(folder, program)) for folder in os.get_exec_path())
+    return program if is_tool and not exists else None
+
+
+def is_literal(name: str | None, entries: list[TracebackType]) -> bool:
+    """Whether a string in the code of a traceback begins with this word."""
+    if not name:
+        return False
+    codes = [entry.tb_frame.f_code for entry in entries]
+    sources = (repr(code.co_consts) + "".join(linecache.getlines(code.co_filename)) for code in codes)
+    return any(re.search(rf"""["']{re.escape(name)}["' .]""", source) for source in sources)

@@ -3,6 +3,8 @@
 mod code;
 pub mod environment;
 pub(crate) mod guard;
+pub(crate) mod hidden_variables;
+pub(crate) mod installation;
 pub(crate) mod json_lines;
 pub(crate) mod log;
 

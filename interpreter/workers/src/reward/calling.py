@@ -103,6 +103,7 @@ def convention(function: Callable, declared: list[str], columns: "ColumnArgument
     names = set(own.names)
     if "environments" in own.needed and "environments" not in declared:
         raise LookupError("`environments`, which stay in their own processes; name it in the `reward:` of the `env`, and read the rollout's `.reward`")
+    texts = [name for name in TEXT_FORMS if name in names and name not in declared]
     # `fn(**kwargs)` reveals no convention, so the declaration decides.
     is_open = own.takes_any and not names and not own.takes_more
     if {"solution_str", "ground_truth"} <= (set(declared) if is_open else names):
@@ -117,7 +118,12 @@ def convention(function: Callable, declared: list[str], columns: "ColumnArgument
         if columns and (unsupplied := [*own.positional_only, *own.needed][len(declared) :]):
             raise LookupError(f"`{unsupplied[0]}` after a positional-only parameter; remove the `/`")
         beyond = own.names[len(declared) :]
-        return Convention(async_style(function, "each"), None, [name for name in PLAIN + VERL if name in beyond], declared, names)
+        given = [name for name in PLAIN + VERL if name in beyond] + texts
+        # Such a text replaces the declared argument at its position.
+        by_name = own.names[: len(declared)] if set(texts) - set(beyond) and not own.takes_more else None
+        return Convention(async_style(function, "each"), by_name, given, declared, names)
+    offered_by_verl = offered in (VERL, VERL_LISTS)
+    offered = (*offered, *texts)
     keywords: list[str | None] = list(declared)
     for name in itertools.chain(own.names, wanted if own.takes_any else []):
         if name not in keywords:
@@ -136,7 +142,7 @@ def convention(function: Callable, declared: list[str], columns: "ColumnArgument
         raise LookupError(f"`{lacking[0]}`, which the reward does not declare")
     if not own.takes_any:
         keywords = [name if name in names else None for name in keywords]
-    return Convention(async_style(function, style), keywords, given, declared, names, offered in (VERL, VERL_LISTS), columns)
+    return Convention(async_style(function, style), keywords, given, declared, names, offered_by_verl, columns)
 
 
 def configured(found: Any, args: dict[str, Any] | None, declared: list[str]) -> Any:
@@ -172,6 +178,7 @@ class RunContext:
 
     completion_ids: list[list[int]] = field(default_factory=list)
     prompts: list[Any] = field(default_factory=list)
+    texts: list[dict[str, str]] = field(default_factory=list)
     # The path or id of the data set, and the undeclared columns of each call's row.
     data_source: str = ""
     rows: list[dict[str, Any]] = field(default_factory=list)
@@ -199,7 +206,10 @@ class RunContext:
         if name == "log_metric":
             return self.log_metric
         rows = self.rows or [{}] * len(calls)
-        if not how.is_verl:
+        if name in TEXT_FORMS:
+            # A column of that name comes first.
+            cells = [row.get(name, texts[name]) for row, texts in zip(rows, self.texts)]
+        elif not how.is_verl:
             cells = [row.get(name) for row in rows]
         elif name.startswith("data_source"):
             cells = [self.data_source if row.get("data_source") is None else row["data_source"] for row in rows]
@@ -298,11 +308,13 @@ def short_repr(value: Any, longest: int = 60) -> str:
     return text if len(text) <= longest else text[: longest - 3] + "..."
 
 
-def outcome(result: Any, kind: str) -> dict[str, Any]:
+def outcome(result: Any, kind: str, may_leave_unscored: bool) -> dict[str, Any] | str:
     """Converts a result to the declared type: `value` or `text`, or `error` with the problem."""
     x = result["score"] if isinstance(result, dict) and "score" in result else result
     if not isinstance(x, (bool, int, float, str, bytes)) and hasattr(x, "item"):
         x = x.item()  # a scalar of numpy or torch
+    if may_leave_unscored and (x is None or isinstance(x, float) and math.isnan(x)):
+        return "none"
     if kind == "text" and isinstance(x, str):
         return {"text": x.encode(errors="replace").decode()}
     right = {
@@ -313,10 +325,12 @@ def outcome(result: Any, kind: str) -> dict[str, Any]:
     if right.get(kind):
         return {"value": float(x)}
     hint = " (a factory is called with `args: {}`)" if callable(x) else ""
+    if isinstance(x, dict):
+        hint = " (a dict needs the key `score`)"
     return {"error": {"line": None, "what": f"returned {short_repr(x)}, not {kind}{hint}", "trace": ""}}
 
 
-def outcomes(found: Any, calls: int, kind: str, run: RunContext) -> list[dict[str, Any] | str]:
+def outcomes(found: Any, calls: int, kind: str, run: RunContext, may_leave_unscored: bool) -> list[dict[str, Any] | str]:
     """The results of a whole batch; `none` for responses that the function leaves to other rewards.
 
     Raises ValueError unless there is one result per call.
@@ -332,4 +346,4 @@ def outcomes(found: Any, calls: int, kind: str, run: RunContext) -> list[dict[st
     for at, result in enumerate(results):
         if isinstance(result, dict):
             run.log_result(result, at, calls)
-    return ["none" if result is None else outcome(result, kind) for result in results]
+    return ["none" if result is None else outcome(result, kind, may_leave_unscored) for result in results]

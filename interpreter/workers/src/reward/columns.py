@@ -6,6 +6,8 @@ from typing import Any
 
 # The usual names of the parameter that takes the response.
 RESPONSE_NAMES = ("response", "completion", "completions", "solution_str", "solution_strs")
+# The parameters that take the response without its thought, and with all of it.
+TEXT_FORMS = ("final_response", "full_response")
 # The columns that may supply verl's `ground_truth`. Its own datasets nest it in `reward_model`.
 TRUTH_COLUMNS = ("ground_truth", "reward_model", "answer", "gold", "target", "label")
 
@@ -38,7 +40,10 @@ class ColumnArguments:
                 continue
             free = [name for name in names if name not in keywords and name not in reserved and name not in self.bound]
             usual = [name for name in free if name in RESPONSE_NAMES]
-            if at == response and free:
+            forms = [name for name in names if name in TEXT_FORMS]
+            if at == response and forms and not usual:
+                self.response = forms[0]
+            elif at == response and free:
                 keywords[at] = [*usual, *(name for name in names[at:] if name in free), *free][0]
                 self.response = None if usual else keywords[at]
             elif at < len(names) and names[at] in free:

@@ -20,6 +20,7 @@ use super::{Python, brief, limit, object, outcome};
 use crate::cause::Cause;
 use crate::failure::Failure;
 use crate::process::guard::{GUARD, GuardedProcess, describe_exit};
+use crate::process::installation::Installation;
 use crate::process::log::{Log, Tail};
 
 /// Python code that execs the program under a guard.
@@ -40,6 +41,7 @@ pub(super) struct RewardCommand {
     path: PathBuf,
     arguments: Vec<String>,
     log: Log,
+    installation: Installation,
 }
 
 impl RewardCommand {
@@ -74,6 +76,7 @@ impl RewardCommand {
             path,
             arguments: arguments.iter().map(argument).collect(),
             log: Log::open(python.log.as_deref()),
+            installation: Installation::new(Path::new(".")),
         })
     }
 
@@ -106,13 +109,23 @@ impl RewardCommand {
             Err(failure) => return CallResults::failed(at, calls.len(), &failure),
         };
         let answers: Vec<&str> = ran.out.lines().collect();
-        let result = |i: usize| match answers.get(i).filter(|_| !ran.asks_again()) {
+        // A program that succeeds with too few lines may have skipped any call.
+        let has_skipped = answers.len() < calls.len() && ran.status.is_some_and(|status| status.success());
+        let scored = if ran.asks_again() || has_skipped { &[] } else { &answers[..] };
+        let is_broken = scored.len() < calls.len() && self.installation.is_broken(&ran.err);
+        let cause = if is_broken { Cause::Installation } else { ran.cause() };
+
+        let result = |i: usize| match scored.get(i) {
             Some(line) => answer(reward, line),
             None => {
                 let lines = number::count(answers.len(), "line");
                 let (how, calls) = (describe_exit(ran.status), calls.len());
                 let what = format!("the program {how} after {lines} for {calls} calls");
-                Err(Failure { trace: ran.err.clone(), ..Failure::new(ran.cause(), what) })
+                Err(Failure {
+                    trace: ran.err.clone(),
+                    is_shared: calls - scored.len() > 1,
+                    ..Failure::new(cause, what)
+                })
             }
         };
         CallResults::of(at, (0..calls.len()).map(result))
@@ -141,7 +154,7 @@ impl RewardCommand {
             .stderr(Stdio::piped());
         let mut program = GuardedProcess::start(&mut command, &reward.secrets).map_err(|e| {
             let python = self.python.display();
-            let cause = if e.kind() == std::io::ErrorKind::NotFound { Cause::Call } else { Cause::Exhausted };
+            let cause = if e.kind() == std::io::ErrorKind::NotFound { Cause::Installation } else { Cause::Exhausted };
             Failure::new(cause, format!("`{python}`, which starts it, cannot be started: {e}"))
         })?;
         let child = program.child();

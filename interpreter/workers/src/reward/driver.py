@@ -48,13 +48,16 @@ class ForkedChildren:
 class Worker:
     """The user's function and the socket to the interpreter."""
 
-    def __init__(self, channel: socket.socket, path: str, kind: str) -> None:
+    def __init__(self, channel: socket.socket, path: str, kind: str, may_leave_unscored: bool) -> None:
         self.channel, self.path, self.kind = channel, path, kind
+        self.may_leave_unscored = may_leave_unscored
         self.own = os.getpid()
         self.forked = ForkedChildren()
         self.loop = None
 
     def reply(self, message: dict[str, Any]) -> None:
+        if "id" in message:
+            message["hidden"] = take_hidden_reads()
         text = json.dumps(message, allow_nan=False, ensure_ascii=False)
         self.channel.sendall(text.encode(errors="replace") + b"\n")
 
@@ -120,12 +123,12 @@ class Worker:
     def results(self, found: Any, how: Convention, calls: int, run: RunContext) -> list[dict[str, Any]]:
         if how.style == "batch":
             try:
-                return outcomes(found, calls, self.kind, run)
+                return outcomes(found, calls, self.kind, run, self.may_leave_unscored)
             except ValueError as error:
                 raise InterfaceError(str(error)) from None
         if isinstance(found, dict):
             run.log_result(found, 0, 1)
-        return [outcome(found, self.kind)]
+        return [outcome(found, self.kind, self.may_leave_unscored)]
 
     async def run_concurrently(self, function: Callable, how: Convention, asked: dict[str, Any]) -> None:
         """Runs all calls of a request concurrently, and replies to each when it is done."""
@@ -186,8 +189,9 @@ def main() -> None:
     guard(int(parent), channel.fileno())
     survive_job_signals()
     sys.argv = [path]
-    worker = Worker(channel, path, kind)
+    worker = Worker(channel, path, kind, target["may_leave_unscored"])
     seed_generators(0)
+    watch_hidden_variables(path)
     log_imports(target["import_log"])
     try:
         function = load(target, declared)

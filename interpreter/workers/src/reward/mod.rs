@@ -5,6 +5,7 @@ pub(crate) mod cache;
 mod columns;
 mod command;
 pub(crate) mod http;
+mod isolation;
 mod python;
 pub(crate) mod results;
 pub(crate) mod retry;
@@ -12,8 +13,10 @@ mod run_context;
 mod stream;
 pub(crate) mod worker;
 
+use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use rlhf_base::files::alike;
@@ -26,19 +29,20 @@ use rlhf_image::reference;
 use rlhf_text::row::Scalar;
 use serde_json::{Map, Value as Json, json};
 
-use crate::failure::Failure;
+use crate::cause::Cause;
+use crate::failure::{Failure, INSTALLATION_HELP};
 use crate::failure_counts::FailureCounts;
 use crate::judge;
 use crate::lock;
-use crate::process::Code;
 use crate::process::log::Log;
+use crate::process::{Code, hidden_variables};
 use crate::service::Service;
 use crate::service::outage::Outage;
 use cache::ReplyCache;
 use results::CallResult;
 
 pub use results::{Answers, RewardLogs};
-pub use run_context::{ContextField, RunContext, TrainerState};
+pub use run_context::{ContextField, ResponseTexts, RunContext, TrainerState};
 pub use stream::CallStream;
 
 /// The Python that runs the user's code.
@@ -80,6 +84,7 @@ pub struct RewardWorkers {
     is_trial: bool,
     /// Whether this is a trial of a reward with `otherwise`: none is a result then, as it is in the run.
     is_lenient: bool,
+    has_warned_of_none: AtomicBool,
 }
 
 enum Source {
@@ -92,7 +97,7 @@ enum Source {
 /// Results of a batch of calls.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Scored {
-    /// Scores in call order; booleans as 0 and 1. In a trial, NaN for calls that the reward leaves to others.
+    /// Scores in call order; booleans as 0 and 1. NaN for unscored responses, and in a trial for any that are left to other rewards.
     pub values: Vec<f64>,
     /// The results of a `text` reward, instead of `values`.
     pub texts: Vec<String>,
@@ -123,6 +128,7 @@ impl RewardWorkers {
                 Source::Python(python::Workers::start(target)?.into())
             }
             RewardSource::Command { command, span } => {
+                hidden_variables::warn(reward, &hidden_variables::in_command(command, base, reward));
                 Source::Command(command::RewardCommand::find(command, *span, base, python)?)
             }
             RewardSource::Http { url, headers, judge, .. } => {
@@ -142,6 +148,7 @@ impl RewardWorkers {
             counts: Mutex::default(),
             is_trial: false,
             is_lenient: false,
+            has_warned_of_none: AtomicBool::new(false),
         })
     }
 
@@ -249,10 +256,17 @@ impl RewardWorkers {
             match result {
                 CallResult::Text(text) => texts[i].clone_from(text),
                 CallResult::Value(x) => values[i] = *x,
-                CallResult::None if self.is_lenient => (values[i], left) = (f64::NAN, left + 1),
+                CallResult::None if self.is_lenient || self.reward.may_leave_unscored() => {
+                    (values[i], left) = (f64::NAN, left + 1)
+                }
                 CallResult::None if otherwise.is_some() => left += 1,
                 CallResult::None => failures.push((place(i), wrong_type(&self.reward, &Json::Null))),
-                CallResult::Error(failure) => failures.push((place(i), failure.clone())),
+                CallResult::Error(failure) => {
+                    if self.leaves_unscored(failure) {
+                        values[i] = f64::NAN;
+                    }
+                    failures.push((place(i), failure.clone()));
+                }
             }
         }
         let warning = self.check_failures(&failures, left, count)?;
@@ -261,10 +275,28 @@ impl RewardWorkers {
         for extra in &mut logs.extra {
             *extra = std::mem::take(extra).into_iter().map(|(name, value)| (secrets::mask(&name), value)).collect();
         }
+        let unscored = values.iter().filter(|value| value.is_nan()).count();
+        if unscored > 0 {
+            logs.metrics.entry("unscored".into()).or_insert(unscored as f64 / count as f64);
+        }
         for (cause, calls) in retried {
             *logs.metrics.entry(cause.metric()).or_default() += calls.len() as f64 / count as f64;
         }
         Ok(Scored { values, texts, logs, failed: failures.len() as f64 / count.max(1) as f64, warning })
+    }
+
+    /// A description of the result if no call returns a score or none, and none raises: `returned {'reward': 1}, not float`.
+    pub fn wrong_result(&self, calls: &[Vec<Json>], context: &RunContext) -> Option<String> {
+        let answers = self.ask(&self.cache, calls, context).ok()?;
+        let mut failures = answers.iter().flat_map(|answer| &answer.results).map(CallResult::failure);
+        let is_wrong = |failure: &Failure| failure.what.starts_with("returned ");
+        let first = failures.next()?.filter(|failure| is_wrong(failure))?;
+        failures.all(|failure| failure.is_some_and(is_wrong)).then(|| first.what.clone())
+    }
+
+    /// Whether a failed call gets no score. `otherwise` would blame a whole group for one of its responses.
+    fn leaves_unscored(&self, failure: &Failure) -> bool {
+        failure.is_shared && self.reward.may_leave_unscored()
     }
 
     /// The error or warning for the calls that failed or were left to other rewards.
@@ -273,6 +305,10 @@ impl RewardWorkers {
         if is_given_up() || is_stopping() && !failures.is_empty() {
             return Err(interrupted(&self.reward));
         }
+        if let Some((at, failure)) = failures.iter().find(|(_, failure)| failure.cause == Cause::Installation) {
+            return Err(self.fatal(at, failure));
+        }
+
         let mut counts = lock(&self.counts);
         counts.add(calls, calls - failures.len() - left, failures.len());
         let all = counts.without_success().map(|n| format!("all {n} responses so far"));
@@ -286,6 +322,15 @@ impl RewardWorkers {
                 let share = (failures.len(), calls);
                 counts.is_warning_due().then(|| self.warning(at, first, share, value))
             }
+            (None, _) if left > 0 && self.reward.may_leave_unscored() => {
+                // In a list, none is TRL's convention. A function of one response may just lack a `return`.
+                let is_due = if counts.has_succeeded {
+                    self.calls_singly() && !self.has_warned_of_none.swap(true, Ordering::Relaxed)
+                } else {
+                    counts.is_warning_due()
+                };
+                is_due.then(|| self.unscored_warning(left, calls))
+            }
             (None, Some(value)) if left > 0 && !counts.has_succeeded => counts.is_warning_due().then(|| {
                 let name = &self.reward.name;
                 let message =
@@ -297,7 +342,16 @@ impl RewardWorkers {
         })
     }
 
+    fn unscored_warning(&self, unscored: usize, calls: usize) -> Diagnostic {
+        let message = format!("`{}` returned None for {unscored} of {calls} responses", self.reward.name);
+        let help = "a response that every reward leaves unscored has no advantage; return a number for a wrong one";
+        Diagnostic::warning("R403", self.reward.span, message).help(help)
+    }
+
     fn fatal(&self, at: &str, failure: &Failure) -> Box<Diagnostic> {
+        if failure.cause == Cause::Installation {
+            return self.error(&format!("{at}: {}", failure.summary()), failure, INSTALLATION_HELP);
+        }
         let is_text = self.reward.result == Elem::Text;
         let value = if is_text { "\"\"" } else { "0" };
         let help = format!("`otherwise: {value}` would give such a call a value and let the run continue");
@@ -321,8 +375,13 @@ impl RewardWorkers {
 
     fn warning(&self, at: &str, first: &Failure, (failed, calls): (usize, usize), value: &Const) -> Diagnostic {
         let name = &self.reward.name;
+        let consequence = if self.leaves_unscored(first) {
+            "it takes whole groups, so those with a failure are unscored".into()
+        } else {
+            format!("`otherwise: {value}` used")
+        };
         let message = format!(
-            "`{name}` failed on {failed} of {calls} responses (first on {at}: {}); `otherwise: {value}` used",
+            "`{name}` failed on {failed} of {calls} responses (first on {at}: {}); {consequence}",
             first.summary()
         );
         Diagnostic {
@@ -337,15 +396,22 @@ pub(crate) fn outage(reward: &Reward) -> Outage {
     Outage::new("R403", reward.span, format!("`{}`", reward.name), reward.timeout)
 }
 
+/// Whether neither a retry nor `otherwise` handles a failure.
+fn is_fatal(reward: &Reward, failure: &Failure) -> bool {
+    failure.cause == Cause::Installation || reward.otherwise.is_none() && failure.cause < Cause::Transient
+}
+
 /// The error of a call that is cancelled with the run.
 pub(crate) fn interrupted(reward: &Reward) -> Box<Diagnostic> {
     failure(format!("`{}` was cancelled because the run stopped", reward.name))
 }
 
-/// Converts a value to the declared type: a text, a number, or a boolean as 1 or 0. None and non-finite numbers are failures.
+/// Converts a value to the declared type: a text, a number, or a boolean as 1 or 0. Non-finite numbers are failures, and so is
+/// none unless the reward may leave a response unscored.
 pub(crate) fn outcome(reward: &Reward, value: &Json) -> std::result::Result<CallResult, Failure> {
     let found = match (reward.result, value) {
         (Elem::Text, Json::String(text)) => return Ok(CallResult::Text(text.clone())),
+        (_, Json::Null) if reward.may_leave_unscored() => return Ok(CallResult::None),
         (Elem::Bool, Json::Bool(b)) => Some(f64::from(*b)),
         (Elem::Int, Json::Number(n)) => n.as_f64().filter(|x| x.fract() == 0.0),
         (Elem::Float, Json::Number(n)) => n.as_f64(),
@@ -443,4 +509,13 @@ pub(crate) fn keep_answer(response: &mut Json) {
     if let Json::String(text) = response {
         *text = rlhf_text::answer_of(text).trim().into();
     }
+}
+
+/// The calls with the answer in place of each response, for a reward that reads only that.
+fn without_thoughts<'c>(reward: &Reward, calls: &'c [Vec<Json>]) -> Cow<'c, [Vec<Json>]> {
+    let mut calls = Cow::from(calls);
+    if reward.reads_answers() {
+        calls.to_mut().iter_mut().filter_map(|call| call.first_mut()).for_each(keep_answer);
+    }
+    calls
 }

@@ -11,11 +11,10 @@ use rlhf_graph::Reward;
 use serde_json::Value as Json;
 
 use super::columns::ColumnArguments;
-use super::limit;
 use super::results::{CallResult, CallResults};
-use super::run_context::RunContext;
+use super::run_context::{ContextField, ResponseTexts, RunContext};
 use super::worker::{CallStyle, DEFAULT_CONCURRENCY, Target, Worker};
-use crate::cause::Cause;
+use super::{is_fatal, limit};
 use crate::lock;
 
 /// Polling interval of a worker slot that is not worth starting yet.
@@ -111,7 +110,7 @@ impl Workers {
         if calls.is_empty() {
             return Ok(vec![]);
         }
-        let calls = &*without_thoughts(reward, calls);
+        let context = &*self.with_texts(calls, context);
         if self.style != CallStyle::Each {
             return self.whole(reward, calls, context);
         }
@@ -135,6 +134,19 @@ impl Workers {
         let waited = shared.start.elapsed().as_micros() as u64;
         self.waited.fetch_add(waited, Ordering::Relaxed);
         Ok(shares.into_iter().flatten().collect())
+    }
+
+    /// The context with the texts that the function asks for, where the caller has no tokens to make them from.
+    fn with_texts<'c>(&self, calls: &[Vec<Json>], context: &'c RunContext) -> Cow<'c, RunContext> {
+        if !context.texts.is_empty() || !ContextField::Texts.names().iter().any(|name| self.asks(name)) {
+            return Cow::Borrowed(context);
+        }
+        let texts = calls.iter().map(|call| {
+            let text =
+                call.first().and_then(|first| first.as_str().or(first[0]["content"].as_str())).unwrap_or_default();
+            ResponseTexts { final_response: rlhf_text::answer_of(text).into(), full_response: text.into() }
+        });
+        Cow::Owned(RunContext { texts: texts.collect(), ..context.clone() })
     }
 
     /// Sends all calls in one request.
@@ -179,7 +191,7 @@ impl Workers {
             if failure.is_none() || worker.alive() {
                 *slot = Some(worker);
             }
-            if failure.is_some_and(|f| f.cause < Cause::Transient) && reward.otherwise.is_none() {
+            if failure.is_some_and(|failure| is_fatal(reward, failure)) {
                 shared.stop.store(true, Ordering::Relaxed);
             }
             answers.iter_mut().for_each(|answer| answer.at += i);
@@ -203,13 +215,4 @@ impl Drop for Workers {
             slot.iter().for_each(Worker::shutdown);
         }
     }
-}
-
-/// The calls with the answer in place of each response, for a reward that reads only that.
-fn without_thoughts<'c>(reward: &Reward, calls: &'c [Vec<Json>]) -> Cow<'c, [Vec<Json>]> {
-    let mut calls = Cow::from(calls);
-    if reward.reads_answers() {
-        calls.to_mut().iter_mut().filter_map(|call| call.first_mut()).for_each(super::keep_answer);
-    }
-    calls
 }

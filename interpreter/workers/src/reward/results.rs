@@ -68,9 +68,14 @@ impl CallResults {
         }
     }
 
+    pub(crate) fn failures(&self) -> impl Iterator<Item = &Failure> {
+        self.results.iter().filter_map(CallResult::failure)
+    }
+
     /// One failure, repeated for `calls` calls from `at` on.
     pub(crate) fn failed(at: usize, calls: usize, failure: &Failure) -> CallResults {
-        CallResults::of(at, std::iter::repeat_n(Err(failure.clone()), calls))
+        let failure = Failure { is_shared: failure.is_shared || calls > 1, ..failure.clone() };
+        CallResults::of(at, std::iter::repeat_n(Err(failure), calls))
     }
 }
 

@@ -11,7 +11,7 @@ use serde_json::Value as Json;
 
 use super::cache::ReplyCache;
 use super::results::{Answers, CallResult, CallResults, RetriedCalls};
-use super::{RewardWorkers, RunContext, Source, http, interrupted};
+use super::{RewardWorkers, RunContext, Source, http, interrupted, is_fatal, without_thoughts};
 use crate::cause::Cause;
 use crate::failure::Failure;
 use crate::judge;
@@ -44,6 +44,7 @@ impl RewardWorkers {
     ) -> Result<Answers> {
         let mut retried = RetriedCalls::new();
         let results = self.retry(calls, context, early, &mut retried)?;
+        let results = self.isolate(results, calls, context)?;
         Ok(Answers { results, retried })
     }
 
@@ -136,7 +137,7 @@ impl RewardWorkers {
     }
 
     /// The failure that indicates an outage, if any, after an attempt whose most severe failure is `worst`.
-    fn probe(&self, worst: &Failure, answered: usize) -> Result<Option<Failure>> {
+    pub(super) fn probe(&self, worst: &Failure, answered: usize) -> Result<Option<Failure>> {
         if worst.cause.is_outage() {
             return Ok(Some(worst.clone()));
         }
@@ -159,9 +160,12 @@ impl RewardWorkers {
     }
 
     /// Backs off after a failure that no response caused.
-    fn wait(&self, began: Instant, failure: &Failure) -> Result<()> {
+    pub(super) fn wait(&self, began: Instant, failure: &Failure) -> Result<()> {
         if is_given_up() || is_stopping() {
             return Err(interrupted(&self.reward));
+        }
+        if failure.cause == Cause::Installation {
+            return Err(self.fatal("a response that it had scored before", failure));
         }
         if failure.cause == Cause::Refused {
             let help = "it refuses every request; check its key, its account and its URL, then resume the run";
@@ -174,8 +178,7 @@ impl RewardWorkers {
 
     /// Whether a call has failed in a way that neither a retry nor `otherwise` handles.
     pub(super) fn ends_run(&self, answer: &CallResults) -> bool {
-        let mut failures = answer.results.iter().filter_map(CallResult::failure);
-        self.reward.otherwise.is_none() && failures.any(|f| f.cause < Cause::Transient)
+        answer.failures().any(|failure| is_fatal(&self.reward, failure))
     }
 
     /// Makes the calls that `earlier` lacks. If one of those ends the run, only the calls before it, so that the first is reported.
@@ -208,6 +211,7 @@ impl RewardWorkers {
         context: &RunContext,
     ) -> Result<Vec<CallResults>> {
         let reward = &self.reward;
+        let calls = &*without_thoughts(reward, calls);
         let progress = &context.trainer_state;
         Ok(match &self.source {
             Source::Python(workers) => workers.score(reward, calls, context)?,
@@ -223,7 +227,7 @@ impl RewardWorkers {
     }
 
     /// Keeps the batch as the probe, or the best response so far: one without code, say, may be scored while the sandbox is down.
-    fn keep_probe(&self, answers: &[CallResults], calls: &[Vec<Json>], context: &RunContext) {
+    pub(super) fn keep_probe(&self, answers: &[CallResults], calls: &[Vec<Json>], context: &RunContext) {
         let value = |answer: &CallResults| match answer.results[..] {
             [CallResult::Value(x)] => Some((x, answer.at)),
             [CallResult::Text(_)] => Some((0.0, answer.at)),

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
 
 /// The run's context for a batch of calls.
@@ -22,6 +22,20 @@ pub struct RunContext {
     pub seed: u32,
     /// The seed of each call.
     pub seeds: Vec<u32>,
+    /// The forms of each call's response. If empty, they are made from its first argument.
+    pub texts: Vec<ResponseTexts>,
+    /// The group of each call, ascending. If empty, all calls are one group.
+    #[serde(skip)]
+    pub groups: Vec<usize>,
+}
+
+/// The forms of a response that a function can take, by the names of its parameters.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ResponseTexts {
+    /// The text after the thought; empty while that is open.
+    pub final_response: String,
+    /// The whole turn, with the thought's opening tag even if the prompt has it.
+    pub full_response: String,
 }
 
 /// A run's progress, with the field names of `transformers.TrainerState`.
@@ -48,6 +62,8 @@ pub enum ContextField {
     Prompts,
     /// [`RunContext::rows`]
     Rows,
+    /// [`RunContext::texts`]
+    Texts,
 }
 
 impl ContextField {
@@ -56,6 +72,7 @@ impl ContextField {
         match self {
             ContextField::CompletionIds => &["completion_ids"],
             ContextField::Prompts => &["prompts"],
+            ContextField::Texts => &["final_response", "full_response"],
             ContextField::Rows => &["data_source", "extra_info", "data_sources", "extra_infos"],
         }
     }
@@ -68,6 +85,8 @@ impl RunContext {
         self.prompts.extend(other.prompts);
         self.rows.extend(other.rows);
         self.seeds.extend(other.seeds);
+        self.texts.extend(other.texts);
+        self.groups.extend(other.groups);
         self.seed = other.seed;
         (self.data_source, self.trainer_state) = (other.data_source, other.trainer_state);
     }
@@ -81,6 +100,8 @@ impl RunContext {
             completion_ids: some(&self.completion_ids, calls),
             prompts: some(&self.prompts, calls),
             rows: some(&self.rows, calls),
+            texts: some(&self.texts, calls),
+            groups: some(&self.groups, calls),
             seed: self.seed,
             seeds: some(&self.seeds, calls),
             data_source: self.data_source.clone(),

@@ -15,6 +15,7 @@ use super::{Python, RunContext, no_function};
 use crate::cause::Cause;
 use crate::failure::Failure;
 use crate::process::guard::{GUARD, GuardedProcess, describe_exit};
+use crate::process::hidden_variables;
 use crate::process::json_lines::{ChannelError, JsonChannel};
 use crate::process::log::{Log, Tail};
 
@@ -23,6 +24,7 @@ pub(crate) const FAILURES: &str = include_str!("../process/failures.py");
 pub(crate) const SEEDING: &str = include_str!("../process/seeding.py");
 pub(crate) const IMPORT_LOG: &str = include_str!("../process/import_log.py");
 pub(crate) const IMAGES: &str = include_str!("../process/images.py");
+pub(crate) const HIDDEN_VARIABLES: &str = include_str!("../process/hidden_variables.py");
 const COLUMNS: &str = include_str!("columns.py");
 const CALLING: &str = include_str!("calling.py");
 const DRIVER: &str = include_str!("driver.py");
@@ -90,6 +92,9 @@ struct Reply {
     id: u64,
     /// A failure of all calls.
     error: Option<Failure>,
+    /// The hidden variables that the user's code has read since the last reply.
+    #[serde(default)]
+    hidden: Vec<String>,
     #[serde(flatten)]
     answer: CallResults,
 }
@@ -101,6 +106,7 @@ pub(crate) struct Worker {
     process: GuardedProcess,
     tail: Tail,
     asked: u64,
+    reward: Reward,
     /// The way the function is called.
     pub style: CallStyle,
     /// The arguments of the run context that the function takes.
@@ -117,12 +123,14 @@ impl Worker {
         let python = &target.python.executable;
         let mut code = target.code.clone();
         code["import_log"] = target.python.import_log().into();
+        code["may_leave_unscored"] = reward.may_leave_unscored().into();
         let mut command = Command::new(python);
         command
             .args([
                 "-u",
                 "-c",
-                &[GUARD, FAILURES, IMPORT_LOG, SEEDING, USER_CODE, IMAGES, COLUMNS, CALLING, DRIVER].concat(),
+                &[GUARD, FAILURES, HIDDEN_VARIABLES, IMPORT_LOG, SEEDING, USER_CODE, IMAGES, COLUMNS, CALLING, DRIVER]
+                    .concat(),
             ])
             .arg(std::process::id().to_string())
             .args([&code.to_string(), reward.result.name()])
@@ -137,6 +145,7 @@ impl Worker {
             process,
             tail,
             asked: 0,
+            reward: reward.clone(),
             style: CallStyle::Each,
             asks: vec![],
             columns: None,
@@ -193,7 +202,8 @@ impl Worker {
         while failure.is_none() && open.contains(&true) {
             match self.receive::<Reply>(until(patience), limit) {
                 Ok(reply) if reply.id != self.asked => {}
-                Ok(Reply { error, answer, .. }) => {
+                Ok(Reply { error, hidden, answer, .. }) => {
+                    hidden_variables::warn(&self.reward, &hidden);
                     failure = error;
                     let end = answer.at + answer.results.len();
                     if let Some(own @ [_, ..]) = open.get_mut(answer.at..end) {
@@ -204,8 +214,9 @@ impl Worker {
                 Err(lost) => failure = Some(lost),
             }
         }
-        if let Some(failure) = failure {
+        if let Some(mut failure) = failure {
             let left = open.iter().enumerate().filter(|(_, open)| **open);
+            failure.is_shared = left.clone().count() > 1;
             answers.extend(left.map(|(i, _)| CallResults::failed(i, 1, &failure)));
         }
         answers

@@ -2,6 +2,8 @@
 
 mod common;
 mod giving_up;
+mod installation;
+mod isolation;
 mod outages;
 mod reward_calls;
 mod reward_processes;

@@ -244,12 +244,13 @@ fn a_service_is_asked_once_a_batch_and_again_where_it_is_busy() {
 }
 
 #[test]
-fn a_first_batch_that_is_refused_gets_otherwise_if_a_call_alone_is_answered() {
+fn a_first_batch_that_is_refused_is_halved_if_a_call_alone_is_answered() {
     let folder = tempfile::tempdir().unwrap();
-    // The batch, its first call, that call as the control, and both once more.
-    let (url, _requests) = service(&[(400, "no"), (200, "[1]"), (200, "[1]"), (400, "no"), (200, "[1]")]);
+    // The batch, its first call, that call as the control, and both once more; then the two halves.
+    const GOOD: (u16, &str) = (200, "[1]");
+    let (url, _requests) = service(&[(400, "no"), GOOD, GOOD, (400, "no"), GOOD, GOOD, (200, "[2, 3]")]);
     let reward = Reward { otherwise: Some(rlhf_lang::graph::Const::Float(-1.0)), ..http(url) };
-    assert_eq!(scores(&reward, folder.path(), &ROWS), [-1.0; 3]);
+    assert_eq!(scores(&reward, folder.path(), &ROWS), [1.0, 2.0, 3.0]);
 }
 
 #[test]
@@ -298,12 +299,12 @@ fn a_service_that_stays_away_or_refuses_everything_ends_the_run_whatever_otherwi
     assert!(said.starts_with("`exact` is unavailable") && said.ends_with("(no answer for 0.1 s)"), "{said}");
 
     // The second batch is refused and the first is answered again, twice; then the first is refused too.
-    const GOOD: (u16, &str) = (200, "[1, 1, 1]");
+    const GOOD: (u16, &str) = (200, "[1]");
     const BAD: (u16, &str) = (400, "too long");
     let (url, _requests) = service(&[GOOD, BAD, GOOD, BAD, GOOD, BAD, BAD]);
     let workers = start(&at(url), folder.path()).unwrap();
-    let score = || workers.score(&calls(&ROWS), &RunContext::default(), &place);
+    let score = || workers.score(&calls(&ROWS[..1]), &RunContext::default(), &place);
     assert_eq!(score().unwrap().failed, 0.0);
-    assert_eq!(score().unwrap().values, [-1.0; 3]);
+    assert_eq!(score().unwrap().values, [-1.0]);
     assert!(score().unwrap_err().message.contains("cannot be called"));
 }

@@ -42,6 +42,9 @@ impl Writer<'_> {
                 let x = self.write(args[0], 7);
                 parens(format!("not {x}"), 6, outer)
             }
+            // Formulas are shown as written, without the masks of unscored responses.
+            Op::Select if self.is_score_mask(args[0]) => self.write(args[1], outer),
+            Op::Unary(Unary::IsScored) => format!("scored({})", self.write(args[0], 0)),
             Op::Unary(u) => self.call(Builtin::Unary(*u), args, &[]),
             Op::Binary(b) => self.binary(*b, args[0], args[1], outer),
             Op::Select => {
@@ -57,7 +60,8 @@ impl Writer<'_> {
                 if *biased {
                     extra.push("biased: true".into());
                 }
-                extra.extend(args.get(1).map(|share| self.write(*share, 0)));
+                let share = args.get(1).filter(|operand| !self.is_score_mask(**operand));
+                extra.extend(share.map(|share| self.write(*share, 0)));
                 self.call(Builtin::Reduce(*op), &args[..1], &extra)
             }
             Op::Keyed { op, axes, matching, .. } => {
@@ -114,6 +118,10 @@ impl Writer<'_> {
             }
             Op::OnText(t) => self.call(Builtin::Text(*t), args, &[]),
         }
+    }
+
+    fn is_score_mask(&self, e: ExprRef) -> bool {
+        self.graph.expr(e).op == Op::Unary(Unary::IsScored)
     }
 
     fn binary(&mut self, op: Binary, a: ExprRef, b: ExprRef, outer: u8) -> String {

@@ -32,7 +32,9 @@ impl Tape {
         let value = op.apply(x.value);
         let derivative = match op {
             _ if x.entry == 0 => return value.into(),
-            Unary::Not | Unary::Sign | Unary::Floor | Unary::Ceil | Unary::Round => return value.into(),
+            Unary::Not | Unary::IsScored | Unary::Sign | Unary::Floor | Unary::Ceil | Unary::Round => {
+                return value.into();
+            }
             Unary::Neg => -1.0,
             Unary::Exp => value,
             Unary::Log => x.value.recip(),

@@ -29,6 +29,12 @@ struct Term {
     scorer: Scorer,
 }
 
+/// A term's weighted scores of one rollout.
+struct TermValue {
+    value: ExprRef,
+    may_be_none: bool,
+}
+
 #[derive(Clone, Copy)]
 enum Scorer {
     /// The task's `fn score`.
@@ -123,7 +129,7 @@ impl Sema<'_> {
         }
         let terms = self.task.as_ref()?.scoring.terms.clone()?;
 
-        let mut total = None;
+        let mut values = vec![];
         for term in &terms {
             let node = match bound {
                 Some(bound) if terms.len() == 1 => bound.clone(),
@@ -139,10 +145,45 @@ impl Sema<'_> {
                 let weight = self.number(term.weight, false, span);
                 value = self.binary(BinaryOp::Mul, (weight, span), (value, span), span)?;
             }
-            total =
-                Some(total.map_or(Some(value), |sum| self.binary(BinaryOp::Add, (sum, span), (value, span), span))?);
+            let may_be_none =
+                matches!(term.scorer, Scorer::Reward(id) if self.graph.rewards[id.0 as usize].may_leave_unscored());
+            values.push(TermValue { value, may_be_none });
         }
-        total
+        self.sum_of_scored(&values, span)
+    }
+
+    /// The sum of the terms that are not none, as in TRL. It is none if they all are.
+    fn sum_of_scored(&mut self, terms: &[TermValue], span: Span) -> Option<ExprRef> {
+        let first = terms.first()?.value;
+        if terms.len() == 1 {
+            return Some(first);
+        }
+
+        let zero = self.number(0.0, true, span);
+        let mut summands = vec![];
+        let mut masks = vec![];
+        for &TermValue { mut value, may_be_none } in terms {
+            if may_be_none {
+                // Only none is unequal to itself.
+                let is_scored = self.binary(BinaryOp::Eq, (value, span), (value, span), span)?;
+                value = self.select((is_scored, span), (value, span), (zero, span), span)?;
+                masks.push(is_scored);
+            }
+            summands.push(value);
+        }
+
+        let total = self.chain(BinaryOp::Add, &summands, span)?;
+        if masks.len() < terms.len() {
+            return Some(total);
+        }
+        let is_scored = self.chain(BinaryOp::Or, &masks, span)?;
+        self.select((is_scored, span), (total, span), (first, span), span)
+    }
+
+    /// `a op b op c`
+    fn chain(&mut self, op: BinaryOp, operands: &[ExprRef], span: Span) -> Option<ExprRef> {
+        let (first, rest) = operands.split_first()?;
+        rest.iter().try_fold(*first, |left, right| self.binary(op, (left, span), (*right, span), span))
     }
 
     /// One number per response.
@@ -282,6 +323,7 @@ impl Sema<'_> {
         if let Some(source) = source {
             reward = self.with_source(reward, source)?;
         }
+        reward.options.is_score = true;
         self.graph.rewards.push(reward);
         Some(Scorer::Reward(RewardId(self.graph.rewards.len() as u32 - 1)))
     }

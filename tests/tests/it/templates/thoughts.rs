@@ -202,3 +202,57 @@ step over rows[B: 1], iterations: 1 {
     assert!(model.run(program, &["<think>4</think>5\nQ:"]).ran.err.contains("M150"));
     assert_eq!(model.scene.metrics("out", "step")[0]["metrics"]["length"], 1.0);
 }
+
+#[test]
+fn a_score_gets_the_text_that_it_names_and_is_warned_of_other_thoughts() {
+    let program = r#"
+use "task.rlhf" { rows, prompt, score }
+step over rows[B: 1], iterations: 1 {
+  roll = generate(policy, prompt, engine: vllm(server))[G: 2, T: ..40]
+  r    = score(roll)
+  log reward: mean(r)
+}"#;
+    let rewards = r#"
+def named(final_response, full_response):
+    return {("4", "<think>\n5?</think>4"): 1, ("", "<think>\n5!"): 0}[final_response, full_response]
+def listed(completions, final_response, full_response, **kwargs):
+    return list(map(named, final_response, full_response))
+def guess(response):
+    return "5!" in response
+"#;
+    let model = model("tagged", "<|im_end|>");
+    model.scene.write("reward.py", rewards);
+    model.scene.write("rows.jsonl", &json!({ "question": "Assistant: <think>\n" }).to_string());
+
+    for (function, options, reward, warnings) in [
+        ("named", "", 0.5, 0),
+        ("listed", "columns: true", 0.5, 0),
+        ("guess", "", 0.5, 2),
+        ("guess", "thoughts: inline", 0.5, 1),
+        ("guess", "thoughts: separate", 0.0, 0),
+    ] {
+        let task = format!(
+            "data rows = jsonl(\"rows.jsonl\") {{ question: text }}
+fn prompt() = question
+reward score(response: text) -> float = python(\"reward.py:{function}\", timeout: 600, {options})"
+        );
+        model.scene.write("task.rlhf", &task);
+        let output = model.run(program, &["5?</think>4<|im_end|>", "5!<|im_end|>"]).ran.err;
+        assert_eq!(output.matches("R415").count(), warnings, "{output}");
+        assert_eq!(output.contains("`<think>`"), warnings == 2, "{output}");
+        assert_eq!(model.scene.lines("out/metrics.jsonl")[0]["metrics"]["reward"], reward, "{output}");
+    }
+}
+
+#[test]
+fn leading_system_messages_are_joined_only_if_the_template_refuses_them() {
+    let model = model("tagged", "<|im_end|>");
+    let messages =
+        json!([say("system", "Be brief."), say("developer", "Use digits."), say("user", "Go."), say("assistant", "4")]);
+    let prompt = || model.tokens.decode_all(&episode(&model, AGENT, &messages, &["4<|im_end|>"]).0.prompts[0]);
+    assert!(prompt().contains("Be brief.<|im_end|>"));
+
+    let refusal = "{% for m in messages[1:] if m.role == 'system' %}{{ raise_exception('only one') }}{% endfor %}";
+    model.scene.write("model/chat_template.jinja", &format!("{refusal}{}", model.tokens.template().unwrap()));
+    assert!(prompt().contains("Be brief.\n\nUse digits.<|im_end|>"));
+}

@@ -2,7 +2,7 @@
 
 use rlhf_graph::Thoughts;
 use rlhf_graph::diag::Diagnostic;
-use rlhf_text::{Conversation, Tools, tool_calls};
+use rlhf_text::{Conversation, Message, Tools, tool_calls};
 use rlhf_workers::episodes::{ChatRequest, Completion, PromptEnd, Refusal, Request, StepResult};
 
 use super::EpisodeRunner;
@@ -135,12 +135,17 @@ impl EpisodeRunner<'_> {
     }
 
     /// Tokenizes a request. If the template puts a new message before earlier turns, the request becomes one for a new thread.
+    /// If it refuses or drops one of several leading system messages, they are joined.
     fn tokenize_or_restart(&mut self, e: usize, request: &mut ChatRequest) -> Result<(Vec<u32>, usize), RequestError> {
         match (self.tokenize(e, request), request.continues) {
             (Err(RequestError::Unread(_)), Some(turn)) => {
                 let history = self.episodes[e].history(turn);
                 request.messages.splice(..0, history);
                 request.continues = None;
+                self.tokenize_or_restart(e, request)
+            }
+            (Err(error @ (RequestError::Unread(_) | RequestError::Refused(_, Refusal::InvalidPrompt, _))), None) => {
+                request.messages = with_one_system_message(&request.messages).ok_or(error)?;
                 self.tokenize(e, request)
             }
             (tokenized, _) => tokenized,
@@ -261,4 +266,11 @@ impl EpisodeRunner<'_> {
             self.env.warnings.push(Diagnostic::warning("R410", declared.span, message).help(help));
         }
     }
+}
+
+/// The messages with the leading system messages joined, if there are several.
+fn with_one_system_message(messages: &[Message]) -> Option<Vec<Message>> {
+    let leading = messages.iter().take_while(|message| message.role() == "system");
+    let texts = Vec::from_iter(leading.map(Message::text));
+    (texts.len() > 1).then(|| [&[messages[0].with("content", texts.join("\n\n"))], &messages[texts.len()..]].concat())
 }

@@ -1,0 +1,34 @@
+//! R417: the warning that the user's code reads an environment variable that is hidden from it.
+
+use std::path::Path;
+
+use rlhf_base::progress;
+use rlhf_graph::Reward;
+use rlhf_graph::diag::Diagnostic;
+
+use super::environment::hidden_names;
+use super::installation::read_script;
+
+/// Warns of each of these variables. The driver drops the repetitions of other workers and ranks.
+pub(crate) fn warn(reader: &Reward, variables: &[String]) {
+    let name = &reader.name;
+    for variable in variables {
+        let message = format!("`{name}` reads `{variable}`, which is hidden from it because it looks like a secret");
+        let passed = Vec::from_iter(reader.secrets.iter().chain(variables));
+        let help = format!("pass it with `'{name}.env={passed:?}'`, or with `env: {passed:?}` in the declaration");
+        progress::warn(Diagnostic::warning("R417", reader.span, message).help(help));
+    }
+}
+
+/// The hidden variables that a command or its scripts mention. Unlike those of Python code, its reads cannot be observed.
+pub(crate) fn in_command(command: &str, folder: &Path, reader: &Reward) -> Vec<String> {
+    let arguments = shell_words::split(command).unwrap_or_default();
+    let scripts = Vec::from_iter(arguments.iter().filter_map(|argument| read_script(&folder.join(argument))));
+    let words =
+        scripts.iter().chain(&arguments).flat_map(|text| text.split(|c: char| !c.is_alphanumeric() && c != '_'));
+
+    // An agent gets the key of its episode under that name.
+    let is_replaced = |name: &String| reader.options.agent.is_some() && name == "OPENAI_API_KEY";
+    let hidden = hidden_names(&reader.secrets).into_iter().filter_map(|name| name.into_string().ok());
+    hidden.filter(|name| !is_replaced(name) && words.clone().any(|word| word == name)).collect()
+}

@@ -1,0 +1,63 @@
+//! Recognises a broken installation in the error output of a command. `failures.py` does so for exceptions.
+
+use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
+use std::time::SystemTime;
+
+use regex::Regex;
+use rlhf_text::pattern;
+
+/// A larger file is not a script.
+const MAX_SCRIPT_BYTES: u64 = 1 << 20;
+
+/// Python's last line for a missing package or name.
+static PYTHON_ERROR: LazyLock<Regex> =
+    LazyLock::new(|| pattern(r"^(?:ModuleNotFoundError|ImportError|NameError): [^']*'(\w+)[^(]*(?:\((/.+)\))?"));
+static PYTHON_FRAME: LazyLock<Regex> = LazyLock::new(|| pattern(r#"(?m)^  File "(.+)", line \d+"#));
+/// The message of bash and dash for a missing executable.
+static SHELL_ERROR: LazyLock<Regex> =
+    LazyLock::new(|| pattern(r"^(.+?): (?:line )?\d+: (?:exec: )?([^\s/]+): (?:command )?not found$"));
+
+/// The files that a command had when the run began. A newer one may be the model's work.
+pub(crate) struct Installation {
+    /// The command's working directory.
+    folder: PathBuf,
+    started: SystemTime,
+}
+
+impl Installation {
+    pub(crate) fn new(folder: &Path) -> Installation {
+        Installation { folder: folder.into(), started: SystemTime::now() }
+    }
+
+    /// Whether `stderr` ends with a missing package, name or executable that one of these files names.
+    pub(crate) fn is_broken(&self, stderr: &str) -> bool {
+        let last_line = stderr.trim_end().lines().last().unwrap_or_default();
+        if let Some(error) = SHELL_ERROR.captures(last_line) {
+            return self.has(&error[1]) && self.mentions(&error[1], &error[2]);
+        }
+
+        let Some(error) = PYTHON_ERROR.captures(last_line) else { return false };
+        let traceback = stderr.rsplit("Traceback (most recent call last):").next().unwrap_or(stderr);
+        let files = PYTHON_FRAME.captures_iter(traceback).map(|frame| frame[1].to_string());
+        let files = Vec::from_iter(files.filter(|file| !file.starts_with("<frozen")));
+        files.iter().all(|file| self.has(file))
+            && error.get(2).is_none_or(|imported| self.has(imported.as_str()))
+            && files.last().is_some_and(|file| self.mentions(file, &error[1]))
+    }
+
+    fn has(&self, file: &str) -> bool {
+        self.folder.join(file).metadata().and_then(|file| file.modified()).is_ok_and(|time| time <= self.started)
+    }
+
+    fn mentions(&self, file: &str, name: &str) -> bool {
+        let word = Regex::new(&format!(r"(?:^|\W){}(?:$|\W)", regex::escape(name)));
+        read_script(&self.folder.join(file)).zip(word.ok()).is_some_and(|(source, word)| word.is_match(&source))
+    }
+}
+
+/// The text of a file that may be a script.
+pub(super) fn read_script(path: &Path) -> Option<String> {
+    path.metadata().ok().filter(|file| file.is_file() && file.len() <= MAX_SCRIPT_BYTES)?;
+    std::fs::read_to_string(path).ok()
+}

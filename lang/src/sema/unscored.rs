@@ -1,0 +1,156 @@
+//! Masks for the responses that a task's `score` leaves unscored, so that no algorithm has to mention them.
+//!
+//! Such a score is none, and so is what is computed from it element by element. Reductions leave those elements out, and an
+//! operation that combines one with a gradient gives 0. The pass runs after the lints, which judge formulas as written.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::finish::renumber;
+use crate::graph::{Binary, Elem, Expr, ExprRef, Graph, NodeKind, Op, Reduce, Type, Unary};
+
+/// Rewrites the expressions that read a score which may be none. Other graphs stay as they are.
+pub(crate) fn add_masks(graph: &mut Graph) {
+    if !graph.rewards.iter().any(|reward| reward.may_leave_unscored()) {
+        return;
+    }
+    let mut masked = MaskedExprs::of(graph);
+
+    for id in Vec::from_iter(graph.dag.order()) {
+        let mut kind = graph.dag.node(id).kind.clone();
+        let accepts_none =
+            matches!(kind, NodeKind::Map { .. } | NodeKind::Select { .. } | NodeKind::Train(_) | NodeKind::Next { .. });
+        let mut ids = masked.ids.clone();
+        if !accepts_none {
+            for operand in kind.exprs() {
+                ids[operand.0 as usize] = masked.or_zero(masked.id(operand));
+            }
+        }
+        renumber(&mut kind, &|e| *e = ids[e.0 as usize], &|_| {});
+        graph.dag.set_kind(id, kind);
+    }
+
+    for metric in graph.metrics.iter_mut().chain(graph.evals.iter_mut().flat_map(|eval| &mut eval.metrics)) {
+        metric.expr = masked.id(metric.expr);
+    }
+    for optim in graph.models.iter_mut().filter_map(|model| model.optim.as_mut()) {
+        optim.lr = masked.id(optim.lr);
+    }
+    graph.exprs = masked.exprs;
+}
+
+/// The new expressions of a graph.
+#[derive(Default)]
+struct MaskedExprs {
+    exprs: Vec<Expr>,
+    /// The new id of each old expression.
+    ids: Vec<ExprRef>,
+    /// The expressions that are none for an unscored response.
+    unscored: BTreeSet<ExprRef>,
+    /// The results of [`MaskedExprs::or_zero`] so far.
+    zeroed: BTreeMap<ExprRef, ExprRef>,
+}
+
+impl MaskedExprs {
+    fn of(graph: &Graph) -> MaskedExprs {
+        let passes = graph.kinds().filter(|kind| matches!(kind, NodeKind::Train(_))).flat_map(NodeKind::forwards);
+        let outputs = passes.flat_map(|pass| &pass.outputs).map(|(_, value)| *value).collect();
+        let gradients = graph.depends_on(&outputs, Expr::differentiable_args);
+
+        let mut masked = MaskedExprs::default();
+        for (expr, has_gradient) in graph.exprs.iter().zip(gradients) {
+            let expr = Expr { args: expr.args.iter().map(|arg| masked.id(*arg)).collect(), ..expr.clone() };
+            let id = if !masked.reads_unscored(graph, &expr) {
+                masked.push(expr)
+            } else if has_gradient || matches!(expr.op, Op::OnText(_)) {
+                masked.absorb_none(expr)
+            } else {
+                masked.propagate_none(expr)
+            };
+            masked.ids.push(id);
+        }
+        masked
+    }
+
+    fn id(&self, old: ExprRef) -> ExprRef {
+        self.ids[old.0 as usize]
+    }
+
+    /// Whether a none can pass from a score into the result. Comparisons, counts and keys have their own rules for none.
+    fn reads_unscored(&self, graph: &Graph, expr: &Expr) -> bool {
+        match expr.op {
+            _ if expr.ty.elem == Elem::Bool => false,
+            Op::Value(value) => match graph.node_of(value).map(|id| &graph.dag.node(id).kind) {
+                Some(NodeKind::Reward { reward, .. }) => graph.rewards[reward.0 as usize].may_leave_unscored(),
+                Some(NodeKind::Map { expr, .. }) => self.unscored.contains(&self.id(*expr)),
+                _ => false,
+            },
+            Op::Len(_) | Op::Uniform(_) => false,
+            Op::Reduce { op: Reduce::Count | Reduce::Argmax, .. } | Op::Keyed { op: Reduce::Count, .. } => false,
+            Op::Top { .. } | Op::Keyed { .. } => self.unscored.contains(&expr.args[0]),
+            _ => expr.args.iter().any(|arg| self.unscored.contains(arg)),
+        }
+    }
+
+    /// Adds an operation whose result may be none in turn.
+    fn propagate_none(&mut self, mut expr: Expr) -> ExprRef {
+        let id = match expr.op {
+            Op::Reduce { .. } | Op::Keyed { .. } => {
+                expr.args.push(self.mask(expr.args[0]));
+                self.push(expr)
+            }
+            // All tokens of the response are unscored, not only its last.
+            Op::AtLast(_) => {
+                let score = expr.args[0];
+                let placed = self.push(expr);
+                self.if_scored(score, placed, score)
+            }
+            _ => self.push(expr),
+        };
+        self.unscored.insert(id);
+        id
+    }
+
+    /// Adds an operation that needs numbers. `ratio * adv` is 0 without an advantage, and so is `value - ret` without a return.
+    fn absorb_none(&mut self, mut expr: Expr) -> ExprRef {
+        let needs_mask = matches!(expr.op, Op::Binary(_) | Op::Clamp) && expr.op != Op::Binary(Binary::Mul);
+        let operands = std::mem::take(&mut expr.args);
+        expr.args = operands.iter().map(|operand| self.or_zero(*operand)).collect();
+
+        let result = self.push(expr);
+        if !needs_mask {
+            return result;
+        }
+        operands.into_iter().fold(result, |result, operand| self.zero_unless_scored(operand, result))
+    }
+
+    /// `x`, with 0 for unscored responses.
+    fn or_zero(&mut self, x: ExprRef) -> ExprRef {
+        let zeroed = self.zeroed.get(&x).copied().unwrap_or_else(|| self.zero_unless_scored(x, x));
+        self.zeroed.insert(x, zeroed);
+        zeroed
+    }
+
+    fn zero_unless_scored(&mut self, score: ExprRef, x: ExprRef) -> ExprRef {
+        if !self.unscored.contains(&score) {
+            return x;
+        }
+        let span = self.exprs[x.0 as usize].span;
+        let zero = self.push(Expr { op: Op::Number(0.0), args: vec![], ty: Type::scalar(Elem::Int), span });
+        self.if_scored(score, x, zero)
+    }
+
+    fn if_scored(&mut self, score: ExprRef, then: ExprRef, otherwise: ExprRef) -> ExprRef {
+        let args = vec![self.mask(score), then, otherwise];
+        self.push(Expr { op: Op::Select, args, ..self.exprs[then.0 as usize].clone() })
+    }
+
+    fn mask(&mut self, score: ExprRef) -> ExprRef {
+        let Expr { ty, span, .. } = self.exprs[score.0 as usize].clone();
+        self.push(Expr { op: Op::Unary(Unary::IsScored), args: vec![score], ty: Type { elem: Elem::Bool, ..ty }, span })
+    }
+
+    fn push(&mut self, expr: Expr) -> ExprRef {
+        self.exprs.push(expr);
+        ExprRef(self.exprs.len() as u32 - 1)
+    }
+}

@@ -1,0 +1,161 @@
+"""What the results, failures and settings of a user's reward mean for a run. `tasks.rs` starts these tests."""
+
+import json
+import os
+import statistics
+import unittest
+from pathlib import Path
+from unittest import mock
+
+from runs import ALGORITHMS, NEED_AN_ENVIRONMENT, NEED_OTHER_ROWS, ROOT, SMALL, Scene, command
+
+REWARDS = """
+import os
+
+def cycle(completions, scores, **kwargs):
+    return [scores[at % len(scores)] for at in range(len(completions))]
+
+def first(completions, **kwargs):
+    return cycle(completions, [3, None, -1, None, None, 2, None, None, None, None, None, None, 1, 2, 4, 8])
+
+def second(completions, **kwargs):
+    return cycle(completions, [1, 4] + [float("nan")] * 14)
+
+def mixed(response, offset=0):
+    checksum = sum(response.encode()) % 7
+    return None if checksum < 2 else checksum + offset
+
+def shifted(response):
+    return mixed(response, 8)
+
+def never(response):
+    return None
+
+def fragile(completions, prompt, trainer_state, **kwargs):
+    if trainer_state.global_step == 1 and vars(fragile).setdefault("bad", prompt[0]) in prompt:
+        raise ValueError("cannot parse")
+    return cycle(completions, [1, 2])
+
+def setting(response):
+    return float(os.getenv("PASS_REWARD", 1))
+
+def misnamed(response):
+    return {"reward": 1}
+
+class Game:
+    def reset(self):
+        pass
+
+    def step(self, text):
+        return "", setting(text), True
+
+def agent():
+    return setting("")
+"""
+# The scores of `first` and half of `second`, by group.
+GROUPS = [[3.5, 2, -1, None], [None, 2, None, None], [None] * 4, [1, 2, 4, 8]]
+TASK = [*SMALL, "prompts=mine.csv", "steps=1"]
+
+
+class Rewards(Scene):
+    def setUp(self):
+        super().setUp()
+        Path("reward.py").write_text(REWARDS)
+
+    def warnings(self, code, *words):
+        """A run's diagnostics with this code."""
+        status, output = command("run", *words, "--threads=1", "--no-save", "--json")
+        self.assertEqual(status, 0, output)
+        return [line for line in output.splitlines() if f'"{code}"' in line and json.loads(line)["event"] == "diagnostic"]
+
+
+class Unscored(Rewards):
+    def test_baselines_are_those_of_the_scored_responses(self):
+        groups = [[score for score in group if score is not None] for group in GROUPS]
+        scores = [score for group in groups for score in group]
+        compared = [(score, group) for group in groups if len(group) > 1 for score in group]
+        expected = {
+            "mean(r)": statistics.mean(scores),
+            "std(r)": statistics.stdev(scores),
+            "var(r, biased: true)": statistics.pvariance(scores),
+            "quantile(r, [B, G], 0.25)": statistics.quantiles(scores, method="inclusive")[0],
+            "count(r)": len(scores),
+            "mean(min(r, G))": statistics.mean(min(group) for group in groups if group),
+            "mean(sum(at_last(r, T), T))": statistics.mean(scores),
+            "max(mean(r, [B, G], by: index(G) < 9))": statistics.mean(scores),
+            "sum(abs(adv))": sum(abs(x - statistics.mean(group)) / (statistics.stdev(group) + 1e-4) for x, group in compared),
+            "sum(abs(rloo(r, G)))": sum(abs(x - (sum(group) - x) / (len(group) - 1)) for x, group in compared),
+            "sum(abs(opo(r, 1 + 0 * len(roll, T), G)))": sum(abs(x - statistics.mean(group)) for x, group in compared),
+            "sum(pass_at_k(r, G, scale: 0))": (3.5 - 2) + (8 - 4),
+        }
+        logs = "".join(f"log m{at}: {formula}\n" for at, formula in enumerate(expected))
+        program = (ROOT / "algorithms/rlvr.rlhf").read_text().replace("{ group_relative", "{ group_relative, opo, pass_at_k, rloo")
+        Path("mine.rlhf").write_text(program.replace("log reward:", logs + "log reward:"))
+
+        metrics = self.train("mine.rlhf", *TASK, "group=4", "score=reward.py:first,reward.py:second", "weights=1,0.5").metrics[0]
+        for at, (formula, value) in enumerate(expected.items()):
+            self.assertAlmostEqual(metrics[f"m{at}"], value, msg=formula)
+        self.assertEqual((metrics["first/unscored"], metrics["first/failed"]), (9 / 16, 0))
+
+    def test_masks_hide_no_nan_of_a_scored_batch(self):
+        program = (ROOT / "algorithms/rlvr.rlhf").read_text()
+        Path("mine.rlhf").write_text(program.replace("group_relative(r, G)", "group_relative(sqrt(r - 2), G)"))
+        self.assertIn("R401", command("run", "mine.rlhf", *TASK, "score=reward.py:fragile", "--threads=1")[1])
+
+
+class EveryAlgorithmUnscored(Rewards):
+    def gradient_norms(self, name, reward, *words):
+        run = self.train(name, *TASK, "lr=0", f"score=reward.py:{reward}", *words, out=f"{name}-{reward}-{len(words)}")
+        return [norm or 0 for metric, norm in run.metrics[0].items() if metric.endswith(".grad_norm")]
+
+    def test_unscored_responses_have_no_advantage_and_are_in_no_baseline(self):
+        without_advantages = {"best_of_n", "distill", "ttrl"}
+        with_entropy_bonus = {"digits", "family"}
+        others = {*NEED_OTHER_ROWS, *NEED_AN_ENVIRONMENT, *without_advantages, *with_entropy_bonus, "sentiment"}
+        for name in sorted(set(ALGORITHMS) - others):
+            with self.subTest(name):
+                self.assertLess(max(self.gradient_norms(name, "never")), 1e-6)
+
+                # A baseline that counted None as any number would notice the shift.
+                words = ["lambda=1"] if name.startswith("ppo") else []
+                mixed, shifted = (self.gradient_norms(name, reward, *words)[0] for reward in ("mixed", "shifted"))
+                self.assertGreater(mixed, 0)
+                self.assertAlmostEqual(shifted / mixed, 1, places=4)
+
+    def test_ranks_agree_on_masked_tokens(self):
+        alone = self.gradient_norms("ppo", "mixed")
+        for expected, norm in zip(alone, self.gradient_norms("ppo", "mixed", "--ranks=2"), strict=True):
+            self.assertAlmostEqual(norm / expected, 1, places=4)
+
+
+class Diagnostics(Rewards):
+    def test_a_failure_leaves_one_group_unscored_and_the_summary_has_the_total(self):
+        _, output = command("run", "rlvr", *SMALL, "prompts=mine.csv", "steps=4", "score=reward.py:fragile", "--threads=1")
+        self.assertRegex(output, r"score/failed +6.25 % in total  \(in 1 of 4 iterations\)")
+        self.assertRegex(output, r"score/unscored +6.25 %")
+        self.assertNotIn("R416", output)
+
+    def test_a_constant_reward_is_named_beside_one_that_varies(self):
+        [warning] = self.warnings("R416", "rlvr", *TASK, "score=reward.py:fragile,reward.py:setting")
+        self.assertIn("`setting` never varies: it has given 1", warning)
+
+    @mock.patch.dict(os.environ, PASS_REWARD="5", UNREAD_TOKEN="6")
+    def test_a_hidden_variable_is_named_once_and_the_advice_passes_it(self):
+        Path("agent.rlhf").write_text(
+            Path("game.rlhf").read_text().replace('python("reward.py:Game"', 'agent("reward.py:agent"').replace("fn prompt", "// ")
+        )
+        for task in (["prompts=mine.csv", "score=reward.py:setting"], ["task=game.rlhf"], ["task=agent.rlhf"]):
+            [warning] = self.warnings("R417", "rlvr", *SMALL, "steps=1", "group=2", *task)
+            self.assertIn("reads `PASS_REWARD`", warning)
+
+        run = self.train("rlvr", *TASK, "score=reward.py:setting", 'score.env=["PASS_REWARD"]')
+        self.assertEqual(run.metrics[0]["reward"], 5)
+
+    def test_check_refuses_a_dict_without_a_score(self):
+        status, output = command("check", "rlvr", *TASK, "score=reward.py:misnamed", "--format=json")
+        self.assertEqual(status, 1)
+        self.assertIn("a dict needs the key `score`", output)
+
+
+if __name__ == "__main__":
+    unittest.main()
