@@ -18,6 +18,17 @@ use crate::model::{Checkpoint, HeadKind};
 const SHOWN_SETTINGS: usize = 24;
 const SHOWN_TENSORS: usize = 3;
 
+/// The dropout rates of `config.json` and `adapter_config.json`. No pass applies them.
+const DROPOUT_KEYS: [&str; 7] = [
+    "attention_dropout",
+    "hidden_dropout",
+    "residual_dropout",
+    "attn_pdrop",
+    "embd_pdrop",
+    "resid_pdrop",
+    "lora_dropout",
+];
+
 /// The clauses of a checkpoint's line.
 struct Account {
     /// Clauses by which the model may differ from the one that its author ran.
@@ -63,9 +74,27 @@ impl Setup<'_> {
             messages.push(Event::Note { text });
         }
 
-        let untrained = self.untrained_end(id, &checkpoint, plain_calls)?;
+        let untrained = self.untrained_end(id, &checkpoint, plain_calls).ok().flatten();
         messages.extend(untrained.map(|fault| fault.at(declared.span).warning()));
         Ok(messages)
+    }
+
+    /// The dropout that the files of a trained model ask for, as `key: rate`.
+    fn unused_dropout(&self, id: ModelId, dir: &Path) -> Result<Vec<String>> {
+        if !self.graph.changes(id) {
+            return Ok(vec![]);
+        }
+
+        let mut settings = json_object(&dir.join(files::CONFIG))?;
+        if let Some(serde_json::Value::Object(decoder)) = settings.remove("text_config") {
+            settings.extend(decoder);
+        }
+        if let Some(adapter) = adapter(self.job, id).filter(|_| self.graph.model(id).lora.is_some()) {
+            settings.extend(json_object(&adapter.join(files::ADAPTER_CONFIG))?);
+        }
+
+        let rates = DROPOUT_KEYS.into_iter().filter_map(|key| Some((key, settings.get(key)?.as_f64()?)));
+        Ok(rates.filter(|(_, rate)| *rate > 0.0).map(|(key, rate)| format!("{key}: {rate}")).collect())
     }
 
     fn account(&self, id: ModelId, checkpoint: &Checkpoint) -> Result<Account> {
@@ -96,6 +125,7 @@ impl Setup<'_> {
             clause("unused processor settings", &processor, SHOWN_SETTINGS),
         ];
         let usual = [
+            clause("trained without", &self.unused_dropout(id, dir)?, SHOWN_SETTINGS),
             clause("unused generation settings", &generation, SHOWN_SETTINGS),
             clause("unused multi-token prediction tensors", &leftovers.mtp, 1),
         ];
