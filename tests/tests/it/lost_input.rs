@@ -1,0 +1,86 @@
+//! What a run would lose of its input is kept or named: whole words, a pair's difference, dropout, special tokens.
+
+use rlhf_test_support::Scene;
+use serde_json::{Value, json};
+
+fn edit(scene: &Scene, file: &str, change: impl Fn(&mut Value)) {
+    let mut value = serde_json::from_str(&scene.read(file)).expect("JSON");
+    change(&mut value);
+    scene.write(file, &value.to_string());
+}
+
+/// All that a successful run prints.
+fn train(scene: &Scene, command: &str) -> String {
+    let ran = scene.train(&Vec::from_iter(command.split(' ')));
+    ran.out + &ran.err
+}
+
+#[test]
+fn implicit_prompt_ends_between_words() {
+    let pairs = [
+        ["Human: Hi\n\nAssistant:", " Sure", " Sorry"],
+        ["Assistant:", " Yes", " Yes and no"],
+        ["Well,", " I’m in", " I’d go"],
+        ["The sky is", " blue", " green"],
+        ["Say it\n", "There", "Then"],
+        ["Say it<|bot|>", "There", "Then"],
+        ["回答：", "可以", "可能"],
+    ];
+    let rows = pairs.map(|[prompt, chosen, rejected]| {
+        json!({"chosen": format!("{prompt}{chosen}"), "rejected": format!("{prompt}{rejected}")}).to_string()
+    });
+    let scene = Scene::with(&[("rows.jsonl", &rows.join("\n"))]);
+
+    let ran = scene.rlhf(&["check", "dpo", "base=./model", "pairs=rows.jsonl", "batch=1", "limit=32", "--show-rows=7"]);
+    let shown = ran.out + &ran.err;
+    for [prompt, chosen, _] in pairs {
+        assert!(shown.contains(&format!("{prompt}⟦{chosen}")), "{chosen}: {shown}");
+    }
+}
+
+#[test]
+fn equal_truncated_pair_is_named_beyond_the_checked_rows() {
+    for (rejected, is_equal) in [("the same, then bad", true), ("another long answer", false)] {
+        let short = (0..299).map(|n| json!({"prompt": format!("q{n}"), "chosen": "a", "rejected": "b"}));
+        let long = json!({"prompt": "q", "chosen": "the same, then good", "rejected": rejected});
+        let rows = Vec::from_iter(short.chain([long]).map(|row| row.to_string()));
+        let scene = Scene::with(&[("rows.jsonl", &rows.join("\n"))]);
+
+        let said = train(&scene, "reward base=./model pairs=rows.jsonl form=plain batch=50 limit=8 --ranks=2");
+        assert_eq!(said.contains("row 300: truncation"), is_equal, "{said}");
+    }
+}
+
+#[test]
+fn dropout_of_a_trained_model_is_named() {
+    let scene = Scene::new();
+    let sft = "sft demos=sums.jsonl batch=6 limit=8 lora=2";
+    let said = train(&scene, &format!("{sft} base=./model --out=first"));
+    assert!(!said.contains("dropout"), "{said}");
+
+    edit(&scene, "first/policy-adapter/adapter_config.json", |config| config["lora_dropout"] = json!(0.5));
+    edit(&scene, "model/config.json", |config| config["attention_dropout"] = json!(0.1));
+    let said = train(&scene, &format!("{sft} base=first/policy-adapter"));
+    assert!(said.contains("trained without `attention_dropout: 0.1`, `lora_dropout: 0.5`"), "{said}");
+}
+
+#[test]
+fn stripped_token_is_named_until_it_is_ordinary() {
+    let scene = Scene::with(&[
+        ("rows.jsonl", r#"{"prompt": "q", "completion": "<answer>4"}"#),
+        ("tag.py", "def score(response):\n    return float('<answer>' in response)\n"),
+    ]);
+    scene.write("model/tokenizer.json", &scene.read("model/tokenizer.json").replace("<|im_start|>", "<answer>"));
+    edit(&scene, "model/tokenizer_config.json", |config| config["bos_token"] = Value::Null);
+    train(&scene, "sft base=./model demos=rows.jsonl form=plain batch=1 limit=8 steps=40 lr=2e-2 --out=sft");
+
+    for is_special in [true, false] {
+        edit(&scene, "sft/policy/tokenizer.json", |file| file["added_tokens"][0]["special"] = json!(is_special));
+        let run = format!("run-{is_special}");
+        let grpo = "grpo base=sft/policy prompts=rows.jsonl score=tag.py:score form=plain batch=1 limit=8";
+        let said = train(&scene, &format!("{grpo} temperature=0.1 --out={run}"));
+
+        assert_eq!(said.contains("R418"), is_special, "{said}");
+        assert_eq!(scene.metrics(&run, "step")[0]["metrics"]["reward"], f64::from(!is_special));
+    }
+}
