@@ -7,6 +7,7 @@ import unittest
 from pathlib import Path
 from unittest import mock
 
+from files import replace_last_tokens
 from runs import ALGORITHMS, NEED_AN_ENVIRONMENT, NEED_OTHER_ROWS, ROOT, SMALL, Scene, command
 
 REWARDS = """
@@ -38,6 +39,12 @@ def fragile(completions, prompt, trainer_state, **kwargs):
 
 def setting(response):
     return float(os.getenv("PASS_REWARD", 1))
+
+def length(full_response):
+    return len(full_response)
+
+def thinking(final_response, full_response):
+    return final_response == "" and full_response.startswith("<think>")
 
 def misnamed(response):
     return {"reward": 1}
@@ -101,6 +108,73 @@ class Unscored(Rewards):
         program = (ROOT / "algorithms/rlvr.rlhf").read_text()
         Path("mine.rlhf").write_text(program.replace("group_relative(r, G)", "group_relative(sqrt(r - 2), G)"))
         self.assertIn("R401", command("run", "mine.rlhf", *TASK, "score=reward.py:fragile", "--threads=1")[1])
+
+
+class EdgeCases(Rewards):
+    def write_program(self, replacements):
+        program = (ROOT / "algorithms/rlvr.rlhf").read_text()
+        for old, new in replacements.items():
+            self.assertIn(old, program)
+            program = program.replace(old, new)
+        Path("mine.rlhf").write_text(program)
+
+    def test_otherwise_of_the_run_replaces_none(self):
+        [warning] = self.warnings("R403", "rlvr", *TASK, "score=reward.py:mixed")
+        self.assertIn("`score.otherwise=0` counts it as 0", warning)
+
+        metrics = self.train("rlvr", *TASK, "score=reward.py:never", "score.otherwise=-2").metrics[0]
+        self.assertEqual((metrics["reward"], metrics["score/failed"]), (-2, 0))
+
+    def test_none_hides_no_nan_of_a_state_that_reads_no_score(self):
+        for value, is_refused in [("sqrt(level - 2)", True), ("mean(r)", False)]:
+            self.write_program({"step over": "state level: float = 1\nstep over", "log reward:": f"next level = {value}\nlog level: level, reward:"})
+            status, output = command("run", "mine.rlhf", *TASK, "score=reward.py:never", "--threads=1", "--no-save")
+            self.assertEqual((status != 0, "R401" in output), (is_refused, is_refused), output)
+
+    def test_division_by_an_unscored_value_has_a_finite_gradient(self):
+        self.write_program({"with_kl(loss, roll)": "with_kl(loss - mean(exp(logp(policy, roll) - roll.logp) / r), roll)"})
+        self.assertGreater(self.train("mine.rlhf", *TASK, "score=reward.py:mixed").metrics[0]["policy.grad_norm"], 0)
+
+    def test_an_explicit_argument_reaches_a_parameter_named_full_response(self):
+        for columns in ("false", "true"):
+            reward = f'reward size(response: text) -> float = python("reward.py:length", timeout: 100, columns: {columns})'
+            log = 'sizes = size("abc" + roll.text)\nlog added: mean(sizes - chars(roll.text)), reward:'
+            self.write_program({"step over": f"{reward}\nstep over", "log reward:": log})
+            self.assertEqual(self.train("mine.rlhf", *TASK, "score=reward.py:mixed", out=columns).metrics[0]["added"], 3)
+
+    def test_a_continuation_stays_in_the_thought_that_the_template_opened(self):
+        replace_last_tokens(Path("model"), ["<think>"])
+        turns = "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>{% endfor %}"
+        Path("model/chat_template.jinja").write_text(turns + "{% if add_generation_prompt %}<|im_start|>assistant\n<think>{% endif %}")
+
+        Path("mine.rlhf").write_text((ROOT / "algorithms/vineppo.rlhf").read_text().replace("  log ", "  log continued: min(v), ", 1))
+        self.assertEqual(self.train("mine.rlhf", *TASK, "score=reward.py:thinking").metrics[0]["continued"], 1)
+
+    def test_other_rewards_count_in_a_group_on_which_one_fails(self):
+        scores = "score=reward.py:fragile,reward.py:setting"
+        [warning] = self.warnings("R403", "rlvr", *SMALL, "prompts=mine.csv", "steps=2", scores)
+        self.assertIn("get no score from it, though any other rewards still count", warning)
+
+    def test_code_that_a_response_did_not_write_is_no_broken_installation(self):
+        checks = [
+            ("star", "from empty import *\nadd(1, 2)", False),
+            ("executed", "exec('x = 1', globals())\nsolve()", False),
+            ("unwritten", "import solution", False),
+            ("test_calculator", "import calculator", False),
+            ("misspelled", "exec('x = 1', {})\nsolve()", True),
+            ("uninstalled", "import absent_checker", True),
+        ]
+        two_responses = ["base=./model", "prompts=mine.csv", "steps=1", "batch=1", "group=2", "limit=8", "score=reward.py:length"]
+        Path("empty.py").touch()
+        for module, code, is_broken in checks:
+            Path(f"{module}.py").write_text(code)
+            Path(f"run_{module}.py").write_text(f"def score(response):\n    import {module}")
+            for source in (f'python("run_{module}.py:score"', f'command("python3 {module}.py"'):
+                reward = f"reward passed(response: text) -> float = {source}, timeout: 100, otherwise: 0, workers: 1)"
+                self.write_program({"step over": f"{reward}\nstep over", "score(roll)": "score(roll) + passed(roll.text)"})
+                _, output = command("run", "mine.rlhf", *two_responses, "--threads=1", "--no-save")
+                self.assertIn("`passed` failed", output)
+                self.assertEqual("no response has caused this" in output, is_broken, output)
 
 
 class EveryAlgorithmUnscored(Rewards):

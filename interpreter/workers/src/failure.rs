@@ -31,6 +31,16 @@ pub(crate) struct Failure {
     /// Whether several calls have failed together, so that this one may not be the cause.
     #[serde(default)]
     pub is_shared: bool,
+    /// Present if a Python function has returned something other than a score.
+    pub returned: Option<ResultKind>,
+}
+
+/// The type of a Python function's result that is not a score.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ResultKind {
+    Dict,
+    Other,
 }
 
 impl Failure {

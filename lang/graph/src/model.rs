@@ -323,6 +323,9 @@ pub struct PythonOptions {
     /// Whether the reward is a term of a task's `score`, whose first argument is the response.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_score: bool,
+    /// Whether the run itself sets a score's `otherwise`, which then replaces none too.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub replaces_none: bool,
 }
 
 /// The place of a thought in the turns that an environment or a reward gets.
@@ -341,9 +344,14 @@ impl Reward {
             || matches!(&self.source, RewardSource::Python { function, .. } if function == "GRPOTrainer")
     }
 
+    /// Whether none and NaN are results rather than failures.
+    pub fn accepts_none(&self) -> bool {
+        self.options.is_score && matches!(self.result, Elem::Float | Elem::Int)
+    }
+
     /// Whether a result of none stays none, instead of becoming `otherwise`.
     pub fn may_leave_unscored(&self) -> bool {
-        self.options.is_score && matches!(self.result, Elem::Float | Elem::Int)
+        self.accepts_none() && !self.options.replaces_none
     }
 
     /// Whether the first argument is a response that is passed without its thought.

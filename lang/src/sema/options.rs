@@ -120,7 +120,7 @@ impl Sema<'_> {
     }
 
     /// The run's options of an item, in an order that does not depend on the command line.
-    fn given_options(&self, item: &str) -> Vec<String> {
+    pub(super) fn given_options(&self, item: &str) -> Vec<String> {
         let names = self.overrides.iter().map(|(name, _)| name);
         let of_item = names.filter(|name| name.split_once('.').is_some_and(|(first, _)| first == item));
         let mut names = Vec::from_iter(of_item.filter(|name| name.split('.').count() <= PATH_LENGTH).cloned());

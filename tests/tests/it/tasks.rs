@@ -63,3 +63,8 @@ fn slow_unscored_responses_have_no_advantage_in_any_algorithm() {
 fn slow_reward_diagnostics_name_failures_constants_and_hidden_variables() {
     assert_script_passes("tests/tasks/rewards.py", "Diagnostics");
 }
+
+#[test]
+fn slow_rewards_handle_edge_cases_of_none_failures_and_named_texts() {
+    assert_script_passes("tests/tasks/rewards.py", "EdgeCases");
+}

@@ -14,7 +14,7 @@ use rlhf_plan::estimate::work::RewardTime;
 use rlhf_text::Tokenizer;
 use rlhf_text::row::Scalar;
 use rlhf_workers::process::Code;
-use rlhf_workers::reward::{ContextField, Python, RewardWorkers, RunContext, TrainerState, argument};
+use rlhf_workers::reward::{ContextField, Python, ResultKind, RewardWorkers, RunContext, TrainerState, argument};
 use serde_json::Value as Json;
 
 use super::reward_columns;
@@ -172,10 +172,10 @@ pub fn check_result(
     let calls = head.rows.iter().filter_map(|row| Some((row, arguments_with(scoring, reward, row, MADE_UP_RESPONSE)?)));
     let (rows, calls): (Vec<_>, Vec<_>) = calls.take(SLICE).unzip();
     let context = RewardContext { names, ..RewardContext::new(view, scoring, ("", data)) };
-    let wrong = workers.wrong_result(&calls, &context.setting(workers, &rows).ok()?)?;
+    let (kind, wrong) = workers.wrong_result(&calls, &context.setting(workers, &rows).ok()?)?;
 
     // Another value, such as an empty list of matches, may be peculiar to this response.
-    let level = if wrong.starts_with("returned {") { Level::Error } else { Level::Warning };
+    let level = if kind == ResultKind::Dict { Level::Error } else { Level::Warning };
     let message = format!("for the response {MADE_UP_RESPONSE:?}, `{}` {wrong}", reward.name);
     let help = "for each response, return a number, a boolean, or a dict with one of those under `score`";
     Some(Finding::warning("R403", Subject::Reward(scoring.reward.0 as usize), message, help).with_level(level))

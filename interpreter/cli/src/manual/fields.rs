@@ -1,6 +1,7 @@
 //! Checks that the manual describes every field of a run's files, and every name of the Python package.
 
 use rlhf_plan::job::{FAILED, MetricsLine, Report};
+use rlhf_workers::reward::UNSCORED;
 
 use super::{between, captures, read, row_names};
 
@@ -59,7 +60,7 @@ fn the_reference_has_every_automatic_metric() {
     let names = captures(r#""(\w+)""#, between(&source, "\nfn names(", "\n}"));
     assert!(names.contains(&"grad_norm".into()), "{names:?}");
     let mut names: Vec<String> = names.iter().map(|name| format!("MODEL.{name}")).collect();
-    names.extend([FAILED, "unscored", "retried/CAUSE", "unasked"].map(|name| format!("NAME/{name}")));
+    names.extend([FAILED, UNSCORED, "retried/CAUSE", "unasked"].map(|name| format!("NAME/{name}")));
     let refill = read("interpreter/runtime/src/interpret/refill.rs");
     names.push(format!("AXIS.{}", between(&refill, "format!(\"{}.", "\"")));
     assert_rows("Automatic metrics", &names);

@@ -6,6 +6,7 @@ use rlhf_driver::{RunSummary, Status, shell};
 use rlhf_lang::display::number;
 use rlhf_plan::job::{BEST, CURVES, FAILED, METRICS, RESUME, Report, SAMPLES, is_shown};
 use rlhf_reports::Summary;
+use rlhf_workers::reward::UNSCORED;
 
 use super::table;
 
@@ -93,5 +94,5 @@ fn shares_without_score<'r>(reports: &'r [Report], unit: &str) -> Vec<(&'r str, 
 }
 
 fn is_share_without_score(metric: &str) -> bool {
-    metric.rsplit_once('/').is_some_and(|(_, last)| last == FAILED || last == "unscored")
+    metric.rsplit_once('/').is_some_and(|(_, last)| last == FAILED || last == UNSCORED)
 }

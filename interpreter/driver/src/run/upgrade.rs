@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use rlhf_lang::fmt::same_code;
+use rlhf_lang::graph::{Graph, Reward};
 
 use crate::{Program, RunDir, shipped_data};
 
@@ -43,6 +44,20 @@ impl BeforeUpgrade {
             dir.display()
         )
     }
+}
+
+/// A notice for each reward whose none became `otherwise` when the run was saved, and now leaves a response unscored.
+pub(super) fn unscored_notices(stored: &Graph, current: &Graph) -> Vec<String> {
+    let notice = |reward: &Reward| {
+        let earlier = stored.rewards.iter().find(|earlier| earlier.name == reward.name && !earlier.options.is_score)?;
+        let name = &earlier.name;
+        let value = earlier.otherwise.as_ref()?;
+        Some(format!(
+            "if `{name}` returns None, this version of rlhf leaves the response unscored; so far in this run it counted as \
+             {value}. Return {value} to keep that"
+        ))
+    };
+    current.rewards.iter().filter(|reward| reward.may_leave_unscored()).filter_map(notice).collect()
 }
 
 /// Whether a source is a module such as `task.sums` or `std.settings`, rather than a file.

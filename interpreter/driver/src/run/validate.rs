@@ -13,7 +13,7 @@ use rlhf_plan::job::{DeviceType, MANIFEST};
 use rlhf_plan::placement::Placement;
 
 use super::continuation::{self, Continuation};
-use super::upgrade::BeforeUpgrade;
+use super::upgrade::{BeforeUpgrade, unscored_notices};
 use super::{Origin, Request, RunOptions, keep, models};
 use crate::error::has_errors;
 use crate::plan::{dtypes, placement, workload};
@@ -99,6 +99,9 @@ pub(super) fn validate(request: &Request, observer: &dyn Observer) -> Result<Opt
     earlier.job.templates.retain(|_, text| !secrets::is_sealed(text));
     shipped_data::restore(&earlier.program.text, &earlier.program.folder);
     let validated = check(request, earlier.program.clone(), Some(earlier), &mut session, observer)?;
+    if let Some(earlier) = &validated.earlier {
+        notices.extend(unscored_notices(&earlier.job.graph, &validated.graph));
+    }
     Ok(Some(Validated { notices, lock, ..validated }))
 }
 

@@ -139,7 +139,7 @@ impl EarlyCalls {
             for TextParam { position, name, elem, member } in texts {
                 arguments[position] = argument(&name, elem, &Scalar::Text(Some(rule.member(member, &response))));
             }
-            context.texts.extend(asks_texts.then(|| rule.for_rewards(&response)));
+            context.texts.extend(asks_texts.then(|| Some(rule.for_rewards(&response))));
             context.completion_ids.extend(asks_tokens.then_some(response.tokens));
             (arguments, context)
         });

@@ -283,10 +283,10 @@ impl<'a> Rewards<'a> {
         let graph = self.setup.graph;
         let (reward, args, _) = parts(graph.dag.node(id))?;
         let started = &self.rewards[reward.0 as usize];
-        // A score's argument may join a response to the text that it continues. The workers split that text instead.
+        // A score's argument may join a response to the text that it continues.
         let is_joined = graph.rewards[reward.0 as usize].options.is_score
             && args.first().is_some_and(|text| matches!(graph.expr(*text).op, Op::OnText(_) | Op::Select));
-        let rule = (started.asks_texts && !is_joined).then(|| TextRule::of(self.setup, sampled.id));
+        let rule = started.asks_texts.then(|| TextRule::of(self.setup, sampled.id));
         let is_asked = started.asks_tokens || started.asks_prompts || rule.is_some();
         let Some(section) = frame.env.shapes.group().filter(|_| is_asked) else {
             return Ok(());
@@ -299,7 +299,10 @@ impl<'a> Rewards<'a> {
                 Some(asked) => prompt_json(graph, asked, &sampled.chats[r]),
                 None => json!(sampled.chat(r)),
             });
-            let texts = rule.as_ref().zip(sampled.held[r].as_ref()).map(|(rule, own)| rule.for_rewards(own));
+            let texts = rule
+                .as_ref()
+                .zip(sampled.held[r].as_ref())
+                .and_then(|(rule, own)| if is_joined { rule.for_continued(own) } else { Some(rule.for_rewards(own)) });
             (tokens, Vec::from_iter(prompt), texts)
         };
         let moves = responses.iter().enumerate().filter_map(|(item, r)| {
@@ -309,7 +312,7 @@ impl<'a> Rewards<'a> {
         let mut own = Routes::new(section, moves).items(of_call)?;
         own.sort_by_key(|(call, _)| *call);
         for (_, (tokens, prompt, texts)) in own {
-            context.texts.extend(texts);
+            context.texts.extend(started.asks_texts.then_some(texts));
             context.completion_ids.extend(tokens);
             context.prompts.extend(prompt);
         }

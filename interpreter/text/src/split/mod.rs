@@ -99,6 +99,22 @@ impl Tokenizer {
         text.rfind(tag).map_or(tag, |at| &text[at..]).into()
     }
 
+    /// The turn that `prompt` ends within, from the opening tag of its thought, which may be closed. `None` without a thought.
+    pub fn continued_thought(&self, prompt: &[u32]) -> Option<String> {
+        let after_header = || {
+            let header = prompt.iter().rposition(|id| self.turn_format.header.contains(id))?;
+            let text = self.decode_with_tags(&prompt[header + 1..]);
+            let tag = TAG.find(&text).filter(|tag| thoughts::opens(tag.as_str()))?;
+            let (role, turn) = text.split_at(tag.start());
+
+            // A template turns thinking off with an empty thought.
+            let (thought, _) = thoughts::split(turn, TurnStart::InAnswer, TurnEnd::Truncated);
+            let has_thought = !thoughts::without_tags(thought).trim().is_empty();
+            (has_thought && role.trim().len() <= MAX_ROLE_BYTES).then(|| turn.to_string())
+        };
+        after_header().or_else(|| Some(self.opened_thought(prompt)).filter(|thought| !thought.is_empty()))
+    }
+
     /// Probes how the template marks a thought.
     pub fn thought_marks(&self) -> ThoughtMarks {
         const THOUGHT: &str = "let me see";

@@ -47,13 +47,21 @@ PROCESS_START = time.time()
 # A shell's exit status for a missing executable.
 COMMAND_NOT_FOUND = 127
 
+# Signs that a missing name or module was the response's to write, as in `installation.rs`.
+TEST_FILE = r"(?:^|/)(?:tests?(?:_\w+)?|\w+_tests?)\.\w+$"
+RESPONSE_MODULES = ("solution", "submission", "answer", "candidate", "main")
+ADDS_GLOBALS = r"(?m)import\s+\*|globals\(\)(?:[^\[]|\[.*\] *=[^=])|exec\(.*(?:__dict__|vars\()|^\s*exec\((?:[^,()]|\(.*\))*\)"
+ADDS_IMPORT_PATH = r"(?m)^[ \t]+(?:sys\.path\.(?:insert|append)|os\.chdir)\("
+
 
 class InterfaceError(Exception):
     """The user's code breaks the declared interface; reported without a traceback."""
 
-    def __init__(self, message: str, max_sessions: int | None = None) -> None:
+    def __init__(self, message: str, max_sessions: int | None = None, returned: str | None = None) -> None:
         super().__init__(message)
         self.max_sessions = max_sessions
+        # A `ResultKind` of `failure.rs`, if the code has returned something other than scores.
+        self.returned = returned
 
 
 class Signalled(ConnectionAbortedError):
@@ -63,7 +71,8 @@ class Signalled(ConnectionAbortedError):
 def failure(error: BaseException, path: str) -> dict[str, Any]:
     """Describes an exception: the line of the user's file, a short message, the traceback, its cause."""
     if isinstance(error, InterfaceError):
-        return {"line": None, "what": str(error), "trace": "", "cause": cause_of(error), "max_sessions": error.max_sessions}
+        details = {"max_sessions": error.max_sessions, "returned": error.returned}
+        return {"line": None, "what": str(error), "trace": "", "cause": cause_of(error), **details}
     tb = error.__traceback__
     # The first frames are this driver's and the import system's.
     while tb is not None and (tb.tb_frame.f_code.co_filename.startswith("<") or tb.tb_frame.f_globals is vars(importlib)):
@@ -223,16 +232,35 @@ def is_missing_dependency(error: BaseException, entries: list[TracebackType]) ->
     if isinstance(error, (ImportError, NameError)) and type(error.__cause__).__name__.endswith("RemoteTraceback"):
         # Of an error in a process pool, only the text of its traceback is left.
         files = re.findall(r'^  File "(?!<frozen)(.+)", line', str(error.__cause__), re.MULTILINE)
-        return not isinstance(error, UnboundLocalError) and all(map(is_installed_file, files))
+        return not isinstance(error, UnboundLocalError) and all(map(is_installed_file, files)) and not is_left_to_response(error, files)
+
+    if is_left_to_response(error, [entry.tb_frame.f_code.co_filename for entry in entries]):
+        return False
 
     instruction = instruction_name(entries[-1])
     if isinstance(error, ImportError):
         is_explicit = instruction == "RAISE_VARARGS" and error.name is None
         return instruction.startswith("IMPORT_") or is_explicit or is_literal(error.name, entries)
     if isinstance(error, NameError):
+        # A function from a notebook has no source to search.
+        adds_globals = {"exec", "globals"} <= set(entries[-1].tb_frame.f_code.co_names)
         # An unbound local depends on the path that the response has taken.
-        return instruction in ("LOAD_GLOBAL", "LOAD_NAME")
+        return instruction in ("LOAD_GLOBAL", "LOAD_NAME") and not adds_globals
     return is_literal(missing_executable(error), entries)
+
+
+def is_left_to_response(error: BaseException, files: list[str]) -> bool:
+    """Whether the user's code may expect the response to define a missing name or module. `files` are the traceback's."""
+    if not isinstance(error, (ImportError, NameError)) or not files or "-packages/" in files[-1]:
+        return False
+    if re.search(TEST_FILE, files[-1]):
+        return True
+
+    source = "".join(linecache.getlines(files[-1]))
+    if isinstance(error, NameError):
+        return bool(re.search(ADDS_GLOBALS, source))
+    module = (error.name or "").partition(".")[0]
+    return bool(module) and (module in RESPONSE_MODULES or bool(re.search(rf"{ADDS_IMPORT_PATH}|\b{re.escape(module)}\.py\b", source)))
 
 
 def instruction_name(entry: TracebackType) -> str:

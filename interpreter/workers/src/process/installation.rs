@@ -18,6 +18,21 @@ static PYTHON_FRAME: LazyLock<Regex> = LazyLock::new(|| pattern(r#"(?m)^  File "
 static SHELL_ERROR: LazyLock<Regex> =
     LazyLock::new(|| pattern(r"^(.+?): (?:line )?\d+: (?:exec: )?([^\s/]+): (?:command )?not found$"));
 
+/// The module in the message of an `ImportError`.
+static MODULE: LazyLock<Regex> = LazyLock::new(|| pattern(r"(?:named|from) '(\w+)"));
+/// The usual names of a module that the model writes.
+const RESPONSE_MODULES: [&str; 5] = ["solution", "submission", "answer", "candidate", "main"];
+static TEST_FILE: LazyLock<Regex> = LazyLock::new(|| pattern(r"(?:^|/)(?:tests?(?:_\w+)?|\w+_tests?)\.\w+$"));
+/// Python that lets other code define its global names.
+static ADDS_GLOBALS: LazyLock<Regex> = LazyLock::new(|| {
+    pattern(
+        r"(?m)import\s+\*|globals\(\)(?:[^\[]|\[.*\] *=[^=])|exec\(.*(?:__dict__|vars\()|^\s*exec\((?:[^,()]|\(.*\))*\)",
+    )
+});
+/// Python that chooses the folder of its imports during a call.
+static ADDS_IMPORT_PATH: LazyLock<Regex> =
+    LazyLock::new(|| pattern(r"(?m)^[ \t]+(?:sys\.path\.(?:insert|append)|os\.chdir)\("));
+
 /// The files that a command had when the run began. A newer one may be the model's work.
 pub(crate) struct Installation {
     /// The command's working directory.
@@ -34,7 +49,7 @@ impl Installation {
     pub(crate) fn is_broken(&self, stderr: &str) -> bool {
         let last_line = stderr.trim_end().lines().last().unwrap_or_default();
         if let Some(error) = SHELL_ERROR.captures(last_line) {
-            return self.has(&error[1]) && self.mentions(&error[1], &error[2]);
+            return self.has(&error[1]) && self.mentions(&error[1], &error[2]) && !TEST_FILE.is_match(&error[1]);
         }
 
         let Some(error) = PYTHON_ERROR.captures(last_line) else { return false };
@@ -43,7 +58,25 @@ impl Installation {
         let files = Vec::from_iter(files.filter(|file| !file.starts_with("<frozen")));
         files.iter().all(|file| self.has(file))
             && error.get(2).is_none_or(|imported| self.has(imported.as_str()))
-            && files.last().is_some_and(|file| self.mentions(file, &error[1]))
+            && files
+                .last()
+                .is_some_and(|file| self.mentions(file, &error[1]) && !self.is_left_to_response(file, last_line))
+    }
+
+    /// Whether `file` may expect the response to define the name or module that Python's `message` misses.
+    fn is_left_to_response(&self, file: &str, message: &str) -> bool {
+        if file.contains("-packages/") {
+            return false;
+        }
+        if TEST_FILE.is_match(file) {
+            return true;
+        }
+
+        let source = read_script(&self.folder.join(file)).unwrap_or_default();
+        let Some(module) = MODULE.captures(message) else { return ADDS_GLOBALS.is_match(&source) };
+        RESPONSE_MODULES.contains(&&module[1])
+            || ADDS_IMPORT_PATH.is_match(&source)
+            || self.mentions(file, &format!("{}.py", &module[1]))
     }
 
     fn has(&self, file: &str) -> bool {

@@ -94,8 +94,8 @@ class Convention:
         return {name: value for name, keyword, value in pairs if keyword not in self.names}
 
 
-def convention(function: Callable, declared: list[str], columns: "ColumnArguments | None") -> Convention:
-    """Infers a function's calling convention for the declared arguments.
+def convention(function: Callable, declared: list[str], columns: "ColumnArguments | None", text_forms: Sequence[str]) -> Convention:
+    """Infers a function's calling convention for the declared arguments. It may ask for the `text_forms` by name.
 
     Raises LookupError for a required parameter that neither the declaration nor the run context supplies.
     """
@@ -103,7 +103,7 @@ def convention(function: Callable, declared: list[str], columns: "ColumnArgument
     names = set(own.names)
     if "environments" in own.needed and "environments" not in declared:
         raise LookupError("`environments`, which stay in their own processes; name it in the `reward:` of the `env`, and read the rollout's `.reward`")
-    texts = [name for name in TEXT_FORMS if name in names and name not in declared]
+    texts = [name for name in text_forms if name in names and name not in declared]
     # `fn(**kwargs)` reveals no convention, so the declaration decides.
     is_open = own.takes_any and not names and not own.takes_more
     if {"solution_str", "ground_truth"} <= (set(declared) if is_open else names):
@@ -118,8 +118,9 @@ def convention(function: Callable, declared: list[str], columns: "ColumnArgument
         if columns and (unsupplied := [*own.positional_only, *own.needed][len(declared) :]):
             raise LookupError(f"`{unsupplied[0]}` after a positional-only parameter; remove the `/`")
         beyond = own.names[len(declared) :]
+        # Such a text may replace the response, which comes first, but no other declared argument.
+        texts = [name for name in texts if name not in own.names[1 : len(declared)]]
         given = [name for name in PLAIN + VERL if name in beyond] + texts
-        # Such a text replaces the declared argument at its position.
         by_name = own.names[: len(declared)] if set(texts) - set(beyond) and not own.takes_more else None
         return Convention(async_style(function, "each"), by_name, given, declared, names)
     offered_by_verl = offered in (VERL, VERL_LISTS)
@@ -308,12 +309,28 @@ def short_repr(value: Any, longest: int = 60) -> str:
     return text if len(text) <= longest else text[: longest - 3] + "..."
 
 
-def outcome(result: Any, kind: str, may_leave_unscored: bool) -> dict[str, Any] | str:
+@dataclass
+class ResultType:
+    """The results that a reward may return."""
+
+    # float, int, bool or text.
+    kind: str
+    # Whether None and NaN are among them.
+    is_optional: bool
+
+
+def result_kind(result: Any) -> str:
+    """A `ResultKind` of `failure.rs`."""
+    return "dict" if isinstance(result, dict) else "other"
+
+
+def outcome(result: Any, expected: ResultType) -> dict[str, Any] | str:
     """Converts a result to the declared type: `value` or `text`, or `error` with the problem."""
+    kind = expected.kind
     x = result["score"] if isinstance(result, dict) and "score" in result else result
     if not isinstance(x, (bool, int, float, str, bytes)) and hasattr(x, "item"):
         x = x.item()  # a scalar of numpy or torch
-    if may_leave_unscored and (x is None or isinstance(x, float) and math.isnan(x)):
+    if expected.is_optional and (x is None or isinstance(x, float) and math.isnan(x)):
         return "none"
     if kind == "text" and isinstance(x, str):
         return {"text": x.encode(errors="replace").decode()}
@@ -327,23 +344,23 @@ def outcome(result: Any, kind: str, may_leave_unscored: bool) -> dict[str, Any] 
     hint = " (a factory is called with `args: {}`)" if callable(x) else ""
     if isinstance(x, dict):
         hint = " (a dict needs the key `score`)"
-    return {"error": {"line": None, "what": f"returned {short_repr(x)}, not {kind}{hint}", "trace": ""}}
+    return {"error": {"line": None, "what": f"returned {short_repr(x)}, not {kind}{hint}", "trace": "", "returned": result_kind(x)}}
 
 
-def outcomes(found: Any, calls: int, kind: str, run: RunContext, may_leave_unscored: bool) -> list[dict[str, Any] | str]:
+def outcomes(found: Any, calls: int, expected: ResultType, run: RunContext) -> list[dict[str, Any] | str]:
     """The results of a whole batch; `none` for responses that the function leaves to other rewards.
 
-    Raises ValueError unless there is one result per call.
+    Raises InterfaceError unless there is one result per call.
     """
     if hasattr(found, "tolist"):
         found = found.tolist()
     if not isinstance(found, Iterable) or isinstance(found, (str, bytes, dict)):
-        raise ValueError(f"returned {short_repr(found)}, not a list")
+        raise InterfaceError(f"returned {short_repr(found)}, not a list", returned=result_kind(found))
     results: Sequence = list(itertools.islice(found, calls + 1))
     if len(results) != calls:
         count = len(found) if hasattr(found, "__len__") else len(results)
-        raise ValueError(f"returned {count} values for {calls} completions")
+        raise InterfaceError(f"returned {count} values for {calls} completions", returned=result_kind(found))
     for at, result in enumerate(results):
         if isinstance(result, dict):
             run.log_result(result, at, calls)
-    return ["none" if result is None else outcome(result, kind, may_leave_unscored) for result in results]
+    return ["none" if result is None else outcome(result, expected) for result in results]

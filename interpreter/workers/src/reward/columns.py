@@ -40,7 +40,7 @@ class ColumnArguments:
                 continue
             free = [name for name in names if name not in keywords and name not in reserved and name not in self.bound]
             usual = [name for name in free if name in RESPONSE_NAMES]
-            forms = [name for name in names if name in TEXT_FORMS]
+            forms = [name for name in names if name in TEXT_FORMS and name in reserved]
             if at == response and forms and not usual:
                 self.response = forms[0]
             elif at == response and free:

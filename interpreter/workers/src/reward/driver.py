@@ -48,9 +48,8 @@ class ForkedChildren:
 class Worker:
     """The user's function and the socket to the interpreter."""
 
-    def __init__(self, channel: socket.socket, path: str, kind: str, may_leave_unscored: bool) -> None:
-        self.channel, self.path, self.kind = channel, path, kind
-        self.may_leave_unscored = may_leave_unscored
+    def __init__(self, channel: socket.socket, path: str, expected: ResultType) -> None:
+        self.channel, self.path, self.expected = channel, path, expected
         self.own = os.getpid()
         self.forked = ForkedChildren()
         self.loop = None
@@ -123,12 +122,12 @@ class Worker:
     def results(self, found: Any, how: Convention, calls: int, run: RunContext) -> list[dict[str, Any]]:
         if how.style == "batch":
             try:
-                return outcomes(found, calls, self.kind, run, self.may_leave_unscored)
+                return outcomes(found, calls, self.expected, run)
             except ValueError as error:
                 raise InterfaceError(str(error)) from None
         if isinstance(found, dict):
             run.log_result(found, 0, 1)
-        return [outcome(found, self.kind, self.may_leave_unscored)]
+        return [outcome(found, self.expected)]
 
     async def run_concurrently(self, function: Callable, how: Convention, asked: dict[str, Any]) -> None:
         """Runs all calls of a request concurrently, and replies to each when it is done."""
@@ -189,7 +188,7 @@ def main() -> None:
     guard(int(parent), channel.fileno())
     survive_job_signals()
     sys.argv = [path]
-    worker = Worker(channel, path, kind, target["may_leave_unscored"])
+    worker = Worker(channel, path, ResultType(kind, target["accepts_none"]))
     seed_generators(0)
     watch_hidden_variables(path)
     log_imports(target["import_log"])
@@ -203,7 +202,9 @@ def main() -> None:
         return worker.reply({"missing": function})
     try:
         bound = list(function.keywords) if isinstance(function, functools.partial) else []
-        how = convention(function, declared, ColumnArguments(bound) if target.get("columns") else None)
+        # A program that calls a reward by its name chooses the arguments itself.
+        text_forms = TEXT_FORMS if target["is_score"] else ()
+        how = convention(function, declared, ColumnArguments(bound) if target.get("columns") else None, text_forms)
     except LookupError as error:
         return worker.reply({"wants": error.args[0]})
     worker.reply({"ready": how.style, "asks": how.given, "columns": how.columns and vars(how.columns)})

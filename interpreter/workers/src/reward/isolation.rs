@@ -1,10 +1,10 @@
 //! Finds the responses that made a whole request fail, by halving it, so that the others get their scores.
 //!
 //! One bad response among n costs about 2 log₂ n requests. A Python function of lists may compare the responses of a group, so
-//! it always gets whole groups.
+//! it always gets whole groups. When a search has used up its requests or its time, the remaining calls keep their shared failure.
 
 use std::ops::Range;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use rlhf_base::Result;
 use rlhf_base::progress::{is_given_up, is_stopping};
@@ -12,19 +12,24 @@ use serde_json::Value as Json;
 
 use super::results::{CallResult, CallResults};
 use super::retry::TRIES;
-use super::{RewardWorkers, RunContext, Source, interrupted};
+use super::{RewardWorkers, RunContext, Source, interrupted, limit};
 use crate::cause::Cause;
 use crate::failure::Failure;
 use crate::service::outage::sleep_until;
 
-/// A search may make one request for every two calls of its batch, and this many more. Then the run stops.
+/// A search may make one request for every two calls of its batch, and this many more.
 const SPARE_REQUESTS: usize = 256;
+/// A search may last this many times the reward's `timeout`, which finds one response that hangs among 512.
+const MAX_TIMEOUTS: u32 = 10;
+/// The time that a search gets even with a short `timeout`, since it may have to restart workers.
+const MIN_TIME: Duration = Duration::from_secs(60);
 
 /// The search in one batch.
 struct Search<'a> {
     workers: &'a RewardWorkers,
     calls: &'a [Vec<Json>],
     context: &'a RunContext,
+    began: Instant,
     answers: Vec<CallResults>,
 }
 
@@ -45,7 +50,7 @@ impl RewardWorkers {
         if self.reward.otherwise.is_none() || answers.iter().any(|answer| self.ends_run(answer)) {
             return Ok(answers);
         }
-        let mut search = Search { workers: self, calls, context, answers: vec![] };
+        let mut search = Search { workers: self, calls, context, began: Instant::now(), answers: vec![] };
         let failed = search.separate(answers);
         let suspects = search.bisect(failed)?;
         search.confirm(suspects)?;
@@ -95,11 +100,7 @@ impl Search<'_> {
             match (attempt.failure(), self.middle(&attempt.calls)) {
                 (None, _) => self.answers.extend(attempt.answers),
                 (Some(_), None) => suspects.push(attempt),
-                (Some(failure), _) if requests >= SPARE_REQUESTS + self.calls.len() / 2 => {
-                    let on = format!("too many responses to find them in {requests} requests: {}", failure.summary());
-                    let help = "let it catch the error, and return a score or none for that response alone";
-                    return Err(self.workers.error(&on, failure, help));
-                }
+                _ if requests >= SPARE_REQUESTS + self.calls.len() / 2 || self.is_overdue() => suspects.push(attempt),
                 (Some(_), Some(middle)) => {
                     requests += 2;
                     open.push(self.ask(attempt.calls.start..middle)?);
@@ -118,22 +119,29 @@ impl Search<'_> {
             let began = Instant::now();
             if let Some(failure) = self.workers.probe(worst, self.calls.len())? {
                 self.workers.wait(began, &failure)?;
+                // The failures may be the outage's, so they are repeated however late it is.
+                self.began = Instant::now();
                 tries = tries.min(self.needed_tries(worst) - 1);
                 continue;
             }
             outage.end();
-            if tries >= self.needed_tries(worst) {
+            if tries >= self.needed_tries(worst) || self.is_overdue() {
                 break;
             }
 
             sleep_until(Instant::now() + outage.pause((tries - 1).min(TRIES)));
             tries += 1;
-            for suspect in suspects.iter_mut().filter(|suspect| suspect.failure().is_some()) {
+            for suspect in suspects.iter_mut().filter(|suspect| suspect.failure().is_some() && !self.is_overdue()) {
                 *suspect = self.ask(suspect.calls.clone())?;
             }
         }
         self.answers.extend(suspects.into_iter().flat_map(|suspect| suspect.answers));
         Ok(())
+    }
+
+    fn is_overdue(&self) -> bool {
+        limit(&self.workers.reward)
+            .is_some_and(|timeout| self.began.elapsed() > timeout.saturating_mul(MAX_TIMEOUTS).max(MIN_TIME))
     }
 
     fn needed_tries(&self, failure: &Failure) -> u32 {

@@ -41,6 +41,7 @@ use crate::service::outage::Outage;
 use cache::ReplyCache;
 use results::CallResult;
 
+pub use crate::failure::ResultKind;
 pub use results::{Answers, RewardLogs};
 pub use run_context::{ContextField, ResponseTexts, RunContext, TrainerState};
 pub use stream::CallStream;
@@ -67,6 +68,9 @@ impl Python {
 
 /// Default import timeout; importing a file may load models.
 pub const IMPORT_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// The metric `NAME/unscored`: the fraction of the responses to which a reward gave no score.
+pub const UNSCORED: &str = "unscored";
 
 /// Function names that a message lists at most.
 const MAX_LISTED: usize = 12;
@@ -277,7 +281,7 @@ impl RewardWorkers {
         }
         let unscored = values.iter().filter(|value| value.is_nan()).count();
         if unscored > 0 {
-            logs.metrics.entry("unscored".into()).or_insert(unscored as f64 / count as f64);
+            logs.metrics.entry(UNSCORED.into()).or_insert(unscored as f64 / count as f64);
         }
         for (cause, calls) in retried {
             *logs.metrics.entry(cause.metric()).or_default() += calls.len() as f64 / count as f64;
@@ -285,13 +289,15 @@ impl RewardWorkers {
         Ok(Scored { values, texts, logs, failed: failures.len() as f64 / count.max(1) as f64, warning })
     }
 
-    /// A description of the result if no call returns a score or none, and none raises: `returned {'reward': 1}, not float`.
-    pub fn wrong_result(&self, calls: &[Vec<Json>], context: &RunContext) -> Option<String> {
+    /// The kind and a description of the result if no call returns a score or none, and none raises: `returned {'reward': 1}, not float`.
+    pub fn wrong_result(&self, calls: &[Vec<Json>], context: &RunContext) -> Option<(ResultKind, String)> {
         let answers = self.ask(&self.cache, calls, context).ok()?;
         let mut failures = answers.iter().flat_map(|answer| &answer.results).map(CallResult::failure);
-        let is_wrong = |failure: &Failure| failure.what.starts_with("returned ");
-        let first = failures.next()?.filter(|failure| is_wrong(failure))?;
-        failures.all(|failure| failure.is_some_and(is_wrong)).then(|| first.what.clone())
+        let first = failures.next()??;
+        let kind = first.returned?;
+        failures
+            .all(|failure| failure.is_some_and(|failure| failure.returned.is_some()))
+            .then(|| (kind, first.what.clone()))
     }
 
     /// Whether a failed call gets no score. `otherwise` would blame a whole group for one of its responses.
@@ -319,8 +325,7 @@ impl RewardWorkers {
                 if let Some(all) = all {
                     return Err(self.broken(at, first, &all));
                 }
-                let share = (failures.len(), calls);
-                counts.is_warning_due().then(|| self.warning(at, first, share, value))
+                counts.is_warning_due().then(|| self.warning(failures, calls, value))
             }
             (None, _) if left > 0 && self.reward.may_leave_unscored() => {
                 // In a list, none is TRL's convention. A function of one response may just lack a `return`.
@@ -344,7 +349,11 @@ impl RewardWorkers {
 
     fn unscored_warning(&self, unscored: usize, calls: usize) -> Diagnostic {
         let message = format!("`{}` returned None for {unscored} of {calls} responses", self.reward.name);
-        let help = "a response that every reward leaves unscored has no advantage; return a number for a wrong one";
+        let help = format!(
+            "a response that every reward leaves unscored has no advantage; if None means a wrong response, \
+             `{}.otherwise=0` counts it as 0",
+            self.reward.name
+        );
         Diagnostic::warning("R403", self.reward.span, message).help(help)
     }
 
@@ -373,13 +382,22 @@ impl RewardWorkers {
         Box::new(Diagnostic::error("R403", self.reward.span, message).help(help))
     }
 
-    fn warning(&self, at: &str, first: &Failure, (failed, calls): (usize, usize), value: &Const) -> Diagnostic {
+    /// R403 for `failures`, of which there is at least one.
+    fn warning(&self, failures: &[(String, Failure)], calls: usize, value: &Const) -> Diagnostic {
         let name = &self.reward.name;
-        let consequence = if self.leaves_unscored(first) {
-            "it takes whole groups, so those with a failure are unscored".into()
-        } else {
-            format!("`otherwise: {value}` used")
+        let (at, first) = &failures[0];
+        let failed = failures.len();
+
+        let unscored = failures.iter().filter(|(_, failure)| self.leaves_unscored(failure)).count();
+        let replaced = format!("`otherwise: {value}` used");
+        let left_out =
+            format!("{unscored} that failed together get no score from it, though any other rewards still count");
+        let consequence = match unscored {
+            0 => replaced,
+            _ if unscored == failed => left_out,
+            _ => format!("{left_out}; {replaced} for the rest"),
         };
+
         let message = format!(
             "`{name}` failed on {failed} of {calls} responses (first on {at}: {}); {consequence}",
             first.summary()
@@ -407,11 +425,11 @@ pub(crate) fn interrupted(reward: &Reward) -> Box<Diagnostic> {
 }
 
 /// Converts a value to the declared type: a text, a number, or a boolean as 1 or 0. Non-finite numbers are failures, and so is
-/// none unless the reward may leave a response unscored.
+/// none unless the reward accepts it.
 pub(crate) fn outcome(reward: &Reward, value: &Json) -> std::result::Result<CallResult, Failure> {
     let found = match (reward.result, value) {
         (Elem::Text, Json::String(text)) => return Ok(CallResult::Text(text.clone())),
-        (_, Json::Null) if reward.may_leave_unscored() => return Ok(CallResult::None),
+        (_, Json::Null) if reward.accepts_none() => return Ok(CallResult::None),
         (Elem::Bool, Json::Bool(b)) => Some(f64::from(*b)),
         (Elem::Int, Json::Number(n)) => n.as_f64().filter(|x| x.fract() == 0.0),
         (Elem::Float, Json::Number(n)) => n.as_f64(),

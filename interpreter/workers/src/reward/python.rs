@@ -138,15 +138,19 @@ impl Workers {
 
     /// The context with the texts that the function asks for, where the caller has no tokens to make them from.
     fn with_texts<'c>(&self, calls: &[Vec<Json>], context: &'c RunContext) -> Cow<'c, RunContext> {
-        if !context.texts.is_empty() || !ContextField::Texts.names().iter().any(|name| self.asks(name)) {
+        let is_complete = context.texts.iter().flatten().count() == calls.len();
+        if is_complete || !ContextField::Texts.names().iter().any(|name| self.asks(name)) {
             return Cow::Borrowed(context);
         }
-        let texts = calls.iter().map(|call| {
+        let texts = calls.iter().enumerate().map(|(at, call)| {
+            if let Some(Some(texts)) = context.texts.get(at) {
+                return texts.clone();
+            }
             let text =
                 call.first().and_then(|first| first.as_str().or(first[0]["content"].as_str())).unwrap_or_default();
             ResponseTexts { final_response: rlhf_text::answer_of(text).into(), full_response: text.into() }
         });
-        Cow::Owned(RunContext { texts: texts.collect(), ..context.clone() })
+        Cow::Owned(RunContext { texts: texts.map(Some).collect(), ..context.clone() })
     }
 
     /// Sends all calls in one request.

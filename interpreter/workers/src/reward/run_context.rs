@@ -22,8 +22,8 @@ pub struct RunContext {
     pub seed: u32,
     /// The seed of each call.
     pub seeds: Vec<u32>,
-    /// The forms of each call's response. If empty, they are made from its first argument.
-    pub texts: Vec<ResponseTexts>,
+    /// The texts of each call's response. Missing ones are made from its first argument.
+    pub texts: Vec<Option<ResponseTexts>>,
     /// The group of each call, ascending. If empty, all calls are one group.
     #[serde(skip)]
     pub groups: Vec<usize>,

@@ -123,7 +123,8 @@ impl Worker {
         let python = &target.python.executable;
         let mut code = target.code.clone();
         code["import_log"] = target.python.import_log().into();
-        code["may_leave_unscored"] = reward.may_leave_unscored().into();
+        code["accepts_none"] = reward.accepts_none().into();
+        code["is_score"] = reward.options.is_score.into();
         let mut command = Command::new(python);
         command
             .args([

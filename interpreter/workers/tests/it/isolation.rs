@@ -61,10 +61,11 @@ fn isolation_finds_one_of_512_responses_in_few_requests() {
 }
 
 #[test]
-fn isolation_stops_the_run_at_its_limit_of_requests() {
+fn isolation_gives_up_at_its_limit_of_requests() {
     assert_eq!(lost(&service(422).0, 9, &[0, 1, 8]), Ok(vec![0, 1, 8]));
-    let error = lost(&service(422).0, 256, &Vec::from_iter(1..256)).unwrap_err();
-    assert!(error.contains("too many responses to find them in 384 requests"), "{error}");
+
+    // The search begins at the end, and does not reach the one good response.
+    assert_eq!(lost(&service(422).0, 256, &Vec::from_iter(1..256)), Ok(Vec::from_iter(0..256)));
 }
 
 #[test]

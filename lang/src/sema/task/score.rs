@@ -315,6 +315,7 @@ impl Sema<'_> {
         };
 
         // `score.timeout=…` sets the option of each reward in a list, and `right.timeout=…` that of one.
+        let given = [self.given_options("score"), self.given_options(&name.text)].concat();
         let options = self.with_options("score", &declared.source);
         let options = self.with_options(&name.text, &options);
         let name =
@@ -324,6 +325,7 @@ impl Sema<'_> {
             reward = self.with_source(reward, source)?;
         }
         reward.options.is_score = true;
+        reward.options.replaces_none = given.iter().any(|option| option.ends_with(".otherwise"));
         self.graph.rewards.push(reward);
         Some(Scorer::Reward(RewardId(self.graph.rewards.len() as u32 - 1)))
     }
