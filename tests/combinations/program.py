@@ -239,7 +239,10 @@ class Program:
         for name, rollout in (("of_typical", "typical"), ("of_all", "roll")):
             self.before_training.append(f"{name} = checksum({rollout}.text)")
             self.calls[name] = Call(CallKind.REWARD, None)
-        self.metrics.append(f"{IDENTITY_GAP}: max(abs(of_typical - pick(of_all, G, usual)))")
+        # Reversing the rows commutes with counting the characters of their texts.
+        self.before_training.append("opposite = count(chars(answer), B) - 1 - index(B)")
+        reversal_gap = "max(abs(chars(pick(roll.text, B, opposite)) - pick(chars(roll.text), B, opposite)))"
+        self.metrics.append(f"{IDENTITY_GAP}: max(abs(of_typical - pick(of_all, G, usual))) + {reversal_gap}")
 
     def add_selection(self) -> None:
         conditions = {

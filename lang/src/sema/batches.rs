@@ -213,7 +213,10 @@ impl Sema<'_> {
             return self.wrong_type("`where`", "a boolean", x, e.span);
         }
         let compares_rows = self.graph.exprs[first..].iter().any(|part| {
-            matches!(part.op, Op::Reduce { .. } | Op::Keyed { .. } | Op::JoinAlong(_) | Op::Pick(_) | Op::Top { .. })
+            matches!(
+                part.op,
+                Op::Reduce { .. } | Op::Keyed { .. } | Op::JoinAlong(_) | Op::Pick(_) | Op::Top { .. } | Op::Index(_)
+            )
         });
         if compares_rows || self.nodes.len() > batch.load + 1 || self.ty(x).axes != [batch.rows] {
             let d = Diagnostic::error(

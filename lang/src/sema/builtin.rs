@@ -253,8 +253,13 @@ impl Sema<'_> {
         };
         let found = self.arguments("E016", callee, args, &slots)?;
         if b == Builtin::Index {
-            // Rows have no index, since minibatching would change it.
+            // Inside `train` rows have no index, since minibatching would change it.
             let axis = match self.axes_argument(found[0]?, env, None, "taken along")?[..] {
+                [(rows, _)]
+                    if self.live.is_none() && self.batches().iter().any(|batch| batch.rows == rows) && !self.bare =>
+                {
+                    rows
+                }
                 [(group, _)] if self.fixed_size(group).is_some() && !self.is_rows(group) && !self.bare => group,
                 _ => self.sequence_axis(found[0]?, env, None, name)?,
             };

@@ -40,7 +40,24 @@ impl Sema<'_> {
         };
         let found = self.arguments("E016", callee, args, &slots)?;
         let at = found[0]?.span;
-        match self.val(found[0]?, env)? {
+        let operand = if self.task_prompt_name(found[0]?, env).is_some() {
+            // It gets the settings that it would get in a call, such as `system`.
+            let (prompt, is_chat) = self.prompt_argument(found[0]?, env)?;
+            let operand =
+                if is_chat && self.elem(prompt) == Elem::Text { Val::Prompt(prompt) } else { Val::Expr(prompt) };
+            if self.ty(prompt).axes.is_empty() {
+                return Some(operand);
+            }
+            operand
+        } else {
+            self.val(found[0]?, env)?
+        };
+
+        match operand {
+            Val::Prompt(x) => {
+                let choice = self.choice(b, callee, &found, (x, at), env)?;
+                Some(Val::Prompt(self.selected(x, choice, at, span)?))
+            }
             Val::Expr(x) => {
                 let choice = self.choice(b, callee, &found, (x, at), env)?;
                 Some(Val::Expr(self.selected(x, choice, at, span)?))
@@ -87,7 +104,8 @@ impl Sema<'_> {
             self.need_number(name, by, at)?;
             let by = self.match_step_layout(by, of.0);
             let has_tokens = [of.0, by].iter().any(|x| self.ty(*x).axes.iter().any(|a| self.is_ragged(*a)));
-            if has_tokens || self.is_rows(axis) {
+            // Inside `train`, another row may be in another minibatch.
+            if has_tokens || (self.is_rows(axis) && self.live.is_some()) {
                 self.outside(by, at, axis, name)?;
             }
             self.is_index(by, at, axis, size)?;
@@ -144,7 +162,7 @@ impl Sema<'_> {
         let message = format!("`{name}` along `{along}` takes one index, and {text} still has the axis `{bad}`");
         let help = match self.elem(x) {
             Elem::Int => format!(
-                "an index per response picks numbers or texts within a group, without tokens; `argmax(x, {bad})` is a single index"
+                "an index per response picks numbers or texts without tokens, and other rows only outside `train`; `argmax(x, {bad})` is a single index"
             ),
             _ => format!("`argmax({}, {bad})` is the index of the largest", text.trim_matches('`')),
         };

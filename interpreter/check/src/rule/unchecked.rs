@@ -28,9 +28,8 @@ pub fn check(graph: &Graph, view: &View) -> Vec<Diagnostic> {
         for ((part, subject), unknown) in parts.into_iter().zip(call.unknown) {
             let what = format!("the {part} of `{}` is not checked", call.name);
             let help = "if it is too long or does not fit the chat template, the run reports it";
-            found.extend(
-                unknown.filter(|e| !is_generated(graph, *e)).map(|e| hint(what, view.span(subject), e).help(help)),
-            );
+            let unknown = unknown.filter(|e| !is_generated(graph, *e) && !is_prompt_of_another_row(graph, *e));
+            found.extend(unknown.map(|e| hint(what, view.span(subject), e).help(help)));
         }
     }
     found
@@ -66,4 +65,11 @@ fn is_generated(graph: &Graph, e: ExprRef) -> bool {
         NodeKind::Load { data, .. } => graph.pool(*data).is_some(),
         kind => kind.rollout().is_some(),
     })
+}
+
+/// Whether a text is picked among the prompts of an `answer`, which are checked there.
+fn is_prompt_of_another_row(graph: &Graph, e: ExprRef) -> bool {
+    let expr = graph.expr(e);
+    matches!(expr.op, Op::Pick(_))
+        && graph.kinds().any(|kind| matches!(kind, NodeKind::Answer { prompt, .. } if *prompt == expr.args[0]))
 }

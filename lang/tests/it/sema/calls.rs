@@ -176,6 +176,10 @@ fn picked_and_top_responses_have_token_axes_of_their_own() {
     assert_eq!(selections, ["pick", "top"]);
     for (statements, said) in [
         ("best = pick(roll, G, r)", "E030 `pick` along `G` takes one index, and `r` still has the axis `G`"),
+        (
+            "i = 1 - index(B)\ntrain policy { minimize mean(logp(policy, roll) * pick(r, B, i)) }",
+            "E030 `pick` along `B` takes one index, and `i` still has the axis `B`",
+        ),
         ("two = top(roll, G, by: r, k: 9)", "E018 `k: 9` is more than the 4 entries of `G`"),
         ("two = top(roll, G, k: 2)", "E016 `top` needs `by:` and `k:`"),
         ("q = pick(policy, G, 0)", "E017 `pick` selects from a rollout or a value, and `policy` is a model"),
