@@ -76,7 +76,7 @@ impl Sema<'_> {
 
     /// `tokens(chat(question))`, `tokens(question, model: judge)`
     pub(crate) fn token_count(&mut self, span: Span, callee: &Name, args: &[Arg], env: &mut Env) -> Option<ExprRef> {
-        let found = self.arguments("E016", callee, args, &[required("x"), label("model")])?;
+        let found = self.arguments("E016", callee, args, &[required("x"), label("model"), label("after")])?;
         self.in_body(span, "tokens")?;
         let model = match found[1] {
             Some(e) => self.model_argument(e, "tokens", env)?.0 as usize,
@@ -90,18 +90,34 @@ impl Sema<'_> {
             None => self.graph.models.iter().position(|model| model.optim.is_some()).unwrap_or(0),
         };
         let prompt = match self.val(found[0]?, env)? {
-            // Without options, `chat` of a text is still that text.
-            Val::Prompt(x) => {
-                let none = self.emit(Op::Text("{}".into()), vec![], Type::scalar(Elem::Text), span);
-                self.on_chat(TextOp::Options, vec![x, none], span)
-            }
+            Val::Prompt(x) => self.as_messages(x, span),
             val => self.as_expr(val, found[0]?)?,
         };
         if !matches!(self.elem(prompt), Elem::Text | Elem::Chat) {
             return self.wrong_type("`tokens`", "text or a chat", prompt, found[0]?.span);
         }
         let model = self.number(model as f64, true, span);
-        self.joined(TextOp::Tokens, [(prompt, span), (model, span)], span)
+        let Some(after) = found[2] else {
+            return self.joined(TextOp::Tokens, [(prompt, span), (model, span)], span);
+        };
+
+        let (context, is_chat) = self.prompt_argument(after, env)?;
+        let context =
+            if is_chat && self.elem(context) == Elem::Text { self.as_messages(context, span) } else { context };
+        let mut operands = [(prompt, span), (model, span), (context, after.span)];
+        let axes = self.join(&mut operands, span)?;
+        Some(self.emit(
+            Op::OnText(TextOp::Tokens),
+            operands.map(|(x, _)| x).to_vec(),
+            Type { elem: Elem::Int, axes },
+            span,
+        ))
+    }
+
+    /// The value of a `chat(…)` as messages. Without options, that of a text is still the text.
+    fn as_messages(&mut self, x: ExprRef, span: Span) -> ExprRef {
+        let none = self.emit(Op::Text("{}".into()), vec![], Type::scalar(Elem::Text), span);
+        self.on_chat(TextOp::Options, vec![x, none], span)
     }
 
     /// A chat operand: a user's text, or messages, with `images` in their places.

@@ -5,11 +5,12 @@ use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
+use rlhf_graph::AxisId;
 use rlhf_text::Tokenizer;
 use rlhf_text::row::Scalar;
 
 use crate::fault::{Fault, Result};
-use crate::value::{Shapes, Value};
+use crate::value::{Shapes, Value, align};
 
 /// Entries after which the cache is emptied; they take about 70 MB.
 const MAX_CACHED: usize = 3 << 20;
@@ -28,16 +29,35 @@ impl TokenCounts {
     }
 
     pub(super) fn of(&self, prompts: &Value, model: usize, shapes: &Shapes) -> Result<Value> {
-        let counts = prompts.scalars()?.iter().map(|prompt| self.count(prompt, model)).collect::<Result<Vec<_>>>()?;
+        let counts =
+            prompts.scalars()?.iter().map(|prompt| self.count(prompt, None, model)).collect::<Result<Vec<_>>>()?;
         Value::from_f64(prompts.axes.clone(), &counts, shapes)
     }
 
-    fn count(&self, prompt: &Scalar, model: usize) -> Result<f64> {
+    /// `tokens(response, after: prompt)`, over `axes`.
+    pub(super) fn of_responses(
+        &self,
+        responses: &Value,
+        prompts: &Value,
+        model: usize,
+        axes: &[AxisId],
+        shapes: &Shapes,
+    ) -> Result<Value> {
+        let responses = align(responses, axes, shapes)?.scalars()?;
+        let prompts = align(prompts, axes, shapes)?.scalars()?;
+        let counts = responses.iter().zip(&prompts).map(|(response, prompt)| self.count(response, Some(prompt), model));
+        Value::from_f64(axes.to_vec(), &counts.collect::<Result<Vec<_>>>()?, shapes)
+    }
+
+    fn count(&self, counted: &Scalar, after: Option<&Scalar>, model: usize) -> Result<f64> {
         let mut hasher = DefaultHasher::new();
-        (model, prompt.text()).hash(&mut hasher);
-        if let Scalar::Chat(chat) = prompt {
-            serde_json::to_vec(&chat.exact()).ok().hash(&mut hasher);
+        for operand in std::iter::once(counted).chain(after) {
+            (model, operand.text()).hash(&mut hasher);
+            if let Scalar::Chat(chat) = operand {
+                serde_json::to_vec(&chat.exact()).ok().hash(&mut hasher);
+            }
         }
+
         let mut cache = self.cache.borrow_mut();
         if let Some(count) = cache.get(&hasher.finish()) {
             return Ok(*count);
@@ -47,6 +67,7 @@ impl TokenCounts {
         }
         rlhf_base::progress::advance();
         let tokenizer = self.tokenizers.get(model).ok_or_else(|| Fault::new("`tokens` has no value outside a run"))?;
-        Ok(*cache.entry(hasher.finish()).or_insert(tokenizer.count(prompt)?))
+        let count = after.map_or_else(|| tokenizer.count(counted), |prompt| tokenizer.count_after(counted, prompt))?;
+        Ok(*cache.entry(hasher.finish()).or_insert(count))
     }
 }

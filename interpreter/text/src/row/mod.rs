@@ -281,7 +281,13 @@ impl RowExpr {
                 branch => Some(branch.clone()),
             },
             Op::OnText(TextOp::Tokens) => {
-                row.tokenizer(arg(1)?.number()? as usize)?.count(arg(0)?).ok().map(Scalar::Num)
+                let tokenizer = row.tokenizer(arg(1)?.number()? as usize)?;
+                let count = if node.args.len() > 2 {
+                    tokenizer.count_after(arg(0)?, arg(2)?)
+                } else {
+                    tokenizer.count(arg(0)?)
+                };
+                count.ok().map(Scalar::Num)
             }
             Op::OnText(op) if (0..node.args.len()).all(|i| arg(i).is_some()) => {
                 let regex = node.regex.get_or_init(|| match op {

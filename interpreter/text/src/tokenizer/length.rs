@@ -4,7 +4,7 @@ use rlhf_base::Result;
 use rlhf_graph::diag::Diagnostic;
 use rlhf_graph::display::number;
 
-use super::Tokenizer;
+use super::{TextOrChatRef, Tokenizer};
 use crate::Message;
 use crate::row::Scalar;
 
@@ -25,15 +25,17 @@ impl Tokenizer {
 
     /// The value of `tokens`: NaN for none, and infinity for a prompt that is too long to be tokenized.
     pub fn count(&self, prompt: &Scalar) -> Result<f64> {
-        let ids = match prompt {
-            Scalar::Text(Some(text)) => self.prompt((&**text).into()),
-            Scalar::Chat(chat) if !chat.messages.is_empty() => self.prompt(chat.into()),
-            _ => return Ok(f64::NAN),
+        content(prompt).map_or(Ok(f64::NAN), |prompt| length(self.prompt(prompt)))
+    }
+
+    /// The value of `tokens` with `after:`: the length of a response in `answer`, before truncation.
+    pub fn count_after(&self, response: &Scalar, prompt: &Scalar) -> Result<f64> {
+        let Some(response) = content(response) else { return Ok(f64::NAN) };
+        let prompt = match prompt {
+            Scalar::Chat(chat) => chat.into(),
+            text => TextOrChatRef::Text(text.text().unwrap_or_default()),
         };
-        match ids {
-            Err(error) if error.code == "M119" => Ok(f64::INFINITY),
-            ids => Ok(ids?.len() as f64),
-        }
+        length(self.encode_example(prompt, response).map(|example| example.response))
     }
 
     /// A prefix of `text` that certainly exceeds the context length, or all of a text that may fit.
@@ -75,5 +77,21 @@ impl Tokenizer {
         let message = format!("a prompt of {size} exceeds the model's {} positions", self.positions);
         let help = "the prompt alone is too long: leave it out or shorten it";
         Err(Box::new(Diagnostic::bare("M119", message).help(help)))
+    }
+}
+
+/// `None` for none, and for a chat without messages.
+fn content(value: &Scalar) -> Option<TextOrChatRef<'_>> {
+    match value {
+        Scalar::Text(Some(text)) => Some(TextOrChatRef::Text(text)),
+        Scalar::Chat(chat) if !chat.messages.is_empty() => Some(chat.into()),
+        _ => None,
+    }
+}
+
+fn length(ids: Result<Vec<u32>>) -> Result<f64> {
+    match ids {
+        Err(error) if error.code == "M119" => Ok(f64::INFINITY),
+        ids => Ok(ids?.len() as f64),
     }
 }
