@@ -134,10 +134,13 @@ fn with_prompts(
             Some((_, ids)) => ids,
             None => tokens.prompt(asked[r].said()).map_err(|d| in_row(d, rows[r] + 1))?.into(),
         };
+        last = Some((&asked[r], prompt.clone()));
+
+        // After an empty prompt, `answer` has made a document's first token the prompt. No response can follow nothing.
+        let prompt = if prompt.is_empty() && own.written.is_some() { own.prompt.clone() } else { prompt };
         if prompt.is_empty() {
             return Err(Fault::new(format!("the prompt of row {} has no tokens", rows[r] + 1)));
         }
-        last = Some((&asked[r], prompt.clone()));
         let response = Response { prompt, routing: Default::default(), ..own.clone() };
         infos.push(ResponseInfo::of(&response, whole.infos[r].finished)?);
         prompted.held[r] = Some(Rc::new(response));
