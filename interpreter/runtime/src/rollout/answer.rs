@@ -4,7 +4,8 @@ use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 
 use rlhf_comm::Combine;
-use rlhf_graph::{Member, Node, NodeKind};
+use rlhf_graph::diag::{Diagnostic, Level};
+use rlhf_graph::{ForwardOutput, Member, Node, NodeKind};
 use rlhf_image::tokens::{is_image, without_last_image};
 use rlhf_plan::partition::Slot;
 use rlhf_text::{Conversation, EncodedExample, Message, PLAIN_TEXT, TextOrChatRef};
@@ -85,6 +86,7 @@ pub fn answer(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
                 "the longest has {longest} with its end token; a truncated text teaches the model not to stop"
             )),
         );
+        warn_of_equal_pair(call, &held, frame)?;
     }
     let rollout = Rollout::new(call.rollout, 1, infos, (held, asked.iter().map(Prompt::chat).collect()));
     frame.answer_tokens += rollout.tokens() as u64;
@@ -94,6 +96,32 @@ pub fn answer(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
         let value = Value::from_bool(axes, &assistant, &frame.env.shapes)?;
         frame.env.values.insert(*id, value);
     }
+    Ok(())
+}
+
+/// D304 if truncation has made a response equal to another answer to its prompt. `check` finds those among the first rows.
+/// Collective over the section.
+fn warn_of_equal_pair(call: RolloutCall, held: &[Option<Rc<Response>>], frame: &Frame) -> Result<()> {
+    let has_twin = |at: &usize| {
+        let Some(response) = held[*at].as_ref().filter(|response| response.tokens.len() == call.max_tokens) else {
+            return false;
+        };
+        let others = frame.rollouts.values().filter(|other| other.id != call.rollout);
+        others.filter_map(|other| other.held.get(*at)?.as_ref()).any(|other| {
+            let was_different = other.written.is_some() && other.written != response.written;
+            was_different && other.tokens == response.tokens && other.prompt == response.prompt
+        })
+    };
+
+    let last_held = (0..held.len()).rfind(has_twin).map_or(-1, |at| at as i64);
+    let last = frame.env.shapes.all_reduce(&Tensor::from(last_held), Combine::Max).int64_value(&[]);
+    let Ok(at) = usize::try_from(last) else { return Ok(()) };
+
+    let row = row_number(&call.rows(frame)?, at);
+    let message = format!("row {row}: truncation to {} tokens makes its two responses equal", call.max_tokens);
+    let help = "such pairs teach no preference and lower the accuracy; `check --all-rows` counts them, and gives a limit that keeps them apart";
+    let reporter = call.setup.program.reporter_of(call.node.scope);
+    call.setup.warn_once_by(reporter, Fault::code("D304", message).at(call.node.span).help(help));
     Ok(())
 }
 
@@ -117,13 +145,50 @@ fn tokenize(
 ) -> Result<Vec<EncodedExample>> {
     let tokens = call.setup.tokenizer(call.model);
     let rows = call.rows(frame)?;
+    let is_unmasked = trains_every_token(call);
+    // A program may also answer with what a model has sampled, which can be empty.
+    let is_from_data = !call.setup.graph.kinds().any(|kind| matches!(kind, NodeKind::Generate { .. }));
     let answer = |(&i, response): (&usize, &Conversation)| {
         let of_row = |diagnostic| in_row(diagnostic, row_number(&rows, i));
         let mut answer = tokens.encode_example(asked[i].said(), TextOrChatRef::from(response)).map_err(of_row)?;
+        if is_unmasked {
+            answer.warnings.extend(unmasked_message(response));
+        }
+        answer.warnings.extend(empty_answer(response).filter(|_| is_from_data));
         for remark in &mut answer.warnings {
             remark.message = format!("row {}: {}", row_number(&rows, i), remark.message);
         }
         Ok(answer)
     };
     own.iter().zip(responses).map(answer).collect()
+}
+
+/// Whether a `train` block reads the responses' log-probabilities, and nothing reads `.assistant`.
+fn trains_every_token(call: RolloutCall) -> bool {
+    let graph = call.setup.graph;
+    let forwards = graph.kinds().filter(|kind| matches!(kind, NodeKind::Train(_))).flat_map(NodeKind::forwards);
+    let mut outputs = forwards.filter(|forward| forward.rollout == call.rollout).flat_map(|forward| &forward.outputs);
+    outputs.any(|(output, _)| *output == ForwardOutput::Logp) && !graph.reads(call.rollout, Member::Assistant)
+}
+
+/// D318 for the first message of a response that `.assistant` would leave out.
+fn unmasked_message(response: &Conversation) -> Option<Diagnostic> {
+    let kind = response.messages.iter().find_map(|message| match message.role() {
+        PLAIN_TEXT => None,
+        "assistant" => (!message.is_trained()).then(|| "`weight: 0`".to_string()),
+        role => Some(format!("the role `{role}`")),
+    })?;
+    let message = format!("the response has a message with {kind}, and the loss covers that turn too");
+    let help =
+        "move all turns before the last answer into the prompt, or mask the loss with the rollout's `.assistant`";
+    Some(Diagnostic { level: Level::Warning, ..Diagnostic::bare("D318", message).help(help) })
+}
+
+/// D305 for an answer that says nothing. `check` finds those among the first rows.
+fn empty_answer(response: &Conversation) -> Option<Diagnostic> {
+    let mut answers = response.messages.iter().filter(|message| message.is_trained() || message.role() == PLAIN_TEXT);
+    answers.find(|answer| !answer.has_content())?;
+
+    let help = "it teaches the model to stop immediately: leave such rows out; `check --all-rows` counts them";
+    Some(Diagnostic { level: Level::Warning, ..Diagnostic::bare("D305", "an answer is empty").help(help) })
 }
