@@ -12,7 +12,7 @@ shares=(
     "dry"
     "fresh-seeds"
     "templates bench one-rank audit targets workflows"
-    "wheel"
+    "wheel journeys"
 )
 
 # nextest's filter for the tests that only `--long` runs.
@@ -51,6 +51,7 @@ long_trl() {
     "$root/.venv-long/bin/python" tests/agents/trl_runs.py "$rlhf"
     "$root/.venv-long/bin/python" tests/reference/trl_forms.py "$rlhf"
 }
+long_journeys() { tests/journeys/run "$rlhf" --encodings 0..12 --cells 0..24 --trainers 0..12; }
 long_adapters() {
     "$RLHF_PYTHON" tests/reference/adapter_runs.py "$rlhf" "$fixtures" --all
     "$RLHF_PYTHON" tests/reference/table_adapters.py "$rlhf" "$fixtures" --all
