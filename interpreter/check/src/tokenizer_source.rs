@@ -58,8 +58,10 @@ impl TokenizerSource {
 
     /// The tokenizer, which knows the model's context length.
     pub fn load(&self) -> Result<Tokenizer> {
-        let mut tokens =
-            Tokenizer::load_with(&self.folder, TemplateOptions { time: None, source: self.template.clone() })?;
+        let mut tokens = Tokenizer::load_with(
+            &self.folder,
+            TemplateOptions { time: None, source: self.template.clone(), base: self.base.clone() },
+        )?;
         if let Some(images) = self.images() {
             tokens = tokens.with_images(images);
         }

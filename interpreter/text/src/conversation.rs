@@ -55,6 +55,17 @@ impl Message {
             }
     }
 
+    /// Whether it says anything: a text, a thought, a call or a refusal.
+    pub fn has_content(&self) -> bool {
+        self.keys().any(|(key, part)| match (key.as_str(), part) {
+            ("role" | "name" | "weight", _) => false,
+            ("content", _) => !self.text().trim().is_empty(),
+            (_, Json::String(text)) => !text.trim().is_empty(),
+            (_, Json::Array(items)) => !items.is_empty(),
+            _ => true,
+        })
+    }
+
     /// The `tool_calls`.
     pub fn calls(&self) -> &[Json] {
         self.get("tool_calls").and_then(Json::as_array).map_or(&[], Vec::as_slice)
@@ -99,6 +110,12 @@ impl Message {
 /// The text of one content part.
 fn part(part: &Json) -> Option<&str> {
     part.as_str().or_else(|| part.get("text")?.as_str())
+}
+
+impl From<Message> for Json {
+    fn from(message: Message) -> Json {
+        Json::Object(message.0)
+    }
 }
 
 impl PartialEq for Message {

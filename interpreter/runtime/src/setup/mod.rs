@@ -252,7 +252,11 @@ fn tokenizers(job: &Job, configs: &[Config], time: Option<i64>) -> Result<Vec<Ar
         let image_tokens = job.graph.image_tokens(id);
         let key = (dir, source, image_tokens);
         if let Entry::Vacant(entry) = loaded.entry(key) {
-            let options = TemplateOptions { time, source: source.cloned() };
+            let options = TemplateOptions {
+                time,
+                source: source.cloned(),
+                base: Some(job.checkpoints[id.0 as usize].clone().into()),
+            };
             let tokens = Tokenizer::load_with(dir, options).map_err(|d| Fault::from(d).at(model.span))?;
             let index = id.0 as usize;
             let tokens = tokens.with_images(ImageLayout::load(

@@ -6,6 +6,7 @@ use std::sync::Mutex;
 use rlhf_graph::diag::Diagnostic;
 use serde_json::Value as Json;
 
+use super::template_message::parse_arguments;
 use super::{Tokenizer, Turn};
 use crate::split::thoughts::{self, TurnEnd, TurnStart};
 use crate::{Conversation, Message, warning};
@@ -37,6 +38,7 @@ impl Tokenizer {
                 dropped.extend(self.unread_part(whole, i, read).map(|part| format!("{part} in message {}", i + 1)));
             }
             found.extend(dropped.iter().map(|what| dropped_warning(format!("the chat template drops {what}"))));
+            found.extend(invalid_arguments(message, i + 1));
         }
         found.extend(self.dropped_tools(whole));
         found
@@ -115,6 +117,19 @@ fn parts(message: &Message) -> Vec<&'static str> {
         Some(_) => true,
     };
     PARTS.into_iter().filter(says).collect()
+}
+
+/// D311 for a call whose arguments are a text that holds no JSON object.
+fn invalid_arguments(message: &Message, number: usize) -> Option<Diagnostic> {
+    let mut texts = message.calls().iter().filter_map(|call| call["function"]["arguments"].as_str());
+    texts.find(|text| parse_arguments(text).is_none())?;
+
+    let problem = format!("the `arguments` of a call in message {number} are a text that is no JSON object");
+    Some(warning(
+        "D311",
+        problem,
+        "the model learns a call that no tool accepts; write an object, or `json.dumps` of one",
+    ))
 }
 
 fn dropped_warning(message: String) -> Diagnostic {

@@ -128,6 +128,10 @@ impl Tokenizer {
             TextOrChatRef::Chat(_) => self.encode(&before, false)?,
         };
         let mut response_ids = self.encode_with_eos(&before, rendered, ending)?;
+        // A text that a chat template has rendered brings its own BOS.
+        if before.is_empty() && response_ids.len() > prompt_ids.len() && response_ids.starts_with(&prompt_ids) {
+            response_ids.drain(..prompt_ids.len());
+        }
         if prompt_ids.is_empty() && response_ids.len() > 1 {
             prompt_ids.push(response_ids.remove(0));
         }

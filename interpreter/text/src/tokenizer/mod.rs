@@ -99,7 +99,10 @@ impl Tokenizer {
     /// [`Tokenizer::load`] with a run's settings.
     pub fn load_with(dir: &Path, options: TemplateOptions) -> Result<Tokenizer> {
         let TokenizerFiles { tokenizer, special, config } = loading::read(dir)?;
-        let listed = eos_ids(dir)?;
+        let listed = match (eos_ids(dir)?, &options.base) {
+            (own, Some(base)) if own.is_empty() => eos_ids(base)?,
+            (own, _) => own,
+        };
         let source = match options.source {
             Some(text) => Some(template::Source { text, with_tools: None, with_images: None }),
             None => template::source(dir, &config)?,

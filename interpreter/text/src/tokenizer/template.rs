@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -47,6 +47,8 @@ pub struct TemplateOptions {
     pub time: Option<i64>,
     /// A template that replaces all of the checkpoint's.
     pub source: Option<String>,
+    /// The checkpoint under an adapter, whose end tokens hold unless the adapter lists its own.
+    pub base: Option<PathBuf>,
 }
 
 /// A compiled template.

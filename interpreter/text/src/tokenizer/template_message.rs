@@ -3,7 +3,7 @@
 use serde_json::{Map, Value as Json, json};
 
 use super::eos::SENTINEL;
-use crate::{Message, as_text};
+use crate::{Message, as_text, big_integers};
 
 /// The forms of a message's fields that a template renders. A field is converted only if the template would lose it or fail.
 #[derive(Clone, Copy, Debug)]
@@ -79,11 +79,14 @@ impl MessageForms {
         if self.calls.null_content && !message.calls().is_empty() {
             fields.entry("content").or_insert(Json::Null);
         }
-        if self.calls.text_arguments
-            && let Some(Json::Array(calls)) = fields.get_mut("tool_calls")
-        {
-            for arguments in calls.iter_mut().filter_map(|call| call.pointer_mut("/function/arguments")) {
-                *arguments = as_text::text(arguments).into();
+        if let Some(Json::Array(calls)) = fields.get_mut("tool_calls") {
+            for arguments in calls.iter_mut().filter_map(arguments_of) {
+                if self.calls.text_arguments {
+                    *arguments = as_text::text(arguments).into();
+                } else if let Some(parsed) = arguments.as_str().and_then(parse_arguments) {
+                    // The template would write the text in quotes.
+                    *arguments = parsed;
+                }
             }
         }
         fields.into()
@@ -100,6 +103,18 @@ pub(super) fn simplified(message: &Message) -> Message {
         }
         _ => message.clone(),
     }
+}
+
+/// Parses the arguments of a call that are JSON text, as in OpenAI's API.
+pub(super) fn parse_arguments(text: &str) -> Option<Json> {
+    if text.trim().is_empty() {
+        return Some(json!({}));
+    }
+    big_integers::from_json(text).ok().filter(Json::is_object)
+}
+
+fn arguments_of(call: &mut Json) -> Option<&mut Json> {
+    call.pointer_mut(if call["function"].is_object() { "/function/arguments" } else { "/arguments" })
 }
 
 fn text_parts(text: &str) -> Json {

@@ -149,3 +149,13 @@ fn padding_is_a_token_that_no_text_ends_with() {
         assert_eq!(padding.text, expected);
     }
 }
+
+#[test]
+fn tokenizer_of_an_adapter_has_the_end_tokens_of_its_base() {
+    let adapter = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/ends");
+    let base = tempfile::tempdir().unwrap();
+    std::fs::write(base.path().join("generation_config.json"), r#"{"eos_token_id": [77]}"#).unwrap();
+
+    let options = rlhf_text::TemplateOptions { base: Some(base.path().into()), ..Default::default() };
+    assert!(Tokenizer::load_with(&adapter, options).unwrap().eos().contains(&77));
+}

@@ -1,0 +1,106 @@
+//! Finds the fields of messages that a chat template ignores, by changing each and rendering again.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Value as Json, json};
+
+use crate::tokenizer::eos::SENTINEL;
+use crate::{Conversation, Message, Tokenizer, Turn};
+
+/// Fields beyond this many are not recorded.
+const MAX_FIELDS: usize = 256;
+
+/// Fields that only link a result to its call, by role. Most templates go by their order instead.
+const HARMLESS: [(&str, &str); 2] = [("tool", "tool_call_id"), ("tool", "name")];
+
+/// The fields beside `role` and `content` that the conversations so far have.
+#[derive(Debug, Default)]
+pub struct MessageFields {
+    /// Each field, with the first message of each role that has it.
+    examples: Vec<(String, Message)>,
+    variables: BTreeSet<String>,
+}
+
+impl MessageFields {
+    /// Records the fields and the template variables of a conversation.
+    pub fn add(&mut self, chat: &Conversation) {
+        for message in chat.messages.iter() {
+            // Every template renders content, except beside a call.
+            let has_calls = message.keys().any(|(field, calls)| field == "tool_calls" && calls.get(0).is_some());
+            for (field, value) in
+                message.keys().filter(|(field, _)| *field != "role" && (has_calls || *field != "content"))
+            {
+                let role = message.role();
+                let is_known = self.examples.iter().any(|(known, example)| known == field && example.role() == role);
+                if !is_known && needs_template(role, field, value) && self.examples.len() < MAX_FIELDS {
+                    self.examples.push((field.clone(), message.clone()));
+                }
+            }
+        }
+
+        for (name, _) in chat.variables() {
+            if !self.variables.contains(name) && self.variables.len() < MAX_FIELDS {
+                self.variables.insert(name.clone());
+            }
+        }
+    }
+
+    /// The paths of those that the chat template does not read: `messages[].score`.
+    pub fn ignored_by(&self, tokenizer: &Tokenizer) -> BTreeSet<String> {
+        let Some(template) = tokenizer.template() else { return BTreeSet::new() };
+        let is_mentioned =
+            |name: &str| template.split(|c: char| !c.is_alphanumeric() && c != '_').any(|word| word == name);
+
+        let mut ignored = BTreeSet::new();
+        for (field, message) in &self.examples {
+            if !changes_text(tokenizer, message, field).unwrap_or_else(|| is_mentioned(field)) {
+                ignored.insert(format!("messages[].{field}"));
+            }
+        }
+        for name in &self.variables {
+            if name == "tools" {
+                ignored.extend(ignores_tools(tokenizer).then(|| name.clone()));
+            } else if !is_mentioned(name) {
+                ignored.insert(format!("chat_template_kwargs.{name}"));
+            }
+        }
+        ignored
+    }
+}
+
+/// Whether something is lost unless the template reads a field.
+fn needs_template(role: &str, field: &str, value: &Json) -> bool {
+    if field == "weight" {
+        // The loss mask has only 0 and 1, and 1 only for answers.
+        let weight = value.as_f64().or(value.as_bool().map(f64::from));
+        return weight != Some(0.0) && !(weight == Some(1.0) && role == "assistant");
+    }
+    *value != "" && !value.as_array().is_some_and(Vec::is_empty) && !HARMLESS.contains(&(role, field))
+}
+
+/// Whether a field matters to the text of a short conversation around its message; `None` if the template refuses that.
+fn changes_text(tokenizer: &Tokenizer, message: &Message, field: &str) -> Option<bool> {
+    let render = |message: Message| {
+        let question = Message::new("user", "What is said?");
+        let call = json!({"id": "call00000", "type": "function", "function": {"name": "f", "arguments": {}}});
+        let messages = match message.role() {
+            "system" | "developer" => vec![message, question],
+            "user" => vec![message],
+            "tool" => vec![question, Message::new("assistant", "").with("tool_calls", [call]), message],
+            _ => vec![question, message],
+        };
+        tokenizer.render(&Conversation::new(messages), Turn::Closed).ok()
+    };
+
+    let text = render(message.clone())?;
+    let others = [message.without(&[field]), message.with(field, SENTINEL)];
+    Some(others.into_iter().any(|other| render(other).as_ref() != Some(&text)))
+}
+
+fn ignores_tools(tokenizer: &Tokenizer) -> bool {
+    let parameters = json!({"type": "object", "properties": {}});
+    let tools =
+        json!([{"type": "function", "function": {"name": SENTINEL, "description": "", "parameters": parameters}}]);
+    let chat = Conversation::user("What is said?").add_variables([("tools".into(), tools)]);
+    tokenizer.render(&chat, Turn::Open).is_ok_and(|text| !text.contains(SENTINEL))
+}
