@@ -12,9 +12,14 @@ from typing import Any
 
 
 def image_uri(seed: int) -> str:
-    """A PNG file of noise. The generator needs no packages."""
+    """A PNG or BMP file of noise. The generator needs no packages."""
     rng = random.Random(seed)
     width, height = (rng.randint(3, 8), rng.randint(17, 20))[:: rng.choice([1, -1])]
+    if seed % 7 == 5:
+        pixels = rng.randbytes(4 * width * height)
+        header = struct.pack("<2sI4xIIiiHH24x", b"BM", 54 + len(pixels), 54, 40, width, height, 1, 32)
+        return "data:image/bmp;base64," + base64.b64encode(header + pixels).decode()
+
     rows = b"".join(b"\0" + rng.randbytes(3 * width) for _ in range(height))
     chunks = [b"IHDR" + struct.pack(">IIBB3x", width, height, 8, 2), b"IDAT" + zlib.compress(rows, 0), b"IEND"]
     file = b"".join(struct.pack(">I", len(chunk) - 4) + chunk + struct.pack(">I", zlib.crc32(chunk)) for chunk in chunks)

@@ -234,12 +234,12 @@ class Runs(Scene):
 
     def test_columns_are_mapped_for_the_prompt_and_for_a_reward_beside_a_reward_model(self):
         self.train_reward_model()
-        Path("other.csv").write_text("question,points\n" + "".join(f"what is {row}?,3\n" for row in range(20)))
+        Path("other.csv").write_text("riddle,points\n" + "".join(f"what is {row}?,3\n" for row in range(20)))
         Path("echo.py").write_text("def echo(response, weight):\n    return float(weight)\n")
         words = ["ppo", "base=./model", "batch=3", "limit=4", "steps=1", "prompts=other.csv", "score=echo.py:echo,rm", "held=0.25"]
         self.assertIn("prompts.prompt=NAME", command("check", *words)[1])
 
-        run = self.train(*words, "prompts.prompt=question", "prompts.weight=points")
+        run = self.train(*words, "prompts.prompt=riddle", "prompts.weight=points")
         self.assertAlmostEqual(run.metrics[0]["score"], 3 + run.metrics[0]["score.judge"], places=5)
         self.assertEqual(run.evals[0]["held_score.echo"], 3)
 

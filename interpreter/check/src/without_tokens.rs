@@ -32,13 +32,14 @@ pub fn check(graph: &Graph, view: &View, loader: &mut RowLoader, sources: &mut S
             };
             count += rows.len();
             kept_count += kept.len();
-            unseen = unseen.take().or_else(|| rlhf_data::media::check(data, kept.iter().copied()));
             columns::check_cells(data, rows, &mut problems);
+            unseen = unseen.take().or_else(|| rlhf_data::media::check(data, kept.iter().copied()));
             columns::check_prompts(view, (index, data), rows, &mut nulls);
             parses.iter_mut().for_each(|parse| parse.observe(rows));
             overlap.observe(index, rows, &kept);
             ControlFlow::Continue(())
         });
+        found.extend(loader.unread_parts(index, data));
         match read {
             None => {}
             Some(Err(wrong)) => {
@@ -46,7 +47,10 @@ pub fn check(graph: &Graph, view: &View, loader: &mut RowLoader, sources: &mut S
                 found.push(*unreadable.with_excerpt(&part, sources));
             }
             Some(Ok(complete)) => {
-                found.extend(problems.into_iter().flatten());
+                // A prompt and its responses share their images.
+                let mut problems: Vec<Diagnostic> = problems.into_iter().flatten().collect();
+                problems.dedup_by(|next, first| next.code == rlhf_image::INVALID && next.message == first.message);
+                found.extend(problems);
                 found.extend(row_count::check(graph, index, count, kept_count, complete));
                 found.extend(nones::findings(parses, graph, &data.path));
                 found.extend(unseen);

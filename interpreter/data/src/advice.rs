@@ -3,12 +3,40 @@
 use std::sync::LazyLock;
 
 use regex::Regex;
-use rlhf_graph::{Column, Elem};
+use rlhf_graph::{Column, Data, Elem};
 use rlhf_text::pattern;
 use serde_json::Value as Json;
 
 use crate::cell::MAX_SHOWN;
 use crate::{coerce, conversation, path};
+
+/// The setting that reads `column` from `header`, as the caller writes it.
+pub(crate) fn mapping(data: &Data, column: &Column, header: &str) -> String {
+    let name = format!("{}.{}", data.name, column.name);
+    if data.path.rsplit('/').nth(1) == Some(crate::FROM_PYTHON) {
+        return format!("`params={{{name:?}: {header:?}}}`");
+    }
+
+    let is_one_word = header.chars().all(|c| c.is_alphanumeric() || "_.-".contains(c));
+    if is_one_word { format!("`{name}={header}`") } else { format!("`{name}='{}'`", header.replace('\'', r"'\''")) }
+}
+
+/// Help text for a mismatched cell of the normal form, whose declaration is seldom the user's.
+pub(crate) fn for_form(data: &Data, column: &Column, cell: &Json) -> Option<String> {
+    data.options.trl?;
+    let expected = match column.elem {
+        Elem::Chat => "a text, or a list of {\"role\": …, \"content\": …}",
+        Elem::Bool if column.name == "label" => "true or false, 1 or 0, yes or no",
+        _ => return None,
+    };
+
+    let remedy = if cell.is_null() {
+        "fill the cell, or leave such rows out".into()
+    } else {
+        format!("{} reads another column", mapping(data, column, "NAME"))
+    };
+    Some(format!("`{}` is {expected}; {remedy}", column.name))
+}
 
 /// Help text for a mismatched cell of a column.
 pub(crate) fn of(column: &Column, cell: &Json) -> String {

@@ -11,7 +11,7 @@ use serde_json::{Map, Value as Json};
 
 use crate::conversation::{CellError, conversation};
 use crate::images::{Access, ImageReader};
-use crate::{Row, advice, coerce, describe, path, trl_forms};
+use crate::{Row, advice, coerce, describe, forms, path};
 
 /// Column names that a message lists at most.
 const MAX_LISTED: usize = 8;
@@ -30,27 +30,38 @@ pub fn problem(data: &Data, column: &Column, row: &Row) -> Option<Diagnostic> {
 
 /// A row's cell of a column; D302 if it has the wrong type. A missing cell counts as none.
 pub(crate) fn read(data: &Data, column: &Column, row: &Row, access: Access) -> Result<Scalar> {
+    let error = |code: &str, problem: &str, help: &str| {
+        let message = format!("{} of `{}`: {problem}", row.place(), row.file(&data.path));
+        Box::new(Diagnostic::error(code, column.span, message).help(help))
+    };
+    if let Some(wrong) = row.reading.error.as_ref().filter(|_| column.name == "prompt") {
+        return Err(error(wrong.code, &wrong.problem, &wrong.help));
+    }
+
     let cell = row.object.get(&column.source).unwrap_or(&Json::Null);
     scalar(column.elem, cell, ImageReader { row, source: &column.source, access }).map_err(|odd| {
         let (source, elem) = (&column.source, column.elem.name());
         let (problem, help) = match odd {
             CellError::Kind => {
                 let problem = format!("`{source}` {}, the program declares `{elem}`", shown(cell));
-                (problem, advice::of(column, cell))
+                (problem, advice::for_form(data, column, cell).unwrap_or_else(|| advice::of(column, cell)))
             }
             CellError::Item(problem) => (problem, advice::of(column, cell)),
+            CellError::Part(problem, _) if cell[0].is_string() && data.options.trl.is_some() => (
+                problem,
+                format!("{} reads the first text of the list", advice::mapping(data, column, &format!("{source}.0"))),
+            ),
             CellError::Part(problem, help) => (problem, help),
             CellError::Image(error) => return Box::new(error.label(column.span, "")),
         };
-        let message = format!("{} of `{}`: {problem}", row.place(), row.file(&data.path));
-        Box::new(Diagnostic::error("D302", column.span, message).help(help))
+        error("D302", &problem, &help)
     })
 }
 
 /// D301 for a column that no row has; `row` is the first row.
 pub(crate) fn missing(data: &Data, column: &Column, row: &Row) -> Diagnostic {
-    let mut cells = row.object.clone();
-    trl_forms::restore_texts(data, &mut cells);
+    let mut cells = Map::from_iter(row.object.clone().into_iter().take(row.reading.columns.len()));
+    forms::restore_texts(data, &mut cells);
     let names = path::names(&cells);
     let message = format!(
         "`{}` has no column `{}` ({} has {})",
@@ -66,8 +77,8 @@ pub(crate) fn missing(data: &Data, column: &Column, row: &Row) -> Diagnostic {
 
     // The declaration is in a task, which may be a shipped one.
     if column.span.file.0 != 0 || data.options.trl.is_some() {
-        let mapping = format!("{}.{name}={}", data.name, near.unwrap_or("NAME"));
-        return d.help(format!("{similar}`{mapping}` on the command line reads it from another column"));
+        let mapping = advice::mapping(data, column, near.unwrap_or("NAME"));
+        return d.help(format!("{similar}{mapping} reads it from another column"));
     }
     let source = near.unwrap_or("its name");
     d.help(format!("{similar}to read a column under another name, write `{name}: {elem} from \"{source}\"`"))
@@ -159,6 +170,7 @@ fn check_items(list: Elem, items: &[Json]) -> std::result::Result<(), CellError>
 
 impl Cells for Row {
     fn cell(&self, source: &str, elem: Elem) -> Option<Scalar> {
-        scalar(elem, self.object.get(source)?, ImageReader { row: self, source, access: Access::Read(None) }).ok()
+        let cell = self.object.get(source).filter(|_| self.reading.error.is_none())?;
+        scalar(elem, cell, ImageReader { row: self, source, access: Access::Read(None) }).ok()
     }
 }

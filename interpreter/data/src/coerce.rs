@@ -5,7 +5,7 @@ use rlhf_text::{big_integers, python_literal};
 use serde_json::{Map, Number, Value as Json};
 
 use crate::formats::raw_json;
-use crate::{conversation, path, trl_forms};
+use crate::{conversation, forms, path};
 
 /// Spellings of a missing value in spreadsheets and data frames, as pandas reads them.
 const NONE: [&str; 12] = ["", "#N/A", "<NA>", "N/A", "NA", "NULL", "NaN", "None", "n/a", "nan", "null", "-nan"];
@@ -15,6 +15,7 @@ const ERRORS: [&str; 8] = ["#DIV/0!", "#VALUE!", "#REF!", "#NAME?", "#NUM!", "#N
 /// Stores each declared cell of a row under its source path, coerced to the declared type if possible. `text` is the row's raw
 /// JSON, from which numbers are taken verbatim.
 pub(crate) fn fit(data: &Data, object: &mut Map<String, Json>, text: Option<&str>) {
+    crate::headers::respell(data, object);
     for column in &data.columns {
         let source = &column.source;
         let Some(cell) = path::find(object, source, column.elem) else {
@@ -28,6 +29,8 @@ pub(crate) fn fit(data: &Data, object: &mut Map<String, Json>, text: Option<&str
         let fitted = match column.elem {
             _ if also(Elem::Text) || also(Elem::Json) => None,
             Elem::Json if data.format == DataFormat::Csv => cell.as_str().and_then(unpacked),
+            // A workbook has its own numbers and booleans, but no lists.
+            Elem::Json if data.format == DataFormat::Xlsx => cell.as_str().and_then(conversation::parse_container),
             elem => cast(elem, &cell, &|| raw_json::find(text?, source)),
         };
         let cell = match fitted {
@@ -37,7 +40,7 @@ pub(crate) fn fit(data: &Data, object: &mut Map<String, Json>, text: Option<&str
         };
         object.insert(source.clone(), cell);
     }
-    trl_forms::convert(data, object, text);
+    forms::spell_numbers(data, object, text);
 }
 
 /// Casts a cell to a type; `None` if it stays unchanged, valid or not. `spelled` returns the cell with its numbers verbatim.

@@ -30,7 +30,7 @@ impl ColumnNames {
             {
                 let aliases =
                     crate::mapped_columns(data).filter(|column| column.source == *name).map(|column| &column.name);
-                for name in aliases.chain([name]) {
+                for name in aliases.chain([name]).chain(&crate::headers::parameter_name(name)) {
                     file.1.insert(name.clone());
                     self.all.insert(name.clone());
                 }

@@ -11,18 +11,21 @@ use rlhf_text::{Conversation, Message, big_integers, python_literal};
 use serde_json::{Map, Value as Json, json};
 
 use crate::describe;
+use crate::forms::{EARLIER_MESSAGES, IMAGES, image_columns};
 use crate::images::is_image_part;
-use crate::trl_forms::image_columns;
+use crate::valued_parts;
 
 /// Columns that a conversation reads implicitly, as in TRL.
-const IMPLICIT_COLUMNS: [&str; 2] = ["tools", "chat_template_kwargs"];
+pub(crate) const TEMPLATE_VARIABLES: [&str; 2] = ["tools", "chat_template_kwargs"];
 
 /// The implicit columns of a declaration.
-pub(crate) fn implicit_columns(data: &Data) -> Vec<&'static str> {
-    if data.columns.iter().any(|c| c.elem == Elem::Chat) {
-        [&IMPLICIT_COLUMNS, image_columns(data)].concat()
+pub(crate) fn implicit_columns(data: &Data) -> &'static [&'static str] {
+    if !image_columns(data).is_empty() {
+        &[TEMPLATE_VARIABLES[0], TEMPLATE_VARIABLES[1], IMAGES[0], IMAGES[1]]
+    } else if data.columns.iter().any(|c| c.elem == Elem::Chat) {
+        &TEMPLATE_VARIABLES
     } else {
-        vec![]
+        &[]
     }
 }
 
@@ -49,12 +52,22 @@ const NOTHING: &str = "an empty message has the content \"\"; or leave out such 
 
 /// Parses a cell as a conversation, with the chat template variables of its `row`.
 pub fn conversation(cell: &Json, row: &Map<String, Json>) -> Result<Conversation, CellError> {
-    let messages = match &*parsed(cell)? {
+    Ok(Conversation::new(messages(cell)?).with_variables(variables(row)?))
+}
+
+/// Parses the messages of a cell.
+pub(crate) fn messages(cell: &Json) -> Result<Vec<Message>, CellError> {
+    match &*parsed(cell)? {
         Json::Array(items) => items.iter().enumerate().map(message).collect(),
-        one @ Json::Object(keys) if role_key(keys).is_some() => message((0, one)).map(|m| vec![m]),
+        one @ Json::Object(keys) if is_plain_message(keys) || role_key(keys).is_some() => {
+            let last = message((0, one))?;
+            match keys.iter().find(|(key, _)| *key == EARLIER_MESSAGES) {
+                Some((_, earlier)) => Ok([messages(earlier)?, vec![last.without(&[EARLIER_MESSAGES])]].concat()),
+                None => Ok(vec![last]),
+            }
+        }
         _ => Err(CellError::Kind),
-    };
-    Ok(Conversation::new(messages?).with_variables(variables(row)?))
+    }
 }
 
 /// The cell itself, or the value that its text encodes.
@@ -94,6 +107,13 @@ fn message((index, item): (usize, &Json)) -> Result<Message, CellError> {
         let problem = format!("message {number} is {}, not an object", describe(item));
         return Err(malformed(problem, FORM));
     };
+    // Most messages need no conversion, and every one is parsed when a run starts.
+    if is_plain_message(keys) {
+        return Ok(Message::of(keys.clone()));
+    }
+    let converted = valued_parts::convert(keys);
+    let keys = converted.as_ref().unwrap_or(keys);
+
     let lacks = |what: &str, help: &str| {
         let names = crate::cell::listed(keys);
         malformed(format!("message {number} has no `{what}` (it has {names})"), help)
@@ -135,6 +155,14 @@ fn message((index, item): (usize, &Json)) -> Result<Message, CellError> {
     }
 }
 
+/// Whether a message is just a role and a text, under the names that templates read.
+fn is_plain_message(keys: &Map<String, Json>) -> bool {
+    let is_plain = |(key, value): (&String, &Json)| {
+        value.as_str().is_some_and(|text| key == "content" || key == "role" && named(text) == text)
+    };
+    keys.len() == 2 && keys.iter().all(is_plain)
+}
+
 /// Maps ShareGPT's role names to those of chat templates.
 fn named(role: &str) -> &str {
     match role {
@@ -146,7 +174,7 @@ fn named(role: &str) -> &str {
 }
 
 /// Parses ShareGPT's tool calls: `{"name": …, "arguments": …}`, or a list of them.
-fn calls(content: &Json) -> Option<Json> {
+pub(crate) fn calls(content: &Json) -> Option<Json> {
     let found = match parse_container(content.as_str()?)? {
         Json::Array(all) => all,
         one => vec![one],
@@ -196,12 +224,16 @@ pub(crate) fn check_content(role: &str, content: &Json, key: &str, number: usize
 /// A row's chat template variables: `tools`, and the entries of `chat_template_kwargs`.
 fn variables(row: &Map<String, Json>) -> Result<Map<String, Json>, CellError> {
     let mut found = Map::new();
+    if !row.keys().any(|name| TEMPLATE_VARIABLES.contains(&name.as_str())) {
+        return Ok(found);
+    }
+
     let column = |name: &str| match row.get(name) {
         Some(Json::String(text)) if text.trim().is_empty() => Json::Null,
         Some(Json::String(text)) => parse_container(text).unwrap_or_else(|| json!(text)),
         other => other.cloned().unwrap_or_default(),
     };
-    let [tools, others] = IMPLICIT_COLUMNS;
+    let [tools, others] = TEMPLATE_VARIABLES;
     match column(tools) {
         // Some templates write a tool prompt even for an empty list.
         Json::Null => {}
@@ -217,7 +249,8 @@ fn variables(row: &Map<String, Json>) -> Result<Map<String, Json>, CellError> {
     }
     match column(others) {
         Json::Null => {}
-        Json::Object(variables) => found.extend(variables),
+        // Arrow gives each row the keys of the others as nulls.
+        Json::Object(variables) => found.extend(variables.into_iter().filter(|(_, value)| !value.is_null())),
         other => {
             let problem = format!("`{others}` is {}, not an object", describe(&other));
             return Err(malformed(problem, "it holds the chat template's variables: {\"enable_thinking\": false}"));

@@ -8,6 +8,7 @@ use rlhf_graph::{Column, Data, DataPart, Elem};
 use serde_json::Value as Json;
 use sha2::{Digest, Sha256};
 
+use crate::forms::EARLIER_MESSAGES;
 use crate::{DataFile, Extent, ReadError, Row, Sink, feed};
 
 /// Up to this many distinct prompts, the share is exact. Beyond it, each is held out with that probability, and no pass over the
@@ -82,10 +83,10 @@ impl Sink for DistinctPrompts<'_> {
     }
 }
 
-/// The hash of a row's prompt with its images; `None` if the row has none of the declared columns.
+/// The hash of a row's prompt with its images; `None` if the row has none of the declared columns, or no form.
 fn prompt_hash(data: &Data, row: &Row) -> Option<u64> {
     let cells = || data.columns.iter().filter_map(|column| Some((column, row.object.get(&column.source)?)));
-    cells().next()?;
+    cells().next().filter(|_| row.reading.error.is_none())?;
 
     let has_named_prompt = data.columns.iter().any(|column| PROMPTS.contains(&&*column.name));
     let is_prompt = |column: &Column| {
@@ -125,7 +126,7 @@ fn append_content(cell: &Json, content: &mut Vec<u8>) {
         Json::Bool(_) | Json::Number(_) => content.extend(cell.to_string().bytes().chain([0])),
         Json::Array(items) => items.iter().for_each(|item| append_content(item, content)),
         Json::Object(fields) => {
-            for name in BTreeSet::from_iter(fields.keys().filter(|name| *name != "role")) {
+            for name in BTreeSet::from_iter(fields.keys().filter(|name| *name != "role" && *name != EARLIER_MESSAGES)) {
                 append_content(&fields[name], content);
             }
         }

@@ -15,7 +15,7 @@ use serde_json::Value as Json;
 
 use crate::conversation::{CellError, check_content, conversation, parse_container};
 use crate::table::FileIndex;
-use crate::{Row, describe, trl_forms};
+use crate::{Row, describe, forms};
 
 /// The keys under which an object has its image, in the order of precedence.
 const SOURCES: [&str; 6] = ["bytes", "image", "image_url", "url", "path", "base64"];
@@ -68,8 +68,8 @@ pub(crate) fn is_image_part(part: &Json) -> bool {
 pub(crate) fn is_image_column(data: &Data, name: &str) -> bool {
     let mut readers = data.columns.iter().filter(|column| column.elem.is_image() || column.elem == Elem::Chat);
     readers.any(|column| crate::path::below(&column.source, name).is_some())
-        || trl_forms::image_columns(data).contains(&name)
-        || trl_forms::other_columns(data).contains(&name)
+        || forms::image_columns(data).contains(&name)
+        || forms::may_hold_messages(data, name)
 }
 
 /// Bytes of such a column as JSON. A list of numbers would take 70 times their memory.
@@ -138,7 +138,7 @@ impl ImageReader<'_> {
     /// A conversation with references for its content parts, and for the columns of images that TRL would add.
     pub fn conversation(&self, chat: Conversation) -> Result<Conversation> {
         let chat = self.with_parts(chat)?;
-        let exchange = self.row.part.as_ref().and_then(|part| trl_forms::exchange(&part.data, self.source));
+        let exchange = self.row.part.as_ref().and_then(|part| forms::exchange(&part.data, self.source));
         let Some(((source, images), [prompt, response])) = self.row.implicit_images().zip(exchange) else {
             return Ok(chat);
         };
@@ -222,7 +222,7 @@ impl ImageReader<'_> {
         if path.contains("://") {
             return Err("is a URL, which is never fetched".into());
         }
-        let folder = self.row.part.as_ref().and_then(|part| part.path.parent()).unwrap_or(Path::new(""));
+        let folder = self.row.part.as_ref().map_or(Path::new(""), |part| part.folder());
         let file = files::find(folder, path).ok_or("does not exist")?;
         match file.metadata().ok().filter(std::fs::Metadata::is_file).ok_or("is not a file")?.len() {
             bytes if bytes > MAX_BYTES as u64 => {

@@ -6,12 +6,14 @@
 //! | `json` | a list of objects, or another form in which pandas writes a table |
 //! | `csv` | a line of column names, then one row per line |
 //! | `parquet` | its declared columns |
+//! | `xlsx` | one sheet, laid out like a CSV file |
 //! | `range` | no file: rows that hold their number |
 //! | `hf` | the files of one split in a directory as the Hugging Face hub lays it out |
 //!
 //! Text files may be compressed ([`formats::input`]). Cells are coerced to their declared types if possible ([`coerce`]); `null`,
 //! an empty numeric CSV cell and a missing key are none.
 
+mod account;
 mod advice;
 mod cell;
 mod coerce;
@@ -19,16 +21,22 @@ mod column_names;
 mod conversation;
 mod files;
 mod formats;
+mod forms;
+mod headers;
 mod held_out;
 pub mod huggingface;
 mod images;
 pub mod media;
+mod media_value;
 mod missing_columns;
+mod null_padding;
 mod path;
 mod read_error;
+mod reading;
 mod stream;
 mod table;
-mod trl_forms;
+pub mod unread_parts;
+mod valued_parts;
 
 use std::fs::File;
 use std::path::Path;
@@ -45,12 +53,14 @@ use formats::{csv, json, jsonl, parquet, range};
 use held_out::Side;
 use images::{Access, ImageReader};
 use missing_columns::SeenColumns;
+use reading::Reading;
 use table::IndexBuilder;
 
+pub use account::{Account, DataUse};
 pub use cell::problem;
 pub use column_names::ColumnNames;
 pub use conversation::{CellError, conversation};
-pub use files::{DataFile, card, data_files, glob_files};
+pub use files::{DataFile, card, data_files, glob_files, split_files};
 pub use formats::parquet::DECODER;
 pub use images::with_images;
 pub use read_error::{Excerpt, ReadError};
@@ -59,6 +69,9 @@ pub use table::{Column, Table};
 
 /// Rows in the head of a dataset.
 pub const HEAD: usize = 256;
+
+/// The folder in which the Python package stores the tables that it is given.
+pub const FROM_PYTHON: &str = "from-python";
 
 /// Columns that Python rewards get without a declaration, as in verl.
 const FOR_REWARDS: [&str; 2] = ["data_source", "extra_info"];
@@ -112,11 +125,12 @@ pub struct Row {
     pub object: Map<String, Json>,
     /// The file with its declaration, for the row's images.
     part: Option<Arc<DataFile>>,
+    reading: Reading,
 }
 
 impl Row {
     fn new(number: usize, line: Option<usize>, object: Map<String, Json>) -> Row {
-        Row { number, line, file: None, object, part: None }
+        Row { number, line, file: None, object, part: None, reading: Reading::default() }
     }
 
     /// The row's position for messages: `row 2 (line 3)`.
@@ -143,18 +157,24 @@ impl Row {
                 cells.insert(name.clone(), cell.clone());
             }
         }
-        trl_forms::restore_texts(data, &mut cells);
+        forms::restore_texts(data, &mut cells);
 
-        let renamed =
-            mapped_columns(data).filter_map(|column| Some((column.name.clone(), cells.get(&column.source)?.clone())));
+        let renamed = mapped_columns(data)
+            .filter(|column| column.source != rlhf_graph::NO_DATA)
+            .filter_map(|column| Some((column.name.clone(), cells.get(&column.source)?.clone())));
         cells.extend(Vec::from_iter(renamed));
+
+        let respelled = cells.iter().filter_map(|(name, cell)| Some((headers::parameter_name(name)?, cell.clone())));
+        for (name, cell) in Vec::from_iter(respelled) {
+            cells.entry(name).or_insert(cell);
+        }
         Ok(cells)
     }
 
     /// The name and the cell of the column whose images go into the prompt without a declaration, as in TRL.
     pub fn implicit_images(&self) -> Option<(&str, &Json)> {
         let part = self.part.as_ref()?;
-        let names = trl_forms::image_columns(&part.data).iter();
+        let names = forms::image_columns(&part.data).iter();
         let file =
             |cell: &Json| rlhf_base::files::find(part.path.parent()?, cell.as_str()?).filter(|path| path.is_file());
         names
@@ -250,11 +270,11 @@ fn feed(
         },
         DataFormat::Csv => csv::read(data, path, extent, sink),
         DataFormat::Parquet => parquet::read(data, path, sink),
+        DataFormat::Xlsx => formats::xlsx::read(data, path, sink),
+        DataFormat::Lines => formats::lines::read(data, path, sink),
         DataFormat::Pool => Ok(true),
         DataFormat::Range => Ok(range::read(data, sink)),
-        DataFormat::Hf => {
-            Err(ReadError::new(data, format!("`{}` is a dataset, not one file", data.path), "name one of its files"))
-        }
+        DataFormat::Hf => huggingface::image_folder::read(data, path, sink),
     }
 }
 
@@ -271,7 +291,7 @@ impl Sink for FileSink<'_> {
     }
 
     fn take(&mut self, row: Row, line: Option<(u64, &str)>) {
-        let row = Row { part: Some(self.part.clone()), ..row };
+        let row = Row { part: Some(self.part.clone()), ..row }.normalized(&self.part.data);
         if self.side.is_none_or(|side| side.contains(&self.part.data, &row)) {
             self.sink.take(row, line);
         } else {
@@ -342,14 +362,15 @@ pub fn load(data: &Data, folder: &Path, scratch: &Path) -> Result<Table> {
     let side = Side::of(&files).map_err(|error| error.1.into_diagnostic())?;
 
     let (mut opened, mut seen) = (vec![], SeenColumns::none(data));
+    let mut account = Account::default();
     for part in files {
         let fail = |e: std::io::Error| jsonl::not_opened(&part.data, &e).into_diagnostic();
         let file = File::open(&part.path).map_err(fail)?;
-        let mut rows = IndexBuilder::new(&part.data, file, scratch, &mut seen);
+        let mut rows = IndexBuilder::new(&part.data, file, scratch, &mut seen, &mut account);
         feed(&part.data, &part.path, Extent::All, side, &mut rows).map_err(|u| u.into_diagnostic())?;
         opened.push(Arc::new(rows.finish(&part)?));
     }
-    let table = Table { data: data.clone(), parts: opened, names: std::mem::take(&mut seen.names) };
+    let table = Table { data: data.clone(), parts: opened, account, names: std::mem::take(&mut seen.names) };
     let wrong = match table.rows() {
         _ if data.pool.is_some() => None,
         0 => Some(no_rows(data)),
@@ -384,9 +405,10 @@ pub fn no_rows(data: &Data) -> Diagnostic {
 
     let message = format!("`{}` has no rows", data.path);
     let help = match data.format {
-        DataFormat::Csv => "write the column names on the first line and one row per line after it",
+        DataFormat::Csv | DataFormat::Xlsx => "write the column names on the first line and one row per line after it",
         DataFormat::Json => "write a list of objects that have the declared columns",
         DataFormat::Parquet | DataFormat::Hf | DataFormat::Range | DataFormat::Pool => "a dataset has at least one row",
+        DataFormat::Lines => "write one text per line",
         DataFormat::Jsonl => "write one JSON object per line, with the declared columns",
     };
     Diagnostic::error("D314", data.path_span, message).help(help)

@@ -18,7 +18,7 @@ use crate::conversation::implicit_columns;
 use crate::formats::object;
 use crate::images::{Access, ImageTotals};
 use crate::missing_columns::SeenColumns;
-use crate::{ColumnNames, DataFile, Row, Sink, cell, data_error, for_rewards, media};
+use crate::{Account, ColumnNames, DataFile, Row, Sink, cell, data_error, for_rewards, media};
 
 /// Cells of one column.
 #[derive(Clone, Debug, PartialEq)]
@@ -71,6 +71,8 @@ pub struct Table {
     pub(crate) parts: Vec<Arc<FileIndex>>,
     /// All columns, if a reward may ask for any.
     pub names: ColumnNames,
+    /// How its rows were read.
+    pub account: Account,
 }
 
 /// The row index of one file.
@@ -78,6 +80,8 @@ pub struct Table {
 pub(crate) struct FileIndex {
     part: Arc<DataFile>,
     file: File,
+    /// Whether `file` is a scratch file, whose rows have the normal form already.
+    is_scratch: bool,
     offsets: Vec<RowOffset>,
     skipped_rows: usize,
     images: ImageTotals,
@@ -196,7 +200,8 @@ impl FileIndex {
         let same = read.is_ok() && crc32fast::hash(&bytes) == place.checksum;
         let text = std::str::from_utf8(&bytes).ok().filter(|_| same);
         if let Some(Ok(Json::Object(object))) = text.map(|text| object::read(self.data(), text)) {
-            return Ok(Row { part: Some(self.part.clone()), ..Row::new(index + 1, None, object) });
+            let row = Row { part: Some(self.part.clone()), ..Row::new(index + 1, None, object) };
+            return Ok(if self.is_scratch { row } else { row.normalized(self.data()) });
         }
         let path = &self.data().path;
         let number = index + 1;
@@ -217,12 +222,19 @@ pub(crate) struct IndexBuilder<'a> {
     scratch: Option<BufWriter<File>>,
     folder: &'a Path,
     seen: &'a mut SeenColumns,
+    account: &'a mut Account,
     fault: Option<Box<Diagnostic>>,
 }
 
 impl<'a> IndexBuilder<'a> {
     /// `source` is the file itself; a scratch file is created in `folder` if needed. `seen` records the columns that the rows have.
-    pub(crate) fn new(data: &'a Data, source: File, folder: &'a Path, seen: &'a mut SeenColumns) -> IndexBuilder<'a> {
+    pub(crate) fn new(
+        data: &'a Data,
+        source: File,
+        folder: &'a Path,
+        seen: &'a mut SeenColumns,
+        account: &'a mut Account,
+    ) -> IndexBuilder<'a> {
         IndexBuilder {
             data,
             source,
@@ -233,6 +245,7 @@ impl<'a> IndexBuilder<'a> {
             scratch: None,
             folder,
             seen,
+            account,
             fault: None,
         }
     }
@@ -243,6 +256,7 @@ impl<'a> IndexBuilder<'a> {
             return Err(fault);
         }
         self.offsets.shrink_to_fit();
+        let is_scratch = self.scratch.is_some();
         let file = match self.scratch {
             None => self.source,
             Some(scratch) => match scratch.into_inner() {
@@ -253,6 +267,7 @@ impl<'a> IndexBuilder<'a> {
         Ok(FileIndex {
             part: Arc::new(part.clone()),
             file,
+            is_scratch,
             offsets: self.offsets,
             skipped_rows: self.skipped_rows,
             images: self.images.get(),
@@ -262,7 +277,7 @@ impl<'a> IndexBuilder<'a> {
 
     fn keep(&mut self, object: &Map<String, Json>) -> Result<()> {
         let declared = self.data.columns.iter().map(|c| c.source.as_str());
-        let wanted = declared.chain(implicit_columns(self.data));
+        let wanted = declared.chain(implicit_columns(self.data).iter().copied());
         let cell = |source: &str| Some((source.to_string(), object.get(source)?.clone()));
         let mut cells: Map<String, Json> = wanted.filter_map(cell).collect();
         let others =
@@ -304,12 +319,19 @@ impl Sink for IndexBuilder<'_> {
     fn take(&mut self, row: Row, line: Option<(u64, &str)>) {
         rlhf_base::progress::advance();
         self.seen.record(self.data, &row);
-        let columns = self.data.columns.iter();
-        let mut cells = columns.filter(|c| row.object.contains_key(&c.source));
-        self.fault = cells.find_map(|c| cell::read(self.data, c, &row, Access::Locate(&self.images)).err());
-        if self.fault.is_some() {
-            return;
+        self.account.add(self.data, &row);
+
+        for column in self.data.columns.iter().filter(|column| row.object.contains_key(&column.source)) {
+            match cell::read(self.data, column, &row, Access::Locate(&self.images)) {
+                Ok(Scalar::Chat(chat)) => self.account.message_fields.add(&chat),
+                Ok(_) => {}
+                Err(fault) => {
+                    self.fault = Some(fault);
+                    return;
+                }
+            }
         }
+
         let kept = match line {
             Some((at, line)) => {
                 let place = RowOffset::of(at, line.as_bytes());

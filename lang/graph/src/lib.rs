@@ -251,7 +251,7 @@ pub struct Data {
     /// The path as written, relative to the program's folder or to the working directory; the id of
     /// an `hf` dataset.
     pub path: String,
-    /// The split of an `hf` dataset.
+    /// The split of an `hf` dataset, or the sheet of a workbook.
     pub split: Option<String>,
     /// The configuration (subset) of an `hf` dataset.
     pub config: Option<String>,

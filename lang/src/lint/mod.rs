@@ -123,6 +123,7 @@ rules! {
     D328 d328_images_without_tower: Outside,
     D329 d329_invalid_image: Outside,
     D330 d330_adapter_as_start: Outside,
+    D339 d339_unread_part: Outside,
     E001 e001_syntax: Compiler,
     E010 e010_unknown_name: Compiler,
     E011 e011_duplicate_name: Compiler,

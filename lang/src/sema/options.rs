@@ -15,6 +15,9 @@ pub const COMMAND_LINE: &str = "command line";
 /// The options of data sources. Any other name after a dataset's is a column.
 const DATA_OPTIONS: [&str; 3] = ["split", "config", "trl"];
 
+/// The optional columns from which a dataset with `trl:` adds to its prompt.
+const PROMPT_PARTS: [&str; 3] = ["system", "input", "history"];
+
 /// The maximum number of names in the path of an option.
 const PATH_LENGTH: usize = 8;
 
@@ -52,7 +55,7 @@ impl Sema<'_> {
         data
     }
 
-    /// Applies `DATA.COLUMN=NAME`. A column that is not declared is added, for a reward that names it. `None` for an option.
+    /// Applies `DATA.COLUMN=NAME`. A column that is not declared is added, for a form or a reward. `None` for an option.
     fn map_column(&mut self, name: &str, data: &mut ast::Data) -> Option<()> {
         let (item, column) = name.split_once('.')?;
         let span = Span { lo: 0, ..self.option_value(name)?.span };
@@ -64,12 +67,14 @@ impl Sema<'_> {
             let declared = Vec::from_iter(data.columns.iter().map(|column| column.name.text.as_str()));
             let has_reward = self.replaceable_sources().iter().any(|source| source.keyword == "reward");
             let is_typo = nearest(column, declared.iter().copied().chain(DATA_OPTIONS)).is_some();
-            if is_typo || !has_reward {
+            let has_forms = matches!(&data.source.kind, ExprKind::Call { args, .. } if args.iter().flat_map(|arg| &arg.label).any(|name| name.text == "trl"));
+            let is_prompt_part = has_forms && PROMPT_PARTS.contains(&column);
+            if !is_prompt_part && (is_typo || !has_reward) {
                 if item != data.name.text {
                     return None;
                 }
-                let help =
-                    format!("its columns are {}, and those that the function of `score=` names", declared.join(", "));
+                let others = if has_reward { ", and those that the function of `score=` names" } else { "" };
+                let help = format!("its columns are {}{others}", declared.join(", "));
                 self.report(Diagnostic::error("E012", span, format!("`{item}` has no column `{column}`")).help(help));
             }
 

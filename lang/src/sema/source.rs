@@ -27,6 +27,7 @@ impl Sema<'_> {
         };
         let slots: &[_] = match format {
             DataFormat::Hf => &[required("id"), label("split"), label("config"), label("trl")],
+            DataFormat::Xlsx => &[required("path"), label("sheet"), label("trl")],
             DataFormat::Pool => return self.pool(d, callee, args),
             DataFormat::Range => return self.numbered_rows(d, callee, args),
             _ => &[required("path"), label("trl")],
@@ -40,7 +41,7 @@ impl Sema<'_> {
             Some(e) => self.text_of(e, &mut Env::of(0), what).map(Some),
             None => Some(None),
         };
-        let split = named(1, "split")?;
+        let split = named(1, if format == DataFormat::Xlsx { "sheet" } else { "split" })?;
         let config = named(2, "config")?;
         let path = found[0]?;
         let columns = self.declared_columns(d)?;

@@ -11,8 +11,9 @@ use serde_json::{Map, Value as Json};
 use super::csv_dialect::{Dialect, SNIFFED_BYTES};
 use super::csv_normalizer::Normalizer;
 use super::{input, jsonl};
+use crate::huggingface::image_folder;
 use crate::read_error::ReadError;
-use crate::{Extent, Row, Sink, coerce};
+use crate::{Extent, Row, Sink, coerce, forms, headers};
 
 /// Feeds rows to `sink` until it is full, without parsing the rest. Returns whether the file was read to its end.
 pub(crate) fn read(data: &Data, path: &Path, extent: Extent, sink: &mut dyn Sink) -> Result<bool, Box<ReadError>> {
@@ -62,6 +63,7 @@ pub(crate) fn read(data: &Data, path: &Path, extent: Extent, sink: &mut dyn Sink
         }
         count += 1;
         let mut object = object(data, &dialect, names, &cells);
+        image_folder::name_images(data, &mut object);
         coerce::fit(data, &mut object, None);
         sink.take(Row::new(count, line, object), None);
     };
@@ -70,13 +72,20 @@ pub(crate) fn read(data: &Data, path: &Path, extent: Extent, sink: &mut dyn Sink
 
 /// The trimmed column names.
 fn header(data: &Data, record: &StringRecord) -> Result<Vec<String>, Box<ReadError>> {
-    let declared = |name: &str| data.columns.iter().any(|c| c.source == name);
-    let names = record.iter().map(|name| if declared(name) { name.into() } else { name.trim().into() });
-    let names: Vec<String> = names.collect();
-    for column in &data.columns {
-        let same = names.iter().filter(|name| **name == column.source).count();
+    let names = Vec::from_iter(record.iter().map(|name| name.trim().to_string()));
+    let spelling = |(header, trimmed): (&str, &String)| match headers::declared_spelling(data, header) {
+        // Whether these are meant depends on their cells.
+        Some(implicit) if crate::conversation::TEMPLATE_VARIABLES.contains(&implicit) => trimmed.clone(),
+        Some(declared) if declared == header || names.iter().all(|other| other != declared) => declared.into(),
+        _ => trimmed.clone(),
+    };
+    let names: Vec<String> = record.iter().zip(&names).map(spelling).collect();
+
+    let is_read = |name: &&String| headers::declared_spelling(data, name) == Some(name) || forms::may_read(data, name);
+    for column in names.iter().filter(is_read) {
+        let same = names.iter().filter(|name| *name == column).count();
         if same > 1 {
-            let message = format!("`{}` has {same} columns `{}`", data.path, column.source);
+            let message = format!("`{}` has {same} columns `{column}`", data.path);
             let help = "give them different names in the header line";
             return Err(ReadError::new(data, message, help));
         }

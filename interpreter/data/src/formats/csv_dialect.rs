@@ -89,7 +89,8 @@ fn names(data: &Data, records: &[ByteRecord]) -> Option<(usize, (usize, usize))>
     let full = |record: &ByteRecord| record.iter().filter(|c| !c.trim_ascii().is_empty()).count();
     let named = |record: &ByteRecord| {
         let has = |source: &str| record.iter().any(|cell| is_root(cell.trim_ascii(), source.as_bytes()));
-        data.columns.iter().filter(|c| has(&c.source)).count()
+        let has_form = record.iter().any(|cell| crate::forms::is_leading_column(data, &String::from_utf8_lossy(cell)));
+        data.columns.iter().filter(|c| has(&c.source)).count().max(has_form.into())
     };
     let mut best = (0, named(records.first()?));
     for (index, record) in records.iter().enumerate().skip(1) {
@@ -113,7 +114,8 @@ fn names(data: &Data, records: &[ByteRecord]) -> Option<(usize, (usize, usize))>
 
 /// Whether a column of the file is a declared one, or contains it as a nested field.
 fn is_root(name: &[u8], source: &[u8]) -> bool {
-    let rest = source.strip_prefix(name);
+    let rest =
+        source.split_at_checked(name.len()).and_then(|(root, rest)| root.eq_ignore_ascii_case(name).then_some(rest));
     !name.is_empty() && rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(b"."))
 }
 

@@ -21,8 +21,8 @@ use serde_json::Value as Json;
 use super::raw_json::{self, Entries, SyntaxError};
 use super::{input, jsonl, object};
 use crate::read_error::{Excerpt, FilePrefix, ReadError, json_hint};
-use crate::trl_forms;
 use crate::{Extent, MAX_ROW_BYTES, Row, Sink, describe, path};
+use crate::{forms, headers};
 
 const LIST: &str = "a list of objects, such as [{\"question\": \"2 + 3 =\", \"answer\": \"5\"}]";
 
@@ -233,8 +233,11 @@ fn layout<'a>(data: &Data, text: &'a str) -> Result<Layout<'a>, SyntaxError> {
         let text = field.chars().filter(|c| !c.is_whitespace());
         text.take(with.len()).eq(with.chars())
     };
-    let declared = data.columns.iter();
-    let declared = declared.filter_map(|c| Some((c.elem, *fields.get(&c.source)?)));
+    let declared = fields.iter().filter_map(|(name, field)| {
+        let column = data.columns.iter().find(|column| headers::is_same_name(name, &column.source));
+        let elem = column.map(|column| column.elem).or(forms::is_leading_column(data, name).then_some(Elem::Chat));
+        Some((elem?, *field))
+    });
     // Any value could be a `json` cell, so such a column says nothing about the layout.
     let declared: Vec<(Elem, &str)> = declared.filter(|(elem, _)| *elem != Elem::Json).collect();
     // A column is a list, or an object with a key for each row.
@@ -250,9 +253,10 @@ fn layout<'a>(data: &Data, text: &'a str) -> Result<Layout<'a>, SyntaxError> {
         return Ok(Layout::Rows(columns(&fields)?));
     }
     let named = |fields: &IndexMap<String, &str>| {
-        let mut sources =
-            data.columns.iter().map(|c| c.source.as_str()).chain(trl_forms::other_columns(data).iter().copied());
-        sources.any(|source| fields.keys().any(|name| path::below(source, name).is_some()))
+        let is_declared = |name: &str| data.columns.iter().any(|column| path::below(&column.source, name).is_some());
+        fields.keys().any(|name| {
+            is_declared(headers::declared_spelling(data, name).unwrap_or(name)) || forms::is_leading_column(data, name)
+        })
     };
     if named(&fields) {
         return Ok(Layout::Row);

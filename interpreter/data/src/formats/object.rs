@@ -9,6 +9,7 @@ use rlhf_text::{big_integers, pattern};
 use serde_json::Value as Json;
 
 use crate::coerce;
+use crate::huggingface::image_folder;
 
 /// Parses a row and coerces its declared cells with [`coerce::fit`].
 pub(crate) fn read(data: &Data, text: &str) -> serde_json::Result<Json> {
@@ -28,6 +29,7 @@ pub(crate) fn read(data: &Data, text: &str) -> serde_json::Result<Json> {
         },
     };
     if let Json::Object(object) = &mut row {
+        image_folder::name_images(data, object);
         coerce::fit(data, object, Some(&text));
     }
     Ok(row)

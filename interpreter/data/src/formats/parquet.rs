@@ -1,8 +1,8 @@
-//! Parquet reader: decodes only the declared columns, one page of each at a time.
+//! Parquet reader: decodes only the columns that may be read, one page of each at a time.
 
 use std::fs::File;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
+use std::sync::Arc;
 
 use parquet::basic::{ConvertedType, Repetition};
 use parquet::errors::ParquetError;
@@ -14,12 +14,15 @@ use rlhf_graph::{Data, Elem};
 use rlhf_text::big_integers;
 use serde_json::{Map, Value as Json};
 
-use super::jsonl;
+use super::{decoder_thread, jsonl, parquet_media};
 use crate::conversation::implicit_columns;
+use crate::headers::declared_spelling;
+use crate::huggingface::image_folder;
 use crate::images::{self, is_image_column};
 use crate::media::is_media_column;
 use crate::read_error::ReadError;
-use crate::{Row, Sink, coerce, for_rewards, path, trl_forms};
+use crate::reading::FileSchema;
+use crate::{Row, Sink, coerce, for_rewards, forms, path};
 
 const HELP: &str = "`pyarrow.parquet.read_table(path)` checks whether the file is intact";
 
@@ -31,21 +34,7 @@ pub const DECODER: &str = "parquet";
 
 /// Feeds rows to `sink` until it is full. Returns whether the file was read to its end.
 pub(crate) fn read(data: &Data, path: &Path, sink: &mut (dyn Sink + Send)) -> Result<bool, Box<ReadError>> {
-    let decode = || catch_unwind(AssertUnwindSafe(|| decode(data, path, sink)));
-    let decoded = std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().name(DECODER.into());
-        // Panics are caught inside the thread.
-        let running = thread.spawn_scoped(scope, decode);
-        running.map(|thread| thread.join().unwrap_or_else(Err))
-    });
-    match decoded {
-        Ok(Ok(read)) => read,
-        Ok(Err(_)) => {
-            let message = format!("`{}` is damaged and cannot be decoded", data.path);
-            Err(ReadError::new(data, message, HELP))
-        }
-        Err(error) => Err(jsonl::not_opened(data, &error)),
-    }
+    decoder_thread::run(data, HELP, || decode(data, path, sink))
 }
 
 fn decode(data: &Data, path: &Path, sink: &mut dyn Sink) -> Result<bool, Box<ReadError>> {
@@ -54,25 +43,30 @@ fn decode(data: &Data, path: &Path, sink: &mut dyn Sink) -> Result<bool, Box<Rea
     let schema = reader.metadata().file_metadata().schema();
     let fields = schema.get_fields();
     let paths: Vec<&str> = data.columns.iter().map(|c| c.source.as_str()).collect();
-    let all =
-        fields.iter().map(|field| field.name()).filter(|name| data.options.reads_all_columns && !is_media_column(name));
-    let read =
-        [&paths[..], &Vec::from_iter(all), &implicit_columns(data), trl_forms::other_columns(data), for_rewards(data)]
-            .concat();
+    let (there, lacking): (Vec<&str>, Vec<&str>) = paths.iter().partition(|path| reaches(fields, path));
+
+    let mut read = [&paths[..], implicit_columns(data), for_rewards(data)].concat();
+    let is_read_by_form = if lacking.is_empty() { forms::may_read_beside_declared } else { forms::may_read };
+    read.extend(fields.iter().map(|field| field.name()).filter(|name| {
+        is_read_by_form(data, name) || declared_spelling(data, name).is_some_and(|declared| declared != *name)
+    }));
+    let media = parquet_media::stand_ins(&reader, &read);
+    read.extend(fields.iter().map(|field| field.name()).filter(|name| {
+        let is_for_rewards = data.options.reads_all_columns && !(is_media_column(name) && media.contains_key(*name));
+        is_for_rewards || image_folder::is_metadata(&data.path)
+    }));
     let wanted = needed(fields, &read).map_err(|e| failed(data, &e))?;
-    let there = |path: &&str| reaches(fields, path);
-    let (there, lacking): (Vec<&str>, Vec<&str>) = paths.into_iter().partition(there);
+
+    let leaves = reader.metadata().file_metadata().schema_descr().columns();
+    let file_schema = Arc::new(FileSchema {
+        undecoded: undecoded(fields, &wanted),
+        has_struct_arguments: leaves.iter().any(|leaf| leaf.path().string().contains(".arguments.")),
+    });
+
     // The file's column names, for the message about a missing column.
     let mut names = if lacking.is_empty() { Map::new() } else { outline(fields) };
     // Media are not decoded, but the checks must know of them.
-    for chunk in reader.metadata().row_groups().iter().flat_map(|group| group.columns()) {
-        let name = &chunk.column_path().parts()[0];
-        let nulls = chunk.statistics().and_then(|statistics| statistics.null_count_opt());
-        let has_type = chunk.column_descr().logical_type_ref() != Some(&parquet::basic::LogicalType::Unknown);
-        if is_media_column(name) && has_type && nulls != Some(chunk.num_values() as u64) {
-            names.insert(name.clone(), true.into());
-        }
-    }
+    names.extend(media);
     let encoded = json_fields(data, reader.metadata().file_metadata().schema_descr());
     let mut count = 0;
     let mut take = |mut cells: Map<String, Json>| {
@@ -84,12 +78,15 @@ fn decode(data: &Data, path: &Path, sink: &mut dyn Sink) -> Result<bool, Box<Rea
         }
         let mut object = names.clone();
         object.extend(cells);
+        image_folder::name_images(data, &mut object);
         coerce::fit(data, &mut object, None);
         // A field of a null struct is null.
         for path in &there {
             object.entry(*path).or_insert(Json::Null);
         }
-        sink.take(Row::new(count, None, object), None);
+        let mut row = Row::new(count, None, object);
+        row.reading.schema = Some(file_schema.clone());
+        sink.take(row, None);
         sink.full()
     };
     if wanted.is_empty() {
@@ -169,6 +166,22 @@ fn needed(fields: &[TypePtr], paths: &[&str]) -> Result<Vec<TypePtr>, ParquetErr
     Ok(needed)
 }
 
+/// The paths of the fields that a projection leaves out.
+fn undecoded(fields: &[TypePtr], projection: &[TypePtr]) -> Vec<String> {
+    let mut paths = vec![];
+    for field in fields {
+        match projection.iter().find(|kept| kept.name() == field.name()) {
+            None => paths.push(field.name().into()),
+            Some(kept) if is_struct(field) => {
+                let inner = undecoded(field.get_fields(), kept.get_fields());
+                paths.extend(inner.iter().map(|path| format!("{}.{path}", field.name())));
+            }
+            Some(_) => {}
+        }
+    }
+    paths
+}
+
 /// Whether a path may lead to a field. The schema knows neither the lengths of lists nor the contents of strings.
 fn reaches(fields: &[TypePtr], path: &str) -> bool {
     fields.iter().any(|field| match path::below(path, field.name()) {
@@ -222,8 +235,9 @@ fn json(field: &Field, binary: fn(&[u8]) -> Json) -> Json {
         Field::Decimal(_) => Json::String(field.to_string()),
         Field::Str(s) => Json::String(s.clone()),
         Field::Bytes(bytes) => match std::str::from_utf8(bytes.data()) {
-            Ok(text) => Json::String(text.into()),
-            Err(_) => binary(bytes.data()),
+            // A dark image without compression may be valid UTF-8.
+            Ok(text) if rlhf_image::Format::of(bytes.data()).is_none() => Json::String(text.into()),
+            _ => binary(bytes.data()),
         },
         Field::Date(_)
         | Field::TimeMillis(_)

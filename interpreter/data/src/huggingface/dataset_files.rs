@@ -74,8 +74,12 @@ pub(crate) fn split_files(data: &Data, names: &[String], text: &dyn Fn(&str) -> 
     let any_file = Pattern::new("**");
     let has_rows = |file: &File| any_file.as_ref().is_ok_and(|pattern| pattern.matches(file.path));
     let is_workbook = |file: &File| format(file.path) == DataFormat::Xlsx;
+    let mut unread_workbooks = vec![];
     if tables.iter().any(|file| has_rows(file) && !is_workbook(file)) {
-        tables.retain(|file| !is_workbook(file));
+        let workbooks;
+        (workbooks, tables) = tables.into_iter().partition::<Vec<_>, _>(is_workbook);
+        let has_twin = |workbook: &File| tables.iter().any(|table| stem(table.path) == stem(workbook.path));
+        unread_workbooks = paths(workbooks.iter().filter(|workbook| has_rows(workbook) && !has_twin(workbook)));
     }
 
     let split = if images.is_empty() || tables.iter().any(has_rows) {
@@ -83,7 +87,9 @@ pub(crate) fn split_files(data: &Data, names: &[String], text: &dyn Fn(&str) -> 
     } else {
         split_of_images(data, images, text)
     };
-    split.map_err(|(message, help)| crate::data_error(data, message, help))
+    let mut split = split.map_err(|(message, help)| crate::data_error(data, message, help))?;
+    split.unread.extend(unread_workbooks);
+    Ok(split)
 }
 
 fn split_of_tables(

@@ -69,12 +69,13 @@ impl Rank<'_> {
         match &node.kind {
             NodeKind::Load { data, axis, columns, .. } => {
                 let table = &setup.tables[data.0 as usize];
+                frame.load((setup.graph, table), *axis, columns)?;
                 if setup.rank == 0
                     && let Some(warning) = table.unseen_media(&frame.rows[axis])
                 {
                     setup.warn_once_on_rank(format!("D326 {}", data.0), Box::new(warning).into());
                 }
-                frame.load((setup.graph, table), *axis, columns)
+                Ok(())
             }
             NodeKind::Map { expr, value } => {
                 let computed = tch::no_grad(|| expr::eval_kept(setup.graph, *expr, &mut frame.env))?;

@@ -1,12 +1,13 @@
-//! The status lines that say how many rows a run uses of those given.
+//! The status lines that say how many rows a run uses of those given, and which of their columns.
 //!
 //! The number follows from the run's length, and is said at the start. Where `where`, `by`, `weight` or `rounds:` decide as the run
 //! goes, that is an upper bound, and the count follows at the end.
 
 use std::collections::BTreeSet;
 
+use rlhf_data::DataUse;
 use rlhf_graph::display::number::count;
-use rlhf_graph::{DataId, Scope};
+use rlhf_graph::{DataId, NodeKind, Scope};
 use rlhf_plan::job::Event;
 
 use super::schedule::{Load, Schedule};
@@ -42,9 +43,37 @@ impl Schedule<'_> {
 
         if self.setup.last > done {
             for load in self.reported_loads() {
-                events::emit(Event::Note { text: self.planned_rows(load) });
+                events::emit(Event::Note { text: self.planned_rows(load) + &self.data_use(load.0).clauses() });
             }
         }
+        if self.setup.rank == 0 {
+            self.announce_held_out();
+        }
+    }
+
+    /// Names what the other datasets ignore, unless the training rows have that too.
+    fn announce_held_out(&self) {
+        let loads = self.reported_loads().into_iter().filter(|_| self.setup.last > 0);
+        let training = Vec::from_iter(loads.map(|(data, ..)| self.data_use(data)).chain([DataUse::default()]));
+
+        for (data, table) in (0..).map(DataId).zip(&self.setup.tables) {
+            let usage = self.data_use(data);
+            if training.iter().all(|known| usage.adds_to(known)) {
+                let name = &self.setup.graph.data[data.0 as usize].name;
+                let text = format!("data  {} of `{name}`{}", count(table.rows(), "row"), usage.clauses());
+                events::emit(Event::Note { text });
+            }
+        }
+    }
+
+    /// The account of all rows of a dataset, under the chat template of the first call that tokenizes.
+    fn data_use(&self, data: DataId) -> DataUse {
+        let graph = self.setup.graph;
+        let tokenizer = graph.kinds().find_map(|kind| match kind {
+            NodeKind::Generate { model, .. } | NodeKind::Answer { model, .. } => Some(&**self.setup.tokenizer(*model)),
+            _ => None,
+        });
+        self.setup.tables[data.0 as usize].account.summary(&graph.data[data.0 as usize], tokenizer)
     }
 
     /// Says how many rows were used after the first `done` iterations, where that was not known at the start.

@@ -48,6 +48,7 @@ impl Saver<'_> {
             let data = &graph.data[id.0 as usize];
             let images = if self.setup.tables[id.0 as usize].has_images() { " or one of its images" } else { "" };
             let message = format!("`{}`{images} has changed since the run read it", data.path);
+            let message = message + if data.options.trl.is_some() { ", or this version reads more of it" } else { "" };
             self.setup.warn(Fault::new(message).at(data.path_span).help(
                 "the run resumes with the rows as they are now; its results will differ from those of an uninterrupted run",
             ));

@@ -1,0 +1,75 @@
+"""Times the reading of large data files beside another build: `reading.py RLHF OTHER_RLHF MODEL`.
+
+Each build trains one step of `sft` on each file, in turns. With a tiny MODEL, indexing the rows is most of the work. It needs pandas.
+"""
+
+import argparse
+import importlib
+import os
+import statistics
+import subprocess
+import tempfile
+from concurrent.futures import ProcessPoolExecutor
+from pathlib import Path
+from typing import NamedTuple
+
+
+class Cost(NamedTuple):
+    cpu_seconds: float
+    peak_kib: int
+
+
+def write_files(folder: Path, rows: int) -> list[Path]:
+    pandas = importlib.import_module("pandas")
+    prompts = [f"What is {n} + {n + 1}? Think it through, and then give the sum." for n in range(rows)]
+    answers = [f"Adding the two numbers gives {2 * n + 1}." for n in range(rows)]
+
+    texts = pandas.DataFrame({"id": range(rows), "prompt": prompts, "completion": answers})
+    texts.to_json(folder / "texts.jsonl", orient="records", lines=True)
+    texts.to_csv(folder / "texts.csv", index=False)
+    texts.to_parquet(folder / "texts.parquet")
+
+    talks = [
+        [{"role": "user", "content": prompt}, {"role": "assistant", "content": answer}]
+        for prompt, answer in zip(prompts, answers)
+    ]
+    pandas.DataFrame({"messages": talks}).to_json(folder / "messages.jsonl", orient="records", lines=True)
+    return sorted(folder.iterdir())
+
+
+def measure(executable: str, model: str, file: Path) -> Cost:
+    with tempfile.TemporaryDirectory() as out:
+        params = [f"demos={file}", f"base={model}", "steps=1", "limit=64"]
+        flags = ["--threads=1", "--no-save", f"--out={out}/run"]
+        with open(f"{out}/log", "w") as log:
+            process = subprocess.Popen([executable, "run", "sft", *params, *flags], stdout=log, stderr=log)
+        _, status, usage = os.wait4(process.pid, 0)
+        if status:
+            raise SystemExit(Path(out, "log").read_text())
+    return Cost(usage.ru_utime + usage.ru_stime, usage.ru_maxrss)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    for name in "rlhf", "other", "model":
+        parser.add_argument(name)
+    parser.add_argument("--rows", type=int, default=500_000)
+    parser.add_argument("--repeats", type=int, default=5)
+    args = parser.parse_args()
+
+    with tempfile.TemporaryDirectory() as folder:
+        # A child's peak memory would include that of its parent.
+        with ProcessPoolExecutor(1) as writer:
+            files = writer.submit(write_files, Path(folder), args.rows).result()
+
+        for file in files:
+            pairs = [[measure(build, args.model, file) for build in (args.rlhf, args.other)] for _ in range(args.repeats)]
+            times = sorted(own.cpu_seconds / other.cpu_seconds for own, other in pairs)
+            memory = statistics.median(own.peak_kib / other.peak_kib for own, other in pairs)
+            seconds = statistics.median(own.cpu_seconds for own, _ in pairs)
+            time = f"{statistics.median(times):.2f} ({times[0]:.2f} to {times[-1]:.2f})"
+            print(f"{file.name:16} {seconds:.1f} s of CPU; ratio of time {time}, of peak memory {memory:.2f}")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,207 @@
+//! The account of a dataset: the forms of its rows, the columns that were read, and everything else by name.
+
+use std::sync::Arc;
+
+use indexmap::{IndexMap, IndexSet};
+use rlhf_graph::{Data, Elem};
+use rlhf_text::{MessageFields, Tokenizer};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value as Json};
+
+use crate::reading::{ColumnUse, FileSchema};
+use crate::{Row, conversation, count, for_rewards, path};
+
+/// Names beyond this many are not recorded: rows may use ids as keys.
+const MAX_NAMES: usize = 1024;
+/// Names that a line lists at most.
+const MAX_LISTED: usize = 24;
+
+/// Columns that go unnamed: the row numbers that pandas adds to a Parquet file.
+const HARMLESS: [&str; 1] = ["__index_level_0__"];
+
+/// The readings of the rows so far.
+#[derive(Debug, Default)]
+pub struct Account {
+    /// The number of rows of each form.
+    forms: Vec<(&'static str, usize)>,
+    other_form: Option<String>,
+    columns: IndexMap<String, RowCounts>,
+    ignored_parts: IndexSet<String>,
+    last_schema: Option<Arc<FileSchema>>,
+    pub(crate) message_fields: MessageFields,
+}
+
+/// The rows in which a column was read, and those in which it was not.
+#[derive(Debug, Default)]
+struct RowCounts {
+    read: usize,
+    ignored: usize,
+}
+
+/// The result of an [`Account`].
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct DataUse {
+    /// The form of the rows, or several with their numbers of rows; empty without `trl:`.
+    pub form: String,
+    /// The way to another form that the rows have too.
+    pub other_form: Option<String>,
+    /// The columns that were read.
+    pub columns: Vec<String>,
+    /// The columns and the fields of messages that were not read, in at least one row.
+    pub ignored: Vec<String>,
+    /// Those of `ignored` that a reward gets if it asks for them.
+    pub for_rewards: Vec<String>,
+    /// Other parts of cells that were left out, in words.
+    pub ignored_parts: Vec<String>,
+}
+
+impl Account {
+    /// Adds rows, with the fields of their messages.
+    pub fn extend(&mut self, data: &Data, rows: &[Row]) {
+        for row in rows {
+            self.add(data, row);
+            for column in data.columns.iter().filter(|column| column.elem == Elem::Chat) {
+                if let Some(Ok(chat)) = row.object.get(&column.source).map(|cell| conversation(cell, &row.object)) {
+                    self.message_fields.add(&chat);
+                }
+            }
+        }
+    }
+
+    /// Sums the account up. The chat template of `tokenizer` decides which fields of messages are read.
+    pub fn summary(&self, data: &Data, tokenizer: Option<&Tokenizer>) -> DataUse {
+        let form = match self.forms[..] {
+            [(only, _)] => only.into(),
+            _ => {
+                Vec::from_iter(self.forms.iter().map(|(form, rows)| format!("{form} ({})", count(*rows)))).join(" and ")
+            }
+        };
+        let names = |rows: fn(&RowCounts) -> usize| {
+            Vec::from_iter(self.columns.iter().filter(|(_, counts)| rows(counts) > 0).map(|(name, _)| name.clone()))
+        };
+
+        let mut ignored = names(|counts| counts.ignored);
+        ignored.retain(|name| !HARMLESS.contains(&name.as_str()));
+        let is_offered = |name: &&String| {
+            data.options.reads_all_columns || for_rewards(data).iter().any(|column| path::below(name, column).is_some())
+        };
+        let for_rewards = ignored.iter().filter(is_offered).cloned().collect();
+        ignored.extend(tokenizer.into_iter().flat_map(|tokenizer| self.message_fields.ignored_by(tokenizer)));
+
+        DataUse {
+            form,
+            other_form: self.other_form.clone(),
+            columns: names(|counts| counts.read),
+            ignored,
+            for_rewards,
+            ignored_parts: self.ignored_parts.iter().cloned().collect(),
+        }
+    }
+
+    /// Adds the form and the columns of a row.
+    pub(crate) fn add(&mut self, data: &Data, row: &Row) {
+        let reading = &row.reading;
+        if let Some(form) = reading.form {
+            match self.forms.iter_mut().find(|(known, _)| *known == form) {
+                Some((_, rows)) => *rows += 1,
+                None => self.forms.push((form, 1)),
+            }
+        }
+        if self.other_form.is_none() {
+            self.other_form.clone_from(&reading.other_form);
+        }
+
+        for (position, ((name, cell), used)) in row.object.iter().zip(&reading.columns).enumerate() {
+            let has_declared_field = || {
+                data.columns
+                    .iter()
+                    .any(|column| path::below(&column.source, name).is_some_and(|field| !field.is_empty()))
+            };
+            if *used == ColumnUse::Ignored && has_declared_field() {
+                self.add_other_fields(data, name, cell);
+            } else {
+                self.add_column(position, name, *used);
+            }
+        }
+        if self.ignored_parts.len() < MAX_NAMES {
+            self.ignored_parts.extend(reading.ignored_parts.iter().cloned());
+        }
+
+        if let Some(schema) = &reading.schema
+            && self.last_schema.as_ref().is_none_or(|last| !Arc::ptr_eq(last, schema))
+        {
+            schema.undecoded.iter().for_each(|name| self.add_column(0, name, ColumnUse::Ignored));
+            self.last_schema = Some(schema.clone());
+        }
+    }
+
+    /// Adds the fields of a cell that no declared path leads to.
+    fn add_other_fields(&mut self, data: &Data, name: &str, cell: &Json) {
+        let paths = || data.columns.iter().map(|column| &column.source);
+        let cells = Map::from_iter([(name.into(), cell.clone())]);
+        for field in path::names(&cells) {
+            if paths().any(|path| path::below(&field, path).is_some()) {
+                continue;
+            }
+
+            let read_items = paths().filter(|path| path::below(path, &field).is_some()).count();
+            let items = || path::find(&cells, &field, Elem::Json).and_then(|list| Some(list.as_array()?.len()));
+            if read_items == 0 {
+                self.add_column(0, &field, ColumnUse::Ignored);
+            } else if items().is_some_and(|items| items > read_items) {
+                self.ignored_parts.insert(format!("the other items of `{field}`"));
+            }
+        }
+    }
+
+    fn add_column(&mut self, position: usize, name: &str, used: ColumnUse) {
+        // Most rows have their columns in the order of the first, which saves hashing.
+        let is_in_place = self.columns.get_index(position).is_some_and(|(known, _)| known == name);
+        let index = match is_in_place.then_some(position).or_else(|| self.columns.get_index_of(name)) {
+            Some(index) => index,
+            None if self.columns.len() < MAX_NAMES => self.columns.insert_full(name.into(), RowCounts::default()).0,
+            None => return,
+        };
+
+        self.columns[index].read += usize::from(used == ColumnUse::Read);
+        self.columns[index].ignored += usize::from(used == ColumnUse::Ignored);
+    }
+}
+
+impl DataUse {
+    /// Whether held-out rows need a line of their own beside that of the `training` rows.
+    pub fn adds_to(&self, training: &DataUse) -> bool {
+        self.ignored.iter().any(|name| !training.ignored.contains(name))
+            || self.ignored_parts.iter().any(|part| !training.ignored_parts.contains(part))
+    }
+
+    /// The end of a status line: ``; read as Alpaca, from `instruction`, `output`; ignored: `id` ``.
+    pub fn clauses(&self) -> String {
+        let quoted = |name: &String| format!("`{}`", name.escape_debug());
+        let ignored_name =
+            |name: &String| quoted(name) + if self.columns.contains(name) { " in some rows" } else { "" };
+        let unused = self.ignored.iter().filter(|name| !self.for_rewards.contains(name));
+
+        let mut text = String::new();
+        if !self.form.is_empty() {
+            text += &format!("; read as {}, from {}", self.form, listed(self.columns.iter().map(quoted).collect()));
+        }
+        for (title, names) in [
+            ("ignored", Vec::from_iter(unused.map(ignored_name).chain(self.ignored_parts.iter().cloned()))),
+            ("ignored unless a reward takes them", self.for_rewards.iter().map(ignored_name).collect()),
+        ] {
+            if !names.is_empty() {
+                text += &format!("; {title}: {}", listed(names));
+            }
+        }
+        text.extend(self.other_form.iter().map(|choice| format!("; {choice}")));
+        text
+    }
+}
+
+fn listed(names: Vec<String>) -> String {
+    match names.split_at_checked(MAX_LISTED) {
+        Some((first, rest)) if !rest.is_empty() => format!("{} and {} more", first.join(", "), rest.len()),
+        _ => names.join(", "),
+    }
+}

@@ -1,0 +1,136 @@
+//! The normal form of a row: a `prompt`, with a `completion` or with `chosen` and `rejected`. [`table`] lists the forms that lead
+//! to it, in a dataset with `trl:`.
+//!
+//! In the normal form, a text is one message that is not in a list.
+
+mod reader;
+mod table;
+mod word_boundary;
+
+use std::borrow::Cow;
+
+use rlhf_graph::{Column, Data, Elem, NO_DATA};
+use serde_json::{Map, Value as Json};
+
+use crate::coerce;
+use crate::formats::raw_json;
+use crate::headers::is_same_name;
+use crate::reading::Reading;
+use reader::FormReader;
+use table::{CHOSEN, COMPLETIONS, FORMS, HISTORY, INPUTS, LABELS, Layout, REJECTED, SYSTEMS};
+
+/// The `chat` columns of the normal form.
+const NORMAL: [&str; 4] = ["prompt", "completion", "chosen", "rejected"];
+/// Columns that hold the images of a conversation.
+pub(crate) const IMAGES: [&str; 2] = ["images", "image"];
+
+/// The key under which a text prompt has the messages before it. It is not made a list, since rewards get it as the text that it was.
+pub(crate) const EARLIER_MESSAGES: &str = "before this text";
+
+/// Brings a row into the normal form, and marks the columns that it reads. What no form supplies stays missing.
+pub(crate) fn normalize(data: &Data, row: &mut Map<String, Json>, reading: &mut Reading) {
+    let Some(prompt) = column(data, "prompt") else { return };
+
+    let cells = FormReader::new(data, prompt, row, reading).read();
+    let changed = cells.into_iter().filter_map(|(name, cell)| match cell {
+        Cow::Borrowed(cell) if row.get(name).is_some_and(|own| std::ptr::eq(own, cell)) => None,
+        cell => Some((name.to_string(), cell.into_owned())),
+    });
+    let changed = Vec::from_iter(changed);
+    row.extend(changed);
+
+    // `demos.system=none` names a column that is empty in every file.
+    if is_mapped_addition(data, NO_DATA) {
+        row.entry(NO_DATA).or_insert(Json::Null);
+    }
+}
+
+/// Turns the fractions that may become a prompt or a response into texts, as the raw JSON `line` spells them: `1.50`.
+pub(crate) fn spell_numbers(data: &Data, row: &mut Map<String, Json>, line: Option<&str>) {
+    for (name, cell) in row.iter_mut().filter(|(_, cell)| cell.is_f64()) {
+        let is_answer = source(data, "completion").is_some()
+            && COMPLETIONS.iter().any(|answer| is_same_name(name, answer))
+            && !is_declared(data, name);
+        if (is_answer || is_normal(data, name))
+            && let Some(text) = coerce::cast(Elem::Text, cell, &|| raw_json::find(line?, name))
+        {
+            *cell = text;
+        }
+    }
+}
+
+/// Turns the texts of the normal form back into strings.
+pub(crate) fn restore_texts(data: &Data, row: &mut Map<String, Json>) {
+    for source in NORMAL.into_iter().filter_map(|name| source(data, name)) {
+        if let Some(cell @ Json::Object(_)) = row.get_mut(source) {
+            *cell = cell["content"].take();
+        }
+    }
+}
+
+/// Whether a column of the file is one of the normal form.
+pub(crate) fn is_normal(data: &Data, name: &str) -> bool {
+    NORMAL.into_iter().any(|normal| source(data, normal) == Some(name))
+}
+
+/// Whether a setting such as `demos.system=persona` makes a column of the file a part of the prompt.
+pub(crate) fn is_mapped_addition(data: &Data, name: &str) -> bool {
+    let additions = [SYSTEMS[0], INPUTS[0], HISTORY[0]];
+    crate::mapped_columns(data).any(|column| column.source == name && additions.contains(&column.name.as_str()))
+}
+
+/// Whether a column of the file is one by which a form is recognized.
+pub(crate) fn is_leading_column(data: &Data, name: &str) -> bool {
+    let mut leading = FORMS.iter().map(|form| &form.column).chain(CHOSEN);
+    source(data, "prompt").is_some() && leading.any(|column| is_same_name(name, column))
+}
+
+/// Whether a form may read a column that is not declared as messages, which can hold images.
+pub(crate) fn may_hold_messages(data: &Data, name: &str) -> bool {
+    let conversations = FORMS.iter().filter(|form| form.layout == Layout::Conversation).map(|form| &form.column);
+    source(data, "prompt").is_some()
+        && conversations.chain(CHOSEN).chain(REJECTED).any(|column| is_same_name(name, column))
+}
+
+/// Whether a form may read a column of the file that is not declared.
+pub(crate) fn may_read(data: &Data, name: &str) -> bool {
+    let others = [COMPLETIONS, REJECTED, LABELS, INPUTS, SYSTEMS, HISTORY];
+    is_leading_column(data, name)
+        || source(data, "prompt").is_some() && others.into_iter().flatten().any(|column| is_same_name(name, column))
+}
+
+/// Whether a form may read a column of a file that also has all declared ones.
+pub(crate) fn may_read_beside_declared(data: &Data, name: &str) -> bool {
+    let is_addition = [INPUTS, SYSTEMS, HISTORY].into_iter().flatten().any(|column| is_same_name(name, column));
+    // Merged datasets have a null completion in the rows of another form.
+    is_addition && source(data, "prompt").is_some()
+        || source(data, "completion").is_some() && is_leading_column(data, name)
+}
+
+/// The columns whose images go into the prompt without a declaration, in the order of precedence.
+pub(crate) fn image_columns(data: &Data) -> &'static [&'static str] {
+    let has_declared_images = data.has_images() || IMAGES.iter().any(|name| is_declared(data, name));
+    if source(data, "prompt").is_some() && !has_declared_images { &IMAGES } else { &[] }
+}
+
+/// The prompt and the response of which a column of the normal form is one, by their names in the file.
+pub(crate) fn exchange<'d>(data: &'d Data, column: &str) -> Option<[Option<&'d str>; 2]> {
+    let [prompt, responses @ ..] = NORMAL.map(|name| source(data, name));
+    let is_prompt = prompt == Some(column);
+    let response = responses.into_iter().flatten().find(|response| is_prompt || *response == column);
+    (is_prompt || response.is_some()).then_some([prompt, response])
+}
+
+/// The declaration of a column of the normal form.
+fn column<'d>(data: &'d Data, name: &str) -> Option<&'d Column> {
+    data.options.trl?;
+    data.columns.iter().find(|column| column.name == name && column.elem == Elem::Chat)
+}
+
+fn source<'d>(data: &'d Data, name: &str) -> Option<&'d str> {
+    Some(&column(data, name)?.source)
+}
+
+fn is_declared(data: &Data, name: &str) -> bool {
+    data.columns.iter().any(|column| column.source == name)
+}

@@ -1,0 +1,580 @@
+//! Finds the form of one row, and makes the cells of the normal form from it.
+
+use std::borrow::Cow;
+
+use rlhf_graph::{Column, Data, DataFormat, Elem, TextPrompts};
+use rlhf_text::{Message, PLAIN_TEXT, as_text, prefix};
+use serde_json::{Map, Value as Json, json};
+
+use super::table::{
+    ALPACA, CHOSEN, COMPLETIONS, FORMS, Form, HISTORY, INPUTS, LABELS, Layout, REJECTED, SHAREGPT, SYSTEMS,
+};
+use super::{EARLIER_MESSAGES, column, is_declared};
+use crate::conversation::{self, CellError, parse_container};
+use crate::headers::is_same_name;
+use crate::reading::{FormError, Reading, is_blank};
+use crate::{advice, coerce, describe};
+
+type Result<T> = std::result::Result<T, FormError>;
+
+/// The roles with which a conversation or a response may begin.
+const ROLES: [&str; 8] = ["system", "developer", "user", "assistant", "tool", "human", "gpt", "function_call"];
+
+/// A cell of the file.
+#[derive(Clone, Copy)]
+struct Cell<'r> {
+    index: usize,
+    name: &'r str,
+    value: &'r Json,
+}
+
+pub(super) struct FormReader<'r> {
+    data: &'r Data,
+    prompt: &'r Column,
+    label: Option<&'r Column>,
+    row: &'r Map<String, Json>,
+    reading: &'r mut Reading,
+    /// The cells of the normal form so far, by their names in the file.
+    normal: Vec<(&'r str, Cow<'r, Json>)>,
+}
+
+impl<'r> FormReader<'r> {
+    pub fn new(data: &'r Data, prompt: &'r Column, row: &'r Map<String, Json>, reading: &'r mut Reading) -> Self {
+        let label = data.columns.iter().find(|column| column.name == "label" && column.elem == Elem::Bool);
+        FormReader { data, prompt, label, row, reading, normal: vec![] }
+    }
+
+    /// The cells of the normal form. An error goes into the reading, and is reported for the prompt alone.
+    pub fn read(mut self) -> Vec<(&'r str, Cow<'r, Json>)> {
+        if let Err(error) = self.read_all() {
+            self.reading.error = Some(Box::new(error));
+            for column in super::NORMAL.into_iter().filter_map(|name| column(self.data, name)) {
+                self.put(column, json!([]));
+            }
+        }
+        self.normal
+    }
+
+    fn read_all(&mut self) -> Result<()> {
+        if let Some(label) = self.label
+            && let Some(cell) = self.response(label, LABELS)?
+        {
+            self.reading.mark(cell.index);
+            self.normal.push((&label.source, Cow::Borrowed(cell.value)));
+        }
+
+        let [completion, chosen, rejected] = ["completion", "chosen", "rejected"].map(|name| column(self.data, name));
+        let is_split = match (completion, chosen, rejected) {
+            (Some(completion), None, None) => self.split_example(completion)? || self.split_completion(completion)?,
+            (None, Some(chosen), Some(rejected)) => self.split_pair([chosen, rejected])?,
+            _ => false,
+        };
+        if !is_split {
+            self.read_separate([(completion, COMPLETIONS), (chosen, CHOSEN), (rejected, REJECTED)])?;
+        }
+
+        if self.reading.form == Some(SHAREGPT) {
+            self.wrap_tools();
+        }
+        Ok(())
+    }
+
+    /// Reads a row that has its prompt and its completion in one cell. Returns whether it is such a row.
+    fn split_example(&mut self, completion: &'r Column) -> Result<bool> {
+        // A table of merged datasets has blank cells in the columns of the other forms.
+        let declared = self.declared(completion).filter(|cell| !is_blank(cell.value));
+        if declared.is_some() && completion.name == completion.source {
+            return Ok(false);
+        }
+
+        let is_whole = |(form, cell): &(&Form, Cell)| match form.layout {
+            Layout::Conversation => declared.is_none_or(|declared| declared.index == cell.index),
+            Layout::Document => {
+                declared.is_none() && self.declared(self.prompt).is_none_or(|cell| is_blank(cell.value))
+            }
+            _ => false,
+        };
+        let is_only_form = || self.forms().count() == 1 && self.declared(self.prompt).is_none();
+        let is_candidate = |(_, cell): &(&Form, Cell)| !is_blank(cell.value) || is_only_form();
+        let Some((form, cell)) = self.forms().filter(is_candidate).find(is_whole) else { return Ok(false) };
+        let separate_answer = self.find(COMPLETIONS).next().filter(|_| declared.is_none());
+
+        if form.layout == Layout::Document {
+            let text = self.take(cell);
+            self.put(self.prompt, text_message(PLAIN_TEXT, "".into()));
+            self.put_response(completion, text, PLAIN_TEXT);
+        } else {
+            let mut messages = self.take_messages(cell)?;
+            if separate_answer.is_some() && messages.last().is_some_and(|last| last.role() == "user") {
+                return Ok(false);
+            }
+            self.mark_repeated_prompt(&messages);
+            self.add_system(&mut messages);
+            self.put_conversation(completion, messages);
+        }
+
+        self.reading.form = Some(form.name);
+        let other = self.forms().find(|(other, _)| !matches!(other.layout, Layout::Conversation | Layout::Document));
+        if let Some(answer) = separate_answer.filter(|_| form.layout == Layout::Document) {
+            self.reading.other_form = Some(match other {
+                Some((other, _)) => {
+                    format!("{} reads it as {}", advice::mapping(self.data, completion, answer.name), other.name)
+                }
+                None => format!("{} trains on `{}`", advice::mapping(self.data, self.prompt, cell.name), answer.name),
+            });
+        }
+        Ok(true)
+    }
+
+    /// Reads a completion that begins with its prompt, as the `chosen` of many preference sets does. Returns whether it is one.
+    fn split_completion(&mut self, completion: &'r Column) -> Result<bool> {
+        if completion.source == self.prompt.source {
+            let help = format!(
+                "{} alone reads a whole conversation",
+                advice::mapping(self.data, completion, &completion.source)
+            );
+            let problem = format!("`{}` is both the prompt and the completion", completion.source);
+            return Err(FormError { code: "D301", problem, help });
+        }
+
+        let Some(cell) = self.declared(completion) else { return Ok(false) };
+        let value = self.value(cell);
+        let messages = value.get(1).and_then(|_| conversation::messages(&value).ok());
+        let Some(mut messages) = messages.filter(|messages| ["system", "user"].contains(&messages[0].role())) else {
+            return Ok(false);
+        };
+
+        // Any other prompt comes before these messages.
+        if let Some(prompt) = self.declared(self.prompt) {
+            let is_repeated = match conversation::messages(prompt.value) {
+                Ok(given) => !given.is_empty() && messages.starts_with(&given),
+                Err(_) => messages.iter().any(|message| *prompt.value == *message.text()),
+            };
+            if !is_repeated {
+                return Ok(false);
+            }
+            self.reading.mark(prompt.index);
+        }
+
+        self.reading.mark(cell.index);
+        self.reading.form = Some("messages");
+        self.add_system(&mut messages);
+        self.put_conversation(completion, messages);
+        Ok(true)
+    }
+
+    /// Splits a conversation before its first answer. A label judges the last answer alone, so then that is the completion.
+    fn put_conversation(&mut self, completion: &'r Column, mut messages: Vec<Message>) {
+        let last_answer = messages.iter().rposition(|message| message.role() == "assistant");
+        let start = match last_answer.filter(|_| self.label.is_some()) {
+            Some(last) => {
+                if last + 1 < messages.len() {
+                    self.reading.ignore("the messages after the last answer");
+                }
+                messages.truncate(last + 1);
+                last
+            }
+            None => prefix::opening(&messages).len(),
+        };
+
+        let answers = messages.split_off(start);
+        self.put(self.prompt, Json::from_iter(messages));
+        self.put(completion, Json::from_iter(answers));
+    }
+
+    /// Reads a pair whose two sides begin with their prompt. Returns whether it is such a pair.
+    fn split_pair(&mut self, pair: [&'r Column; 2]) -> Result<bool> {
+        let Some((chosen, rejected)) = self.response(pair[0], CHOSEN)?.zip(self.response(pair[1], REJECTED)?) else {
+            return Ok(false);
+        };
+
+        let cells = match (&*self.take(chosen), &*self.take(rejected)) {
+            (Json::String(chosen), Json::String(rejected)) => self.split_texts(chosen, rejected),
+            (chosen @ Json::Array(_), rejected @ Json::Array(_)) => self.split_conversations(chosen, rejected),
+            _ => None,
+        };
+        let Some(cells) = cells else { return Ok(false) };
+
+        for (column, cell) in [self.prompt, pair[0], pair[1]].into_iter().zip(cells) {
+            self.put(column, cell);
+        }
+        self.reading.form = Some("pairs that include their prompt");
+        Ok(true)
+    }
+
+    fn split_texts(&self, chosen: &str, rejected: &str) -> Option<[Json; 3]> {
+        if self.declared(self.prompt).is_some() {
+            return None;
+        }
+
+        // Two answers may begin alike, too.
+        let common = prefix::common_text(chosen, rejected);
+        let is_elsewhere = |(form, cell): (&Form, Cell)| {
+            form.layout != Layout::Document && cell.value.as_str().is_none_or(|text| !common.contains(text.trim()))
+        };
+        if common.is_empty() || self.forms().any(is_elsewhere) {
+            return None;
+        }
+
+        let end = super::word_boundary::last_before([chosen, rejected], common.len());
+        Some([&chosen[..end], &chosen[end..], &rejected[end..]].map(|text| text_message(PLAIN_TEXT, text.into())))
+    }
+
+    fn split_conversations(&mut self, chosen: &Json, rejected: &Json) -> Option<[Json; 3]> {
+        if chosen[0]["role"] == "assistant" {
+            return None;
+        }
+        let mut chosen = conversation::messages(chosen).ok()?;
+        let mut rejected = conversation::messages(rejected).ok()?;
+        let common = prefix::common_messages(&chosen, &rejected);
+        if prefix::opening(common).is_empty() {
+            return None;
+        }
+
+        // A `prompt` of messages comes before the pair, unless the pair repeats it.
+        if let Some(cell) = self.declared(self.prompt)
+            && let Ok(given) = conversation::messages(cell.value)
+        {
+            if !common.starts_with(&given) {
+                return None;
+            }
+            self.reading.mark(cell.index);
+        }
+        self.mark_repeated_prompt(common);
+
+        let length = common.len();
+        let mut prompt = Vec::from_iter(chosen.drain(..length));
+        self.add_system(&mut prompt);
+        Some([prompt, chosen, rejected.split_off(length)].map(Json::from_iter))
+    }
+
+    /// Reads a row that has its prompt and each response in a cell of their own.
+    fn read_separate(&mut self, responses: [(Option<&'r Column>, &'static [&'static str]); 3]) -> Result<()> {
+        let mut answers = vec![];
+        let mut has_own_names = self.declared(self.prompt).is_some() && self.mapped("prompt").is_none();
+        for (column, other_names) in responses {
+            if let Some(column) = column
+                && let Some(cell) = self.response(column, other_names)?
+            {
+                has_own_names &= cell.name == column.source && self.mapped(&column.name).is_none();
+                answers.push((column, self.take(cell)));
+            }
+        }
+
+        self.reading.form = Some(match responses {
+            [(Some(_), _), ..] => "prompt and completion",
+            [_, (Some(_), _), _] => "prompt, chosen and rejected",
+            _ if self.find(&["reward_model"]).next().is_some() => "verl",
+            _ => "prompts",
+        });
+        let mut role = PLAIN_TEXT;
+        let mut prompt = self.take_prompt()?;
+        if self.reading.form == Some(ALPACA) || self.mapped("input").is_some() {
+            prompt = prompt.map(|instruction| self.with_input(instruction));
+        }
+        match prompt {
+            None => {}
+            Some(text) if text.is_string() && self.data.options.trl == Some(TextPrompts::Plain) => {
+                self.put(self.prompt, text_message(PLAIN_TEXT, text.into_owned()));
+            }
+            Some(prompt) => {
+                let history = if prompt.is_string() { self.take_history() } else { vec![] };
+                // As in LLaMA-Factory, the answers of a history are trained on too.
+                if let [(completion, answer)] = &answers[..]
+                    && let Some((question, answer)) = prompt.as_str().zip(answer.as_str())
+                    && !history.is_empty()
+                {
+                    let mut messages = history;
+                    messages.extend([Message::new("user", question), Message::new("assistant", answer)]);
+                    self.add_system(&mut messages);
+                    self.put_conversation(completion, messages);
+                    return Ok(());
+                }
+
+                self.put_chat_prompt(history, prompt);
+                // In TRL's forms a text ends with its end token. Elsewhere it stands for a message.
+                if !has_own_names {
+                    role = "assistant";
+                }
+            }
+        }
+
+        for (column, answer) in answers {
+            self.put_response(column, answer, role);
+        }
+        Ok(())
+    }
+
+    /// The prompt as a text or as messages; `None` if no column has it.
+    fn take_prompt(&mut self) -> Result<Option<Cow<'r, Json>>> {
+        let (form, cell) = match self.declared(self.prompt) {
+            Some(cell) => {
+                let is_mapped = self.mapped("prompt").is_some();
+                match FORMS.iter().find(|form| is_mapped && is_same_name(cell.name, form.column)) {
+                    Some(form) if form.layout != Layout::Document => (form, cell),
+                    _ => return Ok(Some(self.take(cell))),
+                }
+            }
+            None => match self.prompt_form()? {
+                Some(found) => found,
+                None => return Ok(None),
+            },
+        };
+
+        self.reading.form = Some(form.name);
+        let prompt = self.take(cell);
+        Ok(Some(match form.layout {
+            Layout::Conversation => {
+                let mut messages = self.take_messages(cell)?;
+                if messages.pop_if(|last| last.role() == "assistant").is_some() {
+                    self.reading.ignore(format!("the last answer in `{}`", cell.name));
+                }
+                Cow::Owned(Json::from_iter(messages))
+            }
+            Layout::Input => self.take_request(cell).map_or(prompt, Cow::Owned),
+            Layout::Question | Layout::Document => prompt,
+        }))
+    }
+
+    /// The form that has the prompt in place of the declared column.
+    fn prompt_form(&self) -> Result<Option<(&'static Form, Cell<'r>)>> {
+        if !self.accepts_other_names(self.prompt) {
+            return Ok(None);
+        }
+
+        let mut candidates = Vec::from_iter(self.forms().filter(|(form, _)| form.layout != Layout::Document));
+        if candidates.iter().any(|(form, _)| form.layout != Layout::Input) {
+            candidates.retain(|(form, _)| form.layout != Layout::Input);
+        }
+        match candidates[..] {
+            [] => Ok(None),
+            [only] => Ok(Some(only)),
+            _ => Err(self.ambiguous(self.prompt, candidates.iter().map(|(_, cell)| cell.name).collect())),
+        }
+    }
+
+    /// Joins Alpaca's instruction and input as LLaMA-Factory does.
+    fn with_input(&mut self, instruction: Cow<'r, Json>) -> Cow<'r, Json> {
+        let Some(cell) = self.addition(INPUTS) else { return instruction };
+        let input = self.value(cell);
+        let Some((task, input)) = instruction.as_str().zip(as_text::text(&input)) else { return instruction };
+
+        self.reading.mark(cell.index);
+        Cow::Owned(if task.is_empty() { input.into() } else { format!("{task}\n{input}").into() })
+    }
+
+    /// The messages of a cell that holds a request to OpenAI's API. Its tools become the row's.
+    fn take_request(&mut self, cell: Cell<'r>) -> Option<Json> {
+        let Json::Object(mut request) = parsed(cell.value).into_owned() else { return None };
+        let messages = request.shift_remove("messages").filter(Json::is_array)?;
+
+        self.reading.form = Some("OpenAI's preferences");
+        for (name, value) in request.into_iter().filter(|(_, value)| !is_blank(value)) {
+            if name == "tools" && self.row.get("tools").is_none_or(is_blank) {
+                self.normal.push(("tools", Cow::Owned(value)));
+            } else {
+                self.reading.ignore(format!("`{}.{name}`", cell.name));
+            }
+        }
+        Some(messages)
+    }
+
+    /// The earlier turns, from pairs of a question and its answer or from messages. Any other history stays unread.
+    fn take_history(&mut self) -> Vec<Message> {
+        let Some(cell) = self.addition(HISTORY) else { return vec![] };
+        let history = parsed(cell.value);
+        let turn = |pair: &Json| match &pair.as_array()?[..] {
+            [question, answer] => {
+                Some([Message::new("user", question.as_str()?), Message::new("assistant", answer.as_str()?)])
+            }
+            _ => None,
+        };
+
+        let turns = history.as_array().and_then(|pairs| pairs.iter().map(turn).collect::<Option<Vec<_>>>());
+        let messages = turns.map(Vec::into_flattened).or_else(|| conversation::messages(&history).ok());
+        messages.inspect(|_| self.reading.mark(cell.index)).unwrap_or_default()
+    }
+
+    /// Begins a conversation with the row's system prompt, unless it has its own.
+    fn add_system(&mut self, messages: &mut Vec<Message>) {
+        let Some(cell) = self.addition(SYSTEMS) else { return };
+        let Some(text) = cell.value.as_str() else { return };
+
+        match messages.iter().find(|message| message.role() == "system") {
+            Some(own) if own.text() != text => return,
+            Some(_) => {}
+            None => messages.insert(0, Message::new("system", text)),
+        }
+        self.reading.mark(cell.index);
+    }
+
+    /// Marks a `prompt` as read if it only repeats one of the messages.
+    fn mark_repeated_prompt(&mut self, messages: &[Message]) {
+        let is_repeated = |cell: &Cell| messages.iter().any(|message| *cell.value == *message.text());
+        if let Some(cell) = self.declared(self.prompt).filter(is_repeated) {
+            self.reading.mark(cell.index);
+        }
+    }
+
+    /// ShareGPT lists bare functions, and templates expect each inside a tool.
+    fn wrap_tools(&mut self) {
+        let Some(tools) = self.row.get("tools").map(parsed) else { return };
+        let is_bare = |tool: &Json| tool["name"].is_string() && tool["type"].is_null();
+        if let Some(functions) = tools.as_array().filter(|tools| !tools.is_empty() && tools.iter().all(is_bare)) {
+            let tools = functions.iter().map(|function| json!({"type": "function", "function": function}));
+            self.normal.push(("tools", Cow::Owned(tools.collect())));
+        }
+    }
+
+    fn put_chat_prompt(&mut self, mut earlier: Vec<Message>, prompt: Cow<'r, Json>) {
+        if prompt.is_string() {
+            let mut text = text_message("user", prompt.into_owned());
+            self.add_system(&mut earlier);
+            if !earlier.is_empty() {
+                text[EARLIER_MESSAGES] = Json::from_iter(earlier);
+            }
+            self.put(self.prompt, text);
+        } else if let Some(Ok(mut messages)) = self.addition(SYSTEMS).map(|_| conversation::messages(&prompt)) {
+            self.add_system(&mut messages);
+            self.put(self.prompt, Json::from_iter(messages));
+        } else {
+            self.normal.push((&self.prompt.source, prompt));
+        }
+    }
+
+    fn put_response(&mut self, column: &'r Column, response: Cow<'r, Json>, role_of_text: &str) {
+        if response.is_string() {
+            self.put(column, text_message(role_of_text, response.into_owned()));
+        } else {
+            self.normal.push((&column.source, response));
+        }
+    }
+
+    fn put(&mut self, column: &'r Column, cell: Json) {
+        self.normal.push((&column.source, Cow::Owned(cell)));
+    }
+}
+
+/// The search for cells. A null cell counts as missing.
+impl<'r> FormReader<'r> {
+    fn cells(&self) -> impl Iterator<Item = Cell<'r>> + use<'r> {
+        // A workbook cannot tell an empty text from a missing one.
+        static EMPTY: Json = Json::String(String::new());
+        let is_workbook = self.data.format == DataFormat::Xlsx;
+
+        let cells = self.row.iter().enumerate().map(move |(index, (name, value))| Cell {
+            index,
+            name,
+            value: if is_workbook && value.is_null() { &EMPTY } else { value },
+        });
+        cells.filter(|cell| !cell.value.is_null())
+    }
+
+    fn declared(&self, column: &Column) -> Option<Cell<'r>> {
+        self.cells().find(|cell| cell.name == column.source)
+    }
+
+    fn find(&self, names: &'static [&'static str]) -> impl Iterator<Item = Cell<'r>> + use<'r> {
+        self.cells().filter(|cell| names.iter().any(|name| is_same_name(cell.name, name)))
+    }
+
+    /// The forms whose column the row has, in the table's order.
+    fn forms(&self) -> impl Iterator<Item = (&'static Form, Cell<'r>)> {
+        FORMS.iter().filter_map(|form| Some((form, self.find(std::slice::from_ref(&form.column)).next()?)))
+    }
+
+    /// A cell that adds to the prompt, unless the program reads it itself.
+    fn addition(&self, names: &'static [&'static str]) -> Option<Cell<'r>> {
+        match self.mapped(names[0]) {
+            Some(column) => self.declared(column).filter(|cell| !is_blank(cell.value)),
+            None => self.find(names).find(|cell| !is_blank(cell.value) && !is_declared(self.data, cell.name)),
+        }
+    }
+
+    /// The column of this name, if a setting has mapped it. A declaration's `from` means that column alone.
+    fn mapped(&self, name: &str) -> Option<&'r Column> {
+        self.data.columns.iter().find(|column| column.name == name && column.span.file != self.data.span.file)
+    }
+
+    fn response(&self, column: &Column, other_names: &'static [&'static str]) -> Result<Option<Cell<'r>>> {
+        if !self.accepts_other_names(column) {
+            return Ok(self.declared(column));
+        }
+
+        let candidates = Vec::from_iter(self.find(other_names).filter(|cell| !is_declared(self.data, cell.name)));
+        match candidates[..] {
+            [] => Ok(None),
+            [only] => Ok(Some(only)),
+            _ => Err(self.ambiguous(column, candidates.iter().map(|cell| cell.name).collect())),
+        }
+    }
+
+    /// Neither a misspelled mapping nor a gap in the declared column may lead to another column.
+    fn accepts_other_names(&self, column: &Column) -> bool {
+        column.name == column.source && self.row.keys().all(|name| *name != column.source)
+    }
+
+    fn ambiguous(&self, column: &Column, names: Vec<&str>) -> FormError {
+        let choices = Vec::from_iter(names.iter().map(|name| advice::mapping(self.data, column, name)));
+        FormError {
+            code: "D301",
+            problem: format!("`{}` could be `{}`", column.name, names.join("` or `")),
+            help: format!("choose one: {}", choices.join(" or ")),
+        }
+    }
+
+    fn take(&mut self, cell: Cell<'r>) -> Cow<'r, Json> {
+        self.reading.mark(cell.index);
+        self.value(cell)
+    }
+
+    fn take_messages(&mut self, cell: Cell<'r>) -> Result<Vec<Message>> {
+        self.reading.mark(cell.index);
+        conversation::messages(cell.value).map_err(|error| match error {
+            CellError::Part(problem, help) => FormError { code: "D302", problem, help },
+            _ => FormError {
+                code: "D302",
+                problem: format!("`{}` is {}, not a list of messages", cell.name, describe(cell.value)),
+                help: conversation::FORM.into(),
+            },
+        })
+    }
+
+    /// A cell's value, with a number as text, and messages that are stored as text parsed.
+    fn value(&self, cell: Cell<'r>) -> Cow<'r, Json> {
+        // Where a format has lists, such a text may be the answer that is to be learned. It is not if the prompt is one too.
+        let stores_messages_as_text = || {
+            matches!(self.data.format, DataFormat::Csv | DataFormat::Xlsx)
+                || self
+                    .declared(self.prompt)
+                    .or_else(|| Some(self.forms().next()?.1))
+                    .is_none_or(|prompt| messages_in_text(prompt.value).is_some())
+        };
+        let messages = messages_in_text(cell.value).filter(|_| stores_messages_as_text());
+        messages
+            .or_else(|| coerce::cast(Elem::Text, cell.value, &|| None))
+            .map_or(Cow::Borrowed(cell.value), Cow::Owned)
+    }
+}
+
+/// The message or the list of messages that a text encodes.
+fn messages_in_text(cell: &Json) -> Option<Json> {
+    let Cow::Owned(value) = parsed(cell) else { return None };
+    let first = value.get(0).unwrap_or(&value);
+    let has = |key: &str| first.get(key).is_some();
+    let is_message = has("role") && (has("content") || has("tool_calls")) || has("from") && has("value");
+
+    // An answer in JSON may have such keys too.
+    let role = first["role"].as_str().or(first["from"].as_str())?;
+    (is_message && ROLES.iter().any(|known| role.eq_ignore_ascii_case(known))).then_some(value)
+}
+
+/// The list or the object that a text encodes, or else the cell itself.
+fn parsed(cell: &Json) -> Cow<'_, Json> {
+    let text = cell.as_str().filter(|text| text.trim_start().starts_with(['[', '{']));
+    text.and_then(parse_container).map_or(Cow::Borrowed(cell), Cow::Owned)
+}
+
+fn text_message(role: &str, text: Json) -> Json {
+    Json::from_iter([("role", role.into()), ("content", text)])
+}

@@ -1,0 +1,52 @@
+//! Column names match in any letter case, and with spaces around them.
+
+use rlhf_graph::Data;
+use serde_json::{Map, Value as Json};
+
+use crate::conversation::{TEMPLATE_VARIABLES, implicit_columns, parse_container};
+
+pub(crate) fn is_same_name(header: &str, name: &str) -> bool {
+    let header = header.trim_ascii();
+    header.len() == name.len()
+        && (header.eq_ignore_ascii_case(name) || !name.is_ascii() && header.to_lowercase() == name.to_lowercase())
+}
+
+/// The spelling that the program has for a column of the file, or for the column that holds a nested field.
+pub(crate) fn declared_spelling<'d>(data: &'d Data, header: &str) -> Option<&'d str> {
+    let names = || {
+        let sources = data.columns.iter().map(|column| column.source.as_str());
+        let roots = sources.clone().filter_map(|source| Some(source.split_once('.')?.0));
+        sources.chain(roots).chain(implicit_columns(data).iter().copied())
+    };
+    names().find(|name| *name == header).or_else(|| names().find(|name| is_same_name(header, name)))
+}
+
+/// Gives the columns of a row the program's spelling, unless another column has it.
+pub(crate) fn respell(data: &Data, row: &mut Map<String, Json>) {
+    let is_lowercase = |name: &str| name.bytes().all(|byte| byte.is_ascii_graphic() && !byte.is_ascii_uppercase());
+    if row.keys().chain(data.columns.iter().map(|column| &column.source)).all(|name| is_lowercase(name)) {
+        return;
+    }
+
+    let changes = row.keys().enumerate().filter_map(|(index, header)| {
+        let name = declared_spelling(data, header).filter(|name| name != header)?;
+        Some((index, header.clone(), name))
+    });
+    for (index, header, name) in Vec::from_iter(changes) {
+        // A column `Tools` may as well list hammers.
+        let is_other_text = TEMPLATE_VARIABLES.contains(&name)
+            && row[&header].as_str().is_some_and(|text| parse_container(text).is_none())
+            && data.columns.iter().all(|column| column.source != name);
+        if !row.contains_key(name)
+            && !is_other_text
+            && let Some(cell) = row.shift_remove(&header)
+        {
+            row.shift_insert(index, name.into(), cell);
+        }
+    }
+}
+
+/// The further name by which a reward's parameter takes a column such as `Answer`.
+pub(crate) fn parameter_name(header: &str) -> Option<String> {
+    Some(header.trim_ascii().to_lowercase()).filter(|name| name != header)
+}

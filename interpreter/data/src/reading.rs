@@ -1,0 +1,101 @@
+//! The record of how one row was read. A column counts as ignored unless a reader marks it.
+
+use std::sync::Arc;
+
+use rlhf_graph::{Data, Elem};
+use rlhf_text::PLAIN_TEXT;
+use serde_json::Value as Json;
+
+use crate::conversation::TEMPLATE_VARIABLES;
+use crate::{Row, forms, null_padding};
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Reading {
+    /// The name of the row's form, in a dataset with `trl:`.
+    pub form: Option<&'static str>,
+    /// The way to another form that the row has too.
+    pub other_form: Option<String>,
+    pub error: Option<Box<FormError>>,
+    /// The use of each column that the file has. The normal form appends its own after them.
+    pub columns: Vec<ColumnUse>,
+    /// The parts of cells that are left out, as messages name them.
+    pub ignored_parts: Vec<String>,
+    pub schema: Option<Arc<FileSchema>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ColumnUse {
+    Blank,
+    Ignored,
+    Read,
+}
+
+/// The facts about all rows of a Parquet file.
+#[derive(Debug, PartialEq)]
+pub(crate) struct FileSchema {
+    /// The paths of the fields that no row has, since they were not decoded.
+    pub undecoded: Vec<String>,
+    /// Whether the arguments of tool calls are structs, in which null stands for a missing field.
+    pub has_struct_arguments: bool,
+}
+
+/// The reason why a row has no normal form.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct FormError {
+    pub code: &'static str,
+    pub problem: String,
+    pub help: String,
+}
+
+impl Reading {
+    pub fn mark(&mut self, column: usize) {
+        self.columns[column] = ColumnUse::Read;
+    }
+
+    pub fn ignore(&mut self, part: impl Into<String>) {
+        self.ignored_parts.push(part.into());
+    }
+}
+
+impl Row {
+    /// Brings a row of the file into the form that the program reads, and records what that has used.
+    pub(crate) fn normalized(mut self, data: &Data) -> Row {
+        let initial_use = |cell: &Json| if is_blank(cell) { ColumnUse::Blank } else { ColumnUse::Ignored };
+        self.reading.columns = self.object.values().map(initial_use).collect();
+
+        // Padding hides what the sides of a pair have in common, and a form may unpack more of it.
+        null_padding::remove(data, &mut self.object, &mut self.reading);
+        forms::normalize(data, &mut self.object, &mut self.reading);
+        null_padding::remove(data, &mut self.object, &mut self.reading);
+
+        for (index, name) in self.object.keys().enumerate().take(self.reading.columns.len()) {
+            if self.reading.columns[index] == ColumnUse::Ignored && self.is_read_directly(data, name) {
+                self.reading.mark(index);
+            }
+        }
+        self
+    }
+
+    /// Whether a column is read without a form.
+    fn is_read_directly(&self, data: &Data, name: &str) -> bool {
+        if data.columns.iter().any(|column| column.source == name) {
+            return self.reading.form.is_none()
+                || !(forms::is_normal(data, name) || forms::is_mapped_addition(data, name));
+        }
+        if TEMPLATE_VARIABLES.contains(&name) {
+            let chats = data.columns.iter().filter(|column| column.elem == Elem::Chat);
+            return chats.filter_map(|column| self.object.get(&column.source)).any(|chat| chat["role"] != PLAIN_TEXT);
+        }
+        forms::image_columns(data).contains(&name) && self.implicit_images().is_some_and(|(images, _)| images == name)
+    }
+}
+
+/// Whether a cell holds nothing that could be lost.
+pub(crate) fn is_blank(cell: &Json) -> bool {
+    match cell {
+        Json::Null => true,
+        Json::String(text) => text.is_empty(),
+        Json::Array(items) => items.is_empty(),
+        _ => false,
+    }
+}
