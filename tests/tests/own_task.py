@@ -84,7 +84,13 @@ class Objects(Case):
         self.assert_refused("row 1 of `prompts`: `guard`", prompts=[{"prompt": "a", "guard": lock}])
         self.assert_refused("known length", prompts=iter(ROWS))
         self.assert_refused("(?s)`reward` is a function.*`score`", reward=lambda response: 1)
-        self.assert_refused("no column `prompt`", prompts={"question": list("abcd")})
+        self.assert_refused("no column `prompt`", prompts={"riddle": list("abcd")})
+
+    def test_show_rows_marks_the_answer_and_names_what_is_ignored(self):
+        rows = [{"id": 1, "question": "Sky?", "answer": "Blue"}]
+        shown = rlhf.show_rows("sft", demos=rows, base="./model", batch=1, limit=16)
+        self.assertIn("⟦Blue", shown)
+        self.assertIn("ignored: `id`", shown)
 
     def test_a_class_replaces_an_environment(self):
         class Game:

@@ -50,6 +50,8 @@ pub struct Example {
     pub fault: Option<EncodeError>,
     /// Whether the prompt is a conversation, and the tokenizer has no template.
     pub lacks_template: bool,
+    /// Whether the response is a whole text, without a prompt.
+    pub is_document: bool,
 }
 
 /// The reason why a row has no tokens.
@@ -169,6 +171,11 @@ impl<'a> Encoder<'a> {
         if self.complete { "of " } else { "of the first " }
     }
 
+    /// Whether the step's `where` may keep a row.
+    pub fn passes(&self, filter: &RowExpr, row: &Row) -> bool {
+        !filter.eval(&TokenizedRow { row, encoder: self }).is_filtered_out
+    }
+
     /// Tokenises the prompt and the response of a row; empty for a row that a `where` filters out.
     pub fn example(&self, row: &Row) -> Example {
         let row = &TokenizedRow { row, encoder: self };
@@ -198,7 +205,8 @@ impl<'a> Encoder<'a> {
     }
 
     fn encode(&self, asked: TextOrChat, answer: Option<TextOrChat>) -> Example {
-        let mut example = Example::default();
+        let is_document = matches!(&asked, TextOrChat::Text(text) if text.is_empty());
+        let mut example = Example { is_document, ..Example::default() };
         if let TextOrChat::Chat(chat) = &asked {
             example.chat = Some(match &answer {
                 Some(TextOrChat::Chat(answer)) => chat.followed_by(&answer.messages),

@@ -9,10 +9,12 @@ mod data_cache;
 mod encoder;
 mod finding;
 mod local_code;
+mod preview;
 mod prompts;
 mod result_cache;
 mod reward_timing;
 mod rule;
+mod settings_advice;
 #[cfg(test)]
 mod tests;
 mod tokenizer_source;
@@ -28,7 +30,7 @@ use std::sync::Arc;
 use rlhf_base::files;
 use rlhf_hub::progress::Observer;
 use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{Data, Graph, NodeKind, Reward, RewardSource};
+use rlhf_lang::graph::{Data, Graph, Member, NodeKind, Reward, RewardSource};
 use rlhf_lang::source::Sources;
 use rlhf_text::Tokenizer;
 use rlhf_workers::process::Code;
@@ -38,6 +40,7 @@ use serde::Serialize;
 use data_cache::{DataCache, RowLoader, Stamp};
 use finding::Finding;
 pub use local_code::local_code;
+pub use preview::{DataPreview, Preview};
 pub use prompts::{prompt_images, prompt_tokens};
 use result_cache::{ResultCache, stamp};
 pub use reward_timing::reward_seconds;
@@ -49,6 +52,7 @@ use view::{RewardCall, View};
 pub use allow::silence;
 pub use rlhf_data::Extent;
 pub use rule::checkpoint::CODE as CHECKPOINT;
+pub use settings_advice::advise_settings;
 
 type LoadedTokenizer = Result<Arc<Tokenizer>, Box<Diagnostic>>;
 
@@ -67,6 +71,7 @@ pub enum Scripts {
 #[derive(Debug)]
 pub struct Session {
     cache: ResultCache<Vec<Finding>>,
+    previews: ResultCache<Preview>,
     data_cache: DataCache,
     tokenizers: HashMap<(TokenizerSource, Vec<Stamp>), LoadedTokenizer>,
     scripts: Scripts,
@@ -118,7 +123,14 @@ impl Session {
     }
 
     fn with(cache: ResultCache<Vec<Finding>>, scripts: Scripts) -> Session {
-        Session { cache, data_cache: DataCache::default(), tokenizers: HashMap::new(), scripts, untried: vec![] }
+        Session {
+            previews: cache.for_other_type(),
+            cache,
+            data_cache: DataCache::default(),
+            tokenizers: HashMap::new(),
+            scripts,
+            untried: vec![],
+        }
     }
 
     /// Checks the data, the tokenizers and the rewards of a graph. Texts of data files that
@@ -132,7 +144,8 @@ impl Session {
         observer: &dyn Observer,
     ) -> Vec<Diagnostic> {
         let graph = &*answer_tokenizer::settled(graph, folder, &mut |source| cached(&mut self.tokenizers, source));
-        let view = View::of(graph, folder);
+        let mut view = View::of(graph, folder);
+        settings_advice::name_limits(&mut view, graph, sources);
         let mut found = vec![];
         let mut files = vec![];
         for (index, data) in graph.data.iter().enumerate() {
@@ -167,6 +180,29 @@ impl Session {
         findings.retain(|f| said.insert((f.code.clone(), f.message.clone())));
         found.extend(findings.iter().map(|f| f.diagnostic(&view)));
         allow::silence(found, sources)
+    }
+
+    /// Says how each dataset is read, and shows the first `shown_rows` rows of the step as tokens.
+    pub fn preview(&mut self, graph: &Graph, folder: &Path, extent: Extent, shown_rows: usize) -> Preview {
+        let mut load = |source: &TokenizerSource| cached(&mut self.tokenizers, source);
+        let graph = &*answer_tokenizer::settled(graph, folder, &mut load);
+        let view = View::of(graph, folder);
+        let files = Vec::from_iter(graph.data.iter().map(|data| data_cache::locate(data, folder, extent).ok()?));
+        let mut loader = RowLoader::new(&mut self.data_cache, &files);
+
+        let calls = view.calls.iter().map(|call| {
+            (call, call.tokenizer.as_ref().map(TokenizerSource::stamps), graph.reads(call.rollout, Member::Assistant))
+        });
+        let datasets = Vec::from_iter(graph.data.iter().map(|data| (&data.name, data.has_python_reward)));
+        let stamps = loader.stamps();
+        let inputs = (row_rule_inputs(graph, &view, &stamps, extent), Vec::from_iter(calls), datasets);
+
+        let mut compute = || preview::compute(graph, &view, &mut loader, shown_rows, &mut load);
+        // Rows stay out of the cache, which holds no secret.
+        match result_cache::key(&("preview", inputs)).filter(|_| shown_rows == 0) {
+            Some(key) => self.previews.get_or_compute(&key, || Some(compute())),
+            None => compute(),
+        }
     }
 
     /// Runs the rules that need only rows. A clean result is cached, and then no row is read.

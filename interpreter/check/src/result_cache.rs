@@ -38,6 +38,11 @@ impl<T: Clone + Default + Serialize + DeserializeOwned> ResultCache<T> {
         ResultCache { folder, entries: HashMap::new() }
     }
 
+    /// An empty cache in the same place.
+    pub fn for_other_type<U>(&self) -> ResultCache<U> {
+        ResultCache { folder: self.folder.clone(), entries: HashMap::new() }
+    }
+
     /// Returns the cached result, or computes and stores it. If `find` gives none, nothing is stored.
     pub fn get_or_compute(&mut self, key: &str, find: impl FnOnce() -> Option<T>) -> T {
         if let Some(known) = self.entries.get(key) {

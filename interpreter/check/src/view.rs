@@ -46,6 +46,10 @@ pub struct Call {
     pub axis: String,
     /// The most tokens of a response.
     pub limit: usize,
+    /// The param that is that limit, if one is.
+    pub limit_param: Option<String>,
+    /// Whether the program has the settings `skip_long` and `prompt_limit`.
+    pub has_length_settings: bool,
     /// Template features that it needs: tools, replies, options.
     pub needs: TemplateNeeds,
     /// Whether its tokens reach a loss.
@@ -61,6 +65,16 @@ pub struct Call {
     pub unknown: [Option<ExprRef>; 2],
     #[serde(skip)]
     spans: [Span; 4],
+}
+
+impl Call {
+    /// A limit of the response as the user sets it: `limit=64`, or `[W: ..64]`.
+    pub fn limit_of(&self, tokens: impl std::fmt::Display) -> String {
+        match &self.limit_param {
+            Some(param) => format!("`{param}={tokens}`"),
+            None => format!("`[{}: ..{tokens}]`", self.axis),
+        }
+    }
 }
 
 /// A model that scores tokens from another checkpoint's tokenizer, or with another `image_tokens:`.
@@ -202,6 +216,8 @@ impl View {
             is_reprompt: matches!(node.kind, NodeKind::Select { .. }),
             axis: axis.name.clone(),
             limit,
+            limit_param: None,
+            has_length_settings: false,
             needs: TemplateNeeds::of(graph, prompt, rollout, folder),
             trained: trained(graph, rollout),
             rollout,

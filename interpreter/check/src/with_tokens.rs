@@ -80,11 +80,12 @@ pub fn check(
             }
         }
     }
-    for (encoder, stats) in encoders.iter().zip(stats.calls) {
+    let longest = length::longest_by_limit(encoders.iter().zip(stats.calls.iter().map(|call| &call.lengths)));
+    for ((encoder, stats), longest) in encoders.iter().zip(stats.calls).zip(longest) {
         found.extend(stats.template.findings(encoder));
         found.extend(turns::check(encoder));
         found.extend(stats.images.findings(encoder, view));
-        found.extend(stats.lengths.findings(encoder));
+        found.extend(stats.lengths.findings(encoder, longest));
         found.extend(stats.special.findings(encoder));
         let here = Subject::Call(encoder.index);
         let named = found.iter().any(|f| f.code == "D320" && f.place == here);

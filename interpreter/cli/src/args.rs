@@ -116,6 +116,9 @@ pub struct Check {
     /// Check every row of the data instead of the first 256
     #[arg(long)]
     pub all_rows: bool,
+    /// Print the first N rows, up to 256, as the model reads them, with the trained tokens between ⟦ and ⟧
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(..=256))]
+    pub show_rows: Option<u16>,
     /// Do not run the program's reward code; use this for untrusted programs. This is the default with `--format github`
     #[arg(long)]
     pub no_scripts: bool,

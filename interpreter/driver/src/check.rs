@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use rlhf_base::secrets;
-use rlhf_check::{Extent, Scripts, Session};
+use rlhf_check::{Extent, Preview, Scripts, Session};
 use rlhf_hub::progress::SharedObserver;
 use rlhf_hub::{self as hub, HubModel};
 use rlhf_lang::diag::Diagnostic;
@@ -18,7 +18,7 @@ use crate::error::has_errors;
 use crate::hardware::cluster;
 use crate::plan::{dtypes, placement, workload};
 use crate::servers::ServerCommand;
-use crate::{Program, Result};
+use crate::{Program, Result, caller_terms};
 
 /// Options of [`check()`]. The defaults are those of `rlhf check`.
 #[derive(Clone, Debug, Default)]
@@ -50,6 +50,8 @@ pub struct CheckReport {
     pub unchecked: Vec<String>,
     /// The shell command that starts each inference server of the program.
     pub servers: Vec<String>,
+    /// How each dataset is read, and the rows that [`Checker::check_with_rows`] was asked for.
+    pub preview: Preview,
 }
 
 impl CheckReport {
@@ -95,6 +97,12 @@ impl Checker {
 
     /// Checks a program, as [`check()`] does.
     pub fn check(&mut self, program: &Program) -> CheckReport {
+        self.check_with_rows(program, 0)
+    }
+
+    /// Checks a program, and shows up to `shown_rows` of its first 256 rows as the model reads them.
+    pub fn check_with_rows(&mut self, program: &Program, shown_rows: usize) -> CheckReport {
+        let mut preview = Preview::default();
         let compiled = program.compile();
         let (mut sources, mut diagnostics) = (compiled.sources, compiled.diagnostics);
         let (mut unchecked, mut servers) = (vec![], vec![]);
@@ -103,10 +111,21 @@ impl Checker {
             diagnostics.extend(self.check_files(graph, &program.folder, &mut sources));
             diagnostics.extend(refusals);
             unchecked.append(&mut self.session.untried);
+            preview = self.session.preview(graph, &program.folder, self.extent(), shown_rows);
             servers = ServerCommand::all(graph, &program.folder, self.options.dtype);
         }
-        diagnostics.iter_mut().for_each(secrets::mask_diagnostic);
-        CheckReport { diagnostics, sources, unchecked, servers: servers.iter().map(ServerCommand::line).collect() }
+
+        for diagnostic in &mut diagnostics {
+            caller_terms::reword(diagnostic, &sources);
+            secrets::mask_diagnostic(diagnostic);
+        }
+        CheckReport {
+            diagnostics,
+            sources,
+            unchecked,
+            preview,
+            servers: servers.iter().map(ServerCommand::line).collect(),
+        }
     }
 
     /// Applies the safe fixes to a program's text. Returns the new text and the number of fixes; writes no file.
@@ -139,7 +158,7 @@ impl Checker {
         if self.options.announce_scripts && scripts == Scripts::Run {
             rlhf_check::announce_scripts(graph, folder, observer);
         }
-        let extent = if self.options.all_rows { Extent::All } else { Extent::Head };
+        let extent = self.extent();
         let mut found = self.session.check(graph, folder, extent, sources, observer);
         let mut graph = Cow::Borrowed(graph);
         if let Some(dtype) = self.options.dtype {
@@ -151,6 +170,10 @@ impl Checker {
         let has_long_prompt = found.iter().any(|d| d.code == "M119");
         found.extend(plan.into_iter().filter(|d| d.code != "M119" || !has_long_prompt));
         found
+    }
+
+    fn extent(&self) -> Extent {
+        if self.options.all_rows { Extent::All } else { Extent::Head }
     }
 
     /// Downloads all but the weights of hub models. Returns errors for repositories that lack required files.

@@ -12,6 +12,7 @@
 //!
 //! The items at the root are the stable interface. The hidden modules serve `rlhf` itself and may change in any release.
 
+mod caller_terms;
 mod check;
 mod error;
 #[doc(hidden)]
@@ -46,6 +47,7 @@ pub use error::{Error, ErrorKind, Result};
 pub use launch::StopHandle;
 pub use plan::{PlacementOptions, Plan, PlanOptions, plan};
 pub use program::Program;
+pub use rlhf_check::{DataPreview, Preview};
 pub use rlhf_hub::progress::{Observer, Progress, SharedObserver, Task};
 pub use rlhf_lang::diag::{Diagnostic, Level};
 pub use rlhf_lang::graph::Dtype;

@@ -15,7 +15,7 @@ use crate::run_dir::saved_model::SavedModel;
 
 /// The name of the folder in which the Python package stores objects, and of its copy in a run directory. Params name its files
 /// from this folder on, and the files are named by their content, so a param has one value wherever the folder is.
-pub const FROM_PYTHON: &str = "from-python";
+pub const FROM_PYTHON: &str = rlhf_data::FROM_PYTHON;
 
 /// Splits the path of a file in [`FROM_PYTHON`] into the folder above that one and the rest.
 pub fn split_stored(path: &str) -> Option<(&str, &str)> {

@@ -20,5 +20,6 @@ pub mod program;
 pub mod reallocate;
 pub mod rehearse;
 pub mod shape;
+pub mod shown_row;
 pub mod tower;
 pub mod weight_sync;

@@ -10,6 +10,7 @@ mod costs;
 mod curve;
 mod diagnostics;
 mod document;
+mod first_row;
 mod headline;
 mod inputs;
 mod iteration;

@@ -4,6 +4,7 @@ use rlhf_graph::display::number::{bytes, count, duration, percent};
 use rlhf_plan::estimate::forecast::Basis;
 
 use crate::document::{self, section};
+use crate::first_row::first_row;
 use crate::iteration::Iteration;
 use crate::measured::{MedianIteration, median_iteration};
 use crate::metrics::{self, Phase, Series, series};
@@ -32,6 +33,7 @@ pub fn report_page(run: &Run) -> String {
         scores(&run.scores),
         curves(run, &shown),
         responses(&run.samples),
+        first_row(&run.first_row),
         memory(run),
         median_iteration(run).map_or_else(String::new, |median| speed(run, &median) + &times(&median)),
         run.forecast.as_ref().map_or_else(String::new, document::place),

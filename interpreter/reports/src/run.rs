@@ -2,6 +2,7 @@
 
 use rlhf_plan::estimate::forecast::Forecast;
 use rlhf_plan::job::{MetricsLine, Report};
+use rlhf_plan::shown_row::FirstRow;
 
 use crate::diagnostics::RunDiagnostic;
 use crate::inputs::Input;
@@ -48,6 +49,8 @@ pub struct Run {
     pub diagnostics: Vec<RunDiagnostic>,
     /// Every version of the files that it has read.
     pub inputs: Vec<Input>,
+    /// Its first row as the model reads it.
+    pub first_row: FirstRow,
 }
 
 /// The `peak_memory` of a run's manifest, in bytes.

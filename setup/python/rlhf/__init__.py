@@ -16,7 +16,7 @@ from ._run_dir import RunDir, load_run
 
 __all__ = [
     "Diagnostic", "Done", "Error", "Eval", "Event", "Iteration", "Plan", "Run", "RunDir", "Saved",
-    "check", "load_run", "plan", "resume", "run",
+    "check", "load_run", "plan", "resume", "run", "show_rows",
 ]  # fmt: skip
 
 
@@ -26,10 +26,21 @@ def check(
     """Returns a program's errors, warnings and hints. Raises `Error` only if it cannot be checked at all."""
     with closing(Objects()) as objects:
         ended = capture(objects.command("check", {**options, "format": "json"}, program, params, more))
-    diagnostics = [parse(Diagnostic, json.loads(line)) for line in ended.stdout.splitlines()]
+    lines = map(json.loads, ended.stdout.splitlines())
+    diagnostics = [parse(Diagnostic, line) for line in lines if line.get("event") not in ("data", "row")]
     if ended.returncode != 0 and not (ended.returncode == 1 and diagnostics):
         raise failure(diagnostics, ended.returncode, ended.stderr.decode(errors="replace"))
     return diagnostics
+
+
+def show_rows(program: StrPath, count: int = 1, /, *, params: Params = NONE, **more: object) -> str:
+    """Returns the first rows as the model reads them, with the trained tokens between ⟦ and ⟧, and what `check` says of the data."""
+    with closing(Objects()) as objects:
+        ended = capture(objects.command("check", {"show_rows": count, "no_scripts": True}, program, params, more))
+    remarks = ended.stderr.decode(errors="replace")
+    if ended.returncode != 0 and not ended.stdout:
+        raise failure([], ended.returncode, remarks)
+    return ended.stdout.decode() + remarks
 
 
 def plan(

@@ -40,7 +40,7 @@ fn links_in_a_run_are_replaced_and_not_followed() {
     let scene = scene();
     scene.train(&["p.rlhf", "--out", "run", "--iterations", "1"]);
     let names = "report.html curves.svg rank.log rewards.log samples.jsonl metrics.jsonl metrics.new manifest.new job.json \
-                 forecast.json plan.rlhf policy.new";
+                 forecast.json first-row.json plan.rlhf policy.new";
     for name in names.split(' ') {
         let link = scene.path("run").join(name);
         let _ = std::fs::remove_file(&link);
@@ -204,6 +204,7 @@ fn slow_mutated_run_directories() {
             ("run/metrics.jsonl", "report run run"),
             ("run/samples.jsonl", report),
             ("run/forecast.json", report),
+            ("run/first-row.json", report),
             ("run/job.json", report),
             ("run/manifest.json", resume),
             ("run/metrics.jsonl", resume),

@@ -4,8 +4,8 @@ use std::mem::discriminant;
 
 use rlhf_data::Row;
 use rlhf_lang::diag::Level;
+use rlhf_lang::graph::Scope;
 use rlhf_text::Message;
-use serde_json::Value as Json;
 
 use crate::encoder::{Encoder, Example, Response, Tally, TextOrChat};
 use crate::finding::{Finding, Subject};
@@ -26,6 +26,28 @@ pub struct LengthStats {
     /// Prompts without a token.
     empty_prompts: Tally,
     unsupervised: Vec<UnsupervisedRows>,
+}
+
+/// The tokens of the longest prompt and of the longest response.
+#[derive(Clone, Copy, Default)]
+pub struct Longest {
+    prompt: usize,
+    response: usize,
+}
+
+/// For each call, the longest of all calls whose limit is the same param: an advised value must suit them all.
+pub fn longest_by_limit<'c>(calls: impl Iterator<Item = (&'c Encoder<'c>, &'c LengthStats)> + Clone) -> Vec<Longest> {
+    let longest = |(encoder, _): (&Encoder, _)| {
+        let param = &encoder.call.limit_param;
+        let sharing = calls
+            .clone()
+            .filter(|(other, _)| other.index == encoder.index || param.is_some() && other.call.limit_param == *param);
+        sharing.fold(Longest::default(), |longest, (_, stats)| Longest {
+            prompt: longest.prompt.max(stats.prompt.as_ref().map_or(0, |(length, _)| *length)),
+            response: longest.response.max(stats.longest),
+        })
+    };
+    calls.clone().map(longest).collect()
 }
 
 /// Rows without a supervised token, for one reason.
@@ -83,12 +105,12 @@ impl LengthStats {
     }
 
     /// The findings about lengths.
-    pub fn findings(self, encoder: &Encoder) -> Vec<Finding> {
+    pub fn findings(self, encoder: &Encoder, longest: Longest) -> Vec<Finding> {
         let found = [
             self.mostly_dropped(encoder),
             self.empty_prompts(encoder),
-            self.too_long.clone().or_else(|| self.overflow(encoder)),
-            self.truncated(encoder),
+            self.too_long.clone().or_else(|| self.overflow(encoder, longest)),
+            self.truncated(encoder, longest),
         ];
         let unsupervised = self.unsupervised.iter().map(|n| n.findings(encoder, self.responses));
         found.into_iter().flatten().chain(unsupervised).collect()
@@ -118,7 +140,7 @@ impl LengthStats {
     }
 
     /// M119
-    fn overflow(&self, encoder: &Encoder) -> Option<Finding> {
+    fn overflow(&self, encoder: &Encoder, longest: Longest) -> Option<Finding> {
         let (positions, limit) = (encoder.positions?, encoder.call.limit);
         let model = &encoder.call.model;
         let length = self.prompt.as_ref().map_or(0, |(length, _)| *length);
@@ -130,17 +152,24 @@ impl LengthStats {
             None => String::new(),
         };
         let message = format!("{prompt}response ≤ {limit} exceeds `{model}`'s {positions} positions");
-        let help = match positions.saturating_sub(length) {
+        let mut help = match positions.saturating_sub(longest.prompt) {
             0 => "the prompt alone is too long: leave it out or shorten it".into(),
+            left if encoder.call.limit_param.is_some() => {
+                format!("{} fits, or leave out longer prompts", encoder.call.limit_of(left))
+            }
             left => format!("responses of at most {left} tokens fit, or leave out longer prompts"),
         };
+        if encoder.call.has_length_settings && encoder.call.scope == Scope::Step && limit < positions {
+            help += &format!("; `prompt_limit={}` skips such rows", positions - limit);
+        }
         Some(Finding::error("M119", Subject::Call(encoder.index), message, help))
     }
 
     /// D303
-    fn truncated(&self, encoder: &Encoder) -> Option<Finding> {
+    fn truncated(&self, encoder: &Encoder, longest: Longest) -> Option<Finding> {
         let first = self.truncated.first.as_ref()?;
-        let (axis, longest, limit) = (&encoder.call.axis, self.longest, encoder.call.limit);
+        let call = encoder.call;
+        let limit = call.limit;
         let name = encoder.response_name();
         let message = if encoder.has_chat_response() {
             let more = self.truncated.more();
@@ -153,8 +182,19 @@ impl LengthStats {
                 self.responses,
             )
         };
-        let help =
-            format!("the longest has {longest}, including its end token: `[{axis}: ..{longest}]` avoids truncation");
+
+        let room = encoder.positions.map(|positions| positions.saturating_sub(longest.prompt));
+        let remedy = match room.filter(|room| *room < longest.response) {
+            Some(room) => format!("the model's context has room for {room}"),
+            None => format!("{} avoids truncation", call.limit_of(longest.response)),
+        };
+        let mut help = format!("the longest has {}, including its end token: {remedy}", longest.response);
+        if call.has_length_settings && call.scope == Scope::Step {
+            help += "; `skip_long=true` leaves such rows out";
+        }
+        if !encoder.complete {
+            help += "; `check --all-rows` measures the later rows too";
+        }
         let place = Subject::Limit(encoder.index);
         Some(Finding::warning("D303", place, message, help))
     }
@@ -166,26 +206,14 @@ fn unsupervised(response: &Response, limit: usize) -> Option<Cause> {
         TextOrChat::Chat(chat) => chat,
     };
     let learnt = || chat.messages.iter().filter(|m| m.is_trained());
-    if !learnt().any(has_content) {
+    if !learnt().any(Message::has_content) {
         return Some(Cause::NoAssistantToken);
     }
     match response.loss_mask.iter().position(|said| *said) {
         None => Some(Cause::NoAssistantToken),
         Some(first) if first >= limit => Some(Cause::Truncated(first)),
-        Some(_) => (!learnt().all(has_content)).then_some(Cause::EmptyMessage),
+        Some(_) => (!learnt().all(Message::has_content)).then_some(Cause::EmptyMessage),
     }
-}
-
-/// Whether a message has anything beside its role.
-fn has_content(message: &Message) -> bool {
-    let part = |(key, part): (&String, &Json)| match (key.as_str(), part) {
-        ("role" | "name" | "weight", _) => false,
-        ("content", _) => !message.text().trim().is_empty(),
-        (_, Json::String(text)) => !text.trim().is_empty(),
-        (_, Json::Array(items)) => !items.is_empty(),
-        _ => true,
-    };
-    message.keys().any(part)
 }
 
 impl UnsupervisedRows {
@@ -212,18 +240,15 @@ impl UnsupervisedRows {
             Cause::Truncated(first) => (
                 format!("truncation at {limit} tokens removes the assistant's answer"),
                 format!(
-                    "in {name} it begins after up to {first} tokens: a larger `[{}: ..n]` keeps it, or leave such rows out",
-                    encoder.call.axis
+                    "in {name} it begins after up to {first} tokens: a larger {} keeps it, or leave such rows out",
+                    encoder.call.limit_of("n")
                 ),
             ),
         };
         let message = format!("no response token of {row} reaches the loss: {why}{more}");
         let finding = Finding::error("D305", Subject::Response(encoder.index), message, help);
-        match self.why {
-            // The other rows of a minibatch still teach something.
-            Cause::Truncated(_) if self.rows.count < all => finding.with_level(Level::Warning),
-            _ => finding,
-        }
+        // The other rows of a minibatch still teach something.
+        if self.rows.count < all { finding.with_level(Level::Warning) } else { finding }
     }
 }
 
@@ -282,19 +307,24 @@ impl ResponsePair {
         let [a, b] = self.of.map(|i| &encoders[i]);
         let both = [Subject::Limit(a.index), Subject::Limit(b.index)];
         found.retain(|f| f.code != "D303" || !both.contains(&f.place));
-        let (limit, axis) = (a.call.limit, &a.call.axis);
+        let limit = a.call.limit_of(a.call.limit);
+        let needed = if a.call.limit_param.is_some() {
+            a.call.limit_of(self.needed)
+        } else {
+            format!("a limit of {}", self.needed)
+        };
         found.push(Finding::error(
             "D304",
             Subject::Limit(a.index),
             format!(
-                "with `[{axis}: ..{limit}]`, {} {}{} rows lose every token in which {} and {} differ",
+                "with {limit}, {} {}{} rows lose every token in which {} and {} differ",
                 self.lost,
                 a.of(),
                 self.both,
                 a.response_name(),
                 b.response_name()
             ),
-            format!("a limit of {} or more keeps a difference in each of them", self.needed),
+            format!("{needed} or more keeps a difference in each of them"),
         ));
     }
 }

@@ -16,16 +16,19 @@ pub fn check(graph: &Graph, index: usize, count: usize, kept: usize, complete: b
     }
     let (batch, span) = batch(graph, index)?;
     let rows = rlhf_data::count(count);
+    let is_param = graph.params.iter().any(|param| param.name == "batch" && param.value.number() == Some(batch as f64));
+    let setting = if is_param { format!(": `batch={count}`") } else { String::new() };
+    let help = format!("add rows, or take at most {count} at a time{setting}");
     let is_trained_on = graph.loads(Scope::Step).any(|(of, ..)| of.0 as usize == index);
     if count < batch && kept > 0 && is_trained_on && matches!(graph.schedule, Schedule::Epochs(_)) {
         let message = format!("{rows} cannot fill one batch of {batch}, so rows are repeated");
         let warning = Diagnostic::warning("D314", data.path_span, message);
-        return Some(warning.help(format!("add rows, or take at most {count} at a time")));
+        return Some(warning.help(help));
     }
     if count < batch {
         let message = format!("{rows} cannot fill one batch of {batch}");
         let d = Diagnostic::error("D314", data.path_span, message).label(span, format!("takes {batch} rows at a time"));
-        return Some(d.help(format!("add rows, or take at most {count} at a time")));
+        return Some(d.help(help));
     }
     let (.., filter) = graph.loads(Scope::Step).find(|(of, ..)| of.0 as usize == index)?;
     let span = graph.expr(filter.filter(|_| kept < batch)?).span;

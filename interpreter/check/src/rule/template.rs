@@ -73,7 +73,8 @@ impl TemplateStats {
         self.prompts += 1;
         for (at, message) in chat.messages.iter().enumerate() {
             let is_open = self.wrong_role.is_none() && self.roles.len() < MAX_ROLES;
-            if is_open && self.roles.insert(message.role().into()) {
+            // A template may leave out the text beside a call.
+            if is_open && message.calls().is_empty() && self.roles.insert(message.role().into()) {
                 self.wrong_role = wrong_role(encoder, row, chat, at);
             }
         }

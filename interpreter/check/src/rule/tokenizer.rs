@@ -38,7 +38,8 @@ impl SpecialTokenStats {
             ids.push(&response.ids);
             let before = &response.ids[..response.ids.len().saturating_sub(1)];
             let end = before.iter().find(|id| eos.contains(id));
-            if let Some(end) = end.filter(|_| matches!(response.source, TextOrChat::Text(_))) {
+            // A whole text may be a rendered conversation, in which each turn has its end.
+            if let Some(end) = end.filter(|_| matches!(response.source, TextOrChat::Text(_)) && !example.is_document) {
                 self.inside.add(encoder, row);
                 self.end.get_or_insert(*end);
             }

@@ -31,12 +31,12 @@ pub fn check(args: &Check) -> Result<u8> {
         open().flatten().try_for_each(|program| fix(&mut checker, &program))?;
     }
     if !args.watch {
-        return Ok(show(args, &check_all(&mut checker, open()), None));
+        return Ok(show(args, &check_all(args, &mut checker, open()), None));
     }
     open().try_for_each(|program| words::file(&program?, "watch").map(drop))?;
     let mut watch = Watch::new()?;
     loop {
-        let results = check_all(&mut checker, watch.open(&files, &params, &args.params, None)?);
+        let results = check_all(args, &mut checker, watch.open(&files, &params, &args.params, None)?);
         if args.format == Format::Human {
             terminal::clear();
         }
@@ -54,10 +54,18 @@ struct Checked {
     took: Duration,
 }
 
-fn check_all(checker: &mut Checker, programs: impl IntoIterator<Item = Result<Program>>) -> Vec<Result<Checked>> {
+fn check_all(
+    args: &Check,
+    checker: &mut Checker,
+    programs: impl IntoIterator<Item = Result<Program>>,
+) -> Vec<Result<Checked>> {
     let check = |program: Result<Program>| {
         let (start, program) = (Instant::now(), program?);
-        Ok(Checked { report: checker.check(&program), name: program.name, took: start.elapsed() })
+        Ok(Checked {
+            report: checker.check_with_rows(&program, args.show_rows.map_or(0, usize::from)),
+            name: program.name,
+            took: start.elapsed(),
+        })
     };
     programs.into_iter().map(check).collect()
 }
@@ -81,7 +89,18 @@ fn show(args: &Check, results: &[Result<Checked>], watched: Option<usize>) -> u8
         if errors > 0 || (args.deny == Some(Deny::Warnings) && warnings > 0) {
             code = code.max(1);
         }
+
+        let preview = &checked.report.preview;
+        match (args.show_rows, args.format) {
+            (Some(_), Format::Json) => report::preview::print_events(preview),
+            // GitHub would obey workflow commands in a row.
+            (None | Some(0), _) | (_, Format::Github) => {}
+            _ => report::preview::print_rows(preview),
+        }
         if args.format == Format::Human {
+            for line in preview.lines() {
+                output::err(&format!("data  {line}\n"));
+            }
             for line in &checked.report.unchecked {
                 output::err(&format!("{line}\n"));
             }

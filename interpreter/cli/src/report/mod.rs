@@ -4,6 +4,7 @@ mod excerpt;
 mod github;
 mod human;
 mod json;
+pub mod preview;
 
 use clap::ValueEnum;
 use rlhf_base::secrets;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use rlhf_base::{disk, secrets};
-use rlhf_check::Scripts;
+use rlhf_check::{Extent, Scripts, Session};
 use rlhf_lang::display::number;
 use rlhf_lang::graph::{Graph, NO_DATA, NodeKind, Rounding};
 use rlhf_plan::estimate::forecast::{Basis, Forecast, PeakMemory};
@@ -15,6 +15,7 @@ use rlhf_plan::memory_sizes::ReducedSizes;
 use rlhf_plan::program::RankProgram;
 use rlhf_plan::rehearse::rehearse;
 use rlhf_plan::shape::ModelShape;
+use rlhf_plan::shown_row::{FIRST_ROW, FirstRow};
 use rlhf_workers::python;
 use serde::Serialize;
 
@@ -168,6 +169,7 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
         let opened = manifest.insert(opened.map_err(|e| unwritable(&out, &e))?);
         inputs = changed_inputs::compare(&validated, &job, opened, reporter).map_err(|e| unwritable(&out, &e))?;
         write(&out, FORECAST, &forecast)?;
+        write_first_row(&out, &validated)?;
         name = JOB.into();
     }
     reporter.log.open(&out, if first { 0 } else { local.first });
@@ -324,6 +326,20 @@ fn announce(
             "      rewards run in {python}, which has the packages they import; set RLHF_PYTHON to use another"
         ));
     }
+}
+
+/// Stores the first row for the report.
+fn write_first_row(out: &Path, validated: &Validated) -> Result<()> {
+    let mut preview = validated.preview.clone();
+    // A dataset of the hub is downloaded after the check.
+    if !preview.datasets.iter().any(|data| data.trained) {
+        preview = Session::new(Scripts::LeaveOut).preview(&validated.graph, &validated.program.folder, Extent::Head, 1);
+    }
+
+    let mut row = FirstRow { datasets: preview.lines(), calls: preview.rows };
+    // The ids would spell out a secret that the text masks.
+    row.calls.iter_mut().for_each(|call| call.ids.clear());
+    write(out, FIRST_ROW, &secrets::in_strings(serde_json::json!(row), &secrets::mask))
 }
 
 fn write(out: &Path, name: &str, value: &impl Serialize) -> Result<()> {

@@ -26,8 +26,10 @@ pub struct Reporter<'a> {
     pub log: DiagnosticLog,
     /// Iterations that this process knows to be finished.
     pub finished: usize,
-    /// Conditions that D314 has warned about. Both the check and the ranks find one that too few rows meet.
-    narrow_conditions: BTreeSet<Option<Span>>,
+    /// The warnings that both the check and the ranks find: a condition that too few rows meet, and unseen media.
+    row_warnings: BTreeSet<(String, Option<Span>)>,
+    /// The messages of the warnings about rewards that any rank or worker may find.
+    reward_warnings: BTreeSet<String>,
 }
 
 impl<'a> Reporter<'a> {
@@ -40,7 +42,8 @@ impl<'a> Reporter<'a> {
             failure: None,
             log: DiagnosticLog::default(),
             finished: 0,
-            narrow_conditions: BTreeSet::new(),
+            row_warnings: BTreeSet::new(),
+            reward_warnings: BTreeSet::new(),
         }
     }
 
@@ -76,10 +79,16 @@ impl<'a> Reporter<'a> {
     }
 
     pub fn diagnostic(&mut self, mut diagnostic: Diagnostic) {
+        crate::caller_terms::reword(&mut diagnostic, &self.sources);
         secrets::mask_diagnostic(&mut diagnostic);
         if diagnostic.level == Level::Error {
             self.failure.get_or_insert_with(|| diagnostic.clone());
-        } else if diagnostic.code == "D314" && !self.narrow_conditions.insert(diagnostic.span()) {
+        } else if matches!(&*diagnostic.code, "D314" | "D326")
+            && !self.row_warnings.insert((diagnostic.code.clone(), diagnostic.span()))
+        {
+            return;
+        }
+        if matches!(&*diagnostic.code, "R415" | "R417") && !self.reward_warnings.insert(diagnostic.message.clone()) {
             return;
         }
         self.log.push(&diagnostic, &self.sources, self.finished);

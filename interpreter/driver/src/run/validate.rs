@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use rlhf_base::secrets;
-use rlhf_check::{Extent, Scripts, Session};
+use rlhf_check::{Extent, Preview, Scripts, Session};
 use rlhf_hub::progress::Observer;
 use rlhf_hub::{self as hub, HubModel, Parts};
 use rlhf_lang::diag::{Diagnostic, Level};
@@ -21,7 +21,7 @@ use crate::program::Overrides;
 use crate::run_dir::RunDir;
 use crate::run_dir::lock::{self, DirectoryLock};
 use crate::run_dir::resume::{self, StoredRun};
-use crate::{Error, PlacementOptions, Program, Result, shell, shipped_data};
+use crate::{Error, PlacementOptions, Program, Result, caller_terms, shell, shipped_data};
 
 /// A program that can run.
 pub struct Validated {
@@ -32,6 +32,8 @@ pub struct Validated {
     pub warnings: Vec<Diagnostic>,
     /// Lines that say how a resumed run differs from its command or from its earlier launches.
     pub notices: Vec<String>,
+    /// The first row, in the process that writes the run's files.
+    pub preview: Preview,
     pub device: DeviceType,
     pub dtype: Dtype,
     /// The run that it resumes.
@@ -259,6 +261,7 @@ fn check(
     if !has_errors(&diagnostics) {
         diagnostics.extend(unavailable.map(|model| *model.diagnostic));
     }
+    diagnostics.iter_mut().for_each(|diagnostic| caller_terms::reword(diagnostic, &sources));
     let is_sound = !has_errors(&diagnostics);
     let (Some(graph), Some(placement), true) = (graph, placement, is_sound) else {
         if is_sound {
@@ -269,6 +272,7 @@ fn check(
         return Err(Error::from(diagnostics).with_sources(&sources));
     };
     Ok(Validated {
+        preview: if request.is_first() { session.preview(&graph, folder, Extent::Head, 1) } else { Preview::default() },
         program,
         graph,
         placement,

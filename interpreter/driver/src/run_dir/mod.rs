@@ -114,6 +114,7 @@ impl RunDir {
             let trained = saved_model::first_trained(&graph);
             run.base = trained.and_then(|name| base_checkpoint(&graph, name));
         }
+        run.first_row = self.json(rlhf_plan::shown_row::FIRST_ROW).unwrap_or_default();
         run.scores = self.scores();
         run.diagnostics = self.diagnostics();
         if let Ok(manifest) = self.manifest() {

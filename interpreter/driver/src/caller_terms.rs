@@ -1,0 +1,31 @@
+//! Puts a diagnostic into the terms in which the user has called: settings for a shipped program, and Python's objects for the
+//! files that store them.
+
+use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::source::Sources;
+
+use crate::replaced::{FROM_PYTHON, split_stored};
+
+pub fn reword(diagnostic: &mut Diagnostic, sources: &Sources) {
+    let is_shipped = sources.iter().next().is_some_and(|(_, program)| {
+        let stem = std::path::Path::new(&program.name).file_stem().unwrap_or_default().to_string_lossy();
+        crate::program::shipped(&stem) == Some(&program.text)
+    });
+    if is_shipped {
+        rlhf_check::advise_settings(diagnostic);
+    }
+
+    for text in diagnostic.help.iter_mut().chain([&mut diagnostic.message]) {
+        let tables = text.split('`').filter_map(|path| Some((format!("`{path}`"), table_name(path)?.to_string())));
+        for (path, name) in Vec::from_iter(tables) {
+            *text = text.replace(&path, &format!("the table `{name}`"));
+        }
+    }
+}
+
+/// `demos` for the file that stores the DataFrame of `demos=`.
+fn table_name(path: &str) -> Option<&str> {
+    let (_, stored) = split_stored(path)?;
+    let file = stored.strip_prefix(FROM_PYTHON)?.strip_prefix('/')?.strip_suffix(".jsonl")?;
+    Some(file.rsplit_once('-')?.0)
+}
