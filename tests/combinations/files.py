@@ -47,6 +47,8 @@ def write_case(case: Case, folder: Path) -> None:
     for family in {call.family for call in Program(case.features).calls.values() if call.family}:
         write_checkpoint(FIXTURES / family, folder / family, case.features)
     for name, rows in data_sets(case.features).items():
+        if name == "demos" and case.features.get("trl_forms"):
+            rows = [{"Id": n, "System": "s"} | {key.title(): row[key] for key in row} for n, row in enumerate(rows)]
         (folder / f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     if case.features.get("replaced_sources"):
         lines = (folder / "sums.jsonl").read_text().splitlines(keepends=True)
