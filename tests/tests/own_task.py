@@ -88,7 +88,7 @@ class Objects(Case):
 
     def test_show_rows_marks_the_answer_and_names_what_is_ignored(self):
         rows = [{"id": 1, "question": "Sky?", "answer": "Blue"}]
-        shown = rlhf.show_rows("sft", demos=rows, base="./model", batch=1, limit=16)
+        shown = rlhf.show_rows("sft", demos=rows, base=MODEL, batch=1, limit=16)
         self.assertIn("⟦Blue", shown)
         self.assertIn("ignored: `id`", shown)
 
@@ -155,7 +155,8 @@ class Files(Case):
         Path("other.csv").write_text("prompt,rank\na,1\n")
         self.assert_refused("other.csv` has no such column", prompts="data/b.jsonl.gz,other.csv", score="mine.py:score")
         pair = {"question": "Which?", "chosen": "The first", "rejected": "The last"}
-        self.assert_refused("no column `prompt`", "dpo", base=MODEL, pairs=[pair] * 8)
+        self.assertIn("⟦The first", rlhf.show_rows("dpo", base=MODEL, pairs=[pair] * 8))
+        self.assert_refused("no column `questoin`", "dpo", base=MODEL, pairs=[pair] * 8, params={"pairs.prompt": "questoin"})
 
     def test_a_sweep_varies_a_source(self):
         swept = command("sweep", "rlvr", f"base={MODEL}", "limit=2", "batch=1", "steps=3", "prompts=data/a.csv,data/b.jsonl.gz", "score=mine:score", "--out=sweep")
