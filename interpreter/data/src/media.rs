@@ -44,7 +44,9 @@ fn unread_media(data: &Data, row: &Row) -> Option<Diagnostic> {
     };
     let unseen = row.object.iter().find_map(|(name, cell)| {
         if (has_media(name, cell) || is_media(name, cell)) && !is_read(name) {
-            return Some(format!("the column `{name}`"));
+            // A form passes such a cell on as text.
+            let part = if crate::forms::may_read(data, name) { "a media file in " } else { "" };
+            return Some(format!("{part}the column `{name}`"));
         }
         let marker = in_cell(Some(cell).filter(|_| is_declared(data, name) && !has_images)?)?;
         Some(format!("{marker} in `{name}`"))
