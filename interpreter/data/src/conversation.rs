@@ -95,6 +95,11 @@ pub(crate) fn parse_container(text: &str) -> Option<Json> {
     found.filter(|json: &Json| json.is_array() || json.is_object())
 }
 
+/// The list or object that a text encodes, as in a CSV file.
+pub(crate) fn parse_text(cell: &Json) -> Option<Json> {
+    cell.as_str().filter(|text| text.trim_start().starts_with(['[', '{'])).and_then(parse_container)
+}
+
 /// The key that holds a message's role.
 fn role_key(keys: &Map<String, Json>) -> Option<&'static str> {
     let there = |key: &&str| keys.get(*key).is_some_and(|part| !part.is_null());

@@ -11,6 +11,11 @@ pub(crate) fn is_same_name(header: &str, name: &str) -> bool {
         && (header.eq_ignore_ascii_case(name) || !name.is_ascii() && header.to_lowercase() == name.to_lowercase())
 }
 
+/// Whether the program reads a column of the file by exactly this name.
+pub(crate) fn is_declared(data: &Data, name: &str) -> bool {
+    data.columns.iter().any(|column| column.source == name)
+}
+
 /// The spelling that the program has for a column of the file, or for the column that holds a nested field.
 pub(crate) fn declared_spelling<'d>(data: &'d Data, header: &str) -> Option<&'d str> {
     let names = || {
@@ -36,7 +41,7 @@ pub(crate) fn respell(data: &Data, row: &mut Map<String, Json>) {
         // A column `Tools` may as well list hammers.
         let is_other_text = TEMPLATE_VARIABLES.contains(&name)
             && row[&header].as_str().is_some_and(|text| parse_container(text).is_none())
-            && data.columns.iter().all(|column| column.source != name);
+            && !is_declared(data, name);
         if !row.contains_key(name)
             && !is_other_text
             && let Some(cell) = row.shift_remove(&header)

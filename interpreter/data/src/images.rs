@@ -13,7 +13,7 @@ use rlhf_image::{Format, ImageId, MAX_BYTES, data_uri, invalid, reference};
 use rlhf_text::{Conversation, Message};
 use serde_json::Value as Json;
 
-use crate::conversation::{CellError, check_content, conversation, parse_container};
+use crate::conversation::{CellError, check_content, conversation, parse_text};
 use crate::table::FileIndex;
 use crate::{Row, describe, forms};
 
@@ -273,11 +273,6 @@ impl<'c> Location<'c> {
 /// The items of a list, unless they are the bytes of one image.
 fn as_list(cell: &Json) -> Option<&[Json]> {
     cell.as_array().map(Vec::as_slice).filter(|items| !items.first().is_some_and(Json::is_number))
-}
-
-/// The list or object that a text encodes, as in a CSV file.
-fn parse_text(cell: &Json) -> Option<Json> {
-    cell.as_str().filter(|text| text.trim_start().starts_with(['[', '{'])).and_then(parse_container)
 }
 
 /// The bytes of an image anywhere in a value.

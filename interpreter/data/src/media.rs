@@ -10,6 +10,7 @@ use rlhf_text::row::{Cells, Scalar};
 use serde_json::Value as Json;
 
 use crate::Row;
+use crate::headers::is_declared;
 use crate::images::is_image_column;
 use crate::media_value::{self, MediaValue};
 
@@ -59,10 +60,6 @@ fn unread_media(data: &Data, row: &Row) -> Option<Diagnostic> {
         "declare a column as `image` or `image[]`, and pass it to `chat(…, images: …)`; videos and audio are not read. `// allow(D326)` says that the text is enough"
     };
     Some(Diagnostic::warning("D326", data.span, message).help(help))
-}
-
-fn is_declared(data: &Data, name: &str) -> bool {
-    data.columns.iter().any(|column| column.source == name)
 }
 
 fn exists(row: &Row, file: &str) -> bool {

@@ -7,6 +7,7 @@ use rlhf_text::PLAIN_TEXT;
 use serde_json::Value as Json;
 
 use crate::conversation::TEMPLATE_VARIABLES;
+use crate::headers::is_declared;
 use crate::{Row, forms, null_padding};
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -78,7 +79,7 @@ impl Row {
 
     /// Whether a column is read without a form.
     fn is_read_directly(&self, data: &Data, name: &str) -> bool {
-        if data.columns.iter().any(|column| column.source == name) {
+        if is_declared(data, name) {
             return self.reading.form.is_none()
                 || !(forms::is_normal(data, name) || forms::is_mapped_addition(data, name));
         }

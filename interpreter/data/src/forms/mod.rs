@@ -14,7 +14,7 @@ use serde_json::{Map, Value as Json};
 
 use crate::coerce;
 use crate::formats::raw_json;
-use crate::headers::is_same_name;
+use crate::headers::{is_declared, is_same_name};
 use crate::reading::Reading;
 use reader::FormReader;
 use table::{CHOSEN, COMPLETIONS, FORMS, HISTORY, INPUTS, LABELS, Layout, REJECTED, SYSTEMS};
@@ -129,8 +129,4 @@ fn column<'d>(data: &'d Data, name: &str) -> Option<&'d Column> {
 
 fn source<'d>(data: &'d Data, name: &str) -> Option<&'d str> {
     Some(&column(data, name)?.source)
-}
-
-fn is_declared(data: &Data, name: &str) -> bool {
-    data.columns.iter().any(|column| column.source == name)
 }

@@ -9,9 +9,9 @@ use serde_json::{Map, Value as Json, json};
 use super::table::{
     ALPACA, CHOSEN, COMPLETIONS, FORMS, Form, HISTORY, INPUTS, LABELS, Layout, REJECTED, SHAREGPT, SYSTEMS,
 };
-use super::{EARLIER_MESSAGES, column, is_declared};
-use crate::conversation::{self, CellError, parse_container};
-use crate::headers::is_same_name;
+use super::{EARLIER_MESSAGES, column};
+use crate::conversation::{self, CellError, parse_text};
+use crate::headers::{is_declared, is_same_name};
 use crate::reading::{FormError, Reading, is_blank};
 use crate::{advice, coerce, describe};
 
@@ -559,7 +559,7 @@ impl<'r> FormReader<'r> {
 
 /// The message or the list of messages that a text encodes.
 fn messages_in_text(cell: &Json) -> Option<Json> {
-    let Cow::Owned(value) = parsed(cell) else { return None };
+    let value = parse_text(cell)?;
     let first = value.get(0).unwrap_or(&value);
     let has = |key: &str| first.get(key).is_some();
     let is_message = has("role") && (has("content") || has("tool_calls")) || has("from") && has("value");
@@ -571,8 +571,7 @@ fn messages_in_text(cell: &Json) -> Option<Json> {
 
 /// The list or the object that a text encodes, or else the cell itself.
 fn parsed(cell: &Json) -> Cow<'_, Json> {
-    let text = cell.as_str().filter(|text| text.trim_start().starts_with(['[', '{']));
-    text.and_then(parse_container).map_or(Cow::Borrowed(cell), Cow::Owned)
+    parse_text(cell).map_or(Cow::Borrowed(cell), Cow::Owned)
 }
 
 fn text_message(role: &str, text: Json) -> Json {
