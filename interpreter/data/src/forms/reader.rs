@@ -140,7 +140,9 @@ impl<'r> FormReader<'r> {
         let Some(cell) = self.declared(completion) else { return Ok(false) };
         let value = self.value(cell);
         let messages = value.get(1).and_then(|_| conversation::messages(&value).ok());
-        let Some(mut messages) = messages.filter(|messages| ["system", "user"].contains(&messages[0].role())) else {
+        let Some(mut messages) =
+            messages.filter(|messages| ["system", "developer", "user"].contains(&messages[0].role()))
+        else {
             return Ok(false);
         };
 

@@ -172,3 +172,13 @@ fn form_is_not_decided_by_a_blank_cell_or_by_an_answer_in_json() {
     let read = read_file("csv", text, DEMOS).unwrap();
     assert_eq!(read.turns(), ["user: a", r#"assistant: {"from": "USD", "value": 5}"#]);
 }
+
+#[test]
+fn completion_that_repeats_its_prompt_may_open_with_a_developer_message() {
+    let mut completion = talk(&["a", "b"]);
+    completion.as_array_mut().unwrap().insert(0, json!({"role": "developer", "content": "S"}));
+    assert_eq!(
+        read(&json!({"prompt": "a", "completion": completion}), DEMOS).turns(),
+        ["developer: S, user: a", "assistant: b"]
+    );
+}
