@@ -7,6 +7,7 @@ extern crate alloc;
 
 pub mod compile;
 mod edit;
+pub mod expression;
 pub mod facts;
 pub mod fix;
 pub mod fmt;

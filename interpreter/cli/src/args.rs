@@ -731,7 +731,10 @@ pub struct Eval {
     /// The expression, such as `mean(clipped(exp(lp - old), adv, 0.2))`
     #[arg(allow_hyphen_values = true)]
     pub expression: String,
-    /// Import the functions of a module, such as std.ppo, or of a file. Can be repeated
+    /// Params of the program that `--use` names
+    #[arg(value_name = "NAME=VALUE")]
+    pub params: Vec<String>,
+    /// Import the functions of a module, such as std.ppo, of a library, or of one program with its params. Can be repeated
     #[arg(long = "use", value_name = "MODULE")]
     pub uses: Vec<String>,
     /// Define an input: `name=VALUE`, `name[AXES]=VALUE` or `name[AXES]=@file.json`. Nested lists are the axes in the order

@@ -18,7 +18,7 @@ use crate::error::has_errors;
 use crate::hardware::cluster;
 use crate::plan::{dtypes, placement, workload};
 use crate::servers::ServerCommand;
-use crate::{Program, Result, caller_terms};
+use crate::{Program, Result, caller_terms, examples};
 
 /// Options of [`check()`]. The defaults are those of `rlhf check`.
 #[derive(Clone, Debug, Default)]
@@ -46,7 +46,7 @@ pub struct CheckReport {
     /// Texts that the diagnostics' spans refer to.
     pub sources: Sources,
     /// One sentence for each hub model whose configuration was not available, and for each dataset, reward and environment
-    /// that was not tried.
+    /// that was not tried, and one if examples were not evaluated.
     pub unchecked: Vec<String>,
     /// The shell command that starts each inference server of the program.
     pub servers: Vec<String>,
@@ -104,8 +104,12 @@ impl Checker {
     pub fn check_with_rows(&mut self, program: &Program, shown_rows: usize) -> CheckReport {
         let mut preview = Preview::default();
         let compiled = program.compile();
+        let examples = examples::check(program, &compiled, workload::scripts(self.options.no_scripts));
         let (mut sources, mut diagnostics) = (compiled.sources, compiled.diagnostics);
-        let (mut unchecked, mut servers) = (vec![], vec![]);
+        diagnostics.extend(examples.diagnostics);
+
+        let mut unchecked = Vec::from_iter(examples.unchecked);
+        let mut servers = vec![];
         if let Some(graph) = &compiled.graph {
             let refusals = self.prefetch_configs(graph, &program.folder, &mut unchecked);
             diagnostics.extend(self.check_files(graph, &program.folder, &mut sources));

@@ -15,6 +15,7 @@
 mod caller_terms;
 mod check;
 mod error;
+mod examples;
 #[doc(hidden)]
 pub mod hardware;
 #[doc(hidden)]

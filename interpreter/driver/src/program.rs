@@ -136,16 +136,7 @@ impl Program {
     /// Compiles the program, reading its imports from its folder.
     #[doc(hidden)]
     pub fn compile(&self) -> Compiled {
-        let load = |path: &str| {
-            let known = self.libraries.iter().find(|(file, _)| file == path);
-            let known = known.map(|(_, text)| text.clone());
-            if known.is_some() || rlhf_stdlib::declarations(path).is_some() {
-                return known;
-            }
-            let is_object = replaced::split_stored(path).is_some();
-            let folder = self.objects.as_ref().filter(|_| is_object).unwrap_or(&self.folder);
-            String::from_utf8(read(&within(folder, path)).ok()?).ok()
-        };
+        let load = |path: &str| self.imported_text(path);
         let compile = |overrides: &Overrides| {
             compile::compile(&Request { name: &self.name, text: &self.text, overrides, load: &load })
         };
@@ -179,6 +170,19 @@ impl Program {
             None => self.params.iter().for_each(|(name, value)| secrets::learn_param(name, value)),
         }
         compiled
+    }
+
+    /// The text of a file that the program imports, by its path in the program.
+    #[doc(hidden)]
+    pub fn imported_text(&self, path: &str) -> Option<String> {
+        let known = self.libraries.iter().find(|(file, _)| file == path);
+        let known = known.map(|(_, text)| text.clone());
+        if known.is_some() || rlhf_stdlib::declarations(path).is_some() {
+            return known;
+        }
+        let is_object = replaced::split_stored(path).is_some();
+        let folder = self.objects.as_ref().filter(|_| is_object).unwrap_or(&self.folder);
+        String::from_utf8(read(&within(folder, path)).ok()?).ok()
     }
 
     /// The source texts and the values of the overridden params, where secrets can be.

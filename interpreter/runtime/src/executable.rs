@@ -1,4 +1,4 @@
-//! The rank executable: `rlhf-rank run|eval|profile|chat|export|doctor JOB.json`.
+//! The rank executable: `rlhf-rank run|eval|examples|profile|chat|export|doctor JOB.json`.
 //!
 //! Started by `rlhf`, not by people. Events go to standard output, one JSON object per line; `stop` or the end of standard input
 //! requests an orderly stop. One rank of several gets its [`RankArgs`] as arguments after the job.
@@ -10,14 +10,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use rlhf_base::{progress, secrets};
-use rlhf_graph::ValueId;
 use rlhf_plan::job::{EvalJob, Event, ExportJob, HEARTBEAT_MILLIS, Job, ProfileJob, RankArgs};
 use rustix::process::{Signal, getpgrp, getpid, kill_current_process_group, kill_process};
 use signal_hook::consts::{SIGINT, SIGTERM, SIGXFSZ};
 
 use crate::chat;
 use crate::doctor;
-use crate::eval::{self, EvalRequest};
+use crate::eval;
 use crate::events::emit;
 use crate::fault::{Fault, Result};
 use crate::interpret;
@@ -34,6 +33,7 @@ pub fn main() -> ExitCode {
     let outcome = match args.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
         ["run", path, ..] => run(path, &args[2..]),
         ["eval", path] => read(path).and_then(|job: EvalJob| evaluate(job)),
+        ["examples", path] => read(path).map(evaluate_examples),
         ["chat", path] => run_chat(path),
         ["export", path] => read(path).and_then(run_export),
         ["profile", path, ..] => run_profile(path, &args[2..]),
@@ -44,7 +44,7 @@ pub fn main() -> ExitCode {
         ["doctor", path] => read(path).and_then(|job| doctor::run(&job)),
         [doctor::WORKER] => doctor::work(),
         ["collectives", path, ..] => run_collectives(path, &args[2..]),
-        _ => Err(Fault::new("usage: rlhf-rank run|eval|profile|chat|export|doctor JOB.json")),
+        _ => Err(Fault::new("usage: rlhf-rank run|eval|examples|profile|chat|export|doctor JOB.json")),
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
@@ -112,12 +112,17 @@ fn read<T: serde::de::DeserializeOwned>(path: &str) -> Result<T> {
 }
 
 fn evaluate(job: EvalJob) -> Result<()> {
-    let inputs = job.inputs.into_iter().enumerate().map(|(i, json)| (ValueId(i as u32), json)).collect();
-    let request = EvalRequest { graph: job.graph, root: job.root, inputs, grad: job.grad };
-    let mut answer = eval::run(&request)?;
+    let mut answer = eval::run(&job.into())?;
     let grad = answer.get_mut("grad").map(serde_json::Value::take);
     emit(Event::Value { value: answer["value"].take(), grad });
     Ok(())
+}
+
+/// Answers with one list, which has the value or the error of each expression.
+fn evaluate_examples(jobs: Vec<EvalJob>) {
+    let value_of = |job: EvalJob| eval::run(&job.into()).map(|mut answer| answer["value"].take());
+    let outcomes = Vec::from_iter(jobs.into_iter().map(|job| value_of(job).map_err(|fault| fault.diagnostic)));
+    emit(Event::Value { value: serde_json::json!(outcomes), grad: None });
 }
 
 /// A flag that is raised on a signal, and when the parent says `stop` or exits. A rank of several that then hangs, waiting for

@@ -171,6 +171,7 @@ rules! {
     L014 l014_plain_staleness: Compiler,
     L015 l015_paused_episodes: Graph(check),
     L016 l016_misplaced_argument: Compiler,
+    L017 l017_failed_example: Outside,
     M101 m101_unanchored_policy: Graph(check),
     M102 m102_version_mixup: Graph(check),
     M103 m103_temperature_mismatch: Graph(check),

@@ -2,6 +2,7 @@
 
 use crate::ast::{Arg, Expr, ExprKind, Name};
 use crate::diag::Diagnostic;
+use crate::expression::IndexedAxis;
 use crate::graph::{AxisId, AxisSize, Binary, Builtin, Const, Elem, ExprRef, Op, Reduce, TextOp, Type, Unary};
 use crate::source::Span;
 
@@ -260,7 +261,13 @@ impl Sema<'_> {
                 {
                     rows
                 }
-                [(group, _)] if self.fixed_size(group).is_some() && !self.is_rows(group) && !self.bare => group,
+                [(group, _)]
+                    if self.fixed_size(group).is_some()
+                        && !self.is_rows(group)
+                        && self.indexed_axis == IndexedAxis::Group =>
+                {
+                    group
+                }
                 _ => self.sequence_axis(found[0]?, env, None, name)?,
             };
             return Some(self.index(axis, span));

@@ -89,6 +89,7 @@ impl Sema<'_> {
         if env.find(name).is_some() {
             return self.fail(Diagnostic::error("E017", callee.span, format!("`{name}` is not a function")));
         }
+        self.no_reward_outside_run(name, callee.span, env.module)?;
         if self.lost_items(env.module) || !self.missing.insert((env.module, name.to_string())) {
             return None;
         }

@@ -28,6 +28,7 @@ mod names;
 mod operator;
 mod optim;
 pub(crate) mod options;
+mod outside_run;
 mod param;
 mod place;
 mod pool;
@@ -57,6 +58,7 @@ mod vocabulary;
 use std::collections::{BTreeSet, HashMap};
 
 use crate::diag::{Diagnostic, Level};
+use crate::expression::IndexedAxis;
 use crate::facts::Facts;
 use crate::graph::{
     AxisId, Dag, DataId, Elem, ExprRef, Forward, Graph, ModelId, Node, RolloutId, RowOrder, Schedule, Scope, Type,
@@ -198,6 +200,8 @@ pub(crate) struct Sema<'a> {
     pub sequences: BTreeSet<AxisId>,
     /// Whether the input is a command-line expression rather than a program.
     pub bare: bool,
+    /// The meaning of `index` along a fixed axis.
+    pub indexed_axis: IndexedAxis,
     /// Name resolutions and types, for editors.
     pub facts: Facts,
     /// Unresolved names by module, so that each is reported once.
@@ -244,6 +248,7 @@ impl<'a> Sema<'a> {
             unset: BTreeSet::new(),
             sequences: BTreeSet::new(),
             bare: false,
+            indexed_axis: IndexedAxis::default(),
             facts: Facts::default(),
             missing: BTreeSet::new(),
             imported: vec![],

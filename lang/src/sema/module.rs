@@ -227,24 +227,27 @@ impl Sema<'_> {
         let index = self.add_module(path, &text);
         let file = self.modules[index].file.clone();
         if file.items.iter().any(|i| matches!(i.kind, ItemKind::Step(_))) {
-            return self.fail(
-                Diagnostic::error("E040", span, format!("`{path}` is a program, not a library"))
-                    .help("only files without `step` can be imported"),
-            );
+            let help = if self.bare {
+                "an expression can use one program"
+            } else {
+                "only files without `step` can be imported"
+            };
+            return self
+                .fail(Diagnostic::error("E040", span, format!("`{path}` is a program, not a library")).help(help));
         }
         self.imports(index);
         Some(index)
     }
 
     /// Brings every function of a module or file into the scope of an expression.
-    pub(crate) fn use_all(&mut self, path: &str, span: Span) {
+    pub(crate) fn use_all(&mut self, into: usize, path: &str, span: Span) {
         let target = if path.ends_with(".rlhf") { self.other_file(path, span) } else { self.standard(path, span) };
         let Some(module) = target else {
             return;
         };
         // A later `--use` overrides an earlier one.
         let names = self.modules[module].names.clone();
-        self.modules[0].names.extend(names);
+        self.modules[into].names.extend(names);
     }
 
     fn exported(&mut self, into: usize, module: usize, name: &Name) -> Def {

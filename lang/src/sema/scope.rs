@@ -78,6 +78,9 @@ impl Sema<'_> {
                 val => Some(val),
             };
         }
+        if self.needs_input(name, env.module) {
+            return self.input(name, span);
+        }
         if env.columns
             && let Some(column) = self.column(name, span)
         {

@@ -2,7 +2,6 @@
 
 mod checkpoint;
 pub mod child;
-pub mod example;
 pub mod folder;
 pub mod gpu;
 pub mod http;

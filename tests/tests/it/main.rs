@@ -12,6 +12,7 @@ mod counts;
 mod data_forms;
 mod doctor;
 mod eval_command;
+mod function_examples;
 mod gated_delta;
 mod gpu;
 mod grpo_step;

@@ -1,17 +1,18 @@
 //! `rlhf eval`: a pure expression over JSON values.
 
 mod input;
+mod scope;
 
 use rlhf_driver::launch::SingleRank;
 use rlhf_driver::{Error, Result, program, shell};
-use rlhf_lang::compile::{Input, compile_expression};
+use rlhf_lang::expression::InputValue;
 use rlhf_lang::graph::ValueId;
 use rlhf_plan::job::{EvalJob, Event};
 use serde_json::json;
 
 use crate::args::Eval;
 use crate::{output, signals};
-use input::InputValue;
+use scope::Scope;
 
 /// Prints the value, or with `--grad` an object of the value and its gradients.
 pub fn eval(args: &Eval) -> Result<u8> {
@@ -22,14 +23,12 @@ pub fn eval(args: &Eval) -> Result<u8> {
             format!("`rlhf run {name} --iterations 0` runs its evaluations without training"),
         ));
     }
-    let given = args.lets.iter().map(|text| InputValue::parse(text));
-    let given = given.map(|g| g.map(|g| (g.input, g.value)));
-    let (types, inputs): (Vec<Input>, _) = given.collect::<Result<_>>()?;
-    let grad = args.grad.iter().map(|name| position(&types, name));
-    let grad = grad.collect::<Result<_>>()?;
-    let load = |path: &str| std::fs::read_to_string(path).ok();
-    let compiled = compile_expression(&args.expression, &args.uses, &types, &load)
-        .map_err(|(sources, diagnostics)| Error::from(diagnostics).with_sources(&sources))?;
+
+    let given: Vec<InputValue> = args.lets.iter().map(|text| input::parse(text)).collect::<Result<_>>()?;
+    let grad = args.grad.iter().map(|name| position(&given, name)).collect::<Result<_>>()?;
+    let compiled = Scope::of(args)?.compile(args, &given)?;
+
+    let inputs = given.into_iter().map(|input| input.value).collect();
     let job = EvalJob { graph: compiled.graph, root: compiled.value, inputs, grad };
     let mut rank = SingleRank::start("eval", &job, 1)?;
     let handle = rank.stop_handle();
@@ -49,8 +48,8 @@ pub fn eval(args: &Eval) -> Result<u8> {
     Ok(0)
 }
 
-fn position(inputs: &[Input], name: &str) -> Result<ValueId> {
-    let names: Vec<&str> = inputs.iter().map(|input| input.name.as_str()).collect();
+fn position(inputs: &[InputValue], name: &str) -> Result<ValueId> {
+    let names: Vec<&str> = inputs.iter().map(|given| given.input.name.as_str()).collect();
     let help = match names.iter().position(|n| *n == name) {
         Some(i) => return Ok(ValueId(i as u32)),
         None if names.is_empty() => "give it as `--let name=value`".into(),

@@ -21,7 +21,7 @@ use crate::program::Overrides;
 use crate::run_dir::RunDir;
 use crate::run_dir::lock::{self, DirectoryLock};
 use crate::run_dir::resume::{self, StoredRun};
-use crate::{Error, PlacementOptions, Program, Result, caller_terms, shell, shipped_data};
+use crate::{Error, PlacementOptions, Program, Result, caller_terms, examples, shell, shipped_data};
 
 /// A program that can run.
 pub struct Validated {
@@ -213,7 +213,10 @@ fn check(
         }
     };
     let compiled = program.compile();
+    let begins_here = earlier.is_none() && request.is_first();
+    let examples = if begins_here { examples::check(&program, &compiled, Scripts::Run) } else { Default::default() };
     let (mut sources, mut diagnostics) = (compiled.sources, compiled.diagnostics);
+    diagnostics.extend(examples.diagnostics);
     let (mut graph, mut placement, mut unavailable) = (compiled.graph, None, None);
     if let Some(graph) = &mut graph {
         // An extended run may be longer than its program says.
@@ -278,7 +281,7 @@ fn check(
         placement,
         sources: Arc::new(sources),
         warnings: diagnostics,
-        notices: vec![],
+        notices: Vec::from_iter(examples.unchecked),
         device,
         dtype,
         earlier,

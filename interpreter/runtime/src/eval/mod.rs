@@ -3,6 +3,7 @@
 mod json;
 
 use rlhf_graph::{Elem, ExprRef, Graph, ValueId};
+use rlhf_plan::job::EvalJob;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};
 use tch::Tensor;
@@ -24,6 +25,13 @@ pub struct EvalRequest {
     pub inputs: Vec<(ValueId, Json)>,
     /// The inputs to differentiate by; with any, the expression must be one number.
     pub grad: Vec<ValueId>,
+}
+
+impl From<EvalJob> for EvalRequest {
+    fn from(job: EvalJob) -> EvalRequest {
+        let inputs = (0..).map(ValueId).zip(job.inputs).collect();
+        EvalRequest { graph: job.graph, root: job.root, inputs, grad: job.grad }
+    }
 }
 
 /// `{"value": …}`, with `"grad": …` in the shape of the input where one was asked for, and an object of

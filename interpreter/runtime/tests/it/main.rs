@@ -18,4 +18,3 @@ mod orphans;
 mod reward_values;
 mod row_evaluator;
 mod sharding;
-mod stdlib_examples;

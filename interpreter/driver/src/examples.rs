@@ -1,0 +1,113 @@
+//! The check of the `Example:` lines of a program, its task and its libraries. One rank evaluates them all, as a run would.
+
+use std::path::Path;
+use std::sync::{Mutex, PoisonError};
+
+use rlhf_base::secrets;
+use rlhf_check::Scripts;
+use rlhf_lang::compile::Compiled;
+use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::display::number;
+use rlhf_lang::expression::example::{Example, examples};
+use rlhf_lang::source::FileId;
+use rlhf_plan::job::{EvalJob, Event};
+use serde_json::{Value, json};
+
+use crate::launch::SingleRank;
+use crate::{Error, Program, Result};
+
+/// Result of [`check`].
+#[derive(Default)]
+pub struct ExampleReport {
+    pub diagnostics: Vec<Diagnostic>,
+    /// The sentence that says why no example was evaluated.
+    pub unchecked: Option<String>,
+}
+
+/// The value of one expression, or its error.
+type Outcome = Result<Value, Box<Diagnostic>>;
+
+/// Evaluates the examples in the user's files. Without any, it starts no process.
+pub fn check(program: &Program, compiled: &Compiled, scripts: Scripts) -> ExampleReport {
+    let mut report = ExampleReport::default();
+    // The examples would repeat the program's errors.
+    if compiled.diagnostics.iter().any(|diagnostic| diagnostic.code.starts_with('E')) {
+        return report;
+    }
+
+    let examples = compile(program, compiled, &mut report.diagnostics);
+    let jobs = Vec::from_iter(examples.iter().flat_map(|(_, jobs)| jobs));
+    let outcomes = match scripts {
+        _ if jobs.is_empty() => Ok(vec![]),
+        // The search for libtorch may start the project's Python.
+        Scripts::LeaveOut => Err("no process is started when scripts are disabled".into()),
+        _ => evaluate(json!(jobs)).map_err(|error| error.to_string()),
+    };
+
+    match outcomes.map(Vec::into_iter) {
+        Err(reason) => {
+            report.unchecked = Some(format!("{} not evaluated: {reason}", number::count(examples.len(), "example")))
+        }
+        Ok(mut outcomes) => {
+            for (example, jobs) in &examples {
+                let own_outcomes = Vec::from_iter(outcomes.by_ref().take(jobs.len()));
+                report.diagnostics.extend(match own_outcomes.into_iter().collect::<Result<Vec<_>, _>>() {
+                    Ok(values) => example.mismatch(&values),
+                    Err(error) => Some(example.not_evaluated(&[*error])),
+                });
+            }
+        }
+    }
+
+    report.diagnostics.sort_by_key(Diagnostic::span);
+    report.diagnostics.iter_mut().for_each(secrets::mask_diagnostic);
+    ExampleReport { diagnostics: rlhf_check::silence(report.diagnostics, &compiled.sources), ..report }
+}
+
+/// The examples that compile, each with its jobs. The others add to `diagnostics`.
+fn compile(program: &Program, compiled: &Compiled, diagnostics: &mut Vec<Diagnostic>) -> Vec<(Example, Vec<EvalJob>)> {
+    let mut ready = vec![];
+    let written =
+        compiled.sources.iter().filter(|(id, source)| *id == FileId(0) || compiled.imports.contains(&source.name));
+    for (id, source) in written {
+        // The imports of a task that the run has chosen are relative to the task's folder.
+        let task = compiled.task.map(|task| Path::new(&compiled.sources.get(task).name));
+        let task_folder =
+            task.and_then(Path::parent).filter(|folder| id != FileId(0) && Path::new(&source.name).starts_with(folder));
+        let load = |path: &str| {
+            let beside_task = task_folder.map(|folder| folder.join(path).display().to_string());
+            program.imported_text(beside_task.filter(|path| compiled.imports.contains(path)).as_deref().unwrap_or(path))
+        };
+
+        for example in examples(id, source) {
+            match example.and_then(|example| Ok((example.compile(source, &load)?, example))) {
+                Err(diagnostic) => diagnostics.push(*diagnostic),
+                Ok((graphs, example)) => {
+                    let inputs = Vec::from_iter(example.inputs.iter().map(|input| input.value.clone()));
+                    let job = |(graph, root)| EvalJob { graph, root, inputs: inputs.clone(), grad: vec![] };
+                    ready.push((example, graphs.into_iter().map(job).collect()));
+                }
+            }
+        }
+    }
+    ready
+}
+
+/// Evaluates a list of jobs. The last answer is kept, since the runs of a sweep all ask the same.
+fn evaluate(jobs: Value) -> Result<Vec<Outcome>> {
+    static LAST: Mutex<(Value, Vec<Outcome>)> = Mutex::new((Value::Null, vec![]));
+    let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
+    if last.0 == jobs {
+        return Ok(last.1.clone());
+    }
+
+    let sealed = secrets::sealed_json(&jobs).map_err(|error| Error::failed(error.to_string(), "start again"))?;
+    let outcomes = match SingleRank::start("examples", &sealed, 1)?.next_event()? {
+        Some(Event::Value { value, .. }) => serde_json::from_value::<Vec<Outcome>>(value).ok(),
+        _ => None,
+    };
+    let outcomes =
+        outcomes.ok_or_else(|| Error::failed("`rlhf-rank` is of another version", "build or install it again"))?;
+    *last = (jobs, outcomes.clone());
+    Ok(outcomes)
+}

@@ -1,0 +1,87 @@
+//! An expression's input, with the type that its JSON value gives it.
+
+use serde_json::Value;
+
+use super::Input;
+use crate::graph::Elem;
+
+/// An input with its value.
+#[derive(Clone, Debug)]
+pub struct InputValue {
+    /// Name, axes and element type.
+    pub input: Input,
+    /// The value as nested lists.
+    pub value: Value,
+}
+
+impl InputValue {
+    /// Makes the input that `head` declares: `name` or `name[A, B]`. The error says what does not fit.
+    pub fn new(head: &str, value: Value) -> Result<InputValue, String> {
+        let (name, axes) = match head.split_once('[') {
+            None => (head.trim(), vec![]),
+            Some((name, axes)) => {
+                let axes = axes.trim_end().strip_suffix(']').ok_or("`]` is missing")?;
+                (name.trim(), axes.split(',').map(str::trim).collect())
+            }
+        };
+        if let Some(word) = std::iter::once(&name).chain(&axes).find(|word| !is_name(word)) {
+            return Err(format!("`{word}` is not a name"));
+        }
+
+        let mut lengths = vec![None; axes.len()];
+        let mut elem = None;
+        measure(&value, &axes, 0, &mut lengths, &mut elem).map_err(|what| format!("`{name}` {what}"))?;
+
+        // An axis without a length has no list: every outer list is empty.
+        let lengths = lengths.into_iter().map(|length| length.unwrap_or(Some(0)));
+        let axes = axes.into_iter().map(String::from).zip(lengths).collect();
+        Ok(InputValue { input: Input { name: name.into(), axes, elem: elem.unwrap_or(Elem::Float) }, value })
+    }
+
+    /// The name and the value as a command line would give them to a param. `None` for an input with axes.
+    pub(super) fn as_override(&self) -> Option<(String, String)> {
+        let text = || self.value.as_str().map_or_else(|| self.value.to_string(), String::from);
+        self.input.axes.is_empty().then(|| (self.input.name.clone(), text()))
+    }
+}
+
+/// Length of the lists on an axis; `None` if they differ.
+type Length = Option<usize>;
+
+fn is_name(word: &str) -> bool {
+    word.starts_with(|c: char| !c.is_numeric()) && word.chars().all(|c| c.is_alphanumeric() || c == '_')
+}
+
+/// Infers the list lengths at every depth and the element type.
+fn measure(
+    value: &Value,
+    axes: &[&str],
+    depth: usize,
+    lengths: &mut [Option<Length>],
+    elem: &mut Option<Elem>,
+) -> Result<(), String> {
+    if depth == axes.len() {
+        let found = match value {
+            Value::Number(_) => Some(Elem::Float),
+            Value::Bool(_) => Some(Elem::Bool),
+            Value::String(_) => Some(Elem::Text),
+            // `null` fits both numbers and text.
+            Value::Null => None,
+            Value::Array(_) => {
+                let named = axes.len();
+                return Err(format!("has more nested lists than its {named} named axes"));
+            }
+            Value::Object(_) => return Err("contains an object".into()),
+        };
+        if found.is_some_and(|found| *elem.get_or_insert(found) != found) {
+            return Err("mixes numbers, text and booleans".into());
+        }
+        return Ok(());
+    }
+    let Value::Array(items) = value else {
+        return Err(format!("has no list for its axis `{}`", axes[depth]));
+    };
+    let length = lengths[depth].get_or_insert(Some(items.len()));
+    length.take_if(|n| *n != items.len());
+    items.iter().try_for_each(|item| measure(item, axes, depth + 1, lengths, elem))
+}

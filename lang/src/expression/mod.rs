@@ -1,0 +1,238 @@
+//! Pure expressions over given inputs, outside a run: those of `rlhf eval`, and the examples in comments.
+
+pub mod example;
+mod input;
+
+use crate::compile::Request;
+use crate::diag::{Diagnostic, Level};
+use crate::graph::{AxisId, AxisSize, Elem, ExprRef, Graph, Op, Type};
+use crate::sema::{Env, LocalKind, Sema, Val};
+use crate::source::{FileId, Source, Sources, Span};
+use crate::syntax::ast::{self, ItemKind};
+
+pub use input::InputValue;
+
+/// A value given to an expression on the command line.
+#[derive(Clone, Debug)]
+pub struct Input {
+    /// The name.
+    pub name: String,
+    /// Axes, outermost first: `Some(n)` when every entry has length n, `None` when lengths differ.
+    pub axes: Vec<(String, Option<usize>)>,
+    /// Element type.
+    pub elem: Elem,
+}
+
+/// A compiled expression: its graph holds the inputs as values 0, 1, … in the order given.
+pub struct Expression {
+    /// Axes, values and expressions; no nodes.
+    pub graph: Graph,
+    /// The result.
+    pub value: ExprRef,
+    /// Every text that spans refer to.
+    pub sources: Sources,
+}
+
+/// The errors of an expression, with the texts that they point into.
+pub type Errors = (Sources, Vec<Diagnostic>);
+
+/// Compiles one pure expression over inputs.
+///
+/// `uses` are modules (`std.ppo`) or files, all of whose functions are in scope. A sequence operator
+/// over an axis of uniform length makes that axis a response axis.
+pub fn compile_expression(
+    text: &str,
+    uses: &[String],
+    inputs: &[Input],
+    load: &dyn Fn(&str) -> Option<String>,
+) -> Result<Expression, Errors> {
+    Context { program: None, uses, inputs, param_inputs: &[], load }.compile(text)
+}
+
+/// Compiles an expression that also sees a program's functions, imports and params.
+///
+/// An input with the name of a param sets that param. Inputs also stand for the states and columns that functions read.
+/// The graph lists the program's params.
+pub fn compile_in_program(
+    text: &str,
+    program: &Request,
+    uses: &[String],
+    values: &[InputValue],
+) -> Result<Expression, Errors> {
+    let inputs = Vec::from_iter(values.iter().map(|given| given.input.clone()));
+    let param_inputs = Vec::from_iter(values.iter().filter_map(InputValue::as_override));
+    Context { program: Some(program), uses, inputs: &inputs, param_inputs: &param_inputs, load: program.load }
+        .compile(text)
+}
+
+/// Whether a text is a program or a task, whose functions may read its other items.
+pub fn is_program(text: &str) -> bool {
+    let (file, _) = crate::syntax::parse(FileId(0), text);
+    file.items.iter().any(|item| matches!(item.kind, ItemKind::Step(_) | ItemKind::Param(_) | ItemKind::Data(_)))
+}
+
+/// Everything that an expression can name.
+struct Context<'a> {
+    program: Option<&'a Request<'a>>,
+    uses: &'a [String],
+    inputs: &'a [Input],
+    /// The inputs that could set a param, as `name=value`.
+    param_inputs: &'a [(String, String)],
+    load: &'a dyn Fn(&str) -> Option<String>,
+}
+
+/// The kind of axis that `index` takes an input's axis of uniform length for.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(crate) enum IndexedAxis {
+    Tokens,
+    #[default]
+    Group,
+}
+
+impl Context<'_> {
+    fn compile(&self, text: &str) -> Result<Expression, Errors> {
+        let along_tokens = self.compile_with(text, IndexedAxis::Tokens);
+        along_tokens.or_else(|errors| self.compile_with(text, IndexedAxis::Group).map_err(|_| errors))
+    }
+
+    fn compile_with(&self, text: &str, indexed_axis: IndexedAxis) -> Result<Expression, Errors> {
+        let mut ragged: Vec<String> = vec![];
+        // Every round turns at least one more axis into a sequence.
+        for _ in 0..=self.inputs.iter().map(|input| input.axes.len()).sum::<usize>() {
+            let mut sema = Sema::new("expression", self.load);
+            sema.bare = true;
+            sema.indexed_axis = indexed_axis;
+            let value = self.lower(&mut sema, text, &ragged);
+
+            if sema.sequences.is_empty() {
+                return match value.filter(|_| !sema.failed()) {
+                    Some(value) => Ok(Expression { graph: sema.graph, value, sources: sema.sources }),
+                    None => Err((sema.sources, sema.diagnostics)),
+                };
+            }
+            ragged.extend(sema.sequences.iter().map(|axis| sema.graph.axis(*axis).name.clone()));
+        }
+        Err((Sources::default(), vec![]))
+    }
+
+    fn lower(&self, sema: &mut Sema, text: &str, ragged: &[String]) -> Option<ExprRef> {
+        // The expression is file 0, so that errors in functions are reported at its calls. The program is module 0.
+        let id = sema.sources.add(Source::new("expression", text));
+        let whole = Span::new(id, 0, text.len());
+        let missing_params = self.program.map(|program| sema.open_program(program, self.param_inputs));
+        let module = sema.adopt("expression", nothing(id));
+        if self.program.is_none() {
+            sema.add_prelude();
+        }
+
+        sema.modules[module].names = sema.modules[0].names.clone();
+        for path in self.uses {
+            sema.use_all(module, path, whole);
+        }
+        sema.diagnostics.retain(|diagnostic| diagnostic.level == Level::Error);
+
+        let (parsed, diagnostics) = crate::syntax::parse_expression(id, text);
+        sema.diagnostics.extend(diagnostics);
+        let mut env = Env::of(module);
+        declare(sema, &mut env, self.inputs, ragged, whole)?;
+        let value = sema.expr(&parsed, &mut env);
+        if value.is_none() {
+            sema.report_read_params(missing_params.unwrap_or_default());
+        }
+        value
+    }
+}
+
+/// Inputs become values, their axes become names.
+fn declare(sema: &mut Sema, env: &mut Env, inputs: &[Input], ragged: &[String], whole: Span) -> Option<()> {
+    for input in inputs {
+        let name = ast::Name { text: input.name.clone(), span: whole };
+        let mut axes: Vec<AxisId> = vec![];
+        for (at, (axis, length)) in input.axes.iter().enumerate() {
+            let last = at + 1 == input.axes.len();
+            let sequence = length.is_none() || ragged.contains(axis);
+            let size = match length {
+                Some(n) if !sequence => AxisSize::Fixed(*n),
+                Some(n) => AxisSize::Ragged(*n),
+                None => AxisSize::Ragged(usize::MAX >> 1),
+            };
+            if sequence && !last {
+                return sema.fail(Diagnostic::bare(
+                    "E036",
+                    format!("`{axis}` of `{}` is a sequence, so it must be the innermost axis", input.name),
+                ));
+            }
+            axes.push(input_axis(sema, env, &input.name, axis, size, &axes, whole)?);
+        }
+        if env.find(&name.text).is_some() {
+            return sema.fail(Diagnostic::bare("E011", format!("`{}` is given twice", input.name)));
+        }
+        let ty = Type { elem: input.elem, axes };
+        let value = sema.value(&input.name, ty.clone(), whole);
+        let x = sema.emit(Op::Value(value), vec![], ty, whole);
+        env.push(&name, Val::Expr(x), LocalKind::Argument);
+    }
+    Some(())
+}
+
+/// The axis of that name, which all inputs share.
+fn input_axis(
+    sema: &mut Sema,
+    env: &mut Env,
+    input: &str,
+    axis: &str,
+    size: AxisSize,
+    outer: &[AxisId],
+    whole: Span,
+) -> Option<AxisId> {
+    let known = env.find(axis).map(|l| l.val.clone());
+    let a = match known {
+        None => {
+            let parents = match size {
+                AxisSize::Ragged(_) => outer.to_vec(),
+                _ => vec![],
+            };
+            let a = sema.new_axis(axis, size, parents, whole);
+            let name = ast::Name { text: axis.into(), span: whole };
+            env.push(&name, Val::Axis(a), LocalKind::Axis);
+            return Some(a);
+        }
+        Some(Val::Axis(a)) => a,
+        Some(_) => {
+            return sema.fail(Diagnostic::bare("E011", format!("`{axis}` is an input and an axis of `{input}`")));
+        }
+    };
+    let have = sema.graph.axis(a).clone();
+    if outer.contains(&a) {
+        return sema.fail(Diagnostic::bare("E011", format!("`{input}` has the axis `{axis}` twice")));
+    }
+    match (have.size, size) {
+        (AxisSize::Fixed(m), AxisSize::Fixed(n)) if m != n => sema.fail(Diagnostic::bare(
+            "E030",
+            format!("`{axis}` has length {n} in `{input}` but length {m} in an earlier input"),
+        )),
+        (AxisSize::Ragged(_), _) if have.parents != outer => sema.fail(Diagnostic::bare(
+            "E030",
+            format!(
+                "`{axis}` is a sequence over `{}`, and `{input}` has it over `{}`",
+                sema.show_axes(&have.parents),
+                sema.show_axes(outer),
+            ),
+        )),
+        (AxisSize::Ragged(m), AxisSize::Fixed(n) | AxisSize::Ragged(n)) => {
+            // Lengths are compared at evaluation, when the values are known.
+            sema.graph.axes[a.0 as usize].size = AxisSize::Ragged(m.max(n));
+            Some(a)
+        }
+        (AxisSize::Fixed(_), AxisSize::Ragged(_)) => {
+            // The first input happened to be uniform.
+            sema.sequences.insert(a);
+            Some(a)
+        }
+        _ => Some(a),
+    }
+}
+
+fn nothing(id: FileId) -> ast::File {
+    ast::File { id, doc: String::new(), items: vec![], comments: vec![], exprs: 0 }
+}

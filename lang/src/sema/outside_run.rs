@@ -1,0 +1,75 @@
+//! A program as a lone expression sees it: functions and params, with inputs in place of what only a run has.
+
+use crate::ast::ItemKind;
+use crate::compile::Request;
+use crate::diag::Diagnostic;
+use crate::graph::{Op, ValueId};
+use crate::source::Span;
+
+use super::{Def, Sema, Val};
+
+impl Sema<'_> {
+    /// Adds a program as module 0, and evaluates its params. Those of the `inputs` that name a param set it.
+    ///
+    /// Returns the errors of the params without a value, which matter only if the expression reads them.
+    pub(crate) fn open_program(&mut self, program: &Request, inputs: &[(String, String)]) -> Vec<Diagnostic> {
+        self.overrides = program.overrides.to_vec();
+        self.add_module(program.name, program.text);
+        self.add_prelude();
+        self.imports(0);
+        self.link_lone_task();
+
+        for (name, value) in inputs {
+            let is_of_task = self.task.as_ref().is_some_and(|task| self.declaration(task.module, name).is_some());
+            if is_of_task || self.declaration(0, name).is_some() || matches!(self.item(name, 0), Some(Def::Setting)) {
+                self.overrides.push((name.clone(), value.clone()));
+            }
+        }
+        self.params();
+        self.diagnostics.extract_if(.., |diagnostic| diagnostic.code == "E019").collect()
+    }
+
+    /// Reports those errors of [`Sema::open_program`] whose params were read.
+    pub(crate) fn report_read_params(&mut self, errors: Vec<Diagnostic>) {
+        for error in errors {
+            let index = self.graph.params.iter().position(|param| Some(param.span) == error.span());
+            if index.is_some_and(|index| self.used.contains(&('p', index))) {
+                self.report(error);
+            }
+        }
+    }
+
+    /// Whether a lone expression has reached a state or a column, which get their values from a run.
+    pub(super) fn needs_input(&self, name: &str, module: usize) -> bool {
+        let declares = |module: usize| {
+            self.modules[module].file.items.iter().any(|item| match &item.kind {
+                ItemKind::State(state) => state.name.text == name,
+                ItemKind::Data(data) => {
+                    self.is_of_task(module) && data.columns.iter().any(|column| column.name.text == name)
+                }
+                _ => false,
+            })
+        };
+        self.bare && (declares(module) || matches!(self.item(name, module), Some(Def::FromTask)))
+    }
+
+    /// The input that stands for a state or a column.
+    pub(super) fn input(&mut self, name: &str, span: Span) -> Option<Val> {
+        let Some(index) = self.graph.values.iter().position(|input| input.name == name) else {
+            let error = Diagnostic::error("E025", span, format!("`{name}` has no value outside a run"));
+            return self.fail(error.help(format!("give an input named `{name}`")));
+        };
+        let ty = self.graph.values[index].ty.clone();
+        Some(Val::Expr(self.emit(Op::Value(ValueId(index as u32)), vec![], ty, span)))
+    }
+
+    /// E025 if a lone expression calls a reward.
+    pub(super) fn no_reward_outside_run(&mut self, name: &str, span: Span, module: usize) -> Option<()> {
+        let mut items = [0, module].into_iter().flat_map(|module| &self.modules[module].file.items);
+        if !self.bare || !items.any(|item| matches!(&item.kind, ItemKind::Reward(reward) if reward.name.text == name)) {
+            return Some(());
+        }
+        let error = Diagnostic::error("E025", span, format!("the reward `{name}` cannot be called outside a run"));
+        self.fail(error.help("pass its score to the function as an argument"))
+    }
+}
