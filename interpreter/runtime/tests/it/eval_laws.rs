@@ -188,6 +188,9 @@ const WHOLE: &[&str] = &["ppo_loss", "critic_loss", "dpo_loss", "remax_loss"];
 /// Functions of these modules that are computed before an update, over the whole batch.
 const BEFORE: &[&str] = &["bco_shift", "reference_point", "adaptive", "running_mean", "running_var", "ppo_advantages"];
 
+/// Functions that are only logged.
+const METRICS: [&str; 1] = ["pair_accuracy"];
+
 #[test]
 fn every_loss_of_the_library_is_under_both_laws() {
     let mut missing = vec![];
@@ -200,7 +203,7 @@ fn every_loss_of_the_library_is_under_both_laws() {
             let call = format!("{name}(");
             let programs = SURROGATES.iter().map(|(program, _)| *program);
             let mut programs = programs.chain(LOSSES.iter().map(|(_, program, _, _)| *program));
-            if !programs.any(|p| p.contains(&call)) && !BEFORE.contains(&name) {
+            if !programs.any(|p| p.contains(&call)) && !BEFORE.contains(&name) && !METRICS.contains(&name) {
                 missing.push(format!("std.{module}.{name}"));
             }
         }
