@@ -159,16 +159,16 @@ impl Terminal {
     }
 
     fn iteration(&mut self, report: &Report) {
-        if self.table.is_none() {
-            let table = Table::new(report, self.iterations);
+        let terminal = if self.mode == Mode::Json { console::Term::stderr() } else { console::Term::stdout() };
+        let width = terminal.size_checked().map(|(_, columns)| usize::from(columns));
+        let table = self.table.take().filter(|table| table.width() == width).unwrap_or_else(|| {
+            let table = Table::new(report, self.iterations, width);
             self.status(&table.header());
-            self.table = Some(table);
-        }
-        if let Some(table) = &self.table {
-            let width = console::Term::stdout().size_checked();
-            let width = width.map(|(_, columns)| usize::from(columns));
-            self.status(&table.row(report, self.iterations, width));
-        }
+            table
+        });
+        self.status(&table.row(report));
+        self.table = Some(table);
+
         self.bar.set_position(report.iteration as u64);
         self.bar.set_message("");
         self.finished += 1;

@@ -3,13 +3,28 @@
 use rlhf_lang::display::number;
 use rlhf_plan::job::{Report, is_shown};
 
-/// Column layout, fixed for the whole run.
+/// Column layout for one width of the terminal. No column is dropped: long names are stacked, and then a row takes more lines.
 #[derive(Clone, Debug)]
 pub struct Table {
-    metrics: Vec<(String, usize)>,
-    count: usize,
+    /// The metrics, then [`TIMING`].
+    columns: Vec<Column>,
+    iterations: usize,
+    /// The number of models that are trained.
     calls: usize,
+    width: Option<usize>,
 }
+
+#[derive(Clone, Debug)]
+struct Column {
+    name: String,
+    width: usize,
+}
+
+/// The last columns, with their widths.
+const TIMING: [(&str, usize); 2] = [("tok/s", 6), ("seconds", 7)];
+
+/// The space before a column.
+const GAP: &str = "  ";
 
 /// Suffixes of the metrics that every trained model reports, beside the program's own.
 const GENERIC: [&str; 6] = [".loss", ".grad_norm", ".lr", ".balance", ".drift", ".routing_drift"];
@@ -21,65 +36,123 @@ const NARROWEST: usize = 9;
 const DECIMALS: usize = 4;
 
 impl Table {
-    /// Makes columns for the program's own metrics, taken from the first report.
-    pub fn new(first: &Report, iterations: usize) -> Self {
-        let own = first.metrics.keys().filter(|name| is_own(name) && is_shown(name, [first]));
-        let trainings = first.seconds.keys().filter(|n| n.starts_with("train "));
-        let width = |name: &String| {
-            // The first value may grow tenfold before it needs an exponent.
-            let value = cell(first.metrics[name], 2 * NARROWEST).chars().count() + 1;
-            name.chars().count().max(value).max(NARROWEST)
+    /// Makes columns for the program's own metrics, taken from the first report. `width` is the terminal's, if that is known.
+    pub fn new(first: &Report, iterations: usize, width: Option<usize>) -> Self {
+        let with_names_of = |name_width: fn(&str) -> usize| {
+            let metrics = first.metrics.iter().filter(|(name, _)| is_own(name) && is_shown(name, [first]));
+            let metrics = metrics.map(|(name, value)| {
+                // The first value may grow tenfold before it needs an exponent.
+                let value = cell(*value, 2 * NARROWEST).chars().count() + 1;
+                (name.as_str(), name_width(name).max(value).max(NARROWEST))
+            });
+            let columns = metrics.chain(TIMING).map(|(name, width)| Column { name: name.into(), width });
+            let calls = first.seconds.keys().filter(|name| name.starts_with("train ")).count();
+            Table { columns: columns.collect(), iterations, calls, width }
         };
-        Table {
-            metrics: own.map(|name| (name.clone(), width(name))).collect(),
-            count: iterations.to_string().len(),
-            calls: trainings.count(),
+
+        let wide = with_names_of(|name| name.chars().count());
+        if wide.lines().len() == 1 {
+            return wide;
         }
+        with_names_of(|name| words(name).map(|word| word.chars().count()).max().unwrap_or(0))
+    }
+
+    /// The width of the terminal that it was made for.
+    pub fn width(&self) -> Option<usize> {
+        self.width
     }
 
     /// Formats the column names.
     pub fn header(&self) -> String {
-        let mut line = format!("{:>1$}", "iter", (2 * self.count + 1).max(5));
-        for (name, width) in &self.metrics {
-            line += &format!("  {name:>width$}");
+        let mut lines = vec![];
+        for (index, columns) in self.lines().into_iter().enumerate() {
+            let mut names = Vec::from_iter(columns.iter().map(|column| column.stacked_name().into_iter()));
+            for level in 0..names.iter().map(ExactSizeIterator::len).max().unwrap_or(0) {
+                let counter = if index + level == 0 { "iter" } else { "" };
+                lines.push(self.line(counter, &columns, names.iter_mut().map(|name| name.next().unwrap_or_default())));
+            }
         }
-        line + "   tok/s  seconds"
+        lines.join("\n")
     }
 
-    /// Formats an iteration, truncated to the terminal's `width` if that is known.
-    pub fn row(&self, report: &Report, iterations: usize, width: Option<usize>) -> String {
-        let counter = format!("{}/{iterations}", report.iteration);
-        let mut line = format!("{counter:>0$}", (2 * self.count + 1).max(5));
-        for (name, columns) in &self.metrics {
-            let value = cell(report.metrics.get(name).copied().flatten(), *columns);
-            line += &format!("  {value:>columns$}");
-        }
+    /// Formats an iteration, followed by the times of as many calls as fit.
+    pub fn row(&self, report: &Report) -> String {
         // A program that samples may pass the same responses to `answer`, so the two counts are not added.
         let tokens = match report.sampled_tokens {
             0 => report.answer_tokens as f64,
             sampled => sampled as f64,
         };
         let rate = if report.total_seconds > 0.0 { tokens / report.total_seconds } else { 0.0 };
-        line += &format!("  {rate:>6.0}  {:>7.1}", report.total_seconds);
-        let calls: Vec<String> = report
-            .seconds
-            .iter()
-            .filter(|(_, seconds)| **seconds >= 0.01 * report.total_seconds)
-            .map(|(name, seconds)| format!("{} {seconds:.1}s", self.call(name)))
-            .collect();
-        if !calls.is_empty() {
-            line += &format!(" = {}", calls.join(" + "));
+        let metrics = self.columns[..self.columns.len() - TIMING.len()].iter();
+        let metrics = metrics.map(|column| cell(report.metrics.get(&column.name).copied().flatten(), column.width));
+        let mut cells = metrics.chain([format!("{rate:.0}"), format!("{:.1}", report.total_seconds)]);
+
+        let mut counter = format!("{}/{}", report.iteration, self.iterations);
+        let line = |columns: Vec<&Column>| self.line(&std::mem::take(&mut counter), &columns, &mut cells);
+        let mut text = Vec::from_iter(self.lines().into_iter().map(line)).join("\n");
+
+        let mut used = text.lines().last().map_or(0, |line| line.chars().count());
+        let calls = report.seconds.iter().filter(|(_, seconds)| **seconds >= 0.01 * report.total_seconds);
+        for (index, (name, seconds)) in calls.enumerate() {
+            let term = format!(" {} {} {seconds:.1}s", if index == 0 { '=' } else { '+' }, self.call(name));
+            used += term.chars().count();
+            if self.width.is_some_and(|width| used + 2 > width) {
+                return if index == 0 { text } else { text + " …" };
+            }
+            text += &term;
         }
-        match width {
-            Some(width) => line.chars().take(width).collect(),
-            None => line,
+        text
+    }
+
+    /// The columns on each line of a row.
+    fn lines(&self) -> Vec<Vec<&Column>> {
+        let room = self.width.unwrap_or(usize::MAX).saturating_sub(self.counter_width());
+        let mut lines: Vec<Vec<&Column>> = vec![];
+        for column in &self.columns {
+            let needed = |line: &[&Column]| line.iter().chain([&column]).map(|c| GAP.len() + c.width).sum::<usize>();
+            match lines.last_mut() {
+                Some(line) if needed(line) <= room => line.push(column),
+                _ => lines.push(vec![column]),
+            }
         }
+        lines
+    }
+
+    fn line(&self, counter: &str, columns: &[&Column], cells: impl Iterator<Item = String>) -> String {
+        let mut line = format!("{counter:>0$}", self.counter_width());
+        for (column, cell) in columns.iter().zip(cells) {
+            line += &format!("{GAP}{cell:>0$}", column.width);
+        }
+        line.trim_end().into()
+    }
+
+    fn counter_width(&self) -> usize {
+        (2 * self.iterations.to_string().len() + 1).max(5)
     }
 
     /// Shortens `train MODEL` to `train` if only one model is trained.
     fn call<'a>(&self, name: &'a str) -> &'a str {
         if name.starts_with("train ") && self.calls == 1 { "train" } else { name }
     }
+}
+
+impl Column {
+    /// The name in lines that fit the column.
+    fn stacked_name(&self) -> Vec<String> {
+        let mut lines: Vec<String> = vec![];
+        for word in words(&self.name) {
+            match lines.last_mut() {
+                Some(line) if line.chars().count() + word.chars().count() <= self.width => *line += word,
+                _ => lines.push(word.into()),
+            }
+        }
+        lines
+    }
+}
+
+/// The words of a name, each with the separator after it.
+fn words(name: &str) -> impl Iterator<Item = &str> {
+    name.split_inclusive(['.', '/', '_'])
 }
 
 /// Formats a value with [`DECIMALS`] characters after the point, so that right-aligned values line up. A value that is too
@@ -136,8 +209,8 @@ mod tests {
 
     #[test]
     fn columns_stand_under_their_names() {
-        let table = Table::new(&report(), 60);
-        let (header, row) = (table.header(), table.row(&report(), 60, None));
+        let table = Table::new(&report(), 60, None);
+        let (header, row) = (table.header(), table.row(&report()));
         assert_eq!(header, " iter     reward         kl   tok/s  seconds");
         assert_eq!(row, " 1/60     0.0156          –     100      8.3 = roll 3.1s + train 5.2s");
     }
@@ -155,15 +228,36 @@ mod tests {
     fn a_run_that_does_not_sample_shows_the_rate_of_its_answers() {
         let rate = |sampled_tokens| {
             let report = Report { sampled_tokens, answer_tokens: 1660, ..report() };
-            let row = Table::new(&report, 60).row(&report, 60, None);
+            let row = Table::new(&report, 60, None).row(&report);
             row.split_whitespace().nth(3).map(String::from)
         };
         assert_eq!([rate(0), rate(830)], [Some("200".into()), Some("100".into())]);
     }
 
     #[test]
-    fn a_narrow_terminal_truncates_the_row() {
-        let table = Table::new(&report(), 60);
-        assert_eq!(table.row(&report(), 60, Some(12)), " 1/60     0.");
+    fn row_leaves_out_the_calls_that_do_not_fit() {
+        let row = Table::new(&report(), 60, Some(60)).row(&report());
+        assert_eq!(row, " 1/60     0.0156          –     100      8.3 = roll 3.1s …");
+    }
+
+    #[test]
+    fn table_keeps_five_rewards_at_any_width() {
+        let mut report = report();
+        let rewards = ["correctness", "integer", "strict", "soft", "xmlcount"];
+        for (value, name) in (1..).zip(rewards) {
+            report.metrics.insert(format!("score.{name}_reward_func"), Some(f64::from(value)));
+        }
+
+        for width in 30..200 {
+            let table = Table::new(&report, 60, Some(width));
+            let header = table.header();
+            let row = table.row(&report);
+            assert!(header.lines().chain(row.lines()).all(|line| line.chars().count() <= width), "{header}\n{row}");
+            assert!(rewards.iter().all(|name| header.contains(name)), "{header}");
+
+            let cells = Vec::from_iter(row.split_whitespace());
+            assert_eq!(cells[3..10], ["1.0000", "2.0000", "3.0000", "4.0000", "5.0000", "100", "8.3"]);
+            assert!(width < 110 || row.lines().count() == 1, "{row}");
+        }
     }
 }
