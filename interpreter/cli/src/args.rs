@@ -283,6 +283,12 @@ pub struct Benchmark {
     /// Comma-separated tasks of lm-evaluation-harness
     #[arg(long, required = true, value_name = "TASK")]
     pub tasks: String,
+    /// Also evaluate the base model with the same options, and show the change
+    #[arg(long)]
+    pub baseline: bool,
+    /// Use this directory or Hugging Face id as the baseline
+    #[arg(long, value_name = "MODEL")]
+    pub baseline_model: Option<String>,
     /// Device type to run the model on
     #[arg(long, value_enum, value_name = "DEVICE", default_value_t = DeviceArg::Cpu)]
     pub device: DeviceArg,

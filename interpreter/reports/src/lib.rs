@@ -43,7 +43,7 @@ pub use plan::{PlanPage, plan_page};
 pub use report::report_page;
 pub use run::{MeasuredMemory, Run, SEED, short_name};
 pub use samples::{Sample, Samples};
-pub use scores::Score;
+pub use scores::{Baseline, Score};
 pub use summary::Summary;
 pub use sweep::Sweep;
 pub use text::timeline;

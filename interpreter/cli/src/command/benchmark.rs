@@ -3,13 +3,13 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use rlhf_base::{disk, untrusted};
+use rlhf_base::{disk, secrets, untrusted};
 use rlhf_checkpoint::files;
 use rlhf_driver::run_dir::saved_model::SavedModel;
 use rlhf_driver::run_dir::{RunDir, model_card};
 use rlhf_driver::{Error, Result};
 use rlhf_plan::job::BENCHMARKS;
-use rlhf_reports::Score;
+use rlhf_reports::{Baseline, Score, short_name};
 use rlhf_workers::python;
 use serde_json::{Value, json};
 
@@ -24,48 +24,121 @@ runpy.run_module('lm_eval', run_name='__main__')";
 /// Evaluates a model with lm-evaluation-harness, stores the scores in the run directory, and writes the report.
 pub fn benchmark(args: &Benchmark) -> Result<u8> {
     let model = SavedModel::find_merged(&args.model)?;
-    if matches!(args.dtype, Some(DtypeArg::Bf16)) && is_f32(&model) {
+    if matches!(args.dtype, Some(DtypeArg::Bf16)) && saved_dtype(&model).as_deref() == Some("float32") {
         crate::output::err(
             "warning: transformers rounds this f32 model to the nearest bf16 numbers, which can undo a short training; \
              leave out `--dtype` to evaluate it as it is\n",
         );
     }
-    let help = "the results are kept in the run's directory";
-    let unwritable = |e| Error::unwritable(&model.run, e, help);
-    let all = model.run.join("benchmarks");
-    untrusted::folder(&all).map_err(unwritable)?;
-    let out = tempfile::Builder::new().prefix("lm-eval-").tempdir_in(all).map_err(unwritable)?;
-    rate(args, &model, out.path())?;
-    let new = read(&out.keep(), &model.label()).ok_or_else(|| {
+    // A missing baseline is reported before the first evaluation, which may take hours.
+    let baseline = baseline(args, &model)?;
+
+    let trained =
+        Subject { label: model.label(), model_args: json!({ "pretrained": model.folder().to_string_lossy() }) };
+    let mut scores = evaluate(args, &trained, &model.run)?;
+    // They are kept even if the baseline fails.
+    store(&model, &scores)?;
+
+    if let Some(baseline) = baseline {
+        compare(&mut scores, evaluate(args, &baseline, &model.run)?);
+        store(&model, &scores)?;
+    }
+    super::report::report(&Report { runs: vec![model.run], output: None })
+}
+
+/// A model to evaluate.
+struct Subject {
+    label: String,
+    /// The harness's `--model_args`. JSON allows commas in paths.
+    model_args: Value,
+}
+
+/// The model that `--baseline` or `--baseline-model` asks for.
+fn baseline(args: &Benchmark, model: &SavedModel) -> Result<Option<Subject>> {
+    let (name, mut model_args) = match &args.baseline_model {
+        Some(name) => (secrets::without_credentials(name), json!({ "pretrained": name })),
+        None if args.baseline => base_model(model)?,
+        None => return Ok(None),
+    };
+    // A base in bf16 may have been trained in f32, and precision alone changes scores.
+    if let Some(dtype) = saved_dtype(model) {
+        model_args["dtype"] = dtype.into();
+    }
+    Ok(Some(Subject { label: short_name(&name), model_args }))
+}
+
+/// The name and the `--model_args` of the checkpoint that a model started from.
+fn base_model(model: &SavedModel) -> Result<(String, Value)> {
+    let help = "name a directory or a Hugging Face id with `--baseline-model`";
+    let unknown = || Error::usage(format!("the run records no base model of `{}`", model.name.display()), help);
+    let base = model.base().ok_or_else(unknown)?;
+    if let Some(gone) = base.adapter.iter().chain([&base.folder]).find(|folder| !Path::new(folder).is_dir()) {
+        return Err(Error::usage(format!("the base model `{}` is no longer in `{gone}`", base.name), help));
+    }
+
+    let mut model_args = json!({ "pretrained": base.folder });
+    if let Some(adapter) = base.adapter {
+        model_args["peft"] = adapter.into();
+    }
+    if base.has_other_template {
+        model_args["tokenizer"] = model.folder().to_string_lossy().into();
+    }
+    Ok((base.name, model_args))
+}
+
+fn saved_dtype(model: &SavedModel) -> Option<String> {
+    let config: Value = serde_json::from_str(&untrusted::read(&model.folder().join(files::CONFIG)).ok()?).ok()?;
+    ["dtype", "torch_dtype"].iter().find_map(|key| config[key].as_str()).map(String::from)
+}
+
+/// Runs the harness, whose files stay in the run directory.
+fn evaluate(args: &Benchmark, subject: &Subject, run: &Path) -> Result<Vec<Score>> {
+    let folder = run.join("benchmarks");
+    untrusted::folder(&folder).map_err(|e| unwritable(run, e))?;
+    let out = tempfile::Builder::new().prefix("lm-eval-").tempdir_in(folder).map_err(|e| unwritable(run, e))?;
+
+    rate(args, subject.model_args.clone(), out.path())?;
+    read(&out.keep(), &subject.label).ok_or_else(|| {
         Error::failed(
             "lm-evaluation-harness wrote no results",
             "leave `--output_path` and `--predict_only` out of its options",
         )
-    })?;
+    })
+}
+
+/// Gives each score its baseline, and prints the change.
+fn compare(scores: &mut [Score], baselines: Vec<Score>) {
+    for Score { model, task, metric, value, error, .. } in baselines {
+        if let Some(score) = scores.iter_mut().find(|score| score.task == task && score.metric == metric) {
+            let change = score.value - value;
+            crate::output::out(&format!("{task}  {metric}  {value:.4} → {:.4}  ({change:+.4})\n", score.value));
+            score.baseline = Some(Baseline { model, value, error });
+        }
+    }
+}
+
+/// Adds scores to the run's, and to the model card.
+fn store(model: &SavedModel, new: &[Score]) -> Result<()> {
     let mut scores = RunDir::new(&model.run).scores();
     scores
         .retain(|old| !new.iter().any(|new| (&new.model, &new.task, new.shots) == (&old.model, &old.task, old.shots)));
-    scores.extend(new);
+    scores.extend_from_slice(new);
+
     let text = format!("{:#}\n", json!(scores));
-    disk::put(&model.run.join(BENCHMARKS), text.as_bytes()).map_err(unwritable)?;
-    model_card::write(&model, &model.folder()).map_err(unwritable)?;
-    super::report::report(&Report { runs: vec![model.run], output: None })
+    disk::put(&model.run.join(BENCHMARKS), text.as_bytes()).map_err(|e| unwritable(&model.run, e))?;
+    model_card::write(model, &model.folder()).map_err(|e| unwritable(&model.run, e))
 }
 
-fn is_f32(model: &SavedModel) -> bool {
-    let text = untrusted::read(&model.folder().join(files::CONFIG)).unwrap_or_default();
-    let config: Value = serde_json::from_str(&text).unwrap_or_default();
-    ["dtype", "torch_dtype"].iter().any(|key| config[key] == "float32")
+fn unwritable(run: &Path, error: std::io::Error) -> Error {
+    Error::unwritable(run, error, "the results are kept in the run's directory")
 }
 
-fn rate(args: &Benchmark, model: &SavedModel, out: &Path) -> Result<()> {
+fn rate(args: &Benchmark, mut model_args: Value, out: &Path) -> Result<()> {
     let python = python::with_package("lm_eval");
     let device = match args.device {
         DeviceArg::Cpu => "cpu",
         DeviceArg::Cuda => "cuda",
     };
-    // JSON allows commas in the path.
-    let mut model_args = json!({ "pretrained": model.folder().to_string_lossy() });
     if let Some(dtype) = args.dtype {
         model_args["dtype"] = json!(match dtype {
             DtypeArg::F32 => "float32",
@@ -121,6 +194,7 @@ fn read(out: &Path, model: &str) -> Option<Vec<Score>> {
                     samples: all["n-samples"][task]["effective"].as_u64(),
                     value,
                     error: results[format!("{metric}_stderr,{filter}")].as_f64(),
+                    baseline: None,
                 });
             }
         }

@@ -37,7 +37,7 @@ pub fn write(model: &SavedModel, folder: &Path) -> io::Result<()> {
         reports.retain(|report| model.iteration.is_none_or(|n| report.iteration <= n));
     }
     let label = model.label();
-    let scores = dir.scores().into_iter().filter(|s| s.model == label);
+    let (score_columns, scores) = Score::table(&Vec::from_iter(dir.scores().into_iter().filter(|s| s.model == label)));
     let data = graph.data.iter().filter(|data| data.pool.is_none());
     let data = data.map(|data| (data.name.clone(), without_credentials(crate::replaced::portable(&data.path))));
     let params = manifest.param_texts();
@@ -48,7 +48,7 @@ pub fn write(model: &SavedModel, folder: &Path) -> io::Result<()> {
         metadata(model, &graph, &program.folder),
         introduction(base.as_deref(), &manifest.program.name, &label),
         metrics_table("Evaluations", &run, Phase::Evaluation),
-        table("Benchmarks", &Score::COLUMNS, scores.map(|s| s.cells().iter().map(|c| value(c)).collect())),
+        table("Benchmarks", &score_columns, scores.iter().map(|cells| cells.iter().map(|c| value(c)).collect())),
         metrics_table("Training", &run, Phase::Training),
         table("Params", &["name", "value"], params.into_iter().map(pair)),
         table("Data", &["name", "source"], data.map(pair)),

@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 
 use rlhf_checkpoint::files;
 use rlhf_lang::graph::Graph;
-use rlhf_plan::job::{KEPT, MANIFEST, SCORE};
+use rlhf_plan::job::{JOB, Job, KEPT, MANIFEST, SCORE};
 
-use super::RunDir;
+use super::{RunDir, base_checkpoint};
 use crate::{Error, Result};
 
 /// A model's folder within a run directory.
@@ -16,6 +16,17 @@ pub struct SavedModel {
     pub name: PathBuf,
     /// The iteration after which it was saved, if known.
     pub iteration: Option<usize>,
+}
+
+/// The checkpoint that a saved model started from.
+pub struct BaseModel {
+    /// Its name in the program.
+    pub name: String,
+    /// The directory that the run read it from, and that of a PEFT adapter on it.
+    pub folder: String,
+    pub adapter: Option<String>,
+    /// Whether the program replaced its chat template.
+    pub has_other_template: bool,
 }
 
 impl SavedModel {
@@ -59,6 +70,22 @@ impl SavedModel {
 
     pub fn folder(&self) -> PathBuf {
         self.run.join(&self.name)
+    }
+
+    /// Returns the checkpoint that it started from; none for random weights, or if the run's records are unreadable.
+    pub fn base(&self) -> Option<BaseModel> {
+        let run = RunDir::new(&self.run);
+        let graph = run.graph()?;
+        let job: Job = run.json(JOB).ok()?;
+        let name = self.name.file_name()?.to_str()?;
+        let index = job.graph.models.iter().position(|model| model.name == name)?;
+
+        Some(BaseModel {
+            name: base_checkpoint(&graph, name)?,
+            folder: job.checkpoints.get(index)?.clone(),
+            adapter: job.adapters.get(index).cloned().flatten(),
+            has_other_template: job.graph.models[index].template.is_some(),
+        })
     }
 
     /// Describes the model: `policy after iteration 30`.

@@ -8,11 +8,13 @@ use super::{assert_says, rlhf, run};
 const HARNESS: &str = r#"
 import json, pathlib, sys
 given = dict(zip(sys.argv[1::2], sys.argv[2::2]))
-assert pathlib.Path(json.loads(given["--model_args"])["pretrained"], "model.safetensors").is_file()
+model = pathlib.Path(json.loads(given["--model_args"])["pretrained"])
+assert (model / "model.safetensors").is_file()
+right = 1 if model.name == "policy" else 0.2
 task, limit = given["--tasks"], int(given["--limit"])
 folder = pathlib.Path(given["--output_path"], "model")
 folder.mkdir()
-results = {"alias": task, "acc,none": 1 / limit, "acc_stderr,none": 0.125, "f1,strict": 1, "f1_stderr,strict": "N/A", "mcc,none": float("nan")}
+results = {"alias": task, "acc,none": right / limit, "acc_stderr,none": 0.125, "f1,strict": 1, "f1_stderr,strict": "N/A", "mcc,none": float("nan")}
 table = {"results": {task: results}, "n-shot": {task: 5}, "n-samples": {task: {"original": 99, "effective": limit}}}
 (folder / "results_today.json").write_text(json.dumps(table, indent=2))
 "#;
@@ -39,4 +41,34 @@ fn the_table_of_the_harness_is_in_the_report_and_on_the_card() {
     assert!(!page.contains("0.5000 ±") && card.contains("0.2500 ± 0.1250") && !card.contains("other"), "{card}");
     assert_says(&rate("a,run", "sums", "0"), 1, &["lm-evaluation-harness failed"]);
     assert_says(&rate("model", "sums", "1"), 2, &["is not part of a run"]);
+}
+
+#[test]
+fn benchmark_compares_with_the_base_model() {
+    let scene = Scene::new();
+    scene.write("p.rlhf", SFT);
+    scene.write("packages/lm_eval/__main__.py", HARNESS);
+    assert_says(&run(&scene, &["p.rlhf", "--out", "run"]), 0, &[]);
+    let packages = scene.path("packages").display().to_string();
+    let rate = |flag, limit| {
+        rlhf(
+            &scene,
+            &["benchmark", "run", "--tasks", "sums", flag, "--", "--limit", limit],
+            &[("PYTHONPATH", &packages)],
+        )
+    };
+
+    assert!(rate("--baseline", "2").out.contains("sums  acc  0.1000 → 0.5000  (+0.4000)"));
+    for text in ["run/report.html", "run/policy/README.md"].map(|file| scene.read(file)) {
+        assert!(text.contains("0.1000 ± 0.1250") && text.contains("+0.4000"), "{text}");
+    }
+
+    std::fs::rename(scene.path("model"), scene.path("moved")).expect("it is there");
+    assert_says(&rate("--baseline", "4"), 2, &["the base model", "--baseline-model"]);
+    assert!(rate("--baseline-model=moved", "4").out.contains("0.0500 → 0.2500"));
+
+    // The new score stays if its baseline fails, and is not compared with one of other options.
+    assert_says(&rate("--baseline-model=model", "5"), 1, &["lm-evaluation-harness failed"]);
+    let stored = scene.read("run/benchmarks.json");
+    assert!(stored.contains("\"samples\": 5") && !stored.contains("baseline"), "{stored}");
 }
