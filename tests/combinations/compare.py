@@ -39,7 +39,8 @@ def assert_identical(uninterrupted: Path, resumed: Path) -> None:
             raise Failure(Property.RESUMES, f"{describe(key)} is {b} after resuming, and {a} without")
     if weight_files(uninterrupted) != weight_files(resumed):
         raise Failure(Property.RESUMES, "the resumed run saves other models")
-    for name in [Path("samples.jsonl"), *weight_files(resumed)]:
+    evaluations = [Path(f"eval-rows/{iteration}.jsonl") for iteration in (0, ITERATIONS)]
+    for name in [Path("samples.jsonl"), *evaluations, *weight_files(resumed)]:
         if (uninterrupted / name).read_bytes() != (resumed / name).read_bytes():
             raise Failure(Property.RESUMES, f"{name} differs after resuming")
 
@@ -48,6 +49,13 @@ def assert_identity(run: Path) -> None:
     for key, gap in read_metrics(run).items():
         if key[2] == IDENTITY_GAP and gap != 0:
             raise Failure(Property.IDENTITY, f"{describe(key)} is {gap} in the {run.name} run")
+
+    # The rows of an evaluation add up to its metric.
+    rows = [row for row in read_lines(run / "eval-rows/0.jsonl") if row["metrics"]["confidence"] is not None]
+    weights = [row.get("weights", {}).get("confidence", 1) for row in rows]
+    total = sum(weight * row["metrics"]["confidence"] for weight, row in zip(weights, rows, strict=True))
+    if not math.isclose(total / max(sum(weights), 1), read_metrics(run)[0, "eval", "confidence"]):
+        raise Failure(Property.IDENTITY, f"eval-rows/0.jsonl does not add up to `confidence` in the {run.name} run")
 
 
 def assert_close(features: Features, folder: Path, name: str) -> list[str]:

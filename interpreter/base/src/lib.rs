@@ -1,6 +1,7 @@
 //! Helpers of every process that reads a program's inputs: paths, untrusted files, secrets, proxies, memory, and progress for the watchdog.
 
 pub mod disk;
+pub mod eval_rows;
 pub mod files;
 pub mod memory;
 pub mod owner;

@@ -7,6 +7,7 @@ pub mod counts;
 pub mod coupling;
 pub mod doctor;
 pub mod estimate;
+pub mod eval_row;
 pub mod job;
 pub mod kv_cache;
 pub mod layout;

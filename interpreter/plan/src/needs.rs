@@ -66,8 +66,8 @@ impl Needs {
         &self.lengths[id.0 as usize]
     }
 
-    /// The nodes whose results are reported: logged metrics, training statistics, and for `samples.jsonl` the responses of
-    /// the step with their prompts and rewards.
+    /// The nodes whose results are reported: logged metrics, training statistics, and the responses that
+    /// are stored, with their prompts and rewards.
     pub fn reported(&self, scope: Scope) -> &[NodeId] {
         match scope {
             Scope::Step => &self.reported[0],
@@ -82,8 +82,15 @@ pub(crate) fn scopes(graph: &Graph) -> impl Iterator<Item = Scope> {
     std::iter::once(Scope::Step).chain(evals)
 }
 
+fn metrics(graph: &Graph, scope: Scope) -> &[Metric] {
+    match scope {
+        Scope::Step => &graph.metrics,
+        Scope::Eval(index) => &graph.evals[index as usize].metrics,
+    }
+}
+
 /// The value that `samples.jsonl` shows as the reward of a rollout's responses: the one that the metric `reward` averages, else
-/// the first external reward, else the first number bound per response.
+/// the first external reward, else the first number bound per response. In an evaluation the metric may be `held_reward`.
 pub fn reward(graph: &Graph, rollout: RolloutId) -> Option<ValueId> {
     let declared = graph.rollout(rollout);
     let axes = declared.axes();
@@ -91,15 +98,16 @@ pub fn reward(graph: &Graph, rollout: RolloutId) -> Option<ValueId> {
         let ty = &graph.value(*value).ty;
         ty.axes == axes && matches!(ty.elem, Elem::Float | Elem::Int | Elem::Bool)
     };
+    let scope = graph.dag.order().map(|id| graph.dag.node(id)).find(|node| node.kind.rollout() == Some(rollout))?.scope;
     let logged = || {
-        let metric = graph.metrics.iter().find(|m| m.name == "reward")?;
+        let metric = metrics(graph, scope).iter().find(|m| m.name == "reward" || m.name == "held_reward")?;
         let mean = graph.expr(metric.expr);
         match (&mean.op, graph.expr(*mean.args.first()?).op.clone()) {
             (Op::Reduce { .. }, Op::Value(value)) => Some(value).filter(fits),
             _ => None,
         }
     };
-    let nodes = graph.order(Scope::Step);
+    let nodes = graph.order(scope);
     let kinds = || nodes.iter().map(|id| &graph.dag.node(*id).kind);
     let external = || {
         kinds().find_map(|kind| match kind {
@@ -239,11 +247,7 @@ impl<'g> Producers<'g> {
     }
 
     fn reported(&self, scope: Scope) -> Vec<NodeId> {
-        let metrics: &[Metric] = match scope {
-            Scope::Step => &self.graph.metrics,
-            Scope::Eval(index) => &self.graph.evals[index as usize].metrics,
-        };
-        let mut nodes: BTreeSet<NodeId> = metrics.iter().flat_map(|m| self.read(m.expr)).collect();
+        let mut nodes: BTreeSet<NodeId> = metrics(self.graph, scope).iter().flat_map(|m| self.read(m.expr)).collect();
         let order = self.graph.order(scope);
         for id in &order {
             match &self.graph.dag.node(*id).kind {
@@ -251,18 +255,14 @@ impl<'g> Producers<'g> {
                 NodeKind::Train(_) | NodeKind::Load { .. } | NodeKind::Reward { .. } => {
                     nodes.insert(*id);
                 }
-                NodeKind::Generate { prompt, rollout, .. } if scope == Scope::Step => {
+                NodeKind::Generate { prompt, rollout, .. } => {
                     nodes.insert(*id);
                     nodes.extend(self.read(*prompt));
                     let reward = reward(self.graph, *rollout);
                     nodes.extend(reward.and_then(|v| self.values.get(&v)));
                 }
-                // The tokens of the step's answers are counted under every plan.
-                NodeKind::Answer { .. } if scope == Scope::Step => {
-                    nodes.insert(*id);
-                }
-                // The share of failed episodes is a metric.
-                NodeKind::Generate { with: Some(_), .. } => {
+                // Under every plan the step counts the tokens of its answers, and an evaluation stores them.
+                NodeKind::Answer { .. } => {
                     nodes.insert(*id);
                 }
                 _ => {}

@@ -36,6 +36,19 @@ class RunDir:
         return self._reports("eval")
 
     @property
+    def eval_rows(self) -> list[Row]:
+        """A row per held-out prompt and stored evaluation: `iteration`, `row`, `prompt`, `response` and its own metrics."""
+        files = [file for file in self.dir.glob("eval-rows/*.jsonl") if file.stem.isdecimal() and file.is_file()]
+        rows = []
+        for file in sorted(files, key=lambda file: int(file.stem)):
+            for line in self._lines(f"eval-rows/{file.name}"):
+                first = line["responses"][0] if line["responses"] else {}
+                row = {"weights": {}, **line, "prompt": first.get("prompt"), "response": first.get("response")}
+                metrics = row.pop("metrics")
+                rows.append(row | {f"metrics/{name}" if name in row else name: x for name, x in metrics.items()})
+        return rows
+
+    @property
     def samples(self) -> list[Row]:
         """A row per logged response: `iteration`, `prompt`, `response`, `reward` and so on."""
         return list(self._lines("samples.jsonl"))

@@ -23,6 +23,15 @@ step over sums[B: 2], iterations: 2 {
 }
 "#;
 
+const EVALUATION: &str = r#"
+data held = jsonl("held.jsonl") { question: text }
+eval every 1 over held[H: 3] {
+  best = generate(policy, chat(question), temperature: 0)[U: ..4]
+  lp = logp(policy, best)
+  log confidence: mean(lp)
+}
+"#;
+
 fn scene() -> Scene {
     let scene = Scene::new();
     scene.write("p.rlhf", PROGRAM);
@@ -38,6 +47,7 @@ fn assert_nothing_is_outside(scene: &Scene) {
 #[test]
 fn links_in_a_run_are_replaced_and_not_followed() {
     let scene = scene();
+    scene.write("p.rlhf", &[PROGRAM, EVALUATION].concat());
     scene.train(&["p.rlhf", "--out", "run", "--iterations", "1"]);
     let names = "report.html curves.svg rank.log rewards.log samples.jsonl metrics.jsonl metrics.new manifest.new job.json \
                  forecast.json first-row.json plan.rlhf policy.new";
@@ -46,7 +56,8 @@ fn links_in_a_run_are_replaced_and_not_followed() {
         let _ = std::fs::remove_file(&link);
         symlink(scene.path("outside").join(name), link).expect("a link");
     }
-    for name in ["run/ranks", "run/checkpoint-2"] {
+    std::fs::remove_dir_all(scene.path("run/eval-rows")).expect("it was written");
+    for name in ["run/eval-rows", "run/ranks", "run/checkpoint-2"] {
         symlink(scene.path("outside"), scene.path(name)).expect("a link");
     }
     scene.train(&["--resume", "run", "--ranks", "2", "--keep", "1"]);
@@ -194,6 +205,7 @@ fn survives(scene: &Scene, openings: &[(&str, &str)]) {
 #[test]
 fn slow_mutated_run_directories() {
     let scene = scene();
+    scene.write("p.rlhf", &[PROGRAM, EVALUATION].concat());
     scene.train(&["p.rlhf", "base=model", "--out", "run", "--iterations", "1"]);
     let (report, resume) = ("report run", "run --resume run");
     survives(
@@ -203,6 +215,8 @@ fn slow_mutated_run_directories() {
             ("run/metrics.jsonl", report),
             ("run/metrics.jsonl", "report run run"),
             ("run/samples.jsonl", report),
+            ("run/eval-rows/0.jsonl", report),
+            ("run/eval-rows/1.jsonl", report),
             ("run/forecast.json", report),
             ("run/first-row.json", report),
             ("run/job.json", report),

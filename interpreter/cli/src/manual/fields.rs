@@ -74,6 +74,11 @@ fn the_reference_has_every_field_of_the_samples() {
 }
 
 #[test]
+fn the_reference_has_every_field_of_an_evaluation_row() {
+    assert_rows("eval-rows", &fields("interpreter/plan/src/eval_row.rs", &["EvalRow"]));
+}
+
+#[test]
 fn the_reference_has_every_field_of_the_manifest() {
     let file = "interpreter/driver/src/run_dir/manifest.rs";
     let structs = ["Manifest", "Versions", "RunOutcome"];

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use rlhf_base::{disk, untrusted};
+use rlhf_base::{disk, eval_rows, untrusted};
 use rlhf_checkpoint::files::BASE_SUFFIX;
 use rlhf_plan::job::{self, ITERATION, Job, KEPT, LineStamp, METRICS, SAMPLES, STAGING};
 
@@ -62,6 +62,7 @@ pub fn set_aside(dir: &Path) -> io::Result<Vec<String>> {
     let present =
         |names: &[&str]| Vec::from_iter(names.iter().map(PathBuf::from).filter(|name| dir.join(name).exists()));
     if models.is_empty() {
+        eval_rows::remove_from(dir, 0)?;
         return present(&[LOGS, &[job::DIAGNOSTICS]].concat())
             .iter()
             .try_for_each(|log| fs::remove_file(dir.join(log)))
@@ -74,7 +75,8 @@ pub fn set_aside(dir: &Path) -> io::Result<Vec<String>> {
     for name in present(&[job::PROGRAM, job::MANIFEST, job::JOB, "libraries"]) {
         disk::link_into(&dir.join(name), &earlier)?;
     }
-    let results = present(&[LOGS, &[job::DIAGNOSTICS, job::CURVES, job::BENCHMARKS, job::END_STATE]].concat());
+    let results =
+        present(&[LOGS, &[job::DIAGNOSTICS, job::CURVES, job::BENCHMARKS, job::END_STATE, eval_rows::FOLDER]].concat());
     for name in results.into_iter().chain(models.into_iter().map(PathBuf::from)) {
         fs::rename(dir.join(&name), earlier.join(&name))?;
     }

@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::path::{Component, Path, PathBuf};
 
 use rlhf_base::save_index::{SaveIndex, damaged};
-use rlhf_base::{disk, untrusted};
+use rlhf_base::{disk, eval_rows, untrusted};
 use rlhf_lang::graph::{Const, Graph, Schedule};
 use rlhf_plan::job::{
     END_STATE, JOB, Job, LineStamp, MANIFEST, METRICS, MetricsLine, REPLACED, RESUME, Report, SAMPLES, STAGING, STATE,
@@ -119,8 +119,9 @@ impl StoredRun {
         }
     }
 
-    /// Drops the metrics and samples logged after the last save. Returns the remaining iterations and evaluations.
+    /// Drops the metrics, samples and rows logged after the last save. Returns the remaining iterations and evaluations.
     pub fn rewind(&self) -> std::io::Result<(Vec<Report>, Vec<Report>)> {
+        eval_rows::remove_from(&self.dir, self.iteration + usize::from(self.evaluated))?;
         self.trim(SAMPLES)?;
         let metrics = self.trim(METRICS)?;
         Ok(MetricsLine::steps_and_evals(metrics.lines()))

@@ -37,7 +37,7 @@ use crate::fault::{Result, guarded};
 use crate::frame::Frame;
 use crate::ranks::{Communicator, WeightCopies, agreement};
 use crate::rollout::{Generator, Rewards};
-use crate::save::{Saver, TrainingState};
+use crate::save::{Saver, TrainingState, evaluation_rows};
 use crate::setup::Setup;
 use crate::train::Trainer;
 use crate::watchdog::Watchdog;
@@ -223,6 +223,7 @@ impl Rank<'_> {
     /// Runs the evaluations that are due after an iteration.
     fn evaluations(&mut self, iteration: usize) -> Result<()> {
         let mut report = Report { iteration, ..Report::default() };
+        let mut stored_rows = vec![];
         for (index, eval) in self.setup.graph.evals.iter().enumerate() {
             if !self.setup.is_due(index, iteration) {
                 continue;
@@ -239,6 +240,8 @@ impl Rank<'_> {
             for metric in &eval.metrics {
                 frame.report_metric(self.setup.graph, metric)?;
             }
+            stored_rows.extend(evaluation_rows(self.setup, index, &mut frame)?);
+
             let part = frame.report();
             report.metrics.extend(part.metrics);
             report.seconds.extend(part.seconds);
@@ -246,6 +249,8 @@ impl Rank<'_> {
             report.sampled_tokens += part.sampled_tokens;
             report.engine_bytes += part.engine_bytes;
         }
+
+        self.saver.log_evaluation_rows(iteration, &stored_rows);
         let is_reported = self.setup.evaluates_after(iteration) && self.setup.rank == 0;
         self.saver.evaluated(iteration, is_reported.then_some(&report));
         if is_reported {

@@ -35,7 +35,7 @@ struct Log {
 /// One sampled response.
 #[derive(Serialize)]
 pub struct Sample<'a> {
-    /// Iteration, from 1; evaluations are not sampled here.
+    /// Iteration, from 1; 0 in the evaluation before training.
     pub iteration: usize,
     /// The call that sampled it.
     pub call: &'a str,

@@ -1,15 +1,15 @@
-//! The responses of an iteration that `samples.jsonl` keeps.
+//! The responses of an iteration that `samples.jsonl` keeps, and the JSON of a stored response.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 
-use rlhf_graph::{Member, NodeKind, Scope};
+use rlhf_graph::{ExprRef, Member, Node, NodeKind, Scope};
 use rlhf_image::{ImageId, data_uri, reference, tokens};
 use rlhf_plan::needs;
 
 use super::logs::{EpisodeRecord, ResponseParts, Sample, json_line};
 use crate::fault::Result;
-use crate::frame::{Frame, LOGGED_SAMPLES, Response, prompt_json};
+use crate::frame::{Frame, LOGGED_SAMPLES, Response, Rollout, prompt_json};
 use crate::setup::Setup;
 use crate::value::{Value, gather_json};
 
@@ -24,50 +24,12 @@ pub fn sample_lines(setup: &Setup, frame: &Frame) -> Result<Vec<String>> {
     let mut thumbnails = Thumbnails::default();
     for (call, id) in graph.order(Scope::Step).into_iter().enumerate() {
         let node = graph.dag.node(id);
-        let NodeKind::Generate { prompt, rollout, .. } = &node.kind else {
-            continue;
-        };
-        let Some(sampled) = frame.rollouts.get(rollout) else {
-            continue;
-        };
-        let rows = frame.prompt_rows(graph, *rollout)?;
-        let batch = frame.env.shapes.length(graph.rollout(*rollout).rows)?;
-        let per_row = sampled.infos.len() / batch.max(1);
-        let group = sampled.infos.len() / rows.len().max(1);
-        let reward = needs::reward(graph, *rollout);
-        let rewards = reward.and_then(|value| frame.env.values.get(&value));
-        let rewards = rewards.map_or(Ok(vec![]), Value::numbers)?;
-        let tokenizer = setup.tokenizer_of(*rollout);
-        let reads_parts = graph.reads(*rollout, Member::Answer) || graph.reads(*rollout, Member::Thought);
-        for (r, own) in sampled.own().take_while(|(r, _)| *r < LOGGED_SAMPLES) {
-            let episode = own.episode.as_ref();
-            let split =
-                (reads_parts || tokenizer.has_thought_marks(&own.text(tokenizer))).then(|| own.split(tokenizer));
-            let line = json_line(&Sample {
-                iteration: frame.iteration,
-                call: &node.name,
-                row: rows[r / group],
-                sample: r % per_row.max(1),
-                prompt: episode.map_or_else(
-                    || prompt_json(graph, *prompt, &sampled.chats[r]),
-                    |_| serde_json::json!(sampled.chat(r)),
-                ),
-                response: &own.text(tokenizer),
-                parts: split
-                    .as_ref()
-                    .filter(|split| !split.thought.is_empty())
-                    .map(|split| ResponseParts { thought: &split.thought, answer: &split.answer }),
-                finished: sampled.infos[r].finished,
-                reward: rewards.get(r).copied().filter(|x| x.is_finite()),
-                turns: episode.map(|episode| EpisodeRecord {
-                    messages: &episode.messages,
-                    turn_rewards: &episode.rewards,
-                    end: episode.end,
-                }),
-                extra: frame.reward_extras(*rollout, r),
-                thumbnails: thumbnails.of(own)?,
-            })?;
-            lines.push(((call, r), reference::shown(&line).into_owned()));
+        if matches!(node.kind, NodeKind::Generate { .. })
+            && let Some(samples) = CallSamples::of(setup, frame, node)?
+        {
+            for (r, _) in samples.rollout.own().take_while(|(r, _)| *r < LOGGED_SAMPLES) {
+                lines.push(((call, r), samples.line(r, &mut thumbnails)?));
+            }
         }
     }
     if let Some(section) = frame.env.shapes.ranks() {
@@ -77,9 +39,85 @@ pub fn sample_lines(setup: &Setup, frame: &Frame) -> Result<Vec<String>> {
     Ok(lines.into_iter().map(|(_, line)| line).collect())
 }
 
+/// The responses of a `generate` or `answer` call, with their rows and rewards.
+pub(super) struct CallSamples<'a> {
+    setup: &'a Setup<'a>,
+    frame: &'a Frame,
+    name: &'a str,
+    prompt: ExprRef,
+    pub rollout: &'a Rollout,
+    /// The dataset's row of each prompt.
+    rows: Vec<usize>,
+    /// The reward of each response; empty if the program has none.
+    rewards: Vec<f64>,
+}
+
+impl<'a> CallSamples<'a> {
+    /// Returns `None` for any other node, and for a call that has not run.
+    pub fn of(setup: &'a Setup<'a>, frame: &'a Frame, node: &'a Node) -> Result<Option<Self>> {
+        let (prompt, id, reward) = match node.kind {
+            NodeKind::Generate { prompt, rollout, .. } => (prompt, rollout, needs::reward(setup.graph, rollout)),
+            NodeKind::Answer { prompt, rollout, .. } => (prompt, rollout, None),
+            _ => return Ok(None),
+        };
+        let Some(rollout) = frame.rollouts.get(&id) else { return Ok(None) };
+
+        let rows = frame.prompt_rows(setup.graph, id)?;
+        let rewards = reward.and_then(|value| frame.env.values.get(&value)).map_or(Ok(vec![]), Value::numbers)?;
+        Ok(Some(CallSamples { setup, frame, name: &node.name, prompt, rollout, rows, rewards }))
+    }
+
+    /// The dataset's row of a response.
+    pub fn row(&self, r: usize) -> usize {
+        let group = self.rollout.infos.len() / self.rows.len().max(1);
+        self.rows[r / group]
+    }
+
+    /// The line of a response that this rank holds.
+    pub fn line(&self, r: usize, thumbnails: &mut Thumbnails) -> Result<String> {
+        let CallSamples { setup, frame, rollout, .. } = *self;
+        let graph = setup.graph;
+        let batch = frame.env.shapes.length(graph.rollout(rollout.id).rows)?;
+        let per_row = rollout.infos.len() / batch.max(1);
+
+        let response = rollout.held(r)?;
+        let episode = response.episode.as_ref();
+        let tokenizer = setup.tokenizer_of(rollout.id);
+        let text = response.text(tokenizer);
+        let reads_parts = graph.reads(rollout.id, Member::Answer) || graph.reads(rollout.id, Member::Thought);
+        let split = (reads_parts || tokenizer.has_thought_marks(&text)).then(|| response.split(tokenizer));
+
+        let line = json_line(&Sample {
+            iteration: frame.iteration,
+            call: self.name,
+            row: self.row(r),
+            sample: r % per_row.max(1),
+            prompt: match episode {
+                Some(_) => serde_json::json!(rollout.chat(r)),
+                None => prompt_json(graph, self.prompt, &rollout.chats[r]),
+            },
+            response: &text,
+            parts: split
+                .as_ref()
+                .filter(|split| !split.thought.is_empty())
+                .map(|split| ResponseParts { thought: &split.thought, answer: &split.answer }),
+            finished: rollout.infos[r].finished,
+            reward: self.rewards.get(r).copied().filter(|x| x.is_finite()),
+            turns: episode.map(|episode| EpisodeRecord {
+                messages: &episode.messages,
+                turn_rewards: &episode.rewards,
+                end: episode.end,
+            }),
+            extra: frame.reward_extras(rollout.id, r),
+            thumbnails: thumbnails.of(response)?,
+        })?;
+        Ok(reference::shown(&line).into_owned())
+    }
+}
+
 /// The thumbnails made so far.
 #[derive(Default)]
-struct Thumbnails(HashMap<ImageId, String>);
+pub(super) struct Thumbnails(HashMap<ImageId, String>);
 
 impl Thumbnails {
     fn of(&mut self, response: &Response) -> Result<BTreeMap<String, String>> {

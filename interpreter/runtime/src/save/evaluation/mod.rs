@@ -1,0 +1,167 @@
+//! The rows that an evaluation stores: each row's part of the metrics, and its responses.
+//!
+//! Every rank knows the lengths of all responses, so each holder shortens its own before it sends them. What rank 0 receives is
+//! therefore bounded, whatever the number of ranks.
+
+mod row_means;
+mod shorten;
+
+use std::io;
+use std::path::Path;
+
+use rlhf_base::{disk, eval_rows, secrets, untrusted};
+use rlhf_graph::{AxisId, Scope};
+use rlhf_image::reference;
+use rlhf_plan::eval_row::EvalRow;
+use rlhf_plan::job::{BEST, LineStamp, SCORE};
+use rlhf_text::big_integers;
+use serde_json::Value as Json;
+
+use super::Saver;
+use super::logs::json_line;
+use super::samples::{CallSamples, Thumbnails};
+use crate::fault::{Fault, Result};
+use crate::frame::Frame;
+use crate::setup::Setup;
+use crate::value::gather_json;
+
+/// Rows of an evaluation that are stored with their metrics.
+const MAX_ROWS: usize = 100_000;
+/// Responses of an evaluation that are stored.
+const MAX_RESPONSES: usize = 8_000;
+/// Bytes of those responses. Each gets [`MIN_RESPONSE_BYTES`], and a share of the rest in proportion to its tokens.
+const MAX_TEXT_BYTES: usize = 32_000_000;
+const MIN_RESPONSE_BYTES: usize = 1_000;
+/// Bytes of all stored evaluations, above which older ones are removed.
+const MAX_FOLDER_BYTES: u64 = 256_000_000;
+
+/// The rows of an `eval` block that has run, on rank 0; nothing on other ranks. Collective over the first section.
+pub fn evaluation_rows(setup: &Setup, eval: usize, frame: &mut Frame) -> Result<Vec<EvalRow>> {
+    // Against fake peers the responses mean nothing.
+    if setup.job.only_rank.is_some() {
+        return Ok(vec![]);
+    }
+    let graph = setup.graph;
+    let scope = Scope::Eval(eval as u32);
+
+    let mut stored = vec![];
+    for (data, axis, _) in graph.loads(scope) {
+        // An evaluation reads the first rows of its dataset, so a row's number is also its position.
+        let count = if setup.rank == 0 { frame.env.shapes.length(axis)?.min(MAX_ROWS) } else { 0 };
+        let data = graph.data[data.0 as usize].name.clone();
+        let blank = EvalRow { iteration: frame.iteration, eval, data, ..EvalRow::default() };
+        let mut rows = Vec::from_iter((0..count).map(|row| EvalRow { row, ..blank.clone() }));
+
+        for metric in &graph.evals[eval].metrics {
+            let means = row_means::of(graph, metric.expr, axis, &mut frame.env).map_err(|f| f.at(metric.span))?;
+            for (row, mean) in rows.iter_mut().zip(means) {
+                row.metrics.insert(metric.name.clone(), mean.value);
+                row.weights.extend((mean.weight != 1.0).then(|| (metric.name.clone(), mean.weight)));
+            }
+        }
+
+        let calls = calls_over(setup, frame, scope, axis)?;
+        if let Some(call) = calls.iter().find(|call| graph.rollout(call.rollout.id).rows == axis) {
+            let per_row = call.rollout.chats.len() / frame.env.shapes.length(axis)?.max(1);
+            for (row, prompt) in rows.iter_mut().zip(call.rollout.chats.iter().step_by(per_row.max(1))) {
+                row.prompt_id = eval_rows::prompt_id(&reference::shown(&json_line(prompt)?));
+            }
+        }
+        for (row, response) in gather_responses(&calls, frame)? {
+            if let Some(row) = rows.get_mut(row) {
+                row.responses.push(response);
+            }
+        }
+        stored.extend(rows);
+    }
+    Ok(stored)
+}
+
+impl Saver<'_> {
+    /// Writes the rows of the evaluations after an iteration. A failure is a warning, as for the other logs.
+    pub fn log_evaluation_rows(&self, iteration: usize, rows: &[EvalRow]) {
+        if rows.is_empty() {
+            return;
+        }
+        self.writers.exit_if_replaced();
+
+        let run = Path::new(&self.setup.job.out);
+        if let Err(e) = write(run, iteration, rows).and_then(|()| self.prune_evaluations(run)) {
+            let message = format!("cannot write `{}`: {}", run.join(eval_rows::FOLDER).display(), e.kind());
+            self.setup.warn_once(Fault::new(message).help("the run continues, without the rows of this evaluation"));
+        }
+    }
+
+    fn prune_evaluations(&self, run: &Path) -> io::Result<()> {
+        let best = untrusted::read(&run.join(BEST).join(SCORE)).ok().and_then(|score| LineStamp::of(&score));
+        // The previous evaluation may become the best when its save has ended.
+        let previous = self.score.as_ref().map(|score| score.iteration);
+        let kept = Vec::from_iter(best.map(|best| best.iteration).into_iter().chain(previous));
+        eval_rows::prune(run, MAX_FOLDER_BYTES, &kept)
+    }
+}
+
+fn write(run: &Path, iteration: usize, rows: &[EvalRow]) -> io::Result<()> {
+    let mut text = String::new();
+    for row in rows {
+        // Rank 0 may know secrets that a response's holder does not.
+        let line = serde_json::to_string(row)? + "\n";
+        text += &big_integers::unwrap(&secrets::mask_known_in_json(&line));
+    }
+
+    untrusted::folder(&run.join(eval_rows::FOLDER))?;
+    disk::put(&eval_rows::path(run, iteration), text.as_bytes())
+}
+
+/// The calls whose responses belong to the rows along `axis`.
+fn calls_over<'a>(setup: &'a Setup<'a>, frame: &'a Frame, scope: Scope, axis: AxisId) -> Result<Vec<CallSamples<'a>>> {
+    let graph = setup.graph;
+    let mut calls = vec![];
+    for id in graph.order(scope) {
+        calls.extend(CallSamples::of(setup, frame, graph.dag.node(id))?);
+    }
+    calls.retain(|call| graph.origin(graph.rollout(call.rollout.id).rows) == axis);
+    Ok(calls)
+}
+
+/// A response of an evaluation. The order is that of the stored file.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ResponseKey {
+    row: usize,
+    call: usize,
+    response: usize,
+}
+
+/// The responses of the first rows, each with its row, on the first rank of the section. Collective.
+fn gather_responses(calls: &[CallSamples], frame: &Frame) -> Result<Vec<(usize, Json)>> {
+    let mut keys = vec![];
+    for (call, samples) in calls.iter().enumerate() {
+        let responses = 0..samples.rollout.infos.len();
+        keys.extend(responses.map(|response| ResponseKey { row: samples.row(response), call, response }));
+    }
+    keys.sort_unstable();
+    keys.truncate(MAX_RESPONSES);
+
+    let tokens = |key: &ResponseKey| {
+        let info = &calls[key.call].rollout.infos[key.response];
+        info.prompt_tokens + info.tokens + info.env_tokens
+    };
+    let total_tokens = keys.iter().map(tokens).sum::<usize>().max(1);
+    let shared_bytes = MAX_TEXT_BYTES - keys.len() * MIN_RESPONSE_BYTES;
+
+    let mut thumbnails = Thumbnails::default();
+    let mut responses = vec![];
+    for (index, key) in keys.iter().enumerate() {
+        if calls[key.call].rollout.held[key.response].is_some() {
+            let line = calls[key.call].line(key.response, &mut thumbnails)?;
+            let max_bytes = MIN_RESPONSE_BYTES + shared_bytes * tokens(key) / total_tokens;
+            responses.push((index, shorten::to_fit(&line, max_bytes)));
+        }
+    }
+
+    if let Some(section) = frame.env.shapes.ranks() {
+        responses = gather_json(section, responses, 0)?;
+        responses.sort_by_key(|(index, _)| *index);
+    }
+    Ok(responses.into_iter().map(|(index, response)| (keys[index].row, response)).collect())
+}
