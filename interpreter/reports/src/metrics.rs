@@ -153,6 +153,21 @@ const KL: Topic = &["kl"];
 const LENGTH: Topic = &["length", "len", "tokens"];
 const LOSS: Topic = &["loss"];
 
+/// The way in which a metric improves.
+pub enum Direction {
+    HigherIsBetter,
+    LowerIsBetter,
+}
+
+/// The direction that the last word of a name implies. A `score` may be one of toxicity, so it implies none.
+pub fn direction(name: &str) -> Option<Direction> {
+    match words(name).last()?.to_lowercase().as_str() {
+        "reward" | "rewards" | "accuracy" => Some(Direction::HigherIsBetter),
+        "loss" | "nll" => Some(Direction::LowerIsBetter),
+        _ => None,
+    }
+}
+
 /// Index of the series that represents a topic: the policy's if several match, else the first in the program.
 fn leader(all: &[Series], topic: Topic) -> Option<usize> {
     topic.iter().find_map(|word| {

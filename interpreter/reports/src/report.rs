@@ -12,7 +12,7 @@ use crate::responses::responses;
 use crate::run::{MeasuredMemory, Run, iterations};
 use crate::scores::scores;
 use crate::summary::Summary;
-use crate::{calls, curve, diagnostics, inputs, results, timeline};
+use crate::{calls, curve, diagnostics, held_out, inputs, results, timeline};
 
 /// Maximum of evaluations that are marked in the curves.
 const MARKS: usize = 40;
@@ -24,12 +24,17 @@ const FAR: f64 = 0.5;
 /// beside the forecast.
 pub fn report_page(run: &Run) -> String {
     let runs = &[run];
-    let shown = metrics::results(runs);
+    let mut shown = metrics::results(runs);
+    // Beside the paired error, that of a single evaluation would confuse.
+    shown.retain(|(_, name)| name != "standard_error" || run.held_out.gains.is_empty());
+
     let body = [
         document::titled(&run.name, &run.title(), &status(run)),
+        held_out::lead(&run.held_out),
         results::setup(runs),
         diagnostics::of_run(run),
         cards(run, &shown),
+        held_out::section(&run.held_out),
         scores(&run.scores),
         curves(run, &shown),
         responses(&run.samples),

@@ -10,7 +10,7 @@ use crate::samples::{Sample, Samples};
 /// Characters and lines of a text that are shown collapsed.
 const SEEN: usize = 320;
 const LINES: usize = 8;
-/// Characters of a text after which it is truncated.
+/// Characters of a text that are shown at most.
 const KEPT: usize = 20_000;
 
 /// Responses of the first and the last iteration side by side, then the best and the worst; nothing where a run has
@@ -37,34 +37,53 @@ pub fn responses(samples: &Samples) -> String {
         .collect();
     match groups.as_str() {
         "" => String::new(),
-        groups => section("Responses", "", &format!("<div class=\"responses\">{groups}</div>\n")),
+        groups => section(
+            "Responses",
+            "Samples from training, whose prompts may differ between iterations.",
+            &format!("<div class=\"responses\">{groups}</div>\n"),
+        ),
     }
 }
 
 /// A response with its prompt and reward; with the call that sampled it, if `calls` are several.
 fn card(sample: &Sample, calls: &[&str]) -> String {
     let reward = sample.reward.map(|r| format!("reward <b>{}</b>", metric(r)));
-    let truncated = (!sample.finished).then(|| match &sample.end {
-        Some(end) => format!("unfinished: {}", escaped(end)),
-        None => "truncated".into(),
-    });
     let facts = [
         Some(format!("iteration {}", sample.iteration)),
         (calls.len() > 1).then(|| format!("<bdi>{}</bdi>", escaped(&sample.call))),
-        truncated,
+        unfinished(sample),
         reward,
     ];
     let facts: Vec<String> = facts.into_iter().flatten().collect();
     format!(
-        "<article>\n<div class=\"prompt\">{}</div>\n<div class=\"response\">{}</div>\n<footer>{}</footer>\n</article>\n",
-        thumbnails(sample) + &prompt(&sample.prompt),
-        if sample.messages.is_empty() {
-            after_thought(sample.thought.as_deref(), sample.answer.as_ref().unwrap_or(&sample.response))
-        } else {
-            turns(sample)
-        },
+        "<article>\n{}{}<footer>{}</footer>\n</article>\n",
+        prompt_of(sample),
+        response_of(sample),
         facts.join(" · ")
     )
+}
+
+/// The markup of a sample's prompt, below its images.
+pub fn prompt_of(sample: &Sample) -> String {
+    format!("<div class=\"prompt\">{}{}</div>\n", thumbnails(sample), prompt(&sample.prompt))
+}
+
+/// The markup of a sample's response, or of its turns.
+pub fn response_of(sample: &Sample) -> String {
+    let text = if sample.messages.is_empty() {
+        after_thought(sample.thought.as_deref(), sample.answer.as_ref().unwrap_or(&sample.response))
+    } else {
+        turns(sample)
+    };
+    format!("<div class=\"response\">{text}</div>\n")
+}
+
+/// The reason why a response did not finish, as markup.
+pub fn unfinished(sample: &Sample) -> Option<String> {
+    (!sample.finished).then(|| match &sample.end {
+        Some(end) => format!("unfinished: {}", escaped(end)),
+        None => "truncated".into(),
+    })
 }
 
 /// The images of a sample, in the order in which its messages name them. Only embedded ones are shown, so a page loads nothing.
@@ -148,15 +167,16 @@ fn folded(text: &str) -> String {
     if text[seen..].chars().nth(40).is_none() {
         return format!("<p dir=\"auto\">{}</p>", escaped(text));
     }
-    let kept = end(KEPT);
-    let left = text[kept..].chars().count();
-    let rest = match left {
-        0 => String::new(),
-        left => format!("<p class=\"none\">{left} more characters are in samples.jsonl</p>"),
+
+    // A very long text loses its middle, since its end has the answer.
+    let paragraph = |part: &str| format!("<p dir=\"auto\">{}</p>", escaped(part));
+    let whole = match text.chars().count().saturating_sub(KEPT) {
+        0 => paragraph(text),
+        left => format!(
+            "{}<p class=\"none\">{left} more characters are in the run directory</p>{}",
+            paragraph(&text[..end(KEPT / 2)]),
+            paragraph(&text[end(KEPT / 2 + left)..])
+        ),
     };
-    format!(
-        "<details><summary><p dir=\"auto\">{}…</p></summary><p dir=\"auto\">{}</p>{rest}</details>",
-        escaped(&text[..seen]),
-        escaped(&text[..kept])
-    )
+    format!("<details><summary><p dir=\"auto\">{}…</p></summary>{whole}</details>", escaped(&text[..seen]))
 }

@@ -5,6 +5,7 @@ use rlhf_plan::job::{MetricsLine, Report};
 use rlhf_plan::shown_row::FirstRow;
 
 use crate::diagnostics::RunDiagnostic;
+use crate::held_out::HeldOut;
 use crate::inputs::Input;
 use crate::samples::{Sample, Samples};
 use crate::scores::Score;
@@ -31,6 +32,8 @@ pub struct Run {
     pub steps: Vec<Report>,
     /// The report of every evaluation.
     pub evals: Vec<Report>,
+    /// Its first and last evaluations, compared by prompt.
+    pub held_out: HeldOut,
     /// Benchmark scores of its models.
     pub scores: Vec<Score>,
     /// A selection of its responses.

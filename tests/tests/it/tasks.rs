@@ -68,3 +68,13 @@ fn slow_reward_diagnostics_name_failures_constants_and_hidden_variables() {
 fn slow_rewards_handle_edge_cases_of_none_failures_and_named_texts() {
     assert_script_passes("tests/tasks/rewards.py", "EdgeCases");
 }
+
+#[test]
+fn evaluation_rows_give_the_paired_gain() {
+    assert_script_passes("tests/tasks/evaluations.py", "Gains");
+}
+
+#[test]
+fn slow_evaluation_rows_survive_plans_resuming_and_limits() {
+    assert_script_passes("tests/tasks/evaluations.py", "Storage");
+}

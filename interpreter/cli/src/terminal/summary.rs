@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use rlhf_driver::{RunSummary, Status, shell};
+use rlhf_base::eval_rows;
+use rlhf_driver::{RunDir, RunSummary, Status, shell};
 use rlhf_lang::display::number;
 use rlhf_plan::job::{BEST, CURVES, FAILED, METRICS, RESUME, Report, SAMPLES, is_shown};
 use rlhf_reports::Summary;
@@ -28,6 +29,11 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
         head += " · stopped early";
     }
     let mut rows = vec![];
+    if run.evals.len() > 1
+        && let Some(gain) = RunDir::new(dir).gain()
+    {
+        rows.push(("change", format!("{gain} in {}  ({})", gain.metric, gain.basis())));
+    }
     let described = |summary: Summary, phase: &str| format!("{summary}  ({phase}{})", summary.basis());
     for name in names(&run.evals).filter(|name| !is_share_without_score(name)) {
         rows.push((name, described(Summary::of(name, &[], &run.evals), "eval, ")));
@@ -58,16 +64,28 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
             ("checkpoint", said)
         }));
     }
-    for (what, file) in [("best", BEST), ("metrics", METRICS), ("samples", SAMPLES), ("curves", CURVES)] {
+    let files = [
+        ("best", BEST),
+        ("metrics", METRICS),
+        ("samples", SAMPLES),
+        ("eval rows", eval_rows::FOLDER),
+        ("curves", CURVES),
+    ];
+    for (what, file) in files {
         let path = dir.join(file);
         if path.exists() {
             rows.push((what, path.display().to_string()));
         }
     }
-    if dir.join(RESUME).exists() {
-        let dir = shell::quoted(&dir.display().to_string());
-        rows.push(("resume", format!("rlhf run --resume {dir}")));
+
+    let quoted = shell::quoted(&dir.display().to_string());
+    if !run.steps.is_empty() || !run.evals.is_empty() {
+        rows.push(("next", format!("rlhf report {quoted}")));
     }
+    if dir.join(RESUME).exists() {
+        rows.push(("resume", format!("rlhf run --resume {quoted}")));
+    }
+
     let width = rows.iter().map(|(n, _)| n.chars().count()).max();
     let width = width.unwrap_or(0);
     let rows = rows.iter().map(|(n, text)| format!("  {n:width$}  {text}"));

@@ -52,6 +52,7 @@ fn a_run_prints_a_plan_a_line_an_iteration_and_a_summary() {
         "accuracy    0.25 → 0.5  (eval, iteration 0 → 3)",
         "checkpoint  runs/sums-1/policy",
         "curves      runs/sums-1/curves.svg",
+        "next        rlhf report runs/sums-1",
     ] {
         assert!(summary.contains(part), "{part} is not in:\n{summary}");
     }

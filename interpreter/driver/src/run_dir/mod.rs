@@ -15,11 +15,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use rlhf_base::secrets::{self, without_credentials};
-use rlhf_base::untrusted;
+use rlhf_base::{eval_rows, untrusted};
 use rlhf_lang::graph::{Graph, Init, Model, ModelId, ModelKind, show};
 use rlhf_plan::estimate::forecast::Forecast;
 use rlhf_plan::job::{self, MetricsLine, Report};
-use rlhf_reports::{MeasuredMemory, RunDiagnostic, Score};
+use rlhf_reports::{Gain, HeldOut, MeasuredMemory, RunDiagnostic, Score};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -96,7 +96,21 @@ impl RunDir {
     /// Reads everything that `rlhf report` draws.
     #[doc(hidden)]
     pub fn report(&self) -> Result<rlhf_reports::Run> {
-        self.report_with(&self.read(job::SAMPLES).unwrap_or_default())
+        let mut run = self.report_with(&self.read(job::SAMPLES).unwrap_or_default())?;
+        run.held_out = self.held_out(&run);
+        Ok(run)
+    }
+
+    /// Computes the change of the main evaluation metric; none unless two evaluations have stored their rows.
+    #[doc(hidden)]
+    pub fn gain(&self) -> Option<Gain> {
+        let run = rlhf_reports::Run::read("", self.metrics_text().ok()?.lines(), [""; 0]);
+        self.held_out(&run).gains.into_iter().next()
+    }
+
+    fn held_out(&self, run: &rlhf_reports::Run) -> HeldOut {
+        let read = |iteration| untrusted::read(&eval_rows::path(&self.path, iteration)).unwrap_or_default();
+        HeldOut::read(run, &eval_rows::iterations(&self.path), read)
     }
 
     /// Reads what [`RunDir::report`] does, except for the responses.

@@ -137,7 +137,7 @@ fn text_of_models_stays_text() {
 fn a_long_response_folds_and_is_truncated() {
     let text = report_page(&report(2));
     assert!(text.contains("<details><summary><p dir=\"auto\">one two three"));
-    assert!(text.contains("more characters are in samples.jsonl"));
+    assert!(text.contains("more characters are in the run directory"));
     assert!(text.len() < 200_000, "{}", text.len());
 }
 

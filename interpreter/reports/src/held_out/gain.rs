@@ -1,0 +1,117 @@
+//! The change of a metric between two evaluations of the same prompts, with its paired standard error.
+
+use std::collections::HashMap;
+use std::fmt;
+
+use rlhf_graph::display::number::{count, metric, number};
+use rlhf_plan::eval_row::EvalRow;
+
+/// The change of an evaluation's metric, over the prompts that have a value both times.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Gain {
+    pub metric: String,
+    /// The iterations of the earlier and of the later evaluation.
+    pub iterations: [usize; 2],
+    /// The metric over the paired prompts, at those iterations.
+    pub means: [f64; 2],
+    /// The standard error of the difference; none for a single prompt.
+    pub standard_error: Option<f64>,
+    /// Paired prompts, and those of them whose value rose and fell.
+    pub prompts: usize,
+    pub rose: usize,
+    pub fell: usize,
+    /// Prompts that are left out: the rows of the larger evaluation beyond the paired ones.
+    pub unpaired: usize,
+}
+
+/// A prompt in the earlier and in the later evaluation.
+pub(super) struct Pair<'a> {
+    pub rows: [&'a EvalRow; 2],
+    pub values: [f64; 2],
+    weights: [f64; 2],
+}
+
+impl<'a> Pair<'a> {
+    /// Pairs rows by their prompts, since a resumed run may read an edited file. Equal prompts are paired in their order.
+    pub fn all(name: &str, [before, after]: [&[&'a EvalRow]; 2]) -> Vec<Pair<'a>> {
+        let mut earlier = HashMap::<u32, Vec<&EvalRow>>::new();
+        for row in before.iter().rev() {
+            earlier.entry(row.prompt_id).or_default().push(row);
+        }
+
+        let pair = |later: &&'a EvalRow| {
+            let rows = [earlier.get_mut(&later.prompt_id)?.pop()?, *later];
+            let weights = rows.map(|row| row.weights.get(name).copied().unwrap_or(1.0));
+            Some(Pair { rows, values: [value(rows[0], name)?, value(rows[1], name)?], weights })
+        };
+        after.iter().filter_map(pair).collect()
+    }
+
+    /// The later value less the earlier one.
+    pub fn change(&self) -> f64 {
+        let [before, after] = self.values;
+        without_rounding(after - before, before)
+    }
+}
+
+/// A row's value of a metric.
+pub(super) fn value(row: &EvalRow, name: &str) -> Option<f64> {
+    *row.metrics.get(name)?
+}
+
+impl Gain {
+    /// The gain over `pairs`, out of `rows` prompts; none without pairs.
+    ///
+    /// A prompt is one observation, however many responses or tokens it has. The error is that of the delta method for a difference
+    /// of two weighted means. With equal weights it is the standard deviation of the differences over √n, as in a paired t-test.
+    pub(super) fn of(name: &str, pairs: &[Pair], rows: usize) -> Option<Gain> {
+        let iterations = pairs.first()?.rows.map(|row| row.iteration);
+        let totals = [0, 1].map(|at| pairs.iter().map(|pair| pair.weights[at]).sum::<f64>());
+        let means =
+            [0, 1].map(|at| pairs.iter().map(|pair| pair.weights[at] * pair.values[at]).sum::<f64>() / totals[at]);
+
+        let influence = |pair: &Pair, at: usize| pair.weights[at] * (pair.values[at] - means[at]) / totals[at];
+        let squares: f64 = pairs.iter().map(|pair| (influence(pair, 1) - influence(pair, 0)).powi(2)).sum();
+        let n = pairs.len() as f64;
+
+        Some(Gain {
+            metric: name.into(),
+            iterations,
+            means,
+            standard_error: (n > 1.0)
+                .then(|| without_rounding((squares * n / (n - 1.0)).sqrt(), means[0].abs() + means[1].abs())),
+            prompts: pairs.len(),
+            rose: pairs.iter().filter(|pair| pair.change() > 0.0).count(),
+            fell: pairs.iter().filter(|pair| pair.change() < 0.0).count(),
+            unpaired: rows - pairs.len(),
+        })
+    }
+
+    pub fn change(&self) -> f64 {
+        without_rounding(self.means[1] - self.means[0], self.means[0])
+    }
+
+    /// `paired standard error, 128 prompts, iteration 0 → 30`
+    pub fn basis(&self) -> String {
+        let error = if self.standard_error.is_some() { "paired standard error, " } else { "" };
+        let prompts = match self.unpaired {
+            0 => count(self.prompts, "prompt"),
+            unpaired => format!("{} of {} prompts", self.prompts, self.prompts + unpaired),
+        };
+        format!("{error}{prompts}, iteration {} → {}", self.iterations[0], self.iterations[1])
+    }
+}
+
+/// `+0.1562 ± 0.0413`
+impl fmt::Display for Gain {
+    fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
+        let sign = if self.change() > 0.0 { "+" } else { "" };
+        let error = self.standard_error.map(|error| format!(" ± {}", number(error)));
+        write!(f, "{sign}{}{}", metric(self.change()), error.unwrap_or_default())
+    }
+}
+
+/// A difference of numbers of some `size`, or 0 if the order of a sum explains it.
+fn without_rounding(difference: f64, size: f64) -> f64 {
+    if difference.abs() <= 1e-12 * size.abs() { 0.0 } else { difference }
+}

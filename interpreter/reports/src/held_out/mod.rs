@@ -1,0 +1,132 @@
+//! What training changed on held-out prompts: the gain of each metric, and a few prompts before and after.
+
+mod gain;
+mod page;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use rlhf_plan::eval_row::EvalRow;
+
+use crate::metrics::{self, Direction, Phase};
+use crate::run::Run;
+pub use gain::Gain;
+use gain::{Pair, value};
+pub use page::{lead, section};
+
+/// Prompts that are shown of each kind.
+const SHOWN: usize = 12;
+
+/// The comparison of a run's first and last stored evaluations. It is empty for a run that has stored none.
+#[derive(Clone, Debug, Default)]
+pub struct HeldOut {
+    /// The gain of each metric that is a mean over rows, the main one first.
+    pub gains: Vec<Gain>,
+    /// The metric by which the examples are chosen; empty if none has values per row.
+    metric: String,
+    groups: Vec<Examples>,
+    /// Whether two evaluations are stored, but have no prompt with a value in common.
+    is_unpaired: bool,
+}
+
+/// The first prompts of one kind, such as those that got worse.
+#[derive(Clone, Debug)]
+struct Examples {
+    title: &'static str,
+    /// The number of all prompts of this kind.
+    total: usize,
+    /// The rows of each prompt: one, or before and after.
+    prompts: Vec<Vec<EvalRow>>,
+}
+
+impl HeldOut {
+    /// `stored` has the iterations with a file of rows, and `read` returns the text of one. Unreadable lines are skipped.
+    pub fn read(run: &Run, stored: &[usize], read: impl Fn(usize) -> String) -> HeldOut {
+        // `eval` blocks may run at different intervals, so each metric has its own first and last evaluation.
+        let with_ends = |(name, _): (String, _)| {
+            let logged = run.evals.iter().filter(|report| report.metrics.contains_key(&name));
+            let iterations = Vec::from_iter(logged.map(|report| report.iteration).filter(|at| stored.contains(at)));
+            Some((name, [*iterations.first()?, *iterations.last()?]))
+        };
+        let metrics = Vec::from_iter(metrics::summaries(run, Phase::Evaluation).into_iter().filter_map(with_ends));
+        let needed = BTreeSet::from_iter(metrics.iter().flat_map(|(_, ends)| *ends));
+        let parse = |at: usize| Vec::<EvalRow>::from_iter(read(at).lines().flat_map(serde_json::from_str));
+        let files = BTreeMap::from_iter(needed.into_iter().map(|at| (at, parse(at))));
+
+        let mut held_out = HeldOut::default();
+        for (name, ends) in &metrics {
+            let [before, after] =
+                ends.map(|at| Vec::from_iter(files[&at].iter().filter(|row| row.metrics.contains_key(name))));
+            if !after.is_empty() {
+                held_out.add(name, (ends[0] != ends[1]).then_some(&before[..]), &after);
+            }
+        }
+
+        if held_out.groups.is_empty()
+            && let Some((_, [first, last])) = metrics.first()
+        {
+            held_out.groups.push(in_file_order(if first == last { &[] } else { &files[first] }, &files[last]));
+        }
+        held_out
+    }
+
+    /// Adds a metric. The first that has a gain, or else the first of all, chooses the examples.
+    fn add(&mut self, name: &str, before: Option<&[&EvalRow]>, after: &[&EvalRow]) {
+        let earlier = before.unwrap_or_default();
+        let pairs = Pair::all(name, [earlier, after]);
+        let gain = Gain::of(name, &pairs, earlier.len().max(after.len()));
+
+        if self.groups.is_empty() || self.gains.is_empty() && gain.is_some() {
+            self.metric = name.into();
+            self.is_unpaired = before.is_some() && gain.is_none();
+            self.groups = if gain.is_some() { by_change(name, pairs) } else { by_value(name, after) };
+        }
+        self.gains.extend(gain);
+    }
+}
+
+impl Examples {
+    fn of<'a>(title: &'static str, prompts: impl Iterator<Item = &'a [&'a EvalRow]>) -> Examples {
+        let prompts = Vec::from_iter(prompts);
+        let with_texts = prompts.iter().filter(|rows| rows.iter().all(|row| !row.responses.is_empty()));
+        let shown = with_texts.take(SHOWN).map(|rows| rows.iter().copied().cloned().collect());
+        Examples { title, total: prompts.len(), prompts: shown.collect() }
+    }
+}
+
+/// The prompts that got better, that got worse and that stayed, the largest changes first.
+fn by_change(name: &str, mut pairs: Vec<Pair>) -> Vec<Examples> {
+    pairs.sort_by(|a, b| b.change().abs().total_cmp(&a.change().abs()));
+    let rose = |title| Examples::of(title, pairs.iter().filter(|p| p.change() > 0.0).map(|p| &p.rows[..]));
+    let fell = |title| Examples::of(title, pairs.iter().filter(|p| p.change() < 0.0).map(|p| &p.rows[..]));
+    let same = Examples::of("Same value", pairs.iter().filter(|p| p.change() == 0.0).map(|p| &p.rows[..]));
+
+    match metrics::direction(name) {
+        Some(Direction::HigherIsBetter) => vec![rose("Better"), fell("Worse"), same],
+        Some(Direction::LowerIsBetter) => vec![fell("Better"), rose("Worse"), same],
+        None => vec![rose("Higher"), fell("Lower"), same],
+    }
+}
+
+/// The prompts of one evaluation on either side of their mean, the most extreme first.
+fn by_value(name: &str, rows: &[&EvalRow]) -> Vec<Examples> {
+    let mut valued = Vec::from_iter(rows.iter().filter_map(|row| Some((value(row, name)?, [*row]))));
+    let mean = valued.iter().map(|(x, _)| x).sum::<f64>() / valued.len() as f64;
+    if valued.iter().all(|(x, _)| *x == valued[0].0) {
+        return vec![Examples::of("All", rows.chunks(1))];
+    }
+
+    valued.sort_by(|(a, _), (b, _)| (b - mean).abs().total_cmp(&(a - mean).abs()));
+    vec![
+        Examples::of("Above the mean", valued.iter().filter(|(x, _)| *x > mean).map(|(_, row)| &row[..])),
+        Examples::of("At or below the mean", valued.iter().filter(|(x, _)| *x <= mean).map(|(_, row)| &row[..])),
+    ]
+}
+
+/// The first prompts, for evaluations without a value per row.
+fn in_file_order(before: &[EvalRow], after: &[EvalRow]) -> Examples {
+    let prompts = Vec::from_iter(after.iter().enumerate().map(|(at, later)| {
+        let earlier = before.get(at).filter(|row| (row.eval, row.prompt_id) == (later.eval, later.prompt_id));
+        Vec::from_iter(earlier.into_iter().chain([later]))
+    }));
+    Examples::of("All", prompts.iter().map(Vec::as_slice))
+}

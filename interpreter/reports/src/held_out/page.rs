@@ -1,0 +1,135 @@
+//! The held-out gain at the top of a run's page, and the section with prompts before and after.
+
+use rlhf_graph::display::markup::escaped;
+use rlhf_graph::display::number::{count, metric};
+use rlhf_plan::eval_row::EvalRow;
+use serde::Deserialize;
+
+use super::gain::value;
+use super::{Examples, Gain, HeldOut};
+use crate::document;
+use crate::responses::{prompt_of, response_of, unfinished};
+use crate::samples::Sample;
+
+/// Prompts of each kind that are visible without a click.
+const OPEN: usize = 2;
+/// Responses that are shown of each call of a row.
+const PER_CALL: usize = 2;
+
+/// The gain of the main metric, in large figures.
+pub fn lead(held_out: &HeldOut) -> String {
+    let Some(gain) = held_out.gains.first() else { return String::new() };
+
+    let counts = held_out.groups.iter().map(|group| format!("{}: {}", group.title, group.total));
+    let mut note = Vec::from_iter(counts).join(" · ") + ".";
+    if gain.standard_error.is_some_and(|error| gain.change().abs() < 2.0 * error) {
+        note += " The change is within two standard errors, so it may be chance.";
+    }
+    format!(
+        "<div class=\"gain\"><p><b>{gain}</b> <span>in <code>{}</code></span> <span>{}</span></p><p>{note}</p></div>\n",
+        escaped(&gain.metric),
+        gain.basis()
+    )
+}
+
+/// The gains of all metrics, then the examples; nothing for a run without stored rows.
+pub fn section(held_out: &HeldOut) -> String {
+    let groups = held_out.groups.iter().map(|group| examples(group, &held_out.metric));
+    let content = table(&held_out.gains) + &String::from_iter(groups);
+    if content.is_empty() {
+        return content;
+    }
+
+    let mut note = match held_out.metric.as_str() {
+        "" => "No metric is a mean over the rows, so there is no paired gain.".into(),
+        name => format!("The examples are chosen by `{name}`."),
+    };
+    if held_out.is_unpaired {
+        note += " No prompt has a value in both the first and the last evaluation, so there is no paired gain.";
+    } else if held_out.gains.iter().any(|gain| gain.unpaired > 0) {
+        note += " A prompt counts only if it has a value in both evaluations.";
+    }
+    note += " More rows are in `eval-rows/`.";
+
+    let title = if held_out.gains.is_empty() { "Held-out responses" } else { "Before and after" };
+    document::section(title, &note, &format!("<div class=\"held-out\">\n{content}</div>\n"))
+}
+
+fn table(gains: &[Gain]) -> String {
+    if gains.is_empty() {
+        return String::new();
+    }
+    let columns = [
+        ("metric", ""),
+        ("before", "n"),
+        ("after", "n"),
+        ("change ± error", "n"),
+        ("prompts", "n wide"),
+        ("higher", "n wide"),
+        ("lower", "n wide"),
+    ];
+    let row = |gain: &Gain| {
+        let mut cells = vec![escaped(&gain.metric), metric(gain.means[0]), metric(gain.means[1]), gain.to_string()];
+        cells.extend([gain.prompts, gain.rose, gain.fell].map(|n| n.to_string()));
+        cells
+    };
+    document::table(&columns, &Vec::from_iter(gains.iter().map(row)))
+}
+
+fn examples(group: &Examples, name: &str) -> String {
+    let cards = Vec::from_iter(group.prompts.iter().filter_map(|rows| card(rows, name)));
+    if cards.is_empty() {
+        return String::new();
+    }
+
+    let (open, folded) = cards.split_at(cards.len().min(OPEN));
+    let more = match folded.len() {
+        0 => String::new(),
+        n => format!("<details class=\"more\"><summary><p>{n} more</p></summary>\n{}</details>", folded.concat()),
+    };
+    format!("<div><h3>{}: {}</h3>\n{}{more}</div>\n", group.title, count(group.total, "prompt"), open.concat())
+}
+
+/// A prompt above its responses, with a column for each evaluation.
+fn card(rows: &[EvalRow], name: &str) -> Option<String> {
+    let last = rows.last()?;
+    let first_sample = samples(last).next()?;
+    let columns = String::from_iter(rows.iter().map(|row| column(row, name, &first_sample)));
+    Some(format!(
+        "<article>\n{}<div class=\"sides\">{columns}</div>\n<footer>row {} of <bdi>{}</bdi></footer>\n</article>\n",
+        prompt_of(&first_sample),
+        last.row,
+        escaped(&last.data)
+    ))
+}
+
+/// A row's value and responses. A response repeats its prompt if that differs from the one `above`.
+fn column(row: &EvalRow, name: &str, above: &Sample) -> String {
+    let score = value(row, name).map(|x| format!(" · {} <b>{}</b>", escaped(name), metric(x)));
+    let mut markup = format!("<h4>iteration {}{}</h4>\n", row.iteration, score.unwrap_or_default());
+
+    let stored = Vec::from_iter(samples(row));
+    let shown = Vec::from_iter(stored.chunk_by(|a, b| a.call == b.call).flat_map(|call| call.iter().take(PER_CALL)));
+    for sample in &shown {
+        let mut facts = vec![];
+        if stored.len() > 1 {
+            facts.push(escaped(&sample.call));
+            facts.extend(sample.reward.map(|reward| format!("reward {}", metric(reward))));
+        }
+        facts.extend(unfinished(sample));
+
+        let prompt = if sample.prompt == above.prompt { String::new() } else { prompt_of(sample) };
+        let facts = facts.join(" · ");
+        markup +=
+            &format!("<div class=\"turn\">{prompt}<span class=\"role\">{facts}</span>{}</div>", response_of(sample));
+    }
+
+    if stored.len() > shown.len() {
+        markup += &format!("<p class=\"none\">{} of {} responses</p>", shown.len(), stored.len());
+    }
+    format!("<div>{markup}</div>")
+}
+
+fn samples(row: &EvalRow) -> impl Iterator<Item = Sample> {
+    row.responses.iter().flat_map(Sample::deserialize)
+}
