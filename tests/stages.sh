@@ -106,6 +106,7 @@ long_site() {
     fi
     setup/site
     "$RLHF_LONG_PYTHON" tests/site_search.py "$target/site"
+    RLHF_EXECUTABLE="$rlhf" PYTHONPATH=tests/combinations:setup/python "$RLHF_LONG_PYTHON" tests/report_pages.py "$target/screenshots"
 }
 
 long_wheel() {
