@@ -1,6 +1,7 @@
 //! M111: several updates on one rollout without a trust region.
 
 use super::analysis::Analysis;
+use super::regression::is_regression;
 use crate::diag::Diagnostic;
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -10,7 +11,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let Some(pass) = analysis.policy_pass(train) else {
             continue;
         };
-        if updates < 2 || analysis.is_clipped(train) {
+        if updates < 2 || analysis.is_clipped(train) || is_regression(analysis, train) {
             continue;
         }
         let roll = &analysis.graph.rollout(pass.rollout).name;

@@ -1,6 +1,7 @@
 //! M141: a policy gradient over stale samples that never reads the sampler's log-probabilities.
 
 use super::analysis::Analysis;
+use super::regression::is_regression;
 use crate::diag::Diagnostic;
 use crate::graph::Member;
 
@@ -10,7 +11,9 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     for (train, span) in analysis.trains() {
         for (pass, sampler) in analysis.stale_passes(train) {
             let mut members = analysis.origins(train.loss).into_iter().filter_map(|v| analysis.member(v));
-            if members.any(|(of, member)| member == Member::Logp && graph.maker(of) == Some(&sampler.kind)) {
+            if members.any(|(of, member)| member == Member::Logp && graph.maker(of) == Some(&sampler.kind))
+                || is_regression(analysis, train)
+            {
                 continue;
             }
             let roll = &graph.rollout(pass.rollout).name;

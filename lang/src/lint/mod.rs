@@ -67,6 +67,7 @@ mod p214_unknown_call;
 mod p217_layout_mismatch;
 mod p219_idle_setting;
 mod ranges;
+mod regression;
 mod signs;
 mod trial;
 

@@ -105,6 +105,27 @@ fn misused_prefixes_conditions_and_roles_are_refused() {
     assert_codes(rema, &[misspelt, rescored]);
 }
 
+#[test]
+fn stale_ratio_spares_a_regression_on_rewards() {
+    let program =
+        PROGRAM.replace("over D {", "over D, epochs: 2 {").replace("chat(question))", "chat(question), stale: 1)");
+    for (gain, warns) in [
+        ("-((adv - 0.1 * X) ^ 2)", false),
+        ("-0.5 * (adv - X) * (adv - X)", false),
+        ("-var(adv - X, G)", false),
+        ("-((adv - sum(logp(policy, roll), T)) ^ 2)", false),
+        ("adv * X - (adv - X) ^ 2", true),
+        ("adv * X", true),
+        ("(adv * X) ^ 2", true),
+    ] {
+        let gain = gain.replace('X', "sum(logp(policy, roll) - roll.logp, T)");
+        let found =
+            check(&program.replace("clipped(exp(logp(policy, roll) - roll.logp), adv)", &gain), &[]).diagnostics;
+        assert!(found.iter().all(|d| d.level != Level::Error), "{gain}: {found:?}");
+        assert_eq!(found.iter().any(|d| d.code == "M111" || d.code == "M141"), warns, "{gain}");
+    }
+}
+
 fn assert_codes(program: &str, variants: &[(&str, &str, &str)]) {
     let wrong = variants.iter().filter_map(|(old, new, expected)| {
         assert!(program.contains(old), "{old}");
