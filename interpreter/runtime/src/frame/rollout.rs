@@ -315,6 +315,12 @@ impl Rollout {
         Tensor::from_slice(&Vec::from_iter(self.own().flat_map(|(_, own)| own.logp.iter().copied())))
     }
 
+    /// Whether each of this rank's tokens was sampled rather than given by `prefix:`, bool `[tokens]`.
+    pub fn is_sampled(&self) -> Tensor {
+        let flags = self.own().flat_map(|(_, own)| (0..own.tokens.len()).map(|at| at >= own.given));
+        Tensor::from_slice(&Vec::from_iter(flags))
+    }
+
     /// The start of each response among this rank's tokens, and their number: `responses + 1` entries.
     pub fn offsets(&self) -> Vec<usize> {
         let mut offsets = vec![0];

@@ -217,8 +217,9 @@ impl Loss<'_> {
     fn drift(&self, outputs: &ForwardOutputs) -> Option<Drift> {
         let index = OwnSamples::of(self.graph, self.train)?.forward;
         let (_, own) = outputs.iter().find(|(call, _)| *call == index)?;
+        let compared = own.is_computed.logical_and(&self.rollouts[index].is_sampled());
         let [trained, sampled] = [own.outputs.get(ForwardOutput::Logp)?, &self.rollouts[index].logp()]
-            .map(|logp| logp.masked_select(&own.is_computed));
+            .map(|logp| logp.masked_select(&compared));
         Drift::between(&trained, &sampled, &self.env.shapes)
     }
 }
