@@ -122,6 +122,8 @@ FEATURES = {
     "role_model": Feature(0.7, ["frozen", "trained"]),
     "generate_where": Feature(0.25, ["prompts", "responses"]),
     "prefix": Feature(0.35, ["text", "demonstration", "trunk", "draft"]),
+    # `end:` of the second dataset's answers.
+    "answer_end": Feature(0.4, ["false", "index(C) % 2 == 0"]),
     "latest": Feature(0.2, ["number", "rollout"]),
     "python_reward": Feature(0.15),
     "reward_where": Feature(0.6),
@@ -219,6 +221,8 @@ def consistent(drawn: Features) -> Features:
     if family := get("images"):
         features |= {name: family for name in ("family", "teacher") if get(name)}
         drop("engine", "raw_prompts")
+    if get("second_data_set") in (None, "sampled"):
+        drop("answer_end")
     if get("second_data_set") == "long":
         drop("cuda")
     if get("cuda"):

@@ -397,6 +397,7 @@ class Program:
             self.generate("demo", f"generate(policy, {prompt})[W: ..3]")
         else:
             example = "prompt, completion" if self.get("trl_forms") else f"{prompt}, shown"
+            example += f", end: {self.get('answer_end')}" if self.get("answer_end") else ""
             self.before_training.append(f"demo = answer({example})[W: ..{2400 if kind == 'long' else 24}]")
             self.forward("demo_logp", "logp(policy, demo)")
             self.metrics.append("demo_logp: mean(demo_logp)")

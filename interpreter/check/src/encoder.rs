@@ -10,7 +10,7 @@ use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::Elem;
 use rlhf_plan::shape::ModelShape;
 use rlhf_text::row::{Cells, RowExpr, Scalar};
-use rlhf_text::{Conversation, TextOrChatRef, Tokenizer};
+use rlhf_text::{Conversation, Ending, TextOrChatRef, Tokenizer};
 
 use super::rule::template;
 use super::view::{Call, View};
@@ -214,13 +214,14 @@ impl<'a> Encoder<'a> {
             });
         }
         let asked = said(&asked);
+        let ending = if self.call.is_open_ended { Ending::Open } else { Ending::Closed };
         let prompt = match answer {
             None => self.tokens.prompt(asked),
             Some(TextOrChat::Chat(answer)) if answer.messages.is_empty() => {
                 example.fault = Some(EncodeError::Unanswered);
                 return example;
             }
-            Some(source) => self.tokens.encode_example(asked, said(&source)).map(|answer| {
+            Some(source) => self.tokens.encode_example_with(asked, said(&source), ending).map(|answer| {
                 example.response = Some(Response {
                     source,
                     ids: answer.response,

@@ -38,6 +38,8 @@ pub struct Call {
     pub has_engine: bool,
     /// The text of the data that `answer` takes as the response.
     pub response: Option<RowExpr>,
+    /// Whether `answer` has `end: false`.
+    pub is_open_ended: bool,
     /// The dataset of its rows.
     pub data: Option<usize>,
     /// True for `prompt:`, which puts another call's responses behind a new prompt.
@@ -209,6 +211,7 @@ impl View {
             prompt: compiled.known(),
             chat,
             response: response.and_then(RowExpr::known),
+            is_open_ended: matches!(node.kind, NodeKind::Answer { end: Some(end), .. } if graph.expr(end).op == Op::Bool(false)),
             data: load.map(|(data, ..)| data.0 as usize),
             has_trl_forms: load.is_some_and(|(data, ..)| graph.data[data.0 as usize].options.trl.is_some()),
             has_images: super::rule::images::has_images(graph, prompt),

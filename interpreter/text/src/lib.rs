@@ -25,7 +25,7 @@ pub use message_fields::MessageFields;
 pub use split::thoughts::{answer_of, verdict_of};
 pub use split::{SplitTurn, ThoughtMarks, Tools};
 pub use tokenizer::{
-    EncodedExample, EndToken, MAX_BYTES_PER_TOKEN, Padding, TemplateOptions, TextOrChatRef, Tokenizer, Turn,
+    EncodedExample, EndToken, Ending, MAX_BYTES_PER_TOKEN, Padding, TemplateOptions, TextOrChatRef, Tokenizer, Turn,
     decoded_tokens, is_unread,
 };
 

@@ -85,6 +85,9 @@ pub enum NodeKind {
         chat: bool,
         /// The responses' text.
         text: ExprRef,
+        /// Whether each response gets its end token; `None` if all do.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        end: Option<ExprRef>,
         /// The resulting rollout.
         rollout: RolloutId,
         /// The members in use.
@@ -167,7 +170,7 @@ impl NodeKind {
                 let args = with.iter().flat_map(|with| &with.args);
                 std::iter::once(prompt).chain(args).copied().chain(self.start().operands().map(|e| *e)).collect()
             }
-            NodeKind::Answer { prompt, text, .. } => vec![*prompt, *text],
+            NodeKind::Answer { prompt, text, end, .. } => [*prompt, *text].into_iter().chain(*end).collect(),
             NodeKind::Reward { args, condition, .. } => args.iter().chain(condition).copied().collect(),
             NodeKind::Map { expr, .. } | NodeKind::Next { expr, .. } => vec![*expr],
             NodeKind::Blend { rate, .. } => vec![*rate],

@@ -10,7 +10,9 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let found = sampled.filter_map(|(node, prompt)| {
         let prompt = analysis.bound(prompt);
         let continued = graph.continued(prompt).filter(|_| matches!(graph.expr(prompt).op, Op::Value(_)))?;
-        graph.kinds().find(|kind| matches!(kind, NodeKind::Answer { rollout, .. } if *rollout == continued))?;
+        graph
+            .kinds()
+            .find(|kind| matches!(kind, NodeKind::Answer { rollout, end: None, .. } if *rollout == continued))?;
         let name = &graph.rollout(continued).name;
         let d = Diagnostic::warning("M150", node.span, format!("this samples after the end token of `{name}`"));
         Some(d.help(format!("`prefix:` gives responses a beginning; `chat({name}, text)` begins a new turn")))

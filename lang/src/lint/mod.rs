@@ -264,6 +264,7 @@ rules! {
     R418 r418_stripped_token: Outside,
     R420 r420_unused_checkpoint_part: Outside,
     R421 r421_untrained_end_token: Outside,
+    R425 r425_episode_without_prompt: Outside,
 }
 
 /// A diagnostic code with its explanation.

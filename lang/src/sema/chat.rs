@@ -115,7 +115,7 @@ impl Sema<'_> {
     }
 
     /// The value of a `chat(…)` as messages. Without options, that of a text is still the text.
-    fn as_messages(&mut self, x: ExprRef, span: Span) -> ExprRef {
+    pub(super) fn as_messages(&mut self, x: ExprRef, span: Span) -> ExprRef {
         let none = self.emit(Op::Text("{}".into()), vec![], Type::scalar(Elem::Text), span);
         self.on_chat(TextOp::Options, vec![x, none], span)
     }

@@ -224,7 +224,8 @@ pub(super) fn renumber(kind: &mut NodeKind, expr: &impl Fn(&mut ExprRef), value:
             expr(prompt);
             members.iter_mut().for_each(|(_, v)| value(v));
         }
-        NodeKind::Answer { prompt, text, members, .. } => {
+        NodeKind::Answer { prompt, text, end, members, .. } => {
+            end.iter_mut().for_each(expr);
             expr(prompt);
             expr(text);
             members.iter_mut().for_each(|(_, v)| value(v));

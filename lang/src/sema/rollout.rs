@@ -4,8 +4,8 @@ use super::start::StartArguments;
 use crate::ast::{Arg, AxisBinder, AxisSize as Size, Expr, ExprKind, Name};
 use crate::diag::Diagnostic;
 use crate::graph::{
-    AxisId, AxisSize, Const, Elem, EngineKind, ExprRef, ModelId, Node, NodeKind, Rollout, RolloutId, Sampling, Stale,
-    Staleness, TextOp,
+    AxisId, AxisSize, Const, Elem, EngineKind, ExprRef, ModelId, Node, NodeKind, Op, Rollout, RolloutId, Sampling,
+    Stale, Staleness, TextOp,
 };
 use crate::source::Span;
 
@@ -233,7 +233,7 @@ impl Sema<'_> {
         env: &mut Env,
         name: &Name,
     ) -> Option<Val> {
-        let found = self.arguments("E016", callee, args, &[required("prompt"), optional("text")])?;
+        let found = self.arguments("E016", callee, args, &[required("prompt"), optional("text"), label("end")])?;
         let scope = self.in_body(span, "answer")?;
         if self.graph.models.is_empty() {
             return self.fail(Diagnostic::error(
@@ -245,12 +245,18 @@ impl Sema<'_> {
         let first = found[0]?;
         let (prompt, chat) = self.prompt_argument(first, env)?;
         let (prompt, text) = match found[1] {
-            Some(second) => (prompt, self.response_text(prompt, first.span, second, env)?),
+            Some(second) => self.with_response((prompt, chat), first.span, second, env)?,
             None => self.conversation(prompt, first.span)?,
         };
-        let mut both = [(prompt, first.span), (text, span)];
-        let over = self.join(&mut both, span)?;
-        let [(prompt, _), (text, _)] = both;
+
+        let mut operands = vec![(prompt, first.span), (text, span)];
+        if let Some(e) = found[2] {
+            operands.push((self.end_argument(e, env)?, e.span));
+        }
+        let over = self.join(&mut operands, span)?;
+        let [prompt, text] = [0, 1].map(|at| operands[at].0);
+        let end = operands.get(2).map(|(end, _)| *end).filter(|end| self.graph.expr(*end).op != Op::Bool(true));
+
         if axes.len() != 1 {
             return self.response_axis(callee, axes);
         }
@@ -265,6 +271,7 @@ impl Sema<'_> {
                 prompt,
                 chat,
                 text,
+                end,
                 rollout,
                 members: vec![],
             },
@@ -273,11 +280,31 @@ impl Sema<'_> {
         Some(Val::Rollout(rollout))
     }
 
-    /// The response: a text, or the messages that continue a chat.
-    fn response_text(&mut self, prompt: ExprRef, of: Span, e: &Expr, env: &mut Env) -> Option<ExprRef> {
+    /// `end:`, which has one boolean per response.
+    fn end_argument(&mut self, e: &Expr, env: &mut Env) -> Option<ExprRef> {
+        let end = self.expr(e, env)?;
+        if self.elem(end) != Elem::Bool {
+            return self.wrong_type("`end:`", "a boolean", end, e.span);
+        }
+        self.per_response(end, "end", e.span)
+    }
+
+    /// The prompt and its response: a text, or the messages that continue a chat.
+    fn with_response(
+        &mut self,
+        (mut prompt, is_chat): (ExprRef, bool),
+        of: Span,
+        e: &Expr,
+        env: &mut Env,
+    ) -> Option<(ExprRef, ExprRef)> {
         let (text, at) = self.operand(Some(e), env)?;
         match (self.elem(prompt), self.elem(text)) {
             (_, Elem::Text) | (Elem::Chat, Elem::Chat) => {}
+            (_, Elem::Chat) if is_chat && self.quote(at) == "`prompt`" => {
+                let d = Diagnostic::error("E017", at, "`prompt` is in the place of the response");
+                return self.fail(d.label(of, "the prompt").help("`answer` takes the prompt first"));
+            }
+            (_, Elem::Chat) if is_chat => prompt = self.as_messages(prompt, of),
             (_, Elem::Chat) => {
                 let what = self.quote(at);
                 let prompt = self.quote(of);
@@ -288,7 +315,7 @@ impl Sema<'_> {
                     Some(other) => format!(
                         "use the common prefix as the prompt: `p = common_prefix({whole}, {other})`, then `answer(p, remove_prefix({whole}, p))`"
                     ),
-                    None => "a text prompt needs a text response; for a whole conversation, use `answer(messages)`"
+                    None => "wrap the prompt in `chat(…)`; for a whole conversation, use `answer(messages)`"
                         .into(),
                 }));
             }
@@ -296,7 +323,7 @@ impl Sema<'_> {
         }
         let text = self.by_step(text);
         self.over_rows(text, at)?;
-        Some(text)
+        Some((prompt, text))
     }
 
     /// Another `chat` column of the dataset that has the `chat` column `column`.

@@ -105,7 +105,7 @@ impl Sema<'_> {
     fn rollout_prefix(&self, r: RolloutId) -> Prefix {
         let declared = self.graph.rollout(r);
         match (&self.nodes[self.origins[r.0 as usize].node].kind, self.graph.most(declared.tokens)) {
-            (&NodeKind::Answer { text, .. }, Some(limit))
+            (&NodeKind::Answer { text, end: None, .. }, Some(limit))
                 if self.elem(text) == Elem::Text && self.ty(text).axes == declared.axes() =>
             {
                 Prefix::Answer { text, limit }
@@ -114,7 +114,7 @@ impl Sema<'_> {
         }
     }
 
-    fn per_response(&mut self, x: ExprRef, label: &str, at: Span) -> Option<ExprRef> {
+    pub(super) fn per_response(&mut self, x: ExprRef, label: &str, at: Span) -> Option<ExprRef> {
         let x = self.by_step(x);
         let Some(tokens) = self.ty(x).axes.iter().copied().find(|axis| self.is_ragged(*axis)) else {
             return Some(x);

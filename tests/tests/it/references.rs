@@ -51,6 +51,11 @@ fn slow_reward_models_score_conversations_as_in_transformers() {
 }
 
 #[test]
+fn slow_answer_has_the_tokens_of_transformers_for_open_ends_and_episodes() {
+    assert_succeeds(python().arg("tests/reference/answer_forms.py").arg(executable("rlhf")));
+}
+
+#[test]
 fn slow_renormalized_sampling_trains_as_in_pytorch() {
     assert_runs_agree("truncation.py");
 }

@@ -1,16 +1,17 @@
-//! `answer`: responses from the data. Texts get the end token, and messages continue a chat.
+//! `answer`: responses from the data. Texts get the end token where `end:` holds, and messages continue a chat.
 
 use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 
 use rlhf_comm::Combine;
 use rlhf_graph::diag::{Diagnostic, Level};
-use rlhf_graph::{ForwardOutput, Member, Node, NodeKind};
+use rlhf_graph::{ExprRef, ForwardOutput, Member, Node, NodeKind};
 use rlhf_image::tokens::{is_image, without_last_image};
 use rlhf_plan::partition::Slot;
-use rlhf_text::{Conversation, EncodedExample, Message, PLAIN_TEXT, TextOrChatRef};
+use rlhf_text::{Conversation, EncodedExample, Ending, Message, PLAIN_TEXT, TextOrChatRef};
 use tch::Tensor;
 
+use super::answered_episodes;
 use super::members::bind_rollout;
 use super::prompts::{Prompt, RolloutCall, in_row, row_number};
 use crate::fault::{Fault, Result};
@@ -21,7 +22,7 @@ use crate::value::{Data, Value, gather_json};
 /// Binds texts of the data, or messages as the template renders them, as a rollout. Responses beyond the limit are truncated
 /// with a warning. Each rank of the section tokenizes the rows that it holds.
 pub fn answer(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
-    let NodeKind::Answer { text, members, .. } = &node.kind else {
+    let NodeKind::Answer { text, end, members, .. } = &node.kind else {
         return Err(Fault::new("a call that answers nothing"));
     };
     let call = RolloutCall::of(setup, node)?;
@@ -35,9 +36,11 @@ pub fn answer(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
     let slots = joined.cloned().unwrap_or_else(in_order);
     let own = Vec::from_iter((0..asked.len()).filter(|r| slots[*r].holder(ranks) == place));
     let written = conversations(&frame.per_prompt(setup.graph, *text, call.rollout)?, &own)?;
-    let mut answers = tokenize(call, &asked, &own, &written, frame)?;
+    let endings = endings(call, *end, asked.len(), frame)?;
+    let mut answers = tokenize(call, &asked, &endings, &own, &written, frame)?;
     let reporter = setup.program.reporter_of(node.scope);
     let mut remarks = Vec::from_iter(answers.iter_mut().flat_map(|a| a.warnings.drain(..)));
+    remarks.extend(answered_episodes::missing_prompt(call, &asked, frame));
     if let Some(section) = shapes.ranks() {
         remarks = gather_json(section, remarks, 0)?;
     }
@@ -75,7 +78,7 @@ pub fn answer(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
         infos.push(ResponseInfo::of(&response, finished)?);
         held[r] = Some(Rc::new(response));
     }
-    let infos = ResponseInfo::all_gather((shapes.group(), ranks), &slots, infos)?;
+    let mut infos = ResponseInfo::all_gather((shapes.group(), ranks), &slots, infos)?;
     let truncated = infos.iter().filter(|info| !info.finished).count();
     if truncated > 0 {
         let longest = shapes.all_reduce(&Tensor::from(longest as i64), Combine::Max).int64_value(&[]);
@@ -88,6 +91,11 @@ pub fn answer(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
         );
         warn_of_equal_pair(call, &held, frame)?;
     }
+
+    // An open response is unfinished, but does not count as truncated above.
+    for (info, ending) in infos.iter_mut().zip(endings) {
+        info.finished &= ending == Ending::Closed && info.tokens > 0;
+    }
     let rollout = Rollout::new(call.rollout, 1, infos, (held, asked.iter().map(Prompt::chat).collect()));
     frame.answer_tokens += rollout.tokens() as u64;
     bind_rollout(setup, rollout, members, frame)?;
@@ -97,6 +105,13 @@ pub fn answer(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
         frame.env.values.insert(*id, value);
     }
     Ok(())
+}
+
+/// The value of `end:` for each of a call's `count` responses. Collective over the section.
+fn endings(call: RolloutCall, end: Option<ExprRef>, count: usize, frame: &Frame) -> Result<Vec<Ending>> {
+    let Some(end) = end else { return Ok(vec![Ending::Closed; count]) };
+    let flags = frame.per_prompt(call.setup.graph, end, call.rollout)?.numbers()?;
+    Ok(flags.into_iter().map(|flag| if flag == 0.0 { Ending::Open } else { Ending::Closed }).collect())
 }
 
 /// D304 if truncation has made a response equal to another answer to its prompt. `check` finds those among the first rows.
@@ -139,6 +154,7 @@ fn conversations(value: &Value, own: &[usize]) -> Result<Vec<Conversation>> {
 fn tokenize(
     call: RolloutCall,
     asked: &[Prompt],
+    endings: &[Ending],
     own: &[usize],
     responses: &[Conversation],
     frame: &Frame,
@@ -148,9 +164,18 @@ fn tokenize(
     let is_unmasked = trains_every_token(call);
     // A program may also answer with what a model has sampled, which can be empty.
     let is_from_data = !call.setup.graph.kinds().any(|kind| matches!(kind, NodeKind::Generate { .. }));
+    let is_episode = answered_episodes::source(call).is_some();
+
     let answer = |(&i, response): (&usize, &Conversation)| {
         let of_row = |diagnostic| in_row(diagnostic, row_number(&rows, i));
-        let mut answer = tokens.encode_example(asked[i].said(), TextOrChatRef::from(response)).map_err(of_row)?;
+        // An episode that was skipped, or failed before its first turn, has no messages.
+        if is_episode && response.messages.is_empty() {
+            let prompt = tokens.prompt(asked[i].said()).map_err(of_row)?;
+            return Ok(EncodedExample { prompt, ..EncodedExample::default() });
+        }
+
+        let mut answer =
+            tokens.encode_example_with(asked[i].said(), TextOrChatRef::from(response), endings[i]).map_err(of_row)?;
         if is_unmasked {
             answer.warnings.extend(unmasked_message(response));
         }

@@ -67,6 +67,7 @@
 //! | `ScoredResponses` | `frame` | the index of the response that each call of a reward scores |
 
 mod answer;
+mod answered_episodes;
 mod beginnings;
 mod derived;
 mod early_rewards;

@@ -33,7 +33,7 @@ impl<'a> From<&'a Conversation> for TextOrChatRef<'a> {
 }
 
 /// A tokenized prompt with its response.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct EncodedExample {
     /// The prompt's tokens, at least one.
     pub prompt: Vec<u32>,
@@ -45,6 +45,15 @@ pub struct EncodedExample {
     pub text: String,
     /// Warnings about this example, without labels.
     pub warnings: Vec<Diagnostic>,
+}
+
+/// The end of a response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ending {
+    /// With the end token.
+    Closed,
+    /// Without one, like a truncated response.
+    Open,
 }
 
 /// Token ids and their byte offsets in the text.
@@ -99,16 +108,28 @@ impl Tokenizer {
     ///
     /// Fails for messages that the template does not render after the prompt; D310 without a template.
     pub fn encode_example(&self, prompt: TextOrChatRef, response: TextOrChatRef) -> Result<EncodedExample> {
+        self.encode_example_with(prompt, response, Ending::Closed)
+    }
+
+    /// [`Tokenizer::encode_example`] with a choice of the end. An end token that a text spells out always stays.
+    pub fn encode_example_with(
+        &self,
+        prompt: TextOrChatRef,
+        response: TextOrChatRef,
+        ending: Ending,
+    ) -> Result<EncodedExample> {
         if let TextOrChatRef::Chat(chat) = prompt
             && chat.sampled().is_some()
         {
-            let answer = self.encode_example(TextOrChatRef::Chat(&chat.with(chat.messages.clone())), response)?;
+            let answer =
+                self.encode_example_with(TextOrChatRef::Chat(&chat.with(chat.messages.clone())), response, ending)?;
             return Ok(EncodedExample { prompt: self.chat(chat)?, ..answer });
         }
         let mut warnings = vec![];
-        let (before, said, rendered, ending) = match (prompt, response) {
+        let (before, said, rendered, end_token) = match (prompt, response) {
             (TextOrChatRef::Chat(prompt), TextOrChatRef::Chat(response)) => {
-                return self.turns(prompt, response);
+                let example = self.turns(prompt, response)?;
+                return Ok(if ending == Ending::Open { self.without_last_end(example) } else { example });
             }
             (TextOrChatRef::Text(_), TextOrChatRef::Chat(_)) => {
                 let message = "a response of messages needs a chat prompt, and this prompt is text";
@@ -127,7 +148,8 @@ impl Tokenizer {
             TextOrChatRef::Text(_) => self.prompt(prompt)?,
             TextOrChatRef::Chat(_) => self.encode(&before, false)?,
         };
-        let mut response_ids = self.encode_with_eos(&before, rendered, ending)?;
+        let mut response_ids =
+            self.encode_with_eos(&before, rendered, end_token.filter(|_| ending == Ending::Closed))?;
         // A text that a chat template has rendered brings its own BOS.
         if before.is_empty() && response_ids.len() > prompt_ids.len() && response_ids.starts_with(&prompt_ids) {
             response_ids.drain(..prompt_ids.len());
@@ -148,6 +170,19 @@ impl Tokenizer {
             text: said.into(),
             warnings,
         })
+    }
+
+    /// Removes the end tokens that close the last message, and the whitespace that the template writes after them.
+    fn without_last_end(&self, mut example: EncodedExample) -> EncodedExample {
+        let is_end = |id: &u32| self.eos().contains(id) || self.end_of_turn().is_some_and(|end| end.id == *id);
+        let is_content = |id: &u32| !is_end(id) && !self.decode_all(&[*id]).trim().is_empty();
+        let tail = example.response.iter().rposition(is_content).map_or(0, |last| last + 1);
+
+        if let Some(end) = example.response[tail..].iter().position(is_end) {
+            example.response.truncate(tail + end);
+            example.assistant.truncate(tail + end);
+        }
+        example
     }
 
     /// The rendered prompt, and `text` with what the template writes before an answer, such as a channel or an empty thought.

@@ -32,7 +32,7 @@ use loading::TokenizerFiles;
 use template::{Rendered, Template};
 
 pub use eos::EndToken;
-pub use example::{EncodedExample, TextOrChatRef};
+pub use example::{EncodedExample, Ending, TextOrChatRef};
 pub use guard::is_unread;
 pub use length::MAX_BYTES_PER_TOKEN;
 pub use padding::Padding;

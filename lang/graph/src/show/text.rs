@@ -222,13 +222,14 @@ fn given(graph: &Graph, id: NodeId) -> Vec<String> {
         NodeKind::Generate { prompt: from, chat, .. } if !is_name(graph, *from) => {
             lines.push(format!("prompt {}", prompt(graph, *from, *chat)));
         }
-        NodeKind::Answer { prompt: from, chat, text, .. } => {
+        NodeKind::Answer { prompt: from, chat, text, end, .. } => {
             if !is_name(graph, *from) {
                 lines.push(format!("prompt {}", prompt(graph, *from, *chat)));
             }
             if !is_name(graph, *text) {
                 lines.push(format!("text {}", formula(graph, *text)));
             }
+            lines.extend(end.map(|e| format!("end {}", formula(graph, e))));
         }
         NodeKind::Reward { args, condition, .. } => {
             let args: Vec<String> = args.iter().map(|a| formula(graph, *a)).collect();

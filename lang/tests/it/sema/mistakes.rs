@@ -126,6 +126,12 @@ fn stale_ratio_spares_a_regression_on_rewards() {
     }
 }
 
+#[test]
+fn answer_takes_a_boolean_end() {
+    let variants = [(")[W:", ", end: false)[W:", ""), (")[W:", ", end: 0)[W:", "E017")];
+    assert_codes(PREFIX_RFT, &variants);
+}
+
 fn assert_codes(program: &str, variants: &[(&str, &str, &str)]) {
     let wrong = variants.iter().filter_map(|(old, new, expected)| {
         assert!(program.contains(old), "{old}");
