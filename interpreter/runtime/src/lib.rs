@@ -11,6 +11,7 @@ mod events;
 pub mod executable;
 pub mod expr;
 pub mod frame;
+mod guards;
 mod interpret;
 pub mod profile;
 mod ranks;

@@ -264,6 +264,9 @@ rules! {
     R418 r418_stripped_token: Outside,
     R420 r420_unused_checkpoint_part: Outside,
     R421 r421_untrained_end_token: Outside,
+    R422 r422_other_role_trained: Outside,
+    R423 r423_skipped_in_baseline: Outside,
+    R424 r424_prefix_trained: Outside,
     R425 r425_episode_without_prompt: Outside,
 }
 

@@ -16,6 +16,7 @@ mod function_examples;
 mod gated_delta;
 mod gpu;
 mod grpo_step;
+mod guards;
 mod hostile_files;
 mod images;
 mod kept_checkpoints;

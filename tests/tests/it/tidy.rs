@@ -295,7 +295,7 @@ const RUNTIME_LAYERS: [&[&str]; 11] = [
     &["chat", "eval", "frame", "setup"],
     &["ranks"],
     &["doctor", "profile", "save", "train"],
-    &["rollout"],
+    &["guards", "rollout"],
     &["interpret"],
     &["executable"],
     &["bin", "lib"],

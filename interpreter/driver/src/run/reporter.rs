@@ -91,8 +91,18 @@ impl<'a> Reporter<'a> {
         if matches!(&*diagnostic.code, "R415" | "R417") && !self.reward_warnings.insert(diagnostic.message.clone()) {
             return;
         }
+        if matches!(&*diagnostic.code, "R422" | "R423" | "R424" | "R425") && self.is_allowed(&diagnostic) {
+            return;
+        }
         self.log.push(&diagnostic, &self.sources, self.finished);
         self.send(Event::Diagnostic { diagnostic: Box::new(diagnostic), sources: self.sources.clone() });
+    }
+
+    /// Whether an `// allow(…)` in the program covers a warning.
+    fn is_allowed(&self, warning: &Diagnostic) -> bool {
+        let Some(span) = warning.span() else { return false };
+        let source = self.sources.iter().find(|(file, _)| *file == span.file);
+        source.is_some_and(|(_, source)| rlhf_lang::lint::allowed(source, source.line_column(span.lo).0, &warning.code))
     }
 
     /// Records a rank's event in the summary and forwards it, if it concerns the caller.

@@ -65,6 +65,8 @@ impl Rank<'_> {
             rollout::render_for_score(setup, forward, frame).map_err(|fault| fault.at(forward.span))?;
         }
 
+        self.guards.check(id, frame);
+
         let copies = &mut self.copies;
         match &node.kind {
             NodeKind::Load { data, axis, columns, .. } => {

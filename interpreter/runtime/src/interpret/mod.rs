@@ -35,6 +35,7 @@ use tch::Device;
 
 use crate::fault::{Result, guarded};
 use crate::frame::Frame;
+use crate::guards::Guards;
 use crate::ranks::{Communicator, WeightCopies, agreement};
 use crate::rollout::{Generator, Rewards};
 use crate::save::{Saver, TrainingState, evaluation_rows};
@@ -65,6 +66,7 @@ struct Rank<'a> {
     ledger: Ledger,
     truncation: TruncationCounts,
     constant_rewards: ConstantRewards,
+    guards: Guards<'a>,
 }
 
 /// Runs a job to its end, or until `stop` is raised: then calls that have changed no model are cancelled, and the state is saved.

@@ -18,6 +18,7 @@ use super::schedule::Schedule;
 use super::truncation::TruncationCounts;
 use crate::expr::values_read;
 use crate::fault::{Fault, Result};
+use crate::guards::Guards;
 use crate::ranks::rendezvous::{Machines, Meeting};
 use crate::ranks::{Communicator, Restore, WeightCopies, agreement, sizing};
 use crate::rollout::{Engines, Environments, Generator, Rewards, RolloutCall, StartingRewards};
@@ -113,6 +114,7 @@ impl<'a> Rank<'a> {
             ledger: Ledger::after_loading(setup.rank),
             truncation: TruncationCounts::default(),
             constant_rewards: ConstantRewards::default(),
+            guards: Guards::new(setup),
         })
     }
 }

@@ -1,0 +1,82 @@
+//! Dependence of expressions on rewards and on members of rollouts, through bound names.
+
+use std::collections::{BTreeSet, HashMap};
+
+use rlhf_graph::{AxisSize, Binary, Elem, Expr, ExprRef, ForwardOutput, Graph, Member, NodeKind, Op, ValueId};
+
+/// The expressions that are computed from a source, through the `operands` of each operation.
+pub fn dependents(
+    graph: &Graph,
+    is_source: impl Fn(&Expr) -> bool,
+    operands: impl Fn(&Expr) -> &[ExprRef],
+) -> BTreeSet<ExprRef> {
+    let definitions: HashMap<ValueId, ExprRef> = HashMap::from_iter(graph.kinds().filter_map(|kind| match kind {
+        NodeKind::Map { expr, value } => Some((*value, *expr)),
+        _ => None,
+    }));
+
+    let mut dependents = BTreeSet::new();
+    for (e, expr) in (0..).map(ExprRef).zip(&graph.exprs) {
+        let definition = value_of(expr).and_then(|value| definitions.get(&value));
+        if is_source(expr) || operands(expr).iter().chain(definition).any(|operand| dependents.contains(operand)) {
+            dependents.insert(e);
+        }
+    }
+    dependents
+}
+
+/// The expressions that judge responses: those computed from a reward, a critic, or a response's text, length or end.
+pub fn rewards(graph: &Graph) -> BTreeSet<ExprRef> {
+    let mut values = members(graph, |member| {
+        member.is_text()
+            || member.is_reward()
+            || matches!(member, Member::Finished | Member::Failed | Member::Turns | Member::Chat)
+    });
+    for kind in graph.kinds() {
+        let judges = match kind {
+            NodeKind::Reward { .. } | NodeKind::Latest { .. } => true,
+            NodeKind::Load { data, .. } => graph.pool(*data).is_some(),
+            NodeKind::Forward(forward) => forward
+                .outputs
+                .iter()
+                .any(|(output, _)| matches!(output, ForwardOutput::Score | ForwardOutput::Value | ForwardOutput::End)),
+            _ => false,
+        };
+        values.extend(kind.values().into_iter().filter(|_| judges));
+    }
+
+    let is_source = |expr: &Expr| matches!(expr.op, Op::Len(_)) || reads_any(expr, &values);
+    dependents(graph, is_source, |expr| match expr.op {
+        // Masks, denominators and the choice of rows weight no response by its merit.
+        _ if expr.ty.elem == Elem::Bool && is_ragged(graph, expr) => &[],
+        Op::Binary(Binary::Div) | Op::Restrict(_) | Op::Pick(_) | Op::Top { .. } => &expr.args[..1],
+        _ => &expr.args,
+    })
+}
+
+/// The values of some members of all rollouts.
+pub fn members(graph: &Graph, is_wanted: impl Fn(Member) -> bool) -> BTreeSet<ValueId> {
+    graph
+        .kinds()
+        .flat_map(NodeKind::members)
+        .filter(|(member, _)| is_wanted(*member))
+        .map(|(_, value)| *value)
+        .collect()
+}
+
+/// Whether an expression is one of `values`.
+pub fn reads_any(expr: &Expr, values: &BTreeSet<ValueId>) -> bool {
+    value_of(expr).is_some_and(|value| values.contains(&value))
+}
+
+pub fn value_of(expr: &Expr) -> Option<ValueId> {
+    match expr.op {
+        Op::Value(value) => Some(value),
+        _ => None,
+    }
+}
+
+/// Whether an expression has an element per token or per step.
+pub fn is_ragged(graph: &Graph, expr: &Expr) -> bool {
+    expr.ty.axes.last().is_some_and(|axis| matches!(graph.axis(*axis).size, AxisSize::Ragged(_)))
+}

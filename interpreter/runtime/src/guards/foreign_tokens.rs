@@ -1,0 +1,158 @@
+//! R422 and R424: training on tokens of a model's rollout that it did not sample, but another role's model or `prefix:` gave.
+
+use std::collections::BTreeMap;
+
+use rlhf_comm::Combine;
+use rlhf_graph::source::Span;
+use rlhf_graph::{Forward, ForwardOutput, Graph, ModelId, NodeKind, Op, Prefix, Train};
+use tch::Tensor;
+
+use super::reach::{GivenMasks, Reach, Terms};
+use super::{Guard, NodeGuard};
+use crate::fault::{Fault, Result};
+use crate::frame::{Frame, Rollout};
+use crate::setup::Setup;
+
+/// The guards of all `train` blocks.
+pub fn guards(graph: &Graph) -> Vec<NodeGuard> {
+    let mut guards: Vec<NodeGuard> = vec![];
+    for id in graph.dag.order() {
+        let node = graph.dag.node(id);
+        let NodeKind::Train(train) = &node.kind else { continue };
+        for forward in train.forwards.iter().filter(|forward| graph.own_sampling(forward).is_some()) {
+            if let Some(guard) = OtherRoles::of(graph, train, forward, node.span) {
+                guards.push((id, Box::new(guard)));
+            }
+            if let Some(guard) = GivenTokens::of(graph, train, forward, node.span) {
+                guards.push((id, Box::new(guard)));
+            }
+        }
+    }
+    guards
+}
+
+/// R422 for one forward call.
+struct OtherRoles {
+    forward: Forward,
+    roles: BTreeMap<String, ModelId>,
+    terms: Terms,
+    reach: Reach,
+    span: Span,
+}
+
+impl OtherRoles {
+    fn of(graph: &Graph, train: &Train, forward: &Forward, span: Span) -> Option<Self> {
+        let sampler = graph.maker(forward.rollout).filter(|kind| !kind.other_models().is_empty())?;
+        let NodeKind::Generate { with: Some(with), .. } = sampler else { return None };
+
+        let with_reach = |terms| Some((terms, reach(graph, train, forward, terms, GivenMasks::Evaluated)?));
+        let whole_loss = || with_reach(Terms::All).filter(|_| train.forwards.len() == 1);
+        let (terms, reach) = with_reach(Terms::PolicyGradient).or_else(whole_loss)?;
+        Some(OtherRoles { forward: forward.clone(), roles: with.roles.clone(), terms, reach, span })
+    }
+
+    /// The model that sampled each token of this rank.
+    fn samplers(&self, rollout: &Rollout) -> Vec<Option<ModelId>> {
+        let mut samplers = vec![];
+        for (_, response) in rollout.own() {
+            let mut roles = response.episode.iter().flat_map(|episode| episode.roles());
+            let start = samplers.len();
+            for end in response.env_tokens.iter().map(|reply| reply.before).chain([response.tokens.len()]) {
+                samplers.resize(start + end, roles.next().and_then(|role| self.roles.get(role).copied()));
+            }
+        }
+        samplers
+    }
+
+    /// The quoted names of the roles of some models.
+    fn roles_of(&self, is_wanted: impl Fn(ModelId) -> bool) -> Vec<String> {
+        self.roles.iter().filter(|(_, model)| is_wanted(**model)).map(|(role, _)| format!("{role:?}")).collect()
+    }
+}
+
+impl Guard for OtherRoles {
+    fn check(&self, setup: &Setup, frame: &Frame) -> Result<Option<Fault>> {
+        let graph = setup.graph;
+        let Forward { model, rollout, .. } = self.forward;
+        let samplers = self.samplers(frame.rollout(graph, rollout)?);
+        let is_foreign = samplers.iter().map(|sampler| sampler.is_some_and(|sampler| sampler != model));
+        if !self.reach.reaches(is_foreign, &frame.env)? {
+            return Ok(None);
+        }
+
+        // A loss without a reward may imitate other roles too. It is wrong only if it passes over the model's own tokens.
+        if let Terms::All = self.terms {
+            let has_own = Tensor::from(i64::from(samplers.contains(&Some(model))));
+            let has_own = frame.env.shapes.all_reduce(&has_own, Combine::Max).int64_value(&[]) > 0;
+            if !has_own || self.reach.reaches(samplers.iter().map(|sampler| *sampler == Some(model)), &frame.env)? {
+                return Ok(None);
+            }
+        }
+
+        let name = &graph.model(model).name;
+        let play = &graph.rollout(rollout).name;
+        let others = self.roles_of(|other| other != model).join(" or ");
+        let message =
+            format!("`{name}` is trained on tokens of `{play}` that another model sampled, in the role {others}");
+        let mask = self.roles_of(|own| own == model).join(&format!(" or {play}.role == "));
+        let help = format!("mask the loss by the model's own role: `if {play}.role == {mask} then … else 0`");
+        Ok(Some(Fault::code("R422", message).help(help).at(self.span)))
+    }
+}
+
+/// R424 for one forward call.
+struct GivenTokens {
+    forward: Forward,
+    reach: Reach,
+    span: Span,
+}
+
+impl GivenTokens {
+    fn of(graph: &Graph, train: &Train, forward: &Forward, span: Span) -> Option<Self> {
+        graph.maker(forward.rollout)?.start().prefix.filter(|prefix| is_forced(graph, *prefix, train.model))?;
+
+        // A mask that reads `.given` is deliberate, unless it is inverted and leaves no sampled token.
+        let policy_gradient = |masks| reach(graph, train, forward, Terms::PolicyGradient, masks);
+        let trains_sampled = policy_gradient(GivenMasks::False).is_some();
+        let reach = policy_gradient(if trains_sampled { GivenMasks::Closed } else { GivenMasks::Evaluated })?;
+        Some(GivenTokens { forward: forward.clone(), reach, span })
+    }
+}
+
+impl Guard for GivenTokens {
+    fn check(&self, setup: &Setup, frame: &Frame) -> Result<Option<Fault>> {
+        let graph = setup.graph;
+        let rollout = frame.rollout(graph, self.forward.rollout)?;
+        let given: usize = rollout.infos.iter().map(|info| info.given).sum();
+        let is_given = rollout.own().flat_map(|(_, own)| (0..own.tokens.len()).map(|at| at < own.given));
+        if given == 0 || !self.reach.reaches(is_given, &frame.env)? {
+            return Ok(None);
+        }
+
+        let roll = &graph.rollout(rollout.id).name;
+        let model = &graph.model(self.forward.model).name;
+        let message = format!("the prefix of `{roll}` gets a policy gradient, though `{model}` did not sample it");
+        let help = format!(
+            "{given} of this batch's {} tokens are given; mask the term with `if {roll}.given then 0 else …`, or put the text into the prompt",
+            rollout.tokens()
+        );
+        Ok(Some(Fault::code("R424", message).help(help).at(self.span)))
+    }
+}
+
+/// Whether a prefix has content that `model` did not sample. Whitespace only aligns the tokens of an answer.
+fn is_forced(graph: &Graph, prefix: Prefix, model: ModelId) -> bool {
+    match prefix {
+        Prefix::Text(text) => !matches!(&graph.expr(text).op, Op::Text(constant) if constant.trim().is_empty()),
+        Prefix::Answer { .. } => true,
+        Prefix::Rollout(source) => {
+            !matches!(graph.maker(source), Some(NodeKind::Generate { model: sampler, .. }) if *sampler == model)
+        }
+    }
+}
+
+/// The reach of a loss into the log-probabilities of one of its forward calls.
+fn reach(graph: &Graph, train: &Train, forward: &Forward, terms: Terms, masks: GivenMasks) -> Option<Reach> {
+    let (_, logp) = forward.outputs.iter().find(|(output, _)| *output == ForwardOutput::Logp)?;
+    Reach::of(graph, train, *logp, terms, masks)
+}

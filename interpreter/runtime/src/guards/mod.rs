@@ -1,0 +1,59 @@
+//! Warnings about a loss that need its batch: R422, R423 and R424.
+//!
+//! The graph decides which guards exist, and most programs have none. A guard evaluates expressions on the whole batch before its
+//! node runs. It reads no model, so its verdict does not depend on minibatches or layouts.
+
+mod dependence;
+mod foreign_tokens;
+mod reach;
+mod skipped_responses;
+
+use rlhf_graph::NodeId;
+
+use crate::fault::{Fault, Result};
+use crate::frame::Frame;
+use crate::setup::Setup;
+
+/// The guards of this rank's section that have not warned yet, each with its node.
+pub struct Guards<'a> {
+    setup: &'a Setup<'a>,
+    pending: Vec<NodeGuard>,
+}
+
+type NodeGuard = (NodeId, Box<dyn Guard>);
+
+/// The test for one mistake.
+trait Guard {
+    /// The warning, if this batch shows the mistake. Collective over the section, whose ranks all get the same result.
+    fn check(&self, setup: &Setup, frame: &Frame) -> Result<Option<Fault>>;
+}
+
+impl<'a> Guards<'a> {
+    pub fn new(setup: &'a Setup<'a>) -> Self {
+        let mut pending = foreign_tokens::guards(setup.graph);
+        pending.extend(skipped_responses::guards(setup.graph));
+
+        // Every section that runs a node has its whole batch, so the first one suffices. Fake peers have no real batch.
+        let section = setup.program.section(setup.rank);
+        let first_rank = |node: NodeId| setup.job.placement.mesh(node).map_or(0, |mesh| mesh.first);
+        pending.retain(|(node, _)| section.contains(&first_rank(*node)) && setup.job.only_rank.is_none());
+        Guards { setup, pending }
+    }
+
+    /// Runs the guards of a node. Collective over the section, if there are any.
+    pub fn check(&mut self, node: NodeId, frame: &Frame) {
+        let setup = self.setup;
+        self.pending.retain(|(guarded, guard)| {
+            if *guarded != node {
+                return true;
+            }
+
+            // A guard never ends a run. If an expression of the program fails, its node reports that next.
+            let Ok(Some(warning)) = tch::no_grad(|| guard.check(setup, frame)) else { return true };
+            if setup.rank == setup.program.section(setup.rank).start {
+                setup.warn_once_on_rank(warning.diagnostic.message.clone(), warning);
+            }
+            false
+        });
+    }
+}
