@@ -25,7 +25,7 @@ step over sums[B: 2], iterations: 2 {
 
 const EVALUATION: &str = r#"
 data held = jsonl("held.jsonl") { question: text }
-eval every 1 over held[H: 3] {
+eval every 1 over held[H: 2] {
   best = generate(policy, chat(question), temperature: 0)[U: ..4]
   lp = logp(policy, best)
   log confidence: mean(lp)
