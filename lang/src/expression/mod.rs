@@ -135,7 +135,10 @@ impl Context<'_> {
         sema.diagnostics.extend(diagnostics);
         let mut env = Env::of(module);
         declare(sema, &mut env, self.inputs, ragged, whole)?;
-        let value = sema.expr(&parsed, &mut env);
+        let value = sema.val(&parsed, &mut env).and_then(|val| match val {
+            Val::Prompt(messages) => Some(messages),
+            val => sema.as_expr(val, &parsed),
+        });
         if value.is_none() {
             sema.report_read_params(missing_params.unwrap_or_default());
         }
