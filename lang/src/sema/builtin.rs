@@ -180,6 +180,8 @@ impl Sema<'_> {
             None => (false, None),
         };
         let x = match found[1] {
+            // Any other value without the axis was more likely reduced once too often.
+            Some(e) if op == Reduce::Sum && self.as_const(x).is_some() => self.broadcast((x, at), e, env)?,
             Some(e) => self.narrow_to_named(x, e, env),
             None => x,
         };
@@ -305,6 +307,9 @@ impl Sema<'_> {
             let ty = Type { elem: self.elem(x), axes };
             return Some(self.emit(Op::AtLast(axis), vec![operands[0].0], ty, span));
         }
+
+        let keeps_axis = matches!(b, Builtin::SuffixSum | Builtin::PrefixSum | Builtin::Shift);
+        let x = if keeps_axis { self.broadcast((x, at), found[1]?, env)? } else { x };
         let axis = self.sequence_axis(found[1]?, env, Some((x, at)), name)?;
         let elem = self.elem(x);
         Some(match b {

@@ -8,6 +8,7 @@ mod args;
 mod axes;
 mod batches;
 mod body;
+mod broadcast;
 mod builtin;
 mod call;
 mod case;

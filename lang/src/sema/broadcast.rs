@@ -1,0 +1,34 @@
+//! Operands that lack the axis of their operator: `suffix_sum(1, T)`, `sum(1, G)`.
+
+use crate::ast::Expr;
+use crate::graph::{AxisId, Binary, Elem, ExprRef};
+use crate::source::Span;
+
+use super::builtin::names_axes;
+use super::{Env, Sema};
+
+impl Sema<'_> {
+    /// Repeats a number along those of the `named` token and group axes that it lacks. The operator reports any others.
+    pub(super) fn broadcast(&mut self, (mut x, at): (ExprRef, Span), named: &Expr, env: &mut Env) -> Option<ExprRef> {
+        if !self.is_number(x) || !names_axes(named, env) {
+            return Some(x);
+        }
+
+        for (axis, span) in self.axes_argument(named, env, None, "taken along")? {
+            if self.can_repeat(x, axis) {
+                // `x` stays a term of a sum, where M123 finds a reward that is counted at every token.
+                let zero = self.number(0.0, true, span);
+                let positions = self.index(axis, span);
+                let zeros = self.pair(Binary::Mul, (zero, span), (positions, span), Elem::Int, at)?;
+                x = self.pair(Binary::Add, (x, at), (zeros, span), self.elem(x), at)?;
+            }
+        }
+        Some(x)
+    }
+
+    fn can_repeat(&self, x: ExprRef, axis: AxisId) -> bool {
+        let has_tokens = self.ty(x).axes.iter().any(|own| self.is_ragged(*own));
+        let has_positions = self.is_ragged(axis) || self.fixed_size(axis).is_some() && !self.is_rows(axis);
+        has_positions && !has_tokens && self.axis_in(x, axis).is_none()
+    }
+}
