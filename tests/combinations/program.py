@@ -409,6 +409,8 @@ class Program:
                 self.advantage_terms.append('0.3 * mean(r, [B, G], by: extract(roll.text, "[a-z]")) + 0.01 * chars(join(roll.text, G, ","))')
             case "tokens":
                 self.advantage_terms.append("0.02 * mean(roll.logp, [G, T], upto: index(T) + index(G))")
+                self.advantage_terms.append("0.2 * softmax(r, G) / suffix_sum(1, T)")
+                self.loss_terms.append("0.01 * " + self.average("lp * softmax(lp, T)"))
             case "live":
                 self.loss_terms.append("0.01 * " + self.average("lp * (mean(stop(lp), [B, G, T], by: index(T)) - mean(stop(lp)))"))
         if self.get("uniform"):

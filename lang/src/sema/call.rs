@@ -441,9 +441,7 @@ fn foreign_function_help(name: &str) -> Option<&'static str> {
             "`votes = sum(1, G, by: x)` counts equal values, and `pick(x, G, argmax(votes, G))` is the most frequent"
         }
         "median" => "write `quantile(x, G, 0.5)`",
-        "softmax" | "log_softmax" => {
-            "over a group write `exp(x) / sum(exp(x), G)`; `logp(m, roll)[V]` has the log-probabilities of the vocabulary"
-        }
+        "logaddexp" => "write `a + softplus(b - a)`; along an axis, `logsumexp(x, G)`",
         "rand" | "random" | "bernoulli" => "`uniform([B, G])` draws numbers from 0 to 1",
         _ => return None,
     })

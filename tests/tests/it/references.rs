@@ -36,6 +36,11 @@ fn the_stored_grpo_step_is_that_of_pytorch() {
 }
 
 #[test]
+fn slow_softmax_and_broadcast_sums_are_those_of_pytorch() {
+    assert_succeeds(python().arg("tests/reference/softmax.py").arg(executable("rlhf")));
+}
+
+#[test]
 fn slow_every_family_trains_as_in_pytorch() {
     assert_runs_agree("family_training.py");
 }

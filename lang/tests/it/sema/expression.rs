@@ -103,3 +103,10 @@ fn verbs_have_no_place_in_an_expression() {
     assert!(formula("", &[], &[]).starts_with("E0"));
     assert!(formula("1 +", &[], &[]).starts_with("E001"));
 }
+
+#[test]
+fn softmax_of_the_user_hides_that_of_the_prelude() {
+    let load = |_: &str| Some("fn softmax(x: float) = x + 1\nfn logsumexp(x: float) = 2 * softmax(x)".to_string());
+    let compiled = compile_expression("logsumexp(softmax(1))", &["mine.rlhf".into()], &[], &load).unwrap();
+    assert_eq!(show::formula(&compiled.graph, compiled.value), "6");
+}
