@@ -199,6 +199,7 @@ impl Sema<'_> {
         }
         for stmt in body {
             match &stmt.kind {
+                StmtKind::Bind { .. } if self.is_too_large() => env.lost_names = true,
                 StmtKind::Bind { name, value } => self.bind(name, value, env),
                 StmtKind::Log(entries) => {
                     let into = match &mut train {
@@ -409,7 +410,9 @@ impl Sema<'_> {
         let value = self.value(&name.text, ty.clone(), name.span);
         let scope = self.body.as_ref().map_or(Scope::Step, |b| b.scope);
         self.nodes.push(Node { name: name.text.clone(), scope, kind: NodeKind::Map { expr: x, value }, span });
-        self.emit(Op::Value(value), vec![], ty, name.span)
+        let bound = self.emit(Op::Value(value), vec![], ty, name.span);
+        self.count_binding(bound, x, name.span);
+        bound
     }
 
     /// Whether an expression needs computing: it is neither an existing value nor a constant of the run.

@@ -353,6 +353,7 @@ impl Sema<'_> {
     fn function_body(&mut self, f: &Fn, env: &mut Env) -> Option<Val> {
         for stmt in &f.bindings {
             match &stmt.kind {
+                _ if self.is_too_large() => return None,
                 crate::ast::StmtKind::Bind { name, value } => {
                     if let Some(first) = env.find(&name.text).map(|l| l.span) {
                         self.duplicate(name, first);

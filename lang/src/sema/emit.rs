@@ -48,6 +48,7 @@ impl Sema<'_> {
         let e = ExprRef(self.graph.exprs.len() as u32);
         self.graph.exprs.push(Expr { op, args, ty, span });
         self.known.entry(key).or_default().push(e);
+        self.count_expr(e);
         self.follow_vocabulary(e);
         e
     }

@@ -42,6 +42,7 @@ mod scope;
 mod select;
 mod services;
 mod settings;
+mod size;
 mod source;
 mod start;
 mod state;
@@ -191,6 +192,8 @@ pub(crate) struct Sema<'a> {
     pub inlined: BTreeSet<(usize, usize)>,
     /// Tree nodes visited.
     pub visits: usize,
+    /// The other sizes that have limits.
+    pub size: size::Size,
     /// Current nesting.
     pub depth: usize,
     /// Params, models, states and rewards in use, for the warnings about unused ones.
@@ -244,6 +247,7 @@ impl<'a> Sema<'a> {
             wrong_head: BTreeSet::new(),
             inlined: BTreeSet::new(),
             visits: 0,
+            size: size::Size::default(),
             depth: 0,
             used: BTreeSet::new(),
             unset: BTreeSet::new(),

@@ -30,6 +30,7 @@ impl Sema<'_> {
                 self.pair(op, a, b, Elem::Bool, span)
             }
             Binary::Add if self.elem(a.0) == Elem::Text && self.elem(b.0) == Elem::Text => {
+                self.count_concatenation([a.0, b.0], span)?;
                 let mut operands = [a, b];
                 let axes = self.join(&mut operands, span)?;
                 let ty = Type { elem: Elem::Text, axes };
