@@ -22,6 +22,11 @@ pub fn peak_resident() -> Option<u64> {
     entry(&read("/proc/self/status")?, "VmHWM:")
 }
 
+/// The address space that this process uses.
+pub fn mapped() -> Option<u64> {
+    entry(&read("/proc/self/status")?, "VmSize:")
+}
+
 fn read(path: &str) -> Option<String> {
     std::fs::read_to_string(path).ok()
 }

@@ -10,6 +10,22 @@ pub use linux::{available, peak_resident, resident, total};
 #[cfg(not(target_os = "linux"))]
 pub use portable::{available, peak_resident, resident, total};
 
+/// The limit on the address space of this process and of each of its children: `ulimit -v`.
+pub fn address_space_limit() -> Option<u64> {
+    rustix::process::getrlimit(rustix::process::Resource::As).current
+}
+
+/// The memory that this process can still allocate: what is available, within the rest of its address space.
+pub fn allocatable() -> Option<u64> {
+    #[cfg(target_os = "linux")]
+    let mapped = linux::mapped();
+    #[cfg(not(target_os = "linux"))]
+    let mapped = resident();
+
+    let unmapped = address_space_limit().map(|limit| limit.saturating_sub(mapped.unwrap_or(0)));
+    available().into_iter().chain(unmapped).min()
+}
+
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
     use super::{linux, portable};

@@ -1,11 +1,15 @@
 //! Operations on texts and conversations: the row evaluator's [`text_op`], mapped over elements.
 
 use regex::Regex;
+use rlhf_graph::display::number;
 use rlhf_graph::{AxisId, Expr, Graph, Op, TextOp};
-use rlhf_text::row::text_op;
+use rlhf_text::row::{Scalar, text_op};
 
 use crate::fault::{Fault, Result};
 use crate::value::{Shapes, Value, align, numel};
+
+/// Maximum size of one concatenated text: about 16 million tokens.
+const MAX_TEXT_BYTES: u64 = 64_000_000;
 
 /// Evaluates `expr`, whose operation is `op` and whose operands are `args`.
 pub(super) fn apply(op: TextOp, expr: &Expr, args: &[&Value], graph: &Graph, shapes: &Shapes) -> Result<Value> {
@@ -13,6 +17,8 @@ pub(super) fn apply(op: TextOp, expr: &Expr, args: &[&Value], graph: &Graph, sha
     let mut operands = args.iter().map(|arg| align(arg, axes, shapes)?.scalars());
     let xs = operands.next().ok_or_else(|| super::missing_operand(0))??;
     let ys = operands.next().transpose()?.unwrap_or_default();
+    require_room(xs.iter().zip(&ys).map(|(x, y)| concatenated_bytes(op, x, y)))?;
+
     let regex = matches!(op, TextOp::Matches | TextOp::Extract)
         .then(|| compile(expr.args.get(1).map(|e| graph.expr(*e))))
         .transpose()?;
@@ -30,8 +36,41 @@ pub(super) fn join_along(x: &Value, separator: &Value, axes: &[AxisId], shapes: 
     for (segment, text) in super::keyed::segments(axes, &x.axes, shapes)?.into_iter().zip(x.texts()?) {
         parts[segment as usize].push(text.as_deref());
     }
+    require_room(parts.iter().map(|texts| texts.iter().flatten().map(|text| text.len() + separator.len()).sum()))?;
+
     let join = |own: Vec<Option<&str>>| Some(own.into_iter().collect::<Option<Vec<_>>>()?.join(separator).into());
     Ok(Value::from_text(axes.to_vec(), parts.into_iter().map(join).collect()))
+}
+
+/// The bytes that an operation concatenates; 0 if its result cannot grow by repeating it.
+fn concatenated_bytes(op: TextOp, x: &Scalar, y: &Scalar) -> usize {
+    let bytes = |scalar: &Scalar| scalar.text().map_or(0, str::len);
+    match (op, x) {
+        (TextOp::Concat, _) => bytes(x) + bytes(y),
+        (TextOp::Join, Scalar::Json(list)) => list.as_array().map_or(0, Vec::len) * bytes(y),
+        _ => 0,
+    }
+}
+
+/// Refuses texts of these sizes before they are allocated, since a failed allocation aborts the process.
+fn require_room(sizes: impl Iterator<Item = usize> + Clone) -> Result<()> {
+    let total = sizes.clone().sum::<usize>() as u64;
+    if total <= MAX_TEXT_BYTES {
+        return Ok(());
+    }
+
+    let longest = sizes.max().unwrap_or(0) as u64;
+    // The next operation and the other ranks of this machine need room too.
+    let room = rlhf_base::memory::allocatable().map_or(u64::MAX, |left| left / 3);
+    let message = if longest > MAX_TEXT_BYTES {
+        format!("this text would have {}, and the limit is {}", number::bytes(longest), number::bytes(MAX_TEXT_BYTES))
+    } else if total > room {
+        format!("these texts would take {}, and there is room for {}", number::bytes(total), number::bytes(room))
+    } else {
+        return Ok(());
+    };
+    Err(Fault::new(message)
+        .help("a text doubles each time it is added to itself; shorten the texts or lower the batch"))
 }
 
 fn compile(pattern: Option<&Expr>) -> Result<Regex> {

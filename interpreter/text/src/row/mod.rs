@@ -18,6 +18,9 @@ pub use scalar::{Scalar, compare, text_op};
 /// A concatenation of more texts is unknown: a text joined with itself doubles with every line of the program.
 const MAX_PIECES: usize = 1024;
 
+/// The number of times that `join` is taken to repeat its separator, which may be the result of another `join`.
+const JOINED_PIECES: usize = 8;
+
 /// A row of a dataset.
 pub trait Cells {
     /// The cell named `source` in the file, read as `elem`. `None` if it is missing or has another type.
@@ -154,7 +157,8 @@ impl<'g> RowCompiler<'g> {
                 let args: Vec<usize> = args.iter().map(|arg| done[arg]).collect();
                 let pieces = args.iter().map(|arg| out.nodes[*arg].pieces);
                 let pieces = match expr.op {
-                    Op::OnText(TextOp::Concat) => pieces.sum(),
+                    Op::OnText(TextOp::Concat | TextOp::Reply) => pieces.sum(),
+                    Op::OnText(TextOp::Join) => pieces.max().unwrap_or(1) * JOINED_PIECES,
                     _ => pieces.max().unwrap_or(1),
                 };
                 let kind = match (&expr.op, self.graph.schedule, self.column(e)) {
