@@ -25,6 +25,7 @@ mod lost_input;
 mod methods;
 mod micro_batches;
 mod offline;
+mod oversized;
 mod placement;
 mod precision;
 mod profile;

@@ -13,6 +13,8 @@ use rlhf_plan::placement::Placement;
 /// Bytes of a response beside its tokens, and of each token in all its copies.
 const RESPONSE_BYTES: f64 = 1000.0;
 const TOKEN_BYTES: f64 = 16.0;
+/// Further bytes of a response of the current batch, while it is sampled and trained on.
+const WORKING_BYTES: f64 = 2000.0;
 /// Bytes that an environment's supervisor and each of its workers have for themselves.
 const SUPERVISOR_BYTES: f64 = 40e6;
 const WORKER_BYTES: f64 = 3.5e6;
@@ -38,7 +40,8 @@ struct EpisodeNeeds {
 impl HostNeeds {
     /// The needs of the ranks `here`. Responses count at their limit, and half of the episodes of later batches as paused.
     pub fn new(graph: &Graph, placement: &Placement, here: &Range<usize>) -> HostNeeds {
-        let mut needs = HostNeeds::default();
+        let span = graph.models.first().map(|model| model.span).unwrap_or_default();
+        let mut needs = HostNeeds { span, ..HostNeeds::default() };
         let iterations = match graph.schedule {
             Schedule::Iterations(count) => count as f64,
             Schedule::Epochs(_) => f64::INFINITY,
@@ -65,6 +68,7 @@ impl HostNeeds {
             let batch = size(graph, graph.rollout(*rollout).axes()) / replicas as f64;
             let later = batch * graph.staleness(node).lookahead() as f64;
             needs.response_bytes += local * (batch + later) * response_bytes(graph, *rollout);
+            needs.response_bytes += local * batch * WORKING_BYTES;
             if needs.environments.is_empty() {
                 needs.span = node.span;
             }
@@ -85,6 +89,16 @@ impl HostNeeds {
 
     pub fn bytes(&self) -> u64 {
         (self.response_bytes + self.episode_bytes()) as u64
+    }
+
+    /// The part of [`HostNeeds::bytes`] that is in the ranks' own processes.
+    pub fn response_bytes(&self) -> u64 {
+        self.response_bytes as u64
+    }
+
+    /// The call that a refusal points at, or else the first model.
+    pub fn span(&self) -> Span {
+        self.span
     }
 
     pub fn processes(&self) -> usize {

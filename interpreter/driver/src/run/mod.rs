@@ -2,6 +2,7 @@
 //!
 //! Each launch of the ranks goes through `validate`, `prepare` and `supervise`; `restarts` repeats them.
 
+mod address_space;
 mod changed_inputs;
 mod continuation;
 mod disk_space;

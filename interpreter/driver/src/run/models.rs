@@ -17,6 +17,7 @@ use rlhf_plan::estimate::memory::{self, Memory};
 use rlhf_plan::job::{DeviceType, Job};
 use rlhf_plan::shape::ModelShape;
 
+use super::address_space;
 use super::host_needs::{HostNeeds, process_limit};
 use super::validate::Validated;
 use crate::Result;
@@ -103,7 +104,7 @@ pub fn plan(
     let (need, available) = match device {
         DeviceType::Cpu => (needed(forecast, &here), machine::available_memory()),
         DeviceType::Cuda => {
-            let each = here.map(|rank| needed(forecast, &(rank..rank + 1)));
+            let each = here.clone().map(|rank| needed(forecast, &(rank..rank + 1)));
             let count = each.len();
             let most = each.max_by_key(Memory::total).unwrap_or_default();
             (most, free(device, count))
@@ -121,6 +122,15 @@ pub fn plan(
     {
         return Err(refusal.into());
     }
+
+    for rank in here.map(|rank| rank..rank + 1) {
+        let tensor_bytes = if device == DeviceType::Cpu { needed(forecast, &rank).total() } else { 0 };
+        let rank_needs = HostNeeds::new(graph, &run.placement, &rank);
+        if let Some(refusal) = address_space::refusal(tensor_bytes, &rank_needs, threads) {
+            return Err(refusal.into());
+        }
+    }
+
     let threads = number::count(threads, "thread");
     let mut line = match (device, forecast.nodes * forecast.devices) {
         (DeviceType::Cpu, 1) => format!("plan  one rank on cpu, {threads}"),
@@ -157,7 +167,10 @@ pub fn plan(
 /// Returns the free bytes per rank when `ranks` share this machine, if known.
 pub fn free(device: DeviceType, ranks: usize) -> Option<u64> {
     match device {
-        DeviceType::Cpu => Some(machine::available_memory()? / ranks as u64),
+        DeviceType::Cpu => {
+            let share = machine::available_memory().map(|all| all / ranks as u64);
+            share.into_iter().chain(address_space::per_rank()).min()
+        }
         DeviceType::Cuda => gpus::all().iter().take(ranks).map(|gpu| gpu.free).min(),
     }
 }
