@@ -97,8 +97,10 @@ class AgentEpisode:
         result = None
         # An agent that has exited may have left requests in the backlog.
         while (self.process or self.server.has_requests()) and len(self.refusals) < MAX_REFUSALS:
+            # The clock comes first: a request may arrive while this process is suspended after the poll.
+            now = time.monotonic()
             if not self.server.has_requests():
-                self.deliveries.idle_at = time.monotonic()
+                self.deliveries.idle_at = now
             if not (exchange := self.server.accept(POLL_INTERVAL)):
                 if self.process and (result := self.process.result()):
                     self.process = None

@@ -181,9 +181,12 @@ class Exchange(BaseHTTPRequestHandler):
         return bytes(body)
 
     def respond(self, status: int, text: str) -> None:
-        with contextlib.suppress(OSError):
+        try:
             self.send_headers(status, {"Content-Length": str(len(text))})
             self.wfile.write(text.encode())
+        except OSError:
+            # A failed write clears the socket's error, by which `client_state` would know.
+            self.is_reset = True
 
     def send_headers(self, status: int, headers: dict[str, str]) -> None:
         if not self.has_headers:

@@ -36,14 +36,17 @@ class Deliveries:
 
     def send(self, exchange: Exchange, completion: Json | None) -> None:
         signal.setitimer(signal.ITIMER_REAL, 0)
-        delivery = Delivery(exchange, completion, time.monotonic() - self.idle_at > CANCEL_SECONDS)
         if completion and exchange.client_state() == "open":
             exchange.complete(completion)
-            self.sent.append(delivery)
+            self.sent.append(Delivery(exchange, completion, self.is_late()))
         else:
-            delivery.is_late &= exchange.seconds_waited() > CANCEL_SECONDS
+            is_late = self.is_late() and exchange.seconds_waited() > CANCEL_SECONDS
             exchange.close()
-            self.missed.append(delivery)
+            self.missed.append(Delivery(exchange, completion, is_late))
+
+    def is_late(self) -> bool:
+        """Ask after writing an answer: a busy machine may suspend this process halfway."""
+        return time.monotonic() - self.idle_at > CANCEL_SECONDS
 
     def answer_retry(self, exchange: Exchange) -> bool:
         """Handles a request that needs no turn: a retry gets the answer that it missed, so a timeout changes no token."""
