@@ -46,7 +46,9 @@ impl Sema<'_> {
             return self.fail(Diagnostic::error("E013", held.span, message).help(help));
         }
 
-        self.graph.data[index] = Data { name: held.name, span: held.span, ..source };
+        // Readers take a column from another text than its dataset's for a setting, so both parts need the same text.
+        let span = if held.span.file == source.span.file { held.span } else { source.span };
+        self.graph.data[index] = Data { name: held.name, span, ..source };
         self.graph.data[index].options.part = Some(DataPart::held_out(share));
         self.graph.data[training].options.part = Some(DataPart::training(share));
         Some(())
