@@ -65,6 +65,15 @@ impl Rank<'_> {
         };
         if let Err(unsaved) = saved {
             self.setup.warn(unsaved);
+        } else if !verdict.is_resumable && !verdict.models.is_empty() && !self.setup.job.no_save {
+            let message = format!(
+                "the saved models may have some updates of iteration {}, which did not finish",
+                verdict.iteration + 1
+            );
+            self.setup.warn(
+                Fault::new(message)
+                    .help("no resume state is saved within an iteration; resuming needs an earlier save"),
+            );
         }
         Err(failure)
     }

@@ -60,7 +60,7 @@ pub struct Verdict {
     /// The first rank that failed, and its failure.
     pub failure: Option<(usize, (String, String))>,
     /// The models that are saved, and whether the resume state is.
-    pub(super) models: Vec<u32>,
+    pub models: Vec<u32>,
     pub(super) saves_state: bool,
     /// Whether the models may be the best so far. A resumed run does not evaluate them again, so they are saved before the state.
     pub(super) is_scored: bool,
