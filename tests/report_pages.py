@@ -60,7 +60,7 @@ class Reports(unittest.TestCase):
         cls.enterClassContext(contextlib.chdir(cls.enterClassContext(tempfile.TemporaryDirectory())))
         write_inputs()
         # The tests of markup, secrets and layout cover every run here.
-        runs = {"trained": ["steps=4", "lr=3e-3"], "evaluated": ["--iterations=0"]}
+        runs = {"trained": ["steps=4", "lr=3e-3", "beta=0.1", "--inspect=3"], "evaluated": ["--iterations=0"]}
         cls.runs = {name: train(name, *words) for name, words in runs.items()}
 
         executable = next(filter(None, map(shutil.which, ["chromium", "google-chrome"])), None)
@@ -98,6 +98,23 @@ class Reports(unittest.TestCase):
                 page.screenshot(path=SCREENSHOTS / f"{run}-{width}.png", full_page=True)
                 self.assertLessEqual(page.evaluate("document.documentElement.scrollWidth"), width, run)
 
+    def test_tokens_are_coloured_by_the_chosen_value(self) -> None:
+        page = self.open("trained")
+        [batch] = self.runs["trained"].batches
+        row = int(page.locator(".recorded summary").first.inner_text().split()[-1]) - 1
+        recorded = [token for token in batch.tokens if token["row"] == row]
+        tokens = page.locator(".recorded details[open] .token")
+        self.assertEqual(tokens.all_text_contents(), [token["token"] for token in recorded])
+        self.assertIn(MARKUP, page.locator(".token").all_text_contents())
+
+        # Negative values are orange, with an opacity that is proportional to their size.
+        for name in "roll.logp", "push":
+            page.locator(".choices").get_by_text(name, exact=True).click()
+            colours = tokens.evaluate_all("tokens => tokens.map(token => getComputedStyle(token).backgroundColor)")
+            opacities = [float(colour.rstrip(")").split()[-1]) for colour in colours]
+            self.assertGreater(statistics.correlation(opacities, [max(-token[name], 0) for token in recorded]), 0.99)
+        page.locator("section:has(.recorded)").screenshot(path=SCREENSHOTS / "batch.png")
+
     def test_gain_leads_the_page(self) -> None:
         values = [row["held_reward"] for row in self.runs["trained"].eval_rows]
         changes = [after - before for before, after in zip(values[:40], values[-40:], strict=True)]
@@ -117,7 +134,7 @@ class Reports(unittest.TestCase):
         self.assertGreater(len(cards), 2)
 
         for card in cards:
-            number = int(card.locator("footer").inner_text().split()[1])
+            number = int(card.locator("footer").inner_text().split()[1]) - 1
             before, *_, after = (row for row in self.runs["trained"].eval_rows if row["row"] == number)
             self.assertLess(after["held_reward"], before["held_reward"])
             for row, shown in zip([before, after], card.locator(".response").all_text_contents(), strict=True):

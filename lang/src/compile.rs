@@ -80,6 +80,7 @@ pub fn compile(request: &Request) -> Compiled {
         diagnostics.extend(crate::lint::check(&graph, &sources));
         diagnostics.extend(crate::lint::bare_constants(&file, &sources));
         crate::sema::unscored::add_masks(&mut graph);
+        crate::sema::loss_terms::add_terms(&mut graph, &sources);
         (Some(graph), sources)
     };
     for file in &written {

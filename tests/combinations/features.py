@@ -148,6 +148,9 @@ FEATURES = {
     "small_sizes": Feature(0.72),
     "cuda": Feature(0.04),
     "skip_non_finite": Feature(0.08),
+    # The interrupted run records nothing, and must still have the same weights.
+    "inspect": Feature(0.6),
+    "assertions": Feature(0.4),
     "keep": Feature(0.2, ["last", "best"]),
     "interruption": Feature(0.4, ["iterations", "SIGINT", "SIGTERM", "SIGKILL", "preemption", "lost-rank", "failure"]),
     "interrupt_late": Feature(0.3),

@@ -81,11 +81,13 @@ class Program:
         not_finite = ["1e-9 / (iteration - 2)"] if self.get("skip_non_finite") else []
         loss = " + ".join([*self.loss_terms, *not_finite])
         training = [*self.training, f"minimize {loss}", "log live: " + self.average("lp")]
+        training += ["assert lp <= 0"] if self.get("assertions") else []
         step = [
             *self.before_training,
             "adv = " + " + ".join(self.advantage_terms),
             *block(header, training),
             *self.after_training,
+            *(["assert not (abs(adv) > 1e6)"] if self.get("assertions") else []),
             "log " + ", ".join(self.metrics),
         ]
         evaluation = [

@@ -15,7 +15,8 @@ from failure import Failure, Property, Refused
 from files import HERE, PROGRAM, SFT_PROGRAM, write_case
 from plans import layout_flags
 from processes import Completed, Interruption, rank_processes, run_command, send, session_members
-from program import SFT_RUN
+from program import ITERATIONS, SFT_RUN
+from records import assert_same_records, assert_terms_add_up
 
 # The time that a rank waits for another, which bounds the cost of a collective mismatch.
 PATIENCE_SECONDS = 90
@@ -42,6 +43,7 @@ class CaseRuns:
         self.program += ["--skip-non-finite", "8"] if self.get("skip_non_finite") else []
         self.program += ["--dtype", "bf16" if self.get("bf16") else "f32"] if self.get("dtype_flag") else []
         self.device = ["--device", "cuda"] if self.on_gpu else []
+        self.inspect = ["--inspect", f"1,{ITERATIONS}"] if self.get("inspect") else []
         self.plan = layout_flags(case.plan)
         self.variables = {"RLHF_TEST_SIZES": "small"} if self.get("small_sizes") else {}
         self.variables |= {"RLHF_GPU_COUNT": str(self.get("ranks", 1))} if self.on_gpu else {}
@@ -57,15 +59,22 @@ class CaseRuns:
         with engine_server(self.folder) if self.get("engine") else nullcontext("") as self.servers:
             self.run_planned()
             assert_identity(self.folder / "planned")
-            self.run_to_end("reference", [*self.program, "--out", "reference", *ONE_RANK], {}, Property.RUNS)
+            self.run_to_end("reference", [*self.program, *self.inspect, "--out", "reference", *ONE_RANK], {}, Property.RUNS)
             self.notes += assert_close(self.case.features, self.folder, "planned")
+            if self.inspect:
+                self.check_records()
             if self.get("interruption"):
                 self.run_interrupted()
                 self.resume()
         return list(dict.fromkeys(self.notes))
 
+    def check_records(self) -> None:
+        assert_terms_add_up(self.folder / "planned", ITERATIONS)
+        if not self.get("bf16"):
+            assert_same_records(self.folder / "reference", self.folder / "planned")
+
     def run_planned(self) -> None:
-        flags = [*self.program, *self.device, *self.plan, "--out", "planned"]
+        flags = [*self.program, *self.device, *self.plan, *self.inspect, "--out", "planned"]
         try:
             self.run_to_end("planned", flags, self.variables, Property.RUNS)
         except Failure as failure:

@@ -1,6 +1,7 @@
 """What the results, failures and settings of a user's reward mean for a run. `tasks.rs` starts these tests."""
 
 import json
+import math
 import os
 import statistics
 import unittest
@@ -109,6 +110,19 @@ class Unscored(Rewards):
         Path("mine.rlhf").write_text(program.replace("group_relative(r, G)", "group_relative(sqrt(r - 2), G)"))
         self.assertIn("R401", command("run", "mine.rlhf", *TASK, "score=reward.py:fragile", "--threads=1")[1])
 
+    def test_nan_beside_an_unscored_response_is_named(self):
+        program = (ROOT / "algorithms/rlvr.rlhf").read_text()
+        for score, count in [("sqrt(r)", 1), ("if r < 0 then 0 else sqrt(r)", 0)]:
+            Path("mine.rlhf").write_text(program.replace("group_relative(r, G)", f"group_relative({score}, G)"))
+            warnings = self.warnings("R401", "mine.rlhf", *TASK, "group=4", "score=reward.py:first")
+            self.assertEqual(["`sqrt(r)` is NaN at response 3" in warning for warning in warnings], [True] * count)
+
+    def test_second_signals_leave_out_the_same_responses(self):
+        for name, signal, task in [("gdpo", "ends", "prompts=mine.csv"), ("gigpo", "ret", "task=game.rlhf")]:
+            run = self.train(name, *SMALL, task, "steps=1", "group=4", "score=reward.py:first", "--inspect=1", out=name)
+            is_missing = {(math.isnan(row["r"]), math.isnan(row[signal])) for row in run.batches[0].responses if "r" in row}
+            self.assertEqual(is_missing, {(False, False), (True, True)})
+
 
 class EdgeCases(Rewards):
     def write_program(self, replacements):
@@ -180,6 +194,7 @@ class EdgeCases(Rewards):
 class EveryAlgorithmUnscored(Rewards):
     def gradient_norms(self, name, reward, *words):
         run = self.train(name, *TASK, "lr=0", f"score=reward.py:{reward}", *words, out=f"{name}-{reward}-{len(words)}")
+        self.assertNotIn("R401", [diagnostic["code"] for diagnostic in run.diagnostics])
         return [norm or 0 for metric, norm in run.metrics[0].items() if metric.endswith(".grad_norm")]
 
     def test_unscored_responses_have_no_advantage_and_are_in_no_baseline(self):

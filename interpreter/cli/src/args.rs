@@ -506,6 +506,9 @@ pub struct Run {
     /// Skip up to N updates per model whose loss or gradient is NaN or infinite, instead of stopping the run
     #[arg(long, value_name = "N")]
     pub skip_non_finite: Option<usize>,
+    /// Record iteration N, and show one group: every binding, the tokens, and how the loss pushes each. Takes a list, as in `1,50`
+    #[arg(long, value_name = "N", value_delimiter = ',')]
+    pub inspect: Vec<usize>,
     /// Resume even if the weights of a base, reference or reward model have changed
     #[arg(long)]
     pub allow_other_weights: bool,
@@ -747,6 +750,9 @@ pub struct Eval {
     /// named; lists of different lengths make an axis ragged. Can be repeated
     #[arg(long = "let", value_name = "NAME[AXES]=VALUE")]
     pub lets: Vec<String>,
+    /// Take inputs from a batch that `run --inspect` or a failure has recorded, and functions from its run's program
+    #[arg(long, value_name = "FILE")]
+    pub batch: Option<PathBuf>,
     /// Also print the gradient with respect to this input. Can be repeated
     #[arg(long, value_name = "NAME")]
     pub grad: Vec<String>,

@@ -127,6 +127,9 @@ pub struct Job {
     /// The id under which the launch has locked the run directory; only in the job of rank 0's process.
     #[serde(default)]
     pub owner: Option<String>,
+    /// The iterations whose batches are recorded.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub inspect: Vec<usize>,
 }
 
 fn nearest() -> Rounding {
@@ -385,6 +388,13 @@ pub enum Event {
         /// The iteration it holds.
         iteration: usize,
         /// The checkpoint's directory.
+        path: String,
+    },
+    /// A batch was recorded. Any rank may send it.
+    Recorded {
+        /// The iteration of the batch.
+        iteration: usize,
+        /// The file with its [`BatchRecord`](crate::batch_record::BatchRecord).
         path: String,
     },
     /// A warning, or the error that ended the run.

@@ -2,6 +2,7 @@
 //!
 //! Pure: no files, no clock, no libtorch. The same graph gives the same plan on every rank.
 
+pub mod batch_record;
 mod copies;
 pub mod counts;
 pub mod coupling;

@@ -92,13 +92,59 @@ fn metrics(graph: &Graph, scope: Scope) -> &[Metric] {
 /// The value that `samples.jsonl` shows as the reward of a rollout's responses: the one that the metric `reward` averages, else
 /// the first external reward, else the first number bound per response. In an evaluation the metric may be `held_reward`.
 pub fn reward(graph: &Graph, rollout: RolloutId) -> Option<ValueId> {
+    let scope = graph.dag.order().map(|id| graph.dag.node(id)).find(|node| node.kind.rollout() == Some(rollout))?.scope;
+
+    // In the step, a draft may earn the reward of its revision.
+    reward_among(graph, scope, rollout, |value| {
+        scope == Scope::Step || source_rollouts(graph, [value]).contains(&rollout)
+    })
+}
+
+/// The rollouts whose responses some values are computed from, and those that they are selections of.
+pub fn source_rollouts(graph: &Graph, values: impl IntoIterator<Item = ValueId>) -> BTreeSet<RolloutId> {
+    let mut sources = BTreeSet::new();
+    let mut seen = BTreeSet::new();
+    let mut open = vec![];
+    for value in values {
+        let Some(id) = graph.node_of(value) else { continue };
+        let mut forwards = graph.dag.node(id).kind.forwards().iter();
+        match forwards.find(|forward| forward.outputs.iter().any(|(_, output)| *output == value)) {
+            Some(forward) => {
+                open.extend(graph.dag.order().find(|id| graph.dag.node(*id).kind.rollout() == Some(forward.rollout)))
+            }
+            None => open.push(id),
+        }
+    }
+
+    while let Some(id) = open.pop() {
+        let kind = &graph.dag.node(id).kind;
+        sources.extend(kind.rollout());
+        if seen.insert(id) && !matches!(kind, NodeKind::Generate { .. }) {
+            open.extend(
+                graph.dag.inputs(id).filter(|(_, edge)| !matches!(edge, Edge::Version(_))).map(|(input, _)| input),
+            );
+        }
+    }
+    sources
+}
+
+fn reward_among(
+    graph: &Graph,
+    scope: Scope,
+    rollout: RolloutId,
+    is_candidate: impl Fn(ValueId) -> bool,
+) -> Option<ValueId> {
     let declared = graph.rollout(rollout);
     let axes = declared.axes();
     let fits = |value: &ValueId| {
         let ty = &graph.value(*value).ty;
-        ty.axes == axes && matches!(ty.elem, Elem::Float | Elem::Int | Elem::Bool)
+        let is_asserted =
+            graph.assertions.iter().any(|assertion| graph.expr(assertion.condition).op == Op::Value(*value));
+        !is_asserted
+            && ty.axes == axes
+            && matches!(ty.elem, Elem::Float | Elem::Int | Elem::Bool)
+            && is_candidate(*value)
     };
-    let scope = graph.dag.order().map(|id| graph.dag.node(id)).find(|node| node.kind.rollout() == Some(rollout))?.scope;
     let logged = || {
         let metric = metrics(graph, scope).iter().find(|m| m.name == "reward" || m.name == "held_reward")?;
         let mean = graph.expr(metric.expr);
@@ -248,6 +294,11 @@ impl<'g> Producers<'g> {
 
     fn reported(&self, scope: Scope) -> Vec<NodeId> {
         let mut nodes: BTreeSet<NodeId> = metrics(self.graph, scope).iter().flat_map(|m| self.read(m.expr)).collect();
+        // The ranks that update a model check the assertions. Without any, the ranks that report do.
+        if self.graph.kinds().all(|kind| kind.changes().is_none()) {
+            nodes.extend(self.graph.assertions.iter().flat_map(|assertion| self.read(assertion.condition)));
+        }
+
         let order = self.graph.order(scope);
         for id in &order {
             match &self.graph.dag.node(*id).kind {

@@ -4,6 +4,7 @@
 //! fonts. It shows model output, so its content security policy forbids scripts altogether.
 
 mod bars;
+mod batch;
 mod calls;
 mod comparison;
 mod costs;
@@ -33,6 +34,7 @@ mod text;
 mod timeline;
 mod variant;
 
+pub use batch::batch_text;
 pub use comparison::comparison_page;
 pub use costs::{Cost, CostPoint, CostTable};
 pub use diagnostics::RunDiagnostic;

@@ -12,7 +12,7 @@ use crate::responses::responses;
 use crate::run::{MeasuredMemory, Run, iterations};
 use crate::scores::scores;
 use crate::summary::Summary;
-use crate::{calls, curve, diagnostics, held_out, inputs, results, timeline};
+use crate::{batch, calls, curve, diagnostics, held_out, inputs, results, timeline};
 
 /// Maximum of evaluations that are marked in the curves.
 const MARKS: usize = 40;
@@ -35,6 +35,7 @@ pub fn report_page(run: &Run) -> String {
         diagnostics::of_run(run),
         cards(run, &shown),
         held_out::section(&run.held_out),
+        batch::sections(&run.batches),
         scores(&run.scores),
         curves(run, &shown),
         responses(&run.samples),

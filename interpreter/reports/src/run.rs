@@ -1,5 +1,6 @@
 //! A finished run, as read from its directory.
 
+use rlhf_plan::batch_record::BatchRecord;
 use rlhf_plan::estimate::forecast::Forecast;
 use rlhf_plan::job::{MetricsLine, Report};
 use rlhf_plan::shown_row::FirstRow;
@@ -54,6 +55,8 @@ pub struct Run {
     pub inputs: Vec<Input>,
     /// Its first row as the model reads it.
     pub first_row: FirstRow,
+    /// Its latest recorded batches.
+    pub batches: Vec<BatchRecord>,
 }
 
 /// The `peak_memory` of a run's manifest, in bytes.

@@ -12,6 +12,7 @@ pub mod executable;
 pub mod expr;
 pub mod frame;
 mod guards;
+mod inspect;
 mod interpret;
 pub mod profile;
 mod ranks;

@@ -53,7 +53,7 @@ formats! {
     Jsonl "jsonl" "Reads a JSON Lines file, with one object per line. It also accepts every file that `json` reads. The path is relative to the program's directory. In every format, a list of paths or a glob such as `\"part-*.jsonl\"` is read as one dataset. With `trl:`, the `chat` columns `prompt`, `completion`, `chosen` and `rejected` are read from any known form, such as TRL's, Alpaca or ShareGPT; a prompt that is text becomes a user's message (`chat`) or is continued as it is (`plain`).",
     Json "json" "Reads a JSON file that contains a list of objects, or a table as written by pandas.",
     Csv "csv" "Reads a CSV file with a header row. The delimiter can be a comma, a semicolon, a tab or `|`.",
-    Parquet "parquet" "Reads a Parquet file, decoding only the declared columns. A list of structs with `role` and `content` fields is read as a `chat`.",
+    Parquet "parquet" "Reads a Parquet file, decoding only the columns that may be used. A list of structs with `role` and `content` fields is read as a `chat`.",
     Xlsx "xlsx" ("sheet?: text") "Reads one sheet of an Excel workbook, by default the first visible one that has cells. A formula gives its stored result, and a date gives text in ISO 8601.",
 }
 

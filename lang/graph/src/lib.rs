@@ -15,6 +15,7 @@ mod engine;
 mod expr;
 mod format;
 mod functions;
+mod inspection;
 mod model;
 mod node;
 mod place;
@@ -36,6 +37,7 @@ pub use engine::{Engine, EngineKind, Transfer, url_mistake};
 pub use expr::{Binary, Elem, Expr, ExprRef, KeyMatch, Op, Type};
 pub use format::{DataFormat, listed_paths};
 pub use functions::{Builtin, Reduce, TextOp, Unary};
+pub use inspection::{Assertion, Binding, BoundValue, Inspection, LossTerm};
 pub use model::{
     Agent, Base, Dtype, Init, Judge, Lora, Model, ModelKind, Moments, Optim, Per, PythonOptions, Reward, RewardSource,
     Rounding, Thoughts, header_variables,
@@ -114,6 +116,12 @@ pub struct Graph {
     pub place: Option<WrittenPlan>,
     /// Imported functions in use, such as `std.kl.k3`. For display only: their bodies are inlined.
     pub imports: Vec<String>,
+    /// The assertions of the step outside `train`. Each condition is the value of a node that precedes every update.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub assertions: Vec<Assertion>,
+    /// The contents of a recorded batch.
+    #[serde(default)]
+    pub inspection: Inspection,
 }
 
 /// Dynamic sampling: `rows D = B where …, limit: 8, rounds: 4`.

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Append, AxisId, DataId, Engine, ExprRef, Metric, ModelId, PoolColumn, Priority, RewardId, RolloutId, Stale, Start,
-    StateId, ValueId,
+    Append, Assertion, AxisId, DataId, Engine, ExprRef, Metric, ModelId, PoolColumn, Priority, RewardId, RolloutId,
+    Stale, Start, StateId, ValueId,
 };
 use crate::source::Span;
 
@@ -175,10 +175,7 @@ impl NodeKind {
             NodeKind::Map { expr, .. } | NodeKind::Next { expr, .. } => vec![*expr],
             NodeKind::Blend { rate, .. } => vec![*rate],
             &NodeKind::Select { mut by, .. } => Vec::from_iter(by.operand().copied()),
-            NodeKind::Train(t) => {
-                let metrics = t.metrics.iter().map(|m| m.expr);
-                std::iter::once(t.loss).chain(metrics).chain(t.condition).collect()
-            }
+            NodeKind::Train(t) => t.roots().chain(t.condition).collect(),
         }
     }
 
@@ -508,4 +505,16 @@ pub struct Train {
     pub loss: ExprRef,
     /// Logged metrics, averaged over the updates.
     pub metrics: Vec<Metric>,
+    /// Conditions that are checked before each optimizer step.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub assertions: Vec<Assertion>,
+}
+
+impl Train {
+    /// The expressions that each update evaluates: the loss, the metrics and the assertions.
+    pub fn roots(&self) -> impl Iterator<Item = ExprRef> {
+        let metrics = self.metrics.iter().map(|metric| metric.expr);
+        let conditions = self.assertions.iter().map(|assertion| assertion.condition);
+        std::iter::once(self.loss).chain(metrics).chain(conditions)
+    }
 }

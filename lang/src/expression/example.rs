@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::{InputValue, compile_in_program};
 use crate::compile::Request;
 use crate::diag::Diagnostic;
-use crate::graph::{Elem, ExprRef, Graph, Op};
+use crate::graph::{Elem, ExprRef, Graph};
 use crate::source::{FileId, Source, Span};
 use crate::syntax::ast::{Comment, ItemKind};
 
@@ -43,11 +43,13 @@ struct Iterations {
 
 /// Reads the examples of a text. A line that calls its function but has another form gives a diagnostic; prose gives nothing.
 pub fn examples(id: FileId, source: &Source) -> Vec<Result<Example, Box<Diagnostic>>> {
-    if !source.text.contains(MARKER) {
+    // One that is misspelled, or stands in the middle of a line, gets a hint.
+    let has_marker = |text: &str| text.contains(MARKER) || text.contains("example:");
+    if !has_marker(&source.text) {
         return vec![];
     }
     let (file, _) = crate::syntax::parse(id, &source.text);
-    let begins_example = |comment: &Comment| comment.text.trim_start().starts_with(MARKER);
+    let begins_example = |comment: &Comment| has_marker(&comment.text);
     let comments_before = |offset: u32| file.comments.partition_point(|comment| comment.span.lo < offset);
 
     let mut examples = vec![];
@@ -77,17 +79,7 @@ impl Example {
         compiled.graph.params.clear();
 
         let Iterations { shown, total } = self.iterations.clone().unwrap_or(Iterations { shown: 1..=1, total: 1 });
-        let in_iteration = |iteration: u32| {
-            let mut graph = compiled.graph.clone();
-            for expr in &mut graph.exprs {
-                match expr.op {
-                    Op::Iteration => expr.op = Op::Number(iteration.into()),
-                    Op::Iterations => expr.op = Op::Number(total.into()),
-                    _ => {}
-                }
-            }
-            (graph, compiled.value)
-        };
+        let in_iteration = |iteration: u32| (compiled.in_iteration(iteration.into(), total.into()), compiled.value);
         Ok(shown.map(in_iteration).collect())
     }
 

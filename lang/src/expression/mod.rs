@@ -3,9 +3,11 @@
 pub mod example;
 mod input;
 
+use std::collections::BTreeSet;
+
 use crate::compile::Request;
 use crate::diag::{Diagnostic, Level};
-use crate::graph::{AxisId, AxisSize, Elem, ExprRef, Graph, Op, Type};
+use crate::graph::{AxisId, AxisSize, Elem, ExprRef, Graph, Op, Type, ValueId};
 use crate::sema::{Env, LocalKind, Sema, Val};
 use crate::source::{FileId, Source, Sources, Span};
 use crate::syntax::ast::{self, ItemKind};
@@ -31,6 +33,26 @@ pub struct Expression {
     pub value: ExprRef,
     /// Every text that spans refer to.
     pub sources: Sources,
+}
+
+impl Expression {
+    /// The graph in one iteration of a run.
+    pub fn in_iteration(&self, iteration: f64, iterations: f64) -> Graph {
+        let mut graph = self.graph.clone();
+        for expr in &mut graph.exprs {
+            match expr.op {
+                Op::Iteration => expr.op = Op::Number(iteration),
+                Op::Iterations => expr.op = Op::Number(iterations),
+                _ => {}
+            }
+        }
+        graph
+    }
+
+    /// Treats the nones of the inputs `scores` as a run treats unscored responses. The inputs `trained` have a gradient.
+    pub fn mask_unscored(&mut self, scores: BTreeSet<ValueId>, trained: BTreeSet<ValueId>) {
+        self.value = crate::sema::unscored::with_masks(&mut self.graph, self.value, scores, trained);
+    }
 }
 
 /// The errors of an expression, with the texts that they point into.

@@ -257,7 +257,7 @@ fn is_keyword(tokens: &Tokens, piece: Piece, i: usize) -> bool {
     }
     let word = tokens.at(i);
     if i == piece.first {
-        return matches!(word, "minimize" | "return");
+        return matches!(word, "minimize" | "assert" | "return");
     }
     match tokens.at(piece.first) {
         "param" => word == "in" && i > piece.first + 2,

@@ -83,8 +83,8 @@ impl<'d> Candidates<'d> {
 
     pub fn statement(&mut self, body: &str) {
         let words: &[&str] = match body {
-            "step" => &["train", "log", "next", "rows"],
-            "train" => &["minimize", "log"],
+            "step" => &["train", "log", "next", "rows", "assert"],
+            "train" => &["minimize", "log", "assert"],
             "eval" => &["log", "rows"],
             _ => &["return"],
         };

@@ -10,7 +10,7 @@ pub(super) const ITEMS: &[&str] =
     &["use", "param", "data", "model", "reward", "env", "state", "fn", "step", "eval", "place"];
 
 /// Words that begin statements.
-const STATEMENTS: &[&str] = &["train", "minimize", "log", "next", "rows", "return"];
+const STATEMENTS: &[&str] = &["train", "minimize", "log", "next", "rows", "assert", "return"];
 
 /// The syntax expected at the cursor.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -352,7 +352,7 @@ impl<'t> Reader<'_, 't> {
             ["log"] | ["log", .., ","] => Context::Nothing,
             ["rows"] => Context::Nothing,
             ["rows", _, "=", _] => Context::Words(&["where"]),
-            [_] if !matches!(last, "minimize" | "return") => Context::Nothing,
+            [_] if !matches!(last, "minimize" | "assert" | "return") => Context::Nothing,
             _ => Context::Value(None),
         }
     }
@@ -386,6 +386,7 @@ impl<'t> Reader<'_, 't> {
                 | ","
                 | ":"
                 | "minimize"
+                | "assert"
                 | "return"
         )
     }

@@ -300,6 +300,11 @@ impl<'f> Walk<'f> {
                     self.word(s.span, Chapter::Statement);
                     self.expr(e);
                 }
+                StmtKind::Assert { condition, message } => {
+                    self.word(s.span, Chapter::Statement);
+                    self.expr(condition);
+                    message.iter().for_each(|message| self.expr(message));
+                }
                 StmtKind::Log(entries) => {
                     self.word(s.span, Chapter::Statement);
                     for (_, e) in entries {

@@ -233,6 +233,13 @@ impl Sema<'_> {
                         );
                     }
                 },
+                StmtKind::Assert { condition, message } => {
+                    let assertion = self.assertion(condition, message.as_ref(), env);
+                    match &mut train {
+                        Some(block) => block.assertions.extend(assertion),
+                        None => self.graph.assertions.extend(assertion),
+                    }
+                }
                 StmtKind::Rows { name, of, cond, options } => self.rows(name, of, cond, options, env),
                 StmtKind::Next { name, value } => self.next(name, value, stmt.span, env),
                 StmtKind::Bad => {}
@@ -328,6 +335,7 @@ impl Sema<'_> {
         }
         let val = self.bound_value(name, value, env).unwrap_or(Val::Poison);
         self.record_val(name.span, Some(name.span), &val);
+        self.list_binding(name, &val);
         env.push(name, val, LocalKind::Binding);
     }
 

@@ -51,91 +51,110 @@ impl Sema<'_> {
         val
     }
 
+    /// The input of `rlhf eval` that is named like a whole expression, as `roll.logp` of a recorded batch is.
+    fn recorded_input(&self, e: &Expr, env: &mut Env) -> Option<Val> {
+        if !self.bare || !matches!(e.kind, ExprKind::Call { .. } | ExprKind::Member { .. }) {
+            return None;
+        }
+        let written = self.sources.get(e.span.file).slice(e.span);
+        let name = String::from_iter(written.split_whitespace()).replace(',', ", ");
+        env.find(&name).map(|input| input.val.clone())
+    }
+
     fn kind(&mut self, e: &Expr, env: &mut Env) -> Option<Val> {
-        let value =
-            match &e.kind {
-                ExprKind::Number { value, .. } if !value.is_finite() => {
-                    return self.fail(Diagnostic::error("E017", e.span, "this number is too large to compute with"));
+        if let Some(input) = self.recorded_input(e, env) {
+            return Some(input);
+        }
+
+        let value = match &e.kind {
+            ExprKind::Number { value, .. } if !value.is_finite() => {
+                return self.fail(Diagnostic::error("E017", e.span, "this number is too large to compute with"));
+            }
+            ExprKind::Number { value, int } => self.number(*value, *int, e.span),
+            ExprKind::Text(t) => self.emit(Op::Text(t.clone()), vec![], Type::scalar(Elem::Text), e.span),
+            ExprKind::Bool(b) => self.emit(Op::Bool(*b), vec![], Type::scalar(Elem::Bool), e.span),
+            ExprKind::Name(name) => return self.resolve(name, e.span, env),
+            ExprKind::Paren(inner) => return self.val(inner, env),
+            ExprKind::Call { callee, args, axes } => {
+                return self.call(e.span, callee, args, axes, env);
+            }
+            ExprKind::Member { base, member } => {
+                if let Some(batch) = self.named_batch(base, env) {
+                    return self.member_column(batch, member, env);
                 }
-                ExprKind::Number { value, int } => self.number(*value, *int, e.span),
-                ExprKind::Text(t) => self.emit(Op::Text(t.clone()), vec![], Type::scalar(Elem::Text), e.span),
-                ExprKind::Bool(b) => self.emit(Op::Bool(*b), vec![], Type::scalar(Elem::Bool), e.span),
-                ExprKind::Name(name) => return self.resolve(name, e.span, env),
-                ExprKind::Paren(inner) => return self.val(inner, env),
-                ExprKind::Call { callee, args, axes } => {
-                    return self.call(e.span, callee, args, axes, env);
-                }
-                ExprKind::Member { base, member } => {
-                    if let Some(batch) = self.named_batch(base, env) {
-                        return self.member_column(batch, member, env);
+                return match self.val(base, env)? {
+                    Val::Rollout(r) => {
+                        let x = self.scored_member(r, &member.text, member.span)?;
+                        self.record_val(member.span, None, &Val::Expr(x));
+                        Some(Val::Expr(x))
                     }
-                    return match self.val(base, env)? {
-                        Val::Rollout(r) => {
-                            let x = self.scored_member(r, &member.text, member.span)?;
-                            self.record_val(member.span, None, &Val::Expr(x));
-                            Some(Val::Expr(x))
-                        }
-                        Val::Expr(x) if self.is_value_of_states(x) => {
-                            let end = self.state_member(x, member)?;
-                            self.record_val(member.span, None, &Val::Expr(end));
-                            Some(Val::Expr(end))
-                        }
-                        Val::Poison => None,
-                        _ => {
-                            let what = self.quote(base.span);
-                            self.fail(Diagnostic::error(
-                                "E010",
-                                member.span,
-                                format!("{what} has no member `{}`; only rollouts have members", member.text),
-                            ))
-                        }
-                    };
-                }
-                ExprKind::Unary { op, operand } => {
-                    let x = self.expr(operand, env)?;
-                    self.unary(*op, x, operand, e)?
-                }
-                ExprKind::Binary { op, left, right, .. } => {
-                    self.impossible_case(*op, (left, right), env);
-                    // Both operands are lowered before failing, so that both report their errors.
-                    let a = self.expr(left, env);
-                    let b = self.expr(right, env);
-                    self.binary(*op, (a?, left.span), (b?, right.span), e.span)?
-                }
-                ExprKind::If { cond, then, otherwise } => {
-                    let c = self.expr(cond, env);
-                    let a = self.expr(then, env);
-                    let b = self.expr(otherwise, env);
-                    self.select((c?, cond.span), (a?, then.span), (b?, otherwise.span), e.span)?
-                }
-                ExprKind::List(entries)
-                    if !entries.iter().all(|x| {
-                        matches!(&x.kind, ExprKind::Name(n) if n.starts_with(char::is_uppercase))
-                            || super::builtin::names_axes(x, env)
-                    }) =>
-                {
-                    let d = Diagnostic::error("E017", e.span, "one value is expected here, not a list");
-                    return self.fail(d.help(match self.body {
-                        Some(_) => "join strings with `+`; continue a conversation with `chat(roll, text)`",
-                        None if self.bare => "list the elements in an input, as in `x[G]=[1,2]`",
-                        None => "a `data` has one path; a step can read several datasets: `step over a[B: 7], b[C: 3]`",
-                    }));
-                }
-                ExprKind::List(_) => {
-                    return self
-                        .axes_argument(e, env, None, "taken over")
-                        .map(|axes| Val::Axes(axes.into_iter().map(|(a, _)| a).collect()));
-                }
-                ExprKind::Record(_) => {
-                    return self.fail(Diagnostic::error("E017", e.span, "a record is not a value here"));
-                }
-                ExprKind::Range { .. } => {
-                    return self.fail(Diagnostic::error("E017", e.span, "a range is not a value").help(
+                    Val::Expr(x) if self.is_value_of_states(x) => {
+                        let end = self.state_member(x, member)?;
+                        self.record_val(member.span, None, &Val::Expr(end));
+                        Some(Val::Expr(end))
+                    }
+                    Val::Poison => None,
+                    _ if self.bare => {
+                        let error = Diagnostic::error("E010", e.span, format!("{} is no input", self.quote(e.span)));
+                        self.fail(error.help("a recorded batch has the members of a rollout that its program uses"))
+                    }
+                    _ => {
+                        let what = self.quote(base.span);
+                        self.fail(Diagnostic::error(
+                            "E010",
+                            member.span,
+                            format!("{what} has no member `{}`; only rollouts have members", member.text),
+                        ))
+                    }
+                };
+            }
+            ExprKind::Unary { op, operand } => {
+                let x = self.expr(operand, env)?;
+                self.unary(*op, x, operand, e)?
+            }
+            ExprKind::Binary { op, left, right, .. } => {
+                self.impossible_case(*op, (left, right), env);
+                // Both operands are lowered before failing, so that both report their errors.
+                let a = self.expr(left, env);
+                let b = self.expr(right, env);
+                self.binary(*op, (a?, left.span), (b?, right.span), e.span)?
+            }
+            ExprKind::If { cond, then, otherwise } => {
+                let c = self.expr(cond, env);
+                let a = self.expr(then, env);
+                let b = self.expr(otherwise, env);
+                self.select((c?, cond.span), (a?, then.span), (b?, otherwise.span), e.span)?
+            }
+            ExprKind::List(entries)
+                if !entries.iter().all(|x| {
+                    matches!(&x.kind, ExprKind::Name(n) if n.starts_with(char::is_uppercase))
+                        || super::builtin::names_axes(x, env)
+                }) =>
+            {
+                let d = Diagnostic::error("E017", e.span, "one value is expected here, not a list");
+                return self.fail(d.help(match self.body {
+                    Some(_) => "join strings with `+`; continue a conversation with `chat(roll, text)`",
+                    None if self.bare => "list the elements in an input, as in `x[G]=[1,2]`",
+                    None => "a `data` has one path; a step can read several datasets: `step over a[B: 7], b[C: 3]`",
+                }));
+            }
+            ExprKind::List(_) => {
+                return self
+                    .axes_argument(e, env, None, "taken over")
+                    .map(|axes| Val::Axes(axes.into_iter().map(|(a, _)| a).collect()));
+            }
+            ExprKind::Record(_) => {
+                return self.fail(Diagnostic::error("E017", e.span, "a record is not a value here"));
+            }
+            ExprKind::Range { .. } => {
+                return self.fail(
+                    Diagnostic::error("E017", e.span, "a range is not a value").help(
                         "ranges come after `in` of a `param`, after `stale:`, and in brackets such as `[T: ..64]`",
-                    ));
-                }
-                ExprKind::Bad => return None,
-            };
+                    ),
+                );
+            }
+            ExprKind::Bad => return None,
+        };
         Some(Val::Expr(value))
     }
 

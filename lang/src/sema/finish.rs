@@ -8,6 +8,7 @@ use crate::graph::{
 };
 
 use super::Sema;
+use super::inspection::{KeptIds, keep_bindings};
 
 /// The inputs of a node or a metric.
 #[derive(Default)]
@@ -24,8 +25,13 @@ impl Sema<'_> {
         super::roles::prefer_trained(&mut nodes);
         assign_tokenizers(&mut nodes, graph);
         let kept = live_nodes(&mut nodes, graph);
+        let dead_maps = BTreeMap::from_iter(nodes.iter().zip(&kept).filter_map(|(node, is_kept)| match node.kind {
+            NodeKind::Map { expr, value } if !is_kept => Some((value, expr)),
+            _ => None,
+        }));
+
         let nodes: Vec<Node> = nodes.into_iter().zip(kept).filter_map(|(n, keep)| keep.then_some(n)).collect();
-        let nodes = compact(nodes, graph);
+        let nodes = compact(nodes, graph, &dead_maps);
         connect(nodes, graph);
         (self.graph, self.sources)
     }
@@ -74,6 +80,7 @@ fn live_nodes(nodes: &mut [Node], graph: &Graph) -> Vec<bool> {
     for m in graph.metrics.iter().chain(evals) {
         read(graph, m.expr, &mut reads);
     }
+    reads.values.extend(asserted_values(graph));
     reads.values.extend(graph.refill.map(|refill| refill.condition));
     let mut kept = vec![false; nodes.len()];
     for (node, keep) in nodes.iter_mut().zip(&mut kept).rev() {
@@ -100,10 +107,9 @@ fn live_nodes(nodes: &mut [Node], graph: &Graph) -> Vec<bool> {
                 used(value)
             }
             NodeKind::Train(t) => {
-                // The outputs of a `train` are read only by its own loss and metrics.
+                // The outputs of a `train` are read only within its block.
                 let mut own = Reads::default();
-                read(graph, t.loss, &mut own);
-                t.metrics.iter().for_each(|m| read(graph, m.expr, &mut own));
+                t.roots().for_each(|root| read(graph, root, &mut own));
                 for f in &mut t.forwards {
                     f.outputs.retain(|(_, v)| own.values.contains(v));
                 }
@@ -117,6 +123,13 @@ fn live_nodes(nodes: &mut [Node], graph: &Graph) -> Vec<bool> {
         }
     }
     kept
+}
+
+/// The conditions of the step's assertions.
+fn asserted_values(graph: &Graph) -> BTreeSet<ValueId> {
+    let mut reads = Reads::default();
+    graph.assertions.iter().for_each(|assertion| read(graph, assertion.condition, &mut reads));
+    reads.values
 }
 
 fn node_reads(graph: &Graph, kind: &NodeKind, reads: &mut Reads) {
@@ -166,11 +179,12 @@ fn rollout_of(graph: &Graph, axis: AxisId) -> Option<RolloutId> {
 }
 
 /// Renumbers expressions and values densely.
-fn compact(mut nodes: Vec<Node>, graph: &mut Graph) -> Vec<Node> {
+fn compact(mut nodes: Vec<Node>, graph: &mut Graph, dead_maps: &BTreeMap<ValueId, ExprRef>) -> Vec<Node> {
     let mut roots: Vec<ExprRef> = nodes.iter().flat_map(|n| n.kind.exprs()).collect();
     roots.extend(graph.models.iter().filter_map(|m| m.optim.as_ref()).map(|o| o.lr));
     roots.extend(graph.metrics.iter().map(|m| m.expr));
     roots.extend(graph.evals.iter().flat_map(|e| &e.metrics).map(|m| m.expr));
+    roots.extend(graph.assertions.iter().map(|assertion| assertion.condition));
     let mut seen: BTreeSet<ExprRef> = roots.iter().copied().collect();
     while let Some(e) = roots.pop() {
         let args = &graph.expr(e).args;
@@ -179,6 +193,8 @@ fn compact(mut nodes: Vec<Node>, graph: &mut Graph) -> Vec<Node> {
     let new_expr: BTreeMap<ExprRef, ExprRef> = seen.iter().enumerate().map(|(i, e)| (*e, ExprRef(i as u32))).collect();
     let made: BTreeSet<ValueId> = nodes.iter().flat_map(|n| n.kind.values()).collect();
     let new_value: BTreeMap<ValueId, ValueId> = made.iter().enumerate().map(|(i, v)| (*v, ValueId(i as u32))).collect();
+    keep_bindings(graph, &KeptIds { exprs: &new_expr, values: &new_value }, dead_maps);
+
     // Both maps hold every reference that is left: `seen` is closed over operands, and a value that
     // an expression reads is made by a kept node.
     let expr = |e: &mut ExprRef| *e = new_expr.get(e).copied().unwrap_or(*e);
@@ -198,6 +214,7 @@ fn compact(mut nodes: Vec<Node>, graph: &mut Graph) -> Vec<Node> {
     }
     let metrics = |list: &mut Vec<Metric>| list.iter_mut().for_each(|m| expr(&mut m.expr));
     graph.refill.iter_mut().for_each(|refill| value(&mut refill.condition));
+    graph.assertions.iter_mut().for_each(|assertion| expr(&mut assertion.condition));
     metrics(&mut graph.metrics);
     graph.evals.iter_mut().for_each(|e| metrics(&mut e.metrics));
     for m in &mut graph.models {
@@ -257,6 +274,7 @@ pub(super) fn renumber(kind: &mut NodeKind, expr: &impl Fn(&mut ExprRef), value:
             expr(&mut t.loss);
             t.condition.iter_mut().for_each(expr);
             t.metrics.iter_mut().for_each(|m| expr(&mut m.expr));
+            t.assertions.iter_mut().for_each(|assertion| expr(&mut assertion.condition));
             t.forwards.iter_mut().for_each(pass);
         }
     }
@@ -298,6 +316,12 @@ fn connect(nodes: Vec<Node>, graph: &mut Graph) {
             _ => {}
         }
     }
+
+    // An update waits for all assertions, also for those that are written after it.
+    for value in asserted_values(graph) {
+        wires.extend(trains.iter().map(|(_, update)| (maker[&value], *update, Edge::Data(value))));
+    }
+
     // An EMA update reads the weights at the end of the iteration.
     for (toward, blend) in blends {
         let makers = trains.iter().filter(|(m, _)| *m == toward);

@@ -5,6 +5,7 @@
 //! that need the whole graph (linearity, provenance) are rules in [`crate::lint`].
 
 mod args;
+mod assertion;
 mod axes;
 mod batches;
 mod body;
@@ -19,9 +20,11 @@ mod expr;
 mod finish;
 mod fold;
 mod held_share;
+mod inspection;
 mod item;
 mod keyed;
 mod latest;
+pub(crate) mod loss_terms;
 mod member;
 mod model;
 mod module;
@@ -392,6 +395,8 @@ fn empty(name: &str) -> Graph {
         dag: Dag::default(),
         metrics: vec![],
         evals: vec![],
+        assertions: vec![],
+        inspection: Default::default(),
         imports: vec![],
     }
 }

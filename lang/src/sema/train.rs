@@ -2,19 +2,22 @@
 
 use crate::ast::{self, Expr, Name, Stmt, StmtKind};
 use crate::diag::Diagnostic;
-use crate::graph::{AxisId, AxisSize, ExprRef, Forward, Metric, ModelId, ModelKind, Node, NodeKind, Scope, Train};
+use crate::graph::{
+    Assertion, AxisId, AxisSize, ExprRef, Forward, Metric, ModelId, ModelKind, Node, NodeKind, Scope, Train,
+};
 use crate::source::Span;
 
 use super::args::{ROWS, label};
 use super::tree::bound_names;
 use super::{Env, Sema, TrainBlock, Val};
 
-/// The loss and metrics collected from a `train` block.
+/// The loss, metrics and assertions collected from a `train` block.
 #[derive(Default)]
 pub(crate) struct TrainBody {
     /// The loss, or `None` if it has an error, with its span.
     pub loss: Option<(Option<ExprRef>, Span)>,
     pub metrics: Vec<Metric>,
+    pub assertions: Vec<Assertion>,
 }
 
 impl Sema<'_> {
@@ -105,6 +108,7 @@ impl Sema<'_> {
                 forwards,
                 loss,
                 metrics: collected.metrics,
+                assertions: collected.assertions,
             }),
             span,
         });

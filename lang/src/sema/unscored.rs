@@ -6,14 +6,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::finish::renumber;
-use crate::graph::{Binary, Elem, Expr, ExprRef, Graph, NodeKind, Op, Reduce, Type, Unary};
+use crate::graph::{Binary, Elem, Expr, ExprRef, Graph, NodeKind, Op, Reduce, Type, Unary, ValueId};
 
 /// Rewrites the expressions that read a score which may be none. Other graphs stay as they are.
 pub(crate) fn add_masks(graph: &mut Graph) {
     if !graph.rewards.iter().any(|reward| reward.may_leave_unscored()) {
         return;
     }
-    let mut masked = MaskedExprs::of(graph);
+    let used = graph.exprs.len();
+    graph.exprs.append(&mut graph.inspection.exprs);
+    let trained = graph.kinds().filter(|kind| matches!(kind, NodeKind::Train(_))).flat_map(NodeKind::values).collect();
+    let mut masked = MaskedExprs { trained, ..MaskedExprs::default() };
+    masked.extend_to(graph, used);
 
     for id in Vec::from_iter(graph.dag.order()) {
         let mut kind = graph.dag.node(id).kind.clone();
@@ -35,12 +39,38 @@ pub(crate) fn add_masks(graph: &mut Graph) {
     for optim in graph.models.iter_mut().filter_map(|model| model.optim.as_mut()) {
         optim.lr = masked.id(optim.lr);
     }
+    for assertion in &mut graph.assertions {
+        assertion.condition = masked.id(assertion.condition);
+    }
+
+    let used = masked.exprs.len();
+    masked.extend_to(graph, graph.exprs.len());
+    super::inspection::bound_exprs(graph).for_each(|id| *id = masked.id(*id));
+    graph.inspection.exprs = masked.exprs.split_off(used);
     graph.exprs = masked.exprs;
+}
+
+/// [`add_masks`] for a lone expression, whose inputs `scores` may be none, and whose inputs `trained` have a gradient.
+pub(crate) fn with_masks(
+    graph: &mut Graph,
+    root: ExprRef,
+    scores: BTreeSet<ValueId>,
+    trained: BTreeSet<ValueId>,
+) -> ExprRef {
+    let mut masked = MaskedExprs { given_scores: scores, trained, ..MaskedExprs::default() };
+    masked.extend_to(graph, graph.exprs.len());
+    let root = masked.id(root);
+    graph.exprs = masked.exprs;
+    root
 }
 
 /// The new expressions of a graph.
 #[derive(Default)]
 struct MaskedExprs {
+    /// The outputs of training passes.
+    trained: BTreeSet<ValueId>,
+    /// The scores that no node computes.
+    given_scores: BTreeSet<ValueId>,
     exprs: Vec<Expr>,
     /// The new id of each old expression.
     ids: Vec<ExprRef>,
@@ -51,24 +81,21 @@ struct MaskedExprs {
 }
 
 impl MaskedExprs {
-    fn of(graph: &Graph) -> MaskedExprs {
-        let passes = graph.kinds().filter(|kind| matches!(kind, NodeKind::Train(_))).flat_map(NodeKind::forwards);
-        let outputs = passes.flat_map(|pass| &pass.outputs).map(|(_, value)| *value).collect();
-        let gradients = graph.depends_on(&outputs, Expr::differentiable_args);
+    /// Adds the next expressions of a graph, until it has the first `count`.
+    fn extend_to(&mut self, graph: &Graph, count: usize) {
+        let gradients = graph.depends_on(&self.trained, Expr::differentiable_args);
 
-        let mut masked = MaskedExprs::default();
-        for (expr, has_gradient) in graph.exprs.iter().zip(gradients) {
-            let expr = Expr { args: expr.args.iter().map(|arg| masked.id(*arg)).collect(), ..expr.clone() };
-            let id = if !masked.reads_unscored(graph, &expr) {
-                masked.push(expr)
+        for (expr, has_gradient) in graph.exprs.iter().zip(gradients).take(count).skip(self.ids.len()) {
+            let expr = Expr { args: expr.args.iter().map(|arg| self.id(*arg)).collect(), ..expr.clone() };
+            let id = if !self.reads_unscored(graph, &expr) {
+                self.push(expr)
             } else if has_gradient || matches!(expr.op, Op::OnText(_)) {
-                masked.absorb_none(expr)
+                self.absorb_none(expr)
             } else {
-                masked.propagate_none(expr)
+                self.propagate_none(expr)
             };
-            masked.ids.push(id);
+            self.ids.push(id);
         }
-        masked
     }
 
     fn id(&self, old: ExprRef) -> ExprRef {
@@ -82,7 +109,7 @@ impl MaskedExprs {
             Op::Value(value) => match graph.node_of(value).map(|id| &graph.dag.node(id).kind) {
                 Some(NodeKind::Reward { reward, .. }) => graph.rewards[reward.0 as usize].may_leave_unscored(),
                 Some(NodeKind::Map { expr, .. }) => self.unscored.contains(&self.id(*expr)),
-                _ => false,
+                _ => self.given_scores.contains(&value),
             },
             Op::Len(_) | Op::Uniform(_) => false,
             Op::Reduce { op: Reduce::Count | Reduce::Argmax, .. } | Op::Keyed { op: Reduce::Count, .. } => false,

@@ -358,6 +358,13 @@ pub enum StmtKind {
     },
     /// `minimize e`
     Minimize(Expr),
+    /// `assert condition, "message"`
+    Assert {
+        /// A boolean.
+        condition: Expr,
+        /// A constant text.
+        message: Option<Expr>,
+    },
     /// `log a: x, b: y`
     Log(Vec<(Name, Expr)>),
     /// `next s = e`

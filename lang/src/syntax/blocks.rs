@@ -124,6 +124,7 @@ impl Reader<'_, '_> {
             Some(Opening::Bind) => self.statement_piece(Piece::Bind, a, b, bind),
             Some(Opening::Rows) => self.statement_piece(Piece::Rows, a, b, rows),
             Some(Opening::Log) => self.statement_piece(Piece::Log, a, b, log),
+            Some(Opening::Assert) => self.statement_piece(Piece::Assert, a, b, assertion),
             Some(Opening::Next) => self.statement_piece(Piece::Next, a, b, next),
             Some(Opening::Minimize) => self.statement_piece(Piece::Minimize, a, b, |builder, pair| {
                 let value = children(pair).next()?;
@@ -399,6 +400,11 @@ fn next(builder: &Builder, pair: Pair<'_, Rule>) -> Option<StmtKind> {
     let name = builder.name(parts.next()?);
     let value = builder.value(parts.next()?);
     Some(StmtKind::Next { name, value })
+}
+
+fn assertion(builder: &Builder, pair: Pair<'_, Rule>) -> Option<StmtKind> {
+    let mut parts = children(pair).map(|part| builder.value(part));
+    Some(StmtKind::Assert { condition: parts.next()?, message: parts.next() })
 }
 
 fn rows(builder: &Builder, pair: Pair<'_, Rule>) -> Option<StmtKind> {

@@ -81,6 +81,7 @@ fn is_silent(rule: Rule) -> bool {
             | kw_rows
             | kw_where
             | kw_minimize
+            | kw_assert
             | kw_log
             | kw_next
             | kw_return

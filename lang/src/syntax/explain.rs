@@ -28,6 +28,7 @@ pub(crate) enum Piece {
     Rows,
     Train,
     Minimize,
+    Assert,
     Log,
     Next,
     Return,
@@ -55,6 +56,7 @@ impl Piece {
             Piece::Rows => Rule::whole_rows,
             Piece::Train => Rule::whole_train,
             Piece::Minimize => Rule::whole_minimize,
+            Piece::Assert => Rule::whole_assert,
             Piece::Log => Rule::whole_log,
             Piece::Next => Rule::whole_next,
             Piece::Return => Rule::whole_return,
@@ -81,6 +83,7 @@ impl Piece {
             Piece::Rows => "`rows`",
             Piece::Train => "`train`",
             Piece::Minimize => "`minimize`",
+            Piece::Assert => "`assert`",
             Piece::Log => "`log`",
             Piece::Next => "`next`",
             Piece::Return => "`return`",
@@ -107,6 +110,7 @@ impl Piece {
             Piece::Rows => "as in `rows D = B where std(r, G) > 0, limit: 64`",
             Piece::Train => "as in `train policy, minibatch: 4, epochs: 2 { … }`",
             Piece::Minimize => "as in `minimize mean(loss, [B, G, T])`",
+            Piece::Assert => "as in `assert r >= 0, \"rewards are not negative\"`",
             Piece::Log => "as in `log reward: mean(r), length: mean(len(roll, T))`",
             Piece::Next => "as in `next beta = beta * 1.5`",
             Piece::Return => "as in `return y`",
@@ -184,12 +188,14 @@ fn after(tokens: &Tokens, failure: &Failure) -> String {
     match at - a {
         0 => format!("at the start of this {noun}"),
         1 if named => format!("after {noun}"),
-        2 if named && tokens.is_name(at - 1) && !matches!(piece, Piece::Log | Piece::Minimize) => match piece {
-            Piece::Step | Piece::Eval | Piece::Return => {
-                format!("after `{}`", shown(tokens, at - 1))
+        2 if named && tokens.is_name(at - 1) && !matches!(piece, Piece::Log | Piece::Minimize | Piece::Assert) => {
+            match piece {
+                Piece::Step | Piece::Eval | Piece::Return => {
+                    format!("after `{}`", shown(tokens, at - 1))
+                }
+                _ => format!("after the name of this {noun}"),
             }
-            _ => format!("after the name of this {noun}"),
-        },
+        }
         _ => format!("after `{}`", shown(tokens, at - 1)),
     }
 }

@@ -426,10 +426,11 @@ pub(crate) fn foreign_opening(tokens: &Tokens, a: usize) -> Option<Diagnostic> {
             "`if` is not a statement".to_string(),
             "it is an expression: `x = if c then a else b`; to train conditionally, use `rows D = B where c`, then `train m over D { … }`",
         ),
-        "assert" => {
-            ("there is no `assert`".to_string(), "restrict a `param` with a range, as in `param batch: int in 1.. = 8`")
-        }
-        "print" => ("there is no `print`".to_string(), "`log name: value` reports a number"),
+        "assert" => ("`assert` needs a condition, in `step` or `train`".to_string(), Piece::Assert.example()),
+        "print" => (
+            "there is no `print`".to_string(),
+            "`log name: value` reports a number, and `rlhf run --inspect 1` shows every binding",
+        ),
         "return" => (
             "`return` belongs in a `fn`".to_string(),
             "as in `fn half(x: float[..]) -> float[..] { y = x / 2; return y }`",
@@ -497,6 +498,7 @@ pub(crate) fn unknown_statement(tokens: &Tokens, a: usize, b: usize) -> Diagnost
             "rows" => Piece::Rows,
             "train" => Piece::Train,
             "minimize" => Piece::Minimize,
+            "assert" => Piece::Assert,
             "log" => Piece::Log,
             "next" => Piece::Next,
             _ => Piece::Return,
@@ -544,7 +546,7 @@ pub(crate) fn unknown_statement(tokens: &Tokens, a: usize, b: usize) -> Diagnost
     }
     if tokens.is_name(a) && tokens.begins_value(a + 1) && b > a + 1 {
         return error(tokens.span(a + 1, a + 2), format!("expected `=` after the name `{word}`"))
-            .help("a statement is `name = …` or begins with `rows train minimize log next`");
+            .help("a statement is `name = …` or begins with `rows train minimize log next assert`");
     }
     error(tokens.span(a, b), "this value has no name and no effect")
         .help("bind it, as in `x = …`, or report it with `log name: …`")

@@ -64,7 +64,7 @@ fn method(tokens: &Tokens, at: usize) -> Diagnostic {
 /// `lp = logp(policy, roll) loss = …`
 fn second_statement(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
     let &Failure { piece, a, at, .. } = failure;
-    if !matches!(piece, Piece::Bind | Piece::Minimize | Piece::Next | Piece::Log) {
+    if !matches!(piece, Piece::Bind | Piece::Minimize | Piece::Assert | Piece::Next | Piece::Log) {
         return None;
     }
     let depth = (a..at).fold(0i32, |depth, i| match tokens.at(i) {

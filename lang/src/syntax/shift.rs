@@ -170,6 +170,10 @@ impl Shift for StmtKind {
                 body.shift(to);
             }
             StmtKind::Minimize(e) => e.shift(to),
+            StmtKind::Assert { condition, message } => {
+                condition.shift(to);
+                message.shift(to);
+            }
             StmtKind::Log(entries) => entries.shift(to),
             StmtKind::Bad => {}
         }

@@ -10,7 +10,7 @@ pub(crate) const ITEMS: [&str; 11] =
     ["use", "param", "data", "model", "reward", "env", "state", "fn", "step", "eval", "place"];
 
 /// Keywords that begin a statement; a binding, `name = …`, has none.
-pub(crate) const STATEMENTS: [&str; 6] = ["rows", "train", "minimize", "log", "next", "return"];
+pub(crate) const STATEMENTS: [&str; 7] = ["rows", "train", "minimize", "log", "next", "assert", "return"];
 
 /// Keywords of other languages. They begin a separate piece, so that the message is about them.
 pub(crate) const FOREIGN: [&str; 17] = [
@@ -25,6 +25,7 @@ pub(crate) enum Opening {
     Rows,
     Train,
     Minimize,
+    Assert,
     Log,
     Next,
     Return,
@@ -93,6 +94,7 @@ pub(crate) fn opening(tokens: &Tokens, i: usize) -> Option<Opening> {
         "next" if next_is_name => Some(Opening::Next),
         "log" if tokens.is_word(i + 1) => Some(Opening::Log),
         "minimize" if value_follows => Some(Opening::Minimize),
+        "assert" if value_follows => Some(Opening::Assert),
         "return" if value_follows => Some(Opening::Return),
         _ => None,
     }
@@ -108,7 +110,7 @@ pub(crate) fn statement_starts(tokens: &Tokens, i: usize) -> bool {
         Some(Opening::Bind) if named_above => false,
         None => false,
         // A line `minimize (x)` could continue the previous line.
-        Some(Opening::Minimize | Opening::Return) if matches!(tokens.at(i + 1), "(" | "-" | "[") => {
+        Some(Opening::Minimize | Opening::Assert | Opening::Return) if matches!(tokens.at(i + 1), "(" | "-" | "[") => {
             i == 0 || tokens.ends_value(i - 1) || matches!(tokens.at(i - 1), "{" | ";")
         }
         Some(_) => true,

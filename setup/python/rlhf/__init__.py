@@ -8,14 +8,15 @@ path of a TOML file, or a list of such paths. `options` takes any flag of the co
 import json
 from contextlib import closing
 
+from ._batch import Batch
 from ._command import NONE, Arguments, Params, StrPath, arguments, capture
 from ._objects import Objects
-from ._records import Diagnostic, Done, Error, Eval, Event, Iteration, Plan, Saved, failure, parse
+from ._records import Diagnostic, Done, Error, Eval, Event, Iteration, Plan, Recorded, Saved, failure, parse
 from ._run import Run
 from ._run_dir import RunDir, load_run
 
 __all__ = [
-    "Diagnostic", "Done", "Error", "Eval", "Event", "Iteration", "Plan", "Run", "RunDir", "Saved",
+    "Batch", "Diagnostic", "Done", "Error", "Eval", "Event", "Iteration", "Plan", "Recorded", "Run", "RunDir", "Saved",
     "check", "load_run", "plan", "resume", "run", "show_rows",
 ]  # fmt: skip
 

@@ -59,6 +59,14 @@ class Eval(_Report):
 
 
 @dataclass(frozen=True)
+class Recorded:
+    """A batch was recorded, for `--inspect` or for a failure."""
+
+    iteration: int
+    path: str
+
+
+@dataclass(frozen=True)
 class Saved:
     """A model's checkpoint is complete."""
 
@@ -75,7 +83,7 @@ class Done:
     peak_memory: int  # bytes, on rank 0
 
 
-Event = Iteration | Eval | Saved | Done | Diagnostic
+Event = Iteration | Eval | Saved | Done | Diagnostic | Recorded
 
 
 @dataclass(frozen=True)

@@ -17,10 +17,10 @@ from typing import final
 from ._command import StrPath, environment
 from ._notebook import LiveView, is_notebook
 from ._objects import Objects
-from ._records import Diagnostic, Done, Eval, Event, Iteration, Saved, failure, parse
+from ._records import Diagnostic, Done, Eval, Event, Iteration, Recorded, Saved, failure, parse
 from ._run_dir import RunDir, load_run
 
-EVENTS: dict[str, type[Event]] = {kind.__name__.lower(): kind for kind in (Iteration, Eval, Saved, Done, Diagnostic)}
+EVENTS: dict[str, type[Event]] = {kind.__name__.lower(): kind for kind in (Iteration, Eval, Saved, Done, Diagnostic, Recorded)}
 #: Saves and ends a run; ends it at once; kills it.
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGKILL)
 

@@ -1,12 +1,14 @@
 """The files of a run directory."""
 
 import json
+import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from ._batch import Batch
 from ._command import NONE, Arguments, StrPath, arguments, output
 from ._notebook import report_frame
 from ._records import Diagnostic, Error
@@ -52,6 +54,12 @@ class RunDir:
     def samples(self) -> list[Row]:
         """A row per logged response: `iteration`, `prompt`, `response`, `reward` and so on."""
         return list(self._lines("samples.jsonl"))
+
+    @property
+    def batches(self) -> list[Batch]:
+        """The batches that `--inspect` and failures have recorded, by iteration and model."""
+        matches = [re.fullmatch(r"(?:inspect|failure)-(\d+)(-\w+)?\.json", file.name) for file in self.dir.iterdir()]
+        return [Batch(self.dir / name) for _, name in sorted((int(match[1]), match[0]) for match in matches if match)]
 
     @property
     def diagnostics(self) -> list[Row]:

@@ -50,7 +50,7 @@ fn links_in_a_run_are_replaced_and_not_followed() {
     scene.write("p.rlhf", &[PROGRAM, EVALUATION].concat());
     scene.train(&["p.rlhf", "--out", "run", "--iterations", "1"]);
     let names = "report.html curves.svg rank.log rewards.log samples.jsonl metrics.jsonl metrics.new manifest.new job.json \
-                 forecast.json first-row.json plan.rlhf policy.new";
+                 forecast.json first-row.json inspect-2-policy.json plan.rlhf policy.new";
     for name in names.split(' ') {
         let link = scene.path("run").join(name);
         let _ = std::fs::remove_file(&link);
@@ -60,7 +60,7 @@ fn links_in_a_run_are_replaced_and_not_followed() {
     for name in ["run/eval-rows", "run/ranks", "run/checkpoint-2"] {
         symlink(scene.path("outside"), scene.path(name)).expect("a link");
     }
-    scene.train(&["--resume", "run", "--ranks", "2", "--keep", "1"]);
+    scene.train(&["--resume", "run", "--ranks", "2", "--keep", "1", "--inspect", "2"]);
     assert_eq!(scene.rlhf(&["report", "run"]).code, 0);
     assert!(scene.read("run/report.html").contains("class=\"graph\""));
     assert_nothing_is_outside(&scene);
@@ -206,7 +206,7 @@ fn survives(scene: &Scene, openings: &[(&str, &str)]) {
 fn slow_mutated_run_directories() {
     let scene = scene();
     scene.write("p.rlhf", &[PROGRAM, EVALUATION].concat());
-    scene.train(&["p.rlhf", "base=model", "--out", "run", "--iterations", "1"]);
+    scene.train(&["p.rlhf", "base=model", "--out", "run", "--iterations", "1", "--inspect", "1"]);
     let (report, resume) = ("report run", "run --resume run");
     survives(
         &scene,
@@ -219,6 +219,7 @@ fn slow_mutated_run_directories() {
             ("run/eval-rows/1.jsonl", report),
             ("run/forecast.json", report),
             ("run/first-row.json", report),
+            ("run/inspect-1-policy.json", report),
             ("run/job.json", report),
             ("run/manifest.json", resume),
             ("run/metrics.jsonl", resume),

@@ -228,6 +228,7 @@ fn job(scene: &Scene, graph: &Graph, placement: &Placement) -> Job {
     let path = |name: &str| scene.path(name).display().to_string();
     let models = (0..graph.models.len()).map(|m| graph.head(ModelId(m as u32)).checkpoint());
     Job {
+        inspect: vec![],
         graph: graph.clone(),
         placement: placement.clone(),
         checkpoints: models.map(|m| path(m.unwrap_or_default())).collect(),

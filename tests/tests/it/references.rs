@@ -61,6 +61,16 @@ fn slow_answer_has_the_tokens_of_transformers_for_open_ends_and_episodes() {
 }
 
 #[test]
+fn slow_inspect_records_the_gradients_of_pytorch() {
+    assert_runs_agree("inspected_gradients.py");
+}
+
+#[test]
+fn chat_server_notices_a_client_that_left_during_its_answer() {
+    assert_succeeds(python().args(["-B", "tests/agents/late_hang_up.py"]));
+}
+
+#[test]
 fn slow_renormalized_sampling_trains_as_in_pytorch() {
     assert_runs_agree("truncation.py");
 }

@@ -78,3 +78,23 @@ fn evaluation_rows_give_the_paired_gain() {
 fn slow_evaluation_rows_survive_plans_resuming_and_limits() {
     assert_script_passes("tests/tasks/evaluations.py", "Storage");
 }
+
+#[test]
+fn inspect_records_a_batch() {
+    assert_script_passes("tests/tasks/inspection.py", "Records");
+}
+
+#[test]
+fn failures_keep_their_evidence() {
+    assert_script_passes("tests/tasks/inspection.py", "Failures");
+}
+
+#[test]
+fn debugging_guide_finds_its_mistake() {
+    assert_script_passes("tests/tasks/inspection.py", "Guide");
+}
+
+#[test]
+fn slow_inspect_bounds_the_record_of_long_responses() {
+    assert_script_passes("tests/tasks/inspection.py", "LongResponses");
+}

@@ -293,7 +293,7 @@ const RUNTIME_LAYERS: [&[&str]; 11] = [
     &["data", "watchdog"],
     &["expr"],
     &["chat", "eval", "frame", "setup"],
-    &["ranks"],
+    &["inspect", "ranks"],
     &["doctor", "profile", "save", "train"],
     &["guards", "rollout"],
     &["interpret"],

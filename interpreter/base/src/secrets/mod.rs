@@ -87,6 +87,11 @@ pub fn blank(text: &str) -> String {
     replaced(text, all_in(text), |secret| "*".repeat(secret.len()))
 }
 
+/// [`blank`] for the known values alone, in a text that is split into tokens.
+pub fn blank_known(text: &str) -> String {
+    replaced(text, known_in(text), |secret| "*".repeat(secret.len()))
+}
+
 /// [`mask`] for all texts of a diagnostic.
 pub fn mask_diagnostic(diagnostic: &mut Diagnostic) {
     let labels = diagnostic.labels.iter_mut().map(|label| &mut label.text);

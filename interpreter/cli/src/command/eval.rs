@@ -1,5 +1,6 @@
 //! `rlhf eval`: a pure expression over JSON values.
 
+mod batch;
 mod input;
 mod scope;
 
@@ -12,11 +13,14 @@ use serde_json::json;
 
 use crate::args::Eval;
 use crate::{output, signals};
+use batch::Batch;
 use scope::Scope;
 
 /// Prints the value, or with `--grad` an object of the value and its gradients.
 pub fn eval(args: &Eval) -> Result<u8> {
-    if args.expression.ends_with(".rlhf") || program::shipped(&args.expression).is_some() && args.lets.is_empty() {
+    if args.expression.ends_with(".rlhf")
+        || program::shipped(&args.expression).is_some() && args.lets.is_empty() && args.batch.is_none()
+    {
         let name = shell::quoted(&args.expression);
         return Err(Error::usage(
             format!("`rlhf eval` computes an expression, and `{name}` is a program"),
@@ -24,9 +28,20 @@ pub fn eval(args: &Eval) -> Result<u8> {
         ));
     }
 
-    let given: Vec<InputValue> = args.lets.iter().map(|text| input::parse(text)).collect::<Result<_>>()?;
+    let mut given: Vec<InputValue> = args.lets.iter().map(|text| input::parse(text)).collect::<Result<_>>()?;
+    let mut scope = Scope::of(args)?;
+    let batch = args.batch.as_deref().map(Batch::open).transpose()?;
+    if let Some(batch) = &batch {
+        given.extend(batch.inputs(args, &given)?);
+        scope.fall_back_to(batch.program.clone());
+    }
+
     let grad = args.grad.iter().map(|name| position(&given, name)).collect::<Result<_>>()?;
-    let compiled = Scope::of(args)?.compile(args, &given)?;
+    let mut compiled = scope.compile(args, &given).inspect_err(|_| batch.iter().for_each(Batch::print_names))?;
+    if let Some(batch) = &batch {
+        batch.apply_run_context(&mut compiled, &given);
+        batch.warn_of_cut_gradients(args);
+    }
 
     let inputs = given.into_iter().map(|input| input.value).collect();
     let job = EvalJob { graph: compiled.graph, root: compiled.value, inputs, grad };

@@ -6,14 +6,19 @@ mod table;
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
+use rlhf_driver::run_dir::batches;
 use rlhf_driver::{Event, Report, SharedObserver, Status};
 use rlhf_lang::display::number;
+use rlhf_reports::batch_text;
 
 use crate::args::Output;
 use crate::output;
 use crate::progress::{self, BARS};
 use crate::report::{self, Format};
 use table::Table;
+
+/// Columns of a recorded batch where the output is no terminal.
+const PIPE_WIDTH: usize = 130;
 
 /// Output mode of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -116,6 +121,7 @@ impl Terminal {
             }
             Event::Iteration(report) => self.iteration(&report),
             Event::Eval(report) => self.status(&table::evaluation(&report)),
+            Event::Recorded { path, .. } => self.recorded_batch(&path),
             Event::Exited(run) => {
                 self.bar.finish_and_clear();
                 *self = Terminal::new(self.mode);
@@ -141,6 +147,17 @@ impl Terminal {
             Mode::Json | Mode::QuietJson => output::err(&format!("{line}\n")),
             Mode::Secondary => {}
         });
+    }
+
+    /// Shows a batch in any mode: only the process whose rank has recorded it hears of it.
+    fn recorded_batch(&self, path: &str) {
+        let width = console::Term::stdout().size_checked().map_or(PIPE_WIDTH, |(_, columns)| columns.into());
+        let text = batches::read(path.as_ref())
+            .map_or_else(|error| error.to_string(), |record| batch_text(&record, path, width));
+        match self.mode {
+            Mode::Secondary => output::err(&text),
+            _ => self.print(&text),
+        }
     }
 
     fn ready(&mut self, iterations: usize, done: usize) {

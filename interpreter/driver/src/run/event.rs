@@ -10,7 +10,7 @@ use serde::Serialize;
 
 /// An event of a [`Run`](crate::Run). Those from `Ready` to `Done` come from rank 0, so only its process yields them.
 ///
-/// `Iteration`, `Eval`, `Saved` and `Done` serialize to the lines of `rlhf run --json`; the others do not serialize.
+/// `Iteration`, `Eval`, `Saved`, `Done` and `Recorded` serialize to the lines of `rlhf run --json`; the others do not serialize.
 #[derive(Clone, Debug, Serialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 #[non_exhaustive]
@@ -78,6 +78,13 @@ pub enum Event {
     /// The ranks have exited and the run directory is written. Uploads or a restart may follow.
     #[serde(skip)]
     Exited(Box<RunSummary>),
+    /// A batch was recorded, for `--inspect` or for a failure.
+    Recorded {
+        /// The iteration of the batch.
+        iteration: usize,
+        /// The record's file.
+        path: String,
+    },
 }
 
 /// Summary of a run at the end of a launch.

@@ -58,6 +58,8 @@ pub struct RunOptions {
     /// Dtype of the models that declare none; by default that of the plan file, else f32 on CPUs and bf16 on GPUs. A resumed run
     /// refuses any but its own.
     pub dtype: Option<Dtype>,
+    /// Iterations whose batches are recorded. A resumed run does not remember them.
+    pub inspect: Vec<usize>,
 }
 
 impl RunOptions {

@@ -112,6 +112,7 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
             _ => snapshot_memory(*device, &counted, &forecast, local.on_node),
         },
         skip_non_finite: options.skip_non_finite.or(stored.map(|job| job.skip_non_finite)).unwrap_or(0),
+        inspect: options.inspect.clone(),
         allows_other_weights: options.allow_other_weights,
         placement: placement.clone(),
         graph: resolved,

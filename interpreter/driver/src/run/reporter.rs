@@ -111,6 +111,7 @@ impl<'a> Reporter<'a> {
         let event = match event {
             job::Event::Note { text } => return self.note(text),
             job::Event::Diagnostic(d) => return self.diagnostic(d),
+            job::Event::Recorded { iteration, path } => Event::Recorded { iteration, path },
             job::Event::Ready { iterations, done } => Event::Ready { iterations, done },
             job::Event::Progress { call, done, total, .. } => Event::Progress { call, done, total },
             job::Event::Iteration(report) => {

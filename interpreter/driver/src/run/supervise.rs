@@ -199,6 +199,7 @@ fn is_relayed(
         Event::Diagnostic(d) => {
             *warned.entry((d.code.clone(), d.span())).or_insert(rank) == rank || (rank == 0 && d.code != "R402")
         }
+        Event::Recorded { .. } => true,
         _ => rank == 0,
     }
 }

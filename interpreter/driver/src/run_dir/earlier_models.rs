@@ -61,7 +61,9 @@ pub fn set_aside(dir: &Path) -> io::Result<Vec<String>> {
     models.retain(|name| name.starts_with(KEPT) || is_model(&dir.join(name)));
     let present =
         |names: &[&str]| Vec::from_iter(names.iter().map(PathBuf::from).filter(|name| dir.join(name).exists()));
+    let batches = super::batches::file_names(dir);
     if models.is_empty() {
+        batches.iter().try_for_each(|name| fs::remove_file(dir.join(name)))?;
         eval_rows::remove_from(dir, 0)?;
         return present(&[LOGS, &[job::DIAGNOSTICS]].concat())
             .iter()
@@ -77,7 +79,7 @@ pub fn set_aside(dir: &Path) -> io::Result<Vec<String>> {
     }
     let results =
         present(&[LOGS, &[job::DIAGNOSTICS, job::CURVES, job::BENCHMARKS, job::END_STATE, eval_rows::FOLDER]].concat());
-    for name in results.into_iter().chain(models.into_iter().map(PathBuf::from)) {
+    for name in results.into_iter().chain(models.into_iter().chain(batches).map(PathBuf::from)) {
         fs::rename(dir.join(&name), earlier.join(&name))?;
     }
     Ok(vec![format!(

@@ -1,5 +1,6 @@
 //! Run directories: [`RunDir`] reads one, and the submodules create, lock and resume it. [`rlhf_plan::job`] names its files.
 
+pub mod batches;
 pub(crate) mod create;
 pub(crate) mod diagnostics;
 pub(crate) mod earlier_models;
@@ -97,6 +98,7 @@ impl RunDir {
     #[doc(hidden)]
     pub fn report(&self) -> Result<rlhf_reports::Run> {
         let mut run = self.report_with(&self.read(job::SAMPLES).unwrap_or_default())?;
+        run.batches = batches::latest(&self.path);
         run.held_out = self.held_out(&run);
         Ok(run)
     }

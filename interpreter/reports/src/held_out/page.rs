@@ -98,7 +98,7 @@ fn card(rows: &[EvalRow], name: &str) -> Option<String> {
     Some(format!(
         "<article>\n{}<div class=\"sides\">{columns}</div>\n<footer>row {} of <bdi>{}</bdi></footer>\n</article>\n",
         prompt_of(&first_sample),
-        last.row,
+        last.row.saturating_add(1),
         escaped(&last.data)
     ))
 }

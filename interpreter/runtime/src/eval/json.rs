@@ -246,6 +246,9 @@ fn value(name: &str, json: &Json, ty: &Type, shapes: &Shapes) -> Result<Value> {
 fn scalar(json: &Json, elem: Elem) -> Option<Scalar> {
     let fits = match (elem, json) {
         (Elem::Float | Elem::Int, Json::Null) => return Some(Scalar::Num(f64::NAN)),
+        (Elem::Float | Elem::Int, Json::String(text)) if matches!(&**text, "inf" | "-inf") => {
+            return text.parse().ok().map(Scalar::Num);
+        }
         (Elem::Float | Elem::Int, _) => return json.as_f64().map(Scalar::Num),
         (Elem::Bool, _) => return json.as_bool().map(Scalar::Bool),
         (Elem::Text, Json::Null) => return Some(Scalar::Text(None)),

@@ -40,7 +40,8 @@ impl From<EvalJob> for EvalRequest {
 /// None is `null`; an infinite number is the text `"inf"` or `"-inf"`.
 pub fn run(request: &EvalRequest) -> Result<Json> {
     let graph = &request.graph;
-    let mut env = read(graph, &request.inputs)?;
+    // An expression has masks only if its recorded batch has an unscored response.
+    let mut env = Env { has_unscored: true, ..read(graph, &request.inputs)? };
     if !request.grad.is_empty() {
         require_number(graph, request.root)?;
     }

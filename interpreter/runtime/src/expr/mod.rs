@@ -5,10 +5,12 @@
 
 mod choose;
 mod demand;
+mod element;
 mod elementwise;
-mod finite;
+mod gradients;
 mod guard;
 mod keyed;
+mod non_finite;
 mod random;
 mod reduce;
 mod sequence;
@@ -31,10 +33,13 @@ use crate::value::{Data, Shapes, Value, align, restrict};
 
 pub use choose::responses;
 pub use demand::{Demand, demand};
-pub use finite::{NonFinite, first_non_finite, require_finite};
+pub use element::Element;
+pub(crate) use gradients::{gradients, non_finite_derivative};
 pub use keyed::keys;
+pub(crate) use non_finite::{NonFiniteTrace, Origin};
 pub use random::RandomKey;
 use reduce::Nones;
+pub(crate) use reduce::along_sequence;
 use sequence::RowEnd;
 pub use tape::{Tape, all_reduce};
 pub use token_counts::TokenCounts;
@@ -176,8 +181,15 @@ struct Evaluation<'a> {
     /// True where a gradient can flow through the expression to a leaf.
     live: Vec<bool>,
     memo: Vec<Option<Value>>,
-    /// Expressions whose values are replaced by leaves of zeros, at which gradients stop.
+    /// Expressions whose values are replaced by autograd leaves, at which gradients stop.
     leaves: Vec<ExprRef>,
+    leaf_values: LeafValues,
+}
+
+/// The numbers in the leaves of an [`Evaluation`].
+enum LeafValues {
+    Zeros,
+    Computed,
 }
 
 impl<'a> Evaluation<'a> {
@@ -204,6 +216,7 @@ impl<'a> Evaluation<'a> {
             live: vec![false; len],
             memo: (0..len).map(|i| given.get(&ExprRef(i as u32)).cloned()).collect(),
             leaves: vec![],
+            leaf_values: LeafValues::Zeros,
         }
     }
 
@@ -232,8 +245,12 @@ impl<'a> Evaluation<'a> {
             let value = self.env.pinned.get(&e).cloned().map_or(value, Ok);
             let mut value = value.map_err(|fault| fault.at(self.graph.expr(e).span))?;
             if matches!(value.data, Data::Num(_)) && self.leaves.contains(&e) {
-                let zeros = align(&value, &expr.ty.axes, &self.shapes)?.tensor()?.f_zeros_like()?;
-                value = Value::num(expr.ty.axes.clone(), &zeros.set_requires_grad(true));
+                let computed = align(&value, &expr.ty.axes, &self.shapes)?.tensor()?;
+                let leaf = match self.leaf_values {
+                    LeafValues::Zeros => computed.f_zeros_like()?,
+                    LeafValues::Computed => computed.f_detach()?.copy(),
+                };
+                value = Value::num(expr.ty.axes.clone(), &leaf.set_requires_grad(true));
                 self.live[i] = true;
             }
             self.memo[i] = Some(value);

@@ -70,6 +70,14 @@ pub(super) fn reduce(
     align(&Value::new(fold.kept, data), axes, shapes)
 }
 
+/// Reduces a value along its last axis, if that is ragged.
+pub(crate) fn along_sequence(value: &Value, op: Reduce, shapes: &Shapes) -> Result<Option<Value>> {
+    let Some((last, others)) = value.axes.split_last().filter(|(last, _)| shapes.ragged(**last).is_some()) else {
+        return Ok(None);
+    };
+    reduce(value, op, &[*last], (false, 0.0), others, (shapes, None), Nones::Propagated).map(Some)
+}
+
 /// The mask that `count` sums: 1 for true, for a value that is not none, and for a conversation.
 pub(super) fn present(value: &Value) -> Result<Tensor> {
     let from = |flags: Vec<f64>| -> Result<Tensor> { Ok(Tensor::f_from_slice(&flags)?) };

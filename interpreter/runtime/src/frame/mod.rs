@@ -16,6 +16,7 @@ use indexmap::IndexMap;
 use rlhf_data::Table;
 use rlhf_graph::{AxisId, DataId, ExprRef, Forward, Graph, Metric, ModelId, NodeId, RolloutId, StateId, ValueId};
 use rlhf_plan::job::Report;
+use rlhf_plan::micro_batch::Lengths;
 use rlhf_plan::partition::Slot;
 use rlhf_workers::reward::CallStream;
 use serde::{Deserialize, Serialize};
@@ -108,6 +109,36 @@ impl Frame {
         let named = columns.iter().map(|(_, value)| *value);
         self.env.values.extend(named.zip(values));
         Ok(())
+    }
+
+    /// The values and rollouts at some `positions` of the row axes.
+    pub fn select(&self, graph: &Graph, positions: &BatchRows) -> Result<Frame> {
+        let shapes = &self.env.shapes;
+        let mut part =
+            Frame { iteration: self.iteration, rows: self.rows.clone(), env: self.env.clone(), ..Frame::default() };
+        let mut kept = HashMap::new();
+        for (axis, positions) in positions {
+            part.env = part.env.restrict(*axis, positions)?;
+            part.rows.insert(*axis, positions.iter().map(|position| self.rows[axis][*position]).collect());
+            kept.extend(shapes.within(*axis, positions));
+        }
+
+        let select = |id: RolloutId, whole: &Rollout| -> Result<Rollout> {
+            let axis = graph.rollout(id).rows;
+            let Some(rows) = kept.get(&axis) else {
+                return Ok(whole.clone());
+            };
+            // A row may have several prompts, which stay together.
+            let per_row = whole.prompts() / shapes.length(axis)?.max(1);
+            Ok(whole.select(&Vec::from_iter(rows.iter().flat_map(|row| row * per_row..(row + 1) * per_row))))
+        };
+        for (id, whole) in &self.rollouts {
+            part.rollouts.insert(*id, select(*id, whole)?);
+        }
+        for (key, whole) in &self.rendered {
+            part.rendered.insert(*key, select(key.1, whole)?);
+        }
+        Ok(part)
     }
 
     /// Logs a scalar.

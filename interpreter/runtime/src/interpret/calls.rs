@@ -67,6 +67,10 @@ impl Rank<'_> {
 
         self.guards.check(id, frame);
 
+        if let Some(model) = node.kind.changes() {
+            self.check_assertions(id, model, frame)?;
+        }
+
         let copies = &mut self.copies;
         match &node.kind {
             NodeKind::Load { data, axis, columns, .. } => {
@@ -102,7 +106,10 @@ impl Rank<'_> {
                 self.trainer.update_ema((id, *model), *toward, *rate, copies, frame)
             }
             NodeKind::Append(append) => frame.append(setup.graph, append),
-            NodeKind::Next { state, expr } => self.schedule.next_state(node, *state, *expr, frame),
+            NodeKind::Next { state, expr } => self
+                .schedule
+                .next_state(node, *state, *expr, frame)
+                .map_err(|fault| self.with_evidence(fault, *expr, frame)),
         }
     }
 

@@ -7,6 +7,7 @@ mod calls;
 mod constant_rewards;
 mod drawn_rows;
 mod gpu_usage;
+mod inspection;
 mod iteration_end;
 mod ledger;
 mod lookahead;
@@ -112,6 +113,7 @@ impl Rank<'_> {
         let last = self.setup.last;
         let begun = self.saver.resumed().iteration;
         self.watchdog.stop().finished(begun);
+        self.warn_of_unreached_inspections(begun);
         if !self.saver.resumed().evaluated {
             self.evaluate_and_save(begun, open)?;
         }
@@ -179,6 +181,7 @@ impl Rank<'_> {
         let own = &mut open[newest];
         let done = self.refill(&mut own.frame, &mut position)?;
         self.run_list(&program.step[done..], Scope::Step, &mut own.frame)?;
+        self.inspect_step(&own.frame)?;
         own.summary = self.summarize(&mut own.frame)?;
         self.schedule.advance(position, &mut own.frame);
         own.announced = program.overlaps.then(|| self.announce()).transpose()?;

@@ -34,6 +34,7 @@ pub fn check_same_job(job: &Job, resumed: &impl Serialize, ranks: &dyn Group) ->
         ("--iterations", digest(&job.iterations)),
         ("--no-save", digest(&job.no_save)),
         ("--skip-non-finite", digest(&job.skip_non_finite)),
+        ("--inspect", digest(&job.inspect)),
         ("plan", digest(&job.placement)),
         (STATE, digest(resumed)),
         ("dtype", digest(&(job.dtype, job.exact))),

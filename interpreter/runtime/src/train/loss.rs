@@ -18,9 +18,9 @@ use super::merged_forward::{ForwardOutputs, GradSource, MergedForward, OutputGra
 use super::micro_batches::Batching;
 use super::shares::Shares;
 use super::step::{RoutingMetrics, Update};
-use super::{merged_batch, merged_forward, needed_rows, non_finite, outputs};
+use super::{merged_batch, merged_forward, needed_rows, outputs};
 use crate::expr::{self, Distributions, Env, Tape, addresses};
-use crate::fault::Result;
+use crate::fault::{Fault, Result};
 use crate::frame::{Contents, Rollout, per_token};
 use crate::model::Model;
 
@@ -201,7 +201,8 @@ impl Loss<'_> {
         let metrics = tch::no_grad(|| metrics.collect::<Result<Vec<f64>>>())?;
         let loss = loss.double_value(&[]);
         if !loss.is_finite() {
-            return Err(non_finite::not_finite(graph, train, env, loss));
+            let message = format!("the loss of `train {}` became {loss}", graph.model(train.model).name);
+            return Err(Fault::code(super::NOT_FINITE, message).at(graph.expr(train.loss).span));
         }
         Ok(Update {
             loss,

@@ -1,15 +1,12 @@
 //! Minibatches: the rows that each update reads.
 
-use std::collections::HashMap;
-
-use rlhf_graph::{Forward, Graph, Train};
+use rlhf_graph::{Graph, Train};
 use rlhf_plan::layout::part;
-use rlhf_plan::micro_batch::Lengths;
 
 use crate::data::permutation;
 use crate::expr::Env;
 use crate::fault::Result;
-use crate::frame::{BatchRows, Frame, Rollout, missing};
+use crate::frame::{BatchRows, Frame, Rollout};
 
 /// The positions in the frame that each update of an epoch reads; `key` seeds their order. `minibatch:` counts the rows of one
 /// axis, and those of other datasets are spread evenly over the updates.
@@ -39,21 +36,7 @@ pub fn of_epoch(graph: &Graph, train: &Train, frame: &Frame, key: [u64; 4]) -> R
 /// The values of a minibatch, and its rollouts by forward call. `rows` are positions in the frame; of a selection of rows, the
 /// minibatch has those that are among them.
 pub fn select(graph: &Graph, train: &Train, frame: &Frame, rows: &BatchRows) -> Result<(Env, Vec<Rollout>)> {
-    let shapes = &frame.env.shapes;
-    let (mut env, mut left) = (frame.env.clone(), HashMap::new());
-    for (axis, rows) in rows {
-        env = env.restrict(*axis, rows)?;
-        left.extend(shapes.within(*axis, rows));
-    }
-    let rollouts = |forward: &Forward| {
-        let whole = frame.input(graph, forward)?;
-        let axis = graph.rollout(forward.rollout).rows;
-        // A row may have several prompts, which stay together.
-        let each = whole.prompts() / shapes.length(axis)?.max(1);
-        let own = left.get(&axis).ok_or_else(|| missing(graph, forward.rollout))?;
-        let prompts: Vec<usize> = own.iter().flat_map(|r| r * each..(r + 1) * each).collect();
-        Ok(whole.select(&prompts))
-    };
-    let parts = train.forwards.iter().map(rollouts).collect::<Result<Vec<_>>>()?;
-    Ok((env, parts))
+    let part = frame.select(graph, rows)?;
+    let rollouts = train.forwards.iter().map(|forward| part.input(graph, forward).cloned()).collect::<Result<_>>()?;
+    Ok((part.env, rollouts))
 }

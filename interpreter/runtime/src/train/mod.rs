@@ -1,6 +1,7 @@
 //! Training and forward calls: minibatches, micro-batches, the loss and its gradient, optimizer steps and EMA updates.
 
 mod drift;
+mod evidence;
 mod forward;
 mod local_loss;
 mod loss;
@@ -11,13 +12,13 @@ mod micro_batches;
 mod minibatches;
 mod model_changes;
 mod needed_rows;
-mod non_finite;
 mod outputs;
 mod shares;
 mod step;
 
 use std::collections::BTreeMap;
 
+use rlhf_graph::source::Span;
 use rlhf_graph::{ExprRef, Graph, ModelId, Node, NodeId, NodeKind, Op, Train};
 use rlhf_kernels::philox;
 use rlhf_plan::job::Event;
@@ -26,12 +27,15 @@ use rlhf_plan::memory_sizes::MemorySizes;
 use crate::expr::Env;
 use crate::fault::{Fault, Result};
 use crate::frame::Frame;
+use crate::inspect::{self, InspectedBatch};
 use crate::model::Model;
 use crate::ranks::{LocalCopy, WeightCopies};
 use crate::setup::Setup;
 use crate::stop::Stop;
 use crate::{events, expr};
 pub use drift::Drift;
+use evidence::Evidence;
+pub(crate) use evidence::record_on_mesh;
 pub(crate) use forward::{forward, rescore};
 pub use loss::measure;
 pub(crate) use model_changes::ModelChanges;
@@ -39,7 +43,7 @@ pub(crate) use outputs::distribution;
 pub use step::{OptimizerStep, RoutingMetrics, Update, update};
 
 /// The code of a loss, a gradient or a learning rate that is not finite.
-const NOT_FINITE: &str = "R401";
+pub(crate) const NOT_FINITE: &str = "R401";
 /// A schedule that ends at 0 may fall below it by this much through rounding.
 const ROUNDING: f64 = 1e-15;
 
@@ -99,16 +103,18 @@ impl<'a> Trainer<'a> {
                 "iteration {}: the learning rate of `{name}` is {lr:e}; it must be finite and at least 0",
                 frame.iteration
             );
-            return Err(Fault::code(NOT_FINITE, message)
-                .at(graph.expr(optim.lr).span)
-                .help("`max(…, 0)` keeps a schedule from becoming negative"));
+            let fault = Fault::code(NOT_FINITE, message).at(graph.expr(optim.lr).span);
+            let fault = inspect::explain_value(fault, graph, frame, optim.lr)?.fault;
+            return Err(fault.help("`max(…, 0)` keeps a schedule from becoming negative"));
         }
         let lr = lr.max(0.0);
         for forward in &train.forwards {
             let rollout = frame.input(graph, forward)?;
             self.setup.check_readable(forward, rollout.longest(), rollout.largest_token())?;
         }
+
         let mut updates: Vec<Update> = vec![];
+        let mut attempts = 0;
         let mut skips = false;
         for epoch in 0..train.epochs {
             let key = [self.setup.job.seed, philox::hash(&node.name), frame.iteration as u64, epoch as u64];
@@ -130,23 +136,18 @@ impl<'a> Trainer<'a> {
                 let Some(optimizer) = local.optimizer.as_mut() else {
                     continue;
                 };
+
                 local.model.recompute_above = self.recompute_above;
                 let step = OptimizerStep { optimizer, lr, clip_norm: optim.clip_norm };
                 let model = &mut local.model;
-                let done = measure(graph, train, &mut env, &rollouts, model, self.micro_tokens).and_then(|measured| {
-                    let grad_norm = self.changes.make(self.stop, (train.model, frame.iteration), || {
-                        let grad_norm = step.take(model);
-                        Ok((grad_norm, grad_norm.is_finite()))
-                    })?;
-                    measured.with_norm(grad_norm, graph, train)
-                });
-                let done = match done.map_err(|f| at_iteration(f, frame.iteration).at(node.span)) {
-                    Ok(done) => done,
-                    Err(fault) => {
-                        self.skip_update((name, model), frame.iteration, fault)?;
-                        continue;
-                    }
+                let measured = measure(graph, train, &mut env, &rollouts, model, self.micro_tokens);
+                attempts += 1;
+                let evidence =
+                    Evidence { setup: self.setup, train, frame, rows: minibatch, number: attempts, env: &env };
+                let Some(done) = self.apply(measured, step, model, &evidence, node.span)? else {
+                    continue;
                 };
+
                 let total = self.total_drift.entry(train.model).or_default();
                 if updates.is_empty()
                     && let Some(warning) =
@@ -156,6 +157,15 @@ impl<'a> Trainer<'a> {
                 }
                 updates.push(done);
             }
+        }
+
+        if attempts == 0 && inspect::is_due(self.setup, frame.iteration) {
+            record_on_mesh(
+                self.setup,
+                &InspectedBatch { frame, model: Some(train.model), update: None },
+                None,
+                &local.model.groups,
+            )?;
         }
         if skips && !is_paused(graph, &frame.env) {
             self.setup.warn_once(nothing_left(graph, train).at(node.span));
@@ -224,11 +234,57 @@ impl<'a> Trainer<'a> {
         self.setup.warn_once(fault.at(node.span));
     }
 
+    /// Checks an update whose gradient is accumulated, and takes its optimizer step. Returns none if it is skipped.
+    fn apply(
+        &mut self,
+        measured: Result<Update>,
+        step: OptimizerStep,
+        model: &mut Model,
+        evidence: &Evidence,
+        span: Span,
+    ) -> Result<Option<Update>> {
+        let graph = self.setup.graph;
+        let train = evidence.train;
+        let iteration = evidence.frame.iteration;
+
+        let has_outputs = measured.as_ref().err().is_none_or(|fault| fault.diagnostic.code == NOT_FINITE);
+        if has_outputs {
+            evidence.check_assertions(&model.groups)?;
+        }
+
+        // The record comes before the step, since a loss over the vocabulary reads the LM head again.
+        let is_inspected = evidence.number == 1 && inspect::is_due(self.setup, iteration);
+        if is_inspected && measured.is_ok() {
+            evidence.record(&model.groups, None)?;
+        }
+
+        let applied = measured.and_then(|update| {
+            let grad_norm = self.changes.make(self.stop, (train.model, iteration), || {
+                let grad_norm = step.take(model);
+                Ok((grad_norm, grad_norm.is_finite()))
+            })?;
+            update.with_norm(grad_norm, graph, train)
+        });
+        let mut fault = match applied.map_err(|fault| at_iteration(fault, iteration).at(span)) {
+            Err(fault) if fault.diagnostic.code == NOT_FINITE => fault,
+            applied => return applied.map(Some),
+        };
+
+        let name = &graph.model(train.model).name;
+        if inspect::has_real_values(self.setup) {
+            let failure = evidence.explain(fault.clone(), &model.groups).unwrap_or(fault.into());
+            // A run may skip many updates. The first is recorded, and the one that ends the run.
+            let skipped = self.skipped.get(name).map_or(0, Vec::len);
+            if is_inspected || skipped == 0 || skipped >= self.setup.job.skip_non_finite {
+                evidence.record(&model.groups, Some(&failure))?;
+            }
+            fault = failure.fault;
+        }
+        self.skip_update((name, model), iteration, fault).map(|()| None)
+    }
+
     /// Drops an update whose loss or gradient is not finite, if `--skip-non-finite` allows one more. Otherwise the fault is returned.
     fn skip_update(&mut self, (name, model): (&str, &mut Model), iteration: usize, mut fault: Fault) -> Result<()> {
-        if fault.diagnostic.code != NOT_FINITE {
-            return Err(fault);
-        }
         let skipped = self.skipped.entry(name.into()).or_default();
         let allowed = self.setup.job.skip_non_finite;
         if skipped.len() >= allowed {

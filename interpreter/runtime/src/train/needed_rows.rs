@@ -1,16 +1,15 @@
-//! The rows that a training pass has to compute: those that the loss or a metric reads.
+//! The rows that a training pass has to compute: those that the loss, a metric or an assertion reads.
 
 use rlhf_graph::{ExprRef, Forward, Graph, Train};
 use rlhf_plan::micro_batch::Lengths;
 
 use crate::expr::{Env, demand};
 use crate::fault::Result;
-use crate::frame::Rollout;
+use crate::frame::{BatchRows, Rollout};
 
 /// The prompts that each forward call of a minibatch has to compute, ascending.
 pub fn by_forward(graph: &Graph, train: &Train, env: &Env, rollouts: &[Rollout]) -> Result<Vec<Vec<usize>>> {
-    let metrics = train.metrics.iter().map(|m| m.expr);
-    let roots: Vec<ExprRef> = std::iter::once(train.loss).chain(metrics).collect();
+    let roots = Vec::from_iter(train.roots());
     let of = |(forward, rollouts): (&Forward, &Rollout)| {
         let count = env.shapes.length(graph.rollout(forward.rollout).rows)?;
         let each = rollouts.prompts() / count.max(1);
@@ -18,6 +17,20 @@ pub fn by_forward(graph: &Graph, train: &Train, env: &Env, rollouts: &[Rollout])
         Ok(rows.flat_map(|row| row * each..(row + 1) * each).collect())
     };
     train.forwards.iter().zip(rollouts).map(of).collect()
+}
+
+/// The positions in a minibatch that any forward call computes, ascending, for the row axes that have such calls.
+pub fn by_row_axis(graph: &Graph, train: &Train, env: &Env) -> Result<BatchRows> {
+    let roots = Vec::from_iter(train.roots());
+    let mut computed = BatchRows::new();
+    for forward in &train.forwards {
+        let axis = graph.rollout(forward.rollout).rows;
+        let positions = env.shapes.positions(axis, graph.origin(axis))?;
+        let rows = computed.entry(graph.origin(axis)).or_default();
+        rows.extend(rows_read(graph, &roots, forward, env)?.into_iter().map(|row| positions[row]));
+        rows.sort_unstable();
+    }
+    Ok(computed)
 }
 
 /// Whether the loss reads no row of any forward call, because all of its rows were filtered out.

@@ -85,7 +85,7 @@ impl<'a> Shares<'a> {
         }
         env.shapes = std::mem::take(&mut env.shapes).among(Some(self.groups.batch.clone()));
 
-        let roots = train.metrics.iter().map(|metric| metric.expr).chain([train.loss]);
+        let roots = train.roots();
         let read: BTreeSet<ValueId> = roots.flat_map(|root| values_read(graph, root)).collect();
         // The order is the same on all ranks.
         for (id, value) in BTreeMap::from_iter(std::mem::take(&mut env.values)) {

@@ -80,7 +80,6 @@ impl Update {
             return Ok(Update { grad_norm, ..self });
         }
         let message = format!("the gradient of `train {}` became {grad_norm}", graph.model(train.model).name);
-        Err(Fault::code(NOT_FINITE, message)
-            .help("a division by 0 or an `exp` of a large difference in the loss, or a learning rate that is too high, are the usual causes"))
+        Err(Fault::code(NOT_FINITE, message))
     }
 }

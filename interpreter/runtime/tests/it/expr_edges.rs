@@ -2,7 +2,7 @@
 
 use rlhf_lang::graph::{Binary, Elem, ExprRef, Op, Reduce, TextOp, Unary, ValueId};
 use rlhf_runtime::eval::{EvalRequest, read, run};
-use rlhf_runtime::expr::{eval, first_non_finite, require_finite};
+use rlhf_runtime::expr::{Element, eval};
 use rlhf_text::numbers::{last_number, parse_number};
 use serde_json::{Value as Json, json};
 
@@ -372,13 +372,9 @@ fn a_number_that_is_not_finite_is_found() {
     let inputs = [(b.id("x"), json!([[[1.0], [2.0, 3.0]], [[], [4.0, null, 6.0]]]))];
     let env = read(&b.graph, &inputs).unwrap();
     let v = eval(&b.graph, x, &env).unwrap();
-    let found = first_non_finite(&v, &b.graph, &env.shapes).unwrap().unwrap();
-    assert_eq!(found.place, "token 2 of `G` 2 of row 2");
-    let fault = require_finite(&v, "the loss of `train policy`", 311, &b.graph, &env.shapes);
-    assert_eq!(
-        fault.unwrap_err().to_string(),
-        "the loss of `train policy` became NaN at iteration 311, token 2 of `G` 2 of row 2"
-    );
+    let is_bad = v.tensor().unwrap().isfinite().logical_not();
+    let found = Element::first(&is_bad, &v.axes, &env.shapes).unwrap().unwrap();
+    assert_eq!(Vec::from_iter(found.indices().map(|(_, index)| index)), [1, 1, 1]);
 }
 
 #[test]

@@ -204,6 +204,9 @@ fn node(out: &mut String, graph: &Graph, id: NodeId) {
                 }
             }
             push(out, format_args!("    minimize {}", formula(graph, t.loss)));
+            for assertion in &t.assertions {
+                push(out, format_args!("    assert {}", formula(graph, assertion.condition)));
+            }
             for m in &t.metrics {
                 push(out, format_args!("    log {}: {}", m.name, formula(graph, m.expr)));
             }

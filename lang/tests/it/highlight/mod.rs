@@ -25,6 +25,7 @@ step over d[B: 4] by s, e[C: 2] weight s, iterations: 3 {
   rows D = B where r > 0
   train m {
     minimize loss
+    assert holds
   }
   next s = 1
   log r: mean(r)

@@ -98,10 +98,10 @@ fn a_member_of_a_rollout_is_offered_behind_its_point() {
 
 #[test]
 fn a_statement_and_an_item_begin_with_their_words() {
-    assert_eq!(labels(&in_step("§")), ["log", "next", "rows", "train"]);
-    assert_eq!(labels(&in_step("tr§")), ["log", "next", "rows", "train"]);
+    assert_eq!(labels(&in_step("§")), ["assert", "log", "next", "rows", "train"]);
+    assert_eq!(labels(&in_step("tr§")), ["assert", "log", "next", "rows", "train"]);
     let text = PROGRAM.replace("    minimize", "    §\n    minimize");
-    assert_eq!(labels(&at_mark(&text)), ["log", "minimize"]);
+    assert_eq!(labels(&at_mark(&text)), ["assert", "log", "minimize"]);
     let text = PROGRAM.replace("\nmodel anchor", "\n§\nmodel anchor");
     assert!(labels(&at_mark(&text)).contains(&"param"));
     assert!(labels(&at_mark("§")).contains(&"step"));

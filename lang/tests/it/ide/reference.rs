@@ -11,7 +11,7 @@ fn program(entry: &Entry) -> String {
     let binds = example.split_whitespace().nth(1) == Some("=");
     let item = matches!(entry.chapter, Chapter::Item | Chapter::Model | Chapter::Source) && !binds
         || example.starts_with("fn ");
-    let statement = ["train", "log ", "next", "rows"].iter().any(|w| example.starts_with(w)) || binds;
+    let statement = ["train", "log ", "next", "rows", "assert"].iter().any(|w| example.starts_with(w)) || binds;
     let (items, body) = match (item, statement) {
         (true, _) => (example.clone(), String::new()),
         (_, true) => (String::new(), example.replace('\n', "\n  ")),

@@ -185,6 +185,7 @@ pub fn stmt(stmt: &Stmt) -> String {
         StmtKind::Train { model, options, body, .. } => {
             format!("(train {}{}{})", model.text, join(options, arg), join(body, self::stmt))
         }
+        StmtKind::Assert { condition, .. } => format!("(assert {})", expr(condition)),
         StmtKind::Minimize(e) => format!("(minimize {})", expr(e)),
         StmtKind::Log(metrics) => {
             format!("(log{})", join(metrics, |(n, e)| format!("{}:{}", n.text, expr(e))))

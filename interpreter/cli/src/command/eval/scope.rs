@@ -34,6 +34,14 @@ impl Scope {
         Ok(scope)
     }
 
+    /// Adds a program beneath the other texts, unless `--use` has named one.
+    pub fn fall_back_to(&mut self, program: Option<Program>) {
+        if let (None, Some(program)) = (&self.program, program) {
+            self.uses.insert(0, program.name.clone());
+            self.program = Some(program);
+        }
+    }
+
     /// Compiles the command's expression, with the command's params over those of the program.
     pub fn compile(&self, args: &Eval, given: &[InputValue]) -> Result<Expression> {
         let (others, overrides) = words::split(&args.params)?;

@@ -90,6 +90,7 @@ fn options(args: &Run, mode: Mode) -> RunOptions {
         push: args.push.clone(),
         push_every_save: args.push_every_save,
         skip_non_finite: args.skip_non_finite,
+        inspect: args.inspect.clone(),
         allow_other_weights: args.allow_other_weights,
         patience: Some(args.patience),
         restarts: args.restarts,

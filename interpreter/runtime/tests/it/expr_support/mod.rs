@@ -51,6 +51,8 @@ impl Build {
                 dag: Dag::default(),
                 metrics: vec![],
                 evals: vec![],
+                assertions: vec![],
+                inspection: Default::default(),
                 imports: vec![],
             },
             names: HashMap::new(),

@@ -1,0 +1,70 @@
+//! The check of `assert` statements.
+
+use rlhf_graph::{Assertion, Binary, Elem, ExprRef, Graph, Op, Reduce};
+
+use super::failure::{Failure, Place, where_operands_are};
+use crate::expr::{self, Element, Env};
+use crate::fault::{Fault, Result};
+use crate::frame::{BatchRows, Frame};
+use crate::setup::Setup;
+
+/// R430 for the first assertion that fails. They read the frame, or else a `minibatch`: its positions and its values.
+pub fn first_failed(
+    setup: &Setup,
+    assertions: &[Assertion],
+    frame: &Frame,
+    minibatch: Option<(&BatchRows, &Env)>,
+) -> Result<Option<Failure>> {
+    if assertions.is_empty() || !super::has_real_values(setup) {
+        return Ok(None);
+    }
+    let _no_grad = tch::no_grad_guard();
+    let graph = setup.graph;
+    let (rows, env) = minibatch.unzip();
+    let mut env = env.unwrap_or(&frame.env).clone();
+
+    for assertion in assertions {
+        // In the step a condition is the value of its own node.
+        let written = graph.definition(assertion.condition).filter(|_| minibatch.is_none());
+        let Some((condition, element)) = false_part(graph, written.unwrap_or(assertion.condition), &mut env)? else {
+            continue;
+        };
+
+        let place = Place::of(&element, graph, frame, rows);
+        let operands = where_operands_are(graph, &compared_numbers(graph, condition, &element, &env)?);
+        let message =
+            format!("iteration {}: assertion failed{}: {}{operands}", frame.iteration, place.phrase, assertion.message);
+        let fault =
+            Fault::code("R430", message).at(assertion.span).help("`rlhf report` on the run directory shows this batch");
+        return Ok(Some(place.failure(fault)));
+    }
+    Ok(None)
+}
+
+/// The first part of a condition that is false, below any `all` and `and`, with its first false element.
+fn false_part(graph: &Graph, condition: ExprRef, env: &mut Env) -> Result<Option<(ExprRef, Element)>> {
+    let mut innermost = None;
+    let mut candidates = vec![condition];
+    while let Some(part) = candidates.pop() {
+        let holds = expr::eval_kept(graph, part, env)?;
+        let Some(element) = Element::first(&holds.flags()?.f_logical_not()?, &holds.axes, &env.shapes)? else {
+            continue;
+        };
+        innermost = Some((part, element));
+
+        let expr = graph.expr(part);
+        if !matches!(expr.op, Op::Binary(Binary::And) | Op::Reduce { op: Reduce::All, .. }) {
+            break;
+        }
+        candidates = expr.args.iter().rev().copied().collect();
+    }
+    Ok(innermost)
+}
+
+/// The operands at one element, if the condition compares numbers.
+fn compared_numbers(graph: &Graph, condition: ExprRef, element: &Element, env: &Env) -> Result<Vec<(ExprRef, f64)>> {
+    let expr = graph.expr(condition);
+    let is_compared =
+        |arg: &&ExprRef| matches!((&expr.op, graph.expr(**arg).ty.elem), (Op::Binary(_), Elem::Float | Elem::Int));
+    expr.args.iter().filter(is_compared).map(|arg| Ok((*arg, element.of(&expr::eval(graph, *arg, env)?)?))).collect()
+}

@@ -1,0 +1,106 @@
+//! Looks inside an iteration: checks assertions, explains numbers that are not finite, and records batches.
+//!
+//! Everything here is collective over a section, and reads copies of the frame, so it changes no number of the run.
+
+mod assertions;
+mod failure;
+mod non_finite;
+mod record;
+mod responses;
+mod values;
+
+use std::path::Path;
+
+use rlhf_base::{disk, secrets};
+use rlhf_graph::{Expr, ExprRef, Graph, ModelId, Op, Train};
+use rlhf_image::reference;
+use rlhf_plan::job::Event;
+
+use crate::events;
+use crate::expr::{Env, subexpressions};
+use crate::fault::{Fault, Result, guarded};
+use crate::frame::{BatchRows, Frame};
+use crate::setup::Setup;
+pub use assertions::first_failed;
+pub use failure::Failure;
+pub use non_finite::{explain_update, explain_value, warn_of_hidden_nan};
+use values::NamedValues;
+
+/// An update whose forward pass has run.
+pub struct InspectedUpdate<'a> {
+    pub train: &'a Train,
+    /// The update's number within the iteration, from 1.
+    pub number: usize,
+    /// The positions of its minibatch in the frame.
+    pub rows: &'a BatchRows,
+    /// The positions in the minibatch that the forward pass has computed.
+    pub computed: BatchRows,
+    /// The minibatch's values with the model's outputs, detached and on the holders of their responses.
+    pub env: Env,
+}
+
+impl InspectedUpdate<'_> {
+    /// Whether a gradient can flow from each expression to the model.
+    fn has_gradient(&self, graph: &Graph) -> Vec<bool> {
+        let outputs = self.train.forwards.iter().flat_map(|forward| &forward.outputs);
+        graph.depends_on(&outputs.map(|(_, id)| *id).collect(), Expr::differentiable_args)
+    }
+
+    /// The expressions by which the loss reads the model's outputs, other than distributions.
+    fn outputs_in_loss(&self, graph: &Graph) -> Vec<ExprRef> {
+        let outputs = self.train.forwards.iter().flat_map(|forward| &forward.outputs);
+        let outputs = outputs.filter(|(_, id)| !self.env.distributions.contains_key(id));
+        let is_output = |expr: &ExprRef| outputs.clone().any(|(_, id)| graph.expr(*expr).op == Op::Value(*id));
+        subexpressions(graph, self.train.loss).into_iter().filter(is_output).collect()
+    }
+}
+
+/// The batch of a record.
+pub struct InspectedBatch<'a> {
+    pub frame: &'a Frame,
+    /// The model that is to be updated.
+    pub model: Option<ModelId>,
+    pub update: Option<&'a InspectedUpdate<'a>>,
+}
+
+/// Whether values are real. Those of a rank with fake peers are neither checked nor recorded.
+pub fn has_real_values(setup: &Setup) -> bool {
+    setup.job.only_rank.is_none()
+}
+
+/// Whether `--inspect` names this iteration.
+pub fn is_due(setup: &Setup, iteration: usize) -> bool {
+    has_real_values(setup) && setup.job.inspect.contains(&iteration)
+}
+
+/// Writes the record of a batch, if `writer` is the first rank of this section. A record that cannot be made is a warning.
+pub fn record(setup: &Setup, batch: &InspectedBatch, failure: Option<&Failure>, writer: usize) -> Result<()> {
+    if setup.program.section(setup.rank).start != writer {
+        return Ok(());
+    }
+
+    let iteration = batch.frame.iteration;
+    let written = guarded(|| {
+        let graph = &setup.graph.with_inspected_exprs();
+        let record = record::build(setup, NamedValues::new(graph, batch, failure)?, batch, failure)?;
+        if setup.rank == writer {
+            let path = Path::new(&setup.job.out).join(record.file_name());
+            let json = serde_json::to_string(&record).map_err(std::io::Error::from)?;
+            let json = secrets::mask_known_in_json(&reference::shown(&json));
+            disk::put(&path, rlhf_text::big_integers::unwrap(&json).as_bytes())?;
+            events::emit(Event::Recorded { iteration, path: path.display().to_string() });
+        }
+        Ok(())
+    });
+
+    match written {
+        Err(fault) if fault.lost.is_none() => {
+            setup.warn_once_by(
+                writer,
+                Fault::new(format!("the batch of iteration {iteration} cannot be recorded: {fault}")),
+            );
+            Ok(())
+        }
+        written => written,
+    }
+}

@@ -1,0 +1,103 @@
+//! The evidence of one update, for `--inspect` and for failures: it hands the outputs of the training pass to [`inspect`].
+
+use rlhf_comm::Combine;
+use rlhf_graph::{Forward, Train, ValueId};
+use tch::Tensor;
+
+use super::shares::Shares;
+use super::{minibatches, needed_rows};
+use crate::expr::{Env, addresses};
+use crate::fault::{Fault, Result};
+use crate::frame::{BatchRows, Frame, Rollout, per_token};
+use crate::inspect::{self, Failure, InspectedBatch, InspectedUpdate};
+use crate::model::ProcessGroups;
+use crate::setup::Setup;
+use crate::value::Value;
+
+/// An update after its forward pass. Every method is collective over the model's ranks.
+pub(super) struct Evidence<'a> {
+    pub setup: &'a Setup<'a>,
+    pub train: &'a Train,
+    pub frame: &'a Frame,
+    pub rows: &'a BatchRows,
+    /// The update's number within the iteration, from 1.
+    pub number: usize,
+    /// The values from which the loss was computed. Their tokens are on the replicas that computed them.
+    pub env: &'a Env,
+}
+
+impl Evidence<'_> {
+    /// Fails, and records the batch, unless the assertions of the `train` block hold.
+    pub fn check_assertions(&self, groups: &ProcessGroups) -> Result<()> {
+        let Some(failure) =
+            inspect::first_failed(self.setup, &self.train.assertions, self.frame, Some((self.rows, self.env)))?
+        else {
+            return Ok(());
+        };
+        self.record(groups, Some(&failure))?;
+        Err(failure.fault)
+    }
+
+    /// Adds the first operation at fault to the update's R401.
+    pub fn explain(&self, fault: Fault, groups: &ProcessGroups) -> Result<Failure> {
+        inspect::explain_update(fault, self.setup.graph, self.frame, &self.on_holders(groups)?)
+    }
+
+    pub fn record(&self, groups: &ProcessGroups, failure: Option<&Failure>) -> Result<()> {
+        let update = self.on_holders(groups)?;
+        let batch = InspectedBatch { frame: self.frame, model: Some(self.train.model), update: Some(&update) };
+        record_on_mesh(self.setup, &batch, failure, groups)
+    }
+
+    /// The update with its outputs on the holders of their responses, where all other values of the step are.
+    fn on_holders(&self, groups: &ProcessGroups) -> Result<InspectedUpdate<'_>> {
+        let graph = self.setup.graph;
+        let (mut env, rollouts) = minibatches::select(graph, self.train, self.frame, self.rows)?;
+        for (forward, rollout) in self.train.forwards.iter().zip(&rollouts) {
+            for (output, id) in &forward.outputs {
+                let value = self.output(*id)?;
+                let mut numbers = value.tensor()?.f_detach()?;
+                if per_token(*output) {
+                    numbers = self.moved(&numbers, (forward, rollout), groups)?;
+                }
+
+                if let Some(distributions) = self.env.distributions.get(id) {
+                    let states = self.moved(&distributions.states, (forward, rollout), groups)?;
+                    let addresses = addresses(numbers.numel()) * numbers.f_gt(0.0)?;
+                    env.insert_distributions(graph, *id, distributions.with_states(states), &addresses);
+                } else {
+                    env.values.insert(*id, Value::num(value.axes.clone(), &numbers));
+                }
+            }
+        }
+
+        let computed = needed_rows::by_row_axis(graph, self.train, &env)?;
+        Ok(InspectedUpdate { train: self.train, number: self.number, rows: self.rows, computed, env })
+    }
+
+    fn output(&self, id: ValueId) -> Result<&Value> {
+        self.env.values.get(&id).ok_or_else(|| Fault::new("an update is inspected before its forward pass"))
+    }
+
+    /// Moves a tensor with one row per token of this replica to the holders.
+    fn moved(&self, rows: &Tensor, (forward, rollout): (&Forward, &Rollout), groups: &ProcessGroups) -> Result<Tensor> {
+        let tokens = self.env.shapes.ragged(self.setup.graph.rollout(forward.rollout).tokens);
+        let Some(tokens) = tokens.filter(|_| !groups.is_alone()) else {
+            return Ok(rows.shallow_clone());
+        };
+        let shares = Vec::from_iter(tokens.responses.iter().flatten().map(|response| response.holder));
+        let routes = Shares::new(groups).to_holders(rollout, &shares, &self.setup.program.sections);
+        routes.rows(rows, |response| tokens.offsets[response], |response| tokens.length(response))
+    }
+}
+
+/// Has the first section of a model's ranks record a batch. The others wait: by ending the run they would cancel it.
+pub(crate) fn record_on_mesh(
+    setup: &Setup,
+    batch: &InspectedBatch,
+    failure: Option<&Failure>,
+    groups: &ProcessGroups,
+) -> Result<()> {
+    inspect::record(setup, batch, failure, groups.all.members()[0])?;
+    Ok(groups.all.all_reduce(&Tensor::from_slice(&[0i64]), Combine::Sum)?)
+}

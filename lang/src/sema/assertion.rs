@@ -1,0 +1,47 @@
+//! Lowering of `assert`.
+
+use crate::ast::{Expr, Name};
+use crate::diag::Diagnostic;
+use crate::graph::{Assertion, Const, Elem, Scope};
+
+use super::{Env, Sema};
+
+impl Sema<'_> {
+    /// The assertion that the run checks; none if its condition is a constant, which is checked here.
+    pub(super) fn assertion(&mut self, written: &Expr, message: Option<&Expr>, env: &mut Env) -> Option<Assertion> {
+        let span = written.span;
+        let mut condition = self.expr(written, env)?;
+        if self.body.as_ref()?.scope != Scope::Step {
+            let error = Diagnostic::error("E025", span, "`assert` cannot appear in `eval`");
+            return self.fail(
+                error.help("it belongs in `step` or `train`; an evaluation can `log` the `mean` of a condition"),
+            );
+        }
+        if self.ty(condition).elem != Elem::Bool {
+            return self.wrong_type("`assert`", "a boolean", condition, span);
+        }
+        if self.vocabulary.axis(condition).is_some() {
+            let error = Diagnostic::error("E032", span, "this condition still has the vocabulary axis");
+            return self.fail(error.help("reduce it first, as in `max(lp, V) <= 0`"));
+        }
+
+        let message = match message {
+            Some(message) => self.text_of(message, env, "message")?,
+            None => format!("`{}`", super::inspection::as_written(&self.sources, span)),
+        };
+        match self.as_const(condition) {
+            Some(Const::Bool(true)) => return None,
+            Some(_) => {
+                let error = Diagnostic::error("E013", span, format!("assertion failed: {message}"));
+                return self.fail(error.help("it is false for the params of this run"));
+            }
+            None => {}
+        }
+
+        if self.live.is_none() {
+            let text = format!("assert {}", self.graph.assertions.len() + 1);
+            condition = self.map(&Name { text, span }, condition, span);
+        }
+        Some(Assertion { condition, message, span })
+    }
+}
