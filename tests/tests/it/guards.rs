@@ -11,6 +11,12 @@ const TEAM: &str = r#"model worker = causal("./model", optim: adamw(1e-5))
 env team(question: text) = agent("team.py:solve", turns: 4, timeout: 100, otherwise: 0)
 "#;
 const PLAY: &str = "generate({ planner: policy, worker: worker }, with: team(question))";
+const OTHER_APART: &str = "place p on cluster(nodes: 1, gpus: 2) {
+  roll on gpus(0, 1) { dp: 1 }
+  other on gpus(0, 1) { dp: 1 }
+  train policy on gpus(1, 2) { dp: 1 }
+}
+";
 
 /// Terms to maximize, each with whether it is a mistake. `$` is the rollout, `LP` its live `logp` and `R` its reward.
 struct Cases {
@@ -111,6 +117,26 @@ fn guard_of_roles_finds_a_whole_loss_on_another_model_and_can_be_allowed() {
 }
 
 #[test]
+fn guard_of_baselines_checks_an_untrained_rollout_or_says_that_it_cannot() {
+    let program = r#"reward size(response: text) -> float = command("sed s/.*/1/", timeout: 100, otherwise: 0)
+step over sums[B: 2], iterations: 1 {
+  roll = generate(policy, question)[G: 3, T: ..4]
+  other = generate(policy, question, where: index(G) < 2)[G, U: ..4]
+  baseline = mean(size(other.text), G)
+  train policy { minimize -mean(logp(policy, roll) * (chars(roll.text) - baseline)) }
+}"#;
+    let messages = warnings(&run(program, &[]), "R423");
+    assert_eq!(
+        messages,
+        ["the `mean` along `G` counts responses of `other` that `where:` skipped: 1 of 3 in one group"]
+    );
+
+    let apart = run(program, &["--plan", "other-apart.plan"]).lines("run/diagnostics.jsonl");
+    let expected = "this loss is not checked for R423: the plan keeps `other` on other ranks";
+    assert!(apart.iter().any(|line| line["message"] == expected), "{apart:?}");
+}
+
+#[test]
 fn drift_leaves_out_given_tokens() {
     let step = r#"step over sums[B: 4], iterations: 1 {
   roll = generate(policy, question, prefix: "abc")[G: 4, T: ..8]
@@ -153,6 +179,7 @@ fn run(program: &str, flags: &[&str]) -> Scene {
     let scene = Scene::with(&[
         ("p.rlhf", &format!("{HEAD}{program}\n")),
         ("team.py", include_str!("../../methods/team.py")),
+        ("other-apart.plan", OTHER_APART),
         ("apart.plan", "place p on cluster(nodes: 1, gpus: 3) {\n  train policy on gpus(1, 3) { pp: 2 }\n}\n"),
     ]);
     scene.train(&[&["p.rlhf", "--out", "run", "--no-save"], flags].concat());

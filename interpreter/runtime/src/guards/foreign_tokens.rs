@@ -71,6 +71,10 @@ impl OtherRoles {
 }
 
 impl Guard for OtherRoles {
+    fn code(&self) -> &'static str {
+        "R422"
+    }
+
     fn check(&self, setup: &Setup, frame: &Frame) -> Result<Option<Fault>> {
         let graph = setup.graph;
         let Forward { model, rollout, .. } = self.forward;
@@ -96,7 +100,7 @@ impl Guard for OtherRoles {
             format!("`{name}` is trained on tokens of `{play}` that another model sampled, in the role {others}");
         let mask = self.roles_of(|own| own == model).join(&format!(" or {play}.role == "));
         let help = format!("mask the loss by the model's own role: `if {play}.role == {mask} then … else 0`");
-        Ok(Some(Fault::code("R422", message).help(help).at(self.span)))
+        Ok(Some(Fault::code(self.code(), message).help(help).at(self.span)))
     }
 }
 
@@ -120,6 +124,10 @@ impl GivenTokens {
 }
 
 impl Guard for GivenTokens {
+    fn code(&self) -> &'static str {
+        "R424"
+    }
+
     fn check(&self, setup: &Setup, frame: &Frame) -> Result<Option<Fault>> {
         let graph = setup.graph;
         let rollout = frame.rollout(graph, self.forward.rollout)?;
@@ -136,7 +144,7 @@ impl Guard for GivenTokens {
             "{given} of this batch's {} tokens are given; mask the term with `if {roll}.given then 0 else …`, or put the text into the prompt",
             rollout.tokens()
         );
-        Ok(Some(Fault::code("R424", message).help(help).at(self.span)))
+        Ok(Some(Fault::code(self.code(), message).help(help).at(self.span)))
     }
 }
 

@@ -24,6 +24,9 @@ type NodeGuard = (NodeId, Box<dyn Guard>);
 
 /// The test for one mistake.
 trait Guard {
+    /// The code of the warning.
+    fn code(&self) -> &'static str;
+
     /// The warning, if this batch shows the mistake. Collective over the section, whose ranks all get the same result.
     fn check(&self, setup: &Setup, frame: &Frame) -> Result<Option<Fault>>;
 }
@@ -48,8 +51,19 @@ impl<'a> Guards<'a> {
                 return true;
             }
 
-            // A guard never ends a run. If an expression of the program fails, its node reports that next.
-            let Ok(Some(warning)) = tch::no_grad(|| guard.check(setup, frame)) else { return true };
+            // A guard never ends a run. Its node reports a lost rank next, or an expression of the program that fails.
+            let warning = match tch::no_grad(|| guard.check(setup, frame)) {
+                Ok(Some(warning)) => warning,
+                Err(fault) if fault.lost.is_none() => {
+                    Fault::new(format!("this loss is not checked for {}: {fault}", guard.code())).at(setup
+                        .graph
+                        .dag
+                        .node(node)
+                        .span)
+                }
+                _ => return true,
+            };
+
             if setup.rank == setup.program.section(setup.rank).start {
                 setup.warn_once_on_rank(warning.diagnostic.message.clone(), warning);
             }

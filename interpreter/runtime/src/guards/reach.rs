@@ -17,7 +17,7 @@ use crate::value::Value;
 #[derive(Clone, Copy)]
 pub enum Terms {
     All,
-    /// Those in which a reward weights the log-probabilities.
+    /// The terms in which a reward weights the log-probabilities.
     PolicyGradient,
 }
 
@@ -82,7 +82,7 @@ type Count = Option<ExprRef>;
 #[derive(Clone, Copy, Default)]
 struct Paths {
     all: Count,
-    /// Those that have met a reward.
+    /// The paths that have met a reward.
     rewarded: Count,
 }
 
@@ -97,7 +97,7 @@ struct Builder<'g> {
     rewards: BTreeSet<ExprRef>,
     /// The per-token expressions that read `.given`.
     reads_given: BTreeSet<ExprRef>,
-    /// Those that tell tokens apart by their origin or position.
+    /// The per-token expressions that tell tokens apart by their origin or position.
     reads_origin: BTreeSet<ExprRef>,
     /// The results of [`Builder::is_nonzero`] and [`Builder::is_rewarded`] so far.
     nonzero: HashMap<ExprRef, Count>,

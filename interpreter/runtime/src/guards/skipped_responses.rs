@@ -33,11 +33,12 @@ pub fn guards(graph: &Graph) -> Vec<NodeGuard> {
         let inputs = Vec::from_iter(inputs(graph, &needs, id).into_iter().map(|input| &graph.dag.node(input).kind));
         let is_input = |rollout| inputs.iter().any(|kind| kind.rollout() == Some(rollout));
 
-        for sampler in &inputs {
+        for sampler in inputs.iter().copied().chain(graph.kinds()) {
             let Some((rollout, condition)) = sampler.rollout().zip(sampler.start().condition) else { continue };
             let mut reductions = reductions(graph, id, &parts, condition);
             // The ranks may have only the rewards of a rollout. Then one with the same condition stands in.
-            reductions.retain(|reduction| reduction.rollout == rollout || !is_input(reduction.rollout));
+            reductions
+                .retain(|reduction| reduction.rollout == rollout || is_input(rollout) && !is_input(reduction.rollout));
             reductions.retain(|reduction| guarded.insert((reduction.expr, condition)));
             if !reductions.is_empty() {
                 guards.push((id, Box::new(SkippedResponses { rollout, condition, reductions })));
@@ -76,9 +77,16 @@ struct Group {
 }
 
 impl Guard for SkippedResponses {
+    fn code(&self) -> &'static str {
+        "R423"
+    }
+
     fn check(&self, setup: &Setup, frame: &Frame) -> Result<Option<Fault>> {
         let graph = setup.graph;
-        if !frame.rollout(graph, self.rollout)?.infos.iter().any(is_skipped) {
+        let Some(rollout) = frame.rollouts.get(&self.rollout) else {
+            return Err(Fault::new(format!("the plan keeps `{}` on other ranks", graph.rollout(self.rollout).name)));
+        };
+        if !rollout.infos.iter().any(is_skipped) {
             return Ok(None);
         }
 
@@ -132,7 +140,7 @@ impl SkippedResponses {
             group.skipped.len() + group.sampled.len()
         );
         let help = format!("use the condition of `where:` as the key, as in `r - mean(r, {axes}, by: condition)`");
-        Fault::code("R423", message).help(help).at(reduction.span)
+        Fault::code(self.code(), message).help(help).at(reduction.span)
     }
 }
 
