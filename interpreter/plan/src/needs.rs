@@ -92,12 +92,64 @@ fn metrics(graph: &Graph, scope: Scope) -> &[Metric] {
 /// The value that `samples.jsonl` shows as the reward of a rollout's responses: the one that the metric `reward` averages, else
 /// the first external reward, else the first number bound per response. In an evaluation the metric may be `held_reward`.
 pub fn reward(graph: &Graph, rollout: RolloutId) -> Option<ValueId> {
-    let scope = graph.dag.order().map(|id| graph.dag.node(id)).find(|node| node.kind.rollout() == Some(rollout))?.scope;
+    let sampler = graph.dag.order().find(|id| graph.dag.node(*id).kind.rollout() == Some(rollout))?;
+    let scope = graph.dag.node(sampler).scope;
 
-    // In the step, a draft may earn the reward of its revision.
-    reward_among(graph, scope, rollout, |value| {
-        scope == Scope::Step || source_rollouts(graph, [value]).contains(&rollout)
-    })
+    // In the step, a draft may earn the reward of its revision. No rollout earns that of an unrelated one.
+    let earning = if scope == Scope::Step { derived_rollouts(graph, sampler) } else { BTreeSet::from([rollout]) };
+    let is_candidate = |value| {
+        let sources = source_rollouts(graph, [value]);
+        !sources.is_disjoint(&earning) || sources.is_empty() && scope == Scope::Step
+    };
+
+    let declared = graph.rollout(rollout);
+    let axes = declared.axes();
+    let fits = |value: &ValueId| {
+        let ty = &graph.value(*value).ty;
+        let is_asserted =
+            graph.assertions.iter().any(|assertion| graph.expr(assertion.condition).op == Op::Value(*value));
+        !is_asserted
+            && ty.axes == axes
+            && matches!(ty.elem, Elem::Float | Elem::Int | Elem::Bool)
+            && is_candidate(*value)
+    };
+
+    let logged = || {
+        let metric = metrics(graph, scope).iter().find(|m| m.name == "reward" || m.name == "held_reward")?;
+        let mean = graph.expr(metric.expr);
+        match (&mean.op, graph.expr(*mean.args.first()?).op.clone()) {
+            (Op::Reduce { .. }, Op::Value(value)) => Some(value).filter(fits),
+            _ => None,
+        }
+    };
+    let nodes = graph.order(scope);
+    let kinds = || nodes.iter().map(|id| &graph.dag.node(*id).kind);
+    let external = || {
+        kinds().find_map(|kind| match kind {
+            NodeKind::Reward { value, .. } => Some(*value).filter(fits),
+            _ if kind.rollout() == Some(rollout) => Some(kind.members().iter().find(|(m, _)| *m == Member::Reward)?.1),
+            _ => None,
+        })
+    };
+    let bound = || {
+        kinds().find_map(|kind| match kind {
+            NodeKind::Map { value, .. } => Some(*value).filter(fits),
+            _ => None,
+        })
+    };
+
+    logged().or_else(external).or_else(bound)
+}
+
+/// The rollout of a node, and those that are made from its results.
+fn derived_rollouts(graph: &Graph, sampler: NodeId) -> BTreeSet<RolloutId> {
+    let mut readers = BTreeSet::from([sampler]);
+    for id in graph.dag.order() {
+        if graph.dag.inputs(id).any(|(input, edge)| !matches!(edge, Edge::Version(_)) && readers.contains(&input)) {
+            readers.insert(id);
+        }
+    }
+    readers.into_iter().filter_map(|id| graph.dag.node(id).kind.rollout()).collect()
 }
 
 /// The rollouts whose responses some values are computed from, and those that they are selections of.
@@ -126,49 +178,6 @@ pub fn source_rollouts(graph: &Graph, values: impl IntoIterator<Item = ValueId>)
         }
     }
     sources
-}
-
-fn reward_among(
-    graph: &Graph,
-    scope: Scope,
-    rollout: RolloutId,
-    is_candidate: impl Fn(ValueId) -> bool,
-) -> Option<ValueId> {
-    let declared = graph.rollout(rollout);
-    let axes = declared.axes();
-    let fits = |value: &ValueId| {
-        let ty = &graph.value(*value).ty;
-        let is_asserted =
-            graph.assertions.iter().any(|assertion| graph.expr(assertion.condition).op == Op::Value(*value));
-        !is_asserted
-            && ty.axes == axes
-            && matches!(ty.elem, Elem::Float | Elem::Int | Elem::Bool)
-            && is_candidate(*value)
-    };
-    let logged = || {
-        let metric = metrics(graph, scope).iter().find(|m| m.name == "reward" || m.name == "held_reward")?;
-        let mean = graph.expr(metric.expr);
-        match (&mean.op, graph.expr(*mean.args.first()?).op.clone()) {
-            (Op::Reduce { .. }, Op::Value(value)) => Some(value).filter(fits),
-            _ => None,
-        }
-    };
-    let nodes = graph.order(scope);
-    let kinds = || nodes.iter().map(|id| &graph.dag.node(*id).kind);
-    let external = || {
-        kinds().find_map(|kind| match kind {
-            NodeKind::Reward { value, .. } => Some(*value).filter(fits),
-            _ if kind.rollout() == Some(rollout) => Some(kind.members().iter().find(|(m, _)| *m == Member::Reward)?.1),
-            _ => None,
-        })
-    };
-    let bound = || {
-        kinds().find_map(|kind| match kind {
-            NodeKind::Map { value, .. } => Some(*value).filter(fits),
-            _ => None,
-        })
-    };
-    logged().or_else(external).or_else(bound)
 }
 
 /// The first rollout whose text the arguments of a reward read.
