@@ -113,6 +113,16 @@ impl Frame {
 
     /// The values and rollouts at some `positions` of the row axes.
     pub fn select(&self, graph: &Graph, positions: &BatchRows) -> Result<Frame> {
+        self.select_with(graph, positions, |_| true)
+    }
+
+    /// [`Frame::select`] with only the rollouts that are needed.
+    pub fn select_with(
+        &self,
+        graph: &Graph,
+        positions: &BatchRows,
+        is_needed: impl Fn(RolloutId) -> bool,
+    ) -> Result<Frame> {
         let shapes = &self.env.shapes;
         let mut part =
             Frame { iteration: self.iteration, rows: self.rows.clone(), env: self.env.clone(), ..Frame::default() };
@@ -132,10 +142,10 @@ impl Frame {
             let per_row = whole.prompts() / shapes.length(axis)?.max(1);
             Ok(whole.select(&Vec::from_iter(rows.iter().flat_map(|row| row * per_row..(row + 1) * per_row))))
         };
-        for (id, whole) in &self.rollouts {
+        for (id, whole) in self.rollouts.iter().filter(|(id, _)| is_needed(**id)) {
             part.rollouts.insert(*id, select(*id, whole)?);
         }
-        for (key, whole) in &self.rendered {
+        for (key, whole) in self.rendered.iter().filter(|((_, id), _)| is_needed(*id)) {
             part.rendered.insert(*key, select(key.1, whole)?);
         }
         Ok(part)

@@ -315,8 +315,11 @@ impl Rollout {
         Tensor::from_slice(&Vec::from_iter(self.own().flat_map(|(_, own)| own.logp.iter().copied())))
     }
 
-    /// Whether each of this rank's tokens was sampled rather than given by `prefix:`, bool `[tokens]`.
+    /// Whether each of this rank's tokens was sampled rather than given by `prefix:`, bool `[tokens]`; a scalar if all were.
     pub fn is_sampled(&self) -> Tensor {
+        if self.own().all(|(_, own)| own.given == 0) {
+            return Tensor::from(true);
+        }
         let flags = self.own().flat_map(|(_, own)| (0..own.tokens.len()).map(|at| at >= own.given));
         Tensor::from_slice(&Vec::from_iter(flags))
     }

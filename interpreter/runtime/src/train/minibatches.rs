@@ -36,7 +36,7 @@ pub fn of_epoch(graph: &Graph, train: &Train, frame: &Frame, key: [u64; 4]) -> R
 /// The values of a minibatch, and its rollouts by forward call. `rows` are positions in the frame; of a selection of rows, the
 /// minibatch has those that are among them.
 pub fn select(graph: &Graph, train: &Train, frame: &Frame, rows: &BatchRows) -> Result<(Env, Vec<Rollout>)> {
-    let part = frame.select(graph, rows)?;
+    let part = frame.select_with(graph, rows, |id| train.forwards.iter().any(|forward| forward.rollout == id))?;
     let rollouts = train.forwards.iter().map(|forward| part.input(graph, forward).cloned()).collect::<Result<_>>()?;
     Ok((part.env, rollouts))
 }
