@@ -24,11 +24,13 @@ pub fn first_failed(
     let mut env = env.unwrap_or(&frame.env).clone();
 
     for assertion in assertions {
-        // In the step a condition is the value of its own node.
-        let written = graph.definition(assertion.condition).filter(|_| minibatch.is_none());
-        let Some((condition, element)) = false_part(graph, written.unwrap_or(assertion.condition), &mut env)? else {
-            continue;
-        };
+        let Some(mut found) = false_part(graph, assertion.condition, &mut env)? else { continue };
+
+        // In the step a condition is the value of its own node, whose formula is evaluated again only to explain a failure.
+        if let Some(formula) = graph.definition(assertion.condition).filter(|_| minibatch.is_none()) {
+            found = false_part(graph, formula, &mut env)?.unwrap_or(found);
+        }
+        let (condition, element) = found;
 
         let place = Place::of(&element, graph, frame, rows);
         let operands = where_operands_are(graph, &compared_numbers(graph, condition, &element, &env)?);
