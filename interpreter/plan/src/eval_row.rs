@@ -21,7 +21,7 @@ pub struct EvalRow {
     /// The row's weight in each of those means, such as its number of tokens; absent where it is 1.
     #[serde(default, skip_serializing_if = "IndexMap::is_empty")]
     pub weights: IndexMap<String, f64>,
-    /// Its sampled and given responses, each like a line of `samples.jsonl`.
+    /// The row's sampled and given responses, each like a line of `samples.jsonl`.
     #[serde(default)]
     pub responses: Vec<serde_json::Value>,
 }

@@ -33,7 +33,7 @@ pub struct Run {
     pub steps: Vec<Report>,
     /// The report of every evaluation.
     pub evals: Vec<Report>,
-    /// Its first and last evaluations, compared by prompt.
+    /// The first and last evaluations, compared by prompt.
     pub held_out: HeldOut,
     /// Benchmark scores of its models.
     pub scores: Vec<Score>,
@@ -55,7 +55,7 @@ pub struct Run {
     pub inputs: Vec<Input>,
     /// Its first row as the model reads it.
     pub first_row: FirstRow,
-    /// Its latest recorded batches.
+    /// The latest recorded batches.
     pub batches: Vec<BatchRecord>,
 }
 

@@ -181,6 +181,7 @@ fn declare(sema: &mut Sema, env: &mut Env, inputs: &[Input], ragged: &[String], 
                 Some(n) => AxisSize::Ragged(*n),
                 None => AxisSize::Ragged(usize::MAX >> 1),
             };
+
             if sequence && !last {
                 return sema.fail(Diagnostic::bare(
                     "E036",
@@ -189,9 +190,11 @@ fn declare(sema: &mut Sema, env: &mut Env, inputs: &[Input], ragged: &[String], 
             }
             axes.push(input_axis(sema, env, &input.name, axis, size, &axes, whole)?);
         }
+
         if env.find(&name.text).is_some() {
             return sema.fail(Diagnostic::bare("E011", format!("`{}` is given twice", input.name)));
         }
+
         let ty = Type { elem: input.elem, axes };
         let value = sema.value(&input.name, ty.clone(), whole);
         let x = sema.emit(Op::Value(value), vec![], ty, whole);
@@ -227,10 +230,12 @@ fn input_axis(
             return sema.fail(Diagnostic::bare("E011", format!("`{axis}` is an input and an axis of `{input}`")));
         }
     };
+
     let have = sema.graph.axis(a).clone();
     if outer.contains(&a) {
         return sema.fail(Diagnostic::bare("E011", format!("`{input}` has the axis `{axis}` twice")));
     }
+
     match (have.size, size) {
         (AxisSize::Fixed(m), AxisSize::Fixed(n)) if m != n => sema.fail(Diagnostic::bare(
             "E030",

@@ -20,7 +20,7 @@ pub struct SavedModel {
 
 /// The checkpoint that a saved model started from.
 pub struct BaseModel {
-    /// Its name in the program.
+    /// The model's name in the program.
     pub name: String,
     /// The directory that the run read it from, and that of a PEFT adapter on it.
     pub folder: String,

@@ -1,4 +1,4 @@
-//! What training changed on held-out prompts: the gain of each metric, and a few prompts before and after.
+//! The effect of training on held-out prompts: the gain of each metric, and a few prompts before and after.
 
 mod gain;
 mod page;

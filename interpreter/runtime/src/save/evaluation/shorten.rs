@@ -22,7 +22,7 @@ pub fn to_fit(line: &str, max_bytes: usize) -> Json {
     sample["shortened"] = true.into();
     remove(&mut sample, &["thumbnails"]);
     with_shorter_texts(&sample, max_bytes).unwrap_or_else(|_| {
-        // Its size comes from many small parts, such as hundreds of turns.
+        // The size comes from many small parts, such as hundreds of turns.
         remove(&mut sample, &["extra", "messages", "turn_rewards"]);
         if !sample["prompt"].is_string() {
             sample["prompt"] = sample["prompt"].to_string().into();
