@@ -38,6 +38,7 @@ eval every 1 over held[H: 12] {
   rows D = H where max(r, K) > 4
   log held_reward: mean(r), per_char: sum(r) / sum(chars(tries.text) + 1), highest: max(r)
   log nll: -mean(lp), missed: 100 * (1 - average / 6), of_good: mean(r, [D, K]), solved: count(r > 3) / 36
+  log broken: mean(sqrt(r - 1))
 }
 """
 HELD = [{"prompt": f"who is {row}?"} for row in range(12)]
@@ -93,6 +94,9 @@ class Gains(Evaluated):
         run = rlhf.load_run("run")
         self.assert_rows_add_up(run, MEANS)
         self.assertNotIn("highest", run.eval_rows[0])
+        has_nan = [any(sample["reward"] == 0 for sample in row["responses"]) for row in run.eval_rows]
+        self.assertEqual([row["broken"] is None for row in run.eval_rows], has_nan)
+        self.assertIn(True, has_nan)
 
         # A prompt is one observation, although it has three responses.
         before, after, page = totals(run, 0), totals(run, 2), report()

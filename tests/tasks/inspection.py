@@ -84,13 +84,23 @@ class Records(Inspection):
         Path("some.py").write_text("def score(completions, **_):\n    return [at % 3 or None for at in range(len(completions))]")
         items = "state level: float = 3\nfn weight() -> float = level * warmup(1, 4)\nstep over"
         program = (ROOT / "algorithms/rlvr.rlhf").read_text().replace("step over", items)
-        Path("mine.rlhf").write_text(program.replace("log reward", "next level = level + 1\nlog weight: weight(), reward"))
+        Path("mine.rlhf").write_text(program.replace("log reward", "_root = sqrt(index(G) - 1)\nnext level = level + 1\nlog weight: weight(), reward"))
 
         run = self.train("mine.rlhf", *SMALL, "prompts=mine.csv", "score=some.py:score", "steps=2", "--inspect=2")
         [batch] = run.batches
         loss = self.evaluate(batch, "-mean(clipped(exp(logp(policy, roll) - roll.logp), group_relative(r, G)))")
         self.assertAlmostEqual(loss, run.metrics[1]["policy.loss"])
         self.assertEqual(self.evaluate(batch, "weight()"), 2)
+        self.assertIsNone(self.evaluate(batch, "mean(_root)"))
+
+    def test_each_rollout_has_its_own_reward_and_computed_rows(self):
+        step = "other = generate(policy, question)[G, U: ..3]\nsize = 100 + chars(other.text)\nrows D = B where number > 2"
+        train = "total = sum(logp(policy, other), U)"
+        self.write_program(step=step, train=train, term="- mean(total * size, [D, G])", after="log reward: mean(r)")
+        run = self.train("mine.rlhf", "--inspect=1")
+
+        self.assertEqual({(sample["call"], sample["reward"] >= 100) for sample in run.samples}, {("roll", False), ("other", True)})
+        self.assertEqual({row["number"] for row in run.batches[0].responses if math.isnan(row["total"])}, {1, 2})
 
     def test_terminal_marks_gradients_and_values_of_other_rollouts(self):
         step = "other = generate(policy, question)[G, U: ..3]\nsize = chars(other.text)\nlog size: mean(size)"

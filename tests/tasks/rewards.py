@@ -117,6 +117,14 @@ class Unscored(Rewards):
             warnings = self.warnings("R401", "mine.rlhf", *TASK, "group=4", "score=reward.py:first")
             self.assertEqual(["`sqrt(r)` is NaN at response 3" in warning for warning in warnings], [True] * count)
 
+    def test_nan_of_an_update_beside_an_unscored_response_is_named(self):
+        program = (ROOT / "algorithms/rlvr.rlhf").read_text()
+        for score, count in [("r", 1), ("abs(r)", 0)]:
+            term = f"mean(logp(policy, roll) * sqrt({score} * stop(exp(logp(policy, roll)))))"
+            Path("mine.rlhf").write_text(program.replace("with_kl(loss, roll)", f"with_kl(loss - {term}, roll)"))
+            warnings = self.warnings("R401", "mine.rlhf", *TASK, "group=4", "score=reward.py:first", "--ranks=2")
+            self.assertEqual(["count as unscored: `sqrt(r *" in warning for warning in warnings], [True] * count)
+
     def test_second_signals_leave_out_the_same_responses(self):
         for name, signal, task in [("gdpo", "ends", "prompts=mine.csv"), ("gigpo", "ret", "task=game.rlhf")]:
             run = self.train(name, *SMALL, task, "steps=1", "group=4", "score=reward.py:first", "--inspect=1", out=name)

@@ -57,6 +57,8 @@ pub struct RecordedValue {
     pub sources: Vec<String>,
     /// Whether a gradient flows through it to the model.
     pub has_gradient: bool,
+    /// Whether an unscored response can make it none. Older records do not say.
+    pub reads_score: Option<bool>,
     /// Nested lists, as `rlhf eval --let` reads them. None and NaN are `null`, and infinities `"inf"` and `"-inf"`.
     pub value: Json,
     /// For numbers along a ragged axis, the mean of each whole sequence; for a push, its sum.

@@ -28,14 +28,22 @@ impl InputValue {
             return Err(format!("`{word}` is not a name"));
         }
 
-        let mut lengths = vec![None; axes.len()];
         let mut elem = None;
-        measure(&value, &axes, 0, &mut lengths, &mut elem).map_err(|what| format!("`{name}` {what}"))?;
+        infer_elem(&value, &axes, 0, &mut elem).map_err(|what| format!("`{name}` {what}"))?;
+        Ok(InputValue::typed(name, elem.unwrap_or(Elem::Float), &axes, value))
+    }
 
-        // An axis without a length has no list: every outer list is empty.
-        let lengths = lengths.into_iter().map(|length| length.unwrap_or(Some(0)));
-        let axes = axes.into_iter().map(String::from).zip(lengths).collect();
-        Ok(InputValue { input: Input { name: name.into(), axes, elem: elem.unwrap_or(Elem::Float) }, value })
+    /// Makes an input whose element type is known. An axis has a length if all of its lists agree.
+    pub fn typed(name: &str, elem: Elem, axes: &[impl ToString], value: Value) -> InputValue {
+        let mut level = vec![&value];
+        let mut sized_axes = vec![];
+        for axis in axes {
+            let lists = Vec::from_iter(level.iter().filter_map(|list| list.as_array()));
+            let length = lists.first().map_or(0, |list| list.len());
+            sized_axes.push((axis.to_string(), lists.iter().all(|list| list.len() == length).then_some(length)));
+            level = lists.into_iter().flatten().collect();
+        }
+        InputValue { input: Input { name: name.into(), axes: sized_axes, elem }, value }
     }
 
     /// The name and the value as a command line would give them to a param. `None` for an input with axes.
@@ -45,21 +53,12 @@ impl InputValue {
     }
 }
 
-/// Length of the lists on an axis; `None` if they differ.
-type Length = Option<usize>;
-
 fn is_name(word: &str) -> bool {
     word.starts_with(|c: char| !c.is_numeric()) && word.chars().all(|c| c.is_alphanumeric() || c == '_')
 }
 
-/// Infers the list lengths at every depth and the element type.
-fn measure(
-    value: &Value,
-    axes: &[&str],
-    depth: usize,
-    lengths: &mut [Option<Length>],
-    elem: &mut Option<Elem>,
-) -> Result<(), String> {
+/// Infers the element type, and checks that there is one level of lists for each axis.
+fn infer_elem(value: &Value, axes: &[&str], depth: usize, elem: &mut Option<Elem>) -> Result<(), String> {
     if depth == axes.len() {
         let found = match value {
             Value::Number(_) => Some(Elem::Float),
@@ -78,10 +77,9 @@ fn measure(
         }
         return Ok(());
     }
+
     let Value::Array(items) = value else {
         return Err(format!("has no list for its axis `{}`", axes[depth]));
     };
-    let length = lengths[depth].get_or_insert(Some(items.len()));
-    length.take_if(|n| *n != items.len());
-    items.iter().try_for_each(|item| measure(item, axes, depth + 1, lengths, elem))
+    items.iter().try_for_each(|item| infer_elem(item, axes, depth + 1, elem))
 }

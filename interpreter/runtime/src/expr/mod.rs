@@ -25,7 +25,7 @@ mod weighted_terms;
 use std::collections::{BTreeSet, HashMap};
 use std::rc::Rc;
 
-use rlhf_graph::{AxisId, ExprRef, Graph, NodeKind, Op, Reduce, StateId, TextOp, Unary, ValueId};
+use rlhf_graph::{AxisId, Elem, ExprRef, Graph, NodeKind, Op, Reduce, StateId, TextOp, Unary, ValueId};
 use tch::Tensor;
 
 use crate::fault::{Fault, Result};
@@ -39,7 +39,7 @@ pub use keyed::keys;
 pub(crate) use non_finite::{NonFiniteTrace, Origin};
 pub use random::RandomKey;
 use reduce::Nones;
-pub(crate) use reduce::along_sequence;
+pub(crate) use reduce::{along_sequence, sum_by_row};
 use sequence::RowEnd;
 pub use tape::{Tape, all_reduce};
 pub use token_counts::TokenCounts;
@@ -124,6 +124,12 @@ impl Env {
     pub(crate) fn knows(&self, graph: &Graph, root: ExprRef) -> bool {
         values_read(graph, root).all(|value| self.values.contains_key(&value))
     }
+
+    /// Whether a reduction leaves out the elements that are none, as unscored responses.
+    pub(crate) fn skips_none(&self, graph: &Graph, reduction: ExprRef) -> bool {
+        let is_mask = |arg: &ExprRef| graph.expr(*arg).op == Op::Unary(Unary::IsScored);
+        self.has_unscored && graph.expr(reduction).args.iter().any(is_mask)
+    }
 }
 
 /// An expression and all its subexpressions, operands first.
@@ -144,6 +150,29 @@ pub(crate) fn values_read(graph: &Graph, root: ExprRef) -> impl Iterator<Item = 
         Op::Value(value) => Some(value),
         _ => None,
     })
+}
+
+/// Whether the none of an unscored response can reach an expression. It passes through no condition.
+pub(crate) fn reads_score(graph: &Graph, root: ExprRef) -> bool {
+    let mut seen = BTreeSet::new();
+    let mut open = vec![root];
+    while let Some(id) = open.pop() {
+        let expr = graph.expr(id);
+        if expr.ty.elem == Elem::Bool || !seen.insert(id) {
+            continue;
+        }
+        open.extend(&expr.args);
+
+        let Op::Value(value) = expr.op else { continue };
+        match graph.node_of(value).map(|node| &graph.dag.node(node).kind) {
+            Some(NodeKind::Reward { reward, .. }) if graph.rewards[reward.0 as usize].may_leave_unscored() => {
+                return true;
+            }
+            Some(NodeKind::Map { expr, .. }) => open.push(*expr),
+            _ => {}
+        }
+    }
+    false
 }
 
 /// The value of one expression, over the axes of its type, with all its texts.
@@ -281,9 +310,7 @@ impl<'a> Evaluation<'a> {
 
     /// The treatment of none by a reduction.
     fn nones(&self, reduction: ExprRef) -> Nones {
-        let is_mask = |arg: &ExprRef| self.graph.expr(*arg).op == Op::Unary(Unary::IsScored);
-        let is_masked = self.env.has_unscored && self.graph.expr(reduction).args.iter().any(is_mask);
-        if is_masked { Nones::Skipped } else { Nones::Propagated }
+        if self.env.skips_none(self.graph, reduction) { Nones::Skipped } else { Nones::Propagated }
     }
 
     fn one(&self, e: ExprRef) -> Result<Value> {

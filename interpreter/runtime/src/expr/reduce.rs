@@ -78,6 +78,23 @@ pub(crate) fn along_sequence(value: &Value, op: Reduce, shapes: &Shapes) -> Resu
     reduce(value, op, &[*last], (false, 0.0), others, (shapes, None), Nones::Propagated).map(Some)
 }
 
+/// The sum of each row along `origin`, of which the value's axis `rows` may be a selection. Collective.
+pub(crate) fn sum_by_row(value: &Value, rows: AxisId, origin: AxisId, shapes: &Shapes) -> Result<Vec<f64>> {
+    let others = Vec::from_iter(value.axes.iter().copied().filter(|axis| *axis != rows));
+    let selected = match others[..] {
+        [] => value.numbers()?,
+        _ => {
+            reduce(value, Reduce::Sum, &others, (false, 0.0), &[rows], (shapes, None), Nones::Propagated)?.numbers()?
+        }
+    };
+
+    let mut sums = vec![0.0; shapes.length(origin)?];
+    for (position, sum) in shapes.positions(rows, origin)?.into_iter().zip(selected) {
+        sums[position] += sum;
+    }
+    Ok(sums)
+}
+
 /// The mask that `count` sums: 1 for true, for a value that is not none, and for a conversation.
 pub(super) fn present(value: &Value) -> Result<Tensor> {
     let from = |flags: Vec<f64>| -> Result<Tensor> { Ok(Tensor::f_from_slice(&flags)?) };

@@ -9,6 +9,7 @@ mod record;
 mod responses;
 mod values;
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use rlhf_base::{disk, secrets};
@@ -23,7 +24,7 @@ use crate::frame::{BatchRows, Frame};
 use crate::setup::Setup;
 pub use assertions::first_failed;
 pub use failure::Failure;
-pub use non_finite::{explain_update, explain_value, warn_of_hidden_nan};
+pub use non_finite::{explain_update, explain_value, masked_in_updates, may_hide_nan, warn_of_hidden_nan};
 use values::NamedValues;
 
 /// An update whose forward pass has run.
@@ -33,8 +34,8 @@ pub struct InspectedUpdate<'a> {
     pub number: usize,
     /// The positions of its minibatch in the frame.
     pub rows: &'a BatchRows,
-    /// The positions in the minibatch that the forward pass has computed.
-    pub computed: BatchRows,
+    /// For each forward call, the positions in the minibatch that it has computed.
+    pub computed: Vec<BTreeSet<usize>>,
     /// The minibatch's values with the model's outputs, detached and on the holders of their responses.
     pub env: Env,
 }

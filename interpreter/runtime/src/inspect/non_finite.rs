@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use rlhf_graph::diag::Label;
-use rlhf_graph::{Binary, ExprRef, Graph, Op, Reduce, Unary};
+use rlhf_graph::{Binary, ExprRef, Graph, Op, Reduce, Train, Unary};
 use tch::Tensor;
 
 use super::InspectedUpdate;
@@ -19,11 +19,8 @@ const FROM_MODEL: &str =
 /// Adds the first operation at fault to the R401 of an update: one of the forward pass, or else of the backward pass.
 pub fn explain_update(fault: Fault, graph: &Graph, frame: &Frame, update: &InspectedUpdate) -> Result<Failure> {
     let loss = update.train.loss;
-    let mut trace = NonFiniteTrace::new(graph, &[loss], &frame.env)?;
-    for (axis, rows) in update.rows {
-        trace.restrict(*axis, rows)?;
-    }
     let blame = Blame { graph, frame, minibatch: Some(update.rows) };
+    let mut trace = blame.trace(&[loss])?;
     if let Some(origin) = trace.origin(loss, &update.env, is_non_finite)? {
         return Ok(blame.value(fault, &origin));
     }
@@ -53,26 +50,45 @@ pub fn explain_value(fault: Fault, graph: &Graph, frame: &Frame, root: ExprRef) 
     })
 }
 
-/// Warns once of a computed NaN that the masks of unscored responses take for a missing score.
-pub fn warn_of_hidden_nan(setup: &Setup, frame: &Frame) -> Result<()> {
-    if !frame.env.has_unscored || setup.has_warned("R401") {
+/// Whether this batch may hide a computed NaN among its unscored responses, and no warning has said so yet.
+pub fn may_hide_nan(setup: &Setup, frame: &Frame) -> bool {
+    frame.env.has_unscored && !setup.has_warned("R401")
+}
+
+/// The masked expressions of a `train` block that read its model, and so have a value in its updates alone.
+pub fn masked_in_updates(graph: &Graph, train: &Train) -> Vec<ExprRef> {
+    let outputs = train.forwards.iter().flat_map(|forward| &forward.outputs);
+    let reads_model = graph.depends_on(&outputs.map(|(_, id)| *id).collect(), |expr| &expr.args);
+    masked(graph).into_iter().filter(|root| reads_model[root.0 as usize]).collect()
+}
+
+/// Warns once of a computed NaN that the masks of unscored responses take for a missing score: in an `update`, or else in the step.
+pub fn warn_of_hidden_nan(setup: &Setup, frame: &Frame, update: Option<&InspectedUpdate>) -> Result<()> {
+    if !may_hide_nan(setup, frame) {
         return Ok(());
     }
     let graph = setup.graph;
-    let masks = graph.exprs.iter().filter(|expr| expr.op == Op::Unary(Unary::IsScored));
-    let masked = BTreeSet::from_iter(masks.map(|mask| mask.args[0]));
-    let masked = Vec::from_iter(masked.into_iter().filter(|root| is_computable(graph, frame, *root)));
+    let (roots, env) = match update {
+        Some(update) => (masked_in_updates(graph, update.train), &update.env),
+        None => (masked(graph).into_iter().filter(|root| is_computable(graph, frame, *root)).collect(), &frame.env),
+    };
 
-    let mut trace = NonFiniteTrace::new(graph, &masked, &frame.env)?;
-    for root in masked {
-        if let Some(origin) = trace.origin(root, &frame.env, Tensor::isnan)? {
+    let blame = Blame { graph, frame, minibatch: update.map(|update| update.rows) };
+    let mut trace = blame.trace(&roots)?;
+    for root in roots {
+        if let Some(origin) = trace.origin(root, env, Tensor::isnan)? {
             let message = format!("iteration {}: a NaN makes scored responses count as unscored", frame.iteration);
-            let failure = Blame { graph, frame, minibatch: None }.value(Fault::code("R401", message), &origin);
+            let failure = blame.value(Fault::code("R401", message), &origin);
             setup.warn_once_by(setup.program.section(setup.rank).start, failure.fault);
             break;
         }
     }
     Ok(())
+}
+
+/// The expressions whose nones count as unscored responses.
+fn masked(graph: &Graph) -> BTreeSet<ExprRef> {
+    graph.exprs.iter().filter(|expr| expr.op == Op::Unary(Unary::IsScored)).map(|mask| mask.args[0]).collect()
 }
 
 /// Whether this section has the values and the token axes of an expression.
@@ -93,6 +109,15 @@ struct Blame<'a> {
 }
 
 impl Blame<'_> {
+    /// The labels of the bindings that `roots` read, at the rows of this batch.
+    fn trace(&self, roots: &[ExprRef]) -> Result<NonFiniteTrace<'_>> {
+        let mut trace = NonFiniteTrace::new(self.graph, roots, &self.frame.env)?;
+        for (axis, rows) in self.minibatch.into_iter().flatten() {
+            trace.restrict(*axis, rows)?;
+        }
+        Ok(trace)
+    }
+
     fn value(&self, fault: Fault, origin: &Origin) -> Failure {
         self.failure(fault.help(advice(self.graph, origin)), &quoted(self.graph, origin.expr), origin)
     }

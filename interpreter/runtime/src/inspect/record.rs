@@ -13,7 +13,7 @@ use super::{Failure, InspectedBatch, responses};
 use crate::fault::Result;
 use crate::frame::{BatchRows, Frame};
 use crate::setup::Setup;
-use crate::value::{Data, Shapes, Value, align, flat_indices, gather_json};
+use crate::value::{Data, Shapes, Value, gather_json};
 use crate::{eval, expr};
 
 /// Numbers in the records of one iteration. Each takes up to 16 bytes of JSON.
@@ -125,19 +125,16 @@ fn by_interest(named: &NamedValues, axis: AxisId) -> Result<Vec<usize>> {
         let push = &env.values[&entry.id];
         let Some(rows) = push.axes.iter().copied().find(|own| named.graph.origin(*own) == axis) else { continue };
         let magnitudes = Value::num(push.axes.clone(), &push.tensor()?.f_abs()?);
-        let magnitudes = expr::along_sequence(&magnitudes, Reduce::Sum, &env.shapes)?.unwrap_or(magnitudes);
-
-        let positions = env.shapes.positions(rows, axis)?;
-        let indices =
-            align(&Value::num(vec![rows], &flat_indices(&[rows], &env.shapes)?), &magnitudes.axes, &env.shapes)?;
-        for (index, magnitude) in indices.numbers()?.into_iter().zip(magnitudes.numbers()?) {
-            pushes[positions[index as usize]] += magnitude;
+        for (total, magnitude) in pushes.iter_mut().zip(expr::sum_by_row(&magnitudes, rows, axis, &env.shapes)?) {
+            *total += magnitude;
         }
     }
 
-    let computed = named.update.and_then(|update| update.computed.get(&axis));
+    let calls = named.update.iter().flat_map(|update| update.train.forwards.iter().zip(&update.computed));
+    let calls =
+        Vec::from_iter(calls.filter(|(call, _)| named.graph.origin(named.graph.rollout(call.rollout).rows) == axis));
     let is_at_fault = |row: usize| named.failed_row == Some((axis, row));
-    let has_outputs = |row: &usize| computed.is_none_or(|computed| computed.binary_search(row).is_ok());
+    let has_outputs = |row: &usize| calls.is_empty() || calls.iter().any(|(_, computed)| computed.contains(row));
     let mut rows = Vec::from_iter((0..pushes.len()).filter(|row| has_outputs(row) || is_at_fault(*row)));
 
     let notable = NOTABLE_PUSH * pushes.iter().copied().fold(0.0, f64::max);
@@ -223,6 +220,7 @@ fn recorded_value(
     Ok(RecordedValue {
         sources: sources.into_iter().map(|id| graph.rollout(id).name.clone()).collect(),
         has_gradient: entry.expr.and_then(|id| has_gradient.get(id.0 as usize)) == Some(&true),
+        reads_score: Some(entry.expr.is_some_and(|id| expr::reads_score(graph, id))),
         name: entry.name.clone(),
         kind: entry.kind,
         elem: entry.elem,

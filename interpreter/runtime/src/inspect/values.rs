@@ -206,12 +206,10 @@ impl<'g> NamedValues<'g> {
     /// Makes the outputs NaN at rows that the model has not run. Their zeros would pass for values in an unused binding.
     fn blank_uncomputed_rows(&mut self, update: &InspectedUpdate) -> Result<()> {
         let env = &mut self.frame.env;
-        for forward in &update.train.forwards {
+        for (forward, computed) in update.train.forwards.iter().zip(&update.computed) {
             let rows = self.graph.rollout(forward.rollout).rows;
-            let origin = self.graph.origin(rows);
-            let positions = env.shapes.positions(rows, origin)?;
-            let is_skipped =
-                Vec::from_iter(positions.iter().map(|row| update.computed[&origin].binary_search(row).is_err()));
+            let positions = env.shapes.positions(rows, self.graph.origin(rows))?;
+            let is_skipped = Vec::from_iter(positions.iter().map(|row| !computed.contains(row)));
             let is_skipped = Value::from_bool(vec![rows], &is_skipped, &env.shapes)?;
 
             for (_, id) in forward.outputs.iter().filter(|(output, _)| *output != ForwardOutput::Distribution) {

@@ -56,7 +56,7 @@ impl Rank<'_> {
     pub fn inspect_step(&self, frame: &Frame) -> Result<()> {
         let setup = self.setup;
         let reporter = setup.program.reporter;
-        inspect::warn_of_hidden_nan(setup, frame)?;
+        inspect::warn_of_hidden_nan(setup, frame, None)?;
         if setup.program.section(setup.rank).start != reporter {
             return Ok(());
         }

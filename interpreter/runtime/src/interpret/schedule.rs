@@ -7,9 +7,7 @@ use std::sync::Arc;
 
 use rlhf_comm::Group;
 use rlhf_data::Table;
-use rlhf_graph::{
-    AxisId, Const, DataId, Elem, ExprRef, Graph, Node, NodeKind, Op, RowOrder, Scope, State, StateId, TextOp,
-};
+use rlhf_graph::{AxisId, Const, DataId, ExprRef, Graph, Node, NodeKind, Op, RowOrder, Scope, State, StateId, TextOp};
 use tch::Tensor;
 
 use super::row_usage::RowUsage;
@@ -157,7 +155,7 @@ impl<'a> Schedule<'a> {
     /// Computes the next value of a state. Until the iteration ends, everything reads the old one.
     pub fn next_state(&self, node: &Node, state: StateId, value: ExprRef, frame: &mut Frame) -> Result<()> {
         let graph = self.setup.graph;
-        let may_be_unscored = frame.env.has_unscored && reads_score(graph, value);
+        let may_be_unscored = frame.env.has_unscored && expr::reads_score(graph, value);
         let mut value = tch::no_grad(|| expr::eval(graph, value, &frame.env))?;
         let numbers = value.numbers()?;
         // A state keeps its value where no response was scored.
@@ -368,27 +366,4 @@ fn set_by_key(all: &mut [f64], written: impl Iterator<Item = (usize, f64)>, keys
     for (own, key) in all.iter_mut().zip(keys) {
         *own = means.get(key).map_or(*own, |(_, mean)| *mean);
     }
-}
-
-/// Whether the none of an unscored response can reach an expression. It passes through no condition.
-fn reads_score(graph: &Graph, root: ExprRef) -> bool {
-    let mut seen = BTreeSet::new();
-    let mut open = vec![root];
-    while let Some(id) = open.pop() {
-        let expr = graph.expr(id);
-        if expr.ty.elem == Elem::Bool || !seen.insert(id) {
-            continue;
-        }
-        open.extend(&expr.args);
-
-        let Op::Value(value) = expr.op else { continue };
-        match graph.node_of(value).map(|node| &graph.dag.node(node).kind) {
-            Some(NodeKind::Reward { reward, .. }) if graph.rewards[reward.0 as usize].may_leave_unscored() => {
-                return true;
-            }
-            Some(NodeKind::Map { expr, .. }) => open.push(*expr),
-            _ => {}
-        }
-    }
-    false
 }

@@ -34,23 +34,33 @@ impl Evidence<'_> {
         else {
             return Ok(());
         };
-        self.record(groups, Some(&failure))?;
+        self.record(&self.on_holders(groups)?, groups, Some(&failure))?;
         Err(failure.fault)
     }
 
-    /// Adds the first operation at fault to the update's R401.
-    pub fn explain(&self, fault: Fault, groups: &ProcessGroups) -> Result<Failure> {
-        inspect::explain_update(fault, self.setup.graph, self.frame, &self.on_holders(groups)?)
+    /// Warns of a NaN that depends on the model's outputs and passes for an unscored response.
+    pub fn warn_of_hidden_nan(&self, groups: &ProcessGroups) -> Result<()> {
+        if inspect::masked_in_updates(self.setup.graph, self.train).is_empty() || !inspect::has_real_values(self.setup)
+        {
+            return Ok(());
+        }
+
+        // Sections may differ in what they have warned of, and moving the outputs takes all of them.
+        let is_wanted = Tensor::from_slice(&[i64::from(inspect::may_hide_nan(self.setup, self.frame))]);
+        groups.all.all_reduce(&is_wanted, Combine::Max)?;
+        if is_wanted.int64_value(&[0]) == 0 {
+            return Ok(());
+        }
+        inspect::warn_of_hidden_nan(self.setup, self.frame, Some(&self.on_holders(groups)?))
     }
 
-    pub fn record(&self, groups: &ProcessGroups, failure: Option<&Failure>) -> Result<()> {
-        let update = self.on_holders(groups)?;
-        let batch = InspectedBatch { frame: self.frame, model: Some(self.train.model), update: Some(&update) };
+    pub fn record(&self, update: &InspectedUpdate, groups: &ProcessGroups, failure: Option<&Failure>) -> Result<()> {
+        let batch = InspectedBatch { frame: self.frame, model: Some(self.train.model), update: Some(update) };
         record_on_mesh(self.setup, &batch, failure, groups)
     }
 
     /// The update with its outputs on the holders of their responses, where all other values of the step are.
-    fn on_holders(&self, groups: &ProcessGroups) -> Result<InspectedUpdate<'_>> {
+    pub fn on_holders(&self, groups: &ProcessGroups) -> Result<InspectedUpdate<'_>> {
         let graph = self.setup.graph;
         let (mut env, rollouts) = minibatches::select(graph, self.train, self.frame, self.rows)?;
         for (forward, rollout) in self.train.forwards.iter().zip(&rollouts) {
@@ -71,7 +81,7 @@ impl Evidence<'_> {
             }
         }
 
-        let computed = needed_rows::by_row_axis(graph, self.train, &env)?;
+        let computed = needed_rows::positions_by_forward(graph, self.train, &env)?;
         Ok(InspectedUpdate { train: self.train, number: self.number, rows: self.rows, computed, env })
     }
 

@@ -251,11 +251,14 @@ impl<'a> Trainer<'a> {
         if has_outputs {
             evidence.check_assertions(&model.groups)?;
         }
+        if measured.is_ok() {
+            evidence.warn_of_hidden_nan(&model.groups)?;
+        }
 
         // The record comes before the step, since a loss over the vocabulary reads the LM head again.
         let is_inspected = evidence.number == 1 && inspect::is_due(self.setup, iteration);
         if is_inspected && measured.is_ok() {
-            evidence.record(&model.groups, None)?;
+            evidence.record(&evidence.on_holders(&model.groups)?, &model.groups, None)?;
         }
 
         let applied = measured.and_then(|update| {
@@ -272,11 +275,14 @@ impl<'a> Trainer<'a> {
 
         let name = &graph.model(train.model).name;
         if inspect::has_real_values(self.setup) {
-            let failure = evidence.explain(fault.clone(), &model.groups).unwrap_or(fault.into());
+            let update = evidence.on_holders(&model.groups)?;
+            let failure =
+                inspect::explain_update(fault.clone(), graph, evidence.frame, &update).unwrap_or(fault.into());
+
             // A run may skip many updates. The first is recorded, and the one that ends the run.
             let skipped = self.skipped.get(name).map_or(0, Vec::len);
             if is_inspected || skipped == 0 || skipped >= self.setup.job.skip_non_finite {
-                evidence.record(&model.groups, Some(&failure))?;
+                evidence.record(&update, &model.groups, Some(&failure))?;
             }
             fault = failure.fault;
         }

@@ -1,11 +1,13 @@
 //! The rows that a training pass has to compute: those that the loss, a metric or an assertion reads.
 
+use std::collections::BTreeSet;
+
 use rlhf_graph::{ExprRef, Forward, Graph, Train};
 use rlhf_plan::micro_batch::Lengths;
 
 use crate::expr::{Env, demand};
 use crate::fault::Result;
-use crate::frame::{BatchRows, Rollout};
+use crate::frame::Rollout;
 
 /// The prompts that each forward call of a minibatch has to compute, ascending.
 pub fn by_forward(graph: &Graph, train: &Train, env: &Env, rollouts: &[Rollout]) -> Result<Vec<Vec<usize>>> {
@@ -19,18 +21,15 @@ pub fn by_forward(graph: &Graph, train: &Train, env: &Env, rollouts: &[Rollout])
     train.forwards.iter().zip(rollouts).map(of).collect()
 }
 
-/// The positions in a minibatch that any forward call computes, ascending, for the row axes that have such calls.
-pub fn by_row_axis(graph: &Graph, train: &Train, env: &Env) -> Result<BatchRows> {
+/// The positions in a minibatch that each forward call computes.
+pub fn positions_by_forward(graph: &Graph, train: &Train, env: &Env) -> Result<Vec<BTreeSet<usize>>> {
     let roots = Vec::from_iter(train.roots());
-    let mut computed = BatchRows::new();
-    for forward in &train.forwards {
+    let computed_by = |forward: &Forward| {
         let axis = graph.rollout(forward.rollout).rows;
         let positions = env.shapes.positions(axis, graph.origin(axis))?;
-        let rows = computed.entry(graph.origin(axis)).or_default();
-        rows.extend(rows_read(graph, &roots, forward, env)?.into_iter().map(|row| positions[row]));
-        rows.sort_unstable();
-    }
-    Ok(computed)
+        Ok(rows_read(graph, &roots, forward, env)?.into_iter().map(|row| positions[row]).collect())
+    };
+    train.forwards.iter().map(computed_by).collect()
 }
 
 /// Whether the loss reads no row of any forward call, because all of its rows were filtered out.

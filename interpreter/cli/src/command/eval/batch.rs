@@ -4,7 +4,7 @@ use std::path::Path;
 
 use rlhf_driver::run_dir::batches;
 use rlhf_driver::{Program, Result, RunDir};
-use rlhf_lang::expression::{Expression, Input, InputValue};
+use rlhf_lang::expression::{Expression, InputValue};
 use rlhf_lang::graph::{Elem, ValueId};
 use rlhf_plan::batch_record::{BatchRecord, RecordedResponse, RecordedValue, ValueKind, as_number};
 use serde_json::{Value, json};
@@ -48,12 +48,17 @@ impl Batch {
 
         let mut inputs = vec![];
         for value in self.record.values.iter().filter(|value| is_wanted(&value.name) || is_ambient(value)) {
-            inputs.push(input(&value.name, value.elem, &value.axes, value.value.clone()));
+            inputs.push(InputValue::typed(&value.name, value.elem, &value.axes, value.value.clone()));
         }
         // A rollout stands for its token ids, as in `len(roll, T)`.
         for rollout in self.record.rollouts.iter().filter(|rollout| is_wanted(&rollout.name)) {
             let axes = [rollout.axes.clone(), vec![rollout.token_axis.clone()]].concat();
-            inputs.push(input(&rollout.name, Elem::Int, &axes, nested_ids(&rollout.responses, 0, rollout.axes.len())));
+            inputs.push(InputValue::typed(
+                &rollout.name,
+                Elem::Int,
+                &axes,
+                nested_ids(&rollout.responses, 0, rollout.axes.len()),
+            ));
         }
         Ok(inputs)
     }
@@ -66,9 +71,7 @@ impl Batch {
         if self.record.has_unscored {
             let recorded =
                 (0..).map(ValueId).zip(inputs).filter_map(|(id, given)| Some((id, self.value(&given.input.name)?)));
-            let scores = recorded
-                .clone()
-                .filter(|(_, value)| value.elem == Elem::Float && !value.has_gradient && has_none(&value.value));
+            let scores = recorded.clone().filter(|(_, value)| has_unscored(value));
             let trained = recorded.filter(|(_, value)| value.has_gradient);
             expression.mask_unscored(scores.map(|(id, _)| id).collect(), trained.map(|(id, _)| id).collect());
         }
@@ -100,6 +103,10 @@ impl Batch {
     }
 }
 
+fn has_unscored(value: &RecordedValue) -> bool {
+    value.reads_score != Some(false) && value.elem == Elem::Float && !value.has_gradient && has_none(&value.value)
+}
+
 fn has_none(nested: &Value) -> bool {
     nested.as_array().map_or(nested.is_null(), |elements| elements.iter().any(has_none))
 }
@@ -111,18 +118,6 @@ fn mentions(expression: &str, name: &str) -> bool {
     };
     let name = words(name);
     words(expression).windows(name.len().max(1)).any(|window| window == name)
-}
-
-fn input(name: &str, elem: Elem, axes: &[String], value: Value) -> InputValue {
-    let mut level = vec![&value];
-    let mut sized_axes = vec![];
-    for axis in axes {
-        let lists = Vec::from_iter(level.iter().filter_map(|list| list.as_array()));
-        let length = lists.first().map_or(0, |list| list.len());
-        sized_axes.push((axis.clone(), lists.iter().all(|list| list.len() == length).then_some(length)));
-        level = lists.into_iter().flatten().collect();
-    }
-    InputValue { input: Input { name: name.into(), axes: sized_axes, elem }, value }
 }
 
 /// The token ids of responses that agree in their first `depth` of `axes` indices, nested by the others.

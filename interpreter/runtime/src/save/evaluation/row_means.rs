@@ -5,13 +5,12 @@
 
 use std::collections::HashMap;
 
-use rlhf_comm::Combine;
-use rlhf_graph::{AxisId, Binary, Elem, ExprRef, Graph, NodeKind, Op, Reduce, Unary};
-use tch::Tensor;
+use rlhf_graph::{AxisId, Binary, Elem, ExprRef, Graph, Op, Reduce, Unary};
+use tch::{Kind, Tensor};
 
 use crate::expr::{self, Env};
 use crate::fault::Result;
-use crate::value::{Value, align, to_f64s};
+use crate::value::Value;
 
 /// Operations between a metric and its reductions that are followed at most, which bounds the recursion.
 const MAX_DEPTH: usize = 32;
@@ -102,24 +101,20 @@ impl Analysis<'_> {
         let form = match expr.op {
             _ if depth > MAX_DEPTH => Form::Other,
             Op::Number(x) => Form::Constant(x),
-            Op::Value(value) => match graph.node_of(value).map(|node| &graph.dag.node(node).kind) {
-                Some(NodeKind::Map { expr, .. }) => self.form(*expr, depth + 1)?,
-                _ => Form::Other,
-            },
+            Op::Value(_) => graph.definition(id).map_or(Ok(Form::Other), |formula| self.form(formula, depth + 1))?,
             Op::Unary(Unary::Neg) => self.form(expr.args[0], depth + 1)?.times(-1.0),
             Op::Binary(op) => self.form(expr.args[0], depth + 1)?.combine(op, self.form(expr.args[1], depth + 1)?),
-            Op::Reduce { op: op @ (Reduce::Mean | Reduce::Sum | Reduce::Count), .. } => {
-                self.reduce(op, expr.args[0])?
-            }
+            Op::Reduce { op: op @ (Reduce::Mean | Reduce::Sum | Reduce::Count), .. } => self.reduce(op, id)?,
             _ => Form::Other,
         };
         self.forms.insert(id, form.clone());
         Ok(form)
     }
 
-    /// Reduces the elements of each row. Those that are none, such as unscored responses, are left out.
-    fn reduce(&mut self, op: Reduce, operand: ExprRef) -> Result<Form> {
+    /// Reduces the elements of each row. Unscored responses are left out, and any other NaN leaves its row without a value.
+    fn reduce(&mut self, op: Reduce, reduction: ExprRef) -> Result<Form> {
         let graph = self.graph;
+        let operand = graph.expr(reduction).args[0];
         let ty = &graph.expr(operand).ty;
         let Some(&axis) = ty.axes.iter().find(|axis| graph.origin(**axis) == self.rows) else { return Ok(Form::Other) };
         if !matches!(ty.elem, Elem::Float | Elem::Int | Elem::Bool) || !self.env.knows(graph, operand) {
@@ -129,21 +124,19 @@ impl Analysis<'_> {
         let elements = expr::eval_kept(graph, operand, self.env)?;
         let shapes = &self.env.shapes;
         // `top` along the rows may choose other rows for each position of another axis.
-        let Ok(positions) = shapes.positions(axis, self.rows) else { return Ok(Form::Other) };
-        let positions = Vec::from_iter(positions.into_iter().map(|row| row as f64));
-        let rows = align(&Value::from_f64(vec![axis], &positions, shapes)?, &elements.axes, shapes)?;
+        if shapes.positions(axis, self.rows).is_err() {
+            return Ok(Form::Other);
+        }
 
-        let mut sums = vec![0.0; shapes.length(self.rows)?];
-        let mut counts = sums.clone();
-        for (row, x) in rows.numbers()?.into_iter().zip(elements.numbers()?).filter(|(_, x)| !x.is_nan()) {
-            sums[row as usize] += x;
-            counts[row as usize] += 1.0;
+        let mut numbers = elements.tensor()?.f_to_kind(Kind::Double)?;
+        let is_none = numbers.f_isnan()?;
+        if self.env.skips_none(graph, reduction) {
+            numbers = numbers.f_masked_fill(&is_none, 0.0)?;
         }
-        if shapes.sharded(&elements.axes).is_some() {
-            for part in [&mut sums, &mut counts] {
-                *part = to_f64s(&shapes.all_reduce(&Tensor::f_from_slice(part)?, Combine::Sum))?;
-            }
-        }
+        let by_row =
+            |numbers: &Tensor| expr::sum_by_row(&Value::num(elements.axes.clone(), numbers), axis, self.rows, shapes);
+        let sums = by_row(&numbers)?;
+        let counts = by_row(&is_none.f_logical_not()?.f_to_kind(Kind::Double)?)?;
 
         Ok(match op {
             Reduce::Mean => Form::Mean { sums, weights: counts },
