@@ -8,7 +8,7 @@ use rlhf_plan::batch_record::{BatchRecord, OmittedValue, RecordedValue, ValueKin
 use rlhf_plan::needs::source_rollouts;
 use serde_json::Value as Json;
 
-use super::values::{NamedValue, NamedValues};
+use super::values::{MAX_TEXT_BYTES, NamedValue, NamedValues, TOO_LONG};
 use super::{Failure, InspectedBatch, responses};
 use crate::fault::Result;
 use crate::frame::{BatchRows, Frame};
@@ -18,8 +18,6 @@ use crate::{eval, expr};
 
 /// Numbers in the records of one iteration. Each takes up to 16 bytes of JSON.
 const MAX_NUMBERS: usize = 2_400_000;
-/// Bytes of the texts and lists in the records of one iteration.
-const MAX_TEXT_BYTES: usize = 6_000_000;
 /// Rows of each dataset in a record.
 const MAX_ROWS: usize = 64;
 /// A row counts as pushed if it has this share of the strongest row's push.
@@ -51,7 +49,7 @@ pub(super) fn build(
         let value = recorded_value(graph, frame, entry, token_limit, &has_gradient)?;
         let text_bytes = if is_numeric(&frame.env.values[&entry.id]) { 0 } else { value.value.to_string().len() };
         if text_bytes > text_room {
-            omit("its texts are too long");
+            omit(TOO_LONG);
             continue;
         }
         text_room -= text_bytes;

@@ -13,16 +13,19 @@ use rlhf_plan::batch_record::{OmittedValue, RecordedTerm, ValueKind};
 use tch::{Kind, Tensor};
 
 use super::{Failure, InspectedBatch, InspectedUpdate};
-use crate::fault::Result;
+use crate::fault::{Fault, Result};
 use crate::frame::{BatchRows, Frame};
-use crate::value::{Value, align};
+use crate::value::{Data, Value, align};
 use crate::{eval, expr};
 
 /// Bindings of the step, and of a `train` block, that are recorded at most. A program of 100 lines has fewer.
 const MAX_BINDINGS: usize = 200;
 /// Characters of a term's text.
 const TERM_CHARS: usize = 120;
+/// Bytes of the texts and lists in the records of one iteration.
+pub(super) const MAX_TEXT_BYTES: usize = 6_000_000;
 
+pub(super) const TOO_LONG: &str = "its texts are too long";
 const ON_OTHER_RANKS: &str = "it is computed after this point, or on other ranks";
 const OVER_VOCABULARY: &str = "it has the whole vocabulary";
 
@@ -134,7 +137,7 @@ impl<'g> NamedValues<'g> {
                 BoundValue::Expr(id) if !failed.is_disjoint(&expr::subexpressions(graph, id)) => {
                     self.omit(name, "it reads a binding that has failed")
                 }
-                BoundValue::Expr(id) => match expr::eval_kept(graph, id, &mut self.frame.env) {
+                BoundValue::Expr(id) => match expr::eval_kept(graph, id, &mut self.frame.env).and_then(recordable) {
                     Ok(value) => self.add(name, ValueKind::Binding, graph.expr(id).ty.elem, value).expr = Some(id),
                     Err(fault) => {
                         failed.insert(id);
@@ -281,6 +284,16 @@ impl<'g> NamedValues<'g> {
 
     fn omit(&mut self, name: &str, reason: &str) {
         self.omitted.push(OmittedValue { name: name.into(), reason: reason.into() });
+    }
+}
+
+/// Refuses a text that no record has room for, before later bindings make more of it.
+fn recordable(value: Value) -> Result<Value> {
+    match &value.data {
+        Data::Text(texts) if texts.iter().flatten().any(|text| text.len() > MAX_TEXT_BYTES) => {
+            Err(Fault::new(TOO_LONG))
+        }
+        _ => Ok(value),
     }
 }
 
