@@ -119,7 +119,7 @@ def compare(name: str, program: Path, plan: str, profile: Path, out: Path, optio
         plan, where = file, ["--plan", file]
     words = [profile, program, Path(os.environ["RLHF_SMOLLM2"]) / "config.json", PROMPT, plan]
     forecast = json.loads(told([options.target / "examples" / "predict", *words]))
-    steps = run([options.target / "rlhf", "run", program, "--iterations", options.steps, "--json", "--out", out, *where])
+    steps = run([options.target / "rlhf", "run", program, "--iterations", options.steps, "--json", "--out", out, "--device=cpu", *where])
     seconds = median(step["total_seconds"] for step in steps)
     held = next(held for held in forecast["memory"] if held["first"] == 0)
     bytes_held = sum(held[part] for part in ["weights", "gradients", "optimizer", "activations"])

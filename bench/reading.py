@@ -42,7 +42,7 @@ def measure(executable: str, model: str, file: Path) -> Cost:
         params = [f"demos={file}", f"base={model}", "steps=1", "limit=64"]
         flags = ["--threads=1", "--no-save", f"--out={out}/run"]
         with open(f"{out}/log", "w") as log:
-            process = subprocess.Popen([executable, "run", "sft", *params, *flags], stdout=log, stderr=log)
+            process = subprocess.Popen([executable, "run", "sft", "--device=cpu", *params, *flags], stdout=log, stderr=log)
         _, status, usage = os.wait4(process.pid, 0)
         if status:
             raise SystemExit(Path(out, "log").read_text())

@@ -274,7 +274,7 @@ def moved_bytes(workspace: Workspace, training: Mesh, sampling: Mesh) -> int:
     lines = [sampling.line("roll"), training.line("ref"), training.line("train policy")]
     plan = workspace.write_plan(max(training.ranks.stop, sampling.ranks.stop), lines)
     job = [ROOT / "bench" / "grpo_bench.rlhf", "base=./model", f"file={workspace.folder}/data/sums.jsonl"]
-    output = workspace.output("run", *job, "--plan", plan, "--dtype=f32", "--iterations=2", "--threads=1", "--no-save")
+    output = workspace.output("run", *job, "--plan", plan, "--dtype=f32", "--iterations=2", "--device=cpu", "--threads=1", "--no-save")
     _, second = (event for event in map(json.loads, output.splitlines()) if event["event"] == "iteration")
     return int(second.get("moved_bytes", 0))
 

@@ -83,7 +83,7 @@ def run(options: argparse.Namespace, folder: Path, program: str, ranks: int) -> 
     plan = "\n".join([f"\nplace bench on cluster(gpus: {ranks}) {{", *(lines if options.apart else []), "}\n"])
     (folder / "bench.rlhf").write_text(text + plan)
     out = folder / f"{program}-{ranks}"
-    command = [options.rlhf, "run", "bench.rlhf", "base=./model", f"batch={options.batch}", "group=16", *params]
+    command = [options.rlhf, "run", "bench.rlhf", "base=./model", f"batch={options.batch}", "group=16", "--device=cpu", *params]
     command += [f"limit={LIMIT}", "held=none"]
     command += ["--iterations", "1", "--threads", "1", "--no-save", "--quiet", "--out", out]
     subprocess.run([str(word) for word in command], cwd=folder, check=True, stdout=subprocess.DEVNULL)

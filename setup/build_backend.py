@@ -1,6 +1,7 @@
 """maturin's build hooks, told which libtorch to link: LIBTORCH's, or else the one in rlhf's cache."""
 
 import os
+import re
 import subprocess
 import sys
 from importlib.metadata import distributions
@@ -22,19 +23,32 @@ __all__ = [
     "prepare_metadata_for_build_wheel",
 ]
 
+PROBE = "interpreter/driver/src/hardware/probe_gpus.py"
 INSTALLER = "interpreter/driver/src/launch/install_libtorch.py"
 
 
 def build_wheel(
     wheel_directory: str, config_settings: dict[str, Any] | None = None, metadata_directory: str | None = None
 ) -> str:
-    # Only a build without isolation sees the user's torch.
+    # Only a build without isolation sees the user's torch. Runs pass over a pre-release, so it is not linked either.
     for torch in distributions(name="torch"):
-        if torch.version.startswith("2.11.") and not os.environ.get("LIBTORCH"):
+        if re.fullmatch(r"2\.11\.\d+(\+.*)?", torch.version) and not os.environ.get("LIBTORCH"):
             os.environ["LIBTORCH"] = str(torch.locate_file("torch"))
+
     if not os.environ.get("LIBTORCH"):
-        installed = subprocess.run([sys.executable, "-I", INSTALLER], stdout=subprocess.PIPE, text=True, check=False)
-        if installed.returncode != 0:
-            raise SystemExit("rlhf is built against libtorch 2.11, which could not be downloaded; set LIBTORCH to its folder")
-        os.environ["LIBTORCH"] = installed.stdout.splitlines()[-1]
+        os.environ["LIBTORCH"] = download_libtorch()
     return str(maturin.build_wheel(wheel_directory, config_settings, metadata_directory))
+
+
+def download_libtorch() -> str:
+    """Gets the build that runs on this machine will take, or else the small one: any of them can be linked."""
+    for build in dict.fromkeys([ask(PROBE, "--build"), "small"]):
+        if build and (folder := ask(INSTALLER, build)):
+            return folder
+    raise SystemExit("rlhf is built against libtorch 2.11, which could not be downloaded; set LIBTORCH to its folder")
+
+
+def ask(script: str, argument: str) -> str | None:
+    """The last line that a script prints, unless it fails."""
+    ran = subprocess.run([sys.executable, "-I", script, argument], stdout=subprocess.PIPE, text=True, check=False)
+    return ran.stdout.splitlines()[-1] if ran.returncode == 0 else None

@@ -94,7 +94,8 @@ find_python() {
     return 1
 }
 
-has_gpu() { [ -e /dev/nvidiactl ] || [ -e /dev/dxg ]; }
+# Prints the build of libtorch for this machine's GPU: cu126, cu128, cu130, or small without one.
+libtorch_build() { "$base_python" -I "$root/interpreter/driver/src/hardware/probe_gpus.py" --build; }
 
 # A stamp holds the requirements that were installed. It is written last, so an interrupted set-up starts again where pip
 # left off.
@@ -112,7 +113,11 @@ has_packages() { # small | whole
 ensure_libtorch() {
     export LIBTORCH="$user_libtorch"
     if [ -n "$LIBTORCH" ]; then return; fi
-    if has_gpu; then ensure_packages whole; else ensure_packages small; fi
+    if ! has_packages small; then
+        require python
+        # The whole set has the build for CUDA 13. A job that needs another gets it in rlhf's cache.
+        if [ "$(libtorch_build)" = cu130 ]; then ensure_packages whole; else ensure_packages small; fi
+    fi
     local found=("$venv"/lib/python3.*/site-packages/torch)
     LIBTORCH="${found[0]}"
 }

@@ -151,7 +151,8 @@ def environment(job: Job, build: Path, logs: Path) -> dict[str, str]:
     card = replace(CARDS[job.card], capability=job.capability or CARDS[job.card].capability)
     return inherited | card.environment() | {
         "LIBTORCH": str(build / "torch"),
-        "PATH": f"{build / 'bin'}{os.pathsep}{os.environ['PATH']}",
+        # Only the probe of the GPUs takes this driver: ranks search LIBTORCH's folders first.
+        "LD_LIBRARY_PATH": os.pathsep.join(filter(None, [str(build / "probed"), os.environ.get("LD_LIBRARY_PATH")])),
         # The card computes nothing, so every kernel would fail its check.
         "RLHF_DOCTOR": "off",
         "RLHF_DRY_GPUS": str(job.gpus),

@@ -144,6 +144,7 @@ class CaseRuns:
             print(*(f"{variable}={value}" for variable, value in variables.items()), *command, file=script)
         inherited = {variable: value for variable, value in os.environ.items() if variable != "RLHF_TEST_SIZES"}
         environment = {"RLHF_PYTHON": sys.executable} | inherited | variables | {"RLHF_SERVERS": self.servers}
+        environment["RLHF_DEVICE"] = "cpu"
         completed = run_command(command, self.folder / f"{name}.log", environment, interruption)
         if panic := re.search(r"^.*(panicked|bug in rlhf).*$", completed.output, re.MULTILINE):
             raise Failure(Property.RUNS, f"the {name} run panics: {first_error(completed.output)} {panic[0].strip()}")

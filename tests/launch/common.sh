@@ -6,7 +6,7 @@
 
 root="$(cd "${BASH_SOURCE[0]%/*}/../.." && pwd -P)"
 rlhf="${RLHF:-$root/rlhf}"
-export HF_HUB_OFFLINE=1
+export HF_HUB_OFFLINE=1 RLHF_DEVICE=cpu
 each="${GPUS:-2}" # ranks per machine
 ranks=$((2 * each))
 

@@ -76,6 +76,8 @@ pub enum Command {
     /// Start a training job on a SLURM, Ray or Kubernetes cluster
     #[command(subcommand)]
     Launch(Launch),
+    /// Download libtorch, and a program's models and datasets, for machines without a network
+    Setup(Setup),
     /// Measure the speed of this machine, to calibrate the estimates of `rlhf plan`
     Profile(Profile),
     /// Check the driver, the kernels and the collectives of this machine, and print a table for a bug report
@@ -289,9 +291,9 @@ pub struct Benchmark {
     /// Use this directory or Hugging Face id as the baseline
     #[arg(long, value_name = "MODEL")]
     pub baseline_model: Option<String>,
-    /// Device type to run the model on
-    #[arg(long, value_enum, value_name = "DEVICE", default_value_t = DeviceArg::Cpu)]
-    pub device: DeviceArg,
+    /// Device type to run the model on [default: cpu]
+    #[arg(long, value_enum, value_name = "DEVICE")]
+    pub device: Option<DeviceArg>,
     /// Dtype to run the model in [default: that of the checkpoint]
     #[arg(long, value_enum, value_name = "DTYPE")]
     pub dtype: Option<DtypeArg>,
@@ -354,9 +356,9 @@ pub struct Chat {
     /// Random seed for sampling
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub seed: u64,
-    /// Device type to run the model on
-    #[arg(long, value_enum, value_name = "DEVICE", default_value_t = DeviceArg::Cpu)]
-    pub device: DeviceArg,
+    /// Device type to run the model on [default: cpu]
+    #[arg(long, value_enum, value_name = "DEVICE")]
+    pub device: Option<DeviceArg>,
     /// Dtype to run the model in [default: f32 on CPUs, bf16 on GPUs]
     #[arg(long, value_enum, value_name = "DTYPE")]
     pub dtype: Option<DtypeArg>,
@@ -387,15 +389,38 @@ pub struct Profile {
     /// Files of params
     #[command(flatten)]
     pub params: ParamsFiles,
-    /// Device type to measure
-    #[arg(long, value_enum, value_name = "DEVICE", default_value_t = DeviceArg::Cpu)]
-    pub device: DeviceArg,
+    /// Device type to measure [default: cpu]
+    #[arg(long, value_enum, value_name = "DEVICE")]
+    pub device: Option<DeviceArg>,
     /// Dtype of the models that declare none [default: f32 on CPUs, bf16 on GPUs]
     #[arg(long, value_enum, value_name = "DTYPE")]
     pub dtype: Option<DtypeArg>,
     /// Write the profile to this file instead of the cache directory, where the planner looks for it
     #[arg(short, long, value_name = "OUT")]
     pub output: Option<PathBuf>,
+}
+
+/// `rlhf setup`
+#[derive(Debug, Args)]
+pub struct Setup {
+    /// A program file or the name of a shipped algorithm whose models and datasets to download, and `name=value` to set its params
+    #[arg(value_name = "FILE|name=value")]
+    pub words: Vec<String>,
+    /// Files of params
+    #[command(flatten)]
+    pub params: ParamsFiles,
+    /// CUDA version that `nvidia-smi` shows on the machines that will train, such as 12.4 [default: this machine's, if it has a GPU]
+    #[arg(long, value_name = "VERSION", value_parser = major_and_minor)]
+    pub cuda: Option<String>,
+    /// Compute capability of their GPUs; needed only below 7.5, as for a V100
+    #[arg(long, value_name = "VERSION", value_parser = major_and_minor, default_value = "9.0", requires = "cuda")]
+    pub capability: String,
+}
+
+/// Accepts a CUDA version or a compute capability, but not a driver's number such as 550.54, nor 70 for 7.0.
+fn major_and_minor(text: &str) -> Result<String, &'static str> {
+    let is_valid = text.splitn(2, '.').all(|part| part.parse().is_ok_and(|number: u8| number < 30));
+    is_valid.then(|| text.into()).ok_or("expected MAJOR.MINOR, as in `--cuda 12.4 --capability 7.0`")
 }
 
 /// `rlhf doctor`
@@ -515,7 +540,7 @@ pub struct Run {
     /// CPU threads per rank [default: the machine's cores, divided among its ranks]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     pub threads: Option<u16>,
-    /// Device type to train on [default: cpu]
+    /// Device type to train on [default: cuda if the run can start on this machine's GPUs, else cpu]
     #[arg(long, value_enum, value_name = "DEVICE")]
     pub device: Option<DeviceArg>,
     /// Dtype of the models that declare none [default: that of the plan file, else f32 on CPUs, bf16 on GPUs]
@@ -601,7 +626,7 @@ pub struct Sweep {
     /// CPU threads per rank [default: the machine's cores, divided among its ranks]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     pub threads: Option<u16>,
-    /// Device type to train on [default: cpu]
+    /// Device type to train on [default: cuda if the run can start on this machine's GPUs, else cpu]
     #[arg(long, value_enum, value_name = "DEVICE")]
     pub device: Option<DeviceArg>,
     /// Dtype of the models that declare none [default: that of the plan file, else f32 on CPUs, bf16 on GPUs]

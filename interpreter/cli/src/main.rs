@@ -50,6 +50,7 @@ fn command() -> u8 {
         Command::Run(args) => command::run::run(args),
         Command::Sweep(args) => command::sweep::sweep(args),
         Command::Launch(args) => command::launch::launch(args),
+        Command::Setup(args) => command::setup::setup(args),
         Command::Profile(args) => command::profile::profile(args),
         Command::Doctor(args) => command::doctor::doctor(args),
         Command::Eval(args) => command::eval::eval(args),

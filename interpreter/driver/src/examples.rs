@@ -13,7 +13,7 @@ use rlhf_lang::source::FileId;
 use rlhf_plan::job::{EvalJob, Event};
 use serde_json::{Value, json};
 
-use crate::launch::SingleRank;
+use crate::launch::{SingleRank, Target};
 use crate::{Error, Program, Result};
 
 /// Result of [`check`].
@@ -102,7 +102,7 @@ fn evaluate(jobs: Value) -> Result<Vec<Outcome>> {
     }
 
     let sealed = secrets::sealed_json(&jobs).map_err(|error| Error::failed(error.to_string(), "start again"))?;
-    let outcomes = match SingleRank::start("examples", &sealed, 1)?.next_event()? {
+    let outcomes = match SingleRank::start("examples", &sealed, 1, &Target::Cpu)?.next_event()? {
         Some(Event::Value { value, .. }) => serde_json::from_value::<Vec<Outcome>>(value).ok(),
         _ => None,
     };

@@ -34,6 +34,7 @@ mod replaced;
 pub mod run;
 #[doc(hidden)]
 pub mod run_dir;
+mod script;
 #[doc(hidden)]
 pub mod servers;
 #[doc(hidden)]

@@ -42,11 +42,6 @@ pub fn card(ordinal: usize) -> Result<Card, String> {
     query().map_err(|e| format!("GPU {ordinal} does not report its model: {e}"))
 }
 
-/// PyTorch's wheel for a driver of CUDA 12. `cu126` has no code for Blackwell, and `cu128` none for GPUs before Turing.
-fn wheel_for_cuda_12(capability: Option<(i32, i32)>) -> &'static str {
-    if capability >= Some((10, 0)) { "cu128" } else { "cu126" }
-}
-
 /// Explains why libtorch finds no GPU, and what to install.
 pub fn why_no_gpu() -> String {
     let loaded = std::fs::read_to_string("/proc/self/maps").unwrap_or_default();
@@ -58,9 +53,7 @@ pub fn why_no_gpu() -> String {
         }
         Some((12, minor)) if is_for_13 => format!(
             "the driver supports CUDA 12.{minor}, and this torch is built for CUDA 13, which needs driver 580 or newer. \
-             `uv pip install --target DIR 'torch==2.11.*' --torch-backend={}` gives one for this \
-             driver; then set LIBTORCH=DIR/torch",
-            wheel_for_cuda_12(card(0).ok().map(|card| card.capability))
+             Without LIBTORCH, rlhf gets a build for this driver"
         ),
         Some(_) => "the driver lists none; check `nvidia-smi` and CUDA_VISIBLE_DEVICES".into(),
     }
@@ -76,14 +69,4 @@ pub fn uuids() -> Result<Vec<String>, String> {
     let count = result::init().and_then(|()| result::device::get_count());
     let all: Result<_, DriverError> = count.and_then(|count| (0..count).map(uuid).collect());
     all.map_err(|e| format!("the GPUs cannot be listed: {e}"))
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn blackwell_needs_the_wheel_for_cuda_12_8() {
-        let capabilities = [None, Some((7, 0)), Some((9, 0)), Some((10, 0)), Some((12, 0))];
-        let wheels = ["cu126", "cu126", "cu126", "cu128", "cu128"];
-        assert_eq!(capabilities.map(super::wheel_for_cuda_12), wheels);
-    }
 }

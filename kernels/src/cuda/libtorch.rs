@@ -1,5 +1,6 @@
 //! libtorch's CUDA library and its current stream. The library is loaded on first use: executables link only the CPU one.
 
+use std::error::Error;
 use std::sync::OnceLock;
 
 use libloading::os::unix::{Library, RTLD_GLOBAL, RTLD_NOW, Symbol};
@@ -36,7 +37,9 @@ impl Libtorch {
             // SAFETY: the library registers its ops with the loaded CPU library, as it is designed to.
             let library = unsafe { Library::open(Some("libtorch_cuda.so"), RTLD_NOW | RTLD_GLOBAL) };
             let library = library.map_err(|e| {
-                format!("this libtorch has no CUDA support, which comes with PyTorch's CUDA build: {e}")
+                // The loader's message, which names the missing library, is the error's source.
+                let reason = e.source().unwrap_or(&e);
+                format!("this libtorch has no CUDA support, which comes with PyTorch's CUDA build: {reason}")
             })?;
             let found = Libtorch::find(&library);
             // The registered ops must stay loaded.

@@ -10,9 +10,18 @@ use crate::{child, profile_folder, root};
 
 /// The folder of the stand-in's libraries, which are built if they are out of date.
 pub fn libraries() -> PathBuf {
-    let folder = profile_folder().with_file_name("tmp").join("gpu");
-    let built = Command::new(root().join("tests/gpu/build")).arg(&folder).status();
-    assert!(built.expect("bash starts").success(), "the stand-in GPU does not compile");
+    build("tests/gpu/build", "gpu")
+}
+
+/// The folder of the dry card's driver for rlhf's probe, which only describes GPUs.
+pub fn probed_driver() -> PathBuf {
+    build("tests/dry/probed/build", "probed")
+}
+
+fn build(script: &str, name: &str) -> PathBuf {
+    let folder = profile_folder().with_file_name("tmp").join(name);
+    let built = Command::new(root().join(script)).arg(&folder).status();
+    assert!(built.expect("bash starts").success(), "{script} has failed");
     folder
 }
 

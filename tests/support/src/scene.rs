@@ -111,7 +111,7 @@ impl Scene {
         lines
     }
 
-    /// `rlhf WORDS`, in the folder and without a hub.
+    /// `rlhf WORDS`, in the folder, without a hub, and by default on the CPU.
     pub fn command(&self, words: &[&str]) -> Command {
         let mut command = Command::new(executable("rlhf"));
         command
@@ -120,6 +120,7 @@ impl Scene {
             .env("RLHF_CACHE", self.path("cache"))
             .env("HF_HUB_CACHE", self.path("hub"))
             .env("HF_HUB_OFFLINE", "1")
+            .env("RLHF_DEVICE", "cpu")
             .env_remove("HF_ENDPOINT");
         match self.ranks {
             Ranks::Real => command.env("NO_COLOR", "1").env_remove("RLHF_RANK"),

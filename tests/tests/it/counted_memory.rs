@@ -1,9 +1,8 @@
 //! The planner's memory forecast against a run's allocations on the stand-in GPU, for a model too large to compute here.
 #![cfg(target_os = "linux")]
 
-use std::fs::{File, Permissions};
+use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
-use std::os::unix::fs::PermissionsExt;
 use std::process::Stdio;
 
 use rlhf_runtime::model::{Config, ModelShard, ParameterMap};
@@ -60,13 +59,9 @@ fn slow_adapters_on_8b_with_32_responses_of_1024_tokens_take_what_is_planned_and
     write_large(&scene);
     scene.write("grpo.rlhf", GRPO);
     // Passes are as large as the card allows, so it has the 24 GB.
-    scene.write("bin/nvidia-smi", "#!/bin/sh\necho 'NVIDIA A10, 22888, 22888'\n");
-    std::fs::set_permissions(scene.path("bin/nvidia-smi"), Permissions::from_mode(0o755)).expect("it is ours");
-    let path = format!("{}:{}", scene.path("bin").display(), std::env::var("PATH").unwrap_or_default());
     let mut command = scene.command(&["run", "grpo.rlhf", "--device", "cuda", "--json", "--out", "run"]);
     command
         .env("RLHF_CUDA", rlhf_test_support::gpu::libraries())
-        .env("PATH", path)
         .env("RLHF_GPU_MEMORY", "24000000000")
         .env("RLHF_DOCTOR", "off")
         .env("RLHF_GPU_IDLE", "1");

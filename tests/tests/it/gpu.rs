@@ -1,8 +1,6 @@
 //! `rlhf run --device cuda`, on the stand-in GPU of `tests/gpu`: the same executables as on a real one.
 #![cfg(target_os = "linux")]
 
-use std::fs::Permissions;
-use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 use rlhf_test_support::gpu::libraries;
@@ -175,7 +173,8 @@ fn soft_capped_attention_is_named_once_on_gpus() {
 #[test]
 fn a_machine_without_gpus_says_so() {
     let scene = scene();
-    let ran = scene.rlhf(&["run", "grpo.rlhf", "--device", "cuda"]);
+    let mut command = scene.command(&["run", "grpo.rlhf", "--device", "cuda"]);
+    let ran = rlhf_test_support::ran(command.env("CUDA_VISIBLE_DEVICES", "").output().expect("rlhf starts"));
     assert_eq!(ran.code, 1, "{}{}", ran.out, ran.err);
     assert!(ran.err.contains("no GPU can be used"), "{}", ran.err);
     assert!(ran.err.contains("`--device cpu`"), "{}", ran.err);
@@ -228,8 +227,32 @@ fn slow_ranks_take_the_gpus_of_their_own_machines_however_they_are_laid_out() {
 
 #[test]
 fn a_driver_that_is_too_old_is_named_with_what_is_needed() {
-    let ran = on_gpus(&scene(), "0", &[("RLHF_GPU_DRIVER", "12040")], &[]);
-    assert!(["12.4", "580", "cu126"].iter().all(|word| ran.err.contains(word)), "{}", ran.err);
+    let ran = on_gpus(&scene(), "1", &[("RLHF_GPU_DRIVER", "12040")], &[]);
+    assert!(["12.4", "580", "LIBTORCH"].iter().all(|word| ran.err.contains(word)), "{}", ran.err);
+}
+
+#[test]
+fn slow_new_run_takes_the_gpu_and_resumed_run_keeps_its_device() {
+    let scene = scene();
+    let without_flag = |words: &str, variables: &[(&str, &str)]| {
+        let mut command = scene.command(&Vec::from_iter(words.split(' ').chain(["--threads", "1"])));
+        command.env_remove("RLHF_DEVICE").env("RLHF_CUDA", libraries()).env("RLHF_DOCTOR", "off");
+        let ran = rlhf_test_support::ran(command.envs(variables.iter().copied()).output().expect("rlhf starts"));
+        assert_eq!(ran.code, 0, "{}{}", ran.out, ran.err);
+        ran.out + &ran.err
+    };
+
+    scene.train(&["grpo.rlhf", "--out", "cpu", "--iterations", "1"]);
+    assert!(without_flag("run --resume cpu", &[]).contains("one rank on cpu"));
+    assert!(without_flag("run grpo.rlhf --out gpu --iterations 1", &[]).contains("1 × stand-in GPU"));
+    assert!(without_flag("run --resume gpu", &[("RLHF_DEVICE", "cpu")]).contains("one rank on a GPU"));
+    same(&scene, "gpu", "cpu");
+
+    // Only the ranks find out that the two GPUs are one.
+    let twins = [("RLHF_GPU_COUNT", "2"), ("CUDA_VISIBLE_DEVICES", "0,0")];
+    let output = without_flag("run grpo.rlhf --out fallback --ranks 2", &twins);
+    assert!(output.contains("cannot start on the GPU: ranks 0 and 1 have the same GPU"), "{output}");
+    assert_eq!(scene.metrics("fallback", "step").len(), scene.metrics("cpu", "step").len());
 }
 
 #[test]
@@ -297,16 +320,8 @@ fn a_capture_that_fails_on_one_rank_costs_one_warning_and_changes_no_number() {
 fn memory_that_nccl_takes_shrinks_passes_and_changes_no_number() {
     let scene = scene();
     scene.train(&["grpo.rlhf", "--iterations", "1", "--out", "cpu"]);
-    scene.write("bin/nvidia-smi", "#!/bin/sh\necho 'NVIDIA A10, 3000, 3000'\n");
-    std::fs::set_permissions(scene.path("bin/nvidia-smi"), Permissions::from_mode(0o755)).expect("it is ours");
-    let path = format!("{}:{}", scene.path("bin").display(), std::env::var("PATH").unwrap_or_default());
     let passes = |nccl: &str| {
-        let settings = [
-            ("PATH", &*path),
-            ("RLHF_DOCTOR", "off"),
-            ("RLHF_GPU_MEMORY", "3145728000"),
-            ("RLHF_GPU_NCCL_BYTES", nccl),
-        ];
+        let settings = [("RLHF_DOCTOR", "off"), ("RLHF_GPU_MEMORY", "3145728000"), ("RLHF_GPU_NCCL_BYTES", nccl)];
         let ran = on_gpus(&scene, "2", &settings, &["--layout", "d2", "--iterations", "1", "--out", nccl]);
         assert_eq!(ran.code, 0, "{}", ran.err);
         let job: Value = serde_json::from_str(&scene.read(&format!("{nccl}/resume-state/job.json"))).expect("JSON");

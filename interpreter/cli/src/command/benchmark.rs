@@ -7,13 +7,13 @@ use rlhf_base::{disk, secrets, untrusted};
 use rlhf_checkpoint::files;
 use rlhf_driver::run_dir::saved_model::SavedModel;
 use rlhf_driver::run_dir::{RunDir, model_card};
-use rlhf_driver::{Error, Result};
+use rlhf_driver::{DeviceType, Error, Result};
 use rlhf_plan::job::BENCHMARKS;
 use rlhf_reports::{Baseline, Score, short_name};
 use rlhf_workers::python;
 use serde_json::{Value, json};
 
-use crate::args::{Benchmark, DeviceArg, DtypeArg, Report};
+use crate::args::{Benchmark, DtypeArg, Report};
 
 /// `python -m lm_eval`, without the working directory on `sys.path`. Exits with 127 if the package is missing.
 const HARNESS: &str = "import importlib.util, runpy, sys
@@ -135,9 +135,9 @@ fn unwritable(run: &Path, error: std::io::Error) -> Error {
 
 fn rate(args: &Benchmark, mut model_args: Value, out: &Path) -> Result<()> {
     let python = python::with_package("lm_eval");
-    let device = match args.device {
-        DeviceArg::Cpu => "cpu",
-        DeviceArg::Cuda => "cuda",
+    let device = match super::device_or_cpu(args.device)? {
+        DeviceType::Cpu => "cpu",
+        DeviceType::Cuda => "cuda",
     };
     if let Some(dtype) = args.dtype {
         model_args["dtype"] = json!(match dtype {

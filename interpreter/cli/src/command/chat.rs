@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use rlhf_checkpoint::{Config, HeadKind, files};
 use rlhf_driver::hardware::machine;
-use rlhf_driver::launch::SingleRank;
+use rlhf_driver::launch::{SingleRank, Target};
 use rlhf_driver::plan::dtypes;
 use rlhf_driver::{Error, Result};
 use rlhf_hub::{self as hub, Parts};
@@ -105,11 +105,12 @@ fn job(args: &Chat, name: &str) -> Result<ChatJob> {
         d.labels.clear();
         d
     })?;
+    let device = super::device_or_cpu(args.device)?;
     Ok(ChatJob {
         checkpoint: dir.display().to_string(),
         adapter: hub::adapter(name, here).map(|dir| dir.display().to_string()),
-        device: args.device.into(),
-        dtype: args.dtype.map_or_else(|| dtypes::on(args.device.into()), Into::into),
+        device,
+        dtype: args.dtype.map_or_else(|| dtypes::on(device), Into::into),
         threads: machine::all_cores(),
         temperature: args.temperature,
         max_tokens: args.max_tokens as usize,
@@ -119,7 +120,7 @@ fn job(args: &Chat, name: &str) -> Result<ChatJob> {
 
 /// Starts the rank and waits until the model is loaded.
 fn start(job: &ChatJob) -> Result<SingleRank> {
-    let mut rank = SingleRank::start("chat", job, job.threads)?;
+    let mut rank = SingleRank::start("chat", job, job.threads, &Target::local(job.device, 1))?;
     loop {
         match next(&mut rank)? {
             Event::Ready { .. } => return Ok(rank),

@@ -4,7 +4,7 @@ mod batch;
 mod input;
 mod scope;
 
-use rlhf_driver::launch::SingleRank;
+use rlhf_driver::launch::{SingleRank, Target};
 use rlhf_driver::{Error, Result, program, shell};
 use rlhf_lang::expression::InputValue;
 use rlhf_lang::graph::ValueId;
@@ -45,7 +45,7 @@ pub fn eval(args: &Eval) -> Result<u8> {
 
     let inputs = given.into_iter().map(|input| input.value).collect();
     let job = EvalJob { graph: compiled.graph, root: compiled.value, inputs, grad };
-    let mut rank = SingleRank::start("eval", &job, 1)?;
+    let mut rank = SingleRank::start("eval", &job, 1, &Target::Cpu)?;
     let handle = rank.stop_handle();
     signals::on_interrupt(move || handle.interrupt())?;
     let value = loop {

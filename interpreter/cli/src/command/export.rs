@@ -3,7 +3,7 @@
 use std::fs;
 
 use rlhf_driver::hardware::machine;
-use rlhf_driver::launch::SingleRank;
+use rlhf_driver::launch::{SingleRank, Target};
 use rlhf_driver::run_dir::saved_model::SavedModel;
 use rlhf_driver::{Error, Result};
 use rlhf_plan::job::{Event, ExportJob, STAGING};
@@ -23,7 +23,7 @@ pub fn export(args: &Export) -> Result<u8> {
     fs::create_dir_all(parent).map_err(unwritable)?;
     let staging = tempfile::Builder::new().prefix(STAGING).tempdir_in(parent).map_err(unwritable)?;
     let job = ExportJob { checkpoint: model.folder().display().to_string(), out: staging.path().display().to_string() };
-    let mut rank = SingleRank::start("export", &job, machine::all_cores())?;
+    let mut rank = SingleRank::start("export", &job, machine::all_cores(), &Target::Cpu)?;
     let handle = rank.stop_handle();
     signals::on_interrupt(move || handle.interrupt())?;
     loop {

@@ -2,7 +2,8 @@
 
 use std::fmt::Write;
 
-use rlhf_driver::{Error, Plan, PlanOptions, Result};
+use rlhf_driver::run::requested_device;
+use rlhf_driver::{DeviceType, Error, Plan, PlanOptions, Result};
 use rlhf_lang::display::number;
 use rlhf_lang::graph::show;
 use rlhf_plan::estimate::counts::ExpectedCounts;
@@ -56,6 +57,12 @@ pub fn plan(args: &PlanFor) -> Result<u8> {
     };
     let plan = rlhf_driver::plan(&words::program(&args.words, &args.params)?, &options)?;
     report::print(Format::Human, &plan.sources, &plan.diagnostics);
+
+    // The probe for GPUs starts a Python, which may be the project's.
+    let assumes_cpu = args.on.is_none() && plan.forecast.range.is_none();
+    if assumes_cpu && !args.no_scripts && requested_device(None)? != Some(DeviceType::Cpu) {
+        super::mention_gpu("this plan is for the CPU; `--on gpus` plans for");
+    }
     write(args, &plan)
 }
 

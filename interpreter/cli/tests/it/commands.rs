@@ -50,8 +50,7 @@ fn no_output_takes_the_place_of_a_program() {
 fn a_profile_of_gpus_that_are_not_there_says_so() {
     let scene = Scene::scripted();
     let mut command = scene.command(&["profile", "--device", "cuda"]);
-    // Without `nvidia-smi`, wherever this runs.
-    let command = command.env("PATH", scene.path("nothing"));
+    let command = command.env("CUDA_VISIBLE_DEVICES", "");
     let ran = rlhf_test_support::ran(command.output().expect("rlhf starts"));
     assert_eq!(ran.code, 2, "{}", ran.err);
     assert!(ran.err.contains("lists no GPU"), "{}", ran.err);

@@ -113,6 +113,22 @@ fn a_data_set_is_downloaded_once_and_then_found_in_the_cache() {
 }
 
 #[test]
+fn setup_downloads_the_model_and_the_dataset_of_an_offline_run() {
+    let scene = with_data("org/sums");
+    let hub = Hub::new(&[
+        ("datasets/org/sums/train.jsonl", ROWS),
+        ("org/small/config.json", &scene.read("model/config.json")),
+        ("org/small/model.safetensors", "the weights"),
+        ("org/small/tokenizer.json", &scene.read("model/tokenizer.json")),
+    ]);
+    scene.write(&format!("cache/libtorch/2.11.0/small/torch/lib/libtorch_cpu{}", std::env::consts::DLL_SUFFIX), "");
+
+    let setup = ran(online(&scene, &hub, &["setup", "sums.rlhf", "base=org/small"]).env("CUDA_VISIBLE_DEVICES", ""));
+    assert_eq!(setup.code, 0, "{}", setup.err);
+    scene.train(&["sums.rlhf", "base=org/small"]);
+}
+
+#[test]
 fn image_folder_is_downloaded_with_the_images_of_its_split() {
     let hub = Hub::new(&[
         ("datasets/org/sums/train/metadata.jsonl", ROWS),

@@ -1,6 +1,7 @@
 //! Integration tests of `rlhf`.
 
 mod commands;
+mod devices;
 mod hub;
 mod launch;
 mod mock_hub;

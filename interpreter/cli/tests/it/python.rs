@@ -78,7 +78,7 @@ fn libtorch_comes_from_the_own_environment_and_another_version_is_not_used() {
     };
     with_torch("active", "2.1.0+cpu");
     let refused = start();
-    assert!(refused.err.contains("LIBTORCH=DIR/torch") && refused.err.contains("torch==2.11"), "{}", refused.err);
+    assert!(refused.err.contains("`rlhf setup`") && refused.err.contains("2.1.0+cpu"), "{}", refused.err);
     with_torch("checkout/.venv", "2.11.0+cu126");
     start();
     for part in ["checkout/.venv", "cuda_nvrtc/lib", "register=0"] {

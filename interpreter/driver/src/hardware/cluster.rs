@@ -43,7 +43,7 @@ pub fn read(on: &str, ranks: usize) -> Result<Cluster> {
         "local" => return local(ranks, DeviceType::Cpu),
         "gpus" if gpus::all().is_empty() => {
             return Err(Error::usage(
-                "`--on gpus`: `nvidia-smi` lists no GPU on this machine",
+                format!("`--on gpus`: {}", gpus::why_none()),
                 "`--on 8:h100-80g` plans for devices that this machine does not have",
             ));
         }

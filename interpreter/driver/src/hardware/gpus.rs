@@ -1,63 +1,95 @@
-//! The GPUs of this machine, from `nvidia-smi`.
+//! The GPUs of this machine, from one probe of NVIDIA's driver in a child process.
 
-use std::process::{Command, Stdio};
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::{Mutex, PoisonError, mpsc};
+use std::time::Duration;
+
+use rlhf_workers::process::environment::LIBRARY_PATH;
+use serde::Deserialize;
+
+use crate::launch::library_path;
+use crate::{Error, Result, script};
+
+const SCRIPT: &str = include_str!("probe_gpus.py");
+
+/// Time after which the probe is abandoned. The script ends itself a little later, unless it is stuck in the kernel.
+const TIMEOUT: Duration = Duration::from_secs(55);
+
+static LAST_PROBE: Mutex<Option<Probe>> = Mutex::new(None);
 
 /// A GPU.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct Gpu {
     /// Product name: `NVIDIA H100 80GB HBM3`.
     pub name: String,
+    /// Compute capability, major and minor.
+    pub capability: (u32, u32),
     /// Total memory in bytes.
     pub memory: u64,
     /// Free memory in bytes.
     pub free: u64,
+    /// Builds of libtorch that can use it with this driver, the best first: `cu130`, `cu128` or `cu126`.
+    pub builds: Vec<String>,
+    /// The reason why each other build cannot.
+    pub obstacles: BTreeMap<String, String>,
 }
 
-/// Lists the GPUs visible to this process. Empty without `nvidia-smi`, even if there are GPUs.
+/// The driver's answer. A machine without GPUs has neither GPUs nor a failure.
+#[derive(Clone, Debug, Deserialize)]
+pub struct Probe {
+    /// The visible GPUs, in the order in which ranks take them.
+    pub gpus: Vec<Gpu>,
+    /// The reason why the GPUs could not be listed.
+    pub failure: Option<String>,
+}
+
+/// Asks the driver, unless it was asked since the last [`forget`].
+pub fn probe() -> Probe {
+    LAST_PROBE.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_with(ask_driver).clone()
+}
+
+/// Discards the last probe, whose free memory is out of date.
+pub fn forget() {
+    LAST_PROBE.lock().unwrap_or_else(PoisonError::into_inner).take();
+}
+
+/// Lists the GPUs visible to this process.
 pub fn all() -> Vec<Gpu> {
-    ask("name,memory.total,memory.free").lines().filter_map(read).collect()
+    probe().gpus
 }
 
 /// Whether any GPU is older than the A100, such as a T4 or a V100.
 pub fn lack_bf16() -> bool {
-    ask("compute_cap").lines().any(|line| line.trim().parse().is_ok_and(|capability: f64| capability < 8.0))
+    all().iter().any(|gpu| gpu.capability < (8, 0))
 }
 
-/// Queries these fields; the output has one line per GPU.
-fn ask(fields: &str) -> String {
-    let mut command = Command::new("nvidia-smi");
-    if let Ok(shown) = std::env::var("CUDA_VISIBLE_DEVICES") {
-        command.args(["-i", &shown]);
-    }
-    let asked = command
-        .args([&format!("--query-gpu={fields}"), "--format=csv,noheader,nounits"])
-        .stdin(Stdio::null())
-        .stderr(Stdio::null())
-        .output();
-    let text = asked.ok().filter(|told| told.status.success());
-    let text = text.map(|told| String::from_utf8_lossy(&told.stdout).into_owned());
-    text.unwrap_or_default()
+/// Explains why [`all`] is empty.
+pub fn why_none() -> String {
+    probe().failure.unwrap_or_else(|| "NVIDIA's driver is missing, or lists no GPU on this machine".into())
 }
 
-/// Parses a line of name, total MiB and free MiB.
-fn read(line: &str) -> Option<Gpu> {
-    let mut parts = line.rsplitn(3, ',').map(str::trim);
-    let mut bytes = || Some(parts.next()?.parse::<u64>().ok()? << 20);
-    let (free, memory) = (bytes()?, bytes()?);
-    let name = parts.next()?.into();
-    Some(Gpu { name, memory, free })
+/// Names the best build of libtorch for other machines, from their driver's CUDA version and their compute capability.
+pub fn build_for(cuda: &str, capability: &str) -> Result<String> {
+    let output = script::run(SCRIPT, |command| command.args(["--build", cuda, capability]));
+    script::answer(output).map_err(|reason| {
+        Error::usage(format!("no libtorch was found for CUDA {cuda} and compute capability {capability}"), reason)
+    })
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+fn ask_driver() -> Probe {
+    let failed = |failure| Probe { gpus: vec![], failure };
+    let (send, outputs) = mpsc::channel();
+    std::thread::spawn(move || send.send(script::run(SCRIPT, |command| command.env(LIBRARY_PATH, library_path(&[])))));
+    let Ok(output) = outputs.recv_timeout(TIMEOUT) else {
+        return failed(Some(format!("NVIDIA's driver has not answered for {} s", TIMEOUT.as_secs())));
+    };
 
-    #[test]
-    fn a_line_is_a_gpu() {
-        let gpu = read("NVIDIA H100 80GB HBM3, 81559, 81008").expect("a GPU");
-        assert_eq!(gpu.name, "NVIDIA H100 80GB HBM3");
-        assert_eq!((gpu.memory, gpu.free), (81_559 << 20, 81_008 << 20));
-        assert_eq!(read("NVIDIA GB10, [N/A], [N/A]"), None);
-        assert_eq!(read("No devices were found"), None);
-    }
+    let has_crashed = output.as_ref().is_some_and(|output| output.status.code().is_none());
+    let probe = script::answer(output).and_then(|json| serde_json::from_str(&json).map_err(|e| e.to_string()));
+    probe.unwrap_or_else(|reason| {
+        // A missing or outdated Python is worth a message only where there is a driver to ask.
+        let has_driver = has_crashed || ["/dev/nvidiactl", "/dev/dxg"].iter().any(|path| Path::new(path).exists());
+        failed(has_driver.then(|| format!("NVIDIA's driver cannot be queried: {reason}")))
+    })
 }

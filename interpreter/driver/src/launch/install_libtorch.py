@@ -1,5 +1,7 @@
 """Installs PyTorch's wheel into rlhf's cache, where no Python imports it, and prints its folder.
 
+    install_libtorch.py small|cu126|cu128|cu130
+
 The driver and the wheel's build hooks run this file. pip downloads the wheel, so the user's index and proxy apply.
 """
 
@@ -15,25 +17,40 @@ from pathlib import Path
 VERSION = "2.11.0"
 # Without a GPU, libtorch_cpu links only these libraries of CUDA.
 SMALL = ["nvidia-cuda-runtime==13.0.96; sys_platform == 'linux'", "nvidia-cuda-cupti==13.0.85; sys_platform == 'linux'"]
+# The default index has only the build for CUDA 13. PyTorch's own has a folder for each build.
+TORCH_INDEX = "https://download.pytorch.org/whl"
+# Folders in which earlier versions of rlhf have left a build.
+EARLIER_NAMES = {"small": "cpu", "cu130": "cuda"}
 
 
-def main() -> None:
+def main(build: str) -> None:
     cache = os.environ.get("RLHF_CACHE") or Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "rlhf")
     root = Path(cache, "libtorch", VERSION).absolute()
-    has_cuda = any(map(os.path.exists, ["/dev/nvidiactl", "/dev/dxg", f"{root}/cuda"]))
-    folder = root / ("cuda" if has_cuda else "cpu")
+    earlier = root / EARLIER_NAMES.get(build, build)
+    folder = earlier if earlier.exists() else root / build
+
     if not folder.exists():
         root.mkdir(parents=True, exist_ok=True)
         with open(root / "lock", "w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             if not folder.exists():
-                size = "about 3 GB" if has_cuda else "560 MB"
+                size = "560 MB" if build == "small" else "about 3 GB"
                 print(f"downloading libtorch {VERSION} ({size}, once) into {folder}; no Python package changes", file=sys.stderr)
-                install(folder, [] if has_cuda else ["--no-deps", *SMALL])
+                install(folder, requirements(build))
     print(folder / "torch")
 
 
-def install(folder: Path, more: list[str]) -> None:
+def requirements(build: str) -> list[str]:
+    if build == "small":
+        return ["--no-deps", f"torch=={VERSION}", *SMALL]
+    if build == "cu130":
+        return [f"torch=={VERSION}"]
+
+    index = os.environ.get("RLHF_TORCH_INDEX") or TORCH_INDEX
+    return ["--extra-index-url", f"{index.rstrip('/')}/{build}", f"torch=={VERSION}+{build}"]
+
+
+def install(folder: Path, packages: list[str]) -> None:
     """The folder appears by renaming, so an interrupted download is never used."""
     for leftover in folder.parent.glob(f"partial-{os.uname().nodename}.*"):
         shutil.rmtree(leftover, ignore_errors=True)
@@ -42,7 +59,7 @@ def install(folder: Path, more: list[str]) -> None:
         own = {"TMPDIR": work, "PIP_CONSTRAINT": os.devnull, "UV_CONSTRAINT": os.devnull, "PIP_USER": "0", "PIP_REQUIRE_VIRTUALENV": "0"}
         # libtorch is the same for every Python, and the newest may have no wheel.
         options = ["--quiet", "--target", f"{work}/packages", "--python-version", "3.11", "--only-binary", ":all:"]
-        subprocess.run([*installer(work), *options, f"torch=={VERSION}", *more], env=os.environ | own, stdout=sys.stderr, check=True)
+        subprocess.run([*installer(work), *options, *packages], env=os.environ | own, stdout=sys.stderr, check=True)
         try:
             Path(work, "packages").rename(folder)
         except OSError:
@@ -63,6 +80,6 @@ def installer(work: str) -> list[str]:
 
 if __name__ == "__main__":
     try:
-        main()
+        main(sys.argv[1])
     except (OSError, subprocess.CalledProcessError) as error:
         sys.exit(str(error) if isinstance(error, OSError) else 1)

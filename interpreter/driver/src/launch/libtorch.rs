@@ -1,95 +1,252 @@
-//! Finds libtorch, so that nobody has to set a library path.
+//! Finds a libtorch that suits a job, so that nobody has to set a library path.
+//!
+//! The order is `LIBTORCH`, an installed torch, rlhf's cache, and a download into that cache.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Stdio};
+use std::sync::{Mutex, PoisonError};
 
-use rlhf_workers::python;
+use rlhf_base::disk;
+use rlhf_plan::job::DeviceType;
+use rlhf_workers::process::environment::LIBRARY_PATH;
 
-use crate::{Error, Result};
+use super::library_path;
+use crate::hardware::gpus::{self, Gpu};
+use crate::{Error, Result, script};
 
 /// Version of libtorch that ranks are built for.
 pub const LIBTORCH: &str = "2.11";
+
+/// The build without the libraries that only GPUs need.
+const SMALL_BUILD: &str = "small";
+/// The build for GPUs of which nothing is known.
+const DEFAULT_BUILD: &str = "cu130";
 
 /// Prints torch's folder without importing it, which would take seconds. The working directory is left out of the search.
 const ASK: &str = "import sys; sys.path = [p for p in sys.path if p]; import importlib.util as u; \
                    s = u.find_spec('torch'); print(s.submodule_search_locations[0] if s else '')";
 
+/// Loads the CUDA library as a rank does, which needs no GPU and no driver.
+const LOAD: &str = "import ctypes, os; ctypes.CDLL('libtorch_cuda.so'); os._exit(0)";
+
 const INSTALL: &str = include_str!("install_libtorch.py");
 
-/// Variable that names a folder of CUDA libraries, which take precedence over all others.
-const CUDA: &str = "RLHF_CUDA";
-
-/// Returns the folders to prepend to the library path: those of `LIBTORCH`, else of an installed torch of the right version,
-/// else of a copy in rlhf's cache, which is downloaded if necessary.
-pub fn find() -> Result<Vec<PathBuf>> {
-    let torch = match std::env::var_os("LIBTORCH").filter(|v| !v.is_empty()) {
-        Some(path) => named(path.into())?,
-        None => installed()?,
-    };
-    // The override can supply another driver, or another libtorch for GPUs.
-    let first = std::env::var_os(CUDA).filter(|v| !v.is_empty());
-    let mut folders: Vec<PathBuf> = first.map(PathBuf::from).into_iter().collect();
-    folders.push(torch.join("lib"));
-    // The wheel's CUDA libraries: libtorch_cpu needs libcudart even without a GPU. CUDA 13's share `nvidia/cu13`; CUDA 12's have
-    // a folder each.
-    let packages = std::fs::read_dir(torch.with_file_name("nvidia"));
-    let packages = packages.into_iter().flatten().flatten();
-    let libraries = packages.map(|package| package.path().join("lib"));
-    folders.extend(BTreeSet::from_iter(libraries.filter(|path| path.is_dir())));
-    Ok(folders)
+/// The devices that a libtorch must support.
+#[derive(Clone, Debug)]
+pub enum Target {
+    /// CPUs, for which any build will do.
+    Cpu,
+    /// Some GPUs of this machine.
+    Gpus(Vec<Gpu>),
+    /// The GPUs of other machines, whose driver cannot be asked.
+    RemoteGpus,
 }
 
-fn named(torch: PathBuf) -> Result<PathBuf> {
-    let wrong = match other_version(&torch) {
-        _ if !torch.join(library()).is_file() => format!("has no {}", library()),
-        Some(version) => format!("is libtorch {version}"),
-        None => return Ok(torch),
-    };
-    let help = format!("it must name the folder of libtorch {LIBTORCH}; unset it to use rlhf's own");
-    let message = format!("LIBTORCH={} {wrong}", torch.display());
-    Err(Error::failed(message, help))
+impl Target {
+    /// The devices of so many ranks on this machine.
+    pub fn local(device: DeviceType, ranks: usize) -> Target {
+        match device {
+            DeviceType::Cpu => Target::Cpu,
+            DeviceType::Cuda => Target::Gpus(gpus::all().into_iter().take(ranks).collect()),
+        }
+    }
+
+    /// Names the build to download.
+    pub fn best_build(&self) -> Result<String> {
+        let unusable = |reason: String| {
+            Error::failed(format!("no GPU can be used: {reason}"), "`--device cpu` runs the same program on the CPU")
+        };
+        let gpus = match self {
+            Target::Cpu => return Ok(SMALL_BUILD.into()),
+            // If a login node has a GPU, its driver is the best guess for that of the others.
+            Target::RemoteGpus => return Target::local(DeviceType::Cuda, 1).best_build().or(Ok(DEFAULT_BUILD.into())),
+            Target::Gpus(gpus) => gpus,
+        };
+
+        let first = gpus.first().ok_or_else(|| unusable(gpus::why_none()))?;
+        let common = first.builds.iter().find(|build| gpus.iter().all(|gpu| gpu.builds.contains(build)));
+        common.cloned().ok_or_else(|| {
+            let obstacles = BTreeSet::from_iter(gpus.iter().flat_map(|gpu| &gpu.obstacles));
+            let reasons = Vec::from_iter(obstacles.iter().map(|(build, reason)| format!("{build} {reason}")));
+            unusable(format!("no build of libtorch fits: {}", reasons.join("; ")))
+        })
+    }
 }
 
-fn installed() -> Result<PathBuf> {
-    let pythons = || python::own().into_iter().chain([python::of_user(), "python3".into()]);
-    let shared = pythons().filter_map(|python| torch_of(&python)).find(|torch| other_version(torch).is_none());
-    let install = |python: String| {
-        Command::new(python).args(["-I", "-c", INSTALL]).stdin(Stdio::null()).stderr(Stdio::inherit()).output().ok()
-    };
-    shared.or_else(|| printed_folder(pythons().find_map(install)?)).ok_or_else(|| {
-        let help = format!(
-            "that needs Python and a package index. Without an index, run `pip install --target DIR 'torch=={LIBTORCH}.*'` on \
-             another machine, and set LIBTORCH=DIR/torch here"
-        );
-        Error::failed(format!("libtorch {LIBTORCH} is not on this machine, and could not be downloaded"), help)
-    })
+/// A copy of libtorch.
+#[derive(Clone, Debug)]
+pub struct Libtorch {
+    /// The folder that holds `lib`.
+    pub folder: PathBuf,
+    /// Version with its build, such as `2.11.0+cu130`, if the folder states one.
+    pub version: Option<String>,
 }
 
-/// Returns libtorch's version if ranks cannot load it. Wheels state it in `version.py`, archives in `build-version`.
-fn other_version(torch: &Path) -> Option<String> {
-    let read = |name: &str| std::fs::read_to_string(torch.join(name)).ok();
-    let of_wheel = || {
-        let text = read("version.py")?;
-        let line = text.lines().find(|line| line.starts_with("__version__"))?;
-        line.split(['\'', '"']).nth(1).map(String::from)
-    };
-    let version = of_wheel().or_else(|| read("build-version"))?;
-    (!version.starts_with(&format!("{LIBTORCH}."))).then(|| version.trim().into())
+impl Libtorch {
+    /// Returns the first libtorch that suits the target, and downloads one if there is none.
+    pub fn find(target: &Target) -> Result<Libtorch> {
+        let mut rejections = vec![];
+        if let Some(torch) = Libtorch::search(target, &mut rejections)? {
+            return Ok(torch);
+        }
+
+        Libtorch::download(&target.best_build()?).map_err(|mut error| {
+            for help in error.diagnostics.iter_mut().filter_map(|diagnostic| diagnostic.help.as_mut()) {
+                help.extend(rejections.iter().map(|rejection| format!("\n{rejection}")));
+            }
+            error
+        })
+    }
+
+    /// [`Libtorch::find`] without the download.
+    pub fn installed(target: &Target) -> Result<Option<Libtorch>> {
+        Libtorch::search(target, &mut vec![])
+    }
+
+    /// Downloads a build into the cache, unless it is there, and tests it.
+    pub fn download(build: &str) -> Result<Libtorch> {
+        let output = script::run(INSTALL, |command| command.arg(build).stderr(Stdio::inherit()));
+        let torch = script::answer(output).map(|folder| Libtorch::at(folder.into())).map_err(|_| {
+            Error::failed(
+                format!("libtorch {LIBTORCH} ({build}) is not on this machine, and could not be downloaded"),
+                "that needs Python and a package index. Run `rlhf setup` on a machine that has them, with `--cuda VERSION` \
+                 for GPUs, and share or copy its RLHF_CACHE",
+            )
+        })?;
+
+        let target = if build == SMALL_BUILD { Target::Cpu } else { Target::RemoteGpus };
+        torch.check_candidate(&target).map_err(|reason| {
+            let help = format!("delete {} to download it again", disk::parent(&torch.folder).display());
+            Error::failed(format!("{} {reason}", torch.folder.display()), help)
+        })?;
+        Ok(torch)
+    }
+
+    /// Returns the folders to prepend to the library path.
+    pub fn libraries(&self) -> Vec<PathBuf> {
+        // The wheel's CUDA libraries: libtorch_cpu needs libcudart even without a GPU. CUDA 13's share `nvidia/cu13`; CUDA 12's
+        // have a folder each.
+        let packages = entries(&self.folder.with_file_name("nvidia"));
+        let folders = [self.folder.clone()].into_iter().chain(packages).map(|package| package.join("lib"));
+        folders.filter(|folder| folder.is_dir()).collect()
+    }
+
+    /// Reads the version, which wheels state in `version.py`, and archives in `build-version`.
+    fn at(folder: PathBuf) -> Libtorch {
+        let read = |name: &str| std::fs::read_to_string(folder.join(name)).ok();
+        let of_wheel = || {
+            let text = read("version.py")?;
+            let line = text.lines().find(|line| line.starts_with("__version__"))?;
+            line.split(['\'', '"']).nth(1).map(String::from)
+        };
+        let version = of_wheel().or_else(|| Some(read("build-version")?.trim().into()));
+        Libtorch { folder, version }
+    }
+
+    /// Looks on this machine, and adds a line to `rejections` for each libtorch that it passes over.
+    fn search(target: &Target, rejections: &mut Vec<String>) -> Result<Option<Libtorch>> {
+        if let Some(folder) = disk::path_from_env("LIBTORCH") {
+            return Libtorch::named(folder, target).map(Some);
+        }
+
+        let of_pythons = script::pythons().into_iter().filter_map(|python| torch_of(&python));
+        let cache = disk::cache("libtorch").map(|cache| cache.join(format!("{LIBTORCH}.0")));
+        let mut builds = Vec::from_iter(cache.iter().flat_map(|cache| entries(cache)));
+        builds.sort_by_cached_key(|build| !target.best_build().is_ok_and(|best| build.ends_with(best)));
+        let cached = builds.iter().map(|build| build.join("torch"));
+
+        let mut seen = BTreeSet::new();
+        for folder in of_pythons.chain(cached).filter(|folder| folder.is_dir() && seen.insert(folder.clone())) {
+            let torch = Libtorch::at(folder);
+            match torch.check_candidate(target) {
+                Ok(()) => return Ok(Some(torch)),
+                Err(reason) => rejections.push(format!("{} {reason}", torch.folder.display())),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Checks the user's choice, which is never replaced. It may be a pre-release that rlhf was built against.
+    fn named(folder: PathBuf, target: &Target) -> Result<Libtorch> {
+        let torch = Libtorch::at(folder);
+        let checked = torch.check_build(target).and_then(|()| match target {
+            Target::RemoteGpus => torch.check_cuda_loads(),
+            // A rank of this machine loads it at once, and reports the same reason.
+            Target::Cpu | Target::Gpus(_) => Ok(()),
+        });
+
+        checked.map_err(|reason| {
+            let help =
+                format!("it must name the folder of a libtorch {LIBTORCH} for this job; unset it to use rlhf's own");
+            Error::failed(format!("LIBTORCH={} {reason}", torch.folder.display()), help)
+        })?;
+        Ok(torch)
+    }
+
+    fn check_candidate(&self, target: &Target) -> Result<(), String> {
+        self.check_build(target)?;
+
+        // Pre-releases, such as NGC's 2.11.0a0, have another C++ interface.
+        let is_release =
+            |version: &str| version.chars().take_while(|c| *c != '+').all(|c| c.is_ascii_digit() || c == '.');
+        if let Some(version) = self.version.as_deref().filter(|version| !is_release(version)) {
+            return Err(format!("is libtorch {version}, which is not a release"));
+        }
+
+        match target {
+            Target::Cpu => Ok(()),
+            Target::Gpus(_) | Target::RemoteGpus => self.check_cuda_loads(),
+        }
+    }
+
+    /// Compares the stated version with rlhf's, and the stated build with the target's GPUs and driver.
+    fn check_build(&self, target: &Target) -> Result<(), String> {
+        let library = format!("lib/libtorch_cpu{}", std::env::consts::DLL_SUFFIX);
+        if !self.folder.join(&library).is_file() {
+            return Err(format!("has no {library}"));
+        }
+
+        let Some(version) = &self.version else { return Ok(()) };
+        if !version.starts_with(&format!("{LIBTORCH}.")) {
+            return Err(format!("is libtorch {version}"));
+        }
+
+        if let (Target::Gpus(gpus), Some((_, build))) = (target, version.split_once('+'))
+            && let Some(obstacle) = gpus.iter().find_map(|gpu| gpu.obstacles.get(build))
+        {
+            return Err(format!("is libtorch {version}, which {obstacle}"));
+        }
+        Ok(())
+    }
+
+    fn check_cuda_loads(&self) -> Result<(), String> {
+        // Loading takes a second, and a sweep or the doctor starts many ranks.
+        static LOADED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+        let mut loaded = LOADED.lock().unwrap_or_else(PoisonError::into_inner);
+        if loaded.contains(&self.folder) {
+            return Ok(());
+        }
+
+        // The loader might find the library of another torch on the user's path.
+        if !self.folder.join("lib/libtorch_cuda.so").is_file() {
+            return Err("cannot use GPUs: it has no lib/libtorch_cuda.so".into());
+        }
+        let output = script::run(LOAD, |command| command.env(LIBRARY_PATH, library_path(&self.libraries())));
+        script::answer(output)
+            .map_err(|reason| format!("cannot use GPUs: {}", reason.trim_start_matches("OSError: ")))?;
+
+        loaded.insert(self.folder.clone());
+        Ok(())
+    }
 }
 
 fn torch_of(python: &str) -> Option<PathBuf> {
-    let output = Command::new(python).args(["-c", ASK]).stdin(Stdio::null()).stderr(Stdio::null()).output().ok()?;
-    printed_folder(output)
+    let output = Command::new(python).args(["-c", ASK]).stdin(Stdio::null()).output();
+    script::answer(output.ok()).ok().map(PathBuf::from)
 }
 
-fn printed_folder(output: Output) -> Option<PathBuf> {
-    let text = String::from_utf8(output.stdout).ok()?;
-    let path = PathBuf::from(text.lines().last()?);
-    path.join(library()).is_file().then_some(path)
-}
-
-/// Path of the main library within torch's folder.
-fn library() -> String {
-    format!("lib/libtorch_cpu{}", std::env::consts::DLL_SUFFIX)
+/// Lists a folder, which may be missing.
+fn entries(folder: &Path) -> BTreeSet<PathBuf> {
+    std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
 }

@@ -16,8 +16,9 @@ use std::path::{Path, PathBuf};
 use crate::{Error, Result};
 pub use inbox::{Inbox, Message, StopHandle};
 pub use launcher_env::LauncherEnv;
-pub use libtorch::LIBTORCH;
+pub use libtorch::{LIBTORCH, Libtorch, Target};
 pub use local_ranks::LocalRanks;
+pub(crate) use process::library_path;
 pub use process::{RankExit, RankProcess};
 pub use process_groups::while_ranks_are_suspended;
 pub use ranks::{Cause, Ranks};
@@ -33,9 +34,10 @@ pub struct Launcher {
 }
 
 impl Launcher {
-    /// Finds libtorch, and `rlhf-rank` unless `executable` names it.
-    pub fn find(executable: Option<&Path>) -> Result<Launcher> {
-        Ok(Launcher { rank: executable.map_or_else(rank, |path| Ok(path.into()))?, libraries: libtorch::find()? })
+    /// Finds a libtorch for the target, and `rlhf-rank` unless `executable` names it.
+    pub fn find(executable: Option<&Path>, target: &Target) -> Result<Launcher> {
+        let rank = executable.map_or_else(rank, |path| Ok(path.into()))?;
+        Ok(Launcher { rank, libraries: Libtorch::find(target)?.libraries() })
     }
 
     /// Makes the error for a rank that could not be spawned.

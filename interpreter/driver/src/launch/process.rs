@@ -9,7 +9,7 @@ use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 
-use rlhf_base::{secrets, untrusted};
+use rlhf_base::{disk, secrets, untrusted};
 use rlhf_plan::job::RankArgs;
 use rlhf_workers::process::environment::{LIBRARY_PATH, USERS_LIBRARY_PATH};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
@@ -67,9 +67,11 @@ impl Launcher {
         let mut child = Command::new(&self.rank)
             .args(words)
             .args(rank_args.into_iter().flat_map(RankArgs::words))
-            .env(LIBRARY_PATH, self.library_path(&users))
+            .env(LIBRARY_PATH, library_path(&self.libraries))
             .env(USERS_LIBRARY_PATH, users)
             .env("OMP_NUM_THREADS", threads.to_string())
+            // NGC's images set this to 1, which rounds the inputs of f32 matrix products to TF32.
+            .env_remove("TORCH_ALLOW_TF32_CUBLAS_OVERRIDE")
             .envs(settings::of_rank(rank_args))
             .envs(secrets::key_variable())
             // torchrun sets this when its own store is at the rendezvous address; ours is at another port.
@@ -89,14 +91,16 @@ impl Launcher {
         };
         Ok(RankProcess { pid, is_reaped, watcher: Some(watcher), input, log: log.into() })
     }
+}
 
-    fn library_path(&self, users: &OsStr) -> OsString {
-        // To the linker an empty entry is the working directory.
-        let before = std::env::split_paths(users).filter(|path| !path.as_os_str().is_empty());
-        let all = self.libraries.iter().cloned().chain(before);
-        // Joining fails only for a folder with a colon in its name, which the linker could not search anyway.
-        std::env::join_paths(all).unwrap_or(users.into())
-    }
+/// Returns a child's library path: `RLHF_CUDA`, which can supply another driver or CUDA library, then `libraries`, then the user's.
+pub fn library_path(libraries: &[PathBuf]) -> OsString {
+    let users = std::env::var_os(LIBRARY_PATH).unwrap_or_default();
+    // To the linker an empty entry is the working directory.
+    let before = std::env::split_paths(&users).filter(|path| !path.as_os_str().is_empty());
+    let all = disk::path_from_env("RLHF_CUDA").into_iter().chain(libraries.iter().cloned()).chain(before);
+    // Joining fails only for a folder with a colon in its name, which the linker could not search anyway.
+    std::env::join_paths(all).unwrap_or(users)
 }
 
 impl RankProcess {

@@ -6,7 +6,7 @@ use rlhf_base::disk;
 use rlhf_plan::job::RankArgs;
 
 /// Defaults as name, value, and other variables with which the user may have set the same.
-const SETTINGS: [(&str, &str, &[&str]); 6] = [
+const SETTINGS: [(&str, &str, &[&str]); 7] = [
     // On a shared core, spinning OpenMP threads starve the thread that they wait for.
     ("OMP_WAIT_POLICY", "PASSIVE", &[]),
     // Freed memory stays with the process, since the next pass allocates as much again. Returned to the system, every page would
@@ -20,6 +20,8 @@ const SETTINGS: [(&str, &str, &[&str]); 6] = [
     ("NCCL_GRAPH_REGISTER", "0", &[]),
     // Ranks send and receive concurrently, each on its own CUDA stream; two streams that share a hardware queue would deadlock.
     ("CUDA_DEVICE_MAX_CONNECTIONS", "32", &[]),
+    // libtorch lets cuDNN compute f32 convolutions in TF32, with 10 bits of mantissa.
+    ("NVIDIA_TF32_OVERRIDE", "0", &[]),
 ];
 
 pub fn of_rank(rank_args: Option<&RankArgs>) -> impl Iterator<Item = (&'static str, OsString)> {

@@ -8,7 +8,7 @@ use rlhf_plan::job::{Event, JOB, rank_log};
 use serde::Serialize;
 use tempfile::TempDir;
 
-use super::{Inbox, Launcher, Message, RankProcess, StopHandle};
+use super::{Inbox, Launcher, Message, RankProcess, StopHandle, Target};
 use crate::{Error, Result};
 
 /// A rank whose job and log are in a temporary directory. Dropping it kills the rank.
@@ -21,8 +21,8 @@ pub struct SingleRank {
 
 impl SingleRank {
     /// Starts `rlhf-rank VERB JOB`.
-    pub fn start(verb: &str, job: &impl Serialize, threads: usize) -> Result<SingleRank> {
-        let launcher = Launcher::find(None)?;
+    pub fn start(verb: &str, job: &impl Serialize, threads: usize, target: &Target) -> Result<SingleRank> {
+        let launcher = Launcher::find(None, target)?;
         let folder = tempfile::tempdir().map_err(Error::no_temp_dir)?;
         let (path, log) = (folder.path().join(JOB), folder.path().join(rank_log(0)));
         let inbox = Inbox::default();

@@ -109,7 +109,7 @@ pub fn all_changes(program: &Program, options: &RunOptions, run: &RunDir) -> Vec
     let Ok(manifest) = run.manifest() else {
         return vec![];
     };
-    let device = options.device.unwrap_or_default();
+    let device = options.device.unwrap_or(manifest.device);
     let options = RunOptions { dtype: Some(validate::new_dtype(options, device)), ..options.clone() };
     let mut changes = changes(program, &options, run, &manifest);
     let iterations = |n: Option<usize>| n.map_or("absent".into(), |n| n.to_string());

@@ -5,6 +5,7 @@
 mod address_space;
 mod changed_inputs;
 mod continuation;
+mod device;
 mod disk_space;
 mod event;
 mod heartbeat;
@@ -25,11 +26,14 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, channel};
 use std::thread::JoinHandle;
 
+use crate::hardware::gpus;
 use crate::launch::{Inbox, LauncherEnv, StopHandle};
 use crate::program::Overrides;
 use crate::{Error, Program, Result};
 pub(crate) use continuation::all_changes;
+pub use device::requested_device;
 pub use event::{Event, RunSummary, Status};
+pub use models::download_inputs;
 pub use options::RunOptions;
 pub use trackers::TRACKERS;
 pub(crate) use upgrade::BeforeUpgrade;
@@ -154,6 +158,7 @@ impl PendingRun {
         if let Origin::New(program) = &origin {
             crate::model_width::fetch_config(program, &options.observer);
         }
+        gpus::forget();
         let request = Request { origin, options: options.clone(), launched, template_time: rlhf_text::local_time() };
         let validated = validate::validate(&request, &options.observer)?;
         Ok(PendingRun { request, validated })

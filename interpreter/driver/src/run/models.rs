@@ -20,9 +20,18 @@ use rlhf_plan::shape::ModelShape;
 use super::address_space;
 use super::host_needs::{HostNeeds, process_limit};
 use super::validate::Validated;
-use crate::Result;
 use crate::hardware::{gpus, machine};
 use crate::plan::workload;
+use crate::{Program, Result, SharedObserver};
+
+/// Downloads the hub's models and datasets that a program names, so that it can run offline.
+pub fn download_inputs(program: &Program, observer: &SharedObserver) -> Result<()> {
+    crate::model_width::fetch_config(program, observer);
+    let (mut graph, sources) = program.compile_graph("there is nothing to download")?;
+    checkpoints(&graph, &program.folder, None, observer)
+        .and_then(|_| datasets(&mut graph, &program.folder, observer))
+        .map_err(|error| error.with_sources(&sources))
+}
 
 /// Resolves each model's checkpoint directory, in the graph's order; for an adapter, that of its base. A resumed run keeps its
 /// original directories, whatever the names resolve to now.
@@ -99,7 +108,7 @@ pub fn plan(
     here: Range<usize>,
     threads: usize,
 ) -> Result<String> {
-    let (graph, device) = (&run.graph, run.device);
+    let (graph, device) = (&run.graph, run.choice.device());
     let host = HostNeeds::new(graph, &run.placement, &here);
     let (need, available) = match device {
         DeviceType::Cpu => (needed(forecast, &here), machine::available_memory()),

@@ -20,7 +20,7 @@ pub struct RunOptions {
     pub iterations: Option<usize>,
     /// Seed of sampling and shuffling.
     pub seed: u64,
-    /// Device of the ranks; by default the CPU, or that of a resumed run.
+    /// Device of the ranks; by default that of a resumed run, else `RLHF_DEVICE`, else the GPUs if the run can start on them.
     pub device: Option<DeviceType>,
     /// Threads per rank; by default one per core, shared by the ranks of a machine.
     pub threads: Option<u16>,

@@ -19,6 +19,7 @@ use rlhf_plan::shown_row::{FIRST_ROW, FirstRow};
 use rlhf_workers::python;
 use serde::Serialize;
 
+use super::device::{DeviceChoice, claim_gpus};
 use super::publish::Publisher;
 use super::reporter::Reporter;
 use super::supervise::Launch;
@@ -26,7 +27,7 @@ use super::validate::Validated;
 use super::{Request, RunOptions, RunSummary, changed_inputs, disk_space, keep, models, trackers};
 use crate::error::has_errors;
 use crate::hardware::{cluster, machine};
-use crate::launch::{Launcher, LocalRanks};
+use crate::launch::{Launcher, LocalRanks, Target};
 use crate::plan::workload::{self, DataProfile};
 use crate::plan::{dtypes, placement};
 use crate::run_dir::lock::DirectoryLock;
@@ -39,14 +40,26 @@ use crate::{Error, Result, replaced};
 pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mut Reporter) -> Result<Launch> {
     let mut lock = validated.lock.take();
     let (options, launched) = (&request.options, request.launched.as_ref());
-    let Validated { program, graph, placement, device, earlier, .. } = &validated;
+    let Validated { program, graph, placement, choice, earlier, .. } = &validated;
+    let device = choice.device();
     has_iterations_left(options, earlier.as_ref())?;
     let first = request.is_first();
-    let launcher = Launcher::find(options.rank_executable.as_deref())?;
     reporter.summary.ranks = placement.ranks;
     reporter.summary.only_rank = options.only_rank;
     let stored = earlier.as_ref().map(|earlier| &earlier.job);
     let keep = keep::requested(options, graph, stored)?;
+
+    let on_node = match options.only_rank {
+        Some(_) => 1,
+        None => {
+            launched.map_or(placement.ranks, |launched| placement.ranks.div_ceil(launched.tasks) * launched.on_node)
+        }
+    };
+    let gpu_line = (*choice == DeviceChoice::TryGpus).then(|| claim_gpus(on_node));
+    let gpu_line = reporter.blame_gpus(gpu_line.transpose())?;
+    let target = Target::local(device, on_node);
+    let launcher = reporter.blame_gpus(Launcher::find(options.rank_executable.as_deref(), &target))?;
+
     let checkpoints = models::checkpoints(graph, &program.folder, stored, reporter)?;
     let mut resolved = graph.clone();
     models::datasets(&mut resolved, &program.folder, reporter)?;
@@ -70,14 +83,14 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
         Some(_) => Some(ranks / placement.machine.clamp(1, ranks)),
         None => launched.map(|launched| launched.machines),
     };
-    let cluster = cluster::like_local(machines, ranks, *device)?;
-    let free = models::free(*device, local.on_node);
+    let cluster = cluster::like_local(machines, ranks, device)?;
+    let free = models::free(device, local.on_node);
     // A run does not wait for its rewards to be timed.
     let data = DataProfile::of(graph, &program.folder, None, Scripts::LeaveOut);
     let mut available = cluster.clone();
     available.device.memory = free.unwrap_or(cluster.device.memory);
     let calls = workload::calls(graph, &shapes, &data, &available);
-    let pass_tokens = match same.filter(|_| *device == DeviceType::Cpu) {
+    let pass_tokens = match same.filter(|_| device == DeviceType::Cpu) {
         Some(earlier) => earlier.job.pass_tokens,
         None => calls.pass_tokens(placement, free.unwrap_or(0)),
     };
@@ -87,7 +100,8 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
     costs.workload.limits.training = pass_tokens as f64;
     let calls = Calls::new(costs);
     let forecast = Forecast { device_memory: cluster.device.memory, ..Forecast::new(&calls, placement) };
-    let plan = models::plan(&validated, &shapes, &forecast, &cluster.device, local.here(), threads)?;
+    let plan = models::plan(&validated, &shapes, &forecast, &cluster.device, local.here(), threads);
+    let plan = reporter.blame_gpus(plan)?;
 
     let publisher = if first { Publisher::requested(options, graph)? } else { None };
     let out = directory(request, &validated)?;
@@ -109,7 +123,7 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
         snapshot_memory: match options.only_rank {
             // A lone rank takes the snapshot that the plan's machines would take, unless that duplicates offloaded state.
             Some(_) if !placement.calls.values().any(keeps_optimizer_on_host) => u64::MAX,
-            _ => snapshot_memory(*device, &counted, &forecast, local.on_node),
+            _ => snapshot_memory(device, &counted, &forecast, local.on_node),
         },
         skip_non_finite: options.skip_non_finite.or(stored.map(|job| job.skip_non_finite)).unwrap_or(0),
         inspect: options.inspect.clone(),
@@ -123,13 +137,13 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
         seed: stored.map_or(options.seed, |job| job.seed),
         resume: earlier.as_ref().map(|run| absolute(&run.dir.join(RESUME))),
         iterations: options.iterations,
-        device: *device,
+        device,
         counted,
         pass_tokens,
         scoring_tokens: Some(scoring_tokens),
         recompute_above: free.map(|free| calls.recompute_above(placement, free)),
         kv_caches: calls.memory_of(placement).caches,
-        reduced_sizes: (*device == DeviceType::Cuda && free.is_some()).then(|| ReducedSizes::new(&calls, placement)),
+        reduced_sizes: (device == DeviceType::Cuda && free.is_some()).then(|| ReducedSizes::new(&calls, placement)),
         threads,
         dtype: validated.dtype,
         rounding: stored.map_or(Rounding::Stochastic, |job| job.rounding),
@@ -175,6 +189,9 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
     }
     reporter.log.open(&out, if first { 0 } else { local.first });
     reporter.note(plan);
+    if let Some(line) = gpu_line {
+        reporter.note(line);
+    }
     announce(options, reporter, (&job, stored), &forecast, &local);
     write(&out, &name, &job)?;
     if secrets::is_key_temporary() {
@@ -289,9 +306,10 @@ fn announce(
     let (graph, python) = (&job.graph, &job.python);
     let ranks = local.ranks;
     if options.placement.is_auto() && forecast.basis == Basis::Estimated {
-        reporter.note(
-            "      chosen by estimates; `rlhf profile` with the same program measures its models for a better choice",
-        );
+        let flag = if job.device == DeviceType::Cuda { " --device cuda" } else { "" };
+        reporter.note(format!(
+            "      chosen by estimates; `rlhf profile{flag}` with the same program measures its models for a better choice"
+        ));
     }
     if let Some(network) = rlhf_reports::network_note(forecast).filter(|_| options.placement.is_auto()) {
         reporter.note(network);

@@ -10,7 +10,8 @@ use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::source::{Sources, Span};
 use rlhf_plan::job;
 
-use super::{Event, Request, RunSummary};
+use super::{Event, Request, RunSummary, device};
+use crate::Result;
 use crate::run_dir::diagnostics::DiagnosticLog;
 
 /// Sender of [`Event`]s. As an [`Observer`] it turns status messages into notes.
@@ -30,6 +31,19 @@ pub struct Reporter<'a> {
     row_warnings: BTreeSet<(String, Option<Span>)>,
     /// The messages of the warnings about rewards that any rank or worker may find.
     reward_warnings: BTreeSet<String>,
+    /// Present until the ranks are ready, if the run has taken the GPUs by itself.
+    pub gpu_attempt: Option<GpuAttempt>,
+    /// Warnings that the caller has from an abandoned attempt on the GPUs.
+    pub known_warnings: Vec<Diagnostic>,
+}
+
+/// A start on the GPUs that may still give way to the CPU.
+#[derive(Default)]
+pub struct GpuAttempt {
+    /// The error that ended it, which the caller does not get as one.
+    pub failure: Option<Diagnostic>,
+    /// The warnings that it has sent.
+    pub warnings: Vec<Diagnostic>,
 }
 
 impl<'a> Reporter<'a> {
@@ -44,6 +58,8 @@ impl<'a> Reporter<'a> {
             finished: 0,
             row_warnings: BTreeSet::new(),
             reward_warnings: BTreeSet::new(),
+            gpu_attempt: None,
+            known_warnings: vec![],
         }
     }
 
@@ -78,6 +94,14 @@ impl<'a> Reporter<'a> {
         }
     }
 
+    /// Passes on the outcome of a step that depends on the device. An error ends an attempt on the GPUs.
+    pub fn blame_gpus<T>(&mut self, outcome: Result<T>) -> Result<T> {
+        if let (Some(attempt), Err(error)) = (&mut self.gpu_attempt, &outcome) {
+            attempt.failure = error.diagnostics.first().cloned();
+        }
+        outcome
+    }
+
     pub fn diagnostic(&mut self, mut diagnostic: Diagnostic) {
         crate::caller_terms::reword(&mut diagnostic, &self.sources);
         secrets::mask_diagnostic(&mut diagnostic);
@@ -94,8 +118,20 @@ impl<'a> Reporter<'a> {
         if matches!(&*diagnostic.code, "R422" | "R423" | "R424" | "R425") && self.is_allowed(&diagnostic) {
             return;
         }
+
+        match &mut self.gpu_attempt {
+            Some(attempt) if device::may_be_due_to_gpus(&diagnostic) => {
+                attempt.failure.get_or_insert(diagnostic);
+                return;
+            }
+            Some(attempt) if diagnostic.level != Level::Error => attempt.warnings.push(diagnostic.clone()),
+            _ => {}
+        }
+
         self.log.push(&diagnostic, &self.sources, self.finished);
-        self.send(Event::Diagnostic { diagnostic: Box::new(diagnostic), sources: self.sources.clone() });
+        if !self.known_warnings.contains(&diagnostic) {
+            self.send(Event::Diagnostic { diagnostic: Box::new(diagnostic), sources: self.sources.clone() });
+        }
     }
 
     /// Whether an `// allow(…)` in the program covers a warning.
@@ -112,7 +148,10 @@ impl<'a> Reporter<'a> {
             job::Event::Note { text } => return self.note(text),
             job::Event::Diagnostic(d) => return self.diagnostic(d),
             job::Event::Recorded { iteration, path } => Event::Recorded { iteration, path },
-            job::Event::Ready { iterations, done } => Event::Ready { iterations, done },
+            job::Event::Ready { iterations, done } => {
+                self.gpu_attempt = None;
+                Event::Ready { iterations, done }
+            }
             job::Event::Progress { call, done, total, .. } => Event::Progress { call, done, total },
             job::Event::Iteration(report) => {
                 self.finished = report.iteration;

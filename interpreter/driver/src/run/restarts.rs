@@ -1,14 +1,17 @@
-//! The supervisor's outer loop: launches the ranks, and with `--restarts N` again after one was lost or has stalled.
+//! The supervisor's outer loop: launches the ranks, and with `--restarts N` again after one was lost or has stalled. A run that
+//! has taken the GPUs by itself, and cannot start on them, is launched again on the CPU.
 
 use std::sync::mpsc::Sender;
 use std::time::Duration;
 
-use super::reporter::Reporter;
+use super::device::{self, DeviceChoice};
+use super::reporter::{GpuAttempt, Reporter};
 use super::validate::{Validated, validate};
 use super::{Event, Origin, Request, RunSummary, Status, prepare};
+use crate::hardware::gpus;
 use crate::launch::Inbox;
 use crate::run_dir::resume;
-use crate::{Error, ErrorKind, Result, RunDir};
+use crate::{DeviceType, Error, ErrorKind, Result, RunDir};
 
 /// Pause of a multi-process run before it reads its directory again: rank 0 may be finishing a save until then.
 const PAUSE: Duration = Duration::from_secs(6);
@@ -21,6 +24,7 @@ pub(super) fn run(
     inbox: &mut Inbox,
 ) -> Result<RunSummary> {
     let (mut restarts, limit) = (0, request.options.restarts);
+    let mut known_warnings = vec![];
     loop {
         let mut reporter = Reporter::new(&request, events);
         let Some(mut attempt) = validated else {
@@ -43,9 +47,33 @@ pub(super) fn run(
         if let Some(earlier) = attempt.earlier.as_ref().filter(|_| request.is_first()) {
             reporter.log.open(&earlier.dir, 0);
         }
+        reporter.gpu_attempt = (attempt.choice == DeviceChoice::TryGpus).then(GpuAttempt::default);
+        reporter.known_warnings = std::mem::take(&mut known_warnings);
         reporter.warn_once(std::mem::take(&mut attempt.warnings));
+        reporter.notices(attempt.choice.notice());
+
         let launch = prepare::prepare(&request, attempt, &mut reporter);
         let cause = launch.and_then(|launch| launch.supervise(&mut reporter, inbox));
+        gpus::forget();
+
+        if let Some(GpuAttempt { failure: Some(failure), warnings }) = reporter.gpu_attempt.take() {
+            // Ctrl-C also ends a download of libtorch.
+            if inbox.is_stopping || inbox.receive(Duration::ZERO).is_some() {
+                return Ok(RunSummary { status: Status::Aborted, ..reporter.summary });
+            }
+            reporter.notice(device::fallback_notice(&failure));
+            known_warnings = warnings;
+
+            // Ranks that were launched have left a directory without a save, in which the run begins again.
+            let dir = reporter.summary.dir;
+            if cause.is_ok() {
+                (request.options.out, request.options.continues) = (Some(dir), true);
+            }
+            request.options.device = Some(DeviceType::Cpu);
+            validated = validate(&request, &Reporter::new(&request, events))?;
+            continue;
+        }
+
         for refusal in cause.as_ref().err().into_iter().flat_map(|error| &error.diagnostics) {
             reporter.log.push(refusal, &sources, reporter.finished);
         }

@@ -13,6 +13,7 @@ use rlhf_plan::job::{DeviceType, MANIFEST};
 use rlhf_plan::placement::Placement;
 
 use super::continuation::{self, Continuation};
+use super::device::DeviceChoice;
 use super::upgrade::{BeforeUpgrade, unscored_notices};
 use super::{Origin, Request, RunOptions, keep, models};
 use crate::error::has_errors;
@@ -34,7 +35,7 @@ pub struct Validated {
     pub notices: Vec<String>,
     /// The first row, in the process that writes the run's files.
     pub preview: Preview,
-    pub device: DeviceType,
+    pub choice: DeviceChoice,
     pub dtype: Dtype,
     /// The run that it resumes.
     pub earlier: Option<StoredRun>,
@@ -205,7 +206,11 @@ fn check(
     }
     let (options, folder) = (&request.options, &program.folder);
     let stored = earlier.as_ref().map(|earlier| &earlier.job);
-    let device = options.device.or(stored.map(|job| job.device)).unwrap_or_default();
+    let choice = match stored {
+        Some(job) => DeviceChoice::Fixed(options.device.unwrap_or(job.device)),
+        None => DeviceChoice::of_new_run(request)?,
+    };
+    let device = choice.device();
     let dtype = dtype(options, device, earlier.as_ref())?;
     let declare_dtype = |graph: &mut Graph| {
         if dtype != dtypes::planned_on(device) || dtype != dtypes::on(device) {
@@ -282,7 +287,7 @@ fn check(
         sources: Arc::new(sources),
         warnings: diagnostics,
         notices: Vec::from_iter(examples.unchecked),
-        device,
+        choice,
         dtype,
         earlier,
         lock: None,

@@ -24,7 +24,7 @@ use crate::run::{self, PendingRun};
 use crate::run_dir::inputs;
 use crate::run_dir::lock::DirectoryLock;
 use crate::run_dir::resume::StoredRun;
-use crate::{Error, Event, Program, Result, RunDir, RunOptions, Status};
+use crate::{DeviceType, Error, Event, Program, Result, RunDir, RunOptions, Status};
 use findings::Findings;
 use grid::Grid;
 use record::Record;
@@ -256,7 +256,8 @@ impl Sweep {
     }
 
     fn train(&self, run: &SweepRun, show: &mut impl FnMut(SweepEvent)) -> Result<()> {
-        let pending = PendingRun::new(&self.programs[run.index], &self.options_of(run))?;
+        let device = self.options.device.or_else(|| self.earlier_device(run));
+        let pending = PendingRun::new(&self.programs[run.index], &RunOptions { device, ..self.options_of(run) })?;
         self.refuse_changed_inputs(&self.programs[run.index..=run.index])?;
         // The lock keeps an interrupt from being lost between the test and the start.
         let mut interruption = self.interrupter.state();
@@ -276,6 +277,18 @@ impl Sweep {
             self.interrupter.state().is_requested = true;
         }
         Ok(())
+    }
+
+    /// Returns the device that earlier runs set for this one. The seeds of a variant share theirs, and a sweep that has used only
+    /// the CPU stays there. Otherwise a new variant chooses for itself, since it may be too large for the GPUs.
+    fn earlier_device(&self, run: &SweepRun) -> Option<DeviceType> {
+        let begun = self.runs().into_iter().filter(|other| other.state != RunState::New);
+        let devices = Vec::from_iter(
+            begun.filter_map(|other| Some((other.index, RunDir::new(&other.dir).manifest().ok()?.device))),
+        );
+
+        let is_on_cpu = devices.iter().all(|(_, device)| *device == DeviceType::Cpu);
+        devices.iter().find(|(index, _)| is_on_cpu || *index == run.index).map(|(_, device)| *device)
     }
 
     fn options_of(&self, run: &SweepRun) -> RunOptions {

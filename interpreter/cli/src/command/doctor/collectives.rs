@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use rlhf_driver::launch::{Cause, Inbox, Launcher, LocalRanks, Message};
+use rlhf_driver::launch::{Cause, Inbox, Launcher, LocalRanks, Message, Target};
 use rlhf_driver::{Error, Result};
 use rlhf_plan::doctor::{DoctorJob, Finding, HANG_SECONDS, Verdict};
 use rlhf_plan::job::{Event, JOB};
@@ -12,7 +12,9 @@ use crate::signals;
 
 /// The findings of all collectives between so many GPUs; `None` if the user interrupts. The ranks' job and logs go into `scratch`.
 pub fn check(job: &DoctorJob, gpus: usize, scratch: &Path) -> Result<Option<Vec<Finding>>> {
-    let (launcher, path, mut job) = (Launcher::find(None)?, scratch.join(JOB), job.clone());
+    let launcher = Launcher::find(None, &Target::local(job.device, gpus))?;
+    let path = scratch.join(JOB);
+    let mut job = job.clone();
     loop {
         let text = serde_json::to_vec(&job).map_err(std::io::Error::from);
         text.and_then(|text| std::fs::write(&path, text)).map_err(Error::no_temp_dir)?;

@@ -6,8 +6,8 @@ mod table;
 use std::path::Path;
 
 use indicatif::ProgressBar;
-use rlhf_driver::hardware::machine;
-use rlhf_driver::launch::SingleRank;
+use rlhf_driver::hardware::{gpus, machine};
+use rlhf_driver::launch::{SingleRank, Target};
 use rlhf_driver::plan::dtypes;
 use rlhf_driver::{Error, Result};
 use rlhf_lang::graph::Dtype;
@@ -16,7 +16,7 @@ use rlhf_plan::job::{DeviceType, Event};
 use serde_json::json;
 
 use super::profile::subjects;
-use crate::args::Doctor;
+use crate::args::{DeviceArg, Doctor};
 use crate::{output, signals};
 
 /// Configurations that are checked if no program is named: Qwen3-8B, Qwen3.5-35B-A3B, Pythia-410M and GLM-4.7-Flash use every
@@ -30,7 +30,7 @@ const MODELS: [&str; 4] = [
 
 /// Runs the checks and prints their findings. The exit code is 1 if any check found a fault or had no result.
 pub fn doctor(args: &Doctor) -> Result<u8> {
-    let system = system()?;
+    let system = system(args.device)?;
     let device = match args.device {
         Some(device) => device.into(),
         None if system.gpus.is_empty() => DeviceType::Cpu,
@@ -91,8 +91,31 @@ fn built_in(scratch: &Path, dtype: Dtype) -> std::io::Result<Vec<(String, Dtype)
     MODELS.iter().enumerate().map(write).collect()
 }
 
-fn system() -> Result<System> {
-    let mut rank = SingleRank::start("system", &(), 1)?;
+/// Describes this machine with the libtorch that a run would take. If there is none for its GPUs, the description says why.
+fn system(device: Option<DeviceArg>) -> Result<System> {
+    if device == Some(DeviceArg::Cpu) {
+        return system_for(&Target::Cpu);
+    }
+
+    let probe = gpus::probe();
+    let reason = if probe.gpus.is_empty() {
+        probe.failure
+    } else {
+        match system_for(&Target::local(DeviceType::Cuda, 1)) {
+            Ok(system) => return Ok(system),
+            Err(error) => Some(error.to_string()),
+        }
+    };
+
+    let system = system_for(&Target::Cpu)?;
+    Ok(match reason {
+        Some(reason) => System { gpus: vec![], missing: vec![reason], ..system },
+        None => system,
+    })
+}
+
+fn system_for(target: &Target) -> Result<System> {
+    let mut rank = SingleRank::start("system", &(), 1, target)?;
     loop {
         if let Some(Event::System(system)) = rank.next_event()? {
             return Ok(system);
@@ -102,7 +125,8 @@ fn system() -> Result<System> {
 
 /// The findings of all kernels; `None` if the user interrupts.
 fn kernels(job: &DoctorJob) -> Result<Option<Vec<Finding>>> {
-    let (mut rank, mut findings) = (SingleRank::start("doctor", job, job.threads)?, vec![]);
+    let mut rank = SingleRank::start("doctor", job, job.threads, &Target::local(job.device, 1))?;
+    let mut findings = vec![];
     let handle = rank.stop_handle();
     signals::on_interrupt(move || handle.interrupt())?;
     let bar = ProgressBar::new_spinner();

@@ -8,7 +8,9 @@ use rlhf_lang::graph::Graph;
 use crate::args::Run;
 
 /// Prefixes of the variables that the kernels, NCCL, gloo, libtorch, the hub and trackers read.
-const PREFIXES: [&str; 16] = [
+const PREFIXES: [&str; 18] = [
+    "RLHF_DEVICE",
+    "RLHF_TORCH_INDEX",
     "RLHF_SERVERS",
     "RLHF_DOCTOR",
     "RLHF_FALLBACK",

@@ -3,6 +3,7 @@
 
 mod environment;
 mod kubernetes;
+mod libtorch;
 mod ray;
 mod servers;
 mod slurm;

@@ -9,13 +9,15 @@ use rlhf_workers::python;
 use serde_json::json;
 
 use super::environment::Environment;
-use super::{ClusterJob, Directory, NOTICE, executable};
+use super::{ClusterJob, Directory, NOTICE, executable, libtorch};
 use crate::args::ClusterRun;
 
 const DRIVER: &str = include_str!("ray.py");
 
 /// Replaces this process with the driver, which waits for the nodes.
 pub fn launch(args: &ClusterRun, cluster_job: &ClusterJob) -> Result<u8> {
+    libtorch::prepare(args)?;
+
     let mut words = [&[executable()?], &cluster_job.words[..]].concat();
     let random = RandomState::new().hash_one(std::process::id());
     let job = format!("ray-{:08x}", random >> 32);

@@ -10,7 +10,7 @@ use rlhf_plan::job::RESUME;
 
 use super::environment::Environment;
 use super::servers::{self, NodeServer};
-use super::{ClusterJob, Directory, NOTICE, executable, fill};
+use super::{ClusterJob, Directory, NOTICE, executable, fill, libtorch};
 use crate::args::Slurm;
 use crate::output;
 
@@ -22,9 +22,12 @@ const REQUEUE: &str = include_str!("slurm_requeue.sh");
 pub fn launch(args: &Slurm, job: &ClusterJob) -> Result<u8> {
     let script = script(args, job)?;
     if args.print {
+        libtorch::warn_if_missing(&args.cluster)?;
         output::raw(&script);
         return Ok(0);
     }
+
+    libtorch::prepare(&args.cluster)?;
     let id = submit(&script)?;
     output::out(&format!("submitted as job {id}; `scancel {id}` ends it\n"));
     Ok(0)

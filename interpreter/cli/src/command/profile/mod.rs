@@ -7,7 +7,7 @@ use std::path::Path;
 
 use indicatif::ProgressBar;
 use rlhf_driver::hardware::{gpus, machine, profiles};
-use rlhf_driver::launch::{Cause, Inbox, Launcher, LocalRanks, Message, Ranks};
+use rlhf_driver::launch::{Cause, Inbox, Launcher, LocalRanks, Message, Ranks, Target};
 use rlhf_driver::plan::dtypes;
 use rlhf_driver::{Error, Result};
 use rlhf_lang::diag::Diagnostic;
@@ -23,7 +23,7 @@ pub fn profile(args: &Profile) -> Result<u8> {
     // A new file needs no check: its folders are created.
     let earlier = args.output.as_deref().filter(|path| path.exists());
     outfile::check_writable(earlier, "a profile", profiles::is_one)?;
-    let device = args.device.into();
+    let device = super::device_or_cpu(args.device)?;
     let gpus = match device {
         DeviceType::Cpu => vec![],
         DeviceType::Cuda => gpus::all(),
@@ -35,7 +35,7 @@ pub fn profile(args: &Profile) -> Result<u8> {
     let Some(path) = args.output.clone().or_else(file) else {
         if device == DeviceType::Cuda && gpus.is_empty() {
             return Err(Error::usage(
-                "`--device cuda`: `nvidia-smi` lists no GPU on this machine",
+                format!("`--device cuda`: {}", gpus::why_none()),
                 "without `--device cuda` the CPU is profiled",
             ));
         }
@@ -47,7 +47,7 @@ pub fn profile(args: &Profile) -> Result<u8> {
     let folder = tempfile::tempdir().map_err(Error::no_temp_dir)?;
     let dtype = args.dtype.map_or_else(|| dtypes::on(device), Into::into);
     let models = subjects::models(&args.words, &args.params, folder.path(), dtype)?;
-    let launcher = Launcher::find(None)?;
+    let launcher = Launcher::find(None, &Target::local(device, gpus.len()))?;
     let mut inbox = Inbox::default();
     let handle = inbox.stop_handle();
     signals::on_interrupt(move || handle.interrupt())?;

@@ -1,0 +1,286 @@
+//! The choice of a job's device and libtorch, with a mock driver, a mock package index and a script in the place of a rank.
+#![cfg(target_os = "linux")]
+
+use std::process::Command;
+
+use rlhf_test_support::gpu::probed_driver;
+use rlhf_test_support::scripted::PROGRAM;
+use rlhf_test_support::{Scene, ran, root};
+use serde_json::Value;
+
+/// A rank that notes its environment, and on a GPU runs `$ON_GPU` before it is ready.
+const RANK: &str = r#"
+env > environment
+if grep -q '"device":"cuda"' "$2"; then eval "$ON_GPU"; fi
+echo '{"event":"ready","iterations":3,"done":0}'
+echo '{"event":"done","iteration":3,"stopped":false,"peak_memory":1}'
+"#;
+
+type Variables<'a> = &'a [(&'a str, &'a str)];
+
+const NO_GPU: (&str, &str) = ("RLHF_DRY_GPUS", "0");
+const OLD_DRIVER: (&str, &str) = ("RLHF_DRY_DRIVER", "12040");
+const OFFLINE: (&str, &str) = ("PIP_NO_INDEX", "1");
+/// Leaves the choice of libtorch to rlhf.
+const SEARCH: (&str, &str) = ("LIBTORCH", "");
+
+/// A machine with one H100, unless variables say otherwise.
+struct Machine(Scene);
+
+impl Machine {
+    fn new() -> Machine {
+        let scene = Scene::scripted();
+        scene.rank("cat > submitted; echo 7");
+        std::fs::rename(scene.path("rank.sh"), scene.path("sbatch")).unwrap();
+        scene.rank(RANK);
+        // This package hides the torch of the tests' Python.
+        scene.write("users/torch/__init__.py", "");
+        Machine(scene)
+    }
+
+    fn with_index() -> Machine {
+        let machine = Machine::new();
+        let script = include_str!("mock_index.py");
+        assert!(Command::new("python3").args(["-c", script]).arg(machine.0.path("index")).status().unwrap().success());
+        machine
+    }
+
+    /// Puts a torch into a folder of packages, with these libraries of the index.
+    fn install(&self, packages: &str, version: &str, libraries: &[&str]) {
+        self.0.write(&format!("{packages}/torch/version.py"), &format!("__version__ = '{version}'"));
+        self.0.write(&format!("{packages}/torch/lib/libtorch_cpu.so"), "");
+        for name in libraries {
+            let copy = self.0.path(&format!("{packages}/torch/lib/{name}"));
+            std::fs::copy(self.0.path("index/libraries").join(name), copy).unwrap();
+        }
+    }
+
+    /// Runs `rlhf WORDS`, expects an exit code, and returns all output without its line breaks.
+    fn rlhf(&self, words: &str, variables: Variables, code: i32) -> String {
+        let url = |index: &str| format!("file://{}", self.0.path(index).display());
+        let mut command = self.0.command(&Vec::from_iter(words.split_whitespace()));
+        for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("PIP_")) {
+            command.env_remove(name);
+        }
+        command
+            .env_remove("RLHF_DEVICE")
+            .env("RLHF_CUDA", probed_driver())
+            .env("PATH", format!("{}:{}", self.0.path("").display(), std::env::var("PATH").unwrap()))
+            .env("PYTHONPATH", self.0.path("users"))
+            .env("PIP_CONFIG_FILE", "/dev/null")
+            .env("PIP_INDEX_URL", url("index/default"))
+            .env("RLHF_TORCH_INDEX", url("index/pytorch"));
+
+        let ran = ran(command.envs(variables.iter().copied()).output().unwrap());
+        let output = format!("{} {}", ran.out, ran.err).replace('│', " ");
+        assert_eq!(ran.code, code, "{words} {variables:?}: {output}");
+        Vec::from_iter(output.split_whitespace()).join(" ")
+    }
+
+    /// Makes a new run, which must succeed on this device.
+    fn run(&self, flags: &str, variables: Variables, device: &str) -> String {
+        let _ = std::fs::remove_dir_all(self.0.path("run"));
+        let output = self.rlhf(&format!("run sums.rlhf --out run {flags}"), variables, 0);
+        assert_eq!(self.job("run")["device"], device, "{output}");
+        output
+    }
+
+    fn job(&self, run: &str) -> Value {
+        serde_json::from_str(&self.0.read(&format!("{run}/job.json"))).unwrap()
+    }
+
+    fn assert_rank_had(&self, part: &str) {
+        assert!(self.0.read("environment").contains(part), "{part} is not in the rank's environment");
+    }
+}
+
+#[track_caller]
+fn has(output: &str, part: &str) {
+    assert!(output.contains(part), "{part} is not in: {output}");
+}
+
+#[test]
+fn new_run_takes_the_gpu_and_says_so() {
+    let machine = Machine::new();
+    let output = machine.run("", &[("RLHF_DRY_GPUS", "8"), ("TORCH_ALLOW_TF32_CUBLAS_OVERRIDE", "1")], "cuda");
+    has(&output, "gpu 1 of 8 × NVIDIA H100 80GB HBM3; `--ranks 8` uses all");
+    has(&output, "bf16");
+    machine.assert_rank_had("NVIDIA_TF32_OVERRIDE=0");
+    assert!(!machine.0.read("environment").contains("TORCH_ALLOW_TF32"));
+
+    for (flags, variable) in [("", NO_GPU), ("", ("RLHF_DEVICE", "cpu")), ("--device cpu", ("RLHF_DEVICE", "cuda"))] {
+        let output = machine.run(flags, &[variable], "cpu");
+        assert!(!output.contains("GPU") && !output.contains("CPU"), "{output}");
+    }
+    has(&machine.rlhf("run sums.rlhf", &[("RLHF_DEVICE", "gpu")], 2), "RLHF_DEVICE=gpu names no device");
+    has(&machine.rlhf("plan sums.rlhf", &[], 0), "`--on gpus` plans for this machine's NVIDIA H100");
+}
+
+#[test]
+fn new_run_falls_back_to_the_cpu_with_the_reason() {
+    let machine = Machine::new();
+    machine.0.write("sums.rlhf", &PROGRAM.replace("data sums", "param unused: int = 1\n\ndata sums"));
+    machine.install(".", "2.11.0+cu130", &[]);
+
+    for (flags, variable, reason) in [
+        ("--ranks 2", ("RLHF_DRY_GPUS", "1"), "the plan has 2 ranks, and this machine has 1 GPU"),
+        ("", ("RLHF_DRY_FREE_MIB", "1"), "this run needs about"),
+        ("--plan auto", ("RLHF_DRY_FREE_MIB", "1"), "this run needs about"),
+        ("", ("RLHF_DRY_INIT_ERROR", "803"), "fails in cuInit with error 803"),
+        ("", OLD_DRIVER, "needs driver 580 or newer, and this one supports only CUDA 12.4"),
+        ("", ("ON_GPU", "echo uncorrectable ECC error >&2; exit 1"), "uncorrectable ECC error"),
+    ] {
+        let output = machine.run(flags, &[variable], "cpu");
+        has(&output, "using the CPU");
+        has(&output, reason);
+        has(&output, "policy 210k f32");
+        assert_eq!(output.matches("L002").count(), 1, "{output}");
+        assert!(!machine.0.read("run/diagnostics.jsonl").contains("\"error\""));
+    }
+}
+
+#[test]
+fn fallback_hides_no_error_of_a_chosen_gpu_a_reward_or_a_started_run() {
+    let machine = Machine::new();
+    let reward =
+        rlhf_plan::job::Event::Diagnostic(rlhf_driver::Diagnostic::bare("R403", "the reward cannot be loaded"));
+    let reward = format!("echo '{}'; exit 1", serde_json::json!(reward));
+
+    for (flags, variable, code) in [
+        ("--device cuda", ("RLHF_DRY_FREE_MIB", "1"), "P201"),
+        ("--device cuda", ("ON_GPU", "exit 1"), "R402"),
+        ("", ("ON_GPU", &reward), "R403"),
+        ("", ("ON_GPU", r#"echo '{"event":"ready","iterations":3,"done":0}'; exit 1"#), "R402"),
+    ] {
+        let output = machine.rlhf(&format!("run sums.rlhf {flags}"), &[variable], 1);
+        assert!(output.contains(code) && !output.contains("using the CPU"), "{output}");
+    }
+}
+
+#[test]
+fn processes_of_a_launcher_all_take_the_cpu() {
+    let machine = Machine::new();
+    let task = |index| [("RLHF_TASK", index), ("RLHF_TASKS", "2"), ("RLHF_MEET", "127.0.0.1:29500")];
+    has(&machine.run("", &task("0"), "cpu"), "only with `--device cuda`");
+
+    machine.rlhf("run sums.rlhf --out run", &task("1"), 0);
+    has(&machine.0.read("run/ranks/1.json"), r#""device":"cpu""#);
+}
+
+#[test]
+fn sweep_keeps_the_device_of_its_earlier_runs() {
+    let machine = Machine::new();
+    let step =
+        r#"{"kind":"step","iteration":1,"metrics":{"reward":1},"seconds":{},"total_seconds":1,"sampled_tokens":8}"#;
+    machine.0.rank(&format!("echo '{step}' > \"$(dirname \"$2\")/metrics.jsonl\"\n{RANK}"));
+
+    for (gpus, device) in [("0", "cpu"), ("1", "cuda")] {
+        machine.rlhf(&format!("sweep sums.rlhf --seeds 1 --out {device}"), &[("RLHF_DRY_GPUS", gpus)], 0);
+        machine.rlhf(&format!("sweep sums.rlhf --seeds 2 --out {device}"), &[], 0);
+        assert_eq!(machine.job(&format!("{device}/seed-1"))["device"], device);
+    }
+}
+
+#[test]
+fn memory_of_mig_and_gb10_is_known_without_nvml() {
+    let machine = Machine::new();
+    let card = |nvml, capability| {
+        let sizes = [("RLHF_DRY_TOTAL_MIB", "3000"), ("RLHF_DRY_FREE_MIB", "2900")];
+        machine.run("", &[sizes, [("RLHF_DRY_NVML", nvml), ("RLHF_DRY_CAPABILITY", capability)]].concat(), "cuda")
+    };
+    has(&card("1", "90"), "of 3.04 GB");
+    // The probe's own context takes 300 MiB.
+    has(&card("0", "90"), "of 2.73 GB");
+    assert!(!machine.job("run")["reduced_sizes"].is_null());
+    // The host has that much available.
+    has(&card("0", "121"), "of 3.15 GB");
+}
+
+#[test]
+fn builds_follow_the_support_matrix_of_pytorch() {
+    const TABLE: &str = "
+from probe_gpus import Version, choose_builds
+for cuda, capability, machine, expected in [
+    ((13, 2), (9, 0), 'x86_64', 'cu130 cu128 cu126'),
+    ((13, 0), (7, 5), 'x86_64', 'cu130 cu128 cu126'),
+    ((13, 0), (7, 0), 'x86_64', 'cu126'),
+    ((13, 0), (6, 0), 'x86_64', 'cu126'),
+    ((12, 0), (8, 9), 'x86_64', 'cu126 cu128'),
+    ((12, 9), (9, 0), 'x86_64', 'cu128 cu126'),
+    ((12, 8), (12, 0), 'x86_64', 'cu128'),
+    ((11, 8), (8, 0), 'x86_64', ''),
+    ((12, 4), (3, 7), 'x86_64', ''),
+    ((12, 6), (9, 0), 'aarch64', 'cu126 cu128'),
+    ((13, 0), (7, 5), 'aarch64', ''),
+]:
+    builds, obstacles = choose_builds(Version(*cuda), Version(*capability), machine)
+    assert builds == expected.split() and len(builds) + len(obstacles) == 3, (cuda, capability, builds)
+";
+    let folder = root().join("interpreter/driver/src/hardware");
+    assert!(Command::new("python3").args(["-B", "-c", TABLE]).current_dir(folder).status().unwrap().success());
+}
+
+#[test]
+fn slow_unfit_torch_of_the_user_is_passed_over() {
+    let machine = Machine::with_index();
+    let whole = ["libtorch_cuda.so", "libmock_cublas.so"];
+    machine.install("cache/libtorch/2.11.0/cu126", "2.11.0+cu126", &whole);
+
+    for (version, libraries, device, taken) in [
+        ("2.11.0+cpu", &whole[..0], "cpu", "users"),
+        ("2.11.0+cpu", &whole[..0], "cuda", "cu126"),
+        ("2.11.0+cu128", &whole[..1], "cuda", "cu126"),
+        ("2.11.0a0+eb65b36914.nv26.02", &whole, "cpu", "cu126"),
+        ("2.11.0+cu130", &whole, "cuda", "cu126"),
+        ("2.11.0+cu128", &whole, "cuda", "users"),
+    ] {
+        machine.install("users", version, libraries);
+        machine.run(&format!("--device {device}"), &[SEARCH, OLD_DRIVER, OFFLINE], device);
+        machine.assert_rank_had(&format!("{taken}/torch/lib"));
+    }
+}
+
+#[test]
+fn slow_download_suits_the_driver_and_the_gpu() {
+    let blackwell = [("RLHF_DRY_DRIVER", "12080"), ("RLHF_DRY_CAPABILITY", "120")];
+    for (card, build) in
+        [(&[OLD_DRIVER][..], "cu126"), (&[("RLHF_DRY_CAPABILITY", "70")], "cu126"), (&blackwell, "cu128")]
+    {
+        let machine = Machine::with_index();
+        machine.run("", &[card, &[SEARCH]].concat(), "cuda");
+        machine.assert_rank_had(&format!("{build}/nvidia/cublas/lib"));
+        has(&machine.0.read(&format!("cache/libtorch/2.11.0/{build}/torch/version.py")), build);
+    }
+}
+
+#[test]
+fn slow_launch_gets_a_libtorch_for_gpus_before_it_submits() {
+    const LAUNCH: &str = "launch slurm sums.rlhf --gpus 8";
+    let machine = Machine::with_index();
+    machine.run("", &[SEARCH, NO_GPU], "cpu");
+
+    // The login node's small libtorch is refused with the loader's reason, whether it is named or found.
+    let small = ("LIBTORCH", "cache/libtorch/2.11.0/small/torch");
+    has(&machine.rlhf(LAUNCH, &[small, NO_GPU], 1), "libmock_cublas.so: cannot open");
+    has(&machine.rlhf(LAUNCH, &[SEARCH, NO_GPU, OFFLINE], 1), "libmock_cublas.so: cannot open");
+    has(&machine.rlhf(&format!("{LAUNCH} --print"), &[SEARCH, NO_GPU], 0), "the nodes will download libtorch");
+    assert!(!machine.0.exists("submitted"));
+    has(&machine.run("", &[SEARCH, OFFLINE], "cpu"), "could not be downloaded");
+
+    has(&machine.rlhf(LAUNCH, &[SEARCH, NO_GPU], 0), "libtorch 2.11.0+cu130 is ready");
+    assert!(!machine.0.read("submitted").contains("LIBTORCH"));
+    machine.run("--device cuda", &[SEARCH, OFFLINE], "cuda");
+    machine.assert_rank_had("cu130/torch/lib");
+}
+
+#[test]
+fn slow_setup_prepares_an_offline_cluster() {
+    let machine = Machine::with_index();
+    has(&machine.rlhf("setup --cuda 550.54", &[], 2), "expected MAJOR.MINOR");
+    has(&machine.rlhf("setup --cuda 11.8", &[], 2), "needs driver 525");
+
+    has(&machine.rlhf("setup sums.rlhf --cuda 12.4", &[SEARCH, NO_GPU], 0), "libtorch (cu126) is in");
+    has(&machine.rlhf("launch slurm sums.rlhf --gpus 8", &[SEARCH, NO_GPU, OFFLINE], 0), "2.11.0+cu126 is ready");
+    machine.run("--device cuda", &[SEARCH, OLD_DRIVER, OFFLINE], "cuda");
+    machine.assert_rank_had("cu126/torch/lib");
+}

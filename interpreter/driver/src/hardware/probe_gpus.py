@@ -1,0 +1,208 @@
+"""Asks NVIDIA's driver for its GPUs, and names the builds of libtorch that can use them.
+
+    probe_gpus.py                            the GPUs, as JSON
+    probe_gpus.py --build                    the build for this machine
+    probe_gpus.py --build CUDA CAPABILITY    the build for a driver's CUDA version and a GPU, as in `12.4 9.0`
+
+rlhf, the wheel's build hooks and a clone's launcher run this file, before there is any libtorch.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import sys
+from ctypes import CDLL, byref, c_char_p, c_int, c_size_t, c_uint64, c_void_p, create_string_buffer
+from typing import NamedTuple
+
+TIMEOUT_SECONDS = 60
+
+# Results and device attributes of cuda.h.
+OUT_OF_MEMORY, STUB_LIBRARY, NO_DEVICE = 2, 34, 100
+INTEGRATED, CAPABILITY_MAJOR, CAPABILITY_MINOR = 18, 75, 76
+
+
+class Version(NamedTuple):
+    """A CUDA version or a compute capability."""
+
+    major: int
+    minor: int = 0
+
+    def __str__(self) -> str:
+        return f"{self.major}.{self.minor}"
+
+
+class Build(NamedTuple):
+    """A CUDA build of PyTorch 2.11, as in the support matrix of its RELEASE.md."""
+
+    name: str
+    cuda: Version
+    oldest_driver: int
+    oldest_gpu: Version
+    newest_major: int | None
+    """Newest generation of GPUs; None for a build with PTX, which the driver compiles for later ones."""
+
+    def obstacle(self, cuda: Version, capability: Version, machine: str) -> str | None:
+        """The reason why this build cannot use a GPU, if there is one."""
+        oldest_gpu = Version(8) if machine == "aarch64" else self.oldest_gpu
+        if capability < oldest_gpu or capability.major > (self.newest_major or capability.major):
+            return f"has no code for compute capability {capability}"
+
+        # A driver runs all minor versions of its CUDA.
+        if cuda.major < self.cuda.major:
+            return f"needs driver {self.oldest_driver} or newer, and this one supports only CUDA {cuda}"
+        return None
+
+
+BUILDS = [
+    Build("cu130", Version(13, 0), 580, Version(7, 5), None),
+    Build("cu128", Version(12, 8), 525, Version(7, 5), 12),
+    Build("cu126", Version(12, 6), 525, Version(5, 0), 9),
+]
+
+
+class Gpu(NamedTuple):
+    """A visible GPU. Sizes are in bytes."""
+
+    name: str
+    capability: Version
+    memory: int
+    free: int
+    builds: list[str]
+    obstacles: dict[str, str]
+
+
+def choose_builds(cuda: Version, capability: Version, machine: str) -> tuple[list[str], dict[str, str]]:
+    """The builds that can use a GPU, the best first, and the obstacle of each other build."""
+    obstacles = {build.name: why for build in BUILDS if (why := build.obstacle(cuda, capability, machine))}
+
+    # The best is the newest that the driver fully supports, or else the one that is least ahead of it.
+    ranked = sorted(BUILDS, key=lambda build: max(build.cuda, cuda))
+    return [build.name for build in ranked if build.name not in obstacles], obstacles
+
+
+class DriverError(Exception):
+    """A failed call of the driver."""
+
+    def __init__(self, message: str, code: int | None = None) -> None:
+        super().__init__(message)
+        self.code = code
+
+
+class Driver:
+    """CUDA's driver API, which applies CUDA_VISIBLE_DEVICES and numbers the GPUs as ranks do."""
+
+    def __init__(self) -> None:
+        self.library = CDLL("libcuda.so.1")
+
+    def call(self, function: str, *arguments: object) -> None:
+        if not hasattr(self.library, function):
+            raise DriverError(f"NVIDIA's driver lacks {function}; libtorch needs driver 525 or newer")
+
+        if code := getattr(self.library, function)(*arguments):
+            text = c_char_p()
+            self.library.cuGetErrorString(code, byref(text))
+            reason = (text.value or b"unknown").decode(errors="replace")
+            raise DriverError(f"NVIDIA's driver fails in {function} with error {code}: {reason}", code)
+
+    def number(self, function: str, *arguments: object) -> int:
+        result = c_int()
+        self.call(function, byref(result), *arguments)
+        return result.value
+
+    def gpu(self, ordinal: int) -> Gpu:
+        device = self.number("cuDeviceGet", ordinal)
+        name = create_string_buffer(256)
+        self.call("cuDeviceGetName", name, len(name), device)
+
+        version = self.number("cuDriverGetVersion")
+        cuda = Version(version // 1000, version % 1000 // 10)
+        capability = Version(self.attribute(device, CAPABILITY_MAJOR), self.attribute(device, CAPABILITY_MINOR))
+        builds = choose_builds(cuda, capability, os.uname().machine)
+        return Gpu(name.value.decode(errors="replace"), capability, *self.memory(device), *builds)
+
+    def attribute(self, device: int, which: int) -> int:
+        return self.number("cuDeviceGetAttribute", which, device)
+
+    def memory(self, device: int) -> tuple[int, int]:
+        """Total and free bytes. NVML comes first: a context takes time, and memory that others would count as used."""
+        uuid = create_string_buffer(16)
+        self.call("cuDeviceGetUuid_v2", uuid, device)
+        if memory := memory_by_nvml(uuid.raw.hex()):
+            return memory
+
+        total = c_size_t()
+        self.call("cuDeviceTotalMem_v2", byref(total), device)
+        # A GB10 shares the host's memory, and its driver counts the page cache as used.
+        if self.attribute(device, INTEGRATED):
+            return total.value, min(total.value, available_host_memory())
+
+        context = c_void_p()
+        try:
+            self.call("cuDevicePrimaryCtxRetain", byref(context), device)
+        except DriverError as error:
+            # In exclusive mode the GPU may belong to another rank of this run. Its own rank reports any other failure.
+            return total.value, 0 if error.code == OUT_OF_MEMORY else total.value
+
+        free = c_size_t()
+        self.call("cuCtxSetCurrent", context)
+        self.call("cuMemGetInfo_v2", byref(free), byref(total))
+        self.call("cuDevicePrimaryCtxRelease_v2", device)
+        return total.value, free.value
+
+
+def memory_by_nvml(uuid: str) -> tuple[int, int] | None:
+    """Total and free bytes as `nvidia-smi` shows them; None for a MIG instance or a GB10."""
+    try:
+        nvml = CDLL("libnvidia-ml.so.1")
+    except OSError:
+        return None
+
+    name = "-".join(["GPU", uuid[:8], uuid[8:12], uuid[12:16], uuid[16:20], uuid[20:]])
+    handle = c_void_p()
+    if nvml.nvmlInit_v2() or nvml.nvmlDeviceGetHandleByUUID(name.encode(), byref(handle)):
+        return None
+
+    memory = (c_uint64 * 3)()  # nvmlMemory_t: total, free, used
+    return None if nvml.nvmlDeviceGetMemoryInfo(handle, memory) else (memory[0], memory[1])
+
+
+def available_host_memory() -> int:
+    with open("/proc/meminfo") as lines:
+        return next(int(line.split()[1]) << 10 for line in lines if line.startswith("MemAvailable:"))
+
+
+def probe() -> tuple[list[Gpu], str | None]:
+    """The visible GPUs, and the failure of the driver, if any. A machine without GPUs has neither."""
+    # A broken GPU can block the driver's calls.
+    signal.alarm(TIMEOUT_SECONDS)
+    try:
+        driver = Driver()
+    except OSError:
+        return [], None
+
+    try:
+        driver.call("cuInit", 0)
+        return [driver.gpu(ordinal) for ordinal in range(driver.number("cuDeviceGetCount"))], None
+    except DriverError as error:
+        return [], None if error.code in (STUB_LIBRARY, NO_DEVICE) else str(error)
+
+
+def main(arguments: list[str]) -> None:
+    if not arguments:
+        gpus, failure = probe()
+        print(json.dumps({"gpus": [gpu._asdict() for gpu in gpus], "failure": failure}))
+    elif arguments == ["--build"]:
+        gpus, _ = probe()
+        print(gpus[0].builds[0] if gpus and gpus[0].builds else "small")
+    else:
+        cuda, capability = (Version(*map(int, word.split("."))) for word in arguments[1:])
+        builds, obstacles = choose_builds(cuda, capability, os.uname().machine)
+        if not builds:
+            sys.exit("; ".join(f"{build} {why}" for build, why in obstacles.items()))
+        print(builds[0])
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])
