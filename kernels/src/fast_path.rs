@@ -67,6 +67,8 @@ fast_paths! {
     QkNormRope "qk_norm_rope",
     /// Memory-efficient attention, where a GPU has no FlashAttention for the dtype.
     EfficientAttention "efficient_attention",
+    /// The all-reduce of tensor-parallel decoding in symmetric memory, for the groups that have opened a buffer.
+    SymmetricAllReduce "symmetric_all_reduce",
 }
 
 /// One bit for each fast path that is switched off.

@@ -147,6 +147,7 @@ FEATURES = {
     # The runs.
     "small_sizes": Feature(0.72),
     "cuda": Feature(0.04),
+    "symmetric_all_reduce": Feature(0.6),
     "skip_non_finite": Feature(0.08),
     # The interrupted run records nothing, and must still have the same weights.
     "inspect": Feature(0.6),
@@ -231,6 +232,8 @@ def consistent(drawn: Features) -> Features:
     if get("cuda"):
         # The stand-in GPU is too slow for the features that multiply the tokens.
         drop("long_prompts", "steps", "continuation", "epochs", "pool")
+    else:
+        drop("symmetric_all_reduce")
     if get("bf16"):
         # The server computes in f32, which a probe of these random weights can tell from bf16.
         drop("engine")

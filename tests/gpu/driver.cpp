@@ -14,6 +14,7 @@
 #include <string>
 
 #include "device.h"
+#include "link.h"
 #include "spoil.h"
 
 namespace {
@@ -171,11 +172,11 @@ Result cuDeviceGetUuid_v2(char *uuid, int device) {
     for (int i = 0; shown && i < device; i++)
         if ((shown = std::strchr(shown, ','))) shown++;
     std::memset(uuid, shown ? std::atoi(shown) : device, 16);
-    // Each network namespace and each NCCL_HOSTID is a machine with GPUs of its own.
+    // Each network namespace, NCCL_HOSTID and fault of a link is a machine with GPUs of its own.
     const char *host = std::getenv("NCCL_HOSTID");
     std::error_code unknown;
     const std::string network = std::filesystem::read_symlink("/proc/self/ns/net", unknown);
-    const size_t machine = std::hash<std::string>()(network + (host ? host : ""));
+    const size_t machine = std::hash<std::string>()(network + (host ? host : "") + gpu::link_fault());
     std::memcpy(uuid, &machine, sizeof machine);
     return SUCCESS;
 }
@@ -307,6 +308,13 @@ Result cuMemsetD8Async(Address to, unsigned char value, size_t bytes, gpu::Strea
     });
 }
 Result cuMemsetD8_v2(Address to, unsigned char value, size_t bytes) { return cuMemsetD8Async(to, value, bytes, nullptr); }
+
+Result cuMemsetD32Async(Address to, unsigned value, size_t words, gpu::Stream *stream) {
+    return enqueue(stream, [=] {
+        gpu::races::access("cuMemset", pointer(to), words * sizeof value, Use::Write);
+        std::fill_n(reinterpret_cast<unsigned *>(to), words, value);
+    });
+}
 
 // ── Kernels ──
 

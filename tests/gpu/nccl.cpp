@@ -29,6 +29,7 @@
 #include <c10/util/Half.h>
 
 #include "device.h"
+#include "link.h"
 
 extern "C" int cuCtxGetDevice(int *device);
 extern "C" int cuDeviceGetUuid_v2(char *uuid, int device);
@@ -315,6 +316,7 @@ template <typename Work> Result run(ncclComm *communicator, gpu::Stream *stream,
     const std::shared_ptr<Members> members = communicator->members;
     if (device != members->device)
         die("a call of GPU " + std::to_string(members->device) + " in a thread that uses GPU " + std::to_string(device));
+    if (gpu::captures(stream) && gpu::has_fault(device, "nccl:no_graphs")) return refuse(INVALID_USAGE, "no CUDA graphs");
     grouped.emplace_back(stream, [members, work] {
         try {
             work(*members);
@@ -457,6 +459,8 @@ Result ncclAllReduce(const char *from, char *to, size_t count, int type, int red
         access(members, "ncclAllReduce", from, count * width(type), Use::Read);
         access(members, "ncclAllReduce", to, count * width(type), Use::Write);
         reduce_any(members, {"all_reduce", type, reduction, 0, count}, from, to, -1);
+        gpu::hang_if(members.device, "nccl:hang");
+        if (gpu::has_fault(members.device, "nccl:wrong")) to[count * width(type) - 1] ^= 1;
     });
 }
 

@@ -1,7 +1,4 @@
 // The C side of `src/gloo/native.rs`: libtorch's TCPStore and ProcessGroupGloo.
-//
-// Every function returns whether it succeeded, and otherwise writes the error message to `why`, a buffer of WHY bytes. No
-// exception leaves this file. Tensors are borrowed; asynchronous work takes its own reference.
 
 #include <algorithm>
 #include <chrono>
@@ -15,35 +12,14 @@
 #include <c10/util/Logging.h>
 #include <torch/csrc/distributed/c10d/PrefixStore.hpp>
 #include <torch/csrc/distributed/c10d/ProcessGroupGloo.hpp>
-#include <torch/csrc/distributed/c10d/TCPStore.hpp>
+
+#include "bridge.h"
 
 namespace rlhf::comm {
 namespace {
 
-constexpr size_t WHY = 1024;
-
 using std::chrono::milliseconds;
 using Gloo = c10d::ProcessGroupGloo;
-
-void write_error(char* why, const char* what) {
-  std::strncpy(why, what, WHY - 1);
-  why[WHY - 1] = '\0';
-}
-
-template <typename Body>
-bool guarded(char* why, Body&& body) {
-  try {
-    body();
-    return true;
-  } catch (const c10::Error& error) {
-    write_error(why, error.what_without_backtrace());
-  } catch (const std::exception& error) {
-    write_error(why, error.what());
-  } catch (...) {
-    write_error(why, "an exception without a message");
-  }
-  return false;
-}
 
 // libtorch logs each failure and retry to stderr with a C++ stack trace. The callers report errors themselves.
 void quieten() {
@@ -66,10 +42,6 @@ void quieten() {
 }
 
 } // namespace
-
-struct Store {
-  c10::intrusive_ptr<c10d::TCPStore> inner;
-};
 
 struct Device {
   std::vector<std::shared_ptr<gloo::transport::Device>> inner;

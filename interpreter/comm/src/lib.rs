@@ -20,8 +20,9 @@ pub mod recorded;
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
-use tch::Tensor;
+use tch::{Kind, Tensor};
 
 /// A failed operation: a one-line message, without the C++ stack trace.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -105,6 +106,18 @@ pub trait Group: std::fmt::Debug {
 
     /// Reduces the tensors of all members, in place.
     fn all_reduce(&self, tensor: &Tensor, how: Combine) -> Result<()>;
+
+    /// Allocates the buffer of [`Group::symmetric_tensor`], once, on GPUs of one machine. It may fail on some members only, and
+    /// then none may use it.
+    fn open_symmetric_buffer(&self, _timeout: Duration) -> Result<()> {
+        Err(CommError::new("only a group of several GPUs has symmetric memory"))
+    }
+
+    /// A tensor that [`Group::all_reduce`] sums with low latency. All such tensors of a group share their memory, and belong to
+    /// one stream. `None` without an open buffer, and for a dtype or a size that it does not take.
+    fn symmetric_tensor(&self, _shape: &[i64], _kind: Kind) -> Option<Tensor> {
+        None
+    }
 
     /// Copies the tensor of group rank `from` to every member, in place.
     fn broadcast(&self, tensor: &Tensor, from: usize) -> Result<()>;

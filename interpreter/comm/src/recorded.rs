@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
-use tch::Tensor;
+use tch::{Kind, Tensor};
 
 use crate::{Combine, Control, Group, Pending, Result, Sending, World, lock};
 
@@ -184,6 +185,14 @@ impl Group for RecordedGroup {
         self.group.all_reduce(tensor, how)
     }
 
+    fn open_symmetric_buffer(&self, timeout: Duration) -> Result<()> {
+        self.group.open_symmetric_buffer(timeout)
+    }
+
+    fn symmetric_tensor(&self, shape: &[i64], kind: Kind) -> Option<Tensor> {
+        self.group.symmetric_tensor(shape, kind)
+    }
+
     fn broadcast(&self, tensor: &Tensor, from: usize) -> Result<()> {
         self.log(Collective::Broadcast, tensor, Some(from));
         self.group.broadcast(tensor, from)
@@ -255,7 +264,7 @@ mod tests {
         let tensor = Tensor::from_slice(&[1f32, 2.0, 3.0]);
         group.broadcast(&tensor, 0)?;
         group.all_reduce(&tensor, Combine::Max)?;
-        group.all_reduce(&tensor.to_kind(tch::Kind::BFloat16), Combine::Sum)?;
+        group.all_reduce(&tensor.to_kind(Kind::BFloat16), Combine::Sum)?;
         let call = |kind, peer, bytes| {
             let members = vec![0];
             Call { kind, members, peer, bytes }

@@ -47,7 +47,7 @@ pub struct System {
 pub struct Finding {
     /// Name of the check.
     pub check: String,
-    /// Name of the fast path that it judges; none for a collective.
+    /// Name of the fast path that it judges; none for a collective that has no fallback.
     pub fast_path: Option<String>,
     /// The model's type and dtype, or the number of GPUs of a collective.
     pub subject: String,

@@ -43,6 +43,7 @@ pub fn main() -> ExitCode {
         }
         ["doctor", path] => read(path).and_then(|job| doctor::run(&job)),
         [doctor::WORKER] => doctor::work(),
+        [doctor::TRIAL, ..] => run_trial(&args[1..]),
         ["collectives", path, ..] => run_collectives(path, &args[2..]),
         _ => Err(Fault::new("usage: rlhf-rank run|eval|examples|profile|chat|export|doctor JOB.json")),
     };
@@ -85,6 +86,10 @@ fn run_profile(path: &str, rank_args: &[String]) -> Result<()> {
 fn run_collectives(path: &str, rank_args: &[String]) -> Result<()> {
     let rank_args = RankArgs::read(rank_args).map_err(Fault::new)?;
     doctor::collectives(&read(path)?, rank_args.as_ref())
+}
+
+fn run_trial(rank_args: &[String]) -> Result<()> {
+    doctor::try_collectives(RankArgs::read(rank_args).map_err(Fault::new)?.as_ref())
 }
 
 /// Reads the input in a thread, so that an answer ends when nobody waits for it any more.

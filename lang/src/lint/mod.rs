@@ -268,6 +268,7 @@ rules! {
     R423 r423_skipped_in_baseline: Outside,
     R424 r424_prefix_trained: Outside,
     R425 r425_episode_without_prompt: Outside,
+    R426 r426_collectives_failed: Outside,
     R430 r430_assertion_failed: Outside,
 }
 

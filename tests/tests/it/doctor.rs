@@ -38,7 +38,7 @@ const APART: &str = "place apart on cluster(nodes: 1, gpus: 2) {
 const FAMILIES: [&str; 4] = ["qwen3", "qwen3_5_moe", "gpt_neox", "glm4_moe_lite"];
 
 /// A scene with the programs `FAMILY-DTYPE.rlhf`, whose models are narrow but keep their head sizes, and `nf4-DTYPE.rlhf`.
-fn scene() -> Scene {
+pub fn scene() -> Scene {
     let scene = Scene::new();
     let narrow = json!({
         "vocab_size": 260, "hidden_size": 128, "intermediate_size": 64, "num_hidden_layers": 2,
@@ -81,9 +81,9 @@ fn scene() -> Scene {
     scene
 }
 
-type Variables<'a> = &'a [(&'a str, &'a str)];
+pub type Variables<'a> = &'a [(&'a str, &'a str)];
 
-fn on_gpu(scene: &Scene, variables: Variables, words: &[&str]) -> Ran {
+pub fn on_gpu(scene: &Scene, variables: Variables, words: &[&str]) -> Ran {
     let mut command = scene.command(words);
     command.env("RLHF_CUDA", rlhf_test_support::gpu::libraries());
     let output = command.envs(variables.iter().copied()).output().expect("rlhf starts");
@@ -92,7 +92,7 @@ fn on_gpu(scene: &Scene, variables: Variables, words: &[&str]) -> Ran {
 }
 
 /// The checks of `rlhf doctor --json`.
-fn doctor(scene: &Scene, variables: Variables, program: &str) -> Vec<Value> {
+pub fn doctor(scene: &Scene, variables: Variables, program: &str) -> Vec<Value> {
     let ran = on_gpu(scene, variables, &["doctor", program, "--json"]);
     let report: Value = serde_json::from_str(&ran.out).unwrap_or_else(|e| panic!("{e}: {}", ran.err));
     assert_eq!(report["device"], "cuda");
@@ -102,7 +102,7 @@ fn doctor(scene: &Scene, variables: Variables, program: &str) -> Vec<Value> {
 }
 
 /// The verdicts other than `agrees`, by fast path or collective.
-fn faults(checks: &[Value]) -> BTreeMap<&str, &str> {
+pub fn faults(checks: &[Value]) -> BTreeMap<&str, &str> {
     let faulty = checks.iter().filter(|check| check["verdict"] != "agrees");
     faulty
         .map(|check| {
@@ -121,7 +121,7 @@ fn train(scene: &Scene, variables: Variables, program: &str, out: &str) -> (Stri
     (ran.out + &ran.err, manifest["fallbacks"].clone())
 }
 
-fn assert_same_metrics(scene: &Scene, run: &str, reference: &str) {
+pub fn assert_same_metrics(scene: &Scene, run: &str, reference: &str) {
     let (ours, theirs) = (scene.metrics(run, "step"), scene.metrics(reference, "step"));
     assert_eq!((ours.len(), theirs.len()), (2, 2));
     for (ours, theirs) in ours.iter().zip(&theirs) {

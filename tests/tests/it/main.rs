@@ -6,6 +6,7 @@ mod batches;
 mod carried;
 mod chat;
 mod cluster;
+mod collective_trial;
 mod conversations;
 mod counted_memory;
 mod counts;

@@ -12,7 +12,7 @@ use tch::{Kind, Tensor};
 
 use super::MAX_TIMEOUT;
 use super::detached::DetachedSends;
-use super::native::{Message, ProcessGroup};
+use super::native::{Message, ProcessGroup, Store};
 use super::sequence::Sequence;
 use crate::alone::copy;
 use crate::recorded::Collective;
@@ -49,6 +49,10 @@ pub(crate) struct GlooGroup {
     pub(super) connected: Arc<Mutex<ProcessGroup>>,
     pub(super) detached: Arc<DetachedSends>,
     pub(crate) sequence: Arc<Sequence>,
+    /// The endpoint of the run's store.
+    pub(super) meet: String,
+    /// The prefix of this group's keys in the store.
+    pub(crate) prefix: String,
 }
 
 /// A group's timeout, and the number of waits in progress.
@@ -96,6 +100,11 @@ impl Drop for SendGuard {
 }
 
 impl GlooGroup {
+    /// A new connection to the run's store, whose waits block no other.
+    pub(crate) fn connect_to_store(&self, timeout: Duration) -> Result<Store> {
+        super::another_connection(&self.meet, timeout)
+    }
+
     /// Locks the group. Never held during a wait: the awaited member may need what another thread sends.
     fn connected(&self) -> MutexGuard<'_, ProcessGroup> {
         lock(&self.connected)

@@ -13,7 +13,7 @@ mod address;
 mod control;
 mod detached;
 mod group;
-mod native;
+pub(crate) mod native;
 mod ports;
 mod sequence;
 #[cfg(test)]
@@ -49,6 +49,10 @@ const RETRY: Duration = Duration::from_millis(500);
 
 /// Time for which an exiting rank 0 keeps serving the store.
 const LINGER: Duration = Duration::from_secs(2);
+
+/// torchrun's variables: whether the launcher serves the store, and how often it has restarted the ranks.
+const LAUNCHER_STORE: &str = "TORCHELASTIC_USE_AGENT_STORE";
+const RESTART_COUNT: &str = "TORCHELASTIC_RESTART_COUNT";
 
 /// One rank's rendezvous parameters.
 #[derive(Clone, Copy, Debug)]
@@ -167,7 +171,9 @@ impl Gloo {
         let rank = self.rank;
         let meet = self.meet.clone();
         let sequences = Arc::downgrade(&self.sequences);
-        thread::spawn(move || sequence::watch(rank, &sequences, || another_connection(&meet)).map(report));
+        thread::spawn(move || {
+            sequence::watch(rank, &sequences, || another_connection(&meet, CONNECT_TIMEOUT)).map(report)
+        });
     }
 
     /// All-gathers a string per rank through the store, without opening a connection. Each name is used once.
@@ -213,6 +219,8 @@ impl Gloo {
         };
         Ok(Membership::Member(GlooGroup {
             sequence,
+            meet: self.meet.clone(),
+            prefix,
             place,
             members,
             waits: Waits { limit: self.timeout, waiting },
@@ -267,11 +275,17 @@ impl Drop for Gloo {
     }
 }
 
+/// The variables with which the ranks' child processes form a world of their own, with the same [`Rendezvous`]. Their parents
+/// serve the store as torchrun would, so no other port is needed. Each name is used once.
+pub fn child_world(name: &str) -> [(&'static str, String); 2] {
+    [(LAUNCHER_STORE, "True".into()), (RESTART_COUNT, format!("-{name}-of-{}", attempt()))]
+}
+
 /// A store connection for another thread, usable while the rank's main one is busy.
-fn another_connection(meet: &str) -> Result<Store> {
+fn another_connection(meet: &str, timeout: Duration) -> Result<Store> {
     let endpoint = Endpoint::of(meet)?;
-    endpoint.try_connect(CONNECT_TIMEOUT).map_err(CommError::new)?;
-    Store::connect(endpoint.host, endpoint.port, CONNECT_TIMEOUT)
+    endpoint.try_connect(timeout).map_err(CommError::new)?;
+    Store::connect(endpoint.host, endpoint.port, timeout)
 }
 
 /// The store key of a rank's arrival, scoped by attempt: an earlier attempt's keys may survive a launcher's restart.
@@ -284,12 +298,12 @@ fn gone(rank: usize) -> String {
 }
 
 fn attempt() -> String {
-    let count = env::var("TORCHELASTIC_RESTART_COUNT").unwrap_or_default();
+    let count = env::var(RESTART_COUNT).unwrap_or_default();
     format!("rlhf{count}")
 }
 
 fn launcher_keeps_store() -> bool {
-    env::var("TORCHELASTIC_USE_AGENT_STORE").is_ok_and(|value| value == "True")
+    env::var(LAUNCHER_STORE).is_ok_and(|value| value == "True")
 }
 
 /// Opens the store at the endpoint, which rank 0 serves; also returns this machine's address as seen from there.

@@ -20,7 +20,7 @@ const WHY: usize = 1024;
 /// Declares an opaque type for each kind of pointer that the bridge owns.
 macro_rules! opaque {
     ($($name:ident)*) => {
-        $(#[repr(C)] struct $name { _private: [u8; 0] })*
+        $(#[repr(C)] pub(crate) struct $name { _private: [u8; 0] })*
     };
 }
 
@@ -111,7 +111,7 @@ unsafe extern "C" {
 }
 
 /// Calls a bridge function; its message becomes the error.
-fn call(function: impl FnOnce(*mut c_char) -> bool) -> Result<()> {
+pub(crate) fn call(function: impl FnOnce(*mut c_char) -> bool) -> Result<()> {
     let mut why = [0u8; WHY];
     if function(why.as_mut_ptr().cast()) {
         Ok(())
@@ -129,7 +129,7 @@ fn call_for_string(function: impl FnOnce(*mut u8, usize, *mut i64, *mut c_char) 
     Ok(size.map(|size| String::from_utf8_lossy(&text[..size]).into_owned()))
 }
 
-fn c_text(text: &str) -> Result<CString> {
+pub(crate) fn c_text(text: &str) -> Result<CString> {
     CString::new(text).map_err(|_| CommError::new(format!("{text:?} has a zero byte in it")))
 }
 
@@ -139,7 +139,7 @@ fn milliseconds(time: Duration) -> i64 {
 
 /// A run's TCPStore: strings by key, served by rank 0 and read by all.
 #[derive(Debug)]
-pub(super) struct Store(*mut CStore);
+pub(crate) struct Store(*mut CStore);
 
 // SAFETY: the store locks its connection for the time of a call.
 unsafe impl Send for Store {}
@@ -165,6 +165,11 @@ impl Store {
             rlhf_comm_store_open(host.as_ptr(), port, listener, timeout, &mut out, why)
         })?;
         Ok(Store(out))
+    }
+
+    /// The bridge's store, which is valid while this lives.
+    pub(crate) fn as_ptr(&self) -> *mut CStore {
+        self.0
     }
 
     pub(super) fn set(&self, key: &str, value: &str) -> Result<()> {

@@ -47,6 +47,10 @@ impl Gpu {
         Ok(Gpu(context))
     }
 
+    pub(super) fn ordinal(&self) -> usize {
+        self.0.ordinal()
+    }
+
     /// Binds the GPU to this thread, which may then query events while another thread captures a CUDA graph.
     pub(super) fn bind_thread(&self) -> Result<()> {
         self.0.bind_to_thread()?;

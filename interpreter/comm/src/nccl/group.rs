@@ -3,14 +3,16 @@
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
 
 use cudarc::driver::{CudaEvent, CudaStream};
-use tch::Tensor;
+use tch::{Kind, Tensor};
 
 use super::communicator::Communicator;
 use super::gpu::{Gpu, is_capturing};
 use super::native::{Id, Operation};
 use super::p2p::{self, Incoming, Link, Outgoing};
+use super::symmetric::SymmetricBuffer;
 use super::watchdog::Watchdog;
 use crate::alone::copy;
 use crate::gloo::GlooGroup;
@@ -26,6 +28,7 @@ pub(super) struct NcclGroup {
     all: Mutex<Option<Communicator>>,
     /// Side stream for collectives that overlap with computation.
     side_stream: OnceLock<Arc<CudaStream>>,
+    symmetric: OnceLock<SymmetricBuffer>,
     /// Point-to-point channels, by the peer's group rank.
     outgoing: Mutex<HashMap<usize, Outgoing>>,
     incoming: Mutex<HashMap<usize, Incoming>>,
@@ -65,6 +68,7 @@ impl NcclGroup {
             watchdog,
             all: Mutex::default(),
             side_stream: OnceLock::new(),
+            symmetric: OnceLock::new(),
             outgoing: Mutex::default(),
             incoming: Mutex::default(),
         }
@@ -171,7 +175,26 @@ impl Group for NcclGroup {
         if tensor.numel() == 0 {
             return Ok(());
         }
-        self.queue(Operation::AllReduce(tensor, how))
+
+        let Some(buffer) = self.symmetric.get().filter(|buffer| how == Combine::Sum && buffer.holds(tensor)) else {
+            return self.queue(Operation::AllReduce(tensor, how));
+        };
+        if !is_capturing(&*self.watchdog.gpu().stream()?)? {
+            self.gloo.sequence.issue(Collective::AllReduce, tensor);
+        }
+        buffer.all_reduce(tensor)
+    }
+
+    fn open_symmetric_buffer(&self, timeout: Duration) -> Result<()> {
+        if self.symmetric.get().is_none() {
+            let buffer = SymmetricBuffer::open(&self.gloo, &self.watchdog, timeout)?;
+            self.symmetric.get_or_init(|| buffer);
+        }
+        Ok(())
+    }
+
+    fn symmetric_tensor(&self, shape: &[i64], kind: Kind) -> Option<Tensor> {
+        self.symmetric.get()?.view(shape, kind)
     }
 
     fn broadcast(&self, tensor: &Tensor, from: usize) -> Result<()> {

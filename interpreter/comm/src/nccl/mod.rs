@@ -15,6 +15,7 @@ mod gpu;
 mod group;
 mod native;
 mod p2p;
+mod symmetric;
 mod watchdog;
 
 use std::sync::{Arc, Weak};
@@ -26,6 +27,7 @@ use crate::{CommError, Control, Group, Result, Traffic, World};
 pub use broadcaster::Broadcaster;
 use gpu::Gpu;
 use group::NcclGroup;
+pub use symmetric::SYMMETRIC_BYTES;
 use watchdog::Watchdog;
 
 /// Time for which an exiting rank waits for its peers to receive its messages.

@@ -74,6 +74,12 @@ impl Watchdog {
         }
     }
 
+    /// A function that tells another thread whether a group has failed, without keeping the watchdog alive.
+    pub(super) fn failure_probe(&self) -> impl Fn() -> bool + Send + use<> {
+        let state = self.state.clone();
+        move || state.failure.get().is_some()
+    }
+
     /// Aborts all groups of this rank. The first failure is the one that is reported.
     pub(super) fn fail(&self, failure: CommError) {
         self.state.fail(failure);

@@ -17,11 +17,11 @@ use tch::{Device, Kind, Tensor};
 use crate::gpus;
 use crate::gpus::with_gpus;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The communication backend.
 #[derive(Clone, Copy, Debug)]
-enum Backend {
+pub enum Backend {
     /// Ranks on CPUs.
     Gloo,
     /// One GPU per rank.
@@ -30,7 +30,7 @@ enum Backend {
 
 impl Backend {
     /// Runs `each` as every rank of a run with the device for its tensors, and returns their results.
-    fn run<T: Send>(
+    pub fn run<T: Send>(
         self,
         ranks: usize,
         timeout: Duration,
@@ -69,12 +69,12 @@ fn everyone(world: &dyn World) -> Vec<usize> {
 }
 
 /// Small integers that differ between ranks and indices: their sums are exact in every dtype.
-fn numbers(rank: usize, size: usize, kind: Kind) -> Tensor {
+pub fn numbers(rank: usize, size: usize, kind: Kind) -> Tensor {
     let all: Vec<i64> = (0..size).map(|i| ((i * 7 + rank * 3) % 11) as i64 - 5).collect();
     Tensor::from_slice(&all).to_kind(kind)
 }
 
-fn on_cpu(tensor: &Tensor) -> Tensor {
+pub fn on_cpu(tensor: &Tensor) -> Tensor {
     tensor.to_device(Device::Cpu)
 }
 

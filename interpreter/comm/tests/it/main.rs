@@ -3,3 +3,4 @@
 mod gpus;
 mod groups;
 mod processes;
+mod symmetric;

@@ -53,6 +53,46 @@ impl VerdictCache {
     }
 }
 
+/// Prefixes of the variables that change how collectives run.
+const COLLECTIVE_VARIABLES: [&str; 4] = ["NCCL_", "FI_", "TORCH_SYMM", "PYTORCH_"];
+
+/// The record that this machine's GPUs have passed a trial of the collectives: an empty file. Failures are not kept.
+pub(super) struct TrialCache(Option<PathBuf>);
+
+impl TrialCache {
+    /// The record of the trial that `setting` describes, with this process's software and variables.
+    pub fn new(setting: &str) -> Result<TrialCache> {
+        let mut variables = BTreeSet::from_iter(std::env::vars_os());
+        variables
+            .retain(|(name, _)| COLLECTIVE_VARIABLES.iter().any(|prefix| name.to_string_lossy().starts_with(prefix)));
+        let name = format!("{:016x}", philox::hash(&format!("{setting} {} {variables:?}", software()?)));
+        Ok(TrialCache(Self::folder()?.map(|folder| folder.join(name))))
+    }
+
+    pub fn has_passed(&self) -> bool {
+        self.0.as_ref().is_some_and(|path| path.exists())
+    }
+
+    pub fn record_pass(&self) {
+        if let Some((path, folder)) = self.0.as_ref().and_then(|path| Some((path, path.parent()?))) {
+            // Without the file the next run tries again.
+            let _ = fs::create_dir_all(folder).and_then(|()| File::create(path));
+        }
+    }
+
+    /// Makes later runs on these GPUs repeat their trials.
+    pub fn clear() -> Result<()> {
+        // Before the first trial there is no folder.
+        let _ = Self::folder()?.map(fs::remove_dir_all);
+        Ok(())
+    }
+
+    fn folder() -> Result<Option<PathBuf>> {
+        let gpus = philox::hash(&cuda::uuids().map_err(Fault::new)?.concat());
+        Ok(disk::path_from_env("RLHF_KERNELS").map(|folder| folder.join(format!("collectives-{gpus:016x}"))))
+    }
+}
+
 /// A model's identity for the checks: the text of its `config.json`, and its dtype.
 pub(super) fn shape((directory, dtype): &(String, Dtype)) -> String {
     let config = fs::read_to_string(Path::new(directory).join("config.json"));
@@ -60,12 +100,17 @@ pub(super) fn shape((directory, dtype): &(String, Dtype)) -> String {
 }
 
 fn key(job: &DoctorJob) -> Result<u64> {
-    let (card, system) = (cuda::card(job.gpu).map_err(Fault::new)?, system());
+    let card = cuda::card(job.gpu).map_err(Fault::new)?;
+    let shapes: BTreeSet<String> = job.models.iter().map(shape).collect();
+    Ok(philox::hash(&format!("{card:?} {} {shapes:?}", software()?)))
+}
+
+/// Identifies the driver, torch, NVRTC and this executable.
+fn software() -> Result<String> {
+    let system = system();
     // The driver's API gives its CUDA version only, which several releases share.
     let release = fs::read_to_string("/sys/module/nvidia/version").unwrap_or_default();
     let build = fs::metadata(std::env::current_exe()?)?;
     let build = (build.len(), build.modified().ok());
-    let shapes: BTreeSet<String> = job.models.iter().map(shape).collect();
-    let software = (system.driver, release, system.torch, system.nvrtc, build);
-    Ok(philox::hash(&format!("{card:?} {software:?} {shapes:?}")))
+    Ok(format!("{:?}", (system.driver, release, system.torch, system.nvrtc, build)))
 }

@@ -11,9 +11,11 @@ use rlhf_plan::job::{Event, Job};
 use tch::{Device, Tensor};
 
 use super::cache::{self, VerdictCache};
+use super::collective_choice::choose_collectives;
 use super::supervisor;
 use crate::events::emit;
 use crate::fault::{Fault, Result};
+use crate::ranks::rendezvous::Meeting;
 
 /// Variable with the fast paths to switch off, separated by commas, or `all`.
 const FALLBACK: &str = "RLHF_FALLBACK";
@@ -21,18 +23,21 @@ const FALLBACK: &str = "RLHF_FALLBACK";
 const DOCTOR: &str = "RLHF_DOCTOR";
 
 /// Switches off the same fast paths on all ranks of a run on GPUs, which all take part. Rank 0 reports them.
-pub fn choose_kernels(job: &Job, device: Device, world: &dyn World) -> Result<()> {
-    let Device::Cuda(gpu) = device else {
+pub fn choose_kernels(job: &Job, meeting: &Meeting) -> Result<()> {
+    let world = &*meeting.world;
+    let Device::Cuda(gpu) = meeting.device else {
         return Ok(());
     };
     let mut own = forced()?;
-    if env::var(DOCTOR).as_deref() != Ok("off") && !job.exact {
+    if is_checked(job) {
         match checked(job, gpu) {
             Ok(found) => own = found.into_iter().chain(own).collect(),
             Err(why) => emit(Event::Note { text: format!("the kernels were not checked: {why}") }),
         }
     }
-    let fallbacks = of_all_ranks(&own, world)?;
+    let mut fallbacks = of_all_ranks(&own, world)?;
+    choose_collectives(job, meeting, &mut fallbacks)?;
+
     let paths = fallbacks.keys().filter_map(|name| FastPath::named(name));
     paths.for_each(FastPath::disable);
     if world.rank() == 0 {
@@ -42,6 +47,11 @@ pub fn choose_kernels(job: &Job, device: Device, world: &dyn World) -> Result<()
         emit(Event::Fallbacks { fallbacks });
     }
     Ok(())
+}
+
+/// Whether the checks precede this run.
+pub(super) fn is_checked(job: &Job) -> bool {
+    env::var(DOCTOR).as_deref() != Ok("off") && !job.exact
 }
 
 fn forced() -> Result<Fallbacks> {
@@ -90,9 +100,10 @@ fn of_all_ranks(own: &Fallbacks, world: &dyn World) -> Result<Fallbacks> {
     Ok(all.filter_map(entry).collect())
 }
 
-/// R409, if any kernel is faulty.
+/// R409, if any kernel is faulty. The symmetric all-reduce has its own warning.
 fn warning(fallbacks: &Fallbacks) -> Option<Fault> {
-    let faulty = fallbacks.iter().filter(|(_, reason)| **reason == Reason::Faulty);
+    let kernels = fallbacks.iter().filter(|(name, _)| *name != FastPath::SymmetricAllReduce.name());
+    let faulty = kernels.filter(|(_, reason)| **reason == Reason::Faulty);
     let names: Vec<String> = faulty.map(|(name, _)| format!("`{name}`")).collect();
     let message = match &names[..] {
         [] => return None,

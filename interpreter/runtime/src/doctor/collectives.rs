@@ -1,24 +1,40 @@
-//! Checks and times the collectives between all GPUs of a machine.
+//! Checks the collectives between GPUs: with their times for `rlhf doctor`, and in short for the trial before a run.
 
+use std::env;
 use std::time::{Duration, Instant};
 
-use rlhf_comm::{Combine, Group};
-use rlhf_kernels::cuda;
-use rlhf_plan::doctor::{DoctorJob, Finding, HANG_SECONDS, Verdict};
-use rlhf_plan::job::{Event, RankArgs};
+use rlhf_comm::Combine;
+use rlhf_kernels::FastPath;
+use rlhf_plan::doctor::{DoctorJob, Finding, Verdict};
+use rlhf_plan::job::{DeviceType, Event, RankArgs};
+use serde::{Deserialize, Serialize};
 use tch::{Device, Kind, Tensor};
 
+use super::cache::TrialCache;
 use super::subject::{bytes, is_emulated};
+use super::{symmetric, trial};
 use crate::device;
 use crate::events::emit;
-use crate::fault::{Fault, Result};
+use crate::fault::{Fault, Result, guarded};
 use crate::ranks::rendezvous::{Meeting, Waits, meet};
 
-/// Repetitions that are timed.
-const REPETITIONS: u32 = 5;
+/// Variable that chooses the all-reduce of tensor-parallel decoding: `nccl` or `symmetric`.
+pub(super) const ALL_REDUCE: &str = "RLHF_ALL_REDUCE";
 
+/// The size of a check.
 #[derive(Clone, Copy)]
-enum CheckedCollective {
+struct CheckEffort {
+    /// Elements of all ranks' shards together.
+    elements: i64,
+    /// Repetitions that are timed.
+    repetitions: u32,
+}
+
+const FULL: CheckEffort = CheckEffort { elements: 1 << 26, repetitions: 5 };
+const SHORT: CheckEffort = CheckEffort { elements: 1 << 24, repetitions: 0 };
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum CheckedCollective {
     AllReduce,
     CapturedAllReduce,
     AllGather,
@@ -28,9 +44,10 @@ enum CheckedCollective {
     AllToAll,
     Broadcast,
     Ring,
+    SymmetricAllReduce,
 }
 
-const COLLECTIVES: [(&str, CheckedCollective); 9] = [
+const COLLECTIVES: [(&str, CheckedCollective); 10] = [
     ("all_reduce", CheckedCollective::AllReduce),
     ("all_reduce, in a CUDA graph", CheckedCollective::CapturedAllReduce),
     ("all_gather", CheckedCollective::AllGather),
@@ -40,53 +57,174 @@ const COLLECTIVES: [(&str, CheckedCollective); 9] = [
     ("all_to_all", CheckedCollective::AllToAll),
     ("broadcast", CheckedCollective::Broadcast),
     ("send and receive", CheckedCollective::Ring),
+    ("symmetric_all_reduce", CheckedCollective::SymmetricAllReduce),
 ];
 
-/// Runs the checks that the job has not done yet, on all ranks. Rank 0 reports them.
-pub fn collectives(job: &DoctorJob, rank_args: Option<&RankArgs>) -> Result<()> {
-    let patience = Duration::from_secs(2 * HANG_SECONDS);
-    let Meeting { world, device, .. } = meet(rank_args, job.device, (patience, Waits::Limited))?;
-    let group = world.group(&Vec::from_iter(0..world.size()))?;
-    let report = |event| (world.rank() == 0).then(|| emit(event));
-    for (name, collective) in COLLECTIVES.into_iter().skip(job.done.len()) {
-        let provisional = Finding {
-            check: name.into(),
-            subject: format!("{} GPUs", world.size()),
+impl CheckedCollective {
+    /// The fast path without which a run does not need this collective.
+    pub fn fast_path(self) -> Option<FastPath> {
+        match self {
+            CheckedCollective::CapturedAllReduce => Some(FastPath::CudaGraph),
+            CheckedCollective::SymmetricAllReduce => Some(FastPath::SymmetricAllReduce),
+            _ => None,
+        }
+    }
+
+    /// The finding of a check that does not end.
+    pub fn provisional(self, gpus: usize) -> Finding {
+        let (name, _) = COLLECTIVES.iter().find(|(_, listed)| *listed == self).expect("all are listed");
+        Finding {
+            check: name.to_string(),
+            fast_path: self.fast_path().map(|path| path.name().into()),
+            subject: format!("{gpus} GPUs"),
             verdict: Verdict::Failed,
             ..Finding::default()
-        };
-        report(Event::Checking(provisional.clone()));
-        report(Event::Checked(examine(collective, &*group, device, provisional)?));
+        }
+    }
+}
+
+/// The collectives to check, in their order.
+#[derive(Serialize, Deserialize)]
+pub(super) struct CollectiveChecks {
+    pub collectives: Vec<CheckedCollective>,
+    /// The members of each group that tries the symmetric all-reduce.
+    pub symmetric_groups: Vec<Vec<usize>>,
+}
+
+impl CollectiveChecks {
+    /// All of NCCL's collectives, and the symmetric all-reduce if it has groups.
+    pub fn new(symmetric_groups: Vec<Vec<usize>>) -> CollectiveChecks {
+        let mut collectives = COLLECTIVES.map(|(_, collective)| collective).to_vec();
+        if symmetric_groups.is_empty() {
+            collectives.retain(|collective| *collective != CheckedCollective::SymmetricAllReduce);
+        }
+        CollectiveChecks { collectives, symmetric_groups }
+    }
+
+    fn examine(&self, collective: CheckedCollective, meeting: &Meeting, effort: CheckEffort) -> Result<Finding> {
+        let world = &*meeting.world;
+        let provisional = collective.provisional(world.size());
+        match (collective, meeting.device) {
+            (CheckedCollective::SymmetricAllReduce, Device::Cuda(gpu)) => {
+                symmetric::examine(world, &self.symmetric_groups, gpu, patience(world.size()), provisional)
+            }
+            _ => examine_nccl(collective, meeting, effort, provisional),
+        }
+    }
+}
+
+/// Whether the user has opted in to the all-reduce in symmetric memory.
+pub(super) fn asks_for_symmetric() -> Result<bool> {
+    match &*env::var_os(ALL_REDUCE).unwrap_or_default().to_string_lossy() {
+        "" | "nccl" => Ok(false),
+        "symmetric" => Ok(true),
+        other => Err(Fault::new(format!("{ALL_REDUCE} is `{other}`, which is no all-reduce"))
+            .help("it takes `nccl`, the default, or `symmetric`")),
+    }
+}
+
+/// Runs the checks of `rlhf doctor` that the job has not done yet, on all ranks. Rank 0 reports them.
+pub fn collectives(job: &DoctorJob, rank_args: Option<&RankArgs>) -> Result<()> {
+    let meeting = connect(rank_args, job.device)?;
+    let world = &meeting.world;
+    let report = |event| (world.rank() == 0).then(|| emit(event));
+    if world.rank() == 0 {
+        TrialCache::clear()?;
+    }
+
+    let symmetric_group = asks_for_symmetric()?.then(|| Vec::from_iter(0..world.size()));
+    let checks = CollectiveChecks::new(Vec::from_iter(symmetric_group));
+    for &collective in checks.collectives.iter().skip(job.done.len()) {
+        report(Event::Checking(collective.provisional(world.size())));
+        report(Event::Checked(checks.examine(collective, &meeting, FULL)?));
     }
     report(Event::AllChecked);
     Ok(())
 }
 
-fn examine(collective: CheckedCollective, group: &dyn Group, device: Device, provisional: Finding) -> Result<Finding> {
+/// Runs the checks on standard input as a child of the trial. Every rank reports them to its parent.
+pub fn try_collectives(rank_args: Option<&RankArgs>) -> Result<()> {
+    let checks: CollectiveChecks = serde_json::from_reader(std::io::stdin()).map_err(std::io::Error::from)?;
+    device::set_threads(1)?;
+    let meeting = connect(rank_args, DeviceType::Cuda)?;
+    // If libtorch cannot compute here at all, no collective is to blame.
+    let _ = Tensor::f_ones([1], (Kind::Float, meeting.device))?.f_double_value(&[0])?;
+
+    for &collective in &checks.collectives {
+        let mut provisional = collective.provisional(meeting.world.size());
+        emit(Event::Checking(provisional.clone()));
+        match guarded(|| checks.examine(collective, &meeting, SHORT)) {
+            Ok(finding) => emit(Event::Checked(finding)),
+            Err(fault) => {
+                let why = fault.lost.as_ref().map_or_else(|| fault.to_string(), ToString::to_string);
+                if Fault::full(&why).is_some() {
+                    provisional.verdict = Verdict::Unchecked;
+                }
+                emit(Event::Checked(provisional.because(format!("rank {}: {why}", meeting.world.rank()))));
+                // The parent kills this process after the vote. An earlier exit would make the peers report failures too.
+                std::thread::sleep(patience(meeting.world.size()));
+                return Err(fault);
+            }
+        }
+    }
+    emit(Event::AllChecked);
+    Ok(())
+}
+
+/// The timeout of the ranks that check. It is longer than that of their supervisor, which tells a hang from a failure.
+fn patience(ranks: usize) -> Duration {
+    2 * trial::time_limit(ranks)
+}
+
+fn connect(rank_args: Option<&RankArgs>, device: DeviceType) -> Result<Meeting> {
+    let ranks = rank_args.map_or(1, |rank_args| rank_args.ranks);
+    let meeting = meet(rank_args, device, (patience(ranks), Waits::Limited))?;
+    meeting.world.group(&Vec::from_iter(0..ranks))?;
+    Ok(meeting)
+}
+
+fn examine_nccl(
+    collective: CheckedCollective,
+    meeting: &Meeting,
+    effort: CheckEffort,
+    provisional: Finding,
+) -> Result<Finding> {
     use CheckedCollective::*;
-    let (ranks, place) = (group.members().len(), group.place());
-    let len = if is_emulated(device) { 1 << 8 } else { 1 << 23 };
-    // Small whole numbers, whose sums are exact in any order.
-    let ramp = Tensor::arange(len * ranks as i64, (Kind::Int64, device)).remainder(251).to_kind(Kind::Float);
-    let of = |rank: usize| &ramp * (rank + 1) as f64;
-    let shard = |all: &Tensor, rank: usize| all.narrow(0, rank as i64 * len, len);
-    let sum = &ramp * (ranks * (ranks + 1) / 2) as f64;
-    let (whole, part) = (of(place), shard(&of(place), place).copy());
-    let (received, before) = (part.zeros_like(), (place + ranks - 1) % ranks);
-    let (exchanged, rows) = (whole.zeros_like(), vec![len; ranks]);
+    let &Meeting { ref world, device, .. } = meeting;
+    let everyone = world.group(&Vec::from_iter(0..world.size()))?;
+    let group = match collective {
+        // An all-to-all takes buffers for every peer, and decoding rarely spans machines.
+        AllToAll | CapturedAllReduce => world.group(&meeting.machines.beside(world.rank()))?,
+        _ => everyone.clone(),
+    };
+    let ranks = group.members().len();
+    let place = group.place();
+    let before = (place + ranks - 1) % ranks;
+
+    // Small whole numbers, whose sums are exact in any order, also over thousands of ranks.
+    let len = if is_emulated(device) { 1 << 8 } else { effort.elements / ranks.next_power_of_two() as i64 };
+    let ramp = Tensor::arange(len * ranks as i64, (Kind::Int, device)).remainder(251).to_kind(Kind::Float);
+    let factor = |rank: usize| (rank % 8 + 1) as f64;
+    let total: f64 = (0..ranks).map(factor).sum();
+    let shard = |index: usize, factor: f64| ramp.narrow(0, index as i64 * len, len) * factor;
+    let whole = &ramp * factor(place);
+    let part = shard(place, factor(place));
+    let received = part.zeros_like();
+    let exchanged = whole.zeros_like();
+    let rows = vec![len; ranks];
+
     let graph = match (collective, device) {
-        (CapturedAllReduce, Device::Cuda(ordinal)) => {
+        (CapturedAllReduce, Device::Cuda(gpu)) => {
             // A communicator connects at its first use, which a capture cannot hold.
-            group.all_reduce(&received, Combine::Sum)?;
-            let work = |_: &_| group.all_reduce(&whole, Combine::Sum).map_err(|e| e.to_string());
-            Some(cuda::gpu(ordinal).and_then(|gpu| gpu.capture(work)).map_err(Fault::new)?.0)
+            group.all_reduce(&exchanged, Combine::Sum)?;
+            Some(symmetric::capture(gpu, || group.all_reduce(&whole, Combine::Sum))?)
         }
         _ => None,
     };
     let run = || -> Result<()> {
         match (collective, &graph) {
             (_, Some(graph)) => graph.launch().map_err(Fault::new)?,
-            (AllReduce | CapturedAllReduce, _) => group.all_reduce(&whole, Combine::Sum)?,
+            (AllReduce | CapturedAllReduce | SymmetricAllReduce, _) => group.all_reduce(&whole, Combine::Sum)?,
             (AllGather, _) => group.all_gather(&part, &whole)?,
             (OverlappedAllGather, _) => group.begin_all_gather(&part, &whole)?.wait()?,
             (ReduceScatter, _) => group.reduce_scatter(&whole, &part)?,
@@ -103,33 +241,35 @@ fn examine(collective: CheckedCollective, group: &dyn Group, device: Device, pro
         device::settle(device)
     };
     run()?;
+
     // The bytes over each link, as in the bus bandwidth of nccl-tests.
     let others = (ranks - 1) * bytes(&part);
     let (result, expected, moved) = match collective {
-        AllReduce | CapturedAllReduce => (&whole, sum, 2 * others),
+        AllReduce | CapturedAllReduce | SymmetricAllReduce => (&whole, &ramp * total, 2 * others),
         AllGather | OverlappedAllGather => {
-            let shards: Vec<Tensor> = (0..ranks).map(|rank| shard(&of(rank), rank).copy()).collect();
+            let shards: Vec<Tensor> = (0..ranks).map(|rank| shard(rank, factor(rank))).collect();
             (&whole, Tensor::cat(&shards, 0), others)
         }
-        ReduceScatter | OverlappedReduceScatter => (&part, shard(&sum, place), others),
+        ReduceScatter | OverlappedReduceScatter => (&part, shard(place, total), others),
         AllToAll => {
-            let shards: Vec<Tensor> = (0..ranks).map(|rank| shard(&of(rank), place).copy()).collect();
+            let shards: Vec<Tensor> = (0..ranks).map(|rank| shard(place, factor(rank))).collect();
             (&exchanged, Tensor::cat(&shards, 0), others)
         }
-        Broadcast => (&whole, of(0), bytes(&whole)),
-        Ring => (&received, shard(&of(before), before), bytes(&part)),
+        Broadcast => (&whole, &ramp * factor(0), bytes(&whole)),
+        Ring => (&received, shard(before, factor(before)), bytes(&part)),
     };
     // On the host, so that the verdict does not travel by what it judges. It is a barrier too.
     let is_wrong = Tensor::from_slice(&[i64::from(!result.equal(&expected))]);
-    group.all_reduce(&is_wrong, Combine::Max)?;
+    everyone.all_reduce(&is_wrong, Combine::Max)?;
+
     let start = Instant::now();
-    (0..REPETITIONS).try_for_each(|_| run())?;
+    (0..effort.repetitions).try_for_each(|_| run())?;
     Ok(Finding {
         verdict: match is_wrong.int64_value(&[0]) {
             0 => Verdict::Agrees,
             _ => Verdict::Disagrees,
         },
-        seconds: Some((start.elapsed() / REPETITIONS).as_secs_f64()),
+        seconds: start.elapsed().checked_div(effort.repetitions).map(|time| time.as_secs_f64()),
         bytes: Some(moved as u64),
         ..provisional
     })

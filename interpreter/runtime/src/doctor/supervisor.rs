@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use rlhf_base::progress;
 use rlhf_plan::doctor::{DoctorJob, Finding, HANG_SECONDS};
 use rlhf_plan::job::Event;
+use serde::Serialize;
 
 use crate::fault::{Fault, Result};
 
@@ -18,7 +19,9 @@ pub const WORKER: &str = "check";
 pub(super) fn examine(job: &DoctorJob, mut report: impl FnMut(&Finding)) -> Result<Vec<Finding>> {
     let mut job = job.clone();
     loop {
-        let (mut worker, events) = start(&job)?;
+        let mut command = Command::new(std::env::current_exe()?);
+        command.arg(WORKER);
+        let (mut worker, events) = start(command, &job)?;
         let (mut provisional, mut reported) = (None, None);
         let is_hung = loop {
             let deadline = Instant::now() + Duration::from_secs(HANG_SECONDS);
@@ -51,10 +54,8 @@ pub(super) fn examine(job: &DoctorJob, mut report: impl FnMut(&Finding)) -> Resu
 }
 
 /// Starts a worker in this process group, so that it ends with the rank.
-fn start(job: &DoctorJob) -> Result<(Child, Receiver<Event>)> {
-    let mut command = Command::new(std::env::current_exe()?);
-    command.arg(WORKER).stdin(Stdio::piped()).stdout(Stdio::piped());
-    let mut worker = command.spawn()?;
+pub(super) fn start(mut command: Command, job: &impl Serialize) -> Result<(Child, Receiver<Event>)> {
+    let mut worker = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
     let (mut input, output) = worker.stdin.take().zip(worker.stdout.take()).expect("both are pipes");
     input.write_all(&serde_json::to_vec(job).map_err(std::io::Error::from)?)?;
     let (send, events) = channel();

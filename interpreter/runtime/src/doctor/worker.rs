@@ -16,7 +16,7 @@ use crate::fault::{Fault, Result, guarded};
 use crate::model::Config;
 
 /// The factor by which a fallback must be faster to be taken, so that noise decides nothing.
-const MARGIN: f64 = 1.1;
+pub(super) const MARGIN: f64 = 1.1;
 /// Repetitions of a measurement at most.
 const REPETITIONS: usize = 10;
 /// Seconds after which no repetition begins.

@@ -39,7 +39,7 @@ impl<'a> Rank<'a> {
         watchdog: &'a Watchdog,
         slot: &'a mut Option<Setup<'job>>,
     ) -> Result<Self> {
-        let (world, device, mut machines) = (meeting.world, meeting.device, meeting.machines);
+        let (world, device, mut machines) = (meeting.world.clone(), meeting.device, meeting.machines.clone());
         let resumed = ResumeState::read(job.resume.as_deref(), &job.graph)?;
         let mut template_time = job.template_time;
         if world.size() > 1 {
@@ -47,7 +47,7 @@ impl<'a> Rank<'a> {
             agreement::check_same_job(job, &resumed, &*ranks)?;
             template_time = agreement::template_time(job, &*ranks)?;
         }
-        doctor::choose_kernels(job, device, &*world)?;
+        doctor::choose_kernels(job, &meeting)?;
         let writers = Arc::new(Writers::connect(job, &*world)?);
         let mut placement = job.placement.clone();
         match machines.block() {

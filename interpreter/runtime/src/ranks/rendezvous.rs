@@ -32,6 +32,8 @@ pub struct Meeting {
     pub device: Device,
     /// The machine of every rank.
     pub machines: Machines,
+    /// The arguments of the rendezvous; none without real peers.
+    pub rank_args: Option<RankArgs>,
 }
 
 /// For each rank the first rank of its machine.
@@ -51,6 +53,11 @@ impl Machines {
     /// The id of a rank's machine.
     pub fn of(&self, rank: usize) -> usize {
         self.0[rank]
+    }
+
+    /// The ranks of a rank's machine, ascending.
+    pub fn beside(&self, rank: usize) -> Vec<usize> {
+        (0..self.0.len()).filter(|other| self.of(*other) == self.of(rank)).collect()
     }
 
     /// The number of ranks per machine, if all machines have consecutive blocks of that size.
@@ -83,7 +90,12 @@ pub fn meet(
     // A machine without GPUs says so before it waits for others.
     let first = device::first(kind)?;
     let Some(&RankArgs { rank, ranks, ref meet }) = rank_args else {
-        return Ok(Meeting { world: Rc::new(Alone::default()), device: first, machines: Machines::blocks(1, 1) });
+        return Ok(Meeting {
+            world: Rc::new(Alone::default()),
+            device: first,
+            machines: Machines::blocks(1, 1),
+            rank_args: None,
+        });
     };
     if rank > 0 && gloo::is_silent(meet, patience.min(SILENCE)) {
         warn(
@@ -100,7 +112,7 @@ pub fn meet(
         Waits::Watched => gloo.without_time_limit(),
     };
     if kind == job::DeviceType::Cpu {
-        return Ok(Meeting { world: counted(limited(gloo)), device: first, machines });
+        return Ok(Meeting { world: counted(limited(gloo)), device: first, machines, rank_args: rank_args.cloned() });
     }
     let visible = cuda::uuids().map_err(Fault::new)?;
     // Ranks that see the same GPUs take them in turn.
@@ -115,7 +127,12 @@ pub fn meet(
              `--gpus-per-task` or `--gpu-bind`",
         );
     }
-    Ok(Meeting { world: counted(Nccl::new(limited(gloo), ordinal)?), device: Device::Cuda(ordinal), machines })
+    Ok(Meeting {
+        world: counted(Nccl::new(limited(gloo), ordinal)?),
+        device: Device::Cuda(ordinal),
+        machines,
+        rank_args: rank_args.cloned(),
+    })
 }
 
 /// The rendezvous of a rank with fake peers. All count as local to its machine, which rehearses the routes of the plan's machines.
@@ -124,6 +141,7 @@ pub fn with_fake_peers(rank: usize, ranks: usize, kind: job::DeviceType) -> Resu
         world: counted(Fake::new(rank, ranks)?),
         device: device::first(kind)?,
         machines: Machines::blocks(ranks, ranks),
+        rank_args: None,
     })
 }
 

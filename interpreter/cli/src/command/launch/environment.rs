@@ -8,12 +8,13 @@ use rlhf_lang::graph::Graph;
 use crate::args::Run;
 
 /// Prefixes of the variables that the kernels, NCCL, gloo, libtorch, the hub and trackers read.
-const PREFIXES: [&str; 18] = [
+const PREFIXES: [&str; 19] = [
     "RLHF_DEVICE",
     "RLHF_TORCH_INDEX",
     "RLHF_SERVERS",
     "RLHF_DOCTOR",
     "RLHF_FALLBACK",
+    "RLHF_ALL_REDUCE",
     "NCCL_",
     "GLOO_",
     "FI_",

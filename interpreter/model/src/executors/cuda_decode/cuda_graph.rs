@@ -79,6 +79,8 @@ pub(super) struct StepBuffers {
     pub temporaries: [Tensor; 2],
     /// A block's output before its all-reduce or its post-norm.
     pub partial: Tensor,
+    /// Whether `partial` is in symmetric memory, which all steps of the tensor-parallel group share.
+    is_symmetric: bool,
     /// `x Aᵀ` of LoRA, flat.
     pub low_rank: Tensor,
     /// Attention's log-sum-exp, f32, where an op asks for it.
@@ -214,13 +216,16 @@ impl StepBuffers {
         let hidden = || matrix(config.hidden, kind);
         let vocabulary = model.shard.vocabulary(config).len();
         let is_parallel = layers.iter().any(|layer| layer.is_parallel);
+        let symmetric = model.groups.tensor.symmetric_tensor(&[rows, config.hidden as i64], kind);
+        let symmetric = symmetric.filter(|_| FastPath::SymmetricAllReduce.is_enabled());
         StepBuffers {
             rows,
             residual: matrix(config.hidden, model.residual_kind()),
             inputs: (0..=usize::from(is_parallel)).map(|_| hidden()).collect(),
             values: values.into_iter().map(flat).collect(),
             temporaries: temporaries.map(flat),
-            partial: hidden(),
+            is_symmetric: symmetric.is_some(),
+            partial: symmetric.unwrap_or_else(hidden),
             low_rank: flat(model.max_term_rank() as usize),
             lse: matrix(lse, Kind::Float),
             logits: matrix(vocabulary, logits_kind(kind, device)),
@@ -228,6 +233,16 @@ impl StepBuffers {
             scratch: matrix(0, Kind::Float).flatten(0, 1),
             selected: Tensor::empty(model.selection_shape(rows), (Kind::Int64, device)),
         }
+    }
+
+    /// Moves a block's output into `partial`, if it is all-reduced faster there.
+    pub fn for_all_reduce(&self, output: Tensor) -> Tensor {
+        if !self.is_symmetric || output.kind() != self.partial.kind() {
+            return output;
+        }
+        let mut partial = self.partial.shallow_clone();
+        partial.copy_(&output);
+        partial
     }
 
     /// The beginning of a flat buffer as `[rows, width]`.

@@ -263,7 +263,7 @@ impl CudaExecutor<'_> {
             Output::Moe(op) => {
                 let routes = moe::route(op, params, x);
                 selected.push(routes.experts.shallow_clone());
-                (moe::forward(op, params, x, routes, None).0, None)
+                (buffers.for_all_reduce(moe::forward(op, params, x, routes, None).0), None)
             }
         };
         let is_added = sum.data_ptr() == residual.data_ptr();

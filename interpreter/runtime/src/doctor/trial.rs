@@ -1,0 +1,150 @@
+//! The trial of the collectives before a run. Each rank has a child process try them, since a hung GPU is freed only by a kill.
+
+use std::process::Command;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::time::{Duration, Instant};
+
+use rlhf_base::progress;
+use rlhf_comm::{Combine, Control, Group, gloo};
+use rlhf_plan::doctor::{Finding, HANG_SECONDS, Verdict};
+use rlhf_plan::job::{Event, Job, RankArgs};
+use tch::Tensor;
+
+use super::cache::TrialCache;
+use super::collectives::CollectiveChecks;
+use super::supervisor;
+use crate::events::emit;
+use crate::fault::{Fault, Result};
+use crate::ranks::broadcast_json_from;
+use crate::ranks::rendezvous::Meeting;
+
+/// The verb of `rlhf-rank` that starts a child of the trial.
+pub const TRIAL: &str = "trial";
+
+/// Interval at which a rank asks whether another one's child has failed.
+const POLL: Duration = Duration::from_millis(500);
+
+/// Time for the children to start, or for one check. NCCL takes longer to connect more ranks.
+pub(super) fn time_limit(ranks: usize) -> Duration {
+    Duration::from_secs(HANG_SECONDS + ranks as u64 / 4)
+}
+
+/// Time after which a check of a run counts as hung.
+pub(super) fn hang_limit(job: &Job) -> Duration {
+    time_limit(job.placement.ranks).min(Duration::from_secs_f64(job.patience))
+}
+
+/// Runs the checks, unless every machine has passed them before. All ranks take part, and get the first finding other than
+/// [`Verdict::Agrees`]; later checks have not run then.
+pub(super) fn first_objection(
+    job: &Job,
+    meeting: &Meeting,
+    rank_args: &RankArgs,
+    checks: &CollectiveChecks,
+) -> Result<Option<Finding>> {
+    let vote = TrialVote::new(meeting, "trial")?;
+    let is_first_of_machine = meeting.machines.of(rank_args.rank) == rank_args.rank;
+    let cache = is_first_of_machine.then(|| TrialCache::new(&setting(meeting, checks))).transpose()?;
+    if !vote.any(cache.as_ref().is_some_and(|cache| !cache.has_passed()))? {
+        return Ok(None);
+    }
+    if rank_args.rank == 0 {
+        emit(Event::Note { text: "check the collectives, once for these GPUs".into() });
+    }
+
+    let mut command = Command::new(std::env::current_exe()?);
+    command.arg(TRIAL).args(rank_args.words()).envs(gloo::child_world(TRIAL));
+    let (mut child, events) = supervisor::start(command, checks)?;
+    // The child lives until the vote is over: its end would look like a failure to the others.
+    let objection = watch(job, &events, &vote).and_then(|own| vote.first_objection(own));
+    child.kill()?;
+    child.wait()?;
+
+    if let (Ok(None), Some(cache)) = (&objection, cache) {
+        cache.record_pass();
+    }
+    objection
+}
+
+/// Describes the trial as this machine's first rank sees it. Other machines are left out, since a scheduler picks them anew.
+fn setting(meeting: &Meeting, checks: &CollectiveChecks) -> String {
+    let local = meeting.machines.beside(meeting.world.rank());
+    let local_ranks = |members: &Vec<usize>| members.iter().map(|rank| local.binary_search(rank).ok()).collect();
+    let groups: Vec<Vec<usize>> = checks.symmetric_groups.iter().filter_map(local_ranks).collect();
+    let is_only_machine = local.len() == meeting.world.size();
+    format!("{} {is_only_machine} {:?} {groups:?}", local.len(), checks.collectives)
+}
+
+/// Follows this rank's child until it has an objection, has passed, or another rank objects.
+fn watch(job: &Job, events: &Receiver<Event>, vote: &TrialVote) -> Result<Option<Finding>> {
+    // A child that cannot start, as on a GPU in exclusive mode, says nothing about the collectives.
+    let mut provisional = Finding { check: "rendezvous".into(), verdict: Verdict::Unchecked, ..Finding::default() };
+    let mut limit = time_limit(job.placement.ranks);
+    let mut begun = Instant::now();
+    let mut reported = None;
+
+    loop {
+        match progress::receive(events, Some(Instant::now() + POLL)) {
+            _ if progress::is_given_up() || progress::is_stopping() => return Err(Fault::given_up()),
+            Ok(Event::Checking(finding)) => {
+                provisional = finding;
+                limit = hang_limit(job);
+                begun = Instant::now();
+                reported = None;
+            }
+            Ok(Event::Checked(finding)) if finding.verdict != Verdict::Agrees => return Ok(Some(finding)),
+            Ok(Event::AllChecked) => return Ok(None),
+            Ok(Event::Diagnostic(diagnostic)) => reported = Some(diagnostic.message),
+            Ok(_) => {}
+            Err(RecvTimeoutError::Disconnected) => {
+                let why = reported.unwrap_or_else(|| "the process crashed".into());
+                return Ok(Some(provisional.because(format!("rank {}: {why}", vote.ranks.place()))));
+            }
+            Err(RecvTimeoutError::Timeout) if begun.elapsed() > limit => {
+                return Ok(Some(provisional.hung().because(format!("no result within {} s", limit.as_secs()))));
+            }
+            Err(RecvTimeoutError::Timeout) if vote.first_objector()?.is_some() => return Ok(None),
+            Err(RecvTimeoutError::Timeout) => {}
+        }
+    }
+}
+
+/// A vote of all ranks, on the host.
+pub(super) struct TrialVote {
+    ranks: Arc<dyn Group>,
+    control: Arc<dyn Control>,
+    /// The store's key of the first rank that objects. Later objections are usually consequences.
+    key: &'static str,
+}
+
+impl TrialVote {
+    pub fn new(meeting: &Meeting, key: &'static str) -> Result<TrialVote> {
+        let world = &meeting.world;
+        Ok(TrialVote { ranks: world.group(&Vec::from_iter(0..world.size()))?, control: world.control(), key })
+    }
+
+    /// Whether any rank says yes.
+    pub fn any(&self, own: bool) -> Result<bool> {
+        let votes = Tensor::from_slice(&[i64::from(own)]);
+        self.ranks.all_reduce(&votes, Combine::Max)?;
+        Ok(votes.int64_value(&[0]) > 0)
+    }
+
+    /// The earliest of the ranks' objections.
+    pub fn first_objection(&self, own: Option<Finding>) -> Result<Option<Finding>> {
+        if own.is_some() {
+            self.control.exchange(self.key, "", &self.ranks.place().to_string())?;
+        }
+        if self.any(own.is_some())?
+            && let Some(rank) = self.first_objector()?
+        {
+            return Ok(broadcast_json_from(&*self.ranks, Vec::from_iter(own), rank)?.pop());
+        }
+        Ok(None)
+    }
+
+    fn first_objector(&self) -> Result<Option<usize>> {
+        Ok(self.control.get(self.key)?.parse().ok())
+    }
+}
