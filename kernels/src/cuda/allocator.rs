@@ -31,6 +31,14 @@ pub(super) struct GraphMemory {
 /// While this lives, allocations on one stream come from a [`GraphMemory`].
 pub(super) struct AllocationGuard<'a>(&'a GraphMemory);
 
+impl Gpu {
+    /// Returns the allocator's unused blocks to the driver, as `torch.cuda.empty_cache` does.
+    pub fn empty_cache(&self) {
+        // After a failure the blocks stay cached.
+        rlhf_kernels_pool_empty(DEFAULT_POOL);
+    }
+}
+
 impl GraphMemory {
     pub(super) fn new(gpu: &Gpu) -> GraphMemory {
         static NEXT: AtomicU64 = AtomicU64::new(DEFAULT_POOL + 1);

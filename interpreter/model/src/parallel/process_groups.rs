@@ -10,6 +10,7 @@ use rlhf_plan::layout::{Layout, Mesh};
 use tch::{Device, Kind, Tensor};
 
 pub use crate::fault::unwind_if_lost;
+use crate::sizes::SIZES;
 
 /// The process groups of one rank in one mesh.
 #[derive(Clone, Debug)]
@@ -128,9 +129,9 @@ impl ProcessGroups {
         Ok(None)
     }
 
-    /// Opens the connections of all groups that carry tensors on `device`, and those between pipeline stages, by exchanging one
-    /// element. NCCL takes its buffers from the driver at first use, when libtorch's allocator may hold all memory.
-    pub fn warm_up(&self, device: Device) -> rlhf_comm::Result<()> {
+    /// Opens the connections of all groups that carry tensors on `device`, and those between pipeline stages, for a model of width
+    /// `hidden`. NCCL takes its buffers from the driver at first use, when libtorch's allocator may hold all memory.
+    pub fn warm_up(&self, device: Device, hidden: usize) -> rlhf_comm::Result<()> {
         let (place, count) = (self.stages.place(), self.stages.members().len());
         let one = || Tensor::zeros([1], (Kind::Float, device));
         let mut groups = vec![&self.tensor, &self.data, &self.context, &self.stages, &self.all];
@@ -140,13 +141,10 @@ impl ProcessGroups {
             let each = || one().repeat([rows.len() as i64]);
             self.experts.all_to_all(&each(), &rows, &each(), &rows)?;
         }
-        for group in groups {
-            let size = group.members().len() as i64;
-            if size > 1 {
-                // NCCL connects each algorithm separately: a small all-reduce takes its tree, an all-gather its ring.
-                group.all_reduce(&one(), Combine::Sum)?;
-                group.all_gather(&one(), &one().repeat([size]))?;
-            }
+        // The largest message is about a layer's weights, and at most a gradient bucket.
+        let largest = SIZES.bucket.min(8 * (hidden * hidden) as i64);
+        for group in groups.into_iter().filter(|group| group.members().len() > 1) {
+            warm_up_algorithms(&**group, largest, device)?;
         }
         // Both directions around the ring: a tied embedding connects the first stage and the last.
         for by in [1, count - 1] {
@@ -165,6 +163,21 @@ impl ProcessGroups {
             unwind_if_lost(self.rows.all_reduce(values, Combine::Sum));
         }
     }
+}
+
+/// Runs the collectives at sizes from about `largest` elements down to one per member. NCCL chooses an algorithm by the size of
+/// a message (tree, ring or NVLS), and connects each at its first use.
+fn warm_up_algorithms(group: &dyn Group, largest: i64, device: Device) -> rlhf_comm::Result<()> {
+    let members = group.members().len() as i64;
+    let shards = std::iter::successors(Some(largest / members), |len| Some(len / 32));
+    for len in shards.take_while(|len| *len > 1).chain([1]) {
+        let part = Tensor::zeros([len], (Kind::Float, device));
+        let whole = part.repeat([members]);
+        group.all_reduce(&whole, Combine::Sum)?;
+        group.all_gather(&part, &whole)?;
+        group.reduce_scatter(&whole, &part)?;
+    }
+    Ok(())
 }
 
 /// The shard of `len` rows that belongs to member `place` of `count`.

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use rlhf_comm::World;
 use rlhf_graph::{Lora, ModelId, NodeId, NodeKind};
+use rlhf_kernels::cuda;
 use rlhf_plan::layout::Mesh;
 use rlhf_plan::program::{CopyId, Instruction};
 use tch::{Device, Tensor};
@@ -276,16 +277,22 @@ impl<'a> WeightCopies<'a> {
         })
     }
 
-    /// Sends one element over every connection between GPUs that will be used. NCCL connects on first use, which might hang amid
+    /// Sends a message over every connection between GPUs that will be used. NCCL connects on first use, which might hang amid
     /// work that waits for other ranks.
     pub fn warm_up(&mut self, messages: &mut Messages) -> Result<()> {
-        if self.setup.device == Device::Cpu {
+        let Device::Cuda(gpu) = self.setup.device else {
             return Ok(());
-        }
+        };
+
+        let widths = self.setup.program.copies.iter().map(|copy| self.setup.config(copy.model).hidden);
+        let hidden = widths.max().unwrap_or(0);
         let of_copies = self.parts.iter().flatten().map(|part| &part.groups);
         for groups in of_copies.chain(self.call_groups.values()) {
-            groups.warm_up(self.setup.device)?;
+            groups.warm_up(self.setup.device, hidden)?;
         }
+        // Sizing would count the cached messages as taken.
+        cuda::gpu(gpu).map_err(Fault::new)?.empty_cache();
+
         let (program, on) = (&self.setup.program, self.setup.device);
         for instruction in program.instructions() {
             let Instruction::Reallocate { from, to } = *instruction else {
