@@ -6,15 +6,17 @@
 //! | all-gather | the own shard in every member's place. On the host, floats and the rows of a matrix are rotated differently for each member, so that peers have other rewards and lengths |
 //! | reduce-scatter, all-reduce | the own values: peers add zeros |
 //! | all-to-all | the rows that are sent, repeated as needed; so an exchange of sizes returns the own sizes. For i32 on the host, which is token ids, pseudo-random ones |
+//! | send | the tensor stays allocated until this rank waits: for that send, or for any peer. The next stage of a pipeline keeps pace, and is at most one message per stage behind |
 //! | receive, and a peer's broadcast | zeros |
 //! | adding to a counter of the store | every rank adds as much |
 
-use std::sync::Arc;
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex};
 
 use tch::{Device, Kind, Tensor};
 
 use crate::alone::{LocalStore, copy};
-use crate::{Combine, Control, Group, Result, Sending, World, check};
+use crate::{Combine, Control, Group, Result, Sending, World, check, lock};
 
 /// Range of synthetic token ids; no vocabulary is smaller.
 const TOKEN_IDS: u64 = 32;
@@ -25,6 +27,7 @@ pub struct Fake {
     rank: usize,
     ranks: usize,
     store: Arc<LocalStore>,
+    unreceived: Unreceived,
 }
 
 #[derive(Debug)]
@@ -32,22 +35,33 @@ struct FakeGroup {
     /// One past the last group rank if this rank is no member.
     place: usize,
     members: Vec<usize>,
+    unreceived: Unreceived,
+    /// The latest messages, if the members run one call together and so keep pace.
+    latest: Option<Mutex<VecDeque<Message>>>,
 }
+
+/// A tensor that was sent, until a real peer would have received it.
+type Message = Arc<Mutex<Option<Tensor>>>;
+
+/// The messages of all groups since this rank last waited for a peer.
+type Unreceived = Arc<Mutex<Vec<Message>>>;
 
 impl Fake {
     /// The world of global rank `rank` of `ranks`. It fails if there is no such rank.
     pub fn new(rank: usize, ranks: usize) -> Result<Fake> {
         check::members(&[rank], ranks)?;
         let store = Arc::new(LocalStore::with_fake_peers(ranks));
-        Ok(Fake { rank, ranks, store })
+        Ok(Fake { rank, ranks, store, unreceived: Unreceived::default() })
     }
 
-    fn connect(&self, members: &[usize]) -> Result<Arc<FakeGroup>> {
+    fn connect(&self, members: &[usize]) -> Result<FakeGroup> {
         check::members(members, self.ranks)?;
-        Ok(Arc::new(FakeGroup {
+        Ok(FakeGroup {
             place: members.binary_search(&self.rank).unwrap_or(members.len()),
             members: members.to_vec(),
-        }))
+            unreceived: self.unreceived.clone(),
+            latest: None,
+        })
     }
 }
 
@@ -61,15 +75,15 @@ impl World for Fake {
     }
 
     fn group(&self, members: &[usize]) -> Result<Arc<dyn Group>> {
-        Ok(self.connect(members)?)
+        Ok(Arc::new(FakeGroup { latest: Some(Mutex::default()), ..self.connect(members)? }))
     }
 
     fn dedicated_group(&self, _: &str, members: &[usize]) -> Result<Arc<dyn Group>> {
-        self.group(members)
+        Ok(Arc::new(self.connect(members)?))
     }
 
     fn for_checkpoints(&self) -> Result<Arc<dyn Group + Send + Sync>> {
-        Ok(self.connect(&Vec::from_iter(0..self.ranks))?)
+        Ok(Arc::new(self.connect(&Vec::from_iter(0..self.ranks))?))
     }
 
     fn control(&self) -> Arc<dyn Control> {
@@ -82,6 +96,12 @@ impl FakeGroup {
     fn check(&self, tensor: &Tensor) -> Result<()> {
         check::member(self.place, &self.members)?;
         check::contiguous(tensor)
+    }
+
+    /// Begins an operation in which a real rank would wait for others, which meanwhile receive its messages.
+    fn wait_for_peers(&self, tensor: &Tensor) -> Result<()> {
+        self.check(tensor)?;
+        self.synchronize()
     }
 }
 
@@ -99,15 +119,15 @@ impl Group for FakeGroup {
     }
 
     fn all_reduce(&self, tensor: &Tensor, _: Combine) -> Result<()> {
-        self.check(tensor)
+        self.wait_for_peers(tensor)
     }
 
     fn broadcast(&self, tensor: &Tensor, from: usize) -> Result<()> {
-        if from == self.place { self.check(tensor) } else { self.receive(tensor, from) }
+        if from == self.place { self.wait_for_peers(tensor) } else { self.receive(tensor, from) }
     }
 
     fn all_gather(&self, part: &Tensor, whole: &Tensor) -> Result<()> {
-        self.check(part)?;
+        self.wait_for_peers(part)?;
         check::parts(part, whole, self.members.len())?;
         if part.device() != Device::Cpu || (part.dim() < 2 && !part.is_floating_point()) {
             repeat(part, whole);
@@ -124,7 +144,7 @@ impl Group for FakeGroup {
     }
 
     fn reduce_scatter(&self, whole: &Tensor, part: &Tensor) -> Result<()> {
-        self.check(whole)?;
+        self.wait_for_peers(whole)?;
         check::parts(part, whole, self.members.len())?;
         let len = part.numel() as i64;
         copy(&whole.view(-1).narrow(0, self.place as i64 * len, len), part);
@@ -132,7 +152,7 @@ impl Group for FakeGroup {
     }
 
     fn all_to_all(&self, send: &Tensor, send_rows: &[i64], receive: &Tensor, receive_rows: &[i64]) -> Result<()> {
-        self.check(send)?;
+        self.wait_for_peers(send)?;
         let sides = [(send, send_rows), (receive, receive_rows)];
         let [sent, received] = check::splits(sides, self.place, self.members.len())?;
         match (send.kind(), send.device()) {
@@ -146,15 +166,39 @@ impl Group for FakeGroup {
     fn send(&self, tensor: &Tensor, to: usize) -> Result<Sending> {
         self.check(tensor)?;
         check::peer(to, self.place, &self.members)?;
-        Ok(Sending(Box::new(|| Ok(()))))
+
+        let message = Arc::new(Mutex::new(Some(tensor.detach())));
+        lock(&self.unreceived).push(message.clone());
+        if let Some(mut latest) = self.latest.as_ref().map(lock) {
+            latest.push_back(message.clone());
+            let overdue = latest.len().saturating_sub(self.members.len());
+            latest.drain(..overdue).for_each(deliver);
+        }
+
+        Ok(Sending(Box::new(move || {
+            deliver(message);
+            Ok(())
+        })))
+    }
+
+    fn synchronize(&self) -> Result<()> {
+        if self.is_fake() {
+            lock(&self.unreceived).drain(..).for_each(deliver);
+        }
+        Ok(())
     }
 
     fn receive(&self, tensor: &Tensor, from: usize) -> Result<()> {
-        self.check(tensor)?;
+        self.wait_for_peers(tensor)?;
         check::peer(from, self.place, &self.members)?;
         let _ = tensor.detach().zero_();
         Ok(())
     }
+}
+
+/// Releases the tensor of a message.
+fn deliver(message: Message) {
+    lock(&message).take();
 }
 
 /// Fills `to` by repeating the elements of `from`, or with zeros if there are none. It does not allocate.
@@ -210,6 +254,28 @@ mod tests {
         group.broadcast(&part, 0)?;
         assert_eq!(part, integers(&[0, 0]));
         assert_eq!(world.control().add("finished", 1)?, 8);
+        Ok(())
+    }
+
+    #[test]
+    fn send_holds_its_tensor_until_the_rank_waits() -> Result<()> {
+        let world = Fake::new(0, 2)?;
+        let held = || lock(&world.unreceived).iter().filter(|message| lock(message).is_some()).count();
+        let messages = world.dedicated_group("messages", &[0, 1])?;
+        let stages = world.group(&[0, 1])?;
+
+        for _ in 0..5 {
+            messages.send(&integers(&[1]), 1)?;
+            stages.send(&integers(&[1]), 1)?;
+        }
+        assert_eq!(held(), 5 + 2);
+
+        messages.send(&integers(&[1]), 1)?.wait()?;
+        world.group(&[0])?.all_reduce(&integers(&[1]), Combine::Sum)?;
+        assert_eq!(held(), 5 + 2);
+
+        stages.receive(&integers(&[1]), 1)?;
+        assert_eq!(held(), 0);
         Ok(())
     }
 
