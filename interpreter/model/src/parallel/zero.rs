@@ -112,11 +112,22 @@ impl ZeroShards {
         let storage = self.weights();
         let is_replicated = |b: &&Bucket| b.replicas > 1 && !b.is_sharded(storage);
         let begun = self.buckets.iter().filter(is_replicated).map(|bucket| {
-            let pending = begin_gather(bucket, &bucket.own_view(buffer, storage), groups);
-            (pending, bucket.view(buffer, storage))
+            let own = bucket.own_view(buffer, storage);
+            let whole = bucket.view(buffer, storage);
+            if length(&bucket.range) % bucket.replicas != 0 {
+                return (begin_gather(bucket, &own, groups), Some(whole));
+            }
+
+            // Equal shards need no padding, and so no second embedding table.
+            let _payload = counts::sending(Payload::Weights);
+            (PendingTensor::new(bucket.group.of(groups).begin_all_gather(&own.copy(), &whole), whole), None)
         });
-        for (pending, mut whole) in prefetched(begun) {
-            whole.copy_(&pending.wait());
+
+        for (pending, destination) in prefetched(begun) {
+            let gathered = pending.wait();
+            if let Some(mut whole) = destination {
+                whole.copy_(&gathered);
+            }
         }
     }
 
