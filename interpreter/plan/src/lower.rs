@@ -289,11 +289,12 @@ impl<'g> Lowering<'g> {
         all
     }
 
-    /// Whether an instruction reads or changes a copy.
+    /// Whether an instruction needs a copy on the device.
     fn uses(&self, instruction: &Instruction, copy: CopyId) -> bool {
         match instruction {
             Instruction::Call(id) => self.copies.used_by(*id).any(|used| used == copy),
-            Instruction::Reallocate { from, to } => *from == copy || *to == copy,
+            // A source is read where it is. Reloaded with its optimizer, it would take the memory of the call that follows.
+            Instruction::Reallocate { to, .. } => *to == copy,
             _ => false,
         }
     }

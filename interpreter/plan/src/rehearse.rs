@@ -239,7 +239,7 @@ impl<'a> DryRun<'a> {
                 let RankProgram { copy_of, toward, .. } = &self.programs[0];
                 [copy_of, toward].map(|copies| copies.get(&id.0).copied())
             }
-            Instruction::Reallocate { from, to } => [Some(from), Some(to)],
+            Instruction::Reallocate { to, .. } => [Some(to), None],
             _ => [None, None],
         };
         let offloaded = copies.into_iter().flatten().find(|c| self.offloaded[rank][c.0 as usize]);
