@@ -49,6 +49,8 @@ pub struct Sizes {
     pub bucket: i64,
     /// Parameters whose offloaded optimizer state is copied to the GPU at a time.
     pub optimizer_bucket: i64,
+    /// Elements of a wave of a resharding at most, whatever the device.
+    pub reshard_wave: u64,
     /// Minimum tokens per chunk when context-parallel ranks split a sequence on its own: one FlashAttention tile.
     pub context_chunk: usize,
     /// Columns of hidden states that move between ranks at a time.
@@ -82,6 +84,7 @@ const REAL: Sizes = Sizes {
     expert_capacity: 2,
     bucket: 1 << 25,
     optimizer_bucket: 1 << 24,
+    reshard_wave: u64::MAX,
     context_chunk: 128,
     moved_columns: 512,
     page: None,
@@ -110,6 +113,7 @@ const SMALL: Sizes = Sizes {
     expert_capacity: 1,
     bucket: 1000,
     optimizer_bucket: 1001,
+    reshard_wave: 5000,
     context_chunk: 1,
     moved_columns: 7,
     page: Some(2),

@@ -24,4 +24,5 @@ pub mod rehearse;
 pub mod shape;
 pub mod shown_row;
 pub mod tower;
+pub mod waves;
 pub mod weight_sync;

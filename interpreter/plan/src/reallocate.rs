@@ -2,7 +2,7 @@
 //!
 //! A rank copies from itself first, then from a rank of its machine. A block that a machine lacks enters it once, at a rank
 //! that needs it, and is forwarded from there. So traffic is minimal: every rank, and every machine, receives each missing
-//! element once.
+//! element once. Of the replicas that hold a block, a rank keeps to few, since each pair of GPUs needs a communicator.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -132,6 +132,8 @@ impl Moves {
 pub fn moves(sources: &[RankShard], targets: &[RankShard], machine_of: &dyn Fn(usize) -> usize) -> Result<Moves, Gap> {
     let mut choice = SenderChoice {
         machine_of,
+        fan_in: fan_in(sources.len(), targets.len()),
+        receivers: BTreeMap::new(),
         sent: BTreeMap::new(),
         fetched: BTreeMap::new(),
         rounds: [BTreeMap::new(), BTreeMap::new()],
@@ -164,6 +166,11 @@ pub fn lower_bound(sources: &[RankShard], targets: &[RankShard], machine_of: &dy
         traffic.machines += size * machines.difference(&near).count() as u64;
     }
     traffic
+}
+
+/// The number of replicas from which a target rank takes one shard: enough to give work to all source ranks.
+pub(crate) fn fan_in(sources: usize, targets: usize) -> usize {
+    sources.div_ceil(targets.max(1))
 }
 
 fn area(rows: &Range<u64>, columns: &Range<u64>) -> u64 {
@@ -262,6 +269,10 @@ type Transfers = BTreeMap<(usize, usize), Vec<Piece>>;
 /// Chooses senders cell by cell, balancing the load.
 struct SenderChoice<'m> {
     machine_of: &'m dyn Fn(usize) -> usize,
+    /// See [`fan_in`].
+    fan_in: usize,
+    /// Number of other ranks that a source sends to, by rank.
+    receivers: BTreeMap<usize, u64>,
     /// Elements sent, by rank.
     sent: BTreeMap<usize, u64>,
     /// Elements received from other machines, by rank.
@@ -286,14 +297,14 @@ impl SenderChoice<'_> {
             let near: Vec<&Location> = cell.has.iter().filter(is_near).collect();
             if !near.is_empty() {
                 for location in locations {
-                    if let Some(from) = least(&self.sent, near.iter().copied()) {
+                    if let Some(from) = self.sender(near.iter().copied(), location.rank) {
                         self.send(0, cell, from, location);
                     }
                 }
                 continue;
             }
             let first = least(&self.fetched, locations.iter().copied());
-            let from = least(&self.sent, cell.has.iter());
+            let from = first.and_then(|first| self.sender(cell.has.iter(), first.rank));
             // `locations` is never empty, so only a source can be missing.
             let (Some(first), Some(from)) = (first, from) else {
                 return Err(Gap {
@@ -310,6 +321,19 @@ impl SenderChoice<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Chooses the holder that sends to `receiver`. A new pair is connected only while the receiver has too few among the holders.
+    fn sender<'c>(&mut self, holders: impl Iterator<Item = &'c Location>, receiver: usize) -> Option<&'c Location> {
+        let (connected, others): (Vec<_>, Vec<_>) =
+            holders.partition(|holder| self.rounds[0].contains_key(&(holder.rank, receiver)));
+        if connected.len() >= self.fan_in || others.is_empty() {
+            return least(&self.sent, connected.into_iter());
+        }
+
+        let sender = least(&self.receivers, others.into_iter())?;
+        *self.receivers.entry(sender.rank).or_default() += 1;
+        Some(sender)
     }
 
     fn send(&mut self, round: usize, cell: &Cell, from: &Location, to: &Location) {

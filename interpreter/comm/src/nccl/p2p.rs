@@ -121,6 +121,8 @@ impl Link {
         let mut end = None;
         for request in requests {
             let sent = self.send(&mut end, &stream, &request);
+            // A sender that waits does so to use the memory again.
+            drop(request.tensor);
             // The sender may have dropped its handle.
             let _ = request.taken.send(sent);
         }

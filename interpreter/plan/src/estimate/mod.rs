@@ -16,6 +16,7 @@ mod overlap;
 mod pass_size;
 pub mod profile;
 mod reallocation_cost;
+pub mod reallocation_memory;
 mod reduced_sizes;
 mod roofline;
 mod rows;

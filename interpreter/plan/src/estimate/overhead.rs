@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::memory::{self, product};
+use super::reallocation_memory::Peers;
 use crate::layout::{Layout, Mesh};
 use crate::shape::ModelShape;
 
@@ -11,6 +12,13 @@ const COMMUNICATOR: u64 = 512 << 20;
 
 /// Bytes for each peer of an all-to-all over NVLink. Among eight H100 it takes 3.3 GB in all (NVIDIA/nccl, issue 1685).
 const PEER: u64 = 400 << 20;
+
+/// Bytes at the sending end of the communicator that one GPU has for its messages to another. Each of its four channels has about
+/// 8 MiB of tables and 2 MiB of flags (NCCL 2.28, `channel.cc` and `transport/p2p.cc`).
+const SENDING_END: u64 = 40 << 20;
+
+/// Bytes at the receiving end, where a channel has 10 MiB of buffers beside its tables.
+const RECEIVING_END: u64 = 72 << 20;
 
 /// The peers on one machine. Those on others have few channels.
 const NVLINK_PEERS: usize = 7;
@@ -23,10 +31,12 @@ const GRAPHS_PER_LAYER: u64 = 4 << 20;
 pub(super) fn communicators<'m>(meshes: impl Iterator<Item = &'m Mesh>, rank: usize) -> u64 {
     let mut groups = BTreeSet::new();
     let mut exchanges = BTreeSet::new();
+    let mut pipelines = BTreeSet::new();
     for mesh in meshes.filter(|mesh| mesh.ranks().contains(&rank)) {
         let Layout { dp, tp, pp, .. } = mesh.layout;
         let sharing = mesh.layout.expert_replicas();
         exchanges.extend((sharing > 1).then_some((mesh.first, mesh.layout.ep)));
+        pipelines.insert((mesh.first, tp * dp, pp));
         // The tensor-, data-, pipeline- and context-parallel groups, the two of the experts, and the whole mesh.
         let all = [
             (1, tp),
@@ -43,7 +53,15 @@ pub(super) fn communicators<'m>(meshes: impl Iterator<Item = &'m Mesh>, rank: us
         }
     }
     let peers: usize = exchanges.iter().map(|(_, size)| NVLINK_PEERS.min(size - 1)).sum();
-    groups.len() as u64 * COMMUNICATOR + peers as u64 * PEER
+    // The stages of a pipeline are connected as a ring.
+    let neighbours = pipelines.iter().map(|(.., stages)| (stages - 1).min(2)).sum();
+    let stages = pairs(Peers { outgoing: neighbours, incoming: neighbours });
+    stages + groups.len() as u64 * COMMUNICATOR + peers as u64 * PEER
+}
+
+/// Bytes of the communicators for a rank's messages: one for each peer and direction.
+pub(super) fn pairs(peers: Peers) -> u64 {
+    peers.outgoing as u64 * SENDING_END + peers.incoming as u64 * RECEIVING_END
 }
 
 /// Bytes of a model's decode graphs of up to `rows` rows, and of their temporaries. Both stay while it trains.

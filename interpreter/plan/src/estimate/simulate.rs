@@ -4,6 +4,7 @@
 //! ready. An iteration ends when all ranks are done. With stale weights it overlaps the next, and its time is the period.
 
 mod occupancy;
+mod reshardings;
 
 use std::ops::Range;
 
@@ -23,6 +24,7 @@ use crate::needs::Needs;
 use crate::placement::{self, Placement};
 use occupancy::{Eval, evals};
 pub use occupancy::{Occupancy, RangeMemory};
+use reshardings::Resharding;
 
 /// The placeable calls of a program's step, in execution order.
 #[derive(Debug)]
@@ -336,17 +338,8 @@ impl Times for Estimates<'_> {
 impl Calls<'_> {
     /// Seconds to reshard a model's weights between meshes.
     pub(crate) fn reshard(&self, model: ModelId, from: &Mesh, to: &Mesh) -> f64 {
-        let Costs { workload, cluster } = &self.costs;
-        let Some(lora) = &workload.graph.model(model).lora else {
-            return reallocation_cost::seconds(from, to, self.bytes(model), cluster);
-        };
-        // Only LoRA adapters are transferred, and they are replicated on every rank.
-        let whole = |mesh: &Mesh| Mesh {
-            layout: crate::layout::Layout { dp: mesh.layout.ranks(), ..Default::default() },
-            ..*mesh
-        };
-        let numbers = memory::adapters(&workload.shapes[model.0 as usize], lora);
-        reallocation_cost::seconds(&whole(from), &whole(to), 4.0 * numbers as f64, cluster)
+        let Resharding { from, to, parameters, width } = self.resharding(model, from, to);
+        reallocation_cost::seconds(&from, &to, parameters as f64 * width as f64, self.costs.cluster)
     }
 }
 

@@ -1,12 +1,14 @@
 //! Resharding gives every rank its new buffer and sends no element twice.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Instant;
 
 use proptest::prelude::*;
+use rlhf_plan::estimate::reallocation_memory::Peers;
 use rlhf_plan::layout::{Layout, Mesh, part};
-use rlhf_plan::reallocate::{Gap, Moves, RankShard, Tile, Traffic, lower_bound, moves};
+use rlhf_plan::reallocate::{Gap, Moves, Piece, RankShard, Tile, Traffic, lower_bound, moves};
+use rlhf_plan::waves::{self, GPU_WAVE, RankMoves};
 
 /// A matrix: its layer, its rows and columns, and whether tensor parallelism shards its rows.
 type Matrix = (usize, u64, u64, bool);
@@ -69,31 +71,60 @@ fn buffer(shard: &RankShard, filled: bool) -> Vec<u64> {
     buffer
 }
 
-/// Executes the transfers.
-fn carry_out(moves: &Moves, sources: &[RankShard], targets: &[RankShard]) -> Vec<Vec<u64>> {
-    let old: Vec<Vec<u64>> = sources.iter().map(|h| buffer(h, true)).collect();
-    let mut new: Vec<Vec<u64>> = targets.iter().map(|h| buffer(h, false)).collect();
-    let index = |all: &[RankShard], rank| all.iter().position(|h| h.rank == rank).expect("it is there");
-    for (round, transfers) in moves.rounds.iter().enumerate() {
-        // Everything of a round can go at once.
-        let before = new.clone();
-        for transfer in transfers {
-            let from = match round {
-                0 => &old[index(sources, transfer.from)],
-                _ => &before[index(targets, transfer.from)],
-            };
-            let to = &mut new[index(targets, transfer.to)];
-            for piece in &transfer.pieces {
-                let width = (piece.columns.end - piece.columns.start) as usize;
-                for row in 0..piece.rows.end - piece.rows.start {
-                    let here = (piece.from_at + row * piece.from_pitch) as usize;
-                    let there = (piece.to_at + row * piece.to_pitch) as usize;
-                    to[there..there + width].copy_from_slice(&from[here..here + width]);
-                }
-            }
+/// The positions of a bucket's elements in a buffer, given each piece's offset and row stride there.
+fn positions(bucket: &[Piece], side: fn(&Piece) -> (u64, u64)) -> Vec<usize> {
+    let mut positions = vec![];
+    for piece in bucket {
+        let (at, pitch) = side(piece);
+        let tile = Tile { matrix: piece.matrix, rows: piece.rows.clone(), columns: piece.columns.clone(), at, pitch };
+        positions.extend(elements(&tile).map(|(position, _)| position));
+    }
+    positions
+}
+
+fn pack(buffer: &[u64], bucket: &[Piece]) -> Vec<u64> {
+    positions(bucket, |piece| (piece.from_at, piece.from_pitch)).into_iter().map(|at| buffer[at]).collect()
+}
+
+fn unpack(packed: Vec<u64>, bucket: &[Piece], buffer: &mut [u64]) {
+    assert_eq!(packed.len() as u64, waves::elements(bucket));
+    for (at, number) in positions(bucket, |piece| (piece.to_at, piece.to_pitch)).into_iter().zip(packed) {
+        buffer[at] = number;
+    }
+}
+
+/// Executes the transfers wave by wave. Every message must be received in the wave in which it is sent.
+fn carry_out(moves: &Moves, sources: &[RankShard], targets: &[RankShard], wave_size: u64) -> Vec<Vec<u64>> {
+    let old: BTreeMap<_, _> = sources.iter().map(|shard| (shard.rank, buffer(shard, true))).collect();
+    let mut new: BTreeMap<_, _> = targets.iter().map(|shard| (shard.rank, buffer(shard, false))).collect();
+    let ranks: BTreeMap<_, _> =
+        old.keys().chain(new.keys()).map(|rank| (*rank, RankMoves::new(moves, *rank, wave_size))).collect();
+
+    for (rank, target) in &mut new {
+        for bucket in &ranks[rank].local {
+            unpack(pack(&old[rank], bucket), bucket, target);
         }
     }
-    new
+
+    let rounds = ranks[&sources[0].rank].rounds.iter().enumerate();
+    for (round, wave) in rounds.flat_map(|(round, waves)| (0..waves.len()).map(move |wave| (round, wave))) {
+        let mut links: BTreeMap<(usize, usize), Vec<Vec<u64>>> = BTreeMap::new();
+        for (rank, part) in &ranks {
+            for (bucket, receivers) in &part.rounds[round][wave].sends {
+                let packed = pack(if round == 0 { &old[rank] } else { &new[rank] }, bucket);
+                receivers.iter().for_each(|to| links.entry((*rank, *to)).or_default().push(packed.clone()));
+            }
+        }
+
+        for (rank, target) in &mut new {
+            for (from, buckets) in &ranks[rank].rounds[round][wave].receives {
+                let link = links.entry((*from, *rank)).or_default();
+                buckets.iter().for_each(|bucket| unpack(link.remove(0), bucket, target));
+            }
+        }
+        assert!(links.values().all(Vec::is_empty));
+    }
+    new.into_values().collect()
 }
 
 /// The lower bound, counted element by element.
@@ -127,6 +158,7 @@ proptest! {
         layers in 1usize..5,
         shapes in prop::collection::vec((0usize..4, 1u64..9, 1u64..9, any::<bool>()), 1..6),
         machine in 1usize..9,
+        wave_size in 4u64..100,
     ) {
         let matrices: Vec<Matrix> =
             shapes.iter().map(|(layer, r, c, by)| (layer % layers, *r, *c, *by)).collect();
@@ -135,7 +167,7 @@ proptest! {
         let machine_of = |rank: usize| rank / machine;
         let moves = moves(&sources, &targets, &machine_of).expect("the sources have everything");
         let wanted: Vec<Vec<u64>> = targets.iter().map(|h| buffer(h, true)).collect();
-        prop_assert_eq!(carry_out(&moves, &sources, &targets), wanted);
+        prop_assert_eq!(carry_out(&moves, &sources, &targets, wave_size), wanted);
         let least = lower_bound(&sources, &targets, &machine_of);
         prop_assert_eq!(moves.traffic(&machine_of), least);
         prop_assert_eq!(least, counted(&sources, &targets, machine));
@@ -189,16 +221,22 @@ fn the_load_is_even_over_sources_and_over_those_who_fetch() {
     }
 }
 
-#[test]
-fn seventy_billion_parameters_on_64_ranks_take_few_pieces() {
-    // 80 layers of seven matrices, from training to generating.
+/// The seven matrices of some layers of Llama-3-70B.
+fn llama_70b(layers: usize) -> Vec<Matrix> {
     let mut matrices: Vec<Matrix> = vec![];
-    for layer in 0..80 {
+    for layer in 0..layers {
         let attention = [(8192, true), (1024, true), (1024, true), (8192, false)];
         matrices.extend(attention.map(|(rows, by)| (layer, rows, 8192, by)));
         matrices.extend([(28672, true), (28672, true)].map(|(rows, by)| (layer, rows, 8192, by)));
         matrices.push((layer, 8192, 28672, false));
     }
+    matrices
+}
+
+#[test]
+fn seventy_billion_parameters_on_64_ranks_take_few_pieces() {
+    // 80 layers of seven matrices, from training to generating.
+    let matrices = llama_70b(80);
     let layout = |dp, tp, pp| Layout { dp, tp, pp, ..Layout::default() };
     let mesh = |layout| Mesh { first: 0, layout };
     let sources = shards(&mesh(layout(2, 8, 4)), 80, &matrices);
@@ -209,4 +247,81 @@ fn seventy_billion_parameters_on_64_ranks_take_few_pieces() {
     let pieces: usize = moves.rounds.iter().flatten().map(|t| t.pieces.len()).sum();
     assert!(pieces <= 64 * 560 * 2, "{pieces}");
     assert_eq!(moves.traffic(&|rank| rank / 8), lower_bound(&sources, &targets, &|rank| rank / 8));
+}
+
+/// Adds a replicated vector beside each matrix.
+fn with_norms(mut shards: Vec<RankShard>) -> Vec<RankShard> {
+    for shard in &mut shards {
+        let norm = |tile: &Tile| Tile {
+            matrix: 2 * tile.matrix + 1,
+            rows: 0..1,
+            columns: 0..1,
+            at: tile.at + (1 << 40),
+            pitch: 1,
+        };
+        shard.tiles = shard
+            .tiles
+            .iter()
+            .flat_map(|tile| [Tile { matrix: 2 * tile.matrix, ..tile.clone() }, norm(tile)])
+            .collect();
+    }
+    shards
+}
+
+/// Reshardings of 16 layers of Llama-3-70B on machines of eight GPUs.
+fn large_reshardings() -> impl Iterator<Item = (Mesh, Mesh, Moves)> {
+    let routes = [
+        ("t4", "d4", 0),
+        ("t2", "d8", 0),
+        ("d4t2", "d8", 0),
+        ("d7", "d1", 7),
+        ("t8", "d2t4", 0),
+        ("d2t8p4", "d16t4", 0),
+        ("d4t8", "d8t4", 32),
+        ("d4t8", "d8", 32),
+        ("t4p2", "d24", 8),
+    ];
+    routes.into_iter().map(|(from, to, first)| {
+        let from = Mesh { first: 0, layout: from.parse().expect("a layout") };
+        let to = Mesh { first, layout: to.parse().expect("a layout") };
+        let [sources, targets] = [from, to].map(|mesh| with_norms(shards(&mesh, 16, &llama_70b(16))));
+        (from, to, moves(&sources, &targets, &|rank| rank / 8).expect("all is there"))
+    })
+}
+
+#[test]
+fn waves_are_bounded_and_pack_each_element_once() {
+    let parameters: u64 = llama_70b(16).iter().map(|(_, rows, columns, _)| rows * columns).sum();
+    for (from, to, moves) in large_reshardings() {
+        for rank in [0, to.ranks().end - 1] {
+            let rounds = RankMoves::new(&moves, rank, GPU_WAVE).rounds;
+            let packed = |wave: &waves::Wave| wave.sends.iter().map(|(bucket, _)| waves::elements(bucket)).sum::<u64>();
+            for wave in rounds.iter().flatten() {
+                let received = wave.receives.values().flatten().map(|bucket| waves::elements(bucket)).sum();
+                assert!(packed(wave).max(received) <= GPU_WAVE + GPU_WAVE / 50, "{from:?} to {to:?}");
+            }
+
+            let shard = parameters / (from.layout.tp * from.layout.pp) as u64;
+            assert!(rounds[0].iter().map(packed).sum::<u64>() <= shard + 7 * 16, "{from:?} to {to:?}");
+        }
+    }
+}
+
+#[test]
+fn peers_forecast_the_pairs_of_the_busiest_rank() {
+    for (from, to, moves) in large_reshardings() {
+        let remote = moves.rounds.iter().flatten().filter(|transfer| transfer.from != transfer.to);
+        let pairs: BTreeSet<_> = remote.map(|transfer| (transfer.from, transfer.to)).collect();
+        let planned = |rank| pairs.iter().filter(|(from, to)| *from == rank || *to == rank).count();
+        let forecast = |rank| {
+            let peers = Peers::of(&from, &to, rank, 8);
+            peers.outgoing + peers.incoming
+        };
+
+        for mesh in [from, to] {
+            let planned = mesh.ranks().map(planned).max().unwrap_or(0);
+            let forecast = mesh.ranks().map(forecast).max().unwrap_or(0);
+            assert!((planned..=2 * planned).contains(&forecast), "{from:?} to {to:?}: {forecast} for {planned}");
+        }
+    }
 }

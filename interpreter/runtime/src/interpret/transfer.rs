@@ -135,6 +135,10 @@ impl Rank<'_> {
         let declared = self.setup.graph.model(model);
         let name = format!("move {}", declared.name);
         self.begin_instruction(&name, frame.iteration);
+
+        // A receiver may still be sampling, which is not the time of the move.
+        guarded(|| self.copies.await_receivers((from, to), self.comm.messages())).map_err(|f| f.at(declared.span))?;
+
         let start = Instant::now();
         let _range = nvtx::range(&name);
         guarded(|| {

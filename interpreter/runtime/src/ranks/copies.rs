@@ -13,7 +13,7 @@ use tch::{Device, Tensor};
 use super::loading::{model_dtype, model_rounding, towers};
 use super::messages::{Messages, Topic};
 use super::rendezvous::Machines;
-use super::reshard::ReshardPlan;
+use super::reshard::{ReshardPlan, ReshardPlanner};
 use crate::fault::{Fault, Result};
 use crate::model::{AdamW, AdapterMap, Buffer, Dtype, Ema, EmaTarget, Model, ModelPart, ProcessGroups, Rounding};
 use crate::setup::{Setup, origin};
@@ -43,7 +43,7 @@ pub struct WeightCopies<'a> {
     versions: Vec<usize>,
     /// Resharding plans, each made on first use.
     plans: HashMap<(CopyId, CopyId), ReshardPlan>,
-    machines: Machines,
+    planner: ReshardPlanner,
     /// Bytes that this rank has sent since [`WeightCopies::take_moved`].
     moved: u64,
 }
@@ -81,7 +81,7 @@ impl<'a> WeightCopies<'a> {
             versions: vec![0; parts.len()],
             parts,
             plans: HashMap::new(),
-            machines,
+            planner: ReshardPlanner::new(setup.rank, setup.device, machines),
             moved: 0,
         })
     }
@@ -191,6 +191,11 @@ impl<'a> WeightCopies<'a> {
         self.versions[id.0 as usize] == iteration
     }
 
+    /// Waits until the ranks to which this one sends in a weight sync have reached it. All ranks of both copies take part.
+    pub fn await_receivers(&mut self, (from, to): (CopyId, CopyId), messages: &mut Messages) -> Result<()> {
+        self.plan(from, to)?.await_receivers(messages)
+    }
+
     /// Weight sync: reshards the copy `from`, as of the end of an iteration, into the copy `to`.
     pub fn reallocate(
         &mut self,
@@ -202,8 +207,7 @@ impl<'a> WeightCopies<'a> {
         let local = self.local[target].as_ref();
         let weights = local.map(|local| local.tensor(Buffer::Weights));
         let source = self.get(from).ok().map(|local| local.tensor(self.buffer(from, to)));
-        let device = self.setup.device;
-        self.moved += self.plan(from, to)?.execute(Topic::Weights(to), (source, weights), device, messages)?;
+        self.moved += self.plan(from, to)?.execute(Topic::Weights(to), (source, weights), messages)?;
         self.versions[target] = iteration;
         if let Some(local) = self.local[target].as_mut().filter(|local| local.model.adapters().is_some()) {
             local.model.after_step();
@@ -247,13 +251,13 @@ impl<'a> WeightCopies<'a> {
     ) -> Result<()> {
         let [source, target] = [from, to].map(|id| &self.setup.program.copy(id).mesh);
         let config = self.setup.model_shape(self.setup.program.copy(to).model);
-        let plan = ReshardPlan::new(&config, (source, Buffer::Weights), target, &self.machines)?;
+        let plan = self.planner.sharded(&config, (source, Buffer::Weights), target)?;
         if self.setup.device != Device::Cpu {
-            plan.warm_up(Topic::Weights(to), self.setup.device, messages)?;
+            plan.warm_up(Topic::Weights(to), messages)?;
         }
         let flat = |model: Option<&Model>| Some(model?.flat().shallow_clone());
         let buffers = (flat(self.get(from).ok().map(|c| &c.model)), flat(base));
-        plan.execute(Topic::Weights(to), buffers, self.setup.device, messages)?;
+        plan.execute(Topic::Weights(to), buffers, messages)?;
         Ok(())
     }
 
@@ -269,9 +273,9 @@ impl<'a> WeightCopies<'a> {
                 unknown.insert(match trained_lora(self.setup, model) {
                     Some(lora) => {
                         let count = AdapterMap::new(config, &self.setup.lora_config(model, lora)?, name)?.count;
-                        ReshardPlan::whole(count as u64, source, target, &self.machines)?
+                        self.planner.replicated(count as u64, source, target)?
                     }
-                    None => ReshardPlan::new(config, (source, buffer), target, &self.machines)?,
+                    None => self.planner.sharded(config, (source, buffer), target)?,
                 })
             }
         })
@@ -293,12 +297,11 @@ impl<'a> WeightCopies<'a> {
         // Sizing would count the cached messages as taken.
         cuda::gpu(gpu).map_err(Fault::new)?.empty_cache();
 
-        let (program, on) = (&self.setup.program, self.setup.device);
-        for instruction in program.instructions() {
+        for instruction in self.setup.program.instructions() {
             let Instruction::Reallocate { from, to } = *instruction else {
                 continue;
             };
-            self.plan(from, to)?.warm_up(Topic::Weights(to), on, messages)?;
+            self.plan(from, to)?.warm_up(Topic::Weights(to), messages)?;
         }
         Ok(())
     }

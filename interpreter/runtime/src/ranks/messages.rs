@@ -6,7 +6,7 @@
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
-use rlhf_comm::Group;
+use rlhf_comm::{Group, Sending};
 use rlhf_graph::NodeId;
 use rlhf_plan::program::CopyId;
 use serde::Serialize;
@@ -21,10 +21,6 @@ use crate::value::{pack_json, unpack_json};
 /// Tensors of one parcel at most: a rollout's contents and infos, its weight sync and its seconds.
 const MAX_TENSORS: usize = Contents::ALL.len() + 3;
 
-/// Bytes of the header before every parcel.
-#[cfg(test)]
-pub const HEADER: i64 = 8 * (2 + 2 * MAX_TENSORS as i64);
-
 /// The tag of a parcel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Topic {
@@ -32,6 +28,8 @@ pub enum Topic {
     Results(NodeId),
     /// Weights on their way to a copy.
     Weights(CopyId),
+    /// A receiver's signal that it is ready for weights: it has reached a resharding, or has received a wave.
+    Ready,
     /// A rank's announcement that it has finished an iteration.
     End,
     /// The metrics and samples of an iteration, for rank 0.
@@ -45,12 +43,14 @@ pub enum Topic {
 const LEAVING: i64 = i64::MIN + 1;
 const CHECKPOINT: i64 = i64::MIN + 2;
 const SUMMARY: i64 = i64::MIN + 3;
+const READY: i64 = i64::MIN + 4;
 
 impl Topic {
     fn number(self) -> i64 {
         match self {
             Topic::Results(node) => i64::from(node.0),
             Topic::Weights(copy) => -1 - i64::from(copy.0),
+            Topic::Ready => READY,
             Topic::End => i64::MIN,
             Topic::Summary => SUMMARY,
             Topic::Leaving => LEAVING,
@@ -62,6 +62,7 @@ impl Topic {
         match number {
             0.. => Topic::Results(NodeId(number as u32)),
             i64::MIN => Topic::End,
+            READY => Topic::Ready,
             SUMMARY => Topic::Summary,
             LEAVING => Topic::Leaving,
             CHECKPOINT => Topic::Checkpoint,
@@ -103,6 +104,11 @@ impl Messages {
 
     /// Sends a parcel without waiting.
     pub fn send(&self, topic: Topic, parcel: &Parcel, to: usize) -> Result<()> {
+        self.begin_send(topic, parcel, to).map(drop)
+    }
+
+    /// Sends a parcel, and returns the handles of its tensors. A wait for them does not end if the receiver leaves.
+    pub(super) fn begin_send(&self, topic: Topic, parcel: &Parcel, to: usize) -> Result<Vec<Sending>> {
         let mut header = vec![0i64; 2 + 2 * MAX_TENSORS];
         header[0] = topic.number();
         header[1] = parcel.len() as i64;
@@ -117,10 +123,8 @@ impl Messages {
             let _payload = counts::sending(Payload::Values);
             unwind_if_lost(self.ranks.send(&Tensor::from_slice(&header), to));
         }
-        for tensor in parcel.iter().filter(|t| t.numel() > 0) {
-            unwind_if_lost(self.ranks.send(&tensor.contiguous(), to));
-        }
-        Ok(())
+        let tensors = parcel.iter().filter(|tensor| tensor.numel() > 0);
+        Ok(tensors.map(|tensor| unwind_if_lost(self.ranks.send(&tensor.contiguous(), to))).collect())
     }
 
     /// Tells all other ranks that this one sends nothing more, so that none waits for it.

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use rlhf_graph::{Dtype, ModelId, NodeId, Scope};
 
-use super::{Call, Calls};
+use super::{Call, Calls, Resharding};
 use crate::estimate::cluster::Cluster;
 use crate::estimate::cost::Costs;
 use crate::estimate::decoding::Decoding;
@@ -176,6 +176,7 @@ impl Calls<'_> {
         let (workload, device) = (&self.costs.workload, &self.costs.cluster.device);
         let decodings: Vec<Option<Decoding>> =
             calls.iter().map(|(call, mesh)| Decoding::of(self, call, &mesh.layout)).collect();
+        let reshardings = self.reshardings(&calls, meshes);
         for share in &mut shares {
             let rank = share.devices.start;
             let models = copies.iter().filter(|copy| copy.mesh.ranks().contains(&rank)).map(|copy| copy.model);
@@ -185,7 +186,8 @@ impl Calls<'_> {
                 continue;
             }
             share.overhead += overhead::communicators(copies.iter().map(|copy| &copy.mesh), rank);
-            share.startup = share.overhead;
+            share.startup = share.overhead + reshardings.communicators_at_startup(rank, self.costs.cluster);
+            share.overhead += reshardings.communicators(rank, self.costs.cluster);
             for copy in copies.iter().filter(|c| c.mesh.ranks().contains(&rank)) {
                 // The calls of one copy share their graphs.
                 let served = calls.iter().zip(&decodings);
@@ -235,6 +237,9 @@ impl Calls<'_> {
                 if let Some((mesh, running)) = effective.get_mut(index).zip(running) {
                     mesh.layout.decode = Some(running);
                 }
+            }
+            for (_, sync) in reshardings.syncs.iter().filter(|(reader, _)| *reader == call.node) {
+                needs.extend(shares.iter().filter_map(|share| need.of_sync(sync, &share.devices, self.costs.cluster)));
             }
             needs.push(need);
         }
@@ -392,6 +397,18 @@ struct CallMemory {
 }
 
 impl CallMemory {
+    /// The memory of the weight sync for this call on a range of devices; `None` if they have no buffers for it.
+    fn of_sync(&self, sync: &Resharding, devices: &Range<usize>, cluster: &Cluster) -> Option<CallMemory> {
+        let buffers = sync.buffers(devices.start, cluster);
+        (buffers > 0).then(|| CallMemory {
+            call: self.call,
+            devices: devices.clone(),
+            own: buffers,
+            reloaded: if self.devices.contains(&devices.start) { self.reloaded } else { Memory::default() },
+            frees_gradients: false,
+        })
+    }
+
     /// Bytes of the `resident` memory that are free during the call.
     fn freed(&self, resident: &Memory) -> u64 {
         if self.frees_gradients { resident.gradients } else { 0 }

@@ -1,178 +1,207 @@
 //! Weight resharding between two layouts (`tp`, `pp`, `dp`, ZeRO): planned once, executed at every weight sync.
+//!
+//! In each [wave](rlhf_plan::waves) a rank posts its sends, receives, and then waits for the sends of the wave before. So it holds
+//! three waves at most. A receive waits only for sends that are posted after earlier waves, so no cycle of waits can form.
 
+use std::collections::BTreeSet;
+
+use rlhf_base::progress;
+use rlhf_comm::Sending;
 use rlhf_kernels::tiles::{self, Tile};
 use rlhf_plan::layout::Mesh;
-use rlhf_plan::reallocate::{self, Moves, Piece, RankShard};
+use rlhf_plan::reallocate::{self, Piece, RankShard};
+use rlhf_plan::waves::{Bucket, CPU_WAVE, GPU_WAVE, RankMoves, Wave, elements};
 use tch::{Device, Kind, Tensor};
 
 use super::messages::{Messages, Topic};
 use super::rendezvous::Machines;
 use crate::counts::{self, Payload};
-use crate::fault::{Fault, Result};
+use crate::fault::{Fault, Result, unwind_if_lost};
 use crate::model::{Buffer, Config, ShardMap};
+use crate::sizes::SIZES;
 
-/// The transfers of one resharding: which rectangle of which matrix goes from which rank to which, in rounds.
+/// The maker of one rank's resharding plans.
 #[derive(Debug)]
-pub struct ReshardPlan(Moves);
+pub struct ReshardPlanner {
+    rank: usize,
+    device: Device,
+    machines: Machines,
+    /// Elements of a wave, equal on all ranks.
+    wave_size: u64,
+}
 
-impl ReshardPlan {
+/// One rank's transfers in a resharding.
+#[derive(Debug)]
+pub struct ReshardPlan {
+    moves: RankMoves,
+    /// The device of the target buffer and of all messages. The source buffer may be on the host.
+    device: Device,
+    senders: BTreeSet<usize>,
+    receivers: BTreeSet<usize>,
+}
+
+/// The sends of a wave, which hold its packed buffers.
+#[derive(Default)]
+struct PostedSends {
+    receivers: BTreeSet<usize>,
+    handles: Vec<Sending>,
+    bytes: u64,
+}
+
+impl ReshardPlanner {
+    pub fn new(rank: usize, device: Device, machines: Machines) -> ReshardPlanner {
+        let wave_size = if device == Device::Cpu { CPU_WAVE } else { GPU_WAVE };
+        ReshardPlanner { rank, device, machines, wave_size: wave_size.min(SIZES.reshard_wave) }
+    }
+
     /// Plans the resharding of a buffer on the mesh `from` into the weights on the mesh `to`.
-    pub fn new(
-        config: &Config,
-        (from, buffer): (&Mesh, Buffer),
-        to: &Mesh,
-        machines: &Machines,
-    ) -> Result<ReshardPlan> {
+    pub fn sharded(&self, config: &Config, (from, buffer): (&Mesh, Buffer), to: &Mesh) -> Result<ReshardPlan> {
         let matrices = ShardMap::new(config);
-        let sources = matrices.held(from, buffer);
-        let targets = matrices.held(to, Buffer::Weights);
-        ReshardPlan::between(&sources, &targets, machines)
+        self.between(&matrices.held(from, buffer), &matrices.held(to, Buffer::Weights))
     }
 
     /// Plans the transfer of a buffer of `len` elements that is replicated on both meshes, as LoRA adapters are.
-    pub fn whole(len: u64, from: &Mesh, to: &Mesh, machines: &Machines) -> Result<ReshardPlan> {
+    pub fn replicated(&self, len: u64, from: &Mesh, to: &Mesh) -> Result<ReshardPlan> {
         let all = reallocate::Tile { matrix: 0, rows: 0..1, columns: 0..len, at: 0, pitch: len };
         let [sources, targets] = [from, to]
             .map(|mesh| mesh.ranks().map(|rank| RankShard { rank, tiles: vec![all.clone()] }).collect::<Vec<_>>());
-        ReshardPlan::between(&sources, &targets, machines)
+        self.between(&sources, &targets)
     }
 
-    fn between(sources: &[RankShard], targets: &[RankShard], machines: &Machines) -> Result<ReshardPlan> {
-        let moves = reallocate::moves(sources, targets, &|rank| machines.of(rank));
+    fn between(&self, sources: &[RankShard], targets: &[RankShard]) -> Result<ReshardPlan> {
+        let moves = reallocate::moves(sources, targets, &|rank| self.machines.of(rank));
         // The shards of a mesh cover the whole model, so a gap is a bug.
-        Ok(ReshardPlan(moves.map_err(|gap| Fault::new(gap.to_string()))?))
+        let moves = moves.map_err(|gap| Fault::new(gap.to_string()))?;
+
+        let pairs = moves.rounds.iter().flatten().filter(|transfer| transfer.from != transfer.to);
+        Ok(ReshardPlan {
+            moves: RankMoves::new(&moves, self.rank, self.wave_size),
+            device: self.device,
+            senders: pairs.clone().filter(|pair| pair.to == self.rank).map(|pair| pair.from).collect(),
+            receivers: pairs.filter(|pair| pair.from == self.rank).map(|pair| pair.to).collect(),
+        })
+    }
+}
+
+impl ReshardPlan {
+    /// Sends one element from each rank to each that it will send weights to.
+    pub fn warm_up(&self, topic: Topic, messages: &mut Messages) -> Result<()> {
+        for receiver in &self.receivers {
+            messages.send(topic, &vec![Tensor::zeros([1], (Kind::Float, self.device))], *receiver)?;
+        }
+        await_parcels(topic, &self.senders, messages)
     }
 
-    /// Runs the transfers. `sent` is this rank's source buffer and `taken` its target buffer, which is `on` the same kind of device
-    /// on every rank. Returns the bytes that this rank sent.
+    /// Waits until the ranks that this one sends to have called this too.
+    pub fn await_receivers(&self, messages: &mut Messages) -> Result<()> {
+        signal_ready(self.senders.iter(), messages)?;
+        await_parcels(Topic::Ready, &self.receivers, messages)
+    }
+
+    /// Runs the transfers, with this rank's source and target buffers. Returns the bytes that it sent.
     pub fn execute(
         &self,
         topic: Topic,
-        (sent, mut taken): (Option<Tensor>, Option<Tensor>),
-        on: Device,
+        (source, mut target): (Option<Tensor>, Option<Tensor>),
         messages: &mut Messages,
     ) -> Result<u64> {
-        let own = messages.place();
         let _payload = counts::sending(Payload::Weights);
+        for bucket in &self.moves.local {
+            self.copy(source.as_ref().ok_or_else(missing)?, bucket, target.as_mut().ok_or_else(missing)?)?;
+        }
+
         let mut bytes = 0;
-        for (i, round) in self.0.rounds.iter().enumerate() {
-            // Later rounds forward what has arrived in the target buffer.
-            let from = if i == 0 { &sent } else { &taken };
-            for transfer in round.iter().filter(|t| t.from == own && t.to != own) {
-                let source = from.as_ref().ok_or_else(missing)?;
-                for bucket in buckets(&transfer.pieces, on) {
-                    let packed = packed(source, &bucket, on)?;
-                    bytes += (packed.numel() * packed.kind().elt_size_in_bytes()) as u64;
-                    messages.send(topic, &vec![packed], transfer.to)?;
+        let mut previous = PostedSends::default();
+        for (round, waves) in self.moves.rounds.iter().enumerate() {
+            for wave in waves {
+                // Later rounds forward what has arrived in the target buffer.
+                let buffer = if round == 0 { &source } else { &target };
+                let posted = self.send(topic, wave, buffer.as_ref(), messages)?;
+                bytes += posted.bytes;
+
+                if !wave.receives.is_empty() {
+                    self.receive(topic, wave, target.as_mut().ok_or_else(missing)?, messages)?;
                 }
-            }
-            let mut arriving = vec![];
-            for transfer in round.iter().filter(|t| t.to == own) {
-                if transfer.from != own {
-                    arriving.push((transfer.from, buckets(&transfer.pieces, on)));
-                    continue;
-                }
-                let target = taken.as_mut().ok_or_else(missing)?;
-                let source = sent.as_ref().ok_or_else(missing)?;
-                if source.device() != target.device() {
-                    for bucket in buckets(&transfer.pieces, on) {
-                        let packed = packed(source, &bucket, on)?;
-                        tiles::unpack(&packed, &targets(&bucket), target).map_err(Fault::new)?;
-                    }
-                    continue;
-                }
-                let pair = (sources(&transfer.pieces), targets(&transfer.pieces));
-                tiles::move_tiles(source, &pair.0, target, &pair.1).map_err(Fault::new)?;
-            }
-            // The first bucket of every sender at once, then the second.
-            let most = arriving.iter().map(|(_, buckets)| buckets.len()).max();
-            for i in 0..most.unwrap_or(0) {
-                let next = arriving.iter().filter_map(|(from, buckets)| Some((*from, buckets.get(i)?)));
-                let (from, buckets): (Vec<usize>, Vec<&Vec<Piece>>) = next.unzip();
-                let target = taken.as_mut().ok_or_else(missing)?;
-                let parcels = if messages.is_fake() {
-                    let zeros = |len| vec![Tensor::zeros([len], (target.kind(), on))];
-                    buckets.iter().map(|b| zeros(elements(b))).collect()
-                } else {
-                    messages.receive_all(topic, &from)?
-                };
-                for (bucket, parcel) in buckets.into_iter().zip(parcels) {
-                    let packed = parcel.first().ok_or_else(missing)?;
-                    tiles::unpack(packed, &targets(bucket), target).map_err(Fault::new)?;
-                }
+                std::mem::replace(&mut previous, posted).wait(messages)?;
+                progress::advance();
             }
         }
+        previous.wait(messages)?;
         Ok(bytes)
     }
 
-    /// Sends one element from each rank to each that it will send weights to.
-    pub fn warm_up(&self, topic: Topic, on: Device, messages: &mut Messages) -> Result<()> {
-        if messages.is_fake() {
-            return Ok(());
+    fn copy(&self, source: &Tensor, bucket: &Bucket, target: &mut Tensor) -> Result<()> {
+        if source.device() == target.device() {
+            return tiles::move_tiles(source, &sources(bucket), target, &targets(bucket)).map_err(Fault::new);
         }
-        let own = messages.place();
-        let transfers = self.0.rounds.iter().flatten().filter(|t| t.from != t.to);
-        for transfer in transfers.clone().filter(|t| t.from == own) {
-            let one = Tensor::zeros([1], (Kind::Float, on));
-            messages.send(topic, &vec![one], transfer.to)?;
+        tiles::unpack(&self.pack(source, bucket)?, &targets(bucket), target).map_err(Fault::new)
+    }
+
+    fn send(&self, topic: Topic, wave: &Wave, buffer: Option<&Tensor>, messages: &Messages) -> Result<PostedSends> {
+        let mut posted = PostedSends::default();
+        for (bucket, receivers) in &wave.sends {
+            let buffer = buffer.ok_or_else(missing)?;
+            let parcel = vec![self.pack(buffer, bucket)?];
+            for receiver in receivers {
+                posted.handles.extend(messages.begin_send(topic, &parcel, *receiver)?);
+            }
+            posted.receivers.extend(receivers);
+            posted.bytes += elements(bucket) * (receivers.len() * buffer.kind().elt_size_in_bytes()) as u64;
         }
-        for transfer in transfers.filter(|t| t.to == own) {
-            messages.receive(topic, transfer.from)?;
+        Ok(posted)
+    }
+
+    fn receive(&self, topic: Topic, wave: &Wave, target: &mut Tensor, messages: &mut Messages) -> Result<()> {
+        // The first bucket of every sender arrives at once, then the second.
+        for index in 0..wave.receives.values().map(Vec::len).max().unwrap_or(0) {
+            let next = wave.receives.iter().filter_map(|(sender, buckets)| Some((*sender, buckets.get(index)?)));
+            let (senders, buckets): (Vec<usize>, Vec<&Bucket>) = next.unzip();
+            let parcels = if messages.is_fake() {
+                let zeros = |len| vec![Tensor::zeros([len as i64], (target.kind(), self.device))];
+                buckets.iter().map(|bucket| zeros(elements(bucket))).collect()
+            } else {
+                messages.receive_all(topic, &senders)?
+            };
+
+            for (bucket, parcel) in buckets.into_iter().zip(parcels) {
+                tiles::unpack(parcel.first().ok_or_else(missing)?, &targets(bucket), target).map_err(Fault::new)?;
+            }
         }
+        signal_ready(wave.receives.keys(), messages)
+    }
+
+    /// Packs pieces of a buffer into a contiguous tensor on the device.
+    fn pack(&self, buffer: &Tensor, bucket: &Bucket) -> Result<Tensor> {
+        let mut packed = Tensor::empty([elements(bucket) as i64], (buffer.kind(), buffer.device()));
+        tiles::pack(buffer, &sources(bucket), &mut packed).map_err(Fault::new)?;
+        Ok(packed.to_device(self.device))
+    }
+}
+
+impl PostedSends {
+    /// Waits until the wave was received and its buffers are free.
+    fn wait(self, messages: &mut Messages) -> Result<()> {
+        // The signals come first: a wait for them ends if a receiver leaves the run, and one for a handle does not.
+        await_parcels(Topic::Ready, &self.receivers, messages)?;
+        self.handles.into_iter().for_each(|handle| unwind_if_lost(handle.wait()));
         Ok(())
     }
 }
 
-/// Packs pieces of a buffer into a contiguous tensor on a device.
-fn packed(source: &Tensor, pieces: &[Piece], on: Device) -> Result<Tensor> {
-    let mut packed = Tensor::empty([elements(pieces)], (source.kind(), source.device()));
-    tiles::pack(source, &sources(pieces), &mut packed).map_err(Fault::new)?;
-    Ok(packed.to_device(on))
+fn signal_ready<'r>(mut senders: impl Iterator<Item = &'r usize>, messages: &Messages) -> Result<()> {
+    senders.try_for_each(|sender| messages.send(Topic::Ready, &vec![], *sender))
 }
 
-fn elements(pieces: &[Piece]) -> i64 {
-    pieces.iter().map(Piece::size).sum::<u64>() as i64
+/// Receives and discards one parcel from each of these ranks, unless they are fake.
+fn await_parcels(topic: Topic, ranks: &BTreeSet<usize>, messages: &mut Messages) -> Result<()> {
+    if messages.is_fake() {
+        return Ok(());
+    }
+    ranks.iter().try_for_each(|rank| messages.receive(topic, *rank).map(drop))
 }
 
 fn missing() -> Fault {
     Fault::new("a rank is asked for weights that it does not have")
-}
-
-/// Elements of a bucket: while one is in flight, the next is packed and the last unpacked. GPUs need large ones, since the latency
-/// of a message dominates otherwise.
-fn bucket_size(on: Device) -> u64 {
-    match on {
-        Device::Cpu => 1 << 21,
-        _ => 1 << 25,
-    }
-}
-
-/// Divides pieces, in their order and between rows, into buckets of about [`bucket_size`] elements.
-fn buckets(pieces: &[Piece], on: Device) -> Vec<Vec<Piece>> {
-    let (mut all, mut bucket, mut filled, most) = (vec![], vec![], 0, bucket_size(on));
-    for piece in pieces {
-        let columns = piece.columns.end - piece.columns.start;
-        let mut row = piece.rows.start;
-        while row < piece.rows.end {
-            let fitting = (most.saturating_sub(filled) / columns.max(1)).max(1);
-            let end = piece.rows.end.min(row + fitting);
-            let before = row - piece.rows.start;
-            bucket.push(Piece {
-                rows: row..end,
-                from_at: piece.from_at + before * piece.from_pitch,
-                to_at: piece.to_at + before * piece.to_pitch,
-                ..piece.clone()
-            });
-            filled += (end - row) * columns;
-            row = end;
-            if filled >= most {
-                all.push(std::mem::take(&mut bucket));
-                filled = 0;
-            }
-        }
-    }
-    all.extend((!bucket.is_empty()).then_some(bucket));
-    all
 }
 
 fn sources(pieces: &[Piece]) -> Vec<Tile> {

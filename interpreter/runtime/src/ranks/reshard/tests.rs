@@ -4,15 +4,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rlhf_comm::World;
 use rlhf_comm::gloo::{Gloo, Rendezvous, meeting_point};
-use rlhf_comm::recorded::Recorded;
+use rlhf_comm::{Combine, World};
 use rlhf_plan::layout::Layout;
 use rlhf_plan::program::CopyId;
 
 use super::*;
 use crate::model::{Dtype, Model, ModelPart};
-use crate::ranks::messages::HEADER;
 
 const RANKS: usize = 8;
 
@@ -51,15 +49,24 @@ fn held(mesh: &Mesh, rank: usize) -> Option<Tensor> {
 /// One rank's test: a round trip keeps every bit, and no more elements are sent than necessary.
 fn every_pair(world: Arc<dyn World>) {
     let rank = world.rank();
-    let recorded = Recorded::new(world);
     let all: Vec<usize> = (0..RANKS).collect();
-    let mut messages = Messages::new(recorded.dedicated_group("messages", &all).expect("a group"), Device::Cpu);
+    let mut messages = Messages::new(world.dedicated_group("messages", &all).expect("a group"), Device::Cpu);
     let config = Config::load(&fixture()).expect("a shape");
     let meshes = layouts();
     let own: Vec<Option<Tensor>> = meshes.iter().map(|mesh| held(mesh, rank)).collect();
     let matrices = ShardMap::new(&config);
+
+    // Some pairs have two machines, so that ranks forward, and three waves for a whole model.
+    let wave_size = held(&Mesh::default(), 0).expect("the whole model").numel() as u64 / 3;
+    let in_waves =
+        ReshardPlanner { rank, device: Device::Cpu, machines: Machines::blocks(RANKS, RANKS / 2), wave_size };
+    let at_once = ReshardPlanner::new(rank, Device::Cpu, Machines::blocks(RANKS, RANKS));
+
+    let mut sent_bytes = 0;
+    let mut least_bytes = 0;
     for (i, from) in meshes.iter().enumerate() {
-        for (j, to) in meshes.iter().enumerate() {
+        for (j, to) in meshes.iter().enumerate().skip(i) {
+            let planner = if (i + j) % 11 == 0 { &in_waves } else { &at_once };
             let topic = Topic::Weights(CopyId((i * meshes.len() + j) as u32));
             let mut back = own[i].as_ref().map(Tensor::zeros_like);
             let there = own[j].as_ref().map(Tensor::zeros_like);
@@ -67,19 +74,12 @@ fn every_pair(world: Arc<dyn World>) {
             for (source, target, buffers) in
                 [(from, to, [clone(&own[i]), clone(&there)]), (to, from, [clone(&there), clone(&back)])]
             {
-                let plan =
-                    ReshardPlan::new(&config, (source, Buffer::Weights), target, &Machines::blocks(RANKS, RANKS));
-                let plan = plan.expect("a way");
-                let holdings = [source, target].map(|m| matrices.held(m, Buffer::Weights));
-                let least = reallocate::lower_bound(&holdings[0], &holdings[1], &|_| 0);
-                assert_eq!(plan.0.traffic(&|_| 0).ranks, least.ranks, "{source:?} {target:?}");
-                let before = recorded.bytes_sent();
-                let [sends, takes] = buffers;
-                plan.execute(topic, (sends, takes), Device::Cpu, &mut messages).expect("it arrives");
-                let transfers = plan.0.rounds.iter().flatten();
-                let mine = transfers.filter(|t| t.from == rank && t.to != rank);
-                let bytes = mine.map(|t| HEADER + 4 * t.pieces.iter().map(|p| p.size() as i64).sum::<i64>());
-                assert_eq!(recorded.bytes_sent() - before, bytes.sum::<i64>() as u64);
+                let plan = planner.sharded(&config, (source, Buffer::Weights), target).expect("a plan");
+                sent_bytes += plan.execute(topic, buffers.into(), &mut messages).expect("it arrives");
+                if rank == 0 {
+                    let [sources, targets] = [source, target].map(|mesh| matrices.held(mesh, Buffer::Weights));
+                    least_bytes += 4 * reallocate::lower_bound(&sources, &targets, &|_| 0).ranks;
+                }
             }
             if let (Some(there), Some(own)) = (&there, &own[j]) {
                 assert!(there.equal(own), "{from:?} to {to:?} on rank {rank}");
@@ -89,19 +89,50 @@ fn every_pair(world: Arc<dyn World>) {
             }
         }
     }
+
+    let excess = Tensor::from_slice(&[sent_bytes as i64 - least_bytes as i64]);
+    world.group(&all).and_then(|group| group.all_reduce(&excess, Combine::Sum)).expect("a sum");
+    assert_eq!(excess.int64_value(&[0]), 0);
+}
+
+fn on_ranks(ranks: usize, test: fn(Arc<dyn World>)) {
+    let meet = &meeting_point();
+    std::thread::scope(|scope| {
+        for rank in 0..ranks {
+            scope.spawn(move || {
+                let rendezvous = Rendezvous { rank, ranks, meet, timeout: Duration::from_secs(60) };
+                test(Arc::new(Gloo::meet(&rendezvous).expect("all ranks meet")));
+            });
+        }
+    });
 }
 
 #[test]
 fn weights_reach_every_layout_and_come_back_bit_for_bit_by_the_least_traffic() {
-    let meet = meeting_point();
-    let run = |rank: usize, meet: String| {
-        move || {
-            let rendezvous = Rendezvous { rank, ranks: RANKS, meet: &meet, timeout: Duration::from_secs(60) };
-            every_pair(Arc::new(Gloo::meet(&rendezvous).expect("all ranks meet")));
+    on_ranks(RANKS, every_pair);
+}
+
+#[test]
+fn execute_sends_two_waves_ahead_and_ends_when_its_receiver_leaves() {
+    on_ranks(2, |world| {
+        let mut messages = Messages::new(world.dedicated_group("messages", &[0, 1]).expect("a group"), Device::Cpu);
+        let both = world.group(&[0, 1]).expect("a group");
+        let topic = Topic::Weights(CopyId(0));
+
+        if world.rank() == 0 {
+            let planner =
+                ReshardPlanner { rank: 0, device: Device::Cpu, machines: Machines::blocks(2, 2), wave_size: 8 };
+            let plan = planner.replicated(80, &Mesh::default(), &Mesh { first: 1, ..Mesh::default() }).expect("a plan");
+            let weights = Tensor::ones([80], (Kind::Float, Device::Cpu));
+            assert!(plan.execute(topic, (Some(weights), None), &mut messages).is_err_and(|fault| fault.is_given_up));
+            messages.leave();
+        } else {
+            messages.leave();
+            let parcels = std::iter::from_fn(|| messages.receive(topic, 0).ok());
+            assert_eq!(Vec::from_iter(parcels.map(|parcel| parcel[0].numel())), [8, 8]);
         }
-    };
-    let threads = (0..RANKS).map(|rank| std::thread::spawn(run(rank, meet.clone())));
-    for thread in threads.collect::<Vec<_>>() {
-        thread.join().expect("every rank agrees");
-    }
+
+        // No rank closes its connections while the other reads.
+        both.all_reduce(&Tensor::from(0i64), Combine::Sum).expect("a barrier");
+    });
 }
