@@ -58,7 +58,12 @@ long_adapters() {
 }
 long_gguf() { tests/gguf/run "$rlhf"; }
 long_granite() { "$RLHF_PYTHON" tests/reference/granite_from_hub.py "$rlhf"; }
-long_dry() { bench/dry --all --check; }
+long_dry() {
+    tests/dry/build "$target/dry"
+    tests/gpu/build "$target/tmp/gpu"
+    "$RLHF_PYTHON" tests/dry/versions.py "$LIBTORCH" "$target/dry" "$target/tmp/gpu"
+    bench/dry --all --check
+}
 long_budgets() { bench/dry --budgets; }
 long_agent_soak() { python3 tests/combinations/soak.py "$rlhf" --seed "$(seed)" --player agent; }
 long_soak() { python3 tests/combinations/soak.py "$rlhf" --seed "$(seed)"; }

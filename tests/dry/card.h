@@ -12,14 +12,17 @@ long setting(const char *name, long fallback);
 
 namespace card {
 
-// CUDA version of the driver and the runtime.
+// CUDA version of the driver: the oldest that runs the wheel.
 constexpr int CUDA_13 = 13000;
 
 // GPUs that a process sees.
 int count();
+inline bool exists(int ordinal) { return 0 <= ordinal && ordinal < count(); }
+// The product name, as `nvidia-smi` shows it.
+std::string name();
 // Compute capability times ten: 90 is an H100.
 int capability();
-// Value of a `CUdevice_attribute` (`cudaDeviceAttr` has the same numbers); 0 for those that are not modelled.
+// Value of a `CUdevice_attribute` (`cudaDeviceAttr` has the same numbers). One that is not modelled is logged, and 0.
 int attribute(int which);
 
 // GPU that the calling thread has selected.

@@ -1,8 +1,12 @@
 // CUDA's driver API (libcuda), through which the project launches its own kernels and graphs, and libtorch's allocator
 // maps expandable segments. cuda.h renames some of these functions to their `_v2`.
 #include <cuda.h>
+#include <elf.h>
 
+#include <cstdio>
 #include <cstring>
+#include <map>
+#include <string>
 
 #include "answers.h"
 #include "card.h"
@@ -25,6 +29,37 @@ int ordinal_of(CUcontext context) { return reinterpret_cast<intptr_t>(context) -
 
 template <class Handle> stream::Graph *graph_of(Handle handle) { return reinterpret_cast<stream::Graph *>(handle); }
 
+// One of the project's kernels. Sizes are bytes of shared memory per block.
+struct Function {
+    std::string name;
+    int static_bytes = 0;
+    int most_dynamic_bytes = card::attribute(CU_DEVICE_ATTRIBUTE_MAX_SHARED_MEMORY_PER_BLOCK);
+};
+
+using Module = std::map<std::string, Function>;
+
+Function &function_of(CUfunction handle) { return *reinterpret_cast<Function *>(handle); }
+
+// A cubin has a section for each kernel's static shared memory.
+Module read_cubin(const char *image) {
+    const std::string SHARED = ".nv.shared.";
+    const auto &header = *reinterpret_cast<const Elf64_Ehdr *>(image);
+    const auto *sections = reinterpret_cast<const Elf64_Shdr *>(image + header.e_shoff);
+    // Since Hopper the section includes the driver's part.
+    const int reserved = card::capability() >= 90 ? card::attribute(CU_DEVICE_ATTRIBUTE_RESERVED_SHARED_MEMORY_PER_BLOCK) : 0;
+
+    Module module;
+    for (int index = 0; index < header.e_shnum; index++) {
+        const std::string section = image + sections[header.e_shstrndx].sh_offset + sections[index].sh_name;
+        if (section.starts_with(SHARED)) {
+            Function &function = module[section.substr(SHARED.size())];
+            function.static_bytes = std::max(0, int(sections[index].sh_size) - reserved);
+            function.most_dynamic_bytes -= function.static_bytes;
+        }
+    }
+    return module;
+}
+
 }  // namespace
 
 extern "C" {
@@ -38,8 +73,18 @@ CUresult cuGetErrorString(CUresult, const char **text) { return answer(text, "re
 CUresult cuGetExportTable(const void **, const CUuuid *) { return CUDA_ERROR_NOT_FOUND; }
 
 CUresult cuDeviceGetCount(int *count) { return answer(count, card::count()); }
-CUresult cuDeviceGet(CUdevice *device, int ordinal) { return answer(device, ordinal); }
 CUresult cuDeviceGetAttribute(int *value, CUdevice_attribute which, CUdevice) { return answer(value, card::attribute(which)); }
+
+CUresult cuDeviceGet(CUdevice *device, int ordinal) {
+    return card::exists(ordinal) ? answer(device, ordinal) : CUDA_ERROR_INVALID_DEVICE;
+}
+
+CUresult cuDeviceTotalMem(size_t *bytes, CUdevice) { return answer(bytes, card::total_bytes()); }
+
+CUresult cuDeviceGetName(char *name, int length, CUdevice) {
+    std::snprintf(name, length, "%s", card::name().c_str());
+    return CUDA_SUCCESS;
+}
 
 CUresult cuDeviceGetUuid(CUuuid *uuid, CUdevice device) {
     std::memset(uuid->bytes, device + 1, sizeof uuid->bytes);
@@ -88,16 +133,38 @@ CUresult cuMemRelease(CUmemGenericAllocationHandle handle) {
     return CUDA_SUCCESS;
 }
 
-// Kernels. The handle of a function is its name.
+// Kernels.
 
-CUresult cuModuleLoadData(CUmodule *module, const void *) { return answer(module, new_handle()); }
-CUresult cuModuleGetFunction(CUfunction *function, CUmodule, const char *name) { return answer(function, strdup(name)); }
-CUresult cuFuncGetAttribute(int *value, CUfunction_attribute, CUfunction) { return answer(value, 0); }
-CUresult cuFuncSetAttribute(CUfunction, CUfunction_attribute, int) { return CUDA_SUCCESS; }
+CUresult cuModuleLoadData(CUmodule *module, const void *image) {
+    // PTX does not tell the sizes.
+    const bool is_cubin = std::memcmp(image, ELFMAG, SELFMAG) == 0;
+    return answer(module, new Module(is_cubin ? read_cubin(static_cast<const char *>(image)) : Module()));
+}
+
+CUresult cuModuleGetFunction(CUfunction *function, CUmodule handle, const char *name) {
+    Function &entry = (*reinterpret_cast<Module *>(handle))[name];
+    entry.name = name;
+    return answer(function, &entry);
+}
+
+CUresult cuFuncGetAttribute(int *value, CUfunction_attribute which, CUfunction function) {
+    if (which != CU_FUNC_ATTRIBUTE_SHARED_SIZE_BYTES) return CUDA_ERROR_NOT_SUPPORTED;
+    return answer(value, function_of(function).static_bytes);
+}
+
+CUresult cuFuncSetAttribute(CUfunction function, CUfunction_attribute which, int value) {
+    if (which != CU_FUNC_ATTRIBUTE_MAX_DYNAMIC_SHARED_SIZE_BYTES) return CUDA_ERROR_NOT_SUPPORTED;
+    const int limit = card::attribute(CU_DEVICE_ATTRIBUTE_MAX_SHARED_MEMORY_PER_BLOCK_OPTIN);
+    if (function_of(function).static_bytes + value > limit) return CUDA_ERROR_INVALID_VALUE;
+    return answer(&function_of(function).most_dynamic_bytes, value);
+}
 
 CUresult cuLaunchKernel(CUfunction function, unsigned grid_x, unsigned grid_y, unsigned grid_z, unsigned block_x,
                         unsigned block_y, unsigned block_z, unsigned shared_bytes, CUstream stream, void **arguments, void **) {
-    const char *name = reinterpret_cast<const char *>(function);
+    const char *name = function_of(function).name.c_str();
+    if (int(shared_bytes) > function_of(function).most_dynamic_bytes) {
+        log::violation(std::to_string(shared_bytes) + " bytes of dynamic shared memory are beyond the limit of kernel " + name);
+    }
     if (std::strcmp(name, draws::KERNEL_NAME) == 0) draws::observe_launch(arguments[0], grid_x);
     if (std::strcmp(name, routing::KERNEL_NAME) == 0) routing::observe_launch(arguments[0]);
     stream::launch(stream, {name, {grid_x, grid_y, grid_z}, {block_x, block_y, block_z}, shared_bytes});

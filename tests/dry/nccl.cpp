@@ -19,11 +19,21 @@ struct UniqueId {
     uint64_t words[16];
 };
 
+// The beginning of `ncclConfig_t`.
+struct Config {
+    size_t size;
+    unsigned magic, version;
+    int blocking, cluster_size, least_blocks, most_blocks;
+};
+
 struct Communicator {
     std::string name;
     int size, rank;
+    size_t channels;
     // Whether the sizes of its messages follow from synthetic routing, so that they cannot be compared.
     bool carries_tokens = false;
+    // NCCL connects at the first collective.
+    bool is_connected = false;
     // The senders and receivers that have buffers.
     std::set<std::pair<int, int>> connections = {};
 };
@@ -33,9 +43,11 @@ namespace {
 constexpr int SUCCESS = 0;
 constexpr int UNHANDLED_CUDA_ERROR = 1;
 
-// GPU memory of a communicator, and of one direction between two of its members.
-constexpr size_t COMMUNICATOR_BYTES = 512 << 20;
-constexpr size_t CONNECTION_BYTES = 200 << 20;
+// Channels of a communicator between H100s, unless its configuration limits the thread blocks.
+constexpr size_t CHANNELS = 32;
+// GPU memory per channel: its tables, the connections of its collectives, and the two ends of a connection for messages
+// (NCCL 2.28, `channel.cc` and `transport/p2p.cc`).
+constexpr size_t TABLE_BYTES = 8 << 20, COLLECTIVE_BYTES = 8 << 20, SENDER_BYTES = 2 << 20, RECEIVER_BYTES = 10 << 20;
 
 // Whether this thread's group call has queued a message of an all-to-all. All its messages are one launch.
 thread_local bool has_launched = false;
@@ -48,14 +60,17 @@ uint64_t signature(Operation operation, std::initializer_list<uint64_t> argument
     return hash;
 }
 
-int collective(const Communicator *communicator, stream::Stream stream, uint64_t signature) {
+int collective(Communicator *communicator, stream::Stream stream, uint64_t signature) {
+    const bool connects = !std::exchange(communicator->is_connected, true);
+    if (connects && !card::take(communicator->channels * COLLECTIVE_BYTES)) return UNHANDLED_CUDA_ERROR;
     stream::queue(stream, 0, log::Exchange{"collectives of " + communicator->name, communicator->size, signature});
     return SUCCESS;
 }
 
 int message(Communicator *communicator, stream::Stream stream, int from, int to, size_t count, unsigned type) {
     const bool connects = from != to && communicator->connections.emplace(from, to).second;
-    if (connects && !card::take(CONNECTION_BYTES)) return UNHANDLED_CUDA_ERROR;
+    const size_t end_bytes = from == communicator->rank ? SENDER_BYTES : RECEIVER_BYTES;
+    if (connects && !card::take(communicator->channels * end_bytes)) return UNHANDLED_CUDA_ERROR;
     if (communicator->carries_tokens) {
         if (!std::exchange(has_launched, true)) log::count({.launches = 1, .nccl_calls = 1});
         return SUCCESS;
@@ -76,10 +91,11 @@ int ncclGetUniqueId(UniqueId *id) {
     return SUCCESS;
 }
 
-int ncclCommInitRankConfig(Communicator **communicator, int size, UniqueId id, int rank, const void *) {
+int ncclCommInitRankConfig(Communicator **communicator, int size, UniqueId id, int rank, const Config *config) {
     const std::string name = "communicator " + std::to_string(id.words[0]) + "." + std::to_string(id.words[1]);
-    if (!card::take(COMMUNICATOR_BYTES)) return UNHANDLED_CUDA_ERROR;
-    *communicator = new Communicator{name, size, rank};
+    const size_t channels = config->most_blocks > 0 ? config->most_blocks : CHANNELS;
+    if (!card::take(channels * TABLE_BYTES)) return UNHANDLED_CUDA_ERROR;
+    *communicator = new Communicator{name, size, rank, channels};
     return SUCCESS;
 }
 

@@ -1,7 +1,9 @@
 // CUDA's runtime API (libcudart), through which libtorch launches its kernels, copies and allocates.
+#include <cuda_occupancy.h>
 #include <cuda_runtime_api.h>
 #include <dlfcn.h>
 
+#include <cstdio>
 #include <cstdlib>
 #include <cstring>
 #include <mutex>
@@ -103,26 +105,48 @@ cudaError_t cudaFuncSetAttribute(const void *kernel, cudaFuncAttribute attribute
     return cudaErrorInvalidValue;
 }
 
-cudaError_t cudaOccupancyMaxActiveBlocksPerMultiprocessorWithFlags(int *blocks, const void *, int, size_t, unsigned) {
-    return answer(blocks, 2);
+cudaError_t cudaOccupancyMaxActiveBlocksPerMultiprocessorWithFlags(int *blocks, const void *kernel, int threads,
+                                                                   size_t shared_bytes, unsigned) {
+    cudaFuncAttributes attributes;
+    cudaFuncGetAttributes(&attributes, kernel);
+    attributes.maxDynamicSharedSizeBytes = shared_bytes;
+
+    static const cudaOccDeviceProp device = [] {
+        cudaDeviceProp properties;
+        cudaGetDeviceProperties(&properties, 0);
+        return properties;
+    }();
+    const cudaOccFuncAttributes function = attributes;
+    const cudaOccDeviceState state;
+    cudaOccResult result;
+    if (cudaOccMaxActiveBlocksPerMultiprocessor(&result, &device, &function, &state, threads, shared_bytes) != CUDA_OCC_SUCCESS) {
+        return cudaErrorInvalidValue;
+    }
+    return answer(blocks, result.activeBlocksPerMultiprocessor);
 }
 
 // Devices.
 
 cudaError_t cudaDriverGetVersion(int *version) { return answer(version, card::CUDA_13); }
-cudaError_t cudaRuntimeGetVersion(int *version) { return answer(version, card::CUDA_13); }
+cudaError_t cudaRuntimeGetVersion(int *version) { return answer(version, CUDART_VERSION); }
 cudaError_t cudaGetDeviceCount(int *count) { return answer(count, card::count()); }
 cudaError_t cudaGetDevice(int *ordinal) { return answer(ordinal, card::current()); }
-cudaError_t cudaSetDevice(int ordinal) { return answer(&card::current(), ordinal); }
 cudaError_t cudaDeviceGetAttribute(int *value, cudaDeviceAttr which, int) { return answer(value, card::attribute(which)); }
 const char *cudaGetErrorName(cudaError_t) { return "dryCardError"; }
-const char *cudaGetErrorString(cudaError_t) { return "refused by the dry card"; }
+
+const char *cudaGetErrorString(cudaError_t error) {
+    return error == cudaErrorMemoryAllocation ? "out of memory" : "refused by the dry card";
+}
+
+cudaError_t cudaSetDevice(int ordinal) {
+    return card::exists(ordinal) ? answer(&card::current(), ordinal) : cudaErrorInvalidDevice;
+}
 
 cudaError_t cudaGetDeviceProperties(cudaDeviceProp *properties, int) {
     // libtorch asks for them before its first tensor is on the device.
     floats::install();
     *properties = {};
-    std::strcpy(properties->name, "dry card");
+    std::snprintf(properties->name, sizeof properties->name, "%s", card::name().c_str());
     properties->totalGlobalMem = card::total_bytes();
     properties->major = card::attribute(cudaDevAttrComputeCapabilityMajor);
     properties->minor = card::attribute(cudaDevAttrComputeCapabilityMinor);
@@ -138,6 +162,7 @@ cudaError_t cudaGetDeviceProperties(cudaDeviceProp *properties, int) {
     properties->sharedMemPerBlock = card::attribute(cudaDevAttrMaxSharedMemoryPerBlock);
     properties->sharedMemPerBlockOptin = card::attribute(cudaDevAttrMaxSharedMemoryPerBlockOptin);
     properties->sharedMemPerMultiprocessor = card::attribute(cudaDevAttrMaxSharedMemoryPerMultiprocessor);
+    properties->reservedSharedMemPerBlock = card::attribute(cudaDevAttrReservedSharedMemoryPerBlock);
     properties->regsPerBlock = card::attribute(cudaDevAttrMaxRegistersPerBlock);
     properties->regsPerMultiprocessor = card::attribute(cudaDevAttrMaxRegistersPerMultiprocessor);
     properties->l2CacheSize = card::attribute(cudaDevAttrL2CacheSize);

@@ -24,6 +24,7 @@ enum Result : int {
     SUCCESS = 0,
     INVALID_VALUE = 1,
     OUT_OF_MEMORY = 2,
+    NO_DEVICE = 100,
     INVALID_DEVICE = 101,
     INVALID_IMAGE = 200,
     INVALID_CONTEXT = 201,
@@ -44,6 +45,7 @@ constexpr Name NAMES[] = {
     {SUCCESS, "CUDA_SUCCESS", "no error"},
     {INVALID_VALUE, "CUDA_ERROR_INVALID_VALUE", "invalid argument"},
     {OUT_OF_MEMORY, "CUDA_ERROR_OUT_OF_MEMORY", "out of memory"},
+    {NO_DEVICE, "CUDA_ERROR_NO_DEVICE", "no CUDA-capable device is detected"},
     {INVALID_DEVICE, "CUDA_ERROR_INVALID_DEVICE", "invalid device ordinal"},
     {INVALID_IMAGE, "CUDA_ERROR_INVALID_IMAGE", "device kernel image is invalid"},
     {INVALID_CONTEXT, "CUDA_ERROR_INVALID_CONTEXT", "invalid device context"},
@@ -124,7 +126,7 @@ void *pointer(Address address) { return reinterpret_cast<void *>(address); }
 
 extern "C" {
 
-Result cuInit(unsigned) { return SUCCESS; }
+Result cuInit(unsigned) { return gpu::count() > 0 ? SUCCESS : NO_DEVICE; }
 
 Result cuDriverGetVersion(int *version) {
     const char *said = std::getenv("RLHF_GPU_DRIVER");
@@ -181,19 +183,23 @@ Result cuDeviceGetUuid_v2(char *uuid, int device) {
     return SUCCESS;
 }
 
-// An A100 of few multiprocessors; what is not listed it has not.
+// An A100 of few multiprocessors; an attribute that is not listed is an error, since 0 may not be its value.
 Result cuDeviceGetAttribute(int *value, int attribute, int) {
     switch (attribute) {
     case 1: *value = 1024; break;               // threads a block
     case 8: *value = 48 << 10; break;           // shared memory a block
     case 10: *value = 32; break;                // threads a warp
     case 16: *value = 4; break;                 // multiprocessors
+    case 18: *value = 0; break;                 // memory shared with the host
+    case 20: *value = 0; break;                 // compute mode: any number of processes
     case 39: *value = 2048; break;              // threads a multiprocessor
     case 41: *value = 1; break;                 // one address space with the host
     case 75: *value = 8; break;                 // compute capability
     case 76: *value = 0; break;
     case 97: *value = 163 << 10; break;         // shared memory a block that asks for it
-    default: *value = 0;
+    case 115: *value = 1; break;                // memory pools
+    case 132: *value = 0; break;                // multicast
+    default: return INVALID_VALUE;
     }
     return SUCCESS;
 }
@@ -355,7 +361,8 @@ Result cuFuncSetAttribute(const host::Entry *kernel, int attribute, int value) {
 Result cuLaunchKernel(const host::Entry *kernel, unsigned x, unsigned y, unsigned z, unsigned threads, unsigned,
     unsigned, unsigned shared_bytes, gpu::Stream *stream, void **arguments, void **) {
     if (!current) return INVALID_CONTEXT;
-    if (threads != kernel->threads || x * y * z == 0) return INVALID_VALUE;
+    if (threads != kernel->threads || x == 0 || y == 0 || z == 0) return INVALID_VALUE;
+    if (x > INT32_MAX || y > 65535 || z > 65535) return INVALID_VALUE;
     bool fits = true;
     gpu::alone([&] { fits = shared_bytes <= (large_shared.count(kernel) ? 163u : 48u) << 10; });
     if (!fits) return INVALID_VALUE;

@@ -362,6 +362,12 @@ void sweep() {
 
 extern "C" {
 
+// The version in the torch wheel; tests/dry/versions.py compares them.
+Result ncclGetVersion(int *version) {
+    *version = 22809;
+    return SUCCESS;
+}
+
 Result ncclGetUniqueId(Id *id) {
     sweep();
     std::random_device random;
