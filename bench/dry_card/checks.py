@@ -13,6 +13,8 @@ TOLERANCE = 0.1
 # Limits of a rank that runs alone: bytes on the host, and the host's exposed work as a fraction of the forecast.
 HOST_MEMORY = 100e9
 HOST_SHARE = 0.1
+# Bytes that a weight sync may allocate on a rank.
+RESHARD_BUFFERS = 2e9
 
 
 def illegal(outcome: Outcome) -> list[str]:
@@ -32,9 +34,9 @@ def unmet(job: Job, outcome: Outcome) -> list[str]:
     finished = len(outcome.sampled_tokens)
     if finished < job.iterations:
         return [f"{finished} of {job.iterations} iterations finished"]
+    failures = unmet_resharding(job, outcome)
     if outcome.only_rank:
-        return unmet_alone(outcome)
-    failures = []
+        return failures + unmet_alone(outcome)
     if job.trains and not any(has_backward_pass(rank) for rank in outcome.ranks):
         failures.append("no backward pass computed a gradient")
     for rank in outcome.ranks:
@@ -46,6 +48,15 @@ def unmet(job: Job, outcome: Outcome) -> list[str]:
         elif abs(error) > TOLERANCE:
             failures.append(f"rank {rank.gpu}: the forecast is {error:+.1%} off the allocator's peak")
     return failures
+
+
+def unmet_resharding(job: Job, outcome: Outcome) -> list[str]:
+    buffers = max((rank.reshard_buffers() for rank in outcome.ranks), default=0)
+    conditions = {f"resharding takes {buffers / 1e9:.1f} GB of buffers": buffers <= RESHARD_BUFFERS}
+    if job.reshards:
+        conditions["no weights were resharded"] = buffers > 0
+        conditions["NCCL's communicators exceed their forecast"] = "less GPU memory than planned" not in outcome.output
+    return [failure for failure, holds in conditions.items() if not holds]
 
 
 def unmet_alone(outcome: Outcome) -> list[str]:

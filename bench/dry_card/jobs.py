@@ -8,6 +8,7 @@ from pathlib import Path
 from . import data
 
 PROGRAMS = Path(__file__).parent / "programs"
+PLANS = Path(__file__).parent / "plans"
 ALGORITHMS = Path(__file__).parents[2] / "algorithms"
 
 
@@ -43,6 +44,8 @@ class Job:
     """Whether it is known to compute gradients."""
     most_memory: float = float("inf")
     """Bytes that the allocator's peak may have."""
+    reshards: bool = False
+    """Whether its plan must move weights between ranks."""
 
 
 made_up = partial(Job, data=data.questions, answers=data.ANSWERS)
@@ -50,6 +53,11 @@ made_up = partial(Job, data=data.questions, answers=data.ANSWERS)
 large = partial(made_up, gpus=8, iterations=1)
 
 at_limit = partial(made_up, PROGRAMS / "sampling.rlhf", iterations=1, mean_length=100_000_000, trains=False)
+
+# With few and short responses, no call hides the buffers of the resharding, which comes in the second iteration.
+resharding = partial(
+    made_up, PROGRAMS / "grpo.rlhf", {"base": "Qwen3-8B"}, params={"batch": "4", "group": "2", "limit": "4"}, reshards=True
+)
 
 ZERO_3 = ("--layout", "d4z3")
 
@@ -175,6 +183,16 @@ JOBS = {
         gpus=2,
         iterations=1,
         mean_length=100_000_000,
+    ),
+    "reshard-t4-d4": resharding(
+        "Qwen3-8B, GRPO, trained with tp 4 and sampled with dp 4",
+        flags=("--plan", str(PLANS / "t4_to_d4.rlhf"), "--threads", "1"),
+        gpus=4,
+    ),
+    "reshard-t2-d8": resharding(
+        "Qwen3-8B, GRPO, trained with tp 2 on two GPUs and sampled with dp 8",
+        flags=("--plan", str(PLANS / "t2_to_d8.rlhf"), "--threads", "1"),
+        gpus=8,
     ),
     "shared-prompts": made_up(
         PROGRAMS / "grpo.rlhf",

@@ -26,6 +26,8 @@ class Range:
     """The part of the host's time in which a GPU would have nothing to do."""
     longest_gap: float
     peak_allocated: int
+    peak_growth: int
+    """The most bytes that one occurrence has allocated beyond those at its start."""
     children: list["Range"]
 
     def walk(self, depth: int = 0) -> Iterator[tuple[int, "Range"]]:
@@ -71,6 +73,10 @@ class RankLog:
     channels: list[Channel]
     violations: list[str]
     unmodelled: list[str]
+
+    def reshard_buffers(self) -> int:
+        """The most bytes that a weight sync has allocated."""
+        return max((inner.peak_growth for _, inner in self.root.walk() if inner.name.startswith("move ")), default=0)
 
 
 def read_logs(folder: Path) -> list[RankLog]:

@@ -34,6 +34,8 @@ def text(outcome: Outcome, failures: list[str]) -> str:
     parts += [range_table(rank) for rank in sorted(by_ranges.values(), key=lambda rank: rank.gpu)]
     if outcome.ranks:
         parts.append(memory_table(outcome))
+    if buffers := max((rank.reshard_buffers() for rank in outcome.ranks), default=0):
+        parts.append(f"Resharding takes at most {size(buffers)} of buffers on a rank.")
     if unmodelled := sorted({function for rank in outcome.ranks for function in rank.unmodelled}):
         parts.append(f"warning: not counted, since the card has only stubs for them: {', '.join(unmodelled)}")
     summary = (

@@ -12,6 +12,7 @@ Statistics read() {
     constexpr auto ALL_POOLS = size_t(c10::CachingAllocator::StatType::AGGREGATE);
     const auto stats = c10::getDeviceAllocator(c10::kCUDA)->getDeviceStats(card::in_use());
     return {
+        .allocated = stats.allocated_bytes[ALL_POOLS].current,
         .peak_allocated = stats.allocated_bytes[ALL_POOLS].peak,
         .peak_reserved = stats.reserved_bytes[ALL_POOLS].peak,
         .retries = stats.num_alloc_retries,

@@ -10,6 +10,8 @@ namespace dry::allocator {
 
 // All are zero until the process has allocated device memory.
 struct Statistics {
+    // Bytes in tensors now.
+    int64_t allocated = 0;
     // Maximum of the bytes in tensors since the last `read_and_reset_peaks`.
     int64_t peak_allocated = 0;
     // Maximum of the bytes taken from the driver, cached blocks included.

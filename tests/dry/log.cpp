@@ -32,6 +32,8 @@ struct Range {
     Counts counts;
     double host_seconds = 0, exposed_seconds = 0, longest_gap = 0;
     int64_t peak_allocated = 0;
+    // The most by which the bytes in tensors have exceeded those at the start of an occurrence.
+    int64_t peak_growth = 0;
     // In order of first occurrence.
     std::list<Range> children;
 };
@@ -40,6 +42,7 @@ struct OpenRange {
     Range *range;
     // Host times of the range's start and of its latest GPU operation.
     double start, last_operation;
+    int64_t allocated_at_start = 0;
 };
 
 // NCCL calls of a channel up to the end of one call.
@@ -127,6 +130,7 @@ void add_peaks(Log &log, const allocator::Statistics &statistics) {
     if (statistics.peak_allocated > log.root.peak_allocated) log.peak_range = open_path(log);
     for (OpenRange &open : log.open) {
         open.range->peak_allocated = std::max(open.range->peak_allocated, statistics.peak_allocated);
+        open.range->peak_growth = std::max(open.range->peak_growth, statistics.peak_allocated - open.allocated_at_start);
     }
     log.peak_reserved = std::max(log.peak_reserved, statistics.peak_reserved);
     log.allocator = statistics;
@@ -160,7 +164,7 @@ void write_range(std::ostream &out, const Range &range) {
         << ",\"bytes_to_device\":" << counts.bytes_to_device << ",\"bytes_to_host\":" << counts.bytes_to_host
         << ",\"nccl_calls\":" << counts.nccl_calls << ",\"gemm_flops\":" << counts.gemm_flops
         << ",\"host_seconds\":" << range.host_seconds << ",\"exposed_seconds\":" << range.exposed_seconds
-        << ",\"longest_gap\":" << range.longest_gap
+        << ",\"longest_gap\":" << range.longest_gap << ",\"peak_growth\":" << range.peak_growth
         << ",\"peak_allocated\":" << range.peak_allocated << ",\"children\":";
     write_list(out, range.children, [&](const Range &child) { write_range(out, child); });
     out << '}';
@@ -227,7 +231,7 @@ void push_range(const char *name) {
         log.call = name;
     }
     const double now = host_time(log);
-    log.open.push_back({&*range, now, now});
+    log.open.push_back({&*range, now, now, statistics.allocated});
 }
 
 void pop_range() {
