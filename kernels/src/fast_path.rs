@@ -27,6 +27,8 @@ macro_rules! fast_paths {
 fast_paths! {
     /// RMSNorm and LayerNorm.
     Norm "norm",
+    /// The residual's addition inside the next norm, in decoding.
+    ResidualNorm "residual_norm",
     /// SwiGLU, GeGLU and plain activations.
     Activation "activation",
     /// RoPE in training.

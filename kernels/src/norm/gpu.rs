@@ -39,6 +39,7 @@ struct NormArguments {
     offset: f32,
     eps: f32,
     accumulate: u64,
+    branch: Floats,
 }
 
 #[derive(Clone, Copy)]
@@ -99,15 +100,43 @@ impl<'a> Norm<'a> {
 
     /// `y = norm(x)` for rows of `width` elements.
     pub fn write(&self, machine: &impl Machine, x: Span<Real>, y: Out<Real>) -> Result<(), String> {
-        self.run(machine, x, y, 0)
+        self.run(machine, self.arguments(x.floats(), &y), x, y)
     }
 
     /// `y += norm(x)`: a post-norm fused with the residual add.
     pub fn add(&self, machine: &impl Machine, x: Span<Real>, y: Out<Real>) -> Result<(), String> {
-        self.run(machine, x, y, 1)
+        self.run(machine, NormArguments { accumulate: 1, ..self.arguments(x.floats(), &y) }, x, y)
     }
 
-    fn run(&self, machine: &impl Machine, x: Span<Real>, y: Out<Real>, accumulate: u64) -> Result<(), String> {
+    /// `residual += branch`, then `y = norm(residual)`, with the same bits as two kernels give.
+    pub fn write_sum(
+        &self,
+        machine: &impl Machine,
+        branch: Span<Real>,
+        residual: Out<Real>,
+        y: Out<Real>,
+    ) -> Result<(), String> {
+        residual.expect_len(branch.len(), "elements of the residual")?;
+        let arguments = NormArguments { branch: branch.floats(), ..self.arguments(residual.floats(), &y) };
+        self.run(machine, arguments, branch, y)
+    }
+
+    fn arguments(&self, x: Floats, y: &Out<Real>) -> NormArguments {
+        NormArguments {
+            x,
+            y: y.floats(),
+            weight: self.weight.floats(),
+            bias: self.bias.map_or(Floats::NULL, |bias| bias.floats()),
+            width: self.weight.len() as i64,
+            offset: self.offset,
+            eps: self.eps,
+            accumulate: 0,
+            branch: Floats::NULL,
+        }
+    }
+
+    /// Checks the sizes of the input `x` and the output `y` that `arguments` point to, and launches the kernel.
+    fn run(&self, machine: &impl Machine, arguments: NormArguments, x: Span<Real>, y: Out<Real>) -> Result<(), String> {
         let width = self.weight.len();
         let rows = x.len().checked_div(width).unwrap_or(0);
         x.expect_len(rows * width, "inputs: whole rows")?;
@@ -115,16 +144,7 @@ impl<'a> Norm<'a> {
         if let Some(bias) = &self.bias {
             bias.expect_len(width, "biases")?;
         }
-        let arguments = NormArguments {
-            x: x.floats(),
-            y: y.floats(),
-            weight: self.weight.floats(),
-            bias: self.bias.map_or(Floats::NULL, |bias| bias.floats()),
-            width: width as i64,
-            offset: self.offset,
-            eps: self.eps,
-            accumulate,
-        };
+
         let kernel = match self.kind {
             NormKind::Rms => &RMS,
             NormKind::Layer => &LAYER,

@@ -65,3 +65,26 @@ fn rows_that_are_not_whole_are_refused() -> Result<(), String> {
     assert!(norm.write(&Host, Span::of(&x)?, Out::of(&mut x.copy())?).is_err());
     Ok(())
 }
+
+#[test]
+fn write_sum_gives_the_bits_of_an_addition_and_a_norm() -> Result<(), String> {
+    let dtypes = [(Kind::Float, Kind::Float), (Kind::BFloat16, Kind::BFloat16), (Kind::BFloat16, Kind::Float)];
+    for (dtype, residual_dtype) in dtypes {
+        for (kind, width) in [(NormKind::Rms, 2048), (NormKind::Rms, 7), (NormKind::Layer, 1031)] {
+            let random = |sizes: &[i64], dtype| Tensor::randn(sizes, tch::kind::FLOAT_CPU).to_kind(dtype);
+            let weight = random(&[width], dtype);
+            let branch = random(&[3, width], dtype);
+            let mut residual = random(&[3, width], residual_dtype);
+            let norm = Norm { kind, weight: Span::of(&weight)?, bias: None, offset: 0.0, eps: 1e-5 };
+
+            let sum = &residual + &branch;
+            let mut expected = branch.empty_like();
+            norm.write(&Host, Span::of(&sum)?, Out::of(&mut expected)?)?;
+
+            let mut fused = branch.empty_like();
+            norm.write_sum(&Host, Span::of(&branch)?, Out::of(&mut residual)?, Out::of(&mut fused)?)?;
+            assert!(residual.equal(&sum) && fused.equal(&expected), "{dtype:?} {residual_dtype:?} {width}");
+        }
+    }
+    Ok(())
+}

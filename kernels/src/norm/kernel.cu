@@ -16,6 +16,8 @@ struct Norm {
     float eps;
     // 1 to add the result to `y`.
     u64 accumulate;
+    // [rows, width]: added to `x` in place before the norm, unless its `start` is null.
+    Floats branch;
 };
 
 struct Backward {
@@ -42,6 +44,16 @@ template <bool CENTRED> DEVICE void norm(const Norm &a) {
         });
         return block_reduce<THREADS>(sum, 0.0f, Sum()) / a.width;
     };
+    if (a.branch.start) {
+        // The norm reads the sum as it was rounded. A thread reads only the elements that it wrote, so no barrier is needed.
+        const Floats branch = a.branch.from(blockIdx.x * a.width);
+        each_four([&](i64 at, i64 count) {
+            Four sum = x.get_four(at, count);
+            const Four added = branch.get_four(at, count);
+            for (int i = 0; i < 4; i++) sum.x[i] += added.x[i];
+            x.set_four(at, count, sum);
+        });
+    }
     const float mean = CENTRED ? mean_of([](float x) { return x; }) : 0;
     const float scale = 1 / sqrtf(mean_of([&](float x) { return (x - mean) * (x - mean); }) + a.eps);
     each_four([&](i64 at, i64 count) {

@@ -8,21 +8,20 @@ mod cached_attention;
 mod cuda_graph;
 mod graph_cache;
 mod latent;
+mod norm;
 mod prefill;
 
-use rlhf_checkpoint::config;
-use rlhf_checkpoint::layers::{ActivationOp, AttentionOp, Block, INPUT, Layer, LinearOp, NormOp, Op, Output};
+use rlhf_checkpoint::layers::{ActivationOp, AttentionOp, Block, INPUT, Layer, LinearOp, Op, Output};
 use rlhf_checkpoint::targets::Table;
 use rlhf_comm::Combine;
+use rlhf_kernels::FastPath;
 use rlhf_kernels::activation::gpu as activation;
 use rlhf_kernels::attention::gpu::{KvTensors, LARGEST_HEAD, PagedLayout};
 use rlhf_kernels::cuda::{Gpu, Out, Span};
 use rlhf_kernels::delta::States;
 use rlhf_kernels::moe::MoePath;
-use rlhf_kernels::norm::gpu::Norm;
 use rlhf_kernels::product::add_product;
 use rlhf_kernels::rotary::gpu::{QkNormWeights, QkvInput, QkvOutput, RopeTable};
-use rlhf_kernels::{FastPath, Variant};
 use tch::Tensor;
 
 use super::cache_layout::{CacheLayer, CacheLayout};
@@ -37,6 +36,8 @@ use cuda_graph::StepBuffers;
 pub use cuda_graph::{CAPTURED, CudaGraphStep, capture_failure};
 pub(crate) use graph_cache::{GraphCache, GraphSteps};
 use latent::LatentAttention;
+pub use norm::BoundNorm;
+use norm::Residual;
 
 /// The result of launching a kernel.
 type Launched<T = ()> = std::result::Result<T, String>;
@@ -135,14 +136,17 @@ impl CudaExecutor<'_> {
         let buffers = &step.buffers;
         let mut numbering = StateLayers::default();
         let mut selected = vec![];
+        let mut residual = Residual::new(&buffers.residual);
+
         for (layer, params) in model.layout.descriptions.iter().zip(&model.weights.layers) {
             for blocks in layer.blocks.chunks(1 + usize::from(layer.is_parallel)) {
                 for (block, input) in blocks.iter().zip(&buffers.inputs) {
-                    kernel_fault(self.norm(block.norm.as_ref(), params, &buffers.residual, input))?;
+                    let norm = block.norm.as_ref().map(|op| BoundNorm::new(op, params));
+                    kernel_fault(residual.norm_into(&self.gpu, norm, &mut input.shallow_clone()))?;
                 }
                 for (block, input) in blocks.iter().zip(&buffers.inputs) {
                     let x = kernel_fault(self.ops(block, params, input, step, &mut numbering))?;
-                    self.output(block, params, &x, buffers, &mut selected)?;
+                    self.output(block, params, &x, buffers, &mut residual, &mut selected)?;
                 }
             }
         }
@@ -150,13 +154,15 @@ impl CudaExecutor<'_> {
             let _ = Tensor::stack_out(&buffers.selected, &selected, 0);
         }
         if !model.shard.is_last() {
+            residual.flush();
             return Ok(());
         }
+
         let config = &model.config;
         let mut normed = buffers.inputs[0].shallow_clone();
         let NormWeights { weight, bias } = &model.weights.norm;
-        let weights = (&config.norm, weight, bias.as_ref());
-        kernel_fault(self.write_norm(weights, &buffers.residual, &mut normed))?;
+        let norm = BoundNorm { rule: &config.norm, weight, bias: bias.as_ref() };
+        kernel_fault(residual.norm_into(&self.gpu, Some(norm), &mut normed))?;
         if let Some(scale) = config.state_scale() {
             let _ = normed.g_mul_scalar_(scale);
         }
@@ -232,9 +238,11 @@ impl CudaExecutor<'_> {
         params: &[Weight],
         x: &Tensor,
         buffers: &StepBuffers,
+        stream: &mut Residual,
         selected: &mut Vec<Tensor>,
     ) -> Result<()> {
-        let mut residual = buffers.residual.shallow_clone();
+        // The output of a parallel block may be pending in `partial`, which this one overwrites.
+        let mut residual = stream.flush().shallow_clone();
         let is_fused = block.post_norm.is_none() && self.model.shard.tp.count == 1 && residual.kind() == x.kind();
         let mut row_parallel = |op: &LinearOp, x: &Tensor| {
             let linear = Linear::new(op, params);
@@ -275,8 +283,8 @@ impl CudaExecutor<'_> {
         }
         match &block.post_norm {
             None if is_added => {}
-            None => residual += sum,
-            Some(op) => kernel_fault(self.add_norm(norm_params(op, params), &sum, &mut residual))?,
+            None => stream.add_later(sum),
+            Some(op) => kernel_fault(BoundNorm::new(op, params).add(&self.gpu, &sum, &mut residual))?,
         }
         Ok(())
     }
@@ -308,9 +316,9 @@ impl CudaExecutor<'_> {
             Some(norms) if op.norms_all_heads() => {
                 // The buffers of the queries and of the output are still free.
                 for (norm, mut part) in norms.iter().zip(queries_and_keys(shape, &qkv)) {
-                    let [mut rows, normed] = [&queries, &*out].map(|free| buffers.view(&free.view(-1), norm.width));
+                    let [mut rows, mut normed] = [&queries, &*out].map(|free| buffers.view(&free.view(-1), norm.width));
                     rows.copy_(&part);
-                    self.norm(Some(norm), params, &rows, &normed)?;
+                    BoundNorm::new(norm, params).write(&self.gpu, &rows, &mut normed)?;
                     part.copy_(&normed);
                 }
                 None
@@ -358,42 +366,6 @@ impl CudaExecutor<'_> {
         }
         Ok(())
     }
-
-    /// `y = norm(x)`; without a norm, a copy.
-    fn norm(&self, op: Option<&NormOp>, params: &[Weight], x: &Tensor, y: &Tensor) -> Launched {
-        let mut y = y.shallow_clone();
-        let Some(op) = op else {
-            y.copy_(x);
-            return Ok(());
-        };
-        self.write_norm(norm_params(op, params), x, &mut y)
-    }
-
-    /// `y = norm(x)`.
-    fn write_norm(&self, (rule, weight, bias): NormParams, x: &Tensor, y: &mut Tensor) -> Launched {
-        if FastPath::Norm.is_enabled() {
-            return Norm::of(rule, weight, bias)?.write(&self.gpu, Span::of(x)?, Out::of(y)?);
-        }
-        y.copy_(&Variant::Reference.norm(rule, x, weight, bias)?);
-        Ok(())
-    }
-
-    /// `y += norm(x)`.
-    fn add_norm(&self, (rule, weight, bias): NormParams, x: &Tensor, y: &mut Tensor) -> Launched {
-        if FastPath::Norm.is_enabled() {
-            return Norm::of(rule, weight, bias)?.add(&self.gpu, Span::of(x)?, Out::of(y)?);
-        }
-        *y += Variant::Reference.norm(rule, x, weight, bias)?;
-        Ok(())
-    }
-}
-
-/// A norm's options, weight and bias.
-type NormParams<'w> = (&'w config::Norm, &'w Tensor, Option<&'w Tensor>);
-
-fn norm_params<'w>(op: &'w NormOp, params: &'w [Weight]) -> NormParams<'w> {
-    let bias = op.bias.map(|id| params[id].tensor());
-    (&op.rule, params[op.weight].tensor(), bias)
 }
 
 /// `out = x Wᵀ + b`.

@@ -16,7 +16,7 @@ use tch::{Kind, Tensor};
 use super::Built;
 use crate::doctor::subject::{Case, Subject, bytes};
 use crate::fault::Result;
-use crate::model::executors::cuda_decode::kernel_fault;
+use crate::model::executors::cuda_decode::{BoundNorm, kernel_fault};
 use crate::model::ops::attention::{cache_contents, kernel_scores, kernel_shape};
 use crate::model::ops::logits_kind;
 use crate::model::ops::rope::decoding_tables;
@@ -154,6 +154,29 @@ pub fn tensor_core_attention(s: &Subject) -> Built<'_> {
 }
 
 /// One step under each of three rules: plain, with all filters, and greedy.
+pub fn residual_norm(s: &Subject) -> Built<'_> {
+    let Some(gpu) = s.gpu() else {
+        return Ok(None);
+    };
+    let width = s.config.hidden as i64;
+    let branch = s.random(&[s.tokens, width]);
+    let [weight, bias] = [(); 2].map(|()| s.random(&[width]));
+    let mut residuals = [s.kind, Kind::Float].map(|kind| s.random_as(kind, &[s.tokens, width]));
+    let moved = residuals.iter().map(|residual| 2 * (bytes(residual) + bytes(&branch))).sum();
+
+    let case = s.case(move || {
+        let norm = BoundNorm { rule: &s.config.norm, weight: &weight, bias: Some(&bias) };
+        let mut outputs = vec![];
+        for residual in &mut residuals {
+            let mut normed = branch.empty_like();
+            norm.write_sum(&gpu, &branch, residual, &mut normed)?;
+            outputs.extend([normed, residual.shallow_clone()]);
+        }
+        Ok(outputs)
+    });
+    Ok(Some(case.moving(moved)))
+}
+
 pub fn sampler(s: &Subject) -> Built<'_> {
     let Some(gpu) = s.gpu() else {
         return Ok(None);

@@ -56,6 +56,7 @@ checks! {
     "nf4" Nf4 Always weights::nf4,
     "tiles" Tiles Always weights::tiles,
     "ema" Ema Always weights::ema,
+    "residual_norm" ResidualNorm Always decoding::residual_norm,
     "sampler" Sampler Always decoding::sampler,
     "kv_store" KvStore Always decoding::kv_store,
     "decode_attention" DecodeAttention Always decoding::attention,
