@@ -209,6 +209,29 @@ pub fn broadcast_json<T: Serialize + DeserializeOwned>(group: &dyn Group, own: V
     broadcast_json_from(group, own, 0)
 }
 
+/// [`broadcast_json`] by messages, so that the first member does not wait for the others.
+pub fn post_json<T: Serialize + DeserializeOwned>(group: &dyn Group, own: Vec<T>) -> Result<Vec<T>> {
+    if group.members().len() == 1 {
+        return Ok(own);
+    }
+
+    if group.place() == 0 {
+        let words = pack_json(&own)?;
+        let length = Tensor::from_slice(&[words.numel() as i64]);
+        for member in 1..group.members().len() {
+            group.send(&length, member)?;
+            group.send(&words, member)?;
+        }
+        return Ok(own);
+    }
+
+    let length = Tensor::from_slice(&[0i64]);
+    group.receive(&length, 0)?;
+    let words = Tensor::empty([length.int64_value(&[0])], (Kind::Int64, Device::Cpu));
+    group.receive(&words, 0)?;
+    unpack_json(&words)
+}
+
 /// Broadcasts values from one member of a group.
 pub fn broadcast_json_from<T: Serialize + DeserializeOwned>(
     group: &dyn Group,

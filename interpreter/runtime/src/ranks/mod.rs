@@ -22,7 +22,7 @@ use crate::fault::Result;
 pub use crate::value::{pack_json, unpack_json};
 pub use copies::{LocalCopy, WeightCopies};
 pub use loading::{Restore, read_model};
-pub use messages::{Messages, Parcel, Topic, broadcast_json, broadcast_json_from};
+pub use messages::{Messages, Parcel, Topic, broadcast_json, broadcast_json_from, post_json};
 
 /// This rank's connections to all others, outside the process groups of models and of saves.
 pub struct Communicator {

@@ -7,7 +7,7 @@ use super::runner::{EpisodeRunner, OpenEpisode};
 use crate::fault::{Fault, Result};
 use crate::generate::{EngineLoad, Environment, Observation, Turn};
 use crate::model::ProcessGroups;
-use crate::ranks::broadcast_json;
+use crate::ranks::{broadcast_json, post_json};
 
 /// The environment as one rank of a replica sees it.
 pub struct ReplicaEnvironment<'a> {
@@ -25,9 +25,10 @@ impl ReplicaEnvironment<'_> {
     }
 
     fn broadcast<T: Serialize + DeserializeOwned>(&self, own: Vec<T>) -> Result<Vec<T>> {
-        // Along the pipeline first, then across tensor-parallel ranks: only those of the first tensor-parallel shard have anything
-        // before that.
-        broadcast_json(&*self.groups.tensor, broadcast_json(&*self.groups.stages, own)?)
+        // The first stage is some batches ahead of the last. If it waited for that one, only one stage would work at a time.
+        let ProcessGroups { tensor, stages, .. } = self.groups;
+        let values = if tensor.place() == 0 { post_json(&**stages, own)? } else { own };
+        broadcast_json(&**tensor, values)
     }
 }
 
@@ -62,5 +63,48 @@ impl Environment for ReplicaEnvironment<'_> {
         };
         let all = self.broadcast(own.into_iter().flatten().map(with_images).collect())?;
         Ok(all.into_iter().map(|(_, observation)| observation).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::channel;
+    use std::time::Duration;
+
+    use rlhf_comm::gloo::{Gloo, Rendezvous, meeting_point};
+    use rlhf_plan::layout::{Layout, Mesh};
+
+    use super::*;
+
+    #[test]
+    fn broadcast_lets_the_first_stage_run_ahead() {
+        let meet = &meeting_point();
+        let connect = |rank| {
+            let world =
+                Gloo::meet(&Rendezvous { rank, ranks: 2, meet, timeout: Duration::from_secs(60) }).expect("a world");
+            let groups = ProcessGroups::new(&world, &Mesh { first: 0, layout: Layout::of(1, 1, 2) });
+            (world, groups.expect("groups").expect("a member"))
+        };
+        let broadcast = |groups: &ProcessGroups, polls: [Vec<u32>; 3]| {
+            let environment = ReplicaEnvironment { runner: None, groups, max_episodes: None };
+            polls.map(|values| {
+                environment.broadcast(values.into_iter().map(|n| [n]).collect()).expect("values").concat()
+            })
+        };
+        let polls = [vec![1, 2], vec![], vec![3]];
+
+        std::thread::scope(|scope| {
+            let (finish, finished) = channel();
+            let last_stage = scope.spawn(move || {
+                let (_world, groups) = connect(1);
+                finished.recv().expect("the first stage finishes alone");
+                broadcast(&groups, Default::default())
+            });
+
+            let (_world, groups) = connect(0);
+            broadcast(&groups, polls.clone());
+            finish.send(()).expect("the last stage waits");
+            assert_eq!(last_stage.join().expect("no panic"), polls);
+        });
     }
 }
