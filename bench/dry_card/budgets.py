@@ -13,7 +13,7 @@ from pathlib import Path
 
 from . import checks, data
 from .cards import CARDS
-from .jobs import JOBS, Job
+from .jobs import JOBS, Job, at_limit
 from .log import Range
 from .models import SHAPES, VACANT_IDS, Json, read_json, write_padded_tokenizer
 from .report import number, table
@@ -92,6 +92,32 @@ def reply_counts(capability: int, folder: Path) -> Iterator[Count]:
     yield Count("256 episodes: prefills of their 1,024 replies", find(long, "prefill chunk").occurrences, 256)
 
 
+def sharded_decoding_counts(capability: int, folder: Path) -> Iterator[Count]:
+    rows = 256
+    steps = 32
+    config = read_json(SHAPES / "Qwen3-8B.json")
+
+    def sample(layout: str, gpus: int) -> tuple[Range, Json]:
+        params = {"batch": "1", "group": str(rows), "limit": str(steps + 1)}
+        job = at_limit({"base": "Qwen3-8B"}, params=params, layers=2, gpus=gpus, flags=("--layout", layout))
+        (folder / layout).mkdir()
+        step = find(measure(job, capability, folder / layout), "decode step")
+        return step, read_json(folder / layout / "run/ranks/0.counts.json")["calls"]["roll"]
+
+    step, counts = sample("t4", 4)
+    # An all-reduce among four ranks sends 1.5 times its tensor. The embedding has one, and each layer two.
+    residuals = 5 * 1.5 * rows * config["hidden_size"] * 2
+    all_reduced = 1.5 * rows * config["vocab_size"] * 4
+    logits = counts["activation_bytes"] / steps - residuals
+    yield Count("tp 4 decode step: bytes sent for logits, in % of an all-reduce", 100 * logits / all_reduced, 13)
+    yield Count("tp 4 decode step: CUDA graphs beyond or short of one", abs(step.captures - 1), 0)
+    yield Count("tp 4 decode step: graph nodes of two layers and the head", step.graph_nodes / (steps - 1), 26)
+
+    _, counts = sample("p2", 2)
+    idle = 1 - counts["batches_in_flight"] / (2 * counts["decode_steps"])
+    yield Count("pp 2 decoding: stages without a batch in flight, in %", 100 * idle, 1)
+
+
 def hold(cards: list[str]) -> int:
     """Prints every count on every card, and returns the exit code."""
     with ThreadPoolExecutor(2) as pool:
@@ -107,7 +133,7 @@ def hold(cards: list[str]) -> int:
 
 def counts_on(card: str) -> list[Count]:
     counts: list[Count] = []
-    for group in (moe_counts, delta_counts, episode_counts, reply_counts):
+    for group in (moe_counts, delta_counts, episode_counts, reply_counts, sharded_decoding_counts):
         with tempfile.TemporaryDirectory(prefix="rlhf-dry-") as folder:
             counts += group(CARDS[card].capability, Path(folder))
     return counts

@@ -30,6 +30,9 @@ pub struct Counts {
     /// Decode steps and prefill chunks of responses, in a `generate` call.
     #[serde(default)]
     pub decode_steps: u64,
+    /// Batches in the pipeline when each of the `decode_steps` was launched, its own included, summed.
+    #[serde(default)]
+    pub batches_in_flight: u64,
     /// Images that went through a vision tower.
     #[serde(default)]
     pub tower_passes: u64,
@@ -68,6 +71,7 @@ impl Counts {
             value_bytes: f(self.value_bytes, other.value_bytes),
             text_tokens: f(self.text_tokens, other.text_tokens),
             decode_steps: f(self.decode_steps, other.decode_steps),
+            batches_in_flight: f(self.batches_in_flight, other.batches_in_flight),
             tower_passes: f(self.tower_passes, other.tower_passes),
         }
     }

@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::doctor::{Fallbacks, Finding, System};
 use crate::estimate::machine::Measurement;
 use crate::kv_cache::CacheBudget;
+use crate::logits::LogitsExchange;
 use crate::memory_sizes::ReducedSizes;
 use crate::placement::Placement;
 
@@ -79,6 +80,9 @@ pub struct Job {
     /// Replacements for the three sizes above, on GPUs with less free memory than was planned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reduced_sizes: Option<ReducedSizes>,
+    /// The exchange of logits whose buffers these sizes leave room for.
+    #[serde(default)]
+    pub logits_exchange: LogitsExchange,
     /// Threads of libtorch and of the kernels.
     pub threads: usize,
     /// Parameter dtype of models that declare none.

@@ -12,6 +12,7 @@ pub mod eval_row;
 pub mod job;
 pub mod kv_cache;
 pub mod layout;
+pub mod logits;
 mod lower;
 pub mod memory_sizes;
 pub mod micro_batch;

@@ -14,7 +14,7 @@ const REQUEST: usize = 8;
 /// The draws of one sequence, one token per step, at the uniform numbers of [`Stream::uniform`].
 #[derive(Clone, Copy, Debug)]
 pub struct StepRequest<'a> {
-    /// Row of the logits.
+    /// Row of the logits, or [`StepRequest::SKIPPED`].
     pub logits_row: usize,
     /// The random stream of its call and iteration.
     pub stream: Stream,
@@ -28,6 +28,15 @@ pub struct StepRequest<'a> {
     pub banned: &'a [u32],
     /// Position at which the ban ends.
     pub until: u32,
+}
+
+impl StepRequest<'_> {
+    /// The `logits_row` of a request that another rank samples: its token and log-probability are 0. The kernel reads it as -1.
+    pub const SKIPPED: usize = usize::MAX;
+
+    pub(super) fn is_sampled(&self) -> bool {
+        self.logits_row != Self::SKIPPED
+    }
 }
 
 /// A batch's requests in device memory, valid for several decoding steps.
@@ -111,7 +120,7 @@ impl Requests {
             table: IndexTable::new(&entries, device)?,
             steps,
             count: requests.len(),
-            rows: requests.iter().map(|r| r.logits_row + 1).max().unwrap_or(0),
+            rows: requests.iter().filter(|r| r.is_sampled()).map(|r| r.logits_row + 1).max().unwrap_or(0),
         })
     }
 

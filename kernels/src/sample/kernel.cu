@@ -300,6 +300,15 @@ KERNEL(sample_rows, sample::THREADS, sample::Draws, 1) {
     if (!a.step.is_active()) return;
     const i64 step = *a.step.done, place = step * gridDim.x + blockIdx.x;
     const Request &request = a.requests[blockIdx.x];
+    // A skipped request is another rank's. Zeros leave that rank's results intact in a sum.
+    if (request.logits_row < 0) {
+        if (threadIdx.x == 0) {
+            a.all_tokens[place] = 0;
+            a.tokens[blockIdx.x] = 0;
+            a.all_logps[place] = 0;
+        }
+        return;
+    }
     const i64 position = request.position + step;
     const bool greedy = a.temperature <= 0;
     const double divisor = greedy ? 1 : a.temperature;

@@ -13,6 +13,11 @@ const ROWS: usize = 16;
 pub fn sample(logits: &Tensor, requests: &[StepRequest], step: u32, rule: &Rule) -> [Tensor; 2] {
     let (device, vocabulary) = (logits.device(), logits.size()[1]);
     let draw = |requests: &[StepRequest]| {
+        if !requests[0].is_sampled() {
+            return [Kind::Int64, Kind::Float]
+                .map(|kind| Tensor::zeros([requests.len() as i64], (kind, device)))
+                .into();
+        }
         let (mut rows, mut uniforms, mut banned) = (vec![], vec![], vec![]);
         for (i, request) in (0..).zip(requests) {
             let position = request.position + step;
@@ -26,7 +31,8 @@ pub fn sample(logits: &Tensor, requests: &[StepRequest], step: u32, rule: &Rule)
         let uniforms = Tensor::from_slice(&uniforms).to_device(device);
         draw_rows(&logits.index_select(0, &rows), &banned, &uniforms, rule)
     };
-    let (tokens, logps): (Vec<_>, Vec<_>) = requests.chunks(ROWS).map(draw).unzip();
+    let runs = requests.chunk_by(|a, b| a.is_sampled() == b.is_sampled());
+    let (tokens, logps): (Vec<_>, Vec<_>) = runs.flat_map(|run| run.chunks(ROWS)).map(draw).unzip();
     [tokens, logps].map(|parts| Tensor::cat(&parts, 0))
 }
 

@@ -245,6 +245,7 @@ fn job(scene: &Scene, graph: &Graph, placement: &Placement) -> Job {
         reduced_sizes: None,
         scoring_tokens: None,
         kv_caches: Default::default(),
+        logits_exchange: Default::default(),
         no_save: false,
         rounding: rlhf_lang::graph::Rounding::Stochastic,
         only_rank: None,

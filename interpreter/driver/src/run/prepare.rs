@@ -119,6 +119,7 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
     let adapters = models::adapters(graph, &program.folder, stored);
     let counted: Vec<u64> = (0..ranks).map(|rank| forecast.of(rank).map_or(0, PeakMemory::total)).collect();
     let keeps_optimizer_on_host = |mesh: &Mesh| mesh.layout.offload == Some(Offload::Optimizer);
+    let occupancy = calls.memory_of(placement);
     let job = Job {
         snapshot_memory: match options.only_rank {
             // A lone rank takes the snapshot that the plan's machines would take, unless that duplicates offloaded state.
@@ -142,7 +143,8 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
         pass_tokens,
         scoring_tokens: Some(scoring_tokens),
         recompute_above: free.map(|free| calls.recompute_above(placement, free)),
-        kv_caches: calls.memory_of(placement).caches,
+        kv_caches: occupancy.caches,
+        logits_exchange: occupancy.logits,
         reduced_sizes: (device == DeviceType::Cuda && free.is_some()).then(|| ReducedSizes::new(&calls, placement)),
         threads,
         dtype: validated.dtype,

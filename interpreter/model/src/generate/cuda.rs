@@ -2,18 +2,19 @@
 //!
 //! The host reads the sampled tokens only after a round of steps, so the GPU seldom waits for it. Rows that end within a round
 //! decode on, and their tokens are dropped. Batches are padded to the full size, half of it, a quarter…, so few graphs exist.
+//!
+//! A pipeline has one micro-batch in flight per stage. They share graphs and buffers, since a stage runs them in stream order and
+//! sends a copy of each residual.
 
-use rlhf_kernels::FastPath;
 use rlhf_kernels::attention::gpu::{LARGEST_PAGE, PagedLayout};
-use rlhf_kernels::cuda::{self, Gpu, Out, Real, Span, nvtx};
+use rlhf_kernels::cuda::{self, Gpu, nvtx};
 use rlhf_kernels::delta::States;
-use rlhf_kernels::sample::gpu::{History, Logits, Requests, drawn};
-use rlhf_kernels::sample::plain;
 use rlhf_plan::kv_cache::{self, ROUND};
 use tch::{Device, Kind, Tensor};
 
 use super::GenerationRequest;
 use super::backend::{Backend, BatchLimits, DecodeStep, DrawRequest};
+use super::device_sampler::DeviceSampler;
 use super::prefix_cache::PrefixCache;
 use super::sampling::DrawResult;
 use crate::Model;
@@ -50,15 +51,6 @@ pub(super) struct CudaBackend<'a> {
     states: Option<States>,
     prefixes: PrefixCache,
     graphs: GraphCache,
-}
-
-/// Samples on the device during some steps, and keeps the tokens and log-probabilities there, `[steps, rows]`.
-struct DeviceSampler<'a> {
-    request: &'a GenerationRequest<'a>,
-    rows: &'a [DrawRequest<'a>],
-    draws: Requests,
-    tokens: Tensor,
-    logps: Tensor,
 }
 
 impl<'a> CudaBackend<'a> {
@@ -164,12 +156,14 @@ impl<'a> CudaBackend<'a> {
 
 impl Backend for CudaBackend<'_> {
     fn limits(&self) -> BatchLimits {
+        let stages = self.model.shard.pp.count;
+        let rows = self.request.max_running().div_ceil(stages);
         BatchLimits {
             tokens: match self.turns {
-                Turns::One => self.request.max_running(),
-                Turns::Several => self.request.max_running().max(SIZES.episode_rows),
+                Turns::One => rows,
+                Turns::Several => rows.max(SIZES.episode_rows),
             },
-            repeats: match self.model.shard.pp.count {
+            repeats: match stages {
                 // A recurrent state cannot drop tokens that were sampled after the end of a turn.
                 1 if self.states.is_some() && self.turns == Turns::Several => 1,
                 // A round reaches into one further page at most.
@@ -177,7 +171,7 @@ impl Backend for CudaBackend<'_> {
                 // The first pipeline stage needs the last one's tokens.
                 _ => 1,
             },
-            in_flight: 1,
+            in_flight: stages,
             chunk_tokens: SIZES.gpu_chunk_tokens,
             prefill_tokens: self.prefill_tokens,
             rows_per_response: SIZES.gpu_rows_per_response,
@@ -190,14 +184,12 @@ impl Backend for CudaBackend<'_> {
         self.prefill_together(common.as_slice())?;
         let residuals = self.prefill_together(&rests)?;
         let model = self.model;
-        let request = self.request;
-        let logits = |residual| model.whole_logits(model.logits(&residual));
-        let logits = match &residuals.into_iter().map(logits).collect::<Vec<_>>()[..] {
+        let logits = match &Vec::from_iter(residuals.iter().map(|residual| model.logits(residual)))[..] {
             [] => return Ok(vec![]),
             [all] => all.shallow_clone(),
             parts => Tensor::cat(parts, 0),
         };
-        let mut sampler = DeviceSampler::new(request, draws, 1, model.device())?;
+        let mut sampler = DeviceSampler::new(model, self.request.rule(), draws, 1)?;
         let like = (Kind::Int64, model.device());
         let unread = Tensor::empty([draws.len() as i64], like);
         sampler.sample(&self.gpu, &Tensor::zeros([1], like), &logits, &unread)?;
@@ -220,22 +212,17 @@ impl Backend for CudaBackend<'_> {
         let (executor, steps) = self.executor();
         let graph = steps.of(rows, &executor)?;
         graph.begin(&executor, &step.places, step.repeats)?;
-        let of_rows = |mut values: Vec<i64>| {
-            values.resize(rows, 0);
-            Tensor::from_slice(&values).to_device(model.device())
-        };
-        let positions = step.places.iter().map(|place| place.position as i64);
-        let positions = of_rows(positions.collect());
-        let tokens = of_rows(step.tokens.iter().map(|token| i64::from(*token)).collect());
+
+        let [tokens, positions] = upload_inputs(step, rows, model.device());
         let samples = model.shard.is_last() && !step.draws.is_empty();
-        let sampler = samples.then(|| DeviceSampler::new(request, &step.draws, step.repeats, model.device()));
+        let sampler = samples.then(|| DeviceSampler::new(model, request.rule(), &step.draws, step.repeats));
         let mut sampler = sampler.transpose()?;
         let drawn_rows = selected.is_some().then(|| step.drawn_rows().to_device(model.device()));
+
         for _ in 0..step.repeats {
             let _range = nvtx::range("decode step");
             let logits = executor.forward(graph, &tokens, &positions)?;
             if let Some((logits, sampler)) = logits.zip(sampler.as_mut()) {
-                let logits = model.whole_logits(logits);
                 sampler.sample(&executor.gpu, &graph.counter, &logits, &tokens)?;
             }
             if let Some((selected, rows)) = selected.as_mut().zip(drawn_rows.as_ref()) {
@@ -257,54 +244,15 @@ impl Backend for CudaBackend<'_> {
     }
 }
 
-impl<'a> DeviceSampler<'a> {
-    fn new(
-        request: &'a GenerationRequest<'a>,
-        draws: &'a [DrawRequest<'a>],
-        steps: usize,
-        device: Device,
-    ) -> Result<Self> {
-        let shape = [steps as i64, draws.len() as i64];
-        Ok(DeviceSampler {
-            request,
-            rows: draws,
-            draws: kernel_fault(Requests::new(draws, steps, device))?,
-            tokens: Tensor::empty(shape, (Kind::Int64, device)),
-            logps: Tensor::empty(shape, (Kind::Float, device)),
-        })
-    }
+/// The tokens and positions of a step, each padded to i64 `[rows]`. They share one copy, since the host waits for each.
+fn upload_inputs(step: &DecodeStep, rows: usize, device: Device) -> [Tensor; 2] {
+    let mut inputs = Vec::from_iter(step.tokens.iter().copied().map(i64::from));
+    inputs.resize(rows, 0);
+    inputs.extend(step.places.iter().map(|place| place.position as i64));
+    inputs.resize(2 * rows, 0);
 
-    /// Samples the step that `counter` names from the whole vocabulary's logits, and writes the tokens to the first rows of
-    /// `next` too. Padding rows keep their token.
-    fn sample(&mut self, gpu: &Gpu, counter: &Tensor, logits: &Tensor, next: &Tensor) -> Result<()> {
-        let mut next = next.narrow(0, 0, self.tokens.size()[1]);
-        if !FastPath::Sampler.is_enabled() && !self.rows.is_empty() {
-            let step = counter.int64_value(&[0]);
-            let request = self.request;
-            let [tokens, logps] = plain::sample(logits, self.rows, step as u32, &request.rule());
-            self.tokens.get(step).copy_(&tokens);
-            self.logps.get(step).copy_(&logps);
-            // An error code is no input for the next step.
-            next.copy_(&tokens.clamp_min(0));
-            return Ok(());
-        }
-        kernel_fault((|| {
-            let from = Logits {
-                logits: Span::<Real>::of(logits)?,
-                vocabulary: logits.size()[1] as usize,
-                rule: self.request.rule(),
-            };
-            let history = History { tokens: Out::of(&mut self.tokens)?, logps: Out::of(&mut self.logps)? };
-            self.draws.sample(gpu, Span::of(counter)?, &from, Out::of(&mut next)?, history)
-        })())
-    }
-
-    /// Copies the results of all steps to the host.
-    fn read(&self) -> Result<Vec<DrawResult>> {
-        let tokens = Vec::<i64>::try_from(self.tokens.to_device(Device::Cpu).view(-1))?;
-        let logps = Vec::<f32>::try_from(self.logps.to_device(Device::Cpu).view(-1))?;
-        Ok(tokens.into_iter().zip(logps).map(|(token, logp)| drawn(token, logp)).collect())
-    }
+    let inputs = Tensor::from_slice(&inputs).to_device(device).view([2, -1]);
+    [inputs.get(0), inputs.get(1)]
 }
 
 /// Groups consecutive chunks into prefill passes within the token budget. A chunk that exceeds it is a pass of its own.

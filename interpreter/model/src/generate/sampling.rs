@@ -5,9 +5,9 @@ use std::ops::Range;
 use rlhf_comm::{Combine, Group};
 use rlhf_kernels::sample::{self, Draw, Request, Rule, SampleError, VocabShard};
 use rlhf_kernels::storage::Elements;
-use rlhf_plan::layout::part;
 use tch::{Device, Kind, Tensor};
 
+use super::logits_exchange;
 use crate::fault::{self, Result};
 
 /// A sampled token, or the reason why there is none.
@@ -29,7 +29,8 @@ impl VocabParallelLogits<'_> {
     /// Samples a token per request, identically on every rank. Logits are all-gathered only for top-k, top-p and min-p.
     pub(super) fn draw(&self, rule: &Rule, requests: &[Request]) -> Result<Vec<DrawResult>> {
         if rule.top_k.is_some() || rule.top_p.is_some() || rule.min_p.is_some() {
-            let rows = self.whole_rows()?;
+            let shard = Tensor::from_slice(self.logits).view([-1, self.tokens.len() as i64]);
+            let rows = logits_exchange::all_gather(self.group, &shard, self.vocabulary)?;
             let rows = floats(&rows)?;
             return Ok(sample::sample_rows(rows, self.vocabulary, rule, requests));
         }
@@ -48,25 +49,6 @@ impl VocabParallelLogits<'_> {
         let draws = Tensor::from_slice(&draws.collect::<Vec<_>>());
         self.group.all_reduce(&draws, Combine::Sum)?;
         decode(&draws)
-    }
-
-    /// All-gathers the logits, `[rows, vocabulary]`, for filters that need whole rows.
-    fn whole_rows(&self) -> Result<Tensor> {
-        let (count, own) = (self.group.members().len(), self.tokens.len());
-        // Shards differ by at most one token, and an all-gather needs equal sizes.
-        let widest = self.vocabulary.div_ceil(count);
-        let rows = (self.logits.len() / own) as i64;
-        let like = (Kind::Float, Device::Cpu);
-        let padded = Tensor::zeros([rows, widest as i64], like);
-        let logits = Tensor::from_slice(self.logits).view([rows, own as i64]);
-        padded.narrow(1, 0, own as i64).copy_(&logits);
-        let all = Tensor::empty([count as i64, rows, widest as i64], like);
-        self.group.all_gather(&padded, &all)?;
-        let of = |place: usize| {
-            let tokens = part(self.vocabulary, count, place).len();
-            all.get(place as i64).narrow(1, 0, tokens as i64)
-        };
-        Ok(Tensor::cat(&(0..count).map(of).collect::<Vec<_>>(), 1))
     }
 }
 

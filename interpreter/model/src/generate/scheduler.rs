@@ -380,6 +380,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
 
     /// Launches a prefill of new prompts, or else prefill chunks and decoding steps in turn; false if there is none of these.
     fn launch(&mut self) -> Result<bool> {
+        let steps_before = self.progress.steps;
         let mut launched = None;
         if !self.uncomputed.is_empty() {
             launched = Some(self.prefill()?);
@@ -401,6 +402,9 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             send_draws(&*self.call.model.groups.stages, &draws)?;
         }
         self.in_flight.push_back((work, draws));
+
+        let steps = self.progress.steps - steps_before;
+        crate::counts::add(|counts| counts.batches_in_flight += (steps * self.in_flight.len()) as u64);
         Ok(true)
     }
 
@@ -455,7 +459,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
     fn step(&mut self) -> Result<Option<(Batch, Vec<DrawResult>)>> {
         let request = self.call.request;
         let limits = self.backend.limits();
-        let share = self.block_manager.running().min(request.max_running()).div_ceil(limits.in_flight);
+        let share = self.decoding().min(request.max_running()).div_ceil(limits.in_flight);
         let mut step = DecodeStep { repeats: limits.repeats, ..DecodeStep::default() };
         let mut drawing = vec![];
         let mut next = 0;
@@ -505,6 +509,16 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         }
         self.progress.steps += repeats;
         Ok(Some((Batch::Step { drawing, repeats }, draws)))
+    }
+
+    /// The number of responses that the batches in flight divide among them. Episodes that wait for a reply do not count: the
+    /// others would fit into fewer batches than a pipeline has stages.
+    fn decoding(&self) -> usize {
+        let in_steps = self.in_flight.iter().map(|(batch, _)| match batch {
+            Batch::Step { drawing, .. } => drawing.len(),
+            Batch::Prefill(_) | Batch::Chunks => 0,
+        });
+        self.ready.len() + in_steps.sum::<usize>()
     }
 
     /// The prompt of a response in the KV cache.

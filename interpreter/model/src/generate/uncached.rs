@@ -6,17 +6,16 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use rlhf_comm::Combine;
 use rlhf_kernels::sample;
 use tch::{Kind, Tensor};
 
-use super::GenerationRequest;
 use super::backend::{Backend, BatchLimits, DecodeStep, DrawRequest, cpu_request};
 use super::sampling::DrawResult;
+use super::{GenerationRequest, logits_exchange};
+use crate::Model;
 use crate::batch::TokenBatch;
 use crate::executors::{PrefillChunk, SlotPrompts};
 use crate::fault::Result;
-use crate::{Model, unwind_if_lost};
 
 /// A model with the tokens of each slot.
 pub(super) struct Uncached<'a> {
@@ -40,7 +39,7 @@ impl<'a> Uncached<'a> {
         let Some(own) = self.model.last_logits(&TokenBatch::unanswered(sequences), selected) else {
             return Ok(vec![]);
         };
-        let logits = self.model.whole_logits(own);
+        let logits = logits_exchange::all_gather(&*self.model.groups.tensor, &own, self.model.config.vocab)?;
         let vocabulary = logits.size()[1] as usize;
         let logits = Vec::<f32>::try_from(logits.to_kind(Kind::Float).contiguous().view(-1))?;
         let requests: Vec<_> = draws.iter().map(|next| cpu_request(next, 0)).collect();
@@ -95,21 +94,5 @@ impl Backend for Uncached<'_> {
 
     fn allocated_tokens(&self) -> usize {
         0
-    }
-}
-
-impl Model {
-    /// Gathers vocabulary-parallel logits into `[rows, vocabulary]`.
-    pub(super) fn whole_logits(&self, own: Tensor) -> Tensor {
-        let tensor = &self.groups.tensor;
-        if tensor.members().len() == 1 {
-            return own;
-        }
-        let tokens = self.shard.vocabulary(&self.config);
-        let shape = [own.size()[0], self.config.vocab as i64];
-        let all = Tensor::zeros(shape, (own.kind(), own.device()));
-        all.narrow(1, tokens.start as i64, tokens.len() as i64).copy_(&own);
-        unwind_if_lost(tensor.all_reduce(&all, Combine::Sum));
-        all
     }
 }

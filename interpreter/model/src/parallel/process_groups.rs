@@ -7,6 +7,7 @@ use std::sync::Arc;
 use rlhf_comm::alone::Alone;
 use rlhf_comm::{Combine, Group, Pending, World};
 use rlhf_plan::layout::{Layout, Mesh};
+use rlhf_plan::logits::LogitsExchange;
 use tch::{Device, Kind, Tensor};
 
 pub use crate::fault::unwind_if_lost;
@@ -19,6 +20,8 @@ pub struct ProcessGroups {
     pub layout: Layout,
     /// The tensor-parallel group.
     pub tensor: Arc<dyn Group>,
+    /// The collective by which the tensor-parallel group of a sampler on GPUs makes whole rows of logits.
+    pub logits: LogitsExchange,
     /// The data-parallel group.
     pub data: Arc<dyn Group>,
     /// The context-parallel group: the replicas that get the same rows.
@@ -89,6 +92,7 @@ impl ProcessGroups {
         };
         Ok(Some(ProcessGroups {
             layout: mesh.layout,
+            logits: LogitsExchange::default(),
             tensor,
             data,
             context,
@@ -135,11 +139,17 @@ impl ProcessGroups {
         let (place, count) = (self.stages.place(), self.stages.members().len());
         let one = || Tensor::zeros([1], (Kind::Float, device));
         let mut groups = vec![&self.tensor, &self.data, &self.context, &self.stages, &self.all];
+        let all_to_all = |group: &dyn Group| {
+            let rows = vec![1; group.members().len()];
+            let each = || one().repeat([rows.len() as i64]);
+            group.all_to_all(&each(), &rows, &each(), &rows)
+        };
         if self.layout.expert_replicas() > 1 {
             groups.extend([&self.experts, &self.expert_data]);
-            let rows = vec![1; self.experts.members().len()];
-            let each = || one().repeat([rows.len() as i64]);
-            self.experts.all_to_all(&each(), &rows, &each(), &rows)?;
+            all_to_all(&*self.experts)?;
+        }
+        if self.logits == LogitsExchange::AllToAll && place + 1 == count {
+            all_to_all(&*self.tensor)?;
         }
         // The largest message is about a layer's weights, and at most a gradient bucket.
         let largest = SIZES.bucket.min(8 * (hidden * hidden) as i64);

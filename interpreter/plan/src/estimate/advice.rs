@@ -12,6 +12,7 @@ use crate::estimate::search::{SearchBudget, SearchResult, search};
 use crate::estimate::simulate::{Call, Calls};
 use crate::estimate::work::Work;
 use crate::layout::{Layout, Mesh, Offload};
+use crate::logits::LogitsExchange;
 use crate::placement::Placement;
 
 /// Plans that [`soon`] tries.
@@ -123,7 +124,7 @@ impl<'a> Advice<'a> {
     }
 
     fn seconds(&self, call: usize, mesh: &Mesh) -> f64 {
-        self.calls.seconds(call, mesh, self.forecast.micro_batch_tokens)
+        self.calls.seconds(call, mesh, self.forecast.micro_batch_tokens, self.calls.memory_of(self.placement).logits)
     }
 
     /// `gpu 3`, `gpus 0 to 7`; on CPUs `rank 3`.
@@ -173,7 +174,7 @@ impl<'a> Advice<'a> {
         };
         let name = &self.graph.dag.node(call.node).name;
         let tokens = batch.prompt + batch.response;
-        let each = Decoding::of(self.calls, call, &mesh.layout)?.least() as f64;
+        let each = Decoding::of(self.calls, call, &mesh.layout, LogitsExchange::default())?.least() as f64;
         let resident = held.total() - held.activations;
         // Weights that do not fit by themselves are reported as P201.
         let available = self.forecast.device_memory.checked_sub(resident)?;

@@ -9,7 +9,9 @@ use crate::estimate::profile::Op;
 use crate::estimate::roofline::Roofline;
 use crate::estimate::rows::{Pace, PassWork, Passes, Rows, Sampling};
 use crate::estimate::work::{Head, Work, Workload};
+use crate::kv_cache::ROUND;
 use crate::layout::{Layout, Mesh, Offload, part};
+use crate::logits::LogitsExchange;
 
 /// Fraction of the shorter of a layer's computation and its ZeRO communication that stays exposed when they overlap on a GPU:
 /// NCCL's kernels take SMs and memory bandwidth.
@@ -19,6 +21,8 @@ const EXPOSED: f64 = 0.3;
 
 /// Seconds per pass, to pack its tokens and plan its attention, or to evaluate its loss.
 const HOST_PER_PASS: f64 = 0.5e-3;
+/// Seconds per decode step of a pipeline on GPUs, to fill and upload its tables. Without stages a round of steps shares them.
+const HOST_PER_STEP: f64 = 0.3e-3;
 /// Seconds per response token to evaluate and differentiate a loss.
 const LOSS_PER_TOKEN: f64 = 70e-9;
 /// Seconds per sampled token to detokenize it.
@@ -49,7 +53,14 @@ struct CallCost<'c> {
 
 impl Costs<'_> {
     /// Seconds that a call of a model takes on a mesh. A training micro-batch has at most `pass_tokens`.
-    pub(crate) fn seconds(&self, (work, rows): (Work, &Rows), model: ModelId, mesh: &Mesh, pass_tokens: usize) -> f64 {
+    pub(crate) fn seconds(
+        &self,
+        (work, rows): (Work, &Rows),
+        model: ModelId,
+        mesh: &Mesh,
+        pass_tokens: usize,
+        logits: LogitsExchange,
+    ) -> f64 {
         let Workload { graph, limits, .. } = self.workload;
         let shape = &self.workload.shapes[model.0 as usize];
         let layout = self.workload.layout(model, &mesh.layout);
@@ -69,7 +80,7 @@ impl Costs<'_> {
             Work::Generate(_) => {
                 let concurrent = layout.decode.unwrap_or(limits.decoding as usize);
                 let replicas = rows.sampling(layout.dp, concurrent);
-                let seconds = replicas.iter().map(|replica| cost.generate(replica));
+                let seconds = replicas.iter().map(|replica| cost.generate(replica, logits));
                 seconds.fold(0.0, f64::max) + agreement
             }
             Work::Score(_, head) => {
@@ -137,7 +148,7 @@ impl CallCost<'_> {
         &self.shard.layout
     }
 
-    fn generate(&self, replica: &Sampling) -> f64 {
+    fn generate(&self, replica: &Sampling, logits: LogitsExchange) -> f64 {
         let is_host = self.cluster.device.is_host();
         let largest = if is_host { memory::CPU_PREFILL_TOKENS } else { memory::GPU_PREFILL_TOKENS };
         let count = (replica.prefill.tokens / largest as f64).ceil().max(1.0);
@@ -150,14 +161,14 @@ impl CallCost<'_> {
             host: HOST_PER_PASS,
         });
         let step = |(count, all): &(f64, PassWork)| {
-            // On CPUs each stage works on a part of the batch. A GPU's step goes through the stages as a whole.
-            let parts = if is_host { (self.layout().pp as f64).min(all.tokens).max(1.0) } else { 1.0 };
+            // Each stage works on a micro-batch, and reads its weights again for each.
+            let parts = (self.layout().pp as f64).min(all.tokens).max(1.0);
             let each = *all * parts.recip();
             let (through, slowest) = self.stages(&StageCost {
                 layer: self.layer(Op::Decode, each),
-                head: self.shard.seconds(Op::Sample, each) + self.logits_gather(each),
+                head: self.shard.seconds(Op::Sample, each) + self.logits_exchange(each, logits),
                 transfer: self.stage_transfer(each),
-                host: 0.0,
+                host: if is_host || self.layout().pp == 1 { 0.0 } else { HOST_PER_STEP },
             });
             count * through.max(parts * slowest)
         };
@@ -291,11 +302,20 @@ impl CallCost<'_> {
         }
     }
 
-    /// Seconds to all-gather the vocabulary-parallel logits of a decode step on GPUs.
-    fn logits_gather(&self, step: PassWork) -> f64 {
+    /// Seconds to exchange the vocabulary-parallel logits of a decode step on GPUs, and the draws from them.
+    fn logits_exchange(&self, step: PassWork, exchange: LogitsExchange) -> f64 {
+        let Layout { tp, pp, .. } = *self.layout();
+        let group = self.group(1, tp);
         let bytes = step.tokens * (self.shard.shape.vocab * F32) as f64;
-        let is_gathered = !self.cluster.device.is_host();
-        f64::from(is_gathered) * self.group(1, self.layout().tp).all_gather(bytes)
+        match exchange {
+            _ if self.cluster.device.is_host() => 0.0,
+            LogitsExchange::AllGather => group.all_gather(bytes),
+            LogitsExchange::AllToAll => {
+                // Tokens are summed after every step, and log-probabilities after every round.
+                let sums = 1.0 + if pp == 1 { (ROUND as f64).recip() } else { 1.0 };
+                group.all_to_all(bytes / tp as f64) + sums * group.all_reduce(step.tokens * size_of::<i64>() as f64)
+            }
+        }
     }
 
     /// Seconds to send activations to the next pipeline stage.

@@ -8,6 +8,7 @@ use super::simulate::{Call, Calls};
 use super::work::{Batch, Work};
 use crate::kv_cache::{self, CacheBudget, CacheSize, LayerGroups};
 use crate::layout::Layout;
+use crate::logits::LogitsExchange;
 
 /// The needs of one call on each of its devices, with responses at their limit.
 #[derive(Clone, Copy, Debug)]
@@ -31,7 +32,7 @@ pub(crate) struct Decoding {
 
 impl Decoding {
     /// The needs of a `generate` call; `None` for other calls, and if an external engine samples.
-    pub fn of(calls: &Calls, call: &Call, layout: &Layout) -> Option<Decoding> {
+    pub fn of(calls: &Calls, call: &Call, layout: &Layout, exchange: LogitsExchange) -> Option<Decoding> {
         let (workload, is_host) = (&calls.costs.workload, calls.costs.cluster.device.is_host());
         let graph = workload.graph;
         let (Work::Generate(batch), NodeKind::Generate { with, engine: None, .. }) =
@@ -65,15 +66,26 @@ impl Decoding {
             let replies = if with.is_some() { rows * own.response } else { 0.0 };
             (rows / own.group * own.prompt + replies).min(memory::GPU_PREFILL_TOKENS as f64).max(own.prompt)
         };
+        let step_rows = (rows as u64).div_ceil(if is_host { 1 } else { layout.pp as u64 });
         // On GPUs each halving of the rows has a CUDA graph with buffers of its own.
-        let logits = product(&[rows as u64, shape.vocab.div_ceil(layout.tp as u64), 2, F32]);
+        let logits = product(&[step_rows, shape.vocab.div_ceil(layout.tp as u64), 2, F32]);
+        // The first prefill samples after all its prompts at once.
+        let sampled_rows = step_rows.max((rows / own.group) as u64);
+        let whole_rows = match exchange {
+            _ if is_host || layout.tp == 1 => 0,
+            LogitsExchange::AllGather => sampled_rows,
+            LogitsExchange::AllToAll => sampled_rows.div_ceil(layout.tp as u64),
+        };
+        // Shards arrive in one buffer, and are joined in another.
+        let exchanged = product(&[whole_rows, shape.vocab, 2, F32]);
         let buffers = memory::prefill(shape, prefill as u64, layout, width)
             .max(memory::tower_pass(shape, width))
+            .max(exchanged)
             .saturating_add(logits)
             .saturating_add(memory::gathered(workload, *model, layout));
         Some(Decoding {
             buffers,
-            graphs: if is_host { 0 } else { overhead::graphs(shape, rows as u64, layout, width) },
+            graphs: if is_host { 0 } else { overhead::graphs(shape, step_rows, layout, width) },
             prefill: (prefill as usize, if is_host { 0 } else { memory::prefill(shape, 1, layout, width) }),
             token: product(&[
                 layers.per_token as u64,

@@ -169,7 +169,7 @@ impl Forecast {
         let meshes = calls.meshes(placement);
         let occupancy = calls.memory_of(placement);
         let pass_tokens = calls.pass_tokens_of(&meshes, &occupancy, cluster.device.memory);
-        let tasks = calls.run(&occupancy.effective, &calls.times(pass_tokens));
+        let tasks = calls.run(&occupancy.effective, &calls.times(pass_tokens, occupancy.logits));
         let host = HostCosts::new(calls, &meshes, &occupancy);
         let seconds = simulate::length(&tasks);
         let name = |call: usize| graph.dag.node(calls.all()[call].node).name.clone();

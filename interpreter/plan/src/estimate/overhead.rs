@@ -64,6 +64,21 @@ pub(super) fn pairs(peers: Peers) -> u64 {
     peers.outgoing as u64 * SENDING_END + peers.incoming as u64 * RECEIVING_END
 }
 
+/// Bytes of NCCL's buffers for the all-to-alls of logits, on a rank that samples on `samplers` and holds weights on `meshes`. An
+/// expert-parallel group of the same members has them already.
+pub(super) fn logits_buffers<'m>(
+    samplers: impl Iterator<Item = &'m Mesh>,
+    meshes: impl Iterator<Item = &'m Mesh>,
+    rank: usize,
+) -> u64 {
+    let group = |mesh: &Mesh, size: usize| mesh.ranks().contains(&rank).then(|| ((rank - mesh.first) % size, size));
+    let mut groups = BTreeSet::from_iter(samplers.filter_map(|mesh| group(mesh, mesh.layout.tp)));
+    for mesh in meshes.filter(|mesh| mesh.layout.expert_replicas() > 1) {
+        groups.retain(|members| Some(*members) != group(mesh, mesh.layout.ep));
+    }
+    groups.iter().map(|(_, size)| NVLINK_PEERS.min(size - 1) as u64 * PEER).sum()
+}
+
 /// Bytes of a model's decode graphs of up to `rows` rows, and of their temporaries. Both stay while it trains.
 pub(super) fn graphs(shape: &ModelShape, rows: u64, layout: &Layout, width: u64) -> u64 {
     let layers = shape.layers.div_ceil(layout.pp as u64);

@@ -4,23 +4,26 @@ use std::collections::BTreeMap;
 
 use super::cost::Costs;
 use super::simulate::Calls;
+use crate::logits::LogitsExchange;
 use crate::memory_sizes::{MemorySizes, ReducedSizes, TOLERATED};
 use crate::placement::Placement;
 
 impl ReducedSizes {
     /// Plans for shortfalls that grow by a quarter each, and by 3 % of the memory at most.
     pub fn new(calls: &Calls, placement: &Placement) -> ReducedSizes {
+        // NCCL has its buffers by the time that a rank learns of a shortfall.
+        let logits = calls.memory_of(placement).logits;
         let mut shapes = calls.costs.workload.shapes.to_vec();
         shapes.iter_mut().for_each(|shape| shape.passes.fused_delta = None);
         let unfused = (shapes != calls.costs.workload.shapes).then(|| {
             let mut costs = calls.costs;
             costs.workload.shapes = &shapes;
-            Box::new(ReducedSizes::from_shortfall(0, &Calls::new(costs), placement))
+            Box::new(ReducedSizes::from_shortfall(0, &Calls::new(costs).with_logits(logits), placement, logits))
         });
-        ReducedSizes { unfused, ..ReducedSizes::from_shortfall(TOLERATED, calls, placement) }
+        ReducedSizes { unfused, ..ReducedSizes::from_shortfall(TOLERATED, calls, placement, logits) }
     }
 
-    fn from_shortfall(first: u64, calls: &Calls, placement: &Placement) -> ReducedSizes {
+    fn from_shortfall(first: u64, calls: &Calls, placement: &Placement, logits: LogitsExchange) -> ReducedSizes {
         let memory = calls.costs.cluster.device.memory;
         let mut by_shortfall = BTreeMap::new();
         let mut pass_tokens = calls.pass_tokens(placement, memory);
@@ -29,7 +32,7 @@ impl ReducedSizes {
             let free = memory.saturating_sub(shortfall);
             let mut cluster = calls.costs.cluster.clone();
             cluster.device.memory = free;
-            let calls = Calls::new(Costs { cluster: &cluster, ..calls.costs });
+            let calls = Calls::new(Costs { cluster: &cluster, ..calls.costs }).with_logits(logits);
             // The planner returns to its default where no size fits.
             pass_tokens = pass_tokens.min(calls.pass_tokens(placement, free));
             let sizes = MemorySizes {

@@ -3,6 +3,7 @@
 //! Every rank runs its calls in the program's global order, so a call starts when its devices are free and its inputs are
 //! ready. An iteration ends when all ranks are done. With stale weights it overlaps the next, and its time is the period.
 
+mod logits;
 mod occupancy;
 mod reshardings;
 
@@ -20,6 +21,7 @@ use crate::estimate::rows::Rows;
 use crate::estimate::weight_sync_cost::WeightSyncForecast;
 use crate::estimate::work::Work;
 use crate::layout::{Mesh, Offload};
+use crate::logits::LogitsExchange;
 use crate::needs::Needs;
 use crate::placement::{self, Placement};
 use occupancy::{Eval, evals};
@@ -39,6 +41,8 @@ pub struct Calls<'w> {
     /// The calls whose results the next iteration reads as states.
     carried: Vec<usize>,
     evals: Vec<Eval>,
+    /// The exchange of logits, if it is fixed; otherwise the memory of each plan decides.
+    logits: Option<LogitsExchange>,
 }
 
 /// A call.
@@ -122,6 +126,7 @@ impl<'w> Calls<'w> {
             all,
             emas,
             carried,
+            logits: None,
         }
     }
 
@@ -143,7 +148,7 @@ impl<'w> Calls<'w> {
     }
 
     /// Seconds of a call on a mesh, with training micro-batches of at most `pass_tokens`.
-    pub(crate) fn seconds(&self, call: usize, mesh: &Mesh, pass_tokens: usize) -> f64 {
+    pub(crate) fn seconds(&self, call: usize, mesh: &Mesh, pass_tokens: usize, logits: LogitsExchange) -> f64 {
         let own = &self.all[call];
         match (own.work, own.model) {
             (Work::Reward(seconds), _) => {
@@ -157,7 +162,7 @@ impl<'w> Calls<'w> {
                 seconds / time.filter(|time| time.is_per_rank).map_or(1, |_| machines) as f64
             }
             (work, Some(model)) => {
-                let seconds = |work| self.costs.seconds((work, &self.rows[call]), model, mesh, pass_tokens);
+                let seconds = |work| self.costs.seconds((work, &self.rows[call]), model, mesh, pass_tokens, logits);
                 let rescoring = self.costs.workload.rescoring(own.node, work);
                 let sync = WeightSyncForecast::of(self, own, mesh).unwrap_or_default();
                 sync.seconds() + seconds(work) + rescoring.map_or(0.0, seconds) + self.reload(own, mesh)
@@ -167,8 +172,8 @@ impl<'w> Calls<'w> {
     }
 
     /// The times of all tasks, with training micro-batches of at most `pass_tokens`.
-    pub fn times(&self, pass_tokens: usize) -> impl Times + '_ {
-        Estimates { calls: self, pass_tokens }
+    pub fn times(&self, pass_tokens: usize, logits: LogitsExchange) -> impl Times + '_ {
+        Estimates { calls: self, pass_tokens, logits }
     }
 
     /// The mesh that a placement has for every call.
@@ -323,11 +328,12 @@ pub trait Times {
 struct Estimates<'c> {
     calls: &'c Calls<'c>,
     pass_tokens: usize,
+    logits: LogitsExchange,
 }
 
 impl Times for Estimates<'_> {
     fn call(&self, call: usize, mesh: &Mesh) -> f64 {
-        self.calls.seconds(call, mesh, self.pass_tokens)
+        self.calls.seconds(call, mesh, self.pass_tokens, self.logits)
     }
 
     fn reshard(&self, model: ModelId, from: &Mesh, to: &Mesh) -> f64 {

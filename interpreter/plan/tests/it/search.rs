@@ -13,6 +13,7 @@ use rlhf_plan::estimate::simulate::{Calls, Times, length};
 use rlhf_plan::estimate::work::{MeanLengths, PassLimits, RewardTime, Workload};
 use rlhf_plan::kv_cache::CacheBudget;
 use rlhf_plan::layout::{Layout, Mesh};
+use rlhf_plan::logits::LogitsExchange;
 use rlhf_plan::placement::Placement;
 use rlhf_plan::shape::ModelShape;
 
@@ -126,7 +127,7 @@ fn finds_the_best(graph: &Graph) {
     assert_eq!(best.left, 0.0, "it is proven");
     let least = with(graph, shape, &cluster, |calls| {
         assert_eq!(calls.all().len(), 3);
-        let times = calls.times(best.best.micro_batch_tokens);
+        let times = calls.times(best.best.micro_batch_tokens, LogitsExchange::AllToAll);
         // Each call's meshes with their seconds: by default, or with all its rows at once.
         let [rolls, anchors, trains] = [0, 1, 2].map(|call| {
             let timed = |mut mesh: Mesh| {
@@ -303,6 +304,43 @@ fn the_prefill_of_a_long_prompt_takes_its_memory_from_the_kv_cache() {
     assert!((4..40).contains(&hidden_states), "{hidden_states}");
 }
 
+/// Seconds of the first call, which samples.
+fn sampling_seconds(calls: &Calls, layout: &str, logits: LogitsExchange) -> f64 {
+    calls.times(2048, logits).call(0, &Mesh { first: 0, layout: layout.parse().expect("a layout") })
+}
+
+#[test]
+fn logits_go_by_all_to_all_where_its_buffers_fit() {
+    let graph = reinforce(256);
+    let placement = Placement::symmetric(&graph, Layout::of(1, 4, 1));
+    let mut cluster = cluster("4:h100-80g");
+    let shape = || ModelShape { vocab: 150_000, ..shape(32, 4096) };
+    let roomy = with(&graph, shape(), &cluster, |calls| {
+        let seconds = |logits| sampling_seconds(calls, "t4", logits);
+        assert!(seconds(LogitsExchange::AllToAll) < seconds(LogitsExchange::AllGather));
+        calls.memory_of(&placement)
+    });
+
+    cluster.device.memory = roomy.peak() - 1;
+    let tight = with(&graph, shape(), &cluster, |calls| calls.memory_of(&placement));
+    assert_eq!([roomy.logits, tight.logits], [LogitsExchange::AllToAll, LogitsExchange::AllGather]);
+    assert_eq!(roomy.shares[0].startup - tight.shares[0].startup, 3 * (400 << 20));
+    assert!(tight.peak() <= cluster.device.memory);
+}
+
+#[test]
+fn pipelined_decoding_gains_where_cache_reads_outweigh_the_weights() {
+    let speedup = |limit, rows: usize| {
+        with(&reinforce(limit), shape(32, 4096), &cluster("4:h100-80g"), |calls| {
+            let seconds =
+                |stages: usize| sampling_seconds(calls, &format!("p{stages}g{rows}"), LogitsExchange::AllGather);
+            seconds(1) / seconds(4)
+        })
+    };
+    assert!((2.5..4.0).contains(&speedup(8192, 256)), "{}", speedup(8192, 256));
+    assert!((0.7..1.05).contains(&speedup(256, 4)), "{}", speedup(256, 4));
+}
+
 #[test]
 fn a_training_pass_recomputes_from_the_length_that_does_not_fit() {
     let (shape, free) = (shape(16, 2048), 40_000_000_000);
@@ -387,7 +425,7 @@ proptest! {
         let (graph, lasts) = if overlaps { (late(PPO), 2.0) } else { (graph(PPO), 1.0) };
         let cluster = cluster("8:h100-80g");
         with(&graph, shape(16, 2048), &cluster, |calls| {
-            let times = calls.times(2048);
+            let times = calls.times(2048, LogitsExchange::AllToAll);
             let tasks = calls.run(&own, &times);
             let seconds = length(&tasks);
             for device in 0..8 {
@@ -423,7 +461,7 @@ proptest! {
         }
         let seconds = |cluster: &Cluster| {
             with(&graph, shape(16, 2048), cluster, |calls| {
-                length(&calls.run(&own, &calls.times(2048)))
+                length(&calls.run(&own, &calls.times(2048, LogitsExchange::AllToAll)))
             })
         };
         prop_assert!(seconds(&after) <= seconds(&before) * (1.0 + 1e-9));

@@ -7,10 +7,12 @@ use rlhf_comm::World;
 use rlhf_graph::{Lora, ModelId, NodeId, NodeKind};
 use rlhf_kernels::cuda;
 use rlhf_plan::layout::Mesh;
+use rlhf_plan::logits::LogitsExchange;
 use rlhf_plan::program::{CopyId, Instruction};
 use tch::{Device, Tensor};
 
 use super::loading::{model_dtype, model_rounding, towers};
+use super::logits::all_to_all_meshes;
 use super::messages::{Messages, Topic};
 use super::rendezvous::Machines;
 use super::reshard::{ReshardPlan, ReshardPlanner};
@@ -52,12 +54,18 @@ impl<'a> WeightCopies<'a> {
     /// Creates the process groups of every copy. Nothing is loaded yet.
     pub fn connect(setup: &'a Setup, world: &dyn World, machines: Machines) -> Result<Self> {
         let towers = towers(setup);
+        let exchanging = all_to_all_meshes(setup.job, world)?;
         let parts = setup.program.copies.iter();
         let parts = parts.map(|copy| {
             let rounding = model_rounding(setup.job, copy.model);
             let f32_residual = setup.graph.model(origin(setup.graph, copy.model)).f32_residual;
             let tower = Some(towers[copy.model.0 as usize].clone());
+            let exchanges = exchanging
+                .iter()
+                .any(|mesh| mesh.ranks() == copy.mesh.ranks() && mesh.layout.tp == copy.mesh.layout.tp);
+            let logits = if exchanges { LogitsExchange::AllToAll } else { LogitsExchange::AllGather };
             Ok(ModelPart::of(world, &copy.mesh, setup.device)?.map(|part| ModelPart {
+                groups: ProcessGroups { logits, ..part.groups },
                 rounding,
                 f32_residual,
                 tower,

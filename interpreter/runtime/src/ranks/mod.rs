@@ -3,6 +3,7 @@
 pub mod agreement;
 mod copies;
 mod loading;
+mod logits;
 mod messages;
 pub mod rendezvous;
 mod reshard;

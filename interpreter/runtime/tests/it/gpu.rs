@@ -2,6 +2,7 @@
 #![cfg(target_os = "linux")]
 
 mod gpu_prefill;
+mod sharded_decoding;
 
 use std::fs;
 use std::path::Path;

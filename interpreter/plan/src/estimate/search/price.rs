@@ -9,6 +9,7 @@ use rlhf_graph::ModelId;
 use super::space::{self, Savings, WORTHWHILE};
 use crate::estimate::simulate::{self, Call, Calls, Times};
 use crate::layout::Mesh;
+use crate::logits::LogitsExchange;
 
 /// The part of a GPU's memory that a chosen plan leaves free, for fragmentation and for errors of the estimates.
 const MARGIN: f64 = 0.04;
@@ -21,8 +22,8 @@ pub struct Prices<'c> {
     pub calls: &'c Calls<'c>,
     /// Candidate meshes, by call, the fastest first.
     pub options: Vec<Vec<Mesh>>,
-    /// Memoised times, keyed by call, mesh and tokens of a training micro-batch; `None` means the best size.
-    seconds: Memo<(usize, Mesh, Option<usize>)>,
+    /// Memoised times, keyed by call, mesh, tokens of a training micro-batch (`None` for the best size) and exchange of logits.
+    seconds: Memo<(usize, Mesh, Option<usize>, LogitsExchange)>,
     moving: Memo<(ModelId, Mesh, Mesh)>,
     /// The number of plans whose memory was counted, which costs more than their time.
     pub counted: Cell<usize>,
@@ -132,34 +133,37 @@ impl<'c> Prices<'c> {
         let (cluster, occupancy) = (self.calls.costs.cluster, self.calls.memory(&meshes));
         let memory = cluster.device.memory;
         let margin = if cluster.device.is_host() { 0.0 } else { MARGIN };
-        let fullest = occupancy.shares.iter().map(|s| s.memory.total()).max();
-        let over = fullest.unwrap_or(0).saturating_sub(((1.0 - margin) * memory as f64) as u64);
+        let over = occupancy.peak().saturating_sub(((1.0 - margin) * memory as f64) as u64);
         let seconds = if over > 0 {
             NEVER + over as f64
         } else if occupancy.offloaded(cluster) > cluster.host_memory() {
             NEVER
         } else {
             let tokens = self.calls.pass_tokens_of(&meshes, &occupancy, memory);
-            simulate::length(&self.calls.run(&occupancy.effective, &WithPassTokens(self, tokens)))
+            simulate::length(&self.calls.run(
+                &occupancy.effective,
+                &WithinMemory { prices: self, pass_tokens: tokens, logits: occupancy.logits },
+            ))
         };
         Price { seconds, meshes }
     }
 
     /// Seconds of a call with training micro-batches of `pass_tokens`, or of the best size that a run may choose.
-    fn seconds(&self, call: usize, mesh: &Mesh, pass_tokens: Option<usize>) -> f64 {
+    fn seconds(&self, call: usize, mesh: &Mesh, pass_tokens: Option<usize>, logits: LogitsExchange) -> f64 {
         let calls = self.calls;
         let pass_tokens = pass_tokens.filter(|_| calls.all()[call].trains());
-        let key = (call, *mesh, pass_tokens);
+        let logits = if calls.exchanges_logits(&calls.all()[call], mesh) { logits } else { LogitsExchange::default() };
+        let key = (call, *mesh, pass_tokens, logits);
         if let Some(known) = self.seconds.borrow().get(&key) {
             return *known;
         }
         let seconds = match pass_tokens {
-            Some(tokens) => calls.seconds(call, mesh, tokens),
+            Some(tokens) => calls.seconds(call, mesh, tokens, logits),
             None => {
                 // Only a pipeline can gain from smaller micro-batches.
                 let is_pipelined = mesh.layout.pp > 1 && calls.all()[call].trains();
                 let sizes = calls.pass_sizes().take(if is_pipelined { usize::MAX } else { 1 });
-                sizes.map(|tokens| calls.seconds(call, mesh, tokens)).fold(f64::INFINITY, f64::min)
+                sizes.map(|tokens| calls.seconds(call, mesh, tokens, logits)).fold(f64::INFINITY, f64::min)
             }
         };
         self.seconds.borrow_mut().insert(key, seconds);
@@ -205,23 +209,31 @@ impl<'c> Prices<'c> {
     }
 }
 
-/// The times with a given size of training micro-batches.
-struct WithPassTokens<'p>(&'p Prices<'p>, usize);
+/// The times with the training micro-batches and the exchange of logits that a plan's memory allows.
+struct WithinMemory<'p> {
+    prices: &'p Prices<'p>,
+    pass_tokens: usize,
+    logits: LogitsExchange,
+}
 
-impl Times for WithPassTokens<'_> {
+impl Times for WithinMemory<'_> {
     fn call(&self, call: usize, mesh: &Mesh) -> f64 {
-        self.0.seconds(call, mesh, Some(self.1))
+        self.prices.seconds(call, mesh, Some(self.pass_tokens), self.logits)
     }
 
     fn reshard(&self, model: ModelId, from: &Mesh, to: &Mesh) -> f64 {
-        self.0.reshard(model, from, to)
+        self.prices.reshard(model, from, to)
     }
 }
 
-/// Lower bounds, for any size of micro-batches.
+/// Lower bounds, for any size of micro-batches and either exchange of logits.
 impl Times for Prices<'_> {
     fn call(&self, call: usize, mesh: &Mesh) -> f64 {
-        self.seconds(call, mesh, None)
+        let gathered = self.seconds(call, mesh, None, LogitsExchange::AllGather);
+        if !self.calls.exchanges_logits(&self.calls.all()[call], mesh) {
+            return gathered;
+        }
+        gathered.min(self.seconds(call, mesh, None, LogitsExchange::AllToAll))
     }
 
     fn reshard(&self, model: ModelId, from: &Mesh, to: &Mesh) -> f64 {

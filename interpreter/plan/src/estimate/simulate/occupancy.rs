@@ -14,6 +14,7 @@ use crate::estimate::overhead;
 use crate::estimate::work::Work;
 use crate::kv_cache::CacheBudget;
 use crate::layout::{Layout, Mesh, Offload};
+use crate::logits::LogitsExchange;
 use crate::needs::scopes;
 use crate::placement::{self, Placement};
 
@@ -31,9 +32,16 @@ pub struct Occupancy {
     pub caches: BTreeMap<u32, CacheBudget>,
     /// The meshes of the step's calls, with `decode` lowered to as many responses as the cache holds on average.
     pub effective: Vec<Mesh>,
+    /// The exchange of logits whose buffers are counted.
+    pub logits: LogitsExchange,
 }
 
 impl Occupancy {
+    /// Peak bytes of the fullest device.
+    pub fn peak(&self) -> u64 {
+        self.shares.iter().map(|share| share.memory.total()).max().unwrap_or(0)
+    }
+
     /// Bytes of offloaded state on the machine that has most.
     pub fn offloaded(&self, cluster: &Cluster) -> u64 {
         let on_machine = |machine: usize| {
@@ -158,7 +166,7 @@ impl Calls<'_> {
         alone.map(|eval| (eval.call.node, eval.alone))
     }
 
-    fn occupancy(&self, meshes: &[Mesh], evals: &[Mesh]) -> Occupancy {
+    pub(super) fn occupancy_with(&self, meshes: &[Mesh], evals: &[Mesh], logits: LogitsExchange) -> Occupancy {
         let evals = self.evals.iter().map(|eval| &eval.call).zip(evals);
         let calls: Vec<(&Call, &Mesh)> = self.all.iter().zip(meshes).chain(evals).collect();
         let copies = self.copies(&calls);
@@ -175,7 +183,7 @@ impl Calls<'_> {
 
         let (workload, device) = (&self.costs.workload, &self.costs.cluster.device);
         let decodings: Vec<Option<Decoding>> =
-            calls.iter().map(|(call, mesh)| Decoding::of(self, call, &mesh.layout)).collect();
+            calls.iter().map(|(call, mesh)| Decoding::of(self, call, &mesh.layout, logits)).collect();
         let reshardings = self.reshardings(&calls, meshes);
         for share in &mut shares {
             let rank = share.devices.start;
@@ -186,6 +194,10 @@ impl Calls<'_> {
                 continue;
             }
             share.overhead += overhead::communicators(copies.iter().map(|copy| &copy.mesh), rank);
+            if logits == LogitsExchange::AllToAll {
+                let samplers = calls.iter().zip(&decodings).filter_map(|((_, mesh), decoding)| decoding.map(|_| *mesh));
+                share.overhead += overhead::logits_buffers(samplers, copies.iter().map(|copy| &copy.mesh), rank);
+            }
             share.startup = share.overhead + reshardings.communicators_at_startup(rank, self.costs.cluster);
             share.overhead += reshardings.communicators(rank, self.costs.cluster);
             for copy in copies.iter().filter(|c| c.mesh.ranks().contains(&rank)) {
@@ -251,7 +263,7 @@ impl Calls<'_> {
             }
             *own = own.saturating_add(share.overhead);
         }
-        Occupancy { shares, caches, effective }
+        Occupancy { shares, caches, effective, logits }
     }
 
     /// Bytes that a KV cache may take on each device of a call, given what is resident on all devices.

@@ -194,7 +194,8 @@ pub fn sampler(s: &Subject) -> Built<'_> {
         banned: &[1, 2],
         until: 8,
     };
-    let requests: Vec<StepRequest> = (0..rows).map(request).collect();
+    let skipped = StepRequest { logits_row: StepRequest::SKIPPED, ..request(0) };
+    let requests: Vec<StepRequest> = (0..rows).map(request).chain([skipped]).collect();
     let draws = kernel_fault(Requests::new(&requests, 1, s.device))?;
     let rule = |temperature, filter: Option<f64>| Rule {
         temperature,
@@ -210,7 +211,7 @@ pub fn sampler(s: &Subject) -> Built<'_> {
             return Ok(plain::sample(&logits, &requests, 0, &rule));
         }
         let [mut next, mut tokens, mut logps] =
-            [Kind::Int64, Kind::Int64, Kind::Float].map(|kind| Tensor::zeros([rows], (kind, s.device)));
+            [Kind::Int64, Kind::Int64, Kind::Float].map(|kind| Tensor::ones([rows + 1], (kind, s.device)));
         let from = Logits { logits: Span::of(&logits)?, vocabulary, rule };
         let history = History { tokens: Out::of(&mut tokens)?, logps: Out::of(&mut logps)? };
         draws.sample(&gpu, Span::of(&step)?, &from, Out::of(&mut next)?, history)?;

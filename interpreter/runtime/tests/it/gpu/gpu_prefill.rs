@@ -1,9 +1,11 @@
 //! Prefill that continues cached sequences on a GPU: replies of environments, recomputation, and shared prefixes of prompts.
 
+use rlhf_plan::logits::LogitsExchange;
 use rlhf_runtime::batch::EnvTokens;
 use rlhf_runtime::fault::Fault;
 use rlhf_runtime::generate::{EngineLoad, Environment, GenerationProgress, Observation, Turn, generate_episodes};
 
+use super::sharded_decoding::on_gpus;
 use super::*;
 
 /// Whether this process has two GPUs, and the sizes at which tiny models have several pages, chunks and passes.
@@ -12,16 +14,16 @@ fn has_small_gpus() -> bool {
 }
 
 /// A generation call, whose turns all have the same length.
-struct Scenario {
-    prompts: Vec<Arc<[u32]>>,
-    group: usize,
-    turn_tokens: usize,
-    max_tokens: usize,
+pub(super) struct Scenario {
+    pub prompts: Vec<Arc<[u32]>>,
+    pub group: usize,
+    pub turn_tokens: usize,
+    pub max_tokens: usize,
     /// The length of each reply of an episode. Without any, the call has no environment.
-    replies: Vec<u32>,
+    pub replies: Vec<u32>,
     /// Polls by which each episode's observations arrive earlier than those of the episode before it.
-    delay: usize,
-    cache: CacheSize,
+    pub delay: usize,
+    pub cache: CacheSize,
 }
 
 /// The environment of a scenario.
@@ -33,10 +35,11 @@ struct Scripted<'s> {
 }
 
 /// The sequences of a call, the log-probabilities with which they were sampled, and the call's last progress.
-struct Played {
-    rows: TokenBatch,
-    logp: Vec<f32>,
-    progress: GenerationProgress,
+pub(super) struct Played {
+    pub rows: TokenBatch,
+    pub logp: Vec<f32>,
+    pub routing: Vec<Vec<i64>>,
+    pub progress: GenerationProgress,
 }
 
 impl Scripted<'_> {
@@ -81,7 +84,7 @@ impl Environment for Scripted<'_> {
 
 impl Scenario {
     /// Two episodes whose prompts share 10 tokens. One reply fits the rows of a step, and the other has two chunks.
-    fn episodes() -> Scenario {
+    pub fn episodes() -> Scenario {
         let prompt = |seed| [ids(1, 10), ids(seed, seed)].concat().into();
         Scenario {
             prompts: vec![prompt(2), prompt(7)],
@@ -100,7 +103,7 @@ impl Scenario {
         Scenario { prompts: vec![prompt(2), prompt(1), prompt(50)], replies: vec![], ..Scenario::episodes() }
     }
 
-    fn play(&self, model: &Model) -> Result<Played, Fault> {
+    pub fn play(&self, model: &Model) -> Result<Played, Fault> {
         // An environment brings its own prompts. Those of the request only bound the small pool.
         let bounds = vec![Arc::from(ids(0, 100)); self.prompts.len()];
         let request = GenerationRequest {
@@ -117,7 +120,7 @@ impl Scenario {
             key: SampleKey { seed: 11, call: 5, iteration: 2 },
             max_rows: MAX_ROWS,
             cache: self.cache,
-            routing: None,
+            routing: Some(RoutingDetail::Experts),
         };
         let ending = TokenizerInfo { eos: &[], padding_ids: &[], decode: &|ids| "x".repeat(ids.len()) };
         let mut environment =
@@ -139,7 +142,7 @@ impl Scenario {
             env_tokens: environment.env_tokens,
             routing: vec![],
         };
-        Ok(Played { rows, logp: generated.logp, progress })
+        Ok(Played { rows, logp: generated.logp, routing: generated.routing, progress })
     }
 }
 
@@ -207,22 +210,11 @@ fn sharded_models_prefill_replies_and_shared_prefixes() -> Outcome {
         return Ok(());
     }
     for (name, layout) in [("qwen3", "t2sp"), ("qwen3-5", "p2"), ("deepseek-v3", "t2"), ("gemma3", "p2")] {
-        let (layout, meet): (Layout, _) = (layout.parse()?, &meeting_point());
-        let run = |rank: usize| -> Result<f64, Box<dyn std::error::Error>> {
-            let gloo = Gloo::meet(&Rendezvous { rank, ranks: 2, meet, timeout: Duration::from_secs(120) })?;
-            let (world, mesh) = (Nccl::new(gloo, rank)?, Mesh { first: 0, layout });
-            let part = ModelPart::of(&world, &mesh, Device::Cuda(rank))?;
-            let shard = model_with(name, Dtype::F32, part.ok_or("a rank of the mesh")?, &[])?;
-            let played = Scenario::episodes().play(&shard)?;
+        let differences = on_gpus(layout, LogitsExchange::AllToAll, |part| {
+            let played = Scenario::episodes().play(&model_with(name, Dtype::F32, part.clone(), &[])?)?;
             Ok(played.difference(&model(name, Dtype::F32, Device::Cpu)?))
-        };
-        let run = |rank| run(rank).map_err(|why| why.to_string());
-        let ranks = thread::scope(|scope| {
-            let started = [0, 1].map(|rank| scope.spawn(move || run(rank)));
-            started.map(|rank| rank.join().expect("no panic"))
-        });
-        for off in ranks {
-            let off = off?;
+        })?;
+        for off in differences {
             assert!(off < 1e-4, "{name} under {layout}: {off}");
         }
     }
