@@ -39,6 +39,8 @@ def unmet(job: Job, outcome: Outcome) -> list[str]:
         return failures + unmet_alone(outcome)
     if job.trains and not any(has_backward_pass(rank) for rank in outcome.ranks):
         failures.append("no backward pass computed a gradient")
+    if job.all_reduce == "symmetric" and "all-reduce in symmetric memory" not in outcome.output:
+        failures.append("libtorch has refused the symmetric all-reduce")
     for rank in outcome.ranks:
         if rank.root.peak_allocated > job.most_memory:
             failures.append(f"rank {rank.gpu}: the peak is over {job.most_memory / 1e9:.1f} GB")

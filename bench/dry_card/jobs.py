@@ -44,6 +44,8 @@ class Job:
     """Whether it is known to compute gradients."""
     most_memory: float = float("inf")
     """Bytes that the allocator's peak may have."""
+    all_reduce: str = "nccl"
+    """The value of `RLHF_ALL_REDUCE`."""
     reshards: bool = False
     """Whether its plan must move weights between ranks."""
 
@@ -135,6 +137,17 @@ JOBS = {
         layers=2,
         gpus=2,
         mean_length=800,
+    ),
+    "symmetric": made_up(
+        PROGRAMS / "grpo.rlhf",
+        {"base": "Qwen3-8B"},
+        "2 layers of Qwen3-8B, GRPO, 8 × 8 responses of up to 256 tokens, tp 2, the all-reduce in symmetric memory",
+        params={"batch": "8", "limit": "256"},
+        flags=("--layout", "t2"),
+        layers=2,
+        gpus=2,
+        iterations=1,
+        all_reduce="symmetric",
     ),
     "mla": made_up(
         PROGRAMS / "grpo.rlhf",

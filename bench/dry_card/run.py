@@ -155,6 +155,7 @@ def environment(job: Job, build: Path, logs: Path) -> dict[str, str]:
         "LD_LIBRARY_PATH": os.pathsep.join(filter(None, [str(build / "probed"), os.environ.get("LD_LIBRARY_PATH")])),
         # The card computes nothing, so every kernel would fail its check.
         "RLHF_DOCTOR": "off",
+        "RLHF_ALL_REDUCE": job.all_reduce,
         "RLHF_DRY_GPUS": str(job.gpus),
         "RLHF_DRY_LOG": str(logs),
         "RLHF_DRY_MEAN_LENGTH": str(job.mean_length),

@@ -7,6 +7,8 @@
 #include <atomic>
 #include <cstdint>
 #include <cstdlib>
+#include <map>
+#include <mutex>
 
 #include "log.h"
 
@@ -38,6 +40,10 @@ constexpr size_t CONTEXT_BYTES = 500 * MIB;
 
 std::atomic<size_t> taken = CONTEXT_BYTES;
 std::atomic<int> allocating_gpu = -1;
+
+std::mutex ranges_mutex;
+// The start of each range of device addresses, by its end.
+auto &ranges = *new std::map<const void *, const void *>;
 
 // Limits that differ between compute capabilities, and the sizes of one card of each.
 struct Architecture {
@@ -96,6 +102,7 @@ int attribute(int which) {
         case CU_DEVICE_ATTRIBUTE_MAX_SHARED_MEMORY_PER_MULTIPROCESSOR: return architecture().shared_kib_per_multiprocessor << 10;
         case CU_DEVICE_ATTRIBUTE_RESERVED_SHARED_MEMORY_PER_BLOCK: return reserved_shared_bytes();
         case CU_DEVICE_ATTRIBUTE_L2_CACHE_SIZE: return architecture().l2_mib * MIB;
+        case CU_DEVICE_ATTRIBUTE_MULTICAST_SUPPORTED: return capability() == 90 || capability() == 100;
         case CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR: return capability() / 10;
         case CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MINOR: return capability() % 10;
         case CU_DEVICE_ATTRIBUTE_COMPUTE_MODE: return CU_COMPUTEMODE_DEFAULT;
@@ -138,10 +145,23 @@ void give_back(size_t bytes) { taken -= bytes; }
 void *reserve_addresses(size_t bytes) {
     // A page is more than the 512 bytes to which libtorch aligns its blocks.
     void *start = mmap(nullptr, bytes, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
-    return start == MAP_FAILED ? nullptr : start;
+    if (start == MAP_FAILED) return nullptr;
+    const std::lock_guard lock(ranges_mutex);
+    ranges[static_cast<char *>(start) + bytes] = start;
+    return start;
 }
 
-void release_addresses(void *start, size_t bytes) { munmap(start, bytes); }
+void release_addresses(void *start, size_t bytes) {
+    const std::lock_guard lock(ranges_mutex);
+    ranges.erase(static_cast<char *>(start) + bytes);
+    munmap(start, bytes);
+}
+
+bool is_reserved(const void *address) {
+    const std::lock_guard lock(ranges_mutex);
+    const auto range = ranges.upper_bound(address);
+    return range != ranges.end() && range->second <= address;
+}
 
 }  // namespace card
 }  // namespace dry

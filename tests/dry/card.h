@@ -39,6 +39,7 @@ void give_back(size_t bytes);
 // Address range that faults when the host touches it, as device memory does.
 void *reserve_addresses(size_t bytes);
 void release_addresses(void *start, size_t bytes);
+bool is_reserved(const void *address);
 
 }  // namespace card
 

@@ -211,8 +211,9 @@ cudaError_t cudaFreeHost(void *block) {
     return cudaSuccess;
 }
 
-cudaError_t cudaPointerGetAttributes(cudaPointerAttributes *attributes, const void *) {
-    return answer(attributes, cudaPointerAttributes{});
+cudaError_t cudaPointerGetAttributes(cudaPointerAttributes *attributes, const void *address) {
+    const cudaMemoryType type = card::is_reserved(address) ? cudaMemoryTypeDevice : cudaMemoryTypeUnregistered;
+    return answer(attributes, cudaPointerAttributes{.type = type, .device = card::current()});
 }
 
 cudaError_t cudaMemsetAsync(void *, int, size_t, cudaStream_t stream) {
@@ -228,6 +229,13 @@ cudaError_t cudaMemcpyAsync(void *to, const void *from, size_t bytes, cudaMemcpy
         default: log::unmodelled("cudaMemcpyAsync without a direction");
     }
     return cudaSuccess;
+}
+
+cudaError_t cudaMemset(void *to, int value, size_t bytes) { return cudaMemsetAsync(to, value, bytes, nullptr); }
+
+cudaError_t cudaMemcpy(void *to, const void *from, size_t bytes, cudaMemcpyKind kind) {
+    cudaMemcpyAsync(to, from, bytes, kind, nullptr);
+    return cudaStreamSynchronize(nullptr);
 }
 
 // Streams and events.
