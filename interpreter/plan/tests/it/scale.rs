@@ -20,8 +20,12 @@ fn grpo(model: &'static str, on: &'static str, batch: [usize; 3], tokens: [usize
 
 /// The forecast of the plan that the search finds, which passes the checks and leaves memory free.
 fn planned(job: Job) -> Forecast {
+    planned_within(&BRIEF, job)
+}
+
+fn planned_within(budget: &SearchBudget, job: Job) -> Forecast {
     job.with_calls(&job.cluster(), |calls| {
-        let found = search(calls, &[], &BRIEF).unwrap_or_else(|_| panic!("{} on {} is refused", job.model, job.on));
+        let found = search(calls, &[], budget).unwrap_or_else(|_| panic!("{} on {} is refused", job.model, job.on));
         let workload = calls.costs.workload;
         let problems = found.placement.check(workload.graph, workload.shapes);
         assert!(problems.iter().all(|d| d.level != rlhf_lang::diag::Level::Error), "{problems:?}");
@@ -84,7 +88,9 @@ fn a_32b_model_has_a_plan_at_128k_tokens_which_context_parallelism_makes_smaller
 
 #[test]
 fn few_long_responses_are_trained_with_context_parallelism() {
-    let forecast = planned(grpo("Qwen2.5-32B", "16x8:h100-80g", [2, 2, 2], [1024, 130_048, 130_048]));
+    // Sampling takes nearly all the time, so a brief search ends before it has improved the training.
+    let budget = SearchBudget { plans: 30_000, ..BRIEF };
+    let forecast = planned_within(&budget, grpo("Qwen2.5-32B", "16x8:h100-80g", [2, 2, 2], [1024, 130_048, 130_048]));
     assert!(training(&forecast).cp > 1, "{}", forecast.place);
 }
 
