@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <cstdint>
 #include <cstdlib>
+#include <fstream>
 #include <map>
 #include <mutex>
 #include <utility>
@@ -17,6 +18,13 @@ thread_local const Stream *running_stream = nullptr;
 size_t total() {
     static const size_t total = setting("RLHF_GPU_MEMORY", size_t(64) << 30);
     return total;
+}
+
+// The bytes that other processes hold at this moment.
+size_t foreign() {
+    size_t bytes = 0;
+    if (const char *path = std::getenv("RLHF_GPU_FOREIGN")) std::ifstream(path) >> bytes;
+    return bytes;
 }
 
 struct Block {
@@ -55,14 +63,14 @@ bool is_idle() {
 
 Memory memory(int device) {
     std::lock_guard<std::mutex> held(book().lock);
-    return {total() - (is_idle() ? book().most : book().used).at(device), total()};
+    return {total() - foreign() - (is_idle() ? book().most : book().used).at(device), total()};
 }
 
 bool take(int device, const Stream *stream, const void *start, size_t bytes) {
     if (bytes == 0) return true;
     std::lock_guard<std::mutex> held(book().lock);
     size_t &used = book().used.at(device);
-    if (used + bytes > total()) return false;
+    if (foreign() + used + bytes > total()) return false;
     used += bytes;
     book().most[device] = std::max(book().most[device], used);
     book().blocks[uintptr_t(start)] = {bytes, device};

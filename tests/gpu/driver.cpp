@@ -66,6 +66,7 @@ using gpu::races::Use;
 
 struct Context {
     int device;
+    bool is_active = false;
 };
 struct Module {
     std::string text;
@@ -212,6 +213,14 @@ Result cuDeviceTotalMem_v2(size_t *bytes, int device) {
 Result cuDevicePrimaryCtxRetain(Context **context, int device) {
     if (!is_device(device)) return INVALID_DEVICE;
     *context = primary(device);
+    (*context)->is_active = true;
+    return SUCCESS;
+}
+
+Result cuDevicePrimaryCtxGetState(int device, unsigned *flags, int *active) {
+    if (!is_device(device)) return INVALID_DEVICE;
+    *flags = 0;
+    *active = primary(device)->is_active;
     return SUCCESS;
 }
 

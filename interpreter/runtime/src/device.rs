@@ -4,12 +4,10 @@ use std::env;
 
 use rlhf_kernels::cuda;
 use rlhf_plan::job;
+use rlhf_workers::process::gpu::VISIBLE_DEVICES;
 use tch::Device;
 
 use crate::fault::{Fault, Result};
-
-/// Set by schedulers that give each process its own GPUs.
-const VISIBLE_DEVICES: &str = "CUDA_VISIBLE_DEVICES";
 
 /// The CPU, or GPU 0: the device of a single rank.
 pub fn first(kind: job::DeviceType) -> Result<Device> {

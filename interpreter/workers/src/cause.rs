@@ -24,7 +24,7 @@ pub enum Cause {
     Disconnected,
     /// No connection, a rate limit, status 502 or 503.
     Unavailable,
-    /// The machine has no more processes, threads, files or disk space, or a system call gets no memory.
+    /// The machine has no more processes, threads, files, disk space or GPU memory, or a system call gets no memory.
     Exhausted,
     /// An agent's client stopped waiting for an answer.
     Undelivered,

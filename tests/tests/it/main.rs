@@ -17,6 +17,7 @@ mod function_examples;
 mod gated_delta;
 mod gpu;
 mod grpo_step;
+mod gpu_rewards;
 mod guards;
 mod hostile_files;
 mod images;

@@ -59,7 +59,10 @@ impl<'a> Rank<'a> {
         let program = RankProgram::new(&job.graph, &placement, world.rank());
         device::set_threads(job.threads)?;
 
-        let rewards = StartingRewards::new(job, world.rank());
+        if let Device::Cuda(ordinal) = device {
+            rlhf_workers::process::gpu::share_with_children(ordinal, tch::Cuda::device_count() as usize);
+        }
+        let mut rewards = StartingRewards::new(job, world.rank());
         let setup = &*slot.insert(Setup::load(job, program, world.size(), device, template_time)?);
         let environments = Environments::start(job, setup.rank)?;
         let reports = setup.rank == job.only_rank.unwrap_or(0);
@@ -80,6 +83,11 @@ impl<'a> Rank<'a> {
         setup.review_checkpoints(&plain_calls);
         warn_of_soft_caps(setup);
         copies.warm_up(comm.messages())?;
+
+        // On a CPU no size depends on the rewards, so they go on importing while the models load.
+        if device.is_cuda() {
+            rewards.load_onto_gpus(job, comm.all())?;
+        }
         let sizes = sizing::agree(job, device, comm.all())?;
 
         setup.scoring_tokens.get_or_init(|| sizes.scoring_tokens);

@@ -14,7 +14,7 @@ use crate::events::emit;
 use crate::fault::Result;
 use crate::sizes::SIZES;
 
-/// The minimum of all ranks' sizes. NCCL has connected, and no model is loaded yet.
+/// The minimum of all ranks' sizes. NCCL has connected and the rewards have loaded, but no model has.
 pub fn agree(job: &Job, device: Device, ranks: &dyn Group) -> Result<MemorySizes> {
     let reduced = reduced(job, device, ranks.place());
     report_shortfall(reduced.map_or(0, |(bytes, _)| bytes), ranks)?;

@@ -17,8 +17,11 @@ use tch::Tensor;
 
 use crate::fault::{Fault, Result};
 
-/// Reward workers that are importing their Python files, while models load. In the graph's order.
-pub struct StartingRewards(Vec<Option<JoinHandle<rlhf_base::Result<RewardWorkers>>>>);
+/// Reward workers that are importing their Python files, in the graph's order.
+pub struct StartingRewards {
+    threads: Vec<Option<JoinHandle<rlhf_base::Result<RewardWorkers>>>>,
+    started: Vec<StartedReward>,
+}
 
 /// A reward as every rank knows it.
 pub struct StartedReward {
@@ -46,14 +49,28 @@ impl StartingRewards {
                 .any(|mesh| mesh.start == rank || (job.only_rank.is_some() && mesh.contains(&rank)))
                 .then(|| start(job, reward, rank))
         };
-        StartingRewards((0..job.graph.rewards.len() as u32).map(RewardId).map(start).collect())
+        let threads = (0..job.graph.rewards.len() as u32).map(RewardId).map(start).collect();
+        StartingRewards { threads, started: vec![] }
+    }
+
+    /// The rewards, once they have started. Collective.
+    pub fn join(mut self, job: &Job, all: &dyn Group) -> Result<Vec<StartedReward>> {
+        self.wait(job, all)?;
+        Ok(self.started)
+    }
+
+    /// Returns when the workers of `all` ranks have taken the GPU memory of their imports. A model may span several GPUs.
+    pub fn load_onto_gpus(&mut self, job: &Job, all: &dyn Group) -> Result<()> {
+        self.wait(job, all)?;
+        let own = self.started.iter().filter_map(|reward| reward.workers.as_ref());
+        own.filter(|workers| workers.uses_gpu()).try_for_each(|workers| workers.start_all())?;
+        Ok(all.all_reduce(&Tensor::from_slice(&[0i64]), Combine::Sum)?)
     }
 
     /// Waits for the workers, tells `all` ranks how their functions are called, and starts those of the other callers.
-    pub fn join(self, job: &Job, all: &dyn Group) -> Result<Vec<StartedReward>> {
+    fn wait(&mut self, job: &Job, all: &dyn Group) -> Result<()> {
         let rank = all.place();
-        let mut rewards = vec![];
-        for (id, thread) in (0..).map(RewardId).zip(self.0) {
+        for (id, thread) in (0..).map(RewardId).zip(self.threads.drain(..)) {
             let mut workers = thread.map(joined).transpose()?;
             let asks = |workers: &RewardWorkers, field| i64::from(workers.asks(field));
             let known = workers.as_ref().map_or([0; 4], |workers| {
@@ -74,7 +91,7 @@ impl StartingRewards {
                 let own = workers.take().map_or_else(|| joined(start(job, id, rank)), Ok)?;
                 workers = Some(own.shared_by(count));
             }
-            rewards.push(StartedReward {
+            self.started.push(StartedReward {
                 workers: workers.map(Arc::new),
                 max_callers,
                 asks_tokens: asks_tokens > 0,
@@ -82,7 +99,7 @@ impl StartingRewards {
                 asks_texts: asks_texts > 0,
             });
         }
-        Ok(rewards)
+        Ok(())
     }
 }
 

@@ -25,6 +25,7 @@ pub(crate) fn prepare(command: &mut Command, named: &[String]) {
     // The iteration order of a set of strings must be reproducible.
     command.env("PYTHONHASHSEED", env::var_os("PYTHONHASHSEED").unwrap_or("0".into()));
     restore_libraries(command);
+    super::gpu::select(command);
 }
 
 /// The variables that look like secrets, except those that are `named`.

@@ -32,11 +32,13 @@ CAUSES = {
     "unavailable": {"ConnectionError", "ConnectError", "ConnectTimeout", "ClientConnectorError", "APIConnectionError", "gaierror"},
 }  # fmt: skip
 STATUSES = dict.fromkeys([408, *range(500, 600)], "transient") | dict.fromkeys([429, 502, 503, 529], "unavailable")
+# The words of PyTorch, the CUDA runtime and cuBLAS for a full GPU.
+GPU_IS_FULL = ("cuda out of memory", "cuda error: out of memory", "cublas_status_alloc_failed")
 # The words in a program's last error, as in `command.rs`.
 PRINTED = {
     "unavailable": ("connection refused", "connectionrefused", "connectionerror", "connecterror", "failed to connect"),
     "disconnected": ("connection reset", "remotedisconnected", "incompleteread", "empty reply from server"),
-    "exhausted": ("cannot fork", "resource temporarily unavailable", "too many open files", "no space left"),
+    "exhausted": ("cannot fork", "resource temporarily unavailable", "too many open files", "no space left", *GPU_IS_FULL),
 }
 EXHAUSTED = (errno.EAGAIN, errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOSPC)
 # The causes that a run waits for.
@@ -169,6 +171,8 @@ def own_cause(error: BaseException) -> str | None:
     if isinstance(error, OSError) and error.errno in (errno.ENETUNREACH, errno.EHOSTUNREACH):
         return "unavailable"
     if isinstance(error, OSError) and error.errno in EXHAUSTED or type(error) is RuntimeError and str(error) == "can't start new thread":
+        return "exhausted"
+    if isinstance(error, RuntimeError) and any(sign in str(error).lower() for sign in GPU_IS_FULL):
         return "exhausted"
     try:
         statuses = [getattr(of, name, None) for of in (error, getattr(error, "response", None)) for name in ("status", "status_code")]

@@ -2,6 +2,7 @@
 
 mod code;
 pub mod environment;
+pub mod gpu;
 pub(crate) mod guard;
 pub(crate) mod hidden_variables;
 pub(crate) mod installation;

@@ -215,11 +215,14 @@ impl ProgramOutput {
         let says = |signs: &[&str]| signs.iter().any(|sign| last.contains(sign));
         let refusals =
             ["connection refused", "connectionrefused", "connectionerror", "connecterror", "failed to connect"];
+        let full_gpu = ["cuda out of memory", "cuda error: out of memory", "cublas_status_alloc_failed"];
         if self.asks_again() || says(&refusals) {
             Cause::Unavailable
         } else if says(&["connection reset", "remotedisconnected", "incompleteread", "empty reply from server"]) {
             Cause::Disconnected
-        } else if says(&["cannot fork", "resource temporarily unavailable", "too many open files", "no space left"]) {
+        } else if says(&["cannot fork", "resource temporarily unavailable", "too many open files", "no space left"])
+            || says(&full_gpu)
+        {
             Cause::Exhausted
         } else {
             Cause::of_exit(self.status)

@@ -48,15 +48,17 @@ class ForkedChildren:
 class Worker:
     """The user's function and the socket to the interpreter."""
 
-    def __init__(self, channel: socket.socket, path: str, expected: ResultType) -> None:
+    def __init__(self, channel: socket.socket, path: str, expected: ResultType, shares_gpu: bool) -> None:
         self.channel, self.path, self.expected = channel, path, expected
         self.own = os.getpid()
         self.forked = ForkedChildren()
         self.loop = None
+        self.shares_gpu = shares_gpu
 
     def reply(self, message: dict[str, Any]) -> None:
         if "id" in message:
             message["hidden"] = take_hidden_reads()
+            message["uses_gpu"] = self.shares_gpu and uses_gpu()
         text = json.dumps(message, allow_nan=False, ensure_ascii=False)
         self.channel.sendall(text.encode(errors="replace") + b"\n")
 
@@ -188,7 +190,7 @@ def main() -> None:
     guard(int(parent), channel.fileno())
     survive_job_signals()
     sys.argv = [path]
-    worker = Worker(channel, path, ResultType(kind, target["accepts_none"]))
+    worker = Worker(channel, path, ResultType(kind, target["accepts_none"]), target["shares_gpu"])
     seed_generators(0)
     watch_hidden_variables(path)
     log_imports(target["import_log"])
@@ -207,7 +209,7 @@ def main() -> None:
         how = convention(function, declared, ColumnArguments(bound) if target.get("columns") else None, text_forms)
     except LookupError as error:
         return worker.reply({"wants": error.args[0]})
-    worker.reply({"ready": how.style, "asks": how.given, "columns": how.columns and vars(how.columns)})
+    worker.reply({"ready": how.style, "asks": how.given, "columns": how.columns and vars(how.columns), "uses_gpu": uses_gpu()})
     isolate_imports()
     worker.serve(function, how)
 

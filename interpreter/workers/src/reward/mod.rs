@@ -202,6 +202,11 @@ impl RewardWorkers {
         }
     }
 
+    /// Whether the user's Python has taken GPU memory.
+    pub fn uses_gpu(&self) -> bool {
+        matches!(&self.source, Source::Python(workers) if workers.uses_gpu())
+    }
+
     /// Starts all workers now instead of on demand.
     pub fn start_all(&self) -> Result<()> {
         match &self.source {

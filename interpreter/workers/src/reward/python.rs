@@ -16,6 +16,7 @@ use super::run_context::{ContextField, ResponseTexts, RunContext};
 use super::worker::{CallStyle, DEFAULT_CONCURRENCY, Target, Worker};
 use super::{is_fatal, limit};
 use crate::lock;
+use crate::process::gpu;
 
 /// Polling interval of a worker slot that is not worth starting yet.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -31,6 +32,10 @@ pub(super) struct Workers {
     import: Duration,
     /// Microseconds spent waiting for calls so far.
     waited: AtomicU64,
+    /// Whether a worker has taken GPU memory.
+    uses_gpu: AtomicBool,
+    /// Whether a call has ended. Until then the function may be loading a model.
+    has_answered: AtomicBool,
 }
 
 /// The work queue of one batch.
@@ -53,13 +58,28 @@ impl Workers {
         let asks = first.asks.clone();
         let columns = first.columns.clone();
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let uses_gpu = first.uses_gpu;
         let count = match style {
-            CallStyle::Each => target.reward.workers.unwrap_or(cores.min(4)).max(1),
+            CallStyle::Each => target.reward.workers.unwrap_or(if uses_gpu { 1 } else { cores.min(4) }).max(1),
             CallStyle::Batch | CallStyle::Concurrent => 1,
         };
         let mut slots = vec![Mutex::new(Some(first))];
         slots.resize_with(count, Mutex::default);
-        Ok(Workers { target, slots, style, asks, columns, import, waited: AtomicU64::new(0) })
+        Ok(Workers {
+            target,
+            slots,
+            style,
+            asks,
+            columns,
+            import,
+            waited: AtomicU64::new(0),
+            uses_gpu: uses_gpu.into(),
+            has_answered: false.into(),
+        })
+    }
+
+    pub(super) fn uses_gpu(&self) -> bool {
+        self.uses_gpu.load(Ordering::Relaxed)
     }
 
     /// Whether the function takes this argument of the run context.
@@ -177,6 +197,11 @@ impl Workers {
             next < shared.calls.len() && !shared.stop.load(Ordering::Relaxed) && !is_given_up()
         };
         while left() {
+            if self.is_optional(index) && self.uses_gpu() {
+                *slot = None;
+                break;
+            }
+
             let mut worker = match slot.take() {
                 Some(worker) => worker,
                 None if !self.is_worth_starting(index, shared) => {
@@ -191,6 +216,9 @@ impl Workers {
                 break;
             };
             let mut answers = worker.ask(call, &shared.context.select(&[i]), limit(reward), None);
+            self.uses_gpu.fetch_or(worker.uses_gpu, Ordering::Relaxed);
+            self.has_answered.store(true, Ordering::Release);
+
             let failure = answers.iter().flat_map(|a| &a.results).find_map(CallResult::failure);
             if failure.is_none() || worker.alive() {
                 *slot = Some(worker);
@@ -204,8 +232,18 @@ impl Workers {
         Ok(share)
     }
 
+    /// Whether worker `index` exists by default only, and so gives way if the function uses a GPU.
+    fn is_optional(&self, index: usize) -> bool {
+        index > 0 && self.target.reward.workers.is_none()
+    }
+
     /// Whether to start worker `index`: waiting until its import cost has accrued is within twice the optimum (ski rental).
     fn is_worth_starting(&self, index: usize, shared: &WorkQueue) -> bool {
+        let may_use_gpu = gpu::is_shared() && !self.has_answered.load(Ordering::Acquire) || self.uses_gpu();
+        if self.is_optional(index) && may_use_gpu {
+            return false;
+        }
+
         let before = Duration::from_micros(self.waited.load(Ordering::Relaxed));
         before + shared.start.elapsed() >= self.import * index as u32
     }

@@ -15,9 +15,9 @@ use super::{Python, RunContext, no_function};
 use crate::cause::Cause;
 use crate::failure::Failure;
 use crate::process::guard::{GUARD, GuardedProcess, describe_exit};
-use crate::process::hidden_variables;
 use crate::process::json_lines::{ChannelError, JsonChannel};
 use crate::process::log::{Log, Tail};
+use crate::process::{gpu, hidden_variables};
 
 pub(crate) const USER_CODE: &str = include_str!("../process/user_code.py");
 pub(crate) const FAILURES: &str = include_str!("../process/failures.py");
@@ -25,6 +25,7 @@ pub(crate) const SEEDING: &str = include_str!("../process/seeding.py");
 pub(crate) const IMPORT_LOG: &str = include_str!("../process/import_log.py");
 pub(crate) const IMAGES: &str = include_str!("../process/images.py");
 pub(crate) const HIDDEN_VARIABLES: &str = include_str!("../process/hidden_variables.py");
+const GPU: &str = include_str!("../process/gpu.py");
 const COLUMNS: &str = include_str!("columns.py");
 const CALLING: &str = include_str!("calling.py");
 const DRIVER: &str = include_str!("driver.py");
@@ -72,6 +73,8 @@ struct Handshake {
     /// An argument that the function requires and the program does not declare.
     wants: Option<String>,
     columns: Option<ColumnArguments>,
+    #[serde(default)]
+    uses_gpu: bool,
     error: Option<Failure>,
     /// The functions that exist, if the named one does not.
     missing: Option<Vec<String>>,
@@ -95,6 +98,8 @@ struct Reply {
     /// The hidden variables that the user's code has read since the last reply.
     #[serde(default)]
     hidden: Vec<String>,
+    #[serde(default)]
+    uses_gpu: bool,
     #[serde(flatten)]
     answer: CallResults,
 }
@@ -112,6 +117,8 @@ pub(crate) struct Worker {
     /// The arguments of the run context that the function takes.
     pub asks: Vec<String>,
     pub columns: Option<ColumnArguments>,
+    /// Whether the user's code has taken GPU memory so far.
+    pub uses_gpu: bool,
 }
 
 impl Worker {
@@ -125,13 +132,26 @@ impl Worker {
         code["import_log"] = target.python.import_log().into();
         code["accepts_none"] = reward.accepts_none().into();
         code["is_score"] = reward.options.is_score.into();
+        code["shares_gpu"] = gpu::is_shared().into();
         let mut command = Command::new(python);
         command
             .args([
                 "-u",
                 "-c",
-                &[GUARD, FAILURES, HIDDEN_VARIABLES, IMPORT_LOG, SEEDING, USER_CODE, IMAGES, COLUMNS, CALLING, DRIVER]
-                    .concat(),
+                &[
+                    GUARD,
+                    FAILURES,
+                    HIDDEN_VARIABLES,
+                    IMPORT_LOG,
+                    SEEDING,
+                    USER_CODE,
+                    IMAGES,
+                    GPU,
+                    COLUMNS,
+                    CALLING,
+                    DRIVER,
+                ]
+                .concat(),
             ])
             .arg(std::process::id().to_string())
             .args([&code.to_string(), reward.result.name()])
@@ -150,6 +170,7 @@ impl Worker {
             style: CallStyle::Each,
             asks: vec![],
             columns: None,
+            uses_gpu: false,
         };
         let not_imported = |failure: Failure| {
             let message = format!("`{file}` cannot be imported: {}", failure.summary());
@@ -173,6 +194,7 @@ impl Worker {
         worker.style = handshake.ready.unwrap_or(CallStyle::Each);
         worker.asks = handshake.asks;
         worker.columns = handshake.columns;
+        worker.uses_gpu = handshake.uses_gpu;
         Ok(worker)
     }
 
@@ -203,7 +225,10 @@ impl Worker {
         while failure.is_none() && open.contains(&true) {
             match self.receive::<Reply>(until(patience), limit) {
                 Ok(reply) if reply.id != self.asked => {}
-                Ok(Reply { error, hidden, answer, .. }) => {
+                Ok(Reply { error, hidden, uses_gpu, answer, .. }) => {
+                    if uses_gpu && !std::mem::replace(&mut self.uses_gpu, true) {
+                        warn_of_late_gpu_use(&self.reward);
+                    }
                     hidden_variables::warn(&self.reward, &hidden);
                     failure = error;
                     let end = answer.at + answer.results.len();
@@ -276,6 +301,12 @@ impl Drop for Worker {
         self.shutdown();
         self.process.wait_for_exit(EXIT_GRACE);
     }
+}
+
+fn warn_of_late_gpu_use(reward: &Reward) {
+    let message = format!("`{}` takes GPU memory in a call, after the run has divided what was free", reward.name);
+    let help = "load its model when the file is imported: the run then leaves room for it";
+    rlhf_base::progress::warn(Diagnostic::warning("", reward.span, message).help(help));
 }
 
 fn until(limit: Option<Duration>) -> Option<Instant> {
