@@ -211,9 +211,9 @@ std::tuple<Tensor, Tensor, Tensor, Tensor, c10::SymInt, c10::SymInt> efficient_f
     const Tensor &value, const std::optional<Tensor> &bias, const std::optional<Tensor> &cumulative_q,
     const std::optional<Tensor> &cumulative_k, std::optional<int64_t> longest_q, std::optional<int64_t> longest_k, double dropout,
     int64_t mask, bool, std::optional<double> scale, const std::optional<Tensor> &used, std::optional<int64_t> window) {
-    TORCH_CHECK(!bias && !window && mask == CAUSAL_FROM_BOTTOM_RIGHT, "the stand-in GPU has only a causal mask");
+    TORCH_CHECK(!bias && !window && (mask == 0 || mask == CAUSAL_FROM_BOTTOM_RIGHT), "the stand-in GPU has a causal mask or none");
     const auto [out, sums, seed, offset, unused] = forward<check_efficient>(query.squeeze(0), key.squeeze(0), value.squeeze(0),
-        cumulative_q, cumulative_k, longest_q.value(), longest_k.value(), dropout, true, false, scale, {}, {}, used, {});
+        cumulative_q, cumulative_k, longest_q.value(), longest_k.value(), dropout, mask != 0, false, scale, {}, {}, used, {});
     const auto queries = ends(cumulative_q.value(), out, *longest_q);
     const Tensor lse = at::full({int64_t(queries.size()) - 1, out.size(1), (*longest_q + 31) / 32 * 32}, INFINITY, sums.options());
     const auto parts = unpadded(lse, queries);

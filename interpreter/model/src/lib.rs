@@ -62,7 +62,7 @@ pub use passes::pack::{Packed, PrefixSharing};
 pub use passes::scalar::{ScalarPass, ScalarValues, ValuedStates};
 pub use rlhf_checkpoint::shard::ModelShard;
 pub use routing_replay::{NO_RECORD, RoutingDetail, RoutingRecords};
-pub use vision::{TowerSource, VisionTower};
+pub use vision::{TowerAttention, TowerSource, VisionTower};
 
 /// The dtype of parameters and GEMMs. Norms, softmax and losses are in f32 at least.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

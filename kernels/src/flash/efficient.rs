@@ -1,6 +1,6 @@
 //! libtorch's memory-efficient attention (Rabe and Staats, 2021, arXiv:2112.05682), for f32 and for GPUs before Ampere.
 //!
-//! Sequences are packed and causal as for FlashAttention. Every query head needs its own keys and values. There is no sliding
+//! Sequences are packed and masked as for FlashAttention. Every query head needs its own keys and values. There is no sliding
 //! window: the backward kernel of libtorch 2.11 aligns it to the top left even where the causal mask is aligned to the bottom right.
 
 use std::ffi::{c_char, c_int};
@@ -24,6 +24,8 @@ unsafe extern "C" {
     ) -> c_int;
 }
 
+/// `CustomMaskType::NoCustomMask`.
+const UNMASKED: i64 = 0;
 /// `CustomMaskType::CausalFromBottomRight`.
 const CAUSAL: i64 = 2;
 
@@ -51,12 +53,19 @@ impl Saved {
 }
 
 impl Sequences {
-    /// Sequences with these query and key lengths; at least one, and none without queries.
+    /// Causal sequences with these query and key lengths; at least one, and none without queries.
     pub fn new(lengths: &[(i64, i64)], scale: f64, device: Device) -> Self {
         Sequences {
             packed: super::Sequences::new(lengths, scale, None, device),
             queries: lengths.iter().map(|(queries, _)| *queries).collect(),
         }
+    }
+
+    /// Sequences whose queries attend to all their keys.
+    pub fn unmasked(lengths: &[(i64, i64)], scale: f64, device: Device) -> Self {
+        let mut sequences = Sequences::new(lengths, scale, device);
+        sequences.packed.is_causal = false;
+        sequences
     }
 
     /// `softmax(q kᵀ · scale) v` of queries, keys and values, each `[rows, heads, dim]`.
@@ -73,7 +82,7 @@ impl Sequences {
                     queries,
                     keys,
                     packed.scale,
-                    CAUSAL,
+                    self.mask(),
                     out,
                     why,
                     capacity,
@@ -114,7 +123,7 @@ impl Sequences {
             0.0,
             &saved.state[0],
             &saved.state[1],
-            CAUSAL,
+            self.mask(),
             false,
             packed.scale,
             None,
@@ -122,6 +131,10 @@ impl Sequences {
             false,
         );
         [d_q, d_k, d_v].map(|gradient| gradient.get(0))
+    }
+
+    fn mask(&self) -> i64 {
+        if self.packed.is_causal { CAUSAL } else { UNMASKED }
     }
 }
 

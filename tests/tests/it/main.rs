@@ -18,6 +18,7 @@ mod gated_delta;
 mod gpu;
 mod grpo_step;
 mod gpu_rewards;
+mod gpu_tower;
 mod guards;
 mod hostile_files;
 mod images;

@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use rlhf_checkpoint::vision::{Linear, NormLayer, PositionTable, Projector, Tower, TowerBlock};
 use rlhf_checkpoint::{Activation, NormKind};
-use rlhf_kernels::cuda::{is_ampere_or_later, nvtx};
+use rlhf_kernels::cuda::nvtx;
 use tch::{Device, Kind, Tensor};
 
-use super::TowerSource;
+use super::{TowerAttention, TowerSource};
 use crate::fault::{Fault, Result, heartbeat};
 use crate::io::checkpoint_tensor::{CheckpointTensor, INCOMPLETE};
 use crate::io::load::full_name;
@@ -64,12 +64,21 @@ impl TowerWeights {
         if let Some(table) = &tower.positions {
             x += self.in_token_order(&self.learned_positions(table, grid));
         }
+
         let rope = tower.theta.map(|theta| self.rope(theta, grid));
-        let windows = tower.blocks.iter().find_map(|block| block.window).map(|side| self.windows(side, grid));
+        let mut attentions = HashMap::new();
         let mut outputs = BTreeMap::new();
         for (index, block) in tower.blocks.iter().enumerate() {
             heartbeat();
-            x += self.attention(block, &x, rope.as_ref(), block.window.and(windows.as_deref()));
+            let attention = attentions.entry(block.window).or_insert_with(|| {
+                TowerAttention::new(
+                    self.windows(block.window, grid),
+                    tower.hidden / tower.heads,
+                    self.kind,
+                    self.device,
+                )
+            });
+            x += self.attention(block, &x, rope.as_ref(), attention);
             x += self.mlp(block, &x);
             let own = tower.projectors.iter().enumerate().filter(|(_, projector)| projector.block == index);
             outputs.extend(own.map(|(at, projector)| (at, self.project(projector, &x))));
@@ -114,8 +123,9 @@ impl TowerWeights {
         [angles.cos(), angles.sin()].map(|part| part.to_device(self.device))
     }
 
-    /// The patches of the attention windows, i64 `[windows, patches]` for each size of window.
-    fn windows(&self, side: usize, grid: Grid) -> Vec<Tensor> {
+    /// The patches of each attention window. Without a `side`, in tokens, the tile is one window.
+    fn windows(&self, side: Option<usize>, grid: Grid) -> Vec<Vec<i64>> {
+        let side = side.unwrap_or(usize::MAX);
         let merge = self.tower.merge;
         let columns = grid[1] as usize / merge;
         let mut windows: BTreeMap<_, Vec<i64>> = BTreeMap::new();
@@ -123,12 +133,7 @@ impl TowerWeights {
             let token = patch as usize / merge.pow(2);
             windows.entry([token / columns / side, token % columns / side]).or_default().push(patch);
         }
-        let mut windows = Vec::from_iter(windows.into_values());
-        windows.sort_by_key(Vec::len);
-        windows
-            .chunk_by(|a, b| a.len() == b.len())
-            .map(|alike| Tensor::from_slice2(alike).to_device(self.device))
-            .collect()
+        windows.into_values().collect()
     }
 
     fn attention(
@@ -136,7 +141,7 @@ impl TowerWeights {
         block: &TowerBlock,
         x: &Tensor,
         rope: Option<&[Tensor; 2]>,
-        windows: Option<&[Tensor]>,
+        attention: &TowerAttention,
     ) -> Tensor {
         let normed = self.norm(&block.attention_norm, x);
         let parts = block.qkv.iter().flat_map(|linear| self.linear(linear, &normed).split(self.tower.hidden as i64, 1));
@@ -148,28 +153,9 @@ impl TowerWeights {
                     .to_kind(self.kind);
             }
         }
-        let Some(windows) = windows else {
-            return self.linear(&block.out, &self.attend(&qkv, |all| all.unsqueeze(0)));
-        };
-        let mut out = x.empty_like();
-        for alike in windows {
-            let patches = alike.view(-1);
-            let _ = out.index_copy_(
-                0,
-                &patches,
-                &self.attend(&qkv, |all| all.index_select(0, &patches).unflatten(0, alike.size())),
-            );
-        }
-        self.linear(&block.out, &out)
-    }
 
-    /// Attention within sequences, `[patches, hidden]`. `batched` makes `[sequences, patches, heads, dim]` of each of `qkv`.
-    fn attend(&self, qkv: &[Tensor], batched: impl Fn(&Tensor) -> Tensor) -> Tensor {
-        // Before Ampere, libtorch has no bf16 kernel in linear memory.
-        let kind = if is_ampere_or_later(self.device) { self.kind } else { wide(self.kind) };
-        let [q, k, v] = [0, 1, 2].map(|part| batched(&qkv[part]).to_kind(kind).transpose(1, 2));
-        let out = Tensor::scaled_dot_product_attention(&q, &k, &v, None::<Tensor>, 0.0, false, None, false);
-        out.transpose(1, 2).reshape([-1, self.tower.hidden as i64]).to_kind(self.kind)
+        let qkv = qkv.try_into().expect("a block projects to queries, keys and values");
+        self.linear(&block.out, &attention.forward(qkv))
     }
 
     fn mlp(&self, block: &TowerBlock, x: &Tensor) -> Tensor {

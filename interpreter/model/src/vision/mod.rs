@@ -3,6 +3,7 @@
 //! The tower is outside the flat buffer and never sharded. A rank loads it when a pass first needs an image, and all copies of a
 //! checkpoint share it. It runs on one image at a time, so its outputs depend on no batch and no plan.
 
+mod attention;
 mod cache;
 mod forward;
 mod pixels;
@@ -16,6 +17,7 @@ use tch::{Device, Tensor};
 
 use crate::fault::{Fault, Result};
 use crate::{Config, Dtype, Model};
+pub use attention::TowerAttention;
 use cache::FeatureCache;
 use forward::TowerWeights;
 

@@ -7,6 +7,7 @@ mod decoding;
 mod delta;
 mod model;
 mod moe;
+mod tower;
 mod training;
 mod weights;
 
@@ -48,7 +49,9 @@ checks! {
     "rotary" Rotary Always training::rotary,
     "qk_norm_rope" QkNormRope Always training::qk_norm_rope,
     "efficient_attention" EfficientAttention Always training::efficient_attention,
+    "efficient_attention, tower" EfficientAttention Always tower::attention,
     "flash_attention" FlashAttention Always training::flash_attention,
+    "flash_attention, tower" FlashAttention Always tower::flash_attention,
     "chunked_delta" ChunkedDelta Always delta::chunked,
     "logp" Logp Always training::logp,
     "adamw" AdamW Always weights::adamw,

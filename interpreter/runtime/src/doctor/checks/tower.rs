@@ -1,0 +1,32 @@
+//! Cases for the attention of a vision tower, which has no mask and a head size of its own.
+
+use tch::{Kind, Tensor};
+
+use super::Built;
+use crate::doctor::subject::Subject;
+use crate::model::TowerAttention;
+
+pub fn flash_attention(subject: &Subject) -> Built<'_> {
+    if subject.kind == Kind::Float {
+        return Ok(None);
+    }
+    attention(subject)
+}
+
+/// A whole image, and the same patches in windows of two sizes.
+pub fn attention(subject: &Subject) -> Built<'_> {
+    let (Ok(tower), Some(_)) = (&subject.config.tower, subject.gpu()) else {
+        return Ok(None);
+    };
+    let dim = tower.hidden / tower.heads;
+    let patches = Vec::from_iter(0..subject.tokens);
+    let attentions = [patches.len(), patches.len().isqrt() + 1].map(|window| {
+        TowerAttention::new(patches.chunks(window).map(Vec::from).collect(), dim, subject.kind, subject.device)
+    });
+
+    let projected = subject.random(&[subject.tokens, 3, tower.heads as i64, dim as i64]);
+    let output = move |attention: &TowerAttention| -> Tensor {
+        attention.forward([0, 1, 2].map(|part| projected.select(1, part)))
+    };
+    Ok(Some(subject.case(move || Ok(attentions.iter().map(&output).collect()))))
+}
