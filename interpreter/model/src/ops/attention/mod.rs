@@ -191,7 +191,9 @@ impl Model {
         let (config, kind, device) = (&self.config, self.flat.kind(), self.device());
         let takes_branches = device == Device::Cpu || has_flash(config.attention_cap, config.head_dim, kind, device);
         match config.routing {
-            _ if !takes_branches || config.delta.is_some() => PrefixSharing::Prompts,
+            _ if config.delta.is_some() => PrefixSharing::Prompts,
+            // A balance loss depends on which tokens are shared, so the device must not decide that.
+            _ if !takes_branches && config.balance().is_none() => PrefixSharing::Prompts,
             Some(_) => PrefixSharing::Threads,
             None => PrefixSharing::Prefixes,
         }
