@@ -20,6 +20,9 @@ class Range:
     bytes_to_device: int
     bytes_to_host: int
     nccl_calls: int
+    collective_bytes: int
+    overlapped_bytes: int
+    """The part of the collectives' bytes that has a matrix product beside it."""
     gemm_flops: float
     host_seconds: float
     exposed_seconds: float

@@ -9,8 +9,8 @@ from .run import Outcome
 
 DISCLAIMER = "The dry card computes nothing: it shows no model outputs and no GPU time. Responses are synthetic."
 
-RANGE_COLUMNS = ["range", "times", "launches", "in graphs", "syncs", "NCCL", "to GPU", "to host", "host time",
-                 "exposed", "longest gap", "peak memory"]
+RANGE_COLUMNS = ["range", "times", "launches", "in graphs", "syncs", "NCCL", "collectives", "overlapped", "to GPU",
+                 "to host", "host time", "exposed", "longest gap", "peak memory"]
 MEMORY_COLUMNS = ["rank", "peak", "forecast", "error", "reserved", "whole forecast", "forecast for", "peak in"]
 ALONE_COLUMNS = ["job", "GPU peak", "reserved", "host memory", "saved", "passes", "values sent", "to text", "host time",
                  "exposed", "forecast", "share"]
@@ -70,6 +70,8 @@ def range_row(label: str, inner: Range, occurrences: int) -> list[str]:
         label,
         f"{occurrences:,}",
         *(number(count / occurrences) for count in counts),
+        size(inner.collective_bytes / occurrences),
+        f"{inner.overlapped_bytes / inner.collective_bytes:.0%}" if inner.collective_bytes else "-",
         size(inner.bytes_to_device / occurrences),
         size(inner.bytes_to_host / occurrences),
         duration(inner.host_seconds / occurrences),

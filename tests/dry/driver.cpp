@@ -187,6 +187,7 @@ CUresult cuMemcpyDtoHAsync(void *host, CUdeviceptr, size_t bytes, CUstream) {
 // Streams and events.
 
 CUresult cuStreamCreate(CUstream *stream, unsigned) { return answer(stream, new_handle()); }
+CUresult cuStreamCreateWithPriority(CUstream *stream, unsigned flags, int) { return cuStreamCreate(stream, flags); }
 CUresult cuEventCreate(CUevent *event, unsigned) { return answer(event, new_handle()); }
 
 CUresult cuStreamSynchronize(CUstream stream) {

@@ -163,6 +163,7 @@ void write_range(std::ostream &out, const Range &range) {
         << ",\"captures\":" << counts.captures << ",\"syncs\":" << counts.syncs
         << ",\"bytes_to_device\":" << counts.bytes_to_device << ",\"bytes_to_host\":" << counts.bytes_to_host
         << ",\"nccl_calls\":" << counts.nccl_calls << ",\"gemm_flops\":" << counts.gemm_flops
+        << ",\"collective_bytes\":" << counts.collective_bytes << ",\"overlapped_bytes\":" << counts.overlapped_bytes
         << ",\"host_seconds\":" << range.host_seconds << ",\"exposed_seconds\":" << range.exposed_seconds
         << ",\"longest_gap\":" << range.longest_gap << ",\"peak_growth\":" << range.peak_growth
         << ",\"peak_allocated\":" << range.peak_allocated << ",\"children\":";
@@ -213,6 +214,8 @@ Counts &Counts::operator+=(const Counts &other) {
     bytes_to_device += other.bytes_to_device;
     bytes_to_host += other.bytes_to_host;
     nccl_calls += other.nccl_calls;
+    collective_bytes += other.collective_bytes;
+    overlapped_bytes += other.overlapped_bytes;
     gemm_flops += other.gemm_flops;
     return *this;
 }
@@ -275,6 +278,12 @@ void count(const Counts &counts) {
     }
     if (counts.syncs > 0) log.is_idle = true;
     if (counts.gemm_flops > 0 || counts.graph_nodes > 0) log.is_idle = false;
+}
+
+void end_idleness() {
+    Log &log = the_log();
+    const std::lock_guard lock(log.mutex);
+    log.is_idle = false;
 }
 
 void exchange(const Exchange &exchange) {

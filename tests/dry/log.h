@@ -18,6 +18,8 @@ struct Counts {
     int64_t syncs = 0;
     int64_t bytes_to_device = 0, bytes_to_host = 0;
     int64_t nccl_calls = 0;
+    // Bytes that collectives send, and those of them with computation beside them: see overlap.h.
+    int64_t collective_bytes = 0, overlapped_bytes = 0;
     // Floating-point operations of cuBLAS's matrix products.
     double gemm_flops = 0;
 
@@ -43,6 +45,8 @@ void sample_host_memory();
 
 // Adds to every open range, and ends their current host gap.
 void count(const Counts &counts);
+// Notes a matrix product whose operations are not counted: the GPU has work again.
+void end_idleness();
 void exchange(const Exchange &exchange);
 // Something that fails on a real GPU, or silently corrupts its memory.
 void violation(const std::string &what);

@@ -9,6 +9,7 @@
 #include <utility>
 
 #include "card.h"
+#include "overlap.h"
 #include "routing.h"
 #include "stream.h"
 
@@ -114,25 +115,30 @@ const char *ncclGetLastError(Communicator *) { return ""; }
 
 int ncclAllReduce(const void *, void *, size_t count, unsigned type, unsigned reduction, Communicator *communicator,
                   stream::Stream stream) {
+    overlap::collective(communicator, stream, 2 * overlap::bytes_of(count, type) * (communicator->size - 1) / communicator->size);
     return collective(communicator, stream, signature(ALL_REDUCE, {count, type, reduction}));
 }
 
 int ncclReduceScatter(const void *, void *, size_t count, unsigned type, unsigned reduction, Communicator *communicator,
                       stream::Stream stream) {
+    overlap::collective(communicator, stream, overlap::bytes_of(count, type) * (communicator->size - 1));
     return collective(communicator, stream, signature(REDUCE_SCATTER, {count, type, reduction}));
 }
 
 int ncclAllGather(const void *part, void *, size_t count, unsigned type, Communicator *communicator, stream::Stream stream) {
     communicator->carries_tokens |= routing::are_offsets(part, count);
+    overlap::collective(communicator, stream, overlap::bytes_of(count, type) * (communicator->size - 1));
     return collective(communicator, stream, signature(ALL_GATHER, {count, type}));
 }
 
 int ncclBroadcast(const void *, void *, size_t count, unsigned type, unsigned root, Communicator *communicator,
                   stream::Stream stream) {
+    overlap::collective(communicator, stream, overlap::bytes_of(count, type));
     return collective(communicator, stream, signature(BROADCAST, {count, type, root}));
 }
 
 int ncclSend(const void *, size_t count, unsigned type, int to, Communicator *communicator, stream::Stream stream) {
+    overlap::send(communicator, stream, overlap::bytes_of(count, type));
     return message(communicator, stream, communicator->rank, to, count, type);
 }
 

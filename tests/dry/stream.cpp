@@ -14,6 +14,7 @@
 #include "answers.h"
 #include "card.h"
 #include "draws.h"
+#include "overlap.h"
 
 namespace dry::stream {
 
@@ -72,9 +73,14 @@ void launch(Stream stream, const Launch &launch) {
                        readable_name(launch.kernel));
     }
     queue(stream);
+    if (overlap::is_product(launch.kernel) && !is_capturing(stream)) {
+        overlap::product(stream);
+        log::end_idleness();
+    }
 }
 
 void queue(Stream stream, double gemm_flops, const std::optional<log::Exchange> &exchange) {
+    if (gemm_flops > 0 && !is_capturing(stream)) overlap::product(stream);
     log::Counts counts = {.nccl_calls = exchange ? 1 : 0, .gemm_flops = gemm_flops};
     const std::lock_guard lock(mutex);
     if (const auto capture = captures.find(stream); capture != captures.end()) {
@@ -104,12 +110,14 @@ void copy_to_host(Stream stream, void *host, const void *device, size_t bytes) {
 void synchronize(Stream stream) {
     forbid_in_capture(stream, "host sync");
     log::count({.syncs = 1});
+    overlap::host_sync();
 }
 
 void synchronize_device() {
     const std::lock_guard lock(mutex);
     if (!captures.empty()) log::violation("device sync during a CUDA graph capture");
     log::count({.syncs = 1});
+    overlap::host_sync();
 }
 
 bool is_capturing(Stream stream) {
