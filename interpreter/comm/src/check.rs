@@ -40,11 +40,17 @@ pub(crate) fn splits(sides: [(&Tensor, &[i64]); 2], own: usize, members: usize) 
         }
     }
     let split = sides.map(|(tensor, rows)| tensor.detach().split_with_sizes(rows, 0));
-    let [sent, received] = [0, 1].map(|side| (split[side][own].size(), split[side][own].kind()));
+    own_rows(&split[0][own], &split[1][own])?;
+    Ok(split)
+}
+
+/// Checks that the rows that a member of an all-to-all sends itself fit where it receives them.
+pub(crate) fn own_rows(sent: &Tensor, received: &Tensor) -> Result<()> {
+    let [sent, received] = [sent, received].map(|rows| (rows.size(), rows.kind()));
     if sent != received {
         return Err(CommError::new(format!("a member sends itself {sent:?}, but expects {received:?}")));
     }
-    Ok(split)
+    Ok(())
 }
 
 /// Checks that `place` is a group rank.

@@ -15,6 +15,7 @@ mod check;
 pub mod fake;
 pub mod gloo;
 mod group_cache;
+mod member_rows;
 pub mod nccl;
 pub mod recorded;
 
@@ -23,6 +24,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tch::{Kind, Tensor};
+
+pub use member_rows::MemberRows;
 
 /// A failed operation: a one-line message, without the C++ stack trace.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -141,6 +144,17 @@ pub trait Group: std::fmt::Debug {
     /// Starts an asynchronous [`Group::reduce_scatter`]. Neither tensor may be used before the wait.
     fn begin_reduce_scatter(&self, whole: &Tensor, part: &Tensor) -> Result<Pending> {
         self.reduce_scatter(whole, part).map(|()| Pending::done())
+    }
+
+    /// Starts a [`Group::all_reduce`], which is asynchronous on GPUs. The tensor may not be used before the wait.
+    fn begin_all_reduce(&self, tensor: &Tensor, how: Combine) -> Result<Pending> {
+        self.all_reduce(tensor, how).map(|()| Pending::done())
+    }
+
+    /// Starts a [`Group::all_to_all`] of some rows of two tensors, which is asynchronous on GPUs. Only their other rows may be used
+    /// before the wait.
+    fn begin_all_to_all(&self, send: MemberRows, receive: MemberRows) -> Result<Pending> {
+        member_rows::exchange_packed(self, send, receive).map(|()| Pending::done())
     }
 
     /// Starts an asynchronous send to group rank `to`. Messages between two members arrive in order.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tch::{Kind, Tensor};
 
-use crate::{Combine, Control, Group, Pending, Result, Sending, World, lock};
+use crate::{Combine, Control, Group, MemberRows, Pending, Result, Sending, World, lock};
 
 /// The operations of a [`Group`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -139,6 +139,13 @@ impl RecordedGroup {
         self.log_elements(kind, tensor.numel(), tensor, peer);
     }
 
+    /// Logs an all-to-all that sends each member a number of rows of a tensor.
+    fn log_all_to_all(&self, tensor: &Tensor, rows: &[i64]) {
+        let others = rows.iter().sum::<i64>() - rows.get(self.place()).unwrap_or(&0);
+        let width: i64 = tensor.size().iter().skip(1).product();
+        self.log_elements(Collective::AllToAll, (others.max(0) * width) as usize, tensor, None);
+    }
+
     /// Logs a call that moves `elements` elements of a tensor.
     fn log_elements(&self, kind: Collective, elements: usize, of: &Tensor, peer: Option<usize>) {
         let members = self.group.members();
@@ -209,10 +216,7 @@ impl Group for RecordedGroup {
     }
 
     fn all_to_all(&self, send: &Tensor, send_rows: &[i64], receive: &Tensor, receive_rows: &[i64]) -> Result<()> {
-        let all: i64 = send_rows.iter().sum();
-        let others = all - send_rows.get(self.place()).unwrap_or(&0);
-        let elements = send.numel() / all.max(1) as usize * others.max(0) as usize;
-        self.log_elements(Collective::AllToAll, elements, send, None);
+        self.log_all_to_all(send, send_rows);
         self.group.all_to_all(send, send_rows, receive, receive_rows)
     }
 
@@ -224,6 +228,16 @@ impl Group for RecordedGroup {
     fn begin_reduce_scatter(&self, whole: &Tensor, part: &Tensor) -> Result<Pending> {
         self.log(Collective::ReduceScatter, whole, None);
         self.group.begin_reduce_scatter(whole, part)
+    }
+
+    fn begin_all_reduce(&self, tensor: &Tensor, how: Combine) -> Result<Pending> {
+        self.log(Collective::AllReduce, tensor, None);
+        self.group.begin_all_reduce(tensor, how)
+    }
+
+    fn begin_all_to_all(&self, send: MemberRows, receive: MemberRows) -> Result<Pending> {
+        self.log_all_to_all(send.tensor, &send.counts());
+        self.group.begin_all_to_all(send, receive)
     }
 
     fn send(&self, tensor: &Tensor, to: usize) -> Result<Sending> {

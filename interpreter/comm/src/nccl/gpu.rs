@@ -71,9 +71,10 @@ impl Gpu {
         }
     }
 
-    /// A new non-blocking side stream.
+    /// A new non-blocking side stream. Its priority is above that of libtorch's streams: otherwise a matrix product that starts first
+    /// keeps NCCL's kernel waiting until all its thread blocks are scheduled.
     pub(super) fn side_stream(&self) -> Result<Arc<CudaStream>> {
-        Ok(self.0.new_stream()?)
+        Ok(self.0.new_stream_with_priority(-1)?)
     }
 
     /// libtorch's current stream on this thread.

@@ -17,7 +17,7 @@ use super::watchdog::Watchdog;
 use crate::alone::copy;
 use crate::gloo::GlooGroup;
 use crate::recorded::Collective;
-use crate::{Combine, CommError, Group, Pending, Result, Sending, check, lock};
+use crate::{Combine, CommError, Group, MemberRows, Pending, Result, Sending, check, lock};
 
 /// A group of several members that this rank is in.
 #[derive(Debug)]
@@ -153,6 +153,11 @@ impl NcclGroup {
         all.queue(operation, stream)
     }
 
+    /// The non-empty parts of an all-to-all that belong to other members, each with its group rank.
+    fn of_peers(&self, parts: Vec<Tensor>) -> Vec<(usize, Tensor)> {
+        parts.into_iter().enumerate().filter(|(member, part)| *member != self.place() && part.numel() > 0).collect()
+    }
+
     fn link(&self, other: usize) -> Link {
         Link { gloo: self.gloo.clone(), watchdog: self.watchdog.clone(), other }
     }
@@ -238,10 +243,7 @@ impl Group for NcclGroup {
         let (own, sides) = (self.place(), [(send, send_rows), (receive, receive_rows)]);
         let [give, take] = check::splits(sides, own, self.members().len())?;
         copy(&give[own], &take[own]);
-        let [sends, receives] = &[give, take].map(|parts| {
-            let travels = |(member, part): &(usize, Tensor)| *member != own && part.numel() > 0;
-            Vec::from_iter(parts.into_iter().enumerate().filter(travels))
-        });
+        let [sends, receives] = &[give, take].map(|parts| self.of_peers(parts));
         // Also without any rows: all members create the communicator together.
         self.queue(Operation::AllToAll { sends, receives })?;
         if !is_capturing(&*self.watchdog.gpu().stream()?)? {
@@ -264,6 +266,29 @@ impl Group for NcclGroup {
         }
         check::parts(part, whole, self.members().len())?;
         self.begin(Operation::ReduceScatter { whole, part }, [part, whole])
+    }
+
+    fn begin_all_reduce(&self, tensor: &Tensor, how: Combine) -> Result<Pending> {
+        if !self.is_on_gpu(tensor)? || tensor.numel() == 0 {
+            return self.all_reduce(tensor, how).map(|()| Pending::done());
+        }
+        check::contiguous(tensor)?;
+        self.begin(Operation::AllReduce(tensor, how), [tensor, tensor])
+    }
+
+    fn begin_all_to_all(&self, send: MemberRows, receive: MemberRows) -> Result<Pending> {
+        if !self.are_on_gpu(send.tensor, receive.tensor)? {
+            return self.gloo.begin_all_to_all(send, receive);
+        }
+        let parts = [send.parts(self.members().len())?, receive.parts(self.members().len())?];
+        let [own_source, own_target] = parts.each_ref().map(|parts| parts[self.place()].shallow_clone());
+        check::own_rows(&own_source, &own_target)?;
+
+        let [sends, receives] = &parts.map(|parts| self.of_peers(parts));
+        let pending = self.begin(Operation::AllToAll { sends, receives }, [send.tensor, receive.tensor])?;
+        self.gloo.sequence.issue(Collective::AllToAll, send.tensor);
+        copy(&own_source, &own_target);
+        Ok(pending)
     }
 
     fn send(&self, tensor: &Tensor, to: usize) -> Result<Sending> {

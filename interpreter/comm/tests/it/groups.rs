@@ -9,7 +9,7 @@ use std::time::Duration;
 use rlhf_comm::gloo::{Gloo, Rendezvous, meeting_point};
 use rlhf_comm::nccl::Nccl;
 use rlhf_comm::recorded::Recorded;
-use rlhf_comm::{Combine, Group, Result, Sending, World};
+use rlhf_comm::{Combine, Group, MemberRows, Result, Sending, World};
 use rlhf_test_support::child;
 use rlhf_test_support::time_limit::growing;
 use tch::{Device, Kind, Tensor};
@@ -132,6 +132,31 @@ fn what_is_gathered_and_scattered_equals_the_plain_way() -> Result<()> {
                 Ok(())
             })?;
         }
+        Ok(())
+    })
+}
+
+#[test]
+fn begin_all_to_all_moves_only_the_given_rows() -> Result<()> {
+    everywhere(|backend| {
+        backend.run(2, TIMEOUT, |world, device| {
+            let group = world.group(&everyone(&*world))?;
+            let source = Tensor::from_slice(&[1f32, 2.0, 3.0, 4.0]).to_device(device) + 10 * world.rank() as i64;
+            let target = source.zeros_like();
+            let send = MemberRows { tensor: &source, ranges: &[1..2, 3..4] };
+
+            group.begin_all_to_all(send, MemberRows { tensor: &target, ranges: &[0..1, 2..3] })?.wait()?;
+            let expected = [[2f32, 0.0, 12.0, 0.0], [4.0, 0.0, 14.0, 0.0]];
+            assert_eq!(on_cpu(&target), Tensor::from_slice(&expected[world.rank()]));
+
+            group.begin_all_reduce(&target, Combine::Sum)?.wait()?;
+            assert_eq!(on_cpu(&target), Tensor::from_slice(&[6f32, 0.0, 26.0, 0.0]));
+
+            for ranges in [[0..1, 0..1], [0..1, 4..5], [0..2, 2..4]] {
+                assert!(group.begin_all_to_all(send, MemberRows { tensor: &target, ranges: &ranges }).is_err());
+            }
+            Ok(())
+        })?;
         Ok(())
     })
 }
