@@ -118,6 +118,26 @@ def sharded_decoding_counts(capability: int, folder: Path) -> Iterator[Count]:
     yield Count("pp 2 decoding: stages without a batch in flight, in %", 100 * idle, 1)
 
 
+def overlap_counts(capability: int, folder: Path) -> Iterator[Count]:
+    # Of a layer's collectives, `tp` exposes none and `sp` one of three; the LM head's is exposed too. An MoE's first dispatch and, in the
+    # forward pass, its last return are exposed, each an eighth of the bytes, and so are the gradients ahead of that dispatch.
+    limits = {
+        ("Qwen3-1.7B", "t2"): {"backward pass": 21},
+        ("Qwen3-1.7B", "t2sp"): {"backward pass": 48},
+        ("Qwen3-30B-A3B", "d2e2z1"): {"forward pass": 26, "backward pass": 20},
+    }
+    params = {"batch": "2", "group": "64", "limit": "256"}
+
+    for (shape, layout), by_pass in limits.items():
+        job = replace(JOBS["moe-ep"], models={"base": shape}, params=params, flags=("--layout", layout), layers=2, iterations=1)
+        (folder / layout).mkdir()
+        root = measure(job, capability, folder / layout)
+        for name, limit in by_pass.items():
+            passes = find(root, "call train policy", name)
+            exposed = 100 * (1 - passes.overlapped_bytes / passes.collective_bytes)
+            yield Count(f"{layout}, {name}: % of collective bytes without computation beside them", exposed, limit)
+
+
 def hold(cards: list[str]) -> int:
     """Prints every count on every card, and returns the exit code."""
     with ThreadPoolExecutor(2) as pool:
@@ -133,7 +153,7 @@ def hold(cards: list[str]) -> int:
 
 def counts_on(card: str) -> list[Count]:
     counts: list[Count] = []
-    for group in (moe_counts, delta_counts, episode_counts, reply_counts, sharded_decoding_counts):
+    for group in (moe_counts, delta_counts, episode_counts, overlap_counts, reply_counts, sharded_decoding_counts):
         with tempfile.TemporaryDirectory(prefix="rlhf-dry-") as folder:
             counts += group(CARDS[card].capability, Path(folder))
     return counts

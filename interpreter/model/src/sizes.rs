@@ -45,6 +45,8 @@ pub struct Sizes {
     pub torch_gemm_above: usize,
     /// Rows that a rank's experts take at a time from other replicas, as a multiple of the most that one rank sends.
     pub expert_capacity: usize,
+    /// Cost in bytes of each chunk in which a GPU sends rows to the experts of other replicas.
+    pub exchange_chunk_cost: usize,
     /// Elements of a gradient bucket in an all-reduce.
     pub bucket: i64,
     /// Parameters whose offloaded optimizer state is copied to the GPU at a time.
@@ -82,6 +84,7 @@ const REAL: Sizes = Sizes {
     small_tile_rows: 32,
     torch_gemm_above: 1024,
     expert_capacity: 2,
+    exchange_chunk_cost: rlhf_plan::token_exchange::CHUNK_COST,
     bucket: 1 << 25,
     optimizer_bucket: 1 << 24,
     reshard_wave: u64::MAX,
@@ -111,6 +114,7 @@ const SMALL: Sizes = Sizes {
     small_tile_rows: 2,
     torch_gemm_above: 12,
     expert_capacity: 1,
+    exchange_chunk_cost: 128,
     bucket: 1000,
     optimizer_bucket: 1001,
     reshard_wave: 5000,

@@ -24,6 +24,7 @@ pub mod reallocate;
 pub mod rehearse;
 pub mod shape;
 pub mod shown_row;
+pub mod token_exchange;
 pub mod tower;
 pub mod waves;
 pub mod weight_sync;

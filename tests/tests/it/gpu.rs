@@ -58,7 +58,7 @@ fn scene() -> Scene {
 }
 
 /// Runs with so many GPUs.
-fn on_gpus(scene: &Scene, gpus: &str, settings: &[(&str, &str)], words: &[&str]) -> Ran {
+pub fn on_gpus(scene: &Scene, gpus: &str, settings: &[(&str, &str)], words: &[&str]) -> Ran {
     let words: Vec<&str> =
         ["run", "grpo.rlhf", "--device", "cuda", "--threads", "1"].iter().chain(words).copied().collect();
     let mut command: Command = scene.command(&words);
@@ -78,7 +78,7 @@ fn same(scene: &Scene, run: &str, reference: &str) {
     same_metrics(scene, run, reference);
 }
 
-fn same_metrics(scene: &Scene, run: &str, reference: &str) {
+pub fn same_metrics(scene: &Scene, run: &str, reference: &str) {
     for kind in ["step", "eval"] {
         let (ours, theirs) = (scene.metrics(run, kind), scene.metrics(reference, kind));
         assert_eq!(ours.len(), theirs.len(), "{run}");

@@ -28,6 +28,7 @@ mod lost_input;
 mod methods;
 mod micro_batches;
 mod offline;
+mod overlap;
 mod oversized;
 mod placement;
 mod precision;

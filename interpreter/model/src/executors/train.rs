@@ -3,11 +3,12 @@
 //! The backward pass walks the same ops in reverse. Weight gradients accumulate straight into the flat gradient buffer, and
 //! the outputs of norms and activations are recomputed instead of saved.
 
-use std::cell::LazyCell;
+use std::cell::{LazyCell, OnceCell};
 
-use rlhf_checkpoint::layers::{AttentionOp, Block, INPUT, LinearOp, Op, Output};
+use rlhf_checkpoint::layers::{AttentionOp, Block, INPUT, LinearOp, MoeOp, Op, Output};
 use rlhf_comm::Combine;
 use rlhf_kernels::delta::ChunkedDelta;
+use rlhf_plan::token_exchange;
 use tch::{Kind, Tensor};
 
 use super::{delta_weights, tensors};
@@ -17,10 +18,12 @@ use crate::ops::linear::{GradBuffer, Linear, Weight};
 use crate::ops::moe::{self, SavedMoe};
 use crate::ops::rope::RopeTables;
 use crate::ops::{Mode, biased, expect_kernel, function, mlp, norm};
+use crate::parallel::expert_parallel::ExpertReplicas;
 use crate::parallel::tensor_parallel::TensorParallel;
 use crate::params::gradients::Gradients;
 use crate::passes::token_shard::TokenShard;
 use crate::routing_replay::SampledRouting;
+use crate::sizes::SIZES;
 use crate::{Model, Packed, ProcessGroups, RouterStats, unwind_if_lost};
 
 /// Everything about one packed batch that its layers share.
@@ -31,6 +34,10 @@ pub struct TrainExecutor {
     kind: Kind,
     /// The model's groups, if replicas divide its experts.
     expert_replicas: Option<ProcessGroups>,
+    /// Tokens of the largest pass among those replicas, once they have compared theirs.
+    most_tokens: OnceCell<i64>,
+    /// Whether they exchange tokens in chunks: see [`token_exchange`].
+    exchanges_in_chunks: bool,
     embedding: EmbeddingLookup,
     rope: RopeTables,
     /// One plan for each distinct shape of attention.
@@ -105,7 +112,8 @@ impl TrainExecutor {
             tp,
             kind: model.flat.kind(),
             expert_replicas: model.exchanges_tokens().then(|| model.groups.clone()),
-
+            most_tokens: OnceCell::new(),
+            exchanges_in_chunks: device.is_cuda() && model.four_bits.is_none(),
             rope: RopeTables::with_images(&model.config, &packed.positions, &packed.images, device),
             attention: model.attention_shapes().into_iter().map(plan).collect(),
             delta: model
@@ -226,9 +234,23 @@ impl TrainExecutor {
             1 => &groups.experts,
             _ => &groups.data,
         };
-        let most = Tensor::from_slice(&[self.tp.tokens()]);
-        unwind_if_lost(group.all_reduce(&most, Combine::Max));
-        most.int64_value(&[0])
+        *self.most_tokens.get_or_init(|| {
+            let most = Tensor::from_slice(&[self.tp.tokens()]);
+            unwind_if_lost(group.all_reduce(&most, Combine::Max));
+            most.int64_value(&[0])
+        })
+    }
+
+    /// The replicas to whose experts the tokens `x` go, if any.
+    fn expert_replicas(&self, op: &MoeOp, x: &Tensor) -> Option<ExpertReplicas<'_>> {
+        let groups = self.expert_replicas.as_ref()?;
+        if !self.exchanges_in_chunks {
+            return Some(ExpertReplicas { groups, chunks: 1 });
+        }
+
+        let rows = (self.most_tokens() as usize).div_ceil(groups.layout.tp) * op.router.top_k;
+        let bytes = rows * x.size()[1] as usize * x.kind().elt_size_in_bytes();
+        Some(ExpertReplicas { groups, chunks: token_exchange::chunks(bytes, SIZES.exchange_chunk_cost) })
     }
 
     fn layer(
@@ -298,7 +320,7 @@ impl TrainExecutor {
         let mut values: Vec<Option<Tensor>> = block.widths.iter().map(|_| None).collect();
         let is_saved = |value| mode == Mode::Training && block.saves(value);
         let mut attention = vec![];
-        values[INPUT] = Some(self.normed(block, params, &input));
+        values[INPUT] = Some(self.tp.gather(&self.normed(block, params, &input)));
         for (position, node) in block.ops.iter().enumerate() {
             let mut inputs: Vec<Tensor> = node.inputs.iter().map(|id| value(&values, *id)).collect();
             for &id in &node.inputs {
@@ -358,7 +380,7 @@ impl TrainExecutor {
                 if let Some(sampled) = &self.sampled_routing {
                     routes = sampled.replay(op, routes);
                 }
-                let (partial, saved) = moe::forward(op, params, &x, routes, self.expert_replicas.as_ref());
+                let (partial, saved) = moe::forward(op, params, &x, routes, self.expert_replicas(op, &x));
                 if let Some(stats) = &mut observers.router_stats {
                     stats.add(&op.router, &saved.routes, self.counted.as_ref());
                 }
@@ -387,29 +409,42 @@ impl TrainExecutor {
                 self.tp.gather(&d_unnormed)
             }
         };
-        let normed = LazyCell::new(|| self.normed(block, params, &saved.input));
+        let normed = LazyCell::new(self.tp.prefetch(d_out.device(), || self.normed(block, params, &saved.input)));
         let input = |id| match id {
             INPUT => normed.shallow_clone(),
             _ => value(&saved.values, id),
         };
+
+        // The weight gradients of the projections that read the block's input are computed while ranks sum that input's gradient.
+        let mut deferred = vec![];
+        let mut linear_backward = |op, input_id, d_y: Tensor| {
+            let linear = Linear::new(op, params);
+            if input_id != INPUT || self.tp.is_alone() {
+                return linear.backward(grads, &input(input_id), &d_y);
+            }
+            let d_input = linear.backward_input(&d_y);
+            deferred.push((linear, d_y));
+            d_input
+        };
+
         let mut d_values: Vec<Option<Tensor>> = block.widths.iter().map(|_| None).collect();
-        let x = input(block.result());
-        d_values[block.result()] = Some(match (&block.output, &saved.output) {
-            (Output::Linear(op), _) => Linear::new(op, params).backward(grads, &x, &d_out),
-            (Output::Mlp(op), SavedOutput::Mlp(up)) => mlp::backward(op, params, grads, &x, up, &d_out),
+        let result = block.result();
+        d_values[result] = Some(match (&block.output, &saved.output) {
+            (Output::Linear(op), _) => linear_backward(op, result, d_out),
+            (Output::Mlp(op), SavedOutput::Mlp(up)) => {
+                linear_backward(&op.up, result, mlp::backward_to_up(op, params, grads, up, &d_out))
+            }
             (Output::Moe(op), SavedOutput::Moe(saved)) => {
-                let [d_experts, d_router] = saved.backward(op, (params, grads), &self.tp, &x, &d_out, d_balance);
-                return self.tp.reduce(d_experts) + self.tp.local_rows(&d_router);
+                return saved.backward(op, (params, grads), &self.tp, &input(result), &d_out, d_balance);
             }
             _ => unreachable!("a block saves the activations of its own output"),
         });
+
         let mut attention = saved.attention.iter().rev();
         for node in block.ops.iter().rev() {
             let d_y = d_values[node.output].take().expect("every value has a reader");
             let d_inputs = match &node.op {
-                Op::Linear(op) => {
-                    vec![Linear::new(op, params).backward(grads, &input(node.inputs[0]), &d_y)]
-                }
+                Op::Linear(op) => vec![linear_backward(op, node.inputs[0], d_y)],
                 Op::Function(function, ids) => {
                     let inputs: Vec<Tensor> = node.inputs.iter().map(|id| input(*id)).collect();
                     let mut d_inputs = function::backward(*function, &inputs, &tensors(ids, params), &d_y);
@@ -438,14 +473,19 @@ impl TrainExecutor {
                 });
             }
         }
-        self.tp.reduce(value(&d_values, INPUT))
+
+        let d_input = self.tp.begin_reduce(value(&d_values, INPUT));
+        for (linear, d_y) in deferred {
+            linear.backward_weights(grads, &normed, &d_y);
+        }
+        d_input.wait()
     }
 
-    /// A block's [`INPUT`] for all tokens.
+    /// A block's [`INPUT`] in this rank's rows.
     fn normed(&self, block: &Block, params: &[Weight], x: &Tensor) -> Tensor {
         match &block.norm {
-            Some(op) => self.tp.gather(&norm::forward(op, params, x)),
-            None => self.tp.gather(&x.to_kind(self.kind)),
+            Some(op) => norm::forward(op, params, x),
+            None => x.to_kind(self.kind),
         }
     }
 

@@ -36,8 +36,13 @@ pub(crate) fn backward(
     up: &Tensor,
     d_y: &Tensor,
 ) -> Tensor {
+    Linear::new(&op.up, params).backward(grads, x, &backward_to_up(op, params, grads, up, d_y))
+}
+
+/// Accumulates the gradients of the down projection, and returns that of `up`.
+pub(crate) fn backward_to_up(op: &MlpOp, params: &[Weight], grads: &[GradBuffer], up: &Tensor, d_y: &Tensor) -> Tensor {
     let down = Linear::new(&op.down, params);
     let (d_up, activated) = activate_backward(op, up, down.backward_input(d_y));
     down.backward_weights(grads, &activated, d_y);
-    Linear::new(&op.up, params).backward(grads, x, &d_up)
+    d_up
 }

@@ -12,7 +12,7 @@ use crate::ProcessGroups;
 use crate::ops::grouped_linear::GroupedLinear;
 use crate::ops::linear::{GradBuffer, Linear, Weight};
 use crate::ops::{expect_kernel, mlp, router, wide};
-use crate::parallel::expert_parallel::{TokenExchange, as_partial, own_tokens};
+use crate::parallel::expert_parallel::{ExpertReplicas, TokenExchange, as_partial, own_tokens};
 use crate::parallel::tensor_parallel::TensorParallel;
 use crate::sizes::SIZES;
 
@@ -46,8 +46,18 @@ struct ExchangedExperts {
     /// The copies of these tokens, sorted over all experts.
     order: Dispatch,
     exchange: TokenExchange,
-    /// The received rows, and the pass over them. With several rounds they are too many to keep, and are dispatched again.
-    received: Option<(Tensor, LocalExperts)>,
+    /// The rows of each received chunk, and the pass over them. With several rounds they are too many to keep, and are dispatched
+    /// again.
+    received: Option<Vec<(Tensor, LocalExperts)>>,
+}
+
+/// The gradients from [`LocalExperts::backward`].
+struct ExpertGradients {
+    d_x: Tensor,
+    /// Gradient of the routing weights.
+    d_weights: Tensor,
+    /// Gradient of the up projections' output.
+    d_up: Tensor,
 }
 
 /// The router's choice for the tokens `x`, `[tokens, hidden]`.
@@ -55,35 +65,42 @@ pub(crate) fn route(op: &MoeOp, params: &[Weight], x: &Tensor) -> Routes {
     router::route(layer_path(op, x), op, params, x)
 }
 
-/// This rank's partial output for `x`, `[tokens, hidden]`. `replicas` has the groups of replicas that divide the experts.
+/// This rank's partial output for `x`, `[tokens, hidden]`.
 pub(crate) fn forward(
     op: &MoeOp,
     params: &[Weight],
     x: &Tensor,
     routes: Routes,
-    replicas: Option<&ProcessGroups>,
+    replicas: Option<ExpertReplicas>,
 ) -> (Tensor, SavedMoe) {
-    let path = layer_path(op, x);
+    let mut shared = None;
+    let mut run_shared = || {
+        shared = op.shared.as_ref().map(|(expert, gate)| {
+            let up = Linear::new(&expert.up, params).forward(x);
+            let out = Linear::new(&expert.down, params).forward(&mlp::activate(expert, &up));
+            (out, up, gate.as_ref().map(|gate| Linear::new(gate, params).forward(x).sigmoid()))
+        });
+    };
+
     let (mut sum, experts) = match replicas {
-        Some(groups) => {
-            let (sum, saved) = ExchangedExperts::forward(op, params, groups, path, x, &routes);
+        Some(replicas) => {
+            let (sum, saved) = ExchangedExperts::forward(op, params, replicas, x, &routes, run_shared);
             (sum, SavedExperts::Exchanged(Box::new(saved)))
         }
         None => {
             let mut experts = LocalExperts {
-                dispatch: expect_kernel(Dispatch::new(path, &routes.experts, op.local.clone())),
+                dispatch: expect_kernel(Dispatch::new(layer_path(op, x), &routes.experts, op.local.clone())),
                 up: None,
             };
             let sum = experts.forward(op, params, x, Some(&routes.weights));
             // On a GPU it has rows for the experts of all ranks, since the host does not know how many are local.
             experts.up.take_if(|_| op.local.len() < op.router.experts);
+            run_shared();
             (sum, SavedExperts::Local(experts))
         }
     };
-    let shared = op.shared.as_ref().map(|(expert, gate)| {
-        let up = Linear::new(&expert.up, params).forward(x);
-        let out = Linear::new(&expert.down, params).forward(&mlp::activate(expert, &up));
-        let gate = gate.as_ref().map(|gate| Linear::new(gate, params).forward(x).sigmoid());
+
+    let shared = shared.map(|(out, up, gate)| {
         sum += match &gate {
             Some(gate) => out * gate,
             None => out,
@@ -95,8 +112,7 @@ pub(crate) fn forward(
 }
 
 impl SavedMoe {
-    /// Accumulates into `grads`. Returns this rank's partial gradient of `x` through the experts, and the gradient through the
-    /// router, which is complete on every rank.
+    /// Accumulates into `grads`, and returns the gradient of `x` in this rank's rows of the residual.
     pub fn backward(
         &self,
         op: &MoeOp,
@@ -105,22 +121,52 @@ impl SavedMoe {
         x: &Tensor,
         d_y: &Tensor,
         d_balance: Option<&Tensor>,
-    ) -> [Tensor; 2] {
-        let (layer, weights) = ((params, grads), &self.routes.weights);
-        let [mut d_x, d_weights] = match &self.experts {
-            SavedExperts::Local(saved) => saved.backward(op, layer, x, weights, d_y.shallow_clone()),
-            SavedExperts::Exchanged(saved) => saved.backward(op, layer, x, weights, d_y),
+    ) -> Tensor {
+        let layer = (params, grads);
+        let weights = &self.routes.weights;
+        let mut d_shared = None;
+        let mut run_shared = || d_shared = self.shared_backward(op, layer, x, d_y);
+
+        let ([mut d_x, d_weights], deferred) = match &self.experts {
+            SavedExperts::Local(experts) => {
+                let ExpertGradients { d_x, d_weights, d_up } =
+                    experts.backward(op, layer, x, weights, d_y.shallow_clone());
+                run_shared();
+                ([d_x, d_weights], Some((experts, d_up)))
+            }
+            SavedExperts::Exchanged(experts) => (experts.backward(op, layer, x, weights, d_y, run_shared), None),
         };
-        if let Some(((expert, gate), (up, sigmoid))) = op.shared.as_ref().zip(self.shared.as_ref()) {
-            d_x += match gate.as_ref().zip(sigmoid.as_ref()) {
-                None => mlp::backward(expert, params, grads, x, up, d_y),
-                Some(gate) => gated_backward(expert, gate, (params, grads), x, up, d_y),
-            };
+        if let Some(d_shared) = d_shared {
+            d_x += d_shared;
         }
+
+        // NCCL runs a group's collectives one after the other, so the blocking one comes first.
         let d_weights = tp.all_reduce(d_weights);
+        let d_x = tp.begin_reduce(d_x);
+        if let Some((experts, d_up)) = deferred {
+            experts.backward_up_weights(op, layer, x, &d_up);
+        }
+
+        // The gradient through the router is complete on every rank.
         let d_logits = router::backward(&op.router, &self.routes, d_weights, d_balance);
-        let logits = Linear::new(&op.logits, params);
-        [d_x, logits.backward(grads, x, &d_logits.to_kind(x.kind()))]
+        let d_router = Linear::new(&op.logits, params).backward(grads, x, &d_logits.to_kind(x.kind()));
+        d_x.wait() + tp.local_rows(&d_router)
+    }
+
+    /// This rank's partial gradient of `x` through the shared expert, if there is one.
+    fn shared_backward(
+        &self,
+        op: &MoeOp,
+        (params, grads): (&[Weight], &[GradBuffer]),
+        x: &Tensor,
+        d_y: &Tensor,
+    ) -> Option<Tensor> {
+        let (expert, gate) = op.shared.as_ref()?;
+        let (up, sigmoid) = self.shared.as_ref()?;
+        Some(match gate.as_ref().zip(sigmoid.as_ref()) {
+            None => mlp::backward(expert, params, grads, x, up, d_y),
+            Some(gate) => gated_backward(expert, gate, (params, grads), x, up, d_y),
+        })
     }
 }
 
@@ -140,7 +186,8 @@ impl LocalExperts {
         expect_kernel(self.dispatch.combine(&out, weights))
     }
 
-    /// The gradients of `x` and of the routing `weights`. Temporaries have a row for each copy, so each is freed after its last use.
+    /// The backward pass without [`LocalExperts::backward_up_weights`], which can run while the gradient of `x` travels.
+    /// Temporaries have a row for each copy, so each is freed after its last use.
     fn backward(
         &self,
         op: &MoeOp,
@@ -148,7 +195,7 @@ impl LocalExperts {
         x: &Tensor,
         weights: &Tensor,
         d_y: Tensor,
-    ) -> [Tensor; 2] {
+    ) -> ExpertGradients {
         let dispatch = &self.dispatch;
         let [up, down] = projections(op, params, dispatch);
         let permuted = |x: &Tensor| expect_kernel(dispatch.permute(x));
@@ -165,43 +212,56 @@ impl LocalExperts {
             down.backward_weights(grads, &activated, &d_out, Some(weights));
             (d_up, down.output_dots(&activated, &d_unweighted, &d_out))
         };
-        up.backward_weights(grads, &permuted(x), &d_up, None);
-        let d_x = dispatch.combine(&up.backward_input(&d_up), None);
-        [expect_kernel(d_x), d_weights]
+        let d_x = expect_kernel(dispatch.combine(&up.backward_input(&d_up), None));
+        ExpertGradients { d_x, d_weights, d_up }
+    }
+
+    /// Accumulates the gradients of the up projections.
+    fn backward_up_weights(&self, op: &MoeOp, (params, grads): (&[Weight], &[GradBuffer]), x: &Tensor, d_up: &Tensor) {
+        let up = GroupedLinear::new(&op.experts.up, params, &self.dispatch);
+        up.backward_weights(grads, &expect_kernel(self.dispatch.permute(x)), d_up, None);
     }
 }
 
 impl ExchangedExperts {
-    /// This rank's partial output for `x`. Outputs are weighted and summed where their token is, as on one rank.
+    /// This rank's partial output for `x`. Outputs are weighted and summed where their token is, as on one rank. `meanwhile` runs
+    /// beside the first dispatch.
     fn forward(
         op: &MoeOp,
         params: &[Weight],
-        groups: &ProcessGroups,
-        path: MoePath,
+        replicas: ExpertReplicas,
         x: &Tensor,
         routes: &Routes,
+        meanwhile: impl FnOnce(),
     ) -> (Tensor, ExchangedExperts) {
+        let groups = replicas.groups;
         let own = |all| own_tokens(groups, all);
-        let order = Dispatch::new(path, &own(&routes.experts), 0..op.router.experts);
+        let order = Dispatch::new(layer_path(op, x), &own(&routes.experts), 0..op.router.experts);
         let order = expect_kernel(order);
         // Queued before the host waits, since the device is idle from then until the all-to-all.
         let sent = vec![expect_kernel(order.permute(&own(x)))];
-        let exchange = TokenExchange::new(groups, &order.ends(), x.device());
-        let mut received = None;
-        let [out] = exchange.round_trip(sent, |selected, mut inputs| {
-            let rows = inputs.remove(0);
-            let mut experts = LocalExperts::of_received(op, selected, &rows);
-            let out = experts.forward(op, params, &rows, None);
-            received = (exchange.rounds == 1).then_some((rows, experts));
-            [out]
-        });
+        let exchange = TokenExchange::new(replicas, &order.ends(), x.device());
+        let mut trip = exchange.begin(sent);
+        meanwhile();
+
+        let mut received = (exchange.rounds == 1).then(Vec::new);
+        for chunk in 0..exchange.chunks {
+            let rows = trip.receive(chunk).remove(0);
+            let mut experts = LocalExperts::of_received(op, &exchange.selected(chunk), &rows);
+            trip.answer(chunk, [experts.forward(op, params, &rows, None)]);
+            if let Some(received) = &mut received {
+                received.push((rows, experts));
+            }
+        }
+
+        let [out] = trip.finish();
         let sum = expect_kernel(order.combine(&out, Some(&own(&routes.weights))));
         let saved = ExchangedExperts { groups: groups.clone(), order, exchange, received };
         (as_partial(groups, sum, x), saved)
     }
 
     /// This rank's partial gradients of `x` and of the routing `weights`. The weights travel to the experts, which find their
-    /// gradient without the outputs.
+    /// gradient without the outputs. `meanwhile` runs beside the first dispatch.
     fn backward(
         &self,
         op: &MoeOp,
@@ -209,6 +269,7 @@ impl ExchangedExperts {
         x: &Tensor,
         weights: &Tensor,
         d_y: &Tensor,
+        meanwhile: impl FnOnce(),
     ) -> [Tensor; 2] {
         let (groups, order) = (&self.groups, &self.order);
         let permuted = |all| expect_kernel(order.permute(&own_tokens(groups, all)));
@@ -217,14 +278,24 @@ impl ExchangedExperts {
         let ones = own_weights.ones_like().view([-1, 1]);
         let mut sent = vec![permuted(d_y), expect_kernel(order.scale(&ones, &own_weights))];
         sent.extend(self.received.is_none().then(|| permuted(x)));
-        let [d_rows, d_weights] = self.exchange.round_trip(sent, |selected, mut inputs| {
-            let (d_y, weights) = (inputs.remove(0), inputs.remove(0));
-            let (rows, experts) = match &self.received {
+        let mut trip = self.exchange.begin(sent);
+        meanwhile();
+
+        for chunk in 0..self.exchange.chunks {
+            let mut inputs = trip.receive(chunk);
+            let d_y = inputs.remove(0);
+            let weights = inputs.remove(0);
+            let (rows, experts) = match self.received.as_ref().map(|chunks| &chunks[chunk]) {
                 Some((rows, experts)) => (rows, experts),
-                None => (&inputs[0], &LocalExperts::of_received(op, selected, &inputs[0])),
+                None => (&inputs[0], &LocalExperts::of_received(op, &self.exchange.selected(chunk), &inputs[0])),
             };
-            experts.backward(op, layer, rows, &weights, d_y)
-        });
+
+            let ExpertGradients { d_x, d_weights, d_up } = experts.backward(op, layer, rows, &weights, d_y);
+            trip.answer(chunk, [d_x, d_weights]);
+            experts.backward_up_weights(op, layer, rows, &d_up);
+        }
+
+        let [d_rows, d_weights] = trip.finish();
         [
             as_partial(groups, expect_kernel(order.combine(&d_rows, None)), x),
             as_partial(groups, expect_kernel(order.dots(&d_weights, &ones)), weights),

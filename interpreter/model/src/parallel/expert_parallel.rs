@@ -2,16 +2,32 @@
 //! the rank that holds its expert, and another returns the results to be combined.
 //!
 //! No token is dropped. Where uneven routing would send a rank more rows than its capacity, all ranks exchange in several rounds.
+//!
+//! GPUs divide each round into chunks, and exchange some while they compute another:
+//!
+//! ```text
+//! side stream   dispatch 0 | dispatch 1 | return 0, dispatch 2 | return 1  | return 2
+//! experts                  | chunk 0    | chunk 1              | chunk 2   |
+//! ```
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use rlhf_checkpoint::shard::part;
-use rlhf_comm::Group;
+use rlhf_comm::{Group, MemberRows};
 use tch::{Device, Kind, Tensor};
 
-use crate::parallel::process_groups::{ProcessGroups, all_gather_rows, own_rows, unwind_if_lost};
+use crate::parallel::process_groups::{PendingTensor, ProcessGroups, all_gather_rows, own_rows};
 use crate::parallel::zero::length;
 use crate::sizes::SIZES;
+
+/// The replicas that divide the experts, in one pass.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ExpertReplicas<'g> {
+    pub groups: &'g ProcessGroups,
+    /// Chunks of a round, the same on all members.
+    pub chunks: usize,
+}
 
 /// The exchange of one MoE layer in one pass. Rows that are sent are in the order of their experts, and so of their ranks.
 #[derive(Debug)]
@@ -23,8 +39,22 @@ pub(crate) struct TokenExchange {
     receive_rows: Vec<i64>,
     /// The local expert of each row that is received, from 0; i64 `[rows, 1]`.
     selected: Tensor,
-    /// Rounds, the same on all members. Each moves an equal part of the rows between any two.
+    /// Rounds, the same on all members.
     pub rounds: usize,
+    /// Chunks of all rounds. Each moves an equal part of the rows between any two members.
+    pub chunks: usize,
+}
+
+/// Rows on their way to their experts, and `N` results for each on their way back. All members receive and answer every chunk, in
+/// order.
+pub(crate) struct RoundTrip<'e, const N: usize> {
+    exchange: &'e TokenExchange,
+    /// This rank's rows. A chunk's results overwrite its rows in the first `N`.
+    buffers: Vec<Tensor>,
+    /// The next chunk, if its dispatch has begun.
+    arriving: Option<Vec<PendingTensor>>,
+    /// The results of the last chunk that was answered.
+    returning: Option<[PendingTensor; N]>,
 }
 
 /// The tokens that this rank sends, of a tensor over its replica's. Tensor-parallel ranks have the same tokens, so they divide them.
@@ -47,8 +77,8 @@ pub(crate) fn as_partial(groups: &ProcessGroups, own: Tensor, like: &Tensor) -> 
 impl TokenExchange {
     /// Plans the exchange of rows on `device`, given one past this rank's last row for each expert of the layer, i32 `[experts]`.
     /// Collective over the expert-parallel group; the host waits for the device.
-    pub fn new(groups: &ProcessGroups, ends: &Tensor, device: Device) -> TokenExchange {
-        let group = groups.experts.clone();
+    pub fn new(replicas: ExpertReplicas, ends: &Tensor, device: Device) -> TokenExchange {
+        let group = replicas.groups.experts.clone();
         let (own, size) = (group.place(), group.members().len());
         let local = ends.size()[0] / size as i64;
         let ends = all_gather_rows(&*group, &ends.unsqueeze(0), size as i64);
@@ -69,81 +99,117 @@ impl TokenExchange {
             [0, 1].map(|dim| Vec::<i64>::try_from(rows.select(dim, own as i64)).expect("a vector on the host"));
         let received: i64 = receive_rows.iter().sum();
         let selected = Tensor::repeat_interleave(&counts, received).remainder(local);
+        let rounds = most_received.div_ceil(capacity.max(1)).max(1);
         TokenExchange {
             group,
             send_rows,
             receive_rows,
             selected: selected.unsqueeze(1),
-            rounds: most_received.div_ceil(capacity.max(1)).max(1),
+            rounds,
+            chunks: rounds * replicas.chunks,
         }
     }
 
-    /// Sends the rows of each of the `inputs` to the ranks of their experts, and returns what these compute of them, in the same
-    /// order. In each round `compute` gets the local expert of each row that has come, `[rows, 1]`, and those rows.
-    pub fn round_trip<const N: usize>(
-        &self,
-        inputs: Vec<Tensor>,
-        mut compute: impl FnMut(&Tensor, Vec<Tensor>) -> [Tensor; N],
-    ) -> [Tensor; N] {
-        let parts = |round| {
-            let part = |rows| self.part(rows, &self.send_rows, round);
-            inputs.iter().map(part).collect()
+    /// Begins to send the rows of each of the `inputs` to the ranks of their experts. The results will have the shapes and dtypes
+    /// of the first `N`, and may overwrite them.
+    pub fn begin<const N: usize>(&self, mut inputs: Vec<Tensor>) -> RoundTrip<'_, N> {
+        let arriving = Some(self.dispatch(&inputs, 0));
+        // Nothing is left to send, so the memory is free while the experts compute.
+        if self.chunks == 1 {
+            inputs.clear();
+        }
+        RoundTrip { exchange: self, buffers: inputs, arriving, returning: None }
+    }
+
+    /// The local expert of each row of a received chunk, `[rows, 1]`.
+    pub fn selected(&self, chunk: usize) -> Tensor {
+        if self.chunks == 1 {
+            return self.selected.shallow_clone();
+        }
+        let of_member = |rows: Range<i64>| self.selected.narrow(0, rows.start, length(&rows));
+        Tensor::cat(&Vec::from_iter(self.ranges(&self.receive_rows, chunk).map(of_member)), 0)
+    }
+
+    fn dispatch(&self, inputs: &[Tensor], chunk: usize) -> Vec<PendingTensor> {
+        let [at_home, at_experts] = &self.places(chunk);
+        let begin = |rows| {
+            let received = empty_rows(rows, at_experts.iter().map(length).sum());
+            self.all_to_all(
+                MemberRows { tensor: rows, ranges: at_home },
+                MemberRows { tensor: &received, ranges: at_experts },
+            )
         };
-        let by_round: Vec<Vec<Tensor>> = (0..self.rounds).map(parts).collect();
-        // Each tensor is freed once it has been sent.
-        drop(inputs);
-        let mut outputs = [(); N].map(|()| vec![]);
-        for (round, inputs) in by_round.into_iter().enumerate() {
-            let [out, back] = [&self.send_rows, &self.receive_rows].map(|n| self.counts(n, round));
-            let inputs = inputs.into_iter();
-            let received = inputs.map(|rows| self.all_to_all(rows, &out, &back));
-            let selected = self.part(&self.selected, &self.receive_rows, round);
-            let results = compute(&selected, received.collect());
-            for (rounds, rows) in outputs.iter_mut().zip(results) {
-                rounds.push(self.all_to_all(rows, &back, &out));
-            }
+        inputs.iter().map(begin).collect()
+    }
+
+    fn all_to_all(&self, send: MemberRows, receive: MemberRows) -> PendingTensor {
+        PendingTensor::new(self.group.begin_all_to_all(send, receive), receive.tensor.shallow_clone())
+    }
+
+    /// Each member's rows of a chunk: among all rows that this rank sends, and within the chunk that it receives.
+    fn places(&self, chunk: usize) -> [Vec<Range<i64>>; 2] {
+        let received = self.ranges(&self.receive_rows, chunk).map(|rows| length(&rows));
+        [self.ranges(&self.send_rows, chunk).collect(), consecutive(received).collect()]
+    }
+
+    /// A chunk's part of each member's rows, given their numbers.
+    fn ranges(&self, counts: &[i64], chunk: usize) -> impl Iterator<Item = Range<i64>> {
+        consecutive(counts.iter().copied()).map(move |rows| {
+            let within = part(length(&rows) as usize, self.chunks, chunk);
+            rows.start + within.start as i64..rows.start + within.end as i64
+        })
+    }
+}
+
+impl<const N: usize> RoundTrip<'_, N> {
+    /// The rows of a chunk that have come for this rank's experts, for each input.
+    pub fn receive(&mut self, chunk: usize) -> Vec<Tensor> {
+        let exchange = self.exchange;
+        let arriving = self.arriving.take().unwrap_or_else(|| exchange.dispatch(&self.buffers, chunk));
+
+        // Two undivided rounds at a time would exceed the capacity.
+        if exchange.chunks > exchange.rounds && chunk + 1 < exchange.chunks {
+            self.arriving = Some(exchange.dispatch(&self.buffers, chunk + 1));
         }
-        outputs.map(|rounds| self.joined(rounds))
+        arriving.into_iter().map(PendingTensor::wait).collect()
     }
 
-    fn all_to_all(&self, rows: Tensor, send_rows: &[i64], receive_rows: &[i64]) -> Tensor {
-        let shape = [receive_rows.iter().sum(), rows.size()[1]];
-        let received = Tensor::empty(shape, (rows.kind(), rows.device()));
-        let (group, rows) = (&self.group, rows.contiguous());
-        unwind_if_lost(group.all_to_all(&rows, send_rows, &received, receive_rows));
-        received
-    }
-
-    /// A round's rows for each member, given those of all rounds.
-    fn counts(&self, all: &[i64], round: usize) -> Vec<i64> {
-        let count = |all: &i64| part(*all as usize, self.rounds, round).len() as i64;
-        all.iter().map(count).collect()
-    }
-
-    /// A round's part of `rows`, given each member's number of rows.
-    fn part(&self, rows: &Tensor, counts: &[i64], round: usize) -> Tensor {
-        if self.rounds == 1 {
-            return rows.shallow_clone();
+    /// Begins to return the results of a chunk.
+    pub fn answer(&mut self, chunk: usize, results: [Tensor; N]) {
+        let exchange = self.exchange;
+        if self.buffers.is_empty() {
+            self.buffers.extend(results.iter().map(|rows| empty_rows(rows, exchange.send_rows.iter().sum())));
         }
-        let of_member = |rows: Tensor| {
-            let own = part(rows.size()[0] as usize, self.rounds, round);
-            rows.narrow(0, own.start as i64, own.len() as i64)
-        };
-        let parts = rows.split_with_sizes(counts, 0).into_iter().map(of_member);
-        Tensor::cat(&parts.collect::<Vec<_>>(), 0)
+
+        let [at_home, at_experts] = &exchange.places(chunk);
+        let returning = std::array::from_fn(|index| {
+            let send = MemberRows { tensor: &results[index], ranges: at_experts };
+            exchange.all_to_all(send, MemberRows { tensor: &self.buffers[index], ranges: at_home })
+        });
+
+        // The results of the chunk before have travelled beside this one's computation. Waiting frees them.
+        for earlier in self.returning.replace(returning).into_iter().flatten() {
+            let _ = earlier.wait();
+        }
     }
 
-    /// The inverse of [`TokenExchange::part`] for the rows that this rank sends.
-    fn joined(&self, mut rounds: Vec<Tensor>) -> Tensor {
-        if self.rounds == 1 {
-            return rounds.remove(0);
-        }
-        let split = |(round, rows): (usize, &Tensor)| rows.split_with_sizes(self.counts(&self.send_rows, round), 0);
-        let rounds: Vec<Vec<Tensor>> = rounds.iter().enumerate().map(split).collect();
-        let members = 0..self.send_rows.len();
-        let parts = members.flat_map(|member| rounds.iter().map(move |round| &round[member]));
-        Tensor::cat(&parts.collect::<Vec<_>>(), 0)
+    /// The results of all chunks, in the order of the inputs' rows.
+    pub fn finish(self) -> [Tensor; N] {
+        self.returning.expect("an exchange has a chunk").map(PendingTensor::wait)
     }
+}
+
+/// Consecutive ranges of these lengths, from 0 on.
+fn consecutive(lengths: impl Iterator<Item = i64>) -> impl Iterator<Item = Range<i64>> {
+    lengths.scan(0, |end, length| {
+        *end += length;
+        Some(*end - length..*end)
+    })
+}
+
+/// An uninitialised matrix with `count` rows like those of `like`.
+fn empty_rows(like: &Tensor, count: i64) -> Tensor {
+    Tensor::empty([count, like.size()[1]], (like.kind(), like.device()))
 }
 
 #[cfg(test)]
@@ -156,8 +222,8 @@ mod tests {
     use super::*;
 
     /// Each of four ranks has two experts, and sends 3 rows to the first expert of all and 7 to the second. Returns the rows that
-    /// came to this rank in each round.
-    fn skewed_round_trip(rank: usize, meet: &str) -> Vec<i64> {
+    /// came to this rank in each chunk.
+    fn skewed_round_trip(rank: usize, meet: &str, chunks: usize) -> Vec<i64> {
         let rendezvous = Rendezvous { rank, ranks: 4, meet, timeout: Duration::from_secs(60) };
         let world = Gloo::meet(&rendezvous).expect("all ranks meet");
         let layout = "d4e4".parse().expect("a layout");
@@ -165,12 +231,17 @@ mod tests {
         let groups = groups.expect("groups").expect("a rank of the mesh");
         let ends = Tensor::from_slice(&[3, 10, 10, 10, 10, 10, 10, 10]);
         let rows = Tensor::arange(10, (Kind::Int64, Device::Cpu)).unsqueeze(1) + 10 * rank as i64;
-        let exchange = TokenExchange::new(&groups, &ends, Device::Cpu);
+        let exchange = TokenExchange::new(ExpertReplicas { groups: &groups, chunks }, &ends, Device::Cpu);
+
         let mut received = vec![];
-        let [back, experts] = exchange.round_trip(vec![rows.copy()], |selected, inputs| {
+        let mut trip = exchange.begin(vec![rows.copy(), rows.copy()]);
+        for chunk in 0..exchange.chunks {
+            let inputs = trip.receive(chunk);
             received.push(inputs[0].size()[0]);
-            [-&inputs[0], selected.copy()]
-        });
+            trip.answer(chunk, [-&inputs[0], exchange.selected(chunk)]);
+        }
+
+        let [back, experts] = trip.finish();
         assert_eq!(back, -&rows);
         assert_eq!(experts, rows.remainder(10).ge(3).to_kind(Kind::Int64));
         received
@@ -178,11 +249,14 @@ mod tests {
 
     #[test]
     fn a_rank_that_is_sent_everything_takes_it_in_rounds() {
-        let meet = &meeting_point();
-        let received = std::thread::scope(|scope| {
-            let ranks = [0, 1, 2, 3].map(|rank| scope.spawn(move || skewed_round_trip(rank, meet)));
-            ranks.map(|rank| rank.join().expect("no panic"))
-        });
-        assert_eq!(received, [[20, 20], [0, 0], [0, 0], [0, 0]]);
+        for (chunks, expected) in [(1, vec![20; 2]), (5, vec![4; 10])] {
+            let meet = &meeting_point();
+            let [first, others @ ..] = std::thread::scope(|scope| {
+                let ranks = [0, 1, 2, 3].map(|rank| scope.spawn(move || skewed_round_trip(rank, meet, chunks)));
+                ranks.map(|rank| rank.join().expect("no panic"))
+            });
+            assert_eq!(first, expected);
+            assert_eq!(others.concat(), vec![0; 3 * expected.len()]);
+        }
     }
 }

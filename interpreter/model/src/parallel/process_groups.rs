@@ -201,6 +201,11 @@ pub(crate) fn own_rows(len: i64, place: i64, count: i64) -> Range<i64> {
 pub(crate) struct PendingTensor(Pending, Tensor);
 
 impl PendingTensor {
+    /// The `result` of a collective that has just been started.
+    pub(crate) fn new(started: rlhf_comm::Result<Pending>, result: Tensor) -> PendingTensor {
+        PendingTensor(unwind_if_lost(started), result)
+    }
+
     /// A result that needs no collective.
     pub(crate) fn done(tensor: Tensor) -> PendingTensor {
         PendingTensor(Pending::done(), tensor)

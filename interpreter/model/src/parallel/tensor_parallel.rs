@@ -4,9 +4,12 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use rlhf_comm::{Combine, Group};
-use tch::Tensor;
+use tch::{Device, Tensor};
 
-use crate::parallel::process_groups::{ProcessGroups, all_gather_rows, own_rows, reduce_scatter_rows, unwind_if_lost};
+use crate::parallel::process_groups::{
+    PendingTensor, ProcessGroups, all_gather_rows, begin_all_gather_rows, begin_reduce_scatter_rows, own_rows,
+    reduce_scatter_rows, unwind_if_lost,
+};
 use crate::parallel::zero::length;
 
 /// Megatron's f and g operators for one pass (Shoeybi et al., 2019).
@@ -75,6 +78,26 @@ impl TensorParallel {
         self.all_reduce(partial)
     }
 
+    /// [`TensorParallel::reduce`] that overlaps with the computation up to the wait, on GPUs.
+    pub(crate) fn begin_reduce(&self, partial: Tensor) -> PendingTensor {
+        if !self.overlaps(partial.device()) || partial.numel() == 0 {
+            return PendingTensor::done(self.reduce(partial));
+        }
+        if self.local.is_some() {
+            return begin_reduce_scatter_rows(&*self.group, &partial);
+        }
+        let sum = partial.contiguous();
+        PendingTensor::new(self.group.begin_all_reduce(&sum, Combine::Sum), sum)
+    }
+
+    /// [`TensorParallel::gather`] of a tensor on `device` that is needed later. It is computed now only if its all-gather can overlap
+    /// with the computation until then.
+    pub(crate) fn prefetch(&self, device: Device, local: impl Fn() -> Tensor) -> impl FnOnce() -> Tensor {
+        let begins = self.local.is_some() && self.overlaps(device);
+        let pending = begins.then(|| begin_all_gather_rows(&*self.group, &local(), self.tokens));
+        move || pending.map_or_else(|| self.gather(&local()), PendingTensor::wait)
+    }
+
     /// Sums a tensor over the ranks, with or without sequence parallelism.
     pub fn all_reduce(&self, partial: Tensor) -> Tensor {
         if self.is_alone() || partial.numel() == 0 {
@@ -83,5 +106,10 @@ impl TensorParallel {
         let sum = partial.contiguous();
         unwind_if_lost(self.group.all_reduce(&sum, Combine::Sum));
         sum
+    }
+
+    /// Whether collectives run beside computation. A CPU would do both on the same cores.
+    fn overlaps(&self, device: Device) -> bool {
+        device.is_cuda() && !self.is_alone() && self.tokens > 0
     }
 }
