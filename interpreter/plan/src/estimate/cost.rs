@@ -1,6 +1,6 @@
 //! The time of a call in a layout: the passes of its slowest replica, with their communication and the host's work between them.
 
-use rlhf_graph::{Dtype, ModelId, NodeKind, Scope};
+use rlhf_graph::{Base, Dtype, ModelId, NodeKind, Scope};
 
 use crate::estimate::cluster::{Basis, Cluster};
 use crate::estimate::collectives::ProcessGroup;
@@ -12,10 +12,15 @@ use crate::estimate::work::{Head, Work, Workload};
 use crate::kv_cache::ROUND;
 use crate::layout::{Layout, Mesh, Offload, part};
 use crate::logits::LogitsExchange;
+use crate::token_exchange::{self, CHUNK_COST};
 
-/// Fraction of the shorter of a layer's computation and its ZeRO communication that stays exposed when they overlap on a GPU:
+/// Fraction of the shorter of a computation and a collective that stays exposed when they overlap on a GPU:
 /// NCCL's kernels take SMs and memory bandwidth.
 const EXPOSED: f64 = 0.3;
+/// Fraction of a layer's weights in the projections that read a block's input: queries, keys, values, gate and up.
+const INPUT_PROJECTIONS: f64 = 2.0 / 3.0;
+/// Kernels that each further chunk of an MoE's token exchange adds to a forward pass. A backward pass has twice as many.
+const CHUNK_KERNELS: f64 = 14.0;
 
 // The host's work, during which the device waits. The times are those of one core of an AMD EPYC.
 
@@ -49,6 +54,7 @@ struct CallCost<'c> {
     first: usize,
     /// Number of LoRA parameters, if only those are trained.
     adapters: Option<f64>,
+    base: Base,
 }
 
 impl Costs<'_> {
@@ -70,6 +76,7 @@ impl Costs<'_> {
             shard: Roofline { device: &self.cluster.device, shape, dtype: self.workload.dtype(model), layout },
             first: mesh.first,
             adapters: lora.map(|lora| memory::adapters(shape, lora) as f64),
+            base: graph.lora(model).map_or(Base::Full, |lora| lora.base),
         };
         let agreement = AGREEMENT * (layout.ranks() as f64).log2();
         let passes = || {
@@ -190,11 +197,10 @@ impl CallCost<'_> {
     /// Seconds of an update's forward and backward passes, its gradient reduction and its optimizer step.
     fn update(&self, passes: &Passes, head: Head) -> f64 {
         let layout = self.layout();
-        // LoRA skips the weight gradients, which are half of the backward pass.
-        let back = if self.adapters.is_some() { 0.5 } else { 1.0 };
+        let back = self.share_of(Op::Backward);
         let backward = |pass| {
             let again = f64::from(layout.recompute) * self.layer(Op::Forward, pass);
-            again + back * self.layer(Op::Backward, pass)
+            again + self.layer(Op::Backward, pass)
         };
         let reduction = self.adapters.map_or(self.layer_among_replicas(), |_| 0.0);
         let per_pass = f64::from(layout.zero >= 2) * reduction;
@@ -267,31 +273,83 @@ impl CallCost<'_> {
     /// Seconds of a layer's operation with the collectives inside it, and at least the host's time to launch them.
     fn layer(&self, op: Op, pass: PassWork) -> f64 {
         let (device, layout, shape) = (&self.cluster.device, self.layout(), self.shard.shape);
-        let (tp, layers) = (layout.tp as f64, shape.layers as f64);
+        let layers = shape.layers as f64;
         let row = shape.hidden as f64 * self.shard.element_size();
         // Under sequence parallelism the backward pass also gathers the inputs of both blocks again.
         let sums = if op == Op::Backward && layout.sp { 3.0 } else { 2.0 };
         let mut traffic = sums * self.group(1, layout.tp).all_reduce(pass.tokens * row);
+        if op == Op::Backward {
+            traffic -= self.hidden_in_backward(pass, traffic / sums);
+        }
         if layout.cp > 1 {
             let keys = memory::kv_bytes_per_token(shape, &Layout { pp: 1, ..*layout }, 1) as f64;
             let bytes = pass.tokens * layout.cp as f64 * keys / layers * self.shard.element_size();
             let collectives = if op == Op::Backward { 2.0 } else { 1.0 };
             traffic += collectives * self.group(layout.tp, layout.cp).all_gather(bytes);
         }
-        let kernels = self.shard.kernels(op) + f64::from(layout.tp > 1) * sums;
+        let kernels = self.share_of(op) * self.shard.kernels(op) + f64::from(layout.tp > 1) * sums;
         // An MoE is captured only with its bf16 kernels.
         let is_captured =
             op == Op::Decode && !device.is_host() && (shape.experts == 0 || self.shard.dtype == Dtype::Bf16);
         // Measured times include the launches.
         let launches = if is_captured || device.profile.is_some() { 0.0 } else { kernels * device.launch };
         if layout.expert_replicas() > 1 {
-            let rows = pass.tokens / tp * shape.passes.chosen_experts as f64;
             // A forward pass waits for the experts' counts, so the host cannot launch ahead.
             let stall = if op == Op::Backward { 0.0 } else { launches / 2.0 };
-            let exchange = 2.0 * self.group(1, layout.ep).all_to_all(rows * row) + stall;
-            traffic += shape.passes.moe_layers as f64 / layers * exchange;
+            traffic += shape.passes.moe_layers as f64 / layers * (self.token_exchange(op, pass) + stall);
         }
-        (self.shard.seconds(op, pass) + traffic).max(launches)
+        (self.share_of(op) * self.shard.seconds(op, pass) + traffic).max(launches)
+    }
+
+    /// The fraction of a layer's operation that is computed. LoRA skips the weight gradients, which are half of the backward pass.
+    fn share_of(&self, op: Op) -> f64 {
+        if op == Op::Backward && self.adapters.is_some() { 0.5 } else { 1.0 }
+    }
+
+    /// Seconds of a layer's tensor-parallel collectives that its backward pass hides, given those of one all-reduce.
+    fn hidden_in_backward(&self, pass: PassWork, all_reduce: f64) -> f64 {
+        let layout = self.layout();
+        let size = self.shard.element_size();
+        let dense = self.shard.dense_matmuls(pass.tokens, size);
+
+        // Each block reduces its input's gradient beside the weight gradients of its first projections. The experts of other replicas
+        // have finished theirs by then.
+        let (blocks, matmuls) = match layout.expert_replicas() {
+            1 => (2.0, dense + self.shard.expert_matmuls(pass.tokens, size)),
+            _ => (1.0, dense),
+        };
+        let weight_gradients = f64::from(self.adapters.is_none()) * INPUT_PROJECTIONS * matmuls;
+        if !layout.sp {
+            return self.hidden(weight_gradients, blocks * all_reduce);
+        }
+
+        // The reduction is a reduce-scatter, and a block without experts gathers its input beside the gradients of its last projection.
+        let gathers = 2.0 - self.shard.shape.passes.moe_layers as f64 / self.shard.shape.layers as f64;
+        let last_projections = 2.0 * self.share_of(Op::Backward) * (1.0 - INPUT_PROJECTIONS) * dense;
+        self.hidden(weight_gradients, blocks * all_reduce / 2.0)
+            + self.hidden(last_projections, gathers * all_reduce / 2.0)
+    }
+
+    /// Seconds that the all-to-alls among replicas add to an MoE layer.
+    fn token_exchange(&self, op: Op, pass: PassWork) -> f64 {
+        let device = &self.cluster.device;
+        let shape = self.shard.shape;
+        let size = self.shard.element_size();
+        let bytes =
+            pass.tokens / self.layout().tp as f64 * shape.passes.chosen_experts as f64 * shape.hidden as f64 * size;
+        let is_whole = device.is_host() || self.base == Base::Nf4;
+        let chunks = if is_whole { 1.0 } else { token_exchange::chunks(bytes as usize, CHUNK_COST) as f64 };
+        let all_to_all = self.group(1, self.layout().ep).all_to_all(bytes / chunks);
+
+        // The first dispatch is exposed, and so is the last return unless weight gradients follow it.
+        let has_weight_gradients = op == Op::Backward && self.adapters.is_none();
+        let (exposed, forward_passes) = if has_weight_gradients { (1.0, 2.0) } else { (2.0, 1.0) };
+        let per_moe_layer = shape.layers as f64 / shape.passes.moe_layers.max(1) as f64;
+        let experts = per_moe_layer * self.shard.expert_matmuls(pass.tokens, size);
+        let beside = experts * if chunks > 1.0 { forward_passes } else { INPUT_PROJECTIONS };
+
+        let kernels = (chunks - 1.0) * forward_passes * CHUNK_KERNELS;
+        2.0 * chunks * all_to_all - self.hidden(beside, (2.0 * chunks - exposed) * all_to_all) + kernels * device.kernel
     }
 
     /// Seconds of the LM head, which computes logits for response tokens only.
@@ -351,10 +409,14 @@ impl CallCost<'_> {
             + alike.all_gather(bytes(experts / sharing as f64))
     }
 
-    /// Seconds of a computation overlapped with communication on another stream. A CPU does both on the same cores.
+    /// Seconds of a computation overlapped with communication on another stream.
     fn overlapped(&self, compute: f64, communication: f64) -> f64 {
-        let exposed = if self.cluster.device.is_host() { 1.0 } else { EXPOSED };
-        compute.max(communication) + exposed * compute.min(communication)
+        compute + communication - self.hidden(compute, communication)
+    }
+
+    /// Seconds saved by overlapping a computation with communication. A CPU does both on the same cores.
+    fn hidden(&self, compute: f64, communication: f64) -> f64 {
+        if self.cluster.device.is_host() { 0.0 } else { (1.0 - EXPOSED) * compute.min(communication) }
     }
 
     fn replicas(&self) -> ProcessGroup {

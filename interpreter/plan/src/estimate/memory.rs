@@ -465,7 +465,8 @@ fn transient(shape: &ModelShape, kind: PassKind, layout: &Layout, width: u64) ->
     let (experts, ep, up) = match (layout.ep as u64, layout.expert_replicas()) {
         // Under expert parallelism a rank has rows for all experts of a token, and the output of the up projection is temporary.
         (ep, 1) => (copies.saturating_mul(2), ep, 2 * u64::from(ep > 1)),
-        // Across replicas it sends its part of the tokens, receives as many, and returns them.
+        // Across replicas it sends its part of the tokens, receives as many, and returns them. In n chunks, overlapped, it holds
+        // the rows that it sends and at most 4 / n as many, which is no more.
         _ => (copies.saturating_mul(3).div_ceil(layout.tp as u64), 1, 0),
     };
     let unfused = product(&[shape.mixers.map_or(0, |mixers| mixers.transient), F32]);

@@ -105,16 +105,7 @@ impl Roofline<'_> {
         let heads = (shape.heads * shape.head_dim) as f64;
         let kv = (shape.kv_heads * shape.head_dim) as f64;
 
-        let routed = shape.passes.routed_parameters as f64 / layers;
-        let chosen = shape.passes.chosen_experts as f64 / shape.experts.max(1) as f64;
-        let dense = (shape.layer_parameters() - routed) / tp;
-        let replicas = layout.expert_replicas() as f64;
-        // An expert is read if any token of the replicas that share it chooses it.
-        let read = routed / (tp * replicas) * (1.0 - (1.0 - chosen).powf(tokens.max(1.0) * replicas));
-        let busiest = if layout.ep > 1 { IMBALANCE } else { 1.0 };
-        let matmuls = self.matmul(tokens * dense, dense * weight_bytes)
-            + self
-                .matmul(tokens * routed * chosen / tp * busiest / self.device.grouped_efficiency, read * weight_bytes);
+        let matmuls = self.dense_matmuls(tokens, weight_bytes) + self.expert_matmuls(tokens, weight_bytes);
 
         let hidden_pairs = (pass.pairs - tokens * shape.passes.window as f64).max(0.0);
         let pairs = (shape.attention_layers() as f64 * pass.pairs - shape.passes.windowed_layers as f64 * hidden_pairs)
@@ -139,6 +130,29 @@ impl Roofline<'_> {
         };
         let rest = tokens * ((residual + copies + inner) * size + states) / self.bandwidth();
         matmuls + attention + rest + self.kernels(op) * self.device.kernel
+    }
+
+    /// Seconds of a mean layer's forward matmuls outside its routed experts.
+    pub fn dense_matmuls(&self, tokens: f64, weight_bytes: f64) -> f64 {
+        let weights = (self.shape.layer_parameters() - self.routed_parameters()) / self.layout.tp as f64;
+        self.matmul(tokens * weights, weights * weight_bytes)
+    }
+
+    /// Seconds of the forward matmuls of a mean layer's routed experts.
+    pub fn expert_matmuls(&self, tokens: f64, weight_bytes: f64) -> f64 {
+        let weights = self.routed_parameters() / self.layout.tp as f64;
+        let chosen = self.shape.passes.chosen_experts as f64 / self.shape.experts.max(1) as f64;
+        let replicas = self.layout.expert_replicas() as f64;
+
+        // An expert is read if any token of the replicas that share it chooses it.
+        let read = weights / replicas * (1.0 - (1.0 - chosen).powf(tokens.max(1.0) * replicas));
+        let busiest = if self.layout.ep > 1 { IMBALANCE } else { 1.0 };
+        self.matmul(tokens * weights * chosen * busiest / self.device.grouped_efficiency, read * weight_bytes)
+    }
+
+    /// Parameters of a mean layer's routed experts.
+    fn routed_parameters(&self) -> f64 {
+        self.shape.passes.routed_parameters as f64 / self.shape.layers as f64
     }
 
     /// Seconds of a matmul, from its multiply-adds and the bytes of its weights.

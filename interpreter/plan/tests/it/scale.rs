@@ -122,6 +122,31 @@ fn experts_across_replicas_take_less_memory_and_time_than_zero_3_between_machine
 }
 
 #[test]
+fn forecast_hides_a_part_of_the_collectives_of_training() {
+    // Each layer has four collectives of these bytes for a token: all-reduces of its residual, or all-to-alls of its eight copies.
+    let dense = 32.0 * 4.0 * (2.0 * 7.0 / 8.0 * 4096.0 * 2.0);
+    let moe = 48.0 * 4.0 * (7.0 / 8.0 * 8.0 * 2048.0 * 2.0) / 8.0;
+
+    for (model, layout, bytes, exposed) in
+        [("Llama-3.1-8B", "t8", dense, 0.6..0.7), ("Qwen3-30B-A3B", "d8e8z1", moe, 0.4..0.7)]
+    {
+        let job = grpo(model, "8:b200", [64, 8, 64], [256, 4096, 4096]);
+        let training_at = |bandwidth| {
+            let mut cluster = job.cluster();
+            cluster.device.inside.bandwidth = bandwidth;
+            job.with_calls(&cluster, |calls| {
+                let placement = Placement::symmetric(calls.costs.workload.graph, layout.parse().expect("a layout"));
+                seconds(&Forecast::new(calls, &placement), Activity::Train)
+            })
+        };
+
+        let blocking = 64.0 * (256.0 + 8.0 * 4096.0) * bytes / 1e13;
+        let share = (training_at(1e13) - training_at(f64::INFINITY)) / blocking;
+        assert!(exposed.contains(&share), "{model}: {share}");
+    }
+}
+
+#[test]
 fn more_replicas_than_prompts_train_faster() {
     let on = |on, layout| {
         let job = grpo("Llama-3.1-8B", on, [16, 32, 16], [256, 2000, 8192]);
