@@ -280,6 +280,7 @@ impl Group for NcclGroup {
         if !self.are_on_gpu(send.tensor, receive.tensor)? {
             return self.gloo.begin_all_to_all(send, receive);
         }
+
         let parts = [send.parts(self.members().len())?, receive.parts(self.members().len())?];
         let [own_source, own_target] = parts.each_ref().map(|parts| parts[self.place()].shallow_clone());
         check::own_rows(&own_source, &own_target)?;

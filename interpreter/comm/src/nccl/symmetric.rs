@@ -76,7 +76,7 @@ impl SymmetricBuffer {
         Ok(SymmetricBuffer { native, bytes: Mutex::new(bytes), _until: pads.release_on_failure(watchdog)? })
     }
 
-    /// The beginning of the buffer as a tensor, if libtorch's kernels can sum such a one.
+    /// The beginning of the buffer as a tensor, if libtorch's kernels support its size and dtype.
     pub(super) fn view(&self, shape: &[i64], kind: Kind) -> Option<Tensor> {
         let size = shape.iter().product::<i64>() as usize * kind.elt_size_in_bytes();
         is_supported(size, kind).then(|| lock(&self.bytes).narrow(0, 0, size as i64).view_dtype(kind).view(shape))
