@@ -51,7 +51,7 @@ pub struct Sizes {
     pub bucket: i64,
     /// Parameters whose offloaded optimizer state is copied to the GPU at a time.
     pub optimizer_bucket: i64,
-    /// Elements of a wave of a resharding at most, whatever the device.
+    /// Maximum elements in a wave of a resharding, on any device.
     pub reshard_wave: u64,
     /// Minimum tokens per chunk when context-parallel ranks split a sequence on its own: one FlashAttention tile.
     pub context_chunk: usize,

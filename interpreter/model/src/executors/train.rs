@@ -34,9 +34,9 @@ pub struct TrainExecutor {
     kind: Kind,
     /// The model's groups, if replicas divide its experts.
     expert_replicas: Option<ProcessGroups>,
-    /// Tokens of the largest pass among those replicas, once they have compared theirs.
+    /// Tokens of the largest pass among the expert-parallel replicas, all-reduced at first use.
     most_tokens: OnceCell<i64>,
-    /// Whether they exchange tokens in chunks: see [`token_exchange`].
+    /// Whether expert-parallel replicas exchange tokens in chunks: see [`token_exchange`].
     exchanges_in_chunks: bool,
     embedding: EmbeddingLookup,
     rope: RopeTables,

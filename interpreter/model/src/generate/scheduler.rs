@@ -459,7 +459,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
     fn step(&mut self) -> Result<Option<(Batch, Vec<DrawResult>)>> {
         let request = self.call.request;
         let limits = self.backend.limits();
-        let share = self.decoding().min(request.max_running()).div_ceil(limits.in_flight);
+        let share = self.decoding_count().min(request.max_running()).div_ceil(limits.in_flight);
         let mut step = DecodeStep { repeats: limits.repeats, ..DecodeStep::default() };
         let mut drawing = vec![];
         let mut next = 0;
@@ -513,7 +513,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
 
     /// The number of responses that the batches in flight divide among them. Episodes that wait for a reply do not count: the
     /// others would fit into fewer batches than a pipeline has stages.
-    fn decoding(&self) -> usize {
+    fn decoding_count(&self) -> usize {
         let in_steps = self.in_flight.iter().map(|(batch, _)| match batch {
             Batch::Step { drawing, .. } => drawing.len(),
             Batch::Prefill(_) | Batch::Chunks => 0,

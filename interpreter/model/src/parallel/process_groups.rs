@@ -139,6 +139,7 @@ impl ProcessGroups {
         let (place, count) = (self.stages.place(), self.stages.members().len());
         let one = || Tensor::zeros([1], (Kind::Float, device));
         let mut groups = vec![&self.tensor, &self.data, &self.context, &self.stages, &self.all];
+
         let all_to_all = |group: &dyn Group| {
             let rows = vec![1; group.members().len()];
             let each = || one().repeat([rows.len() as i64]);
@@ -151,11 +152,13 @@ impl ProcessGroups {
         if self.logits == LogitsExchange::AllToAll && place + 1 == count {
             all_to_all(&*self.tensor)?;
         }
+
         // The largest message is about a layer's weights, and at most a gradient bucket.
         let largest = SIZES.bucket.min(8 * (hidden * hidden) as i64);
         for group in groups.into_iter().filter(|group| group.members().len() > 1) {
             warm_up_algorithms(&**group, largest, device)?;
         }
+
         // Both directions around the ring: a tied embedding connects the first stage and the last.
         for by in [1, count - 1] {
             if count > 1 {

@@ -118,7 +118,7 @@ impl ZeroShards {
                 return (begin_gather(bucket, &own, groups), Some(whole));
             }
 
-            // Equal shards need no padding, and so no second embedding table.
+            // Equal shards need no padding, so they are gathered in place. A temporary could be as large as the embedding table.
             let _payload = counts::sending(Payload::Weights);
             (PendingTensor::new(bucket.group.of(groups).begin_all_gather(&own.copy(), &whole), whole), None)
         });
