@@ -30,7 +30,7 @@ pub struct Counts {
     /// Decode steps and prefill chunks of responses, in a `generate` call.
     #[serde(default)]
     pub decode_steps: u64,
-    /// Batches in the pipeline when each of the `decode_steps` was launched, its own included, summed.
+    /// Batches in the pipeline right after each launch, summed over the `decode_steps`.
     #[serde(default)]
     pub batches_in_flight: u64,
     /// Images that went through a vision tower.

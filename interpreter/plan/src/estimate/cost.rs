@@ -275,11 +275,12 @@ impl CallCost<'_> {
         let (device, layout, shape) = (&self.cluster.device, self.layout(), self.shard.shape);
         let layers = shape.layers as f64;
         let row = shape.hidden as f64 * self.shard.element_size();
+
         // Under sequence parallelism the backward pass also gathers the inputs of both blocks again.
         let sums = if op == Op::Backward && layout.sp { 3.0 } else { 2.0 };
         let mut traffic = sums * self.group(1, layout.tp).all_reduce(pass.tokens * row);
         if op == Op::Backward {
-            traffic -= self.hidden_in_backward(pass, traffic / sums);
+            traffic -= self.backward_overlap_saving(pass, traffic / sums);
         }
         if layout.cp > 1 {
             let keys = memory::kv_bytes_per_token(shape, &Layout { pp: 1, ..*layout }, 1) as f64;
@@ -287,6 +288,7 @@ impl CallCost<'_> {
             let collectives = if op == Op::Backward { 2.0 } else { 1.0 };
             traffic += collectives * self.group(layout.tp, layout.cp).all_gather(bytes);
         }
+
         let kernels = self.share_of(op) * self.shard.kernels(op) + f64::from(layout.tp > 1) * sums;
         // An MoE is captured only with its bf16 kernels.
         let is_captured =
@@ -307,7 +309,7 @@ impl CallCost<'_> {
     }
 
     /// Seconds of a layer's tensor-parallel collectives that its backward pass hides, given those of one all-reduce.
-    fn hidden_in_backward(&self, pass: PassWork, all_reduce: f64) -> f64 {
+    fn backward_overlap_saving(&self, pass: PassWork, all_reduce: f64) -> f64 {
         let layout = self.layout();
         let size = self.shard.element_size();
         let dense = self.shard.dense_matmuls(pass.tokens, size);
@@ -320,14 +322,14 @@ impl CallCost<'_> {
         };
         let weight_gradients = f64::from(self.adapters.is_none()) * INPUT_PROJECTIONS * matmuls;
         if !layout.sp {
-            return self.hidden(weight_gradients, blocks * all_reduce);
+            return self.overlap_saving(weight_gradients, blocks * all_reduce);
         }
 
         // The reduction is a reduce-scatter, and a block without experts gathers its input beside the gradients of its last projection.
         let gathers = 2.0 - self.shard.shape.passes.moe_layers as f64 / self.shard.shape.layers as f64;
         let last_projections = 2.0 * self.share_of(Op::Backward) * (1.0 - INPUT_PROJECTIONS) * dense;
-        self.hidden(weight_gradients, blocks * all_reduce / 2.0)
-            + self.hidden(last_projections, gathers * all_reduce / 2.0)
+        self.overlap_saving(weight_gradients, blocks * all_reduce / 2.0)
+            + self.overlap_saving(last_projections, gathers * all_reduce / 2.0)
     }
 
     /// Seconds that the all-to-alls among replicas add to an MoE layer.
@@ -349,7 +351,8 @@ impl CallCost<'_> {
         let beside = experts * if chunks > 1.0 { forward_passes } else { INPUT_PROJECTIONS };
 
         let kernels = (chunks - 1.0) * forward_passes * CHUNK_KERNELS;
-        2.0 * chunks * all_to_all - self.hidden(beside, (2.0 * chunks - exposed) * all_to_all) + kernels * device.kernel
+        2.0 * chunks * all_to_all - self.overlap_saving(beside, (2.0 * chunks - exposed) * all_to_all)
+            + kernels * device.kernel
     }
 
     /// Seconds of the LM head, which computes logits for response tokens only.
@@ -411,11 +414,11 @@ impl CallCost<'_> {
 
     /// Seconds of a computation overlapped with communication on another stream.
     fn overlapped(&self, compute: f64, communication: f64) -> f64 {
-        compute + communication - self.hidden(compute, communication)
+        compute + communication - self.overlap_saving(compute, communication)
     }
 
     /// Seconds saved by overlapping a computation with communication. A CPU does both on the same cores.
-    fn hidden(&self, compute: f64, communication: f64) -> f64 {
+    fn overlap_saving(&self, compute: f64, communication: f64) -> f64 {
         if self.cluster.device.is_host() { 0.0 } else { (1.0 - EXPOSED) * compute.min(communication) }
     }
 

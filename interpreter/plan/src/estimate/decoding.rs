@@ -66,9 +66,11 @@ impl Decoding {
             let replies = if with.is_some() { rows * own.response } else { 0.0 };
             (rows / own.group * own.prompt + replies).min(memory::GPU_PREFILL_TOKENS as f64).max(own.prompt)
         };
+
         let step_rows = (rows as u64).div_ceil(if is_host { 1 } else { layout.pp as u64 });
         // On GPUs each halving of the rows has a CUDA graph with buffers of its own.
         let logits = product(&[step_rows, shape.vocab.div_ceil(layout.tp as u64), 2, F32]);
+
         // The first prefill samples after all its prompts at once.
         let sampled_rows = step_rows.max((rows / own.group) as u64);
         let whole_rows = match exchange {
@@ -78,6 +80,7 @@ impl Decoding {
         };
         // Shards arrive in one buffer, and are joined in another.
         let exchanged = product(&[whole_rows, shape.vocab, 2, F32]);
+
         let buffers = memory::prefill(shape, prefill as u64, layout, width)
             .max(memory::tower_pass(shape, width))
             .max(exchanged)

@@ -17,7 +17,7 @@ const PEER: u64 = 400 << 20;
 /// 8 MiB of tables and 2 MiB of flags (NCCL 2.28, `channel.cc` and `transport/p2p.cc`).
 const SENDING_END: u64 = 40 << 20;
 
-/// Bytes at the receiving end, where a channel has 10 MiB of buffers beside its tables.
+/// Bytes at the receiving end of a pair's communicator, where a channel has 10 MiB of buffers beside its tables.
 const RECEIVING_END: u64 = 72 << 20;
 
 /// The peers on one machine. Those on others have few channels.
@@ -52,6 +52,7 @@ pub(super) fn communicators<'m>(meshes: impl Iterator<Item = &'m Mesh>, rank: us
             groups.extend((size > 1).then_some((first, stride, size)));
         }
     }
+
     let peers: usize = exchanges.iter().map(|(_, size)| NVLINK_PEERS.min(size - 1)).sum();
     // The stages of a pipeline are connected as a ring.
     let neighbours = pipelines.iter().map(|(.., stages)| (stages - 1).min(2)).sum();

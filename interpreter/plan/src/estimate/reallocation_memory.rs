@@ -31,7 +31,7 @@ impl Peers {
         let replicas = fan_in(sources.len(), targets.len()).min(sources.len() / shards);
         let senders_outside = needed * replicas;
         let senders_inside = (needed - usize::from(needed == shards)) * replicas;
-        let inside = common(&sources, &targets);
+        let inside = shared_ranks(&sources, &targets);
         let pairs = inside * senders_inside + (targets.len() - inside) * senders_outside;
 
         let mut peers = Peers::default();
@@ -44,7 +44,7 @@ impl Peers {
             // On a machine without a whole replica, the targets forward to each other.
             let ends = [targets.start, targets.end - 1].map(|rank| rank / devices * devices);
             let spanned = if from.layout.pp > 1 { sources.len() } else { shards };
-            if ends.iter().any(|first| common(&sources, &(*first..first + devices)) < spanned) {
+            if ends.iter().any(|first| shared_ranks(&sources, &(*first..first + devices)) < spanned) {
                 let neighbours = devices.min(targets.len()) - 1;
                 peers.outgoing += neighbours;
                 peers.incoming += neighbours;
@@ -89,6 +89,6 @@ fn overlapping(parts: usize, others: usize) -> usize {
     parts.min(parts.div_ceil(others) + usize::from(!is_aligned))
 }
 
-fn common(a: &Range<usize>, b: &Range<usize>) -> usize {
+fn shared_ranks(a: &Range<usize>, b: &Range<usize>) -> usize {
     a.end.min(b.end).saturating_sub(a.start.max(b.start))
 }

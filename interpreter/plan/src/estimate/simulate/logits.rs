@@ -23,7 +23,10 @@ impl<'w> Calls<'w> {
 
     /// Peak memory with the better exchange, given the meshes of the step's calls and of the evaluations'.
     pub(super) fn occupancy(&self, meshes: &[Mesh], evals: &[Mesh]) -> Occupancy {
-        let has_rows_for_all = |call: &Call, layout: &Layout| matches!(call.work, Work::Generate(batch) if batch.own(layout.dp).responses() >= layout.tp as f64);
+        let has_rows_for_all = |call: &Call, layout: &Layout| match call.work {
+            Work::Generate(batch) => batch.own(layout.dp).responses() >= layout.tp as f64,
+            _ => false,
+        };
         let mut calls = self.with_evals().zip(meshes.iter().chain(evals));
         let may_gain =
             calls.any(|(call, mesh)| self.exchanges_logits(call, mesh) && has_rows_for_all(call, &mesh.layout));
@@ -42,6 +45,6 @@ impl<'w> Calls<'w> {
             |mesh: &Mesh| mesh.layout.decode.map_or(self.costs.workload.limits.decoding, |rows| rows as f64);
         let mut pairs = by_rows.effective.iter().zip(&gathered.effective);
         let crowds_cache = pairs.any(|(with, without)| concurrent(with) < KEPT_RESPONSES * concurrent(without));
-        if crowds_cache || !fits && gathered.peak() < by_rows.peak() { gathered } else { by_rows }
+        if crowds_cache || (!fits && gathered.peak() < by_rows.peak()) { gathered } else { by_rows }
     }
 }

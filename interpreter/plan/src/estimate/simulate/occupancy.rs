@@ -184,6 +184,7 @@ impl Calls<'_> {
         let (workload, device) = (&self.costs.workload, &self.costs.cluster.device);
         let decodings: Vec<Option<Decoding>> =
             calls.iter().map(|(call, mesh)| Decoding::of(self, call, &mesh.layout, logits)).collect();
+
         let reshardings = self.reshardings(&calls, meshes);
         for share in &mut shares {
             let rank = share.devices.start;
@@ -198,6 +199,7 @@ impl Calls<'_> {
                 let samplers = calls.iter().zip(&decodings).filter_map(|((_, mesh), decoding)| decoding.map(|_| *mesh));
                 share.overhead += overhead::logits_buffers(samplers, copies.iter().map(|copy| &copy.mesh), rank);
             }
+
             share.startup = share.overhead + reshardings.communicators_at_startup(rank, self.costs.cluster);
             share.overhead += reshardings.communicators(rank, self.costs.cluster);
             for copy in copies.iter().filter(|c| c.mesh.ranks().contains(&rank)) {
