@@ -1,4 +1,5 @@
 //! The verdicts of earlier checks, kept beside the compiled kernels by card, driver, torch, build and the models' shapes.
+//! Passed trials of the collectives are recorded there too.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};

@@ -42,6 +42,7 @@ pub(super) fn choose_collectives(job: &Job, meeting: &Meeting, fallbacks: &mut F
     checks.collectives.retain(|collective| has_graphs || *collective != CheckedCollective::CapturedAllReduce);
     // The trial ends at its first objection, so the collectives without a fallback come first.
     checks.collectives.sort_by_key(|collective| collective.fast_path().is_some());
+
     let mut objection = None;
     if vote.any(is_checked(job))? {
         objection = trial::first_objection(job, meeting, rank_args, &checks)?;
@@ -54,6 +55,7 @@ pub(super) fn choose_collectives(job: &Job, meeting: &Meeting, fallbacks: &mut F
         }
     }
     fallbacks.extend(doctor::fallbacks(objection.as_slice()));
+
     if checks.symmetric_groups.is_empty() {
         return Ok(());
     }

@@ -194,7 +194,7 @@ fn examine_nccl(
     let everyone = world.group(&Vec::from_iter(0..world.size()))?;
     let group = match collective {
         // An all-to-all takes buffers for every peer, and decoding rarely spans machines.
-        AllToAll | CapturedAllReduce => world.group(&meeting.machines.beside(world.rank()))?,
+        AllToAll | CapturedAllReduce => world.group(&meeting.machines.local_ranks(world.rank()))?,
         _ => everyone.clone(),
     };
     let ranks = group.members().len();

@@ -18,7 +18,7 @@ const PERIOD: i64 = 5;
 const DEPTH: i64 = 64;
 /// Size of the timed all-reduce: 256 rows of an 8B model.
 const TIMED_BYTES: usize = 2 << 20;
-/// All-reduces in the timed graph, as many as in that model's step.
+/// All-reduces in the timed graph, as many as in a decode step of Qwen3-8B.
 const TIMED_CALLS: u32 = 72;
 /// Replays of the timed graph, of which the fastest counts.
 const TIMED_REPLAYS: usize = 10;
@@ -75,7 +75,7 @@ fn agrees_at_all_sizes(group: &dyn Group, gpu: usize, kind: Kind) -> Result<bool
         if is_emulated(Device::Cuda(gpu)) { (1 << 10, 32, 8) } else { (SYMMETRIC_BYTES, 4096, 300) };
     let most_rows = (bytes / kind.elt_size_in_bytes()) as i64 / width;
 
-    // A rank that has seen a wrong sum goes on, since its peers may have seen none.
+    // A rank that has seen a wrong sum continues, since its peers may have seen none.
     let mut all_agree = true;
     for rows in [1, 3, 16, 100, 256].into_iter().filter(|rows| *rows < most_rows).chain([most_rows]) {
         all_agree &= agrees(group, gpu, &view(group, &[rows, width], kind)?, replays)?;

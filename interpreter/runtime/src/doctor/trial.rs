@@ -69,7 +69,7 @@ pub(super) fn first_objection(
 
 /// Describes the trial as this machine's first rank sees it. Other machines are left out, since a scheduler picks them anew.
 fn setting(meeting: &Meeting, checks: &CollectiveChecks) -> String {
-    let local = meeting.machines.beside(meeting.world.rank());
+    let local = meeting.machines.local_ranks(meeting.world.rank());
     let local_ranks = |members: &Vec<usize>| members.iter().map(|rank| local.binary_search(rank).ok()).collect();
     let groups: Vec<Vec<usize>> = checks.symmetric_groups.iter().filter_map(local_ranks).collect();
     let is_only_machine = local.len() == meeting.world.size();

@@ -55,11 +55,8 @@ impl<'a> Guards<'a> {
             let warning = match tch::no_grad(|| guard.check(setup, frame)) {
                 Ok(Some(warning)) => warning,
                 Err(fault) if fault.lost.is_none() => {
-                    Fault::new(format!("this loss is not checked for {}: {fault}", guard.code())).at(setup
-                        .graph
-                        .dag
-                        .node(node)
-                        .span)
+                    let message = format!("this loss is not checked for {}: {fault}", guard.code());
+                    Fault::new(message).at(setup.graph.dag.node(node).span)
                 }
                 _ => return true,
             };

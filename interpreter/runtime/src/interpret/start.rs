@@ -39,7 +39,9 @@ impl<'a> Rank<'a> {
         watchdog: &'a Watchdog,
         slot: &'a mut Option<Setup<'job>>,
     ) -> Result<Self> {
-        let (world, device, mut machines) = (meeting.world.clone(), meeting.device, meeting.machines.clone());
+        let world = meeting.world.clone();
+        let device = meeting.device;
+        let mut machines = meeting.machines.clone();
         let resumed = ResumeState::read(job.resume.as_deref(), &job.graph)?;
         let mut template_time = job.template_time;
         if world.size() > 1 {
@@ -84,7 +86,7 @@ impl<'a> Rank<'a> {
         warn_of_soft_caps(setup);
         copies.warm_up(comm.messages())?;
 
-        // On a CPU no size depends on the rewards, so they go on importing while the models load.
+        // On a CPU no size depends on the rewards, so they continue importing while the models load.
         if device.is_cuda() {
             rewards.load_onto_gpus(job, comm.all())?;
         }

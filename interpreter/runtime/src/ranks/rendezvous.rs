@@ -56,7 +56,7 @@ impl Machines {
     }
 
     /// The ranks of a rank's machine, ascending.
-    pub fn beside(&self, rank: usize) -> Vec<usize> {
+    pub fn local_ranks(&self, rank: usize) -> Vec<usize> {
         (0..self.0.len()).filter(|other| self.of(*other) == self.of(rank)).collect()
     }
 

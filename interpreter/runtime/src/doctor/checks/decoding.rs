@@ -153,7 +153,7 @@ pub fn tensor_core_attention(s: &Subject) -> Built<'_> {
     attention(s)
 }
 
-/// One step under each of three rules: plain, with all filters, and greedy.
+/// The fused addition and norm, with a residual in the model's dtype and one in f32.
 pub fn residual_norm(s: &Subject) -> Built<'_> {
     let Some(gpu) = s.gpu() else {
         return Ok(None);
@@ -177,6 +177,7 @@ pub fn residual_norm(s: &Subject) -> Built<'_> {
     Ok(Some(case.moving(moved)))
 }
 
+/// One step under each of three rules: plain, with all filters, and greedy.
 pub fn sampler(s: &Subject) -> Built<'_> {
     let Some(gpu) = s.gpu() else {
         return Ok(None);

@@ -20,7 +20,7 @@ use crate::fault::{Fault, Result, unwind_if_lost};
 use crate::model::{Buffer, Config, ShardMap};
 use crate::sizes::SIZES;
 
-/// The maker of one rank's resharding plans.
+/// The settings that all resharding plans of one rank share.
 #[derive(Debug)]
 pub struct ReshardPlanner {
     rank: usize,
@@ -107,7 +107,11 @@ impl ReshardPlan {
     ) -> Result<u64> {
         let _payload = counts::sending(Payload::Weights);
         for bucket in &self.moves.local {
-            self.copy(source.as_ref().ok_or_else(missing)?, bucket, target.as_mut().ok_or_else(missing)?)?;
+            self.copy(
+                source.as_ref().ok_or_else(missing_weights)?,
+                bucket,
+                target.as_mut().ok_or_else(missing_weights)?,
+            )?;
         }
 
         let mut bytes = 0;
@@ -120,7 +124,7 @@ impl ReshardPlan {
                 bytes += posted.bytes;
 
                 if !wave.receives.is_empty() {
-                    self.receive(topic, wave, target.as_mut().ok_or_else(missing)?, messages)?;
+                    self.receive(topic, wave, target.as_mut().ok_or_else(missing_weights)?, messages)?;
                 }
                 std::mem::replace(&mut previous, posted).wait(messages)?;
                 progress::advance();
@@ -140,7 +144,7 @@ impl ReshardPlan {
     fn send(&self, topic: Topic, wave: &Wave, buffer: Option<&Tensor>, messages: &Messages) -> Result<PostedSends> {
         let mut posted = PostedSends::default();
         for (bucket, receivers) in &wave.sends {
-            let buffer = buffer.ok_or_else(missing)?;
+            let buffer = buffer.ok_or_else(missing_weights)?;
             let parcel = vec![self.pack(buffer, bucket)?];
             for receiver in receivers {
                 posted.handles.extend(messages.begin_send(topic, &parcel, *receiver)?);
@@ -164,7 +168,8 @@ impl ReshardPlan {
             };
 
             for (bucket, parcel) in buckets.into_iter().zip(parcels) {
-                tiles::unpack(parcel.first().ok_or_else(missing)?, &targets(bucket), target).map_err(Fault::new)?;
+                tiles::unpack(parcel.first().ok_or_else(missing_weights)?, &targets(bucket), target)
+                    .map_err(Fault::new)?;
             }
         }
         signal_ready(wave.receives.keys(), messages)
@@ -200,7 +205,7 @@ fn await_parcels(topic: Topic, ranks: &BTreeSet<usize>, messages: &mut Messages)
     ranks.iter().try_for_each(|rank| messages.receive(topic, *rank).map(drop))
 }
 
-fn missing() -> Fault {
+fn missing_weights() -> Fault {
     Fault::new("a rank is asked for weights that it does not have")
 }
 
