@@ -41,7 +41,7 @@ def build_wheel(
 
 
 def download_libtorch() -> str:
-    """Gets the build that runs on this machine will take, or else the small one: any of them can be linked."""
+    """Downloads the build for this machine's GPU, or else the small one: any of them can be linked."""
     for build in dict.fromkeys([ask(PROBE, "--build"), "small"]):
         if build and (folder := ask(INSTALLER, build)):
             return folder

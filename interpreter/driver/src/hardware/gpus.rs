@@ -31,7 +31,7 @@ pub struct Gpu {
     pub free: u64,
     /// Builds of libtorch that can use it with this driver, the best first: `cu130`, `cu128` or `cu126`.
     pub builds: Vec<String>,
-    /// The reason why each other build cannot.
+    /// The builds that cannot use this GPU, each with the reason.
     pub obstacles: BTreeMap<String, String>,
 }
 

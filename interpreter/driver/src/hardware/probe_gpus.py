@@ -18,9 +18,15 @@ from typing import NamedTuple
 
 TIMEOUT_SECONDS = 60
 
-# Results and device attributes of cuda.h.
-OUT_OF_MEMORY, STUB_LIBRARY, NO_DEVICE = 2, 34, 100
-INTEGRATED, CAPABILITY_MAJOR, CAPABILITY_MINOR = 18, 75, 76
+# Result codes of cuda.h.
+OUT_OF_MEMORY = 2
+STUB_LIBRARY = 34
+NO_DEVICE = 100
+
+# Device attributes of cuda.h.
+INTEGRATED = 18
+CAPABILITY_MAJOR = 75
+CAPABILITY_MINOR = 76
 
 
 class Version(NamedTuple):

@@ -108,7 +108,8 @@ pub fn plan(
     here: Range<usize>,
     threads: usize,
 ) -> Result<String> {
-    let (graph, device) = (&run.graph, run.choice.device());
+    let graph = &run.graph;
+    let device = run.choice.device();
     let host = HostNeeds::new(graph, &run.placement, &here);
     let (need, available) = match device {
         DeviceType::Cpu => (needed(forecast, &here), machine::available_memory()),

@@ -46,6 +46,7 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
     let first = request.is_first();
     reporter.summary.ranks = placement.ranks;
     reporter.summary.only_rank = options.only_rank;
+
     let stored = earlier.as_ref().map(|earlier| &earlier.job);
     let keep = keep::requested(options, graph, stored)?;
 

@@ -40,9 +40,9 @@ pub struct Reporter<'a> {
 /// A start on the GPUs that may still give way to the CPU.
 #[derive(Default)]
 pub struct GpuAttempt {
-    /// The error that ended it, which the caller does not get as one.
+    /// The error that ended the attempt. The caller gets a notice of the fallback instead.
     pub failure: Option<Diagnostic>,
-    /// The warnings that it has sent.
+    /// The warnings sent during the attempt, which the start on the CPU does not repeat.
     pub warnings: Vec<Diagnostic>,
 }
 

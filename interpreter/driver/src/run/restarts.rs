@@ -67,7 +67,8 @@ pub(super) fn run(
             // Ranks that were launched have left a directory without a save, in which the run begins again.
             let dir = reporter.summary.dir;
             if cause.is_ok() {
-                (request.options.out, request.options.continues) = (Some(dir), true);
+                request.options.out = Some(dir);
+                request.options.continues = true;
             }
             request.options.device = Some(DeviceType::Cpu);
             validated = validate(&request, &Reporter::new(&request, events))?;

@@ -63,6 +63,7 @@ impl Workers {
             CallStyle::Each => target.reward.workers.unwrap_or(if uses_gpu { 1 } else { cores.min(4) }).max(1),
             CallStyle::Batch | CallStyle::Concurrent => 1,
         };
+
         let mut slots = vec![Mutex::new(Some(first))];
         slots.resize_with(count, Mutex::default);
         Ok(Workers {
