@@ -18,6 +18,7 @@ pub fn sample(logits: &Tensor, requests: &[StepRequest], step: u32, rule: &Rule)
                 .map(|kind| Tensor::zeros([requests.len() as i64], (kind, device)))
                 .into();
         }
+
         let (mut rows, mut uniforms, mut banned) = (vec![], vec![], vec![]);
         for (i, request) in (0..).zip(requests) {
             let position = request.position + step;
@@ -31,6 +32,7 @@ pub fn sample(logits: &Tensor, requests: &[StepRequest], step: u32, rule: &Rule)
         let uniforms = Tensor::from_slice(&uniforms).to_device(device);
         draw_rows(&logits.index_select(0, &rows), &banned, &uniforms, rule)
     };
+
     let runs = requests.chunk_by(|a, b| a.is_sampled() == b.is_sampled());
     let (tokens, logps): (Vec<_>, Vec<_>) = runs.flat_map(|run| run.chunks(ROWS)).map(draw).unzip();
     [tokens, logps].map(|parts| Tensor::cat(&parts, 0))
