@@ -9,6 +9,10 @@ use crate::cause::Cause;
 /// The help for [`Cause::Installation`].
 pub(crate) const INSTALLATION_HELP: &str = "no response has caused this, so it cannot become a reward; install what is missing or correct the code, then resume the run";
 
+/// The words for a full GPU, as in `failures.py`.
+pub(crate) const GPU_IS_FULL: [&str; 3] =
+    ["cuda out of memory", "cuda error: out of memory", "cublas_status_alloc_failed"];
+
 /// The failure of a call.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Failure {
@@ -52,6 +56,12 @@ impl Failure {
     /// A failure for a return value that is not a score.
     pub(crate) fn plain(what: String) -> Failure {
         Failure::new(Cause::Result, what)
+    }
+
+    /// Whether the call lacked GPU memory, which a smaller one may not.
+    pub(crate) fn is_gpu_full(&self) -> bool {
+        let says = |sign: &&str| [&self.what, &self.trace].iter().any(|text| text.to_lowercase().contains(sign));
+        self.cause == Cause::Exhausted && GPU_IS_FULL.iter().any(says)
     }
 
     /// `line 12, ZeroDivisionError: division by zero`

@@ -18,7 +18,7 @@ use serde_json::Value as Json;
 use super::results::{CallResult, CallResults};
 use super::{Python, brief, limit, object, outcome};
 use crate::cause::Cause;
-use crate::failure::Failure;
+use crate::failure::{Failure, GPU_IS_FULL};
 use crate::process::guard::{GUARD, GuardedProcess, describe_exit};
 use crate::process::installation::Installation;
 use crate::process::log::{Log, Tail};
@@ -215,13 +215,12 @@ impl ProgramOutput {
         let says = |signs: &[&str]| signs.iter().any(|sign| last.contains(sign));
         let refusals =
             ["connection refused", "connectionrefused", "connectionerror", "connecterror", "failed to connect"];
-        let full_gpu = ["cuda out of memory", "cuda error: out of memory", "cublas_status_alloc_failed"];
         if self.asks_again() || says(&refusals) {
             Cause::Unavailable
         } else if says(&["connection reset", "remotedisconnected", "incompleteread", "empty reply from server"]) {
             Cause::Disconnected
         } else if says(&["cannot fork", "resource temporarily unavailable", "too many open files", "no space left"])
-            || says(&full_gpu)
+            || says(&GPU_IS_FULL)
         {
             Cause::Exhausted
         } else {

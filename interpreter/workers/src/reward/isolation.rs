@@ -10,6 +10,7 @@ use rlhf_base::Result;
 use rlhf_base::progress::{is_given_up, is_stopping};
 use serde_json::Value as Json;
 
+use super::cache::ReplyCache;
 use super::results::{CallResult, CallResults};
 use super::retry::TRIES;
 use super::{RewardWorkers, RunContext, Source, interrupted, limit};
@@ -58,6 +59,41 @@ impl RewardWorkers {
         search.answers.sort_by_key(|answer| answer.at);
         Ok(search.answers)
     }
+
+    /// Makes some calls, in halves if they fill the GPU together. If the smallest part fills it too, all of them have failed.
+    pub(super) fn ask(
+        &self,
+        cache: &ReplyCache,
+        calls: &[Vec<Json>],
+        context: &RunContext,
+    ) -> Result<Vec<CallResults>> {
+        let fills_gpu =
+            |answers: &[CallResults]| answers.iter().flat_map(CallResults::failures).any(Failure::is_gpu_full);
+        let whole = self.ask_whole(cache, calls, context)?;
+        if self.calls_singly() || !fills_gpu(&whole) {
+            return Ok(whole);
+        }
+        let Some(middle) = self.middle(&(0..calls.len()), context) else { return Ok(whole) };
+
+        let mut joined = vec![];
+        for half in [0..middle, middle..calls.len()] {
+            let mut answers = self.ask(cache, &calls[half.clone()], &context.select(&Vec::from_iter(half.clone())))?;
+            if fills_gpu(&answers) {
+                return Ok(whole);
+            }
+            answers.iter_mut().for_each(|answer| answer.at += half.start);
+            joined.extend(answers);
+        }
+        Ok(joined)
+    }
+
+    /// The position nearest to the middle at which a request may be split.
+    fn middle(&self, calls: &Range<usize>, context: &RunContext) -> Option<usize> {
+        let keeps_groups = matches!(self.source, Source::Python(_)) && !self.calls_singly();
+        let groups = &context.groups;
+        let borders = calls.clone().skip(1).filter(|at| !keeps_groups || groups.get(at - 1) != groups.get(*at));
+        borders.min_by_key(|at| at.abs_diff(calls.start + calls.len() / 2))
+    }
 }
 
 impl Search<'_> {
@@ -84,7 +120,7 @@ impl Search<'_> {
         // A request that cannot be halved has had its retries.
         if let [only] = &mut runs[..]
             && only.calls.len() == self.calls.len()
-            && self.middle(&only.calls).is_none()
+            && self.workers.middle(&only.calls, self.context).is_none()
         {
             self.answers.append(&mut only.answers);
             runs.clear();
@@ -97,7 +133,7 @@ impl Search<'_> {
         let mut suspects = vec![];
         let mut requests = 0;
         while let Some(attempt) = open.pop() {
-            match (attempt.failure(), self.middle(&attempt.calls)) {
+            match (attempt.failure(), self.workers.middle(&attempt.calls, self.context)) {
                 (None, _) => self.answers.extend(attempt.answers),
                 (Some(_), None) => suspects.push(attempt),
                 _ if requests >= SPARE_REQUESTS + self.calls.len() / 2 || self.is_overdue() => suspects.push(attempt),
@@ -146,14 +182,6 @@ impl Search<'_> {
 
     fn needed_tries(&self, failure: &Failure) -> u32 {
         if failure.cause == Cause::Transient { self.workers.outage.max_tries(TRIES) } else { 2 }
-    }
-
-    /// The position nearest to the middle at which a request may be split.
-    fn middle(&self, calls: &Range<usize>) -> Option<usize> {
-        let keeps_groups = matches!(self.workers.source, Source::Python(_)) && !self.workers.calls_singly();
-        let groups = &self.context.groups;
-        let borders = calls.clone().skip(1).filter(|at| !keeps_groups || groups.get(at - 1) != groups.get(*at));
-        borders.min_by_key(|at| at.abs_diff(calls.start + calls.len() / 2))
     }
 
     /// Makes one request, and waits out an outage.

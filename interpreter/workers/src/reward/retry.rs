@@ -204,7 +204,8 @@ impl RewardWorkers {
         Ok(earlier)
     }
 
-    pub(super) fn ask(
+    /// Makes one request for all of these calls.
+    pub(super) fn ask_whole(
         &self,
         cache: &ReplyCache,
         calls: &[Vec<Json>],
