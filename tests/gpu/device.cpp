@@ -63,7 +63,8 @@ bool is_idle() {
 
 Memory memory(int device) {
     std::lock_guard<std::mutex> held(book().lock);
-    return {total() - foreign() - (is_idle() ? book().most : book().used).at(device), total()};
+    const size_t taken = foreign() + (is_idle() ? book().most : book().used).at(device);
+    return {total() - std::min(taken, total()), total()};
 }
 
 bool take(int device, const Stream *stream, const void *start, size_t bytes) {

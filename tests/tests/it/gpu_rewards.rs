@@ -58,6 +58,14 @@ fn slow_reward_that_loads_in_a_call_keeps_one_process_and_is_named() {
 }
 
 #[test]
+fn reward_that_fills_the_gpu_ends_the_run_out_of_memory() {
+    let fills = r#"if "CUDA_VISIBLE_DEVICES" in os.environ: pathlib.Path(os.environ["RLHF_GPU_FOREIGN"]).write_text(str((64 << 30) - 9999))"#;
+    let (_, ran) = run(fills, "timeout: 100");
+    assert_eq!(ran.code, 1, "{}{}", ran.out, ran.err);
+    assert!(ran.err.contains("no memory for"), "{}", ran.err);
+}
+
+#[test]
 fn slow_full_gpu_is_no_score() {
     let fails_once = r#"
 errors = [RuntimeError("CUDA out of memory. Tried to allocate 20.00 MiB")]
@@ -73,12 +81,29 @@ def score(response):
     assert!(metrics["score/retried/exhausted"].as_f64() > Some(0.0), "{metrics}");
 }
 
+#[test]
+fn slow_batch_that_fills_the_gpu_is_scored_in_parts() {
+    let in_batches = r#"
+def score(completions):
+    if len(completions) > 2:
+        raise RuntimeError("CUDA out of memory. Tried to allocate 20.00 MiB")
+    return [sum(text.encode()) + int(os.environ["SLURM_LOCALID"]) for text in completions]"#;
+    let (scene, ran) = run(in_batches, "timeout: 100");
+    assert_eq!(ran.code, 0, "{}", ran.err);
+
+    let samples = scene.lines("run/samples.jsonl");
+    assert_eq!(samples.len(), 8);
+    for sample in samples {
+        assert_eq!(sample["reward"], sample["response"].as_str().unwrap().bytes().map(f64::from).sum::<f64>());
+    }
+}
+
 /// Runs on two GPUs, with `code` at the end of the reward's file.
 fn run(code: &str, options: &str) -> (Scene, Ran) {
     let scene =
         Scene::with(&[("grpo.rlhf", &PROGRAM.replace("OPTIONS", options)), ("model.py", &format!("{MODEL}{code}\n"))]);
     let foreign = scene.path("foreign").display().to_string();
-    let settings = [("RLHF_DOCTOR", "off"), ("RLHF_GPU_FOREIGN", &foreign)];
+    let settings = [("RLHF_DOCTOR", "off"), ("RLHF_GPU_FOREIGN", &foreign), ("SLURM_LOCALID", "1")];
     let ran = on_gpus(&scene, "2", &settings, &["--layout", "d2", "--no-save", "--out", "run"]);
     (scene, ran)
 }

@@ -10,6 +10,8 @@ const SKIPPED: [&str; 4] = ["examples", "benches", "manual", "release"];
 
 /// Upper-case names in the sources that are not settings of the product.
 const NOT_VARIABLES: &[&str] = &[
+    // The prefix of libtorch's variables for symmetric memory.
+    "TORCH_SYMM",
     // Python's opcodes.
     "LOAD_GLOBAL",
     "LOAD_NAME",

@@ -6,8 +6,8 @@ use std::sync::OnceLock;
 
 /// The GPUs that a process sees, in the order of their ordinals.
 pub const VISIBLE_DEVICES: &str = "CUDA_VISIBLE_DEVICES";
-/// Set by torchrun. Accelerate, and code written for TRL, take the GPU with this ordinal.
-const LOCAL_RANK: &str = "LOCAL_RANK";
+/// The index on its machine that a launcher gives a process. Accelerate, and code written for TRL, take the GPU with that ordinal.
+const LOCAL_RANKS: [&str; 4] = ["LOCAL_RANK", "SLURM_LOCALID", "OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID"];
 
 /// The value of [`VISIBLE_DEVICES`] for child processes, if this rank has a GPU.
 static CHILD_DEVICES: OnceLock<String> = OnceLock::new();
@@ -25,8 +25,8 @@ pub(crate) fn is_shared() -> bool {
 pub(super) fn select(command: &mut Command) {
     let Some(devices) = CHILD_DEVICES.get() else { return };
     command.env(VISIBLE_DEVICES, devices);
-    if env::var_os(LOCAL_RANK).is_some() {
-        command.env(LOCAL_RANK, "0");
+    for name in LOCAL_RANKS.into_iter().filter(|name| env::var_os(name).is_some()) {
+        command.env(name, "0");
     }
 }
 
