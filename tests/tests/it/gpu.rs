@@ -150,7 +150,7 @@ fn a_gpu_without_room_says_what_the_plan_had_counted_on() {
     let scene = scene();
     let ran = on_gpus(&scene, "1", &[("RLHF_GPU_MEMORY", "300000")], &["--out", "full"]);
     assert_eq!(ran.code, 1, "{}{}", ran.out, ran.err);
-    assert!(ran.err.contains("out of memory"), "{}", ran.err);
+    assert!(ran.err.contains("P201"), "{}", ran.err);
 }
 
 #[test]
