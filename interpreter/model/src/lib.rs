@@ -53,6 +53,7 @@ pub use optim::ema::{Ema, EmaTarget};
 pub use parallel::ownership::{ADAPTERS, OwnedPart, Replicas, WeightForm};
 pub use parallel::process_groups::{ProcessGroups, unwind_if_lost};
 pub use parallel::shard_map::{Buffer, ShardMap};
+pub use parallel::vote;
 pub use params::init::WeightInit;
 pub use params::map::{ParameterMap, parameter_count};
 pub use params::rounding::Rounding;

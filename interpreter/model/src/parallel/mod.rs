@@ -8,5 +8,5 @@ pub(crate) mod ownership;
 pub(crate) mod process_groups;
 pub(crate) mod shard_map;
 pub(crate) mod tensor_parallel;
-pub(crate) mod vote;
+pub mod vote;
 pub(crate) mod zero;

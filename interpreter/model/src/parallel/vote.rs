@@ -6,13 +6,19 @@ use tch::Tensor;
 use crate::counts::{self, Payload};
 use crate::fault::Result;
 
-/// Each rank's own value if every rank of the group has one, and otherwise `None` on all. It does not wait for a GPU.
-pub fn if_all_have<T>(group: &dyn Group, own: Option<T>) -> Result<Option<T>> {
+/// Whether any rank of the group says yes. The votes travel on the host, so it does not wait for a GPU.
+pub fn any(group: &dyn Group, own: bool) -> Result<bool> {
     if group.members().len() == 1 {
         return Ok(own);
     }
+
     let _payload = counts::sending(Payload::Values);
-    let lacks = Tensor::from_slice(&[i64::from(own.is_none())]);
-    group.all_reduce(&lacks, Combine::Max)?;
-    Ok(own.filter(|_| lacks.int64_value(&[0]) == 0))
+    let votes = Tensor::from_slice(&[i64::from(own)]);
+    group.all_reduce(&votes, Combine::Max)?;
+    Ok(votes.int64_value(&[0]) > 0)
+}
+
+/// Each rank's own value if every rank of the group has one, and otherwise `None` on all.
+pub(crate) fn if_all_have<T>(group: &dyn Group, own: Option<T>) -> Result<Option<T>> {
+    Ok(if any(group, own.is_none())? { None } else { own })
 }

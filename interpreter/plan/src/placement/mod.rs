@@ -60,6 +60,12 @@ impl Placement {
     pub fn mesh(&self, node: NodeId) -> Option<&Mesh> {
         self.calls.get(&node.0)
     }
+
+    /// The meshes of the `generate` calls that decode with tensor parallelism, and without an engine.
+    pub fn tensor_parallel_samplers(&self, graph: &Graph) -> Vec<Mesh> {
+        let samplers = calls(graph).filter(|(_, kind)| matches!(kind, NodeKind::Generate { engine: None, .. }));
+        samplers.filter_map(|(id, _)| self.mesh(id).copied()).filter(|mesh| mesh.layout.tp > 1).collect()
+    }
 }
 
 /// The nodes that a plan can place: model calls and external rewards.

@@ -10,7 +10,7 @@ use crate::expr::{Env, addresses};
 use crate::fault::{Fault, Result};
 use crate::frame::{BatchRows, Frame, Rollout, per_token};
 use crate::inspect::{self, Failure, InspectedBatch, InspectedUpdate};
-use crate::model::ProcessGroups;
+use crate::model::{ProcessGroups, vote};
 use crate::setup::Setup;
 use crate::value::Value;
 
@@ -46,9 +46,7 @@ impl Evidence<'_> {
         }
 
         // Sections may differ in what they have warned of, and moving the outputs takes all of them.
-        let is_wanted = Tensor::from_slice(&[i64::from(inspect::may_hide_nan(self.setup, self.frame))]);
-        groups.all.all_reduce(&is_wanted, Combine::Max)?;
-        if is_wanted.int64_value(&[0]) == 0 {
+        if !vote::any(&*groups.all, inspect::may_hide_nan(self.setup, self.frame))? {
             return Ok(());
         }
         inspect::warn_of_hidden_nan(self.setup, self.frame, Some(&self.on_holders(groups)?))
