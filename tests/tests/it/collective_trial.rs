@@ -14,12 +14,12 @@ const SYMMETRIC: (&str, &str) = ("RLHF_ALL_REDUCE", "symmetric");
 const NO_TRIAL: (&str, &str) = ("RLHF_DOCTOR", "off");
 const LINK: &str = "RLHF_GPU_LINK";
 
-/// The flags that shorten the wait for a hung check.
-const IMPATIENT: [&str; 2] = ["--patience", "6"];
+/// Variable that shortens the wait for one check. A short `--patience` would also fail healthy ones on a busy machine.
+const HUNG_CHECK: &str = "RLHF_TEST_HANG";
 
-fn run(scene: &Scene, variables: Variables, program: &str, out: &str, flags: &[&str]) -> Ran {
+fn run(scene: &Scene, variables: Variables, program: &str, out: &str) -> Ran {
     let words = ["run", program, "--device", "cuda", "--threads", "1", "--layout", "t2", "--no-save", "--out", out];
-    on_gpu(scene, &[variables, &[TWO_GPUS]].concat(), &[&words, flags].concat())
+    on_gpu(scene, &[variables, &[TWO_GPUS]].concat(), &words)
 }
 
 /// All that a run has printed, without the breaks and margins of its diagnostics.
@@ -39,9 +39,9 @@ fn metrics(scene: &Scene, out: &str) -> Vec<Value> {
 }
 
 /// Asserts that a run with these variables warns once, for this reason, and has the numbers of the run `nccl`.
-fn assert_gives_way(scene: &Scene, variables: Variables, flags: &[&str], reason: &str) {
+fn assert_gives_way(scene: &Scene, variables: Variables, reason: &str) {
     let out = &format!("{} {}", variables.len(), variables[0].1);
-    let ran = run(scene, &[variables, &[SYMMETRIC]].concat(), DENSE, out, flags);
+    let ran = run(scene, &[variables, &[SYMMETRIC]].concat(), DENSE, out);
     let said = said(&ran);
     assert_eq!((ran.code, said.matches("R409").count()), (0, 1), "{said}");
     assert!(said.contains(&format!("`symmetric_all_reduce` {reason}")), "{said}");
@@ -54,24 +54,26 @@ fn symmetric_all_reduce_gives_way_after_a_stale_sum() {
     let scene = scene();
     let stale = (LINK, "symmetric:stale");
     // Without the opt-in, the fault does no harm.
-    run(&scene, &[stale, NO_TRIAL], DENSE, "nccl", &[]);
-    assert_gives_way(&scene, &[stale], &[], "gave wrong results");
+    run(&scene, &[stale, NO_TRIAL], DENSE, "nccl");
+    assert_gives_way(&scene, &[stale], "gave wrong results");
 
     // Without the trial it does, so decoding really takes this path.
-    run(&scene, &[stale, SYMMETRIC, NO_TRIAL], DENSE, "untried", &[]);
+    run(&scene, &[stale, SYMMETRIC, NO_TRIAL], DENSE, "untried");
     assert_ne!(metrics(&scene, "untried"), metrics(&scene, "nccl"));
 }
 
 #[test]
 fn slow_symmetric_all_reduce_gives_way_after_a_refusal_or_a_hang() {
     let scene = scene();
-    run(&scene, &[NO_TRIAL], DENSE, "nccl", &[]);
+    run(&scene, &[NO_TRIAL], DENSE, "nccl");
 
     let refusal = "failed (rank 1: CUDA driver error: operation not supported)";
-    assert_gives_way(&scene, &[(LINK, "symmetric:refuse")], &[], refusal);
-    assert_gives_way(&scene, &[(LINK, "symmetric:hang")], &IMPATIENT, "hung (no result within 6 s)");
+    assert_gives_way(&scene, &[(LINK, "symmetric:refuse")], refusal);
+
+    let impatient = (HUNG_CHECK, "symmetric_all_reduce");
+    assert_gives_way(&scene, &[(LINK, "symmetric:hang"), impatient], "hung (no result within 2 s)");
     // The ranks' own rendezvous may hang too, on a machine that has passed before.
-    assert_gives_way(&scene, &[(LINK, "symmetric:hang"), NO_TRIAL], &IMPATIENT, "failed (rank");
+    assert_gives_way(&scene, &[(LINK, "symmetric:hang"), impatient, NO_TRIAL], "failed (rank");
 }
 
 #[test]
@@ -81,7 +83,7 @@ fn slow_symmetric_all_reduce_gives_the_numbers_of_the_cpu_and_is_tried_once() {
     let variables = [SYMMETRIC, ("NCCL_HOSTID", &*new_machine), ("TORCH_SYMM_MEM_DISABLE_MULTICAST", "1")];
 
     for (program, out, trials) in [(DENSE, "dense", 1), (MOE, "moe", 0)] {
-        let said = said(&run(&scene, &variables, program, out, &[]));
+        let said = said(&run(&scene, &variables, program, out));
         assert!(said.contains("all-reduce in symmetric memory") && !said.contains("R409"), "{said}");
         assert_eq!(said.matches("check the collectives").count(), trials, "{said}");
         assert_eq!(fallbacks(&scene, out), json!({}));
@@ -94,12 +96,22 @@ fn slow_symmetric_all_reduce_gives_the_numbers_of_the_cpu_and_is_tried_once() {
 #[test]
 fn collective_trial_refuses_wrong_sums_and_unknown_all_reduces() {
     let scene = scene();
-    let ran = run(&scene, &[(LINK, "nccl:wrong")], DENSE, "wrong", &[]);
+    let ran = run(&scene, &[(LINK, "nccl:wrong")], DENSE, "wrong");
     assert!(ran.code == 1 && ran.err.contains("R426"), "{}", ran.err);
     assert_eq!(said(&ran).matches("`all_reduce` gave wrong results").count(), 1, "{}", ran.err);
 
-    let ran = run(&scene, &[("RLHF_ALL_REDUCE", "fast"), NO_TRIAL], DENSE, "unknown", &[]);
+    let ran = run(&scene, &[("RLHF_ALL_REDUCE", "fast"), NO_TRIAL], DENSE, "unknown");
     assert!(ran.code == 1 && said(&ran).contains("`fast`, which is no all-reduce"), "{}", ran.err);
+}
+
+#[test]
+fn slow_collective_trial_ends_a_hang_and_names_the_ways_out() {
+    let ran = run(&scene(), &[(LINK, "nccl:hang"), (HUNG_CHECK, "all_reduce")], DENSE, "hung");
+    let said = said(&ran);
+    assert_eq!(ran.code, 1, "{said}");
+    for part in ["R426", "`all_reduce` hung (no result within 2 s)", "raise `--patience`", "`RLHF_DOCTOR=off`"] {
+        assert!(said.contains(part), "{part} is not in: {said}");
+    }
 }
 
 #[test]
@@ -113,7 +125,7 @@ fn slow_collective_trial_that_fails_moves_a_run_without_a_device_to_the_cpu() {
 #[test]
 fn slow_collective_trial_gives_up_cuda_graphs_that_nccl_refuses() {
     let scene = scene();
-    let ran = run(&scene, &[(LINK, "nccl:no_graphs")], DENSE, "eager", &[]);
+    let ran = run(&scene, &[(LINK, "nccl:no_graphs")], DENSE, "eager");
     assert_eq!((ran.code, ran.err.matches("R409").count()), (0, 1), "{}", ran.err);
     assert_eq!(fallbacks(&scene, "eager"), json!({ "cuda_graph": "faulty" }));
 }

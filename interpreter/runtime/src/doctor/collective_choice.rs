@@ -2,14 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use rlhf_graph::{NodeId, NodeKind};
 use rlhf_kernels::FastPath;
 use rlhf_plan::doctor::{self, Fallbacks, Finding, Reason, Verdict};
 use rlhf_plan::job::{Event, Job};
 
 use super::choice::is_checked;
 use super::collectives::{ALL_REDUCE, CheckedCollective, CollectiveChecks, asks_for_symmetric};
-use super::trial::{self, TrialVote};
+use super::trial::{self, HangLimits, TrialVote};
 use crate::events::emit;
 use crate::fault::{Fault, Result};
 use crate::ranks::rendezvous::Meeting;
@@ -23,72 +22,73 @@ pub(super) fn choose_collectives(job: &Job, meeting: &Meeting, fallbacks: &mut F
         return Ok(());
     };
     let vote = TrialVote::new(meeting, "symmetric")?;
-    let report = |event| (rank_args.rank == 0).then(|| emit(event));
-    let note = |text: String| report(Event::Note { text });
-
-    let mut groups = decoding_groups(job);
-    let has_graphs = !groups.is_empty() && !fallbacks.contains_key(FastPath::CudaGraph.name());
-    if vote.any(is_asked)? && !fallbacks.contains_key(SYMMETRIC.name()) {
-        let machines = &meeting.machines;
-        groups.retain(|members| members.iter().all(|rank| machines.of(*rank) == machines.of(members[0])));
-        if groups.is_empty() {
-            note(format!("{ALL_REDUCE}=symmetric has no effect: no call samples with `tp` within one machine"));
-        }
-    } else {
-        groups.clear();
-    }
-
-    let mut checks = CollectiveChecks::new(groups);
-    checks.collectives.retain(|collective| has_graphs || *collective != CheckedCollective::CapturedAllReduce);
-    // The trial ends at its first objection, so the collectives without a fallback come first.
-    checks.collectives.sort_by_key(|collective| collective.fast_path().is_some());
+    let wants_symmetric = vote.any(is_asked)? && !fallbacks.contains_key(SYMMETRIC.name());
+    let groups = if wants_symmetric { symmetric_groups(job, meeting) } else { vec![] };
+    let checks = needed_checks(job, groups, fallbacks);
 
     let mut objection = None;
     if vote.any(is_checked(job))? {
         objection = trial::first_objection(job, meeting, rank_args, &checks)?;
     }
-    if let Some(finding) = &objection {
-        if finding.verdict == Verdict::Unchecked {
-            note(format!("the collectives were not checked: {}", describe(finding)));
-        } else if finding.fast_path.is_none() {
-            return Err(collectives_failed(finding));
+    match &objection {
+        Some(finding) if finding.verdict == Verdict::Unchecked => {
+            note(meeting, format!("the collectives were not checked: {}", describe(finding)));
         }
+        Some(finding) if finding.fast_path.is_none() => return Err(collectives_failed(finding)),
+        _ => {}
     }
     fallbacks.extend(doctor::fallbacks(objection.as_slice()));
 
-    if checks.symmetric_groups.is_empty() {
-        return Ok(());
+    if !checks.symmetric_groups.is_empty() {
+        if objection.is_none() {
+            objection = vote.first_objection(open_buffers(job, meeting, &checks.symmetric_groups)?)?;
+        }
+        choose_all_reduce(meeting, objection, fallbacks);
+    }
+    Ok(())
+}
+
+/// The tensor-parallel groups that decode within one machine, in one order on all ranks. Says so if there is none.
+fn symmetric_groups(job: &Job, meeting: &Meeting) -> Vec<Vec<usize>> {
+    let mut groups = BTreeSet::new();
+    for mesh in job.placement.tensor_parallel_samplers(&job.graph) {
+        groups.extend(mesh.ranks().filter_map(|rank| Some(mesh.tensor_group(mesh.coordinates(rank)?))));
     }
 
-    if objection.is_none() {
-        objection = vote.first_objection(open_buffers(job, meeting, &checks.symmetric_groups)?)?;
+    let machines = &meeting.machines;
+    groups.retain(|members| members.iter().all(|rank| machines.of(*rank) == machines.of(members[0])));
+    if groups.is_empty() {
+        note(meeting, format!("{ALL_REDUCE}=symmetric has no effect: no call samples with `tp` within one machine"));
     }
+    Vec::from_iter(groups)
+}
+
+/// The checks of the collectives that this run may use.
+fn needed_checks(job: &Job, symmetric_groups: Vec<Vec<usize>>, fallbacks: &Fallbacks) -> CollectiveChecks {
+    let samplers = job.placement.tensor_parallel_samplers(&job.graph);
+    let has_graphs = !samplers.is_empty() && !fallbacks.contains_key(FastPath::CudaGraph.name());
+
+    let mut checks = CollectiveChecks::new(symmetric_groups, HangLimits::new(job).longest());
+    checks.collectives.retain(|collective| has_graphs || *collective != CheckedCollective::CapturedAllReduce);
+    // The trial ends at its first objection, so the collectives without a fallback come first.
+    checks.collectives.sort_by_key(|collective| collective.fast_path().is_some());
+    checks
+}
+
+/// Reports the all-reduce that decoding takes, and gives up the symmetric one after an objection.
+fn choose_all_reduce(meeting: &Meeting, objection: Option<Finding>, fallbacks: &mut Fallbacks) {
     match objection {
-        None => note("decode with the all-reduce in symmetric memory".into()),
+        None => note(meeting, "decode with the all-reduce in symmetric memory"),
         Some(finding) if finding.verdict == Verdict::Slower => {
-            note("decode with NCCL's all-reduce, which is faster than the symmetric one on these GPUs".into())
+            note(meeting, "decode with NCCL's all-reduce, which is faster than the symmetric one on these GPUs");
         }
         Some(finding) => {
             fallbacks.insert(SYMMETRIC.name().into(), Reason::Faulty);
             let message = format!("decoding takes NCCL's all-reduce, since {}", describe(&finding));
             let help = format!("the results stay right. Unset {ALL_REDUCE} to skip this trial");
-            report(Fault::code("R409", message).help(help).warning())
-        }
-    };
-    Ok(())
-}
-
-/// The tensor-parallel groups that decode, in one order on all ranks.
-fn decoding_groups(job: &Job) -> Vec<Vec<usize>> {
-    let mut groups = BTreeSet::new();
-    for (&node, mesh) in &job.placement.calls {
-        let samples = matches!(job.graph.dag.node(NodeId(node)).kind, NodeKind::Generate { .. });
-        let has_engine = job.graph.engines().any(|(call, ..)| call.0 == node);
-        if samples && !has_engine && mesh.layout.tp > 1 {
-            groups.extend(mesh.ranks().filter_map(|rank| Some(mesh.tensor_group(mesh.coordinates(rank)?))));
+            report(meeting, Fault::code("R409", message).help(help).warning());
         }
     }
-    Vec::from_iter(groups)
 }
 
 /// Opens the symmetric buffers of this rank's groups, and returns the finding of a failure.
@@ -98,18 +98,33 @@ fn open_buffers(job: &Job, meeting: &Meeting, groups: &[Vec<usize>]) -> Result<O
     let own = groups.iter().filter(|members| members.contains(&world.rank()));
     let groups = own.map(|members| world.group(members)).collect::<rlhf_comm::Result<Vec<_>>>()?;
 
-    // The wait ends before the watchdog takes it for a stall.
-    let timeout = trial::hang_limit(job) / 3;
-    let failure = groups.iter().find_map(|group| group.open_symmetric_buffer(timeout).err());
     let finding = CheckedCollective::SymmetricAllReduce.provisional(world.size());
+    // The wait ends before the watchdog takes it for a stall.
+    let timeout = HangLimits::new(job).of(&finding) / 3;
+    let failure = groups.iter().find_map(|group| group.open_symmetric_buffer(timeout).err());
     Ok(failure.map(|error| finding.because(format!("rank {}: {error}", world.rank()))))
 }
 
+fn note(meeting: &Meeting, text: impl Into<String>) {
+    report(meeting, Event::Note { text: text.into() });
+}
+
+/// Emits an event that all ranks have, from rank 0 only.
+fn report(meeting: &Meeting, event: Event) {
+    if meeting.world.rank() == 0 {
+        emit(event);
+    }
+}
+
 fn collectives_failed(finding: &Finding) -> Fault {
-    Fault::code("R426", format!("the GPUs failed the trial of their collectives: {}", describe(finding))).help(
+    let mut help = String::from(
         "`NCCL_DEBUG=WARN` writes NCCL's reasons to the ranks' logs. Within one machine try `NCCL_P2P_DISABLE=1`; \
          between machines check `NCCL_SOCKET_IFNAME`",
-    )
+    );
+    if finding.verdict == Verdict::Hung {
+        help += ". If NCCL is only slow to connect, raise `--patience`, or skip the trial with `RLHF_DOCTOR=off`";
+    }
+    Fault::code("R426", format!("the GPUs failed the trial of their collectives: {}", describe(finding))).help(help)
 }
 
 fn describe(finding: &Finding) -> String {

@@ -16,6 +16,7 @@ use super::{symmetric, trial};
 use crate::device;
 use crate::events::emit;
 use crate::fault::{Fault, Result, guarded};
+use crate::model::vote;
 use crate::ranks::rendezvous::{Meeting, Waits, meet};
 
 /// Variable that chooses the all-reduce of tensor-parallel decoding: `nccl` or `symmetric`.
@@ -89,16 +90,18 @@ pub(super) struct CollectiveChecks {
     pub collectives: Vec<CheckedCollective>,
     /// The members of each group that tries the symmetric all-reduce.
     pub symmetric_groups: Vec<Vec<usize>>,
+    /// The timeout of the ranks that check. It is longer than that of their supervisor, which tells a hang from a failure.
+    timeout: Duration,
 }
 
 impl CollectiveChecks {
-    /// All of NCCL's collectives, and the symmetric all-reduce if it has groups.
-    pub fn new(symmetric_groups: Vec<Vec<usize>>) -> CollectiveChecks {
+    /// All of NCCL's collectives, and the symmetric all-reduce if it has groups. Their supervisor waits for `limit` at most.
+    pub fn new(symmetric_groups: Vec<Vec<usize>>, limit: Duration) -> CollectiveChecks {
         let mut collectives = COLLECTIVES.map(|(_, collective)| collective).to_vec();
         if symmetric_groups.is_empty() {
             collectives.retain(|collective| *collective != CheckedCollective::SymmetricAllReduce);
         }
-        CollectiveChecks { collectives, symmetric_groups }
+        CollectiveChecks { collectives, symmetric_groups, timeout: 2 * limit }
     }
 
     fn examine(&self, collective: CheckedCollective, meeting: &Meeting, effort: CheckEffort) -> Result<Finding> {
@@ -106,7 +109,7 @@ impl CollectiveChecks {
         let provisional = collective.provisional(world.size());
         match (collective, meeting.device) {
             (CheckedCollective::SymmetricAllReduce, Device::Cuda(gpu)) => {
-                symmetric::examine(world, &self.symmetric_groups, gpu, patience(world.size()), provisional)
+                symmetric::examine(world, &self.symmetric_groups, gpu, self.timeout, provisional)
             }
             _ => examine_nccl(collective, meeting, effort, provisional),
         }
@@ -125,15 +128,17 @@ pub(super) fn asks_for_symmetric() -> Result<bool> {
 
 /// Runs the checks of `rlhf doctor` that the job has not done yet, on all ranks. Rank 0 reports them.
 pub fn collectives(job: &DoctorJob, rank_args: Option<&RankArgs>) -> Result<()> {
-    let meeting = connect(rank_args, job.device)?;
+    let ranks = rank_args.map_or(1, |rank_args| rank_args.ranks);
+    let symmetric_group = asks_for_symmetric()?.then(|| Vec::from_iter(0..ranks));
+    let checks = CollectiveChecks::new(Vec::from_iter(symmetric_group), trial::time_limit(ranks));
+
+    let meeting = connect(rank_args, job.device, checks.timeout)?;
     let world = &meeting.world;
     let report = |event| (world.rank() == 0).then(|| emit(event));
     if world.rank() == 0 {
         TrialCache::clear()?;
     }
 
-    let symmetric_group = asks_for_symmetric()?.then(|| Vec::from_iter(0..world.size()));
-    let checks = CollectiveChecks::new(Vec::from_iter(symmetric_group));
     for &collective in checks.collectives.iter().skip(job.done.len()) {
         report(Event::Checking(collective.provisional(world.size())));
         report(Event::Checked(checks.examine(collective, &meeting, FULL)?));
@@ -146,7 +151,7 @@ pub fn collectives(job: &DoctorJob, rank_args: Option<&RankArgs>) -> Result<()> 
 pub fn try_collectives(rank_args: Option<&RankArgs>) -> Result<()> {
     let checks: CollectiveChecks = serde_json::from_reader(std::io::stdin()).map_err(std::io::Error::from)?;
     device::set_threads(1)?;
-    let meeting = connect(rank_args, DeviceType::Cuda)?;
+    let meeting = connect(rank_args, DeviceType::Cuda, checks.timeout)?;
     // If libtorch cannot compute here at all, no collective is to blame.
     let _ = Tensor::f_ones([1], (Kind::Float, meeting.device))?.f_double_value(&[0])?;
 
@@ -162,7 +167,7 @@ pub fn try_collectives(rank_args: Option<&RankArgs>) -> Result<()> {
                 }
                 emit(Event::Checked(provisional.because(format!("rank {}: {why}", meeting.world.rank()))));
                 // The parent kills this process after the vote. An earlier exit would make the peers report failures too.
-                std::thread::sleep(patience(meeting.world.size()));
+                std::thread::sleep(checks.timeout);
                 return Err(fault);
             }
         }
@@ -171,15 +176,9 @@ pub fn try_collectives(rank_args: Option<&RankArgs>) -> Result<()> {
     Ok(())
 }
 
-/// The timeout of the ranks that check. It is longer than that of their supervisor, which tells a hang from a failure.
-fn patience(ranks: usize) -> Duration {
-    2 * trial::time_limit(ranks)
-}
-
-fn connect(rank_args: Option<&RankArgs>, device: DeviceType) -> Result<Meeting> {
-    let ranks = rank_args.map_or(1, |rank_args| rank_args.ranks);
-    let meeting = meet(rank_args, device, (patience(ranks), Waits::Limited))?;
-    meeting.world.group(&Vec::from_iter(0..ranks))?;
+fn connect(rank_args: Option<&RankArgs>, device: DeviceType, timeout: Duration) -> Result<Meeting> {
+    let meeting = meet(rank_args, device, (timeout, Waits::Limited))?;
+    meeting.world.group(&Vec::from_iter(0..meeting.world.size()))?;
     Ok(meeting)
 }
 
@@ -259,16 +258,12 @@ fn examine_nccl(
         Ring => (&received, shard(before, factor(before)), bytes(&part)),
     };
     // On the host, so that the verdict does not travel by what it judges. It is a barrier too.
-    let is_wrong = Tensor::from_slice(&[i64::from(!result.equal(&expected))]);
-    everyone.all_reduce(&is_wrong, Combine::Max)?;
+    let is_wrong = vote::any(&*everyone, !result.equal(&expected))?;
 
     let start = Instant::now();
     (0..effort.repetitions).try_for_each(|_| run())?;
     Ok(Finding {
-        verdict: match is_wrong.int64_value(&[0]) {
-            0 => Verdict::Agrees,
-            _ => Verdict::Disagrees,
-        },
+        verdict: if is_wrong { Verdict::Disagrees } else { Verdict::Agrees },
         seconds: start.elapsed().checked_div(effort.repetitions).map(|time| time.as_secs_f64()),
         bytes: Some(moved as u64),
         ..provisional

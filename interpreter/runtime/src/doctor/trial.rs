@@ -6,16 +6,16 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use rlhf_base::progress;
-use rlhf_comm::{Combine, Control, Group, gloo};
+use rlhf_comm::{Control, Group, gloo};
 use rlhf_plan::doctor::{Finding, HANG_SECONDS, Verdict};
 use rlhf_plan::job::{Event, Job, RankArgs};
-use tch::Tensor;
 
 use super::cache::TrialCache;
 use super::collectives::CollectiveChecks;
 use super::supervisor;
 use crate::events::emit;
 use crate::fault::{Fault, Result};
+use crate::model::vote;
 use crate::ranks::broadcast_json_from;
 use crate::ranks::rendezvous::Meeting;
 
@@ -25,14 +25,39 @@ pub const TRIAL: &str = "trial";
 /// Interval at which a rank asks whether another one's child has failed.
 const POLL: Duration = Duration::from_millis(500);
 
-/// Time for the children to start, or for one check. NCCL takes longer to connect more ranks.
+/// Variable by which a test names the check that it makes hang. Only that check has the limit [`TEST_LIMIT`].
+const TEST_HANG: &str = "RLHF_TEST_HANG";
+const TEST_LIMIT: Duration = Duration::from_secs(2);
+
+/// Time within which the children usually start, or end one check. NCCL takes longer to connect more ranks.
 pub(super) fn time_limit(ranks: usize) -> Duration {
     Duration::from_secs(HANG_SECONDS + ranks as u64 / 4)
 }
 
-/// Time after which a check of a run counts as hung.
-pub(super) fn hang_limit(job: &Job) -> Duration {
-    time_limit(job.placement.ranks).min(Duration::from_secs_f64(job.patience))
+/// The time limits of a run's checks.
+#[derive(Clone, Copy)]
+pub(super) struct HangLimits {
+    usual: Duration,
+    patience: Duration,
+}
+
+impl HangLimits {
+    pub fn new(job: &Job) -> HangLimits {
+        HangLimits { usual: time_limit(job.placement.ranks), patience: Duration::from_secs_f64(job.patience) }
+    }
+
+    /// Time after which a check counts as hung. Without a fallback that ends the run, and a healthy NCCL may connect for minutes.
+    pub fn of(self, check: &Finding) -> Duration {
+        match check.fast_path {
+            _ if std::env::var(TEST_HANG).is_ok_and(|name| name == check.check) => TEST_LIMIT,
+            Some(_) => self.usual.min(self.patience),
+            None => self.patience,
+        }
+    }
+
+    pub fn longest(self) -> Duration {
+        self.usual.max(self.patience)
+    }
 }
 
 /// Runs the checks, unless every machine has passed them before. All ranks take part, and get the first finding other than
@@ -57,7 +82,7 @@ pub(super) fn first_objection(
     command.arg(TRIAL).args(rank_args.words()).envs(gloo::child_world(TRIAL));
     let (mut child, events) = supervisor::start(command, checks)?;
     // The child lives until the vote is over: its end would look like a failure to the others.
-    let objection = watch(job, &events, &vote).and_then(|own| vote.first_objection(own));
+    let objection = watch(HangLimits::new(job), &events, &vote).and_then(|own| vote.first_objection(own));
     child.kill()?;
     child.wait()?;
 
@@ -77,19 +102,20 @@ fn setting(meeting: &Meeting, checks: &CollectiveChecks) -> String {
 }
 
 /// Follows this rank's child until it has an objection, has passed, or another rank objects.
-fn watch(job: &Job, events: &Receiver<Event>, vote: &TrialVote) -> Result<Option<Finding>> {
+fn watch(limits: HangLimits, events: &Receiver<Event>, vote: &TrialVote) -> Result<Option<Finding>> {
     // A child that cannot start, as on a GPU in exclusive mode, says nothing about the collectives.
     let mut provisional = Finding { check: "rendezvous".into(), verdict: Verdict::Unchecked, ..Finding::default() };
-    let mut limit = time_limit(job.placement.ranks);
+    let mut limit = limits.usual;
     let mut begun = Instant::now();
     let mut reported = None;
+    let mut announces_delay = vote.ranks.place() == 0;
 
     loop {
         match progress::receive(events, Some(Instant::now() + POLL)) {
             _ if progress::is_given_up() || progress::is_stopping() => return Err(Fault::given_up()),
             Ok(Event::Checking(finding)) => {
                 provisional = finding;
-                limit = hang_limit(job);
+                limit = limits.of(&provisional);
                 begun = Instant::now();
                 reported = None;
             }
@@ -105,6 +131,15 @@ fn watch(job: &Job, events: &Receiver<Event>, vote: &TrialVote) -> Result<Option
                 return Ok(Some(provisional.hung().because(format!("no result within {} s", limit.as_secs()))));
             }
             Err(RecvTimeoutError::Timeout) if vote.first_objector()?.is_some() => return Ok(None),
+            Err(RecvTimeoutError::Timeout) if announces_delay && begun.elapsed() > limits.usual => {
+                announces_delay = false;
+                let text = format!(
+                    "wait  `{}` is slow or hung; `--patience` gives it {} s",
+                    provisional.check,
+                    limit.as_secs()
+                );
+                emit(Event::Note { text });
+            }
             Err(RecvTimeoutError::Timeout) => {}
         }
     }
@@ -126,9 +161,7 @@ impl TrialVote {
 
     /// Whether any rank says yes.
     pub fn any(&self, own: bool) -> Result<bool> {
-        let votes = Tensor::from_slice(&[i64::from(own)]);
-        self.ranks.all_reduce(&votes, Combine::Max)?;
-        Ok(votes.int64_value(&[0]) > 0)
+        vote::any(&*self.ranks, own)
     }
 
     /// The earliest of the ranks' objections.
@@ -146,5 +179,20 @@ impl TrialVote {
 
     fn first_objector(&self) -> Result<Option<usize>> {
         Ok(self.control.get(self.key)?.parse().ok())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::collectives::CheckedCollective::{AllReduce, CapturedAllReduce, SymmetricAllReduce};
+    use super::*;
+
+    #[test]
+    fn hang_limits_give_required_collectives_the_whole_patience() {
+        for (patience, expected) in [(1800, [1800, 62, 62]), (10, [10, 10, 10])] {
+            let limits = HangLimits { usual: time_limit(8), patience: Duration::from_secs(patience) };
+            let checks = [AllReduce, CapturedAllReduce, SymmetricAllReduce];
+            assert_eq!(checks.map(|check| limits.of(&check.provisional(8)).as_secs()), expected);
+        }
     }
 }
