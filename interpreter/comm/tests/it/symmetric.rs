@@ -57,6 +57,9 @@ fn symmetric_all_reduce_without_its_peer_ends_after_an_abort() -> Result<()> {
                 replay(0, &graph);
                 assert!(group.synchronize().is_err(), "the sums are garbage");
             }
+
+            // A sampler votes on the host before it keeps its tokens, so neither member keeps any.
+            assert!(group.all_reduce(&Tensor::from_slice(&[0i64]), Combine::Max).is_err());
             Ok(())
         })?;
         Ok(())

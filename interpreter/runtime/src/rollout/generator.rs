@@ -25,7 +25,7 @@ use crate::generate::{
     self, CacheSize, GenerationProgress, GenerationRequest, KEYS_PER_TOKEN, NewToken, SampleKey, Sampling, Slice,
     TokenizerInfo,
 };
-use crate::model::RoutingDetail;
+use crate::model::{RoutingDetail, vote};
 use crate::ranks::{Messages, WeightCopies};
 use crate::save::StoredResponses;
 use crate::save::live_export::LiveExport;
@@ -209,8 +209,16 @@ impl<'a> Generator<'a> {
                 round.rescore(copies.sampler(id, model)?, |s| rescores_all || inexact.contains(&s))?;
             }
         }
+
         // A rank that has the rollout may sync the late weights, so every replica records before the last collective.
         if let Some(open) = self.open_batches(id, call, iteration) {
+            // Aborted collectives leave garbage on a GPU, also on peers that know of no abort yet, and the last save stores what is
+            // recorded. The vote fails if any rank has aborted its groups.
+            if call.setup.device.is_cuda()
+                && vote::any(&*copies.model(id)?.groups.all, rlhf_base::progress::is_given_up())?
+            {
+                return Err(Fault::given_up());
+            }
             round.record(iteration, open);
         }
         round.settle_episodes();
