@@ -1,6 +1,4 @@
 //! The chunks in which expert-parallel GPUs exchange a layer's tokens: one chunk travels while the experts compute another.
-//!
-//! CPUs take no chunks, since they communicate and compute on the same cores. Nor do experts in NF4, which every chunk would dequantise again.
 
 /// The cost of a chunk's additional kernels, as the bytes that NVLink moves to the experts and back in their time.
 pub const CHUNK_COST: usize = 16 << 20;
@@ -8,8 +6,24 @@ pub const CHUNK_COST: usize = 16 << 20;
 /// Maximum number of chunks. The first dispatch and the last return stay exposed, which is then a quarter of the bytes.
 const MAX_CHUNKS: usize = 4;
 
-/// The number of chunks where the largest sender has `bytes`. With n of them `bytes / n` stay exposed, at a cost of `n · chunk_cost`;
-/// the square root minimises the sum.
-pub fn chunks(bytes: usize, chunk_cost: usize) -> usize {
-    (bytes / chunk_cost).isqrt().clamp(1, MAX_CHUNKS)
+/// The settings that decide into how many chunks an exchange is divided.
+#[derive(Clone, Copy, Debug)]
+pub struct Chunking {
+    /// CPUs take no chunks, since they communicate and compute on the same cores.
+    pub is_on_gpu: bool,
+    /// Experts in NF4 take no chunks, since every chunk would dequantise them again.
+    pub has_nf4_experts: bool,
+    /// [`CHUNK_COST`], or less in tests.
+    pub chunk_cost: usize,
+}
+
+impl Chunking {
+    /// The number of chunks. `bytes` gives those of the largest sender, which may take a collective, and is called only if needed.
+    pub fn chunks(self, bytes: impl FnOnce() -> usize) -> usize {
+        if !self.is_on_gpu || self.has_nf4_experts {
+            return 1;
+        }
+        // With n chunks `bytes / n` stay exposed, at a cost of `n · chunk_cost`. The square root minimises the sum.
+        (bytes() / self.chunk_cost).isqrt().clamp(1, MAX_CHUNKS)
+    }
 }

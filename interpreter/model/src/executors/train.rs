@@ -8,7 +8,7 @@ use std::cell::{LazyCell, OnceCell};
 use rlhf_checkpoint::layers::{AttentionOp, Block, INPUT, LinearOp, MoeOp, Op, Output};
 use rlhf_comm::Combine;
 use rlhf_kernels::delta::ChunkedDelta;
-use rlhf_plan::token_exchange;
+use rlhf_plan::token_exchange::Chunking;
 use tch::{Kind, Tensor};
 
 use super::{delta_weights, tensors};
@@ -36,8 +36,8 @@ pub struct TrainExecutor {
     expert_replicas: Option<ProcessGroups>,
     /// Tokens of the largest pass among the expert-parallel replicas, all-reduced at first use.
     most_tokens: OnceCell<i64>,
-    /// Whether expert-parallel replicas exchange tokens in chunks: see [`token_exchange`].
-    exchanges_in_chunks: bool,
+    /// The division of the tokens that expert-parallel replicas exchange.
+    chunking: Chunking,
     embedding: EmbeddingLookup,
     rope: RopeTables,
     /// One plan for each distinct shape of attention.
@@ -113,7 +113,11 @@ impl TrainExecutor {
             kind: model.flat.kind(),
             expert_replicas: model.exchanges_tokens().then(|| model.groups.clone()),
             most_tokens: OnceCell::new(),
-            exchanges_in_chunks: device.is_cuda() && model.four_bits.is_none(),
+            chunking: Chunking {
+                is_on_gpu: device.is_cuda(),
+                has_nf4_experts: model.four_bits.is_some(),
+                chunk_cost: SIZES.exchange_chunk_cost,
+            },
             rope: RopeTables::with_images(&model.config, &packed.positions, &packed.images, device),
             attention: model.attention_shapes().into_iter().map(plan).collect(),
             delta: model
@@ -244,13 +248,11 @@ impl TrainExecutor {
     /// The replicas to whose experts the tokens `x` go, if any.
     fn expert_replicas(&self, op: &MoeOp, x: &Tensor) -> Option<ExpertReplicas<'_>> {
         let groups = self.expert_replicas.as_ref()?;
-        if !self.exchanges_in_chunks {
-            return Some(ExpertReplicas { groups, chunks: 1 });
-        }
-
-        let rows = (self.most_tokens() as usize).div_ceil(groups.layout.tp) * op.router.top_k;
-        let bytes = rows * x.size()[1] as usize * x.kind().elt_size_in_bytes();
-        Some(ExpertReplicas { groups, chunks: token_exchange::chunks(bytes, SIZES.exchange_chunk_cost) })
+        let chunks = self.chunking.chunks(|| {
+            let rows = (self.most_tokens() as usize).div_ceil(groups.layout.tp) * op.router.top_k;
+            rows * x.size()[1] as usize * x.kind().elt_size_in_bytes()
+        });
+        Some(ExpertReplicas { groups, chunks })
     }
 
     fn layer(

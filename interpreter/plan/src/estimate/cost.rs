@@ -12,7 +12,7 @@ use crate::estimate::work::{Head, Work, Workload};
 use crate::kv_cache::ROUND;
 use crate::layout::{Layout, Mesh, Offload, part};
 use crate::logits::LogitsExchange;
-use crate::token_exchange::{self, CHUNK_COST};
+use crate::token_exchange::{CHUNK_COST, Chunking};
 
 /// Fraction of the shorter of a computation and a collective that stays exposed when they overlap on a GPU:
 /// NCCL's kernels take SMs and memory bandwidth.
@@ -339,8 +339,9 @@ impl CallCost<'_> {
         let size = self.shard.element_size();
         let bytes =
             pass.tokens / self.layout().tp as f64 * shape.passes.chosen_experts as f64 * shape.hidden as f64 * size;
-        let is_whole = device.is_host() || self.base == Base::Nf4;
-        let chunks = if is_whole { 1.0 } else { token_exchange::chunks(bytes as usize, CHUNK_COST) as f64 };
+        let chunking =
+            Chunking { is_on_gpu: !device.is_host(), has_nf4_experts: self.base == Base::Nf4, chunk_cost: CHUNK_COST };
+        let chunks = chunking.chunks(|| bytes as usize) as f64;
         let all_to_all = self.group(1, self.layout().ep).all_to_all(bytes / chunks);
 
         // The first dispatch is exposed, and so is the last return unless weight gradients follow it.
