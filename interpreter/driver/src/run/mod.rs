@@ -17,6 +17,7 @@ mod prepare;
 mod publish;
 mod reporter;
 mod restarts;
+mod sizing;
 mod supervise;
 mod trackers;
 mod upgrade;

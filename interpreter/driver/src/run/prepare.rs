@@ -7,11 +7,8 @@ use rlhf_base::{disk, secrets};
 use rlhf_check::{Extent, Scripts, Session};
 use rlhf_lang::display::number;
 use rlhf_lang::graph::{Graph, NO_DATA, NodeKind, Rounding};
-use rlhf_plan::estimate::forecast::{Basis, Forecast, PeakMemory};
-use rlhf_plan::estimate::simulate::Calls;
-use rlhf_plan::job::{self, DeviceType, FORECAST, JOB, Job, PLAN, PROGRAM, RANKS, RESUME};
-use rlhf_plan::layout::{Mesh, Offload};
-use rlhf_plan::memory_sizes::ReducedSizes;
+use rlhf_plan::estimate::forecast::{Basis, Forecast};
+use rlhf_plan::job::{self, DeviceType, FORECAST, JOB, Job, Keep, PLAN, PROGRAM, RANKS, RESUME};
 use rlhf_plan::program::RankProgram;
 use rlhf_plan::rehearse::rehearse;
 use rlhf_plan::shape::ModelShape;
@@ -22,13 +19,12 @@ use serde::Serialize;
 use super::device::{DeviceChoice, claim_gpus};
 use super::publish::Publisher;
 use super::reporter::Reporter;
+use super::sizing::{self, Sizing};
 use super::supervise::Launch;
 use super::validate::Validated;
 use super::{Request, RunOptions, RunSummary, changed_inputs, disk_space, keep, models, trackers};
 use crate::error::has_errors;
-use crate::hardware::{cluster, machine};
 use crate::launch::{Launcher, LocalRanks, Target};
-use crate::plan::workload::{self, DataProfile};
 use crate::plan::{dtypes, placement};
 use crate::run_dir::lock::DirectoryLock;
 use crate::run_dir::manifest::Manifest;
@@ -36,72 +32,38 @@ use crate::run_dir::resume::StoredRun;
 use crate::run_dir::{create, earlier_models};
 use crate::{Error, Result, replaced};
 
+/// The parts of a job that depend on downloads or on an earlier launch.
+struct Resolved<'a> {
+    /// The program, with the local paths of its datasets.
+    graph: Graph,
+    checkpoints: &'a [PathBuf],
+    keep: Keep,
+}
+
 /// Resolves the models and the data, checks that they fit, and writes everything that the ranks need.
 pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mut Reporter) -> Result<Launch> {
     let mut lock = validated.lock.take();
-    let (options, launched) = (&request.options, request.launched.as_ref());
-    let Validated { program, graph, placement, choice, earlier, .. } = &validated;
-    let device = choice.device();
-    has_iterations_left(options, earlier.as_ref())?;
+    let options = &request.options;
     let first = request.is_first();
+    let Validated { program, graph, placement, earlier, .. } = &validated;
+    has_iterations_left(options, earlier.as_ref())?;
     reporter.summary.ranks = placement.ranks;
     reporter.summary.only_rank = options.only_rank;
 
     let stored = earlier.as_ref().map(|earlier| &earlier.job);
     let keep = keep::requested(options, graph, stored)?;
-
-    let on_node = match options.only_rank {
-        Some(_) => 1,
-        None => {
-            launched.map_or(placement.ranks, |launched| placement.ranks.div_ceil(launched.tasks) * launched.on_node)
-        }
-    };
-    let gpu_line = (*choice == DeviceChoice::TryGpus).then(|| claim_gpus(on_node));
-    let gpu_line = reporter.blame_gpus(gpu_line.transpose())?;
-    let target = Target::local(device, on_node);
-    let launcher = reporter.blame_gpus(Launcher::find(options.rank_executable.as_deref(), &target))?;
+    let (launcher, gpu_line) = reporter.blame_gpus(find_launcher(request, &validated))?;
 
     let checkpoints = models::checkpoints(graph, &program.folder, stored, reporter)?;
-    let mut resolved = graph.clone();
-    models::datasets(&mut resolved, &program.folder, reporter)?;
+    let mut resolved = Resolved { graph: graph.clone(), checkpoints: &checkpoints, keep };
+    models::datasets(&mut resolved.graph, &program.folder, reporter)?;
 
-    let local = match options.only_rank {
-        Some(rank) => check_peers_can_be_fake(graph).and(LocalRanks::only(rank, placement.ranks))?,
-        None => LocalRanks::new(launched, Some(placement.ranks))?,
-    };
-    let each = machine::threads(local.count, local.on_node);
-    check_oversubscription(&local)?;
-    // A resumed run keeps its thread count and micro-batch size, since they change the rounding of sums.
-    let same = earlier.as_ref().filter(|earlier| earlier.job.placement == *placement);
-    let threads = match options.threads {
-        Some(threads) => threads.into(),
-        None => same.map_or(each, |earlier| earlier.job.threads),
-    };
+    let local = local_ranks(request, &validated)?;
     let shapes = placement::shapes(graph, &checkpoints, &program.folder)?;
     check_placement(&validated, &shapes, reporter)?;
-    let ranks = local.ranks;
-    let machines = match options.only_rank {
-        Some(_) => Some(ranks / placement.machine.clamp(1, ranks)),
-        None => launched.map(|launched| launched.machines),
-    };
-    let cluster = cluster::like_local(machines, ranks, device)?;
-    let free = models::free(device, local.on_node);
-    // A run does not wait for its rewards to be timed.
-    let data = DataProfile::of(graph, &program.folder, None, Scripts::LeaveOut);
-    let mut available = cluster.clone();
-    available.device.memory = free.unwrap_or(cluster.device.memory);
-    let calls = workload::calls(graph, &shapes, &data, &available);
-    let pass_tokens = match same.filter(|_| device == DeviceType::Cpu) {
-        Some(earlier) => earlier.job.pass_tokens,
-        None => calls.pass_tokens(placement, free.unwrap_or(0)),
-    };
-    let scoring_tokens = calls.scoring_tokens(placement, free.unwrap_or(0));
-    let mut costs = calls.costs;
-    costs.workload.limits.scoring = scoring_tokens as f64;
-    costs.workload.limits.training = pass_tokens as f64;
-    let calls = Calls::new(costs);
-    let forecast = Forecast { device_memory: cluster.device.memory, ..Forecast::new(&calls, placement) };
-    let plan = models::plan(&validated, &shapes, &forecast, &cluster.device, local.here(), threads);
+    let cluster = sizing::cluster(request, &validated, &local)?;
+    let (sizing, forecast) = sizing::choose(options, &validated, &shapes, &cluster, &local);
+    let plan = models::plan(&validated, &shapes, &forecast, &cluster.device, local.here(), sizing.threads);
     let plan = reporter.blame_gpus(plan)?;
 
     let publisher = if first { Publisher::requested(options, graph)? } else { None };
@@ -111,75 +73,16 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
         lock = Some(DirectoryLock::acquire(&out)?);
     }
     if first {
-        replaced::store(&mut resolved, &out).map_err(|e| unwritable(&out, &e))?;
+        replaced::store(&mut resolved.graph, &out).map_err(|e| unwritable(&out, &e))?;
     }
-    let absolute = |path: &PathBuf| {
-        let path = std::path::absolute(path).unwrap_or_else(|_| path.clone());
-        path.display().to_string()
-    };
-    let adapters = models::adapters(graph, &program.folder, stored);
-    let counted: Vec<u64> = (0..ranks).map(|rank| forecast.of(rank).map_or(0, PeakMemory::total)).collect();
-    let keeps_optimizer_on_host = |mesh: &Mesh| mesh.layout.offload == Some(Offload::Optimizer);
-    let occupancy = calls.memory_of(placement);
-    let job = Job {
-        snapshot_memory: match options.only_rank {
-            // A lone rank takes the snapshot that the plan's machines would take, unless that duplicates offloaded state.
-            Some(_) if !placement.calls.values().any(keeps_optimizer_on_host) => u64::MAX,
-            _ => snapshot_memory(device, &counted, &forecast, local.on_node),
-        },
-        skip_non_finite: options.skip_non_finite.or(stored.map(|job| job.skip_non_finite)).unwrap_or(0),
-        inspect: options.inspect.clone(),
-        allows_other_weights: options.allow_other_weights,
-        placement: placement.clone(),
-        graph: resolved,
-        checkpoints: checkpoints.iter().map(absolute).collect(),
-        adapters: adapters.iter().map(|a| a.as_ref().map(absolute)).collect(),
-        base: absolute(&program.folder),
-        out: out.display().to_string(),
-        seed: stored.map_or(options.seed, |job| job.seed),
-        resume: earlier.as_ref().map(|run| absolute(&run.dir.join(RESUME))),
-        iterations: options.iterations,
-        device,
-        counted,
-        pass_tokens,
-        scoring_tokens: Some(scoring_tokens),
-        recompute_above: free.map(|free| calls.recompute_above(placement, free)),
-        kv_caches: occupancy.caches,
-        logits_exchange: occupancy.logits,
-        reduced_sizes: (device == DeviceType::Cuda && free.is_some()).then(|| ReducedSizes::new(&calls, placement)),
-        threads,
-        dtype: validated.dtype,
-        rounding: stored.map_or(Rounding::Stochastic, |job| job.rounding),
-        python: python::for_rewards(graph, &program.folder),
-        patience: options.patience.map_or_else(job::patience, f64::from),
-        exact: false,
-        no_save: options.saves_nothing(),
-        only_rank: options.only_rank,
-        keep,
-        trackers: trackers::chosen(&options.track, stored),
-        template_time: Some(stored.and_then(|job| job.template_time).unwrap_or(request.template_time)),
-        templates: models::templates(graph, &program.folder)?,
-        renders_for_scores: stored.is_none_or(|job| job.renders_for_scores),
-        owner: lock.as_ref().map(|lock| lock.id.clone()),
-    };
+    let job = assemble_job(request, &validated, resolved, sizing, &out, lock.as_ref())?;
 
     let mut manifest = None;
     let mut inputs = BTreeSet::new();
     let mut name = format!("{RANKS}/{}.json", local.first);
     if first {
         lock.iter().try_for_each(DirectoryLock::check)?;
-        if earlier.is_none() {
-            earlier_models::refuse_as_base(&job)?;
-        }
-        let kept = match earlier {
-            Some(earlier) => earlier_models::keep_ahead(&out, earlier.iteration),
-            None => earlier_models::set_aside(&out),
-        };
-        reporter.notices(kept.map_err(|e| unwritable(&out, &e))?);
-        reporter.warn_once(disk_space::check(&job, &shapes)?);
-        if let Some(complete) = earlier.as_ref().filter(|earlier| earlier.is_complete) {
-            complete.reopen()?;
-        }
+        make_room(&out, &job, earlier.as_ref(), &shapes, reporter)?;
         reporter.notices(validated.notices.clone());
         reporter.notices(options.without_effect(&job));
         let summary = &mut reporter.summary;
@@ -190,6 +93,7 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
         write_first_row(&out, &validated)?;
         name = JOB.into();
     }
+
     reporter.log.open(&out, if first { 0 } else { local.first });
     reporter.note(plan);
     if let Some(line) = gpu_line {
@@ -205,15 +109,109 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
     Ok(Launch { launcher, local, job, job_path: out.join(name), manifest, inputs, lock, publisher })
 }
 
-/// Returns the budget for save snapshots: half of the host memory that each of the `on_node` ranks leaves free. The rest is for
-/// the file being assembled and for rewards.
-fn snapshot_memory(device: DeviceType, counted: &[u64], forecast: &Forecast, on_node: usize) -> u64 {
-    let on_host = match device {
-        DeviceType::Cpu => counted.iter().max().copied(),
-        DeviceType::Cuda => forecast.host.map(|host| host.offloaded / on_node.max(1) as u64),
+/// Finds the executable and the libtorch of the ranks. Also returns the status line of a run that has taken the GPUs by itself.
+fn find_launcher(request: &Request, validated: &Validated) -> Result<(Launcher, Option<String>)> {
+    let Validated { placement, choice, .. } = validated;
+    let on_node = match (request.options.only_rank, &request.launched) {
+        (Some(_), _) => 1,
+        (None, Some(launched)) => placement.ranks.div_ceil(launched.tasks) * launched.on_node,
+        (None, None) => placement.ranks,
     };
-    let free = models::free(DeviceType::Cpu, on_node).unwrap_or(0);
-    free.saturating_sub(on_host.unwrap_or(0)) / 2
+
+    let gpu_line = (*choice == DeviceChoice::TryGpus).then(|| claim_gpus(on_node)).transpose()?;
+    let target = Target::local(choice.device(), on_node);
+    Ok((Launcher::find(request.options.rank_executable.as_deref(), &target)?, gpu_line))
+}
+
+/// Returns the ranks that this process starts.
+fn local_ranks(request: &Request, validated: &Validated) -> Result<LocalRanks> {
+    let ranks = validated.placement.ranks;
+    let local = match request.options.only_rank {
+        Some(rank) => check_peers_can_be_fake(&validated.graph).and(LocalRanks::only(rank, ranks))?,
+        None => LocalRanks::new(request.launched.as_ref(), Some(ranks))?,
+    };
+    check_oversubscription(&local)?;
+    Ok(local)
+}
+
+fn assemble_job(
+    request: &Request,
+    validated: &Validated,
+    resolved: Resolved,
+    sizing: Sizing,
+    out: &Path,
+    lock: Option<&DirectoryLock>,
+) -> Result<Job> {
+    let options = &request.options;
+    let Validated { program, graph, placement, choice, earlier, .. } = validated;
+    let stored = earlier.as_ref().map(|earlier| &earlier.job);
+    let absolute = |path: &PathBuf| {
+        let path = std::path::absolute(path).unwrap_or_else(|_| path.clone());
+        path.display().to_string()
+    };
+    let adapters = models::adapters(graph, &program.folder, stored);
+
+    Ok(Job {
+        skip_non_finite: options.skip_non_finite.or(stored.map(|job| job.skip_non_finite)).unwrap_or(0),
+        inspect: options.inspect.clone(),
+        allows_other_weights: options.allow_other_weights,
+        placement: placement.clone(),
+        graph: resolved.graph,
+        checkpoints: resolved.checkpoints.iter().map(absolute).collect(),
+        adapters: adapters.iter().map(|a| a.as_ref().map(absolute)).collect(),
+        base: absolute(&program.folder),
+        out: out.display().to_string(),
+        seed: stored.map_or(options.seed, |job| job.seed),
+        resume: earlier.as_ref().map(|run| absolute(&run.dir.join(RESUME))),
+        iterations: options.iterations,
+        device: choice.device(),
+        snapshot_memory: sizing.snapshot_memory,
+        counted: sizing.counted,
+        pass_tokens: sizing.pass_tokens,
+        scoring_tokens: Some(sizing.scoring_tokens),
+        recompute_above: sizing.recompute_above,
+        kv_caches: sizing.occupancy.caches,
+        logits_exchange: sizing.occupancy.logits,
+        reduced_sizes: sizing.reduced_sizes,
+        threads: sizing.threads,
+        dtype: validated.dtype,
+        rounding: stored.map_or(Rounding::Stochastic, |job| job.rounding),
+        python: python::for_rewards(graph, &program.folder),
+        patience: options.patience.map_or_else(job::patience, f64::from),
+        exact: false,
+        no_save: options.saves_nothing(),
+        only_rank: options.only_rank,
+        keep: resolved.keep,
+        trackers: trackers::chosen(&options.track, stored),
+        template_time: Some(stored.and_then(|job| job.template_time).unwrap_or(request.template_time)),
+        templates: models::templates(graph, &program.folder)?,
+        renders_for_scores: stored.is_none_or(|job| job.renders_for_scores),
+        owner: lock.map(|lock| lock.id.clone()),
+    })
+}
+
+/// Readies the run directory for this launch's saves: sets earlier models aside, checks the disk, and reopens a complete run.
+fn make_room(
+    out: &Path,
+    job: &Job,
+    earlier: Option<&StoredRun>,
+    shapes: &[ModelShape],
+    reporter: &mut Reporter,
+) -> Result<()> {
+    if earlier.is_none() {
+        earlier_models::refuse_as_base(job)?;
+    }
+    let kept = match earlier {
+        Some(earlier) => earlier_models::keep_ahead(out, earlier.iteration),
+        None => earlier_models::set_aside(out),
+    };
+    reporter.notices(kept.map_err(|e| unwritable(out, &e))?);
+
+    reporter.warn_once(disk_space::check(job, shapes)?);
+    if let Some(complete) = earlier.filter(|earlier| earlier.is_complete) {
+        complete.reopen()?;
+    }
+    Ok(())
 }
 
 /// Refuses `--only-rank` for calls with an environment or an engine, whose replies fake peers cannot supply.

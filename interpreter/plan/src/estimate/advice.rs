@@ -1,5 +1,7 @@
 //! Diagnostics of a plan on its cluster: out of memory, idle devices, slow resharding, offloading and rewards.
 
+use std::cell::OnceCell;
+
 use rlhf_graph::diag::Diagnostic;
 use rlhf_graph::display::number::{self, duration};
 use rlhf_graph::source::Span;
@@ -109,11 +111,13 @@ struct Advice<'a> {
     placement: &'a Placement,
     graph: &'a Graph,
     forecast: &'a Forecast,
+    /// The placement's exchange of logits, computed at first use.
+    logits: OnceCell<LogitsExchange>,
 }
 
 impl<'a> Advice<'a> {
     fn new(calls: &'a Calls<'a>, placement: &'a Placement, forecast: &'a Forecast) -> Advice<'a> {
-        Advice { calls, placement, graph: calls.costs.workload.graph, forecast }
+        Advice { calls, placement, graph: calls.costs.workload.graph, forecast, logits: OnceCell::new() }
     }
 
     /// The span of a setting in a call's line, or of the call if the program has no plan.
@@ -124,7 +128,8 @@ impl<'a> Advice<'a> {
     }
 
     fn seconds(&self, call: usize, mesh: &Mesh) -> f64 {
-        self.calls.seconds(call, mesh, self.forecast.micro_batch_tokens, self.calls.memory_of(self.placement).logits)
+        let logits = self.logits.get_or_init(|| self.calls.memory_of(self.placement).logits);
+        self.calls.seconds(call, mesh, self.forecast.micro_batch_tokens, *logits)
     }
 
     /// `gpu 3`, `gpus 0 to 7`; on CPUs `rank 3`.

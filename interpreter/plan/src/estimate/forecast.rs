@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::estimate::cluster::Basis;
 use crate::estimate::host::HostCosts;
-use crate::estimate::simulate::{self, Call, Calls};
+use crate::estimate::simulate::{self, Call, Calls, Occupancy};
 use crate::estimate::work::Work;
 use crate::placement::Placement;
 
@@ -164,13 +164,17 @@ impl Forecast {
 
     /// Forecasts one iteration of the step under a placement.
     pub fn new(calls: &Calls, placement: &Placement) -> Forecast {
+        Forecast::with_occupancy(calls, placement, &calls.memory_of(placement))
+    }
+
+    /// [`Forecast::new`] for a caller that has the placement's occupancy.
+    pub fn with_occupancy(calls: &Calls, placement: &Placement, occupancy: &Occupancy) -> Forecast {
         let (workload, cluster) = (&calls.costs.workload, calls.costs.cluster);
         let graph = workload.graph;
         let meshes = calls.meshes(placement);
-        let occupancy = calls.memory_of(placement);
-        let pass_tokens = calls.pass_tokens_of(&meshes, &occupancy, cluster.device.memory);
+        let pass_tokens = calls.pass_tokens_of(&meshes, occupancy, cluster.device.memory);
         let tasks = calls.run(&occupancy.effective, &calls.times(pass_tokens, occupancy.logits));
-        let host = HostCosts::new(calls, &meshes, &occupancy);
+        let host = HostCosts::new(calls, &meshes, occupancy);
         let seconds = simulate::length(&tasks);
         let name = |call: usize| graph.dag.node(calls.all()[call].node).name.clone();
         let mut spans: Vec<Interval> = tasks
@@ -200,7 +204,7 @@ impl Forecast {
         spans.sort_by(|a, b| (a.start, a.first).partial_cmp(&(b.start, b.first)).unwrap_or(Equal));
         let worked: f64 = tasks.iter().map(|t| (t.end - t.start) * t.devices.len() as f64).sum();
         let mut memory: Vec<PeakMemory> = vec![];
-        for share in occupancy.shares {
+        for share in &occupancy.shares {
             let held = PeakMemory {
                 first: share.devices.start,
                 count: share.devices.len(),

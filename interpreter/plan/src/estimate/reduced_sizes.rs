@@ -3,48 +3,53 @@
 use std::collections::BTreeMap;
 
 use super::cost::Costs;
-use super::simulate::Calls;
-use crate::logits::LogitsExchange;
+use super::simulate::{Calls, Occupancy};
 use crate::memory_sizes::{MemorySizes, ReducedSizes, TOLERATED};
 use crate::placement::Placement;
 
 impl ReducedSizes {
-    /// Plans for shortfalls that grow by a quarter each, and by 3 % of the memory at most.
-    pub fn new(calls: &Calls, placement: &Placement) -> ReducedSizes {
-        // NCCL has its buffers by the time that a rank learns of a shortfall.
-        let logits = calls.memory_of(placement).logits;
+    /// Plans for shortfalls that grow by a quarter each, and by 3 % of the memory at most. `occupancy` is the placement's.
+    pub fn new(calls: &Calls, placement: &Placement, occupancy: &Occupancy) -> ReducedSizes {
         let mut shapes = calls.costs.workload.shapes.to_vec();
         shapes.iter_mut().for_each(|shape| shape.passes.fused_delta = None);
         let unfused = (shapes != calls.costs.workload.shapes).then(|| {
             let mut costs = calls.costs;
             costs.workload.shapes = &shapes;
-            Box::new(ReducedSizes::from_shortfall(0, &Calls::new(costs).with_logits(logits), placement, logits))
+            let calls = Calls::new(costs).with_logits(occupancy.logits);
+            Box::new(ReducedSizes::from_shortfall(0, &calls, placement, &calls.memory_of(placement)))
         });
-        ReducedSizes { unfused, ..ReducedSizes::from_shortfall(TOLERATED, calls, placement, logits) }
+        ReducedSizes { unfused, ..ReducedSizes::from_shortfall(TOLERATED, calls, placement, occupancy) }
     }
 
-    fn from_shortfall(first: u64, calls: &Calls, placement: &Placement, logits: LogitsExchange) -> ReducedSizes {
+    fn from_shortfall(first: u64, calls: &Calls, placement: &Placement, planned: &Occupancy) -> ReducedSizes {
         let memory = calls.costs.cluster.device.memory;
         let mut by_shortfall = BTreeMap::new();
-        let mut pass_tokens = calls.pass_tokens(placement, memory);
+        let meshes = calls.meshes(placement);
+        let mut pass_tokens = calls.pass_tokens_of(&meshes, planned, memory);
+
         let next = |bytes: &u64| (*bytes < memory).then(|| TOLERATED.max(bytes + (bytes / 4).min(memory / 32)));
         for shortfall in std::iter::successors(Some(first), next) {
             let free = memory.saturating_sub(shortfall);
             let mut cluster = calls.costs.cluster.clone();
             cluster.device.memory = free;
-            let calls = Calls::new(Costs { cluster: &cluster, ..calls.costs }).with_logits(logits);
+            // NCCL has its buffers by the time that a rank learns of a shortfall.
+            let calls = Calls::new(Costs { cluster: &cluster, ..calls.costs }).with_logits(planned.logits);
+            let occupancy = calls.memory_of(placement);
+
             // The planner returns to its default where no size fits.
-            pass_tokens = pass_tokens.min(calls.pass_tokens(placement, free));
+            pass_tokens = pass_tokens.min(calls.pass_tokens_of(&meshes, &occupancy, free));
             let sizes = MemorySizes {
                 pass_tokens,
                 scoring_tokens: calls.scoring_tokens(placement, free),
                 recompute_above: calls.recompute_above(placement, free),
-                kv_caches: calls.memory_of(placement).caches,
+                kv_caches: occupancy.caches,
             };
             by_shortfall.insert(shortfall, sizes);
         }
-        let shares = calls.memory_of(placement).shares.into_iter();
-        let expected = shares.flat_map(|share| share.devices.map(move |_| memory.saturating_sub(share.startup)));
+
+        let shares = planned.shares.iter();
+        let expected =
+            shares.flat_map(|share| share.devices.clone().map(move |_| memory.saturating_sub(share.startup)));
         ReducedSizes { expected_free: expected.collect(), by_shortfall, unfused: None }
     }
 }

@@ -1,0 +1,108 @@
+//! The sizes of a launch that follow from this machine's cores and free memory.
+
+use rlhf_check::Scripts;
+use rlhf_plan::estimate::cluster::Cluster;
+use rlhf_plan::estimate::forecast::{Forecast, PeakMemory};
+use rlhf_plan::estimate::simulate::{Calls, Occupancy};
+use rlhf_plan::job::DeviceType;
+use rlhf_plan::layout::{Mesh, Offload};
+use rlhf_plan::memory_sizes::ReducedSizes;
+use rlhf_plan::shape::ModelShape;
+
+use super::validate::Validated;
+use super::{Request, RunOptions, models};
+use crate::Result;
+use crate::hardware::{cluster, machine};
+use crate::launch::LocalRanks;
+use crate::plan::workload::{self, DataProfile};
+
+/// The sizes that a [`Job`](rlhf_plan::job::Job) takes over, under the same names.
+pub(super) struct Sizing {
+    pub threads: usize,
+    pub pass_tokens: usize,
+    pub scoring_tokens: usize,
+    pub recompute_above: Option<usize>,
+    pub reduced_sizes: Option<ReducedSizes>,
+    pub snapshot_memory: u64,
+    pub counted: Vec<u64>,
+    /// The source of the KV caches and of the exchange of logits.
+    pub occupancy: Occupancy,
+}
+
+/// Describes the run's machines, which are taken to be like this one.
+pub(super) fn cluster(request: &Request, validated: &Validated, local: &LocalRanks) -> Result<Cluster> {
+    let ranks = local.ranks;
+    let machines = match request.options.only_rank {
+        Some(_) => Some(ranks / validated.placement.machine.clamp(1, ranks)),
+        None => request.launched.as_ref().map(|launched| launched.machines),
+    };
+    cluster::like_local(machines, ranks, validated.choice.device())
+}
+
+/// Chooses the sizes, and forecasts an iteration with them.
+pub(super) fn choose(
+    options: &RunOptions,
+    validated: &Validated,
+    shapes: &[ModelShape],
+    cluster: &Cluster,
+    local: &LocalRanks,
+) -> (Sizing, Forecast) {
+    let Validated { program, graph, placement, choice, earlier, .. } = validated;
+    let device = choice.device();
+    let free = models::free(device, local.on_node);
+    // A run does not wait for its rewards to be timed.
+    let data = DataProfile::of(graph, &program.folder, None, Scripts::LeaveOut);
+    let mut available = cluster.clone();
+    available.device.memory = free.unwrap_or(cluster.device.memory);
+    let calls = workload::calls(graph, shapes, &data, &available);
+
+    // A resumed run keeps its thread count and micro-batch size, since they change the rounding of sums.
+    let same = earlier.as_ref().filter(|earlier| earlier.job.placement == *placement);
+    let threads = match options.threads {
+        Some(threads) => threads.into(),
+        None => same.map_or_else(|| machine::threads(local.count, local.on_node), |earlier| earlier.job.threads),
+    };
+    let pass_tokens = match same.filter(|_| device == DeviceType::Cpu) {
+        Some(earlier) => earlier.job.pass_tokens,
+        None => calls.pass_tokens(placement, free.unwrap_or(0)),
+    };
+    let scoring_tokens = calls.scoring_tokens(placement, free.unwrap_or(0));
+
+    let mut costs = calls.costs;
+    costs.workload.limits.scoring = scoring_tokens as f64;
+    costs.workload.limits.training = pass_tokens as f64;
+    let calls = Calls::new(costs);
+    let occupancy = calls.memory_of(placement);
+    let forecast =
+        Forecast { device_memory: cluster.device.memory, ..Forecast::with_occupancy(&calls, placement, &occupancy) };
+
+    let counted: Vec<u64> = (0..local.ranks).map(|rank| forecast.of(rank).map_or(0, PeakMemory::total)).collect();
+    let keeps_optimizer_on_host = |mesh: &Mesh| mesh.layout.offload == Some(Offload::Optimizer);
+    let may_shrink = device == DeviceType::Cuda && free.is_some();
+    let sizing = Sizing {
+        threads,
+        pass_tokens,
+        scoring_tokens,
+        recompute_above: free.map(|free| calls.recompute_above(placement, free)),
+        reduced_sizes: may_shrink.then(|| ReducedSizes::new(&calls, placement, &occupancy)),
+        snapshot_memory: match options.only_rank {
+            // A lone rank takes the snapshot that the plan's machines would take, unless that duplicates offloaded state.
+            Some(_) if !placement.calls.values().any(keeps_optimizer_on_host) => u64::MAX,
+            _ => snapshot_memory(device, &counted, &forecast, local.on_node),
+        },
+        counted,
+        occupancy,
+    };
+    (sizing, forecast)
+}
+
+/// Returns the budget for save snapshots: half of the host memory that each of the `on_node` ranks leaves free. The rest is for
+/// the file being assembled and for rewards.
+fn snapshot_memory(device: DeviceType, counted: &[u64], forecast: &Forecast, on_node: usize) -> u64 {
+    let on_host = match device {
+        DeviceType::Cpu => counted.iter().max().copied(),
+        DeviceType::Cuda => forecast.host.map(|host| host.offloaded / on_node.max(1) as u64),
+    };
+    let free = models::free(DeviceType::Cpu, on_node).unwrap_or(0);
+    free.saturating_sub(on_host.unwrap_or(0)) / 2
+}
