@@ -41,6 +41,7 @@ pub(super) fn run(
             }
             return Ok(RunSummary { dir, ..reporter.summary });
         };
+        let device = attempt.choice.device();
         let sources = attempt.sources.clone();
         reporter.sources = sources.clone();
         reporter.finished = attempt.earlier.as_ref().map_or(0, |earlier| earlier.iteration);
@@ -95,6 +96,9 @@ pub(super) fn run(
             summary.status = Status::Aborted;
             return Ok(summary);
         }
+
+        // Without a save the device would be chosen anew, and a GPU that has just failed would give way to the CPU.
+        request.options.device = Some(device);
         // This machine may lack the key with which rank 0 has sealed the program's secrets.
         let has_secrets = matches!(&request.origin, Origin::New(program) if program.has_secrets());
         if resume::has_state(&summary.dir) && !has_secrets {
