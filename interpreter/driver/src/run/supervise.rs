@@ -58,8 +58,8 @@ impl Launch {
         reporter.send(super::Event::Launched { dir: out.into() });
         let started = self.launcher.start_all("run", local, &self.job_path, out, job.threads, inbox);
         let mut ranks = started.map_err(|e| self.launcher.start_error(&e))?;
-        let trackers = Trackers::start(if local.first == 0 { &job.trackers } else { &[] }, job);
-        let killed = self.relay(&mut ranks, &trackers, reporter, inbox);
+        let mut trackers = None;
+        let killed = self.relay(&mut ranks, &mut trackers, reporter, inbox);
         let (job, local) = (&self.job, &self.local);
         let out = Path::new(&job.out);
         reporter.summary.seconds = start.elapsed().as_secs_f64();
@@ -103,6 +103,11 @@ impl Launch {
         }
         reporter.send(super::Event::Exited(Box::new(reporter.summary.clone())));
 
+        if reporter.gpu_attempt.as_ref().is_some_and(|attempt| attempt.failure.is_some()) {
+            // The launch on the CPU is the one to track and publish.
+            return Ok(cause);
+        }
+        let trackers = trackers.unwrap_or_else(|| self.start_trackers());
         if let Some(mut publisher) = self.publisher.filter(|_| inbox.interrupts < 2) {
             publisher.wait(reporter);
             if status == Status::Completed && inbox.interrupts == 0 {
@@ -118,11 +123,15 @@ impl Launch {
         Ok(cause)
     }
 
-    /// Relays events and handles stop requests until all ranks have exited.
+    fn start_trackers(&self) -> Trackers {
+        Trackers::start(if self.local.first == 0 { &self.job.trackers } else { &[] }, &self.job)
+    }
+
+    /// Relays events and handles stop requests until all ranks have exited. Starts the trackers once the device is final.
     fn relay(
         &mut self,
         ranks: &mut Ranks,
-        trackers: &Trackers,
+        trackers: &mut Option<Trackers>,
         reporter: &mut Reporter,
         inbox: &mut Inbox,
     ) -> Option<Kill> {
@@ -131,9 +140,10 @@ impl Launch {
         let mut warned = BTreeMap::new();
         let (mut killed, mut deadline) = (None, None);
         while ranks.running() {
-            let message = inbox.receive(HEARTBEAT);
-            trackers.relay(reporter);
-            match message {
+            if reporter.gpu_attempt.is_none() {
+                trackers.get_or_insert_with(|| self.start_trackers()).relay(reporter);
+            }
+            match inbox.receive(HEARTBEAT) {
                 Some(Message::Event(rank, event)) => {
                     heartbeat.reset();
                     ranks.record_event(rank, &event);
