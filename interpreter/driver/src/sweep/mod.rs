@@ -2,6 +2,7 @@
 //!
 //! Progress is read from the run directories, so a sweep can resume after a kill at any moment. `sweep.json` only names them.
 
+mod devices;
 mod findings;
 mod grid;
 mod programs;
@@ -24,7 +25,8 @@ use crate::run::{self, PendingRun};
 use crate::run_dir::inputs;
 use crate::run_dir::lock::DirectoryLock;
 use crate::run_dir::resume::StoredRun;
-use crate::{DeviceType, Error, Event, Program, Result, RunDir, RunOptions, Status};
+use crate::{Error, Event, Program, Result, RunDir, RunOptions, Status};
+use devices::SweepDevices;
 use findings::Findings;
 use grid::Grid;
 use record::Record;
@@ -232,7 +234,10 @@ impl Sweep {
         std::fs::create_dir_all(&self.dir).map_err(|e| record::unwritable(&self.dir, e))?;
         self.lock()?;
         self.record.save(&self.dir)?;
-        for (number, run) in (1..).zip(self.runs()) {
+
+        let runs = self.runs();
+        let devices = SweepDevices::new(&runs);
+        for (number, run) in (1..).zip(runs) {
             if self.interrupter.is_interrupted() {
                 break;
             }
@@ -242,7 +247,7 @@ impl Sweep {
                 continue;
             }
             self.record.set_failure(&self.dir, &run, None)?;
-            if let Err(error) = self.train(&run, &mut show) {
+            if let Err(error) = self.train(&run, &devices, &mut show) {
                 // Ctrl-C also reaches the reward processes of a check.
                 if !self.interrupter.is_interrupted() {
                     self.record.set_failure(&self.dir, &run, Some(&error))?;
@@ -255,9 +260,16 @@ impl Sweep {
         Ok(report)
     }
 
-    fn train(&self, run: &SweepRun, show: &mut impl FnMut(SweepEvent)) -> Result<()> {
-        let device = self.options.device.or_else(|| self.earlier_device(run));
-        let pending = PendingRun::new(&self.programs[run.index], &RunOptions { device, ..self.options_of(run) })?;
+    fn train(&self, run: &SweepRun, devices: &SweepDevices, show: &mut impl FnMut(SweepEvent)) -> Result<()> {
+        let mut options = self.options_of(run);
+        if run::requested_device(options.device)?.is_none()
+            && let Some(inherited) = devices.inherited(run, &self.runs())
+        {
+            options.device = Some(inherited.device);
+            inherited.event().into_iter().for_each(|event| show(SweepEvent::Run(event)));
+        }
+
+        let pending = PendingRun::new(&self.programs[run.index], &options)?;
         self.refuse_changed_inputs(&self.programs[run.index..=run.index])?;
         // The lock keeps an interrupt from being lost between the test and the start.
         let mut interruption = self.interrupter.state();
@@ -277,18 +289,6 @@ impl Sweep {
             self.interrupter.state().is_requested = true;
         }
         Ok(())
-    }
-
-    /// Returns the device that earlier runs set for this one. The seeds of a variant share theirs, and a sweep that has used only
-    /// the CPU stays there. Otherwise a new variant chooses for itself, since it may be too large for the GPUs.
-    fn earlier_device(&self, run: &SweepRun) -> Option<DeviceType> {
-        let begun = self.runs().into_iter().filter(|other| other.state != RunState::New);
-        let devices = Vec::from_iter(
-            begun.filter_map(|other| Some((other.index, RunDir::new(&other.dir).manifest().ok()?.device))),
-        );
-
-        let is_on_cpu = devices.iter().all(|(_, device)| *device == DeviceType::Cpu);
-        devices.iter().find(|(index, _)| is_on_cpu || *index == run.index).map(|(_, device)| *device)
     }
 
     fn options_of(&self, run: &SweepRun) -> RunOptions {

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::RunState;
 use super::record::{self, RECORD, Record};
-use crate::{Result, RunDir};
+use crate::{DeviceType, Result, RunDir};
 
 const FORMAT_VERSION: u32 = 1;
 
@@ -43,16 +43,20 @@ pub fn report(dir: &Path) -> Result<SweepReport> {
 
     let (mut variants, mut summaries) = (vec![], vec![]);
     let (mut failures, mut unfinished) = (vec![], 0);
+    let mut on_cpu = vec![];
     for stored in &record.variants {
         let name = if stored.name.is_empty() { &record.program } else { &stored.name };
         let mut variant = Variant { name: name.clone(), runs: vec![] };
         let (mut runs, mut seeds) = (vec![], vec![]);
+        let mut cpu_runs = 0;
         for &seed in &record.seeds {
             let run = RunDir::new(dir.join(stored.run_dir(seed)));
+            let mut device = None;
             let (status, failure) = match (RunState::of(&run), stored.failures.get(&seed)) {
                 (RunState::Complete, _) => {
                     variant.runs.push(relocatable(run.results()?));
                     seeds.push(seed);
+                    device = run.manifest().ok().map(|manifest| manifest.device);
                     ("complete", None)
                 }
                 (_, Some(failure)) => {
@@ -64,8 +68,15 @@ pub fn report(dir: &Path) -> Result<SweepReport> {
                     ("unfinished", None)
                 }
             };
-            runs.push(json!({ "seed": seed, "dir": stored.run_dir(seed), "status": status, "failure": failure }));
+
+            let mut entry = json!({ "seed": seed, "dir": stored.run_dir(seed), "status": status, "failure": failure });
+            if let Some(device) = device {
+                entry["device"] = json!(device);
+                cpu_runs += usize::from(device == DeviceType::Cpu);
+            }
+            runs.push(entry);
         }
+        on_cpu.push(cpu_runs);
 
         let metrics = |phase| IndexMap::<_, _>::from_iter(variant.summaries(phase));
         let mut summary = json!({
@@ -88,6 +99,7 @@ pub fn report(dir: &Path) -> Result<SweepReport> {
     let (failed, total) = (failures.len(), variants.len() * record.seeds.len());
     let counts = [(failed, "failed"), (unfinished, "not finished")].into_iter().filter(|(n, _)| *n > 0);
     let counts = counts.map(|(n, what)| format!("Left out, {what}: {n} of {total} runs."));
+    let notices = record.notices.into_iter().chain(mixed_devices(&variants, &on_cpu));
     Ok(SweepReport {
         summary: json!({ "format_version": FORMAT_VERSION, "program": record.program, "variants": summaries }),
         results: Sweep {
@@ -95,7 +107,7 @@ pub fn report(dir: &Path) -> Result<SweepReport> {
             programs,
             variants,
             seeds: record.seeds.len(),
-            omissions: record.notices.into_iter().chain(counts).chain(failures.into_iter().take(EXPLAINED)).collect(),
+            omissions: notices.chain(counts).chain(failures.into_iter().take(EXPLAINED)).collect(),
         },
         failed,
         unfinished,
@@ -116,6 +128,21 @@ impl SweepReport {
         }
         record::write(&summary, &format!("{:#}\n", self.summary))
     }
+}
+
+/// Returns a warning if only some complete runs have used the CPU. `on_cpu` counts those of each variant.
+fn mixed_devices(variants: &[Variant], on_cpu: &[usize]) -> Option<String> {
+    let counts = || variants.iter().zip(on_cpu.iter().copied());
+    let has_gpu_runs = counts().any(|(variant, count)| count < variant.runs.len());
+    let describe = |(variant, count): (&Variant, usize)| match variant.runs.len() {
+        runs if runs == count => format!("`{}`", variant.name),
+        runs => format!("{count} of {runs} seeds of `{}`", variant.name),
+    };
+
+    let names = Vec::from_iter(counts().filter(|(_, count)| *count > 0).map(describe)).join(", ");
+    (has_gpu_runs && !names.is_empty()).then(|| {
+        format!("{names} ran on the CPU and the rest on GPUs: times are not comparable, and dtypes may differ.")
+    })
 }
 
 /// Shortens the absolute paths among a complete run's models and params.

@@ -1,0 +1,62 @@
+//! The devices of a sweep's runs, if the user requests none.
+//!
+//! The seeds of a variant share theirs, and a stored sweep that has used only the CPU continues there. Otherwise a variant chooses
+//! for itself, since it alone may be too large for the GPUs.
+
+use super::{RunState, SweepRun};
+use crate::hardware::gpus;
+use crate::{DeviceType, Event, RunDir};
+
+/// The devices of a sweep as it was opened.
+pub(super) struct SweepDevices {
+    was_on_cpu: bool,
+}
+
+/// A device that earlier runs set for a new one.
+pub(super) struct InheritedDevice {
+    pub device: DeviceType,
+    /// The earlier runs, in words.
+    source: &'static str,
+}
+
+impl SweepDevices {
+    pub fn new(stored: &[SweepRun]) -> SweepDevices {
+        let devices = Vec::from_iter(stored.iter().filter_map(device_of));
+        SweepDevices { was_on_cpu: !devices.is_empty() && !devices.contains(&DeviceType::Cuda) }
+    }
+
+    /// Returns the device that `run` inherits, given the present state of all runs. A saved run has its own.
+    pub fn inherited(&self, run: &SweepRun, runs: &[SweepRun]) -> Option<InheritedDevice> {
+        if run.state != RunState::New {
+            return None;
+        }
+        if self.was_on_cpu {
+            return Some(InheritedDevice { device: DeviceType::Cpu, source: "the sweep's stored runs" });
+        }
+
+        let device = runs.iter().filter(|other| other.index == run.index).find_map(device_of)?;
+        Some(InheritedDevice { device, source: "the earlier seeds" })
+    }
+}
+
+impl InheritedDevice {
+    /// Returns the line that says why the run has this device; none if the machine has only a CPU.
+    pub fn event(&self) -> Option<Event> {
+        let source = self.source;
+        match self.device {
+            DeviceType::Cuda => Some(Event::Note(format!("gpu   like {source}"))),
+            DeviceType::Cpu if gpus::all().is_empty() => None,
+            DeviceType::Cpu => {
+                Some(Event::Notice(format!("using the CPU, like {source}; RLHF_DEVICE=cuda takes the GPUs")))
+            }
+        }
+    }
+}
+
+/// Returns the device of a saved or complete run.
+fn device_of(run: &SweepRun) -> Option<DeviceType> {
+    if run.state == RunState::New {
+        return None;
+    }
+    Some(RunDir::new(&run.dir).manifest().ok()?.device)
+}
