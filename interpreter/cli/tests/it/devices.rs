@@ -38,6 +38,15 @@ impl Machine {
         Machine(scene)
     }
 
+    /// A machine whose runs log a step, which a sweep's report needs.
+    fn with_metrics() -> Machine {
+        let machine = Machine::new();
+        let step =
+            r#"{"kind":"step","iteration":1,"metrics":{"reward":1},"seconds":{},"total_seconds":1,"sampled_tokens":8}"#;
+        machine.0.rank(&format!("echo '{step}' > \"$(dirname \"$2\")/metrics.jsonl\"\n{RANK}"));
+        machine
+    }
+
     fn with_index() -> Machine {
         let machine = Machine::new();
         let script = include_str!("mock_index.py");
@@ -169,15 +178,64 @@ fn processes_of_a_launcher_all_take_the_cpu() {
 
 #[test]
 fn sweep_keeps_the_device_of_its_earlier_runs() {
-    let machine = Machine::new();
-    let step =
-        r#"{"kind":"step","iteration":1,"metrics":{"reward":1},"seconds":{},"total_seconds":1,"sampled_tokens":8}"#;
-    machine.0.rank(&format!("echo '{step}' > \"$(dirname \"$2\")/metrics.jsonl\"\n{RANK}"));
-
+    let machine = Machine::with_metrics();
     for (gpus, device) in [("0", "cpu"), ("1", "cuda")] {
         machine.rlhf(&format!("sweep sums.rlhf --seeds 1 --out {device}"), &[("RLHF_DRY_GPUS", gpus)], 0);
         machine.rlhf(&format!("sweep sums.rlhf --seeds 2 --out {device}"), &[], 0);
         assert_eq!(machine.job(&format!("{device}/seed-1"))["device"], device);
+    }
+}
+
+#[test]
+fn sweep_confines_a_fallback_to_its_variant_and_reports_it() {
+    let machine = Machine::with_metrics();
+    let first_fails = ("ON_GPU", r#"case "$2" in *batch=1/seed-0*) exit 1;; esac"#);
+    let output = machine.rlhf("sweep sums.rlhf batch=1,2 --seeds 2 --out mixed", &[first_fails], 0);
+
+    assert_eq!(machine.job("mixed/batch=1/seed-1")["device"], "cpu");
+    assert_eq!(machine.job("mixed/batch=2/seed-0")["device"], "cuda");
+    has(&output, "using the CPU, like the earlier seeds");
+    has(&output, "`batch=1` ran on the CPU and the rest on GPUs");
+    has(&machine.0.read("mixed/report.html"), "times are not comparable");
+    has(&machine.0.read("mixed/summary.json"), r#""device": "cpu""#);
+}
+
+#[test]
+fn sweep_stored_on_the_cpu_continues_there_unless_a_device_is_requested() {
+    let machine = Machine::with_metrics();
+    machine.0.write("sums.jsonl", &machine.0.read("sums.jsonl").repeat(2));
+    let sweep = |batches: &str, variables: Variables| {
+        machine.rlhf(&format!("sweep sums.rlhf batch={batches} --seeds 1 --out grid"), variables, 0)
+    };
+    sweep("1,2", &[NO_GPU]);
+    assert!(!sweep("1,2,3", &[NO_GPU]).contains("CPU"));
+
+    has(&sweep("1,2,3,4", &[]), "using the CPU, like the sweep's stored runs");
+    assert_eq!(machine.job("grid/batch=4/seed-0")["device"], "cpu");
+
+    has(&sweep("1,2,3,4,5", &[("RLHF_DEVICE", "cuda")]), "times are not comparable");
+    assert_eq!(machine.job("grid/batch=5/seed-0")["device"], "cuda");
+}
+
+#[test]
+fn restart_before_a_save_keeps_the_gpu() {
+    let machine = Machine::new();
+    // The rank is lost after its first start, and then no longer starts.
+    let script = r#"mkdir started && echo '{"event":"ready","iterations":3,"done":0}'; exit 1"#;
+    let output = machine.rlhf("run sums.rlhf --out run --restarts 2", &[("ON_GPU", script)], 1);
+
+    has(&output, "restart 2 of at most 2");
+    assert_eq!(machine.job("run")["device"], "cuda", "{output}");
+}
+
+#[test]
+fn trackers_start_once_with_or_without_a_fallback() {
+    let machine = Machine::new();
+    machine.0.write("users/wandb.py", "raise ImportError('the tracker has started')");
+
+    for (script, device) in [("exit 1", "cpu"), ("", "cuda")] {
+        let output = machine.run("--track wandb", &[("ON_GPU", script)], device);
+        assert_eq!(output.matches("the tracker has started").count(), 1, "{output}");
     }
 }
 
