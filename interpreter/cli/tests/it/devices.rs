@@ -108,6 +108,12 @@ fn has(output: &str, part: &str) {
     assert!(output.contains(part), "{part} is not in: {output}");
 }
 
+/// A script for `$ON_GPU` that reports an error.
+fn reports(code: &str, message: &str) -> String {
+    let error = rlhf_driver::Diagnostic::bare(code, message).help("check the links; `rank.log` has more");
+    format!("echo '{}'; exit 1", serde_json::json!(rlhf_plan::job::Event::Diagnostic(error)))
+}
+
 #[test]
 fn new_run_takes_the_gpu_and_says_so() {
     let machine = Machine::new();
@@ -133,32 +139,59 @@ fn new_run_falls_back_to_the_cpu_with_the_reason() {
 
     for (flags, variable, reason) in [
         ("--ranks 2", ("RLHF_DRY_GPUS", "1"), "the plan has 2 ranks, and this machine has 1 GPU"),
-        ("", ("RLHF_DRY_FREE_MIB", "1"), "this run needs about"),
+        ("", ("RLHF_DRY_FREE_MIB", "1"), "is available on the GPU: other processes hold"),
         ("--plan auto", ("RLHF_DRY_FREE_MIB", "1"), "this run needs about"),
         ("", ("RLHF_DRY_INIT_ERROR", "803"), "fails in cuInit with error 803"),
         ("", OLD_DRIVER, "needs driver 580 or newer, and this one supports only CUDA 12.4"),
         ("", ("ON_GPU", "echo uncorrectable ECC error >&2; exit 1"), "uncorrectable ECC error"),
+        ("", ("ON_GPU", &reports("", "norm cannot run: CUDA_ERROR_LAUNCH_FAILED")), "norm cannot run"),
+        ("", ("RLHF_DRY_DRIVER", "11080"), "no build of libtorch fits"),
     ] {
         let output = machine.run(flags, &[variable], "cpu");
         has(&output, "using the CPU");
         has(&output, reason);
         has(&output, "policy 210k f32");
         assert_eq!(output.matches("L002").count(), 1, "{output}");
-        assert!(!machine.0.read("run/diagnostics.jsonl").contains("\"error\""));
+
+        let stored = machine.0.read("run/diagnostics.jsonl");
+        assert_eq!(stored.matches("using the CPU").count(), 1, "{stored}");
+        assert!(!stored.contains("\"error\"") && !stored.contains("rank.log"), "{stored}");
     }
 }
 
 #[test]
-fn fallback_hides_no_error_of_a_chosen_gpu_a_reward_or_a_started_run() {
+fn fallback_is_a_json_warning_with_the_code_of_its_cause() {
+    let output = Machine::new().run("--json --quiet", &[("ON_GPU", &reports("R426", "wrong sums"))], "cpu");
+    has(&output, r#""level":"warning""#);
+    has(&output, r#""message":"using the CPU, since the run cannot start on the GPU (R426): wrong sums""#);
+    has(&output, r"check the links\n`--device cuda` makes this an error, and keeps the ranks' logs");
+}
+
+#[test]
+fn unknown_all_reduce_is_refused_before_a_job_is_submitted() {
     let machine = Machine::new();
-    let reward =
-        rlhf_plan::job::Event::Diagnostic(rlhf_driver::Diagnostic::bare("R403", "the reward cannot be loaded"));
-    let reward = format!("echo '{}'; exit 1", serde_json::json!(reward));
+    has(&machine.rlhf("launch slurm sums.rlhf --gpus 8", &[("RLHF_ALL_REDUCE", "symetric")], 1), "is no all-reduce");
+    assert!(!machine.0.exists("submitted"));
+}
+
+#[test]
+fn gpu_line_precedes_the_lines_of_the_plan() {
+    has(&Machine::new().run("--plan auto", &[], "cuda"), "uses the CPU plan one rank on a GPU");
+}
+
+#[test]
+fn fallback_hides_no_error_of_a_chosen_gpu_an_input_or_a_started_run() {
+    let machine = Machine::new();
+    let reward = reports("R403", "the reward finds no CUDA");
+    let checkpoint = reports("", "`models/GPU` has no tensor `model.norm.weight`");
 
     for (flags, variable, code) in [
         ("--device cuda", ("RLHF_DRY_FREE_MIB", "1"), "P201"),
         ("--device cuda", ("ON_GPU", "exit 1"), "R402"),
         ("", ("ON_GPU", &reward), "R403"),
+        ("", ("ON_GPU", &checkpoint), "has no tensor"),
+        ("", ("RLHF_ALL_REDUCE", "symetric"), "is no all-reduce"),
+        ("", ("LIBTORCH", "missing"), "LIBTORCH="),
         ("", ("ON_GPU", r#"echo '{"event":"ready","iterations":3,"done":0}'; exit 1"#), "R402"),
     ] {
         let output = machine.rlhf(&format!("run sums.rlhf {flags}"), &[variable], 1);
@@ -336,6 +369,9 @@ fn slow_setup_prepares_an_offline_cluster() {
     let machine = Machine::with_index();
     has(&machine.rlhf("setup --cuda 550.54", &[], 2), "expected MAJOR.MINOR");
     has(&machine.rlhf("setup --cuda 11.8", &[], 2), "needs driver 525");
+
+    let failure = machine.rlhf("setup --cuda 12.4", &[OFFLINE], 1);
+    assert!(failure.contains("cu126, from RLHF_TORCH_INDEX") && !failure.contains("rlhf setup"), "{failure}");
 
     has(&machine.rlhf("setup sums.rlhf --cuda 12.4", &[SEARCH, NO_GPU], 0), "libtorch (cu126) is in");
     has(&machine.rlhf("launch slurm sums.rlhf --gpus 8", &[SEARCH, NO_GPU, OFFLINE], 0), "2.11.0+cu126 is ready");

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::{Mutex, PoisonError};
 
-use rlhf_base::disk;
+use rlhf_base::{disk, secrets};
 use rlhf_plan::job::DeviceType;
 use rlhf_workers::process::environment::LIBRARY_PATH;
 
@@ -93,6 +93,10 @@ impl Libtorch {
 
         Libtorch::download(&target.best_build()?).map_err(|mut error| {
             for help in error.diagnostics.iter_mut().filter_map(|diagnostic| diagnostic.help.as_mut()) {
+                help.push_str(
+                    "\nyou can also run `rlhf setup` on another machine, with `--cuda VERSION` for GPUs, and share or copy \
+                     its RLHF_CACHE",
+                );
                 help.extend(rejections.iter().map(|rejection| format!("\n{rejection}")));
             }
             error
@@ -110,8 +114,7 @@ impl Libtorch {
         let torch = script::answer(output).map(|folder| Libtorch::at(folder.into())).map_err(|_| {
             Error::failed(
                 format!("libtorch {LIBTORCH} ({build}) is not on this machine, and could not be downloaded"),
-                "that needs Python and a package index. Run `rlhf setup` on a machine that has them, with `--cuda VERSION` \
-                 for GPUs, and share or copy its RLHF_CACHE",
+                format!("that needs Python and {}", describe_indexes(build)),
             )
         })?;
 
@@ -146,8 +149,8 @@ impl Libtorch {
 
     /// Looks on this machine, and adds a line to `rejections` for each libtorch that it passes over.
     fn search(target: &Target, rejections: &mut Vec<String>) -> Result<Option<Libtorch>> {
-        if let Some(folder) = disk::path_from_env("LIBTORCH") {
-            return Libtorch::named(folder, target).map(Some);
+        if let Some(torch) = Libtorch::named(target)? {
+            return Ok(Some(torch));
         }
 
         let of_pythons = script::pythons().into_iter().filter_map(|python| torch_of(&python));
@@ -167,21 +170,20 @@ impl Libtorch {
         Ok(None)
     }
 
-    /// Checks the user's choice, which is never replaced. It may be a pre-release that rlhf was built against.
-    fn named(folder: PathBuf, target: &Target) -> Result<Libtorch> {
-        let torch = Libtorch::at(folder);
+    /// Checks the user's `LIBTORCH`, which is never replaced. It may be a pre-release that rlhf was built against.
+    pub(crate) fn named(target: &Target) -> Result<Option<Libtorch>> {
+        let Some(torch) = disk::path_from_env("LIBTORCH").map(Libtorch::at) else { return Ok(None) };
         let checked = torch.check_build(target).and_then(|()| match target {
             Target::RemoteGpus => torch.check_cuda_loads(),
             // A rank of this machine loads it at once, and reports the same reason.
             Target::Cpu | Target::Gpus(_) => Ok(()),
         });
+        let Err(reason) = checked else { return Ok(Some(torch)) };
 
-        checked.map_err(|reason| {
-            let help =
-                format!("it must name the folder of a libtorch {LIBTORCH} for this job; unset it to use rlhf's own");
-            Error::failed(format!("LIBTORCH={} {reason}", torch.folder.display()), help)
-        })?;
-        Ok(torch)
+        // If no build suits the GPUs, unsetting the variable would not help.
+        target.best_build()?;
+        let help = format!("it must name the folder of a libtorch {LIBTORCH} for this job; unset it to use rlhf's own");
+        Err(Error::failed(format!("LIBTORCH={} {reason}", torch.folder.display()), help))
     }
 
     fn check_candidate(&self, target: &Target) -> Result<(), String> {
@@ -238,6 +240,17 @@ impl Libtorch {
 
         loaded.insert(self.folder.clone());
         Ok(())
+    }
+}
+
+/// Names the package indexes from which `install_libtorch.py` takes a build.
+fn describe_indexes(build: &str) -> String {
+    if [SMALL_BUILD, DEFAULT_BUILD].contains(&build) {
+        return "pip's package index".into();
+    }
+    match std::env::var("RLHF_TORCH_INDEX").unwrap_or_default().trim_end_matches('/') {
+        "" => format!("PyTorch's own package index for {build}; RLHF_TORCH_INDEX names a mirror of it"),
+        index => secrets::mask(&format!("the package index {index}/{build}, from RLHF_TORCH_INDEX")),
     }
 }
 

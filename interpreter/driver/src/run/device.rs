@@ -10,6 +10,11 @@ use crate::{Error, Result};
 
 /// Variable with the default of `--device` for new runs.
 const DEVICE: &str = "RLHF_DEVICE";
+/// Variable from which ranks on GPUs read the all-reduce of decoding.
+const ALL_REDUCE: &str = "RLHF_ALL_REDUCE";
+
+/// Terms by which an error names a device or its software. Errors of CUDA, the kernels and libtorch arrive as text, without a code.
+const DEVICE_TERMS: [&str; 8] = ["GPU", "on the CPU", "CUDA", "NCCL", "NVRTC", "NVIDIA", "libtorch", "out of memory"];
 
 /// A run's device, and how it was chosen.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,7 +23,7 @@ pub enum DeviceChoice {
     Fixed(DeviceType),
     /// The GPUs, unless the run cannot start on them.
     TryGpus,
-    /// The CPU of a machine with GPUs, and the notice that says why.
+    /// The CPU of a machine with GPUs, and the reason.
     Fallback(String),
 }
 
@@ -35,11 +40,11 @@ impl DeviceChoice {
         let probe = gpus::probe();
         let is_one_of_several = request.launched.as_ref().is_some_and(|launched| launched.tasks > 1);
         Ok(match probe.failure {
-            Some(failure) => DeviceChoice::Fallback(format!("using the CPU: {failure}")),
+            Some(failure) => DeviceChoice::Fallback(failure),
             None if probe.gpus.is_empty() => DeviceChoice::Fixed(DeviceType::Cpu),
-            None if is_one_of_several => DeviceChoice::Fallback(
-                "using the CPU: a run of several processes takes the GPUs only with `--device cuda`".into(),
-            ),
+            None if is_one_of_several => {
+                DeviceChoice::Fallback("a run of several processes takes the GPUs only with `--device cuda`".into())
+            }
             None => DeviceChoice::TryGpus,
         })
     }
@@ -52,10 +57,15 @@ impl DeviceChoice {
         }
     }
 
-    /// Returns the notice of a fallback, or of GPUs whose properties are unknown.
+    /// Returns the warning of a run that has not tried this machine's GPUs.
+    pub fn warning(&self) -> Option<Diagnostic> {
+        let DeviceChoice::Fallback(reason) = self else { return None };
+        Some(warning(format!("using the CPU: {reason}")).help("`--device cpu` takes the CPU without this warning"))
+    }
+
+    /// Returns the notice of GPUs whose properties are unknown.
     pub fn notice(&self) -> Option<String> {
         match self {
-            DeviceChoice::Fallback(notice) => Some(notice.clone()),
             DeviceChoice::Fixed(DeviceType::Cuda) => {
                 gpus::probe().failure.map(|failure| format!("{failure}; the run is sized for an A100 of 80 GB"))
             }
@@ -74,6 +84,17 @@ pub fn requested_device(flag: Option<DeviceType>) -> Result<Option<DeviceType>> 
         other => {
             Err(Error::usage(format!("{DEVICE}={other} names no device"), "set it to `cpu` or `cuda`, or unset it"))
         }
+    }
+}
+
+/// Refuses an unknown `RLHF_ALL_REDUCE`, which ranks would find only after the downloads or a cluster's queue.
+pub fn check_all_reduce() -> Result<()> {
+    match &*std::env::var_os(ALL_REDUCE).unwrap_or_default().to_string_lossy() {
+        "" | "nccl" | "symmetric" => Ok(()),
+        other => Err(Error::failed(
+            format!("{ALL_REDUCE} is `{other}`, which is no all-reduce"),
+            "it takes `nccl`, the default, or `symmetric`",
+        )),
     }
 }
 
@@ -97,14 +118,41 @@ pub fn claim_gpus(ranks: usize) -> Result<String> {
     Ok(format!("gpu   {ranks}{share} × {}; {more}`--device cpu` uses the CPU", gpus[0].name))
 }
 
-/// Whether an error of starting ranks may be due to the GPUs. Errors of the data, rewards, environments and engines are not.
-pub fn may_be_due_to_gpus(error: &Diagnostic) -> bool {
-    let is_elsewhere = error.code.starts_with(['D', 'E']) || matches!(&*error.code, "R403" | "R406" | "R408");
-    error.level == Level::Error && !is_elsewhere
+/// Whether an error of a starting run is a fault of the device, which the CPU may not have.
+pub fn is_device_fault(error: &Diagnostic) -> bool {
+    match &*error.code {
+        _ if error.level != Level::Error => false,
+        // A rank has crashed, stalled or run out of memory, or the collectives have failed their trial.
+        "R402" | "R426" => true,
+        "" | "P201" => {
+            // The user's names and paths are in backticks.
+            let mut unquoted = error.message.split('`').step_by(2);
+            unquoted.any(|text| DEVICE_TERMS.iter().any(|term| text.contains(term)))
+        }
+        _ => false,
+    }
 }
 
-/// Formats the notice of a run that takes the CPU after this error.
-pub fn fallback_notice(error: &Diagnostic) -> String {
-    let help = error.help.iter().flat_map(|help| help.lines()).map(|line| format!("\n  {line}"));
-    format!("using the CPU, since the run cannot start on the GPU: {}{}", error.message, String::from_iter(help))
+/// Makes the warning of a run that takes the CPU after this fault. If ranks were launched, those on the CPU replace their logs.
+pub fn fallback_warning(fault: &Diagnostic, has_launched: bool) -> Diagnostic {
+    let code = if fault.code.is_empty() { String::new() } else { format!(" ({})", fault.code) };
+    let message = format!("using the CPU, since the run cannot start on the GPU{code}: {}", fault.message);
+
+    let advice = fault.help.as_deref().unwrap_or_default();
+    let help = if has_launched {
+        format!("{}\n`--device cuda` makes this an error, and keeps the ranks' logs", without_log_references(advice))
+    } else {
+        format!("{advice}\n`--device cuda` makes this an error")
+    };
+    warning(message).help(help.trim_start())
+}
+
+/// Drops the clauses that name a log file from the first line of a help text. Later lines quote the log, and stay.
+fn without_log_references(help: &str) -> String {
+    let (advice, quoted) = help.split_at(help.find('\n').unwrap_or(help.len()));
+    Vec::from_iter(advice.split("; ").filter(|clause| !clause.contains(".log"))).join("; ") + quoted
+}
+
+fn warning(message: String) -> Diagnostic {
+    Diagnostic { level: Level::Warning, ..Diagnostic::bare("", message) }
 }

@@ -32,7 +32,7 @@ use crate::launch::{Inbox, LauncherEnv, StopHandle};
 use crate::program::Overrides;
 use crate::{Error, Program, Result};
 pub(crate) use continuation::all_changes;
-pub use device::requested_device;
+pub use device::{check_all_reduce, requested_device};
 pub use event::{Event, RunSummary, Status};
 pub use models::download_inputs;
 pub use options::RunOptions;

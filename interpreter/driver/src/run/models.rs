@@ -121,7 +121,12 @@ pub fn plan(
         }
     };
     if let Some(available) = available.filter(|a| need.total() > *a) {
-        return Err(too_large(graph, run.dtype, spec, &need, available).into());
+        let mut refusal = too_large(graph, run.dtype, spec, &need, available);
+        if device == DeviceType::Cuda {
+            refusal.message += " on the GPU";
+            mention_other_processes(&mut refusal, here.len());
+        }
+        return Err(refusal.into());
     }
     let on_host = match device {
         DeviceType::Cpu => need.total(),
@@ -218,6 +223,21 @@ fn too_large(graph: &Graph, dtype: Dtype, device: &DeviceSpec, need: &Memory, av
     ways.extend(["a smaller checkpoint", "shorter responses"]);
     let help = format!("{}; {}", parts.join(" · "), advice::to_need_less(&ways));
     Diagnostic::error("P201", span, message).help(help)
+}
+
+/// Adds to P201 the memory that other processes hold on the fullest GPU of so many ranks.
+fn mention_other_processes(refusal: &mut Diagnostic, ranks: usize) {
+    /// Bytes of an idle GPU that its driver may reserve.
+    const RESERVED: u64 = 3 << 29;
+
+    let Some(gpu) = gpus::all().into_iter().take(ranks).min_by_key(|gpu| gpu.free) else { return };
+    let held = gpu.memory.saturating_sub(gpu.free);
+    if held > RESERVED.min(gpu.memory / 2) {
+        refusal.message +=
+            &format!(": other processes hold {} of its {}", number::bytes(held), number::bytes(gpu.memory));
+        let advice = "`nvidia-smi` lists them; end them, or choose free GPUs with CUDA_VISIBLE_DEVICES\n";
+        refusal.help.get_or_insert_default().insert_str(0, advice);
+    }
 }
 
 /// Describes the models: `policy 135M f32 + anchor (frozen)`.

@@ -24,7 +24,7 @@ use super::supervise::Launch;
 use super::validate::Validated;
 use super::{Request, RunOptions, RunSummary, changed_inputs, disk_space, keep, models, trackers};
 use crate::error::has_errors;
-use crate::launch::{Launcher, LocalRanks, Target};
+use crate::launch::{Launcher, Libtorch, LocalRanks, Target};
 use crate::plan::{dtypes, placement};
 use crate::run_dir::lock::DirectoryLock;
 use crate::run_dir::manifest::Manifest;
@@ -52,6 +52,10 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
 
     let stored = earlier.as_ref().map(|earlier| &earlier.job);
     let keep = keep::requested(options, graph, stored)?;
+    if validated.choice == DeviceChoice::TryGpus {
+        // A `LIBTORCH` that no device can use is no fault of the GPUs.
+        Libtorch::named(&Target::Cpu)?;
+    }
     let (launcher, gpu_line) = reporter.blame_gpus(find_launcher(request, &validated))?;
 
     let checkpoints = models::checkpoints(graph, &program.folder, stored, reporter)?;
@@ -95,10 +99,10 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
     }
 
     reporter.log.open(&out, if first { 0 } else { local.first });
-    reporter.note(plan);
     if let Some(line) = gpu_line {
         reporter.note(line);
     }
+    reporter.note(plan);
     announce(options, reporter, (&job, stored), &forecast, &local);
     write(&out, &name, &job)?;
     if secrets::is_key_temporary() {

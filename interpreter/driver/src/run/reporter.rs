@@ -40,7 +40,7 @@ pub struct Reporter<'a> {
 /// A start on the GPUs that may still give way to the CPU.
 #[derive(Default)]
 pub struct GpuAttempt {
-    /// The error that ended the attempt. The caller gets a notice of the fallback instead.
+    /// The error that ended the attempt. The caller gets a warning of the fallback instead.
     pub failure: Option<Diagnostic>,
     /// The warnings sent during the attempt, which the start on the CPU does not repeat.
     pub warnings: Vec<Diagnostic>,
@@ -94,10 +94,10 @@ impl<'a> Reporter<'a> {
         }
     }
 
-    /// Passes on the outcome of a step that depends on the device. An error ends an attempt on the GPUs.
+    /// Passes on the outcome of a step that depends on the device. A fault of the device ends an attempt on the GPUs.
     pub fn blame_gpus<T>(&mut self, outcome: Result<T>) -> Result<T> {
         if let (Some(attempt), Err(error)) = (&mut self.gpu_attempt, &outcome) {
-            attempt.failure = error.diagnostics.first().cloned();
+            attempt.failure = error.diagnostics.iter().find(|error| device::is_device_fault(error)).cloned();
         }
         outcome
     }
@@ -120,7 +120,7 @@ impl<'a> Reporter<'a> {
         }
 
         match &mut self.gpu_attempt {
-            Some(attempt) if device::may_be_due_to_gpus(&diagnostic) => {
+            Some(attempt) if device::is_device_fault(&diagnostic) => {
                 attempt.failure.get_or_insert(diagnostic);
                 return;
             }

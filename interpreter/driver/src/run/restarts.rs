@@ -25,6 +25,7 @@ pub(super) fn run(
 ) -> Result<RunSummary> {
     let (mut restarts, limit) = (0, request.options.restarts);
     let mut known_warnings = vec![];
+    let mut fallback = validated.as_ref().and_then(|validated| validated.choice.warning());
     loop {
         let mut reporter = Reporter::new(&request, events);
         let Some(mut attempt) = validated else {
@@ -52,6 +53,10 @@ pub(super) fn run(
         reporter.known_warnings = std::mem::take(&mut known_warnings);
         reporter.warn_once(std::mem::take(&mut attempt.warnings));
         reporter.notices(attempt.choice.notice());
+        // A run that begins again loses its stored diagnostics.
+        if let (Some(warning), None) = (&fallback, &attempt.earlier) {
+            reporter.diagnostic(warning.clone());
+        }
 
         let launch = prepare::prepare(&request, attempt, &mut reporter);
         let cause = launch.and_then(|launch| launch.supervise(&mut reporter, inbox));
@@ -62,7 +67,7 @@ pub(super) fn run(
             if inbox.is_stopping || inbox.receive(Duration::ZERO).is_some() {
                 return Ok(RunSummary { status: Status::Aborted, ..reporter.summary });
             }
-            reporter.notice(device::fallback_notice(&failure));
+            let warning = fallback.insert(device::fallback_warning(&failure, cause.is_ok()));
             known_warnings = warnings;
 
             // Ranks that were launched have left a directory without a save, in which the run begins again.
@@ -72,7 +77,8 @@ pub(super) fn run(
                 request.options.continues = true;
             }
             request.options.device = Some(DeviceType::Cpu);
-            validated = validate(&request, &Reporter::new(&request, events))?;
+            let mut reporter = Reporter::new(&request, events);
+            validated = validate(&request, &reporter).inspect_err(|_| reporter.diagnostic(warning.clone()))?;
             continue;
         }
 

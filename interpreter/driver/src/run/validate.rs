@@ -13,7 +13,7 @@ use rlhf_plan::job::{DeviceType, MANIFEST};
 use rlhf_plan::placement::Placement;
 
 use super::continuation::{self, Continuation};
-use super::device::DeviceChoice;
+use super::device::{DeviceChoice, check_all_reduce};
 use super::upgrade::{BeforeUpgrade, unscored_notices};
 use super::{Origin, Request, RunOptions, keep, models};
 use crate::error::has_errors;
@@ -211,6 +211,10 @@ fn check(
         None => DeviceChoice::of_new_run(request)?,
     };
     let device = choice.device();
+    if device == DeviceType::Cuda {
+        check_all_reduce()?;
+    }
+
     let dtype = dtype(options, device, earlier.as_ref())?;
     let declare_dtype = |graph: &mut Graph| {
         if dtype != dtypes::planned_on(device) || dtype != dtypes::on(device) {

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use rlhf_base::secrets;
 use rlhf_driver::plan::placement;
+use rlhf_driver::run::check_all_reduce;
 use rlhf_driver::run_dir::resume::StoredRun;
 use rlhf_driver::{Error, Program, Result, RunDir};
 
@@ -37,6 +38,8 @@ pub fn launch(args: &Launch) -> Result<u8> {
             "omit it; `rlhf check --watch` checks a program while you write it",
         ));
     }
+    check_all_reduce()?;
+
     let mut words: Vec<String> = std::env::args().skip(3).collect();
     if let Launch::Slurm(args) = args
         && !args.options.is_empty()
