@@ -8,6 +8,8 @@
 #include <fstream>
 #include <map>
 #include <mutex>
+#include <sstream>
+#include <string>
 #include <utility>
 
 namespace gpu {
@@ -44,6 +46,17 @@ Book &book() {
     return *book;
 }
 
+// Limits a number of GPUs to the length of `CUDA_VISIBLE_DEVICES`, which ends at an empty or negative entry.
+int visible(int all) {
+    const char *shown = std::getenv("CUDA_VISIBLE_DEVICES");
+    if (!shown) return all;
+
+    std::istringstream list(shown);
+    int listed = 0;
+    for (std::string entry; std::getline(list, entry, ',') && !entry.empty() && entry[0] != '-';) listed++;
+    return std::min(all, listed);
+}
+
 } // namespace
 
 size_t setting(const char *name, size_t otherwise) {
@@ -52,7 +65,7 @@ size_t setting(const char *name, size_t otherwise) {
 }
 
 int count() {
-    static const int count = int(setting("RLHF_GPU_COUNT", 1));
+    static const int count = visible(int(setting("RLHF_GPU_COUNT", 1)));
     return count;
 }
 

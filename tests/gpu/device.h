@@ -17,7 +17,7 @@ namespace gpu {
 // The number in an environment variable.
 size_t setting(const char *name, size_t otherwise);
 
-// GPUs of this process: `RLHF_GPU_COUNT`, or one.
+// GPUs of this process: `RLHF_GPU_COUNT`, or one, unless `CUDA_VISIBLE_DEVICES` lists fewer.
 int count();
 
 // Whether `RLHF_GPU_IDLE` is 1: kernels and large operators compute nothing and new memory is zeros that take no room, so that

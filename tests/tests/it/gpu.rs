@@ -178,11 +178,14 @@ fn a_machine_without_gpus_says_so() {
     assert_eq!(ran.code, 1, "{}{}", ran.out, ran.err);
     assert!(ran.err.contains("no GPU can be used"), "{}", ran.err);
     assert!(ran.err.contains("`--device cpu`"), "{}", ran.err);
+    let ran = on_gpus(&scene, "2", &[("CUDA_VISIBLE_DEVICES", "")], &[]);
+    assert!(ran.err.contains("no GPU can be used"), "{}", ran.err);
+
     let two = |out| ["--layout", "d2", "--out", out];
     let ran = on_gpus(&scene, "1", &[], &two("more"));
     assert!(ran.err.contains("has no GPU: 1 is visible"), "{}", ran.err);
     // A process that was given one GPU takes it, whatever its rank is, but not one that another has.
-    let ran = on_gpus(&scene, "1", &[("CUDA_VISIBLE_DEVICES", "3")], &two("same"));
+    let ran = on_gpus(&scene, "4", &[("CUDA_VISIBLE_DEVICES", "3")], &two("same"));
     assert_eq!(ran.code, 1, "{}{}", ran.out, ran.err);
     let told = "ranks 0 and 1 have the same GPU: 1 is visible by `CUDA_VISIBLE_DEVICES=3`";
     assert!(ran.err.contains(told), "{}", ran.err);
@@ -250,7 +253,7 @@ fn slow_new_run_takes_the_gpu_and_resumed_run_keeps_its_device() {
 
     // Only the ranks find out that the two GPUs are one.
     let twins = [("RLHF_GPU_COUNT", "2"), ("CUDA_VISIBLE_DEVICES", "0,0")];
-    let output = without_flag("run grpo.rlhf --out fallback --ranks 2", &twins);
+    let output = without_flag("run grpo.rlhf --out fallback --ranks 2 --json", &twins);
     assert!(output.contains("cannot start on the GPU: ranks 0 and 1 have the same GPU"), "{output}");
     assert_eq!(scene.metrics("fallback", "step").len(), scene.metrics("cpu", "step").len());
 }
