@@ -62,7 +62,7 @@ fn reward_that_fills_the_gpu_ends_the_run_out_of_memory() {
     let fills = r#"if "CUDA_VISIBLE_DEVICES" in os.environ: pathlib.Path(os.environ["RLHF_GPU_FOREIGN"]).write_text(str((64 << 30) - 9999))"#;
     let (_, ran) = run(fills, "timeout: 100");
     assert_eq!(ran.code, 1, "{}{}", ran.out, ran.err);
-    assert!(ran.err.contains("no memory for"), "{}", ran.err);
+    assert!(ran.err.contains("out of memory for"), "{}", ran.err);
 }
 
 #[test]
