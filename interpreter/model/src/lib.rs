@@ -233,7 +233,7 @@ impl Model {
         };
         let flat = Tensor::f_empty([len], (dtype.kind(), part.device)).map_err(|_| {
             let bytes = len as u64 * dtype.bytes() as u64;
-            Fault::new(format!("out of memory for {} of weights", rlhf_graph::display::number::bytes(bytes)))
+            Fault::new(format!("out of memory for {} MB of weights", bytes.div_ceil(1_000_000)))
         })?;
         rlhf_kernels::storage::prefer_huge_pages(&flat);
         let four_bits =
