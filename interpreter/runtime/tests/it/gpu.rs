@@ -169,9 +169,14 @@ fn gpus_issue_the_same_collectives_as_cpus() -> Outcome {
     }
     for layout in ["t2", "t2sp", "p2", "d2", "d2z3"] {
         let layout: Layout = layout.parse()?;
-        let ours = calls(layout, job::DeviceType::Cuda);
-        assert!(ours.iter().all(|calls| !calls.is_empty()), "{layout}");
-        assert_eq!(ours, calls(layout, job::DeviceType::Cpu), "{layout}");
+        let [mut on_gpus, mut on_cpus] = [job::DeviceType::Cuda, job::DeviceType::Cpu].map(|on| calls(layout, on));
+        assert!(on_gpus.iter().all(|calls| !calls.is_empty()), "{layout}");
+
+        // GPUs gather a block's input ahead of its use, so only the calls of each kind keep their order.
+        if layout.sp {
+            on_gpus.iter_mut().chain(&mut on_cpus).for_each(|calls| calls.sort_by_key(|call| call.kind));
+        }
+        assert_eq!(on_gpus, on_cpus, "{layout}");
     }
     Ok(())
 }
