@@ -69,7 +69,8 @@ template <bool CENTRED> DEVICE void norm(const Norm &a) {
 
 }  // namespace norms
 
-KERNEL(norm_rms, norms::THREADS, norms::Norm) { norms::norm<false>(a); }
+// Four blocks per multiprocessor allow 64 registers. Without that bound, ptxas spills on a B200 to stay within 32.
+KERNEL(norm_rms, norms::THREADS, norms::Norm, 4) { norms::norm<false>(a); }
 
 KERNEL(norm_layer, norms::THREADS, norms::Norm) { norms::norm<true>(a); }
 
