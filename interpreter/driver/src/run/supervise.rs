@@ -201,13 +201,14 @@ fn is_relayed(
     event: &Event,
     rank: usize,
     local: &LocalRanks,
-    warned: &mut BTreeMap<(String, Option<Span>), usize>,
+    warned: &mut BTreeMap<(String, Option<Span>), (usize, String)>,
 ) -> bool {
     match event {
         _ if local.meet.is_empty() => true,
         Event::Diagnostic(d) if d.level == Level::Error => false,
         Event::Diagnostic(d) => {
-            *warned.entry((d.code.clone(), d.span())).or_insert(rank) == rank || (rank == 0 && d.code != "R402")
+            let (first_rank, message) = warned.entry((d.code.clone(), d.span())).or_insert((rank, d.message.clone()));
+            *first_rank == rank || (rank == 0 && d.code != "R402" && d.message != *message)
         }
         Event::Recorded { .. } => true,
         _ => rank == 0,
