@@ -10,8 +10,16 @@ use crate::cause::Cause;
 pub(crate) const INSTALLATION_HELP: &str = "no response has caused this, so it cannot become a reward; install what is missing or correct the code, then resume the run";
 
 /// The words for a full GPU, as in `failures.py`.
-pub(crate) const GPU_IS_FULL: [&str; 3] =
-    ["cuda out of memory", "cuda error: out of memory", "cublas_status_alloc_failed"];
+pub(crate) const GPU_IS_FULL: [&str; 8] = [
+    "cuda out of memory",
+    "cuda error: out of memory",
+    "cublas_status_alloc_failed",
+    "cudaerrormemoryallocation",
+    "cuda_error_out_of_memory",
+    "resource_exhausted: out of memory",
+    "outofmemoryerror: out of memory allocating",
+    "oom when allocating tensor",
+];
 
 /// The failure of a call.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

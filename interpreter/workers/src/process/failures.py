@@ -32,8 +32,19 @@ CAUSES = {
     "unavailable": {"ConnectionError", "ConnectError", "ConnectTimeout", "ClientConnectorError", "APIConnectionError", "gaierror"},
 }  # fmt: skip
 STATUSES = dict.fromkeys([408, *range(500, 600)], "transient") | dict.fromkeys([429, 502, 503, 529], "unavailable")
-# The words of PyTorch, the CUDA runtime and cuBLAS for a full GPU.
-GPU_IS_FULL = ("cuda out of memory", "cuda error: out of memory", "cublas_status_alloc_failed")
+# The words for a full GPU.
+GPU_IS_FULL = (
+    "cuda out of memory",  # PyTorch
+    "cuda error: out of memory",  # PyTorch
+    "cublas_status_alloc_failed",  # cuBLAS
+    "cudaerrormemoryallocation",  # the CUDA runtime
+    "cuda_error_out_of_memory",  # the CUDA driver
+    "resource_exhausted: out of memory",  # JAX
+    "outofmemoryerror: out of memory allocating",  # CuPy
+    "oom when allocating tensor",  # TensorFlow
+)
+# The exceptions that libraries raise with those words. Any other may only quote a response.
+GPU_ERRORS = {"RuntimeError", "MemoryError", "ResourceExhaustedError"}
 # The words in a program's last error, as in `command.rs`.
 PRINTED = {
     "unavailable": ("connection refused", "connectionrefused", "connectionerror", "connecterror", "failed to connect"),
@@ -172,7 +183,7 @@ def own_cause(error: BaseException) -> str | None:
         return "unavailable"
     if isinstance(error, OSError) and error.errno in EXHAUSTED or type(error) is RuntimeError and str(error) == "can't start new thread":
         return "exhausted"
-    if isinstance(error, RuntimeError) and any(sign in str(error).lower() for sign in GPU_IS_FULL):
+    if names & GPU_ERRORS and any(sign in f"{type(error).__name__}: {error}".lower() for sign in GPU_IS_FULL):
         return "exhausted"
     try:
         statuses = [getattr(of, name, None) for of in (error, getattr(error, "response", None)) for name in ("status", "status_code")]
