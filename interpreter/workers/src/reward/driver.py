@@ -54,11 +54,13 @@ class Worker:
         self.forked = ForkedChildren()
         self.loop = None
         self.shares_gpu = shares_gpu
+        self.uses_gpu = False
 
     def reply(self, message: dict[str, Any]) -> None:
         if "id" in message:
             message["hidden"] = take_hidden_reads()
-            message["uses_gpu"] = self.shares_gpu and uses_gpu()
+            self.uses_gpu = self.uses_gpu or (self.shares_gpu and uses_gpu())
+            message["uses_gpu"] = self.uses_gpu
         text = json.dumps(message, allow_nan=False, ensure_ascii=False)
         self.channel.sendall(text.encode(errors="replace") + b"\n")
 
