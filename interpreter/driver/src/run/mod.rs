@@ -17,6 +17,7 @@ mod prepare;
 mod publish;
 mod reporter;
 mod restarts;
+mod shown_warnings;
 mod sizing;
 mod supervise;
 mod trackers;

@@ -1,13 +1,12 @@
 //! Last stage of a launch: starts the ranks, relays their events until all have exited, and records the outcome.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use rlhf_base::disk;
 use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::display::number;
-use rlhf_lang::source::Span;
 use rlhf_plan::job::{CURVES, Event, Job};
 use rlhf_reports::{Input, Run, curves_svg};
 
@@ -15,6 +14,7 @@ use super::Status;
 use super::heartbeat::{HEARTBEAT, Heartbeat};
 use super::publish::{self, Publisher};
 use super::reporter::Reporter;
+use super::shown_warnings::ShownWarnings;
 use super::trackers::Trackers;
 use crate::Result;
 use crate::launch::{Cause, Inbox, Launcher, LocalRanks, Message, Ranks};
@@ -137,7 +137,7 @@ impl Launch {
     ) -> Option<Kill> {
         let local = &self.local;
         let mut heartbeat = Heartbeat::new(Duration::from_secs_f64(self.job.patience));
-        let mut warned = BTreeMap::new();
+        let mut warned = ShownWarnings::default();
         let (mut killed, mut deadline) = (None, None);
         while ranks.running() {
             if reporter.gpu_attempt.is_none() {
@@ -196,20 +196,12 @@ impl Launch {
 }
 
 /// Whether an event is relayed as it arrives. Progress comes from rank 0 alone. Of several ranks' errors only the root cause is
-/// reported, at the end; a warning comes from the first rank that has it for a span.
-fn is_relayed(
-    event: &Event,
-    rank: usize,
-    local: &LocalRanks,
-    warned: &mut BTreeMap<(String, Option<Span>), (usize, String)>,
-) -> bool {
+/// reported, at the end.
+fn is_relayed(event: &Event, rank: usize, local: &LocalRanks, warned: &mut ShownWarnings) -> bool {
     match event {
         _ if local.meet.is_empty() => true,
         Event::Diagnostic(d) if d.level == Level::Error => false,
-        Event::Diagnostic(d) => {
-            let (first_rank, message) = warned.entry((d.code.clone(), d.span())).or_insert((rank, d.message.clone()));
-            *first_rank == rank || (rank == 0 && d.code != "R402" && d.message != *message)
-        }
+        Event::Diagnostic(d) => warned.admit(d, rank),
         Event::Recorded { .. } => true,
         _ => rank == 0,
     }
