@@ -67,13 +67,21 @@ fn reward_that_fills_the_gpu_ends_the_run_out_of_memory() {
 
 #[test]
 fn slow_full_gpu_is_no_score() {
-    let fails_once = r#"
-errors = [RuntimeError("CUDA out of memory. Tried to allocate 20.00 MiB")]
+    let fails_at_first = r#"
+class OutOfMemoryError(MemoryError): pass
+class XlaRuntimeError(RuntimeError): pass
+class ResourceExhaustedError(Exception): pass
+errors = [
+    RuntimeError("CUDA out of memory. Tried to allocate 20.00 MiB"),
+    OutOfMemoryError("Out of memory allocating 2,048 bytes (allocated so far: 512 bytes)."),
+    XlaRuntimeError("RESOURCE_EXHAUSTED: Out of memory while trying to allocate 2048 bytes."),
+    ResourceExhaustedError("OOM when allocating tensor with shape[512]"),
+]
 def score(response):
     if errors and os.environ.get("CUDA_VISIBLE_DEVICES"):
         raise errors.pop()
     return 1.0"#;
-    let (scene, ran) = run(fails_once, "timeout: 100");
+    let (scene, ran) = run(fails_at_first, "timeout: 100");
     assert_eq!(ran.code, 0, "{}", ran.err);
 
     let metrics = &scene.metrics("run", "step")[0]["metrics"];
@@ -90,6 +98,9 @@ def score(completions):
     return [sum(text.encode()) + int(os.environ["SLURM_LOCALID"]) for text in completions]"#;
     let (scene, ran) = run(in_batches, "timeout: 100");
     assert_eq!(ran.code, 0, "{}", ran.err);
+
+    assert_eq!(ran.err.matches("has run out of GPU memory").count(), 1, "{}", ran.err);
+    assert_eq!(scene.metrics("run", "step")[0]["metrics"]["score/retried/exhausted"], 1.0);
 
     let samples = scene.lines("run/samples.jsonl");
     assert_eq!(samples.len(), 8);

@@ -10,7 +10,6 @@ use rlhf_base::Result;
 use rlhf_base::progress::{is_given_up, is_stopping};
 use serde_json::Value as Json;
 
-use super::cache::ReplyCache;
 use super::results::{CallResult, CallResults};
 use super::retry::TRIES;
 use super::{RewardWorkers, RunContext, Source, interrupted, limit};
@@ -60,35 +59,8 @@ impl RewardWorkers {
         Ok(search.answers)
     }
 
-    /// Makes some calls, in halves if they fill the GPU together. If the smallest part fills it too, all of them have failed.
-    pub(super) fn ask(
-        &self,
-        cache: &ReplyCache,
-        calls: &[Vec<Json>],
-        context: &RunContext,
-    ) -> Result<Vec<CallResults>> {
-        let fills_gpu =
-            |answers: &[CallResults]| answers.iter().flat_map(CallResults::failures).any(Failure::is_gpu_full);
-        let whole = self.ask_whole(cache, calls, context)?;
-        if self.calls_singly() || !fills_gpu(&whole) {
-            return Ok(whole);
-        }
-        let Some(middle) = self.middle(&(0..calls.len()), context) else { return Ok(whole) };
-
-        let mut joined = vec![];
-        for half in [0..middle, middle..calls.len()] {
-            let mut answers = self.ask(cache, &calls[half.clone()], &context.select(&Vec::from_iter(half.clone())))?;
-            if fills_gpu(&answers) {
-                return Ok(whole);
-            }
-            answers.iter_mut().for_each(|answer| answer.at += half.start);
-            joined.extend(answers);
-        }
-        Ok(joined)
-    }
-
     /// The position nearest to the middle at which a request may be split.
-    fn middle(&self, calls: &Range<usize>, context: &RunContext) -> Option<usize> {
+    pub(super) fn middle(&self, calls: &Range<usize>, context: &RunContext) -> Option<usize> {
         let keeps_groups = matches!(self.source, Source::Python(_)) && !self.calls_singly();
         let groups = &context.groups;
         let borders = calls.clone().skip(1).filter(|at| !keeps_groups || groups.get(at - 1) != groups.get(*at));

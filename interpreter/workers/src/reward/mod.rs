@@ -4,6 +4,7 @@
 pub(crate) mod cache;
 mod columns;
 mod command;
+mod full_gpu;
 pub(crate) mod http;
 mod isolation;
 mod python;
@@ -15,8 +16,8 @@ pub(crate) mod worker;
 
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, Once};
 use std::time::Duration;
 
 use rlhf_base::files::alike;
@@ -89,6 +90,7 @@ pub struct RewardWorkers {
     /// Whether this is a trial of a reward with `otherwise`: none is a result then, as it is in the run.
     is_lenient: bool,
     has_warned_of_none: AtomicBool,
+    split_warning: Once,
 }
 
 enum Source {
@@ -153,6 +155,7 @@ impl RewardWorkers {
             is_trial: false,
             is_lenient: false,
             has_warned_of_none: AtomicBool::new(false),
+            split_warning: Once::new(),
         })
     }
 

@@ -56,6 +56,9 @@ pub(crate) struct CallResults {
     /// Logged metrics.
     #[serde(default)]
     metrics: BTreeMap<String, Vec<f64>>,
+    /// Whether these calls were repeated in a smaller request, because the GPU was full.
+    #[serde(skip)]
+    pub is_split: bool,
 }
 
 impl CallResults {

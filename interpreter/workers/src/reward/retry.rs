@@ -45,6 +45,10 @@ impl RewardWorkers {
         let mut retried = RetriedCalls::new();
         let results = self.retry(calls, context, early, &mut retried)?;
         let results = self.isolate(results, calls, context)?;
+
+        for part in results.iter().filter(|part| part.is_split) {
+            retried.entry(Cause::Exhausted).or_default().extend(part.at..part.at + part.results.len());
+        }
         Ok(Answers { results, retried })
     }
 
