@@ -113,6 +113,15 @@ class Records(Inspection):
         first, second = self.train("replay_grpo", *TASK, "--inspect=1,2").batches
         self.assertIn(second.values["buffer.adv"][0], first.values["adv"])
 
+    def test_unused_text_that_outgrows_a_record_is_not_computed_further(self):
+        doublings = [f"_text{n + 1} = _text{n} + _text{n}" for n in range(18)]
+        self.write_program(step="\n".join([f'_text0 = roll.text + "{"x" * 100}"', *doublings]))
+
+        [batch] = self.train("mine.rlhf", "--inspect=1", "--ranks=2").batches
+        reasons = {value["name"]: value["reason"] for value in batch.record["omitted"]}
+        self.assertEqual(reasons["_text15"], "its texts are too long")
+        self.assertEqual(reasons["_text17"], "it reads a binding that has failed")
+
     def test_unused_bindings_are_recorded_or_named(self):
         self.write_program(
             step="_centred = number - mean(number)\n_entropy = entropy(policy, roll)\n_infinite = 1 / (number - number)",

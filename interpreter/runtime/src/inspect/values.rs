@@ -15,6 +15,7 @@ use tch::{Kind, Tensor};
 use super::{Failure, InspectedBatch, InspectedUpdate};
 use crate::fault::{Fault, Result};
 use crate::frame::{BatchRows, Frame};
+use crate::model::vote;
 use crate::value::{Data, Value, align};
 use crate::{eval, expr};
 
@@ -137,7 +138,7 @@ impl<'g> NamedValues<'g> {
                 BoundValue::Expr(id) if !failed.is_disjoint(&expr::subexpressions(graph, id)) => {
                     self.omit(name, "it reads a binding that has failed")
                 }
-                BoundValue::Expr(id) => match expr::eval_kept(graph, id, &mut self.frame.env).and_then(recordable) {
+                BoundValue::Expr(id) => match self.recordable(id) {
                     Ok(value) => self.add(name, ValueKind::Binding, graph.expr(id).ty.elem, value).expr = Some(id),
                     Err(fault) => {
                         failed.insert(id);
@@ -149,6 +150,17 @@ impl<'g> NamedValues<'g> {
         if let Some(next) = bindings.get(MAX_BINDINGS) {
             self.omit(&next.name, &format!("a block's bindings after the first {MAX_BINDINGS} are left out"));
         }
+    }
+
+    /// Computes a binding. It refuses a text that no record has room for, before later bindings make more of it.
+    fn recordable(&mut self, binding: ExprRef) -> Result<Value> {
+        let value = expr::eval_kept(self.graph, binding, &mut self.frame.env)?;
+
+        let is_too_long = match (value.sharded_items(), self.frame.env.shapes.group()) {
+            (Some(sharded), Some(holders)) => vote::any(holders, has_long_text(&sharded.items))?,
+            _ => has_long_text(&value.data),
+        };
+        if is_too_long { Err(Fault::new(TOO_LONG)) } else { Ok(value) }
     }
 
     /// Adds columns, members, and the results of calls that are not `bound` to a name.
@@ -287,14 +299,8 @@ impl<'g> NamedValues<'g> {
     }
 }
 
-/// Refuses a text that no record has room for, before later bindings make more of it.
-fn recordable(value: Value) -> Result<Value> {
-    match &value.data {
-        Data::Text(texts) if texts.iter().flatten().any(|text| text.len() > MAX_TEXT_BYTES) => {
-            Err(Fault::new(TOO_LONG))
-        }
-        _ => Ok(value),
-    }
+fn has_long_text(data: &Data) -> bool {
+    matches!(data, Data::Text(texts) if texts.iter().flatten().any(|text| text.len() > MAX_TEXT_BYTES))
 }
 
 fn push_name(output: ForwardOutput) -> &'static str {
