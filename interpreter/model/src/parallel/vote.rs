@@ -18,6 +18,11 @@ pub fn any(group: &dyn Group, own: bool) -> Result<bool> {
     Ok(votes.int64_value(&[0]) > 0)
 }
 
+/// Returns when every rank of the group has called it.
+pub fn barrier(group: &dyn Group) -> Result<()> {
+    any(group, false).map(drop)
+}
+
 /// Each rank's own value if every rank of the group has one, and otherwise `None` on all.
 pub(crate) fn if_all_have<T>(group: &dyn Group, own: Option<T>) -> Result<Option<T>> {
     Ok(if any(group, own.is_none())? { None } else { own })

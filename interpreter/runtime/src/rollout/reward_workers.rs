@@ -16,6 +16,7 @@ use rlhf_workers::reward::{ContextField, RewardWorkers};
 use tch::Tensor;
 
 use crate::fault::{Fault, Result};
+use crate::model::vote;
 
 /// Reward workers that are importing their Python files, in the graph's order.
 pub struct StartingRewards {
@@ -64,7 +65,7 @@ impl StartingRewards {
         self.wait(job, all)?;
         let own = self.started.iter().filter_map(|reward| reward.workers.as_ref());
         own.filter(|workers| workers.uses_gpu()).try_for_each(|workers| workers.start_all())?;
-        Ok(all.all_reduce(&Tensor::from_slice(&[0i64]), Combine::Sum)?)
+        vote::barrier(all)
     }
 
     /// Waits for the workers, tells `all` ranks how their functions are called, and starts those of the other callers.

@@ -1,6 +1,5 @@
 //! The evidence of one update, for `--inspect` and for failures: it hands the outputs of the training pass to [`inspect`].
 
-use rlhf_comm::Combine;
 use rlhf_graph::{Forward, Train, ValueId};
 use tch::Tensor;
 
@@ -24,6 +23,8 @@ pub(super) struct Evidence<'a> {
     pub number: usize,
     /// The values from which the loss was computed. Their tokens are on the replicas that computed them.
     pub env: &'a Env,
+    /// Whether the masks of unscored responses apply to real outputs of the model.
+    pub can_hide_nan: bool,
 }
 
 impl Evidence<'_> {
@@ -40,13 +41,8 @@ impl Evidence<'_> {
 
     /// Warns of a NaN that depends on the model's outputs and passes for an unscored response.
     pub fn warn_of_hidden_nan(&self, groups: &ProcessGroups) -> Result<()> {
-        if inspect::masked_in_updates(self.setup.graph, self.train).is_empty() || !inspect::has_real_values(self.setup)
-        {
-            return Ok(());
-        }
-
         // Sections may differ in what they have warned of, and moving the outputs takes all of them.
-        if !vote::any(&*groups.all, inspect::may_hide_nan(self.setup, self.frame))? {
+        if !self.can_hide_nan || !vote::any(&*groups.all, inspect::may_hide_nan(self.setup, self.frame))? {
             return Ok(());
         }
         inspect::warn_of_hidden_nan(self.setup, self.frame, Some(&self.on_holders(groups)?))
@@ -107,5 +103,5 @@ pub(crate) fn record_on_mesh(
     groups: &ProcessGroups,
 ) -> Result<()> {
     inspect::record(setup, batch, failure, groups.all.members()[0])?;
-    Ok(groups.all.all_reduce(&Tensor::from_slice(&[0i64]), Combine::Sum)?)
+    vote::barrier(&*groups.all)
 }

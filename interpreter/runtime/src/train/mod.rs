@@ -113,6 +113,7 @@ impl<'a> Trainer<'a> {
             self.setup.check_readable(forward, rollout.longest(), rollout.largest_token())?;
         }
 
+        let can_hide_nan = inspect::has_real_values(self.setup) && !inspect::masked_in_updates(graph, train).is_empty();
         let mut updates: Vec<Update> = vec![];
         let mut attempts = 0;
         let mut skips = false;
@@ -142,8 +143,15 @@ impl<'a> Trainer<'a> {
                 let model = &mut local.model;
                 let measured = measure(graph, train, &mut env, &rollouts, model, self.micro_tokens);
                 attempts += 1;
-                let evidence =
-                    Evidence { setup: self.setup, train, frame, rows: minibatch, number: attempts, env: &env };
+                let evidence = Evidence {
+                    setup: self.setup,
+                    train,
+                    frame,
+                    rows: minibatch,
+                    number: attempts,
+                    env: &env,
+                    can_hide_nan,
+                };
                 let Some(done) = self.apply(measured, step, model, &evidence, node.span)? else {
                     continue;
                 };
