@@ -47,6 +47,7 @@ class CaseRuns:
         self.plan = layout_flags(case.plan)
         self.variables = {"RLHF_TEST_SIZES": "small"} if self.get("small_sizes") else {}
         self.variables |= {"RLHF_GPU_COUNT": str(self.get("ranks", 1))} if self.on_gpu else {}
+        self.variables |= {"REWARD_CUDA_DRIVER": f"{os.environ['RLHF_CUDA']}/libcuda.so.1"} if self.on_gpu else {}
         self.variables |= {"RLHF_ALL_REDUCE": "symmetric"} if self.get("symmetric_all_reduce") else {}
 
     def check(self) -> list[str]:

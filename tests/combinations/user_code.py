@@ -1,6 +1,7 @@
 """The environments and the reward that generated programs call. Copied beside each program."""
 
 import base64
+import ctypes
 import json
 import os
 import random
@@ -9,6 +10,11 @@ import urllib.request
 import zlib
 from pathlib import Path
 from typing import Any
+
+# On a GPU, the file takes a CUDA context when it is imported, as one with a reward model does.
+if driver_file := os.environ.get("REWARD_CUDA_DRIVER"):
+    driver = ctypes.CDLL(driver_file)
+    assert driver.cuInit(0) == driver.cuDevicePrimaryCtxRetain(ctypes.byref(ctypes.c_void_p()), 0) == 0
 
 
 def image_uri(seed: int) -> str:
