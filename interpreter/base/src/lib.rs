@@ -3,6 +3,7 @@
 pub mod disk;
 pub mod eval_rows;
 pub mod files;
+mod hosts;
 pub mod memory;
 pub mod owner;
 pub mod progress;
@@ -12,6 +13,8 @@ pub mod secrets;
 pub mod untrusted;
 
 use rlhf_graph::diag::Diagnostic;
+
+pub use hosts::{Hosts, host_name};
 
 /// A result whose error is a diagnostic. One without labels has no place in the program yet.
 pub type Result<T> = std::result::Result<T, Box<Diagnostic>>;

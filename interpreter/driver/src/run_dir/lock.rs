@@ -12,7 +12,7 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
 use rlhf_base::owner::{self, LOCK, OWNER};
-use rlhf_base::{disk, untrusted};
+use rlhf_base::{disk, host_name, untrusted};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
@@ -119,10 +119,6 @@ fn renew_lease(record: File, id: String) -> Sender<()> {
         }
     });
     lease
-}
-
-fn host_name() -> String {
-    rustix::system::uname().nodename().to_string_lossy().into()
 }
 
 fn still_running(dir: &Path, place: &str) -> Error {

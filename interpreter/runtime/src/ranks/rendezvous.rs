@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{env, fs};
 
+pub use rlhf_base::Hosts;
+use rlhf_base::host_name;
 use rlhf_comm::World;
 use rlhf_comm::alone::Alone;
 use rlhf_comm::fake::Fake;
@@ -32,6 +34,8 @@ pub struct Meeting {
     pub device: Device,
     /// The machine of every rank.
     pub machines: Machines,
+    /// The host name of every rank.
+    pub hosts: Hosts,
     /// The arguments of the rendezvous; none without real peers.
     pub rank_args: Option<RankArgs>,
 }
@@ -94,6 +98,7 @@ pub fn meet(
             world: Rc::new(Alone::default()),
             device: first,
             machines: Machines::blocks(1, 1),
+            hosts: Hosts::local(1),
             rank_args: None,
         });
     };
@@ -106,13 +111,22 @@ pub fn meet(
     let gloo = Gloo::meet(&gloo::Rendezvous { rank, ranks, meet, timeout: patience })?;
     gloo.watch(|detail| events::abort(Fault::mismatch(&detail)));
     let machine = machine_name();
-    let machines = Machines::named(&gloo.gather("machine", &digest(&machine))?);
+    let identities = gloo.gather("machine", &format!("{} {}", digest(&machine), host_name()))?;
+    let (ids, names): (Vec<_>, Vec<_>) = identities.iter().map(|both| both.split_once(' ').unwrap_or_default()).unzip();
+    let machines = Machines::named(&ids);
+    let hosts = Hosts::new(names);
     let limited = |gloo: Gloo| match waits {
         Waits::Limited => gloo,
         Waits::Watched => gloo.without_time_limit(),
     };
     if kind == job::DeviceType::Cpu {
-        return Ok(Meeting { world: counted(limited(gloo)), device: first, machines, rank_args: rank_args.cloned() });
+        return Ok(Meeting {
+            world: counted(limited(gloo)),
+            device: first,
+            machines,
+            hosts,
+            rank_args: rank_args.cloned(),
+        });
     }
     let visible = cuda::uuids().map_err(Fault::new)?;
     // Ranks that see the same GPUs take them in turn.
@@ -131,6 +145,7 @@ pub fn meet(
         world: counted(Nccl::new(limited(gloo), ordinal)?),
         device: Device::Cuda(ordinal),
         machines,
+        hosts,
         rank_args: rank_args.cloned(),
     })
 }
@@ -141,6 +156,7 @@ pub fn with_fake_peers(rank: usize, ranks: usize, kind: job::DeviceType) -> Resu
         world: counted(Fake::new(rank, ranks)?),
         device: device::first(kind)?,
         machines: Machines::blocks(ranks, ranks),
+        hosts: Hosts::local(ranks),
         rank_args: None,
     })
 }
@@ -156,7 +172,7 @@ fn machine_name() -> String {
     env::var("NCCL_HOSTID").unwrap_or_else(|_| {
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         let network = fs::read_link("/proc/self/ns/net").unwrap_or_default();
-        format!("{:?} {boot} {}", rustix::system::uname().nodename(), network.display())
+        format!("{} {boot} {}", host_name(), network.display())
     })
 }
 
