@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tch::Tensor;
 
-use super::attempt;
 use super::group::UNUSED_TAGS;
+use super::key_prefix;
 use super::native::{ProcessGroup, Store};
 use crate::{Control, Result, Traffic, lock};
 
@@ -125,5 +125,5 @@ impl Abortable {
 }
 
 fn scoped(key: &str) -> String {
-    format!("{}/control/{key}", attempt())
+    format!("{}/control/{key}", key_prefix())
 }

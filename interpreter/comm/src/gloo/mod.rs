@@ -6,8 +6,9 @@
 //! All ranks must agree on the size of a message or a broadcast: gloo aborts a rank that receives more than it expects. Other
 //! mismatched collectives hang until [`Gloo::watch`] reports them.
 //!
-//! Two environment variables apply, as in PyTorch: `GLOO_SOCKET_IFNAME` names the network interfaces to use, and
-//! `TORCHELASTIC_USE_AGENT_STORE`, set by torchrun, means that the launcher serves the store.
+//! Rank 0 serves a new store for each attempt of a run, so no key outlives a restart, and launchers need not agree on a count.
+//!
+//! As in PyTorch, `GLOO_SOCKET_IFNAME` names the network interfaces to use.
 
 mod address;
 mod control;
@@ -50,9 +51,8 @@ const RETRY: Duration = Duration::from_millis(500);
 /// Time for which an exiting rank 0 keeps serving the store.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// torchrun's variables: whether the launcher serves the store, and how often it has restarted the ranks.
-const LAUNCHER_STORE: &str = "TORCHELASTIC_USE_AGENT_STORE";
-const RESTART_COUNT: &str = "TORCHELASTIC_RESTART_COUNT";
+/// The variable with the name of a [`child_world`].
+const CHILD_WORLD: &str = "RLHF_CHILD_WORLD";
 
 /// One rank's rendezvous parameters.
 #[derive(Clone, Copy, Debug)]
@@ -115,7 +115,7 @@ impl Gloo {
             let (store, own) = open(config, &endpoint, end)?;
             // After a restart, the previous attempt's rank 0 may still be running.
             let is_new = store.get(&here(rank)).is_ok_and(|earlier| earlier.is_none());
-            if is_new || launcher_keeps_store() {
+            if is_new || is_child_world() {
                 break (store, own);
             }
             if Instant::now() + RETRY > end {
@@ -178,7 +178,7 @@ impl Gloo {
 
     /// All-gathers a string per rank through the store, without opening a connection. Each name is used once.
     pub fn gather(&self, name: &str, own: &str) -> Result<Vec<String>> {
-        let key = |rank: usize| format!("{}/{name}/{rank}", attempt());
+        let key = |rank: usize| format!("{}/{name}/{rank}", key_prefix());
         self.store.set(&key(self.rank), own)?;
         let values = (0..self.ranks).map(|rank| {
             self.store.wait(&key(rank), self.timeout).map_err(|error| error.waiting_for(rank))?;
@@ -201,7 +201,7 @@ impl Gloo {
             return Ok(Membership::Unconnected(Arc::new(group)));
         }
         // Name and members identify a group: all members ask for it, and none connects it twice.
-        let prefix = format!("{}/{name}/{members:?}", attempt());
+        let prefix = format!("{}/{name}/{members:?}", key_prefix());
         let position = (place, members.len());
         let connected =
             ProcessGroup::open(&self.store, &self.device, &prefix, position, self.timeout).map_err(|error| {
@@ -264,7 +264,7 @@ impl Drop for Gloo {
     fn drop(&mut self) {
         let end = Instant::now() + LINGER;
         let _ = self.store.set(&gone(self.rank), "");
-        if self.rank == 0 && !launcher_keeps_store() {
+        if self.rank == 0 && !is_child_world() {
             for rank in 1..self.ranks {
                 let left = end.saturating_duration_since(Instant::now());
                 if left.is_zero() || self.store.wait(&gone(rank), left).is_err() {
@@ -275,10 +275,10 @@ impl Drop for Gloo {
     }
 }
 
-/// The variables with which the ranks' child processes form a world of their own, with the same [`Rendezvous`]. Their parents
-/// serve the store as torchrun would, so no other port is needed. Each name is used once.
-pub fn child_world(name: &str) -> [(&'static str, String); 2] {
-    [(LAUNCHER_STORE, "True".into()), (RESTART_COUNT, format!("-{name}-of-{}", attempt()))]
+/// The variables with which the ranks' child processes form a world of their own, with the same [`Rendezvous`]. They use their
+/// parents' store, so no other port is needed. Each name is used once.
+pub fn child_world(name: &str) -> [(&'static str, String); 1] {
+    [(CHILD_WORLD, format!("{}-{name}", key_prefix()))]
 }
 
 /// A store connection for another thread, usable while the rank's main one is busy.
@@ -288,29 +288,29 @@ fn another_connection(meet: &str, timeout: Duration) -> Result<Store> {
     Store::connect(endpoint.host, endpoint.port, timeout)
 }
 
-/// The store key of a rank's arrival, scoped by attempt: an earlier attempt's keys may survive a launcher's restart.
+/// The store key of a rank's arrival.
 fn here(rank: usize) -> String {
-    format!("{}/here/{rank}", attempt())
+    format!("{}/here/{rank}", key_prefix())
 }
 
 fn gone(rank: usize) -> String {
-    format!("{}/gone/{rank}", attempt())
+    format!("{}/gone/{rank}", key_prefix())
 }
 
-fn attempt() -> String {
-    let count = env::var(RESTART_COUNT).unwrap_or_default();
-    format!("rlhf{count}")
+/// The prefix of this world's keys in the store.
+fn key_prefix() -> String {
+    env::var(CHILD_WORLD).unwrap_or_else(|_| "rlhf".into())
 }
 
-fn launcher_keeps_store() -> bool {
-    env::var(LAUNCHER_STORE).is_ok_and(|value| value == "True")
+fn is_child_world() -> bool {
+    env::var(CHILD_WORLD).is_ok()
 }
 
 /// Opens the store at the endpoint, which rank 0 serves; also returns this machine's address as seen from there.
 fn open(config: &Rendezvous, endpoint: &Endpoint, end: Instant) -> Result<(Store, IpAddr)> {
     let &Rendezvous { rank, meet, .. } = config;
     let port = endpoint.port;
-    if rank == 0 && !launcher_keeps_store() {
+    if rank == 0 && !is_child_world() {
         let own = Ipv4Addr::LOCALHOST;
         let listening = endpoint.listen().map_err(|error| CommError::new(error.to_string()));
         let store =

@@ -174,7 +174,7 @@ pub(super) fn watch(rank: usize, sequences: &Weak<Sequences>, connect: impl Fn()
 
 /// Publishes this rank's `lines`, and compares them with the latest of its neighbours.
 fn compare(rank: usize, sequences: &[Arc<Sequence>], lines: &str, store: &Store) -> Result<Option<String>> {
-    let key = |rank: usize| format!("{}/collectives/{rank}", super::attempt());
+    let key = |rank: usize| format!("{}/collectives/{rank}", super::key_prefix());
     store.set(&key(rank), lines)?;
     let neighbours: BTreeSet<usize> = sequences.iter().flat_map(|sequence| sequence.neighbours).collect();
     for other in neighbours {

@@ -16,7 +16,7 @@ pub struct LauncherEnv {
     pub machines: usize,
     /// Rendezvous address, `host:port`.
     pub meet: String,
-    /// Job id, shared by all processes and unique to this run.
+    /// Job id, unique to this attempt. The first process's id names the run directory; under torchrun the others' may differ.
     pub job: Option<String>,
 }
 
@@ -46,7 +46,7 @@ const LAUNCHERS: [LauncherVariables; 7] = [
         task: "RANK",
         tasks: "WORLD_SIZE",
         on_node: "LOCAL_WORLD_SIZE",
-        job: &["TORCHELASTIC_RUN_ID", "TORCHELASTIC_RESTART_COUNT"],
+        job: &["TORCHELASTIC_RUN_ID", AGENT_RESTARTS],
     },
     LauncherVariables {
         task: "OMPI_COMM_WORLD_RANK",
@@ -68,6 +68,9 @@ const LAUNCHERS: [LauncherVariables; 7] = [
         job: &["SLURM_JOB_ID", "SLURM_STEP_ID", "SLURM_RESTART_COUNT"],
     },
 ];
+
+/// torchrun's count of restarts, which each machine's agent keeps by itself.
+const AGENT_RESTARTS: &str = "TORCHELASTIC_RESTART_COUNT";
 
 /// Default rendezvous port, as in torchrun.
 const PORT: u16 = 29500;
@@ -116,7 +119,8 @@ impl LauncherEnv {
         let told = ["RLHF_MACHINES", "GROUP_WORLD_SIZE", "SLURM_STEP_NUM_NODES"];
         let machines = told.into_iter().find_map(|name| variable(name)?.parse().ok());
         let job = name(launcher.job, &variable);
-        let meet = meet(&variable, on_node >= tasks, job.as_deref())?;
+        let common_id = name(launcher.job, &|part| variable(part).filter(|_| part != AGENT_RESTARTS));
+        let meet = meet(&variable, on_node >= tasks, common_id.as_deref())?;
         Ok(Some(LauncherEnv {
             task,
             tasks,
@@ -253,6 +257,12 @@ mod tests {
         let plain = "RANK=1 WORLD_SIZE=2 MASTER_ADDR=10.0.0.7 MASTER_PORT=34499 TORCHELASTIC_RUN_ID=none";
         let expected = (1, 2, 1, "10.0.0.7:34499".to_string(), None);
         assert_eq!(launched(plain), expected);
+    }
+
+    #[test]
+    fn torchrun_agents_with_different_restart_counts_derive_one_port() {
+        let restarted = TORCHRUN.replace("RESTART_COUNT=0", "RESTART_COUNT=1");
+        assert_eq!(launched(&restarted).3, launched(TORCHRUN).3);
     }
 
     #[test]

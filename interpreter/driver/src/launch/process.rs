@@ -74,7 +74,7 @@ impl Launcher {
             .env_remove("TORCH_ALLOW_TF32_CUBLAS_OVERRIDE")
             .envs(settings::of_rank(rank_args))
             .envs(secrets::key_variable())
-            // torchrun sets this when its own store is at the rendezvous address; ours is at another port.
+            // A reward that uses torch.distributed must not join torchrun's store.
             .env_remove("TORCHELASTIC_USE_AGENT_STORE")
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
