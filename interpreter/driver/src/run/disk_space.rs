@@ -3,101 +3,76 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use rlhf_checkpoint::files;
+use rlhf_checkpoint::files::BASE_SUFFIX;
 use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::display::number::bytes;
-use rlhf_lang::graph::{ModelId, NodeKind, Schedule};
-use rlhf_plan::estimate::memory;
-use rlhf_plan::job::{Job, KEPT, RESUME, STAGING};
+use rlhf_plan::job::{BEST, END_STATE, KEPT, RESUME, STAGING};
 use rlhf_plan::shape::ModelShape;
 
+use super::save_size::{SaveSettings, SaveSize};
 use crate::Result;
 use crate::run_dir::saved_model::is_model;
 
-/// The least that the small files of a model and of its run take, in bytes.
-const SMALL_FILES: u64 = 64 << 10;
+/// The least that a run's manifest, job, logs and plots take, in bytes.
+const RUN_FILES: f64 = 131_072.0;
 
-/// Bytes of one save.
-#[derive(Default)]
-struct SaveSize {
-    models: u64,
-    largest_model: u64,
-    state: u64,
-}
-
-/// Refuses a run that could not save its models even once, and warns if later saves would fail.
-pub fn check(job: &Job, shapes: &[ModelShape]) -> Result<Vec<Diagnostic>> {
-    let out = Path::new(&job.out);
+/// Refuses a run that could not save its models even once, and warns if later saves would fail. `out` need not exist yet.
+pub fn check(out: &Path, settings: &SaveSettings, shapes: &[ModelShape]) -> Result<Vec<Diagnostic>> {
+    let existing = out.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."));
     // Some network file systems report no size.
-    let disk = rustix::fs::statvfs(out).ok().filter(|disk| disk.f_blocks > 0);
-    let Some(disk) = disk.filter(|_| !job.no_save && job.only_rank.is_none()) else {
+    let Some(disk) = rustix::fs::statvfs(existing).ok().filter(|disk| disk.f_blocks > 0) else {
         return Ok(vec![]);
     };
-    let free = disk.f_bavail.saturating_mul(disk.f_frsize) + used(out, |name| name.starts_with(STAGING));
-    let saved = used(out, |name| name == RESUME || name.starts_with(KEPT) || is_model(&out.join(name)));
-    let size = SaveSize::of(job, shapes);
-    let need = size.peak(job).saturating_sub(saved).max(size.largest_model);
+    let free = disk.f_bavail as f64 * disk.f_frsize as f64 + used(out, |name| name.starts_with(STAGING));
+
+    // A directory is complete before the earlier one is removed. Kept checkpoints expire only after all models are saved.
+    let size = SaveSize::of(settings, shapes);
+    let keep = settings.keep;
+    let is_latest_linked = keep.last > 0 && has_hard_links(existing);
+    let versions = settings.kept() as f64 + f64::from(!is_latest_linked);
+    let staying = versions * size.models + size.state;
+    let written = size.state.max(if settings.kept() > 0 { size.models } else { size.largest_model });
+
+    let replaced = used(out, |name| match name {
+        RESUME | END_STATE => true,
+        BEST => keep.best.is_some(),
+        _ if name.starts_with(KEPT) => keep.last > 0,
+        _ => is_model(&out.join(name)) && !name.ends_with(BASE_SUFFIX),
+    });
+    let bases = (size.bases - used(out, |name| name.ends_with(BASE_SUFFIX))).max(0.0);
+    let need = (staying - replaced).max(0.0) + written + bases + size.served + RUN_FILES;
     if free >= need {
         return Ok(vec![]);
     }
+
     let message = format!(
         "the saves of this run need about {} of disk space, and `{}` has {} free",
-        bytes(need),
-        job.out,
-        bytes(free)
+        bytes(need as u64),
+        out.display(),
+        bytes(free as u64)
     );
     let error = Diagnostic::bare("", message).help(format!(
         "its models take {} and its resume state {}, and a save is complete before the earlier one is removed; free some space, \
          keep fewer checkpoints, or choose another disk with `--out`",
-        bytes(size.models),
-        bytes(size.state)
+        bytes(size.models as u64),
+        bytes(size.state as u64)
     ));
-    if free < size.largest_model || free + saved < size.models {
+    if free < size.largest_model || free + replaced < size.models + bases {
         return Err(error.into());
     }
     Ok(vec![Diagnostic { level: Level::Warning, ..error }])
 }
 
-impl SaveSize {
-    fn of(job: &Job, shapes: &[ModelShape]) -> SaveSize {
-        let graph = &job.graph;
-        let mut size = SaveSize::default();
-        for (id, shape) in (0..).map(ModelId).zip(shapes).filter(|(id, _)| graph.changes(*id)) {
-            let model = graph.model(id);
-            let parameters = memory::parameters(graph.head(id), shape);
-            let width = memory::element_size(model.dtype.unwrap_or(job.dtype));
-            let has_late_weights = graph.dag.order().map(|node| graph.dag.node(node)).any(|node| {
-                (matches!(node.kind, NodeKind::Generate { model, .. } if model == id)
-                    || node.kind.other_models().contains(&id))
-                    && graph.staleness(node).lag() > 0
-            });
-            // Master weights and both moments are stored in f32.
-            let buffers = if model.optim.is_some() { 3 } else { 1 };
-            let trained = model.lora.as_ref().map_or(parameters, |lora| memory::adapters(shape, lora));
-            size.state += trained * (4 * buffers + width * u64::from(has_late_weights));
-            let source = Path::new(&job.checkpoints[id.0 as usize]);
-            let copied = files::untouched().flat_map(|name| source.join(name).metadata()).map(|file| file.len());
-            let folder = parameters * width + copied.sum::<u64>() + SMALL_FILES;
-            size.models += folder;
-            size.largest_model = size.largest_model.max(folder);
-        }
-        size
-    }
-
-    /// The most on disk at a time: all that stays, and the models or the state that are being written.
-    fn peak(&self, job: &Job) -> u64 {
-        let saves = match job.graph.schedule {
-            Schedule::Iterations(count) => count,
-            Schedule::Epochs(_) => usize::MAX,
-        };
-        let saves = saves.min(job.iterations.unwrap_or(saves));
-        let checkpoints = job.keep.last.max(1).saturating_add(job.keep.best.is_some().into()).min(saves) as u64;
-        self.models.saturating_mul(checkpoints).saturating_add(self.state + self.state.max(self.models))
-    }
+/// Whether a directory's file system has hard links. Without them, as on a mounted bucket, kept checkpoints are copies.
+fn has_hard_links(dir: &Path) -> bool {
+    let link = |file: tempfile::NamedTempFile| {
+        tempfile::Builder::new().make_in(dir, |link| std::fs::hard_link(file.path(), link)).is_ok()
+    };
+    tempfile::NamedTempFile::new_in(dir).is_ok_and(link)
 }
 
 /// Bytes of the entries of a directory with a wanted name. The hard links of a file share its size.
-fn used(dir: &Path, is_wanted: impl Fn(&str) -> bool) -> u64 {
+fn used(dir: &Path, is_wanted: impl Fn(&str) -> bool) -> f64 {
     let entries = |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten();
     let mut open = Vec::from_iter(entries(dir).filter(|entry| is_wanted(&entry.file_name().to_string_lossy())));
     let mut total = 0;
@@ -107,5 +82,5 @@ fn used(dir: &Path, is_wanted: impl Fn(&str) -> bool) -> u64 {
             file => total += file.map_or(0, |file| file.len() / file.nlink().max(1)),
         }
     }
-    total
+    total as f64
 }

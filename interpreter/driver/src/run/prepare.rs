@@ -19,6 +19,7 @@ use serde::Serialize;
 use super::device::{DeviceChoice, claim_gpus};
 use super::publish::Publisher;
 use super::reporter::Reporter;
+use super::save_size::SaveSettings;
 use super::sizing::{self, Sizing};
 use super::supervise::Launch;
 use super::validate::Validated;
@@ -211,7 +212,9 @@ fn make_room(
     };
     reporter.notices(kept.map_err(|e| unwritable(out, &e))?);
 
-    reporter.warn_once(disk_space::check(job, shapes)?);
+    if !job.no_save && job.only_rank.is_none() {
+        reporter.warn_once(disk_space::check(out, &SaveSettings::of(job), shapes)?);
+    }
     if let Some(complete) = earlier.filter(|earlier| earlier.is_complete) {
         complete.reopen()?;
     }

@@ -4,6 +4,7 @@ mod damage;
 #[cfg(target_os = "linux")]
 mod many_ranks;
 mod provenance;
+mod save_size;
 mod weights;
 
 use std::process::Command;
