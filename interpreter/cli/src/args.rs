@@ -549,6 +549,10 @@ pub struct Run {
     /// Number of ranks and their parallelism
     #[command(flatten)]
     pub plan: Plan,
+    /// Cluster that the run is planned for, such as 2x8:h100-80g@200gbps or a file; it sets the default ranks and device
+    /// [default: nodes like this machine]
+    #[arg(long, value_name = "CLUSTER")]
+    pub on: Option<String>,
     /// Run only rank N of the plan, against fake peers, to measure its memory and work. Metrics are meaningless, and saves are
     /// discarded
     #[arg(long, value_name = "N", conflicts_with_all = ["keep", "keep_best", "push", "track", "resume", "continues", "restarts"])]
@@ -663,10 +667,10 @@ pub struct ClusterRun {
     /// Arguments of `rlhf run`.
     #[command(flatten)]
     pub run: Run,
-    /// Number of nodes (machines)
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
-    pub nodes: u16,
-    /// GPUs per node; implies `--device cuda`. One rank is started per GPU, unless `--ranks`, `--layout` or `--plan` is given
+    /// Number of nodes (machines) [default: those of `--on`, else 1]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    pub nodes: Option<u16>,
+    /// GPUs per node; implies `--device cuda`. One rank is started per GPU, unless `--ranks`, `--layout` or a plan sets their number
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     pub gpus: Option<u16>,
     /// Grace period for saving, between the scheduler's SIGTERM and the end of the job [default: 300]

@@ -134,6 +134,9 @@ pub struct Job {
     /// The iterations whose batches are recorded.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub inspect: Vec<usize>,
+    /// The value of `--on`, with an absolute path for a file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub on: Option<String>,
 }
 
 fn nearest() -> Rounding {

@@ -262,6 +262,7 @@ fn job(scene: &Scene, graph: &Graph, placement: &Placement) -> Job {
         templates: Default::default(),
         renders_for_scores: true,
         owner: None,
+        on: None,
         keep: Default::default(),
     }
 }

@@ -4,6 +4,7 @@ mod lists;
 
 use std::path::Path;
 
+use rlhf_driver::plan::allocation::Allocation;
 use rlhf_driver::plan::{dtypes, placement};
 use rlhf_driver::{Error, Program, Result};
 use rlhf_lang::diag::Level;
@@ -49,8 +50,7 @@ pub fn graph(args: &Graph) -> Result<u8> {
 fn lists_of(args: &Graph, program: &Program, mut graph: graph::Graph, mut sources: Sources) -> Result<String> {
     let (chosen, mut found) = placement::choose(
         &args.plan.options(),
-        DeviceType::Cpu,
-        None,
+        &Allocation::local(DeviceType::Cpu),
         program,
         &mut graph,
         &mut sources,

@@ -85,7 +85,7 @@ impl Sources {
     /// The variables that the sources read or set.
     fn variables(&self) -> BTreeSet<String> {
         // A name with an underscore counts as any string literal, since many are read through tables and constants.
-        let literals = captures(r#""([A-Z][A-Z0-9]*(?:_[A-Z0-9]+)+_?)""#, &self.code);
+        let literals = captures(r#""([A-Z][A-Z0-9]*(?:_[A-Z0-9]+)+_?|OMPI_MCA_\w+)""#, &self.code);
         let call = r#"(?:env::var|var_os|env|environ\.get|environ|variables?|task:)[(\[ ]"([A-Z]+)""#;
         let calls = captures(call, &self.code);
         let shell = captures(r"(?:\$\{?|export )([A-Z][A-Z0-9_]+)", &self.shell);

@@ -186,6 +186,76 @@ fn a_program_with_a_mistake_waits_for_no_machine() {
     assert!(!ran.err.contains("sbatch"), "{}", ran.err);
 }
 
+/// Runs `rlhf launch` with the same words for every kind of cluster. Standard output has the job, without quotes and commas.
+fn on_all_clusters(scene: &Scene, words: &str) -> [Ran; 3] {
+    scene.rank("printf '%s' \"$4\"");
+    ["slurm --print", "ray", "kubernetes --image a"].map(|cluster| {
+        let line = format!("launch {cluster} {words}");
+        let mut command = scene.command(&Vec::from_iter(line.split(' ')));
+        let mut ran = ran(command.env("RLHF_PYTHON", scene.path("rank.sh")).output().expect("rlhf starts"));
+        ran.out = ran.out.replace("\",\"", " ");
+        ran.err = Vec::from_iter(ran.err.split_whitespace().filter(|word| *word != "│")).join(" ");
+        ran
+    })
+}
+
+#[test]
+fn launch_states_all_reserved_devices_for_the_search() {
+    let scene = Scene::scripted();
+    for ran in on_all_clusters(&scene, "sums.rlhf --on 2x2:cpu --plan auto") {
+        has(&ran.out, &["--on 2x2:cpu --plan auto --ranks 4"]);
+        assert!(!ran.err.contains("warning"), "{}", ran.err);
+    }
+    for flags in ["--nodes 2 --gpus 8", "--on 2x8:h100-80g"] {
+        let ran = launch(&scene, &format!("slurm sums.rlhf {flags} --plan auto --print"));
+        has(&ran.out, &["--nodes=2\n", "--gpus-per-node=8\n", "--ranks 16"]);
+    }
+}
+
+#[test]
+fn launch_refuses_a_job_that_cannot_start() {
+    let scene = Scene::scripted();
+    scene.write("other.jsonl", &"{\"question\": \"a\"}\n".repeat(2));
+    scene.write("small.toml", "kind = \"h100-80g\"\nmemory_gb = 0.001\n");
+    for (words, code, part) in [
+        ("--nodes 2 --gpus 4 --layout t8", 1, "P202"),
+        ("sums=other.jsonl", 1, "D301"),
+        ("--on small.toml", 1, "P201"),
+        ("--on small.toml --plan auto", 1, "P201"),
+        ("--gpus 2 --ranks 4", 2, "the plan has 4 ranks, and the job has 2 GPUs"),
+        ("--nodes 4 --on 2x8:h100-80g", 2, "describes 2 nodes with 8 GPUs, and the job has 4 nodes"),
+        ("--keep-best reward", 2, "no evaluation logs"),
+    ] {
+        for ran in on_all_clusters(&scene, &format!("sums.rlhf {words}")) {
+            assert_eq!((ran.code, ran.out.as_str()), (code, ""), "{words}: {}", ran.err);
+            has(&ran.err, &[part]);
+        }
+    }
+    has(&launch(&scene, "slurm sums.rlhf --out model").err, &["is not empty"]);
+}
+
+#[test]
+fn launch_warns_of_idle_devices_and_of_files_that_only_nodes_may_have() {
+    let scene = Scene::scripted();
+    scene.write(
+        "plan.rlhf",
+        "place sums on cluster(gpus: 4) {\n roll on gpus(0, 1) { dp: 1 }\n train policy on gpus(1, 2) { dp: 1 }\n}\n",
+    );
+    for (words, part) in [
+        ("--on 2x4:cpu --layout d2", "uses 2 of the job's 8 CPU ranks, and leaves CPU ranks 1 to 3 idle on each node"),
+        ("--on 2x2:cpu --plan plan.rlhf", "leaves ranks 2 to 3 of 4 idle"),
+        ("sums=/local/rows.jsonl", "if it holds on the nodes too"),
+        ("sums=/local/dataset", "first checked on the nodes"),
+        ("base=/local/model", "if it holds on the nodes too"),
+    ] {
+        for ran in on_all_clusters(&scene, &format!("sums.rlhf {words}")) {
+            assert_eq!(ran.code, 0, "{words}: {}", ran.err);
+            has(&ran.err, &[part]);
+        }
+    }
+    has(&launch(&scene, "slurm sums.rlhf --print -- --gres=gpu:8").err, &["without sbatch's `--gres=gpu:8`"]);
+}
+
 #[test]
 fn help_lists_the_flags_of_the_cluster_and_of_the_run() {
     let scene = Scene::scripted();

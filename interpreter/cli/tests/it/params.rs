@@ -80,6 +80,7 @@ fn a_mistake_in_a_params_file_is_shown_at_its_line() {
 fn a_job_gets_the_values_of_a_params_file_and_the_dtype() {
     let scene = scene();
     scene.write("p.toml", "batch = 0x10\nrate = 0.25\n");
+    scene.write("sums.jsonl", &scene.read("sums.jsonl").repeat(6));
     let ran = rlhf(&scene, "launch slurm sums.rlhf rate=1 --params p.toml --dtype bf16 --print");
     let command = " run sums.rlhf rate=1 --dtype bf16 batch=16 --restarts 3 ";
     assert!(ran.out.contains(command), "{}{}", ran.out, ran.err);

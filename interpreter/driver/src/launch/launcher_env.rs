@@ -116,7 +116,7 @@ impl LauncherEnv {
         }
         let on_node = number(launcher.on_node)?.or_else(|| slurm_tasks_here(&variable));
         let on_node = on_node.unwrap_or(1);
-        let told = ["RLHF_MACHINES", "GROUP_WORLD_SIZE", "SLURM_STEP_NUM_NODES"];
+        let told = ["RLHF_MACHINES", "GROUP_WORLD_SIZE", "OMPI_MCA_orte_num_nodes", "SLURM_STEP_NUM_NODES"];
         let machines = told.into_iter().find_map(|name| variable(name)?.parse().ok());
         let job = name(launcher.job, &variable);
         let common_id = name(launcher.job, &|part| variable(part).filter(|_| part != AGENT_RESTARTS));

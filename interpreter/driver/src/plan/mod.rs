@@ -1,10 +1,12 @@
 //! [`plan()`]: searches for the fastest placement of a program's calls, or estimates a given one.
 
+pub mod allocation;
 pub mod dtypes;
 mod fingerprint;
 mod like;
 mod partial_rollouts;
 pub mod placement;
+pub mod replan;
 pub(crate) mod workload;
 
 use std::path::PathBuf;

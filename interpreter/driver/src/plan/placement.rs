@@ -14,16 +14,16 @@ use rlhf_lang::source::{Sources, Span};
 use rlhf_plan::estimate::advice;
 use rlhf_plan::estimate::cluster::{Cluster, DeviceSpec};
 use rlhf_plan::estimate::forecast::Forecast;
-use rlhf_plan::job;
 use rlhf_plan::layout::Layout;
 use rlhf_plan::placement::Placement;
 use rlhf_plan::shape::ModelShape;
 
+use super::allocation::Allocation;
 use super::fingerprint;
+use super::like::KnownLengths;
 use super::workload::{self, DataProfile};
 use crate::error::has_errors;
 use crate::hardware::cluster;
-use crate::launch::LauncherEnv;
 use crate::{Error, ErrorKind, Program, Result};
 
 /// Placement of a program's calls. By default the program's own `place` item counts; without one there is a single rank, or one
@@ -70,33 +70,33 @@ pub type PlacementChoice = (Option<Placement>, Vec<Diagnostic>);
 /// Chooses a run's placement: by a search for `--plan auto`, else as [`given`] does.
 pub fn choose(
     options: &PlacementOptions,
-    device: job::DeviceType,
-    launched: Option<&LauncherEnv>,
+    allocation: &Allocation,
     program: &Program,
     graph: &mut Graph,
     sources: &mut Sources,
     observer: &dyn Observer,
 ) -> Result<PlacementChoice> {
-    let started = launched.map(|launched| launched.tasks);
     if !options.is_auto() {
-        return given(options, started, program, graph, sources);
+        return given(options, Some(allocation.ranks()), program, graph, sources);
     }
     graph.place = None;
-    let ranks = options.ranks.or(started).unwrap_or(1);
-    let cluster = cluster::like_local(launched.map(|launched| launched.machines), ranks, device)?;
-    match workload::best(graph, &program.folder, &cluster, observer) {
-        Ok(placement) => Ok((Some(placement), vec![])),
-        Err(error) if error.kind == ErrorKind::Failed => Ok((None, error.diagnostics)),
-        Err(error) => Err(error),
-    }
+
+    let cluster = allocation.cluster(options.ranks.unwrap_or(allocation.ranks()))?;
+    let shapes = match workload::models(graph, &program.folder, observer) {
+        Ok((shapes, _)) => shapes,
+        Err(error) if error.kind == ErrorKind::Failed => return Ok((None, error.diagnostics)),
+        Err(error) => return Err(error),
+    };
+    let data = DataProfile::for_run(graph, &program.folder, allocation, KnownLengths::default());
+    Ok((Some(workload::best(&workload::calls(graph, &shapes, &data, &cluster))), vec![]))
 }
 
 /// Returns the placement that the options or the program give, and stores its `place` item in the graph, so that later
-/// diagnostics can point at it. The text of a plan file is added to `sources`. Under an external launcher the default is one
-/// rank per `started` process.
+/// diagnostics can point at it. The text of a plan file is added to `sources`. Without a plan or `--ranks`, there are as many
+/// ranks as are `allocated`.
 pub fn given(
     options: &PlacementOptions,
-    started: Option<usize>,
+    allocated: Option<usize>,
     program: &Program,
     graph: &mut Graph,
     sources: &mut Sources,
@@ -146,7 +146,7 @@ pub fn given(
                 Err(wrong) => return Ok((None, [diagnostics, wrong].concat())),
             }
         }
-        (None, None, ranks) => match ranks.or(started) {
+        (None, None, ranks) => match ranks.or(allocated) {
             None | Some(1) => Placement::single(graph),
             Some(ranks) => Placement::widest(graph, ranks),
         },

@@ -19,7 +19,9 @@ use rlhf_plan::placement::Placement;
 use rlhf_plan::shape::{self, ModelShape};
 use rlhf_plan::tower::{PromptImages, TowerShape};
 
-use super::{PlanOptions, like};
+use super::PlanOptions;
+use super::allocation::Allocation;
+use super::like::{self, KnownLengths};
 use crate::{Error, Result};
 
 /// Prompt length in tokens if the data does not give one.
@@ -94,6 +96,26 @@ impl DataProfile {
         }
     }
 
+    /// Measures for the search of a run, which may have `recorded` lengths.
+    pub(super) fn for_run(
+        graph: &Graph,
+        folder: &Path,
+        allocation: &Allocation,
+        recorded: KnownLengths,
+    ) -> DataProfile {
+        let prompt = recorded.prompt.or_else(|| rlhf_check::prompt_tokens(graph, folder)).unwrap_or(PROMPT);
+        let rewards = match allocation.tasks {
+            1 => rlhf_check::reward_seconds(graph, folder, Scripts::Run),
+            // Every process searches by itself and must find the same plan, which their own timings would not give.
+            _ => vec![RewardTime::default(); graph.rewards.len()],
+        };
+        DataProfile {
+            lengths: MeanLengths { prompt, response: recorded.response },
+            recorded: recorded.rollouts,
+            rewards,
+        }
+    }
+
     /// Measures like [`DataProfile::of`], but lengths in the options take precedence.
     pub fn with_options(graph: &Graph, folder: &Path, options: &PlanOptions) -> Result<DataProfile> {
         let limits = graph.rollouts.iter().map(|r| graph.axis(r.tokens).size);
@@ -126,13 +148,10 @@ impl DataProfile {
 }
 
 /// Searches for the fastest placement on a cluster.
-pub fn best(graph: &Graph, folder: &Path, cluster: &Cluster, observer: &dyn Observer) -> Result<Placement> {
-    let (shapes, _) = models(graph, folder, observer)?;
-    let expected = DataProfile::of(graph, folder, None, Scripts::Run);
-    let calls = calls(graph, &shapes, &expected, cluster);
-    let found = search(&calls, &[], &SearchBudget::default());
+pub fn best(calls: &Calls) -> Placement {
     // If nothing fits, the run's memory check reports that for the fallback placement.
-    Ok(found.map_or_else(|_| Placement::widest(graph, cluster.ranks()), |found| found.placement))
+    let fallback = |_| Placement::widest(calls.costs.workload.graph, calls.costs.cluster.ranks());
+    search(calls, &[], &SearchBudget::default()).map_or_else(fallback, |found| found.placement)
 }
 
 /// Reports M119 if the given or mean lengths exceed a model's context.

@@ -20,6 +20,7 @@ mod restarts;
 mod save_size;
 mod shown_warnings;
 mod sizing;
+mod submission;
 mod supervise;
 mod trackers;
 mod upgrade;
@@ -31,6 +32,7 @@ use std::thread::JoinHandle;
 
 use crate::hardware::gpus;
 use crate::launch::{Inbox, LauncherEnv, StopHandle};
+use crate::plan::allocation::Allocation;
 use crate::program::Overrides;
 use crate::{Error, Program, Result};
 pub(crate) use continuation::all_changes;
@@ -39,6 +41,7 @@ pub use event::{Event, RunSummary, Status};
 pub use models::download_inputs;
 pub use options::RunOptions;
 pub use save_size::{SaveSettings, SaveSize};
+pub use submission::{JobCheck, Submission, check_job};
 pub use trackers::TRACKERS;
 pub(crate) use upgrade::BeforeUpgrade;
 use validate::Validated;
@@ -163,7 +166,13 @@ impl PendingRun {
             crate::model_width::fetch_config(program, &options.observer);
         }
         gpus::forget();
-        let request = Request { origin, options: options.clone(), launched, template_time: rlhf_text::local_time() };
+        let request = Request {
+            origin,
+            options: options.clone(),
+            launched,
+            submitted: None,
+            template_time: rlhf_text::local_time(),
+        };
         let validated = validate::validate(&request, &options.observer)?;
         Ok(PendingRun { request, validated })
     }
@@ -190,12 +199,14 @@ struct Request {
     origin: Origin,
     options: RunOptions,
     launched: Option<LauncherEnv>,
+    /// The allocation of a job that this process only checks, before it is queued.
+    submitted: Option<Allocation>,
     /// The time that chat templates read, unless the run has stored one.
     template_time: i64,
 }
 
 /// Source of a run's program.
-enum Origin {
+pub enum Origin {
     New(Program),
     /// A run directory, and the params that extend its run.
     Resumed(PathBuf, Overrides),
@@ -204,6 +215,6 @@ enum Origin {
 impl Request {
     /// Whether this process has rank 0, and so reports progress and writes the run's files.
     fn is_first(&self) -> bool {
-        self.launched.as_ref().is_none_or(|launched| launched.task == 0)
+        self.submitted.is_none() && self.launched.as_ref().is_none_or(|launched| launched.task == 0)
     }
 }

@@ -60,6 +60,8 @@ pub struct RunOptions {
     pub dtype: Option<Dtype>,
     /// Iterations whose batches are recorded. A resumed run does not remember them.
     pub inspect: Vec<usize>,
+    /// The cluster that the run is planned for, such as `2x8:h100-80g` or a file. It sets the default ranks and device.
+    pub on: Option<String>,
 }
 
 impl RunOptions {

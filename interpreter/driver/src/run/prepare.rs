@@ -25,13 +25,14 @@ use super::supervise::Launch;
 use super::validate::Validated;
 use super::{Request, RunOptions, RunSummary, changed_inputs, disk_space, keep, models, trackers};
 use crate::error::has_errors;
+use crate::hardware::gpus;
 use crate::launch::{Launcher, Libtorch, LocalRanks, Target};
 use crate::plan::{dtypes, placement};
 use crate::run_dir::lock::DirectoryLock;
 use crate::run_dir::manifest::Manifest;
 use crate::run_dir::resume::StoredRun;
 use crate::run_dir::{create, earlier_models};
-use crate::{Error, Result, replaced};
+use crate::{Diagnostic, Error, Result, replaced};
 
 /// The parts of a job that depend on downloads or on an earlier launch.
 struct Resolved<'a> {
@@ -65,8 +66,9 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
 
     let local = local_ranks(request, &validated)?;
     let shapes = placement::shapes(graph, &checkpoints, &program.folder)?;
-    check_placement(&validated, &shapes, reporter)?;
-    let cluster = sizing::cluster(request, &validated, &local)?;
+    reporter.warn_once(check_placement(&validated, &shapes)?);
+    reporter.warn_once(idle_devices(&validated, &local));
+    let cluster = sizing::cluster(request, &validated)?;
     let (sizing, forecast) = sizing::choose(options, &validated, &shapes, &cluster, &local);
     let plan = models::plan(&validated, &shapes, &forecast, &cluster.device, local.here(), sizing.threads);
     let plan = reporter.blame_gpus(plan)?;
@@ -192,6 +194,7 @@ fn assemble_job(
         templates: models::templates(graph, &program.folder)?,
         renders_for_scores: stored.is_none_or(|job| job.renders_for_scores),
         owner: lock.map(|lock| lock.id.clone()),
+        on: validated.allocation.on.as_ref().map(|on| on.name.clone()),
     })
 }
 
@@ -236,7 +239,7 @@ fn check_peers_can_be_fake(graph: &Graph) -> Result<()> {
     Ok(())
 }
 
-fn has_iterations_left(options: &RunOptions, earlier: Option<&StoredRun>) -> Result<()> {
+pub(super) fn has_iterations_left(options: &RunOptions, earlier: Option<&StoredRun>) -> Result<()> {
     if let (Some(earlier), Some(iterations)) = (earlier, options.iterations)
         && earlier.has_reached(iterations)
     {
@@ -394,19 +397,32 @@ fn check_oversubscription(local: &LocalRanks) -> Result<()> {
     ))
 }
 
-/// Checks that the models can be sharded as placed, and that the ranks' instruction lists match. Warnings become events.
-fn check_placement(validated: &Validated, shapes: &[ModelShape], reporter: &mut Reporter) -> Result<()> {
+/// Checks that the models can be sharded as placed, and that the ranks' instruction lists match. Returns the warnings.
+pub(super) fn check_placement(validated: &Validated, shapes: &[ModelShape]) -> Result<Vec<Diagnostic>> {
     let found = validated.placement.check(&validated.graph, shapes);
     let found = rlhf_check::silence(found, &validated.sources);
     if has_errors(&found) {
         return Err(found.into());
     }
-    reporter.warn_once(found);
+
     let (graph, placement) = (&validated.graph, &validated.placement);
     match rehearse(graph, placement, &RankProgram::all(graph, placement)) {
-        Ok(_) => Ok(()),
+        Ok(_) => Ok(found),
         Err(fault) => Err(fault.diagnostic.into()),
     }
+}
+
+/// Warns of the devices of a job that the plan does not use.
+fn idle_devices(validated: &Validated, local: &LocalRanks) -> Vec<Diagnostic> {
+    let mut allocation = validated.allocation.clone();
+    // A launcher shows a job the GPUs that it has reserved. Those of inference servers are among them.
+    let has_servers = validated.graph.engines().next().is_some();
+    if allocation.devices.is_none() && allocation.tasks > 1 && allocation.device == DeviceType::Cuda && !has_servers {
+        allocation.devices = Some(gpus::all().len().max(local.on_node));
+    }
+
+    let without_rank = allocation.devices_without_rank(local.ranks);
+    without_rank.into_iter().chain(allocation.ranks_without_call(&validated.placement)).collect()
 }
 
 fn unwritable(out: &Path, error: &std::io::Error) -> Error {

@@ -7,13 +7,15 @@ use rlhf_plan::estimate::simulate::{Calls, Occupancy};
 use rlhf_plan::job::DeviceType;
 use rlhf_plan::layout::{Mesh, Offload};
 use rlhf_plan::memory_sizes::ReducedSizes;
+use rlhf_plan::placement::Placement;
 use rlhf_plan::shape::ModelShape;
 
 use super::validate::Validated;
 use super::{Request, RunOptions, models};
 use crate::Result;
-use crate::hardware::{cluster, machine};
+use crate::hardware::machine;
 use crate::launch::LocalRanks;
+use crate::plan::allocation::Allocation;
 use crate::plan::workload::{self, DataProfile};
 
 /// The sizes that a [`Job`](rlhf_plan::job::Job) takes over, under the same names.
@@ -29,14 +31,14 @@ pub(super) struct Sizing {
     pub occupancy: Occupancy,
 }
 
-/// Describes the run's machines, which are taken to be like this one.
-pub(super) fn cluster(request: &Request, validated: &Validated, local: &LocalRanks) -> Result<Cluster> {
-    let ranks = local.ranks;
-    let machines = match request.options.only_rank {
-        Some(_) => Some(ranks / validated.placement.machine.clamp(1, ranks)),
-        None => request.launched.as_ref().map(|launched| launched.machines),
-    };
-    cluster::like_local(machines, ranks, validated.choice.device())
+/// Describes the run's machines. A lone rank takes their number from its plan.
+pub(super) fn cluster(request: &Request, validated: &Validated) -> Result<Cluster> {
+    let Validated { placement, allocation, .. } = validated;
+    let ranks = placement.ranks;
+    match request.options.only_rank {
+        Some(_) => Allocation { nodes: ranks / placement.machine.clamp(1, ranks), ..allocation.clone() }.cluster(ranks),
+        None => allocation.cluster(ranks),
+    }
 }
 
 /// Chooses the sizes, and forecasts an iteration with them.
@@ -57,7 +59,8 @@ pub(super) fn choose(
     let calls = workload::calls(graph, shapes, &data, &available);
 
     // A resumed run keeps its thread count and micro-batch size, since they change the rounding of sums.
-    let same = earlier.as_ref().filter(|earlier| earlier.job.placement == *placement);
+    let has_same_meshes = |stored: &Placement| stored.ranks == placement.ranks && stored.calls == placement.calls;
+    let same = earlier.as_ref().filter(|earlier| has_same_meshes(&earlier.job.placement));
     let threads = match options.threads {
         Some(threads) => threads.into(),
         None => same.map_or_else(|| machine::threads(local.count, local.on_node), |earlier| earlier.job.threads),

@@ -9,15 +9,16 @@ use rlhf_hub::{self as hub, HubModel, Parts};
 use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::graph::{Dtype, Graph};
 use rlhf_lang::source::Sources;
-use rlhf_plan::job::{DeviceType, MANIFEST};
+use rlhf_plan::job::{DeviceType, Job, MANIFEST};
 use rlhf_plan::placement::Placement;
 
 use super::continuation::{self, Continuation};
 use super::device::{DeviceChoice, check_all_reduce};
 use super::upgrade::{BeforeUpgrade, unscored_notices};
-use super::{Origin, Request, RunOptions, keep, models};
+use super::{Origin, Request, RunOptions, keep, models, submission};
 use crate::error::has_errors;
-use crate::plan::{dtypes, placement, workload};
+use crate::plan::allocation::{Allocation, NamedCluster};
+use crate::plan::{dtypes, placement, replan, workload};
 use crate::program::Overrides;
 use crate::run_dir::RunDir;
 use crate::run_dir::lock::{self, DirectoryLock};
@@ -29,6 +30,7 @@ pub struct Validated {
     pub program: Program,
     pub graph: Graph,
     pub placement: Placement,
+    pub allocation: Allocation,
     pub sources: Arc<Sources>,
     pub warnings: Vec<Diagnostic>,
     /// Lines that say how a resumed run differs from its command or from its earlier launches.
@@ -50,6 +52,7 @@ pub(super) fn validate(request: &Request, observer: &dyn Observer) -> Result<Opt
     let mut session = Session::new(match options.iterations {
         // Rewards are tried on the training rows, which such a run never scores.
         Some(0) => Scripts::LeaveOut,
+        _ if request.submitted.is_some() => Scripts::LeaveOut,
         // A cluster may load for minutes, so a failed import is worth finding first.
         _ if request.launched.is_some() => Scripts::Run,
         _ => Scripts::BeforeRun,
@@ -105,6 +108,7 @@ pub(super) fn validate(request: &Request, observer: &dyn Observer) -> Result<Opt
     if let Some(earlier) = &validated.earlier {
         notices.extend(unscored_notices(&earlier.job.graph, &validated.graph));
     }
+    notices.extend_from_slice(&validated.notices);
     Ok(Some(Validated { notices, lock, ..validated }))
 }
 
@@ -147,6 +151,7 @@ pub fn preflight(
         origin: Origin::New(program.clone()),
         options: options.clone(),
         launched: None,
+        submitted: None,
         template_time: rlhf_text::local_time(),
     };
     let (folder, observer) = (&program.folder, &options.observer);
@@ -191,6 +196,22 @@ fn dtype(options: &RunOptions, device: DeviceType, earlier: Option<&StoredRun>) 
     }
 }
 
+/// Returns the device and the allocation of a launch. `stored` is the job of a resumed run.
+fn allocate(request: &Request, stored: Option<&Job>) -> Result<(DeviceChoice, Allocation)> {
+    if let Some(allocation) = &request.submitted {
+        return Ok((DeviceChoice::Fixed(allocation.device), allocation.clone()));
+    }
+
+    let on = request.options.on.as_deref().map(NamedCluster::read).transpose()?;
+    let device = request.options.device.or(on.as_ref().map(NamedCluster::device));
+    let choice = match device.or(stored.map(|job| job.device)) {
+        Some(device) => DeviceChoice::Fixed(device),
+        None => DeviceChoice::of_new_run(request)?,
+    };
+    let allocation = Allocation::of_run(request.launched.as_ref(), choice.device(), on)?;
+    Ok((choice, allocation))
+}
+
 fn check(
     request: &Request,
     program: Program,
@@ -206,10 +227,7 @@ fn check(
     }
     let (options, folder) = (&request.options, &program.folder);
     let stored = earlier.as_ref().map(|earlier| &earlier.job);
-    let choice = match stored {
-        Some(job) => DeviceChoice::Fixed(options.device.unwrap_or(job.device)),
-        None => DeviceChoice::of_new_run(request)?,
-    };
+    let (choice, mut allocation) = allocate(request, stored)?;
     let device = choice.device();
     if device == DeviceType::Cuda {
         check_all_reduce()?;
@@ -226,6 +244,7 @@ fn check(
     let examples = if begins_here { examples::check(&program, &compiled, Scripts::Run) } else { Default::default() };
     let (mut sources, mut diagnostics) = (compiled.sources, compiled.diagnostics);
     diagnostics.extend(examples.diagnostics);
+    let mut notices = Vec::from_iter(examples.unchecked);
     let (mut graph, mut placement, mut unavailable) = (compiled.graph, None, None);
     if let Some(graph) = &mut graph {
         // An extended run may be longer than its program says.
@@ -253,10 +272,23 @@ fn check(
         diagnostics.extend(session.check(graph, folder, Extent::Head, &mut sources, &()));
         placement = match &earlier {
             Some(earlier) if options.placement == PlacementOptions::default() => Some(earlier.placement(graph)?),
+            // The nodes search, since they know their devices.
+            _ if options.placement.is_auto() && request.submitted.is_some() => {
+                graph.place = None;
+                Some(Placement::widest(graph, options.placement.ranks.unwrap_or(allocation.ranks())))
+            }
+            Some(earlier) if options.placement.is_auto() && !has_errors(&diagnostics) => {
+                graph.place = None;
+                let ranks = options.placement.ranks.unwrap_or(allocation.resumed_ranks(&earlier.job));
+                allocation.remember(&earlier.job, ranks);
+                let chosen = replan::choose(earlier, graph, &allocation, ranks, observer);
+                let (chosen, reason) = chosen.map_err(|error| error.with_sources(&sources))?;
+                notices.push(reason);
+                Some(chosen)
+            }
             _ => {
-                let launched = request.launched.as_ref();
                 let (chosen, mut found) =
-                    placement::choose(&options.placement, device, launched, &program, graph, &mut sources, observer)?;
+                    placement::choose(&options.placement, &allocation, &program, graph, &mut sources, observer)?;
                 // `--plan auto` reads the checkpoints too, and would repeat their diagnostics.
                 found.retain(|d| {
                     d.code != rlhf_check::CHECKPOINT || diagnostics.iter().all(|known| known.message != d.message)
@@ -266,16 +298,23 @@ fn check(
             }
         };
         declare_dtype(graph);
+
+        if request.submitted.is_some() {
+            submission::excuse_absent_files(&mut diagnostics, graph, folder);
+        }
     }
     // A missing checkpoint is resolved again before the launch, and is an error then.
     let is_deferred = |d: &Diagnostic| d.code == rlhf_check::CHECKPOINT && d.level == Level::Warning;
     diagnostics.retain(|d| d.level != Level::Hint && !is_deferred(d));
     if !has_errors(&diagnostics) {
-        diagnostics.extend(unavailable.map(|model| *model.diagnostic));
+        diagnostics.extend(unavailable.map(|model| match request.submitted {
+            Some(_) => submission::left_to_nodes(*model.diagnostic),
+            None => *model.diagnostic,
+        }));
     }
     diagnostics.iter_mut().for_each(|diagnostic| caller_terms::reword(diagnostic, &sources));
     let is_sound = !has_errors(&diagnostics);
-    let (Some(graph), Some(placement), true) = (graph, placement, is_sound) else {
+    let (Some(graph), Some(mut placement), true) = (graph, placement, is_sound) else {
         if is_sound {
             let message = format!("`{}` has no `step`, so there is nothing to run", program.name);
             let help = "a library is imported by a program: `use \"mine.rlhf\" { f }`";
@@ -283,6 +322,12 @@ fn check(
         }
         return Err(Error::from(diagnostics).with_sources(&sources));
     };
+
+    allocation.check_ranks(placement.ranks)?;
+    allocation.assign_nodes(&mut placement);
+    if let Some(job) = stored {
+        allocation.remember(job, placement.ranks);
+    }
     Ok(Validated {
         preview: if request.is_first() { session.preview(&graph, folder, Extent::Head, 1) } else { Preview::default() },
         program,
@@ -290,7 +335,8 @@ fn check(
         placement,
         sources: Arc::new(sources),
         warnings: diagnostics,
-        notices: Vec::from_iter(examples.unchecked),
+        notices,
+        allocation,
         choice,
         dtype,
         earlier,

@@ -27,20 +27,8 @@ pub fn create(wanted: Option<&Path>, program: &str) -> Result<PathBuf> {
         )
     };
     if let Some(path) = wanted {
-        let is_used = match std::fs::read_dir(path) {
-            Ok(entries) => {
-                Ok(entries.flatten().any(|entry| entry.file_name() != RANKS && !is_leftover(&entry.file_name())))
-            }
-            Err(e) if e.kind() == ErrorKind::NotFound => create_dir_all(path).map(|()| false),
-            Err(e) => Err(e),
-        };
-        if is_used.map_err(|e| fail(path, e))? {
-            return Err(Error::usage(
-                format!("the run directory `{}` is not empty", path.display()),
-                "name another with `--out`, or omit `--out` for the next free one in `runs/`; `--continue` resumes the \
-                 existing run",
-            ));
-        }
+        check_unused(path)?;
+        create_dir_all(path).and_then(|()| std::fs::read_dir(path)).map_err(|e| fail(path, e))?;
         return Ok(path.into());
     }
     let runs = Path::new("runs");
@@ -55,6 +43,19 @@ pub fn create(wanted: Option<&Path>, program: &str) -> Result<PathBuf> {
         }
     }
     Err(Error::failed("every number is taken in `runs/`", "name a directory with `--out`"))
+}
+
+/// Refuses a directory that has files of an earlier run, or of anything else.
+pub fn check_unused(path: &Path) -> Result<()> {
+    let mut names = std::fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.file_name());
+    if names.all(|name| name == RANKS || is_leftover(&name)) {
+        return Ok(());
+    }
+    Err(Error::usage(
+        format!("the run directory `{}` is not empty", path.display()),
+        "name another with `--out`, or omit `--out` for the next free one in `runs/`; `--continue` resumes the \
+         existing run",
+    ))
 }
 
 /// Whether a name is that of the lock, of stored objects, or of a file which [`rlhf_base::disk::put`] was writing when its process was killed.

@@ -32,13 +32,13 @@ const NAME: usize = 50;
 /// Memory that a pod requests for each rank. The program may exist only in the image, so its real need is not known.
 const GIB_PER_RANK: usize = 4;
 
-/// Prints the manifest. The program is in the image, so it is not checked here.
+/// Prints the manifest.
 pub fn launch(args: &Kubernetes, job: &ClusterJob) -> Result<u8> {
     let mut environment = Environment::of(&args.cluster.run);
     let servers = servers::on_node(&args.cluster, &args.engine, "0.0.0.0")?;
     if !servers.is_empty() {
         let name = &name(&job.name);
-        let urls = (0..args.cluster.nodes)
+        let urls = (0..job.allocation.nodes)
             .flat_map(|pod| servers.iter().map(move |server| format!("http://{name}-{pod}.{name}:{}", server.port)));
         environment.settings.insert(Engine::URLS_VARIABLE.into(), Vec::from_iter(urls).join(" "));
     }
@@ -107,10 +107,10 @@ fn manifest(
     let claim = volume.map(|Volume { claim, .. }| {
         format!("        - name: runs\n          persistentVolumeClaim:\n            claimName: \"{claim}\"")
     });
-    let gpus = args.cluster.gpus.map(|gpus| format!("            limits:\n              nvidia.com/gpu: {gpus}"));
+    let gpus = job.gpus.map(|gpus| format!("            limits:\n              nvidia.com/gpu: {gpus}"));
     let values = [
         ("name", name(&job.name)),
-        ("nodes", args.cluster.nodes.to_string()),
+        ("nodes", job.allocation.nodes.to_string()),
         ("settings", settings.collect::<Vec<_>>().join("\n")),
         ("restarts", job.restarts.to_string()),
         ("policy", policy.into()),

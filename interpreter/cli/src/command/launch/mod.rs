@@ -4,6 +4,7 @@
 mod environment;
 mod kubernetes;
 mod libtorch;
+mod preflight;
 mod ray;
 mod servers;
 mod slurm;
@@ -11,13 +12,15 @@ mod slurm;
 use std::path::{Path, PathBuf};
 
 use rlhf_base::secrets;
+use rlhf_driver::plan::allocation::{Allocation, NamedCluster};
 use rlhf_driver::plan::placement;
-use rlhf_driver::run::check_all_reduce;
+use rlhf_driver::run::{check_all_reduce, requested_device};
 use rlhf_driver::run_dir::resume::StoredRun;
-use rlhf_driver::{Error, Program, Result, RunDir};
+use rlhf_driver::{DeviceType, Error, Program, Result, RunDir};
+use rlhf_plan::job::Job;
 
 use crate::args::{Cli, ClusterRun, Launch, Plan, Run};
-use crate::{command, output, words};
+use crate::{output, words};
 
 /// Submits a program to a cluster.
 pub fn launch(args: &Launch) -> Result<u8> {
@@ -53,10 +56,10 @@ pub fn launch(args: &Launch) -> Result<u8> {
             "warning: `{word}` puts a secret into the job, which the cluster stores; a variable in the reward's `env:` stays out of it\n"
         ));
     }
+    preflight::check(args, run, &job)?;
+
     match args {
         Launch::Kubernetes(args) => kubernetes::launch(args, &job),
-        // Errors in the program are printed before the job waits in a queue.
-        _ if !command::compile(&program(run)?).diagnostics.is_empty() => Ok(1),
         Launch::Slurm(args) => slurm::launch(args, &job),
         Launch::Ray(args) => ray::launch(args, &job),
     }
@@ -68,6 +71,11 @@ struct ClusterJob {
     name: String,
     /// Arguments of `rlhf` on each node.
     words: Vec<String>,
+    allocation: Allocation,
+    /// GPUs that are reserved on each node, beside those of inference servers.
+    gpus: Option<usize>,
+    /// The `--ranks` among the words.
+    stated_ranks: Option<usize>,
     /// Ranks per node, as far as the command line determines it.
     each: usize,
     directory: Directory,
@@ -126,24 +134,33 @@ fn describe_job(cluster: &ClusterRun, words: &[String]) -> Result<ClusterJob> {
         Some(dir) => super::run::new_length(run).map(|_| dir.as_path())?,
         None => Path::new(words::program_name(&run.words)?.0),
     };
-    let nodes = usize::from(cluster.nodes);
-    let gpus = cluster.gpus.map(|gpus| nodes * usize::from(gpus));
-    let ranks = match run.plan.ranks {
-        Some(ranks) => Some(ranks),
-        None => planned(run)?.or(gpus),
-    };
+    let resumed = run.resume.as_ref().or(run.out.as_ref().filter(|_| run.continues));
+    let stored = resumed.and_then(|dir| StoredRun::read(&RunDir::new(dir)).ok()).map(|earlier| earlier.job);
+    let allocation = allocate(cluster, stored.as_ref())?;
+    let nodes = allocation.nodes;
+    let gpus = cluster.gpus.map(usize::from).or(allocation.devices.filter(|_| allocation.device == DeviceType::Cuda));
+
+    let reserved = gpus.or(allocation.devices).map(|devices| nodes * devices);
+    // With `--continue`, a job that reserves devices is placed on them as a new one is.
+    let stored = stored.filter(|_| run.resume.is_some() || reserved.is_none());
+    let ranks = run.plan.ranks.or_else(|| planned(run, stored.as_ref(), &allocation)).or(reserved);
     if let Some(ranks) = ranks.filter(|ranks| !ranks.is_multiple_of(nodes)) {
         return Err(Error::usage(
             format!("{ranks} ranks cannot be divided among {nodes} machines"),
             format!("`--ranks` takes a multiple of {nodes} here"),
         ));
     }
+    if let Some(ranks) = ranks {
+        allocation.check_ranks(ranks)?;
+    }
+
     let mut all = vec!["run".to_string()];
     all.extend(passed(words));
     all.extend(params_of_files(run)?);
-    // A resumed run keeps its own plan.
-    let has_plan = run.resume.is_some() || run.plan.layout.is_some() || run.plan.plan.is_some();
-    if let Some(ranks) = ranks.filter(|_| run.plan.ranks.is_none() && !has_plan) {
+    // A search needs the number of ranks. A layout, a plan file and a resumed run have their own.
+    let has_plan = run.resume.is_some() || stored.is_some() || run.plan.layout.is_some() || run.plan.plan.is_some();
+    let stated_ranks = run.plan.ranks.or(ranks.filter(|_| !has_plan || run.plan.options().is_auto()));
+    if let Some(ranks) = stated_ranks.filter(|_| run.plan.ranks.is_none()) {
         all.extend(["--ranks".into(), ranks.to_string()]);
     }
     if cluster.gpus.is_some() && !all.iter().any(|word| word.starts_with("--device")) {
@@ -161,10 +178,25 @@ fn describe_job(cluster: &ClusterRun, words: &[String]) -> Result<ClusterJob> {
     Ok(ClusterJob {
         name: stem.to_string_lossy().into(),
         words: all,
+        allocation,
+        gpus,
+        stated_ranks,
         each: ranks.map_or(1, |ranks| ranks / nodes),
         directory: Directory::of(run),
         restarts,
     })
+}
+
+/// Returns the allocation that the flags ask for. `stored` is the job of a run that will resume.
+fn allocate(cluster: &ClusterRun, stored: Option<&Job>) -> Result<Allocation> {
+    let on = cluster.run.on.as_deref().map(NamedCluster::read).transpose()?;
+    let implied = cluster.gpus.map(|_| DeviceType::Cuda).or(on.as_ref().map(NamedCluster::device));
+    let device = cluster.run.device.map(Into::into).or(implied).or(stored.map(|job| job.device));
+    let device = requested_device(device)?.unwrap_or_default();
+
+    // A lone rank needs one GPU, whatever its plan.
+    let gpus = cluster.gpus.filter(|_| device == DeviceType::Cuda && cluster.run.only_rank.is_none());
+    Allocation::new(cluster.nodes.map(usize::from), gpus.map(usize::from), device, on)
 }
 
 /// Returns the params of `--params` as `name=value`: the nodes may lack the files, or start after these were edited.
@@ -190,27 +222,24 @@ fn params_of_files(run: &Run) -> Result<Vec<String>> {
 }
 
 /// Returns the world size of the stored, the given or the program's plan, if there is one.
-fn planned(run: &Run) -> Result<Option<usize>> {
-    if run.plan == Plan::default()
-        && let Some(dir) = &run.resume
-        && let Ok(earlier) = StoredRun::read(&RunDir::new(dir))
-    {
-        return Ok(Some(earlier.job.placement.ranks));
-    }
-    // The program may exist only in the container.
-    let Ok(program) = program(run) else {
-        return Ok(None);
-    };
-    let compiled = program.compile();
+fn planned(run: &Run, stored: Option<&Job>, allocation: &Allocation) -> Option<usize> {
     let options = run.plan.options();
-    // Errors in the program are reported later.
-    let Some(mut graph) = compiled.graph.filter(|_| !options.is_auto()) else {
-        return Ok(None);
-    };
-    let mut sources = compiled.sources;
-    let (chosen, _) = placement::given(&options, None, &program, &mut graph, &mut sources)?;
-    let is_said = graph.place.is_some() || run.plan.layout.is_some();
-    Ok(chosen.filter(|_| is_said).map(|p| p.ranks))
+    if options.is_auto() {
+        return stored.map(|job| allocation.resumed_ranks(job));
+    }
+    if let Some(layout) = options.layout {
+        return Some(layout.ranks());
+    }
+    if let Some(job) = stored.filter(|_| run.plan == Plan::default()) {
+        return Some(job.placement.ranks);
+    }
+
+    // The files may exist only in the container, and errors in them are reported later.
+    let program = program(run).ok()?;
+    let mut compiled = program.compile();
+    let mut graph = compiled.graph?;
+    placement::given(&options, None, &program, &mut graph, &mut compiled.sources).ok()?;
+    Some(graph.place?.cluster.devices())
 }
 
 /// Filters the arguments that are passed on to `rlhf run`.

@@ -16,7 +16,7 @@ const DRIVER: &str = include_str!("ray.py");
 
 /// Replaces this process with the driver, which waits for the nodes.
 pub fn launch(args: &ClusterRun, cluster_job: &ClusterJob) -> Result<u8> {
-    libtorch::prepare(args)?;
+    libtorch::prepare(args, cluster_job)?;
 
     let mut words = [&[executable()?], &cluster_job.words[..]].concat();
     let random = RandomState::new().hash_one(std::process::id());
@@ -42,9 +42,9 @@ pub fn launch(args: &ClusterRun, cluster_job: &ClusterJob) -> Result<u8> {
         "notice": args.notice.unwrap_or(NOTICE),
         "environment": settings,
         "secrets": secrets,
-        "machines": args.nodes,
+        "machines": cluster_job.allocation.nodes,
         "cpus": cluster_job.each,
-        "gpus": args.gpus,
+        "gpus": cluster_job.gpus,
     });
     let python = python::with_package("ray");
     let error = Command::new(&python).args(["-u", "-c", DRIVER, &told.to_string()]).exec();

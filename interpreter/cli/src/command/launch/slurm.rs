@@ -21,16 +21,34 @@ const REQUEUE: &str = include_str!("slurm_requeue.sh");
 /// Prints the batch script or submits it.
 pub fn launch(args: &Slurm, job: &ClusterJob) -> Result<u8> {
     let script = script(args, job)?;
+    warn_of_unplanned_resources(args, job);
     if args.print {
-        libtorch::warn_if_missing(&args.cluster)?;
+        libtorch::warn_if_missing(job);
         output::raw(&script);
         return Ok(0);
     }
 
-    libtorch::prepare(&args.cluster)?;
+    libtorch::prepare(&args.cluster, job)?;
     let id = submit(&script)?;
     output::out(&format!("submitted as job {id}; `scancel {id}` ends it\n"));
     Ok(0)
+}
+
+/// Warns of sbatch options that reserve nodes or GPUs of which the plan does not know.
+fn warn_of_unplanned_resources(args: &Slurm, job: &ClusterJob) {
+    for option in &args.options {
+        let begins_with = |prefixes: &[&str]| prefixes.iter().any(|prefix| option.starts_with(prefix));
+        let flag = if begins_with(&["--nodes", "-N"]) {
+            "--nodes"
+        } else if job.gpus.is_none() && begins_with(&["--gpus", "-G", "--gres=gpu"]) {
+            "--gpus"
+        } else {
+            continue;
+        };
+        output::err(&format!(
+            "warning: the job is planned without sbatch's `{option}`, so devices may stay idle; give `{flag} N` before the `--`\n"
+        ));
+    }
 }
 
 fn script(args: &Slurm, job: &ClusterJob) -> Result<String> {
@@ -63,8 +81,8 @@ fn script(args: &Slurm, job: &ClusterJob) -> Result<String> {
     } else {
         "#SBATCH --exclusive\n#SBATCH --mem=0"
     };
-    let servers = servers::on_node(&args.cluster, &args.engine, addresses(args).0)?;
-    let gpus = gpus_before(args, servers.len());
+    let servers = servers::on_node(&args.cluster, &args.engine, addresses(job).0)?;
+    let gpus = gpus_before(args, job, servers.len());
     let gpus = (gpus > 0).then(|| format!("#SBATCH --gpus-per-node={gpus}"));
     let srun = format!("srun --kill-on-bad-exit=1 --cpu-bind=none {}", words.join(" "));
     let (requeue, start) = match requeuing(job, &srun) {
@@ -77,34 +95,34 @@ fn script(args: &Slurm, job: &ClusterJob) -> Result<String> {
     };
     let values = [
         ("name", quoted(&job.name)),
-        ("nodes", args.cluster.nodes.to_string()),
+        ("nodes", job.allocation.nodes.to_string()),
         ("machine", machine.into()),
         ("gpus", gpus.unwrap_or_default()),
         ("requeue", requeue),
         ("options", options.collect::<Vec<_>>().join("\n")),
         ("folder", quoted(&folder.display().to_string())),
         ("environment", exports.collect::<Vec<_>>().join("\n")),
-        ("servers", starting(args, &servers, job.restarts)),
+        ("servers", starting(args, job, &servers)),
         ("start", start),
     ];
     Ok(fill(SCRIPT, &values))
 }
 
 /// The address at which servers listen, and the shell words for the hosts at which the run reaches them.
-fn addresses(args: &Slurm) -> (&'static str, &'static str) {
-    match args.cluster.nodes {
+fn addresses(job: &ClusterJob) -> (&'static str, &'static str) {
+    match job.allocation.nodes {
         1 => ("127.0.0.1", "127.0.0.1"),
         _ => ("0.0.0.0", "$(scontrol show hostnames \"$SLURM_JOB_NODELIST\")"),
     }
 }
 
 /// The GPUs of a node that the ranks and the first `servers` take.
-fn gpus_before(args: &Slurm, servers: usize) -> usize {
-    usize::from(args.cluster.gpus.unwrap_or(0)) + servers * usize::from(args.engine.server_gpus)
+fn gpus_before(args: &Slurm, job: &ClusterJob, servers: usize) -> usize {
+    job.gpus.unwrap_or(0) + servers * usize::from(args.engine.server_gpus)
 }
 
 /// Returns the lines that start the servers and list them in the environment.
-fn starting(args: &Slurm, servers: &[NodeServer], restarts: u32) -> String {
+fn starting(args: &Slurm, job: &ClusterJob, servers: &[NodeServer]) -> String {
     if servers.is_empty() {
         return String::new();
     }
@@ -112,12 +130,12 @@ fn starting(args: &Slurm, servers: &[NodeServer], restarts: u32) -> String {
         args.server_env.iter().map(|dir| format!("PATH={}:\"$PATH\" ", quoted(&dir.join("bin").to_string_lossy())));
     let path: String = path.collect();
     let calls = servers.iter().enumerate().map(|(at, NodeServer { command, port })| {
-        let (first, last) = (gpus_before(args, at) + 1, gpus_before(args, at + 1));
+        let (first, last) = (gpus_before(args, job, at) + 1, gpus_before(args, job, at + 1));
         format!("serve {port} {first}-{last} {}", quoted(&format!("{path}{command}")))
     });
     let values = [
-        ("restarts", restarts.to_string()),
-        ("hosts", addresses(args).1.into()),
+        ("restarts", job.restarts.to_string()),
+        ("hosts", addresses(job).1.into()),
         ("calls", Vec::from_iter(calls).join("\n")),
     ];
     fill(SERVERS, &values).trim_end().into()

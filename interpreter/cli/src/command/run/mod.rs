@@ -71,7 +71,8 @@ pub fn new_length(args: &Run) -> Result<Overrides> {
     }
 }
 
-fn options(args: &Run, mode: Mode) -> RunOptions {
+/// Converts the flags to the library's options.
+pub fn options(args: &Run, mode: Mode) -> RunOptions {
     RunOptions {
         out: args.out.clone(),
         continues: args.continues,
@@ -81,6 +82,7 @@ fn options(args: &Run, mode: Mode) -> RunOptions {
         dtype: args.dtype.map(Into::into),
         threads: args.threads,
         placement: args.plan.options(),
+        on: args.on.clone(),
         track: args.track.clone(),
         no_save: args.no_save,
         only_rank: args.only_rank,

@@ -1,0 +1,63 @@
+//! The checks of a job before it is submitted or printed.
+
+use rlhf_driver::run::{Origin, Submission, check_job};
+use rlhf_driver::{DeviceType, Error, Result};
+
+use super::ClusterJob;
+use crate::args::{Launch, Run};
+use crate::command::run;
+use crate::report::{self, Format};
+use crate::terminal::Mode;
+use crate::{output, words};
+
+/// Refuses a job that cannot start, and prints the warnings about one that can.
+pub fn check(launch: &Launch, args: &Run, job: &ClusterJob) -> Result<()> {
+    let allocation = &job.allocation;
+    let mut options = run::options(args, Mode::of(&args.output));
+    options.placement.ranks = job.stated_ranks;
+    options.validate()?;
+    if args.only_rank.is_some() && allocation.nodes > 1 {
+        return Err(Error::usage("`--only-rank` starts a new run in one process", "leave out `--nodes` and `--on`"));
+    }
+
+    let submission = match launch {
+        Launch::Slurm(slurm) if !slurm.print => Submission::Direct,
+        Launch::Ray(_) => Submission::Direct,
+        Launch::Slurm(_) | Launch::Kubernetes(_) => Submission::Printed,
+    };
+    if matches!(launch, Launch::Kubernetes(_))
+        && let Some(file) = absent_file(args)
+    {
+        output::err(&format!("`{file}` is not on this machine, so the job is first checked in its pods\n"));
+    } else {
+        let origin = match &args.resume {
+            Some(dir) => Origin::Resumed(dir.clone(), run::new_length(args)?),
+            None => Origin::New(super::program(args)?),
+        };
+        let checked = check_job(origin, &options, allocation, submission)?;
+        report::print(Format::Human, &checked.sources, &checked.warnings);
+    }
+
+    if let Some(idle) = allocation.devices_without_rank(job.each * allocation.nodes) {
+        report::bare(idle);
+    }
+    if job.gpus.is_some() && allocation.device == DeviceType::Cpu {
+        output::err("warning: the ranks run on the CPU, and leave the GPUs of `--gpus` idle\n");
+    }
+    Ok(())
+}
+
+/// Names a run directory, a plan, a program or a library that may exist only in a container.
+fn absent_file(args: &Run) -> Option<String> {
+    let plan = args.plan.options();
+    if let Some(path) = args.resume.as_deref().into_iter().chain(plan.file()).find(|path| !path.exists()) {
+        return Some(path.display().to_string());
+    }
+
+    let Ok(program) = super::program(args) else {
+        return Some(words::program_name(&args.words).ok()?.0.into());
+    };
+    let compiled = program.compile();
+    let is_absent = |name: &&String| compiled.sources.iter().all(|(_, source)| source.name != **name);
+    compiled.imports.iter().find(is_absent).filter(|_| compiled.graph.is_none()).cloned()
+}

@@ -1,0 +1,101 @@
+//! `--plan auto` for a resumed run: a search with the lengths that the run has recorded.
+
+use std::path::PathBuf;
+
+use rlhf_checkpoint::files;
+use rlhf_hub::progress::Observer;
+use rlhf_lang::display::number::count;
+use rlhf_lang::graph::Graph;
+use rlhf_plan::estimate::forecast::Forecast;
+use rlhf_plan::estimate::search::{SearchBudget, search};
+use rlhf_plan::estimate::simulate::Calls;
+use rlhf_plan::job::Job;
+use rlhf_plan::placement::Placement;
+use rlhf_plan::shape::ModelShape;
+
+use super::allocation::Allocation;
+use super::workload::{self, DataProfile};
+use super::{like, placement};
+use crate::Result;
+use crate::error::has_errors;
+use crate::run_dir::resume::StoredRun;
+
+/// The least gain for which a run changes its plan, and with it the rounding of its sums.
+const MIN_GAIN: f64 = 0.05;
+
+/// The result of a search, compared with a run's plan.
+enum Verdict {
+    Keep,
+    /// A plan, and the fraction of an iteration that it saves.
+    Faster(Placement, f64),
+    /// A plan that fits into memory, which the run's does not.
+    Smaller(Placement),
+}
+
+/// Chooses the placement of a run that resumes on so many ranks. Also returns the sentence that explains the choice.
+pub fn choose(
+    earlier: &StoredRun,
+    graph: &Graph,
+    allocation: &Allocation,
+    ranks: usize,
+    observer: &dyn Observer,
+) -> Result<(Placement, String)> {
+    let job = &earlier.job;
+    let folder = &earlier.program.folder;
+    let shapes = match stored_shapes(job, graph) {
+        Some(shapes) => shapes,
+        None => workload::models(graph, folder, observer)?.0,
+    };
+
+    let recorded = like::read(&earlier.dir, observer).unwrap_or_default();
+    let lengths = match recorded.response {
+        Some(tokens) => format!("the run's responses of {tokens:.0} tokens on average"),
+        None => "responses at their limit, since the run has recorded no lengths".into(),
+    };
+    let data = DataProfile::for_run(graph, folder, allocation, recorded);
+    let cluster = allocation.cluster(ranks)?;
+    let calls = workload::calls(graph, &shapes, &data, &cluster);
+
+    let is_valid = job.placement.is_for(graph) && !has_errors(&job.placement.check(graph, &shapes));
+    if !allocation.is_that_of(job, ranks) || !is_valid {
+        let size = format!("{} on {}", count(ranks, "rank"), count(cluster.nodes, "node"));
+        return Ok((workload::best(&calls), format!("the run takes a new plan for {size}, and for {lengths}")));
+    }
+    Ok(match compare(&calls, &job.placement) {
+        Verdict::Keep => (
+            job.placement.clone(),
+            format!("the run keeps its plan: none was found to save {} with {lengths}", percent(MIN_GAIN)),
+        ),
+        Verdict::Faster(placement, gain) => (
+            placement,
+            format!("the run takes a new plan, forecast to save {} of an iteration with {lengths}", percent(gain)),
+        ),
+        Verdict::Smaller(placement) => {
+            (placement, format!("the run takes a new plan, since its own does not fit into the memory of {cluster}"))
+        }
+    })
+}
+
+fn compare(calls: &Calls, stored: &Placement) -> Verdict {
+    let Ok(found) = search(calls, std::slice::from_ref(stored), &SearchBudget::default()) else {
+        return Verdict::Keep;
+    };
+    let forecast = Forecast::new(calls, stored);
+    if forecast.peak().is_some_and(|peak| peak.total() > forecast.device_memory) {
+        return Verdict::Smaller(found.placement);
+    }
+
+    let gain = 1.0 - found.best.seconds / forecast.seconds;
+    if gain >= MIN_GAIN { Verdict::Faster(found.placement, gain) } else { Verdict::Keep }
+}
+
+/// Reads the shapes of the checkpoints that a run began with, if they are all on this machine.
+fn stored_shapes(job: &Job, graph: &Graph) -> Option<Vec<ModelShape>> {
+    let has_config = |dir: &PathBuf| dir.join(files::CONFIG).is_file();
+    let checkpoints = Vec::from_iter(job.checkpoints.iter().map(PathBuf::from).take_while(has_config));
+    placement::shapes(graph, &checkpoints, job.base.as_ref()).ok().filter(|shapes| shapes.len() == graph.models.len())
+}
+
+fn percent(fraction: f64) -> String {
+    format!("{:.0} %", 100.0 * fraction)
+}
