@@ -137,10 +137,38 @@ pub struct Job {
     /// The value of `--on`, with an absolute path for a file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on: Option<String>,
+    /// The inputs on this machine, if several processes start the ranks. Ranks compare them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub machine_inputs: Option<MachineInputs>,
 }
 
 fn nearest() -> Rounding {
     Rounding::Nearest
+}
+
+/// The software and the files that one machine of a run has.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct MachineInputs {
+    /// The version of rlhf.
+    pub version: String,
+    pub inputs: Vec<InputDigests>,
+}
+
+/// The digests of one input, such as a dataset or the weights of a checkpoint.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct InputDigests {
+    /// The input as messages name it. The path in it may differ between machines.
+    pub label: String,
+    pub files: Vec<FileDigest>,
+}
+
+/// One file of an input.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileDigest {
+    /// The name, without folders.
+    pub name: String,
+    /// The digest of the input from its beginning to the end of this file.
+    pub digest: String,
 }
 
 /// Checkpoint retention: the checkpoints that stay when newer ones are saved.

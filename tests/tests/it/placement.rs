@@ -263,6 +263,7 @@ fn job(scene: &Scene, graph: &Graph, placement: &Placement) -> Job {
         renders_for_scores: true,
         owner: None,
         on: None,
+        machine_inputs: None,
         keep: Default::default(),
     }
 }

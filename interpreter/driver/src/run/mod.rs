@@ -11,6 +11,7 @@ mod event;
 mod heartbeat;
 mod host_needs;
 mod keep;
+mod machine_inputs;
 mod models;
 mod options;
 mod prepare;

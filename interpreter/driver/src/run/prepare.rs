@@ -23,7 +23,7 @@ use super::save_size::SaveSettings;
 use super::sizing::{self, Sizing};
 use super::supervise::Launch;
 use super::validate::Validated;
-use super::{Request, RunOptions, RunSummary, changed_inputs, disk_space, keep, models, trackers};
+use super::{Request, RunOptions, RunSummary, changed_inputs, disk_space, keep, machine_inputs, models, trackers};
 use crate::error::has_errors;
 use crate::hardware::gpus;
 use crate::launch::{Launcher, Libtorch, LocalRanks, Target};
@@ -195,6 +195,10 @@ fn assemble_job(
         renders_for_scores: stored.is_none_or(|job| job.renders_for_scores),
         owner: lock.map(|lock| lock.id.clone()),
         on: validated.allocation.on.as_ref().map(|on| on.name.clone()),
+        machine_inputs: request
+            .launched
+            .as_ref()
+            .map(|_| machine_inputs::collect(options, validated, resolved.checkpoints)),
     })
 }
 

@@ -11,6 +11,7 @@ use rlhf_base::untrusted;
 use rlhf_checkpoint::files;
 use rlhf_hub::{self as hub, Parts};
 use rlhf_lang::graph::{Graph, Init};
+use rlhf_plan::job::FileDigest;
 use rlhf_reports::{Input, InputKind};
 use rlhf_workers::reward::IMPORTS;
 use sha2::{Digest, Sha256};
@@ -29,9 +30,22 @@ pub fn current<'i>(
     checkpoints: &[PathBuf],
     earlier: impl IntoIterator<Item = &'i Input>,
 ) -> BTreeSet<Input> {
-    let mut found = BTreeSet::new();
+    with_files(graph, folder, checkpoints, earlier).into_keys().collect()
+}
+
+/// The inputs of [`current`], each with its files.
+pub fn with_files<'i>(
+    graph: &Graph,
+    folder: &Path,
+    checkpoints: &[PathBuf],
+    earlier: impl IntoIterator<Item = &'i Input>,
+) -> BTreeMap<Input, Vec<FileDigest>> {
+    let mut found = BTreeMap::new();
     let mut add = |kind, path: &str, paths: Vec<PathBuf>| {
-        found.extend(checksum(kind, paths).map(|sha256| Input { kind, path: replaced::portable(path).into(), sha256 }));
+        let files = digests(kind, paths).unwrap_or_default();
+        if let Some(last) = files.last() {
+            found.insert(Input { kind, path: replaced::portable(path).into(), sha256: last.digest.clone() }, files);
+        }
     };
     let imported = earlier.into_iter().filter(|input| input.kind == InputKind::Code).map(|input| input.path.clone());
     let named = rlhf_check::local_code(graph, folder).into_iter().map(|path| relative(&path, folder));
@@ -86,23 +100,27 @@ fn weight_files(dir: &Path) -> BTreeSet<PathBuf> {
     paths.filter(|path| path.extension() == Some("safetensors".as_ref())).collect()
 }
 
-/// SHA-256 of those of the files that exist, one after another. A sweep asks before each run, so results are kept until a file changes.
-fn checksum(kind: InputKind, mut paths: Vec<PathBuf>) -> Option<String> {
-    static KNOWN: Mutex<BTreeMap<Vec<[u64; 5]>, String>> = Mutex::new(BTreeMap::new());
+/// The running SHA-256 over those of the files that exist. A sweep asks before each run, so results are kept until a file changes.
+fn digests(kind: InputKind, mut paths: Vec<PathBuf>) -> Option<Vec<FileDigest>> {
+    static KNOWN: Mutex<BTreeMap<Vec<[u64; 5]>, Vec<FileDigest>>> = Mutex::new(BTreeMap::new());
     paths.retain(|path| path.is_file());
     let samples = SAMPLES.checked_div(paths.len() as u64)?.max(2);
     let stamp =
         |file: fs::Metadata| [file.dev(), file.ino(), file.len(), file.ctime() as u64, file.ctime_nsec() as u64];
     let stamps = Vec::from_iter(paths.iter().flat_map(fs::metadata).map(stamp));
     let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some(sha256) = known.get(&stamps) {
-        return Some(sha256.clone());
+    if let Some(files) = known.get(&stamps) {
+        return Some(files.clone());
     }
+
     let mut hasher = Sha256::new();
+    let mut files = vec![];
     for path in paths {
         hash_file(&path, (kind == InputKind::Weights).then_some(samples), &mut hasher).ok()?;
+        let name = path.file_name().unwrap_or_default().display().to_string();
+        files.push(FileDigest { name, digest: format!("{:x}", hasher.clone().finalize()) });
     }
-    Some(known.entry(stamps).or_insert(format!("{:x}", hasher.finalize())).clone())
+    Some(known.entry(stamps).or_insert(files).clone())
 }
 
 fn hash_file(path: &Path, samples: Option<u64>, hasher: &mut Sha256) -> io::Result<()> {

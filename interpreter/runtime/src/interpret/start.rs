@@ -20,7 +20,7 @@ use crate::expr::values_read;
 use crate::fault::{Fault, Result};
 use crate::guards::Guards;
 use crate::ranks::rendezvous::{Machines, Meeting};
-use crate::ranks::{Communicator, Restore, WeightCopies, agreement, sizing};
+use crate::ranks::{Communicator, Restore, WeightCopies, agreement, same_inputs, sizing};
 use crate::rollout::{Engines, Environments, Generator, Rewards, RolloutCall, StartingRewards};
 use crate::save::{ResumeState, RunLogs, Saver, Writers};
 use crate::setup::Setup;
@@ -46,7 +46,7 @@ impl<'a> Rank<'a> {
         let mut template_time = job.template_time;
         if world.size() > 1 {
             let ranks = world.group(&Vec::from_iter(0..world.size()))?;
-            agreement::check_same_job(job, &resumed, &*ranks)?;
+            agreement::check_same_job(job, &resumed, &*ranks, &meeting.hosts)?;
             template_time = agreement::template_time(job, &*ranks)?;
         }
         doctor::choose_kernels(job, &meeting)?;
@@ -110,8 +110,11 @@ impl<'a> Rank<'a> {
             }
         }
         saver.plan_exports(&copies)?;
+
+        let rewards = rewards.join(job, comm.all())?;
+        same_inputs::check_imports(job, comm.all(), &meeting.hosts)?;
         Ok(Rank {
-            rewards: Rewards::new(setup, rewards.join(job, comm.all())?),
+            rewards: Rewards::new(setup, rewards),
             setup,
             watchdog,
             schedule,

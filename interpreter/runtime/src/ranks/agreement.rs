@@ -10,14 +10,20 @@ use rlhf_plan::job::{Job, RankArgs};
 use serde::Serialize;
 use tch::Tensor;
 
-use super::rendezvous::{Meeting, Waits};
+use super::rendezvous::{Hosts, Meeting, Waits};
 use crate::fault::{Fault, Result};
-use crate::ranks::rendezvous;
+use crate::ranks::{broadcast_json, rendezvous, same_inputs};
 
+const PARAMS: &str = "params";
+const PLAN: &str = "plan";
 const STATE: &str = "state to resume from";
 
-/// Fails on all ranks, naming what differs, unless every rank has the same program, params, seed and plan.
-pub fn check_same_job(job: &Job, resumed: &impl Serialize, ranks: &dyn Group) -> Result<()> {
+/// Fails on all ranks, naming what differs and where, unless every rank has the same version, files, params, seed and plan.
+pub fn check_same_job(job: &Job, resumed: &impl Serialize, ranks: &dyn Group, hosts: &Hosts) -> Result<()> {
+    if let Some(inputs) = &job.machine_inputs {
+        same_inputs::check_version(inputs, ranks, hosts)?;
+    }
+
     let mut graph = bare(&job.graph);
     // A launcher declares the dtype only if it is not the default of its own device.
     for model in graph.models.iter_mut().filter(|model| model.dtype == Some(job.dtype)) {
@@ -28,37 +34,47 @@ pub fn check_same_job(job: &Job, resumed: &impl Serialize, ranks: &dyn Group) ->
     let values: Vec<u64> = params.iter().map(|p| digest(&p.value)).collect();
     let settings = [
         ("program", digest(&(&job.graph.name, &names))),
-        ("params", digest(&values)),
+        (PARAMS, digest(&values)),
         ("program", digest(&graph)),
         ("--seed", digest(&job.seed)),
         ("--iterations", digest(&job.iterations)),
         ("--no-save", digest(&job.no_save)),
         ("--skip-non-finite", digest(&job.skip_non_finite)),
         ("--inspect", digest(&job.inspect)),
-        ("plan", digest(&job.placement)),
         (STATE, digest(resumed)),
+        (PLAN, digest(&job.placement)),
         ("dtype", digest(&(job.dtype, job.exact))),
         ("chat template", digest(&job.templates)),
     ];
     let different = differing(ranks, &settings.map(|(_, digest)| digest))?;
-    let Some(first) = different.first() else {
+    let different = different.first().map(|index| settings[*index]);
+
+    // Other files can cause another graph or plan, and other params or states can cause other files.
+    if let Some(inputs) = job.machine_inputs.as_ref().filter(|_| !matches!(different, Some((PARAMS | STATE, _)))) {
+        same_inputs::check_files(inputs, ranks, hosts)?;
+    }
+    let Some((setting, mut own)) = different else {
         return Ok(());
     };
-    let mut what = settings[*first].0.to_string();
-    let mut help = match what.as_str() {
+
+    let mut subject = setting.to_string();
+    let mut help = match setting {
         STATE => "every machine needs the run directory: put it on a shared file system, or copy it",
+        PLAN => "start each with the same command line; on unlike machines, `--plan auto` needs `--on`",
         _ => "start each with the same command line and the same files",
     }
     .to_string();
     // All have as many params: their names are the same.
-    if what == "params"
+    if setting == PARAMS
         && let Some(index) = differing(ranks, &values)?.first()
     {
-        let (name, here) = (&params[*index].name, value(&params[*index].value));
-        what = format!("`{name}`");
-        help = format!("here it is {here}; start each with the same command line");
+        own = values[*index];
+        subject = format!("`{}`", params[*index].name);
+        help = format!("here it is {}; start each with the same command line", value(&params[*index].value));
     }
-    Err(Fault::new(format!("the processes of this run do not have the same {what}")).help(help))
+
+    let is_different = broadcast_json(ranks, vec![own])? != [own];
+    same_inputs::refuse_difference(is_different.then_some(subject), &help, ranks, hosts)
 }
 
 /// The time that chat templates read: that of rank 0, since other machines start later or are in another time zone.

@@ -7,6 +7,7 @@ mod logits;
 mod messages;
 pub mod rendezvous;
 mod reshard;
+pub mod same_inputs;
 pub mod sizing;
 
 use std::collections::HashMap;

@@ -1,6 +1,7 @@
 //! A run directory can be trusted: its state is whole, its weights stay, and it says what made it.
 
 mod damage;
+mod machines;
 #[cfg(target_os = "linux")]
 mod many_ranks;
 mod provenance;

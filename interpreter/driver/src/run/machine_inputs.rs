@@ -1,0 +1,29 @@
+//! The digests of this machine's inputs, which the ranks compare with those of the other machines.
+
+use std::path::{Path, PathBuf};
+
+use rlhf_base::secrets;
+use rlhf_plan::job::{FileDigest, InputDigests, MachineInputs};
+use rlhf_reports::InputKind;
+
+use super::RunOptions;
+use super::validate::Validated;
+use crate::replaced;
+use crate::run_dir::{inputs, manifest};
+
+/// Lists the program, its libraries and the inputs of the manifest.
+pub fn collect(options: &RunOptions, run: &Validated, checkpoints: &[PathBuf]) -> MachineInputs {
+    // Plans are compared as placements.
+    let is_program = |name: &Path| name.extension() == Some("rlhf".as_ref()) && Some(name) != options.placement.file();
+    let texts = run.sources.iter().filter(|(_, source)| is_program(source.name.as_ref())).map(|(_, source)| {
+        let file = FileDigest { name: String::new(), digest: manifest::sha256(&secrets::mask(&source.text)) };
+        InputDigests { label: format!("`{}`", source.name), files: vec![file] }
+    });
+
+    let mut files = inputs::with_files(&run.graph, &run.program.folder, checkpoints, []);
+    // Every Python process pickles its functions by itself, and equal functions can give different bytes.
+    files.retain(|input, _| input.kind != InputKind::Code || replaced::split_stored(&input.path).is_none());
+    let files = files.into_iter().map(|(input, files)| InputDigests { label: input.to_string(), files });
+
+    MachineInputs { version: env!("CARGO_PKG_VERSION").into(), inputs: texts.chain(files).collect() }
+}
