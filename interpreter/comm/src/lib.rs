@@ -18,6 +18,7 @@ mod group_cache;
 mod member_rows;
 pub mod nccl;
 pub mod recorded;
+pub mod waits;
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -16,6 +16,7 @@ use super::native::{Message, ProcessGroup, Store};
 use super::sequence::Sequence;
 use crate::alone::copy;
 use crate::recorded::Collective;
+use crate::waits::Wait;
 use crate::{Combine, CommError, Group, Pending, Result, Sending, check, lock};
 
 /// Tags separate callers' messages from those of collectives.
@@ -64,6 +65,7 @@ pub(super) struct Waits {
 
 impl Waits {
     fn wait(&self, message: &Message) -> Result<()> {
+        let _wait = Wait::begin();
         self.waiting.fetch_add(1, Ordering::Relaxed);
         let waited = message.wait(self.limit);
         self.waiting.fetch_sub(1, Ordering::Relaxed);
@@ -186,6 +188,7 @@ struct Exchange {
 
 impl Exchange {
     fn finish(self) -> Result<()> {
+        let _wait = Wait::begin();
         let mut messages = self.messages.iter();
         messages.try_for_each(|(rank, message)| self.waits.wait_for(message, *rank))
     }

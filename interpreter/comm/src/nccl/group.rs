@@ -17,6 +17,7 @@ use super::watchdog::Watchdog;
 use crate::alone::copy;
 use crate::gloo::GlooGroup;
 use crate::recorded::Collective;
+use crate::waits::Wait;
 use crate::{Combine, CommError, Group, MemberRows, Pending, Result, Sending, check, lock};
 
 /// A group of several members that this rank is in.
@@ -45,6 +46,7 @@ struct Overlapped {
 impl Overlapped {
     fn wait(&mut self) -> Result<()> {
         if let Some(over) = self.over.take() {
+            let _wait = Wait::begin();
             self.gpu.stream()?.wait(&over)?;
         }
         Ok(())
@@ -109,6 +111,7 @@ impl NcclGroup {
     /// Enqueues a collective on the current stream. libtorch's allocator reuses memory in stream order, so the tensors stay
     /// valid.
     fn queue(&self, operation: Operation) -> Result<()> {
+        let _wait = Wait::begin();
         self.queue_on(operation, &*self.watchdog.gpu().stream()?)
     }
 
@@ -187,6 +190,7 @@ impl Group for NcclGroup {
         if !is_capturing(&*self.watchdog.gpu().stream()?)? {
             self.gloo.sequence.issue(Collective::AllReduce, tensor);
         }
+        let _wait = Wait::begin();
         buffer.all_reduce(tensor)
     }
 
@@ -312,6 +316,7 @@ impl Group for NcclGroup {
     }
 
     fn receive_all(&self, messages: &[(&Tensor, usize)]) -> Result<()> {
+        let _wait = Wait::begin();
         let mut incoming = lock(&self.incoming);
         let mut on_gpu = vec![];
         for &(tensor, from) in messages {

@@ -15,6 +15,7 @@ mod gpu;
 mod group;
 mod native;
 mod p2p;
+mod stream_timer;
 mod symmetric;
 mod watchdog;
 
@@ -27,6 +28,7 @@ use crate::{CommError, Control, Group, Result, Traffic, World};
 pub use broadcaster::Broadcaster;
 use gpu::Gpu;
 use group::NcclGroup;
+pub(crate) use stream_timer::StreamTimer;
 pub use symmetric::SYMMETRIC_BYTES;
 use watchdog::Watchdog;
 

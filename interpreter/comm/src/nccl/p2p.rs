@@ -21,6 +21,7 @@ use super::gpu::is_capturing;
 use super::native::{Id, Operation};
 use super::watchdog::Watchdog;
 use crate::gloo::GlooGroup;
+use crate::waits::Wait;
 use crate::{CommError, Group, Result, Sending};
 
 /// Most thread blocks (CTAs) per message: enough to saturate the links between two GPUs, and few beside concurrent computation.
@@ -209,6 +210,7 @@ impl Outgoing {
         }
         let link = self.link.clone();
         Ok(Sending(Box::new(move || {
+            let _wait = Wait::begin();
             let timeout = link.watchdog.timeout();
             let taken = told.recv_timeout(timeout);
             taken.unwrap_or_else(|_| {
