@@ -52,7 +52,7 @@ pub struct ModelShape {
 }
 
 /// Properties of a model that its passes, its KV cache and its weight sync depend on, beside its sizes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PassShape {
     /// Whether training adds an MoE balance loss, which keeps groups whole.
     pub has_balance_loss: bool,

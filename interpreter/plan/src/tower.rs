@@ -15,7 +15,7 @@ pub struct PromptImages {
 }
 
 /// The sizes of a tower that gets images.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TowerShape {
     pub parameters: u64,
     /// Elements of the activations for the largest span.

@@ -93,6 +93,11 @@ pub fn legend(entries: &[(&str, &str)]) -> String {
 
 /// The legend of the kinds of calls in an iteration.
 pub fn kinds(iteration: &Iteration) -> String {
+    legend_of_classes(&Vec::from_iter(iteration.blocks.iter().map(|block| class(block.kind))))
+}
+
+/// The legend of a timeline whose pieces have these CSS classes.
+pub fn legend_of_classes(classes: &[&str]) -> String {
     let names = [
         ("generate", "generation"),
         ("score", "scoring"),
@@ -100,9 +105,9 @@ pub fn kinds(iteration: &Iteration) -> String {
         ("train", "training"),
         ("move", "weight transfer"),
         ("other", "other"),
+        ("waiting", "waiting or communicating"),
     ];
-    let is_there = |name: &str| iteration.blocks.iter().any(|b| class(b.kind) == name);
-    let there: Vec<_> = names.into_iter().filter(|(class, _)| is_there(class)).collect();
+    let there: Vec<_> = names.into_iter().filter(|(class, _)| classes.contains(class)).collect();
     legend(&there)
 }
 

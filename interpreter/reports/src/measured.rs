@@ -1,16 +1,21 @@
-//! The timeline of a measured iteration.
+//! The median iteration of a run, and its timeline if the ranks have recorded none.
 //!
-//! A run logs the duration of every call, not its start. Starts are derived from the forecast: a call's devices, and the calls
-//! before it.
+//! The metrics have the duration of every call, not its start. Starts are derived from the forecast: a call's devices, and the
+//! calls before it.
 
-use rlhf_plan::estimate::forecast::Activity;
+use rlhf_graph::display::number::{count, duration, percent};
+use rlhf_plan::estimate::forecast::{Activity, Basis, Forecast};
 use rlhf_plan::job::Report;
 
+use crate::document::{self, section};
 use crate::iteration::{Block, Iteration};
 use crate::run::Run;
 
 /// Fraction of an iteration below which, without a forecast, a call is listed rather than drawn.
 const VISIBLE: f64 = 1e-3;
+
+/// Relative error of an estimate above which the page suggests `rlhf profile`.
+const FAR: f64 = 0.5;
 
 /// The iteration of median duration, which represents a run.
 pub struct MedianIteration {
@@ -54,6 +59,25 @@ pub fn median_iteration(run: &Run) -> Option<MedianIteration> {
         iteration: Iteration::new(expected.as_ref().map_or(1, |e| e.devices), median.total_seconds, blocks),
         expected,
     })
+}
+
+/// The time of the median iteration beside the forecast, and the `share` of it that devices spent in a `state`.
+pub fn speed(forecast: Option<&Forecast>, median: &MedianIteration, (share, state): (f64, &str)) -> String {
+    let mut figures = vec![(duration(median.seconds), "per iteration")];
+    let mut note = format!("Measured in iteration {}, the median of {}.", median.number, count(median.of, "iteration"));
+    if let Some(forecast) = forecast {
+        let expected = duration(forecast.seconds);
+        let error = median.seconds / forecast.seconds - 1.0;
+        let word = if error < 0.0 { "less" } else { "more" };
+        note += &format!(" That is {} {word} than the forecast of {expected}.", percent(error.abs()));
+        if matches!(forecast.basis, Basis::Estimated) && error.abs() > FAR {
+            note += " For a better forecast, run `rlhf profile` with the same program.";
+        }
+        figures.push((expected, "forecast"));
+    }
+    figures.push((percent(share), state));
+    let content = document::key_figures(&figures) + &format!("<p>{}</p>\n", document::prose(&note));
+    section("Time", "", &content)
 }
 
 /// The calls of a forecast with measured durations. Each waits for its devices and for all calls that were forecast to end

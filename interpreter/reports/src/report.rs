@@ -1,24 +1,20 @@
 //! The page of a finished run.
 
-use rlhf_graph::display::number::{bytes, count, duration, percent};
-use rlhf_plan::estimate::forecast::Basis;
+use rlhf_graph::display::number::{bytes, count, duration};
 
 use crate::document::{self, section};
 use crate::first_row::first_row;
 use crate::iteration::Iteration;
-use crate::measured::{MedianIteration, median_iteration};
+use crate::measured::{MedianIteration, median_iteration, speed};
 use crate::metrics::{self, Phase, Series, series};
 use crate::responses::responses;
 use crate::run::{MeasuredMemory, Run, iterations};
 use crate::scores::scores;
 use crate::summary::Summary;
-use crate::{batch, calls, curve, diagnostics, held_out, inputs, results, timeline};
+use crate::{batch, calls, curve, diagnostics, held_out, inputs, recorded, results, timeline};
 
 /// Maximum of evaluations that are marked in the curves.
 const MARKS: usize = 40;
-
-/// Relative error of an estimate above which the page suggests `rlhf profile`.
-const FAR: f64 = 0.5;
 
 /// Renders a run as a self-contained HTML page: results, the other metrics and responses, then measured memory and time
 /// beside the forecast.
@@ -41,7 +37,7 @@ pub fn report_page(run: &Run) -> String {
         responses(&run.samples),
         first_row(&run.first_row),
         memory(run),
-        median_iteration(run).map_or_else(String::new, |median| speed(run, &median) + &times(&median)),
+        timing(run),
         run.forecast.as_ref().map_or_else(String::new, document::place),
         document::graph(&run.graph),
     ];
@@ -56,8 +52,9 @@ fn status(run: &Run) -> String {
     };
     let unevaluated = (run.evals.is_empty() && !run.steps.is_empty())
         .then_some("There are no evaluations, so all metrics come from the training data.");
+    let slow_hosts = run.timeline.as_ref().and_then(recorded::warning);
     let changed = inputs::warning(&[run]);
-    let sentences = [Some(length.as_str()), run.end.as_deref(), changed.as_deref(), unevaluated];
+    let sentences = [Some(length.as_str()), run.end.as_deref(), slow_hosts.as_deref(), changed.as_deref(), unevaluated];
     sentences.into_iter().flatten().collect::<Vec<_>>().join(" ")
 }
 
@@ -132,23 +129,14 @@ fn memory(run: &Run) -> String {
     section("Memory", "", &content)
 }
 
-/// The time of the median iteration beside the forecast.
-fn speed(run: &Run, median: &MedianIteration) -> String {
-    let mut figures = vec![(duration(median.seconds), "per iteration")];
-    let mut note = format!("Measured in iteration {}, the median of {}.", median.number, count(median.of, "iteration"));
-    if let Some(forecast) = &run.forecast {
-        let expected = duration(forecast.seconds);
-        let error = median.seconds / forecast.seconds - 1.0;
-        let word = if error < 0.0 { "less" } else { "more" };
-        note += &format!(" That is {} {word} than the forecast of {expected}.", percent(error.abs()));
-        if matches!(forecast.basis, Basis::Estimated) && error.abs() > FAR {
-            note += " For a better forecast, run `rlhf profile` with the same program.";
-        }
-        figures.push((expected, "forecast"));
+/// The sections on time: from the ranks' records, or else from the durations in the metrics.
+fn timing(run: &Run) -> String {
+    if let Some(timeline) = &run.timeline {
+        return recorded::sections(run, timeline);
     }
-    figures.push((percent(median.iteration.busy_on_average()), "busy"));
-    let content = document::key_figures(&figures) + &format!("<p>{}</p>\n", document::prose(&note));
-    section("Time", "", &content)
+
+    let Some(median) = median_iteration(run) else { return String::new() };
+    speed(run.forecast.as_ref(), &median, (median.iteration.busy_on_average(), "busy")) + &times(&median)
 }
 
 /// The measured timeline above the forecast one, on one axis, and the calls of both.

@@ -8,6 +8,7 @@ use rlhf_plan::shown_row::FirstRow;
 use crate::diagnostics::RunDiagnostic;
 use crate::held_out::HeldOut;
 use crate::inputs::Input;
+use crate::recorded::RecordedTimeline;
 use crate::samples::{Sample, Samples};
 use crate::scores::Score;
 
@@ -43,6 +44,8 @@ pub struct Run {
     pub since: usize,
     /// The forecast of its plan, if there is one.
     pub forecast: Option<Forecast>,
+    /// The times that its ranks have recorded; none in older runs.
+    pub timeline: Option<RecordedTimeline>,
     /// The program's graph as SVG, or empty. It is embedded unescaped.
     pub graph: String,
     /// A sentence on how it ended, if it did not complete.

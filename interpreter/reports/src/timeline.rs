@@ -71,7 +71,7 @@ pub fn bars(iteration: &Iteration, names: &[&str], seconds: f64) -> Bars {
         to: iteration.part(block.end) * part,
         class: class(block.kind),
         name: block.name.clone(),
-        short: names.iter().position(|n| *n == block.name).map_or_else(String::new, |n| (n + 1).to_string()),
+        short: number_of(&block.name, names),
         title: title(block),
     };
     let row = |group: &Group| Row {
@@ -81,17 +81,24 @@ pub fn bars(iteration: &Iteration, names: &[&str], seconds: f64) -> Bars {
         track: part,
         pieces: iteration.blocks_of(*group).into_iter().map(piece).collect(),
     };
+    Bars { ticks: ticks(seconds), rows: iteration.groups().iter().map(row).collect() }
+}
+
+/// The ticks of an axis of `seconds`.
+pub fn ticks(seconds: f64) -> Vec<(f64, String)> {
     let end = (seconds > 0.0).then(|| (1.0, format!("{} s", number(seconds))));
-    Bars {
-        ticks: scale::ticks(0.0, seconds)
-            .into_iter()
-            .map(|(tick, text)| (tick / seconds, text))
-            // The last label is the total; no other may overlap it on a phone.
-            .filter(|(at, _)| *at < 0.86)
-            .chain(end)
-            .collect(),
-        rows: iteration.groups().iter().map(row).collect(),
-    }
+    scale::ticks(0.0, seconds)
+        .into_iter()
+        .map(|(tick, text)| (tick / seconds, text))
+        // The last label is the total; no other may overlap it on a phone.
+        .filter(|(at, _)| *at < 0.86)
+        .chain(end)
+        .collect()
+}
+
+/// The number of a call among `names`, from 1; empty if it has none.
+pub fn number_of(name: &str, names: &[&str]) -> String {
+    names.iter().position(|listed| *listed == name).map_or_else(String::new, |index| (index + 1).to_string())
 }
 
 /// The CSS class of a kind of call.

@@ -3,7 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use rlhf_driver::{Error, Result, RunDir, sweep};
-use rlhf_reports::{Run, Variant, bands_svg, comparison_page, curves_svg, report_page};
+use rlhf_plan::estimate::timeline::IterationRecord;
+use rlhf_reports::{Run, Variant, bands_svg, chrome_trace, comparison_page, curves_svg, is_chrome_trace, report_page};
 
 use crate::args::Report;
 use crate::{outfile, output};
@@ -15,9 +16,13 @@ enum Subject {
     Comparison(Vec<Run>),
 }
 
-/// Writes the page of a run or a sweep, or one that compares several; or their curves as an image.
+/// Writes the page of a run or a sweep, or one that compares several; or their curves as an image, or a trace.
 pub fn report(args: &Report) -> Result<u8> {
-    let subject = Subject::read(&args.runs)?;
+    if let Some(path) = args.output.as_deref().filter(|path| path.extension() == Some("json".as_ref())) {
+        return export_trace(&args.runs, path);
+    }
+
+    let mut subject = Subject::read(&args.runs)?;
     let usual = match subject {
         Subject::Comparison(_) => "comparison.html".into(),
         _ => args.runs[0].join("report.html"),
@@ -32,12 +37,51 @@ pub fn report(args: &Report) -> Result<u8> {
             || Error::failed("no metric has been logged, so there is nothing to draw", "wait for a run to complete");
         ("an image", subject.image().ok_or_else(nothing)?)
     } else {
+        if let Subject::Run(run) = &mut subject {
+            let dir = RunDir::new(&args.runs[0]);
+            run.timeline = dir.timeline(run, iteration_records(&dir));
+        }
         ("a page", subject.page())
     };
     outfile::check_writable(Some(&path), what, outfile::is_markup)?;
     outfile::write(&path, &text)?;
     output::out(&format!("{}\n", path.display()));
     Ok(0)
+}
+
+/// Writes the recorded iterations of a run as a trace for Perfetto.
+fn export_trace(dirs: &[PathBuf], path: &Path) -> Result<u8> {
+    let run = match dirs {
+        [dir] if !sweep::is_sweep(dir) => RunDir::new(dir),
+        _ => {
+            let message = format!("`-o {}` asks for a trace, which shows a single run", path.display());
+            return Err(Error::usage(message, "name one run's directory, or a file that ends in .html"));
+        }
+    };
+
+    let records = iteration_records(&run);
+    if records.is_empty() {
+        // A directory that holds no run has its own error.
+        run.metrics()?;
+        return Err(Error::failed(
+            format!("`{}` has no recorded timeline", run.path().display()),
+            "run or resume it for an iteration, without `--only-rank`; older versions of rlhf recorded none",
+        ));
+    }
+
+    outfile::check_writable(Some(path), "a trace of rlhf", is_chrome_trace)?;
+    outfile::write(path, &chrome_trace(&records))?;
+    output::out(&format!("{}\n", path.display()));
+    Ok(0)
+}
+
+/// Reads a run's recorded iterations, and names the unreadable ones.
+fn iteration_records(run: &RunDir) -> Vec<IterationRecord> {
+    let (records, unreadable) = run.iteration_records();
+    for path in unreadable {
+        output::err(&format!("`{}` cannot be read, so the timeline lacks that iteration\n", path.display()));
+    }
+    records
 }
 
 impl Subject {

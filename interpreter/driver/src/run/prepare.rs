@@ -69,7 +69,7 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
     reporter.warn_once(check_placement(&validated, &shapes)?);
     reporter.warn_once(idle_devices(&validated, &local));
     let cluster = sizing::cluster(request, &validated)?;
-    let (sizing, forecast) = sizing::choose(options, &validated, &shapes, &cluster, &local);
+    let (sizing, forecast, forecast_inputs) = sizing::choose(options, &validated, &shapes, &cluster, &local);
     let plan = models::plan(&validated, &shapes, &forecast, &cluster.device, local.here(), sizing.threads);
     let plan = reporter.blame_gpus(plan)?;
 
@@ -97,6 +97,7 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
         let opened = manifest.insert(opened.map_err(|e| unwritable(&out, &e))?);
         inputs = changed_inputs::compare(&validated, &job, opened, reporter).map_err(|e| unwritable(&out, &e))?;
         write(&out, FORECAST, &forecast)?;
+        forecast_inputs.write(&out).map_err(|e| unwritable(&out, &e))?;
         write_first_row(&out, &validated)?;
         name = JOB.into();
     }

@@ -17,6 +17,7 @@ use crate::hardware::machine;
 use crate::launch::LocalRanks;
 use crate::plan::allocation::Allocation;
 use crate::plan::workload::{self, DataProfile};
+use crate::run_dir::forecast_inputs::ForecastInputs;
 
 /// The sizes that a [`Job`](rlhf_plan::job::Job) takes over, under the same names.
 pub(super) struct Sizing {
@@ -48,7 +49,7 @@ pub(super) fn choose(
     shapes: &[ModelShape],
     cluster: &Cluster,
     local: &LocalRanks,
-) -> (Sizing, Forecast) {
+) -> (Sizing, Forecast, ForecastInputs) {
     let Validated { program, graph, placement, choice, earlier, .. } = validated;
     let device = choice.device();
     let free = models::free(device, local.on_node);
@@ -96,7 +97,8 @@ pub(super) fn choose(
         counted,
         occupancy,
     };
-    (sizing, forecast)
+    let inputs = ForecastInputs::of(&calls.costs, &forecast);
+    (sizing, forecast, inputs)
 }
 
 /// Returns the budget for save snapshots: half of the host memory that each of the `on_node` ranks leaves free. The rest is for

@@ -5,6 +5,7 @@ pub(crate) mod create;
 pub(crate) mod diagnostics;
 pub(crate) mod earlier_models;
 mod extension;
+pub(crate) mod forecast_inputs;
 pub(crate) mod inputs;
 pub(crate) mod lock;
 pub(crate) mod manifest;
@@ -19,8 +20,9 @@ use rlhf_base::secrets::{self, without_credentials};
 use rlhf_base::{eval_rows, untrusted};
 use rlhf_lang::graph::{Graph, Init, Model, ModelId, ModelKind, show};
 use rlhf_plan::estimate::forecast::Forecast;
+use rlhf_plan::estimate::timeline::{self, IterationRecord};
 use rlhf_plan::job::{self, MetricsLine, Report};
-use rlhf_reports::{Gain, HeldOut, MeasuredMemory, RunDiagnostic, Score};
+use rlhf_reports::{Gain, HeldOut, MeasuredMemory, RecordedTimeline, RunDiagnostic, Score};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -101,6 +103,34 @@ impl RunDir {
         run.batches = batches::latest(&self.path);
         run.held_out = self.held_out(&run);
         Ok(run)
+    }
+
+    /// Reads the iterations whose times the ranks have recorded, oldest first, and the paths of the unreadable ones.
+    #[doc(hidden)]
+    pub fn iteration_records(&self) -> (Vec<IterationRecord>, Vec<PathBuf>) {
+        let mut records = vec![];
+        let mut unreadable = vec![];
+        for name in (0..timeline::SLOTS).map(timeline::file) {
+            match self.read(&name).map(|text| IterationRecord::parse(&text)) {
+                Ok(Some(record)) => records.push(record),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                _ => unreadable.push(self.path.join(name)),
+            }
+        }
+
+        records.sort_by_key(|record| (record.launch, record.iteration));
+        (records, unreadable)
+    }
+
+    /// Chooses the record that the report of this run draws, and forecasts it with its real lengths.
+    #[doc(hidden)]
+    pub fn timeline(&self, run: &rlhf_reports::Run, mut records: Vec<IterationRecord>) -> Option<RecordedTimeline> {
+        // Resuming takes back the iterations after the save.
+        records.retain(|record| run.steps.iter().any(|step| step.iteration == record.iteration));
+
+        let mut timeline = RecordedTimeline::new(records)?;
+        timeline.forecast = forecast_inputs::forecast(self, &timeline.drawn().lengths);
+        Some(timeline)
     }
 
     /// Computes the change of the main evaluation metric; none unless two evaluations have stored their rows.

@@ -22,5 +22,6 @@ mod roofline;
 mod rows;
 pub mod search;
 pub mod simulate;
+pub mod timeline;
 pub mod weight_sync_cost;
 pub mod work;

@@ -48,7 +48,7 @@ pub struct MeanLengths {
 }
 
 /// The runtime's limits on passes, unless a layout sets them.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct PassLimits {
     /// Tokens of a training micro-batch for which memory is counted.
     pub training: f64,

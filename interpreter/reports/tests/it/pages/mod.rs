@@ -2,6 +2,7 @@
 
 mod forecasts;
 mod html;
+mod recorded;
 mod results;
 mod runs;
 mod text;
