@@ -2,6 +2,7 @@
 
 pub mod disk;
 pub mod eval_rows;
+pub mod fault_policy;
 pub mod files;
 mod hosts;
 pub mod memory;

@@ -560,7 +560,7 @@ pub struct Run {
     /// Stop the run if no rank makes progress for this many seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 1800, value_parser = clap::value_parser!(u32).range(1..))]
     pub patience: u32,
-    /// Resume automatically, at most N times, when a rank dies or stalls. Jobs of `rlhf launch` default to 3
+    /// Resume automatically when a rank dies or stalls, at most N times without a new save. Jobs of `rlhf launch` default to 3
     #[arg(long, value_name = "N", default_value_t = 0, conflicts_with = "watch")]
     pub restarts: u32,
     /// Restart in a new run directory whenever the program changes and passes its checks
@@ -642,7 +642,7 @@ pub struct Sweep {
     /// Stop the run if no rank makes progress for this many seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 1800, value_parser = clap::value_parser!(u32).range(1..))]
     pub patience: u32,
-    /// Resume a run automatically, at most N times, when a rank dies or stalls
+    /// Resume a run automatically when a rank dies or stalls, at most N times without a new save
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub restarts: u32,
     /// Form of the output

@@ -19,6 +19,8 @@ pub struct Error {
     pub diagnostics: Vec<Diagnostic>,
     /// Texts that the diagnostics' spans refer to.
     pub sources: Sources,
+    /// Whether a run lost a rank, a machine or a link, so that the same program may succeed on other machines.
+    pub is_cluster_fault: bool,
 }
 
 /// Kind of an [`Error`].
@@ -66,7 +68,7 @@ impl Error {
 impl From<Vec<Diagnostic>> for Error {
     fn from(mut diagnostics: Vec<Diagnostic>) -> Error {
         diagnostics.iter_mut().for_each(secrets::mask_diagnostic);
-        Error { kind: ErrorKind::Failed, diagnostics, sources: Sources::default() }
+        Error { kind: ErrorKind::Failed, diagnostics, sources: Sources::default(), is_cluster_fault: false }
     }
 }
 

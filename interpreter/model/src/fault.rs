@@ -36,9 +36,10 @@ impl Fault {
         Fault { is_given_up: true, ..Fault::of_other_ranks("R402", "the run ended on other ranks".into()) }
     }
 
-    /// The end of a run on a rank that has not failed itself, with the code and the message of the failure on `rank`.
-    pub fn of_other_rank(rank: usize, (code, message): &(String, String)) -> Self {
-        Fault::of_other_ranks(code, format!("rank {rank} failed: {message}"))
+    /// The end of a run on a rank that has not failed itself, with the code and the message of the failure on `rank`,
+    /// such as "rank 3 on node07".
+    pub fn of_other_rank(rank: &str, (code, message): &(String, String)) -> Self {
+        Fault::of_other_ranks(code, format!("{rank} failed: {message}"))
     }
 
     fn of_other_ranks(code: &str, message: String) -> Self {

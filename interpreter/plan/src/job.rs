@@ -440,6 +440,11 @@ pub enum Event {
         /// The communication error, in one line.
         text: String,
     },
+    /// The error that ends this rank is a fault of the cluster, not of the program.
+    ClusterFault {
+        /// The rank that is frozen or unreachable, if known.
+        silent_rank: Option<usize>,
+    },
     /// The result of an [`EvalJob`].
     Value {
         /// The value as nested lists.

@@ -99,8 +99,8 @@ impl Stop {
     }
 
     /// One poll of the watchdog: closes the run if a stop was requested, and cancels calls once that is due. `counted` is the
-    /// iteration that this rank has already reported as finished.
-    pub(crate) fn poll(&self, counted: &mut Option<usize>) -> Result<()> {
+    /// iteration that this rank has already reported as finished. Returns the end of a run that is closed.
+    pub(crate) fn poll(&self, counted: &mut Option<usize>) -> Result<Option<StopTime>> {
         let commitment =
             self.update(
                 |commitment| {
@@ -118,7 +118,7 @@ impl Stop {
         if is_due {
             self.give_up();
         }
-        Ok(())
+        Ok(commitment.end)
     }
 
     /// Changes the commitment by compare-and-swap, and returns its new value.

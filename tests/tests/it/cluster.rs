@@ -193,10 +193,61 @@ fn a_killed_rank_and_a_frozen_one_are_named_and_restarted() {
     remove(&scene, "hold");
     let ran = run.end();
     assert_eq!(ran.code, 0, "{}", ran.err);
-    for said in ["rank 1 of 2 stopped", "no progress for 3 s: rank 0 does not respond", "restart 2 of at most 2"] {
+    for said in ["rank 1 of 2 stopped", "no progress for 3 s: rank 0 does not respond"] {
         assert!(ran.err.contains(said), "{said}: {}", ran.err);
     }
+    assert_eq!(ran.err.matches(" of at most 2").count(), 2, "{}", ran.err);
     assert_unbroken(&scene);
+}
+
+#[test]
+fn slow_restarts_count_from_the_last_new_save() {
+    let scene = written(PROGRAM);
+    // The first attempt dies before any save, the second after one, and the third without a new one.
+    let rank = format!(
+        "echo >>attempts\n[ $(wc -l <attempts) = 2 ] && '{}' \"$@\" >/dev/null\nkill -KILL $$",
+        rlhf_test_support::executable("rlhf-rank").display()
+    );
+    scene.rank(&rank);
+    scene.write("raise", "");
+
+    let mut command = scene.command(&["run", "p.rlhf", "--out", "cut", "--threads", "1", "--restarts", "1"]);
+    let ran = rlhf_test_support::ran(command.env("RLHF_RANK", scene.path("rank.sh")).output().expect("rlhf starts"));
+    assert_eq!((ran.code, scene.read("attempts").lines().count()), (1, 3), "{}", ran.err);
+    assert_eq!(saved_iteration(&scene), 2);
+}
+
+#[test]
+fn slow_heartbeat_hands_a_silent_machine_to_the_launcher() {
+    for (silent, survivor, code) in [(1, 0, 75), (0, 1, 76)] {
+        let scene = written(PROGRAM);
+        let meet = rlhf_comm::gloo::meeting_point();
+        let start = |task: usize| {
+            let mut command = scene.command(&["run", "p.rlhf", "--threads", "1", "--out", "cut", "--restarts", "1"]);
+            command.env("RLHF_TASK", task.to_string()).envs([("RLHF_TASKS", "2"), ("RLHF_MEET", &meet)]);
+            command.envs([("RLHF_RELAUNCH", "all"), ("RLHF_FAILURE_DIR", "failures"), ("RLHF_HEARTBEAT_TIMEOUT", "4")]);
+            // torchrun's agents count restarts separately.
+            command.env("TORCHELASTIC_RESTART_COUNT", task.to_string());
+            command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("rlhf starts")
+        };
+        scene.write("hold", "");
+        let [mut frozen, mut living] = [silent, survivor].map(start);
+        wait_until(|| scene.exists("held") || living.try_wait().is_ok_and(|status| status.is_some()));
+
+        let pid = frozen.id().to_string();
+        let machine = [descendants(&pid), vec![pid]].concat();
+        signal("STOP", &machine);
+        let ran = rlhf_test_support::ran(living.wait_with_output().expect("it ends"));
+        signal("KILL", &machine);
+        frozen.wait().expect("it was killed");
+
+        assert!(
+            ran.code == code && ran.err.contains(&format!("no heartbeat for 4 s from rank {silent}")),
+            "{}",
+            ran.err
+        );
+        assert_eq!(scene.read(&format!("failures/{survivor}")), format!("cluster {silent}\n"));
+    }
 }
 
 #[test]
@@ -271,7 +322,7 @@ fn slow_a_single_rank_that_is_frozen_or_waits_without_a_limit_ends_after_the_pat
 }
 
 #[test]
-fn a_call_that_advances_outlasts_the_patience() -> Result<(), String> {
+fn a_call_that_advances_outlasts_the_patience_and_the_heartbeat_timeout() -> Result<(), String> {
     growing(Duration::from_secs(3), |patience| {
         let patience = patience.as_secs();
         let scene = written(PROGRAM);
@@ -280,7 +331,9 @@ fn a_call_that_advances_outlasts_the_patience() -> Result<(), String> {
             &format!("import time\ndef marks(completion):\n    time.sleep({patience} / 3)\n    return 1.0\n"),
         );
         let words = ["run", "p.rlhf", "--ranks", "2", "--iterations", "1", "--threads", "1", "--out", "run"];
-        let ran = scene.rlhf(&[&words[..], &["--patience", &patience.to_string()]].concat());
+        let mut command = scene.command(&words);
+        command.args(["--patience", &patience.to_string()]).env("RLHF_HEARTBEAT_TIMEOUT", patience.to_string());
+        let ran = rlhf_test_support::ran(command.output().expect("rlhf starts"));
         if ran.code != 0 {
             return Err(ran.err);
         }

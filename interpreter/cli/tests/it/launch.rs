@@ -66,7 +66,7 @@ scontrol() { if [ "$*" = "requeue 7" ]; then touch requeued; else echo "JobState
 }
 
 #[test]
-fn a_slurm_job_is_requeued_only_after_a_signal_and_a_new_save() {
+fn a_slurm_job_is_requeued_after_a_signal_only_with_a_new_save() {
     for (setting, code, requeued) in [
         ("", 130, true),
         ("ends=137; save runs/sums-job-7 1", 137, true),
@@ -81,6 +81,59 @@ fn a_slurm_job_is_requeued_only_after_a_signal_and_a_new_save() {
         assert_eq!((ended.0, ended.2), (code, requeued), "{setting}");
     }
     assert!(!batch("sums.rlhf --restarts 0", "ends=137").2);
+}
+
+/// Runs a batch script as job 7 on the nodes a, b and c, once for each of `starts`: shell commands in the place of `srun`. Returns
+/// the changes that each start asks of `scontrol`.
+fn requests_after_failures(starts: &[&str]) -> Vec<String> {
+    const SLURM: &str = r#"
+SLURM_JOB_ID=7 has_spare=true excluded='(null)'
+save() { mkdir -p "$out/resume-state"; echo "{\"iteration\": $1}" >"$out/resume-state/state.json"; }
+record() { mkdir -p "$RLHF_FAILURE_DIR"; echo "$2" >"$RLHF_FAILURE_DIR/$1"; }
+sbatch() { $has_spare; }
+scontrol() {
+    case $1 in
+    --oneliner) echo "JobState=RUNNING Reason=None Requeue=1 ExcNodeList=$excluded NodeList=a,b,c" ;;
+    show) printf '%s\n' a b c ;;
+    *) echo "$*" ;;
+    esac
+}
+"#;
+    let scene = Scene::scripted();
+    let script = launch(&scene, "slurm sums.rlhf --restarts 2 --print").out;
+    let start = |(count, srun): (usize, &&str)| {
+        let text = format!("{SLURM}SLURM_RESTART_COUNT={count}\nsrun() {{ {srun}; }}\n{script}");
+        let mut bash = std::process::Command::new("bash");
+        let ran = ran(bash.args(["-c", &text]).env_remove("SLURM_ARRAY_JOB_ID").output().expect("bash starts"));
+        assert_eq!(ran.code, 1, "{srun}: {}", ran.err);
+        ran.out.trim().into()
+    };
+    starts.iter().enumerate().map(start).collect()
+}
+
+#[test]
+fn slurm_requeues_after_cluster_faults_a_bounded_number_of_times_per_save() {
+    let (starts, expected): (Vec<_>, Vec<_>) = [
+        ("record 0 cluster; return 137", "requeue 7"),
+        ("return 76", "requeue 7"),
+        ("return 75", ""),
+        ("save 4; return 75", "requeue 7"),
+        ("save 5; record 0 cluster; record 1 program; return 137", ""),
+    ]
+    .into_iter()
+    .unzip();
+    assert_eq!(requests_after_failures(&starts), expected);
+}
+
+#[test]
+fn slurm_excludes_the_blamed_node_if_it_has_a_spare() {
+    let requests = requests_after_failures(&[
+        "record 0 'cluster 1'; record 1 'cluster 0'; record 2 'cluster 0'; return 76",
+        "excluded='x[1-2]'; record 0 'cluster 2'; return 75",
+        "save 1; has_spare=false; record 0 'cluster 2'; return 75",
+    ]);
+    let without = |nodes: &str| format!("requeue 7\nupdate JobId=7 ExcNodeList={nodes}");
+    assert_eq!(requests, [without("a"), without("x[1-2],c"), "requeue 7".into()]);
 }
 
 #[test]

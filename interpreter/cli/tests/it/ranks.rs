@@ -139,6 +139,31 @@ fn the_error_of_a_rank_is_shown_and_not_what_follows_from_it() {
 }
 
 #[test]
+fn relaunch_tells_a_killed_rank_from_an_error_of_the_program() {
+    for (wrong, code, record) in [("1 die 1", 75, "cluster 0\n"), ("1 say 1", 1, "program\n")] {
+        let scene = six_rows();
+        // The folder is in a run directory, whose links are not followed.
+        std::os::unix::fs::symlink(scene.path("model"), scene.path("failures")).expect("a link");
+        let mut command = command(&scene, &["--ranks", "2"], wrong);
+        command.envs([("RLHF_RELAUNCH", "all"), ("RLHF_FAILURE_DIR", "failures")]);
+
+        let ran = rlhf_test_support::ran(command.output().expect("rlhf starts"));
+        assert_eq!((ran.code, scene.read("failures/0").as_str()), (code, record), "{}", ran.err);
+        assert!(!scene.exists("model/0"));
+    }
+}
+
+#[test]
+fn fault_policy_refuses_invalid_variables() {
+    let scene = six_rows();
+    for (name, value) in [("RLHF_RELAUNCH", "yes"), ("RLHF_HEARTBEAT_TIMEOUT", "2m"), ("RLHF_HEARTBEAT_TIMEOUT", "0")] {
+        let ran = rlhf_test_support::ran(command(&scene, &[], "").env(name, value).output().expect("rlhf starts"));
+        assert_eq!(ran.code, 1, "{}", ran.err);
+        has(&ran.err, &[&format!("{name}={value}")]);
+    }
+}
+
+#[test]
 fn a_rank_that_hangs_at_the_end_does_not_keep_the_run() {
     let scene = six_rows();
     let ran = run(&scene, &["--ranks", "3"], "2 hang 4");

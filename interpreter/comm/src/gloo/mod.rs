@@ -367,12 +367,13 @@ fn arrivals(store: &Store, ranks: usize, end: Instant) -> Result<Vec<IpAddr>> {
                 CommError::new(format!("rank {rank} connected from {text:?}, which is not an address"))
             })?);
         } else {
-            missing.push(rank.to_string());
+            missing.push(rank);
         }
     }
     if missing.is_empty() {
         return Ok(found);
     }
-    let (came, missing) = (found.len(), missing.join(", "));
-    Err(CommError::timeout(format!("only {came} of {ranks} ranks connected in time; missing: {missing}")))
+    let listed = Vec::from_iter(missing.iter().map(usize::to_string)).join(", ");
+    let message = format!("only {} of {ranks} ranks connected in time; missing: {listed}", found.len());
+    Err(CommError { missing: missing.first().copied(), ..CommError::timeout(message) })
 }

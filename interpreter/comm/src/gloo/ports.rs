@@ -21,11 +21,13 @@ pub(super) fn probe(gloo: &Gloo, own: Option<IpAddr>) -> Result<()> {
         Some(format!("rank {rank} cannot reach rank {next} at {address} ({error})"))
     });
     let failures = gloo.gather("reached", &failure.unwrap_or_default())?;
-    match failures.iter().find(|failure| !failure.is_empty()) {
-        None => Ok(()),
-        Some(failure) => Err(CommError::new(format!(
-            "{failure}: open the TCP ports of net.ipv4.ip_local_port_range between the machines, or name another network \
-             with GLOO_SOCKET_IFNAME and NCCL_SOCKET_IFNAME"
-        ))),
-    }
+    let Some(failed) = failures.iter().position(|failure| !failure.is_empty()) else {
+        return Ok(());
+    };
+    let message = format!(
+        "{}: open the TCP ports of net.ipv4.ip_local_port_range between the machines, or name another network with \
+         GLOO_SOCKET_IFNAME and NCCL_SOCKET_IFNAME",
+        failures[failed]
+    );
+    Err(CommError { missing: Some((failed + 1) % gloo.ranks), ..CommError::timeout(message) })
 }

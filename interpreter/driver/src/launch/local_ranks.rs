@@ -73,6 +73,17 @@ impl LocalRanks {
         self.first..self.first + self.count
     }
 
+    /// Returns the index of the process that starts a rank.
+    pub fn task_of(&self, rank: usize) -> usize {
+        rank / self.count
+    }
+
+    /// Returns ` on HOST` for a message about these ranks, if the run has other machines.
+    pub fn on_host(&self) -> String {
+        let has_other_machines = self.on_node < self.ranks && !self.meet.is_empty();
+        if has_other_machines { format!(" on {}", rlhf_base::host_name()) } else { String::new() }
+    }
+
     /// Returns a rank's rendezvous arguments; `None` for a single rank.
     pub fn rank_args(&self, rank: usize) -> Option<RankArgs> {
         (self.ranks > 1).then(|| RankArgs { rank, ranks: self.ranks, meet: self.meet.clone() })

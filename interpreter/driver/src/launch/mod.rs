@@ -1,5 +1,6 @@
 //! Rank processes: finding their executable, spawning them, and receiving their events.
 
+mod blame;
 mod hosts;
 mod inbox;
 mod launcher_env;
@@ -14,6 +15,7 @@ mod single_rank;
 use std::path::{Path, PathBuf};
 
 use crate::{Error, Result};
+pub use blame::Blame;
 pub use inbox::{Inbox, Message, StopHandle};
 pub use launcher_env::LauncherEnv;
 pub use libtorch::{LIBTORCH, Libtorch, Target};

@@ -7,7 +7,7 @@ use rlhf_base::untrusted;
 use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_plan::job::{Event, RANKS, rank_log};
 
-use super::{Inbox, Launcher, LocalRanks, RankExit, RankProcess};
+use super::{Blame, Inbox, Launcher, LocalRanks, RankExit, RankProcess};
 
 /// The local ranks of a run, addressed by global rank.
 #[derive(Debug)]
@@ -16,6 +16,8 @@ pub struct Ranks {
     all: Vec<Rank>,
     /// Counter of received messages, which orders the failures.
     sequence: usize,
+    /// The first fault of the cluster that a rank has reported.
+    reported_blame: Option<Blame>,
 }
 
 #[derive(Debug)]
@@ -82,7 +84,12 @@ impl Launcher {
             let state = RankState::default();
             Ok(Rank { running, state })
         };
-        Ok(Ranks { all: local.here().map(start).collect::<std::io::Result<_>>()?, local: local.clone(), sequence: 0 })
+        Ok(Ranks {
+            all: local.here().map(start).collect::<std::io::Result<_>>()?,
+            local: local.clone(),
+            sequence: 0,
+            reported_blame: None,
+        })
     }
 }
 
@@ -102,6 +109,14 @@ impl Ranks {
 
     /// Updates a rank's state from its event.
     pub fn record_event(&mut self, rank: usize, event: &Event) {
+        if let Event::ClusterFault { silent_rank } = *event {
+            self.reported_blame.get_or_insert(match silent_rank {
+                Some(silent) if self.local.here().contains(&silent) => Blame::OwnRank,
+                Some(silent) => Blame::SilentTask(self.local.task_of(silent)),
+                None => Blame::Peers,
+            });
+        }
+
         self.sequence += 1;
         let sequence = self.sequence;
         if let Some(rank) = self.all.get_mut(rank - self.local.first) {
@@ -132,7 +147,8 @@ impl Ranks {
         self.cause().is_none() && (self.local.first != 0 || self.done())
     }
 
-    fn done(&self) -> bool {
+    /// Whether the first of these ranks has finished without an error.
+    pub fn done(&self) -> bool {
         self.all.first().is_some_and(|rank| rank.state.done)
     }
 
@@ -164,6 +180,16 @@ impl Ranks {
         let failures = numbered.filter_map(|(n, rank)| Some((n, rank.state.failure(n)?)));
         let first = failures.min_by_key(|(_, (class, sequence, _))| (*class, *sequence));
         first.map(|(number, (_, _, cause))| (number, cause))
+    }
+
+    /// Returns the blame for a failed run.
+    pub fn blame(&self) -> Blame {
+        self.reported_blame.unwrap_or_else(|| match self.cause() {
+            Some((_, Cause::Ended(RankExit::Signal(_)))) => Blame::OwnRank,
+            // The error of another rank arrives with its own code.
+            Some((_, Cause::Lost(_, error))) if error.as_ref().is_none_or(|d| d.code == "R402") => Blame::Peers,
+            _ => Blame::Program,
+        })
     }
 
     /// Returns a rank's last known position: the name of its current call, if any, and a description.

@@ -16,6 +16,8 @@ const STARTING: Duration = Duration::from_secs(60);
 /// Timer since the last event of any local rank.
 pub struct Heartbeat {
     patience: Duration,
+    /// The silence after which the ranks of other processes take these for lost.
+    peer_timeout: Duration,
     /// Sum of the waits without an event. Unlike a clock, it excludes the time that this process is suspended.
     silence: Duration,
     /// Part of `silence` that is exempt from the limits.
@@ -23,8 +25,8 @@ pub struct Heartbeat {
 }
 
 impl Heartbeat {
-    pub fn new(patience: Duration) -> Heartbeat {
-        Heartbeat { patience, silence: Duration::ZERO, allowed: STARTING }
+    pub fn new(patience: Duration, peer_timeout: Duration) -> Heartbeat {
+        Heartbeat { patience, peer_timeout, silence: Duration::ZERO, allowed: STARTING }
     }
 
     /// Resets the timer, on any event of a rank.
@@ -36,13 +38,21 @@ impl Heartbeat {
     /// the run.
     pub fn missed(&mut self, ranks: &Ranks, local: &LocalRanks) -> Option<Diagnostic> {
         self.silence += HEARTBEAT;
-        let limits = [self.patience, Duration::from_secs_f64(stall_warning(self.patience.as_secs_f64()))];
+        let has_waiting_peers = local.count < local.ranks && !local.meet.is_empty() && ranks.ready() && !ranks.done();
+        let (timeout, setting) = if has_waiting_peers && self.peer_timeout < self.patience {
+            (self.peer_timeout, "RLHF_HEARTBEAT_TIMEOUT")
+        } else {
+            (self.patience, "`--patience`")
+        };
+        let limits = [timeout, Duration::from_secs_f64(stall_warning(self.patience.as_secs_f64()))];
         let reached = limits
             .into_iter()
             .find(|limit| (self.silence - HEARTBEAT..self.silence).contains(&(*limit + self.allowed)))?;
+
+        let on_host = local.on_host();
         let who = match local.count {
-            1 => format!("rank {} does", local.first),
-            count => format!("ranks {} to {} do", local.first, local.first + count - 1),
+            1 => format!("rank {}{on_host} does", local.first),
+            count => format!("ranks {} to {}{on_host} do", local.first, local.first + count - 1),
         };
         let message = format!(
             "no progress for {} s: {who} not respond, last seen {}",
@@ -50,11 +60,11 @@ impl Heartbeat {
             ranks.place(local.first).1
         );
         let help = format!(
-            "`--patience` ends a run after {} s without progress; `--restarts N` then resumes it",
-            self.patience.as_secs_f64()
+            "{setting} ends a run after {} s without progress; `--restarts N` then resumes it",
+            timeout.as_secs_f64()
         );
         let mut stall = Diagnostic::bare("R402", message).help(help);
-        if reached != self.patience {
+        if reached != timeout {
             stall.level = Level::Warning;
         }
         Some(stall)

@@ -49,7 +49,7 @@ pub struct RunOptions {
     pub allow_other_weights: bool,
     /// Seconds without progress on any rank after which the run fails; by default 1,800.
     pub patience: Option<u32>,
-    /// Maximum number of automatic restarts after a rank is lost or stalls.
+    /// Maximum number of automatic restarts after a rank is lost or stalls, counted since the last new save.
     pub restarts: u32,
     /// Path of `rlhf-rank`; by default `RLHF_RANK`, else the file beside the current executable.
     pub rank_executable: Option<PathBuf>,

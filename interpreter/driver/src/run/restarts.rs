@@ -4,26 +4,31 @@
 use std::sync::mpsc::Sender;
 use std::time::Duration;
 
+use rlhf_base::fault_policy::FaultPolicy;
+
 use super::device::{self, DeviceChoice};
 use super::reporter::{GpuAttempt, Reporter};
+use super::supervise::Failure;
 use super::validate::{Validated, validate};
 use super::{Event, Origin, Request, RunSummary, Status, prepare};
 use crate::hardware::gpus;
-use crate::launch::Inbox;
+use crate::launch::{Blame, Inbox};
 use crate::run_dir::resume;
 use crate::{DeviceType, Error, ErrorKind, Result, RunDir};
 
 /// Pause of a multi-process run before it reads its directory again: rank 0 may be finishing a save until then.
 const PAUSE: Duration = Duration::from_secs(6);
 
-/// Runs the job, and resumes it after R402 as often as the options allow.
+/// Runs the job, and resumes it after R402 as often as the options allow without a new save in between.
 pub(super) fn run(
     mut request: Request,
     mut validated: Option<Validated>,
     events: &Sender<Event>,
     inbox: &mut Inbox,
 ) -> Result<RunSummary> {
-    let (mut restarts, limit) = (0, request.options.restarts);
+    let policy = FaultPolicy::from_env()?;
+    let limit = request.options.restarts;
+    let mut restarts = 0;
     let mut known_warnings = vec![];
     let mut fallback = validated.as_ref().and_then(|validated| validated.choice.warning());
     loop {
@@ -43,6 +48,7 @@ pub(super) fn run(
             return Ok(RunSummary { dir, ..reporter.summary });
         };
         let device = attempt.choice.device();
+        let resumed_from = attempt.earlier.as_ref().map(|earlier| (earlier.iteration, earlier.evaluated));
         let sources = attempt.sources.clone();
         reporter.sources = sources.clone();
         reporter.finished = attempt.earlier.as_ref().map_or(0, |earlier| earlier.iteration);
@@ -59,7 +65,7 @@ pub(super) fn run(
         }
 
         let launch = prepare::prepare(&request, attempt, &mut reporter);
-        let cause = launch.and_then(|launch| launch.supervise(&mut reporter, inbox));
+        let cause = launch.and_then(|launch| launch.supervise(&mut reporter, inbox, &policy));
         gpus::forget();
 
         if let Some(GpuAttempt { failure: Some(failure), warnings }) = reporter.gpu_attempt.take() {
@@ -85,23 +91,32 @@ pub(super) fn run(
         for refusal in cause.as_ref().err().into_iter().flat_map(|error| &error.diagnostics) {
             reporter.log.push(refusal, &sources, reporter.finished);
         }
-        let Some(cause) = cause.map_err(|error| error.with_sources(&sources))? else {
+        let Some(failure) = cause.map_err(|error| error.with_sources(&sources))? else {
             return Ok(reporter.summary);
         };
-        if cause.code != "R402" || inbox.is_stopping || restarts == limit {
-            let mut error = Error::from(reporter.failure.unwrap_or(cause));
-            error.kind = ErrorKind::Run;
-            return Err(error.with_sources(&sources));
+
+        // A restart on these machines would wait for the silent one.
+        let needs_other_machines = matches!(failure.blame, Blame::SilentTask(_)) && policy.abandons_lost_machines();
+        if failure.cause.code != "R402" || inbox.is_stopping || limit == 0 || needs_other_machines {
+            return Err(give_up(failure, &request, &policy, reporter, inbox));
         }
-        restarts += 1;
-        reporter.notice(format!("restart {restarts} of at most {limit}"));
-        let mut summary = reporter.summary;
+
         // The ranks have exited, so any message is a request to stop.
         let pause = request.launched.as_ref().map_or(Duration::ZERO, |_| PAUSE);
         if inbox.receive(pause).is_some() {
-            summary.status = Status::Aborted;
-            return Ok(summary);
+            return Ok(RunSummary { status: Status::Aborted, ..reporter.summary });
         }
+
+        // Every process reads the save from the disk, so that all have the same budget.
+        if resume::saved_position(&reporter.summary.dir) > resumed_from {
+            restarts = 0;
+        }
+        if restarts == limit {
+            return Err(give_up(failure, &request, &policy, reporter, inbox));
+        }
+        restarts += 1;
+        reporter.notice(format!("restart {restarts} of at most {limit}"));
+        let summary = reporter.summary;
 
         // Without a save the device would be chosen anew, and a GPU that has just failed would give way to the CPU.
         request.options.device = Some(device);
@@ -115,4 +130,26 @@ pub(super) fn run(
         }
         validated = validate(&request, &Reporter::new(&request, events))?;
     }
+}
+
+/// Makes the error of a run that this process does not restart, and tells the launcher whom it blames.
+fn give_up(failure: Failure, request: &Request, policy: &FaultPolicy, reporter: Reporter, inbox: &mut Inbox) -> Error {
+    let Failure { cause, blame } = failure;
+    // A scheduler's signal may have caused the error, which must not keep a preempted job from being requeued.
+    let is_doubtful = blame == Blame::Program && inbox.is_stopping;
+    if let Some(dir) = &policy.failure_dir
+        && !is_doubtful
+    {
+        let task = request.launched.as_ref().map_or(0, |launched| launched.task);
+        if let Err(error) = blame.record(dir, task) {
+            reporter.notice(format!("RLHF_FAILURE_DIR={} cannot be written: {error}", dir.display()));
+        }
+        // The launcher ends all processes when one exits, so the one that knows the cause goes first.
+        if blame == Blame::Peers && request.launched.is_some() && !inbox.is_stopping {
+            inbox.receive(PAUSE);
+        }
+    }
+
+    let error = Error::from(reporter.failure.unwrap_or(cause)).with_sources(&reporter.sources);
+    Error { kind: ErrorKind::Run, is_cluster_fault: blame != Blame::Program, ..error }
 }

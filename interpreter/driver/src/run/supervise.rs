@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use rlhf_base::disk;
+use rlhf_base::fault_policy::FaultPolicy;
 use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::display::number;
 use rlhf_plan::job::{CURVES, Event, Job};
@@ -17,7 +18,7 @@ use super::reporter::Reporter;
 use super::shown_warnings::ShownWarnings;
 use super::trackers::Trackers;
 use crate::Result;
-use crate::launch::{Cause, Inbox, Launcher, LocalRanks, Message, Ranks};
+use crate::launch::{Blame, Cause, Inbox, Launcher, LocalRanks, Message, Ranks};
 use crate::run_dir::lock::DirectoryLock;
 use crate::run_dir::manifest::{Manifest, RunOutcome};
 use crate::run_dir::{inputs, resume};
@@ -41,6 +42,12 @@ pub struct Launch {
     pub publisher: Option<Publisher>,
 }
 
+/// The end of a launch that has failed.
+pub struct Failure {
+    pub cause: Diagnostic,
+    pub blame: Blame,
+}
+
 /// Reason for which the supervisor killed the ranks.
 enum Kill {
     /// A second interrupt, or one before there was anything to save.
@@ -51,7 +58,12 @@ enum Kill {
 
 impl Launch {
     /// Runs the ranks to their end, and writes curves and manifest however they end. Returns the cause if the run failed.
-    pub fn supervise(mut self, reporter: &mut Reporter, inbox: &mut Inbox) -> Result<Option<Diagnostic>> {
+    pub fn supervise(
+        mut self,
+        reporter: &mut Reporter,
+        inbox: &mut Inbox,
+        policy: &FaultPolicy,
+    ) -> Result<Option<Failure>> {
         let (job, local) = (&self.job, &self.local);
         let out = Path::new(&job.out);
         let start = Instant::now();
@@ -59,12 +71,14 @@ impl Launch {
         let started = self.launcher.start_all("run", local, &self.job_path, out, job.threads, inbox);
         let mut ranks = started.map_err(|e| self.launcher.start_error(&e))?;
         let mut trackers = None;
-        let killed = self.relay(&mut ranks, &mut trackers, reporter, inbox);
+        let heartbeat = Heartbeat::new(Duration::from_secs_f64(job.patience), policy.heartbeat_timeout);
+        let killed = self.relay(&mut ranks, heartbeat, &mut trackers, reporter, inbox);
         let (job, local) = (&self.job, &self.local);
         let out = Path::new(&job.out);
         reporter.summary.seconds = start.elapsed().as_secs_f64();
 
         let is_ok = ranks.succeeded() && reporter.failure.is_none();
+        let blame = if matches!(killed, Some(Kill::Stall(_))) { Blame::OwnRank } else { ranks.blame() };
         let (status, mut cause) = match killed {
             None if is_ok && ranks.stopped() => (Status::Stopped, None),
             None if is_ok => (Status::Completed, None),
@@ -105,7 +119,7 @@ impl Launch {
 
         if reporter.gpu_attempt.as_ref().is_some_and(|attempt| attempt.failure.is_some()) {
             // The launch on the CPU is the one to track and publish.
-            return Ok(cause);
+            return Ok(cause.map(|cause| Failure { cause, blame }));
         }
         let trackers = trackers.unwrap_or_else(|| self.start_trackers());
         if let Some(mut publisher) = self.publisher.filter(|_| inbox.interrupts < 2) {
@@ -120,7 +134,7 @@ impl Launch {
         if inbox.interrupts < 2 {
             trackers.finish(reporter, inbox);
         }
-        Ok(cause)
+        Ok(cause.map(|cause| Failure { cause, blame }))
     }
 
     fn start_trackers(&self) -> Trackers {
@@ -131,12 +145,12 @@ impl Launch {
     fn relay(
         &mut self,
         ranks: &mut Ranks,
+        mut heartbeat: Heartbeat,
         trackers: &mut Option<Trackers>,
         reporter: &mut Reporter,
         inbox: &mut Inbox,
     ) -> Option<Kill> {
         let local = &self.local;
-        let mut heartbeat = Heartbeat::new(Duration::from_secs_f64(self.job.patience));
         let mut warned = ShownWarnings::default();
         let (mut killed, mut deadline) = (None, None);
         while ranks.running() {
@@ -212,7 +226,7 @@ fn failure(job: &Job, local: &LocalRanks, ranks: &Ranks) -> Diagnostic {
     let (rank, cause) = match ranks.cause() {
         Some((rank, Cause::Reported(d))) if local.ranks > 1 && d.help.is_none() => {
             let log = ranks.process(rank).log.display();
-            return d.help(format!("rank {rank} reported this; its log is {log}"));
+            return d.help(format!("rank {rank}{} reported this; its log is {log}", local.on_host()));
         }
         Some((_, Cause::Reported(d) | Cause::Lost(_, Some(d)))) => return d,
         Some((rank, Cause::Ended(end))) => (rank, format!("({end})")),
@@ -221,7 +235,7 @@ fn failure(job: &Job, local: &LocalRanks, ranks: &Ranks) -> Diagnostic {
     };
     let who = match local.ranks {
         1 => "the rank".into(),
-        ranks => format!("rank {rank} of {ranks}"),
+        ranks => format!("rank {rank} of {ranks}{}", local.on_host()),
     };
     let (call, during) = ranks.place(rank);
     let message = format!("{who} stopped {during} {cause}");

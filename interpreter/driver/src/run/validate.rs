@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use rlhf_base::fault_policy::FaultPolicy;
 use rlhf_base::secrets;
 use rlhf_check::{Extent, Preview, Scripts, Session};
 use rlhf_hub::progress::Observer;
@@ -48,6 +49,7 @@ pub struct Validated {
 /// Validates a request. `None` if `--continue` finds nothing left to do.
 pub(super) fn validate(request: &Request, observer: &dyn Observer) -> Result<Option<Validated>> {
     let options = &request.options;
+    let policy = FaultPolicy::from_env()?;
 
     let mut session = Session::new(match options.iterations {
         // Rewards are tried on the training rows, which such a run never scores.
@@ -62,7 +64,7 @@ pub(super) fn validate(request: &Request, observer: &dyn Observer) -> Result<Opt
     let (dir, length) = match (&request.origin, &options.out) {
         (Origin::New(program), Some(out)) if options.continues => {
             if request.is_first() {
-                lock::wait_for_release(out);
+                lock::wait_for_release(out, &policy);
             }
             let mut decision = continuation::decide(program, options, out)?;
             if matches!(decision, Continuation::Begin) && request.is_first() && out.join(MANIFEST).exists() {
@@ -78,7 +80,12 @@ pub(super) fn validate(request: &Request, observer: &dyn Observer) -> Result<Opt
             }
         }
         (Origin::New(program), _) => return begin(program),
-        (Origin::Resumed(dir, length), _) => (dir, length.clone()),
+        (Origin::Resumed(dir, length), _) => {
+            if request.is_first() && policy.relaunch.is_some() {
+                lock::wait_for_release(dir, &policy);
+            }
+            (dir, length.clone())
+        }
     };
     resume::recover_state(dir);
     if lock.is_none() && request.is_first() && dir.join(MANIFEST).exists() {

@@ -11,6 +11,7 @@ use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
+use rlhf_base::fault_policy::FaultPolicy;
 use rlhf_base::owner::{self, LOCK, OWNER};
 use rlhf_base::{disk, host_name, untrusted};
 use rustix::fs::{FlockOperation, flock};
@@ -67,9 +68,11 @@ impl Drop for DirectoryLock {
     }
 }
 
-/// Waits up to [`RELEASE_TIMEOUT`] for a locked directory. A scheduler may restart a job before the killed one's ranks have exited.
-pub fn wait_for_release(dir: &Path) {
-    let until = Instant::now() + RELEASE_TIMEOUT;
+/// Waits for a locked directory. A scheduler may restart a job before the killed one's ranks have exited.
+pub fn wait_for_release(dir: &Path, policy: &FaultPolicy) {
+    // An owner that is cut off from its peers needs a heartbeat timeout to notice, and then saves.
+    let cut_off = policy.relaunch.map_or(Duration::ZERO, |_| 2 * policy.heartbeat_timeout);
+    let until = Instant::now() + cut_off + RELEASE_TIMEOUT;
     while dir.join(LOCK).exists() && lock_file(dir).is_err() && Instant::now() < until {
         thread::sleep(POLL_INTERVAL);
     }

@@ -167,6 +167,13 @@ pub fn has_state(dir: &Path) -> bool {
     dir.join(RESUME).exists()
 }
 
+/// The iteration of a run directory's resume state and whether it is evaluated, after [`recover_state`]. A later save is greater.
+pub fn saved_position(dir: &Path) -> Option<(usize, bool)> {
+    recover_state(dir);
+    let state: State = serde_json::from_str(&untrusted::read(&dir.join(RESUME).join(STATE)).ok()?).ok()?;
+    Some((state.iteration, state.evaluated))
+}
+
 /// Removes the resume state of a complete run. It is renamed first, so that a partly deleted one is never resumed from.
 pub fn remove_state(dir: &Path) -> std::io::Result<()> {
     if !has_state(dir) {

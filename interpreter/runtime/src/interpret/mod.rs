@@ -27,6 +27,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
+use rlhf_base::fault_policy::FaultPolicy;
 use rlhf_graph::Scope;
 use rlhf_kernels::cuda::nvtx;
 use rlhf_plan::counts::OTHER;
@@ -42,7 +43,7 @@ use crate::rollout::{Generator, Rewards};
 use crate::save::{Saver, TrainingState, evaluation_rows};
 use crate::setup::Setup;
 use crate::train::Trainer;
-use crate::watchdog::Watchdog;
+use crate::watchdog::{WatchLimits, Watchdog};
 use crate::{device, events};
 use constant_rewards::ConstantRewards;
 use gpu_usage::GpuUsage;
@@ -76,11 +77,14 @@ struct Rank<'a> {
 /// `rank_args` says which of several ranks this is; without it the run has one.
 pub fn run(job: &Job, rank_args: Option<&RankArgs>, stop: &Arc<AtomicBool>) -> Result<()> {
     let meeting = agreement::meet(job, rank_args)?;
-    let patience = Duration::from_secs_f64(job.patience);
-    let watchdog = &Watchdog::start(&*meeting.world, meeting.device, patience, stop.clone());
+    let limits = WatchLimits {
+        patience: Duration::from_secs_f64(job.patience),
+        heartbeat: meeting.rank_args.is_some().then_some(FaultPolicy::from_env()?.heartbeat_timeout),
+    };
+    let watchdog = &Watchdog::start(&*meeting.world, meeting.hosts.clone(), meeting.device, limits, stop.clone());
     let setup = &mut None;
     let started = guarded(move || Rank::start(job, meeting, watchdog, setup));
-    let mut rank = started.map_err(|fault| watchdog.failure().unwrap_or(fault))?;
+    let mut rank = started.map_err(|fault| watchdog.explain(fault))?;
     events::emit(Event::Ready { iterations: rank.setup.last, done: rank.saver.resumed().iteration });
     let mut open = VecDeque::new();
     let fault = guarded(|| rank.training_loop(&mut open)).err();

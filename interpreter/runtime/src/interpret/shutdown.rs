@@ -49,12 +49,14 @@ impl Rank<'_> {
             Err(lost) => {
                 self.comm.abort(Traffic::Checkpoints);
                 self.saver.save_alone(&status, &self.copies, self.watchdog);
-                return Err(self.watchdog.failure().or(own).unwrap_or(lost));
+                return Err(self.watchdog.explain(own.unwrap_or(lost)));
             }
         };
         let failure = match (&verdict.failure, own) {
             (Some(_), Some(own)) => Some(own),
-            (Some((rank, failure)), None) => Some(Fault::of_other_rank(*rank, failure)),
+            (Some((rank, failure)), None) => {
+                Some(Fault::of_other_rank(&self.watchdog.hosts().describe(*rank), failure))
+            }
             (None, _) if verdict.is_complete || !verdict.is_early || (verdict.is_stopped && verdict.is_resumable) => {
                 None
             }

@@ -4,10 +4,11 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{env, fs};
 
 pub use rlhf_base::Hosts;
+use rlhf_base::fault_policy::FaultPolicy;
 use rlhf_base::host_name;
 use rlhf_comm::World;
 use rlhf_comm::alone::Alone;
@@ -16,7 +17,7 @@ use rlhf_comm::gloo::{self, Gloo};
 use rlhf_comm::nccl::Nccl;
 use rlhf_comm::recorded::Recorded;
 use rlhf_kernels::{cuda, philox};
-use rlhf_plan::job::{self, RankArgs};
+use rlhf_plan::job::{self, Event, RankArgs};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tch::Device;
 
@@ -25,6 +26,8 @@ use crate::{counts, device, events};
 
 /// Time without an answer from the rendezvous address after which the user is warned.
 const SILENCE: Duration = Duration::from_secs(20);
+/// Pause between two attempts to reach a silent address.
+const RETRY: Duration = Duration::from_secs(1);
 
 /// The result of the rendezvous.
 pub struct Meeting {
@@ -102,13 +105,14 @@ pub fn meet(
             rank_args: None,
         });
     };
-    if rank > 0 && gloo::is_silent(meet, patience.min(SILENCE)) {
-        warn(
-            &format!("{meet} does not answer; rank {rank} keeps trying for {} s", patience.as_secs()),
-            "open that port between the machines, or name another address of the first one with RLHF_MEET=HOST:PORT",
-        );
+    if rank > 0 {
+        check_reachable(rank, meet, patience)?;
     }
-    let gloo = Gloo::meet(&gloo::Rendezvous { rank, ranks, meet, timeout: patience })?;
+    let gloo = Gloo::meet(&gloo::Rendezvous { rank, ranks, meet, timeout: patience }).inspect_err(|error| {
+        if error.timed_out {
+            events::emit(Event::ClusterFault { silent_rank: error.missing });
+        }
+    })?;
     gloo.watch(|detail| events::abort(Fault::mismatch(&detail)));
     let machine = machine_name();
     let identities = gloo.gather("machine", &format!("{} {}", digest(&machine), host_name()))?;
@@ -159,6 +163,32 @@ pub fn with_fake_peers(rank: usize, ranks: usize, kind: job::DeviceType) -> Resu
         hosts: Hosts::local(ranks),
         rank_args: None,
     })
+}
+
+/// Warns if rank 0's machine does not answer. If the launcher can find other machines, fails after the heartbeat timeout. A rank 0
+/// that is merely late is waited for, since its machine refuses the connection.
+fn check_reachable(rank: usize, meet: &str, patience: Duration) -> Result<()> {
+    const HELP: &str =
+        "open that port between the machines, or name another address of the first one with RLHF_MEET=HOST:PORT";
+
+    let policy = FaultPolicy::from_env()?;
+    let limit = if policy.abandons_lost_machines() { policy.heartbeat_timeout.min(patience) } else { patience };
+    let start = Instant::now();
+    let is_silent = || gloo::is_silent(meet, limit.saturating_sub(start.elapsed()).clamp(RETRY, SILENCE));
+    if !is_silent() {
+        return Ok(());
+    }
+
+    let who = format!("rank {rank} on {}", host_name());
+    warn(&format!("{meet} does not answer; {who} keeps trying for {} s", limit.as_secs()), HELP);
+    while policy.abandons_lost_machines() && is_silent() {
+        if start.elapsed() >= limit {
+            events::emit(Event::ClusterFault { silent_rank: Some(0) });
+            return Err(Fault::code("R402", format!("{who} cannot reach rank 0 at {meet}")).help(HELP));
+        }
+        std::thread::sleep(RETRY);
+    }
+    Ok(())
 }
 
 /// A world that adds the bytes that it sends to the rank's counts.

@@ -117,7 +117,7 @@ impl Saver<'_> {
         if self.setup.rank > 0 || self.setup.job.no_save || models.is_empty() {
             return;
         }
-        watchdog.note_last_save();
+        watchdog.note_save_alone();
         let save = || {
             self.prepare_models(copies, own.done, &models)?;
             let snapshot = self.snapshot(own.done, copies, &models, Replicas::OnlyThis)?;

@@ -1,9 +1,10 @@
-//! Threads that watch a rank while its main thread computes or waits: for a stop request, and for a stall.
+//! Threads that watch a rank while its main thread computes or waits: for a stop request, a stall, and a lost peer.
 //!
 //! Every rank adds to one counter in the shared store when its work has advanced. The run is *silent* while that counter stands
 //! still, so a long call on one rank keeps all others waiting without a limit. One thread asks the store, which blocks while rank 0
-//! is frozen; the other one measures the silence.
+//! is frozen; another one measures the silence; a third sends the [`heartbeat`].
 
+mod heartbeat;
 mod stall;
 
 use std::cell::Cell;
@@ -12,9 +13,9 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use rlhf_base::progress;
+use rlhf_base::{Hosts, progress};
 use rlhf_comm::{Control, Traffic, World};
-use rlhf_plan::job;
+use rlhf_plan::job::{self, Event};
 use rustix::time::{ClockId, clock_gettime};
 use tch::Device;
 
@@ -22,6 +23,7 @@ use crate::events;
 use crate::fault::{Fault, Result};
 
 use crate::stop::{Stop, StopTime};
+use heartbeat::{Heartbeat, Urgency};
 use stall::{Note, Stall};
 
 /// The polling interval. Silence is counted in ticks, so the time for which the whole job is suspended does not count.
@@ -30,11 +32,23 @@ const TICK: Duration = Duration::from_millis(100);
 const POLLS_PER_TICK: usize = 128;
 /// The time that the ranks of a stalled run get to meet for a save, and then to leave that meeting.
 const GRACE: Duration = Duration::from_secs(5);
+/// The time for which the news of a lost rank spreads, before exiting ranks break the connections of those that lack it.
+const SPREADING: Duration = heartbeat::INTERVAL.saturating_mul(2);
+
+/// The time limits of a watchdog.
+#[derive(Clone, Copy, Debug)]
+pub struct WatchLimits {
+    /// The longest time without progress on any rank.
+    pub patience: Duration,
+    /// The longest time without a peer's heartbeat; none without real peers.
+    pub heartbeat: Option<Duration>,
+}
 
 /// The watchdog of a rank.
 pub struct Watchdog {
     shared: Arc<WatchState>,
-    poller: Cell<Option<JoinHandle<()>>>,
+    /// The threads that use the store.
+    pollers: Cell<Vec<JoinHandle<()>>>,
 }
 
 #[derive(Debug)]
@@ -43,6 +57,7 @@ struct WatchState {
     control: Arc<dyn Control>,
     rank: usize,
     ranks: usize,
+    hosts: Hosts,
     device: Device,
     patience: Duration,
     /// The silence after which the stalled ranks are named.
@@ -56,19 +71,36 @@ struct WatchState {
     stall: Mutex<Option<Stall>>,
     /// The error of a run that was silent for too long.
     failure: OnceLock<Fault>,
-    /// Ticks since `--patience` ran out; none before, and while the run saves.
+    heartbeat: Option<Heartbeat>,
+    /// The end of a run that any rank has closed.
+    stop_time: Mutex<Option<StopTime>>,
+    is_in_last_save: AtomicBool,
+    saves_alone: AtomicBool,
+    /// Ticks since this rank has learnt of a lost one.
+    since_loss: AtomicU64,
+    /// Ticks since a time limit ran out; none before, and while the run saves.
     overdue: Mutex<Option<u32>>,
     is_over: AtomicBool,
+    /// Whether the threads that use the store have ended. A silent store can block them after the run is over.
+    has_left: AtomicBool,
 }
 
 impl Watchdog {
     /// Starts watching. `asked` is raised to stop the run.
-    pub fn start(world: &dyn World, device: Device, patience: Duration, asked: Arc<AtomicBool>) -> Watchdog {
+    pub fn start(
+        world: &dyn World,
+        hosts: Hosts,
+        device: Device,
+        limits: WatchLimits,
+        asked: Arc<AtomicBool>,
+    ) -> Watchdog {
+        let WatchLimits { patience, heartbeat } = limits;
         let shared = Arc::new(WatchState {
             stop: Stop::new(world, asked),
             control: world.control(),
             rank: world.rank(),
             ranks: world.size(),
+            hosts,
             device,
             patience,
             warning: Duration::from_secs_f64(job::stall_warning(patience.as_secs_f64())),
@@ -77,23 +109,39 @@ impl Watchdog {
             unanswered: AtomicU64::new(0),
             stall: Mutex::default(),
             failure: OnceLock::new(),
+            heartbeat: heartbeat.map(|timeout| Heartbeat::new(world.control(), world.rank(), world.size(), timeout)),
+            stop_time: Mutex::default(),
+            is_in_last_save: AtomicBool::new(false),
+            saves_alone: AtomicBool::new(false),
+            since_loss: AtomicU64::new(0),
             overdue: Mutex::default(),
             is_over: AtomicBool::new(false),
+            has_left: AtomicBool::new(false),
         });
-        let (polled, timed) = (shared.clone(), shared.clone());
-        thread::spawn(move || {
-            while !timed.is_over.load(Ordering::SeqCst) {
-                timed.tick();
+
+        let spawn = |work: fn(&WatchState)| {
+            let state = shared.clone();
+            thread::spawn(move || work(&state))
+        };
+        spawn(|state| {
+            while !state.has_left.load(Ordering::SeqCst) {
+                state.check_heartbeats();
+                state.tick();
                 thread::sleep(TICK);
             }
         });
-        let poller = thread::spawn(move || {
+        let poller = spawn(|state| {
             // The store ends with rank 0.
-            if polled.poll().is_err() {
-                polled.stop.give_up();
+            if state.poll().is_err() {
+                state.stop.give_up();
             }
         });
-        Watchdog { shared, poller: Cell::new(Some(poller)) }
+        let pollers = Cell::new(vec![poller, spawn(WatchState::send_heartbeats)]);
+        Watchdog { shared, pollers }
+    }
+
+    pub fn hosts(&self) -> &Hosts {
+        &self.shared.hosts
     }
 
     pub fn stop(&self) -> &Stop {
@@ -109,7 +157,14 @@ impl Watchdog {
     /// Notes that the last save begins. It gets the whole `--patience` again, also after a stall.
     pub fn note_last_save(&self) {
         self.note("the last save".into());
+        self.shared.is_in_last_save.store(true, Ordering::SeqCst);
         *lock(&self.shared.overdue) = None;
+    }
+
+    /// Notes that rank 0 begins a last save without the others, whose heartbeats no longer matter.
+    pub fn note_save_alone(&self) {
+        self.shared.saves_alone.store(true, Ordering::SeqCst);
+        self.note_last_save();
     }
 
     /// The error of a run that this watchdog has ended for its silence.
@@ -117,14 +172,24 @@ impl Watchdog {
         self.shared.failure.get().cloned()
     }
 
-    /// Stops both threads: the run is over, and ranks may leave.
+    /// The error to report for a rank that has ended with `fault`: this watchdog's own, or `fault` with the host of a missing rank.
+    pub fn explain(&self, mut fault: Fault) -> Fault {
+        let missing = fault.lost.as_ref().and_then(|lost| lost.missing);
+        if let Some(rank) = missing.filter(|_| self.hosts().are_several()) {
+            fault.diagnostic.message += &format!(" ({})", self.hosts().describe(rank));
+        }
+        self.failure().unwrap_or(fault)
+    }
+
+    /// Stops all threads: the run is over, and ranks may leave.
     pub fn end(&self) {
         self.shared.is_over.store(true, Ordering::SeqCst);
-        if let Some(poller) = self.poller.take() {
+        for poller in self.pollers.take() {
             poller.thread().unpark();
             // The thread has no result.
             let _ = poller.join();
         }
+        self.shared.has_left.store(true, Ordering::SeqCst);
     }
 }
 
@@ -144,7 +209,8 @@ impl WatchState {
             if self.control.has_lost_a_rank() {
                 self.stop.leave(StopTime::AtOnce);
             }
-            self.stop.poll(&mut counted)?;
+            let stop_time = self.stop.poll(&mut counted)?;
+            *lock(&self.stop_time) = stop_time;
             let (steps_before, cpu_before) = (steps, cpu);
             (steps, cpu) = (progress::steps(), cpu_time());
             // A rank that waits for its GPU spins, but on the CPU only work takes time.
@@ -166,12 +232,65 @@ impl WatchState {
                 noted = Some(note);
             }
             if silence >= warning * 2 / 3 && lock(&self.stall).is_none() {
-                let found = Stall::find(&*self.control, self.ranks, total)?;
+                let found = Stall::find(&*self.control, self.ranks, total, &self.hosts)?;
                 *lock(&self.stall) = found;
             }
             thread::park_timeout(pause);
         }
         Ok(())
+    }
+
+    /// Sends heartbeats until the run is over, or rank 0 has closed the store.
+    fn send_heartbeats(&self) {
+        let Some(heartbeat) = &self.heartbeat else { return };
+        while !self.is_over.load(Ordering::SeqCst) && heartbeat.beat(self.urgency()).is_ok() {
+            thread::park_timeout(heartbeat::INTERVAL);
+        }
+        heartbeat.leave();
+    }
+
+    fn urgency(&self) -> Urgency {
+        match *lock(&self.stop_time) {
+            // All ranks have come to this save, which is worth the whole timeout and may congest the network.
+            _ if self.is_in_last_save.load(Ordering::SeqCst) => Urgency::Normal,
+            Some(StopTime::AfterIteration) => Urgency::Stopping,
+            None if self.stop.is_asked() => Urgency::Stopping,
+            // A rank that has closed its connections is silent too, but its machine is not lost.
+            Some(StopTime::AtOnce) | None => Urgency::Normal,
+        }
+    }
+
+    /// Counts one tick of the heartbeats, and ends the run if a rank is lost.
+    fn check_heartbeats(&self) {
+        let heartbeat = self.heartbeat.as_ref().filter(|_| !self.saves_alone.load(Ordering::SeqCst));
+        let Some(lost) = heartbeat.and_then(|heartbeat| heartbeat.check(TICK, self.urgency())) else {
+            return;
+        };
+
+        let failure = self.failure.get_or_init(|| {
+            events::emit(Event::ClusterFault { silent_rank: Some(lost.rank) });
+            lost.fault(&self.hosts)
+        });
+        if duration(&self.since_loss) == SPREADING {
+            self.abandon_peers(failure);
+        }
+        self.since_loss.fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// Cancels this rank's calls, and begins the grace period in which it must reach its last save.
+    fn cancel_calls(&self) {
+        *lock(&self.overdue) = Some(0);
+        self.stop.give_up();
+    }
+
+    /// Ends a run in which some rank cannot take part in a save. Only rank 0 stays, to save its unsharded models.
+    fn abandon_peers(&self, failure: &Fault) {
+        if self.rank > 0 {
+            // The main thread may be blocked in the store.
+            events::abort(failure.clone());
+        }
+        self.cancel_calls();
+        self.control.abort(Traffic::Checkpoints);
     }
 
     /// Counts one tick, and acts on the silence when it reaches a limit.
@@ -182,7 +301,7 @@ impl WatchState {
         let warning = self.warning;
         let stall = || match lock(&self.stall).clone() {
             Some(stall) if duration(&self.unanswered) < warning => stall,
-            _ => Stall::of_store(),
+            _ => Stall::of_store(&self.hosts),
         };
         if reaches(warning) {
             events::emit(stall().fault(warning, self.patience).warning());
@@ -190,14 +309,12 @@ impl WatchState {
         if reaches(self.patience) {
             let stall = stall();
             let failure = self.failure.get_or_init(|| stall.fault(self.patience, self.patience));
-            if stall.is_frozen && self.rank > 0 {
-                // No save can be complete, and the main thread may be blocked in the store.
-                events::abort(failure.clone());
+            if stall.is_cluster_fault {
+                events::emit(Event::ClusterFault { silent_rank: stall.frozen_rank });
             }
-            *lock(&self.overdue) = Some(0);
-            self.stop.give_up();
-            if stall.is_frozen {
-                self.control.abort(Traffic::Checkpoints);
+            match stall.frozen_rank {
+                Some(_) => self.abandon_peers(failure),
+                None => self.cancel_calls(),
             }
         }
         let overdue = lock(&self.overdue).as_mut().map(|ticks| {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use rlhf_base::Hosts;
 use rlhf_comm::Control;
 use serde::{Deserialize, Serialize};
 
@@ -27,8 +28,10 @@ pub struct Note {
 pub struct Stall {
     /// The stalled ranks and their locations, for messages.
     ranks: String,
-    /// Whether their watchdogs are silent too, so that they cannot take part in a save.
-    pub is_frozen: bool,
+    /// The first of them, if their watchdogs are silent too, so that they cannot take part in a save.
+    pub frozen_rank: Option<usize>,
+    /// Whether ranks are frozen or all wait for each other, as they do behind a broken link.
+    pub is_cluster_fault: bool,
 }
 
 impl Note {
@@ -41,19 +44,19 @@ impl Note {
 impl Stall {
     /// The cause of the silence in which the progress counter is `total`. The first rank that asks reads all notes; the others get
     /// none until it has published the result.
-    pub fn find(control: &dyn Control, ranks: usize, total: i64) -> Result<Option<Stall>> {
+    pub fn find(control: &dyn Control, ranks: usize, total: i64, hosts: &Hosts) -> Result<Option<Stall>> {
         let key = format!("stall/{total}");
         if control.add(&format!("{key}/asked"), 1)? == 1 {
             let note = |rank| Ok(serde_json::from_str(&control.get(&format!("note/{rank}"))?).unwrap_or_default());
             let notes = (0..ranks).map(note).collect::<Result<Vec<Note>>>()?;
-            control.set(&key, &serde_json::json!(Stall::among(&notes, total)).to_string())?;
+            control.set(&key, &serde_json::json!(Stall::among(&notes, total, hosts)).to_string())?;
         }
         Ok(serde_json::from_str(&control.get(&key)?).ok())
     }
 
     /// The cause if the store itself does not answer.
-    pub fn of_store() -> Stall {
-        Stall { ranks: "rank 0 does not respond".into(), is_frozen: true }
+    pub fn of_store(hosts: &Hosts) -> Stall {
+        Stall { ranks: format!("{} does not respond", hosts.describe(0)), frozen_rank: Some(0), is_cluster_fault: true }
     }
 
     /// R402 after such a `silence`.
@@ -67,26 +70,28 @@ impl Stall {
     }
 
     /// Blames the frozen ranks, else those that wait for nobody, else all.
-    fn among(notes: &[Note], total: i64) -> Stall {
+    fn among(notes: &[Note], total: i64, hosts: &Hosts) -> Stall {
         let those =
             |is: &dyn Fn(&Note) -> bool| -> Vec<usize> { (0..notes.len()).filter(|rank| is(&notes[*rank])).collect() };
         let frozen = those(&|note| note.silent_at != Some(total));
-        let is_frozen = !frozen.is_empty();
+        let frozen_rank = frozen.first().copied();
+        let is_cluster_fault = frozen_rank.is_some() || notes.iter().all(|note| note.is_waiting);
+
         let candidates = [frozen, those(&|note| !note.is_waiting), those(&|_| true)];
         let blamed = candidates.into_iter().find(|ranks| !ranks.is_empty()).unwrap_or_default();
         let mut named: Vec<String> = blamed
             .iter()
             .take(NAMED)
-            .map(|rank| match (&notes[*rank].place[..], is_frozen) {
-                ("", _) => format!("rank {rank} does not respond"),
-                (place, true) => format!("rank {rank} does not respond, last seen at {place}"),
-                (place, false) => format!("rank {rank} is at {place}"),
+            .map(|rank| match (hosts.describe(*rank), &notes[*rank].place[..], frozen_rank) {
+                (who, "", _) => format!("{who} does not respond"),
+                (who, place, Some(_)) => format!("{who} does not respond, last seen at {place}"),
+                (who, place, None) => format!("{who} is at {place}"),
             })
             .collect();
         if blamed.len() > NAMED {
             named.push(format!("and {} more", blamed.len() - NAMED));
         }
-        Stall { ranks: named.join("; "), is_frozen }
+        Stall { ranks: named.join("; "), frozen_rank, is_cluster_fault }
     }
 }
 
@@ -98,9 +103,13 @@ mod tests {
     fn a_frozen_rank_is_blamed_before_a_busy_one_and_that_before_those_that_wait() {
         let note = |silent_at, is_waiting| Note { silent_at, is_waiting, place: "`r` of iteration 3".into() };
         let (waiting, busy, frozen) = (note(Some(9), true), note(Some(9), false), note(Some(4), true));
-        let blamed = |notes: &[&Note]| Stall::among(&notes.iter().copied().cloned().collect::<Vec<_>>(), 9).ranks;
-        assert_eq!(blamed(&[&waiting, &busy, &frozen]), "rank 2 does not respond, last seen at `r` of iteration 3");
-        assert_eq!(blamed(&[&waiting, &busy]), "rank 1 is at `r` of iteration 3");
-        assert!(blamed(&[&waiting; 5]).ends_with("rank 2 is at `r` of iteration 3; and 2 more"));
+        let hosts = Hosts::new(["a", "a", "b", "b", "b"]);
+        let stall = |notes: &[&Note]| Stall::among(&notes.iter().copied().cloned().collect::<Vec<_>>(), 9, &hosts);
+        let stalls = [stall(&[&waiting, &busy, &frozen]), stall(&[&waiting, &busy]), stall(&[&waiting; 5])];
+
+        assert_eq!(stalls[0].ranks, "rank 2 on b does not respond, last seen at `r` of iteration 3");
+        assert_eq!(stalls[1].ranks, "rank 1 on a is at `r` of iteration 3");
+        assert!(stalls[2].ranks.ends_with("rank 2 on b is at `r` of iteration 3; and 2 more"));
+        assert_eq!(stalls.map(|stall| stall.is_cluster_fault), [true, false, true]);
     }
 }

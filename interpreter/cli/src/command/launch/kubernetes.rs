@@ -22,6 +22,9 @@ const FAILURE_POLICY: &str = "  podFailurePolicy:
             status: \"True\"
       - action: Ignore
         onExitCodes: { containerName: rlhf, operator: In, values: [130] }
+      # A fault of the cluster ends all pods, and counts once: the first pod exits with 75.
+      - action: Ignore
+        onExitCodes: { containerName: rlhf, operator: In, values: [76] }
       # An error in the program or its command line would recur.
       - action: FailJob
         onExitCodes: { containerName: rlhf, operator: In, values: [1, 2] }";

@@ -63,6 +63,8 @@ spec:
               value: "@nodes@"
             - name: RLHF_MACHINES
               value: "@nodes@"
+            - name: RLHF_RELAUNCH
+              value: one
             - name: RLHF_MEET
               value: @name@-0.@name@:29500
             # Equal in every pod of this Job; it changes when the Job is recreated.

@@ -11,6 +11,7 @@ mod slurm;
 
 use std::path::{Path, PathBuf};
 
+use rlhf_base::fault_policy::FaultPolicy;
 use rlhf_base::secrets;
 use rlhf_driver::plan::allocation::{Allocation, NamedCluster};
 use rlhf_driver::plan::placement;
@@ -42,6 +43,7 @@ pub fn launch(args: &Launch) -> Result<u8> {
         ));
     }
     check_all_reduce()?;
+    FaultPolicy::from_env()?;
 
     let mut words: Vec<String> = std::env::args().skip(3).collect();
     if let Launch::Slurm(args) = args

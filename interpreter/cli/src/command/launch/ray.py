@@ -2,8 +2,8 @@
 
 The argument is an object: `command`, `environment`, the names of `secrets`, `machines`, and `cpus` and `gpus` of each.
 The first process has the terminal; the others print only errors. When one fails, all are ended, with `notice`
-seconds to save. After a signal or the loss of a machine all are started again, at most `restarts` times, with the words of
-`again` added. `job` names the run and `out` is its directory.
+seconds to save. After a signal or a fault of the cluster all are started again, with the words of `again` added, at most `restarts`
+times without a new save. `job` names the run, `out` is its directory, and `files` has the names of files in there.
 """
 
 import sys
@@ -12,12 +12,15 @@ import sys
 if sys.path[:1] == [""]:
     del sys.path[0]
 
+import collections
 import contextlib
 import ctypes
 import fcntl
+import itertools
 import json
 import math
 import os
+import pathlib
 import queue
 import signal
 import socket
@@ -27,6 +30,8 @@ import time
 
 # Seconds that the other processes get to exit after one has failed.
 GRACE = 20
+# Exit codes of `rlhf run` after a fault of the cluster.
+CLUSTER_FAULTS = (75, 76)
 
 
 def fail(message, help):
@@ -55,6 +60,9 @@ class Machine:
             probe.bind(("", 0))
             port = probe.getsockname()[1]
         return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+    def node(self):
+        return ray.get_runtime_context().get_node_id()
 
     def start(self, command, folder, variables):
         libc = ctypes.CDLL(None)
@@ -99,12 +107,30 @@ class Machine:
             self.process.send_signal(number)
 
 
-def place(order):
+def reserve(bundles, avoided):
+    """Requests a placement group, without the `avoided` nodes if enough others are free."""
+    strategy = "STRICT_SPREAD" if len(bundles) > 1 else "STRICT_PACK"
+    while avoided:
+        selectors = [{"ray.io/node-id": f"!in({','.join(avoided)})"}] * len(bundles)
+        try:
+            group = placement_group(bundles, strategy=strategy, bundle_label_selector=selectors)
+        except TypeError:
+            # This version of Ray has no label selectors.
+            break
+        if group.wait(10):
+            return group
+        remove_placement_group(group)
+        # The earliest suspect gets another chance.
+        del avoided[0]
+    return placement_group(bundles, strategy=strategy)
+
+
+def place(order, avoided):
     """The placement group, and one actor per node, in order."""
     count = order["machines"]
     bundle = {"CPU": order["cpus"], "GPU": order["gpus"] or 0}
     bundle = {name: amount for name, amount in bundle.items() if amount}
-    group = placement_group([bundle] * count, strategy="STRICT_SPREAD" if count > 1 else "STRICT_PACK")
+    group = reserve([bundle] * count, avoided)
     if not group.wait(10):
         wanted = " and ".join(f"{amount} {name}" for name, amount in bundle.items())
         print(f"waiting for {count} machines with {wanted} each", file=sys.stderr)
@@ -119,7 +145,8 @@ def place(order):
 def follow(machines, notice, received):
     """Relays output until all processes exit; returns the first failed exit code, as a shell gives it.
 
-    A killed process or a lost machine takes precedence: the others may report its loss before Ray does.
+    A killed process or a lost machine takes precedence: the others may report its loss before Ray does. An error of the
+    program takes precedence over a fault of the cluster, which the others see in it.
     """
     listening = {machine.listen.remote(): machine for machine in machines}
     code, forwarded = 0, 0
@@ -154,20 +181,39 @@ def follow(machines, notice, received):
         if number:
             listening[machine.listen.remote()] = machine
             os.write(number, said)
-        elif said == -signal.SIGKILL or (said and not code):
+        elif said in CLUSTER_FAULTS:
+            # No save can be complete, and a silent machine would use up the notice.
+            code, terminate, kill = code or said, now, min(kill, now + GRACE)
+        elif said == -signal.SIGKILL or (said and not code) or (0 < said < 128 and code in CLUSTER_FAULTS):
             code = said if said > 0 else 128 - said
             # The others would wait for a killed process to come back.
             terminate = now + (GRACE if said > 0 else 0)
     return code or (130 if listening else 0)
 
 
-def attempt(order, command, received):
-    """Runs the command once on all machines; its exit code. `received` collects the signals to this process."""
+def suspects(failures, nodes):
+    """Lists the node that most processes blame in the folder `failures`, if any does."""
+    records = {f"cluster {task}\n".encode(): node for task, node in enumerate(nodes)}
+    votes = collections.Counter()
+    for path in failures.glob("*"):
+        with contextlib.suppress(OSError, KeyError):
+            votes[records[path.read_bytes()]] += 1
+    return [node for node, _ in votes.most_common(1)]
+
+
+def attempt(order, index, received, avoided):
+    """Runs the command once on all machines; its exit code.
+
+    `received` collects the signals to this process, and `avoided` the nodes that were blamed for a fault.
+    """
+    command = order["command"] + (order["again"] if index else [])
+    failures = pathlib.Path(order["out"], f"{order['files']['failures']}.{index}") if order["restarts"] else None
     # While nothing runs, a signal ends this process. Started in the background by a shell, it would ignore an interrupt.
     for number in [signal.SIGINT, signal.SIGTERM]:
         signal.signal(number, lambda *_: sys.exit(130))
-    group, machines = place(order)
+    group, machines = place(order, avoided)
     try:
+        nodes = ray.get([machine.node.remote() for machine in machines])
         shared = {
             **order["environment"],
             **{name: os.environ[name] for name in order["secrets"]},
@@ -176,6 +222,8 @@ def attempt(order, command, received):
             "RLHF_MEET": ray.get(machines[0].address.remote()),
             "RLHF_JOB": order["job"],
         }
+        if failures:
+            shared.update(RLHF_RELAUNCH="all", RLHF_FAILURE_DIR=str(failures))
         for number in [signal.SIGINT, signal.SIGTERM]:
             signal.signal(number, lambda number, _: received.append(number))
         started = [
@@ -183,7 +231,10 @@ def attempt(order, command, received):
             for i, machine in enumerate(machines)
         ]
         ray.get(started)
-        return follow(machines, order["notice"], received)
+        code = follow(machines, order["notice"], received)
+        if failures and code in CLUSTER_FAULTS:
+            avoided += suspects(failures, nodes)
+        return code
     except ray.exceptions.RayTaskError as error:
         fail(f"the run cannot be started: {error.cause}", "the machines need the same folders as this one")
     except ray.exceptions.RayError as error:
@@ -196,16 +247,23 @@ def attempt(order, command, received):
         remove_placement_group(group)
 
 
-def wait_for_lock(directory, seconds, received):
+def wait_for_lock(path, seconds, received):
     """The ranks of a killed process hold the run directory until they have ended by themselves."""
     limit = time.monotonic() + seconds
     with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
-        descriptor = os.open(directory, os.O_RDONLY)
+        descriptor = os.open(path, os.O_RDWR | os.O_NOFOLLOW)
         stack.callback(os.close, descriptor)
         while time.monotonic() < limit and not received:
             with contextlib.suppress(BlockingIOError):
                 return fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             time.sleep(0.2)
+
+
+def saved(order):
+    """The position of the run's last save, or `None`."""
+    with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
+        state = json.loads(pathlib.Path(order["out"], order["files"]["state"]).read_bytes())
+        return state["iteration"], state["evaluated"]
 
 
 def main():
@@ -216,17 +274,20 @@ def main():
     except ConnectionError:
         fail("no Ray cluster was found", "`ray start --head` starts one; or set RAY_ADDRESS to an existing one")
     received = []
-    code = attempt(order, order["command"], received)
-    for restart in range(1, order["restarts"] + 1):
+    avoided = []
+    restarts = 0
+    for index in itertools.count():
+        before = saved(order)
+        code = attempt(order, index, received, avoided)
         # An error of the program would come again.
-        if code <= 128:
+        if not order["restarts"] or (code <= 128 and code not in CLUSTER_FAULTS):
             break
-        wait_for_lock(order["out"], order["notice"], received)
-        if received:
+        wait_for_lock(os.path.join(order["out"], order["files"]["lock"]), order["notice"], received)
+        restarts = restarts + 1 if saved(order) in (before, None) else 1
+        if received or restarts > order["restarts"]:
             break
-        print(f"restart {restart} of {order['restarts']}: resuming {order['out']}", file=sys.stderr)
-        code = attempt(order, order["command"] + order["again"], received)
-    sys.exit(code)
+        print(f"restart {restarts} of {order['restarts']}: resuming {order['out']}", file=sys.stderr)
+    sys.exit(1 if code in CLUSTER_FAULTS else code)
 
 
 main()

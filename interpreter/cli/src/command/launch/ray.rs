@@ -4,7 +4,9 @@ use std::hash::{BuildHasher, RandomState};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
+use rlhf_base::owner::LOCK;
 use rlhf_driver::{Error, Result};
+use rlhf_plan::job::{RANKS, RESUME, STATE};
 use rlhf_workers::python;
 use serde_json::json;
 
@@ -38,6 +40,7 @@ pub fn launch(args: &ClusterRun, cluster_job: &ClusterJob) -> Result<u8> {
         "again": Vec::from_iter(again),
         "job": job,
         "out": out,
+        "files": { "lock": LOCK, "state": format!("{RESUME}/{STATE}"), "failures": format!("{RANKS}/failures-{job}") },
         "restarts": cluster_job.restarts,
         "notice": args.notice.unwrap_or(NOTICE),
         "environment": settings,

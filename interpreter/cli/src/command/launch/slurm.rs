@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use rlhf_driver::shell::quoted;
 use rlhf_driver::{Error, Result};
-use rlhf_plan::job::RESUME;
+use rlhf_plan::job::{RANKS, RESUME};
 
 use super::environment::Environment;
 use super::servers::{self, NodeServer};
@@ -158,7 +158,14 @@ fn requeuing(job: &ClusterJob, srun: &str) -> Option<String> {
         0 => "-eq 130",
         _ => "-gt 128",
     };
-    let values = [("out", out), ("signal", signal.into()), ("state", RESUME.into()), ("command", command)];
+    let values = [
+        ("out", out),
+        ("signal", signal.into()),
+        ("state", RESUME.into()),
+        ("ranks", RANKS.into()),
+        ("restarts", job.restarts.to_string()),
+        ("command", command),
+    ];
     Some(fill(REQUEUE, &values).trim_end().into())
 }
 

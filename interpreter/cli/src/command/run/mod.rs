@@ -3,6 +3,7 @@
 mod help;
 mod watch;
 
+use rlhf_base::fault_policy::FaultPolicy;
 use rlhf_driver::launch::LauncherEnv;
 use rlhf_driver::program::Overrides;
 use rlhf_driver::{Error, ErrorKind, Level, Result, RunOptions, RunSummary, Status};
@@ -12,6 +13,11 @@ use crate::report::{self, Format};
 use crate::signals::{self, INTERRUPTED};
 use crate::terminal::{Mode, Terminal};
 use crate::{output, words};
+
+/// Exit code of the first process after a fault of the cluster, for a launcher that has asked for it: `EX_TEMPFAIL`.
+const CLUSTER_FAULT: u8 = 75;
+/// Exit code of the other processes, so that a launcher that counts failed processes can count the fault once.
+const CLUSTER_FAULT_SECONDARY: u8 = 76;
 
 /// Starts or resumes a run, and shows its events until it ends.
 pub fn run(args: &Run) -> Result<u8> {
@@ -42,6 +48,9 @@ pub fn run(args: &Run) -> Result<u8> {
         Err(error) if error.kind == ErrorKind::Usage => Err(error),
         Err(error) => {
             show(&error, args, secondary.as_ref());
+            if error.is_cluster_fault && FaultPolicy::from_env()?.has_exit_codes {
+                return Ok(if secondary.is_some() { CLUSTER_FAULT_SECONDARY } else { CLUSTER_FAULT });
+            }
             Ok(1)
         }
     }
