@@ -39,7 +39,7 @@ def assert_identical(uninterrupted: Path, resumed: Path) -> None:
             raise Failure(Property.RESUMES, f"{describe(key)} is {b} after resuming, and {a} without")
     if weight_files(uninterrupted) != weight_files(resumed):
         raise Failure(Property.RESUMES, "the resumed run saves other models")
-    evaluations = [Path(f"eval-rows/{iteration}.jsonl") for iteration in (0, ITERATIONS)]
+    evaluations = [Path(f"eval-rows/{iteration}.jsonl") for iteration in (0, max(key[0] for key in expected))]
     for name in [Path("samples.jsonl"), *evaluations, *weight_files(resumed)]:
         if (uninterrupted / name).read_bytes() != (resumed / name).read_bytes():
             raise Failure(Property.RESUMES, f"{name} differs after resuming")
