@@ -8,7 +8,7 @@ from plans import ALL_CALLS, DEGREES, Mesh, Plan, draw_plan, place_item
 from program import Program
 
 # These only steer the drawing of the plan, which is simplified directly.
-PLAN_FEATURES = ("ranks", "placement", "data_parallel", "zero", "micro")
+PLAN_FEATURES = ("ranks", "placement", "overlap", "data_parallel", "zero", "micro")
 
 
 class Case(NamedTuple):

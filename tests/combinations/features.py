@@ -140,6 +140,8 @@ FEATURES = {
     # The plan. `micro` is that of training and of scoring the second dataset; plans.py has the other settings.
     "ranks": Feature(0.7, [2] * 12 + [3, 3, 4, 4]),
     "placement": Feature(1, ["per-call", "per-call", "shared", "layout"]),
+    # The critic trains beside the next iteration's sampling. The value says with whom the policy's training shares its ranks.
+    "overlap": Feature(0.6, ["sampler", "critic"]),
     "data_parallel": Feature(0.2),
     "rewards_on_samplers": Feature(0.6),
     "zero": Feature(0.85, [1, 2, 2, 3, 3]),
@@ -285,6 +287,8 @@ def consistent(drawn: Features) -> Features:
         drop("from_adapter", "lora_tables")
     if get("ranks", 1) == 1:
         drop("data_parallel", "zero")
+    if get("ranks", 1) == 1 or get("placement") != "per-call" or get("data_parallel") or not get("critic"):
+        drop("overlap")
     if get("interruption") == "failure":
         features["python_reward"] = True
     if not get("python_reward"):

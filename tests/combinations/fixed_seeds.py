@@ -7,7 +7,7 @@ from cases import Case, draw_case
 from features import BALANCE_LOSS_FAMILIES, DELTA_FAMILIES, FEATURES, SCENARIO_PERIOD, SCENARIOS, scenario
 from plans import ALL_CALLS, DEGREES, SETTINGS
 
-FIXED_SEEDS = [11, 111, 279, 542, 684, 1078, 1257, 1572, 2019, 2124, 2135, 2368, 2440, 3162, 3349, 3534, 4052, 4130, 4785, 5068, 5087]
+FIXED_SEEDS = [11, 111, 279, 542, 684, 1078, 1257, 1572, 1659, 2019, 2124, 2135, 2368, 2440, 3151, 3162, 3349, 3534, 4052, 4130, 4785, 5068, 5087]
 
 # The fixed seeds need only some values of these: there are more families than seeds, and a degree of 4 takes four ranks.
 REQUIRED_VALUES: dict[str, list[object]] = {
@@ -50,6 +50,8 @@ def covered(case: Case) -> set[str]:
     sampling = case.plan.get(ALL_CALLS) or case.plan.get("roll")
     if not sampling or "tp" not in sampling.settings or "engine" in features:
         features.pop("symmetric_all_reduce", None)
+    if "stale" in features or "interruption" not in features:
+        features.pop("overlap", None)
     # Too little of a bf16 run is compared for it to stand for its other features.
     if features.get("bf16"):
         on_gpu = {f"scenario {case.seed % SCENARIO_PERIOD}"} if scenario(case.seed).get("bf16") == [True] else set()

@@ -41,12 +41,14 @@ def draw_plan(seed: int, features: Features) -> Plan:
     """With the placement "shared", calls have one mesh and share weights, but differ in `cp`, `micro` and `decode`."""
     program, ranks, placement = Program(features), features.get("ranks", 1), features["placement"]
     common = common_limits([FAMILIES[call.family] for call in program.calls.values() if call.family])
+    pinned = overlapping_ranks(seed, features)
 
     def draw_degrees(name: str, limits: Family, kind: CallKind) -> dict[str, int]:
         if kind is CallKind.TRAIN and features.get("data_parallel"):
             return {"dp": ranks}
         rng = random.Random(f"{seed} degrees of {name}")
         size = rng.choice([ranks, ranks, rng.randint(1, ranks)]) if placement == "per-call" else ranks
+        size = len(pinned[name]) if name in pinned else size
         return {name: degree for name, degree in rng.choice(factorizations(size, limits)).items() if degree > 1}
 
     def draw_settings(name: str, limits: Family, kind: CallKind, degrees: dict[str, int]) -> dict[str, Any]:
@@ -81,11 +83,23 @@ def draw_plan(seed: int, features: Features) -> Plan:
                 plan[name] = Mesh(rng.randrange(ranks), {})
         elif placement == "shared":
             plan[name] = Mesh(0, draw_settings(name, FAMILIES[call.family], call.kind, shared))
-        elif name == "train policy" or rng.random() >= UNPLACED:
+        elif name == "train policy" or name in pinned or rng.random() >= UNPLACED:
             limits = FAMILIES[call.family]
             mesh = Mesh(0, draw_settings(name, limits, call.kind, draw_degrees(name, limits, call.kind)))
-            plan[name] = mesh._replace(first_rank=rng.randint(0, ranks - mesh.size()))
+            first_rank = pinned[name].start if name in pinned else rng.randint(0, ranks - mesh.size())
+            plan[name] = mesh._replace(first_rank=first_rank)
     return plan
+
+
+def overlapping_ranks(seed: int, features: Features) -> dict[str, range]:
+    """The ranks of the calls that the feature `overlap` keeps apart."""
+    if "overlap" not in features:
+        return {}
+
+    rng = random.Random(f"{seed} border")
+    border = rng.randrange(1, features["ranks"])
+    sampler, critic = rng.sample([range(border), range(border, features["ranks"])], 2)
+    return {"roll": sampler, "train critic": critic, "train policy": sampler if features["overlap"] == "sampler" else critic}
 
 
 def place_item(plan: Plan, features: Features) -> str:

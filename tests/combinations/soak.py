@@ -72,12 +72,23 @@ STEADY = {
     "timeout: {timeout}, otherwise: 0": "timeout: {timeout}, otherwise: -1",
     "0.1 * (lp - ref) ^ 2 - clamp(exp(lp - roll.logp), 0, 2)": "-clamp(exp(lp - roll.logp), 0, 2) * exp(ref)",
 }
+# The replacements for a plan with a critic. The policy's gradient depends on the critic, and no weights are stale.
+WITH_CRITIC = {
+    ", stale: 1..3": "",
+    "model anchor": 'model critic = scalar("./model", per: token, optim: adamw(lr: 1e-4))\nmodel anchor',
+    "  ref = ": "  old = value(critic, roll)\n  ref = ",
+    "(r - mean(r, G))": "(r - mean(r, G)) / (1 + old ^ 2)",
+    "  next anchor": "  train critic, minibatch: 1, epochs: 2 {{ minimize mean((value(critic, roll) - r) ^ 2) }}\n  next anchor",
+}
 BROKEN_SHARE = 0.3
-# Iterations overlap in the first two.
+# Iterations overlap in the first two by stale weights, and in the last two because the critic trains apart from the sampling.
 PLANS = [
     {"roll": "gpus(0, 2) { dp: 2 }", "g": "gpus(1, 2)", "ref": "gpus(2, 4) { tp: 2 }", "train policy": "gpus(2, 4) { dp: 2, zero: 3 }"},
     {"roll": "gpus(2, 4) { tp: 2 }", "m": "gpus(3, 4)", "ref": "gpus(0, 2) { dp: 2 }", "train policy": "gpus(0, 2) { pp: 2 }"},
     {"roll": "gpus(0, 4) { dp: 4 }", "ref": "gpus(0, 4) { dp: 2, pp: 2 }", "train policy": "gpus(0, 4) { dp: 2, tp: 2, zero: 1 }"},
+    dict.fromkeys(["roll", "ref", "train policy"], "gpus(0, 2) { dp: 2 }")
+    | dict.fromkeys(["old", "train critic"], "gpus(2, 4) { dp: 2, zero: 3 }"),
+    {"roll": "gpus(2, 4) { tp: 2 }"} | dict.fromkeys(["ref", "old", "train policy", "train critic"], "gpus(0, 2) { dp: 2 }"),
 ]
 
 
@@ -279,7 +290,11 @@ def write_files(folder: Path, program: str, seed: int, faults: int, port: int) -
         (folder / name).write_text((HERE / name).read_text())
     for name, rows in data_sets({}).items():
         (folder / f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-    plan = "\n".join(f"  {call} on {where}" for call, where in PLANS[seed % len(PLANS)].items())
+
+    meshes = PLANS[seed % len(PLANS)]
+    for old, new in WITH_CRITIC.items() if "train critic" in meshes else []:
+        program = program.replace(old, new)
+    plan = "\n".join(f"  {call} on {where}" for call, where in meshes.items())
     iterations = ITERATIONS_PER_FAULT * faults + 10
     url = f"http://127.0.0.1:{port}/v1"
     (folder / "soak.rlhf").write_text(program.format(url=url, timeout=JUDGE_TIMEOUT_SECONDS, iterations=iterations, plan=plan))
