@@ -137,7 +137,7 @@ impl Copies {
     }
 
     /// Whether a stale copy is on other ranks than its source, so that iterations overlap.
-    pub fn overlap(&self) -> bool {
+    pub fn has_remote_stale_copy(&self) -> bool {
         let source = |copy: &WeightCopy| Some(self.get(*self.source.get(&copy.model)?).mesh.ranks());
         let mut late = self.all.iter().filter(|c| c.late);
         late.any(|copy| source(copy) != Some(copy.mesh.ranks()))

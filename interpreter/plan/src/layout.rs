@@ -272,6 +272,11 @@ impl Mesh {
         self.first..self.first + self.layout.ranks()
     }
 
+    /// Whether two meshes have a rank in common.
+    pub(crate) fn intersects(&self, other: &Mesh) -> bool {
+        self.first < other.ranks().end && other.first < self.ranks().end
+    }
+
     /// The coordinates of a global rank, if it is in the mesh.
     pub fn coordinates(&self, rank: usize) -> Option<Coordinates> {
         let Layout { dp, tp, .. } = self.layout;

@@ -9,6 +9,7 @@ pub mod coupling;
 pub mod doctor;
 pub mod estimate;
 pub mod eval_row;
+mod iteration_overlap;
 pub mod job;
 pub mod kv_cache;
 pub mod layout;

@@ -10,6 +10,7 @@ use std::ops::Range;
 use rlhf_graph::{Graph, NodeId, NodeKind, Scope};
 
 use crate::copies::{Copies, CopyId};
+use crate::iteration_overlap::{IndependentCalls, Prefetch};
 use crate::layout::Mesh;
 use crate::needs::{Needs, scopes};
 use crate::partition::Slot;
@@ -28,6 +29,10 @@ pub(crate) struct Lowering<'g> {
     sections: Vec<Range<usize>>,
     /// See [`RankProgram::reporter`].
     reporter: usize,
+    /// See [`RankProgram::overlaps`].
+    overlaps: bool,
+    /// The copies that are refreshed right after a `train` call, with that call.
+    prefetched: BTreeMap<CopyId, NodeId>,
     /// The step, then the evaluations.
     parts: Vec<ScopePlan>,
 }
@@ -51,10 +56,12 @@ impl<'g> Lowering<'g> {
             refill: graph.refill.and_then(|refill| graph.node_of(refill.condition)),
             sections: vec![],
             reporter: 0,
+            overlaps: false,
+            prefetched: BTreeMap::new(),
             parts: vec![],
         };
         lowering.sections = lowering.sections();
-        lowering.reporter = lowering.reporter();
+        lowering.plan_overlap();
         let parts = scopes(graph).map(|scope| lowering.part(scope));
         lowering.parts = parts.collect();
         lowering
@@ -88,11 +95,23 @@ impl<'g> Lowering<'g> {
         self.participants(id).is_none_or(|ranks| ranks.contains(&rank))
     }
 
-    /// The rank that reports metrics. If iterations overlap it belongs to the last `train` call, so sampling ranks do not wait.
-    fn reporter(&self) -> usize {
+    /// Decides whether iterations overlap. The ranks that still train then report the metrics, so the others do not wait.
+    fn plan_overlap(&mut self) {
+        let independent = IndependentCalls::of(self.graph, &self.needs);
+        let copy = |id: NodeId| self.copies.of[&id.0];
+        let mesh = |id: NodeId| self.copies.of.get(&id.0).map_or(Mesh::default(), |copy| self.copies.get(*copy).mesh);
+        let trailing = independent.trailing_train(mesh);
+        self.overlaps = trailing.is_some() || self.copies.has_remote_stale_copy();
+        if !self.overlaps {
+            return;
+        }
+
         let trains = |id: &NodeId| matches!(self.graph.dag.node(*id).kind, NodeKind::Train(_));
-        let last = self.graph.order(Scope::Step).into_iter().rfind(trains);
-        last.filter(|_| self.copies.overlap()).and_then(|id| self.mesh(id)).map_or(0, |mesh| mesh.first)
+        let reporting = trailing.or_else(|| self.graph.order(Scope::Step).into_iter().rfind(trains));
+        self.reporter = reporting.map_or(0, |id| mesh(id).first);
+
+        let prefetches = independent.prefetches(mesh).into_iter();
+        self.prefetched = prefetches.map(|Prefetch { update, reader }| (copy(reader), update)).collect();
     }
 
     /// The sections. A reward gets none of its own, which would hold a copy of all responses.
@@ -150,19 +169,22 @@ impl<'g> Lowering<'g> {
 
     /// Schedules reallocations. A copy is refreshed just before its first use, a stale one just after its last: its ranks then
     /// wait for the training of the previous iteration, and sample during that of this one. A call that `rounds:` repeats uses its copy
-    /// up to the condition.
+    /// up to the condition. A prefetched copy is refreshed just after its source's update.
     fn moves(&self, order: &[NodeId]) -> Vec<(NodeId, CopyId, CopyId)> {
         let is_late = |copy: &CopyId| self.copies.get(*copy).late;
-        let mut fresh = BTreeSet::new();
+        let position = |update: &NodeId| order.iter().position(|id| id == update);
+        let updates = self.prefetched.iter().filter_map(|(copy, update)| Some((*copy, position(update)?)));
+        let mut fresh = BTreeSet::from_iter(updates.clone().map(|(copy, _)| copy));
         let mut moves = vec![];
         let repeated = order.iter().position(|id| Some(*id) == self.refill).unwrap_or(0);
         let uses = order
             .iter()
             .enumerate()
             .flat_map(|(at, id)| self.copies.used_by(*id).filter(is_late).map(move |copy| (copy, at.max(repeated))));
-        let last_uses = BTreeMap::from_iter(uses);
+        let refreshed_after = BTreeMap::from_iter(uses.chain(updates));
+
         for (at, id) in order.iter().enumerate() {
-            let left = last_uses.iter().filter(|(_, last)| **last + 1 == at).map(|(copy, _)| *copy);
+            let left = refreshed_after.iter().filter(|(_, last)| **last + 1 == at).map(|(copy, _)| *copy);
             let read = self.copies.used_by(*id);
             let read = read.filter(|copy| !is_late(copy) && fresh.insert(*copy));
             for copy in left.chain(read) {
@@ -187,7 +209,8 @@ impl<'g> Lowering<'g> {
             // The first part is the step.
             step: lists.next().unwrap_or_default(),
             evals: lists.collect(),
-            overlaps: self.copies.overlap(),
+            overlaps: self.overlaps,
+            prefetched: self.prefetched.keys().copied().collect(),
             sections: self.sections.clone(),
             callers: rewards.filter_map(|id| Some((id.0, self.participants(id)?))).collect(),
             reporter: self.reporter,

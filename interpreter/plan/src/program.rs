@@ -34,8 +34,11 @@ pub struct RankProgram {
     pub step: Vec<Instruction>,
     /// One list per evaluation, in the graph's order.
     pub evals: Vec<Vec<Instruction>>,
-    /// Whether iterations overlap: some ranks sample with stale weights while others train on the iteration before.
+    /// Whether iterations overlap: some ranks begin one while others train on the one before.
     pub overlaps: bool,
+    /// The copies that the step refreshes for the next iteration, right after the update of their source.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub prefetched: Vec<CopyId>,
     /// The sections: ranges of ranks that take part in the same model calls. A section shares one copy of the values that it needs,
     /// and evaluates expressions together.
     pub sections: Vec<Range<usize>>,
@@ -64,8 +67,8 @@ pub enum Instruction {
         /// The sending rank.
         from: usize,
     },
-    /// Reshards weights from one copy to another, on all ranks of both; a no-op when `to` is as new as `from`. A stale copy is
-    /// refreshed after its last use, for the next iteration.
+    /// Reshards weights from one copy to another, on all ranks of both; a no-op when `to` is as new as `from`. A stale or a
+    /// prefetched copy is refreshed after its last use, for the next iteration.
     Reallocate {
         /// The source copy.
         from: CopyId,

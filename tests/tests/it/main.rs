@@ -22,6 +22,7 @@ mod grpo_step;
 mod guards;
 mod hostile_files;
 mod images;
+mod iteration_overlap;
 mod kept_checkpoints;
 mod library;
 mod lost_input;

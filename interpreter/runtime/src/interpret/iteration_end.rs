@@ -1,7 +1,7 @@
 //! The end of an iteration: the tally that the ranks exchange, and the report of rank 0.
 //!
-//! If ranks [overlap iterations](rlhf_plan::program::RankProgram), one is closed when the calls of the next are done: a rank that
-//! samples the next waits for no training, and none gets further ahead.
+//! If ranks [overlap iterations](rlhf_plan::program::RankProgram), a rank closes one before its first update in the next, or
+//! else after its calls of the next. So sampling waits for no other model's training, and no rank gets further ahead.
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -32,6 +32,12 @@ pub struct OpenIteration {
     pub announced: Option<Tensor>,
     /// Bytes of weights that all ranks have moved, once they have said so.
     pub moved_bytes: u64,
+}
+
+/// The iteration that this rank has begun last, of at least one.
+pub fn newest(open: &mut VecDeque<OpenIteration>) -> &mut OpenIteration {
+    let last = open.len() - 1;
+    &mut open[last]
 }
 
 impl Rank<'_> {
@@ -87,6 +93,11 @@ impl Rank<'_> {
         (0..self.setup.world_size).filter(|rank| *rank != own).collect()
     }
 
+    /// Closes the iteration before the newest, if it is still open.
+    pub fn close_previous(&mut self, open: &mut VecDeque<OpenIteration>) -> Result<()> {
+        if open.len() > 1 { self.close(open) } else { Ok(()) }
+    }
+
     /// Waits until all ranks have finished the oldest open iteration, and reports it.
     pub fn close(&mut self, open: &mut VecDeque<OpenIteration>) -> Result<()> {
         let Some(oldest) = open.front_mut() else {
@@ -99,11 +110,12 @@ impl Rank<'_> {
         // An iteration without an update is not committed yet, and a reported one is never taken back.
         self.watchdog.stop().commit(oldest.frame.iteration)?;
         self.watchdog.stop().finished(oldest.frame.iteration);
-        open.pop_front().map_or(Ok(()), |oldest| self.report(oldest))
+        open.pop_front().map_or(Ok(()), |oldest| self.report(oldest, open.front()))
     }
 
     /// Reports an iteration that all ranks have finished. Only rank 0 has the program's metrics.
-    pub fn report(&mut self, mut ended: OpenIteration) -> Result<()> {
+    /// If the `next` iteration has begun, the reported time ends at its start.
+    pub fn report(&mut self, mut ended: OpenIteration, next: Option<&OpenIteration>) -> Result<()> {
         let moved_bytes = ended.announced.take().map_or(Ok(ended.moved_bytes), |announced| self.collect(announced))?;
         let (mut frame, is_alone) = (ended.frame, self.setup.job.only_rank.is_some());
         let Summary { mut report, samples, lengths } = match ended.summary {
@@ -119,9 +131,11 @@ impl Rank<'_> {
         self.trainer.warn_of_zero_gradients(&frame);
         self.saver.log_samples(&samples, &lengths);
         report.seconds.extend(frame.seconds);
-        (report.moved_bytes, report.total_seconds) = (moved_bytes, ended.start.elapsed().as_secs_f64());
+        report.moved_bytes = moved_bytes;
+        report.total_seconds = (next.map_or_else(Instant::now, |next| next.start) - ended.start).as_secs_f64();
         if let Some(gpu_usage) = &self.gpu_usage {
             gpu_usage.read(&mut report);
+            gpu_usage.begin();
         }
         self.saver.log_metrics("step", &report);
         events::emit(Event::Iteration(report));

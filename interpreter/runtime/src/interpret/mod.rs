@@ -47,7 +47,7 @@ use crate::watchdog::{WatchLimits, Watchdog};
 use crate::{device, events};
 use constant_rewards::ConstantRewards;
 use gpu_usage::GpuUsage;
-use iteration_end::OpenIteration;
+use iteration_end::{OpenIteration, newest};
 use ledger::Ledger;
 use schedule::Schedule;
 use truncation::TruncationCounts;
@@ -127,11 +127,7 @@ impl Rank<'_> {
             let range = nvtx::range("iteration");
             self.iterate(iteration, open)?;
 
-            // Report. With `stale` rollouts iterations overlap, and each is reported when the calls of the next are done.
-            if open.len() > 1 {
-                self.close(open)?;
-                open[0].start = Instant::now();
-            }
+            // Report. An iteration that overlaps the next is reported during that one.
             if self.setup.program.overlaps {
                 self.watchdog.stop().finished(iteration);
             }
@@ -174,22 +170,47 @@ impl Rank<'_> {
     fn iterate(&mut self, iteration: usize, open: &mut VecDeque<OpenIteration>) -> Result<()> {
         let program = &self.setup.program;
         let start = Instant::now();
-        if let Some(gpu_usage) = &self.gpu_usage {
+        if let Some(gpu_usage) = &self.gpu_usage
+            && open.is_empty()
+        {
             gpu_usage.begin();
         }
         let before = self.schedule.position().clone();
         let mut position = before.clone();
         let frame = self.schedule.step_frame(iteration, &mut position, None)?;
         open.push_back(OpenIteration { frame, before, start, summary: None, announced: None, moved_bytes: 0 });
-        let newest = open.len() - 1;
-        let own = &mut open[newest];
+
+        let own = newest(open);
+        self.refresh_prefetched(&mut own.frame)?;
         let done = self.refill(&mut own.frame, &mut position)?;
-        self.run_list(&program.step[done..], Scope::Step, &mut own.frame)?;
+        let reads = program.step[done..].iter().take_while(|instruction| !self.is_update(**instruction)).count();
+        let (reads, updates) = program.step[done..].split_at(reads);
+        self.run_list(reads, Scope::Step, &mut own.frame)?;
+
+        // No model changes before all ranks have finished the previous iteration, so a failure leaves updates of one at most.
+        if !updates.is_empty() {
+            self.close_previous(open)?;
+        }
+        let own = newest(open);
+        self.run_list(updates, Scope::Step, &mut own.frame)?;
+
         self.inspect_step(&own.frame)?;
         own.summary = self.summarize(&mut own.frame)?;
         self.schedule.advance(position, &mut own.frame);
         own.announced = program.overlaps.then(|| self.announce()).transpose()?;
-        Ok(())
+
+        // The frame may stay open during the next iteration, whose calls need the memory of its hidden states.
+        own.frame.env.distributions.clear();
+        self.close_previous(open)
+    }
+
+    /// Whether an instruction of the step changes a model, or prefetches the changed weights.
+    fn is_update(&self, instruction: Instruction) -> bool {
+        match instruction {
+            Instruction::Call(node) => self.setup.graph.dag.node(node).kind.changes().is_some(),
+            Instruction::Reallocate { to, .. } => self.setup.program.prefetched.contains(&to),
+            _ => false,
+        }
     }
 
     /// Runs instructions of the step or of an evaluation.

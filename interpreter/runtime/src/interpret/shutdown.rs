@@ -22,6 +22,10 @@ impl Rank<'_> {
         let stall = self.watchdog.failure().filter(|_| fault.is_some());
         let own = stall.or(fault.clone().filter(|fault| !is_consequence(fault)));
         if let Some(fault) = &fault {
+            if self.setup.program.overlaps && !is_consequence(fault) {
+                // A rank that fails ahead of the others lets them finish its last iteration, unless the run already ends earlier.
+                let _ = stop.commit(stop.done());
+            }
             let has_lost_a_rank = fault.lost.is_some() && !fault.is_given_up && !progress::is_given_up();
             stop.leave(if has_lost_a_rank { StopTime::AtOnce } else { StopTime::AfterIteration });
             self.comm.messages().leave();
@@ -111,7 +115,7 @@ impl Rank<'_> {
         let is_unreported = open.front().is_some_and(|o| o.frame.iteration <= iteration);
         if let Some(last) = is_unreported.then(|| open.pop_front()).flatten()
             && self.setup.rank == 0
-            && let Err(fault) = guarded(|| self.report(last))
+            && let Err(fault) = guarded(|| self.report(last, open.front()))
         {
             self.setup.warn(fault);
         }

@@ -58,7 +58,8 @@ impl<'a> Rank<'a> {
             // Small results prefer a sender nearby only where machines are blocks; weights always do.
             block => placement.machine = block.unwrap_or(world.size()),
         }
-        let program = RankProgram::new(&job.graph, &placement, world.rank());
+        let mut program = RankProgram::new(&job.graph, &placement, world.rank());
+        program.overlaps &= agreement::allows_overlap()?;
         device::set_threads(job.threads)?;
 
         if let Device::Cuda(ordinal) = device {

@@ -5,7 +5,7 @@ use std::time::Instant;
 use rlhf_graph::{Elem, Forward, ForwardOutput, ModelId, Node, NodeId, NodeKind, Scope, ValueId};
 use rlhf_kernels::cuda::nvtx;
 use rlhf_plan::partition::Slot;
-use rlhf_plan::program::CopyId;
+use rlhf_plan::program::{CopyId, Instruction};
 use tch::{Device, Kind, Tensor};
 
 use super::Rank;
@@ -125,10 +125,28 @@ impl Rank<'_> {
 
     /// Weight sync: reshards into a copy the weights that another has at this point of the program, unless it has them already.
     pub fn reallocate(&mut self, (from, to): (CopyId, CopyId), scope: Scope, frame: &mut Frame) -> Result<()> {
+        let program = &self.setup.program;
+        // Within the step, only an EMA and a prefetch read a model as this iteration's training leaves it.
+        let after = scope != Scope::Step || program.toward.values().chain(&program.prefetched).any(|copy| *copy == to);
+        self.sync_weights((from, to), frame.iteration - usize::from(!after), frame)
+    }
+
+    /// Refreshes the prefetched copies in the first iteration of a resumed run, for which none has prefetched them.
+    pub fn refresh_prefetched(&mut self, frame: &mut Frame) -> Result<()> {
+        let program = &self.setup.program;
+        for &instruction in &program.step {
+            if let Instruction::Reallocate { from, to } = instruction
+                && program.prefetched.contains(&to)
+            {
+                self.sync_weights((from, to), frame.iteration - 1, frame)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Reshards the weights that `from` has after the iteration `version`, unless `to` has them already.
+    fn sync_weights(&mut self, (from, to): (CopyId, CopyId), version: usize, frame: &mut Frame) -> Result<()> {
         let model: ModelId = self.setup.program.copy(to).model;
-        // Within the step, only an EMA reads a model as this iteration's training leaves it.
-        let after = scope != Scope::Step || self.setup.program.toward.values().any(|c| *c == to);
-        let version = frame.iteration - usize::from(!after);
         if self.copies.has_version(to, version) {
             return Ok(());
         }
@@ -146,9 +164,10 @@ impl Rank<'_> {
             self.comm.synchronize()
         })
         .map_err(|f| f.at(declared.span))?;
-        // A rank that only receives late weights mostly waits for their training, which is not counted as a move.
+        // A rank that only receives late or prefetched weights mostly waits for their training, which is not counted as a move.
         let gives = self.setup.program.copy(from).mesh.ranks();
-        if gives.contains(&self.setup.rank) || !self.setup.program.copy(to).late {
+        let awaits_training = self.setup.program.copy(to).late || self.setup.program.prefetched.contains(&to);
+        if gives.contains(&self.setup.rank) || !awaits_training {
             *frame.seconds.entry(name).or_default() += start.elapsed().as_secs_f64();
         }
         Ok(())

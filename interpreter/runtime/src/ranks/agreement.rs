@@ -14,6 +14,7 @@ use super::rendezvous::{Hosts, Meeting, Waits};
 use crate::fault::{Fault, Result};
 use crate::ranks::{broadcast_json, rendezvous, same_inputs};
 
+const OVERLAP: &str = "RLHF_OVERLAP";
 const PARAMS: &str = "params";
 const PLAN: &str = "plan";
 const STATE: &str = "state to resume from";
@@ -43,6 +44,7 @@ pub fn check_same_job(job: &Job, resumed: &impl Serialize, ranks: &dyn Group, ho
         ("--inspect", digest(&job.inspect)),
         (STATE, digest(resumed)),
         (PLAN, digest(&job.placement)),
+        (OVERLAP, digest(&allows_overlap()?)),
         ("dtype", digest(&(job.dtype, job.exact))),
         ("chat template", digest(&job.templates)),
     ];
@@ -60,6 +62,7 @@ pub fn check_same_job(job: &Job, resumed: &impl Serialize, ranks: &dyn Group, ho
     let mut subject = setting.to_string();
     let mut help = match setting {
         STATE => "every machine needs the run directory: put it on a shared file system, or copy it",
+        OVERLAP => "give this variable the same value on every machine",
         PLAN => "start each with the same command line; on unlike machines, `--plan auto` needs `--on`",
         _ => "start each with the same command line and the same files",
     }
@@ -75,6 +78,15 @@ pub fn check_same_job(job: &Job, resumed: &impl Serialize, ranks: &dyn Group, ho
 
     let is_different = broadcast_json(ranks, vec![own])? != [own];
     same_inputs::refuse_difference(is_different.then_some(subject), &help, ranks, hosts)
+}
+
+/// Whether iterations may overlap. All ranks must agree, since they end an iteration by other messages then.
+pub fn allows_overlap() -> Result<bool> {
+    match &*std::env::var_os(OVERLAP).unwrap_or_default().to_string_lossy() {
+        "" | "on" => Ok(true),
+        "off" => Ok(false),
+        other => Err(Fault::new(format!("{OVERLAP} is `{other}`")).help("it takes `on`, the default, or `off`")),
+    }
 }
 
 /// The time that chat templates read: that of rank 0, since other machines start later or are in another time zone.

@@ -8,13 +8,14 @@ use rlhf_lang::graph::Graph;
 use crate::args::Run;
 
 /// Prefixes of the variables that the kernels, NCCL, gloo, libtorch, the hub and trackers read.
-const PREFIXES: [&str; 20] = [
+const PREFIXES: [&str; 21] = [
     "RLHF_DEVICE",
     "RLHF_TORCH_INDEX",
     "RLHF_SERVERS",
     "RLHF_DOCTOR",
     "RLHF_FALLBACK",
     "RLHF_ALL_REDUCE",
+    "RLHF_OVERLAP",
     "RLHF_HEARTBEAT_TIMEOUT",
     "NCCL_",
     "GLOO_",

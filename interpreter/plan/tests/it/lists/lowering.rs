@@ -101,6 +101,36 @@ fn late_weights_follow_after_their_last_use_and_in_a_copy_of_their_own() {
 }
 
 #[test]
+fn iterations_overlap_where_sampling_shares_no_rank_with_the_critic() {
+    let ppo = shipped().into_iter().find(|p| p.graph.name == "ppo").expect("it is shipped");
+    let lowered = |policy: &str, critic: &str| {
+        let placement =
+            ppo.on(2, &format!("roll on gpus(0, 1)\n train policy on gpus({policy})\n train critic on gpus({critic})"));
+        let programs = RankProgram::all(&ppo.graph, &placement);
+        rehearse(&ppo.graph, &placement, &programs).expect("the lists fit");
+        (programs[0].overlaps, programs[0].reporter, programs[0].prefetched.len())
+    };
+
+    assert_eq!(lowered("0, 1", "1, 2"), (true, 1, 0));
+    assert_eq!(lowered("1, 2", "1, 2"), (true, 1, 1));
+    assert_eq!(lowered("0, 2", "1, 2"), (true, 1, 1));
+    assert_eq!(lowered("1, 2", "0, 2"), (false, 0, 0));
+}
+
+#[test]
+fn iterations_overlap_only_if_sampling_reads_no_updated_weights() {
+    let overlaps = |text: &str| {
+        let sums = program("sums", text);
+        let placement = sums.on(2, "roll on gpus(0, 1)\n ref on gpus(0, 1)\n train policy on gpus(1, 2)");
+        RankProgram::new(&sums.graph, &placement, 0).overlaps
+    };
+    let frozen = SUMS.replace("generate(policy", "generate(anchor");
+    let ema = frozen.replace("  log reward", "  next anchor = lerp(anchor, policy, 0.1)\n  log reward");
+
+    assert_eq!([SUMS, &frozen, &ema].map(overlaps), [false, true, false]);
+}
+
+#[test]
 fn an_evaluation_and_what_never_changes_have_no_late_weights() {
     let text = SUMS.replace("generate(policy, question, temperature: 1)", "generate(anchor, question, stale: 2)");
     let held = format!(
