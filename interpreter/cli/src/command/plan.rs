@@ -18,6 +18,9 @@ use crate::{outfile, output, progress, words};
 /// Exit code of `--detailed-exitcode` if the plan differs from the saved one.
 const CHANGED: u8 = 3;
 
+/// The optimality gap above which the terminal shows it.
+const NOTABLE_GAP: f64 = 0.02;
+
 /// Output of `--json`.
 #[derive(Serialize)]
 struct JsonPlan<'a> {
@@ -124,8 +127,12 @@ fn describe(plan: &Plan, changed: Option<&str>) -> String {
         // Writing to a string cannot fail.
         let _ = writeln!(text, "  {seconds:>10}  {}: {}", other.plan, other.why);
     }
-    if let Some(gap) = plan.optimality_gap.filter(|gap| *gap > 0.0) {
-        let _ = writeln!(text, "  no plan can be more than {:.0} % faster than the one above", (100.0 * gap).ceil());
+    if let Some(gap) = plan.optimality_gap.filter(|gap| *gap > NOTABLE_GAP) {
+        let _ = writeln!(
+            text,
+            "  not proven the fastest: another plan of the searched layouts may save up to {:.0} %",
+            (100.0 * gap).ceil()
+        );
     }
     match changed {
         Some("") => text += "\nthe saved plan is the same\n",

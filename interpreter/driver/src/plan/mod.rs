@@ -64,7 +64,7 @@ pub struct Plan {
     pub diagnostics: Vec<Diagnostic>,
     /// Texts that the diagnostics' spans refer to.
     pub sources: Sources,
-    /// Upper bound on the fraction of an iteration that another plan could save; `None` without a search.
+    /// Upper bound on the fraction of an iteration that another plan of the searched layouts could save; `None` without a search.
     pub optimality_gap: Option<f64>,
     #[doc(hidden)]
     pub forecast: Forecast,

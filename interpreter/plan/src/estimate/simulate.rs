@@ -1,7 +1,7 @@
 //! Simulation of one iteration of a plan.
 //!
 //! Every rank runs its calls in the program's global order, so a call starts when its devices are free and its inputs are
-//! ready. An iteration ends when all ranks are done. With stale weights it overlaps the next, and its time is the period.
+//! ready. An iteration ends when all ranks are done. If it overlaps the next, its time is the period.
 
 mod logits;
 mod occupancy;
@@ -20,6 +20,7 @@ use crate::estimate::reallocation_cost;
 use crate::estimate::rows::Rows;
 use crate::estimate::weight_sync_cost::WeightSyncForecast;
 use crate::estimate::work::Work;
+use crate::iteration_overlap::{IndependentCalls, Prefetch};
 use crate::layout::{Mesh, Offload};
 use crate::logits::LogitsExchange;
 use crate::needs::Needs;
@@ -40,6 +41,7 @@ pub struct Calls<'w> {
     emas: Vec<(ModelId, ModelId)>,
     /// The calls whose results the next iteration reads as states.
     carried: Vec<usize>,
+    independent: IndependentCalls,
     evals: Vec<Eval>,
     /// The exchange of logits, if it is fixed; otherwise the memory of each plan decides.
     logits: Option<LogitsExchange>,
@@ -80,6 +82,14 @@ impl Call {
 
 /// A range of devices, and the time until which it is busy.
 type Busy = (Range<usize>, f64);
+
+/// The work that earlier iterations leave to one that overlaps them.
+#[derive(Default)]
+struct Backlog {
+    busy: Vec<Busy>,
+    /// The end of the previous iteration, before which no model changes again.
+    end: f64,
+}
 
 impl<'w> Calls<'w> {
     /// The calls of the step.
@@ -126,6 +136,7 @@ impl<'w> Calls<'w> {
             all,
             emas,
             carried,
+            independent: IndependentCalls::of(graph, &needs),
             logits: None,
         }
     }
@@ -189,44 +200,64 @@ impl<'w> Calls<'w> {
             let source = call.model.and_then(|model| self.source(model, meshes));
             call.late && source.is_some_and(|source| source.ranks() != mesh.ranks())
         };
-        if self.all.iter().zip(meshes).any(apart) {
-            overlap::steady(|all| self.iteration(meshes, times, &self.busy(meshes, all)))
-        } else {
-            self.iteration(meshes, times, &[])
+        let mesh = |id| meshes[self.index(id)];
+        let trailing = self.independent.trailing_train(mesh).map(|id| self.index(id));
+        if trailing.is_none() && !self.all.iter().zip(meshes).any(apart) {
+            return self.iteration(meshes, times, &[], &Backlog::default());
         }
+
+        let reporting = trailing.or_else(|| self.all.iter().rposition(Call::trains));
+        let reporter = reporting.map_or(0, |call| meshes[call].first);
+        let prefetches = self.independent.prefetches(mesh);
+        overlap::steady(|before| self.iteration(meshes, times, &prefetches, &self.backlog(meshes, reporter, before)))
     }
 
     /// Whether a plan can have iterations that overlap.
     pub fn can_overlap(&self) -> bool {
-        self.all.iter().any(|call| call.late)
+        !self.independent.pairs.is_empty() || self.all.iter().any(|call| call.late)
     }
 
-    /// Schedules an iteration on devices that are still `busy` with earlier ones.
-    fn iteration(&self, meshes: &[Mesh], times: &dyn Times, busy: &[Busy]) -> Vec<Task> {
+    /// Calls that may begin an iteration, each with a `train` call of the previous one that it does not depend on.
+    pub(crate) fn independent_pairs(&self) -> impl Iterator<Item = [&Call; 2]> {
+        self.independent.pairs.iter().map(|pair| [pair.opening, pair.train].map(|id| &self.all[self.index(id)]))
+    }
+
+    /// The index of a model call of the step.
+    fn index(&self, id: NodeId) -> usize {
+        self.all.iter().take_while(|call| call.node != id).count()
+    }
+
+    /// Schedules an iteration on devices that may still be busy with earlier ones.
+    fn iteration(&self, meshes: &[Mesh], times: &dyn Times, prefetches: &[Prefetch], backlog: &Backlog) -> Vec<Task> {
+        let busy = &backlog.busy;
         let mut tasks: Vec<Task> = Vec::with_capacity(2 * self.all.len());
         let mut ends = vec![0.0; self.all.len()];
+        let moved = |tasks: &[Task], call: usize, model, source: &Mesh| {
+            let moving = times.reshard(model, source, &meshes[call]);
+            let [from, devices] = [source, &meshes[call]].map(Mesh::ranks);
+            let start = free(tasks, busy, &devices).max(free(tasks, busy, &from));
+            (moving > 0.0).then_some(Task { call, moves: Some(model), devices, from, start, end: start + moving })
+        };
+
         // The layouts that have the newest weights.
-        let mut fresh: Vec<(ModelId, Mesh)> = vec![];
+        let readers = prefetches.iter().map(|prefetch| self.index(prefetch.reader));
+        let mut fresh = Vec::from_iter(readers.filter_map(|call| Some((self.all[call].model?, meshes[call]))));
+
         for (i, call) in self.all.iter().enumerate() {
             let mesh = &meshes[i];
             let devices = mesh.ranks();
-            let moved = |tasks: &[Task], model, source: &Mesh| {
-                let moving = times.reshard(model, source, mesh);
-                let from = source.ranks();
-                let start = free(tasks, busy, &devices).max(free(tasks, busy, &from));
-                let (moves, devices) = (Some(model), devices.clone());
-                (moving > 0.0).then_some(Task { call: i, moves, devices, from, start, end: start + moving })
-            };
             let source = call.model.and_then(|model| self.source(model, meshes));
             let source = call.model.zip(source);
             if let Some((model, source)) = source.filter(|_| !call.late) {
                 let is_fresh = |(m, f): &(ModelId, Mesh)| *m == model && f.shards_like(mesh);
                 if !fresh.iter().any(is_fresh) {
                     fresh.push((model, *mesh));
-                    tasks.extend(moved(&tasks, model, &source));
+                    tasks.extend(moved(&tasks, i, model, &source));
                 }
             }
-            let ready = call.needs.iter().map(|n| ends[*n]).fold(0.0, f64::max);
+
+            let earliest = if call.trains() { backlog.end } else { 0.0 };
+            let ready = call.needs.iter().map(|n| ends[*n]).fold(earliest, f64::max);
             let start = free(&tasks, busy, &devices).max(ready);
             let end = start + times.call(i, mesh);
             ends[i] = end;
@@ -238,22 +269,27 @@ impl<'w> Calls<'w> {
                 start,
                 end,
             });
+
+            for prefetch in prefetches.iter().filter(|prefetch| prefetch.update == call.node) {
+                tasks.extend(call.model.and_then(|model| moved(&tasks, self.index(prefetch.reader), model, mesh)));
+            }
             if let Some((model, source)) = source.filter(|_| call.late) {
                 // Stale weights are refreshed after their last reader.
                 let reads = |(c, m): (&Call, &Mesh)| c.late && c.model == call.model && m.shards_like(mesh);
                 let mut later = self.all.iter().zip(meshes).skip(i + 1);
                 if !later.any(reads) {
-                    tasks.extend(moved(&tasks, model, &source));
+                    tasks.extend(moved(&tasks, i, model, &source));
                 }
             }
         }
         tasks
     }
 
-    /// The times until which earlier iterations keep devices busy.
-    fn busy(&self, meshes: &[Mesh], before: &[Vec<Task>]) -> Vec<Busy> {
+    /// The times until which earlier iterations keep devices busy. The `reporter` of the metrics waits for all their calls.
+    fn backlog(&self, meshes: &[Mesh], reporter: usize, before: &[Vec<Task>]) -> Backlog {
         let all = 0..self.costs.cluster.ranks();
-        let mut busy = vec![];
+        let end = before.last().map_or(0.0, |last| length(last));
+        let mut busy = vec![(reporter..reporter + 1, end)];
         if let Some(last) = before.last() {
             let ends = |call: usize| {
                 let own = last.iter().filter(move |t| t.call == call && t.moves.is_none());
@@ -277,7 +313,7 @@ impl<'w> Calls<'w> {
         if let [.., earlier, _] = before {
             busy.push((all, length(earlier)));
         }
-        busy
+        Backlog { busy, end }
     }
 
     /// The mesh on which a model's weights are updated, if they are.

@@ -113,6 +113,15 @@ fn ppo_with_two_70b_models_has_a_plan_on_128_a100() {
 }
 
 #[test]
+fn search_scores_with_zero_3_where_memory_is_short() {
+    let job = grpo("Qwen2.5-32B", "4x8:a100-80g", [512, 1, 128], [128; 3]);
+    let forecast = planned(Job { program: PPO, ..job });
+
+    let mut scoring = forecast.spans.iter().filter(|span| span.kind == Activity::Score);
+    assert!(scoring.any(|span| span.layout.contains("z3")), "{}", forecast.place);
+}
+
+#[test]
 fn experts_across_replicas_take_less_memory_and_time_than_zero_3_between_machines() {
     let job = grpo("Qwen3-30B-A3B", "8x8:h100-80g", [64, 8, 8], [256, 1024, 1024]);
     let [whole, divided, gathered] = ["d8t8z1sp", "d8t8e64z1sp", "d8t8z3sp"].map(|layout| given(job, layout));

@@ -15,6 +15,7 @@ use rlhf_plan::kv_cache::CacheBudget;
 use rlhf_plan::layout::{Layout, Mesh};
 use rlhf_plan::logits::LogitsExchange;
 use rlhf_plan::placement::Placement;
+use rlhf_plan::program::RankProgram;
 use rlhf_plan::shape::ModelShape;
 
 const GRPO: &str = r#"
@@ -124,7 +125,7 @@ fn finds_the_best(graph: &Graph) {
     // Small enough that no plan has to save memory.
     let shape = shape(16, 2048);
     let best = found(graph, shape, &cluster, 200_000).expect("it fits");
-    assert_eq!(best.left, 0.0, "it is proven");
+    assert!((0.01..0.02).contains(&best.left), "{}", best.left);
     let least = with(graph, shape, &cluster, |calls| {
         assert_eq!(calls.all().len(), 3);
         let times = calls.times(best.best.micro_batch_tokens, LogitsExchange::AllToAll);
@@ -155,6 +156,7 @@ fn finds_the_best(graph: &Graph) {
     // A setting that saves less than 1 % is left out.
     let ratio = best.best.seconds / least;
     assert!((1.0 - 1e-9..1.01).contains(&ratio), "{} against {least}", best.best.seconds);
+    assert!((1.0 - best.left) * best.best.seconds <= least);
 }
 
 /// Seconds of `roll`, `ref` and `train policy`, and the source of those of moves.
@@ -180,10 +182,10 @@ fn it_does_so_where_iterations_overlap() {
     finds_the_best(&late(GRPO));
 }
 
-/// Seconds of `roll`, `ref` and `train policy`, and of a move from device to device.
-struct Fixed([f64; 3], f64);
+/// Seconds of each call, and of a move from device to device.
+struct Fixed<const CALLS: usize>([f64; CALLS], f64);
 
-impl Times for Fixed {
+impl<const CALLS: usize> Times for Fixed<CALLS> {
     fn call(&self, call: usize, _: &Mesh) -> f64 {
         self.0[call]
     }
@@ -195,7 +197,7 @@ impl Times for Fixed {
 
 #[test]
 fn late_weights_let_devices_sample_while_others_train() {
-    let run = |graph: &Graph, devices: [usize; 3], times: Fixed| {
+    let run = |graph: &Graph, devices: [usize; 3], times: Fixed<3>| {
         with(graph, shape(16, 2048), &cluster("4:h100-80g"), |calls| {
             let mesh = |first| Mesh { first, ..Mesh::default() };
             calls.run(&devices.map(mesh), &times)
@@ -219,6 +221,39 @@ fn late_weights_let_devices_sample_while_others_train() {
     spans.sort_by(|a, b| a.partial_cmp(b).expect("numbers"));
     let expected = [(0, false, 0.0, 10.0), (0, true, 10.0, 11.0), (1, false, 0.0, 2.0), (2, false, 2.0, 8.0)];
     assert_eq!(spans, expected);
+}
+
+#[test]
+fn search_finds_the_best_plan_for_a_frozen_sampler() {
+    finds_the_best(&graph(&GRPO.replace("generate(policy", "generate(anchor")));
+}
+
+#[test]
+fn forecast_trains_the_critic_beside_the_next_sampling() {
+    with(&graph(PPO), shape(16, 2048), &cluster("2:h100-80g"), |calls| {
+        // `roll`, `s`, `ref`, `old`, `train actor`, `train critic`.
+        let times = Fixed([10.0, 1.0, 1.0, 2.0, 4.0, 12.0], 1.0);
+        let period =
+            |devices: [usize; 6]| length(&calls.run(&devices.map(|first| Mesh { first, ..Mesh::default() }), &times));
+
+        assert_eq!(period([0, 0, 0, 0, 0, 0]), 30.0);
+        assert_eq!(period([0, 0, 0, 1, 0, 1]), 10.0 + 2.0 + 4.0);
+        // The actor's weights leave before the critic trains.
+        assert_eq!(period([0, 0, 0, 1, 1, 1]), 2.0 + 4.0 + 1.0 + 12.0);
+    });
+}
+
+#[test]
+fn search_overlaps_iterations_for_a_large_critic() {
+    let graph = graph(&PPO.replace("G: 4", "G: 1"));
+    let shapes = [shape(16, 2048), shape(40, 5120), shape(16, 2048), shape(16, 2048)];
+    let placement = with(&graph, shape(16, 2048), &cluster("2x8:a100-80g"), |calls| {
+        let mut costs = calls.costs;
+        costs.workload.shapes = &shapes;
+        search(&Calls::new(costs), &[], &SearchBudget { plans: 3_000, seed: 0 }).expect("it fits").placement
+    });
+
+    assert!(RankProgram::new(&graph, &placement, 0).overlaps, "{}", placement.source(&graph));
 }
 
 #[test]
@@ -420,9 +455,11 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
     #[test]
-    fn time_covers_the_longest_chain_and_every_devices_work(own in any_plan(), overlaps: bool) {
+    fn time_covers_the_longest_chain_and_every_devices_work(own in any_plan(), is_stale: bool) {
         // An iteration that overlaps the next is at an end when the one after that begins.
-        let (graph, lasts) = if overlaps { (late(PPO), 2.0) } else { (graph(PPO), 1.0) };
+        let is_critic_apart = own[5].ranks().all(|rank| !own[0].ranks().contains(&rank));
+        let lasts = if is_stale || is_critic_apart { 2.0 } else { 1.0 };
+        let graph = if is_stale { late(PPO) } else { graph(PPO) };
         let cluster = cluster("8:h100-80g");
         with(&graph, shape(16, 2048), &cluster, |calls| {
             let times = calls.times(2048, LogitsExchange::AllToAll);

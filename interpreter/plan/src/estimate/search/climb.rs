@@ -1,9 +1,12 @@
 //! Local search: hill climbing, one call at a time, with random restarts.
 
+use std::collections::BTreeSet;
+use std::ops::Range;
+
 use super::SearchBudget;
 use super::price::{Price, Prices};
 use super::space::WORTHWHILE;
-use crate::estimate::simulate::Times;
+use crate::estimate::simulate::{Call, Times};
 use crate::layout::Mesh;
 use crate::placement::settings;
 
@@ -11,6 +14,8 @@ use crate::placement::settings;
 const SEEN: f64 = 100.0;
 /// Number of starting plans.
 const STARTS: usize = 8;
+/// Number of starting plans whose iterations overlap.
+const OVERLAPPING_STARTS: usize = 3;
 
 /// The best plan reachable from the `initial` ones by changing one call's mesh at a time, with restarts that perturb a few
 /// calls.
@@ -29,6 +34,7 @@ pub fn climb(prices: &Prices, initial: &[Vec<Mesh>], budget: &SearchBudget) -> P
     starts.truncate(STARTS);
     starts.insert(0, prices.of(&around_longest(prices, sharded)));
     let mut reached: Vec<Price> = starts.into_iter().map(|start| improved(prices, start, &mut left)).collect();
+    reached.extend(overlapping(prices, budget));
     reached.sort_by(|a, b| a.seconds.total_cmp(&b.seconds));
     let mut best = reached.swap_remove(0);
     let mut random = Random(budget.seed);
@@ -93,6 +99,43 @@ fn around_longest(prices: &Prices, mut meshes: Vec<Mesh>) -> Vec<Mesh> {
         }
     }
     meshes
+}
+
+/// Local optima near the best plans that divide the devices between a `train` call and the opening call of the next iteration.
+/// Several calls have to move before iterations overlap, so no change of a single call leads there.
+fn overlapping(prices: &Prices, budget: &SearchBudget) -> Vec<Price> {
+    let ranks = prices.calls.costs.cluster.ranks();
+    let borders = BTreeSet::from_iter(prices.options.iter().flatten().map(|mesh| mesh.first));
+
+    let mut plans: Vec<Vec<Mesh>> = vec![];
+    for [opening, train] in prices.calls.independent_pairs() {
+        for &border in &borders {
+            for others in [0..border, border..ranks, 0..ranks] {
+                let devices = |call: &Call| match call.model {
+                    _ if call.node == opening.node => 0..border,
+                    model if model == train.model => border..ranks,
+                    model if model == opening.model => 0..border,
+                    _ => others.clone(),
+                };
+                plans.extend(fastest_on(prices, devices).filter(|plan| !plans.contains(plan)));
+            }
+        }
+    }
+
+    let mut starts: Vec<Price> = plans.iter().map(|meshes| prices.of(meshes)).collect();
+    starts.sort_by(|a, b| a.seconds.total_cmp(&b.seconds));
+
+    // These starts have their own budget, since on many devices the others use up theirs.
+    let mut left = budget.plans / 4;
+    starts.into_iter().take(OVERLAPPING_STARTS).map(|start| improved(prices, start, &mut left)).collect()
+}
+
+/// The plan in which each model call has its fastest mesh of the given devices, if all have one.
+fn fastest_on(prices: &Prices, devices: impl Fn(&Call) -> Range<usize>) -> Option<Vec<Mesh>> {
+    let fastest = |(call, options): (&Call, &Vec<Mesh>)| {
+        options.iter().find(|mesh| call.model.is_none() || mesh.ranks() == devices(call)).copied()
+    };
+    prices.calls.all().iter().zip(&prices.options).map(fastest).collect()
 }
 
 /// Coordinate descent: gives each call in turn its best mesh, until none changes.

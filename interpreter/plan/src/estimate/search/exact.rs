@@ -10,7 +10,7 @@ pub const FEW: usize = 8;
 /// The result of branch and bound.
 pub struct Proven {
     pub best: Price,
-    /// Lower bound on the seconds of any plan.
+    /// Lower bound on the seconds of any plan of the candidate meshes, whatever its memory savings.
     pub bound: f64,
 }
 
@@ -27,14 +27,16 @@ pub fn exact(prices: &Prices, good: Price, steps: usize) -> Proven {
         prices,
         areas,
         paths: prices.paths(),
+        paths_to_update: prices.paths_to_update(),
         options,
         overlap: prices.calls.can_overlap(),
         best: good,
         bound: f64::INFINITY,
         steps,
     };
+    let idle = DeviceLoad { free: if search.overlap { f64::NEG_INFINITY } else { 0.0 }, taken: 0.0 };
     let mut state =
-        State { ends: vec![0.0; calls], free: vec![0.0; prices.calls.costs.cluster.ranks()], meshes: vec![] };
+        State { ends: vec![0.0; calls], devices: vec![idle; prices.calls.costs.cluster.ranks()], meshes: vec![] };
     search.place(&mut state);
     Proven { bound: search.bound.min(search.best.seconds), best: search.best }
 }
@@ -45,21 +47,33 @@ struct Search<'p> {
     areas: Vec<f64>,
     /// Lower bound on the critical path from each call's start.
     paths: Vec<f64>,
+    /// See [`Prices::paths_to_update`].
+    paths_to_update: Vec<f64>,
     options: Vec<Vec<(f64, Mesh)>>,
     /// Whether iterations may overlap.
     overlap: bool,
     best: Price,
-    /// The lowest bound among unexplored branches.
+    /// The lowest bound among unexplored branches, and among plans that lost only for lack of memory.
     bound: f64,
     steps: usize,
 }
 
 /// A partial plan. Weight transfers are left out, since they depend on the whole plan.
+///
+/// Times count from the start of the first call. With overlapping iterations they are -∞ for calls that need not follow it.
 struct State {
     ends: Vec<f64>,
-    /// The time at which each device is free; with overlapping iterations, its total work.
-    free: Vec<f64>,
+    devices: Vec<DeviceLoad>,
     meshes: Vec<Mesh>,
+}
+
+/// The load of a device under a partial plan.
+#[derive(Clone, Copy)]
+struct DeviceLoad {
+    /// The end of its last call.
+    free: f64,
+    /// The seconds of a period that later calls cannot use.
+    taken: f64,
 }
 
 impl Search<'_> {
@@ -67,52 +81,62 @@ impl Search<'_> {
     fn place(&mut self, state: &mut State) {
         let call = state.meshes.len();
         if call == self.options.len() {
-            if let Some(found) = self.prices.under(&state.meshes, self.best.seconds) {
-                self.best = found;
-            }
-            return;
+            return self.price(&state.meshes);
         }
-        let needs = &self.prices.calls.all()[call].needs;
-        let ready = needs.iter().map(|n| state.ends[*n]).fold(0.0, f64::max);
-        let ranks = state.free.len() as f64;
+
+        let following = self.prices.calls.following(call, &state.meshes);
+        let before = state.devices.clone();
         for at in 0..self.options[call].len() {
-            let following = self.prices.calls.following(call, &state.meshes);
             let timed = |mesh| (self.prices.call(call, &mesh), mesh);
             let (seconds, mesh) = following.map_or(self.options[call][at], timed);
-            let devices = mesh.ranks();
-            let before: Vec<f64> = state.free[devices.clone()].to_vec();
-            let after = self.paths[call] - self.prices.least_seconds(call);
-            let (end, taken): (f64, Vec<f64>) = if self.overlap {
-                // A waiting device may work on another iteration.
-                (ready + seconds, before.iter().map(|b| b + seconds).collect())
-            } else {
-                // Calls keep their order, so a device's waiting time is lost.
+            let least = self.append(state, mesh, seconds);
 
-                let end = before.iter().copied().fold(ready, f64::max) + seconds;
-                (end, vec![end; devices.len()])
-            };
-            let spent = state.free.iter().sum::<f64>() - before.iter().sum::<f64>() + taken.iter().sum::<f64>();
-            let longest = if self.overlap {
-                // An iteration spans two periods at most.
-                taken.iter().copied().fold((end + after) / 2.0, f64::max)
-            } else {
-                end + after
-            };
-            let least = ((spent + self.areas[call + 1]) / ranks).max(longest);
-            if least >= self.best.seconds * (1.0 - 1e-9) {
-                continue;
+            if least < self.best.seconds * (1.0 - 1e-9) {
+                if self.steps == 0 {
+                    self.bound = self.bound.min(least);
+                } else {
+                    self.steps -= 1;
+                    self.place(state);
+                }
             }
-            if self.steps == 0 {
-                self.bound = self.bound.min(least);
-                continue;
-            }
-            self.steps -= 1;
-            state.free[devices.clone()].copy_from_slice(&taken);
-            state.ends[call] = end;
-            state.meshes.push(mesh);
-            self.place(state);
             state.meshes.pop();
-            state.free[devices].copy_from_slice(&before);
+            state.devices.copy_from_slice(&before);
         }
+    }
+
+    /// Prices a whole plan.
+    fn price(&mut self, meshes: &[Mesh]) {
+        // All calls get their savings together, so a plan that chooses them by call may be faster, down to the relaxed price.
+        let relaxed = self.prices.relaxed(meshes);
+        self.bound = self.bound.min(relaxed.seconds);
+
+        if let Some(faster) = self.prices.within_memory(meshes, relaxed, self.best.seconds) {
+            self.best = faster;
+        }
+    }
+
+    /// Adds the next call to a partial plan. Returns a lower bound on the seconds of all plans that begin so.
+    fn append(&self, state: &mut State, mesh: Mesh, seconds: f64) -> f64 {
+        let call = state.meshes.len();
+        let inputs = self.prices.calls.all()[call].needs.iter().map(|need| state.ends[*need]);
+        let devices = state.devices[mesh.ranks()].iter().map(|device| device.free);
+        let start = if call == 0 { 0.0 } else { inputs.chain(devices).fold(f64::NEG_INFINITY, f64::max) };
+        let end = start + seconds;
+        state.ends[call] = end;
+        state.meshes.push(mesh);
+
+        for rank in mesh.ranks() {
+            // Calls keep their order, so waiting time is lost, unless the device can spend it on the previous iteration.
+            let loses_waits = !self.overlap || state.meshes[0].ranks().contains(&rank);
+            let device = &mut state.devices[rank];
+            *device = DeviceLoad { free: end, taken: if loses_waits { end } else { device.taken + seconds } };
+        }
+
+        let taken = state.devices.iter().map(|device| device.taken);
+        let area = (taken.clone().sum::<f64>() + self.areas[call + 1]) / state.devices.len() as f64;
+        let through = |paths: &[f64]| end + paths[call] - self.prices.least_seconds(call);
+        // An iteration that overlaps the next spans two periods at most.
+        let periods = if self.overlap { 2.0 } else { 1.0 };
+        taken.chain([through(&self.paths) / periods, through(&self.paths_to_update)]).fold(area, f64::max)
     }
 }

@@ -1,6 +1,6 @@
 //! The search for the fastest plan that fits.
 //!
-//! On few devices it is exact, by branch and bound; on more it is a local search from several starting plans. Deterministic:
+//! It is a local search from several starting plans, followed on few devices by branch and bound. Deterministic:
 //! effort is counted in plans, not in seconds.
 
 mod climb;
@@ -19,7 +19,7 @@ use rlhf_graph::display::number::duration;
 /// The effort of a search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SearchBudget {
-    /// Plans that are simulated at most.
+    /// Plans that the local search simulates at most, and a quarter more if iterations can overlap.
     pub plans: usize,
     /// Seed of the random restarts.
     pub seed: u64,
@@ -41,7 +41,8 @@ pub struct SearchResult {
     pub best: Forecast,
     /// Obvious alternatives that lost.
     pub runners_up: Vec<RunnerUp>,
-    /// Optimality gap: the most that a plan of the same space could save, 0 to 1 of an iteration; 0 for a proven optimum.
+    /// Optimality gap: the most that a plan of the candidate meshes could save with unlimited memory, 0 to 1 of an iteration.
+    /// It is at least 1 %, since settings that save less are left out.
     pub left: f64,
 }
 
@@ -57,7 +58,8 @@ pub fn search(calls: &Calls, known: &[Placement], budget: &SearchBudget) -> Resu
     let mut bound = prices.least();
     if calls.costs.cluster.ranks() <= exact::FEW {
         let proven = exact::exact(&prices, best, budget.plans / 10);
-        (bound, best) = (proven.bound, proven.best);
+        bound = bound.max(proven.bound);
+        best = proven.best;
     } else if best.fits() {
         best = climb::simplified(&prices, best);
     }
@@ -68,7 +70,8 @@ pub fn search(calls: &Calls, known: &[Placement], budget: &SearchBudget) -> Resu
         return Err(Box::new(forecast));
     }
     let runners_up = runners_up(&prices, &symmetric, &known, &forecast);
-    Ok(SearchResult { placement, best: forecast, runners_up, left: (1.0 - bound / best.seconds).max(0.0) })
+    let left = 1.0 - (1.0 - space::WORTHWHILE) * (bound / forecast.seconds).min(1.0);
+    Ok(SearchResult { placement, best: forecast, runners_up, left })
 }
 
 /// One layout for all calls on all devices, wherever every call can have it.

@@ -76,9 +76,19 @@ impl<'c> Prices<'c> {
 
     /// Prices a plan as [`Prices::of`] does, if it costs less than `limit`.
     pub fn under(&self, meshes: &[Mesh], limit: f64) -> Option<Price> {
-        // Savings never shorten a task, and time is cheaper to estimate than memory.
-        let bare = self.saved(meshes, Savings::default());
-        let bound = self.bound(&bare);
+        self.within_memory(meshes, self.relaxed(meshes), limit)
+    }
+
+    /// A plan without savings, as if memory were unlimited. Savings never shorten a task, so no choice of them is faster.
+    pub fn relaxed(&self, meshes: &[Mesh]) -> Price {
+        let bare = Savings::default().apply(self.calls, meshes);
+        Price { seconds: self.bound(&bare), meshes: bare }
+    }
+
+    /// [`Prices::under`] for a caller that has the [relaxed](Prices::relaxed) price.
+    pub fn within_memory(&self, meshes: &[Mesh], relaxed: Price, limit: f64) -> Option<Price> {
+        // Time is cheaper to estimate than memory.
+        let Price { seconds: bound, meshes: bare } = relaxed;
         if bound >= limit {
             return None;
         }
@@ -86,7 +96,7 @@ impl<'c> Prices<'c> {
         if (1.0 - WORTHWHILE) * plain.seconds <= bound {
             return Some(plain).filter(|price| price.seconds < limit);
         }
-        let least = self.exact(self.saved(meshes, Savings::MOST));
+        let least = self.exact(Savings::MOST.apply(self.calls, meshes));
         let mut best = plain;
         // Fewer savings may fit where only the host lacks memory.
         if best.fits() || least.seconds <= NEVER {
@@ -103,7 +113,7 @@ impl<'c> Prices<'c> {
     fn cheapest(&self, meshes: &[Mesh], plain: Price, limit: f64) -> Price {
         let (mut tried, mut best) = (vec![plain.meshes.clone()], plain);
         for savings in Savings::all() {
-            let meshes = self.saved(meshes, savings);
+            let meshes = savings.apply(self.calls, meshes);
             // Not every plan has replicas, or a frozen model.
             if tried.contains(&meshes) {
                 continue;
@@ -115,16 +125,6 @@ impl<'c> Prices<'c> {
             }
         }
         best
-    }
-
-    fn saved(&self, meshes: &[Mesh], savings: Savings) -> Vec<Mesh> {
-        let all = self.calls.all();
-        let frozen = |model| !all.iter().any(|c| c.model == model && c.trains());
-        let saved = |(i, call): (usize, &Call)| {
-            let following = self.calls.following(i, meshes);
-            following.unwrap_or_else(|| savings.of(call, frozen(call.model), meshes[i]))
-        };
-        all.iter().enumerate().map(saved).collect()
     }
 
     /// The price of these meshes as they are, with the `decode` and the micro-batches that memory allows.
@@ -177,7 +177,8 @@ impl<'c> Prices<'c> {
         let path = self.paths().into_iter().fold(0.0, f64::max);
         // An iteration that overlaps the next spans two periods at most.
         let path = path / if self.calls.can_overlap() { 2.0 } else { 1.0 };
-        (areas.sum::<f64>() / ranks).max(path)
+        let cycle = self.paths_to_update().first().copied().unwrap_or(0.0);
+        (areas.sum::<f64>() / ranks).max(path).max(cycle)
     }
 
     /// Lower bound on a call's device-seconds.
@@ -197,8 +198,18 @@ impl<'c> Prices<'c> {
 
     /// Lower bound on the critical path from each call's start, in seconds.
     pub fn paths(&self) -> Vec<f64> {
+        self.paths_to(|_| true)
+    }
+
+    /// [`Prices::paths`] up to the update that the first call of the next iteration waits for; -∞ where none leads there.
+    pub fn paths_to_update(&self) -> Vec<f64> {
         let calls = self.calls.all();
-        let mut paths: Vec<f64> = vec![0.0; calls.len()];
+        self.paths_to(|call| call.trains() && call.model == calls[0].model && !calls[0].late)
+    }
+
+    fn paths_to(&self, is_end: impl Fn(&Call) -> bool) -> Vec<f64> {
+        let calls = self.calls.all();
+        let mut paths = Vec::from_iter(calls.iter().map(|call| if is_end(call) { 0.0 } else { f64::NEG_INFINITY }));
         for i in (0..calls.len()).rev() {
             paths[i] += self.least_seconds(i);
             for need in &calls[i].needs {

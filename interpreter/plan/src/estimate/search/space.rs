@@ -9,7 +9,7 @@ use rlhf_graph::diag::Level;
 use crate::estimate::cluster::Cluster;
 use crate::estimate::memory::{self, Role};
 use crate::estimate::simulate::{Call, Calls};
-use crate::estimate::work::Work;
+use crate::estimate::work::{Work, Workload};
 use crate::layout::{Layout, Mesh, Offload};
 use crate::placement::Placement;
 
@@ -118,7 +118,7 @@ fn is_valid(calls: &Calls, call: &Call, layout: Layout) -> bool {
 fn least_memory(calls: &Calls, (call, model): (&Call, ModelId), layout: &Layout) -> u64 {
     let workload = &calls.costs.workload;
     let mesh = Mesh { first: 0, layout: *layout };
-    let layout = Savings::MOST.of(call, false, mesh).layout;
+    let layout = Savings::MOST.of(workload, call, false, mesh).layout;
     let role = if call.trains() { Role::Trained } else { Role::Read };
     let held = memory::static_memory(workload, model, &layout, role);
     let activations = memory::activation_bytes(workload, model, call.longest, &layout, calls.width(call));
@@ -188,27 +188,52 @@ pub struct Savings {
     frozen: bool,
     /// Optimizer state is offloaded between updates.
     optimizer: bool,
+    /// Scoring calls shard their weights by ZeRO-3.
+    scoring: bool,
 }
 
 impl Savings {
     /// Everything at once.
-    pub const MOST: Savings = Savings { split: true, recompute: true, zero: 3, frozen: true, optimizer: true };
+    pub const MOST: Savings =
+        Savings { split: true, recompute: true, zero: 3, frozen: true, optimizer: true, scoring: true };
 
     /// Every choice, the simple ones first.
     pub fn all() -> impl Iterator<Item = Savings> {
-        (0..16).flat_map(|flags| {
+        (0..32).flat_map(|flags| {
             [1, 2, 3].map(|zero| Savings {
                 split: flags & 1 > 0,
                 recompute: flags & 2 > 0,
                 zero,
                 frozen: flags & 4 > 0,
                 optimizer: flags & 8 > 0,
+                scoring: flags & 16 > 0,
             })
         })
     }
 
+    /// The meshes of all calls with these savings.
+    pub fn apply(self, calls: &Calls, meshes: &[Mesh]) -> Vec<Mesh> {
+        let all = calls.all();
+        let frozen = |model| !all.iter().any(|call| call.model == model && call.trains());
+        let with_savings = |(i, call): (usize, &Call)| {
+            let following = calls.following(i, meshes);
+            following.unwrap_or_else(|| self.of(&calls.costs.workload, call, frozen(call.model), meshes[i]))
+        };
+        let mut saved: Vec<Mesh> = all.iter().enumerate().map(with_savings).collect();
+
+        // Sharding the weights that another call keeps whole would only add a copy.
+        for i in (0..all.len()).filter(|i| self.scoring && matches!(all[*i].work, Work::Score(..))) {
+            let keeps =
+                |(call, mesh): (&Call, &Mesh)| call.model == all[i].model && !call.late && mesh.shards_like(&meshes[i]);
+            if all.iter().zip(&saved).any(keeps) {
+                saved[i].layout.zero = meshes[i].layout.zero;
+            }
+        }
+        saved
+    }
+
     /// A call's mesh with these savings; `frozen` says that nothing trains its model.
-    pub fn of(self, call: &Call, frozen: bool, mut mesh: Mesh) -> Mesh {
+    fn of(self, workload: &Workload, call: &Call, frozen: bool, mut mesh: Mesh) -> Mesh {
         if self.split && unsplit(call, mesh) == Some(mesh) {
             mesh.layout.micro = None;
         }
@@ -223,6 +248,13 @@ impl Savings {
             layout.offload = self.optimizer.then_some(Offload::Optimizer);
         } else if frozen {
             layout.offload = self.frozen.then_some(Offload::Host);
+        }
+
+        // The base of a LoRA model is shared with its training, which keeps it whole.
+        let owns_weights = |model| !memory::has_frozen_base(workload, model);
+        if self.scoring && matches!(call.work, Work::Score(..)) && layout.dp > 1 && call.model.is_some_and(owns_weights)
+        {
+            layout.zero = 3;
         }
         mesh
     }
