@@ -87,13 +87,14 @@ fn a_slurm_job_is_requeued_after_a_signal_only_with_a_new_save() {
 /// the changes that each start asks of `scontrol`.
 fn requests_after_failures(starts: &[&str]) -> Vec<String> {
     const SLURM: &str = r#"
-SLURM_JOB_ID=7 has_spare=true excluded='(null)'
+SLURM_JOB_ID=7
 save() { mkdir -p "$out/resume-state"; echo "{\"iteration\": $1}" >"$out/resume-state/state.json"; }
 record() { mkdir -p "$RLHF_FAILURE_DIR"; echo "$2" >"$RLHF_FAILURE_DIR/$1"; }
-sbatch() { $has_spare; }
+sbatch() { [ ! -e no-spare ]; }
+sleep() { until [ -e hung ]; do command sleep 0.05; done; }
 scontrol() {
     case $1 in
-    --oneliner) echo "JobState=RUNNING Reason=None Requeue=1 ExcNodeList=$excluded NodeList=a,b,c" ;;
+    --oneliner) echo "JobState=RUNNING Reason=None Requeue=1 ExcNodeList=$(cat excluded || echo '(null)') NodeList=a,b,c" ;;
     show) printf '%s\n' a b c ;;
     *) echo "$*" ;;
     esac
@@ -126,11 +127,16 @@ fn slurm_requeues_after_cluster_faults_a_bounded_number_of_times_per_save() {
 }
 
 #[test]
+fn slurm_requeues_when_srun_hangs_after_a_cluster_fault() {
+    assert_eq!(requests_after_failures(&["record 0 cluster; touch hung; exec sleep 60"]), ["requeue 7"]);
+}
+
+#[test]
 fn slurm_excludes_the_blamed_node_if_it_has_a_spare() {
     let requests = requests_after_failures(&[
         "record 0 'cluster 1'; record 1 'cluster 0'; record 2 'cluster 0'; return 76",
-        "excluded='x[1-2]'; record 0 'cluster 2'; return 75",
-        "save 1; has_spare=false; record 0 'cluster 2'; return 75",
+        "echo 'x[1-2]' >excluded; record 0 'cluster 2'; return 75",
+        "save 1; touch no-spare; record 0 'cluster 2'; return 75",
     ]);
     let without = |nodes: &str| format!("requeue 7\nupdate JobId=7 ExcNodeList={nodes}");
     assert_eq!(requests, [without("a"), without("x[1-2],c"), "requeue 7".into()]);
@@ -370,7 +376,7 @@ fn a_slurm_job_starts_its_servers_on_their_own_gpus_and_tells_the_run() {
 export CUDA_VISIBLE_DEVICES=2,3,4,5,6,7 KEY=secret
 vllm() { echo "on $CUDA_VISIBLE_DEVICES with $VLLM_API_KEY: $*"; }
 export -f vllm
-srun() { if [ $1 = --overlap ]; then "${@:4}"; else wait; echo "run through$RLHF_SERVERS: $*"; fi; }
+srun() { if [ $1 = --overlap ]; then "${@:4}"; else echo "run through$RLHF_SERVERS: $*"; fi; }
 scontrol() { echo a b; }
 "#;
     let scene = served();

@@ -28,14 +28,30 @@ nodes_to_avoid() {
         echo "$excluded$node"
 }
 
+# srun waits forever for a process whose machine it cannot reach, as long as the controller can.
+end_hung_step() {
+    until grep -sq ^cluster "$failures"/*; do
+        sleep 5
+        kill -0 "$step" || return
+    done
+    sleep 30
+    kill -KILL "$step"
+}
+
 if [ "$restarts" -gt 0 ] && can_requeue; then
     export RLHF_RELAUNCH=all RLHF_FAILURE_DIR="$failures"
 fi
 before=$(saved)
-# This shell outlives the save that SIGTERM begins.
-trap : TERM
-@command@
+@command@ &
+step=$!
+end_hung_step >/dev/null 2>&1 &
+watcher=$!
+disown $watcher
+# This shell and its later children outlive SIGTERM, which begins a save and also comes with a requeue.
+trap '' TERM
+wait $step
 code=$?
+kill $watcher 2>/dev/null
 [ $code -ne 0 ] || exit 0
 
 # srun returns the highest exit code, which may be that of a process that it has killed. So the processes' records come first.
@@ -60,9 +76,8 @@ else
 fi
 
 echo "job $job is requeued, and resumes $out" >&2
-# Only a pending job can exclude nodes, and the requeue sends SIGTERM to this shell and its children.
-trap '' TERM
 scontrol requeue "$job"
+# Only a pending job can exclude nodes.
 if [ -n "$avoided" ] && scontrol update JobId="$job" ExcNodeList="$avoided"; then
     echo "job $job avoids $avoided" >&2
 fi
