@@ -20,6 +20,7 @@ pub mod rollout;
 mod save;
 mod setup;
 mod stop;
+mod timeline;
 pub mod train;
 pub mod value;
 mod watchdog;

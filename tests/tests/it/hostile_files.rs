@@ -50,14 +50,15 @@ fn links_in_a_run_are_replaced_and_not_followed() {
     scene.write("p.rlhf", &[PROGRAM, EVALUATION].concat());
     scene.train(&["p.rlhf", "--out", "run", "--iterations", "1"]);
     let names = "report.html curves.svg rank.log rewards.log samples.jsonl metrics.jsonl metrics.new manifest.new job.json \
-                 forecast.json first-row.json inspect-2-policy.json plan.rlhf policy.new";
+                 forecast.json forecast-inputs.json first-row.json inspect-2-policy.json plan.rlhf policy.new";
     for name in names.split(' ') {
         let link = scene.path("run").join(name);
         let _ = std::fs::remove_file(&link);
         symlink(scene.path("outside").join(name), link).expect("a link");
     }
     std::fs::remove_dir_all(scene.path("run/eval-rows")).expect("it was written");
-    for name in ["run/eval-rows", "run/ranks", "run/checkpoint-2"] {
+    std::fs::remove_dir_all(scene.path("run/rank-timelines")).expect("it was written");
+    for name in ["run/eval-rows", "run/rank-timelines", "run/ranks", "run/checkpoint-2"] {
         symlink(scene.path("outside"), scene.path(name)).expect("a link");
     }
     scene.train(&["--resume", "run", "--ranks", "2", "--keep", "1", "--inspect", "2"]);
@@ -218,6 +219,9 @@ fn slow_mutated_run_directories() {
             ("run/eval-rows/0.jsonl", report),
             ("run/eval-rows/1.jsonl", report),
             ("run/forecast.json", report),
+            ("run/forecast-inputs.json", report),
+            ("run/rank-timelines/1.json", report),
+            ("run/rank-timelines/1.json", "report run -o trace.json"),
             ("run/first-row.json", report),
             ("run/inspect-1-policy.json", report),
             ("run/job.json", report),

@@ -55,6 +55,7 @@ mod sweep;
 mod tasks;
 mod templates;
 mod tidy;
+mod timeline;
 mod trackers;
 mod trajectories;
 mod transformers;

@@ -287,13 +287,14 @@ const RUNTIME: &str = "interpreter/runtime/src/";
 
 /// The runtime's folders and top-level files, from the bottom up. Each imports only from lines above its own.
 /// The first line is re-exported from `rlhf-model`.
-const RUNTIME_LAYERS: [&[&str]; 11] = [
+const RUNTIME_LAYERS: [&[&str]; 12] = [
     &["batch", "counts", "fault", "generate", "model", "sizes"],
     &["device", "events", "stop", "value"],
     &["data", "watchdog"],
     &["expr"],
     &["chat", "eval", "frame", "setup"],
     &["inspect", "ranks"],
+    &["timeline"],
     &["doctor", "profile", "save", "train"],
     &["guards", "rollout"],
     &["interpret"],

@@ -103,14 +103,22 @@ impl Rank<'_> {
         let Some(oldest) = open.front_mut() else {
             return Ok(());
         };
+        let iteration = oldest.frame.iteration;
+        self.timeline.gather(iteration, self.comm.messages())?;
         oldest.moved_bytes = match oldest.announced.take() {
             Some(announced) => self.collect(announced)?,
             None => self.agree()?,
         };
         // An iteration without an update is not committed yet, and a reported one is never taken back.
-        self.watchdog.stop().commit(oldest.frame.iteration)?;
-        self.watchdog.stop().finished(oldest.frame.iteration);
-        open.pop_front().map_or(Ok(()), |oldest| self.report(oldest, open.front()))
+        self.watchdog.stop().commit(iteration)?;
+        self.watchdog.stop().finished(iteration);
+        open.pop_front().map_or(Ok(()), |oldest| self.report(oldest, open.front()))?;
+
+        if open.is_empty() {
+            self.timeline.realign(iteration, self.comm.messages())?;
+        }
+        self.timeline.end_between("end previous iteration");
+        Ok(())
     }
 
     /// Reports an iteration that all ranks have finished. Only rank 0 has the program's metrics.
@@ -138,6 +146,7 @@ impl Rank<'_> {
             gpu_usage.begin();
         }
         self.saver.log_metrics("step", &report);
+        self.timeline.write(lengths);
         events::emit(Event::Iteration(report));
         Ok(())
     }

@@ -42,6 +42,7 @@ use crate::ranks::{Communicator, WeightCopies, agreement};
 use crate::rollout::{Generator, Rewards};
 use crate::save::{Saver, TrainingState, evaluation_rows};
 use crate::setup::Setup;
+use crate::timeline::Timeline;
 use crate::train::Trainer;
 use crate::watchdog::{WatchLimits, Watchdog};
 use crate::{device, events};
@@ -66,6 +67,7 @@ struct Rank<'a> {
     /// Present on rank 0, if it has a GPU.
     gpu_usage: Option<GpuUsage>,
     ledger: Ledger,
+    timeline: Timeline<'a>,
     truncation: TruncationCounts,
     constant_rewards: ConstantRewards,
     guards: Guards<'a>,
@@ -85,11 +87,13 @@ pub fn run(job: &Job, rank_args: Option<&RankArgs>, stop: &Arc<AtomicBool>) -> R
     let setup = &mut None;
     let started = guarded(move || Rank::start(job, meeting, watchdog, setup));
     let mut rank = started.map_err(|fault| watchdog.explain(fault))?;
+    rank.timeline.end_between("load models");
     events::emit(Event::Ready { iterations: rank.setup.last, done: rank.saver.resumed().iteration });
     let mut open = VecDeque::new();
     let fault = guarded(|| rank.training_loop(&mut open)).err();
     let ended = guarded(|| rank.shut_down(fault, open));
     watchdog.end();
+    rank.timeline.flush();
     // Workers, and what they have started, end before anybody hears that the run is over.
     drop((rank.rewards, rank.generator));
     if rank.setup.world_size > 1 {
@@ -147,6 +151,7 @@ impl Rank<'_> {
     fn evaluate_and_save(&mut self, iteration: usize, open: &mut VecDeque<OpenIteration>) -> Result<()> {
         let job = self.setup.job;
         self.evaluations(iteration)?;
+        self.timeline.end_between("log metrics");
         let is_due = iteration > 0 && (self.setup.evaluates_after(iteration) || self.saver.is_due());
         let has_next_iteration = iteration < self.setup.last || job.only_rank.is_some();
         if !is_due || !has_next_iteration || job.no_save {
@@ -163,7 +168,9 @@ impl Rank<'_> {
             sampled_ahead: vec![],
             responses: self.generator.stored_responses(iteration)?,
         };
-        self.saver.save_checkpoint(iteration, &training)
+        self.saver.save_checkpoint(iteration, &training)?;
+        self.timeline.end_between("save checkpoint");
+        Ok(())
     }
 
     /// Opens an iteration and runs its calls.
@@ -178,11 +185,15 @@ impl Rank<'_> {
         let before = self.schedule.position().clone();
         let mut position = before.clone();
         let frame = self.schedule.step_frame(iteration, &mut position, None)?;
+        self.timeline.end_in_step("read batch");
         open.push_back(OpenIteration { frame, before, start, summary: None, announced: None, moved_bytes: 0 });
 
         let own = newest(open);
         self.refresh_prefetched(&mut own.frame)?;
         let done = self.refill(&mut own.frame, &mut position)?;
+        if done > 0 {
+            self.timeline.end_in_step("join rounds");
+        }
         let reads = program.step[done..].iter().take_while(|instruction| !self.is_update(**instruction)).count();
         let (reads, updates) = program.step[done..].split_at(reads);
         self.run_list(reads, Scope::Step, &mut own.frame)?;
@@ -196,6 +207,8 @@ impl Rank<'_> {
 
         self.inspect_step(&own.frame)?;
         own.summary = self.summarize(&mut own.frame)?;
+        self.timeline.end_in_step("compute metrics");
+        self.timeline.submit(iteration, self.comm.messages())?;
         self.schedule.advance(position, &mut own.frame);
         own.announced = program.overlaps.then(|| self.announce()).transpose()?;
 
@@ -218,6 +231,10 @@ impl Rank<'_> {
         for &instruction in list {
             self.ledger.attribute(OTHER);
             self.execute(instruction, scope, frame)?;
+            // A reallocation ends its own span, if it has anything to move.
+            if !matches!(instruction, Instruction::Reallocate { .. }) {
+                self.timeline.end_instruction(instruction, scope);
+            }
             let prefix = if scope == Scope::Step { "" } else { "eval " };
             self.ledger.attribute(&format!("{prefix}{}", self.name_of(instruction)));
         }

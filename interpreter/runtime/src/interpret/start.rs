@@ -24,6 +24,7 @@ use crate::ranks::{Communicator, Restore, WeightCopies, agreement, same_inputs, 
 use crate::rollout::{Engines, Environments, Generator, Rewards, RolloutCall, StartingRewards};
 use crate::save::{ResumeState, RunLogs, Saver, Writers};
 use crate::setup::Setup;
+use crate::timeline::Timeline;
 use crate::train::Trainer;
 use crate::watchdog::Watchdog;
 use crate::{device, doctor};
@@ -77,6 +78,7 @@ impl<'a> Rank<'a> {
         };
         let mut copies = WeightCopies::connect(setup, &*world, machines)?;
         let mut comm = Communicator::connect(world, &setup.program, device)?;
+        let timeline = Timeline::connect(setup, resumed.iteration, comm.messages())?;
         let mut schedule = Schedule::new(setup, comm.group(setup.program.section(setup.rank)).clone())?;
         schedule.announce_length(resumed.iteration);
         let engines = Engines::connect(setup, writers.clone())?;
@@ -126,6 +128,7 @@ impl<'a> Rank<'a> {
             trainer,
             gpu_usage,
             ledger: Ledger::after_loading(setup.rank),
+            timeline,
             truncation: TruncationCounts::default(),
             constant_rewards: ConstantRewards::default(),
             guards: Guards::new(setup),

@@ -128,7 +128,7 @@ impl Rank<'_> {
         let program = &self.setup.program;
         // Within the step, only an EMA and a prefetch read a model as this iteration's training leaves it.
         let after = scope != Scope::Step || program.toward.values().chain(&program.prefetched).any(|copy| *copy == to);
-        self.sync_weights((from, to), frame.iteration - usize::from(!after), frame)
+        self.sync_weights((from, to), frame.iteration - usize::from(!after), scope, frame)
     }
 
     /// Refreshes the prefetched copies in the first iteration of a resumed run, for which none has prefetched them.
@@ -138,14 +138,20 @@ impl Rank<'_> {
             if let Instruction::Reallocate { from, to } = instruction
                 && program.prefetched.contains(&to)
             {
-                self.sync_weights((from, to), frame.iteration - 1, frame)?;
+                self.sync_weights((from, to), frame.iteration - 1, Scope::Step, frame)?;
             }
         }
         Ok(())
     }
 
     /// Reshards the weights that `from` has after the iteration `version`, unless `to` has them already.
-    fn sync_weights(&mut self, (from, to): (CopyId, CopyId), version: usize, frame: &mut Frame) -> Result<()> {
+    fn sync_weights(
+        &mut self,
+        (from, to): (CopyId, CopyId),
+        version: usize,
+        scope: Scope,
+        frame: &mut Frame,
+    ) -> Result<()> {
         let model: ModelId = self.setup.program.copy(to).model;
         if self.copies.has_version(to, version) {
             return Ok(());
@@ -164,6 +170,8 @@ impl Rank<'_> {
             self.comm.synchronize()
         })
         .map_err(|f| f.at(declared.span))?;
+        self.timeline.end_instruction(Instruction::Reallocate { from, to }, scope);
+
         // A rank that only receives late or prefetched weights mostly waits for their training, which is not counted as a move.
         let gives = self.setup.program.copy(from).mesh.ranks();
         let awaits_training = self.setup.program.copy(to).late || self.setup.program.prefetched.contains(&to);

@@ -38,12 +38,18 @@ pub enum Topic {
     Leaving,
     /// Any parcel of a save, which has a group of its own, or of an export for an engine.
     Checkpoint,
+    /// The spans of an iteration, for rank 0.
+    Timeline,
+    /// A request for the time, or its answer.
+    Clock,
 }
 
 const LEAVING: i64 = i64::MIN + 1;
 const CHECKPOINT: i64 = i64::MIN + 2;
 const SUMMARY: i64 = i64::MIN + 3;
 const READY: i64 = i64::MIN + 4;
+const TIMELINE: i64 = i64::MIN + 5;
+const CLOCK: i64 = i64::MIN + 6;
 
 impl Topic {
     fn number(self) -> i64 {
@@ -55,6 +61,8 @@ impl Topic {
             Topic::Summary => SUMMARY,
             Topic::Leaving => LEAVING,
             Topic::Checkpoint => CHECKPOINT,
+            Topic::Timeline => TIMELINE,
+            Topic::Clock => CLOCK,
         }
     }
 
@@ -66,6 +74,8 @@ impl Topic {
             SUMMARY => Topic::Summary,
             LEAVING => Topic::Leaving,
             CHECKPOINT => Topic::Checkpoint,
+            TIMELINE => Topic::Timeline,
+            CLOCK => Topic::Clock,
             _ => Topic::Weights(CopyId((-1 - number) as u32)),
         }
     }

@@ -1,6 +1,7 @@
 //! The interface of samplers, and the sampler that decodes on the ranks of a call. `engines` has the other.
 
 use rlhf_graph::{ModelId, NodeId};
+use rlhf_plan::estimate::lengths::RolloutLengths;
 
 use super::episode::{Episodes, OpenEpisode, with_environment};
 use crate::counts::{self, Payload};
@@ -10,6 +11,7 @@ use crate::generate::{self, Environment, Generated, GenerationProgress, Generati
 use crate::model::Model;
 use crate::ranks::WeightCopies;
 use crate::setup::Setup;
+use crate::timeline;
 
 /// A source of responses for one `generate` call. All ranks of the call make one and use it together.
 pub trait Sampler {
@@ -75,7 +77,8 @@ impl Sampler for LocalSampler<'_> {
         let model = gathered.as_ref().unwrap_or(self.model);
         let (request, ending, poll) = (call.request, call.ending, call.poll);
         let sample = |environment: Option<&mut dyn Environment>| match environment {
-            None => generate::stream(model, ending, request, poll, call.on_token),
+            None => generate::stream(model, ending, request, poll, call.on_token)
+                .inspect(|generated| count_load(request, generated)),
             Some(env) => generate::generate_episodes(model, ending, request, env, poll),
         };
         let _payload = counts::sending(Payload::Activations);
@@ -87,4 +90,18 @@ impl Sampler for LocalSampler<'_> {
         counts::add(|counts| counts.tokens += sampled.generated.logp.len() as u64);
         Ok(sampled)
     }
+}
+
+/// Counts sampled responses for the timeline. Episodes are not counted: their time depends on the environment.
+fn count_load(request: &GenerationRequest, generated: &Generated) {
+    let mut prompts = Vec::from_iter(request.prompts.iter().map(|prompt| prompt.len() as u32));
+    for (response, slice) in request.slices.iter().enumerate() {
+        prompts[response / request.group] += (slice.prefix.len() / request.group) as u32;
+    }
+
+    timeline::count_load(&RolloutLengths {
+        name: String::new(),
+        prompts,
+        responses: generated.responses.iter().map(|response| response.len() as u32).collect(),
+    });
 }

@@ -7,10 +7,11 @@ use tch::{Device, Kind, Tensor};
 
 use super::micro_batches::{CallSlice, MicroBatch};
 use crate::batch::TokenBatch;
-use crate::counts::{self, Payload};
+use crate::counts::{self, Payload, PayloadScope};
 use crate::fault::{Result, unwind_if_lost};
 use crate::frame::{ResponseIndex, Rollout, per_token};
 use crate::model::{LivePass, Model, Packed, RouterStats, ScalarPass, ScalarValues, ValuedStates};
+use crate::timeline;
 use crate::value::{Shapes, Value};
 
 /// The output tensors of a pass, each `[tokens]` or `[responses]`.
@@ -125,7 +126,7 @@ pub fn has_output_per_response(forward: &Forward) -> bool {
 
 /// Runs a forward pass without saving activations. The second result is that of [`SavedPass::states`].
 pub fn score(model: &Model, rows: &TokenBatch, forward: &Forward) -> (Outputs, Option<Tensor>) {
-    let _payload = counts::forward_pass(rows.total());
+    let _payload = count_pass(rows);
     match RequestedHead::of(forward) {
         RequestedHead::Language { entropy } => {
             let (scores, states) = match distribution(forward) {
@@ -140,13 +141,19 @@ pub fn score(model: &Model, rows: &TokenBatch, forward: &Forward) -> (Outputs, O
 
 /// Counts the tokens that the MoE router sends to each expert.
 pub fn count_routing(model: &Model, rows: &TokenBatch, forward: &Forward, router_stats: &mut RouterStats) {
-    let _payload = counts::forward_pass(rows.total());
+    let _payload = count_pass(rows);
     match RequestedHead::of(forward) {
         RequestedHead::Language { .. } => model.count_routing(rows, Packed::rows, router_stats),
         RequestedHead::Scalar(states) => {
             model.count_routing(rows, |rows, sharing| states.packed(rows, sharing), router_stats)
         }
     }
+}
+
+/// Counts a forward pass, and opens its scope.
+fn count_pass(rows: &TokenBatch) -> PayloadScope {
+    timeline::count_load(rows);
+    counts::forward_pass(rows.total())
 }
 
 /// A forward pass that has saved its activations for backward.
@@ -163,7 +170,7 @@ impl SavedPass {
     pub fn forward(model: &Model, batch: &MicroBatch, forward: &Forward) -> SavedPass {
         let rows = &batch.rows;
         let _range = nvtx::range("forward pass");
-        let _payload = counts::forward_pass(rows.total());
+        let _payload = count_pass(rows);
         let marked = |packed: Packed| packed.repeating(&batch.repeated);
         match RequestedHead::of(forward) {
             RequestedHead::Language { entropy } => {
