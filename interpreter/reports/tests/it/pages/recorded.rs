@@ -40,7 +40,7 @@ fn page(records: Vec<IterationRecord>) -> String {
 fn timeline_names_one_slow_rank_of_a_thousand_on_a_small_page() {
     let page = page(records(1000, |rank, _| (if rank == 777 { 9 } else { 6 }, LOAD)));
     assert!(page.contains("Slow host <code>node388</code>: rank 777 took 1.5 times"), "{page}");
-    assert_eq!(page.matches(" working<").count(), 2);
+    assert_eq!(page.matches("% working<").count(), 2);
     assert!(page.len() < 30_000);
 }
 
