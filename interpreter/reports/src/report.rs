@@ -54,7 +54,14 @@ fn status(run: &Run) -> String {
         .then_some("There are no evaluations, so all metrics come from the training data.");
     let slow_hosts = run.timeline.as_ref().and_then(recorded::warning);
     let changed = inputs::warning(&[run]);
-    let sentences = [Some(length.as_str()), run.end.as_deref(), slow_hosts.as_deref(), changed.as_deref(), unevaluated];
+    let sentences = [
+        Some(length.as_str()),
+        run.end.as_deref(),
+        slow_hosts.as_deref(),
+        changed.as_deref(),
+        unevaluated,
+        run.faster_plan.as_deref(),
+    ];
     sentences.into_iter().flatten().collect::<Vec<_>>().join(" ")
 }
 

@@ -50,6 +50,8 @@ pub struct Run {
     pub graph: String,
     /// A sentence on how it ended, if it did not complete.
     pub end: Option<String>,
+    /// A sentence on a plan that would be faster at its response lengths.
+    pub faster_plan: Option<String>,
     /// Start settings by name: the program, its params, the seed.
     pub settings: Vec<(String, String)>,
     /// The warnings and errors of all its launches.

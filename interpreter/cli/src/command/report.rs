@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use rlhf_driver::plan::replan;
 use rlhf_driver::{Error, Result, RunDir, sweep};
 use rlhf_plan::estimate::timeline::IterationRecord;
 use rlhf_reports::{Run, Variant, bands_svg, chrome_trace, comparison_page, curves_svg, is_chrome_trace, report_page};
@@ -40,6 +41,7 @@ pub fn report(args: &Report) -> Result<u8> {
         if let Subject::Run(run) = &mut subject {
             let dir = RunDir::new(&args.runs[0]);
             run.timeline = dir.timeline(run, iteration_records(&dir));
+            run.faster_plan = replan::advice(&dir);
         }
         ("a page", subject.page())
     };

@@ -6,19 +6,23 @@ use rlhf_checkpoint::files;
 use rlhf_hub::progress::Observer;
 use rlhf_lang::display::number::count;
 use rlhf_lang::graph::Graph;
+use rlhf_plan::estimate::cost::Costs;
 use rlhf_plan::estimate::forecast::Forecast;
+use rlhf_plan::estimate::lengths::RunLengths;
 use rlhf_plan::estimate::search::{SearchBudget, search};
 use rlhf_plan::estimate::simulate::Calls;
-use rlhf_plan::job::Job;
+use rlhf_plan::estimate::work::{PassLimits, RewardTime, Workload};
+use rlhf_plan::job::{Job, RESUME};
 use rlhf_plan::placement::Placement;
 use rlhf_plan::shape::ModelShape;
 
 use super::allocation::Allocation;
 use super::workload::{self, DataProfile};
 use super::{like, placement};
-use crate::Result;
 use crate::error::has_errors;
+use crate::run_dir::forecast_inputs;
 use crate::run_dir::resume::StoredRun;
+use crate::{Result, RunDir, shell};
 
 /// The least gain for which a run changes its plan, and with it the rounding of its sums.
 const MIN_GAIN: f64 = 0.05;
@@ -74,6 +78,30 @@ pub fn choose(
             (placement, format!("the run takes a new plan, since its own does not fit into the memory of {cluster}"))
         }
     })
+}
+
+/// Returns the report's sentence on a faster plan for a run of several ranks, with the command that takes it.
+pub fn advice(run: &RunDir) -> Option<String> {
+    let lengths = RunLengths { rollouts: like::read(run.path(), &()).ok()?.rollouts };
+    let verdict = forecast_inputs::with_costs(run, &lengths, |Costs { workload, cluster }, placement| {
+        // As in `choose`, the sizes of passes are open again, and several nodes time no rewards.
+        let untimed = vec![RewardTime::default(); workload.rewards.len()];
+        let rewards = if cluster.nodes > 1 { &untimed } else { workload.rewards };
+        let workload = Workload { limits: PassLimits::of(workload.graph), rewards, ..workload };
+        (placement.ranks > 1).then(|| compare(&Calls::new(Costs { workload, cluster }), placement))
+    });
+    let Verdict::Faster(_, gain) = verdict.flatten()? else { return None };
+
+    let dir = shell::quoted(&run.path().display().to_string());
+    let command = if run.path().join(RESUME).exists() {
+        format!("`rlhf run --resume {dir} --plan auto` on the same machines takes it")
+    } else {
+        format!("`rlhf plan --like {dir}` with the same program and cluster finds it")
+    };
+    Some(format!(
+        "At this run's lengths, another plan is forecast to save {} of an iteration; {command}.",
+        percent(gain)
+    ))
 }
 
 fn compare(calls: &Calls, stored: &Placement) -> Verdict {

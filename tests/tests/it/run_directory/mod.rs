@@ -5,6 +5,7 @@ mod machines;
 #[cfg(target_os = "linux")]
 mod many_ranks;
 mod provenance;
+mod replanning;
 mod save_size;
 mod weights;
 
