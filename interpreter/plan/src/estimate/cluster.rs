@@ -77,6 +77,13 @@ pub struct Link {
     pub latency: f64,
 }
 
+impl Link {
+    /// The latencies that a small all-gather among `size` ranks takes. NCCL uses trees for small messages.
+    pub fn steps(size: usize) -> f64 {
+        (size as f64).log2().ceil()
+    }
+}
+
 const GB: f64 = 1e9;
 const GIGABIT: f64 = GB / 8.0;
 

@@ -2,7 +2,7 @@
 
 use rlhf_graph::{Base, Dtype, ModelId, NodeKind, Scope};
 
-use crate::estimate::cluster::{Basis, Cluster};
+use crate::estimate::cluster::{Basis, Cluster, Link};
 use crate::estimate::collectives::ProcessGroup;
 use crate::estimate::memory::{self, F32};
 use crate::estimate::profile::Op;
@@ -36,6 +36,12 @@ const TEXT_PER_TOKEN: f64 = 0.7e-6;
 const MESSAGES_PER_TOKEN: f64 = 30e-9;
 /// Seconds per doubling of a call's ranks for the agreements of a call or an update.
 const AGREEMENT: f64 = 0.2e-3;
+/// Small collectives of a call, roughly: it fetches tokens, returns results, and compares the ranks' sequences.
+const CALL_COLLECTIVES: f64 = 4.0;
+/// Small collectives of an update, which also fetches values, and sums its loss, its metrics and its gradient's norm.
+const UPDATE_COLLECTIVES: f64 = 12.0;
+/// Small collectives of a tensor-parallel decode step on CPUs outside its layers: one for the embedding, and three to sample.
+const CPU_STEP_COLLECTIVES: f64 = 4.0;
 
 /// The costs of a workload on a cluster.
 #[derive(Clone, Copy, Debug)]
@@ -78,7 +84,9 @@ impl Costs<'_> {
             adapters: lora.map(|lora| memory::adapters(shape, lora) as f64),
             base: graph.lora(model).map_or(Base::Full, |lora| lora.base),
         };
-        let agreement = AGREEMENT * (layout.ranks() as f64).log2();
+        let collectives = if matches!(work, Work::Train(..)) { UPDATE_COLLECTIVES } else { CALL_COLLECTIVES };
+        let agreement =
+            (AGREEMENT * (layout.ranks() as f64).log2()).max(collectives * cost.group(1, layout.ranks()).latency);
         let passes = || {
             let budget = rows.budget(&self.workload, (work, model), &layout, pass_tokens);
             rows.passes(&layout, budget, Pace::of(work, &layout))
@@ -228,12 +236,22 @@ impl CallCost<'_> {
         let layers = self.overlapped(last, reductions * reduction) - last + gathers * reduction;
         let shape = self.shard.shape;
         let ends = memory::tables(shape) as f64 / (layout.tp * layout.pp.min(2)) as f64;
-        let ends = self.replicas().all_reduce(ends * self.shard.element_size());
+        let ends = self.replicas().all_reduce(ends * self.shard.element_size()) + self.tied_gradient_sum(head);
         let updated = match layout.zero {
             0 => shape.rank_parameters(layout).iter().sum::<u64>() as f64,
             _ => shape.parameters() as f64 / layout.ranks() as f64,
         };
         seconds + self.layers() * layers + ends + step(updated)
+    }
+
+    /// Seconds in which the first and the last stage sum their gradients of a tied embedding.
+    fn tied_gradient_sum(&self, head: Head) -> f64 {
+        let shape = self.shard.shape;
+        if !shape.tied || matches!(head, Head::Scalar) || self.layout().pp == 1 {
+            return 0.0;
+        }
+        let bytes = (shape.vocab * shape.hidden) as f64 / self.layout().tp as f64 * self.shard.element_size();
+        bytes / self.stage_link().bandwidth
     }
 
     /// Seconds to bring a replica the tokens and values of its responses.
@@ -262,7 +280,10 @@ impl CallCost<'_> {
             1 => 0.0,
             _ => self.layers() * cost.layer + cost.transfer,
         };
-        (through + cost.host, last.max(earlier) + cost.host)
+
+        // A CPU stage spends its own time on the message that it receives, and on the one that it sends.
+        let messages = if pp > 1 && self.cluster.device.is_host() { 2.0 * self.stage_link().latency } else { 0.0 };
+        (through + cost.host + messages, last.max(earlier) + cost.host + messages)
     }
 
     /// Layers of the largest stage.
@@ -357,20 +378,24 @@ impl CallCost<'_> {
     }
 
     /// Seconds of the LM head, which computes logits for response tokens only.
+    ///
+    /// Under `tp` a pass also sums its embeddings, or the gradient of its last states. The calibrated constants of GPUs include that.
     fn head(&self, op: Op, pass: PassWork, head: Head) -> f64 {
+        let bytes = pass.tokens * self.shard.shape.hidden as f64 * self.shard.element_size();
+        let sum = if self.cluster.device.is_host() { self.group(1, self.layout().tp).all_reduce(bytes) } else { 0.0 };
         match head {
-            Head::Vocabulary => self.shard.seconds(op, PassWork::decoding(pass.outputs, 0.0)),
-            Head::Scalar => 0.0,
+            Head::Vocabulary => sum + self.shard.seconds(op, PassWork::decoding(pass.outputs, 0.0)),
+            Head::Scalar => sum,
         }
     }
 
-    /// Seconds to exchange the vocabulary-parallel logits of a decode step on GPUs, and the draws from them.
+    /// Seconds to exchange the vocabulary-parallel logits of a decode step, and the draws from them.
     fn logits_exchange(&self, step: PassWork, exchange: LogitsExchange) -> f64 {
         let Layout { tp, pp, .. } = *self.layout();
         let group = self.group(1, tp);
         let bytes = step.tokens * (self.shard.shape.vocab * F32) as f64;
         match exchange {
-            _ if self.cluster.device.is_host() => 0.0,
+            _ if self.cluster.device.is_host() => CPU_STEP_COLLECTIVES * group.latency,
             LogitsExchange::AllGather => group.all_gather(bytes),
             LogitsExchange::AllToAll => {
                 // Tokens are summed after every step, and log-probabilities after every round.
@@ -383,12 +408,16 @@ impl CallCost<'_> {
     /// Seconds to send activations to the next pipeline stage.
     fn stage_transfer(&self, pass: PassWork) -> f64 {
         let layout = self.layout();
-        let link = self.cluster.link(&(self.first..self.first + layout.ranks()));
+        let link = self.stage_link();
         let shared = if layout.sp { layout.tp as f64 } else { 1.0 };
         let size =
             if self.shard.shape.passes.f32_residual { size_of::<f32>() as f64 } else { self.shard.element_size() };
         let bytes = pass.tokens * self.shard.shape.hidden as f64 * size;
         link.latency + bytes / shared / link.bandwidth
+    }
+
+    fn stage_link(&self) -> Link {
+        self.cluster.link(&(self.first..self.first + self.layout().ranks()))
     }
 
     /// Seconds of the ZeRO-3 all-gather of a layer's weights.
@@ -413,8 +442,12 @@ impl CallCost<'_> {
             + alike.all_gather(bytes(experts / sharing as f64))
     }
 
-    /// Seconds of a computation overlapped with communication on another stream.
+    /// Seconds of a computation overlapped with communication among replicas.
     fn overlapped(&self, compute: f64, communication: f64) -> f64 {
+        if self.cluster.device.is_host() {
+            return compute + communication
+                - (1.0 - EXPOSED) * compute.min(self.replicas().waiting_share() * communication);
+        }
         compute + communication - self.overlap_saving(compute, communication)
     }
 

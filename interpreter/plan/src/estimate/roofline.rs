@@ -52,7 +52,11 @@ impl Roofline<'_> {
         };
         let profile = self.device.profile.as_ref();
         let model = (self.shape, self.dtype);
-        let correction = profile.and_then(|p| p.correction(op, model, pass.tokens, unsharded));
+
+        // On a CPU only the profile has a pass's fixed cost, which sharding does not divide. So a shard is as efficient as the
+        // whole model is on as little work.
+        let shards = if self.device.is_host() { self.layout.tp as f64 } else { 1.0 };
+        let correction = profile.and_then(|p| p.correction(op, model, pass.tokens / shards, unsharded));
         self.specified(op, pass) * correction.unwrap_or(1.0)
     }
 
