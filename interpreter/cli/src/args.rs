@@ -78,7 +78,7 @@ pub enum Command {
     Launch(Launch),
     /// Download libtorch, and a program's models and datasets, for machines without a network
     Setup(Setup),
-    /// Measure the speed of this machine, to calibrate the estimates of `rlhf plan`
+    /// Measure the speed of this machine, or under a launcher of a cluster and its links, to calibrate the estimates of `rlhf plan`
     Profile(Profile),
     /// Check the driver, the kernels and the collectives of this machine, and print a table for a bug report
     Doctor(Doctor),
@@ -222,7 +222,7 @@ pub struct PlanFor {
     #[command(flatten)]
     pub params: ParamsFiles,
     /// Cluster to plan for: NODESxGPUS:TYPE, such as 2x8:h100-80g, or 2x8:h100-80g@200gbps with each machine's network; a
-    /// file such as cluster.toml; `local` for this machine; or `gpus` for this machine's GPUs
+    /// file such as cluster.toml, or cluster.json from `rlhf profile`; `local` for this machine; or `gpus` for this machine's GPUs
     /// [default: the cluster that the plan or the program names, else `local`]
     #[arg(long, value_name = "CLUSTER")]
     pub on: Option<String>,
@@ -395,7 +395,14 @@ pub struct Profile {
     /// Dtype of the models that declare none [default: f32 on CPUs, bf16 on GPUs]
     #[arg(long, value_enum, value_name = "DTYPE")]
     pub dtype: Option<DtypeArg>,
-    /// Write the profile to this file instead of the cache directory, where the planner looks for it
+    /// Number of ranks on all machines together [default: 1, 2, 4, … in turn; under a launcher, one per GPU, or one per task on
+    /// CPUs]
+    #[arg(long, value_name = "N", value_parser = ranks)]
+    pub ranks: Option<usize>,
+    /// CPU threads per rank [default: the machine's cores, divided among its ranks]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    pub threads: Option<u16>,
+    /// Write the profile to this file, such as cluster.json for `--on`, instead of the cache directory, where the planner looks for it
     #[arg(short, long, value_name = "OUT")]
     pub output: Option<PathBuf>,
 }

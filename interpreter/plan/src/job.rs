@@ -463,7 +463,7 @@ pub enum Event {
         /// Ended by the model rather than truncated.
         finished: bool,
     },
-    /// The result of a [`ProfileJob`], over all ranks.
+    /// The result of a [`ProfileJob`], over all ranks. The first rank of each machine reports it.
     Measured(Measurement),
     /// The machine's software and GPUs, for `rlhf doctor`.
     System(System),

@@ -1,10 +1,11 @@
-//! Cluster descriptions for `--on`: a known device kind, a TOML file, or this machine.
+//! Cluster descriptions for `--on`: a known device kind, a TOML file, a profile, or this machine.
 
 use std::path::{Path, PathBuf};
 
+use rlhf_base::disk;
 use rlhf_lang::graph;
 use rlhf_plan::estimate::cluster::{Cluster, DeviceSpec};
-use rlhf_plan::estimate::machine::{Machine, estimate};
+use rlhf_plan::estimate::machine::{Capacity, Machine, estimate};
 use rlhf_plan::job::DeviceType;
 use serde::Deserialize;
 
@@ -12,32 +13,31 @@ use crate::hardware::gpus::{self, Gpu};
 use crate::hardware::{machine, profiles};
 use crate::{Error, Result};
 
-/// Contents of a cluster file. The fields after `kind` override that kind's specification.
-#[derive(Debug, Deserialize)]
+/// Contents of a cluster file. A profile overrides the specification of the `kind`, and the other fields override both.
+#[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Description {
-    #[serde(default = "one")]
-    nodes: usize,
-    #[serde(default = "one")]
-    devices: usize,
-    kind: String,
+    /// A file of `rlhf profile`, relative to the cluster file.
+    profile: Option<PathBuf>,
+    nodes: Option<usize>,
+    devices: Option<usize>,
+    kind: Option<String>,
     name: Option<String>,
     tflops: Option<f64>,
     memory_gb: Option<f64>,
     bandwidth_gb_s: Option<f64>,
     inside_gb_s: Option<f64>,
     between_gb_s: Option<f64>,
+    inside_latency_us: Option<f64>,
+    between_latency_us: Option<f64>,
     host_gb_s: Option<f64>,
     host_memory_gb: Option<f64>,
     disk_gb_s: Option<f64>,
     efficiency: Option<f64>,
 }
 
-fn one() -> usize {
-    1
-}
-
-/// Parses `2x8:h100-80g`, `cluster.toml`, `local` (this machine's cores) or `gpus` (its GPUs). The last two get `ranks` ranks.
+/// Parses `2x8:h100-80g`, `cluster.toml`, a profile such as `cluster.json`, `local` (this machine's cores) or `gpus` (its GPUs).
+/// The last two get `ranks` ranks.
 pub fn read(on: &str, ranks: usize) -> Result<Cluster> {
     match on {
         "local" => return local(ranks, DeviceType::Cpu),
@@ -50,14 +50,18 @@ pub fn read(on: &str, ranks: usize) -> Result<Cluster> {
         "gpus" => return local(ranks, DeviceType::Cuda),
         _ => {}
     }
-    let cluster =
-        if Path::new(on).extension().is_some_and(|e| e == "toml") { described(on) } else { Cluster::read(on) };
+
+    let cluster = match Path::new(on).extension().and_then(|extension| extension.to_str()) {
+        Some("toml") => Description::read(Path::new(on)).and_then(Description::cluster),
+        Some("json") => Description { profile: Some(on.into()), ..Description::default() }.cluster(),
+        _ => Cluster::read(on),
+    };
     cluster.map_err(|why| {
         Error::usage(
             format!("`--on {on}`: {why}"),
             "`--on 2x8:h100-80g` is two machines with eight devices each; `--on local` is this machine, `--on gpus` its \
              GPUs, and a file such as cluster.toml sets `nodes`, `devices`, `kind` (the closest known device) and any \
-             values that differ from that kind",
+             values that differ from that kind; `rlhf profile -o cluster.json` measures a cluster",
         )
     })
 }
@@ -75,10 +79,15 @@ pub fn named(plan: &graph::Cluster) -> Result<Option<Cluster>, &str> {
 /// Describes this machine, whose ranks share its cores and memory or have a GPU each: from its profile, or else estimated from
 /// its size. A forecast's basis records which.
 pub fn local(ranks: usize, device: DeviceType) -> Result<Cluster> {
-    Ok(match device {
+    copies_of_local(1, ranks, device)
+}
+
+/// Describes `nodes` machines like this one, with `ranks` ranks each.
+fn copies_of_local(nodes: usize, ranks: usize, device: DeviceType) -> Result<Cluster> {
+    let single = match device {
         DeviceType::Cpu => {
             let memory = machine::all_memory().unwrap_or(UNKNOWN);
-            match measured(profiles::of_cores())? {
+            match cached(profiles::of_cores(), nodes)? {
                 Some(profile) => profile.cluster(ranks, memory),
                 None => estimate(ranks, machine::all_cores(), memory),
             }
@@ -86,33 +95,40 @@ pub fn local(ranks: usize, device: DeviceType) -> Result<Cluster> {
         DeviceType::Cuda => {
             let gpus = gpus::all();
             let cluster = gpus_alike(ranks, &gpus);
-            match measured(gpus.first().and_then(profiles::of_gpus))? {
+            match cached(gpus.first().and_then(profiles::of_gpus), nodes)? {
                 Some(profile) => profile.measured(cluster),
                 None => cluster,
             }
         }
-    })
+    };
+    Ok(Cluster { nodes, ..single })
 }
 
 /// Describes a cluster of `machines` copies of this machine, with `ranks` ranks in total. The cost model needs an even split;
 /// otherwise it assumes one node.
 pub fn like_local(machines: Option<usize>, ranks: usize, device: DeviceType) -> Result<Cluster> {
     let nodes = machines.filter(|n| ranks.is_multiple_of(*n)).unwrap_or(1);
-    Ok(Cluster { nodes, ..local(ranks / nodes, device)? })
+    copies_of_local(nodes, ranks / nodes, device)
 }
 
-/// Reads a profile, if its file exists.
-fn measured(file: Option<PathBuf>) -> Result<Option<Machine>> {
-    let file = file.filter(|path| path.is_file());
+/// Reads the profile in the cache, given the path of a single machine's. Several `nodes` prefer that of a cluster.
+fn cached(single: Option<PathBuf>, nodes: usize) -> Result<Option<Machine>> {
+    let cluster = single.as_deref().filter(|_| nodes > 1).map(profiles::of_cluster);
+    let file = cluster.into_iter().chain(single).find(|path| path.is_file());
     file.map(|path| profiles::read(&path)).transpose()
 }
 
-/// Describes `ranks` GPUs like this machine's first. An unknown model gets the speeds of an A100, or of a T4 if it is older.
-fn gpus_alike(ranks: usize, gpus: &[Gpu]) -> Cluster {
+/// Returns the known device that is closest to the first GPU. For an unknown model that is an A100, or a T4 if it is older.
+pub fn closest_kind(gpus: &[Gpu]) -> DeviceSpec {
     let kind = gpus.first().and_then(|gpu| DeviceSpec::like(&gpu.name));
     let nearest = || if gpus::lack_bf16() { "t4" } else { "a100-80g" };
     // Both are in the table of devices.
-    let mut device = kind.unwrap_or_else(|| DeviceSpec::named(nearest()).expect("a kind"));
+    kind.unwrap_or_else(|| DeviceSpec::named(nearest()).expect("a kind"))
+}
+
+/// Describes `ranks` GPUs like this machine's first.
+fn gpus_alike(ranks: usize, gpus: &[Gpu]) -> Cluster {
+    let mut device = closest_kind(gpus);
     if let Some(gpu) = gpus.first() {
         device.memory = gpu.memory;
         device.host_memory = machine::all_memory().map_or(device.host_memory, |all| all / ranks as u64);
@@ -123,31 +139,89 @@ fn gpus_alike(ranks: usize, gpus: &[Gpu]) -> Cluster {
 /// Memory assumed if the system does not report it.
 const UNKNOWN: u64 = 16_000_000_000;
 
-fn described(file: &str) -> Result<Cluster, String> {
-    let text = std::fs::read_to_string(file).map_err(|e| e.to_string())?;
-    let own: Description = toml::from_str(&text).map_err(|e| e.to_string())?;
-    let Description { nodes, devices, .. } = own;
-    let mut cluster = Cluster::read(&format!("{nodes}x{devices}:{}", own.kind))?;
-    let in_units = |unit: f64| {
-        move |name: &str, given: Option<f64>, known: f64| match given {
-            Some(number) if number > 0.0 && number.is_finite() => Ok(number * unit),
-            Some(number) => Err(format!("`{name} = {number}` is not a valid size")),
-            None => Ok(known),
+impl Description {
+    fn read(file: &Path) -> Result<Description, String> {
+        let text = std::fs::read_to_string(file).map_err(|e| e.to_string())?;
+        let mut description: Description = toml::from_str(&text).map_err(|e| e.to_string())?;
+        description.profile = description.profile.map(|profile| disk::parent(file).join(profile));
+        Ok(description)
+    }
+
+    fn cluster(self) -> Result<Cluster, String> {
+        let mut cluster = match &self.profile {
+            Some(file) => self.profiled(file)?,
+            None => self.specified(self.kind.as_deref().ok_or("the file sets neither `kind` nor `profile`")?, 1, 1)?,
+        };
+        let devices = cluster.devices;
+
+        let in_units = |unit: f64| {
+            move |name: &str, given: Option<f64>, known: f64| match given {
+                Some(number) if number > 0.0 && number.is_finite() => Ok(number * unit),
+                Some(number) => Err(format!("`{name} = {number}` is not a positive number")),
+                None => Ok(known),
+            }
+        };
+        let [tera, giga, micro] = [1e12, 1e9, 1e-6].map(in_units);
+
+        let device = &mut cluster.device;
+        device.flops = tera("tflops", self.tflops, device.flops)?;
+        device.memory = giga("memory_gb", self.memory_gb, device.memory as f64)? as u64;
+        device.bandwidth = giga("bandwidth_gb_s", self.bandwidth_gb_s, device.bandwidth)?;
+        device.inside.bandwidth = giga("inside_gb_s", self.inside_gb_s, device.inside.bandwidth)?;
+        device.between.bandwidth = giga("between_gb_s", self.between_gb_s, device.between.bandwidth)?;
+        device.inside.latency = micro("inside_latency_us", self.inside_latency_us, device.inside.latency)?;
+        device.between.latency = micro("between_latency_us", self.between_latency_us, device.between.latency)?;
+        device.host = giga("host_gb_s", self.host_gb_s, device.host)?;
+        let host_memory = device.host_memory as f64 * devices as f64;
+        device.host_memory = giga("host_memory_gb", self.host_memory_gb, host_memory)? as u64 / devices as u64;
+        device.disk = giga("disk_gb_s", self.disk_gb_s, device.disk)?;
+        device.efficiency = in_units(1.0)("efficiency", self.efficiency, device.efficiency)?;
+        if let Some(name) = self.name {
+            device.name = name;
         }
-    };
-    let (tera, giga, device) = (in_units(1e12), in_units(1e9), &mut cluster.device);
-    device.flops = tera("tflops", own.tflops, device.flops)?;
-    device.memory = giga("memory_gb", own.memory_gb, device.memory as f64)? as u64;
-    device.bandwidth = giga("bandwidth_gb_s", own.bandwidth_gb_s, device.bandwidth)?;
-    device.inside.bandwidth = giga("inside_gb_s", own.inside_gb_s, device.inside.bandwidth)?;
-    device.between.bandwidth = giga("between_gb_s", own.between_gb_s, device.between.bandwidth)?;
-    device.host = giga("host_gb_s", own.host_gb_s, device.host)?;
-    let host_memory = device.host_memory as f64 * devices as f64;
-    device.host_memory = giga("host_memory_gb", own.host_memory_gb, host_memory)? as u64 / devices as u64;
-    device.disk = giga("disk_gb_s", own.disk_gb_s, device.disk)?;
-    device.efficiency = in_units(1.0)("efficiency", own.efficiency, device.efficiency)?;
-    device.name = own.name.unwrap_or(own.kind);
-    Ok(cluster)
+        Ok(cluster)
+    }
+
+    /// Returns a cluster of a known kind, with these sizes unless the file sets others.
+    fn specified(&self, kind: &str, nodes: usize, devices: usize) -> Result<Cluster, String> {
+        Cluster::read(&format!("{}x{}:{kind}", self.nodes.unwrap_or(nodes), self.devices.unwrap_or(devices)))
+    }
+
+    /// Returns the cluster of a profile. Nothing in it depends on the machine that reads the file.
+    fn profiled(&self, file: &Path) -> Result<Cluster, String> {
+        let speeds =
+            [("tflops", self.tflops), ("efficiency", self.efficiency), ("bandwidth_gb_s", self.bandwidth_gb_s)];
+        if let Some((key, _)) = speeds.iter().find(|(_, value)| value.is_some()) {
+            return Err(format!("`{key}` and `profile` both give the device's speed; remove one"));
+        }
+
+        let name = file.display();
+        let profile = profiles::parse(file)?;
+        let measurement = profile.largest().ok_or_else(|| format!("`{name}` has no measurements"))?;
+        let kind = match (&self.kind, &profile.kind) {
+            (Some(given), Some(measured)) if given != measured => {
+                return Err(format!("`kind` is `{given}`, but `{name}` was measured on `{measured}`; remove `kind`"));
+            }
+            (Some(kind), _) | (_, Some(kind)) => kind,
+            (None, None) => {
+                return Err(format!(
+                    "`{name}` is too old to name its device; set `profile` and `kind` in a cluster.toml"
+                ));
+            }
+        };
+
+        let mut cluster = self.specified(kind, measurement.nodes(), measurement.ranks)?;
+        let Capacity { host, gpu } = measurement.capacity.unwrap_or_default();
+        let host_memory = host.unwrap_or(cluster.host_memory());
+        if cluster.device.is_host() {
+            cluster.device = profile.cluster(cluster.devices, host_memory).device;
+        } else {
+            cluster.device.memory = gpu.unwrap_or(cluster.device.memory);
+            cluster = profile.measured(cluster);
+        }
+        cluster.device.host_memory = host_memory / cluster.devices as u64;
+        Ok(cluster)
+    }
 }
 
 #[cfg(test)]
@@ -169,8 +243,49 @@ mod tests {
         assert_eq!(cluster.device.memory, 80_000_000_000);
         assert!(read("kind = \"h100\"").is_err());
         assert!(read("kind = \"h200\"\nspeed = 3").is_err());
-        for wrong in ["tflops = 0", "memory_gb = 0", "host_gb_s = inf"] {
+        for wrong in ["tflops = 0", "memory_gb = 0", "host_gb_s = inf", "between_latency_us = -1"] {
             assert!(read(&format!("kind = \"h200\"\n{wrong}")).is_err());
+        }
+    }
+
+    /// A profile as the first release wrote it, without its timings.
+    const OLD_PROFILE: &str = r#"{"format_version": 1, "processor": "NVIDIA H200", "cores": 64, "shared": [
+        {"ranks": 8, "threads": 8, "link": {"bandwidth": 3e11, "latency": 1e-5}, "process": 7, "profile": {"points": []}}
+    ]}"#;
+
+    fn with_profile(profile: &str, keys: &str) -> Result<Cluster, String> {
+        let folder = tempfile::tempdir().expect("a temporary directory");
+        let file = folder.path().join("cluster.toml");
+        std::fs::write(folder.path().join("p.json"), profile).expect("a small file");
+        std::fs::write(&file, format!("profile = 'p.json'\n{keys}")).expect("a small file");
+        Description::read(&file)?.cluster()
+    }
+
+    #[test]
+    fn cluster_file_extends_an_old_profile_to_several_machines() {
+        let cluster =
+            with_profile(OLD_PROFILE, "kind = 'h200'\nnodes = 4\nbetween_latency_us = 1e6").expect("a cluster");
+        assert_eq!(cluster.to_string(), "4x8:h200");
+        assert_eq!((cluster.device.inside.bandwidth, cluster.device.between.latency), (3e11, 1.0));
+        assert!(with_profile(OLD_PROFILE, "").expect_err("it has no kind").contains("`kind`"));
+    }
+
+    #[test]
+    fn profile_gives_sizes_memory_and_network_and_refuses_contradictions() {
+        let mut profile: serde_json::Value = serde_json::from_str(OLD_PROFILE).expect("JSON");
+        profile["kind"] = "h200".into();
+        profile["shared"][0]["network"] = serde_json::json!({"nodes": 3, "link": {"bandwidth": 1e9, "latency": 2e-5}});
+        profile["shared"][0]["capacity"] = serde_json::json!({"host": 800, "gpu": 50});
+        let profile = profile.to_string();
+
+        let cluster = with_profile(&profile, "").expect("a cluster");
+        assert_eq!(cluster.to_string(), "3x8:h200");
+        assert_eq!((cluster.network_gbps(), cluster.host_memory(), cluster.device.memory), (64.0, 800, 50));
+
+        for (keys, named) in
+            [("kind = 'cpu'", "measured on `h200`"), ("tflops = 9", "`tflops`"), ("nodes = 0", "no devices")]
+        {
+            assert!(with_profile(&profile, keys).expect_err(keys).contains(named), "{keys}");
         }
     }
 }

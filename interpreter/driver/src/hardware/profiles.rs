@@ -20,6 +20,11 @@ pub fn of_gpus(first: &Gpu) -> Option<PathBuf> {
     file(&first.name)
 }
 
+/// Returns the path of the profile of several machines, given that of one of them.
+pub fn of_cluster(single: &Path) -> PathBuf {
+    single.with_extension("cluster.json")
+}
+
 fn file(name: &str) -> Option<PathBuf> {
     let name = name.replace(|c: char| !c.is_ascii_alphanumeric(), "-");
     Some(disk::cache("profile")?.join(name.to_ascii_lowercase() + ".json"))
@@ -33,18 +38,19 @@ pub fn is_one(text: &str) -> bool {
 
 /// Reads a profile.
 pub fn read(path: &Path) -> Result<Machine> {
-    let unreadable = |why: String| {
-        Error::failed(
-            format!("`{}` is not a profile for this version: {why}", path.display()),
-            "`rlhf profile` writes a new one",
-        )
-    };
-    let text = std::fs::read_to_string(path).map_err(|e| unreadable(e.to_string()))?;
-    let found: Machine = serde_json::from_str(&text).map_err(|e| unreadable(e.to_string()))?;
-    match found.format_version {
-        FORMAT_VERSION if found.is_sound() => Ok(found),
-        FORMAT_VERSION => Err(unreadable("it contains impossible measurements".into())),
-        other => Err(unreadable(format!("its format is {other}"))),
+    parse(path).map_err(|why| Error::failed(why, "`rlhf profile` writes a new one"))
+}
+
+/// Reads a profile. The error names the file and its fault.
+pub(super) fn parse(path: &Path) -> Result<Machine, String> {
+    let invalid = |why: String| format!("`{}` is not a profile for this version: {why}", path.display());
+    let text = std::fs::read_to_string(path).map_err(|e| format!("cannot read `{}`: {e}", path.display()))?;
+    let profile: Machine = serde_json::from_str(&text).map_err(|e| invalid(e.to_string()))?;
+
+    match profile.format_version {
+        FORMAT_VERSION if profile.is_sound() => Ok(profile),
+        FORMAT_VERSION => Err(invalid("it contains impossible measurements".into())),
+        other => Err(invalid(format!("its format is {other}"))),
     }
 }
 

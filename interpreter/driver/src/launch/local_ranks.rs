@@ -4,10 +4,14 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::ops::Range;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use rlhf_lang::display::number;
 use rlhf_plan::job::RankArgs;
 
 use super::LauncherEnv;
 use crate::{Error, Result};
+
+/// Limit of oversubscription, beyond which even a trial run is useless.
+const MAX_RANKS_PER_CORE: usize = 32;
 
 /// The ranks that this process starts: all of the run's, or its share under an external launcher.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,6 +70,23 @@ impl LocalRanks {
             ));
         }
         Ok(LocalRanks { first: rank, count: 1, on_node: 1, ranks, meet: String::new() })
+    }
+
+    /// Refuses far more ranks than this machine has cores.
+    pub fn check_oversubscription(&self) -> Result<()> {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        if self.count <= MAX_RANKS_PER_CORE * cores {
+            return Ok(());
+        }
+        Err(Error::usage(
+            format!(
+                "{} would start on this machine, which has {}",
+                number::count(self.count, "rank"),
+                number::count(cores, "core")
+            ),
+            "`rlhf launch` starts a run on the machines of a cluster; `rlhf plan --on` shows a plan's forecast without \
+         starting anything",
+        ))
     }
 
     /// Returns the global ranks that this process starts.

@@ -138,7 +138,7 @@ fn local_ranks(request: &Request, validated: &Validated) -> Result<LocalRanks> {
         Some(rank) => check_peers_can_be_fake(&validated.graph).and(LocalRanks::only(rank, ranks))?,
         None => LocalRanks::new(request.launched.as_ref(), Some(ranks))?,
     };
-    check_oversubscription(&local)?;
+    local.check_oversubscription()?;
     Ok(local)
 }
 
@@ -381,25 +381,6 @@ fn write(out: &Path, name: &str, value: &impl Serialize) -> Result<()> {
     let json = secrets::sealed_json(value).map_err(std::io::Error::from);
     let written = json.and_then(|json| disk::put(&out.join(name), json.to_string().as_bytes()));
     written.map_err(|e| unwritable(out, &e))
-}
-
-/// Limit of oversubscription, beyond which even a trial run is useless.
-const MAX_RANKS_PER_CORE: usize = 32;
-
-fn check_oversubscription(local: &LocalRanks) -> Result<()> {
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    if local.count <= MAX_RANKS_PER_CORE * cores {
-        return Ok(());
-    }
-    Err(Error::usage(
-        format!(
-            "{} would start on this machine, which has {}",
-            number::count(local.count, "rank"),
-            number::count(cores, "core")
-        ),
-        "`rlhf launch` starts a run on the machines of a cluster; `rlhf plan --on` shows a plan's forecast without \
-         starting anything",
-    ))
 }
 
 /// Checks that the models can be sharded as placed, and that the ranks' instruction lists match. Returns the warnings.

@@ -1,9 +1,10 @@
-//! The profile of a machine, which `rlhf profile` writes and planning reads.
+//! The profile of a machine or of several alike, which `rlhf profile` writes and planning reads.
 
 use serde::{Deserialize, Serialize};
 
 use crate::estimate::cluster::{Cluster, DeviceSpec, Link};
 use crate::estimate::profile::{Point, Profile};
+use crate::layout::MAX_DEVICES;
 
 /// Version of the JSON form of [`Machine`]; it grows when readers must change.
 pub const FORMAT_VERSION: u32 = 1;
@@ -19,21 +20,55 @@ pub struct Machine {
     pub cores: usize,
     /// One measurement per number of ranks that shared the machine.
     pub shared: Vec<Measurement>,
+    /// The closest known device, whose specification supplies the values that are not measured. None in older files.
+    #[serde(default)]
+    pub kind: Option<String>,
 }
 
 /// Per-rank timings, measured while all ranks were busy.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Measurement {
-    /// Ranks.
+    /// Ranks per machine.
     pub ranks: usize,
     /// Threads per rank.
     pub threads: usize,
-    /// The link between ranks; none for a single rank.
+    /// The link between the ranks of a machine; none for a single rank.
     pub link: Option<Link>,
     /// Bytes that a rank takes before it holds a model.
     pub process: u64,
     /// Timings of operations.
     pub profile: Profile,
+    /// The network; none for a single machine.
+    #[serde(default)]
+    pub network: Option<Network>,
+    /// The smallest memory that a rank has found. None in older files.
+    #[serde(default)]
+    pub capacity: Option<Capacity>,
+}
+
+/// The connection between the machines that were profiled together.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Network {
+    /// Machines.
+    pub nodes: usize,
+    /// The link of one rank while all ranks of its machine use theirs.
+    pub link: Link,
+}
+
+/// Total memory in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Capacity {
+    /// Memory of a machine, if the system reports it.
+    pub host: Option<u64>,
+    /// Memory of a GPU.
+    pub gpu: Option<u64>,
+}
+
+impl Measurement {
+    /// The number of machines that took part.
+    pub fn nodes(&self) -> usize {
+        self.network.map_or(1, |network| network.nodes)
+    }
 }
 
 impl Machine {
@@ -43,13 +78,32 @@ impl Machine {
         let is_point = |p: &Point| [p.size, p.context, p.seconds].into_iter().all(is_amount) && p.shape.is_sound();
         let is_link = |link: Link| is_amount(link.latency) && link.bandwidth >= 1.0;
         let is_shared = |s: &Measurement| {
-            is_amount(s.process as f64) && s.link.is_none_or(is_link) && s.profile.points.iter().all(is_point)
+            (1..=MAX_DEVICES).contains(&s.ranks.saturating_mul(s.nodes()))
+                && is_amount(s.process as f64)
+                && s.link.is_none_or(is_link)
+                && s.network.is_none_or(|network| is_link(network.link))
+                && s.profile.points.iter().all(is_point)
         };
         self.cores > 0 && self.shared.iter().all(is_shared)
     }
 
-    /// Merges in newer measurements of the same machine. Older ones of other models and dtypes stay.
+    /// The measurement with the most ranks.
+    pub fn largest(&self) -> Option<&Measurement> {
+        self.shared.iter().max_by_key(|s| s.ranks)
+    }
+
+    /// Whether several machines were profiled together.
+    pub fn has_network(&self) -> bool {
+        self.shared.iter().any(|s| s.network.is_some())
+    }
+
+    /// Merges in newer measurements. Older ones of the same processor stay if they are of other models or dtypes, or on a single
+    /// machine of other numbers of ranks.
     pub fn updated(self, mut newer: Machine) -> Machine {
+        if self.processor != newer.processor {
+            return newer;
+        }
+
         for new in &mut newer.shared {
             let as_many = |old: &&Measurement| (old.ranks, old.threads) == (new.ranks, new.threads);
             let before = self.shared.iter().find(as_many);
@@ -62,6 +116,13 @@ impl Machine {
             let others: Vec<Point> = before.iter().filter(|p| !known(p)).copied().collect();
             points.extend(others);
         }
+
+        if self.cores == newer.cores && !self.has_network() && !newer.has_network() {
+            // The sort is stable, so the newer of two measurements stays.
+            newer.shared.extend(self.shared);
+            newer.shared.sort_by_key(|s| s.ranks);
+            newer.shared.dedup_by_key(|s| s.ranks);
+        }
         newer
     }
 
@@ -73,10 +134,7 @@ impl Machine {
             cluster.device.profile = Some(shared.profile.clone());
             cluster.device.process = shared.process;
         }
-        let linked = self.shared.iter().filter(|s| s.link.is_some());
-        if let Some(link) = linked.min_by_key(nearest).and_then(|s| s.link) {
-            cluster.device.inside = link;
-        }
+        self.set_links(&mut cluster);
         cluster
     }
 
@@ -85,8 +143,7 @@ impl Machine {
     pub fn cluster(&self, ranks: usize, memory: u64) -> Cluster {
         let mut cluster = estimate(ranks, self.cores, memory);
         let enough = self.shared.iter().filter(|s| s.ranks >= ranks);
-        let most = self.shared.iter().max_by_key(|s| s.ranks);
-        let Some(shared) = enough.min_by_key(|s| s.ranks).or(most) else {
+        let Some(shared) = enough.min_by_key(|s| s.ranks).or(self.largest()) else {
             return cluster;
         };
         let turns = (ranks as f64 / self.cores.max(shared.ranks) as f64).max(1.0);
@@ -97,12 +154,24 @@ impl Machine {
         let device = &mut cluster.device;
         device.profile = Some(profile);
         device.process = shared.process;
-        let known = self.shared.iter().filter_map(|s| Some((s.ranks, s.link?)));
-        let nearest = known.min_by_key(|(measured, _)| measured.abs_diff(ranks));
-        if let Some((_, link)) = nearest {
-            device.inside = link;
-        }
+        self.set_links(&mut cluster);
         cluster
+    }
+
+    fn set_links(&self, cluster: &mut Cluster) {
+        let links = self.shared.iter().filter_map(|s| Some((s.ranks, s.link?)));
+        if let Some((_, link)) = links.min_by_key(|(ranks, _)| ranks.abs_diff(cluster.devices)) {
+            cluster.device.inside = link;
+        }
+
+        // Machines of one NVLink rack have not used their network adapters.
+        if let Some(&Measurement { ranks, network: Some(Network { nodes, link }), .. }) = self.largest()
+            && nodes * ranks > cluster.device.rack
+        {
+            // More ranks divide the measured total. Fewer may each have an adapter of their own, and gain nothing.
+            let share = (ranks as f64 / cluster.devices as f64).min(1.0);
+            cluster.device.between = Link { bandwidth: share * link.bandwidth, ..link };
+        }
     }
 }
 
@@ -135,6 +204,8 @@ mod tests {
             threads: 4 / ranks,
             link: (ranks > 1).then_some(Link { bandwidth: ranks as f64, latency: 1.0 }),
             process: 7,
+            network: None,
+            capacity: None,
             profile: Profile {
                 points: vec![Point {
                     op: Op::Forward,
@@ -150,6 +221,7 @@ mod tests {
             format_version: FORMAT_VERSION,
             processor: "a CPU".into(),
             cores: 4,
+            kind: None,
             shared: vec![shared(1), shared(2), shared(4)],
         }
     }
@@ -183,6 +255,26 @@ mod tests {
         let expected = [(Dtype::F32, 2.0), (Dtype::Bf16, 9.0)];
         assert_eq!(seconds(&both), expected);
         assert_eq!(seconds(&both.updated(machine())), expected);
+    }
+
+    #[test]
+    fn updated_keeps_other_rank_counts_of_the_same_single_machine() {
+        let counts = |newer: &Machine| Vec::from_iter(machine().updated(newer.clone()).shared.iter().map(|s| s.ranks));
+        let mut newer = machine();
+        newer.shared.retain(|s| s.ranks == 2);
+        assert_eq!(counts(&newer), [1, 2, 4]);
+        assert_eq!(counts(&Machine { processor: "another CPU".into(), ..newer.clone() }), [2]);
+
+        newer.shared[0].network = Some(Network { nodes: 2, link: Link { bandwidth: 1.0, latency: 1.0 } });
+        assert_eq!(counts(&newer), [2]);
+    }
+
+    #[test]
+    fn measured_network_is_divided_among_more_ranks_and_ignored_within_a_rack() {
+        let mut machine = machine();
+        machine.shared[2].network = Some(Network { nodes: 2, link: Link { bandwidth: 6.0, latency: 1.0 } });
+        let bandwidth = |on| machine.measured(Cluster::read(on).expect("a cluster")).device.between.bandwidth;
+        assert_eq!(["2x2:h200", "9x4:h200", "2x8:h200", "32x4:gb200"].map(bandwidth), [6.0, 6.0, 3.0, 50e9]);
     }
 
     #[test]

@@ -18,8 +18,8 @@ const TOGETHER: [usize; 4] = [1, 4, 16, 64];
 const PROMPTS: [usize; 3] = [1, 4, 16];
 /// Tokens of each prompt.
 const PROMPT: usize = 32;
-/// Decode steps that are timed; the median counts.
-const STEPS: usize = 5;
+/// Decode steps that are timed.
+const STEPS: usize = 8;
 /// Decode steps on a GPU, which runs several between two host syncs.
 const GPU_STEPS: usize = 32;
 
@@ -29,7 +29,7 @@ pub fn measure(subject: &ProfiledModel, stopwatch: &Stopwatch) -> Result<Vec<Poi
     let more = subject.model(MORE, HeadKind::Language)?;
     let mut points = vec![];
     for prompts in PROMPTS {
-        let prefill = |model: &Model| stopwatch.least_of(|| steps(model, prompts, 1, 1));
+        let prefill = |model: &Model| stopwatch.sustained_of(|| steps(model, prompts, 1, 1));
         let seconds = layer(prefill(&few)?, prefill(&more)?);
         let tokens = (prompts * PROMPT) as f64;
         points.push(subject.point(Op::Prefill, tokens, PROMPT as f64 / 2.0, seconds));
@@ -42,8 +42,13 @@ pub fn measure(subject: &ProfiledModel, stopwatch: &Stopwatch) -> Result<Vec<Poi
             _ => GPU_STEPS,
         };
         let step = |model: &Model| {
-            stopwatch.least(|| {
+            stopwatch.sustained(|| {
                 let mut seconds = steps(model, together / group, group, taken + 1)?;
+                if model.device() == Device::Cpu {
+                    return Ok([seconds.iter().sum::<f64>() / seconds.len() as f64]);
+                }
+
+                // The median leaves out the capture of CUDA graphs.
                 seconds.sort_by(f64::total_cmp);
                 Ok([seconds[seconds.len() / 2]])
             })
@@ -62,10 +67,11 @@ pub fn measure(subject: &ProfiledModel, stopwatch: &Stopwatch) -> Result<Vec<Poi
 
 /// Samples responses of so many tokens; seconds of every step but the first.
 fn steps(model: &Model, prompts: usize, group: usize, tokens: usize) -> Result<Vec<f64>> {
-    let prompt: Arc<[u32]> = (0..PROMPT).map(|i| (i % 7) as u32).collect();
+    // Equal prompts would be computed once.
+    let prompt = |row: usize| (0..PROMPT).map(|i| (row + i % 7) as u32 % model.config.vocab as u32).collect();
     let sampling = Sampling { max_tokens: tokens, ignore_eos: true, ..Sampling::default() };
     let rows: Vec<u64> = (0..prompts as u64).collect();
-    let prompts = vec![prompt; prompts];
+    let prompts: Vec<Arc<[u32]>> = (0..prompts).map(prompt).collect();
     let key = SampleKey { seed: 0, call: 0, iteration: 0 };
     let request = GenerationRequest::new(&prompts, &rows, group, &sampling, key);
     let ending = TokenizerInfo { eos: &[], padding_ids: &[], decode: &|_| String::new() };

@@ -1,4 +1,4 @@
-//! `rlhf-rank profile`: times the work of a run on this machine, for the planner.
+//! `rlhf-rank profile`: times the work of a run on its machines, for the planner.
 //!
 //! The run's own code is timed, on models of a few layers with random weights. The difference between two depths is the time of a
 //! layer; that between a language head and a scalar head is the time of the LM head. Ranks measure simultaneously, as they would
@@ -13,7 +13,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use rlhf_graph as graph;
-use rlhf_plan::estimate::machine::Measurement;
+use rlhf_plan::estimate::machine::{Capacity, Measurement};
 use rlhf_plan::estimate::profile::{Op, Point, Profile};
 use rlhf_plan::job::{Event, ProfileJob, RankArgs};
 use rlhf_plan::shape::ModelShape;
@@ -25,6 +25,7 @@ use crate::events::emit;
 use crate::fault::{Fault, Result};
 use crate::model::{Config, HeadKind, Model};
 use crate::ranks::rendezvous::{Meeting, Waits, meet};
+use exchange::Topology;
 use timing::Stopwatch;
 
 /// Timeout of collectives. All ranks measure the same work, so none waits long for another.
@@ -34,10 +35,12 @@ const PATIENCE: Duration = Duration::from_secs(300);
 const FEW: usize = 1;
 const MORE: usize = 4;
 
-/// Measures all models. Rank 0 reports the results.
+/// Measures the links and all models. The first rank of each machine reports the same results.
 pub fn run(job: &ProfileJob, rank_args: Option<&RankArgs>) -> Result<()> {
     device::set_threads(job.threads)?;
-    let Meeting { world, device, .. } = meet(rank_args, job.device, (PATIENCE, Waits::Limited))?;
+    let Meeting { world, device, machines, hosts, .. } = meet(rank_args, job.device, (PATIENCE, Waits::Limited))?;
+    let topology = Topology::new(world.size(), &machines, &hosts)?;
+
     let process = match device {
         Device::Cuda(ordinal) => {
             // The first matrix product allocates cuBLAS's workspace.
@@ -49,7 +52,12 @@ pub fn run(job: &ProfileJob, rank_args: Option<&RankArgs>) -> Result<()> {
         _ => peak_memory(),
     };
     let stopwatch = Stopwatch::new(&*world, device)?;
-    let link = exchange::link(&stopwatch, device)?;
+    let [process] = stopwatch.maximum([process as f64])?;
+    let capacity = capacity(&stopwatch)?;
+
+    let link = topology.inside(&*world, &stopwatch)?;
+    let network = topology.between(&*world, &stopwatch)?;
+
     let mut points = vec![];
     for (directory, dtype) in &job.models {
         let subject = ProfiledModel::read(Path::new(directory), *dtype, device)?;
@@ -62,16 +70,30 @@ pub fn run(job: &ProfileJob, rank_args: Option<&RankArgs>) -> Result<()> {
             points.extend(measure(&subject, &stopwatch)?);
         }
     }
-    if world.rank() == 0 {
+
+    if machines.of(world.rank()) == world.rank() {
         emit(Event::Measured(Measurement {
-            ranks: world.size(),
+            ranks: topology.local_size(),
             threads: job.threads,
             link,
-            process,
+            process: process as u64,
             profile: Profile { points },
+            network,
+            capacity: Some(capacity),
         }));
     }
     Ok(())
+}
+
+/// The smallest host and GPU memory of all ranks.
+fn capacity(stopwatch: &Stopwatch) -> Result<Capacity> {
+    let gpu = match stopwatch.device {
+        Device::Cuda(ordinal) => device::memory(ordinal).map(|(_, total)| total),
+        _ => None,
+    };
+    let negated = [rlhf_base::memory::total(), gpu].map(|bytes| -(bytes.unwrap_or(0) as f64));
+    let [host, gpu] = stopwatch.maximum(negated)?.map(|bytes| (bytes < 0.0).then_some(-bytes as u64));
+    Ok(Capacity { host, gpu })
 }
 
 type Measure = fn(&ProfiledModel, &Stopwatch) -> Result<Vec<Point>>;

@@ -48,7 +48,7 @@ pub fn measure(subject: &ProfiledModel, stopwatch: &Stopwatch) -> Result<Vec<Poi
         }
     }
     let mut optimizer = AdamW::new(&whole, (0.9, 0.999), 1e-8, 0.0);
-    let seconds = stopwatch.least_of(|| Ok(optimizer.step(&mut whole, 1e-9, Some(1.0))))?;
+    let seconds = stopwatch.sustained_of(|| Ok(optimizer.step(&mut whole, 1e-9, Some(1.0))))?;
     let parameters = whole.flat().numel() as f64;
     points.push(subject.point(Op::Optimizer, parameters, 0.0, seconds));
     Ok(points)
@@ -73,7 +73,7 @@ fn rows(tokens: usize) -> (Batch, TokenBatch) {
 
 /// Seconds of a scalar model's forward pass, and those that training adds.
 fn body(model: &mut Model, rows: &TokenBatch, stopwatch: &Stopwatch) -> Result<[f64; 2]> {
-    stopwatch.least(|| {
+    stopwatch.sustained(|| {
         let (_, scoring) = stopwatch.time(|| model.values(rows, ValuedStates::Before));
         let (_, training) = stopwatch.time(|| {
             let pass = ScalarPass::forward(model, rows, ValuedStates::Before);
@@ -87,7 +87,7 @@ fn body(model: &mut Model, rows: &TokenBatch, stopwatch: &Stopwatch) -> Result<[
 
 /// Seconds of a language model's forward pass, and those that training adds.
 fn head(model: &mut Model, rows: &TokenBatch, stopwatch: &Stopwatch) -> Result<[f64; 2]> {
-    stopwatch.least(|| {
+    stopwatch.sustained(|| {
         let (_, scoring) = stopwatch.time(|| model.score(rows, 1.0, false));
         let (_, training) = stopwatch.time(|| {
             let pass = LivePass::forward(model, rows, 1.0, false);

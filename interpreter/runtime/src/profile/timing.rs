@@ -9,18 +9,20 @@ use tch::{Device, Tensor};
 use crate::device;
 use crate::fault::Result;
 
-/// Repetitions at least: the first pays for fresh memory and cold caches.
-const LEAST: usize = 2;
-/// Seconds after which no further repetition begins.
-const LONG: f64 = 0.3;
-/// Repetitions at most.
-const MOST: usize = 25;
+/// Seconds for which work is repeated without a pause. A single short run would escape a CPU quota or a power limit.
+const WINDOW: f64 = 0.2;
+/// Repetitions in a window at most.
+const MAX_REPETITIONS: usize = 16;
+/// Windows of a measurement. Their median counts, so that a burst of other load does not.
+const WINDOWS: usize = 3;
+/// Seconds of work that is timed only once after its warm-up.
+const LONG: f64 = 1.0;
 
-/// Repeats a measurement in lockstep on all ranks. Wall time includes what other processes take, so the minimum counts.
+/// Repeats a measurement in lockstep on all ranks.
 pub struct Stopwatch {
-    /// The group of all ranks.
-    pub ranks: Arc<dyn Group>,
-    device: Device,
+    ranks: Arc<dyn Group>,
+    /// This rank's device.
+    pub device: Device,
 }
 
 impl Stopwatch {
@@ -29,27 +31,50 @@ impl Stopwatch {
         Ok(Stopwatch { ranks: world.group(&all)?, device })
     }
 
-    /// The minimum seconds of each of `N` parts that `measure` times, where a part takes as long as on the slowest rank. Other load
-    /// on the machine only ever adds time.
-    pub fn least<const N: usize>(&self, mut measure: impl FnMut() -> Result<[f64; N]>) -> Result<[f64; N]> {
-        let mut least = [f64::INFINITY; N];
-        let mut all = 0.0;
-        for taken in 1..=MOST {
-            let parts = self.slowest(measure()?)?;
-            for (least, part) in least.iter_mut().zip(parts) {
-                *least = least.min(part);
-            }
-            // All ranks have the same times, so they stop together.
-            all += parts.iter().sum::<f64>();
-            if taken >= LEAST && all > LONG {
+    /// The seconds of each of `N` parts that `measure` times, under sustained load and on the slowest rank.
+    pub fn sustained<const N: usize>(&self, mut measure: impl FnMut() -> Result<[f64; N]>) -> Result<[f64; N]> {
+        // The warm-up pays for fresh memory and cold caches.
+        let (_, mut seconds) = self.window(1, &mut measure)?;
+
+        // All ranks have the same times, so they repeat equally often.
+        let mut windows = vec![];
+        for _ in 0..WINDOWS {
+            let repetitions = ((WINDOW / seconds).ceil() as usize).clamp(1, MAX_REPETITIONS);
+            let is_long = seconds > LONG;
+            let parts;
+            (parts, seconds) = self.window(repetitions, &mut measure)?;
+            windows.push(parts);
+            if is_long && seconds > LONG {
                 break;
             }
         }
-        Ok(least)
+
+        Ok(std::array::from_fn(|part| {
+            windows.sort_by(|a, b| a[part].total_cmp(&b[part]));
+            windows[(windows.len() - 1) / 2][part]
+        }))
+    }
+
+    /// The mean seconds of each part, and of a whole repetition.
+    fn window<const N: usize>(
+        &self,
+        repetitions: usize,
+        measure: &mut impl FnMut() -> Result<[f64; N]>,
+    ) -> Result<([f64; N], f64)> {
+        let start = Instant::now();
+        let mut means = [0.0; N];
+        for _ in 0..repetitions {
+            for (mean, part) in means.iter_mut().zip(measure()?) {
+                *mean += part / repetitions as f64;
+            }
+        }
+
+        let [whole] = self.maximum([start.elapsed().as_secs_f64() / repetitions as f64])?;
+        Ok((self.maximum(means)?, whole))
     }
 
     /// The elementwise maximum over all ranks. Also a barrier.
-    fn slowest<const N: usize>(&self, own: [f64; N]) -> Result<[f64; N]> {
+    pub fn maximum<const N: usize>(&self, own: [f64; N]) -> Result<[f64; N]> {
         let numbers = Tensor::from_slice(&own);
         self.ranks.all_reduce(&numbers, Combine::Max)?;
         Ok(std::array::from_fn(|i| numbers.double_value(&[i as i64])))
@@ -64,9 +89,9 @@ impl Stopwatch {
         (result, start.elapsed().as_secs_f64())
     }
 
-    /// The [`Stopwatch::least`] seconds of work that has one part.
-    pub fn least_of<T>(&self, mut work: impl FnMut() -> Result<T>) -> Result<f64> {
-        let [seconds] = self.least(|| {
+    /// The [`Stopwatch::sustained`] seconds of work that has one part.
+    pub fn sustained_of<T>(&self, mut work: impl FnMut() -> Result<T>) -> Result<f64> {
+        let [seconds] = self.sustained(|| {
             let (done, seconds) = self.time(&mut work);
             done.map(|_| [seconds])
         })?;

@@ -1,4 +1,4 @@
-//! `rlhf profile`: benchmarks this machine with one rank and with several that share it.
+//! `rlhf profile`: benchmarks this machine with one rank and with several that share it, or all machines of a launcher.
 
 mod speeds;
 pub(super) mod subjects;
@@ -6,23 +6,26 @@ pub(super) mod subjects;
 use std::path::Path;
 
 use indicatif::ProgressBar;
-use rlhf_driver::hardware::{gpus, machine, profiles};
-use rlhf_driver::launch::{Cause, Inbox, Launcher, LocalRanks, Message, Ranks, Target};
+use rlhf_driver::hardware::{cluster, gpus, machine, profiles};
+use rlhf_driver::launch::{Cause, Inbox, Launcher, LauncherEnv, LocalRanks, Message, Ranks, Target};
 use rlhf_driver::plan::dtypes;
 use rlhf_driver::{Error, Result};
-use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::display::number;
+use rlhf_plan::estimate::cluster::DeviceSpec;
 use rlhf_plan::estimate::machine::{FORMAT_VERSION, Machine, Measurement};
 use rlhf_plan::job::{DeviceType, Event, JOB, ProfileJob};
 
 use crate::args::Profile;
-use crate::{outfile, output, signals};
+use crate::{outfile, output, report, signals};
 
 /// Measures, writes the profile and prints its throughputs.
 pub fn profile(args: &Profile) -> Result<u8> {
     // A new file needs no check: its folders are created.
     let earlier = args.output.as_deref().filter(|path| path.exists());
     outfile::check_writable(earlier, "a profile", profiles::is_one)?;
+
+    let launched = LauncherEnv::detect()?;
     let device = super::device_or_cpu(args.device)?;
     let gpus = match device {
         DeviceType::Cpu => vec![],
@@ -44,6 +47,7 @@ pub fn profile(args: &Profile) -> Result<u8> {
             "name a file, `--output profile.json`, or set RLHF_CACHE",
         ));
     };
+
     let folder = tempfile::tempdir().map_err(Error::no_temp_dir)?;
     let dtype = args.dtype.map_or_else(|| dtypes::on(device), Into::into);
     let models = subjects::models(&args.words, &args.params, folder.path(), dtype)?;
@@ -51,34 +55,60 @@ pub fn profile(args: &Profile) -> Result<u8> {
     let mut inbox = Inbox::default();
     let handle = inbox.stop_handle();
     signals::on_interrupt(move || handle.interrupt())?;
+
     let cores = machine::all_cores();
-    let (processor, most) = match device {
-        DeviceType::Cpu => (machine::cpu_name(), cores),
+    let (processor, kind, most) = match device {
+        DeviceType::Cpu => (machine::cpu_name(), DeviceSpec::HOST.into(), cores),
         DeviceType::Cuda => {
             let name = gpus.first().map(|gpu| gpu.name.clone());
-            (name.unwrap_or_else(|| "GPU".into()), gpus.len().max(1))
+            (name.unwrap_or_else(|| "GPU".into()), cluster::closest_kind(&gpus).name, gpus.len().max(1))
         }
     };
+    let world_sizes = match (args.ranks, &launched) {
+        (Some(ranks), _) => vec![ranks],
+        (None, Some(launched)) => vec![launched.tasks * (gpus.len() / launched.on_node).max(1)],
+        (None, None) => numbers(most),
+    };
+
     let mut shared = vec![];
-    for ranks in numbers(most) {
+    for ranks in world_sizes {
         let out = folder.path().join(ranks.to_string());
-        let local = LocalRanks::new(None, Some(ranks))?;
-        let job = ProfileJob { models: models.clone(), device, threads: machine::threads(ranks, ranks) };
+        let local = LocalRanks::new(launched.as_ref(), Some(ranks))?;
+        local.check_oversubscription()?;
+        let threads = args.threads.map_or_else(|| machine::threads(local.count, local.on_node), usize::from);
+        let job = ProfileJob { models: models.clone(), device, threads };
         match measure(&launcher, &local, &job, &out, &mut inbox)? {
-            Some(measured) => shared.push(measured),
-            None => return Ok(signals::INTERRUPTED),
+            Outcome::Measured(measurement) => shared.push(measurement),
+            Outcome::ReportedElsewhere => return Ok(0),
+            Outcome::Interrupted => return Ok(signals::INTERRUPTED),
         }
     }
-    let measured = Machine { format_version: FORMAT_VERSION, processor, cores, shared };
-    output::out(&speeds::table(&measured, device));
-    // Earlier measurements of other models are kept.
-    let all = match profiles::read(&path) {
+
+    let measured = Machine { format_version: FORMAT_VERSION, processor, cores, shared, kind: Some(kind) };
+    let is_first_task = launched.is_none_or(|launched| launched.task == 0);
+    if is_first_task {
+        output::out(&speeds::table(&measured, device));
+    }
+
+    // Every machine writes the file, since they may share no disk. Earlier measurements of other models are kept.
+    let path = if args.output.is_none() && measured.has_network() { profiles::of_cluster(&path) } else { path };
+    let merged = match profiles::read(&path) {
         Ok(before) => before.updated(measured),
         Err(_) => measured,
     };
-    profiles::write(&path, &all)?;
-    output::out(&format!("written to {}\n", path.display()));
+    profiles::write(&path, &merged)?;
+    if is_first_task {
+        output::out(&format!("written to {}\n", path.display()));
+    }
     Ok(0)
+}
+
+/// The end of a measurement that did not fail.
+enum Outcome {
+    Measured(Measurement),
+    /// Another task of this machine has the result.
+    ReportedElsewhere,
+    Interrupted,
 }
 
 /// Returns the rank counts to measure: 1, 2, 4, … up to one per core or GPU.
@@ -89,21 +119,21 @@ fn numbers(cores: usize) -> Vec<usize> {
     numbers
 }
 
-/// Runs the benchmark on concurrent ranks; `None` if the user interrupts.
+/// Runs the benchmark on concurrent ranks.
 fn measure(
     launcher: &Launcher,
     local: &LocalRanks,
     job: &ProfileJob,
     out: &Path,
     inbox: &mut Inbox,
-) -> Result<Option<Measurement>> {
+) -> Result<Outcome> {
     let failed = |e| launcher.start_error(&e);
     let path = out.join(JOB);
     let text = serde_json::to_vec(job).map_err(|e| failed(e.into()))?;
     std::fs::create_dir_all(out).and_then(|()| std::fs::write(&path, text)).map_err(failed)?;
     let mut ranks = launcher.start_all("profile", local, &path, out, job.threads, inbox).map_err(failed)?;
     let who = format!("{}, {} each", number::count(local.ranks, "rank"), number::count(job.threads, "thread"));
-    let bar = ProgressBar::new_spinner();
+    let bar = if local.first == 0 { ProgressBar::new_spinner() } else { ProgressBar::hidden() };
     bar.enable_steady_tick(std::time::Duration::from_millis(200));
     bar.set_message(who.clone());
     let mut measured = None;
@@ -120,21 +150,25 @@ fn measure(
                         bar.set_message(text);
                     }
                     Event::Measured(found) => measured = Some(found),
+                    Event::Diagnostic(warning) if warning.level != Level::Error => {
+                        bar.suspend(|| report::bare(warning))
+                    }
                     _ => {}
                 }
             }
             Some(Message::Exited(rank, exit)) => ranks.record_exit(rank, exit),
-            _ => return Ok(None),
+            _ => return Ok(Outcome::Interrupted),
         }
         if ranks.cause().is_some() {
             ranks.kill();
         }
     }
     bar.finish_and_clear();
-    match measured {
-        Some(measured) if ranks.succeeded() => Ok(Some(measured)),
-        _ => Err(failure(&ranks).into()),
+
+    if !ranks.succeeded() {
+        return Err(failure(&ranks).into());
     }
+    Ok(measured.map_or(Outcome::ReportedElsewhere, Outcome::Measured))
 }
 
 fn failure(ranks: &Ranks) -> Diagnostic {

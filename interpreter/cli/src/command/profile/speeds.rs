@@ -2,7 +2,7 @@
 
 use rlhf_lang::display::number;
 use rlhf_lang::graph::Dtype;
-use rlhf_plan::estimate::machine::{Machine, Measurement};
+use rlhf_plan::estimate::machine::{Machine, Measurement, Network};
 use rlhf_plan::estimate::profile::{Op, Point};
 use rlhf_plan::job::DeviceType;
 use rlhf_plan::shape::ModelShape;
@@ -40,9 +40,16 @@ pub fn table(machine: &Machine, device: DeviceType) -> String {
     for shared in &machine.shared {
         if let Some(link) = shared.link {
             text += &format!(
-                "\n{} reach each other at {:.1} GB/s after {:.0} µs\n",
+                "\n{} reach each other at {:.2} GB/s after {:.0} µs\n",
                 number::count(shared.ranks, "rank"),
                 link.bandwidth / 1e9,
+                link.latency * 1e6
+            );
+        }
+        if let Some(Network { nodes, link }) = shared.network {
+            text += &format!(
+                "\n{nodes} machines reach each other at {:.3} Gb/s after {:.0} µs\n",
+                link.bandwidth * shared.ranks as f64 * 8.0 / 1e9,
                 link.latency * 1e6
             );
         }
