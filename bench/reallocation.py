@@ -1,5 +1,8 @@
-"""Forecasts what a layout per call gains on GPUs, and counts the bytes that a reallocation moves between CPU ranks.
+"""Measures what a layout per call gains on CPU ranks, forecasts it for GPUs, and counts the bytes that a reallocation moves.
 
+`measured` and `overlap` need root. They profile two machines of two ranks, which are network namespaces with a limited link and
+cgroups with a CPU quota. `measured` then times searched plans and baselines, and `overlap` plans with and without a barrier between
+iterations. Both fail if a rank does not get its quota, or if plans differ in their metrics.
 `ppo` and `grpo` print the seconds per iteration that `rlhf plan` forecasts for its searched plan, and the seconds of other plans
 divided by those. No GPU is used. A baseline gets the fastest of its variants that leaves as much memory free as the search does.
 `bytes` runs a tiny model, and fails unless it moves exactly the weights that the sampling ranks lack.
@@ -10,6 +13,7 @@ ratios of the bar heights in docs/source/images/vws.svg at be75fce9.
 
 import argparse
 import json
+import signal
 import subprocess
 import sys
 from collections.abc import Iterable, Iterator
@@ -20,12 +24,17 @@ from pathlib import Path
 from statistics import median
 
 import numpy as np
-from measuring import ROOT, Json, print_table, say, scratch
+from cpu_cluster import cpu_cluster
+from measured_jobs import JOBS, LARGE_CRITIC, SMOKE, SMOKE_LARGE_CRITIC
+from measured_plans import LINKS, Bench, print_overlap, print_plans
+from measuring import RESULTS_HELP, ROOT, Json, Results, print_table, say, scratch
+from meshes import Mesh
 from numpy.typing import NDArray
 from safetensors.numpy import load_file
 from scaling import write_inputs
 
 PROGRAMS = ROOT / "bench" / "dry_card" / "programs"
+PARTS = ("measured", "overlap", "ppo", "grpo", "bytes")
 # Gb/s per machine.
 NETWORKS = {"one adapter per GPU": 1600, "one 200 Gb/s adapter per machine": 200}
 MACHINE_GPUS = 8
@@ -53,29 +62,6 @@ class Setting:
     response_tokens: int
     # ReaL's measured speedups over its heuristic, DeepSpeed-Chat and OpenRLHF; `inf` where its figure has no bar.
     published: tuple[float, float, float]
-
-
-@dataclass(frozen=True)
-class Mesh:
-    """A layout on consecutive ranks from `first`, ordered tp (innermost), dp, pp."""
-
-    dp: int = 1
-    tp: int = 1
-    pp: int = 1
-    first: int = 0
-    zero: int = 0
-
-    @property
-    def ranks(self) -> range:
-        return range(self.first, self.first + self.dp * self.tp * self.pp)
-
-    def line(self, call: str, *settings: str) -> str:
-        """A call's line in a plan."""
-        degrees = f"dp: {self.dp}, tp: {self.tp}, pp: {self.pp}, zero: {self.zero}"
-        return f"{call} on gpus({self.first}, {self.ranks.stop}) {{ {', '.join([degrees, *settings])} }}"
-
-    def __str__(self) -> str:
-        return f"`d{self.dp}t{self.tp}p{self.pp}` on {self.first}–{self.ranks[-1]}"
 
 
 @dataclass(frozen=True)
@@ -136,20 +122,47 @@ MOVES = [
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="bench/reallocation", description=__doc__)
-    parser.add_argument("--only", choices=["ppo", "grpo", "bytes"], help="one of the three parts")
-    parser.add_argument("--smoke", action="store_true", help="only the first row of each table")
+    parser.add_argument("--only", nargs="+", choices=PARTS, default=PARTS, help="the parts to run")
+    parser.add_argument("--smoke", action="store_true", help="one row of each table; timed jobs are tiny")
+    parser.add_argument("--share", type=core_share, default=0.12, help="a timed rank's share of a core (default: 0.12)")
+    parser.add_argument("--results", type=Path, help=RESULTS_HELP)
     parser.add_argument("--rlhf", type=Path, required=True, help=argparse.SUPPRESS)
     options = parser.parse_args()
     rows = slice(1 if options.smoke else None)
+
+    # Exiting removes the cgroups.
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     with scratch() as folder:
         workspace = Workspace(options.rlhf.resolve(), folder)
-        if options.only in (None, "ppo"):
+        if {"measured", "overlap"} & set(options.only):
+            print_timed_parts(workspace, options)
+        if "ppo" in options.only:
             print_ppo(workspace, SETTINGS[rows])
-        if options.only in (None, "grpo"):
+        if "grpo" in options.only:
             print_grpo(workspace, GRPO_JOBS[rows])
-        if options.only in (None, "bytes"):
+        if "bytes" in options.only:
             print_bytes(workspace, MOVES[rows])
     return 0
+
+
+def core_share(text: str) -> float:
+    if not 0.1 <= float(text) <= 1:
+        raise argparse.ArgumentTypeError(f"{text} is not between 0.1 and 1")
+    return float(text)
+
+
+def print_timed_parts(workspace: Workspace, options: argparse.Namespace) -> None:
+    links = list(LINKS)[: 1 if options.smoke else None]
+    with cpu_cluster(workspace.rlhf, workspace.folder, options.share) as machines:
+        results = Results(options.results or (workspace.folder / "results" if options.smoke else None))
+        bench = Bench(machines, workspace.folder, results, timed_iterations=1 if options.smoke else 3)
+        if "measured" in options.only:
+            print_plans(bench, [SMOKE] if options.smoke else JOBS, links)
+        if "overlap" in options.only:
+            print_overlap(bench, SMOKE_LARGE_CRITIC if options.smoke else LARGE_CRITIC, links)
+
+    shares = bench.obtained_shares
+    print(f"\nWith a quota of {options.share}, ranks got {min(shares):.3f} to {max(shares):.3f} of a core.")
 
 
 def cluster(gpus: int, gbps: int) -> str:

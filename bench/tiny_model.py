@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -9,13 +10,29 @@ import numpy as np
 from safetensors.numpy import save_file
 
 
-def write_tiny_model(into: Path, tokenizer_from: Path) -> None:
-    """Two random Llama layers behind the real tokenizer, so that the same program runs in a second."""
+@dataclass(frozen=True)
+class Shape:
+    """The sizes of a Llama. With the defaults, a program runs in a second."""
+
+    hidden: int = 32
+    inner: int = 64
+    heads: int = 4
+    kv_heads: int = 2
+    layers: int = 2
+    # Whether it has the head of a reward model.
+    has_score: bool = False
+
+
+TINY = Shape()
+
+
+def write_tiny_model(into: Path, tokenizer_from: Path, sizes: Shape = TINY) -> None:
+    """Random Llama layers behind the tokenizer of another checkpoint."""
     into.mkdir()
     for name in ("tokenizer.json", "tokenizer_config.json", "generation_config.json"):
         shutil.copy(tokenizer_from / name, into)
     config = json.loads((tokenizer_from / "config.json").read_text())
-    hidden, inner, heads, kv_heads, layers = 32, 64, 4, 2, 2
+    hidden, inner, heads, kv_heads, layers = sizes.hidden, sizes.inner, sizes.heads, sizes.kv_heads, sizes.layers
     config |= {
         "hidden_size": hidden,
         "intermediate_size": inner,
@@ -24,6 +41,8 @@ def write_tiny_model(into: Path, tokenizer_from: Path) -> None:
         "num_key_value_heads": kv_heads,
         "head_dim": hidden // heads,
     }
+    if sizes.has_score:
+        config |= {"architectures": ["LlamaForSequenceClassification"], "num_labels": 1}
     (into / "config.json").write_text(json.dumps(config))
 
     narrow = hidden // heads * kv_heads
@@ -47,4 +66,6 @@ def write_tiny_model(into: Path, tokenizer_from: Path) -> None:
         at = f"model.layers.{layer}"
         tensors |= {f"{at}.{name}.weight": normal(shape) for name, shape in shapes.items()}
         tensors |= {f"{at}.{name}.weight": ones for name in ("input_layernorm", "post_attention_layernorm")}
+    if sizes.has_score:
+        tensors["score.weight"] = normal((1, hidden))
     save_file(tensors, into / "model.safetensors", metadata={"format": "pt"})

@@ -1,0 +1,69 @@
+"""The jobs that `bench/reallocation` runs on CPU ranks, and their inputs."""
+
+import random
+import shutil
+import string
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from measuring import ROOT, write_rows
+from scaling import END, write_inputs
+from tiny_model import Shape, write_tiny_model
+from tokenizers import Tokenizer, decoders, models
+
+PROMPT_TOKENS = 16
+# The calls of each model, with its training last.
+MODELS: dict[str, list[tuple[str, ...]]] = {
+    "ppo": [("roll", "train policy"), ("old", "train critic"), ("ref",), ("s",)],
+    "grpo": [("roll", "train policy"), ("ref",)],
+}
+POLICY = Shape(hidden=192, inner=512, heads=4, kv_heads=4, layers=2)
+
+
+@dataclass(frozen=True)
+class Job:
+    """A program with its sizes. The reference and the reward model have the policy's shape."""
+
+    algorithm: str
+    responses: int
+    length: int
+    policy: Shape = POLICY
+    critic: Shape = POLICY
+
+    def __str__(self) -> str:
+        return f"{self.algorithm.upper()}, {self.responses} × {self.length}"
+
+    @property
+    def words(self) -> list[str]:
+        return [f"{self.algorithm}.rlhf", f"responses={self.responses}", f"length={self.length}"]
+
+    def write(self, folder: Path) -> None:
+        """Writes the program, its random models and its prompts into a new folder."""
+        (folder / "tokenizer").mkdir(parents=True)
+        write_inputs(folder / "tokenizer", batch=0)
+        character_tokenizer().save(str(folder / "tokenizer" / "tokenizer.json"))
+        write_tiny_model(folder / "policy", folder / "tokenizer", self.policy)
+        write_tiny_model(folder / "judge", folder / "tokenizer", replace(self.policy, has_score=True))
+        write_tiny_model(folder / "critic", folder / "tokenizer", replace(self.critic, has_score=True))
+
+        letters = random.Random(0)
+        prompts = ("".join(letters.choices(string.ascii_letters, k=PROMPT_TOKENS)) for _ in range(30 * self.responses))
+        write_rows(folder / "prompts.jsonl", ({"prompt": prompt} for prompt in prompts))
+        shutil.copy(ROOT / "bench" / "reallocation_programs" / self.words[0], folder)
+
+
+def character_tokenizer() -> Tokenizer:
+    """A token for each of 256 characters. Random bytes are no valid UTF-8, and would grow when a reward model reads their text."""
+    characters = [*range(0x21, 0x7F), *range(0x100, 0x200)][:256]
+    tokenizer = Tokenizer(models.BPE({chr(code): index for index, code in enumerate(characters)}, []))
+    tokenizer.decoder = decoders.Fuse()
+    tokenizer.add_special_tokens([END])
+    return tokenizer
+
+
+# The cost model must not be tuned on these jobs.
+JOBS = [Job("ppo", 32, 24), Job("ppo", 8, 96), Job("grpo", 32, 24), Job("grpo", 8, 96)]
+LARGE_CRITIC = Job("ppo", 8, 96, critic=replace(POLICY, layers=4))
+
+SMOKE = Job("grpo", 8, 2, Shape(), Shape())
+SMOKE_LARGE_CRITIC = replace(SMOKE, algorithm="ppo")
