@@ -354,6 +354,9 @@ void sweep() {
         const std::string name = entry.path().filename();
         int owner = 0;
         const bool ours = std::sscanf(name.c_str(), "rlhf-nccl-%d-", &owner) == 1;
+        // An owner in another PID namespace looks dead, so a recent file stays.
+        const auto cutoff = std::filesystem::file_time_type::clock::now() - std::chrono::minutes(5);
+        if (entry.last_write_time(none) > cutoff) continue;
         if (ours && kill(owner, 0) != 0 && errno == ESRCH) shm_unlink(("/" + name).c_str());
     }
 }
