@@ -7,7 +7,7 @@ shares=(
     "slow-2 adapters"
     "slow-3 granite agent-soak"
     "vllm sglang gguf"
-    "served budgets soak"
+    "served budgets soak launchers"
     "agents trl site"
     "dry"
     "fresh-seeds"
@@ -56,6 +56,7 @@ long_adapters() {
     "$RLHF_PYTHON" tests/reference/adapter_runs.py "$rlhf" "$fixtures" --all
     "$RLHF_PYTHON" tests/reference/table_adapters.py "$rlhf" "$fixtures" --all
 }
+long_launchers() { tests/launch/run "$rlhf"; }
 long_gguf() { tests/gguf/run "$rlhf"; }
 long_granite() { "$RLHF_PYTHON" tests/reference/granite_from_hub.py "$rlhf"; }
 long_dry() {
