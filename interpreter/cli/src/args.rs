@@ -270,10 +270,13 @@ pub struct Report {
     /// The directory of a run, such as runs/grpo-1, or of a sweep. Several are compared
     #[arg(required = true, value_name = "RUN")]
     pub runs: Vec<PathBuf>,
-    /// Write the report to this file; a name that ends in .svg gets the curves as an image, and one in .json a run's timeline as
-    /// a trace for Perfetto [default: report.html in the directory, or ./comparison.html for several]
+    /// Write the report to this file; a name that ends in .svg gets the curves as an image [default: report.html in the
+    /// directory, or ./comparison.html for several]
     #[arg(short, long, value_name = "FILE")]
     pub output: Option<PathBuf>,
+    /// Instead of a report, write a run's timeline to this file, as a JSON trace for Perfetto
+    #[arg(long, value_name = "FILE", conflicts_with = "output")]
+    pub trace: Option<PathBuf>,
 }
 
 /// `rlhf benchmark`

@@ -221,7 +221,7 @@ fn slow_mutated_run_directories() {
             ("run/forecast.json", report),
             ("run/forecast-inputs.json", report),
             ("run/rank-timelines/1.json", report),
-            ("run/rank-timelines/1.json", "report run -o trace.json"),
+            ("run/rank-timelines/1.json", "report run --trace trace.json"),
             ("run/first-row.json", report),
             ("run/inspect-1-policy.json", report),
             ("run/job.json", report),

@@ -68,19 +68,19 @@ fn timeline_is_bounded_and_survives_resuming_and_damage() {
 
     scene.write(&format!("run/{}", timeline::file(9)), "{");
     for _ in 0..2 {
-        let ran = scene.rlhf(&["report", "run", "-o", "trace.json"]);
+        let ran = scene.rlhf(&["report", "run", "--trace", "trace.json"]);
         assert!(ran.code == 0 && ran.err.contains("9.json` cannot be read"), "{ran:?}");
     }
     assert_eq!(scene.read("trace.json").matches(r#""train policy""#).count(), 13 * 2 + 2);
-    assert_eq!(scene.rlhf(&["report", "run", "-o", "run/manifest.json"]).code, 2);
-    assert_eq!(scene.rlhf(&["report", "run", "run", "-o", "trace.json"]).code, 2);
+    assert_eq!(scene.rlhf(&["report", "run", "--trace", "run/manifest.json"]).code, 2);
+    assert_eq!(scene.rlhf(&["report", "run", "run", "--trace", "trace.json"]).code, 2);
 
     // Older runs have neither file.
     fs::remove_file(scene.path("run/forecast-inputs.json")).expect("it was written");
     assert!(page(&scene).contains("all responses reach their limit"));
     fs::remove_dir_all(folder).expect("it was written");
     assert!(page(&scene).contains("Start times are derived"));
-    assert!(scene.rlhf(&["report", "run", "-o", "trace.json"]).err.contains("has no recorded timeline"));
+    assert!(scene.rlhf(&["report", "run", "--trace", "trace.json"]).err.contains("has no recorded timeline"));
 }
 
 #[test]

@@ -19,7 +19,7 @@ enum Subject {
 
 /// Writes the page of a run or a sweep, or one that compares several; or their curves as an image, or a trace.
 pub fn report(args: &Report) -> Result<u8> {
-    if let Some(path) = args.output.as_deref().filter(|path| path.extension() == Some("json".as_ref())) {
+    if let Some(path) = &args.trace {
         return export_trace(&args.runs, path);
     }
 
@@ -55,10 +55,7 @@ pub fn report(args: &Report) -> Result<u8> {
 fn export_trace(dirs: &[PathBuf], path: &Path) -> Result<u8> {
     let run = match dirs {
         [dir] if !sweep::is_sweep(dir) => RunDir::new(dir),
-        _ => {
-            let message = format!("`-o {}` asks for a trace, which shows a single run", path.display());
-            return Err(Error::usage(message, "name one run's directory, or a file that ends in .html"));
-        }
+        _ => return Err(Error::usage("`--trace` exports a single run", "name one run's directory")),
     };
 
     let records = iteration_records(&run);

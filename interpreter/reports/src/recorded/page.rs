@@ -85,7 +85,7 @@ fn timeline_note(run: &Run, record: &IterationRecord, basis: &str) -> String {
     if let Some(dropped @ 1..) = record.ranks.iter().map(|rank| rank.dropped as usize).max() {
         note += &format!("The record is full, and lacks the last {} of a rank. ", count(dropped, "span"));
     }
-    note + &format!("{basis} For Perfetto, run `rlhf report {} -o trace.json`.", run.name)
+    note + &format!("{basis} For Perfetto, run `rlhf report {} --trace trace.json`.", run.name)
 }
 
 fn calls_note(median: &MedianIteration) -> String {
