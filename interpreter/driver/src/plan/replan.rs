@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use rlhf_checkpoint::files;
 use rlhf_hub::progress::Observer;
-use rlhf_lang::display::number::count;
+use rlhf_lang::display::number::{count, percent};
 use rlhf_lang::graph::Graph;
 use rlhf_plan::estimate::cost::Costs;
 use rlhf_plan::estimate::forecast::Forecast;
@@ -12,7 +12,7 @@ use rlhf_plan::estimate::lengths::RunLengths;
 use rlhf_plan::estimate::search::{SearchBudget, search};
 use rlhf_plan::estimate::simulate::Calls;
 use rlhf_plan::estimate::work::{PassLimits, RewardTime, Workload};
-use rlhf_plan::job::{Job, RESUME};
+use rlhf_plan::job::{Job, LENGTHS, METRICS, RESUME};
 use rlhf_plan::placement::Placement;
 use rlhf_plan::shape::ModelShape;
 
@@ -34,6 +34,8 @@ enum Verdict {
     Faster(Placement, f64),
     /// A plan that fits into memory, which the run's does not.
     Smaller(Placement),
+    /// No plan of the search fits into memory.
+    NoneFits,
 }
 
 /// Chooses the placement of a run that resumes on so many ranks. Also returns the sentence that explains the choice.
@@ -51,10 +53,11 @@ pub fn choose(
         None => workload::models(graph, folder, observer)?.0,
     };
 
+    // Missing lengths must not keep a run from resuming, so they are only named.
     let recorded = like::read(&earlier.dir, observer).unwrap_or_default();
     let lengths = match recorded.response {
         Some(tokens) => format!("the run's responses of {tokens:.0} tokens on average"),
-        None => "responses at their limit, since the run has recorded no lengths".into(),
+        None => format!("responses at their limit, since neither {LENGTHS} nor {METRICS} has readable lengths"),
     };
     let data = DataProfile::for_run(graph, folder, allocation, recorded);
     let cluster = allocation.cluster(ranks)?;
@@ -77,6 +80,10 @@ pub fn choose(
         Verdict::Smaller(placement) => {
             (placement, format!("the run takes a new plan, since its own does not fit into the memory of {cluster}"))
         }
+        Verdict::NoneFits => (
+            job.placement.clone(),
+            format!("the search found no plan that fits into the memory of {cluster}, so the run tries its own"),
+        ),
     })
 }
 
@@ -106,7 +113,7 @@ pub fn advice(run: &RunDir) -> Option<String> {
 
 fn compare(calls: &Calls, stored: &Placement) -> Verdict {
     let Ok(found) = search(calls, std::slice::from_ref(stored), &SearchBudget::default()) else {
-        return Verdict::Keep;
+        return Verdict::NoneFits;
     };
     let forecast = Forecast::new(calls, stored);
     if forecast.peak().is_some_and(|peak| peak.total() > forecast.device_memory) {
@@ -122,8 +129,4 @@ fn stored_shapes(job: &Job, graph: &Graph) -> Option<Vec<ModelShape>> {
     let has_config = |dir: &PathBuf| dir.join(files::CONFIG).is_file();
     let checkpoints = Vec::from_iter(job.checkpoints.iter().map(PathBuf::from).take_while(has_config));
     placement::shapes(graph, &checkpoints, job.base.as_ref()).ok().filter(|shapes| shapes.len() == graph.models.len())
-}
-
-fn percent(fraction: f64) -> String {
-    format!("{:.0} %", 100.0 * fraction)
 }

@@ -334,6 +334,12 @@ fn check(
     allocation.assign_nodes(&mut placement);
     if let Some(job) = stored {
         allocation.remember(job, placement.ranks);
+        if let (Some(on), None) = (&job.on, &allocation.on) {
+            notices.push(format!(
+                "the run's `--on {on}` is unreadable or describes other nodes, so they are taken to be like this \
+                 machine; give `--on` again to describe them"
+            ));
+        }
     }
     Ok(Validated {
         preview: if request.is_first() { session.preview(&graph, folder, Extent::Head, 1) } else { Preview::default() },

@@ -63,7 +63,10 @@ pub fn check_same_job(job: &Job, resumed: &impl Serialize, ranks: &dyn Group, ho
     let mut help = match setting {
         STATE => "every machine needs the run directory: put it on a shared file system, or copy it",
         OVERLAP => "give this variable the same value on every machine",
-        PLAN => "start each with the same command line; on unlike machines, `--plan auto` needs `--on`",
+        PLAN => {
+            "start each with the same command line; `--plan auto` needs `--on` on machines that differ, and on \
+             resuming the same lengths.json in every copy of the run directory"
+        }
         _ => "start each with the same command line and the same files",
     }
     .to_string();

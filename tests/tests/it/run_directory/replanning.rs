@@ -24,5 +24,19 @@ fn slow_auto_plan_on_resuming_changes_only_for_a_gain_or_another_allocation() {
     assert_says(&ran, 0, "keeps its plan: none was found to save 5 % with the run's responses of 3 tokens");
     assert_eq!(scene.read("run/plan.rlhf"), plan);
 
-    assert_says(&scene.train(&words("--resume run --plan auto --ranks 1")), 0, "a new plan for 1 rank on 1 node");
+    scene.write("run/lengths.json", "{");
+    let ran = scene.train(&words("--resume run --plan auto --ranks 1"));
+    for part in ["a new plan for 1 rank on 1 node", "has no readable lengths.json", "give `--on` again"] {
+        assert_says(&ran, 0, part);
+    }
+}
+
+#[test]
+fn slow_auto_plan_on_resuming_says_that_no_plan_fits() {
+    let scene = scene("pass");
+    scene.train(&words("p.rlhf --out run --iterations 1"));
+    scene.write("small.toml", "kind = \"cpu\"\nmemory_gb = 1e-6\n");
+
+    let ran = scene.train(&words("--resume run --plan auto --on small.toml --iterations 2"));
+    assert_says(&ran, 0, "the search found no plan that fits");
 }
