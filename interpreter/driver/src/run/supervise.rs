@@ -224,9 +224,10 @@ fn is_relayed(event: &Event, rank: usize, local: &LocalRanks, warned: &mut Shown
 /// Returns the error that ended the run: a rank's own, or R402 for a rank that exited without one.
 fn failure(job: &Job, local: &LocalRanks, ranks: &Ranks) -> Diagnostic {
     let (rank, cause) = match ranks.cause() {
-        Some((rank, Cause::Reported(d))) if local.ranks > 1 && d.help.is_none() => {
+        Some((rank, Cause::Reported(d))) if local.ranks > 1 && (d.help.is_none() || !local.on_host().is_empty()) => {
+            let advice = d.help.as_ref().map_or(String::new(), |help| format!("{help}\n"));
             let log = ranks.process(rank).log.display();
-            return d.help(format!("rank {rank}{} reported this; its log is {log}", local.on_host()));
+            return d.help(format!("{advice}rank {rank}{} reported this; its log is {log}", local.on_host()));
         }
         Some((_, Cause::Reported(d) | Cause::Lost(_, Some(d)))) => return d,
         Some((rank, Cause::Ended(end))) => (rank, format!("({end})")),
