@@ -83,7 +83,7 @@ pub fn local(ranks: usize, device: DeviceType) -> Result<Cluster> {
 }
 
 /// Describes `nodes` machines like this one, with `ranks` ranks each.
-fn copies_of_local(nodes: usize, ranks: usize, device: DeviceType) -> Result<Cluster> {
+pub fn copies_of_local(nodes: usize, ranks: usize, device: DeviceType) -> Result<Cluster> {
     let single = match device {
         DeviceType::Cpu => {
             let memory = machine::all_memory().unwrap_or(UNKNOWN);
@@ -102,13 +102,6 @@ fn copies_of_local(nodes: usize, ranks: usize, device: DeviceType) -> Result<Clu
         }
     };
     Ok(Cluster { nodes, ..single })
-}
-
-/// Describes a cluster of `machines` copies of this machine, with `ranks` ranks in total. The cost model needs an even split;
-/// otherwise it assumes one node.
-pub fn like_local(machines: Option<usize>, ranks: usize, device: DeviceType) -> Result<Cluster> {
-    let nodes = machines.filter(|n| ranks.is_multiple_of(*n)).unwrap_or(1);
-    copies_of_local(nodes, ranks / nodes, device)
 }
 
 /// Reads the profile in the cache, given the path of a single machine's. Several `nodes` prefer that of a cluster.

@@ -85,7 +85,7 @@ impl LocalRanks {
                 number::count(cores, "core")
             ),
             "`rlhf launch` starts a run on the machines of a cluster; `rlhf plan --on` shows a plan's forecast without \
-         starting anything",
+             starting anything",
         ))
     }
 

@@ -133,7 +133,7 @@ impl Allocation {
         let nodes = self.nodes_of(ranks);
         match &self.on {
             Some(on) => Ok(Cluster { nodes, devices: ranks / nodes, device: on.cluster.device.clone() }),
-            None => cluster::like_local(Some(nodes), ranks, self.device),
+            None => cluster::copies_of_local(nodes, ranks / nodes, self.device),
         }
     }
 
