@@ -20,7 +20,7 @@ use super::allocation::Allocation;
 use super::workload::{self, DataProfile};
 use super::{like, placement};
 use crate::error::has_errors;
-use crate::run_dir::forecast_inputs;
+use crate::run_dir::forecast_inputs::{self, ForecastInputs};
 use crate::run_dir::resume::StoredRun;
 use crate::{Result, RunDir, shell};
 
@@ -90,10 +90,12 @@ pub fn choose(
 /// Returns the report's sentence on a faster plan for a run of several ranks, with the command that takes it.
 pub fn advice(run: &RunDir) -> Option<String> {
     let lengths = RunLengths { rollouts: like::read(run.path(), &()).ok()?.rollouts };
-    let verdict = forecast_inputs::with_costs(run, &lengths, |Costs { workload, cluster }, placement| {
-        // As in `choose`, the sizes of passes are open again, and several nodes time no rewards.
+    let inputs = ForecastInputs::read(run)?;
+    let tasks = inputs.tasks;
+    let verdict = forecast_inputs::with_costs(run, inputs, &lengths, |Costs { workload, cluster }, placement| {
+        // As in `choose`, the sizes of passes are open again, and several processes time no rewards.
         let untimed = vec![RewardTime::default(); workload.rewards.len()];
-        let rewards = if cluster.nodes > 1 { &untimed } else { workload.rewards };
+        let rewards = if tasks > 1 { &untimed } else { workload.rewards };
         let workload = Workload { limits: PassLimits::of(workload.graph), rewards, ..workload };
         (placement.ranks > 1).then(|| compare(&Calls::new(Costs { workload, cluster }), placement))
     });

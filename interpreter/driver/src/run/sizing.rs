@@ -97,7 +97,7 @@ pub(super) fn choose(
         counted,
         occupancy,
     };
-    let inputs = ForecastInputs::of(&calls.costs, &forecast);
+    let inputs = ForecastInputs::of(&calls.costs, &forecast, validated.allocation.tasks);
     (sizing, forecast, inputs)
 }
 

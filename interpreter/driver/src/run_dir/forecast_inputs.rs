@@ -35,6 +35,8 @@ pub struct ForecastInputs {
     models: Vec<ModelInputs>,
     rewards: Vec<RewardTime>,
     limits: PassLimits,
+    /// Processes that started the ranks.
+    pub tasks: usize,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -54,7 +56,7 @@ struct Checksummed {
 
 impl ForecastInputs {
     /// The inputs from which a forecast was made.
-    pub fn of(costs: &Costs, forecast: &Forecast) -> ForecastInputs {
+    pub fn of(costs: &Costs, forecast: &Forecast, tasks: usize) -> ForecastInputs {
         let Workload { graph, shapes, rewards, limits, .. } = costs.workload;
         let models = graph.models.iter().zip(shapes);
         ForecastInputs {
@@ -65,6 +67,7 @@ impl ForecastInputs {
                 .collect(),
             rewards: rewards.to_vec(),
             limits,
+            tasks,
         }
     }
 
@@ -74,7 +77,8 @@ impl ForecastInputs {
         disk::put(&out.join(FILE), &serde_json::to_vec(&stored)?)
     }
 
-    fn read(run: &RunDir) -> Option<ForecastInputs> {
+    /// None if the file is missing or damaged.
+    pub fn read(run: &RunDir) -> Option<ForecastInputs> {
         let Checksummed { json, checksum } = serde_json::from_str(&run.read(FILE).ok()?).ok()?;
         serde_json::from_str(&json).ok().filter(|_| sha256(&json) == checksum)
     }
@@ -82,12 +86,19 @@ impl ForecastInputs {
 
 /// Forecasts an iteration of a run's last launch that has these lengths; none if its inputs or its program cannot be read.
 pub fn forecast(run: &RunDir, lengths: &RunLengths) -> Option<Forecast> {
-    with_costs(run, lengths, |costs, placement| Forecast::new(&Calls::new(costs), placement))
+    with_costs(run, ForecastInputs::read(run)?, lengths, |costs, placement| {
+        Forecast::new(&Calls::new(costs), placement)
+    })
 }
 
 /// Calls `estimate` with the cost model and the placement of a run's last launch, at these lengths.
-pub fn with_costs<T>(run: &RunDir, lengths: &RunLengths, estimate: impl FnOnce(Costs, &Placement) -> T) -> Option<T> {
-    let ForecastInputs { cluster, place, models, rewards, limits } = ForecastInputs::read(run)?;
+pub fn with_costs<T>(
+    run: &RunDir,
+    inputs: ForecastInputs,
+    lengths: &RunLengths,
+    estimate: impl FnOnce(Costs, &Placement) -> T,
+) -> Option<T> {
+    let ForecastInputs { cluster, place, models, rewards, limits, .. } = inputs;
     let mut graph = run.graph().filter(|graph| graph.models.len() == models.len())?;
     for (model, stored) in graph.models.iter_mut().zip(&models) {
         model.dtype = stored.dtype;
