@@ -119,7 +119,11 @@ pub fn show(error: &Error, args: &Run, secondary: Option<&LauncherEnv>) {
     }
     if let Some(LauncherEnv { task, tasks, .. }) = secondary {
         for d in diagnostics.iter().filter(|d| d.level == Level::Error) {
-            output::err(&format!("process {task} of {tasks}: {}", report::concise(sources, d)));
+            output::err(&format!(
+                "process {task} of {tasks} on {}: {}",
+                rlhf_base::host_name(),
+                report::concise(sources, d)
+            ));
         }
         return;
     }
