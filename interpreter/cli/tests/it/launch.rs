@@ -312,7 +312,22 @@ fn launch_warns_of_idle_devices_and_of_files_that_only_nodes_may_have() {
             has(&ran.err, &[part]);
         }
     }
-    has(&launch(&scene, "slurm sums.rlhf --print -- --gres=gpu:8").err, &["without sbatch's `--gres=gpu:8`"]);
+}
+
+#[test]
+fn launch_warns_if_reserved_and_planned_devices_differ() {
+    let scene = Scene::scripted();
+    let warnings = |words: &str| launch(&scene, &format!("slurm sums.rlhf --print --nodes 2 {words}")).err;
+
+    has(&warnings("-- --gres=gpu:8"), &["without sbatch's `--gres=gpu:8`"]);
+    has(&warnings("--gpus 2 --device cpu"), &["leave all GPUs of `--gpus 2` idle"]);
+    has(&warnings("--device cuda"), &["reserves none"]);
+    for option in ["--gpus-per-node=4", "-N 3", "--nodes=1-2", "--gres gpu:h100:8", "-G2"] {
+        has(&warnings(&format!("--gpus 2 -- {option}")), &[&format!("without sbatch's `{option}`")]);
+    }
+
+    let agreeing = warnings("--gpus 2 -- -N2 --gres=gpu:h100:2 --gpus 4");
+    assert!(!agreeing.contains("without sbatch's"), "{agreeing}");
 }
 
 #[test]

@@ -58,12 +58,27 @@ pub fn launch(args: &Launch) -> Result<u8> {
             "warning: `{word}` puts a secret into the job, which the cluster stores; a variable in the reward's `env:` stays out of it\n"
         ));
     }
+    warn_of_device_mismatch(&job);
     preflight::check(args, run, &job)?;
 
     match args {
         Launch::Kubernetes(args) => kubernetes::launch(args, &job),
         Launch::Slurm(args) => slurm::launch(args, &job),
         Launch::Ray(args) => ray::launch(args, &job),
+    }
+}
+
+/// Warns if the job reserves GPUs and runs on CPUs, or the reverse. Either can be meant: rewards use GPUs too, and some clusters
+/// give a job all those of its nodes.
+fn warn_of_device_mismatch(job: &ClusterJob) {
+    match (job.allocation.device, job.gpus) {
+        (DeviceType::Cpu, Some(gpus)) => {
+            output::err(&format!("warning: with `--device cpu`, the ranks leave all GPUs of `--gpus {gpus}` idle\n"))
+        }
+        (DeviceType::Cuda, None) => {
+            output::err("warning: the job runs on GPUs and reserves none; `--gpus N` reserves N on each node\n")
+        }
+        _ => {}
     }
 }
 

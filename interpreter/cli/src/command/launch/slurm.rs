@@ -34,20 +34,31 @@ pub fn launch(args: &Slurm, job: &ClusterJob) -> Result<u8> {
     Ok(0)
 }
 
-/// Warns of sbatch options that reserve nodes or GPUs of which the plan does not know.
+/// Warns of sbatch options that reserve other nodes or GPUs than the job is planned for.
 fn warn_of_unplanned_resources(args: &Slurm, job: &ClusterJob) {
-    for option in &args.options {
+    let nodes = job.allocation.nodes;
+    let gpus = gpus_before(args, job, args.engine.servers.map_or(0, usize::from));
+
+    for (at, option) in args.options.iter().enumerate() {
+        // The value is attached, or the next word: `-N3`, `--gres=gpu:h100:8`, `--nodes 3`.
+        let next = args.options.get(at + 1).filter(|word| !word.starts_with('-'));
+        let option = next.map_or(option.clone(), |value| format!("{option} {value}"));
         let begins_with = |prefixes: &[&str]| prefixes.iter().any(|prefix| option.starts_with(prefix));
-        let flag = if begins_with(&["--nodes", "-N"]) {
-            "--nodes"
-        } else if job.gpus.is_none() && begins_with(&["--gpus", "-G", "--gres=gpu"]) {
-            "--gpus"
+
+        let (flag, planned) = if begins_with(&["--nodes", "-N"]) {
+            ("--nodes", nodes)
+        } else if begins_with(&["--gpus-per-"]) || begins_with(&["--gres"]) && option.contains("gpu") {
+            ("--gpus", gpus)
+        } else if begins_with(&["--gpus", "-G"]) {
+            ("--gpus", nodes * gpus)
         } else {
             continue;
         };
-        output::err(&format!(
-            "warning: the job is planned without sbatch's `{option}`, so devices may stay idle; give `{flag} N` before the `--`\n"
-        ));
+        if option.rsplit(['=', ':', ' ', 'N', 'G']).next() != Some(&planned.to_string()) {
+            output::err(&format!(
+                "warning: the job is planned without sbatch's `{option}`, so devices may be idle or missing; give `{flag} N` before the `--`\n"
+            ));
+        }
     }
 }
 
