@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from itertools import combinations
 from math import inf
 from pathlib import Path
+from statistics import median
 
 import baseline_plans as baselines
 from baseline_plans import Plan
@@ -72,6 +73,7 @@ class Trial:
         if min(shares) < LEAST_QUOTA * bench.cluster.share:
             sys.exit(f"a rank gets {min(shares):.2f} of a core instead of {bench.cluster.share}; lower `--share`")
 
+        # Jobs with the same model shapes share a profile.
         name = f"profile {digest(job.policy, job.critic, link)}"
         profile = bench.results.get(name, self.settings, lambda: bench.cluster.profile(self.folder, job.words))
         (self.folder / "cluster.json").write_text(json.dumps(profile))
@@ -209,7 +211,7 @@ def print_timings(title: str, timings: dict[str, Timing]) -> None:
         for name, run in timings.items()
     ]
     difference = max(metric_difference(timing, timings[SEARCHED]) for timing in timings.values())
-    print(f"\n{title}; metrics differ by at most {difference:.0e}")
+    print(f"\n{title}; metrics differ by at most {difference:.0e} in the median iteration")
     print_table([["plan", "measured, s", "forecast, s", "link, MB", "moved, MB"], *rows])
     print(f"\n{SEARCHED}: {timings[SEARCHED].place}{NO_MOVES}: {timings[NO_MOVES].place}", end="", flush=True)
 
@@ -218,9 +220,10 @@ def print_timings(title: str, timings: dict[str, Timing]) -> None:
 
 
 def metric_difference(timing: Timing, reference: Timing) -> float:
-    iterations = zip(timing.metrics, reference.metrics, strict=True)
-    return max(
-        abs(own[name] - value) / max(abs(value), 1) for own, other in iterations for name, value in other.items()
+    """The largest difference in the median iteration. In a rare one, rounding under `tp` changes a sampled token."""
+    return median(
+        max(abs(own[name] - value) / max(abs(value), 1) for name, value in other.items())
+        for own, other in zip(timing.metrics, reference.metrics, strict=True)
     )
 
 
