@@ -13,6 +13,7 @@ ratios of the bar heights in docs/source/images/vws.svg at be75fce9.
 
 import argparse
 import json
+import os
 import signal
 import subprocess
 import sys
@@ -34,7 +35,8 @@ from safetensors.numpy import load_file
 from scaling import write_inputs
 
 PROGRAMS = ROOT / "bench" / "dry_card" / "programs"
-PARTS = ("measured", "overlap", "ppo", "grpo", "bytes")
+TIMED_PARTS = ("measured", "overlap")
+OTHER_PARTS = ("ppo", "grpo", "bytes")
 # Gb/s per machine.
 NETWORKS = {"one adapter per GPU": 1600, "one 200 Gb/s adapter per machine": 200}
 MACHINE_GPUS = 8
@@ -122,19 +124,23 @@ MOVES = [
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="bench/reallocation", description=__doc__)
-    parser.add_argument("--only", nargs="+", choices=PARTS, default=PARTS, help="the parts to run")
+    parser.add_argument("--only", nargs="+", choices=TIMED_PARTS + OTHER_PARTS, help="the parts to run (default: all that this user can)")
     parser.add_argument("--smoke", action="store_true", help="one row of each table; timed jobs are tiny")
     parser.add_argument("--share", type=core_share, default=0.12, help="a timed rank's share of a core (default: 0.12)")
     parser.add_argument("--results", type=Path, help=RESULTS_HELP)
     parser.add_argument("--rlhf", type=Path, required=True, help=argparse.SUPPRESS)
     options = parser.parse_args()
+    if not options.only and os.geteuid() != 0:
+        say("leaving out `measured` and `overlap`, which need root")
+        options.only = OTHER_PARTS
+    options.only = options.only or TIMED_PARTS + OTHER_PARTS
     rows = slice(1 if options.smoke else None)
 
     # Exiting removes the cgroups.
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     with scratch() as folder:
         workspace = Workspace(options.rlhf.resolve(), folder)
-        if {"measured", "overlap"} & set(options.only):
+        if set(TIMED_PARTS) & set(options.only):
             print_timed_parts(workspace, options)
         if "ppo" in options.only:
             print_ppo(workspace, SETTINGS[rows])
