@@ -20,7 +20,7 @@ from meshes import Mesh
 
 # Mb/s in each direction.
 LINKS = {"4 Gb/s": 4000, "50 Mb/s": 50}
-# The single layouts with the best forecasts are run, beside ZeRO-3 and the heuristic.
+# The single layouts with the best forecasts are run, beside data parallelism, ZeRO-3 and the heuristic.
 SINGLE_LAYOUTS = 2
 # The largest difference of a metric between plans: relative, or absolute for values below 1.
 ROUNDING = 1e-3
@@ -71,7 +71,10 @@ class Trial:
         shares = bench.cluster.obtained_shares()
         bench.obtained_shares += shares
         if min(shares) < LEAST_QUOTA * bench.cluster.share:
-            sys.exit(f"a rank gets {min(shares):.2f} of a core instead of {bench.cluster.share}; lower `--share`")
+            sys.exit(
+                f"a rank gets {min(shares):.3f} of a core instead of {bench.cluster.share}; "
+                f"continue with `--results {bench.results.folder}` when the machine is less busy"
+            )
 
         # Jobs with the same model shapes share a profile.
         name = f"profile {digest(job.policy, job.critic, link)}"
@@ -150,7 +153,7 @@ def time_plans(trial: Trial) -> dict[str, Timing]:
     )
     expect("bytes moved by the plan without moves", unmoved.moved_bytes, 0)
 
-    singles = baselines.single_layouts(models, trial.price)[:SINGLE_LAYOUTS]
+    singles = [*baselines.single_layouts(models, trial.price)[:SINGLE_LAYOUTS], Mesh(dp=4)]
     layouts = {str(mesh): mesh for mesh in singles} | {ZERO3: baselines.ZERO3, HEURISTIC: baselines.HEURISTIC}
     uniform = {name: trial.time(trial.forecast(baselines.everywhere(models, mesh))) for name, mesh in layouts.items()}
     return {SEARCHED: searched, NO_MOVES: unmoved} | uniform
