@@ -23,8 +23,8 @@ RANKS = MACHINES * LOCAL_RANKS
 # The part of a core that the quotas of several ranks may fill.
 CORE_LOAD = 0.5
 DROPPED_ITERATIONS = 2
-# A rank's share of a core while nothing is timed.
-UNTIMED_SHARE = 0.4
+# A rank's share of a core while nothing is timed. With more, ranks could starve this process, which sets their quota.
+UNTIMED_SHARE = 0.2
 # Prints the share of a core that a busy process gets.
 SPIN = """
 import time

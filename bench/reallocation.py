@@ -165,6 +165,8 @@ def print_timed_parts(workspace: Workspace, options: argparse.Namespace) -> None
         if "measured" in options.only:
             print_plans(bench, [SMOKE] if options.smoke else JOBS, links)
         if "overlap" in options.only:
+            # The gain is close to the noise of single iterations.
+            bench.timed_iterations = 1 if options.smoke else 7
             print_overlap(bench, SMOKE_LARGE_CRITIC if options.smoke else LARGE_CRITIC, links)
 
     shares = bench.obtained_shares
