@@ -6,10 +6,11 @@ use rlhf_base::secrets;
 use rlhf_plan::job::{FileDigest, InputDigests, MachineInputs};
 use rlhf_reports::InputKind;
 
-use super::RunOptions;
 use super::validate::Validated;
+use super::{RunOptions, tensor_samples};
 use crate::replaced;
-use crate::run_dir::{inputs, manifest};
+use crate::run_dir::inputs::{self, HashedFile};
+use crate::run_dir::manifest;
 
 /// Lists the program, its libraries and the inputs of the manifest.
 pub fn collect(options: &RunOptions, run: &Validated, checkpoints: &[PathBuf]) -> MachineInputs {
@@ -23,7 +24,26 @@ pub fn collect(options: &RunOptions, run: &Validated, checkpoints: &[PathBuf]) -
     let mut files = inputs::with_files(&run.graph, &run.program.folder, checkpoints, []);
     // Every Python process pickles its functions by itself, and equal functions can give different bytes.
     files.retain(|input, _| input.kind != InputKind::Code || replaced::split_stored(&input.path).is_none());
-    let files = files.into_iter().map(|(input, files)| InputDigests { label: input.to_string(), files });
+    let files = files
+        .into_iter()
+        .map(|(input, files)| InputDigests { label: input.to_string(), files: file_digests(input.kind, files) });
 
     MachineInputs { version: env!("CARGO_PKG_VERSION").into(), inputs: texts.chain(files).collect() }
+}
+
+/// Names an input's files. The digests of weights also cover each tensor, since the manifest's samples can miss a small one.
+fn file_digests(kind: InputKind, mut files: Vec<HashedFile>) -> Vec<FileDigest> {
+    if kind == InputKind::Weights {
+        let paths = Vec::from_iter(files.iter().map(|file| file.path.as_path()));
+        let tensor_digests = tensor_samples::digests(&paths);
+
+        let mut running = String::new();
+        for (file, tensors) in files.iter_mut().zip(tensor_digests) {
+            running = manifest::sha256(&format!("{running}{}{tensors}", file.digest));
+            file.digest = running.clone();
+        }
+    }
+
+    let name = |path: &Path| path.file_name().unwrap_or_default().display().to_string();
+    files.into_iter().map(|file| FileDigest { name: name(&file.path), digest: file.digest }).collect()
 }

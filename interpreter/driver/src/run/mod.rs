@@ -23,6 +23,7 @@ mod shown_warnings;
 mod sizing;
 mod submission;
 mod supervise;
+mod tensor_samples;
 mod trackers;
 mod upgrade;
 mod validate;

@@ -11,7 +11,6 @@ use rlhf_base::untrusted;
 use rlhf_checkpoint::files;
 use rlhf_hub::{self as hub, Parts};
 use rlhf_lang::graph::{Graph, Init};
-use rlhf_plan::job::FileDigest;
 use rlhf_reports::{Input, InputKind};
 use rlhf_workers::reward::IMPORTS;
 use sha2::{Digest, Sha256};
@@ -21,6 +20,14 @@ use crate::replaced;
 /// Number and size of the evenly spaced samples of a checkpoint's weights, which can be terabytes.
 const SAMPLES: u64 = 4096;
 const SAMPLE_BYTES: u64 = 4096;
+
+/// One file of an input.
+#[derive(Clone)]
+pub struct HashedFile {
+    pub path: PathBuf,
+    /// The digest of the input from its beginning to the end of this file.
+    pub digest: String,
+}
 
 /// The inputs of a program as they are now, with the code that `earlier` runs were seen to import. `checkpoints` are the models'
 /// directories, as far as they are resolved. Inputs that are not on this machine are left out.
@@ -39,7 +46,7 @@ pub fn with_files<'i>(
     folder: &Path,
     checkpoints: &[PathBuf],
     earlier: impl IntoIterator<Item = &'i Input>,
-) -> BTreeMap<Input, Vec<FileDigest>> {
+) -> BTreeMap<Input, Vec<HashedFile>> {
     let mut found = BTreeMap::new();
     let mut add = |kind, path: &str, paths: Vec<PathBuf>| {
         let files = digests(kind, paths).unwrap_or_default();
@@ -101,8 +108,8 @@ fn weight_files(dir: &Path) -> BTreeSet<PathBuf> {
 }
 
 /// The running SHA-256 over those of the files that exist. A sweep asks before each run, so results are kept until a file changes.
-fn digests(kind: InputKind, mut paths: Vec<PathBuf>) -> Option<Vec<FileDigest>> {
-    static KNOWN: Mutex<BTreeMap<Vec<[u64; 5]>, Vec<FileDigest>>> = Mutex::new(BTreeMap::new());
+fn digests(kind: InputKind, mut paths: Vec<PathBuf>) -> Option<Vec<HashedFile>> {
+    static KNOWN: Mutex<BTreeMap<Vec<[u64; 5]>, Vec<HashedFile>>> = Mutex::new(BTreeMap::new());
     paths.retain(|path| path.is_file());
     let samples = SAMPLES.checked_div(paths.len() as u64)?.max(2);
     let stamp =
@@ -117,8 +124,7 @@ fn digests(kind: InputKind, mut paths: Vec<PathBuf>) -> Option<Vec<FileDigest>> 
     let mut files = vec![];
     for path in paths {
         hash_file(&path, (kind == InputKind::Weights).then_some(samples), &mut hasher).ok()?;
-        let name = path.file_name().unwrap_or_default().display().to_string();
-        files.push(FileDigest { name, digest: format!("{:x}", hasher.clone().finalize()) });
+        files.push(HashedFile { path, digest: format!("{:x}", hasher.clone().finalize()) });
     }
     Some(known.entry(stamps).or_insert(files).clone())
 }
