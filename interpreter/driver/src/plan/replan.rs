@@ -11,7 +11,7 @@ use rlhf_plan::estimate::forecast::Forecast;
 use rlhf_plan::estimate::lengths::RunLengths;
 use rlhf_plan::estimate::search::{SearchBudget, search};
 use rlhf_plan::estimate::simulate::Calls;
-use rlhf_plan::estimate::work::{PassLimits, RewardTime, Workload};
+use rlhf_plan::estimate::work::{PassLimits, Workload};
 use rlhf_plan::job::{Job, LENGTHS, METRICS, RESUME};
 use rlhf_plan::placement::Placement;
 use rlhf_plan::shape::ModelShape;
@@ -93,9 +93,8 @@ pub fn advice(run: &RunDir) -> Option<String> {
     let inputs = ForecastInputs::read(run)?;
     let tasks = inputs.tasks;
     let verdict = forecast_inputs::with_costs(run, inputs, &lengths, |Costs { workload, cluster }, placement| {
-        // As in `choose`, the sizes of passes are open again, and several processes time no rewards.
-        let untimed = vec![RewardTime::default(); workload.rewards.len()];
-        let rewards = if tasks > 1 { &untimed } else { workload.rewards };
+        // As in `choose`, the sizes of passes are open again.
+        let rewards = &workload::reward_times_for_search(workload.graph, tasks, || workload.rewards.to_vec());
         let workload = Workload { limits: PassLimits::of(workload.graph), rewards, ..workload };
         (placement.ranks > 1).then(|| compare(&Calls::new(Costs { workload, cluster }), placement))
     });

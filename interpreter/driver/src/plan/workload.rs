@@ -104,11 +104,9 @@ impl DataProfile {
         recorded: KnownLengths,
     ) -> DataProfile {
         let prompt = recorded.prompt.or_else(|| rlhf_check::prompt_tokens(graph, folder)).unwrap_or(PROMPT);
-        let rewards = match allocation.tasks {
-            1 => rlhf_check::reward_seconds(graph, folder, Scripts::Run),
-            // Every process searches by itself and must find the same plan, which their own timings would not give.
-            _ => vec![RewardTime::default(); graph.rewards.len()],
-        };
+        let rewards = reward_times_for_search(graph, allocation.tasks, || {
+            rlhf_check::reward_seconds(graph, folder, Scripts::Run)
+        });
         DataProfile {
             lengths: MeanLengths { prompt, response: recorded.response },
             recorded: recorded.rollouts,
@@ -224,4 +222,14 @@ fn read(dir: &Path, span: Span) -> Result<(ModelShape, Config)> {
     let config = serde_json::from_str(&text).map_err(|e| wrong(e.to_string()))?;
     let config = shape::config(&config).map_err(wrong)?;
     Ok((ModelShape::of(&config).map_err(wrong)?, config))
+}
+
+/// The rewards' times in the search of a run with so many processes. Each process searches by itself and must find the same plan,
+/// so only a single one may use its own timings.
+pub(super) fn reward_times_for_search(
+    graph: &Graph,
+    tasks: usize,
+    timed: impl FnOnce() -> Vec<RewardTime>,
+) -> Vec<RewardTime> {
+    if tasks > 1 { vec![RewardTime::default(); graph.rewards.len()] } else { timed() }
 }
