@@ -167,7 +167,8 @@ impl<'a> Timeline<'a> {
         let start = std::mem::replace(&mut self.last_end, end);
         let waited = (waits::take().as_micros() as u64).min(end - start);
 
-        let counts = counts::total() - std::mem::replace(&mut self.last_counts, counts::total());
+        let total = counts::total();
+        let counts = total - std::mem::replace(&mut self.last_counts, total);
         let sizes = load::take();
         let load = label.load.filter(|_| sizes.tokens > 0).map(|RankLoad { shard, .. }| RankLoad {
             shard,
