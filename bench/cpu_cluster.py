@@ -4,11 +4,13 @@ import json
 import os
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
-from itertools import count, pairwise
+from itertools import count, groupby, pairwise
+from operator import itemgetter
 from pathlib import Path
 
 from cpu_quota import Cgroup, cgroup
@@ -79,7 +81,8 @@ class CpuCluster:
     def run(self, folder: Path, words: Sequence[str], timed: int, variables: Sequence[str] = ()) -> Json:
         """Times iterations from one report to the next. One more follows, so that each has a successor to overlap."""
         last = DROPPED_ITERATIONS + timed
-        flags = [f"--iterations={last + 1}", "--no-save", "--json", "--quiet"]
+        out = Path(tempfile.mkdtemp(dir=folder))
+        flags = [f"--iterations={last + 1}", f"--out={out}", "--no-save", "--json", "--quiet"]
         reports = []
 
         self.limit_cpus(max(self.share, UNTIMED_SHARE))
@@ -100,6 +103,7 @@ class CpuCluster:
             "moved_bytes": marks[-1].get("moved_bytes", 0),
             "calls": [report["seconds"] for report in marks[1:]],
             "metrics": [report["metrics"] for report in reports],
+            "responses": sampled_responses(out),
         }
 
     @contextmanager
@@ -143,3 +147,10 @@ def cpu_cluster(rlhf: Path, folder: Path, share: float) -> Iterator[CpuCluster]:
         names = (f"rlhf-bench-{os.getpid()}-{rank}" for rank in range(RANKS))
         cgroups = [stack.enter_context(cgroup(name)) for name in names]
         yield CpuCluster(rlhf, stack.enter_context(Network(folder, MACHINES)), cgroups, share)
+
+
+def sampled_responses(run: Path) -> list[list[str]]:
+    """The responses of each iteration of a run."""
+    with (run / "samples.jsonl").open() as lines:
+        samples = sorted(map(json.loads, lines), key=itemgetter("iteration", "row", "sample"))
+    return [[sample["response"] for sample in group] for _, group in groupby(samples, itemgetter("iteration"))]

@@ -6,10 +6,9 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from itertools import combinations
+from itertools import chain, combinations
 from math import inf
 from pathlib import Path
-from statistics import median
 
 import baseline_plans as baselines
 from baseline_plans import Plan
@@ -24,6 +23,8 @@ LINKS = {"4 Gb/s": 4000, "50 Mb/s": 50}
 SINGLE_LAYOUTS = 2
 # The largest difference of a metric between plans: relative, or absolute for values below 1.
 ROUNDING = 1e-3
+# The most responses of a run in which rounding may change a sampled token.
+CHANGED_RESPONSES = 2
 # The part of its quota that a rank must get.
 LEAST_QUOTA = 0.9
 
@@ -43,6 +44,7 @@ class Timing:
     link_bytes: float
     moved_bytes: int
     metrics: list[dict[str, float]]
+    responses: list[list[str]]
 
 
 @dataclass
@@ -113,7 +115,9 @@ class Trial:
             lambda: self.bench.cluster.run(self.folder, [*self.job.words, "--plan=plan.rlhf"], timed, variables),
         )
         seconds = Spread.of(run["seconds"])
-        return Timing(place, forecast["seconds"], seconds, run["link_bytes"], run["moved_bytes"], run["metrics"])
+        return Timing(
+            place, forecast["seconds"], seconds, run["link_bytes"], run["moved_bytes"], run["metrics"], run["responses"]
+        )
 
 
 def print_plans(bench: Bench, jobs: Sequence[Job], links: Sequence[str]) -> None:
@@ -214,20 +218,30 @@ def print_timings(title: str, timings: dict[str, Timing]) -> None:
         for name, run in timings.items()
     ]
     difference = max(metric_difference(timing, timings[SEARCHED]) for timing in timings.values())
-    print(f"\n{title}; metrics differ by at most {difference:.0e} in the median iteration")
+    changed = max(changed_responses(timing, timings[SEARCHED]) for timing in timings.values())
+    print(f"\n{title}; at most {changed} responses differ, and with equal ones, metrics differ by {difference:.0e}")
     print_table([["plan", "measured, s", "forecast, s", "link, MB", "moved, MB"], *rows])
     print(f"\n{SEARCHED}: {timings[SEARCHED].place}{NO_MOVES}: {timings[NO_MOVES].place}", end="", flush=True)
 
-    if difference > ROUNDING:
-        sys.exit("the metrics differ by more than rounding, so the figures would not be comparable")
+    if difference > ROUNDING or changed > CHANGED_RESPONSES:
+        sys.exit("the runs differ by more than rounding, so the figures would not be comparable")
 
 
 def metric_difference(timing: Timing, reference: Timing) -> float:
-    """The largest difference in the median iteration. In a rare one, rounding under `tp` changes a sampled token."""
-    return median(
-        max(abs(own[name] - value) / max(abs(value), 1) for name, value in other.items())
-        for own, other in zip(timing.metrics, reference.metrics, strict=True)
+    """The largest difference of a metric, in the iterations that sampled the same responses."""
+    differences = (
+        abs(timing.metrics[iteration][name] - expected) / max(abs(expected), 1)
+        for iteration, metrics in enumerate(reference.metrics)
+        if timing.responses[iteration] == reference.responses[iteration]
+        for name, expected in metrics.items()
     )
+    return max(differences, default=inf)
+
+
+def changed_responses(timing: Timing, reference: Timing) -> int:
+    """How many responses differ. In a rare one, rounding under `tp` changes a sampled token."""
+    pairs = zip(chain(*timing.responses), chain(*reference.responses), strict=True)
+    return sum(response != expected for response, expected in pairs)
 
 
 def digest(*values: object) -> str:
