@@ -32,20 +32,22 @@ def write_tiny_model(into: Path, tokenizer_from: Path, sizes: Shape = TINY) -> N
     for name in ("tokenizer.json", "tokenizer_config.json", "generation_config.json"):
         shutil.copy(tokenizer_from / name, into)
     config = json.loads((tokenizer_from / "config.json").read_text())
-    hidden, inner, heads, kv_heads, layers = sizes.hidden, sizes.inner, sizes.heads, sizes.kv_heads, sizes.layers
+    hidden = sizes.hidden
+    inner = sizes.inner
+    head_dim = hidden // sizes.heads
     config |= {
         "hidden_size": hidden,
         "intermediate_size": inner,
-        "num_hidden_layers": layers,
-        "num_attention_heads": heads,
-        "num_key_value_heads": kv_heads,
-        "head_dim": hidden // heads,
+        "num_hidden_layers": sizes.layers,
+        "num_attention_heads": sizes.heads,
+        "num_key_value_heads": sizes.kv_heads,
+        "head_dim": head_dim,
     }
     if sizes.has_score:
         config |= {"architectures": ["LlamaForSequenceClassification"], "num_labels": 1}
     (into / "config.json").write_text(json.dumps(config))
 
-    narrow = hidden // heads * kv_heads
+    narrow = head_dim * sizes.kv_heads
     shapes = {
         "self_attn.q_proj": (hidden, hidden),
         "self_attn.k_proj": (narrow, hidden),
@@ -62,7 +64,7 @@ def write_tiny_model(into: Path, tokenizer_from: Path, sizes: Shape = TINY) -> N
 
     ones = np.ones(hidden, np.float32)
     tensors = {"model.embed_tokens.weight": normal((config["vocab_size"], hidden)), "model.norm.weight": ones}
-    for layer in range(layers):
+    for layer in range(sizes.layers):
         at = f"model.layers.{layer}"
         tensors |= {f"{at}.{name}.weight": normal(shape) for name, shape in shapes.items()}
         tensors |= {f"{at}.{name}.weight": ones for name in ("input_layernorm", "post_attention_layernorm")}
