@@ -17,9 +17,9 @@ if [ -f "$root/Cargo.toml" ] && command -v cargo >/dev/null; then
     build_example gpu_model
 fi
 if [ "${1:-}" = --pack ]; then
-    exec tar --create --gzip --file "${2:?names the archive}" --transform 's,^release/,target/release/,' \
+    exec tar --create --gzip --file "${2:?names the archive}" --transform 's,^quick/,target/quick/,' \
         --directory "$root" bench setup algorithms/data "$shape" \
-        --directory "$target" release/rlhf release/rlhf-rank release/examples/gpu_model
+        --directory "$target" quick/rlhf quick/rlhf-rank quick/examples/gpu_model
 fi
 
 end=$((SECONDS + 470))
@@ -49,8 +49,8 @@ if command -v nvidia-smi >/dev/null; then
     nvidia-smi --query-gpu=name,driver_version,memory.total --format=csv,noheader
 fi
 # The shapes of real models take long on the stand-in GPU.
-if [ "${1:-}" != --quick ]; then part "$target/release/rlhf" doctor --device cuda || failed=1; fi
-(use_libtorch && part "$target/release/examples/gpu_model" "$model" "$@") || failed=1
+if [ "${1:-}" != --quick ]; then part "$target/quick/rlhf" doctor --device cuda || failed=1; fi
+(use_libtorch && part "$target/quick/examples/gpu_model" "$model" "$@") || failed=1
 if folder_of transformers >/dev/null; then
     part "$python" "$root/bench/transformers_model.py" "$model" "$@" || failed=1
 else
@@ -59,7 +59,7 @@ fi
 if [ -f "$model/tokenizer.json" ] && [ "${1:-}" != --quick ]; then
     sides=()
     folder_of trl >/dev/null || { say "$python has no TRL to compare with"; sides=(--only rlhf); }
-    RLHF="$target/release/rlhf" RLHF_SMOLLM2="$model" \
+    RLHF="$target/quick/rlhf" RLHF_SMOLLM2="$model" \
         part "$python" "$root/bench/compare.py" --device cuda --steps 3 "${sides[@]}" || failed=1
 fi
 exit $failed

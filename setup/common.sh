@@ -256,7 +256,7 @@ use_libtorch() {
 
 # With the features of the whole workspace, as tests have them: for one package all its dependencies would be built again.
 build_example() { # name
-    cargo build --release --quiet --manifest-path "$root/Cargo.toml" --target-dir "$target" --workspace --example "$1"
+    cargo build --profile quick --quiet --manifest-path "$root/Cargo.toml" --target-dir "$target" --workspace --example "$1"
 }
 
 # Sets RLHF_SMOLLM2 to the model that tests and measurements read, downloading it first where it is not in the cache.
@@ -275,7 +275,7 @@ ensure_smollm2() {
 # Builds unless the executable is newer than every source it was built from. The stamp carries the time
 # at which that build started and the libtorch it linked.
 ensure_built() { # rlhf | rlhf-rank, which brings both
-    local executable="$target/release/$1" stamp="$target/.built-$1"
+    local executable="$target/quick/$1" stamp="$target/.built-$1"
     if is_built "$executable" "$stamp"; then return; fi
     require cargo cxx
     mkdir -p "$target" "$logs"
@@ -298,7 +298,7 @@ build() { # stamp
     # `rlhf` itself, which knows no libtorch, is built along and not to be built again.
     : >"$plain.$$"
     printf '%s' "${LIBTORCH:-}" >"$stamp.$$"
-    if ! step "building $what (some minutes the first time)" build cargo build --release --manifest-path "$root/Cargo.toml" \
+    if ! step "building $what (some minutes the first time)" build cargo build --profile quick --manifest-path "$root/Cargo.toml" \
         --target-dir "$target" "${flags[@]}"; then
         rm -f "$stamp.$$" "$plain.$$"
         exit 1

@@ -1,6 +1,6 @@
 """Opens the reports of real runs in Chromium. The model's vocabulary has markup and a secret, so it samples both.
 
-RLHF_EXECUTABLE=target/release/rlhf PYTHONPATH=tests/combinations:setup/python python tests/report_pages.py SCREENSHOTS
+RLHF_EXECUTABLE=target/quick/rlhf PYTHONPATH=tests/combinations:setup/python python tests/report_pages.py SCREENSHOTS
 """
 
 import contextlib

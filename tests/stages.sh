@@ -18,7 +18,7 @@ shares=(
 # nextest's filter for the tests that only `--long` runs.
 slow='test(/(^|::)slow_/)'
 templates='(package(rlhf-tests) and test(/^templates::/))'
-rlhf="$target/release/rlhf"
+rlhf="$target/quick/rlhf"
 fixtures=interpreter/runtime/tests/fixtures
 
 # A number that follows from the commit, so that a failure can be repeated.

@@ -1,4 +1,4 @@
-//! Milliseconds for the GEMMs of one decoding step of SmolLM2-135M, by libtorch and by the panel kernels: `cargo run --release
+//! Milliseconds for the GEMMs of one decoding step of SmolLM2-135M, by libtorch and by the panel kernels: `cargo run --profile quick
 //! -p rlhf-kernels --example decode_gemm -- [rows] [threads]`.
 //!
 //! Every GEMM is timed alone and its best time counts, so that other work on the machine disturbs little.

@@ -1,5 +1,5 @@
 //! GFLOP/s of the GEMMs that train SmolLM2-135M, libtorch's and ours in turns, the best of several runs:
-//! `cargo run --release -p rlhf-kernels --example train_gemm -- [tokens] [threads]`.
+//! `cargo run --profile quick -p rlhf-kernels --example train_gemm -- [tokens] [threads]`.
 
 use std::time::Instant;
 

@@ -1,4 +1,4 @@
-//! Mutates the shipped programs: `cargo run --release -p rlhf-lang --example fuzz -- [COUNT] [SEED]`.
+//! Mutates the shipped programs: `cargo run --profile quick -p rlhf-lang --example fuzz -- [COUNT] [SEED]`.
 //!
 //! Every mutant is parsed, one in 20 laid out, one in 100 compiled and every fix of it applied. The
 //! exit code is 1 when something does not hold.

@@ -1,5 +1,5 @@
 //! Writes the tiny checkpoints that the tests train, for reference scripts:
-//! `cargo run --release -p rlhf-tests --example checkpoint -- FOLDER` makes `FOLDER/model`, a language
+//! `cargo run --profile quick -p rlhf-tests --example checkpoint -- FOLDER` makes `FOLDER/model`, a language
 //! model, and `FOLDER/judge`, the same body with a scalar head.
 
 use std::path::PathBuf;

@@ -1,6 +1,6 @@
 """Writes the losses of fifty steps of TRL's SFT, DPO and reward trainers on the tests' tiny checkpoint.
 
-    cargo run --release -p rlhf-tests --example checkpoint -- FOLDER
+    cargo run --profile quick -p rlhf-tests --example checkpoint -- FOLDER
     trajectories.py FOLDER OUT.json
 
 Needs TRL 1.16. Rows are the first 200 of algorithms/data, four a step, in the order of the files; AdamW at a

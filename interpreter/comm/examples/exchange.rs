@@ -1,6 +1,6 @@
 //! Benchmark of gloo collectives between two local ranks: MB/s, relative to the tensor's size.
 //!
-//!     cargo run --release -p rlhf-comm --example exchange
+//!     cargo run --profile quick -p rlhf-comm --example exchange
 
 use std::sync::Arc;
 use std::thread;

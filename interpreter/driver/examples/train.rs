@@ -1,6 +1,6 @@
 //! Checks, plans and trains a program through the library, stopping and resuming it once on the way.
 //!
-//! `RLHF_RANK=target/release/rlhf-rank cargo run --release -p rlhf-driver --example train -- grpo base=path/to/model`
+//! `RLHF_RANK=target/quick/rlhf-rank cargo run --profile quick -p rlhf-driver --example train -- grpo base=path/to/model`
 
 use std::path::PathBuf;
 

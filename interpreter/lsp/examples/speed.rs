@@ -1,6 +1,6 @@
 //! Editor latency: edits of a program of 500 lines, and hovers over it.
 //!
-//! `cargo run --release -p rlhf-lsp --example speed -- [ROUNDS]` prints one JSON object; `bench/check`
+//! `cargo run --profile quick -p rlhf-lsp --example speed -- [ROUNDS]` prints one JSON object; `bench/check`
 //! runs it beside the rest.
 
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Milliseconds per decoding step: `cargo run --release -p rlhf-runtime --example decode -- MODEL_DIR [f32|bf16]
+//! Milliseconds per decoding step: `cargo run --profile quick -p rlhf-runtime --example decode -- MODEL_DIR [f32|bf16]
 //! [prompts] [group] [prompt tokens] [response tokens] [threads] [layout]`.
 //!
 //! A layout such as `t2p1` starts one process per rank, each with that many threads.

@@ -1,5 +1,5 @@
 //! A model on a GPU against the same one on the CPU, then its speed on the GPU:
-//! `cargo run --release -p rlhf-runtime --example gpu_model -- MODEL_DIR [--quick]`.
+//! `cargo run --profile quick -p rlhf-runtime --example gpu_model -- MODEL_DIR [--quick]`.
 //!
 //! A directory with only a `config.json` gets random weights. The last column compares with the roofline: memory bandwidth for
 //! decoding, a large GEMM for training.

@@ -1,4 +1,4 @@
-//! A slice of the fuzzing that `cargo run --release -p rlhf-lang --example fuzz` does at length.
+//! A slice of the fuzzing that `cargo run --profile quick -p rlhf-lang --example fuzz` does at length.
 
 use crate::mutate;
 

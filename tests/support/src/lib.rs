@@ -28,7 +28,7 @@ pub fn variable(name: &str) -> String {
     value
 }
 
-/// The folder of Cargo's profile, such as `target/release`.
+/// The folder of Cargo's profile, such as `target/quick`.
 fn profile_folder() -> PathBuf {
     let own = std::env::current_exe().expect("a test knows its path");
     own.ancestors().nth(2).expect("tests are in target/PROFILE/deps").into()
