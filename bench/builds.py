@@ -24,7 +24,19 @@ def timed(*command: str | Path) -> float:
 def step(rlhf: Path) -> float:
     """The job of bench/run; its first iteration warms up."""
     with tempfile.TemporaryDirectory() as out:
-        timed(rlhf, "run", ROOT / "bench/grpo_bench.rlhf", BASE, "--iterations", "3", "--threads", "2", "--device=cpu", "--out", out)
+        timed(
+            rlhf,
+            "run",
+            ROOT / "bench/grpo_bench.rlhf",
+            BASE,
+            "--iterations",
+            "3",
+            "--threads",
+            "2",
+            "--device=cpu",
+            "--out",
+            out,
+        )
         lines = Path(out, "metrics.jsonl").read_text().splitlines()
     return min(float(json.loads(line)["total_seconds"]) for line in lines[1:])
 

@@ -66,7 +66,9 @@ def rlhf(dtype: str, race: SumsRace) -> Json:
 
 def trl(precision: str, race: SumsRace) -> Json:
     with scratch() as folder:
-        return follow(race, Child([sys.executable, ROOT / "bench/trl_sums.py", race.base, race.seed, precision, folder]))
+        return follow(
+            race, Child([sys.executable, ROOT / "bench/trl_sums.py", race.base, race.seed, precision, folder])
+        )
 
 
 def follow(race: SumsRace, child: Child) -> Json:

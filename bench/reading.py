@@ -42,7 +42,9 @@ def measure(executable: str, model: str, file: Path) -> Cost:
         params = [f"demos={file}", f"base={model}", "steps=1", "limit=64"]
         flags = ["--threads=1", "--no-save", f"--out={out}/run"]
         with open(f"{out}/log", "w") as log:
-            process = subprocess.Popen([executable, "run", "sft", "--device=cpu", *params, *flags], stdout=log, stderr=log)
+            process = subprocess.Popen(
+                [executable, "run", "sft", "--device=cpu", *params, *flags], stdout=log, stderr=log
+            )
         _, status, usage = os.wait4(process.pid, 0)
         if status:
             raise SystemExit(Path(out, "log").read_text())
@@ -63,7 +65,9 @@ def main() -> None:
             files = writer.submit(write_files, Path(folder), args.rows).result()
 
         for file in files:
-            pairs = [[measure(build, args.model, file) for build in (args.rlhf, args.other)] for _ in range(args.repeats)]
+            pairs = [
+                [measure(build, args.model, file) for build in (args.rlhf, args.other)] for _ in range(args.repeats)
+            ]
             times = sorted(own.cpu_seconds / other.cpu_seconds for own, other in pairs)
             memory = statistics.median(own.peak_kib / other.peak_kib for own, other in pairs)
             seconds = statistics.median(own.cpu_seconds for own, _ in pairs)

@@ -47,7 +47,12 @@ USABLE_MEMORY = 0.96
 MEMORY_PARTS = ("weights", "gradients", "optimizer", "activations")
 SHAPE_KEYS = ("num_hidden_layers", "hidden_size", "num_attention_heads", "num_key_value_heads", "intermediate_size")
 # Llama 2 and Code Llama 34B, by billions of parameters.
-SHAPES = {7: (32, 4096, 32, 32, 11008), 13: (40, 5120, 40, 40, 13824), 34: (48, 8192, 64, 8, 22016), 70: (80, 8192, 64, 8, 28672)}
+SHAPES = {
+    7: (32, 4096, 32, 32, 11008),
+    13: (40, 5120, 40, 40, 13824),
+    34: (48, 8192, 64, 8, 22016),
+    70: (80, 8192, 64, 8, 28672),
+}
 # The calls of ppo.rlhf that share a layout in every baseline.
 POLICY = ("train policy",)
 CRITIC = ("old", "train critic")
@@ -124,7 +129,12 @@ MOVES = [
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="bench/reallocation", description=__doc__)
-    parser.add_argument("--only", nargs="+", choices=TIMED_PARTS + OTHER_PARTS, help="the parts to run (default: all that this user can)")
+    parser.add_argument(
+        "--only",
+        nargs="+",
+        choices=TIMED_PARTS + OTHER_PARTS,
+        help="the parts to run (default: all that this user can)",
+    )
     parser.add_argument("--smoke", action="store_true", help="one row of each table; timed jobs are tiny")
     parser.add_argument("--share", type=core_share, default=0.12, help="a timed rank's share of a core (default: 0.12)")
     parser.add_argument("--results", type=Path, help=RESULTS_HELP)
@@ -295,7 +305,9 @@ def moved_bytes(workspace: Workspace, training: Mesh, sampling: Mesh) -> int:
     lines = [sampling.line("roll"), training.line("ref"), training.line("train policy")]
     plan = workspace.write_plan(max(training.ranks.stop, sampling.ranks.stop), lines)
     job = [ROOT / "bench" / "grpo_bench.rlhf", "base=./model", f"file={workspace.folder}/data/sums.jsonl"]
-    output = workspace.output("run", *job, "--plan", plan, "--dtype=f32", "--iterations=2", "--device=cpu", "--threads=1", "--no-save")
+    output = workspace.output(
+        "run", *job, "--plan", plan, "--dtype=f32", "--iterations=2", "--device=cpu", "--threads=1", "--no-save"
+    )
     _, second = (event for event in map(json.loads, output.splitlines()) if event["event"] == "iteration")
     return int(second.get("moved_bytes", 0))
 

@@ -36,7 +36,11 @@ def main() -> int:
     parser.add_argument("--apart", action="store_true", help="sample and train on different ranks")
     parser.add_argument("--rlhf", type=Path, required=True, help=argparse.SUPPRESS)
     options = parser.parse_args()
-    print(f"{'':8}{'ranks':>6}" + "".join(f"{name:>19}{'falls by':>10}" for name in COLUMNS) + "  fullest / mean: sampling, training")
+    print(
+        f"{'':8}{'ranks':>6}"
+        + "".join(f"{name:>19}{'falls by':>10}" for name in COLUMNS)
+        + "  fullest / mean: sampling, training"
+    )
     with tempfile.TemporaryDirectory(prefix="rlhf-bench-") as name:
         folder = Path(name)
         write_inputs(folder, options.batch)
@@ -54,7 +58,9 @@ def main() -> int:
 
 def write_inputs(folder: Path, batch: int) -> None:
     """A model and sums whose answer is one digit, so that some random responses are right."""
-    tokenizer = Tokenizer(models.BPE({byte: i for i, byte in enumerate(sorted(pre_tokenizers.ByteLevel.alphabet()))}, []))
+    tokenizer = Tokenizer(
+        models.BPE({byte: i for i, byte in enumerate(sorted(pre_tokenizers.ByteLevel.alphabet()))}, [])
+    )
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
     tokenizer.decoder = decoders.ByteLevel()
     tokenizer.add_special_tokens([END])
@@ -63,7 +69,12 @@ def write_inputs(folder: Path, batch: int) -> None:
         "tokenizer.json": json.loads(tokenizer.to_str()),
         "tokenizer_config.json": {"eos_token": END, "chat_template": template},
         "generation_config.json": {"eos_token_id": 256},
-        "config.json": {"model_type": "llama", "vocab_size": 257, "tie_word_embeddings": True, "max_position_embeddings": 2 * LIMIT},
+        "config.json": {
+            "model_type": "llama",
+            "vocab_size": 257,
+            "tie_word_embeddings": True,
+            "max_position_embeddings": 2 * LIMIT,
+        },
     }
     (folder / "data").mkdir()
     for name, content in files.items():
@@ -83,7 +94,16 @@ def run(options: argparse.Namespace, folder: Path, program: str, ranks: int) -> 
     plan = "\n".join([f"\nplace bench on cluster(gpus: {ranks}) {{", *(lines if options.apart else []), "}\n"])
     (folder / "bench.rlhf").write_text(text + plan)
     out = folder / f"{program}-{ranks}"
-    command = [options.rlhf, "run", "bench.rlhf", "base=./model", f"batch={options.batch}", "group=16", "--device=cpu", *params]
+    command = [
+        options.rlhf,
+        "run",
+        "bench.rlhf",
+        "base=./model",
+        f"batch={options.batch}",
+        "group=16",
+        "--device=cpu",
+        *params,
+    ]
     command += [f"limit={LIMIT}", "held=none"]
     command += ["--iterations", "1", "--threads", "1", "--no-save", "--quiet", "--out", out]
     subprocess.run([str(word) for word in command], cwd=folder, check=True, stdout=subprocess.DEVNULL)
@@ -94,9 +114,15 @@ def work(ranks: list[dict[str, Any]]) -> list[float]:
     """The figures of `COLUMNS`."""
 
     def most(field: str) -> float:
-        return float(max(sum(counts[field] for call, counts in rank["calls"].items() if call != "start") for rank in ranks))
+        return float(
+            max(sum(counts[field] for call, counts in rank["calls"].items() if call != "start") for rank in ranks)
+        )
 
-    return [most("value_bytes") / 1e3, most("text_tokens"), max(rank["peak_memory"] - rank["idle_memory"] for rank in ranks) / 1e6]
+    return [
+        most("value_bytes") / 1e3,
+        most("text_tokens"),
+        max(rank["peak_memory"] - rank["idle_memory"] for rank in ranks) / 1e6,
+    ]
 
 
 def imbalance(ranks: list[dict[str, Any]], call: str) -> float:

@@ -50,7 +50,9 @@ def train_with_trl(model: str, steps: int) -> None:
             **shared_settings(str(folder), "cpu", "f32"),
         )
         processor = AutoProcessor.from_pretrained(model, size={"longest_edge": 512}, padding_side="left")
-        trainer = GRPOTrainer(model, reward, config, Dataset.from_list(rows), processing_class=processor, callbacks=[REPORT])
+        trainer = GRPOTrainer(
+            model, reward, config, Dataset.from_list(rows), processing_class=processor, callbacks=[REPORT]
+        )
         trainer.model.model.vision_model.requires_grad_(False)
         trainer.model.model.connector.requires_grad_(False)
         trainer.train()
@@ -73,7 +75,13 @@ def main() -> None:
         return
     theirs = step_seconds(Child([sys.executable, *sys.argv, "--as-trl"]))
     with scratch() as folder:
-        flags = {"iterations": options.steps + 1, "threads": THREADS, "dtype": "f32", "device": "cpu", "out": folder / "run"}
+        flags = {
+            "iterations": options.steps + 1,
+            "threads": THREADS,
+            "dtype": "f32",
+            "device": "cpu",
+            "out": folder / "run",
+        }
         ours = step_seconds(rlhf_run("images_bench.rlhf", {"base": model}, flags))
     print_table([["TRL, s", "rlhf, s", "ratio"], [f"{seconds:.1f}" for seconds in (theirs, ours, theirs / ours)]])
 

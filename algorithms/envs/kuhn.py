@@ -24,7 +24,9 @@ def play(cards: list[str]) -> dict[str, int]:
     while True:
         seat = len(moves) % 2
         news = f"I {moves[-1]}. " if moves else ""
-        views[seat].append({"role": "user", "content": f"You hold a {cards[seat]}. {news}Answer with one word. Say bet or pass."})
+        views[seat].append(
+            {"role": "user", "content": f"You hold a {cards[seat]}. {news}Answer with one word. Say bet or pass."}
+        )
         answer = complete(PLAYERS[seat], views[seat])
         views[seat].append({"role": "assistant", "content": answer})
         named = set(re.findall(r"\b(?:bet|pass)\b", answer.lower()))

@@ -58,7 +58,10 @@ def main() -> int:
         options.json.write_text(json.dumps(results, indent=1) + "\n")
     failed = [name for name, result in results.items() if result["failures"]]
     if len(results) > 1:
-        print(f"{len(results) - len(failed)} of {len(results)} runs passed" + (f"; failed: {', '.join(failed)}" if failed else ""))
+        print(
+            f"{len(results) - len(failed)} of {len(results)} runs passed"
+            + (f"; failed: {', '.join(failed)}" if failed else "")
+        )
     return 1 if failed else 0
 
 
@@ -81,19 +84,39 @@ def make_parser() -> argparse.ArgumentParser:
     add("--all", action="store_true", help="all jobs")
     add("--large", action="store_true", help="the jobs on several machines")
     add("--budgets", action="store_true", help="hold launches, syncs and steps to their limits, on all cards")
-    add("--check", action="store_true", help="also fail unless all iterations finish, a job's backward passes run, and the "
+    add(
+        "--check",
+        action="store_true",
+        help="also fail unless all iterations finish, a job's backward passes run, and the "
         f"memory forecast is within {checks.TOLERANCE:.0%}% of the allocator's peak; for a rank alone, unless it saves, "
-        f"within {checks.HOST_MEMORY / 1e9:.0f} GB on the host, whose exposed time is under {checks.HOST_SHARE:.0%}% of the forecast")
-    add("--model", action="append", metavar="[PARAM=]MODEL", default=[], help="the checkpoint for a param (`base`): a "
-        f"directory with a config.json and a tokenizer, or one of {', '.join(shape_names())}; repeatable")
+        f"within {checks.HOST_MEMORY / 1e9:.0f} GB on the host, whose exposed time is under {checks.HOST_SHARE:.0%}% of the forecast",
+    )
+    add(
+        "--model",
+        action="append",
+        metavar="[PARAM=]MODEL",
+        default=[],
+        help="the checkpoint for a param (`base`): a "
+        f"directory with a config.json and a tokenizer, or one of {', '.join(shape_names())}; repeatable",
+    )
     add("--layers", type=positive, metavar="N", help="keep only the first N layers of each model")
     add("--card", choices=CARDS, help="the GPU (h100)")
     add("--gpus", type=positive, metavar="N", help="GPUs and ranks of a machine (1)")
-    add("--nodes", type=positive, metavar="N", help="machines (1). With several, `rlhf plan` gets the flags, and the first and "
-        "the last rank of its plan run alone")
+    add(
+        "--nodes",
+        type=positive,
+        metavar="N",
+        help="machines (1). With several, `rlhf plan` gets the flags, and the first and "
+        "the last rank of its plan run alone",
+    )
     add("--rank", action="append", type=int, metavar="N", default=[], help="run this rank instead of those; repeatable")
     add("--iterations", type=positive, metavar="N", help=f"iterations ({Job.iterations})")
-    add("--mean-length", type=positive, metavar="N", help=f"mean tokens of a response before truncation ({Job.mean_length})")
+    add(
+        "--mean-length",
+        type=positive,
+        metavar="N",
+        help=f"mean tokens of a response before truncation ({Job.mean_length})",
+    )
     add("--gsm8k", type=Path, metavar="DIR", help="GSM8K's real train.jsonl and test.jsonl, for the job gsm8k")
     add("--json", type=Path, metavar="FILE", help="write all counts of all ranks to this file")
     add("--keep", type=Path, metavar="DIR", help="keep models, data, logs and the run directory in DIR/NAME")
@@ -131,7 +154,9 @@ def customised(job: Job, options: argparse.Namespace, flags: list[str]) -> Job:
     """The job with what the command line changes."""
     models = dict(model.split("=", 1) if "=" in model else ("base", model) for model in options.model)
     params = dict(word.split("=", 1) for word in options.words if "=" in word)
-    settings = {name: getattr(options, name) for name in ("layers", "card", "gpus", "nodes", "iterations", "mean_length")}
+    settings = {
+        name: getattr(options, name) for name in ("layers", "card", "gpus", "nodes", "iterations", "mean_length")
+    }
     return replace(
         job,
         summary="" if models or params or flags or options.layers else job.summary,

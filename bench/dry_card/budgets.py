@@ -83,7 +83,9 @@ def reply_counts(capability: int, folder: Path) -> Iterator[Count]:
     def episodes(reply: int) -> Range:
         params = {"batch": "32", "group": "8", "reply": str(reply)}
         (folder / str(reply)).mkdir()
-        return measure(replace(JOBS["episodes"], layers=1, mean_length=100, params=params), capability, folder / str(reply))
+        return measure(
+            replace(JOBS["episodes"], layers=1, mean_length=100, params=params), capability, folder / str(reply)
+        )
 
     short = episodes(1)
     long = episodes(200)
@@ -129,7 +131,9 @@ def overlap_counts(capability: int, folder: Path) -> Iterator[Count]:
     params = {"batch": "2", "group": "64", "limit": "256"}
 
     for (shape, layout), by_pass in limits.items():
-        job = replace(JOBS["moe-ep"], models={"base": shape}, params=params, flags=("--layout", layout), layers=2, iterations=1)
+        job = replace(
+            JOBS["moe-ep"], models={"base": shape}, params=params, flags=("--layout", layout), layers=2, iterations=1
+        )
         (folder / layout).mkdir()
         root = measure(job, capability, folder / layout)
         for name, limit in by_pass.items():
@@ -165,7 +169,9 @@ def side_by_side(models: dict[str, Model], capability: int, folder: Path) -> Ran
     for name, model in models.items():
         (sources / name).mkdir(parents=True)
         end = write_padded_tokenizer(VOCABULARY - VACANT_IDS, sources / name)
-        config = read_json(SHAPES / f"{model.shape}.json") | model.config | {"vocab_size": VOCABULARY, "eos_token_id": end}
+        config = (
+            read_json(SHAPES / f"{model.shape}.json") | model.config | {"vocab_size": VOCABULARY, "eos_token_id": end}
+        )
         (sources / name / "config.json").write_text(json.dumps(config))
     (sources / "budgets.rlhf").write_text(program(models))
     paths = {f"{name}_at": str(sources / name) for name in models}

@@ -10,10 +10,53 @@ from PIL import Image
 
 # Each is one token in the tokenizers of English models.
 WORDS = (
-    "the", "of", "and", "to", "in", "is", "that", "for", "it", "as", "with", "on", "by", "at", "from", "this", "we",
-    "have", "so", "then", "if", "each", "more", "than", "total", "number", "sum", "half", "twice", "times", "left",
-    "first", "second", "next", "step", "now", "let", "find", "value", "cost", "price", "day", "week", "hour", "money",
-    "book", "water",
+    "the",
+    "of",
+    "and",
+    "to",
+    "in",
+    "is",
+    "that",
+    "for",
+    "it",
+    "as",
+    "with",
+    "on",
+    "by",
+    "at",
+    "from",
+    "this",
+    "we",
+    "have",
+    "so",
+    "then",
+    "if",
+    "each",
+    "more",
+    "than",
+    "total",
+    "number",
+    "sum",
+    "half",
+    "twice",
+    "times",
+    "left",
+    "first",
+    "second",
+    "next",
+    "step",
+    "now",
+    "let",
+    "find",
+    "value",
+    "cost",
+    "price",
+    "day",
+    "week",
+    "hour",
+    "money",
+    "book",
+    "water",
 )
 
 # The answers of all questions. Responses end in one of them at random, so a quarter are right and most groups of eight
@@ -48,7 +91,11 @@ def diagrams(folder: Path) -> None:
     def row(index: int) -> dict[str, str]:
         size = (generator.randrange(300, 1000), generator.randrange(300, 1000))
         Image.new("L", size, index).save(folder / f"data/{index}.png")
-        return {"question": text(generator, generator.randrange(30, 200)), "image": f"{index}.png", "answer": str(generator.choice(ANSWERS))}
+        return {
+            "question": text(generator, generator.randrange(30, 200)),
+            "image": f"{index}.png",
+            "answer": str(generator.choice(ANSWERS)),
+        }
 
     write_rows(folder / "data/sums.jsonl", map(row, range(128)))
 

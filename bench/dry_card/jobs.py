@@ -58,7 +58,11 @@ at_limit = partial(made_up, PROGRAMS / "sampling.rlhf", iterations=1, mean_lengt
 
 # With few and short responses, no call hides the buffers of the resharding, which comes in the second iteration.
 resharding = partial(
-    made_up, PROGRAMS / "grpo.rlhf", {"base": "Qwen3-8B"}, params={"batch": "4", "group": "2", "limit": "4"}, reshards=True
+    made_up,
+    PROGRAMS / "grpo.rlhf",
+    {"base": "Qwen3-8B"},
+    params={"batch": "4", "group": "2", "limit": "4"},
+    reshards=True,
 )
 
 ZERO_3 = ("--layout", "d4z3")

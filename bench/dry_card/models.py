@@ -18,9 +18,22 @@ from .data import WORDS
 Json = dict[str, Any]
 
 SHAPES = Path(__file__).parent / "shapes"
-TOKENIZER_FILES = ("tokenizer*", "special_tokens_map.json", "added_tokens.json", "vocab.json", "merges.txt",
-                   "chat_template.*", "generation_config.json", "*processor_config.json")
-QWEN3_VL_PROCESSOR = {"image_processor_type": "Qwen2VLImageProcessorFast", "patch_size": 16, "min_pixels": 2**16, "max_pixels": 2**24}
+TOKENIZER_FILES = (
+    "tokenizer*",
+    "special_tokens_map.json",
+    "added_tokens.json",
+    "vocab.json",
+    "merges.txt",
+    "chat_template.*",
+    "generation_config.json",
+    "*processor_config.json",
+)
+QWEN3_VL_PROCESSOR = {
+    "image_processor_type": "Qwen2VLImageProcessorFast",
+    "patch_size": 16,
+    "min_pixels": 2**16,
+    "max_pixels": 2**24,
+}
 # Rows of the embedding without a token, as in Qwen3. The sampler has to ban them.
 VACANT_IDS = 267
 BF16_BYTES = 2
@@ -129,7 +142,9 @@ def tensor_shapes(model: Path) -> dict[str, list[int]]:
             network = getattr(transformers, config.architectures[0])(config)
         else:
             network = transformers.AutoModelForCausalLM.from_config(config)
-    untied = {name: tensor for name, tensor in network.state_dict().items() if name not in network.all_tied_weights_keys}
+    untied = {
+        name: tensor for name, tensor in network.state_dict().items() if name not in network.all_tied_weights_keys
+    }
     return {name: list(tensor.shape) for name, tensor in revert_weight_conversion(network, untied).items()}
 
 

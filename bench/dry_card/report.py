@@ -9,11 +9,37 @@ from .run import Outcome
 
 DISCLAIMER = "The dry card computes nothing: it shows no model outputs and no GPU time. Responses are synthetic."
 
-RANGE_COLUMNS = ["range", "times", "launches", "in graphs", "syncs", "NCCL", "collectives", "overlapped", "to GPU",
-                 "to host", "host time", "exposed", "longest gap", "peak memory"]
+RANGE_COLUMNS = [
+    "range",
+    "times",
+    "launches",
+    "in graphs",
+    "syncs",
+    "NCCL",
+    "collectives",
+    "overlapped",
+    "to GPU",
+    "to host",
+    "host time",
+    "exposed",
+    "longest gap",
+    "peak memory",
+]
 MEMORY_COLUMNS = ["rank", "peak", "forecast", "error", "reserved", "whole forecast", "forecast for", "peak in"]
-ALONE_COLUMNS = ["job", "GPU peak", "reserved", "host memory", "saved", "passes", "values sent", "to text", "host time",
-                 "exposed", "forecast", "share"]
+ALONE_COLUMNS = [
+    "job",
+    "GPU peak",
+    "reserved",
+    "host memory",
+    "saved",
+    "passes",
+    "values sent",
+    "to text",
+    "host time",
+    "exposed",
+    "forecast",
+    "share",
+]
 
 
 def heading(name: str, job: Job) -> str:
@@ -85,16 +111,18 @@ def memory_table(outcome: Outcome) -> str:
     rows = []
     for rank in outcome.ranks:
         forecast, error = outcome.forecasts.get(rank.gpu), outcome.forecast_error(rank)
-        rows.append([
-            str(rank.gpu),
-            size(rank.root.peak_allocated),
-            size(forecast.in_allocator) if forecast else "-",
-            "-" if error is None else f"{error:+.1%}",
-            size(rank.peak_reserved),
-            size(forecast.total) if forecast else "-",
-            forecast.largest_call if forecast else "-",
-            rank.peak_range,
-        ])
+        rows.append(
+            [
+                str(rank.gpu),
+                size(rank.root.peak_allocated),
+                size(forecast.in_allocator) if forecast else "-",
+                "-" if error is None else f"{error:+.1%}",
+                size(rank.peak_reserved),
+                size(forecast.total) if forecast else "-",
+                forecast.largest_call if forecast else "-",
+                rank.peak_range,
+            ]
+        )
     legend = "Memory in libtorch's allocator. The whole forecast adds the CUDA context, NCCL's buffers and CUDA graphs."
     return f"{legend}\n{table([MEMORY_COLUMNS, *rows], left={6, 7})}"
 
@@ -111,20 +139,22 @@ def alone_table(outcomes: dict[str, Outcome]) -> str:
             sum(counts[field] for counts in calls) / iteration.occurrences
             for field in ("micro_batches", "value_bytes", "text_tokens")
         )
-        rows.append([
-            name,
-            size(outcome.ranks[0].root.peak_allocated),
-            size(outcome.ranks[0].peak_reserved),
-            size(usage.memory),
-            size(only.counts["saved_bytes"] / iteration.occurrences),
-            number(passes),
-            size(sent),
-            number(decoded),
-            duration(iteration.host_seconds / iteration.occurrences),
-            duration(usage.exposed_seconds),
-            duration(only.forecast_seconds),
-            f"{usage.share:.1%}",
-        ])
+        rows.append(
+            [
+                name,
+                size(outcome.ranks[0].root.peak_allocated),
+                size(outcome.ranks[0].peak_reserved),
+                size(usage.memory),
+                size(only.counts["saved_bytes"] / iteration.occurrences),
+                number(passes),
+                size(sent),
+                number(decoded),
+                duration(iteration.host_seconds / iteration.occurrences),
+                duration(usage.exposed_seconds),
+                duration(only.forecast_seconds),
+                f"{usage.share:.1%}",
+            ]
+        )
     legend = "Ranks that ran alone, per iteration. The share is the host's exposed time over the planner's estimate."
     return f"{legend}\n{table([ALONE_COLUMNS, *rows], left={0})}\n" if rows else ""
 

@@ -123,7 +123,17 @@ def launch(job: Job, inputs: Path, words: list[str], outputs: Path) -> Outcome:
     """One `rlhf run` with these arguments. The logs and the run directory are made in `outputs`."""
     logs, out = outputs / "logs", outputs / "run"
     logs.mkdir(parents=True)
-    command = [os.environ["RLHF"], "run", *words, "--device", "cuda", "--iterations", str(job.iterations), "--out", str(out)]
+    command = [
+        os.environ["RLHF"],
+        "run",
+        *words,
+        "--device",
+        "cuda",
+        "--iterations",
+        str(job.iterations),
+        "--out",
+        str(out),
+    ]
     variables = environment(job, Path(os.environ["RLHF_DRY_BUILD"]), logs)
     variables |= response_tokens(inputs / "models" / next(iter(job.models)), job.answers)
     start = time.monotonic()
@@ -149,17 +159,23 @@ def environment(job: Job, build: Path, logs: Path) -> dict[str, str]:
     """This process's environment, with the dry card in the place of any other GPU."""
     inherited = {name: value for name, value in os.environ.items() if name not in ("RLHF_CUDA", "CUDA_VISIBLE_DEVICES")}
     card = replace(CARDS[job.card], capability=job.capability or CARDS[job.card].capability)
-    return inherited | card.environment() | {
-        "LIBTORCH": str(build / "torch"),
-        # Only the probe of the GPUs takes this driver: ranks search LIBTORCH's folders first.
-        "LD_LIBRARY_PATH": os.pathsep.join(filter(None, [str(build / "probed"), os.environ.get("LD_LIBRARY_PATH")])),
-        # The card computes nothing, so every kernel would fail its check.
-        "RLHF_DOCTOR": "off",
-        "RLHF_ALL_REDUCE": job.all_reduce,
-        "RLHF_DRY_GPUS": str(job.gpus),
-        "RLHF_DRY_LOG": str(logs),
-        "RLHF_DRY_MEAN_LENGTH": str(job.mean_length),
-    }
+    return (
+        inherited
+        | card.environment()
+        | {
+            "LIBTORCH": str(build / "torch"),
+            # Only the probe of the GPUs takes this driver: ranks search LIBTORCH's folders first.
+            "LD_LIBRARY_PATH": os.pathsep.join(
+                filter(None, [str(build / "probed"), os.environ.get("LD_LIBRARY_PATH")])
+            ),
+            # The card computes nothing, so every kernel would fail its check.
+            "RLHF_DOCTOR": "off",
+            "RLHF_ALL_REDUCE": job.all_reduce,
+            "RLHF_DRY_GPUS": str(job.gpus),
+            "RLHF_DRY_LOG": str(logs),
+            "RLHF_DRY_MEAN_LENGTH": str(job.mean_length),
+        }
+    )
 
 
 def read_sampled_tokens(out: Path) -> list[int]:

@@ -21,10 +21,14 @@ class Classifier:
         self.label = label or labels[0]
         self.function = None if label else "none"
         positions = getattr(config, "max_position_embeddings", None)
-        self.limit = min(self.classify.tokenizer.model_max_length, positions) if self.classify.tokenizer and positions else None
+        self.limit = (
+            min(self.classify.tokenizer.model_max_length, positions) if self.classify.tokenizer and positions else None
+        )
 
     def __call__(self, text: str | None, pair: str | None = None) -> float:
         """Scores one text at a time, so that padding cannot affect the score. Overlong text is truncated."""
         texts = {"text": text or ""} | ({} if pair is None else {"text_pair": pair})
-        scores = self.classify([texts], top_k=None, function_to_apply=self.function, truncation=True, max_length=self.limit)[0]
+        scores = self.classify(
+            [texts], top_k=None, function_to_apply=self.function, truncation=True, max_length=self.limit
+        )[0]
         return float(next(score["score"] for score in scores if score["label"] == self.label))

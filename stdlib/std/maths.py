@@ -29,7 +29,14 @@ UNITS = (
     "cents? dollars? north south east west increase decrease profit|gain loss mph kph c|celsius f|fahrenheit"
 )
 POWERS = (r"\^\{?2|\bsq(?:uared?)?\b", r"\^\{?3|\bcub(?:ic|ed)\b")
-SCALES = {"dozen": "12", "hundred": "10^2", "thousand": "10^3", "million": "10^6", "billion": "10^9", "trillion": "10^12"}
+SCALES = {
+    "dozen": "12",
+    "hundred": "10^2",
+    "thousand": "10^3",
+    "million": "10^6",
+    "billion": "10^9",
+    "trillion": "10^12",
+}
 ABBREVIATION = r"(?:[mck]m|ft|yds?|mi|[mk]g|lbs?|oz|m[lL]|hrs?|yrs?|sq|mph|kph|[kMG]?Hz|[ap]\.m|(?<=\d )[ap]m)\b"
 NO_UNIT = r"(?i)\b(?:not|wrong|factorial|plus|minus|halves|thirds|(?:four|fif|six|seven|eigh|nin|ten|hundred)ths)\b|\d[ ~]+(?:squared|cubed)"
 
@@ -72,7 +79,10 @@ NOTATION = (
     (r"(?<=\d) times (?=[\d\\])", r"\\times "),
     (r"\b(?:less|fewer|smaller) than (?=\d)", "x<"),
     (r"\b(?:greater|more|larger) than (?=\d)", "x>"),
-    (r"(\d*)\.(\d*)\\overline\{(\d+)\}", lambda m: rf"\frac{{{m[1]}{m[2]}{m[3]}-0{m[1]}{m[2]}}}{{{'9' * len(m[3])}{'0' * len(m[2])}}}"),
+    (
+        r"(\d*)\.(\d*)\\overline\{(\d+)\}",
+        lambda m: rf"\frac{{{m[1]}{m[2]}{m[3]}-0{m[1]}{m[2]}}}{{{'9' * len(m[3])}{'0' * len(m[2])}}}",
+    ),
     (r"(?<![\w.])(\d+(?:\.\d+)?)[eE]\+?(-?\d+)\b", r"\1\\times 10^{\2}"),
     (r"(?<=\d) ?[x×*] ?10\^\{?(-?\d+)\}?", r"\\times 10^{\1}"),
     (r"\^(-\d+|\d{2,})", r"^{\1}"),

@@ -14,7 +14,19 @@ class Calculator(unittest.TestCase):
         self.assertEqual({expression: calculate(expression) for expression in cases}, cases)
 
     def test_anything_but_arithmetic_is_an_error_for_the_model(self) -> None:
-        for expression in ["", "x + 1", "abs(1)", "9 ** 9 ** 9", "7 // 2", "1 / 0", "2 (3)", "1 +", "...", "()", "9" * 201]:
+        for expression in [
+            "",
+            "x + 1",
+            "abs(1)",
+            "9 ** 9 ** 9",
+            "7 // 2",
+            "1 / 0",
+            "2 (3)",
+            "1 +",
+            "...",
+            "()",
+            "9" * 201,
+        ]:
             with self.subTest(expression), self.assertRaises(ValueError):
                 calculate(expression)
 

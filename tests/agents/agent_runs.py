@@ -76,13 +76,19 @@ def start(name, *flags, text=None, **parts):
 
 def outcome(run):
     """The responses, rewards and final weights."""
-    return [sample["response"] for sample in run.wait().lines("samples")], run.curve("reward"), (run.out / "policy/model.safetensors").read_bytes()
+    return (
+        [sample["response"] for sample in run.wait().lines("samples")],
+        run.curve("reward"),
+        (run.out / "policy/model.safetensors").read_bytes(),
+    )
 
 
 def guess():
     """`guess` as one text on SmolLM2, with its class and with a loop over the client."""
     shipped = (HERE.parent / "stored/programs/guess.rlhf").read_text().partition("eval every")[0]
-    looped = shipped.replace('python("envs/secret.py:Secret"', 'agent("agent.py:guess"').replace('chat("Answer with one word. "), ', "")
+    looped = shipped.replace('python("envs/secret.py:Secret"', 'agent("agent.py:guess"').replace(
+        'chat("Answer with one word. "), ', ""
+    )
     flags = [f"base={SMOLLM2}", "batch=2", "group=6", "--iterations", "2", "--dtype", "f32"]
     ours, theirs = (outcome(start(name, *flags, text=text)) for name, text in (("loop", looped), ("class", shipped)))
     assert ours[:2] == theirs[:2] and 0 < mean(ours[1]) < 1, (ours[:2], theirs[:2])
@@ -96,24 +102,41 @@ def summaries():
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
     logs = "\n".join(f"log at_{t}: sum(if index(T) == {t} then play.logp else 0)" for t in range(24))
-    model, tokenizer, gaps = AutoModelForCausalLM.from_pretrained("letters"), AutoTokenizer.from_pretrained("letters"), []
+    model, tokenizer, gaps = (
+        AutoModelForCausalLM.from_pretrained("letters"),
+        AutoTokenizer.from_pretrained("letters"),
+        [],
+    )
     for seed, layout in enumerate(["d1", "t2", "p2"]):
-        parts = ALONE | {"agent": '"agent.py:summarise", roles: ["policy", "adviser"], args: { record: true }', "model": "./letters", "after": logs}
+        parts = ALONE | {
+            "agent": '"agent.py:summarise", roles: ["policy", "adviser"], args: { record: true }',
+            "model": "./letters",
+            "after": logs,
+        }
         run = start(f"summaries-{layout}", "--layout", layout, "--seed", str(seed), **parts).wait()
         expected = []
         for turn in json.loads(Path("turns.jsonl").read_text().splitlines()[-1]):
             prompt = tokenizer.apply_chat_template(turn["messages"], add_generation_prompt=True)["input_ids"]
             said = tokenizer.encode(turn["text"]) + [tokenizer.eos_token_id] * turn["finished"]
-            expected += model(torch.tensor([prompt + said])).logits[0, len(prompt) - 1 :].log_softmax(-1)[range(len(said)), said].tolist()
+            expected += (
+                model(torch.tensor([prompt + said]))
+                .logits[0, len(prompt) - 1 :]
+                .log_softmax(-1)[range(len(said)), said]
+                .tolist()
+            )
         assert run.curve("threads") == [4] and len(expected) > 6
-        gaps += [abs(run.curve(f"at_{t}")[0] - x) for t, x in itertools.zip_longest(range(24), expected, fillvalue=0)] + run.curve("apart")
+        gaps += [
+            abs(run.curve(f"at_{t}")[0] - x) for t, x in itertools.zip_longest(range(24), expected, fillvalue=0)
+        ] + run.curve("apart")
     assert max(gaps) < 1e-5, gaps
     return f"{max(gaps):.1e}"
 
 
 def command():
     shell = 'command: "cd . && UNUSED=1 $RLHF_PYTHON agent.py"'
-    assert outcome(start("command", agent=shell, batch=1, iterations=1)) == outcome(start("function", batch=1, iterations=1))
+    assert outcome(start("command", agent=shell, batch=1, iterations=1)) == outcome(
+        start("function", batch=1, iterations=1)
+    )
 
 
 def protocol():
@@ -134,7 +157,9 @@ def frameworks():
 
 def proportional_bytes(pid):
     """The memory of a process and its descendants. A page that several share is divided among them; page tables count too."""
-    parents = dict(map(int, line.split()) for line in subprocess.check_output(["ps", "-eo", "pid=,ppid="], text=True).splitlines())
+    parents = dict(
+        map(int, line.split()) for line in subprocess.check_output(["ps", "-eo", "pid=,ppid="], text=True).splitlines()
+    )
     tree = [pid]
     for known in tree:
         tree.extend(child for child, parent in parents.items() if parent == known)
@@ -157,7 +182,9 @@ def crowd():
 
 def failures():
     """Of eleven agents one hangs, one dies, one uses the key of another, and one raises."""
-    run = start("failures", **ALONE | {"batch": 11}, agent='"agent.py:unreliable", otherwise: 0, workers: 3', timeout=8).wait()
+    run = start(
+        "failures", **ALONE | {"batch": 11}, agent='"agent.py:unreliable", otherwise: 0, workers: 3', timeout=8
+    ).wait()
     assert round(run.curve("reward")[0] * 11) == 7, run.said()
 
 
@@ -187,17 +214,35 @@ def verifiers():
 
 def learning():
     """SmolLM2 in an environment of `verifiers` that rewards a sum's right equation, and nothing else."""
-    parts = {"rows": "data/sums.jsonl", "params": "question: text, answer: text", "columns": "question, answer", "model": SMOLLM2}
+    parts = {
+        "rows": "data/sums.jsonl",
+        "params": "question: text, answer: text",
+        "columns": "question, answer",
+        "model": SMOLLM2,
+    }
     sizes = {"lr": 1e-5, "batch": 3, "group": 6, "iterations": 12, "limit": 16}
-    reward = start("learning", "--no-save", agent='"rubrics.py:run", args: { name: "sums" }', **parts, **sizes).wait().curve("reward")
+    reward = (
+        start("learning", "--no-save", agent='"rubrics.py:run", args: { name: "sums" }', **parts, **sizes)
+        .wait()
+        .curve("reward")
+    )
     assert mean(reward[-4:]) > 2 * mean(reward[:4]), reward
     return f"reward {mean(reward[:4]):.2f} to {mean(reward[-4:]):.2f}"
 
 
 def cards():
     """In the shipped `spiral`, each thread has one player, and is told one card that no other thread is told."""
-    run = start("cards", f"base={SMOLLM2}", "--iterations", "1", "--no-save", text=(ALGORITHMS / "spiral.rlhf").read_text().partition("eval every")[0])
-    played = [sample for sample in run.wait().lines("samples") if any(message["thread"] for message in sample["messages"])]
+    run = start(
+        "cards",
+        f"base={SMOLLM2}",
+        "--iterations",
+        "1",
+        "--no-save",
+        text=(ALGORITHMS / "spiral.rlhf").read_text().partition("eval every")[0],
+    )
+    played = [
+        sample for sample in run.wait().lines("samples") if any(message["thread"] for message in sample["messages"])
+    ]
     for sample in played:
         told, roles = [json.dumps(sample["prompt"]), ""], [set(), set()]
         for message in sample["messages"]:
@@ -213,7 +258,10 @@ def cards():
 
 def kills(count=20):
     """SIGKILL at seeded moments, with episodes that stay open between iterations."""
-    parts, chance = {"options": "stale: 0..2", "limit": 24, "iterations": 3 * count, "batch": 1, "evaluation": EVALUATION}, random.Random(0)
+    parts, chance = (
+        {"options": "stale: 0..2", "limit": 24, "iterations": 3 * count, "batch": 1, "evaluation": EVALUATION},
+        random.Random(0),
+    )
     expected, metrics = outcome(start("unbroken", **parts)), Path("killed/metrics.jsonl")
     for done in range(1, 2 * count, 2):
         run = start("killed", **parts)
@@ -225,7 +273,22 @@ def kills(count=20):
     assert outcome(start("killed", **parts)) == expected
 
 
-SCENARIOS = [guess, summaries, command, protocol, responses, frameworks, crowd, failures, limits, sdk, verifiers, cards, learning, kills]
+SCENARIOS = [
+    guess,
+    summaries,
+    command,
+    protocol,
+    responses,
+    frameworks,
+    crowd,
+    failures,
+    limits,
+    sdk,
+    verifiers,
+    cards,
+    learning,
+    kills,
+]
 
 
 def write_files():
@@ -239,7 +302,9 @@ def write_files():
     add_tool_calls(Path("caller"))
     # In `letters` a text determines its tokens: all are single characters or plain added tokens, and only one ends a turn.
     tokenizer = json.loads(Path("letters/tokenizer.json").read_text())
-    tokenizer["model"]["vocab"] = {token[0] if token in TOKENS else token: i for token, i in tokenizer["model"]["vocab"].items()}
+    tokenizer["model"]["vocab"] = {
+        token[0] if token in TOKENS else token: i for token, i in tokenizer["model"]["vocab"].items()
+    }
     for token in tokenizer["added_tokens"]:
         token["special"] = token["id"] == 2
     Path("letters/tokenizer.json").write_text(json.dumps(tokenizer))

@@ -32,10 +32,15 @@ TURNS = {
     "pydantic": [ADD, "5"],
     "dspy": [
         marked(next_thought="Add.", tool_calls=json.dumps({"tool_calls": [{"name": "add", "args": {"a": 2, "b": 3}}]})),
-        marked(next_thought="Done.", tool_calls=json.dumps({"tool_calls": [{"name": "submit", "args": {"answer": "5"}}]})),
+        marked(
+            next_thought="Done.", tool_calls=json.dumps({"tool_calls": [{"name": "submit", "args": {"answer": "5"}}]})
+        ),
     ],
     "smolagents": [ADD, call("final_answer", answer="5")],
-    "mini_swe": [call("bash", command="expr 2 + 3 > sum"), call("bash", command="echo COMPLETE_TASK_AND_SUBMIT_FINAL_OUTPUT; cat sum")],
+    "mini_swe": [
+        call("bash", command="expr 2 + 3 > sum"),
+        call("bash", command="echo COMPLETE_TASK_AND_SUBMIT_FINAL_OUTPUT; cat sum"),
+    ],
 }
 
 
@@ -48,7 +53,9 @@ def message(item):
     return {
         "role": item.get("role", "tool").replace("developer", "system"),
         "content": content if isinstance(content, str) else "\n".join(part["text"] for part in content),
-        "tool_calls": [{"function": {"name": own["name"], "arguments": json.loads(own["arguments"])}} for own in functions],
+        "tool_calls": [
+            {"function": {"name": own["name"], "arguments": json.loads(own["arguments"])}} for own in functions
+        ],
     }
 
 
@@ -65,7 +72,9 @@ def prompt_of(body, tokenizer):
         else:
             messages.append(message(item))
     thinks = body.get("reasoning", {}).get("effort") != "none"
-    return tokenizer.apply_chat_template(messages, tools=tools or None, add_generation_prompt=True, enable_thinking=thinks, tokenize=False)
+    return tokenizer.apply_chat_template(
+        messages, tools=tools or None, add_generation_prompt=True, enable_thinking=thinks, tokenize=False
+    )
 
 
 def sent_bodies():
@@ -81,7 +90,9 @@ def play_all(start):
         server.prepare(turns)
         run = start(f"default-{framework}", text=PROGRAM.format(framework=framework, url=server.url)).wait()
         assert run.curve("reward") == [1, 1] and run.curve("turns") == [len(turns)] * 2, run.said()
-        for at, (body, turn, read) in enumerate(zip(sent_bodies(), server.turns, server.prompts[len(turns) :], strict=True)):
+        for at, (body, turn, read) in enumerate(
+            zip(sent_bodies(), server.turns, server.prompts[len(turns) :], strict=True)
+        ):
             prompt = prompt_of(body, server.tokenizer)
             # An earlier turn keeps the empty thought after which it was sampled.
             if prompt.endswith("</think>"):
@@ -89,6 +100,8 @@ def play_all(start):
             assert server.tokenizer.decode(read) == prompt, (framework, server.tokenizer.decode(read), prompt)
             gaps.append(abs(run.curve(f"turn_{at}")[1] - sum(server.log_probabilities(read, turn))) / len(turn))
         seconds = [round(line["seconds"]["play"], 1) for line in run.lines("metrics")]
-        print(f"  {framework}: {run.curve('threads')[1]:g} threads, seconds {seconds}, ignored {re.findall('sets (.*?) in its', run.said())}")
+        print(
+            f"  {framework}: {run.curve('threads')[1]:g} threads, seconds {seconds}, ignored {re.findall('sets (.*?) in its', run.said())}"
+        )
     assert max(gaps) < 1e-4, gaps
     return f"{max(gaps):.1e} per token"

@@ -23,7 +23,13 @@ class ScriptedServer(ThreadingHTTPServer):
         self.tokenizer = AutoTokenizer.from_pretrained(os.environ["RLHF_SMOLLM2"])
         self.tokenizer.chat_template = template
         torch.manual_seed(0)
-        sizes = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 2, "num_attention_heads": 2, "max_position_embeddings": 16384}
+        sizes = {
+            "hidden_size": 16,
+            "intermediate_size": 32,
+            "num_hidden_layers": 2,
+            "num_attention_heads": 2,
+            "max_position_embeddings": 16384,
+        }
         self.model = LlamaForCausalLM(LlamaConfig(vocab_size=len(self.tokenizer), initializer_range=0.3, **sizes))
         self.model.save_pretrained(folder)
         self.tokenizer.save_pretrained(folder)

@@ -69,7 +69,10 @@ def data_sets(features: Features) -> dict[str, list[dict[str, str]]]:
     lengths = LONG_DEMO_LENGTHS if features.get("second_data_set") == "long" else SHORT_DEMO_LENGTHS
     words = ["one ", "three ", "eleven ", "six ", "no "]
     return {
-        "sums": [{"question": f"{i}+{i * i}={suffix(i)}", "answer": str(i + i * i)} | row_values(i) | images(i) for i in range(11)],
+        "sums": [
+            {"question": f"{i}+{i * i}={suffix(i)}", "answer": str(i + i * i)} | row_values(i) | images(i)
+            for i in range(11)
+        ],
         "held_out": [{"question": f"{i}+1 is", "answer": str(i + 1)} | images(i) for i in (7, 30, 512)],
         "demos": [{"question": word[0], "shown": (word * length)[:length]} for word, length in zip(words, lengths)],
     }
@@ -126,5 +129,7 @@ def replace_last_tokens(checkpoint: Path, texts: list[str]) -> None:
     tokenizer = json.loads((checkpoint / "tokenizer.json").read_text())
     tokenizer["model"]["vocab"] = dict(list(tokenizer["model"]["vocab"].items())[:44])
     for i, text in enumerate(texts):
-        tokenizer["added_tokens"].append(tokenizer["added_tokens"][0] | {"id": 44 + i, "content": text, "special": False})
+        tokenizer["added_tokens"].append(
+            tokenizer["added_tokens"][0] | {"id": 44 + i, "content": text, "special": False}
+        )
     (checkpoint / "tokenizer.json").write_text(json.dumps(tokenizer))

@@ -7,11 +7,44 @@ from cases import Case, draw_case
 from features import BALANCE_LOSS_FAMILIES, DELTA_FAMILIES, FEATURES, SCENARIO_PERIOD, SCENARIOS, scenario
 from plans import ALL_CALLS, DEGREES, SETTINGS
 
-FIXED_SEEDS = [11, 111, 279, 542, 684, 1078, 1257, 1572, 1659, 2019, 2124, 2135, 2368, 2440, 3151, 3162, 3349, 3534, 4052, 4130, 4785, 5068, 5087]
+FIXED_SEEDS = [
+    11,
+    111,
+    279,
+    542,
+    684,
+    1078,
+    1257,
+    1572,
+    1659,
+    2019,
+    2124,
+    2135,
+    2368,
+    2440,
+    3151,
+    3162,
+    3349,
+    3534,
+    4052,
+    4130,
+    4785,
+    5068,
+    5087,
+]
 
 # The fixed seeds need only some values of these: there are more families than seeds, and a degree of 4 takes four ranks.
 REQUIRED_VALUES: dict[str, list[object]] = {
-    "family": [*BALANCE_LOSS_FAMILIES, *DELTA_FAMILIES, "llama-tied-gqa", "gemma2", "gpt2", "glm4-moe", "granite4", "deepseek-v3"],
+    "family": [
+        *BALANCE_LOSS_FAMILIES,
+        *DELTA_FAMILIES,
+        "llama-tied-gqa",
+        "gemma2",
+        "gpt2",
+        "glm4-moe",
+        "granite4",
+        "deepseek-v3",
+    ],
     "teacher": ["qwen3-5"],
     "images": ["vision/qwen3_vl", "vision/idefics3"],
     "ep": [2],

@@ -99,7 +99,11 @@ def overlapping_ranks(seed: int, features: Features) -> dict[str, range]:
     rng = random.Random(f"{seed} border")
     border = rng.randrange(1, features["ranks"])
     sampler, critic = rng.sample([range(border), range(border, features["ranks"])], 2)
-    return {"roll": sampler, "train critic": critic, "train policy": sampler if features["overlap"] == "sampler" else critic}
+    return {
+        "roll": sampler,
+        "train critic": critic,
+        "train policy": sampler if features["overlap"] == "sampler" else critic,
+    }
 
 
 def place_item(plan: Plan, features: Features) -> str:

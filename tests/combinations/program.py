@@ -116,7 +116,9 @@ class Program:
         if self.get("task"):
             self.task = [*data, "fn score(roll: rollout) = (chars(roll.text) + chars(answer)) % 3"]
             if self.get("python_reward"):
-                self.task[-1] = 'reward score(response: text) -> float = python("user_code.py:partial_score", timeout: 100, workers: 1)'
+                self.task[-1] = (
+                    'reward score(response: text) -> float = python("user_code.py:partial_score", timeout: 100, workers: 1)'
+                )
             columns = re.findall(r"(\w+):", data[0])
             self.items.append(f'use "{TASK}" {{ sums, held_out, score, {", ".join(columns)} }}')
         else:
@@ -131,7 +133,9 @@ class Program:
         if self.get("filter"):
             self.batches[0] += " where " + conditions[self.get("filter", "")]
         if self.get("token_filter"):
-            self.batches[0] += f" {'and' if self.get('filter') else 'where'} tokens({self.prompt(self.question)}) % 7 != 3"
+            self.batches[0] += (
+                f" {'and' if self.get('filter') else 'where'} tokens({self.prompt(self.question)}) % 7 != 3"
+            )
         if self.get("priority"):
             self.batches[0] += f" {self.get('priority')} 1 + (number(answer) + iteration) % 4"
 
@@ -146,11 +150,15 @@ class Program:
         options += ', engine: sglang("http://replaced.invalid")' if self.get("engine") else ""
         question = f'{self.question} + join(nums, "+")' if self.get("row_values") else self.question
         max_tokens = 12 if self.get("environment") else 9
-        if skipped := {"prompts": "number(answer)", "responses": "number(answer) + index(G)"}.get(self.get("generate_where", "")):
+        if skipped := {"prompts": "number(answer)", "responses": "number(answer) + index(G)"}.get(
+            self.get("generate_where", "")
+        ):
             options += f", where: ({skipped}) % 4 != 0"
         options += self.add_prefix(self.prompt(question))
         group = "G" if self.get("prefix") in ("trunk", "draft") else "G: 3"
-        self.generate("roll", f"generate({self.add_samplers()}, {self.opening(question)}{options})[{group}, T: ..{max_tokens}]")
+        self.generate(
+            "roll", f"generate({self.add_samplers()}, {self.opening(question)}{options})[{group}, T: ..{max_tokens}]"
+        )
         if self.get("stale"):
             self.advantage_terms.append("0.05 * roll.age")
         rewards = ['(if matches(roll.text, "[a-c]") then 1 else 0)']
@@ -165,7 +173,9 @@ class Program:
                 fails = "true" if environment == "FailingGame" else "false"
                 roles = f', roles: "{self.get("roles")}"' if self.get("roles") else ""
                 source = f'agent("user_code.py:agent", args: {{ fails: {fails} }}, turns: 4, timeout: 100, otherwise: -1, workers: 3{roles})'
-                self.advantage_terms.append("0.3 * sum(roll.turn_reward, T, by: roll.role) + 0.01 * roll.threads + (if roll.failed then 0.1 else 0)")
+                self.advantage_terms.append(
+                    "0.3 * sum(roll.turn_reward, T, by: roll.role) + 0.01 * roll.threads + (if roll.failed then 0.1 else 0)"
+                )
             self.items.append(f"env game(answer: text) = {source}")
             rewards.append("roll.reward")
             self.metrics.append("turns: mean(roll.turns)")
@@ -174,7 +184,9 @@ class Program:
             script = f'python("user_code.py:grade", timeout: 100, workers: {workers})'
             self.items.append(f"reward grade(t: text, a: text) -> float = {script}")
             condition = ", where: chars(roll.text) % 3 != 0" if self.get("reward_where") else ""
-            self.before_training.append(f"graded = grade(roll.{'answer' if self.get('thoughts') else 'text'}, answer{condition})")
+            self.before_training.append(
+                f"graded = grade(roll.{'answer' if self.get('thoughts') else 'text'}, answer{condition})"
+            )
             self.calls["graded"] = Call(CallKind.REWARD, None)
             rewards.append("graded")
         if self.get("row_values"):
@@ -184,7 +196,9 @@ class Program:
             self.calls["by_row"] = Call(CallKind.REWARD, None)
             rewards.append("by_row")
         if self.get("replaced_sources"):
-            self.items.append(f'reward given(response: text) -> float = python("absent.py:absent", timeout: 100, workers: {workers})')
+            self.items.append(
+                f'reward given(response: text) -> float = python("absent.py:absent", timeout: 100, workers: {workers})'
+            )
             rewards.append("given(roll.text)")
         if self.get("task"):
             rewards.append("score(roll)")
@@ -197,7 +211,9 @@ class Program:
                 self.model("adviser", "causal", self.family)
             case "trained":
                 self.trained_model("adviser", "causal")
-                self.after_training.append('train adviser { minimize -mean(if roll.role == "adviser" then logp(adviser, roll) * adv else 0) }')
+                self.after_training.append(
+                    'train adviser { minimize -mean(if roll.role == "adviser" then logp(adviser, roll) * adv else 0) }'
+                )
             case _:
                 return "policy"
         return "{ solver: policy, adviser: adviser }"
@@ -236,8 +252,13 @@ class Program:
         """Scoring a picked response equals picking its score, where a statistic of the batch chooses it."""
         if not self.get("identity"):
             return
-        self.before_training += ["usual = (floor(sum(chars(roll.text))) + chars(answer)) % 3", "typical = pick(roll, G, usual)"]
-        self.items.append('reward checksum(t: text) -> float = python("user_code.py:checksum", timeout: 100, workers: 1)')
+        self.before_training += [
+            "usual = (floor(sum(chars(roll.text))) + chars(answer)) % 3",
+            "typical = pick(roll, G, usual)",
+        ]
+        self.items.append(
+            'reward checksum(t: text) -> float = python("user_code.py:checksum", timeout: 100, workers: 1)'
+        )
         for name, rollout in (("of_typical", "typical"), ("of_all", "roll")):
             self.before_training.append(f"{name} = checksum({rollout}.text)")
             self.calls[name] = Call(CallKind.REWARD, None)
@@ -390,7 +411,9 @@ class Program:
             return
         if self.get("trl_forms"):
             form = "plain" if self.get("raw_prompts") else "chat"
-            self.items.append(f'data demos = jsonl("demos.jsonl", trl: {form}) {{ prompt: chat from "question", completion: chat from "shown" }}')
+            self.items.append(
+                f'data demos = jsonl("demos.jsonl", trl: {form}) {{ prompt: chat from "question", completion: chat from "shown" }}'
+            )
         else:
             self.items.append('data demos = jsonl("demos.jsonl") { question: text, shown: text }')
         self.batches.append(f"demos[C: {2 if kind == 'sampled' else 3}]")
@@ -408,13 +431,17 @@ class Program:
     def add_comparisons(self) -> None:
         match self.get("keyed"):
             case "text":
-                self.advantage_terms.append('0.3 * mean(r, [B, G], by: extract(roll.text, "[a-z]")) + 0.01 * chars(join(roll.text, G, ","))')
+                self.advantage_terms.append(
+                    '0.3 * mean(r, [B, G], by: extract(roll.text, "[a-z]")) + 0.01 * chars(join(roll.text, G, ","))'
+                )
             case "tokens":
                 self.advantage_terms.append("0.02 * mean(roll.logp, [G, T], upto: index(T) + index(G))")
                 self.advantage_terms.append("0.2 * softmax(r, G) / suffix_sum(1, T)")
                 self.loss_terms.append("0.01 * " + self.average("lp * softmax(lp, T)"))
             case "live":
-                self.loss_terms.append("0.01 * " + self.average("lp * (mean(stop(lp), [B, G, T], by: index(T)) - mean(stop(lp)))"))
+                self.loss_terms.append(
+                    "0.01 * " + self.average("lp * (mean(stop(lp), [B, G, T], by: index(T)) - mean(stop(lp)))")
+                )
         if self.get("uniform"):
             self.loss_terms.append("-0.1 * " + self.average("lp * (uniform(T) - uniform(B))"))
         if self.get("turns"):
@@ -441,7 +468,9 @@ class Program:
             self.generate("replayed", f"generate(policy, {self.prompt('kept.said', images='kept.seen_then')})[P: ..3]")
         else:
             self.before_training.append("replayed = kept.said")
-        self.loss_terms.append("-0.3 * mean(exp(logp(policy, replayed) - replayed.logp) * (kept.gain + 0.1 * replayed.age))")
+        self.loss_terms.append(
+            "-0.3 * mean(exp(logp(policy, replayed) - replayed.logp) * (kept.gain + 0.1 * replayed.age))"
+        )
 
     def model(self, name: str, head: str, family: str, *options: str | None) -> None:
         # A GPU computes in bf16 unless the model says otherwise.

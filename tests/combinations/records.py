@@ -16,9 +16,13 @@ def assert_same_records(reference: Path, run: Path) -> None:
         omitted = {value["name"] for record in (expected, actual) for value in record.pop("omitted")}
         omitted -= {"adv", "lp"} if expected["model"] == "policy" else set()
         for record in expected, actual:
-            record["values"] = {value["name"]: value["value"] for value in record["values"] if value["name"] not in omitted}
+            record["values"] = {
+                value["name"]: value["value"] for value in record["values"] if value["name"] not in omitted
+            }
             record["rollouts"] = {rollout["name"]: rollout["responses"] for rollout in record["rollouts"]}
-        expected["rollouts"] = {name: expected["rollouts"].get(name) for name in actual["rollouts"] or expected["rollouts"]}
+        expected["rollouts"] = {
+            name: expected["rollouts"].get(name) for name in actual["rollouts"] or expected["rollouts"]
+        }
 
         if difference := next(differences(expected, actual), None):
             raise Failure(Property.SAME_NUMBERS, f"{file.name} of the {run.name} run differs at {difference}")

@@ -61,7 +61,9 @@ class CaseRuns:
         with engine_server(self.folder) if self.get("engine") else nullcontext("") as self.servers:
             self.run_planned()
             assert_identity(self.folder / "planned")
-            self.run_to_end("reference", [*self.program, *self.inspect, "--out", "reference", *ONE_RANK], {}, Property.RUNS)
+            self.run_to_end(
+                "reference", [*self.program, *self.inspect, "--out", "reference", *ONE_RANK], {}, Property.RUNS
+            )
             self.notes += assert_close(self.case.features, self.folder, "planned")
             if self.inspect:
                 self.check_records()
@@ -85,7 +87,9 @@ class CaseRuns:
                 if str(failure).endswith(first_error(alone.output)) and NO_ROWS in alone.output:
                     raise Refused(first_error(alone.output)) from None
             if not (self.folder / "planned" / "job.json").exists():
-                checked = self.command("check", ["check", PROGRAM, *self.sources, "--format", "concise"], self.variables)
+                checked = self.command(
+                    "check", ["check", PROGRAM, *self.sources, "--format", "concise"], self.variables
+                )
                 if checked.code == 1:
                     raise Refused(first_error(checked.output)) from None
             raise

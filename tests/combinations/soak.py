@@ -83,12 +83,27 @@ WITH_CRITIC = {
 BROKEN_SHARE = 0.3
 # Iterations overlap in the first two by stale weights, and in the last two because the critic trains apart from the sampling.
 PLANS = [
-    {"roll": "gpus(0, 2) { dp: 2 }", "g": "gpus(1, 2)", "ref": "gpus(2, 4) { tp: 2 }", "train policy": "gpus(2, 4) { dp: 2, zero: 3 }"},
-    {"roll": "gpus(2, 4) { tp: 2 }", "m": "gpus(3, 4)", "ref": "gpus(0, 2) { dp: 2 }", "train policy": "gpus(0, 2) { pp: 2 }"},
-    {"roll": "gpus(0, 4) { dp: 4 }", "ref": "gpus(0, 4) { dp: 2, pp: 2 }", "train policy": "gpus(0, 4) { dp: 2, tp: 2, zero: 1 }"},
+    {
+        "roll": "gpus(0, 2) { dp: 2 }",
+        "g": "gpus(1, 2)",
+        "ref": "gpus(2, 4) { tp: 2 }",
+        "train policy": "gpus(2, 4) { dp: 2, zero: 3 }",
+    },
+    {
+        "roll": "gpus(2, 4) { tp: 2 }",
+        "m": "gpus(3, 4)",
+        "ref": "gpus(0, 2) { dp: 2 }",
+        "train policy": "gpus(0, 2) { pp: 2 }",
+    },
+    {
+        "roll": "gpus(0, 4) { dp: 4 }",
+        "ref": "gpus(0, 4) { dp: 2, pp: 2 }",
+        "train policy": "gpus(0, 4) { dp: 2, tp: 2, zero: 1 }",
+    },
     dict.fromkeys(["roll", "ref", "train policy"], "gpus(0, 2) { dp: 2 }")
     | dict.fromkeys(["old", "train critic"], "gpus(2, 4) { dp: 2, zero: 3 }"),
-    {"roll": "gpus(2, 4) { tp: 2 }"} | dict.fromkeys(["ref", "old", "train policy", "train critic"], "gpus(0, 2) { dp: 2 }"),
+    {"roll": "gpus(2, 4) { tp: 2 }"}
+    | dict.fromkeys(["ref", "old", "train policy", "train critic"], "gpus(0, 2) { dp: 2 }"),
 ]
 
 
@@ -185,7 +200,9 @@ class Job:
 
     def wait_for_iteration_or_exit(self) -> None:
         steps = self.steps
-        self.wait("an iteration or the end", lambda: self.steps > steps or self.process.poll() is not None, may_exit=True)
+        self.wait(
+            "an iteration or the end", lambda: self.steps > steps or self.process.poll() is not None, may_exit=True
+        )
 
     def is_saving(self) -> bool:
         return any((self.folder / RUN).glob(".saving-*"))
@@ -203,7 +220,9 @@ class Job:
         state = json.loads((self.folder / RUN / "resume-state/state.json").read_text())
         last = json.loads((self.folder / RUN / "metrics.jsonl").read_text().splitlines()[-1])
         if state["iteration"] != last["iteration"]:
-            raise Failure(Property.RESUMES, f"iteration {state['iteration']} is saved, and {last['iteration']} reported")
+            raise Failure(
+                Property.RESUMES, f"iteration {state['iteration']} is saved, and {last['iteration']} reported"
+            )
 
     def restarts_after(self, number: signal.Signals) -> None:
         restarts = self.restarts
@@ -297,7 +316,9 @@ def write_files(folder: Path, program: str, seed: int, faults: int, port: int) -
     plan = "\n".join(f"  {call} on {where}" for call, where in meshes.items())
     iterations = ITERATIONS_PER_FAULT * faults + 10
     url = f"http://127.0.0.1:{port}/v1"
-    (folder / "soak.rlhf").write_text(program.format(url=url, timeout=JUDGE_TIMEOUT_SECONDS, iterations=iterations, plan=plan))
+    (folder / "soak.rlhf").write_text(
+        program.format(url=url, timeout=JUDGE_TIMEOUT_SECONDS, iterations=iterations, plan=plan)
+    )
 
 
 def assert_no_gradient(run: Path) -> str:
@@ -359,7 +380,9 @@ def main() -> int:
     parser.add_argument("rlhf", type=Path)
     parser.add_argument("--seed", type=int, default=0, help="decides the plan and the order of the faults")
     parser.add_argument("--faults", type=int, default=50)
-    parser.add_argument("--player", choices=["class", "agent"], default="class", help="with an agent, no iteration may have a gradient")
+    parser.add_argument(
+        "--player", choices=["class", "agent"], default="class", help="with an agent, no iteration may have a gradient"
+    )
     parser.add_argument("--into", type=Path, help="a new folder that keeps the runs and soak.log")
     args = parser.parse_args()
     os.environ.setdefault("RLHF_PYTHON", sys.executable)

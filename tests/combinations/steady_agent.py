@@ -40,7 +40,10 @@ def ask(messages):
     body = json.dumps({"model": "policy", "messages": messages, "max_tokens": 3}).encode()
     key = {"Authorization": "Bearer " + os.environ["OPENAI_API_KEY"]}
     deadline = time.monotonic() + TOTAL_TIMEOUT_SECONDS
-    with urllib.request.urlopen(urllib.request.Request(os.environ["OPENAI_BASE_URL"] + "/chat/completions", body, key), timeout=READ_TIMEOUT_SECONDS) as reply:
+    with urllib.request.urlopen(
+        urllib.request.Request(os.environ["OPENAI_BASE_URL"] + "/chat/completions", body, key),
+        timeout=READ_TIMEOUT_SECONDS,
+    ) as reply:
         while (part := reply.read1()).isspace():
             if time.monotonic() > deadline:
                 raise TimeoutError

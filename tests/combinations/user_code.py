@@ -28,7 +28,9 @@ def image_uri(seed: int) -> str:
 
     rows = b"".join(b"\0" + rng.randbytes(3 * width) for _ in range(height))
     chunks = [b"IHDR" + struct.pack(">IIBB3x", width, height, 8, 2), b"IDAT" + zlib.compress(rows, 0), b"IEND"]
-    file = b"".join(struct.pack(">I", len(chunk) - 4) + chunk + struct.pack(">I", zlib.crc32(chunk)) for chunk in chunks)
+    file = b"".join(
+        struct.pack(">I", len(chunk) - 4) + chunk + struct.pack(">I", zlib.crc32(chunk)) for chunk in chunks
+    )
     return "data:image/png;base64," + base64.b64encode(b"\x89PNG\r\n\x1a\n" + file).decode()
 
 
@@ -36,7 +38,10 @@ def content(text: str) -> Any:
     """A text, with a new image if the case has a vision-language model."""
     if not Path(__file__).with_name("vision").exists():
         return text
-    return [{"type": "image_url", "image_url": {"url": image_uri(random.randrange(1000))}}, {"type": "text", "text": text}]
+    return [
+        {"type": "image_url", "image_url": {"url": image_uri(random.randrange(1000))}},
+        {"type": "text", "text": text},
+    ]
 
 
 class Game:
@@ -94,7 +99,9 @@ def agent(answer: str, fails: bool = False) -> dict[str, float]:
         messages = [*history, {"role": "user", "content": content(text)}]
         body = json.dumps({"model": role, "messages": messages, "max_tokens": 4} | limits).encode()
         key = {"Authorization": "Bearer " + os.environ["OPENAI_API_KEY"]}
-        with urllib.request.urlopen(urllib.request.Request(os.environ["OPENAI_BASE_URL"] + "/chat/completions", body, key)) as reply:
+        with urllib.request.urlopen(
+            urllib.request.Request(os.environ["OPENAI_BASE_URL"] + "/chat/completions", body, key)
+        ) as reply:
             return [*messages, json.load(reply)["choices"][0]["message"]]
 
     if fails and answer in ("6", "42"):
@@ -122,7 +129,10 @@ def compute_score(data_source: str, solution_str: str, ground_truth: Any, extra_
 def grade(text: str, answer: str) -> dict[str, float]:
     if Path("broken").exists():
         raise ValueError("the reward is broken")
-    return {"score": (len(text) + len(answer)) % 4 / 4 + 0.1 * random.random() + 0.01 * (hash(answer) % 5), "letters": len(text)}
+    return {
+        "score": (len(text) + len(answer)) % 4 / 4 + 0.1 * random.random() + 0.01 * (hash(answer) % 5),
+        "letters": len(text),
+    }
 
 
 def checksum(text: str) -> float:

@@ -33,10 +33,19 @@ LIBRARIES = {
 
 # Functions that are looked up by name at run time, beside those of cuda.h.
 LOOKED_UP = (
-    "ncclCommAbort", "ncclCommDestroy", "ncclCommFinalize", "ncclGroupEnd", "nvmlInit_v2",
-    "nvmlShutdown", "nvmlDeviceGetHandleByUUID", "nvmlDeviceGetHandleByPciBusId_v2", "nvmlDeviceGetGpuFabricInfoV",
-    "nvmlDeviceGetNvLinkRemoteDeviceType", "nvmlDeviceGetNvLinkRemotePciInfo_v2",
-    "nvmlDeviceGetComputeRunningProcesses", "nvmlSystemGetCudaDriverVersion_v2",
+    "ncclCommAbort",
+    "ncclCommDestroy",
+    "ncclCommFinalize",
+    "ncclGroupEnd",
+    "nvmlInit_v2",
+    "nvmlShutdown",
+    "nvmlDeviceGetHandleByUUID",
+    "nvmlDeviceGetHandleByPciBusId_v2",
+    "nvmlDeviceGetGpuFabricInfoV",
+    "nvmlDeviceGetNvLinkRemoteDeviceType",
+    "nvmlDeviceGetNvLinkRemotePciInfo_v2",
+    "nvmlDeviceGetComputeRunningProcesses",
+    "nvmlSystemGetCudaDriverVersion_v2",
 )
 
 # Functions that queue no work, take no device memory and give no answer that matters.

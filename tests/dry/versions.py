@@ -31,14 +31,26 @@ def main() -> None:
             release(torch, "nvidia-cudnn-cu13"),
         ),
         "ncclGetVersion": (outputs(card, "ncclGetVersion"), nccl),
-        "nvshmem_info_get_version": tuple(outputs(each, "nvshmem_info_get_version", count=2) for each in (card, nvshmem)),
+        "nvshmem_info_get_version": tuple(
+            outputs(each, "nvshmem_info_get_version", count=2) for each in (card, nvshmem)
+        ),
     }
-    for name in ("cudaRuntimeGetVersion", "cudaDriverGetVersion", "cuDriverGetVersion", "nvmlSystemGetCudaDriverVersion_v2"):
+    for name in (
+        "cudaRuntimeGetVersion",
+        "cudaDriverGetVersion",
+        "cuDriverGetVersion",
+        "nvmlSystemGetCudaDriverVersion_v2",
+    ):
         answers[name] = (outputs(card, name), cuda)
-    for library, name, version in (("libcuda.so.1", "cuDriverGetVersion", cuda), ("libnccl.so.2", "ncclGetVersion", nccl)):
+    for library, name, version in (
+        ("libcuda.so.1", "cuDriverGetVersion", cuda),
+        ("libnccl.so.2", "ncclGetVersion", nccl),
+    ):
         answers[f"the stand-in's {name}"] = (outputs(ctypes.CDLL(str(stand_in / library)), name), version)
 
-    failures = [f"{name} gives {mock}, and the wheel has {real}" for name, (mock, real) in answers.items() if mock != real]
+    failures = [
+        f"{name} gives {mock}, and the wheel has {real}" for name, (mock, real) in answers.items() if mock != real
+    ]
     asked = {name for name in imported_symbols(torch) if library_of(name) and re.search("(?<!By)[vV]ersion$", name)}
     failures += [f"libtorch calls {name}, which is not compared" for name in sorted(asked - answers.keys())]
     if failures:

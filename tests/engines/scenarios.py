@@ -146,7 +146,9 @@ def tools(scene):
 def agent(scene):
     """Threads, and the limits of single requests."""
     shutil.copy(HERE.parent / "combinations/user_code.py", scene.folder)
-    items = 'env solver(answer: text) = agent("user_code.py:agent", turns: 4, roles: ["solver", "adviser"], timeout: 900)'
+    items = (
+        'env solver(answer: text) = agent("user_code.py:agent", turns: 4, roles: ["solver", "adviser"], timeout: 900)'
+    )
     after = "turns = split(roll)[S: ..4]\n  log threads: min(roll.threads), longest: max(len(turns, T))"
     run = scene.run("agent", items=items, prompt="", options="with: solver(question)", limit=40, after=after).wait()
     assert run.curve("threads") == [3, 3] and run.curve("longest") == [4, 4], run.said()
@@ -171,7 +173,13 @@ def partial(scene):
     before = "now = logp(policy, roll)\n  old = logp(anchor, roll)"
     expected = "if roll.age == 0 then now else if roll.age == iteration - 1 then old else roll.logp"
     after = f"log named: max(abs(({expected}) - roll.logp)), moved: max(abs(now - roll.logp))"
-    parts = {"items": "model anchor = frozen(policy)", "before": before, "after": after, "options": "stale: 0..2", "iterations": 4}
+    parts = {
+        "items": "model anchor = frozen(policy)",
+        "before": before,
+        "after": after,
+        "options": "stale: 0..2",
+        "iterations": 4,
+    }
     scene.run("partial", "--iterations", "2", **parts).wait()
     run = scene.run("partial", "--layout", "d2", **parts).wait()
     assert min(run.curve("moved")[1:]) > 1e-3, run.curve("moved")

@@ -96,7 +96,14 @@ def edit_program(old, new):
 
 
 def command(*words, stdin="", **variables):
-    return subprocess.run([os.environ["RLHF_EXECUTABLE"], *words], input=stdin, env=os.environ | variables, capture_output=True, text=True, check=False)
+    return subprocess.run(
+        [os.environ["RLHF_EXECUTABLE"], *words],
+        input=stdin,
+        env=os.environ | variables,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
 
 
 def train(*words, program="p.rlhf", **variables):
@@ -108,11 +115,17 @@ def train(*words, program="p.rlhf", **variables):
 
 
 def steps(run):
-    return [line["metrics"] for line in read_lines(f"{run}/metrics.jsonl") if "policy.loss" in line["metrics"] or "loss" in line["metrics"]]
+    return [
+        line["metrics"]
+        for line in read_lines(f"{run}/metrics.jsonl")
+        if "policy.loss" in line["metrics"] or "loss" in line["metrics"]
+    ]
 
 
 def tower_passes():
-    return sum(call["tower_passes"] for call in json.loads(Path("run/ranks/0.counts.json").read_text())["calls"].values())
+    return sum(
+        call["tower_passes"] for call in json.loads(Path("run/ranks/0.counts.json").read_text())["calls"].values()
+    )
 
 
 def user(*parts):
@@ -167,7 +180,9 @@ class Runs(Scene):
         IMAGES[1].save("set/1.bmp")
         Path("set/metadata.csv").write_text("file_name,prompt,completion\n0.tiff,what?,one\n1.bmp,what?,one\n")
         write_rows({"image": f"{at}.png", "prompt": "what?", "completion": "one"} for at in range(2))
-        convert = "import pandas; pandas.read_json('rows.jsonl', lines=True).to_excel('rows.xlsx', sheet_name='My rows')"
+        convert = (
+            "import pandas; pandas.read_json('rows.jsonl', lines=True).to_excel('rows.xlsx', sheet_name='My rows')"
+        )
         subprocess.run([os.environ["RLHF_TOOLS_PYTHON"], "-c", convert], check=True)
 
         self.assertEqual([sft("set"), sft("rows.xlsx:My rows")], [sft("rows.jsonl")] * 2)
@@ -220,9 +235,14 @@ class Runs(Scene):
         for model in ("./model", "./adapter"):
             Path("p.rlhf").write_text(GREEDY.replace("./model", model))
             train()
-            expected = [sample["response"] for sample in sorted(read_lines("run/samples.jsonl"), key=lambda sample: sample["row"])]
+            expected = [
+                sample["response"]
+                for sample in sorted(read_lines("run/samples.jsonl"), key=lambda sample: sample["row"])
+            ]
             answers = chat(*({"type": "image", "image": image} for image in ("0.png", *URIS[1:])), model=model).stdout
-            self.assertEqual(re.findall(r'"content": ?(".*")', answers), [json.dumps(text, ensure_ascii=False) for text in expected])
+            self.assertEqual(
+                re.findall(r'"content": ?(".*")', answers), [json.dumps(text, ensure_ascii=False) for text in expected]
+            )
             self.assertGreater(len(set(expected)), 1)
         self.assertIn("does not exist", chat({"type": "image", "image": "absent.png"}).stderr)
         for role in ("user", "tool"):
@@ -276,15 +296,29 @@ class UserCode(Scene):
         for column, cell, first in (("image", str, "cell"), ("images", lambda uri: [uri], "cell[0]")):
             write_rows({"prompt": "what?", column: cell(uri)} for uri in URIS)
             reds = f"[{first}.getpixel((1, 2))[0] for cell in {column}]"
-            Path("user.py").write_text(f"def red(prompts, completions, {column}, **kwargs):\n    assert set(prompts) == {{'what?'}}\n    return {reds}\n")
-            metrics = train("base=./model", "prompts=rows.jsonl", "score=user.py:red", "batch=4", "limit=4", "--iterations=1", program="rlvr")
+            Path("user.py").write_text(
+                f"def red(prompts, completions, {column}, **kwargs):\n    assert set(prompts) == {{'what?'}}\n    return {reds}\n"
+            )
+            metrics = train(
+                "base=./model",
+                "prompts=rows.jsonl",
+                "score=user.py:red",
+                "batch=4",
+                "limit=4",
+                "--iterations=1",
+                program="rlvr",
+            )
             self.assertIn("image-text-to-text", Path("run/policy/README.md").read_text())
             self.assertEqual(metrics[0]["reward"], sum(image.getpixel((1, 2))[0] for image in IMAGES) / 4)
 
     def test_the_model_sees_the_image_of_a_tool(self):
         add_tool_calls(Path("model"))
-        Path("user.py").write_text('from PIL import Image\ndef count():\n    "Looks."\n    return Image.open("0.png")\n')
-        write_program('env camera() = python("user.py:count", turns: 3, timeout: 60, workers: 1)', PROMPT + ", with: camera()")
+        Path("user.py").write_text(
+            'from PIL import Image\ndef count():\n    "Looks."\n    return Image.open("0.png")\n'
+        )
+        write_program(
+            'env camera() = python("user.py:count", turns: 3, timeout: 60, workers: 1)', PROMPT + ", with: camera()"
+        )
         before = train()[0]["sure"]
         save_rotated(IMAGES[0], "0.png")
         self.assertEqual(train()[0]["sure"], before)
@@ -294,14 +328,21 @@ class UserCode(Scene):
     def test_an_image_anywhere_in_the_result_of_a_tool_reaches_the_tower(self):
         add_tool_calls(Path("model"))
         IMAGES[0].resize((40, 32)).save("0.png")
-        write_program('env camera() = python("user.py:count", turns: 3, timeout: 60, workers: 1)', PROMPT + ", with: camera()")
+        write_program(
+            'env camera() = python("user.py:count", turns: 3, timeout: 60, workers: 1)', PROMPT + ", with: camera()"
+        )
         results = []
         for screen in ('Image.open("0.png")', 'numpy.array(Image.open("0.png"))'):
             Path("user.py").write_text(BROWSER.format(result=f"dict(screen={screen})"))
             results.append(train()[0]["sure"])
         self.assertAlmostEqual(*results, places=5)
         edit_program("..12]", "..200]")
-        for form in ("Page(numpy.array({}))", "Window({})", "collections.deque([{}])", '[dict(content="one", screen={})]'):
+        for form in (
+            "Page(numpy.array({}))",
+            "Window({})",
+            "collections.deque([{}])",
+            '[dict(content="one", screen={})]',
+        ):
             with self.subTest(form):
                 Path("user.py").write_text(BROWSER.format(result=form.format('Image.open("0.png")')))
                 train("--iterations=1", "--layout=p2")
@@ -309,7 +350,10 @@ class UserCode(Scene):
 
     def test_a_numpy_frame_is_an_image_even_without_pillow(self):
         IMAGES[0].resize((40, 32)).save("0.png")
-        write_program('env camera() = python("user.py:Camera", turns: 2, timeout: 60, workers: 1)', "chat(question), with: camera()")
+        write_program(
+            'env camera() = python("user.py:Camera", turns: 2, timeout: 60, workers: 1)',
+            "chat(question), with: camera()",
+        )
         edit_program("..12]", "..200]")
         Path("user.py").write_text(CAMERA)
         expected = train()[0]["sure"]
@@ -322,8 +366,12 @@ class UserCode(Scene):
     def test_an_image_that_disappears_stops_the_run_and_is_no_failed_episode(self):
         write_rows({"question": "what?", "images": [f"{at}.png"]} for at in range(4))
         reset = "def reset(self, images):\n        if Path('run').exists(): Path('1.png').write_text(''); Path('2.png').write_text('')"
-        Path("user.py").write_text(f"from pathlib import Path\nclass Eraser:\n    {reset}\n    def step(self, text): return '', 1, True\n")
-        items = 'env eraser(images: image[]) = python("user.py:Eraser", turns: 1, timeout: 60, otherwise: 0, workers: 1)'
+        Path("user.py").write_text(
+            f"from pathlib import Path\nclass Eraser:\n    {reset}\n    def step(self, text): return '', 1, True\n"
+        )
+        items = (
+            'env eraser(images: image[]) = python("user.py:Eraser", turns: 1, timeout: 60, otherwise: 0, workers: 1)'
+        )
         write_program(items, "chat(question), with: eraser(images)", "roll.reward")
         self.assertIn("disappeared", command("run", "p.rlhf", "--out=run").stderr)
         self.assertEqual(steps("run"), [])
@@ -372,7 +420,11 @@ class BadInput(Scene):
         edit_program('"./model"', '"./model", image_tokens: 16')
         train("--iterations=1")
         shutil.move("run/policy", "limited")
-        settings = {'"./model", image_tokens: 16': "`image_tokens:`", '"./tiled"': "image processor", '"./limited"': "image processor"}
+        settings = {
+            '"./model", image_tokens: 16': "`image_tokens:`",
+            '"./tiled"': "image processor",
+            '"./limited"': "image processor",
+        }
         for model, setting in settings.items():
             write_program(f"model other = causal({model})\n", reward="logp(other, roll)")
             self.assert_refused("D328", "scaled for `policy`", f"whose {setting} differs")
@@ -416,11 +468,19 @@ class Libraries(Scene):
             [{"prompt": user(), "image": image.rotate(180)} for image in IMAGES],
         ]
         pair = {"chosen": assistant("one"), "rejected": assistant("no")}
-        for program, data, more in (("sft", "demos", {"completion": assistant("one")}), ("dpo", "pairs", pair), ("reward", "pairs", pair)):
+        for program, data, more in (
+            ("sft", "demos", {"completion": assistant("one")}),
+            ("dpo", "pairs", pair),
+            ("reward", "pairs", pair),
+        ):
             results = []
             for rows in forms:
                 self.write_parquet(row | more for row in rows)
-                results.append(train("base=./model", f"{data}=rows.parquet", "batch=2", "epochs=3", "--iterations=2", program=program))
+                results.append(
+                    train(
+                        "base=./model", f"{data}=rows.parquet", "batch=2", "epochs=3", "--iterations=2", program=program
+                    )
+                )
             self.assertEqual([result == results[0] for result in results], [True] * 4 + [False], program)
         # The saved reward model still has its tower.
         shutil.move("run/judge", "judge")
@@ -440,8 +500,24 @@ class Libraries(Scene):
 
     def test_geometry3k_runs(self):
         for split in ("train", "test"):
-            self.write_parquet(({"images": [image], "problem": "<image>find x.", "answer": "3"} for image in IMAGES), f"geo/data/{split}-00000-of-00001.parquet")
-        self.assertEqual(len(train("base=./model", "dataset=geo", "batch=2", "limit=4", "problems=2", "--iterations=2", program="geometry3k")), 2)
+            self.write_parquet(
+                ({"images": [image], "problem": "<image>find x.", "answer": "3"} for image in IMAGES),
+                f"geo/data/{split}-00000-of-00001.parquet",
+            )
+        self.assertEqual(
+            len(
+                train(
+                    "base=./model",
+                    "dataset=geo",
+                    "batch=2",
+                    "limit=4",
+                    "problems=2",
+                    "--iterations=2",
+                    program="geometry3k",
+                )
+            ),
+            2,
+        )
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """Holds keyed reductions, joins, turns, pools and drawn rows against NumPy, on one rank and on two.
 
-    python tests/reference/comparisons.py RLHF interpreter/runtime/tests/fixtures
+python tests/reference/comparisons.py RLHF interpreter/runtime/tests/fixtures
 """
 
 import json
@@ -60,8 +60,16 @@ step over d[B: 3] by id, iterations: 1 {
 
 
 def run(rlhf, folder, program, name, *flags):
-    (folder / "p.rlhf").write_text((HEAD.replace('model")', 'model", optim: adamw(1e-4))') if "train" in program else HEAD) + program)
-    done = subprocess.run([rlhf, "run", "p.rlhf", "--out", name, "--threads", "1", *flags], cwd=folder, capture_output=True, text=True, check=False)
+    (folder / "p.rlhf").write_text(
+        (HEAD.replace('model")', 'model", optim: adamw(1e-4))') if "train" in program else HEAD) + program
+    )
+    done = subprocess.run(
+        [rlhf, "run", "p.rlhf", "--out", name, "--threads", "1", *flags],
+        cwd=folder,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     assert done.returncode == 0, done.stderr
     return [line["metrics"] for line in lines(folder / name / "metrics.jsonl")]
 
@@ -72,20 +80,40 @@ def by_key(f, x, key):
 
 def expected(iteration, samples, pool, q):
     """The metrics of an iteration. It updates the pool and the states."""
-    rolls, plays = ([s for s in samples if (s["iteration"], s["call"]) == (iteration, call)] for call in ("roll", "play"))
+    rolls, plays = (
+        [s for s in samples if (s["iteration"], s["call"]) == (iteration, call)] for call in ("roll", "play")
+    )
     words = [[int(word[1:]) for word in s["response"].split()] for s in rolls]
     x, ids = np.array([own[0] for own in words]), np.argsort(abs(np.arange(12) - 2 * iteration - 0.1))[:3]
     key = np.array([first // 10 if first < 40 else None for first in x])
     # A response that ended without its stop string has an EOS token.
     lengths = [len(own) + (s["finished"] and own[-1] // 10 != 1) for own, s in zip(words, rolls)]
     t = np.concatenate([first + np.arange(n) for first, n in zip(x, lengths)])
-    found = {name: sum(own @ by_key(f, own, k) for own, k in zip(x.reshape(3, 6), key.reshape(3, 6))) for name, f in KEYED.items()}
-    found |= {"rows": ids.sum(), "q": q[ids % 3].sum(), "joined": sum(own[-1] for own in words[5::6]), "sizes": np.square(lengths).sum()}
-    found |= {"upto": sum(own * t[t % 7 <= own % 7].mean() for own in t), "pooled": np.square(sorted(pool[-5:])[-3:]).sum(), "turns": 0}
-    found["rivals"] = (np.arange(6) * x.reshape(3, 6) * np.roll(np.reshape([own[-1] for own in words], (3, 6)), -1, 1)).sum()
+    found = {
+        name: sum(own @ by_key(f, own, k) for own, k in zip(x.reshape(3, 6), key.reshape(3, 6)))
+        for name, f in KEYED.items()
+    }
+    found |= {
+        "rows": ids.sum(),
+        "q": q[ids % 3].sum(),
+        "joined": sum(own[-1] for own in words[5::6]),
+        "sizes": np.square(lengths).sum(),
+    }
+    found |= {
+        "upto": sum(own * t[t % 7 <= own % 7].mean() for own in t),
+        "pooled": np.square(sorted(pool[-5:])[-3:]).sum(),
+        "turns": 0,
+    }
+    found["rivals"] = (
+        np.arange(6) * x.reshape(3, 6) * np.roll(np.reshape([own[-1] for own in words], (3, 6)), -1, 1)
+    ).sum()
     found["cuts"] = sum(min(n, 3 - first % 3) ** 2 + max(0, n - 3 + first % 3) ** 2 for first, n in zip(x, lengths))
     for group in range(0, len(plays), 4):
-        turns = [(i, r, s["turn_rewards"][i - 1] % 2 if i else -1) for s in plays[group : group + 4] for i, r in enumerate(s["turn_rewards"])]
+        turns = [
+            (i, r, s["turn_rewards"][i - 1] % 2 if i else -1)
+            for s in plays[group : group + 4]
+            for i, r in enumerate(s["turn_rewards"])
+        ]
         index, reward, seen = np.array(turns).T
         found["turns"] += (1 + index) @ by_key(np.mean, reward, seen)
     pool += list(x[x > 20])
@@ -96,9 +124,13 @@ def expected(iteration, samples, pool, q):
 def main(rlhf, fixtures, folder):
     prepare(fixtures / "qwen3", folder)
     (folder / "model/chat_template.jinja").write_text("{% for m in messages %}{{ m.content }} w02 {% endfor %}")
-    (folder / "rows.jsonl").write_text("".join(json.dumps({"question": f"w{20 + i}", "id": i, "level": i % 3}) + "\n" for i in range(12)))
+    (folder / "rows.jsonl").write_text(
+        "".join(json.dumps({"question": f"w{20 + i}", "id": i, "level": i % 3}) + "\n" for i in range(12))
+    )
     (folder / "walk.py").write_text(WALK)
-    logs = "".join(f"  log {name}: sum(x * {name}(x, G, by: key{', biased: true' * (name == 'var')}))\n" for name in KEYED)
+    logs = "".join(
+        f"  log {name}: sum(x * {name}(x, G, by: key{', biased: true' * (name == 'var')}))\n" for name in KEYED
+    )
     for layout in ("d1", "d2"):
         steps, pool, q = run(rlhf, folder, COMPARED + logs + "}\n", layout, "--layout", layout), [], np.zeros(3)
         for iteration, step in enumerate(steps, 1):
@@ -107,7 +139,9 @@ def main(rlhf, fixtures, folder):
         assert len(steps) == 4 and steps[-1]["pooled"] > 0
     for name, program in ("ahead", READ_AHEAD), ("rounds", ROUNDS):
         assert sum(step["ids"] for step in run(rlhf, folder, program, name)) == sum(range(12)), name
-    level, u, v = np.array([[step[name] for name in ("level", "u", "v")] for step in run(rlhf, folder, DRAWN, "drawn")]).T
+    level, u, v = np.array(
+        [[step[name] for name in ("level", "u", "v")] for step in run(rlhf, folder, DRAWN, "drawn")]
+    ).T
     # Three standard errors, and the Kolmogorov-Smirnov bound at 0.1 %.
     assert level.min() == 1 and abs(level.mean() - 5 / 3) < 0.058 and abs(np.corrcoef(u, v)[0, 1]) < 0.123
     assert abs(np.sort(u) - np.linspace(0, 1, len(u))).max() < 0.08

@@ -48,11 +48,16 @@ def conversation(tokenizer, shape, rng):
         elif letter in "at":
             messages.append(say("assistant", text("answer"), **thought))
         else:
-            arguments = [{"shelf": text("argument", " "), "number": rng.randrange(10**20, 10 ** rng.choice([21, 45]))} for _ in range(1 + (letter == "d"))]
+            arguments = [
+                {"shelf": text("argument", " "), "number": rng.randrange(10**20, 10 ** rng.choice([21, 45]))}
+                for _ in range(1 + (letter == "d"))
+            ]
             calls = listed_calls(tokenizer, [{"name": "find", "arguments": own} for own in arguments])
             messages.append(say("assistant", "", tool_calls=calls, **thought))
             for call in calls:
-                result = [{"title": text("result", " ")}, [10**45], text("result", " ")] if letter == "c" else text("result")
+                result = (
+                    [{"title": text("result", " ")}, [10**45], text("result", " ")] if letter == "c" else text("result")
+                )
                 messages.append(say("tool", result, name="find", tool_call_id=call["id"]))
     return messages
 
@@ -61,7 +66,10 @@ def in_rendered_form(tokenizer, messages, variables):
     """The messages with lists as JSON text, or with texts as parts, if only then the template renders them."""
     as_text = [m | {"content": json.dumps(m["content"])} if isinstance(m["content"], list) else m for m in messages]
     in_parts = [m | {"content": [{"type": "text", "text": m["content"]}]} for m in as_text]
-    return max([messages, as_text, in_parts], key=lambda form: len(set(WORD.findall(render(tokenizer, form, **variables) or ""))))
+    return max(
+        [messages, as_text, in_parts],
+        key=lambda form: len(set(WORD.findall(render(tokenizer, form, **variables) or ""))),
+    )
 
 
 def sampled_turn(tokenizer, ends, messages, variables):
@@ -69,7 +77,11 @@ def sampled_turn(tokenizer, ends, messages, variables):
     *earlier, message = messages
     prompt = render(tokenizer, earlier, add_generation_prompt=True, **variables)
     without_thought = {key: value for key, value in message.items() if key != "reasoning_content"}
-    texts = [prompt, render(tokenizer, messages, **variables), render(tokenizer, [*earlier, without_thought], **variables)]
+    texts = [
+        prompt,
+        render(tokenizer, messages, **variables),
+        render(tokenizer, [*earlier, without_thought], **variables),
+    ]
     if None in texts:
         return None
     opened, closed, plain = (text.rpartition(WORD.findall(str(earlier[-1]))[-1])[2] for text in texts)
@@ -80,12 +92,18 @@ def sampled_turn(tokenizer, ends, messages, variables):
         turn = message.get("reasoning_content", "") + "</think>" + turn
     # GLM's templates write nothing after an answer.
     turn += ends[-1] if "tool_calls" in message else ends[:2][-1]
-    return {"index": len(earlier), "prompt": prompt, "text": turn[: re.search("|".join(map(re.escape, [*ends, "<|call|>", "<|im_end|>"])), turn).end()]}
+    return {
+        "index": len(earlier),
+        "prompt": prompt,
+        "text": turn[: re.search("|".join(map(re.escape, [*ends, "<|call|>", "<|im_end|>"])), turn).end()],
+    }
 
 
 def trained_text(tokenizer, messages, variables):
     """The text of the assistant mask; None if the template has no markers for one."""
-    found = "endgeneration" in tokenizer.chat_template and render(tokenizer, messages, tokenize=True, return_assistant_tokens_mask=True, **variables)
+    found = "endgeneration" in tokenizer.chat_template and render(
+        tokenizer, messages, tokenize=True, return_assistant_tokens_mask=True, **variables
+    )
     return tokenizer.decode(list(compress(found["input_ids"], found["assistant_masks"]))) if found else None
 
 

@@ -65,7 +65,9 @@ def lines(path):
 
 
 def prepare(fixture, folder):
-    shutil.copytree(fixture, folder / "model", ignore=shutil.ignore_patterns("expected.safetensors", "lora.safetensors"))
+    shutil.copytree(
+        fixture, folder / "model", ignore=shutil.ignore_patterns("expected.safetensors", "lora.safetensors")
+    )
     tokenizer = Tokenizer(models.WordLevel({f"w{i:02}": i for i in range(SMALL["vocab_size"])}, "w00"))
     tokenizer.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
     tokenizer.save(str(folder / "model/tokenizer.json"))
@@ -77,7 +79,10 @@ def prepare(fixture, folder):
 
 def as_mimo(model):
     """MiMo is Qwen2 with more layers that predict ahead."""
-    config = json.loads((model / "config.json").read_text()) | {"architectures": ["MiMoForCausalLM"], "model_type": "mimo"}
+    config = json.loads((model / "config.json").read_text()) | {
+        "architectures": ["MiMoForCausalLM"],
+        "model_type": "mimo",
+    }
     (model / "config.json").write_text(json.dumps(config))
     tensors = load_file(model / "model.safetensors") | {"model.mtp_layers.0.input_proj.weight": torch.ones(4, 4)}
     save_file({name: tensor.clone() for name, tensor in tensors.items()}, model / "model.safetensors")
@@ -148,7 +153,9 @@ def compare(rlhf, fixture, folder, weight=0):
     # transformers has no classifier of Qwen3.5 with experts.
     if any(map(is_vision, before)) and "moe" not in fixture.name:
         out = run(rlhf, folder, "scalar", SCALAR)
-        score = load(out / "judge", AutoModelForSequenceClassification)(torch.tensor([[*PROMPT[1:], *ANSWER, END]])).logits
+        score = load(out / "judge", AutoModelForSequenceClassification)(
+            torch.tensor([[*PROMPT[1:], *ANSWER, END]])
+        ).logits
         gaps.append(lines(out / "metrics.jsonl")[-1]["metrics"]["s"] - score.item())
     if routers(model) and not weight:
         gaps.append(compare(rlhf, fixture, folder, weight=5))

@@ -1,7 +1,7 @@
 """Conversations of gpt-oss by openai-harmony, with the model's real vocabulary.
 
-    python tests/reference/harmony.py write TEMPLATE FOLDER    a tokenizer, and the turns that a model would sample
-    python tests/reference/harmony.py check FOLDER             holds the tokens in `prompts.json` against the library's
+python tests/reference/harmony.py write TEMPLATE FOLDER    a tokenizer, and the turns that a model would sample
+python tests/reference/harmony.py check FOLDER             holds the tokens in `prompts.json` against the library's
 """
 
 import json
@@ -58,7 +58,10 @@ def tokenizer():
 def write(template, folder):
     tokenizer().save(f"{folder}/tokenizer.json")
     shutil.copy(template, f"{folder}/chat_template.jinja")
-    turns = ["".join(ENCODING.decode(ENCODING.render(message)) for message in turn).removeprefix("<|start|>assistant") for turn in TURNS]
+    turns = [
+        "".join(ENCODING.decode(ENCODING.render(message)) for message in turn).removeprefix("<|start|>assistant")
+        for turn in TURNS
+    ]
     turns[-1] = turns[-1].removesuffix("<|end|>") + "<|return|>"
     messages = [{"role": "user", "content": QUESTION}, {"role": "assistant"}]
     for result in RESULTS:
@@ -67,7 +70,12 @@ def write(template, folder):
         "tokenizer_config.json": {"eos_token": "<|return|>"},
         "generation_config.json": {"eos_token_id": ENCODING.stop_tokens_for_assistant_actions()},
         "turns.json": turns,
-        "rows.jsonl": {"prompt": messages[:1], "messages": messages, "thread": messages, "schemas": [get_json_schema(find)]},
+        "rows.jsonl": {
+            "prompt": messages[:1],
+            "messages": messages,
+            "thread": messages,
+            "schemas": [get_json_schema(find)],
+        },
     }
     for name, content in files.items():
         Path(folder, name).write_text(json.dumps(content))
@@ -87,7 +95,9 @@ def check(folder):
             # The published template writes a tool's result as JSON.
             reply = Message.from_author_and_content(Author.new(Role.TOOL, "functions.find"), json.dumps(result))
             meant += [*turn, reply.with_channel("commentary").with_recipient("assistant")]
-        expected = ENCODING.render_conversation_for_completion(harmony.Conversation.from_messages(opening + meant), Role.ASSISTANT)
+        expected = ENCODING.render_conversation_for_completion(
+            harmony.Conversation.from_messages(opening + meant), Role.ASSISTANT
+        )
         assert prompt == expected, f"{ENCODING.decode(prompt)}\n{ENCODING.decode(expected)}"
         parsed = ENCODING.parse_messages_from_completion_tokens(prompt[:-2], None)[len(opening) :]
         assert parsed == meant, f"{parsed}\n{meant}"

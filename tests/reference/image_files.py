@@ -19,7 +19,9 @@ def in_mode(mode: str) -> Image.Image:
 
 
 def write_tiffs() -> None:
-    for mode, compression in product(("1", "L", "LA", "P", "PA", "RGB", "RGBA", "RGBX"), ("raw", "tiff_lzw", "tiff_adobe_deflate", "packbits")):
+    for mode, compression in product(
+        ("1", "L", "LA", "P", "PA", "RGB", "RGBA", "RGBX"), ("raw", "tiff_lzw", "tiff_adobe_deflate", "packbits")
+    ):
         in_mode(mode).save(f"{mode}-{compression}.tiff", compression=compression, strip_size=999)
     for mode in ("L", "RGB", "YCbCr"):
         in_mode(mode).save(f"{mode}-jpeg.tiff", compression="jpeg", strip_size=999)
@@ -45,7 +47,11 @@ def write_gifs() -> None:
 
     # A frame within a larger canvas, and one that exceeds its canvas.
     for name, side in product(("P.gif", "transparent.gif"), (60, 20)):
-        file = Path(name).read_bytes().replace(b"," + struct.pack("<4H", 0, 0, *RGB.size), b"," + struct.pack("<4H", 3, 5, *RGB.size))
+        file = (
+            Path(name)
+            .read_bytes()
+            .replace(b"," + struct.pack("<4H", 0, 0, *RGB.size), b"," + struct.pack("<4H", 3, 5, *RGB.size))
+        )
         Path(f"canvas-{side}-{name}").write_bytes(file[:6] + struct.pack("<2H", side, side) + file[10:])
 
 

@@ -48,7 +48,12 @@ def main() -> None:
     Path("rows.json").write_text(json.dumps(splits, default=lambda image: {"width": image.width}))
 
     dark = Image.open("sets/classes/train/cat/1.bmp").copy()
-    cells = {"feature": dark, "list": [dark], "path": "a.jpg", "bytes": Path("sets/classes/train/cat/1.bmp").read_bytes()}
+    cells = {
+        "feature": dark,
+        "list": [dark],
+        "path": "a.jpg",
+        "bytes": Path("sets/classes/train/cat/1.bmp").read_bytes(),
+    }
     for name, cell in cells.items():
         datasets.Dataset.from_list([{"question": "?", "photo": cell}]).to_parquet(f"media-{name}.parquet")
     datasets.Dataset.from_list([{"question": "?", "image": "python:3.11", "images": 0}]).to_parquet("text.parquet")

@@ -28,7 +28,10 @@ TOKENS = 4
 SPECIAL = ["<|video_pad|>", "<|im_start|>", "<|im_end|>", "<|vision_start|>", "<|vision_end|>", "<|image_pad|>"]
 SPECIAL += ["<image>", "<fake_token_around_image>", "<global-img>", "<end_of_utterance>"]
 TEMPLATES = {"qwen3_vl_moe": "qwen3_vl", "qwen3_5": "qwen3_5_nothink", "idefics3": "smolvlm"}
-PROCESSORS = {"idefics3": {"processor_class": "Idefics3Processor", "image_seq_len": 9}, "qwen2_5_vl": {"processor_class": "Qwen2_5_VLProcessor"}}
+PROCESSORS = {
+    "idefics3": {"processor_class": "Idefics3Processor", "image_seq_len": 9},
+    "qwen2_5_vl": {"processor_class": "Qwen2_5_VLProcessor"},
+}
 LAYOUTS = {"qwen2_5_vl": "d2c2", "qwen3_vl": "p3", "qwen3_vl_moe": "t2sp", "qwen3_5": "d2z3", "idefics3": "t2"}
 # The mode and size of each file. A digit in a name is its EXIF orientation.
 FILES = {
@@ -84,7 +87,9 @@ def write_tiny(kind, folder):
     end = "<end_of_utterance>" if kind == "idefics3" else "<|im_end|>"
     template = Path(os.environ["RLHF_TEMPLATES"], f"{TEMPLATES.get(kind, kind)}.jinja").read_text()
     PreTrainedTokenizerFast(tokenizer_object=backend, eos_token=end, chat_template=template).save_pretrained(folder)
-    (folder / "processor_config.json").write_text(json.dumps(PROCESSORS.get(kind, {"processor_class": "Qwen3VLProcessor"})))
+    (folder / "processor_config.json").write_text(
+        json.dumps(PROCESSORS.get(kind, {"processor_class": "Qwen3VLProcessor"}))
+    )
 
 
 def load(folder):
@@ -99,9 +104,17 @@ def processor_of(folder):
 
 def prompt_of(processor, folder, question, names):
     marked = question if "<image>" in question else "<image>" * len(names) + question
-    parts = [{"type": "image"} if part == "<image>" else {"type": "text", "text": part} for part in re.split("(<image>)", marked) if part]
+    parts = [
+        {"type": "image"} if part == "<image>" else {"type": "text", "text": part}
+        for part in re.split("(<image>)", marked)
+        if part
+    ]
     text = processor.apply_chat_template([{"role": "user", "content": parts}], add_generation_prompt=True)
-    return processor(text=text, images=[ImageOps.exif_transpose(Image.open(folder / name)) for name in names] or None, return_tensors="pt")
+    return processor(
+        text=text,
+        images=[ImageOps.exif_transpose(Image.open(folder / name)) for name in names] or None,
+        return_tensors="pt",
+    )
 
 
 def distributions(model, inputs, ids, is_sampled):
@@ -112,7 +125,10 @@ def distributions(model, inputs, ids, is_sampled):
     more = {"mm_token_type_ids": is_image.long()} if "mm_token_type_ids" in inputs else {}
     unused = max(set(range(256)) - set(ids[0].tolist()))
     more |= {"input_ids": ids.masked_fill(is_image, unused), "attention_mask": torch.ones_like(ids)}
-    with patch.object(model.config, "image_token_id", unused), patch.object(model.model, "image_token_id", unused, create=True):
+    with (
+        patch.object(model.config, "image_token_id", unused),
+        patch.object(model.model, "image_token_id", unused, create=True),
+    ):
         logits = model(**dict(inputs) | more, use_cache=False).logits
     return logits[0, :-1][is_sampled[1:]].log_softmax(-1)
 
@@ -125,7 +141,9 @@ class Run:
         self.rows = rows
         self.out = Path(tempfile.mkdtemp(dir=folder), "run")
         (folder / "user.py").write_text(USER_CODE)
-        (folder / "rows.jsonl").write_text("".join(json.dumps({"id": at, "question": row[0], "images": row[1]}) + "\n" for at, row in enumerate(rows)))
+        (folder / "rows.jsonl").write_text(
+            "".join(json.dumps({"id": at, "question": row[0], "images": row[1]}) + "\n" for at, row in enumerate(rows))
+        )
         logs = "".join(
             f"  log {name}_{row}_{at}: sum(if id == {row} and index(T) == {at} then {value} else 0)\n"
             for name, value in (("sampled", "roll.logp"), ("scored", "scored"))
@@ -133,7 +151,13 @@ class Run:
             for at in range(TOKENS)
         )
         (folder / "p.rlhf").write_text(PROGRAM.format(rows=len(rows), logs=logs, options=options, sampling=sampling))
-        done = subprocess.run([Path(sys.argv[1]).resolve(), "run", "p.rlhf", "--iterations=1", "--out", self.out, *flags], cwd=folder, capture_output=True, text=True, check=False)
+        done = subprocess.run(
+            [Path(sys.argv[1]).resolve(), "run", "p.rlhf", "--iterations=1", "--out", self.out, *flags],
+            cwd=folder,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
         assert done.returncode == 0, done.stderr
         self.metrics = lines(self.out / "metrics.jsonl")[0]["metrics"]
         self.responses = [json.loads((folder / f"ids-{row}.json").read_text()) for row in range(len(rows))]
@@ -142,10 +166,16 @@ class Run:
         """The lists of ids under a key in the resume state, with transformers' id for the tokens of images."""
         state = b"".join(path.read_bytes() for path in self.out.glob("resume-state/shard-*"))
         found = re.findall(rb'"%s":(\[[0-9,]+\])' % key.encode(), state)
-        return [[model.config.image_token_id if token >= 1 << 30 else token for token in json.loads(ids)] for ids in found]
+        return [
+            [model.config.image_token_id if token >= 1 << 30 else token for token in json.loads(ids)] for ids in found
+        ]
 
     def gap(self, row, logp):
-        return max(abs(self.metrics[f"{name}_{row}_{at}"] - x) for name in ("sampled", "scored") for at, x in enumerate(logp.tolist()))
+        return max(
+            abs(self.metrics[f"{name}_{row}_{at}"] - x)
+            for name in ("sampled", "scored")
+            for at, x in enumerate(logp.tolist())
+        )
 
     def compare(self, model, processor):
         """The largest difference of a log-probability, and transformers' loss."""
@@ -157,9 +187,13 @@ class Run:
             prompt = inputs["input_ids"][0].tolist()
             assert prompt in prompts, f"other token ids for {row}"
             logp = distributions(model, inputs, prompt + response, [False] * len(prompt) + [True] * TOKENS)
-            assert logp.index_fill(1, torch.tensor(ends), -torch.inf).argmax(1).tolist() == response, f"other greedy tokens for {row}"
+            assert logp.index_fill(1, torch.tensor(ends), -torch.inf).argmax(1).tolist() == response, (
+                f"other greedy tokens for {row}"
+            )
             all_logp.append(logp[range(TOKENS), response])
-        return max((self.gap(row, logp), self.rows[row]) for row, logp in enumerate(all_logp)), -0.01 * torch.cat(all_logp).mean()
+        return max((self.gap(row, logp), self.rows[row]) for row, logp in enumerate(all_logp)), -0.01 * torch.cat(
+            all_logp
+        ).mean()
 
 
 def report(what, gap, limit):
@@ -175,10 +209,15 @@ def tiny(kind, folder):
         model = load(folder / "model")
         (gap, row), loss = run.compare(model, processor_of(run.out / "policy"))
         report(f"{kind} {layout}, log-probabilities (worst: {row[1]})", gap, 1e-4)
-        assert all(abs(run.metrics[f"{name}_2_0"] - run.metrics[f"{name}_6_0"]) > 1e-4 for name in ("sampled", "scored")), "the twins are alike"
+        assert all(
+            abs(run.metrics[f"{name}_2_0"] - run.metrics[f"{name}_6_0"]) > 1e-4 for name in ("sampled", "scored")
+        ), "the twins are alike"
         loss.backward()
         saved = load(run.out / "policy").state_dict()
-        steps = {name: 0 * x if re.search("visual|vision|connector", name) else x.grad / (x.grad.abs() + 0.9) for name, x in model.named_parameters()}
+        steps = {
+            name: 0 * x if re.search("visual|vision|connector", name) else x.grad / (x.grad.abs() + 0.9)
+            for name, x in model.named_parameters()
+        }
         gap = max((x - steps[name] - saved[name]).abs().max() for name, x in model.named_parameters())
         report(f"{kind} {layout}, gradient", (gap / max(step.abs().max() for step in steps.values())).item(), 1e-3)
     with torch.no_grad():
@@ -199,7 +238,9 @@ def episode(kind, folder, model):
     # Any character ends a turn.
     escaped = {"\n": "\\n", '"': '\\"', "\\": "\\\\"}
     stops = "[" + ", ".join(f'"{escaped.get(x, x)}"' for x in [*map(chr, range(1, 128)), "\ufffd"] if x != "\r") + "]"
-    run = Run(folder, [("What?", ["rgb.png"])], "--layout", "t2", sampling=f"with: camera(), stop: {stops}, min_tokens: 2")
+    run = Run(
+        folder, [("What?", ["rgb.png"])], "--layout", "t2", sampling=f"with: camera(), stop: {stops}, min_tokens: 2"
+    )
     processor = processor_of(folder / "model")
     prompt = prompt_of(processor, folder, "<image>What?<image>", ["rgb.png", "twin.png"])["input_ids"][0].tolist()
     assert prompt in run.stored_ids("prompt", model)
@@ -215,10 +256,18 @@ def episode(kind, folder, model):
 
 @torch.no_grad()
 def smolvlm(folder):
-    (folder / "model").symlink_to(snapshot_download("HuggingFaceTB/SmolVLM-256M-Instruct", allow_patterns=["*.json", "*.txt", "model.safetensors"]))
+    (folder / "model").symlink_to(
+        snapshot_download(
+            "HuggingFaceTB/SmolVLM-256M-Instruct", allow_patterns=["*.json", "*.txt", "model.safetensors"]
+        )
+    )
     model = load(folder / "model")
     # A tile takes seconds, so only a narrow image has the default size.
-    for names, option, edge in ((list(FILES)[:3], ", image_tokens: 64", 512), (["rgb.jpg"], ", image_tokens: 320", 1024), (["alpha.png"], "", 2048)):
+    for names, option, edge in (
+        (list(FILES)[:3], ", image_tokens: 64", 512),
+        (["rgb.jpg"], ", image_tokens: 320", 1024),
+        (["alpha.png"], "", 2048),
+    ):
         run = Run(folder, [("What is this?", [name]) for name in names], options=", lora: { rank: 1 }" + option)
         processor = processor_of(run.out / "policy")
         assert processor.image_processor.size["longest_edge"] == edge

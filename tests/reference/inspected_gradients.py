@@ -19,7 +19,16 @@ from files import write_checkpoint
 
 BETA = 0.3
 GROUP = 4
-RUN = ["grpo", "base=./model", "prompts=prompts.csv", "score=reward.py:score", "batch=3", "limit=8", "steps=3", "lr=1e-2"]
+RUN = [
+    "grpo",
+    "base=./model",
+    "prompts=prompts.csv",
+    "score=reward.py:score",
+    "batch=3",
+    "limit=8",
+    "steps=3",
+    "lr=1e-2",
+]
 
 
 def token_logps(model: Any, prompt: list[int], response: list[int]) -> torch.Tensor:
@@ -35,14 +44,18 @@ def main(rlhf: Path, fixtures: Path) -> None:
     # After one update the policy differs from its reference, so both terms have a gradient.
     run = [str(rlhf), "run", "--quiet", "--threads=1"]
     subprocess.run([*run, *RUN, f"beta={BETA}", f"group={GROUP}", "--out=run", "--iterations=1"], check=True)
-    policy, reference = (AutoModelForCausalLM.from_pretrained(path, dtype=torch.float64) for path in ("run/policy", "model"))
+    policy, reference = (
+        AutoModelForCausalLM.from_pretrained(path, dtype=torch.float64) for path in ("run/policy", "model")
+    )
     subprocess.run([*run, "--resume=run", "--iterations=2", "--inspect=2", "--ranks=3"], check=True)
 
     record = json.loads(Path("run/inspect-2-policy.json").read_text())
     values = {value["name"]: value["value"] for value in record["values"]}
     tokenizer = AutoTokenizer.from_pretrained("model")
     responses = record["rollouts"][0]["responses"]
-    sequences = [(tokenizer.encode(response["context"], add_special_tokens=False), response["ids"]) for response in responses]
+    sequences = [
+        (tokenizer.encode(response["context"], add_special_tokens=False), response["ids"]) for response in responses
+    ]
 
     logps = [token_logps(policy, *sequence) for sequence in sequences]
     gaps = [token_logps(reference, *sequence).detach() - logp for sequence, logp in zip(sequences, logps, strict=True)]
@@ -63,7 +76,9 @@ def main(rlhf: Path, fixtures: Path) -> None:
     # They are also the gradients that the run has applied.
     gradients = torch.autograd.grad(terms["roll.push"], list(policy.parameters()))
     norm = float(torch.nn.utils.get_total_norm(gradients))
-    steps = [line for line in map(json.loads, Path("run/metrics.jsonl").read_text().splitlines()) if line["kind"] == "step"]
+    steps = [
+        line for line in map(json.loads, Path("run/metrics.jsonl").read_text().splitlines()) if line["kind"] == "step"
+    ]
     assert abs(steps[1]["metrics"]["policy.grad_norm"] / norm - 1) < 1e-4, norm
 
 

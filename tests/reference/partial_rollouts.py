@@ -50,7 +50,10 @@ def compare(rlhf, fixture, folder, ages, layout, model, top_k):
     """The largest difference from the named version, and the smallest from a neighbouring one."""
     prepare(fixture, folder)
     (newest, oldest), places = ages, itertools.product(("logp", "age"), range(GROUP), range(TOKENS))
-    logs = "".join(f"  log {of}_{g}_{t}: sum(pick(sum(if index(T) == {t} then roll.{of} else 0, T), G, {g}))\n" for of, g, t in places)
+    logs = "".join(
+        f"  log {of}_{g}_{t}: sum(pick(sum(if index(T) == {t} then roll.{of} else 0, T), G, {g}))\n"
+        for of, g, t in places
+    )
     options = f"stale: {newest}..{oldest}" + (f", top_k: {top_k}, renormalize: true" if top_k else "")
     text = PROGRAM.format(model=model, iterations=ITERATIONS, tokens=TOKENS, group=GROUP, options=options, logs=logs)
     (folder / "p.rlhf").write_text(DATA + text)
@@ -58,7 +61,9 @@ def compare(rlhf, fixture, folder, ages, layout, model, top_k):
     done = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     versions = [load(fixture), *(load(folder / f"run/checkpoint-{i}/policy") for i in range(1, ITERATIONS + 1))]
-    steps = {line["iteration"]: line["metrics"] for line in lines(folder / "run/metrics.jsonl") if line["kind"] == "step"}
+    steps = {
+        line["iteration"]: line["metrics"] for line in lines(folder / "run/metrics.jsonl") if line["kind"] == "step"
+    }
     own, others = [], []
     for sample in lines(folder / "run/samples.jsonl"):
         i, g, response = sample["iteration"], sample["sample"], [int(word[1:]) for word in sample["response"].split()]

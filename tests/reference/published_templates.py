@@ -1,6 +1,6 @@
 """Collects the chat templates that transformers, TRL, vLLM and SGLang install, as files or as strings in their sources.
 
-    python tests/reference/published_templates.py OUT PACKAGE==VERSION…
+python tests/reference/published_templates.py OUT PACKAGE==VERSION…
 """
 
 import ast
@@ -25,7 +25,11 @@ def templates(wheel: zipfile.ZipFile) -> Iterator[tuple[str, str]]:
         if path.suffix == ".jinja" and "chat_templates" in path.parts:
             yield name, wheel.read(str(path)).decode()
         elif path.suffix == ".py" and LOOP_OVER_MESSAGES.search(source := wheel.read(str(path)).decode()):
-            strings = [node.value for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Constant) and isinstance(node.value, str)]
+            strings = [
+                node.value
+                for node in ast.walk(ast.parse(source))
+                if isinstance(node, ast.Constant) and isinstance(node.value, str)
+            ]
             whole = [text for text in strings if LOOP_OVER_MESSAGES.search(text) and "endfor" in text]
             yield from ((f"{name}_v{number}" if number > 1 else name, text) for number, text in enumerate(whole, 1))
 
@@ -33,7 +37,9 @@ def templates(wheel: zipfile.ZipFile) -> Iterator[tuple[str, str]]:
 def main(out: str, *packages: str) -> None:
     Path(out).mkdir(parents=True)
     with tempfile.TemporaryDirectory() as folder:
-        subprocess.run([sys.executable, "-m", "pip", "download", "--no-deps", *PLATFORM, "--dest", folder, *packages], check=True)
+        subprocess.run(
+            [sys.executable, "-m", "pip", "download", "--no-deps", *PLATFORM, "--dest", folder, *packages], check=True
+        )
         for wheel in Path(folder).glob("*.whl"):
             for name, source in templates(zipfile.ZipFile(wheel)):
                 Path(out, f"{name}.jinja").write_text(source)

@@ -5,9 +5,46 @@ import re
 
 PIECES = [
     *["<tool_call>", "</tool_call>", "<function=", "</function>", "<parameter=", "</parameter>", "<think>", "</think>"],
-    *["<arg_key>", "</arg_key>", "<arg_value>", "</arg_value>", "<function_calls>", "</function_calls>", "[TOOL_CALLS]", "[ARGS]"],
-    *["<｜tool▁call▁begin｜>", "<｜tool▁call▁end｜>", "<｜tool▁sep｜>", "```", "<|tool_call_begin|>", "<|tool_call_end|>", " to="],
-    *['"', "'", "\\", "\\n", "\n", " ", "{", "}", "[", ")", ", ", ";", "=", "null", "True", "007", "12", "é明🙂", "word"],
+    *[
+        "<arg_key>",
+        "</arg_key>",
+        "<arg_value>",
+        "</arg_value>",
+        "<function_calls>",
+        "</function_calls>",
+        "[TOOL_CALLS]",
+        "[ARGS]",
+    ],
+    *[
+        "<｜tool▁call▁begin｜>",
+        "<｜tool▁call▁end｜>",
+        "<｜tool▁sep｜>",
+        "```",
+        "<|tool_call_begin|>",
+        "<|tool_call_end|>",
+        " to=",
+    ],
+    *[
+        '"',
+        "'",
+        "\\",
+        "\\n",
+        "\n",
+        " ",
+        "{",
+        "}",
+        "[",
+        ")",
+        ", ",
+        ";",
+        "=",
+        "null",
+        "True",
+        "007",
+        "12",
+        "é明🙂",
+        "word",
+    ],
 ]
 # Where values have no quotes, one that closes an argument and then opens another has no single reading.
 AMBIGUOUS = re.compile(r"</parameter>.*<parameter=|</arg_value>.*<arg_key>", re.DOTALL)
@@ -21,7 +58,11 @@ SCHEMAS = {
     "items": {"type": "array"},
     "table": {"type": "object"},
 }
-PARAMETERS = {"type": "object", "properties": {name: kind | {"description": "One."} for name, kind in SCHEMAS.items()}, "required": []}
+PARAMETERS = {
+    "type": "object",
+    "properties": {name: kind | {"description": "One."} for name, kind in SCHEMAS.items()},
+    "required": [],
+}
 TOOLS = [{"type": "function", "function": {"name": "store", "description": "Keeps values.", "parameters": PARAMETERS}}]
 
 
@@ -47,7 +88,13 @@ def nested(rng, kind, depth=3):
 
 
 def arguments(rng):
-    values = {"text": text(rng), "note": text(rng), "count": integer(rng), "share": real(rng), "flag": rng.random() < 0.5}
+    values = {
+        "text": text(rng),
+        "note": text(rng),
+        "count": integer(rng),
+        "share": real(rng),
+        "flag": rng.random() < 0.5,
+    }
     values |= {"limit": rng.choice([None, 3]), "items": nested(rng, list), "table": nested(rng, dict)}
     names = rng.sample(list(values), rng.randrange(len(values) + 1))
     return {name: values[name] for name in names if not AMBIGUOUS.search(str(values[name]))}
@@ -56,4 +103,6 @@ def arguments(rng):
 def turns(count):
     """The calls of `count` turns, one to three in each."""
     rng = random.Random(0)
-    return [[{"name": "store", "arguments": arguments(rng)} for _ in range(rng.choice([1, 1, 2, 3]))] for _ in range(count)]
+    return [
+        [{"name": "store", "arguments": arguments(rng)} for _ in range(rng.choice([1, 1, 2, 3]))] for _ in range(count)
+    ]

@@ -125,7 +125,9 @@ def compare(folder, replays):
     effects = []
     for index, metrics in zip(range(ITERATIONS), steps, strict=True):
         model = versions[index]
-        logps, differs = zip(*(score(model, batch, replays) for batch in batches[max(0, index - 1) : index + 1]), strict=True)
+        logps, differs = zip(
+            *(score(model, batch, replays) for batch in batches[max(0, index - 1) : index + 1]), strict=True
+        )
         loss = -sum(logps)
         loss.backward()
         errors.append(metrics["policy.loss"] - loss.item())

@@ -25,13 +25,41 @@ ENDS = [
     ["<|return|>"],
     ["<|user|>", "<|observation|>"],
     ["<turn|>", "<|tool_response>"],
-    *([end] for end in ["<|im_end|>", "<|eot_id|>", "<end_of_turn>", "<|end|>", "<seed:eos>", "<｜end▁of▁sentence｜>", "<|end_of_text|>"]),
-    *([end] for end in ["<|END_OF_TURN_TOKEN|>", "<end_of_utterance>", "<|content_model_end_sampling|>", "</assistant>", "<|eot|>", "<|separator|>"]),
+    *(
+        [end]
+        for end in [
+            "<|im_end|>",
+            "<|eot_id|>",
+            "<end_of_turn>",
+            "<|end|>",
+            "<seed:eos>",
+            "<｜end▁of▁sentence｜>",
+            "<|end_of_text|>",
+        ]
+    ),
+    *(
+        [end]
+        for end in [
+            "<|END_OF_TURN_TOKEN|>",
+            "<end_of_utterance>",
+            "<|content_model_end_sampling|>",
+            "</assistant>",
+            "<|eot|>",
+            "<|separator|>",
+        ]
+    ),
 ]
-ARGUMENTS = {"city": {"type": "string", "description": "Its name."}, "days": {"type": "integer", "description": "How many."}}
+ARGUMENTS = {
+    "city": {"type": "string", "description": "Its name."},
+    "days": {"type": "integer", "description": "How many."},
+}
 PARAMETERS = {"type": "object", "properties": ARGUMENTS, "required": ["city"]}
 TOOLS = [{"type": "function", "function": {"name": "weather", "description": "A forecast.", "parameters": PARAMETERS}}]
-CALL = {"id": "call00000", "type": "function", "function": {"name": "weather", "arguments": {"city": "Zürich", "days": 2}}}
+CALL = {
+    "id": "call00000",
+    "type": "function",
+    "function": {"name": "weather", "arguments": {"city": "Zürich", "days": 2}},
+}
 
 
 def say(role, content, **more):
@@ -59,10 +87,17 @@ def save_tokenizer(file, out):
     tokenizer.add_special_tokens(sorted(set(re.findall(SPECIAL, template))))
     tokenizer.add_tokens(["<think>", "</think>"])
     # OLMo's base models do not stop at the end of an earlier turn.
-    ends = ["</s>", *next((group for group in ENDS if all(end in template for end in group) and "olmo" not in file.name), [])]
-    tokenizer = PreTrainedTokenizerFast(tokenizer_object=tokenizer, bos_token="<s>", eos_token="</s>", chat_template=template)
+    ends = [
+        "</s>",
+        *next((group for group in ENDS if all(end in template for end in group) and "olmo" not in file.name), []),
+    ]
+    tokenizer = PreTrainedTokenizerFast(
+        tokenizer_object=tokenizer, bos_token="<s>", eos_token="</s>", chat_template=template
+    )
     tokenizer.save_pretrained(Path(out, file.stem))
-    Path(out, file.stem, "generation_config.json").write_text(json.dumps({"eos_token_id": tokenizer.convert_tokens_to_ids(ends)}))
+    Path(out, file.stem, "generation_config.json").write_text(
+        json.dumps({"eos_token_id": tokenizer.convert_tokens_to_ids(ends)})
+    )
     return tokenizer, ends
 
 
@@ -79,8 +114,13 @@ def render(tokenizer, messages, tokenize=False, **options):
 
 def listed_calls(tokenizer, calls, first=0):
     """The `tool_calls` of a message. Kimi's ids hold the name."""
-    form = "functions.{name}:{number}" if "<|tool_call_argument_begin|>" in tokenizer.chat_template else "call{number:05}"
-    return [{"id": form.format(name=call["name"], number=i), "type": "function", "function": call} for i, call in enumerate(calls, first)]
+    form = (
+        "functions.{name}:{number}" if "<|tool_call_argument_begin|>" in tokenizer.chat_template else "call{number:05}"
+    )
+    return [
+        {"id": form.format(name=call["name"], number=i), "type": "function", "function": call}
+        for i, call in enumerate(calls, first)
+    ]
 
 
 def case(tokenizer, messages, variables):
@@ -94,7 +134,11 @@ def written_calls(tokenizer):
     for calls in random_calls.turns(100):
         calls = calls[:1] if "<|call|>" in tokenizer.chat_template else calls
         asked = render(tokenizer, [ASKED], tools=random_calls.TOOLS, add_generation_prompt=True)
-        whole = render(tokenizer, [ASKED, say("assistant", "", tool_calls=listed_calls(tokenizer, calls))], tools=random_calls.TOOLS)
+        whole = render(
+            tokenizer,
+            [ASKED, say("assistant", "", tool_calls=listed_calls(tokenizer, calls))],
+            tools=random_calls.TOOLS,
+        )
         if whole is None:
             continue  # Llama 3's templates write one call per turn.
         if not whole.startswith(asked):
@@ -106,8 +150,14 @@ def main(templates, out):
     for file in Path(templates).glob("*.jinja"):
         if re.search(FAMILIES, file.name.lower()) and "training" not in file.name:
             tokenizer, _ = save_tokenizer(file, out)
-            Path(out, file.stem, "calls.json").write_text(json.dumps([random_calls.TOOLS, list(written_calls(tokenizer))]))
-            cases = [case(tokenizer, messages, given | thinking) for messages, given in CONVERSATIONS for thinking in THINKING]
+            Path(out, file.stem, "calls.json").write_text(
+                json.dumps([random_calls.TOOLS, list(written_calls(tokenizer))])
+            )
+            cases = [
+                case(tokenizer, messages, given | thinking)
+                for messages, given in CONVERSATIONS
+                for thinking in THINKING
+            ]
             Path(out, file.stem, "cases.json").write_text(json.dumps(cases))
 
 

@@ -21,7 +21,10 @@ os.environ["RLHF_EXECUTABLE"] = sys.argv[1]
 import rlhf
 
 BASE = os.environ["RLHF_SMOLLM2"]
-ASKED, BLUE, GREEN = [[{"role": role, "content": text}] for role, text in [("user", "What colour is the sky?"), ("assistant", "Blue."), ("assistant", "It is green.")]]
+ASKED, BLUE, GREEN = [
+    [{"role": role, "content": text}]
+    for role, text in [("user", "What colour is the sky?"), ("assistant", "Blue."), ("assistant", "It is green.")]
+]
 DEMONSTRATIONS = [
     {"text": "The sky is blue."},
     {"prompt": "The sky is", "completion": " blue."},
@@ -49,7 +52,11 @@ def evaluations(program, rows, **params):
     rows.to_parquet("rows.parquet")
     rows.to_pandas().to_csv("rows.csv", index=False)
     for held in rows, "rows.parquet", "rows.csv":
-        yield rlhf.run(program, base=BASE, held=held, form="plain", limit=64, iterations=0, quiet=True, **params).wait().evals[0]
+        yield (
+            rlhf.run(program, base=BASE, held=held, form="plain", limit=64, iterations=0, quiet=True, **params)
+            .wait()
+            .evals[0]
+        )
 
 
 def shipped(name):
@@ -76,7 +83,10 @@ def check_preference(row):
     rows = Dataset.from_list([row])
     trainer = DPOTrainer(model, args=DPOConfig(**COMMON), train_dataset=rows, processing_class=tokenizer)
     ids = trainer.train_dataset[0]
-    program = shipped("dpo").replace("log held_accuracy:", "log chosen: sum(lp_win), rejected: sum(lp_lose), asked: sum(tokens(prompt)), held_accuracy:")
+    program = shipped("dpo").replace(
+        "log held_accuracy:",
+        "log chosen: sum(lp_win), rejected: sum(lp_lose), asked: sum(tokens(prompt)), held_accuracy:",
+    )
     for found in evaluations(program, rows):
         assert found["asked"] == len(ids["prompt_ids"]), (row, found, ids)
         for side in "chosen", "rejected":

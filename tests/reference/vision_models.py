@@ -28,17 +28,26 @@ CONFIGS = {
     "qwen3_vl": (TEXT | ROPE, DEEPSTACK),
     "qwen3_vl_moe": (TEXT | ROPE | MOE | {"num_experts": 4, "tie_word_embeddings": False}, DEEPSTACK),
     "qwen3_5": (QWEN3_5 | PARTIAL_ROPE | {"head_dim": 16}, QWEN3_TOWER),
-    "idefics3": (TEXT | {"model_type": "llama"}, TOWER | {"num_hidden_layers": 2, "num_attention_heads": 2, "image_size": 13}),
+    "idefics3": (
+        TEXT | {"model_type": "llama"},
+        TOWER | {"num_hidden_layers": 2, "num_attention_heads": 2, "image_size": 13},
+    ),
 }
 QWEN_PROCESSOR = {"image_processor_type": "Qwen2VLImageProcessor", "patch_size": 2, "min_pixels": 96, "max_pixels": 640}
-IDEFICS3_PROCESSOR = {"image_processor_type": "Idefics3ImageProcessor", "size": {"longest_edge": 39}, "max_image_size": {"longest_edge": 13}}
+IDEFICS3_PROCESSOR = {
+    "image_processor_type": "Idefics3ImageProcessor",
+    "size": {"longest_edge": 39},
+    "max_image_size": {"longest_edge": 13},
+}
 
 
 def write_model(kind, folder, vocabulary=48, **settings):
     text, vision = CONFIGS[kind]
     text = text | {"vocab_size": vocabulary, "max_position_embeddings": 4096}
     torch.manual_seed(0)
-    model = AutoModelForImageTextToText.from_config(AutoConfig.for_model(kind, text_config=text, vision_config=vision, **settings))
+    model = AutoModelForImageTextToText.from_config(
+        AutoConfig.for_model(kind, text_config=text, vision_config=vision, **settings)
+    )
     # Norms and biases would otherwise be ones and zeros.
     for parameter in model.parameters():
         parameter.data += 0.1 * torch.randn_like(parameter)
@@ -46,9 +55,15 @@ def write_model(kind, folder, vocabulary=48, **settings):
     (folder / "generation_config.json").unlink()
     if kind == "qwen3_vl_moe":
         # The published checkpoints have their experts transposed.
-        experts = {name: tensor.transpose(1, 2).contiguous() for name, tensor in model.state_dict().items() if ".experts." in name}
+        experts = {
+            name: tensor.transpose(1, 2).contiguous()
+            for name, tensor in model.state_dict().items()
+            if ".experts." in name
+        }
         save_file(load_file(folder / "model.safetensors") | experts, folder / "model.safetensors", {"format": "pt"})
-    (folder / "preprocessor_config.json").write_text(json.dumps(IDEFICS3_PROCESSOR if kind == "idefics3" else QWEN_PROCESSOR) + "\n")
+    (folder / "preprocessor_config.json").write_text(
+        json.dumps(IDEFICS3_PROCESSOR if kind == "idefics3" else QWEN_PROCESSOR) + "\n"
+    )
 
 
 if __name__ == "__main__":

@@ -113,7 +113,9 @@ def compare_with_larger_teacher(rlhf, fixtures, folder):
 if __name__ == "__main__":
     for name, has_more, layout in CASES:
         with tempfile.TemporaryDirectory() as folder:
-            numbers, weights = compare(Path(sys.argv[1]).resolve(), Path(sys.argv[2], name), Path(folder), has_more, layout)
+            numbers, weights = compare(
+                Path(sys.argv[1]).resolve(), Path(sys.argv[2], name), Path(folder), has_more, layout
+            )
         print(f"{name} {layout}: losses and norms {numbers:.1e}, updates {weights:.1e}")
         assert numbers < 2e-5 and weights < 2e-3
     with tempfile.TemporaryDirectory() as folder:

@@ -35,14 +35,18 @@ def write_cells() -> None:
         sheet = book.add_worksheet("rows")
         for index, row in enumerate(rows):
             sheet.write_row(index, 0, row)
-        for index, (formula, result) in enumerate({"=1+1": 2, '="a"&"b"': "ab", "=1<2": True, "=1/0": "#DIV/0!"}.items(), 30):
+        for index, (formula, result) in enumerate(
+            {"=1+1": 2, '="a"&"b"': "ab", "=1<2": True, "=1/0": "#DIV/0!"}.items(), 30
+        ):
             sheet.write_row(index, 0, [index, None, "x"])
             sheet.write_formula(index, 1, formula, None, result)
 
     for path in Path().glob("cells-*.xlsx"):
         table = pd.read_excel(path, "rows", dtype=object, keep_default_na=False, na_values=[""]).dropna(how="all")
         records = table.where(table.notna(), None).to_dict("records")
-        Path(f"{path}.json").write_text(json.dumps(records, default=lambda moment: str(moment).removesuffix(" 00:00:00")))
+        Path(f"{path}.json").write_text(
+            json.dumps(records, default=lambda moment: str(moment).removesuffix(" 00:00:00"))
+        )
 
 
 def main() -> None:

@@ -81,10 +81,16 @@ class Records(Inspection):
         self.assertEqual(self.evaluate(batch, "sum(len(roll, T))"), len(batch.tokens))
 
     def test_eval_has_the_runs_iteration_states_and_unscored_responses(self):
-        Path("some.py").write_text("def score(completions, **_):\n    return [at % 3 or None for at in range(len(completions))]")
+        Path("some.py").write_text(
+            "def score(completions, **_):\n    return [at % 3 or None for at in range(len(completions))]"
+        )
         items = "state level: float = 3\nfn weight() -> float = level * warmup(1, 4)\nstep over"
         program = (ROOT / "algorithms/rlvr.rlhf").read_text().replace("step over", items)
-        Path("mine.rlhf").write_text(program.replace("log reward", "_root = sqrt(index(G) - 1)\nnext level = level + 1\nlog weight: weight(), reward"))
+        Path("mine.rlhf").write_text(
+            program.replace(
+                "log reward", "_root = sqrt(index(G) - 1)\nnext level = level + 1\nlog weight: weight(), reward"
+            )
+        )
 
         run = self.train("mine.rlhf", *SMALL, "prompts=mine.csv", "score=some.py:score", "steps=2", "--inspect=2")
         [batch] = run.batches
@@ -94,12 +100,16 @@ class Records(Inspection):
         self.assertIsNone(self.evaluate(batch, "mean(_root)"))
 
     def test_each_rollout_has_its_own_reward_and_computed_rows(self):
-        step = "other = generate(policy, question)[G, U: ..3]\nsize = 100 + chars(other.text)\nrows D = B where number > 2"
+        step = (
+            "other = generate(policy, question)[G, U: ..3]\nsize = 100 + chars(other.text)\nrows D = B where number > 2"
+        )
         train = "total = sum(logp(policy, other), U)"
         self.write_program(step=step, train=train, term="- mean(total * size, [D, G])", after="log reward: mean(r)")
         run = self.train("mine.rlhf", "--inspect=1")
 
-        self.assertEqual({(sample["call"], sample["reward"] >= 100) for sample in run.samples}, {("roll", False), ("other", True)})
+        self.assertEqual(
+            {(sample["call"], sample["reward"] >= 100) for sample in run.samples}, {("roll", False), ("other", True)}
+        )
         self.assertEqual({row["number"] for row in run.batches[0].responses if math.isnan(row["total"])}, {1, 2})
 
     def test_terminal_marks_gradients_and_values_of_other_rollouts(self):
@@ -143,7 +153,9 @@ class Records(Inspection):
         secret = "xv7zw3ty5yu2ir4ab6"
         write_rows("demos.jsonl", [{"prompt": f"say {secret}", "completion": f"it is {secret}."}] * 4)
         with mock.patch.dict(os.environ, JUDGE_API_KEY=secret):
-            [batch] = self.train("sft", "base=./model", "demos=demos.jsonl", "batch=2", "steps=1", "--inspect=1").batches
+            [batch] = self.train(
+                "sft", "base=./model", "demos=demos.jsonl", "batch=2", "steps=1", "--inspect=1"
+            ).batches
 
         self.assertIn(f"it is {'*' * len(secret)}.", batch.responses[0]["text"])
         self.assertEqual({token["id"] for token in batch.tokens if "*" in token["token"]}, {None})
@@ -154,7 +166,9 @@ class Failures(Inspection):
     def test_nan_in_an_untaken_branch_is_not_blamed(self):
         step = "root = sqrt(number - 3)\nsafe = if number >= 3 then root else 0\nweight = safe + (number - 5) / (5 - number)"
         for ranks in 1, 3:
-            error, batch = self.failure(f"--ranks={ranks}", step=step, options=", minibatch: 2", term="- mean(lp * weight)")
+            error, batch = self.failure(
+                f"--ranks={ranks}", step=step, options=", minibatch: 2", term="- mean(lp * weight)"
+            )
             self.assertIn("`(number - 5) / (5 - number)` is NaN at row 5, where `number - 5` is 0", error["message"])
             self.assertEqual({row["number"] for row in batch.responses if math.isnan(row["weight"])}, {5})
 
@@ -189,7 +203,9 @@ class Failures(Inspection):
 
     def test_abridged_formula_has_no_part_of_a_secret(self):
         step = 'assert chars(question + "a text that fills the line up" + api_key) < 0'
-        error, batch = self.failure("api_key=xv7zw3ty5yu2ir4ab6xv7zw3ty5yu2ir4ab7", items="param api_key: text", step=step)
+        error, batch = self.failure(
+            "api_key=xv7zw3ty5yu2ir4ab6xv7zw3ty5yu2ir4ab7", items="param api_key: text", step=step
+        )
         self.assertIn("***", error["message"])
         self.assertNotIn("xv7", batch.path.read_text())
 
@@ -208,7 +224,9 @@ class LongResponses(Inspection):
     def test_record_is_truncated_and_its_means_are_not(self):
         write_rows("long.jsonl", [{"text": "1 2 " * 4000}] * 4)
         configuration = Path("model/config.json")
-        configuration.write_text(json.dumps(json.loads(configuration.read_text()) | {"max_position_embeddings": 20_000}))
+        configuration.write_text(
+            json.dumps(json.loads(configuration.read_text()) | {"max_position_embeddings": 20_000})
+        )
         bindings = "".join(f"_value{number} = -(index(T) + {number}) / 7e9\n" for number in range(190))
         Path("mine.rlhf").write_text(f"""
             data long = jsonl("long.jsonl") {{ text: text }}

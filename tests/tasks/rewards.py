@@ -74,7 +74,9 @@ class Rewards(Scene):
         """A run's diagnostics with this code."""
         status, output = command("run", *words, "--threads=1", "--no-save", "--json")
         self.assertEqual(status, 0, output)
-        return [line for line in output.splitlines() if f'"{code}"' in line and json.loads(line)["event"] == "diagnostic"]
+        return [
+            line for line in output.splitlines() if f'"{code}"' in line and json.loads(line)["event"] == "diagnostic"
+        ]
 
 
 class Unscored(Rewards):
@@ -91,16 +93,24 @@ class Unscored(Rewards):
             "mean(min(r, G))": statistics.mean(min(group) for group in groups if group),
             "mean(sum(at_last(r, T), T))": statistics.mean(scores),
             "max(mean(r, [B, G], by: index(G) < 9))": statistics.mean(scores),
-            "sum(abs(adv))": sum(abs(x - statistics.mean(group)) / (statistics.stdev(group) + 1e-4) for x, group in compared),
+            "sum(abs(adv))": sum(
+                abs(x - statistics.mean(group)) / (statistics.stdev(group) + 1e-4) for x, group in compared
+            ),
             "sum(abs(rloo(r, G)))": sum(abs(x - (sum(group) - x) / (len(group) - 1)) for x, group in compared),
             "sum(abs(opo(r, 1 + 0 * len(roll, T), G)))": sum(abs(x - statistics.mean(group)) for x, group in compared),
             "sum(pass_at_k(r, G, scale: 0))": (3.5 - 2) + (8 - 4),
         }
         logs = "".join(f"log m{at}: {formula}\n" for at, formula in enumerate(expected))
-        program = (ROOT / "algorithms/rlvr.rlhf").read_text().replace("{ group_relative", "{ group_relative, opo, pass_at_k, rloo")
+        program = (
+            (ROOT / "algorithms/rlvr.rlhf")
+            .read_text()
+            .replace("{ group_relative", "{ group_relative, opo, pass_at_k, rloo")
+        )
         Path("mine.rlhf").write_text(program.replace("log reward:", logs + "log reward:"))
 
-        metrics = self.train("mine.rlhf", *TASK, "group=4", "score=reward.py:first,reward.py:second", "weights=1,0.5").metrics[0]
+        metrics = self.train(
+            "mine.rlhf", *TASK, "group=4", "score=reward.py:first,reward.py:second", "weights=1,0.5"
+        ).metrics[0]
         for at, (formula, value) in enumerate(expected.items()):
             self.assertAlmostEqual(metrics[f"m{at}"], value, msg=formula)
         self.assertEqual((metrics["first/unscored"], metrics["first/failed"]), (9 / 16, 0))
@@ -128,7 +138,9 @@ class Unscored(Rewards):
     def test_second_signals_leave_out_the_same_responses(self):
         for name, signal, task in [("gdpo", "ends", "prompts=mine.csv"), ("gigpo", "ret", "task=game.rlhf")]:
             run = self.train(name, *SMALL, task, "steps=1", "group=4", "score=reward.py:first", "--inspect=1", out=name)
-            is_missing = {(math.isnan(row["r"]), math.isnan(row[signal])) for row in run.batches[0].responses if "r" in row}
+            is_missing = {
+                (math.isnan(row["r"]), math.isnan(row[signal])) for row in run.batches[0].responses if "r" in row
+            }
             self.assertEqual(is_missing, {(False, False), (True, True)})
 
 
@@ -149,27 +161,42 @@ class EdgeCases(Rewards):
 
     def test_none_hides_no_nan_of_a_state_that_reads_no_score(self):
         for value, is_refused in [("sqrt(level - 2)", True), ("mean(r)", False)]:
-            self.write_program({"step over": "state level: float = 1\nstep over", "log reward:": f"next level = {value}\nlog level: level, reward:"})
+            self.write_program(
+                {
+                    "step over": "state level: float = 1\nstep over",
+                    "log reward:": f"next level = {value}\nlog level: level, reward:",
+                }
+            )
             status, output = command("run", "mine.rlhf", *TASK, "score=reward.py:never", "--threads=1", "--no-save")
             self.assertEqual((status != 0, "R401" in output), (is_refused, is_refused), output)
 
     def test_division_by_an_unscored_value_has_a_finite_gradient(self):
-        self.write_program({"with_kl(loss, roll)": "with_kl(loss - mean(exp(logp(policy, roll) - roll.logp) / r), roll)"})
+        self.write_program(
+            {"with_kl(loss, roll)": "with_kl(loss - mean(exp(logp(policy, roll) - roll.logp) / r), roll)"}
+        )
         self.assertGreater(self.train("mine.rlhf", *TASK, "score=reward.py:mixed").metrics[0]["policy.grad_norm"], 0)
 
     def test_an_explicit_argument_reaches_a_parameter_named_full_response(self):
         for columns in ("false", "true"):
-            reward = f'reward size(response: text) -> float = python("reward.py:length", timeout: 100, columns: {columns})'
+            reward = (
+                f'reward size(response: text) -> float = python("reward.py:length", timeout: 100, columns: {columns})'
+            )
             log = 'sizes = size("abc" + roll.text)\nlog added: mean(sizes - chars(roll.text)), reward:'
             self.write_program({"step over": f"{reward}\nstep over", "log reward:": log})
-            self.assertEqual(self.train("mine.rlhf", *TASK, "score=reward.py:mixed", out=columns).metrics[0]["added"], 3)
+            self.assertEqual(
+                self.train("mine.rlhf", *TASK, "score=reward.py:mixed", out=columns).metrics[0]["added"], 3
+            )
 
     def test_a_continuation_stays_in_the_thought_that_the_template_opened(self):
         replace_last_tokens(Path("model"), ["<think>"])
         turns = "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>{% endfor %}"
-        Path("model/chat_template.jinja").write_text(turns + "{% if add_generation_prompt %}<|im_start|>assistant\n<think>{% endif %}")
+        Path("model/chat_template.jinja").write_text(
+            turns + "{% if add_generation_prompt %}<|im_start|>assistant\n<think>{% endif %}"
+        )
 
-        Path("mine.rlhf").write_text((ROOT / "algorithms/vineppo.rlhf").read_text().replace("  log ", "  log continued: min(v), ", 1))
+        Path("mine.rlhf").write_text(
+            (ROOT / "algorithms/vineppo.rlhf").read_text().replace("  log ", "  log continued: min(v), ", 1)
+        )
         self.assertEqual(self.train("mine.rlhf", *TASK, "score=reward.py:thinking").metrics[0]["continued"], 1)
 
     def test_other_rewards_count_in_a_group_on_which_one_fails(self):
@@ -186,14 +213,24 @@ class EdgeCases(Rewards):
             ("misspelled", "exec('x = 1', {})\nsolve()", True),
             ("uninstalled", "import absent_checker", True),
         ]
-        two_responses = ["base=./model", "prompts=mine.csv", "steps=1", "batch=1", "group=2", "limit=8", "score=reward.py:length"]
+        two_responses = [
+            "base=./model",
+            "prompts=mine.csv",
+            "steps=1",
+            "batch=1",
+            "group=2",
+            "limit=8",
+            "score=reward.py:length",
+        ]
         Path("empty.py").touch()
         for module, code, is_broken in checks:
             Path(f"{module}.py").write_text(code)
             Path(f"run_{module}.py").write_text(f"def score(response):\n    import {module}")
             for source in (f'python("run_{module}.py:score"', f'command("python3 {module}.py"'):
                 reward = f"reward passed(response: text) -> float = {source}, timeout: 100, otherwise: 0, workers: 1)"
-                self.write_program({"step over": f"{reward}\nstep over", "score(roll)": "score(roll) + passed(roll.text)"})
+                self.write_program(
+                    {"step over": f"{reward}\nstep over", "score(roll)": "score(roll) + passed(roll.text)"}
+                )
                 _, output = command("run", "mine.rlhf", *two_responses, "--threads=1", "--no-save")
                 self.assertIn("`passed` failed", output)
                 self.assertEqual("no response has caused this" in output, is_broken, output)
@@ -227,7 +264,9 @@ class EveryAlgorithmUnscored(Rewards):
 
 class Diagnostics(Rewards):
     def test_a_failure_leaves_one_group_unscored_and_the_summary_has_the_total(self):
-        _, output = command("run", "rlvr", *SMALL, "prompts=mine.csv", "steps=4", "score=reward.py:fragile", "--threads=1")
+        _, output = command(
+            "run", "rlvr", *SMALL, "prompts=mine.csv", "steps=4", "score=reward.py:fragile", "--threads=1"
+        )
         self.assertRegex(output, r"score/failed +6.25 % in total  \(in 1 of 4 iterations\)")
         self.assertRegex(output, r"score/unscored +6.25 %")
         self.assertNotIn("R416", output)
@@ -239,7 +278,10 @@ class Diagnostics(Rewards):
     @mock.patch.dict(os.environ, PASS_REWARD="5", UNREAD_TOKEN="6")
     def test_a_hidden_variable_is_named_once_and_the_advice_passes_it(self):
         Path("agent.rlhf").write_text(
-            Path("game.rlhf").read_text().replace('python("reward.py:Game"', 'agent("reward.py:agent"').replace("fn prompt", "// ")
+            Path("game.rlhf")
+            .read_text()
+            .replace('python("reward.py:Game"', 'agent("reward.py:agent"')
+            .replace("fn prompt", "// ")
         )
         for task in (["prompts=mine.csv", "score=reward.py:setting"], ["task=game.rlhf"], ["task=agent.rlhf"]):
             [warning] = self.warnings("R417", "rlvr", *SMALL, "steps=1", "group=2", *task)

@@ -122,15 +122,21 @@ class EveryAlgorithm(Scene):
 
     def test_two_rewards(self):
         self.train_reward_model()
-        self.try_all(["prompts=mine.csv", "score=reward.py:checksum,reward.py:length"], NEED_OTHER_ROWS | NEED_AN_ENVIRONMENT)
+        self.try_all(
+            ["prompts=mine.csv", "score=reward.py:checksum,reward.py:length"], NEED_OTHER_ROWS | NEED_AN_ENVIRONMENT
+        )
 
     def test_reward_model(self):
         self.train_reward_model()
-        self.try_all(["prompts=mine.csv", "score=rm"], NEED_OTHER_ROWS | NEED_AN_ENVIRONMENT | {"vineppo": "continuation"})
+        self.try_all(
+            ["prompts=mine.csv", "score=rm"], NEED_OTHER_ROWS | NEED_AN_ENVIRONMENT | {"vineppo": "continuation"}
+        )
 
     def test_environment(self):
         self.train_reward_model()
-        self.try_all(["task=game.rlhf"], NEED_OTHER_ROWS | HAVE_A_TASK_PARAM | {"treepo": "episode", "vineppo": "episode"})
+        self.try_all(
+            ["task=game.rlhf"], NEED_OTHER_ROWS | HAVE_A_TASK_PARAM | {"treepo": "episode", "vineppo": "episode"}
+        )
 
     def test_images(self):
         shutil.rmtree("model")
@@ -178,8 +184,12 @@ class Runs(Scene):
         self.assertIn("held_reward", whole.evals[0])
 
     def test_a_held_out_share_is_never_trained_on(self):
-        Path("seen.py").write_text("def row(response, prompt):\n    return 2 ** int(str(prompt).split('is ')[1].split('?')[0])\n")
-        run = self.train("remax", "base=./model", "batch=1", "limit=2", "prompts=mine.csv", "score=seen.py:row", "held=0.25")
+        Path("seen.py").write_text(
+            "def row(response, prompt):\n    return 2 ** int(str(prompt).split('is ')[1].split('?')[0])\n"
+        )
+        run = self.train(
+            "remax", "base=./model", "batch=1", "limit=2", "prompts=mine.csv", "score=seen.py:row", "held=0.25"
+        )
 
         trained = sum(step["reward"] for step in run.metrics)
         held = run.evals[0]["held_reward"] * (20 - len(run.metrics))
@@ -212,7 +222,12 @@ class Runs(Scene):
         server = self.enterContext(HTTPServer(("127.0.0.1", 0), Judge))
         threading.Thread(target=server.serve_forever, args=[0.01]).start()
         self.addCleanup(server.shutdown)
-        judge = ["score=llm_judge", "judge_model=big", f"judge_url=http://127.0.0.1:{server.server_port}/v1", "rubric=Be strict."]
+        judge = [
+            "score=llm_judge",
+            "judge_model=big",
+            f"judge_url=http://127.0.0.1:{server.server_port}/v1",
+            "rubric=Be strict.",
+        ]
         run = self.train("remax", *SMALL, "steps=1", "prompts=mine.csv", "system=be brief", *judge)
 
         self.assertEqual(run.metrics[0]["reward"], 7)
@@ -222,7 +237,16 @@ class Runs(Scene):
     def test_overlong_rows_are_skipped_on_request(self):
         rows = [("a", "bb"), ("a" * 200, "bbbb"), ("a", "b" * 200)]
         write_rows("demos.jsonl", [{"prompt": prompt, "completion": completion} for prompt, completion in rows])
-        self.train("sft", "base=./model", "demos=demos.jsonl", "batch=1", "steps=3", "limit=60", "prompt_limit=60", "skip_long=true")
+        self.train(
+            "sft",
+            "base=./model",
+            "demos=demos.jsonl",
+            "batch=1",
+            "steps=3",
+            "limit=60",
+            "prompt_limit=60",
+            "skip_long=true",
+        )
 
         steps = map(json.loads, Path("run/metrics.jsonl").read_text().splitlines())
         self.assertEqual([step["answer_tokens"] for step in steps], [3, 3, 3])
@@ -236,7 +260,16 @@ class Runs(Scene):
         self.train_reward_model()
         Path("other.csv").write_text("riddle,points\n" + "".join(f"what is {row}?,3\n" for row in range(20)))
         Path("echo.py").write_text("def echo(response, weight):\n    return float(weight)\n")
-        words = ["ppo", "base=./model", "batch=3", "limit=4", "steps=1", "prompts=other.csv", "score=echo.py:echo,rm", "held=0.25"]
+        words = [
+            "ppo",
+            "base=./model",
+            "batch=3",
+            "limit=4",
+            "steps=1",
+            "prompts=other.csv",
+            "score=echo.py:echo,rm",
+            "held=0.25",
+        ]
         self.assertIn("prompts.prompt=NAME", command("check", *words)[1])
 
         run = self.train(*words, "prompts.prompt=riddle", "prompts.weight=points")
@@ -260,7 +293,12 @@ class Runs(Scene):
         for split in ("train", "dev", "test"):
             Path(f"{split}.tsv").write_text("".join(f"{split} {row} is a film\t{row % 2}\n" for row in range(280)))
         subprocess.run([sys.executable, ROOT / "docs/start/reviews.py", "."], check=True, capture_output=True)
-        page = (ROOT / "docs/start/tutorial.md").read_text().replace("\\\n", "").replace("distilbert/distilgpt2", "./model")
+        page = (
+            (ROOT / "docs/start/tutorial.md")
+            .read_text()
+            .replace("\\\n", "")
+            .replace("distilbert/distilgpt2", "./model")
+        )
 
         for line in re.findall(r"^rlhf (run .*reviews/.*)", page, re.MULTILINE):
             stand_in = ["positive=reward.py:length"] if "sentiment" in line else []

@@ -57,7 +57,11 @@ class Case(unittest.TestCase):
 class Objects(Case):
     def test_a_frame_and_a_lambda_resume_bit_for_bit_in_another_process_and_folder(self):
         weight = 0.25
-        task = {"prompts": pandas.DataFrame(ROWS), "steps": 4, "score": lambda response, level: weight * (sum(response.encode()) + level) % 1}
+        task = {
+            "prompts": pandas.DataFrame(ROWS),
+            "steps": 4,
+            "score": lambda response, level: weight * (sum(response.encode()) + level) % 1,
+        }
         whole = train(iterations=4, **task)
         shutil.move(train(iterations=2, **task).dir, "moved")
         self.assertTrue(Path("moved/from-python/cloudpickle.zip").is_file())
@@ -69,7 +73,10 @@ class Objects(Case):
         self.assertTrue(all(row["policy.grad_norm"] > 0 for row in moved.metrics))
         self.assertEqual(*[(run.dir / "policy/model.safetensors").read_bytes() for run in (whole, moved)])
         self.assertEqual(moved.manifest["inputs"], whole.manifest["inputs"])
-        self.assertEqual(moved.chat("two\nlines", options={"max_tokens": 4}), whole.chat([{"role": "user", "content": "two\nlines"}], options={"max_tokens": 4}))
+        self.assertEqual(
+            moved.chat("two\nlines", options={"max_tokens": 4}),
+            whole.chat([{"role": "user", "content": "two\nlines"}], options={"max_tokens": 4}),
+        )
 
     def test_continuing_compares_the_objects(self):
         task = {"score": lambda response: len(response), "out": "run", "options": {"continue": True}}
@@ -108,18 +115,26 @@ class Rewards(Case):
         self.assertEqual(reward(score=lambda text, level: level), 1.5)
         self.assertEqual(reward(score=functools.partial(lambda text, level: level, level=7)), 7)
         self.assertEqual(reward(score=lambda prompt, level, completion, bonus=2: bonus + (prompt == f"Say {level}")), 3)
-        self.assertEqual(reward(score=lambda response, level: level is None, prompts=[{"prompt": "a"}, *ROWS[1:]]), 0.25)
+        self.assertEqual(
+            reward(score=lambda response, level: level is None, prompts=[{"prompt": "a"}, *ROWS[1:]]), 0.25
+        )
 
     def test_functions_of_trl_get_the_form_of_their_prompts(self):
         def kinds(prompts, completions, **kwargs):
-            return [n + 10 * isinstance(p, list) + 100 * isinstance(c, list) for p, c, n in zip(prompts, completions, kwargs["level"])]
+            return [
+                n + 10 * isinstance(p, list) + 100 * isinstance(c, list)
+                for p, c, n in zip(prompts, completions, kwargs["level"])
+            ]
 
         chats = [row | {"prompt": [{"role": "user", "content": row["prompt"]}]} for row in ROWS]
         self.assertEqual([reward(score=kinds), reward(score=kinds, prompts=chats)], [1.5, 111.5])
 
     def test_functions_of_verl_get_its_nested_truth(self):
         rows = [row | {"data_source": "abc", "reward_model": {"ground_truth": row["level"]}} for row in ROWS]
-        self.assertEqual(reward(prompts=rows, score=lambda data_source, solution_str, ground_truth: len(data_source) + ground_truth), 4.5)
+        self.assertEqual(
+            reward(prompts=rows, score=lambda data_source, solution_str, ground_truth: len(data_source) + ground_truth),
+            4.5,
+        )
 
     def test_a_replacement_gets_the_declared_arguments_and_the_args_that_it_takes(self):
         self.assertEqual(reward(PROGRAM, rows=ROWS, mark=lambda a, b=0: b), 1.5)
@@ -156,10 +171,22 @@ class Files(Case):
         self.assert_refused("other.csv` has no such column", prompts="data/b.jsonl.gz,other.csv", score="mine.py:score")
         pair = {"question": "Which?", "chosen": "The first", "rejected": "The last"}
         self.assertIn("⟦The first", rlhf.show_rows("dpo", base=MODEL, pairs=[pair] * 8))
-        self.assert_refused("no column `questoin`", "dpo", base=MODEL, pairs=[pair] * 8, params={"pairs.prompt": "questoin"})
+        self.assert_refused(
+            "no column `questoin`", "dpo", base=MODEL, pairs=[pair] * 8, params={"pairs.prompt": "questoin"}
+        )
 
     def test_a_sweep_varies_a_source(self):
-        swept = command("sweep", "rlvr", f"base={MODEL}", "limit=2", "batch=1", "steps=3", "prompts=data/a.csv,data/b.jsonl.gz", "score=mine:score", "--out=sweep")
+        swept = command(
+            "sweep",
+            "rlvr",
+            f"base={MODEL}",
+            "limit=2",
+            "batch=1",
+            "steps=3",
+            "prompts=data/a.csv,data/b.jsonl.gz",
+            "score=mine:score",
+            "--out=sweep",
+        )
         self.assertEqual(swept.returncode, 0, swept.stderr)
         runs = [rlhf.load_run(manifest.parent) for manifest in sorted(Path("sweep").rglob("manifest.json"))]
         self.assertEqual([sum(row["reward"] for row in run.metrics) for run in runs], [0, 6])
@@ -182,7 +209,9 @@ class Files(Case):
         self.assertIn("`prompts=a.csv`", command("check", "rlvr", "--prompts=a.csv").stderr)
         for more in [], ["base=model"]:
             self.assertIn("--iterations 0", command("eval", "grpo.rlhf", *more).stderr)
-        self.assertEqual(json.loads(command("run", "dpo", "--help", "--json").stdout), {"sources": {"pairs": "data", "held": "data"}})
+        self.assertEqual(
+            json.loads(command("run", "dpo", "--help", "--json").stdout), {"sources": {"pairs": "data", "held": "data"}}
+        )
 
 
 if __name__ == "__main__":

@@ -138,7 +138,7 @@ class Training(Case):
     def test_the_example_of_the_docs_breaks_out_of_a_run_and_resumes_it(self) -> None:
         # The name of a shipped algorithm means the file in `algorithms/`, if there is one.
         program = (ROOT / "tests/stored/programs/grpo.rlhf").read_text().replace("iterations: 30", "iterations: 4")
-        program = re.sub("HuggingFaceTB/[^\"]*", "./model", program).replace("data/", "").replace("sums.held", "held")
+        program = re.sub('HuggingFaceTB/[^"]*', "./model", program).replace("data/", "").replace("sums.held", "held")
         Path("algorithms").mkdir()
         gate = 'reward gate(t: text) -> float = python("gate.py:gate", timeout: 60, otherwise: 0)\nmodel anchor'
         program = program.replace("model anchor", gate).replace("relative(r, G)", "relative(r + gate(roll.text), G)")

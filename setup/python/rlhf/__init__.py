@@ -21,9 +21,7 @@ __all__ = [
 ]  # fmt: skip
 
 
-def check(
-    program: StrPath, /, *, params: Params = NONE, options: Arguments = NONE, **more: object
-) -> list[Diagnostic]:
+def check(program: StrPath, /, *, params: Params = NONE, options: Arguments = NONE, **more: object) -> list[Diagnostic]:
     """Returns a program's errors, warnings and hints. Raises `Error` only if it cannot be checked at all."""
     with closing(Objects()) as objects:
         ended = capture(objects.command("check", {**options, "format": "json"}, program, params, more))

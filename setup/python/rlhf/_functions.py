@@ -36,7 +36,9 @@ def module_of(name: str, value: object) -> str:
     except Exception as error:
         label = getattr(value, "__qualname__", type(value).__name__)
         variable = _unstorable_variable(value, set())
-        message = f"`{name}={label}` cannot be stored with the run{variable and f', since it uses `{variable}`'}: {error}"
+        message = (
+            f"`{name}={label}` cannot be stored with the run{variable and f', since it uses `{variable}`'}: {error}"
+        )
         advice = f'create that object inside the function, or move both to a file and pass `{name}="FILE.py:NAME"`'
         raise refusal("D312", message, advice) from error
     return MODULE.format(name=name, version=sys.version_info[:2], paths=own_paths(), encoded=base64.b64encode(pickled))

@@ -32,7 +32,10 @@ def report_frame(directory: Path) -> str | None:
     page = _report(directory, "report.html")
     style = "width:100%;height:44rem;border:1px solid #8884;border-radius:6px;resize:vertical"
     # IPython warns of HTML that is only a frame.
-    return page and f'<div><iframe title="Report" sandbox="allow-scripts" style="{style}" srcdoc="{html.escape(page)}"></iframe></div>'
+    return (
+        page
+        and f'<div><iframe title="Report" sandbox="allow-scripts" style="{style}" srcdoc="{html.escape(page)}"></iframe></div>'
+    )
 
 
 class LiveView:
@@ -88,10 +91,14 @@ class LiveView:
             parts.append(f'<pre style="{style}">{html.escape(str(diagnostic))}</pre>')
         if curves := self.directory and _report(self.directory, "curves.svg"):
             encoded = base64.b64encode(curves.encode()).decode()
-            parts.append(f'<img alt="Curves of the metrics" style="max-width:100%" src="data:image/svg+xml;base64,{encoded}">')
+            parts.append(
+                f'<img alt="Curves of the metrics" style="max-width:100%" src="data:image/svg+xml;base64,{encoded}">'
+            )
         # A reversed column begins scrolled to its end.
         style = f"display:flex;flex-direction:column-reverse;overflow:auto;max-height:{SHOWN_LINES * 1.4}em"
-        parts.append(f'<div style="{style}"><pre style="flex:none;margin:0;font-family:monospace;white-space:pre">{html.escape(text)}</pre></div>')
+        parts.append(
+            f'<div style="{style}"><pre style="flex:none;margin:0;font-family:monospace;white-space:pre">{html.escape(text)}</pre></div>'
+        )
         return {"text/html": "".join(parts), "text/plain": text}
 
 

@@ -49,7 +49,9 @@ class Objects:
         if name not in sources:
             if callable(value) or not isinstance(value, list | tuple | dict) and not hasattr(value, "tolist"):
                 known = ", ".join(f"`{source}` ({kind})" for source, kind in sources.items())
-                message = f"`{name}` is a {type(value).__name__}, and the program has no data, reward or env of that name"
+                message = (
+                    f"`{name}` is a {type(value).__name__}, and the program has no data, reward or env of that name"
+                )
                 raise refusal("E012", message, f"it has {known or 'none'}")
             return value
         if sources[name] == "data":

@@ -100,9 +100,13 @@ class Plan:
     spans: list[dict[str, Any]] = field(repr=False)  # the timeline of calls and weight transfers
     runners_up: list[dict[str, Any]] = field(repr=False)
     diagnostics: list[Diagnostic]
-    range: dict[str, Any] | None = None  # on GPUs: `low` and `high` seconds, and whether a real GPU has `confirmed` them
+    range: dict[str, Any] | None = (
+        None  # on GPUs: `low` and `high` seconds, and whether a real GPU has `confirmed` them
+    )
     host: dict[str, Any] | None = field(default=None, repr=False)  # loading, saving and offloading
-    counts: list[dict[str, Any]] = field(default_factory=list, repr=False)  # passes and weight traffic, by call and rank
+    counts: list[dict[str, Any]] = field(
+        default_factory=list, repr=False
+    )  # passes and weight traffic, by call and rank
 
 
 def parse(record: type[T], fields: Mapping[str, Any]) -> T:

@@ -32,7 +32,9 @@ def lines_of(name: str, table: object) -> Iterator[str]:
                 cells.append(f"{json.dumps(str(column))}: {json.dumps(cell, ensure_ascii=False, default=_plain)}")
             except (TypeError, ValueError, RecursionError) as error:
                 advice = "drop the column, or convert it to text, numbers, lists or dicts"
-                raise refusal("D302", f"row {number} of `{name}`: `{column}` cannot be stored: {error}", advice) from None
+                raise refusal(
+                    "D302", f"row {number} of `{name}`: `{column}` cannot be stored: {error}", advice
+                ) from None
         yield "{" + ", ".join(cells) + "}\n"
 
 
@@ -50,7 +52,9 @@ def _rows(name: str, table: Any) -> Iterable[object]:
     if isinstance(table, Sized) and isinstance(table, Iterable):
         return table
     # A stream may never end.
-    advice = "take its rows first, as in `list(itertools.islice(rows, 10_000))`" if isinstance(table, Iterable) else FORMS
+    advice = (
+        "take its rows first, as in `list(itertools.islice(rows, 10_000))`" if isinstance(table, Iterable) else FORMS
+    )
     raise refusal("D300", f"`{name}` is a {type(table).__name__}, not a table of known length", advice)
 
 

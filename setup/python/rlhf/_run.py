@@ -20,7 +20,9 @@ from ._objects import Objects
 from ._records import Diagnostic, Done, Eval, Event, Iteration, Recorded, Saved, failure, parse
 from ._run_dir import RunDir, load_run
 
-EVENTS: dict[str, type[Event]] = {kind.__name__.lower(): kind for kind in (Iteration, Eval, Saved, Done, Diagnostic, Recorded)}
+EVENTS: dict[str, type[Event]] = {
+    kind.__name__.lower(): kind for kind in (Iteration, Eval, Saved, Done, Diagnostic, Recorded)
+}
 #: Saves and ends a run; ends it at once; kills it.
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGKILL)
 
@@ -29,7 +31,9 @@ SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGKILL)
 class Run:
     """A run that trains in the background. Iterating yields its events; leaving the loop or a `with` stops it."""
 
-    def __init__(self, words: list[str], directory: StrPath | None, *, quiet: bool, objects: Objects | None = None) -> None:
+    def __init__(
+        self, words: list[str], directory: StrPath | None, *, quiet: bool, objects: Objects | None = None
+    ) -> None:
         #: The run directory. Without `out` it is known from the first event of training.
         self.dir = None if directory is None else Path(directory).absolute()
         #: The warnings and errors so far.
@@ -55,7 +59,9 @@ class Run:
             while (event := self._events.get()) is not None:
                 yield event
             self._events.put(None)  # ends later loops too
-        except GeneratorExit:  # Python ignores what a closed generator raises, so a failure waits for `stop` or the exit
+        except (
+            GeneratorExit
+        ):  # Python ignores what a closed generator raises, so a failure waits for `stop` or the exit
             if os.getpid() == self._owner:
                 self._end(*SIGNALS)
             raise

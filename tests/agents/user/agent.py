@@ -61,7 +61,9 @@ def summarise(question, record=False):
 
 
 def status(body, path="/chat/completions"):
-    request = urllib.request.Request(os.environ["OPENAI_BASE_URL"] + path, body, {"Authorization": "Bearer " + client.api_key})
+    request = urllib.request.Request(
+        os.environ["OPENAI_BASE_URL"] + path, body, {"Authorization": "Bearer " + client.api_key}
+    )
     try:
         return urllib.request.urlopen(request).status
     except urllib.error.HTTPError as error:
@@ -80,7 +82,9 @@ def protocol(question):
     """Six turns. No refused request costs one."""
     hello, _idle = [user(question)], socket.create_connection((client.base_url.host, client.base_url.port))
     assert client.base_url.host == "127.0.0.1" and [model.id for model in client.models.list()] == ["policy"]
-    assert [status(body) for body in (b"{", b"[]", b"\xff", b"[" * 100_000, b'{"model": "m", "messages": [1]}')] == [400] * 5
+    assert [status(body) for body in (b"{", b"[]", b"\xff", b"[" * 100_000, b'{"model": "m", "messages": [1]}')] == [
+        400
+    ] * 5
     assert status(b"{}", "/embeddings") == 404
     assert refusal([]) == refusal(hello, n=2) == refusal([{"role": "cat", "content": ""}]) == (400, "invalid_value")
     assert refusal([user("a" * 5000)]) == refusal([user("a" * 10_000_000)]) == (400, "context_length_exceeded")
@@ -112,7 +116,11 @@ def responses(question):
     events = list(client.responses.create(model="policy", input=question, max_output_tokens=5, stream=True))
     for event in events:
         type(event).model_validate(event.to_dict())
-    assert "".join(getattr(event, "delta", "") for event in events) == whole.output_text == ask([user(question)], max_tokens=5).message.content
+    assert (
+        "".join(getattr(event, "delta", "") for event in events)
+        == whole.output_text
+        == ask([user(question)], max_tokens=5).message.content
+    )
     client.responses.create(model="policy", input="And?", previous_response_id=whole.id, max_output_tokens=5)
     return 1
 

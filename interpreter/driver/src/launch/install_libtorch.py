@@ -35,7 +35,10 @@ def main(build: str) -> None:
             fcntl.flock(lock, fcntl.LOCK_EX)
             if not folder.exists():
                 size = "560 MB" if build == "small" else "about 3 GB"
-                print(f"downloading libtorch {VERSION} ({size}, once) into {folder}; no Python package changes", file=sys.stderr)
+                print(
+                    f"downloading libtorch {VERSION} ({size}, once) into {folder}; no Python package changes",
+                    file=sys.stderr,
+                )
                 install(folder, requirements(build))
     print(folder / "torch")
 
@@ -56,7 +59,13 @@ def install(folder: Path, packages: list[str]) -> None:
         shutil.rmtree(leftover, ignore_errors=True)
     with tempfile.TemporaryDirectory(prefix=f"partial-{os.uname().nodename}.", dir=folder.parent) as work:
         # Constraints and the like are meant for the user's own environment.
-        own = {"TMPDIR": work, "PIP_CONSTRAINT": os.devnull, "UV_CONSTRAINT": os.devnull, "PIP_USER": "0", "PIP_REQUIRE_VIRTUALENV": "0"}
+        own = {
+            "TMPDIR": work,
+            "PIP_CONSTRAINT": os.devnull,
+            "UV_CONSTRAINT": os.devnull,
+            "PIP_USER": "0",
+            "PIP_REQUIRE_VIRTUALENV": "0",
+        }
         # libtorch is the same for every Python, and the newest may have no wheel.
         options = ["--quiet", "--target", f"{work}/packages", "--python-version", "3.11", "--only-binary", ":all:"]
         subprocess.run([*installer(work), *options, *packages], env=os.environ | own, stdout=sys.stderr, check=True)
@@ -75,7 +84,17 @@ def installer(work: str) -> list[str]:
             return ["uv", "pip", "install", "--python", python]
         subprocess.run([python, "-m", "venv", f"{work}/pip"], stdout=sys.stderr, check=True)
         python = f"{work}/pip/bin/python"
-    return [python, "-I", "-m", "pip", "install", "--no-compile", "--no-input", "--no-warn-conflicts", "--disable-pip-version-check"]
+    return [
+        python,
+        "-I",
+        "-m",
+        "pip",
+        "install",
+        "--no-compile",
+        "--no-input",
+        "--no-warn-conflicts",
+        "--disable-pip-version-check",
+    ]
 
 
 if __name__ == "__main__":

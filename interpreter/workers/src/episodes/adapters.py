@@ -51,7 +51,9 @@ class Adapter:
 
     def __init__(self, functions: list[Callable[..., Any]]) -> None:
         self.tools = [of_function(function) for function in functions]
-        self.functions = {tool["function"]["name"]: function for tool, function in zip(self.tools, functions, strict=True)}
+        self.functions = {
+            tool["function"]["name"]: function for tool, function in zip(self.tools, functions, strict=True)
+        }
 
     def schemas(self) -> list[Json]:
         """The schemas that validate arguments. Those shown to the model give any unknown class the type `object`."""
@@ -63,10 +65,13 @@ class Adapter:
             f"`{name}` of `{tool['function']['name']}`"
             for tool, function in zip(self.tools, self.functions.values(), strict=False)
             for name, schema in tool["function"]["parameters"]["properties"].items()
-            if list(schema) == ["description"] and inspect.signature(function).parameters[name].annotation is inspect.Parameter.empty
+            if list(schema) == ["description"]
+            and inspect.signature(function).parameters[name].annotation is inspect.Parameter.empty
         ]
         message = f"has tool arguments without a type annotation: {', '.join(untyped)}"
-        advice = "the model sees no type, and a value that looks like a number is passed as one; write `a: int` or `a: str`"
+        advice = (
+            "the model sees no type, and a value that looks like a number is passed as one; write `a: int` or `a: str`"
+        )
         return [{"code": "D312", "message": message, "help": advice}] if untyped else []
 
     def close(self) -> None:
@@ -83,7 +88,9 @@ class Adapter:
         for call in calls:
             result = self.call(**call)
             found.observations.append(result_text(result, call["name"]))
-            found.lists.append(as_json(result) if isinstance(result, list) and IMAGE_START not in found.observations[-1] else None)
+            found.lists.append(
+                as_json(result) if isinstance(result, list) and IMAGE_START not in found.observations[-1] else None
+            )
         return found
 
     def final_reward(self) -> float:
@@ -98,11 +105,17 @@ class Adapter:
         except (Exception, SystemExit) as raised:
             cause = cause_of(raised)
             is_outage = cause in OUTAGES or cause == "transient" and not self.is_last_try
-            if cause in ("exhausted", "installation") or is_outage and not any(isinstance(x, str) and ADDRESS.fullmatch(x) for x in arguments.values()):
+            if (
+                cause in ("exhausted", "installation")
+                or is_outage
+                and not any(isinstance(x, str) and ADDRESS.fullmatch(x) for x in arguments.values())
+            ):
                 raise
             return error(str(raised))
         if not self.has_state and hasattr(result, "reset") and hasattr(result, "step"):
-            raise InterfaceError(f"`{name}` was treated as a tool, but returns an environment; `args: {{}}` makes it a factory")
+            raise InterfaceError(
+                f"`{name}` was treated as a tool, but returns an environment; `args: {{}}` makes it a factory"
+            )
         return result
 
 
@@ -136,7 +149,9 @@ class ToolAdapter(Adapter):
         if hasattr(self.instance, "get_reward"):
             return number(awaited(self.instance.get_reward()), "get_reward")
         if not hasattr(self.instance, "reward"):
-            raise InterfaceError("it gives no reward: `step` returns one, or there is `get_reward()` or an attribute `reward`")
+            raise InterfaceError(
+                "it gives no reward: `step` returns one, or there is `get_reward()` or an attribute `reward`"
+            )
         return number(self.instance.reward or 0, "reward")
 
 
@@ -178,10 +193,14 @@ def adapter_for(source: Any, target: Json) -> Adapter:
             raise InterfaceError(f"functions have no `reset` that could take `{declared[0]}`")
         return Adapter(functions)
     if not hasattr(instance, "reset") and not inspect.isclass(unbound(source)):
-        raise InterfaceError(f"it was treated as a factory, but returned {reprlib.repr(instance)}, which has no `reset`; tools give no reward")
+        raise InterfaceError(
+            f"it was treated as a factory, but returned {reprlib.repr(instance)}, which has no `reset`; tools give no reward"
+        )
     tools = target["tools"]
     if tools is None:
-        methods = [name for name, _ in inspect.getmembers(type(instance), inspect.isfunction) if not name.startswith("_")]
+        methods = [
+            name for name, _ in inspect.getmembers(type(instance), inspect.isfunction) if not name.startswith("_")
+        ]
         tools = [name for name in methods if name not in ("reset", "get_reward") and not is_cleanup(instance, name)]
         tools = [] if callable(getattr(instance, "step", None)) else tools
     if unknown := [name for name in tools if not callable(getattr(instance, name, None))]:
@@ -227,8 +246,12 @@ def unbound(source: Any) -> Any:
 def result_text(result: Any, tool: str) -> str:
     """A tool's result for the model. As in TRL, a list of content parts stands for their texts."""
     parts = result if isinstance(result, list) and all(isinstance(part, dict) for part in result) else []
-    if media := next((kind for part in parts for kind in MEDIA if part.keys() == {"type", kind} and part["type"] == kind), None):
-        raise InterfaceError(f"`{tool}` returned a content part of the type `{media}`; only text and images are supported")
+    if media := next(
+        (kind for part in parts for kind in MEDIA if part.keys() == {"type", kind} and part["type"] == kind), None
+    ):
+        raise InterfaceError(
+            f"`{tool}` returned a content part of the type `{media}`; only text and images are supported"
+        )
     if parts and all(part.keys() == {"type", "text"} and part["type"] == "text" for part in parts):
         return "".join(str(part["text"]) for part in parts)
     return with_images(result) or (as_text(plain(result)) if contains_image(result) else str(result))

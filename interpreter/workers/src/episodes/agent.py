@@ -35,7 +35,9 @@ class AgentAdapter(Adapter):
             received_signals.clear()
             server = ChatServer()
             variables = client_variables(server.url, server.key) | {"RLHF_SEED": str(request["seed"])}
-            process = AgentProcess(self.target, self.preloaded, request["arguments"], variables, [self.channel, server.socket])
+            process = AgentProcess(
+                self.target, self.preloaded, request["arguments"], variables, [self.channel, server.socket]
+            )
             self.episode = AgentEpisode(self.target, server, process)
         else:
             self.episode.reply(request)
@@ -115,8 +117,15 @@ class AgentEpisode:
         is_void = self.deliveries.has_kept_waiting()
         self.close()
         if is_void:
-            return failed("its client stopped waiting for an answer; give it a longer timeout, and let the agent wait for all its requests", "undelivered")
-        return self.outcome(*result) if result else failed(f"{MAX_REFUSALS} requests were refused: {self.refusals[-1]['message']}")
+            return failed(
+                "its client stopped waiting for an answer; give it a longer timeout, and let the agent wait for all its requests",
+                "undelivered",
+            )
+        return (
+            self.outcome(*result)
+            if result
+            else failed(f"{MAX_REFUSALS} requests were refused: {self.refusals[-1]['message']}")
+        )
 
     def continuation(self, chat: Json) -> Json:
         """A request without the longest prefix that an earlier turn has made."""
@@ -142,15 +151,23 @@ class AgentEpisode:
             cause = printed_cause(errors.rpartition("\n")[2]) or exit_cause(code)
             return failed(f"the agent {how}; its error output is in rewards.log", cause) | {"stderr": errors}
         try:
-            found = rewards(json.loads(line) if line.startswith("{") else float(line), "the command") if self.target["is_scored"] else 0
+            found = (
+                rewards(json.loads(line) if line.startswith("{") else float(line), "the command")
+                if self.target["is_scored"]
+                else 0
+            )
         except ValueError:
             raise InterfaceError(f"the last line of its output is not a reward: {line[-80:]!r}") from None
         if not isinstance(found, dict):
             return {"done": True, "reward": found}
         if "score" in found and "score" not in self.roles:
             return {"done": True, "reward": found.pop("score"), "metrics": found}
-        if missing := [role for role in self.roles if role not in found and role in (self.target["roles"] or self.roles)]:
-            raise InterfaceError(f"it gave rewards for the roles {list(found)}, and none for the `model` {missing[0]!r} of its requests")
+        if missing := [
+            role for role in self.roles if role not in found and role in (self.target["roles"] or self.roles)
+        ]:
+            raise InterfaceError(
+                f"it gave rewards for the roles {list(found)}, and none for the `model` {missing[0]!r} of its requests"
+            )
         return {"done": True, "role_rewards": found}
 
     def close(self) -> None:
@@ -166,14 +183,22 @@ def digests(chat: Json) -> list[bytes]:
     running, found = hashlib.sha256(json.dumps([chat["role"], chat["variables"]]).encode()), []
     for message in chat["messages"]:
         text = message["content"].strip() if message["role"] == "assistant" else message["content"]
-        running.update(json.dumps([message["role"], text, [call["function"] for call in message.get("tool_calls", [])]], sort_keys=True).encode())
+        running.update(
+            json.dumps(
+                [message["role"], text, [call["function"] for call in message.get("tool_calls", [])]], sort_keys=True
+            ).encode()
+        )
         found.append(running.digest())
     return found
 
 
 def thought_hashes(messages: list[Json]) -> dict[int, int]:
     """A hash of each thought, by the index of its message."""
-    return {at: hash(message["reasoning_content"].strip()) for at, message in enumerate(messages) if "reasoning_content" in message}
+    return {
+        at: hash(message["reasoning_content"].strip())
+        for at, message in enumerate(messages)
+        if "reasoning_content" in message
+    }
 
 
 def failed(what: str, cause: str = "call") -> Json:

@@ -46,14 +46,23 @@ def preload(target: Json) -> Preloaded | None:
     function = load(target)
     try:
         signature = inspect.signature(function)
-        signature.bind(**dict.fromkeys([*target["params"], *(target["args"] or {}), *{"seed"} & signature.parameters.keys()]))
+        signature.bind(
+            **dict.fromkeys([*target["params"], *(target["args"] or {}), *{"seed"} & signature.parameters.keys()])
+        )
     except TypeError as error:
         raise InterfaceError(f"an agent is a function that takes the arguments of its `env` by name: {error}") from None
     return Preloaded(target["file"].partition(".")[0])
 
 
 class AgentProcess:
-    def __init__(self, target: Json, preloaded: Preloaded | None, arguments: Json, variables: dict[str, str], sockets: list[socket.socket]) -> None:
+    def __init__(
+        self,
+        target: Json,
+        preloaded: Preloaded | None,
+        arguments: Json,
+        variables: dict[str, str],
+        sockets: list[socket.socket],
+    ) -> None:
         """`preloaded` is None unless this process has imported the agent. The agent does not inherit `sockets`."""
         self.output = tempfile.TemporaryFile()  # noqa: SIM115
         # A command's error output passes through a file, since its end tells the cause of a failure.
@@ -140,7 +149,9 @@ def run_function(target: Json) -> NoReturn:
         seed_generators(seed)
         function = load(target)
         seed_generators(seed)
-        found = awaited(function(**({"seed": seed} if "seed" in inspect.signature(function).parameters else {}) | arguments))
+        found = awaited(
+            function(**({"seed": seed} if "seed" in inspect.signature(function).parameters else {}) | arguments)
+        )
         code, result = 0, rewards(found, target["name"]) if target["is_scored"] else 0
     except BaseException as raised:  # noqa: BLE001
         code, result = 1, agent_failure(raised, target["file"])
@@ -160,7 +171,9 @@ def agent_failure(error: BaseException, path: str) -> Json:
         with contextlib.suppress(AttributeError, RuntimeError):
             urls += f" {getattr(link, 'request_info', getattr(link, 'request', link)).url}"  # type: ignore[union-attr]
     if NO_EPISODE_URL in urls:
-        error = InterfaceError("an installed package has created its client before the episode; import it inside the function")
+        error = InterfaceError(
+            "an installed package has created its client before the episode; import it inside the function"
+        )
     return failure(error, path) | {"is_refusal": os.environ.get("OPENAI_BASE_URL", NO_EPISODE_URL) in urls}
 
 
@@ -168,4 +181,8 @@ def rewards(found: Any, source: str) -> float | Json:
     """A reward, one for each role, or a `score` with the numbers beside it."""
     if isinstance(found, dict) and "score" in found:
         found = {name: x for name, x in found.items() if name == "score" or is_metric(x)}
-    return {str(role): number(x, source) for role, x in found.items()} if isinstance(found, dict) else number(found, source)
+    return (
+        {str(role): number(x, source) for role, x in found.items()}
+        if isinstance(found, dict)
+        else number(found, source)
+    )

@@ -21,7 +21,10 @@ class ApiError(Exception):
     """An error response."""
 
     def __init__(self, message: str, param: str | None = None, code: str | None = None, status: int = 400) -> None:
-        self.status, self.body = status, {"error": {"message": message, "type": "invalid_request_error", "param": param, "code": code}}
+        self.status, self.body = (
+            status,
+            {"error": {"message": message, "type": "invalid_request_error", "param": param, "code": code}},
+        )
 
 
 def parse_json(text: bytes | str) -> Any:
@@ -33,7 +36,9 @@ def parse_json(text: bytes | str) -> Any:
         raise ValueError("it is nested too deeply") from None
     level = [value]
     for _ in range(MAX_DEPTH):
-        level = [child for x in level if isinstance(x, dict | list) for child in (x.values() if isinstance(x, dict) else x)]
+        level = [
+            child for x in level if isinstance(x, dict | list) for child in (x.values() if isinstance(x, dict) else x)
+        ]
     if level:
         raise ValueError("it is nested too deeply")
     return value
@@ -68,21 +73,34 @@ def read_request(body: Any) -> Json:
     for at, tool in enumerate(tools):
         field(field(tool, f"tools[{at}].function", dict), f"tools[{at}].function.name", str)
     limit = field(body, "max_completion_tokens", int, field(body, "max_tokens", int, None))
-    require(limit is None or limit > 0, "max_tokens" if limit == body.get("max_tokens") else "max_completion_tokens", "at least 1")
+    require(
+        limit is None or limit > 0,
+        "max_tokens" if limit == body.get("max_tokens") else "max_completion_tokens",
+        "at least 1",
+    )
     stop = field(body, "stop", str | list, [])
     stop = [stop] if isinstance(stop, str) else stop
-    require(len(stop) <= MAX_STOPS and all(isinstance(s, str) and 0 < len(s) <= MAX_NAME for s in stop), "stop", "a few short strings")
+    require(
+        len(stop) <= MAX_STOPS and all(isinstance(s, str) and 0 < len(s) <= MAX_NAME for s in stop),
+        "stop",
+        "a few short strings",
+    )
     for flag in ("stream", "parallel_tool_calls", "include_reasoning", "include_stop_str_in_output"):
         field(body, flag, bool, None)
     field(body, "stream_options", dict, None)
-    variables = {"reasoning_effort": field(body, "reasoning_effort", str, None), "documents": field(body, "documents", list, None), "tools": tools}
+    variables = {
+        "reasoning_effort": field(body, "reasoning_effort", str, None),
+        "documents": field(body, "documents", list, None),
+        "tools": tools,
+    }
     closed = None if field(body, "add_generation_prompt", bool, True) else "closed"
     called: dict[str, str] = {}
     return {
         "role": body["model"],
         "continues": None,
         "messages": [read_message(message, f"messages[{at}]", called) for at, message in enumerate(messages)],
-        "variables": field(body, "chat_template_kwargs", dict, {}) | {name: value for name, value in variables.items() if value},
+        "variables": field(body, "chat_template_kwargs", dict, {})
+        | {name: value for name, value in variables.items() if value},
         "calls_tools": bool(tools) and body.get("tool_choice") != "none",
         "max_tokens": limit and min(limit, sys.maxsize),
         "stop": stop,
@@ -106,7 +124,9 @@ def read_message(message: Any, path: str, called: dict[str, str]) -> Json:
         arguments = field(function, f"{own}.function.arguments", str)
         with contextlib.suppress(ValueError):
             arguments = parse_json(arguments or "{}")
-        found.setdefault("tool_calls", []).append({"id": call["id"], "type": "function", "function": {"name": name, "arguments": arguments}})
+        found.setdefault("tool_calls", []).append(
+            {"id": call["id"], "type": "function", "function": {"name": name, "arguments": arguments}}
+        )
     if thought := next(filter(None, (field(message, f"{path}.{key}", str, None) for key in REASONING)), None):
         found["reasoning_content"] = thought
     if role == "tool":
@@ -123,7 +143,9 @@ def read_parts(parts: list[Any], path: str, text_types: tuple[str, ...]) -> str:
     for is_text, group in itertools.groupby(parts, lambda part: field(part, f"{path}[].type", str) in text_types):
         run = list(group)
         try:
-            pieces += ["\n".join(field(part, f"{path}[].text", str) for part in run)] if is_text else map(image_text, run)
+            pieces += (
+                ["\n".join(field(part, f"{path}[].text", str) for part in run)] if is_text else map(image_text, run)
+            )
         except ValueError:
             pieces.append(None)
     require(None not in pieces, path, "text parts, and images as data URIs")
@@ -134,12 +156,19 @@ def write_completion(body: Json, request: Json, answer: Json, turn: int) -> Json
     """The response to a request and its body, from the rank's `Completion`."""
     text = answer["message"]["content"]
     keeps_stop = bool(body.get("include_stop_str_in_output"))
-    text = text[: min((text.index(stop) + keeps_stop * len(stop) for stop in request["stop"] if stop in text), default=None)]
-    message, reason = {"role": "assistant", "content": text, "refusal": None}, "stop" if answer["finished"] else "length"
+    text = text[
+        : min((text.index(stop) + keeps_stop * len(stop) for stop in request["stop"] if stop in text), default=None)
+    ]
+    message, reason = (
+        {"role": "assistant", "content": text, "refusal": None},
+        "stop" if answer["finished"] else "length",
+    )
     if (thought := answer["message"].get("reasoning_content")) and body.get("include_reasoning") is not False:
         message |= dict.fromkeys(REASONING[:2], thought)
     # As in vLLM, a request for a single call gets the first.
-    for at, call in enumerate(answer["message"].get("tool_calls", [])[: 1 if body.get("parallel_tool_calls") is False else None]):
+    for at, call in enumerate(
+        answer["message"].get("tool_calls", [])[: 1 if body.get("parallel_tool_calls") is False else None]
+    ):
         # Ids are unique in an episode, and have the nine characters that Mistral's templates require.
         own = f"c{turn:05}{at:03}" if call["id"].startswith("call") else call["id"]
         function = call["function"] | {"arguments": json.dumps(call["function"]["arguments"], ensure_ascii=False)}

@@ -141,8 +141,12 @@ class Exchange(BaseHTTPRequestHandler):
     do_GET = do_POST
 
     def route(self, body: bytes) -> None:
-        if not secrets.compare_digest(self.headers.get("Authorization", "").encode(), f"Bearer {self.owner.key}".encode()):
-            raise ApiError("Incorrect API key: each episode has its own, in OPENAI_API_KEY.", code="invalid_api_key", status=401)
+        if not secrets.compare_digest(
+            self.headers.get("Authorization", "").encode(), f"Bearer {self.owner.key}".encode()
+        ):
+            raise ApiError(
+                "Incorrect API key: each episode has its own, in OPENAI_API_KEY.", code="invalid_api_key", status=401
+            )
         model = {"id": "policy", "object": "model", "created": 0, "owned_by": "rlhf"}
         match self.command, [part for part in self.path.partition("?")[0].split("/") if part]:
             case "POST", ["v1", "chat", "completions" as api] | ["v1", "responses" as api]:
@@ -159,13 +163,21 @@ class Exchange(BaseHTTPRequestHandler):
             case "GET", ["v1", "models", *name]:
                 self.respond(200, json.dumps(model | {"id": unquote("/".join(name))}))
             case _:
-                raise ApiError("Only POST /v1/chat/completions, POST /v1/responses and GET /v1/models are served.", code="unknown_url", status=404)
+                raise ApiError(
+                    "Only POST /v1/chat/completions, POST /v1/responses and GET /v1/models are served.",
+                    code="unknown_url",
+                    status=404,
+                )
 
     def read_body(self) -> bytes:
         """Reads all of the body, even one that is too large: a client that cannot finish sending sees no response."""
         body, is_chunked = bytearray(), "chunked" in self.headers.get("Transfer-Encoding", "").lower()
         try:
-            while left := int(self.rfile.readline(80).split(b";")[0], 16) if is_chunked else int(self.headers.get("Content-Length", 0)):
+            while (
+                left := int(self.rfile.readline(80).split(b";")[0], 16)
+                if is_chunked
+                else int(self.headers.get("Content-Length", 0))
+            ):
                 while left > 0 and (part := self.rfile.read(min(left, 1 << 20))):
                     left -= len(part)
                     body += part if len(body) <= MAX_BODY_BYTES else b""

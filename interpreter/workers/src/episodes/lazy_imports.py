@@ -68,7 +68,11 @@ class Preloaded:
         """Imports the recorded modules that a trial shows to be shareable. Returns whether there were any."""
         recorded = os.pread(self.log.fileno(), os.fstat(self.log.fileno()).st_size, 0).decode().split()
         for _ in range(MAX_TRIALS):
-            names = [name for name in dict.fromkeys(recorded) if name not in sys.modules and name not in self.skipped and self.may_share(name.partition(".")[0])]
+            names = [
+                name
+                for name in dict.fromkeys(recorded)
+                if name not in sys.modules and name not in self.skipped and self.may_share(name.partition(".")[0])
+            ]
             if "openai" in {*sys.modules, *names} and WARM_UP not in self.skipped:
                 names.append(WARM_UP)
             if not names:

@@ -59,7 +59,9 @@ class OpenEnvAdapter(Adapter):
         from websockets.sync.client import connect
 
         address = f"ws{self.url.removeprefix('http')}/ws"
-        self.socket = connect(address, additional_headers=self.headers, open_timeout=CONNECT_TIMEOUT, max_size=MAX_REPLY_BYTES)
+        self.socket = connect(
+            address, additional_headers=self.headers, open_timeout=CONNECT_TIMEOUT, max_size=MAX_REPLY_BYTES
+        )
 
     def close(self) -> None:
         """The server frees the session before it disconnects."""
@@ -88,7 +90,9 @@ class OpenEnvAdapter(Adapter):
             return []
         unlike = [part for part in first if any(play[part] != first[part] for play in plays)]
         advice = "the episodes of a group differ, so their mean reward is not a valid baseline, and runs are not reproducible"
-        return [{"code": "R407", "message": f"ignores its seed: {unlike[0]} differed", "help": advice}] if unlike else []
+        return (
+            [{"code": "R407", "message": f"ignores its seed: {unlike[0]} differed", "help": advice}] if unlike else []
+        )
 
     def trial(self, arguments: Json) -> Json:
         opening = self.reset(arguments, 1)
@@ -116,7 +120,9 @@ class OpenEnvAdapter(Adapter):
         if code == "VALIDATION_ERROR":
             raise InvalidAction(f"{message}: {answer['data'].get('errors')}")
         if code == "CAPACITY_REACHED":
-            raise InterfaceError(f"the server says: {message} `workers:` limits the sessions", answer["data"].get("max_sessions"))
+            raise InterfaceError(
+                f"the server says: {message} `workers:` limits the sessions", answer["data"].get("max_sessions")
+            )
         raise InterfaceError(f"the server says: {message}")
 
     def reset(self, arguments: Json, seed: int) -> str:
@@ -135,7 +141,9 @@ class OpenEnvAdapter(Adapter):
         total = StepResult([])
         for call in calls:
             if total.done or all(call["name"] != one["function"]["name"] for one in self.tools):
-                total.observations.append(error("The episode has ended." if total.done else f"Tool {call['name']} not found."))
+                total.observations.append(
+                    error("The episode has ended." if total.done else f"Tool {call['name']} not found.")
+                )
                 continue
             mcp = {"type": "call_tool", "tool_name": call["name"], "arguments": call["arguments"]}
             one = self.act(mcp if self.is_mcp else call["arguments"])
@@ -147,7 +155,9 @@ class OpenEnvAdapter(Adapter):
             answer = self.ask("step", action)
         except InvalidAction as raised:
             return StepResult([error(str(raised))])
-        return step_result(answer | {"observation": tool_result(answer["observation"])} if self.is_mcp else answer, self.transcript)
+        return step_result(
+            answer | {"observation": tool_result(answer["observation"])} if self.is_mcp else answer, self.transcript
+        )
 
     def final_reward(self) -> float:
         return 0.0

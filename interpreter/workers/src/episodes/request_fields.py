@@ -16,7 +16,10 @@ HARMLESS = {
 NEUTRAL: Json = {
     **dict.fromkeys(["frequency_penalty", "presence_penalty", "top_logprobs", "min_tokens"], (0,)),
     **dict.fromkeys(["repetition_penalty", "length_penalty"], (1,)),
-    **dict.fromkeys(["logprobs", "echo", "ignore_eos", "use_beam_search", "add_special_tokens", "return_token_ids", "background"], (False,)),
+    **dict.fromkeys(
+        ["logprobs", "echo", "ignore_eos", "use_beam_search", "add_special_tokens", "return_token_ids", "background"],
+        (False,),
+    ),
     **dict.fromkeys(["skip_special_tokens", "spaces_between_special_tokens"], (True,)),
     "response_format": [{"type": "text"}],
     "tool_choice": ["auto", "none"],
@@ -28,7 +31,17 @@ NEUTRAL: Json = {
 # The names of a message's thought. A response has it under the first two.
 REASONING = ("reasoning_content", "reasoning", "thinking")
 # The keys of a message that are read, and those that clients add for themselves.
-MESSAGE_KEYS = {"role", "content", "name", "tool_calls", "tool_call_id", *REASONING, "cache_control", "provider_specific_fields", "parsed"}
+MESSAGE_KEYS = {
+    "role",
+    "content",
+    "name",
+    "tool_calls",
+    "tool_call_id",
+    *REASONING,
+    "cache_control",
+    "provider_specific_fields",
+    "parsed",
+}
 MAX_NAMED = 32
 MAX_NAME = 256
 
@@ -36,8 +49,15 @@ MAX_NAME = 256
 def ignored_fields(body: Json) -> Json:
     """The fields of a valid request that have no effect. Numbers are kept, since the program's options may equal them."""
     found = {name: value for name, value in body.items() if name not in FOLLOWED and name not in HARMLESS}
-    found |= {f"messages[].{key}": value for message in body["messages"] for key, value in message.items() if value and key not in MESSAGE_KEYS}
+    found |= {
+        f"messages[].{key}": value
+        for message in body["messages"]
+        for key, value in message.items()
+        if value and key not in MESSAGE_KEYS
+    }
     if any(tool["function"].get("strict") for tool in body.get("tools") or []):
         found["tools[].strict"] = True
     names = sorted(name for name, value in found.items() if value not in (None, [], {}, *NEUTRAL.get(name, ())))
-    return {name[:MAX_NAME]: found[name] if isinstance(found[name], int | float) else None for name in names[:MAX_NAMED]}
+    return {
+        name[:MAX_NAME]: found[name] if isinstance(found[name], int | float) else None for name in names[:MAX_NAMED]
+    }

@@ -39,11 +39,27 @@ class ResponseStore:
         tools = []
         for at, tool in enumerate(field(body, "tools", list, [])):
             require(field(tool, f"tools[{at}].type", str) == "function", f"tools[{at}].type", "'function'")
-            function = {key: tool[key] for key in ["name", "description", "parameters", *tool] if key != "type" and tool.get(key) is not None}
+            function = {
+                key: tool[key]
+                for key in ["name", "description", "parameters", *tool]
+                if key != "type" and tool.get(key) is not None
+            }
             tools.append({"type": "function", "function": function})
-        rest = {name: value for name, value in body.items() if name not in ("input", "instructions", "previous_response_id", "reasoning", "text")}
-        rest |= {f"{name}.{key}": value for name in ("reasoning", "text") for key, value in field(body, name, dict, {}).items()}
-        return {"model": "policy"} | {RENAMED.get(name, name): value for name, value in rest.items()} | {"messages": messages, "tools": tools}
+        rest = {
+            name: value
+            for name, value in body.items()
+            if name not in ("input", "instructions", "previous_response_id", "reasoning", "text")
+        }
+        rest |= {
+            f"{name}.{key}": value
+            for name in ("reasoning", "text")
+            for key, value in field(body, name, dict, {}).items()
+        }
+        return (
+            {"model": "policy"}
+            | {RENAMED.get(name, name): value for name, value in rest.items()}
+            | {"messages": messages, "tools": tools}
+        )
 
     def response(self, body: Json, completion: Json) -> Json:
         """Translates the completion of a request, and stores it."""
@@ -77,11 +93,17 @@ class ResponseStore:
         given = field(body, "input", str | list)
         previous = field(body, "previous_response_id", str, None)
         if previous and previous not in self.histories:
-            raise ApiError("This episode has no such previous response.", "previous_response_id", "previous_response_not_found")
+            raise ApiError(
+                "This episode has no such previous response.", "previous_response_id", "previous_response_not_found"
+            )
         items = list(self.histories.get(previous, []))
         for item in [{"role": "user", "content": given}] if isinstance(given, str) else given:
             is_reference = field(item, "input[].type", str, None) == "item_reference"
-            require(not is_reference or field(item, "input[].id", str) in self.items, "input[].id", "an item of this episode")
+            require(
+                not is_reference or field(item, "input[].id", str) in self.items,
+                "input[].id",
+                "an item of this episode",
+            )
             items.append(self.items[item["id"]] if is_reference else item)
         return items
 
@@ -106,11 +128,21 @@ def messages_of(items: list[Json]) -> list[Json]:
                     assistant_without("reasoning", "content", "tool_calls")["reasoning"] = text_of(item, key)
             case "function_call":
                 function = {key: field(item, f"input[].{key}", str) for key in ("name", "arguments")}
-                assistant_without().setdefault("tool_calls", []).append({"id": field(item, "input[].call_id", str), "function": function})
+                assistant_without().setdefault("tool_calls", []).append(
+                    {"id": field(item, "input[].call_id", str), "function": function}
+                )
             case "function_call_output":
-                messages.append({"role": "tool", "tool_call_id": field(item, "input[].call_id", str), "content": text_of(item, "output")})
+                messages.append(
+                    {
+                        "role": "tool",
+                        "tool_call_id": field(item, "input[].call_id", str),
+                        "content": text_of(item, "output"),
+                    }
+                )
             case _:
-                require(False, "input[].type", "message, reasoning, function_call, function_call_output or item_reference")
+                require(
+                    False, "input[].type", "message, reasoning, function_call, function_call_output or item_reference"
+                )
     return messages
 
 
@@ -123,7 +155,12 @@ def text_of(item: Json, key: str) -> str:
 
 def output_items(message: Json, turn: str) -> Iterator[Json]:
     if "reasoning" in message:
-        yield {"id": f"rs_{turn}", "type": "reasoning", "summary": [], "content": [{"type": "reasoning_text", "text": message["reasoning"]}]}
+        yield {
+            "id": f"rs_{turn}",
+            "type": "reasoning",
+            "summary": [],
+            "content": [{"type": "reasoning_text", "text": message["reasoning"]}],
+        }
     if message["content"] is not None:
         part = {"type": "output_text", "text": message["content"], "annotations": [], "logprobs": []}
         yield {"id": f"msg_{turn}", "type": "message", "role": "assistant", "content": [part]}
@@ -133,7 +170,9 @@ def output_items(message: Json, turn: str) -> Iterator[Json]:
 
 def events(response: Json) -> list[Json]:
     """A response as a stream, with one delta per item."""
-    begun: Json = {"response": response | {"status": "in_progress", "output": [], "usage": None, "incomplete_details": None}}
+    begun: Json = {
+        "response": response | {"status": "in_progress", "output": [], "usage": None, "incomplete_details": None}
+    }
     found = [("created", begun), ("in_progress", begun)]
     for at, item in enumerate(response["output"]):
         found += [(kind, fields | {"output_index": at}) for kind, fields in item_events(item)]

@@ -186,7 +186,11 @@ class Supervisor:
             worker.request, worker.deadline, worker.is_new = None, math.inf, False
             if "error" in answer:
                 self.end(slot)
-            if isinstance(self.source, Preloaded) and not self.source.log.closed and (self.defer_until or "done" in answer):
+            if (
+                isinstance(self.source, Preloaded)
+                and not self.source.log.closed
+                and (self.defer_until or "done" in answer)
+            ):
                 self.learn_imports(self.source)
                 if "done" in answer:
                     self.source.log.close()
@@ -215,7 +219,10 @@ class Supervisor:
     def reap(self) -> None:
         """Kills the workers that have finished `close` or run out of time for it."""
         for worker, started in list(self.closing):
-            if os.waitid(os.P_PID, worker.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) or time.monotonic() > worker.deadline:
+            if (
+                os.waitid(os.P_PID, worker.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+                or time.monotonic() > worker.deadline
+            ):
                 self.closing.remove((worker, started))
                 kill(worker, started)
 

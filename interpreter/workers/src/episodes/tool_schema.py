@@ -17,10 +17,14 @@ TYPES = {int: "integer", float: "number", str: "string", bool: "boolean", dict: 
 
 def of_function(function: Callable[..., Any], unknown: str | None = "object") -> dict[str, Any]:
     """`unknown` is the type of classes that JSON has no name for, such as `Path`; None lets any value pass for them."""
-    named = [p for p in inspect.signature(function).parameters.values() if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
+    named = [
+        p for p in inspect.signature(function).parameters.values() if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)
+    ]
     while isinstance(function, functools.partial):
         named, function = [p for p in named if p.name not in function.keywords], function.func
-    description, *parts = re.split(r"^\s*(Args|Returns|Raises):\s*$", inspect.getdoc(function) or "", flags=re.MULTILINE)
+    description, *parts = re.split(
+        r"^\s*(Args|Returns|Raises):\s*$", inspect.getdoc(function) or "", flags=re.MULTILINE
+    )
     sections = dict(zip(parts[::2], parts[1::2], strict=True))
     entries = re.split(r"^\s*(\w+)(?: \(.*?\))?:", sections.get("Args", ""), flags=re.MULTILINE)
     about = {name: " ".join(text.split()) for name, text in zip(entries[1::2], entries[2::2], strict=True)}
@@ -57,7 +61,9 @@ def of_type(hint: Any, unknown: str | None) -> dict[str, Any]:
     if origin is list:
         return {"type": "array"} | ({"items": of_type(args[0], unknown)} if args else {})
     if origin is tuple:
-        return {"type": "array"} | ({"prefixItems": [of_type(arg, unknown) for arg in args]} if args and ... not in args else {})
+        return {"type": "array"} | (
+            {"prefixItems": [of_type(arg, unknown) for arg in args]} if args and ... not in args else {}
+        )
     if origin is dict and args:
         return {"type": "object", "additionalProperties": of_type(args[1], unknown)}
     kind = None if hint is Any else TYPES.get(origin, unknown)

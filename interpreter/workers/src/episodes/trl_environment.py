@@ -50,7 +50,9 @@ class TrainerReached(BaseException):
 
 class NoTrainerState:
     def __getattr__(self, name: str) -> NoReturn:
-        raise InterfaceError(f"a reward over `environments` has no `trainer_state.{name}`; pass `iteration` as an argument of the `env`")
+        raise InterfaceError(
+            f"a reward over `environments` has no `trainer_state.{name}`; pass `iteration` as an argument of the `env`"
+        )
 
 
 class ScoredAdapter(Adapter):
@@ -79,7 +81,11 @@ class ScoredAdapter(Adapter):
     def warnings(self) -> list[Json]:
         lacking = [name for name in self.source.columns if name != "prompt" and name not in self.arguments]
         message = f"does not get these columns of its script's dataset: `{'`, `'.join(lacking)}`"
-        warning = {"code": "D312", "message": message, "help": "TRL passes them to `reset` and the rewards; declare them as arguments of the `env`"}
+        warning = {
+            "code": "D312",
+            "message": message,
+            "help": "TRL passes them to `reset` and the rewards; declare them as arguments of the `env`",
+        }
         return super().warnings() + ([warning] if lacking else [])
 
     def close(self) -> None:
@@ -91,7 +97,10 @@ class ScoredAdapter(Adapter):
 
     def call(self, name: str, arguments: Json) -> Any:
         """TRL's parser converts a text only where the schema has another type."""
-        schemas: Json = next((tool["function"]["parameters"]["properties"] for tool in self.tools if tool["function"]["name"] == name), {})
+        schemas: Json = next(
+            (tool["function"]["parameters"]["properties"] for tool in self.tools if tool["function"]["name"] == name),
+            {},
+        )
         for key, value in arguments.items():
             if isinstance(value, str) and "string" not in schemas.get(key, {}).get("type", "string"):
                 with contextlib.suppress(ValueError):
@@ -106,7 +115,9 @@ class ScoredAdapter(Adapter):
     def score(self, request: Json) -> StepResult:
         metrics: dict[str, float] = {}
         parts: list[float] = []
-        for function, weight in zip(self.source.functions, self.source.weights or [1.0] * len(self.source.functions), strict=True):
+        for function, weight in zip(
+            self.source.functions, self.source.weights or [1.0] * len(self.source.functions), strict=True
+        ):
             name = name_of(function) + (f"_{len(parts) + 1}" if name_of(function) in metrics else "")
             found = awaited(function(**self.keywords(function, request, metrics)))
             if not hasattr(found, "__len__") or len(found) != 1:
@@ -129,9 +140,15 @@ class ScoredAdapter(Adapter):
             if is_metric(value):
                 metrics[str(name)] = float(value)
 
-        cells = self.arguments | {name: request.get(name) for name in OF_EPISODE} | {"environments": self.inner.instance}
+        cells = (
+            self.arguments | {name: request.get(name) for name in OF_EPISODE} | {"environments": self.inner.instance}
+        )
         offered: Json = {name: [value] for name, value in cells.items()}
-        offered |= {"trainer_state": NoTrainerState(), "log_metric": log_metric, "log_extra": lambda column, values: log_metric(column, values[0])}
+        offered |= {
+            "trainer_state": NoTrainerState(),
+            "log_metric": log_metric,
+            "log_extra": lambda column, values: log_metric(column, values[0]),
+        }
         given = taken_by(function, offered)
         try:
             inspect.signature(function).bind(**given)
@@ -171,16 +188,22 @@ def run_script(target: Json) -> ScoredSource:
     trl.GRPOConfig.__post_init__ = lambda _: None
     sys.argv[1:] = map(str, (target["args"] or {}).get("argv", []))
     if unknown := (target["args"] or {}).keys() - {"argv"}:
-        raise InterfaceError(f'a script takes no `{min(unknown)}`; its flags are written `args: {{ argv: ["--size", "4"] }}`')
+        raise InterfaceError(
+            f'a script takes no `{min(unknown)}`; its flags are written `args: {{ argv: ["--size", "4"] }}`'
+        )
     sys.path.insert(0, os.path.dirname(target["file"]))
     with contextlib.suppress(TrainerReached):
         runpy.run_path(target["file"], run_name="__main__")
     if not callable(given.get("environment_factory")):
-        raise InterfaceError(f"it constructs no `{TRAINER}` with one `environment_factory`; name each class in an `env` of its own")
+        raise InterfaceError(
+            f"it constructs no `{TRAINER}` with one `environment_factory`; name each class in an `env` of its own"
+        )
     functions = given.get("reward_funcs") or []
     functions = functions if isinstance(functions, list) else [functions]
     if any(not callable(function) or hasattr(function, "config") for function in functions):
-        raise InterfaceError("its `reward_funcs` has a model; name the class with `reward:`, and `score` with that model in the program")
+        raise InterfaceError(
+            "its `reward_funcs` has a model; name the class with `reward:`, and `score` with that model in the program"
+        )
     weights = getattr(given.get("args"), "reward_weights", None)
     columns = getattr(given.get("train_dataset"), "column_names", None)
     return ScoredSource(given["environment_factory"], functions, weights, given.get("tools") or [], columns or [])

@@ -41,10 +41,14 @@ def warm_up() -> None:
     ssl.create_default_context = shared_context
     try:
         for _ in range(ROUNDS):
-            with sys.modules["openai"].OpenAI(base_url=server.url, api_key=server.key, max_retries=0, timeout=10) as client:
+            with sys.modules["openai"].OpenAI(
+                base_url=server.url, api_key=server.key, max_retries=0, timeout=10
+            ) as client:
                 messages = [{"role": "user", "content": "Ready?"}]
                 for _ in range(2):
-                    messages.append(client.chat.completions.create(model="policy", messages=messages).choices[0].message)
+                    messages.append(
+                        client.chat.completions.create(model="policy", messages=messages).choices[0].message
+                    )
     finally:
         is_done.set()
         thread.join()
@@ -65,5 +69,7 @@ def compact() -> None:
         import ctypes
 
         ctypes.CDLL(None).malloc_trim(0)
-    fillers.extend([bytes(size - sys.getsizeof(b"")) for _ in range(FILLER_BYTES // size)] for size in range(48, 513, 16))
+    fillers.extend(
+        [bytes(size - sys.getsizeof(b"")) for _ in range(FILLER_BYTES // size)] for size in range(48, 513, 16)
+    )
     gc.freeze()

@@ -49,7 +49,13 @@ GPU_ERRORS = {"RuntimeError", "MemoryError", "ResourceExhaustedError"}
 PRINTED = {
     "unavailable": ("connection refused", "connectionrefused", "connectionerror", "connecterror", "failed to connect"),
     "disconnected": ("connection reset", "remotedisconnected", "incompleteread", "empty reply from server"),
-    "exhausted": ("cannot fork", "resource temporarily unavailable", "too many open files", "no space left", *GPU_IS_FULL),
+    "exhausted": (
+        "cannot fork",
+        "resource temporarily unavailable",
+        "too many open files",
+        "no space left",
+        *GPU_IS_FULL,
+    ),
 }
 EXHAUSTED = (errno.EAGAIN, errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOSPC)
 # The causes that a run waits for.
@@ -63,7 +69,9 @@ COMMAND_NOT_FOUND = 127
 # Signs that a missing name or module was the response's to write, as in `installation.rs`.
 TEST_FILE = r"(?:^|/)(?:tests?(?:_\w+)?|\w+_tests?)\.\w+$"
 RESPONSE_MODULES = ("solution", "submission", "answer", "candidate", "main")
-ADDS_GLOBALS = r"(?m)import\s+\*|globals\(\)(?:[^\[]|\[.*\] *=[^=])|exec\(.*(?:__dict__|vars\()|^\s*exec\((?:[^,()]|\(.*\))*\)"
+ADDS_GLOBALS = (
+    r"(?m)import\s+\*|globals\(\)(?:[^\[]|\[.*\] *=[^=])|exec\(.*(?:__dict__|vars\()|^\s*exec\((?:[^,()]|\(.*\))*\)"
+)
 ADDS_IMPORT_PATH = r"(?m)^[ \t]+(?:sys\.path\.(?:insert|append)|os\.chdir)\("
 
 
@@ -88,7 +96,9 @@ def failure(error: BaseException, path: str) -> dict[str, Any]:
         return {"line": None, "what": str(error), "trace": "", "cause": cause_of(error), **details}
     tb = error.__traceback__
     # The first frames are this driver's and the import system's.
-    while tb is not None and (tb.tb_frame.f_code.co_filename.startswith("<") or tb.tb_frame.f_globals is vars(importlib)):
+    while tb is not None and (
+        tb.tb_frame.f_code.co_filename.startswith("<") or tb.tb_frame.f_globals is vars(importlib)
+    ):
         tb = tb.tb_next
     line = None
     for frame in traceback.extract_tb(tb):
@@ -105,7 +115,12 @@ def failure(error: BaseException, path: str) -> dict[str, Any]:
         message += f" (in {sys.executable}; set RLHF_PYTHON to use another Python)"
     name = type(error).__name__
     trace = "".join(traceback.format_exception(type(error), error, tb))
-    return {"line": line, "what": f"{name}: {message}" if message else name, "trace": trace[-MAX_TRACEBACK:], "cause": cause_of(error)}
+    return {
+        "line": line,
+        "what": f"{name}: {message}" if message else name,
+        "trace": trace[-MAX_TRACEBACK:],
+        "cause": cause_of(error),
+    }
 
 
 def survive_job_signals() -> None:
@@ -127,7 +142,9 @@ def survive_job_signals() -> None:
         signal.signal(number, note)
     # Blocked during a fork, a signal to the new process waits for its default handler.
     os.register_at_fork(
-        before=lambda: signal.pthread_sigmask(signal.SIG_BLOCK, JOB_SIGNALS), after_in_parent=unblock, after_in_child=in_child
+        before=lambda: signal.pthread_sigmask(signal.SIG_BLOCK, JOB_SIGNALS),
+        after_in_parent=unblock,
+        after_in_child=in_child,
     )
 
 
@@ -161,7 +178,9 @@ def printed_cause(line: str) -> str | None:
 
 def exit_cause(code: int) -> str:
     """The cause of an early exit. A shell adds 128 to the signal that has ended its child."""
-    return {-signal.SIGKILL: "transient", 128 + signal.SIGKILL: "transient", os.EX_TEMPFAIL: "unavailable"}.get(code, "call")
+    return {-signal.SIGKILL: "transient", 128 + signal.SIGKILL: "transient", os.EX_TEMPFAIL: "unavailable"}.get(
+        code, "call"
+    )
 
 
 def exception_chain(error: BaseException) -> list[BaseException]:
@@ -181,12 +200,21 @@ def own_cause(error: BaseException) -> str | None:
         return cause
     if isinstance(error, OSError) and error.errno in (errno.ENETUNREACH, errno.EHOSTUNREACH):
         return "unavailable"
-    if isinstance(error, OSError) and error.errno in EXHAUSTED or type(error) is RuntimeError and str(error) == "can't start new thread":
+    if (
+        isinstance(error, OSError)
+        and error.errno in EXHAUSTED
+        or type(error) is RuntimeError
+        and str(error) == "can't start new thread"
+    ):
         return "exhausted"
     if names & GPU_ERRORS and any(sign in f"{type(error).__name__}: {error}".lower() for sign in GPU_IS_FULL):
         return "exhausted"
     try:
-        statuses = [getattr(of, name, None) for of in (error, getattr(error, "response", None)) for name in ("status", "status_code")]
+        statuses = [
+            getattr(of, name, None)
+            for of in (error, getattr(error, "response", None))
+            for name in ("status", "status_code")
+        ]
     except Exception:  # noqa: BLE001 - a property of the user's
         return None
     return next((STATUSES[status] for status in statuses if isinstance(status, int) and status in STATUSES), None)
@@ -247,7 +275,11 @@ def is_missing_dependency(error: BaseException, entries: list[TracebackType]) ->
     if isinstance(error, (ImportError, NameError)) and type(error.__cause__).__name__.endswith("RemoteTraceback"):
         # Of an error in a process pool, only the text of its traceback is left.
         files = re.findall(r'^  File "(?!<frozen)(.+)", line', str(error.__cause__), re.MULTILINE)
-        return not isinstance(error, UnboundLocalError) and all(map(is_installed_file, files)) and not is_left_to_response(error, files)
+        return (
+            not isinstance(error, UnboundLocalError)
+            and all(map(is_installed_file, files))
+            and not is_left_to_response(error, files)
+        )
 
     if is_left_to_response(error, [entry.tb_frame.f_code.co_filename for entry in entries]):
         return False
@@ -275,7 +307,9 @@ def is_left_to_response(error: BaseException, files: list[str]) -> bool:
     if isinstance(error, NameError):
         return bool(re.search(ADDS_GLOBALS, source))
     module = (error.name or "").partition(".")[0]
-    return bool(module) and (module in RESPONSE_MODULES or bool(re.search(rf"{ADDS_IMPORT_PATH}|\b{re.escape(module)}\.py\b", source)))
+    return bool(module) and (
+        module in RESPONSE_MODULES or bool(re.search(rf"{ADDS_IMPORT_PATH}|\b{re.escape(module)}\.py\b", source))
+    )
 
 
 def instruction_name(entry: TracebackType) -> str:

@@ -16,7 +16,15 @@ IMAGE_START = "\ufdd2"
 IMAGE_REFERENCE = re.compile("\ufdd2([0-9a-f]{24})(?::([A-Za-z0-9+/=]*))?\ufdd3")
 IMAGE_PARTS = ("image", "image_url", "input_image")
 # The beginnings of the formats in Base64.
-MEDIA_TYPES = {"iVBO": "image/png", "/9j/": "image/jpeg", "UklG": "image/webp", "R0lG": "image/gif", "SUk": "image/tiff", "TU0A": "image/tiff", "Qk": "image/bmp"}
+MEDIA_TYPES = {
+    "iVBO": "image/png",
+    "/9j/": "image/jpeg",
+    "UklG": "image/webp",
+    "R0lG": "image/gif",
+    "SUk": "image/tiff",
+    "TU0A": "image/tiff",
+    "Qk": "image/bmp",
+}
 PNG_MODES = ("1", "L", "LA", "P", "RGB", "RGBA")
 PNG_SIGNATURE = b"\x89PNG\r\n\x1a\n"
 # PNG's color types for RGB and RGBA, by their channels.
@@ -34,7 +42,11 @@ def load_with_images(line: bytes, convert: Callable[[str], Any]) -> Any:
 
     def content_part(digest: str) -> dict[str, Any]:
         image = convert(encoded[digest])
-        return {"type": "image_url", "image_url": {"url": image}} if isinstance(image, str) else {"type": "image", "image": image}
+        return (
+            {"type": "image_url", "image_url": {"url": image}}
+            if isinstance(image, str)
+            else {"type": "image", "image": image}
+        )
 
     def resolve(value: Any, key: str = "") -> Any:
         if isinstance(value, dict):
@@ -72,7 +84,9 @@ def as_pillow_image(payload: str) -> Any:
 
 
 def as_data_uri(payload: str) -> str:
-    media_type = next((name for start, name in MEDIA_TYPES.items() if payload.startswith(start)), "application/octet-stream")
+    media_type = next(
+        (name for start, name in MEDIA_TYPES.items() if payload.startswith(start)), "application/octet-stream"
+    )
     return f"data:{media_type};base64,{payload}"
 
 
@@ -92,12 +106,18 @@ def frame_png(frame: Any) -> bytes:
     header = struct.pack(">IIBB3x", width, height, 8, PNG_COLOR_TYPES[channels])
     scanlines = b"".join(b"\0" + row.tobytes() for row in frame)
     chunks = (b"IHDR" + header, b"IDAT" + zlib.compress(scanlines, 1), b"IEND")
-    return PNG_SIGNATURE + b"".join(struct.pack(">I", len(chunk) - 4) + chunk + struct.pack(">I", zlib.crc32(chunk)) for chunk in chunks)
+    return PNG_SIGNATURE + b"".join(
+        struct.pack(">I", len(chunk) - 4) + chunk + struct.pack(">I", zlib.crc32(chunk)) for chunk in chunks
+    )
 
 
 def image_text(value: Any) -> str | None:
     """The text for a Pillow image, a frame or a content part with an image; None for any other value. ValueError for a URL or a path."""
-    is_part = isinstance(value, dict) and value.get("type") in IMAGE_PARTS and value.keys() - {"type", "detail"} in ({"image"}, {"image_url"})
+    is_part = (
+        isinstance(value, dict)
+        and value.get("type") in IMAGE_PARTS
+        and value.keys() - {"type", "detail"} in ({"image"}, {"image_url"})
+    )
     if is_part:
         value = value.get("image", value.get("image_url"))
         value = value.get("url") if isinstance(value, dict) else value

@@ -42,7 +42,9 @@ def log_imports(folder: str | None) -> None:
 
 
 def record_import(file: Path, folder: Path) -> None:
-    record = json.dumps({"kind": "code", "path": str(file.resolve()), "sha256": hashlib.sha256(file.read_bytes()).hexdigest()})
+    record = json.dumps(
+        {"kind": "code", "path": str(file.resolve()), "sha256": hashlib.sha256(file.read_bytes()).hexdigest()}
+    )
     entry = folder / hashlib.sha256(record.encode()).hexdigest()
     if not entry.exists():
         folder.mkdir(exist_ok=True)

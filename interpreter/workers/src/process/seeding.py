@@ -16,7 +16,9 @@ class SeedOnImport:
 
     seed = 0
 
-    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> importlib.machinery.ModuleSpec | None:
+    def find_spec(
+        self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> importlib.machinery.ModuleSpec | None:
         spec = importlib.machinery.PathFinder.find_spec(name, path) if name in SEED_FUNCTIONS else None
         if spec is None or not isinstance(spec.loader, importlib.machinery.SourceFileLoader):
             return None

@@ -43,7 +43,9 @@ def import_in_package(path: Path, root: Path) -> ModuleType:
         if init.is_file():
             module.__file__ = str(init)
             importlib.machinery.SourceFileLoader(package, str(init)).exec_module(module)
-    return importlib.import_module(".".join([package, *path.relative_to(root).with_suffix("").parts]).removesuffix(".__init__"))
+    return importlib.import_module(
+        ".".join([package, *path.relative_to(root).with_suffix("").parts]).removesuffix(".__init__")
+    )
 
 
 def attribute(module: ModuleType, name: str) -> Any:
@@ -65,7 +67,9 @@ def package_root(path: Path) -> Path | None:
     names = [node.module or "" for node in nodes if isinstance(node, ast.ImportFrom)]
     names += [alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names]
     is_sibling = (path.parent / f"{root.name}.py").is_file() or (path.parent / root.name).is_dir()
-    imports_root = (root / "__init__.py").is_file() and not is_sibling and any(name.split(".")[0] == root.name for name in names)
+    imports_root = (
+        (root / "__init__.py").is_file() and not is_sibling and any(name.split(".")[0] == root.name for name in names)
+    )
     return root if levels or imports_root else None
 
 

@@ -29,9 +29,7 @@ class ColumnArguments:
     # The parameters; None if the function takes any keyword.
     accepted: list[str] | None = None
 
-    def match(
-        self, declared: list[str], keywords: list[str], names: list[str], reserved: Collection[str]
-    ) -> list[str]:
+    def match(self, declared: list[str], keywords: list[str], names: list[str], reserved: Collection[str]) -> list[str]:
         """Finds parameters for the declared arguments whose `keywords` are none of the function's `names`."""
         keywords = list(keywords)
         response = next((at for at, name in enumerate(declared) if name in RESPONSE_NAMES), 0)
@@ -52,7 +50,9 @@ class ColumnArguments:
         return keywords
 
     def require(self, lacking: list[str], unmatched: list[str], accepted: list[str] | None) -> None:
-        self.needed = {name: list(TRUTH_COLUMNS) if name in ("ground_truth", "ground_truths") else [name] for name in lacking}
+        self.needed = {
+            name: list(TRUTH_COLUMNS) if name in ("ground_truth", "ground_truths") else [name] for name in lacking
+        }
         self.accepted = accepted
         self.optional = [name for name in unmatched + self.positional if name not in lacking + self.bound]
 

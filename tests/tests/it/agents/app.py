@@ -10,12 +10,20 @@ import time
 from pathlib import Path
 
 HERE = Path(__file__).parent
-BOOK = {"name": "book", "parameters": {"type": "object", "properties": {"seats": {"type": "integer"}, "hall": {"enum": ["A"]}}}}
+BOOK = {
+    "name": "book",
+    "parameters": {"type": "object", "properties": {"seats": {"type": "integer"}, "hall": {"enum": ["A"]}}},
+}
 
 
 def send(path="chat/completions", **body):
     connection = http.client.HTTPConnection(os.environ["OPENAI_BASE_URL"].split("/")[2])
-    connection.request("POST", f"/v1/{path}", json.dumps({"model": "policy"} | body), {"Authorization": "Bearer " + os.environ["OPENAI_API_KEY"]})
+    connection.request(
+        "POST",
+        f"/v1/{path}",
+        json.dumps({"model": "policy"} | body),
+        {"Authorization": "Bearer " + os.environ["OPENAI_API_KEY"]},
+    )
     return connection.getresponse()
 
 
@@ -35,7 +43,12 @@ def is_first_time(name):
 
 
 def fields():
-    assert ask(user("a"), stop="</s>", include_stop_str_in_output=True, reasoning_effort="none", user="me", top_p=1)["content"] == "x</s>"
+    assert (
+        ask(user("a"), stop="</s>", include_stop_str_in_output=True, reasoning_effort="none", user="me", top_p=1)[
+            "content"
+        ]
+        == "x</s>"
+    )
     (call,) = ask(user("b"), tools=[{"type": "function", "function": BOOK}], parallel_tool_calls=False)["tool_calls"]
     assert json.loads(call["function"]["arguments"]) == {"seats": "2", "hall": "C"}
     assert send(messages=[user("c")], n=2).status == 400
@@ -49,7 +62,11 @@ def responses(is_stored):
     first = json.load(send("responses", input="a", **settings))
     assert [item["type"] for item in first["output"]] == ["reasoning", "function_call"]
     result = {"type": "function_call_output", "call_id": first["output"][1]["call_id"], "output": "ok"}
-    history = {"previous_response_id": first["id"], "input": [result]} if is_stored else {"input": [user("a"), *first["output"], result]}
+    history = (
+        {"previous_response_id": first["id"], "input": [result]}
+        if is_stored
+        else {"input": [user("a"), *first["output"], result]}
+    )
     return json.load(send("responses", **history, **settings))["output"][0]["content"][0]["text"] == "Done"
 
 

@@ -47,7 +47,9 @@ def agent(messages, tools):
         if message["role"] == "assistant" and not message.pop("given", False):
             body = json.dumps({"model": "policy", "messages": history, "tools": tools}).encode()
             headers = {"Authorization": "Bearer " + os.environ["OPENAI_API_KEY"]}
-            with urllib.request.urlopen(urllib.request.Request(os.environ["OPENAI_BASE_URL"] + "/chat/completions", body, headers)) as reply:
+            with urllib.request.urlopen(
+                urllib.request.Request(os.environ["OPENAI_BASE_URL"] + "/chat/completions", body, headers)
+            ) as reply:
                 message = json.load(reply)["choices"][0]["message"]
             note(message)
         history.append(message)

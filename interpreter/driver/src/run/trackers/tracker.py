@@ -214,14 +214,21 @@ def row_of(sample: dict[str, Any]) -> list[Any]:
     prompt, response = sample["prompt"], sample["response"]
     if sample.get("messages"):
         response = f"{transcript(sample['messages'])}\n(end: {sample.get('end')})"
-    return [sample["iteration"], transcript(prompt) if isinstance(prompt, list) else str(prompt), response, sample["reward"]]
+    return [
+        sample["iteration"],
+        transcript(prompt) if isinstance(prompt, list) else str(prompt),
+        response,
+        sample["reward"],
+    ]
 
 
 def transcript(messages: list[dict[str, Any]]) -> str:
     def line(message: dict[str, Any]) -> str:
         calls = [json.dumps(call.get("function", call), ensure_ascii=False) for call in message.get("tool_calls") or []]
         thread = f"[thread {message['thread']}] " if "thread" in message else ""
-        return f"{thread}{message.get('model', message['role'])}: " + " ".join(filter(None, [str(message.get("content") or ""), *calls]))
+        return f"{thread}{message.get('model', message['role'])}: " + " ".join(
+            filter(None, [str(message.get("content") or ""), *calls])
+        )
 
     return "\n".join(map(line, messages))
 
