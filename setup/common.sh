@@ -295,6 +295,10 @@ build() { # stamp
     local stamp="$1" plain="$target/.built-rlhf" what=rlhf
     local flags=(--workspace)
     if [ "$stamp" = "$plain" ]; then flags+=(--bin rlhf); else flags+=(--bins) what="rlhf and rlhf-rank"; fi
+
+    # An earlier version of this script built into target/release. Nothing would update those executables.
+    if [ -f "$plain" ] && [ ! -d "$target/quick" ]; then rm -f "$target"/release/rlhf{,-rank}; fi
+
     # `rlhf` itself, which knows no libtorch, is built along and not to be built again.
     : >"$plain.$$"
     printf '%s' "${LIBTORCH:-}" >"$stamp.$$"
@@ -305,4 +309,14 @@ build() { # stamp
     fi
     mv "$stamp.$$" "$stamp"
     if [ "$stamp" != "$plain" ]; then mv "$plain.$$" "$plain"; fi
+    link_former_paths
+}
+
+# Job scripts and users' links name target/release/rlhf. `cargo build --release` replaces these links with its own executables.
+link_former_paths() {
+    local name
+    mkdir -p "$target/release"
+    for name in rlhf rlhf-rank; do
+        [ -e "$target/release/$name" ] || ln -sf "../quick/$name" "$target/release/$name"
+    done
 }
