@@ -11,7 +11,7 @@ use rlhf_graph::diag::Diagnostic;
 pub const PULSE: Duration = Duration::from_millis(100);
 
 static STEPS: AtomicU64 = AtomicU64::new(0);
-static GIVEN_UP: OnceLock<Instant> = OnceLock::new();
+static CANCELLED: OnceLock<Instant> = OnceLock::new();
 static STOPPING: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
 static REPORT: OnceLock<fn(Diagnostic)> = OnceLock::new();
 
@@ -27,18 +27,18 @@ pub fn steps() -> u64 {
 }
 
 /// Cancels every current and future call of this process, regardless of `otherwise`.
-pub fn give_up() {
-    GIVEN_UP.get_or_init(Instant::now);
+pub fn cancel() {
+    CANCELLED.get_or_init(Instant::now);
 }
 
-/// Whether [`give_up`] was called.
-pub fn is_given_up() -> bool {
-    given_up_at().is_some()
+/// Whether [`cancel`] was called.
+pub fn is_cancelled() -> bool {
+    cancelled_at().is_some()
 }
 
-/// The time of the first [`give_up`].
-pub fn given_up_at() -> Option<Instant> {
-    GIVEN_UP.get().copied()
+/// The time of the first [`cancel`].
+pub fn cancelled_at() -> Option<Instant> {
+    CANCELLED.get().copied()
 }
 
 /// The flag behind [`is_stopping`], for a signal handler to set.
@@ -69,7 +69,7 @@ pub fn receive<T>(from: &Receiver<T>, until: Option<Instant>) -> Result<T, RecvT
     loop {
         let left = until.map(|until| until.saturating_duration_since(Instant::now()));
         match from.recv_timeout(left.unwrap_or(PULSE).min(PULSE)) {
-            Err(RecvTimeoutError::Timeout) if !is_given_up() && left != Some(Duration::ZERO) => {
+            Err(RecvTimeoutError::Timeout) if !is_cancelled() && left != Some(Duration::ZERO) => {
                 until.inspect(|_| advance());
             }
             received => return received.inspect(|_| advance()),

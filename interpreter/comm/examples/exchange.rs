@@ -22,7 +22,7 @@ fn main() -> Result<()> {
 
 fn measure(rank: usize, meet: &str) -> Result<()> {
     let timeout = Duration::from_secs(60);
-    let world = Gloo::meet(&Rendezvous { rank, ranks: 2, meet, timeout })?;
+    let world = Gloo::rendezvous(&Rendezvous { rank, ranks: 2, meet, timeout })?;
     let group = world.group(&[0, 1])?;
     let say = |line: String| {
         if rank == 0 {
@@ -61,7 +61,7 @@ fn measure(rank: usize, meet: &str) -> Result<()> {
 
 /// Sends from rank 0 to rank 1.
 fn pass(group: &Arc<dyn Group>, tensor: &Tensor) -> Result<()> {
-    match group.place() {
+    match group.group_rank() {
         0 => group.send(tensor, 1)?.wait(),
         _ => group.receive(tensor, 0),
     }

@@ -107,7 +107,7 @@ impl Control for LocalStore {
 }
 
 impl Group for SingleGroup {
-    fn place(&self) -> usize {
+    fn group_rank(&self) -> usize {
         0
     }
 

@@ -106,7 +106,7 @@ impl FakeGroup {
 }
 
 impl Group for FakeGroup {
-    fn place(&self) -> usize {
+    fn group_rank(&self) -> usize {
         self.place
     }
 

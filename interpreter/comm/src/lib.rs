@@ -98,7 +98,7 @@ pub enum Combine {
 /// the result, and only [`Group::synchronize`] waits for it.
 pub trait Group: std::fmt::Debug {
     /// This rank's group rank: its index among the members.
-    fn place(&self) -> usize;
+    fn group_rank(&self) -> usize;
 
     /// Global ranks of the members.
     fn members(&self) -> &[usize];

@@ -141,7 +141,7 @@ impl RecordedGroup {
 
     /// Logs an all-to-all that sends each member a number of rows of a tensor.
     fn log_all_to_all(&self, tensor: &Tensor, rows: &[i64]) {
-        let others = rows.iter().sum::<i64>() - rows.get(self.place()).unwrap_or(&0);
+        let others = rows.iter().sum::<i64>() - rows.get(self.group_rank()).unwrap_or(&0);
         let width: i64 = tensor.size().iter().skip(1).product();
         self.log_elements(Collective::AllToAll, (others.max(0) * width) as usize, tensor, None);
     }
@@ -163,7 +163,7 @@ impl RecordedGroup {
 
     fn sent_on_ring(&self, kind: Collective, bytes: u64, peer: Option<usize>) -> u64 {
         let count = self.group.members().len();
-        let (next, n) = ((self.group.place() + 1) % count, count as u64);
+        let (next, n) = ((self.group.group_rank() + 1) % count, count as u64);
         match kind {
             Collective::AllReduce => 2 * bytes * (n - 1) / n,
             Collective::AllGather | Collective::ReduceScatter => bytes * (n - 1) / n,
@@ -175,8 +175,8 @@ impl RecordedGroup {
 }
 
 impl Group for RecordedGroup {
-    fn place(&self) -> usize {
-        self.group.place()
+    fn group_rank(&self) -> usize {
+        self.group.group_rank()
     }
 
     fn members(&self) -> &[usize] {

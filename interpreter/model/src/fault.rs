@@ -14,7 +14,7 @@ pub struct Fault {
     /// The communication failure behind it, if it is only the consequence of another rank's failure.
     pub lost: Option<CommError>,
     /// Whether the call did not fail but was cancelled, because the run ends.
-    pub is_given_up: bool,
+    pub is_cancelled: bool,
 }
 
 /// Results of this crate.
@@ -32,8 +32,8 @@ impl Fault {
     }
 
     /// The cancellation of a call, because the run ends before its iteration.
-    pub fn given_up() -> Self {
-        Fault { is_given_up: true, ..Fault::of_other_ranks("R402", "the run ended on other ranks".into()) }
+    pub fn cancelled() -> Self {
+        Fault { is_cancelled: true, ..Fault::of_other_ranks("R402", "the run ended on other ranks".into()) }
     }
 
     /// The end of a run on a rank that has not failed itself, with the code and the message of the failure on `rank`,
@@ -97,7 +97,7 @@ pub(crate) fn unwind_if_failed<T>(result: Result<T>) -> T {
 /// Counts a step of a model's call as progress, and unwinds out of that call once it is cancelled.
 pub fn heartbeat() {
     progress::advance();
-    if progress::is_given_up() {
+    if progress::is_cancelled() {
         unwind_if_lost(Err(CommError { message: "the run is ending".into(), timed_out: false, missing: None }))
     }
 }
@@ -132,7 +132,7 @@ impl std::error::Error for Fault {}
 
 impl From<Box<Diagnostic>> for Fault {
     fn from(diagnostic: Box<Diagnostic>) -> Self {
-        Fault { diagnostic, lost: None, is_given_up: false }
+        Fault { diagnostic, lost: None, is_cancelled: false }
     }
 }
 

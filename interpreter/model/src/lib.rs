@@ -226,7 +226,7 @@ impl Model {
         }
         let layout = ParameterMap::new(whole, &part.shard);
         let (data, zero) = (&part.groups.data, part.groups.layout.zero);
-        let shares = ZeroShards::new(&layout, data.place(), data.members().len(), zero);
+        let shares = ZeroShards::new(&layout, data.group_rank(), data.members().len(), zero);
         let len = match part.base {
             BaseFormat::Full => shares.len(shares.weights()),
             BaseFormat::Nf4 => shares.ends().iter().map(parallel::zero::length).sum(),

@@ -79,8 +79,8 @@ impl Copies {
             target.layout.offload = target.layout.offload.or(offload).or(mesh.layout.offload);
         }
         for id in &nodes {
-            if let NodeKind::Blend { model, toward, .. } = graph.dag.node(*id).kind {
-                copies.blend(*id, model, toward);
+            if let NodeKind::EmaUpdate { model, toward, .. } = graph.dag.node(*id).kind {
+                copies.place_ema_update(*id, model, toward);
             }
         }
         copies
@@ -111,7 +111,7 @@ impl Copies {
     }
 
     /// Places an EMA update on its model's first copy, which becomes the source copy.
-    fn blend(&mut self, id: NodeId, model: ModelId, toward: ModelId) {
+    fn place_ema_update(&mut self, id: NodeId, model: ModelId, toward: ModelId) {
         let first = |of: ModelId| {
             let own = |c: &WeightCopy| c.model == of && !c.exact && !c.late;
             let found = self.all.iter().position(own);

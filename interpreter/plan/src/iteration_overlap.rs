@@ -105,7 +105,6 @@ fn opening_calls(graph: &Graph, needs: &Needs) -> Vec<NodeId> {
 
 /// Whether a model is the trained one, or an EMA of it.
 fn follows(graph: &Graph, read: ModelId, trained: ModelId) -> bool {
-    let is_ema =
-        |kind: &NodeKind| matches!(*kind, NodeKind::Blend { model, toward, .. } if model == read && toward == trained);
+    let is_ema = |kind: &NodeKind| matches!(*kind, NodeKind::EmaUpdate { model, toward, .. } if model == read && toward == trained);
     read == trained || graph.kinds().any(is_ema)
 }

@@ -70,7 +70,7 @@ impl<'g> Lowering<'g> {
     /// The mesh of a node; `None` if each section that needs the result computes it.
     fn mesh(&self, id: NodeId) -> Option<&Mesh> {
         match &self.graph.dag.node(id).kind {
-            NodeKind::Blend { .. } => Some(&self.copies.get(*self.copies.of.get(&id.0)?).mesh),
+            NodeKind::EmaUpdate { .. } => Some(&self.copies.get(*self.copies.of.get(&id.0)?).mesh),
             _ => self.placement.mesh(id),
         }
     }

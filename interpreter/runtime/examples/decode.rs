@@ -27,7 +27,7 @@ fn main() -> Outcome {
     }
     if let Ok(place) = std::env::var(RANK) {
         let (rank, meet) = place.split_once('@').ok_or("a rank and an address")?;
-        let world = Gloo::meet(&Rendezvous {
+        let world = Gloo::rendezvous(&Rendezvous {
             rank: rank.parse()?,
             ranks: layout.ranks(),
             meet,
@@ -78,7 +78,7 @@ fn measure(arguments: &[String], part: &ModelPart) -> Outcome {
             marks.push(start.elapsed().as_secs_f64() * 1e3);
             true
         })?;
-        if part.groups.all.place() > 0 {
+        if part.groups.all.group_rank() > 0 {
             continue;
         }
         let mut steps: Vec<f64> = marks.windows(2).map(|w| w[1] - w[0]).collect();

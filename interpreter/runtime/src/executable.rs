@@ -152,7 +152,7 @@ fn stop_flag(rank_args: Option<&RankArgs>) -> Arc<AtomicBool> {
         raised.store(true, Ordering::SeqCst);
         // A committed iteration is finished, unless it waits for a reward that may never end.
         wait_for_silence();
-        progress::give_up();
+        progress::cancel();
         if several {
             wait_for_silence();
             kill_self();

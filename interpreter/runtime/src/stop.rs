@@ -2,7 +2,7 @@
 //!
 //! A state can be saved only between iterations. So a rank *commits* to an iteration in the shared store before it changes a model
 //! in it. A signal or a failure closes the run there: all ranks finish the committed iteration, and no later one can be committed.
-//! When all have finished it, whatever they do beyond it has changed nothing. It is given up, and their collectives are aborted.
+//! When all have finished it, whatever they do beyond it has changed nothing. It is cancelled, and their collectives are aborted.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -74,12 +74,12 @@ impl Stop {
             None if self.is_asked() => commitment.closed(StopTime::AfterIteration),
             None => Commitment { iteration: commitment.iteration.max(iteration), end: None },
         })?;
-        if iteration <= commitment.iteration { Ok(()) } else { Err(Fault::given_up()) }
+        if iteration <= commitment.iteration { Ok(()) } else { Err(Fault::cancelled()) }
     }
 
     /// Fails if this rank knows that the run ends before an iteration, so that none of it need begin.
     pub fn reaches(&self, iteration: usize) -> Result<()> {
-        if self.is_asked() || progress::is_given_up() { self.commit(iteration) } else { Ok(()) }
+        if self.is_asked() || progress::is_cancelled() { self.commit(iteration) } else { Ok(()) }
     }
 
     /// Closes the run for a rank that runs no more calls: it ends after this rank's last iteration at the latest.
@@ -88,13 +88,13 @@ impl Stop {
         let closed = self
             .update(|commitment| Commitment { iteration: commitment.iteration.min(done), ..commitment.closed(end) });
         if closed.is_err() || end == StopTime::AtOnce {
-            self.give_up();
+            self.cancel();
         }
     }
 
     /// Cancels this rank's calls, and aborts the collectives that it is part of.
-    pub fn give_up(&self) {
-        progress::give_up();
+    pub fn cancel(&self) {
+        progress::cancel();
         self.control.abort(Traffic::Collectives);
     }
 
@@ -116,7 +116,7 @@ impl Stop {
             Some(StopTime::AfterIteration) | None => false,
         };
         if is_due {
-            self.give_up();
+            self.cancel();
         }
         Ok(commitment.end)
     }

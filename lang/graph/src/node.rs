@@ -146,7 +146,8 @@ pub enum NodeKind {
     Append(Append),
     /// EMA update of a frozen model's weights w towards another's v: w + rate · (v - w). It reads v at the end of the
     /// iteration.
-    Blend {
+    #[serde(rename = "Blend")] // Stored jobs, and the digests of graphs, have this name.
+    EmaUpdate {
         /// The updated model.
         model: ModelId,
         /// The target model.
@@ -173,7 +174,7 @@ impl NodeKind {
             NodeKind::Answer { prompt, text, end, .. } => [*prompt, *text].into_iter().chain(*end).collect(),
             NodeKind::Reward { args, condition, .. } => args.iter().chain(condition).copied().collect(),
             NodeKind::Map { expr, .. } | NodeKind::Next { expr, .. } => vec![*expr],
-            NodeKind::Blend { rate, .. } => vec![*rate],
+            NodeKind::EmaUpdate { rate, .. } => vec![*rate],
             &NodeKind::Select { mut by, .. } => Vec::from_iter(by.operand().copied()),
             NodeKind::Train(t) => t.roots().chain(t.condition).collect(),
         }
@@ -205,7 +206,7 @@ impl NodeKind {
             NodeKind::Generate { members, .. }
             | NodeKind::Answer { members, .. }
             | NodeKind::Select { members, .. } => members.iter().map(|(_, v)| *v).collect(),
-            NodeKind::Next { .. } | NodeKind::Append(_) | NodeKind::Blend { .. } => vec![],
+            NodeKind::Next { .. } | NodeKind::Append(_) | NodeKind::EmaUpdate { .. } => vec![],
             NodeKind::Forward(_) | NodeKind::Train(_) => {
                 let outputs = self.forwards().iter().flat_map(|f| &f.outputs);
                 outputs.map(|(_, v)| *v).collect()
@@ -220,7 +221,7 @@ impl NodeKind {
     pub fn changes(&self) -> Option<ModelId> {
         match self {
             NodeKind::Train(train) => Some(train.model),
-            NodeKind::Blend { model, .. } => Some(*model),
+            NodeKind::EmaUpdate { model, .. } => Some(*model),
             _ => None,
         }
     }

@@ -556,7 +556,7 @@ fn produced_values(kind: &NodeKind) -> Vec<ValueId> {
         }
         NodeKind::Forward(f) => f.outputs.iter().map(|(_, v)| *v).collect(),
         NodeKind::Reward { value, .. } | NodeKind::Map { value, .. } | NodeKind::Latest { value, .. } => vec![*value],
-        NodeKind::Train(_) | NodeKind::Next { .. } | NodeKind::Append(_) | NodeKind::Blend { .. } => vec![],
+        NodeKind::Train(_) | NodeKind::Next { .. } | NodeKind::Append(_) | NodeKind::EmaUpdate { .. } => vec![],
     }
 }
 

@@ -116,7 +116,7 @@ fn live_nodes(nodes: &mut [Node], graph: &Graph) -> Vec<bool> {
                 t.forwards.retain(|f| !f.outputs.is_empty());
                 true
             }
-            NodeKind::Next { .. } | NodeKind::Append(_) | NodeKind::Blend { .. } => true,
+            NodeKind::Next { .. } | NodeKind::Append(_) | NodeKind::EmaUpdate { .. } => true,
         };
         if *keep {
             node_reads(graph, &node.kind, &mut reads);
@@ -256,7 +256,7 @@ pub(super) fn renumber(kind: &mut NodeKind, expr: &impl Fn(&mut ExprRef), value:
             append.values.iter_mut().for_each(|(_, e, _)| expr(e));
         }
         NodeKind::Next { expr: e, .. } => expr(e),
-        NodeKind::Blend { rate, .. } => expr(rate),
+        NodeKind::EmaUpdate { rate, .. } => expr(rate),
         NodeKind::Forward(f) => pass(f),
         NodeKind::Latest { otherwise, value: v, .. } => {
             otherwise.iter_mut().for_each(expr);
@@ -307,7 +307,7 @@ fn connect(nodes: Vec<Node>, graph: &mut Graph) {
             NodeKind::Answer { rollout, .. } | NodeKind::Select { rollout, .. } => {
                 origin.insert(*rollout, id);
             }
-            NodeKind::Blend { model, toward, .. } => {
+            NodeKind::EmaUpdate { model, toward, .. } => {
                 trains.push((*model, id));
                 blends.push((*toward, id));
             }

@@ -126,7 +126,7 @@ impl Sema<'_> {
                 .is_some_and(|a| *a == rows || self.graph.steps(*a).is_some() && self.graph.axis(*a).of == Some(rows))
         };
         let repeats = |node: &&Node| match &node.kind {
-            NodeKind::Train(_) | NodeKind::Blend { .. } => false,
+            NodeKind::Train(_) | NodeKind::EmaUpdate { .. } => false,
             NodeKind::Generate { rollout, .. } | NodeKind::Forward(Forward { rollout, .. }) => {
                 is_per_row(&[self.graph.rollout(*rollout).rows])
             }

@@ -241,7 +241,7 @@ impl Sema<'_> {
         self.nodes.push(Node {
             name: format!("next {}", name.text),
             scope: Scope::Step,
-            kind: NodeKind::Blend { model: m, toward, rate },
+            kind: NodeKind::EmaUpdate { model: m, toward, rate },
             span,
         });
         Some(())

@@ -222,7 +222,7 @@ fn combine(mut tensors: impl Iterator<Item = Tensor>, how: Combine) -> Tensor {
 }
 
 impl Group for GlooGroup {
-    fn place(&self) -> usize {
+    fn group_rank(&self) -> usize {
         self.place
     }
 
@@ -346,7 +346,7 @@ impl NonMember {
 
 impl Group for NonMember {
     /// One past the last group rank: this rank has none.
-    fn place(&self) -> usize {
+    fn group_rank(&self) -> usize {
         self.members.len()
     }
 

@@ -102,7 +102,7 @@ impl Gloo {
     /// Performs the rendezvous, and returns when all ranks have arrived.
     ///
     /// It fails if the endpoint is unusable, and times out if ranks are missing, which the error names.
-    pub fn meet(config: &Rendezvous) -> Result<Self> {
+    pub fn rendezvous(config: &Rendezvous) -> Result<Self> {
         let timeout = config.timeout.min(MAX_TIMEOUT);
         let config = &Rendezvous { timeout, ..*config };
         let &Rendezvous { rank, ranks, meet, .. } = config;

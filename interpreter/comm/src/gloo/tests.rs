@@ -21,7 +21,7 @@ fn run<T: Send>(ranks: usize, timeout: Duration, each: impl Fn(&Gloo) -> Result<
         let start = |rank| {
             scope.spawn(move || {
                 let config = Rendezvous { rank, ranks, meet, timeout };
-                each(&Gloo::meet(&config)?)
+                each(&Gloo::rendezvous(&config)?)
             })
         };
         let threads: Vec<_> = (0..ranks).map(start).collect();
@@ -102,14 +102,14 @@ fn a_rank_that_never_comes_is_named() -> Result<()> {
     growing(SHORT, |timeout| {
         let meet = &meeting_point();
         let config = |rank| Rendezvous { rank, ranks: 3, meet, timeout };
-        let error = Gloo::meet(&config(0)).expect_err("nobody else came");
+        let error = Gloo::rendezvous(&config(0)).expect_err("nobody else came");
         assert!(error.timed_out);
         // Rank 0 has the same limit for connecting to its own store.
         if !error.message.starts_with("only") {
             return Err(error);
         }
         assert_eq!(error.message, "only 1 of 3 ranks connected in time; missing: 1, 2");
-        let error = Gloo::meet(&config(1)).expect_err("rank 0 is gone");
+        let error = Gloo::rendezvous(&config(1)).expect_err("rank 0 is gone");
         assert!(error.timed_out);
         assert!(error.message.contains(meet), "{error}");
         Ok(())
@@ -121,7 +121,7 @@ fn a_port_in_use_is_said() {
     let taken = TcpListener::bind("0.0.0.0:0").expect("there are free ports");
     let port = taken.local_addr().expect("it is bound").port();
     let config = Rendezvous { rank: 0, ranks: 2, meet: &format!("127.0.0.1:{port}"), timeout: SHORT };
-    let error = Gloo::meet(&config).expect_err("the port is taken");
+    let error = Gloo::rendezvous(&config).expect_err("the port is taken");
     let said = format!("port {port} is in use");
     assert!(error.message.contains(&said) && !error.timed_out, "{error}");
 }
@@ -130,7 +130,7 @@ fn a_port_in_use_is_said() {
 fn another_program_at_the_meeting_point_is_not_waited_for() {
     let other = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let meet = other.local_addr().expect("it has an address").to_string();
-    let met = Gloo::meet(&Rendezvous { rank: 1, ranks: 2, meet: &meet, timeout: Duration::from_secs(1) });
+    let met = Gloo::rendezvous(&Rendezvous { rank: 1, ranks: 2, meet: &meet, timeout: Duration::from_secs(1) });
     let error = met.expect_err("it says nothing");
     assert!(error.timed_out && error.message.contains(&meet), "{error}");
 }
@@ -212,7 +212,7 @@ fn a_member_that_goes_away_breaks_the_operation() -> Result<()> {
 #[test]
 fn the_store_listens_at_the_meeting_point_alone() -> Result<()> {
     let meet = &meeting_point();
-    let _met = Gloo::meet(&Rendezvous { rank: 0, ranks: 1, meet, timeout: Duration::from_secs(60) })?;
+    let _met = Gloo::rendezvous(&Rendezvous { rank: 0, ranks: 1, meet, timeout: Duration::from_secs(60) })?;
     assert!(TcpListener::bind(meet).is_err());
     // A store on every network would have this address too.
     assert!(TcpListener::bind(meet.replace("127.0.0.1", "127.0.0.2")).is_ok());

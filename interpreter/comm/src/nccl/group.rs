@@ -98,13 +98,13 @@ impl NcclGroup {
     /// Creates the communicator of all members. Group rank 0 generates its unique id.
     fn meet(&self) -> Result<Communicator> {
         let mut numbers = [0; Id::NUMBERS];
-        if self.place() == 0 {
+        if self.group_rank() == 0 {
             numbers = Id::generate()?.0;
         }
         let shared = Tensor::from_slice(&numbers);
         self.gloo.broadcast(&shared, 0)?;
         shared.copy_data(&mut numbers, Id::NUMBERS);
-        let position = (self.place(), self.members());
+        let position = (self.group_rank(), self.members());
         Communicator::join(&self.watchdog, Id(numbers), position, None)
     }
 
@@ -158,7 +158,11 @@ impl NcclGroup {
 
     /// The non-empty parts of an all-to-all that belong to other members, each with its group rank.
     fn of_peers(&self, parts: Vec<Tensor>) -> Vec<(usize, Tensor)> {
-        parts.into_iter().enumerate().filter(|(member, part)| *member != self.place() && part.numel() > 0).collect()
+        parts
+            .into_iter()
+            .enumerate()
+            .filter(|(member, part)| *member != self.group_rank() && part.numel() > 0)
+            .collect()
     }
 
     fn link(&self, other: usize) -> Link {
@@ -167,8 +171,8 @@ impl NcclGroup {
 }
 
 impl Group for NcclGroup {
-    fn place(&self) -> usize {
-        self.gloo.place()
+    fn group_rank(&self) -> usize {
+        self.gloo.group_rank()
     }
 
     fn members(&self) -> &[usize] {
@@ -244,7 +248,7 @@ impl Group for NcclGroup {
         if !self.are_on_gpu(send, receive)? {
             return self.gloo.all_to_all(send, send_rows, receive, receive_rows);
         }
-        let (own, sides) = (self.place(), [(send, send_rows), (receive, receive_rows)]);
+        let (own, sides) = (self.group_rank(), [(send, send_rows), (receive, receive_rows)]);
         let [give, take] = check::splits(sides, own, self.members().len())?;
         copy(&give[own], &take[own]);
         let [sends, receives] = &[give, take].map(|parts| self.of_peers(parts));
@@ -286,7 +290,7 @@ impl Group for NcclGroup {
         }
 
         let parts = [send.parts(self.members().len())?, receive.parts(self.members().len())?];
-        let [own_source, own_target] = parts.each_ref().map(|parts| parts[self.place()].shallow_clone());
+        let [own_source, own_target] = parts.each_ref().map(|parts| parts[self.group_rank()].shallow_clone());
         check::own_rows(&own_source, &own_target)?;
 
         let [sends, receives] = &parts.map(|parts| self.of_peers(parts));
@@ -302,7 +306,7 @@ impl Group for NcclGroup {
         }
         self.watchdog.check()?;
         check::contiguous(tensor)?;
-        check::peer(to, self.place(), self.members())?;
+        check::peer(to, self.group_rank(), self.members())?;
         if tensor.numel() == 0 {
             return Ok(Sending(Box::new(|| Ok(()))));
         }
@@ -326,7 +330,7 @@ impl Group for NcclGroup {
             }
             self.watchdog.check()?;
             check::contiguous(tensor)?;
-            check::peer(from, self.place(), self.members())?;
+            check::peer(from, self.group_rank(), self.members())?;
             if let Entry::Vacant(link) = incoming.entry(from) {
                 link.insert(Incoming::open(self.link(from))?);
             }
@@ -354,7 +358,7 @@ impl Group for NcclGroup {
 
     fn synchronize(&self) -> Result<()> {
         let mut others = self.members().to_vec();
-        others.remove(self.place());
+        others.remove(self.group_rank());
         let stream = self.watchdog.gpu().stream()?;
         self.watchdog.synchronize(&stream, &others)
     }

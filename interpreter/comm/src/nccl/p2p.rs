@@ -74,7 +74,7 @@ impl Link {
     }
 
     fn join(&self, id: Id, place: usize) -> Result<Communicator> {
-        let mut ranks = [self.gloo.members()[self.gloo.place()]; 2];
+        let mut ranks = [self.gloo.members()[self.gloo.group_rank()]; 2];
         ranks[1 - place] = self.rank();
         Communicator::join(&self.watchdog, id, (place, &ranks), Some(BLOCKS))
     }

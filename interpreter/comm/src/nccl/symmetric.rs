@@ -108,13 +108,13 @@ fn rendezvous(group: &GlooGroup, gpu: &Gpu, timeout: Duration) -> Result<(&'stat
 
     let mut native = null_mut();
     let mut bytes = null_mut();
-    let mut pads = SignalPads { addresses: vec![0; group.members().len()], own: group.place(), bytes: 0 };
+    let mut pads = SignalPads { addresses: vec![0; group.members().len()], own: group.group_rank(), bytes: 0 };
     // SAFETY: the store is open, the prefix lives through the call, and there is room for an address per member.
     call(|why| unsafe {
         rlhf_comm_symmetric_open(
             store.as_ptr(),
             prefix.as_ptr(),
-            group.place() as i32,
+            group.group_rank() as i32,
             group.members().len() as i32,
             gpu.ordinal() as i8,
             SYMMETRIC_BYTES as i64,

@@ -42,7 +42,7 @@ impl Backend {
             let start = |rank| {
                 scope.spawn(move || {
                     let config = Rendezvous { rank, ranks, meet, timeout };
-                    let gloo = Gloo::meet(&config)?;
+                    let gloo = Gloo::rendezvous(&config)?;
                     match self {
                         Backend::Gloo => each(Arc::new(gloo), Device::Cpu),
                         Backend::Nccl => each(Arc::new(Nccl::new(gloo, rank)?), Device::Cuda(rank)),

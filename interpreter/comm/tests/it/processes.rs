@@ -25,7 +25,7 @@ fn world(rank: usize, meet: &str) -> Result<Gloo> {
 
 fn within(rank: usize, meet: &str, timeout: Duration) -> Result<Gloo> {
     let ranks = 2;
-    Gloo::meet(&Rendezvous { rank, ranks, meet, timeout })
+    Gloo::rendezvous(&Rendezvous { rank, ranks, meet, timeout })
 }
 
 #[test]

@@ -533,7 +533,7 @@ impl TrainExecutor {
         let shape = [self.tp.local_tokens(), model.config.hidden as i64];
         let x = Tensor::empty(shape, (kind, model.device()));
         if x.numel() > 0 {
-            unwind_if_lost(stages.receive(&x, stages.place().wrapping_add_signed(offset)));
+            unwind_if_lost(stages.receive(&x, stages.group_rank().wrapping_add_signed(offset)));
         }
         x
     }
@@ -543,7 +543,7 @@ impl TrainExecutor {
 fn send(model: &Model, x: &Tensor, offset: isize) {
     let stages = &model.groups.stages;
     if x.numel() > 0 {
-        unwind_if_lost(stages.send(&x.contiguous(), stages.place().wrapping_add_signed(offset)));
+        unwind_if_lost(stages.send(&x.contiguous(), stages.group_rank().wrapping_add_signed(offset)));
     }
 }
 

@@ -28,7 +28,7 @@ pub(super) fn all_gather(group: &dyn Group, shard: &Tensor, vocabulary: usize) -
 
 /// The rows that [`all_to_all`] gives this rank; possibly none.
 pub(super) fn local_rows(group: &dyn Group, rows: usize) -> Range<usize> {
-    part(rows, group.members().len(), group.place())
+    part(rows, group.members().len(), group.group_rank())
 }
 
 /// Exchanges the members' contiguous shards `[rows, local vocabulary]` for `[local rows, vocabulary]`.

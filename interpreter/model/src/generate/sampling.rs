@@ -44,7 +44,7 @@ impl VocabParallelLogits<'_> {
         self.group.all_gather(&own, &all)?;
         let weights = Vec::<f64>::try_from(&all)?;
         // One rank has each draw, the others zeros.
-        let draws = part.draws(self.group.place(), &tops, &weights);
+        let draws = part.draws(self.group.group_rank(), &tops, &weights);
         let draws = draws.iter().flat_map(|d| d.as_ref().map_or([0.0; 2], encode));
         let draws = Tensor::from_slice(&draws.collect::<Vec<_>>());
         self.group.all_reduce(&draws, Combine::Sum)?;

@@ -59,7 +59,7 @@ pub(crate) struct RoundTrip<'e, const N: usize> {
 
 /// The tokens that this rank sends, of a tensor over its replica's. Tensor-parallel ranks have the same tokens, so they divide them.
 pub(crate) fn own_tokens(groups: &ProcessGroups, all: &Tensor) -> Tensor {
-    let (place, count) = (groups.tensor.place(), groups.tensor.members().len());
+    let (place, count) = (groups.tensor.group_rank(), groups.tensor.members().len());
     let own = own_rows(all.size()[0], place as i64, count as i64);
     all.narrow(0, own.start, length(&own))
 }
@@ -79,7 +79,7 @@ impl TokenExchange {
     /// Collective over the expert-parallel group; the host waits for the device.
     pub fn new(replicas: ExpertReplicas, ends: &Tensor, device: Device) -> TokenExchange {
         let group = replicas.groups.experts.clone();
-        let (own, size) = (group.place(), group.members().len());
+        let (own, size) = (group.group_rank(), group.members().len());
         let local = ends.size()[0] / size as i64;
         let ends = all_gather_rows(&*group, &ends.unsqueeze(0), size as i64);
         // `[members, experts + 1]`: the first row for each expert, then the number of rows.
@@ -225,7 +225,7 @@ mod tests {
     /// came to this rank in each chunk.
     fn skewed_round_trip(rank: usize, meet: &str, chunks: usize) -> Vec<i64> {
         let rendezvous = Rendezvous { rank, ranks: 4, meet, timeout: Duration::from_secs(60) };
-        let world = Gloo::meet(&rendezvous).expect("all ranks meet");
+        let world = Gloo::rendezvous(&rendezvous).expect("all ranks meet");
         let layout = "d4e4".parse().expect("a layout");
         let groups = ProcessGroups::new(&world, &Mesh { first: 0, layout });
         let groups = groups.expect("groups").expect("a rank of the mesh");

@@ -137,7 +137,7 @@ impl Model {
     /// This rank's range of the adapters. Every rank of the mesh has all of them, so all ranks divide them.
     fn own_adapters(&self) -> Rectangle {
         let all = &self.groups.all;
-        let (place, count) = (all.place() as i64, all.members().len() as i64);
+        let (place, count) = (all.group_rank() as i64, all.members().len() as i64);
         Rectangle::of_vector(own_rows(self.trained().size()[0], place, count))
     }
 

@@ -136,7 +136,7 @@ impl ProcessGroups {
     /// Opens the connections of all groups that carry tensors on `device`, and those between pipeline stages, for a model of width
     /// `hidden`. NCCL takes its buffers from the driver at first use, when libtorch's allocator may hold all memory.
     pub fn warm_up(&self, device: Device, hidden: usize) -> rlhf_comm::Result<()> {
-        let (place, count) = (self.stages.place(), self.stages.members().len());
+        let (place, count) = (self.stages.group_rank(), self.stages.members().len());
         let one = || Tensor::zeros([1], (Kind::Float, device));
         let mut groups = vec![&self.tensor, &self.data, &self.context, &self.stages, &self.all];
 
@@ -259,7 +259,7 @@ fn scatter_by<G: Group + ?Sized, T>(group: &G, whole: &Tensor, scatter: Collecti
     let (len, count) = (whole.size()[0], group.members().len() as i64);
     let part = largest(len, count);
     let sum = Tensor::empty(shape(whole, part), (whole.kind(), whole.device()));
-    let own = own_rows(len, group.place() as i64, count);
+    let own = own_rows(len, group.group_rank() as i64, count);
     let issued = unwind_if_lost(scatter(group, &padded(whole, count * part), &sum));
     (issued, sum.narrow(0, 0, own.end - own.start))
 }

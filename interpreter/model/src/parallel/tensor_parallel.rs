@@ -26,7 +26,7 @@ pub struct TensorParallel {
 
 impl TensorParallel {
     pub fn new(groups: &ProcessGroups, tokens: i64) -> TensorParallel {
-        let (place, count) = (groups.tensor.place(), groups.tensor.members().len());
+        let (place, count) = (groups.tensor.group_rank(), groups.tensor.members().len());
         TensorParallel {
             group: groups.tensor.clone(),
             tokens,

@@ -253,7 +253,7 @@ impl Model {
         let stages = &self.groups.stages;
         let last = stages.members().len() - 1;
         let tied = self.config.tied && self.config.head == HeadKind::Language;
-        let (slot, other) = match stages.place() {
+        let (slot, other) = match stages.group_rank() {
             _ if last == 0 || !tied => return,
             0 => (&self.layout.weights.embed, last),
             place if place == last => (&self.layout.weights.head, 0),
@@ -337,7 +337,7 @@ fn square(numbers: &Tensor) -> f64 {
 
 /// Sums the partial gradients of replicated parameters over the tensor-parallel ranks, in one all-reduce.
 fn reduce_partial<'p>(placed: impl Iterator<Item = (&'p Parameter, Tensor)>, groups: &ProcessGroups) {
-    let (ranks, place) = (groups.tensor.members().len(), groups.tensor.place());
+    let (ranks, place) = (groups.tensor.members().len(), groups.tensor.group_rank());
     if ranks == 1 {
         return;
     }

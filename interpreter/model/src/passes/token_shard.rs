@@ -163,7 +163,7 @@ impl Partition {
 
     /// This rank's tokens of a batch, with the response tokens that they predict. It has at least one of each.
     fn packed(&self, all: &Packed, group: &Arc<dyn Group>) -> Packed {
-        let member = group.place();
+        let member = group.group_rank();
         let own = self.chunks.iter().filter(|chunk| chunk.member == member);
         let mut tokens: Vec<usize> = own.flat_map(|chunk| chunk.tokens.clone()).collect();
         let mut branches = self.branches(&all.branches, member);
@@ -203,7 +203,7 @@ impl Partition {
         let mut counts = vec![0i64; group.members().len()];
         for (position, token) in (0i64..).zip(selected) {
             let (member, row) = self.locate(*token);
-            if member == group.place() {
+            if member == group.group_rank() {
                 indices.push(row);
                 own.push(position);
             }

@@ -102,7 +102,7 @@ impl<'w> Calls<'w> {
         // The calls that a node's results depend on, by node.
         let mut upstream: Vec<Vec<usize>> = vec![vec![]; graph.dag.order().count()];
         for id in graph.order(Scope::Step) {
-            if let NodeKind::Blend { model, toward, .. } = graph.dag.node(id).kind {
+            if let NodeKind::EmaUpdate { model, toward, .. } = graph.dag.node(id).kind {
                 emas.push((model, toward));
             }
             let read = needs.inputs(id).iter();

@@ -197,7 +197,7 @@ fn examine_nccl(
         _ => everyone.clone(),
     };
     let ranks = group.members().len();
-    let place = group.place();
+    let place = group.group_rank();
     let before = (place + ranks - 1) % ranks;
 
     // Small whole numbers, whose sums are exact in any order, also over thousands of ranks.

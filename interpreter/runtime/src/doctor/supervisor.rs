@@ -44,8 +44,8 @@ pub(super) fn examine(job: &DoctorJob, mut report: impl FnMut(&Finding)) -> Resu
         let why = reported.unwrap_or_else(|| format!("the process ended with {status}"));
         let finding = match provisional {
             None if status.success() => return Ok(job.done),
-            Some(finding) if !progress::is_given_up() && is_hung => finding.hung(),
-            Some(finding) if !progress::is_given_up() => finding.because(why),
+            Some(finding) if !progress::is_cancelled() && is_hung => finding.hung(),
+            Some(finding) if !progress::is_cancelled() => finding.because(why),
             _ => return Err(Fault::new(why)),
         };
         report(&finding);

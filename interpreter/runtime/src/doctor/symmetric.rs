@@ -87,7 +87,7 @@ fn agrees_at_all_sizes(group: &dyn Group, gpu: usize, kind: Kind) -> Result<bool
 fn agrees(group: &dyn Group, gpu: usize, partial: &Tensor, replays: usize) -> Result<bool> {
     let (rows, width) = partial.size2()?;
     let ramp = |len| Tensor::arange(len, (Kind::Int64, partial.device()));
-    let first = (ramp(rows * DEPTH) * (group.place() as i64 + 1)).remainder(PERIOD);
+    let first = (ramp(rows * DEPTH) * (group.group_rank() as i64 + 1)).remainder(PERIOD);
     let input = first.view([rows, DEPTH]).to_kind(partial.kind());
     // Each column selects one input, so that the products stay small.
     let weight = ramp(width).remainder(DEPTH).eq_tensor(&ramp(DEPTH).unsqueeze(1)).to_kind(partial.kind());

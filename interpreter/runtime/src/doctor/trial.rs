@@ -108,11 +108,11 @@ fn watch(limits: HangLimits, events: &Receiver<Event>, vote: &TrialVote) -> Resu
     let mut limit = limits.usual;
     let mut begun = Instant::now();
     let mut reported = None;
-    let mut announces_delay = vote.ranks.place() == 0;
+    let mut announces_delay = vote.ranks.group_rank() == 0;
 
     loop {
         match progress::receive(events, Some(Instant::now() + POLL)) {
-            _ if progress::is_given_up() || progress::is_stopping() => return Err(Fault::given_up()),
+            _ if progress::is_cancelled() || progress::is_stopping() => return Err(Fault::cancelled()),
             Ok(Event::Checking(finding)) => {
                 provisional = finding;
                 limit = limits.of(&provisional);
@@ -125,7 +125,7 @@ fn watch(limits: HangLimits, events: &Receiver<Event>, vote: &TrialVote) -> Resu
             Ok(_) => {}
             Err(RecvTimeoutError::Disconnected) => {
                 let why = reported.unwrap_or_else(|| "the process crashed".into());
-                return Ok(Some(provisional.because(format!("rank {}: {why}", vote.ranks.place()))));
+                return Ok(Some(provisional.because(format!("rank {}: {why}", vote.ranks.group_rank()))));
             }
             Err(RecvTimeoutError::Timeout) if begun.elapsed() > limit => {
                 return Ok(Some(provisional.hung().because(format!("no result within {} s", limit.as_secs()))));
@@ -167,7 +167,7 @@ impl TrialVote {
     /// The earliest of the ranks' objections.
     pub fn first_objection(&self, own: Option<Finding>) -> Result<Option<Finding>> {
         if own.is_some() {
-            self.control.exchange(self.key, "", &self.ranks.place().to_string())?;
+            self.control.exchange(self.key, "", &self.ranks.group_rank().to_string())?;
         }
         if self.any(own.is_some())?
             && let Some(rank) = self.first_objector()?

@@ -118,7 +118,7 @@ impl Tape {
     pub(super) fn place_in_replica(&self) -> (usize, usize) {
         self.replica
             .iter()
-            .fold((0, 1), |(index, count), group| (index + count * group.place(), count * group.members().len()))
+            .fold((0, 1), |(index, count), group| (index + count * group.group_rank(), count * group.members().len()))
     }
 
     /// All-reduces in place over the ranks with this rank's tokens.

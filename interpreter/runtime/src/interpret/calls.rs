@@ -23,8 +23,8 @@ impl Rank<'_> {
         // These nodes are too quick to be announced or timed.
         let is_local = matches!(node.kind, NodeKind::Load { .. } | NodeKind::Map { .. } | NodeKind::Latest { .. });
         if !is_local {
-            if progress::is_given_up() {
-                return Err(Fault::given_up());
+            if progress::is_cancelled() {
+                return Err(Fault::cancelled());
             }
             self.begin_instruction(&node.name, frame.iteration);
         }
@@ -102,7 +102,7 @@ impl Rank<'_> {
                 train::forward(setup, id, forward, &model, frame)
             }
             NodeKind::Train(train) => self.trainer.train(node, train, copies.get_mut(copies.id(id)?)?, frame),
-            NodeKind::Blend { model, toward, rate, .. } => {
+            NodeKind::EmaUpdate { model, toward, rate, .. } => {
                 self.trainer.update_ema((id, *model), *toward, *rate, copies, frame)
             }
             NodeKind::Append(append) => frame.append(setup.graph, append),

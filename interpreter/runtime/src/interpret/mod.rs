@@ -78,7 +78,7 @@ struct Rank<'a> {
 ///
 /// `rank_args` says which of several ranks this is; without it the run has one.
 pub fn run(job: &Job, rank_args: Option<&RankArgs>, stop: &Arc<AtomicBool>) -> Result<()> {
-    let meeting = agreement::meet(job, rank_args)?;
+    let meeting = agreement::rendezvous(job, rank_args)?;
     let limits = WatchLimits {
         patience: Duration::from_secs_f64(job.patience),
         heartbeat: meeting.rank_args.is_some().then_some(FaultPolicy::from_env()?.heartbeat_timeout),

@@ -18,7 +18,7 @@ impl Rank<'_> {
     /// Ends the run with all other ranks, after this rank's loop has ended or has failed with `fault`.
     pub fn shut_down(&mut self, fault: Option<Fault>, mut open: VecDeque<OpenIteration>) -> Result<Verdict> {
         let stop = self.watchdog.stop();
-        let is_consequence = |fault: &Fault| fault.lost.is_some() || progress::is_given_up();
+        let is_consequence = |fault: &Fault| fault.lost.is_some() || progress::is_cancelled();
         let stall = self.watchdog.failure().filter(|_| fault.is_some());
         let own = stall.or(fault.clone().filter(|fault| !is_consequence(fault)));
         if let Some(fault) = &fault {
@@ -26,7 +26,7 @@ impl Rank<'_> {
                 // A rank that fails ahead of the others lets them finish its last iteration, unless the run already ends earlier.
                 let _ = stop.commit(stop.done());
             }
-            let has_lost_a_rank = fault.lost.is_some() && !fault.is_given_up && !progress::is_given_up();
+            let has_lost_a_rank = fault.lost.is_some() && !fault.is_cancelled && !progress::is_cancelled();
             stop.leave(if has_lost_a_rank { StopTime::AtOnce } else { StopTime::AfterIteration });
             self.comm.messages().leave();
             // On a GPU an update may have read a collective that failed.
@@ -64,7 +64,7 @@ impl Rank<'_> {
             (None, _) if verdict.is_complete || !verdict.is_early || (verdict.is_stopped && verdict.is_resumable) => {
                 None
             }
-            (None, own) => Some(own.or(fault.filter(|fault| fault.lost.is_some())).unwrap_or_else(Fault::given_up)),
+            (None, own) => Some(own.or(fault.filter(|fault| fault.lost.is_some())).unwrap_or_else(Fault::cancelled)),
         };
         let Some(failure) = failure else {
             return saved.map(|()| verdict);

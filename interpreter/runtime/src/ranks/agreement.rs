@@ -94,7 +94,7 @@ pub fn allows_overlap() -> Result<bool> {
 
 /// The time that chat templates read: that of rank 0, since other machines start later or are in another time zone.
 pub fn template_time(job: &Job, ranks: &dyn Group) -> Result<Option<i64>> {
-    let is_first = ranks.place() == job.only_rank.unwrap_or(0);
+    let is_first = ranks.group_rank() == job.only_rank.unwrap_or(0);
     let time = Tensor::from_slice(&[job.template_time.filter(|_| is_first).unwrap_or(0)]);
     ranks.all_reduce(&time, Combine::Max)?;
     Ok(job.template_time.map(|_| time.int64_value(&[0])))
@@ -141,7 +141,7 @@ fn differing(ranks: &dyn Group, own: &[u64]) -> Result<Vec<usize>> {
 }
 
 /// The rendezvous of a run. Fails if the plan is for another number of ranks.
-pub fn meet(job: &Job, rank_args: Option<&RankArgs>) -> Result<Meeting> {
+pub fn rendezvous(job: &Job, rank_args: Option<&RankArgs>) -> Result<Meeting> {
     if let Some(rank) = job.only_rank {
         return rendezvous::with_fake_peers(rank, job.placement.ranks, job.device);
     }

@@ -105,7 +105,7 @@ impl WeightCopies<'_> {
                 nodes.any(kind)
             };
             let trained = changed(&|kind| matches!(kind, NodeKind::Train(_)));
-            let follows = changed(&|kind| matches!(kind, NodeKind::Blend { .. }));
+            let follows = changed(&|kind| matches!(kind, NodeKind::EmaUpdate { .. }));
             let optim = declared.optim.as_ref().filter(|_| trained);
             let mut local = LocalCopy {
                 optimizer: optim.map(|optim| {
@@ -278,7 +278,7 @@ pub fn read_model(setup: &Setup, id: ModelId, dtype: model::Dtype, part: &ModelP
                 text += ", with a new `score.weight`";
             }
             note(text);
-            if part.groups.all.place() == 0
+            if part.groups.all.group_rank() == 0
                 && let Some(lost) = stored.merge_loss(dtype, part).map_err(|f| f.at(span))?
             {
                 let warning = rounded_away(checkpoint, lost, base).at(span);

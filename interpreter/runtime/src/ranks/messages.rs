@@ -103,8 +103,8 @@ impl Messages {
     }
 
     /// This rank.
-    pub fn place(&self) -> usize {
-        self.ranks.place()
+    pub fn group_rank(&self) -> usize {
+        self.ranks.group_rank()
     }
 
     /// Whether the other ranks are fake. No header arrives then, and a receiver synthesizes the message that it expects.
@@ -139,7 +139,7 @@ impl Messages {
 
     /// Tells all other ranks that this one sends nothing more, so that none waits for it.
     pub fn leave(&self) {
-        for other in (0..self.ranks.members().len()).filter(|other| *other != self.place()) {
+        for other in (0..self.ranks.members().len()).filter(|other| *other != self.group_rank()) {
             // A rank that is gone waits for nothing.
             let _ = guarded(|| self.send(Topic::Leaving, &vec![], other));
         }
@@ -166,7 +166,7 @@ impl Messages {
                 }
                 if self.left.contains(&from) {
                     self.receive_into(&open);
-                    return Err(Fault::given_up());
+                    return Err(Fault::cancelled());
                 }
                 let (other, parcel) = self.receive_header(from)?;
                 if other == Topic::Leaving {
@@ -225,7 +225,7 @@ pub fn post_json<T: Serialize + DeserializeOwned>(group: &dyn Group, own: Vec<T>
         return Ok(own);
     }
 
-    if group.place() == 0 {
+    if group.group_rank() == 0 {
         let words = pack_json(&own)?;
         let length = Tensor::from_slice(&[words.numel() as i64]);
         for member in 1..group.members().len() {
@@ -254,7 +254,7 @@ pub fn broadcast_json_from<T: Serialize + DeserializeOwned>(
     let mut words = pack_json(&own)?;
     let length = Tensor::from_slice(&[words.numel() as i64]);
     group.broadcast(&length, from)?;
-    if group.place() != from {
+    if group.group_rank() != from {
         words = Tensor::empty([length.int64_value(&[0])], (Kind::Int64, Device::Cpu));
     }
     if words.numel() > 0 {

@@ -108,7 +108,7 @@ pub fn meet(
     if rank > 0 {
         check_reachable(rank, meet, patience)?;
     }
-    let gloo = Gloo::meet(&gloo::Rendezvous { rank, ranks, meet, timeout: patience }).inspect_err(|error| {
+    let gloo = Gloo::rendezvous(&gloo::Rendezvous { rank, ranks, meet, timeout: patience }).inspect_err(|error| {
         if error.timed_out {
             events::emit(Event::ClusterFault { silent_rank: error.missing });
         }

@@ -40,7 +40,7 @@ pub fn check_imports(job: &Job, ranks: &dyn Group, hosts: &Hosts) -> Result<()> 
         return Ok(());
     }
     let digest = |path: &Path| Some(philox::hash(&untrusted::read(&Path::new(&job.base).join(path)).ok()?));
-    let imported = if ranks.place() == 0 { imported_files(job) } else { BTreeSet::new() };
+    let imported = if ranks.group_rank() == 0 { imported_files(job) } else { BTreeSet::new() };
     let first = broadcast_json(ranks, imported.into_iter().filter_map(|path| Some((digest(&path)?, path))).collect())?;
 
     // A machine without the file imports it from another path, or reports the failed import.
@@ -56,7 +56,7 @@ pub(super) fn refuse_difference(
     hosts: &Hosts,
 ) -> Result<()> {
     let mut ids = vec![0i64; ranks.members().len()];
-    ids[ranks.place()] = difference.as_ref().map_or(0, |text| (philox::hash(text) >> 1) as i64 | 1);
+    ids[ranks.group_rank()] = difference.as_ref().map_or(0, |text| (philox::hash(text) >> 1) as i64 | 1);
     let ids = Tensor::from_slice(&ids);
     ranks.all_reduce(&ids, Combine::Max)?;
     let ids = Vec::<i64>::try_from(&ids)?;

@@ -16,7 +16,7 @@ use crate::sizes::SIZES;
 
 /// The minimum of all ranks' sizes. NCCL has connected and the rewards have loaded, but no model has.
 pub fn agree(job: &Job, device: Device, ranks: &dyn Group) -> Result<MemorySizes> {
-    let reduced = reduced(job, device, ranks.place());
+    let reduced = reduced(job, device, ranks.group_rank());
     report_shortfall(reduced.map_or(0, |(bytes, _)| bytes), ranks)?;
     let mut sizes = reduced.map(|(_, sizes)| sizes.clone()).unwrap_or_else(|| MemorySizes {
         pass_tokens: job.pass_tokens,

@@ -215,9 +215,9 @@ impl<'a> Generator<'a> {
             // Aborted collectives leave garbage on a GPU, also on peers that know of no abort yet, and the last save stores what is
             // recorded. The vote fails if any rank has aborted its groups.
             if call.setup.device.is_cuda()
-                && vote::any(&*copies.model(id)?.groups.all, rlhf_base::progress::is_given_up())?
+                && vote::any(&*copies.model(id)?.groups.all, rlhf_base::progress::is_cancelled())?
             {
-                return Err(Fault::given_up());
+                return Err(Fault::cancelled());
             }
             round.record(iteration, open);
         }
@@ -280,7 +280,7 @@ fn report_progress(node: &Node, iteration: usize, total: usize) -> impl FnMut(Ge
     let mut before = GenerationProgress::default();
     move |progress| {
         // A server is also polled while nothing advances.
-        if std::mem::replace(&mut before, progress) != progress || rlhf_base::progress::is_given_up() {
+        if std::mem::replace(&mut before, progress) != progress || rlhf_base::progress::is_cancelled() {
             heartbeat();
         }
         if emitted.elapsed().as_millis() >= 250 {

@@ -92,7 +92,7 @@ impl Assignment {
             if let Some(known) = known.get_mut(r) {
                 *known = Some(ResponseInfo::of(&response, finished)?);
             }
-            if self.slots[r].holder(senders) == mesh.place() {
+            if self.slots[r].holder(senders) == mesh.group_rank() {
                 own.push((r, ResponseInfo::of(&response, finished)?));
             }
             held[r] = Some(Rc::new(response));

@@ -70,7 +70,7 @@ impl StartingRewards {
 
     /// Waits for the workers, tells `all` ranks how their functions are called, and starts those of the other callers.
     fn wait(&mut self, job: &Job, all: &dyn Group) -> Result<()> {
-        let rank = all.place();
+        let rank = all.group_rank();
         for (id, thread) in (0..).map(RewardId).zip(self.threads.drain(..)) {
             let mut workers = thread.map(joined).transpose()?;
             let asks = |workers: &RewardWorkers, field| i64::from(workers.asks(field));

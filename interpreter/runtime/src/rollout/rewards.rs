@@ -76,7 +76,7 @@ impl<'a> Rewards<'a> {
         let mut scores = vec![0.0; numel(axes, &frame.env.shapes)?];
         let mut details = vec![];
         let called = self.called(id, frame)?;
-        if ranks.place() == first {
+        if ranks.group_rank() == first {
             let (scored, info) = self.settle(id, answers, &called, frame)?;
             (scores, details) = (scored.values, vec![(scored.texts, info)]);
         }

@@ -59,7 +59,7 @@ impl<'a> LocalSampler<'a> {
     pub fn new(setup: &Setup, id: NodeId, model: ModelId, copies: &'a mut WeightCopies) -> Result<Self> {
         copies.free_gradients();
         let model = copies.sampler(id, model)?;
-        if let Some(why) = generate::slow_path(model).filter(|_| model.groups.all.place() == 0) {
+        if let Some(why) = generate::slow_path(model).filter(|_| model.groups.all.group_rank() == 0) {
             setup.warn_once_on_rank(why.into(), Fault::new(why));
         }
         Ok(LocalSampler { model, max_rows: setup.layout(id).decode.unwrap_or(generate::MAX_ROWS) })
@@ -83,7 +83,7 @@ impl Sampler for LocalSampler<'_> {
         };
         let _payload = counts::sending(Payload::Activations);
         let mut sampled = with_environment(call.episodes, &model.config, &self.model.groups, sample)?;
-        if generate::capture_failure().is_some() && model.groups.tensor.place() == 0 {
+        if generate::capture_failure().is_some() && model.groups.tensor.group_rank() == 0 {
             let warning = Fault::code("R409", "a CUDA graph could not be captured, so decoding is slower");
             sampled.warnings.push(warning.help("the results stay right; the ranks' logs have the error"));
         }

@@ -62,7 +62,7 @@ impl LiveExport<'_> {
         };
         let written = write_files(&can_write, &directory, Some(dir), &|index| (parts[index].numbers)(), messages)?;
         let receipts = gather_json(ranks, vec![directory.receipt(written)], 0)?;
-        if ranks.place() == 0 {
+        if ranks.group_rank() == 0 {
             directory.complete(dir, receipts)?;
         }
         Ok(export.files.sizes().iter().sum())
@@ -88,7 +88,7 @@ impl LiveExport<'_> {
             rlhf_base::progress::advance();
             Ok(whole)
         };
-        if groups.all.place() > 0 {
+        if groups.all.group_rank() > 0 {
             let mut parameters = (0..export.files.sizes().len()).flat_map(|file| export.files.parameters(file));
             return parameters.try_for_each(|parameter| whole(parameter).map(drop));
         }

@@ -104,7 +104,7 @@ impl Writers {
                 return receive(&mut messages, 0);
             };
             let decision = decide(all);
-            if self.group.place() == 0 {
+            if self.group.group_rank() == 0 {
                 (1..self.group.members().len()).try_for_each(|rank| send(&messages, &decision, rank))?;
             }
             Ok(decision)
@@ -127,7 +127,7 @@ impl Writers {
     pub fn write(&self, save: &Save, fetch: FetchPart) -> Result<()> {
         let staging = self.staging(1 + self.saves.fetch_add(1, Ordering::SeqCst));
         let written = guarded(|| self.write_directories(save, &staging, fetch));
-        if self.group.place() == 0 {
+        if self.group.group_rank() == 0 {
             // The next start removes what stays.
             let _ = std::fs::remove_dir_all(&staging);
         }
@@ -195,7 +195,7 @@ impl Writers {
         self.token = token;
         let name = self.staging(0).file_name().unwrap_or_default().to_owned();
         let found = [self.out.clone(), first].into_iter().find(|out| out.join(&name).is_dir());
-        self.can_write = self.roll_call(found.is_some() || self.group.place() == 0, |all| {
+        self.can_write = self.roll_call(found.is_some() || self.group.group_rank() == 0, |all| {
             let _ = std::fs::remove_dir(self.staging(0));
             all
         })?;
@@ -213,7 +213,7 @@ impl Writers {
             let all = vec![&own; self.group.members().len()];
             return Ok(unpack_json(&pack_json(&[all])?)?.pop());
         }
-        if self.group.place() > 0 {
+        if self.group.group_rank() > 0 {
             return send(messages, &own, 0).map(|()| None);
         }
         let others = (1..self.group.members().len()).map(|rank| receive(messages, rank));
@@ -234,7 +234,7 @@ pub(super) fn write_files(
     fetch: FetchPart,
     messages: &mut Messages,
 ) -> Result<Result<WrittenFiles>> {
-    let (rank, files) = (messages.place(), directory.files(can_write));
+    let (rank, files) = (messages.group_rank(), directory.files(can_write));
     let own = directory.parts_by_file(rank, files.len());
     let mut written = Ok(());
     let mut outcome = WrittenFiles::default();

@@ -39,7 +39,7 @@ impl SharedClock {
 
     /// Sets the clock by that of this rank's parent, then serves its children. All ranks take part.
     pub fn align(&mut self, messages: &mut Messages, world_size: usize) -> Result<()> {
-        let rank = messages.place();
+        let rank = messages.group_rank();
         if rank > 0 {
             let parent = (rank - 1) / FAN_OUT;
             let mut trips = vec![];

@@ -140,7 +140,7 @@ impl<'a> MergedForward<'a> {
         later: usize,
     ) -> Result<RouterStats> {
         let (batches, stages) = (&self.split.micro_batches, &model.groups.stages);
-        let (stage, stages) = (stages.place(), stages.members().len());
+        let (stage, stages) = (stages.group_rank(), stages.members().len());
         let order = micro_batches::one_forward_one_backward(stage, stages, batches.len());
         let mut in_flight: Vec<Option<SavedPass>> = batches.iter().map(|_| self.open.take()).collect();
         let mut router_stats = RouterStats::default();

@@ -95,7 +95,7 @@ impl ReplicaBatch {
     ) -> Result<ReplicaBatch> {
         let has_output = |r: usize| batch.responses[r].has_output;
         let schedule = Schedule::of_shares(batch, assigned, has_output, &groups.layout, batching.budget)
-            .swap_remove(groups.batch.place());
+            .swap_remove(groups.batch.group_rank());
         let offsets = Vec::from_iter(rollouts.iter().map(Rollout::offsets));
         let micro_batch = |responses: &Vec<usize>| MicroBatch::new(batch, responses, rollouts, &offsets);
         let mut micro_batches: Vec<_> = schedule.micro_batches.iter().map(micro_batch).collect::<Result<_>>()?;

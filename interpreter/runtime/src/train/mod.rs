@@ -310,7 +310,7 @@ impl<'a> Trainer<'a> {
         skipped.push(iteration);
         fault.diagnostic.message += &format!("; the update is skipped ({} of at most {allowed})", skipped.len());
         model.discard_gradient();
-        if model.groups.all.place() == 0 {
+        if model.groups.all.group_rank() == 0 {
             events::emit(fault.warning());
         }
         Ok(())

@@ -79,7 +79,7 @@ impl<'a> Shares<'a> {
             let assigned = Vec::from_iter(responses.iter().map(|r| HeldResponse { holder: share_of(r.id), ..*r }));
             let moves = responses.iter().zip(&assigned).map(|(from, to)| (from.holder, to.holder));
             let routes = self.routes(section, moves);
-            let after = Ragged::of_responses(own.parents.clone(), assigned, self.groups.batch.place());
+            let after = Ragged::of_responses(own.parents.clone(), assigned, self.groups.batch.group_rank());
             env.shapes.insert_ragged(axis, after);
             axes.insert(axis, (routes, own));
         }

@@ -36,7 +36,7 @@ pub struct Routes<'g> {
 impl<'g> Routes<'g> {
     /// `moves` are those of all members, by ascending item. An item may go to several.
     pub fn new(group: &'g dyn Group, moves: impl Iterator<Item = Move>) -> Routes<'g> {
-        let (place, none) = (group.place(), vec![vec![]; group.members().len()]);
+        let (place, none) = (group.group_rank(), vec![vec![]; group.members().len()]);
         let mut routes = Routes { group, kept: vec![], sent: none.clone(), received: none, is_local: true };
         for Move { item, from, to } in moves {
             routes.is_local &= from == to;

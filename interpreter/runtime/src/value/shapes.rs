@@ -157,7 +157,7 @@ impl Shapes {
 
     /// This rank's index in [`Shapes::group`], and the number of its members.
     pub fn place(&self) -> (usize, usize) {
-        self.group().map_or((0, 1), |group| (group.place(), group.members().len()))
+        self.group().map_or((0, 1), |group| (group.group_rank(), group.members().len()))
     }
 
     /// [`Shapes::group`], if it has several members.

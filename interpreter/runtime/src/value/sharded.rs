@@ -120,7 +120,7 @@ impl Value {
         let Some(group) = shapes.ranks() else {
             return Ok(self);
         };
-        let own = (0i64..).zip(&holders).filter(|(_, holder)| **holder == group.place());
+        let own = (0i64..).zip(&holders).filter(|(_, holder)| **holder == group.group_rank());
         let own = Tensor::f_from_slice(&Vec::from_iter(own.map(|(at, _)| at)))?;
         let own = all.f_reshape(-1)?.f_index_select(0, &own)?.f_to_kind(Kind::Double)?;
         let found = all_gather_items(group, &holders, &own)?.f_reshape(all.size())?;

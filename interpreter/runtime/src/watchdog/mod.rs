@@ -133,7 +133,7 @@ impl Watchdog {
         let poller = spawn(|state| {
             // The store ends with rank 0.
             if state.poll().is_err() {
-                state.stop.give_up();
+                state.stop.cancel();
             }
         });
         let pollers = Cell::new(vec![poller, spawn(WatchState::send_heartbeats)]);
@@ -280,7 +280,7 @@ impl WatchState {
     /// Cancels this rank's calls, and begins the grace period in which it must reach its last save.
     fn cancel_calls(&self) {
         *lock(&self.overdue) = Some(0);
-        self.stop.give_up();
+        self.stop.cancel();
     }
 
     /// Ends a run in which some rank cannot take part in a save. Only rank 0 stays, to save its unsharded models.

@@ -143,7 +143,7 @@ fn step_on_ranks(
     let meet = &meeting_point();
     let ranks = layout.ranks();
     let run = |rank: usize| -> Result<_, Box<dyn std::error::Error>> {
-        let gloo = Gloo::meet(&Rendezvous { rank, ranks, meet, timeout: Duration::from_secs(120) })?;
+        let gloo = Gloo::rendezvous(&Rendezvous { rank, ranks, meet, timeout: Duration::from_secs(120) })?;
         let (world, device): (Arc<dyn World>, _) = match on {
             job::DeviceType::Cpu => (Arc::new(gloo), Device::Cpu),
             job::DeviceType::Cuda => (Arc::new(Nccl::new(gloo, rank)?), Device::Cuda(rank)),

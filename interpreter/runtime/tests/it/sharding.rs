@@ -71,7 +71,7 @@ fn step(model: &mut Model) -> Step {
     let mut optimizer = AdamW::new(model, (0.9, 0.99), 1e-8, 0.01);
     let all = rows();
     // The first share of the batch has everything; the others take part without rows.
-    let counts = match groups.batch.place() {
+    let counts = match groups.batch.group_rank() {
         0 => 1.0,
         _ => 0.0,
     };
@@ -97,7 +97,7 @@ fn on_ranks<T: Send + 'static>(name: &'static str, dtype: Dtype, layout: Layout,
     let ranks = layout.ranks();
     let run = |rank: usize, meet: String| {
         move || {
-            let world = Gloo::meet(&Rendezvous { rank, ranks, meet: &meet, timeout: Duration::from_secs(60) });
+            let world = Gloo::rendezvous(&Rendezvous { rank, ranks, meet: &meet, timeout: Duration::from_secs(60) });
             let world = world.expect("all ranks meet");
             assert_eq!(world.size(), ranks);
             let part = ModelPart::of(&world, &mesh, Device::Cpu).expect("groups").expect("a rank of the mesh");

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use rlhf_base::Result;
-use rlhf_base::progress::{is_given_up, is_stopping};
+use rlhf_base::progress::{is_cancelled, is_stopping};
 use rlhf_graph::diag::Diagnostic;
 use rlhf_graph::source::Span;
 use rlhf_graph::{Engine, EngineKind};
@@ -117,7 +117,7 @@ impl Server {
         let mut tries = 0;
         loop {
             let refused = match request().inspect(|_| self.outage.end()) {
-                Err(refused) if !is_given_up() && !is_stopping() => refused,
+                Err(refused) if !is_cancelled() && !is_stopping() => refused,
                 result => return result,
             };
             let cause = match refused.cause {

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rlhf_base::Result;
-use rlhf_base::progress::{PULSE, advance, is_given_up, is_stopping};
+use rlhf_base::progress::{PULSE, advance, is_cancelled, is_stopping};
 use rlhf_graph::diag::Diagnostic;
 use rlhf_graph::{Reward, RewardSource};
 use rlhf_image::{reference, store};
@@ -211,7 +211,7 @@ impl Environment {
             let left = if results.is_empty() { within.saturating_sub(now - start) } else { Duration::ZERO };
             let pauses = self.paused.values().map(|time| *time - now);
             let received = self.supervisor.receive(pauses.fold(left.min(PULSE), Duration::min));
-            if is_given_up() || is_stopping() && (received.is_err() || !self.paused.is_empty()) {
+            if is_cancelled() || is_stopping() && (received.is_err() || !self.paused.is_empty()) {
                 return Err(interrupted(&self.declared));
             }
             match received {

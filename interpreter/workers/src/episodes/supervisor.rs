@@ -6,7 +6,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 use rlhf_base::Result;
-use rlhf_base::progress::{is_given_up, receive};
+use rlhf_base::progress::{is_cancelled, receive};
 use rlhf_graph::diag::Diagnostic;
 use rlhf_graph::{Reward, RewardSource};
 use serde::Deserialize;
@@ -183,7 +183,7 @@ impl Supervisor {
     pub(super) fn send(&mut self, request: &Json) {
         match self.channel.send(request, Some(Instant::now() + IMPORT_TIMEOUT)) {
             Err(ChannelError::Image(why)) => self.lost_image = Some(why),
-            Err(_) if !is_given_up() => {
+            Err(_) if !is_cancelled() => {
                 self.process.end();
             }
             _ => {}
@@ -201,7 +201,7 @@ impl Supervisor {
     ) -> std::result::Result<Option<WorkerReply>, Failure> {
         match received {
             Ok(answer) => Ok(Some(answer)),
-            Err(RecvTimeoutError::Disconnected) if !is_given_up() => {
+            Err(RecvTimeoutError::Disconnected) if !is_cancelled() => {
                 let what = format!("its worker process {}", describe_exit(self.process.end()));
                 Err(Failure { trace: self.tail.text(), ..Failure::new(Cause::Transient, what) })
             }

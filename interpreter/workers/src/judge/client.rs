@@ -6,7 +6,7 @@ use std::sync::{LazyLock, OnceLock};
 
 use regex::{Captures, Regex};
 use rlhf_base::failure;
-use rlhf_base::progress::is_given_up;
+use rlhf_base::progress::is_cancelled;
 use rlhf_base::proxy::{self, Proxy};
 use rlhf_graph::{Elem, Judge, Reward};
 use rlhf_text::as_text;
@@ -107,7 +107,7 @@ impl JudgeClient {
                     }
                     Err(refused) => refused,
                 };
-                let is_unclear = refused.cause == Cause::Transient && !is_given_up();
+                let is_unclear = refused.cause == Cause::Transient && !is_cancelled();
                 if is_unclear && (given_up.get().is_some() || self.probe(reward).is_err()) {
                     refused.cause = Cause::Unavailable;
                 }
@@ -116,7 +116,7 @@ impl JudgeClient {
                     Cause::Transient | Cause::Disconnected => false,
                     _ => reward.otherwise.is_none() || advice(&refused).is_some(),
                 };
-                if is_lost || is_given_up() {
+                if is_lost || is_cancelled() {
                     given_up.get_or_init(|| refused.clone());
                 }
                 refusals.push(((*key).clone(), refused));

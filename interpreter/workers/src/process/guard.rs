@@ -6,7 +6,7 @@ use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, Command, ExitStatus};
 use std::time::{Duration, Instant};
 
-use rlhf_base::progress::given_up_at;
+use rlhf_base::progress::cancelled_at;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
 use super::environment;
@@ -63,7 +63,7 @@ impl GuardedProcess {
     pub(crate) fn wait_for_exit(&mut self, longest: Duration) -> Option<ExitStatus> {
         let (start, (all, each)) = (Instant::now(), CANCEL_GRACE);
         self.wait(|| {
-            let last = given_up_at().map(|time| (time + all).max(start + each));
+            let last = cancelled_at().map(|time| (time + all).max(start + each));
             last.map_or(start + longest, |last| last.min(start + longest))
         })
     }

@@ -102,7 +102,7 @@ impl JsonChannel {
 
 /// Ends a cancelled wait; one with a deadline counts as progress.
 fn pulse(deadline: Option<Instant>) -> Result<(), ChannelError> {
-    if progress::is_given_up() {
+    if progress::is_cancelled() {
         return Err(ChannelError::Timeout);
     }
     deadline.inspect(|_| progress::advance());

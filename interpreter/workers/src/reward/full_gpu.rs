@@ -4,7 +4,7 @@
 //! that the function means. No response is at fault here, so unlike a search for one, this also applies without `otherwise`.
 
 use rlhf_base::Result;
-use rlhf_base::progress::{self, is_given_up, is_stopping};
+use rlhf_base::progress::{self, is_cancelled, is_stopping};
 use rlhf_graph::diag::Diagnostic;
 use serde_json::Value as Json;
 
@@ -31,7 +31,7 @@ impl RewardWorkers {
 
         let mut joined = vec![];
         for half in [0..middle, middle..calls.len()] {
-            if is_given_up() || is_stopping() {
+            if is_cancelled() || is_stopping() {
                 return Err(interrupted(&self.reward));
             }
             let mut answers = self.ask(cache, &calls[half.clone()], &context.select(&Vec::from_iter(half.clone())))?;

@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use rlhf_base::Result;
-use rlhf_base::progress::{is_given_up, is_stopping};
+use rlhf_base::progress::{is_cancelled, is_stopping};
 use serde_json::Value as Json;
 
 use super::results::{CallResult, CallResults};
@@ -162,7 +162,7 @@ impl Search<'_> {
         let calls = &self.calls[range.clone()];
         let context = &self.context.select(&Vec::from_iter(range.clone()));
         loop {
-            if is_given_up() || is_stopping() {
+            if is_cancelled() || is_stopping() {
                 return Err(interrupted(&workers.reward));
             }
             let began = Instant::now();

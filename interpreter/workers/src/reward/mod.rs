@@ -21,7 +21,7 @@ use std::sync::{Mutex, Once};
 use std::time::Duration;
 
 use rlhf_base::files::alike;
-use rlhf_base::progress::{is_given_up, is_stopping};
+use rlhf_base::progress::{is_cancelled, is_stopping};
 use rlhf_base::{Result, failure, secrets};
 use rlhf_graph::diag::Diagnostic;
 use rlhf_graph::source::Span;
@@ -316,7 +316,7 @@ impl RewardWorkers {
     /// The error or warning for the calls that failed or were left to other rewards.
     fn check_failures(&self, failures: &[(String, Failure)], left: usize, calls: usize) -> Result<Option<Diagnostic>> {
         // The signal may have arrived during a probe.
-        if is_given_up() || is_stopping() && !failures.is_empty() {
+        if is_cancelled() || is_stopping() && !failures.is_empty() {
             return Err(interrupted(&self.reward));
         }
         if let Some((at, failure)) = failures.iter().find(|(_, failure)| failure.cause == Cause::Installation) {

@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use rlhf_base::progress::is_given_up;
+use rlhf_base::progress::is_cancelled;
 use rlhf_base::{Result, failure};
 use rlhf_graph::Reward;
 use serde_json::Value as Json;
@@ -195,7 +195,7 @@ impl Workers {
         let mut share = Vec::new();
         let left = || {
             let next = shared.next.load(Ordering::Relaxed);
-            next < shared.calls.len() && !shared.stop.load(Ordering::Relaxed) && !is_given_up()
+            next < shared.calls.len() && !shared.stop.load(Ordering::Relaxed) && !is_cancelled()
         };
         while left() {
             if self.is_optional(index) && self.uses_gpu() {

@@ -6,7 +6,7 @@
 use std::time::Instant;
 
 use rlhf_base::Result;
-use rlhf_base::progress::{is_given_up, is_stopping};
+use rlhf_base::progress::{is_cancelled, is_stopping};
 use serde_json::Value as Json;
 
 use super::cache::ReplyCache;
@@ -78,7 +78,7 @@ impl RewardWorkers {
             self.record(&answers, retried);
             let results = answers.iter().flat_map(|answer| &answer.results);
             let failures: Vec<&Failure> = results.clone().filter_map(CallResult::failure).collect();
-            if is_given_up() || is_stopping() && !failures.is_empty() {
+            if is_cancelled() || is_stopping() && !failures.is_empty() {
                 return Err(interrupted(&self.reward));
             }
             let answered = results.count() - failures.len();
@@ -165,7 +165,7 @@ impl RewardWorkers {
 
     /// Backs off after a failure that no response caused.
     pub(super) fn wait(&self, began: Instant, failure: &Failure) -> Result<()> {
-        if is_given_up() || is_stopping() {
+        if is_cancelled() || is_stopping() {
             return Err(interrupted(&self.reward));
         }
         if failure.cause == Cause::Installation {

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 
-use rlhf_base::progress::is_given_up;
+use rlhf_base::progress::is_cancelled;
 use rlhf_base::{Result, failure};
 use serde_json::Value as Json;
 
@@ -68,7 +68,7 @@ fn serve(
 ) -> Result<Vec<CallResults>> {
     let mut answers: Vec<CallResults> = vec![];
     while let Ok(first) = queue.recv() {
-        if is_abandoned.load(Ordering::Relaxed) || is_given_up() {
+        if is_abandoned.load(Ordering::Relaxed) || is_cancelled() {
             break;
         }
         let mut indices = vec![];

@@ -110,7 +110,7 @@ impl Outage {
 
 /// Sleeps until `time`, cancellation or a stop signal.
 pub(crate) fn sleep_until(time: Instant) {
-    while Instant::now() < time && !progress::is_given_up() && !progress::is_stopping() {
+    while Instant::now() < time && !progress::is_cancelled() && !progress::is_stopping() {
         progress::advance();
         std::thread::sleep(time.saturating_duration_since(Instant::now()).min(PULSE));
     }

@@ -54,7 +54,7 @@ fn calls_that_hang_end_when_the_work_is_given_up_and_leave_no_process() {
         let steps = progress::steps();
         assert!(env.poll(Duration::from_millis(250)).unwrap().is_empty());
         assert_eq!(progress::steps(), steps);
-        progress::give_up();
+        progress::cancel();
         assert!(env.poll(Duration::from_secs(9999)).is_err());
         assert!(scored.join().unwrap().is_err());
     });

@@ -32,7 +32,7 @@ fn shape(graph: &Graph, id: NodeId) -> String {
     let (open, close) = match node.kind {
         NodeKind::Load { .. } | NodeKind::Latest { .. } => ("[(", ")]"),
         NodeKind::Map { .. } | NodeKind::Reward { .. } | NodeKind::Next { .. } | NodeKind::Append(_) => ("([", "])"),
-        NodeKind::Train(_) | NodeKind::Blend { .. } => ("[[", "]]"),
+        NodeKind::Train(_) | NodeKind::EmaUpdate { .. } => ("[[", "]]"),
         _ => ("[", "]"),
     };
     format!("n{}{open}\"{text}\"{close}", id.0)

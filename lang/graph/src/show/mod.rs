@@ -114,7 +114,7 @@ fn describe(graph: &Graph, id: NodeId) -> String {
         NodeKind::Latest { of, .. } => format!("recall the latest entries of {}", graph.data[of.data.0 as usize].name),
         NodeKind::Append(_) => "append rows for later iterations".into(),
         NodeKind::Next { .. } => "set for the next iteration".into(),
-        NodeKind::Blend { model, toward, .. } => {
+        NodeKind::EmaUpdate { model, toward, .. } => {
             format!("move {} towards {}", graph.model(*model).name, graph.model(*toward).name)
         }
         NodeKind::Forward(f) => format!("score by {}", version(graph, f.model, node.scope)),

@@ -122,7 +122,7 @@ fn node_box(
         NodeKind::Reward { .. } => ("#fbeede", "#c98a3c"),
         NodeKind::Map { .. } => ("#f4f4f6", "#8a8a96"),
         NodeKind::Next { .. } | NodeKind::Append(_) => ("#f0eaf8", "#8b6cb8"),
-        NodeKind::Train(_) | NodeKind::Blend { .. } => ("#f9e6ea", "#bb4b63"),
+        NodeKind::Train(_) | NodeKind::EmaUpdate { .. } => ("#f9e6ea", "#bb4b63"),
     };
     let dash = match node.scope {
         Scope::Step => "",

@@ -187,7 +187,7 @@ fn node(out: &mut String, graph: &Graph, id: NodeId) {
             push(out, format_args!("    next {state} = {}", formula(graph, *expr)));
             vec![]
         }
-        NodeKind::Blend { model, toward, rate } => {
+        NodeKind::EmaUpdate { model, toward, rate } => {
             let m = &graph.model(*model).name;
             let p = &graph.model(*toward).name;
             let rate = formula(graph, *rate);

@@ -131,7 +131,7 @@ impl<'m> CpuExecutor<'m> {
             }
             None => {
                 let received = Panels::empty_tensor(places.len(), work.residual.features());
-                stages.receive(&received, stages.place() - 1)?;
+                stages.receive(&received, stages.group_rank() - 1)?;
                 work.residual.copy_tensor(&received);
             }
         }
@@ -141,7 +141,7 @@ impl<'m> CpuExecutor<'m> {
         }
         if !self.model.shard.is_last() {
             // The send completes in the background, while this stage works on other rows.
-            stages.send(&work.residual.to_tensor(), stages.place() + 1)?;
+            stages.send(&work.residual.to_tensor(), stages.group_rank() + 1)?;
         }
         Ok(())
     }

@@ -86,7 +86,7 @@ impl CudaExecutor<'_> {
         if model.shard.is_first() {
             self.embed(step, tokens, positions)?;
         } else {
-            stages.receive(&step.buffers.residual, stages.place() - 1)?;
+            stages.receive(&step.buffers.residual, stages.group_rank() - 1)?;
         }
         step.run(self, |step| self.layers(step))?;
         let buffers = &step.buffers;
@@ -95,7 +95,7 @@ impl CudaExecutor<'_> {
             return Ok(Some(logits.shallow_clone()));
         }
         // A copy, since the next step overwrites the residual before this one has arrived.
-        stages.send(&buffers.residual.copy(), stages.place() + 1)?;
+        stages.send(&buffers.residual.copy(), stages.group_rank() + 1)?;
         Ok(None)
     }
 

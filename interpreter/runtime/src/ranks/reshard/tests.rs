@@ -101,7 +101,7 @@ fn on_ranks(ranks: usize, test: fn(Arc<dyn World>)) {
         for rank in 0..ranks {
             scope.spawn(move || {
                 let rendezvous = Rendezvous { rank, ranks, meet, timeout: Duration::from_secs(60) };
-                test(Arc::new(Gloo::meet(&rendezvous).expect("all ranks meet")));
+                test(Arc::new(Gloo::rendezvous(&rendezvous).expect("all ranks meet")));
             });
         }
     });
@@ -124,7 +124,7 @@ fn execute_sends_two_waves_ahead_and_ends_when_its_receiver_leaves() {
                 ReshardPlanner { rank: 0, device: Device::Cpu, machines: Machines::blocks(2, 2), wave_size: 8 };
             let plan = planner.replicated(80, &Mesh::default(), &Mesh { first: 1, ..Mesh::default() }).expect("a plan");
             let weights = Tensor::ones([80], (Kind::Float, Device::Cpu));
-            assert!(plan.execute(topic, (Some(weights), None), &mut messages).is_err_and(|fault| fault.is_given_up));
+            assert!(plan.execute(topic, (Some(weights), None), &mut messages).is_err_and(|fault| fault.is_cancelled));
             messages.leave();
         } else {
             messages.leave();

@@ -86,7 +86,7 @@ impl CallRanks<'_> {
     /// Broadcasts a task from the leader. The other ranks have received it already.
     fn announce(&self, task: Task) -> Result<()> {
         let ranks = &*self.model.shard.groups.all;
-        if ranks.place() == 0 {
+        if ranks.group_rank() == 0 {
             broadcast_json(ranks, vec![task])?;
         }
         Ok(())

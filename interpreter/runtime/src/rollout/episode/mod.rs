@@ -82,7 +82,7 @@ pub fn with_environment(
     };
     let mut model = model.clone();
     model.positions = model.positions.min(episodes.positions);
-    let is_first = groups.tensor.place() == 0 && groups.stages.place() == 0;
+    let is_first = groups.tensor.group_rank() == 0 && groups.stages.group_rank() == 0;
     let workers = episodes.workers.filter(|_| is_first);
     let runner = workers.map(|workers| EpisodeRunner::new(workers, episodes.config, &model));
     let mut environment =

@@ -27,7 +27,7 @@ impl ReplicaEnvironment<'_> {
     fn broadcast<T: Serialize + DeserializeOwned>(&self, own: Vec<T>) -> Result<Vec<T>> {
         // The first stage is some batches ahead of the last. If it waited for that one, only one stage would work at a time.
         let ProcessGroups { tensor, stages, .. } = self.groups;
-        let values = if tensor.place() == 0 { post_json(&**stages, own)? } else { own };
+        let values = if tensor.group_rank() == 0 { post_json(&**stages, own)? } else { own };
         broadcast_json(&**tensor, values)
     }
 }
@@ -80,8 +80,8 @@ mod tests {
     fn broadcast_lets_the_first_stage_run_ahead() {
         let meet = &meeting_point();
         let connect = |rank| {
-            let world =
-                Gloo::meet(&Rendezvous { rank, ranks: 2, meet, timeout: Duration::from_secs(60) }).expect("a world");
+            let world = Gloo::rendezvous(&Rendezvous { rank, ranks: 2, meet, timeout: Duration::from_secs(60) })
+                .expect("a world");
             let groups = ProcessGroups::new(&world, &Mesh { first: 0, layout: Layout::of(1, 1, 2) });
             (world, groups.expect("groups").expect("a member"))
         };

@@ -49,8 +49,12 @@ fn on_ranks<T: Send>(layout: Layout, each: impl Fn(&ModelPart) -> T + Sync) -> V
     let meet = meeting_point();
     let rank = |rank: usize| {
         one_thread_each();
-        let world =
-            Gloo::meet(&Rendezvous { rank, ranks: layout.ranks(), meet: &meet, timeout: Duration::from_secs(60) });
+        let world = Gloo::rendezvous(&Rendezvous {
+            rank,
+            ranks: layout.ranks(),
+            meet: &meet,
+            timeout: Duration::from_secs(60),
+        });
         let world = world.expect("all ranks meet");
         let part = ModelPart::of(&world, &Mesh { first: 0, layout }, Device::Cpu).expect("groups");
         each(&part.expect("a rank of the mesh"))

@@ -18,8 +18,12 @@ pub(super) fn on_gpus<T: Send>(
     let meet = &meeting_point();
     let run = |rank: usize| {
         tch::set_num_threads(1);
-        let gloo =
-            Gloo::meet(&Rendezvous { rank, ranks: mesh.layout.ranks(), meet, timeout: Duration::from_secs(120) })?;
+        let gloo = Gloo::rendezvous(&Rendezvous {
+            rank,
+            ranks: mesh.layout.ranks(),
+            meet,
+            timeout: Duration::from_secs(120),
+        })?;
         let world = Recorded::counting(Arc::new(Nccl::new(gloo, rank)?), counts::sent);
         let mut part = ModelPart::of(&world, &mesh, Device::Cuda(rank))?.ok_or("a rank of the mesh")?;
         part.groups.logits = logits;
