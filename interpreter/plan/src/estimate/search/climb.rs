@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use super::SearchBudget;
-use super::price::{Price, Prices};
+use super::price::{Cost, Price, Prices};
 use super::space::WORTHWHILE;
 use crate::estimate::simulate::{Call, Times};
 use crate::layout::Mesh;
@@ -30,15 +30,15 @@ pub fn climb(prices: &Prices, initial: &[Vec<Mesh>], budget: &SearchBudget) -> P
     let sharded = prices.options.iter().map(|of| most(of).unwrap_or_default());
     let sharded: Vec<Mesh> = sharded.collect();
     starts.push(prices.of(&sharded));
-    starts.sort_by(|a, b| a.seconds.total_cmp(&b.seconds));
+    starts.sort_by(|a, b| a.cost.total_cmp(&b.cost));
     starts.truncate(STARTS);
     starts.insert(0, prices.of(&around_longest(prices, sharded)));
     let mut reached: Vec<Price> = starts.into_iter().map(|start| improved(prices, start, &mut left)).collect();
     reached.extend(overlapping(prices, budget));
-    reached.sort_by(|a, b| a.seconds.total_cmp(&b.seconds));
+    reached.sort_by(|a, b| a.cost.total_cmp(&b.cost));
     let mut best = reached.swap_remove(0);
     let mut random = Random(budget.seed);
-    if !best.fits() {
+    if !best.cost.fits() {
         // Most likely no plan fits.
         left = left.min(budget.plans / 10);
     }
@@ -54,7 +54,7 @@ pub fn climb(prices: &Prices, initial: &[Vec<Mesh>], budget: &SearchBudget) -> P
         }
         left -= 1;
         let found = improved(prices, prices.of(&meshes), &mut left);
-        if found.seconds < best.seconds {
+        if found.cost < best.cost {
             best = found;
         }
     }
@@ -63,7 +63,7 @@ pub fn climb(prices: &Prices, initial: &[Vec<Mesh>], budget: &SearchBudget) -> P
 
 /// The plan with the fewest settings and weight copies that changing one call at a time finds within [`WORTHWHILE`] of `best`.
 pub fn simplified(prices: &Prices, mut best: Price) -> Price {
-    let limit = best.seconds * (1.0 + WORTHWHILE);
+    let limit = Cost::Seconds(best.cost.seconds() * (1.0 + WORTHWHILE));
     let complexity = |meshes: &[Mesh]| -> usize {
         let is_new = |i: usize| !meshes[..i].iter().any(|other| other.shards_like(&meshes[i]));
         let of = |i: usize| settings(&meshes[i].layout).len() + 2 * usize::from(is_new(i));
@@ -123,7 +123,7 @@ fn overlapping(prices: &Prices, budget: &SearchBudget) -> Vec<Price> {
     }
 
     let mut starts: Vec<Price> = plans.iter().map(|meshes| prices.of(meshes)).collect();
-    starts.sort_by(|a, b| a.seconds.total_cmp(&b.seconds));
+    starts.sort_by(|a, b| a.cost.total_cmp(&b.cost));
 
     // These starts have their own budget, since on many devices the others use up theirs.
     let mut left = budget.plans / 4;
@@ -141,26 +141,26 @@ fn fastest_on(prices: &Prices, devices: impl Fn(&Call) -> Range<usize>) -> Optio
 /// Coordinate descent: gives each call in turn its best mesh, until none changes.
 fn improved(prices: &Prices, mut best: Price, left: &mut usize) -> Price {
     loop {
-        let before = best.seconds;
+        let before = best.cost;
         for call in 0..best.meshes.len() {
             for option in &prices.options[call] {
                 if *left == 0 {
                     return best;
                 }
                 // The options are sorted by their own time.
-                if prices.call(call, option) >= best.seconds {
+                if prices.call(call, option) >= best.cost.seconds() {
                     break;
                 }
                 let counted = prices.counted.get();
                 let mut meshes = best.meshes.clone();
                 meshes[call] = *option;
-                if let Some(found) = prices.under(&meshes, best.seconds) {
+                if let Some(found) = prices.under(&meshes, best.cost) {
                     best = found;
                 }
                 *left = left.saturating_sub(1 + prices.counted.get() - counted);
             }
         }
-        if best.seconds >= before {
+        if best.cost >= before {
             return best;
         }
     }

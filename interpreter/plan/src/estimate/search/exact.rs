@@ -38,7 +38,7 @@ pub fn exact(prices: &Prices, good: Price, steps: usize) -> Proven {
     let mut state =
         State { ends: vec![0.0; calls], devices: vec![idle; prices.calls.costs.cluster.ranks()], meshes: vec![] };
     search.place(&mut state);
-    Proven { bound: search.bound.min(search.best.seconds), best: search.best }
+    Proven { bound: search.bound.min(search.best.cost.seconds()), best: search.best }
 }
 
 struct Search<'p> {
@@ -91,7 +91,7 @@ impl Search<'_> {
             let (seconds, mesh) = following.map_or(self.options[call][at], timed);
             let least = self.append(state, mesh, seconds);
 
-            if least < self.best.seconds * (1.0 - 1e-9) {
+            if least < self.best.cost.seconds() * (1.0 - 1e-9) {
                 if self.steps == 0 {
                     self.bound = self.bound.min(least);
                 } else {
@@ -108,9 +108,9 @@ impl Search<'_> {
     fn price(&mut self, meshes: &[Mesh]) {
         // All calls get their savings together, so a plan that chooses them by call may be faster, down to the relaxed price.
         let relaxed = self.prices.relaxed(meshes);
-        self.bound = self.bound.min(relaxed.seconds);
+        self.bound = self.bound.min(relaxed.cost.seconds());
 
-        if let Some(faster) = self.prices.within_memory(meshes, relaxed, self.best.seconds) {
+        if let Some(faster) = self.prices.within_memory(meshes, relaxed, self.best.cost) {
             self.best = faster;
         }
     }

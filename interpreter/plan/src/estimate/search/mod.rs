@@ -60,7 +60,7 @@ pub fn search(calls: &Calls, known: &[Placement], budget: &SearchBudget) -> Resu
         let proven = exact::exact(&prices, best, budget.plans / 10);
         bound = bound.max(proven.bound);
         best = proven.best;
-    } else if best.fits() {
+    } else if best.cost.fits() {
         best = climb::simplified(&prices, best);
     }
     let placement = placement(calls, &best.meshes);
@@ -155,7 +155,7 @@ fn runners_up(
             (format!("{layout} for every call{more}"), price)
         })
         .collect();
-    tried.sort_by(|a, b| a.1.seconds.total_cmp(&b.1.seconds));
+    tried.sort_by(|(_, a), (_, b)| a.cost.total_cmp(&b.cost));
     tried.truncate(3);
     let given = known.iter().map(|meshes| {
         let price = prices.of(meshes);
@@ -165,9 +165,9 @@ fn runners_up(
     tried.extend(given);
     tried
         .into_iter()
-        .filter(|(_, price)| price.seconds > best.seconds * (1.0 + ALIKE))
+        .filter(|(_, price)| price.cost.seconds() > best.seconds * (1.0 + ALIKE))
         .map(|(plan, price)| {
-            let (seconds, why) = if price.fits() {
+            let (seconds, why) = if price.cost.fits() {
                 let own = Forecast::new(calls, &placement(calls, &price.meshes));
                 (Some(own.seconds), slower(&own, best))
             } else {

@@ -1,6 +1,7 @@
 //! The times of plans, memoised by call and by weight transfer.
 
 use std::cell::{Cell, RefCell};
+use std::cmp::Ordering;
 use std::collections::HashMap;
 
 use foldhash::fast::FixedState;
@@ -29,22 +30,47 @@ pub struct Prices<'c> {
     pub counted: Cell<usize>,
 }
 
-/// A plan with its price.
+/// A plan with its cost.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Price {
-    /// Seconds per iteration; for a plan that does not fit, [`NEVER`] plus the bytes that a device lacks.
-    pub seconds: f64,
+    pub cost: Cost,
     /// The meshes, with their memory savings applied.
     pub meshes: Vec<Mesh>,
 }
 
-/// Penalty in seconds, above the time of any plan.
-const NEVER: f64 = 1e12;
+/// The objective that the search minimises. Plans that do not fit are ordered too, so that it can move towards one that does.
+#[derive(Clone, Copy, Debug, PartialEq, PartialOrd)]
+pub enum Cost {
+    /// The plan fits, and an iteration takes this long.
+    Seconds(f64),
+    /// The devices have enough memory, but the offloaded state exceeds a machine's host memory.
+    HostFull,
+    /// The fullest device exceeds its memory, less the [`MARGIN`].
+    DeviceFull { missing_bytes: u64 },
+}
 
-impl Price {
-    /// Whether the devices have enough memory.
-    pub fn fits(&self) -> bool {
-        self.seconds < NEVER
+impl Cost {
+    const WORST: Cost = Cost::DeviceFull { missing_bytes: u64::MAX };
+
+    /// Whether the devices and their hosts have enough memory.
+    pub fn fits(self) -> bool {
+        matches!(self, Cost::Seconds(_))
+    }
+
+    /// Seconds per iteration; infinite for a plan that does not fit.
+    pub fn seconds(self) -> f64 {
+        match self {
+            Cost::Seconds(seconds) => seconds,
+            Cost::HostFull | Cost::DeviceFull { .. } => f64::INFINITY,
+        }
+    }
+
+    /// A total order for sorting, as [`f64::total_cmp`] is.
+    pub fn total_cmp(&self, other: &Cost) -> Ordering {
+        match (self, other) {
+            (Cost::Seconds(a), Cost::Seconds(b)) => a.total_cmp(b),
+            _ => self.partial_cmp(other).unwrap_or(Ordering::Equal),
+        }
     }
 }
 
@@ -69,48 +95,47 @@ impl<'c> Prices<'c> {
 
     /// A plan with as few savings as it needs to fit.
     pub fn of(&self, meshes: &[Mesh]) -> Price {
-        // Everything costs less than this.
-        let price = self.under(meshes, f64::INFINITY);
-        price.unwrap_or_else(|| Price { seconds: f64::INFINITY, meshes: meshes.to_vec() })
+        self.under(meshes, Cost::WORST).unwrap_or_else(|| Price { cost: Cost::WORST, meshes: meshes.to_vec() })
     }
 
     /// Prices a plan as [`Prices::of`] does, if it costs less than `limit`.
-    pub fn under(&self, meshes: &[Mesh], limit: f64) -> Option<Price> {
+    pub fn under(&self, meshes: &[Mesh], limit: Cost) -> Option<Price> {
         self.within_memory(meshes, self.relaxed(meshes), limit)
     }
 
     /// A plan without savings, as if memory were unlimited. Savings never shorten a task, so no choice of them is faster.
     pub fn relaxed(&self, meshes: &[Mesh]) -> Price {
         let bare = Savings::default().apply(self.calls, meshes);
-        Price { seconds: self.bound(&bare), meshes: bare }
+        Price { cost: Cost::Seconds(self.bound(&bare)), meshes: bare }
     }
 
     /// [`Prices::under`] for a caller that has the [relaxed](Prices::relaxed) price.
-    pub fn within_memory(&self, meshes: &[Mesh], relaxed: Price, limit: f64) -> Option<Price> {
+    pub fn within_memory(&self, meshes: &[Mesh], relaxed: Price, limit: Cost) -> Option<Price> {
         // Time is cheaper to estimate than memory.
-        let Price { seconds: bound, meshes: bare } = relaxed;
-        if bound >= limit {
+        if relaxed.cost >= limit {
             return None;
         }
-        let plain = self.exact(bare);
-        if (1.0 - WORTHWHILE) * plain.seconds <= bound {
-            return Some(plain).filter(|price| price.seconds < limit);
+
+        let plain = self.exact(relaxed.meshes);
+        if (1.0 - WORTHWHILE) * plain.cost.seconds() <= relaxed.cost.seconds() {
+            return (plain.cost < limit).then_some(plain);
         }
-        let least = self.exact(Savings::MOST.apply(self.calls, meshes));
+
+        let with_all_savings = self.exact(Savings::MOST.apply(self.calls, meshes));
         let mut best = plain;
         // Fewer savings may fit where only the host lacks memory.
-        if best.fits() || least.seconds <= NEVER {
+        if best.cost.fits() || with_all_savings.cost <= Cost::HostFull {
             best = self.cheapest(meshes, best, limit);
         }
-        if !best.fits() && least.seconds < best.seconds {
-            best = least;
+        if !best.cost.fits() && with_all_savings.cost < best.cost {
+            best = with_all_savings;
         }
-        Some(best).filter(|price| price.seconds < limit)
+        (best.cost < limit).then_some(best)
     }
 
     /// The fastest memory savings with which a plan fits, given its `plain` price without any. Savings that are not needed to fit
     /// may still help, by leaving more memory to the KV cache and to micro-batches.
-    fn cheapest(&self, meshes: &[Mesh], plain: Price, limit: f64) -> Price {
+    fn cheapest(&self, meshes: &[Mesh], plain: Price, limit: Cost) -> Price {
         let (mut tried, mut best) = (vec![plain.meshes.clone()], plain);
         for savings in Savings::all() {
             let meshes = savings.apply(self.calls, meshes);
@@ -119,9 +144,13 @@ impl<'c> Prices<'c> {
                 continue;
             }
             tried.push(meshes.clone());
-            let limit = limit.min((1.0 - WORTHWHILE) * best.seconds);
-            if self.bound(&meshes) < limit {
-                best = Some(self.exact(meshes)).filter(|p| p.fits() && p.seconds < limit).unwrap_or(best);
+
+            let seconds_to_beat = limit.seconds().min((1.0 - WORTHWHILE) * best.cost.seconds());
+            if self.bound(&meshes) < seconds_to_beat {
+                let candidate = self.exact(meshes);
+                if candidate.cost.seconds() < seconds_to_beat {
+                    best = candidate;
+                }
             }
         }
         best
@@ -133,19 +162,18 @@ impl<'c> Prices<'c> {
         let (cluster, occupancy) = (self.calls.costs.cluster, self.calls.memory(&meshes));
         let memory = cluster.device.memory;
         let margin = if cluster.device.is_host() { 0.0 } else { MARGIN };
-        let over = occupancy.peak().saturating_sub(((1.0 - margin) * memory as f64) as u64);
-        let seconds = if over > 0 {
-            NEVER + over as f64
+        let missing_bytes = occupancy.peak().saturating_sub(((1.0 - margin) * memory as f64) as u64);
+
+        let cost = if missing_bytes > 0 {
+            Cost::DeviceFull { missing_bytes }
         } else if occupancy.offloaded(cluster) > cluster.host_memory() {
-            NEVER
+            Cost::HostFull
         } else {
-            let tokens = self.calls.pass_tokens_of(&meshes, &occupancy, memory);
-            simulate::length(&self.calls.run(
-                &occupancy.effective,
-                &WithinMemory { prices: self, pass_tokens: tokens, logits: occupancy.logits },
-            ))
+            let pass_tokens = self.calls.pass_tokens_of(&meshes, &occupancy, memory);
+            let times = WithinMemory { prices: self, pass_tokens, logits: occupancy.logits };
+            Cost::Seconds(simulate::length(&self.calls.run(&occupancy.effective, &times)))
         };
-        Price { seconds, meshes }
+        Price { cost, meshes }
     }
 
     /// Seconds of a call with training micro-batches of `pass_tokens`, or of the best size that a run may choose.
@@ -251,5 +279,23 @@ impl Times for Prices<'_> {
         let mut known = self.moving.borrow_mut();
         let entry = known.entry((model, *from, *to));
         *entry.or_insert_with(|| self.calls.reshard(model, from, to))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cost_orders_any_time_before_a_full_host_before_a_full_device() {
+        let ascending = [
+            Cost::Seconds(1.0),
+            Cost::Seconds(1e15),
+            Cost::HostFull,
+            Cost::DeviceFull { missing_bytes: 1 },
+            Cost::DeviceFull { missing_bytes: 2 },
+            Cost::WORST,
+        ];
+        assert!(ascending.is_sorted_by(|a, b| a < b && a.total_cmp(b).is_lt()));
     }
 }
