@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use crate::diag::{Diagnostic, Level};
+use crate::diag::{Code, Diagnostic, Level};
 use crate::facts::Facts;
 use crate::graph::{Graph, Param};
 use crate::sema::Sema;
@@ -71,7 +71,7 @@ pub fn compile(request: &Request) -> Compiled {
     let libraries = modules.map(|m| Rc::unwrap_or_clone(m.file)).collect();
     if failed {
         // An error may have hidden the uses of a binding.
-        diagnostics.retain(|d| d.code != "L001");
+        diagnostics.retain(|d| d.code != Code::UnusedBinding);
     }
     let (graph, sources) = if failed || !runs {
         (None, sema.sources)
@@ -87,7 +87,7 @@ pub fn compile(request: &Request) -> Compiled {
         diagnostics = crate::lint::allow(file, &sources, diagnostics);
     }
     // An `allow` in a task may be meant for another algorithm.
-    diagnostics.retain(|d| d.code != "L008" || d.span().map(|span| span.file) != task);
+    diagnostics.retain(|d| d.code != Code::UselessAllow || d.span().map(|span| span.file) != task);
     let failed = diagnostics.iter().any(|d| d.level == Level::Error);
     let graph = graph.filter(|_| !failed);
     diagnostics.sort_by_key(|d| d.span().map(|s| (s.file, s.lo)));

@@ -2,7 +2,7 @@
 
 use crate::ast::ItemKind;
 use crate::compile::Request;
-use crate::diag::{Diagnostic, Level};
+use crate::diag::{Code, Diagnostic, Level};
 use crate::graph::{Graph, WrittenPlan};
 use crate::lint;
 use crate::sema::Sema;
@@ -46,7 +46,7 @@ pub fn compile_plan(request: &Request, graph: &Graph, sources: &Sources) -> Plan
     if items.is_empty() && found.is_empty() {
         let whole = Span::new(file.id, 0, request.text.len().min(1));
         found.push(
-            Diagnostic::error("E010", whole, format!("`{}` contains no `place` block", request.name))
+            Diagnostic::error(Code::UnknownName, whole, format!("`{}` contains no `place` block", request.name))
                 .help("as in `place grpo on cluster(nodes: 1, gpus: 8) { … }`"),
         );
     } else if place.is_some() || found.iter().any(within) {
@@ -61,7 +61,7 @@ pub fn compile_plan(request: &Request, graph: &Graph, sources: &Sources) -> Plan
     found.retain(|d| {
         let line = d.span().filter(|s| s.file == file.id);
         let line = line.map(|s| text.line_column(s.lo).0);
-        d.code.starts_with('E') || !line.is_some_and(|line| lint::allowed(text, line, &d.code))
+        d.is_language_error() || !line.is_some_and(|line| lint::allowed(text, line, &d.code))
     });
     found.sort_by_key(|d| d.span().map(|s| (s.file, s.lo)));
     let failed = found.iter().any(|d| d.level == Level::Error);

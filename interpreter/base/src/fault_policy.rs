@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Diagnostic, NO_CODE};
 
 use crate::Result;
 
@@ -38,7 +38,7 @@ impl FaultPolicy {
     /// Reads the environment. The error names the variable that is invalid.
     pub fn from_env() -> Result<FaultPolicy> {
         let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
-        let invalid = |message: String, help: &str| Box::new(Diagnostic::bare("", message).help(help));
+        let invalid = |message: String, help: &str| Box::new(Diagnostic::bare(NO_CODE, message).help(help));
 
         let heartbeat_timeout = match variable("RLHF_HEARTBEAT_TIMEOUT").map(|text| (text.parse::<u32>(), text)) {
             None => HEARTBEAT_TIMEOUT,

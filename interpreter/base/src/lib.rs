@@ -13,7 +13,7 @@ pub mod save_index;
 pub mod secrets;
 pub mod untrusted;
 
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Diagnostic, NO_CODE};
 
 pub use hosts::{Hosts, host_name};
 
@@ -22,5 +22,5 @@ pub type Result<T> = std::result::Result<T, Box<Diagnostic>>;
 
 /// An error without a code or a label.
 pub fn failure(message: impl Into<String>) -> Box<Diagnostic> {
-    Box::new(Diagnostic::bare("", message))
+    Box::new(Diagnostic::bare(NO_CODE, message))
 }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Diagnostic, NO_CODE};
 
 use crate::{Result, untrusted};
 
@@ -19,5 +19,5 @@ pub fn check(dir: &Path, id: &str) -> Result<()> {
         return Ok(());
     }
     let message = format!("another run has taken over `{}`, so this one stops without saving", dir.display());
-    Err(Box::new(Diagnostic::bare("", message).help("give concurrent runs different `--out` directories")))
+    Err(Box::new(Diagnostic::bare(NO_CODE, message).help("give concurrent runs different `--out` directories")))
 }

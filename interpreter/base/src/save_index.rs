@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Diagnostic, NO_CODE};
 use serde::{Deserialize, Serialize};
 
 use crate::{Result, disk, untrusted};
@@ -96,7 +96,7 @@ impl SaveIndex {
 /// The error for a file of a resume state. `problem` continues a sentence that begins with its path.
 pub fn damaged(path: &Path, problem: impl Display) -> Box<Diagnostic> {
     let message = format!("the resume state is damaged: `{}` {problem}", path.display());
-    Box::new(Diagnostic::bare("", message).help(
+    Box::new(Diagnostic::bare(NO_CODE, message).help(
         "restore the whole folder from a copy that was made between two saves; a new run can start from the saved model, as in \
          `base=runs/grpo-1/policy`",
     ))

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use rlhf_checkpoint::files;
 use rlhf_data::Row;
-use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::graph::Elem;
 use rlhf_plan::shape::ModelShape;
 use rlhf_text::row::{Cells, RowExpr, Scalar};
@@ -84,7 +84,7 @@ impl Example {
     /// M119 of a prompt that is too long to be tokenised.
     pub fn too_long(&self) -> Option<&Diagnostic> {
         match &self.fault {
-            Some(EncodeError::Refused(why)) if why.code == "M119" => Some(why),
+            Some(EncodeError::Refused(why)) if why.code == Code::ContextOverflow => Some(why),
             _ => None,
         }
     }

@@ -1,6 +1,6 @@
 //! Diagnostics without spans, which can be cached while the program is edited elsewhere.
 
-use rlhf_lang::diag::{Diagnostic, Level};
+use rlhf_lang::diag::{Code, Diagnostic, Level};
 use serde::{Deserialize, Serialize};
 
 use super::view::View;
@@ -38,12 +38,12 @@ pub struct Finding {
 
 impl Finding {
     /// A finding that stops a run.
-    pub fn error(code: &str, place: Subject, message: String, help: impl Into<String>) -> Finding {
+    pub fn error(code: Code, place: Subject, message: String, help: impl Into<String>) -> Finding {
         Finding { code: code.into(), level: Level::Error, message, help: help.into(), place }
     }
 
     /// A likely mistake.
-    pub fn warning(code: &str, place: Subject, message: String, help: impl Into<String>) -> Finding {
+    pub fn warning(code: Code, place: Subject, message: String, help: impl Into<String>) -> Finding {
         Finding { level: Level::Warning, ..Finding::error(code, place, message, help) }
     }
 

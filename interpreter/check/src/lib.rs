@@ -33,7 +33,7 @@ use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Data, Graph, Member, NodeKind, Reward, RewardSource};
 use rlhf_lang::source::Sources;
 use rlhf_text::Tokenizer;
-use rlhf_workers::process::Code;
+use rlhf_workers::process::UserCode;
 use rlhf_workers::python;
 use serde::Serialize;
 
@@ -51,7 +51,6 @@ use view::{RewardCall, View};
 
 pub use allow::silence;
 pub use rlhf_data::Extent;
-pub use rule::checkpoint::CODE as CHECKPOINT;
 pub use settings_advice::advise_settings;
 
 type LoadedTokenizer = Result<Arc<Tokenizer>, Box<Diagnostic>>;
@@ -319,7 +318,7 @@ fn trial_key(
     let (code, scripts) = match &reward.source {
         RewardSource::Python { file, function, .. } => {
             // Editing an imported module changes the reward, though the script is the same.
-            let scripts = Code::local_file(folder, file).map(|p| rule::reward_trial::scripts(&p));
+            let scripts = UserCode::local_file(folder, file).map(|p| rule::reward_trial::scripts(&p));
             ((file.as_str(), function.as_str()), scripts.unwrap_or_default())
         }
         RewardSource::Command { command, .. } => {

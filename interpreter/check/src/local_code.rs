@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use rlhf_base::{disk, files, untrusted};
 use rlhf_lang::graph::{Graph, Reward, RewardSource};
-use rlhf_workers::process::Code;
+use rlhf_workers::process::UserCode;
 use tree_sitter::Node;
 
 use crate::rule::python_names::{children, parse};
@@ -40,7 +40,7 @@ fn named_files(reward: &Reward, folder: &Path) -> Vec<PathBuf> {
     match &reward.source {
         RewardSource::Python { file, .. } => {
             let others = reward.options.rewards.iter().filter_map(|name| Some(name.rsplit_once(':')?.0));
-            others.chain([file.as_str()]).filter_map(|name| Code::local_file(folder, name)).collect()
+            others.chain([file.as_str()]).filter_map(|name| UserCode::local_file(folder, name)).collect()
         }
         RewardSource::Command { command, .. } => {
             // A quoted part may be one path, or a command for a shell.

@@ -112,13 +112,15 @@ pub fn stamp(path: &Path) -> Option<(PathBuf, u64, u128)> {
 
 #[cfg(test)]
 mod tests {
+    use rlhf_lang::diag::Code;
+
     use super::*;
     use crate::finding::{Finding, Subject};
 
     type Findings = ResultCache<Vec<Finding>>;
 
     fn finding(message: &str) -> Finding {
-        Finding::error("D303", Subject::Call(0), message.into(), "")
+        Finding::error(Code::TextTruncated, Subject::Call(0), message.into(), "")
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use rlhf_base::{Result, files, untrusted};
 use rlhf_checkpoint::Config;
 use rlhf_image::ImageLayout;
-use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::graph::{Graph, Model, ModelId};
 use rlhf_text::{TemplateOptions, Tokenizer};
 use serde::Serialize;
@@ -38,7 +38,7 @@ pub fn read_template(model: &Model, folder: &Path) -> Result<Option<String>> {
         .map(|name| {
             read(name, folder).map_err(|help| {
                 let message = format!("the chat template `{name}` cannot be read");
-                Box::new(Diagnostic::error("D310", model.span, message).help(help))
+                Box::new(Diagnostic::error(Code::NoTemplate, model.span, message).help(help))
             })
         })
         .transpose()

@@ -5,6 +5,7 @@ use std::ops::ControlFlow;
 
 use rayon::prelude::*;
 use rlhf_data::{Extent, Row};
+use rlhf_lang::diag::Code;
 
 use super::LoadedTokenizer;
 use super::data_cache::RowLoader;
@@ -88,10 +89,10 @@ pub fn check(
         found.extend(stats.lengths.findings(encoder, longest));
         found.extend(stats.special.findings(encoder));
         let here = Subject::Call(encoder.index);
-        let named = found.iter().any(|f| f.code == "D320" && f.place == here);
+        let named = found.iter().any(|f| f.code == Code::TokenWithoutEmbedding && f.place == here);
         // A row with such a token is a better message than the vocabulary sizes.
         let others = tokenizer::check_agreement(encoder).into_iter();
-        found.extend(others.filter(|f| !named || f.code != "D320"));
+        found.extend(others.filter(|f| !named || f.code != Code::TokenWithoutEmbedding));
     }
     for pair in stats.pairs {
         pair.findings(&encoders, &mut found);

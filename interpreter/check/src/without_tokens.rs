@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use rayon::prelude::*;
-use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::graph::Graph;
 use rlhf_lang::source::Sources;
 
@@ -49,7 +49,7 @@ pub fn check(graph: &Graph, view: &View, loader: &mut RowLoader, sources: &mut S
             Some(Ok(complete)) => {
                 // A prompt and its responses share their images.
                 let mut problems: Vec<Diagnostic> = problems.into_iter().flatten().collect();
-                problems.dedup_by(|next, first| next.code == rlhf_image::INVALID && next.message == first.message);
+                problems.dedup_by(|next, first| next.code == Code::InvalidImage && next.message == first.message);
                 found.extend(problems);
                 found.extend(row_count::check(graph, index, count, kept_count, complete));
                 found.extend(nones::findings(parses, graph, &data.path));

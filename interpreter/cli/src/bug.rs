@@ -2,7 +2,7 @@
 
 use std::panic::{AssertUnwindSafe, PanicHookInfo, catch_unwind};
 
-use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::diag::{Diagnostic, NO_CODE};
 
 use crate::{output, report};
 
@@ -37,7 +37,7 @@ fn describe(info: &PanicHookInfo) -> Diagnostic {
     let said = owned.or(info.payload().downcast_ref::<&str>().copied());
     let first = said.unwrap_or("no message").lines().next().unwrap_or_default();
     let tracker = tracker().map_or(String::new(), |url| format!(" at {url}"));
-    Diagnostic::bare("", format!("bug in rlhf: {first}{place}")).help(format!(
+    Diagnostic::bare(NO_CODE, format!("bug in rlhf: {first}{place}")).help(format!(
         "a report{tracker} needs three things: the version (rlhf {}), the command line (`{}`), and the program file with the \
          libraries it imports; RUST_BACKTRACE=1 adds a backtrace",
         crate::args::version(),

@@ -19,7 +19,7 @@ mod words;
 use std::process::ExitCode;
 
 use rlhf_driver::ErrorKind;
-use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::diag::{Diagnostic, NO_CODE};
 use serde_json::json;
 
 use args::{Cli, Command};
@@ -77,6 +77,6 @@ fn command() -> u8 {
         return code;
     };
     let message = format!("standard output is incomplete: {error}");
-    report::bare(Diagnostic::bare("", message));
+    report::bare(Diagnostic::bare(NO_CODE, message));
     code.max(1)
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use rlhf_base::Result;
 use rlhf_base::files::alike;
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Code, Diagnostic};
 use rlhf_graph::{Column, Data, Elem};
 use rlhf_text::row::{Cells, Scalar};
 use serde_json::{Map, Value as Json};
@@ -30,7 +30,7 @@ pub fn problem(data: &Data, column: &Column, row: &Row) -> Option<Diagnostic> {
 
 /// A row's cell of a column; D302 if it has the wrong type. A missing cell counts as none.
 pub(crate) fn read(data: &Data, column: &Column, row: &Row, access: Access) -> Result<Scalar> {
-    let error = |code: &str, problem: &str, help: &str| {
+    let error = |code: Code, problem: &str, help: &str| {
         let message = format!("{} of `{}`: {problem}", row.place(), row.file(&data.path));
         Box::new(Diagnostic::error(code, column.span, message).help(help))
     };
@@ -54,7 +54,7 @@ pub(crate) fn read(data: &Data, column: &Column, row: &Row, access: Access) -> R
             CellError::Part(problem, help) => (problem, help),
             CellError::Image(error) => return Box::new(error.label(column.span, "")),
         };
-        error("D302", &problem, &help)
+        error(Code::WrongColumnType, &problem, &help)
     })
 }
 
@@ -70,7 +70,7 @@ pub(crate) fn missing(data: &Data, column: &Column, row: &Row) -> Diagnostic {
         row.place(),
         list(names.iter().map(String::as_str))
     );
-    let d = Diagnostic::error("D301", column.span, message);
+    let d = Diagnostic::error(Code::MissingColumn, column.span, message);
     let (name, elem) = (&column.name, column.elem.name());
     let near = near(&column.source, &names);
     let similar = near.map_or(String::new(), |near| format!("a similar one: `{near}`; "));

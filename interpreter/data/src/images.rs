@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rlhf_base::{Result, files};
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Code, Diagnostic};
 use rlhf_graph::display::number;
 use rlhf_graph::{Data, Elem};
 use rlhf_image::store::{self, Reader};
@@ -84,7 +84,9 @@ pub fn with_images(chat: Conversation) -> Result<Conversation> {
         if let Some(parts) = message.get("content").filter(|content| content.is_array())
             && let Err(CellError::Part(problem, _)) = check_content(message.role(), parts, "content", number)
         {
-            return Err(Diagnostic::bare("D300", problem).help("a content part is a text or an image").into());
+            return Err(Diagnostic::bare(Code::UnreadableData, problem)
+                .help("a content part is a text or an image")
+                .into());
         }
     }
     ImageReader { row: &row, source: "", access: Access::Decode }.with_parts(chat)

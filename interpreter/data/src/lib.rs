@@ -43,7 +43,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rlhf_base::Result;
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Code, Diagnostic};
 use rlhf_graph::display::number;
 use rlhf_graph::{Data, DataFormat};
 use rlhf_text::big_integers;
@@ -392,7 +392,7 @@ fn for_rewards(data: &Data) -> &'static [&'static str] {
 
 /// D300 at the declaration.
 fn data_error(data: &Data, message: impl Into<String>, help: impl Into<String>) -> Box<Diagnostic> {
-    Box::new(Diagnostic::error("D300", data.path_span, message).help(help))
+    Box::new(Diagnostic::error(Code::UnreadableData, data.path_span, message).help(help))
 }
 
 /// D314: a file without rows.
@@ -400,7 +400,8 @@ pub fn no_rows(data: &Data) -> Diagnostic {
     if let Some(part) = data.options.part {
         let purpose = if part.is_held_out() { "evaluate" } else { "train" };
         let message = format!("`{}` has no rows to {purpose} on when {} of it is held out", data.path, part.share());
-        return Diagnostic::error("D314", data.path_span, message).help("add rows, or hold out another share");
+        return Diagnostic::error(Code::TooFewRows, data.path_span, message)
+            .help("add rows, or hold out another share");
     }
 
     let message = format!("`{}` has no rows", data.path);
@@ -411,7 +412,7 @@ pub fn no_rows(data: &Data) -> Diagnostic {
         DataFormat::Lines => "write one text per line",
         DataFormat::Jsonl => "write one JSON object per line, with the declared columns",
     };
-    Diagnostic::error("D314", data.path_span, message).help(help)
+    Diagnostic::error(Code::TooFewRows, data.path_span, message).help(help)
 }
 
 /// `1 row`, `2 rows`

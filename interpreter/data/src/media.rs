@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use regex::Regex;
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Code, Diagnostic};
 use rlhf_graph::{Data, Elem};
 use rlhf_image::{reference, store};
 use rlhf_text::row::{Cells, Scalar};
@@ -59,7 +59,7 @@ fn unread_media(data: &Data, row: &Row) -> Option<Diagnostic> {
     } else {
         "declare a column as `image` or `image[]`, and pass it to `chat(…, images: …)`; videos and audio are not read. `// allow(D326)` says that the text is enough"
     };
-    Some(Diagnostic::warning("D326", data.span, message).help(help))
+    Some(Diagnostic::warning(Code::UnseenMedia, data.span, message).help(help))
 }
 
 fn exists(row: &Row, file: &str) -> bool {
@@ -87,7 +87,7 @@ fn unread_frames(data: &Data, row: &Row) -> Option<Diagnostic> {
 
     let message = format!("{} has several frames or pages, and the model sees only the first", image.name);
     let help = "save those that matter as separate images, and list them in the row";
-    Some(Diagnostic::warning("D326", data.span, message).help(help))
+    Some(Diagnostic::warning(Code::UnseenMedia, data.span, message).help(help))
 }
 
 /// Whether a column's name is that of images, videos or audio: `images`, `image_url`, `image_1`, `decoded_image`.

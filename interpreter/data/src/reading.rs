@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use rlhf_graph::diag::Code;
 use rlhf_graph::{Data, Elem};
 use rlhf_text::PLAIN_TEXT;
 use serde_json::Value as Json;
@@ -43,7 +44,7 @@ pub(crate) struct FileSchema {
 /// The reason why a row has no normal form.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct FormError {
-    pub code: &'static str,
+    pub code: Code,
     pub problem: String,
     pub help: String,
 }

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rlhf_base::Result;
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Diagnostic, NO_CODE};
 use rlhf_graph::{Data, Elem};
 use rlhf_text::Conversation;
 use rlhf_text::row::Scalar;
@@ -183,7 +183,7 @@ impl Table {
             }
         }
         let message = format!("row {} of {} does not exist", row + 1, self.rows());
-        Err(Box::new(Diagnostic::error("", self.data.path_span, message)))
+        Err(Box::new(Diagnostic::error(NO_CODE, self.data.path_span, message)))
     }
 }
 

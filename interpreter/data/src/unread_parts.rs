@@ -1,6 +1,6 @@
 //! D339: parts of a workbook or of a dataset's folder that give no rows or values.
 
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Code, Diagnostic};
 use rlhf_graph::{Data, DataFormat};
 
 use crate::formats::xlsx;
@@ -24,7 +24,7 @@ pub fn check(data: &Data, parts: &[DataFile], unread_files: &[String], extent: E
 }
 
 pub(crate) fn warning(data: &Data, message: String, help: &str) -> Diagnostic {
-    Diagnostic::warning("D339", data.path_span, message).help(help)
+    Diagnostic::warning(Code::UnreadPart, data.path_span, message).help(help)
 }
 
 pub(crate) fn listed(names: &[String]) -> String {

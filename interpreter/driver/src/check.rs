@@ -8,7 +8,7 @@ use rlhf_base::secrets;
 use rlhf_check::{Extent, Preview, Scripts, Session};
 use rlhf_hub::progress::SharedObserver;
 use rlhf_hub::{self as hub, HubModel};
-use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::fix;
 use rlhf_lang::graph::{Dtype, Graph};
 use rlhf_lang::source::Sources;
@@ -171,8 +171,8 @@ impl Checker {
         }
         let plan = placement::check(&graph, folder, sources, (self.cluster.as_ref(), scripts));
         // M119 for an actual prompt is more precise than for the mean length.
-        let has_long_prompt = found.iter().any(|d| d.code == "M119");
-        found.extend(plan.into_iter().filter(|d| d.code != "M119" || !has_long_prompt));
+        let has_long_prompt = found.iter().any(|d| d.code == Code::ContextOverflow);
+        found.extend(plan.into_iter().filter(|d| d.code != Code::ContextOverflow || !has_long_prompt));
         found
     }
 
@@ -189,7 +189,7 @@ impl Checker {
                 match model.preview(&self.options.observer) {
                     Ok(()) => continue,
                     Err(mut failure) if failure.lacks_files => {
-                        failure.diagnostic.code = rlhf_check::CHECKPOINT.into();
+                        failure.diagnostic.code = Code::NoCheckpoint.into();
                         refusals.push(*failure.diagnostic);
                         continue;
                     }

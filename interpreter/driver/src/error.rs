@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use rlhf_base::secrets;
-use rlhf_lang::diag::{Diagnostic, Level};
+use rlhf_lang::diag::{Diagnostic, Level, NO_CODE};
 use rlhf_lang::source::Sources;
 
 /// Result of a library call.
@@ -44,7 +44,7 @@ impl Error {
 
     /// Makes a failure with its help line.
     pub fn failed(message: impl Into<String>, help: impl Into<String>) -> Error {
-        Diagnostic::bare("", message).help(help).into()
+        Diagnostic::bare(NO_CODE, message).help(help).into()
     }
 
     /// Makes the failure to write a file.

@@ -31,7 +31,7 @@ type Outcome = Result<Value, Box<Diagnostic>>;
 pub fn check(program: &Program, compiled: &Compiled, scripts: Scripts) -> ExampleReport {
     let mut report = ExampleReport::default();
     // The examples would repeat the program's errors.
-    if compiled.diagnostics.iter().any(|diagnostic| diagnostic.code.starts_with('E')) {
+    if compiled.diagnostics.iter().any(|diagnostic| diagnostic.is_language_error()) {
         return report;
     }
 

@@ -51,7 +51,7 @@ pub use plan::{PlacementOptions, Plan, PlanOptions, plan};
 pub use program::Program;
 pub use rlhf_check::{DataPreview, Preview};
 pub use rlhf_hub::progress::{Observer, Progress, SharedObserver, Task};
-pub use rlhf_lang::diag::{Diagnostic, Level};
+pub use rlhf_lang::diag::{Code, Diagnostic, Level};
 pub use rlhf_lang::graph::Dtype;
 pub use rlhf_lang::source::Sources;
 pub use rlhf_plan::job::{DeviceType, Report};

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use indexmap::IndexMap;
 use rlhf_base::{disk, files};
 use rlhf_lang::compile::{Compiled, ScoreEntry};
-use rlhf_lang::diag::{Diagnostic, Label};
+use rlhf_lang::diag::{Code, Diagnostic, Label};
 use rlhf_lang::graph::{Param, listed_paths};
 use rlhf_lang::source::{FileId, Source, Sources, Span};
 use toml::Spanned;
@@ -222,9 +222,9 @@ impl Origin {
     pub fn locate(&self, name: &str, diagnostics: &mut [Diagnostic], sources: &mut Sources) {
         for d in diagnostics {
             let starts = |rest: &str| d.message.starts_with(&format!("`{name}{rest}"));
-            let range = match &*d.code {
-                "E012" if d.message.ends_with(&format!("no parameter `{name}`")) => &self.key,
-                "E013" if starts("=") || starts("` cannot be") => &self.value,
+            let range = match d.known_code() {
+                Some(Code::UnknownParam) if d.message.ends_with(&format!("no parameter `{name}`")) => &self.key,
+                Some(Code::BadValue) if starts("=") || starts("` cannot be") => &self.value,
                 _ => continue,
             };
             let known = sources.iter().find(|(_, s)| s.name == self.file.name);

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 
 use rlhf_base::{disk, files, untrusted};
 use rlhf_lang::compile::{Compiled, ScoreEntry};
-use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::graph::{DataFormat, Graph, NO_DATA, Param, Reward, RewardSource, Scope, listed_paths};
-use rlhf_workers::process::Code;
+use rlhf_workers::process::UserCode;
 
 use crate::Program;
 use crate::program::{self, Overrides};
@@ -87,7 +87,7 @@ pub fn example_reward(graph: &Graph) -> Option<Diagnostic> {
 
     let message = "without `score=`, a response is right if its last number is that of the column `answer`";
     let help = "name a reward, as in `score=reward.py:score`; `score=task` keeps this one";
-    Some(Diagnostic::warning("D313", reward.span, message).help(help))
+    Some(Diagnostic::warning(Code::RewardNeverPositive, reward.span, message).help(help))
 }
 
 /// Rewrites those entries of `score=` for which `change` has a new text.
@@ -166,7 +166,8 @@ fn absolute(param: &Param, source: &str, program: &Program) -> String {
         };
         return Vec::from_iter(listed_paths(source).into_iter().map(entry)).join(",");
     }
-    let local = source.rsplit_once(':').and_then(|(name, function)| Some((Code::local_file(here, name)?, function)));
+    let local =
+        source.rsplit_once(':').and_then(|(name, function)| Some((UserCode::local_file(here, name)?, function)));
     local.map_or(source.into(), |(file, function)| format!("{}:{function}", file.display()))
 }
 

@@ -6,7 +6,7 @@ use rlhf_base::{disk, files};
 use rlhf_lang::compile::Compiled;
 use rlhf_lang::graph::{DataFormat, Graph, ModelKind, RewardSource, listed_paths};
 use rlhf_lang::source::FileId;
-use rlhf_workers::process::Code;
+use rlhf_workers::process::UserCode;
 
 use crate::{replaced, shipped_data};
 
@@ -53,7 +53,7 @@ fn locate_code_and_models(graph: &mut Graph, task: FileId, home: &Path) {
         if let RewardSource::Python { file, span, .. } = &mut reward.source
             && span.file == task
             && !is_given
-            && let Some(path) = Code::local_file(home, file)
+            && let Some(path) = UserCode::local_file(home, file)
         {
             *file = path.display().to_string();
         }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use rlhf_base::files;
 use rlhf_data::huggingface::dataset_files;
 use rlhf_graph::Data;
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Code, Diagnostic};
 
 use super::cache::Snapshot;
 use super::error::HubError;
@@ -107,5 +107,5 @@ fn download_error(data: &Data, settings: &Settings, failure: HubError) -> Box<Di
     let help = failure.help.unwrap_or_else(|| {
         format!("`hf` also reads a local directory; or set HF_ENDPOINT to a reachable mirror; {place}")
     });
-    Box::new(Diagnostic::error("D300", data.path_span, message).help(help))
+    Box::new(Diagnostic::error(Code::UnreadableData, data.path_span, message).help(help))
 }

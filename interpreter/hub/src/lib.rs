@@ -20,7 +20,7 @@ pub mod unloadable;
 use std::path::{Path, PathBuf};
 
 use rlhf_checkpoint::Error;
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Diagnostic, NO_CODE};
 use rlhf_graph::source::Span;
 
 use cache::{CachedRepo, Snapshot};
@@ -161,7 +161,7 @@ pub fn local_path(
 }
 
 fn wrong(span: Span, message: String, help: String) -> Box<Diagnostic> {
-    Box::new(Diagnostic::error("", span, message).help(help))
+    Box::new(Diagnostic::error(NO_CODE, span, message).help(help))
 }
 
 /// Returns the directory of a checkpoint that is a PEFT adapter.
@@ -181,7 +181,7 @@ fn resolve_base(
     let unusable = |why: Error| {
         let shown = path.display();
         let message = format!("the adapter `{shown}` cannot be used: {}", why.message);
-        let mut d = Diagnostic::error("", span, message);
+        let mut d = Diagnostic::error(NO_CODE, span, message);
         d.help = why.help;
         Box::new(d)
     };

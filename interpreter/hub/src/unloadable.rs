@@ -4,12 +4,9 @@ use std::path::Path;
 
 use rlhf_checkpoint::architecture::is_named;
 use rlhf_checkpoint::{Config, Error, files};
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Code, Diagnostic};
 use rlhf_graph::source::Span;
 use serde_json::Value;
-
-/// Diagnostic code of all checkpoint problems.
-pub const CODE: &str = "D315";
 
 /// Returns the error for `checkpoint`, whose configuration is in `dir`; `None` if it loads, or if the file is missing.
 pub fn refusal(checkpoint: &str, dir: &Path, span: Span) -> Option<Diagnostic> {
@@ -33,7 +30,7 @@ pub fn is_refused(dir: &Path) -> bool {
 
 /// Converts a checkpoint's read error to a diagnostic.
 pub fn diagnostic(error: Error, span: Span) -> Diagnostic {
-    let mut d = Diagnostic::error(CODE, span, error.message);
+    let mut d = Diagnostic::error(Code::NoCheckpoint, span, error.message);
     d.help = error.help;
     d
 }

@@ -13,16 +13,11 @@ pub mod tokens;
 
 use std::fmt;
 
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Code, Diagnostic};
 use sha2::{Digest, Sha256};
 
 pub use decode::{Format, MAX_BYTES};
 pub use layout::{ImageLayout, PromptPiece, Tiling};
-
-/// The code of a model or an engine that gets an image and cannot read it.
-pub const UNSUPPORTED: &str = "D328";
-/// The code of an image that is missing, damaged or too large, or that has no place in its prompt.
-pub const INVALID: &str = "D329";
 
 /// The first 96 bits of the SHA-256 of an encoded image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -82,13 +77,13 @@ impl Size {
 /// D328, given the reason why a model reads no images.
 pub fn unsupported(why: &rlhf_checkpoint::Error) -> Box<Diagnostic> {
     let help = why.help.as_deref().unwrap_or("use the files of the published checkpoint");
-    Box::new(Diagnostic::bare(UNSUPPORTED, format!("the model gets an image, and {why}")).help(help))
+    Box::new(Diagnostic::bare(Code::ImagesWithoutTower, format!("the model gets an image, and {why}")).help(help))
 }
 
 /// D328 for a call with `engine:`.
 pub fn unsupported_by_engine() -> Box<Diagnostic> {
     Box::new(
-        Diagnostic::bare(UNSUPPORTED, "an inference server cannot be sent images")
+        Diagnostic::bare(Code::ImagesWithoutTower, "an inference server cannot be sent images")
             .help("leave out `engine:`, so that the ranks sample"),
     )
 }
@@ -96,10 +91,10 @@ pub fn unsupported_by_engine() -> Box<Diagnostic> {
 /// D329. `problem` continues a sentence that begins with the image's `name`.
 pub fn invalid(name: &str, problem: &str) -> Box<Diagnostic> {
     let help = "an image is a whole PNG, JPEG, WebP, GIF, TIFF or BMP: its bytes, a data URI, or a path relative to the data file; replace it, or leave it out";
-    Box::new(Diagnostic::bare(INVALID, format!("{name} {problem}")).help(help))
+    Box::new(Diagnostic::bare(Code::InvalidImage, format!("{name} {problem}")).help(help))
 }
 
 /// Whether an error is about an image.
 pub fn is_image_error(error: &Diagnostic) -> bool {
-    [UNSUPPORTED, INVALID].contains(&&*error.code)
+    error.has_code_in(&[Code::ImagesWithoutTower, Code::InvalidImage])
 }

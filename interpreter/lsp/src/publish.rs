@@ -4,6 +4,7 @@ use lsp_types::{
     Diagnostic, DiagnosticRelatedInformation, DiagnosticTag, Location, NumberOrString, PublishDiagnosticsParams, Range,
 };
 use rlhf_lang::diag;
+use rlhf_lang::diag::Code;
 use rlhf_lang::ide::Document;
 use rlhf_lang::source::{Sources, Span};
 use rlhf_lang::syntax::ast::{ItemKind, UsePath};
@@ -49,7 +50,7 @@ impl View<'_> {
             .collect();
         let fix = d.fix.as_ref().filter(|f| f.edits.iter().all(|(s, _)| s.file == own));
         let data = fix.map(|f| serde_json::json!({ "title": f.title, "edits": positions.edits(&f.edits) }));
-        let unused = matches!(d.code.as_str(), "L001" | "L002" | "L003");
+        let unused = d.has_code_in(&[Code::UnusedBinding, Code::UnusedParam, Code::UnusedModel]);
         Diagnostic {
             range,
             severity: Some(severity(d.level)),

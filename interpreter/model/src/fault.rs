@@ -2,7 +2,7 @@
 
 use rlhf_base::progress;
 use rlhf_comm::CommError;
-use rlhf_graph::diag::{Diagnostic, Label, Level};
+use rlhf_graph::diag::{Code, Diagnostic, Label, Level, NO_CODE};
 use rlhf_graph::source::Span;
 use rlhf_plan::job::Event;
 
@@ -23,17 +23,20 @@ pub type Result<T> = std::result::Result<T, Fault>;
 impl Fault {
     /// A failure without a code.
     pub fn new(message: impl Into<String>) -> Self {
-        Self::code("", message)
+        Box::new(Diagnostic::bare(NO_CODE, message)).into()
     }
 
     /// A failure with a code, such as `R401`.
-    pub fn code(code: &str, message: impl Into<String>) -> Self {
+    pub fn code(code: Code, message: impl Into<String>) -> Self {
         Box::new(Diagnostic::bare(code, message)).into()
     }
 
     /// The cancellation of a call, because the run ends before its iteration.
     pub fn cancelled() -> Self {
-        Fault { is_cancelled: true, ..Fault::of_other_ranks("R402", "the run ended on other ranks".into()) }
+        Fault {
+            is_cancelled: true,
+            ..Fault::of_other_ranks(Code::RankLost.as_str(), "the run ended on other ranks".into())
+        }
     }
 
     /// The end of a run on a rank that has not failed itself, with the code and the message of the failure on `rank`,
@@ -45,7 +48,7 @@ impl Fault {
     fn of_other_ranks(code: &str, message: String) -> Self {
         Fault {
             lost: Some(CommError { message: message.clone(), timed_out: false, missing: None }),
-            ..Fault::code(code, message)
+            ..Box::new(Diagnostic::bare(code, message)).into()
         }
     }
 
@@ -54,12 +57,12 @@ impl Fault {
         const FULL: [&str; 2] = ["out of memory", "can't allocate memory"];
         let line = text.lines().next().unwrap_or(text);
         let is_full = FULL.iter().any(|words| text.contains(words));
-        is_full.then(|| Self::code("R402", format!("out of memory: {line}")))
+        is_full.then(|| Self::code(Code::RankLost, format!("out of memory: {line}")))
     }
 
     /// R402 for ranks whose collectives do not match; `detail` says where.
     pub fn mismatch(detail: &str) -> Self {
-        Self::code("R402", format!("ranks issued different collectives: {detail}"))
+        Self::code(Code::RankLost, format!("ranks issued different collectives: {detail}"))
             .help("this is a bug in rlhf; please report it with the program and the plan. Another layout for this call may avoid it")
     }
 
@@ -150,7 +153,7 @@ impl From<CommError> for Fault {
     fn from(broken: CommError) -> Self {
         Fault {
             lost: Some(broken.clone()),
-            ..Fault::code("R402", format!("lost contact with other ranks: {}", broken.message))
+            ..Fault::code(Code::RankLost, format!("lost contact with other ranks: {}", broken.message))
         }
     }
 }

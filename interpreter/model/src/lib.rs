@@ -26,6 +26,7 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use rlhf_comm::World;
+use rlhf_graph::diag::Code;
 use rlhf_plan::layout::Mesh;
 use tch::{Device, Kind, Tensor};
 
@@ -220,7 +221,7 @@ impl Model {
         let parts = rlhf_plan::shape::ModelShape::of(whole).ok().and_then(|shape| shape.mixers);
         if parts.is_some_and(|mixers| !mixers.parts.is_multiple_of(part.shard.tp.count as u64)) {
             return Err(Fault::code(
-                "P202",
+                Code::HeadsNotDivisible,
                 format!("`tp: {}` cannot shard the layers of {}", part.shard.tp.count, whole.family.architecture),
             ));
         }

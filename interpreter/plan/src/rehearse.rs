@@ -6,7 +6,7 @@
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::ops::Range;
 
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Diagnostic, NO_CODE};
 use rlhf_graph::source::Span;
 use rlhf_graph::{Graph, ModelId, NodeId, Scope};
 
@@ -372,8 +372,8 @@ impl<'a> DryRun<'a> {
     fn fault(&self, ranks: Vec<usize>, message: String, at: &[Instruction]) -> Mismatch {
         let mut spans = at.iter().map(|i| self.subject(*i));
         let mut d = match spans.next() {
-            Some((span, what)) => Diagnostic::error("", span, message).here(what),
-            None => Diagnostic::bare("", message),
+            Some((span, what)) => Diagnostic::error(NO_CODE, span, message).here(what),
+            None => Diagnostic::bare(NO_CODE, message),
         };
         for (span, what) in spans {
             if d.labels.iter().all(|l| l.span != span) {

@@ -17,7 +17,7 @@ mod tokenizer;
 pub mod tool_calls;
 
 use regex::Regex;
-use rlhf_graph::diag::{Diagnostic, Level};
+use rlhf_graph::diag::{Code, Diagnostic, Level};
 
 pub use conversation::{Conversation, ExactConversation, Message, PLAIN_TEXT};
 pub use jinja::local_time;
@@ -35,7 +35,7 @@ pub fn pattern(text: &str) -> Regex {
 }
 
 /// A warning without a label.
-fn warning(code: &str, message: impl Into<String>, help: &str) -> Diagnostic {
+fn warning(code: Code, message: impl Into<String>, help: &str) -> Diagnostic {
     let mut warning = Diagnostic::bare(code, message).help(help);
     warning.level = Level::Warning;
     warning

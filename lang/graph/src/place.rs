@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::display::number::count;
 use crate::source::Span;
 
@@ -99,7 +99,7 @@ impl Placed {
 pub fn idle_replicas(at: Span, dp: usize, shares: usize, responses: usize) -> Option<Diagnostic> {
     (shares > responses).then(|| {
         let message = format!("`dp: {dp}` leaves replicas idle: an update has only {}", count(responses, "response"));
-        Diagnostic::warning("P210", at, message)
+        Diagnostic::warning(Code::IdleReplicas, at, message)
             .help("use fewer replicas, with `tp` or `cp` on the other devices, or a larger minibatch")
     })
 }

@@ -9,12 +9,11 @@ use serde_json::Value;
 
 use super::{InputValue, compile_in_program};
 use crate::compile::Request;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Elem, ExprRef, Graph};
 use crate::source::{FileId, Source, Span};
 use crate::syntax::ast::{Comment, ItemKind};
 
-const CODE: &str = "L017";
 const MARKER: &str = "Example:";
 const FORM: &str = "write it as in: Example: with `r[G] = [1, 0]`, `centred(r, G)` is `[0.5, -0.5]`.";
 
@@ -97,7 +96,7 @@ impl Example {
             "correct `{}` or the example; numbers need three decimals, and params have their defaults",
             self.function
         );
-        Some(Diagnostic::warning(CODE, self.expected_span, message).here("expected").help(help))
+        Some(Diagnostic::warning(Code::FailedExample, self.expected_span, message).here("expected").help(help))
     }
 
     /// The warning for an expression that has errors.
@@ -105,10 +104,10 @@ impl Example {
         let reasons = Vec::from_iter(errors.iter().map(|error| error.message.as_str())).join("; ");
         let message = format!("the example of `{}` cannot be evaluated: {reasons}", self.function);
         let help = match errors.first() {
-            Some(error) if error.code == "E019" => "give the param as an input: with `name = value`",
+            Some(error) if error.code == Code::MissingParam => "give the param as an input: with `name = value`",
             error => error.and_then(|error| error.help.as_deref()).unwrap_or(FORM),
         };
-        Diagnostic::warning(CODE, self.expression_span, message).help(help)
+        Diagnostic::warning(Code::FailedExample, self.expression_span, message).help(help)
     }
 }
 
@@ -125,13 +124,14 @@ fn read(function: &str, lines: &[Comment], source: &Source) -> Option<Result<Exa
         if let Some(example) = parse(function, &text, start) {
             return Some(example.map_err(|reason| {
                 let message = format!("the example of `{function}` cannot be read: {reason}");
-                Diagnostic::warning(CODE, start, message).help(FORM).into()
+                Diagnostic::warning(Code::FailedExample, start, message).help(FORM).into()
             }));
         }
     }
 
     let message = format!("this example of `{function}` is read as prose, and is not evaluated");
-    text.contains(&format!("{function}(")).then(|| Err(Diagnostic::hint(CODE, start, message).help(FORM).into()))
+    text.contains(&format!("{function}("))
+        .then(|| Err(Diagnostic::hint(Code::FailedExample, start, message).help(FORM).into()))
 }
 
 /// Parses a text that begins at `start`. `None` if it lacks the form of an example.

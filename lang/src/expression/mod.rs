@@ -6,7 +6,7 @@ mod input;
 use std::collections::BTreeSet;
 
 use crate::compile::Request;
-use crate::diag::{Diagnostic, Level};
+use crate::diag::{Code, Diagnostic, Level};
 use crate::graph::{AxisId, AxisSize, Elem, ExprRef, Graph, Op, Type, ValueId};
 use crate::sema::{Env, LocalKind, Sema, Val};
 use crate::source::{FileId, Source, Sources, Span};
@@ -184,7 +184,7 @@ fn declare(sema: &mut Sema, env: &mut Env, inputs: &[Input], ragged: &[String], 
 
             if sequence && !last {
                 return sema.fail(Diagnostic::bare(
-                    "E036",
+                    Code::WrongKindOfAxis,
                     format!("`{axis}` of `{}` is a sequence, so it must be the innermost axis", input.name),
                 ));
             }
@@ -192,7 +192,7 @@ fn declare(sema: &mut Sema, env: &mut Env, inputs: &[Input], ragged: &[String], 
         }
 
         if env.find(&name.text).is_some() {
-            return sema.fail(Diagnostic::bare("E011", format!("`{}` is given twice", input.name)));
+            return sema.fail(Diagnostic::bare(Code::DuplicateName, format!("`{}` is given twice", input.name)));
         }
 
         let ty = Type { elem: input.elem, axes };
@@ -227,22 +227,23 @@ fn input_axis(
         }
         Some(Val::Axis(a)) => a,
         Some(_) => {
-            return sema.fail(Diagnostic::bare("E011", format!("`{axis}` is an input and an axis of `{input}`")));
+            return sema
+                .fail(Diagnostic::bare(Code::DuplicateName, format!("`{axis}` is an input and an axis of `{input}`")));
         }
     };
 
     let have = sema.graph.axis(a).clone();
     if outer.contains(&a) {
-        return sema.fail(Diagnostic::bare("E011", format!("`{input}` has the axis `{axis}` twice")));
+        return sema.fail(Diagnostic::bare(Code::DuplicateName, format!("`{input}` has the axis `{axis}` twice")));
     }
 
     match (have.size, size) {
         (AxisSize::Fixed(m), AxisSize::Fixed(n)) if m != n => sema.fail(Diagnostic::bare(
-            "E030",
+            Code::NoSuchAxis,
             format!("`{axis}` has length {n} in `{input}` but length {m} in an earlier input"),
         )),
         (AxisSize::Ragged(_), _) if have.parents != outer => sema.fail(Diagnostic::bare(
-            "E030",
+            Code::NoSuchAxis,
             format!(
                 "`{axis}` is a sequence over `{}`, and `{input}` has it over `{}`",
                 sema.show_axes(&have.parents),

@@ -2,7 +2,7 @@
 
 use super::RULES;
 use crate::ast::{CommentKind, File};
-use crate::diag::{Diagnostic, Level};
+use crate::diag::{Code, Diagnostic, Level};
 use crate::source::{FileId, Source, Sources, Span};
 
 struct Allow {
@@ -20,7 +20,7 @@ impl Allow {
     }
 
     fn covers(&self, code: &str) -> bool {
-        self.code == code || code == "M145" && self.is_retired()
+        self.code == code || code == Code::FailedTrial.as_str() && self.is_retired()
     }
 }
 
@@ -32,7 +32,7 @@ pub(crate) fn allow(file: &File, sources: &Sources, found: Vec<Diagnostic>) -> V
         return found;
     }
     let text = sources.get(file.id);
-    let failed = found.iter().any(|d| d.level == Level::Error && d.code.starts_with('E'));
+    let failed = found.iter().any(|d| d.level == Level::Error && d.is_language_error());
     let mut kept: Vec<Diagnostic> = found
         .into_iter()
         .filter(|d| {
@@ -40,7 +40,7 @@ pub(crate) fn allow(file: &File, sources: &Sources, found: Vec<Diagnostic>) -> V
                 return true;
             };
             let (line, _) = text.line_column(span.lo);
-            let allowed = allows.iter_mut().find(|a| a.covers(&d.code) && a.line == line && !d.code.starts_with('E'));
+            let allowed = allows.iter_mut().find(|a| a.covers(&d.code) && a.line == line && !d.is_language_error());
             match allowed {
                 Some(a) => {
                     a.used = true;
@@ -53,16 +53,16 @@ pub(crate) fn allow(file: &File, sources: &Sources, found: Vec<Diagnostic>) -> V
     for a in allows {
         if !a.reason {
             kept.push(
-                Diagnostic::warning("L007", a.span, format!("`allow({})` gives no reason", a.code))
+                Diagnostic::warning(Code::UnexplainedAllow, a.span, format!("`allow({})` gives no reason", a.code))
                     .help(format!("as in `// allow({}): the reason`", a.code)),
             );
         }
         // Graph rules do not run after errors, and data rules run elsewhere. Released programs allow M112 at token
         // means, where it is not reported.
-        let is_exempt = a.code == "M112" || a.is_retired();
+        let is_exempt = a.code == Code::LengthWeightedLoss || a.is_retired();
         if !a.used && !is_exempt && !failed && !RULES.iter().any(|r| r.code == a.code && r.is_reported_later()) {
             kept.push(
-                Diagnostic::warning("L008", a.span, format!("`allow({})` silences nothing here", a.code))
+                Diagnostic::warning(Code::UselessAllow, a.span, format!("`allow({})` silences nothing here", a.code))
                     .help("remove it, or move it directly above the line it applies to"),
             );
         }

@@ -4,7 +4,7 @@
 //! linear in every mean or sum over the rows, the micro-batch gradients add up to the full gradient.
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{AxisId, AxisSize, Binary, ExprRef, Op, Reduce, Unary};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -56,7 +56,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             };
             found.push(
                 Diagnostic::error(
-                    "E024",
+                    Code::NotLinearOverRows,
                     at,
                     format!("{} is not linear in a differentiable value reduced over `{axis}`", analysis.quote(at)),
                 )

@@ -1,7 +1,7 @@
 //! E027: a rollout that starts in an earlier iteration but depends on results of the current one.
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{AxisId, AxisSize, Node, Op};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -15,7 +15,7 @@ fn unknown_input(analysis: &Analysis, node: &Node, rows: AxisId) -> Option<Diagn
         let message = format!("`{}` begins in an earlier iteration, before {what}", node.name);
         let at = analysis.word(node.span, "stale").unwrap_or(node.span);
         Some(
-            Diagnostic::error("E027", at, message)
+            Diagnostic::error(Code::PromptNotKnownEarly, at, message)
                 .help(format!("{help}, or write `stale: 1`, which begins no batch early")),
         )
     };

@@ -1,7 +1,7 @@
 //! E028: a statistic of a round's rows that alone chooses the tokens which a repeated call reads.
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Node, NodeKind, Op};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -23,7 +23,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             node.name
         );
         Some(
-            Diagnostic::error("E028", node.span, message)
+            Diagnostic::error(Code::OneChoicePerRound, node.span, message)
                 .help("choose for each row, or move the calls that read it below `rows`"),
         )
     };

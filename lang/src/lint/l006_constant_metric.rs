@@ -1,7 +1,7 @@
 //! L006: a metric that is the same in every iteration.
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Metric, Op};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -17,7 +17,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let constant = all.into_iter().filter(|m| !changes(m));
     constant
         .map(|m| {
-            Diagnostic::warning("L006", m.span, format!("`log {}` never changes", m.name))
+            Diagnostic::warning(Code::ConstantMetric, m.span, format!("`log {}` never changes", m.name))
                 .help("params are already recorded in the run's manifest")
         })
         .collect()

@@ -1,14 +1,14 @@
 //! L009: a param without a doc line.
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
 use crate::diag::Level;
+use crate::diag::{Code, Diagnostic};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let bare = analysis.graph.params.iter().filter(|p| p.doc.trim().is_empty());
     bare.map(|p| {
         let mut d = Diagnostic::warning(
-            "L009",
+            Code::UndocumentedParam,
             p.span,
             format!("`{}` has no doc comment, so `--help` will not describe it", p.name),
         )

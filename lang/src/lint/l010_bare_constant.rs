@@ -1,7 +1,7 @@
 //! L010: a number in a loss that a param could sweep.
 
 use crate::ast::{Arg, Expr, ExprKind, File, ItemKind, Stmt, StmtKind};
-use crate::diag::{Diagnostic, Level};
+use crate::diag::{Code, Diagnostic, Level};
 use crate::source::{Sources, Span};
 
 /// Reads the tree: in the graph a param and a number are alike.
@@ -33,7 +33,7 @@ fn diagnostic(numbers: &[Span], sources: &Sources) -> Option<Diagnostic> {
         }
         [] => return None,
     };
-    let mut d = Diagnostic::warning("L010", *first, message)
+    let mut d = Diagnostic::warning(Code::BareConstant, *first, message)
         .help(format!("give it a name, as in `param coefficient: float in 0.. = {}`", text(first).trim_matches('`')));
     for other in others {
         d = d.label(*other, "");

@@ -1,7 +1,7 @@
 //! L013: `epochs:` counts iterations as if each read one batch, and `rounds:` reads more.
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::Schedule;
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -15,5 +15,5 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         refill.rounds.saturating_mul(epochs)
     );
     let help = "`epochs:` assumes one batch per iteration; use `iterations:` to set the run's length directly";
-    vec![Diagnostic::hint("L013", graph.axis(refill.rows).span, message).help(help)]
+    vec![Diagnostic::hint(Code::EpochsWithRounds, graph.axis(refill.rows).span, message).help(help)]
 }

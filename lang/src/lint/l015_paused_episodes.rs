@@ -1,7 +1,7 @@
 //! L015: more episodes stay open under partial rollouts than `workers:` allows to run.
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::Node;
 
 /// The limit without `workers:`.
@@ -22,7 +22,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let message =
             format!("`{}` keeps up to {open} episodes of `{}` open{}", node.name, env.name, limit.unwrap_or_default());
         let at = analysis.word(node.span, "stale").unwrap_or(node.span);
-        Some(Diagnostic::warning("L015", at, message).help(
+        Some(Diagnostic::warning(Code::PausedEpisodes, at, message).help(
             "a paused episode with state keeps its process or session; raise `workers:` if that many are affordable, or use fewer slices",
         ))
     };

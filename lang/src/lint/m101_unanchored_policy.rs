@@ -1,7 +1,7 @@
 //! M101: a policy gradient without a KL penalty or a trust region.
 
 use super::analysis::Analysis;
-use crate::diag::{Diagnostic, Level};
+use crate::diag::{Code, Diagnostic, Level};
 use crate::graph::Op;
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -25,7 +25,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let name = analysis.model_name(train.model);
         let roll = &analysis.graph.rollout(pass.rollout).name;
         let message = format!("`{name}` is trained without a KL penalty to a reference model");
-        let d = Diagnostic::warning("M101", analysis.head_span(span, name), message)
+        let d = Diagnostic::warning(Code::UnanchoredPolicy, analysis.head_span(span, name), message)
             .label(pass.span, format!("the loss weights `{roll}` by a reward"));
         let help = format!(
             "this is common with verifiable rewards; otherwise add `k3(lp, ref)` from std.kl, with `model anchor = frozen({name})`. Clipping only acts from the second update on a rollout"

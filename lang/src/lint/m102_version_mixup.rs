@@ -1,7 +1,7 @@
 //! M102: an importance ratio whose denominator is not the policy that sampled the responses.
 
 use super::analysis::{Analysis, Logp};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Binary, ExprRef, Op, Unary};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -19,7 +19,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                 let b = analysis.value_name(bottom.value);
                 let message = "this clips a log-ratio around 1, as if it were a ratio".to_string();
                 found.push(
-                    Diagnostic::error("M102", analysis.program_span(expr.args[0]), message)
+                    Diagnostic::error(Code::VersionMixup, analysis.program_span(expr.args[0]), message)
                         .help(format!("the ratio is `exp({a} - {b})`")),
                 );
                 continue;
@@ -41,7 +41,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                 let b = analysis.value_name(bottom.value);
                 found.push(
                     Diagnostic::error(
-                        "M102",
+                        Code::VersionMixup,
                         analysis.program_span(*e),
                         format!(
                             "this ratio is inverted: `{a}` is from the sampling policy, `{b}` from the trained one"
@@ -64,7 +64,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             };
             found.push(
                 Diagnostic::error(
-                    "M102",
+                    Code::VersionMixup,
                     analysis.program_span(*e),
                     format!("{what}; it needs the version that sampled `{roll}`"),
                 )

@@ -1,7 +1,7 @@
 //! M103: a ratio of log-probabilities that were taken at different temperatures.
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{ExprRef, NodeKind, Op, Unary, ValueId};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -35,7 +35,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let bn = analysis.value_name(b.value);
         found.push(
             Diagnostic::error(
-                "M103",
+                Code::TemperatureMismatch,
                 analysis.program_span(ExprRef(i as u32)),
                 format!(
                     "this ratio compares `{an}` at temperature {} with `{bn}` at temperature {}",

@@ -2,7 +2,7 @@
 //! them.
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{ExprRef, NodeKind, Op, Sampling, Unary};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -43,7 +43,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         };
         found.push(
             Diagnostic::warning(
-                "M104",
+                Code::TruncatedSampling,
                 node.span,
                 format!("{cut} reshapes the distribution that `{name}.logp` is measured under; the ratio is biased"),
             )

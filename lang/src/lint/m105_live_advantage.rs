@@ -1,7 +1,7 @@
 //! M105: the advantage depends on live values, so the gradient flows through it.
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Binary, ExprRef, Op, Unary};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -43,7 +43,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                 && !reads_a_reward(analysis, weight)
             {
                 let message = format!("this weight depends on `{name}`, so the gradient flows through it too");
-                let d = Diagnostic::error("M105", analysis.program_span(weight), message);
+                let d = Diagnostic::error(Code::LiveAdvantage, analysis.program_span(weight), message);
                 let text = analysis.quote(analysis.program_span(weight));
                 let stopped = match text.trim_matches('`') {
                     "this" => "wrapping it in `stop(…)`".to_string(),
@@ -55,7 +55,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             let at = analysis.program_span(advantage);
             found.push(
                 Diagnostic::error(
-                    "M105",
+                    Code::LiveAdvantage,
                     at,
                     format!("this advantage depends on `{name}`, so the gradient flows through it"),
                 )

@@ -1,7 +1,7 @@
 //! M106: a loss that does not depend on the model it trains.
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Binary, ExprRef, Op, Train};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -22,7 +22,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         };
         found.push(
             Diagnostic::error(
-                "M106",
+                Code::LossIgnoresModel,
                 analysis.loss_span(train, span),
                 format!("this loss does not depend on `{name}`; every gradient is zero"),
             )

@@ -1,7 +1,7 @@
 //! M108: the variance of a group of one, or its deviation from its own mean.
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{AxisId, AxisSize, Binary, Expr, ExprRef, Op, Reduce};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -20,7 +20,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let introduced = analysis.graph.axis(axes[0]).span;
         found.push(
             Diagnostic::error(
-                "M108",
+                Code::GroupOfOne,
                 analysis.program_span(ExprRef(i as u32)),
                 format!("`{axis}` has only one entry, so its variance is undefined: this divides 0 by 0"),
             )
@@ -51,7 +51,7 @@ fn own_mean(analysis: &Analysis, i: usize, expr: &Expr) -> Option<Diagnostic> {
     let axis = &analysis.graph.axis(axes[0]).name;
     Some(
         Diagnostic::error(
-            "M108",
+            Code::GroupOfOne,
             analysis.program_span(ExprRef(i as u32)),
             format!("`{axis}` has only one entry, which equals its mean: this is always 0"),
         )

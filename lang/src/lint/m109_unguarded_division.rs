@@ -1,7 +1,7 @@
 //! M109: division by a standard deviation that can be 0.
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Binary, ExprRef, Op, Reduce};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -17,8 +17,12 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let at = analysis.program_span(ExprRef(i as u32));
         let by = analysis.program_span(divisor);
         found.push(
-            Diagnostic::warning("M109", at, format!("{} is 0 when all entries are equal", analysis.quote(by)))
-                .help("add a small constant to the divisor, such as `+ 1e-4`"),
+            Diagnostic::warning(
+                Code::UnguardedDivision,
+                at,
+                format!("{} is 0 when all entries are equal", analysis.quote(by)),
+            )
+            .help("add a small constant to the divisor, such as `+ 1e-4`"),
         );
     }
     found

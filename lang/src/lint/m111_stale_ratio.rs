@@ -2,7 +2,7 @@
 
 use super::analysis::Analysis;
 use super::regression::is_regression;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let mut found = vec![];
@@ -18,7 +18,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let name = analysis.model_name(train.model);
         found.push(
             Diagnostic::warning(
-                "M111",
+                Code::StaleRatio,
                 analysis.head_span(span, name),
                 format!("{updates} updates reuse one rollout without clipping"),
             )

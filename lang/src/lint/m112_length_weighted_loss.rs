@@ -1,8 +1,8 @@
 //! M112: one term of a loss weights tokens equally, another weights responses equally.
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
 use crate::diag::Level;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{AxisSize, ExprRef, Op, Reduce};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -40,7 +40,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             let long = max;
             let short = (max / 8).max(1);
             let mut d = Diagnostic::warning(
-                "M112",
+                Code::LengthWeightedLoss,
                 analysis.program_span(e),
                 format!(
                     "a mean over `[{all}]` gives a {long}-token response {}× the weight of a {short}-token one",

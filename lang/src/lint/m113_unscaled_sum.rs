@@ -1,7 +1,7 @@
 //! M113: an unscaled sum over the tokens of sampled responses.
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Binary, ExprRef, Op, Reduce, Train};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -30,7 +30,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             let t = &graph.axis(*t).name;
             found.push(
                 Diagnostic::warning(
-                    "M113",
+                    Code::UnscaledSum,
                     analysis.program_span(e),
                     format!("this sum over `{t}` makes the step size grow with response length"),
                 )

@@ -1,7 +1,7 @@
 //! M114: a KL estimated from samples of the wrong model.
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Binary, ExprRef, Op};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -26,7 +26,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let is = analysis.model_name(q.model);
         found.push(
             Diagnostic::warning(
-                "M114",
+                Code::KlDirection,
                 analysis.program_span(e),
                 format!("this KL estimator needs samples from `{of}`, but the samples come from `{is}`"),
             )

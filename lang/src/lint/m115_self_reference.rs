@@ -1,7 +1,7 @@
 //! M115: a KL between a model and itself.
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use std::collections::BTreeSet;
 
 use crate::graph::{ExprRef, ValueId};
@@ -37,7 +37,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         }
         found.push(
             Diagnostic::warning(
-                "M115",
+                Code::SelfReference,
                 analysis.program_span(e),
                 format!("`{name}` is scored by `{model}` itself; this KL starts at 0 and stays there"),
             )

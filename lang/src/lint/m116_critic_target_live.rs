@@ -1,7 +1,7 @@
 //! M116: the target of a critic depends on the critic as it is trained.
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Binary, ExprRef, ForwardOutput, Op};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -36,7 +36,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let name = analysis.model_name(train.model);
         let source = analysis.values_in(target).into_iter().find(|v| values.contains(v));
         let mut d = Diagnostic::error(
-            "M116",
+            Code::CriticTargetLive,
             analysis.program_span(target),
             format!("the value target uses `{name}` as it is trained, so the gradient flows into the target"),
         );

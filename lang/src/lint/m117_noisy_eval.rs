@@ -1,7 +1,7 @@
 //! M117: an evaluation that samples once per prompt.
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{AxisSize, NodeKind, Scope};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -23,7 +23,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         };
         found.push(
             Diagnostic::warning(
-                "M117",
+                Code::NoisyEval,
                 node.span,
                 format!(
                     "this evaluation samples once per prompt at temperature {}; its rates will vary{wobble}",

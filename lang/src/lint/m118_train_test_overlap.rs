@@ -1,7 +1,7 @@
 //! M118: an evaluation on the rows that are trained on.
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Data, NodeKind, Scope};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -30,8 +30,12 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             Some(e) => analysis.word(e.span, &evaluated.name).unwrap_or(node.span),
             None => node.span,
         };
-        let mut d = Diagnostic::error("M118", at, format!("`eval` reads `{}`, which `step` trains on", evaluated.path))
-            .label(trained.path_span, "trained on");
+        let mut d = Diagnostic::error(
+            Code::TrainTestOverlap,
+            at,
+            format!("`eval` reads `{}`, which `step` trains on", evaluated.path),
+        )
+        .label(trained.path_span, "trained on");
         if evaluated.name != trained.name {
             d = d.label(evaluated.path_span, "evaluated on");
         }

@@ -1,7 +1,7 @@
 //! M121: a reward that no loss reads.
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use std::collections::BTreeSet;
 
 use crate::graph::{ForwardOutput, NodeKind, Scope, ValueId};
@@ -49,7 +49,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         };
         found.push(
             Diagnostic::warning(
-                "M121",
+                Code::UnusedReward,
                 graph.value(value).span,
                 format!("`{}` is computed and never reaches a loss", analysis.value_name(value)),
             )

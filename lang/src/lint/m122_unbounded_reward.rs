@@ -1,7 +1,7 @@
 //! M122: an external reward that may hang or fail.
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Elem, Reward, RewardSource};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -28,7 +28,10 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         if reward.result == Elem::Text {
             help = help.replace(": 0", ": \"\"");
         }
-        found.push(Diagnostic::warning("M122", reward.span, format!("`{name}` has no {missing}; {then}")).help(help));
+        found.push(
+            Diagnostic::warning(Code::UnboundedReward, reward.span, format!("`{name}` has no {missing}; {then}"))
+                .help(help),
+        );
     }
     found
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Binary, ExprRef, Op, Unary};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -36,8 +36,12 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             let t = &graph.axis(axis).name;
             let x = what.trim_matches('`');
             found.push(
-                Diagnostic::warning("M123", at, format!("{what} is counted once per token of `{t}`"))
-                    .help(format!("for a reward at the end of the response: `at_last({x}, {t})`")),
+                Diagnostic::warning(
+                    Code::RewardIntoTokenAxis,
+                    at,
+                    format!("{what} is counted once per token of `{t}`"),
+                )
+                .help(format!("for a reward at the end of the response: `at_last({x}, {t})`")),
             );
         }
     }

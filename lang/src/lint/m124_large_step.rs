@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Binary, Expr, ExprRef, Graph, Init, Op, Schedule, Unary};
 
 /// Threshold for full fine-tuning, whose usual rates are 1e-7 to 5e-5.
@@ -39,7 +39,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let times = (largest / usual).round();
         found.push(
             Diagnostic::warning(
-                "M124",
+                Code::LargeStep,
                 home,
                 format!("a learning rate of {largest:e} on {what} is {times}× the usual one"),
             )

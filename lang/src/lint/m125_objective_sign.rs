@@ -2,7 +2,7 @@
 
 use super::analysis::Analysis;
 use super::signs::{Sign, Signs};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Binary, ExprRef, NodeKind, Op, Selection, Train};
 use crate::source::Span;
 
@@ -26,7 +26,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         };
         found.push(
             Diagnostic::warning(
-                "M125",
+                Code::ObjectiveSign,
                 analysis.program_span(*e),
                 "this loss grows with ratio · advantage, so minimizing it lowers the reward",
             )
@@ -61,7 +61,7 @@ fn lowered_likelihood(analysis: &Analysis, train: &Train, signs: &Signs, stateme
     };
     let name = &graph.rollout(rollout).name;
     let d = Diagnostic::warning(
-        "M125",
+        Code::ObjectiveSign,
         analysis.loss_span(train, statement),
         format!("this loss grows with the likelihood of `{name}`, so minimizing it unlearns them"),
     );

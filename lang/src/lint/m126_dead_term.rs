@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::analysis::Analysis;
 use super::m106_loss_ignores_model::self_ratio_help;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Binary, ExprRef, Op, Reduce, Train, Unary};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -31,7 +31,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             };
             found.push(
                 Diagnostic::warning(
-                    "M126",
+                    Code::DeadTerm,
                     at,
                     format!("{what} does not depend on the trained weights of `{name}`: it has no gradient"),
                 )

@@ -2,7 +2,7 @@
 
 use super::analysis::Analysis;
 use super::signs::{Sign, Signs};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Binary, ExprRef, Op, Train};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -29,7 +29,7 @@ fn in_loss(analysis: &Analysis, train: &Train, signs: &Signs) -> Option<Diagnost
     let name = analysis.model_name(train.model);
     let to = analysis.value_name(to.value);
     let message = format!("this loss falls as `{name}` moves away from `{to}`: the KL has the wrong sign");
-    let d = Diagnostic::warning("M127", analysis.program_span(e), message);
+    let d = Diagnostic::warning(Code::KlSign, analysis.program_span(e), message);
     Some(d.help("add the penalty to the loss: `beta * kl - …`"))
 }
 
@@ -57,7 +57,7 @@ fn in_reward(analysis: &Analysis, train: &Train, signs: &Signs) -> Option<Diagno
 fn rewarded(analysis: &Analysis, train: &Train, e: ExprRef, to: &str, help: String) -> Diagnostic {
     let name = analysis.model_name(train.model);
     let message = format!("this rewards `{name}` for moving away from `{to}`: the KL has the wrong sign");
-    Diagnostic::warning("M127", analysis.program_span(e), message).help(help)
+    Diagnostic::warning(Code::KlSign, analysis.program_span(e), message).help(help)
 }
 
 /// The two sides of a log-ratio or of a KL estimator.

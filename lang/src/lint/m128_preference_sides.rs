@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::analysis::Analysis;
 use super::gradients::{FAR, NEAR, TOKENS, gradient};
 use super::signs::{Sign, Signs};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Binary, ExprRef, ForwardOutput, NodeKind, Op, Reduce, RolloutId, TextOp, Train, ValueId};
 use crate::source::Span;
 
@@ -103,7 +103,7 @@ fn references(analysis: &Analysis, train: &Train, statement: Span) -> Option<Dia
         } else {
             return None;
         };
-        Some(Diagnostic::warning("M128", analysis.loss_span(train, statement), message).help(help))
+        Some(Diagnostic::warning(Code::PreferenceSides, analysis.loss_span(train, statement), message).help(help))
     })
 }
 
@@ -180,9 +180,9 @@ fn swapped(analysis: &Analysis, train: &Train, statement: Span, raised: &Side, l
         }
     });
     Some(match meet {
-        Some((e, false)) => Diagnostic::warning("M128", analysis.program_span(e), message)
+        Some((e, false)) => Diagnostic::warning(Code::PreferenceSides, analysis.program_span(e), message)
             .help("the chosen response comes first, the rejected one is subtracted"),
-        _ => Diagnostic::warning("M128", analysis.loss_span(train, statement), message)
+        _ => Diagnostic::warning(Code::PreferenceSides, analysis.loss_span(train, statement), message)
             .help("minimize `-log_sigmoid(…)` of the margin, with no further minus sign"),
     })
 }
@@ -195,7 +195,7 @@ fn same(analysis: &Analysis, raised: &Side, lowered: &Side) -> Option<Diagnostic
     let name = column(analysis, later.text).unwrap_or("response");
     let at = analysis.word(later.span, name).unwrap_or(later.span);
     let message = format!("both sides of this preference are `{name}`, so there is nothing to prefer");
-    let d = Diagnostic::warning("M128", at, message);
+    let d = Diagnostic::warning(Code::PreferenceSides, at, message);
     Some(d.help("one side is the chosen response, the other the rejected one"))
 }
 
@@ -214,7 +214,7 @@ fn templates(analysis: &Analysis, raised: &Side, lowered: &Side) -> Option<Diagn
         name(with),
         name(without)
     );
-    let d = Diagnostic::warning("M128", at, message);
+    let d = Diagnostic::warning(Code::PreferenceSides, at, message);
     Some(d.help(format!("use `chat({})` on both sides", prompt.trim_matches('`'))))
 }
 
@@ -243,6 +243,6 @@ fn lengths(analysis: &Analysis, train: &Train, raised: &Side, lowered: &Side) ->
     };
     let (_, at) = mean.first()?;
     let message = "one response is averaged over its tokens, but the other is summed";
-    let d = Diagnostic::warning("M128", analysis.program_span(*at), message);
+    let d = Diagnostic::warning(Code::PreferenceSides, analysis.program_span(*at), message);
     Some(d.help("reduce both the same way: sums as in DPO, or means as in SimPO"))
 }

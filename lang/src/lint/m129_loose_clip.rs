@@ -2,7 +2,7 @@
 
 use super::analysis::{Analysis, Logp};
 use super::signs::{Sign, Signs};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Binary, ExprRef, Op, Unary};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -36,14 +36,14 @@ fn away_from_one(analysis: &Analysis, e: ExprRef) -> Option<Diagnostic> {
     let above = high - 1.0;
     if below >= 0.7 && below != 1.0 && (above > 1.0 && above <= 1.5 || (below - above).abs() < 1e-9) && below < 100.0 {
         let message = format!("this lets a ratio go from {} to {}", low as f32, high as f32);
-        let d = Diagnostic::warning("M129", analysis.program_span(e), message);
+        let d = Diagnostic::warning(Code::LooseClip, analysis.program_span(e), message);
         return Some(d.help("`clip` and `hi` are distances from 1: for the limits 0.8 and 1.28, pass 0.2 and 0.28"));
     }
     if low <= 1.0 && 1.0 <= high {
         return None;
     }
     let message = format!("a ratio starts at 1, which is outside the limits {low} and {high}");
-    let d = Diagnostic::warning("M129", analysis.program_span(e), message);
+    let d = Diagnostic::warning(Code::LooseClip, analysis.program_span(e), message);
     Some(d.help("the limits must enclose 1: `clamp(ratio, 1 - clip, 1 + clip)`"))
 }
 
@@ -61,12 +61,15 @@ fn optimistic(analysis: &Analysis, e: ExprRef, sign: Sign) -> Option<Diagnostic>
         return None;
     }
     if analysis.word(analysis.program_span(e), "min").or(analysis.word(analysis.program_span(e), "max")).is_none() {
-        let d =
-            Diagnostic::warning("M129", analysis.program_span(e), "this clipped term has the wrong sign in the loss");
+        let d = Diagnostic::warning(
+            Code::LooseClip,
+            analysis.program_span(e),
+            "this clipped term has the wrong sign in the loss",
+        );
         return Some(d.help("an objective is subtracted from what `minimize` takes, and a loss is added"));
     }
     let message = format!("taking the {word} of the two terms disables the clip exactly where it should apply");
-    let d = Diagnostic::warning("M129", analysis.program_span(e), message);
+    let d = Diagnostic::warning(Code::LooseClip, analysis.program_span(e), message);
     Some(d.help(format!(
         "use `{right}(…)`, which takes the more pessimistic term, unless it is the term's sign that is wrong"
     )))

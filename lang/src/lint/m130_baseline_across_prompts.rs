@@ -1,7 +1,7 @@
 //! M130: a baseline over the responses to different prompts.
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{AxisSize, Binary, ExprRef, NodeKind, Op, Reduce};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -34,7 +34,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let group = &graph.axis(*group).name;
         found.push(
             Diagnostic::warning(
-                "M130",
+                Code::BaselineAcrossPrompts,
                 analysis.program_span(ExprRef(i as u32)),
                 format!("over `{rows}` this compares responses to different prompts"),
             )

@@ -1,7 +1,7 @@
 //! M131: a model that is trained without the chat template and evaluated with it, or vice versa.
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Elem, ExprRef, ModelId, NodeKind, Op, Scope, TextOp};
 use crate::source::Span;
 
@@ -90,7 +90,7 @@ fn systems(analysis: &Analysis) -> Vec<Diagnostic> {
                 analysis.model_name(model)
             );
             Some(
-                Diagnostic::warning("M131", node.span, message)
+                Diagnostic::warning(Code::TemplateMismatch, node.span, message)
                     .label(trained, "in training")
                     .help("use the same message in both, for example from a `param`"),
             )
@@ -103,7 +103,7 @@ fn diagnostic(analysis: &Analysis, call: &Call, other: &Call) -> Diagnostic {
     let at = place.unwrap_or(call.span);
     let name = analysis.model_name(call.model);
     let message = format!("`{name}` samples without the chat template here and with it elsewhere");
-    let d = Diagnostic::warning("M131", at, message).label(other.span, "with the chat template");
+    let d = Diagnostic::warning(Code::TemplateMismatch, at, message).label(other.span, "with the chat template");
     match place {
         Some(_) => {
             let prompt = analysis.quote(at);

@@ -1,7 +1,7 @@
 //! M132: a response that repeats its prompt.
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{ExprRef, NodeKind, Op, TextOp};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -26,7 +26,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let at = analysis.word(node.span, &text).unwrap_or(node.span);
         found.push(
             Diagnostic::warning(
-                "M132",
+                Code::PromptInResponse,
                 at,
                 format!("`{text}` begins with the prompt, which would be learnt as part of the response"),
             )

@@ -1,7 +1,7 @@
 //! M133: an episode's reward on its last token, added to the rewards of its turns.
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Binary, ExprRef, Member, NodeKind, Op, RolloutId};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -24,7 +24,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         if let Some(pair) = own.windows(2).find(|pair| pair[0].0 == pair[1].0) {
             let name = &graph.rollout(pair[0].0).name;
             let message = format!("`{name}.reward` is the sum of `{name}.turn_reward`, so this counts it twice");
-            let d = Diagnostic::warning("M133", analysis.program_span(ExprRef(i as u32)), message);
+            let d = Diagnostic::warning(Code::RewardTwice, analysis.program_span(ExprRef(i as u32)), message);
             return vec![d.help(format!("use `{name}.turn_reward` alone; it includes the final reward"))];
         }
         terms.push(own);

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Binary, Elem, ExprRef, NodeKind, Op, Reduce, TextOp, Unary, ValueId};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -36,7 +36,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             } else {
                 format!("give a default as the last argument: `otherwise: {value}`")
             };
-            found.push(Diagnostic::warning("M134", analysis.program_span(*cause), message).help(help));
+            found.push(Diagnostic::warning(Code::NoneInLoss, analysis.program_span(*cause), message).help(help));
         }
     }
     found

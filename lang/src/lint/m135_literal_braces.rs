@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{NodeKind, Op};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -42,7 +42,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                     .filter(|word| !is_argument && is_name(word) && !(*word == "answer" && shows_form))
             })?;
             let d = Diagnostic::warning(
-                "M135",
+                Code::LiteralBraces,
                 analysis.program_span(e),
                 format!("`{{{name}}}` is not interpolated: every prompt contains it literally"),
             );

@@ -3,7 +3,7 @@
 use regex_syntax::hir::{Hir, HirKind};
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Binary, ExprRef, Op, TextOp};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -34,7 +34,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             _ => continue,
         };
         let d = Diagnostic::warning(
-            "M136",
+            Code::MatchWithMarks,
             analysis.program_span(pattern),
             format!("the extracted text includes its delimiters, so {then}"),
         );

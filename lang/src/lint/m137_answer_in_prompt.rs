@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Binary, Elem, ExprRef, NodeKind, Op, RolloutId, Selection, TextOp, ValueId};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -19,7 +19,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         // Sampling with a hint and training without it is deliberate.
         if analysis.prompts().any(|(other, _)| matches!(other.kind, NodeKind::Select { from, by: Selection::Prompt { .. }, .. } if from == rollout)) { return None; }
         let message = format!("the prompt contains `{answer}`, which is used to score `{}`: copying is rewarded", node.name);
-        Some(Diagnostic::warning("M137", analysis.word(node.span, answer).unwrap_or(node.span), message).help("remove it from the prompt; to show a hint only to a teacher, use `logp(teacher, roll, prompt: …)`"))
+        Some(Diagnostic::warning(Code::AnswerInPrompt, analysis.word(node.span, answer).unwrap_or(node.span), message).help("remove it from the prompt; to show a hint only to a teacher, use `logp(teacher, roll, prompt: …)`"))
     }).collect()
 }
 

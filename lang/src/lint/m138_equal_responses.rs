@@ -1,7 +1,7 @@
 //! M138: a group of responses that are sampled deterministically.
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::NodeKind;
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -18,7 +18,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                 _ => return None,
             };
             let d = Diagnostic::warning(
-                "M138",
+                Code::EqualResponses,
                 node.span,
                 format!("with `{cause}` all {size} responses to a prompt are identical"),
             );

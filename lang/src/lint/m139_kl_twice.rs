@@ -3,7 +3,7 @@
 use super::analysis::Analysis;
 use super::m127_kl_sign::distance;
 use super::signs::{Sign, Signs};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{ExprRef, ModelId, Op};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -19,7 +19,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             let message =
                 format!("the KL to `{}` counts twice: in the reward and here in the loss", analysis.model_name(to));
             Some(
-                Diagnostic::warning("M139", analysis.program_span(in_loss), message)
+                Diagnostic::warning(Code::KlTwice, analysis.program_span(in_loss), message)
                     .label(analysis.program_span(in_reward), "in the reward")
                     .help("keep one: PPO and REINFORCE++ have it in the reward, GRPO in the loss"),
             )

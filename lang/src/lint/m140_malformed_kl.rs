@@ -2,7 +2,7 @@
 
 use super::analysis::Analysis;
 use super::signs::{Sign, Signs};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Binary, ExprRef, Op, Reduce, Unary};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -12,7 +12,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let terms = analysis.trains().flat_map(|(train, _)| Signs::new(analysis, train).loss);
     terms
         .filter_map(|(e, sign)| {
-            let d = Diagnostic::warning("M140", analysis.program_span(e), mistake(analysis, e, sign)?);
+            let d = Diagnostic::warning(Code::MalformedKl, analysis.program_span(e), mistake(analysis, e, sign)?);
             Some(d.help(
                 "the KL is `sum(exp(p) * (p - q), V)`, added to the loss, where `p` and `q` are both `logp(…)[V]`",
             ))

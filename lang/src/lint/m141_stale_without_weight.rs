@@ -2,7 +2,7 @@
 
 use super::analysis::Analysis;
 use super::regression::is_regression;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::Member;
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -19,7 +19,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             let roll = &graph.rollout(pass.rollout).name;
             let message = format!("`{roll}` is sampled by older weights, and this loss has no importance weight");
             found.push(
-                Diagnostic::warning("M141", analysis.loss_span(train, span), message)
+                Diagnostic::warning(Code::StaleWithoutWeight, analysis.loss_span(train, span), message)
                     .label(analysis.word(sampler.span, "stale").unwrap_or(sampler.span), "off-policy")
                     .help(format!(
                         "read `{roll}.logp`, as in `clipped(exp(lp - {roll}.logp), adv)` or `decoupled(lp, prox, {roll}.logp, adv)` from std.ppo"

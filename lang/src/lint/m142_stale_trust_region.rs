@@ -1,7 +1,7 @@
 //! M142: a ratio that is clipped around weights of two or more versions ago.
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{ExprRef, Op};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -24,7 +24,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                 let roll = &graph.rollout(pass.rollout).name;
                 let model = analysis.model_name(train.model);
                 let message = format!("this clips around weights that are up to {age} versions old");
-                found.push(Diagnostic::hint("M142", analysis.program_span(clip), message).help(format!(
+                found.push(Diagnostic::hint(Code::StaleTrustRegion, analysis.program_span(clip), message).help(format!(
                     "compute `prox = logp({model}, {roll})` above `train`, and use `decoupled(lp, prox, {roll}.logp, adv)` from std.ppo"
                 )));
             }

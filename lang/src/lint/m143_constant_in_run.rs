@@ -2,7 +2,7 @@
 
 use super::analysis::Analysis;
 use super::ranges::{Interval, Ranges, run_length};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Binary, Const, Elem, Expr, ExprRef, Op};
 
 /// An iteration after every schedule's end.
@@ -22,7 +22,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             let message =
                 format!("{} {} holds", analysis.quote(expr.span), if holds == 0.0 { "never" } else { "always" });
             found.push(
-                Diagnostic::warning("M143", expr.span, message)
+                Diagnostic::warning(Code::ConstantInRun, expr.span, message)
                     .help("`x > low and x < high` is between two limits, and `x < low or x > high` outside them"),
             );
         }
@@ -48,7 +48,8 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             format!("{} lies between {} and {}; ", analysis.quote(graph.expr(input).span), lo as f32, hi as f32)
         });
         if found.iter().all(|d| d.span() != Some(expr.span)) {
-            let d = Diagnostic::warning("M143", expr.span, format!("{} {result}", analysis.quote(expr.span)));
+            let d =
+                Diagnostic::warning(Code::ConstantInRun, expr.span, format!("{} {result}", analysis.quote(expr.span)));
             found.push(d.help(
                 help.unwrap_or_default() + "change the constant that it is compared with, or the limit that bounds it",
             ));
@@ -78,7 +79,7 @@ fn late_schedules(analysis: &Analysis) -> Vec<Diagnostic> {
     let rates = analysis.graph.models.iter().filter_map(|model| Some(model.optim.as_ref()?.lr));
     for lr in rates.filter(|lr| at_last.get(*lr).1 < 0.0) {
         let d = Diagnostic::warning(
-            "M143",
+            Code::ConstantInRun,
             analysis.program_span(lr),
             format!("this learning rate is negative by iteration {last}"),
         );
@@ -92,7 +93,7 @@ fn late_schedules(analysis: &Analysis) -> Vec<Diagnostic> {
         {
             let message = format!("{} is scheduled beyond the run's {last} iterations", analysis.quote(expr.span));
             found.push(
-                Diagnostic::warning("M143", expr.span, message)
+                Diagnostic::warning(Code::ConstantInRun, expr.span, message)
                     .help("schedules count iterations, not optimizer steps: shorten it, or raise `iterations:`"),
             );
         }

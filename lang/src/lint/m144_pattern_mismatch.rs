@@ -3,7 +3,7 @@
 use regex_syntax::hir::{Hir, HirKind};
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Binary, Expr, ExprRef, Member, NodeKind, Op, TextOp};
 use crate::pattern::{self, Mistake};
 
@@ -11,7 +11,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let mut found: Vec<Diagnostic> = vec![];
     for expr in &analysis.graph.exprs {
         if let Some(Mistake { message, help }) = mistake(analysis, expr) {
-            found.push(Diagnostic::warning("M144", expr.span, message).help(help));
+            found.push(Diagnostic::warning(Code::PatternMismatch, expr.span, message).help(help));
         }
     }
     found

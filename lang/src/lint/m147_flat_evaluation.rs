@@ -1,7 +1,7 @@
 //! M147: evaluations that read only models which never change.
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{NodeKind, Scope};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -15,7 +15,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     Vec::from_iter(calls.first().zip(analysis.trains().next()).filter(|_| is_flat).map(
         |((node, model), (train, _))| {
             let message = format!("this evaluates `{}`, which never changes", analysis.model_name(*model));
-            Diagnostic::warning("M147", node.span, message)
+            Diagnostic::warning(Code::FlatEvaluation, node.span, message)
                 .help(format!("evaluate `{}`, which is trained", analysis.model_name(train.model)))
         },
     ))

@@ -1,7 +1,7 @@
 //! M148: a clipped ratio whose two sides have different prompts.
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{ExprRef, NodeKind, Op, RolloutId, Selection};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -16,7 +16,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let is_mixed =
             graph.maker(top.rollout) == graph.maker(bottom.rollout) && prompt(top.rollout)? != prompt(bottom.rollout)?;
         let d = Diagnostic::warning(
-            "M148",
+            Code::RatioAcrossPrompts,
             analysis.program_span(graph.expr(e).args[0]),
             "the two sides of this ratio have different prompts, so it does not start at 1",
         );

@@ -1,7 +1,7 @@
 //! M149: steps that are scored after a prompt which lacks the steps before them.
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Member, NodeKind, Selection};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -20,7 +20,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             |v| matches!(analysis.member(v), Some((_, Member::Before | Member::History | Member::Observation)));
         let steps = &graph.rollout(from).name;
         let d = Diagnostic::warning(
-            "M149",
+            Code::DroppedContext,
             node.span,
             format!("each of `{steps}` directly follows this prompt, without those before it"),
         );

@@ -1,7 +1,7 @@
 //! M150: sampling that continues an `answer`, which ends with an end token.
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{NodeKind, Op};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -14,7 +14,11 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             .kinds()
             .find(|kind| matches!(kind, NodeKind::Answer { rollout, end: None, .. } if *rollout == continued))?;
         let name = &graph.rollout(continued).name;
-        let d = Diagnostic::warning("M150", node.span, format!("this samples after the end token of `{name}`"));
+        let d = Diagnostic::warning(
+            Code::SampledAfterEnd,
+            node.span,
+            format!("this samples after the end token of `{name}`"),
+        );
         Some(d.help(format!("`prefix:` gives responses a beginning; `chat({name}, text)` begins a new turn")))
     });
     found.collect()

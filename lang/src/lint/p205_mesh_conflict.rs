@@ -1,7 +1,7 @@
 //! P205: two independent calls that share devices while others are idle.
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{NodeId, NodeKind, Placed, WrittenPlan};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -36,7 +36,7 @@ fn conflict(analysis: &Analysis, place: &WrittenPlan) -> Vec<Diagnostic> {
             }
             found.push(
                 Diagnostic::warning(
-                    "P205",
+                    Code::MeshConflict,
                     second.devices,
                     format!(
                         "`{}` and `{}` could run together but share gpus {lo} to {}",

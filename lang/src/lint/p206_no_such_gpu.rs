@@ -1,7 +1,7 @@
 //! P206: devices that the cluster does not have.
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let Some(place) = &analysis.graph.place else {
@@ -13,7 +13,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     beyond
         .map(|call| {
             Diagnostic::error(
-                "P206",
+                Code::NoSuchGpu,
                 call.devices,
                 format!("`gpus({}, {})` reaches past the {total} {devices} of the cluster", call.lo, call.hi),
             )

@@ -1,7 +1,7 @@
 //! P207: tensor parallelism across machines.
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let Some(place) = &analysis.graph.place else {
@@ -12,7 +12,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     wide.map(|call| {
         let nodes = call.tp.div_ceil(gpus);
         Diagnostic::warning(
-            "P207",
+            Code::TpAcrossNodes,
             call.at("tp"),
             format!("`tp: {}` spans {nodes} nodes of {gpus}; its all-reduces use the slower network", call.tp),
         )

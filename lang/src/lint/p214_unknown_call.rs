@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{NodeKind, Placed};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -17,7 +17,7 @@ fn unknown_call(analysis: &Analysis, call: &Placed) -> Option<Diagnostic> {
     }
     let all: Vec<&str> = names.iter().copied().collect();
     let d = Diagnostic::error(
-        "P214",
+        Code::UnknownCall,
         call.name_span,
         format!("`place` names `{}`; this program has `{}`", call.name, all.join("`, `")),
     );

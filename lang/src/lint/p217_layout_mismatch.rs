@@ -1,7 +1,7 @@
 //! P217: a layout whose product differs from the number of devices.
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::Placed;
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -21,7 +21,7 @@ fn mismatch(call: &Placed) -> Option<Diagnostic> {
     }
     Some(
         Diagnostic::error(
-            "P217",
+            Code::LayoutMismatch,
             call.devices,
             format!(
                 "`{}` is split into dp {} · tp {} · pp {} = {product} pieces on {count} device{}",

@@ -1,7 +1,7 @@
 //! P219: a setting that does nothing for its call.
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{NodeKind, Placed, Setting};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -42,5 +42,5 @@ fn idle(call: &Placed, kind: &NodeKind, name: &str, value: &Setting) -> Option<D
         _ => return None,
     };
     let message = format!("`{name}` does nothing for `{}`", call.name);
-    Some(Diagnostic::warning("P219", call.at(name), message).help(why))
+    Some(Diagnostic::warning(Code::IdleSetting, call.at(name), message).help(why))
 }

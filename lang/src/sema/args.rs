@@ -3,7 +3,7 @@
 use serde_json::{Map, Value as Json, json};
 
 use crate::ast::{Arg, Expr, ExprKind, Name};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::Const;
 use crate::source::Span;
 
@@ -49,10 +49,21 @@ pub(crate) fn label(name: &str) -> Slot<'_> {
 }
 
 impl Sema<'_> {
-    /// The arguments in the order of the slots. `code` is E016 for functions, E034 for rewards.
+    /// The arguments in the order of the slots.
     pub(crate) fn arguments<'e>(
         &mut self,
-        code: &str,
+
+        callee: &Name,
+        args: &'e [Arg],
+        slots: &[Slot],
+    ) -> Option<Vec<Option<&'e Expr>>> {
+        self.arguments_with_code(Code::WrongArguments, callee, args, slots)
+    }
+
+    /// The arguments in the order of the slots; a mismatch is reported under `code`.
+    pub(crate) fn arguments_with_code<'e>(
+        &mut self,
+        code: Code,
         callee: &Name,
         args: &'e [Arg],
         slots: &[Slot],
@@ -107,19 +118,19 @@ impl Sema<'_> {
             let message =
                 format!("`{given}` is passed as `{}`, but `{}` has an argument `{given}`", slots[i].name, callee.text);
             self.report(
-                Diagnostic::warning("L016", args[i].value.span, message)
+                Diagnostic::warning(Code::MisplacedArgument, args[i].value.span, message)
                     .help(format!("name the arguments, as in `{given}: {given}`")),
             );
         }
     }
 
-    fn no_such_label<T>(&mut self, code: &str, callee: &Name, l: &Name, value: &Expr, slots: &[Slot]) -> Option<T> {
+    fn no_such_label<T>(&mut self, code: Code, callee: &Name, l: &Name, value: &Expr, slots: &[Slot]) -> Option<T> {
         let mut d = Diagnostic::error(code, l.span, format!("`{}` has no argument `{}`", callee.text, l.text));
         if let Some(help) = self.foreign_label_help(callee, l, value) {
             // `dim=T` also has a syntax error about its `=`, whose fix would only lead to this error.
             let whole = l.span.to(value.span);
             let within = |s: Span| s.file == whole.file && whole.lo <= s.lo && s.hi <= whole.hi;
-            let known = |d: &Diagnostic| d.code == "E001" && d.span().is_some_and(within);
+            let known = |d: &Diagnostic| d.code == Code::Syntax && d.span().is_some_and(within);
             self.diagnostics.retain(|d| !known(d));
             return self.fail(d.help(help));
         }
@@ -150,7 +161,7 @@ impl Sema<'_> {
         }
     }
 
-    fn signature<T>(&mut self, code: &str, callee: &Name, args: &[Arg], slots: &[Slot], span: Span) -> Option<T> {
+    fn signature<T>(&mut self, code: Code, callee: &Name, args: &[Arg], slots: &[Slot], span: Span) -> Option<T> {
         let given = match args.len() {
             0 => "none is given".to_string(),
             1 => "1 argument is given".to_string(),
@@ -187,7 +198,7 @@ impl Sema<'_> {
                 let text = self.quote(e.span);
                 self.fail(
                     Diagnostic::error(
-                        "E018",
+                        Code::BadOption,
                         e.span,
                         format!("`{what}` must be known before the run, but {text} is computed during it"),
                     )
@@ -219,7 +230,8 @@ impl Sema<'_> {
             return Some(v);
         }
         self.fail(
-            Diagnostic::error("E018", e.span, format!("`{what}` cannot be {v}")).help(format!("it must be {range}")),
+            Diagnostic::error(Code::BadOption, e.span, format!("`{what}` cannot be {v}"))
+                .help(format!("it must be {range}")),
         )
     }
 
@@ -234,7 +246,7 @@ impl Sema<'_> {
             (true, false) => format!("{lo}.."),
             _ => format!("..{hi}"),
         };
-        self.fail(Diagnostic::error("E018", e.span, format!("`{what}: {v}` is outside `{range}`")))
+        self.fail(Diagnostic::error(Code::BadOption, e.span, format!("`{what}: {v}` is outside `{range}`")))
     }
 
     /// A constant integer within `lo..=hi`.
@@ -269,7 +281,7 @@ impl Sema<'_> {
         match known.iter().find(|(name, _)| *name == given) {
             Some((_, chosen)) => Some(*chosen),
             None => self.fail(
-                Diagnostic::error("E018", e.span, format!("`{what}` cannot be `{given}`"))
+                Diagnostic::error(Code::BadOption, e.span, format!("`{what}` cannot be `{given}`"))
                     .help(format!("it is `{}` or `{}`", known[0].0, known[1].0)),
             ),
         }
@@ -312,7 +324,7 @@ impl Sema<'_> {
             let json = self.json_of(value, env, what)?;
             if record.insert(label.text.clone(), json).is_some() {
                 let message = format!("`{what}` has `{}` twice", label.text);
-                return self.fail(Diagnostic::error("E018", label.span, message).help("keep one"));
+                return self.fail(Diagnostic::error(Code::BadOption, label.span, message).help("keep one"));
             }
         }
         Some(record)
@@ -331,7 +343,7 @@ impl Sema<'_> {
         let texts = self.texts_of(e, env, "stop")?;
         if texts.iter().any(String::is_empty) {
             return self.fail(
-                Diagnostic::error("E018", e.span, "`stop` contains an empty string")
+                Diagnostic::error(Code::BadOption, e.span, "`stop` contains an empty string")
                     .help("it would match every response; remove it"),
             );
         }
@@ -345,7 +357,7 @@ impl Sema<'_> {
         if self.diagnostics.iter().any(|d| d.message == message) {
             return None;
         }
-        let d = Diagnostic::error("E018", e.span, message);
+        let d = Diagnostic::error(Code::BadOption, e.span, message);
         self.fail(match self.given_in(e.span) {
             Some(given) => d.help(format!("this run has {given}")),
             None => d,

@@ -1,7 +1,7 @@
 //! Lowering of `assert`.
 
 use crate::ast::{Expr, Name};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Assertion, Const, Elem, Scope};
 
 use super::{Env, Sema};
@@ -12,7 +12,7 @@ impl Sema<'_> {
         let span = written.span;
         let mut condition = self.expr(written, env)?;
         if self.body.as_ref()?.scope != Scope::Step {
-            let error = Diagnostic::error("E025", span, "`assert` cannot appear in `eval`");
+            let error = Diagnostic::error(Code::Misplaced, span, "`assert` cannot appear in `eval`");
             return self.fail(
                 error.help("it belongs in `step` or `train`; an evaluation can `log` the `mean` of a condition"),
             );
@@ -21,7 +21,7 @@ impl Sema<'_> {
             return self.wrong_type("`assert`", "a boolean", condition, span);
         }
         if self.vocabulary.axis(condition).is_some() {
-            let error = Diagnostic::error("E032", span, "this condition still has the vocabulary axis");
+            let error = Diagnostic::error(Code::NotAScalar, span, "this condition still has the vocabulary axis");
             return self.fail(error.help("reduce it first, as in `max(lp, V) <= 0`"));
         }
 
@@ -32,7 +32,7 @@ impl Sema<'_> {
         match self.as_const(condition) {
             Some(Const::Bool(true)) => return None,
             Some(_) => {
-                let error = Diagnostic::error("E013", span, format!("assertion failed: {message}"));
+                let error = Diagnostic::error(Code::BadValue, span, format!("assertion failed: {message}"));
                 return self.fail(error.help("it is false for the params of this run"));
             }
             None => {}

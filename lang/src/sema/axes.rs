@@ -1,7 +1,7 @@
 //! Axes: broadcasting by name, and resolution of axis arguments.
 
 use crate::ast::{Expr, ExprKind};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Axis, AxisId, AxisSize, ExprRef};
 use crate::source::Span;
 
@@ -19,7 +19,7 @@ impl Sema<'_> {
         }
         self.fail(
             Diagnostic::error(
-                "E018",
+                Code::BadOption,
                 span,
                 format!("{responses} responses of up to {max} tokens are too many for one call"),
             )
@@ -93,7 +93,7 @@ impl Sema<'_> {
         };
         self.fail(
             Diagnostic::error(
-                "E031",
+                Code::RaggedMismatch,
                 span,
                 format!("{what} and cannot be combined element by element"),
             )
@@ -115,7 +115,7 @@ impl Sema<'_> {
             self.quote(b_at).trim_matches('`'),
         );
         self.fail(
-            Diagnostic::error("E031", span, what)
+            Diagnostic::error(Code::RaggedMismatch, span, what)
                 .label(a_at, format!("over `{an}`"))
                 .label(b_at, format!("over `{bn}`"))
                 .help(help),
@@ -131,7 +131,7 @@ impl Sema<'_> {
             self.show_axes(&over)
         );
         self.fail(
-            Diagnostic::error("E031", span, message)
+            Diagnostic::error(Code::RaggedMismatch, span, message)
                 .label(at, format!("over `{tn}`"))
                 .help(format!("reduce over `{tn}` or `{sn}` first")),
         )
@@ -154,7 +154,7 @@ impl Sema<'_> {
                         if let Some((_, first)) = axes.iter().find(|(a, _)| *a == axis) {
                             let name = self.axis_name(axis).to_string();
                             return self.fail(
-                                Diagnostic::error("E036", at, format!("`{name}` is named twice"))
+                                Diagnostic::error(Code::WrongKindOfAxis, at, format!("`{name}` is named twice"))
                                     .label(*first, "named here first")
                                     .help("list each axis only once"),
                             );
@@ -229,7 +229,7 @@ impl Sema<'_> {
             format!("{what} has axes `{}`, so it cannot be {verb} `{name}`", self.show_axes(&axes))
         };
         let shown = self.show_axes(&axes);
-        let mut d = Diagnostic::error("E030", span, message).label(at, format!("axes `{shown}`"));
+        let mut d = Diagnostic::error(Code::NoSuchAxis, span, message).label(at, format!("axes `{shown}`"));
         let part = axes.iter().find(|a| self.graph.axis(**a).of.is_some_and(|of| self.axis_name(of) == name));
         if axes.first().is_some_and(|a| self.graph.steps(*a).is_some()) {
             d = d.help(format!(
@@ -247,7 +247,7 @@ impl Sema<'_> {
 
     fn not_an_axis<T>(&mut self, arg: &Expr, of: Option<(ExprRef, Span)>) -> Option<T> {
         let what = self.quote(arg.span);
-        let mut d = Diagnostic::error("E030", arg.span, format!("{what} is not an axis"));
+        let mut d = Diagnostic::error(Code::NoSuchAxis, arg.span, format!("{what} is not an axis"));
         if let Some((x, _)) = of {
             let axes = self.ty(x).axes.clone();
             d = d.help(format!("the axes here are `{}`", self.show_axes(&axes)));
@@ -269,7 +269,7 @@ impl Sema<'_> {
         let what = self.quote(at);
         self.fail(
             Diagnostic::error(
-                "E035",
+                Code::TokensRemain,
                 span,
                 format!("{what} cannot be reduced over `{b}` while `{t}` remains: responses differ in length"),
             )
@@ -279,8 +279,11 @@ impl Sema<'_> {
 
     pub(crate) fn one_fixed(&mut self, name: &str, axes: &[AxisId], span: Span) -> Option<usize> {
         if self.batches().iter().any(|batch| axes == [batch.rows] && self.graph.pool(batch.data).is_some()) {
-            let d =
-                Diagnostic::error("E036", span, format!("`{name}` has nothing to choose from while the pool is empty"));
+            let d = Diagnostic::error(
+                Code::WrongKindOfAxis,
+                span,
+                format!("`{name}` has nothing to choose from while the pool is empty"),
+            );
             return self.fail(d.help("choose a pool's rows on the `step` line, as in `kept[R: 2] by kept.score`"));
         }
         if let [a] = axes
@@ -295,7 +298,7 @@ impl Sema<'_> {
             _ => format!("`[{}]` names {}", named.join(", "), axes.len()),
         };
         self.fail(
-            Diagnostic::error("E036", span, format!("`{name}` takes one axis of fixed size; {found}"))
+            Diagnostic::error(Code::WrongKindOfAxis, span, format!("`{name}` takes one axis of fixed size; {found}"))
                 .help(format!("as in `{name}(x, G)`")),
         )
     }
@@ -311,7 +314,7 @@ impl Sema<'_> {
         let axes = self.axes_argument(arg, env, of, "taken along")?;
         let [(axis, _)] = axes[..] else {
             return self.fail(Diagnostic::error(
-                "E036",
+                Code::WrongKindOfAxis,
                 arg.span,
                 format!("`{operator}` works along one axis, and {} are named", axes.len()),
             ));
@@ -327,7 +330,7 @@ impl Sema<'_> {
         let name = self.axis_name(axis).to_string();
         self.fail(
             Diagnostic::error(
-                "E036",
+                Code::WrongKindOfAxis,
                 arg.span,
                 format!("`{operator}` works along a response axis, and `{name}` is not one"),
             )

@@ -1,7 +1,7 @@
 //! The datasets that a step or an evaluation reads: their rows, their columns, and conditions on their rows.
 
 use crate::ast::{self, AxisBinder, Expr, ExprKind, Name};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{AxisId, AxisSize, Data, DataId, Elem, ExprRef, Node, NodeKind, Op, Priority, Type};
 use crate::source::Span;
 
@@ -22,14 +22,18 @@ impl Sema<'_> {
                 let at = batch.axes.first().map_or(batch.over.span, |a| a.span);
                 let size = unnamed.map_or("8", |a| a.name.text.as_str());
                 self.fail(
-                    Diagnostic::error("E037", at, "`step` takes its rows along one axis of fixed size")
+                    Diagnostic::error(Code::AxisBracket, at, "`step` takes its rows along one axis of fixed size")
                         .help(format!("as in `step over {}[B: {size}]`", batch.over.text)),
                 )
             }
         };
         let data = self.dataset(&batch.over)?;
         if self.batch_of(data).is_some() {
-            let d = Diagnostic::error("E011", batch.over.span, format!("this step reads `{}` twice", batch.over.text));
+            let d = Diagnostic::error(
+                Code::DuplicateName,
+                batch.over.span,
+                format!("this step reads `{}` twice", batch.over.text),
+            );
             return self.fail(d.help("declare a second `data` for the same file"));
         }
         self.may_draw(data, &batch.over)?;
@@ -95,7 +99,7 @@ impl Sema<'_> {
                 } else {
                     "is not declared"
                 };
-                let mut d = Diagnostic::error("E010", over.span, format!("`{}` {is}", over.text));
+                let mut d = Diagnostic::error(Code::UnknownName, over.span, format!("`{}` {is}", over.text));
                 let names: Vec<String> = self.graph.data.iter().map(|d| d.name.clone()).collect();
                 d = match nearest(&over.text, names.iter().map(String::as_str)) {
                     Some(near) => d
@@ -134,7 +138,8 @@ impl Sema<'_> {
         let (Some(a), Some(b)) = (met.next(), met.next()) else {
             return Some(());
         };
-        let d = Diagnostic::error("E031", span, format!("`{a}` and `{b}` are rows of different datasets"));
+        let d =
+            Diagnostic::error(Code::RaggedMismatch, span, format!("`{a}` and `{b}` are rows of different datasets"));
         self.fail(d.help(
             "a response can only be combined with columns of its own dataset; reduce each loss first, then add them",
         ))
@@ -148,7 +153,7 @@ impl Sema<'_> {
             batches.into_iter().filter_map(|batch| Some((batch.data, self.column_of(batch, name, &[])?))).collect();
         if let [(a, _), (b, _), ..] = found[..] {
             let [a, b] = [a, b].map(|data| &self.graph.data[data.0 as usize].name);
-            let d = Diagnostic::error("E010", span, format!("both `{a}` and `{b}` have a column `{name}`"));
+            let d = Diagnostic::error(Code::UnknownName, span, format!("both `{a}` and `{b}` have a column `{name}`"));
             self.report(d.help(format!("write `{a}.{name}` or `{b}.{name}`")));
         }
         Some(found.first()?.1)
@@ -178,7 +183,8 @@ impl Sema<'_> {
             return Some(val);
         }
         let names: Vec<&str> = data.columns.iter().map(|c| c.name.as_str()).collect();
-        let d = Diagnostic::error("E010", name.span, format!("`{}` has no column `{}`", data.name, name.text));
+        let d =
+            Diagnostic::error(Code::UnknownName, name.span, format!("`{}` has no column `{}`", data.name, name.text));
         self.fail(d.help(format!("it has `{}`", names.join("`, `"))))
     }
 
@@ -220,7 +226,7 @@ impl Sema<'_> {
         });
         if compares_rows || self.nodes.len() > batch.load + 1 || self.ty(x).axes != [batch.rows] {
             let d = Diagnostic::error(
-                "E025",
+                Code::Misplaced,
                 e.span,
                 "`where` on the `step` line can only use the row's own columns and states",
             );
@@ -237,7 +243,7 @@ impl Sema<'_> {
         self.need_number(&word.text, x, e.span)?;
         if self.nodes.len() > batch.load + 1 || self.ty(x).axes.iter().any(|a| *a != batch.rows) {
             let d = Diagnostic::error(
-                "E025",
+                Code::Misplaced,
                 e.span,
                 format!("`{}` takes a number per row, from columns and states", word.text),
             );

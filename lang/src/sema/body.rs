@@ -1,7 +1,7 @@
 //! Bodies of `step` and `eval`, statement by statement.
 
 use crate::ast::{self, AxisBinder, Expr, ExprKind, Name, Stmt, StmtKind};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{
     AxisSize, Builtin, Eval, ExprRef, ForwardOutput, Metric, Node, NodeKind, Op, RowOrder, Schedule, Scope,
 };
@@ -46,7 +46,7 @@ impl Sema<'_> {
             }
             [a, ..] => {
                 self.report(Diagnostic::error(
-                    "E037",
+                    Code::AxisBracket,
                     a.span,
                     "`eval` takes its rows along one axis of fixed size, or all of them",
                 ));
@@ -68,13 +68,13 @@ impl Sema<'_> {
         if let Some(word) =
             options.iter().filter_map(|arg| arg.label.as_ref()).find(|l| matches!(l.text.as_str(), "by" | "weight"))
         {
-            let d = Diagnostic::error("E016", word.span, format!("`{}` belongs to a dataset", word.text));
+            let d = Diagnostic::error(Code::WrongArguments, word.span, format!("`{}` belongs to a dataset", word.text));
             return self.report(
                 d.help(format!("write it without the comma and the colon: `step over d[B: 4] {} …`", word.text)),
             );
         }
         let slots = [label("iterations"), label("epochs"), label("shuffle")];
-        let Some(found) = self.arguments("E016", &callee, options, &slots) else {
+        let Some(found) = self.arguments(&callee, options, &slots) else {
             return;
         };
         if let Some(e) = found[2]
@@ -95,7 +95,7 @@ impl Sema<'_> {
             [None, Some(n)] => self.integer(n, &mut Env::of(0), "epochs", (1, ROWS)).map(Schedule::Epochs),
             [Some(n), Some(e)] => self.fail(
                 Diagnostic::error(
-                    "E016",
+                    Code::WrongArguments,
                     e.span,
                     "`step` has both `iterations:` and `epochs:`; only one can set the run's length",
                 )
@@ -103,7 +103,7 @@ impl Sema<'_> {
                 .help("`iterations:` counts batches, `epochs:` passes over the data; keep one"),
             ),
             _ => self.fail(
-                Diagnostic::error("E016", at, "`step` needs `iterations:` or `epochs:`")
+                Diagnostic::error(Code::WrongArguments, at, "`step` needs `iterations:` or `epochs:`")
                     .help("as in `step over d[B: 8], iterations: 60`"),
             ),
         };
@@ -140,7 +140,7 @@ impl Sema<'_> {
             let line = self.line(first);
             self.report(
                 Diagnostic::warning(
-                    "L004",
+                    Code::ShadowedName,
                     name.span,
                     format!("`{0}` inside `train` hides `{0}` from line {line}", name.text),
                 )
@@ -169,9 +169,10 @@ impl Sema<'_> {
     fn state_bound(&mut self, name: &Name, first: Span) -> bool {
         let n = &name.text;
         let before = Span { lo: 0, hi: name.span.lo, ..name.span };
-        let found = Diagnostic::error("E011", name.span, format!("`{n}` is a state; `{n} = …` binds a new name"))
-            .label(first, "declared here")
-            .help(format!("use `next {n} = …` to set its value for the next iteration"));
+        let found =
+            Diagnostic::error(Code::DuplicateName, name.span, format!("`{n}` is a state; `{n} = …` binds a new name"))
+                .label(first, "declared here")
+                .help(format!("use `next {n} = …` to set its value for the next iteration"));
         // The fix applies only if the name begins a statement.
         let line = self.sources.get(name.span.file).slice(before);
         let alone = line.trim_end_matches([' ', '\t']).ends_with(['\n', '{']);
@@ -213,7 +214,7 @@ impl Sema<'_> {
                 StmtKind::Minimize(e) => match &mut train {
                     Some(t) => self.minimize(e, stmt.span, env, t),
                     None => self.report(
-                        Diagnostic::error("E025", stmt.span, "`minimize` is outside `train`")
+                        Diagnostic::error(Code::Misplaced, stmt.span, "`minimize` is outside `train`")
                             .help("only `train m { … minimize e … }` changes a model"),
                     ),
                 },
@@ -225,7 +226,7 @@ impl Sema<'_> {
                         let place = self.place();
                         self.report(
                             Diagnostic::error(
-                                "E025",
+                                Code::Misplaced,
                                 model.span,
                                 format!("`train {}` cannot appear in {place}", model.text),
                             )
@@ -254,13 +255,17 @@ impl Sema<'_> {
             let first = *first;
             let line = self.line(first);
             self.report(
-                Diagnostic::error("E011", name.span, format!("`{}` is already logged on line {line}", name.text))
-                    .label(first, "logged here")
-                    .help(if eval {
-                        "the metrics of all evaluations share one namespace; choose another name"
-                    } else {
-                        "the metrics of `step` and of its `train` blocks share one namespace; choose another name"
-                    }),
+                Diagnostic::error(
+                    Code::DuplicateName,
+                    name.span,
+                    format!("`{}` is already logged on line {line}", name.text),
+                )
+                .label(first, "logged here")
+                .help(if eval {
+                    "the metrics of all evaluations share one namespace; choose another name"
+                } else {
+                    "the metrics of `step` and of its `train` blocks share one namespace; choose another name"
+                }),
             );
             return;
         }
@@ -307,7 +312,8 @@ impl Sema<'_> {
             None => format!("`mean({x}, {shown})`"),
         };
         self.fail(
-            Diagnostic::error("E032", at, format!("{who} needs one number; this still has axes `{shown}`")).help(help),
+            Diagnostic::error(Code::NotAScalar, at, format!("{who} needs one number; this still has axes `{shown}`"))
+                .help(help),
         )
     }
 
@@ -324,7 +330,7 @@ impl Sema<'_> {
         let own = position.map(|i| env.later.remove(i));
         if own.is_some() && mentions(value, &name.text) && self.item(&name.text, env.module).is_none() {
             self.report(
-                Diagnostic::error("E014", name.span, format!("`{0}` depends on itself: `{0}` → `{0}`", name.text))
+                Diagnostic::error(Code::Cycle, name.span, format!("`{0}` depends on itself: `{0}` → `{0}`", name.text))
                     .help("names cannot be reassigned; choose another name for the new value"),
             );
             env.push(name, Val::Poison, LocalKind::Binding);
@@ -408,7 +414,8 @@ impl Sema<'_> {
             _ => "an axis is named where it is used, as in `mean(x, T)`".to_string(),
         };
         self.fail(
-            Diagnostic::error("E017", at, format!("{text} is {is}, but only values can be bound to a name")).help(help),
+            Diagnostic::error(Code::WrongType, at, format!("{text} is {is}, but only values can be bound to a name"))
+                .help(help),
         )
     }
 

@@ -1,7 +1,7 @@
 //! The operators that are written as calls.
 
 use crate::ast::{Arg, Expr, ExprKind, Name};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::expression::IndexedAxis;
 use crate::graph::{AxisId, AxisSize, Binary, Builtin, Const, Elem, ExprRef, Op, Reduce, TextOp, Type, Unary};
 use crate::source::Span;
@@ -22,7 +22,7 @@ impl Sema<'_> {
         let name = callee.text.as_str();
         match b {
             Builtin::Unary(op) => {
-                let found = self.arguments("E016", callee, args, &[required("x")])?;
+                let found = self.arguments(callee, args, &[required("x")])?;
                 let (x, at) = self.operand(found[0], env)?;
                 self.need_number(name, x, at)?;
                 let elem = match op {
@@ -34,7 +34,7 @@ impl Sema<'_> {
                 Some(self.emit(Op::Unary(op), vec![x], Type { elem, axes }, span))
             }
             Builtin::Stop => {
-                let found = self.arguments("E016", callee, args, &[required("x")])?;
+                let found = self.arguments(callee, args, &[required("x")])?;
                 let (x, at) = self.operand(found[0], env)?;
                 self.need_number(name, x, at)?;
                 let ty = self.ty(x).clone();
@@ -42,7 +42,7 @@ impl Sema<'_> {
             }
             Builtin::Clamp => {
                 let slots = [required("x"), required("lo"), required("hi")];
-                let found = self.arguments("E016", callee, args, &slots)?;
+                let found = self.arguments(callee, args, &slots)?;
                 let mut operands = vec![];
                 for f in found {
                     let (x, at) = self.operand(f, env)?;
@@ -68,11 +68,11 @@ impl Sema<'_> {
             Builtin::Replaced => self.is_replaced(span, callee, args),
             Builtin::Uniform => self.uniform(span, callee, args, env),
             Builtin::Append => {
-                let d = Diagnostic::error("E025", span, "`append` cannot appear here");
+                let d = Diagnostic::error(Code::Misplaced, span, "`append` cannot appear here");
                 self.fail(d.help("it adds rows to a `pool` after `next`: `next kept = append(B, said: roll)`"))
             }
             Builtin::Lerp => {
-                let d = Diagnostic::error("E025", span, "`lerp` cannot appear here");
+                let d = Diagnostic::error(Code::Misplaced, span, "`lerp` cannot appear here");
                 self.fail(d.help("it blends models after `next`: `next anchor = lerp(anchor, policy, 0.01)`"))
             }
             _ => self.sequence(b, span, callee, args, env),
@@ -83,17 +83,17 @@ impl Sema<'_> {
     /// numbers.
     fn uniform(&mut self, span: Span, callee: &Name, args: &[Arg], env: &mut Env) -> Option<ExprRef> {
         if args.len() > 1 {
-            let d = Diagnostic::error("E016", span, "`uniform` takes its axes as one list");
+            let d = Diagnostic::error(Code::WrongArguments, span, "`uniform` takes its axes as one list");
             return self.fail(d.help("as in `uniform([B, G])`, from 0 to 1; scale the result for another range"));
         }
-        let found = self.arguments("E016", callee, args, &[optional("axes")])?;
+        let found = self.arguments(callee, args, &[optional("axes")])?;
         self.in_body(span, "uniform")?;
         let named = found[0].map_or(Some(vec![]), |e| self.axes_argument(e, env, None, "drawn over"))?;
         let mut lengths = vec![];
         for (axis, at) in named {
             if let AxisSize::Vocabulary(_) = self.graph.axis(axis).size {
                 return self.fail(
-                    Diagnostic::error("E036", at, "`uniform` cannot draw over the vocabulary")
+                    Diagnostic::error(Code::WrongKindOfAxis, at, "`uniform` cannot draw over the vocabulary")
                         .help("draw over rows, groups or tokens"),
                 );
             }
@@ -115,7 +115,7 @@ impl Sema<'_> {
         match (number(lo.0), number(hi.0)) {
             (Some(low), Some(high)) if low > high => self.fail(
                 Diagnostic::error(
-                    "E018",
+                    Code::BadOption,
                     hi.1,
                     format!("the upper limit {high} of `clamp` is below the lower limit {low}"),
                 )
@@ -147,7 +147,7 @@ impl Sema<'_> {
             && second.label.is_none()
             && !names_axes(&second.value, env)
         {
-            let found = self.arguments("E016", callee, args, &[required("a"), required("b")])?;
+            let found = self.arguments(callee, args, &[required("a"), required("b")])?;
             let a = self.operand(found[0], env);
             let b = self.operand(found[1], env);
             let a = a?;
@@ -168,7 +168,7 @@ impl Sema<'_> {
         if op == Reduce::Quantile {
             slots = vec![required("x"), required("axes"), required("q")];
         }
-        let found = self.arguments("E016", callee, args, &slots)?;
+        let found = self.arguments(callee, args, &slots)?;
         let (x, at) = self.operand(found[0], env)?;
         let elem = self.reduced(op, name, x, at)?;
         let (biased, share) = match found.get(2).copied().flatten() {
@@ -214,7 +214,7 @@ impl Sema<'_> {
         if axes.is_empty() {
             let what = self.quote(at);
             let d = Diagnostic::error(
-                "E030",
+                Code::NoSuchAxis,
                 span,
                 format!("{what} is a single number, so `{name}` has no axis to reduce"),
             );
@@ -254,7 +254,7 @@ impl Sema<'_> {
             Builtin::SuffixSum | Builtin::PrefixSum => vec![required("x"), required("axis"), optional("decay")],
             _ => vec![required("x"), required("axis")],
         };
-        let found = self.arguments("E016", callee, args, &slots)?;
+        let found = self.arguments(callee, args, &slots)?;
         if b == Builtin::Index {
             // Inside `train` rows have no index, since minibatching would change it.
             let axis = match self.axes_argument(found[0]?, env, None, "taken along")?[..] {
@@ -291,7 +291,7 @@ impl Sema<'_> {
                 let what = self.quote(at);
                 let t = self.axis_name(axis).to_string();
                 return self.fail(Diagnostic::error(
-                    "E036",
+                    Code::WrongKindOfAxis,
                     at,
                     format!("`at_last` takes one number per response, but {what} already has the token axis `{t}`"),
                 ));

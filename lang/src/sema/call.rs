@@ -1,7 +1,7 @@
 //! Calls: functions are inlined, rewards become nodes, the rest is built in.
 
 use crate::ast::{Arg, AxisBinder, AxisPattern, Expr, Fn, Name, TypeKind};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{AxisId, Builtin, Elem, ExprRef, ForwardOutput};
 use crate::source::Span;
 
@@ -40,7 +40,7 @@ impl Sema<'_> {
             )
         {
             return self.fail(
-                Diagnostic::error("E037", first.span, format!("`{name}` introduces no axis"))
+                Diagnostic::error(Code::AxisBracket, first.span, format!("`{name}` introduces no axis"))
                     .help("only `generate`, `answer`, `split`, `latest` and `logp` take an axis bracket"),
             );
         }
@@ -50,7 +50,9 @@ impl Sema<'_> {
             (Some(Def::Score), _) => self.task_score(span, callee, args, env, None),
             (Some(Def::WithKl), _) => self.with_kl(span, callee, args, env),
             (Some(Def::Poison), _) => None,
-            (Some(_), _) => self.fail(Diagnostic::error("E017", callee.span, format!("`{name}` is not a function"))),
+            (Some(_), _) => {
+                self.fail(Diagnostic::error(Code::WrongType, callee.span, format!("`{name}` is not a function")))
+            }
             (None, Some(Builtin::Chat)) => self.prompt(span, callee, args, env),
             (None, Some(Builtin::Pass(_))) if self.live.is_some() && !axes.is_empty() => {
                 self.distribution(span, callee, args, axes, env, None)
@@ -72,7 +74,7 @@ impl Sema<'_> {
         let what = if text == "this" { format!("`{name}(…)`") } else { text };
         self.fail(
             Diagnostic::error(
-                "E020",
+                Code::UnnamedCall,
                 span,
                 if matches!(name, "split" | "latest") {
                     format!("{what} needs a name of its own")
@@ -87,7 +89,7 @@ impl Sema<'_> {
     pub(crate) fn unknown_function<T>(&mut self, callee: &Name, env: &mut Env) -> Option<T> {
         let name = callee.text.as_str();
         if env.find(name).is_some() {
-            return self.fail(Diagnostic::error("E017", callee.span, format!("`{name}` is not a function")));
+            return self.fail(Diagnostic::error(Code::WrongType, callee.span, format!("`{name}` is not a function")));
         }
         self.no_reward_outside_run(name, callee.span, env.module)?;
         if self.lost_items(env.module) || !self.missing.insert((env.module, name.to_string())) {
@@ -100,7 +102,7 @@ impl Sema<'_> {
             }
         }
         names.sort();
-        let mut d = Diagnostic::error("E010", callee.span, format!("no function `{name}` in this file"));
+        let mut d = Diagnostic::error(Code::UnknownName, callee.span, format!("no function `{name}` in this file"));
         if let Some(module) = rlhf_stdlib::modules()
             .iter()
             .find(|m| rlhf_stdlib::module(m).is_some_and(|t| t.contains(&format!("fn {name}("))))
@@ -139,7 +141,7 @@ impl Sema<'_> {
                 None => required(&p.name.text),
             })
             .collect();
-        let found = self.arguments("E016", callee, args, &slots)?;
+        let found = self.arguments(callee, args, &slots)?;
         self.record_import(module, &f.name.text);
         self.misplaced_arguments(callee, args, &slots, env);
         let mut inner = Env { columns: self.is_of_task(module), ..Env::of(module) };
@@ -197,8 +199,12 @@ impl Sema<'_> {
             .collect();
         path.push(format!("`{}`", callee.text));
         self.fail(
-            Diagnostic::error("E014", callee.span, format!("`{}` calls itself: {}", callee.text, path.join(" → ")))
-                .help("functions are inlined, so recursion is not supported"),
+            Diagnostic::error(
+                Code::Cycle,
+                callee.span,
+                format!("`{}` calls itself: {}", callee.text, path.join(" → ")),
+            )
+            .help("functions are inlined, so recursion is not supported"),
         )
     }
 
@@ -221,7 +227,7 @@ impl Sema<'_> {
             (_, [one]) => Some(Val::Axis(*one)),
             (TypeKind::Name(n), _) if n == "axes" => Some(Val::Axes(axes)),
             _ => self.fail(Diagnostic::error(
-                "E017",
+                Code::WrongType,
                 e.span,
                 format!("one axis is expected here, and {} are named", axes.len()),
             )),
@@ -234,7 +240,7 @@ impl Sema<'_> {
         let TypeKind::Name(ty) = &p.ty.kind else {
             let ty = self.quote(p.ty.span);
             return self
-                .fail(Diagnostic::error("E017", p.ty.span, format!("a function argument cannot be {ty}")).help(
+                .fail(Diagnostic::error(Code::WrongType, p.ty.span, format!("a function argument cannot be {ty}")).help(
                 "arguments are `float`, `int`, `bool`, `text`, `chat`, `json`, `image`, `axis`, `axes`, `model` or `rollout`",
             ));
         };
@@ -253,7 +259,7 @@ impl Sema<'_> {
                 ("float" | "int" | "bool" | "text" | "chat", _) => false,
                 _ => {
                     return self.fail(
-                        Diagnostic::error("E017", p.ty.span, format!("no type `{ty}`"))
+                        Diagnostic::error(Code::WrongType, p.ty.span, format!("no type `{ty}`"))
                             .help("arguments are `float`, `int`, `bool`, `text`, `chat`, `json`, `axis`, `axes`, `model` or `rollout`"),
                     );
                 }
@@ -264,7 +270,7 @@ impl Sema<'_> {
             let got = self.quote(at);
             let is = self.describe_val(val);
             let message = format!("{what} takes `{ty}`, and {got} is {is}");
-            let mut d = Diagnostic::error("E017", at, message).label(p.name.span, "declared here");
+            let mut d = Diagnostic::error(Code::WrongType, at, message).label(p.name.span, "declared here");
             if let Val::Expr(x) = val
                 && self.elem(*x) == Elem::Bool
             {
@@ -334,9 +340,9 @@ impl Sema<'_> {
         let shown =
             if have.is_empty() { "is one number".to_string() } else { format!("has axes `{}`", self.show_axes(&have)) };
         let mut d = if patterns.is_empty() {
-            Diagnostic::error("E032", at, format!("{what} is one number, and {got} {shown}"))
+            Diagnostic::error(Code::NotAScalar, at, format!("{what} is one number, and {got} {shown}"))
         } else {
-            Diagnostic::error("E030", at, format!("{what} has axes `{wants}`, and {got} {shown}"))
+            Diagnostic::error(Code::NoSuchAxis, at, format!("{what} has axes `{wants}`, and {got} {shown}"))
         };
         let bound: Vec<String> = names
             .iter()
@@ -369,7 +375,7 @@ impl Sema<'_> {
                 crate::ast::StmtKind::Bad => return None,
                 _ => {
                     return self.fail(Diagnostic::error(
-                        "E025",
+                        Code::Misplaced,
                         stmt.span,
                         "a function can only contain bindings and `return`",
                     ));
@@ -408,7 +414,7 @@ impl Sema<'_> {
         let got = self.graph.show_type(self.ty(*x));
         self.fail(
             Diagnostic::error(
-                "E017",
+                Code::WrongType,
                 f.value.span,
                 format!("`{}` declares {declared} but returns `{got}` here", f.name.text),
             )

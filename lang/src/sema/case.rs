@@ -1,7 +1,7 @@
 //! L012: comparing an enum param with a string that is none of its cases.
 
 use crate::ast::{BinaryOp, Expr, ExprKind, ItemKind, TypeKind};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::source::Span;
 
 use super::{Env, Sema, nearest};
@@ -33,7 +33,7 @@ impl Sema<'_> {
         };
         let quoted: Vec<String> = cases.iter().map(|c| format!("\"{c}\"")).collect();
         let d = Diagnostic::warning(
-            "L012",
+            Code::ImpossibleCase,
             at,
             format!("`{name}` is never \"{text}\", so this comparison is always {always}"),
         )

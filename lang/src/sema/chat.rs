@@ -1,7 +1,7 @@
 //! `chat(…)`: prompts that go through a model's template.
 
 use crate::ast::{Arg, Expr, ExprKind, Name};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Elem, ExprRef, Op, TextOp, Type};
 use crate::source::Span;
 
@@ -19,7 +19,7 @@ impl Sema<'_> {
         let options = labels.filter(|name| !TAKEN.contains(name) && nearest(name, TAKEN.into_iter()).is_none());
         let mut slots = vec![required("message"), optional("reply"), label("system"), label("images")];
         slots.extend(options.filter(|name| *name != "images").map(label));
-        let found = self.arguments("E016", callee, args, &slots)?;
+        let found = self.arguments(callee, args, &slots)?;
         let first = found[0]?;
         let named = slots.iter().zip(&found).skip(3).filter_map(|(slot, value)| Some((slot.name, (*value)?)));
         // Without a column, `images:` is an option of the template like any other.
@@ -38,7 +38,7 @@ impl Sema<'_> {
             }
             (Val::Rollout(_), ..) => {
                 let d = Diagnostic::error(
-                    "E016",
+                    Code::WrongArguments,
                     span,
                     "`chat` of a rollout takes the user's next message, and no `system:`",
                 );
@@ -48,7 +48,11 @@ impl Sema<'_> {
             }
             (Val::Poison, ..) => return None,
             (_, Some(reply), _) => {
-                let d = Diagnostic::error("E016", reply.span, "`chat` takes a second message only after a rollout");
+                let d = Diagnostic::error(
+                    Code::WrongArguments,
+                    reply.span,
+                    "`chat` takes a second message only after a rollout",
+                );
                 return self.fail(d.help("pass a system message by name: `chat(question, system: \"…\")`"));
             }
             (said, None, None) => self.chat_operand(said, first, images, env)?,
@@ -63,7 +67,7 @@ impl Sema<'_> {
         };
         for (name, value) in options {
             if name == "image" && self.graph.declares_images() {
-                let d = Diagnostic::error("E016", value.span, "`chat` has no argument `image`");
+                let d = Diagnostic::error(Code::WrongArguments, value.span, "`chat` has no argument `image`");
                 return self.fail(d.help("`images:` takes one image or a list"));
             }
             let value = self.constant_of(value, env, name)?;
@@ -76,13 +80,13 @@ impl Sema<'_> {
 
     /// `tokens(chat(question))`, `tokens(question, model: judge)`
     pub(crate) fn token_count(&mut self, span: Span, callee: &Name, args: &[Arg], env: &mut Env) -> Option<ExprRef> {
-        let found = self.arguments("E016", callee, args, &[required("x"), label("model"), label("after")])?;
+        let found = self.arguments(callee, args, &[required("x"), label("model"), label("after")])?;
         self.in_body(span, "tokens")?;
         let model = match found[1] {
             Some(e) => self.model_argument(e, "tokens", env)?.0 as usize,
             None if self.graph.models.is_empty() => {
                 return self.fail(Diagnostic::error(
-                    "E033",
+                    Code::WrongModel,
                     span,
                     "`tokens` needs a model's tokenizer, but this program declares no model",
                 ));
@@ -135,7 +139,11 @@ impl Sema<'_> {
         }
         let what = self.quote(e.span);
         let is = describe(self.elem(x));
-        self.fail(Diagnostic::error("E017", e.span, format!("`chat` takes text or a chat, and {what} is {is}")))
+        self.fail(Diagnostic::error(
+            Code::WrongType,
+            e.span,
+            format!("`chat` takes text or a chat, and {what} is {is}"),
+        ))
     }
 
     /// A binary text operation, broadcast over the axes of both operands.

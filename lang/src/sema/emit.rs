@@ -3,7 +3,7 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::mem::discriminant;
 
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Const, Elem, Expr, ExprRef, Op, Type};
 use crate::source::Span;
 
@@ -85,7 +85,7 @@ impl Sema<'_> {
         self.visits += 1;
         if self.visits == VISITS + 1 {
             self.report(
-                Diagnostic::error("E015", span, "inlining the functions of this program makes it too large")
+                Diagnostic::error(Code::TooLarge, span, "inlining the functions of this program makes it too large")
                     .help("the size doubles at each level where a function calls another twice; call it once and bind the result"),
             );
         }

@@ -1,7 +1,7 @@
 //! Lowering of AST expressions to graph expressions.
 
 use crate::ast::{Expr, ExprKind, Name, UnaryOp};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Elem, ExprRef, Forward, ForwardOutput, NodeKind, Op, Type, Unary};
 
 use super::{DEPTH, Env, Sema, Val, describe};
@@ -25,7 +25,7 @@ impl Sema<'_> {
             Val::Prompt(_) => ("a prompt", "pass a prompt to `generate` or `answer`"),
         };
         let text = self.quote(e.span);
-        self.fail(Diagnostic::error("E017", e.span, format!("{text} is {what}, not a value")).help(help))
+        self.fail(Diagnostic::error(Code::WrongType, e.span, format!("{text} is {what}, not a value")).help(help))
     }
 
     /// Lowers an expression of any kind: a value, axes, a model, a rollout or a prompt.
@@ -35,7 +35,8 @@ impl Sema<'_> {
         }
         if self.depth >= DEPTH {
             return self.fail(
-                Diagnostic::error("E015", e.span, "this expression nests too deeply").help("bind parts of it to names"),
+                Diagnostic::error(Code::TooLarge, e.span, "this expression nests too deeply")
+                    .help("bind parts of it to names"),
             );
         }
         self.depth += 1;
@@ -68,7 +69,11 @@ impl Sema<'_> {
 
         let value = match &e.kind {
             ExprKind::Number { value, .. } if !value.is_finite() => {
-                return self.fail(Diagnostic::error("E017", e.span, "this number is too large to compute with"));
+                return self.fail(Diagnostic::error(
+                    Code::WrongType,
+                    e.span,
+                    "this number is too large to compute with",
+                ));
             }
             ExprKind::Number { value, int } => self.number(*value, *int, e.span),
             ExprKind::Text(t) => self.emit(Op::Text(t.clone()), vec![], Type::scalar(Elem::Text), e.span),
@@ -95,13 +100,14 @@ impl Sema<'_> {
                     }
                     Val::Poison => None,
                     _ if self.bare => {
-                        let error = Diagnostic::error("E010", e.span, format!("{} is no input", self.quote(e.span)));
+                        let error =
+                            Diagnostic::error(Code::UnknownName, e.span, format!("{} is no input", self.quote(e.span)));
                         self.fail(error.help("a recorded batch has the members of a rollout that its program uses"))
                     }
                     _ => {
                         let what = self.quote(base.span);
                         self.fail(Diagnostic::error(
-                            "E010",
+                            Code::UnknownName,
                             member.span,
                             format!("{what} has no member `{}`; only rollouts have members", member.text),
                         ))
@@ -131,7 +137,7 @@ impl Sema<'_> {
                         || super::builtin::names_axes(x, env)
                 }) =>
             {
-                let d = Diagnostic::error("E017", e.span, "one value is expected here, not a list");
+                let d = Diagnostic::error(Code::WrongType, e.span, "one value is expected here, not a list");
                 return self.fail(d.help(match self.body {
                     Some(_) => "join strings with `+`; continue a conversation with `chat(roll, text)`",
                     None if self.bare => "list the elements in an input, as in `x[G]=[1,2]`",
@@ -144,11 +150,11 @@ impl Sema<'_> {
                     .map(|axes| Val::Axes(axes.into_iter().map(|(a, _)| a).collect()));
             }
             ExprKind::Record(_) => {
-                return self.fail(Diagnostic::error("E017", e.span, "a record is not a value here"));
+                return self.fail(Diagnostic::error(Code::WrongType, e.span, "a record is not a value here"));
             }
             ExprKind::Range { .. } => {
                 return self.fail(
-                    Diagnostic::error("E017", e.span, "a range is not a value").help(
+                    Diagnostic::error(Code::WrongType, e.span, "a range is not a value").help(
                         "ranges come after `in` of a `param`, after `stale:`, and in brackets such as `[T: ..64]`",
                     ),
                 );
@@ -178,7 +184,7 @@ impl Sema<'_> {
         }
         let message = format!("the result of `value` has no member `{}`", member.text);
         self.fail(
-            Diagnostic::error("E010", member.span, message)
+            Diagnostic::error(Code::UnknownName, member.span, message)
                 .help("its member `.end` is the value after the last token")
                 .fix("use `end`", vec![(member.span, "end".into())]),
         )
@@ -211,7 +217,7 @@ impl Sema<'_> {
     ) -> Option<T> {
         let what = self.quote(span);
         let is = describe(self.elem(got));
-        let mut d = Diagnostic::error("E017", span, format!("{operator} takes {wants}, and {what} is {is}"));
+        let mut d = Diagnostic::error(Code::WrongType, span, format!("{operator} takes {wants}, and {what} is {is}"));
         d = match (self.elem(got), wants) {
             (Elem::Bool, "a number") => {
                 d.help("a boolean becomes 0 or 1 only through `if … then 1 else 0`, `mean`, `sum` or `count`")

@@ -1,6 +1,6 @@
 //! `held=0.1`: an evaluation on a share of the training data, which the step then leaves out.
 
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Data, DataPart};
 
 use super::Sema;
@@ -43,7 +43,7 @@ impl Sema<'_> {
         };
         if let Some(help) = mistake {
             let message = format!("`{}={given}` cannot be held out of `{name}`", held.name);
-            return self.fail(Diagnostic::error("E013", held.span, message).help(help));
+            return self.fail(Diagnostic::error(Code::BadValue, held.span, message).help(help));
         }
 
         // Readers take a column from another text than its dataset's for a setting, so both parts need the same text.

@@ -1,7 +1,7 @@
 //! Lowering of a program's items: first the declarations, then the bodies.
 
 use crate::ast::{self, ItemKind};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{DataId, ModelId, NodeKind, Reward, RewardId, RewardSource, StateId};
 use crate::source::Span;
 
@@ -34,7 +34,8 @@ impl Sema<'_> {
             match first {
                 None => first = Some(item.span),
                 Some(at) => self.report(
-                    Diagnostic::error("E011", item.span, "a program has one `step`").label(at, "the first one"),
+                    Diagnostic::error(Code::DuplicateName, item.span, "a program has one `step`")
+                        .label(at, "the first one"),
                 ),
             }
         }
@@ -159,7 +160,8 @@ impl Sema<'_> {
         if let Some(first) = &self.graph.place {
             let first = first.span;
             self.report(
-                Diagnostic::error("E011", p.program.span, "a program has one `place`").label(first, "the first one"),
+                Diagnostic::error(Code::DuplicateName, p.program.span, "a program has one `place`")
+                    .label(first, "the first one"),
             );
             return;
         }
@@ -178,12 +180,12 @@ impl Sema<'_> {
                 |n: &crate::graph::Node| matches!(&n.kind, NodeKind::Next { state, .. } if state.0 as usize == i);
             if !self.used.contains(&('s', i)) {
                 self.report(
-                    Diagnostic::warning("L001", span, format!("`{name}` is never used"))
+                    Diagnostic::warning(Code::UnusedBinding, span, format!("`{name}` is never used"))
                         .help("remove it, or begin its name with `_` to keep it"),
                 );
             } else if !self.nodes.iter().any(changes) {
                 self.report(
-                    Diagnostic::warning("L011", span, format!("`{name}` never changes"))
+                    Diagnostic::warning(Code::UnchangingState, span, format!("`{name}` never changes"))
                         .help(format!("`next {name} = …` in `step` changes it; a constant is a `param`")),
                 );
             }
@@ -201,7 +203,7 @@ impl Sema<'_> {
             let is_own = self.settings.module.is_none() || self.overrides.is_empty() && p.span.file == file.id;
             if is_own && !self.used.contains(&('p', i)) && !p.name.starts_with('_') {
                 let d = Diagnostic::warning(
-                    "L002",
+                    Code::UnusedParam,
                     p.span,
                     format!("`{}` is never used; overriding it would have no effect", p.name),
                 )
@@ -212,8 +214,9 @@ impl Sema<'_> {
         for i in 0..self.graph.models.len() {
             let m = &self.graph.models[i];
             if !self.used.contains(&('m', i)) && !m.name.starts_with('_') {
-                let d = Diagnostic::warning("L003", m.span, format!("`{}` is loaded and never called", m.name))
-                    .help("remove it: its weights waste memory");
+                let d =
+                    Diagnostic::warning(Code::UnusedModel, m.span, format!("`{}` is loaded and never called", m.name))
+                        .help("remove it: its weights waste memory");
                 self.report(d);
             }
         }
@@ -224,8 +227,9 @@ impl Sema<'_> {
                 && let Some((Def::Reward(id), _)) = self.modules[0].names.get(&r.name.text)
                 && !self.used.contains(&('r', id.0 as usize))
             {
-                let d = Diagnostic::warning("L001", r.name.span, format!("`{}` is never used", r.name.text))
-                    .help("remove it, or begin its name with `_` to keep it");
+                let d =
+                    Diagnostic::warning(Code::UnusedBinding, r.name.span, format!("`{}` is never used", r.name.text))
+                        .help("remove it, or begin its name with `_` to keep it");
                 self.report(d);
             }
         }

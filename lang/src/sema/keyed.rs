@@ -1,7 +1,7 @@
 //! Reductions by a key: `mean(r, G, by: said)` and `mean(x, [B, G, T], upto: x)`.
 
 use crate::ast::{Arg, Name};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Elem, ExprRef, KeyMatch, Op, Reduce, Type};
 use crate::source::Span;
 
@@ -19,16 +19,16 @@ impl Sema<'_> {
     ) -> Option<ExprRef> {
         let name = callee.text.as_str();
         if matches!(op, Reduce::Argmax | Reduce::Quantile) {
-            let d = Diagnostic::error("E016", span, format!("`{name}` takes no key"));
+            let d = Diagnostic::error(Code::WrongArguments, span, format!("`{name}` takes no key"));
             return self.fail(
                 d.help("`x == max(x, G, by: key)` marks the largest of each key, and `sum(1, G, upto: x)` is a rank"),
             );
         }
         let mut slots = vec![required("x"), optional("axes"), label("by"), label("upto")];
         slots.extend(matches!(op, Reduce::Std | Reduce::Var).then(|| label("biased")));
-        let found = self.arguments("E016", callee, args, &slots)?;
+        let found = self.arguments(callee, args, &slots)?;
         if found[2].is_some() && found[3].is_some() {
-            let d = Diagnostic::error("E016", span, format!("`{name}` has both `by:` and `upto:`"));
+            let d = Diagnostic::error(Code::WrongArguments, span, format!("`{name}` has both `by:` and `upto:`"));
             return self.fail(d.help(
                 "`by:` takes the elements with an equal key, and `upto:` those whose key is no larger; keep one",
             ));
@@ -42,7 +42,11 @@ impl Sema<'_> {
             _ => return self.wrong_type("`by:`", "a number, a boolean or text", key, key_at),
         };
         if self.has_gradient(x) || [x, key].iter().any(|e| self.vocabulary.axis(*e).is_some()) {
-            let d = Diagnostic::error("E025", at, "a reduction by a key has no gradient, and takes no vocabulary axis");
+            let d = Diagnostic::error(
+                Code::Misplaced,
+                at,
+                "a reduction by a key has no gradient, and takes no vocabulary axis",
+            );
             return self.fail(
                 d.help("pass it `stop(x)`; for a loss per key, divide by a constant such as `sum(1, G, by: key)`"),
             );

@@ -3,7 +3,7 @@
 //! A rollout may be read above the call that fills its column, as a draft is. Until the `append` is lowered, it is its own source.
 
 use crate::ast::{Arg, AxisBinder, Expr, ExprKind, Name, StmtKind};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{AxisId, Node, NodeKind, Op, PoolColumn, RolloutId, Scope, Selection, Type};
 use crate::source::Span;
 
@@ -22,9 +22,9 @@ impl Sema<'_> {
         env: &mut Env,
         name: &Name,
     ) -> Option<Val> {
-        let found = self.arguments("E016", callee, args, &[required("column"), label("otherwise")])?;
+        let found = self.arguments(callee, args, &[required("column"), label("otherwise")])?;
         if self.in_body(span, "latest")? != Scope::Step || self.live.is_some() {
-            let d = Diagnostic::error("E025", span, "`latest` can only appear in the step, outside `train`");
+            let d = Diagnostic::error(Code::Misplaced, span, "`latest` can only appear in the step, outside `train`");
             return self.fail(d.help("bind it in the step, above `train`"));
         }
         let (of, rows, member) = self.keyed_column(found[0]?)?;
@@ -32,7 +32,7 @@ impl Sema<'_> {
         let written = self.column_type(of.data, of.column)?;
         let (kind, val) = if is_rollout(&written) {
             if let Some(e) = found[1] {
-                let d = Diagnostic::error("E016", e.span, "a rollout has no `otherwise:`");
+                let d = Diagnostic::error(Code::WrongArguments, e.span, "a rollout has no `otherwise:`");
                 return self.fail(d.help("a row without an entry gets empty responses"));
             }
             let (source, origin) = self.pooled_origin(of, span, env)?;
@@ -51,7 +51,7 @@ impl Sema<'_> {
         } else {
             if let Some(first) = axes.first() {
                 let d = Diagnostic::error(
-                    "E037",
+                    Code::AxisBracket,
                     first.span,
                     format!("`{}` is not a rollout, so it introduces no axis", column.name),
                 );
@@ -97,8 +97,11 @@ impl Sema<'_> {
     pub(super) fn refuse_latest_as_prompt(&mut self, r: RolloutId, span: Span) {
         if self.is_latest(r) {
             let name = &self.graph.rollout(r).name;
-            let d =
-                Diagnostic::error("E025", span, format!("`{name}` cannot be a prompt, since some rows have no entry"));
+            let d = Diagnostic::error(
+                Code::Misplaced,
+                span,
+                format!("`{name}` cannot be a prompt, since some rows have no entry"),
+            );
             self.report(d.help(format!("use `{name}.text` in a prompt, or `prefix: {name}`")));
         }
     }
@@ -117,7 +120,7 @@ impl Sema<'_> {
         let is_alike = own_origin.temperature == origin.temperature && own_origin.truncation == origin.truncation;
         if assumed == read && (!is_alike || self.has_environment(source) || self.is_latest(source)) {
             let d = Diagnostic::error(
-                "E025",
+                Code::Misplaced,
                 span,
                 format!("`{}` is read above `{}`, which fills it", own.name, stored.name),
             );
@@ -137,14 +140,14 @@ impl Sema<'_> {
                 String::new()
             };
             let message = format!("the axes of `{}` do not match the pool's entries", own.name);
-            Diagnostic::error("E037", span, message)
+            Diagnostic::error(Code::AxisBracket, span, message)
                 .help(format!("write `[{group}{}: ..{limit}]`", self.axis_name(own.tokens)))
         })
     }
 
     /// The column that `seen.score` names, the row axis of its pool's `per:`, and the span of the column's name.
     fn keyed_column(&mut self, e: &Expr) -> Option<(PoolColumn, AxisId, Span)> {
-        let refusal = Diagnostic::error("E017", e.span, format!("{} is not a column of a pool with `per:`", self.quote(e.span)))
+        let refusal = Diagnostic::error(Code::WrongType, e.span, format!("{} is not a column of a pool with `per:`", self.quote(e.span)))
             .help("as in `latest(seen.score)`, with `data seen = pool(size: 1, per: sums) { score: float }` and `step over sums`");
         let ExprKind::Member { base, member: name } = &e.kind else {
             return self.fail(refusal);
@@ -158,7 +161,7 @@ impl Sema<'_> {
             return self.fail(refusal);
         };
         if self.nexts.iter().any(|(own, _)| own == pool) {
-            let d = Diagnostic::error("E025", e.span, format!("`latest` comes after `next {pool}`"));
+            let d = Diagnostic::error(Code::Misplaced, e.span, format!("`latest` comes after `next {pool}`"));
             return self.fail(d.help("move it above; it reads the entries of earlier iterations"));
         }
         Some((PoolColumn { data, column }, batch.rows, name.span))
@@ -168,7 +171,7 @@ impl Sema<'_> {
     fn pooled_origin(&mut self, of: PoolColumn, span: Span, env: &mut Env) -> Option<(Option<RolloutId>, Origin)> {
         let pool = &self.graph.data[of.data.0 as usize];
         let Some((source, _)) = self.written_source(&pool.name, &pool.columns[of.column].name) else {
-            let d = Diagnostic::error("E025", span, format!("no rollout is appended to `{}`", pool.name));
+            let d = Diagnostic::error(Code::Misplaced, span, format!("no rollout is appended to `{}`", pool.name));
             return self.fail(d.help("bind a rollout to a name, and pass that name to `append`"));
         };
         if let Some(Val::Rollout(r)) = env.find(&source).map(|local| &local.val) {

@@ -1,7 +1,7 @@
 //! The members of rollouts. A node produces only the members that the program reads.
 
 use crate::ast::BinaryOp;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Elem, Expr, ExprRef, Member, NodeKind, Op, Reward, RolloutId, TextOp, Type, ValueId};
 use crate::source::Span;
 
@@ -33,7 +33,7 @@ impl Sema<'_> {
     /// Resolves a member such as `roll.text`, adding it to its node on first use.
     pub(crate) fn member(&mut self, r: RolloutId, name: &str, span: Span) -> Option<ExprRef> {
         let Some(&(_, member, elem)) = MEMBERS.iter().find(|(own, ..)| *own == name) else {
-            let d = Diagnostic::error("E010", span, format!("a rollout has no member `{name}`"));
+            let d = Diagnostic::error(Code::UnknownName, span, format!("a rollout has no member `{name}`"));
             if matches!(name, "length" | "lengths" | "len" | "size" | "num_tokens") {
                 let rollout = self.graph.rollout(r);
                 return self.fail(d.help(format!(
@@ -97,7 +97,7 @@ impl Sema<'_> {
             }
             _ => return Some(self.produced(r, (member, elem), &format!("{rollout}.{name}"), span)),
         };
-        self.fail(Diagnostic::error("E010", span, message).help(help))
+        self.fail(Diagnostic::error(Code::UnknownName, span, message).help(help))
     }
 
     /// An expression with `.answer` in place of the `.text` that it selects or trims. `None` if it has no such `.text`.

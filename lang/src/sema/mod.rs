@@ -62,7 +62,7 @@ mod vocabulary;
 
 use std::collections::{BTreeSet, HashMap};
 
-use crate::diag::{Diagnostic, Level};
+use crate::diag::{Code, Diagnostic, Level};
 use crate::expression::IndexedAxis;
 use crate::facts::Facts;
 use crate::graph::{
@@ -295,9 +295,17 @@ impl<'a> Sema<'a> {
     fn relocate_to_caller(&mut self, mut d: Diagnostic) -> Option<Diagnostic> {
         let own = self.responsible_file(d.span().unwrap_or_default());
         // These errors are in the library's own text.
-        let of_text = ["E001", "E010", "E011", "E014", "E015", "E040", "E041"];
+        let of_text = [
+            Code::Syntax,
+            Code::UnknownName,
+            Code::DuplicateName,
+            Code::Cycle,
+            Code::TooLarge,
+            Code::Import,
+            Code::BadRegex,
+        ];
         let foreign = d.span().filter(|s| s.file != own);
-        let Some(at) = foreign.filter(|_| !of_text.contains(&d.code.as_str())) else {
+        let Some(at) = foreign.filter(|_| !d.has_code_in(&of_text)) else {
             return Some(d);
         };
         let Some(call) = self.sites.iter().find(|s| s.span.file == own).map(|s| s.span) else {

@@ -1,7 +1,7 @@
 //! Declarations of models.
 
 use crate::ast::{self, Arg, Expr, ExprKind, Name};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Base, Dtype, Init, Lora, Model, ModelId, ModelKind, Per};
 use crate::source::Span;
 
@@ -57,7 +57,7 @@ impl Sema<'_> {
             // Resolved later, once the other model is declared.
             "frozen" => (ModelKind::Frozen(ModelId(u32::MAX)), Init::Checkpoint),
             other => {
-                let d = Diagnostic::error("E010", callee.span, format!("no kind of model `{other}`"));
+                let d = Diagnostic::error(Code::UnknownName, callee.span, format!("no kind of model `{other}`"));
                 return self.fail(match nearest(other, KINDS.into_iter()) {
                     Some(near) => d
                         .help(format!("a similar one: `{near}`"))
@@ -92,18 +92,18 @@ impl Sema<'_> {
             if random.text != "random" {
                 let message = format!("no initialisation `{}`", random.text);
                 return self.fail(
-                    Diagnostic::error("E010", random.span, message)
+                    Diagnostic::error(Code::UnknownName, random.span, message)
                         .help("use `random(config: checkpoint)` for randomly initialised weights"),
                 );
             }
-            let found = self.arguments("E016", random, inner, &[optional("config")])?;
+            let found = self.arguments(random, inner, &[optional("config")])?;
             init = Init::Random;
             at = found[0].or(at);
         }
         let Some(at) = at else {
             let name = &callee.text;
             return self.fail(
-                Diagnostic::error("E016", callee.span, format!("`{name}` takes a checkpoint"))
+                Diagnostic::error(Code::WrongArguments, callee.span, format!("`{name}` takes a checkpoint"))
                     .help(format!("a directory or a Hugging Face id, as in `{name}(base)`")),
             );
         };
@@ -114,7 +114,7 @@ impl Sema<'_> {
     fn per(&mut self, callee: &Name, args: &[Arg]) -> Option<Per> {
         let Some(arg) = args.iter().find(|a| is_labelled(a, "per")) else {
             return self.fail(
-                Diagnostic::error("E016", callee.span, "`scalar` needs `per:`").help(
+                Diagnostic::error(Code::WrongArguments, callee.span, "`scalar` needs `per:`").help(
                     "use `per: token` for a critic (read by `value`), or `per: response` for a reward model (read by `score`)",
                 ),
             );
@@ -175,7 +175,7 @@ impl Sema<'_> {
                 label("image_tokens"),
             ],
         };
-        let Some(found) = self.arguments("E016", callee, args, slots) else {
+        let Some(found) = self.arguments(callee, args, slots) else {
             return;
         };
         if frozen
@@ -220,11 +220,12 @@ impl Sema<'_> {
         };
         let callee = Name { text: "lora".into(), span: e.span };
         let slots = [label("rank"), label("alpha"), label("targets"), label("bits"), label("tokens")];
-        let found = self.arguments("E016", &callee, args, &slots)?;
+        let found = self.arguments(&callee, args, &slots)?;
         let mut env = Env::of(0);
         let Some(rank) = found[0] else {
             return self.fail(
-                Diagnostic::error("E016", e.span, "`lora` needs `rank:`").help("as in `lora: {rank: 16, alpha: 32}`"),
+                Diagnostic::error(Code::WrongArguments, e.span, "`lora` needs `rank:`")
+                    .help("as in `lora: {rank: 16, alpha: 32}`"),
             );
         };
         if self.is_switched_off(rank) {
@@ -256,19 +257,19 @@ impl Sema<'_> {
         let super::Val::Model(of) = self.val(e, &mut env)? else {
             let text = self.quote(e.span);
             return self.fail(Diagnostic::error(
-                "E033",
+                Code::WrongModel,
                 e.span,
                 format!("`frozen` takes a model, and {text} is not one"),
             ));
         };
         if of == id {
             let text = self.quote(e.span);
-            return self.fail(Diagnostic::error("E014", e.span, format!("{text} is frozen from itself")));
+            return self.fail(Diagnostic::error(Code::Cycle, e.span, format!("{text} is frozen from itself")));
         }
         if matches!(self.graph.model(of).kind, ModelKind::Frozen(_)) {
             let text = self.quote(e.span);
             return self.fail(
-                Diagnostic::error("E033", e.span, format!("{text} is frozen already"))
+                Diagnostic::error(Code::WrongModel, e.span, format!("{text} is frozen already"))
                     .help("freeze the model that it was frozen from"),
             );
         }
@@ -281,7 +282,9 @@ impl Sema<'_> {
         match word.as_str() {
             "f32" => Some(Dtype::F32),
             "bf16" => Some(Dtype::Bf16),
-            _ => self.fail(Diagnostic::error("E018", e.span, format!("no dtype `{word}`")).help("use `f32` or `bf16`")),
+            _ => self.fail(
+                Diagnostic::error(Code::BadOption, e.span, format!("no dtype `{word}`")).help("use `f32` or `bf16`"),
+            ),
         }
     }
 }

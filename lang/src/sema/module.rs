@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use crate::ast::{self, ItemKind, Name, Use, UsePath};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{DataId, ModelId, RewardId, StateId};
 use crate::source::{Source, Span};
 use crate::syntax::library::Library;
@@ -185,7 +185,7 @@ impl Sema<'_> {
         }
         let Some(text) = rlhf_stdlib::module(path) else {
             let modules = rlhf_stdlib::modules();
-            let mut d = Diagnostic::error("E040", span, format!("no module `{path}`"));
+            let mut d = Diagnostic::error(Code::Import, span, format!("no module `{path}`"));
             d = match nearest(path, modules.iter().copied()) {
                 Some(near) => d
                     .help(format!("a similar one: `{near}`"))
@@ -208,7 +208,7 @@ impl Sema<'_> {
                 names.push(format!("`{path}`"));
                 let around = names.join(" → ");
                 return self.fail(
-                    Diagnostic::error("E014", span, format!("circular import: {around}"))
+                    Diagnostic::error(Code::Cycle, span, format!("circular import: {around}"))
                         .help("move what both need into a file that imports neither"),
                 );
             }
@@ -220,7 +220,7 @@ impl Sema<'_> {
         let Some(text) = (self.load)(path) else {
             let start = if self.given("task") == Some(path) { "working directory" } else { "program's folder" };
             return self.fail(
-                Diagnostic::error("E040", span, format!("no file `{path}`"))
+                Diagnostic::error(Code::Import, span, format!("no file `{path}`"))
                     .help(format!("the path is relative to the {start}")),
             );
         };
@@ -232,8 +232,9 @@ impl Sema<'_> {
             } else {
                 "only files without `step` can be imported"
             };
-            return self
-                .fail(Diagnostic::error("E040", span, format!("`{path}` is a program, not a library")).help(help));
+            return self.fail(
+                Diagnostic::error(Code::Import, span, format!("`{path}` is a program, not a library")).help(help),
+            );
         }
         self.imports(index);
         Some(index)
@@ -261,7 +262,7 @@ impl Sema<'_> {
             return Def::Poison;
         }
         let path = self.modules[module].name.clone();
-        let mut d = Diagnostic::error("E040", name.span, format!("`{path}` has no function `{}`", name.text));
+        let mut d = Diagnostic::error(Code::Import, name.span, format!("`{path}` has no function `{}`", name.text));
         let names: Vec<String> = self.modules[module].names.keys().cloned().collect();
         // Suppress follow-up errors at the calls of the function that was probably meant.
         for meant in &names {
@@ -317,7 +318,7 @@ impl Sema<'_> {
             format!("`{}` is already bound", name.text)
         };
         self.report(
-            Diagnostic::error("E011", name.span, message)
+            Diagnostic::error(Code::DuplicateName, name.span, message)
                 .label(first, "bound here")
                 .help("names cannot be reassigned; choose another name"),
         );

@@ -1,7 +1,7 @@
 //! Name checking for uncalled functions, which have no types without arguments.
 
 use crate::ast::{self, AxisPattern, Expr, ExprKind, Fn, ItemKind, Name, StmtKind};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::Builtin;
 
 use super::{Env, LocalKind, Sema, Val};
@@ -16,7 +16,9 @@ impl Sema<'_> {
             };
             if Builtin::named(&f.name.text).is_some() && !(f.name.text == "score" && self.is_of_task(0)) {
                 let message = format!("`{0}` hides the built-in `{0}` in this file", f.name.text);
-                self.report(Diagnostic::warning("L005", f.name.span, message).help("choose another name"));
+                self.report(
+                    Diagnostic::warning(Code::ShadowedBuiltin, f.name.span, message).help("choose another name"),
+                );
             }
             if self.inlined.contains(&(0, i)) {
                 continue;
@@ -26,7 +28,7 @@ impl Sema<'_> {
             let is_default = f.name.text == "default_score" && self.task.is_some();
             if program && !is_default && !self.failed() && !f.name.text.starts_with('_') {
                 self.report(
-                    Diagnostic::warning("L001", f.name.span, format!("`{}` is never used", f.name.text))
+                    Diagnostic::warning(Code::UnusedBinding, f.name.span, format!("`{}` is never used", f.name.text))
                         .help("remove it, or begin its name with `_` to keep it"),
                 );
             }

@@ -1,7 +1,7 @@
 //! Infix operators and `if`.
 
 use crate::ast::BinaryOp;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Binary, Elem, ExprRef, Op, TextOp, Type};
 use crate::source::Span;
 
@@ -97,7 +97,7 @@ impl Sema<'_> {
             (_, true) => format!("`{sign}` does not compare {x} with {y}"),
             (_, false) => format!("`{sign}` compares {x} with {y}"),
         };
-        let mut d = Diagnostic::error("E017", span, message).label(a.1, x).label(b.1, y);
+        let mut d = Diagnostic::error(Code::WrongType, span, message).label(a.1, x).label(b.1, y);
         if [x, y].contains(&"text") && [x, y].contains(&"a number") {
             d = d.help("`number(…)` and `last_number(…)` read a number from text");
         }

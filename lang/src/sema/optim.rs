@@ -1,7 +1,7 @@
 //! Optimizers of models.
 
 use crate::ast::{Expr, ExprKind};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Const, ExprRef, Moments, Optim, Rounding};
 
 use super::args::{label, required};
@@ -20,7 +20,7 @@ impl Sema<'_> {
         let (callee, args) = self.source_call(e)?;
         if callee.text != "adamw" {
             return self.fail(
-                Diagnostic::error("E010", callee.span, format!("no optimizer `{}`", callee.text))
+                Diagnostic::error(Code::UnknownName, callee.span, format!("no optimizer `{}`", callee.text))
                     .help("use `adamw`, as in `adamw(lr: 1e-5)`"),
             );
         }
@@ -35,7 +35,7 @@ impl Sema<'_> {
             label("bits"),
             label("rounding"),
         ];
-        let found = self.arguments("E016", callee, args, &slots)?;
+        let found = self.arguments(callee, args, &slots)?;
         let lr_at = found[0]?;
         let lr = self.rate(lr_at)?;
         let mut env = Env::of(0);
@@ -90,7 +90,8 @@ impl Sema<'_> {
         if negative {
             let text = self.quote(e.span);
             return self.fail(
-                Diagnostic::error("E018", e.span, format!("`lr` cannot be {text}")).help("it must be at least 0"),
+                Diagnostic::error(Code::BadOption, e.span, format!("`lr` cannot be {text}"))
+                    .help("it must be at least 0"),
             );
         }
         Some(x)

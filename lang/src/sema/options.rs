@@ -3,7 +3,7 @@
 //! They are put into a copy of the item's tree, and so are checked like those that it has itself.
 
 use crate::ast::{self, Arg, Expr, ExprId, ExprKind, Name};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::DataFormat;
 use crate::source::{Source, Span};
 
@@ -75,7 +75,10 @@ impl Sema<'_> {
                 }
                 let others = if has_reward { ", and those that the function of `score=` names" } else { "" };
                 let help = format!("its columns are {}{others}", declared.join(", "));
-                self.report(Diagnostic::error("E012", span, format!("`{item}` has no column `{column}`")).help(help));
+                self.report(
+                    Diagnostic::error(Code::UnknownParam, span, format!("`{item}` has no column `{column}`"))
+                        .help(help),
+                );
             }
 
             let is_csv = self.replacement(&data.name.text).and_then(DataFormat::of_file) == Some(DataFormat::Csv);
@@ -107,7 +110,9 @@ impl Sema<'_> {
             self.shared_param(name);
         }
         if self.sources.get(option.span.file).name == COMMAND_LINE {
-            self.report(Diagnostic::warning("L002", option.span, "this option has no effect on this run").help(help));
+            self.report(
+                Diagnostic::warning(Code::UnusedParam, option.span, "this option has no effect on this run").help(help),
+            );
         }
     }
 
@@ -142,8 +147,11 @@ impl Sema<'_> {
         for (outer, label) in name.split('.').zip(name.split('.').skip(1)) {
             let declared = target.span;
             let (ExprKind::Call { args, .. } | ExprKind::Record(args)) = &mut target.kind else {
-                let diagnostic =
-                    Diagnostic::error("E012", span, format!("`{outer}` has no options, so `{name}` cannot be set"));
+                let diagnostic = Diagnostic::error(
+                    Code::UnknownParam,
+                    span,
+                    format!("`{outer}` has no options, so `{name}` cannot be set"),
+                );
                 return self.fail(diagnostic.label(declared, "its value").help(format!("set `{outer}` as a whole")));
             };
             let position = labelled(args, label).unwrap_or_else(|| {

@@ -2,7 +2,7 @@
 
 use crate::ast::ItemKind;
 use crate::compile::Request;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Op, ValueId};
 use crate::source::Span;
 
@@ -26,7 +26,7 @@ impl Sema<'_> {
             }
         }
         self.params();
-        self.diagnostics.extract_if(.., |diagnostic| diagnostic.code == "E019").collect()
+        self.diagnostics.extract_if(.., |diagnostic| diagnostic.code == Code::MissingParam).collect()
     }
 
     /// Reports those errors of [`Sema::open_program`] whose params were read.
@@ -56,7 +56,7 @@ impl Sema<'_> {
     /// The input that stands for a state or a column.
     pub(super) fn input(&mut self, name: &str, span: Span) -> Option<Val> {
         let Some(index) = self.graph.values.iter().position(|input| input.name == name) else {
-            let error = Diagnostic::error("E025", span, format!("`{name}` has no value outside a run"));
+            let error = Diagnostic::error(Code::Misplaced, span, format!("`{name}` has no value outside a run"));
             return self.fail(error.help(format!("give an input named `{name}`")));
         };
         let ty = self.graph.values[index].ty.clone();
@@ -69,7 +69,8 @@ impl Sema<'_> {
         if !self.bare || !items.any(|item| matches!(&item.kind, ItemKind::Reward(reward) if reward.name.text == name)) {
             return Some(());
         }
-        let error = Diagnostic::error("E025", span, format!("the reward `{name}` cannot be called outside a run"));
+        let error =
+            Diagnostic::error(Code::Misplaced, span, format!("the reward `{name}` cannot be called outside a run"));
         self.fail(error.help("pass its score to the function as an argument"))
     }
 }

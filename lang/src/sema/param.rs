@@ -1,7 +1,7 @@
 //! Params: types, ranges, defaults and the values given for a run.
 
 use crate::ast::{self, ExprKind, ItemKind, TypeKind};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Const, Param};
 use crate::source::Span;
 
@@ -105,8 +105,12 @@ impl Sema<'_> {
         match default {
             Some(value) => value,
             None => self.fail(
-                Diagnostic::error("E019", p.name.span, format!("`{}` has no default and needs a value", p.name.text))
-                    .help(format!("give it on the command line: `{}=…`", p.name.text)),
+                Diagnostic::error(
+                    Code::MissingParam,
+                    p.name.span,
+                    format!("`{}` has no default and needs a value", p.name.text),
+                )
+                .help(format!("give it on the command line: `{}=…`", p.name.text)),
             ),
         }
     }
@@ -127,7 +131,7 @@ impl Sema<'_> {
 
     fn no_param_type<T>(&mut self, name: &str, span: Span) -> Option<T> {
         self.fail(
-            Diagnostic::error("E017", span, format!("no parameter has type `{name}`")).help(
+            Diagnostic::error(Code::WrongType, span, format!("no parameter has type `{name}`")).help(
                 "types are `int`, `float`, `bool`, `text`, `path`, `checkpoint` and enums such as `\"a\" | \"b\"`",
             ),
         )
@@ -136,7 +140,8 @@ impl Sema<'_> {
     fn bounds(&mut self, r: &ast::Expr) -> Option<(Option<f64>, Option<f64>)> {
         let ExprKind::Range { lo, hi } = &r.kind else {
             return self.fail(
-                Diagnostic::error("E018", r.span, "a range is expected after `in`").help("as in `in 0..1` or `in 1..`"),
+                Diagnostic::error(Code::BadOption, r.span, "a range is expected after `in`")
+                    .help("as in `in 0..1` or `in 1..`"),
             );
         };
         let mut env = Env::of(0);
@@ -171,7 +176,7 @@ impl Sema<'_> {
                 let text = self.quote(e.span);
                 let wants = wants(domain);
                 return self.fail(Diagnostic::error(
-                    "E013",
+                    Code::BadValue,
                     e.span,
                     format!("`{}` is {wants}, and its default {text} is not", p.name.text),
                 ));
@@ -198,7 +203,7 @@ impl Sema<'_> {
             Some(value) => self.within(p, value, range, None),
             None => {
                 let wants = wants(domain);
-                let mut d = Diagnostic::bare("E013", format!("`{name}={text}` is not {wants}"));
+                let mut d = Diagnostic::bare(Code::BadValue, format!("`{name}={text}` is not {wants}"));
                 d.labels.push(crate::diag::Label { span: p.name.span, text: "declared here".into() });
                 self.fail(d)
             }
@@ -214,7 +219,7 @@ impl Sema<'_> {
             Some(near) => format!("one of {}; similar: \"{near}\"", list.join(", ")),
             None => format!("one of {}", list.join(", ")),
         };
-        self.fail(Diagnostic::error("E013", span, message).help(help))
+        self.fail(Diagnostic::error(Code::BadValue, span, message).help(help))
     }
 
     fn within(&mut self, p: &ast::Param, value: Const, range: &Option<Limits>, span: Option<Span>) -> Option<Const> {
@@ -226,7 +231,7 @@ impl Sema<'_> {
             Const::Float(f) => f,
             _ => {
                 return self.fail(Diagnostic::error(
-                    "E018",
+                    Code::BadOption,
                     *at,
                     format!("`{}` is not a number and has no range", p.name.text),
                 ));
@@ -242,8 +247,8 @@ impl Sema<'_> {
         };
         let message = format!("`{}={shown}` is outside {range}", p.name.text);
         self.fail(match span {
-            Some(span) => Diagnostic::error("E013", span, message).label(*at, "the range"),
-            None => Diagnostic::error("E013", *at, message).here("declared here"),
+            Some(span) => Diagnostic::error(Code::BadValue, span, message).label(*at, "the range"),
+            None => Diagnostic::error(Code::BadValue, *at, message).here("declared here"),
         })
     }
 }

@@ -1,7 +1,7 @@
 //! `place`: the plan in the program's text. None of its settings changes results.
 
 use crate::ast::{self, Arg, Expr, ExprKind, Name};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Cluster, Placed, Setting, WrittenPlan};
 use crate::source::Span;
 
@@ -71,7 +71,7 @@ impl Sema<'_> {
                 let line = self.line(first);
                 self.report(
                     Diagnostic::error(
-                        "E011",
+                        Code::DuplicateName,
                         placed.name_span,
                         format!("`{}` is already placed on line {line}", placed.name),
                     )
@@ -88,12 +88,16 @@ impl Sema<'_> {
         let (callee, args) = self.source_call(e)?;
         if callee.text != "cluster" {
             return self.fail(
-                Diagnostic::error("E010", callee.span, format!("a plan is on a `cluster`, not on `{}`", callee.text))
-                    .help("as in `on cluster(nodes: 1, gpus: 8, device: \"h100-80g\")`"),
+                Diagnostic::error(
+                    Code::UnknownName,
+                    callee.span,
+                    format!("a plan is on a `cluster`, not on `{}`", callee.text),
+                )
+                .help("as in `on cluster(nodes: 1, gpus: 8, device: \"h100-80g\")`"),
             );
         }
         let slots = [label("nodes"), label("gpus"), label("device")];
-        let found = self.arguments("E016", callee, args, &slots)?;
+        let found = self.arguments(callee, args, &slots)?;
         let mut env = Env::of(0);
         let nodes = match found[0] {
             Some(n) => self.integer(n, &mut env, "nodes", (1, DEVICES))?,
@@ -114,17 +118,21 @@ impl Sema<'_> {
         let (callee, args) = self.source_call(&call.devices)?;
         if callee.text != "gpus" {
             return self.fail(
-                Diagnostic::error("E010", callee.span, format!("a call is placed on `gpus`, not on `{}`", callee.text))
-                    .help("as in `on gpus(0, 8)`: the first device, and one past the last"),
+                Diagnostic::error(
+                    Code::UnknownName,
+                    callee.span,
+                    format!("a call is placed on `gpus`, not on `{}`", callee.text),
+                )
+                .help("as in `on gpus(0, 8)`: the first device, and one past the last"),
             );
         }
-        let found = self.arguments("E016", callee, args, &[required("from"), required("to")])?;
+        let found = self.arguments(callee, args, &[required("from"), required("to")])?;
         let mut env = Env::of(0);
         let lo = self.integer(found[0]?, &mut env, "from", (0, DEVICES))?;
         let hi = self.integer(found[1]?, &mut env, "to", (0, DEVICES))?;
         if hi <= lo {
             return self.fail(
-                Diagnostic::error("E018", call.devices.span, format!("`gpus({lo}, {hi})` is an empty range"))
+                Diagnostic::error(Code::BadOption, call.devices.span, format!("`gpus({lo}, {hi})` is an empty range"))
                     .help("the second number is one past the last device"),
             );
         }
@@ -156,7 +164,7 @@ impl Sema<'_> {
         let Some(name) = &option.label else {
             let text = self.quote(option.value.span);
             return self.fail(
-                Diagnostic::error("E016", option.value.span, format!("{text} has no name"))
+                Diagnostic::error(Code::WrongArguments, option.value.span, format!("{text} has no name"))
                     .help("as in `{ dp: 4, tp: 2 }`"),
             );
         };
@@ -164,7 +172,11 @@ impl Sema<'_> {
             return self.no_setting(name);
         };
         if placed.spans.iter().any(|(n, _)| *n == name.text) {
-            return self.fail(Diagnostic::error("E016", name.span, format!("`{}` is given twice", name.text)));
+            return self.fail(Diagnostic::error(
+                Code::WrongArguments,
+                name.span,
+                format!("`{}` is given twice", name.text),
+            ));
         }
         let mut env = Env::of(0);
         let e = &option.value;
@@ -179,7 +191,7 @@ impl Sema<'_> {
                 };
                 if !words.contains(&word.as_str()) {
                     return self.fail(
-                        Diagnostic::error("E018", e.span, format!("`{}` cannot be `{word}`", name.text))
+                        Diagnostic::error(Code::BadOption, e.span, format!("`{}` cannot be `{word}`", name.text))
                             .help(format!("it is one of `{}`", words.join("`, `"))),
                     );
                 }
@@ -193,7 +205,7 @@ impl Sema<'_> {
             ("pp", Setting::Int(n)) => placed.pp = *n,
             ("zero", Setting::Int(n)) if *n > 3 => {
                 return self.fail(
-                    Diagnostic::error("E018", e.span, format!("`zero` cannot be {n}"))
+                    Diagnostic::error(Code::BadOption, e.span, format!("`zero` cannot be {n}"))
                         .help("0 shards nothing, 1 the optimizer, 2 also gradients, 3 also weights"),
                 );
             }
@@ -207,7 +219,7 @@ impl Sema<'_> {
         if let Some((_, belongs)) = RESULT_SETTINGS.iter().find(|(n, _)| *n == name.text) {
             return self.fail(
                 Diagnostic::error(
-                    "P215",
+                    Code::ScheduleChangesMath,
                     name.span,
                     format!("`{}` changes results, so it belongs in {belongs}, not in `place`", name.text),
                 )
@@ -215,7 +227,7 @@ impl Sema<'_> {
             );
         }
         let known = SETTINGS.iter().map(|(n, _)| *n);
-        let d = Diagnostic::error("E016", name.span, format!("a plan has no setting `{}`", name.text));
+        let d = Diagnostic::error(Code::WrongArguments, name.span, format!("a plan has no setting `{}`", name.text));
         self.fail(match nearest(&name.text, known.clone()) {
             Some(near) => d
                 .help(format!("a similar one: `{near}`"))

@@ -3,7 +3,7 @@
 //! A `rollout` column has the axes, the model and the temperature of the rollout that a later `append` stores in it.
 
 use crate::ast::{self, Arg, AxisPattern, Expr, ExprKind, ItemKind, Name, StmtKind, TypeKind};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{
     Append, AxisId, Binary, Const, Data, DataFormat, DataId, Elem, ExprRef, Node, NodeKind, Pool, PoolColumn, Rollout,
     RolloutId, Scope, Selection,
@@ -16,7 +16,7 @@ use super::{Batch, Env, Sema, Val};
 impl Sema<'_> {
     /// `pool(size: 512, per: sums) { said: rollout, adv: float[G] }`
     pub(crate) fn pool(&mut self, d: &ast::Data, callee: &Name, args: &[Arg]) -> Option<Data> {
-        let found = self.arguments("E016", callee, args, &[required("size"), label("per")])?;
+        let found = self.arguments(callee, args, &[required("size"), label("per")])?;
         let size = self.integer(found[0]?, &mut Env::of(0), "size", (1, ROWS))?;
         let per = match found[1] {
             Some(Expr { kind: ExprKind::Name(text), span, .. }) => {
@@ -50,7 +50,7 @@ impl Sema<'_> {
     /// E025 if a pool is used where only an ordinary dataset is allowed.
     pub(crate) fn not_a_pool(&mut self, data: DataId, at: Span, role: &str, help: &str) -> Option<DataId> {
         match self.graph.pool(data) {
-            Some(_) => self.fail(Diagnostic::error("E025", at, format!("a pool cannot {role}")).help(help)),
+            Some(_) => self.fail(Diagnostic::error(Code::Misplaced, at, format!("a pool cannot {role}")).help(help)),
             None => Some(data),
         }
     }
@@ -81,7 +81,7 @@ impl Sema<'_> {
             return Some(());
         };
         let full = format!("{}.{name}", pool.name);
-        let d = Diagnostic::error("E010", span, format!("no name `{name}` here"))
+        let d = Diagnostic::error(Code::UnknownName, span, format!("no name `{name}` here"))
             .help(format!("the pool's column is `{full}`"));
         self.fail(d.guess(format!("use `{full}`"), vec![(span, full)]))
     }
@@ -104,7 +104,7 @@ impl Sema<'_> {
             ExprKind::Bad => return None,
             _ => {
                 return self.fail(
-                    Diagnostic::error("E017", value.span, "a pool gets its rows from `append`")
+                    Diagnostic::error(Code::WrongType, value.span, "a pool gets its rows from `append`")
                         .help(append_example(&pool)),
                 );
             }
@@ -113,7 +113,7 @@ impl Sema<'_> {
         let slots = Vec::from_iter(
             [required("axes"), label("where")].into_iter().chain(pool.columns.iter().map(|c| label(&c.name))),
         );
-        let found = self.arguments("E016", callee, args, &slots)?;
+        let found = self.arguments(callee, args, &slots)?;
         let axes = self.appended_axes(&pool, found[0]?, env)?;
         // The condition of a selection gives it its length.
         let mut condition = self.condition(axes[0]).unwrap_or_else(|| self.constant(&Const::Bool(true), span));
@@ -126,8 +126,12 @@ impl Sema<'_> {
         for (index, (column, given)) in pool.columns.iter().zip(&found[2..]).enumerate() {
             let Some(e) = given else {
                 return self.fail(
-                    Diagnostic::error("E016", callee.span, format!("`append` lacks the column `{}`", column.name))
-                        .help(append_example(&pool)),
+                    Diagnostic::error(
+                        Code::WrongArguments,
+                        callee.span,
+                        format!("`append` lacks the column `{}`", column.name),
+                    )
+                    .help(append_example(&pool)),
                 );
             };
             let ty = self.column_type(data, index)?;
@@ -140,7 +144,7 @@ impl Sema<'_> {
             let own = self.cell_axes(&ty, e.span, env)?;
             if own.iter().any(|a| axes.contains(a)) {
                 let d = Diagnostic::error(
-                    "E036",
+                    Code::WrongKindOfAxis,
                     ty.span,
                     format!("`{}` has an axis along which `append` makes rows", column.name),
                 );
@@ -166,12 +170,13 @@ impl Sema<'_> {
             };
             if !self.nodes.iter().any(reads) {
                 self.report(
-                    Diagnostic::warning("L001", pool.span, format!("`{name}` is never used"))
+                    Diagnostic::warning(Code::UnusedBinding, pool.span, format!("`{name}` is never used"))
                         .help(format!("add `{name}[R: 4]` to the `step` line")),
                 );
             } else if !self.nexts.iter().any(|(own, _)| own == name) {
                 self.report(
-                    Diagnostic::warning("L011", pool.span, format!("`{name}` stays empty")).help(append_example(&pool)),
+                    Diagnostic::warning(Code::UnchangingState, pool.span, format!("`{name}` stays empty"))
+                        .help(append_example(&pool)),
                 );
             }
         }
@@ -198,7 +203,7 @@ impl Sema<'_> {
                 Some(Val::Poison) => return None,
                 _ => {
                     let d = Diagnostic::error(
-                        "E030",
+                        Code::NoSuchAxis,
                         used,
                         format!("the axes of {} are not group axes of the lines above", self.quote(ty.span)),
                     );
@@ -220,15 +225,21 @@ impl Sema<'_> {
             Some(Val::Rollout(r)) => *r,
             Some(Val::Poison) => return None,
             _ if !source.is_empty() => {
-                let d =
-                    Diagnostic::error("E025", name.span, format!("`{full}` is read above `{source}`, which fills it"));
+                let d = Diagnostic::error(
+                    Code::Misplaced,
+                    name.span,
+                    format!("`{full}` is read above `{source}`, which fills it"),
+                );
                 return self.fail(d.help(
                     "for the `step` line and for prompts, append a column of numbers or texts, as in `born: iteration`",
                 ));
             }
             _ => {
-                let d =
-                    Diagnostic::error("E025", name.span, format!("`{full}` is read above the rollout that fills it"));
+                let d = Diagnostic::error(
+                    Code::Misplaced,
+                    name.span,
+                    format!("`{full}` is read above the rollout that fills it"),
+                );
                 return self.fail(d.help(format!(
                     "bind a rollout to a name first, and pass that name to `append`, {}",
                     append_example(&pool)
@@ -273,7 +284,8 @@ impl Sema<'_> {
                 Some(axes)
             }
             _ => {
-                let d = Diagnostic::error("E036", e.span, "`append` takes one row axis, and any group axes");
+                let d =
+                    Diagnostic::error(Code::WrongKindOfAxis, e.span, "`append` takes one row axis, and any group axes");
                 self.fail(d.help("`B` adds a row per prompt, and `[B, G]` one per response; with `per:` the rows are those of that dataset"))
             }
         }
@@ -288,7 +300,7 @@ impl Sema<'_> {
             }
         }
         let d = Diagnostic::error(
-            "E017",
+            Code::WrongType,
             e.span,
             format!("{} is not a rollout over `{}`", self.quote(e.span), self.show_axes(axes)),
         );
@@ -307,7 +319,7 @@ impl Sema<'_> {
         let x = self.narrow_to(x, axes[0]);
         if self.elem(x) != elem && (elem, self.elem(x)) != (Elem::Float, Elem::Int) {
             let d = Diagnostic::error(
-                "E017",
+                Code::WrongType,
                 e.span,
                 format!("`{column}` is `{}`, and {} is `{}`", elem.name(), self.quote(e.span), self.elem(x).name()),
             );
@@ -319,7 +331,7 @@ impl Sema<'_> {
         };
         if axes.iter().any(|a| self.axis_name(*a) == self.axis_name(stray)) {
             let d = Diagnostic::error(
-                "E032",
+                Code::NotAScalar,
                 e.span,
                 format!("{} has only some entries of `{}`", self.quote(e.span), self.axis_name(stray)),
             );
@@ -328,7 +340,7 @@ impl Sema<'_> {
             ));
         }
         let d = Diagnostic::error(
-            "E032",
+            Code::NotAScalar,
             e.span,
             format!(
                 "{} has the axis `{}`, and `{column}` has `{}`",

@@ -3,7 +3,7 @@
 //! A replacement is recorded as a param, so runs store, compare and sweep it like any other.
 
 use crate::ast::{Arg, ExprKind, Item, ItemKind, Name};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Const, Data, DataFormat, ExprRef, NO_DATA, Reward, RewardSource, listed_paths};
 use crate::source::Span;
 
@@ -80,13 +80,14 @@ impl Sema<'_> {
         if !self.is_left_out(&name.text) {
             return Some(());
         }
-        let d = Diagnostic::error("E013", name.span, format!("`{}={NO_DATA}` leaves this without rows", name.text));
+        let d =
+            Diagnostic::error(Code::BadValue, name.span, format!("`{}={NO_DATA}` leaves this without rows", name.text));
         self.fail(d.help("only the data of an evaluation can be left out"))
     }
 
     /// `replaced(prompts)`
     pub(super) fn is_replaced(&mut self, span: Span, callee: &Name, args: &[Arg]) -> Option<ExprRef> {
-        let item = self.arguments("E016", callee, args, &[required("item")])?[0]?;
+        let item = self.arguments(callee, args, &[required("item")])?[0]?;
         let name = if let ExprKind::Name(name) = &item.kind { name.as_str() } else { "" };
         let is_replaced = match (name, &self.task) {
             ("task", Some(task)) => task.is_chosen,
@@ -104,7 +105,8 @@ impl Sema<'_> {
     pub(super) fn replace_data(&mut self, declared: Data) -> Option<Data> {
         let Some(given) = self.replacement(&declared.name) else { return Some(declared) };
         if given.is_empty() || given.contains("://") {
-            let d = Diagnostic::error("E013", declared.span, format!("`{}={given}` names no data", declared.name));
+            let d =
+                Diagnostic::error(Code::BadValue, declared.span, format!("`{}={given}` names no data", declared.name));
             return self.fail(d.help(
                 "give a local file, a glob, or a Hugging Face dataset as `ID`, `ID:SPLIT` or `ID:CONFIG:SPLIT`",
             ));
@@ -145,7 +147,7 @@ impl Sema<'_> {
         let is_url = given.contains("://");
         if is_url && reward.options.agent.is_some() {
             let d = Diagnostic::error(
-                "E013",
+                Code::BadValue,
                 reward.span,
                 format!("`{}` cannot be a URL, since it is an agent", reward.name),
             );

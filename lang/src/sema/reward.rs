@@ -1,7 +1,7 @@
 //! Calls of external rewards and of environments.
 
 use crate::ast::{Arg, Expr, ExprKind, Name};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{AxisId, Elem, ExprRef, Node, NodeKind, Op, RewardId, Thoughts, Type, With};
 use crate::source::Span;
 
@@ -35,7 +35,7 @@ impl Sema<'_> {
         if self.graph.rewards[r.0 as usize].turns.is_some() {
             let name = &callee.text;
             let d = Diagnostic::error(
-                "E025",
+                Code::Misplaced,
                 span,
                 format!("`{name}` is an environment and cannot be called like a reward"),
             );
@@ -43,7 +43,7 @@ impl Sema<'_> {
         }
         if self.live.is_some() {
             return self.fail(
-                Diagnostic::error("E025", span, format!("`{}` cannot appear in a `train` block", callee.text))
+                Diagnostic::error(Code::Misplaced, span, format!("`{}` cannot appear in a `train` block", callee.text))
                     .help("rewards are computed above `train`, once for all of its updates"),
             );
         }
@@ -62,7 +62,7 @@ impl Sema<'_> {
             let t = self.axis_name(t).to_string();
             return self.fail(
                 Diagnostic::error(
-                    "E034",
+                    Code::RewardSignature,
                     span,
                     format!("`{}` is called once per response, and this has the token axis `{t}`", callee.text),
                 )
@@ -103,7 +103,7 @@ impl Sema<'_> {
     ) -> Option<(With, Vec<AxisId>)> {
         let help = "as in `with: game()`, after `env game() = python(\"game.py:Game\", turns: 4)`";
         let message = format!("`with:` takes a call of an environment, and {} is not one", self.quote(e.span));
-        let refusal = Diagnostic::error("E017", e.span, message).help(help);
+        let refusal = Diagnostic::error(Code::WrongType, e.span, message).help(help);
         if !matches!(e.kind, ExprKind::Call { .. } | ExprKind::Bad) {
             return self.fail(refusal);
         }
@@ -143,7 +143,7 @@ impl Sema<'_> {
         {
             slots.push(label("where"));
         }
-        let found = self.arguments("E034", callee, args, &slots)?;
+        let found = self.arguments_with_code(Code::RewardSignature, callee, args, &slots)?;
         self.misplaced_arguments(callee, args, &slots, env);
         let mut operands = vec![];
         for ((param, wants), e) in params.iter().zip(found.iter().copied()) {
@@ -159,7 +159,7 @@ impl Sema<'_> {
                 let wants = wants.name();
                 return self.fail(
                     Diagnostic::error(
-                        "E034",
+                        Code::RewardSignature,
                         at,
                         format!("`{param}` of `{}` takes `{wants}`, and {text} is {is}", callee.text),
                     )

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::ast::{Expr, ExprKind};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{ModelId, Node, NodeKind, Sampling, With};
 use crate::source::Span;
 
@@ -21,14 +21,15 @@ impl Sema<'_> {
         for field in fields {
             let Some(role) = field.label.as_ref().filter(|role| !roles.contains_key(&role.text)) else {
                 return self.fail(
-                    Diagnostic::error("E016", field.value.span, "this model needs a role of its own").help(EXAMPLE),
+                    Diagnostic::error(Code::WrongArguments, field.value.span, "this model needs a role of its own")
+                        .help(EXAMPLE),
                 );
             };
             roles.insert(role.text.clone(), self.sampler(&field.value, env)?);
         }
         match roles.values().min() {
             Some(first) => Some((*first, roles)),
-            None => self.fail(Diagnostic::error("E016", e.span, "`generate` has no model").help(EXAMPLE)),
+            None => self.fail(Diagnostic::error(Code::WrongArguments, e.span, "`generate` has no model").help(EXAMPLE)),
         }
     }
 
@@ -44,19 +45,20 @@ impl Sema<'_> {
             return Some(());
         }
         let Some(with) = with.filter(|with| self.graph.rewards[with.env.0 as usize].options.agent.is_some()) else {
-            return self.fail(Diagnostic::error("E033", at, "only an agent has a model per role").help(EXAMPLE));
+            return self
+                .fail(Diagnostic::error(Code::WrongModel, at, "only an agent has a model per role").help(EXAMPLE));
         };
         let agent = &self.graph.rewards[with.env.0 as usize];
         if let Some(role) = agent.options.roles.iter().find(|role| !roles.contains_key(*role)) {
             let d = Diagnostic::error(
-                "E016",
+                Code::WrongArguments,
                 at,
                 format!("`{}` trains the role {role:?}, which has no model here", agent.name),
             );
             return self.fail(d.help("add it, or remove it from `roles:`"));
         }
         if sampling.replay_routing {
-            let d = Diagnostic::error("E018", at, "the routing of several models cannot be replayed");
+            let d = Diagnostic::error(Code::BadOption, at, "the routing of several models cannot be replayed");
             return self.fail(d.help("leave out `replay_routing:`"));
         }
         with.roles = roles;

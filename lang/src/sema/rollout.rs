@@ -2,7 +2,7 @@
 
 use super::start::StartArguments;
 use crate::ast::{Arg, AxisBinder, AxisSize as Size, Expr, ExprKind, Name};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{
     AxisId, AxisSize, Const, Elem, EngineKind, ExprRef, ModelId, Node, NodeKind, Op, Rollout, RolloutId, Sampling,
     Stale, Staleness, TextOp,
@@ -45,18 +45,18 @@ impl Sema<'_> {
             label("prefix"),
             label("keep"),
         ];
-        let found = self.arguments("E016", callee, args, &slots)?;
+        let found = self.arguments(callee, args, &slots)?;
         let scope = self.in_body(span, "generate")?;
         if self.live.is_some() {
             return self.fail(
-                Diagnostic::error("E025", span, "`generate` cannot appear in a `train` block")
+                Diagnostic::error(Code::Misplaced, span, "`generate` cannot appear in a `train` block")
                     .help("responses are sampled before `train`, by the version at the start of the step"),
             );
         }
         let (model, roles) = self.samplers(found[0]?, env)?;
         let (prompt, chat) = match found[1] {
             Some(e) if has_agent == Some(true) => {
-                let d = Diagnostic::error("E016", e.span, "an agent writes its own prompts");
+                let d = Diagnostic::error(Code::WrongArguments, e.span, "an agent writes its own prompts");
                 return self.fail(d.help(
                     "remove this one, and pass the agent what it needs: `generate(policy, with: solver(question))`",
                 ));
@@ -113,18 +113,18 @@ impl Sema<'_> {
         };
         if temperature > 2.0 && engine.as_ref().is_some_and(|engine| engine.kind == EngineKind::Vllm) {
             let message = format!("vLLM takes temperatures up to 2, and this is {temperature}");
-            let d = Diagnostic::error("E018", found[2]?.span, message);
+            let d = Diagnostic::error(Code::BadOption, found[2]?.span, message);
             return self.fail(d.help("lower it, or sample with `sglang(…)` or without `engine:`"));
         }
         if sampling.replay_routing && engine.is_some() {
-            let d = Diagnostic::error("E018", found[13]?.span, "the routing of an engine cannot be replayed");
+            let d = Diagnostic::error(Code::BadOption, found[13]?.span, "the routing of an engine cannot be replayed");
             return self.fail(d.help("sample without `engine:`, or leave out `replay_routing:`"));
         }
         let mut asked = (prompt, found[1].map_or(span, |e| e.span));
         let (mut with, mut over) = match found[8] {
             Some(_) if !chat => {
                 let d = Diagnostic::error(
-                    "E017",
+                    Code::WrongType,
                     asked.1,
                     "an environment needs a chat prompt, but this prompt is plain text",
                 );
@@ -136,7 +136,7 @@ impl Sema<'_> {
         let mut prompt = asked.0;
         self.assign_roles(roles, with.as_mut(), &sampling, found[0]?.span)?;
         if let Some(e) = found[15].filter(|_| with.is_some()) {
-            let d = Diagnostic::error("E018", e.span, "an episode cannot have a `prefix:`");
+            let d = Diagnostic::error(Code::BadOption, e.span, "an episode cannot have a `prefix:`");
             return self.fail(d.help("put the text into the prompt, or leave out `with:`"));
         }
         let group = self.group_binder(callee, axes, env)?;
@@ -173,7 +173,7 @@ impl Sema<'_> {
         if min_tokens > max {
             let at = found[5].map_or(span, |e| e.span);
             return self.fail(Diagnostic::error(
-                "E018",
+                Code::BadOption,
                 at,
                 format!("`min_tokens: {min_tokens}` is more than the {max} tokens a response may have"),
             ));
@@ -199,7 +199,11 @@ impl Sema<'_> {
                 let newest = self.integer(lo, env, "stale", (0, Staleness::MAX))?;
                 let oldest = self.integer(hi, env, "stale", (0, Staleness::MAX))?;
                 if newest > oldest {
-                    let d = Diagnostic::error("E018", e.span, format!("`stale: {newest}..{oldest}` is an empty range"));
+                    let d = Diagnostic::error(
+                        Code::BadOption,
+                        e.span,
+                        format!("`stale: {newest}..{oldest}` is an empty range"),
+                    );
                     return self.fail(d.help(format!("the smaller age comes first: `{oldest}..{newest}`")));
                 }
                 Some(Stale::Range(newest, oldest))
@@ -210,7 +214,7 @@ impl Sema<'_> {
                 let k = self.integer(e, env, "stale", (0, ROWS))?;
                 if k > 1 {
                     let d = Diagnostic::warning(
-                        "L014",
+                        Code::PlainStaleness,
                         e.span,
                         format!("`stale: {k}` samples with weights that are one version old, as `stale: 1` does"),
                     );
@@ -233,11 +237,11 @@ impl Sema<'_> {
         env: &mut Env,
         name: &Name,
     ) -> Option<Val> {
-        let found = self.arguments("E016", callee, args, &[required("prompt"), optional("text"), label("end")])?;
+        let found = self.arguments(callee, args, &[required("prompt"), optional("text"), label("end")])?;
         let scope = self.in_body(span, "answer")?;
         if self.graph.models.is_empty() {
             return self.fail(Diagnostic::error(
-                "E033",
+                Code::WrongModel,
                 span,
                 "`answer` needs a model's tokenizer, but this program declares no model",
             ));
@@ -301,7 +305,7 @@ impl Sema<'_> {
         match (self.elem(prompt), self.elem(text)) {
             (_, Elem::Text) | (Elem::Chat, Elem::Chat) => {}
             (_, Elem::Chat) if is_chat && self.quote(at) == "`prompt`" => {
-                let d = Diagnostic::error("E017", at, "`prompt` is in the place of the response");
+                let d = Diagnostic::error(Code::WrongType, at, "`prompt` is in the place of the response");
                 return self.fail(d.label(of, "the prompt").help("`answer` takes the prompt first"));
             }
             (_, Elem::Chat) if is_chat => prompt = self.as_messages(prompt, of),
@@ -309,7 +313,7 @@ impl Sema<'_> {
                 let what = self.quote(at);
                 let prompt = self.quote(of);
                 let message = format!("{what} is a chat, and the prompt {prompt} is text");
-                let d = Diagnostic::error("E017", at, message).label(of, "the prompt");
+                let d = Diagnostic::error(Code::WrongType, at, message).label(of, "the prompt");
                 let whole = what.trim_matches('`');
                 return self.fail(d.help(match self.other_chat(whole) {
                     Some(other) => format!(
@@ -340,7 +344,8 @@ impl Sema<'_> {
         if self.elem(whole) != Elem::Chat {
             let what = self.quote(at);
             let message = format!("`answer` takes a prompt and a response, or one chat; {what} is text");
-            return self.fail(Diagnostic::error("E016", at, message).help("as in `answer(question, answer)`"));
+            return self
+                .fail(Diagnostic::error(Code::WrongArguments, at, message).help("as in `answer(question, answer)`"));
         }
         let prompt = self.on_chat(TextOp::Opening, vec![whole], at);
         let rest = self.on_chat(TextOp::RemovePrefix, vec![whole, prompt], at);
@@ -364,7 +369,7 @@ impl Sema<'_> {
                 let text = self.quote(e.span);
                 let is = describe(self.elem(x));
                 return self.fail(Diagnostic::error(
-                    "E017",
+                    Code::WrongType,
                     e.span,
                     format!("a prompt is text or a chat, and {text} is {is}"),
                 ));
@@ -372,7 +377,7 @@ impl Sema<'_> {
             _ => {
                 let text = self.quote(e.span);
                 return self.fail(Diagnostic::error(
-                    "E017",
+                    Code::WrongType,
                     e.span,
                     format!("a prompt is text or a chat, and {text} is neither"),
                 ));
@@ -395,7 +400,7 @@ impl Sema<'_> {
         if let Some(t) = ragged {
             let t = self.axis_name(t).to_string();
             return self.fail(Diagnostic::error(
-                "E037",
+                Code::AxisBracket,
                 at,
                 format!("{what} is text for each token of `{t}`; a prompt or an answer is one text"),
             ));
@@ -442,7 +447,7 @@ impl Sema<'_> {
                 self.show_axes(prompts)
             );
             return self.fail(
-                Diagnostic::error("E037", binders[0].span, message)
+                Diagnostic::error(Code::AxisBracket, binders[0].span, message)
                     .help("leave it out for one response per prompt, or introduce an axis with a new name"),
             );
         }
@@ -470,7 +475,7 @@ impl Sema<'_> {
                     && !self.is_rows(known)
                 {
                     let name = &g.name.text;
-                    let d = Diagnostic::error("E011", g.span, format!("the axis `{name}` exists already"))
+                    let d = Diagnostic::error(Code::DuplicateName, g.span, format!("the axis `{name}` exists already"))
                         .label(first, "introduced here");
                     let d = d.help(format!("write `{name}` alone, as in `[{name}, U: ..64]`, to share it; a new name gives an independent axis"));
                     return self.fail(d.fix("share the axis", vec![(g.span, name.clone())]));
@@ -489,8 +494,12 @@ impl Sema<'_> {
                 Some(Val::Poison) => None,
                 None if self.is_lost(&g.name.text, env) => None,
                 _ => self.fail(
-                    Diagnostic::error("E037", g.span, format!("no axis `{}` of fixed size exists here", g.name.text))
-                        .help(format!("`{}: 8` introduces one", g.name.text)),
+                    Diagnostic::error(
+                        Code::AxisBracket,
+                        g.span,
+                        format!("no axis `{}` of fixed size exists here", g.name.text),
+                    )
+                    .help(format!("`{}: 8` introduces one", g.name.text)),
                 ),
             },
         }
@@ -517,7 +526,7 @@ impl Sema<'_> {
         let name = &callee.text;
         let Some(last) = binders.last() else {
             let message = format!("`{name}` needs a response axis with its limit in `[ … ]`");
-            return self.fail(Diagnostic::error("E037", at, message).help(help));
+            return self.fail(Diagnostic::error(Code::AxisBracket, at, message).help(help));
         };
         if let Some(Size::Fixed(n)) = &last.size {
             // The token limit was written as a fixed size.
@@ -527,7 +536,7 @@ impl Sema<'_> {
             let message =
                 format!("`{axis}: {size}` is a fixed size, but the last axis of `{name}` must be a token limit");
             let point = Span { hi: n.span.lo, ..n.span };
-            let d = Diagnostic::error("E037", last.span, message);
+            let d = Diagnostic::error(Code::AxisBracket, last.span, message);
             return self.fail(match binders {
                 [_] | [_, _] => d
                     .help(format!("`{axis}: ..{size}` is at most {size} tokens"))
@@ -539,6 +548,6 @@ impl Sema<'_> {
             "generate" | "latest" => "a response axis with its limit, and at most one axis before it",
             _ => "one response axis with its limit",
         };
-        self.fail(Diagnostic::error("E037", at, format!("`{name}` needs {needs}")).help(help))
+        self.fail(Diagnostic::error(Code::AxisBracket, at, format!("`{name}` needs {needs}")).help(help))
     }
 }

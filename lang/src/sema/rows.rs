@@ -1,7 +1,7 @@
 //! `rows D = B where c`: row subsets, and the narrowing of values to them.
 
 use crate::ast::{Arg, Expr, ExprKind, Name};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{AxisId, AxisSize, Binary, Elem, ExprRef, Forward, Node, NodeKind, Op, Refill, Scope, Type};
 use crate::source::Span;
 
@@ -24,13 +24,13 @@ impl Sema<'_> {
     fn subset(&mut self, name: &Name, of: &Name, cond: &Expr, options: &[Arg], env: &mut Env) -> Option<AxisId> {
         if self.live.is_some() {
             return self.fail(
-                Diagnostic::error("E025", name.span, "`rows` cannot appear in a `train` block")
+                Diagnostic::error(Code::Misplaced, name.span, "`rows` cannot appear in a `train` block")
                     .help("select the rows above `train`; the selection can be used inside it"),
             );
         }
         let parent = self.row_axis(of, env)?;
         let callee = Name { text: "rows".into(), span: name.span };
-        let found = self.arguments("E016", &callee, options, &[label("limit"), label("rounds")])?;
+        let found = self.arguments(&callee, options, &[label("limit"), label("rounds")])?;
         let rounds = match found[1] {
             Some(e) => self.integer(e, env, "rounds", (1, ROWS))?,
             None => 1,
@@ -46,7 +46,7 @@ impl Sema<'_> {
             let introduced = self.graph.axis(parent).span;
             return self.fail(
                 Diagnostic::error(
-                    "E018",
+                    Code::BadOption,
                     e.span,
                     format!("`limit: {n}` is more than the {size} rows of `{p}`, so it limits nothing"),
                 )
@@ -69,7 +69,7 @@ impl Sema<'_> {
 
             return self.fail(
                 Diagnostic::error(
-                    "E032",
+                    Code::NotAScalar,
                     cond.span,
                     format!("`where` needs one boolean for each of `{p}`; this has axes `{shown}`"),
                 )
@@ -105,20 +105,21 @@ impl Sema<'_> {
         };
         let Some(limit) = limit else {
             return self.fail(
-                Diagnostic::error("E016", at, "`rounds:` needs a `limit:` to fill").help("as in `limit: 8, rounds: 4`"),
+                Diagnostic::error(Code::WrongArguments, at, "`rounds:` needs a `limit:` to fill")
+                    .help("as in `limit: 8, rounds: 4`"),
             );
         };
         if self.body.as_ref()?.scope != Scope::Step || self.graph.refill.is_some() || self.graph.axis(rows).of.is_some()
         {
             let d = Diagnostic::error(
-                "E025",
+                Code::Misplaced,
                 at,
                 "only one `rows` per step can have `rounds:`, and it must select from all rows",
             );
             return self.fail(d.help("remove `rounds:` here; combine two conditions with `and`"));
         }
         if self.batches().iter().any(|batch| batch.rows == rows && self.graph.pool(batch.data).is_some()) {
-            let d = Diagnostic::error("E025", at, "`rounds:` cannot refill the rows of a pool");
+            let d = Diagnostic::error(Code::Misplaced, at, "`rounds:` cannot refill the rows of a pool");
             return self.fail(d.help("every round would take the same rows; use a larger batch"));
         }
         let is_per_row = |axes: &[AxisId]| {
@@ -134,7 +135,11 @@ impl Sema<'_> {
             _ => true,
         };
         if let Some(node) = self.nodes.iter().find(|node| !repeats(node)) {
-            let d = Diagnostic::error("E025", at, format!("`rounds:` cannot repeat `{}` for further rows", node.name));
+            let d = Diagnostic::error(
+                Code::Misplaced,
+                at,
+                format!("`rounds:` cannot repeat `{}` for further rows", node.name),
+            );
             let help = format!(
                 "calls above `rows` must read all of `{}`, and cannot train; move other calls below it",
                 self.axis_name(rows)
@@ -162,7 +167,7 @@ impl Sema<'_> {
             _ => {
                 let row = self.axis_name(rows).to_string();
                 self.fail(
-                    Diagnostic::error("E030", of.span, format!("`{}` is not the row axis", of.text))
+                    Diagnostic::error(Code::NoSuchAxis, of.span, format!("`{}` is not the row axis", of.text))
                         .help(format!("rows are chosen from `{row}`: `rows D = {row} where …`")),
                 )
             }

@@ -1,7 +1,7 @@
 //! Name resolution: locals, columns, the file's items, the prelude.
 
 use crate::ast::{ItemKind, Name};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Builtin, Const, Elem, ExprRef, Op, Scope, Type};
 use crate::source::Span;
 
@@ -143,11 +143,11 @@ impl Sema<'_> {
                 Some(Val::Expr(self.emit(Op::State(*s), vec![], ty, span)))
             }
             Def::Data(_) => self.fail(
-                Diagnostic::error("E017", span, format!("`{name}` is a dataset, not a value"))
+                Diagnostic::error(Code::WrongType, span, format!("`{name}` is a dataset, not a value"))
                     .help("use its columns by name inside `step over` and `eval … over`"),
             ),
             Def::Reward(_) | Def::Fn { .. } | Def::Score | Def::WithKl => self.fail(
-                Diagnostic::error("E017", span, format!("`{name}` is a function and needs its arguments"))
+                Diagnostic::error(Code::WrongType, span, format!("`{name}` is a function and needs its arguments"))
                     .help(format!("as in `{name}(…)`")),
             ),
             Def::Poison => self.not_left_out(&Name { text: name.into(), span }).and(None),
@@ -193,13 +193,13 @@ impl Sema<'_> {
             return None;
         }
         let place = self.place();
-        let mut d = Diagnostic::error("E010", span, format!("no `{name}` in {place}"));
+        let mut d = Diagnostic::error(Code::UnknownName, span, format!("no `{name}` in {place}"));
         if let Some((_, later)) = env.later.iter().find(|(n, _)| n == name) {
-            d = Diagnostic::error("E010", span, format!("`{name}` is used before it is bound"))
+            d = Diagnostic::error(Code::UnknownName, span, format!("`{name}` is used before it is bound"))
                 .label(*later, "bound here")
                 .help("a binding can be read only below it");
         } else if let Some(later) = self.param_below(name, env) {
-            d = Diagnostic::error("E010", span, format!("`{name}` is declared further down"))
+            d = Diagnostic::error(Code::UnknownName, span, format!("`{name}` is declared further down"))
                 .label(later, "declared here")
                 .help("a default may use the params above it");
         } else if env.module == 0
@@ -208,18 +208,17 @@ impl Sema<'_> {
         {
             d = d.label(defined, "the task has it").help("add it to the names that the program imports from its task");
         } else if let Some(near) = self.near_column(name, env) {
-            d = Diagnostic::error("E010", span, format!("no column `{name}` in this dataset"))
+            d = Diagnostic::error(Code::UnknownName, span, format!("no column `{name}` in this dataset"))
                 .help(format!("a similar one: `{near}`"))
                 .guess(format!("use `{near}`"), vec![(span, near)]);
         } else if Builtin::named(name).is_some() {
-            d = Diagnostic::error("E017", span, format!("`{name}` is a function and needs its arguments")).help(
-                match self.near_columns(env) {
+            d = Diagnostic::error(Code::WrongType, span, format!("`{name}` is a function and needs its arguments"))
+                .help(match self.near_columns(env) {
                     Some(columns) => {
                         format!("as in `{name}(…)`; as a column it is missing from {columns}")
                     }
                     None => format!("as in `{name}(…)`"),
-                },
-            );
+                });
         } else {
             // Each suggestion scans all names in scope, so their number is limited.
             let names = if self.missing.len() > SUGGESTIONS { vec![] } else { self.names_in_scope(env) };

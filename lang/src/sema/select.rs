@@ -1,7 +1,7 @@
 //! Selections from rollouts and values: `pick`, `top`, and the same responses with another prompt.
 
 use crate::ast::{Arg, Expr, Name};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{
     AxisId, AxisSize, Binary, Builtin, Const, Elem, ExprRef, ModelId, Node, NodeKind, Op, Reduce, Rollout, RolloutId,
     Scope, Selection, Type,
@@ -38,7 +38,7 @@ impl Sema<'_> {
             Builtin::Top => vec![required("x"), required("axis"), label("by"), label("k")],
             _ => vec![required("x"), required("axis"), required("index")],
         };
-        let found = self.arguments("E016", callee, args, &slots)?;
+        let found = self.arguments(callee, args, &slots)?;
         let at = found[0]?.span;
         let operand = if self.task_prompt_name(found[0]?, env).is_some() {
             // It gets the settings that it would get in a call, such as `system`.
@@ -74,7 +74,7 @@ impl Sema<'_> {
                 let is = self.describe_val(&other);
                 let verb = &callee.text;
                 self.fail(Diagnostic::error(
-                    "E017",
+                    Code::WrongType,
                     at,
                     format!("`{verb}` selects from a rollout or a value, and {text} is {is}"),
                 ))
@@ -113,7 +113,7 @@ impl Sema<'_> {
         }
         let (Some(by), Some(k)) = (found[2], found[3]) else {
             return self.fail(
-                Diagnostic::error("E016", callee.span, "`top` needs `by:` and `k:`")
+                Diagnostic::error(Code::WrongArguments, callee.span, "`top` needs `by:` and `k:`")
                     .help("as in `top(roll, G, by: r, k: 4)`"),
             );
         };
@@ -123,7 +123,7 @@ impl Sema<'_> {
             let text = self.quote(at);
             let g = self.axis_name(axis).to_string();
             return self.fail(Diagnostic::error(
-                "E030",
+                Code::NoSuchAxis,
                 at,
                 format!("{text} has no axis `{g}`, so it cannot order the responses along it"),
             ));
@@ -133,9 +133,13 @@ impl Sema<'_> {
             let g = self.axis_name(axis).to_string();
             let introduced = self.graph.axis(axis).span;
             return self.fail(
-                Diagnostic::error("E018", k.span, format!("`k: {count}` is more than the {size} entries of `{g}`"))
-                    .label(introduced, format!("{size} entries"))
-                    .help(format!("`k` may be 1 to {size}")),
+                Diagnostic::error(
+                    Code::BadOption,
+                    k.span,
+                    format!("`k: {count}` is more than the {size} entries of `{g}`"),
+                )
+                .label(introduced, format!("{size} entries"))
+                .help(format!("`k` may be 1 to {size}")),
             );
         }
         let key = format!("top {} {} {count}", axis.0, by.0);
@@ -166,7 +170,7 @@ impl Sema<'_> {
             ),
             _ => format!("`argmax({}, {bad})` is the index of the largest", text.trim_matches('`')),
         };
-        self.fail(Diagnostic::error("E030", at, message).help(help))
+        self.fail(Diagnostic::error(Code::NoSuchAxis, at, message).help(help))
     }
 
     /// E017 or E018 for an invalid index: a reduction other than `argmax`, a float, or a constant out of range.
@@ -178,19 +182,19 @@ impl Sema<'_> {
             && axes.iter().any(|a| self.same_axis(*a, axis))
         {
             return self.fail(
-                Diagnostic::error("E018", at, format!("{text} is a number over `{g}`, not an index"))
+                Diagnostic::error(Code::BadOption, at, format!("{text} is a number over `{g}`, not an index"))
                     .help(format!("`argmax(x, {g})` gives the index of the largest")),
             );
         }
         if self.elem(x) == Elem::Float {
             return self.fail(
-                Diagnostic::error("E017", at, format!("an index must be an integer, but {text} is a float"))
+                Diagnostic::error(Code::WrongType, at, format!("an index must be an integer, but {text} is a float"))
                     .help(format!("`argmax(x, {g})`, or `floor(…)` of a number")),
             );
         }
         match self.as_const(x) {
             Some(Const::Int(i)) if i < 0 || i as usize >= size => self.fail(
-                Diagnostic::error("E018", at, format!("`{g}` has no entry {i}"))
+                Diagnostic::error(Code::BadOption, at, format!("`{g}` has no entry {i}"))
                     .help(format!("it has {size}, from 0 to {}", size.saturating_sub(1))),
             ),
             _ => Some(()),
@@ -247,7 +251,7 @@ impl Sema<'_> {
         if self.live.is_some() {
             return self.fail(
                 Diagnostic::error(
-                    "E025",
+                    Code::Misplaced,
                     span,
                     format!("`{}` of a rollout cannot appear in a `train` block", callee.text),
                 )
@@ -261,7 +265,7 @@ impl Sema<'_> {
             let s = self.axis_name(stray).to_string();
             let n = of.name.clone();
             return self.fail(Diagnostic::error(
-                "E030",
+                Code::NoSuchAxis,
                 span,
                 format!("`{n}` has no axis `{s}`, but the value that selects its responses does"),
             ));
@@ -269,7 +273,11 @@ impl Sema<'_> {
         let is_one_row = choice.axis == of.rows && choice.into.is_none() && self.ty(choice.by).axes.is_empty();
         let choice = if is_one_row { self.one_row(choice, callee)? } else { choice };
         if choice.axis == of.rows && (choice.into.is_none() || self.ty(choice.by).axes != [of.rows]) {
-            let d = Diagnostic::error("E036", span, "rows of a rollout are chosen by `top`, with one number per row");
+            let d = Diagnostic::error(
+                Code::WrongKindOfAxis,
+                span,
+                "rows of a rollout are chosen by `top`, with one number per row",
+            );
             return self.fail(d.help(format!(
                 "as in `top({}, {}, by: mean(r, G), k: 1)`",
                 of.name,
@@ -324,7 +332,7 @@ impl Sema<'_> {
         let prompt = self.match_step_layout(prompt, tokens);
         if let Some(stray) = self.ty(prompt).axes.iter().find(|a| !self.ty(tokens).axes.contains(a)) {
             let d = Diagnostic::error(
-                "E030",
+                Code::NoSuchAxis,
                 e.span,
                 format!("this prompt has the axis `{}`, which `{}` does not have", self.axis_name(*stray), of.name),
             );

@@ -3,7 +3,7 @@
 use serde_json::{Map, Value as Json};
 
 use crate::ast::{self, Arg, Expr, ExprKind, Name};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Elem, Engine, EngineKind, Judge, Reward, RewardSource, Transfer, header_variables};
 use crate::source::Span;
 
@@ -43,13 +43,13 @@ impl Sema<'_> {
                 EngineKind::Sglang => "admin",
             }),
         ];
-        let found = self.arguments("E016", callee, args, &slots)?;
+        let found = self.arguments(callee, args, &slots)?;
         let url = self.texts_of(found[0]?, env, "url")?.join(" ");
         if url.trim().is_empty() {
             return self.bad_option(found[0]?, "url", "the URL of a server, or a list of them");
         }
         for url in Engine::split_urls(&url) {
-            self.check_url(&url, found[0]?.span, "E018")?;
+            self.check_url(&url, found[0]?.span, Code::BadOption)?;
         }
         let (admin, transfer) = match (kind, found[4]) {
             (_, None) => (None, Transfer::Disk),
@@ -99,7 +99,7 @@ impl Sema<'_> {
             "thoughts",
         ];
         let slots: Vec<_> = ["model", "prompt", "url"].map(required).into_iter().chain(options.map(label)).collect();
-        let found = self.arguments("E016", callee, args, &slots)?;
+        let found = self.arguments(callee, args, &slots)?;
         let env = &mut Env::of(0);
         let judge = Judge {
             model: self.text_of(found[0]?, env, "model")?,
@@ -130,7 +130,8 @@ impl Sema<'_> {
         if let Some((unseen, _)) =
             params.iter().find(|(name, _)| !messages().any(|text| text.contains(&format!("{{{name}}}"))))
         {
-            let d = Diagnostic::error("E034", found[1]?.span, format!("the judge never sees `{unseen}`"));
+            let d =
+                Diagnostic::error(Code::RewardSignature, found[1]?.span, format!("the judge never sees `{unseen}`"));
             return self.fail(d.help(format!("write `{{{unseen}}}` where it belongs in the prompt")));
         }
         let url = self.text_of(found[2]?, env, "url")?;
@@ -162,7 +163,9 @@ impl Sema<'_> {
                 },
             };
             if let Some((key, help)) = RESERVED_FIELDS.iter().find(|(key, _)| fields.contains_key(*key)) {
-                return self.fail(Diagnostic::error("E018", e.span, format!("`body` cannot set `{key}`")).help(*help));
+                return self.fail(
+                    Diagnostic::error(Code::BadOption, e.span, format!("`body` cannot set `{key}`")).help(*help),
+                );
             }
         }
         if let Some(e) = max_tokens {
@@ -175,7 +178,8 @@ impl Sema<'_> {
     fn proxy(&mut self, e: &Expr, env: &mut Env) -> Option<String> {
         let url = self.text_of(e, env, "proxy")?;
         if url.contains('@') {
-            let d = Diagnostic::error("E018", e.span, "the proxy's credentials would be stored with every run");
+            let d =
+                Diagnostic::error(Code::BadOption, e.span, "the proxy's credentials would be stored with every run");
             return self.fail(d.help("leave `proxy:` out, and put the URL into the environment variable HTTPS_PROXY"));
         }
         Some(url)
@@ -197,7 +201,7 @@ impl Sema<'_> {
         }
         if !matches!(result, Elem::Float | Elem::Int) {
             let message = format!("`range` limits a number, and this judge gives `{}`", result.name());
-            let d = Diagnostic::error("E018", e.span, message);
+            let d = Diagnostic::error(Code::BadOption, e.span, message);
             return self.fail(d.help("leave it out, or declare `-> float`"));
         }
         Some((lo, hi))
@@ -210,7 +214,7 @@ impl Sema<'_> {
             Ok(_) => "has no capture group",
             Err(_) => "is not a valid regular expression",
         };
-        let d = Diagnostic::error("E041", e.span, format!("`pattern` {wrong}"));
+        let d = Diagnostic::error(Code::BadRegex, e.span, format!("`pattern` {wrong}"));
         self.fail(d.help("its first group is the result, as in `\"Total: ([0-9]+)\"`"))
     }
 
@@ -220,7 +224,7 @@ impl Sema<'_> {
         headers: Option<&Expr>,
         judge: Option<Judge>,
     ) -> Option<RewardSource> {
-        self.check_url(&url, span, "E034")?;
+        self.check_url(&url, span, Code::RewardSignature)?;
         let headers = match headers {
             Some(e) => self.headers(e)?,
             None => vec![],
@@ -228,7 +232,7 @@ impl Sema<'_> {
         Some(RewardSource::Http { url, span, headers, judge: judge.map(Box::new) })
     }
 
-    fn check_url(&mut self, text: &str, span: Span, code: &str) -> Option<()> {
+    fn check_url(&mut self, text: &str, span: Span, code: Code) -> Option<()> {
         let Some(help) = crate::graph::url_mistake(text) else {
             return Some(());
         };
@@ -252,7 +256,7 @@ impl Sema<'_> {
                 headers.push((name.into(), value.trim().into()));
                 continue;
             };
-            return self.fail(Diagnostic::error("E018", e.span, wrong).help(help));
+            return self.fail(Diagnostic::error(Code::BadOption, e.span, wrong).help(help));
         }
         Some(headers)
     }

@@ -4,7 +4,7 @@
 //! text, and a run has only the settings that its algorithm reads.
 
 use crate::ast::{self, Item, ItemKind};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Const, Node, NodeKind, Schedule, Stale};
 use crate::source::Span;
 
@@ -73,7 +73,7 @@ impl Sema<'_> {
             let message =
                 format!("the default of `{name}` depends on itself: `{}` → `{name}`", self.settings.open.join("` → `"));
             return self
-                .fail(Diagnostic::error("E014", declared.name.span, message).help("make one of them a constant"));
+                .fail(Diagnostic::error(Code::Cycle, declared.name.span, message).help("make one of them a constant"));
         }
 
         // A default is not part of the function that happens to read it first.
@@ -121,7 +121,7 @@ impl Sema<'_> {
         for (index, param) in self.graph.params.clone().iter().enumerate().filter(|(_, param)| param.overridden) {
             if let Some(help) = self.why_idle(&param.name, index) {
                 let message = format!("`{}=` has no effect on this run", param.name);
-                self.report(Diagnostic::warning("L002", param.span, message).help(help));
+                self.report(Diagnostic::warning(Code::UnusedParam, param.span, message).help(help));
             }
         }
     }

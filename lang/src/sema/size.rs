@@ -1,6 +1,6 @@
 //! E015 for programs that later stages could not handle: long chains, many bindings, and huge constant texts.
 
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{ExprRef, Op};
 use crate::source::Span;
 
@@ -69,7 +69,7 @@ impl Sema<'_> {
     /// Reports E015 once, and ends the lowering of expressions.
     fn too_large(&mut self, span: Span, message: String, help: &str) {
         if !self.is_too_large() {
-            self.report(Diagnostic::error("E015", span, message).help(help));
+            self.report(Diagnostic::error(Code::TooLarge, span, message).help(help));
             self.visits = VISITS + 1;
         }
     }

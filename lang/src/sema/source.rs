@@ -1,7 +1,7 @@
 //! Declarations of external inputs: datasets, rewards and environments.
 
 use crate::ast::{self, Arg, Expr, ExprKind, Name, TypeKind};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{
     Agent, Column, Const, Data, DataFormat, DataOptions, Elem, PythonOptions, Reward, RewardSource, TextPrompts,
     Thoughts,
@@ -32,7 +32,7 @@ impl Sema<'_> {
             DataFormat::Range => return self.numbered_rows(d, callee, args),
             _ => &[required("path"), label("trl")],
         };
-        let mut found = self.arguments("E016", callee, args, slots)?;
+        let mut found = self.arguments(callee, args, slots)?;
         let trl = match found.pop()? {
             Some(e) => Some(self.keyword(e, "trl", [("chat", TextPrompts::Chat), ("plain", TextPrompts::Plain)])?),
             None => None,
@@ -62,7 +62,7 @@ impl Sema<'_> {
 
     /// `range(1000)`, `range(1000, 1200) { id: int }`
     fn numbered_rows(&mut self, d: &ast::Data, callee: &Name, args: &[Arg]) -> Option<Data> {
-        let found = self.arguments("E016", callee, args, &[required("start"), optional("stop")])?;
+        let found = self.arguments(callee, args, &[required("start"), optional("stop")])?;
         let env = &mut Env::of(0);
         let start = match found[1] {
             Some(_) => self.integer(found[0]?, env, "start", (0, ROWS))?,
@@ -73,7 +73,7 @@ impl Sema<'_> {
         let mut numbered = columns.iter().enumerate();
         if let Some((_, column)) = numbered.find(|(i, c)| *i > 0 || c.elem != Elem::Int) {
             let message = "a row of `range` has one `int` column, the row number";
-            let d = Diagnostic::error("E017", column.span, message);
+            let d = Diagnostic::error(Code::WrongType, column.span, message);
             return self.fail(d.help("declare it under any name, as in `{ id: int }`, or no column"));
         }
         Some(Data {
@@ -112,7 +112,7 @@ impl Sema<'_> {
 
     fn no_source<T>(&mut self, what: &str, callee: &Name, known: &[&str]) -> Option<T> {
         let name = &callee.text;
-        let d = Diagnostic::error("E010", callee.span, format!("no {what} source `{name}`"));
+        let d = Diagnostic::error(Code::UnknownName, callee.span, format!("no {what} source `{name}`"));
         self.fail(match nearest(name, known.iter().copied()) {
             Some(near) => d
                 .help(format!("a similar one: `{near}`"))
@@ -126,7 +126,7 @@ impl Sema<'_> {
             ExprKind::Call { callee, args, axes } => {
                 if let Some(a) = axes.first() {
                     return self.fail(Diagnostic::error(
-                        "E037",
+                        Code::AxisBracket,
                         a.span,
                         format!("`{}` introduces no axis", callee.text),
                     ));
@@ -136,7 +136,11 @@ impl Sema<'_> {
             ExprKind::Bad => None,
             _ => {
                 let text = self.quote(e.span);
-                let d = Diagnostic::error("E017", e.span, format!("a call is expected here, and {text} is not one"));
+                let d = Diagnostic::error(
+                    Code::WrongType,
+                    e.span,
+                    format!("a call is expected here, and {text} is not one"),
+                );
                 self.fail(match text.as_str() {
                     "`random`" => d.help("add parentheses: `random()`"),
                     _ => d,
@@ -172,7 +176,7 @@ impl Sema<'_> {
         }
         let text = self.quote(ty.span);
         self.fail(
-            Diagnostic::error("E017", ty.span, format!("{text} is not an element type")).help(
+            Diagnostic::error(Code::WrongType, ty.span, format!("{text} is not an element type")).help(
                 "use `text`, `chat`, `int`, `float`, `bool`, `image`, `text[]`, `int[]`, `float[]`, `image[]`, or `json` for any value",
             ),
         )
@@ -184,7 +188,7 @@ impl Sema<'_> {
         for p in &r.params {
             if let Some(d) = &p.default {
                 return self.fail(Diagnostic::error(
-                    "E034",
+                    Code::RewardSignature,
                     d.span,
                     if r.result.is_some() {
                         "a reward's arguments have no defaults"
@@ -226,7 +230,7 @@ impl Sema<'_> {
         slots.extend(is_agent.then(|| label("roles")));
         slots.extend((is_python && !is_env).then(|| label("columns")));
         slots.extend((is_env && is_python).then(|| label("reward")));
-        let found = self.arguments("E016", callee, args, &slots)?;
+        let found = self.arguments(callee, args, &slots)?;
         let option = |name: &str| found[slots.iter().position(|slot| slot.name == name)?];
         let at = found[0]?;
         let mut env = Env::of(0);
@@ -265,7 +269,8 @@ impl Sema<'_> {
         }
         if is_env {
             let Some(e) = option("turns") else {
-                let d = Diagnostic::error("E016", callee.span, format!("`{}` needs `turns:`", r.name.text));
+                let d =
+                    Diagnostic::error(Code::WrongArguments, callee.span, format!("`{}` needs `turns:`", r.name.text));
                 return self.fail(d.help("as in `turns: 4`: the maximum number of model turns in an episode"));
             };
             reward.turns = Some(self.integer(e, &mut env, "turns", (1, TOKENS))?);
@@ -325,8 +330,12 @@ impl Sema<'_> {
         if !matches!(result, Elem::Float | Elem::Int | Elem::Bool | Elem::Text) {
             let text = self.quote(ty.span);
             return self.fail(
-                Diagnostic::error("E034", ty.span, format!("a reward returns a number or text, not {text}"))
-                    .help("`float`, `int`, `bool` or `text`"),
+                Diagnostic::error(
+                    Code::RewardSignature,
+                    ty.span,
+                    format!("a reward returns a number or text, not {text}"),
+                )
+                .help("`float`, `int`, `bool` or `text`"),
             );
         }
         Some(result)
@@ -344,8 +353,12 @@ impl Sema<'_> {
             Some(names)
         } else {
             self.fail(
-                Diagnostic::error("E018", e.span, format!("`{what}` takes the name of an environment variable"))
-                    .help("such as \"JUDGE_API_KEY\"; the value stays out of the program"),
+                Diagnostic::error(
+                    Code::BadOption,
+                    e.span,
+                    format!("`{what}` takes the name of an environment variable"),
+                )
+                .help("such as \"JUDGE_API_KEY\"; the value stays out of the program"),
             )
         }
     }
@@ -361,9 +374,11 @@ impl Sema<'_> {
     fn python_path(&mut self, path: &str, span: Span) -> Option<(String, String)> {
         match path.rsplit_once(':') {
             Some((file, function)) if !file.is_empty() && !function.is_empty() => Some((file.into(), function.into())),
-            _ => self.fail(Diagnostic::error("E034", span, format!("`{path}` does not name a function")).help(
-                "a file or a module, and a function in it: `\"exact.py:score\"`, `\"trl.rewards:accuracy_reward\"`",
-            )),
+            _ => self.fail(
+                Diagnostic::error(Code::RewardSignature, span, format!("`{path}` does not name a function")).help(
+                    "a file or a module, and a function in it: `\"exact.py:score\"`, `\"trl.rewards:accuracy_reward\"`",
+                ),
+            ),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! `where:` of calls, and `prefix:` and `keep:` of `generate`.
 
 use crate::ast::Expr;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{AxisId, Elem, ExprRef, NodeKind, Op, Prefix, RolloutId, Start, Type};
 use crate::source::Span;
 
@@ -36,7 +36,7 @@ impl Sema<'_> {
         if let Some(e) = args.keep {
             if start.prefix.is_none() {
                 let d = Diagnostic::error(
-                    "E016",
+                    Code::WrongArguments,
                     e.span,
                     "`keep:` counts the tokens of a `prefix:`, and this call has none",
                 );
@@ -49,7 +49,8 @@ impl Sema<'_> {
             if let Op::Number(count) = self.graph.expr(x).op
                 && (count < 0.0 || count.fract() != 0.0)
             {
-                let d = Diagnostic::error("E018", e.span, format!("`keep:` is a number of tokens, not {count}"));
+                let d =
+                    Diagnostic::error(Code::BadOption, e.span, format!("`keep:` is a number of tokens, not {count}"));
                 return self.fail(d.help("for a share, multiply by the prefix's `len`"));
             }
             start.keep = Some(self.per_response(x, "keep", e.span)?);
@@ -76,8 +77,9 @@ impl Sema<'_> {
         all.into_iter().zip(operands).for_each(|(x, (joined, _))| *x = joined);
         if let Some(lost) = of_source.iter().skip(1).find(|axis| !axes.contains(axis)) {
             let message = format!("the prefix has all of `{}`, and the call only a selection", self.axis_name(*lost));
-            return self
-                .fail(Diagnostic::error("E031", span, message).help("pass the selected responses as `prefix:`"));
+            return self.fail(
+                Diagnostic::error(Code::RaggedMismatch, span, message).help("pass the selected responses as `prefix:`"),
+            );
         }
         Some(axes)
     }
@@ -95,7 +97,7 @@ impl Sema<'_> {
                     self.quote(e.span)
                 );
                 self.fail(
-                    Diagnostic::error("E017", e.span, message)
+                    Diagnostic::error(Code::WrongType, e.span, message)
                         .help("steps, episodes and chats are continued as the prompt"),
                 )
             }
@@ -122,6 +124,6 @@ impl Sema<'_> {
         let tokens = self.axis_name(tokens).to_string();
         let message =
             format!("`{label}:` takes one value per response, and {} has the token axis `{tokens}`", self.quote(at));
-        self.fail(Diagnostic::error("E037", at, message).help(format!("reduce over `{tokens}` first")))
+        self.fail(Diagnostic::error(Code::AxisBracket, at, message).help(format!("reduce over `{tokens}` first")))
     }
 }

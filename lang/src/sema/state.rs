@@ -1,7 +1,7 @@
 //! `state` and `next`: values that are carried from one iteration to the next.
 
 use crate::ast::{self, Expr, ExprKind, Name};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Const, DataId, Elem, ModelId, ModelKind, Node, NodeKind, Scope, State, StateId, Type};
 use crate::source::Span;
 
@@ -12,7 +12,11 @@ impl Sema<'_> {
     /// `state beta: float = 0.1`
     pub(crate) fn state(&mut self, s: &ast::State) -> Option<State> {
         if matches!(&s.ty.kind, ast::TypeKind::Name(n) if matches!(n.as_str(), "text" | "chat" | "rollout")) {
-            let d = Diagnostic::error("E017", s.ty.span, format!("a state is a number, not {}", self.quote(s.ty.span)));
+            let d = Diagnostic::error(
+                Code::WrongType,
+                s.ty.span,
+                format!("a state is a number, not {}", self.quote(s.ty.span)),
+            );
             return self
                 .fail(d.help("a pool carries texts and rollouts between iterations; `rlhf doc pool` shows how"));
         }
@@ -24,13 +28,13 @@ impl Sema<'_> {
             _ => (self.element(&s.ty)?, (None, None)),
         };
         if key.is_some() && elem != Elem::Float {
-            let d = Diagnostic::error("E017", s.ty.span, "a state per key is a `float`");
+            let d = Diagnostic::error(Code::WrongType, s.ty.span, "a state per key is a `float`");
             return self.fail(d.help("`next` gives each key the mean over its rows"));
         }
         if !matches!(elem, Elem::Float | Elem::Int | Elem::Bool) {
             let text = self.quote(s.ty.span);
             return self.fail(
-                Diagnostic::error("E017", s.ty.span, format!("a state is a number, not {text}"))
+                Diagnostic::error(Code::WrongType, s.ty.span, format!("a state is a number, not {text}"))
                     .help("`float`, `int` and `bool` can be carried between iterations"),
             );
         }
@@ -43,7 +47,7 @@ impl Sema<'_> {
                 let name = elem.name();
                 return self.fail(
                     Diagnostic::error(
-                        "E017",
+                        Code::WrongType,
                         s.init.span,
                         format!("`{}` is `{name}`, but its initial value {text} is not", s.name.text),
                     )
@@ -88,7 +92,7 @@ impl Sema<'_> {
         }
         let data = &self.graph.data[data.0 as usize].name;
         let d = Diagnostic::error(
-            "E025",
+            Code::Misplaced,
             span,
             format!("`{name}` belongs to the rows of `{data}`, which are not read here"),
         );
@@ -100,7 +104,7 @@ impl Sema<'_> {
         if self.live.is_some() || self.body.as_ref().map(|b| b.scope) != Some(Scope::Step) {
             let place = self.place();
             self.report(
-                Diagnostic::error("E025", name.span, format!("`next` cannot appear in {place}"))
+                Diagnostic::error(Code::Misplaced, name.span, format!("`next` cannot appear in {place}"))
                     .help("it belongs in `step`, outside `train`"),
             );
             return;
@@ -109,9 +113,13 @@ impl Sema<'_> {
             let first = *first;
             let line = self.line(first);
             self.report(
-                Diagnostic::error("E011", name.span, format!("`next {}` is already set on line {line}", name.text))
-                    .label(first, "set here")
-                    .help("choose between values with `if c then a else b`"),
+                Diagnostic::error(
+                    Code::DuplicateName,
+                    name.span,
+                    format!("`next {}` is already set on line {line}", name.text),
+                )
+                .label(first, "set here")
+                .help("choose between values with `if c then a else b`"),
             );
             return;
         }
@@ -140,7 +148,7 @@ impl Sema<'_> {
             (false, None) => format!("no state or model `{}` in this file", name.text),
             _ => format!("`{}` is not a state, so it has no next value", name.text),
         };
-        let mut d = Diagnostic::error("E010", name.span, what);
+        let mut d = Diagnostic::error(Code::UnknownName, name.span, what);
         if let Some(at) = bound {
             d = d.label(at, "bound here, for one iteration");
         }
@@ -168,7 +176,7 @@ impl Sema<'_> {
             let is = is.name();
             return self.fail(
                 Diagnostic::error(
-                    "E017",
+                    Code::WrongType,
                     value.span,
                     format!("`{}` is `{}`, and {text} is `{is}`", name.text, state.elem.name()),
                 )
@@ -186,7 +194,7 @@ impl Sema<'_> {
                     self.show_axes(axes)
                 );
                 return self.fail(
-                    Diagnostic::error("E032", value.span, message)
+                    Diagnostic::error(Code::NotAScalar, value.span, message)
                         .help("keep the rows and reduce the others, as in `mean(r, G)`"),
                 );
             }
@@ -207,7 +215,7 @@ impl Sema<'_> {
         if !matches!(self.graph.model(m).kind, ModelKind::Frozen(_)) {
             return self.fail(
                 Diagnostic::error(
-                    "E021",
+                    Code::TrainedTwice,
                     name.span,
                     format!("`{}` is not frozen: its next version comes from `train`", name.text),
                 )
@@ -219,8 +227,12 @@ impl Sema<'_> {
         if matches!(self.graph.model(toward).kind, ModelKind::Frozen(_)) {
             let b = self.graph.model(toward).name.clone();
             return self.fail(
-                Diagnostic::error("E033", at, format!("`{b}` is frozen, so it cannot be the target of `lerp`"))
-                    .help("`next` moves a frozen model towards one that is trained"),
+                Diagnostic::error(
+                    Code::WrongModel,
+                    at,
+                    format!("`{b}` is frozen, so it cannot be the target of `lerp`"),
+                )
+                .help("`next` moves a frozen model towards one that is trained"),
             );
         }
         if self.origin_of(m) != toward {
@@ -228,7 +240,7 @@ impl Sema<'_> {
             let b = self.graph.model(toward).name.clone();
             return self.fail(
                 Diagnostic::error(
-                    "E033",
+                    Code::WrongModel,
                     at,
                     format!("`{a}` and `{b}` come from different models and cannot be blended"),
                 )
@@ -283,7 +295,7 @@ impl Sema<'_> {
             ExprKind::Call { callee, args, axes } if callee.text == "lerp" && axes.is_empty() => {
                 self.record_callee(callee, 0);
                 let slots = [required("from"), required("to"), required("rate")];
-                let found = self.arguments("E016", callee, args, &slots)?;
+                let found = self.arguments(callee, args, &slots)?;
                 let from = found[0]?;
                 let Val::Model(first) = self.val(from, env)? else {
                     return self.no_blend(own, from.span);
@@ -292,7 +304,7 @@ impl Sema<'_> {
                     let other = self.graph.model(first).name.clone();
                     return self.fail(
                         Diagnostic::error(
-                            "E033",
+                            Code::WrongModel,
                             from.span,
                             format!("the next `{own}` starts from `{own}`, not from `{other}`"),
                         )
@@ -326,7 +338,7 @@ impl Sema<'_> {
             return Some(());
         }
         self.fail(
-            Diagnostic::error("E018", at.span, format!("`rate` cannot be {v}"))
+            Diagnostic::error(Code::BadOption, at.span, format!("`rate` cannot be {v}"))
                 .help("0 keeps the model unchanged, 1 copies the other model's weights"),
         )
     }
@@ -334,7 +346,7 @@ impl Sema<'_> {
     fn no_blend<T>(&mut self, own: &str, at: Span) -> Option<T> {
         let text = self.quote(at);
         self.fail(
-            Diagnostic::error("E033", at, format!("{text} is not a model that `{own}` can be updated from"))
+            Diagnostic::error(Code::WrongModel, at, format!("{text} is not a model that `{own}` can be updated from"))
                 .help(format!("as in `next {own} = lerp({own}, policy, 0.01)`")),
         )
     }

@@ -5,7 +5,7 @@
 //! it has a further axis or is passed to a call.
 
 use crate::ast::{Arg, AxisBinder, AxisSize as Size, Expr, ExprKind, Name};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{AxisId, AxisSize, Binary, Const, Elem, ExprRef, NodeKind, Op, Rollout, RolloutId, Selection, Type};
 use crate::source::Span;
 
@@ -25,39 +25,53 @@ impl Sema<'_> {
         env: &mut Env,
         name: &Name,
     ) -> Option<Val> {
-        let found = self.arguments("E016", callee, args, &[required("rollout"), optional("separator"), label("at")])?;
+        let found = self.arguments(callee, args, &[required("rollout"), optional("separator"), label("at")])?;
         let scope = self.in_body(span, "split")?;
         let Val::Rollout(from) = self.val(found[0]?, env)? else {
             let message = format!("`split` takes a rollout, and {} is not one", self.quote(found[0]?.span));
-            return self.fail(Diagnostic::error("E017", found[0]?.span, message).help(EXAMPLE));
+            return self.fail(Diagnostic::error(Code::WrongType, found[0]?.span, message).help(EXAMPLE));
         };
         let whole = self.graph.rollout(from).clone();
         if self.graph.steps(whole.rows).is_some() {
-            let d = Diagnostic::error("E017", found[0]?.span, format!("`{}` has turns or steps already", whole.name));
+            let d = Diagnostic::error(
+                Code::WrongType,
+                found[0]?.span,
+                format!("`{}` has turns or steps already", whole.name),
+            );
             return self.fail(d.help("split the rollout that they came from"));
         }
         let separator = match (self.has_environment(from), found[1], found[2]) {
             (true, None, None) => None,
             (true, ..) => {
-                let d =
-                    Diagnostic::error("E017", found[0]?.span, format!("`{}` has turns or steps already", whole.name));
+                let d = Diagnostic::error(
+                    Code::WrongType,
+                    found[0]?.span,
+                    format!("`{}` has turns or steps already", whole.name),
+                );
                 return self.fail(d.help(format!("`split({})[S: ..8]` gives the turns of its episodes", whole.name)));
             }
             (false, Some(e), None) | (false, None, Some(e)) => Some(self.step_boundary(e, &whole, env)?),
             _ => {
-                return self
-                    .fail(Diagnostic::error("E016", span, "`split` needs either a separator or `at:`").help(EXAMPLE));
+                return self.fail(
+                    Diagnostic::error(Code::WrongArguments, span, "`split` needs either a separator or `at:`")
+                        .help(EXAMPLE),
+                );
             }
         };
         let [AxisBinder { name: named, size: Some(Size::Ragged(most)), span: at }] = axes else {
             return self.fail(
-                Diagnostic::error("E037", span, "`split` needs one axis with the maximum number of steps per response")
-                    .help(EXAMPLE),
+                Diagnostic::error(
+                    Code::AxisBracket,
+                    span,
+                    "`split` needs one axis with the maximum number of steps per response",
+                )
+                .help(EXAMPLE),
             );
         };
         let most = self.integer(most, env, &named.text, (1, GROUP))?;
         if let Some(turns) = self.environment_of(from).and_then(|env| env.turns).filter(|turns| *turns > most) {
-            let d = Diagnostic::error("E018", *at, format!("an episode may have {turns} turns, more than {most}"));
+            let d =
+                Diagnostic::error(Code::BadOption, *at, format!("an episode may have {turns} turns, more than {most}"));
             return self.fail(d.help(format!("write `{}: ..{turns}`", named.text)));
         }
         self.free_name(named, env).then_some(())?;

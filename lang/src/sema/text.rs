@@ -1,7 +1,7 @@
 //! Operators on text and on conversations.
 
 use crate::ast::{Arg, Name};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::display::number::in_prompt;
 use crate::graph::{Binary, Const, Elem, ExprRef, Op, TextOp, Type};
 use crate::source::Span;
@@ -25,7 +25,7 @@ impl Sema<'_> {
         slots.extend(second.map(required));
         let may_be_none = matches!(op, TextOp::Number | TextOp::LastNumber | TextOp::Extract);
         slots.extend(may_be_none.then(|| label("otherwise")));
-        let mut found = self.arguments("E016", callee, args, &slots)?;
+        let mut found = self.arguments(callee, args, &slots)?;
         let otherwise = found.pop_if(|_| may_be_none).flatten();
         let mut operands = vec![];
         for f in &found {
@@ -40,7 +40,7 @@ impl Sema<'_> {
             let Some(Const::Text(pattern)) = self.as_const(x) else {
                 let what = self.quote(at);
                 return self.fail(Diagnostic::error(
-                    "E018",
+                    Code::BadOption,
                     at,
                     format!("the regular expression of `{name}` must be known before the run, but {what} is not"),
                 ));
@@ -48,10 +48,11 @@ impl Sema<'_> {
             if let Err(error) = regex::Regex::new(&pattern) {
                 let why = reason(&error);
                 return self.fail(
-                    Diagnostic::error("E041", at, format!("this regular expression does not parse: {why}")).help(
-                        crate::pattern::tex_mistake(&pattern)
-                            .map_or("escape a special character with `\\\\`, as in `\\\\(`".into(), |m| m.help),
-                    ),
+                    Diagnostic::error(Code::BadRegex, at, format!("this regular expression does not parse: {why}"))
+                        .help(
+                            crate::pattern::tex_mistake(&pattern)
+                                .map_or("escape a special character with `\\\\`, as in `\\\\(`".into(), |m| m.help),
+                        ),
                 );
             }
         }
@@ -88,7 +89,7 @@ impl Sema<'_> {
             TextOp::RemovePrefix => "prefix",
             _ => "y",
         };
-        let found = self.arguments("E016", callee, args, &[required("x"), required(second)])?;
+        let found = self.arguments(callee, args, &[required("x"), required(second)])?;
         let (x, at) = self.operand(found[0], env)?;
         let (y, other) = self.operand(found[1], env)?;
         let elem = self.elem(x);
@@ -110,7 +111,7 @@ impl Sema<'_> {
 
     /// `text(x)`, `text(x, decimals: 2)`
     pub(crate) fn text(&mut self, span: Span, callee: &Name, args: &[Arg], env: &mut Env) -> Option<ExprRef> {
-        let found = self.arguments("E016", callee, args, &[required("x"), label("decimals")])?;
+        let found = self.arguments(callee, args, &[required("x"), label("decimals")])?;
         let (x, at) = self.operand(found[0], env)?;
         let decimals = match found[1] {
             Some(e) => {
@@ -144,11 +145,11 @@ impl Sema<'_> {
         if args.len() == 3 || args.get(1).is_some_and(|arg| super::builtin::names_axes(&arg.value, env)) {
             return self.join_along(span, callee, args, env);
         }
-        let found = self.arguments("E016", callee, args, &[required("list"), required("separator")])?;
+        let found = self.arguments(callee, args, &[required("list"), required("separator")])?;
         let list = self.operand(found[0], env)?;
         let separator = self.operand(found[1], env)?;
         if self.elem(list.0) == Elem::Text && self.ty(list.0).axes.len() > 1 {
-            let d = Diagnostic::error("E017", span, "`join` of texts needs the axis along which they lie");
+            let d = Diagnostic::error(Code::WrongType, span, "`join` of texts needs the axis along which they lie");
             return self.fail(d.help("as in `join(roll.text, G, \"\\n\")`"));
         }
         if !self.elem(list.0).is_json() {
@@ -162,8 +163,7 @@ impl Sema<'_> {
 
     /// `join(roll.text, G, "\n")`
     fn join_along(&mut self, span: Span, callee: &Name, args: &[Arg], env: &mut Env) -> Option<ExprRef> {
-        let found =
-            self.arguments("E016", callee, args, &[required("list"), required("axis"), required("separator")])?;
+        let found = self.arguments(callee, args, &[required("list"), required("axis"), required("separator")])?;
         let (x, at) = self.operand(found[0], env)?;
         if self.elem(x) != Elem::Text {
             return self.wrong_type("`join` along an axis", "text", x, at);
@@ -174,7 +174,11 @@ impl Sema<'_> {
         let ([(axis, _)], false) =
             (&self.axes_argument(found[1]?, env, Some((x, at)), "joined along")?[..], is_per_token)
         else {
-            let d = Diagnostic::error("E036", found[1]?.span, "`join` takes one axis, and no text per token");
+            let d = Diagnostic::error(
+                Code::WrongKindOfAxis,
+                found[1]?.span,
+                "`join` takes one axis, and no text per token",
+            );
             return self.fail(d.help("as in `join(roll.text, G, \"\\n\")`; join twice for two axes"));
         };
         axes.retain(|a| a != axis);
@@ -186,7 +190,7 @@ impl Sema<'_> {
 
     /// `opening(messages)`
     pub(crate) fn opening(&mut self, span: Span, callee: &Name, args: &[Arg], env: &mut Env) -> Option<ExprRef> {
-        let found = self.arguments("E016", callee, args, &[required("x")])?;
+        let found = self.arguments(callee, args, &[required("x")])?;
         let (x, at) = self.operand(found[0], env)?;
         if self.elem(x) != Elem::Chat {
             return self.wrong_type("`opening`", "a chat", x, at);

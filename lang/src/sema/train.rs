@@ -1,7 +1,7 @@
 //! Lowering of `train` blocks.
 
 use crate::ast::{self, Expr, Name, Stmt, StmtKind};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{
     Assertion, AxisId, AxisSize, ExprRef, Forward, Metric, ModelId, ModelKind, Node, NodeKind, Scope, Train,
 };
@@ -24,7 +24,7 @@ impl Sema<'_> {
     pub(crate) fn minimize(&mut self, e: &Expr, span: Span, env: &mut Env, train: &mut TrainBody) {
         if let Some((_, first)) = train.loss {
             self.report(
-                Diagnostic::error("E022", span, "this `train` block has two `minimize`")
+                Diagnostic::error(Code::NothingToMinimize, span, "this `train` block has two `minimize`")
                     .label(first, "the first one")
                     .help("add the two: `minimize a + b`"),
             );
@@ -43,7 +43,7 @@ impl Sema<'_> {
     ) -> Option<()> {
         let Val::Model(model) = self.resolve(&name.text, name.span, env)? else {
             return self.fail(Diagnostic::error(
-                "E033",
+                Code::WrongModel,
                 name.span,
                 format!("`train` takes a model, and `{}` is not one", name.text),
             ));
@@ -52,7 +52,7 @@ impl Sema<'_> {
         self.trainable(name, model)?;
         let callee = Name { text: "train".into(), span: name.span };
         let slots = [label("minibatch"), label("epochs"), label("shuffle")];
-        let found = self.arguments("E016", &callee, options, &slots)?;
+        let found = self.arguments(&callee, options, &slots)?;
         let minibatch = match found[0] {
             Some(e) => Some(self.integer(e, env, "minibatch", (1, ROWS))?),
             None => None,
@@ -85,8 +85,12 @@ impl Sema<'_> {
             None if body.iter().any(|s| matches!(s.kind, StmtKind::Bad)) => return None,
             None => {
                 return self.fail(
-                    Diagnostic::error("E022", name.span, format!("`train {}` has no `minimize`", name.text))
-                        .help("as in `minimize mean(loss)`"),
+                    Diagnostic::error(
+                        Code::NothingToMinimize,
+                        name.span,
+                        format!("`train {}` has no `minimize`", name.text),
+                    )
+                    .help("as in `minimize mean(loss)`"),
                 );
             }
         };
@@ -120,7 +124,7 @@ impl Sema<'_> {
             let first = *first;
             return self.fail(
                 Diagnostic::error(
-                    "E021",
+                    Code::TrainedTwice,
                     name.span,
                     format!(
                         "`{}` is trained twice in one step; which version should the second start from?",
@@ -136,16 +140,19 @@ impl Sema<'_> {
         match (&m.kind, &m.optim) {
             (ModelKind::Frozen(of), _) => {
                 let of = self.graph.models.get(of.0 as usize).map(|m| m.name.clone());
-                let mut d =
-                    Diagnostic::error("M107", name.span, format!("`{}` is frozen and cannot be trained", name.text))
-                        .label(declared, "frozen here");
+                let mut d = Diagnostic::error(
+                    Code::FrozenTrained,
+                    name.span,
+                    format!("`{}` is frozen and cannot be trained", name.text),
+                )
+                .label(declared, "frozen here");
                 if let Some(of) = of {
                     d = d.help(format!("`train {of}` trains the model it is frozen from"));
                 }
                 self.fail(d)
             }
             (_, None) if !self.failed() => self.fail(
-                Diagnostic::error("E026", name.span, format!("`{}` has no optimizer", name.text))
+                Diagnostic::error(Code::NoOptimizer, name.span, format!("`{}` has no optimizer", name.text))
                     .label(declared, "declared here")
                     .help("add one: `optim: adamw(lr: 1e-5)`"),
             ),
@@ -180,9 +187,13 @@ impl Sema<'_> {
         let at = self.graph.axis(rows).span;
         let axis = self.axis_name(rows).to_string();
         self.fail(
-            Diagnostic::error("M110", e.span, format!("`minibatch: {n}` does not divide the {batch} rows of `{axis}`"))
-                .label(at, format!("{batch} rows"))
-                .help(format!("valid values: {}", near.join(", "))),
+            Diagnostic::error(
+                Code::IndivisibleBatch,
+                e.span,
+                format!("`minibatch: {n}` does not divide the {batch} rows of `{axis}`"),
+            )
+            .label(at, format!("{batch} rows"))
+            .help(format!("valid values: {}", near.join(", "))),
         )
     }
 }

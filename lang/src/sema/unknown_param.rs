@@ -1,6 +1,6 @@
 //! E012: a name on the command line that the program does not have.
 
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::Param;
 
 use super::{Sema, nearest};
@@ -68,7 +68,7 @@ impl Sema<'_> {
         for (name, _) in self.overrides.clone() {
             if self.graph.params.iter().all(|param| param.name != name) && !(has_failed && name.contains('.')) {
                 let message = format!("`{}` has no parameter `{name}`", self.modules[0].name);
-                self.report(Diagnostic::bare("E012", message).help(self.param_help(&name)));
+                self.report(Diagnostic::bare(Code::UnknownParam, message).help(self.param_help(&name)));
             }
         }
     }

@@ -1,6 +1,6 @@
 //! L001 for bindings that are never read.
 
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{AxisSize, ForwardOutput, ModelKind, Op};
 
 use super::{Env, LocalKind, Sema, Val};
@@ -16,7 +16,7 @@ impl Sema<'_> {
             let named = local.kind == LocalKind::Binding || part;
             if named && !local.used && !local.name.starts_with('_') {
                 let d = Diagnostic::warning(
-                    "L001",
+                    Code::UnusedBinding,
                     local.span,
                     format!("`{}` is never used", local.name),
                 )

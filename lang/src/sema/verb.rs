@@ -1,7 +1,7 @@
 //! Forward passes over rollouts: `logp`, `entropy`, `value` and `score`.
 
 use crate::ast::{Arg, Expr, Name};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{
     Elem, ExprRef, Forward, ForwardOutput, ModelId, ModelKind, Node, NodeKind, Op, Per, RolloutId, Scope, Type, ValueId,
 };
@@ -15,7 +15,7 @@ impl Sema<'_> {
         match &self.body {
             Some(body) => Some(body.scope),
             None => self.fail(
-                Diagnostic::error("E025", span, format!("`{verb}` cannot appear here"))
+                Diagnostic::error(Code::Misplaced, span, format!("`{verb}` cannot appear here"))
                     .help("model calls belong in `step` and `eval`"),
             ),
         }
@@ -32,7 +32,7 @@ impl Sema<'_> {
             _ => {
                 let text = self.quote(e.span);
                 self.fail(Diagnostic::error(
-                    "E033",
+                    Code::WrongModel,
                     e.span,
                     format!("`{verb}` takes a model first, and {text} is not one"),
                 ))
@@ -54,7 +54,7 @@ impl Sema<'_> {
         let line = self.line(first);
         self.fail(
             Diagnostic::error(
-                "E023",
+                Code::ReadAfterTraining,
                 span,
                 format!("`{name}` is read after its training on line {line}: before or after the update?"),
             )
@@ -88,7 +88,7 @@ impl Sema<'_> {
             Per::Response => "a per-response scalar head",
         };
         self.fail(
-            Diagnostic::error("E033", at, format!("`{verb}` reads {reads}, but `{name}` is {is}"))
+            Diagnostic::error(Code::WrongModel, at, format!("`{verb}` reads {reads}, but `{name}` is {is}"))
                 .label(declared, "declared here")
                 .help(format!("as in `model {name} = scalar(checkpoint, per: {})`", per.name())),
         )
@@ -111,7 +111,7 @@ impl Sema<'_> {
         let declared = self.graph.model(m).span;
         self.fail(
             Diagnostic::error(
-                "E033",
+                Code::WrongModel,
                 at,
                 format!("`{verb}` reads a language model, but `{name}` is `scalar(per: {per})`"),
             )
@@ -183,7 +183,7 @@ impl Sema<'_> {
             slots.push(label("temperature"));
         }
         slots.push(label("prompt"));
-        let mut found = self.arguments("E016", callee, args, &slots)?;
+        let mut found = self.arguments(callee, args, &slots)?;
         let prompt = found.pop()?;
         let scope = self.in_body(span, &callee.text)?;
         let model = self.model_argument(found[0]?, &callee.text, env)?;
@@ -195,7 +195,7 @@ impl Sema<'_> {
                 let text = self.quote(found[1]?.span);
                 return self.fail(
                     Diagnostic::error(
-                        "E017",
+                        Code::WrongType,
                         found[1]?.span,
                         format!("`{}` takes a rollout, and {text} is not one", callee.text),
                     )
@@ -235,8 +235,12 @@ impl Sema<'_> {
                 _ => "bind it above `train`: `name = …`".to_string(),
             };
             return self.fail(
-                Diagnostic::error("E020", span, format!("{text} is a model call and needs a name of its own"))
-                    .help(outside),
+                Diagnostic::error(
+                    Code::UnnamedCall,
+                    span,
+                    format!("{text} is a model call and needs a name of its own"),
+                )
+                .help(outside),
             );
         }
         let known = self.pass(&pass, live, scope);

@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 
 use crate::ast::{Arg, AxisBinder, AxisSize as Size, Name};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{AxisId, AxisSize, Builtin, Elem, ExprRef, ForwardOutput, Op, Reduce, Type};
 use crate::source::Span;
 
@@ -54,7 +54,7 @@ impl Sema<'_> {
     pub(crate) fn over_vocabulary(&mut self, op: Reduce, x: ExprRef, elem: Elem, span: Span) -> Option<ExprRef> {
         if !matches!(op, Reduce::Sum | Reduce::Mean | Reduce::Min | Reduce::Max) {
             let d = Diagnostic::error(
-                "E036",
+                Code::WrongKindOfAxis,
                 span,
                 format!("`{}` cannot reduce over the vocabulary", Builtin::Reduce(op).name()),
             );
@@ -84,14 +84,14 @@ impl Sema<'_> {
         );
         if let Some(other) = met.find(|other| *other != axis) {
             let d = Diagnostic::error(
-                "E031",
+                Code::RaggedMismatch,
                 expr.span,
                 format!("`{v}` and `{}` are different vocabulary axes", self.axis_name(other)),
             );
             self.report(d.help(format!("write `[{v}]` after both calls so that they cover the same tokens")));
         } else if !is_elementwise || !matches!(expr.ty.elem, Elem::Float | Elem::Int | Elem::Bool) {
             let d = Diagnostic::error(
-                "E036",
+                Code::WrongKindOfAxis,
                 expr.span,
                 format!("the vocabulary axis `{v}` must be reduced: it is never stored in full"),
             );
@@ -124,7 +124,7 @@ impl Sema<'_> {
             (1, Some(Size::Fixed(k)), None) => Some(self.integer(k, env, &name.text, (1, GROUP))?),
             _ => {
                 let d = Diagnostic::error(
-                    "E037",
+                    Code::AxisBracket,
                     *span,
                     "the bracket of `logp` names the vocabulary axis; only its first use can give a size",
                 );

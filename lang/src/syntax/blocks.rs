@@ -9,7 +9,7 @@ use super::grammar::Rule;
 use super::mistakes::{foreign_opening, unclosed, unknown_statement};
 use super::parse::{Node, Reader};
 use super::split::{Braces, Opening, braces, opening, statement_end};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 
 /// Maximum nesting depth of blocks; the language itself needs two levels.
 const MAX_BLOCKS: usize = 32;
@@ -48,7 +48,7 @@ impl Reader<'_, '_> {
             let message = "`return` belongs in a `fn`";
             let here = self.tokens.span(*at, at + 1);
             self.report(
-                Diagnostic::error("E001", here, message)
+                Diagnostic::error(Code::Syntax, here, message)
                     .help("a block produces results through `log`, `minimize` and `next`"),
             );
         }
@@ -60,7 +60,7 @@ impl Reader<'_, '_> {
         let mut body = Body::empty(limit);
         if level > MAX_BLOCKS {
             let message = format!("blocks nest deeper than {MAX_BLOCKS} levels");
-            self.report(Diagnostic::error("E001", tokens.span(open, open + 1), message));
+            self.report(Diagnostic::error(Code::Syntax, tokens.span(open, open + 1), message));
             body.balanced = false;
             return body;
         }
@@ -92,7 +92,7 @@ impl Reader<'_, '_> {
             if close && braces == Braces::Surplus && last_close != Some(i) && displaced {
                 let message = "this `}` closes nothing";
                 self.report(
-                    Diagnostic::error("E001", tokens.span(i, i + 1), message)
+                    Diagnostic::error(Code::Syntax, tokens.span(i, i + 1), message)
                         .fix("remove it", vec![(tokens.span(i, i + 1), String::new())]),
                 );
                 body.balanced = false;
@@ -204,7 +204,7 @@ impl Reader<'_, '_> {
         let tokens = self.tokens;
         self.report(
             Diagnostic::error(
-                "E001",
+                Code::Syntax,
                 tokens.span(colon, colon + 1),
                 "the block of `train` goes in `{ … }`, not after `:`",
             )
@@ -284,7 +284,7 @@ impl Reader<'_, '_> {
                 let message = "expected `{` after the head of this `train`";
                 let here = tokens.span(b - 1, b);
                 let help = Piece::Train.example();
-                self.report(Diagnostic::error("E001", here, message).help(help));
+                self.report(Diagnostic::error(Code::Syntax, here, message).help(help));
             }
             let span = tokens.span(a, b);
             body.statements.push(Stmt { span, kind: StmtKind::Bad });
@@ -319,7 +319,7 @@ impl Reader<'_, '_> {
                 let first = tokens.index_at(statement.span.lo as usize);
                 let message = format!("`{}` cannot appear in a `fn`", tokens.at(first));
                 self.report(
-                    Diagnostic::error("E001", tokens.span(first, first + 1), message)
+                    Diagnostic::error(Code::Syntax, tokens.span(first, first + 1), message)
                         .help("a `fn` body contains bindings followed by one `return`"),
                 );
             }
@@ -330,7 +330,7 @@ impl Reader<'_, '_> {
             if body.balanced && !broken {
                 let message = "this `fn` has no `return`";
                 self.report(
-                    Diagnostic::error("E001", tokens.span(open, open + 1), message)
+                    Diagnostic::error(Code::Syntax, tokens.span(open, open + 1), message)
                         .help("as in `fn half(x: float[..]) -> float[..] { y = x / 2; return y }`"),
                 );
             }
@@ -341,13 +341,14 @@ impl Reader<'_, '_> {
         if let Some((second, _)) = returns.next() {
             let message = "a `fn` has one `return`";
             self.report(
-                Diagnostic::error("E001", tokens.span(second, second + 1), message)
+                Diagnostic::error(Code::Syntax, tokens.span(second, second + 1), message)
                     .label(here, "the first is here")
                     .help("choose between values with `if c then a else b`"),
             );
         } else if let Some(late) = body.statements.iter().find(|s| s.span.lo > here.lo) {
             self.report(
-                Diagnostic::error("E001", late.span, "this comes after the `return`").label(here, "the `fn` ends here"),
+                Diagnostic::error(Code::Syntax, late.span, "this comes after the `return`")
+                    .label(here, "the `fn` ends here"),
             );
         }
         (value, body)

@@ -9,7 +9,7 @@ use pest::pratt_parser::{Assoc, Op, PrattParser};
 use super::ast::*;
 use super::grammar::Rule;
 use super::tokens::Tokens;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::source::Span;
 
 /// Maximum depth of a tree, counting operators and brackets.
@@ -164,7 +164,7 @@ impl Builder<'_, '_> {
         }
         if outer <= MAX_DEPTH {
             let message = format!("this expression nests deeper than {MAX_DEPTH} levels");
-            self.report(Diagnostic::error("E001", span, message).help("bind parts of it to names of their own"));
+            self.report(Diagnostic::error(Code::Syntax, span, message).help("bind parts of it to names of their own"));
             self.depth.set(usize::MAX / 2);
         }
         false
@@ -199,7 +199,7 @@ impl Builder<'_, '_> {
             && is_comparison(inner)
         {
             self.report(
-                Diagnostic::error("E001", op_span, "comparisons do not chain")
+                Diagnostic::error(Code::Syntax, op_span, "comparisons do not chain")
                     .label(left.span, "this is already a comparison")
                     .help("join two comparisons with `and`, as in `0 < x and x < 1`"),
             );
@@ -267,7 +267,7 @@ impl Builder<'_, '_> {
             Ok(value) if value.is_finite() => ExprKind::Number { value, int },
             _ => {
                 self.report(
-                    Diagnostic::error("E001", self.span(pair), "this number is too large")
+                    Diagnostic::error(Code::Syntax, self.span(pair), "this number is too large")
                         .help("numbers go up to about 1.8e308"),
                 );
                 ExprKind::Bad
@@ -285,7 +285,7 @@ impl Builder<'_, '_> {
                 "True" | "False" => self.capital_bool(callee),
                 "None" => {
                     self.report(
-                        Diagnostic::error("E001", callee.span, "there is no `None`")
+                        Diagnostic::error(Code::Syntax, callee.span, "there is no `None`")
                             .help("leave the argument out to get its default"),
                     );
                     ExprKind::Bad
@@ -301,7 +301,7 @@ impl Builder<'_, '_> {
     fn capital_bool(&self, name: Name) -> ExprKind {
         let right = name.text.to_lowercase();
         self.report(
-            Diagnostic::error("E001", name.span, format!("`{}` is written `{right}` here", name.text))
+            Diagnostic::error(Code::Syntax, name.span, format!("`{}` is written `{right}` here", name.text))
                 .fix(format!("write `{right}`"), vec![(name.span, right.clone())]),
         );
         ExprKind::Bool(right == "true")
@@ -385,7 +385,7 @@ impl Builder<'_, '_> {
                             let lo = span.lo as usize + quotes + at;
                             let at = Span::new(span.file, lo, lo + 2);
                             self.report(
-                                Diagnostic::error("E001", at, "`\\u` needs a code point in braces")
+                                Diagnostic::error(Code::Syntax, at, "`\\u` needs a code point in braces")
                                     .help("as in `\\u{e9}` for é"),
                             );
                         }
@@ -447,7 +447,7 @@ fn unicode_escape(text: &str) -> Option<(char, usize)> {
 
 /// E001 for a backslash before `letter`, at the start of `rest`.
 fn unknown_escape(letter: char, rest: &str, at: Span) -> Diagnostic {
-    let d = Diagnostic::error("E001", at, format!("`\\{letter}` is not an escape"));
+    let d = Diagnostic::error(Code::Syntax, at, format!("`\\{letter}` is not an escape"));
     // Doubling the backslash is right for a text but wrong for a pattern, so no fix is offered.
     if let Some(command) = crate::pattern::tex_command(rest) {
         let help = format!(

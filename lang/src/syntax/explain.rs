@@ -6,7 +6,7 @@
 use super::grammar::Rule;
 use super::mistakes;
 use super::tokens::{TokenKind, Tokens};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 
 /// The kind of a piece: an item, a statement or a block's head, which is parsed on its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -164,7 +164,7 @@ fn plain(tokens: &Tokens, failure: &Failure) -> Diagnostic {
         None if at < b && at > a => format!("`{}` does not fit {after}", shown(tokens, at)),
         None => format!("this {} does not parse", piece.noun()),
     };
-    let mut diagnostic = Diagnostic::error("E001", here, message).help(piece.example());
+    let mut diagnostic = Diagnostic::error(Code::Syntax, here, message).help(piece.example());
     if at < b {
         let token = shown(tokens, at);
         diagnostic = diagnostic.here(format!("found `{token}`"));

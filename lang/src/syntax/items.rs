@@ -9,7 +9,7 @@ use super::grammar::Rule;
 use super::mistakes::{foreign_opening, swallowed, unknown_item};
 use super::parse::{Node, Reader, doc_lines};
 use super::split::{item_boundaries, item_end, statement_starts};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 
 impl Reader<'_, '_> {
     /// All items of the file, and their pieces.
@@ -171,7 +171,7 @@ impl Reader<'_, '_> {
                 let noun = piece.noun();
                 let at = self.tokens.span(b - 1, b);
                 let message = format!("expected `{{` after the head of this {noun}");
-                let plain = || Diagnostic::error("E001", at, message).help(piece.example());
+                let plain = || Diagnostic::error(Code::Syntax, at, message).help(piece.example());
                 self.report(swallowed(self.tokens, a, limit).unwrap_or_else(plain));
             }
             return Node::Verbatim { a, b: limit };
@@ -254,7 +254,7 @@ fn param(builder: &Builder, pair: Pair<'_, Rule>) -> Option<ItemKind> {
         if !matches!(value.kind, ExprKind::Range { .. }) {
             let message = "expected a range after `in`";
             builder.report(
-                Diagnostic::error("E001", value.span, message)
+                Diagnostic::error(Code::Syntax, value.span, message)
                     .help("ranges include both ends and may be open: `0..1`, `1..`, `..64`"),
             );
             continue;

@@ -5,11 +5,11 @@ use super::grammar::Rule;
 use super::python;
 use super::split::{FOREIGN, ITEMS, STATEMENTS, balance, near};
 use super::tokens::{TokenKind, Tokens};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::source::Span;
 
 fn error(span: Span, message: impl Into<String>) -> Diagnostic {
-    Diagnostic::error("E001", span, message)
+    Diagnostic::error(Code::Syntax, span, message)
 }
 
 /// The known mistake behind a failure, if it is one.

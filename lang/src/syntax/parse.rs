@@ -12,7 +12,7 @@ use super::cache::{self, Cached};
 use super::explain::{Failure, Piece, explain};
 use super::grammar::{Grammar, Rule};
 use super::tokens::Tokens;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::edit;
 use crate::source::{FileId, Span};
 
@@ -57,7 +57,7 @@ pub fn parse_expression(file: FileId, text: &str) -> (ast::Expr, Vec<Diagnostic>
     let end = tokens.code.len();
     let expr = if end == 0 {
         let span = Span::new(file, 0, text.len());
-        reader.report(Diagnostic::error("E001", span, "expected an expression").help("as in `mean(x, T) + 1`"));
+        reader.report(Diagnostic::error(Code::Syntax, span, "expected an expression").help("as in `mean(x, T) + 1`"));
         None
     } else {
         reader.piece(Piece::Expression, 0, end, |builder, pair| builder.value(pair))
@@ -170,7 +170,7 @@ impl<'a, 't> Reader<'a, 't> {
             1 => "a comment begins with `//`, not `#`".to_string(),
             n => format!("comments begin with `//`, not `#` ({n} in this file)"),
         };
-        self.report(Diagnostic::error("E001", edits[0].0, message).fix("write `//`", edits));
+        self.report(Diagnostic::error(Code::Syntax, edits[0].0, message).fix("write `//`", edits));
     }
 
     /// `x = r // 3`: a trailing comment that is only a number was meant as a division.
@@ -182,7 +182,7 @@ impl<'a, 't> Reader<'a, 't> {
                 continue;
             }
             self.report(
-                Diagnostic::error("E001", c.span, "`//` begins a comment, so nothing is divided here")
+                Diagnostic::error(Code::Syntax, c.span, "`//` begins a comment, so nothing is divided here")
                     .help("`a / b` divides, `floor(a / b)` rounds down"),
             );
         }
@@ -223,7 +223,7 @@ impl<'a, 't> Reader<'a, 't> {
         if let Some(deep) = too_deep(tokens, a, b) {
             self.report(
                 Diagnostic::error(
-                    "E001",
+                    Code::Syntax,
                     tokens.span(deep, deep + 1),
                     format!("this nests deeper than {MAX_NESTING} levels"),
                 )

@@ -2,7 +2,7 @@
 
 use super::explain::{Failure, Piece, shown};
 use super::tokens::{TokenKind, Tokens};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::Builtin;
 use crate::source::Span;
 
@@ -10,7 +10,7 @@ use crate::source::Span;
 const LIBRARIES: [&str; 8] = ["torch", "np", "numpy", "jnp", "jax", "math", "tf", "F"];
 
 fn error(span: Span, message: impl Into<String>) -> Diagnostic {
-    Diagnostic::error("E001", span, message)
+    Diagnostic::error(Code::Syntax, span, message)
 }
 
 /// Methods, names of libraries, and a second statement on one line.

@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::process::Command;
 
+use rlhf_lang::diag::Code;
+use rlhf_lang::lint::RULES;
 use rlhf_test_support::root;
 use serde_json::Value;
 
@@ -380,15 +382,27 @@ fn unsafe_code_is_in_the_kernels_and_where_ranks_speak_alone() {
 }
 
 #[test]
-fn the_codes_that_are_reported_are_those_of_the_table_of_rules() {
-    let mut reported = BTreeMap::new();
-    for (path, text) in sources().into_iter().filter(|(path, _)| path.contains("/src/")) {
-        reported.extend(codes(&text).into_iter().map(|code| (code, path.clone())));
+fn codes_are_each_reported_and_have_a_page() {
+    let texts = Vec::from_iter(Code::ALL.iter().map(|code| code.as_str()));
+    let with_page = Vec::from_iter(RULES.iter().map(|rule| rule.code));
+    assert_eq!(texts, with_page, "each `Code` needs a page and a line in `rules!` of lang/src/lint/mod.rs");
+
+    let mut sources = sources();
+    sources.retain(|(path, _)| path.contains("/src/") && !path.ends_with("diag/code.rs"));
+    let uses = sources.iter().flat_map(|(_, text)| text.split("Code::").skip(1));
+    let reported = Vec::from_iter(uses.filter_map(|rest| rest.split(|c: char| !c.is_alphanumeric()).next()));
+    for (code, rule) in Code::ALL.iter().zip(RULES) {
+        let variant = format!("{code:?}");
+        assert_eq!(variant.to_lowercase(), rule.name().replace('-', ""), "{code} has the name of its page");
+        assert!(rule.is_retired() || reported.contains(&variant.as_str()), "nothing reports {code}");
     }
-    for rule in rlhf_lang::lint::RULES.iter().filter(|rule| !rule.is_retired()) {
-        assert!(reported.remove(rule.code).is_some(), "nothing reports {}", rule.code);
+
+    // The constructors of `Diagnostic` also take a code as text.
+    for (path, text) in &sources {
+        for literal in codes(text) {
+            assert!(Code::parse(&literal).is_some(), "{path}: {literal} is not in lang/graph/src/diag/code.rs");
+        }
     }
-    assert!(reported.is_empty(), "each needs a page and a line in `rules!` of lang/src/lint/mod.rs: {reported:#?}");
 }
 
 /// String literals that are codes: a letter of the six kinds and three digits.

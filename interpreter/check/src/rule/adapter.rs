@@ -6,7 +6,7 @@ use rlhf_checkpoint::adapter::Adapter;
 use rlhf_checkpoint::continuation::Continuation;
 use rlhf_checkpoint::targets::{Targets, token_id};
 use rlhf_checkpoint::{Config, HeadKind};
-use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::graph::{Base, Init, Model, ModelKind};
 use rlhf_lang::source::Span;
 use rlhf_text::Tokenizer;
@@ -44,7 +44,7 @@ pub fn check(model: &Model, span: Span, folder: &Path) -> Option<Diagnostic> {
             )
         }
     };
-    Some(Diagnostic::hint("D330", span, message).help(help))
+    Some(Diagnostic::hint(Code::AdapterAsStart, span, message).help(help))
 }
 
 /// Fails for `targets:` or `tokens:` that the model does not have.

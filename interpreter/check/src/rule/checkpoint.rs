@@ -6,11 +6,10 @@ use std::path::Path;
 use rlhf_checkpoint::adapter::Adapter;
 use rlhf_checkpoint::architecture::classification;
 use rlhf_checkpoint::{Config, HeadKind};
-use rlhf_lang::diag::{Diagnostic, Level};
+use rlhf_lang::diag::{Code, Diagnostic, Level};
 use rlhf_lang::graph::{Graph, Init, Model, ModelKind, Node, NodeKind};
 use rlhf_lang::source::Span;
 
-pub use rlhf_hub::unloadable::CODE;
 use rlhf_hub::{self as hub, Parts, unloadable};
 
 /// Checks the checkpoints that are on this machine, in a directory or in the cache; the hub is not asked.
@@ -54,7 +53,8 @@ fn replay_without_experts(graph: &Graph, node: &Node, folder: &Path) -> Option<D
     let config = Config::load(&hub::local_config(checkpoint, folder)?).ok()?;
     config.routing.is_none().then(|| {
         let message = format!("`{}` has `replay_routing: true`, and `{checkpoint}` has no experts", node.name);
-        Diagnostic::error(CODE, node.span, message).help("routing replay is for an MoE: leave the option out")
+        Diagnostic::error(Code::NoCheckpoint, node.span, message)
+            .help("routing replay is for an MoE: leave the option out")
     })
 }
 
@@ -69,7 +69,7 @@ fn of(checkpoint: &str, span: Span, folder: &Path) -> Option<Diagnostic> {
         let mut d = *hub::local_path(checkpoint, span, folder, Parts::Shape)
             .err()
             .filter(|_| hub::local_tokenizer(checkpoint, folder).is_none())?;
-        d.code = CODE.into();
+        d.code = Code::NoCheckpoint.into();
         // An earlier run may still have to make it.
         d.level = Level::Warning;
         Some(d)
@@ -81,7 +81,7 @@ fn declaration(model: &Model, checkpoint: &str, span: Span, folder: &Path) -> Op
     let config = Config::load(&hub::local_config(checkpoint, folder)?).ok()?;
     let reads_language_head = matches!(model.kind, ModelKind::Causal { .. }) && model.init == Init::Checkpoint;
     if let Err(error) = super::adapter::check_options(model, &config, folder) {
-        return Some(Diagnostic::error(CODE, span, error.message).help(error.help.unwrap_or_default()));
+        return Some(Diagnostic::error(Code::NoCheckpoint, span, error.message).help(error.help.unwrap_or_default()));
     }
     let (message, help) = if reads_language_head && config.head == HeadKind::Scalar {
         let class = classification(config.family);
@@ -94,5 +94,5 @@ fn declaration(model: &Model, checkpoint: &str, span: Span, folder: &Path) -> Op
     } else {
         return None;
     };
-    Some(Diagnostic::error(CODE, span, message).help(help))
+    Some(Diagnostic::error(Code::NoCheckpoint, span, message).help(help))
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use rayon::prelude::*;
 use rlhf_data::Row;
-use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::graph::Data;
 use rlhf_lang::source::Span;
 use rlhf_text::row::RowExpr;
@@ -17,7 +17,7 @@ pub fn check_cells(data: &Data, rows: &[Row], found: &mut [Option<Diagnostic>]) 
     for (column, found) in data.columns.iter().zip(found) {
         // A column that earlier rows lack may still appear.
         let there = |row: &Row| row.object.contains_key(&column.source);
-        if found.as_ref().is_some_and(|d| d.code == "D301") && rows.iter().any(there) {
+        if found.as_ref().is_some_and(|d| d.code == Code::MissingColumn) && rows.iter().any(there) {
             *found = None;
         }
         if found.is_none() {
@@ -69,5 +69,5 @@ fn null(data: &Data, (call, prompt): (&Call, Span), row: &Row) -> Diagnostic {
     };
     let (place, file, name) = (row.place(), row.file(&data.path), &call.name);
     let message = format!("{place} of `{file}`: {what}, and `{name}` needs a prompt");
-    Diagnostic::error("D302", span, message).help(help)
+    Diagnostic::error(Code::WrongColumnType, span, message).help(help)
 }

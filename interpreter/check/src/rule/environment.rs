@@ -4,9 +4,9 @@
 
 use std::path::Path;
 
-use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::graph::{Graph, Reward, RewardId, RewardSource};
-use rlhf_workers::process::Code;
+use rlhf_workers::process::UserCode;
 use tree_sitter::Node;
 
 use super::python_names::{children, parse};
@@ -54,7 +54,7 @@ fn check_one(env: &Reward, is_read: bool, folder: &Path) -> Option<Diagnostic> {
     let unrewarded = no_reward(&definition).filter(|_| is_read && !env.has_reward_functions());
     if let Some((what, help)) = mistake(&definition, env).or(unrewarded) {
         let message = format!("`{function}` of `{file}` {what}");
-        return Some(Diagnostic::error("D312", *span, message).help(help));
+        return Some(Diagnostic::error(Code::RewardUnresolvable, *span, message).help(help));
     }
     let Definition::Class(class) = definition else {
         return None;
@@ -64,11 +64,11 @@ fn check_one(env: &Reward, is_read: bool, folder: &Path) -> Option<Diagnostic> {
         let help = format!(
             "`tools: [\"step\", \"{hidden}\"]` makes both tools, as in TRL; `tools: []` keeps the current behaviour"
         );
-        return Some(Diagnostic::warning("D312", *span, message).help(help));
+        return Some(Diagnostic::warning(Code::RewardUnresolvable, *span, message).help(help));
     }
     let message = format!("`{}` gives rewards, and the program reads none", env.name);
     let help = "read them as `.reward` of its rollout";
-    let unread = Diagnostic::warning("M121", env.span, message).help(help);
+    let unread = Diagnostic::warning(Code::UnusedReward, env.span, message).help(help);
     (!is_read && (class.gives_rewards() || env.has_reward_functions())).then_some(unread)
 }
 
@@ -169,7 +169,7 @@ fn definition(env: &Reward, folder: &Path) -> Option<Definition> {
     if env.options.agent.is_some() || env.options.tools.iter().any(|tools| !tools.is_empty()) {
         return None;
     }
-    let text = std::fs::read_to_string(Code::local_file(folder, file)?).ok()?;
+    let text = std::fs::read_to_string(UserCode::local_file(folder, file)?).ok()?;
     let tree = parse(&text)?;
     let mut statements = children(tree.root_node()).into_iter().map(inner);
     let node =

@@ -3,7 +3,7 @@
 use rlhf_data::Row;
 use rlhf_image::ImageLayout;
 use rlhf_image::tokens::is_image;
-use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::graph::{ExprRef, Graph, Op, TextOp};
 
 use crate::encoder::{EncodeError, Encoder, Example};
@@ -75,7 +75,7 @@ fn size_mismatch(reader: &TokenReader, own: &ImageLayout, call: &Call) -> Option
     let message =
         format!("`{}` gets images that are scaled for `{}`, whose {setting} differs", reader.model, call.model);
     let help = "give both the same image processor and `image_tokens:`, which a saved model keeps from its training; or add `prompt:` to this call, which tokenizes the prompt again";
-    Some(Diagnostic::bare(rlhf_image::UNSUPPORTED, message).help(help))
+    Some(Diagnostic::bare(Code::ImagesWithoutTower, message).help(help))
 }
 
 /// Whether a prompt comes from a `chat` with `images:`.
@@ -113,7 +113,7 @@ pub fn check(graph: &Graph, view: &View) -> Vec<Diagnostic> {
         {
             let message = format!("`{}` does not get the images in `{}`", call.model, column.name);
             let help = format!("write `chat(…, images: {})`, or `// allow(D326)` if the text is enough", column.name);
-            found.push(Diagnostic::warning("D326", view.span(Subject::Prompt(index)), message).help(help));
+            found.push(Diagnostic::warning(Code::UnseenMedia, view.span(Subject::Prompt(index)), message).help(help));
         }
     }
     found

@@ -3,7 +3,7 @@
 use std::mem::discriminant;
 
 use rlhf_data::Row;
-use rlhf_lang::diag::Level;
+use rlhf_lang::diag::{Code, Level};
 use rlhf_lang::graph::Scope;
 use rlhf_text::Message;
 
@@ -127,7 +127,7 @@ impl LengthStats {
         let help = "raise the limit; the tokens of a chat include those of its template";
         let level = if encoder.complete && self.dropped_by_tokens == self.rows { Level::Error } else { Level::Warning };
         (2 * self.dropped_by_tokens > self.rows)
-            .then(|| Finding::error("D314", Subject::Prompt(encoder.index), message, help).with_level(level))
+            .then(|| Finding::error(Code::TooFewRows, Subject::Prompt(encoder.index), message, help).with_level(level))
     }
 
     /// D302
@@ -136,7 +136,7 @@ impl LengthStats {
         let (name, more) = (encoder.prompt_name(), self.empty_prompts.more());
         let message = format!("{first}: {name} is empty, and `{}` needs a prompt{more}", encoder.call.name);
         let help = "a model needs at least one token to continue from: leave such rows out";
-        Some(Finding::error("D302", Subject::Prompt(encoder.index), message, help))
+        Some(Finding::error(Code::WrongColumnType, Subject::Prompt(encoder.index), message, help))
     }
 
     /// M119
@@ -162,7 +162,7 @@ impl LengthStats {
         if encoder.call.has_length_settings && encoder.call.scope == Scope::Step && limit < positions {
             help += &format!("; `prompt_limit={}` skips such rows", positions - limit);
         }
-        Some(Finding::error("M119", Subject::Call(encoder.index), message, help))
+        Some(Finding::error(Code::ContextOverflow, Subject::Call(encoder.index), message, help))
     }
 
     /// D303
@@ -196,7 +196,7 @@ impl LengthStats {
             help += "; `check --all-rows` measures the later rows too";
         }
         let place = Subject::Limit(encoder.index);
-        Some(Finding::warning("D303", place, message, help))
+        Some(Finding::warning(Code::TextTruncated, place, message, help))
     }
 }
 
@@ -235,7 +235,7 @@ impl UnsupervisedRows {
                 let help = "it teaches the model to stop immediately: leave such rows out, or mark the message with \
                     `\"weight\": 0`";
                 let place = Subject::Response(encoder.index);
-                return Finding::warning("D305", place, message, help);
+                return Finding::warning(Code::NoSupervisedToken, place, message, help);
             }
             Cause::Truncated(first) => (
                 format!("truncation at {limit} tokens removes the assistant's answer"),
@@ -246,7 +246,7 @@ impl UnsupervisedRows {
             ),
         };
         let message = format!("no response token of {row} reaches the loss: {why}{more}");
-        let finding = Finding::error("D305", Subject::Response(encoder.index), message, help);
+        let finding = Finding::error(Code::NoSupervisedToken, Subject::Response(encoder.index), message, help);
         // The other rows of a minibatch still teach something.
         if self.rows.count < all { finding.with_level(Level::Warning) } else { finding }
     }
@@ -306,7 +306,7 @@ impl ResponsePair {
         }
         let [a, b] = self.of.map(|i| &encoders[i]);
         let both = [Subject::Limit(a.index), Subject::Limit(b.index)];
-        found.retain(|f| f.code != "D303" || !both.contains(&f.place));
+        found.retain(|f| f.code != Code::TextTruncated || !both.contains(&f.place));
         let limit = a.call.limit_of(a.call.limit);
         let needed = if a.call.limit_param.is_some() {
             a.call.limit_of(self.needed)
@@ -314,7 +314,7 @@ impl ResponsePair {
             format!("a limit of {}", self.needed)
         };
         found.push(Finding::error(
-            "D304",
+            Code::ResponseCutEntirely,
             Subject::Limit(a.index),
             format!(
                 "with {limit}, {} {}{} rows lose every token in which {} and {} differ",

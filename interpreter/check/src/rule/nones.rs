@@ -2,7 +2,7 @@
 
 use rayon::prelude::*;
 use rlhf_data::Row;
-use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::graph::show::formula;
 use rlhf_lang::graph::{Binary, Elem, Expr, ExprRef, Graph, Op, Scope, TextOp};
 use rlhf_text::numbers::last_number;
@@ -144,6 +144,6 @@ impl Parse {
         let message = format!("`{shown}` {is} in {nones} of {rows}");
         let end = &text[text.char_indices().rev().nth(SHOWN).map_or(0, |(at, _)| at)..];
         let help = format!("{place} of `{path}` ends in {end:?}; {advice}");
-        Some(Diagnostic::warning("D322", graph.expr(e).span, message).help(help))
+        Some(Diagnostic::warning(Code::ColumnGivesNone, graph.expr(e).span, message).help(help))
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashSet};
 use std::hash::{BuildHasher, RandomState};
 
 use rlhf_data::Row;
-use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::graph::{Elem, Graph, NodeKind, Scope};
 use rlhf_text::row::RowExpr;
 
@@ -171,7 +171,7 @@ fn common(graph: &Graph, pair: &SplitPair, complete: bool) -> Option<Diagnostic>
         format!("{count} of {of}{all} rows of `{}` are in `{}` too, which the step trains on", test.path, train.path);
     let place = rlhf_data::place(first.number as usize, first.line.map(|line| line as usize));
     Some(
-        Diagnostic::warning("M118", test.path_span, message)
+        Diagnostic::warning(Code::TrainTestOverlap, test.path_span, message)
             .label(train.path_span, "trained on")
             .help(format!("the first is {place}; leave them out of one of the files")),
     )

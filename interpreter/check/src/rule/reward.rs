@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Reward, RewardSource};
 use rlhf_lang::source::Span;
-use rlhf_workers::process::Code;
+use rlhf_workers::process::UserCode;
 use rlhf_workers::reward::{self, IMPORT_TIMEOUT, Python, RewardWorkers};
 
 use super::python_names;
@@ -22,11 +22,11 @@ pub fn check(reward: &Reward, folder: &Path) -> Option<Diagnostic> {
 
 /// Reports a missing file, or a name that it does not define.
 fn missing_name(reward: &Reward, file: &str, function: &str, span: Span, folder: &Path) -> Option<Diagnostic> {
-    let text = match Code::require(folder, file, span) {
+    let text = match UserCode::require(folder, file, span) {
         // A file that is not UTF-8 is left to Python, which knows other encodings.
-        Ok(Code::File(path)) => std::fs::read_to_string(path).ok()?,
-        Ok(Code::Shipped(source)) => source.into(),
-        Ok(Code::Module) => std::fs::read_to_string(Code::local_file(folder, file)?).ok()?,
+        Ok(UserCode::File(path)) => std::fs::read_to_string(path).ok()?,
+        Ok(UserCode::Shipped(source)) => source.into(),
+        Ok(UserCode::Module) => std::fs::read_to_string(UserCode::local_file(folder, file)?).ok()?,
         Err(missing) => return Some(*missing),
     };
     let names = python_names::names(&text)?;

@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use rlhf_data::{ColumnNames, Extent, Row};
-use rlhf_lang::diag::{Diagnostic, Level};
+use rlhf_lang::diag::{Code, Diagnostic, Level};
 use rlhf_lang::graph::{Data, Elem, Reward, RewardSource};
 use rlhf_plan::estimate::work::RewardTime;
 use rlhf_text::Tokenizer;
 use rlhf_text::row::Scalar;
-use rlhf_workers::process::Code;
+use rlhf_workers::process::UserCode;
 use rlhf_workers::reward::{ContextField, Python, ResultKind, RewardWorkers, RunContext, TrainerState, argument};
 use serde_json::Value as Json;
 
@@ -161,7 +161,7 @@ pub fn check_result(
     let reward = workers.reward;
     match trial {
         Trial::Sound if !workers.has_gold.get() => {}
-        Trial::Wrong(finding) if finding.code == "R403" => {}
+        Trial::Wrong(finding) if finding.code == Code::RewardFailed => {}
         _ => return None,
     }
 
@@ -178,14 +178,16 @@ pub fn check_result(
     let level = if kind == ResultKind::Dict { Level::Error } else { Level::Warning };
     let message = format!("for the response {MADE_UP_RESPONSE:?}, `{}` {wrong}", reward.name);
     let help = "for each response, return a number, a boolean, or a dict with one of those under `score`";
-    Some(Finding::warning("R403", Subject::Reward(scoring.reward.0 as usize), message, help).with_level(level))
+    Some(
+        Finding::warning(Code::RewardFailed, Subject::Reward(scoring.reward.0 as usize), message, help)
+            .with_level(level),
+    )
 }
 
 /// Only importing shows whether an installed module has a function, and whether `args:` fit it.
 fn import(workers: &TrialWorkers, place: Subject) -> Trial {
     let TrialWorkers { reward, folder, .. } = *workers;
-    let is_module =
-        matches!(&reward.source, RewardSource::Python { file, .. } if Code::find(folder, file) == Some(Code::Module));
+    let is_module = matches!(&reward.source, RewardSource::Python { file, .. } if UserCode::find(folder, file) == Some(UserCode::Module));
     if !is_module && !reward.options.columns && reward.options.args.is_none() {
         return Trial::Sound;
     }
@@ -262,7 +264,7 @@ impl TrialStats {
         };
         let (row, answer) = self.first.as_ref()?;
         Some(Finding::warning(
-            "D313",
+            Code::RewardNeverPositive,
             place,
             format!(
                 "on {} with `{name}` as the response, `{}` is always {value}",
@@ -276,7 +278,7 @@ impl TrialStats {
     fn not_all(&self, place: Subject, reward: &Reward, limit: Duration) -> Finding {
         let seconds = limit.as_secs();
         let finding = Finding::warning(
-            "D313",
+            Code::RewardNeverPositive,
             place,
             format!("`{}` was tried on the first {}, not on all", reward.name, rlhf_data::count(self.rows)),
             format!("the trial is limited to {seconds} s; failures on other rows only appear in the run"),
@@ -381,22 +383,23 @@ fn too_slow(what: &str, limit: Duration, place: Subject, reward: &Reward) -> Tri
 fn not_tried(reason: &str, place: Subject, reward: &Reward) -> Trial {
     let message = format!("`{}` was not tried: {reason}", reward.name);
     Trial::Inconclusive(
-        Finding::warning("D323", place, message, "its mistakes appear only in the run").with_level(Level::Hint),
+        Finding::warning(Code::NotChecked, place, message, "its mistakes appear only in the run")
+            .with_level(Level::Hint),
     )
 }
 
 fn failure(d: Diagnostic, place: Subject, name: &str, reward: &Reward) -> Trial {
-    match d.code.as_str() {
+    match d.known_code() {
         // Without a Python nothing is known.
-        "" => not_tried(&d.message, place, reward),
-        "R403" => {
+        None => not_tried(&d.message, place, reward),
+        Some(Code::RewardFailed) => {
             let message = format!("with `{name}` as the response, {}", d.message);
             let mut help = d.help.unwrap_or_default();
             if let (Some(value), Some(advice)) = (&reward.otherwise, help.rfind("`otherwise")) {
                 help.truncate(advice);
                 help += &format!("in a run `otherwise: {value}` is used instead");
             }
-            Trial::Wrong(Finding::warning("R403", place, message, help))
+            Trial::Wrong(Finding::warning(Code::RewardFailed, place, message, help))
         }
         _ => Trial::Inconclusive(Finding::from_diagnostic(d, place)),
     }

@@ -1,7 +1,7 @@
 //! D314: too few rows for one batch.
 
 use rlhf_data::Extent;
-use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::graph::{AxisSize, Graph, NodeKind, Schedule, Scope};
 use rlhf_lang::source::Span;
 
@@ -22,20 +22,21 @@ pub fn check(graph: &Graph, index: usize, count: usize, kept: usize, complete: b
     let is_trained_on = graph.loads(Scope::Step).any(|(of, ..)| of.0 as usize == index);
     if count < batch && kept > 0 && is_trained_on && matches!(graph.schedule, Schedule::Epochs(_)) {
         let message = format!("{rows} cannot fill one batch of {batch}, so rows are repeated");
-        let warning = Diagnostic::warning("D314", data.path_span, message);
+        let warning = Diagnostic::warning(Code::TooFewRows, data.path_span, message);
         return Some(warning.help(help));
     }
     if count < batch {
         let message = format!("{rows} cannot fill one batch of {batch}");
-        let d = Diagnostic::error("D314", data.path_span, message).label(span, format!("takes {batch} rows at a time"));
+        let d = Diagnostic::error(Code::TooFewRows, data.path_span, message)
+            .label(span, format!("takes {batch} rows at a time"));
         return Some(d.help(help));
     }
     let (.., filter) = graph.loads(Scope::Step).find(|(of, ..)| of.0 as usize == index)?;
     let span = graph.expr(filter.filter(|_| kept < batch)?).span;
     let message = format!("{kept} of {rows} can meet this condition; a batch has {batch}");
     Some(match kept {
-        0 => Diagnostic::error("D314", span, message).help("relax the condition, or add rows"),
-        _ => Diagnostic::warning("D314", span, message).help("they are repeated to fill it"),
+        0 => Diagnostic::error(Code::TooFewRows, span, message).help("relax the condition, or add rows"),
+        _ => Diagnostic::warning(Code::TooFewRows, span, message).help("they are repeated to fill it"),
     })
 }
 

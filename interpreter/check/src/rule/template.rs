@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use regex::Regex;
 use rlhf_base::files::alike;
 use rlhf_data::Row;
-use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_text::{Conversation, Tokenizer, Turn};
 
 use crate::encoder::{EncodeError, Encoder, Example, Tally};
@@ -50,7 +50,7 @@ impl TemplateStats {
         };
         match (&example.fault, example.misnamed_assistant(encoder)) {
             (Some(EncodeError::Refused(why)), _) if rlhf_image::is_image_error(why) => {}
-            (Some(EncodeError::Refused(why)), _) if ["D308", "D324"].contains(&why.code.as_str()) => {
+            (Some(EncodeError::Refused(why)), _) if why.has_code_in(&[Code::TemplateNotAPrefix, Code::TextNotRead]) => {
                 let finding = || Finding::in_row(&encoder.place(row), why, Subject::Call(encoder.index));
                 self.broken.get_or_insert_with(finding);
             }
@@ -151,7 +151,7 @@ impl TemplateStats {
             )
         };
         let place = Subject::Prompt(encoder.index);
-        Some(Finding::warning("D309", place, message, help + plain_form(encoder)))
+        Some(Finding::warning(Code::TemplateAppliedTwice, place, message, help + plain_form(encoder)))
     }
 
     /// D305
@@ -160,7 +160,7 @@ impl TemplateStats {
         let (name, more) = (encoder.response_name(), self.unanswered.more());
         let message = format!("{first} has no response: {name} has no assistant message{more}");
         let help = "leave such rows out of the data: there is nothing to learn from them";
-        Some(Finding::error("D305", Subject::Response(encoder.index), message, help))
+        Some(Finding::error(Code::NoSupervisedToken, Subject::Response(encoder.index), message, help))
     }
 }
 
@@ -176,7 +176,7 @@ fn plain_form(encoder: &Encoder) -> &'static str {
 /// D310
 fn no_template(encoder: &Encoder) -> Finding {
     Finding::error(
-        "D310",
+        Code::NoTemplate,
         Subject::Prompt(encoder.index),
         "`chat(…)` needs a chat template and this checkpoint has none".into(),
         format!(
@@ -192,7 +192,7 @@ fn no_template(encoder: &Encoder) -> Finding {
 fn refusal(encoder: &Encoder, row: &Row, why: &Diagnostic) -> Finding {
     let message = format!("{}: {}", encoder.place(row), why.message);
     let help = why.help.as_deref().unwrap_or("change the messages of such rows, or leave the rows out");
-    Finding::error("D311", Subject::Prompt(encoder.index), message, help)
+    Finding::error(Code::UnknownRole, Subject::Prompt(encoder.index), message, help)
 }
 
 /// D311 if the role of message `at` is a typo, or if the template drops the message.
@@ -210,7 +210,7 @@ fn unknown(encoder: &Encoder, row: &Row, role: &str, more: &str) -> Finding {
     if known.contains(role) {
         let message = format!("{row}: the chat template drops a message with the role `{role}` from this conversation");
         let help = "move its text into another message, or set another template with `template:`";
-        return Finding::error("D311", Subject::Prompt(encoder.index), message, help);
+        return Finding::error(Code::UnknownRole, Subject::Prompt(encoder.index), message, help);
     }
     let message = format!("{row}: role `{role}` is not one this template knows");
     let help = match alike(role, known.iter().map(String::as_str)) {
@@ -220,7 +220,7 @@ fn unknown(encoder: &Encoder, row: &Row, role: &str, more: &str) -> Finding {
             format!("it knows {}{more}", names.join(", "))
         }
     };
-    Finding::error("D311", Subject::Prompt(encoder.index), message, help)
+    Finding::error(Code::UnknownRole, Subject::Prompt(encoder.index), message, help)
 }
 
 /// The usual roles, and the words that the template compares with.

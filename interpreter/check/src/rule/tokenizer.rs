@@ -1,7 +1,7 @@
 //! D306, D318 to D320 and M120: special tokens out of place, and tokenizers that do not fit their template or model.
 
 use rlhf_data::Row;
-use rlhf_lang::diag::Level;
+use rlhf_lang::diag::{Code, Level};
 use rlhf_text::Tokenizer;
 
 use crate::encoder::{Encoder, Example, Tally, TextOrChat};
@@ -74,7 +74,7 @@ impl SpecialTokenStats {
             )
         };
         Some(Finding::warning(
-            "D306",
+            Code::DoubleBos,
             Subject::Prompt(encoder.index),
             message,
             format!("the first two ids of {first} are {bos}, {bos}; {help}"),
@@ -89,7 +89,7 @@ impl SpecialTokenStats {
         let message = format!("{first}: {name} continues after `{mark}`, which ends a response{more}");
         let help = "the model learns to stop there and never generates the rest: remove the token from the data";
         let place = Subject::Response(encoder.index);
-        Some(Finding::warning("D318", place, message, help))
+        Some(Finding::warning(Code::EndInsideResponse, place, message, help))
     }
 
     /// D320
@@ -101,7 +101,7 @@ impl SpecialTokenStats {
             "{first} has `{mark}`, token {id}, and the embedding of `{model}` has {rows} rows{}",
             self.beyond.more()
         );
-        Some(Finding::error("D320", Subject::Call(encoder.index), message, RESIZE))
+        Some(Finding::error(Code::TokenWithoutEmbedding, Subject::Call(encoder.index), message, RESIZE))
     }
 }
 
@@ -127,7 +127,7 @@ fn end(encoder: &Encoder) -> Option<Finding> {
         "rlhf still ends responses there, and lists it in saved models; for other tools add {} to `eos_token_id` in that file",
         end.id
     );
-    let finding = Finding::warning("D319", Subject::Call(encoder.index), message, help);
+    let finding = Finding::warning(Code::EndNotKnown, Subject::Call(encoder.index), message, help);
     Some(finding.with_level(Level::Hint))
 }
 
@@ -141,7 +141,7 @@ fn size(encoder: &Encoder) -> Option<Finding> {
             encoder.call.model,
             last + 1
         );
-        Finding::warning("D320", Subject::Call(encoder.index), message, RESIZE)
+        Finding::warning(Code::TokenWithoutEmbedding, Subject::Call(encoder.index), message, RESIZE)
     })
 }
 
@@ -161,7 +161,7 @@ pub fn check_vocabulary(view: &View, index: usize, own: &Tokenizer, makers: &Tok
     };
     (!own.reads_tokens_of(makers)).then(|| {
         Finding::error(
-            "M120",
+            Code::TokenizerMismatch,
             Subject::TokenReader(index),
             format!(
                 "`{}` uses a different tokenizer from `{}`, whose tokens `{}` holds",

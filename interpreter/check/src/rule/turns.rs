@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use rlhf_lang::diag::Code;
 use rlhf_lang::graph::{ExprRef, Graph, Member, NodeKind, Op, RolloutId, TextOp, Thoughts};
 use rlhf_text::{Message, ThoughtMarks};
 use serde::Serialize;
@@ -71,7 +72,7 @@ pub fn check(encoder: &Encoder) -> Vec<Finding> {
         let near = rlhf_base::files::alike(option, words.clone());
         let help =
             near.map_or("it changes nothing, so leave it out".into(), |near| format!("a similar name in it: `{near}`"));
-        found.push(Finding::warning("D321", Subject::Prompt(encoder.index), message, help));
+        found.push(Finding::warning(Code::UnknownTemplateOption, Subject::Prompt(encoder.index), message, help));
     }
     found
 }
@@ -87,15 +88,15 @@ fn unmarked_thoughts(encoder: &Encoder) -> Option<Finding> {
             );
             let help = "give the model another `template:`, or parse `.text` yourself, with `thoughts: inline` for an environment";
             Some(if needs.answers {
-                Finding::error("D325", place, message, help)
+                Finding::error(Code::UnmarkedThought, place, message, help)
             } else {
-                Finding::warning("D325", place, message, help)
+                Finding::warning(Code::UnmarkedThought, place, message, help)
             })
         }
         ThoughtMarks::Hidden if needs.text => {
             let message =
                 format!("`{name}.text` has the thought and the answer of `{model}` without a mark between them");
-            Some(Finding::warning("D325", place, message, format!("score `{name}.answer`")))
+            Some(Finding::warning(Code::UnmarkedThought, place, message, format!("score `{name}.answer`")))
         }
         _ => None,
     }

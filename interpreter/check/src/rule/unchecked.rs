@@ -1,7 +1,7 @@
 //! D323: prompts, responses and conditions that a row does not determine, so that no other rule can check them. Also the
 //! datasets and the code that a check leaves out.
 
-use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::graph::show::formula;
 use rlhf_lang::graph::{DataFormat, ExprRef, Graph, NodeKind, Op, RewardSource, Scope};
 
@@ -15,7 +15,7 @@ use crate::view::View;
 pub fn check(graph: &Graph, view: &View) -> Vec<Diagnostic> {
     let hint = |what: String, span, unknown| {
         let message = format!("{what}: `{}` is only known at run time", formula(graph, unknown));
-        Diagnostic::hint("D323", span, message)
+        Diagnostic::hint(Code::NotChecked, span, message)
     };
     let mut found = Vec::from_iter(graph.loads(Scope::Step).filter_map(|(data, _, filter)| {
         let unknown = view.filters[data.0 as usize].as_ref()?.unknown()?;

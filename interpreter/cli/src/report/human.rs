@@ -4,7 +4,7 @@ use std::fmt;
 
 use miette::{GraphicalReportHandler, GraphicalTheme, LabeledSpan, Severity, SourceCode, ThemeCharacters, ThemeStyles};
 use rlhf_base::secrets;
-use rlhf_lang::diag::{Diagnostic, Label, Level};
+use rlhf_lang::diag::{Diagnostic, Label, Level, NO_CODE};
 use rlhf_lang::source::{FileId, Source, Sources};
 
 use super::excerpt::Excerpt;
@@ -70,7 +70,7 @@ impl MietteDiagnostic {
         let excerpt = first.map(|file| marked(sources, file, &d.labels, width));
         let (source, labels) = excerpt.unzip();
         let related = |file: FileId| {
-            let mut other = Diagnostic::bare("", format!("and in {}", sources.get(file).name));
+            let mut other = Diagnostic::bare(NO_CODE, format!("and in {}", sources.get(file).name));
             (other.level, other.labels) = (Level::Hint, d.labels.clone());
             other.labels.retain(|label| label.span.file == file);
             MietteDiagnostic::new(sources, &other, width)

@@ -8,7 +8,7 @@ use rlhf_checkpoint::files;
 use rlhf_driver::Program;
 use rlhf_lang::compile::Compiled;
 use rlhf_lang::graph::{Data, DataFormat, RewardSource};
-use rlhf_workers::process::Code;
+use rlhf_workers::process::UserCode;
 
 /// Lists the program, its imports, data and reward scripts, and the tokenizers of local checkpoints. A relative path is resolved
 /// against both the program's folder and the working directory.
@@ -33,7 +33,9 @@ pub fn reads(program: &Program, compiled: &Compiled) -> BTreeSet<PathBuf> {
         }
     }
     paths.extend(
-        scripts.clone().filter_map(|name| Code::local_file(&program.folder, name).filter(|_| !name.ends_with(".py"))),
+        scripts
+            .clone()
+            .filter_map(|name| UserCode::local_file(&program.folder, name).filter(|_| !name.ends_with(".py"))),
     );
     let files = data.iter().filter(|d| !matches!(d.format, DataFormat::Range | DataFormat::Pool));
     let parts = files.clone().flat_map(|data| rlhf_data::data_files(data, &program.folder)).flatten();

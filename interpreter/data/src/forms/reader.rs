@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use rlhf_graph::diag::Code;
 use rlhf_graph::{Column, Data, DataFormat, Elem, TextPrompts};
 use rlhf_text::{Message, PLAIN_TEXT, as_text, prefix};
 use serde_json::{Map, Value as Json, json};
@@ -134,7 +135,7 @@ impl<'r> FormReader<'r> {
                 advice::mapping(self.data, completion, &completion.source)
             );
             let problem = format!("`{}` is both the prompt and the completion", completion.source);
-            return Err(FormError { code: "D301", problem, help });
+            return Err(FormError { code: Code::MissingColumn, problem, help });
         }
 
         let Some(cell) = self.declared(completion) else { return Ok(false) };
@@ -519,7 +520,7 @@ impl<'r> FormReader<'r> {
     fn ambiguous(&self, column: &Column, names: Vec<&str>) -> FormError {
         let choices = Vec::from_iter(names.iter().map(|name| advice::mapping(self.data, column, name)));
         FormError {
-            code: "D301",
+            code: Code::MissingColumn,
             problem: format!("`{}` could be `{}`", column.name, names.join("` or `")),
             help: format!("choose one: {}", choices.join(" or ")),
         }
@@ -533,9 +534,9 @@ impl<'r> FormReader<'r> {
     fn take_messages(&mut self, cell: Cell<'r>) -> Result<Vec<Message>> {
         self.reading.mark(cell.index);
         conversation::messages(cell.value).map_err(|error| match error {
-            CellError::Part(problem, help) => FormError { code: "D302", problem, help },
+            CellError::Part(problem, help) => FormError { code: Code::WrongColumnType, problem, help },
             _ => FormError {
-                code: "D302",
+                code: Code::WrongColumnType,
                 problem: format!("`{}` is {}, not a list of messages", cell.name, describe(cell.value)),
                 help: conversation::FORM.into(),
             },

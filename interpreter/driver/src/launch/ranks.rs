@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::path::Path;
 
 use rlhf_base::untrusted;
-use rlhf_lang::diag::{Diagnostic, Level};
+use rlhf_lang::diag::{Code, Diagnostic, Level};
 use rlhf_plan::job::{Event, RANKS, rank_log};
 
 use super::{Blame, Inbox, Launcher, LocalRanks, RankExit, RankProcess};
@@ -187,7 +187,7 @@ impl Ranks {
         self.reported_blame.unwrap_or_else(|| match self.cause() {
             Some((_, Cause::Ended(RankExit::Signal(_)))) => Blame::OwnRank,
             // The error of another rank arrives with its own code.
-            Some((_, Cause::Lost(_, error))) if error.as_ref().is_none_or(|d| d.code == "R402") => Blame::Peers,
+            Some((_, Cause::Lost(_, error))) if error.as_ref().is_none_or(|d| d.code == Code::RankLost) => Blame::Peers,
             _ => Blame::Program,
         })
     }

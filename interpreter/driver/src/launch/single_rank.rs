@@ -3,7 +3,7 @@
 use std::ffi::OsStr;
 use std::time::Duration;
 
-use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_plan::job::{Event, JOB, rank_log};
 use serde::Serialize;
 use tempfile::TempDir;
@@ -44,7 +44,7 @@ impl SingleRank {
         match self.inbox.receive(Duration::MAX) {
             Some(Message::Event(_, event)) => Ok(Some(*event)),
             Some(Message::Exited(_, exit)) => {
-                let d = Diagnostic::bare("R402", format!("the rank ended without an answer ({exit})"));
+                let d = Diagnostic::bare(Code::RankLost, format!("the rank ended without an answer ({exit})"));
                 Err(d.help(self.process.log_tail(8)).into())
             }
             _ => Ok(None),

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use rlhf_lang::diag::{Diagnostic, Level};
+use rlhf_lang::diag::{Code, Diagnostic, Level};
 use rlhf_lang::display::number::count;
 use rlhf_plan::estimate::cluster::Cluster;
 use rlhf_plan::job::{DeviceType, Job};
@@ -205,5 +205,5 @@ fn numbered(noun: &str, numbers: &[usize]) -> String {
 }
 
 fn idle_warning(message: String) -> Diagnostic {
-    Diagnostic { level: Level::Warning, ..Diagnostic::bare("P208", message) }
+    Diagnostic { level: Level::Warning, ..Diagnostic::bare(Code::IdleMesh, message) }
 }

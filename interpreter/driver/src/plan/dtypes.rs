@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use rlhf_base::untrusted;
-use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::diag::{Diagnostic, NO_CODE};
 use rlhf_lang::graph::{Dtype, Graph};
 use rlhf_plan::job::{DeviceType, JOB, PLAN};
 
@@ -69,6 +69,6 @@ pub fn check_effect(graph: &Graph, dtype: Dtype) -> Option<Diagnostic> {
     loaded().all(|m| m.dtype.is_some_and(|own| own != dtype)).then(|| {
         let name = dtype.name();
         let message = format!("`--dtype {name}` has no effect: every model declares its own dtype");
-        Diagnostic::warning("", first.span, message).help("remove `dtype:` from the models that follow the flag")
+        Diagnostic::warning(NO_CODE, first.span, message).help("remove `dtype:` from the models that follow the flag")
     })
 }

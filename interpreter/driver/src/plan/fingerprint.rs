@@ -2,7 +2,7 @@
 //!
 //! A comment line in the file has one digest per call, of its workload and its model. Without that line nothing is compared.
 
-use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::graph::{Dtype, Graph, Scope};
 use rlhf_lang::source::Span;
 use rlhf_plan::estimate::work::{MeanLengths, PassLimits, Workload};
@@ -37,7 +37,7 @@ pub fn check(plan: &str, graph: &Graph, span: Span) -> Option<Diagnostic> {
     }
     let message =
         format!("this plan was made for another version of `{}`, which differs in {}", graph.name, names.join(", "));
-    let d = Diagnostic::warning("P212", span, message);
+    let d = Diagnostic::warning(Code::StalePlan, span, message);
     Some(d.help("it still gives the same results; `rlhf plan` finds the fastest one for this version"))
 }
 

@@ -1,6 +1,6 @@
 //! P221: the forecast with and without partial rollouts. `stale:` changes results, so the planner only advises.
 
-use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::display::number::duration;
 use rlhf_lang::graph::{Graph, NodeKind, Scope, Stale};
 use rlhf_lang::source::Sources;
@@ -37,7 +37,7 @@ pub fn advice(
             "partial rollouts do not pay here: an iteration takes {now}, and {whole} with `stale: {}`",
             own.lag()
         );
-        return Some(Diagnostic::hint("P221", node.span, message).help(
+        return Some(Diagnostic::hint(Code::PartialRollouts, node.span, message).help(
             "they pay where devices wait for a few long responses; `--like RUN` or `--response-tokens` gives the planner real lengths",
         ));
     }
@@ -52,7 +52,7 @@ pub fn advice(
         node.name
     );
     Some(
-        Diagnostic::hint("P221", node.span, message)
+        Diagnostic::hint(Code::PartialRollouts, node.span, message)
             .help("that samples with older weights, and so changes the results; `async_grpo` has the loss for it"),
     )
 }

@@ -7,7 +7,7 @@ use rlhf_check::Scripts;
 use rlhf_hub as hub;
 use rlhf_hub::progress::Observer;
 use rlhf_lang::compile::Request;
-use rlhf_lang::diag::{Diagnostic, Level};
+use rlhf_lang::diag::{Code, Diagnostic, Level};
 use rlhf_lang::graph::Graph;
 use rlhf_lang::plan::compile_plan;
 use rlhf_lang::source::{Sources, Span};
@@ -201,7 +201,7 @@ pub fn check(
                 Some(on) if planned != on.ranks() => {
                     let ranks = on.ranks();
                     let message = format!("the plan is for {planned} devices, and {on} has {ranks}");
-                    let d = Diagnostic::warning("P206", span, message);
+                    let d = Diagnostic::warning(Code::NoSuchGpu, span, message);
                     Some(d.help("`rlhf plan` with the same `--on` finds one for them"))
                 }
                 Some(_) => None,
@@ -234,7 +234,7 @@ fn check_feasible(graph: &Graph, folder: &Path, on: &Cluster, scripts: Scripts) 
 fn unknown_shapes(graph: &Graph, on: &Cluster) -> Diagnostic {
     let message =
         format!("whether `{}` fits on {on} is unknown: a model's checkpoint is not on this machine", graph.name);
-    let mut d = Diagnostic::bare("D315", message);
+    let mut d = Diagnostic::bare(Code::NoCheckpoint, message);
     d.level = Level::Warning;
     d.help("its config.json is enough")
 }
@@ -258,7 +258,7 @@ fn check_cost(
 
 /// Makes the P206 hint for an unknown device kind, on which no plan can be estimated.
 pub fn unknown_device(kind: &str, span: Span) -> Diagnostic {
-    let d = Diagnostic::hint("P206", span, format!("unknown device `{kind}`"));
+    let d = Diagnostic::hint(Code::NoSuchGpu, span, format!("unknown device `{kind}`"));
     d.help(format!("known devices: {}; `--on cluster.toml` describes others", DeviceSpec::names()))
 }
 

@@ -6,7 +6,7 @@ use rlhf_check::Scripts;
 use rlhf_checkpoint::Config;
 use rlhf_hub::progress::Observer;
 use rlhf_hub::{self as hub, Parts};
-use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::diag::{Code, Diagnostic, NO_CODE};
 use rlhf_lang::graph::{AxisSize, Graph, Model, ModelKind};
 use rlhf_lang::source::Span;
 use rlhf_plan::estimate::cluster::Cluster;
@@ -166,7 +166,7 @@ pub fn too_long(calls: &Calls) -> Vec<Diagnostic> {
                 "prompts of {prompt:.0} tokens and responses of {response:.0} exceed `{}`'s {positions} positions",
                 graph.model(model).name
             );
-            Diagnostic::warning("M119", graph.dag.node(call.node).span, message)
+            Diagnostic::warning(Code::ContextOverflow, graph.dag.node(call.node).span, message)
                 .help("`--prompt-tokens` and `--response-tokens` set these lengths")
         })
     });
@@ -215,7 +215,7 @@ fn read(dir: &Path, span: Span) -> Result<(ModelShape, Config)> {
     let path = dir.join("config.json");
     let wrong = |what: String| {
         let message = format!("{}: {what}", path.display());
-        let d = Diagnostic::error("", span, message);
+        let d = Diagnostic::error(NO_CODE, span, message);
         Error::from(d.help("without `architectures` and `model_type`, its sizes are read as Llama's"))
     };
     let text = std::fs::read_to_string(&path).map_err(|e| wrong(e.to_string()))?;

@@ -1,7 +1,7 @@
 //! The limit on address space, `ulimit -v`. Unlike the machine's memory, it applies to each rank alone.
 
 use rlhf_base::memory::address_space_limit;
-use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::display::number;
 
 use super::host_needs::HostNeeds;
@@ -32,5 +32,5 @@ pub fn refusal(tensor_bytes: u64, host: &HostNeeds, threads: usize) -> Option<Di
     let help = format!(
         "code and threads {own} · models {tensors} · responses and pools {responses}; raise the limit, lower the batch, or use more ranks"
     );
-    Some(Diagnostic::error("P201", host.span(), message).help(help))
+    Some(Diagnostic::error(Code::OutOfMemory, host.span(), message).help(help))
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use rlhf_lang::diag::{Diagnostic, Level};
+use rlhf_lang::diag::{Diagnostic, Level, NO_CODE};
 use rlhf_plan::job::Job;
 use rlhf_reports::{Input, InputKind};
 
@@ -35,7 +35,7 @@ pub fn compare(
             }
             InputKind::Data | InputKind::Weights | InputKind::Template => continue,
         };
-        let changed = Diagnostic::bare("", format!("{input} has changed since the run read it")).help(help);
+        let changed = Diagnostic::bare(NO_CODE, format!("{input} has changed since the run read it")).help(help);
         reporter.diagnostic(Diagnostic { level: Level::Warning, ..changed });
     }
     Ok(current)

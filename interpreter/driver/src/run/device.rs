@@ -1,6 +1,6 @@
 //! The device of a new run. Without `--device` it tries the GPUs, and falls back to the CPU if it cannot start on them.
 
-use rlhf_lang::diag::{Diagnostic, Level};
+use rlhf_lang::diag::{Code, Diagnostic, Level, NO_CODE};
 use rlhf_lang::display::number;
 use rlhf_plan::job::DeviceType;
 
@@ -120,11 +120,11 @@ pub fn claim_gpus(ranks: usize) -> Result<String> {
 
 /// Whether an error of a starting run is a fault of the device, which the CPU may not have.
 pub fn is_device_fault(error: &Diagnostic) -> bool {
-    match &*error.code {
+    match error.known_code() {
         _ if error.level != Level::Error => false,
         // A rank has crashed, stalled or run out of memory, or the collectives have failed their trial.
-        "R402" | "R426" => true,
-        "" | "P201" => {
+        Some(Code::RankLost | Code::CollectivesFailed) => true,
+        None | Some(Code::OutOfMemory) => {
             // The user's names and paths are in backticks.
             let mut unquoted = error.message.split('`').step_by(2);
             unquoted.any(|text| DEVICE_TERMS.iter().any(|term| text.contains(term)))
@@ -154,5 +154,5 @@ fn without_log_references(help: &str) -> String {
 }
 
 fn warning(message: String) -> Diagnostic {
-    Diagnostic { level: Level::Warning, ..Diagnostic::bare("", message) }
+    Diagnostic { level: Level::Warning, ..Diagnostic::bare(NO_CODE, message) }
 }

@@ -4,7 +4,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use rlhf_checkpoint::files::BASE_SUFFIX;
-use rlhf_lang::diag::{Diagnostic, Level};
+use rlhf_lang::diag::{Diagnostic, Level, NO_CODE};
 use rlhf_lang::display::number::bytes;
 use rlhf_plan::job::{BEST, END_STATE, KEPT, RESUME, STAGING};
 use rlhf_plan::shape::ModelShape;
@@ -51,7 +51,7 @@ pub fn check(out: &Path, settings: &SaveSettings, shapes: &[ModelShape]) -> Resu
         out.display(),
         bytes(free as u64)
     );
-    let error = Diagnostic::bare("", message).help(format!(
+    let error = Diagnostic::bare(NO_CODE, message).help(format!(
         "its models take {} and its resume state {}, and a save is complete before the earlier one is removed; free some space, \
          keep fewer checkpoints, or choose another disk with `--out`",
         bytes(size.models as u64),

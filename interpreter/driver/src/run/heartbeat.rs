@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rlhf_lang::diag::{Diagnostic, Level};
+use rlhf_lang::diag::{Code, Diagnostic, Level};
 use rlhf_plan::job::{HEARTBEAT_MILLIS, stall_warning};
 
 use crate::launch::{LocalRanks, Ranks};
@@ -63,7 +63,7 @@ impl Heartbeat {
             "{setting} ends a run after {} s without progress; `--restarts N` then resumes it",
             timeout.as_secs_f64()
         );
-        let mut stall = Diagnostic::bare("R402", message).help(help);
+        let mut stall = Diagnostic::bare(Code::RankLost, message).help(help);
         if reached != timeout {
             stall.level = Level::Warning;
         }

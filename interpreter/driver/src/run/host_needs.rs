@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::graph::display::number;
 use rlhf_lang::graph::{AxisId, Graph, NodeKind, RolloutId, Schedule};
 use rlhf_lang::source::Span;
@@ -111,7 +111,7 @@ impl HostNeeds {
             let message =
                 format!("this run's episodes need about {} processes, and the limit is {limit}", self.processes());
             let help = "lower `workers:` of the `env`, which counts per replica, or raise `ulimit -u` or the container's limit";
-            return Some(Diagnostic::error("P201", self.span, message).help(help));
+            return Some(Diagnostic::error(Code::OutOfMemory, self.span, message).help(help));
         }
         let left = number::bytes(memory.filter(|memory| self.bytes() > *memory)?);
         let message = format!(
@@ -123,7 +123,7 @@ impl HostNeeds {
         let help = format!(
             "responses and pools {responses} · episodes {episodes}; lower the batch, `stale`, a pool's `size`, or `workers:` of the `env`"
         );
-        Some(Diagnostic::error("P201", self.span, message).help(help))
+        Some(Diagnostic::error(Code::OutOfMemory, self.span, message).help(help))
     }
 
     fn episode_bytes(&self) -> f64 {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use rlhf_hub::progress::Observer;
 use rlhf_hub::{self as hub, Parts};
-use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::display::number;
 use rlhf_lang::graph::{AxisSize, DataFormat, Dtype, Graph, Model, ModelKind, NodeKind};
 use rlhf_lang::source::Span;
@@ -222,7 +222,7 @@ fn too_large(graph: &Graph, dtype: Dtype, device: &DeviceSpec, need: &Memory, av
     }
     ways.extend(["a smaller checkpoint", "shorter responses"]);
     let help = format!("{}; {}", parts.join(" · "), advice::to_need_less(&ways));
-    Diagnostic::error("P201", span, message).help(help)
+    Diagnostic::error(Code::OutOfMemory, span, message).help(help)
 }
 
 /// Adds to P201 the memory that other processes hold on the fullest GPU of so many ranks.

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::diag::{Diagnostic, NO_CODE};
 use rlhf_lang::graph::Graph;
 use rlhf_plan::job::Event;
 
@@ -64,7 +64,7 @@ impl Publisher {
         let why = self.repository.push(&model).map(|line| reporter.notice(line)).err()?;
         let out = shell::quoted(&out.display().to_string());
         let help = format!("it is saved; `rlhf push {out} {to}` tries again");
-        let error = Diagnostic::bare("", why).help(help);
+        let error = Diagnostic::bare(NO_CODE, why).help(help);
         reporter.diagnostic(error.clone());
         Some(error)
     }

@@ -6,7 +6,7 @@ use std::sync::mpsc::Sender;
 
 use rlhf_base::secrets;
 use rlhf_hub::progress::{Observer, Progress, Task};
-use rlhf_lang::diag::{Diagnostic, Level};
+use rlhf_lang::diag::{Code, Diagnostic, Level};
 use rlhf_lang::source::{Sources, Span};
 use rlhf_plan::job;
 
@@ -107,15 +107,23 @@ impl<'a> Reporter<'a> {
         secrets::mask_diagnostic(&mut diagnostic);
         if diagnostic.level == Level::Error {
             self.failure.get_or_insert_with(|| diagnostic.clone());
-        } else if matches!(&*diagnostic.code, "D314" | "D326")
+        } else if diagnostic.has_code_in(&[Code::TooFewRows, Code::UnseenMedia])
             && !self.row_warnings.insert((diagnostic.code.clone(), diagnostic.span()))
         {
             return;
         }
-        if matches!(&*diagnostic.code, "R415" | "R417") && !self.reward_warnings.insert(diagnostic.message.clone()) {
+        if diagnostic.has_code_in(&[Code::ThoughtScored, Code::HiddenVariable])
+            && !self.reward_warnings.insert(diagnostic.message.clone())
+        {
             return;
         }
-        if matches!(&*diagnostic.code, "R422" | "R423" | "R424" | "R425") && self.is_allowed(&diagnostic) {
+        if diagnostic.has_code_in(&[
+            Code::OtherRoleTrained,
+            Code::SkippedInBaseline,
+            Code::PrefixTrained,
+            Code::EpisodeWithoutPrompt,
+        ]) && self.is_allowed(&diagnostic)
+        {
             return;
         }
 

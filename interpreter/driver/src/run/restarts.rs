@@ -5,6 +5,7 @@ use std::sync::mpsc::Sender;
 use std::time::Duration;
 
 use rlhf_base::fault_policy::FaultPolicy;
+use rlhf_lang::diag::Code;
 
 use super::device::{self, DeviceChoice};
 use super::reporter::{GpuAttempt, Reporter};
@@ -97,7 +98,7 @@ pub(super) fn run(
 
         // A restart on these machines would wait for the silent one.
         let needs_other_machines = matches!(failure.blame, Blame::SilentTask(_)) && policy.abandons_lost_machines();
-        if failure.cause.code != "R402" || inbox.is_stopping || limit == 0 || needs_other_machines {
+        if failure.cause.code != Code::RankLost || inbox.is_stopping || limit == 0 || needs_other_machines {
             return Err(give_up(failure, &request, &policy, reporter, inbox));
         }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::source::Span;
 
 /// The first warning on each subject and span. A subject is a code, or else a message without its digits, which differ by rank.
@@ -24,7 +24,7 @@ impl ShownWarnings {
         let first = self.0.entry((subject, warning.span()));
         let first = first.or_insert_with(|| FirstWarning { rank, message: warning.message.clone() });
 
-        first.rank == rank || (rank == 0 && warning.code != "R402" && warning.message != first.message)
+        first.rank == rank || (rank == 0 && warning.code != Code::RankLost && warning.message != first.message)
     }
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use rlhf_base::files;
 use rlhf_check::{Extent, Scripts, Session};
 use rlhf_hub::{self as hub, Parts};
-use rlhf_lang::diag::{Diagnostic, Level};
+use rlhf_lang::diag::{Code, Diagnostic, Level, NO_CODE};
 use rlhf_lang::graph::{Data, DataFormat, Graph, RewardSource, listed_paths};
 use rlhf_lang::source::Sources;
 use rlhf_plan::estimate::advice;
@@ -16,7 +16,7 @@ use rlhf_plan::estimate::forecast::Forecast;
 use rlhf_plan::estimate::search::{SearchBudget, search};
 use rlhf_plan::job::Keep;
 use rlhf_plan::shape::ModelShape;
-use rlhf_workers::process::Code;
+use rlhf_workers::process::UserCode;
 
 use super::save_size::SaveSettings;
 use super::validate::{Validated, validate};
@@ -63,7 +63,7 @@ pub fn check_job(
     }
 
     let Some(run) = validate(&request, &options.observer)? else {
-        let idle = Diagnostic::bare("", "the run has completed all its iterations, so the job will end at once");
+        let idle = Diagnostic::bare(NO_CODE, "the run has completed all its iterations, so the job will end at once");
         let warning = Diagnostic { level: Level::Warning, ..idle.help("a larger `steps=N` extends it") };
         return Ok(JobCheck { warnings: vec![warning], ..JobCheck::default() });
     };
@@ -87,7 +87,7 @@ pub(super) fn excuse_absent_files(diagnostics: &mut [Diagnostic], graph: &Graph,
     let code = graph.rewards.iter().filter_map(|reward| match &reward.source {
         RewardSource::Python { file, span, .. } => {
             let others = reward.options.rewards.iter().filter_map(|name| Some(name.rsplit_once(':')?.0));
-            let is_missing = |name: &str| !name.starts_with("std.") && Code::find(folder, name).is_none();
+            let is_missing = |name: &str| !name.starts_with("std.") && UserCode::find(folder, name).is_none();
             others.chain([file.as_str()]).any(is_missing).then_some(*span)
         }
         // The check of a command only looks for its executable.
@@ -95,9 +95,9 @@ pub(super) fn excuse_absent_files(diagnostics: &mut [Diagnostic], graph: &Graph,
         RewardSource::Http { .. } => None,
     });
 
-    let mut excused = Vec::from_iter(data.map(|data| ("D300", data.path_span)));
-    excused.extend(templates.map(|model| ("D310", model.span)));
-    excused.extend(code.map(|span| ("D312", span)));
+    let mut excused = Vec::from_iter(data.map(|data| (Code::UnreadableData, data.path_span)));
+    excused.extend(templates.map(|model| (Code::NoTemplate, model.span)));
+    excused.extend(code.map(|span| (Code::RewardUnresolvable, span)));
     for diagnostic in diagnostics {
         if excused.iter().any(|(code, span)| diagnostic.code == *code && diagnostic.span() == Some(*span)) {
             *diagnostic = left_to_nodes(diagnostic.clone());
@@ -147,7 +147,7 @@ fn check_validated(run: &Validated, options: &RunOptions, submission: Submission
 fn unchecked_dataset(data: &Data, folder: &Path) -> Option<Diagnostic> {
     (data.format == DataFormat::Hf && hub::local_dataset(data, folder).is_none()).then(|| {
         let message = format!("`{}` is not on this machine, so its rows are first checked on the nodes", data.path);
-        Diagnostic::warning("D300", data.path_span, message)
+        Diagnostic::warning(Code::UnreadableData, data.path_span, message)
             .help("`rlhf setup` with this program downloads a dataset of the hub")
     })
 }

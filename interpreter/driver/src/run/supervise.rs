@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use rlhf_base::disk;
 use rlhf_base::fault_policy::FaultPolicy;
-use rlhf_lang::diag::{Diagnostic, Level};
+use rlhf_lang::diag::{Code, Diagnostic, Level};
 use rlhf_lang::display::number;
 use rlhf_plan::job::{CURVES, Event, Job};
 use rlhf_reports::{Input, Run, curves_svg};
@@ -243,8 +243,8 @@ fn failure(job: &Job, local: &LocalRanks, ranks: &Ranks) -> Diagnostic {
     let graph = &job.graph;
     let node = graph.dag.order().find(|id| Some(graph.dag.node(*id).name.as_str()) == call);
     let d = match node {
-        Some(id) => Diagnostic::error("R402", graph.dag.node(id).span, message),
-        None => Diagnostic::bare("R402", message),
+        Some(id) => Diagnostic::error(Code::RankLost, graph.dag.node(id).span, message),
+        None => Diagnostic::bare(Code::RankLost, message),
     };
     let process = ranks.process(rank);
     let log = process.log.display();

@@ -7,7 +7,7 @@ use rlhf_base::secrets;
 use rlhf_check::{Extent, Preview, Scripts, Session};
 use rlhf_hub::progress::Observer;
 use rlhf_hub::{self as hub, HubModel, Parts};
-use rlhf_lang::diag::{Diagnostic, Level};
+use rlhf_lang::diag::{Code, Diagnostic, Level, NO_CODE};
 use rlhf_lang::graph::{Dtype, Graph};
 use rlhf_lang::source::Sources;
 use rlhf_plan::job::{DeviceType, Job, MANIFEST};
@@ -298,7 +298,7 @@ fn check(
                     placement::choose(&options.placement, &allocation, &program, graph, &mut sources, observer)?;
                 // `--plan auto` reads the checkpoints too, and would repeat their diagnostics.
                 found.retain(|d| {
-                    d.code != rlhf_check::CHECKPOINT || diagnostics.iter().all(|known| known.message != d.message)
+                    d.code != Code::NoCheckpoint || diagnostics.iter().all(|known| known.message != d.message)
                 });
                 diagnostics.extend(found);
                 chosen
@@ -311,7 +311,7 @@ fn check(
         }
     }
     // A missing checkpoint is resolved again before the launch, and is an error then.
-    let is_deferred = |d: &Diagnostic| d.code == rlhf_check::CHECKPOINT && d.level == Level::Warning;
+    let is_deferred = |d: &Diagnostic| d.code == Code::NoCheckpoint && d.level == Level::Warning;
     diagnostics.retain(|d| d.level != Level::Hint && !is_deferred(d));
     if !has_errors(&diagnostics) {
         diagnostics.extend(unavailable.map(|model| match request.submitted {
@@ -325,7 +325,7 @@ fn check(
         if is_sound {
             let message = format!("`{}` has no `step`, so there is nothing to run", program.name);
             let help = "a library is imported by a program: `use \"mine.rlhf\" { f }`";
-            diagnostics.push(Diagnostic::bare("", message).help(help));
+            diagnostics.push(Diagnostic::bare(NO_CODE, message).help(help));
         }
         return Err(Error::from(diagnostics).with_sources(&sources));
     };

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use indexmap::{IndexMap, IndexSet};
+use rlhf_lang::diag::Code;
 
 use crate::params::Params;
 use crate::{Error, Program, Result, program};
@@ -62,9 +63,9 @@ pub fn remove_unknown(program: &mut Program, shared: &[String]) -> Vec<String> {
     loop {
         let diagnostics = program.compile().diagnostics;
         let is_unknown = |name: &&String| {
-            diagnostics.iter().any(|diagnostic| match &*diagnostic.code {
-                "E012" => diagnostic.message.contains(&format!("no parameter `{name}`")),
-                "L002" => diagnostic.message.starts_with(&format!("`{name}=` has no effect")),
+            diagnostics.iter().any(|diagnostic| match diagnostic.known_code() {
+                Some(Code::UnknownParam) => diagnostic.message.contains(&format!("no parameter `{name}`")),
+                Some(Code::UnusedParam) => diagnostic.message.starts_with(&format!("`{name}=` has no effect")),
                 _ => false,
             })
         };

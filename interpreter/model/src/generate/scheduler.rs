@@ -14,6 +14,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
+use rlhf_graph::diag::Code;
 use rlhf_image::tokens::{SequenceImages, is_image};
 use rlhf_kernels::attention::Prefix;
 use rlhf_kernels::sample::{Draw, SampleError};
@@ -750,6 +751,6 @@ impl<'a> GenerationContext<'a> {
         let token = sequence.tokens.len();
         let response = sample;
         let row = data_row(row);
-        Fault::code("R401", format!("{what} at token {token} of response {response} to row {row}"))
+        Fault::code(Code::NotFinite, format!("{what} at token {token} of response {response} to row {row}"))
     }
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use rlhf_checkpoint::vision::{Linear, NormLayer, PositionTable, Projector, Tower, TowerBlock};
 use rlhf_checkpoint::{Activation, NormKind};
+use rlhf_graph::diag::Code;
 use rlhf_kernels::cuda::nvtx;
 use tch::{Device, Kind, Tensor};
 
@@ -47,7 +48,7 @@ impl TowerWeights {
         if let Some(name) = missing.keys().next() {
             let message =
                 format!("the model gets an image, and `{}` has no tensor `{name}`", source.checkpoint.display());
-            return Err(Fault::code(rlhf_image::UNSUPPORTED, message).help(INCOMPLETE));
+            return Err(Fault::code(Code::ImagesWithoutTower, message).help(INCOMPLETE));
         }
         Ok(TowerWeights { tower, tensors, kind, device: source.device })
     }

@@ -1,6 +1,7 @@
 //! The input of a tower: an image resized, split and normalized as its processor does.
 
 use rlhf_checkpoint::vision::processor::{Filter, Processor, Sizing};
+use rlhf_graph::diag::Code;
 use rlhf_image::tokens::{ImageSpan, View};
 use rlhf_image::{Pixels, Size, Tiling, store};
 use tch::{Kind, Tensor};
@@ -37,7 +38,7 @@ pub(super) fn normalized(tile: &Tensor, processor: &Processor) -> Tensor {
 
 pub(super) fn other_layout() -> Fault {
     Fault::code(
-        rlhf_image::UNSUPPORTED,
+        Code::ImagesWithoutTower,
         "the model gets the tokens of an image that another kind of processor has made",
     )
     .help("`prompt:` of the call tokenizes the prompt again for this model")

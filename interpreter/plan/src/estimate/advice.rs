@@ -2,7 +2,7 @@
 
 use std::cell::OnceCell;
 
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Code, Diagnostic};
 use rlhf_graph::display::number::{self, duration};
 use rlhf_graph::source::Span;
 use rlhf_graph::{Base, Dtype, Graph, Model, Node, NodeKind};
@@ -18,7 +18,7 @@ use crate::logits::LogitsExchange;
 use crate::placement::Placement;
 
 /// Plans that [`soon`] tries.
-const TRIED: usize = 2_000;
+const QUICK_SEARCH_PLANS: usize = 2_000;
 
 /// Thresholds, as fractions of an iteration: idle devices, a reward, one resharding, and reloading offloaded state.
 const IDLE: f64 = 0.5;
@@ -28,80 +28,85 @@ const RELOADING: f64 = 0.05;
 
 /// P201, P208, P209, P211, P213 and P216: the checks that need model shapes and devices. `forecast` is the placement's.
 pub fn check(calls: &Calls, placement: &Placement, forecast: &Forecast) -> Vec<Diagnostic> {
-    let own = Advice::new(calls, placement, forecast);
-    let full = own.full();
-    if !full.is_empty() {
+    let advice = Advice::new(calls, placement, forecast);
+    let memory_errors = advice.out_of_memory();
+    if !memory_errors.is_empty() {
         // Speed is irrelevant for a plan that does not fit.
-        return full;
+        return memory_errors;
     }
-    let mut found = own.idle();
-    found.extend(own.moving());
-    found.extend(own.reloading());
-    found.extend(own.host_memory());
-    found.extend(own.rewards());
-    found
+
+    let mut diagnostics = advice.idle_devices();
+    diagnostics.extend(advice.slow_reshardings());
+    diagnostics.extend(advice.slow_reloads());
+    diagnostics.extend(advice.host_memory());
+    diagnostics.extend(advice.slow_rewards());
+    diagnostics
 }
 
 /// The findings that no plan can fix, given the best: a slow reward (P216), and too little host memory (P213).
-pub fn unavoidable(calls: &Calls, found: &SearchResult) -> Vec<Diagnostic> {
-    let own = Advice::new(calls, &found.placement, &found.best);
-    own.host_memory().into_iter().chain(own.rewards()).collect()
+pub fn unavoidable(calls: &Calls, result: &SearchResult) -> Vec<Diagnostic> {
+    let advice = Advice::new(calls, &result.placement, &result.best);
+    advice.host_memory().into_iter().chain(advice.slow_rewards()).collect()
 }
 
 /// A [`search`] of some hundredths of a second, to learn whether any plan fits.
 pub fn soon(calls: &Calls) -> Result<SearchResult, Box<Forecast>> {
-    let budget = SearchBudget { plans: TRIED, ..SearchBudget::default() };
+    let budget = SearchBudget { plans: QUICK_SEARCH_PLANS, ..SearchBudget::default() };
     search(calls, &[], &budget)
 }
 
-/// P201 for a search in which no plan fits; `least` comes closest.
-pub fn too_small(calls: &Calls, least: &Forecast) -> Diagnostic {
+/// P201 for a search in which no plan fits; `closest` comes closest.
+pub fn too_small(calls: &Calls, closest: &Forecast) -> Diagnostic {
     let graph = calls.costs.workload.graph;
-    let Some(held) = least.peak() else {
-        return Diagnostic::bare("P201", format!("{} has no devices", least.cluster));
+    let Some(usage) = closest.peak() else {
+        return Diagnostic::bare(Code::OutOfMemory, format!("{} has no devices", closest.cluster));
     };
-    let resident = held.total() - held.activations;
+
+    let resident = usage.total() - usage.activations;
     let trains = |node: &&Node| matches!(node.kind, NodeKind::Train(_));
     let mut nodes = graph.dag.order().map(|id| graph.dag.node(id));
     // Gradients and optimizer state are blamed on training, whichever call has the largest activations.
-    let trained = nodes.find(trains).filter(|_| resident > held.activations);
-    let place = trained.map(|n| n.span).or(span(graph, &held.largest));
+    let trained = nodes.find(trains).filter(|_| resident > usage.activations);
+    let place = trained.map(|n| n.span).or(span(graph, &usage.largest));
+
     let message = format!(
         "`{}` does not fit on {}: the smallest plan needs {} on a device with {}",
         graph.name,
-        least.cluster,
-        number::bytes(held.total()),
-        number::bytes(least.device_memory)
+        closest.cluster,
+        number::bytes(usage.total()),
+        number::bytes(closest.device_memory)
     );
-    let mut ways = model_remedies(graph, calls.costs.workload.dtype, &calls.costs.cluster.device);
-    ways.extend(["more devices", "a smaller checkpoint"]);
-    ways.extend(trained.is_none().then_some("shorter responses"));
-    let help = to_need_less(&ways);
-    Diagnostic::error("P201", place.unwrap_or_default(), message).help(format!("{}; {help}", parts(held)))
+    let mut remedies = model_remedies(graph, calls.costs.workload.dtype, &calls.costs.cluster.device);
+    remedies.extend(["more devices", "a smaller checkpoint"]);
+    remedies.extend(trained.is_none().then_some("shorter responses"));
+    let help = to_need_less(&remedies);
+    Diagnostic::error(Code::OutOfMemory, place.unwrap_or_default(), message)
+        .help(format!("{}; {help}", memory_breakdown(usage)))
 }
 
 /// The model options that would save memory and are not set yet. `dtype` is that of models which declare none.
 pub fn model_remedies(graph: &Graph, dtype: Dtype, device: &DeviceSpec) -> Vec<&'static str> {
-    let any = |holds: &dyn Fn(&Model) -> bool| graph.models.iter().any(holds);
+    let any_model = |holds: &dyn Fn(&Model) -> bool| graph.models.iter().any(holds);
     let is_f32 = |model: &Model| model.dtype.or(model.kind.checkpoint().map(|_| dtype)) == Some(Dtype::F32);
     let is_fully_trained = |model: &Model| model.optim.is_some() && model.lora.is_none();
     let has_full_base = |model: &Model| model.lora.iter().any(|lora| lora.base == Base::Full);
+
     [
-        (any(&is_f32) && !device.lacks_bf16(), "`dtype: bf16`"),
-        (any(&is_fully_trained), "`lora:`"),
-        (any(&has_full_base), "`bits: 4` in `lora:`"),
-        (any(&is_f32) && device.lacks_bf16(), "`dtype: bf16` (slow: this GPU has no tensor cores for it)"),
+        (any_model(&is_f32) && !device.lacks_bf16(), "`dtype: bf16`"),
+        (any_model(&is_fully_trained), "`lora:`"),
+        (any_model(&has_full_base), "`bits: 4` in `lora:`"),
+        (any_model(&is_f32) && device.lacks_bf16(), "`dtype: bf16` (slow: this GPU has no tensor cores for it)"),
     ]
     .into_iter()
-    .filter_map(|(applies, way)| applies.then_some(way))
+    .filter_map(|(applies, remedy)| applies.then_some(remedy))
     .collect()
 }
 
 /// Formats remedies as the help of an out-of-memory error.
-pub fn to_need_less(ways: &[&str]) -> String {
-    let list = match ways {
+pub fn to_need_less(remedies: &[&str]) -> String {
+    let list = match remedies {
         [others @ .., last] if !others.is_empty() => format!("{} or {last}", others.join(", ")),
-        _ => ways.concat(),
+        _ => remedies.concat(),
     };
     format!("to use less memory, try {list}")
 }
@@ -133,186 +138,200 @@ impl<'a> Advice<'a> {
     }
 
     /// `gpu 3`, `gpus 0 to 7`; on CPUs `rank 3`.
-    fn devices(&self, held: &PeakMemory) -> String {
+    fn devices(&self, usage: &PeakMemory) -> String {
         let is_host = self.calls.costs.cluster.device.is_host();
         let kind = if is_host { "rank" } else { "gpu" };
-        match held.count {
-            1 => format!("{kind} {}", held.first),
-            count => format!("{kind}s {} to {}", held.first, held.first + count - 1),
+        match usage.count {
+            1 => format!("{kind} {}", usage.first),
+            count => format!("{kind}s {} to {}", usage.first, usage.first + count - 1),
         }
     }
 
     /// P201 and P211: the fullest device, if it is too full.
-    fn full(&self) -> Vec<Diagnostic> {
+    fn out_of_memory(&self) -> Vec<Diagnostic> {
         let memory = self.forecast.device_memory;
-        let Some(held) = self.forecast.peak().filter(|held| held.total() > memory) else {
+        let Some(usage) = self.forecast.peak().filter(|usage| usage.total() > memory) else {
             return vec![];
         };
-        let name = &held.largest;
+
+        let name = &usage.largest;
         let mut calls = self.calls.all().iter();
-        let found = calls.find_map(|call| self.cache(call, held)).unwrap_or_else(|| {
+        let diagnostic = calls.find_map(|call| self.cache_too_small(call, usage)).unwrap_or_else(|| {
             let message = format!(
                 "`{name}` needs {} on {}, which {} {}",
-                number::bytes(held.total()),
-                self.devices(held),
-                if held.count == 1 { "has" } else { "have" },
+                number::bytes(usage.total()),
+                self.devices(usage),
+                if usage.count == 1 { "has" } else { "have" },
                 number::bytes(memory)
             );
-            let mut help = parts(held);
-            if let Some(name) = self.left_out(held) {
+
+            let mut help = memory_breakdown(usage);
+            if let Some(name) = self.unplaced_call(usage) {
                 help += &format!("; `{name}` has no line in `place`, so every device holds its whole model");
             }
-            help += &match self.smaller(name).or_else(|| self.found()) {
-                Some(way) => format!("; {way}"),
+            help += &match self.fitting_settings(name).or_else(|| self.fitting_plan_hint()) {
+                Some(remedy) => format!("; {remedy}"),
                 None => "; no plan that was tried fits on these devices".into(),
             };
-            Diagnostic::error("P201", self.at(name, "on"), message).help(help)
+            Diagnostic::error(Code::OutOfMemory, self.at(name, "on"), message).help(help)
         });
-        vec![found]
+        vec![diagnostic]
     }
 
     /// P211: the KV cache cannot hold one response.
-    fn cache(&self, call: &Call, held: &PeakMemory) -> Option<Diagnostic> {
-        let mesh = self.placement.mesh(call.node).filter(|mesh| mesh.ranks().contains(&held.first))?;
+    fn cache_too_small(&self, call: &Call, usage: &PeakMemory) -> Option<Diagnostic> {
+        let mesh = self.placement.mesh(call.node).filter(|mesh| mesh.ranks().contains(&usage.first))?;
         let Work::Generate(batch) = call.longest else {
             return None;
         };
+
         let name = &self.graph.dag.node(call.node).name;
         let tokens = batch.prompt + batch.response;
-        let each = Decoding::of(self.calls, call, &mesh.layout, LogitsExchange::default())?.least() as f64;
-        let resident = held.total() - held.activations;
+        let response_bytes = Decoding::of(self.calls, call, &mesh.layout, LogitsExchange::default())?.least() as f64;
+        let resident = usage.total() - usage.activations;
         // Weights that do not fit by themselves are reported as P201.
         let available = self.forecast.device_memory.checked_sub(resident)?;
-        let freed = if self.calls.costs.cluster.device.is_host() { 0 } else { held.gradients };
+        let freed = if self.calls.costs.cluster.device.is_host() { 0 } else { usage.gradients };
         let available = (available + freed) as f64;
-        (available < each).then(|| {
+
+        (available < response_bytes).then(|| {
             let message = format!(
                 "the KV cache of `{name}` holds {:.1} responses of {tokens:.0} tokens",
-                (10.0 * available / each).floor() / 10.0
+                (10.0 * available / response_bytes).floor() / 10.0
             );
-            Diagnostic::error("P211", self.at(name, "on"), message).help(format!(
+            Diagnostic::error(Code::KvTooSmall, self.at(name, "on"), message).help(format!(
                 "one takes {} on each device, and {} are free beside the weights; `tp` or `pp` shards it",
-                number::bytes(each as u64),
+                number::bytes(response_bytes as u64),
                 number::bytes(available as u64)
             ))
         })
     }
 
     /// A replicated call on the full devices that the plan omits, though it names others.
-    fn left_out(&self, held: &PeakMemory) -> Option<&str> {
+    fn unplaced_call(&self, usage: &PeakMemory) -> Option<&str> {
         let lines = &self.graph.place.as_ref()?.calls;
-        let open = self.calls.all().iter().filter(|call| {
+        let replicated = self.calls.all().iter().filter(|call| {
             let mesh = self.placement.mesh(call.node);
-            call.model.is_some() && mesh.is_some_and(|m| m.ranks().contains(&held.first) && m.layout.dp > 1)
+            call.model.is_some() && mesh.is_some_and(|m| m.ranks().contains(&usage.first) && m.layout.dp > 1)
         });
-        let mut names = open.map(|call| self.graph.dag.node(call.node).name.as_str());
+        let mut names = replicated.map(|call| self.graph.dag.node(call.node).name.as_str());
         let name = names.find(|name| lines.iter().all(|line| line.name != *name))?;
         (!lines.is_empty()).then_some(name)
     }
 
     /// Settings with which a `train` call would fit.
-    fn smaller(&self, name: &str) -> Option<String> {
+    fn fitting_settings(&self, name: &str) -> Option<String> {
         let is_named = |call: &&Call| self.graph.dag.node(call.node).name == name;
         let call = self.calls.all().iter().find(is_named)?;
         let mesh = *self.placement.mesh(call.node).filter(|_| call.trains())?;
-        let own = mesh.layout;
-        let recompute = Layout { recompute: true, ..own };
-        let micro = Layout { micro: Some(1), ..own };
-        let zero = Layout { zero: 1, ..own };
+
+        let current = mesh.layout;
+        let recompute = Layout { recompute: true, ..current };
+        let micro = Layout { micro: Some(1), ..current };
+        let zero = Layout { zero: 1, ..current };
         let sharded = Layout { zero: 3, ..recompute };
         let offloaded = Layout { offload: Some(Offload::Optimizer), ..recompute };
-        let ways = [
+        let candidates = [
             Some(("`recompute: true`", recompute)),
             Some(("`micro: 1`", micro)),
-            (own.dp > 1 && own.zero < 1).then_some(("`zero: 1`", zero)),
-            (own.dp > 1).then_some(("`zero: 3, recompute: true`", sharded)),
+            (current.dp > 1 && current.zero < 1).then_some(("`zero: 1`", zero)),
+            (current.dp > 1).then_some(("`zero: 3, recompute: true`", sharded)),
             Some(("`offload: optimizer, recompute: true`", offloaded)),
         ];
-        ways.into_iter().flatten().find_map(|(way, layout)| {
+
+        candidates.into_iter().flatten().find_map(|(settings, layout)| {
             let mut changed = self.placement.clone();
             changed.calls.insert(call.node.0, Mesh { layout, ..mesh });
             let forecast = Forecast::new(self.calls, &changed);
             let peak = forecast.peak()?.total();
             let fits = peak <= forecast.device_memory;
-            fits.then(|| format!("{way} needs {}", number::bytes(peak)))
+            fits.then(|| format!("{settings} needs {}", number::bytes(peak)))
         })
     }
 
     /// A hint, if another plan fits.
-    fn found(&self) -> Option<String> {
-        let found = soon(self.calls).ok()?;
-        let peak = found.best.peak()?.total();
+    fn fitting_plan_hint(&self) -> Option<String> {
+        let result = soon(self.calls).ok()?;
+        let peak = result.best.peak()?.total();
         let peak = number::bytes(peak);
         Some(format!("`rlhf plan` finds a plan that needs {peak}"))
     }
 
     /// P208: devices that idle for most of an iteration.
-    fn idle(&self) -> Vec<Diagnostic> {
+    fn idle_devices(&self) -> Vec<Diagnostic> {
         let spans = &self.forecast.spans;
         let busy = |device: usize| -> f64 {
-            let own = spans.iter().filter(|s| (s.first..s.first + s.count).contains(&device));
-            own.map(|s| s.end - s.start).sum()
+            let on_device = spans.iter().filter(|s| (s.first..s.first + s.count).contains(&device));
+            on_device.map(|s| s.end - s.start).sum()
         };
-        let idle = |held: &&PeakMemory| 1.0 - busy(held.first) / self.forecast.seconds > IDLE;
-        let worst = self.forecast.memory.iter().filter(idle);
-        let Some(held) = worst.max_by_key(|held| held.count) else {
+        let is_idle = |usage: &&PeakMemory| 1.0 - busy(usage.first) / self.forecast.seconds > IDLE;
+        let idle_ranges = self.forecast.memory.iter().filter(is_idle);
+        let Some(usage) = idle_ranges.max_by_key(|usage| usage.count) else {
             return vec![];
         };
-        let part = 100.0 * (1.0 - busy(held.first) / self.forecast.seconds);
+
+        let idle_percent = 100.0 * (1.0 - busy(usage.first) / self.forecast.seconds);
         let message = format!(
-            "{} {} idle {part:.0} % of an iteration",
-            self.devices(held),
-            if held.count == 1 { "is" } else { "are" }
+            "{} {} idle {idle_percent:.0} % of an iteration",
+            self.devices(usage),
+            if usage.count == 1 { "is" } else { "are" }
         );
         let span = self.graph.place.as_ref().map(|p| p.cluster.span);
-        let d = Diagnostic::hint("P208", span.unwrap_or_default(), message);
-        vec![d.help("`rlhf plan` searches for a plan that uses them")]
+        let hint = Diagnostic::hint(Code::IdleMesh, span.unwrap_or_default(), message);
+        vec![hint.help("`rlhf plan` searches for a plan that uses them")]
     }
 
     /// P209: slow weight resharding.
-    fn moving(&self) -> Vec<Diagnostic> {
-        let all = self.forecast.seconds;
+    fn slow_reshardings(&self) -> Vec<Diagnostic> {
+        let iteration_seconds = self.forecast.seconds;
         let spans = self.forecast.spans.iter();
         let (moves, calls): (Vec<_>, Vec<_>) = spans.partition(|s| s.kind == Activity::Move);
-        let slow = moves.iter().filter(|s| s.end - s.start > MOVING * all);
+        let slow = moves.iter().filter(|s| s.end - s.start > MOVING * iteration_seconds);
+
         slow.map(|span| {
-            let message =
-                format!("moving `{}` takes {} of {}", span.name, duration(span.end - span.start), duration(all));
+            let message = format!(
+                "moving `{}` takes {} of {}",
+                span.name,
+                duration(span.end - span.start),
+                duration(iteration_seconds)
+            );
+
             // The call that needs the weights follows on the same devices.
             let mut calls = calls.iter().filter(|s| s.first == span.first);
             let first = calls.clone().next();
             // Stale weights are for the next iteration.
             let at = calls.find(|s| s.start >= span.end).or(first);
             let at = at.map(|s| self.at(&s.name, "on"));
-            let d = Diagnostic::hint("P209", at.unwrap_or_default(), message);
-            d.help("calls of a model with the same layout share its weights")
+            let hint = Diagnostic::hint(Code::ReallocHeavy, at.unwrap_or_default(), message);
+            hint.help("calls of a model with the same layout share its weights")
         })
         .collect()
     }
 
     /// P213: slow reloading of offloaded state.
-    fn reloading(&self) -> Vec<Diagnostic> {
-        let mut found = vec![];
+    fn slow_reloads(&self) -> Vec<Diagnostic> {
+        let mut warnings = vec![];
         for (i, call) in self.calls.all().iter().enumerate() {
             let mesh = self.placement.mesh(call.node);
             let Some(mesh) = mesh.filter(|mesh| mesh.layout.offload.is_some()) else {
                 continue;
             };
-            let mut here = *mesh;
-            here.layout.offload = None;
-            let lost = self.seconds(i, mesh) - self.seconds(i, &here);
-            if lost > RELOADING * self.forecast.seconds {
+
+            let mut resident = *mesh;
+            resident.layout.offload = None;
+            let waiting = self.seconds(i, mesh) - self.seconds(i, &resident);
+            if waiting > RELOADING * self.forecast.seconds {
                 let name = &self.graph.dag.node(call.node).name;
                 let message = format!(
                     "`{name}` waits {} of {} for offloaded tensors",
-                    duration(lost),
+                    duration(waiting),
                     duration(self.forecast.seconds)
                 );
-                let d = Diagnostic::warning("P213", self.at(name, "offload"), message);
-                found.push(d.help("without `offload` it stays on the device, if it fits"));
+                let warning = Diagnostic::warning(Code::OffloadOnPath, self.at(name, "offload"), message);
+                warnings.push(warning.help("without `offload` it stays on the device, if it fits"));
             }
         }
-        found
+        warnings
     }
 
     /// P213: more offloaded state than a machine has memory.
@@ -320,40 +339,43 @@ impl<'a> Advice<'a> {
         let host = self.forecast.host.filter(|host| host.offloaded > host.memory)?;
         let offloads = |call: &&Call| self.placement.mesh(call.node).is_some_and(|m| m.layout.offload.is_some());
         let name = &self.graph.dag.node(self.calls.all().iter().rfind(offloads)?.node).name;
+
         let message = format!(
             "offloaded tensors take {} on a machine with {} of host memory",
             number::bytes(host.offloaded),
             number::bytes(host.memory)
         );
-        let d = Diagnostic::warning("P213", self.at(name, "offload"), message);
-        Some(d.help("use more machines, or set `host_memory_gb` in a cluster file if yours have more"))
+        let warning = Diagnostic::warning(Code::OffloadOnPath, self.at(name, "offload"), message);
+        Some(warning.help("use more machines, or set `host_memory_gb` in a cluster file if yours have more"))
     }
 
     /// P216: a reward that scores more slowly than its responses are sampled.
-    fn rewards(&self) -> Vec<Diagnostic> {
-        let all = self.calls.all();
+    fn slow_rewards(&self) -> Vec<Diagnostic> {
+        let calls = self.calls.all();
         let name = |call: &Call| &self.graph.dag.node(call.node).name;
-        let rewards = all.iter().enumerate().filter(|(_, call)| call.model.is_none());
+
+        let rewards = calls.iter().enumerate().filter(|(_, call)| call.model.is_none());
         let slow = rewards.filter_map(|(i, call)| {
             let scoring = self.seconds(i, self.placement.mesh(call.node)?);
-            let (at, count) = call.needs.iter().find_map(|at| match all[*at].work {
-                Work::Generate(batch) => Some((*at, batch.prompts * batch.group)),
+            let (sampler, count) = call.needs.iter().find_map(|sampler| match calls[*sampler].work {
+                Work::Generate(batch) => Some((*sampler, batch.prompts * batch.group)),
                 _ => None,
             })?;
-            let sampling = self.seconds(at, self.placement.mesh(all[at].node)?);
+            let sampling = self.seconds(sampler, self.placement.mesh(calls[sampler].node)?);
             if scoring < sampling || scoring < SCORING * self.forecast.seconds {
                 return None;
             }
+
             let message = format!(
                 "`{}` scores {} responses per second, and `{}` generates {}",
                 name(call),
                 rate(count / scoring),
-                name(&all[at]),
+                name(&calls[sampler]),
                 rate(count / sampling)
             );
             let span = self.graph.dag.node(call.node).span;
-            let d = Diagnostic::warning("P216", span, message);
-            Some(d.help("`workers: n` lets a reward score more responses at a time"))
+            let warning = Diagnostic::warning(Code::RewardBound, span, message);
+            Some(warning.help("`workers: n` lets a reward score more responses at a time"))
         });
         slow.collect()
     }
@@ -366,12 +388,12 @@ fn span(graph: &Graph, name: &str) -> Option<Span> {
 }
 
 /// A device's memory by purpose, as text.
-fn parts(held: &PeakMemory) -> String {
+fn memory_breakdown(usage: &PeakMemory) -> String {
     let parts = [
-        ("weights", held.weights),
-        ("gradients", held.gradients),
-        ("master weights and optimizer state", held.optimizer),
-        ("activations", held.activations),
+        ("weights", usage.weights),
+        ("gradients", usage.gradients),
+        ("master weights and optimizer state", usage.optimizer),
+        ("activations", usage.activations),
     ];
     parts.map(|(what, bytes)| format!("{what} {}", number::bytes(bytes))).join(" · ")
 }

@@ -1,6 +1,6 @@
 //! Checks of layouts against model shapes, before anything is loaded.
 
-use rlhf_graph::diag::{Diagnostic, Level};
+use rlhf_graph::diag::{Code, Diagnostic, Level};
 use rlhf_graph::idle_replicas;
 use rlhf_graph::source::Span;
 use rlhf_graph::{Graph, Node, NodeId, NodeKind, Placed};
@@ -54,7 +54,7 @@ impl Placement {
                 call.node.name
             );
             Some(
-                Diagnostic::error("R408", call.at("on"), message)
+                Diagnostic::error(Code::EngineFailed, call.at("on"), message)
                     .help("let both calls begin at the same device, or give each its own server"),
             )
         })
@@ -92,7 +92,7 @@ impl<'g> PlacedCall<'g> {
         let Layout { dp, cp, .. } = self.layout;
         (!dp.is_multiple_of(cp)).then(|| {
             let message = format!("`cp: {cp}` does not divide `dp: {dp}`");
-            Diagnostic::error("P220", self.at("cp"), message).help(format!(
+            Diagnostic::error(Code::IndivisibleContext, self.at("cp"), message).help(format!(
                 "`cp` of the `dp` replicas share their rows; valid values: {}",
                 divisors(dp as u64, |_| true)
             ))
@@ -104,7 +104,7 @@ impl<'g> PlacedCall<'g> {
         let cp = self.layout.cp;
         (cp > 1 && shape.mixers.is_some_and(|mixers| mixers.state > 0)).then(|| {
             let message = format!("`cp: {cp}` cannot shard the gated delta layers of `{model}`");
-            Diagnostic::error("P220", self.at("cp"), message)
+            Diagnostic::error(Code::IndivisibleContext, self.at("cp"), message)
                 .help("remove `cp`; `tp` with `sp`, `pp` and `recompute` also reduce activations")
         })
     }
@@ -116,7 +116,7 @@ impl<'g> PlacedCall<'g> {
         let cannot = |what: &str| {
             let legal = divisors(heads, |d| shape.shares_heads(d));
             let message = format!("`tp: {tp}` cannot shard {what} of `{model}`");
-            let d = Diagnostic::error("P202", self.at("tp"), message);
+            let d = Diagnostic::error(Code::HeadsNotDivisible, self.at("tp"), message);
             d.help(format!("valid values: {legal}; `pp` splits a model further"))
         };
         if !heads.is_multiple_of(tp) {
@@ -136,7 +136,7 @@ impl<'g> PlacedCall<'g> {
             let copies = tp / kv_heads;
             let message =
                 format!("`tp: {tp}` keeps {copies} copies of the {kv_heads} key and value heads of `{model}`");
-            let d = Diagnostic::warning("P203", self.at("tp"), message);
+            let d = Diagnostic::warning(Code::KvHeadsReplicated, self.at("tp"), message);
             d.help(format!(
                 "up to `tp: {kv_heads}` there is one copy; the KV cache of a response is {copies} times as large"
             ))
@@ -150,7 +150,7 @@ impl<'g> PlacedCall<'g> {
             return None;
         }
         let legal = divisors(layers, |d| d <= 2 * pp);
-        let mut d = Diagnostic::warning("P204", self.at("pp"), "");
+        let mut d = Diagnostic::warning(Code::UnevenStages, self.at("pp"), "");
         d.message = if pp > layers {
             d.level = Level::Error;
             format!("`pp: {pp}` has more stages than `{model}` has layers: {layers}")
@@ -174,7 +174,7 @@ impl<'g> PlacedCall<'g> {
             // A shared layout also covers dense models; `ep` is useless only if no model is an MoE.
             let alone = all.iter().all(|shape| shape.experts == 0);
             let message = format!("`ep: {ep}` does nothing: no model here has experts");
-            return alone.then(|| Diagnostic::warning("P218", self.at("ep"), message));
+            return alone.then(|| Diagnostic::warning(Code::IndivisibleExperts, self.at("ep"), message));
         }
         let samples = matches!(self.node.kind, NodeKind::Generate { .. });
         let dp = self.layout.dp as u64;
@@ -196,7 +196,7 @@ impl<'g> PlacedCall<'g> {
         } else {
             return None;
         };
-        Some(Diagnostic::error("P218", self.at("ep"), message).help(help))
+        Some(Diagnostic::error(Code::IndivisibleExperts, self.at("ep"), message).help(help))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::mem::discriminant;
 
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Code, Diagnostic};
 use rlhf_graph::source::Span;
 use rlhf_graph::{Cluster, Graph, NodeId, NodeKind, Placed, RewardSource, Scope, Setting, WrittenPlan};
 
@@ -158,12 +158,12 @@ fn unfit(placed: &Placed, ranks: usize) -> Option<Diagnostic> {
     if *hi > ranks {
         let devices = if ranks == 1 { "device" } else { "devices" };
         let message = format!("`gpus({lo}, {hi})` reaches past the {ranks} {devices} of the cluster");
-        return Some(Diagnostic::error("P206", placed.devices, message));
+        return Some(Diagnostic::error(Code::NoSuchGpu, placed.devices, message));
     }
     let pieces = layout(placed).ranks();
     (pieces != hi - lo).then(|| {
         let count = hi - lo;
         let message = format!("`{name}` is split into {pieces} shards on {count} devices");
-        Diagnostic::error("P217", placed.devices, message)
+        Diagnostic::error(Code::LayoutMismatch, placed.devices, message)
     })
 }

@@ -1,6 +1,7 @@
 //! The batch sampler: a new shuffle for every epoch, fixed by the seed.
 
 use rlhf_data::count as count_of;
+use rlhf_graph::diag::Code;
 
 use crate::fault::{Fault, Result};
 
@@ -24,7 +25,7 @@ pub enum Order {
 pub fn batch_rows(order: Order, epoch: u64, rows: usize, batch: usize, index: usize) -> Result<Vec<usize>> {
     let count = batches(rows, batch);
     if count == 0 {
-        return Err(Fault::code("D314", format!("{} cannot fill one batch of {batch}", count_of(rows)))
+        return Err(Fault::code(Code::TooFewRows, format!("{} cannot fill one batch of {batch}", count_of(rows)))
             .help(format!("a batch of at most {rows}, or more rows")));
     }
     if index >= count {

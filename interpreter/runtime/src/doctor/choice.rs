@@ -4,6 +4,7 @@ use std::env;
 
 use rlhf_comm::{Combine, World};
 use rlhf_graph::ModelId;
+use rlhf_graph::diag::Code;
 use rlhf_kernels::FastPath;
 use rlhf_plan::doctor::{self, DoctorJob, Fallbacks, Reason};
 use rlhf_plan::estimate::work;
@@ -114,5 +115,5 @@ fn warning(fallbacks: &Fallbacks) -> Option<Fault> {
         ),
     };
     let help = "the results stay right. `rlhf doctor` with the same program prints a table for a bug report";
-    Some(Fault::code("R409", message).help(help))
+    Some(Fault::code(Code::KernelReplaced, message).help(help))
 }

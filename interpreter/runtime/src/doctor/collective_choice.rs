@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use rlhf_graph::diag::Code;
 use rlhf_kernels::FastPath;
 use rlhf_plan::doctor::{self, Fallbacks, Finding, Reason, Verdict};
 use rlhf_plan::job::{Event, Job};
@@ -86,7 +87,7 @@ fn choose_all_reduce(meeting: &Meeting, objection: Option<Finding>, fallbacks: &
             fallbacks.insert(SYMMETRIC.name().into(), Reason::Faulty);
             let message = format!("decoding takes NCCL's all-reduce, since {}", describe(&finding));
             let help = format!("the results stay right. Unset {ALL_REDUCE} to skip this trial");
-            report(meeting, Fault::code("R409", message).help(help).warning());
+            report(meeting, Fault::code(Code::KernelReplaced, message).help(help).warning());
         }
     }
 }
@@ -124,7 +125,11 @@ fn collectives_failed(finding: &Finding) -> Fault {
     if finding.verdict == Verdict::Hung {
         help += ". If NCCL is only slow to connect, raise `--patience`, or skip the trial with `RLHF_DOCTOR=off`";
     }
-    Fault::code("R426", format!("the GPUs failed the trial of their collectives: {}", describe(finding))).help(help)
+    Fault::code(
+        Code::CollectivesFailed,
+        format!("the GPUs failed the trial of their collectives: {}", describe(finding)),
+    )
+    .help(help)
 }
 
 fn describe(finding: &Finding) -> String {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use rlhf_comm::Combine;
+use rlhf_graph::diag::Code;
 use rlhf_graph::source::Span;
 use rlhf_graph::{Forward, ForwardOutput, Graph, ModelId, NodeKind, Op, Prefix, Train};
 use tch::Tensor;
@@ -71,8 +72,8 @@ impl OtherRoles {
 }
 
 impl Guard for OtherRoles {
-    fn code(&self) -> &'static str {
-        "R422"
+    fn code(&self) -> Code {
+        Code::OtherRoleTrained
     }
 
     fn check(&self, setup: &Setup, frame: &Frame) -> Result<Option<Fault>> {
@@ -124,8 +125,8 @@ impl GivenTokens {
 }
 
 impl Guard for GivenTokens {
-    fn code(&self) -> &'static str {
-        "R424"
+    fn code(&self) -> Code {
+        Code::PrefixTrained
     }
 
     fn check(&self, setup: &Setup, frame: &Frame) -> Result<Option<Fault>> {

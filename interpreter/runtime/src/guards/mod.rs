@@ -9,6 +9,7 @@ mod reach;
 mod skipped_responses;
 
 use rlhf_graph::NodeId;
+use rlhf_graph::diag::Code;
 
 use crate::fault::{Fault, Result};
 use crate::frame::Frame;
@@ -25,7 +26,7 @@ type NodeGuard = (NodeId, Box<dyn Guard>);
 /// The test for one mistake.
 trait Guard {
     /// The code of the warning.
-    fn code(&self) -> &'static str;
+    fn code(&self) -> Code;
 
     /// The warning, if this batch shows the mistake. Collective over the section, whose ranks all get the same result.
     fn check(&self, setup: &Setup, frame: &Frame) -> Result<Option<Fault>>;

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use rlhf_graph::diag::Code;
 use rlhf_graph::source::Span;
 use rlhf_graph::{AxisId, Binary, Builtin, ExprRef, Graph, NodeId, NodeKind, Op, Reduce, RolloutId};
 use rlhf_plan::needs::Needs;
@@ -77,8 +78,8 @@ struct Group {
 }
 
 impl Guard for SkippedResponses {
-    fn code(&self) -> &'static str {
-        "R423"
+    fn code(&self) -> Code {
+        Code::SkippedInBaseline
     }
 
     fn check(&self, setup: &Setup, frame: &Frame) -> Result<Option<Fault>> {

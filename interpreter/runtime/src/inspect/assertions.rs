@@ -1,5 +1,6 @@
 //! The check of `assert` statements.
 
+use rlhf_graph::diag::Code;
 use rlhf_graph::{Assertion, Binary, Elem, ExprRef, Graph, Op, Reduce};
 
 use super::failure::{Failure, Place, where_operands_are};
@@ -36,8 +37,9 @@ pub fn first_failed(
         let operands = where_operands_are(graph, &compared_numbers(graph, condition, &element, &env)?);
         let message =
             format!("iteration {}: assertion failed{}: {}{operands}", frame.iteration, place.phrase, assertion.message);
-        let fault =
-            Fault::code("R430", message).at(assertion.span).help("`rlhf report` on the run directory shows this batch");
+        let fault = Fault::code(Code::AssertionFailed, message)
+            .at(assertion.span)
+            .help("`rlhf report` on the run directory shows this batch");
         return Ok(Some(place.failure(fault)));
     }
     Ok(None)

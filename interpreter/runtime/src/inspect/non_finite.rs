@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use rlhf_graph::diag::Label;
+use rlhf_graph::diag::{Code, Label};
 use rlhf_graph::{Binary, ExprRef, Graph, Op, Reduce, Train, Unary};
 use tch::Tensor;
 
@@ -52,7 +52,7 @@ pub fn explain_value(fault: Fault, graph: &Graph, frame: &Frame, root: ExprRef) 
 
 /// Whether this batch may hide a computed NaN among its unscored responses, and no warning has said so yet.
 pub fn may_hide_nan(setup: &Setup, frame: &Frame) -> bool {
-    frame.env.has_unscored && !setup.has_warned("R401")
+    frame.env.has_unscored && !setup.has_warned(Code::NotFinite.as_str())
 }
 
 /// The masked expressions of a `train` block that read its model, and so have a value in its updates alone.
@@ -78,7 +78,7 @@ pub fn warn_of_hidden_nan(setup: &Setup, frame: &Frame, update: Option<&Inspecte
     for root in roots {
         if let Some(origin) = trace.origin(root, env, Tensor::isnan)? {
             let message = format!("iteration {}: a NaN makes scored responses count as unscored", frame.iteration);
-            let failure = blame.value(Fault::code("R401", message), &origin);
+            let failure = blame.value(Fault::code(Code::NotFinite, message), &origin);
             setup.warn_once_by(setup.program.section(setup.rank).start, failure.fault);
             break;
         }

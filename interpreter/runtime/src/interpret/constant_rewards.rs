@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use rlhf_graph::diag::Code;
 use rlhf_graph::{Elem, Graph, Member, NodeKind, Reward, RewardId, Scope, ValueId};
 use rlhf_plan::needs::scored_rollout;
 
@@ -83,7 +84,7 @@ impl History {
             None => format!("`{name}` never varies between the responses to a prompt, in {responses} responses so far"),
         };
         let help = "it teaches nothing; compare the format that it expects with the responses in samples.jsonl";
-        Fault::code("R416", message).help(help).at(*span)
+        Fault::code(Code::ConstantReward, message).help(help).at(*span)
     }
 }
 

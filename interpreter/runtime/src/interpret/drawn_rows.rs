@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use rlhf_graph::diag::Code;
 use rlhf_graph::{AxisId, DataId, NodeKind, Priority, Scope};
 use rlhf_kernels::philox::{self, Stream};
 
@@ -53,7 +54,7 @@ impl Schedule<'_> {
         for ((row, holds), x) in candidates.iter().zip(numbers(filter)?).zip(numbers(priority.map(Priority::expr))?) {
             let u = stream.uniform(*row as u64, 0, 0);
             let invalid = |e, help| {
-                Err(Fault::code("R401", format!("this is {x} for row {} in iteration {iteration}", row + 1))
+                Err(Fault::code(Code::NotFinite, format!("this is {x} for row {} in iteration {iteration}", row + 1))
                     .at(graph.expr(e).span)
                     .help(help))
             };

@@ -1,5 +1,6 @@
 //! The points of an iteration, outside its updates, at which assertions are checked and batches are recorded.
 
+use rlhf_graph::diag::Code;
 use rlhf_graph::{ExprRef, ModelId, NodeId, NodeKind};
 
 use super::Rank;
@@ -41,7 +42,7 @@ impl Rank<'_> {
 
     /// Explains the R401 of an expression that every section evaluates, and records the batch.
     pub fn with_evidence(&self, fault: Fault, root: ExprRef, frame: &Frame) -> Fault {
-        if fault.diagnostic.code != train::NOT_FINITE || !inspect::has_real_values(self.setup) {
+        if fault.diagnostic.code != Code::NotFinite || !inspect::has_real_values(self.setup) {
             return fault;
         }
         let failure = inspect::explain_value(fault.clone(), self.setup.graph, frame, root).unwrap_or(fault.into());

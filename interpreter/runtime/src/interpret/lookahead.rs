@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use rlhf_graph::diag::Code;
 use rlhf_graph::{AxisId, ExprRef, Op, StateId};
 use tch::Tensor;
 
@@ -42,7 +43,7 @@ impl Schedule<'_> {
             let pending = queued.chain(earlier_rows).copied().collect();
             let rows = match self.next_batch(load, prompt_iteration, &pending, &mut position.cursors) {
                 // `where` may have no rows yet. The open batches come first, and this one is read again later.
-                Err(fault) if fault.diagnostic.code == "D314" && !queue.is_empty() => break,
+                Err(fault) if fault.diagnostic.code == Code::TooFewRows && !queue.is_empty() => break,
                 rows => rows?,
             };
             let mut batch = QueuedBatch {
@@ -79,7 +80,7 @@ impl Schedule<'_> {
         for mut batch in std::mem::take(queue) {
             batch.rows = match self.next_batch(load, batch.iteration, &pending, &mut position.cursors) {
                 // The step reads such a batch again when it needs it.
-                Err(fault) if fault.diagnostic.code == "D314" => break,
+                Err(fault) if fault.diagnostic.code == Code::TooFewRows => break,
                 rows => rows?,
             };
             batch.states.retain(|state, _| self.setup.graph.states[*state as usize].per.is_none());

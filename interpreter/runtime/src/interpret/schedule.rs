@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use rlhf_comm::Group;
 use rlhf_data::Table;
+use rlhf_graph::diag::Code;
 use rlhf_graph::{AxisId, Const, DataId, ExprRef, Graph, Node, NodeKind, Op, RowOrder, Scope, State, StateId, TextOp};
 use tch::Tensor;
 
@@ -162,7 +163,7 @@ impl<'a> Schedule<'a> {
         let is_unscored = |number: &f64| may_be_unscored && number.is_nan();
         if let Some(number) = numbers.iter().find(|number| !number.is_finite() && !is_unscored(number)) {
             let message = format!("`{}` became {number} at iteration {}", node.name, frame.iteration);
-            return Err(Fault::code("R401", message)
+            return Err(Fault::code(Code::NotFinite, message)
                 .help("every later iteration would read it; `if` or `clamp` keeps it finite"));
         }
         let State { per, key, .. } = graph.states[state.0 as usize];
@@ -318,7 +319,7 @@ impl<'a> Schedule<'a> {
         }
         let message =
             format!("iteration {iteration}: {} of {all} rows meet this condition; a batch has {batch}", taken.len());
-        let fault = Fault::code("D314", message).at(graph.expr(filter).span);
+        let fault = Fault::code(Code::TooFewRows, message).at(graph.expr(filter).span);
         if taken.is_empty() {
             return Err(fault.help(
                 "resuming would stop here too; a new run with a looser condition can start from the \

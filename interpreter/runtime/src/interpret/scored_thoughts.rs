@@ -2,6 +2,7 @@
 //!
 //! Each rank looks at responses that it holds, without a collective. The driver drops repeated warnings.
 
+use rlhf_graph::diag::Code;
 use rlhf_graph::{Member, Node, NodeKind, Reward, RewardSource, Scope};
 use rlhf_plan::needs;
 use rlhf_text::{SplitTurn, Tokenizer};
@@ -56,7 +57,7 @@ fn check_reader(setup: &Setup, reward: &Reward, rollout: &Rollout) {
     if matches!(reward.source, RewardSource::Python { .. }) {
         help += "; or give the function a parameter `final_response` for the answer, or `full_response` for the turn with both tags";
     }
-    setup.warn_once_on_rank(key, Fault::code("R415", message).help(help).at(reward.span));
+    setup.warn_once_on_rank(key, Fault::code(Code::ThoughtScored, message).help(help).at(reward.span));
 }
 
 /// Warns if a response that never left its thought has earned more than another of its group.
@@ -84,7 +85,7 @@ fn check_unanswered(setup: &Setup, node: &Node, rollout: &Rollout, frame: &Frame
             "the model can learn never to answer; score `final_response` or `{}.answer`, and give an empty one the lowest reward",
             node.name
         );
-        setup.warn_once_on_rank(key, Fault::code("R415", message).help(help).at(node.span));
+        setup.warn_once_on_rank(key, Fault::code(Code::ThoughtScored, message).help(help).at(node.span));
     }
     Ok(())
 }

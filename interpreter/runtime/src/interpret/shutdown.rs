@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use rlhf_base::progress;
 use rlhf_comm::Traffic;
 use rlhf_graph::NodeId;
+use rlhf_graph::diag::Code;
 use tch::Device;
 
 use super::Rank;
@@ -35,7 +36,7 @@ impl Rank<'_> {
             }
         }
         let orphaned = fault.as_ref().filter(|_| IS_ORPHANED.load(Ordering::SeqCst));
-        let orphaned = orphaned.map(|_| Fault::code("R402", "the `rlhf` process that started it has exited"));
+        let orphaned = orphaned.map(|_| Fault::code(Code::RankLost, "the `rlhf` process that started it has exited"));
         // The signal that stops a rank may have ended a program that its reward had started.
         let failure = orphaned.as_ref().or(own.as_ref().filter(|_| !stop.is_asked()));
         let status = self.status(&open, fault.is_some(), failure);

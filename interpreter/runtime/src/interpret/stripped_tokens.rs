@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use rlhf_graph::diag::Code;
 use rlhf_graph::{Member, NodeKind, Scope};
 use rlhf_text::Tokenizer;
 
@@ -42,7 +43,7 @@ pub fn check(setup: &Setup, rewards: &Rewards, frame: &Frame) {
         let names = Vec::from_iter(texts.map(|text| format!("`{text}`"))).join(", ");
         let message = format!("special tokens are removed from `{}` before rewards read it: {names}", node.name);
         let help = "if a reward needs them, make them ordinary tokens; `rlhf explain R418` says how";
-        setup.warn_once_on_rank(key, Fault::code("R418", message).help(help).at(node.span));
+        setup.warn_once_on_rank(key, Fault::code(Code::StrippedToken, message).help(help).at(node.span));
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use rlhf_graph::diag::Code;
 use rlhf_graph::{AxisSize, Const, Graph, Node, NodeKind, RolloutId, Scope};
 
 use crate::fault::Fault;
@@ -72,7 +73,7 @@ impl Window {
         let setting = limit_param(graph, limit).map_or(format!("..{larger}"), |name| format!("{name}={larger}"));
         let help =
             format!("raise the limit, as in `{setting}`, or ask for shorter responses; samples.jsonl shows some");
-        Fault::code("R414", message).help(help).at(node.span)
+        Fault::code(Code::ResponsesTruncated, message).help(help).at(node.span)
     }
 }
 

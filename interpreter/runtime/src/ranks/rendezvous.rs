@@ -16,6 +16,7 @@ use rlhf_comm::fake::Fake;
 use rlhf_comm::gloo::{self, Gloo};
 use rlhf_comm::nccl::Nccl;
 use rlhf_comm::recorded::Recorded;
+use rlhf_graph::diag::Code;
 use rlhf_kernels::{cuda, philox};
 use rlhf_plan::job::{self, Event, RankArgs};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -184,7 +185,7 @@ fn check_reachable(rank: usize, meet: &str, patience: Duration) -> Result<()> {
     while policy.abandons_lost_machines() && is_silent() {
         if start.elapsed() >= limit {
             events::emit(Event::ClusterFault { silent_rank: Some(0) });
-            return Err(Fault::code("R402", format!("{who} cannot reach rank 0 at {meet}")).help(HELP));
+            return Err(Fault::code(Code::RankLost, format!("{who} cannot reach rank 0 at {meet}")).help(HELP));
         }
         std::thread::sleep(RETRY);
     }

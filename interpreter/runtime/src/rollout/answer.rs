@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 
 use rlhf_comm::Combine;
-use rlhf_graph::diag::{Diagnostic, Level};
+use rlhf_graph::diag::{Code, Diagnostic, Level};
 use rlhf_graph::{ExprRef, ForwardOutput, Member, Node, NodeKind};
 use rlhf_image::tokens::{is_image, without_last_image};
 use rlhf_plan::partition::Slot;
@@ -63,7 +63,7 @@ pub fn answer(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
                 "the response of row {} has an image, whose tokens cannot be scored",
                 row_number(&call.rows(frame)?, r)
             );
-            return Err(Fault::code(rlhf_image::INVALID, message)
+            return Err(Fault::code(Code::InvalidImage, message)
                 .help("mask the loss with `.assistant`, or make those messages part of the prompt"));
         }
         assistant.extend(answer.assistant.into_iter().take(answer.response.len()));
@@ -85,7 +85,7 @@ pub fn answer(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
         let message = format!("{truncated} of {} texts are longer than {max} tokens and were truncated", infos.len());
         setup.warn_once_by(
             reporter,
-            Fault::code("D303", message).at(node.span).help(format!(
+            Fault::code(Code::TextTruncated, message).at(node.span).help(format!(
                 "the longest has {longest} with its end token; a truncated text teaches the model not to stop"
             )),
         );
@@ -136,7 +136,7 @@ fn warn_of_equal_pair(call: RolloutCall, held: &[Option<Rc<Response>>], frame: &
     let message = format!("row {row}: truncation to {} tokens makes its two responses equal", call.max_tokens);
     let help = "such pairs teach no preference and lower the accuracy; `check --all-rows` counts them, and gives a limit that keeps them apart";
     let reporter = call.setup.program.reporter_of(call.node.scope);
-    call.setup.warn_once_by(reporter, Fault::code("D304", message).at(call.node.span).help(help));
+    call.setup.warn_once_by(reporter, Fault::code(Code::ResponseCutEntirely, message).at(call.node.span).help(help));
     Ok(())
 }
 
@@ -206,7 +206,7 @@ fn unmasked_message(response: &Conversation) -> Option<Diagnostic> {
     let message = format!("the response has a message with {kind}, and the loss covers that turn too");
     let help =
         "move all turns before the last answer into the prompt, or mask the loss with the rollout's `.assistant`";
-    Some(Diagnostic { level: Level::Warning, ..Diagnostic::bare("D318", message).help(help) })
+    Some(Diagnostic { level: Level::Warning, ..Diagnostic::bare(Code::EndInsideResponse, message).help(help) })
 }
 
 /// D305 for an answer that says nothing. `check` finds those among the first rows.
@@ -215,5 +215,8 @@ fn empty_answer(response: &Conversation) -> Option<Diagnostic> {
     answers.find(|answer| !answer.has_content())?;
 
     let help = "it teaches the model to stop immediately: leave such rows out; `check --all-rows` counts them";
-    Some(Diagnostic { level: Level::Warning, ..Diagnostic::bare("D305", "an answer is empty").help(help) })
+    Some(Diagnostic {
+        level: Level::Warning,
+        ..Diagnostic::bare(Code::NoSupervisedToken, "an answer is empty").help(help)
+    })
 }

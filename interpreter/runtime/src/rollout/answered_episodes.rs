@@ -1,6 +1,6 @@
 //! `answer` on the `.chat` of episodes, and R425 for a prompt that lacks what the episodes began with.
 
-use rlhf_graph::diag::{Diagnostic, Level};
+use rlhf_graph::diag::{Code, Diagnostic, Level};
 use rlhf_graph::{Elem, Member, NodeKind, Op, RolloutId};
 
 use super::prompts::{Prompt, RolloutCall};
@@ -24,7 +24,7 @@ pub fn missing_prompt(call: RolloutCall, prompts: &[Prompt], frame: &Frame) -> O
     let name = &graph.rollout(episodes.id).name;
     let warning = |missing: &str, help: String| {
         let message = format!("`{}` has the messages of `{name}` without {missing}", call.node.name);
-        Diagnostic { level: Level::Warning, ..Diagnostic::bare("R425", message).help(help) }
+        Diagnostic { level: Level::Warning, ..Diagnostic::bare(Code::EpisodeWithoutPrompt, message).help(help) }
     };
 
     if prompts.iter().any(|prompt| prompt.chat().messages.is_empty()) {

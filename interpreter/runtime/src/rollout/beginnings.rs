@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use rlhf_graph::diag::Code;
 use rlhf_graph::{ExprRef, Prefix, RolloutId};
 use rlhf_text::TextOrChatRef;
 
@@ -86,7 +87,7 @@ impl<'a> Beginnings<'a> {
         let row = self.row(index);
         let keep = self.keep.as_ref().map_or(f64::INFINITY, |keep| keep[index]);
         if keep.is_nan() || keep < 0.0 {
-            return Err(Fault::code("R401", format!("`keep:` is {keep} for row {row}"))
+            return Err(Fault::code(Code::NotFinite, format!("`keep:` is {keep} for row {row}"))
                 .help("it is a number of tokens; `max(…, 0)` keeps it from being negative"));
         }
         let Some(prefixes) = self.prefixes.as_ref().filter(|_| keep >= 1.0) else {
@@ -96,8 +97,9 @@ impl<'a> Beginnings<'a> {
         let kept = tokens.len().min(keep as usize);
         if kept > max_tokens {
             let message = format!("the prefix of row {row} has {kept} tokens and was truncated to {max_tokens}");
-            let warning =
-                Fault::code("D303", message).at(node.span).help("the limit of the response axis counts the prefix too");
+            let warning = Fault::code(Code::TextTruncated, message)
+                .at(node.span)
+                .help("the limit of the response axis counts the prefix too");
             setup.warn_once_on_rank(format!("prefix {}", node.name), warning);
         }
         let given = kept.min(max_tokens);

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Instant;
 
+use rlhf_graph::diag::Code;
 use rlhf_graph::{Member, ModelId, Node, NodeId, NodeKind, Scope};
 use rlhf_plan::job::Event;
 use rlhf_plan::kv_cache::CacheBudget;
@@ -265,11 +266,13 @@ fn sampler_options(sampling: &rlhf_graph::Sampling, max_tokens: usize) -> Sampli
 fn report_warnings(setup: &Setup, node: &Node, warnings: &[Fault]) {
     for warning in warnings {
         let warning = warning.clone().at(node.span);
-        match warning.diagnostic.code.as_str() {
+        match warning.diagnostic.known_code() {
             // The environment decides how often its failures are reported.
-            "R406" => events::emit(warning.warning()),
-            "R410" | "R413" => setup.warn_once_on_rank(warning.diagnostic.message.clone(), warning),
-            code => setup.warn_once_on_rank(code.into(), warning),
+            Some(Code::EnvironmentFailed) => events::emit(warning.warning()),
+            Some(Code::IgnoredRequestField | Code::SideCall) => {
+                setup.warn_once_on_rank(warning.diagnostic.message.clone(), warning)
+            }
+            _ => setup.warn_once_on_rank(warning.diagnostic.code.clone(), warning),
         }
     }
 }

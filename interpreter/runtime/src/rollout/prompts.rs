@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Code, Diagnostic};
 use rlhf_graph::{AxisSize, ExprRef, ModelId, Node, NodeKind, RolloutId, Staleness};
 use rlhf_text::{Conversation, TextOrChatRef};
 
@@ -151,9 +151,10 @@ impl<'a> RolloutCall<'a> {
         if let [_, .., last] = prompt
             && self.setup.tokenizer(self.model).eos().contains(last)
         {
-            let warning = Fault::code("M150", "a prompt ends with an end token, after which this samples");
+            let warning =
+                Fault::code(Code::SampledAfterEnd, "a prompt ends with an end token, after which this samples");
             let help = "`chat(roll, text)` begins a new turn; only a response that is not `.finished` can be continued";
-            self.setup.warn_once_on_rank("M150".into(), warning.at(self.node.span).help(help));
+            self.setup.warn_once_on_rank(Code::SampledAfterEnd.into(), warning.at(self.node.span).help(help));
         }
     }
 
@@ -191,7 +192,7 @@ impl<'a> RolloutCall<'a> {
             0 => "the prompt alone is too long: leave it out or shorten it".to_string(),
             room => format!("responses of at most {room} tokens fit, or leave out longer prompts"),
         };
-        Err(Fault::code("M119", message).at(self.node.span).help(help))
+        Err(Fault::code(Code::ContextOverflow, message).at(self.node.span).help(help))
     }
 }
 

@@ -1,5 +1,6 @@
 //! The interface of samplers, and the sampler that decodes on the ranks of a call. `engines` has the other.
 
+use rlhf_graph::diag::Code;
 use rlhf_graph::{ModelId, NodeId};
 use rlhf_plan::estimate::lengths::RolloutLengths;
 
@@ -84,7 +85,8 @@ impl Sampler for LocalSampler<'_> {
         let _payload = counts::sending(Payload::Activations);
         let mut sampled = with_environment(call.episodes, &model.config, &self.model.groups, sample)?;
         if generate::capture_failure().is_some() && model.groups.tensor.group_rank() == 0 {
-            let warning = Fault::code("R409", "a CUDA graph could not be captured, so decoding is slower");
+            let warning =
+                Fault::code(Code::KernelReplaced, "a CUDA graph could not be captured, so decoding is slower");
             sampled.warnings.push(warning.help("the results stay right; the ranks' logs have the error"));
         }
         counts::add(|counts| counts.tokens += sampled.generated.logp.len() as u64);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use rlhf_graph::{DataId, Init, ModelId, ModelKind};
-use rlhf_workers::process::Code;
+use rlhf_workers::process::UserCode;
 
 use super::Saver;
 use crate::fault::{Fault, Result};
@@ -53,7 +53,7 @@ impl Saver<'_> {
                 "the run resumes with the rows as they are now; its results will differ from those of an uninterrupted run",
             ));
         }
-        let scripts = Code::checksums(&graph.rewards, self.setup.job.base.as_ref());
+        let scripts = UserCode::checksums(&graph.rewards, self.setup.job.base.as_ref());
         for reward in &graph.rewards {
             if has_changed(&scripts, &self.resumed.scripts, &reward.name) {
                 let message = format!("the Python file of `{}` has changed since the run read it", reward.name);

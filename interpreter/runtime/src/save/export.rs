@@ -10,6 +10,7 @@ use rlhf_checkpoint::files;
 use rlhf_checkpoint::generation::{Decoding, SavedSettings};
 use rlhf_checkpoint::vision::processor::Processor;
 use rlhf_graph::ModelId;
+use rlhf_graph::diag::Code;
 use rlhf_image::ImageLayout;
 use rlhf_text::{Padding, Tokenizer};
 use serde::Serialize;
@@ -242,7 +243,7 @@ pub fn finite(name: &str, tensor: Tensor) -> Result<Tensor> {
     if [least, largest].iter().all(|x| x.double_value(&[]).is_finite()) {
         return Ok(tensor);
     }
-    Err(Fault::code("R401", format!("the weights of `{name}` are no longer finite and are not saved")))
+    Err(Fault::code(Code::NotFinite, format!("the weights of `{name}` are no longer finite and are not saved")))
 }
 
 /// Writes a JSON file and syncs it.

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use rlhf_checkpoint::adapter::Adapter;
 use rlhf_checkpoint::continuation::Continuation;
 use rlhf_checkpoint::targets::{Table, Targets, token_id};
+use rlhf_graph::diag::Code;
 use rlhf_graph::display::number::count;
 use rlhf_graph::{Lora, ModelId, NodeId, NodeKind, Scope};
 use rlhf_plan::job::Job;
@@ -71,7 +72,7 @@ impl Setup<'_> {
             "the head has almost the same row for {}; train that row too with `{name}.lora.tokens='{advised}'`",
             count(equal, "other token")
         );
-        Ok(Some(Fault::code("R421", message).help(help)))
+        Ok(Some(Fault::code(Code::UntrainedEndToken, message).help(help)))
     }
 
     /// The tokens that end the step's responses, in a model's tokenizer.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use rlhf_graph::diag::Code;
 use rlhf_graph::{Forward, ModelId, NodeKind, RolloutId};
 
 use super::Setup;
@@ -24,7 +25,8 @@ impl Setup<'_> {
         let [name, maker] = [model, maker].map(|id| &graph.model(id).name);
         let rollout = &graph.rollout(rollout).name;
         let message = format!("`{name}` uses a different tokenizer from `{maker}`, whose tokens `{rollout}` holds");
-        Err(Fault::code("M120", message).help("use checkpoints that share a tokenizer for both models"))
+        Err(Fault::code(Code::TokenizerMismatch, message)
+            .help("use checkpoints that share a tokenizer for both models"))
     }
 
     /// [`Setup::check_vocabulary`] for prefixes and forward calls.
@@ -55,8 +57,10 @@ impl Setup<'_> {
             self.check_vocabulary(other, rollout)?;
             if self.tokenizer(other).template() != self.tokenizer(model).template() {
                 let [a, b] = [model, other].map(|id| &self.graph.model(id).name);
-                let fault =
-                    Fault::code("M120", format!("`{a}` and `{b}` answer one agent, and have different chat templates"));
+                let fault = Fault::code(
+                    Code::TokenizerMismatch,
+                    format!("`{a}` and `{b}` answer one agent, and have different chat templates"),
+                );
                 return Err(fault.help("give both the same `template:`"));
             }
         }
@@ -70,7 +74,7 @@ impl Setup<'_> {
         let (name, config) = (&self.graph.models[index].name, &self.configs[index]);
         if length > config.positions {
             return Err(Fault::code(
-                "M119",
+                Code::ContextOverflow,
                 format!("prompt + response of {length} tokens exceeds `{name}`'s {} positions", config.positions),
             )
             .at(forward.span)

@@ -6,6 +6,7 @@ use std::path::Path;
 use rlhf_checkpoint::files;
 use rlhf_checkpoint::generation::SavedSettings;
 use rlhf_checkpoint::vision::processor::Processor;
+use rlhf_graph::diag::Code;
 use rlhf_graph::{Init, ModelId, NodeId};
 use rlhf_plan::job::Event;
 
@@ -69,7 +70,7 @@ impl Setup<'_> {
         let mut messages = vec![];
         if !unexpected.is_empty() {
             let help = "the model may differ from the one that its author ran; `rlhf explain R420` has the remedy for each kind";
-            messages.push(Fault::code("R420", text).at(span).help(help).warning());
+            messages.push(Fault::code(Code::UnusedCheckpointPart, text).at(span).help(help).warning());
         } else if !usual.is_empty() {
             messages.push(Event::Note { text });
         }

@@ -3,6 +3,7 @@
 //! The mean importance ratio cannot show it: over tokens drawn from q, the mean of p/q is 1 in expectation for any p.
 
 use rlhf_comm::Combine;
+use rlhf_graph::diag::Code;
 use rlhf_graph::{Forward, ForwardOutput, Graph, Member, NodeKind, RolloutId, Selection, Stale, Train};
 use tch::{Kind, Tensor};
 
@@ -91,7 +92,7 @@ impl Drift {
                 _ => "`rlhf doctor` with the same program checks the kernels. `f32_residual: true`, and `replay_routing: true` for an MoE, \
                       lower the drift; `dtype: f32` removes it".into(),
             };
-            Fault::code("R404", message).at(forward.span).help(help)
+            Fault::code(Code::RatioDrift, message).at(forward.span).help(help)
         })
     }
 }

@@ -6,6 +6,7 @@
 
 use std::rc::Rc;
 
+use rlhf_graph::diag::Code;
 use rlhf_graph::{Forward, ForwardOutput, Graph, Train};
 use rlhf_kernels::cuda::nvtx;
 use rlhf_plan::coupling::{Coupling, Terms};
@@ -202,7 +203,7 @@ impl Loss<'_> {
         let loss = loss.double_value(&[]);
         if !loss.is_finite() {
             let message = format!("the loss of `train {}` became {loss}", graph.model(train.model).name);
-            return Err(Fault::code(super::NOT_FINITE, message).at(graph.expr(train.loss).span));
+            return Err(Fault::code(Code::NotFinite, message).at(graph.expr(train.loss).span));
         }
         Ok(Update {
             loss,

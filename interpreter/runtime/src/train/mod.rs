@@ -18,6 +18,7 @@ mod step;
 
 use std::collections::BTreeMap;
 
+use rlhf_graph::diag::Code;
 use rlhf_graph::source::Span;
 use rlhf_graph::{ExprRef, Graph, ModelId, Node, NodeId, NodeKind, Op, Train};
 use rlhf_kernels::philox;
@@ -42,8 +43,6 @@ pub(crate) use model_changes::ModelChanges;
 pub(crate) use outputs::distribution;
 pub use step::{OptimizerStep, RoutingMetrics, Update, update};
 
-/// The code of a loss, a gradient or a learning rate that is not finite.
-pub(crate) const NOT_FINITE: &str = "R401";
 /// A schedule that ends at 0 may fall below it by this much through rounding.
 const ROUNDING: f64 = 1e-15;
 
@@ -103,7 +102,7 @@ impl<'a> Trainer<'a> {
                 "iteration {}: the learning rate of `{name}` is {lr:e}; it must be finite and at least 0",
                 frame.iteration
             );
-            let fault = Fault::code(NOT_FINITE, message).at(graph.expr(optim.lr).span);
+            let fault = Fault::code(Code::NotFinite, message).at(graph.expr(optim.lr).span);
             let fault = inspect::explain_value(fault, graph, frame, optim.lr)?.fault;
             return Err(fault.help("`max(…, 0)` keeps a schedule from becoming negative"));
         }
@@ -235,7 +234,7 @@ impl<'a> Trainer<'a> {
             return;
         };
         let message = format!("{ZERO_GRAD_STREAK} iterations had no gradient: the model is not learning");
-        let fault = Fault::code("R405", message).help(
+        let fault = Fault::code(Code::NothingLearnt, message).help(
             "most often all responses to a prompt get the same reward; samples.jsonl in the run's directory has \
              prompts, responses and rewards",
         );
@@ -255,7 +254,7 @@ impl<'a> Trainer<'a> {
         let train = evidence.train;
         let iteration = evidence.frame.iteration;
 
-        let has_outputs = measured.as_ref().err().is_none_or(|fault| fault.diagnostic.code == NOT_FINITE);
+        let has_outputs = measured.as_ref().err().is_none_or(|fault| fault.diagnostic.code == Code::NotFinite);
         if has_outputs {
             evidence.check_assertions(&model.groups)?;
         }
@@ -277,7 +276,7 @@ impl<'a> Trainer<'a> {
             update.with_norm(grad_norm, graph, train)
         });
         let mut fault = match applied.map_err(|fault| at_iteration(fault, iteration).at(span)) {
-            Err(fault) if fault.diagnostic.code == NOT_FINITE => fault,
+            Err(fault) if fault.diagnostic.code == Code::NotFinite => fault,
             applied => return applied.map(Some),
         };
 

@@ -1,9 +1,9 @@
 //! One update of a model: the loss of a minibatch, its gradient and the optimizer step.
 
+use rlhf_graph::diag::Code;
 use rlhf_graph::{Graph, Train};
 use rlhf_kernels::cuda::nvtx;
 
-use super::NOT_FINITE;
 use super::drift::Drift;
 use super::loss::measure;
 use crate::expr::Env;
@@ -80,6 +80,6 @@ impl Update {
             return Ok(Update { grad_norm, ..self });
         }
         let message = format!("the gradient of `train {}` became {grad_norm}", graph.model(train.model).name);
-        Err(Fault::code(NOT_FINITE, message))
+        Err(Fault::code(Code::NotFinite, message))
     }
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use rlhf_base::Hosts;
 use rlhf_comm::Control;
+use rlhf_graph::diag::Code;
 use serde::{Deserialize, Serialize};
 
 use super::lock;
@@ -132,7 +133,7 @@ impl LostRank {
     /// R402 for this loss.
     pub fn fault(self, hosts: &Hosts) -> Fault {
         let message = format!("no heartbeat for {} s from {}", self.silent_seconds, hosts.describe(self.rank));
-        Fault::code("R402", message).help(
+        Fault::code(Code::RankLost, message).help(
             "its machine is down or unreachable, or its process is frozen. `--restarts N` resumes the run, and \
              RLHF_HEARTBEAT_TIMEOUT=SECONDS sets the time to wait",
         )

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use rlhf_base::Hosts;
 use rlhf_comm::Control;
+use rlhf_graph::diag::Code;
 use serde::{Deserialize, Serialize};
 
 use crate::fault::{Fault, Result};
@@ -62,7 +63,7 @@ impl Stall {
     /// R402 after such a `silence`.
     pub fn fault(&self, silence: Duration, patience: Duration) -> Fault {
         let message = format!("no progress for {} s: {}", silence.as_secs_f64(), self.ranks);
-        Fault::code("R402", message).help(format!(
+        Fault::code(Code::RankLost, message).help(format!(
             "`--patience` ends a run after {} s without progress; `--restarts N` then resumes it. The ranks' logs are `rank.log` and \
              `ranks/N.log` in the run directory",
             patience.as_secs_f64()

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Mutex;
 
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Code, Diagnostic};
 use serde_json::Value as Json;
 
 use super::template_message::parse_arguments;
@@ -12,7 +12,7 @@ use crate::split::thoughts::{self, TurnEnd, TurnStart};
 use crate::{Conversation, Message, warning};
 
 /// Fields of an assistant message.
-const PARTS: [&str; 7] =
+const FIELDS: [&str; 7] =
     ["content", "tool_calls", "reasoning_content", "thinking", "reasoning", "function_call", "refusal"];
 
 /// Cache from the fields that a message has to those that the template drops.
@@ -20,103 +20,115 @@ pub(super) type DroppedFieldCache = Mutex<HashMap<Vec<&'static str>, Vec<&'stati
 
 impl Tokenizer {
     /// D311 for each field that the template drops from the assistant messages from index `from` on, and for dropped tools. The
-    /// template is probed once per set of fields. `read` is the text of these messages.
-    pub(super) fn dropped_fields(&self, whole: &Conversation, from: usize, read: &str) -> Vec<Diagnostic> {
-        let mut found = vec![];
-        let messages = whole.messages.iter().enumerate().skip(from);
+    /// template is probed once per set of fields. `model_input` is the rendered text of these messages.
+    pub(super) fn dropped_fields(&self, chat: &Conversation, from: usize, model_input: &str) -> Vec<Diagnostic> {
+        let mut warnings = vec![];
+        let messages = chat.messages.iter().enumerate().skip(from);
         for (i, message) in messages.filter(|(_, message)| message.role() == "assistant") {
-            let has = parts(message);
+            let fields = filled_fields(message);
             // Every template renders plain content.
-            let lost = if matches!(has[..], [] | ["content"]) {
+            let lost = if matches!(fields[..], [] | ["content"]) {
                 vec![]
             } else {
-                self.cached(&has, || self.lost(whole, i, &has))
+                self.cached(&fields, || self.probe_dropped(chat, i, &fields))
             };
-            let trained = if lost.len() == has.len() { ", and its answer is trained as an empty one" } else { "" };
-            let mut dropped = Vec::from_iter(lost.iter().map(|part| format!("`{part}` of message {}{trained}", i + 1)));
+
+            let consequence =
+                if lost.len() == fields.len() { ", and its answer is trained as an empty one" } else { "" };
+            let mut descriptions =
+                Vec::from_iter(lost.iter().map(|part| format!("`{part}` of message {}{consequence}", i + 1)));
             if lost.is_empty() {
-                dropped.extend(self.unread_part(whole, i, read).map(|part| format!("{part} in message {}", i + 1)));
+                descriptions
+                    .extend(self.unread_part(chat, i, model_input).map(|part| format!("{part} in message {}", i + 1)));
             }
-            found.extend(dropped.iter().map(|what| dropped_warning(format!("the chat template drops {what}"))));
-            found.extend(invalid_arguments(message, i + 1));
+            warnings.extend(descriptions.iter().map(|what| dropped_warning(format!("the chat template drops {what}"))));
+            warnings.extend(invalid_arguments(message, i + 1));
         }
-        found.extend(self.dropped_tools(whole));
-        found
+
+        warnings.extend(self.dropped_tools(chat));
+        warnings
     }
 
     /// D311 if the template does not show the conversation's `tools`.
-    pub fn dropped_tools(&self, whole: &Conversation) -> Option<Diagnostic> {
-        whole.variables().find(|(name, _)| *name == "tools")?;
+    pub fn dropped_tools(&self, chat: &Conversation) -> Option<Diagnostic> {
+        chat.variables().find(|(name, _)| *name == "tools")?;
         let lost = self.cached(&["tools"], || {
-            let others = whole.variables().filter(|(name, _)| *name != "tools");
+            let others = chat.variables().filter(|(name, _)| *name != "tools");
             let others = others.map(|(name, json)| (name.clone(), json.clone())).collect();
-            let bare = whole.clone().with_variables(others);
-            let same = self.render(&bare, Turn::Closed).ok() == self.render(whole, Turn::Closed).ok();
-            same.then_some("tools").into_iter().collect()
+            let without_tools = chat.clone().with_variables(others);
+            let is_unchanged = self.render(&without_tools, Turn::Closed).ok() == self.render(chat, Turn::Closed).ok();
+            if is_unchanged { vec!["tools"] } else { vec![] }
         });
         lost.first().map(|_| dropped_warning("the chat template drops the row's `tools`".into()))
     }
 
-    /// The name of a part of message `i` that `read` lacks, although the template knows its field.
-    fn unread_part(&self, whole: &Conversation, i: usize, read: &str) -> Option<&'static str> {
-        let message = &whole.messages[i];
+    /// Names a part of message `i` that `model_input` lacks, although the template reads its field.
+    fn unread_part(&self, chat: &Conversation, i: usize, model_input: &str) -> Option<&'static str> {
+        let message = &chat.messages[i];
         let text = message.text();
         let (inline, answer) = thoughts::split(&text, TurnStart::InAnswer, TurnEnd::Complete);
         let mut reasoning = thoughts::TAG.split(inline).chain(message.reasoning().and_then(Json::as_str));
+
         let calls = message.calls();
         let mut names = calls.iter().filter_map(|call| call["function"]["name"].as_str());
         let renders_one_call = || {
             let render =
-                |calls: &[Json]| self.render(&whole.replacing(i, message.with("tool_calls", calls)), Turn::Closed).ok();
-            Vec::from_iter((render(calls) == render(&calls[..1])).then_some("later calls"))
+                |calls: &[Json]| self.render(&chat.replacing(i, message.with("tool_calls", calls)), Turn::Closed).ok();
+            if render(calls) == render(&calls[..1]) { vec!["later calls"] } else { vec![] }
         };
-        if reasoning.any(|thought| !read.contains(thought.trim())) {
+
+        if reasoning.any(|thought| !model_input.contains(thought.trim())) {
             Some("the reasoning")
         } else if calls.len() > 1 && !self.cached(&["later calls"], renders_one_call).is_empty() {
             Some("all tool calls but the first")
-        } else if names.any(|name| !read.contains(name)) {
+        } else if names.any(|name| !model_input.contains(name)) {
             Some("the name of a tool call")
         } else {
-            (!calls.is_empty() && !read.contains(answer.trim())).then_some("the text beside the tool calls")
+            (!calls.is_empty() && !model_input.contains(answer.trim())).then_some("the text beside the tool calls")
         }
     }
 
-    fn cached(&self, has: &[&'static str], look: impl FnOnce() -> Vec<&'static str>) -> Vec<&'static str> {
-        let known = |known: &DroppedFieldCache| known.lock().ok()?.get(has).cloned();
-        known(&self.dropped_fields).unwrap_or_else(|| {
-            let lost = look();
-            if let Ok(mut known) = self.dropped_fields.lock() {
-                known.insert(has.to_vec(), lost.clone());
-            }
-            lost
-        })
+    /// The subset of `fields` that the template drops. `probe` finds it if the cache has no entry.
+    fn cached(&self, fields: &[&'static str], probe: impl FnOnce() -> Vec<&'static str>) -> Vec<&'static str> {
+        if let Ok(cache) = self.dropped_fields.lock()
+            && let Some(dropped) = cache.get(fields)
+        {
+            return dropped.clone();
+        }
+
+        let dropped = probe();
+        if let Ok(mut cache) = self.dropped_fields.lock() {
+            cache.insert(fields.to_vec(), dropped.clone());
+        }
+        dropped
     }
 
     /// The fields of a message whose removal does not change the rendered text.
-    fn lost(&self, whole: &Conversation, i: usize, has: &[&'static str]) -> Vec<&'static str> {
-        let write = |message: Message| {
-            let mut messages = whole.messages[..=i].to_vec();
+    fn probe_dropped(&self, chat: &Conversation, i: usize, fields: &[&'static str]) -> Vec<&'static str> {
+        let render = |message: Message| {
+            let mut messages = chat.messages[..=i].to_vec();
             messages[i] = message;
-            self.render(&whole.with(messages), Turn::Closed).ok()
+            self.render(&chat.with(messages), Turn::Closed).ok()
         };
-        let message = &whole.messages[i];
-        let Some(full) = write(message.clone()) else {
+        let message = &chat.messages[i];
+        let Some(full) = render(message.clone()) else {
             return vec![];
         };
-        let lost = |part: &&str| write(message.with(part, Json::Null)).as_ref() == Some(&full);
-        has.iter().copied().filter(lost).collect()
+
+        let is_dropped = |part: &&str| render(message.with(part, Json::Null)).as_ref() == Some(&full);
+        fields.iter().copied().filter(is_dropped).collect()
     }
 }
 
 /// The non-empty fields of a message.
-fn parts(message: &Message) -> Vec<&'static str> {
-    let says = |part: &&str| match message.get(part) {
+fn filled_fields(message: &Message) -> Vec<&'static str> {
+    let is_filled = |part: &&str| match message.get(part) {
         None => false,
         Some(Json::String(text)) => !text.trim().is_empty(),
         Some(Json::Array(items)) => !items.is_empty(),
         Some(_) => true,
     };
-    PARTS.into_iter().filter(says).collect()
+    FIELDS.into_iter().filter(is_filled).collect()
 }
 
 /// D311 for a call whose arguments are a text that holds no JSON object.
@@ -126,12 +138,16 @@ fn invalid_arguments(message: &Message, number: usize) -> Option<Diagnostic> {
 
     let problem = format!("the `arguments` of a call in message {number} are a text that is no JSON object");
     Some(warning(
-        "D311",
+        Code::UnknownRole,
         problem,
         "the model learns a call that no tool accepts; write an object, or `json.dumps` of one",
     ))
 }
 
 fn dropped_warning(message: String) -> Diagnostic {
-    warning("D311", message, "give the model a `template:` that renders it, or use a checkpoint whose template does")
+    warning(
+        Code::UnknownRole,
+        message,
+        "give the model a `template:` that renders it, or use a checkpoint whose template does",
+    )
 }

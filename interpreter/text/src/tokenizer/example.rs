@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use rlhf_base::{Result, failure};
-use rlhf_graph::diag::{Diagnostic, Level};
+use rlhf_graph::diag::{Code, Diagnostic, Level};
 
 use super::eos::SENTINEL;
 use super::turns::{no_continuation, prompt_mismatch};
@@ -72,14 +72,15 @@ impl TextStart {
     pub(crate) fn of(tokenizer: &tokenizers::Tokenizer) -> TextStart {
         let ids = |text: &str| {
             let encoding = tokenizer.encode_fast(text, false);
-            encoding.map_or(vec![], |e| e.get_ids().to_vec())
+            encoding.map_or(vec![], |encoding| encoding.get_ids().to_vec())
         };
-        let line = ids("\n");
-        let is_context_free = |text: &&str| ids(&format!("\n{text}")) == [line.clone(), ids(text)].concat();
-        let around = tokenizer.encode("a", true).ok();
-        let before = around.map(|e| {
-            let added = e.get_special_tokens_mask().iter().take_while(|m| **m == 1);
-            e.get_ids()[..added.count()].to_vec()
+        let newline = ids("\n");
+        let is_context_free = |text: &&str| ids(&format!("\n{text}")) == [newline.clone(), ids(text)].concat();
+
+        let with_special = tokenizer.encode("a", true).ok();
+        let before = with_special.map(|encoding| {
+            let added = encoding.get_special_tokens_mask().iter().take_while(|m| **m == 1);
+            encoding.get_ids()[..added.count()].to_vec()
         });
         TextStart { before: before.unwrap_or_default(), is_context_free: ["a", "1", "The"].iter().all(is_context_free) }
     }
@@ -118,6 +119,7 @@ impl Tokenizer {
         response: TextOrChatRef,
         ending: Ending,
     ) -> Result<EncodedExample> {
+        // A sampled prompt keeps its token ids; only the response is tokenized from text.
         if let TextOrChatRef::Chat(chat) = prompt
             && chat.sampled().is_some()
         {
@@ -125,8 +127,9 @@ impl Tokenizer {
                 self.encode_example_with(TextOrChatRef::Chat(&chat.with(chat.messages.clone())), response, ending)?;
             return Ok(EncodedExample { prompt: self.chat(chat)?, ..answer });
         }
+
         let mut warnings = vec![];
-        let (before, said, rendered, end_token) = match (prompt, response) {
+        let (prompt_text, response_text, rendered, end_token) = match (prompt, response) {
             (TextOrChatRef::Chat(prompt), TextOrChatRef::Chat(response)) => {
                 let example = self.turns(prompt, response)?;
                 return Ok(if ending == Ending::Open { self.without_last_end(example) } else { example });
@@ -135,23 +138,25 @@ impl Tokenizer {
                 let message = "a response of messages needs a chat prompt, and this prompt is text";
                 return Err(failure(message));
             }
-            (TextOrChatRef::Text(before), TextOrChatRef::Text(text)) => {
-                (before.into(), text, text.into(), self.end_of_text())
+            (TextOrChatRef::Text(prompt_text), TextOrChatRef::Text(text)) => {
+                (prompt_text.into(), text, text.into(), self.end_of_text())
             }
             (TextOrChatRef::Chat(prompt), TextOrChatRef::Text(text)) => {
-                let (before, rendered) = self.render_text_answer(prompt, text, &mut warnings)?;
-                self.check_messages_read(prompt, 0, Turn::of_prompt(&prompt.messages), &before)?;
-                (before, text, rendered, self.end_of_turn())
+                let (prompt_text, rendered) = self.render_text_answer(prompt, text, &mut warnings)?;
+                self.check_messages_read(prompt, 0, Turn::of_prompt(&prompt.messages), &prompt_text)?;
+                (prompt_text, text, rendered, self.end_of_turn())
             }
         };
+
         let mut prompt_ids = match prompt {
             TextOrChatRef::Text(_) => self.prompt(prompt)?,
-            TextOrChatRef::Chat(_) => self.encode(&before, false)?,
+            TextOrChatRef::Chat(_) => self.encode(&prompt_text, false)?,
         };
         let mut response_ids =
-            self.encode_with_eos(&before, rendered, end_token.filter(|_| ending == Ending::Closed))?;
+            self.encode_with_eos(&prompt_text, rendered, end_token.filter(|_| ending == Ending::Closed))?;
+
         // A text that a chat template has rendered brings its own BOS.
-        if before.is_empty() && response_ids.len() > prompt_ids.len() && response_ids.starts_with(&prompt_ids) {
+        if prompt_text.is_empty() && response_ids.len() > prompt_ids.len() && response_ids.starts_with(&prompt_ids) {
             response_ids.drain(..prompt_ids.len());
         }
         if prompt_ids.is_empty() && response_ids.len() > 1 {
@@ -163,11 +168,12 @@ impl Tokenizer {
                     .help("a model needs at least one token to continue from"),
             ));
         }
+
         Ok(EncodedExample {
             prompt: prompt_ids,
             assistant: vec![true; response_ids.len()],
             response: response_ids,
-            text: said.into(),
+            text: response_text.into(),
             warnings,
         })
     }
@@ -185,7 +191,7 @@ impl Tokenizer {
         example
     }
 
-    /// The rendered prompt, and `text` with what the template writes before an answer, such as a channel or an empty thought.
+    /// Returns the rendered prompt, and `text` after the template's header for answers, such as a channel or an empty thought.
     fn render_text_answer(
         &self,
         prompt: &Conversation,
@@ -201,39 +207,47 @@ impl Tokenizer {
             warnings.push(*no_continuation());
             return Ok((self.render(prompt, turn)?, text.into()));
         };
+
         let mismatch = prompt_mismatch(&answered);
         // The answer follows the prompt that sampling would use, unless it would become a thought there.
-        if let Some(mismatch) =
-            mismatch.as_ref().filter(|_| !thoughts::answer_of(&format!("{}x", answered.unused)).is_empty())
+        let opens_thought = || thoughts::answer_of(&format!("{}x", answered.unused)).is_empty();
+        if let Some(mismatch) = &mismatch
+            && !opens_thought()
         {
             let level = if answered.follows_prompt() { Level::Warning } else { Level::Error };
             let help = "the answer is trained after the generation prompt, which the template does not write before answers; give the model a `template:` that does";
-            warnings.push(Diagnostic { code: "D308".into(), level, ..mismatch.clone() }.help(help));
+            warnings.push(Diagnostic { code: Code::TemplateNotAPrefix.into(), level, ..mismatch.clone() }.help(help));
             return Ok((answered.prompt + &answered.unused, text.into()));
         }
+
         let rendered = answered.text + &answered.tail;
-        let gap = rendered.split_once(SENTINEL).map_or("", |(gap, _)| gap);
-        if thoughts::answer_of(text).len() < text.len() && (mismatch.is_some() || TAG.is_match(gap)) {
+        let header = rendered.split_once(SENTINEL).map_or("", |(header, _)| header);
+        if thoughts::answer_of(text).len() < text.len() && (mismatch.is_some() || TAG.is_match(header)) {
             // The text has a thought of its own, which the prompt may have opened.
             let prompt = answered.prompt + &answered.unused;
             let rest = without_opened_tag(&prompt, text).unwrap_or(text).into();
             return Ok((prompt, rest));
         }
         warnings.extend(mismatch);
-        let first = || self.encode(gap, false).ok()?.first().copied().filter(|id| self.is_special(*id));
-        let has_header = !gap.trim().is_empty()
-            && (text.starts_with(gap)
-                || first().and_then(|id| self.text_of(id)).is_some_and(|first| text.starts_with(&first)));
-        Ok((answered.prompt, if has_header { text.into() } else { format!("{gap}{text}") }))
+
+        // The dataset's text may already begin with the header that the template writes.
+        let first_special = || self.encode(header, false).ok()?.first().copied().filter(|id| self.is_special(*id));
+        let has_header = !header.trim().is_empty()
+            && (text.starts_with(header)
+                || first_special()
+                    .and_then(|id| self.text_of(id))
+                    .is_some_and(|first_special| text.starts_with(&first_special)));
+        Ok((answered.prompt, if has_header { text.into() } else { format!("{header}{text}") }))
     }
 
     /// Tokenizes `text` as the continuation of `before` and appends EOS, unless the text ends with one.
     fn encode_with_eos(&self, before: &str, text: String, ending: Option<&EndToken>) -> Result<Vec<u32>> {
-        let brought = text.trim_end();
-        let ends = |id: &u32| self.text_of(*id).is_some_and(|end| !end.is_empty() && brought.ends_with(&end));
-        if self.eos().iter().any(ends) {
-            return Ok(self.encode_after(before, brought)?.0);
+        let trimmed = text.trim_end();
+        let ends_text = |id: &u32| self.text_of(*id).is_some_and(|end| !end.is_empty() && trimmed.ends_with(&end));
+        if self.eos().iter().any(ends_text) {
+            return Ok(self.encode_after(before, trimmed)?.0);
         }
+
         let Some(EndToken { text: end, id }) = ending else {
             return Ok(self.encode_after(before, &text)?.0);
         };
@@ -241,6 +255,7 @@ impl Tokenizer {
         if ids.last() == Some(id) {
             return Ok(ids);
         }
+
         // The tokenizer does not match this token in text.
         let mut ids = self.encode_after(before, &text)?.0;
         ids.push(*id);
@@ -255,23 +270,25 @@ impl Tokenizer {
         if rlhf_image::reference::has_images(text) {
             return self.encode_with_images(text);
         }
+
         if !self.text_start.is_context_free {
-            let first = self.encode(before, false)?;
-            if let Some(pieces) = self.rest(&first, before.len(), &format!("{before}{text}"))? {
-                return Ok(pieces);
+            let prefix_ids = self.encode(before, false)?;
+            if let Some(spans) = self.tokens_after(&prefix_ids, before.len(), &format!("{before}{text}"))? {
+                return Ok(spans);
             }
             // A token would span the boundary. After a newline no prefix space is added.
-            let line = self.encode("\n", false)?;
-            if let Some(pieces) = self.rest(&line, 1, &format!("\n{text}"))? {
-                return Ok(pieces);
+            let newline = self.encode("\n", false)?;
+            if let Some(spans) = self.tokens_after(&newline, 1, &format!("\n{text}"))? {
+                return Ok(spans);
             }
         }
-        let pieces = self.rest(&[], 0, text)?;
-        Ok(pieces.unwrap_or_default())
+
+        let spans = self.tokens_after(&[], 0, text)?;
+        Ok(spans.unwrap_or_default())
     }
 
     /// The tokens of `text` after the tokens `first`, which end at byte `from`; `None` if it starts with others.
-    fn rest(&self, first: &[u32], from: usize, text: &str) -> Result<Option<TokenSpans>> {
+    fn tokens_after(&self, first: &[u32], from: usize, text: &str) -> Result<Option<TokenSpans>> {
         let encoding = self.backend.encode(text, false);
         let encoding = encoding.map_err(|e| failure(format!("the tokenizer failed: {e}")))?;
         let Some(ids) = encoding.get_ids().strip_prefix(first) else {
@@ -283,7 +300,7 @@ impl Tokenizer {
     }
 }
 
-/// `text` without the opening tag with which both it begins and `prompt` ends.
+/// Strips a thought's opening tag from the start of `text`, if `prompt` already ends with that tag.
 fn without_opened_tag<'t>(prompt: &str, text: &'t str) -> Option<&'t str> {
     let (prompt, space) = prompt.split_at(prompt.trim_end().len());
     let [open, _] = thoughts::TAGS.iter().find(|[open, _]| prompt.ends_with(open))?;

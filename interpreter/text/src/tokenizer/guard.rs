@@ -1,7 +1,7 @@
-//! The guard of every conversation: the model reads all that the template renders, and the template renders every message.
+//! Checks that a conversation loses no text: the template renders every message, and the model reads all that is rendered.
 
 use rlhf_base::Result;
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Code, Diagnostic};
 use serde_json::Value as Json;
 
 use super::eos::SENTINEL;
@@ -11,55 +11,66 @@ use crate::split::thoughts::without_tags;
 use crate::{Conversation, answer_of};
 
 /// Characters of a missing text that a diagnostic quotes.
-const QUOTED: usize = 60;
+const MAX_QUOTED_CHARS: usize = 60;
 
-/// A role at the beginning of a conversation or later.
+/// A message's role, and whether the message is the first: templates often treat that one differently.
 #[derive(Debug, PartialEq, Eq, Hash)]
 pub(super) struct RolePosition {
     role: String,
     is_first: bool,
 }
 
-/// Whether an error is the guard's.
+/// Whether an error says that the model would not read a part of a conversation.
 pub fn is_unread(error: &Diagnostic) -> bool {
-    ["D311", "D324"].contains(&error.code.as_str())
+    error.has_code_in(&[Code::UnknownRole, Code::TextNotRead])
 }
 
 impl Tokenizer {
-    /// Checks that the text `read` has the messages of `chat` from index `from` on. D311 for one that the template drops, and D324
-    /// for one that it renders.
-    pub(super) fn check_messages_read(&self, chat: &Conversation, from: usize, turn: Turn, read: &str) -> Result<()> {
-        let mut unread = read;
+    /// Checks that `model_input` has the messages of `chat` from index `from` on. A missing message is D311 if the template drops
+    /// it, and D324 if the template renders it.
+    pub(super) fn check_messages_read(
+        &self,
+        chat: &Conversation,
+        from: usize,
+        turn: Turn,
+        model_input: &str,
+    ) -> Result<()> {
+        let mut remaining = model_input;
         // Templates may drop thoughts, and gpt-oss's takes the text beside a call for one.
-        for (index, message) in chat.messages.iter().enumerate().skip(from).filter(|(_, own)| own.calls().is_empty()) {
+        for (index, message) in
+            chat.messages.iter().enumerate().skip(from).filter(|(_, message)| message.calls().is_empty())
+        {
             let text = message.text();
             let text = if message.role() == "assistant" { answer_of(&text) } else { &text }.trim();
-            let as_json = || unread.split_once(Json::from(text).to_string().trim_matches('"'));
-            let after = unread.split_once(text).or_else(as_json).map(|(_, after)| after);
-            unread = after.unwrap_or(unread);
+            let as_json = || remaining.split_once(Json::from(text).to_string().trim_matches('"'));
+            let after = remaining.split_once(text).or_else(as_json).map(|(_, after)| after);
+            remaining = after.unwrap_or(remaining);
+
             // A short text may be found by chance, so each role is probed once.
             let position = RolePosition { role: message.role().into(), is_first: index == 0 };
-            if text.is_empty()
-                || after.is_some() && self.rendered_roles.read().is_ok_and(|known| known.contains(&position))
-            {
+            let was_probed = || self.rendered_roles.read().is_ok_and(|roles| roles.contains(&position));
+            if text.is_empty() || after.is_some() && was_probed() {
                 continue;
             }
+
+            // If other content renders to the same text, the template drops the message.
             let Ok(marked) = self.render(&chat.replacing(index, message.with("content", SENTINEL)), turn) else {
                 continue;
             };
-            let whole = self.render(chat, turn)?;
-            if whole == marked {
+            let original = self.render(chat, turn)?;
+            if original == marked {
                 let message =
                     format!("the chat template drops a message with the role `{}`: {}", message.role(), quoted(text));
                 let help = "change or move such messages, or give the model a `template:` that renders them";
-                return Err(Box::new(Diagnostic::bare("D311", message).help(help)));
+                return Err(Box::new(Diagnostic::bare(Code::UnknownRole, message).help(help)));
             }
-            if let Ok(mut known) = self.rendered_roles.write() {
-                known.insert(position);
+            if let Ok(mut roles) = self.rendered_roles.write() {
+                roles.insert(position);
             }
+
             // The template may have changed the text, or moved it.
-            let rendered = difference(&whole, &marked);
-            if after.is_none() && !read.contains(rendered.trim()) {
+            let rendered = difference(&original, &marked);
+            if after.is_none() && !model_input.contains(rendered.trim()) {
                 return Err(missing(rendered));
             }
         }
@@ -77,35 +88,41 @@ impl Tokenizer {
         let render = |count: usize, turn| {
             self.render(&chat.with(&chat.messages[..count]), turn).map(|text| without_tags(&text).into_owned())
         };
+
         let whole = render(chat.messages.len(), turn)?;
         if let Ok(history) = render(from, Turn::Closed) {
             check_text_read(&whole, &[&*history, &bridge.end, &without_tags(&bridge.rest)].concat())?;
         }
+
         // A system message may replace the template's default one.
         if chat.messages[from..].iter().any(|message| message.role() == "system")
             && check_text_read(&render(from - 1, Turn::Open)?, &whole).is_err()
         {
             let message = "a later system message changes how the chat template renders the earlier turns";
-            return Err(Box::new(Diagnostic::bare("D324", message).help("give it the role `user`, or put it first")));
+            return Err(Box::new(
+                Diagnostic::bare(Code::TextNotRead, message).help("give it the role `user`, or put it first"),
+            ));
         }
         Ok(())
     }
 }
 
-/// D324 unless `read` is the template's text `rendered` with insertions, and with other white space.
-pub(super) fn check_text_read(mut rendered: &str, mut read: &str) -> Result<()> {
+/// Checks that `model_input` has all words of the template's text `rendered`, in order (D324). It may have more.
+pub(super) fn check_text_read(mut rendered: &str, mut model_input: &str) -> Result<()> {
     loop {
-        let shared = common_bytes(rendered.chars(), read.chars());
-        read = &read[shared..];
+        let shared = common_bytes(rendered.chars(), model_input.chars());
+        model_input = &model_input[shared..];
         rendered = rendered[shared..].trim_start();
+
         let Some(word) = rendered.split_inclusive([' ', '\n', '>', ']']).next() else {
             return Ok(());
         };
-        read = &read[read.find(word.trim_end()).ok_or_else(|| missing(rendered))?..];
+        let word_start = model_input.find(word.trim_end()).ok_or_else(|| missing(rendered))?;
+        model_input = &model_input[word_start..];
     }
 }
 
-/// The part of `text` between the beginning and the end that it shares with `other`.
+/// Strips from `text` the prefix and the suffix that it shares with `other`.
 fn difference<'t>(text: &'t str, other: &str) -> &'t str {
     let start = common_bytes(text.chars(), other.chars());
     let end = common_bytes(text[start..].chars().rev(), other[start..].chars().rev());
@@ -120,11 +137,11 @@ fn missing(text: &str) -> Box<Diagnostic> {
     let message = format!("the model would not read {}, which the chat template renders", quoted(text));
     let help = "the template moves or rewrites this text when messages follow each other, and earlier turns keep their tokens; \
                 give the model a `template:` that only appends";
-    Box::new(Diagnostic::bare("D324", message).help(help))
+    Box::new(Diagnostic::bare(Code::TextNotRead, message).help(help))
 }
 
 fn quoted(text: &str) -> String {
     let text = rlhf_image::reference::shown(text);
-    let shown = String::from_iter(text.chars().take(QUOTED));
+    let shown = String::from_iter(text.chars().take(MAX_QUOTED_CHARS));
     format!("{shown:?}{}", if shown.len() < text.len() { "…" } else { "" })
 }

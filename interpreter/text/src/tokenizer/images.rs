@@ -1,7 +1,7 @@
 //! Renders and tokenizes conversations with images, as a checkpoint's processor does.
 
 use rlhf_base::Result;
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Code, Diagnostic};
 use rlhf_image::reference::{self, Part};
 use rlhf_image::tokens::is_image;
 use rlhf_image::{ImageLayout, PromptPiece};
@@ -14,12 +14,12 @@ use super::example::TokenSpans;
 const ESCAPED: &str = "\u{fdd4}";
 
 impl Tokenizer {
-    /// Sets the model's rule for images, or the error for any image.
+    /// Sets the model's image layout, or the error to report when a prompt has an image.
     pub fn with_images(self, images: Result<ImageLayout>) -> Tokenizer {
         Tokenizer { images, ..self }
     }
 
-    /// The model's rule for images, if it reads any.
+    /// The model's image layout; `None` for a text-only model.
     pub fn image_layout(&self) -> Option<ImageLayout> {
         self.images.as_ref().ok().copied()
     }
@@ -35,20 +35,22 @@ impl Tokenizer {
         let layout = self.images.clone()?;
         let mut ids = vec![];
         let mut offsets = vec![];
-        let mut done = 0;
+        let mut position = 0;
+
         for part in reference::parts(text) {
             match part {
                 Part::Text(text) => {
-                    let (own, places) = self.encode_after("", text)?;
-                    ids.extend(own);
-                    offsets.extend(places.into_iter().map(|place| done + place.start..done + place.end));
-                    done += text.len();
+                    let (text_ids, ranges) = self.encode_after("", text)?;
+                    ids.extend(text_ids);
+                    offsets.extend(ranges.into_iter().map(|range| position + range.start..position + range.end));
+                    position += text.len();
                 }
                 Part::Image(_) if ids.len() > self.positions => return Err(self.too_many_images(text)),
                 Part::Image(image) => {
-                    let end = done + reference::of(image).len();
+                    let end = position + reference::of(image).len();
+                    // The template may have written the delimiters already.
                     let [open, close] = layout.delimiters();
-                    let open = (!text[..done].ends_with(open)).then(|| PromptPiece::Text(open.into()));
+                    let open = (!text[..position].ends_with(open)).then(|| PromptPiece::Text(open.into()));
                     let close = (!text[end..].starts_with(close)).then(|| PromptPiece::Text(close.into()));
                     for piece in open.into_iter().chain(layout.pieces(image)?).chain(close) {
                         match piece {
@@ -56,9 +58,10 @@ impl Tokenizer {
                             PromptPiece::Span(span) => ids.extend(span.ids()),
                         }
                     }
+
                     // A token without bytes is never trained on.
-                    offsets.resize(ids.len(), done..done);
-                    done = end;
+                    offsets.resize(ids.len(), position..position);
+                    position = end;
                 }
             }
         }
@@ -71,7 +74,9 @@ impl Tokenizer {
             reference::images(text).count(),
             self.positions
         );
-        Box::new(Diagnostic::bare("M119", message).help("`image_tokens:` of the model makes each smaller"))
+        Box::new(
+            Diagnostic::bare(Code::ContextOverflow, message).help("`image_tokens:` of the model makes each smaller"),
+        )
     }
 }
 
@@ -80,7 +85,7 @@ impl Tokenizer {
 pub(super) fn render_as_parts(
     messages: &[Json],
     layout: &ImageLayout,
-    write: impl Fn(Vec<Json>) -> Option<String>,
+    render: impl Fn(Vec<Json>) -> Option<String>,
 ) -> Option<String> {
     let placeholder = layout.placeholder();
     let mut messages = messages.to_vec();
@@ -94,10 +99,11 @@ pub(super) fn render_as_parts(
             message["content"] = reference::content_parts(text, |_| Ok(json!({ "type": "image" }))).ok()?;
         }
     }
-    let written = write(messages).filter(|text| text.matches(placeholder).count() == images.len())?;
+
+    let rendered = render(messages).filter(|text| text.matches(placeholder).count() == images.len())?;
     let references = images.into_iter().map(reference::of).chain([String::new()]);
     Some(
-        written
+        rendered
             .split(placeholder)
             .zip(references)
             .map(|(text, image)| text.replace(ESCAPED, placeholder) + &image)

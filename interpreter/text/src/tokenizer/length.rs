@@ -1,7 +1,7 @@
 //! Guards against huge texts. Tokenizing takes 150 bytes of memory per byte, so their tokens are first counted in chunks.
 
 use rlhf_base::Result;
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Code, Diagnostic};
 use rlhf_graph::display::number;
 
 use super::{TextOrChatRef, Tokenizer};
@@ -40,15 +40,16 @@ impl Tokenizer {
 
     /// A prefix of `text` that certainly exceeds the context length, or all of a text that may fit.
     pub(super) fn bounded_text<'t>(&self, text: &'t str) -> &'t str {
-        let (mut read, mut count) = (0, 0);
-        while text.len() - read > CHUNK {
-            let end = (read..=read + CHUNK).rfind(|end| text.is_char_boundary(*end)).unwrap_or(text.len());
-            let chunk = self.backend.encode_fast(&text[read..end], false);
+        let mut bytes_read = 0;
+        let mut token_count = 0;
+        while text.len() - bytes_read > CHUNK {
+            let end = (bytes_read..=bytes_read + CHUNK).rfind(|end| text.is_char_boundary(*end)).unwrap_or(text.len());
+            let chunk = self.backend.encode_fast(&text[bytes_read..end], false);
             // A chunk boundary may add a few tokens.
-            count += chunk.map_or(0, |ids| ids.len().saturating_sub(16));
-            read = end;
-            if count > self.positions || read > MAX_BYTES_PER_TOKEN * self.positions {
-                return &text[..read];
+            token_count += chunk.map_or(0, |ids| ids.len().saturating_sub(16));
+            bytes_read = end;
+            if token_count > self.positions || bytes_read > MAX_BYTES_PER_TOKEN * self.positions {
+                return &text[..bytes_read];
             }
         }
         text
@@ -56,15 +57,19 @@ impl Tokenizer {
 
     /// A prefix of `messages` that certainly exceeds the context length, or all. Each assistant turn renders all before it.
     pub(super) fn bounded_messages<'m>(&self, messages: &'m [Message]) -> &'m [Message] {
-        let mut count = 0;
+        if messages.len() <= MESSAGES {
+            return messages;
+        }
+
+        let mut token_count = 0;
         let overflows = |message: &Message| {
             // A template may drop the reasoning.
             let text = message.text();
-            let said = crate::answer_of(&text);
-            count += 1 + self.backend.encode_fast(self.bounded_text(said), false).map_or(0, |ids| ids.len());
-            count > 2 * self.positions
+            let answer = crate::answer_of(&text);
+            token_count += 1 + self.backend.encode_fast(self.bounded_text(answer), false).map_or(0, |ids| ids.len());
+            token_count > 2 * self.positions
         };
-        let last = (messages.len() > MESSAGES).then(|| messages.iter().position(overflows)).flatten();
+        let last = messages.iter().position(overflows);
         last.map_or(messages, |last| &messages[..=last])
     }
 
@@ -76,11 +81,11 @@ impl Tokenizer {
         let size = number::bytes(text.len() as u64);
         let message = format!("a prompt of {size} exceeds the model's {} positions", self.positions);
         let help = "the prompt alone is too long: leave it out or shorten it";
-        Err(Box::new(Diagnostic::bare("M119", message).help(help)))
+        Err(Box::new(Diagnostic::bare(Code::ContextOverflow, message).help(help)))
     }
 }
 
-/// `None` for none, and for a chat without messages.
+/// The text or chat in a value; `None` for none, and for a chat without messages.
 fn content(value: &Scalar) -> Option<TextOrChatRef<'_>> {
     match value {
         Scalar::Text(Some(text)) => Some(TextOrChatRef::Text(text)),
@@ -91,7 +96,7 @@ fn content(value: &Scalar) -> Option<TextOrChatRef<'_>> {
 
 fn length(ids: Result<Vec<u32>>) -> Result<f64> {
     match ids {
-        Err(error) if error.code == "M119" => Ok(f64::INFINITY),
+        Err(error) if error.code == Code::ContextOverflow => Ok(f64::INFINITY),
         ids => Ok(ids?.len() as f64),
     }
 }

@@ -20,7 +20,7 @@ use std::sync::RwLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use rlhf_base::{Result, failure};
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Code, Diagnostic};
 use rlhf_image::{ImageLayout, reference};
 use serde_json::{Map, Value as Json};
 
@@ -61,11 +61,11 @@ pub struct Tokenizer {
     /// Present for the harmony format.
     pub(crate) channels: Option<ChannelTokens>,
     dropped_fields: dropped_fields::DroppedFieldCache,
-    /// The messages that the template is known to render.
+    /// The roles whose messages the template is known to render.
     rendered_roles: RwLock<HashSet<guard::RolePosition>>,
     /// The context length of the model.
     positions: usize,
-    /// The model's rule for images, or the error for any image.
+    /// The model's image layout, or the error to report when a prompt has an image.
     images: Result<ImageLayout>,
 }
 
@@ -98,28 +98,30 @@ impl Tokenizer {
 
     /// [`Tokenizer::load`] with a run's settings.
     pub fn load_with(dir: &Path, options: TemplateOptions) -> Result<Tokenizer> {
-        let TokenizerFiles { tokenizer, special, config } = loading::read(dir)?;
+        let TokenizerFiles { tokenizer: backend, special, config } = loading::read(dir)?;
         let listed = match (eos_ids(dir)?, &options.base) {
-            (own, Some(base)) if own.is_empty() => eos_ids(base)?,
-            (own, _) => own,
+            (ids, Some(base)) if ids.is_empty() => eos_ids(base)?,
+            (ids, _) => ids,
         };
+
         let source = match options.source {
             Some(text) => Some(template::Source { text, with_tools: None, with_images: None }),
             None => template::source(dir, &config)?,
         };
         let time = options.time.unwrap_or_else(crate::local_time);
         let template = source.map(|source| Template::new(source, &special, time)).transpose()?;
-        let named = |key: &str| tokenizer.token_to_id(special.get(key)?.as_str()?);
-        let own = named("eos_token");
-        let end = own.or(listed.first().copied()).and_then(|id| {
-            let text = tokenizer.id_to_token(id)?;
+
+        let special_id = |key: &str| backend.token_to_id(special.get(key)?.as_str()?);
+        let eos_token = special_id("eos_token");
+        let end = eos_token.or(listed.first().copied()).and_then(|id| {
+            let text = backend.id_to_token(id)?;
             Some(EndToken { text, id })
         });
-        let mut tokens = Tokenizer {
-            bos: named("bos_token"),
-            pad: named("pad_token"),
-            text_start: TextStart::of(&tokenizer),
-            backend: tokenizer,
+        let mut tokenizer = Tokenizer {
+            bos: special_id("bos_token"),
+            pad: special_id("pad_token"),
+            text_start: TextStart::of(&backend),
+            backend,
             eos: vec![],
             template,
             end_of_text: end,
@@ -131,14 +133,16 @@ impl Tokenizer {
             positions: length::POSITIONS,
             images: Err(failure("the model's config.json cannot be read, and images need it")),
         };
-        let stops = [&tokens.listed[..], own.as_slice()].concat();
-        tokens.turn_format = TurnFormat::of(&tokens, &stops);
-        let turn = tokens.turn_format.end.as_ref().map(|end| end.id);
-        tokens.channels = ChannelTokens::of(&tokens);
-        let call = tokens.channels.and_then(|channels| channels.call);
+
+        // The remaining fields are found by rendering conversations, which needs a tokenizer.
+        let stops = [&tokenizer.listed[..], eos_token.as_slice()].concat();
+        tokenizer.turn_format = TurnFormat::of(&tokenizer, &stops);
+        let turn_end = tokenizer.turn_format.end.as_ref().map(|end| end.id);
+        tokenizer.channels = ChannelTokens::of(&tokenizer);
+        let call_end = tokenizer.channels.and_then(|channels| channels.call);
         let mut seen = HashSet::new();
-        tokens.eos = stops.into_iter().chain(turn).chain(call).filter(|id| seen.insert(*id)).collect();
-        Ok(tokens)
+        tokenizer.eos = stops.into_iter().chain(turn_end).chain(call_end).filter(|id| seen.insert(*id)).collect();
+        Ok(tokenizer)
     }
 
     /// A `tokenizer.json` and its special tokens for an exported checkpoint, to be loaded as `PreTrainedTokenizerFast`. `None`
@@ -154,6 +158,7 @@ impl Tokenizer {
         rlhf_base::progress::advance();
         self.check_length(text)?;
         crate::images::check_places(text)?;
+
         if reference::has_images(text) {
             return Ok(self.encode_with_images(text)?.0);
         }
@@ -255,7 +260,7 @@ impl Tokenizer {
         let Some(template) = &self.template else {
             let message = "`chat(…)` needs a chat template and this checkpoint has none";
             let help = "use an instruction-tuned checkpoint, give the model a `template:`, or pass the text itself as the prompt";
-            return Err(Box::new(Diagnostic::bare("D310", message).help(help)));
+            return Err(Box::new(Diagnostic::bare(Code::NoTemplate, message).help(help)));
         };
         let has_images = chat.messages.iter().any(|message| reference::has_images(&message.text()));
         template.render(chat, turn, has_images.then(|| self.images.clone()).transpose()?)
@@ -273,16 +278,16 @@ impl Tokenizer {
 
     /// Whether every token of `writer` has the same id here. This tokenizer may have more.
     pub fn reads_tokens_of(&self, writer: &Tokenizer) -> bool {
-        let own = self.backend.get_vocab(true);
-        let theirs = writer.backend.get_vocab(true);
-        theirs.iter().all(|(token, id)| own.get(token) == Some(id))
+        let vocab = self.backend.get_vocab(true);
+        let writer_vocab = writer.backend.get_vocab(true);
+        writer_vocab.iter().all(|(token, id)| vocab.get(token) == Some(id))
     }
 
     /// The largest token id; ids need not be contiguous.
     pub fn last_id(&self) -> Option<u32> {
-        let own = (self.backend.get_vocab_size(false) as u32).checked_sub(1);
+        let last_ordinary = (self.backend.get_vocab_size(false) as u32).checked_sub(1);
         let added = self.backend.get_added_tokens_decoder();
-        own.max(added.into_keys().max())
+        last_ordinary.max(added.into_keys().max())
     }
 
     /// The vocabulary size, including added tokens.
@@ -307,8 +312,8 @@ fn object(path: &Path) -> Result<Map<String, Json>> {
 fn eos_ids(dir: &Path) -> Result<Vec<u32>> {
     for file in ["generation_config.json", "config.json"] {
         let config = object(&dir.join(file))?;
-        let own = config.get("eos_token_id").filter(|ids| !ids.is_null());
-        let ids = match own.or_else(|| config.get("text_config")?.get("eos_token_id")) {
+        let top_level = config.get("eos_token_id").filter(|ids| !ids.is_null());
+        let ids = match top_level.or_else(|| config.get("text_config")?.get("eos_token_id")) {
             Some(Json::Array(ids)) => ids.iter().filter_map(id).collect(),
             one => Vec::from_iter(one.and_then(id)),
         };

@@ -2,7 +2,7 @@
 //! rewrite earlier turns, and re-tokenizing a text does not always give the sampled ids.
 
 use rlhf_base::Result;
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Code, Diagnostic};
 use serde_json::json;
 
 use super::guard::is_unread;
@@ -17,18 +17,19 @@ const RECENT_MESSAGES: usize = 32;
 const MAX_EARLIER_BYTES: usize = 2048;
 
 impl Tokenizer {
-    /// The tokens after `written`, the sampled turn with which `history` ends: its end, and `messages` up to the next turn.
+    /// Tokenizes the end of the `sampled` turn, which is the last of `history`, and the `messages` that reply to it.
     ///
     /// D317 if the template rejects the messages; D311 or D324 if the model would not read one.
-    pub fn reply(&self, history: &Conversation, written: &[u32], messages: &[Message], turn: Turn) -> Result<Vec<u32>> {
+    pub fn reply(&self, history: &Conversation, sampled: &[u32], messages: &[Message], turn: Turn) -> Result<Vec<u32>> {
         let Bridge { end, rest } = self.render_reply(history, messages, turn)?;
+
         // An end token may strip adjacent spaces, so it is tokenized too and dropped afterwards.
         let mut ids = self.encode(&format!("{end}{rest}"), false)?;
         let ends = self.answer_ends();
-        if let Some(own) = written.last().filter(|own| ends.contains(own) && !end.is_empty())
+        if let Some(sampled_end) = sampled.last().filter(|sampled_end| ends.contains(sampled_end) && !end.is_empty())
             && let Some(at) = ids.iter().position(|id| ends.contains(id))
             // If EOS is the next role's token, a different EOS token cannot replace it.
-            && (ids[at] == *own || !self.turn_format.ends_by_role)
+            && (ids[at] == *sampled_end || !self.turn_format.ends_by_role)
         {
             ids.drain(..=at);
         }
@@ -36,11 +37,11 @@ impl Tokenizer {
     }
 
     /// D317 unless the template renders a message of this kind after an assistant turn.
-    pub fn check_reply(&self, like: &Message) -> Result<()> {
-        let reply = [like.with("content", "And what then?")];
+    pub fn check_reply(&self, example: &Message) -> Result<()> {
+        let reply = [example.with("content", "And what then?")];
         match self.render_reply(&Conversation::user("What is said?"), &reply, Turn::Open) {
-            Err(d) if is_unread(&d) => {
-                Err(no_reply(&format!("it drops or moves messages with the role `{}`", like.role())))
+            Err(error) if is_unread(&error) => {
+                Err(no_reply(&format!("it drops or moves messages with the role `{}`", example.role())))
             }
             rendered => rendered.map(drop),
         }
@@ -53,20 +54,29 @@ impl Tokenizer {
             .ok()?;
         let help = "conversations do not teach the model to stop, and a sampled end token stays between its turns; give the \
                     model a `template:` that writes `eos_token` there";
-        bridge.end.is_empty().then(|| warning("D319", "the chat template writes no end token after an answer", help))
+        bridge
+            .end
+            .is_empty()
+            .then(|| warning(Code::EndNotKnown, "the chat template writes no end token after an answer", help))
     }
 
     fn render_reply(&self, history: &Conversation, messages: &[Message], turn: Turn) -> Result<Bridge> {
         let render = |earlier: &[Message], answer: Message| -> Result<_> {
             let chat = history.with([earlier, &[answer], messages].concat());
-            let bridge = self.bridge(&chat, earlier.len(), turn).map_err(|d| {
-                if self.has_template() && !rlhf_image::is_image_error(&d) { no_reply(&d.message) } else { d }
+            let bridge = self.bridge(&chat, earlier.len(), turn).map_err(|error| {
+                if self.has_template() && !rlhf_image::is_image_error(&error) {
+                    no_reply(&error.message)
+                } else {
+                    error
+                }
             })?;
             Ok((bridge.ok_or_else(|| no_reply("it drops earlier answers"))?, chat))
         };
+
         // A prompt may have begun the answer.
-        let earlier = &history.messages
-            [..history.messages.iter().rposition(|m| m.role() != "assistant").map_or(0, |last| last + 1)];
+        let answer_start = history.messages.iter().rposition(|m| m.role() != "assistant").map_or(0, |last| last + 1);
+        let earlier = &history.messages[..answer_start];
+
         // A model may write what its template refuses, such as two calls in a turn. A system message may hold switches.
         let without_history = || -> Result<_> {
             let system = earlier.iter().take_while(|m| m.role() == "system").cloned();
@@ -74,17 +84,22 @@ impl Tokenizer {
             render(&opening, placeholder_answer(messages)).or_else(|_| render(&opening, placeholder_answer(&[])))
         };
         let (bridge, chat) = render(&outline(earlier), placeholder_answer(messages)).or_else(|_| without_history())?;
-        self.check_messages_read(&chat, chat.messages.len() - messages.len(), turn, &bridge.rest)?;
-        self.check_history_kept(&chat, chat.messages.len() - messages.len(), turn, &bridge)?;
+
+        let reply_start = chat.messages.len() - messages.len();
+        self.check_messages_read(&chat, reply_start, turn, &bridge.rest)?;
+        self.check_history_kept(&chat, reply_start, turn, &bridge)?;
         Ok(bridge)
     }
 }
 
-/// A history of bounded size, after which a template renders a reply as after the real one.
+/// Shortens a history to its first exchange and its latest messages, with placeholders for answers and long texts. A template
+/// renders a reply after it as it would after the full history.
 fn outline(history: &[Message]) -> Vec<Message> {
     let mut answers = (0..history.len()).filter(|at| history[*at].role() == "assistant").skip(1);
-    let second = answers.clone().next().unwrap_or(0);
-    let skipped = second..answers.find(|at| at + RECENT_MESSAGES >= history.len()).unwrap_or(0);
+    let second_answer = answers.clone().next().unwrap_or(0);
+    let first_recent = answers.find(|at| at + RECENT_MESSAGES >= history.len()).unwrap_or(0);
+    let skipped = second_answer..first_recent;
+
     let shortened = |(at, message): (usize, &Message)| match message.role() {
         "assistant" => placeholder_answer(&history[at + 1..]),
         "user" | "tool" if message.text().len() > MAX_EARLIER_BYTES => {
@@ -110,5 +125,8 @@ fn placeholder_answer(next: &[Message]) -> Message {
 fn no_reply(why: &str) -> Box<Diagnostic> {
     let help =
         format!("{why}; use a checkpoint that was tuned on conversations, or give the model another `template:`");
-    Box::new(Diagnostic::bare("D317", "the chat template cannot render a message after an answer").help(help))
+    Box::new(
+        Diagnostic::bare(Code::NoReplyInTemplate, "the chat template cannot render a message after an answer")
+            .help(help),
+    )
 }

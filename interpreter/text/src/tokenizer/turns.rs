@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use indexmap::IndexSet;
 use rlhf_base::{Result, failure};
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Code, Diagnostic};
 
 use super::guard::check_text_read;
 use super::rendered_turn::RenderedTurn;
@@ -21,7 +21,8 @@ struct MaskedText {
 /// An assistant message of the response.
 struct Answer {
     index: usize,
-    /// The message as the model would generate it, but with the end that it has in the conversation. Only the first keeps its prompt.
+    /// The message as the model would generate it, but with the end token that it has in the conversation. `turn.prompt` is empty
+    /// for all answers but the first.
     turn: RenderedTurn,
     /// Bytes of the turn's text that are trained on.
     trained: usize,
@@ -39,6 +40,7 @@ impl Tokenizer {
         if response.messages.is_empty() {
             return Err(Box::new(no_answer(prompt)));
         }
+
         // Both come from one row, but a prompt built by the program lacks the row's variables.
         let prompt = match prompt.variables().next() {
             Some(_) => prompt.clone(),
@@ -46,33 +48,37 @@ impl Tokenizer {
         };
         let chat = prompt.followed_by(self.bounded_messages(&response.messages));
         let from = prompt.messages.len();
-        let whole = self.render_marked(&chat, Turn::Closed)?;
+        let rendered = self.render_marked(&chat, Turn::Closed)?;
+
         let mut warnings = vec![];
-        let Some((before, mut written)) = self.masked_text(&chat, from, &whole, &mut warnings)? else {
-            self.check_messages_read(&chat, 0, Turn::Closed, &whole.text)?;
+        let Some((prompt_text, mut masked)) = self.masked_text(&chat, from, &rendered, &mut warnings)? else {
+            self.check_messages_read(&chat, 0, Turn::Closed, &rendered.text)?;
             return Err(no_continuation());
         };
-        self.check_messages_read(&chat, 0, Turn::Closed, &written.text)?;
-        if written.text != whole.text {
-            check_text_read(&whole.text, &written.text)?;
-            warnings.push(rewritten());
+        self.check_messages_read(&chat, 0, Turn::Closed, &masked.text)?;
+        if masked.text != rendered.text {
+            check_text_read(&rendered.text, &masked.text)?;
+            warnings.push(rewrite_warning());
         }
-        warnings.splice(..0, self.dropped_fields(&chat, from, &written.text[before.len()..]));
+        warnings.splice(..0, self.dropped_fields(&chat, from, &masked.text[prompt_text.len()..]));
+
         if self.turn_format.ends_by_role {
-            self.end_by_role(&chat, &mut written);
+            self.end_by_role(&chat, &mut masked);
         }
-        let (ids, offsets) = self.encode_after(&before, &written.text[before.len()..])?;
-        let trained = |place: &Range<usize>| {
-            let (lo, hi) = (place.start + before.len(), place.end + before.len());
-            lo < hi && written.trained.iter().any(|s| lo < s.end && s.start < hi)
+        let (ids, offsets) = self.encode_after(&prompt_text, &masked.text[prompt_text.len()..])?;
+        let is_trained = |token: &Range<usize>| {
+            let start = token.start + prompt_text.len();
+            let end = token.end + prompt_text.len();
+            start < end && masked.trained.iter().any(|range| start < range.end && range.start < end)
         };
+
         let text = match &response.messages[..] {
             [one] => one.text().into(),
             _ => self.decode(&ids),
         };
         Ok(EncodedExample {
-            prompt: self.encode(&before, false)?,
-            assistant: offsets.iter().map(trained).collect(),
+            prompt: self.encode(&prompt_text, false)?,
+            assistant: offsets.iter().map(is_trained).collect(),
             response: ids,
             text,
             warnings,
@@ -100,7 +106,7 @@ impl Tokenizer {
         warnings: &mut Vec<Diagnostic>,
     ) -> Result<Option<(String, MaskedText)>> {
         let mut indices = (from..chat.messages.len()).filter(|index| chat.messages[*index].role() == "assistant");
-        let is_marked = !whole.generated.is_empty() && indices.clone().all(|index| chat.messages[index].is_trained());
+        let uses_blocks = !whole.generated.is_empty() && indices.clone().all(|index| chat.messages[index].is_trained());
         let mut answers = vec![];
         if let Some(first) = indices.next() {
             let Some(answer) = self.answer(chat, first, &whole.text)? else {
@@ -108,16 +114,20 @@ impl Tokenizer {
             };
             answers.push(answer);
         }
-        let before = match answers.first().filter(|first| first.index == from) {
+
+        let prompt_text = match answers.first().filter(|first| first.index == from) {
             Some(first) => {
                 warnings.extend(prompt_mismatch(&first.turn));
                 first.turn.prompt.clone()
             }
             None => self.render(&chat.with(&chat.messages[..from]), Turn::Closed)?,
         };
-        if is_marked && whole.text.starts_with(&before) {
-            return Ok(Some((before, MaskedText { text: whole.text.clone(), trained: whole.generated.clone() })));
+
+        // The template's `{% generation %}` blocks are the mask, unless an answer has weight 0.
+        if uses_blocks && whole.text.starts_with(&prompt_text) {
+            return Ok(Some((prompt_text, MaskedText { text: whole.text.clone(), trained: whole.generated.clone() })));
         }
+
         for index in indices {
             let Some(mut answer) = self.answer(chat, index, &whole.text)? else {
                 return Ok(None);
@@ -126,11 +136,12 @@ impl Tokenizer {
             answer.turn.prompt = String::new();
             answers.push(answer);
         }
-        let written = match whole_text(whole, &answers) {
-            Some(written) => Some(written),
+
+        let masked = match whole_text(whole, &answers) {
+            Some(masked) => Some(masked),
             None => self.join_turns(chat, &answers)?,
         };
-        Ok(written.filter(|written| written.text.starts_with(&before)).map(|written| (before, written)))
+        Ok(masked.filter(|masked| masked.text.starts_with(&prompt_text)).map(|masked| (prompt_text, masked)))
     }
 
     /// Renders assistant message `index`. `whole` is the rendered conversation.
@@ -145,6 +156,7 @@ impl Tokenizer {
         let Some(mut turn) = turn else {
             return Ok(None);
         };
+
         let mut trained = turn.text.len();
         if let Some((last, earlier)) = self.turn_format.end.as_ref().zip(self.turn_format.earlier_end.as_ref())
             && let Some(body) = turn.text.strip_suffix(&last.text).filter(|_| !is_last)
@@ -153,10 +165,11 @@ impl Tokenizer {
             trained = body.len() + if self.eos.contains(&earlier.id) { earlier.text.len() } else { 0 };
             turn.text = format!("{body}{}", earlier.text);
         }
-        let is_there = whole.strip_prefix(&turn.prompt).is_some_and(|rest| rest.starts_with(&turn.text));
+
+        let is_unchanged = whole.strip_prefix(&turn.prompt).is_some_and(|rest| rest.starts_with(&turn.text));
         Ok(Some(Answer {
             index,
-            start: is_there.then_some(turn.prompt.len()),
+            start: is_unchanged.then_some(turn.prompt.len()),
             turn,
             trained: if message.is_trained() { trained } else { 0 },
         }))
@@ -170,6 +183,7 @@ impl Tokenizer {
             text += &answer.turn.prompt;
             trained.extend(answer.trained_from(text.len()));
             text += &answer.turn.text;
+
             let next = answers.get(number + 1);
             let bridge = match next {
                 Some(next) => self.bridge(&chat.with(&chat.messages[..next.index]), answer.index, Turn::Open)?,
@@ -179,6 +193,7 @@ impl Tokenizer {
             let Some(bridge) = bridge else {
                 return Ok(None);
             };
+
             if self.turn_format.ends_by_role {
                 text += &bridge.end;
             }
@@ -205,9 +220,10 @@ fn whole_text(whole: &Rendered, answers: &[Answer]) -> Option<MaskedText> {
     for answer in answers {
         trained.extend(answer.trained_from(answer.start?));
     }
+
     if !whole.generated.is_empty() {
         let is_trained =
-            |block: &&Range<usize>| trained.iter().any(|own| own.start < block.end && block.start < own.end);
+            |block: &&Range<usize>| trained.iter().any(|range| range.start < block.end && block.start < range.end);
         trained = whole.generated.iter().filter(is_trained).cloned().collect();
     }
     Some(MaskedText { text: whole.text.clone(), trained })
@@ -227,9 +243,9 @@ fn no_answer(prompt: &Conversation) -> Diagnostic {
     )
 }
 
-fn rewritten() -> Diagnostic {
+fn rewrite_warning() -> Diagnostic {
     warning(
-        "D308",
+        Code::TemplateNotAPrefix,
         "the template removes text from earlier turns, such as their thoughts; here it stays",
         "no text is lost: each answer is trained as the model would generate it, and later turns see it in that form",
     )
@@ -240,14 +256,14 @@ pub(super) fn prompt_mismatch(turn: &RenderedTurn) -> Option<Diagnostic> {
     let unused = Some(&turn.unused).filter(|unused| !unused.is_empty())?;
     Some(if turn.follows_prompt() {
         warning(
-            "D308",
+            Code::TemplateNotAPrefix,
             format!("the template's generation prompt has {unused:?}, which this answer lacks"),
             "the answer is trained as the template renders it; an option such as `chat(…, enable_thinking: false)` may \
              make the two agree",
         )
     } else {
         warning(
-            "D327",
+            Code::PromptedInOtherFormat,
             format!("the generation prompt has {unused:?}, which rendered answers lack"),
             "the model would be trained and prompted in different formats; give it a `template:` that writes the same before every answer",
         )
@@ -256,7 +272,7 @@ pub(super) fn prompt_mismatch(turn: &RenderedTurn) -> Option<Diagnostic> {
 
 pub(super) fn no_continuation() -> Box<Diagnostic> {
     let message = "the template renders this prompt differently when an answer follows";
-    Box::new(Diagnostic::bare("D308", message).help(
+    Box::new(Diagnostic::bare(Code::TemplateNotAPrefix, message).help(
         "the response cannot be located if the template drops or moves earlier messages; give the model another `template:`",
     ))
 }

@@ -4,7 +4,7 @@ pub(crate) mod parse;
 mod typed;
 
 use rlhf_base::Result;
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Code, Diagnostic};
 use serde::Serialize;
 use serde_json::{Map, Value as Json, json};
 
@@ -61,47 +61,54 @@ pub type ParsedCall = std::result::Result<ToolCall, String>;
 impl Tokenizer {
     /// Detects the template's tool-call format. D316 if it has none, or an unknown one.
     pub fn call_format(&self) -> Result<CallFormat> {
-        let (asked, schemas) = question_with_tool();
-        let shown = self.render(&asked, Turn::Open)?;
+        let (question, schemas) = question_with_tool();
+        let prompt = self.render(&question, Turn::Open)?;
         let formats = if self.channels.is_some() { &[CallFormat::Harmony][..] } else { &TEXT_FORMATS };
+
         let mut renders_calls = false;
         // Kimi's template writes the id in place of the name.
-        let found = [None, Some("functions.forecast:0".into())].into_iter().find_map(|id| {
+        let detected = [None, Some("functions.forecast:0".into())].into_iter().find_map(|id| {
             let call =
                 ToolCall { name: "forecast".into(), arguments: Map::from_iter([("city".into(), "Bern".into())]), id };
             let message = with_calls(&Message::new("assistant", "").with("content", Json::Null), &[Ok(call.clone())]);
-            let turn = self.rendered_answer(&asked, message).ok()??.text;
+            let turn = self.rendered_answer(&question, message).ok()??.text;
             renders_calls |= turn.contains("Bern");
+
             formats.iter().copied().find(|&format| {
                 let calls = match format {
                     CallFormat::Harmony => {
-                        self.split(
-                            &[],
-                            &self.encode(&turn, false).unwrap_or_default(),
-                            Some(Tools { format, schemas: &schemas }),
-                        )
-                        .calls
+                        let ids = self.encode(&turn, false).unwrap_or_default();
+                        self.split(&[], &ids, Some(Tools { format, schemas: &schemas })).calls
                     }
                     _ => parse::read(format, &turn, TurnStart::InAnswer, &schemas).1,
                 };
-                matches!(&calls[..], [Ok(read), ..] if read.name == call.name && read.arguments == call.arguments)
+                matches!(&calls[..], [Ok(parsed), ..] if parsed.name == call.name && parsed.arguments == call.arguments)
             })
         });
+
         // SmolLM3's template describes the format but renders no calls.
-        let described = (!renders_calls && shown.contains("<tool_call>")).then_some(CallFormat::Tagged);
-        let why =
-            if shown.contains("forecast") { "writes their calls in an unknown format" } else { "does not render them" };
-        let format = found.or(described).ok_or_else(|| no_tools(why))?;
+        let described = (!renders_calls && prompt.contains("<tool_call>")).then_some(CallFormat::Tagged);
+        let why = if prompt.contains("forecast") {
+            "writes their calls in an unknown format"
+        } else {
+            "does not render them"
+        };
+        let format = detected.or(described).ok_or_else(|| no_tools(why))?;
+
         self.check_reply(&result(&Err(String::new()), 0, ""))?;
         Ok(format)
     }
 
     /// A D316 warning if the template does not show the tools to the model, as DeepSeek's do not.
     pub fn unlisted_tools(&self) -> Option<Diagnostic> {
-        let shown = self.render(&question_with_tool().0, Turn::Open).ok()?;
+        let prompt = self.render(&question_with_tool().0, Turn::Open).ok()?;
         let help = "describe them in the system message, or give the model a `template:` that lists them";
-        (!shown.contains("forecast")).then(|| {
-            warning("D316", "the chat template has tool calls, but does not show the tools to the model", help)
+        (!prompt.contains("forecast")).then(|| {
+            warning(
+                Code::NoToolsInTemplate,
+                "the chat template has tool calls, but does not show the tools to the model",
+                help,
+            )
         })
     }
 }
@@ -130,8 +137,9 @@ pub(crate) fn with_calls(message: &Message, attempts: &[ParsedCall]) -> Message 
 
 /// The id of a call. Mistral's templates require exactly nine characters; Kimi's ids have a colon.
 fn id(attempt: &ParsedCall, number: usize) -> String {
-    let own = attempt.as_ref().ok().and_then(|call| call.id.clone());
-    own.filter(|id| id.chars().count() == 9 || id.contains(':'))
+    let sampled_id = attempt.as_ref().ok().and_then(|call| call.id.clone());
+    sampled_id
+        .filter(|id| id.chars().count() == 9 || id.contains(':'))
         .unwrap_or_else(|| format!("call{:05}", number % 100_000))
 }
 
@@ -145,8 +153,9 @@ fn question_with_tool() -> (Conversation, [Json; 1]) {
 }
 
 fn no_tools(why: &str) -> Box<Diagnostic> {
-    let d = Diagnostic::bare("D316", format!("the environment has tools, and the chat template {why}"));
-    Box::new(d.help(
+    let error =
+        Diagnostic::bare(Code::NoToolsInTemplate, format!("the environment has tools, and the chat template {why}"));
+    Box::new(error.help(
         "use a model that was tuned for tools, or a class with `step(self, text)`, which gets each turn's whole text",
     ))
 }

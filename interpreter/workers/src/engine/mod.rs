@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use rlhf_base::Result;
 use rlhf_base::progress::{is_cancelled, is_stopping};
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Code, Diagnostic};
 use rlhf_graph::source::Span;
 use rlhf_graph::{Engine, EngineKind};
 use serde_json::{Value as Json, json};
@@ -52,7 +52,7 @@ impl Server {
             Service::new(url, key, &[], timeout).map_err(|MissingKey(name)| {
                 let message = format!("the environment variable `{name}` does not contain a token");
                 let help = format!("`export {name}=…` before the run; a token is one word");
-                Box::new(Diagnostic::error("R408", span, message).help(help))
+                Box::new(Diagnostic::error(Code::EngineFailed, span, message).help(help))
             })
         };
         // Only a variable that the program names has to be set.
@@ -66,7 +66,7 @@ impl Server {
             span,
             service: client(declared.token.as_deref())?.with_idle_timeout(),
             admin: client(admin)?,
-            outage: Arc::new(Outage::new("R408", span, "the engine".into(), timeout)),
+            outage: Arc::new(Outage::new(Code::EngineFailed, span, "the engine".into(), timeout)),
             failures: Arc::default(),
         };
         let (ready, about, resume) = match server.kind {
@@ -155,6 +155,6 @@ impl Server {
     }
 
     fn error(&self, message: String, help: &str) -> Box<Diagnostic> {
-        Box::new(Diagnostic::error("R408", self.span, message).help(help))
+        Box::new(Diagnostic::error(Code::EngineFailed, self.span, message).help(help))
     }
 }

@@ -1,7 +1,7 @@
 //! The consequence of an episode's failure: a new start, the reward of `otherwise`, or the end of the run.
 
 use rlhf_base::Result;
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Code, Diagnostic};
 use serde::{Deserialize, Serialize};
 
 use super::Environment;
@@ -59,7 +59,7 @@ impl Environment {
         }
         let message = format!("`{}` lost the episode of {place}: {}", self.declared.name, failed.what());
         let help = "such episodes are sampled again from their start. Only code that is deterministic given its seed continues exactly";
-        self.warnings.push(Diagnostic::warning("R412", self.declared.span, message).help(help));
+        self.warnings.push(Diagnostic::warning(Code::EpisodeRepeated, self.declared.span, message).help(help));
         Ok(true)
     }
 
@@ -108,6 +108,7 @@ impl Environment {
 
     fn diagnostic(&self, place: &str, EpisodeFailure { failure, .. }: &EpisodeFailure, help: &str) -> Diagnostic {
         let message = format!("`{}` failed on {place}: {}", self.declared.name, failure.summary());
-        Diagnostic::error("R406", self.declared.span, message).help(format!("{}\n{help}", failure.trace()).trim_start())
+        Diagnostic::error(Code::EnvironmentFailed, self.declared.span, message)
+            .help(format!("{}\n{help}", failure.trace()).trim_start())
     }
 }

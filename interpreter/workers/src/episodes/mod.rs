@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use rlhf_base::Result;
 use rlhf_base::progress::{PULSE, advance, is_cancelled, is_stopping};
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Code, Diagnostic};
 use rlhf_graph::{Reward, RewardSource};
 use rlhf_image::{reference, store};
 use rlhf_text::tool_calls::ToolCall;
@@ -203,7 +203,7 @@ impl Environment {
             }
             self.admit();
             if let Some(why) = self.supervisor.lost_image.take() {
-                return Err(Diagnostic::error(rlhf_image::INVALID, self.declared.span, why).into());
+                return Err(Diagnostic::error(Code::InvalidImage, self.declared.span, why).into());
             }
             if !self.paused.is_empty() || !self.in_flight.is_empty() && self.declared.timeout.is_some() {
                 advance();
@@ -307,7 +307,7 @@ impl Environment {
             let (name, needed) = (&self.declared.name, self.slots.len());
             let message = format!("`{name}` needs {needed} sessions, and its server allows {limit}");
             let help = format!("set `workers:` to {limit} or less, or raise the server's `max_concurrent_envs`");
-            return Err(Box::new(Diagnostic::error("R406", self.declared.span, message).help(help)));
+            return Err(Box::new(Diagnostic::error(Code::EnvironmentFailed, self.declared.span, message).help(help)));
         }
         let was_asked = self.in_flight.remove(&index);
         let Some(Some(slot)) = self.slots.get_mut(index).filter(|_| was_asked) else {
@@ -325,7 +325,9 @@ impl Environment {
                 let message =
                     format!("the machine has no room for all episodes of `{}`: {}", self.declared.name, failure.what);
                 let help = "fewer now run at a time; set `workers:`, or raise the limits on processes and open files";
-                rlhf_base::progress::warn(Diagnostic::warning("R412", self.declared.span, message).help(help));
+                rlhf_base::progress::warn(
+                    Diagnostic::warning(Code::EpisodeRepeated, self.declared.span, message).help(help),
+                );
             }
             if failure.cause == Cause::Exhausted && !self.admission.live.is_empty() {
                 slot.make_room();

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use rlhf_base::Result;
 use rlhf_base::progress::{is_cancelled, receive};
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Code, Diagnostic};
 use rlhf_graph::{Reward, RewardSource};
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
@@ -15,7 +15,7 @@ use serde_json::{Value as Json, json};
 use super::{RewardUse, StepResult};
 use crate::cause::Cause;
 use crate::failure::Failure;
-use crate::process::Code;
+use crate::process::UserCode;
 use crate::process::guard::{GUARD, GuardedProcess, describe_exit};
 use crate::process::json_lines::{ChannelError, JsonChannel};
 use crate::process::log::{Log, Tail};
@@ -117,24 +117,28 @@ impl Supervisor {
         });
         let (code, span, help) = match &env.source {
             RewardSource::Python { file, function, span } => {
-                let code = Code::require(base, file, *span)?.target(base, (file, function), Some(env));
+                let code = UserCode::require(base, file, *span)?.target(base, (file, function), Some(env));
                 for (key, value) in code.as_object().into_iter().flatten() {
                     target[key] = value.clone();
                 }
                 let reward = |path: &String| {
                     let (file, function) = path.rsplit_once(':').unwrap_or((file, path));
-                    Ok(Code::require(base, file, *span)?.target(base, (file, function), None))
+                    Ok(UserCode::require(base, file, *span)?.target(base, (file, function), None))
                 };
                 target["rewards"] = env.options.rewards.iter().map(reward).collect::<Result<_>>()?;
-                ("D312", *span, "`rlhf doc env` describes the kinds of environment")
+                (Code::RewardUnresolvable, *span, "`rlhf doc env` describes the kinds of environment")
             }
             RewardSource::Command { command, span } => {
                 target["command"] = json!(command);
-                ("D312", *span, "`rlhf doc agent` describes agents")
+                (Code::RewardUnresolvable, *span, "`rlhf doc agent` describes agents")
             }
             RewardSource::Http { url, span, .. } => {
                 target["url"] = json!(url);
-                ("R406", *span, "start the server first; the Python that runs rewards needs the package `websockets`")
+                (
+                    Code::EnvironmentFailed,
+                    *span,
+                    "start the server first; the Python that runs rewards needs the package `websockets`",
+                )
             }
         };
         let start_error = |failure: Failure| {

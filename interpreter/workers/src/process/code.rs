@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 
 use rlhf_base::Result;
 use rlhf_base::files::{elsewhere, find};
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Code, Diagnostic};
 use rlhf_graph::source::Span;
 use rlhf_graph::{PythonOptions, Reward, RewardSource};
 use serde_json::{Value as Json, json};
 
 /// The location of Python code.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Code {
+pub enum UserCode {
     /// A file, by its absolute path.
     File(PathBuf),
     /// A module that Python imports, also from the program's folder.
@@ -21,18 +21,18 @@ pub enum Code {
     Shipped(&'static str),
 }
 
-impl Code {
+impl UserCode {
     /// Resolves a name against the program's folder; `None` for a missing file.
-    pub fn find(folder: &Path, name: &str) -> Option<Code> {
+    pub fn find(folder: &Path, name: &str) -> Option<UserCode> {
         let file = find(folder, name).filter(|path| !path.is_dir());
-        let file = file.and_then(|path| path.canonicalize().ok()).map(Code::File);
-        let shipped = || rlhf_stdlib::python(name).map(Code::Shipped);
-        file.or_else(shipped).or_else(|| is_module(name).then_some(Code::Module))
+        let file = file.and_then(|path| path.canonicalize().ok()).map(UserCode::File);
+        let shipped = || rlhf_stdlib::python(name).map(UserCode::Shipped);
+        file.or_else(shipped).or_else(|| is_module(name).then_some(UserCode::Module))
     }
 
-    /// Resolves a name as [`Code::find`] does; D312 if it is not found.
-    pub fn require(folder: &Path, name: &str, span: Span) -> Result<Code> {
-        Code::find(folder, name).ok_or_else(|| {
+    /// Resolves a name as [`UserCode::find`] does; D312 if it is not found.
+    pub fn require(folder: &Path, name: &str, span: Span) -> Result<UserCode> {
+        UserCode::find(folder, name).ok_or_else(|| {
             let (message, help) = match find(folder, name) {
                 Some(_) => (
                     format!("`{name}` is a folder, not a Python file"),
@@ -44,20 +44,20 @@ impl Code {
                 ),
                 None => (format!("there is no file `{name}`"), elsewhere(folder, name)),
             };
-            Box::new(Diagnostic::error("D312", span, message).help(help))
+            Box::new(Diagnostic::error(Code::RewardUnresolvable, span, message).help(help))
         })
     }
 
     /// The file of a name that is not installed or shipped: a script, or a module in the program's folder.
     pub fn local_file(folder: &Path, name: &str) -> Option<PathBuf> {
-        match Code::find(folder, name)? {
-            Code::File(path) => Some(path),
-            Code::Module => {
+        match UserCode::find(folder, name)? {
+            UserCode::File(path) => Some(path),
+            UserCode::Module => {
                 let stem = name.replace('.', "/");
                 let files = [format!("{stem}.py"), format!("{stem}/__init__.py")];
                 files.iter().find_map(|file| folder.join(file).canonicalize().ok())
             }
-            Code::Shipped(_) => None,
+            UserCode::Shipped(_) => None,
         }
     }
 
@@ -67,7 +67,7 @@ impl Code {
             let RewardSource::Python { file, .. } = &reward.source else {
                 return None;
             };
-            let bytes = std::fs::read(Code::local_file(folder, file).filter(|path| path.is_file())?).ok()?;
+            let bytes = std::fs::read(UserCode::local_file(folder, file).filter(|path| path.is_file())?).ok()?;
             Some((reward.name.clone(), crc32fast::hash(&bytes)))
         };
         rewards.iter().filter_map(checksum).collect()
@@ -81,9 +81,9 @@ impl Code {
         target["name"] = function.into();
         target["folder"] = folder.to_string_lossy().into();
         (target["file"], target["source"]) = match self {
-            Code::File(path) => (path.to_string_lossy().into(), Json::Null),
-            Code::Module => (name.into(), Json::Null),
-            Code::Shipped(source) => (name.into(), (*source).into()),
+            UserCode::File(path) => (path.to_string_lossy().into(), Json::Null),
+            UserCode::Module => (name.into(), Json::Null),
+            UserCode::Shipped(source) => (name.into(), (*source).into()),
         };
         target
     }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use rlhf_base::progress;
 use rlhf_graph::Reward;
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Code, Diagnostic};
 
 use super::environment::hidden_names;
 use super::installation::read_script;
@@ -16,7 +16,7 @@ pub(crate) fn warn(reader: &Reward, variables: &[String]) {
         let message = format!("`{name}` reads `{variable}`, which is hidden from it because it looks like a secret");
         let passed = Vec::from_iter(reader.secrets.iter().chain(variables));
         let help = format!("pass it with `'{name}.env={passed:?}'`, or with `env: {passed:?}` in the declaration");
-        progress::warn(Diagnostic::warning("R417", reader.span, message).help(help));
+        progress::warn(Diagnostic::warning(Code::HiddenVariable, reader.span, message).help(help));
     }
 }
 

@@ -12,7 +12,7 @@ use rlhf_base::disk;
 use rlhf_graph::{Graph, Reward, RewardSource};
 
 use crate::lock;
-use crate::process::Code;
+use crate::process::UserCode;
 
 const MISSING: &str = include_str!("missing.py");
 
@@ -52,9 +52,9 @@ pub fn for_rewards(graph: &Graph, folder: &Path) -> String {
             RewardSource::Python { file, .. } => Some(file),
             _ => None,
         })
-        .flat_map(|name| match (Code::local_file(folder, name), Code::find(folder, name)) {
+        .flat_map(|name| match (UserCode::local_file(folder, name), UserCode::find(folder, name)) {
             (Some(script), _) => vec![script],
-            (_, Some(Code::Module)) => Vec::from_iter(name.split('.').next().map(PathBuf::from)),
+            (_, Some(UserCode::Module)) => Vec::from_iter(name.split('.').next().map(PathBuf::from)),
             _ if name == "std.classifier" => vec!["torch".into(), "transformers".into()],
             _ => vec![],
         });

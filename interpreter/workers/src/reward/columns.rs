@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rlhf_base::Result;
 use rlhf_base::files::alike;
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Code, Diagnostic};
 use serde::Deserialize;
 
 use super::{MAX_LISTED, RewardWorkers, Source};
@@ -35,8 +35,9 @@ impl RewardWorkers {
         let Source::Python(workers) = &self.source else { return Ok(vec![]) };
         let Some(arguments) = &workers.columns else { return Ok(vec![]) };
         let reward = &self.reward.name;
-        let error =
-            |message: String, help: String| Box::new(Diagnostic::error("D301", self.reward.span, message).help(help));
+        let error = |message: String, help: String| {
+            Box::new(Diagnostic::error(Code::MissingColumn, self.reward.span, message).help(help))
+        };
         if let Some(name) = arguments.response.as_ref().filter(|name| names.contains(*name)) {
             let message =
                 format!("the parameter `{name}` of `{reward}` could mean the response or a column of `{data}`");

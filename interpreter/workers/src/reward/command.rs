@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use rlhf_base::Result;
 use rlhf_base::files::{elsewhere, find};
 use rlhf_base::progress::receive;
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Code, Diagnostic};
 use rlhf_graph::display::number;
 use rlhf_graph::source::Span;
 use rlhf_graph::{Elem, Reward};
@@ -48,7 +48,9 @@ impl RewardCommand {
     /// Splits the command as a shell does, without running one. A path is resolved against the program's folder, then the working
     /// directory; a bare name against `PATH`.
     pub(super) fn find(command: &str, span: Span, base: &Path, python: &Python) -> Result<RewardCommand> {
-        let fail = |message: String, help: String| Box::new(Diagnostic::error("D312", span, message).help(help));
+        let fail = |message: String, help: String| {
+            Box::new(Diagnostic::error(Code::RewardUnresolvable, span, message).help(help))
+        };
         let words = shell_words::split(command).unwrap_or_default();
         let Some((first, arguments)) = words.split_first() else {
             let message = format!("`{command}` is not a command");

@@ -5,7 +5,7 @@
 
 use rlhf_base::Result;
 use rlhf_base::progress::{self, is_cancelled, is_stopping};
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Diagnostic, NO_CODE};
 use serde_json::Value as Json;
 
 use super::cache::ReplyCache;
@@ -56,7 +56,7 @@ impl RewardWorkers {
              let the reward work in micro-batches. `{name}/{}` counts these responses",
             Cause::Exhausted.metric()
         );
-        progress::warn(Diagnostic::warning("", self.reward.span, message).help(help));
+        progress::warn(Diagnostic::warning(NO_CODE, self.reward.span, message).help(help));
     }
 }
 

@@ -1,7 +1,7 @@
 //! Rewards from an HTTP service: one request per batch.
 
 use rlhf_graph::Reward;
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Code, Diagnostic};
 use serde_json::{Value as Json, json};
 
 use super::cache::{ReplyCache, key};
@@ -22,7 +22,7 @@ pub(crate) fn connect(reward: &Reward, url: &str, headers: &[(String, String)]) 
         |MissingKey(name)| {
             let message = format!("the environment variable `{name}` does not contain a token for `{}`", reward.name);
             let help = format!("`export {name}=…` before the run; a token is one word");
-            Box::new(Diagnostic::error("D312", reward.span, message).help(help))
+            Box::new(Diagnostic::error(Code::RewardUnresolvable, reward.span, message).help(help))
         },
     )
 }
@@ -30,7 +30,7 @@ pub(crate) fn connect(reward: &Reward, url: &str, headers: &[(String, String)]) 
 /// R403 for an HTTP error that every request would get.
 pub(crate) fn rejected(reward: &Reward, what: &str, help: &str) -> Box<Diagnostic> {
     let message = format!("`{}` cannot be called: {what}", reward.name);
-    Box::new(Diagnostic::error("R403", reward.span, message).help(help))
+    Box::new(Diagnostic::error(Code::RewardFailed, reward.span, message).help(help))
 }
 
 /// Scores the calls. The body is a list with one object of named arguments per call; the reply is a list of as many numbers, or an

@@ -23,7 +23,7 @@ use std::time::Duration;
 use rlhf_base::files::alike;
 use rlhf_base::progress::{is_cancelled, is_stopping};
 use rlhf_base::{Result, failure, secrets};
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Code, Diagnostic};
 use rlhf_graph::source::Span;
 use rlhf_graph::{Const, Elem, Reward, RewardSource};
 use rlhf_image::reference;
@@ -36,7 +36,7 @@ use crate::failure_counts::FailureCounts;
 use crate::judge;
 use crate::lock;
 use crate::process::log::Log;
-use crate::process::{Code, hidden_variables};
+use crate::process::{UserCode, hidden_variables};
 use crate::service::Service;
 use crate::service::outage::Outage;
 use cache::ReplyCache;
@@ -123,7 +123,7 @@ impl RewardWorkers {
     pub fn start(reward: &Reward, base: &Path, python: &Python) -> Result<RewardWorkers> {
         let source = match &reward.source {
             RewardSource::Python { file, function, span } => {
-                let code = Code::require(base, file, *span)?;
+                let code = UserCode::require(base, file, *span)?;
                 let target = worker::Target {
                     python: python.clone(),
                     code: code.target(base, (file, function), Some(reward)),
@@ -348,7 +348,7 @@ impl RewardWorkers {
                 let name = &self.reward.name;
                 let message =
                     format!("`{name}` has returned none for every response so far; `otherwise: {value}` used");
-                Diagnostic::warning("R403", self.reward.span, message)
+                Diagnostic::warning(Code::RewardFailed, self.reward.span, message)
                     .help("none leaves a response to other rewards: does this reward apply to any of the data?")
             }),
             _ => None,
@@ -362,7 +362,7 @@ impl RewardWorkers {
              `{}.otherwise=0` counts it as 0",
             self.reward.name
         );
-        Diagnostic::warning("R403", self.reward.span, message).help(help)
+        Diagnostic::warning(Code::RewardFailed, self.reward.span, message).help(help)
     }
 
     fn fatal(&self, at: &str, failure: &Failure) -> Box<Diagnostic> {
@@ -387,7 +387,7 @@ impl RewardWorkers {
             trace if trace.is_empty() => help.into(),
             trace => format!("{trace}\n{help}"),
         };
-        Box::new(Diagnostic::error("R403", self.reward.span, message).help(help))
+        Box::new(Diagnostic::error(Code::RewardFailed, self.reward.span, message).help(help))
     }
 
     /// R403 for `failures`, of which there is at least one.
@@ -412,14 +412,14 @@ impl RewardWorkers {
         );
         Diagnostic {
             help: Some(first.trace()).filter(|trace| !trace.is_empty()),
-            ..Diagnostic::warning("R403", self.reward.span, message)
+            ..Diagnostic::warning(Code::RewardFailed, self.reward.span, message)
         }
     }
 }
 
 /// The outage tracker of a reward or an environment.
 pub(crate) fn outage(reward: &Reward) -> Outage {
-    Outage::new("R403", reward.span, format!("`{}`", reward.name), reward.timeout)
+    Outage::new(Code::RewardFailed, reward.span, format!("`{}`", reward.name), reward.timeout)
 }
 
 /// Whether neither a retry nor `otherwise` handles a failure.
@@ -486,7 +486,7 @@ pub fn no_function<'a>(
     span: Span,
 ) -> Diagnostic {
     let message = format!("`{file}` has no function `{function}`");
-    let d = Diagnostic::error("D312", span, message);
+    let d = Diagnostic::error(Code::RewardUnresolvable, span, message);
     if let Some(near) = alike(function, names.clone()) {
         return d.help(format!("a similar one: `{near}`"));
     }

@@ -4,7 +4,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use rlhf_graph::Reward;
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Code, Diagnostic, NO_CODE};
 use rlhf_graph::source::Span;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
@@ -159,7 +159,7 @@ impl Worker {
         let started = GuardedProcess::connect(command, &reward.secrets, target.log.clone());
         let (process, socket, tail) = started.map_err(|e| {
             let message = format!("`{}` cannot be started: {e}", python.display());
-            error("", message, "rewards written in Python need a Python 3")
+            Box::new(Diagnostic::error(NO_CODE, *span, message).help("rewards written in Python need a Python 3"))
         })?;
         let mut worker = Worker {
             channel: JsonChannel::new(socket),
@@ -174,7 +174,7 @@ impl Worker {
         };
         let not_imported = |failure: Failure| {
             let message = format!("`{file}` cannot be imported: {}", failure.summary());
-            error("D312", message, &failure.trace())
+            error(Code::RewardUnresolvable, message, &failure.trace())
         };
         let limit = Some(target.python.start);
         let handshake: Handshake = worker.receive(until(limit), limit).map_err(not_imported)?;
@@ -189,7 +189,7 @@ impl Worker {
             let message = format!("`{function}` of `{file}` takes {what}");
             let help =
                 format!("the reward declares ({}); such a function gets its arguments by name", params.join(", "));
-            return Err(error("D312", message, &help));
+            return Err(error(Code::RewardUnresolvable, message, &help));
         }
         worker.style = handshake.ready.unwrap_or(CallStyle::Each);
         worker.asks = handshake.asks;
@@ -306,7 +306,7 @@ impl Drop for Worker {
 fn warn_of_late_gpu_use(reward: &Reward) {
     let message = format!("`{}` takes GPU memory in a call, after the run has divided what was free", reward.name);
     let help = "load its model when the file is imported: the run then leaves room for it";
-    rlhf_base::progress::warn(Diagnostic::warning("", reward.span, message).help(help));
+    rlhf_base::progress::warn(Diagnostic::warning(NO_CODE, reward.span, message).help(help));
 }
 
 fn until(limit: Option<Duration>) -> Option<Instant> {

@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use rlhf_base::progress::{self, PULSE};
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Code, Diagnostic};
 use rlhf_graph::source::Span;
 
 use crate::lock;
@@ -24,7 +24,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(crate) struct Outage {
     /// The code, span and subject of warnings.
-    code: &'static str,
+    code: Code,
     span: Span,
     subject: String,
     limit: Duration,
@@ -44,7 +44,7 @@ struct State {
 
 impl Outage {
     /// `timeout` is the program's, in seconds.
-    pub fn new(code: &'static str, span: Span, subject: String, timeout: Option<f64>) -> Outage {
+    pub fn new(code: Code, span: Span, subject: String, timeout: Option<f64>) -> Outage {
         let limit = timeout.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
         Outage { code, span, subject, limit: limit.unwrap_or(DEFAULT_LIMIT), state: Mutex::default() }
     }
@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     fn outage(timeout: f64) -> Outage {
-        Outage::new("R403", Span::default(), "`judge`".into(), Some(timeout))
+        Outage::new(Code::RewardFailed, Span::default(), "`judge`".into(), Some(timeout))
     }
 
     #[test]

@@ -6,7 +6,7 @@ use super::effect::Effect;
 use super::evaluation::{Evaluation, ZERO};
 use super::loss::Role;
 use super::shape::DimKind;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{ExprRef, ForwardOutput, Op};
 
 const USE_RETURNS: &str = "`suffix_sum` gives each token or turn the rewards that follow it";
@@ -100,7 +100,7 @@ fn warning(ranking: &Ranking, source: ExprRef, message: &str) -> Diagnostic {
     let analysis = ranking.loss.analysis;
     let mut users = ranking.loss.dependents(|e, _| e == source).into_iter();
     match users.find(|e| matches!(analysis.graph.expr(*e).op, Op::PrefixSum(_) | Op::Shift { by: 1.., .. })) {
-        Some(e) => Diagnostic::warning("M145", analysis.program_span(e), message),
+        Some(e) => Diagnostic::warning(Code::FailedTrial, analysis.program_span(e), message),
         None => ranking.warning(message, source),
     }
 }

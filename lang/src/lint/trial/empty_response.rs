@@ -8,7 +8,7 @@ use super::batch::Batch;
 use super::direction::Ranking;
 use super::effect::Effect;
 use super::loss::Loss;
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Binary, ExprRef, Member, Op, TextOp};
 
 /// A value that is the same on every row. Booleans are 0 and 1, and NaN is none.
@@ -34,7 +34,7 @@ fn votes(ranking: &Ranking) -> Option<Diagnostic> {
     })?;
     let message = "responses without an answer share this key, so they vote together and are rewarded";
     Some(
-        Diagnostic::warning("M145", analysis.program_span(key), message)
+        Diagnostic::warning(Code::FailedTrial, analysis.program_span(key), message)
             .help("remove the default: a key that is none matches nothing"),
     )
 }
@@ -67,7 +67,7 @@ fn matches_every_row(ranking: &Ranking) -> Option<Diagnostic> {
         fixed.contains(&(signal.expr, 1.0)) && loss.effect(&Batch { fixed, ..ranking.batch(*signal) }) == Effect::Raises
     })?;
     let d = Diagnostic::warning(
-        "M145",
+        Code::FailedTrial,
         loss.analysis.program_span(signal.expr),
         "an empty response earns this reward on every row",
     );

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::shape::{Dim, DimKind, Shape};
 use super::signals::{Signal, SignalKind, Signals};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{
     AxisId, Elem, ExprRef, ForwardOutput, Graph, Init, Member, ModelId, ModelKind, NodeKind, Op, RolloutId, Selection,
     Train, ValueId,
@@ -114,7 +114,7 @@ impl<'a> Loss<'a> {
     }
 
     pub fn warning(&self, message: &str) -> Diagnostic {
-        Diagnostic::warning("M145", self.span, message)
+        Diagnostic::warning(Code::FailedTrial, self.span, message)
     }
 
     /// Accounts for one evaluation; `None` once the limit is reached.

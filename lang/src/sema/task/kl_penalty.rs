@@ -3,7 +3,7 @@
 //! It is no library function, because the reference model must not exist when `beta` is 0.
 
 use crate::ast::{Arg, Name};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{ForwardOutput, ModelId, ModelKind};
 use crate::sema::args::required;
 use crate::sema::{Env, Sema, Val};
@@ -11,11 +11,11 @@ use crate::source::Span;
 
 impl Sema<'_> {
     pub(crate) fn with_kl(&mut self, span: Span, callee: &Name, args: &[Arg], env: &mut Env) -> Option<Val> {
-        let found = self.arguments("E016", callee, args, &[required("loss"), required("rollout")])?;
+        let found = self.arguments(callee, args, &[required("loss"), required("rollout")])?;
         let loss = self.val(found[0]?, env)?;
         let rollout = self.val(found[1]?, env)?;
         let Some(policy) = self.live.as_ref().map(|block| block.model) else {
-            let diagnostic = Diagnostic::error("E025", span, "`with_kl` is outside `train`");
+            let diagnostic = Diagnostic::error(Code::Misplaced, span, "`with_kl` is outside `train`");
             return self.fail(diagnostic.help("as in `minimize with_kl(mean(loss), roll)`"));
         };
         if self.setting_value("beta")?.number() == Some(0.0) {

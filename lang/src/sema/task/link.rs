@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use crate::ast::{self, Item, ItemKind, Name, Use, UsePath};
-use crate::diag::{Diagnostic, Label, Level};
+use crate::diag::{Code, Diagnostic, Label, Level};
 use crate::sema::replacement::replaceable;
 use crate::sema::{Def, Sema, nearest};
 use crate::source::Span;
@@ -119,7 +119,7 @@ impl Sema<'_> {
         let message =
             format!("`{}` needs `{wanted}`, which `{}` lacks", self.graph.name, self.modules[task.module].name);
         let columns = Vec::from_iter(task.rows.columns.iter().map(|column| column.name.text.as_str()));
-        let diagnostic = Diagnostic::error("E042", name.span, message)
+        let diagnostic = Diagnostic::error(Code::TaskMismatch, name.span, message)
             .here("needed here")
             .label(task.rows.name.span, format!("the task's rows have `{}`", columns.join("`, `")));
 
@@ -133,7 +133,9 @@ impl Sema<'_> {
             UsePath::File(path, span) => (path.clone(), *span),
         };
         if self.task.is_some() {
-            return self.fail(Diagnostic::error("E011", span, "a program has one task").help("merge the two imports"));
+            return self.fail(
+                Diagnostic::error(Code::DuplicateName, span, "a program has one task").help("merge the two imports"),
+            );
         }
         let imported_rows = import.names.iter().find(|name| self.is_stepped_over(name)).map(|name| name.text.clone());
 
@@ -163,7 +165,7 @@ impl Sema<'_> {
         let given = self.given("task").filter(is_task)?;
         let message = format!("`task={given}` sets this param of `{}`, and chooses no task", self.graph.name);
         let help = format!("name a general algorithm, as in `grpo task={given}`");
-        self.fail(Diagnostic::warning("L016", param.name.span, message).help(help))
+        self.fail(Diagnostic::warning(Code::MisplacedArgument, param.name.span, message).help(help))
     }
 
     fn shipped_task(&mut self, name: &str, span: Span) -> Option<usize> {
@@ -175,7 +177,7 @@ impl Sema<'_> {
             Some(near) => format!("a similar one: `{near}`"),
             None => format!("a task is a `.rlhf` file, or one of {}", tasks.join(", ")),
         };
-        self.fail(Diagnostic::error("E040", span, format!("no task `{name}`")).help(help))
+        self.fail(Diagnostic::error(Code::Import, span, format!("no task `{name}`")).help(help))
     }
 
     fn task_of(&mut self, module: usize, imported_at: Span) -> Option<Task> {
@@ -185,7 +187,7 @@ impl Sema<'_> {
             return if self.failed() {
                 None
             } else {
-                self.fail(Diagnostic::error("E042", imported_at, message).help(help))
+                self.fail(Diagnostic::error(Code::TaskMismatch, imported_at, message).help(help))
             };
         };
 
@@ -207,7 +209,9 @@ impl Sema<'_> {
         for item in &self.modules[module].file.clone().items {
             if matches!(item.kind, ItemKind::Model(_) | ItemKind::State(_) | ItemKind::Place(_)) {
                 let help = "move it to the algorithm; for a reward model, write `fn default_score() = \"DIRECTORY\"`";
-                self.report(Diagnostic::error("E025", item.span, "this item cannot appear in a task").help(help));
+                self.report(
+                    Diagnostic::error(Code::Misplaced, item.span, "this item cannot appear in a task").help(help),
+                );
             }
 
             // The command line could not tell two sources of one name apart.
@@ -237,7 +241,7 @@ impl Sema<'_> {
                 && !known.contains(&name)
                 && let Some(near) = nearest(&name, known.iter().map(String::as_str))
             {
-                let warning = Diagnostic::warning("L001", span, format!("`{name}` is never used"));
+                let warning = Diagnostic::warning(Code::UnusedBinding, span, format!("`{name}` is never used"));
                 self.report(warning.help(format!("a similar name has a meaning in a task: `{near}`")));
             }
         }

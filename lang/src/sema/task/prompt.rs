@@ -1,7 +1,7 @@
 //! The task's `prompt`, with what the settings and the task add to it: a system message, sampling options and a row filter.
 
 use crate::ast::{Arg, BinaryOp, Expr, ExprKind, Name};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{Const, Elem, ExprRef, TextOp, TextPrompts};
 use crate::sema::options::{add_missing, labelled};
 use crate::sema::{Batch, Def, Env, Sema, Val};
@@ -54,7 +54,7 @@ impl Sema<'_> {
             match (self.record_named("sampling", module), self.item_at("sampling", module)) {
                 (Some(options), _) => add_missing(&mut args, options),
                 (None, Some((Def::Fn { .. }, span))) => self.report(
-                    Diagnostic::error("E017", span, "`sampling` must be a record of options for `generate`")
+                    Diagnostic::error(Code::WrongType, span, "`sampling` must be a record of options for `generate`")
                         .help("as in `fn sampling() = { with: game(words) }`"),
                 ),
                 _ => {}
@@ -80,7 +80,7 @@ impl Sema<'_> {
         if self.nodes.len() > batch.load + 1 || self.ty(filter).axes != [batch.rows] {
             let message =
                 "rows cannot be chosen by their length, since this task's prompt is not made of its columns alone";
-            return self.fail(Diagnostic::error("E042", span, message).help("leave out `prompt_limit=`"));
+            return self.fail(Diagnostic::error(Code::TaskMismatch, span, message).help("leave out `prompt_limit=`"));
         }
         Some(filter)
     }
@@ -102,7 +102,11 @@ impl Sema<'_> {
         self.setting_value("skip_long").filter(|skips| *skips == Const::Bool(true))?;
         match self.task_value("fits", span)? {
             Val::Expr(fits) if self.elem(fits) == Elem::Bool => Some(fits),
-            _ => self.fail(Diagnostic::error("E017", self.task_definition("fits")?, "`fits` must give a boolean")),
+            _ => self.fail(Diagnostic::error(
+                Code::WrongType,
+                self.task_definition("fits")?,
+                "`fits` must give a boolean",
+            )),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! `score(roll)`: the task's reward, or the functions, judges and reward models that `score=` puts in its place.
 
 use crate::ast::{self, Arg, BinaryOp, ItemKind, Name};
-use crate::diag::Diagnostic;
+use crate::diag::{Code, Diagnostic};
 use crate::graph::{
     Const, Elem, ExprRef, ForwardOutput, Metric, ModelId, ModelKind, Op, Per, Reduce, RewardId, RolloutId, Scope, Type,
 };
@@ -70,10 +70,10 @@ impl Sema<'_> {
         env: &mut Env,
         bound: Option<&Name>,
     ) -> Option<Val> {
-        let found = self.arguments("E016", callee, args, &[required("rollout"), label("before")])?;
+        let found = self.arguments(callee, args, &[required("rollout"), label("before")])?;
         let Val::Rollout(rollout) = self.val(found[0]?, env)? else {
             let message = format!("`score` takes a rollout, and {} is not one", self.quote(found[0]?.span));
-            return self.fail(Diagnostic::error("E017", found[0]?.span, message).help("as in `score(roll)`"));
+            return self.fail(Diagnostic::error(Code::WrongType, found[0]?.span, message).help("as in `score(roll)`"));
         };
         let continued = match found[1] {
             Some(before) => Some((rollout, self.expr(before, env)?)),
@@ -202,7 +202,9 @@ impl Sema<'_> {
             }
             Scorer::Model(_) if self.task.as_ref()?.scoring.continued.is_some() => {
                 let message = "a reward model cannot score the continuation of a step";
-                return self.fail(Diagnostic::error("E042", span, message).help("give `score=` a function or a judge"));
+                return self.fail(
+                    Diagnostic::error(Code::TaskMismatch, span, message).help("give `score=` a function or a judge"),
+                );
             }
             Scorer::Model(model) => {
                 let (args, mut env) = self.as_arguments(&[Val::Model(model), Val::Rollout(rollout)], span);
@@ -219,7 +221,7 @@ impl Sema<'_> {
             other => {
                 let message =
                     format!("a score is a number or a boolean, and this one is {}", self.describe_val(&other));
-                self.fail(Diagnostic::error("E017", self.task_definition("score").unwrap_or(span), message))
+                self.fail(Diagnostic::error(Code::WrongType, self.task_definition("score").unwrap_or(span), message))
             }
         }
     }
@@ -290,8 +292,11 @@ impl Sema<'_> {
         match list.split(',').map(parse).collect::<Option<Vec<f64>>>() {
             Some(weights) if weights.len() == rewards => Some(weights),
             _ => self.fail(
-                Diagnostic::bare("E013", format!("`weights={list}` is not one number for each reward of `score=`"))
-                    .help(format!("it has {rewards}, as in `weights={}`", vec!["1"; rewards].join(","))),
+                Diagnostic::bare(
+                    Code::BadValue,
+                    format!("`weights={list}` is not one number for each reward of `score=`"),
+                )
+                .help(format!("it has {rewards}, as in `weights={}`", vec!["1"; rewards].join(","))),
             ),
         }
     }

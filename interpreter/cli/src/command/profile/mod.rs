@@ -10,7 +10,7 @@ use rlhf_driver::hardware::{cluster, gpus, machine, profiles};
 use rlhf_driver::launch::{Cause, Inbox, Launcher, LauncherEnv, LocalRanks, Message, Ranks, Target};
 use rlhf_driver::plan::dtypes;
 use rlhf_driver::{Error, Result};
-use rlhf_lang::diag::{Diagnostic, Level};
+use rlhf_lang::diag::{Code, Diagnostic, Level};
 use rlhf_lang::display::number;
 use rlhf_plan::estimate::cluster::DeviceSpec;
 use rlhf_plan::estimate::machine::{FORMAT_VERSION, Machine, Measurement};
@@ -179,7 +179,7 @@ fn failure(ranks: &Ranks) -> Diagnostic {
         None => (0, "it measured nothing".into()),
     };
     let words = ranks.process(rank).log_tail(8);
-    Diagnostic::bare("R402", format!("rank {rank} stopped measuring: {why}")).help(words)
+    Diagnostic::bare(Code::RankLost, format!("rank {rank} stopped measuring: {why}")).help(words)
 }
 
 #[cfg(test)]

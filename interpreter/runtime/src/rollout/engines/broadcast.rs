@@ -5,6 +5,7 @@ use std::time::Duration;
 use rlhf_comm::CommError;
 use rlhf_comm::nccl::Broadcaster;
 use rlhf_graph::Engine;
+use rlhf_graph::diag::Code;
 use rlhf_workers::engine::{Server, TensorInfo};
 use tch::{Device, Kind};
 
@@ -82,7 +83,7 @@ impl BroadcastGroup {
             let own = guarded(own).inspect_err(|_| self.sender.abort());
             let theirs = theirs.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
             match own {
-                Err(cause) if cause.diagnostic.code != "R408" => Err(cause),
+                Err(cause) if cause.diagnostic.code != Code::EngineFailed => Err(cause),
                 own => theirs.and(own),
             }
         })
@@ -90,6 +91,6 @@ impl BroadcastGroup {
 }
 
 fn failed(error: CommError) -> Fault {
-    Fault::code("R408", format!("the NCCL broadcast to the engine failed: {error}"))
+    Fault::code(Code::EngineFailed, format!("the NCCL broadcast to the engine failed: {error}"))
         .help("NCCL_DEBUG=WARN shows the cause; without `transfer:` the weights go through the run directory")
 }

@@ -13,6 +13,7 @@ mod tasks;
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use rlhf_graph::diag::Code;
 use rlhf_graph::{Engine, Graph, NodeId, Transfer};
 use rlhf_workers::engine::Server;
 
@@ -53,7 +54,7 @@ impl Engines {
         for (id, _, engine) in setup.graph.engines() {
             if engine.transfer == Transfer::Nccl && !setup.device.is_cuda() {
                 let message = "`transfer: \"nccl\"` needs GPUs, and this run is on CPUs";
-                return Err(Fault::code("R408", message)
+                return Err(Fault::code(Code::EngineFailed, message)
                     .at(engine.span)
                     .help("add `--device cuda`, or remove `transfer:`"));
             }
@@ -125,7 +126,9 @@ impl Sampler for RemoteSampler<'_> {
 fn urls(graph: &Graph, engine: &Engine) -> Result<Vec<String>> {
     let variable = Engine::URLS_VARIABLE;
     let given = Engine::split_urls(&std::env::var(variable).unwrap_or_default());
-    let fail = |wrong: &str, help| Err(Fault::code("R408", format!("{variable} {wrong}")).at(engine.span).help(help));
+    let fail = |wrong: &str, help| {
+        Err(Fault::code(Code::EngineFailed, format!("{variable} {wrong}")).at(engine.span).help(help))
+    };
     if given.is_empty() {
         Ok(engine.urls())
     } else if !graph.has_one_engine() {

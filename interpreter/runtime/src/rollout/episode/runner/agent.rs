@@ -1,7 +1,7 @@
 //! The episodes of an agent: each request is a turn, which continues a thread or begins one.
 
 use rlhf_graph::Thoughts;
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Code, Diagnostic};
 use rlhf_text::{Conversation, Message, Tools, tool_calls};
 use rlhf_workers::episodes::{ChatRequest, Completion, PromptEnd, Refusal, Request, StepResult};
 
@@ -37,7 +37,7 @@ impl EpisodeRunner<'_> {
                 "add it to the first argument of `generate`, which has {:?}",
                 Vec::from_iter(self.config.roles.keys())
             );
-            return Err(self.located(e, Fault::code("R406", message).help(help)));
+            return Err(self.located(e, Fault::code(Code::EnvironmentFailed, message).help(help)));
         }
         self.warn_of_ignored(&request);
         // An effort also switches thinking on or off, as in vLLM.
@@ -224,17 +224,20 @@ impl EpisodeRunner<'_> {
         most - episode.prompt.len() - read - self.sampled[e].len()
     }
 
-    fn has_warning(&self, code: &str) -> bool {
+    fn has_warning(&self, code: Code) -> bool {
         self.env.warnings.iter().any(|warning| warning.code == code)
     }
 
     /// R411, unless the program says where thoughts go.
     fn warn_of_inline_thought(&mut self) {
         let declared = &self.env.declared;
-        if declared.options.thoughts.is_none() && self.thoughts == Thoughts::Inline && !self.has_warning("R411") {
+        if declared.options.thoughts.is_none()
+            && self.thoughts == Thoughts::Inline
+            && !self.has_warning(Code::ThoughtInContent)
+        {
             let message = format!("`{}` gets the model's thought in `content`, before the answer", declared.name);
             let help = "`thoughts: separate` moves it to `reasoning_content`; write `thoughts: inline` if the agent parses the tags itself";
-            self.env.warnings.push(Diagnostic::warning("R411", declared.span, message).help(help));
+            self.env.warnings.push(Diagnostic::warning(Code::ThoughtInContent, declared.span, message).help(help));
         }
     }
 
@@ -263,7 +266,7 @@ impl EpisodeRunner<'_> {
         if !names.is_empty() && self.env.warnings.iter().all(|warning| warning.message != message) {
             let help =
                 "the options of `generate` decide how tokens are sampled, and the chat template what the model reads";
-            self.env.warnings.push(Diagnostic::warning("R410", declared.span, message).help(help));
+            self.env.warnings.push(Diagnostic::warning(Code::IgnoredRequestField, declared.span, message).help(help));
         }
     }
 }

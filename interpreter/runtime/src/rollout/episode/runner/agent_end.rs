@@ -1,6 +1,6 @@
 //! The end of an agent's episode: the roles that are trained, and the turns that get its rewards.
 
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Code, Diagnostic};
 use rlhf_workers::episodes::{EpisodeFailure, StepResult};
 
 use super::EpisodeRunner;
@@ -68,7 +68,7 @@ impl EpisodeRunner<'_> {
             let help = format!(
                 "the policy answers both; `roles: [{main:?}]` keeps it so, and `roles: [{main:?}, {first:?}]` trains both"
             );
-            self.env.warnings.push(Diagnostic::warning("R413", declared.span, message).help(help));
+            self.env.warnings.push(Diagnostic::warning(Code::SideCall, declared.span, message).help(help));
         }
         self.episodes[e].side_roles.extend(side);
     }

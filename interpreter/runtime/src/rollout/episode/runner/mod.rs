@@ -7,6 +7,7 @@ mod warnings;
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
+use rlhf_graph::diag::Code;
 use rlhf_graph::{ModelId, Thoughts};
 use rlhf_image::store;
 use rlhf_image::tokens::{images, text_ids};
@@ -264,7 +265,7 @@ impl<'a> EpisodeRunner<'a> {
             };
             if prompts.any(|prompt| *prompt != first) {
                 let message = format!("`{name}` began the episodes of row {} differently", start.row + 1);
-                warnings.push(Fault::code("R407", message).help(
+                warnings.push(Fault::code(Code::UnlikeGames, message).help(
                     "their mean reward is not a valid baseline; take \
                     randomness from `random` or from the `seed` that its code may take",
                 ));
@@ -348,7 +349,7 @@ impl<'a> EpisodeRunner<'a> {
         else {
             let message =
                 format!("the prompt of row {} is longer than the model's {positions} positions", self.start(e).row + 1);
-            return Err(Fault::code("M119", message)
+            return Err(Fault::code(Code::ContextOverflow, message)
                 .help("it includes the tool descriptions and what `reset` returns: shorten these"));
         };
         self.observations.push((e, Observation::Prompt(prompt.clone())));
@@ -415,7 +416,7 @@ impl<'a> EpisodeRunner<'a> {
             return Ok(None);
         }
         let (tokens, vocab) = match encode() {
-            Err(too_long) if too_long.code == "M119" => return Ok(None),
+            Err(too_long) if too_long.code == Code::ContextOverflow => return Ok(None),
             tokens => (tokens?, self.model.vocab),
         };
         // Damage shows here with its row and turn, and not in a pass.

@@ -1,5 +1,7 @@
 //! Warnings about the ways in which the episodes of a call have ended.
 
+use rlhf_graph::diag::Code;
+
 use super::EpisodeRunner;
 use crate::fault::Fault;
 use crate::frame::{Episode, EpisodeEnd};
@@ -23,7 +25,7 @@ impl EpisodeRunner<'_> {
                 self.location(e),
                 self.model.positions
             );
-            warnings.push(Fault::code("M119", message).help(help));
+            warnings.push(Fault::code(Code::ContextOverflow, message).help(help));
         }
         let mut trained =
             self.due().filter_map(|episode| episode.roles().find(|role| !episode.side_roles.contains(*role)));
@@ -37,7 +39,7 @@ impl EpisodeRunner<'_> {
                 first.min(other),
                 first.max(other)
             );
-            warnings.push(Fault::code("R413", message).help("name the models that are trained with `roles:`"));
+            warnings.push(Fault::code(Code::SideCall, message).help("name the models that are trained with `roles:`"));
         }
         if is_agent && all(|episode| episode.rewards.is_empty()) {
             let help = "its client must use `OPENAI_BASE_URL` and no cache, and `tokens:` must exceed its first prompt";

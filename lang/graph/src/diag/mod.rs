@@ -3,9 +3,15 @@
 //! They are plain values: this crate never prints. The command line renders them with miette, as JSON or on one line
 //! each; a rank sends them over its pipe.
 
+mod code;
+
 use serde::{Deserialize, Serialize};
 
 use crate::source::Span;
+pub use code::Code;
+
+/// The code of a diagnostic that has no page, such as a missing file given on the command line.
+pub const NO_CODE: &str = "";
 
 /// Severity of a diagnostic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -54,7 +60,9 @@ pub struct Fix {
 /// One message: it names the cause in one line, points at the text to change, and suggests a remedy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Diagnostic {
-    /// `E010`; empty for failures that have no page, such as a missing file given on the command line.
+    /// The text of a [`Code`], such as `E010`; empty for failures that have no page.
+    ///
+    /// It compares equal to its `Code`. It is text, since another version of rlhf may have written it.
     pub code: String,
     /// Error, warning or hint.
     pub level: Level,
@@ -70,24 +78,24 @@ pub struct Diagnostic {
 
 impl Diagnostic {
     /// An error pointing at `span`.
-    pub fn error(code: &str, span: Span, message: impl Into<String>) -> Self {
+    pub fn error(code: impl AsRef<str>, span: Span, message: impl Into<String>) -> Self {
         Self::at(Level::Error, code, span, message)
     }
 
     /// A warning pointing at `span`.
-    pub fn warning(code: &str, span: Span, message: impl Into<String>) -> Self {
+    pub fn warning(code: impl AsRef<str>, span: Span, message: impl Into<String>) -> Self {
         Self::at(Level::Warning, code, span, message)
     }
 
     /// A hint pointing at `span`.
-    pub fn hint(code: &str, span: Span, message: impl Into<String>) -> Self {
+    pub fn hint(code: impl AsRef<str>, span: Span, message: impl Into<String>) -> Self {
         Self::at(Level::Hint, code, span, message)
     }
 
     /// An error without a source location.
-    pub fn bare(code: &str, message: impl Into<String>) -> Self {
+    pub fn bare(code: impl AsRef<str>, message: impl Into<String>) -> Self {
         Diagnostic {
-            code: code.into(),
+            code: code.as_ref().into(),
             level: Level::Error,
             message: message.into(),
             labels: vec![],
@@ -96,7 +104,7 @@ impl Diagnostic {
         }
     }
 
-    fn at(level: Level, code: &str, span: Span, message: impl Into<String>) -> Self {
+    fn at(level: Level, code: impl AsRef<str>, span: Span, message: impl Into<String>) -> Self {
         let labels = vec![Label { span, text: String::new() }];
         Diagnostic { level, labels, ..Self::bare(code, message) }
     }
@@ -134,6 +142,21 @@ impl Diagnostic {
             fix.certainty = Certainty::Guess;
         }
         d
+    }
+
+    /// The code; `None` if there is none, or if this version of rlhf does not have it.
+    pub fn known_code(&self) -> Option<Code> {
+        Code::parse(&self.code)
+    }
+
+    /// Whether the code is one of `codes`.
+    pub fn has_code_in(&self, codes: &[Code]) -> bool {
+        codes.iter().any(|code| self.code == *code)
+    }
+
+    /// Whether this is an error in the language, which no `allow` silences.
+    pub fn is_language_error(&self) -> bool {
+        self.known_code().is_some_and(Code::is_language_error)
     }
 
     /// The span of the primary label.
