@@ -11,6 +11,7 @@ use crate::syntax::ast;
 
 pub use crate::expression::{Expression, Input, compile_expression};
 pub use crate::sema::options::COMMAND_LINE;
+pub use crate::sema::override_problem::{OverrideProblem, OverrideProblemKind};
 pub use crate::sema::replacement::{Replaceable, replaceable};
 pub use crate::sema::task::score_list::ScoreEntry;
 
@@ -40,6 +41,8 @@ pub struct Compiled {
     pub graph: Option<Graph>,
     /// Errors, warnings and hints, in the order of the text.
     pub diagnostics: Vec<Diagnostic>,
+    /// The diagnostics that are about an override, each with the name of that override.
+    pub override_problems: Vec<OverrideProblem>,
     /// Name resolutions and types, for editors.
     pub facts: Facts,
     /// Paths of the imported files, those that do not exist included.
@@ -67,6 +70,7 @@ pub fn compile(request: &Request) -> Compiled {
     let facts = sema.take_facts();
     let imports = std::mem::take(&mut sema.imported);
     let mut diagnostics = std::mem::take(&mut sema.diagnostics);
+    let mut override_problems = std::mem::take(&mut sema.override_problems);
     let modules = std::mem::take(&mut sema.modules).into_iter().skip(1);
     let libraries = modules.map(|m| Rc::unwrap_or_clone(m.file)).collect();
     if failed {
@@ -88,10 +92,23 @@ pub fn compile(request: &Request) -> Compiled {
     }
     // An `allow` in a task may be meant for another algorithm.
     diagnostics.retain(|d| d.code != Code::UselessAllow || d.span().map(|span| span.file) != task);
+    override_problems.retain(|problem| diagnostics.contains(&problem.diagnostic));
     let failed = diagnostics.iter().any(|d| d.level == Level::Error);
     let graph = graph.filter(|_| !failed);
     diagnostics.sort_by_key(|d| d.span().map(|s| (s.file, s.lo)));
-    Compiled { sources, file, libraries, params, graph, diagnostics, facts, imports, replaceable, task }
+    Compiled {
+        sources,
+        file,
+        libraries,
+        params,
+        graph,
+        diagnostics,
+        override_problems,
+        facts,
+        imports,
+        replaceable,
+        task,
+    }
 }
 
 /// `grpo` of `algorithms/grpo.rlhf`.

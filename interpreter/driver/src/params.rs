@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use indexmap::IndexMap;
 use rlhf_base::{disk, files};
-use rlhf_lang::compile::{Compiled, ScoreEntry};
-use rlhf_lang::diag::{Code, Diagnostic, Label};
+use rlhf_lang::compile::{Compiled, OverrideProblemKind, ScoreEntry};
+use rlhf_lang::diag::Label;
 use rlhf_lang::graph::{Param, listed_paths};
-use rlhf_lang::source::{FileId, Source, Sources, Span};
+use rlhf_lang::source::{FileId, Source, Span};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
@@ -217,22 +217,23 @@ impl Origin {
         (usual != Some(target)).then(|| absolute.display().to_string())
     }
 
-    /// Points the compiler's diagnostics about the name or the value of the param `name` at its line. The file joins `sources`
+    /// Points the compiler's diagnostics about the name or the value of the param `name` at its line. The file joins the sources
     /// only then, since a run stores its sources as libraries.
-    pub fn locate(&self, name: &str, diagnostics: &mut [Diagnostic], sources: &mut Sources) {
-        for d in diagnostics {
-            let starts = |rest: &str| d.message.starts_with(&format!("`{name}{rest}"));
-            let range = match d.known_code() {
-                Some(Code::UnknownParam) if d.message.ends_with(&format!("no parameter `{name}`")) => &self.key,
-                Some(Code::BadValue) if starts("=") || starts("` cannot be") => &self.value,
-                _ => continue,
+    pub fn locate(&self, name: &str, compiled: &mut Compiled) {
+        let Compiled { override_problems, diagnostics, sources, .. } = compiled;
+        for problem in override_problems.iter().filter(|problem| problem.name == name) {
+            let range = match problem.kind {
+                OverrideProblemKind::UnknownName => &self.key,
+                OverrideProblemKind::BadValue => &self.value,
+                OverrideProblemKind::NoEffect => continue,
             };
-            let known = sources.iter().find(|(_, s)| s.name == self.file.name);
-            let known = known.map(|(id, _)| id);
-            let id = known.unwrap_or_else(|| sources.add(Source::clone(&self.file)));
-            let span = Span::new(id, range.start, range.end);
-            let text = String::new();
-            d.labels.insert(0, Label { span, text });
+            let Some(diagnostic) = diagnostics.iter_mut().find(|reported| **reported == problem.diagnostic) else {
+                continue;
+            };
+
+            let known_file = sources.iter().find(|(_, source)| source.name == self.file.name).map(|(id, _)| id);
+            let file = known_file.unwrap_or_else(|| sources.add(Source::clone(&self.file)));
+            diagnostic.labels.insert(0, Label { span: Span::new(file, range.start, range.end), text: String::new() });
         }
     }
 }

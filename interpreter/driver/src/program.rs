@@ -162,7 +162,7 @@ impl Program {
 
         compiled.diagnostics.retain(|d| !rlhf_lang::lint::is_editor_only(d));
         for (name, origin) in &self.origins {
-            origin.locate(name, &mut compiled.diagnostics, &mut compiled.sources);
+            origin.locate(name, &mut compiled);
         }
         compiled.sources.iter().for_each(|(_, source)| secrets::learn(&source.text));
         match &compiled.graph {

@@ -43,7 +43,7 @@ impl Sema<'_> {
         };
         if let Some(help) = mistake {
             let message = format!("`{}={given}` cannot be held out of `{name}`", held.name);
-            return self.fail(Diagnostic::error(Code::BadValue, held.span, message).help(help));
+            return self.refuse_override(&held.name, Diagnostic::error(Code::BadValue, held.span, message).help(help));
         }
 
         // Readers take a column from another text than its dataset's for a setting, so both parts need the same text.

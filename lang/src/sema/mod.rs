@@ -33,6 +33,7 @@ mod operator;
 mod optim;
 pub(crate) mod options;
 mod outside_run;
+pub(crate) mod override_problem;
 mod param;
 mod place;
 mod pool;
@@ -155,6 +156,7 @@ pub(crate) struct Sema<'a> {
     pub sources: Sources,
     /// Messages so far.
     pub diagnostics: Vec<Diagnostic>,
+    pub override_problems: Vec<override_problem::OverrideProblem>,
     /// Gives the text of an imported file.
     pub load: &'a dyn Fn(&str) -> Option<String>,
     /// The program, the prelude, then imports.
@@ -230,6 +232,7 @@ impl<'a> Sema<'a> {
         Sema {
             sources: Sources::default(),
             diagnostics: vec![],
+            override_problems: vec![],
             load,
             modules: vec![],
             graph: empty(name),

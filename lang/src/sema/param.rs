@@ -205,7 +205,7 @@ impl Sema<'_> {
                 let wants = wants(domain);
                 let mut d = Diagnostic::bare(Code::BadValue, format!("`{name}={text}` is not {wants}"));
                 d.labels.push(crate::diag::Label { span: p.name.span, text: "declared here".into() });
-                self.fail(d)
+                self.refuse_override(name, d)
             }
         }
     }
@@ -213,13 +213,15 @@ impl Sema<'_> {
     fn not_a_case<T>(&mut self, name: &str, text: &str, cases: &[(String, Span)], span: Option<Span>) -> Option<T> {
         let list: Vec<String> = cases.iter().map(|(c, _)| format!("\"{c}\"")).collect();
         let message = format!("`{name}` cannot be \"{text}\"");
+        let is_override = span.is_none();
         let span = span.or(cases.first().map(|(_, s)| *s)).unwrap_or_default();
         let near = nearest(text, cases.iter().map(|(c, _)| c.as_str()));
         let help = match near {
             Some(near) => format!("one of {}; similar: \"{near}\"", list.join(", ")),
             None => format!("one of {}", list.join(", ")),
         };
-        self.fail(Diagnostic::error(Code::BadValue, span, message).help(help))
+        let error = Diagnostic::error(Code::BadValue, span, message).help(help);
+        if is_override { self.refuse_override(name, error) } else { self.fail(error) }
     }
 
     fn within(&mut self, p: &ast::Param, value: Const, range: &Option<Limits>, span: Option<Span>) -> Option<Const> {
@@ -246,10 +248,13 @@ impl Sema<'_> {
             _ => number.to_string(),
         };
         let message = format!("`{}={shown}` is outside {range}", p.name.text);
-        self.fail(match span {
-            Some(span) => Diagnostic::error(Code::BadValue, span, message).label(*at, "the range"),
-            None => Diagnostic::error(Code::BadValue, *at, message).here("declared here"),
-        })
+        match span {
+            Some(span) => self.fail(Diagnostic::error(Code::BadValue, span, message).label(*at, "the range")),
+            None => {
+                let error = Diagnostic::error(Code::BadValue, *at, message).here("declared here");
+                self.refuse_override(&p.name.text, error)
+            }
+        }
     }
 }
 

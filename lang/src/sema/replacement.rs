@@ -82,7 +82,7 @@ impl Sema<'_> {
         }
         let d =
             Diagnostic::error(Code::BadValue, name.span, format!("`{}={NO_DATA}` leaves this without rows", name.text));
-        self.fail(d.help("only the data of an evaluation can be left out"))
+        self.refuse_override(&name.text, d.help("only the data of an evaluation can be left out"))
     }
 
     /// `replaced(prompts)`
@@ -107,9 +107,10 @@ impl Sema<'_> {
         if given.is_empty() || given.contains("://") {
             let d =
                 Diagnostic::error(Code::BadValue, declared.span, format!("`{}={given}` names no data", declared.name));
-            return self.fail(d.help(
-                "give a local file, a glob, or a Hugging Face dataset as `ID`, `ID:SPLIT` or `ID:CONFIG:SPLIT`",
-            ));
+            return self.refuse_override(
+                &declared.name,
+                d.help("give a local file, a glob, or a Hugging Face dataset as `ID`, `ID:SPLIT` or `ID:CONFIG:SPLIT`"),
+            );
         }
         let data = Data { path: given.into(), split: None, config: None, path_span: declared.span, ..declared.clone() };
         if let Some((path, sheet)) = given.rsplit_once(':')
@@ -151,7 +152,7 @@ impl Sema<'_> {
                 reward.span,
                 format!("`{}` cannot be a URL, since it is an agent", reward.name),
             );
-            return self.fail(d.help("name its function, as in `agent.py:play`"));
+            return self.refuse_override(&reward.name, d.help("name its function, as in `agent.py:play`"));
         }
         let mut source = if is_url {
             self.http_source((given, reward.span), None, None)?

@@ -8,6 +8,7 @@ use crate::diag::{Code, Diagnostic};
 use crate::graph::{Const, Node, NodeKind, Schedule, Stale};
 use crate::source::Span;
 
+use super::override_problem::OverrideProblemKind;
 use super::{Def, Sema};
 
 /// The shared params of the program that is being lowered.
@@ -121,7 +122,8 @@ impl Sema<'_> {
         for (index, param) in self.graph.params.clone().iter().enumerate().filter(|(_, param)| param.overridden) {
             if let Some(help) = self.why_idle(&param.name, index) {
                 let message = format!("`{}=` has no effect on this run", param.name);
-                self.report(Diagnostic::warning(Code::UnusedParam, param.span, message).help(help));
+                let warning = Diagnostic::warning(Code::UnusedParam, param.span, message).help(help);
+                self.report_override(&param.name, OverrideProblemKind::NoEffect, warning);
             }
         }
     }

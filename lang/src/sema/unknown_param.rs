@@ -3,6 +3,7 @@
 use crate::diag::{Code, Diagnostic};
 use crate::graph::Param;
 
+use super::override_problem::OverrideProblemKind;
 use super::{Sema, nearest};
 
 /// Arguments of TRL's configurations and scripts, each with our names for it in order of preference. A name with a leading dot
@@ -68,7 +69,8 @@ impl Sema<'_> {
         for (name, _) in self.overrides.clone() {
             if self.graph.params.iter().all(|param| param.name != name) && !(has_failed && name.contains('.')) {
                 let message = format!("`{}` has no parameter `{name}`", self.modules[0].name);
-                self.report(Diagnostic::bare(Code::UnknownParam, message).help(self.param_help(&name)));
+                let error = Diagnostic::bare(Code::UnknownParam, message).help(self.param_help(&name));
+                self.report_override(&name, OverrideProblemKind::UnknownName, error);
             }
         }
     }

@@ -1,6 +1,6 @@
 //! Tasks, shared settings, and options from the command line.
 
-use rlhf_lang::compile::{Compiled, Request, compile};
+use rlhf_lang::compile::{Compiled, OverrideProblemKind, Request, compile};
 use rlhf_lang::graph::{Base, Const, Graph, ModelKind, NodeKind, Schedule};
 
 /// Its columns have the names of bindings and params of `ppo`.
@@ -173,5 +173,21 @@ fn wrong_and_idle_settings_are_reported_with_a_way_out() {
         ("gsm8k", &["task=sums"], "L016", "grpo task=sums"),
     ] {
         assert_reports(program, words, code, part);
+    }
+}
+
+#[test]
+fn override_problems_name_their_override() {
+    for (word, name, kind) in [
+        ("colour=red", "colour", OverrideProblemKind::UnknownName),
+        ("group=many", "group", OverrideProblemKind::BadValue),
+        ("group=0", "group", OverrideProblemKind::BadValue),
+        ("prompts=", "prompts", OverrideProblemKind::BadValue),
+        ("held=1.5", "held", OverrideProblemKind::BadValue),
+        ("bits=4", "bits", OverrideProblemKind::NoEffect),
+    ] {
+        let problems = compiled("grpo", &["lr=1e-6", word]).override_problems;
+        let named = Vec::from_iter(problems.iter().map(|problem| (problem.name.as_str(), problem.kind)));
+        assert_eq!(named, [(name, kind)], "{word}");
     }
 }

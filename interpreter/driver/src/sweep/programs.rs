@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use indexmap::{IndexMap, IndexSet};
-use rlhf_lang::diag::Code;
+use rlhf_lang::compile::OverrideProblemKind;
 
 use crate::params::Params;
 use crate::{Error, Program, Result, program};
@@ -61,14 +61,10 @@ pub fn remove_unknown(program: &mut Program, shared: &[String]) -> Vec<String> {
     let mut unknown: Vec<String> = vec![];
     // An unknown name is an error, which may hide the other diagnostics.
     loop {
-        let diagnostics = program.compile().diagnostics;
-        let is_unknown = |name: &&String| {
-            diagnostics.iter().any(|diagnostic| match diagnostic.known_code() {
-                Some(Code::UnknownParam) => diagnostic.message.contains(&format!("no parameter `{name}`")),
-                Some(Code::UnusedParam) => diagnostic.message.starts_with(&format!("`{name}=` has no effect")),
-                _ => false,
-            })
-        };
+        let mut problems = program.compile().override_problems;
+        problems
+            .retain(|problem| matches!(problem.kind, OverrideProblemKind::UnknownName | OverrideProblemKind::NoEffect));
+        let is_unknown = |name: &&String| problems.iter().any(|problem| problem.name == **name);
         let more = Vec::from_iter(shared.iter().filter(|name| !unknown.contains(*name)).filter(is_unknown).cloned());
         if more.is_empty() {
             return unknown;

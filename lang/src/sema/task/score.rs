@@ -291,7 +291,8 @@ impl Sema<'_> {
         let parse = |weight: &str| weight.trim().parse().ok().filter(|weight: &f64| weight.is_finite());
         match list.split(',').map(parse).collect::<Option<Vec<f64>>>() {
             Some(weights) if weights.len() == rewards => Some(weights),
-            _ => self.fail(
+            _ => self.refuse_override(
+                "weights",
                 Diagnostic::bare(
                     Code::BadValue,
                     format!("`weights={list}` is not one number for each reward of `score=`"),
