@@ -394,11 +394,7 @@ fn failure(d: Diagnostic, place: Subject, name: &str, reward: &Reward) -> Trial 
         None => not_tried(&d.message, place, reward),
         Some(Code::RewardFailed) => {
             let message = format!("with `{name}` as the response, {}", d.message);
-            let mut help = d.help.unwrap_or_default();
-            if let (Some(value), Some(advice)) = (&reward.otherwise, help.rfind("`otherwise")) {
-                help.truncate(advice);
-                help += &format!("in a run `otherwise: {value}` is used instead");
-            }
+            let help = d.help.unwrap_or_default();
             Trial::Wrong(Finding::warning(Code::RewardFailed, place, message, help))
         }
         _ => Trial::Inconclusive(Finding::from_diagnostic(d, place)),

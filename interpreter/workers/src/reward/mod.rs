@@ -87,8 +87,8 @@ pub struct RewardWorkers {
     counts: Mutex<FailureCounts>,
     /// Whether this is a trial, which does not wait out an outage.
     is_trial: bool,
-    /// Whether this is a trial of a reward with `otherwise`: none is a result then, as it is in the run.
-    is_lenient: bool,
+    /// The `otherwise` that a trial has taken from `reward`. With it, none is a result, as it is in the run.
+    suspended_otherwise: Option<Const>,
     has_warned_of_none: AtomicBool,
     split_warning: Once,
 }
@@ -153,7 +153,7 @@ impl RewardWorkers {
             probe: Mutex::default(),
             counts: Mutex::default(),
             is_trial: false,
-            is_lenient: false,
+            suspended_otherwise: None,
             has_warned_of_none: AtomicBool::new(false),
             split_warning: Once::new(),
         })
@@ -172,7 +172,7 @@ impl RewardWorkers {
     /// Makes this a trial, for finding mistakes: the first failed call is an error, regardless of `otherwise`.
     pub fn for_trial(mut self) -> RewardWorkers {
         self.is_trial = true;
-        self.is_lenient = self.reward.otherwise.take().is_some();
+        self.suspended_otherwise = self.reward.otherwise.take();
         self
     }
 
@@ -268,7 +268,7 @@ impl RewardWorkers {
             match result {
                 CallResult::Text(text) => texts[i].clone_from(text),
                 CallResult::Value(x) => values[i] = *x,
-                CallResult::None if self.is_lenient || self.reward.may_leave_unscored() => {
+                CallResult::None if self.suspended_otherwise.is_some() || self.reward.may_leave_unscored() => {
                     (values[i], left) = (f64::NAN, left + 1)
                 }
                 CallResult::None if otherwise.is_some() => left += 1,
@@ -371,7 +371,10 @@ impl RewardWorkers {
         }
         let is_text = self.reward.result == Elem::Text;
         let value = if is_text { "\"\"" } else { "0" };
-        let help = format!("`otherwise: {value}` would give such a call a value and let the run continue");
+        let help = match &self.suspended_otherwise {
+            Some(declared) => format!("in a run `otherwise: {declared}` is used instead"),
+            None => format!("`otherwise: {value}` would give such a call a value and let the run continue"),
+        };
         self.error(&format!("{at}: {}", failure.summary()), failure, &help)
     }
 
