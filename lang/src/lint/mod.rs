@@ -269,6 +269,7 @@ rules! {
     PrefixTrained r424_prefix_trained: Outside,
     EpisodeWithoutPrompt r425_episode_without_prompt: Outside,
     CollectivesFailed r426_collectives_failed: Outside,
+    CpuFallback r427_cpu_fallback: Outside,
     AssertionFailed r430_assertion_failed: Outside,
 }
 

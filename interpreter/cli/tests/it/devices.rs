@@ -163,6 +163,7 @@ fn new_run_falls_back_to_the_cpu_with_the_reason() {
 fn fallback_is_a_json_warning_with_the_code_of_its_cause() {
     let output = Machine::new().run("--json --quiet", &[("ON_GPU", &reports("R426", "wrong sums"))], "cpu");
     has(&output, r#""level":"warning""#);
+    has(&output, r#""code":"R427""#);
     has(&output, r#""message":"using the CPU, since the run cannot start on the GPU (R426): wrong sums""#);
     has(&output, r"check the links\n`--device cuda` makes this an error, and keeps the ranks' logs");
 }

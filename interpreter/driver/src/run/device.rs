@@ -1,6 +1,6 @@
 //! The device of a new run. Without `--device` it tries the GPUs, and falls back to the CPU if it cannot start on them.
 
-use rlhf_lang::diag::{Code, Diagnostic, Level, NO_CODE};
+use rlhf_lang::diag::{Code, Diagnostic, Level};
 use rlhf_lang::display::number;
 use rlhf_plan::job::DeviceType;
 
@@ -154,5 +154,5 @@ fn without_log_references(help: &str) -> String {
 }
 
 fn warning(message: String) -> Diagnostic {
-    Diagnostic { level: Level::Warning, ..Diagnostic::bare(NO_CODE, message) }
+    Diagnostic { level: Level::Warning, ..Diagnostic::bare(Code::CpuFallback, message) }
 }

@@ -220,6 +220,7 @@ codes! {
     R424 PrefixTrained,
     R425 EpisodeWithoutPrompt,
     R426 CollectivesFailed,
+    R427 CpuFallback,
     R430 AssertionFailed,
 }
 
