@@ -6,10 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::diag::{Certainty, Diagnostic, Fix, Level};
+use crate::diag::{Certainty, Code, Diagnostic, Fix, Level};
 pub use crate::edit::{Applied, apply};
 use crate::source::{FileId, Span};
-use crate::syntax;
 
 /// Maximum number of rounds on one text. Every kept fix removes a diagnostic, so few texts come near it.
 const LIMIT: usize = 400;
@@ -53,35 +52,43 @@ pub fn fix_all(text: &str, check: &dyn Fn(&str) -> Vec<Diagnostic>) -> Fixed {
     fixed
 }
 
+/// The stage that reports a diagnostic; a stage does not run while an earlier one fails.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Stage {
+    /// The parsing of the text that is fixed. Its imports are parsed during lowering.
+    Parsing,
+    Lowering,
+    Linting,
+    DataAndPlan,
+}
+
+impl Stage {
+    fn of(diagnostic: &Diagnostic) -> Stage {
+        match diagnostic.known_code() {
+            Some(Code::Syntax) if diagnostic.span().is_some_and(|span| span.file == FileId(0)) => Stage::Parsing,
+            Some(code) if code.is_language_error() => Stage::Lowering,
+            Some(code) if code.is_lint() => Stage::Linting,
+            _ => Stage::DataAndPlan,
+        }
+    }
+}
+
 /// A text with its diagnostics.
 struct State {
     text: String,
     diagnostics: Vec<Diagnostic>,
-    /// The parser's messages, which distinguish syntax errors from other errors.
-    syntax: BTreeSet<String>,
 }
 
 impl State {
     fn new(text: &str, diagnostics: Vec<Diagnostic>) -> Self {
-        let (_, parsed) = syntax::parse(FileId(0), text);
-        State { text: text.into(), diagnostics, syntax: parsed.into_iter().map(|d| d.message).collect() }
-    }
-
-    /// The stage that reports a diagnostic; a stage does not run while an earlier one fails.
-    fn stage(&self, d: &Diagnostic) -> usize {
-        match d.code.chars().next() {
-            Some('E') if self.syntax.contains(&d.message) => 0,
-            Some('E') => 1,
-            Some('L' | 'M') => 2,
-            _ => 3,
-        }
+        State { text: text.into(), diagnostics }
     }
 
     /// The number of errors of each stage.
-    fn errors(&self) -> BTreeMap<usize, usize> {
+    fn errors(&self) -> BTreeMap<Stage, usize> {
         let mut count = BTreeMap::new();
         for d in self.diagnostics.iter().filter(|d| d.level == Level::Error) {
-            *count.entry(self.stage(d)).or_default() += 1;
+            *count.entry(Stage::of(d)).or_default() += 1;
         }
         count
     }
@@ -91,7 +98,7 @@ impl State {
 fn step(state: &State, open: &[Diagnostic], check: &dyn Fn(&str) -> Vec<Diagnostic>) -> Option<(State, usize)> {
     let applied = apply(&state.text, FileId(0), open)?;
     let next = State::new(&applied.text, check(&applied.text));
-    let stage = open.iter().map(|d| state.stage(d)).max()?;
+    let stage = open.iter().map(Stage::of).max()?;
     let before = state.errors();
     let after = next.errors();
     let grown = after.iter().any(|(s, n)| *s <= stage && *n > before.get(s).copied().unwrap_or(0));
@@ -100,7 +107,7 @@ fn step(state: &State, open: &[Diagnostic], check: &dyn Fn(&str) -> Vec<Diagnost
     let gone = left + applied.count <= state.diagnostics.iter().filter(wanted).count();
     let has_new_error = next.diagnostics.iter().any(|d| {
         d.level == Level::Error
-            && next.stage(d) <= stage
+            && Stage::of(d) <= stage
             && !state.diagnostics.iter().any(|b| same(b, d))
             && d.span().is_some_and(|s| applied.places.iter().any(|p| touches(s, *p)))
     });

@@ -7,13 +7,16 @@ use rlhf_lang::source::Sources;
 use crate::finding::Subject;
 use crate::view::View;
 
+/// The option for prompts without a chat template, as help texts name it.
+pub(crate) const PLAIN_FORM: &str = "`trl: plain` (in shipped programs, `form=plain`)";
+
 /// Options that help texts quote, each with the setting of `std.settings` that stands for it.
 const SETTINGS: [(&str, &str); 5] = [
     ("`template:`", "`template=FILE`"),
     ("`image_tokens:`", "`image_tokens=`"),
     ("`iterations:`", "`steps=`"),
     ("`chat(…, enable_thinking: false)`", "`thinking=false`"),
-    ("`trl: plain` (in shipped programs, `form=plain`)", "`form=plain`"),
+    (PLAIN_FORM, "`form=plain`"),
 ];
 
 /// Rewrites the help of a diagnostic of a shipped program, whose options are all reached by settings.

@@ -65,9 +65,8 @@ pub fn advice(dir: &Path) -> String {
     }
     let names = inside.iter().filter_map(|path| path.file_name());
     let names: Vec<String> = names.map(|name| name.to_string_lossy().into()).collect();
-    let text = ["config.json", "tokenizer.json"];
-    let weights = missing(dir, Parts::All).into_iter().find(|m| !text.contains(&&**m));
-    if weights.is_some() && names.iter().any(|n| n.ends_with(".safetensors")) {
+    let lacks_weights = missing(dir, Parts::All).len() > missing(dir, Parts::Shape).len();
+    if lacks_weights && names.iter().any(|n| n.ends_with(".safetensors")) {
         return "the weights are one file `model.safetensors`, or the shards that \
                 `model.safetensors.index.json` names"
             .into();

@@ -7,27 +7,31 @@ use crate::graph::{Elem, Reward, RewardSource};
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let mut found = vec![];
     for reward in &analysis.graph.rewards {
+        let fallback = if reward.result == Elem::Text { "\"\"" } else { "0" };
         let (missing, then, fix, means) = match (reward.timeout, &reward.otherwise) {
             (Some(_), Some(_)) => continue,
             (Some(_), None) if names_tools(reward) => continue,
             (None, None) => (
                 "`timeout` and no `otherwise`",
                 "one call that hangs or fails stops the run",
-                "timeout: 10, otherwise: 0",
+                format!("timeout: 10, otherwise: {fallback}"),
                 "the time limit of a call in seconds, and the reward for a failed call",
             ),
-            (None, Some(_)) => {
-                ("`timeout`", "one call that hangs stops the run", "timeout: 10", "the time limit of a call in seconds")
-            }
-            (Some(_), None) => {
-                ("`otherwise`", "one call that fails stops the run", "otherwise: 0", "the reward for a failed call")
-            }
+            (None, Some(_)) => (
+                "`timeout`",
+                "one call that hangs stops the run",
+                "timeout: 10".into(),
+                "the time limit of a call in seconds",
+            ),
+            (Some(_), None) => (
+                "`otherwise`",
+                "one call that fails stops the run",
+                format!("otherwise: {fallback}"),
+                "the reward for a failed call",
+            ),
         };
         let name = &reward.name;
-        let mut help = format!("add `{fix}`: {means}");
-        if reward.result == Elem::Text {
-            help = help.replace(": 0", ": \"\"");
-        }
+        let help = format!("add `{fix}`: {means}");
         found.push(
             Diagnostic::warning(Code::UnboundedReward, reward.span, format!("`{name}` has no {missing}; {then}"))
                 .help(help),

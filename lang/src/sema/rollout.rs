@@ -304,7 +304,7 @@ impl Sema<'_> {
         let (text, at) = self.operand(Some(e), env)?;
         match (self.elem(prompt), self.elem(text)) {
             (_, Elem::Text) | (Elem::Chat, Elem::Chat) => {}
-            (_, Elem::Chat) if is_chat && self.quote(at) == "`prompt`" => {
+            (_, Elem::Chat) if is_chat && self.sources.get(at.file).slice(at) == "prompt" => {
                 let d = Diagnostic::error(Code::WrongType, at, "`prompt` is in the place of the response");
                 return self.fail(d.label(of, "the prompt").help("`answer` takes the prompt first"));
             }

@@ -100,7 +100,7 @@ codes! {
     E041 BadRegex,
     E042 TaskMismatch,
 
-    // Lints.
+    // Lints about style.
     L001 UnusedBinding,
     L002 UnusedParam,
     L003 UnusedModel,
@@ -118,8 +118,9 @@ codes! {
     L015 PausedEpisodes,
     L016 MisplacedArgument,
     L017 FailedExample,
+    L018 GuessedSecret,
 
-    // Mistakes in the method.
+    // Lints about the method.
     M101 UnanchoredPolicy,
     M102 VersionMixup,
     M103 TemperatureMismatch,
@@ -228,6 +229,11 @@ impl Code {
     /// Whether the code is an error in the language, which no `allow` silences.
     pub fn is_language_error(self) -> bool {
         self.as_str().starts_with('E')
+    }
+
+    /// Whether the code is a lint, about a program's style or its method.
+    pub fn is_lint(self) -> bool {
+        self.as_str().starts_with(['L', 'M'])
     }
 }
 
