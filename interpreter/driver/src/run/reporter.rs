@@ -10,7 +10,7 @@ use rlhf_lang::diag::{Code, Diagnostic, Level};
 use rlhf_lang::source::{Sources, Span};
 use rlhf_plan::job;
 
-use super::{Event, Request, RunSummary, device};
+use super::{Event, Request, RunSummary};
 use crate::Result;
 use crate::run_dir::diagnostics::DiagnosticLog;
 
@@ -28,7 +28,7 @@ pub struct Reporter<'a> {
     /// Iterations that this process knows to be finished.
     pub finished: usize,
     /// The warnings that both the check and the ranks find: a condition that too few rows meet, and unseen media.
-    row_warnings: BTreeSet<(String, Option<Span>)>,
+    row_warnings: BTreeSet<(Code, Option<Span>)>,
     /// The messages of the warnings about rewards that any rank or worker may find.
     reward_warnings: BTreeSet<String>,
     /// Present until the ranks are ready, if the run has taken the GPUs by itself.
@@ -44,6 +44,21 @@ pub struct GpuAttempt {
     pub failure: Option<Diagnostic>,
     /// The warnings sent during the attempt, which the start on the CPU does not repeat.
     pub warnings: Vec<Diagnostic>,
+    /// Whether a rank has sent [`job::Event::DeviceFault`].
+    pub rank_blames_device: bool,
+}
+
+impl GpuAttempt {
+    /// Whether a diagnostic of the starting ranks is a fault of the device, which the CPU may not have.
+    fn is_device_fault(&self, diagnostic: &Diagnostic) -> bool {
+        let blames_device = match diagnostic.known_code() {
+            // A rank has crashed, stalled or run out of memory, or the collectives have failed their trial.
+            Some(Code::RankLost | Code::CollectivesFailed) => true,
+            Some(_) => false,
+            None => self.rank_blames_device,
+        };
+        blames_device && diagnostic.level == Level::Error
+    }
 }
 
 impl<'a> Reporter<'a> {
@@ -97,7 +112,7 @@ impl<'a> Reporter<'a> {
     /// Passes on the outcome of a step that depends on the device. A fault of the device ends an attempt on the GPUs.
     pub fn blame_gpus<T>(&mut self, outcome: Result<T>) -> Result<T> {
         if let (Some(attempt), Err(error)) = (&mut self.gpu_attempt, &outcome) {
-            attempt.failure = error.diagnostics.iter().find(|error| device::is_device_fault(error)).cloned();
+            attempt.failure = error.diagnostics.first().filter(|_| error.is_device_fault).cloned();
         }
         outcome
     }
@@ -107,28 +122,12 @@ impl<'a> Reporter<'a> {
         secrets::mask_diagnostic(&mut diagnostic);
         if diagnostic.level == Level::Error {
             self.failure.get_or_insert_with(|| diagnostic.clone());
-        } else if diagnostic.has_code_in(&[Code::TooFewRows, Code::UnseenMedia])
-            && !self.row_warnings.insert((diagnostic.code.clone(), diagnostic.span()))
-        {
-            return;
-        }
-        if diagnostic.has_code_in(&[Code::ThoughtScored, Code::HiddenVariable])
-            && !self.reward_warnings.insert(diagnostic.message.clone())
-        {
-            return;
-        }
-        if diagnostic.has_code_in(&[
-            Code::OtherRoleTrained,
-            Code::SkippedInBaseline,
-            Code::PrefixTrained,
-            Code::EpisodeWithoutPrompt,
-        ]) && self.is_allowed(&diagnostic)
-        {
+        } else if !self.admit_warning(&diagnostic) {
             return;
         }
 
         match &mut self.gpu_attempt {
-            Some(attempt) if device::is_device_fault(&diagnostic) => {
+            Some(attempt) if attempt.is_device_fault(&diagnostic) => {
                 attempt.failure.get_or_insert(diagnostic);
                 return;
             }
@@ -139,6 +138,19 @@ impl<'a> Reporter<'a> {
         self.log.push(&diagnostic, &self.sources, self.finished);
         if !self.known_warnings.contains(&diagnostic) {
             self.send(Event::Diagnostic { diagnostic: Box::new(diagnostic), sources: self.sources.clone() });
+        }
+    }
+
+    /// Notes a warning, and returns whether to report it: not if it is a repetition, or if the program allows it.
+    fn admit_warning(&mut self, warning: &Diagnostic) -> bool {
+        match warning.known_code() {
+            Some(code @ (Code::TooFewRows | Code::UnseenMedia)) => self.row_warnings.insert((code, warning.span())),
+            Some(Code::ThoughtScored | Code::HiddenVariable) => self.reward_warnings.insert(warning.message.clone()),
+            // Ranks do not see the program's comments, so `allow` is applied here.
+            Some(
+                Code::OtherRoleTrained | Code::SkippedInBaseline | Code::PrefixTrained | Code::EpisodeWithoutPrompt,
+            ) => !self.is_allowed(warning),
+            _ => true,
         }
     }
 
@@ -155,6 +167,12 @@ impl<'a> Reporter<'a> {
         let event = match event {
             job::Event::Note { text } => return self.note(text),
             job::Event::Diagnostic(d) => return self.diagnostic(d),
+            job::Event::DeviceFault => {
+                if let Some(attempt) = &mut self.gpu_attempt {
+                    attempt.rank_blames_device = true;
+                }
+                return;
+            }
             job::Event::Recorded { iteration, path } => Event::Recorded { iteration, path },
             job::Event::Ready { iterations, done } => {
                 self.gpu_attempt = None;
