@@ -57,9 +57,11 @@ class LiveView:
 
     def add_line(self, line: str) -> None:
         self._lines.append(re.sub(r"\x1b\[[0-9;]*m", "", line))
-        if row := re.match(r" *(\d+)/(\d+) ", line):
-            self._status = f"Iteration {row[1]} of {row[2]}"
-            self._progress = f'value="{row[1]}" max="{row[2]}"'
+        self._changed.set()
+
+    def show_progress(self, iteration: int, last_iteration: int) -> None:
+        self._status = f"Iteration {iteration} of {last_iteration}"
+        self._progress = f'value="{iteration}" max="{last_iteration}"'
         self._changed.set()
 
     def close(self, status: str) -> None:

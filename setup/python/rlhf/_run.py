@@ -136,6 +136,8 @@ class Run:
                     if self._view:
                         self._view.directory = self.dir if "dir" in fields else self._view.directory
                         self._view.diagnostics = self.diagnostics
+                        if "last_iteration" in fields:
+                            self._view.show_progress(fields["iteration"], fields["last_iteration"])
                     if fields.get("level") != "error":  # errors are raised instead
                         self._events.put(event)
         self._process.wait()

@@ -104,6 +104,9 @@ impl Terminal {
                 if let Some(dir) = &self.dir {
                     object["dir"] = dir.as_str().into();
                 }
+                if matches!(event, Event::Iteration(_)) {
+                    object["last_iteration"] = self.iterations.into();
+                }
                 BARS.suspend(|| output::object(&object));
             }
         }
