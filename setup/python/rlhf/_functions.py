@@ -10,7 +10,7 @@ from pathlib import Path
 from types import ModuleType
 
 from ._command import checkout, own_paths
-from ._records import refusal
+from ._records import Code, refusal
 
 # Bytes of a stored object. Every worker reads all of them.
 MAX_BYTES = 256 << 20
@@ -40,7 +40,7 @@ def module_of(name: str, value: object) -> str:
             f"`{name}={label}` cannot be stored with the run{variable and f', since it uses `{variable}`'}: {error}"
         )
         advice = f'create that object inside the function, or move both to a file and pass `{name}="FILE.py:NAME"`'
-        raise refusal("D312", message, advice) from error
+        raise refusal(Code.REWARD_UNRESOLVABLE, message, advice) from error
     return MODULE.format(name=name, version=sys.version_info[:2], paths=own_paths(), encoded=base64.b64encode(pickled))
 
 
@@ -76,7 +76,9 @@ def _cloudpickle() -> ModuleType:
     try:
         return import_module("cloudpickle")
     except ImportError:
-        raise refusal("D312", "storing a function needs cloudpickle", "`pip install cloudpickle`") from None
+        raise refusal(
+            Code.REWARD_UNRESOLVABLE, "storing a function needs cloudpickle", "`pip install cloudpickle`"
+        ) from None
     finally:
         del sys.path[count:]
 

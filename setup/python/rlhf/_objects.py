@@ -10,7 +10,7 @@ from pathlib import Path
 
 from ._command import Arguments, Params, StrPath, arguments, output
 from ._functions import copy_cloudpickle, module_of
-from ._records import refusal
+from ._records import Code, refusal
 from ._rows import lines_of
 
 # The executable copies the files of a folder of this name into the run directory.
@@ -62,7 +62,7 @@ class Objects:
             value = value[0] if isinstance(value, list | tuple) and len(value) == 1 else value
             if not callable(value):
                 advice = "give one function, which may call others and return `{'score': total, 'part': …}`"
-                raise refusal("D312", f"`{name}` is a {type(value).__name__}, not a function", advice)
+                raise refusal(Code.REWARD_UNRESOLVABLE, f"`{name}` is a {type(value).__name__}, not a function", advice)
         return self._store_function(name, value)
 
     def _score_entry(self, reward: object) -> str:
@@ -71,7 +71,7 @@ class Objects:
             return str(reward)
         if not callable(reward):
             advice = "each entry is a function, or text such as `reward.py:score` or a reward model's directory"
-            raise refusal("D312", f"`score` has a {type(reward).__name__}, not a function", advice)
+            raise refusal(Code.REWARD_UNRESOLVABLE, f"`score` has a {type(reward).__name__}, not a function", advice)
         name = getattr(getattr(reward, "func", reward), "__name__", type(reward).__name__)
         return self._store_function(re.sub(r"\W", "", name) or "score", reward)
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from enum import Enum
 from inspect import signature
 from signal import strsignal
 from typing import Any, Literal, TypeVar
@@ -126,6 +127,14 @@ def failure(diagnostics: list[Diagnostic], status: int, stderr: str) -> Error:
     return Error(errors or [Diagnostic(f"{what}\n{stderr}".strip())])
 
 
-def refusal(code: str, message: str, advice: str) -> Error:
+class Code(Enum):
+    """The diagnostic codes that this package reports itself."""
+
+    UNREADABLE_DATA = "D300"
+    WRONG_COLUMN_TYPE = "D302"
+    REWARD_UNRESOLVABLE = "D312"
+
+
+def refusal(code: Code, message: str, advice: str) -> Error:
     """Builds the exception for an argument that no command could be given."""
-    return Error([Diagnostic(message, code, help=advice)])
+    return Error([Diagnostic(message, code.value, help=advice)])

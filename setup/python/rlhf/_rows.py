@@ -13,7 +13,7 @@ import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sized
 from typing import Any
 
-from ._records import refusal
+from ._records import Code, refusal
 
 FORMS = "give a DataFrame, a `Dataset`, a list of dicts, a dict of columns, or paths of existing files"
 IMAGE_SIGNATURES = {b"\x89PNG": "png", b"\xff\xd8\xff": "jpeg", b"(?s)RIFF....WEBP": "webp"}
@@ -25,7 +25,7 @@ def lines_of(name: str, table: object) -> Iterator[str]:
     """One line for each row of the dataset `name`."""
     for number, row in enumerate(_rows(name, table), 1):
         if not isinstance(row, Mapping):
-            raise refusal("D300", f"row {number} of `{name}` is {row!r:.60}, not a dict", FORMS)
+            raise refusal(Code.UNREADABLE_DATA, f"row {number} of `{name}` is {row!r:.60}, not a dict", FORMS)
         cells = []
         for column, cell in row.items():
             try:
@@ -33,7 +33,7 @@ def lines_of(name: str, table: object) -> Iterator[str]:
             except (TypeError, ValueError, RecursionError) as error:
                 advice = "drop the column, or convert it to text, numbers, lists or dicts"
                 raise refusal(
-                    "D302", f"row {number} of `{name}`: `{column}` cannot be stored: {error}", advice
+                    Code.WRONG_COLUMN_TYPE, f"row {number} of `{name}`: `{column}` cannot be stored: {error}", advice
                 ) from None
         yield "{" + ", ".join(cells) + "}\n"
 
@@ -41,7 +41,9 @@ def lines_of(name: str, table: object) -> Iterator[str]:
 def _rows(name: str, table: Any) -> Iterable[object]:
     if hasattr(table, "itertuples"):  # pandas
         if repeated := list(table.columns[table.columns.duplicated()]):
-            raise refusal("D300", f"`{name}` has several columns `{repeated[0]}`", "give them different names")
+            raise refusal(
+                Code.UNREADABLE_DATA, f"`{name}` has several columns `{repeated[0]}`", "give them different names"
+            )
         return (dict(zip(table.columns, row)) for row in table.itertuples(index=False, name=None))
     if hasattr(table, "iter_rows"):  # Polars
         return (row for row in table.iter_rows(named=True))
@@ -55,17 +57,19 @@ def _rows(name: str, table: Any) -> Iterable[object]:
     advice = (
         "take its rows first, as in `list(itertools.islice(rows, 10_000))`" if isinstance(table, Iterable) else FORMS
     )
-    raise refusal("D300", f"`{name}` is a {type(table).__name__}, not a table of known length", advice)
+    raise refusal(Code.UNREADABLE_DATA, f"`{name}` is a {type(table).__name__}, not a table of known length", advice)
 
 
 def _rows_of_columns(name: str, columns: Mapping[str, Any]) -> Iterable[object]:
     if any(hasattr(split, "column_names") for split in columns.values()):
         advice = f"choose one, as in `dataset[{next(iter(columns))!r}]`"
-        raise refusal("D300", f"`{name}` has the splits {', '.join(columns)}", advice)
+        raise refusal(Code.UNREADABLE_DATA, f"`{name}` has the splits {', '.join(columns)}", advice)
     for column, cells in columns.items():
         is_list = isinstance(cells, Sized) and not isinstance(cells, str | bytes | Mapping)
         if not is_list or len(cells) != len(next(iter(columns.values()))):
-            raise refusal("D300", f"the column `{column}` of `{name}` is not a list with one value per row", FORMS)
+            raise refusal(
+                Code.UNREADABLE_DATA, f"the column `{column}` of `{name}` is not a list with one value per row", FORMS
+            )
     return (dict(zip(columns, row)) for row in zip(*columns.values()))
 
 
