@@ -3,6 +3,7 @@
 //!
 //! Every GEMM is timed alone and its best time counts, so that other work on the machine disturbs little.
 
+use rlhf_kernels::KernelError;
 use rlhf_kernels::activation::Activation;
 use rlhf_kernels::linear::{Linear, accumulate, gated, logits, project};
 use rlhf_kernels::panel::Panels;
@@ -17,7 +18,7 @@ const QKV: i64 = 960;
 const INNER: i64 = 1536;
 const VOCABULARY: i64 = 49_152;
 
-fn linear(weight: &Tensor) -> Result<Linear<'_>, String> {
+fn linear(weight: &Tensor) -> Result<Linear<'_>, KernelError> {
     Ok(Linear::new(Matrix::of(weight)?, None))
 }
 
@@ -33,7 +34,7 @@ fn panels(rows: usize, features: i64) -> Panels {
     Panels::from_rows(&values, features as usize)
 }
 
-fn main() -> Result<(), String> {
+fn main() -> Result<(), KernelError> {
     let mut arguments = std::env::args().skip(1).map(|a| a.parse::<usize>());
     let rows = arguments.next().and_then(Result::ok).unwrap_or(32);
     let threads = arguments.next().and_then(Result::ok).unwrap_or(2);

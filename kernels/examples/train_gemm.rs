@@ -3,12 +3,13 @@
 
 use std::time::Instant;
 
+use rlhf_kernels::KernelError;
 use rlhf_kernels::product::add_product;
 use tch::Tensor;
 
 const REPEATS: usize = 10;
 
-fn main() -> Result<(), String> {
+fn main() -> Result<(), KernelError> {
     let mut arguments = std::env::args().skip(1).map(|a| a.parse::<i64>());
     let tokens = arguments.next().and_then(Result::ok).unwrap_or(1024);
     let threads = arguments.next().and_then(Result::ok).unwrap_or(2);

@@ -13,6 +13,7 @@ pub mod attention;
 mod avx512;
 pub mod cuda;
 pub mod delta;
+mod error;
 mod fast_path;
 pub mod flash;
 pub mod linear;
@@ -35,5 +36,6 @@ pub mod tiles;
 pub mod tree_attention;
 mod variant;
 
+pub use error::{KernelError, KernelErrorKind};
 pub use fast_path::FastPath;
 pub use variant::Variant;

@@ -6,10 +6,12 @@
 use rayon::prelude::*;
 use std::marker::PhantomData;
 
+use crate::KernelError;
+
 /// Sets the number of compute threads; only before the first kernel runs, and only once.
-pub fn set_threads(threads: usize) -> Result<(), String> {
+pub fn set_threads(threads: usize) -> Result<(), KernelError> {
     let builder = rayon::ThreadPoolBuilder::new().num_threads(threads);
-    builder.build_global().map_err(|e| e.to_string())
+    builder.build_global().map_err(KernelError::backend)
 }
 
 /// Runs `work(0)` to `work(items - 1)`, in any order, on the compute threads.

@@ -3,6 +3,8 @@
 use half::bf16;
 use tch::{Device, Kind, Tensor};
 
+use crate::KernelError;
+
 /// Elements of a weight, in the precision they are stored in.
 #[derive(Clone, Copy, Debug)]
 pub enum Elements<'a> {
@@ -53,33 +55,36 @@ impl<'a> Elements<'a> {
     ///
     /// Nothing may write to the tensor's storage while the slice lives: libtorch does not know of the borrow, and
     /// a shallow clone elsewhere could. Models are written only by the optimizer, which takes them mutably.
-    pub fn of(tensor: &'a Tensor) -> Result<Self, String> {
+    pub fn of(tensor: &'a Tensor) -> Result<Self, KernelError> {
         if tensor.device() != Device::Cpu {
-            return Err(format!("expected a tensor on the CPU, found one on {:?}", tensor.device()));
+            return Err(KernelError::invalid(format!(
+                "expected a tensor on the CPU, found one on {:?}",
+                tensor.device()
+            )));
         }
         if !tensor.is_contiguous() {
-            return Err("expected a contiguous tensor".into());
+            return Err(KernelError::invalid("expected a contiguous tensor"));
         }
         let len = tensor.numel();
         let data = tensor.data_ptr();
         if len == 0 {
-            return Err("expected a tensor with elements".into());
+            return Err(KernelError::invalid("expected a tensor with elements"));
         }
         match tensor.kind() {
             // SAFETY: a contiguous CPU f32 tensor owns `len` aligned elements at `data`, alive as long as it.
             Kind::Float => Ok(Elements::F32(unsafe { std::slice::from_raw_parts(data as *const f32, len) })),
             // SAFETY: as above; `bf16` is a transparent `u16` in libtorch's layout.
             Kind::BFloat16 => Ok(Elements::Bf16(unsafe { std::slice::from_raw_parts(data as *const bf16, len) })),
-            other => Err(format!("expected f32 or bf16, found {other:?}")),
+            other => Err(KernelError::invalid(format!("expected f32 or bf16, found {other:?}"))),
         }
     }
 }
 
 impl<'a> Matrix<'a> {
     /// The elements of a two-dimensional tensor.
-    pub fn of(tensor: &'a Tensor) -> Result<Self, String> {
+    pub fn of(tensor: &'a Tensor) -> Result<Self, KernelError> {
         let &[rows, columns] = tensor.size().as_slice() else {
-            return Err(format!("expected a matrix, found {:?}", tensor.size()));
+            return Err(KernelError::invalid(format!("expected a matrix, found {:?}", tensor.size())));
         };
         Ok(Matrix { elements: Elements::of(tensor)?, rows: rows as usize, columns: columns as usize })
     }
@@ -124,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_matrix_reads_the_tensor_in_place() -> Result<(), String> {
+    fn a_matrix_reads_the_tensor_in_place() -> Result<(), KernelError> {
         let tensor = Tensor::from_slice(&[1f32, 2.0, 3.0, 4.0, 5.0, 6.0]).reshape([2, 3]);
         assert_eq!(Matrix::of(&tensor)?.row(1).collect::<Vec<_>>(), [4.0, 5.0, 6.0]);
         let half = tensor.to_kind(Kind::BFloat16);

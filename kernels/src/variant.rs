@@ -4,8 +4,8 @@ use std::ffi::c_void;
 
 use tch::{Device, Kind, Tensor};
 
-use crate::FastPath;
 use crate::cuda::{Kernel, Machine, gpu};
+use crate::{FastPath, KernelError};
 
 /// An implementation of the training ops, which are its methods, each in its own folder. All compute in at least f32.
 pub enum Variant {
@@ -19,7 +19,7 @@ pub enum Variant {
 
 impl Variant {
     /// The fastest variant for this tensor's dtype and device.
-    pub fn of(tensor: &Tensor) -> Result<Variant, String> {
+    pub fn of(tensor: &Tensor) -> Result<Variant, KernelError> {
         Ok(match (tensor.kind(), tensor.device()) {
             (Kind::Double, _) => Variant::Reference,
             (_, Device::Cuda(ordinal)) => Variant::Gpu(Box::new(gpu(ordinal)?)),
@@ -48,7 +48,7 @@ impl<M: Machine + ?Sized> Machine for Box<M> {
         blocks: [u32; 3],
         arguments: *const c_void,
         size: usize,
-    ) -> Result<(), String> {
+    ) -> Result<(), KernelError> {
         // SAFETY: the caller's promise.
         unsafe { (**self).run(kernel, blocks, arguments, size) }
     }

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 /// Writes a file atomically; several processes may do so at once. A file that was there passes on its permissions. A link
 /// is replaced, not followed.
 pub fn put(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
-    // For a new file the user's umask decides.
-    let mut fresh = tempfile::Builder::new().permissions(Permissions::from_mode(0o666)).tempfile_in(parent(path))?;
+    // Unlike `tempfile_in`, this keeps the errno of a failure, and lets the user's umask decide the permissions.
+    let mut fresh = tempfile::Builder::new().make_in(parent(path), |name| std::fs::File::create_new(name))?;
     if let Some(old) = path.symlink_metadata().ok().filter(|old| old.is_file()) {
         // Some file systems have no permissions.
         let _ = fresh.as_file().set_permissions(Permissions::from_mode(old.permissions().mode() & 0o777));

@@ -9,7 +9,7 @@ pub(crate) fn contiguous(tensor: &Tensor) -> Result<()> {
     if tensor.is_contiguous() {
         Ok(())
     } else {
-        Err(CommError::new(format!("a tensor of shape {:?} is not contiguous", tensor.size())))
+        Err(CommError::invalid(format!("a tensor of shape {:?} is not contiguous", tensor.size())))
     }
 }
 
@@ -19,7 +19,7 @@ pub(crate) fn parts(part: &Tensor, whole: &Tensor, members: usize) -> Result<()>
     contiguous(whole)?;
     let (one, all) = (part.numel(), whole.numel());
     if part.kind() != whole.kind() || one * members != all {
-        return Err(CommError::new(format!(
+        return Err(CommError::invalid(format!(
             "{members} parts of {one} {:?} do not add up to {all} {:?}",
             part.kind(),
             whole.kind()
@@ -34,7 +34,7 @@ pub(crate) fn splits(sides: [(&Tensor, &[i64]); 2], own: usize, members: usize) 
         contiguous(tensor)?;
         let (shape, total) = (tensor.size(), rows.iter().sum());
         if rows.len() != members || rows.iter().any(|n| *n < 0) || shape.first() != Some(&total) {
-            return Err(CommError::new(format!(
+            return Err(CommError::invalid(format!(
                 "{rows:?} does not split a tensor of shape {shape:?} among {members} members"
             )));
         }
@@ -48,7 +48,7 @@ pub(crate) fn splits(sides: [(&Tensor, &[i64]); 2], own: usize, members: usize) 
 pub(crate) fn own_rows(sent: &Tensor, received: &Tensor) -> Result<()> {
     let [sent, received] = [sent, received].map(|rows| (rows.size(), rows.kind()));
     if sent != received {
-        return Err(CommError::new(format!("a member sends itself {sent:?}, but expects {received:?}")));
+        return Err(CommError::invalid(format!("a member sends itself {sent:?}, but expects {received:?}")));
     }
     Ok(())
 }
@@ -58,7 +58,7 @@ pub(crate) fn member(place: usize, members: &[usize]) -> Result<()> {
     if place < members.len() {
         Ok(())
     } else {
-        Err(CommError::new(format!("there is no index {place} in a group of {}", members.len())))
+        Err(CommError::invalid(format!("there is no index {place} in a group of {}", members.len())))
     }
 }
 
@@ -68,7 +68,7 @@ pub(crate) fn peer(place: usize, own: usize, members: &[usize]) -> Result<()> {
     if place != own {
         Ok(())
     } else {
-        Err(CommError::new(format!("rank {} cannot send to or receive from itself", members[own])))
+        Err(CommError::invalid(format!("rank {} cannot send to or receive from itself", members[own])))
     }
 }
 
@@ -77,6 +77,6 @@ pub(crate) fn members(members: &[usize], ranks: usize) -> Result<()> {
     let ascending = members.windows(2).all(|pair| pair[0] < pair[1]);
     match members.last() {
         Some(&last) if ascending && last < ranks => Ok(()),
-        _ => Err(CommError::new(format!("{members:?} is not an ascending list of some of the {ranks} ranks"))),
+        _ => Err(CommError::invalid(format!("{members:?} is not an ascending list of some of the {ranks} ranks"))),
     }
 }

@@ -21,6 +21,7 @@ pub mod recorded;
 pub mod waits;
 
 use std::fmt;
+use std::panic::Location;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -37,12 +38,49 @@ pub struct CommError {
     pub timed_out: bool,
     /// The rank that did not answer, if known.
     pub missing: Option<usize>,
+    /// The cause, where a caller acts on it.
+    pub kind: CommErrorKind,
+}
+
+/// The cause of a [`CommError`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CommErrorKind {
+    /// The caller has broken a precondition, which is checked at this location. It is a bug.
+    InvalidArgument(&'static Location<'static>),
+    /// The backend could not allocate memory.
+    OutOfMemory,
+    /// Any other cause, such as a lost connection or a timeout.
+    Other,
+}
+
+impl CommErrorKind {
+    /// Classifies an error of gloo, NCCL or libtorch, which give the cause as text only.
+    fn from_backend(text: &str) -> Self {
+        let text = text.to_lowercase();
+        if text.contains("out of memory") || text.contains("can't allocate memory") {
+            CommErrorKind::OutOfMemory
+        } else {
+            CommErrorKind::Other
+        }
+    }
 }
 
 impl CommError {
-    /// An error raised by this crate.
-    pub(crate) fn new(message: impl Into<String>) -> Self {
-        CommError { message: message.into(), timed_out: false, missing: None }
+    /// An error that is no timeout, and has no particular kind.
+    pub fn new(message: impl Into<String>) -> Self {
+        CommError { message: message.into(), timed_out: false, missing: None, kind: CommErrorKind::Other }
+    }
+
+    /// A broken precondition.
+    #[track_caller]
+    pub(crate) fn invalid(message: impl Into<String>) -> Self {
+        CommError { kind: CommErrorKind::InvalidArgument(Location::caller()), ..CommError::new(message) }
+    }
+
+    /// An error of CUDA or NCCL, shown as `context: error`.
+    pub(crate) fn from_gpu(context: &str, error: impl fmt::Display) -> Self {
+        let text = error.to_string();
+        CommError { kind: CommErrorKind::from_backend(&text), ..CommError::new(format!("{context}: {text}")) }
     }
 
     /// A timeout that this crate has noticed.
@@ -53,15 +91,16 @@ impl CommError {
     /// A backend's error: its first line, without the source location.
     pub(crate) fn from_backend(text: &str) -> Self {
         let line = text.lines().next().unwrap_or_default();
-        let bare = match line.strip_prefix('[').and_then(|l| l.split_once("] ")) {
-            Some((place, rest)) if place.contains(".cc:") => rest.trim_start_matches(['.', ' ']),
+        let message = match line.strip_prefix('[').and_then(|rest| rest.split_once("] ")) {
+            Some((location, rest)) if location.contains(".cc:") => rest.trim_start_matches(['.', ' ']),
             _ => line,
         };
-        let small = text.to_lowercase();
+
+        let lowercase = text.to_lowercase();
         CommError {
-            message: bare.to_string(),
-            timed_out: small.contains("timed out") || small.contains("timeout"),
-            missing: None,
+            timed_out: lowercase.contains("timed out") || lowercase.contains("timeout"),
+            kind: CommErrorKind::from_backend(message),
+            ..CommError::new(message)
         }
     }
 

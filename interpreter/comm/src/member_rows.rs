@@ -29,7 +29,7 @@ impl MemberRows<'_> {
         let bounds = self.ranges.iter().flat_map(|range| [range.start, range.end]);
         let is_within = |rows: &i64| [0].into_iter().chain(bounds).chain([*rows]).is_sorted();
         if self.ranges.len() != members || !shape.first().is_some_and(is_within) {
-            return Err(CommError::new(format!(
+            return Err(CommError::invalid(format!(
                 "{:?} are not ascending rows of a tensor of shape {shape:?} for {members} members",
                 self.ranges
             )));

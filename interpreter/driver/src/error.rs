@@ -21,6 +21,8 @@ pub struct Error {
     pub sources: Sources,
     /// Whether a run lost a rank, a machine or a link, so that the same program may succeed on other machines.
     pub is_cluster_fault: bool,
+    /// Whether the same run may start on another device.
+    pub(crate) is_device_fault: bool,
 }
 
 /// Kind of an [`Error`].
@@ -58,6 +60,11 @@ impl Error {
         Error::failed(format!("no temporary folder: {error}"), "set TMPDIR")
     }
 
+    /// Marks the error as a fault of the device or its software.
+    pub(crate) fn blame_device(self) -> Error {
+        Error { is_device_fault: true, ..self }
+    }
+
     /// Attaches the texts that the diagnostics point into.
     pub fn with_sources(mut self, sources: &Sources) -> Error {
         self.sources = sources.clone();
@@ -68,7 +75,13 @@ impl Error {
 impl From<Vec<Diagnostic>> for Error {
     fn from(mut diagnostics: Vec<Diagnostic>) -> Error {
         diagnostics.iter_mut().for_each(secrets::mask_diagnostic);
-        Error { kind: ErrorKind::Failed, diagnostics, sources: Sources::default(), is_cluster_fault: false }
+        Error {
+            kind: ErrorKind::Failed,
+            diagnostics,
+            sources: Sources::default(),
+            is_cluster_fault: false,
+            is_device_fault: false,
+        }
     }
 }
 

@@ -30,7 +30,7 @@ use rlhf_graph::diag::Code;
 use rlhf_plan::layout::Mesh;
 use tch::{Device, Kind, Tensor};
 
-use fault::{Fault, Result};
+use fault::{Fault, FaultKind, Result};
 use lora::adapted::LocalAdapters;
 use ops::linear::{Matrix, Weight};
 use parallel::zero::{Storage, ZeroShards};
@@ -234,7 +234,8 @@ impl Model {
         };
         let flat = Tensor::f_empty([len], (dtype.kind(), part.device)).map_err(|_| {
             let bytes = len as u64 * dtype.bytes() as u64;
-            Fault::new(format!("out of memory for {} MB of weights", bytes.div_ceil(1_000_000)))
+            let message = format!("out of memory for {} MB of weights", bytes.div_ceil(1_000_000));
+            Fault { kind: FaultKind::OutOfMemory { detail: message.clone() }, ..Fault::new(message) }
         })?;
         rlhf_kernels::storage::prefer_huge_pages(&flat);
         let four_bits =

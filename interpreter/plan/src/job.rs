@@ -445,6 +445,8 @@ pub enum Event {
         /// The rank that is frozen or unreachable, if known.
         silent_rank: Option<usize>,
     },
+    /// The error that ends this rank may not occur on another device. It precedes that error.
+    DeviceFault,
     /// The result of an [`EvalJob`].
     Value {
         /// The value as nested lists.

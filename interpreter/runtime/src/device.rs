@@ -17,15 +17,15 @@ pub fn first(kind: job::DeviceType) -> Result<Device> {
     let why = match cuda::libtorch() {
         Ok(1..) => return Ok(Device::Cuda(0)),
         Ok(0) => cuda::why_no_gpu(),
-        Err(why) => why,
+        Err(error) => error.message,
     };
-    Err(Fault::new(format!("no GPU can be used: {why}")).help("`--device cpu` runs the same program on the CPU"))
+    Err(Fault::device(format!("no GPU can be used: {why}")).help("`--device cpu` runs the same program on the CPU"))
 }
 
 /// Sets the number of CPU threads, for libtorch and for the kernels.
 pub fn set_threads(threads: usize) -> Result<()> {
     tch::set_num_threads(threads.max(1) as i32);
-    rlhf_kernels::parallel::set_threads(threads.max(1)).map_err(Fault::new)
+    rlhf_kernels::parallel::set_threads(threads.max(1)).map_err(Fault::from)
 }
 
 /// Help text for too few GPUs.
@@ -39,7 +39,7 @@ pub fn distinct(uuids: &[String]) -> Result<()> {
         Some((first, second)) => {
             let visible = describe_visible(tch::Cuda::device_count().max(0) as usize);
             let message = format!("ranks {first} and {second} have the same GPU: {visible}");
-            Err(Fault::new(message).help(TOO_FEW_GPUS))
+            Err(Fault::device(message).help(TOO_FEW_GPUS))
         }
     }
 }
@@ -60,7 +60,7 @@ pub fn memory(ordinal: usize) -> Option<(u64, u64)> {
 /// Synchronizes with a device, and reports its asynchronous errors.
 pub fn settle(device: Device) -> Result<()> {
     match device {
-        Device::Cuda(ordinal) => cuda::gpu(ordinal).and_then(|gpu| gpu.synchronize()).map_err(Fault::new),
+        Device::Cuda(ordinal) => cuda::gpu(ordinal).and_then(|gpu| gpu.synchronize()).map_err(Fault::from),
         _ => Ok(()),
     }
 }
@@ -74,7 +74,7 @@ pub fn ordinal(place: usize, gpus: usize) -> Result<usize> {
         _ => {
             let visible = describe_visible(gpus);
             let message = format!("rank {place} of this machine has no GPU: {visible}");
-            Err(Fault::new(message).help(TOO_FEW_GPUS))
+            Err(Fault::device(message).help(TOO_FEW_GPUS))
         }
     }
 }

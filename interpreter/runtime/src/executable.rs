@@ -3,7 +3,7 @@
 //! Started by `rlhf`, not by people. Events go to standard output, one JSON object per line; `stop` or the end of standard input
 //! requests an orderly stop. One rank of several gets its [`RankArgs`] as arguments after the job.
 
-use std::io::BufRead;
+use std::io::{BufRead, Write};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,7 +18,7 @@ use crate::chat;
 use crate::doctor;
 use crate::eval;
 use crate::events::emit;
-use crate::fault::{Fault, Result};
+use crate::fault::{self, Fault, FaultKind, Result};
 use crate::interpret;
 use crate::profile;
 use crate::save::export;
@@ -29,6 +29,8 @@ const ORPHANED: Duration = Duration::from_secs(5);
 
 /// Runs the subcommand on the command line.
 pub fn main() -> ExitCode {
+    install_panic_hook();
+
     let args: Vec<String> = std::env::args().skip(1).collect();
     let outcome = match args.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
         ["run", path, ..] => run(path, &args[2..]),
@@ -73,7 +75,30 @@ fn run(path: &str, rank_args: &[String]) -> Result<()> {
     });
     let job: Job = read(path)?;
     secrets::learn_graph(&job.graph);
-    interpret::run(&job, rank_args.as_ref(), &stop)
+    let outcome = interpret::run(&job, rank_args.as_ref(), &stop);
+    if outcome.as_ref().is_err_and(Fault::may_depend_on_device) {
+        emit(Event::DeviceFault);
+    }
+    outcome
+}
+
+/// Makes every panic say in the log that it is a bug, and where. The driver quotes the log of a rank that dies.
+fn install_panic_hook() {
+    let default_hook = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        default_hook(panic);
+        if let Some(location) = panic.location() {
+            fault::record_panic(panic.payload(), location);
+        }
+
+        // A decoder's panic on a corrupt file is reported as a data error instead.
+        let is_decoder = std::thread::current().name() == Some(rlhf_data::DECODER);
+        let fault = fault::unwound(panic.payload());
+        if fault.kind == FaultKind::Internal && !is_decoder {
+            // `eprintln!` would abort the process here if the disk is full.
+            let _ = writeln!(std::io::stderr(), "{fault}\n{}", fault.diagnostic.help.as_deref().unwrap_or_default());
+        }
+    }));
 }
 
 /// A profile has nothing to save, so it has no stop protocol and ends with its parent.

@@ -5,7 +5,7 @@ use tch::Tensor;
 
 use super::Activation;
 use crate::cuda::{Floats, Kernel, Machine, Out, Real, Span, launch, sources};
-use crate::{FastPath, Variant};
+use crate::{FastPath, KernelError, Variant};
 
 const THREADS: u32 = 256;
 /// Elements per thread block.
@@ -44,7 +44,7 @@ struct GradArguments {
 }
 
 /// The MLP's activation of `x` into `out`, `[rows, width]`, by [`act_and_mul`] or [`apply`].
-pub fn forward(machine: &impl Machine, gate: Gate, x: &Tensor, out: &mut Tensor) -> Result<(), String> {
+pub fn forward(machine: &impl Machine, gate: Gate, x: &Tensor, out: &mut Tensor) -> Result<(), KernelError> {
     if !FastPath::Activation.is_enabled() {
         out.copy_(&Variant::Reference.gate(gate, x)?);
         return Ok(());
@@ -64,7 +64,7 @@ pub fn act_and_mul(
     width: usize,
     x: Span<Real>,
     out: Out<Real>,
-) -> Result<(), String> {
+) -> Result<(), KernelError> {
     let rows = out.len().checked_div(width).unwrap_or(0);
     out.expect_len(rows * width, "outputs: whole rows")?;
     x.expect_len(2 * rows * width, "elements of gate and up")?;
@@ -80,7 +80,7 @@ pub fn act_and_mul(
 }
 
 /// Plain activation in place: `x = f(x)`.
-pub fn apply(machine: &impl Machine, activation: Activation, x: Out<Real>) -> Result<(), String> {
+pub fn apply(machine: &impl Machine, activation: Activation, x: Out<Real>) -> Result<(), KernelError> {
     let arguments = ApplyArguments { x: x.floats(), count: x.len() as i64, activation: activation_code(activation) };
     // SAFETY: the struct mirrors the kernel's, and the sizes fit.
     unsafe { launch(machine, &APPLY, [x.len().div_ceil(BLOCK), 1, 1], &arguments) }
@@ -94,7 +94,7 @@ pub(super) fn backward(
     x: Span<Real>,
     d_x: Out<Real>,
     out: Out<Real>,
-) -> Result<(), String> {
+) -> Result<(), KernelError> {
     let halves = if matches!(gate, Gate::Gated(_)) { 2 } else { 1 };
     x.expect_len(halves * out.len(), "inputs")?;
     d_x.expect_len(x.len(), "input gradients")?;

@@ -52,6 +52,7 @@ fn gelu_tanh_body<const FMA: bool>(x: &mut [f32]) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::KernelError;
     use crate::cuda::host::Host;
     use crate::cuda::{Out, Span};
     use crate::panel::Panels;
@@ -91,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gpu_gets_the_same_numbers() -> Result<(), String> {
+    fn a_gpu_gets_the_same_numbers() -> Result<(), KernelError> {
         let flat = |t: &Tensor| Vec::<f32>::try_from(t.to_kind(Kind::Float).reshape([-1])).expect("numbers");
         for (rows, width, kind) in [(3, 5, Kind::Float), (2, 1300, Kind::Float), (4, 64, Kind::BFloat16)] {
             let x = Tensor::randn([rows, 2 * width], tch::kind::FLOAT_CPU) * 20.0;

@@ -9,11 +9,11 @@ use crate::math::{gelu, gelu_grad, gelu_tanh, gelu_tanh_grad, silu, silu_grad};
 use crate::simd::dispatch;
 use crate::slices::{Output, map_rows};
 use crate::variant::widened;
-use crate::{FastPath, Variant};
+use crate::{FastPath, KernelError, Variant};
 
 impl Variant {
     /// The MLP's activation, `f(gate) · up` or `f(x)`: `[rows, width]`.
-    pub fn gate(&self, gate: Gate, wide: &Tensor) -> Result<Tensor, String> {
+    pub fn gate(&self, gate: Gate, wide: &Tensor) -> Result<Tensor, KernelError> {
         let (f, pitch) = (gate.activation(), wide.size()[1] as usize);
         let width = match gate {
             Gate::Gated(_) => pitch / 2,
@@ -29,7 +29,7 @@ impl Variant {
     }
 
     /// Backward of [`Variant::gate`]: the input's gradient, and the recomputed output, which reuses the memory of `d_out`.
-    pub fn gate_backward(&self, gate: Gate, wide: &Tensor, d_out: Tensor) -> Result<(Tensor, Tensor), String> {
+    pub fn gate_backward(&self, gate: Gate, wide: &Tensor, d_out: Tensor) -> Result<(Tensor, Tensor), KernelError> {
         let f = gate.activation();
         let width = d_out.size()[1] as usize;
         let (mut d_wide, mut out) = (wide.empty_like(), d_out);
@@ -142,7 +142,7 @@ mod tests {
     use crate::variant::trials::{all, assert_near, numbers};
 
     #[test]
-    fn fused_gates_and_gradients_are_those_of_libtorch() -> Result<(), String> {
+    fn fused_gates_and_gradients_are_those_of_libtorch() -> Result<(), KernelError> {
         for f in [Activation::Silu, Activation::Gelu, Activation::GeluTanh] {
             for (gate, width) in [(Gate::Gated(f), 1031), (Gate::Plain(f), 2062)] {
                 for spread in [2.0, 128.0] {

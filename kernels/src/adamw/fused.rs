@@ -10,7 +10,7 @@ use crate::math::sum_of;
 use crate::parallel::{CHUNK, SharedSlice, for_each};
 use crate::simd::streamed;
 use crate::slices::{Reals, slice, slice_mut};
-use crate::{FastPath, Variant};
+use crate::{FastPath, KernelError, Variant};
 
 /// Elements that the reference takes at a time, which bounds its temporaries.
 const PIECE: i64 = 1 << 24;
@@ -28,7 +28,7 @@ pub struct Buffers {
 
 impl Variant {
     /// The squared L2 norm of a flat gradient. The summation order does not depend on threads.
-    pub fn squares(&self, gradient: &Tensor) -> Result<f64, String> {
+    pub fn squares(&self, gradient: &Tensor) -> Result<f64, KernelError> {
         Ok(match self.or_fallback(FastPath::AdamW) {
             Variant::Reference => {
                 let squares = |piece: &Tensor| {
@@ -65,7 +65,7 @@ impl Variant {
         norm: f64,
         gradient: &Tensor,
         buffers: &mut Buffers,
-    ) -> Result<(), String> {
+    ) -> Result<(), KernelError> {
         let (scale, rates) = (rule.clipping(norm), rule.rates(count));
         let Buffers { weights, rounded, moments: [first, second] } = buffers;
         match self.or_fallback(FastPath::AdamW) {
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn every_variant_takes_the_plain_steps() -> Result<(), String> {
+    fn every_variant_takes_the_plain_steps() -> Result<(), KernelError> {
         let len = CHUNK + 5;
         for (variant, kind, _) in all().into_iter().filter(|(_, kind, _)| *kind != Kind::BFloat16) {
             let mut ours = buffers(numbers(0, &[len as i64]).to_kind(kind), kind);
@@ -213,9 +213,9 @@ mod tests {
     }
 
     #[test]
-    fn moments_in_bytes_follow_noisy_gradients_of_any_size() -> Result<(), String> {
+    fn moments_in_bytes_follow_noisy_gradients_of_any_size() -> Result<(), KernelError> {
         let sizes = (numbers(0, &[501]) * 4.0 - 8.0).exp();
-        let walk = |variant: Variant, moments: Kind| -> Result<Buffers, String> {
+        let walk = |variant: Variant, moments: Kind| -> Result<Buffers, KernelError> {
             let mut buffers = buffers(sizes.zeros_like().to_kind(Kind::Float), moments);
             for count in 1..=3000 {
                 // Moments rounded to the nearest level would miss that the gradients shrink.

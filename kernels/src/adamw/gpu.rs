@@ -1,6 +1,7 @@
 //! Launchers of the CUDA kernels for fused AdamW and the gradient norm.
 
 use super::{AdamW, Rates};
+use crate::KernelError;
 use crate::cuda::{Floats, Kernel, Machine, Moment, Out, Real, Span, launch, sources};
 
 const THREADS: u32 = 256;
@@ -76,7 +77,7 @@ pub fn squares(
     begin: Begin,
     parts: Out<f64>,
     sum: Out<f64>,
-) -> Result<(), String> {
+) -> Result<(), KernelError> {
     parts.expect_len(PARTS, "scratch elements")?;
     sum.expect_len(1, "sum")?;
     let each = SquaresArguments { gradient: gradient.floats(), count: gradient.len() as i64, parts: parts.start() };
@@ -104,7 +105,7 @@ impl AdamW {
         squares: Span<f64>,
         gradient: Span<Real>,
         state: GpuState,
-    ) -> Result<(), String> {
+    ) -> Result<(), KernelError> {
         let len = gradient.len();
         squares.expect_len(1, "sum of squares")?;
         state.weights.expect_len(len, "weights")?;

@@ -5,6 +5,7 @@ use tch::{Device, Kind, Tensor};
 
 use super::gpu::{self, Begin, PARTS, squares};
 use super::*;
+use crate::KernelError;
 use crate::cuda::host::Host;
 use crate::cuda::{Out, Span};
 
@@ -37,7 +38,7 @@ proptest! {
         for count in 1..4 {
             let gradient = Tensor::randn([len], (Kind::Float, Device::Cpu)).to_kind(kind);
             let part = (split * len as f64) as i64;
-            let mut step = || -> Result<(), String> {
+            let mut step = || -> Result<(), KernelError> {
                 for (begin, at, len) in [(Begin::Zero, 0, part), (Begin::Continue, part, len - part)] {
                     let gradient = gradient.narrow(0, at, len);
                     squares(&Host, Span::of(&gradient)?, begin, Out::of(&mut parts)?, Out::of(&mut sum)?)?;
@@ -49,7 +50,7 @@ proptest! {
                     second: Out::of(&mut second)?,
                 })
             };
-            step().map_err(TestCaseError::fail)?;
+            step()?;
             let norm = numbers(&gradient).iter().map(|g| f64::from(*g).powi(2)).sum::<f64>();
             prop_assert!((sum.double_value(&[0]) - norm).abs() <= 1e-12 * norm);
             let [w, m, v] = &mut expected;
@@ -63,7 +64,7 @@ proptest! {
 }
 
 #[test]
-fn a_gradient_that_is_not_finite_updates_nothing() -> Result<(), String> {
+fn a_gradient_that_is_not_finite_updates_nothing() -> Result<(), KernelError> {
     let rule = AdamW { lr: 0.1, betas: (0.9, 0.99), eps: 1e-8, weight_decay: 0.1, max_norm: None };
     for bad in [f64::NAN, f64::INFINITY] {
         let mut state = [1.0f32, 2.0, 3.0].map(|x| Tensor::from_slice(&[x; 5]));

@@ -3,10 +3,10 @@
 use tch::{Device, Kind, Tensor};
 
 use super::{AttentionShape, PageTable, ScoreConfig, TokenSlot};
-use crate::FastPath;
 use crate::cuda::{
     Floats, IndexTable, Kernel, Machine, Out, Real, Span, StepCounter, is_ampere_or_later, kind_code, launch, sources,
 };
+use crate::{FastPath, KernelError};
 
 const THREADS: u32 = 128;
 /// Largest page size, in positions. A thread block reads one page as a split: enough that its output is small beside its input,
@@ -144,10 +144,10 @@ struct AttendArguments {
 
 impl PagedLayout {
     /// Reserves `capacities[i]` positions in slot `i`, in pages of `page`. The head size is a multiple of 4, at most [`LARGEST_HEAD`].
-    pub fn new(shape: AttentionShape, page: usize, capacities: &[usize]) -> Result<Self, String> {
+    pub fn new(shape: AttentionShape, page: usize, capacities: &[usize]) -> Result<Self, KernelError> {
         let whole = shape.dim.is_multiple_of(4) && shape.heads.is_multiple_of(shape.kv_heads);
         if shape.dim > LARGEST_HEAD || !whole {
-            return Err(format!("attention on a GPU does not support {shape:?}"));
+            return Err(KernelError::unsupported(format!("attention on a GPU does not support {shape:?}")));
         }
         let mut pages = PageTable::new(page);
         for (slot, positions) in capacities.iter().enumerate() {
@@ -176,9 +176,11 @@ impl PagedLayout {
     }
 
     /// Fails unless the slot has capacity for `positions` positions.
-    pub(crate) fn check(&self, slot: usize, positions: usize) -> Result<(), String> {
+    pub(crate) fn check(&self, slot: usize, positions: usize) -> Result<(), KernelError> {
         if positions > self.pages.capacity(slot) {
-            return Err(format!("slot {slot} of the cache has no capacity for {positions} positions"));
+            return Err(KernelError::invalid(format!(
+                "slot {slot} of the cache has no capacity for {positions} positions"
+            )));
         }
         Ok(())
     }
@@ -192,27 +194,27 @@ impl PagedLayout {
 
 impl KvTensors {
     /// A cache of `count` layers in `kind`, one of [`Real`], without tensors yet.
-    pub fn new(count: usize, contents: CacheContents, kind: Kind, device: Device) -> Result<Self, String> {
+    pub fn new(count: usize, contents: CacheContents, kind: Kind, device: Device) -> Result<Self, KernelError> {
         Ok(KvTensors { table: IndexTable::new(&vec![0; 2 * count], device)?, count, kind, contents, tensors: vec![] })
     }
 
     /// Replaces the key and value tensors of all layers. An empty list frees their memory, and no kernel that reads the cache
     /// may then be launched.
-    pub fn hold(&mut self, tensors: Vec<[Tensor; 2]>) -> Result<(), String> {
+    pub fn hold(&mut self, tensors: Vec<[Tensor; 2]>) -> Result<(), KernelError> {
         let mut addresses = vec![];
         for tensor in tensors.iter().flatten() {
             let span = Span::<Real>::of(tensor)?;
             span.expect_len(tensors[0][0].numel(), "elements of a layer")?;
             if span.kind() != self.kind {
-                return Err(format!("a cache of {:?} has {:?}", self.kind, span.kind()));
+                return Err(KernelError::invalid(format!("a cache of {:?} has {:?}", self.kind, span.kind())));
             }
             if !span.start().is_multiple_of(ALIGNMENT) {
-                return Err(format!("a cache must be aligned to {ALIGNMENT} bytes"));
+                return Err(KernelError::invalid(format!("a cache must be aligned to {ALIGNMENT} bytes")));
             }
             addresses.push(span.start() as i64);
         }
         if !tensors.is_empty() && tensors.len() != self.count {
-            return Err(format!("{} layers are not {}", tensors.len(), self.count));
+            return Err(KernelError::invalid(format!("{} layers are not {}", tensors.len(), self.count)));
         }
         addresses.resize(2 * self.count, 0);
         self.table.refill(&addresses)?;
@@ -221,7 +223,7 @@ impl KvTensors {
     }
 
     /// Grows each tensor to `len` elements, keeping its contents. Peak memory has one old tensor beside the new ones.
-    pub fn grow(&mut self, len: usize, device: Device) -> Result<(), String> {
+    pub fn grow(&mut self, len: usize, device: Device) -> Result<(), KernelError> {
         let mut tensors = std::mem::take(&mut self.tensors);
         let empty = |len: usize| Tensor::empty([len as i64], (self.kind, device));
         tensors.resize_with(self.count, || [empty(0), empty(0)]);
@@ -253,10 +255,10 @@ impl KvTensors {
 
 impl KvLayer<'_> {
     /// Fails unless keys and values each have at least `len` elements.
-    pub(crate) fn expect_len(&self, len: usize) -> Result<(), String> {
+    pub(crate) fn expect_len(&self, len: usize) -> Result<(), KernelError> {
         match self.all.tensors.get(self.index) {
             Some([keys, _]) if keys.numel() >= len => Ok(()),
-            _ => Err(format!("layer {} has no cache of {len} elements", self.index)),
+            _ => Err(KernelError::invalid(format!("layer {} has no cache of {len} elements", self.index))),
         }
     }
 
@@ -274,14 +276,14 @@ impl AttentionPlan {
         rule: &ScoreConfig,
         steps: usize,
         device: Device,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, KernelError> {
         let mut reads = AttentionPlan::idle(slots.shape, rule, places.len(), device)?;
         reads.refill(slots, places, steps)?;
         Ok(reads)
     }
 
     /// A plan of `rows` idle rows.
-    pub fn idle(shape: AttentionShape, rule: &ScoreConfig, rows: usize, device: Device) -> Result<Self, String> {
+    pub fn idle(shape: AttentionShape, rule: &ScoreConfig, rows: usize, device: Device) -> Result<Self, KernelError> {
         Ok(AttentionPlan {
             shape,
             rule: *rule,
@@ -298,9 +300,9 @@ impl AttentionPlan {
     /// Plans the first rows anew, as [`AttentionPlan::new`] does; the others are idle. CUDA graphs captured with as many
     /// [`blocks`](Self::blocks) stay valid unless it returns false: then the capacity was exceeded, and
     /// [`scratch`](Self::scratch) may have grown.
-    pub fn refill(&mut self, slots: &PagedLayout, places: &[TokenSlot], steps: usize) -> Result<bool, String> {
+    pub fn refill(&mut self, slots: &PagedLayout, places: &[TokenSlot], steps: usize) -> Result<bool, KernelError> {
         if places.len() > self.rows {
-            return Err(format!("{} places for {} rows", places.len(), self.rows));
+            return Err(KernelError::invalid(format!("{} places for {} rows", places.len(), self.rows)));
         }
         let mut splits = Splits { slots, entries: vec![], parts: 0 };
         let more = steps.saturating_sub(1);
@@ -383,11 +385,11 @@ impl AttentionPlan {
         scratch: Out<f32>,
         queries: Span<Real>,
         (out, lse): (Out<Real>, Option<Out<f32>>),
-    ) -> Result<(), String> {
+    ) -> Result<(), KernelError> {
         let AttentionShape { heads, kv_heads, dim, .. } = self.shape;
         scratch.expect_len(self.scratch(), "scratch elements")?;
         if !(scratch.start() | queries.start()).is_multiple_of(ALIGNMENT) {
-            return Err(format!("scratch and queries must be aligned to {ALIGNMENT} bytes"));
+            return Err(KernelError::invalid(format!("scratch and queries must be aligned to {ALIGNMENT} bytes")));
         }
         layer.expect_len(self.cache)?;
         queries.expect_len(self.rows * heads * dim, "elements of queries")?;
@@ -434,7 +436,7 @@ impl AttentionPlan {
 
 impl Splits<'_> {
     /// Adds the splits of a span, and returns their number per row. Each row's partial results are numbered from `part` on.
-    fn read(&mut self, of: ReadSpan, part: usize) -> Result<usize, String> {
+    fn read(&mut self, of: ReadSpan, part: usize) -> Result<usize, KernelError> {
         let [now, most] = of.len;
         self.slots.check(of.slot, most)?;
         let head = |head, at| self.slots.element(of.slot, head, at);

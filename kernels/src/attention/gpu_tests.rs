@@ -5,6 +5,7 @@ use tch::{Device, Kind, Tensor};
 
 use super::gpu::{AttentionPlan, CacheContents, Cores, KvTensors, PagedLayout};
 use super::*;
+use crate::KernelError;
 use crate::cuda::host::Host;
 use crate::cuda::{Out, Span};
 
@@ -28,7 +29,7 @@ fn contents(shape: AttentionShape) -> CacheContents {
     if shape.kv_heads == 1 && shape.dim > 256 { CacheContents::Latents } else { CacheContents::KeysAndValues }
 }
 
-fn fill(shape: AttentionShape, groups: &Groups) -> Result<Filled, String> {
+fn fill(shape: AttentionShape, groups: &Groups) -> Result<Filled, KernelError> {
     let mut capacities = vec![];
     let mut places = vec![];
     for (prompt, samples) in groups {
@@ -46,7 +47,7 @@ fn fill(shape: AttentionShape, groups: &Groups) -> Result<Filled, String> {
         let numbers = Tensor::randn([len as i64], (Kind::Float, Device::Cpu));
         numbers.to_kind(Kind::BFloat16).to_kind(Kind::Float)
     };
-    let list = |t: &Tensor| Vec::<f32>::try_from(t).map_err(|e| e.to_string());
+    let list = |t: &Tensor| Vec::<f32>::try_from(t).map_err(KernelError::backend);
     let keys = numbers(slots.len());
     let values = if contents(shape) == CacheContents::Latents { keys.copy() } else { numbers(slots.len()) };
     let (all_keys, all_values) = (list(&keys)?, list(&values)?);
@@ -80,7 +81,7 @@ fn by_kernel(
     rule: &ScoreConfig,
     done: usize,
     (kind, cores): (Kind, Cores),
-) -> Result<[Tensor; 2], String> {
+) -> Result<[Tensor; 2], KernelError> {
     let mut places = filled.places.clone();
     places.iter_mut().for_each(|place| place.own.len -= done);
     let mut reads = AttentionPlan::new(&filled.slots, &places, rule, done + 1, Device::Cpu)?;
@@ -107,7 +108,7 @@ fn by_kernel(
 }
 
 /// Compares the output and the log-sum-exp at step `done` with the CPU's, for each dtype and kind of cores.
-fn compare(filled: &Filled, rule: &ScoreConfig, done: usize, ways: &[(Kind, Cores)]) -> Result<(), String> {
+fn compare(filled: &Filled, rule: &ScoreConfig, done: usize, ways: &[(Kind, Cores)]) -> Result<(), KernelError> {
     let AttentionShape { heads, dim, .. } = filled.slots.shape();
     let (mut out, mut lse) = (Panels::new(heads * dim), Panels::new(heads));
     attend(&filled.cache, 0, &filled.queries, &filled.places, rule, &mut out, Some(&mut lse));
@@ -119,7 +120,7 @@ fn compare(filled: &Filled, rule: &ScoreConfig, done: usize, ways: &[(Kind, Core
         for ((ours, expected), error) in found.iter().zip(&expected).zip(errors) {
             if !ours.allclose(expected, error, error, false) {
                 let off = (ours - expected).abs().max();
-                return Err(format!("{way:?}, head size {dim}: off by {off:?}"));
+                panic!("{way:?}, head size {dim}: off by {off:?}");
             }
         }
     }
@@ -148,19 +149,19 @@ proptest! {
         cores in prop::sample::select(vec![Cores::Tensor, Cores::Tensor, Cores::Cuda]),
     ) {
         let shape = AttentionShape { layers: 1, heads, kv_heads, dim };
-        let filled = fill(shape, &groups).map_err(TestCaseError::fail)?;
+        let filled = fill(shape, &groups)?;
         let rule = ScoreConfig { window, cap, ..ScoreConfig::plain(dim) };
         // Every sample had a position before the first step.
         let shortest = filled.places.iter().map(|place| place.own.len).min().unwrap_or(1);
         let ways = [(Kind::Float, Cores::Cuda), (Kind::BFloat16, cores)];
-        compare(&filled, &rule, steps.min(shortest - 1), &ways).map_err(TestCaseError::fail)?;
+        compare(&filled, &rule, steps.min(shortest - 1), &ways)?;
     }
 }
 
 /// A prompt with two splits of queries per page, more partial results than the join loads at once, and windows that begin in the
 /// prompt, at another position for each sample.
 #[test]
-fn tensor_cores_attend_at_every_head_size() -> Result<(), String> {
+fn tensor_cores_attend_at_every_head_size() -> Result<(), KernelError> {
     for (dim, window, cap) in [
         (64, None, None),
         (80, Some(90), None),
@@ -177,7 +178,7 @@ fn tensor_cores_attend_at_every_head_size() -> Result<(), String> {
 }
 
 #[test]
-fn latents_and_other_wide_heads_are_attended_to_on_both_kinds_of_cores() -> Result<(), String> {
+fn latents_and_other_wide_heads_are_attended_to_on_both_kinds_of_cores() -> Result<(), KernelError> {
     for (heads, kv_heads, dim) in [(20, 1, 576), (3, 1, 288), (2, 2, 264)] {
         let filled = fill(AttentionShape { layers: 1, heads, kv_heads, dim }, &vec![(70, vec![3, 50])])?;
         compare(&filled, &ScoreConfig::plain(dim), 2, &[(Kind::BFloat16, Cores::Tensor), (Kind::Float, Cores::Cuda)])?;
@@ -186,7 +187,7 @@ fn latents_and_other_wide_heads_are_attended_to_on_both_kinds_of_cores() -> Resu
 }
 
 #[test]
-fn a_key_that_is_nan_spoils_its_own_row_alone() -> Result<(), String> {
+fn a_key_that_is_nan_spoils_its_own_row_alone() -> Result<(), KernelError> {
     let shape = AttentionShape { layers: 1, heads: 1, kv_heads: 1, dim: 16 };
     let filled = fill(shape, &vec![(70, vec![1, 1])])?;
     let _ = filled.keys.get(filled.slots.element(1, 0, 0) as i64).fill_(f64::NAN);
@@ -199,7 +200,7 @@ fn a_key_that_is_nan_spoils_its_own_row_alone() -> Result<(), String> {
 }
 
 #[test]
-fn a_group_reads_its_prompt_once() -> Result<(), String> {
+fn a_group_reads_its_prompt_once() -> Result<(), KernelError> {
     let shape = AttentionShape { layers: 1, heads: 4, kv_heads: 2, dim: 64 };
     let slots = PagedLayout::new(shape, 256, &[512, 10, 10, 10, 10, 10, 10, 10, 10])?;
     let place = |slot, len| TokenSlot {
@@ -220,7 +221,7 @@ fn a_group_reads_its_prompt_once() -> Result<(), String> {
 }
 
 #[test]
-fn beyond_the_last_step_nothing_is_written() -> Result<(), String> {
+fn beyond_the_last_step_nothing_is_written() -> Result<(), KernelError> {
     let shape = AttentionShape { layers: 1, heads: 2, kv_heads: 1, dim: 8 };
     let slots = PagedLayout::new(shape, 9, &[9])?;
     let place = TokenSlot { position: 4, context: None, own: Prefix { slot: 0, len: 5 } };

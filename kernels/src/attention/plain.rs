@@ -5,7 +5,7 @@ use tch::{Device, Kind, Tensor};
 
 use super::gpu::PagedLayout;
 use super::{AttentionShape, ScoreConfig, TokenSlot};
-use crate::Variant;
+use crate::{KernelError, Variant};
 
 /// Elements of the keys that are gathered at a time, unless one row has more.
 const GATHERED: i64 = 1 << 25;
@@ -65,7 +65,7 @@ impl PagedRows {
         rope: Option<&(Tensor, usize)>,
         cache: &[Tensor; 2],
         queries: &Tensor,
-    ) -> Result<(), String> {
+    ) -> Result<(), KernelError> {
         let (rows, [heads, kv_heads, dim]) = (self.cells.size()[0], self.sizes());
         let mut qkv = qkv.narrow(0, 0, rows).to_kind(Kind::Float).copy();
         let parts = qkv.view([rows, -1, dim]).split_with_sizes([heads, kv_heads, kv_heads], 1);

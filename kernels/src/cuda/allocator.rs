@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use cudarc::driver::sys::CUstream;
 
 use super::Gpu;
+use crate::KernelError;
 
 // SAFETY: these are the signatures of `allocator.cpp`. They take plain numbers, only compare the stream, and throw nothing.
 unsafe extern "C" {
@@ -46,11 +47,11 @@ impl GraphMemory {
     }
 
     /// Serves the allocations on `stream`. The GPU must have had a tensor, which initialises the allocator.
-    pub(super) fn serve(&self, stream: CUstream) -> Result<AllocationGuard<'_>, String> {
+    pub(super) fn serve(&self, stream: CUstream) -> Result<AllocationGuard<'_>, KernelError> {
         // The temporaries and the graph take their memory from the driver, and during a capture the allocator cannot give cached
         // blocks back to it. So they are given back first, as `torch.cuda.graph` does.
         if !rlhf_kernels_pool_empty(DEFAULT_POOL) || !rlhf_kernels_pool_begin(self.device(), self.id, stream) {
-            return Err("libtorch's allocator refuses a private pool".into());
+            return Err(KernelError::unsupported("libtorch's allocator refuses a private pool"));
         }
         self.references.fetch_add(1, Ordering::Relaxed);
         Ok(AllocationGuard(self))

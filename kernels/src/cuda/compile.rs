@@ -5,7 +5,7 @@ use std::{env, fs};
 
 use super::Source;
 use super::nvrtc::{Artifact, Nvrtc};
-use crate::philox;
+use crate::{KernelError, philox};
 
 /// Environment variable with the folder that caches compiled kernels across runs.
 const FOLDER: &str = "RLHF_KERNELS";
@@ -18,7 +18,7 @@ const HEADERS: [(&str, &str); 3] = [
 ];
 
 /// Compiles a source for GPUs of compute capability `major`.`minor` and newer ones.
-pub fn ptx(source: &Source, (major, minor): (i32, i32)) -> Result<String, String> {
+pub fn ptx(source: &Source, (major, minor): (i32, i32)) -> Result<String, KernelError> {
     let options = options(&format!("compute_{major}{minor}"));
     let bytes = Nvrtc::open()?.compile(source.path, &included(source), &options, Artifact::Ptx)?;
     Ok(String::from_utf8_lossy(&bytes).trim_end_matches('\0').into())
@@ -26,7 +26,7 @@ pub fn ptx(source: &Source, (major, minor): (i32, i32)) -> Result<String, String
 
 /// A cubin for exactly this compute capability, cached in `folder` if there is one. Unlike PTX, it loads under a driver of an
 /// older minor version than the compiler's.
-pub fn cubin(source: &Source, (major, minor): (i32, i32), folder: Option<&Path>) -> Result<Vec<u8>, String> {
+pub fn cubin(source: &Source, (major, minor): (i32, i32), folder: Option<&Path>) -> Result<Vec<u8>, KernelError> {
     let nvrtc = Nvrtc::open()?;
     let (text, options) = (included(source), options(&format!("sm_{major}{minor}")));
     let key = philox::hash(&format!("{:?} {options:?} {text}", nvrtc.version()));
@@ -43,7 +43,7 @@ pub fn cubin(source: &Source, (major, minor): (i32, i32), folder: Option<&Path>)
 }
 
 /// The module image for the driver: a cubin, or NUL-terminated PTX for a GPU that is newer than the compiler.
-pub(super) fn image(source: &Source, capability: (i32, i32)) -> Result<Vec<u8>, String> {
+pub(super) fn image(source: &Source, capability: (i32, i32)) -> Result<Vec<u8>, KernelError> {
     let folder = env::var_os(FOLDER).filter(|v| !v.is_empty()).map(PathBuf::from);
     cubin(source, capability, folder.as_deref())
         .or_else(|_| Ok((ptx(source, capability.min((8, 0)))? + "\0").into_bytes()))

@@ -2,6 +2,8 @@
 
 use cudarc::driver::{DriverError, result, sys};
 
+use crate::KernelError;
+
 /// The newest CUDA version that the driver supports, major and minor; `None` without a driver.
 pub fn version() -> Option<(i32, i32)> {
     let mut version = 0;
@@ -22,12 +24,12 @@ pub struct Card {
 }
 
 /// The model of a visible GPU. Allocates no GPU memory.
-pub fn card(ordinal: usize) -> Result<Card, String> {
+pub fn card(ordinal: usize) -> Result<Card, KernelError> {
     use sys::CUdevice_attribute::{
         CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR as MAJOR, CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MINOR as MINOR,
         CU_DEVICE_ATTRIBUTE_MULTIPROCESSOR_COUNT as SM_COUNT,
     };
-    version().ok_or_else(why_no_gpu)?;
+    version().ok_or_else(|| KernelError::unsupported(why_no_gpu()))?;
     let query = || -> Result<Card, DriverError> {
         result::init()?;
         let device = result::device::get(ordinal as i32)?;
@@ -39,7 +41,7 @@ pub fn card(ordinal: usize) -> Result<Card, String> {
             sm_count: attribute(SM_COUNT)?,
         })
     };
-    query().map_err(|e| format!("GPU {ordinal} does not report its model: {e}"))
+    query().map_err(|error| KernelError::backend(error).context(format!("GPU {ordinal} does not report its model")))
 }
 
 /// Explains why libtorch finds no GPU, and what to install.
@@ -60,13 +62,13 @@ pub fn why_no_gpu() -> String {
 }
 
 /// UUIDs of the visible GPUs, formatted as by [`Gpu::uuid`](super::Gpu::uuid). Allocates no GPU memory.
-pub fn uuids() -> Result<Vec<String>, String> {
-    version().ok_or_else(why_no_gpu)?;
+pub fn uuids() -> Result<Vec<String>, KernelError> {
+    version().ok_or_else(|| KernelError::unsupported(why_no_gpu()))?;
     let uuid = |ordinal| {
         let uuid = result::device::get_uuid(result::device::get(ordinal)?)?;
         Ok(super::gpu::format_uuid(uuid.bytes.map(|byte| byte as u8)))
     };
     let count = result::init().and_then(|()| result::device::get_count());
     let all: Result<_, DriverError> = count.and_then(|count| (0..count).map(uuid).collect());
-    all.map_err(|e| format!("the GPUs cannot be listed: {e}"))
+    all.map_err(|error| KernelError::backend(error).context("the GPUs cannot be listed"))
 }

@@ -10,6 +10,7 @@ use cudarc::driver::{CudaContext, DriverError, result, sys};
 use super::graph::CaptureState;
 use super::libtorch::Libtorch;
 use super::{Kernel, Machine, SOURCES, Source, compile};
+use crate::KernelError;
 
 /// One GPU. Kernels launch on libtorch's current stream, so they are ordered with its ops.
 #[derive(Clone)]
@@ -42,7 +43,7 @@ impl fmt::Debug for Gpu {
 }
 
 /// The process-wide handle of a GPU, with its compiled kernels; opened on first use.
-pub fn gpu(ordinal: usize) -> Result<Gpu, String> {
+pub fn gpu(ordinal: usize) -> Result<Gpu, KernelError> {
     static OPEN: Mutex<Vec<Gpu>> = Mutex::new(Vec::new());
     let mut open = OPEN.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(gpu) = open.iter().find(|gpu| gpu.ordinal() == ordinal) {
@@ -61,15 +62,16 @@ pub fn is_ampere_or_later(device: tch::Device) -> bool {
 
 impl Gpu {
     /// Opens the GPU with this CUDA device ordinal.
-    pub fn open(ordinal: usize) -> Result<Self, String> {
+    pub fn open(ordinal: usize) -> Result<Self, KernelError> {
         // SAFETY: NVIDIA's library runs nothing on loading that depends on this process.
         if !unsafe { sys::is_culib_present() } {
-            return Err("NVIDIA's driver is not installed: there is no libcuda.so".into());
+            return Err(KernelError::unsupported("NVIDIA's driver is not installed: there is no libcuda.so"));
         }
         let libtorch = Libtorch::open()?;
         let context = CudaContext::new(ordinal);
         Ok(Gpu {
-            context: context.map_err(|e| format!("GPU {ordinal} cannot be used: {e}"))?,
+            context: context
+                .map_err(|error| KernelError::backend(error).context(format!("GPU {ordinal} cannot be used")))?,
             libtorch,
             loaded: Arc::default(),
             captures: Arc::default(),
@@ -77,30 +79,32 @@ impl Gpu {
     }
 
     /// Free and total memory in bytes; memory reserved by libtorch's caching allocator is not free.
-    pub fn memory(&self) -> Result<(usize, usize), String> {
+    pub fn memory(&self) -> Result<(usize, usize), KernelError> {
         let memory = self.bind().and_then(|()| result::mem_get_info());
-        memory.map_err(|e| format!("{self:?} does not report its memory: {e}"))
+        memory.map_err(|error| KernelError::backend(error).context(format!("{self:?} does not report its memory")))
     }
 
     /// Compute capability: 8.0 is an A100, 9.0 an H100.
-    pub fn capability(&self) -> Result<(i32, i32), String> {
+    pub fn capability(&self) -> Result<(i32, i32), KernelError> {
         let capability = self.context.compute_capability();
-        capability.map_err(|e| format!("{self:?} does not report its capabilities: {e}"))
+        capability
+            .map_err(|error| KernelError::backend(error).context(format!("{self:?} does not report its capabilities")))
     }
 
     /// The GPU's UUID as NVIDIA's tools print it: `GPU-` and 32 digits in five groups.
-    pub fn uuid(&self) -> Result<String, String> {
+    pub fn uuid(&self) -> Result<String, KernelError> {
         let uuid = self.context.uuid();
-        let uuid = uuid.map_err(|e| format!("{self:?} does not report its UUID: {e}"))?;
+        let uuid =
+            uuid.map_err(|error| KernelError::backend(error).context(format!("{self:?} does not report its UUID")))?;
         Ok(format_uuid(uuid.bytes.map(|byte| byte as u8)))
     }
 
     /// Synchronises the current stream, and reports asynchronous errors.
-    pub fn synchronize(&self) -> Result<(), String> {
+    pub fn synchronize(&self) -> Result<(), KernelError> {
         let stream = self.stream()?;
         // SAFETY: the stream is live.
         let done = self.bind().and_then(|()| unsafe { result::stream::synchronize(stream) });
-        done.map_err(|e| format!("work on {self:?} failed: {e}"))
+        done.map_err(|error| KernelError::backend(error).context(format!("work on {self:?} failed")))
     }
 
     pub(super) fn ordinal(&self) -> usize {
@@ -113,15 +117,15 @@ impl Gpu {
     }
 
     /// libtorch's current stream on this thread.
-    pub(super) fn stream(&self) -> Result<sys::CUstream, String> {
+    pub(super) fn stream(&self) -> Result<sys::CUstream, KernelError> {
         match self.libtorch.stream(self.ordinal()).id {
             id if id % 2 == 0 => Ok(id as sys::CUstream),
-            _ => Err(format!("libtorch uses a private stream of {self:?}")),
+            _ => Err(KernelError::unsupported(format!("libtorch uses a private stream of {self:?}"))),
         }
     }
 
     /// Loads every kernel that a decode step may launch. Drivers before CUDA 12.3 cannot load modules during graph capture.
-    pub(super) fn load_all(&self) -> Result<(), String> {
+    pub(super) fn load_all(&self) -> Result<(), KernelError> {
         // No graph has the chunked DeltaNet kernels, which take several seconds to compile.
         let mut kernels = SOURCES
             .iter()
@@ -131,8 +135,8 @@ impl Gpu {
     }
 
     /// A kernel that can be launched while the context is bound.
-    fn function(&self, source: &Source, name: &'static str) -> Result<sys::CUfunction, String> {
-        let failed = |e| format!("{} cannot be loaded: {e}", source.path);
+    fn function(&self, source: &Source, name: &'static str) -> Result<sys::CUfunction, KernelError> {
+        let failed = |error| KernelError::backend(error).context(format!("{} cannot be loaded", source.path));
         let loaded = self.loaded.lock();
         let Loaded { modules, functions } = &mut *loaded.unwrap_or_else(PoisonError::into_inner);
         if let Some(function) = functions.get(name) {
@@ -149,7 +153,7 @@ impl Gpu {
                 module
             }
         };
-        let c_name = CString::new(name).map_err(|e| e.to_string())?;
+        let c_name = CString::new(name).map_err(KernelError::backend)?;
         // SAFETY: the module was loaded and is never unloaded.
         let function = unsafe { result::module::get_function(module, c_name) }.map_err(failed)?;
         self.allow_dynamic_shared(function).map_err(failed)?;
@@ -185,8 +189,8 @@ impl Machine for Gpu {
         [x, y, z]: [u32; 3],
         arguments: *const c_void,
         _size: usize,
-    ) -> Result<(), String> {
-        let failed = |e| format!("{} cannot run: {e}", kernel.name);
+    ) -> Result<(), KernelError> {
+        let failed = |error| KernelError::backend(error).context(format!("{} cannot run", kernel.name));
         self.bind().map_err(failed)?;
         let (function, stream) = (self.function(kernel.source, kernel.name)?, self.stream()?);
         let (threads, shared) = ((kernel.threads, 1, 1), kernel.shared_bytes);

@@ -9,6 +9,7 @@ use tch::{Device, Kind, Tensor};
 use super::Gpu;
 use super::allocator::{AllocationGuard, GraphMemory};
 use super::libtorch::TorchStream;
+use crate::KernelError;
 
 /// A captured CUDA graph of one GPU.
 ///
@@ -37,8 +38,11 @@ impl Gpu {
     ///
     /// `work` may allocate tensors. All graphs of a GPU share the memory for them, which is freed with the last graph. So graphs
     /// must not run concurrently, and a tensor that `work` returns is valid from its graph's replay until that of another.
-    pub fn capture<T>(&self, work: impl FnOnce(&Gpu) -> Result<T, String>) -> Result<(CudaGraph, T), String> {
-        let failed = |e| format!("work on {self:?} cannot be captured: {e}");
+    pub fn capture<T, E: From<KernelError>>(
+        &self,
+        work: impl FnOnce(&Gpu) -> Result<T, E>,
+    ) -> Result<(CudaGraph, T), E> {
+        let failed = |error| KernelError::backend(error).context(format!("work on {self:?} cannot be captured"));
         self.bind().map_err(failed)?;
         self.load_all()?;
         let captures = self.captures.lock();
@@ -67,8 +71,8 @@ impl Gpu {
 
 impl CudaGraph {
     /// Replays the graph on libtorch's current stream.
-    pub fn launch(&self) -> Result<(), String> {
-        let failed = |e| format!("{self:?} cannot run: {e}");
+    pub fn launch(&self) -> Result<(), KernelError> {
+        let failed = |error| KernelError::backend(error).context(format!("{self:?} cannot run"));
         self.gpu.bind().map_err(failed)?;
         let stream = self.gpu.stream()?;
         // SAFETY: the graph and the stream are live.
@@ -124,7 +128,7 @@ struct Capture<'a> {
 }
 
 impl<'a> Capture<'a> {
-    fn begin(gpu: &'a Gpu, stream: sys::CUstream, memory: &'a GraphMemory) -> Result<Self, String> {
+    fn begin(gpu: &'a Gpu, stream: sys::CUstream, memory: &'a GraphMemory) -> Result<Self, KernelError> {
         let before = gpu.libtorch.stream(gpu.ordinal());
         let mut now = before;
         now.id = stream as i64;
@@ -134,15 +138,15 @@ impl<'a> Capture<'a> {
         let product = Tensor::f_ones([8, 8], (Kind::Float, device)).and_then(|x| x.f_matmul(&x));
         // Relaxed mode: calls of other threads, such as allocations, do not invalidate the capture.
         let mode = sys::CUstreamCaptureMode::CU_STREAM_CAPTURE_MODE_RELAXED;
-        let begun = product.map_err(|e| e.to_string()).and_then(|_| {
+        let begun = product.map_err(KernelError::backend).and_then(|_| {
             let allocations = memory.serve(stream)?;
             // SAFETY: the stream is live, and no other capture uses it.
-            unsafe { result::stream::begin_capture(stream, mode) }.map_err(|e| e.to_string())?;
+            unsafe { result::stream::begin_capture(stream, mode) }.map_err(KernelError::backend)?;
             Ok(allocations)
         });
         let allocations = begun.map_err(|error| {
             gpu.libtorch.set_stream(before);
-            format!("{gpu:?} cannot capture work: {error}")
+            error.context(format!("{gpu:?} cannot capture work"))
         })?;
         Ok(Capture { gpu, stream, before, allocations: Some(allocations) })
     }

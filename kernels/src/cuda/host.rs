@@ -3,6 +3,7 @@
 use std::ffi::{CString, c_char, c_int, c_void};
 
 use super::{Kernel, Machine};
+use crate::KernelError;
 
 // Links the library.
 use rlhf_emulator as _;
@@ -28,18 +29,21 @@ impl Machine for Host {
         blocks: [u32; 3],
         arguments: *const c_void,
         size: usize,
-    ) -> Result<(), String> {
-        let name = CString::new(kernel.name).map_err(|e| e.to_string())?;
+    ) -> Result<(), KernelError> {
+        let name = CString::new(kernel.name).map_err(KernelError::backend)?;
         // SAFETY: `arguments` has `size` bytes, which are checked against the kernel's; the rest is promised.
         let code = unsafe {
             rlhf_kernels_run(name.as_ptr(), blocks.as_ptr(), kernel.threads, kernel.shared_bytes, arguments, size)
         };
         match code {
             0 => Ok(()),
-            1 => Err(format!("there is no kernel {}", kernel.name)),
-            2 => Err(format!("{} has other threads or arguments", kernel.name)),
-            4 => Err(format!("{} has a misaligned address or too little shared memory", kernel.name)),
-            _ => Err(format!("a barrier of {} is not reached by all threads", kernel.name)),
+            1 => Err(KernelError::invalid(format!("there is no kernel {}", kernel.name))),
+            2 => Err(KernelError::invalid(format!("{} has other threads or arguments", kernel.name))),
+            4 => Err(KernelError::invalid(format!(
+                "{} has a misaligned address or too little shared memory",
+                kernel.name
+            ))),
+            _ => Err(KernelError::invalid(format!("a barrier of {} is not reached by all threads", kernel.name))),
         }
     }
 }

@@ -5,10 +5,12 @@ use std::sync::OnceLock;
 
 use libloading::os::unix::{Library, RTLD_GLOBAL, RTLD_NOW, Symbol};
 
+use crate::KernelError;
+
 /// Loads libtorch's CUDA library and returns the number of GPUs.
 ///
 /// Call it before any other CUDA query of libtorch, which looks for that library only once.
-pub fn libtorch() -> Result<usize, String> {
+pub fn libtorch() -> Result<usize, KernelError> {
     Libtorch::open()?;
     super::nvtx::enable();
     Ok(usize::try_from(tch::Cuda::device_count()).unwrap_or(0))
@@ -31,20 +33,24 @@ pub(super) struct Libtorch {
 }
 
 impl Libtorch {
-    pub(super) fn open() -> Result<&'static Self, String> {
-        static OPEN: OnceLock<Result<Libtorch, String>> = OnceLock::new();
+    pub(super) fn open() -> Result<&'static Self, KernelError> {
+        static OPEN: OnceLock<Result<Libtorch, KernelError>> = OnceLock::new();
         let open = OPEN.get_or_init(|| {
             // SAFETY: the library registers its ops with the loaded CPU library, as it is designed to.
             let library = unsafe { Library::open(Some("libtorch_cuda.so"), RTLD_NOW | RTLD_GLOBAL) };
             let library = library.map_err(|e| {
                 // The loader's message, which names the missing library, is the error's source.
                 let reason = e.source().unwrap_or(&e);
-                format!("this libtorch has no CUDA support, which comes with PyTorch's CUDA build: {reason}")
+                KernelError::unsupported(format!(
+                    "this libtorch has no CUDA support, which comes with PyTorch's CUDA build: {reason}"
+                ))
             })?;
             let found = Libtorch::find(&library);
             // The registered ops must stay loaded.
             std::mem::forget(library);
-            found.map_err(|e| format!("libtorch is not the version that rlhf was built for: {e}"))
+            found.map_err(|e| {
+                KernelError::unsupported(format!("libtorch is not the version that rlhf was built for: {e}"))
+            })
         });
         open.as_ref().map_err(Clone::clone)
     }

@@ -4,6 +4,8 @@ use std::marker::PhantomData;
 
 use tch::{Device, Kind, Tensor};
 
+use crate::KernelError;
+
 /// Read-only view of `len` elements of device memory.
 #[derive(Clone, Copy, Debug)]
 pub struct Span<'a, T> {
@@ -77,20 +79,20 @@ impl Floats {
 pub(crate) struct IndexTable(Tensor);
 
 impl IndexTable {
-    pub(crate) fn new(entries: &[i64], device: Device) -> Result<Self, String> {
+    pub(crate) fn new(entries: &[i64], device: Device) -> Result<Self, KernelError> {
         let entries = Tensor::f_from_slice(entries).and_then(|entries| entries.f_to_device(device));
-        Ok(IndexTable(entries.map_err(|e| e.to_string())?))
+        Ok(IndexTable(entries.map_err(KernelError::backend)?))
     }
 
     /// Overwrites the table in stream order. Its address stays only if the length does; a captured CUDA graph then reads the
     /// new values.
-    pub(crate) fn refill(&mut self, entries: &[i64]) -> Result<(), String> {
+    pub(crate) fn refill(&mut self, entries: &[i64]) -> Result<(), KernelError> {
         if entries.len() != self.0.numel() {
             *self = IndexTable::new(entries, self.0.device())?;
             return Ok(());
         }
         let entries = Tensor::f_from_slice(entries).and_then(|entries| self.0.f_copy_(&entries));
-        entries.map_err(|e| e.to_string())
+        entries.map_err(KernelError::backend)
     }
 
     /// Address of entry `at`.
@@ -109,7 +111,7 @@ pub(crate) struct StepCounter {
 
 impl StepCounter {
     /// `done`, `[1]`, counts completed steps; the first entry of `table` is the total.
-    pub(crate) fn new(done: Span<i64>, table: &IndexTable) -> Result<Self, String> {
+    pub(crate) fn new(done: Span<i64>, table: &IndexTable) -> Result<Self, KernelError> {
         done.expect_len(1, "counter of steps")?;
         Ok(StepCounter { done: done.start(), count: table.start(0) })
     }
@@ -117,15 +119,15 @@ impl StepCounter {
 
 impl<'a, T: Element> Span<'a, T> {
     /// All elements of a contiguous tensor on a GPU.
-    pub fn of(tensor: &'a Tensor) -> Result<Self, String> {
+    pub fn of(tensor: &'a Tensor) -> Result<Self, KernelError> {
         let (kind, device) = (tensor.kind(), tensor.device());
         // Tests emulate kernels on the CPU.
         let on_gpu = device.is_cuda() || cfg!(test) && device == Device::Cpu;
         if !on_gpu || !tensor.is_contiguous() || !T::KINDS.contains(&kind) {
-            return Err(format!(
+            return Err(KernelError::invalid(format!(
                 "expected a contiguous tensor of {:?} on a GPU, found {kind:?} on {device:?}",
                 T::KINDS
-            ));
+            )));
         }
         Ok(Span { at: tensor.data_ptr() as u64, len: tensor.numel(), kind, borrowed: PhantomData })
     }
@@ -133,7 +135,7 @@ impl<'a, T: Element> Span<'a, T> {
 
 impl<'a, T: Element> Out<'a, T> {
     /// All elements of a contiguous tensor on a GPU.
-    pub fn of(tensor: &'a mut Tensor) -> Result<Self, String> {
+    pub fn of(tensor: &'a mut Tensor) -> Result<Self, KernelError> {
         Ok(Out { span: Span::of(tensor)?, borrowed: PhantomData })
     }
 }
@@ -160,8 +162,12 @@ impl<T> Span<'_, T> {
     }
 
     /// Fails unless the span has `len` elements; `what` names them in the error.
-    pub(crate) fn expect_len(&self, len: usize, what: &str) -> Result<(), String> {
-        if self.len == len { Ok(()) } else { Err(format!("expected {len} {what}, found {}", self.len)) }
+    pub(crate) fn expect_len(&self, len: usize, what: &str) -> Result<(), KernelError> {
+        if self.len == len {
+            Ok(())
+        } else {
+            Err(KernelError::invalid(format!("expected {len} {what}, found {}", self.len)))
+        }
     }
 }
 

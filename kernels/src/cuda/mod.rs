@@ -41,6 +41,8 @@ pub use nvrtc::version as nvrtc_version;
 pub use pinned::Pinned;
 use sources::SOURCES;
 
+use crate::KernelError;
+
 /// A CUDA kernel and its block size.
 #[derive(Debug)]
 pub struct Kernel {
@@ -98,7 +100,7 @@ pub trait Machine {
         blocks: [u32; 3],
         arguments: *const c_void,
         size: usize,
-    ) -> Result<(), String>;
+    ) -> Result<(), KernelError>;
 }
 
 /// Launches `kernel` on `machine`; an empty grid does nothing.
@@ -110,9 +112,9 @@ pub(crate) unsafe fn launch<A: Copy>(
     kernel: &Kernel,
     blocks: [usize; 3],
     arguments: &A,
-) -> Result<(), String> {
+) -> Result<(), KernelError> {
     let Some(blocks) = grid(blocks) else {
-        return Err(format!("{blocks:?} blocks are more than a GPU runs at once"));
+        return Err(KernelError::unsupported(format!("{blocks:?} blocks are more than a GPU runs at once")));
     };
     if blocks.contains(&0) {
         return Ok(());

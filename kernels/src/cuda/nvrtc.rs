@@ -10,6 +10,7 @@ use std::sync::OnceLock;
 use libloading::Library;
 
 use super::driver;
+use crate::{KernelError, KernelErrorKind};
 
 type NvrtcProgram = *mut c_void;
 type Texts = *const *const c_char;
@@ -25,25 +26,25 @@ pub(super) enum Artifact {
 pub(super) struct Nvrtc(Library);
 
 /// The version of NVRTC, major and minor, or the reason why there is none.
-pub fn version() -> Result<(i32, i32), String> {
+pub fn version() -> Result<(i32, i32), KernelError> {
     let version = Nvrtc::open()?.version();
-    version.ok_or_else(|| "NVRTC does not report its version".into())
+    version.ok_or_else(|| KernelError::unsupported("NVRTC does not report its version"))
 }
 
 impl Nvrtc {
     /// Loads the newest major version that the driver supports.
-    pub(super) fn open() -> Result<&'static Nvrtc, String> {
-        static OPEN: OnceLock<Result<Nvrtc, String>> = OnceLock::new();
+    pub(super) fn open() -> Result<&'static Nvrtc, KernelError> {
+        static OPEN: OnceLock<Result<Nvrtc, KernelError>> = OnceLock::new();
         let open = OPEN.get_or_init(|| {
             let newest = driver::version().map_or(13, |(major, _)| major);
             let mut names = (12..=newest).rev().map(|major| format!("libnvrtc.so.{major}"));
             // SAFETY: NVIDIA's library runs nothing on loading that depends on this process.
             let found = names.find_map(|name| unsafe { Library::new(name.as_str()) }.ok());
             found.map(Nvrtc).ok_or_else(|| {
-                format!(
+                KernelError::unsupported(format!(
                     "NVRTC, the compiler of CUDA kernels, was not found: libnvrtc.so.{newest} comes with PyTorch's wheels \
                      for CUDA and with CUDA's toolkit; set RLHF_CUDA or LD_LIBRARY_PATH to its folder"
-                )
+                ))
             })
         });
         open.as_ref().map_err(Clone::clone)
@@ -65,8 +66,8 @@ impl Nvrtc {
         text: &str,
         options: &[String],
         output: Artifact,
-    ) -> Result<Vec<u8>, String> {
-        let c_text = |text: &str| CString::new(text).map_err(|e| format!("{name}: {e}"));
+    ) -> Result<Vec<u8>, KernelError> {
+        let c_text = |text: &str| CString::new(text).map_err(|e| KernelError::invalid(format!("{name}: {e}")));
         let (c_name, text) = (c_text(name)?, c_text(text)?);
         let options: Vec<CString> = options.iter().map(|option| c_text(option)).collect::<Result<_, _>>()?;
         let pointers: Vec<*const c_char> = options.iter().map(|option| option.as_ptr()).collect();
@@ -89,7 +90,10 @@ impl Nvrtc {
                 Ok(()) => self.take(program, output),
                 Err(error) => {
                     let log = self.take(program, Artifact::Log).unwrap_or_default();
-                    Err(format!("{name}: {error}\n{}", String::from_utf8_lossy(&log).trim_end_matches('\0')))
+                    Err(KernelError::unsupported(format!(
+                        "{name}: {error}\n{}",
+                        String::from_utf8_lossy(&log).trim_end_matches('\0')
+                    )))
                 }
             };
             destroy(&mut program);
@@ -99,7 +103,7 @@ impl Nvrtc {
 
     /// # Safety
     /// The program was created and is not destroyed.
-    unsafe fn take(&self, program: NvrtcProgram, output: Artifact) -> Result<Vec<u8>, String> {
+    unsafe fn take(&self, program: NvrtcProgram, output: Artifact) -> Result<Vec<u8>, KernelError> {
         let name = match output {
             Artifact::Ptx => "nvrtcGetPTX",
             Artifact::Cubin => "nvrtcGetCUBIN",
@@ -120,16 +124,16 @@ impl Nvrtc {
 
     /// # Safety
     /// `F` is the function's type.
-    unsafe fn function<F: Copy>(&self, name: &str) -> Result<F, String> {
+    unsafe fn function<F: Copy>(&self, name: &str) -> Result<F, KernelError> {
         // SAFETY: by the caller's promise; the library is never closed.
         let symbol = unsafe { self.0.get::<F>(name) };
-        symbol.map(|symbol| *symbol).map_err(|e| format!("NVRTC has no {name}: {e}"))
+        symbol.map(|symbol| *symbol).map_err(|e| KernelError::unsupported(format!("NVRTC has no {name}: {e}")))
     }
 }
 
-fn checked(result: c_int) -> Result<(), String> {
+fn checked(result: c_int) -> Result<(), KernelError> {
     match result {
         0 => Ok(()),
-        code => Err(format!("NVRTC fails with error {code}")),
+        code => Err(KernelError { kind: KernelErrorKind::Backend, message: format!("NVRTC fails with error {code}") }),
     }
 }

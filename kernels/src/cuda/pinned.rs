@@ -4,6 +4,7 @@ use cudarc::driver::sys;
 use tch::{Device, Kind, Tensor};
 
 use super::Gpu;
+use crate::KernelError;
 
 /// The largest page of hosts with GPUs, in bytes.
 const PAGE: usize = 64 << 10;
@@ -18,15 +19,15 @@ pub struct Pinned {
 
 impl Pinned {
     /// A flat, uninitialised tensor. It stays pageable if the system refuses to pin more memory.
-    pub fn new(len: usize, kind: Kind, gpu: &Gpu) -> Result<Pinned, String> {
+    pub fn new(len: usize, kind: Kind, gpu: &Gpu) -> Result<Pinned, KernelError> {
         // Whole pages are pinned, so the tensor shares none with another.
         let width = kind.elt_size_in_bytes();
         let bytes = (len * width).next_multiple_of(PAGE);
         let buffer = Tensor::f_empty([((bytes + PAGE) / width) as i64], (kind, Device::Cpu));
-        let buffer = buffer.map_err(|e| e.to_string())?;
+        let buffer = buffer.map_err(KernelError::backend)?;
         let start = buffer.data_ptr().addr();
         let tensor = buffer.narrow(0, ((start.next_multiple_of(PAGE) - start) / width) as i64, len as i64);
-        gpu.bind().map_err(|e| format!("{gpu:?} cannot be used: {e}"))?;
+        gpu.bind().map_err(|error| KernelError::backend(error).context(format!("{gpu:?} cannot be used")))?;
         // SAFETY: the memory belongs to the tensor, which is kept until it is unpinned.
         let pinned = unsafe { sys::cuMemHostRegister_v2(tensor.data_ptr(), bytes, 0) };
         Ok(Pinned { tensor, is_pinned: pinned == sys::CUresult::CUDA_SUCCESS })

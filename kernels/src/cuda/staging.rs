@@ -6,6 +6,7 @@ use cudarc::driver::{DriverError, result, sys};
 use tch::{Device, Tensor};
 
 use super::Gpu;
+use crate::KernelError;
 
 /// Buckets on the GPU: one for each direction of the link, and one for the update.
 const SLOTS: usize = 3;
@@ -20,16 +21,17 @@ impl Gpu {
         host: &[&Tensor],
         buckets: &[Range<i64>],
         mut update: impl FnMut(usize, &[Tensor]),
-    ) -> Result<(), String> {
+    ) -> Result<(), KernelError> {
         let is_vector = |t: &&Tensor| t.device() == Device::Cpu && t.dim() == 1 && t.is_contiguous();
         if !host.iter().all(is_vector) {
-            return Err("expected contiguous vectors on the host".into());
+            return Err(KernelError::invalid("expected contiguous vectors on the host"));
         }
-        let failed = |e| format!("a copy between the host and {self:?} failed: {e}");
+        let failed =
+            |error| KernelError::backend(error).context(format!("a copy between the host and {self:?} failed"));
         let longest = buckets.iter().map(|b| b.end - b.start).max().unwrap_or(0);
         let shape = [SLOTS.min(buckets.len()) as i64, longest];
         let slots = host.iter().map(|all| Tensor::f_empty(shape, (all.kind(), Device::Cuda(self.ordinal()))));
-        let slots: Vec<Tensor> = slots.collect::<Result<_, _>>().map_err(|e| e.to_string())?;
+        let slots: Vec<Tensor> = slots.collect::<Result<_, _>>().map_err(KernelError::backend)?;
         // A bucket's elements of each tensor, on the host and on the GPU.
         let views = |index: usize| {
             let bucket = buckets.get(index).filter(|bucket| !bucket.is_empty());

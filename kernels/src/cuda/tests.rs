@@ -5,6 +5,7 @@ use tch::{Device, Kind, Tensor};
 
 use super::host::Host;
 use super::*;
+use crate::KernelError;
 use crate::philox::Stream;
 
 #[test]
@@ -84,7 +85,7 @@ fn a_mistake_is_shown_where_it_is() {
         path: "wrong/kernel.cu",
         text: "#include \"../cuda/device.h\"\n\nKERNEL(wrong, 32, u64) { return missing; }\n",
     };
-    let error = ptx(&source, (8, 0)).expect_err("it has a mistake");
+    let error = ptx(&source, (8, 0)).expect_err("it has a mistake").message;
     assert!(error.contains("kernel.cu(3)") && error.contains("missing"), "{error}");
 }
 
@@ -110,7 +111,7 @@ struct Conversion {
 }
 
 /// Applies an element-wise kernel.
-fn mapped(name: &'static str, from: &Tensor, to: Kind) -> Result<Tensor, String> {
+fn mapped(name: &'static str, from: &Tensor, to: Kind) -> Result<Tensor, KernelError> {
     let mut out = Tensor::zeros(from.size(), (to, Device::Cpu));
     let numbers = Conversion {
         from: Span::<Real>::of(from)?.floats(),
@@ -131,7 +132,7 @@ fn same(a: f32, b: f32) -> bool {
 }
 
 #[test]
-fn every_half_is_read_and_written_exactly() -> Result<(), String> {
+fn every_half_is_read_and_written_exactly() -> Result<(), KernelError> {
     let all: Vec<i16> = (i16::MIN..=i16::MAX).collect();
     for kind in [Kind::Half, Kind::BFloat16] {
         let halves = Tensor::from_slice(&all).view_dtype(kind);
@@ -151,7 +152,7 @@ fn every_half_is_read_and_written_exactly() -> Result<(), String> {
 }
 
 #[test]
-fn singles_are_rounded_to_the_nearest_half() -> Result<(), String> {
+fn singles_are_rounded_to_the_nearest_half() -> Result<(), KernelError> {
     // All exponents, with mantissas at and beside the midpoint between two half-precision values.
     let fractions = [0, 1, 0xfff, 0x1000, 0x1001, 0x2fff, 0x3000, 0x3001, 0x7fff, 0x8000, 0x8001, 0x18000, 0x7fffff];
     let numbers = (0..512u32).flat_map(|top| fractions.map(|rest| f32::from_bits(top << 23 | rest)));
@@ -171,7 +172,7 @@ fn singles_are_rounded_to_the_nearest_half() -> Result<(), String> {
 }
 
 #[test]
-fn exponentials_are_those_of_the_cpu() -> Result<(), String> {
+fn exponentials_are_those_of_the_cpu() -> Result<(), KernelError> {
     let mut numbers: Vec<f32> = (0..40_000).map(|i| i as f32 * 0.0043 - 88.0).collect();
     numbers.extend([f32::NEG_INFINITY, -1e30, -0.0]);
     let ours = singles(&mapped("tests_exponential", &Tensor::from_slice(&numbers), Kind::Float)?);
@@ -191,7 +192,7 @@ struct Uniforms {
 }
 
 #[test]
-fn uniforms_are_those_of_the_cpu() -> Result<(), String> {
+fn uniforms_are_those_of_the_cpu() -> Result<(), KernelError> {
     let (stream, row) = (Stream::new(3, 4, 5), 1 << 40 | 77);
     let mut out = Tensor::zeros([500], (Kind::Double, Device::Cpu));
     let uniforms = Uniforms { to: Out::<f64>::of(&mut out)?.start(), count: 500, row, key: stream.key() };
@@ -221,7 +222,7 @@ struct Product {
 }
 
 /// `a` times `b` transposed, then `a` times `b`, of 16 × 16 matrices on the emulated tensor cores.
-fn products(kernel: &Kernel, [a, b]: [&Tensor; 2], pending: i64) -> Result<Tensor, String> {
+fn products(kernel: &Kernel, [a, b]: [&Tensor; 2], pending: i64) -> Result<Tensor, KernelError> {
     let c = Tensor::zeros([2, 16, 16], (Kind::Float, Device::Cpu));
     let [a, b, out] = [a, b, &c].map(|tensor| tensor.data_ptr() as u64);
     let product = Product { a, b, c: out, pending };
@@ -231,7 +232,7 @@ fn products(kernel: &Kernel, [a, b]: [&Tensor; 2], pending: i64) -> Result<Tenso
 }
 
 #[test]
-fn tensor_cores_multiply_matrices_once_their_copies_have_arrived() -> Result<(), String> {
+fn tensor_cores_multiply_matrices_once_their_copies_have_arrived() -> Result<(), KernelError> {
     use crate::variant::trials::{assert_near, numbers};
     let [a, b] = [1, 2].map(|seed| numbers(seed, &[16, 16]));
     let expected = Tensor::stack(&[a.matmul(&b.tr()), a.matmul(&b)], 0);

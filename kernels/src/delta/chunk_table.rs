@@ -7,6 +7,7 @@ use rlhf_checkpoint::delta::Delta;
 use tch::Device;
 
 use super::CHUNK;
+use crate::KernelError;
 use crate::cuda::IndexTable;
 use crate::tree_attention::Branch;
 
@@ -28,7 +29,7 @@ pub(super) struct ChunkTable {
 }
 
 impl ChunkTable {
-    pub(super) fn new(branches: &[Branch], device: Device) -> Result<ChunkTable, String> {
+    pub(super) fn new(branches: &[Branch], device: Device) -> Result<ChunkTable, KernelError> {
         let mut after: HashMap<usize, Vec<&Branch>> = HashMap::new();
         for branch in branches {
             let end = branch.before.last().map_or(0, |before| before.end);
@@ -69,9 +70,9 @@ impl ChunkTable {
         let rows = branches.iter().try_fold(0, |row, Branch { tokens, .. }| {
             (tokens.start == row && !tokens.is_empty()).then_some(tokens.end)
         });
-        let rows = rows
-            .filter(|_| queue.len() == branches.len())
-            .ok_or("branches are not contiguous, or one continues from the middle of another")?;
+        let rows = rows.filter(|_| queue.len() == branches.len()).ok_or_else(|| {
+            KernelError::invalid("branches are not contiguous, or one continues from the middle of another")
+        })?;
         let (mut edges, mut edge_sources) = (vec![], vec![]);
         for (row, own) in sources.range(0..) {
             let first = edge_sources.len() as i64;

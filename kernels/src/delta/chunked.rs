@@ -6,9 +6,9 @@ use tch::{Device, Kind, Tensor};
 use super::fused::Fused;
 use super::unfused::Unfused;
 use super::{SequenceStates, Weights};
-use crate::FastPath;
 use crate::cuda::{gpu, is_ampere_or_later};
 use crate::tree_attention::Branch;
+use crate::{FastPath, KernelError};
 
 /// A packed batch split into chunks; shared by all gated DeltaNet layers.
 #[derive(Debug)]
@@ -23,7 +23,7 @@ pub(super) enum Method {
 impl ChunkedDelta {
     /// Plans the fastest method for activations of this dtype and device. `branches` are contiguous from row 0 on, and each
     /// begins a sequence or continues from the end of an earlier one.
-    pub fn new(shape: Delta, branches: &[Branch], (kind, device): (Kind, Device)) -> Result<ChunkedDelta, String> {
+    pub fn new(shape: Delta, branches: &[Branch], (kind, device): (Kind, Device)) -> Result<ChunkedDelta, KernelError> {
         match device {
             Device::Cuda(ordinal) if ChunkedDelta::is_fused(&shape, (kind, device)) => {
                 let fused = Fused::new(Box::new(gpu(ordinal)?), shape, branches, device)?;
@@ -47,7 +47,7 @@ impl ChunkedDelta {
     }
 
     /// Forward pass: `[rows, values]` from the input projection `[rows, width]`.
-    pub fn forward(&self, projected: &Tensor, weights: &Weights<Tensor>) -> Result<Tensor, String> {
+    pub fn forward(&self, projected: &Tensor, weights: &Weights<Tensor>) -> Result<Tensor, KernelError> {
         match &self.0 {
             Method::Fused(fused) => fused.forward(projected, weights, None),
             Method::Unfused(unfused) => Ok(unfused.forward(projected, weights)),
@@ -62,7 +62,7 @@ impl ChunkedDelta {
         weights: &Weights<Tensor>,
         states: &SequenceStates,
         layer: usize,
-    ) -> Result<Tensor, String> {
+    ) -> Result<Tensor, KernelError> {
         match &self.0 {
             Method::Fused(fused) => fused.forward(projected, weights, Some((states, layer))),
             Method::Unfused(unfused) => unfused.advance(projected, weights, states, layer),
@@ -77,7 +77,7 @@ impl ChunkedDelta {
         weights: &Weights<Tensor>,
         d_out: &Tensor,
         d_weights: &mut Weights<Tensor>,
-    ) -> Result<Tensor, String> {
+    ) -> Result<Tensor, KernelError> {
         match &self.0 {
             Method::Fused(fused) => fused.backward(projected, weights, d_out, d_weights),
             Method::Unfused(unfused) => Ok(unfused.backward(projected, weights, d_out, d_weights)),

@@ -8,6 +8,7 @@ use tch::{Device, Kind, Tensor};
 
 use super::chunk_table::{ChunkTable, EARLIER};
 use super::{CHUNK, SequenceStates, UNIT_EPS, Weights};
+use crate::KernelError;
 use crate::cuda::sources::FUSED_DELTA as SOURCE;
 use crate::cuda::{Floats, Kernel, Machine, Out, Real, Span, launch};
 use crate::tree_attention::Branch;
@@ -108,9 +109,9 @@ impl Fused {
         shape: Delta,
         branches: &[Branch],
         device: Device,
-    ) -> Result<Fused, String> {
+    ) -> Result<Fused, KernelError> {
         if !shape.fits_fused_kernels() {
-            return Err(format!("{shape:?} is not for these kernels"));
+            return Err(KernelError::invalid(format!("{shape:?} is not for these kernels")));
         }
         let is_narrow = shape.key_dim.max(shape.value_dim) <= NARROW.dim;
         Ok(Fused {
@@ -128,7 +129,7 @@ impl Fused {
         projected: &Tensor,
         weights: &Weights<Tensor>,
         cached: Option<(&SequenceStates, usize)>,
-    ) -> Result<Tensor, String> {
+    ) -> Result<Tensor, KernelError> {
         let (shape, table) = (&self.shape, &self.table);
         let mut a = self.arguments(projected, weights)?;
         if let Some((states, layer)) = cached {
@@ -151,7 +152,7 @@ impl Fused {
         weights: &Weights<Tensor>,
         d_out: &Tensor,
         d_weights: &mut Weights<Tensor>,
-    ) -> Result<Tensor, String> {
+    ) -> Result<Tensor, KernelError> {
         let (shape, table, kernels) = (&self.shape, &self.table, self.kernels);
         let (rows, chunks, heads, dim) = (table.rows, table.chunks, shape.heads, kernels.dim);
         let mut a = self.arguments(projected, weights)?;
@@ -186,7 +187,7 @@ impl Fused {
     }
 
     /// Computes the heads' outputs before their norm. Returns the buffers that it adds to the arguments.
-    fn read(&self, a: &mut Arguments) -> Result<[Tensor; 4], String> {
+    fn read(&self, a: &mut Arguments) -> Result<[Tensor; 4], KernelError> {
         let (table, heads, dim) = (&self.table, self.shape.heads, self.kernels.dim);
         let (rows, chunks) = (table.rows, table.chunks);
         let buffers = [
@@ -209,7 +210,7 @@ impl Fused {
         kernel: &Kernel,
         depths: impl Iterator<Item = &'d Range<usize>>,
         mut a: Arguments,
-    ) -> Result<(), String> {
+    ) -> Result<(), KernelError> {
         for depth in depths {
             a.first_branch = depth.start as i64;
             let blocks = depth.len() * self.shape.heads * self.kernels.slices;
@@ -218,13 +219,13 @@ impl Fused {
         Ok(())
     }
 
-    fn run(&self, kernel: &Kernel, [x, y]: [usize; 2], a: &Arguments) -> Result<(), String> {
+    fn run(&self, kernel: &Kernel, [x, y]: [usize; 2], a: &Arguments) -> Result<(), KernelError> {
         // SAFETY: the struct mirrors the kernels'. The buffers that a kernel reads are live, and are sized by the table and the
         // shape, as the grids are.
         unsafe { launch(&self.machine, kernel, [x, y, 1], a) }
     }
 
-    fn arguments(&self, projected: &Tensor, weights: &Weights<Tensor>) -> Result<Arguments, String> {
+    fn arguments(&self, projected: &Tensor, weights: &Weights<Tensor>) -> Result<Arguments, KernelError> {
         let shape = &self.shape;
         let sizes = [shape.key_heads, shape.heads, shape.key_dim, shape.value_dim, shape.taps, self.kernels.dim];
         Ok(Arguments {
@@ -240,12 +241,12 @@ impl Fused {
     }
 
     /// The address of `[rows, width]` in bf16.
-    fn activations(&self, tensor: &Tensor, width: usize) -> Result<u64, String> {
+    fn activations(&self, tensor: &Tensor, width: usize) -> Result<u64, KernelError> {
         let span = Span::<Real>::of(tensor)?;
         span.expect_len(self.table.rows * width, "activations of a gated delta layer")?;
         match span.kind() {
             Kind::BFloat16 => Ok(span.start()),
-            kind => Err(format!("expected activations in bf16, found {kind:?}")),
+            kind => Err(KernelError::invalid(format!("expected activations in bf16, found {kind:?}"))),
         }
     }
 
@@ -254,16 +255,16 @@ impl Fused {
         2 * self.shape.key_heads + self.shape.heads
     }
 
-    fn bf16(&self, address: &mut u64, size: &[usize]) -> Result<Tensor, String> {
+    fn bf16(&self, address: &mut u64, size: &[usize]) -> Result<Tensor, KernelError> {
         self.buffer(address, size, Kind::BFloat16)
     }
 
-    fn f32(&self, address: &mut u64, size: &[usize]) -> Result<Tensor, String> {
+    fn f32(&self, address: &mut u64, size: &[usize]) -> Result<Tensor, KernelError> {
         self.buffer(address, size, Kind::Float)
     }
 
     /// An uninitialised tensor, whose address goes to `address`.
-    fn buffer(&self, address: &mut u64, size: &[usize], kind: Kind) -> Result<Tensor, String> {
+    fn buffer(&self, address: &mut u64, size: &[usize], kind: Kind) -> Result<Tensor, KernelError> {
         let size: Vec<i64> = size.iter().map(|n| *n as i64).collect();
         let mut tensor = Tensor::empty(size, (kind, self.device));
         *address = Out::<Real>::of(&mut tensor)?.start();

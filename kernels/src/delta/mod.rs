@@ -13,6 +13,7 @@ mod unfused;
 use rlhf_checkpoint::delta::Delta;
 use tch::Tensor;
 
+use crate::KernelError;
 use crate::cuda::{Floats, Real, Span};
 
 pub use chunked::ChunkedDelta;
@@ -46,7 +47,7 @@ impl<T> Weights<T> {
 
 impl Weights<Tensor> {
     /// The parameters as kernel arguments, if they have the sizes of `shape`.
-    fn floats(&self, shape: &Delta) -> Result<[Floats; 4], String> {
+    fn floats(&self, shape: &Delta) -> Result<[Floats; 4], KernelError> {
         let floats = |tensor: &Tensor, len: usize| {
             let span = Span::<Real>::of(tensor)?;
             span.expect_len(len, "weights of a gated delta layer").map(|()| span.floats())

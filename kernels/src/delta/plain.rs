@@ -6,6 +6,7 @@ use rlhf_checkpoint::delta::Delta;
 use tch::{Device, Kind, Tensor};
 
 use super::{UNIT_EPS, Weights};
+use crate::KernelError;
 
 /// Advances a layer of the states that a [`StateTable`](super::StateTable) names, from `[rows, width]` to `[rows, values]`.
 pub(super) fn advance<'a>(
@@ -15,10 +16,10 @@ pub(super) fn advance<'a>(
     table: &Tensor,
     projected: &Tensor,
     out: &mut Tensor,
-) -> Result<(), String> {
+) -> Result<(), KernelError> {
     let by_address: HashMap<i64, &Tensor> = states.map(|s| (s.data_ptr() as i64, s)).collect();
     let table = Vec::<i64>::try_from(table.to_device(Device::Cpu).view(-1));
-    let table = table.map_err(|e| e.to_string())?;
+    let table = table.map_err(KernelError::backend)?;
     let weights = weights.map(|weight| weight.to_kind(Kind::Float));
     let _ = out.zero_();
     let longest = table.chunks(2).map(|entry| entry[1]).max().unwrap_or(0);

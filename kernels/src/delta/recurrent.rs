@@ -8,13 +8,13 @@ use rlhf_checkpoint::delta::Delta;
 use tch::{Device, Kind, Tensor};
 
 use super::{UNIT_EPS, Weights, plain};
-use crate::FastPath;
 use crate::cuda::{Floats, IndexTable, Kernel, Machine, Out, Real, Span, launch, sources};
 use crate::math::{silu, sum_of};
 use crate::panel::{LANES, Panels};
 use crate::parallel::{SharedSlice, for_each};
 use crate::simd::{dispatch, madd};
 use crate::slices::slice_mut;
+use crate::{FastPath, KernelError};
 
 const ADVANCE: Kernel = sources::DELTA.kernel("delta_advance", 128);
 
@@ -74,14 +74,19 @@ impl SequenceStates {
     }
 
     /// Fails unless there is a state of this layer for each of `roots` branches, and no other branch.
-    pub(super) fn expect_fit(&self, shape: &Delta, layer: usize, [roots, children]: [usize; 2]) -> Result<(), String> {
+    pub(super) fn expect_fit(
+        &self,
+        shape: &Delta,
+        layer: usize,
+        [roots, children]: [usize; 2],
+    ) -> Result<(), KernelError> {
         let count = self.states.len();
         if *shape == self.shape && layer < self.layers && [roots, children] == [count, 0] {
             return Ok(());
         }
-        Err(format!(
+        Err(KernelError::invalid(format!(
             "{count} states do not fit {roots} sequences and {children} further branches in layer {layer} of {shape:?}"
-        ))
+        )))
     }
 }
 
@@ -110,7 +115,7 @@ impl States {
     }
 
     /// The states of these distinct slots, for [`super::ChunkedDelta::advance`].
-    pub fn of_slots(&self, slots: impl Iterator<Item = usize>) -> Result<SequenceStates, String> {
+    pub fn of_slots(&self, slots: impl Iterator<Item = usize>) -> Result<SequenceStates, KernelError> {
         let states: Vec<Tensor> = slots.map(|slot| self.of_slot[&slot].shallow_clone()).collect();
         let addresses: Vec<i64> = states.iter().map(|state| state.data_ptr() as i64).collect();
         Ok(SequenceStates {
@@ -173,10 +178,10 @@ impl States {
         table: &StateTable,
         projected: &Tensor,
         out: &mut Tensor,
-    ) -> Result<(), String> {
+    ) -> Result<(), KernelError> {
         let (shape, rows) = (&self.shape, table.0.size()[0] as usize);
         if layer >= self.layers || shape.key_dim.max(shape.value_dim) > States::WIDEST {
-            return Err(format!("layer {layer} of {shape:?} is not for this kernel"));
+            return Err(KernelError::invalid(format!("layer {layer} of {shape:?} is not for this kernel")));
         }
         if !FastPath::RecurrentDelta.is_enabled() {
             let states = self.of_slot.values();

@@ -6,6 +6,7 @@ use tch::{Device, Kind, Tensor};
 use super::chunked::Method;
 use super::fused::Fused;
 use super::*;
+use crate::KernelError;
 use crate::cuda::host::Host;
 use crate::panel::Panels;
 use crate::tree_attention::Branch;
@@ -78,7 +79,7 @@ fn plain_tree(shape: &Delta, projected: &Tensor, weights: &Weights<Tensor>) -> T
 const WIDE: Delta = Delta { key_heads: 1, heads: 1, key_dim: 128, value_dim: 100, taps: 3, ..SHAPE };
 
 /// Each method with a dtype that it takes, and that dtype's tolerance.
-fn methods(shape: Delta, branches: &[Branch]) -> Result<[(ChunkedDelta, Kind, f64); 3], String> {
+fn methods(shape: Delta, branches: &[Branch]) -> Result<[(ChunkedDelta, Kind, f64); 3], KernelError> {
     let unfused = || ChunkedDelta::unfused(shape, branches, Device::Cpu);
     let fused = Fused::new(Box::new(Host), shape, branches, Device::Cpu)?;
     Ok([
@@ -89,7 +90,7 @@ fn methods(shape: Delta, branches: &[Branch]) -> Result<[(ChunkedDelta, Kind, f6
 }
 
 #[test]
-fn chunks_equal_the_recurrence_forward_and_backward_from_shared_prompts() -> Result<(), String> {
+fn chunks_equal_the_recurrence_forward_and_backward_from_shared_prompts() -> Result<(), KernelError> {
     // A weak decay lets a state outlive several chunks.
     for (shape, weaker) in [(SHAPE, 0.0), (WIDE, 3.0)] {
         let leaf = |x: &Tensor| x.copy().set_requires_grad(true);
@@ -120,7 +121,7 @@ fn chunks_equal_the_recurrence_forward_and_backward_from_shared_prompts() -> Res
 }
 
 #[test]
-fn prefill_continues_from_the_states_of_decoding_and_leaves_its_own() -> Result<(), String> {
+fn prefill_continues_from_the_states_of_decoding_and_leaves_its_own() -> Result<(), KernelError> {
     for shape in [SHAPE, WIDE] {
         let weights = weights(&shape).map(|w| w.to_kind(Kind::BFloat16).to_kind(Kind::Float));
         let mut states = [(); 4].map(|()| States::new(shape, 2, Device::Cpu));

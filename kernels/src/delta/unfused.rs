@@ -5,6 +5,7 @@ use tch::{Device, Kind, Tensor};
 
 use super::scan::{Inputs, Order, Scan, sums};
 use super::{CHUNK, SequenceStates, UNIT_EPS, Weights};
+use crate::KernelError;
 use crate::tree_attention::Branch;
 
 /// A packed batch split into chunks. Padding indexes an extra row of zeros after the last token.
@@ -109,7 +110,7 @@ impl Unfused {
         weights: &Weights<Tensor>,
         states: &SequenceStates,
         layer: usize,
-    ) -> Result<Tensor, String> {
+    ) -> Result<Tensor, KernelError> {
         let (shape, weights) = (&self.shape, widened(weights));
         states.expect_fit(shape, layer, [self.roots, self.ends.numel() - self.roots])?;
         let states = states.layer(layer);

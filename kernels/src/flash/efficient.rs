@@ -9,7 +9,7 @@ use tch::{Device, Kind, Tensor};
 use torch_sys::C_tensor;
 
 use super::{bridged, shifted};
-use crate::FastPath;
+use crate::{FastPath, KernelError};
 
 unsafe extern "C" {
     fn rlhf_kernels_efficient_forward(
@@ -69,7 +69,7 @@ impl Sequences {
     }
 
     /// `softmax(q kᵀ · scale) v` of queries, keys and values, each `[rows, heads, dim]`.
-    pub fn forward(&self, qkv: &[Tensor; 3]) -> Result<Saved, String> {
+    pub fn forward(&self, qkv: &[Tensor; 3]) -> Result<Saved, KernelError> {
         let packed = &self.packed;
         let [q, k, v] = qkv.each_ref().map(batched);
         let tensors = [&q, &k, &v, &packed.queries, &packed.keys].map(|tensor| tensor.as_ptr());
@@ -89,7 +89,7 @@ impl Sequences {
                 )
             })
         };
-        saved.map(Saved).map_err(|why| format!("memory-efficient attention: {why}"))
+        saved.map(Saved).map_err(|error| error.context("memory-efficient attention"))
     }
 
     /// The log-sum-exp of each head's scores, f32 `[queries, heads]`.

@@ -12,7 +12,7 @@ use std::ptr::null_mut;
 use tch::{Device, Kind, Tensor};
 use torch_sys::C_tensor;
 
-use crate::{FastPath, cuda};
+use crate::{FastPath, KernelError, cuda};
 
 unsafe extern "C" {
     fn rlhf_kernels_flash_forward(
@@ -125,7 +125,7 @@ impl Sequences {
     }
 
     /// `softmax(q kᵀ · scale) v`: `q` is `[queries, heads, dim]`, `k` and `v` are `[keys, kv_heads, dim]`.
-    pub fn forward(&self, q: &Tensor, k: &Tensor, v: &Tensor) -> Result<Saved, String> {
+    pub fn forward(&self, q: &Tensor, k: &Tensor, v: &Tensor) -> Result<Saved, KernelError> {
         let tensors = [q, k, v, &self.queries, &self.keys].map(|tensor| tensor.as_ptr());
         let [queries, keys] = self.longest;
         let window = self.window.map_or(0, |window| window as i64);
@@ -145,7 +145,7 @@ impl Sequences {
                 )
             })
         };
-        saved.map_err(|why| format!("FlashAttention: {why}"))
+        saved.map_err(|error| error.context("FlashAttention"))
     }
 
     /// The gradients of queries, keys and values, given the output's gradient.
@@ -200,12 +200,12 @@ fn shifted(out: &Tensor, grad: &Tensor, d_lse: Option<&Tensor>) -> Tensor {
 /// # Safety
 ///
 /// `forward` writes four new tensors and returns 0, or else a message that is shorter than its buffer.
-unsafe fn bridged(forward: impl FnOnce(*mut *mut C_tensor, *mut c_char, usize) -> c_int) -> Result<Saved, String> {
+unsafe fn bridged(forward: impl FnOnce(*mut *mut C_tensor, *mut c_char, usize) -> c_int) -> Result<Saved, KernelError> {
     let mut out = [null_mut::<C_tensor>(); 4];
     let mut why = [0 as c_char; 512];
     if forward(out.as_mut_ptr(), why.as_mut_ptr(), why.len()) != 0 {
         // SAFETY: the buffer was zeroed, so the message is NUL-terminated.
-        return Err(unsafe { CStr::from_ptr(why.as_ptr()) }.to_string_lossy().into());
+        return Err(KernelError::backend(unsafe { CStr::from_ptr(why.as_ptr()) }.to_string_lossy()));
     }
     // SAFETY: each is a new tensor that nothing else owns.
     let [out, lse, first, second] = out.map(|tensor| unsafe { Tensor::from_ptr(tensor) });

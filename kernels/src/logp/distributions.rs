@@ -9,7 +9,7 @@ use crate::math::{exp, largest, sum_of};
 use crate::parallel::{SharedSlice, for_each, rows_per_chunk};
 use crate::simd::dispatch;
 use crate::slices::{AsF32, Output, map_rows, slice, slice_mut};
-use crate::{FastPath, Variant};
+use crate::{FastPath, KernelError, Variant};
 
 /// Terms summed in f32 before accumulation continues in f64.
 const TERMS: usize = 512;
@@ -39,7 +39,7 @@ impl Distributions {
     }
 
     /// Accumulates a chunk of logits, `[rows, tokens]`, that starts at token id `first`.
-    pub fn fold(&mut self, logits: &Tensor, first: i64) -> Result<(), String> {
+    pub fn fold(&mut self, logits: &Tensor, first: i64) -> Result<(), KernelError> {
         if !FastPath::Logp.is_enabled() {
             self.fold_plainly(logits, first);
             return Ok(());
@@ -66,7 +66,7 @@ impl Distributions {
     }
 
     /// Merges the statistics of other ranks' vocabulary shards. `maximum` and `sum` all-reduce a tensor in place.
-    pub fn join(&mut self, maximum: impl FnOnce(&Tensor), sum: impl FnOnce(&Tensor)) -> Result<(), String> {
+    pub fn join(&mut self, maximum: impl FnOnce(&Tensor), sum: impl FnOnce(&Tensor)) -> Result<(), KernelError> {
         let tops = self.tops.copy();
         maximum(&tops);
         if !FastPath::Logp.is_enabled() {
@@ -85,7 +85,7 @@ impl Distributions {
     }
 
     /// The log-probability of each target and the entropy of each row, f32 `[rows]`.
-    pub fn scores(&self) -> Result<[Tensor; 2], String> {
+    pub fn scores(&self) -> Result<[Tensor; 2], KernelError> {
         if let Variant::Gpu(machine) = Variant::of(&self.targets)?.or_fallback(FastPath::Logp) {
             let [mut logp, mut entropy] =
                 [(); 2].map(|()| Tensor::empty(self.tops.size(), (Kind::Float, self.tops.device())));
@@ -110,7 +110,7 @@ impl Distributions {
         d_logp: &Tensor,
         d_entropy: Option<&Tensor>,
         kind: Kind,
-    ) -> Result<Tensor, String> {
+    ) -> Result<Tensor, KernelError> {
         if !FastPath::Logp.is_enabled() {
             let d_logits = self.gradient_plainly(logits, first, d_logp, d_entropy);
             return Ok(d_logits.to_kind(kind));
@@ -144,11 +144,11 @@ impl Distributions {
         Ok(d_logits)
     }
 
-    fn on_gpu(&self, launch: impl FnOnce(Sums) -> Result<(), String>) -> Result<(), String> {
+    fn on_gpu(&self, launch: impl FnOnce(Sums) -> Result<(), KernelError>) -> Result<(), KernelError> {
         launch(Sums { tops: Out::of(&mut self.tops.shallow_clone())?, sums: Out::of(&mut self.sums.shallow_clone())? })
     }
 
-    fn chunk<'a>(&'a self, logits: &'a Tensor, first: i64) -> Result<Chunk<'a>, String> {
+    fn chunk<'a>(&'a self, logits: &'a Tensor, first: i64) -> Result<Chunk<'a>, KernelError> {
         Ok(Chunk {
             logits: Span::of(logits)?,
             width: logits.size()[1] as usize,
@@ -258,7 +258,7 @@ mod tests {
     use crate::variant::trials::{assert_near, numbers};
 
     #[test]
-    fn chunks_on_the_cpu_give_the_plain_scores_and_gradients() -> Result<(), String> {
+    fn chunks_on_the_cpu_give_the_plain_scores_and_gradients() -> Result<(), KernelError> {
         let logits = (numbers(1, &[3, 1500]) * 20.0).to_kind(Kind::Float);
         let (targets, chunks) = ([0i64, 700, 1499], [(0, 3), (3, 1100), (1103, 397)]);
         let mut known = Distributions::new(&Tensor::from_slice(&targets), 0.7);

@@ -1,6 +1,7 @@
 //! Launchers of the CUDA kernels for log-probabilities and entropies.
 
 use super::LogitTransform;
+use crate::KernelError;
 use crate::cuda::{Floats, Kernel, Machine, Out, Real, Span, launch, sources};
 
 const THREADS: u32 = 256;
@@ -99,7 +100,7 @@ struct GradientArguments {
 }
 
 impl Chunk<'_> {
-    fn arguments(&self, rows: usize) -> Result<ChunkArguments, String> {
+    fn arguments(&self, rows: usize) -> Result<ChunkArguments, KernelError> {
         self.logits.expect_len(rows * self.width, "logits")?;
         self.targets.expect_len(rows, "targets")?;
         Ok(ChunkArguments {
@@ -118,7 +119,7 @@ impl Sums<'_> {
         self.tops.len()
     }
 
-    fn arguments(&self) -> Result<SumsArguments, String> {
+    fn arguments(&self) -> Result<SumsArguments, KernelError> {
         self.sums.expect_len(3 * self.rows(), "sums")?;
         Ok(SumsArguments { tops: self.tops.start(), sums: self.sums.start(), rows: self.rows() as i64 })
     }
@@ -128,7 +129,7 @@ impl Sums<'_> {
     }
 
     /// Accumulates a chunk.
-    pub fn fold(&mut self, machine: &impl Machine, chunk: &Chunk, mode: FoldMode) -> Result<(), String> {
+    pub fn fold(&mut self, machine: &impl Machine, chunk: &Chunk, mode: FoldMode) -> Result<(), KernelError> {
         let arguments = FoldArguments {
             chunk: chunk.arguments(self.rows())?,
             all: self.arguments()?,
@@ -139,7 +140,7 @@ impl Sums<'_> {
     }
 
     /// Rescales the sums to `tops`, `[rows]`, the largest logits of whole rows.
-    pub fn rescale(&mut self, machine: &impl Machine, tops: Span<f64>) -> Result<(), String> {
+    pub fn rescale(&mut self, machine: &impl Machine, tops: Span<f64>) -> Result<(), KernelError> {
         tops.expect_len(self.rows(), "largest logits")?;
         let arguments = RescaleArguments { all: self.arguments()?, tops: tops.start() };
         // SAFETY: the struct mirrors the kernel's, and the sizes fit.
@@ -147,7 +148,7 @@ impl Sums<'_> {
     }
 
     /// Log-probabilities of the targets and, optionally, entropies in nats, `[rows]`, after all chunks.
-    pub fn scores(&self, machine: &impl Machine, logp: Out<f32>, entropy: Option<Out<f32>>) -> Result<(), String> {
+    pub fn scores(&self, machine: &impl Machine, logp: Out<f32>, entropy: Option<Out<f32>>) -> Result<(), KernelError> {
         logp.expect_len(self.rows(), "log-probabilities")?;
         if let Some(entropy) = &entropy {
             entropy.expect_len(self.rows(), "entropies")?;
@@ -169,7 +170,7 @@ impl Sums<'_> {
         d_logp: Span<f32>,
         d_entropy: Option<Span<f32>>,
         d_logits: Out<Real>,
-    ) -> Result<(), String> {
+    ) -> Result<(), KernelError> {
         d_logp.expect_len(self.rows(), "gradients of log-probabilities")?;
         if let Some(d_entropy) = &d_entropy {
             d_entropy.expect_len(self.rows(), "gradients of entropies")?;

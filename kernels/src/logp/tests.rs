@@ -5,6 +5,7 @@ use tch::{Device, Kind, Tensor};
 
 use super::gpu::{Chunk, FoldMode, Sums};
 use super::*;
+use crate::KernelError;
 use crate::cuda::host::Host;
 use crate::cuda::{Out, Span};
 
@@ -41,7 +42,7 @@ impl Batch {
         Batch { rule, targets, ranks }
     }
 
-    fn chunk<'a>(&'a self, logits: &'a Tensor, first: usize) -> Result<Chunk<'a>, String> {
+    fn chunk<'a>(&'a self, logits: &'a Tensor, first: usize) -> Result<Chunk<'a>, KernelError> {
         Ok(Chunk {
             logits: Span::of(logits)?,
             width: logits.size()[1] as usize,
@@ -52,7 +53,7 @@ impl Batch {
     }
 
     /// Scores as all ranks see them, and the gradient of all logits.
-    fn run(&mut self, d_logp: &Tensor, d_entropy: &Tensor) -> Result<[Tensor; 3], String> {
+    fn run(&mut self, d_logp: &Tensor, d_entropy: &Tensor) -> Result<[Tensor; 3], KernelError> {
         let rows = d_logp.size()[0];
         let mut ranks = std::mem::take(&mut self.ranks);
         for rank in &mut ranks {
@@ -116,7 +117,7 @@ proptest! {
         let rule = LogitTransform { cap, temperature };
         let [d_logp, d_entropy] = [(); 2].map(|()| Tensor::randn([rows], (Kind::Float, Device::Cpu)));
         let mut batch = Batch::new(&logits, Tensor::from_slice(&targets), rule, &parts);
-        let [logp, entropy, gradient] = batch.run(&d_logp, &d_entropy).map_err(TestCaseError::fail)?;
+        let [logp, entropy, gradient] = batch.run(&d_logp, &d_entropy)?;
         for row in 0..rows {
             // The impossible token may be another row's target, where a gradient has no meaning.
             let values: Vec<f32> = Vec::try_from(logits.get(row).to_kind(Kind::Float)).expect("a row");

@@ -4,6 +4,7 @@ use tch::{Kind, Tensor};
 
 use super::gpu::DeviceOrder;
 use super::{MoePath, StackedMatrices};
+use crate::KernelError;
 use crate::cuda::{Bf16, Kernel, Out, Span, launch, sources};
 use crate::nf4::Nf4Layout;
 
@@ -83,7 +84,7 @@ impl DeviceOrder {
         x: &Tensor,
         weights: &dyn StackedMatrices,
         onto: Option<Tensor>,
-    ) -> Result<Tensor, String> {
+    ) -> Result<Tensor, KernelError> {
         if let (Direction::Forward, MoePath::SmallTiles) = (direction, self.path)
             && let Some(nf4) = weights.nf4()
             && let Some((start, layout)) = nf4.words()
@@ -102,7 +103,7 @@ impl DeviceOrder {
             (depth | columns) % 8 == 0 && (x.data_ptr() as usize | weights.data_ptr() as usize).is_multiple_of(16);
         if self.path == MoePath::Torch && onto.is_none() && is_aligned && x.numel() > 0 {
             let out = x.f_internal_grouped_mm(&right, Some(&self.ends), None, None);
-            return out.map_err(|e| e.to_string());
+            return out.map_err(KernelError::backend);
         }
         let tiled = match (direction, self.path) {
             (Direction::Forward, MoePath::SmallTiles) => FORWARD_SMALL,
@@ -116,7 +117,7 @@ impl DeviceOrder {
         Ok(out)
     }
 
-    pub fn backward_weights(&self, d_weights: &Tensor, x: &Tensor, d_y: &Tensor) -> Result<(), String> {
+    pub fn backward_weights(&self, d_weights: &Tensor, x: &Tensor, d_y: &Tensor) -> Result<(), KernelError> {
         let (outputs, inputs, mut sums) = (d_y.size()[1], x.size()[1], d_weights.shallow_clone());
         let sums = Out::<f32>::of(&mut sums)?;
         let len = self.experts * outputs * inputs;
@@ -142,7 +143,7 @@ impl DeviceOrder {
         weights: u64,
         [depth, columns]: [i64; 2],
         onto: Option<Tensor>,
-    ) -> Result<(Tensor, ProductArguments), String> {
+    ) -> Result<(Tensor, ProductArguments), KernelError> {
         let accumulates = onto.is_some().into();
         let empty = || Tensor::empty([self.rows(), columns], (Kind::BFloat16, x.device()));
         let mut out = onto.unwrap_or_else(empty);
@@ -171,9 +172,9 @@ impl DeviceOrder {
     }
 
     /// The address of a matrix that must be `[rows, width]`.
-    fn start_of(&self, matrix: &Span<Bf16>, width: i64) -> Result<u64, String> {
+    fn start_of(&self, matrix: &Span<Bf16>, width: i64) -> Result<u64, KernelError> {
         if width >= WIDEST {
-            return Err(format!("{width} columns are too many for a grouped GEMM"));
+            return Err(KernelError::unsupported(format!("{width} columns are too many for a grouped GEMM")));
         }
         matrix.expect_len((self.rows() * width) as usize, "elements of rows")?;
         Ok(matrix.start())

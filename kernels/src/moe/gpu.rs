@@ -5,6 +5,7 @@ use std::ops::Range;
 use tch::{Device, Kind, Tensor};
 
 use super::MoePath;
+use crate::KernelError;
 use crate::cuda::{Floats, Kernel, Machine, Out, Real, Span, gpu, launch, sources};
 
 const THREADS: u32 = 256;
@@ -70,11 +71,11 @@ struct DotsArguments {
 }
 
 impl DeviceOrder {
-    pub fn new(path: MoePath, selected: &Tensor, local: Range<usize>) -> Result<Self, String> {
-        let (tokens, top_k) = selected.size2().map_err(|e| e.to_string())?;
+    pub fn new(path: MoePath, selected: &Tensor, local: Range<usize>) -> Result<Self, KernelError> {
+        let (tokens, top_k) = selected.size2().map_err(KernelError::backend)?;
         let (experts, count) = (local.len() as i64, tokens * top_k);
         if experts == 0 || count >= 1 << 30 {
-            return Err(format!("{count} tokens cannot go to {experts} experts"));
+            return Err(KernelError::unsupported(format!("{count} tokens cannot go to {experts} experts")));
         }
         let like = (Kind::Int, selected.device());
         let order = DeviceOrder {
@@ -97,19 +98,19 @@ impl DeviceOrder {
         Ok(order)
     }
 
-    pub fn permute(&self, x: &Tensor) -> Result<Tensor, String> {
+    pub fn permute(&self, x: &Tensor) -> Result<Tensor, KernelError> {
         self.moved(&PERMUTE, x, [self.tokens, self.rows()], None)
     }
 
-    pub fn combine(&self, rows: &Tensor, weights: Option<&Tensor>) -> Result<Tensor, String> {
+    pub fn combine(&self, rows: &Tensor, weights: Option<&Tensor>) -> Result<Tensor, KernelError> {
         self.moved(&COMBINE, rows, [self.rows(), self.tokens], weights)
     }
 
-    pub fn scale(&self, rows: &Tensor, weights: &Tensor) -> Result<Tensor, String> {
+    pub fn scale(&self, rows: &Tensor, weights: &Tensor) -> Result<Tensor, KernelError> {
         self.moved(&SCALE, rows, [self.rows(); 2], Some(weights))
     }
 
-    pub fn dots(&self, left: &Tensor, right: &Tensor) -> Result<Tensor, String> {
+    pub fn dots(&self, left: &Tensor, right: &Tensor) -> Result<Tensor, KernelError> {
         let (width, like) = (left.size()[1], (Kind::Float, left.device()));
         let mut out = Tensor::empty([self.tokens, self.top_k], like);
         let [left, right] = [Span::<Real>::of(left)?, Span::of(right)?];
@@ -133,7 +134,7 @@ impl DeviceOrder {
         self.tokens * self.top_k
     }
 
-    pub fn machine(&self) -> Result<Box<dyn Machine>, String> {
+    pub fn machine(&self) -> Result<Box<dyn Machine>, KernelError> {
         machine(self.ends.device())
     }
 
@@ -144,7 +145,7 @@ impl DeviceOrder {
         from: &Tensor,
         [read, written]: [i64; 2],
         weights: Option<&Tensor>,
-    ) -> Result<Tensor, String> {
+    ) -> Result<Tensor, KernelError> {
         let width = from.size()[1];
         let mut to = Tensor::empty([written, width], (from.kind(), from.device()));
         let (from, weights) = (Span::<Real>::of(from)?, weights.map(Span::<f32>::of));
@@ -166,7 +167,7 @@ impl DeviceOrder {
         Ok(to)
     }
 
-    fn permutation(&self) -> Result<Permutation, String> {
+    fn permutation(&self) -> Result<Permutation, KernelError> {
         let [indices, ends] = [Span::<i32>::of(&self.indices)?, Span::of(&self.ends)?];
         Ok(self.at(indices.start(), ends.start()))
     }
@@ -184,11 +185,11 @@ impl DeviceOrder {
 }
 
 /// The target of launches for tensors on a device.
-pub(super) fn machine(device: Device) -> Result<Box<dyn Machine>, String> {
+pub(super) fn machine(device: Device) -> Result<Box<dyn Machine>, KernelError> {
     match device {
         Device::Cuda(ordinal) => Ok(Box::new(gpu(ordinal)?)),
         #[cfg(test)]
         Device::Cpu => Ok(Box::new(crate::cuda::host::Host)),
-        _ => Err(format!("the MoE kernels need a GPU, not {device:?}")),
+        _ => Err(KernelError::invalid(format!("the MoE kernels need a GPU, not {device:?}"))),
     }
 }

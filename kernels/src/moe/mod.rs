@@ -15,9 +15,9 @@ use std::ops::Range;
 
 use tch::{Device, Kind, Tensor};
 
-use crate::FastPath;
 use crate::cuda::is_ampere_or_later;
 use crate::nf4::Nf4;
+use crate::{FastPath, KernelError};
 use gemm::Direction;
 pub use routing::{LEAST_SUM, Routes, row_sums};
 
@@ -86,7 +86,7 @@ enum Order {
 
 impl Dispatch {
     /// Sorts the copies that `selected`, i64 `[tokens, k]`, sends to the `local` experts.
-    pub fn new(path: MoePath, selected: &Tensor, local: Range<usize>) -> Result<Dispatch, String> {
+    pub fn new(path: MoePath, selected: &Tensor, local: Range<usize>) -> Result<Dispatch, KernelError> {
         Ok(Dispatch(match path {
             MoePath::Loop => Order::Host(looped::HostOrder::new(selected, local)),
             _ => Order::Device(gpu::DeviceOrder::new(path, selected, local)?),
@@ -102,7 +102,7 @@ impl Dispatch {
     }
 
     /// Each row's token of `x`, `[tokens, width]`: `[rows, width]`.
-    pub fn permute(&self, x: &Tensor) -> Result<Tensor, String> {
+    pub fn permute(&self, x: &Tensor) -> Result<Tensor, KernelError> {
         match &self.0 {
             Order::Host(order) => Ok(order.permute(x)),
             Order::Device(order) => order.permute(x),
@@ -111,7 +111,7 @@ impl Dispatch {
 
     /// The sum of each token's rows, times `weights`, `[tokens, k]`, if given: `[tokens, width]`. It adds in f32 at least, in the
     /// order of the token's choices, and rounds once.
-    pub fn combine(&self, rows: &Tensor, weights: Option<&Tensor>) -> Result<Tensor, String> {
+    pub fn combine(&self, rows: &Tensor, weights: Option<&Tensor>) -> Result<Tensor, KernelError> {
         match &self.0 {
             Order::Host(order) => Ok(order.combine(rows, weights)),
             Order::Device(order) => order.combine(rows, weights),
@@ -119,7 +119,7 @@ impl Dispatch {
     }
 
     /// Each row times the weight of its copy in `weights`, `[tokens, k]`.
-    pub fn scale(&self, rows: &Tensor, weights: &Tensor) -> Result<Tensor, String> {
+    pub fn scale(&self, rows: &Tensor, weights: &Tensor) -> Result<Tensor, KernelError> {
         match &self.0 {
             Order::Host(order) => Ok(order.scale(rows, weights)),
             Order::Device(order) => order.scale(rows, weights),
@@ -127,7 +127,7 @@ impl Dispatch {
     }
 
     /// The dot product of each copy's rows, `[tokens, k]` in f32 at least; 0 for the experts of other ranks.
-    pub fn dots(&self, left: &Tensor, right: &Tensor) -> Result<Tensor, String> {
+    pub fn dots(&self, left: &Tensor, right: &Tensor) -> Result<Tensor, KernelError> {
         match &self.0 {
             Order::Host(order) => Ok(order.dots(left, right)),
             Order::Device(order) => order.dots(left, right),
@@ -135,7 +135,12 @@ impl Dispatch {
     }
 
     /// `x Wᵀ` with each row's expert, `[rows, outputs]`, added to `onto` if given.
-    pub fn forward(&self, x: &Tensor, weights: &dyn StackedMatrices, onto: Option<Tensor>) -> Result<Tensor, String> {
+    pub fn forward(
+        &self,
+        x: &Tensor,
+        weights: &dyn StackedMatrices,
+        onto: Option<Tensor>,
+    ) -> Result<Tensor, KernelError> {
         self.product(Direction::Forward, x, weights, onto)
     }
 
@@ -145,12 +150,12 @@ impl Dispatch {
         d_y: &Tensor,
         weights: &dyn StackedMatrices,
         onto: Option<Tensor>,
-    ) -> Result<Tensor, String> {
+    ) -> Result<Tensor, KernelError> {
         self.product(Direction::Backward, d_y, weights, onto)
     }
 
     /// Adds `d_yᵀ x` of each expert's rows to its part of `d_weights`, `[experts · outputs, inputs]` in f32 at least.
-    pub fn backward_weights(&self, d_weights: &Tensor, x: &Tensor, d_y: &Tensor) -> Result<(), String> {
+    pub fn backward_weights(&self, d_weights: &Tensor, x: &Tensor, d_y: &Tensor) -> Result<(), KernelError> {
         match &self.0 {
             Order::Host(order) => order.backward_weights(d_weights, x, d_y),
             Order::Device(order) => order.backward_weights(d_weights, x, d_y)?,
@@ -164,7 +169,7 @@ impl Dispatch {
         x: &Tensor,
         weights: &dyn StackedMatrices,
         onto: Option<Tensor>,
-    ) -> Result<Tensor, String> {
+    ) -> Result<Tensor, KernelError> {
         match &self.0 {
             Order::Host(order) => Ok(order.product(direction, x, weights, onto)),
             Order::Device(order) => order.product(direction, x, weights, onto),

@@ -5,6 +5,7 @@ use tch::{Kind, Tensor};
 
 use super::gpu::machine;
 use super::{MOST_EXPERTS, MoePath, wide};
+use crate::KernelError;
 use crate::cuda::{Floats, Kernel, Out, Real, Span, launch, sources};
 
 /// Added to sums of scores, since sigmoids may all be 0.
@@ -45,7 +46,12 @@ struct RouteArguments {
 impl Routes {
     /// Routes tokens by their `logits`, `[tokens, experts]`. `selection_bias` is added to sigmoid scores for the selection only;
     /// it is empty for zeros.
-    pub fn new(path: MoePath, rule: &RouterRule, selection_bias: &[f32], logits: &Tensor) -> Result<Routes, String> {
+    pub fn new(
+        path: MoePath,
+        rule: &RouterRule,
+        selection_bias: &[f32],
+        logits: &Tensor,
+    ) -> Result<Routes, KernelError> {
         match path {
             MoePath::Loop => Ok(Routes::unfused(rule, selection_bias, logits)),
             _ => Routes::fused(rule, selection_bias, logits),
@@ -83,7 +89,7 @@ impl Routes {
         Routes { weights: weights * rule.factor, scores, experts, top_scores }
     }
 
-    fn fused(rule: &RouterRule, selection_bias: &[f32], logits: &Tensor) -> Result<Routes, String> {
+    fn fused(rule: &RouterRule, selection_bias: &[f32], logits: &Tensor) -> Result<Routes, KernelError> {
         let (tokens, device) = (logits.size()[0], logits.device());
         let (groups, top_groups) = match rule.scoring {
             Scoring::Softmax => (0, 0),
@@ -92,7 +98,7 @@ impl Routes {
         let has_whole_groups = groups == 0 || rule.experts.is_multiple_of(groups);
         let fits = rule.experts <= MOST_EXPERTS && rule.top_k.max(2 * groups) <= rule.experts;
         if !fits || !has_whole_groups {
-            return Err(format!("the routing kernel does not support {rule:?}"));
+            return Err(KernelError::unsupported(format!("the routing kernel does not support {rule:?}")));
         }
         let empty = |width: usize, kind| Tensor::empty([tokens, width as i64], (kind, device));
         let mut routes = Routes {

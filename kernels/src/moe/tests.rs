@@ -6,9 +6,9 @@ use rlhf_checkpoint::routing::{RouterRule, Scoring};
 use tch::{Kind, Tensor};
 
 use super::{Dispatch, MoePath, Routes, StackedMatrices};
-use crate::Variant;
 use crate::nf4::Nf4;
 use crate::variant::trials::{assert_near, numbers};
+use crate::{KernelError, Variant};
 
 const PATHS: [MoePath; 4] = [MoePath::Loop, MoePath::SmallTiles, MoePath::LargeTiles, MoePath::Torch];
 
@@ -27,7 +27,12 @@ fn choices(tokens: i64, experts: i64) -> Tensor {
 }
 
 /// Compares a weighted linear layer of experts, and its gradients, with formulas over all experts and tokens.
-fn check(paths: &[MoePath], selected: &Tensor, local: Range<usize>, [outputs, inputs]: [i64; 2]) -> Result<(), String> {
+fn check(
+    paths: &[MoePath],
+    selected: &Tensor,
+    local: Range<usize>,
+    [outputs, inputs]: [i64; 2],
+) -> Result<(), KernelError> {
     let (tokens, experts) = (selected.size()[0], local.len() as i64);
     let (x, d_y) = (numbers(1, &[tokens, inputs]), numbers(2, &[tokens, outputs]));
     let (matrices, weights) = (numbers(3, &[experts, outputs, inputs]), numbers(4, &[tokens, 2]));
@@ -59,26 +64,26 @@ fn check(paths: &[MoePath], selected: &Tensor, local: Range<usize>, [outputs, in
 }
 
 #[test]
-fn experts_multiply_their_rows_across_tiles_and_pipeline_stages() -> Result<(), String> {
+fn experts_multiply_their_rows_across_tiles_and_pipeline_stages() -> Result<(), KernelError> {
     check(&PATHS, &choices(131, 4), 0..4, [136, 8])?;
     check(&PATHS, &choices(9, 4), 0..4, [8, 328])
 }
 
 #[test]
-fn widths_need_no_alignment() -> Result<(), String> {
+fn widths_need_no_alignment() -> Result<(), KernelError> {
     check(&PATHS, &choices(5, 4), 0..4, [13, 1])?;
     check(&PATHS, &choices(5, 4), 0..4, [6, 35])
 }
 
 #[test]
-fn a_rank_computes_its_own_experts_even_without_tokens() -> Result<(), String> {
+fn a_rank_computes_its_own_experts_even_without_tokens() -> Result<(), KernelError> {
     check(&PATHS, &choices(20, 6), 2..5, [8, 16])?;
     check(&PATHS, &choices(3, 6), 2..3, [8, 16])?;
     check(&PATHS, &choices(0, 6), 0..6, [8, 16])
 }
 
 #[test]
-fn tiles_are_found_among_more_experts_than_a_warp_has_lanes() -> Result<(), String> {
+fn tiles_are_found_among_more_experts_than_a_warp_has_lanes() -> Result<(), KernelError> {
     check(&[MoePath::SmallTiles], &choices(36, 75), 0..75, [8, 8])
 }
 
@@ -96,7 +101,7 @@ impl StackedMatrices for Quantised {
 }
 
 #[test]
-fn decoding_reads_nf4_with_the_bits_of_the_dequantised_matrix() -> Result<(), String> {
+fn decoding_reads_nf4_with_the_bits_of_the_dequantised_matrix() -> Result<(), KernelError> {
     let dispatch = Dispatch::new(MoePath::SmallTiles, &choices(3, 4), 0..4)?;
     for columns in [0..64, 72..392] {
         let x = dispatch.permute(&bf16(&numbers(1, &[3, columns.len() as i64])))?;
@@ -111,7 +116,7 @@ fn decoding_reads_nf4_with_the_bits_of_the_dequantised_matrix() -> Result<(), St
 }
 
 #[test]
-fn the_combine_rounds_once() -> Result<(), String> {
+fn the_combine_rounds_once() -> Result<(), KernelError> {
     // In bf16, 256 + 1 is 256.
     let weights = Tensor::from_slice(&[256f32, 1.0, 1.0]).view([1, 3]);
     let selected = Tensor::from_slice(&[0i64, 1, 2]).view([1, 3]);
@@ -125,7 +130,7 @@ fn the_combine_rounds_once() -> Result<(), String> {
 }
 
 #[test]
-fn the_routing_kernel_selects_and_weighs_as_libtorch() -> Result<(), String> {
+fn the_routing_kernel_selects_and_weighs_as_libtorch() -> Result<(), KernelError> {
     let sigmoid = |groups, top_groups| Scoring::Sigmoid { groups, top_groups };
     for (experts, scoring, normalised) in [
         (5, Scoring::Softmax, false),
@@ -148,7 +153,7 @@ fn the_routing_kernel_selects_and_weighs_as_libtorch() -> Result<(), String> {
         // Padding rows of a decode step hold anything.
         for value in [0.0, f64::NAN] {
             let tied = Routes::new(MoePath::SmallTiles, &rule, &[], &logits.full_like(value))?;
-            let first = Vec::<i64>::try_from(tied.experts.get(0)).map_err(|e| e.to_string())?;
+            let first = Vec::<i64>::try_from(tied.experts.get(0)).map_err(KernelError::backend)?;
             assert!(value.is_nan() || first == [0, 1, 2, 3], "{first:?}");
             assert!(first.iter().all(|e| (0..experts as i64).contains(e)));
         }

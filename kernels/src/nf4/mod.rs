@@ -13,7 +13,7 @@ use crate::cuda::{Floats, Kernel, Out, Real, Span, launch, sources};
 use crate::parallel::for_each_row;
 use crate::slices::{AsF32, Output, map_rows, slice, slice_mut};
 use crate::storage::{Elements, Matrix};
-use crate::{FastPath, Variant};
+use crate::{FastPath, KernelError, Variant};
 
 /// Weights that share a scale.
 const BLOCK: usize = 64;
@@ -140,7 +140,7 @@ impl Nf4 {
 
 impl Variant {
     /// Dequantises the weights into `out`, `[rows, columns]`.
-    pub fn expand(&self, weights: &Nf4, out: &mut Tensor) -> Result<(), String> {
+    pub fn expand(&self, weights: &Nf4, out: &mut Tensor) -> Result<(), KernelError> {
         let [rows, columns] = weights.size();
         assert_eq!(out.size(), [rows, columns]);
         if let Variant::Reference = self.or_fallback(FastPath::Nf4) {
@@ -210,7 +210,7 @@ mod tests {
     use crate::variant::trials::{all, assert_near, numbers};
 
     #[test]
-    fn any_columns_have_the_nearest_normal_quantiles_of_their_blocks() -> Result<(), String> {
+    fn any_columns_have_the_nearest_normal_quantiles_of_their_blocks() -> Result<(), KernelError> {
         let last = 1.0 - (1.0 / 30.0 + 1.0 / 32.0) / 2.0;
         let side = |count| Tensor::linspace(0.5, last, count, tch::kind::DOUBLE_CPU).special_ndtri();
         let levels = Tensor::cat(&[-side(8), side(9)], 0) / side(9).max();

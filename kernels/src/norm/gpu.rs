@@ -5,6 +5,7 @@ pub use rlhf_checkpoint::NormKind;
 use rlhf_checkpoint::config;
 use tch::Tensor;
 
+use crate::KernelError;
 use crate::cuda::{Floats, Kernel, Machine, Out, Real, Span, launch, sources};
 
 const THREADS: u32 = 256;
@@ -59,7 +60,7 @@ struct BackwardArguments {
 
 impl<'a> Norm<'a> {
     /// A model's norm with these weights.
-    pub fn of(rule: &config::Norm, weight: &'a Tensor, bias: Option<&'a Tensor>) -> Result<Self, String> {
+    pub fn of(rule: &config::Norm, weight: &'a Tensor, bias: Option<&'a Tensor>) -> Result<Self, KernelError> {
         Ok(Norm {
             kind: rule.kind,
             weight: Span::of(weight)?,
@@ -77,7 +78,7 @@ impl<'a> Norm<'a> {
         d_y: Span<Real>,
         d_x: Out<Real>,
         parts: Out<f32>,
-    ) -> Result<(), String> {
+    ) -> Result<(), KernelError> {
         let width = self.weight.len();
         d_y.expect_len(x.len(), "output gradients")?;
         d_x.expect_len(x.len(), "input gradients")?;
@@ -99,12 +100,12 @@ impl<'a> Norm<'a> {
     }
 
     /// `y = norm(x)` for rows of `width` elements.
-    pub fn write(&self, machine: &impl Machine, x: Span<Real>, y: Out<Real>) -> Result<(), String> {
+    pub fn write(&self, machine: &impl Machine, x: Span<Real>, y: Out<Real>) -> Result<(), KernelError> {
         self.run(machine, self.arguments(x.floats(), &y), x, y)
     }
 
     /// `y += norm(x)`: a post-norm fused with the residual add.
-    pub fn add(&self, machine: &impl Machine, x: Span<Real>, y: Out<Real>) -> Result<(), String> {
+    pub fn add(&self, machine: &impl Machine, x: Span<Real>, y: Out<Real>) -> Result<(), KernelError> {
         self.run(machine, NormArguments { accumulate: 1, ..self.arguments(x.floats(), &y) }, x, y)
     }
 
@@ -115,7 +116,7 @@ impl<'a> Norm<'a> {
         branch: Span<Real>,
         residual: Out<Real>,
         y: Out<Real>,
-    ) -> Result<(), String> {
+    ) -> Result<(), KernelError> {
         residual.expect_len(branch.len(), "elements of the residual")?;
         let arguments = NormArguments { branch: branch.floats(), ..self.arguments(residual.floats(), &y) };
         self.run(machine, arguments, branch, y)
@@ -136,7 +137,13 @@ impl<'a> Norm<'a> {
     }
 
     /// Checks the sizes of the input `x` and the output `y` that `arguments` point to, and launches the kernel.
-    fn run(&self, machine: &impl Machine, arguments: NormArguments, x: Span<Real>, y: Out<Real>) -> Result<(), String> {
+    fn run(
+        &self,
+        machine: &impl Machine,
+        arguments: NormArguments,
+        x: Span<Real>,
+        y: Out<Real>,
+    ) -> Result<(), KernelError> {
         let width = self.weight.len();
         let rows = x.len().checked_div(width).unwrap_or(0);
         x.expect_len(rows * width, "inputs: whole rows")?;

@@ -4,6 +4,7 @@ use proptest::prelude::*;
 use tch::{Device, Kind, Tensor};
 
 use super::gpu::*;
+use crate::KernelError;
 use crate::cuda::host::Host;
 use crate::cuda::{Out, Span};
 use crate::norm::layer_norm;
@@ -38,7 +39,7 @@ proptest! {
             let (x, y) = (Span::of(&x)?, Out::of(&mut ours)?);
             if accumulate { norm.add(&Host, x, y) } else { norm.write(&Host, x, y) }
         };
-        run().map_err(TestCaseError::fail)?;
+        run()?;
 
         let panels = Panels::from_rows(&numbers(&x), width as usize);
         let mut normed = Panels::new(width as usize);
@@ -59,7 +60,7 @@ proptest! {
 }
 
 #[test]
-fn rows_that_are_not_whole_are_refused() -> Result<(), String> {
+fn rows_that_are_not_whole_are_refused() -> Result<(), KernelError> {
     let (x, weight) = (Tensor::ones([7], tch::kind::FLOAT_CPU), Tensor::ones([3], tch::kind::FLOAT_CPU));
     let norm = Norm { kind: NormKind::Rms, weight: Span::of(&weight)?, bias: None, offset: 0.0, eps: 1e-5 };
     assert!(norm.write(&Host, Span::of(&x)?, Out::of(&mut x.copy())?).is_err());
@@ -67,7 +68,7 @@ fn rows_that_are_not_whole_are_refused() -> Result<(), String> {
 }
 
 #[test]
-fn write_sum_gives_the_bits_of_an_addition_and_a_norm() -> Result<(), String> {
+fn write_sum_gives_the_bits_of_an_addition_and_a_norm() -> Result<(), KernelError> {
     let dtypes = [(Kind::Float, Kind::Float), (Kind::BFloat16, Kind::BFloat16), (Kind::BFloat16, Kind::Float)];
     for (dtype, residual_dtype) in dtypes {
         for (kind, width) in [(NormKind::Rms, 2048), (NormKind::Rms, 7), (NormKind::Layer, 1031)] {

@@ -13,14 +13,14 @@ use crate::math::sum_of;
 use crate::parallel::{SharedSlice, rows_per_chunk};
 use crate::slices::{AsF32, Output, map_chunks, map_rows};
 use crate::variant::widened;
-use crate::{FastPath, Variant};
+use crate::{FastPath, KernelError, Variant};
 
 /// Partial sums of the weight's gradient on a GPU: enough thread blocks to fill one.
 const PARTS: i64 = 1024;
 
 impl Variant {
     /// Normalises each row of `x`, `[rows, width]`.
-    pub fn norm(&self, rule: &Norm, x: &Tensor, weight: &Tensor, bias: Option<&Tensor>) -> Result<Tensor, String> {
+    pub fn norm(&self, rule: &Norm, x: &Tensor, weight: &Tensor, bias: Option<&Tensor>) -> Result<Tensor, KernelError> {
         self.norm_as(x.kind(), rule, x, weight, bias)
     }
 
@@ -32,7 +32,7 @@ impl Variant {
         x: &Tensor,
         weight: &Tensor,
         bias: Option<&Tensor>,
-    ) -> Result<Tensor, String> {
+    ) -> Result<Tensor, KernelError> {
         let mut y = Tensor::empty(x.size(), (kind, x.device()));
         match self.or_fallback(FastPath::Norm) {
             Variant::Reference => {
@@ -67,7 +67,7 @@ impl Variant {
         weight: &Tensor,
         d_y: &Tensor,
         d_x: &mut Tensor,
-    ) -> Result<Tensor, String> {
+    ) -> Result<Tensor, KernelError> {
         let (rows, width) = (x.size()[0], x.size()[1]);
         match self.or_fallback(FastPath::Norm) {
             Variant::Reference => {
@@ -170,7 +170,7 @@ mod tests {
     use crate::variant::trials::{all, assert_near, numbers};
 
     #[test]
-    fn every_variant_gives_the_norms_and_gradients_of_libtorch() -> Result<(), String> {
+    fn every_variant_gives_the_norms_and_gradients_of_libtorch() -> Result<(), KernelError> {
         for (norm, offset) in [(NormKind::Rms, 1.0), (NormKind::Layer, 0.0)] {
             let rule = Norm { kind: norm, eps: 1e-3, offset };
             for [rows, width] in [[0, 4], [35, 1030], [1030, 7]] {

@@ -4,8 +4,8 @@ use rlhf_checkpoint::NormKind;
 use rlhf_checkpoint::config::Norm;
 use tch::{Kind, Tensor};
 
-use crate::FastPath;
 use crate::cuda::{self, Kernel, Machine, Out, Real, Span, launch, sources};
+use crate::{FastPath, KernelError};
 
 const WARPS: i64 = 4;
 /// Elements of a head at most: eight for each lane.
@@ -71,7 +71,7 @@ impl QkNormRope<'_> {
         machine: &impl Machine,
         qkv: &mut Tensor,
         unnormed: Option<&mut [Tensor; 2]>,
-    ) -> Result<(), String> {
+    ) -> Result<(), KernelError> {
         let arguments = self.arguments(qkv, unnormed.as_deref())?;
         // SAFETY: the struct mirrors the kernel's, and the sizes fit.
         unsafe { launch(machine, &FORWARD, self.grid(qkv), &arguments) }
@@ -84,7 +84,7 @@ impl QkNormRope<'_> {
         machine: &impl Machine,
         d_qkv: &mut Tensor,
         unnormed: &[Tensor; 2],
-    ) -> Result<Tensor, String> {
+    ) -> Result<Tensor, KernelError> {
         let grid = self.grid(d_qkv);
         let shape = [2, grid[0] as i64 * WARPS, self.dim()];
         let mut parts = Tensor::empty(shape, (Kind::Float, d_qkv.device()));
@@ -113,14 +113,17 @@ impl QkNormRope<'_> {
         [((heads + WARPS - 1) / WARPS).min(BLOCKS) as usize, 2, 1]
     }
 
-    fn arguments(&self, x: &mut Tensor, unnormed: Option<&[Tensor; 2]>) -> Result<PassArguments, String> {
+    fn arguments(&self, x: &mut Tensor, unnormed: Option<&[Tensor; 2]>) -> Result<PassArguments, KernelError> {
         let (rows, pitch, dim, half) = (x.size()[0], x.size()[1], self.dim(), self.half());
         if !self.is_supported()
             || rows * pitch / dim > u32::MAX.into()
             || pitch % 4 != 0
             || (self.heads[0] + self.heads[1]) * dim > pitch
         {
-            return Err(format!("no fused QK norm for {:?} heads of {dim} in rows of {pitch}", self.heads));
+            return Err(KernelError::invalid(format!(
+                "no fused QK norm for {:?} heads of {dim} in rows of {pitch}",
+                self.heads
+            )));
         }
         // The address of `len` elements, aligned to `unit` of them; null without a tensor.
         let start = |tensor: Option<&Tensor>, kind: Kind, len: i64, unit: usize| {
@@ -129,13 +132,13 @@ impl QkNormRope<'_> {
             };
             span.expect_len(len as usize, "elements for a QK norm")?;
             if span.kind() != kind || span.start() % (unit * kind.elt_size_in_bytes()) as u64 != 0 {
-                return Err(format!("a QK norm expected an aligned tensor of {kind:?}"));
+                return Err(KernelError::invalid(format!("a QK norm expected an aligned tensor of {kind:?}")));
             }
             Ok(span.start())
         };
         let heads = |i: usize, column| {
             let (count, unnormed) = (self.heads[i], unnormed.map(|both| &both[i]));
-            Ok::<_, String>(HeadsArguments {
+            Ok::<_, KernelError>(HeadsArguments {
                 weight: start(Some(&self.weights[i]), Kind::BFloat16, dim, 1)?,
                 unnormed: start(unnormed, Kind::BFloat16, rows * count * dim, 4)?,
                 column,
@@ -168,7 +171,7 @@ mod tests {
     use crate::variant::trials::{assert_near, numbers};
 
     #[test]
-    fn the_kernels_are_a_norm_and_a_rotation_with_their_gradients() -> Result<(), String> {
+    fn the_kernels_are_a_norm_and_a_rotation_with_their_gradients() -> Result<(), KernelError> {
         let rule = Norm { kind: NormKind::Rms, eps: 1e-3, offset: 1.0 };
         // The last has more heads than the grid has warps.
         for (rows, heads, dim, half) in

@@ -3,6 +3,7 @@
 
 use tch::Device;
 
+use crate::KernelError;
 use crate::attention::gpu::{KvLayer, KvPointers, PagedLayout};
 use crate::attention::{AttentionShape, TokenSlot};
 use crate::cuda::{Floats, IndexTable, Kernel, Machine, Out, Real, Span, StepCounter, launch, sources};
@@ -98,14 +99,14 @@ struct StoreArguments {
 impl SlotMapping {
     /// Maps `steps` steps: `places` are the tokens of the first, and every step advances each row by one position. No two
     /// tokens end their own span at the same position of one slot.
-    pub fn new(slots: &PagedLayout, places: &[TokenSlot], steps: usize, device: Device) -> Result<Self, String> {
+    pub fn new(slots: &PagedLayout, places: &[TokenSlot], steps: usize, device: Device) -> Result<Self, KernelError> {
         let mut writes = SlotMapping::idle(slots.shape(), places.len(), device)?;
         writes.refill(slots, places, steps)?;
         Ok(writes)
     }
 
     /// A mapping of `rows` idle rows.
-    pub fn idle(shape: AttentionShape, rows: usize, device: Device) -> Result<Self, String> {
+    pub fn idle(shape: AttentionShape, rows: usize, device: Device) -> Result<Self, KernelError> {
         Ok(SlotMapping {
             shape,
             table: IndexTable::new(&vec![0; 1 + PLACE * rows], device)?,
@@ -116,26 +117,26 @@ impl SlotMapping {
     }
 
     /// Maps the first rows anew, as [`SlotMapping::new`] does; the others are idle. Captured CUDA graphs stay valid.
-    pub fn refill(&mut self, slots: &PagedLayout, places: &[TokenSlot], steps: usize) -> Result<(), String> {
+    pub fn refill(&mut self, slots: &PagedLayout, places: &[TokenSlot], steps: usize) -> Result<(), KernelError> {
         let more = steps.saturating_sub(1);
         let mut entries = Vec::with_capacity(1 + PLACE * self.rows);
         entries.push(steps as i64);
         for place in places {
             let (slot, len) = (place.own.slot, place.own.len);
             slots.check(slot, len + more)?;
-            let at = len.checked_sub(1).ok_or("a row ends its own span")?;
+            let at = len.checked_sub(1).ok_or_else(|| KernelError::invalid("a row ends its own span"))?;
             let first = slots.element(slot, 0, at);
             let next = slots.element(slot, 1, at);
             let page = slots.pages.size();
             let left = page - at % page;
             if steps > left + page {
-                return Err(format!("{steps} steps go beyond the next page of {page} positions"));
+                return Err(KernelError::invalid(format!("{steps} steps go beyond the next page of {page} positions")));
             }
             let later = slots.element(slot, 0, at + left.min(more));
             entries.extend([place.position, first, next - first, left, later].map(|n| n as i64));
         }
         if places.len() > self.rows {
-            return Err(format!("{} places for {} rows", places.len(), self.rows));
+            return Err(KernelError::invalid(format!("{} places for {} rows", places.len(), self.rows)));
         }
         entries.resize(1 + PLACE * self.rows, 0);
         self.table.refill(&entries)?;
@@ -145,7 +146,13 @@ impl SlotMapping {
     }
 
     /// Applies QK norm and RoPE, and writes the queries and the KV cache. `step`, `[1]`, counts the completed steps.
-    pub fn store(&self, machine: &impl Machine, step: Span<i64>, from: &QkvInput, to: QkvOutput) -> Result<(), String> {
+    pub fn store(
+        &self,
+        machine: &impl Machine,
+        step: Span<i64>,
+        from: &QkvInput,
+        to: QkvOutput,
+    ) -> Result<(), KernelError> {
         let AttentionShape { heads, kv_heads, dim, .. } = self.shape;
         let all = heads + 2 * kv_heads;
         from.qkv.expect_len(self.rows * all * dim, "elements of queries, keys and values")?;
@@ -155,7 +162,10 @@ impl SlotMapping {
         if let Some(angles) = &from.angles {
             let there = angles.table.len();
             if there < self.positions * rotary_dim || rotary_dim > dim {
-                return Err(format!("{there} angles of heads of {dim} are not those of {} positions", self.positions));
+                return Err(KernelError::invalid(format!(
+                    "{there} angles of heads of {dim} are not those of {} positions",
+                    self.positions
+                )));
             }
         }
         if let Some(norms) = &from.norms {

@@ -5,6 +5,7 @@ use tch::{Device, Kind, Tensor};
 
 use super::Rotary;
 use super::gpu::{QkNormWeights, QkvInput, QkvOutput, RopeTable, SlotMapping};
+use crate::KernelError;
 use crate::attention::gpu::{CacheContents, KvTensors, PagedLayout};
 use crate::attention::{AttentionShape, Prefix, TokenSlot};
 use crate::cuda::host::Host;
@@ -44,7 +45,7 @@ proptest! {
         let rotary = Rotary::new(&frequencies, 40);
         let mut queries = random(&[count, (heads * dim) as i64]);
 
-        let slots = PagedLayout::new(shape, done + later + 1, &capacities).map_err(TestCaseError::fail)?;
+        let slots = PagedLayout::new(shape, done + later + 1, &capacities)?;
         let empty = Tensor::full([slots.len() as i64], 7.0, (kind, Device::Cpu));
         let (keys, values) = (empty.copy(), empty);
         let mut run = || {
@@ -63,7 +64,7 @@ proptest! {
             let to = QkvOutput { queries: Out::of(&mut queries)?, layer: layers.layer(0) };
             writes.store(&Host, Span::of(&step)?, &from, to)
         };
-        run().map_err(TestCaseError::fail)?;
+        run()?;
 
         let width = (heads + 2 * kv_heads) * dim;
         let mut panels = Panels::from_rows(&numbers(&qkv), width);
@@ -96,7 +97,7 @@ proptest! {
 }
 
 #[test]
-fn places_that_are_not_in_the_cache_and_angles_that_are_missing_are_refused() -> Result<(), String> {
+fn places_that_are_not_in_the_cache_and_angles_that_are_missing_are_refused() -> Result<(), KernelError> {
     let shape = AttentionShape { layers: 1, heads: 1, kv_heads: 1, dim: 4 };
     let slots = PagedLayout::new(shape, 5, &[5])?;
     let place = |slot, len| TokenSlot { position: len, context: None, own: Prefix { slot, len } };

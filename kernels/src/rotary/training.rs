@@ -5,7 +5,7 @@ use tch::Tensor;
 use super::rotate_heads;
 use crate::cuda::{Floats, Kernel, Out, Real, Span, launch, sources};
 use crate::slices::{Output, map_rows, slice};
-use crate::{FastPath, Variant};
+use crate::{FastPath, KernelError, Variant};
 
 const ROTATE: Kernel = sources::ROTARY.kernel("rotary_lines", 128);
 
@@ -24,7 +24,13 @@ struct RotateArguments {
 impl Variant {
     /// Applies RoPE in place to the first `heads` heads of each row of `x`, `[rows, ≥ heads · width]`. `cos` and `sin` are f32
     /// `[rows, ≤ width / 2]`.
-    pub fn rotate(&self, x: &mut Tensor, [heads, width]: [i64; 2], cos: &Tensor, sin: &Tensor) -> Result<(), String> {
+    pub fn rotate(
+        &self,
+        x: &mut Tensor,
+        [heads, width]: [i64; 2],
+        cos: &Tensor,
+        sin: &Tensor,
+    ) -> Result<(), KernelError> {
         let (rows, pitch, half) = (x.size()[0], x.size()[1], cos.size()[1]);
         assert!(heads * width <= pitch && 2 * half <= width && cos.size()[0] == rows && sin.size() == cos.size());
         match self.or_fallback(FastPath::Rotary) {
@@ -72,7 +78,7 @@ mod tests {
     use crate::variant::trials::{all, assert_near, numbers};
 
     #[test]
-    fn every_variant_multiplies_pairs_as_complex_numbers_and_leaves_the_rest() -> Result<(), String> {
+    fn every_variant_multiplies_pairs_as_complex_numbers_and_leaves_the_rest() -> Result<(), KernelError> {
         let (x, cos, sin) = (numbers(1, &[90, 11, 40]), numbers(2, &[90, 15]), numbers(3, &[90, 15]));
         let expected = x.copy();
         let [mut real, mut imaginary] = [0, 15].map(|at| expected.narrow(1, 0, 9).narrow(2, at, 15));

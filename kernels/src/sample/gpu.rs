@@ -3,6 +3,7 @@
 use tch::Device;
 
 use super::{Draw, Rule, SampleError};
+use crate::KernelError;
 use crate::cuda::{Floats, IndexTable, Kernel, Machine, Out, Real, Span, StepCounter, launch, sources};
 use crate::philox::Stream;
 
@@ -88,7 +89,7 @@ struct SampleArguments {
 
 impl Requests {
     /// Prepares the draws of `steps` steps on `device`.
-    pub fn new(requests: &[StepRequest], steps: usize, device: Device) -> Result<Self, String> {
+    pub fn new(requests: &[StepRequest], steps: usize, device: Device) -> Result<Self, KernelError> {
         let mut entries = Vec::with_capacity(1 + requests.len() * REQUEST);
         entries.push(steps as i64);
         let mut bans: Vec<[i64; 2]> = Vec::new();
@@ -133,13 +134,18 @@ impl Requests {
         from: &Logits,
         tokens: Out<i64>,
         history: History,
-    ) -> Result<(), String> {
+    ) -> Result<(), KernelError> {
         tokens.expect_len(self.count, "places for tokens")?;
         let all = self.steps * self.count;
         history.tokens.expect_len(all, "places for the tokens of all steps")?;
         history.logps.expect_len(all, "places for log-probabilities")?;
         if from.vocabulary > 1 << 30 || from.logits.len() < self.rows * from.vocabulary {
-            return Err(format!("{} logits are not {} rows of {}", from.logits.len(), self.rows, from.vocabulary));
+            return Err(KernelError::invalid(format!(
+                "{} logits are not {} rows of {}",
+                from.logits.len(),
+                self.rows,
+                from.vocabulary
+            )));
         }
         let top_k = from.rule.top_k.filter(|k| *k < from.vocabulary);
         let arguments = SampleArguments {

@@ -5,6 +5,7 @@ use tch::{Device, Kind, Tensor};
 
 use super::gpu::{History, Logits, Requests, StepRequest, drawn};
 use super::{Draw, Rule, SampleError, Scratch, sample};
+use crate::KernelError;
 use crate::cuda::host::Host;
 use crate::cuda::{Out, Span};
 use crate::philox::Stream;
@@ -19,7 +20,7 @@ fn by_kernel(
     vocabulary: usize,
     rule: Rule,
     requests: &[StepRequest],
-) -> Result<Vec<Result<Draw, SampleError>>, String> {
+) -> Result<Vec<Result<Draw, SampleError>>, KernelError> {
     let count = requests.len() as i64;
     let logits = Tensor::from_slice(logits).to_kind(kind);
     let step = Tensor::from_slice(&[i64::from(STEP)]);
@@ -82,7 +83,7 @@ proptest! {
         let request = |logits_row, sample, until| StepRequest { stream, logits_row, row: seed, sample, position: 40, banned: &banned, until };
         // The last request's ban has ended.
         let requests = [request(1, 0, 50), request(0, 1, 44), request(1, 2, 43)];
-        let draws = by_kernel(&rows, kind, count, rule, &requests).map_err(TestCaseError::fail)?;
+        let draws = by_kernel(&rows, kind, count, rule, &requests)?;
         for (request, draw) in requests.iter().zip(draws) {
             let u = stream.uniform(request.row, request.sample, request.position + STEP);
             let logits_row = &rows[request.logits_row * count..][..count];
@@ -93,7 +94,7 @@ proptest! {
 }
 
 #[test]
-fn a_banned_token_that_outweighs_all_others_leaves_them_as_they_are() -> Result<(), String> {
+fn a_banned_token_that_outweighs_all_others_leaves_them_as_they_are() -> Result<(), KernelError> {
     let mut logits: Vec<f32> = (0..9000).map(|i| (i * 37 % 101) as f32 * 0.05).collect();
     logits[4321] = 60.0;
     let banned = [4321, 4321, 7];
@@ -119,7 +120,7 @@ fn a_banned_token_that_outweighs_all_others_leaves_them_as_they_are() -> Result<
 
 /// Ties among more tokens than shared memory lists, and a few heavy tokens in a light tail, so that most segments are skipped.
 #[test]
-fn filters_keep_the_cpu_s_tokens_in_flat_and_in_peaked_rows() -> Result<(), String> {
+fn filters_keep_the_cpu_s_tokens_in_flat_and_in_peaked_rows() -> Result<(), KernelError> {
     const VOCABULARY: usize = 9000;
     let flat = (0..VOCABULARY).map(|i| (i % 3) as f32 * 0.01);
     let peaked = (0..VOCABULARY).map(|i| match i % 401 {
@@ -156,5 +157,5 @@ fn buffers_that_do_not_fit_are_refused() {
     let stream = Stream::new(1, 2, 3);
     let request = StepRequest { stream, logits_row: 1, row: 0, sample: 0, position: 0, banned: &[], until: 0 };
     let error = by_kernel(&[0.0; 12], Kind::Float, 7, PLAIN, &[request]);
-    assert_eq!(error, Err("12 logits are not 2 rows of 7".into()));
+    assert_eq!(error.unwrap_err().message, "12 logits are not 2 rows of 7");
 }

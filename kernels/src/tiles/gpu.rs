@@ -3,6 +3,7 @@
 use tch::{Device, Kind, Tensor};
 
 use super::{Sequence, Tile};
+use crate::KernelError;
 use crate::cuda::{self, Floats, IndexTable, Kernel, Machine, Moved, Out, Real, Span, launch, sources};
 
 const THREADS: u32 = 256;
@@ -22,9 +23,14 @@ pub struct Side<'a> {
 }
 
 /// Copies once between two tensors on a GPU.
-pub(super) fn move_tiles(from: &Tensor, from_tiles: &[Tile], to: &mut Tensor, to_tiles: &[Tile]) -> Result<(), String> {
+pub(super) fn move_tiles(
+    from: &Tensor,
+    from_tiles: &[Tile],
+    to: &mut Tensor,
+    to_tiles: &[Tile],
+) -> Result<(), KernelError> {
     let Device::Cuda(ordinal) = from.device() else {
-        return Err(format!("tiles are not moved on {:?}", from.device()));
+        return Err(KernelError::invalid(format!("tiles are not moved on {:?}", from.device())));
     };
     let side = |tensor: &Tensor, tiles| Side { len: tensor.numel(), tiles };
     let (source, target) = (side(from, from_tiles), side(to, to_tiles));
@@ -92,7 +98,7 @@ struct BlendArguments {
 impl Moves {
     /// Plans copies on `device` between buffers of `kind`: f32, f64, f16 or bf16. Both sides have equally many elements, and
     /// the destination tiles do not overlap.
-    pub fn new(kind: Kind, from: Side, to: Side, device: Device) -> Result<Self, String> {
+    pub fn new(kind: Kind, from: Side, to: Side, device: Device) -> Result<Self, KernelError> {
         let size = kind.elt_size_in_bytes();
         let sides = sequences(size, from, to)?;
         let edges = sides.iter().flat_map(|side| &side.tiles);
@@ -103,7 +109,7 @@ impl Moves {
     }
 
     /// Runs the copy. Both buffers are 16-byte aligned.
-    pub fn run(&self, machine: &impl Machine, from: Span<Moved>, to: Out<Moved>) -> Result<(), String> {
+    pub fn run(&self, machine: &impl Machine, from: Span<Moved>, to: Out<Moved>) -> Result<(), KernelError> {
         let arguments = MoveArguments {
             table: self.table.between([from.len(), to.len()])?,
             from: from.start(),
@@ -111,10 +117,15 @@ impl Moves {
             word: self.word as i64,
         };
         if [from.kind(), to.kind()] != [self.kind; 2] {
-            return Err(format!("expected buffers of {:?}, found {:?} and {:?}", self.kind, from.kind(), to.kind()));
+            return Err(KernelError::invalid(format!(
+                "expected buffers of {:?}, found {:?} and {:?}",
+                self.kind,
+                from.kind(),
+                to.kind()
+            )));
         }
         if !(from.start() | to.start()).is_multiple_of(self.word as u64) {
-            return Err("expected buffers that begin at a multiple of 16 bytes".into());
+            return Err(KernelError::invalid("expected buffers that begin at a multiple of 16 bytes"));
         }
         // SAFETY: the struct mirrors the kernel's, and the sizes fit.
         unsafe { launch(machine, &MOVE, self.table.blocks(), &arguments) }
@@ -123,7 +134,7 @@ impl Moves {
 
 impl Blend {
     /// Plans EMA updates on `device`; the sides are as for [`Moves::new`].
-    pub fn new(from: Side, to: Side, device: Device) -> Result<Self, String> {
+    pub fn new(from: Side, to: Side, device: Device) -> Result<Self, KernelError> {
         let sides = sequences(1, from, to)?;
         Ok(Blend { table: Table::new(&sides, 1, [from.len, to.len], device)? })
     }
@@ -137,7 +148,7 @@ impl Blend {
         rate: f32,
         exact: Out<f32>,
         rounded: Option<Out<Real>>,
-    ) -> Result<(), String> {
+    ) -> Result<(), KernelError> {
         if let Some(rounded) = &rounded {
             rounded.expect_len(exact.len(), "rounded elements")?;
         }
@@ -154,7 +165,7 @@ impl Blend {
 }
 
 /// Both sides at `size` units per element; an error unless one can be copied to the other.
-fn sequences(size: usize, from: Side, to: Side) -> Result<[Sequence; 2], String> {
+fn sequences(size: usize, from: Side, to: Side) -> Result<[Sequence; 2], KernelError> {
     let sequence = |side: Side| Sequence::new(side.tiles, size, side.len * size);
     let sides = [sequence(from)?, sequence(to)?];
     super::fits(&sides[0], &sides[1], size)?;
@@ -162,7 +173,7 @@ fn sequences(size: usize, from: Side, to: Side) -> Result<[Sequence; 2], String>
 }
 
 impl Table {
-    fn new(sides: &[Sequence; 2], word: usize, lens: [usize; 2], device: Device) -> Result<Self, String> {
+    fn new(sides: &[Sequence; 2], word: usize, lens: [usize; 2], device: Device) -> Result<Self, KernelError> {
         let tiles = sides.iter().flat_map(|side| side.tiles.iter().zip(&side.starts));
         let numbers = tiles.flat_map(|(t, start)| [t.at, t.pitch, t.columns, *start]);
         let numbers: Vec<i64> = numbers.map(|bytes| (bytes / word) as i64).collect();
@@ -179,9 +190,9 @@ impl Table {
     }
 
     /// The kernels' argument, for buffers of these lengths.
-    fn between(&self, lens: [usize; 2]) -> Result<TableArguments, String> {
+    fn between(&self, lens: [usize; 2]) -> Result<TableArguments, KernelError> {
         if lens != self.lens {
-            return Err(format!("expected buffers of {:?} elements, found {lens:?}", self.lens));
+            return Err(KernelError::invalid(format!("expected buffers of {:?} elements, found {lens:?}", self.lens)));
         }
         let [from_tiles, to_tiles] = self.tiles;
         Ok(TableArguments {

@@ -5,11 +5,12 @@ use proptest::prelude::*;
 use super::gpu::{Blend, Moves, Side};
 use super::tests::{KINDS, buffer, places, tiles, values};
 use super::*;
+use crate::KernelError;
 use crate::cuda::host::Host;
 use crate::cuda::{Out, Span};
 
 /// `move_tiles` by the kernel.
-fn moved(from: &Tensor, from_tiles: &[Tile], to: &mut Tensor, to_tiles: &[Tile]) -> Result<(), String> {
+fn moved(from: &Tensor, from_tiles: &[Tile], to: &mut Tensor, to_tiles: &[Tile]) -> Result<(), KernelError> {
     let side = |tensor: &Tensor, tiles| Side { len: tensor.numel(), tiles };
     let (from_side, to_side) = (side(from, from_tiles), side(to, to_tiles));
     let moves = Moves::new(from.kind(), from_side, to_side, Device::Cpu)?;
@@ -35,13 +36,13 @@ proptest! {
         for others in [&others[..], &[Tile::whole(all as usize)]] {
             let empty = Tensor::zeros([(rows + 1) * pitch + 2], (KINDS[kind], Device::Cpu));
             let (mut ours, mut expected) = (empty.copy(), empty);
-            move_tiles(&flat, &tiles, &mut expected, others).map_err(TestCaseError::fail)?;
-            moved(&flat, &tiles, &mut ours, others).map_err(TestCaseError::fail)?;
+            move_tiles(&flat, &tiles, &mut expected, others)?;
+            moved(&flat, &tiles, &mut ours, others)?;
             prop_assert_eq!(values(&ours), values(&expected));
             // And back.
             let (mut ours, mut back) = (flat.zeros_like(), flat.zeros_like());
-            move_tiles(&expected, others, &mut back, &tiles).map_err(TestCaseError::fail)?;
-            moved(&expected, others, &mut ours, &tiles).map_err(TestCaseError::fail)?;
+            move_tiles(&expected, others, &mut back, &tiles)?;
+            moved(&expected, others, &mut ours, &tiles)?;
             prop_assert_eq!(values(&ours), values(&back));
         }
     }
@@ -55,14 +56,14 @@ proptest! {
         let (mut exact, mut rounded) = (start.copy(), start.copy().to_kind(kind));
         let whole = [Tile::whole(all)];
         let sides = (Side { len: all, tiles: &whole }, Side { len: len as usize, tiles: &tiles });
-        let blend = Blend::new(sides.0, sides.1, Device::Cpu).map_err(TestCaseError::fail)?;
+        let blend = Blend::new(sides.0, sides.1, Device::Cpu)?;
         let mut run = || {
             let (exact, rounded) = (Out::of(&mut exact)?, Out::of(&mut rounded)?);
             blend.run(&Host, Span::of(&packed)?, rate, exact, Some(rounded))
         };
-        run().map_err(TestCaseError::fail)?;
+        run()?;
         let mut toward = start.copy();
-        unpack(&packed.to_kind(Kind::Float), &tiles, &mut toward).map_err(TestCaseError::fail)?;
+        unpack(&packed.to_kind(Kind::Float), &tiles, &mut toward)?;
         let expected = start.lerp(&toward, f64::from(rate));
         prop_assert!(exact.allclose(&expected, 1e-6, 1e-6, false));
         prop_assert_eq!(values(&rounded), values(&exact.to_kind(kind)));
@@ -70,7 +71,7 @@ proptest! {
 }
 
 #[test]
-fn rows_longer_than_a_block_moves_and_many_blocks_are_whole() -> Result<(), String> {
+fn rows_longer_than_a_block_moves_and_many_blocks_are_whole() -> Result<(), KernelError> {
     let (rows, columns) = (7, 30_011);
     let flat = buffer(rows * columns, Kind::BFloat16);
     let part = |at, width| Tile { at, pitch: columns, rows, columns: width };
@@ -84,7 +85,7 @@ fn rows_longer_than_a_block_moves_and_many_blocks_are_whole() -> Result<(), Stri
 }
 
 #[test]
-fn what_does_not_fit_is_refused_before_anything_runs() -> Result<(), String> {
+fn what_does_not_fit_is_refused_before_anything_runs() -> Result<(), KernelError> {
     let row = [Tile::whole(6)];
     let side = |len| Side { len, tiles: &row };
     assert!(Moves::new(Kind::Float, side(5), side(6), Device::Cpu).is_err());

@@ -10,8 +10,8 @@ use std::ops::Range;
 
 use tch::{Device, Kind, Tensor};
 
-use crate::FastPath;
 use crate::parallel::{SharedSlice, for_each};
+use crate::{FastPath, KernelError};
 
 /// Bytes per chunk: far beyond the cost of seeking, and small enough to balance threads.
 const CHUNK: usize = 1 << 20;
@@ -32,13 +32,13 @@ pub struct Tile {
 /// Copies the tiles of `flat` one after another into `out`, which holds exactly them.
 ///
 /// Both tensors are contiguous and on one device, of one kind: f32, f64, f16 or bf16.
-pub fn pack(flat: &Tensor, tiles: &[Tile], out: &mut Tensor) -> Result<(), String> {
+pub fn pack(flat: &Tensor, tiles: &[Tile], out: &mut Tensor) -> Result<(), KernelError> {
     let all = Tile::whole(out.numel());
     move_tiles(flat, tiles, out, &[all])
 }
 
 /// Copies `packed`, which holds exactly the tiles, into their places in `flat`: the inverse of [`pack`].
-pub fn unpack(packed: &Tensor, tiles: &[Tile], flat: &mut Tensor) -> Result<(), String> {
+pub fn unpack(packed: &Tensor, tiles: &[Tile], flat: &mut Tensor) -> Result<(), KernelError> {
     move_tiles(packed, &[Tile::whole(packed.numel())], flat, tiles)
 }
 
@@ -46,9 +46,13 @@ pub fn unpack(packed: &Tensor, tiles: &[Tile], flat: &mut Tensor) -> Result<(), 
 ///
 /// Both sides hold equally many elements, but may be tiled differently. The buffers share no memory, and the destination tiles
 /// do not overlap.
-pub fn move_tiles(from: &Tensor, from_tiles: &[Tile], to: &mut Tensor, to_tiles: &[Tile]) -> Result<(), String> {
+pub fn move_tiles(from: &Tensor, from_tiles: &[Tile], to: &mut Tensor, to_tiles: &[Tile]) -> Result<(), KernelError> {
     if from.kind() != to.kind() {
-        return Err(format!("expected buffers of one dtype, found {:?} and {:?}", from.kind(), to.kind()));
+        return Err(KernelError::invalid(format!(
+            "expected buffers of one dtype, found {:?} and {:?}",
+            from.kind(),
+            to.kind()
+        )));
     }
     if !FastPath::Tiles.is_enabled() {
         return plain::move_tiles(from, from_tiles, to, to_tiles);
@@ -59,7 +63,7 @@ pub fn move_tiles(from: &Tensor, from_tiles: &[Tile], to: &mut Tensor, to_tiles:
     let size = from.kind().elt_size_in_bytes();
     let (from, to) = (Bytes::of(from)?, Bytes::of(to)?);
     if from.start < to.start + to.len && to.start < from.start + from.len {
-        return Err("expected two buffers, found two views of the same memory".into());
+        return Err(KernelError::invalid("expected two buffers, found two views of the same memory"));
     }
     let source = Sequence::new(from_tiles, size, from.len)?;
     let target = Sequence::new(to_tiles, size, to.len)?;
@@ -80,9 +84,13 @@ pub fn move_tiles(from: &Tensor, from_tiles: &[Tile], to: &mut Tensor, to_tiles:
 }
 
 /// Fails unless `source` can be written to `target`, both in bytes.
-fn fits(source: &Sequence, target: &Sequence, size: usize) -> Result<(), String> {
+fn fits(source: &Sequence, target: &Sequence, size: usize) -> Result<(), KernelError> {
     if source.len() != target.len() {
-        return Err(format!("tiles of {} elements do not fill tiles of {}", source.len() / size, target.len() / size));
+        return Err(KernelError::invalid(format!(
+            "tiles of {} elements do not fill tiles of {}",
+            source.len() / size,
+            target.len() / size
+        )));
     }
     target.disjoint()
 }
@@ -101,13 +109,13 @@ struct Bytes {
 }
 
 impl Bytes {
-    fn of(tensor: &Tensor) -> Result<Self, String> {
+    fn of(tensor: &Tensor) -> Result<Self, KernelError> {
         if tensor.device() != Device::Cpu || !tensor.is_contiguous() {
-            return Err("expected a contiguous tensor on the CPU".into());
+            return Err(KernelError::invalid("expected a contiguous tensor on the CPU"));
         }
         match tensor.kind() {
             Kind::Float | Kind::Double | Kind::Half | Kind::BFloat16 => {}
-            other => return Err(format!("expected floating-point numbers, found {other:?}")),
+            other => return Err(KernelError::invalid(format!("expected floating-point numbers, found {other:?}"))),
         }
         let len = tensor.numel() * tensor.kind().elt_size_in_bytes();
         // An empty tensor may have no storage, but a slice needs an address.
@@ -130,7 +138,7 @@ struct ByteTile {
 
 impl ByteTile {
     /// The tile in bytes, which must lie in a buffer of `capacity` bytes; `None` if it is empty.
-    fn of(tile: &Tile, size: usize, capacity: usize) -> Result<Option<Self>, String> {
+    fn of(tile: &Tile, size: usize, capacity: usize) -> Result<Option<Self>, KernelError> {
         let bytes = |elements: i64| usize::try_from(elements).ok()?.checked_mul(size);
         let strided = || {
             Some(ByteTile {
@@ -140,7 +148,7 @@ impl ByteTile {
                 columns: bytes(tile.columns)?,
             })
         };
-        let wrong = || format!("{tile:?} is not in a buffer of {} elements", capacity / size);
+        let wrong = || KernelError::invalid(format!("{tile:?} is not in a buffer of {} elements", capacity / size));
         let strided = strided().ok_or_else(wrong)?;
         if strided.rows == 0 || strided.columns == 0 {
             return Ok(None);
@@ -203,7 +211,7 @@ struct Sequence {
 }
 
 impl Sequence {
-    fn new(tiles: &[Tile], size: usize, capacity: usize) -> Result<Self, String> {
+    fn new(tiles: &[Tile], size: usize, capacity: usize) -> Result<Self, KernelError> {
         let tiles = tiles.iter().map(|tile| ByteTile::of(tile, size, capacity));
         let tiles: Vec<ByteTile> = tiles.filter_map(Result::transpose).collect::<Result<_, _>>()?;
         let mut starts = vec![0];
@@ -219,13 +227,13 @@ impl Sequence {
     }
 
     /// Fails if two tiles overlap.
-    fn disjoint(&self) -> Result<(), String> {
+    fn disjoint(&self) -> Result<(), KernelError> {
         let mut tiles = self.tiles.clone();
         tiles.sort_unstable_by_key(|tile| tile.at);
         for (i, tile) in tiles.iter().enumerate() {
             let mut near = tiles[i + 1..].iter().take_while(|t| t.at < tile.end());
             if near.any(|other| tile.overlaps(other)) {
-                return Err("two of the tiles to write overlap".into());
+                return Err(KernelError::invalid("two of the tiles to write overlap"));
             }
         }
         Ok(())

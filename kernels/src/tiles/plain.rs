@@ -3,9 +3,15 @@
 use tch::Tensor;
 
 use super::{ByteTile, Sequence, Tile, fits};
+use crate::KernelError;
 
 /// See [`move_tiles`](super::move_tiles).
-pub(super) fn move_tiles(from: &Tensor, from_tiles: &[Tile], to: &Tensor, to_tiles: &[Tile]) -> Result<(), String> {
+pub(super) fn move_tiles(
+    from: &Tensor,
+    from_tiles: &[Tile],
+    to: &Tensor,
+    to_tiles: &[Tile],
+) -> Result<(), KernelError> {
     let source = Sequence::new(from_tiles, 1, from.numel())?;
     let target = Sequence::new(to_tiles, 1, to.numel())?;
     fits(&source, &target, 1)?;

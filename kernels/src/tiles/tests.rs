@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::KernelError;
 
 pub(super) const KINDS: [Kind; 4] = [Kind::Float, Kind::Double, Kind::Half, Kind::BFloat16];
 
@@ -57,13 +58,13 @@ proptest! {
         let flat = buffer(len, kind);
         let places = places(&tiles);
         let mut packed = Tensor::zeros([places.len() as i64], (kind, Device::Cpu));
-        pack(&flat, &tiles, &mut packed).map_err(TestCaseError::fail)?;
+        pack(&flat, &tiles, &mut packed)?;
         let numbers = values(&flat);
         let expected: Vec<f64> = places.iter().map(|at| numbers[*at as usize]).collect();
         prop_assert_eq!(values(&packed), expected);
 
         let mut back = Tensor::zeros([len], (kind, Device::Cpu));
-        unpack(&packed, &tiles, &mut back).map_err(TestCaseError::fail)?;
+        unpack(&packed, &tiles, &mut back)?;
         let mut expected = vec![0.0; len as usize];
         places.iter().for_each(|at| expected[*at as usize] = numbers[*at as usize]);
         prop_assert_eq!(values(&back), expected);
@@ -79,10 +80,10 @@ proptest! {
         let flat = buffer(len, Kind::Float);
         let empty = Tensor::zeros([(rows + 1) * pitch + 2], (Kind::Float, Device::Cpu));
         let (mut direct, mut expected) = (empty.copy(), empty);
-        move_tiles(&flat, &tiles, &mut direct, &others).map_err(TestCaseError::fail)?;
+        move_tiles(&flat, &tiles, &mut direct, &others)?;
         let mut packed = Tensor::zeros([all], (Kind::Float, Device::Cpu));
-        pack(&flat, &tiles, &mut packed).map_err(TestCaseError::fail)?;
-        unpack(&packed, &others, &mut expected).map_err(TestCaseError::fail)?;
+        pack(&flat, &tiles, &mut packed)?;
+        unpack(&packed, &others, &mut expected)?;
         prop_assert_eq!(values(&direct), values(&expected));
     }
 }
@@ -101,7 +102,7 @@ proptest! {
 }
 
 #[test]
-fn what_several_threads_copy_is_whole() -> Result<(), String> {
+fn what_several_threads_copy_is_whole() -> Result<(), KernelError> {
     let (rows, columns) = (1500, 2000);
     let flat = buffer(rows * columns, Kind::Float);
     let tiles = [tile(700, columns, rows, 1300), tile(0, columns, rows, 700)];
@@ -117,7 +118,7 @@ fn what_several_threads_copy_is_whole() -> Result<(), String> {
 }
 
 #[test]
-fn a_single_row_needs_no_pitch() -> Result<(), String> {
+fn a_single_row_needs_no_pitch() -> Result<(), KernelError> {
     let mut flat = Tensor::zeros([4], (Kind::Float, Device::Cpu));
     let rows = [tile(2, 0, 1, 2), tile(0, 0, 1, 2)];
     unpack(&buffer(4, Kind::Float), &rows, &mut flat)?;
@@ -138,7 +139,7 @@ fn tiles_outside_the_buffer_are_errors() {
         tile(0, 5, -1, 2),
     ] {
         let mut out = Tensor::zeros([wrong.rows.max(0) * 2], (Kind::Float, Device::Cpu));
-        let error = pack(&flat, &[wrong], &mut out).expect_err("it is outside");
+        let error = pack(&flat, &[wrong], &mut out).expect_err("it is outside").message;
         assert!(error.ends_with("is not in a buffer of 20 elements"), "{error}");
     }
 }
@@ -147,12 +148,12 @@ fn tiles_outside_the_buffer_are_errors() {
 fn buffers_that_do_not_fit_are_errors() {
     let mut flat = buffer(20, Kind::Float);
     let row = tile(0, 5, 1, 5);
-    let wrong = |out: &mut Tensor| pack(&flat, &[row], out).expect_err("it does not fit");
+    let wrong = |out: &mut Tensor| pack(&flat, &[row], out).expect_err("it does not fit").message;
     assert!(wrong(&mut buffer(4, Kind::Float)).contains("5 elements"));
     assert!(wrong(&mut buffer(5, Kind::Double)).contains("one dtype"));
     assert!(wrong(&mut flat.narrow(0, 0, 5)).contains("same memory"));
     assert!(wrong(&mut buffer(10, Kind::Float).view([5, 2]).select(1, 0)).contains("contiguous"));
     let overlapping = [tile(0, 5, 3, 2), tile(6, 4, 2, 1)];
     let error = unpack(&buffer(8, Kind::Float), &overlapping, &mut flat);
-    assert_eq!(error, Err("two of the tiles to write overlap".into()));
+    assert_eq!(error.unwrap_err().message, "two of the tiles to write overlap");
 }

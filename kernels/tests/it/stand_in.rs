@@ -1,6 +1,7 @@
 //! The stand-in GPU of `tests/gpu` computes what libtorch does on the CPU, and is as strict as a GPU.
 #![cfg(target_os = "linux")]
 
+use rlhf_kernels::KernelError;
 use rlhf_kernels::activation::{self, Activation};
 use rlhf_kernels::cuda::{self, Gpu, Out};
 use rlhf_kernels::flash::Sequences;
@@ -154,12 +155,12 @@ fn memory_ends_where_it_is_told_to() {
 }
 
 /// `1 / (1 + e^-x) · x`, as the kernel computes it.
-fn silu(gpu: &Gpu, x: &mut Tensor) -> Result<(), String> {
+fn silu(gpu: &Gpu, x: &mut Tensor) -> Result<(), KernelError> {
     activation::gpu::apply(gpu, Activation::Silu, Out::of(x)?)
 }
 
 #[test]
-fn a_graph_runs_operators_and_kernels_again() -> Result<(), String> {
+fn a_graph_runs_operators_and_kernels_again() -> Result<(), KernelError> {
     if !has_gpu(&[]) {
         return Ok(());
     }
@@ -169,8 +170,8 @@ fn a_graph_runs_operators_and_kernels_again() -> Result<(), String> {
     let mut x = Tensor::zeros([4, 8], (Kind::Float, GPU));
     let mut y = Tensor::ones_like(&x);
     let mut steps = Tensor::zeros([1], (Kind::Int64, GPU));
-    let (graph, ()) = gpu.capture(|gpu| {
-        let _ = x.f_matmul_out(&y, &on_gpu).map_err(|e| e.to_string())?;
+    let (graph, ()) = gpu.capture::<_, KernelError>(|gpu| {
+        let _ = x.f_matmul_out(&y, &on_gpu).map_err(KernelError::backend)?;
         silu(gpu, &mut y)?;
         let _ = steps.g_add_scalar_(1);
         Ok(())
@@ -209,7 +210,7 @@ fn routed(x: &Tensor) -> Tensor {
 }
 
 #[test]
-fn a_graph_allocates_from_a_pool_that_is_freed_with_the_last_graph() -> Result<(), String> {
+fn a_graph_allocates_from_a_pool_that_is_freed_with_the_last_graph() -> Result<(), KernelError> {
     if !has_gpu(&[]) {
         return Ok(());
     }
@@ -217,11 +218,11 @@ fn a_graph_allocates_from_a_pool_that_is_freed_with_the_last_graph() -> Result<(
     let mut x = Tensor::empty([5, 8], (Kind::Float, GPU));
     let mut y = Tensor::empty([5, 19], (Kind::Float, GPU));
     // cuBLAS keeps the workspace that it takes at the first capture.
-    drop(gpu.capture(|_| Ok(()))?);
+    drop(gpu.capture::<_, KernelError>(|_| Ok(()))?);
     let free = || gpu.memory().map(|(free, _)| free);
     let without_pool = free()?;
     let mut capture = || {
-        gpu.capture(|_| {
+        gpu.capture::<_, KernelError>(|_| {
             y.copy_(&routed(&x));
             Ok(())
         })
@@ -245,7 +246,7 @@ fn a_graph_allocates_from_a_pool_that_is_freed_with_the_last_graph() -> Result<(
         assert!(found.allclose(&routed(given), 1e-5, 1e-5, false));
     }
     // A result may outlive its capture, and its pool.
-    let (third, negated) = gpu.capture(|_| Ok(x.neg()))?;
+    let (third, negated) = gpu.capture::<_, KernelError>(|_| Ok(x.neg()))?;
     third.launch()?;
     drop(third);
     assert!(negated.equal(&x.neg()));
@@ -253,7 +254,7 @@ fn a_graph_allocates_from_a_pool_that_is_freed_with_the_last_graph() -> Result<(
 }
 
 #[test]
-fn what_a_gpu_cannot_capture_is_refused() -> Result<(), String> {
+fn what_a_gpu_cannot_capture_is_refused() -> Result<(), KernelError> {
     if !has_gpu(&[]) {
         return Ok(());
     }
@@ -270,13 +271,13 @@ fn what_a_gpu_cannot_capture_is_refused() -> Result<(), String> {
         |x| x.f_rand_like(),
     ];
     for (i, work) in refused.iter().enumerate() {
-        let captured = gpu.capture(|_| work(&x).map_err(|e| e.to_string()));
-        let error = captured.expect_err("it cannot be captured");
+        let captured = gpu.capture(|_| work(&x).map_err(KernelError::backend));
+        let error = captured.expect_err("it cannot be captured").message;
         assert!(error.contains("when stream is capturing"), "{i}: {error}");
     }
     gpu.capture(|gpu| gpu.synchronize()).expect_err("nothing is waited for");
     // Failed captures do not affect later ones.
-    let (graph, _) = gpu.capture(|_| x.shallow_clone().f_neg_().map_err(|e| e.to_string()))?;
+    let (graph, _) = gpu.capture(|_| x.shallow_clone().f_neg_().map_err(KernelError::backend))?;
     graph.launch()
 }
 
@@ -330,7 +331,7 @@ fn attention(
 }
 
 #[test]
-fn flash_attention_is_a_softmax_over_what_is_seen() -> Result<(), String> {
+fn flash_attention_is_a_softmax_over_what_is_seen() -> Result<(), KernelError> {
     if !has_gpu(&[]) {
         return Ok(());
     }
@@ -357,7 +358,7 @@ fn flash_attention_is_a_softmax_over_what_is_seen() -> Result<(), String> {
 }
 
 #[test]
-fn pinned_tensors_share_no_page() -> Result<(), String> {
+fn pinned_tensors_share_no_page() -> Result<(), KernelError> {
     if !has_gpu(&[]) {
         return Ok(());
     }

@@ -114,6 +114,11 @@ fn reports(code: &str, message: &str) -> String {
     format!("echo '{}'; exit 1", serde_json::json!(rlhf_plan::job::Event::Diagnostic(error)))
 }
 
+/// A script for `$ON_GPU` that reports an error without a code, and blames the device.
+fn reports_device_fault(message: &str) -> String {
+    format!("echo '{}'; {}", serde_json::json!(rlhf_plan::job::Event::DeviceFault), reports("", message))
+}
+
 #[test]
 fn new_run_takes_the_gpu_and_says_so() {
     let machine = Machine::new();
@@ -144,7 +149,7 @@ fn new_run_falls_back_to_the_cpu_with_the_reason() {
         ("", ("RLHF_DRY_INIT_ERROR", "803"), "fails in cuInit with error 803"),
         ("", OLD_DRIVER, "needs driver 580 or newer, and this one supports only CUDA 12.4"),
         ("", ("ON_GPU", "echo uncorrectable ECC error >&2; exit 1"), "uncorrectable ECC error"),
-        ("", ("ON_GPU", &reports("", "norm cannot run: CUDA_ERROR_LAUNCH_FAILED")), "norm cannot run"),
+        ("", ("ON_GPU", &reports_device_fault("norm cannot run")), "norm cannot run"),
         ("", ("RLHF_DRY_DRIVER", "11080"), "no build of libtorch fits"),
     ] {
         let output = machine.run(flags, &[variable], "cpu");
@@ -184,7 +189,7 @@ fn gpu_line_precedes_the_lines_of_the_plan() {
 fn fallback_hides_no_error_of_a_chosen_gpu_an_input_or_a_started_run() {
     let machine = Machine::new();
     let reward = reports("R403", "the reward finds no CUDA");
-    let checkpoint = reports("", "`models/GPU` has no tensor `model.norm.weight`");
+    let checkpoint = reports("", "the GPU checkpoint has no tensor `model.norm.weight`");
 
     for (flags, variable, code) in [
         ("--device cuda", ("RLHF_DRY_FREE_MIB", "1"), "P201"),

@@ -340,7 +340,7 @@ pub(super) struct NonMember {
 impl NonMember {
     fn refuse<T>(&self) -> Result<T> {
         let (rank, members) = (self.rank, &self.members);
-        Err(CommError::new(format!("rank {rank} is not in the group of ranks {members:?}")))
+        Err(CommError::invalid(format!("rank {rank} is not in the group of ranks {members:?}")))
     }
 }
 

@@ -21,6 +21,7 @@ mod sequence;
 mod tests;
 
 use std::env;
+use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::mpsc::channel;
 use std::sync::{Arc, Mutex};
@@ -311,18 +312,19 @@ fn open(config: &Rendezvous, endpoint: &Endpoint, end: Instant) -> Result<(Store
     let &Rendezvous { rank, meet, .. } = config;
     let port = endpoint.port;
     if rank == 0 && !is_child_world() {
-        let own = Ipv4Addr::LOCALHOST;
-        let listening = endpoint.listen().map_err(|error| CommError::new(error.to_string()));
-        let store =
-            listening.and_then(|(listener, host)| Store::serve(listener, &host.to_string(), port, config.timeout));
-        return store.map(|store| (store, own.into())).map_err(|error| {
-            CommError::new(if error.message.to_lowercase().contains("in use") {
-                format!("rank 0 cannot listen at {meet}: port {port} is in use; choose another port")
-            } else {
-                format!("rank 0 cannot listen at port {port}: {error}")
-            })
-        });
+        let cannot_listen = |reason: String| CommError::new(format!("rank 0 cannot listen at port {port}: {reason}"));
+        let (listener, host) = endpoint.listen().map_err(|error| match error.kind() {
+            ErrorKind::AddrInUse => {
+                CommError::new(format!("rank 0 cannot listen at {meet}: port {port} is in use; choose another port"))
+            }
+            _ => cannot_listen(error.to_string()),
+        })?;
+
+        let store = Store::serve(listener, &host.to_string(), port, config.timeout)
+            .map_err(|error| cannot_listen(error.message))?;
+        return Ok((store, Ipv4Addr::LOCALHOST.into()));
     }
+
     let own = endpoint.reach(end).map_err(|why| {
         CommError::timeout(format!(
             "rank {rank} cannot reach {meet} ({why}); rank 0 must run there, and the port must be open between machines"

@@ -60,7 +60,7 @@ impl Broadcaster {
 
     fn run(&self, operation: Operation) -> Result<()> {
         let communicator =
-            self.communicator.get().ok_or_else(|| CommError::new("a broadcast before its ranks have joined"))?;
+            self.communicator.get().ok_or_else(|| CommError::invalid("broadcast: the ranks have not joined yet"))?;
         let stream = self.watchdog.gpu().stream()?;
         communicator.queue(operation, &stream)?;
         self.watchdog.synchronize(&stream, &self.members[1..])

@@ -28,7 +28,7 @@ impl fmt::Debug for Gpu {
 
 impl From<DriverError> for CommError {
     fn from(error: DriverError) -> Self {
-        CommError::new(format!("CUDA: {error}"))
+        CommError::from_gpu("CUDA", error)
     }
 }
 
@@ -40,7 +40,7 @@ impl Gpu {
             return Err(CommError::new("NVIDIA's driver is not installed: there is no libcuda.so"));
         }
         let context = CudaContext::new(ordinal)
-            .map_err(|error| CommError::new(format!("GPU {ordinal} cannot be used: {error}")))?;
+            .map_err(|error| CommError::from_gpu(&format!("GPU {ordinal} cannot be used"), error))?;
         // SAFETY: only memory that cudarc allocates is tracked, and there is none. Otherwise the first new stream would
         // wait for the whole GPU.
         unsafe { context.disable_event_tracking() };
@@ -65,9 +65,10 @@ impl Gpu {
         match tensor.device() {
             Device::Cpu => Ok(false),
             Device::Cuda(ordinal) if ordinal == self.0.ordinal() => Ok(true),
-            device => {
-                Err(CommError::new(format!("a tensor is on {device:?}, and this rank uses GPU {}", self.0.ordinal())))
-            }
+            device => Err(CommError::invalid(format!(
+                "a tensor is on {device:?}, and this rank uses GPU {}",
+                self.0.ordinal()
+            ))),
         }
     }
 

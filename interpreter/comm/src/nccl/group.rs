@@ -87,7 +87,7 @@ impl NcclGroup {
         if is == self.is_on_gpu(whole)? {
             Ok(is)
         } else {
-            Err(CommError::new(format!(
+            Err(CommError::invalid(format!(
                 "a shard is on {:?} and the full tensor on {:?}",
                 part.device(),
                 whole.device()

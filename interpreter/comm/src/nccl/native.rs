@@ -124,7 +124,7 @@ fn to_result(functions: &Functions, answer: c_int) -> Result<()> {
         })
     };
     let why = why.lines().next().unwrap_or_default().trim();
-    Err(CommError::new(if why.is_empty() { format!("NCCL: {what}") } else { format!("NCCL: {what}: {why}") }))
+    Err(CommError::from_gpu("NCCL", if why.is_empty() { what } else { format!("{what}: {why}") }))
 }
 
 impl Id {
@@ -282,7 +282,7 @@ fn data_type(kind: Kind) -> Result<c_int> {
         Kind::Double => 8,
         Kind::BFloat16 => 9,
         kind => {
-            return Err(CommError::new(format!("NCCL cannot reduce tensors of {kind:?}")));
+            return Err(CommError::invalid(format!("NCCL cannot reduce tensors of {kind:?}")));
         }
     })
 }

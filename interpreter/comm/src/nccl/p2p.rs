@@ -85,7 +85,7 @@ impl Link {
         if !is_capturing(&stream)? {
             Ok(stream)
         } else {
-            Err(CommError::new("a message cannot be part of a CUDA graph"))
+            Err(CommError::invalid("a message cannot be part of a CUDA graph"))
         }
     }
 
@@ -99,7 +99,7 @@ impl Link {
         let sent = bytes(&request.tensor);
         if wanted != sent {
             let rank = self.rank();
-            let error = CommError::new(format!("rank {rank} expects {wanted} bytes but was sent {sent}"));
+            let error = CommError::invalid(format!("rank {rank} expects {wanted} bytes but was sent {sent}"));
             self.watchdog.fail(error.clone());
             return Err(error);
         }

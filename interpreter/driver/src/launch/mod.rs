@@ -39,7 +39,7 @@ impl Launcher {
     /// Finds a libtorch for the target, and `rlhf-rank` unless `executable` names it.
     pub fn find(executable: Option<&Path>, target: &Target) -> Result<Launcher> {
         let rank = executable.map_or_else(rank, |path| Ok(path.into()))?;
-        Ok(Launcher { rank, libraries: Libtorch::find(target)?.libraries() })
+        Ok(Launcher { rank, libraries: Libtorch::find(target).map_err(Error::blame_device)?.libraries() })
     }
 
     /// Makes the error for a rank that could not be spawned.

@@ -13,9 +13,6 @@ const DEVICE: &str = "RLHF_DEVICE";
 /// Variable from which ranks on GPUs read the all-reduce of decoding.
 const ALL_REDUCE: &str = "RLHF_ALL_REDUCE";
 
-/// Terms by which an error names a device or its software. Errors of CUDA, the kernels and libtorch arrive as text, without a code.
-const DEVICE_TERMS: [&str; 8] = ["GPU", "on the CPU", "CUDA", "NCCL", "NVRTC", "NVIDIA", "libtorch", "out of memory"];
-
 /// A run's device, and how it was chosen.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DeviceChoice {
@@ -110,27 +107,13 @@ pub fn claim_gpus(ranks: usize) -> Result<String> {
                 number::count(visible, "GPU")
             ),
             "each rank needs its own GPU; `--ranks`, `--layout` or `--plan` sets their number",
-        ));
+        )
+        .blame_device());
     }
 
     let share = if ranks < visible { format!(" of {visible}") } else { String::new() };
     let more = if ranks == 1 && visible > 1 { format!("`--ranks {visible}` uses all, ") } else { String::new() };
     Ok(format!("gpu   {ranks}{share} × {}; {more}`--device cpu` uses the CPU", gpus[0].name))
-}
-
-/// Whether an error of a starting run is a fault of the device, which the CPU may not have.
-pub fn is_device_fault(error: &Diagnostic) -> bool {
-    match error.known_code() {
-        _ if error.level != Level::Error => false,
-        // A rank has crashed, stalled or run out of memory, or the collectives have failed their trial.
-        Some(Code::RankLost | Code::CollectivesFailed) => true,
-        None | Some(Code::OutOfMemory) => {
-            // The user's names and paths are in backticks.
-            let mut unquoted = error.message.split('`').step_by(2);
-            unquoted.any(|text| DEVICE_TERMS.iter().any(|term| text.contains(term)))
-        }
-        _ => false,
-    }
 }
 
 /// Makes the warning of a run that takes the CPU after this fault. If ranks were launched, those on the CPU replace their logs.

@@ -22,7 +22,7 @@ use super::host_needs::{HostNeeds, process_limit};
 use super::validate::Validated;
 use crate::hardware::{gpus, machine};
 use crate::plan::workload;
-use crate::{Program, Result, SharedObserver};
+use crate::{Error, Program, Result, SharedObserver};
 
 /// Downloads the hub's models and datasets that a program names, so that it can run offline.
 pub fn download_inputs(program: &Program, observer: &SharedObserver) -> Result<()> {
@@ -125,6 +125,7 @@ pub fn plan(
         if device == DeviceType::Cuda {
             refusal.message += " on the GPU";
             mention_other_processes(&mut refusal, here.len());
+            return Err(Error::from(refusal).blame_device());
         }
         return Err(refusal.into());
     }

@@ -69,7 +69,7 @@ pub(super) fn run(
         let cause = launch.and_then(|launch| launch.supervise(&mut reporter, inbox, &policy));
         gpus::forget();
 
-        if let Some(GpuAttempt { failure: Some(failure), warnings }) = reporter.gpu_attempt.take() {
+        if let Some(GpuAttempt { failure: Some(failure), warnings, .. }) = reporter.gpu_attempt.take() {
             // Ctrl-C also ends a download of libtorch.
             if inbox.is_stopping || inbox.receive(Duration::ZERO).is_some() {
                 return Ok(RunSummary { status: Status::Aborted, ..reporter.summary });

@@ -216,7 +216,7 @@ fn is_relayed(event: &Event, rank: usize, local: &LocalRanks, warned: &mut Shown
         _ if local.meet.is_empty() => true,
         Event::Diagnostic(d) if d.level == Level::Error => false,
         Event::Diagnostic(d) => warned.admit(d, rank),
-        Event::Recorded { .. } => true,
+        Event::Recorded { .. } | Event::DeviceFault => true,
         _ => rank == 0,
     }
 }

@@ -19,7 +19,7 @@ use super::prefix_cache::PrefixCache;
 use super::sampling::DrawResult;
 use crate::Model;
 use crate::executors::cache_layout::{CacheLayout, Growth};
-use crate::executors::cuda_decode::{CudaExecutor, GraphCache, GraphSteps, kernel_fault};
+use crate::executors::cuda_decode::{CudaExecutor, GraphCache, GraphSteps};
 use crate::executors::{PrefillChunk, SlotPrompts, begin_states};
 use crate::fault::{Fault, Result};
 use crate::sizes::SIZES;
@@ -57,7 +57,7 @@ impl<'a> CudaBackend<'a> {
     /// A backend with a KV cache whose pages have `page` tokens.
     pub(super) fn new(model: &'a Model, request: &'a GenerationRequest<'a>, page: usize, turns: Turns) -> Result<Self> {
         let Device::Cuda(ordinal) = model.device() else {
-            return Err(Fault::new("a model on the CPU is decoded there"));
+            return Err(Fault::internal("CUDA decoding: the model is on the CPU"));
         };
         let positions = match turns {
             Turns::One => request.longest_prompt() + request.sampling.max_tokens,
@@ -75,8 +75,8 @@ impl<'a> CudaBackend<'a> {
                 Turns::One => super::prefill_tokens(request.prompts),
                 Turns::Several => SIZES.gpu_prefill_tokens,
             },
-            gpu: kernel_fault(cuda::gpu(ordinal))?,
-            slots: kernel_fault(PagedLayout::new(layout.shape, page, &[]))?,
+            gpu: cuda::gpu(ordinal)?,
+            slots: PagedLayout::new(layout.shape, page, &[])?,
             layout,
             allocated_pages: 0,
             states: model.recurrent_states(),
@@ -106,7 +106,7 @@ impl<'a> CudaBackend<'a> {
     fn resize(&mut self, pages: usize) -> Result<()> {
         self.allocated_pages = pages;
         let len = self.slots.elements(pages);
-        kernel_fault(self.graphs.kv_cache.grow(len, self.model.device()))
+        Ok(self.graphs.kv_cache.grow(len, self.model.device())?)
     }
 
     /// Gives the chunks' slots their pages, and a recurrent state to those that have none yet.

@@ -4,10 +4,10 @@
 //! then gives every rank all results, however unevenly the draws are divided.
 
 use rlhf_comm::{Combine, Group};
-use rlhf_kernels::FastPath;
 use rlhf_kernels::cuda::{Gpu, Out, Real, Span};
 use rlhf_kernels::sample::gpu::{History, Logits, Requests, drawn};
 use rlhf_kernels::sample::{Rule, plain};
+use rlhf_kernels::{FastPath, KernelError};
 use rlhf_plan::logits::LogitsExchange;
 use tch::{Device, Kind, Tensor};
 
@@ -15,7 +15,6 @@ use super::backend::DrawRequest;
 use super::logits_exchange;
 use super::sampling::DrawResult;
 use crate::Model;
-use crate::executors::cuda_decode::kernel_fault;
 use crate::fault::Result;
 
 /// The draws of some steps, whose tokens and log-probabilities stay on the device until [`DeviceSampler::read`].
@@ -49,7 +48,7 @@ impl<'a> DeviceSampler<'a> {
             model,
             rule,
             rows,
-            requests: kernel_fault(Requests::new(&draws, steps, device))?,
+            requests: Requests::new(&draws, steps, device)?,
             draws,
             step: 0,
             tokens: Tensor::empty(shape, (Kind::Int64, device)),
@@ -69,7 +68,7 @@ impl<'a> DeviceSampler<'a> {
 
         let (steps, draws) = self.tokens.size2()?;
         let mut next = next.narrow(0, 0, draws);
-        kernel_fault(self.draw(gpu, counter, &logits, &mut next))?;
+        self.draw(gpu, counter, &logits, &mut next)?;
 
         self.step += 1;
         if self.step < steps {
@@ -95,7 +94,7 @@ impl<'a> DeviceSampler<'a> {
         counter: &Tensor,
         logits: &Tensor,
         next: &mut Tensor,
-    ) -> std::result::Result<(), String> {
+    ) -> std::result::Result<(), KernelError> {
         if !FastPath::Sampler.is_enabled() {
             let [tokens, logps] = plain::sample(logits, &self.draws, self.step as u32, &self.rule);
             self.tokens.get(self.step).copy_(&tokens);

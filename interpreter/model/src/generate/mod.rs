@@ -421,7 +421,7 @@ fn decode(
     }
     let initial = tokens.min(wanted);
     let allocated = match guarded(|| CudaBackend::new(model, request, page, turns)) {
-        Err(fault) if initial > page && Fault::full(&fault.to_string()).is_some() => None,
+        Err(fault) if initial > page && fault.is_out_of_memory() => None,
         other => Some(other?),
     };
     // All ranks of a replica schedule by the same capacity.
@@ -444,7 +444,7 @@ pub fn check(model: &Model, request: &GenerationRequest) -> Result<()> {
     if prompts.len() != rows.len() {
         let prompts = prompts.len();
         let rows = rows.len();
-        return Err(Fault::new(format!("{prompts} prompts with {rows} row numbers")));
+        return Err(Fault::internal(format!("{prompts} prompts with {rows} row numbers")));
     }
     if request.group == 0 {
         return Err(Fault::new("a group of 0 responses").help("a group has at least 1"));

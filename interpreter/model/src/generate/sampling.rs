@@ -55,7 +55,7 @@ impl VocabParallelLogits<'_> {
 fn floats(tensor: &Tensor) -> Result<&[f32]> {
     match Elements::of(tensor) {
         Ok(Elements::F32(floats)) => Ok(floats),
-        _ => Err(fault::Fault::new("logits are f32 on the CPU")),
+        _ => Err(fault::Fault::internal("sampling: the logits on the CPU are not f32")),
     }
 }
 

@@ -71,7 +71,7 @@ fn replace(dir: &Path, name: &str, write: impl FnOnce(&Path) -> std::io::Result<
 }
 
 fn unwritable(path: &Path, error: std::io::Error) -> Fault {
-    let fault = Fault::new(format!("cannot write `{}`: {error}", path.display()));
+    let fault = Fault::io(format!("cannot write `{}`", path.display()), &error);
     match error.kind() {
         std::io::ErrorKind::StorageFull => fault.help("free some space; the previous file is intact"),
         _ => fault,

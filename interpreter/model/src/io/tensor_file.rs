@@ -50,7 +50,7 @@ impl SafetensorsFile {
             let fault = Fault::new(format!("`{}` {why}", path.display()));
             fault.help("copy or download the file again")
         };
-        let mut file = File::open(path).map_err(|e| Fault::new(format!("cannot read `{}`: {e}", path.display())))?;
+        let mut file = File::open(path).map_err(|e| Fault::io(format!("cannot read `{}`", path.display()), &e))?;
         let size = file.metadata()?.len();
         let mut length = [0; 8];
         file.read_exact(&mut length).map_err(|_| broken(format!("is truncated: {size} bytes")))?;

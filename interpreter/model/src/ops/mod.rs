@@ -15,9 +15,11 @@ pub(crate) mod norm;
 pub mod rope;
 pub(crate) mod router;
 
-use rlhf_kernels::Variant;
 use rlhf_kernels::product::{add_product, has_f32_output, product};
+use rlhf_kernels::{KernelError, Variant};
 use tch::{Device, Kind, Tensor};
+
+use crate::fault::{Fault, unwind_if_failed};
 
 /// Whether a forward pass saves activations for a backward pass.
 #[derive(Clone, Copy, PartialEq)]
@@ -35,8 +37,9 @@ pub fn wide(kind: Kind) -> Kind {
 }
 
 /// Unwraps the result of a kernel launch. An error is a bug or a GPU fault, and ends the call as a libtorch error does.
-pub fn expect_kernel<T>(result: Result<T, String>) -> T {
-    result.unwrap_or_else(|why| panic!("{why}"))
+pub fn expect_kernel<T>(result: Result<T, KernelError>) -> T {
+    // The unwinding is silent, so the log gets the error here, in case nothing catches it.
+    unwind_if_failed(result.map_err(Fault::from).inspect_err(|fault| eprintln!("{fault}")))
 }
 
 /// Chunks of a flat tensor, as starts and lengths, for several element-wise ops in a row. On a CPU a chunk stays in the cache.

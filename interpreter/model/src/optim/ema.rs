@@ -1,9 +1,9 @@
 //! Exponential moving average (EMA) of a model's weights, as `next anchor = lerp(…)` asks for.
 
-use rlhf_kernels::FastPath;
 use rlhf_kernels::cuda::{Out, Span, gpu};
 use rlhf_kernels::tiles::Tile;
 use rlhf_kernels::tiles::gpu::{Blend, Side};
+use rlhf_kernels::{FastPath, KernelError};
 use tch::{Device, Kind, Tensor};
 
 use crate::Model;
@@ -121,7 +121,7 @@ fn blend(
     rate: f64,
     mut exact: Tensor,
     mut rounded: Option<Tensor>,
-) -> Result<(), String> {
+) -> Result<(), KernelError> {
     let (len, device) = (exact.numel(), exact.device());
     let tiles = &[Tile::whole(len)];
     let all = Side { len, tiles };

@@ -1,5 +1,6 @@
 //! Pinned host buffers for tensors that are offloaded from their GPU.
 
+use rlhf_kernels::KernelError;
 use rlhf_kernels::cuda::{Pinned, gpu};
 use tch::{Device, Kind, Tensor};
 
@@ -9,7 +10,7 @@ pub struct OffloadBuffer(Option<Pinned>);
 
 impl OffloadBuffer {
     /// An uninitialised vector in this buffer, which is pinned for the GPU of this ordinal.
-    pub fn allocate(&mut self, len: usize, kind: Kind, ordinal: usize) -> Result<Tensor, String> {
+    pub fn allocate(&mut self, len: usize, kind: Kind, ordinal: usize) -> Result<Tensor, KernelError> {
         let pinned = self.0.insert(Pinned::new(len, kind, &gpu(ordinal)?)?);
         Ok(pinned.tensor().shallow_clone())
     }

@@ -102,7 +102,10 @@ impl Model {
         if !self.shard.is_first() && first_layer + 1 >= projectors {
             return Ok(vec![]);
         }
-        let tower = self.tower.as_ref().ok_or_else(|| Fault::new("a model without a checkpoint gets an image"))?;
+        let tower = self
+            .tower
+            .as_ref()
+            .ok_or_else(|| Fault::internal("the prompt has an image, but the model has no vision tower"))?;
         let runs = rows.chunk_by(|(_, a), (_, b)| a.span == b.span && a.index + 1 == b.index).map(|run| {
             let ImageToken { span, index } = run[0].1;
             Ok(tower.features(&self.config, span)?.narrow(1, index as i64, run.len() as i64))

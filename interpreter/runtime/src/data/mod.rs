@@ -15,7 +15,7 @@ pub use order::{Order, batch_rows, batches, permutation};
 /// [`Table::rows`].
 pub fn values(table: &Table, columns: &[usize], axis: AxisId, rows: &[usize]) -> Result<Vec<Value>> {
     if let Some(column) = columns.iter().find(|c| **c >= table.width()) {
-        return Err(Fault::new(format!("the dataset has no column {column}")));
+        return Err(Fault::internal(format!("the dataset has no column {column}")));
     }
     let cells = table.take(columns, rows)?;
     let value = |cells: Column| {

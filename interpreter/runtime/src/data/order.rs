@@ -29,7 +29,7 @@ pub fn batch_rows(order: Order, epoch: u64, rows: usize, batch: usize, index: us
             .help(format!("a batch of at most {rows}, or more rows")));
     }
     if index >= count {
-        return Err(Fault::new(format!("batch {index} of an epoch of {count} batches does not exist")));
+        return Err(Fault::internal(format!("batch {index} of an epoch of {count} batches does not exist")));
     }
     let batch = index * batch..(index + 1) * batch;
     Ok(match order {

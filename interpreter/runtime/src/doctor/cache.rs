@@ -13,7 +13,7 @@ use rlhf_plan::doctor::{DoctorJob, Finding, Verdict};
 use rustix::fs::{FlockOperation, flock};
 
 use super::system;
-use crate::fault::{Fault, Result};
+use crate::fault::Result;
 
 /// One entry of the cache, locked so that the ranks of a machine check it once. Without a writable cache nothing is kept.
 pub(super) struct VerdictCache {
@@ -89,7 +89,7 @@ impl TrialCache {
     }
 
     fn folder() -> Result<Option<PathBuf>> {
-        let gpus = philox::hash(&cuda::uuids().map_err(Fault::new)?.concat());
+        let gpus = philox::hash(&cuda::uuids()?.concat());
         Ok(disk::path_from_env("RLHF_KERNELS").map(|folder| folder.join(format!("collectives-{gpus:016x}"))))
     }
 }
@@ -101,7 +101,7 @@ pub(super) fn shape((directory, dtype): &(String, Dtype)) -> String {
 }
 
 fn key(job: &DoctorJob) -> Result<u64> {
-    let card = cuda::card(job.gpu).map_err(Fault::new)?;
+    let card = cuda::card(job.gpu)?;
     let shapes: BTreeSet<String> = job.models.iter().map(shape).collect();
     Ok(philox::hash(&format!("{card:?} {} {shapes:?}", software()?)))
 }

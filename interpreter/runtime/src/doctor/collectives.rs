@@ -162,7 +162,7 @@ pub fn try_collectives(rank_args: Option<&RankArgs>) -> Result<()> {
             Ok(finding) => emit(Event::Checked(finding)),
             Err(fault) => {
                 let why = fault.lost.as_ref().map_or_else(|| fault.to_string(), ToString::to_string);
-                if Fault::full(&why).is_some() {
+                if fault.is_out_of_memory() {
                     provisional.verdict = Verdict::Unchecked;
                 }
                 emit(Event::Checked(provisional.because(format!("rank {}: {why}", meeting.world.rank()))));
@@ -222,7 +222,7 @@ fn examine_nccl(
     };
     let run = || -> Result<()> {
         match (collective, &graph) {
-            (_, Some(graph)) => graph.launch().map_err(Fault::new)?,
+            (_, Some(graph)) => graph.launch()?,
             (AllReduce | CapturedAllReduce | SymmetricAllReduce, _) => group.all_reduce(&whole, Combine::Sum)?,
             (AllGather, _) => group.all_gather(&part, &whole)?,
             (OverlappedAllGather, _) => group.begin_all_gather(&part, &whole)?.wait()?,

@@ -7,6 +7,7 @@ use rlhf_graph as graph;
 use rlhf_kernels::cuda::{self, Gpu};
 use tch::{Device, Kind, Tensor};
 
+use crate::fault::Result;
 use crate::model::{Config, Dtype};
 
 /// Period of the random inputs: a prime, so that rows of any width differ.
@@ -28,7 +29,7 @@ pub(super) struct Subject {
 /// An op on fixed inputs, called as a run calls it. It is built twice: with its fast path disabled, and with it enabled.
 pub(super) struct Case<'s> {
     /// Runs the op and returns its results. Those of the first call are compared; later calls are only timed.
-    pub run: Box<dyn FnMut() -> Result<Vec<Tensor>, String> + 's>,
+    pub run: Box<dyn FnMut() -> Result<Vec<Tensor>> + 's>,
     /// Largest error of a result, relative to its largest magnitude. Integers must be equal.
     pub tolerance: f64,
     pub bytes: Option<usize>,
@@ -105,7 +106,7 @@ impl Subject {
     }
 
     /// A case whose results may differ by the rounding of the model's dtype.
-    pub fn case<'s>(&self, run: impl FnMut() -> Result<Vec<Tensor>, String> + 's) -> Case<'s> {
+    pub fn case<'s>(&self, run: impl FnMut() -> Result<Vec<Tensor>> + 's) -> Case<'s> {
         Case {
             run: Box::new(run),
             tolerance: match self.dtype {

@@ -46,7 +46,7 @@ pub(super) fn examine(job: &DoctorJob, mut report: impl FnMut(&Finding)) -> Resu
             None if status.success() => return Ok(job.done),
             Some(finding) if !progress::is_cancelled() && is_hung => finding.hung(),
             Some(finding) if !progress::is_cancelled() => finding.because(why),
-            _ => return Err(Fault::new(why)),
+            _ => return Err(Fault::device(why)),
         };
         report(&finding);
         job.done.push(finding);

@@ -31,7 +31,7 @@ pub(super) fn examine(
     timeout: Duration,
     provisional: Finding,
 ) -> Result<Finding> {
-    let has_bf16 = cuda::card(gpu).map_err(Fault::new)?.capability >= (8, 0);
+    let has_bf16 = cuda::card(gpu)?.capability >= (8, 0);
     let kinds = if has_bf16 { &[Kind::BFloat16, Kind::Float][..] } else { &[Kind::Float] };
     let is_timed = !is_emulated(Device::Cuda(gpu));
 
@@ -105,7 +105,7 @@ fn agrees(group: &dyn Group, gpu: usize, partial: &Tensor, replays: usize) -> Re
     let mut is_wrong = partial.ne_tensor(&expected[0]);
     let graph = capture(gpu, || step(partial))?;
     for sum in expected.iter().cycle().skip(1).take(replays) {
-        graph.launch().map_err(Fault::new)?;
+        graph.launch()?;
         let _ = is_wrong.logical_or_(&partial.ne_tensor(sum));
     }
     group.synchronize()?;
@@ -121,7 +121,7 @@ fn time(group: &dyn Group, gpu: usize, tensor: &Tensor) -> Result<f64> {
     let mut least = Duration::MAX;
     for _ in 0..TIMED_REPLAYS {
         let start = Instant::now();
-        graph.launch().map_err(Fault::new)?;
+        graph.launch()?;
         group.synchronize()?;
         least = least.min(start.elapsed());
     }
@@ -130,8 +130,8 @@ fn time(group: &dyn Group, gpu: usize, tensor: &Tensor) -> Result<f64> {
 
 /// Captures collectives, and the work around them, in a CUDA graph.
 pub(super) fn capture(gpu: usize, work: impl FnOnce() -> rlhf_comm::Result<()>) -> Result<CudaGraph> {
-    let captured = cuda::gpu(gpu).and_then(|gpu| gpu.capture(|_| work().map_err(|error| error.message)));
-    Ok(captured.map_err(Fault::new)?.0)
+    let captured = cuda::gpu(gpu)?.capture(|_| work().map_err(Fault::from));
+    Ok(captured?.0)
 }
 
 fn view(group: &dyn Group, shape: &[i64], kind: Kind) -> Result<Tensor> {

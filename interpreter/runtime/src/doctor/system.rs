@@ -13,9 +13,9 @@ pub fn system() -> System {
     match &count {
         Ok(0) => missing.push(cuda::why_no_gpu()),
         Ok(_) => {}
-        Err(why) => missing.push(why.clone()),
+        Err(why) => missing.push(why.to_string()),
     }
-    missing.extend(nvrtc.clone().err());
+    missing.extend(nvrtc.as_ref().err().map(ToString::to_string));
     let cards = (0..count.unwrap_or(0)).filter_map(|ordinal| cuda::card(ordinal).ok());
     let cards: Vec<cuda::Card> = cards.collect();
     if cards.iter().any(|card| card.capability < (8, 0)) {

@@ -12,7 +12,7 @@ use super::checks::{CHECKS, Check, Taken};
 use super::subject::{Case, Subject, is_emulated};
 use crate::device;
 use crate::events::emit;
-use crate::fault::{Fault, Result, guarded};
+use crate::fault::{Result, guarded};
 use crate::model::Config;
 
 /// The factor by which a fallback must be faster to be taken, so that noise decides nothing.
@@ -57,12 +57,12 @@ pub fn work() -> Result<()> {
             }
         });
         if let Err(fault) = done {
-            if fault.to_string().contains("out of memory") {
+            if fault.is_out_of_memory() {
                 finding.verdict = Verdict::Unchecked;
             }
             emit(Event::Checking(finding.clone()));
             // An error of the context stays, so the next check needs a new process.
-            device::settle(device).map_err(|_| Fault::new(fault.to_string()))?;
+            device::settle(device).map_err(|_| fault.clone())?;
             finding = finding.because(fault.to_string());
         }
         emit(Event::Checked(finding.clone()));
@@ -88,7 +88,7 @@ fn compare<'s>(check: &Check, subject: &'s Subject, finding: &mut Finding) -> Re
             let Some(mut case) = (check.case)(subject)? else {
                 return Ok(None);
             };
-            let outputs = (case.run)().map_err(Fault::new)?;
+            let outputs = (case.run)()?;
             device::settle(subject.device)?;
             Ok(Some((case, outputs)))
         });
@@ -140,11 +140,11 @@ fn largest(tensor: &Tensor) -> f64 {
 
 fn time(check: &Check, [mut fallback, mut kernel]: [Case; 2], device: Device, finding: &mut Finding) -> Result<()> {
     let verdict = std::mem::replace(&mut finding.verdict, Verdict::Failed);
-    let seconds = least_seconds(device, || (kernel.run)().map_err(Fault::new))?;
+    let seconds = least_seconds(device, &mut kernel.run)?;
     finding.verdict = verdict;
     emit(Event::Checking(finding.clone()));
     check.path.disable();
-    let fallback_seconds = least_seconds(device, || (fallback.run)().map_err(Fault::new))?;
+    let fallback_seconds = least_seconds(device, &mut fallback.run)?;
     (finding.seconds, finding.fallback_seconds) = (Some(seconds), Some(fallback_seconds));
     if verdict == Verdict::Agrees && check.taken == Taken::IfFaster && fallback_seconds * MARGIN < seconds {
         finding.verdict = Verdict::Slower;

@@ -42,7 +42,7 @@ impl Evaluation<'_> {
                 }
                 subset_rows(part, &self.shapes)?
             }
-            _ => return Err(Fault::new("not a selection")),
+            _ => return Err(Fault::internal("the operation is not a selection")),
         };
         gather(self.graph, &x, &index, &expr.ty.axes, &mut self.shapes)
     }
@@ -53,7 +53,7 @@ impl Evaluation<'_> {
 pub fn responses(graph: &Graph, by: &Selection, of: &[AxisId], axes: &[AxisId], env: &mut Env) -> Result<Vec<usize>> {
     let index = match *by {
         Selection::Prompt { .. } | Selection::Steps { .. } | Selection::Pooled(_) | Selection::Latest(_) => {
-            return Err(Fault::new("not a choice of responses"));
+            return Err(Fault::internal("the selection does not choose among responses"));
         }
         Selection::Pick { axis, index } => picked(graph, axis, eval(graph, index, env)?, &env.shapes)?,
         Selection::Top { axis, by, into } => {
@@ -87,7 +87,7 @@ pub(super) fn largest(graph: &Graph, axes: (AxisId, AxisId), by: &Value, shapes:
 
 fn subset_rows(part: AxisId, shapes: &Shapes) -> Result<GatherIndex> {
     let found =
-        shapes.part(part).ok_or_else(|| Fault::new(format!("the rows of axis {} are not known yet", part.0)))?;
+        shapes.part(part).ok_or_else(|| Fault::internal(format!("the rows of axis {} are not known yet", part.0)))?;
     let kept: Vec<f64> = found.kept.iter().map(|r| *r as f64).collect();
     Ok(GatherIndex { axis: found.of, at: Value::num(vec![part], &Tensor::f_from_slice(&kept)?) })
 }
@@ -161,7 +161,7 @@ fn positions(from: &[AxisId], index: &GatherIndex, axes: &[AxisId], shapes: &Sha
         let along = if *axis == index.axis {
             let Data::Num(at) = &index.at.data else {
                 let kind = index.at.data.kind();
-                return Err(Fault::new(format!("an index is a number, not {kind}")));
+                return Err(Fault::internal(format!("expected a number as an index, found {kind}")));
             };
             align_tensor(&at.f_to_kind(Kind::Int64)?, &index.at.axes, axes, shapes)?
         } else {

@@ -43,7 +43,7 @@ pub(super) fn apply(op: &Op, args: &[&Value], axes: &[AxisId], shapes: &Shapes) 
             (Data::Num(_) | Data::Bool(_), _) => Data::Num(tensor(1)?.f_where_self(&flags(0)?, &tensor(2)?)?),
             _ => return select_items(operand(0)?, operand(1)?, operand(2)?, axes, shapes),
         },
-        _ => return Err(Fault::new("not an element-wise operation")),
+        _ => return Err(Fault::internal("the operation is not element-wise")),
     };
     // The operands' axes together may be fewer than the result's, as for a constant.
     if let Data::Num(t) | Data::Bool(t) = &mut data {
@@ -89,7 +89,7 @@ fn binary(op: Binary, a: &Tensor, b: &Tensor) -> Result<Tensor> {
         Binary::Pow => a.f_pow(b)?,
         Binary::Min => a.f_minimum(b)?,
         Binary::Max => a.f_maximum(b)?,
-        _ => return Err(Fault::new("a comparison does not give a number")),
+        _ => return Err(Fault::internal("a comparison is evaluated as arithmetic")),
     })
 }
 
@@ -105,7 +105,7 @@ fn compare(op: Binary, a: &Tensor, b: &Tensor) -> Result<Tensor> {
         Binary::Le => a.f_le_tensor(b)?,
         Binary::Gt => a.f_gt_tensor(b)?,
         Binary::Ge => a.f_ge_tensor(b)?,
-        _ => return Err(Fault::new("not a comparison")),
+        _ => return Err(Fault::internal("the operator is not a comparison")),
     })
 }
 
@@ -123,7 +123,7 @@ fn select_items(condition: &Value, yes: &Value, no: &Value, axes: &[AxisId], sha
         (Data::Chat(a), Data::Chat(b)) => Data::Chat(choose(&condition, a, b)),
         (Data::Json(a), Data::Json(b)) => Data::Json(choose(&condition, a, b)),
         (a, b) => {
-            return Err(Fault::new(format!("the branches of `if` are {} and {}", a.kind(), b.kind())));
+            return Err(Fault::internal(format!("the branches of `if` are {} and {}", a.kind(), b.kind())));
         }
     };
     Ok(Value::new(axes.to_vec(), data))

@@ -30,7 +30,7 @@ impl Evaluation<'_> {
         let expr = self.graph.expr(e);
         let shapes = &self.shapes;
         let [condition, yes, no] = expr.args.as_slice() else {
-            return Err(Fault::new("`if` takes three operands"));
+            return Err(Fault::internal("`if` does not have three operands"));
         };
         let axes = &expr.ty.axes;
         if !self.live[e.0 as usize] {

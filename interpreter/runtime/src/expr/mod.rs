@@ -329,7 +329,7 @@ impl<'a> Evaluation<'a> {
             Op::Text(t) => Ok(Value::from_text(vec![], vec![Some(t.as_str().into())])),
             Op::Value(v) => self.env.values.get(v).cloned().ok_or_else(|| {
                 let name = self.graph.values.get(v.0 as usize).map(|v| v.name.as_str());
-                Fault::new(format!("`{}` has not been computed yet", name.unwrap_or("a value")))
+                Fault::internal(format!("`{}` has not been computed yet", name.unwrap_or("a value")))
             }),
             Op::Iteration => Ok(Value::scalar(self.env.iteration)),
             Op::Iterations => Ok(Value::scalar(self.env.iterations)),
@@ -367,10 +367,12 @@ impl<'a> Evaluation<'a> {
                 Fault::new(format!("`{name}` has no value outside a run"))
             }),
             Op::Vocabulary(_) | Op::Likeliest(_) | Op::OverVocabulary(..) => {
-                Err(Fault::new("the vocabulary axis is never materialised"))
+                Err(Fault::internal("an expression over the vocabulary is evaluated outside a model's pass"))
             }
             // Selections add axes, so `Evaluation::run` handles them.
-            Op::Pick(_) | Op::Top { .. } | Op::Restrict(_) => Err(Fault::new("a selection is evaluated by itself")),
+            Op::Pick(_) | Op::Top { .. } | Op::Restrict(_) => {
+                Err(Fault::internal("a selection is evaluated as an ordinary operation"))
+            }
             Op::OnText(TextOp::Tokens) if expr.args.len() > 2 => {
                 self.env.token_counts.of_responses(arg(0)?, arg(2)?, arg(1)?.as_f64()? as usize, axes, shapes)
             }
@@ -381,5 +383,5 @@ impl<'a> Evaluation<'a> {
 }
 
 pub(crate) fn missing_operand(i: usize) -> Fault {
-    Fault::new(format!("an expression lacks its operand {i}"))
+    Fault::internal(format!("an expression lacks its operand {i}"))
 }

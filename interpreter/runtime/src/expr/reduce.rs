@@ -37,7 +37,7 @@ pub(super) fn reduce(
     nones: Nones,
 ) -> Result<Value> {
     if let Some(lost) = removed.iter().find(|a| !value.axes.contains(a)) {
-        return Err(Fault::new(format!("axis {} is not there to remove", lost.0)));
+        return Err(Fault::internal(format!("reduction: the value has no axis {}", lost.0)));
     }
     let is_across = |ragged: &Arc<Ragged>| ragged.parents.iter().any(|a| removed.contains(a));
     if op == Reduce::Quantile && shapes.sharded(&value.axes).is_some_and(is_across) {
@@ -277,7 +277,7 @@ impl<'a> Fold<'a> {
             Reduce::Min => min()?,
             Reduce::Quantile => self.quantile(&zeroed, share)?,
             Reduce::Any | Reduce::All | Reduce::Count | Reduce::Argmax => {
-                return Err(Fault::new(format!("the reduction {op:?} takes no mask")));
+                return Err(Fault::internal(format!("the reduction {op:?} takes no mask")));
             }
         };
         let is_all_none = counts.f_eq(0.0)?.f_logical_and(&self.counts.f_gt(0.0)?)?;

@@ -25,5 +25,5 @@ pub(super) fn at_tokens(x: &Value, step: &Value, shapes: &Shapes) -> Result<Valu
 }
 
 fn unknown() -> Fault {
-    Fault::new("steps are read before they are split")
+    Fault::internal("steps are read before they are split")
 }

@@ -315,7 +315,7 @@ impl VocabularyReduction {
             values.insert(*e, value);
             values.retain(|done, _| self.parts.range(*e..).skip(1).any(|later| graph.expr(*later).args.contains(done)));
         }
-        Err(Fault::new("the vocabulary is not reduced"))
+        Err(Fault::internal("the expression does not reduce the vocabulary axis"))
     }
 
     /// Returns each operand that requires a gradient, with this rank's share of it.

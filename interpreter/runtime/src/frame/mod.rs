@@ -230,5 +230,5 @@ impl Frame {
 /// The failure of reading a rollout that is not there.
 pub fn missing(graph: &Graph, rollout: RolloutId) -> Fault {
     // The instruction order puts a rollout before its readers; a plan that does not is at fault.
-    Fault::new(format!("`{}` is read before it is sampled", graph.rollout(rollout).name))
+    Fault::internal(format!("`{}` is read before it is sampled", graph.rollout(rollout).name))
 }

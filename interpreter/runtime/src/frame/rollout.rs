@@ -301,7 +301,7 @@ impl Rollout {
     /// A response that this rank holds.
     pub fn held(&self, response: usize) -> Result<&Response> {
         let held = self.held[response].as_deref();
-        held.ok_or_else(|| Fault::new("a response is read on a rank that does not hold it"))
+        held.ok_or_else(|| Fault::internal("a response is read on a rank that does not hold it"))
     }
 
     /// The responses that this rank holds, with their indices.

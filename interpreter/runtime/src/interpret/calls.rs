@@ -10,7 +10,7 @@ use rlhf_plan::job::{Event, Job};
 use tch::Device;
 
 use super::Rank;
-use crate::fault::{Fault, Result, guarded};
+use crate::fault::{Fault, FaultKind, Result, guarded};
 use crate::frame::Frame;
 use crate::{device, events, expr, rollout, train};
 
@@ -115,9 +115,9 @@ impl Rank<'_> {
 
     /// Adds the plan's memory forecast and the remedies that apply to an out-of-memory failure.
     fn with_memory_forecast(&self, id: NodeId, mut fault: Fault) -> Fault {
-        if !fault.diagnostic.message.starts_with("out of memory") {
+        let FaultKind::OutOfMemory { detail } = &fault.kind else {
             return fault;
-        }
+        };
         let rank = self.setup.rank;
         let call = &self.setup.job.graph.dag.node(id).name;
         let counted = self.setup.job.counted.get(rank).copied().unwrap_or(0);
@@ -126,9 +126,8 @@ impl Rank<'_> {
             _ => None,
         };
         let of = all.map_or(String::new(), |all| format!(" of {}", number::bytes(all)));
-        let cause = fault.diagnostic.message.replacen("out of memory: ", "", 1);
         fault.diagnostic.message = format!(
-            "`{call}` on rank {rank} ran out of memory; the plan expected {}{of}: {cause}",
+            "`{call}` on rank {rank} ran out of memory; the plan expected {}{of}: {detail}",
             number::bytes(counted)
         );
         fault.help(format!(

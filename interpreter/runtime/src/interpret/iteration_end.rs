@@ -71,7 +71,7 @@ impl Rank<'_> {
             let parcel = guarded(|| self.comm.messages().receive(Topic::End, other))?;
             let tally = parcel.first();
             // Not in place: this rank's tally may still be in flight.
-            sum = &sum + tally.ok_or_else(|| Fault::new("a rank that has nothing to report"))?;
+            sum = &sum + tally.ok_or_else(|| Fault::internal("a rank has sent an empty report"))?;
         }
         Ok(self.apply(&sum))
     }

@@ -11,7 +11,7 @@ use tch::Device;
 
 use super::Rank;
 use super::iteration_end::OpenIteration;
-use crate::fault::{Fault, Result, guarded};
+use crate::fault::{Fault, FaultKind, Result, guarded};
 use crate::save::{RankStatus, TrainingState, Verdict};
 use crate::stop::{IS_ORPHANED, StopTime};
 
@@ -27,7 +27,8 @@ impl Rank<'_> {
                 // A rank that fails ahead of the others lets them finish its last iteration, unless the run already ends earlier.
                 let _ = stop.commit(stop.done());
             }
-            let has_lost_a_rank = fault.lost.is_some() && !fault.is_cancelled && !progress::is_cancelled();
+            let has_lost_a_rank =
+                fault.lost.is_some() && fault.kind != FaultKind::Cancelled && !progress::is_cancelled();
             stop.leave(if has_lost_a_rank { StopTime::AtOnce } else { StopTime::AfterIteration });
             self.comm.messages().leave();
             // On a GPU an update may have read a collective that failed.

@@ -53,6 +53,6 @@ impl Rank<'_> {
     pub fn receive_summary(&mut self) -> Result<Summary> {
         let parcel = guarded(|| self.comm.messages().receive(Topic::Summary, self.setup.program.reporter))?;
         let summary = parcel.first().map(unpack_json).transpose()?.and_then(|mut all| all.pop());
-        summary.ok_or_else(|| Fault::new("a rank that has nothing to report"))
+        summary.ok_or_else(|| Fault::internal("a rank has sent an empty report"))
     }
 }

@@ -245,7 +245,7 @@ fn flat(id: ValueId, frame: &Frame) -> Result<Tensor> {
         Data::Num(numbers) => Ok(numbers.detach().contiguous().view(-1)),
         Data::Bool(flags) => Ok(flags.to_kind(Kind::Int64).contiguous().view(-1)),
         Data::Text(texts) => pack_json(&texts.iter().map(Option::as_deref).collect::<Vec<_>>()),
-        _ => Err(Fault::new("a result of this type is not sent")),
+        _ => Err(Fault::internal("transfer: values of this type cannot be sent")),
     }
 }
 
@@ -322,9 +322,9 @@ fn slots(tokens: &Ragged) -> impl Iterator<Item = (usize, Slot)> {
 }
 
 fn absent() -> Fault {
-    Fault::new("a result is sent before it is there")
+    Fault::internal("transfer: the result has not been computed yet")
 }
 
 fn never_sent(node: &Node) -> Fault {
-    Fault::new(format!("`{}` is computed where it is read", node.name))
+    Fault::internal(format!("transfer: `{}` is computed locally, and has no result to send", node.name))
 }

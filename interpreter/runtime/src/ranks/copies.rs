@@ -131,25 +131,25 @@ impl<'a> WeightCopies<'a> {
     /// Removes a copy.
     pub(super) fn take(&mut self, id: CopyId) -> Result<LocalCopy> {
         let local = self.local[id.0 as usize].take();
-        local.ok_or_else(|| Fault::new("a copy that is not on this rank"))
+        local.ok_or_else(|| Fault::internal("this rank does not hold the requested copy of the weights"))
     }
 
     /// The copy that a call reads or changes.
     pub fn id(&self, node: NodeId) -> Result<CopyId> {
         let found = self.setup.program.copy_of.get(&node.0).copied();
-        found.ok_or_else(|| Fault::new("a call of a model without weights"))
+        found.ok_or_else(|| Fault::internal("the plan assigns no copy of the weights to this call"))
     }
 
     /// This rank's shard of a copy.
     pub fn get(&self, id: CopyId) -> Result<&LocalCopy> {
         let local = self.local[id.0 as usize].as_ref();
-        local.ok_or_else(|| Fault::new("a call on a rank without its weights"))
+        local.ok_or_else(|| Fault::internal("this rank does not hold the weights of this call"))
     }
 
     /// This rank's shard of a copy, mutable.
     pub fn get_mut(&mut self, id: CopyId) -> Result<&mut LocalCopy> {
         let local = self.local[id.0 as usize].as_mut();
-        local.ok_or_else(|| Fault::new("a call on a rank without its weights"))
+        local.ok_or_else(|| Fault::internal("this rank does not hold the weights of this call"))
     }
 
     /// The weights that a call reads.
@@ -183,9 +183,10 @@ impl<'a> WeightCopies<'a> {
     /// Runs the EMA update of a node.
     pub fn update_ema(&mut self, node: NodeId, rate: f64) -> Result<()> {
         let (moved, toward) = (self.id(node)?, self.setup.program.toward.get(&node.0));
-        let toward = *toward.ok_or_else(|| Fault::new("an average without a model to follow"))?;
+        let toward =
+            *toward.ok_or_else(|| Fault::internal("EMA update: the plan has no copy of the model to follow"))?;
         let average = self.get_mut(moved)?.average.take();
-        let mut average = average.ok_or_else(|| Fault::new("an average without a model that moves"))?;
+        let mut average = average.ok_or_else(|| Fault::internal("EMA update: the updated model has no EMA buffer"))?;
         let target = ema_target(self.setup, self.setup.program.copy(toward).model);
         for (at, piece) in self.get(toward)?.exact() {
             average.step_from(at, &self.get(moved)?.model, &piece, target, rate);
@@ -303,7 +304,7 @@ impl<'a> WeightCopies<'a> {
             groups.warm_up(self.setup.device, hidden)?;
         }
         // Sizing would count the cached messages as taken.
-        cuda::gpu(gpu).map_err(Fault::new)?.empty_cache();
+        cuda::gpu(gpu)?.empty_cache();
 
         for instruction in self.setup.program.instructions() {
             let Instruction::Reallocate { from, to } = *instruction else {

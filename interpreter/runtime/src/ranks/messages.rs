@@ -124,7 +124,7 @@ impl Messages {
         header[1] = parcel.len() as i64;
         for (i, tensor) in parcel.iter().enumerate() {
             let kind = KINDS.iter().position(|k| *k == tensor.kind());
-            let kind = kind.ok_or_else(|| Fault::new("a result of a type that is not sent"))?;
+            let kind = kind.ok_or_else(|| Fault::internal("a message has a tensor of an unsupported dtype"))?;
             let on_gpu = tensor.device() != Device::Cpu;
             header[2 + 2 * i] = (2 * kind + usize::from(on_gpu)) as i64;
             header[3 + 2 * i] = tensor.numel() as i64;

@@ -133,7 +133,7 @@ pub fn meet(
             rank_args: rank_args.cloned(),
         });
     }
-    let visible = cuda::uuids().map_err(Fault::new)?;
+    let visible = cuda::uuids()?;
     // Ranks that see the same GPUs take them in turn.
     let views = gloo.gather("view", &digest(&format!("{machine} {visible:?}")))?;
     let place = views[..rank].iter().filter(|view| **view == views[rank]).count();

@@ -23,7 +23,7 @@ use crate::value::{Data, Value, gather_json};
 /// with a warning. Each rank of the section tokenizes the rows that it holds.
 pub fn answer(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
     let NodeKind::Answer { text, end, members, .. } = &node.kind else {
-        return Err(Fault::new("a call that answers nothing"));
+        return Err(Fault::internal("expected an `Answer` node"));
     };
     let call = RolloutCall::of(setup, node)?;
     let max = call.max_tokens;

@@ -19,7 +19,7 @@ use crate::value::{Data, Shapes, Value, align, all_gather_items};
 /// Runs a `Select` node: binds a rollout made of the tokens of `from`, which stay with their holders.
 pub fn select(setup: &Setup, node: &Node, pools: &Pools, frame: &mut Frame) -> Result<()> {
     let NodeKind::Select { from, ref by, rollout, ref members } = node.kind else {
-        return Err(Fault::new("a call that selects nothing"));
+        return Err(Fault::internal("expected a `Select` node"));
     };
     let graph = setup.graph;
     let parents = |r: RolloutId| graph.axis(graph.rollout(r).tokens).parents.as_slice();

@@ -130,7 +130,7 @@ impl<'a> Generator<'a> {
         let SamplingRound { id, call, model, .. } = *round;
         let RolloutCall { setup, node, .. } = call;
         let NodeKind::Generate { sampling, with, engine, .. } = &node.kind else {
-            return Err(Fault::new("a call that samples nothing"));
+            return Err(Fault::internal("expected a `Generate` node"));
         };
         let prompts = round.per_group(|own| own.prompt.clone());
         let slices = round.slices();

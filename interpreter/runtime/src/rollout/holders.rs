@@ -33,7 +33,7 @@ impl Assignment {
     /// The assignment depends only on the prompts and the plan, so it is the same on all ranks and in a resumed run.
     pub fn new(call: RolloutCall, mesh: Mesh, asked: &[Prompt], frame: &Frame) -> Result<Assignment> {
         let NodeKind::Generate { with, engine, .. } = &call.node.kind else {
-            return Err(Fault::new("a call that samples nothing"));
+            return Err(Fault::internal("expected a `Generate` node"));
         };
         let batch = (asked.len(), frame.group_size(call.setup.graph, call.rollout)?);
         let sampling = Mesh { layout: if engine.is_some() { Layout::default() } else { mesh.layout }, ..mesh };

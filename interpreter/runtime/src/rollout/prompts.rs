@@ -38,7 +38,7 @@ impl Prompt {
                 };
                 texts.iter().enumerate().map(prompt).collect()
             }
-            other => Err(Fault::new(format!("a prompt is text or chat; this is {}", other.kind()))),
+            other => Err(Fault::internal(format!("a prompt is text or chat; this is {}", other.kind()))),
         }
     }
 
@@ -80,11 +80,11 @@ impl<'a> RolloutCall<'a> {
         let (NodeKind::Generate { model, prompt, chat, rollout, .. }
         | NodeKind::Answer { model, prompt, chat, rollout, .. }) = node.kind
         else {
-            return Err(Fault::new("a call that has no prompts"));
+            return Err(Fault::internal("expected a node with prompts"));
         };
         let graph = setup.graph;
         let AxisSize::Ragged(max_tokens) = graph.axis(graph.rollout(rollout).tokens).size else {
-            return Err(Fault::new("a response axis is ragged"));
+            return Err(Fault::internal("a response axis is ragged"));
         };
         Ok(RolloutCall { setup, node, model, prompt, chat, rollout, max_tokens, context: None })
     }

@@ -15,7 +15,7 @@ use rlhf_plan::partition::Slot;
 use rlhf_workers::reward::{ContextField, RewardWorkers};
 use tch::Tensor;
 
-use crate::fault::{Fault, Result};
+use crate::fault::{Fault, Result, unwound};
 use crate::model::vote;
 
 /// Reward workers that are importing their Python files, in the graph's order.
@@ -108,7 +108,7 @@ impl StartedReward {
     /// This rank's workers.
     pub fn workers(&self) -> Result<&Arc<RewardWorkers>> {
         let workers = self.workers.as_ref();
-        workers.ok_or_else(|| Fault::new("this rank calls no such reward"))
+        workers.ok_or_else(|| Fault::internal("this rank has no workers for the reward"))
     }
 
     /// The ranks that call it on a mesh.
@@ -158,6 +158,5 @@ fn start(job: &Job, reward: RewardId, rank: usize) -> JoinHandle<rlhf_base::Resu
 }
 
 fn joined(thread: JoinHandle<rlhf_base::Result<RewardWorkers>>) -> Result<RewardWorkers> {
-    let panicked = |_| Fault::new("a thread that starts a reward panicked");
-    Ok(thread.join().map_err(panicked)??)
+    Ok(thread.join().map_err(|panic| unwound(&*panic))??)
 }

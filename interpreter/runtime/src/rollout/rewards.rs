@@ -16,7 +16,7 @@ use tch::Tensor;
 use super::members::TextRule;
 use super::reward_calls;
 use super::reward_workers::{Callers, StartedReward};
-use crate::fault::{Fault, Result};
+use crate::fault::{Fault, Result, unwound};
 use crate::frame::{Frame, RewardInfo, Rollout, ScoredResponses, prompt_json};
 use crate::ranks::broadcast_json_from;
 use crate::setup::{Setup, step_load};
@@ -61,13 +61,12 @@ impl<'a> Rewards<'a> {
                 Vec::from_iter(threads.into_iter().map(|(node, thread)| (node, thread.join())))
             });
             for (node, result) in results {
-                let panicked = |_| Fault::new("a thread that calls a reward panicked");
-                frame.early_rewards.insert(node, result.map_err(panicked)?);
+                frame.early_rewards.insert(node, result.map_err(|panic| unwound(&*panic))?);
             }
         }
         let graph = self.setup.graph;
         let answers = frame.early_rewards.remove(&id);
-        let answers = answers.ok_or_else(|| Fault::new("a reward that was not called"))??;
+        let answers = answers.ok_or_else(|| Fault::internal("a reward's results are read before it is called"))??;
         let (reward, _, value) = parts(graph.dag.node(id))?;
         let axes = &graph.value(value).ty.axes;
         let first = self.callers(id, reward).1.first() - ranks.members()[0];
@@ -362,7 +361,7 @@ fn scatter<T: Default>(items: &mut Vec<T>, positions: &[usize], count: usize) {
 fn parts(node: &Node) -> Result<(RewardId, &[ExprRef], ValueId)> {
     match &node.kind {
         NodeKind::Reward { reward, args, value, .. } => Ok((*reward, args, *value)),
-        _ => Err(Fault::new(format!("`{}` is not a reward", node.name))),
+        _ => Err(Fault::internal(format!("`{}` is not a reward", node.name))),
     }
 }
 

@@ -76,7 +76,7 @@ pub struct FileRanks {
 /// A rank's report to rank 0 when it has written its part of a directory.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Receipt {
-    pub failure: Option<rlhf_graph::diag::Diagnostic>,
+    pub failure: Option<Fault>,
     has_parts: bool,
     updates: UpdateCounts,
     shards: Vec<WrittenShard>,
@@ -173,7 +173,7 @@ impl Directory {
         let whole = |tensor: &str, shape: &[i64]| {
             let parts = by_tensor.get(tensor).map_or(&[][..], Vec::as_slice);
             let whole = Rectangle::whole(shape).assemble(parts, |fetch, _| finite(fetch))?;
-            whole.ok_or_else(|| Fault::new(format!("the ranks do not hold all of `{tensor}`")))
+            whole.ok_or_else(|| Fault::internal(format!("the ranks do not hold all of `{tensor}`")))
         };
         match &self.content {
             DirectoryKind::State(_) if parts.is_empty() => Ok(None),
@@ -202,7 +202,7 @@ impl Directory {
             DirectoryKind::Model(_) | DirectoryKind::Adapter(..) => UpdateCounts::default(),
         };
         Receipt {
-            failure: written.as_ref().err().map(|fault| *fault.diagnostic.clone()),
+            failure: written.as_ref().err().cloned(),
             shards: written.unwrap_or_default().shards,
             has_parts: !self.parts.is_empty(),
             updates,
@@ -212,7 +212,7 @@ impl Directory {
     /// Writes the small files into `dir`, on rank 0, given the receipts of all ranks.
     pub fn complete(&self, dir: &Path, receipts: Vec<Receipt>) -> Result<()> {
         if let Some(failure) = receipts.iter().find_map(|receipt| receipt.failure.clone()) {
-            return Err(Box::new(failure).into());
+            return Err(failure);
         }
         std::fs::create_dir_all(dir)?;
         match &self.content {

@@ -7,7 +7,7 @@ use rlhf_base::progress::{self, PULSE};
 use rlhf_graph::display::number;
 use rustix::io::Errno;
 
-use crate::fault::Fault;
+use crate::fault::{Fault, FaultKind};
 use crate::setup::Setup;
 use crate::stop::{IS_ORPHANED, Stop};
 
@@ -58,7 +58,30 @@ impl<'a> DiskWait<'a> {
     }
 }
 
-/// The failures of other ranks arrive as text.
 fn is_transient(failure: &Fault) -> bool {
-    TRANSIENT.iter().any(|errno| failure.diagnostic.message.contains(&errno.to_string()))
+    TRANSIENT.iter().any(|errno| failure.kind == FaultKind::Io(errno.raw_os_error()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fault::Result;
+    use crate::ranks::{pack_json, unpack_json};
+
+    #[test]
+    fn is_transient_reads_the_errno_that_another_rank_sent() -> Result<()> {
+        let full = Fault::io("cannot write", &Errno::NOSPC.into());
+        let denied = Fault::io(format!("cannot write `{}`", Errno::NOSPC), &Errno::ACCESS.into());
+
+        let received: Vec<Fault> = unpack_json(&pack_json(&[full, denied])?)?;
+        assert!(is_transient(&received[0]));
+        assert!(!is_transient(&received[1]));
+        Ok(())
+    }
+
+    #[test]
+    fn atomic_write_keeps_the_errno_of_a_failed_creation() {
+        let error = rlhf_base::disk::put("/dev/null/index.json".as_ref(), b"{}").unwrap_err();
+        assert_eq!(Fault::from(error).kind, FaultKind::Io(Errno::NOTDIR.raw_os_error()));
+    }
 }

@@ -248,7 +248,7 @@ pub fn finite(name: &str, tensor: Tensor) -> Result<Tensor> {
 
 /// Writes a JSON file and syncs it.
 pub fn write_json(path: &Path, value: &impl Serialize) -> Result<()> {
-    let text = serde_json::to_string_pretty(value).map_err(|e| Fault::new(e.to_string()))?;
+    let text = serde_json::to_string_pretty(value).map_err(|e| Fault::internal(format!("JSON encoding: {e}")))?;
     write_text(path, &text)
 }
 

@@ -150,9 +150,9 @@ impl Log {
 
 /// A line of a log.
 pub fn json_line(line: &impl Serialize) -> Result<String> {
-    Ok(serde_json::to_string(line).map_err(|e| Fault::new(e.to_string()))? + "\n")
+    Ok(serde_json::to_string(line).map_err(|e| Fault::internal(format!("JSON encoding: {e}")))? + "\n")
 }
 
 fn cannot_write(path: &Path, e: &std::io::Error) -> Fault {
-    Fault::new(format!("cannot write `{}`: {e}", path.display()))
+    Fault::io(format!("cannot write `{}`", path.display()), e)
 }

@@ -11,7 +11,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use rlhf_base::{owner, progress};
 use rlhf_comm::alone::Alone;
 use rlhf_comm::{Group, World};
-use rlhf_graph::diag::Diagnostic;
 use rlhf_kernels::philox;
 use rlhf_plan::job::{BEST, Event, ITERATION, Job, STAGING};
 use serde::Serialize;
@@ -131,9 +130,10 @@ impl Writers {
             // The next start removes what stays.
             let _ = std::fs::remove_dir_all(&staging);
         }
-        let failure: Option<Diagnostic> = written?.map(|fault| *fault.diagnostic);
+        // All ranks get the same fault, and `lost` does not travel.
+        let failure = written?.map(|fault| Fault { lost: None, ..fault });
         let failure = self.roll_call((), |_| failure)?;
-        failure.map_or(Ok(()), |failure| Err(Box::new(failure).into()))
+        failure.map_or(Ok(()), Err)
     }
 
     /// Writes every directory, and returns the first failure on rank 0. An error is one of the connection.

@@ -47,7 +47,7 @@ impl SharedClock {
                 let asked = self.unix_time();
                 messages.send(Topic::Clock, &vec![], parent)?;
                 let answer = messages.receive(Topic::Clock, parent)?.pop();
-                let answer = answer.ok_or_else(|| Fault::new("a rank has not told its time"))?;
+                let answer = answer.ok_or_else(|| Fault::internal("clock synchronization: a rank has sent no time"))?;
 
                 trips.push(ClockReading { asked, told: answer.int64_value(&[0]), answered: self.unix_time() });
                 self.launch = answer.int64_value(&[1]);

@@ -80,7 +80,7 @@ impl Evidence<'_> {
     }
 
     fn output(&self, id: ValueId) -> Result<&Value> {
-        self.env.values.get(&id).ok_or_else(|| Fault::new("an update is inspected before its forward pass"))
+        self.env.values.get(&id).ok_or_else(|| Fault::internal("an update is inspected before its forward pass"))
     }
 
     /// Moves a tensor with one row per token of this replica to the holders.

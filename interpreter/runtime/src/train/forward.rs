@@ -53,7 +53,7 @@ pub fn rescore(
 ) -> Result<()> {
     let node = setup.graph.dag.node(id);
     let NodeKind::Generate { model: sampler, sampling, .. } = &node.kind else {
-        return Err(Fault::new("a call that samples nothing"));
+        return Err(Fault::internal("expected a `Generate` node"));
     };
     let forward = Forward {
         model: *sampler,

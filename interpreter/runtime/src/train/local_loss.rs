@@ -153,7 +153,7 @@ impl<'a> LocalLoss<'a> {
         let all: Vec<usize> = rows.flat_map(|row| members.iter().map(move |member| row * per_row + member)).collect();
         let place: HashMap<usize, usize> = all.iter().copied().zip(0..).collect();
         let own: Option<Vec<usize>> = piece.responses.iter().map(|r| place.get(r).copied()).collect();
-        let own = own.ok_or_else(|| Fault::new("a response of a micro-batch lies outside its rows"))?;
+        let own = own.ok_or_else(|| Fault::internal("a response of a micro-batch lies outside its rows"))?;
         let (held, mut offsets) = (&self.rollouts[piece.forward].held, vec![0]);
         for (at, response) in all.iter().enumerate() {
             offsets.push(offsets[at] + held[*response].as_ref().map_or(0, |own| own.tokens.len()));

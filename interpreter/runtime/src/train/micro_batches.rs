@@ -186,7 +186,7 @@ impl MicroBatch {
             return Ok(());
         }
         let message = format!("a micro-batch of {tokens} tokens exceeds its budget of {}", budget.tokens);
-        Err(Fault::new(message).help("this is a bug in rlhf; please report it with the program and the plan"))
+        Err(Fault::internal(message))
     }
 }
 

@@ -94,7 +94,10 @@ pub(crate) fn align_tensor(t: &Tensor, from: &[AxisId], to: &[AxisId], shapes: &
 fn place(t: &Tensor, from: &[AxisId], to: &[AxisId], tail: usize) -> Result<Tensor> {
     let find = |a: &AxisId| from.iter().position(|b| a == b);
     if let Some(lost) = from.iter().find(|a| !to.contains(a)) {
-        return Err(Fault::new(format!("axis {} is missing from the result of an element-wise operation", lost.0)));
+        return Err(Fault::internal(format!(
+            "axis {} is missing from the result of an element-wise operation",
+            lost.0
+        )));
     }
     let mut order: Vec<i64> = to.iter().filter_map(find).map(|i| i as i64).collect();
     order.extend((0..tail).map(|i| (from.len() + i) as i64));

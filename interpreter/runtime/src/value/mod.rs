@@ -185,7 +185,7 @@ impl Value {
     pub fn as_f64(&self) -> Result<f64> {
         match self.numbers()?.as_slice() {
             [x] if self.axes.is_empty() => Ok(*x),
-            _ => Err(Fault::new("expected a scalar, found a value with axes")),
+            _ => Err(Fault::internal("expected a scalar, found a value with axes")),
         }
     }
 }

@@ -207,7 +207,9 @@ pub fn gather_json<T: Clone + Serialize + DeserializeOwned>(
 /// Serializes values as JSON, eight bytes to an i64, with the images that they refer to. Such tensors can be concatenated.
 pub fn pack_json<T: Serialize>(values: &[T]) -> Result<Tensor> {
     let text: serde_json::Result<String> = values.iter().map(serde_json::to_string).collect();
-    let mut bytes = reference::with_bytes(&text.map_err(|e| Fault::new(e.to_string()))?)?.into_owned().into_bytes();
+    let mut bytes = reference::with_bytes(&text.map_err(|e| Fault::internal(format!("exchange of values: {e}")))?)?
+        .into_owned()
+        .into_bytes();
     bytes.resize(bytes.len().next_multiple_of(8), b' ');
     let words = bytes.as_chunks().0.iter().copied().map(i64::from_le_bytes);
     Ok(Tensor::f_from_slice(&words.collect::<Vec<_>>())?)
@@ -216,7 +218,9 @@ pub fn pack_json<T: Serialize>(values: &[T]) -> Result<Tensor> {
 /// Reads the output of [`pack_json`].
 pub fn unpack_json<T: DeserializeOwned>(words: &Tensor) -> Result<Vec<T>> {
     let bytes: Vec<u8> = Vec::<i64>::try_from(words)?.into_iter().flat_map(i64::to_le_bytes).collect();
-    let text = reference::without_bytes(std::str::from_utf8(&bytes).map_err(|e| Fault::new(e.to_string()))?);
+    let text = reference::without_bytes(
+        std::str::from_utf8(&bytes).map_err(|e| Fault::internal(format!("exchange of values: {e}")))?,
+    );
     let values = serde_json::Deserializer::from_str(&text).into_iter();
-    values.map(|value| value.map_err(|e| Fault::new(e.to_string()))).collect()
+    values.map(|value| value.map_err(|e| Fault::internal(format!("exchange of values: {e}")))).collect()
 }

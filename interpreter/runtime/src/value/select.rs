@@ -20,7 +20,7 @@ pub fn restrict<K: Copy + Eq + Hash>(
 ) -> Result<(Shapes, HashMap<K, Value>)> {
     let length = shapes.length(axis)?;
     if let Some(row) = rows.iter().find(|r| **r >= length) {
-        return Err(Fault::new(format!("row {row} of {length} does not exist")));
+        return Err(Fault::internal(format!("row {row} of {length} does not exist")));
     }
     let left = shapes.within(axis, rows);
     let mut part = shapes.clone();

@@ -216,14 +216,16 @@ impl Shapes {
         if axis == origin {
             return Ok((0..self.length(axis)?).collect());
         }
-        let part = self.part(axis).ok_or_else(|| Fault::new(format!("axis {} is no part of another", axis.0)))?;
+        let part = self
+            .part(axis)
+            .ok_or_else(|| Fault::internal(format!("axis {} is not a subset of another axis", axis.0)))?;
         let above = self.positions(part.of, origin)?;
         Ok(part.kept.iter().map(|r| above[*r]).collect())
     }
 
     /// The length of a dense axis.
     pub fn length(&self, axis: AxisId) -> Result<usize> {
-        self.dense.get(&axis).copied().ok_or_else(|| Fault::new(format!("axis {} has no length yet", axis.0)))
+        self.dense.get(&axis).copied().ok_or_else(|| Fault::internal(format!("axis {} has no length yet", axis.0)))
     }
 
     /// The rows of a ragged axis; `None` for the others.

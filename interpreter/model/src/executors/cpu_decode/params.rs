@@ -99,15 +99,11 @@ pub(super) fn norm(rule: &Norm, weight: &[f32], bias: &[f32], x: &Panels, y: &mu
 }
 
 pub(super) fn matrix(tensor: &Tensor) -> Result<Matrix<'_>> {
-    Matrix::of(tensor).map_err(unreadable)
+    Matrix::of(tensor).map_err(Fault::from)
 }
 
 /// A tensor's elements in f32, plus `offset`.
 pub(super) fn vector(tensor: &Tensor, offset: f64) -> Result<Vec<f32>> {
-    let elements = Elements::of(tensor).map_err(unreadable)?.to_f32();
+    let elements = Elements::of(tensor)?.to_f32();
     Ok(elements.into_iter().map(|x| x + offset as f32).collect())
-}
-
-fn unreadable(why: String) -> Fault {
-    Fault::new(format!("a weight cannot be read for generation: {why}"))
 }

@@ -13,7 +13,7 @@ use rlhf_kernels::rotary::gpu::SlotMapping;
 use rlhf_plan::counts::Counts;
 use tch::{Kind, Tensor};
 
-use super::{CudaExecutor, kernel_fault};
+use super::CudaExecutor;
 use crate::Model;
 use crate::counts;
 use crate::fault::{Result, guarded};
@@ -110,7 +110,7 @@ impl CudaGraphStep {
         let is_captured = FastPath::CudaGraph.is_enabled() && CAPTURED.iter().all(|p| p.is_enabled());
         Ok(CudaGraphStep {
             counter: Tensor::zeros([1], (Kind::Int64, device)),
-            tables: kernel_fault(layout.attention.iter().map(tables).collect())?,
+            tables: layout.attention.iter().map(tables).collect::<std::result::Result<_, _>>()?,
             state_rows: StateTable::idle(rows, device),
             buffers: StepBuffers::new(model, rows as i64),
             graphs: (is_captured && model.has_cuda_graph()).then(Vec::new),
@@ -133,8 +133,8 @@ impl CudaGraphStep {
         let mut fits = true;
         for (group, tables) in self.tables.iter_mut().enumerate() {
             let places = &executor.layout.places(places, group);
-            kernel_fault(tables.writes.refill(executor.slots, places, steps))?;
-            fits &= kernel_fault(tables.reads.refill(executor.slots, places, steps))?;
+            tables.writes.refill(executor.slots, places, steps)?;
+            fits &= tables.reads.refill(executor.slots, places, steps)?;
             if !(FastPath::KvStore.is_enabled() && FastPath::DecodeAttention.is_enabled()) {
                 tables.plain = Some(PagedRows::new(executor.slots, places, steps, self.counter.device()));
             }
@@ -163,12 +163,12 @@ impl CudaGraphStep {
         let grid: Vec<usize> = self.tables.iter().map(|tables| tables.reads.blocks()).collect();
         if let Some((_, graph, traffic)) = graphs.iter().find(|(captured, ..)| *captured == grid) {
             counts::add(|counts| *counts += *traffic);
-            return kernel_fault(graph.launch());
+            return Ok(graph.launch()?);
         }
         let before = counts::total();
         let captured = match capture_failure() {
             Some(why) => Err(why.to_string()),
-            None => executor.gpu.capture(|_| guarded(|| work(self)).map_err(|fault| fault.to_string())),
+            None => executor.gpu.capture(|_| guarded(|| work(self))).map_err(|fault| fault.to_string()),
         };
         let traffic = counts::total() - before;
         let own_failure = captured.as_ref().err().cloned();
@@ -182,7 +182,7 @@ impl CudaGraphStep {
             self.graphs = None;
             return work(self);
         };
-        kernel_fault(graph.launch())?;
+        graph.launch()?;
         self.graphs.get_or_insert_default().push((grid, graph, traffic));
         Ok(())
     }

@@ -8,7 +8,7 @@ use rlhf_kernels::attention::gpu::{CacheContents, KvTensors};
 use rlhf_kernels::rotary::Rotary;
 use tch::Tensor;
 
-use super::{CudaExecutor, CudaGraphStep, kernel_fault};
+use super::{CudaExecutor, CudaGraphStep};
 use crate::Model;
 use crate::executors::cache_layout::CacheLayout;
 use crate::fault::Result;
@@ -59,14 +59,14 @@ impl GraphCache {
             weights,
             positions,
             rope: rope.iter().map(on_device).collect(),
-            kv_cache: kernel_fault(KvTensors::new(layout.shape.layers, contents, model.flat.kind(), device))?,
+            kv_cache: KvTensors::new(layout.shape.layers, contents, model.flat.kind(), device)?,
             steps: GraphSteps::default(),
         })
     }
 
     /// Frees the KV cache and leaves the rest to the model's next call.
     pub fn keep(mut self, model: &Model) -> Result<()> {
-        kernel_fault(self.kv_cache.hold(vec![]))?;
+        self.kv_cache.hold(vec![])?;
         model.decoding.replace(Some(Box::new(self)));
         Ok(())
     }

@@ -14,7 +14,6 @@ mod prefill;
 use rlhf_checkpoint::layers::{ActivationOp, AttentionOp, Block, INPUT, Layer, LinearOp, Op, Output};
 use rlhf_checkpoint::targets::Table;
 use rlhf_comm::Combine;
-use rlhf_kernels::FastPath;
 use rlhf_kernels::activation::gpu as activation;
 use rlhf_kernels::attention::gpu::{KvTensors, LARGEST_HEAD, PagedLayout};
 use rlhf_kernels::cuda::{Gpu, Out, Span};
@@ -22,12 +21,13 @@ use rlhf_kernels::delta::States;
 use rlhf_kernels::moe::MoePath;
 use rlhf_kernels::product::add_product;
 use rlhf_kernels::rotary::gpu::{QkNormWeights, QkvInput, QkvOutput, RopeTable};
+use rlhf_kernels::{FastPath, KernelError};
 use tch::Tensor;
 
 use super::cache_layout::{CacheLayer, CacheLayout};
 use super::{StateLayers, delta_weights, tensors};
 use crate::Model;
-use crate::fault::{Fault, Result};
+use crate::fault::Result;
 use crate::ops::attention::{gated_parts, kernel_scores, queries_and_keys};
 use crate::ops::linear::{Linear, LoraTerm, Weight};
 use crate::ops::{function, logits_into, mlp, moe};
@@ -40,7 +40,7 @@ pub use norm::BoundNorm;
 use norm::Residual;
 
 /// The result of launching a kernel.
-type Launched<T = ()> = std::result::Result<T, String>;
+type Launched<T = ()> = std::result::Result<T, KernelError>;
 
 /// A model's local layers with the state of all sequences.
 pub struct CudaExecutor<'m> {
@@ -70,11 +70,6 @@ impl Model {
         let routing = self.config.routing.as_ref();
         routing.is_none_or(|routing| has_kernels(routing.experts))
     }
-}
-
-/// A refusal by a kernel's launcher: out of memory, or else a bug.
-pub fn kernel_fault<T>(result: Launched<T>) -> Result<T> {
-    result.map_err(|why| Fault::full(&why).unwrap_or_else(|| Fault::new(why)))
 }
 
 impl CudaExecutor<'_> {
@@ -142,10 +137,10 @@ impl CudaExecutor<'_> {
             for blocks in layer.blocks.chunks(1 + usize::from(layer.is_parallel)) {
                 for (block, input) in blocks.iter().zip(&buffers.inputs) {
                     let norm = block.norm.as_ref().map(|op| BoundNorm::new(op, params));
-                    kernel_fault(residual.norm_into(&self.gpu, norm, &mut input.shallow_clone()))?;
+                    residual.norm_into(&self.gpu, norm, &mut input.shallow_clone())?;
                 }
                 for (block, input) in blocks.iter().zip(&buffers.inputs) {
-                    let x = kernel_fault(self.ops(block, params, input, step, &mut numbering))?;
+                    let x = self.ops(block, params, input, step, &mut numbering)?;
                     self.output(block, params, &x, buffers, &mut residual, &mut selected)?;
                 }
             }
@@ -162,7 +157,7 @@ impl CudaExecutor<'_> {
         let mut normed = buffers.inputs[0].shallow_clone();
         let NormWeights { weight, bias } = &model.weights.norm;
         let norm = BoundNorm { rule: &config.norm, weight, bias: bias.as_ref() };
-        kernel_fault(residual.norm_into(&self.gpu, Some(norm), &mut normed))?;
+        residual.norm_into(&self.gpu, Some(norm), &mut normed)?;
         if let Some(scale) = config.state_scale() {
             let _ = normed.g_mul_scalar_(scale);
         }
@@ -261,9 +256,7 @@ impl CudaExecutor<'_> {
                 let mut activated = buffers.view(&buffers.temporaries[1], op.width);
                 project(&op.up, params, x, buffers, &mut up);
                 match op.activation {
-                    ActivationOp::Fused(gate) => {
-                        kernel_fault(activation::forward(&self.gpu, gate, &up, &mut activated))?
-                    }
+                    ActivationOp::Fused(gate) => activation::forward(&self.gpu, gate, &up, &mut activated)?,
                     ActivationOp::Function(_) => activated = mlp::activate(op, &up),
                 }
                 row_parallel(&op.down, &activated)
@@ -284,7 +277,7 @@ impl CudaExecutor<'_> {
         match &block.post_norm {
             None if is_added => {}
             None => stream.add_later(sum),
-            Some(op) => kernel_fault(BoundNorm::new(op, params).add(&self.gpu, &sum, &mut residual))?,
+            Some(op) => BoundNorm::new(op, params).add(&self.gpu, &sum, &mut residual)?,
         }
         Ok(())
     }

@@ -6,7 +6,7 @@ use tch::{Kind, Tensor};
 
 use super::cached_attention::CachedAttention;
 use super::latent::LatentAttention;
-use super::{CudaExecutor, Launched, kernel_fault};
+use super::{CudaExecutor, Launched};
 use crate::batch::TokenBatch;
 use crate::executors::cache_layout::CacheLayer;
 use crate::executors::train::{Observers, TrainExecutor};
@@ -40,7 +40,7 @@ impl CudaExecutor<'_> {
         let executor = TrainExecutor::new(model, &packed);
         let access = Vec::from_iter((0..self.layout.attention.len()).map(|group| self.cache_access(chunks, group)));
         let slots = chunks.iter().map(|chunk| chunk.slot);
-        let states = kernel_fault(self.states.map(|all| all.of_slots(slots)).transpose())?;
+        let states = self.states.map(|all| all.of_slots(slots)).transpose()?;
         let (mut numbering, mut launched) = (StateLayers::default(), Ok(()));
         let mut latents = Tensor::new();
         let state = &mut |op: &Op, params: &[Weight], x: &Tensor| {
@@ -66,7 +66,7 @@ impl CudaExecutor<'_> {
         };
         let observers = Observers { state: Some(state), ..Observers::default() };
         let residual = executor.forward(model, observers);
-        kernel_fault(launched)?;
+        launched?;
         let is_last = model.shard.is_last();
         Ok(is_last.then(|| residual.index_select(0, &packed.last)))
     }

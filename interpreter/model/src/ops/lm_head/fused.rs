@@ -3,6 +3,7 @@
 //! Logits are computed in vocabulary chunks over all tokens, so each row of the weight and of its gradient is touched once.
 
 use rlhf_comm::Combine;
+use rlhf_kernels::KernelError;
 use rlhf_kernels::logp::Distributions;
 use rlhf_kernels::product::add_product;
 use tch::{Kind, Tensor};
@@ -34,7 +35,7 @@ impl LmHead<'_> {
         hidden: &Tensor,
         targets: &Tensor,
         want_entropy: bool,
-    ) -> Result<TokenScores, String> {
+    ) -> Result<TokenScores, KernelError> {
         let rows = hidden.size()[0];
         let mut saved = FusedSaved {
             distributions: Distributions::new(targets, self.temperature),
@@ -64,7 +65,7 @@ impl LmHead<'_> {
         d_logp: &Tensor,
         d_entropy: Option<&Tensor>,
         d_weight: &GradBuffer,
-    ) -> Result<Tensor, String> {
+    ) -> Result<Tensor, KernelError> {
         let (rows, kind) = (hidden.size()[0], hidden.kind());
         let active = d_logp.logical_or(d_entropy.unwrap_or(d_logp)).nonzero().view(-1);
         let own = |all: &Tensor| {

@@ -207,7 +207,7 @@ pub fn sampler(s: &Subject) -> Built<'_> {
     let rules = [rule(1.0, None), rule(0.7, Some(0.913)), rule(0.0, None)];
     let step = Tensor::zeros([1], (Kind::Int64, s.device));
     let moved = rules.len() * bytes(&logits);
-    let draw = move |rule: Rule| -> std::result::Result<[Tensor; 2], String> {
+    let draw = move |rule: Rule| -> Result<[Tensor; 2]> {
         if !FastPath::Sampler.is_enabled() {
             return Ok(plain::sample(&logits, &requests, 0, &rule));
         }

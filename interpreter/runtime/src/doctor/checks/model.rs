@@ -63,7 +63,7 @@ fn generation<'s>(s: &Subject, model: Model) -> Case<'s> {
         let key = SampleKey { seed: 0, call: 0, iteration: 0 };
         let request = GenerationRequest::new(&prompts, &[0], 2, &sampling, key);
         let ending = TokenizerInfo { eos: &[], padding_ids: &[], decode: &|_| String::new() };
-        let generated = generate(&model, ending, &request, &mut |_| true).map_err(|fault| fault.to_string())?;
+        let generated = generate(&model, ending, &request, &mut |_| true)?;
         if let Some(why) = crate::generate::capture_failure().filter(|_| rlhf_kernels::FastPath::CudaGraph.is_enabled())
         {
             return Err(why.into());

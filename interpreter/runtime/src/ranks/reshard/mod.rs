@@ -71,7 +71,7 @@ impl ReshardPlanner {
     fn between(&self, sources: &[RankShard], targets: &[RankShard]) -> Result<ReshardPlan> {
         let moves = reallocate::moves(sources, targets, &|rank| self.machines.of(rank));
         // The shards of a mesh cover the whole model, so a gap is a bug.
-        let moves = moves.map_err(|gap| Fault::new(gap.to_string()))?;
+        let moves = moves.map_err(|gap| Fault::internal(format!("resharding: {gap}")))?;
 
         let pairs = moves.rounds.iter().flatten().filter(|transfer| transfer.from != transfer.to);
         Ok(ReshardPlan {
@@ -136,9 +136,9 @@ impl ReshardPlan {
 
     fn copy(&self, source: &Tensor, bucket: &Bucket, target: &mut Tensor) -> Result<()> {
         if source.device() == target.device() {
-            return tiles::move_tiles(source, &sources(bucket), target, &targets(bucket)).map_err(Fault::new);
+            return tiles::move_tiles(source, &sources(bucket), target, &targets(bucket)).map_err(Fault::from);
         }
-        tiles::unpack(&self.pack(source, bucket)?, &targets(bucket), target).map_err(Fault::new)
+        tiles::unpack(&self.pack(source, bucket)?, &targets(bucket), target).map_err(Fault::from)
     }
 
     fn send(&self, topic: Topic, wave: &Wave, buffer: Option<&Tensor>, messages: &Messages) -> Result<PostedSends> {
@@ -168,8 +168,7 @@ impl ReshardPlan {
             };
 
             for (bucket, parcel) in buckets.into_iter().zip(parcels) {
-                tiles::unpack(parcel.first().ok_or_else(missing_weights)?, &targets(bucket), target)
-                    .map_err(Fault::new)?;
+                tiles::unpack(parcel.first().ok_or_else(missing_weights)?, &targets(bucket), target)?;
             }
         }
         signal_ready(wave.receives.keys(), messages)
@@ -178,7 +177,7 @@ impl ReshardPlan {
     /// Packs pieces of a buffer into a contiguous tensor on the device.
     fn pack(&self, buffer: &Tensor, bucket: &Bucket) -> Result<Tensor> {
         let mut packed = Tensor::empty([elements(bucket) as i64], (buffer.kind(), buffer.device()));
-        tiles::pack(buffer, &sources(bucket), &mut packed).map_err(Fault::new)?;
+        tiles::pack(buffer, &sources(bucket), &mut packed)?;
         Ok(packed.to_device(self.device))
     }
 }
@@ -206,7 +205,7 @@ fn await_parcels(topic: Topic, ranks: &BTreeSet<usize>, messages: &mut Messages)
 }
 
 fn missing_weights() -> Fault {
-    Fault::new("a rank is asked for weights that it does not have")
+    Fault::internal("resharding: this rank does not hold the requested weights")
 }
 
 fn sources(pieces: &[Piece]) -> Vec<Tile> {

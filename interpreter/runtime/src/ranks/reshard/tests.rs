@@ -124,7 +124,10 @@ fn execute_sends_two_waves_ahead_and_ends_when_its_receiver_leaves() {
                 ReshardPlanner { rank: 0, device: Device::Cpu, machines: Machines::blocks(2, 2), wave_size: 8 };
             let plan = planner.replicated(80, &Mesh::default(), &Mesh { first: 1, ..Mesh::default() }).expect("a plan");
             let weights = Tensor::ones([80], (Kind::Float, Device::Cpu));
-            assert!(plan.execute(topic, (Some(weights), None), &mut messages).is_err_and(|fault| fault.is_cancelled));
+            assert!(
+                plan.execute(topic, (Some(weights), None), &mut messages)
+                    .is_err_and(|fault| fault.kind == crate::fault::FaultKind::Cancelled)
+            );
             messages.leave();
         } else {
             messages.leave();

@@ -23,7 +23,7 @@ impl BroadcastGroup {
     /// Creates the communicator. A server leaves the one that it was in.
     pub fn connect(engine: &Engine, servers: &[&Server], device: Device) -> Result<BroadcastGroup> {
         let Device::Cuda(ordinal) = device else {
-            return Err(Fault::new("a broadcast without a GPU"));
+            return Err(Fault::internal("NCCL broadcast: the rank has no GPU"));
         };
         let sizes = in_parallel(servers, |server| server.world_size())?;
         let ranks_before = |server: usize| 1 + sizes[..server].iter().sum::<usize>();
