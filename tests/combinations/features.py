@@ -126,6 +126,8 @@ FEATURES = {
     "answer_end": Feature(0.4, ["false", "index(C) % 2 == 0"]),
     "latest": Feature(0.2, ["number", "rollout"]),
     "python_reward": Feature(0.15),
+    # The Python reward needs the value of a `secret` param, which the run stores sealed.
+    "secret_param": Feature(0.6),
     "reward_where": Feature(0.6),
     "row_values": Feature(0.15),
     "steps": Feature(0.25, ["rule", "rollouts", "reward-model", "logp"]),
@@ -292,7 +294,7 @@ def consistent(drawn: Features) -> Features:
     if get("interruption") == "failure":
         features["python_reward"] = True
     if not get("python_reward"):
-        drop("reward_where")
+        drop("reward_where", "secret_param")
     if get("ranks", 1) == 1 or not (get("python_reward") or get("row_values")):
         drop("rewards_on_samplers")
     if not get("interruption"):

@@ -182,6 +182,9 @@ class Program:
         workers = 4 if self.get("rewards_on_samplers") else 1
         if self.get("python_reward"):
             script = f'python("user_code.py:grade", timeout: 100, workers: {workers})'
+            if self.get("secret_param"):
+                self.items.append('param licence: secret = "open sesame"')
+                script = script.replace("timeout:", "args: { licence: licence }, timeout:")
             self.items.append(f"reward grade(t: text, a: text) -> float = {script}")
             condition = ", where: chars(roll.text) % 3 != 0" if self.get("reward_where") else ""
             self.before_training.append(

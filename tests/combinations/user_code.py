@@ -126,7 +126,8 @@ def compute_score(data_source: str, solution_str: str, ground_truth: Any, extra_
     return weight * float((len(solution_str) + index) % 3)
 
 
-def grade(text: str, answer: str) -> dict[str, float]:
+def grade(text: str, answer: str, licence: str | None = None) -> dict[str, float]:
+    assert licence in (None, "open sesame")
     if Path("broken").exists():
         raise ValueError("the reward is broken")
     return {

@@ -3,14 +3,16 @@
 use percent_encoding::percent_decode_str;
 use url::Url;
 
+use crate::secrets::Secret;
+
 /// Help for a proxy URL that the HTTP client refuses.
 pub const EXPECTED: &str = "expected `http://host:port`, `http://name:password@host:port` or `socks5://host:port`";
 
 /// An HTTP or SOCKS proxy.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Proxy {
-    /// URL of the proxy.
-    address: String,
+    /// URL of the proxy, which may hold a password.
+    address: Secret,
     /// The environment variable or the option that names it.
     pub variable: String,
 }
@@ -18,7 +20,7 @@ pub struct Proxy {
 impl Proxy {
     /// The proxy that a program gives as `proxy:`.
     pub fn declared(address: &str) -> Proxy {
-        Proxy { address: address.into(), variable: "`proxy:`".into() }
+        Proxy { address: Secret::new(address), variable: "`proxy:`".into() }
     }
 
     /// Returns the proxy for a URL; `None` for a direct connection.
@@ -38,8 +40,7 @@ impl Proxy {
         }
         let own = either(&format!("{}_proxy", url.scheme()));
         let (address, variable) = own.or_else(|| either("all_proxy"))?;
-        let address = address.trim().to_string();
-        Some(Proxy { address, variable })
+        Some(Proxy { address: Secret::new(address.trim()), variable })
     }
 
     /// The URL as ureq reads it, with decoded credentials.
@@ -65,7 +66,7 @@ impl Proxy {
 
     /// Splits the URL into scheme, credentials, and host with port.
     fn parts(&self) -> (&str, Option<&str>, &str) {
-        let address = &*self.address;
+        let address = self.address.expose();
         let (scheme, rest) = address.split_once("://").unwrap_or(("http", address));
         let (user, host) = rest.rsplit_once('@').unzip();
         (scheme, user, host.unwrap_or(rest).trim_end_matches('/'))
@@ -97,7 +98,7 @@ mod tests {
             let found = set.iter().find(|(n, _)| *n == name);
             found.map(|(_, value)| value.to_string())
         };
-        Proxy::among(&url, &variables).map(|proxy| proxy.address)
+        Proxy::among(&url, &variables).map(|proxy| proxy.address.expose().into())
     }
 
     #[test]

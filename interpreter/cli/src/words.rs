@@ -101,7 +101,7 @@ fn tip(unknown: &str, words: &[String]) -> Option<String> {
     let attached = words.iter().find_map(|word| word.strip_prefix(unknown)?.strip_prefix('='));
     let next = words.iter().skip_while(|word| *word != unknown).nth(1).filter(|next| !next.starts_with("--"));
     let value = attached.or(next.map(String::as_str)).unwrap_or("VALUE");
-    secrets::learn_param(&name, value);
+    secrets::learn_override(&compiled.params, &name, value);
     Some(format!("`{name}` belongs to the program: write `{name}={}`", quoted(&secrets::mask(value))))
 }
 

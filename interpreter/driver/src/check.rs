@@ -18,7 +18,7 @@ use crate::error::has_errors;
 use crate::hardware::cluster;
 use crate::plan::{dtypes, placement, workload};
 use crate::servers::ServerCommand;
-use crate::{Program, Result, caller_terms, examples};
+use crate::{Program, Result, caller_terms, examples, guessed_secrets};
 
 /// Options of [`check()`]. The defaults are those of `rlhf check`.
 #[derive(Clone, Debug, Default)]
@@ -114,6 +114,7 @@ impl Checker {
             let refusals = self.prefetch_configs(graph, &program.folder, &mut unchecked);
             diagnostics.extend(self.check_files(graph, &program.folder, &mut sources));
             diagnostics.extend(refusals);
+            diagnostics.extend(guessed_secrets::check(graph, &sources));
             unchecked.append(&mut self.session.untried);
             preview = self.session.preview(graph, &program.folder, self.extent(), shown_rows);
             servers = ServerCommand::all(graph, &program.folder, self.options.dtype);

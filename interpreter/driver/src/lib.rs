@@ -16,6 +16,7 @@ mod caller_terms;
 mod check;
 mod error;
 mod examples;
+mod guessed_secrets;
 #[doc(hidden)]
 pub mod hardware;
 #[doc(hidden)]

@@ -164,12 +164,20 @@ impl Program {
         for (name, origin) in &self.origins {
             origin.locate(name, &mut compiled);
         }
-        compiled.sources.iter().for_each(|(_, source)| secrets::learn(&source.text));
+        self.learn_secrets(&compiled);
+        compiled
+    }
+
+    /// Makes this process mask and seal the secrets of the program and of its params.
+    fn learn_secrets(&self, compiled: &Compiled) {
+        secrets::learn_declarations(&compiled.params);
+        for (_, source) in compiled.sources.iter() {
+            secrets::learn(&source.text);
+        }
         match &compiled.graph {
             Some(graph) => secrets::learn_graph(graph),
-            None => self.params.iter().for_each(|(name, value)| secrets::learn_param(name, value)),
+            None => self.params.iter().for_each(|(name, value)| secrets::learn_override(&compiled.params, name, value)),
         }
-        compiled
     }
 
     /// The text of a file that the program imports, by its path in the program.

@@ -134,7 +134,7 @@ impl<'s> Client<'s> {
         }
         let token = self.settings.token.as_ref().filter(|_| self.is_hub(url));
         if let Some(token) = token {
-            request = request.set("Authorization", &format!("Bearer {}", token.text));
+            request = request.set("Authorization", &format!("Bearer {}", token.text.expose()));
         }
         request.call().map_err(|error| match error {
             ureq::Error::Status(_, answer) => {

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use regex::{Captures, Regex};
+use rlhf_base::secrets::Secret;
 
 const ENDPOINT: &str = "https://huggingface.co";
 /// Default timeout.
@@ -31,7 +32,7 @@ pub struct Settings {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Token {
     /// The bearer token.
-    pub text: String,
+    pub text: Secret,
     /// The variable or file that it came from.
     pub source: String,
 }
@@ -94,7 +95,7 @@ fn seconds(name: &str, variables: Variables) -> Duration {
 fn token(kept: Option<&Path>, variables: Variables) -> Option<Token> {
     let token = |text: String, source: String| {
         let text = text.replace(['\r', '\n'], "").trim().to_string();
-        (!text.is_empty()).then_some(Token { text, source })
+        (!text.is_empty()).then_some(Token { text: Secret::new(text), source })
     };
     let names = ["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"];
     if let Some(name) = names.into_iter().find(|name| variables(name).is_some())
@@ -158,7 +159,7 @@ mod tests {
         assert!(cases.len() > 30);
         for case in cases {
             let settings = read(&case.set);
-            let token = settings.token.map(|token| format!("Bearer {}", token.text));
+            let token = settings.token.map(|token| format!("Bearer {}", token.text.expose()));
             assert_eq!(settings.cache, Some(case.cache), "{:?}", case.set);
             assert_eq!(settings.offline.is_some(), case.offline, "{:?}", case.set);
             assert_eq!(settings.endpoint, case.endpoint);
@@ -175,7 +176,7 @@ mod tests {
         let home = folder.path().display().to_string();
         let mut set = HashMap::from([("HF_HOME".to_string(), home)]);
         let token = read(&set).token.expect("it is in the file");
-        assert_eq!(token.text, "kept");
+        assert_eq!(token.text.expose(), "kept");
         assert!(token.source.ends_with("/token"), "{}", token.source);
         set.insert("HF_TOKEN_PATH".into(), "/nowhere".into());
         assert_eq!(read(&set).token, None);

@@ -161,7 +161,33 @@ pub struct Param {
 /// The source that leaves out a dataset and its evaluations.
 pub const NO_DATA: &str = "none";
 
+/// Whether the value of a param may be shown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Secrecy {
+    /// The type `secret`: masked where it is shown, and sealed where it is stored.
+    Secret,
+    /// The type `public`, a choice, a number or a bool.
+    Public,
+    /// Any other text, which is judged by its name and its value.
+    Undeclared,
+}
+
 impl Param {
+    /// The secrecy that the type declares.
+    pub fn secrecy(&self) -> Secrecy {
+        match &*self.ty {
+            "secret" => Secrecy::Secret,
+            "public" | "int" | "float" | "bool" => Secrecy::Public,
+            _ if self.alternatives().next().is_some() => Secrecy::Public,
+            _ => Secrecy::Undeclared,
+        }
+    }
+
+    /// The alternatives of a choice as written, without their quotes. Other types have none.
+    pub fn alternatives(&self) -> impl Iterator<Item = &str> {
+        self.ty.split('"').skip(1).step_by(2)
+    }
+
     /// The value, if this replaces the source of an item. `ty` is then the item's keyword.
     pub fn source(&self) -> Option<&str> {
         match (&*self.ty, &self.value) {

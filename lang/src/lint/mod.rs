@@ -173,6 +173,7 @@ rules! {
     PausedEpisodes l015_paused_episodes: Graph(check),
     MisplacedArgument l016_misplaced_argument: Compiler,
     FailedExample l017_failed_example: Outside,
+    GuessedSecret l018_guessed_secret: Outside,
     UnanchoredPolicy m101_unanchored_policy: Graph(check),
     VersionMixup m102_version_mixup: Graph(check),
     TemperatureMismatch m103_temperature_mismatch: Graph(check),

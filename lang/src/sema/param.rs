@@ -16,6 +16,7 @@ enum Domain<'t> {
     Float,
     Bool,
     Text,
+    Secret,
     Enum(&'t [(String, Span)]),
 }
 
@@ -117,12 +118,14 @@ impl Sema<'_> {
 
     fn domain<'t>(&mut self, ty: &'t ast::Type) -> Option<Domain<'t>> {
         match &ty.kind {
+            TypeKind::Name(name) if name == "secret" && ty.axes.is_some() => self.no_param_type("secret[…]", ty.span),
             TypeKind::Enum(cases) => Some(Domain::Enum(cases)),
             TypeKind::Name(n) => match n.as_str() {
                 "int" => Some(Domain::Int),
                 "float" => Some(Domain::Float),
                 "bool" => Some(Domain::Bool),
-                "text" | "path" | "checkpoint" => Some(Domain::Text),
+                "text" | "public" | "path" | "checkpoint" => Some(Domain::Text),
+                "secret" => Some(Domain::Secret),
                 _ => self.no_param_type(n, ty.span),
             },
             TypeKind::List(n) => self.no_param_type(&format!("{n}[]"), ty.span),
@@ -132,7 +135,7 @@ impl Sema<'_> {
     fn no_param_type<T>(&mut self, name: &str, span: Span) -> Option<T> {
         self.fail(
             Diagnostic::error(Code::WrongType, span, format!("no parameter has type `{name}`")).help(
-                "types are `int`, `float`, `bool`, `text`, `path`, `checkpoint` and enums such as `\"a\" | \"b\"`",
+                "types are `int`, `float`, `bool`, `text`, `secret`, `public`, `path`, `checkpoint` and enums such as `\"a\" | \"b\"`",
             ),
         )
     }
@@ -159,13 +162,20 @@ impl Sema<'_> {
         domain: &Domain,
         range: &Option<Limits>,
     ) -> Option<Const> {
+        // The stored program is sealed by value, so the parts of a computed secret would stay readable.
+        if matches!(domain, Domain::Secret) && !matches!(e.kind, ExprKind::Text(_)) {
+            let message = format!("`{}` is a secret, so its default must be a single string", p.name.text);
+            let help = "leave out the default, and give the value with the run";
+            return self.fail(Diagnostic::error(Code::BadValue, e.span, message).help(help));
+        }
+
         let mut env = Env::of(0);
         let value = self.constant_of(e, &mut env, &p.name.text)?;
         let value = match (domain, value) {
             (Domain::Int, v @ Const::Int(_)) | (Domain::Bool, v @ Const::Bool(_)) => v,
             (Domain::Float, Const::Int(i)) => Const::Float(i as f64),
             (Domain::Float, v @ Const::Float(_)) => v,
-            (Domain::Text, v @ Const::Text(_)) => v,
+            (Domain::Text | Domain::Secret, v @ Const::Text(_)) => v,
             (Domain::Enum(cases), Const::Text(t)) => {
                 if !cases.iter().any(|(c, _)| *c == t) {
                     return self.not_a_case(&p.name.text, &t, cases, Some(e.span));
@@ -191,7 +201,7 @@ impl Sema<'_> {
             Domain::Int => text.parse().ok().map(Const::Int),
             Domain::Float => text.parse().ok().filter(|f: &f64| f.is_finite()).map(Const::Float),
             Domain::Bool => text.parse().ok().map(Const::Bool),
-            Domain::Text => Some(Const::Text(text.into())),
+            Domain::Text | Domain::Secret => Some(Const::Text(text.into())),
             Domain::Enum(cases) => {
                 if !cases.iter().any(|(c, _)| c == text) {
                     return self.not_a_case(name, text, cases, None);
@@ -263,6 +273,6 @@ fn wants(domain: &Domain) -> &'static str {
         Domain::Int => "a whole number",
         Domain::Float => "a number",
         Domain::Bool => "`true` or `false`",
-        Domain::Text | Domain::Enum(_) => "text",
+        Domain::Text | Domain::Secret | Domain::Enum(_) => "text",
     }
 }

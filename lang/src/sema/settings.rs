@@ -173,7 +173,9 @@ impl Sema<'_> {
         let task = self.task.as_ref().and_then(|task| self.declaration(task.module, name));
         let chosen = task.filter(|_| self.task.as_ref().is_some_and(|task| task.is_chosen));
 
-        let (declared, _) = program.or(library).or(task)?;
+        // A task's secret stays one, whatever type the others give it.
+        let task_secret = task.filter(|(param, _)| matches!(&param.ty.kind, ast::TypeKind::Name(ty) if ty == "secret"));
+        let (declared, _) = task_secret.or(program).or(library).or(task)?;
         let (with_default, _) = chosen.or(program).or(task).or(library)?;
         let doc = [program, task, library].into_iter().flatten().find_map(|(_, doc)| doc.cloned());
         Some((ast::Param { default: with_default.default.clone(), ..declared.clone() }, doc.unwrap_or_default()))

@@ -4,6 +4,8 @@ use std::ops::Range;
 
 use url::Url;
 
+use super::public;
+
 /// Word suffixes in the names of secrets: `HF_TOKEN`, `PGPASSWORD`; not `MAX_TOKENS`.
 const ENDINGS: [&str; 9] =
     ["TOKEN", "SECRET", "SECRETS", "PASSWORD", "PASSWD", "PASSPHRASE", "APIKEY", "CREDENTIAL", "CREDENTIALS"];
@@ -54,6 +56,7 @@ pub(super) fn is_secret_value(name: &str, value: &str) -> bool {
             && !(name.eq_ignore_ascii_case("pwd") && value.starts_with('/'))
             && !is_placeholder(value);
     }
+
     let is_qualifier = |word: &str| QUALIFIERS.split(' ').any(|known| known.eq_ignore_ascii_case(word));
     is_secret_name(name) && !name.rsplit(['_', '-']).nth(1).is_some_and(is_qualifier) && looks_like_a_key(value)
 }
@@ -84,27 +87,33 @@ pub(super) fn looks_like_a_key(value: &str) -> bool {
 /// The secrets that a text shows by itself, in no order.
 pub(super) fn find(text: &str) -> Vec<Range<usize>> {
     let credentials = urls(text).filter_map(|url| {
-        let user = user_info(&text[url.clone()])?;
-        // A token may stand in place of the user.
-        let is_token = |name: &str| name.len() >= 2 * MIN_KEY_BYTES || name == user && looks_like_a_key(name);
-        let start = match user.split_once(':') {
-            Some((name, _)) if !is_token(name) => name.len() + 1,
-            None if !is_token(user) => return None,
-            _ => 0,
-        };
-        Some(url.start + start..url.start + user.len())
+        let credential = url_credential(&text[url.clone()])?;
+        Some(url.start + credential.start..url.start + credential.end)
     });
+
     let is_in_name = |c: char| c.is_ascii_alphanumeric() || "_-".contains(c);
-    let named = text.match_indices(['=', ':', ' ']).filter_map(|(at, _)| {
-        let before = text[..at].strip_suffix(['"', '\'']).unwrap_or(&text[..at]);
+    let named_values = text.match_indices(['=', ':', ' ']).filter_map(|(separator, _)| {
+        let before = text[..separator].strip_suffix(['"', '\'']).unwrap_or(&text[..separator]);
         let (before, name) = before.split_at(before.trim_end_matches(is_in_name).len());
-        let value = named_value(before, name, head(&text[at..]))?;
-        Some(at + value.start..at + value.end)
+        let value = named_value(before, name, head(&text[separator..]))?;
+        Some(separator + value.start..separator + value.end)
     });
-    credentials.chain(named).filter(|range| !range.is_empty()).collect()
+
+    credentials.chain(named_values).filter(|range| !range.is_empty()).collect()
 }
 
-/// The places of a text's URLs, each from after its `://`.
+/// The password of a URL without its scheme, or all before the `@` if a token stands in place of the user.
+fn url_credential(url: &str) -> Option<Range<usize>> {
+    let user = user_info(url)?;
+    let is_token = |name: &str| name.len() >= 2 * MIN_KEY_BYTES || name == user && looks_like_a_key(name);
+    match user.split_once(':') {
+        Some((name, _)) if !is_token(name) => Some(name.len() + 1..user.len()),
+        None if !is_token(user) => None,
+        _ => Some(0..user.len()),
+    }
+}
+
+/// The byte ranges of a text's URLs, each from after its `://`.
 pub(super) fn urls(text: &str) -> impl Iterator<Item = Range<usize>> {
     let mut end = 0;
     text.match_indices("://").filter_map(move |(at, mark)| {
@@ -126,6 +135,7 @@ pub(super) fn user_info(url: &str) -> Option<&str> {
     let authority = url.split(['/', '?', '#']).next()?;
     let is_truncated = !authority.contains('@')
         && authority.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_err() && !port.ends_with(']'));
+
     // A later `@` ends a password unless it begins a part of the path, or is in the query.
     let later = url.rsplit_once('@').filter(|(before, _)| {
         is_truncated
@@ -137,37 +147,53 @@ pub(super) fn user_info(url: &str) -> Option<&str> {
 /// The secret in `rest` of `name=VALUE`, `name: "VALUE"`, `param name: text = "VALUE"`, `--name VALUE` or `Bearer VALUE`.
 fn named_value(before: &str, name: &str, rest: &str) -> Option<Range<usize>> {
     let is_in_query = before.ends_with(['?', '&']) && rest.starts_with('=');
-    let is_scheme = name == "Bearer";
+    let is_bearer = name == "Bearer";
     let is_key =
-        is_scheme || is_in_query && ["sig", "signature", "code"].iter().any(|end| name.to_lowercase().ends_with(end));
+        is_bearer || is_in_query && ["sig", "signature", "code"].iter().any(|end| name.to_lowercase().ends_with(end));
     let is_login = matches!(name, "-u" | "--user");
     if !is_key && !is_login && !is_secret_name(name) && !is_unambiguous(name) {
         return None;
     }
+
     let assigned = rest.strip_prefix(": text").unwrap_or(rest).trim_start_matches(' ').strip_prefix(['=', ':']);
-    let is_flag = is_scheme || is_login || name.starts_with("--");
+    let is_flag = is_bearer || is_login || name.starts_with("--");
     let after = assigned.or(is_flag.then_some(rest))?.trim_start_matches(' ');
-    let (start, value) = match after.chars().next()? {
-        quote @ ('"' | '\'') if !is_in_query => (1, quoted(&after[1..], quote)),
+    let (is_quoted, value) = match after.chars().next()? {
+        quote @ ('"' | '\'') if !is_in_query => (true, quoted(&after[1..], quote)),
         _ if is_flag || rest.strip_prefix('=') == Some(after) => {
-            (0, after.split(|c: char| c.is_whitespace() || "&#;,\"'`\\)".contains(c)).next()?)
+            (false, after.split(|c: char| c.is_whitespace() || "&#;,\"'`\\)".contains(c)).next()?)
         }
         _ => return None,
     };
-    // `token:` names an environment variable, and so does `$KEY`. Tracebacks quote code.
-    let is_variable = name.ends_with("token")
-        && start == 1
-        && value.chars().all(|c| c.is_ascii_uppercase() || c.is_ascii_digit() || c == '_')
-        || value.starts_with(['$', '{'])
-        || start == 0 && (value == name || value.contains(['(', '[']));
-    let is_secret = is_login
-        && value.split_once(':').is_some_and(|(_, password)| {
-            password.len() >= 4 && !password.starts_with(['/', '$']) && password.parse::<u32>().is_err()
-        })
+    let start = rest.len() - after.len() + usize::from(is_quoted);
+    let range = start..start + value.len();
+
+    // In `param licence: secret = "VALUE"` the type stands where a name would. This also covers a program that does not parse.
+    if name == "secret" && is_quoted && before.trim_end_matches(' ').ends_with(':') {
+        return Some(range);
+    }
+
+    // `token: "JUDGE_KEY"` names an environment variable, and so does `$KEY`.
+    let is_upper_case = value.chars().all(|c| c.is_ascii_uppercase() || c.is_ascii_digit() || c == '_');
+    let is_variable = name.ends_with("token") && is_quoted && is_upper_case || value.starts_with(['$', '{']);
+    // Tracebacks quote code, such as `password=password`.
+    let is_code = !is_quoted && (value == name || value.contains(['(', '[']));
+    if is_variable || is_code {
+        return None;
+    }
+
+    let is_secret = is_login && has_password(value)
         || is_in_query && value.len() >= MIN_KEY_BYTES
-        || is_secret_value(if is_key { "key" } else { name }, value);
-    let start = start + rest.len() - after.len();
-    (is_secret && !is_variable).then_some(start..start + value.len())
+        || is_key && is_secret_value("key", value)
+        || !is_key && is_secret_value(name, value) && !public::contains(name, value);
+    is_secret.then_some(range)
+}
+
+/// Whether the value of `--user` is curl's `name:password`, rather than docker's `1000:1000`.
+fn has_password(login: &str) -> bool {
+    login.split_once(':').is_some_and(|(_, password)| {
+        password.len() >= 4 && !password.starts_with(['/', '$']) && password.parse::<u32>().is_err()
+    })
 }
 
 /// The contents of a string up to its closing quote.

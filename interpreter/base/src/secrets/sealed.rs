@@ -31,39 +31,41 @@ pub fn is_key_temporary() -> bool {
     KEY.get().is_some() && std::env::var_os(KEY_VARIABLE).is_none() && !is_stored()
 }
 
-/// The nonce derives from the secret, so that equal secrets are stored alike.
+/// Seals a secret. The nonce derives from the secret, so that equal secrets are stored alike.
 pub(super) fn encrypt(secret: &str) -> String {
-    let tag = derived(&format!("nonce {secret}"));
+    let tag = derive(&format!("nonce {secret}"));
     let nonce: [u8; NONCE_LEN] = std::array::from_fn(|at| tag.as_ref()[at]);
+
     let mut bytes = secret.as_bytes().to_vec();
     let sealed = cipher().seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::empty(), &mut bytes);
     sealed.expect("a secret is shorter than the cipher's limit of 256 GB");
     format!("{PREFIX}{}~", BASE64.encode([&nonce[..], &bytes].concat()))
 }
 
-/// `None` if another key has sealed it.
+/// Unseals a secret; `None` if another key has sealed it.
 pub(super) fn decrypt(sealed: &str) -> Option<String> {
     let mut bytes = BASE64.decode(sealed.strip_prefix(PREFIX)?.strip_suffix('~')?).ok()?;
     let (nonce, rest) = bytes.split_first_chunk_mut()?;
-    String::from_utf8(cipher().open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::empty(), rest).ok()?.to_vec())
-        .ok()
+    let plaintext = cipher().open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::empty(), rest).ok()?;
+    String::from_utf8(plaintext.to_vec()).ok()
 }
 
-/// The places of the sealed secrets in a text.
+/// The byte ranges of the sealed secrets in a text.
 pub(super) fn find(text: &str) -> Vec<Range<usize>> {
-    let place = |(at, _): (usize, &str)| {
+    let range_at = |(at, _): (usize, &str)| {
         let rest =
             text[at + PREFIX.len()..].trim_start_matches(|c: char| c.is_ascii_alphanumeric() || "-_".contains(c));
         Some(at..text.len() - rest.strip_prefix('~')?.len())
     };
-    text.match_indices(PREFIX).filter_map(place).collect()
+    text.match_indices(PREFIX).filter_map(range_at).collect()
 }
 
 fn cipher() -> LessSafeKey {
-    LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, derived("cipher").as_ref()).expect("both have 256 bits"))
+    LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, derive("cipher").as_ref()).expect("both have 256 bits"))
 }
 
-fn derived(purpose: &str) -> hmac::Tag {
+/// Derives 256 bits for one purpose from the user's key.
+fn derive(purpose: &str) -> hmac::Tag {
     let key = KEY.get_or_init(|| {
         let random = ring::rand::generate::<[u8; 32]>(&ring::rand::SystemRandom::new());
         let fresh = BASE64.encode(random.expect("the system has a random generator").expose());

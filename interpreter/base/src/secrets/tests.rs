@@ -1,14 +1,29 @@
 //! Secrets in the forms in which people write them, and texts that only resemble them.
 
+use rlhf_graph::Const;
+
 use super::*;
 
+fn param(name: &str, ty: &str, value: &str) -> Param {
+    Param {
+        name: name.into(),
+        ty: ty.into(),
+        range: None,
+        doc: String::new(),
+        default: None,
+        value: Const::Text(value.into()),
+        overridden: true,
+        span: Default::default(),
+    }
+}
+
 #[test]
-fn an_address_keeps_its_host_and_its_path() {
+fn without_credentials_keeps_host_and_path() {
     assert_eq!(without_credentials("https://me:pw@host/run/@a/b?key=1"), "https://host/run/@a/b");
 }
 
 #[test]
-fn secrets_are_told_from_settings() {
+fn is_secret_tells_credentials_from_settings() {
     for name in [
         "HF_TOKEN",
         "OPENAI_API_KEY",
@@ -27,7 +42,7 @@ fn secrets_are_told_from_settings() {
 }
 
 #[test]
-fn a_secret_is_recognized_by_its_surroundings() {
+fn mask_recognizes_secrets_by_their_surroundings() {
     for (form, secret) in [
         ("postgresql+psycopg://reader:{}@db:5432/tasks", "pw"),
         ("redis://:{}@cache", "p@ss"),
@@ -45,6 +60,7 @@ fn a_secret_is_recognized_by_its_surroundings() {
         ("./grade --api-key {} --fast", "abcd"),
         ("args: { api_key: \"{}\" }", "two words"),
         ("param judge_token: text = \"{}\"", "sk-12345678"),
+        ("param licence: secret = \"{}\"", "word"),
         ("{'Authorization': 'Bearer {}'}", "sk-12345678"),
     ] {
         assert_eq!(mask(&form.replace("{}", secret)), form.replace("{}", MASK));
@@ -52,7 +68,7 @@ fn a_secret_is_recognized_by_its_surroundings() {
 }
 
 #[test]
-fn settings_that_resemble_secrets_stay() {
+fn mask_keeps_settings_that_resemble_secrets() {
     for text in [
         "http://host:8000/run/@a?v=2 ssh://git@host/x http://[::1]/@b",
         "answer_key=ground_truth stop_token=<|im_end|> max_tokens=12345678 api_key=EMPTY",
@@ -67,7 +83,7 @@ fn settings_that_resemble_secrets_stay() {
 }
 
 #[test]
-fn a_known_value_is_found_however_a_message_spells_it() {
+fn mask_finds_known_values_in_every_spelling() {
     learn_param("api_key", "Known/value\"0123");
     learn_param("db_password", "7781");
     assert_eq!(mask("Known/value\"0123 Known%2Fvalue%220123 Known/valu... 7781 77812"), "*** *** ***... *** 77812");
@@ -76,9 +92,68 @@ fn a_known_value_is_found_however_a_message_spells_it() {
 }
 
 #[test]
-fn only_what_is_surely_a_credential_may_change_in_a_run() {
+fn is_same_setting_ignores_only_certain_credentials() {
     learn_param("split_key", "Train-2024");
     learn_param("split_key", "Train-2025");
-    assert!(!is_same_setting("split_key", "Train-2024", "Train-2025"));
-    assert!(is_same_setting("api_key", "first", "second") && is_same_setting("db", "x://me:a@db", "x://me:b@db"));
+    let is_same = |name, ty, stored, given| is_same_setting(&param(name, ty, given), stored, given);
+
+    assert!(is_same("api_key", "text", "first", "second"));
+    assert!(is_same("licence", "secret", "first", "second"));
+    assert!(is_same("db", "text", "x://me:a@db", "x://me:b@db"));
+    assert!(!is_same("split_key", "text", "Train-2024", "Train-2025"));
+    assert!(!is_same("game_password", "public", "first", "second"));
+}
+
+#[test]
+fn secret_params_are_masked_whatever_they_look_like() {
+    let with_default = Param { default: Some("\"okapi\"".into()), ..param("licence", "secret", "gnu") };
+    let url = "https://hooks/T123?v=2";
+    learn_declarations(&[with_default, param("hook", "secret", url), param("absent", "secret", "")]);
+
+    assert_eq!(mask("a gnu, an okapi"), "a ***, an ***");
+    assert_eq!(without_credentials(url), "***");
+}
+
+#[test]
+fn public_params_overrule_guesses_for_their_own_values_only() {
+    learn_param("token_agg", "seq-mean");
+    learn_declarations(&[
+        param("token_agg", r#""token-mean" | "seq-mean""#, "token-mean"),
+        param("game_password", "public", "Open sesame"),
+        Param { value: Const::Int(1), ..param("token_budget", "int", "") },
+    ]);
+
+    for text in [
+        r#"param token_agg: "token-mean" | "seq-mean""#,
+        r#"average(token_mode: "seq-mean")"#,
+        "out/token_agg=seq-mean/token_budget=1024/game_password=Open_sesame/seed-0",
+        "token_agg=seq-mean: token_budget=100000000 game_password=Open sesame",
+    ] {
+        assert_eq!(mask(text), text);
+    }
+    assert_eq!(mask("token_agg=sk-87654321 x://me:seq-mean@db"), "token_agg=*** x://me:***@db");
+
+    learn_declarations(&[param("game_password", "text", "Open")]);
+    assert_eq!(mask("game_password=Open"), "game_password=***");
+}
+
+#[test]
+fn public_params_do_not_reveal_a_declared_secret() {
+    learn_declarations(&[param("pin", "secret", "Shared-4711"), param("label", "public", "Shared-4711")]);
+    assert_eq!(mask("label=Shared-4711"), "label=***");
+}
+
+#[test]
+fn learn_sealed_choices_makes_an_old_program_compare_equal() {
+    let params = [param("token_norm", r#""per-token" | "per-group""#, "per-token")];
+    let stored = r#"param token_norm: "~sealed~AAAA~" | "per-group""#;
+    learn_declarations(&params);
+    learn_sealed_choices(&params, stored);
+
+    assert_eq!(mask(stored), mask(r#"param token_norm: "per-token" | "per-group""#));
+}
+
+#[test]
+fn secret_debug_shows_no_value() {
+    assert_eq!(format!("{:?}", Some(Secret::new("hunter2"))), "Some(***)");
 }

@@ -4,6 +4,7 @@ mod lists;
 
 use std::path::Path;
 
+use rlhf_base::secrets;
 use rlhf_driver::plan::allocation::Allocation;
 use rlhf_driver::plan::{dtypes, placement};
 use rlhf_driver::{Error, Program, Result};
@@ -39,6 +40,8 @@ pub fn graph(args: &Graph) -> Result<u8> {
     } else {
         show::text(&graph)
     };
+    let text = secrets::mask(&text);
+
     match &args.output {
         Some(path) => outfile::write(path, &text)?,
         None => output::out(&text),

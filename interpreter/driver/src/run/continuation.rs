@@ -139,6 +139,12 @@ fn changes(program: &Program, options: &RunOptions, run: &RunDir, manifest: &Man
     // Secrets are ignored: a key may have been replaced, or be sealed for another machine.
     let public = |text: &str| secrets::mask(&secrets::unseal(text));
     let compiled = program.compile();
+    let library_copies = manifest.libraries.iter().map(|library| library.copy.as_path());
+    for copy in library_copies.chain([Path::new(PROGRAM)]) {
+        let stored = untrusted::read(&run.path().join(copy)).unwrap_or_default();
+        secrets::learn_sealed_choices(&compiled.params, &secrets::unseal(&stored));
+    }
+
     // Comments and layout are ignored: those of a shipped program can change with an upgrade.
     let is_stored = |text: &str, copy: &Path, digest: &str| {
         manifest::sha256(text) == digest
@@ -174,7 +180,8 @@ fn changes(program: &Program, options: &RunOptions, run: &RunDir, manifest: &Man
         if let Some(before) = manifest.params.get(name).filter(|before| *before != now) {
             let [before, now] = [before, now].map(program::given);
             changes.extend(
-                (!secrets::is_same_setting(name, &before, &now)).then(|| format!("`{name}` was {before} and is {now}")),
+                (!secrets::is_same_setting(param, &before, &now))
+                    .then(|| format!("`{name}` was {before} and is {now}")),
             );
         }
     }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use indexmap::IndexMap;
-use rlhf_base::secrets::{self, without_credentials};
+use rlhf_base::secrets::without_credentials;
 use rlhf_lang::display::number;
 use rlhf_lang::graph::Const;
 
@@ -152,24 +152,36 @@ fn refuse_split_reward_list(programs: &[Program], params: &Params) -> Result<()>
 fn combinations(program: &Program, params: &Params, seeds: usize) -> Result<Vec<Combination>> {
     let count = count(params, seeds)?;
     let declared = program.compile();
-    for (name, values) in &params.values {
-        values.iter().for_each(|value| secrets::learn_param(name, &value.text));
-    }
-    let labels: Vec<Vec<String>> = params.values.values().map(|values| labels(values)).collect();
 
-    let combination = |index: usize| {
+    // Each program with the index of its value of every param.
+    let mut assignments = vec![];
+    for index in 0..count {
         let mut program = program.clone();
-        let mut varied = vec![];
+        let mut value_indices = vec![];
         let mut stride = count;
-        for ((name, values), labels) in params.values.iter().zip(&labels) {
+        for (name, values) in &params.values {
             stride /= values.len();
-            let at = index / stride % values.len();
-            values[at].assign(name, &mut program, Some(&declared));
-            varied.extend((values.len() > 1).then(|| (name.clone(), labels[at].clone())));
+            let value_index = index / stride % values.len();
+            values[value_index].assign(name, &mut program, Some(&declared));
+            value_indices.push(value_index);
         }
-        Combination { program, varied }
-    };
-    Ok((0..count).map(combination).collect())
+        // Compiling learns the secrets that the labels must mask. A task among the values may declare further ones.
+        program.compile();
+        assignments.push((program, value_indices));
+    }
+
+    let labels: Vec<Vec<String>> = params.values.values().map(|values| labels(values)).collect();
+    let mut combinations = vec![];
+    for (program, value_indices) in assignments {
+        let mut varied = vec![];
+        for ((name, labels), value_index) in params.values.keys().zip(&labels).zip(value_indices) {
+            if labels.len() > 1 {
+                varied.push((name.clone(), labels[value_index].clone()));
+            }
+        }
+        combinations.push(Combination { program, varied });
+    }
+    Ok(combinations)
 }
 
 /// Counts the variants; refuses more than [`MAX_RUNS`] runs.
@@ -211,7 +223,8 @@ fn labels(values: &[Value]) -> Vec<String> {
     };
     let shared = folders.find(is_shared).unwrap_or_default();
     let label = |value: &Value| {
-        let text = without_credentials(&value.text[shared.len()..]);
+        let masked = without_credentials(&value.text);
+        let text = masked.strip_prefix(shared).unwrap_or(&masked);
         let chars: Vec<char> = text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
         if chars.len() <= LONGEST {
             return String::from_iter(chars);

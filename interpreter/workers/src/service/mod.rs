@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use rlhf_base::progress::receive;
 use rlhf_base::proxy::Proxy;
-use rlhf_base::secrets::without_credentials;
+use rlhf_base::secrets::{Secret, without_credentials};
 use rlhf_graph::header_variables;
 use serde_json::Value as Json;
 use url::{Host, Url};
@@ -32,9 +32,9 @@ const REFUSAL: u64 = 1 << 16;
 pub(crate) struct Service {
     agent: ureq::Agent,
     url: String,
-    headers: Vec<(String, String)>,
+    headers: Vec<(String, Secret)>,
     /// API keys to redact, since some services echo them in errors.
-    keys: Vec<String>,
+    keys: Vec<Secret>,
     limit: Option<Duration>,
     redirects: u32,
     proxy: Option<Proxy>,
@@ -65,9 +65,9 @@ impl Service {
                 }
                 value.extend([&template[copied..place.start], &key]);
                 copied = place.end;
-                keys.push(key);
+                keys.push(Secret::new(key));
             }
-            headers.push((name.clone(), value + &template[copied..]));
+            headers.push((name.clone(), Secret::new(value + &template[copied..])));
         }
         let limit = timeout.and_then(|s| Duration::try_from_secs_f64(s).ok());
         let mut service = Service {
@@ -177,7 +177,7 @@ impl Service {
     }
 
     pub fn redact(&self, said: &str) -> String {
-        self.keys.iter().fold(said.into(), |said, key| said.replace(key, "…"))
+        self.keys.iter().fold(said.into(), |said, key| said.replace(key.expose(), "…"))
     }
 
     /// The start of a reply on one line, with keys redacted.
@@ -223,7 +223,7 @@ impl Service {
             Some(_) => self.agent.post(&self.url).set("Content-Type", "application/json"),
             None => self.agent.get(&self.url),
         };
-        let request = self.headers.iter().fold(request, |request, (name, value)| request.set(name, value));
+        let request = self.headers.iter().fold(request, |request, (name, value)| request.set(name, value.expose()));
         let sent = match body {
             Some(body) => request.send_string(body),
             None => request.call(),
@@ -313,12 +313,12 @@ fn retry_after(header: &str) -> Option<Duration> {
 }
 
 /// The parts of a URL that may be API keys.
-fn keys_of(url: &str) -> Vec<String> {
+fn keys_of(url: &str) -> Vec<Secret> {
     let Ok(url) = Url::parse(url) else {
         return vec![];
     };
     let values = url.query().unwrap_or_default().split('&').filter_map(|pair| pair.rsplit('=').next());
     // `?v=2` is no key.
     let keys = values.chain([url.username()]).filter(|value| value.len() > 5);
-    keys.chain(url.password()).map(String::from).collect()
+    keys.chain(url.password()).map(Secret::new).collect()
 }

@@ -94,6 +94,10 @@ fn every_built_in_name_has_its_colour() {
             Chapter::Model | Chapter::Source => {
                 expect(&format!("model m = {name}(y)"), name, "support.class.kind");
             }
+            // These are common names, so they are highlighted only where a param is declared.
+            Chapter::Type if matches!(name, "secret" | "public") => {
+                expect(&format!("param z: {name}"), name, "support.type");
+            }
             Chapter::Type => {
                 expect(&format!("fn f(z: {name}) -> float = 1"), name, "support.type");
                 expect(&format!("fn f(z: float) -> {name} = 1"), name, "support.type");

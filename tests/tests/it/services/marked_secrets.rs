@@ -12,9 +12,10 @@ use "own.rlhf" { twice }
 param db: text = "mysql://me:MARKED-default@db/x"
 param api_key: text = "MARKED-overridden"
 param dsn: text = "host=db password=MARKED-dsn"
+param licence: secret = "defaultMARKED"
 data sums = jsonl("sums.jsonl") { question: text }
 model policy = causal("./model", optim: adamw(1e-5))
-reward own(t: text) -> float = python("own.py:own", env: ["KEY", "GRADER"], args: { db: db, key: api_key, dsn: dsn, password: "MARKED7", url: "wss://h/?sig=MARKED-query" })
+reward own(t: text) -> float = python("own.py:own", env: ["KEY", "GRADER"], args: { db: db, licence: licence, key: api_key, dsn: dsn, password: "MARKED7", url: "wss://h/?sig=MARKED-query" })
 reward other(t: text) -> float = command("sh -c 'echo $1 >&2; sed s/.*/1/' --api-key MARKED-flag")
 env game() = python("own.py:Game", turns: 2, env: ["KEY"], args: { db: db }, workers: 1)
 step over sums[B: 1], iterations: 3 {
@@ -29,9 +30,9 @@ const CODE: &str = r#"import os, pathlib
 failure = lambda: pathlib.Path("failure").read_text()
 assert failure() != "import", os.environ.get("KEY")
 
-def own(t, trainer_state, db, key, dsn, password, url):
-    assert all("marked" in value.lower() for value in (db, key, dsn, password, url))
-    text = " ".join([key * 9, db.split(":")[2], db, dsn, password, url, os.environ["KEY"], os.getenv("GRADER", "")])
+def own(t, trainer_state, db, licence, key, dsn, password, url):
+    assert all("marked" in value.lower() for value in (db, licence, key, dsn, password, url))
+    text = " ".join([key * 9, db.split(":")[2], db, licence, dsn, password, url, os.environ["KEY"], os.getenv("GRADER", "")])
     print(text)
     if trainer_state.global_step > 0:
         match failure():
@@ -50,8 +51,7 @@ class Game:
 "#;
 
 const SOURCES: [&str; 2] = ["p.rlhf", "own.rlhf"];
-const RUN: &str =
-    "run p.rlhf db=postgresql://me:MARKED-given@db/x api_key=MARKED-param --threads 1 --out run --continue";
+const RUN: &str = "run p.rlhf db=postgresql://me:MARKED-given@db/x api_key=MARKED-param licence=givenMARKED --threads 1 --out run --continue";
 
 fn write_program(scene: &Scene) {
     scene.write("p.rlhf", PROGRAM);
@@ -135,5 +135,56 @@ fn slow_uploads_and_trackers_hold_no_secret() {
     for place in ["uploaded", "mlruns", "trackio", "run/trackers/wandb", "run/trackers/tensorboard"] {
         let found = Command::new("grep").args(["-rq", "postgresql://db/x"]).arg(scene.path(place)).status();
         assert!(found.unwrap().success(), "{place} has no params");
+    }
+}
+
+#[test]
+fn secret_params_are_masked_by_commands_that_only_print() {
+    let scene = Scene::new();
+    write_program(&scene);
+
+    for line in ["graph p.rlhf licence=aMARKED", "run p.rlhf licence=it'sMARKED --help"] {
+        assert!(unmarked(&scene, line, &[]).out.contains("***"), "{line}");
+    }
+}
+
+const DECLARED: &str = r#"
+param token_agg: "token-mean" | "seq-mean" = "token-mean"
+param split_key: public = "Train-2024"
+param licence: secret = ""
+data sums = jsonl("sums.jsonl") { question: text }
+model policy = causal("./model")
+step over sums[B: 1], iterations: 1 {
+  roll = generate(policy, question)[T: ..2]
+  log letters: mean(chars(roll.text + token_agg + split_key + licence))
+}
+"#;
+
+#[test]
+fn sweep_names_variants_by_choices_but_not_by_secrets() {
+    let scene = Scene::new();
+    scene.write("p.rlhf", DECLARED);
+
+    let sweep =
+        "sweep p.rlhf token_agg=token-mean,seq-mean licence=/aMARKED,/bMARKED --threads 1 --no-save --out sweep";
+    assert_says(&unmarked(&scene, sweep, &[]), 0, &["token_agg=seq-mean licence=***"]);
+    assert_eq!(scene.read("sweep/token_agg=seq-mean/licence=___/seed-0/program.rlhf"), DECLARED);
+}
+
+#[test]
+fn check_reports_a_guessed_secret_until_it_is_declared() {
+    let scene = Scene::new();
+    let check = |declaration: &str| {
+        scene.write("p.rlhf", &DECLARED.replace("param split_key: public", declaration));
+        let ran = rlhf(&scene, &["check", "p.rlhf", "--no-scripts"], &[]);
+        ran.out + &ran.err
+    };
+
+    let output = check("param split_key: text");
+    assert!(output.contains("L018") && output.contains("split_key: secret"), "{output}");
+    assert!(!output.contains("Train-2024"), "{output}");
+
+    for declaration in ["param split_key: secret", "param split_key: public"] {
+        assert!(!check(declaration).contains("L018"), "{declaration}");
     }
 }

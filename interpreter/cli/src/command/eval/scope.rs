@@ -48,7 +48,10 @@ impl Scope {
         if let Some(word) = others.first() {
             return Err(Error::usage(format!("`{word}` is a second expression"), "put the whole expression in quotes"));
         }
-        overrides.iter().for_each(|(name, value)| secrets::learn_param(name, value));
+        let declared = self.program.as_ref().map(|program| program.compile().params).unwrap_or_default();
+        for (name, value) in &overrides {
+            secrets::learn_override(&declared, name, value);
+        }
 
         let read = |path: &str| std::fs::read_to_string(path).ok();
         let compiled = match &self.program {
@@ -57,7 +60,6 @@ impl Scope {
                 compile_expression(&args.expression, &self.uses, &inputs, &read)
             }
             Some(program) => {
-                secrets::learn(&program.text);
                 // Paths on the command line are relative to the working directory, and the program's to its folder.
                 let load = |path: &str| {
                     let of_program = (!self.uses.iter().any(|used| used == path)).then(|| program.imported_text(path));
@@ -73,6 +75,7 @@ impl Scope {
 
         // The rank needs no params, and they may hold secrets.
         let params = std::mem::take(&mut compiled.graph.params);
+        secrets::learn_declarations(&params);
         overrides.iter().try_for_each(|(name, _)| require_param(name, &params))?;
         if let Some(Param { name, .. }) =
             params.iter().find(|param| param.overridden && args.grad.contains(&param.name))

@@ -53,6 +53,10 @@ pub fn launch(args: &Launch) -> Result<u8> {
         words.truncate(words.len() - args.options.len() - 1);
     }
     let job = describe_job(cluster, &words)?;
+    // Compiling learns the declared secrets. The program may exist only in the container.
+    if let Ok(program) = program(run) {
+        program.compile();
+    }
     if let Some(word) = job.words.iter().find(|word| secrets::mask(word) != **word) {
         output::err(&format!(
             "warning: `{word}` puts a secret into the job, which the cluster stores; a variable in the reward's `env:` stays out of it\n"

@@ -1,5 +1,6 @@
 //! `rlhf run FILE --help`: lists a program's params before the flags.
 
+use rlhf_base::secrets;
 use rlhf_driver::shell::quoted;
 use rlhf_driver::{Result, program};
 use rlhf_lang::compile::{Compiled, Replaceable};
@@ -41,7 +42,7 @@ pub fn print(args: &Run) -> Result<u8> {
         text += &format!("{}\n\n", compiled.file.doc.trim());
     }
     text += &format!("Usage: rlhf run {} [name=value]... [flags]\n", words[0]);
-    text += &grouped_params(&compiled);
+    text += &secrets::mask(&grouped_params(&compiled));
     text += &sources(&compiled);
     let flags = run.help_template("{options}").render_help();
     text += &format!("\nFlags:\n{}\n", flags.to_string().trim_end());
@@ -136,7 +137,7 @@ fn literal(value: &Const) -> String {
 /// Formats a value for a shell's command line.
 fn shell(value: &Const) -> String {
     match value {
-        Const::Text(text) => quoted(text),
+        Const::Text(text) => quoted(&secrets::mask(text)),
         other => program::given(other),
     }
 }
