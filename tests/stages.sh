@@ -10,7 +10,7 @@ shares=(
     "served budgets soak launchers"
     "agents trl site"
     "dry"
-    "fresh-seeds"
+    "fresh-seeds pythons"
     "templates bench one-rank audit targets workflows"
     "wheel journeys"
 )
@@ -91,6 +91,15 @@ long_fresh_seeds() {
     combinations "$first..$((first + 100))"
 }
 
+# The workers' tests on the oldest and the newest Python that rewards may run in.
+long_pythons() {
+    local version tests='package(rlhf-workers) or (package(rlhf-tests) and test(/^agents::troubles::/))'
+    for version in 3.10 3.14; do
+        ensure_conda "python-$version" "python=$version"
+        RLHF_PYTHON="$root/.cache/python-$version/bin/python3" nextest --workspace --filterset "($tests) and not $slow"
+    done
+}
+
 long_templates() {
     ensure_long
     nextest --workspace --filterset "$slow and $templates"
@@ -112,6 +121,7 @@ long_site() {
     fi
     setup/site
     "$RLHF_LONG_PYTHON" tests/site_search.py "$target/site"
+    "$RLHF_LONG_PYTHON" tests/site_blocks.py "$target/site"
     RLHF_EXECUTABLE="$rlhf" PYTHONPATH=tests/combinations:setup/python "$RLHF_LONG_PYTHON" tests/report_pages.py "$target/screenshots"
 }
 

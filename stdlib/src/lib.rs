@@ -80,12 +80,14 @@ pub fn modules() -> &'static [&'static str] {
     PATHS
 }
 
+/// The Python modules of rewards and environments, as pairs of a name and a source.
+pub const PYTHON_MODULES: &[(&str, &str)] = &[
+    ("std.classifier", include_str!("../std/classifier.py")),
+    ("std.envs", include_str!("../std/envs.py")),
+    ("std.maths", include_str!("../std/maths.py")),
+];
+
 /// The source of a Python module of rewards or environments, as `python("std.maths:equal")` names.
 pub fn python(path: &str) -> Option<&'static str> {
-    match path {
-        "std.classifier" => Some(include_str!("../std/classifier.py")),
-        "std.envs" => Some(include_str!("../std/envs.py")),
-        "std.maths" => Some(include_str!("../std/maths.py")),
-        _ => None,
-    }
+    PYTHON_MODULES.iter().find(|(name, _)| *name == path).map(|(_, source)| *source)
 }

@@ -5,9 +5,8 @@ import json
 import sys
 from pathlib import Path
 
-WORKERS = Path(__file__).resolve().parents[2] / "interpreter/workers/src"
-sys.path += [str(folder) for folder in WORKERS.iterdir() if folder.is_dir()]
-from chat_server import ChatServer
+sys.path.append(str(Path(__file__).resolve().parents[2] / "interpreter/workers"))
+from src.episodes.chat_server import ChatServer
 
 server = ChatServer()
 client = http.client.HTTPConnection(*server.socket.getsockname())

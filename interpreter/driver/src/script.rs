@@ -1,9 +1,9 @@
 //! Runs the embedded Python scripts that probe the GPUs, and install and test libtorch.
 
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Output};
 
 use indexmap::IndexSet;
-use rlhf_workers::python;
+use rlhf_workers::python::{self, Script};
 
 /// The Pythons to try: that of rlhf's own environment, the user's, and the one on the path.
 pub fn pythons() -> IndexSet<String> {
@@ -12,7 +12,7 @@ pub fn pythons() -> IndexSet<String> {
 
 /// Runs a script, isolated from the working directory, in the first Python that starts. `None` if none does.
 pub fn run(script: &str, configure: impl Fn(&mut Command) -> &mut Command) -> Option<Output> {
-    let run = |python| configure(Command::new(python).args(["-I", "-c", script]).stdin(Stdio::null())).output().ok();
+    let run = |python| configure(Script(script).pass_to(Command::new(python).arg("-I")).ok()?).output().ok();
     pythons().into_iter().find_map(run)
 }
 

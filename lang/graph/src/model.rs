@@ -311,6 +311,9 @@ pub struct PythonOptions {
     /// The roles of an agent that are trained; empty leaves that to the run.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub roles: Vec<String>,
+    /// The modules that are imported once for all episodes of an agent.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub preload: Vec<String>,
     /// The paths of an environment's reward functions over `environments`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rewards: Vec<String>,

@@ -228,6 +228,7 @@ impl Sema<'_> {
         slots.extend((is_env && is_python).then(|| label("tools")));
         slots.push(label("thoughts"));
         slots.extend(is_agent.then(|| label("roles")));
+        slots.extend((is_agent && first == "path").then(|| label("preload")));
         slots.extend((is_python && !is_env).then(|| label("columns")));
         slots.extend((is_env && is_python).then(|| label("reward")));
         let found = self.arguments(callee, args, &slots)?;
@@ -251,7 +252,11 @@ impl Sema<'_> {
         if let Some(e) = option("thoughts") {
             reward.options.thoughts = Some(self.thoughts(e)?);
         }
-        for (name, texts) in [("roles", &mut reward.options.roles), ("reward", &mut reward.options.rewards)] {
+        for (name, texts) in [
+            ("roles", &mut reward.options.roles),
+            ("preload", &mut reward.options.preload),
+            ("reward", &mut reward.options.rewards),
+        ] {
             match option(name) {
                 Some(e @ Expr { kind: ExprKind::List(_), .. }) => *texts = self.texts_of(e, &mut env, name)?,
                 Some(e) => texts.push(self.text_of(e, &mut env, name)?),

@@ -8,14 +8,14 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 
 use rlhf_base::secrets::without_credentials;
-use rlhf_workers::python;
+use rlhf_workers::python::{self, Script};
 use tempfile::TempDir;
 
 use crate::run_dir::model_card;
 use crate::run_dir::saved_model::SavedModel;
 use crate::{Error, Result};
 
-const UPLOAD: &str = include_str!("upload.py");
+const UPLOAD: Script = Script(include_str!("upload.py"));
 
 /// An existing repository that accepts the user's token.
 #[derive(Clone)]
@@ -64,12 +64,9 @@ impl Repository {
 
     /// Runs the script. Returns the URL, and the files of an earlier model that the commit has removed.
     fn call(&self, upload: &[&OsStr]) -> Result<(String, Vec<String>), String> {
-        let output = Command::new(&self.python)
-            .args(["-c", UPLOAD, &self.name])
-            .args(upload)
-            .stdin(Stdio::null())
-            .stderr(Stdio::null())
-            .output()
+        let output = UPLOAD
+            .pass_to(&mut Command::new(&self.python))
+            .and_then(|command| command.arg(&self.name).args(upload).stderr(Stdio::null()).output())
             .map_err(|e| format!("`{}` cannot be started: {e}", self.python))?;
         let text = String::from_utf8_lossy(&output.stdout);
         let said = text.lines().last().map(String::from);

@@ -19,7 +19,7 @@ const WORKING_BYTES: f64 = 2000.0;
 const SUPERVISOR_BYTES: f64 = 40e6;
 const WORKER_BYTES: f64 = 3.5e6;
 /// Bytes of an agent's process with the `openai` client.
-const AGENT_BYTES: f64 = 8.5e6;
+const AGENT_BYTES: f64 = 16e6;
 
 /// The needs of a machine's ranks beside their tensors.
 #[derive(Default)]

@@ -12,13 +12,13 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from failures import OUTAGES, InterfaceError, cause_of
-from images import IMAGE_START
-from observations import Transcript, as_text, contains_image, plain, with_images
-from tool_schema import of_function
-from user_code import attribute, import_code
-
-Json = dict[str, Any]
+from ..process.failures import OUTAGES, InterfaceError, cause_of
+from ..process.images import IMAGE_START
+from ..process.protocol import Json
+from ..process.user_code import attribute, import_code
+from .observations import Transcript, as_text, contains_image, plain, with_images
+from .protocol import EnvironmentWarning, Target, ToolCall
+from .tool_schema import of_function
 
 # A URL or a host as a tool's argument. If it is unreachable, that is the model's mistake and no outage.
 ADDRESS = re.compile(r"\w+://\S+|(localhost|[\w-]+(\.[\w-]+)*\.[a-z]{2,}|\d+(\.\d+){3})(:\d+)?(/\S*)?")
@@ -59,7 +59,7 @@ class Adapter:
         """The schemas that validate arguments. Those shown to the model give any unknown class the type `object`."""
         return [of_function(function, unknown=None) for function in self.functions.values()]
 
-    def warnings(self) -> list[Json]:
+    def warnings(self) -> list[EnvironmentWarning]:
         """Warnings for the start of a run."""
         untyped = [
             f"`{name}` of `{tool['function']['name']}`"
@@ -83,7 +83,7 @@ class Adapter:
     def reset(self, arguments: Json, seed: int) -> str:
         return ""
 
-    def turn(self, text: str, calls: list[Json]) -> StepResult:
+    def turn(self, text: str, calls: list[ToolCall]) -> StepResult:
         found = StepResult([])
         for call in calls:
             result = self.call(**call)
@@ -162,7 +162,7 @@ class GymAdapter(ToolAdapter):
         self.has_rewarded = False
         return super().reset(arguments, seed)
 
-    def turn(self, text: str, calls: list[Json]) -> StepResult:
+    def turn(self, text: str, calls: list[ToolCall]) -> StepResult:
         found = awaited(self.instance.step(text))
         if found is None:
             return StepResult([], done=True)
@@ -176,7 +176,7 @@ class GymAdapter(ToolAdapter):
         return super().final_reward() if keeps_one and not self.has_rewarded else 0.0
 
 
-def adapter_for(source: Any, target: Json) -> Adapter:
+def adapter_for(source: Any, target: Target) -> Adapter:
     """The adapter for an object of the user's code. The program declares the arguments of its `reset`."""
     declared, args = target["params"], target["args"]
     if is_factory(source, target):
@@ -210,7 +210,7 @@ def adapter_for(source: Any, target: Json) -> Adapter:
     return (ToolAdapter if tools else GymAdapter)(instance, tools, target["show"])
 
 
-def is_factory(source: Any, target: Json) -> bool:
+def is_factory(source: Any, target: Target) -> bool:
     """Whether calling it makes an environment. No tool is called to find out.
 
     A function is a factory by `args:`, by its return annotation, or if it needs no arguments and the program asks of it what
@@ -312,7 +312,7 @@ def awaited(found: Any) -> Any:
     return loop.run_until_complete(found)
 
 
-def load(target: Json) -> Any:
+def load(target: Target) -> Any:
     """The class, function or object that the program names."""
     if (found := attribute(import_code(target), target["name"])) is None:
         raise InterfaceError(f"there is no `{target['name']}` in it")

@@ -5,13 +5,15 @@ import json
 import socket
 import time
 
-from adapters import Adapter, Json
-from agent_process import AgentProcess, client_variables, rewards
-from chat_api import ApiError, read_message, write_completion
-from chat_server import ChatServer, Exchange
-from deliveries import Deliveries
-from failures import InterfaceError, exit_cause, printed_cause, received_signals
-from lazy_imports import Preloaded
+from ..process.failures import InterfaceError, exit_cause, printed_cause, received_signals
+from ..process.protocol import Json
+from .adapters import Adapter
+from .agent_process import AgentProcess, client_variables, rewards
+from .chat_api import ApiError, read_message, write_completion
+from .chat_server import ChatServer, Exchange
+from .deliveries import Deliveries
+from .preload import Preloaded
+from .protocol import ChatRequest, Complete, EnvironmentWarning, Refuse, Reply, Request, Reset, Target
 
 # Seconds between two checks whether the agent has exited.
 POLL_INTERVAL = 0.02
@@ -22,30 +24,36 @@ MAX_FORWARDED_REFUSALS, MAX_REFUSALS = 32, 2000
 class AgentAdapter(Adapter):
     has_state = True
 
-    def __init__(self, target: Json, preloaded: Preloaded | None, channel: socket.socket) -> None:
+    def __init__(self, target: Target, preloaded: Preloaded | None, channel: socket.socket) -> None:
         super().__init__([])
         self.target = target
         self.preloaded = preloaded
         self.channel = channel
         self.episode: AgentEpisode | None = None
 
-    def answer(self, request: Json) -> Json:
-        if request["do"] == "reset" or not self.episode:
-            self.close()
-            received_signals.clear()
-            server = ChatServer()
-            variables = client_variables(server.url, server.key) | {"RLHF_SEED": str(request["seed"])}
-            process = AgentProcess(
-                self.target, self.preloaded, request["arguments"], variables, [self.channel, server.socket]
-            )
-            self.episode = AgentEpisode(self.target, server, process)
-        else:
+    def answer(self, request: Request) -> Reply:
+        """Starts the agent or answers its pending request, then waits for its next one."""
+        if request["do"] == "reset":
+            self.episode = self.start_episode(request)
+        elif self.episode and (request["do"] == "complete" or request["do"] == "refuse"):
             self.episode.reply(request)
-        found = self.episode.next_request()
-        if "request" not in found and (why := self.episode.server.rejection):
-            advice = "an agent that catches this error is trained on whatever it does then"
-            found["warnings"] = [{"code": "R410", "message": f"sent a request that was refused: {why}", "help": advice}]
-        return found
+        else:
+            raise AssertionError(f"an agent cannot answer `{request['do']}` now")
+
+        reply = self.episode.next_request()
+        if "request" not in reply:
+            reply["warnings"] = self.episode.warnings()
+        return reply
+
+    def start_episode(self, request: Reset) -> "AgentEpisode":
+        self.close()
+        received_signals.clear()
+
+        server = ChatServer()
+        variables = client_variables(server.url, server.key) | {"RLHF_SEED": str(request["seed"])}
+        sockets = [self.channel, server.socket]
+        process = AgentProcess(self.target, self.preloaded, request["arguments"], variables, sockets)
+        return AgentEpisode(self.target, server, process)
 
     def hold(self) -> None:
         """The rank has accepted the pending request."""
@@ -58,7 +66,7 @@ class AgentAdapter(Adapter):
 
 
 class AgentEpisode:
-    def __init__(self, target: Json, server: ChatServer, process: AgentProcess) -> None:
+    def __init__(self, target: Target, server: ChatServer, process: AgentProcess) -> None:
         self.target, self.server = target, server
         self.process: AgentProcess | None = process
         self.pending: Exchange | None = None
@@ -69,9 +77,22 @@ class AgentEpisode:
         self.thoughts: list[dict[int, int]] = []
         self.deliveries = Deliveries()
         # The rank's refusals since the last turn.
-        self.refusals: list[Json] = []
+        self.refusals: list[Refuse] = []
+        self.late_imports: list[str] = []
 
-    def reply(self, answer: Json) -> None:
+    def warnings(self) -> list[EnvironmentWarning]:
+        warnings: list[EnvironmentWarning] = []
+        if self.server.rejection:
+            message = f"sent a request that was refused: {self.server.rejection}"
+            advice = "an agent that catches this error is trained on whatever it does then"
+            warnings.append({"code": "R410", "message": message, "help": advice})
+        if self.late_imports:
+            message = "imports large packages in every episode, which takes time, and memory beyond the forecast"
+            advice = f"name the modules that it imports while it runs, as in `preload: {json.dumps(self.late_imports)}`"
+            warnings.append({"code": "D312", "message": message, "help": advice})
+        return warnings
+
+    def reply(self, answer: Complete | Refuse) -> None:
         """Passes the rank's completion or refusal to the agent."""
         if not (exchange := self.pending):
             raise InterfaceError("it ended early when its episode was replayed")
@@ -94,7 +115,7 @@ class AgentEpisode:
             self.deliveries.send(exchange, completion)
         self.pending = None
 
-    def next_request(self) -> Json:
+    def next_request(self) -> Reply:
         """Waits until the agent asks for a completion, or ends."""
         result = None
         # An agent that has exited may have left requests in the backlog.
@@ -105,6 +126,7 @@ class AgentEpisode:
                 self.deliveries.idle_at = now
             if not (exchange := self.server.accept(POLL_INTERVAL)):
                 if self.process and (result := self.process.result()):
+                    self.late_imports = self.process.late_imports
                     self.process = None
             elif self.deliveries.answer_retry(exchange) or not self.process:
                 continue
@@ -127,7 +149,7 @@ class AgentEpisode:
             else failed(f"{MAX_REFUSALS} requests were refused: {self.refusals[-1]['message']}")
         )
 
-    def continuation(self, chat: Json) -> Json:
+    def continuation(self, chat: ChatRequest) -> ChatRequest:
         """A request without the longest prefix that an earlier turn has made."""
         for count, digest in reversed(list(enumerate(digests(chat)[:-1], 1))):
             for turn in reversed(self.turns.get(digest, [])):
@@ -137,7 +159,7 @@ class AgentEpisode:
                     return chat | {"continues": turn, "messages": chat["messages"][count:]}
         return chat
 
-    def outcome(self, code: int, line: str, errors: str) -> Json:
+    def outcome(self, code: int, line: str, errors: str) -> Reply:
         raised = json.loads(line) if code == 1 and line.endswith("}") and not self.target["command"] else None
         has_met_limit = self.refusals and self.refusals[-1]["code"] != "invalid_prompt"
         # Some frameworks raise an error of their own, with the server's message.
@@ -178,7 +200,7 @@ class AgentEpisode:
             self.process = None
 
 
-def digests(chat: Json) -> list[bytes]:
+def digests(chat: ChatRequest) -> list[bytes]:
     """A hash of each prefix of a request. It leaves out what clients change when they repeat an answer: ids and outer white space."""
     running, found = hashlib.sha256(json.dumps([chat["role"], chat["variables"]]).encode()), []
     for message in chat["messages"]:
@@ -201,5 +223,5 @@ def thought_hashes(messages: list[Json]) -> dict[int, int]:
     }
 
 
-def failed(what: str, cause: str = "call") -> Json:
+def failed(what: str, cause: str = "call") -> Reply:
     return {"error": {"what": what, "trace": "", "cause": cause}}

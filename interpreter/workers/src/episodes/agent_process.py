@@ -18,11 +18,14 @@ import tempfile
 import traceback
 from typing import Any, NoReturn
 
-from adapters import Json, awaited, is_metric, load, number
-from failures import MAX_MESSAGE, InterfaceError, exception_chain, failure
-from hidden_variables import hidden_reads, take_hidden_reads
-from lazy_imports import Preloaded, can_fork
-from seeding import seed_generators
+from ..process.archive import exec_interpreter, startup_input
+from ..process.failures import MAX_MESSAGE, InterfaceError, exception_chain, failure
+from ..process.hidden_variables import hidden_reads, take_hidden_reads
+from ..process.protocol import Failure, Json
+from ..process.seeding import isolate_package_imports, seed_generators
+from .adapters import awaited, is_metric, load, number
+from .preload import Preloaded, can_fork
+from .protocol import Target
 
 MAX_RESULT_BYTES = 1 << 20
 # The address that clients get while an agent is preloaded. No request can be sent to it.
@@ -38,7 +41,7 @@ def client_variables(url: str, key: str) -> dict[str, str]:
     return variables | {"OPENAI_BASE_URL": url, "OPENAI_API_BASE": url, "OPENAI_API_KEY": key}
 
 
-def preload(target: Json) -> Preloaded | None:
+def preload(target: Target) -> Preloaded | None:
     """Imports an agent's function before any episode, and checks that it takes the program's arguments."""
     if target["command"]:
         return None
@@ -51,13 +54,13 @@ def preload(target: Json) -> Preloaded | None:
         )
     except TypeError as error:
         raise InterfaceError(f"an agent is a function that takes the arguments of its `env` by name: {error}") from None
-    return Preloaded(target["file"].partition(".")[0])
+    return Preloaded(target["file"].partition(".")[0], target["preload"])
 
 
 class AgentProcess:
     def __init__(
         self,
-        target: Json,
+        target: Target,
         preloaded: Preloaded | None,
         arguments: Json,
         variables: dict[str, str],
@@ -69,10 +72,15 @@ class AgentProcess:
         self.errors = tempfile.TemporaryFile() if target["command"] else None  # noqa: SIM115
         self.logged = 0
         self.last_errors = b""
+        # The large packages that the agent has imported for itself, once it has exited.
+        self.late_imports: list[str] = []
+
+        preloaded = preloaded if can_fork() else None
         with tempfile.TemporaryFile() as given:
+            if not preloaded and not target["command"]:
+                given.write(startup_input())
             given.write(json.dumps((target["args"] or {}) | arguments).encode() + b"\n")
             given.seek(0)
-            preloaded = preloaded if can_fork() else None
             self.pid = os.fork()
             if self.pid:
                 return
@@ -100,8 +108,12 @@ class AgentProcess:
         with self.output:
             self.output.seek(max(0, self.output.seek(0, os.SEEK_END) - MAX_RESULT_BYTES))
             output = self.output.read()
-        if not self.errors:
-            for name in output.rpartition(b"\n")[0].decode(errors="replace").split():
+
+        is_function = not self.errors
+        if is_function and output.count(b"\n") == 2:
+            hidden, late_imports, _ = output.decode(errors="replace").split("\n")
+            self.late_imports = late_imports.split()
+            for name in hidden.split():
                 hidden_reads.setdefault(name, False)
         return code, last_line(output), self.last_errors.decode(errors="replace").strip()
 
@@ -120,27 +132,31 @@ def last_line(output: bytes) -> str:
     return output.decode(errors="replace").strip().rpartition("\n")[2]
 
 
-def become_agent(target: Json, preloaded: Preloaded | None) -> NoReturn:
+def become_agent(target: Target, preloaded: Preloaded | None) -> NoReturn:
     if target["command"]:
         os.chdir(target["folder"] or ".")
         signal.signal(signal.SIGPIPE, signal.SIG_DFL)
         os.execvp("sh", ["sh", "-c", target["command"]])
     if preloaded:
-        preloaded.enter_episode()
-        run_function(target)
-    os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:], "agent"])
+        preloaded.forget_local_modules()
+        isolate_package_imports()
+        run_function(target, preloaded)
+    exec_interpreter("agent")
 
 
-def run_function(target: Json) -> NoReturn:
-    """Calls the agent, and writes a line with the hidden variables that it has read, then its reward, or with exit code 1 its failure.
+def run_function(target: Target, preloaded: Preloaded | None) -> NoReturn:
+    """Calls the agent, whose own output goes to the log.
 
-    What it prints goes to the log.
+    Writes three lines: the hidden variables that it has read, the packages worth preloading, and its reward. After
+    an exception, the last line is the failure and the exit code is 1.
     """
     output, own = os.dup(1), os.getpid()
     os.dup2(2, 1)
     # Only the exit handlers and the files of this episode are finished below.
     atexit._clear()
     gc.freeze()
+
+    result: float | Json | Failure
     try:
         with open(0, closefd=False) as given:
             arguments = json.load(given)
@@ -160,11 +176,13 @@ def run_function(target: Json) -> NoReturn:
         for file in [sys.stdout, *(x for x in gc.get_objects() if type(x) in (io.TextIOWrapper, io.BufferedWriter))]:
             with contextlib.suppress(OSError, ValueError):
                 file.flush()
-        os.write(output, f"{' '.join(take_hidden_reads())}\n{json.dumps(result)}".encode())
+        late_imports = preloaded.late_imports() if preloaded else []
+        lines = [" ".join(take_hidden_reads()), " ".join(late_imports), json.dumps(result)]
+        os.write(output, "\n".join(lines).encode())
     os._exit(code)
 
 
-def agent_failure(error: BaseException, path: str) -> Json:
+def agent_failure(error: BaseException, path: str) -> Failure:
     """Describes an exception, and whether a request to the episode's server has led to it."""
     urls = ""
     for link in exception_chain(error):
@@ -172,7 +190,8 @@ def agent_failure(error: BaseException, path: str) -> Json:
             urls += f" {getattr(link, 'request_info', getattr(link, 'request', link)).url}"  # type: ignore[union-attr]
     if NO_EPISODE_URL in urls:
         error = InterfaceError(
-            "an installed package has created its client before the episode; import it inside the function"
+            "an installed package has created its client before the episode; import it inside the function, "
+            "and leave it out of `preload:`"
         )
     return failure(error, path) | {"is_refusal": os.environ.get("OPENAI_BASE_URL", NO_EPISODE_URL) in urls}
 

@@ -8,9 +8,10 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-from adapters import Json
-from images import image_text
-from request_fields import MAX_NAME, REASONING, ignored_fields
+from ..process.images import image_text
+from ..process.protocol import Json
+from .protocol import ChatRequest, Complete
+from .request_fields import MAX_NAME, REASONING, ignored_fields
 
 ROLES = {"system": "system", "developer": "system", "user": "user", "assistant": "assistant", "tool": "tool"}
 MAX_DEPTH = 64
@@ -63,8 +64,8 @@ def require(holds: object, path: str, expected: str) -> None:
         raise ApiError(f"Invalid '{path}': expected {expected}.", path, "invalid_value")
 
 
-def read_request(body: Any) -> Json:
-    """A request in the form of `ChatRequest`, with all its messages."""
+def read_request(body: Any) -> ChatRequest:
+    """Validates the body of a request. The result still has all its messages."""
     messages, tools = field(body, "messages", list), field(body, "tools", list, [])
     require(messages, "messages", "at least one message")
     require(field(body, "n", int, 1) == 1, "n", "1; send a request for each answer")
@@ -152,7 +153,7 @@ def read_parts(parts: list[Any], path: str, text_types: tuple[str, ...]) -> str:
     return "".join(filter(None, pieces))
 
 
-def write_completion(body: Json, request: Json, answer: Json, turn: int) -> Json:
+def write_completion(body: Json, request: ChatRequest, answer: Complete, turn: int) -> Json:
     """The response to a request and its body, from the rank's `Completion`."""
     text = answer["message"]["content"]
     keeps_stop = bool(body.get("include_stop_str_in_output"))
@@ -174,7 +175,7 @@ def write_completion(body: Json, request: Json, answer: Json, turn: int) -> Json
         function = call["function"] | {"arguments": json.dumps(call["function"]["arguments"], ensure_ascii=False)}
         message.setdefault("tool_calls", []).append({"id": own, "type": "function", "function": function})
         message["content"], reason = text or None, "tool_calls"
-    usage = {name: answer[name] for name in ("prompt_tokens", "completion_tokens")}
+    usage = {"prompt_tokens": answer["prompt_tokens"], "completion_tokens": answer["completion_tokens"]}
     return {
         "id": f"chatcmpl-{turn}",
         "object": "chat.completion",

@@ -11,10 +11,11 @@ from http.server import BaseHTTPRequestHandler
 from typing import Literal
 from urllib.parse import unquote
 
-from adapters import Json
-from chat_api import ApiError, chunks, parse_json, read_request
-from failures import EXHAUSTED
-from responses_api import ResponseStore, events
+from ..process.failures import EXHAUSTED
+from ..process.protocol import Json
+from .chat_api import ApiError, chunks, parse_json, read_request
+from .protocol import ChatRequest
+from .responses_api import ResponseStore, events
 
 MAX_BODY_BYTES = 16 << 20
 # Seconds for which a client may stall within a request.
@@ -55,7 +56,7 @@ class ChatServer:
             if error.errno in EXHAUSTED:
                 raise
             return None
-        if exchange.chat:
+        if exchange.wants_completion:
             return exchange
         exchange.close()
         return None
@@ -64,7 +65,10 @@ class ChatServer:
 class Exchange(BaseHTTPRequestHandler):
     """A request whose response may come later."""
 
-    protocol_version, timeout = "HTTP/1.1", READ_TIMEOUT
+    protocol_version = "HTTP/1.1"
+    timeout = READ_TIMEOUT
+    # Set if `wants_completion`.
+    chat: ChatRequest
 
     def __init__(self, connection: socket.socket, owner: ChatServer) -> None:
         self.request = connection
@@ -74,7 +78,7 @@ class Exchange(BaseHTTPRequestHandler):
         self.responses_body: Json = {}
         self.has_headers = False
         self.is_reset = False
-        self.chat: Json = {}
+        self.wants_completion = False
         self.setup()
         self.handle_one_request()
 
@@ -158,6 +162,7 @@ class Exchange(BaseHTTPRequestHandler):
                     self.responses_body = self.body
                     self.body = self.owner.responses.chat_body(self.body)
                 self.chat = read_request(self.body)
+                self.wants_completion = True
             case "GET", ["v1", "models"]:
                 self.respond(200, json.dumps({"object": "list", "data": [model]}))
             case "GET", ["v1", "models", *name]:

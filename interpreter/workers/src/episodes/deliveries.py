@@ -4,8 +4,8 @@ import signal
 import time
 from dataclasses import dataclass
 
-from adapters import Json
-from chat_server import Exchange
+from ..process.protocol import Json
+from .chat_server import Exchange
 
 KEEP_ALIVE_SECONDS = 0.25
 # A client that hangs up within this time, or on an answer that came within it, has cancelled its request

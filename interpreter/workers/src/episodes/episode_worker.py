@@ -1,7 +1,6 @@
 """An episode worker: constructs its environment once and resets it for each episode."""
 
 import asyncio
-import dataclasses
 import json
 import os
 import signal
@@ -9,14 +8,15 @@ import socket
 import traceback
 from typing import Any, NoReturn
 
-from adapters import Adapter, Json, StepResult, adapter_for
-from agent import AgentAdapter
-from failures import check_signals, failure, received_signals, survive_job_signals
-from hidden_variables import take_hidden_reads
-from images import as_data_uri, as_pillow_image, load_with_images, truncated
-from openenv_client import OpenEnvAdapter
-from seeding import seed_generators
-from trl_environment import ScoredAdapter, ScoredSource, load_environment
+from ..process.failures import check_signals, failure, received_signals, survive_job_signals
+from ..process.hidden_variables import take_hidden_reads
+from ..process.images import as_data_uri, as_pillow_image, load_with_images, truncated
+from ..process.seeding import seed_generators
+from .adapters import Adapter, StepResult, adapter_for
+from .agent import AgentAdapter
+from .openenv_client import OpenEnvAdapter
+from .protocol import Reply, Request, Target
+from .trl_environment import ScoredAdapter, ScoredSource, load_environment
 
 # Maximum characters of an observation: more than any context holds.
 MAX_CHARS = 8 << 20
@@ -26,11 +26,11 @@ class Stopped(BaseException):
     """The supervisor has cancelled the request."""
 
 
-def send(channel: socket.socket, message: Json) -> None:
+def send(channel: socket.socket, message: Request | Reply) -> None:
     channel.sendall(json.dumps(message, allow_nan=False, ensure_ascii=False).encode(errors="replace") + b"\n")
 
 
-def work(channel: socket.socket, target: Json, source: Any) -> NoReturn:
+def work(channel: socket.socket, target: Target, source: Any) -> NoReturn:
     """Serves requests until one fails. `source` is None if the file is not imported yet."""
     own, adapter = os.getpid(), Adapter([])
 
@@ -57,7 +57,9 @@ def work(channel: socket.socket, target: Json, source: Any) -> NoReturn:
             signal.signal(signal.SIGHUP, stop)
         send(channel, {"ready": True, "closes": adapter.closes})
         for line in channel.makefile("rb"):
-            request = load_with_images(line, as_data_uri if target["is_agent"] or target["url"] else as_pillow_image)
+            request: Request = load_with_images(
+                line, as_data_uri if target["is_agent"] or target["url"] else as_pillow_image
+            )
             if request["do"] == "hold":
                 adapter.hold()
                 continue
@@ -80,9 +82,9 @@ def work(channel: socket.socket, target: Json, source: Any) -> NoReturn:
             os._exit(0)
 
 
-def answer(adapter: Adapter, request: Json) -> Json:
+def answer(adapter: Adapter, request: Request) -> Reply:
     if request["do"] == "describe":
-        tools = {"tools": adapter.tools, "schemas": adapter.schemas()}
+        tools: Reply = {"tools": adapter.tools, "schemas": adapter.schemas()}
         return tools | {"has_state": adapter.has_state, "closes": adapter.closes, "warnings": adapter.warnings()}
     if isinstance(adapter, AgentAdapter):
         return adapter.answer(request)
@@ -101,5 +103,13 @@ def answer(adapter: Adapter, request: Json) -> Json:
         found = adapter.score(request)
     else:
         found = StepResult([], adapter.final_reward())
-    observations = [truncated(text, MAX_CHARS) for text in found.observations]
-    return dataclasses.asdict(found) | {"observations": observations, "warnings": warnings}
+
+    return {
+        "observations": [truncated(text, MAX_CHARS) for text in found.observations],
+        "reward": found.reward,
+        "done": found.done,
+        "truncated": found.truncated,
+        "lists": found.lists,
+        "metrics": found.metrics,
+        "warnings": warnings,
+    }

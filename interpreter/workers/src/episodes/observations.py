@@ -8,8 +8,8 @@ from collections.abc import Iterable, Mapping
 from types import ModuleType
 from typing import Any
 
-from failures import InterfaceError
-from images import IMAGE_START, image_text, is_frame, is_pillow_image
+from ..process.failures import InterfaceError
+from ..process.images import IMAGE_START, image_text, is_frame, is_pillow_image
 
 # Fields that would tell the model its reward.
 HIDDEN = ("reward", "done", "truncated", "metadata")

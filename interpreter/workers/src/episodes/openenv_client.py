@@ -8,11 +8,13 @@ import re
 import urllib.request
 from typing import Any
 
-from adapters import Adapter, Json, StepResult, error, step_result
-from failures import InterfaceError
-from images import encoded_image_text
-from observations import Transcript, as_text
-from tool_schema import tool
+from ..process.failures import InterfaceError
+from ..process.images import encoded_image_text
+from ..process.protocol import Json
+from .adapters import Adapter, StepResult, error, step_result
+from .observations import Transcript, as_text
+from .protocol import EnvironmentWarning, ToolCall
+from .tool_schema import tool
 
 # Connection timeout in seconds, and size limit of a reply in bytes.
 CONNECT_TIMEOUT, MAX_REPLY_BYTES = 20, 16 << 20
@@ -75,10 +77,10 @@ class OpenEnvAdapter(Adapter):
     def schemas(self) -> list[Json]:
         return self.tools
 
-    def warnings(self) -> list[Json]:
+    def warnings(self) -> list[EnvironmentWarning]:
         return []
 
-    def try_seed(self, arguments: Json) -> list[Json]:
+    def try_seed(self, arguments: Json) -> list[EnvironmentWarning]:
         """Tests the seeding: plays one seed three times, the last in a new session. A failure gives no warning."""
         try:
             first, again = self.trial(arguments), self.trial(arguments)
@@ -135,7 +137,7 @@ class OpenEnvAdapter(Adapter):
             self.connect()
             return self.transcript.text(self.ask("reset", data)["observation"])
 
-    def turn(self, text: str, calls: list[Json]) -> StepResult:
+    def turn(self, text: str, calls: list[ToolCall]) -> StepResult:
         if not self.tools:
             return self.act({self.field: text})
         total = StepResult([])

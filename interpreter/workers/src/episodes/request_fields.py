@@ -1,6 +1,6 @@
 """The decision on each field of OpenAI's and vLLM's requests. One that is not listed here is named in R410."""
 
-from adapters import Json
+from ..process.protocol import Json
 
 FOLLOWED = {
     "messages", "model", "tools", "n", "max_tokens", "max_completion_tokens", "stop", "stream", "stream_options", "parallel_tool_calls",

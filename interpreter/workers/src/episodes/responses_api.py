@@ -3,8 +3,8 @@
 from collections.abc import Iterator
 from typing import Any
 
-from adapters import Json
-from chat_api import ApiError, field, read_parts, require
+from ..process.protocol import Json
+from .chat_api import ApiError, field, read_parts, require
 
 # Fields that chat completions have under another name. All others keep theirs.
 RENAMED = {

@@ -19,22 +19,21 @@ import time
 from dataclasses import dataclass, field
 from typing import Any
 
-from adapters import Json
-from agent_process import preload, run_function
-from episode_worker import send, work
-from failures import InterfaceError, exit_cause, failure, survive_job_signals
-from guard import POLL_INTERVAL, descendants, guard
-from hidden_variables import watch_hidden_variables
-from import_log import log_imports
-from lazy_imports import Preloaded, can_fork
-from seeding import seed_generators
-from trl_environment import load_environment
-from user_code import take_socket
+from ..process.archive import exec_interpreter, startup_input
+from ..process.failures import InterfaceError, exit_cause, failure, survive_job_signals
+from ..process.guard import POLL_INTERVAL, descendants, guard
+from ..process.hidden_variables import watch_hidden_variables
+from ..process.import_log import log_imports
+from ..process.seeding import seed_generators
+from ..process.user_code import take_socket
+from .agent_process import preload, run_function
+from .episode_worker import send, work
+from .preload import can_fork
+from .protocol import Reply, Request, Target
+from .trl_environment import load_environment
 
 # Size limit of a reply in bytes.
 MAX_REPLY_BYTES = 64 << 20
-# Seconds for which other episodes wait for an agent's first request, by which it has imported most of what it needs.
-FIRST_REQUEST_SECONDS = 10
 # A round of the loop that takes longer was suspended or busy, which does not count against the workers.
 STALL_SECONDS = 1
 
@@ -45,7 +44,7 @@ class Worker:
     channel: socket.socket
     received: bytearray = field(default_factory=bytearray)
     # The request in flight, and its deadline.
-    request: Json | None = None
+    request: Request | None = None
     deadline: float = math.inf
     is_ready: bool = False
     was_reset: bool = False
@@ -53,21 +52,16 @@ class Worker:
     is_new: bool = True
     # Whether its environment has `close`, which gets time before the worker is killed.
     closes: bool = False
-    # Whether the supervisor has imported more since it was forked.
-    is_outdated: bool = False
 
 
 class Supervisor:
-    def __init__(self, channel: socket.socket, target: Json, source: Any) -> None:
+    def __init__(self, channel: socket.socket, target: Target, source: Any) -> None:
         self.channel, self.target, self.source = channel, target, source
         self.workers: dict[int, Worker] = {}
         # Workers in `close`, with the processes that they had started.
         self.closing: list[tuple[Worker, list[int]]] = []
         self.events = selectors.PollSelector()
         self.events.register(channel, selectors.EVENT_READ)
-        # The episodes that wait for the first one, and until when. None before that has begun.
-        self.deferred: list[Json] = []
-        self.defer_until: float | None = None if isinstance(source, Preloaded) and can_fork() else 0
 
     def serve(self) -> None:
         """Runs until the interpreter disconnects."""
@@ -82,8 +76,7 @@ class Supervisor:
                         self.ask(request)
                 else:
                     return
-            while self.deferred and now > (self.defer_until or 0):
-                self.ask(self.deferred.pop(0))
+
             lasted = time.monotonic() - now
             for slot, worker in list(self.workers.items()):
                 if lasted > STALL_SECONDS:
@@ -104,26 +97,22 @@ class Supervisor:
 
     def limit(self, worker: Worker) -> float:
         """Seconds that a worker's request may take."""
-        tries_seed = self.target["url"] and (worker.request or {}).get("is_first")
+        tries_seed = self.target["url"] and worker.request and worker.request.get("is_first")
         is_starting = not worker.is_ready or tries_seed
         return float(self.target["start" if is_starting else "timeout"] or math.inf)
 
-    def ask(self, request: Json) -> None:
+    def ask(self, request: Request) -> None:
         slot = request["slot"]
         known = self.workers.get(slot)
         if known and request["do"] == "hold":
             with contextlib.suppress(OSError):
                 send(known.channel, request)
-        elif known and (request["do"] == "retire" or request["do"] == "reset" and known.is_outdated):
+        elif known and request["do"] == "retire":
             self.end(slot)
         if request["do"] in ("hold", "retire"):
             return
-        if request["do"] == "reset" and self.defer_until is None:
-            self.defer_until = time.monotonic() + FIRST_REQUEST_SECONDS
-        elif request["do"] == "reset" and time.monotonic() < (self.defer_until or 0):
-            self.deferred.append(request)
-            return
-        if request["needs_state"] and not (slot in self.workers and self.workers[slot].was_reset):
+
+        if request.get("needs_state") and not (slot in self.workers and self.workers[slot].was_reset):
             self.fail(slot, "the worker process died between two turns", "transient")
             return
         if slot not in self.workers:
@@ -141,7 +130,7 @@ class Supervisor:
     def forward(self, worker: Worker) -> None:
         worker.deadline = time.monotonic() + self.limit(worker)
         with contextlib.suppress(OSError):  # A dead or silent worker is detected later.
-            send(worker.channel, worker.request or {})
+            send(worker.channel, worker.request or Reply())
 
     def start(self, slot: int) -> None:
         own, theirs = socket.socketpair()
@@ -154,8 +143,13 @@ class Supervisor:
             if is_forkable:
                 work(theirs, self.target, self.source)
             os.dup2(theirs.fileno(), 0)
-            os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:], "worker"])
+            exec_interpreter("worker")
+
         theirs.close()
+        if not is_forkable:
+            own.settimeout(self.target["start"])
+            with contextlib.suppress(OSError):  # A dead or silent worker is detected later.
+                own.sendall(startup_input())
         own.settimeout(self.target["timeout"])
         self.workers[slot] = Worker(pid, own, deadline=time.monotonic() + self.target["start"])
         self.events.register(own, selectors.EVENT_READ, (slot, self.workers[slot]))
@@ -176,6 +170,8 @@ class Supervisor:
             elif worker.request:
                 self.fail(slot, f"the worker process {how}", exit_cause(code))
             return
+
+        answer: Reply
         for answer in lines(worker.received, chunk):
             if "ready" in answer:
                 worker.is_ready, worker.closes = True, answer["closes"]
@@ -186,22 +182,6 @@ class Supervisor:
             worker.request, worker.deadline, worker.is_new = None, math.inf, False
             if "error" in answer:
                 self.end(slot)
-            if (
-                isinstance(self.source, Preloaded)
-                and not self.source.log.closed
-                and (self.defer_until or "done" in answer)
-            ):
-                self.learn_imports(self.source)
-                if "done" in answer:
-                    self.source.log.close()
-
-    def learn_imports(self, preloaded: Preloaded) -> None:
-        """Runs at an agent's first request and at its first result."""
-        self.defer_until = 0
-        with contextlib.suppress(OSError):
-            if preloaded.learn():
-                for worker in self.workers.values():
-                    worker.is_outdated = True
 
     def end(self, slot: int) -> int:
         """Kills a worker's process tree, after its `close`; returns its exit code, or 0 while it closes."""
@@ -239,7 +219,7 @@ def kill(worker: Worker, started: list[int]) -> int:
     return os.waitstatus_to_exitcode(os.waitpid(worker.pid, 0)[1])
 
 
-def lines(received: bytearray, chunk: bytes) -> list[Json]:
+def lines(received: bytearray, chunk: bytes) -> list[Any]:
     """The messages that a chunk completes; the remainder stays in `received`."""
     received += chunk
     if b"\n" not in chunk:
@@ -248,11 +228,15 @@ def lines(received: bytearray, chunk: bytes) -> list[Json]:
     return [json.loads(line) for line in whole]
 
 
-def main(settings: str, *roles: str) -> None:
-    watch_hidden_variables(json.loads(settings)["file"])
+def main() -> None:
+    """Arguments: the `Target` as JSON, then any roles that `exec_interpreter` has added."""
+    target: Target = json.loads(sys.argv[1])
+    roles = sys.argv[2:]
+    watch_hidden_variables(target["file"])
     if "agent" in roles:
-        run_function(json.loads(settings))
-    target, channel = json.loads(settings), take_socket()
+        run_function(target, None)
+
+    channel = take_socket()
     sys.argv = [target["file"]]
     log_imports(target["import_log"])
     if "worker" in roles:

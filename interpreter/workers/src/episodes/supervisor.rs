@@ -16,41 +16,14 @@ use super::{RewardUse, StepResult};
 use crate::cause::Cause;
 use crate::failure::Failure;
 use crate::process::UserCode;
-use crate::process::guard::{GUARD, GuardedProcess, describe_exit};
+use crate::process::guard::{GuardedProcess, describe_exit};
 use crate::process::json_lines::{ChannelError, JsonChannel};
 use crate::process::log::{Log, Tail};
-use crate::reward::worker::{FAILURES, HIDDEN_VARIABLES, IMAGES, IMPORT_LOG, SEEDING, USER_CODE};
+use crate::python::package::EntryPoint;
 use crate::reward::{IMPORT_TIMEOUT, Python};
 
 /// Timeout of an environment's `close`.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The embedded Python modules, in import order.
-const MODULES: [(&str, &str); 23] = [
-    ("guard", GUARD),
-    ("failures", FAILURES),
-    ("hidden_variables", HIDDEN_VARIABLES),
-    ("seeding", SEEDING),
-    ("import_log", IMPORT_LOG),
-    ("user_code", USER_CODE),
-    ("images", IMAGES),
-    ("tool_schema", include_str!("tool_schema.py")),
-    ("observations", include_str!("observations.py")),
-    ("adapters", include_str!("adapters.py")),
-    ("openenv_client", include_str!("openenv_client.py")),
-    ("trl_environment", include_str!("trl_environment.py")),
-    ("request_fields", include_str!("request_fields.py")),
-    ("chat_api", include_str!("chat_api.py")),
-    ("responses_api", include_str!("responses_api.py")),
-    ("chat_server", include_str!("chat_server.py")),
-    ("deliveries", include_str!("deliveries.py")),
-    ("warm_client", include_str!("warm_client.py")),
-    ("lazy_imports", include_str!("lazy_imports.py")),
-    ("agent_process", include_str!("agent_process.py")),
-    ("agent", include_str!("agent.py")),
-    ("episode_worker", include_str!("episode_worker.py")),
-    ("supervisor", include_str!("supervisor.py")),
-];
 
 /// A worker's reply to any request.
 #[derive(Default, Deserialize)]
@@ -113,7 +86,8 @@ impl Supervisor {
             "timeout": env.timeout, "start": python.start.as_secs_f64(), "closing": CLOSE_TIMEOUT.as_secs_f64(),
             "show": env.options.show, "is_scored": rewards == RewardUse::Read,
             "is_agent": env.options.agent.is_some(), "command": "", "folder": base, "args": env.options.args,
-            "roles": env.options.roles, "rewards": [], "import_log": python.import_log(),
+            "roles": env.options.roles, "preload": env.options.preload, "rewards": [],
+            "import_log": python.import_log(),
         });
         let (code, span, help) = match &env.source {
             RewardSource::Python { file, function, span } => {
@@ -162,11 +136,8 @@ impl Supervisor {
 
     fn spawn(env: &Reward, target: &Json, python: &Python) -> std::io::Result<Supervisor> {
         let mut command = Command::new(&python.executable);
-        command
-            .args(["-u", "-c", include_str!("boot.py")])
-            .arg(MODULES.map(|(name, _)| name).join(","))
-            .args(MODULES.map(|(_, source)| source))
-            .arg(target.to_string());
+        let package = EntryPoint::Supervisor.prepare(command.arg("-u"));
+        command.arg(target.to_string());
         let log = Log::open(python.log.as_deref());
         let (process, own, tail) = GuardedProcess::connect(command, &env.secrets, log)?;
         let (mut reader, (sender, answers)) = (JsonChannel::new(own.try_clone()?), channel());
@@ -180,7 +151,11 @@ impl Supervisor {
             // On cancellation, all environments start to close at once.
             reader.shutdown();
         });
-        Ok(Supervisor { channel: JsonChannel::new(own), answers, process, tail, closes: false, lost_image: None })
+
+        let mut channel = JsonChannel::new(own);
+        // If Python does not read it, the handshake fails and says why.
+        let _ = channel.send_text(&package, Instant::now().checked_add(python.start));
+        Ok(Supervisor { channel, answers, process, tail, closes: false, lost_image: None })
     }
 
     /// Sends a request. A process that cannot be written to is killed, which [`Supervisor::receive`] then reports.

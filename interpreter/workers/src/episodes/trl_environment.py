@@ -7,14 +7,16 @@ import json
 import os
 import runpy
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NoReturn
 
-from adapters import (
+from ..process.failures import InterfaceError
+from ..process.protocol import Json
+from ..process.user_code import attribute, import_code
+from .adapters import (
     Adapter,
     GymAdapter,
-    Json,
     StepResult,
     ToolAdapter,
     adapter_for,
@@ -24,8 +26,7 @@ from adapters import (
     number,
     unbound,
 )
-from failures import InterfaceError
-from user_code import attribute, import_code
+from .protocol import EnvironmentWarning, Request, Target, ToolCall
 
 TRAINER = "GRPOTrainer"
 # The arguments that come with the rank's request.
@@ -60,7 +61,7 @@ class ScoredAdapter(Adapter):
 
     has_state = True
 
-    def __init__(self, source: ScoredSource, target: Json) -> None:
+    def __init__(self, source: ScoredSource, target: Target) -> None:
         if target["name"] == TRAINER:
             instance = source.factory()
             methods = [name for name, _ in inspect.getmembers(type(instance), inspect.isfunction)]
@@ -78,10 +79,10 @@ class ScoredAdapter(Adapter):
         for function in source.functions:
             self.keywords(function, {}, {})
 
-    def warnings(self) -> list[Json]:
+    def warnings(self) -> list[EnvironmentWarning]:
         lacking = [name for name in self.source.columns if name != "prompt" and name not in self.arguments]
         message = f"does not get these columns of its script's dataset: `{'`, `'.join(lacking)}`"
-        warning = {
+        warning: EnvironmentWarning = {
             "code": "D312",
             "message": message,
             "help": "TRL passes them to `reset` and the rewards; declare them as arguments of the `env`",
@@ -107,12 +108,12 @@ class ScoredAdapter(Adapter):
                     arguments[key] = json.loads(value)
         return super().call(name, arguments)
 
-    def turn(self, text: str, calls: list[Json]) -> StepResult:
+    def turn(self, text: str, calls: list[ToolCall]) -> StepResult:
         if isinstance(self.inner, GymAdapter):
             return self.inner.turn(text, calls)
         return super().turn(text, calls) if self.functions else StepResult([], done=True)
 
-    def score(self, request: Json) -> StepResult:
+    def score(self, request: Request) -> StepResult:
         metrics: dict[str, float] = {}
         parts: list[float] = []
         for function, weight in zip(
@@ -133,7 +134,7 @@ class ScoredAdapter(Adapter):
             raise InterfaceError("all its reward functions returned None")
         return StepResult([], sum(parts), metrics=metrics)
 
-    def keywords(self, function: Callable[..., Any], request: Json, metrics: dict[str, float]) -> Json:
+    def keywords(self, function: Callable[..., Any], request: Mapping[str, object], metrics: dict[str, float]) -> Json:
         """The arguments that TRL would pass for a batch of one episode, as far as the function takes them."""
 
         def log_metric(name: str, value: Any) -> None:
@@ -157,7 +158,7 @@ class ScoredAdapter(Adapter):
         return given
 
 
-def load_environment(target: Json) -> Any:
+def load_environment(target: Target) -> Any:
     """The object that the program names, as a `ScoredSource` if it has reward functions."""
     if target["name"] == TRAINER:
         if target["rewards"]:
@@ -173,7 +174,7 @@ def load_environment(target: Json) -> Any:
     return ScoredSource(found[0], found[1:])
 
 
-def run_script(target: Json) -> ScoredSource:
+def run_script(target: Target) -> ScoredSource:
     """Runs a training script, with the flags in `args`, until it constructs its trainer."""
     given: Json = {}
 

@@ -73,17 +73,17 @@ impl UserCode {
         rewards.iter().filter_map(checksum).collect()
     }
 
-    /// The target of `import_code` in `user_code.py`, with the options of its declaration, if it has its own.
+    /// The `CodeTarget` of `protocol.py`, with the options of its declaration, if it has its own.
     pub(crate) fn target(&self, folder: &Path, (name, function): (&str, &str), reward: Option<&Reward>) -> Json {
         let folder = std::path::absolute(folder.join(".")).unwrap_or_else(|_| folder.into());
         let mut target = json!(reward.map_or(&PythonOptions::default(), |reward| &reward.options));
         target["needs_pillow"] = reward.is_some_and(crate::python::needs_pillow).into();
         target["name"] = function.into();
         target["folder"] = folder.to_string_lossy().into();
-        (target["file"], target["source"]) = match self {
-            UserCode::File(path) => (path.to_string_lossy().into(), Json::Null),
-            UserCode::Module => (name.into(), Json::Null),
-            UserCode::Shipped(source) => (name.into(), (*source).into()),
+        target["is_shipped"] = matches!(self, UserCode::Shipped(_)).into();
+        target["file"] = match self {
+            UserCode::File(path) => path.to_string_lossy().into(),
+            UserCode::Module | UserCode::Shipped(_) => name.into(),
         };
         target
     }

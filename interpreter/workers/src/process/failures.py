@@ -13,6 +13,8 @@ import traceback
 from types import FrameType, TracebackType
 from typing import Any
 
+from .protocol import Failure
+
 # Maximum characters of an exception's message and of its traceback.
 MAX_MESSAGE, MAX_TRACEBACK = 2_000, 20_000
 
@@ -89,11 +91,18 @@ class Signalled(ConnectionAbortedError):
     """A job signal came during a call. It may have ended a process that the call started, so the result is void."""
 
 
-def failure(error: BaseException, path: str) -> dict[str, Any]:
+def failure(error: BaseException, path: str) -> Failure:
     """Describes an exception: the line of the user's file, a short message, the traceback, its cause."""
     if isinstance(error, InterfaceError):
-        details = {"max_sessions": error.max_sessions, "returned": error.returned}
-        return {"line": None, "what": str(error), "trace": "", "cause": cause_of(error), **details}
+        return {
+            "line": None,
+            "what": str(error),
+            "trace": "",
+            "cause": cause_of(error),
+            "max_sessions": error.max_sessions,
+            "returned": error.returned,
+        }
+
     tb = error.__traceback__
     # The first frames are this driver's and the import system's.
     while tb is not None and (
@@ -114,7 +123,10 @@ def failure(error: BaseException, path: str) -> dict[str, Any]:
     if isinstance(error, ModuleNotFoundError):
         message += f" (in {sys.executable}; set RLHF_PYTHON to use another Python)"
     name = type(error).__name__
-    trace = "".join(traceback.format_exception(type(error), error, tb))
+    report = traceback.TracebackException(type(error), error, tb, compact=True)
+    # A message shows only the last lines, which the frames of this package's hooks would take from the user's.
+    report.stack[:] = [frame for frame in report.stack if not frame.filename.startswith("<rlhf")]
+    trace = "".join(report.format())
     return {
         "line": line,
         "what": f"{name}: {message}" if message else name,
@@ -223,7 +235,7 @@ def own_cause(error: BaseException) -> str | None:
 def is_from_response(error: BaseException) -> bool:
     """Whether code that `exec` or `eval` ran has raised it. A response's own connections say nothing about a sandbox."""
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
-    return any(frame.f_code.co_filename == "<string>" and frame.f_globals is not globals() for frame in frames)
+    return any(frame.f_code.co_filename == "<string>" for frame in frames)
 
 
 def is_installation_error(error: BaseException) -> bool:
@@ -248,7 +260,7 @@ def user_traceback(error: BaseException) -> list[TracebackType]:
     while entry:
         file = entry.tb_frame.f_code.co_filename
         is_internal = file.startswith(("<frozen", "<rlhf", os.path.dirname(os.__file__))) and "-packages/" not in file
-        if not is_internal and entry.tb_frame.f_globals is not globals():
+        if not is_internal:
             entries.append(entry)
         entry = entry.tb_next
     return entries

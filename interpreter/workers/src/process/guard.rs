@@ -12,9 +12,6 @@ use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use super::environment;
 use super::log::{Log, Tail};
 
-/// Source of `guard.py`, which precedes the guarded Python code.
-pub(crate) const GUARD: &str = include_str!("guard.py");
-
 /// Time for a guard to kill its descendants. Only processes that the kernel cannot kill take longer.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 

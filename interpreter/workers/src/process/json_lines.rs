@@ -50,6 +50,11 @@ impl JsonChannel {
         let text = serde_json::to_string(message).map_err(|_| ChannelError::Closed)? + "\n";
         let text = rlhf_text::big_integers::unwrap(&text);
         let text = rlhf_image::reference::with_bytes(&text).map_err(|error| ChannelError::Image(error.message))?;
+        self.send_text(&text, deadline)
+    }
+
+    /// Sends a text as it is.
+    pub(crate) fn send_text(&mut self, text: &str, deadline: Option<Instant>) -> Result<(), ChannelError> {
         let mut rest = text.as_bytes();
         while !rest.is_empty() {
             pulse(deadline)?;

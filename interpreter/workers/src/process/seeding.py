@@ -3,9 +3,13 @@
 import importlib.machinery
 import random
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
+
+from .import_log import is_installed
 
 # The function that seeds each module.
 SEED_FUNCTIONS = {"numpy.random": "seed", "torch": "manual_seed"}
@@ -16,9 +20,7 @@ class SeedOnImport:
 
     seed = 0
 
-    def find_spec(
-        self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
-    ) -> importlib.machinery.ModuleSpec | None:
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         spec = importlib.machinery.PathFinder.find_spec(name, path) if name in SEED_FUNCTIONS else None
         if spec is None or not isinstance(spec.loader, importlib.machinery.SourceFileLoader):
             return None
@@ -45,19 +47,48 @@ def seed_generators(seed: int) -> None:
 
 
 def isolate_imports() -> None:
-    """Keeps later imports from drawing on `random`. Only a worker's first call imports, so its numbers would depend on the workers."""
-    machinery: Any = sys.modules["importlib._bootstrap"]
-    load = machinery._load_unlocked
+    """Gives each later import of a reward its own stream of `random`.
 
-    def isolated(spec: importlib.machinery.ModuleSpec) -> Any:
+    Only a worker's first call imports, so a score would otherwise depend on the number of workers.
+    """
+
+    @contextmanager
+    def isolated(spec: ModuleSpec) -> Iterator[None]:
         state = random.getstate()
         random.seed(spec.name)
         try:
-            return load(spec)
+            yield
         finally:
             random.setstate(state)
 
-    machinery._load_unlocked = isolated
+    # Newer Pythons import a hash function for the first text seed, which within `isolated` would recurse.
+    random.Random("")
+    wrap_imports(isolated)
+
+
+def isolate_package_imports() -> None:
+    """Restores `random` after an agent imports an installed module, so that `preload:` changes none of its numbers."""
+
+    @contextmanager
+    def isolated(spec: ModuleSpec) -> Iterator[None]:
+        state = random.getstate()
+        yield
+        if is_installed(spec.origin or ""):
+            random.setstate(state)
+
+    wrap_imports(isolated)
+
+
+def wrap_imports(context: Callable[[ModuleSpec], AbstractContextManager[None]]) -> None:
+    """Runs each later import within a context. No public hook sees the end of an import without replacing its loader."""
+    machinery: Any = sys.modules["importlib._bootstrap"]
+    load = machinery._load_unlocked
+
+    def load_in_context(spec: ModuleSpec) -> Any:
+        with context(spec):
+            return load(spec)
+
+    machinery._load_unlocked = load_in_context
 
 
 def seed_module(name: str) -> None:

@@ -11,15 +11,18 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from .archive import shipped_source
+from .protocol import CodeTarget
 
-def import_code(target: dict[str, Any]) -> ModuleType:
-    """The `file` of a target is an absolute path, or the name of a module, which comes with its `source` if it is shipped."""
+
+def import_code(target: CodeTarget) -> ModuleType:
+    """Imports a shipped module, an installed one, or a file."""
     if target["needs_pillow"]:
         importlib.import_module("PIL.Image")
     name = target["file"]
-    if target["source"]:
+    if target["is_shipped"]:
         module = sys.modules[name] = ModuleType(name)
-        exec(compile(target["source"], name, "exec"), module.__dict__)  # noqa: S102 - the library's own source
+        exec(compile(shipped_source(name), name, "exec"), module.__dict__)  # noqa: S102 - the library's own source
         return module
     if not os.path.isabs(name):
         sys.path.insert(0, target["folder"])

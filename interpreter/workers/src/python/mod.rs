@@ -1,5 +1,8 @@
 //! Chooses the Python that runs the user's code: rewards, trackers, the Ray driver.
 
+pub(crate) mod package;
+mod script;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::env;
 use std::ffi::OsString;
@@ -13,8 +16,9 @@ use rlhf_graph::{Graph, Reward, RewardSource};
 
 use crate::lock;
 use crate::process::UserCode;
+pub use script::Script;
 
-const MISSING: &str = include_str!("missing.py");
+const MISSING: Script = Script(include_str!("missing.py"));
 
 /// Modules that rewards may import from the packages that `setup/complete` installs.
 const INSTALLABLE: &str = "torch transformers tokenizers safetensors numpy huggingface_hub sympy mpmath networkx jinja2 regex \
@@ -106,7 +110,7 @@ fn choose(needs: &[OsString]) -> String {
 
 /// The packages that a Python lacks; none for a Python that does not start or is too old.
 fn missing(mut command: Command, needs: &[OsString]) -> Option<BTreeSet<String>> {
-    command.args(["-c", MISSING]).args(needs).stdin(Stdio::null());
+    MISSING.pass_to(&mut command).ok()?.args(needs);
     let output = command.output().ok().filter(|output| output.status.success())?;
     // Earlier lines may come from a site's start-up code.
     serde_json::from_str(String::from_utf8_lossy(&output.stdout).lines().last()?).ok()

@@ -11,6 +11,10 @@ from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any
 
+from ..process.failures import InterfaceError
+from ..process.images import IMAGE_PARTS
+from .columns import TEXT_FORMS, ColumnArguments
+
 # Declared names that may supply each of a function's parameters.
 ALIASES = {
     "completions": ("completion", "response", "responses"),

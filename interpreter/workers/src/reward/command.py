@@ -1,7 +1,12 @@
 """Execs a program under a guard.
 
-Arguments: the interpreter's pid, its LC_CTYPE, and the words of the command. `guard.py` is prepended to this source.
+Arguments: the interpreter's pid, its LC_CTYPE, and the words of the command.
 """
+
+import os
+import sys
+
+from ..process.guard import guard
 
 guard(int(sys.argv[1]))
 # Python sets it for itself in the C locale.

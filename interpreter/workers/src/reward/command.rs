@@ -19,12 +19,10 @@ use super::results::{CallResult, CallResults};
 use super::{Python, brief, limit, object, outcome};
 use crate::cause::Cause;
 use crate::failure::{Failure, GPU_IS_FULL};
-use crate::process::guard::{GUARD, GuardedProcess, describe_exit};
+use crate::process::guard::{GuardedProcess, describe_exit};
 use crate::process::installation::Installation;
 use crate::process::log::{Log, Tail};
-
-/// Python code that execs the program under a guard.
-const EXEC: &str = include_str!("command.py");
+use crate::python::package::EntryPoint;
 
 /// Output limit per call in bytes, far more than a number takes.
 const MAX_REPLY_BYTES: u64 = 1 << 16;
@@ -144,8 +142,8 @@ impl RewardCommand {
         let limit = limit(reward);
         let until = limit.and_then(|limit| Instant::now().checked_add(limit));
         let mut command = Command::new(&self.python);
+        let input = EntryPoint::RewardCommand.prepare(command.args(["-I", "-S"])) + &input;
         command
-            .args(["-I", "-S", "-c", &[GUARD, EXEC].concat()])
             .arg(std::process::id().to_string())
             .arg(std::env::var_os("LC_CTYPE").unwrap_or_default())
             .arg(&self.path)

@@ -1,13 +1,30 @@
 """A reward worker: serves one function of the user's file, with a JSON line per request and per reply.
 
 Arguments: the interpreter's pid, the target of `import_code` as JSON, the declared result (float, int, bool or text), and the names
-of the declared arguments. Standard input is a socket. The files of `process/`, `columns.py` and `calling.py` are prepended.
+of the declared arguments. Standard input is a socket.
 """
 
+import functools
+import inspect
 import json
+import os
 import socket
+import sys
+import time
 import traceback
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from ..process.failures import InterfaceError, check_signals, failure, received_signals, survive_job_signals
+from ..process.gpu import uses_gpu
+from ..process.guard import guard
+from ..process.hidden_variables import take_hidden_reads, watch_hidden_variables
+from ..process.images import as_pillow_image, load_with_images
+from ..process.import_log import log_imports
+from ..process.seeding import isolate_imports, seed_generators
+from ..process.user_code import attribute, import_code, take_socket
+from .calling import Convention, ResultType, RunContext, Signature, configured, convention, outcome, outcomes
+from .columns import TEXT_FORMS, ColumnArguments
 
 class ForkedChildren:
     """Children that the user's code forks and may never reap. Their zombies would fill the process table."""
@@ -214,6 +231,3 @@ def main() -> None:
     worker.reply({"ready": how.style, "asks": how.given, "columns": how.columns and vars(how.columns), "uses_gpu": uses_gpu()})
     isolate_imports()
     worker.serve(function, how)
-
-
-main()

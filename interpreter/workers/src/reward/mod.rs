@@ -12,7 +12,7 @@ pub(crate) mod results;
 pub(crate) mod retry;
 mod run_context;
 mod stream;
-pub(crate) mod worker;
+mod worker;
 
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};

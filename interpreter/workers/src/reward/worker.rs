@@ -14,21 +14,11 @@ use super::results::CallResults;
 use super::{Python, RunContext, no_function};
 use crate::cause::Cause;
 use crate::failure::Failure;
-use crate::process::guard::{GUARD, GuardedProcess, describe_exit};
+use crate::process::guard::{GuardedProcess, describe_exit};
 use crate::process::json_lines::{ChannelError, JsonChannel};
 use crate::process::log::{Log, Tail};
 use crate::process::{gpu, hidden_variables};
-
-pub(crate) const USER_CODE: &str = include_str!("../process/user_code.py");
-pub(crate) const FAILURES: &str = include_str!("../process/failures.py");
-pub(crate) const SEEDING: &str = include_str!("../process/seeding.py");
-pub(crate) const IMPORT_LOG: &str = include_str!("../process/import_log.py");
-pub(crate) const IMAGES: &str = include_str!("../process/images.py");
-pub(crate) const HIDDEN_VARIABLES: &str = include_str!("../process/hidden_variables.py");
-const GPU: &str = include_str!("../process/gpu.py");
-const COLUMNS: &str = include_str!("columns.py");
-const CALLING: &str = include_str!("calling.py");
-const DRIVER: &str = include_str!("driver.py");
+use crate::python::package::EntryPoint;
 
 /// Default number of concurrent calls of an async function.
 pub(super) const DEFAULT_CONCURRENCY: usize = 256;
@@ -134,28 +124,8 @@ impl Worker {
         code["is_score"] = reward.options.is_score.into();
         code["shares_gpu"] = gpu::is_shared().into();
         let mut command = Command::new(python);
-        command
-            .args([
-                "-u",
-                "-c",
-                &[
-                    GUARD,
-                    FAILURES,
-                    HIDDEN_VARIABLES,
-                    IMPORT_LOG,
-                    SEEDING,
-                    USER_CODE,
-                    IMAGES,
-                    GPU,
-                    COLUMNS,
-                    CALLING,
-                    DRIVER,
-                ]
-                .concat(),
-            ])
-            .arg(std::process::id().to_string())
-            .args([&code.to_string(), reward.result.name()])
-            .args(&params);
+        let package = EntryPoint::RewardWorker.prepare(command.arg("-u"));
+        command.arg(std::process::id().to_string()).args([&code.to_string(), reward.result.name()]).args(&params);
         let started = GuardedProcess::connect(command, &reward.secrets, target.log.clone());
         let (process, socket, tail) = started.map_err(|e| {
             let message = format!("`{}` cannot be started: {e}", python.display());
@@ -177,7 +147,9 @@ impl Worker {
             error(Code::RewardUnresolvable, message, &failure.trace())
         };
         let limit = Some(target.python.start);
-        let handshake: Handshake = worker.receive(until(limit), limit).map_err(not_imported)?;
+        let deadline = until(limit);
+        worker.channel.send_text(&package, deadline).map_err(|error| not_imported(worker.broken(error, limit)))?;
+        let handshake: Handshake = worker.receive(deadline, limit).map_err(not_imported)?;
         if let Some(failure) = handshake.error {
             return Err(not_imported(failure));
         }

@@ -5,6 +5,8 @@ mod giving_up;
 mod installation;
 mod isolation;
 mod outages;
+mod package;
+mod preload;
 mod reward_calls;
 mod reward_processes;
 mod reward_sources;

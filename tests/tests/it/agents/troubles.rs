@@ -70,8 +70,8 @@ fn an_episode_without_a_request_leaves_the_baseline_as_it_is() {
 }
 
 #[test]
-fn a_lazy_import_is_learned_unless_it_reads_the_key() {
-    let (scene, ran) = run(r#""app.py:lazy""#, &[[", stale: 0..1", ""]]);
+fn preload_shares_only_the_named_modules() {
+    let (scene, ran) = run(r#""app.py:lazy", preload: ["plain"]"#, &[[", stale: 0..1", ""]]);
     assert_says(&ran, 0, "");
     assert_eq!(["reward", "app/plain", "app/keyed"].map(|name| curve(&scene, name)[1]), [1.0, 1.0, 0.0]);
 }

@@ -1,20 +1,22 @@
 //! `rlhf launch ray`: one process on each node of a Ray cluster, started by a small Python driver.
 
+use std::fs::File;
 use std::hash::{BuildHasher, RandomState};
+use std::os::unix::fs::FileExt;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use rlhf_base::owner::LOCK;
 use rlhf_driver::{Error, Result};
 use rlhf_plan::job::{RANKS, RESUME, STATE};
-use rlhf_workers::python;
+use rlhf_workers::python::{self, Script};
 use serde_json::json;
 
 use super::environment::Environment;
 use super::{ClusterJob, Directory, NOTICE, executable, libtorch};
 use crate::args::ClusterRun;
 
-const DRIVER: &str = include_str!("ray.py");
+const DRIVER: Script = Script(include_str!("ray.py"));
 
 /// Replaces this process with the driver, which waits for the nodes.
 pub fn launch(args: &ClusterRun, cluster_job: &ClusterJob) -> Result<u8> {
@@ -49,7 +51,17 @@ pub fn launch(args: &ClusterRun, cluster_job: &ClusterJob) -> Result<u8> {
         "cpus": cluster_job.each,
         "gpus": cluster_job.gpus,
     });
+    let source = driver_file().map_err(|error| {
+        Error::failed(format!("no temporary file can be written: {error}"), "set TMPDIR to a writable folder")
+    })?;
     let python = python::with_package("ray");
-    let error = Command::new(&python).args(["-u", "-c", DRIVER, &told.to_string()]).exec();
+    let error = Command::new(&python).arg("-u").args(DRIVER.arguments()).arg(told.to_string()).stdin(source).exec();
     Err(Error::failed(format!("`{python}` cannot be started: {error}"), "set RLHF_PYTHON to a Python that has Ray"))
+}
+
+/// The driver's source in a file without a name. After `exec`, no thread would be left to fill a pipe.
+fn driver_file() -> std::io::Result<File> {
+    let file = tempfile::tempfile()?;
+    file.write_all_at(DRIVER.0.as_bytes(), 0)?;
+    Ok(file)
 }

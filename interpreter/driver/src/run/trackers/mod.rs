@@ -15,14 +15,14 @@ use rlhf_base::secrets::{self, without_credentials};
 use rlhf_base::untrusted;
 use rlhf_lang::graph::{Const, Graph, NodeKind};
 use rlhf_plan::job::Job;
-use rlhf_workers::python;
+use rlhf_workers::python::{self, Script};
 use serde_json::{Map, Value, json};
 
 use super::reporter::Reporter;
 use crate::launch::Inbox;
 use crate::sweep;
 
-const TRACKER: &str = include_str!("tracker.py");
+const TRACKER: Script = Script(include_str!("tracker.py"));
 
 /// Names of the supported trackers.
 pub const TRACKERS: [&str; 4] = ["wandb", "mlflow", "tensorboard", "trackio"];
@@ -109,15 +109,20 @@ fn follow(name: &str, log: &Path, lines: Receiver<String>, say: &dyn Fn(&str)) -
     // Folder for trackers that store files in the run directory.
     untrusted::folder(&log.with_extension(""))?;
     let mut child = Command::new(python::with_package(name))
+        .arg("-u")
+        .args(TRACKER.arguments())
         // The name identifies the process in `ps`.
-        .args(["-u", "-c", TRACKER, name])
+        .arg(name)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(untrusted::append(log)?)
         .process_group(0)
         .spawn()?;
     if let (Some(mut input), Some(output)) = (child.stdin.take(), child.stdout.take()) {
-        std::thread::spawn(move || lines.iter().try_for_each(|line| writeln!(input, "{line}")));
+        std::thread::spawn(move || {
+            input.write_all(TRACKER.0.as_bytes())?;
+            lines.iter().try_for_each(|line| writeln!(input, "{line}"))
+        });
         BufReader::new(output).lines().map_while(Result::ok).for_each(|line| say(&line));
     }
     let status = child.wait();

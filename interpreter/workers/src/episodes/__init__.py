@@ -1,0 +1,1 @@
+"""The supervisor of an environment, its episode workers, and the API server for agents."""

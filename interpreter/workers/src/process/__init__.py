@@ -1,0 +1,1 @@
+"""Modules for every process that runs the user's code."""

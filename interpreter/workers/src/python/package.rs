@@ -1,0 +1,78 @@
+//! The workers' Python package, as an archive on a child's standard input. `importer.py` imports it from memory.
+
+use std::process::Command;
+
+use super::Script;
+
+/// Files as pairs of a path and a source.
+type Files = &'static [(&'static str, &'static str)];
+
+macro_rules! embed {
+    ($($path:literal),* $(,)?) => { &[$(($path, include_str!(concat!("../", $path)))),*] };
+}
+
+const IMPORTER: Script = Script(include_str!("importer.py"));
+
+const COMMON: Files = embed![
+    "__init__.py",
+    "python/importer.py",
+    "process/__init__.py",
+    "process/archive.py",
+    "process/failures.py",
+    "process/gpu.py",
+    "process/guard.py",
+    "process/hidden_variables.py",
+    "process/images.py",
+    "process/import_log.py",
+    "process/protocol.py",
+    "process/seeding.py",
+    "process/user_code.py",
+];
+const REWARD: Files =
+    embed!["reward/__init__.py", "reward/calling.py", "reward/columns.py", "reward/command.py", "reward/driver.py",];
+const EPISODES: Files = embed![
+    "episodes/__init__.py",
+    "episodes/adapters.py",
+    "episodes/agent.py",
+    "episodes/agent_process.py",
+    "episodes/chat_api.py",
+    "episodes/chat_server.py",
+    "episodes/deliveries.py",
+    "episodes/episode_worker.py",
+    "episodes/observations.py",
+    "episodes/openenv_client.py",
+    "episodes/preload.py",
+    "episodes/protocol.py",
+    "episodes/request_fields.py",
+    "episodes/responses_api.py",
+    "episodes/supervisor.py",
+    "episodes/tool_schema.py",
+    "episodes/trl_environment.py",
+];
+
+/// A module of the package that a process runs.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum EntryPoint {
+    RewardWorker,
+    RewardCommand,
+    Supervisor,
+}
+
+impl EntryPoint {
+    /// Makes a Python command run this module. Returns the text with which its standard input must begin.
+    #[must_use]
+    pub(crate) fn prepare(self, command: &mut Command) -> String {
+        let (module, files) = match self {
+            EntryPoint::RewardWorker => ("reward.driver", REWARD),
+            EntryPoint::RewardCommand => ("reward.command", REWARD),
+            EntryPoint::Supervisor => ("episodes.supervisor", EPISODES),
+        };
+
+        // Paths and sources alternate. Python allows no NUL in a source.
+        let files = COMMON.iter().chain(files).chain(rlhf_stdlib::PYTHON_MODULES);
+        let archive = Vec::from_iter(files.flat_map(|&(path, source)| [path, source])).join("\0");
+
+        command.args(IMPORTER.arguments()).arg(module).arg(archive.len().to_string());
+        [IMPORTER.0, &archive].concat()
+    }
+}

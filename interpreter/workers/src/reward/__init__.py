@@ -1,0 +1,1 @@
+"""Workers that call a reward function, or start a reward command."""
