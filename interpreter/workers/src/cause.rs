@@ -1,4 +1,4 @@
-//! The causes for which a reward's call or an episode has no result of the policy's.
+//! Why a reward's call or an episode has failed, and so whether the policy may be blamed.
 
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// The cause of a failure, ordered from certainly the response's fault to certainly not.
 ///
-/// Causes up to [`Cause::Transient`] can end in `otherwise:`. No later one ever becomes a reward.
+/// Causes up to [`Cause::Transient`] can end in `otherwise:`. Later causes never become a reward.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Cause {

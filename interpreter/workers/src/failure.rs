@@ -9,7 +9,7 @@ use crate::cause::Cause;
 /// The help for [`Cause::Installation`].
 pub(crate) const INSTALLATION_HELP: &str = "no response has caused this, so it cannot become a reward; install what is missing or correct the code, then resume the run";
 
-/// The words for a full GPU, as in `failures.py`.
+/// Phrases of out-of-memory errors on a GPU, as in `failures.py`.
 pub(crate) const GPU_IS_FULL: [&str; 8] = [
     "cuda out of memory",
     "cuda error: out of memory",
@@ -26,7 +26,7 @@ pub(crate) const GPU_IS_FULL: [&str; 8] = [
 pub(crate) struct Failure {
     /// The line of the user's file.
     pub line: Option<u64>,
-    /// A short description: `ZeroDivisionError: division by zero`. That of a request is a sentence that begins with the URL.
+    /// A short description: `ZeroDivisionError: division by zero`. For an HTTP request, a sentence that begins with the URL.
     pub what: String,
     /// The traceback, or the last output of a process that died; may be empty.
     pub trace: String,
@@ -66,10 +66,11 @@ impl Failure {
         Failure::new(Cause::Result, what)
     }
 
-    /// Whether the call lacked GPU memory, which a smaller one may not.
+    /// Whether the call lacked GPU memory, so that a smaller batch may succeed.
     pub(crate) fn is_gpu_full(&self) -> bool {
-        let says = |sign: &&str| [&self.what, &self.trace].iter().any(|text| text.to_lowercase().contains(sign));
-        self.cause == Cause::Exhausted && GPU_IS_FULL.iter().any(says)
+        let mentions =
+            |phrase: &&str| [&self.what, &self.trace].iter().any(|text| text.to_lowercase().contains(phrase));
+        self.cause == Cause::Exhausted && GPU_IS_FULL.iter().any(mentions)
     }
 
     /// `line 12, ZeroDivisionError: division by zero`

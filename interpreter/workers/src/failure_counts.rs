@@ -3,16 +3,22 @@
 /// Failures without any success after which a reward or an environment counts as broken.
 const MAX_INITIAL_FAILURES: usize = 8;
 
-/// Consecutive failed batches, and calls in them, after which it is broken too. A small batch may fail entirely by chance.
-const STREAK: (usize, usize) = (5, 64);
+/// The streak after which a reward or an environment counts as broken. A small batch may fail entirely by chance.
+const MAX_STREAK: Streak = Streak { batches: 5, calls: 64 };
+
+/// Consecutive batches in which every call has failed.
+#[derive(Debug, Default)]
+struct Streak {
+    batches: usize,
+    calls: usize,
+}
 
 /// The failures of one reward or environment since the run started or resumed.
 #[derive(Debug, Default)]
 pub(crate) struct FailureCounts {
     pub has_succeeded: bool,
     failed: usize,
-    /// The latest consecutive batches in which every call failed, and their number of calls.
-    streak: (usize, usize),
+    streak: Streak,
     warnings: usize,
 }
 
@@ -22,9 +28,10 @@ impl FailureCounts {
         self.has_succeeded |= succeeded > 0;
         self.failed += failed;
         if failed < calls {
-            self.streak = (0, 0);
+            self.streak = Streak::default();
         } else if calls > 0 {
-            self.streak = (self.streak.0 + 1, self.streak.1 + calls);
+            self.streak.batches += 1;
+            self.streak.calls += calls;
         }
     }
 
@@ -35,7 +42,8 @@ impl FailureCounts {
 
     /// The number of consecutive failed batches, if there are too many.
     pub fn long_streak(&self) -> Option<usize> {
-        (self.streak.0 >= STREAK.0 && self.streak.1 >= STREAK.1).then_some(self.streak.0)
+        (self.streak.batches >= MAX_STREAK.batches && self.streak.calls >= MAX_STREAK.calls)
+            .then_some(self.streak.batches)
     }
 
     /// Counts a warning and returns whether to show it: the 1st, 2nd, 4th, 8th…

@@ -47,7 +47,8 @@ pub struct Server {
 impl Server {
     /// The handshake: waits for the server at `url`, reads its release and context length, and tries its keys.
     pub fn connect(declared: &Engine, url: &str) -> Result<Server> {
-        let (span, timeout) = (declared.span, Some(declared.timeout));
+        let span = declared.span;
+        let timeout = Some(declared.timeout);
         let client = |key: Option<&str>| {
             Service::new(url, key, &[], timeout).map_err(|MissingKey(name)| {
                 let message = format!("the environment variable `{name}` does not contain a token");
@@ -55,6 +56,7 @@ impl Server {
                 Box::new(Diagnostic::error(Code::EngineFailed, span, message).help(help))
             })
         };
+
         // Only a variable that the program names has to be set.
         let admin =
             declared.admin_variable().filter(|name| declared.admin.is_some() || std::env::var_os(name).is_some());
@@ -69,22 +71,25 @@ impl Server {
             outage: Arc::new(Outage::new(Code::EngineFailed, span, "the engine".into(), timeout)),
             failures: Arc::default(),
         };
-        let (ready, about, resume) = match server.kind {
+
+        let (ready_route, info_route, resume_route) = match server.kind {
             EngineKind::Vllm => ("/health", "/version", "/resume"),
             EngineKind::Sglang => ("/ready", "/server_info", "/continue_generation"),
         };
-        server.request(|| server.get(ready))?;
-        let about = server.request(|| server.get(about))?;
-        server.release = server.service.quoted(about["version"].as_str().unwrap_or_default());
+        server.request(|| server.get(ready_route))?;
+        let info = server.request(|| server.get(info_route))?;
+        server.release = server.service.quoted(info["version"].as_str().unwrap_or_default());
+
         let models = server.request(|| server.get("/v1/models"))?;
         // SGLang's longest prompt is a few tokens short of its context, and of its KV cache.
         let limits = [
             models["data"][0]["max_model_len"].as_u64(),
-            about["max_req_input_len"].as_u64().map(|prompt| prompt.saturating_add(1)),
+            info["max_req_input_len"].as_u64().map(|prompt| prompt.saturating_add(1)),
         ];
         server.context = limits.into_iter().flatten().min().map_or(usize::MAX, |tokens| tokens.max(2) as usize);
+
         // Resuming changes nothing on a running server, and needs the same rights as loading weights.
-        server.request(|| server.command(resume, json!({})))?;
+        server.request(|| server.command(resume_route, json!({})))?;
         server.label()?;
         Ok(server)
     }
@@ -94,9 +99,9 @@ impl Server {
         self.failures.load(Ordering::SeqCst)
     }
 
-    /// R408: "vLLM 0.35.0 at URL `does`".
-    pub fn fault(&self, does: &str, help: &str) -> Box<Diagnostic> {
-        self.error(format!("{} {} at {} {does}", self.kind.name(), self.release, self.service.shown()), help)
+    /// R408 for a `problem`, which continues the sentence "vLLM 0.35.0 at URL …".
+    pub fn fault(&self, problem: &str, help: &str) -> Box<Diagnostic> {
+        self.error(format!("{} {} at {} {problem}", self.kind.name(), self.release, self.service.shown()), help)
     }
 
     fn get(&self, route: &str) -> std::result::Result<Json, Failure> {
@@ -109,36 +114,38 @@ impl Server {
 
     /// [`Server::retried`], with a failure as R408.
     fn request<T>(&self, request: impl Fn() -> std::result::Result<T, Failure>) -> Result<T> {
-        self.retried(request).map_err(|refused| self.refusal(refused))
+        self.retried(request).map_err(|failure| self.refusal(failure))
     }
 
     /// Waits out an outage, and retries a request after a transient failure.
     fn retried<T>(&self, request: impl Fn() -> std::result::Result<T, Failure>) -> std::result::Result<T, Failure> {
         let mut tries = 0;
         loop {
-            let refused = match request().inspect(|_| self.outage.end()) {
-                Err(refused) if !is_cancelled() && !is_stopping() => refused,
+            let failure = match request().inspect(|_| self.outage.end()) {
+                Err(failure) if !is_cancelled() && !is_stopping() => failure,
                 result => return result,
             };
-            let cause = match refused.cause {
+
+            let cause = match failure.cause {
                 Cause::Disconnected | Cause::Exhausted => Cause::Transient,
                 cause => cause,
             };
             let now = Instant::now();
             tries += u32::from(cause == Cause::Transient);
             let next = match cause {
-                Cause::Unavailable => self.outage.next_try(now, &refused.what, refused.retry_after),
+                Cause::Unavailable => self.outage.next_try(now, &failure.what, failure.retry_after),
                 Cause::Transient if tries < TRIES => Ok(now + self.outage.pause(tries - 1)),
-                Cause::Transient => Err(format!("{} ({TRIES} times)", refused.what)),
-                _ => return Err(refused),
+                Cause::Transient => Err(format!("{} ({TRIES} times)", failure.what)),
+                _ => return Err(failure),
             };
+
             self.failures.fetch_add(1, Ordering::SeqCst);
-            sleep_until(next.map_err(|what| Failure { what, ..refused })?);
+            sleep_until(next.map_err(|what| Failure { what, ..failure })?);
         }
     }
 
-    fn refusal(&self, refused: Failure) -> Box<Diagnostic> {
-        let help = match (refused.status, self.kind) {
+    fn refusal(&self, failure: Failure) -> Box<Diagnostic> {
+        let help = match (failure.status, self.kind) {
             (Some(401 | 403), EngineKind::Vllm) => "`token: \"NAME\"` names the environment variable with its key",
             (Some(401 | 403), EngineKind::Sglang) => {
                 "SGLang loads weights only with `--admin-api-key`. `admin: \"NAME\"` names the environment variable with that key, \
@@ -151,7 +158,7 @@ impl Server {
             (Some(_), _) => "check its log",
             (None, _) => "check that it is running; `timeout:` sets the seconds for which it may answer no request",
         };
-        self.error(format!("the engine failed: {}", refused.what), help)
+        self.error(format!("the engine failed: {}", failure.what), help)
     }
 
     fn error(&self, message: String, help: &str) -> Box<Diagnostic> {

@@ -13,8 +13,9 @@ pub const MAX_BANNED: usize = 1024;
 /// The most stop strings that each server takes. The caller truncates a response at the others.
 const VLLM_STOPS: usize = 4;
 const SGLANG_STOPS: usize = 32;
-/// Size limit of a reply: bytes per token of prompt and response, and a constant.
-const MAX_REPLY_BYTES: (u64, u64) = (1 << 10, 1 << 16);
+/// Size limit of a reply: a base, and an amount for each token of prompt and response.
+const REPLY_BASE_BYTES: u64 = 1 << 16;
+const REPLY_BYTES_PER_TOKEN: u64 = 1 << 10;
 
 /// A prompt with its sampling parameters.
 #[derive(Clone, Debug, Default)]
@@ -43,50 +44,53 @@ pub struct SampledResponse {
 }
 
 impl Server {
-    /// Samples from `version`, which the server had when it had failed `failures` requests. Returns `None` if it has failed since
-    /// and lacks that version, as after a restart.
+    /// Samples from `version`. `failures` is the count of [`Server::failures`] at which the server last had that version.
+    ///
+    /// Returns `None` if the server has failed since and lost the version, as after a restart.
     pub fn sample(
         &self,
-        ask: &SampleRequest,
+        request: &SampleRequest,
         version: &WeightVersion,
         failures: u64,
     ) -> Result<Option<SampledResponse>> {
-        let (route, body) = self.sampling_request(ask, version);
+        let (route, body) = self.sampling_request(request, version);
         let service = self.service.route(route);
-        let longest = MAX_REPLY_BYTES.0 * (ask.prompt.len() + ask.max_tokens) as u64 + MAX_REPLY_BYTES.1;
+        let max_bytes = REPLY_BYTES_PER_TOKEN * (request.prompt.len() + request.max_tokens) as u64 + REPLY_BASE_BYTES;
+
         let may_have_restarted = || self.failures() > failures;
-        let answer = self.retried(|| {
+        let reply = self.retried(|| {
             if may_have_restarted() && self.read_label()? != version.label {
                 return Ok(None);
             }
-            let answer = service.ask(&body, longest)?;
-            if answer["choices"][0]["finish_reason"] == "abort"
-                || answer["meta_info"]["finish_reason"]["type"] == "abort"
+            let reply = service.ask(&body, max_bytes)?;
+            if reply["choices"][0]["finish_reason"] == "abort" || reply["meta_info"]["finish_reason"]["type"] == "abort"
             {
                 return Err(Failure { cause: Cause::Transient, ..service.bad_reply("an aborted response") });
             }
-            Ok(Some(answer))
+            Ok(Some(reply))
         });
-        let answer = match answer {
-            Ok(Some(answer)) => answer,
+        let reply = match reply {
+            Ok(Some(reply)) => reply,
             Ok(None) => return Ok(None),
             // A restarted server has its base weights again before it has the adapter.
-            Err(refused) if refused.cause == Cause::Refused && may_have_restarted() => {
+            Err(failure) if failure.cause == Cause::Refused && may_have_restarted() => {
                 return Ok(None);
             }
-            Err(refused) => return Err(self.refusal(refused)),
+            Err(failure) => return Err(self.refusal(failure)),
         };
-        let labels = self.labels(&answer);
+
+        let labels = self.labels(&reply);
         let sampled = self
-            .read(&answer)
-            .filter(|sampled| !labels.is_empty() && (1..=ask.max_tokens).contains(&sampled.tokens.len()));
+            .read(&reply)
+            .filter(|sampled| !labels.is_empty() && (1..=request.max_tokens).contains(&sampled.tokens.len()));
         let Some(sampled) = sampled else {
-            let does = format!(
+            let problem = format!(
                 "answered without token ids, their log-probabilities or a weight version: `{}`",
-                service.quoted(&answer.to_string())
+                service.quoted(&reply.to_string())
             );
-            return Err(self.fault(&does, "check its log; vLLM 0.35 and SGLang 1.0 return them"));
+            return Err(self.fault(&problem, "check its log; vLLM 0.35 and SGLang 1.0 return them"));
         };
+
         match labels.into_iter().find(|label| *label != version.label) {
             None => Ok(Some(sampled)),
             Some(_) if may_have_restarted() => Ok(None),
@@ -99,73 +103,90 @@ impl Server {
     }
 
     /// The route and the body. Every parameter is sent, since a server's defaults come from its first checkpoint.
-    fn sampling_request(&self, ask: &SampleRequest, version: &WeightVersion) -> (&'static str, Json) {
+    fn sampling_request(&self, request: &SampleRequest, version: &WeightVersion) -> (&'static str, Json) {
         let mut settings = json!({
-            "temperature": ask.temperature,
-            "top_p": ask.top_p.unwrap_or(1.0),
-            "top_k": ask.top_k.map_or(-1, |k| k as i64),
-            "min_p": ask.min_p.unwrap_or(0.0),
+            "temperature": request.temperature,
+            "top_p": request.top_p.unwrap_or(1.0),
+            "top_k": request.top_k.map_or(-1, |k| k as i64),
+            "min_p": request.min_p.unwrap_or(0.0),
             "repetition_penalty": 1.0,
             "presence_penalty": 0.0,
             "frequency_penalty": 0.0,
-            "stop_token_ids": ask.eos,
-            "ignore_eos": ask.eos.is_empty(),
+            "stop_token_ids": request.eos,
+            "ignore_eos": request.eos.is_empty(),
         });
-        if !ask.banned.is_empty() {
-            settings["logit_bias"] = ask.banned.iter().map(|id| (id.to_string(), -100)).collect();
+        if !request.banned.is_empty() {
+            settings["logit_bias"] = request.banned.iter().map(|id| (id.to_string(), -100)).collect();
         }
+
         match self.kind {
             EngineKind::Vllm => {
-                let own = json!({
-                    "prompt": ask.prompt, "max_tokens": ask.max_tokens, "min_tokens": ask.min_tokens, "seed": ask.seed,
-                    "logprobs": 0, "return_token_ids": true, "return_weight_versions": true, "model": version.adapter,
-                    "stop": ask.stop[..ask.stop.len().min(VLLM_STOPS)],
+                let engine_fields = json!({
+                    "prompt": request.prompt,
+                    "max_tokens": request.max_tokens,
+                    "min_tokens": request.min_tokens,
+                    "seed": request.seed,
+                    "logprobs": 0,
+                    "return_token_ids": true,
+                    "return_weight_versions": true,
+                    "model": version.adapter,
+                    "stop": request.stop[..request.stop.len().min(VLLM_STOPS)],
                 });
-                extend(&mut settings, own);
+                extend(&mut settings, engine_fields);
                 ("/v1/completions", settings)
             }
             EngineKind::Sglang => {
-                let own = json!({
-                    "max_new_tokens": ask.max_tokens, "min_new_tokens": ask.min_tokens, "sampling_seed": ask.seed, "no_stop_trim": true,
-                    "stop": ask.stop[..ask.stop.len().min(SGLANG_STOPS)],
+                let engine_fields = json!({
+                    "max_new_tokens": request.max_tokens,
+                    "min_new_tokens": request.min_tokens,
+                    "sampling_seed": request.seed,
+                    "no_stop_trim": true,
+                    "stop": request.stop[..request.stop.len().min(SGLANG_STOPS)],
                 });
-                extend(&mut settings, own);
-                (
-                    "/generate",
-                    json!({ "input_ids": ask.prompt, "sampling_params": settings, "return_logprob": true, "lora_path": version.adapter }),
-                )
+                extend(&mut settings, engine_fields);
+                let body = json!({
+                    "input_ids": request.prompt,
+                    "sampling_params": settings,
+                    "return_logprob": true,
+                    "lora_path": version.adapter,
+                });
+                ("/generate", body)
             }
         }
     }
 
     /// The labels of the weights that sampled the parts of a response.
-    fn labels<'a>(&self, answer: &'a Json) -> Vec<&'a str> {
+    fn labels<'a>(&self, reply: &'a Json) -> Vec<&'a str> {
         match self.kind {
             EngineKind::Vllm => {
-                let spans = answer["choices"][0]["weight_versions"].as_array().into_iter().flatten();
+                let spans = reply["choices"][0]["weight_versions"].as_array().into_iter().flatten();
                 spans.map(|span| span["version"].as_str().unwrap_or_default()).collect()
             }
-            EngineKind::Sglang => Vec::from_iter(answer["meta_info"]["weight_version"].as_str()),
+            EngineKind::Sglang => Vec::from_iter(reply["meta_info"]["weight_version"].as_str()),
         }
     }
 
-    fn read(&self, answer: &Json) -> Option<SampledResponse> {
+    fn read(&self, reply: &Json) -> Option<SampledResponse> {
         let pairs: Vec<(&Json, &Json)> = match self.kind {
             EngineKind::Vllm => {
-                let choice = &answer["choices"][0];
-                let (ids, logp) = (choice["token_ids"].as_array()?, choice["logprobs"]["token_logprobs"].as_array()?);
+                let choice = &reply["choices"][0];
+                let ids = choice["token_ids"].as_array()?;
+                let logp = choice["logprobs"]["token_logprobs"].as_array()?;
                 (ids.len() == logp.len()).then(|| ids.iter().zip(logp).collect())?
             }
-            EngineKind::Sglang => answer["meta_info"]["output_token_logprobs"]
+            EngineKind::Sglang => reply["meta_info"]["output_token_logprobs"]
                 .as_array()?
                 .iter()
                 .map(|entry| (&entry[1], &entry[0]))
                 .collect(),
         };
-        let pair = |(id, logp): (&Json, &Json)| {
-            Some((u32::try_from(id.as_u64()?).ok()?, Some(logp.as_f64()? as f32).filter(|x| x.is_finite())?))
+
+        let parse_pair = |(id, logp): (&Json, &Json)| {
+            let id = u32::try_from(id.as_u64()?).ok()?;
+            let logp = logp.as_f64()? as f32;
+            logp.is_finite().then_some((id, logp))
         };
-        let (tokens, logp) = pairs.into_iter().map(pair).collect::<Option<_>>()?;
+        let (tokens, logp) = pairs.into_iter().map(parse_pair).collect::<Option<_>>()?;
         Some(SampledResponse { tokens, logp })
     }
 }

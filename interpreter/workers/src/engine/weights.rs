@@ -10,7 +10,7 @@ use serde_json::{Value as Json, json};
 use super::Server;
 use crate::failure::Failure;
 
-/// The beginning of all labels and adapter names that runs give.
+/// The prefix of the labels and adapter names that rlhf assigns.
 pub const LABEL_PREFIX: &str = "rlhf-";
 
 /// The names under which a server has a version of a model.
@@ -53,12 +53,13 @@ impl Server {
                 self.command("/update_weights_from_disk", json!({ "model_path": path, "weight_version": label }))
             }
         });
-        loaded.map_err(|refused| match refused.status {
+
+        loaded.map_err(|failure| match failure.status {
             Some(400 | 500) => self.error(
-                format!("the engine cannot load the folder `{path}`: {}", refused.what),
+                format!("the engine cannot load the folder `{path}`: {}", failure.what),
                 "it must see the run's directory under the same path, and have been started with a model of this shape",
             ),
-            _ => self.refusal(refused),
+            _ => self.refusal(failure),
         })
     }
 
@@ -68,6 +69,7 @@ impl Server {
             EngineKind::Vllm => ("/v1/load_lora_adapter", "/v1/unload_lora_adapter"),
             EngineKind::Sglang => ("/load_lora_adapter", "/unload_lora_adapter"),
         };
+
         let loaded = self.retried(|| {
             let models = self.get("/v1/models")?;
             let adapters = models["data"].as_array().into_iter().flatten().filter(|model| model["parent"].is_string());
@@ -76,13 +78,14 @@ impl Server {
             }
             self.command(load, json!({ "lora_name": name, "lora_path": folder.to_string_lossy() }))
         });
+
         match loaded {
             Ok(()) => Ok(Ok(())),
-            Err(refused) if matches!(refused.status, Some(400 | 404 | 500 | 501)) => Ok(Err(self.error(
-                format!("the engine does not load the adapter: {}", refused.what),
+            Err(failure) if matches!(failure.status, Some(400 | 404 | 500 | 501)) => Ok(Err(self.error(
+                format!("the engine does not load the adapter: {}", failure.what),
                 "`rlhf check` prints the command that starts a server with adapters",
             ))),
-            Err(refused) => Err(self.refusal(refused)),
+            Err(failure) => Err(self.refusal(failure)),
         }
     }
 
@@ -96,9 +99,9 @@ impl Server {
     /// Makes the workers join the NCCL communicator `id` of `size` ranks, from rank `first` on. Returns when all ranks have joined.
     pub fn join_broadcast(&self, id: &[u8], first: usize, size: usize) -> Result<()> {
         let info = json!({ "nccl_unique_id_b64": BASE64_STANDARD.encode(id), "rank_offset": first, "world_size": size, "packed": false });
-        self.command("/init_weight_transfer_engine", json!({ "init_info": info })).map_err(|refused| {
+        self.command("/init_weight_transfer_engine", json!({ "init_info": info })).map_err(|failure| {
             self.error(
-                format!("the engine cannot receive weights by NCCL: {}", refused.what),
+                format!("the engine cannot receive weights by NCCL: {}", failure.what),
                 "start it with `--weight-transfer-config`, as `rlhf check` prints, on GPUs that the run does not use",
             )
         })
@@ -106,14 +109,19 @@ impl Server {
 
     /// Makes the workers receive these tensors from rank 0, in order. Returns when they have. A collective cannot be retried.
     pub fn receive_broadcast(&self, tensors: &[TensorInfo], label: &str) -> Result<()> {
-        let each = |of: fn(&TensorInfo) -> Json| Json::from_iter(tensors.iter().map(of));
-        let info = json!({ "names": each(|t| json!(t.name)), "dtype_names": each(|t| json!(t.dtype)), "shapes": each(|t| json!(t.shape)) });
+        let column = |field: fn(&TensorInfo) -> Json| Json::from_iter(tensors.iter().map(field));
+        let info = json!({
+            "names": column(|tensor| json!(tensor.name)),
+            "dtype_names": column(|tensor| json!(tensor.dtype)),
+            "shapes": column(|tensor| json!(tensor.shape)),
+        });
+
         let received = self.paused(|| {
             self.command("/start_weight_update", json!({}))?;
             self.command("/update_weights", json!({ "update_info": info }))?;
             self.command("/finish_weight_update", json!({ "weight_version": label }))
         });
-        received.map_err(|refused| self.refusal(refused))
+        received.map_err(|failure| self.refusal(failure))
     }
 
     pub(super) fn read_label(&self) -> std::result::Result<String, Failure> {

@@ -61,13 +61,13 @@ class Adapter:
 
     def warnings(self) -> list[EnvironmentWarning]:
         """Warnings for the start of a run."""
-        untyped = [
-            f"`{name}` of `{tool['function']['name']}`"
-            for tool, function in zip(self.tools, self.functions.values(), strict=False)
-            for name, schema in tool["function"]["parameters"]["properties"].items()
-            if list(schema) == ["description"]
-            and inspect.signature(function).parameters[name].annotation is inspect.Parameter.empty
-        ]
+        untyped = []
+        for tool, function in zip(self.tools, self.functions.values(), strict=False):
+            parameters = inspect.signature(function).parameters
+            for name, schema in tool["function"]["parameters"]["properties"].items():
+                if list(schema) == ["description"] and parameters[name].annotation is inspect.Parameter.empty:
+                    untyped.append(f"`{name}` of `{tool['function']['name']}`")
+
         message = f"has tool arguments without a type annotation: {', '.join(untyped)}"
         advice = (
             "the model sees no type, and a value that looks like a number is passed as one; write `a: int` or `a: str`"
@@ -78,20 +78,20 @@ class Adapter:
         pass
 
     def hold(self) -> None:
-        pass
+        """Keeps an agent's client waiting."""
 
     def reset(self, arguments: Json, seed: int) -> str:
         return ""
 
     def turn(self, text: str, calls: list[ToolCall]) -> StepResult:
-        found = StepResult([])
+        step = StepResult([])
         for call in calls:
             result = self.call(**call)
-            found.observations.append(result_text(result, call["name"]))
-            found.lists.append(
-                as_json(result) if isinstance(result, list) and IMAGE_START not in found.observations[-1] else None
-            )
-        return found
+            observation = result_text(result, call["name"])
+            is_plain_list = isinstance(result, list) and IMAGE_START not in observation
+            step.observations.append(observation)
+            step.lists.append(as_json(result) if is_plain_list else None)
+        return step
 
     def final_reward(self) -> float:
         """The episode's final reward, in addition to those of its turns."""
@@ -100,18 +100,17 @@ class Adapter:
     def call(self, name: str, arguments: Json) -> Any:
         if name not in self.functions:
             return error(f"Tool {name} not found.")
+
         try:
             result = awaited(self.functions[name](**arguments))
         except (Exception, SystemExit) as raised:
             cause = cause_of(raised)
             is_outage = cause in OUTAGES or cause == "transient" and not self.is_last_try
-            if (
-                cause in ("exhausted", "installation")
-                or is_outage
-                and not any(isinstance(x, str) and ADDRESS.fullmatch(x) for x in arguments.values())
-            ):
+            has_address = any(isinstance(value, str) and ADDRESS.fullmatch(value) for value in arguments.values())
+            if cause in ("exhausted", "installation") or (is_outage and not has_address):
                 raise
             return error(str(raised))
+
         if not self.has_state and hasattr(result, "reset") and hasattr(result, "step"):
             raise InterfaceError(
                 f"`{name}` was treated as a tool, but returns an environment; `args: {{}}` makes it a factory"
@@ -126,7 +125,8 @@ class ToolAdapter(Adapter):
 
     def __init__(self, instance: Any, tools: list[str], show: str | None) -> None:
         super().__init__([getattr(instance, name) for name in tools])
-        self.instance, self.transcript = instance, Transcript(show)
+        self.instance = instance
+        self.transcript = Transcript(show)
         self.closes = "close" not in tools and is_cleanup(instance, "close")
 
     def close(self) -> None:
@@ -134,16 +134,18 @@ class ToolAdapter(Adapter):
             awaited(self.instance.close())
 
     def reset(self, arguments: Json, seed: int) -> str:
-        takes = inspect.signature(self.instance.reset).parameters
-        named = {"seed": seed} if "seed" in takes else {}
-        others = {name: value for name, value in arguments.items() if name not in takes}
-        if others and "options" in takes and "options" not in arguments:
-            arguments = {name: value for name, value in arguments.items() if name in takes} | {"options": others}
-        found = awaited(self.instance.reset(**named | arguments))
-        if isinstance(found, tuple) and len(found) == 2 and isinstance(found[1], dict):
-            found = found[0]
+        parameters = inspect.signature(self.instance.reset).parameters
+        seeding = {"seed": seed} if "seed" in parameters else {}
+        options = {name: value for name, value in arguments.items() if name not in parameters}
+        # Gymnasium takes further arguments as `options`, and returns `(observation, info)`.
+        if options and "options" in parameters and "options" not in arguments:
+            arguments = {name: value for name, value in arguments.items() if name in parameters} | {"options": options}
+
+        result = awaited(self.instance.reset(**seeding | arguments))
+        if isinstance(result, tuple) and len(result) == 2 and isinstance(result[1], dict):
+            result = result[0]
         self.transcript = Transcript(self.transcript.show)
-        return self.transcript.text(member(found, "observation", found))
+        return self.transcript.text(member(result, "observation", result))
 
     def final_reward(self) -> float:
         if hasattr(self.instance, "get_reward"):
@@ -163,22 +165,24 @@ class GymAdapter(ToolAdapter):
         return super().reset(arguments, seed)
 
     def turn(self, text: str, calls: list[ToolCall]) -> StepResult:
-        found = awaited(self.instance.step(text))
-        if found is None:
+        result = awaited(self.instance.step(text))
+        if result is None:
             return StepResult([], done=True)
-        if isinstance(found := with_images(found) or found, str):
-            return StepResult([found])
+        result = with_images(result) or result
+        if isinstance(result, str):
+            return StepResult([result])
         self.has_rewarded = True
-        return step_result(found, self.transcript)
+        return step_result(result, self.transcript)
 
     def final_reward(self) -> float:
-        keeps_one = hasattr(self.instance, "get_reward") or hasattr(self.instance, "reward")
-        return super().final_reward() if keeps_one and not self.has_rewarded else 0.0
+        has_final_reward = hasattr(self.instance, "get_reward") or hasattr(self.instance, "reward")
+        return super().final_reward() if has_final_reward and not self.has_rewarded else 0.0
 
 
 def adapter_for(source: Any, target: Target) -> Adapter:
     """The adapter for an object of the user's code. The program declares the arguments of its `reset`."""
-    declared, args = target["params"], target["args"]
+    declared = target["params"]
+    args = target["args"]
     if is_factory(source, target):
         instance = awaited(source(**args or {}))
     elif args is not None:
@@ -192,10 +196,12 @@ def adapter_for(source: Any, target: Target) -> Adapter:
         if declared:
             raise InterfaceError(f"functions have no `reset` that could take `{declared[0]}`")
         return Adapter(functions)
+
     if not hasattr(instance, "reset") and not inspect.isclass(unbound(source)):
         raise InterfaceError(
             f"it was treated as a factory, but returned {reprlib.repr(instance)}, which has no `reset`; tools give no reward"
         )
+
     tools = target["tools"]
     if tools is None:
         methods = [
@@ -203,6 +209,7 @@ def adapter_for(source: Any, target: Target) -> Adapter:
         ]
         tools = [name for name in methods if name not in ("reset", "get_reward") and not is_cleanup(instance, name)]
         tools = [] if callable(getattr(instance, "step", None)) else tools
+
     if unknown := [name for name in tools if not callable(getattr(instance, name, None))]:
         raise InterfaceError(f"`tools` names `{unknown[0]}`, which is not one of its methods")
     if not hasattr(instance, "reset") or not tools and not hasattr(instance, "step"):
@@ -221,6 +228,7 @@ def is_factory(source: Any, target: Target) -> bool:
         return True
     if not inspect.isroutine(function) or needs_arguments(source):
         return False
+
     try:
         returns = typing.get_type_hints(function).get("return")
     except NameError:  # The annotation's class is imported for type checkers only.
@@ -246,12 +254,13 @@ def unbound(source: Any) -> Any:
 def result_text(result: Any, tool: str) -> str:
     """A tool's result for the model. As in TRL, a list of content parts stands for their texts."""
     parts = result if isinstance(result, list) and all(isinstance(part, dict) for part in result) else []
-    if media := next(
-        (kind for part in parts for kind in MEDIA if part.keys() == {"type", kind} and part["type"] == kind), None
-    ):
-        raise InterfaceError(
-            f"`{tool}` returned a content part of the type `{media}`; only text and images are supported"
-        )
+    for part in parts:
+        for media in MEDIA:
+            if part.keys() == {"type", media} and part["type"] == media:
+                raise InterfaceError(
+                    f"`{tool}` returned a content part of the type `{media}`; only text and images are supported"
+                )
+
     if parts and all(part.keys() == {"type", "text"} and part["type"] == "text" for part in parts):
         return "".join(str(part["text"]) for part in parts)
     return with_images(result) or (as_text(plain(result)) if contains_image(result) else str(result))
@@ -260,27 +269,30 @@ def result_text(result: Any, tool: str) -> str:
 def as_json(result: list[Any]) -> Any:
     """A list in JSON's types, with None for numbers that are not finite. None if it is too deep or too long for any context."""
     try:
-        found = plain(result, MAX_LIST_DEPTH)
+        converted = plain(result, MAX_LIST_DEPTH)
     except RecursionError:
         return None
-    text = json.dumps(found)
+    text = json.dumps(converted)
     return json.loads(text, parse_constant=lambda _: None) if len(text) <= MAX_LIST_CHARS else None
 
 
-def step_result(found: Any, transcript: Transcript) -> StepResult:
+def step_result(result: Any, transcript: Transcript) -> StepResult:
     """Reads Gymnasium's tuples, and objects with `observation`, `reward` and `done`."""
-    if isinstance(found, tuple) and 3 <= len(found) <= 5:
-        observation, reward, done, truncated = *found[:3], len(found) == 5 and found[3]
-    elif member(found, "done") is not None:
-        observation, reward, done = member(found, "observation", found), member(found, "reward"), member(found, "done")
-        truncated = member(found, "truncated")
+    if isinstance(result, tuple) and 3 <= len(result) <= 5:
+        observation, reward, done = result[:3]
+        truncated = len(result) == 5 and result[3]
+    elif member(result, "done") is not None:
+        observation = member(result, "observation", result)
+        reward = member(result, "reward")
+        done = member(result, "done")
+        truncated = member(result, "truncated")
     else:
-        raise InterfaceError(f"`step` returned {reprlib.repr(found)}, not a text, None or (text, reward, done)")
+        raise InterfaceError(f"`step` returned {reprlib.repr(result)}, not a text, None or (text, reward, done)")
     return StepResult([transcript.text(observation)], number(reward or 0, "step"), bool(done), bool(truncated))
 
 
-def member(of: Any, name: str, otherwise: Any = None) -> Any:
-    return of.get(name, otherwise) if isinstance(of, dict) else getattr(of, name, otherwise)
+def member(holder: Any, name: str, default: Any = None) -> Any:
+    return holder.get(name, default) if isinstance(holder, dict) else getattr(holder, name, default)
 
 
 def number(reward: Any, source: str) -> float:
@@ -301,19 +313,19 @@ def error(why: str) -> str:
     return str({"error": why})
 
 
-def awaited(found: Any) -> Any:
+def awaited(result: Any) -> Any:
     """Awaits a result if it is awaitable, on this worker's event loop."""
-    if not inspect.isawaitable(found):
-        return found
+    if not inspect.isawaitable(result):
+        return result
     try:
         loop = asyncio.get_event_loop()
     except RuntimeError:  # `asyncio.run` in the user's code leaves none.
         asyncio.set_event_loop(loop := asyncio.new_event_loop())
-    return loop.run_until_complete(found)
+    return loop.run_until_complete(result)
 
 
 def load(target: Target) -> Any:
     """The class, function or object that the program names."""
-    if (found := attribute(import_code(target), target["name"])) is None:
+    if (source := attribute(import_code(target), target["name"])) is None:
         raise InterfaceError(f"there is no `{target['name']}` in it")
-    return found
+    return source

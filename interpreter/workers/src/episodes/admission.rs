@@ -30,6 +30,7 @@ impl Admission {
         if self.shrunk_at.is_some_and(|time| time.elapsed() < BACKOFF) {
             return false;
         }
+
         self.shrunk_at = Some(Instant::now());
         let workers = (self.live.len() + 1).min(self.limit.unwrap_or(usize::MAX));
         self.limit.replace((workers * 3 / 4).max(1)).is_none()

@@ -17,8 +17,10 @@ from .protocol import ChatRequest, Complete, EnvironmentWarning, Refuse, Reply, 
 
 # Seconds between two checks whether the agent has exited.
 POLL_INTERVAL = 0.02
-# Consecutive refusals after which the last is repeated without asking the rank, and after which the agent has failed.
-MAX_FORWARDED_REFUSALS, MAX_REFUSALS = 32, 2000
+# Consecutive refusals after which the last one is repeated without asking the rank.
+MAX_FORWARDED_REFUSALS = 32
+# Consecutive refusals after which the agent has failed.
+MAX_REFUSALS = 2000
 
 
 class AgentAdapter(Adapter):
@@ -56,7 +58,7 @@ class AgentAdapter(Adapter):
         return AgentEpisode(self.target, server, process)
 
     def hold(self) -> None:
-        """The rank has accepted the pending request."""
+        """Keeps the client waiting, once the rank has accepted its request."""
         if self.episode and self.episode.pending:
             self.episode.deliveries.hold(self.episode.pending)
 
@@ -66,8 +68,11 @@ class AgentAdapter(Adapter):
 
 
 class AgentEpisode:
+    """An agent's process, its API server, and its turns so far."""
+
     def __init__(self, target: Target, server: ChatServer, process: AgentProcess) -> None:
-        self.target, self.server = target, server
+        self.target = target
+        self.server = server
         self.process: AgentProcess | None = process
         self.pending: Exchange | None = None
         # The role of each turn, and the turns by the digest of their request with its answer.
@@ -96,6 +101,7 @@ class AgentEpisode:
         """Passes the rank's completion or refusal to the agent."""
         if not (exchange := self.pending):
             raise InterfaceError("it ended early when its episode was replayed")
+
         if answer["do"] == "refuse":
             self.refusals.append(answer)
             if exchange.client_state() == "open":
@@ -105,10 +111,12 @@ class AgentEpisode:
                 self.deliveries.send(exchange, None)
         else:
             completion = write_completion(exchange.body, exchange.chat, answer, len(self.roles))
-            said = read_message(completion["choices"][0]["message"], "message", {})
-            messages = [*exchange.chat["messages"], said]
+            assistant_message = read_message(completion["choices"][0]["message"], "message", {})
+            messages = [*exchange.chat["messages"], assistant_message]
             if not exchange.chat["prompt_end"]:
-                self.turns.setdefault(digests(exchange.chat | {"messages": messages})[-1], []).append(len(self.roles))
+                digest = digests(exchange.chat | {"messages": messages})[-1]
+                self.turns.setdefault(digest, []).append(len(self.roles))
+
             self.thoughts.append(thought_hashes(messages))
             self.roles.append(exchange.chat["role"])
             self.refusals.clear()
@@ -124,6 +132,7 @@ class AgentEpisode:
             now = time.monotonic()
             if not self.server.has_requests():
                 self.deliveries.idle_at = now
+
             if not (exchange := self.server.accept(POLL_INTERVAL)):
                 if self.process and (result := self.process.result()):
                     self.late_imports = self.process.late_imports
@@ -136,61 +145,65 @@ class AgentEpisode:
             else:
                 self.pending = exchange
                 return {"request": exchange.chat if exchange.chat["prompt_end"] else self.continuation(exchange.chat)}
-        is_void = self.deliveries.has_kept_waiting()
+
+        has_missed_answer = self.deliveries.has_kept_waiting()
         self.close()
-        if is_void:
+        if has_missed_answer:
             return failed(
                 "its client stopped waiting for an answer; give it a longer timeout, and let the agent wait for all its requests",
                 "undelivered",
             )
-        return (
-            self.outcome(*result)
-            if result
-            else failed(f"{MAX_REFUSALS} requests were refused: {self.refusals[-1]['message']}")
-        )
+        if not result:
+            return failed(f"{MAX_REFUSALS} requests were refused: {self.refusals[-1]['message']}")
+        return self.outcome(*result)
 
     def continuation(self, chat: ChatRequest) -> ChatRequest:
         """A request without the longest prefix that an earlier turn has made."""
         for count, digest in reversed(list(enumerate(digests(chat)[:-1], 1))):
             for turn in reversed(self.turns.get(digest, [])):
                 # A client may leave thoughts out. One that it has changed makes another history.
-                known = self.thoughts[turn]
-                if all(known.get(at, own) == own for at, own in thought_hashes(chat["messages"][:count]).items()):
+                earlier_thoughts = self.thoughts[turn]
+                if all(
+                    earlier_thoughts.get(at, thought) == thought
+                    for at, thought in thought_hashes(chat["messages"][:count]).items()
+                ):
                     return chat | {"continues": turn, "messages": chat["messages"][count:]}
         return chat
 
     def outcome(self, code: int, line: str, errors: str) -> Reply:
+        """The end of an episode, from the agent's exit code, its last line of output, and its stderr."""
         raised = json.loads(line) if code == 1 and line.endswith("}") and not self.target["command"] else None
         has_met_limit = self.refusals and self.refusals[-1]["code"] != "invalid_prompt"
         # Some frameworks raise an error of their own, with the server's message.
         quotes_limit = has_met_limit and raised and self.refusals[-1]["message"] in raised["what"]
         if quotes_limit or has_met_limit and (raised["is_refusal"] if raised else code > 0):
             return {"done": True, "truncated": True}
+
         if raised:
             return {"error": raised}
         if code:
             how = f"was killed by signal {-code}" if code < 0 else f"ended with exit status {code}"
             cause = printed_cause(errors.rpartition("\n")[2]) or exit_cause(code)
             return failed(f"the agent {how}; its error output is in rewards.log", cause) | {"stderr": errors}
+        return self.read_reward(line) if self.target["is_scored"] else {"done": True, "reward": 0}
+
+    def read_reward(self, line: str) -> Reply:
         try:
-            found = (
-                rewards(json.loads(line) if line.startswith("{") else float(line), "the command")
-                if self.target["is_scored"]
-                else 0
-            )
+            reward = rewards(json.loads(line) if line.startswith("{") else float(line), "the command")
         except ValueError:
             raise InterfaceError(f"the last line of its output is not a reward: {line[-80:]!r}") from None
-        if not isinstance(found, dict):
-            return {"done": True, "reward": found}
-        if "score" in found and "score" not in self.roles:
-            return {"done": True, "reward": found.pop("score"), "metrics": found}
-        if missing := [
-            role for role in self.roles if role not in found and role in (self.target["roles"] or self.roles)
-        ]:
+
+        if not isinstance(reward, dict):
+            return {"done": True, "reward": reward}
+        if "score" in reward and "score" not in self.roles:
+            return {"done": True, "reward": reward.pop("score"), "metrics": reward}
+
+        trained_roles = self.target["roles"] or self.roles
+        if missing := [role for role in self.roles if role not in reward and role in trained_roles]:
             raise InterfaceError(
-                f"it gave rewards for the roles {list(found)}, and none for the `model` {missing[0]!r} of its requests"
+                f"it gave rewards for the roles {list(reward)}, and none for the `model` {missing[0]!r} of its requests"
             )
-        return {"done": True, "role_rewards": found}
+        return {"done": True, "role_rewards": reward}
 
     def close(self) -> None:
         self.deliveries.close()
@@ -202,16 +215,14 @@ class AgentEpisode:
 
 def digests(chat: ChatRequest) -> list[bytes]:
     """A hash of each prefix of a request. It leaves out what clients change when they repeat an answer: ids and outer white space."""
-    running, found = hashlib.sha256(json.dumps([chat["role"], chat["variables"]]).encode()), []
+    hasher = hashlib.sha256(json.dumps([chat["role"], chat["variables"]]).encode())
+    prefixes = []
     for message in chat["messages"]:
         text = message["content"].strip() if message["role"] == "assistant" else message["content"]
-        running.update(
-            json.dumps(
-                [message["role"], text, [call["function"] for call in message.get("tool_calls", [])]], sort_keys=True
-            ).encode()
-        )
-        found.append(running.digest())
-    return found
+        calls = [call["function"] for call in message.get("tool_calls", [])]
+        hasher.update(json.dumps([message["role"], text, calls], sort_keys=True).encode())
+        prefixes.append(hasher.digest())
+    return prefixes
 
 
 def thought_hashes(messages: list[Json]) -> dict[int, int]:

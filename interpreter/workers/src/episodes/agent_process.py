@@ -33,9 +33,9 @@ NO_EPISODE_URL = "outside-an-episode://rlhf/v1"
 
 
 def client_variables(url: str, key: str) -> dict[str, str]:
-    direct = ",".join(filter(None, [os.environ.get("no_proxy") or os.environ.get("NO_PROXY"), "127.0.0.1"]))
+    unproxied = ",".join(filter(None, [os.environ.get("no_proxy") or os.environ.get("NO_PROXY"), "127.0.0.1"]))
     # The Agents SDK would upload its traces to OpenAI, with the episode's key.
-    variables = {"OPENAI_AGENTS_DISABLE_TRACING": "1", "NO_PROXY": direct, "no_proxy": direct}
+    variables = {"OPENAI_AGENTS_DISABLE_TRACING": "1", "NO_PROXY": unproxied, "no_proxy": unproxied}
     # DSPy's disk cache would answer with old weights. mini-swe-agent stops at a model without a price.
     variables |= {"DSPY_CACHEDIR": os.devnull, "MSWEA_COST_TRACKING": "ignore_errors"}
     return variables | {"OPENAI_BASE_URL": url, "OPENAI_API_BASE": url, "OPENAI_API_KEY": key}
@@ -45,13 +45,15 @@ def preload(target: Target) -> Preloaded | None:
     """Imports an agent's function before any episode, and checks that it takes the program's arguments."""
     if target["command"]:
         return None
+
     os.environ.update(client_variables(NO_EPISODE_URL, "none"))
     function = load(target)
     try:
         signature = inspect.signature(function)
-        signature.bind(
-            **dict.fromkeys([*target["params"], *(target["args"] or {}), *{"seed"} & signature.parameters.keys()])
-        )
+        names = [*target["params"], *(target["args"] or {})]
+        if "seed" in signature.parameters:
+            names.append("seed")
+        signature.bind(**dict.fromkeys(names))
     except TypeError as error:
         raise InterfaceError(f"an agent is a function that takes the arguments of its `env` by name: {error}") from None
     return Preloaded(target["file"].partition(".")[0], target["preload"])
@@ -76,33 +78,35 @@ class AgentProcess:
         self.late_imports: list[str] = []
 
         preloaded = preloaded if can_fork() else None
-        with tempfile.TemporaryFile() as given:
+        with tempfile.TemporaryFile() as stdin:
             if not preloaded and not target["command"]:
-                given.write(startup_input())
-            given.write(json.dumps((target["args"] or {}) | arguments).encode() + b"\n")
-            given.seek(0)
+                stdin.write(startup_input())
+            stdin.write(json.dumps((target["args"] or {}) | arguments).encode() + b"\n")
+            stdin.seek(0)
             self.pid = os.fork()
             if self.pid:
                 return
+
             try:
                 os.setpgid(0, 0)
-                os.dup2(given.fileno(), 0)
+                os.dup2(stdin.fileno(), 0)
                 os.dup2(self.output.fileno(), 1)
                 if self.errors:
                     os.dup2(self.errors.fileno(), 2)
                 os.environ.update(variables)
-                for own in sockets:
-                    os.close(own.detach())
+                for inherited in sockets:
+                    os.close(inherited.detach())
                 become_agent(target, preloaded)
             except BaseException:  # noqa: BLE001 - the fork must not return into its worker's code
                 traceback.print_exc()
                 os._exit(127)
 
     def result(self) -> tuple[int, str, str] | None:
-        """The exit code with the last line of its output and the end of its errors, once it has exited. What it has left running is killed."""
+        """The exit code with the last line of its output and the end of its errors, once it has exited. Kills its remaining children."""
         self.log_errors()
         if not os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT):
             return None
+
         code = self.kill()
         self.log_errors()
         with self.output:
@@ -150,7 +154,8 @@ def run_function(target: Target, preloaded: Preloaded | None) -> NoReturn:
     Writes three lines: the hidden variables that it has read, the packages worth preloading, and its reward. After
     an exception, the last line is the failure and the exit code is 1.
     """
-    output, own = os.dup(1), os.getpid()
+    output = os.dup(1)
+    agent_pid = os.getpid()
     os.dup2(2, 1)
     # Only the exit handlers and the files of this episode are finished below.
     atexit._clear()
@@ -158,20 +163,27 @@ def run_function(target: Target, preloaded: Preloaded | None) -> NoReturn:
 
     result: float | Json | Failure
     try:
-        with open(0, closefd=False) as given:
-            arguments = json.load(given)
+        with open(0, closefd=False) as stdin:
+            arguments = json.load(stdin)
         asyncio.set_event_loop(asyncio.new_event_loop())
+
+        # The import and the call each begin at the seed.
         seed = int(os.environ["RLHF_SEED"])
         seed_generators(seed)
         function = load(target)
         seed_generators(seed)
-        found = awaited(
-            function(**({"seed": seed} if "seed" in inspect.signature(function).parameters else {}) | arguments)
-        )
-        code, result = 0, rewards(found, target["name"]) if target["is_scored"] else 0
+
+        if "seed" in inspect.signature(function).parameters:
+            arguments = {"seed": seed} | arguments
+        returned = awaited(function(**arguments))
+        code = 0
+        result = rewards(returned, target["name"]) if target["is_scored"] else 0
     except BaseException as raised:  # noqa: BLE001
-        code, result = 1, agent_failure(raised, target["file"])
-    if os.getpid() == own:
+        code = 1
+        result = agent_failure(raised, target["file"])
+
+    # A fork that the agent has made must not report. `os._exit` skips exit handlers and flushes no file.
+    if os.getpid() == agent_pid:
         atexit._run_exitfuncs()
         for file in [sys.stdout, *(x for x in gc.get_objects() if type(x) in (io.TextIOWrapper, io.BufferedWriter))]:
             with contextlib.suppress(OSError, ValueError):
@@ -188,6 +200,7 @@ def agent_failure(error: BaseException, path: str) -> Failure:
     for link in exception_chain(error):
         with contextlib.suppress(AttributeError, RuntimeError):
             urls += f" {getattr(link, 'request_info', getattr(link, 'request', link)).url}"  # type: ignore[union-attr]
+
     if NO_EPISODE_URL in urls:
         error = InterfaceError(
             "an installed package has created its client before the episode; import it inside the function, "
@@ -196,12 +209,10 @@ def agent_failure(error: BaseException, path: str) -> Failure:
     return failure(error, path) | {"is_refusal": os.environ.get("OPENAI_BASE_URL", NO_EPISODE_URL) in urls}
 
 
-def rewards(found: Any, source: str) -> float | Json:
+def rewards(returned: Any, source: str) -> float | Json:
     """A reward, one for each role, or a `score` with the numbers beside it."""
-    if isinstance(found, dict) and "score" in found:
-        found = {name: x for name, x in found.items() if name == "score" or is_metric(x)}
-    return (
-        {str(role): number(x, source) for role, x in found.items()}
-        if isinstance(found, dict)
-        else number(found, source)
-    )
+    if isinstance(returned, dict) and "score" in returned:
+        returned = {name: x for name, x in returned.items() if name == "score" or is_metric(x)}
+    if isinstance(returned, dict):
+        return {str(role): number(reward, source) for role, reward in returned.items()}
+    return number(returned, source)

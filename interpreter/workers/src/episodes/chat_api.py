@@ -22,10 +22,8 @@ class ApiError(Exception):
     """An error response."""
 
     def __init__(self, message: str, param: str | None = None, code: str | None = None, status: int = 400) -> None:
-        self.status, self.body = (
-            status,
-            {"error": {"message": message, "type": "invalid_request_error", "param": param, "code": code}},
-        )
+        self.status = status
+        self.body = {"error": {"message": message, "type": "invalid_request_error", "param": param, "code": code}}
 
 
 def parse_json(text: bytes | str) -> Any:
@@ -35,22 +33,24 @@ def parse_json(text: bytes | str) -> Any:
         json.dumps(value, allow_nan=False, ensure_ascii=False).encode()
     except RecursionError:
         raise ValueError("it is nested too deeply") from None
+
     level = [value]
     for _ in range(MAX_DEPTH):
-        level = [
-            child for x in level if isinstance(x, dict | list) for child in (x.values() if isinstance(x, dict) else x)
+        containers = [
+            item.values() if isinstance(item, dict) else item for item in level if isinstance(item, dict | list)
         ]
+        level = list(itertools.chain.from_iterable(containers))
     if level:
         raise ValueError("it is nested too deeply")
     return value
 
 
-def field(of: Any, path: str, kind: Any, default: Any = ...) -> Any:
+def field(holder: Any, path: str, kind: Any, default: Any = ...) -> Any:
     """The field at the end of `path`, which is required unless it has a default."""
     parent, _, name = path.rpartition(".")
-    if not isinstance(of, dict):
+    if not isinstance(holder, dict):
         raise ApiError(f"'{parent or 'body'}' must be an object.", parent or None, "invalid_type")
-    if (value := of.get(name)) is None:
+    if (value := holder.get(name)) is None:
         if default is ...:
             raise ApiError(f"Missing required parameter: '{path}'.", path, "missing_required_parameter")
         return default
@@ -59,26 +59,29 @@ def field(of: Any, path: str, kind: Any, default: Any = ...) -> Any:
     return value
 
 
-def require(holds: object, path: str, expected: str) -> None:
-    if not holds:
+def require(condition: object, path: str, expected: str) -> None:
+    if not condition:
         raise ApiError(f"Invalid '{path}': expected {expected}.", path, "invalid_value")
 
 
 def read_request(body: Any) -> ChatRequest:
     """Validates the body of a request. The result still has all its messages."""
-    messages, tools = field(body, "messages", list), field(body, "tools", list, [])
+    messages = field(body, "messages", list)
+    tools = field(body, "tools", list, [])
     require(messages, "messages", "at least one message")
     require(field(body, "n", int, 1) == 1, "n", "1; send a request for each answer")
     require(not body.get("functions"), "functions", "none; use 'tools'")
     require(len(field(body, "model", str)) <= MAX_NAME, "model", f"at most {MAX_NAME} characters")
     for at, tool in enumerate(tools):
         field(field(tool, f"tools[{at}].function", dict), f"tools[{at}].function.name", str)
+
     limit = field(body, "max_completion_tokens", int, field(body, "max_tokens", int, None))
     require(
         limit is None or limit > 0,
         "max_tokens" if limit == body.get("max_tokens") else "max_completion_tokens",
         "at least 1",
     )
+
     stop = field(body, "stop", str | list, [])
     stop = [stop] if isinstance(stop, str) else stop
     require(
@@ -86,20 +89,22 @@ def read_request(body: Any) -> ChatRequest:
         "stop",
         "a few short strings",
     )
+
     for flag in ("stream", "parallel_tool_calls", "include_reasoning", "include_stop_str_in_output"):
         field(body, flag, bool, None)
     field(body, "stream_options", dict, None)
+
     variables = {
         "reasoning_effort": field(body, "reasoning_effort", str, None),
         "documents": field(body, "documents", list, None),
         "tools": tools,
     }
     closed = None if field(body, "add_generation_prompt", bool, True) else "closed"
-    called: dict[str, str] = {}
+    call_names: dict[str, str] = {}
     return {
         "role": body["model"],
         "continues": None,
-        "messages": [read_message(message, f"messages[{at}]", called) for at, message in enumerate(messages)],
+        "messages": [read_message(message, f"messages[{at}]", call_names) for at, message in enumerate(messages)],
         "variables": field(body, "chat_template_kwargs", dict, {})
         | {name: value for name, value in variables.items() if value},
         "calls_tools": bool(tools) and body.get("tool_choice") != "none",
@@ -110,32 +115,34 @@ def read_request(body: Any) -> ChatRequest:
     }
 
 
-def read_message(message: Any, path: str, called: dict[str, str]) -> Json:
-    """A message as chat templates take it. `called` collects the names of tool calls by their ids."""
+def read_message(message: Any, path: str, call_names: dict[str, str]) -> Json:
+    """A message as chat templates take it. `call_names` collects the names of tool calls by their ids."""
     role = field(message, f"{path}.role", str)
     require(role in ROLES, f"{path}.role", "one of " + ", ".join(ROLES))
     content = field(message, f"{path}.content", str | list, "" if role == "assistant" else ...)
     if isinstance(content, list):
         content = read_parts(content, f"{path}.content", ("text",))
-    found: Json = {"role": ROLES[role], "content": content}
+    normalized: Json = {"role": ROLES[role], "content": content}
+
     for at, call in enumerate(field(message, f"{path}.tool_calls", list, [])):
-        own = f"{path}.tool_calls[{at}]"
-        function = field(call, f"{own}.function", dict)
-        name = called[field(call, f"{own}.id", str)] = field(function, f"{own}.function.name", str)
-        arguments = field(function, f"{own}.function.arguments", str)
+        call_path = f"{path}.tool_calls[{at}]"
+        function = field(call, f"{call_path}.function", dict)
+        name = call_names[field(call, f"{call_path}.id", str)] = field(function, f"{call_path}.function.name", str)
+        arguments = field(function, f"{call_path}.function.arguments", str)
         with contextlib.suppress(ValueError):
             arguments = parse_json(arguments or "{}")
-        found.setdefault("tool_calls", []).append(
+        normalized.setdefault("tool_calls", []).append(
             {"id": call["id"], "type": "function", "function": {"name": name, "arguments": arguments}}
         )
+
     if thought := next(filter(None, (field(message, f"{path}.{key}", str, None) for key in REASONING)), None):
-        found["reasoning_content"] = thought
+        normalized["reasoning_content"] = thought
     if role == "tool":
-        found["tool_call_id"] = field(message, f"{path}.tool_call_id", str)
-        found["name"] = called.get(found["tool_call_id"], "unknown")
+        normalized["tool_call_id"] = field(message, f"{path}.tool_call_id", str)
+        normalized["name"] = call_names.get(normalized["tool_call_id"], "unknown")
     elif name := field(message, f"{path}.name", str, None):
-        found["name"] = name
-    return found
+        normalized["name"] = name
+    return normalized
 
 
 def read_parts(parts: list[Any], path: str, text_types: tuple[str, ...]) -> str:
@@ -157,24 +164,26 @@ def write_completion(body: Json, request: ChatRequest, answer: Complete, turn: i
     """The response to a request and its body, from the rank's `Completion`."""
     text = answer["message"]["content"]
     keeps_stop = bool(body.get("include_stop_str_in_output"))
-    text = text[
-        : min((text.index(stop) + keeps_stop * len(stop) for stop in request["stop"] if stop in text), default=None)
-    ]
-    message, reason = (
-        {"role": "assistant", "content": text, "refusal": None},
-        "stop" if answer["finished"] else "length",
-    )
+    ends = [text.index(stop) + (len(stop) if keeps_stop else 0) for stop in request["stop"] if stop in text]
+    text = text[: min(ends, default=None)]
+
+    message = {"role": "assistant", "content": text, "refusal": None}
+    reason = "stop" if answer["finished"] else "length"
     if (thought := answer["message"].get("reasoning_content")) and body.get("include_reasoning") is not False:
         message |= dict.fromkeys(REASONING[:2], thought)
-    # As in vLLM, a request for a single call gets the first.
-    for at, call in enumerate(
-        answer["message"].get("tool_calls", [])[: 1 if body.get("parallel_tool_calls") is False else None]
-    ):
+
+    calls = answer["message"].get("tool_calls", [])
+    if body.get("parallel_tool_calls") is False:
+        # As in vLLM, a request for a single call gets the first.
+        calls = calls[:1]
+    for at, call in enumerate(calls):
         # Ids are unique in an episode, and have the nine characters that Mistral's templates require.
-        own = f"c{turn:05}{at:03}" if call["id"].startswith("call") else call["id"]
+        call_id = f"c{turn:05}{at:03}" if call["id"].startswith("call") else call["id"]
         function = call["function"] | {"arguments": json.dumps(call["function"]["arguments"], ensure_ascii=False)}
-        message.setdefault("tool_calls", []).append({"id": own, "type": "function", "function": function})
-        message["content"], reason = text or None, "tool_calls"
+        message.setdefault("tool_calls", []).append({"id": call_id, "type": "function", "function": function})
+        message["content"] = text or None
+        reason = "tool_calls"
+
     usage = {"prompt_tokens": answer["prompt_tokens"], "completion_tokens": answer["completion_tokens"]}
     return {
         "id": f"chatcmpl-{turn}",
@@ -189,9 +198,11 @@ def write_completion(body: Json, request: ChatRequest, answer: Complete, turn: i
 def chunks(completion: Json, options: Json) -> Iterator[Json]:
     """A completion as a stream: the whole message, its finish reason, and the usage if `options` ask for it."""
     (choice,) = completion["choices"]
-    head, delta = completion | {"object": "chat.completion.chunk", "usage": None}, dict(choice["message"])
+    head = completion | {"object": "chat.completion.chunk", "usage": None}
+    delta = dict(choice["message"])
     if "tool_calls" in delta:
         delta["tool_calls"] = [call | {"index": at} for at, call in enumerate(delta["tool_calls"])]
+
     for part, reason in (delta, None), ({}, choice["finish_reason"]):
         yield head | {"choices": [{"index": 0, "delta": part, "logprobs": None, "finish_reason": reason}]}
     if options.get("include_usage"):

@@ -27,7 +27,8 @@ class ChatServer:
 
     def __init__(self) -> None:
         self.socket = socket.create_server(("127.0.0.1", 0), backlog=1024)
-        self.url, self.key = f"http://127.0.0.1:{self.socket.getsockname()[1]}/v1", "sk-" + secrets.token_hex(24)
+        self.url = f"http://127.0.0.1:{self.socket.getsockname()[1]}/v1"
+        self.key = "sk-" + secrets.token_hex(24)
         # Clients open connections before they need them, so one is read only when it has data.
         self.waiting = selectors.PollSelector()
         self.waiting.register(self.socket, selectors.EVENT_READ, self.socket)
@@ -49,13 +50,14 @@ class ChatServer:
             if ready == [self.socket]:
                 connection = self.socket.accept()[0]
                 self.waiting.register(connection, selectors.EVENT_READ, connection)
-            if not (connections := [own for own in ready if own is not self.socket]):
+            if not (connections := [peer for peer in ready if peer is not self.socket]):
                 return None
             exchange = Exchange(self.waiting.unregister(connections[0]).data, self)
         except OSError as error:
             if error.errno in EXHAUSTED:
                 raise
             return None
+
         if exchange.wants_completion:
             return exchange
         exchange.close()
@@ -73,12 +75,13 @@ class Exchange(BaseHTTPRequestHandler):
     def __init__(self, connection: socket.socket, owner: ChatServer) -> None:
         self.request = connection
         self.owner = owner
-        # The body as that of a chat completion, and as it came if that was to the Responses API.
+        # The body in the form of chat completions, and the original if it came through the Responses API.
         self.body: Json = {}
         self.responses_body: Json = {}
         self.has_headers = False
         self.is_reset = False
         self.wants_completion = False
+
         self.setup()
         self.handle_one_request()
 
@@ -92,12 +95,13 @@ class Exchange(BaseHTTPRequestHandler):
         else:
             parts = [*map(json.dumps, chunks(completion, self.body.get("stream_options") or {})), "[DONE]"]
             text = "".join(f"data: {part}\n\n" for part in parts)
+
         self.respond(200, text)
         with contextlib.suppress(OSError):
             self.connection.shutdown(socket.SHUT_WR)
 
     def keep_waiting(self) -> None:
-        """Sends what a client skips, which restarts its read timeout. The request can no longer be refused."""
+        """Sends padding that a client ignores, which restarts its read timeout. The request can no longer be refused."""
         if self.client_state() != "open":
             return
         with contextlib.suppress(OSError):
@@ -122,6 +126,7 @@ class Exchange(BaseHTTPRequestHandler):
         self.is_reset = self.is_reset or bool(self.connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR))
         if self.is_reset:
             return "reset"
+
         self.connection.settimeout(0)
         try:
             return "open" if self.connection.recv(1, socket.MSG_PEEK) else "closed"
@@ -151,6 +156,7 @@ class Exchange(BaseHTTPRequestHandler):
             raise ApiError(
                 "Incorrect API key: each episode has its own, in OPENAI_API_KEY.", code="invalid_api_key", status=401
             )
+
         model = {"id": "policy", "object": "model", "created": 0, "owned_by": "rlhf"}
         match self.command, [part for part in self.path.partition("?")[0].split("/") if part]:
             case "POST", ["v1", "chat", "completions" as api] | ["v1", "responses" as api]:
@@ -176,26 +182,27 @@ class Exchange(BaseHTTPRequestHandler):
 
     def read_body(self) -> bytes:
         """Reads all of the body, even one that is too large: a client that cannot finish sending sees no response."""
-        body, is_chunked = bytearray(), "chunked" in self.headers.get("Transfer-Encoding", "").lower()
+        body = bytearray()
+        is_chunked = "chunked" in self.headers.get("Transfer-Encoding", "").lower()
         try:
-            while (
-                left := int(self.rfile.readline(80).split(b";")[0], 16)
-                if is_chunked
-                else int(self.headers.get("Content-Length", 0))
-            ):
-                while left > 0 and (part := self.rfile.read(min(left, 1 << 20))):
-                    left -= len(part)
+            while remaining := self.read_chunk_size() if is_chunked else int(self.headers.get("Content-Length", 0)):
+                while remaining > 0 and (part := self.rfile.read(min(remaining, 1 << 20))):
+                    remaining -= len(part)
                     body += part if len(body) <= MAX_BODY_BYTES else b""
                 if not is_chunked:
                     break
-                self.rfile.readline(2)
+                self.rfile.readline(len(b"\r\n"))
         except ValueError:
             raise ApiError("The length of the body is not a number.") from None
+
         if is_chunked:
-            self.rfile.readline(2)
+            self.rfile.readline(len(b"\r\n"))
         if len(body) > MAX_BODY_BYTES:
             raise ApiError(f"The body exceeds {MAX_BODY_BYTES >> 20} MiB.", code="request_too_large", status=413)
         return bytes(body)
+
+    def read_chunk_size(self) -> int:
+        return int(self.rfile.readline(80).split(b";")[0], 16)
 
     def respond(self, status: int, text: str) -> None:
         try:

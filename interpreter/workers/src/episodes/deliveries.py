@@ -45,7 +45,7 @@ class Deliveries:
             self.missed.append(Delivery(exchange, completion, is_late))
 
     def is_late(self) -> bool:
-        """Ask after writing an answer: a busy machine may suspend this process halfway."""
+        """Whether the client may have waited long. Call it after writing, during which this process may be suspended."""
         return time.monotonic() - self.idle_at > CANCEL_SECONDS
 
     def answer_retry(self, exchange: Exchange) -> bool:
@@ -54,6 +54,7 @@ class Deliveries:
         earlier = next((missed for missed in self.missed if missed.exchange.chat == exchange.chat), None)
         if earlier:
             self.missed.remove(earlier)
+
         completion = earlier.completion if earlier else None
         if is_settled := bool(completion) or exchange.client_state() != "open":
             self.send(exchange, completion)
@@ -65,6 +66,7 @@ class Deliveries:
         return any(missed.is_late for missed in self.missed)
 
     def update(self) -> None:
+        """Closes the connections that clients have left, and records the answers that they did not read."""
         for delivery in list(self.sent):
             if (state := delivery.exchange.client_state()) != "open":
                 self.sent.remove(delivery)

@@ -32,10 +32,11 @@ def send(channel: socket.socket, message: Request | Reply) -> None:
 
 def work(channel: socket.socket, target: Target, source: Any) -> NoReturn:
     """Serves requests until one fails. `source` is None if the file is not imported yet."""
-    own, adapter = os.getpid(), Adapter([])
+    worker_pid = os.getpid()
+    adapter = Adapter([])
 
     def stop(*_: Any) -> None:
-        if os.getpid() != own:
+        if os.getpid() != worker_pid:
             os._exit(1)
         raise Stopped
 
@@ -44,6 +45,7 @@ def work(channel: socket.socket, target: Target, source: Any) -> NoReturn:
         received_signals.clear()
         # A fork reseeds `random` from the system.
         seed_generators(0)
+
         if not target["is_agent"]:
             asyncio.set_event_loop(asyncio.new_event_loop())
         if target["is_agent"]:
@@ -53,9 +55,11 @@ def work(channel: socket.socket, target: Target, source: Any) -> NoReturn:
         else:
             source = load_environment(target) if source is None else source
             adapter = ScoredAdapter(source, target) if isinstance(source, ScoredSource) else adapter_for(source, target)
+
         if adapter.closes:
             signal.signal(signal.SIGHUP, stop)
         send(channel, {"ready": True, "closes": adapter.closes})
+
         for line in channel.makefile("rb"):
             request: Request = load_with_images(
                 line, as_data_uri if target["is_agent"] or target["url"] else as_pillow_image
@@ -63,17 +67,18 @@ def work(channel: socket.socket, target: Target, source: Any) -> NoReturn:
             if request["do"] == "hold":
                 adapter.hold()
                 continue
-            found = answer(adapter, request)
-            if os.getpid() != own:  # A tool has forked, and this is its child.
+
+            reply = answer(adapter, request)
+            if os.getpid() != worker_pid:  # A tool has forked, and this is its child.
                 break
             check_signals()
-            send(channel, found | {"hidden": take_hidden_reads()})
+            send(channel, reply | {"hidden": take_hidden_reads()})
     except BaseException as raised:  # noqa: BLE001
-        if os.getpid() == own:
+        if os.getpid() == worker_pid:
             send(channel, {"error": failure(raised, target["file"]), "hidden": take_hidden_reads()})
     finally:
         try:
-            if os.getpid() == own:
+            if os.getpid() == worker_pid:
                 signal.signal(signal.SIGHUP, signal.SIG_IGN)
                 adapter.close()
         except Exception:  # noqa: BLE001
@@ -88,6 +93,7 @@ def answer(adapter: Adapter, request: Request) -> Reply:
         return tools | {"has_state": adapter.has_state, "closes": adapter.closes, "warnings": adapter.warnings()}
     if isinstance(adapter, AgentAdapter):
         return adapter.answer(request)
+
     warnings = []
     if request["do"] == "reset":
         if request["is_first"] and isinstance(adapter, OpenEnvAdapter):
@@ -95,21 +101,21 @@ def answer(adapter: Adapter, request: Request) -> Reply:
         # A signal between two turns may have ended a process of the episode; one before `reset` has not.
         received_signals.clear()
         seed_generators(request["seed"])
-        found = StepResult([adapter.reset(request["arguments"], request["seed"])])
+        step = StepResult([adapter.reset(request["arguments"], request["seed"])])
     elif request["do"] == "turn":
         adapter.is_last_try = request["is_last_try"]
-        found = adapter.turn(request["text"], request["calls"])
+        step = adapter.turn(request["text"], request["calls"])
     elif isinstance(adapter, ScoredAdapter):
-        found = adapter.score(request)
+        step = adapter.score(request)
     else:
-        found = StepResult([], adapter.final_reward())
+        step = StepResult([], adapter.final_reward())
 
     return {
-        "observations": [truncated(text, MAX_CHARS) for text in found.observations],
-        "reward": found.reward,
-        "done": found.done,
-        "truncated": found.truncated,
-        "lists": found.lists,
-        "metrics": found.metrics,
+        "observations": [truncated(text, MAX_CHARS) for text in step.observations],
+        "reward": step.reward,
+        "done": step.done,
+        "truncated": step.truncated,
+        "lists": step.lists,
+        "metrics": step.metrics,
         "warnings": warnings,
     }

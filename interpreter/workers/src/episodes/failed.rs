@@ -57,6 +57,7 @@ impl Environment {
             );
             return Err(Box::new(self.diagnostic(place, failed, &help)));
         }
+
         let message = format!("`{}` lost the episode of {place}: {}", self.declared.name, failed.what());
         let help = "such episodes are sampled again from their start. Only code that is deterministic given its seed continues exactly";
         self.warnings.push(Diagnostic::warning(Code::EpisodeRepeated, self.declared.span, message).help(help));
@@ -85,18 +86,24 @@ impl Environment {
         let Some((place, first)) = failures.first() else {
             return Ok(None);
         };
-        let all = self.counts.without_success().filter(|_| self.has_state && first.cause() != Cause::Unasked);
-        let all = all.map(|n| format!("all {n} episodes so far"));
-        if let Some(all) = all.or(self.counts.long_streak().map(|n| format!("all episodes of {n} batches in a row"))) {
-            let help = format!("{all} have failed; the model cannot learn from `otherwise` alone");
+
+        let never_succeeded =
+            self.counts.without_success().filter(|_| self.has_state && first.cause() != Cause::Unasked);
+        let extent = match never_succeeded {
+            Some(count) => Some(format!("all {count} episodes so far")),
+            None => self.counts.long_streak().map(|count| format!("all episodes of {count} batches in a row")),
+        };
+        if let Some(extent) = extent {
+            let help = format!("{extent} have failed; the model cannot learn from `otherwise` alone");
             return Err(Box::new(self.diagnostic(place, first, &help)));
         }
-        let then = match first.cause() {
+
+        let consequence = match first.cause() {
             Cause::Unasked => "one without a turn gets the mean reward of its group",
             _ if self.has_state => "they ended with the reward of `otherwise`",
             _ => "the model was shown the error",
         };
-        let help = format!("{} of {episodes} episodes had a failure; {then}", failures.len());
+        let help = format!("{} of {episodes} episodes had a failure; {consequence}", failures.len());
         Ok(self.counts.is_warning_due().then(|| self.diagnostic(place, first, &help)))
     }
 

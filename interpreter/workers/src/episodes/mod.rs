@@ -62,8 +62,9 @@ pub struct StepResult {
     pub done: bool,
     /// Whether the environment has ended the episode at a limit of its own, or an agent has given up at one of the run.
     pub truncated: bool,
-    /// Of an agent: its next request, or when it is done, any rewards by role.
+    /// An agent's next request.
     pub request: Option<Box<ChatRequest>>,
+    /// The final rewards of an agent that gives one per role.
     pub role_rewards: BTreeMap<String, f64>,
     /// Beside each observation, the tool's result if that is a list. A log has only the observations.
     #[serde(skip_serializing)]
@@ -96,7 +97,10 @@ pub struct Environment {
     /// Warnings that have not been shown yet.
     pub warnings: Vec<Diagnostic>,
     supervisor: Supervisor,
-    restart: (RewardUse, PathBuf, Python),
+    /// The arguments with which a dead supervisor is started again.
+    reward_use: RewardUse,
+    program_folder: PathBuf,
+    python: Python,
     slots: Vec<Option<Slot>>,
     /// The slots with a request in flight, and those whose request is delayed until a time.
     in_flight: BTreeSet<usize>,
@@ -125,9 +129,11 @@ impl Environment {
             tools: reply.tools,
             schemas: reply.schemas,
             has_state: reply.has_state,
-            warnings: reply.warnings.iter().map(|w| w.about(declared)).collect(),
+            warnings: reply.warnings.iter().map(|warning| warning.about(declared)).collect(),
             supervisor,
-            restart: (rewards, base.into(), python.clone()),
+            reward_use: rewards,
+            program_folder: base.into(),
+            python: python.clone(),
             slots: vec![],
             in_flight: BTreeSet::new(),
             paused: BTreeMap::new(),
@@ -144,9 +150,11 @@ impl Environment {
     pub fn submit(&mut self, episode: usize, request: &Request) {
         let is_first = self.slots.is_empty();
         let slot = self.claim(episode);
+
         let mut message = json!(request);
         message["needs_state"] = (self.has_state && !matches!(request, Request::Reset { .. })).into();
         message["is_first"] = is_first.into();
+
         let has_state = self.has_state;
         self.slots[slot].get_or_insert_with(|| Slot::new(episode, has_state)).begin(message);
         self.send(slot);
@@ -183,8 +191,8 @@ impl Environment {
 
     /// Frees the slot of a finished episode.
     pub fn release(&mut self, episode: usize) {
-        let left = self.slot(Some(episode)).and_then(|slot| self.slots[slot].take());
-        if let Some(slot) = left.filter(|slot| !slot.has_failed && slot.played.len() > 1) {
+        let released = self.slot(Some(episode)).and_then(|slot| self.slots[slot].take());
+        if let Some(slot) = released.filter(|slot| !slot.has_failed && slot.played.len() > 1) {
             let images = slot.played.iter().flat_map(|(request, _)| reference::images_in(request));
             self.probe_images = images.flat_map(store::get).collect();
             self.probe = Some(Arc::new(slot.played));
@@ -194,7 +202,8 @@ impl Environment {
     /// Returns all available results, waiting at most `within` for the first. Restarts a dead supervisor, and replays episodes that
     /// an outage interrupted: R403 if it lasts longer than `timeout`.
     pub fn poll(&mut self, within: Duration) -> Result<Vec<EpisodeResult>> {
-        let (mut results, start) = (vec![], Instant::now());
+        let mut results = vec![];
+        let start = Instant::now();
         loop {
             let now = Instant::now();
             while let Some((&slot, _)) = self.paused.iter().find(|(_, time)| **time <= now) {
@@ -205,44 +214,48 @@ impl Environment {
             if let Some(why) = self.supervisor.lost_image.take() {
                 return Err(Diagnostic::error(Code::InvalidImage, self.declared.span, why).into());
             }
+
+            // A wait that has its own time limit counts as progress for the watchdog.
             if !self.paused.is_empty() || !self.in_flight.is_empty() && self.declared.timeout.is_some() {
                 advance();
             }
-            let left = if results.is_empty() { within.saturating_sub(now - start) } else { Duration::ZERO };
+            let remaining = if results.is_empty() { within.saturating_sub(now - start) } else { Duration::ZERO };
             let pauses = self.paused.values().map(|time| *time - now);
-            let received = self.supervisor.receive(pauses.fold(left.min(PULSE), Duration::min));
+            let received = self.supervisor.receive(pauses.fold(remaining.min(PULSE), Duration::min));
             if is_cancelled() || is_stopping() && (received.is_err() || !self.paused.is_empty()) {
                 return Err(interrupted(&self.declared));
             }
+
             match received {
-                Ok(None) if left.is_zero() => return Ok(results),
+                Ok(None) if remaining.is_zero() => return Ok(results),
                 Ok(None) => {}
-                Ok(Some(mut answer)) => {
-                    hidden_variables::warn(&self.declared, &answer.hidden);
-                    if let Some(failure) = answer.error.as_mut().filter(|_| self.installation.is_broken(&answer.stderr))
+                Ok(Some(mut reply)) => {
+                    hidden_variables::warn(&self.declared, &reply.hidden);
+                    if let Some(failure) = &mut reply.error
+                        && self.installation.is_broken(&reply.stderr)
                     {
                         failure.cause = Cause::Installation;
-                        failure.trace = answer.stderr.lines().last().unwrap_or_default().into();
+                        failure.trace = reply.stderr.lines().last().unwrap_or_default().into();
                     }
 
-                    let warnings = answer.warnings.iter();
-                    self.warnings.extend(warnings.map(|w| w.about(&self.declared)));
-                    let result = answer.error.map_or(Ok(answer.outcome), Err);
-                    results.extend(self.on_reply(answer.slot, result)?);
+                    let warnings = reply.warnings.iter();
+                    self.warnings.extend(warnings.map(|warning| warning.about(&self.declared)));
+                    let result = reply.error.map_or(Ok(reply.outcome), Err);
+                    results.extend(self.on_reply(reply.slot, result)?);
                 }
                 Err(failure) => {
                     for slot in self.in_flight.clone() {
                         results.extend(self.on_reply(slot, Err(failure.clone()))?);
                     }
                     self.admission.live.clear();
-                    let (rewards, base, python) = &self.restart;
-                    self.supervisor = Supervisor::start(&self.declared, *rewards, base, python)?.0;
+                    self.supervisor =
+                        Supervisor::start(&self.declared, self.reward_use, &self.program_folder, &self.python)?.0;
                 }
             }
         }
     }
 
-    /// The slot of an episode, which for a new one is free.
+    /// The slot of an open episode, or a free slot for a new one.
     fn claim(&mut self, episode: usize) -> usize {
         let slot = self.slot(Some(episode)).or(self.slot(None)).unwrap_or(self.slots.len());
         self.slots.resize_with(self.slots.len().max(slot + 1), || None);
@@ -266,6 +279,7 @@ impl Environment {
                 self.send(next);
                 continue;
             }
+
             let spare =
                 self.admission.live.iter().filter(|at| self.slots[**at].as_ref().is_none_or(|slot| slot.is_suspended));
             let Some(&retired) = spare.min_by_key(|at| self.slots[**at].as_ref().map(|slot| slot.played.len())) else {
@@ -284,12 +298,14 @@ impl Environment {
             self.admission.waiting.push_back(slot);
             return self.admit();
         }
+
         let Some(mut message) = self.slots[slot].as_mut().map(|slot| slot.request(&self.outage)) else {
             return;
         };
         if let Some(text) = message.get_mut("text").filter(|_| self.declared.reads_answers()) {
             keep_answer(text);
         }
+
         message["slot"] = slot.into();
         self.in_flight.insert(slot);
         self.supervisor.send(&message);
@@ -299,24 +315,27 @@ impl Environment {
     fn on_reply(
         &mut self,
         index: usize,
-        answer: std::result::Result<StepResult, Failure>,
+        reply: std::result::Result<StepResult, Failure>,
     ) -> Result<Option<EpisodeResult>> {
         // A server that other clients fill is waited for; one that this run fills alone would never recover.
-        let max_sessions = answer.as_ref().err().and_then(|f| f.max_sessions);
+        let max_sessions = reply.as_ref().err().and_then(|f| f.max_sessions);
         if let Some(limit) = max_sessions.filter(|limit| *limit < self.slots.len()) {
-            let (name, needed) = (&self.declared.name, self.slots.len());
+            let name = &self.declared.name;
+            let needed = self.slots.len();
             let message = format!("`{name}` needs {needed} sessions, and its server allows {limit}");
             let help = format!("set `workers:` to {limit} or less, or raise the server's `max_concurrent_envs`");
             return Err(Box::new(Diagnostic::error(Code::EnvironmentFailed, self.declared.span, message).help(help)));
         }
+
         let was_asked = self.in_flight.remove(&index);
         let Some(Some(slot)) = self.slots.get_mut(index).filter(|_| was_asked) else {
             return Ok(None);
         };
-        if answer.is_err() && is_stopping() {
+        if reply.is_err() && is_stopping() {
             return Err(interrupted(&self.declared));
         }
-        if let Err(failure) = &answer {
+
+        if let Err(failure) = &reply {
             if failure.cause == Cause::Installation {
                 return Err(self.installation_error(failure));
             }
@@ -335,7 +354,8 @@ impl Environment {
                 return Ok(None);
             }
         }
-        Ok(match slot.on_reply(answer, self.probe.as_ref(), &self.outage)? {
+
+        Ok(match slot.on_reply(reply, self.probe.as_ref(), &self.outage)? {
             Action::Done(result) => Some((slot.episode, result)),
             Action::Send(time) => {
                 self.paused.insert(index, time);

@@ -29,11 +29,12 @@ class Transcript:
             return as_text(observation)
         if self.show:
             observation = {self.show: field(observation, self.show)}
+
         texts = {name: as_text(value) for name, value in observation.items() if name not in HIDDEN or self.show}
         fields = without_copies({name: text for name, text in texts.items() if text.strip()})
-        news = {name: new_lines(self.last.get(name, ""), text) for name, text in fields.items()}
+        additions = {name: new_lines(self.last.get(name, ""), text) for name, text in fields.items()}
         self.last |= fields
-        return "\n".join(text if len(news) == 1 else f"{name}: {text}" for name, text in news.items())
+        return "\n".join(text if len(additions) == 1 else f"{name}: {text}" for name, text in additions.items())
 
 
 def as_text(value: Any) -> str:
@@ -57,10 +58,12 @@ def plain(value: Any, depth: int = 1000) -> Any:
         raise RecursionError
     if value is None or isinstance(value, str | int | float):
         return value
+
     # A part with a URL, such as a search result, stays data.
     with contextlib.suppress(InterfaceError):
         if (shown := with_images(value)) is not None:
             return shown
+
     for method in ("model_dump", "_asdict", "tolist"):
         if hasattr(value, method):
             return plain(getattr(value, method)(), depth - 1)
@@ -125,7 +128,7 @@ def attributes(value: Any) -> dict[str, Any] | None:
     if any("__str__" in vars(base) for base in type(value).__mro__[:-1]):
         return None
     if dataclasses.is_dataclass(value):
-        return {one.name: getattr(value, one.name, None) for one in dataclasses.fields(value)}
+        return {member.name: getattr(value, member.name, None) for member in dataclasses.fields(value)}
     return {name: item for name, item in getattr(value, "__dict__", {}).items() if not name.startswith("_")} or None
 
 

@@ -17,7 +17,8 @@ from .protocol import EnvironmentWarning, ToolCall
 from .tool_schema import tool
 
 # Connection timeout in seconds, and size limit of a reply in bytes.
-CONNECT_TIMEOUT, MAX_REPLY_BYTES = 20, 16 << 20
+CONNECT_TIMEOUT = 20
+MAX_REPLY_BYTES = 16 << 20
 # Turns of the trial episodes, which number-guessing and word games accept.
 TRIAL_TURNS = ("[7]", "[crane]", "13")
 
@@ -32,8 +33,10 @@ class OpenEnvAdapter(Adapter):
     has_state = closes = True
 
     def __init__(self, url: str, secrets: list[str], show: str | None) -> None:
-        self.url, self.transcript = url.rstrip("/"), Transcript(show)
+        self.url = url.rstrip("/")
+        self.transcript = Transcript(show)
         self.headers = {"Authorization": f"Bearer {os.environ[secrets[0]].strip()}"} if secrets else {}
+
         request = urllib.request.Request(f"{self.url}/schema")
         for header in self.headers.items():
             request.add_unredirected_header(*header)
@@ -44,16 +47,18 @@ class OpenEnvAdapter(Adapter):
             raise InterfaceError(f"no OpenEnv server answers: {getattr(raised, 'reason', raised)}") from None
         except (ValueError, KeyError, TypeError):
             raise InterfaceError("`/schema` did not return an OpenEnv schema") from None
+
         self.connect()
         fields = {name: field for name, field in action.get("properties", {}).items() if name != "metadata"}
-        needed = action.get("required") or list(fields)
+        required = action.get("required") or list(fields)
         self.is_mcp = "tool_name" in fields
         if self.is_mcp:
             self.ask("reset", {})
             listed = self.ask("step", {"type": "list_tools"})["observation"]["tools"]
-            self.tools = [tool(one["name"], one["description"], one["input_schema"]) for one in listed]
-        elif len(needed) == 1 and fields[needed[0]].get("type") == "string" and "enum" not in fields[needed[0]]:
-            self.tools, self.field = [], needed[0]
+            self.tools = [tool(entry["name"], entry["description"], entry["input_schema"]) for entry in listed]
+        elif len(required) == 1 and fields[required[0]].get("type") == "string" and "enum" not in fields[required[0]]:
+            self.tools = []
+            self.field = required[0]
         else:
             self.tools = [tool("act", action.pop("description", "Takes an action."), action | {"properties": fields})]
 
@@ -83,17 +88,21 @@ class OpenEnvAdapter(Adapter):
     def try_seed(self, arguments: Json) -> list[EnvironmentWarning]:
         """Tests the seeding: plays one seed three times, the last in a new session. A failure gives no warning."""
         try:
-            first, again = self.trial(arguments), self.trial(arguments)
+            first = self.trial(arguments)
+            second = self.trial(arguments)
             self.close()
             self.connect()
-            plays = [first, again, self.trial(arguments)]
+            plays = [first, second, self.trial(arguments)]
         except Exception:  # noqa: BLE001
             self.close()
             return []
-        unlike = [part for part in first if any(play[part] != first[part] for play in plays)]
+
+        differences = [part for part in first if any(play[part] != first[part] for play in plays)]
         advice = "the episodes of a group differ, so their mean reward is not a valid baseline, and runs are not reproducible"
         return (
-            [{"code": "R407", "message": f"ignores its seed: {unlike[0]} differed", "help": advice}] if unlike else []
+            [{"code": "R407", "message": f"ignores its seed: {differences[0]} differed", "help": advice}]
+            if differences
+            else []
         )
 
     def trial(self, arguments: Json) -> Json:
@@ -102,6 +111,7 @@ class OpenEnvAdapter(Adapter):
             state = without_ids(self.ask("state", {}))
         except InterfaceError:
             state = None
+
         replies: list[StepResult] = []
         for text in () if self.tools else TRIAL_TURNS:
             if not replies or not replies[-1].done:
@@ -115,22 +125,25 @@ class OpenEnvAdapter(Adapter):
             self.socket.send(json.dumps({"type": kind, "data": data}))
         except ConnectionClosed:
             pass  # A server sends its reason before it disconnects.
-        answer = json.loads(self.socket.recv())
-        if answer["type"] != "error":
-            return answer["data"]
-        message, code = answer["data"].get("message"), answer["data"].get("code")
+        reply = json.loads(self.socket.recv())
+        if reply["type"] != "error":
+            return reply["data"]
+
+        message = reply["data"].get("message")
+        code = reply["data"].get("code")
         if code == "VALIDATION_ERROR":
-            raise InvalidAction(f"{message}: {answer['data'].get('errors')}")
+            raise InvalidAction(f"{message}: {reply['data'].get('errors')}")
         if code == "CAPACITY_REACHED":
             raise InterfaceError(
-                f"the server says: {message} `workers:` limits the sessions", answer["data"].get("max_sessions")
+                f"the server says: {message} `workers:` limits the sessions", reply["data"].get("max_sessions")
             )
         raise InterfaceError(f"the server says: {message}")
 
     def reset(self, arguments: Json, seed: int) -> str:
         from websockets.exceptions import ConnectionClosed
 
-        data, self.transcript = {"seed": seed} | arguments, Transcript(self.transcript.show)
+        data = {"seed": seed} | arguments
+        self.transcript = Transcript(self.transcript.show)
         try:
             return self.transcript.text(self.ask("reset", data)["observation"])
         except ConnectionClosed:  # It was idle while the model trained.
@@ -140,26 +153,29 @@ class OpenEnvAdapter(Adapter):
     def turn(self, text: str, calls: list[ToolCall]) -> StepResult:
         if not self.tools:
             return self.act({self.field: text})
+
         total = StepResult([])
         for call in calls:
-            if total.done or all(call["name"] != one["function"]["name"] for one in self.tools):
+            if total.done or all(call["name"] != schema["function"]["name"] for schema in self.tools):
                 total.observations.append(
                     error("The episode has ended." if total.done else f"Tool {call['name']} not found.")
                 )
                 continue
+
             mcp = {"type": "call_tool", "tool_name": call["name"], "arguments": call["arguments"]}
-            one = self.act(mcp if self.is_mcp else call["arguments"])
-            total = StepResult(total.observations + one.observations, total.reward + one.reward, one.done)
+            step = self.act(mcp if self.is_mcp else call["arguments"])
+            total = StepResult(total.observations + step.observations, total.reward + step.reward, step.done)
         return total
 
     def act(self, action: Json) -> StepResult:
         try:
-            answer = self.ask("step", action)
+            reply = self.ask("step", action)
         except InvalidAction as raised:
             return StepResult([error(str(raised))])
-        return step_result(
-            answer | {"observation": tool_result(answer["observation"])} if self.is_mcp else answer, self.transcript
-        )
+
+        if self.is_mcp:
+            reply |= {"observation": tool_result(reply["observation"])}
+        return step_result(reply, self.transcript)
 
     def final_reward(self) -> float:
         return 0.0
@@ -181,6 +197,7 @@ def content_text(block: Json) -> str:
         return str(content["text"])
     if block.get("type") == "resource_link":
         return str(block["uri"])
+
     media_type = content.get("mimeType") or block.get("type")
     if not str(media_type).startswith("image"):
         raise InterfaceError(f"a tool returned content of the type `{media_type}`; only text and images are supported")

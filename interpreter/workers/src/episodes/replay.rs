@@ -86,8 +86,11 @@ impl Slot {
         if request["do"] == "reset" {
             self.played.clear();
         }
-        (self.request, self.phase, self.failure) = (request, Phase::Live, None);
-        (self.tries, self.pauses) = (0, 0);
+        self.request = request;
+        self.phase = Phase::Live;
+        self.failure = None;
+        self.tries = 0;
+        self.pauses = 0;
         if std::mem::take(&mut self.is_restored) {
             self.replay_from(0);
         }
@@ -111,12 +114,12 @@ impl Slot {
     /// Handles the worker's reply. R403 if an outage lasts too long.
     pub fn on_reply(
         &mut self,
-        answer: std::result::Result<StepResult, Failure>,
+        reply: std::result::Result<StepResult, Failure>,
         probe: Option<&Arc<EpisodeLog>>,
         outage: &Outage,
     ) -> Result<Action> {
-        let now = Action::Send(Instant::now());
-        match (std::mem::replace(&mut self.phase, Phase::Live), answer) {
+        let send_now = Action::Send(Instant::now());
+        match (std::mem::replace(&mut self.phase, Phase::Live), reply) {
             (Phase::Live, Ok(outcome)) => {
                 outage.end();
                 if self.failure.as_ref().is_some_and(|failure| failure.cause == Cause::Transient)
@@ -127,12 +130,13 @@ impl Slot {
                 self.played.push((self.request.take(), logged(&outcome)));
                 Ok(Action::Done(Ok(outcome)))
             }
+
             (Phase::Replay(at), Ok(outcome)) if logged(&outcome) == logged(&self.played[at].1) => {
                 self.replay_from(at + 1);
-                Ok(now)
+                Ok(send_now)
             }
             (Phase::Replay(_), Ok(_)) => Ok(self.lose()),
-            // The same request has succeeded before, as a `mkdir` does only once.
+            // A request that succeeded before now fails, as a second `mkdir` would.
             (Phase::Replay(_), Err(failure)) if failure.cause < Cause::Transient && self.failure.is_none() => {
                 self.failure = Some(Failure { cause: Cause::Diverged, ..failure });
                 Ok(self.lose())
@@ -148,12 +152,13 @@ impl Slot {
                 self.replay_from(0);
                 self.wait(&failure, outage)
             }
+
             (Phase::Probe(probe, at), Ok(outcome)) => {
                 // The recorded answers do not fit an agent that asks something else.
                 let has_ended = outcome.done || outcome.truncated || logged(&outcome).request != probe[at].1.request;
                 if at + 1 < probe.len() && !has_ended {
                     self.phase = Phase::Probe(probe, at + 1);
-                    return Ok(now);
+                    return Ok(send_now);
                 }
                 outage.end();
                 Ok(self.count_try(outage))
@@ -165,9 +170,12 @@ impl Slot {
                 self.phase = Phase::Probe(probe.cloned().unwrap_or(played), 0);
                 self.wait(&failure, outage)
             }
+
             (_, Err(failure)) => {
                 self.failure = Some(failure.clone());
-                self.retried.extend(Some(failure.cause).filter(|cause| *cause >= Cause::Transient));
+                if failure.cause >= Cause::Transient {
+                    self.retried.insert(failure.cause);
+                }
                 match (failure.cause, probe) {
                     (cause, _) if cause.is_outage() => {
                         self.replay_from(0);
@@ -178,7 +186,7 @@ impl Slot {
                     (Cause::Transient, _) if self.tries + TRIES < outage.max_tries(TRIES) => Ok(self.count_try(outage)),
                     (_, Some(probe)) => {
                         self.phase = Phase::Probe(probe.clone(), 0);
-                        Ok(now)
+                        Ok(send_now)
                     }
                 }
             }
@@ -207,20 +215,22 @@ impl Slot {
     /// Counts a failure that is not known to be an outage; the last allowed one fails the episode.
     fn count_try(&mut self, outage: &Outage) -> Action {
         self.tries += 1;
-        let needed = match self.failure.as_ref().map(|failure| failure.cause) {
+        let max_tries = match self.failure.as_ref().map(|failure| failure.cause) {
             Some(Cause::Transient) => outage.max_tries(TRIES),
             Some(Cause::Undelivered) if self.tries >= TRIES => return self.lose(),
             Some(Cause::Undelivered) => TRIES,
             _ if self.pauses > 0 => 2,
             _ => 1,
         };
-        if self.tries >= needed {
+
+        if self.tries >= max_tries {
             self.has_failed = true;
             return Action::Done(Err(EpisodeFailure {
                 failure: self.failure.take().unwrap_or_default(),
                 is_lost: false,
             }));
         }
+
         self.replay_from(0);
         Action::Send(Instant::now() + outage.pause((self.tries - 1).min(TRIES)))
     }
@@ -237,7 +247,7 @@ impl Slot {
     }
 }
 
-/// A result as a log has it.
+/// A result without the fields that a replay need not repeat.
 fn logged(result: &StepResult) -> StepResult {
     let mut logged = StepResult { lists: vec![], ..result.clone() };
     if let Some(request) = &mut logged.request {

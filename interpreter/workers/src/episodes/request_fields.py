@@ -1,4 +1,4 @@
-"""The decision on each field of OpenAI's and vLLM's requests. One that is not listed here is named in R410."""
+"""Which fields of OpenAI's and vLLM's requests are followed or harmless. R410 warns of all others."""
 
 from ..process.protocol import Json
 
@@ -12,7 +12,7 @@ HARMLESS = {
     "user", "metadata", "store", "service_tier", "safety_identifier", "prediction", "prompt_cache_key", "prompt_cache_options",
     "prompt_cache_retention", "storage_routing", "priority", "request_id", "session_id", "cache_salt", "stream_interval",
 }  # fmt: skip
-# The values with which other fields ask for nothing, beside null and empty lists and objects.
+# The values that switch an unsupported field off, as null, `[]` and `{}` also do.
 NEUTRAL: Json = {
     **dict.fromkeys(["frequency_penalty", "presence_penalty", "top_logprobs", "min_tokens"], (0,)),
     **dict.fromkeys(["repetition_penalty", "length_penalty"], (1,)),
@@ -48,16 +48,17 @@ MAX_NAME = 256
 
 def ignored_fields(body: Json) -> Json:
     """The fields of a valid request that have no effect. Numbers are kept, since the program's options may equal them."""
-    found = {name: value for name, value in body.items() if name not in FOLLOWED and name not in HARMLESS}
-    found |= {
+    ignored = {name: value for name, value in body.items() if name not in FOLLOWED and name not in HARMLESS}
+    ignored |= {
         f"messages[].{key}": value
         for message in body["messages"]
         for key, value in message.items()
         if value and key not in MESSAGE_KEYS
     }
     if any(tool["function"].get("strict") for tool in body.get("tools") or []):
-        found["tools[].strict"] = True
-    names = sorted(name for name, value in found.items() if value not in (None, [], {}, *NEUTRAL.get(name, ())))
+        ignored["tools[].strict"] = True
+
+    names = sorted(name for name, value in ignored.items() if value not in (None, [], {}, *NEUTRAL.get(name, ())))
     return {
-        name[:MAX_NAME]: found[name] if isinstance(found[name], int | float) else None for name in names[:MAX_NAMED]
+        name[:MAX_NAME]: ignored[name] if isinstance(ignored[name], int | float) else None for name in names[:MAX_NAMED]
     }

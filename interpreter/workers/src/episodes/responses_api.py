@@ -36,6 +36,7 @@ class ResponseStore:
             require(not body.get(name), name, "none; send the items in 'input', or use 'previous_response_id'")
         if instructions := field(body, "instructions", str, None):
             messages.insert(0, {"role": "system", "content": instructions})
+
         tools = []
         for at, tool in enumerate(field(body, "tools", list, [])):
             require(field(tool, f"tools[{at}].type", str) == "function", f"tools[{at}].type", "'function'")
@@ -45,19 +46,20 @@ class ResponseStore:
                 if key != "type" and tool.get(key) is not None
             }
             tools.append({"type": "function", "function": function})
-        rest = {
+
+        options = {
             name: value
             for name, value in body.items()
             if name not in ("input", "instructions", "previous_response_id", "reasoning", "text")
         }
-        rest |= {
+        options |= {
             f"{name}.{key}": value
             for name in ("reasoning", "text")
             for key, value in field(body, name, dict, {}).items()
         }
         return (
             {"model": "policy"}
-            | {RENAMED.get(name, name): value for name, value in rest.items()}
+            | {RENAMED.get(name, name): value for name, value in options.items()}
             | {"messages": messages, "tools": tools}
         )
 
@@ -68,8 +70,10 @@ class ResponseStore:
         is_truncated = choice["finish_reason"] == "length"
         status = "incomplete" if is_truncated else "completed"
         output = [item | {"status": status} for item in output_items(choice["message"], turn)]
+
         self.histories[f"resp_{turn}"] = self.inputs(body) + output
         self.items |= {item["id"]: item for item in output}
+
         return {name: default if body.get(name) is None else body[name] for name, default in ECHOED.items()} | {
             "id": f"resp_{turn}",
             "object": "response",
@@ -90,14 +94,15 @@ class ResponseStore:
 
     def inputs(self, body: Any) -> list[Json]:
         """The items of a request, after those of the response that it continues."""
-        given = field(body, "input", str | list)
+        request_input = field(body, "input", str | list)
         previous = field(body, "previous_response_id", str, None)
         if previous and previous not in self.histories:
             raise ApiError(
                 "This episode has no such previous response.", "previous_response_id", "previous_response_not_found"
             )
+
         items = list(self.histories.get(previous, []))
-        for item in [{"role": "user", "content": given}] if isinstance(given, str) else given:
+        for item in [{"role": "user", "content": request_input}] if isinstance(request_input, str) else request_input:
             is_reference = field(item, "input[].type", str, None) == "item_reference"
             require(
                 not is_reference or field(item, "input[].id", str) in self.items,
@@ -113,6 +118,7 @@ def messages_of(items: list[Json]) -> list[Json]:
     messages: list[Json] = []
 
     def assistant_without(*keys: str) -> Json:
+        """The last message if it is the assistant's and has none of `keys`; otherwise a new one."""
         if not messages or messages[-1]["role"] != "assistant" or messages[-1].keys() & keys:
             messages.append({"role": "assistant"})
         return messages[-1]
@@ -170,28 +176,28 @@ def output_items(message: Json, turn: str) -> Iterator[Json]:
 
 def events(response: Json) -> list[Json]:
     """A response as a stream, with one delta per item."""
-    begun: Json = {
+    in_progress: Json = {
         "response": response | {"status": "in_progress", "output": [], "usage": None, "incomplete_details": None}
     }
-    found = [("created", begun), ("in_progress", begun)]
+    stream = [("created", in_progress), ("in_progress", in_progress)]
     for at, item in enumerate(response["output"]):
-        found += [(kind, fields | {"output_index": at}) for kind, fields in item_events(item)]
-    found.append((response["status"], {"response": response}))
-    return [{"type": f"response.{kind}", "sequence_number": at} | fields for at, (kind, fields) in enumerate(found)]
+        stream += [(kind, fields | {"output_index": at}) for kind, fields in item_events(item)]
+    stream.append((response["status"], {"response": response}))
+    return [{"type": f"response.{kind}", "sequence_number": at} | fields for at, (kind, fields) in enumerate(stream)]
 
 
 def item_events(item: Json) -> Iterator[tuple[str, Json]]:
-    place = {"item_id": item["id"]}
+    location = {"item_id": item["id"]}
     if item["type"] == "function_call":
         yield "output_item.added", {"item": item | {"status": "in_progress", "arguments": ""}}
-        yield "function_call_arguments.delta", place | {"delta": item["arguments"]}
-        yield "function_call_arguments.done", place | {"name": item["name"], "arguments": item["arguments"]}
+        yield "function_call_arguments.delta", location | {"delta": item["arguments"]}
+        yield "function_call_arguments.done", location | {"name": item["name"], "arguments": item["arguments"]}
     else:
         (part,) = item["content"]
-        place["content_index"] = 0
+        location["content_index"] = 0
         yield "output_item.added", {"item": item | {"status": "in_progress", "content": []}}
-        yield "content_part.added", place | {"part": part | {"text": ""}}
-        yield f"{part['type']}.delta", place | {"delta": part["text"], "logprobs": []}
-        yield f"{part['type']}.done", place | {"text": part["text"], "logprobs": []}
-        yield "content_part.done", place | {"part": part}
+        yield "content_part.added", location | {"part": part | {"text": ""}}
+        yield f"{part['type']}.delta", location | {"delta": part["text"], "logprobs": []}
+        yield f"{part['type']}.done", location | {"text": part["text"], "logprobs": []}
+        yield "content_part.done", location | {"part": part}
     yield "output_item.done", {"item": item}

@@ -56,7 +56,9 @@ class Worker:
 
 class Supervisor:
     def __init__(self, channel: socket.socket, target: Target, source: Any) -> None:
-        self.channel, self.target, self.source = channel, target, source
+        self.channel = channel
+        self.target = target
+        self.source = source
         self.workers: dict[int, Worker] = {}
         # Workers in `close`, with the processes that they had started.
         self.closing: list[tuple[Worker, list[int]]] = []
@@ -72,15 +74,15 @@ class Supervisor:
                 if key.data is not None:
                     self.receive(*key.data)
                 elif chunk := self.channel.recv(1 << 20):
-                    for request in lines(received, chunk):
-                        self.ask(request)
+                    for request in complete_messages(received, chunk):
+                        self.dispatch(request)
                 else:
                     return
 
-            lasted = time.monotonic() - now
+            elapsed = time.monotonic() - now
             for slot, worker in list(self.workers.items()):
-                if lasted > STALL_SECONDS:
-                    worker.deadline += lasted
+                if elapsed > STALL_SECONDS:
+                    worker.deadline += elapsed
                 elif now > worker.deadline:
                     self.end(slot)
                     self.fail(slot, f"no answer within {self.limit(worker):g} s")
@@ -101,13 +103,14 @@ class Supervisor:
         is_starting = not worker.is_ready or tries_seed
         return float(self.target["start" if is_starting else "timeout"] or math.inf)
 
-    def ask(self, request: Request) -> None:
+    def dispatch(self, request: Request) -> None:
+        """Passes a request to the worker of its slot, which is started if need be."""
         slot = request["slot"]
-        known = self.workers.get(slot)
-        if known and request["do"] == "hold":
+        running = self.workers.get(slot)
+        if running and request["do"] == "hold":
             with contextlib.suppress(OSError):
-                send(known.channel, request)
-        elif known and request["do"] == "retire":
+                send(running.channel, request)
+        elif running and request["do"] == "retire":
             self.end(slot)
         if request["do"] in ("hold", "retire"):
             return
@@ -121,6 +124,7 @@ class Supervisor:
             except OSError as error:
                 self.fail(slot, f"no worker process can be started: {error}", "exhausted")
                 return
+
         worker = self.workers[slot]
         worker.request = request
         worker.was_reset |= request["do"] == "reset"
@@ -133,54 +137,60 @@ class Supervisor:
             send(worker.channel, worker.request or Reply())
 
     def start(self, slot: int) -> None:
-        own, theirs = socket.socketpair()
+        parent_end, child_end = socket.socketpair()
         is_forkable = can_fork()
         pid = os.fork()
         if pid == 0:
             os.setpgid(0, 0)
-            for channel in (own, self.channel, *(worker.channel for worker in self.workers.values())):
+            for channel in (parent_end, self.channel, *(worker.channel for worker in self.workers.values())):
                 channel.close()
             if is_forkable:
-                work(theirs, self.target, self.source)
-            os.dup2(theirs.fileno(), 0)
+                work(child_end, self.target, self.source)
+            os.dup2(child_end.fileno(), 0)
             exec_interpreter("worker")
 
-        theirs.close()
+        child_end.close()
         if not is_forkable:
-            own.settimeout(self.target["start"])
+            parent_end.settimeout(self.target["start"])
             with contextlib.suppress(OSError):  # A dead or silent worker is detected later.
-                own.sendall(startup_input())
-        own.settimeout(self.target["timeout"])
-        self.workers[slot] = Worker(pid, own, deadline=time.monotonic() + self.target["start"])
-        self.events.register(own, selectors.EVENT_READ, (slot, self.workers[slot]))
+                parent_end.sendall(startup_input())
+        parent_end.settimeout(self.target["timeout"])
+        self.workers[slot] = Worker(pid, parent_end, deadline=time.monotonic() + self.target["start"])
+        self.events.register(parent_end, selectors.EVENT_READ, (slot, self.workers[slot]))
 
     def receive(self, slot: int, worker: Worker) -> None:
         try:
             chunk = worker.channel.recv(1 << 20)
         except OSError:
             chunk = b""
+
         if not chunk or len(worker.received) > MAX_REPLY_BYTES:
+            # A worker that has died cannot run `close`.
             worker.closes &= bool(chunk)
             code = self.end(slot)
             how = f"was killed by signal {-code}" if code < 0 else f"ended with exit status {code}"
             if worker.request and worker.request["do"] == "reset" and not worker.is_new:
-                self.ask(worker.request)  # It may have died while it was idle.
+                self.dispatch(worker.request)  # It may have died while it was idle.
             elif worker.request and chunk:
                 self.fail(slot, "its answer is too long")
             elif worker.request:
                 self.fail(slot, f"the worker process {how}", exit_cause(code))
             return
 
-        answer: Reply
-        for answer in lines(worker.received, chunk):
-            if "ready" in answer:
-                worker.is_ready, worker.closes = True, answer["closes"]
+        reply: Reply
+        for reply in complete_messages(worker.received, chunk):
+            if "ready" in reply:
+                worker.is_ready = True
+                worker.closes = reply["closes"]
                 self.forward(worker)
                 continue
+
             if worker.request:
-                send(self.channel, answer | {"slot": slot})
-            worker.request, worker.deadline, worker.is_new = None, math.inf, False
-            if "error" in answer:
+                send(self.channel, reply | {"slot": slot})
+            worker.request = None
+            worker.deadline = math.inf
+            worker.is_new = False
+            if "error" in reply:
                 self.end(slot)
 
     def end(self, slot: int) -> int:
@@ -190,7 +200,9 @@ class Supervisor:
         worker.channel.close()
         if not worker.closes:
             return kill(worker, [])
+
         if worker.request:
+            # Interrupts the request, so that the worker gets to `close`.
             os.kill(worker.pid, signal.SIGHUP)
         worker.deadline = time.monotonic() + self.target["closing"]
         self.closing.append((worker, descendants(worker.pid, worker.pid)))
@@ -219,7 +231,7 @@ def kill(worker: Worker, started: list[int]) -> int:
     return os.waitstatus_to_exitcode(os.waitpid(worker.pid, 0)[1])
 
 
-def lines(received: bytearray, chunk: bytes) -> list[Any]:
+def complete_messages(received: bytearray, chunk: bytes) -> list[Any]:
     """The messages that a chunk completes; the remainder stays in `received`."""
     received += chunk
     if b"\n" not in chunk:
@@ -241,16 +253,21 @@ def main() -> None:
     log_imports(target["import_log"])
     if "worker" in roles:
         work(channel, target, None)
+
     guard(target["parent"], channel.fileno(), target["closing"] + 1)
     survive_job_signals()
     # Writing to a worker that has died is an error, not the end of this process.
     signal.signal(signal.SIGPIPE, signal.SIG_IGN)
+
     seed_generators(0)
     try:
-        source = None if target["url"] else preload(target) if target["is_agent"] else load_environment(target)
+        source = None
+        if not target["url"]:
+            source = preload(target) if target["is_agent"] else load_environment(target)
     except BaseException as raised:  # noqa: BLE001
         send(channel, {"error": failure(raised, target["file"])})
         return
+
     # A garbage collection in a worker would copy every page that it shares with this process.
     gc.freeze()
     supervisor = Supervisor(channel, target, source)

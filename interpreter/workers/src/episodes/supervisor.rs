@@ -63,7 +63,7 @@ impl Warning {
 pub(super) struct Supervisor {
     channel: JsonChannel,
     /// Replies, read by a thread so that the two processes never both block on a write.
-    answers: Receiver<WorkerReply>,
+    replies: Receiver<WorkerReply>,
     process: GuardedProcess,
     tail: Tail,
     /// Whether its environments have a `close` to wait for.
@@ -81,6 +81,7 @@ impl Supervisor {
         python: &Python,
     ) -> Result<(Supervisor, WorkerReply)> {
         let params: Vec<&String> = env.params.iter().map(|(name, _)| name).collect();
+        // The `Target` of `protocol.py`.
         let mut target = json!({
             "parent": std::process::id(), "file": "", "url": "", "params": params, "secrets": env.secrets,
             "timeout": env.timeout, "start": python.start.as_secs_f64(), "closing": CLOSE_TIMEOUT.as_secs_f64(),
@@ -89,6 +90,7 @@ impl Supervisor {
             "roles": env.options.roles, "preload": env.options.preload, "rewards": [],
             "import_log": python.import_log(),
         });
+
         let (code, span, help) = match &env.source {
             RewardSource::Python { file, function, span } => {
                 let code = UserCode::require(base, file, *span)?.target(base, (file, function), Some(env));
@@ -115,23 +117,25 @@ impl Supervisor {
                 )
             }
         };
+
         let start_error = |failure: Failure| {
             let message = format!("`{}` cannot start: {}", env.name, failure.summary());
             Box::new(Diagnostic::error(code, span, message).help(format!("{}\n{help}", failure.trace()).trim_start()))
         };
         let no_python = |e| start_error(Failure::plain(format!("`{}`: {e}", python.executable.display())));
         let mut supervisor = Supervisor::spawn(env, &target, python).map_err(no_python)?;
+
         supervisor.send(&json!({ "slot": 0, "do": "describe", "needs_state": false }));
-        let handshake = receive(&supervisor.answers, Instant::now().checked_add(python.start));
-        let Some(answer) = supervisor.read(handshake).map_err(start_error)? else {
+        let handshake = receive(&supervisor.replies, Instant::now().checked_add(python.start));
+        let Some(reply) = supervisor.read(handshake).map_err(start_error)? else {
             let what = format!("no answer within {} s", python.start.as_secs());
             return Err(start_error(Failure::plain(what)));
         };
-        if let Some(failure) = answer.error {
+        if let Some(failure) = reply.error {
             return Err(start_error(failure));
         }
-        supervisor.closes = answer.closes;
-        Ok((supervisor, answer))
+        supervisor.closes = reply.closes;
+        Ok((supervisor, reply))
     }
 
     fn spawn(env: &Reward, target: &Json, python: &Python) -> std::io::Result<Supervisor> {
@@ -139,23 +143,24 @@ impl Supervisor {
         let package = EntryPoint::Supervisor.prepare(command.arg("-u"));
         command.arg(target.to_string());
         let log = Log::open(python.log.as_deref());
-        let (process, own, tail) = GuardedProcess::connect(command, &env.secrets, log)?;
-        let (mut reader, (sender, answers)) = (JsonChannel::new(own.try_clone()?), channel());
+        let (process, socket, tail) = GuardedProcess::connect(command, &env.secrets, log)?;
+
+        let mut reader = JsonChannel::new(socket.try_clone()?);
+        let (sender, replies) = channel();
         std::thread::spawn(move || {
-            let mut answers = std::iter::from_fn(|| {
-                let line = reader.receive(None).ok()?;
-                let line = String::from_utf8_lossy(&line);
-                serde_json::from_str(&rlhf_text::big_integers::wrap(&rlhf_image::reference::without_bytes(&line))).ok()
-            });
-            answers.try_for_each(|answer| sender.send(answer).ok());
+            while let Some(reply) = read_reply(&mut reader) {
+                if sender.send(reply).is_err() {
+                    break;
+                }
+            }
             // On cancellation, all environments start to close at once.
             reader.shutdown();
         });
 
-        let mut channel = JsonChannel::new(own);
+        let mut channel = JsonChannel::new(socket);
         // If Python does not read it, the handshake fails and says why.
         let _ = channel.send_text(&package, Instant::now().checked_add(python.start));
-        Ok(Supervisor { channel, answers, process, tail, closes: false, lost_image: None })
+        Ok(Supervisor { channel, replies, process, tail, closes: false, lost_image: None })
     }
 
     /// Sends a request. A process that cannot be written to is killed, which [`Supervisor::receive`] then reports.
@@ -171,7 +176,7 @@ impl Supervisor {
 
     /// Waits at most `within` for a reply; fails if the process is gone.
     pub(super) fn receive(&mut self, within: Duration) -> std::result::Result<Option<WorkerReply>, Failure> {
-        self.read(self.answers.recv_timeout(within))
+        self.read(self.replies.recv_timeout(within))
     }
 
     fn read(
@@ -179,7 +184,7 @@ impl Supervisor {
         received: std::result::Result<WorkerReply, RecvTimeoutError>,
     ) -> std::result::Result<Option<WorkerReply>, Failure> {
         match received {
-            Ok(answer) => Ok(Some(answer)),
+            Ok(reply) => Ok(Some(reply)),
             Err(RecvTimeoutError::Disconnected) if !is_cancelled() => {
                 let what = format!("its worker process {}", describe_exit(self.process.end()));
                 Err(Failure { trace: self.tail.text(), ..Failure::new(Cause::Transient, what) })
@@ -194,4 +199,11 @@ impl Drop for Supervisor {
         self.channel.shutdown();
         self.process.wait_for_exit(CLOSE_TIMEOUT * u32::from(self.closes) + Duration::from_secs(1));
     }
+}
+
+/// Waits for the next reply, and moves its images into the store. `None` if the channel is closed or the reply malformed.
+fn read_reply(channel: &mut JsonChannel) -> Option<WorkerReply> {
+    let line = channel.receive(None).ok()?;
+    let line = String::from_utf8_lossy(&line);
+    serde_json::from_str(&rlhf_text::big_integers::wrap(&rlhf_image::reference::without_bytes(&line))).ok()
 }

@@ -30,7 +30,7 @@ from .protocol import EnvironmentWarning, Request, Target, ToolCall
 
 TRAINER = "GRPOTrainer"
 # The arguments that come with the rank's request.
-OF_EPISODE = ("prompts", "completions", "completion_ids")
+EPISODE_ARGUMENTS = ("prompts", "completions", "completion_ids")
 
 
 @dataclass
@@ -40,7 +40,7 @@ class ScoredSource:
     factory: Any
     functions: list[Callable[..., Any]]
     weights: list[float] | None = None
-    # Of a script: its other tools, and the columns of its dataset.
+    # A training script's further tools, and the columns of its dataset.
     tools: list[Callable[..., Any]] = field(default_factory=list)
     columns: list[str] = field(default_factory=list)
 
@@ -71,23 +71,26 @@ class ScoredAdapter(Adapter):
             inner = adapter_for(source.factory, target)
         if not isinstance(inner, ToolAdapter):
             raise InterfaceError("`reward:` needs a class, whose instances its functions get as `environments`")
+
         super().__init__([*source.tools, *inner.functions.values()])
         self.inner = inner
         self.source = source
         self.closes = inner.closes
         self.arguments: Json = dict.fromkeys(target["params"])
+
+        # A missing argument should fail now, not at the end of the first episode.
         for function in source.functions:
             self.keywords(function, {}, {})
 
     def warnings(self) -> list[EnvironmentWarning]:
-        lacking = [name for name in self.source.columns if name != "prompt" and name not in self.arguments]
-        message = f"does not get these columns of its script's dataset: `{'`, `'.join(lacking)}`"
+        missing = [name for name in self.source.columns if name != "prompt" and name not in self.arguments]
+        message = f"does not get these columns of its script's dataset: `{'`, `'.join(missing)}`"
         warning: EnvironmentWarning = {
             "code": "D312",
             "message": message,
             "help": "TRL passes them to `reset` and the rewards; declare them as arguments of the `env`",
         }
-        return super().warnings() + ([warning] if lacking else [])
+        return super().warnings() + ([warning] if missing else [])
 
     def close(self) -> None:
         self.inner.close()
@@ -97,7 +100,7 @@ class ScoredAdapter(Adapter):
         return self.inner.reset(taken_by(self.inner.instance.reset, arguments) | self.arguments, seed)
 
     def call(self, name: str, arguments: Json) -> Any:
-        """TRL's parser converts a text only where the schema has another type."""
+        """Calls a tool. As in TRL, a text argument is parsed as JSON if the schema expects another type."""
         schemas: Json = next(
             (tool["function"]["parameters"]["properties"] for tool in self.tools if tool["function"]["name"] == name),
             {},
@@ -116,17 +119,17 @@ class ScoredAdapter(Adapter):
     def score(self, request: Request) -> StepResult:
         metrics: dict[str, float] = {}
         parts: list[float] = []
-        for function, weight in zip(
-            self.source.functions, self.source.weights or [1.0] * len(self.source.functions), strict=True
-        ):
+        weights = self.source.weights or [1.0] * len(self.source.functions)
+        for function, weight in zip(self.source.functions, weights, strict=True):
             name = name_of(function) + (f"_{len(parts) + 1}" if name_of(function) in metrics else "")
-            found = awaited(function(**self.keywords(function, request, metrics)))
-            if not hasattr(found, "__len__") or len(found) != 1:
+            rewards = awaited(function(**self.keywords(function, request, metrics)))
+            if not hasattr(rewards, "__len__") or len(rewards) != 1:
                 raise InterfaceError(f"`{name}` did not return a list with one reward for its one environment")
             # TRL reads NaN as None.
-            if found[0] is not None and found[0] == found[0]:
-                metrics[name] = number(found[0], name)
+            if rewards[0] is not None and rewards[0] == rewards[0]:
+                metrics[name] = number(rewards[0], name)
                 parts.append(weight * metrics[name])
+
         if hasattr(self.inner.instance, "get_reward"):
             parts.append(self.inner.final_reward())
             metrics[type(self.inner.instance).__name__] = parts[-1]
@@ -142,7 +145,9 @@ class ScoredAdapter(Adapter):
                 metrics[str(name)] = float(value)
 
         cells = (
-            self.arguments | {name: request.get(name) for name in OF_EPISODE} | {"environments": self.inner.instance}
+            self.arguments
+            | {name: request.get(name) for name in EPISODE_ARGUMENTS}
+            | {"environments": self.inner.instance}
         )
         offered: Json = {name: [value] for name, value in cells.items()}
         offered |= {
@@ -150,12 +155,13 @@ class ScoredAdapter(Adapter):
             "log_metric": log_metric,
             "log_extra": lambda column, values: log_metric(column, values[0]),
         }
-        given = taken_by(function, offered)
+
+        keywords_taken = taken_by(function, offered)
         try:
-            inspect.signature(function).bind(**given)
+            inspect.signature(function).bind(**keywords_taken)
         except TypeError as error:
             raise InterfaceError(f"`{name_of(function)}` is {error}; declare it as an argument of the `env`") from None
-        return given
+        return keywords_taken
 
 
 def load_environment(target: Target) -> Any:
@@ -166,27 +172,30 @@ def load_environment(target: Target) -> Any:
         return run_script(target)
     if not target["rewards"]:
         return load(target)
+
     targets = [target, *target["rewards"]]
-    modules = {file: import_code(own) for file, own in {own["file"]: own for own in targets}.items()}
-    found = [attribute(modules[own["file"]], own["name"]) for own in targets]
-    if None in found:
-        raise InterfaceError(f"there is no `{targets[found.index(None)]['name']}`")
-    return ScoredSource(found[0], found[1:])
+    by_file = {code["file"]: code for code in targets}
+    modules = {file: import_code(code) for file, code in by_file.items()}
+    objects = [attribute(modules[code["file"]], code["name"]) for code in targets]
+    if None in objects:
+        raise InterfaceError(f"there is no `{targets[objects.index(None)]['name']}`")
+    return ScoredSource(objects[0], objects[1:])
 
 
 def run_script(target: Target) -> ScoredSource:
     """Runs a training script, with the flags in `args`, until it constructs its trainer."""
-    given: Json = {}
+    trainer_args: Json = {}
 
     class Trainer:
-        def __init__(self, *ordered: Any, **named: Any) -> None:
-            given.update(zip(["model", "reward_funcs", "args", "train_dataset"], ordered, strict=False), **named)
+        def __init__(self, *args: Any, **kwargs: Any) -> None:
+            trainer_args.update(zip(["model", "reward_funcs", "args", "train_dataset"], args, strict=False), **kwargs)
             raise TrainerReached
 
     trl = importlib.import_module("trl")
     setattr(trl, TRAINER, Trainer)
-    # Its validation would look for GPUs and trackers.
+    # The config's validation would look for GPUs and trackers.
     trl.GRPOConfig.__post_init__ = lambda _: None
+
     sys.argv[1:] = map(str, (target["args"] or {}).get("argv", []))
     if unknown := (target["args"] or {}).keys() - {"argv"}:
         raise InterfaceError(
@@ -195,19 +204,23 @@ def run_script(target: Target) -> ScoredSource:
     sys.path.insert(0, os.path.dirname(target["file"]))
     with contextlib.suppress(TrainerReached):
         runpy.run_path(target["file"], run_name="__main__")
-    if not callable(given.get("environment_factory")):
+
+    if not callable(trainer_args.get("environment_factory")):
         raise InterfaceError(
             f"it constructs no `{TRAINER}` with one `environment_factory`; name each class in an `env` of its own"
         )
-    functions = given.get("reward_funcs") or []
+    functions = trainer_args.get("reward_funcs") or []
     functions = functions if isinstance(functions, list) else [functions]
     if any(not callable(function) or hasattr(function, "config") for function in functions):
         raise InterfaceError(
             "its `reward_funcs` has a model; name the class with `reward:`, and `score` with that model in the program"
         )
-    weights = getattr(given.get("args"), "reward_weights", None)
-    columns = getattr(given.get("train_dataset"), "column_names", None)
-    return ScoredSource(given["environment_factory"], functions, weights, given.get("tools") or [], columns or [])
+
+    weights = getattr(trainer_args.get("args"), "reward_weights", None)
+    columns = getattr(trainer_args.get("train_dataset"), "column_names", None)
+    return ScoredSource(
+        trainer_args["environment_factory"], functions, weights, trainer_args.get("tools") or [], columns or []
+    )
 
 
 def taken_by(function: Callable[..., Any], offered: Json) -> Json:

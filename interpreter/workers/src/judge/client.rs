@@ -45,8 +45,8 @@ impl JudgeClient {
             Some(url) => Some(Proxy::declared(url)),
         };
         if let Some(proxy) = proxy {
-            let wrong = format!("{} is not a usable proxy URL", proxy.variable);
-            service = service.through(&proxy).ok_or_else(|| http::rejected(reward, &wrong, proxy::EXPECTED))?;
+            let problem = format!("{} is not a usable proxy URL", proxy.variable);
+            service = service.through(&proxy).ok_or_else(|| http::rejected(reward, &problem, proxy::EXPECTED))?;
         }
         Ok(JudgeClient { service, judge: judge.clone(), pattern: pattern.map_err(|e| failure(e.to_string()))? })
     }
@@ -60,12 +60,14 @@ impl JudgeClient {
     ) -> rlhf_base::Result<CallResults> {
         let bodies: Vec<Json> = calls.iter().map(|call| self.request(reward, call)).collect();
         let keys: Vec<String> = bodies.iter().map(key).collect();
-        let open: HashMap<&String, &Json> =
+        let uncached: HashMap<&String, &Json> =
             keys.iter().zip(&bodies).filter(|(key, _)| cache.get(key).is_none()).collect();
-        let refused = self.ask_all(cache, reward, &Vec::from_iter(open));
-        if let Some((refused, help)) = refused.values().find_map(|refused| Some((refused, advice(refused)?))) {
-            return Err(http::rejected(reward, &refused.what, help));
+
+        let failures = self.ask_all(cache, reward, &Vec::from_iter(uncached));
+        if let Some((failure, help)) = failures.values().find_map(|failure| Some((failure, advice(failure)?))) {
+            return Err(http::rejected(reward, &failure.what, help));
         }
+
         let result = |key: &String| match cache.get(key) {
             Some(Json::Object(unread)) => {
                 let why = unread.get("unread").and_then(Json::as_str);
@@ -77,7 +79,7 @@ impl JudgeClient {
                 }
                 _ => Ok(value),
             },
-            None => Err(refused.get(key).cloned().unwrap_or_default()),
+            None => Err(failures.get(key).cloned().unwrap_or_default()),
         };
         Ok(CallResults::of(0, keys.iter().map(|key| outcome(reward, &result(key)?))))
     }
@@ -89,63 +91,70 @@ impl JudgeClient {
     }
 
     /// Caches the replies and returns the errors of the other prompts. All threads stop at an outage or a fatal error.
-    fn ask_all(&self, cache: &ReplyCache, reward: &Reward, open: &[(&String, &Json)]) -> HashMap<String, Failure> {
-        let (next, given_up) = (AtomicUsize::new(0), OnceLock::<Failure>::new());
+    fn ask_all(&self, cache: &ReplyCache, reward: &Reward, uncached: &[(&String, &Json)]) -> HashMap<String, Failure> {
+        let next = AtomicUsize::new(0);
+        let fatal_failure = OnceLock::<Failure>::new();
         let work = || {
-            let mut refusals = vec![];
-            while let Some((key, body)) = open.get(next.fetch_add(1, Ordering::Relaxed)) {
-                if let Some(earlier) = given_up.get() {
-                    refusals.push(((*key).clone(), earlier.clone()));
+            let mut failures = vec![];
+            while let Some((key, body)) = uncached.get(next.fetch_add(1, Ordering::Relaxed)) {
+                if let Some(earlier) = fatal_failure.get() {
+                    failures.push(((*key).clone(), earlier.clone()));
                     continue;
                 }
-                let mut refused = match self.ask(reward.result, body) {
+                let mut failure = match self.ask(reward.result, body) {
                     Ok((value, answer)) => {
                         let prompt = &body["messages"][usize::from(self.judge.system.is_some())]["content"];
                         cache.write(json!({ "key": key, "value": value, "prompt": prompt, "answer": answer }));
                         cache.remember(key, value);
                         continue;
                     }
-                    Err(refused) => refused,
+                    Err(failure) => failure,
                 };
-                let is_unclear = refused.cause == Cause::Transient && !is_cancelled();
-                if is_unclear && (given_up.get().is_some() || self.probe(reward).is_err()) {
-                    refused.cause = Cause::Unavailable;
+
+                // If the probe fails too, the judge is down, and this prompt is not at fault.
+                let is_unclear = failure.cause == Cause::Transient && !is_cancelled();
+                if is_unclear && (fatal_failure.get().is_some() || self.probe(reward).is_err()) {
+                    failure.cause = Cause::Unavailable;
                 }
-                let is_lost = match refused.cause {
+
+                let is_fatal = match failure.cause {
                     Cause::Unavailable | Cause::Exhausted => true,
                     Cause::Transient | Cause::Disconnected => false,
-                    _ => reward.otherwise.is_none() || advice(&refused).is_some(),
+                    _ => reward.otherwise.is_none() || advice(&failure).is_some(),
                 };
-                if is_lost || is_cancelled() {
-                    given_up.get_or_init(|| refused.clone());
+                if is_fatal || is_cancelled() {
+                    fatal_failure.get_or_init(|| failure.clone());
                 }
-                refusals.push(((*key).clone(), refused));
+                failures.push(((*key).clone(), failure));
             }
-            refusals
+            failures
         };
+
         std::thread::scope(|scope| {
-            let count = reward.workers.unwrap_or(WORKERS).min(open.len());
+            let count = reward.workers.unwrap_or(WORKERS).min(uncached.len());
             let threads: Vec<_> = (0..count).map(|_| scope.spawn(work)).collect();
             threads.into_iter().flat_map(|thread| thread.join().unwrap_or_default()).collect()
         })
     }
 
     fn request(&self, reward: &Reward, call: &[Json]) -> Json {
-        let argument = |found: &Captures| {
+        let argument = |placeholder: &Captures| {
             let mut arguments = reward.params.iter().zip(call);
-            match arguments.find(|((name, _), _)| *name == found[1]) {
-                None => found[0].into(),
+            match arguments.find(|((name, _), _)| *name == placeholder[1]) {
+                None => placeholder[0].into(),
                 Some(((_, Elem::IntList | Elem::FloatList | Elem::Json), value)) => {
                     as_text::text(value).unwrap_or_default()
                 }
-                Some((_, value)) => written(value),
+                Some((_, value)) => format_argument(value),
             }
         };
+
         // A single pass, so that braces in a response stay text.
         let message =
             |role: &str, text: &str| json!({ "role": role, "content": PLACEHOLDER.replace_all(text, argument) });
         let system = self.judge.system.iter().map(|text| message("system", text));
         let messages = Vec::from_iter(system.chain([message("user", &self.judge.prompt)]));
+
         let mut body = json!({ "model": self.judge.model, "messages": messages });
         if let Some(temperature) = self.judge.temperature {
             body["temperature"] = temperature.into();
@@ -164,6 +173,7 @@ impl JudgeClient {
         if !choice["message"].is_object() {
             return Err(service.bad_reply(&format!("no chat completion: `{}`", service.quoted(&answer.to_string()))));
         }
+
         let text = service.redact(&content(&choice["message"]["content"]));
         let unread = |why: &str| json!({ "unread": format!("the judge's answer {why}: `{}`", service.quoted(&text)) });
         let value = match choice["finish_reason"].as_str().unwrap_or_default() {
@@ -198,8 +208,8 @@ fn content(content: &Json) -> String {
 }
 
 /// Help text for an HTTP error that every request would get.
-fn advice(refused: &Failure) -> Option<&'static str> {
-    match refused.status? {
+fn advice(failure: &Failure) -> Option<&'static str> {
+    match failure.status? {
         402 => Some("its account has no credit left; add some, then resume the run"),
         401 => Some("`token:` names the environment variable with the key; check that key and its account"),
         407 => Some("the proxy needs a login: set HTTPS_PROXY to `http://name:password@host:port`"),
@@ -209,15 +219,15 @@ fn advice(refused: &Failure) -> Option<&'static str> {
 }
 
 /// Formats an argument for the judge's prompt.
-fn written(argument: &Json) -> String {
+fn format_argument(argument: &Json) -> String {
     match argument {
         Json::Null => String::new(),
         Json::String(text) => text.clone(),
-        Json::Array(all) => all.iter().map(written).collect::<Vec<_>>().join("\n"),
+        Json::Array(items) => items.iter().map(format_argument).collect::<Vec<_>>().join("\n"),
         Json::Object(fields) => {
             let calls = argument.get("tool_calls").map(|calls| format!(" {calls}")).unwrap_or_default();
             let content = rlhf_text::Message::of(fields.clone()).text().into_owned();
-            format!("{}: {}{calls}", written(&argument["role"]), content)
+            format!("{}: {}{calls}", format_argument(&argument["role"]), content)
         }
         other => other.to_string(),
     }

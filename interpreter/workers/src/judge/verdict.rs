@@ -10,7 +10,7 @@ use serde_json::Value as Json;
 
 const LABELS: [&str; 4] = ["score", "rating", "grade", "verdict"];
 /// Words that mark a label as the overall result rather than a partial one.
-const WHOLE: &str = "(?:final|overall|total|revised)";
+const OVERALL: &str = "(?:final|overall|total|revised)";
 /// A number, including any continuation as a range, a sum or with a comma, so that such a match does not parse.
 const NUMBER: &str =
     r"(?<result>[-+]?(?:[0-9]+(?:\.[0-9]+)?|\.[0-9]+)(?:e[-+]?[0-9]+)?(?:(?:,|[ \t]*(?:-|–|\+|to|or)[ \t]*)[0-9])?)";
@@ -23,7 +23,7 @@ struct Patterns {
     /// `[[7]]`, `<score>` and `[RESULT]`; the last match wins.
     enclosed: Regex,
     /// `Final score:`; the last match wins.
-    whole: Regex,
+    overall: Regex,
     /// `Score:` at the start of a line, of a sentence, or anywhere. Several matches may be partial scores, so they must agree.
     labelled: [Regex; 3],
     /// A label, with or without a result.
@@ -42,11 +42,13 @@ impl Patterns {
     fn new(result: &str, bare: &str) -> Patterns {
         // `Score (0-10): `, `"score": `, or a heading above the result.
         let label = format!(r#"(?:{})["'*_ \t]*(?:\([^()\n]*\)[*_ \t]*)?"#, LABELS.join("|"));
-        let (line, sentence) = (r"(?m:^)[#*_ \t]*", r#"(?:(?m:^)|[.!?,;{]\s*)["'>#*_ \t-]*"#);
+        let line = r"(?m:^)[#*_ \t]*";
+        let sentence = r#"(?:(?m:^)|[.!?,;{]\s*)["'>#*_ \t-]*"#;
         let marked = |mark: &str| regex(&format!(r#"(?:{mark})["'*_$\s]*(?:\\boxed\{{)?{result}"#));
+
         Patterns {
             enclosed: marked(r"\[\[|<score>|\[result\]"),
-            whole: marked(&format!(r"\b{WHOLE}[ _]{label}[:=]|{line}{WHOLE}[ _]{label}\r?\n")),
+            overall: marked(&format!(r"\b{OVERALL}[ _]{label}[:=]|{line}{OVERALL}[ _]{label}\r?\n")),
             labelled: [
                 marked(&format!(r"{line}{label}(?:[:=]|\r?\n)")),
                 marked(&format!(r"{sentence}{label}[:=]")),
@@ -59,35 +61,39 @@ impl Patterns {
     }
 
     fn find(&self, answer: &str, parse: fn(&str) -> Option<Json>) -> Option<Json> {
-        let all = |regex: &Regex| -> Vec<Option<Json>> {
-            let results = regex.captures_iter(answer).filter(|found| !is_lookalike(found, answer));
-            results.map(|found| parse(&found["result"])).collect()
+        let results_of = |regex: &Regex| -> Vec<Option<Json>> {
+            let results = regex.captures_iter(answer).filter(|captures| !is_lookalike(captures, answer));
+            results.map(|captures| parse(&captures["result"])).collect()
         };
+        // `None` without a match, and `Some(None)` for matches that disagree.
         let agreed = |regex: &Regex| {
-            let mut results = all(regex);
+            let mut results = results_of(regex);
             let last = results.pop()?;
             Some(last.clone().filter(|_| results.iter().all(|earlier| *earlier == last)))
         };
-        let plain = all(&self.whole).pop().or_else(|| agreed(&self.labelled[0]));
-        match (all(&self.enclosed).pop(), plain) {
+
+        let plain = results_of(&self.overall).pop().or_else(|| agreed(&self.labelled[0]));
+        match (results_of(&self.enclosed).pop(), plain) {
             (Some(enclosed), Some(plain)) if enclosed != plain => None,
             (Some(result), _) | (_, Some(result)) => result,
             _ if self.label.is_match(answer) => self.labelled[1..].iter().find_map(agreed)?,
-            _ => all(&self.boxed).pop().or_else(|| all(&self.bare).pop())?,
+            _ => results_of(&self.boxed).pop().or_else(|| results_of(&self.bare).pop())?,
         }
     }
 }
 
 /// Whether a match is the first entry of a matrix, or the number of a list's item below a label.
-fn is_lookalike(found: &Captures, answer: &str) -> bool {
+fn is_lookalike(captures: &Captures, answer: &str) -> bool {
     static CLOSED: LazyLock<Regex> = LazyLock::new(|| regex(r"^(?:\s*/\s*[0-9]+)?[*\s]*\]\]"));
-    let Some(result) = found.name("result") else {
+    let Some(result) = captures.name("result") else {
         return true;
     };
-    let (before, after) = (&answer[..result.start()], &answer[result.end()..]);
+
+    let before = &answer[..result.start()];
+    let after = &answer[result.end()..];
     let is_item =
         before.trim_end_matches([' ', '\t']).ends_with('\n') && (after.starts_with(". ") || after.starts_with(") "));
-    found[0].starts_with("[[") && !CLOSED.is_match(after) || is_item && result.as_str() == "1"
+    captures[0].starts_with("[[") && !CLOSED.is_match(after) || is_item && result.as_str() == "1"
 }
 
 fn regex(pattern: &str) -> Regex {
@@ -107,8 +113,9 @@ fn without_quotations<'a>(answer: &'a str, patterns: &Patterns) -> Cow<'a, str> 
 pub(crate) fn read(answer: &str, result: Elem, pattern: Option<&Regex>) -> Option<Json> {
     let mut answer = verdict_of(answer).trim();
     if let Some(pattern) = pattern {
-        answer = pattern.captures_iter(answer).filter_map(|found| found.get(1)).last()?.as_str().trim();
+        answer = pattern.captures_iter(answer).filter_map(|captures| captures.get(1)).last()?.as_str().trim();
     }
+
     let (patterns, parse): (_, fn(&str) -> Option<Json>) = match result {
         Elem::Text => return Some(answer.into()),
         Elem::Bool => {
@@ -116,6 +123,7 @@ pub(crate) fn read(answer: &str, result: Elem, pattern: Option<&Regex>) -> Optio
         }
         _ => (&NUMBERS, |number| Some(number.parse::<f64>().ok()?.into())),
     };
+
     let unfenced = answer.trim_matches('`').trim_start_matches("json");
     match serde_json::from_str(unfenced) {
         Ok(object @ Json::Object(_)) => {
@@ -132,13 +140,13 @@ fn labelled(json: &Json) -> Option<&Json> {
     let fields = json.as_object()?;
     let named = |name: String| fields.iter().find(|(key, _)| key.to_lowercase().replace(' ', "_") == name);
     let prefixes = ["final_", "overall_", "total_", ""].into_iter();
-    let mut own = prefixes.flat_map(|prefix| LABELS.map(|label| named(format!("{prefix}{label}")))).flatten();
-    let inner = || match Vec::from_iter(fields.values().filter_map(labelled))[..] {
+    let mut top_level = prefixes.flat_map(|prefix| LABELS.map(|label| named(format!("{prefix}{label}")))).flatten();
+    let nested = || match Vec::from_iter(fields.values().filter_map(labelled))[..] {
         [only] => Some(only),
         _ => None,
     };
-    let alone = || ["overall", "total"].into_iter().find_map(|name| named(name.into()));
-    own.next().or_else(alone).map(|(_, value)| value).or_else(inner)
+    let unlabelled_total = || ["overall", "total"].into_iter().find_map(|name| named(name.into()));
+    top_level.next().or_else(unlabelled_total).map(|(_, value)| value).or_else(nested)
 }
 
 #[cfg(test)]
@@ -147,7 +155,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_score_is_marked_or_the_whole_answer() {
+    fn read_takes_a_marked_score_or_a_bare_number() {
         for (answer, score) in [
             ("7", Some(7.0)),
             ("**8/10**.", Some(8.0)),
@@ -201,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_verdict_is_marked_or_a_first_word_on_its_own() {
+    fn read_takes_a_marked_verdict_or_a_leading_word() {
         for (answer, verdict) in [
             ("**Yes**, it is.", Some(true)),
             ("incorrect", Some(false)),

@@ -16,7 +16,8 @@ from typing import Any
 from .protocol import Failure
 
 # Maximum characters of an exception's message and of its traceback.
-MAX_MESSAGE, MAX_TRACEBACK = 2_000, 20_000
+MAX_MESSAGE = 2_000
+MAX_TRACEBACK = 20_000
 
 # A scheduler sends these to every process of a job.
 JOB_SIGNALS = (signal.SIGTERM, signal.SIGINT)
@@ -34,7 +35,7 @@ CAUSES = {
     "unavailable": {"ConnectionError", "ConnectError", "ConnectTimeout", "ClientConnectorError", "APIConnectionError", "gaierror"},
 }  # fmt: skip
 STATUSES = dict.fromkeys([408, *range(500, 600)], "transient") | dict.fromkeys([429, 502, 503, 529], "unavailable")
-# The words for a full GPU.
+# Phrases of out-of-memory errors on a GPU.
 GPU_IS_FULL = (
     "cuda out of memory",  # PyTorch
     "cuda error: out of memory",  # PyTorch
@@ -45,9 +46,9 @@ GPU_IS_FULL = (
     "outofmemoryerror: out of memory allocating",  # CuPy
     "oom when allocating tensor",  # TensorFlow
 )
-# The exceptions that libraries raise with those words. Any other may only quote a response.
+# The exceptions that libraries raise with `GPU_IS_FULL`. Other exceptions may merely quote a response.
 GPU_ERRORS = {"RuntimeError", "MemoryError", "ResourceExhaustedError"}
-# The words in a program's last error, as in `command.rs`.
+# Phrases in the last line of a command's stderr, by cause, as in `command.rs`.
 PRINTED = {
     "unavailable": ("connection refused", "connectionrefused", "connectionerror", "connecterror", "failed to connect"),
     "disconnected": ("connection reset", "remotedisconnected", "incompleteread", "empty reply from server"),
@@ -68,7 +69,7 @@ PROCESS_START = time.time()
 # A shell's exit status for a missing executable.
 COMMAND_NOT_FOUND = 127
 
-# Signs that a missing name or module was the response's to write, as in `installation.rs`.
+# Signs that the response was expected to define a missing name or module, as in `installation.rs`.
 TEST_FILE = r"(?:^|/)(?:tests?(?:_\w+)?|\w+_tests?)\.\w+$"
 RESPONSE_MODULES = ("solution", "submission", "answer", "candidate", "main")
 ADDS_GLOBALS = (
@@ -109,12 +110,14 @@ def failure(error: BaseException, path: str) -> Failure:
         tb.tb_frame.f_code.co_filename.startswith("<") or tb.tb_frame.f_globals is vars(importlib)
     ):
         tb = tb.tb_next
+
     line = None
     for frame in traceback.extract_tb(tb):
         if frame.filename == path:
             line = frame.lineno
     if isinstance(error, SyntaxError) and error.filename == path:
         line = error.lineno
+
     message = str(error.msg if isinstance(error, SyntaxError) else error)[:MAX_MESSAGE]
     for hidden in os.environ.get("RLHF_HIDDEN", "").split():
         if hidden in message:
@@ -122,6 +125,7 @@ def failure(error: BaseException, path: str) -> Failure:
             break
     if isinstance(error, ModuleNotFoundError):
         message += f" (in {sys.executable}; set RLHF_PYTHON to use another Python)"
+
     name = type(error).__name__
     report = traceback.TracebackException(type(error), error, tb, compact=True)
     # A message shows only the last lines, which the frames of this package's hooks would take from the user's.
@@ -138,12 +142,12 @@ def failure(error: BaseException, path: str) -> Failure:
 def survive_job_signals() -> None:
     """Records job signals instead of dying. Programs and forks that the user's code starts get the default handlers."""
 
-    def note(number: int, _: Any) -> None:
+    def record(number: int, _: Any) -> None:
         received_signals.append(number)
 
     def in_child() -> None:
         for number in JOB_SIGNALS:
-            if signal.getsignal(number) is note:
+            if signal.getsignal(number) is record:
                 signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
         unblock()
 
@@ -151,7 +155,7 @@ def survive_job_signals() -> None:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, JOB_SIGNALS)
 
     for number in JOB_SIGNALS:
-        signal.signal(number, note)
+        signal.signal(number, record)
     # Blocked during a fork, a signal to the new process waits for its default handler.
     os.register_at_fork(
         before=lambda: signal.pthread_sigmask(signal.SIG_BLOCK, JOB_SIGNALS),
@@ -167,16 +171,19 @@ def check_signals() -> None:
 
 
 def cause_of(error: BaseException) -> str:
-    """A name of `cause.rs`. The innermost exception of the chain that is known decides."""
+    """The `Cause` of `cause.rs`, decided by the innermost exception of the chain that has a known one."""
     if received_signals:
         return "transient"
     if is_installation_error(error):
         return "installation"
+
     chain = exception_chain(error)
     if any(map(is_from_response, chain)):
         return "call"
-    causes = sorted(filter(None, map(own_cause, reversed(chain))), key=lambda cause: cause == "call")
-    cause = causes[0] if causes else "call"
+
+    causes = map(direct_cause, reversed(chain))
+    cause = next((cause for cause in causes if cause and cause != "call"), "call")
+
     modules = {frame.f_globals.get("__name__") for frame, _ in traceback.walk_tb(chain[-1].__traceback__)}
     # A broken pipe or a reset may be that of a response's own process.
     if isinstance(chain[-1], BrokenPipeError) and "http.client" in modules:
@@ -190,9 +197,9 @@ def printed_cause(line: str) -> str | None:
 
 def exit_cause(code: int) -> str:
     """The cause of an early exit. A shell adds 128 to the signal that has ended its child."""
-    return {-signal.SIGKILL: "transient", 128 + signal.SIGKILL: "transient", os.EX_TEMPFAIL: "unavailable"}.get(
-        code, "call"
-    )
+    if code in (-signal.SIGKILL, 128 + signal.SIGKILL):
+        return "transient"
+    return "unavailable" if code == os.EX_TEMPFAIL else "call"
 
 
 def exception_chain(error: BaseException) -> list[BaseException]:
@@ -206,28 +213,28 @@ def exception_chain(error: BaseException) -> list[BaseException]:
     return chain
 
 
-def own_cause(error: BaseException) -> str | None:
+def direct_cause(error: BaseException) -> str | None:
+    """The cause of one exception, by its class, errno, message or HTTP status."""
     names = {base.__name__ for base in type(error).__mro__}
     if cause := next((cause for cause, known in CAUSES.items() if names & known), None):
         return cause
+
     if isinstance(error, OSError) and error.errno in (errno.ENETUNREACH, errno.EHOSTUNREACH):
         return "unavailable"
-    if (
-        isinstance(error, OSError)
-        and error.errno in EXHAUSTED
-        or type(error) is RuntimeError
-        and str(error) == "can't start new thread"
-    ):
+    if isinstance(error, OSError) and error.errno in EXHAUSTED:
+        return "exhausted"
+    if type(error) is RuntimeError and str(error) == "can't start new thread":
         return "exhausted"
     if names & GPU_ERRORS and any(sign in f"{type(error).__name__}: {error}".lower() for sign in GPU_IS_FULL):
         return "exhausted"
+
     try:
         statuses = [
-            getattr(of, name, None)
-            for of in (error, getattr(error, "response", None))
+            getattr(holder, name, None)
+            for holder in (error, getattr(error, "response", None))
             for name in ("status", "status_code")
         ]
-    except Exception:  # noqa: BLE001 - a property of the user's
+    except Exception:  # noqa: BLE001 - a property may raise anything
         return None
     return next((STATUSES[status] for status in statuses if isinstance(status, int) and status in STATUSES), None)
 
@@ -247,7 +254,7 @@ def is_installation_error(error: BaseException) -> bool:
             return False
         if is_missing_dependency(link, entries):
             return True
-        # An error in the fallback for an optional import is one of its own.
+        # The fallback for an optional import has failed, so the missing package is not the cause.
         if link.__context__ and not link.__cause__ and instruction_name(entries[-1]) != "RAISE_VARARGS":
             return False
     return False
@@ -269,7 +276,8 @@ def user_traceback(error: BaseException) -> list[TracebackType]:
 def is_installed_frame(frame: FrameType, outermost: FrameType) -> bool:
     """Whether the model cannot have written a frame's code. A function from a notebook has no file."""
     file = frame.f_code.co_filename
-    return frame is outermost or file == outermost.f_code.co_filename != "<string>" or is_installed_file(file)
+    is_entry_file = file == outermost.f_code.co_filename and file != "<string>"
+    return frame is outermost or is_entry_file or is_installed_file(file)
 
 
 def is_installed_file(file: str) -> bool:
@@ -280,7 +288,7 @@ def is_installed_file(file: str) -> bool:
 
 
 def is_missing_dependency(error: BaseException, entries: list[TracebackType]) -> bool:
-    """A name that comes from the response, as in `import_module(name)`, is no dependency."""
+    """Whether the code itself names what is missing. In `import_module(name)`, the name may come from a response."""
     if isinstance(error, ImportError) and error.path and not is_installed_file(error.path):
         return False
 

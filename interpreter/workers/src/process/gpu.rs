@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 
 /// The GPUs that a process sees, in the order of their ordinals.
 pub const VISIBLE_DEVICES: &str = "CUDA_VISIBLE_DEVICES";
-/// The index on its machine that a launcher gives a process. Accelerate, and code written for TRL, take the GPU with that ordinal.
+/// The variables with a process's local rank. Accelerate, and code written for TRL, take the GPU with that ordinal.
 const LOCAL_RANKS: [&str; 4] = ["LOCAL_RANK", "SLURM_LOCALID", "OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID"];
 
 /// The value of [`VISIBLE_DEVICES`] for child processes, if this rank has a GPU.
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn own_gpu_comes_first_and_spare_ones_keep_their_ordinals() {
+    fn with_first_swaps_one_gpu_and_keeps_other_ordinals() {
         assert_eq!(with_first(2, 4, None), "2,1,0,3");
         assert_eq!(with_first(1, 3, Some("GPU-8f, GPU-3a,GPU-c1")), "GPU-3a,GPU-8f,GPU-c1");
         assert_eq!(with_first(0, 1, Some("5")), "5");

@@ -15,8 +15,10 @@ use super::log::{Log, Tail};
 /// Time for a guard to kill its descendants. Only processes that the kernel cannot kill take longer.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Grace period after cancellation: for all processes together, and the minimum for each.
-const CANCEL_GRACE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_millis(100));
+/// Grace period after cancellation, for all processes together.
+const CANCEL_GRACE: Duration = Duration::from_secs(2);
+/// Grace period that each process gets even after [`CANCEL_GRACE`] has passed.
+const MIN_CANCEL_GRACE: Duration = Duration::from_millis(100);
 
 /// Polling interval for a process's exit.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -38,12 +40,13 @@ impl GuardedProcess {
         secrets: &[String],
         log: Log,
     ) -> std::io::Result<(GuardedProcess, UnixStream, Tail)> {
-        let (own, theirs) = UnixStream::pair()?;
-        let (printed, out) = std::io::pipe()?;
-        command.stdin(OwnedFd::from(theirs));
-        command.stdout(out.try_clone()?).stderr(out);
+        let (parent_end, child_end) = UnixStream::pair()?;
+        let (output_reader, output_writer) = std::io::pipe()?;
+        command.stdin(OwnedFd::from(child_end));
+        command.stdout(output_writer.try_clone()?).stderr(output_writer);
+
         let process = GuardedProcess::start(&mut command, secrets)?;
-        Ok((process, own, Tail::follow(printed, log)))
+        Ok((process, parent_end, Tail::follow(output_reader, log)))
     }
 
     /// The process, for its pipes.
@@ -56,12 +59,12 @@ impl GuardedProcess {
         matches!(self.0.try_wait(), Ok(None))
     }
 
-    /// Waits up to `longest` for the process to exit; less after cancellation.
-    pub(crate) fn wait_for_exit(&mut self, longest: Duration) -> Option<ExitStatus> {
-        let (start, (all, each)) = (Instant::now(), CANCEL_GRACE);
+    /// Waits up to `timeout` for the process to exit; less after cancellation.
+    pub(crate) fn wait_for_exit(&mut self, timeout: Duration) -> Option<ExitStatus> {
+        let start = Instant::now();
         self.wait(|| {
-            let last = cancelled_at().map(|time| (time + all).max(start + each));
-            last.map_or(start + longest, |last| last.min(start + longest))
+            let grace_end = cancelled_at().map(|time| (time + CANCEL_GRACE).max(start + MIN_CANCEL_GRACE));
+            grace_end.map_or(start + timeout, |grace_end| grace_end.min(start + timeout))
         })
     }
 
@@ -80,6 +83,7 @@ impl GuardedProcess {
         if !self.is_running() {
             return self.0.try_wait().ok().flatten();
         }
+
         let pid = Pid::from_child(&self.0);
         // The child is not reaped yet, so its pid cannot have been reused.
         let _ = kill_process(pid, Signal::ALARM);

@@ -15,6 +15,7 @@ def watch_hidden_variables(target: str) -> None:
     hidden = set(os.environ.get("RLHF_HIDDEN", "").split())
     if not hidden:
         return
+
     started = time.time()
     environment: Any = type(os.environ)
     read = environment.__getitem__
@@ -38,7 +39,10 @@ def take_hidden_reads() -> list[str]:
 
 
 def is_read_by_user(frame: FrameType, target: str, started: float) -> bool:
-    """Packages look for tokens that they do not need, and a response's code must not prompt anyone to reveal one."""
+    """Whether a frame runs the user's own code.
+
+    Packages look for tokens that they do not need, and a response's code must not prompt anyone to reveal one.
+    """
     while frame.f_back and frame.f_globals.get("__name__") in ("os", "collections.abc"):
         frame = frame.f_back
 

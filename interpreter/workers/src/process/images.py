@@ -15,7 +15,7 @@ from typing import Any
 IMAGE_START = "\ufdd2"
 IMAGE_REFERENCE = re.compile("\ufdd2([0-9a-f]{24})(?::([A-Za-z0-9+/=]*))?\ufdd3")
 IMAGE_PARTS = ("image", "image_url", "input_image")
-# The beginnings of the formats in Base64.
+# Media types by the Base64 of their magic bytes.
 MEDIA_TYPES = {
     "iVBO": "image/png",
     "/9j/": "image/jpeg",
@@ -42,17 +42,17 @@ def load_with_images(line: bytes, convert: Callable[[str], Any]) -> Any:
 
     def content_part(digest: str) -> dict[str, Any]:
         image = convert(encoded[digest])
-        return (
-            {"type": "image_url", "image_url": {"url": image}}
-            if isinstance(image, str)
-            else {"type": "image", "image": image}
-        )
+        if isinstance(image, str):
+            return {"type": "image_url", "image_url": {"url": image}}
+        return {"type": "image", "image": image}
 
     def resolve(value: Any, key: str = "") -> Any:
         if isinstance(value, dict):
             return {name: resolve(item, name if "role" in value else "") for name, item in value.items()}
         if isinstance(value, list):
             return [resolve(item) for item in value]
+
+        # Text, digest and payload alternate.
         pieces = IMAGE_REFERENCE.split(value) if isinstance(value, str) else []
         texts = pieces[::3]
         digests = pieces[1::3]
@@ -60,6 +60,7 @@ def load_with_images(line: bytes, convert: Callable[[str], Any]) -> Any:
             return value
         if key != "content":
             return convert(encoded[digests[0]]) if texts == ["", ""] else "<image>".join(texts)
+
         parts = [{"type": "text", "text": texts[0]}]
         for digest, after in zip(digests, texts[1:], strict=True):
             parts += [content_part(digest), {"type": "text", "text": after}]
@@ -71,12 +72,13 @@ def load_with_images(line: bytes, convert: Callable[[str], Any]) -> Any:
 def as_pillow_image(payload: str) -> Any:
     """An upright image, as `datasets` gives it. Pillow reads its pixels when they are first used.
 
-    Code that declares an image does not start without Pillow. Any other then gets data URIs in its messages.
+    Code that declares an image does not start without Pillow. Other code gets data URIs if Pillow is missing.
     """
     try:
         from PIL import ExifTags, Image, ImageOps
     except ImportError:
         return as_data_uri(payload)
+
     data = base64.b64decode(payload)
     image = Image.open(io.BytesIO(data))
     is_rotated = "exif" in image.info and image.getexif().get(ExifTags.Base.Orientation, 1) != 1
@@ -121,6 +123,7 @@ def image_text(value: Any) -> str | None:
     if is_part:
         value = value.get("image", value.get("image_url"))
         value = value.get("url") if isinstance(value, dict) else value
+
     if is_frame(value):
         value = frame_png(value)
     elif is_pillow_image(value):
@@ -134,6 +137,7 @@ def image_text(value: Any) -> str | None:
         return None
     elif isinstance(value, str) and value.startswith("data:"):
         value = base64.b64decode(value.partition(",")[2] + "==")
+
     if not isinstance(value, bytes):
         raise ValueError("an image must be a Pillow image, bytes or a data URI; no URL or path is opened")  # noqa: TRY004
     return encoded_image_text(value)

@@ -21,6 +21,7 @@ def log_imports(folder: str | None) -> None:
     """Each import from now on leaves a file in `folder` that is named by its content, so the workers of all machines can share it."""
     if folder is None:
         return
+
     loader: Any = importlib.machinery.SourceFileLoader
     get_filename = loader.get_filename
     started = time.time()

@@ -49,15 +49,17 @@ impl Installation {
     pub(crate) fn is_broken(&self, stderr: &str) -> bool {
         let last_line = stderr.trim_end().lines().last().unwrap_or_default();
         if let Some(error) = SHELL_ERROR.captures(last_line) {
-            return self.has(&error[1]) && self.mentions(&error[1], &error[2]) && !TEST_FILE.is_match(&error[1]);
+            return self.is_installed(&error[1])
+                && self.mentions(&error[1], &error[2])
+                && !TEST_FILE.is_match(&error[1]);
         }
 
         let Some(error) = PYTHON_ERROR.captures(last_line) else { return false };
         let traceback = stderr.rsplit("Traceback (most recent call last):").next().unwrap_or(stderr);
         let files = PYTHON_FRAME.captures_iter(traceback).map(|frame| frame[1].to_string());
         let files = Vec::from_iter(files.filter(|file| !file.starts_with("<frozen")));
-        files.iter().all(|file| self.has(file))
-            && error.get(2).is_none_or(|imported| self.has(imported.as_str()))
+        files.iter().all(|file| self.is_installed(file))
+            && error.get(2).is_none_or(|imported| self.is_installed(imported.as_str()))
             && files
                 .last()
                 .is_some_and(|file| self.mentions(file, &error[1]) && !self.is_left_to_response(file, last_line))
@@ -79,7 +81,8 @@ impl Installation {
             || self.mentions(file, &format!("{}.py", &module[1]))
     }
 
-    fn has(&self, file: &str) -> bool {
+    /// Whether a file was there, unchanged, when the run began.
+    fn is_installed(&self, file: &str) -> bool {
         self.folder.join(file).metadata().and_then(|file| file.modified()).is_ok_and(|time| time <= self.started)
     }
 

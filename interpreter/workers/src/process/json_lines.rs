@@ -18,7 +18,7 @@ const LAST_READ: Duration = Duration::from_millis(1);
 pub(crate) struct JsonChannel {
     stream: UnixStream,
     /// Received bytes that have not been returned yet.
-    read: Vec<u8>,
+    pending: Vec<u8>,
 }
 
 /// The failure of a send or a receive.
@@ -36,7 +36,7 @@ pub(crate) enum ChannelError {
 
 impl JsonChannel {
     pub(crate) fn new(stream: UnixStream) -> JsonChannel {
-        JsonChannel { stream, read: vec![] }
+        JsonChannel { stream, pending: vec![] }
     }
 
     /// Shuts down the writing side: no more requests follow.
@@ -58,11 +58,11 @@ impl JsonChannel {
         let mut rest = text.as_bytes();
         while !rest.is_empty() {
             pulse(deadline)?;
-            let wait = left(deadline)?.unwrap_or(PULSE).min(PULSE);
-            let limit = self.stream.set_write_timeout(Some(wait));
-            match limit.and_then(|()| self.stream.write(rest)) {
+            let wait = time_left(deadline)?.unwrap_or(PULSE).min(PULSE);
+            let timeout_set = self.stream.set_write_timeout(Some(wait));
+            match timeout_set.and_then(|()| self.stream.write(rest)) {
                 Ok(n) => rest = &rest[n..],
-                Err(e) => again(e.kind())?,
+                Err(e) => check_retryable(e.kind())?,
             }
         }
         Ok(())
@@ -70,36 +70,38 @@ impl JsonChannel {
 
     /// Receives the next line.
     pub(crate) fn receive(&mut self, deadline: Option<Instant>) -> Result<Vec<u8>, ChannelError> {
-        let (mut searched, mut buffer) = (0, vec![0; 1 << 16]);
-        let mut looked = false;
+        let mut searched = 0;
+        let mut buffer = vec![0; 1 << 16];
+        let mut has_read_after_deadline = false;
         loop {
             pulse(deadline)?;
-            if let Some(end) = self.read[searched..].iter().position(|b| *b == b'\n') {
+            if let Some(end) = self.pending[searched..].iter().position(|b| *b == b'\n') {
                 progress::advance();
-                let rest = self.read.split_off(searched + end + 1);
-                return Ok(std::mem::replace(&mut self.read, rest));
+                let rest = self.pending.split_off(searched + end + 1);
+                return Ok(std::mem::replace(&mut self.pending, rest));
             }
-            searched = self.read.len();
+            searched = self.pending.len();
             if searched > MAX_REPLY_BYTES {
                 return Err(ChannelError::TooLong);
             }
-            let wait = match left(deadline) {
+
+            let wait = match time_left(deadline) {
                 // A process that was suspended reads once more: the reply may have arrived.
-                Err(ChannelError::Timeout) if !looked => {
-                    looked = true;
+                Err(ChannelError::Timeout) if !has_read_after_deadline => {
+                    has_read_after_deadline = true;
                     Some(LAST_READ)
                 }
                 wait => wait?,
             };
             let wait = wait.unwrap_or(PULSE).min(PULSE);
-            let limit = self.stream.set_read_timeout(Some(wait));
-            match limit.and_then(|()| self.stream.read(&mut buffer)) {
+            let timeout_set = self.stream.set_read_timeout(Some(wait));
+            match timeout_set.and_then(|()| self.stream.read(&mut buffer)) {
                 Ok(0) => return Err(ChannelError::Closed),
                 Ok(n) => {
-                    self.read.extend_from_slice(&buffer[..n]);
-                    looked = false;
+                    self.pending.extend_from_slice(&buffer[..n]);
+                    has_read_after_deadline = false;
                 }
-                Err(e) => again(e.kind())?,
+                Err(e) => check_retryable(e.kind())?,
             }
         }
     }
@@ -115,16 +117,16 @@ fn pulse(deadline: Option<Instant>) -> Result<(), ChannelError> {
 }
 
 /// The time until the deadline, if there is one.
-fn left(deadline: Option<Instant>) -> Result<Option<Duration>, ChannelError> {
-    let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-    match left {
+fn time_left(deadline: Option<Instant>) -> Result<Option<Duration>, ChannelError> {
+    let time_left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+    match time_left {
         Some(Duration::ZERO) => Err(ChannelError::Timeout),
-        left => Ok(left),
+        time_left => Ok(time_left),
     }
 }
 
 /// Whether to retry after an I/O error; the caller checks the deadline next.
-fn again(error: ErrorKind) -> Result<(), ChannelError> {
+fn check_retryable(error: ErrorKind) -> Result<(), ChannelError> {
     match error {
         ErrorKind::Interrupted | ErrorKind::WouldBlock | ErrorKind::TimedOut => Ok(()),
         _ => Err(ChannelError::Closed),

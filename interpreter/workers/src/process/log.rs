@@ -18,7 +18,7 @@ const MAX_LOG_BYTES: u64 = 64 << 20;
 const MAX_LINE_BYTES: usize = 1 << 18;
 
 /// Bytes kept for a crash report.
-const TAIL: usize = 4000;
+const TAIL_BYTES: usize = 4000;
 
 /// Time to wait for the remaining output after a process has exited.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
@@ -57,24 +57,28 @@ impl Tail {
     /// Drains a pipe in a thread, into the log and the tail.
     pub(crate) fn follow(mut pipe: impl Read + Send + 'static, log: Log) -> Tail {
         let bytes = Arc::new(Mutex::new(vec![]));
-        let (kept, (end, done)) = (bytes.clone(), channel());
+        let tail = bytes.clone();
+        let (done_sender, done) = channel();
+
         std::thread::spawn(move || {
             let mut buffer = vec![0; 1 << 16];
             let mut unlogged = vec![];
             while let Ok(n @ 1..) = pipe.read(&mut buffer) {
                 // Whole lines are masked, since a read may end within a secret.
                 unlogged.extend_from_slice(&buffer[..n]);
-                let lines = unlogged.iter().rposition(|byte| b"\n\r".contains(byte)).map_or(0, |at| at + 1);
-                let ready = if unlogged.len() - lines > MAX_LINE_BYTES { unlogged.len() } else { lines };
+                let lines_end = unlogged.iter().rposition(|byte| b"\n\r".contains(byte)).map_or(0, |at| at + 1);
+                let ready = if unlogged.len() - lines_end > MAX_LINE_BYTES { unlogged.len() } else { lines_end };
                 log.write(unlogged.drain(..ready).as_slice());
-                let mut kept = lock(&kept);
-                kept.extend_from_slice(&buffer[..n]);
-                let old = kept.len().saturating_sub(2 * TAIL);
-                kept.drain(..old);
+
+                let mut tail = lock(&tail);
+                tail.extend_from_slice(&buffer[..n]);
+                let excess = tail.len().saturating_sub(2 * TAIL_BYTES);
+                tail.drain(..excess);
             }
+
             log.write(&unlogged);
             // The receiver may be gone.
-            let _ = end.send(());
+            let _ = done_sender.send(());
         });
         Tail { bytes, done }
     }
@@ -85,6 +89,6 @@ impl Tail {
         let bytes = lock(&self.bytes);
         // More is kept than is shown, since what is kept may begin within a secret.
         let masked = secrets::mask(&String::from_utf8_lossy(&bytes));
-        String::from_utf8_lossy(&masked.as_bytes()[masked.len().saturating_sub(TAIL)..]).trim().to_string()
+        String::from_utf8_lossy(&masked.as_bytes()[masked.len().saturating_sub(TAIL_BYTES)..]).trim().to_string()
     }
 }

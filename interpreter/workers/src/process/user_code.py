@@ -19,6 +19,7 @@ def import_code(target: CodeTarget) -> ModuleType:
     """Imports a shipped module, an installed one, or a file."""
     if target["needs_pillow"]:
         importlib.import_module("PIL.Image")
+
     name = target["file"]
     if target["is_shipped"]:
         module = sys.modules[name] = ModuleType(name)
@@ -27,6 +28,7 @@ def import_code(target: CodeTarget) -> ModuleType:
     if not os.path.isabs(name):
         sys.path.insert(0, target["folder"])
         return importlib.import_module(name)
+
     path = Path(name)
     root = package_root(path)
     return import_in_package(path, root) if root else import_file(name)
@@ -42,10 +44,12 @@ def import_in_package(path: Path, root: Path) -> ModuleType:
         # The folder's own name cannot be imported, or would hide another module.
         package = "reward_package"
         module = sys.modules[package] = ModuleType(package)
-        module.__path__, module.__package__ = [str(root)], package
+        module.__path__ = [str(root)]
+        module.__package__ = package
         if init.is_file():
             module.__file__ = str(init)
             importlib.machinery.SourceFileLoader(package, str(init)).exec_module(module)
+
     return importlib.import_module(
         ".".join([package, *path.relative_to(root).with_suffix("").parts]).removesuffix(".__init__")
     )
@@ -53,20 +57,21 @@ def import_in_package(path: Path, root: Path) -> ModuleType:
 
 def attribute(module: ModuleType, name: str) -> Any:
     """A name such as `score` or `judge.score`; None where the module has none."""
-    found: Any = module
+    value: Any = module
     for part in name.split("."):
-        found = getattr(found, part, None)
-    return found
+        value = getattr(value, part, None)
+    return value
 
 
 @functools.cache
 def package_root(path: Path) -> Path | None:
-    """The outermost folder of the package that a file imports from. A file that stands alone does not pay for its package."""
+    """The outermost folder of the package that a file imports from. None if it can be imported alone, which is cheaper."""
     nodes = list(ast.walk(ast.parse(path.read_bytes(), path)))
     levels = max((node.level for node in nodes if isinstance(node, ast.ImportFrom)), default=0)
     root = path.parents[min(max(levels, 1), len(path.parents)) - 1]
     while root != root.parent and (root.parent / "__init__.py").is_file():
         root = root.parent
+
     names = [node.module or "" for node in nodes if isinstance(node, ast.ImportFrom)]
     names += [alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names]
     is_sibling = (path.parent / f"{root.name}.py").is_file() or (path.parent / root.name).is_dir()
@@ -84,6 +89,7 @@ def import_file(path: str) -> ModuleType:
         sys.path.append(os.path.dirname(path))
     else:
         sys.path.insert(0, os.path.dirname(path))
+
     loader = importlib.machinery.SourceFileLoader(module_name, path)
     spec = importlib.util.spec_from_file_location(module_name, path, loader=loader)
     assert spec is not None, "there is a loader"

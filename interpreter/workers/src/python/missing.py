@@ -31,7 +31,7 @@ def never_runs(node: ast.AST) -> bool:
     return isinstance(node, ast.If) and ast.unparse(node.test).endswith(("TYPE_CHECKING", "== '__main__'"))
 
 
-def needed(script: Path) -> set[str]:
+def imported_packages(script: Path) -> set[str]:
     """The packages that a script imports, directly or through the modules beside it."""
     packages: set[str] = set()
     seen = set(sys.stdlib_module_names)
@@ -41,25 +41,26 @@ def needed(script: Path) -> set[str]:
             names = set(imports(ast.parse(files.pop().read_bytes()))) - seen
         except (OSError, SyntaxError, ValueError):
             continue  # Importing it reports the error.
+
         seen |= names
         for name in names:
-            beside = [*script.parent.glob(f"{name}.py"), *script.parent.glob(f"{name}/**/*.py")]
-            files += beside
-            if not beside:
+            local_files = [*script.parent.glob(f"{name}.py"), *script.parent.glob(f"{name}/**/*.py")]
+            files += local_files
+            if not local_files:
                 packages.add(name)
     return packages
 
 
-def is_there(package: str) -> bool:
+def is_importable(package: str) -> bool:
     # A torch that was installed for its libtorch alone lacks its dependencies and cannot be imported.
-    return find_spec(package) is not None and (package != "torch" or is_there("typing_extensions"))
+    return find_spec(package) is not None and (package != "torch" or is_importable("typing_extensions"))
 
 
 def main() -> None:
     wanted: set[str] = set()
     for need in sys.argv[1:]:
-        wanted |= needed(Path(need)) if Path(need).is_absolute() else {need}
-    print(json.dumps(sorted(package for package in wanted if not is_there(package))))
+        wanted |= imported_packages(Path(need)) if Path(need).is_absolute() else {need}
+    print(json.dumps(sorted(package for package in wanted if not is_importable(package))))
 
 
 main()

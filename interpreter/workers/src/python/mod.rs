@@ -1,4 +1,6 @@
 //! Chooses the Python that runs the user's code: rewards, trackers, the Ray driver.
+//!
+//! `script` and `package` pass rlhf's own Python code to it.
 
 pub(crate) mod package;
 mod script;
@@ -26,16 +28,17 @@ const INSTALLABLE: &str = "torch transformers tokenizers safetensors numpy huggi
 
 /// The user's Python: `RLHF_PYTHON`, else that of the active environment, else `python3`.
 pub fn of_user() -> String {
-    let active =
-        || ["VIRTUAL_ENV", "CONDA_PREFIX"].into_iter().find_map(|name| within(&disk::path_from_env(name)?.join("bin")));
+    let active = || {
+        ["VIRTUAL_ENV", "CONDA_PREFIX"].into_iter().find_map(|name| python_in(&disk::path_from_env(name)?.join("bin")))
+    };
     let named = disk::path_from_env("RLHF_PYTHON").map(|path| path.display().to_string());
     named.or_else(active).unwrap_or_else(|| "python3".into())
 }
 
 /// The Python of the environment that `rlhf` is installed in, or of the checkout that it was built in.
 pub fn own() -> Option<String> {
-    let installed = || within(env::current_exe().ok()?.canonicalize().ok()?.parent()?);
-    installed().or_else(|| within(&disk::path_from_env("RLHF_ROOT")?.join(".venv/bin")))
+    let installed = || python_in(env::current_exe().ok()?.canonicalize().ok()?.parent()?);
+    installed().or_else(|| python_in(&disk::path_from_env("RLHF_ROOT")?.join(".venv/bin")))
 }
 
 /// The Python that runs a package: the user's, unless only rlhf's own environment has it.
@@ -49,6 +52,7 @@ pub fn for_rewards(graph: &Graph, folder: &Path) -> String {
     type Scripts = Vec<(PathBuf, Option<SystemTime>)>;
     // Cached: checking, planning and running all ask, and each answer starts a Python.
     static CHOSEN: Mutex<BTreeMap<Scripts, String>> = Mutex::new(BTreeMap::new());
+
     let scripts = graph
         .rewards
         .iter()
@@ -67,6 +71,7 @@ pub fn for_rewards(graph: &Graph, folder: &Path) -> String {
         let modified = path.metadata().and_then(|m| m.modified()).ok();
         (path, modified)
     });
+
     let mut chosen = lock(&CHOSEN);
     let python = chosen.entry(stamped.collect()).or_insert_with_key(|scripts| {
         let needs: Vec<OsString> = scripts.iter().map(|(path, _)| path.into()).collect();
@@ -82,7 +87,7 @@ pub(crate) fn needs_pillow(reward: &Reward) -> bool {
         && reward.params.iter().any(|(_, elem)| elem.is_image())
 }
 
-/// `needs` are names of packages and absolute paths of scripts.
+/// Chooses between the user's Python and rlhf's own. `needs` are names of packages and absolute paths of scripts.
 fn choose(needs: &[OsString]) -> String {
     let user = of_user();
     // A checkout that was given a libtorch has no environment until a reward needs one.
@@ -91,20 +96,24 @@ fn choose(needs: &[OsString]) -> String {
     if needs.is_empty() || disk::path_from_env("RLHF_PYTHON").is_some() || own().is_none() && !can_complete {
         return user;
     }
-    let lacks = match missing(Command::new(&user), needs) {
-        Some(lacks) if lacks.is_empty() => return user,
-        Some(lacks) => lacks,
+
+    let user_lacks = match missing(Command::new(&user), needs) {
+        Some(user_lacks) if user_lacks.is_empty() => return user,
+        Some(user_lacks) => user_lacks,
         None => return own().unwrap_or(user),
     };
+
+    // An environment that does not exist yet lacks the same packages as a Python without site-packages.
     let mut bare = Command::new(&user);
     bare.arg("-S");
     let Some(own_lacks) = missing(own().map_or(bare, Command::new), needs) else {
         return user;
     };
-    let (to_install, left): (BTreeSet<String>, _) =
+
+    let (to_install, still_lacking): (BTreeSet<String>, _) =
         own_lacks.into_iter().partition(|name| can_complete && INSTALLABLE.split(' ').any(|known| known == name));
     // A module that both lack may be optional, or on a path that the script adds itself.
-    let is_better = left.is_subset(&lacks) && left != lacks;
+    let is_better = still_lacking.is_subset(&user_lacks) && still_lacking != user_lacks;
     if is_better && (to_install.is_empty() || complete_checkout(&to_install)) { own().unwrap_or(user) } else { user }
 }
 
@@ -125,7 +134,7 @@ fn complete_checkout(packages: &BTreeSet<String>) -> bool {
     })
 }
 
-fn within(folder: &Path) -> Option<String> {
+fn python_in(folder: &Path) -> Option<String> {
     let path = folder.join("python3");
     path.is_file().then(|| path.display().to_string())
 }

@@ -38,22 +38,25 @@ impl ReplyCache {
     /// Opens the cache. Each rank writes `NAME.RANK.jsonl` and reads all ranks' files: a run may resume under another plan.
     pub(crate) fn open(folder: &Path, name: &str, rank: usize) -> io::Result<ReplyCache> {
         untrusted::folder(folder)?;
+
         let mut entries = HashMap::new();
         for entry in std::fs::read_dir(folder)? {
             let entry = entry?;
             if entry.file_type()?.is_file() && entry.file_name().to_string_lossy().starts_with(&format!("{name}.")) {
-                let (mut reader, mut line) = (BufReader::new(File::open(entry.path())?), vec![]);
+                let mut reader = BufReader::new(File::open(entry.path())?);
+                let mut line = vec![];
                 while reader.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut line)? > 0 {
-                    entries.extend(
-                        secrets::from_sealed_json(&String::from_utf8_lossy(&line))
-                            .ok()
-                            .filter(|entry: &Entry| !secrets::is_sealed(&entry.value.to_string()))
-                            .map(|Entry { key, value }| (key, value)),
-                    );
+                    let parsed: Option<Entry> = secrets::from_sealed_json(&String::from_utf8_lossy(&line)).ok();
+                    if let Some(Entry { key, value }) = parsed
+                        && !secrets::is_sealed(&value.to_string())
+                    {
+                        entries.insert(key, value);
+                    }
                     line.clear();
                 }
             }
         }
+
         let mut file = untrusted::append(&folder.join(format!("{name}.{rank}.jsonl")))?;
         // A run that was killed may have left half a line.
         if file.metadata()?.len() > 0 {

@@ -14,7 +14,7 @@ TRUTH_COLUMNS = ("ground_truth", "reward_model", "answer", "gold", "target", "la
 
 @dataclass
 class ColumnArguments:
-    """Its fields are sent to the interpreter, which compares them with the dataset."""
+    """The parameters that columns supply. The rank compares these fields with the dataset."""
 
     # The parameters that `functools.partial` or `args:` have given a value.
     bound: list[str]
@@ -36,15 +36,19 @@ class ColumnArguments:
         for at in sorted(range(len(declared)), key=lambda at: at != response):
             if keywords[at] in names or not names:
                 continue
-            free = [name for name in names if name not in keywords and name not in reserved and name not in self.bound]
-            usual = [name for name in free if name in RESPONSE_NAMES]
-            forms = [name for name in names if name in TEXT_FORMS and name in reserved]
-            if at == response and forms and not usual:
-                self.response = forms[0]
-            elif at == response and free:
-                keywords[at] = [*usual, *(name for name in names[at:] if name in free), *free][0]
-                self.response = None if usual else keywords[at]
-            elif at < len(names) and names[at] in free:
+
+            unmatched = [
+                name for name in names if name not in keywords and name not in reserved and name not in self.bound
+            ]
+            response_names = [name for name in unmatched if name in RESPONSE_NAMES]
+            text_forms = [name for name in names if name in TEXT_FORMS and name in reserved]
+            if at == response and text_forms and not response_names:
+                self.response = text_forms[0]
+            elif at == response and unmatched:
+                # By preference: a usual name, the next parameter from this position on, or any.
+                keywords[at] = [*response_names, *(name for name in names[at:] if name in unmatched), *unmatched][0]
+                self.response = None if response_names else keywords[at]
+            elif at < len(names) and names[at] in unmatched:
                 keywords[at] = names[at]
                 self.positional.append(names[at])
         return keywords
@@ -62,6 +66,7 @@ class ColumnArguments:
         wanted = [name for name in present if name in self.positional or name not in taken and name not in self.bound]
         sources = {name: name for name in wanted if self.accepted is None or name in self.accepted}
         sources |= {name: next(filter(present.__contains__, columns), name) for name, columns in self.needed.items()}
+
         cells = {name: [column_cell(row, name, source) for row in rows] for name, source in sources.items()}
         return cells if style == "batch" else {name: column[0] for name, column in cells.items()}
 
@@ -72,6 +77,7 @@ class ColumnArguments:
         """As in TRL, `completions` are messages where the prompt is, unless the program declares their type."""
         if "completions" not in keywords or "completions" in declared:
             return calls
+
         at = keywords.index("completions")
         calls = [list(call) for call in calls]
         for call, row in zip(calls, rows):

@@ -9,7 +9,7 @@ use serde::Deserialize;
 
 use super::{MAX_LISTED, RewardWorkers, Source};
 
-/// Shorter names can have the same letters by chance.
+/// The shortest name that counts as misspelt if it is an anagram. Shorter ones match by chance.
 const MIN_MISSPELT: usize = 4;
 
 /// The parameters of a function with `columns: true`.
@@ -38,11 +38,13 @@ impl RewardWorkers {
         let error = |message: String, help: String| {
             Box::new(Diagnostic::error(Code::MissingColumn, self.reward.span, message).help(help))
         };
+
         if let Some(name) = arguments.response.as_ref().filter(|name| names.contains(*name)) {
             let message =
                 format!("the parameter `{name}` of `{reward}` could mean the response or a column of `{data}`");
             return Err(error(message, "give the function a parameter named `response`".into()));
         }
+
         let missing = |parameter: &str| {
             let message = format!("`{reward}` takes `{parameter}`, and `{data}` has no such column");
             let listed = Vec::from_iter(names.iter().take(MAX_LISTED).cloned()).join("`, `");
@@ -56,6 +58,7 @@ impl RewardWorkers {
                 },
             )
         };
+
         let is_taken = |name: &String| arguments.optional.contains(name) || arguments.needed.contains_key(name);
         let is_misspelt = |parameter: &&String| {
             let mut unused = names.iter().filter(|name| !is_taken(name) && name.len() >= MIN_MISSPELT);
@@ -64,6 +67,7 @@ impl RewardWorkers {
         if let Some(parameter) = arguments.optional.iter().find(is_misspelt) {
             return Err(missing(parameter));
         }
+
         let column = |(parameter, columns): (&String, &Vec<String>)| {
             columns.iter().find_map(|column| names.get(column)).map(String::as_str).ok_or_else(|| missing(parameter))
         };

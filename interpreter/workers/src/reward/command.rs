@@ -55,6 +55,7 @@ impl RewardCommand {
             let help = "it is split into words as in a shell; close every quote";
             return Err(fail(message, help.into()));
         };
+
         let missing = |help| fail(format!("there is no program `{first}`"), help);
         let path = if first.contains('/') {
             let path = find(base, first).and_then(|p| p.canonicalize().ok());
@@ -67,6 +68,7 @@ impl RewardCommand {
             let help = "a name without `/` is looked for in the folders of PATH";
             return Err(missing(help.into()));
         };
+
         // An argument that names a file in the program's folder refers to it, whatever the working directory.
         let argument = |word: &String| {
             if base.join(word).is_file() { base.join(word).display().to_string() } else { word.clone() }
@@ -85,12 +87,13 @@ impl RewardCommand {
         let workers = reward.workers.unwrap_or(1).clamp(1, calls.len().max(1));
         let size = calls.len().div_ceil(workers).max(1);
         std::thread::scope(|scope| {
-            let shares = calls.chunks(size).enumerate().map(|(k, share)| {
-                let (at, count) = (k * size, share.len());
-                (at, count, scope.spawn(move || self.share(reward, at, share, seed)))
+            let threads = calls.chunks(size).enumerate().map(|(index, chunk)| {
+                let at = index * size;
+                let count = chunk.len();
+                (at, count, scope.spawn(move || self.score_chunk(reward, at, chunk, seed)))
             });
-            let shares: Vec<_> = shares.collect();
-            let answers = shares.into_iter().map(|(at, count, thread)| {
+            let threads: Vec<_> = threads.collect();
+            let answers = threads.into_iter().map(|(at, count, thread)| {
                 let lost = Failure::plain("the thread that runs it panicked".into());
                 thread.join().unwrap_or_else(|_| CallResults::failed(at, count, &lost))
             });
@@ -98,31 +101,33 @@ impl RewardCommand {
         })
     }
 
-    fn share(&self, reward: &Reward, at: usize, calls: &[Vec<Json>], seed: u32) -> CallResults {
+    fn score_chunk(&self, reward: &Reward, at: usize, calls: &[Vec<Json>], seed: u32) -> CallResults {
         let lines = calls.iter().map(|call| Ok(crate::external_json(&object(reward, call))? + "\n"));
-        let longest = MAX_REPLY_BYTES * (1 + calls.len() as u64);
-        let ran = match lines
+        let max_bytes = MAX_REPLY_BYTES * (1 + calls.len() as u64);
+        let output = match lines
             .collect::<std::result::Result<_, Failure>>()
-            .and_then(|lines| self.run(lines, longest, reward, seed))
+            .and_then(|lines| self.run(lines, max_bytes, reward, seed))
         {
-            Ok(ran) => ran,
+            Ok(output) => output,
             Err(failure) => return CallResults::failed(at, calls.len(), &failure),
         };
-        let answers: Vec<&str> = ran.out.lines().collect();
+
+        let answers: Vec<&str> = output.out.lines().collect();
         // A program that succeeds with too few lines may have skipped any call.
-        let has_skipped = answers.len() < calls.len() && ran.status.is_some_and(|status| status.success());
-        let scored = if ran.asks_again() || has_skipped { &[] } else { &answers[..] };
-        let is_broken = scored.len() < calls.len() && self.installation.is_broken(&ran.err);
-        let cause = if is_broken { Cause::Installation } else { ran.cause() };
+        let has_skipped = answers.len() < calls.len() && output.status.is_some_and(|status| status.success());
+        let scored = if output.asks_again() || has_skipped { &[] } else { &answers[..] };
+        let is_broken = scored.len() < calls.len() && self.installation.is_broken(&output.err);
+        let cause = if is_broken { Cause::Installation } else { output.cause() };
 
         let result = |i: usize| match scored.get(i) {
-            Some(line) => answer(reward, line),
+            Some(line) => parse_line(reward, line),
             None => {
                 let lines = number::count(answers.len(), "line");
-                let (how, calls) = (describe_exit(ran.status), calls.len());
+                let how = describe_exit(output.status);
+                let calls = calls.len();
                 let what = format!("the program {how} after {lines} for {calls} calls");
                 Err(Failure {
-                    trace: ran.err.clone(),
+                    trace: output.err.clone(),
                     is_shared: calls - scored.len() > 1,
                     ..Failure::new(cause, what)
                 })
@@ -135,12 +140,13 @@ impl RewardCommand {
     fn run(
         &self,
         input: String,
-        longest: u64,
+        max_bytes: u64,
         reward: &Reward,
         seed: u32,
     ) -> std::result::Result<ProgramOutput, Failure> {
         let limit = limit(reward);
-        let until = limit.and_then(|limit| Instant::now().checked_add(limit));
+        let deadline = limit.and_then(|limit| Instant::now().checked_add(limit));
+
         let mut command = Command::new(&self.python);
         let input = EntryPoint::RewardCommand.prepare(command.args(["-I", "-S"])) + &input;
         command
@@ -157,10 +163,12 @@ impl RewardCommand {
             let cause = if e.kind() == std::io::ErrorKind::NotFound { Cause::Installation } else { Cause::Exhausted };
             Failure::new(cause, format!("`{python}`, which starts it, cannot be started: {e}"))
         })?;
+
         let child = program.child();
-        let (stdin, stdout) = (child.stdin.take(), child.stdout.take());
+        let stdin = child.stdin.take();
+        let stdout = child.stdout.take();
         let err = child.stderr.take().map(|err| Tail::follow(err, self.log.clone()));
-        let (send, answers) = channel();
+        let (sender, receiver) = channel();
         std::thread::spawn(move || {
             // A program that does not read all input is judged by its output.
             let _ = stdin.map(|mut stdin| stdin.write_all(input.as_bytes()));
@@ -169,19 +177,21 @@ impl RewardCommand {
             let mut bytes = vec![];
             if let Some(stdout) = stdout {
                 // Output before a read error still counts.
-                let _ = stdout.take(longest).read_to_end(&mut bytes);
+                let _ = stdout.take(max_bytes).read_to_end(&mut bytes);
             }
-            send.send(bytes)
+            sender.send(bytes)
         });
-        let Ok(out) = receive(&answers, until) else {
+
+        let Ok(out) = receive(&receiver, deadline) else {
             program.end();
             let seconds = limit.unwrap_or_default().as_secs_f64();
             return Err(Failure::new(Cause::Call, format!("no answer within {seconds} s")));
         };
-        if out.len() as u64 >= longest {
+        if out.len() as u64 >= max_bytes {
             program.end();
             return Err(Failure::plain("it writes more than numbers".into()));
         }
+
         let status = program.wait_for_exit(EXIT_GRACE).or_else(|| program.end());
         Ok(ProgramOutput {
             out: String::from_utf8_lossy(&out).into_owned(),
@@ -212,15 +222,15 @@ impl ProgramOutput {
     /// The cause of missing results, by the exit status and the last line of stderr.
     fn cause(&self) -> Cause {
         let last = self.err.lines().last().unwrap_or_default().to_lowercase();
-        let says = |signs: &[&str]| signs.iter().any(|sign| last.contains(sign));
+        let mentions = |signs: &[&str]| signs.iter().any(|sign| last.contains(sign));
         let refusals =
             ["connection refused", "connectionrefused", "connectionerror", "connecterror", "failed to connect"];
-        if self.asks_again() || says(&refusals) {
+        if self.asks_again() || mentions(&refusals) {
             Cause::Unavailable
-        } else if says(&["connection reset", "remotedisconnected", "incompleteread", "empty reply from server"]) {
+        } else if mentions(&["connection reset", "remotedisconnected", "incompleteread", "empty reply from server"]) {
             Cause::Disconnected
-        } else if says(&["cannot fork", "resource temporarily unavailable", "too many open files", "no space left"])
-            || says(&GPU_IS_FULL)
+        } else if mentions(&["cannot fork", "resource temporarily unavailable", "too many open files", "no space left"])
+            || mentions(&GPU_IS_FULL)
         {
             Cause::Exhausted
         } else {
@@ -229,17 +239,17 @@ impl ProgramOutput {
     }
 }
 
-fn answer(reward: &Reward, line: &str) -> std::result::Result<CallResult, Failure> {
+fn parse_line(reward: &Reward, line: &str) -> std::result::Result<CallResult, Failure> {
     let word = line.trim();
     let value = match word {
         "" | "none" | "None" | "nan" | "NaN" => Json::Null,
         _ => serde_json::from_str(word).map_err(|_| {
-            let said = brief(&format!("{word:?}"));
+            let quoted = brief(&format!("{word:?}"));
             let wanted = match reward.result {
                 Elem::Text => "a JSON string",
                 _ => "a number",
             };
-            Failure::plain(format!("wrote {said}, not {wanted}"))
+            Failure::plain(format!("wrote {quoted}, not {wanted}"))
         })?,
     };
     outcome(reward, &value)

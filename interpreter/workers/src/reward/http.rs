@@ -12,7 +12,7 @@ use crate::failure::Failure;
 use crate::service::{MissingKey, Service};
 
 /// Keys under which a reply object holds its list.
-const NAMES: [&str; 2] = ["scores", "rewards"];
+const SCORE_KEYS: [&str; 2] = ["scores", "rewards"];
 /// Size limit of a reply: this many bytes, plus as many per call.
 const MAX_REPLY_BYTES: u64 = 1 << 16;
 
@@ -42,29 +42,32 @@ pub(crate) fn score(
     cache: &ReplyCache,
     reward: &Reward,
     calls: &[Vec<Json>],
-    progress: &TrainerState,
+    trainer_state: &TrainerState,
 ) -> CallResults {
     if calls.is_empty() {
         return CallResults::default();
     }
+
     let body = Json::Array(calls.iter().map(|call| object(reward, call)).collect());
-    let key = key(&json!([progress.global_step, body]));
+    let key = key(&json!([trainer_state.global_step, body]));
     let values = match cache.get(&key) {
         Some(Json::Array(values)) if values.len() == calls.len() => Ok(values),
         _ => ask(service, &body, calls.len()).inspect(|values| cache.write(json!({ "key": key, "value": values }))),
     };
+
     match values {
         Ok(values) => CallResults::of(0, values.iter().map(|v| outcome(reward, v))),
-        Err(refused) => CallResults::failed(0, calls.len(), &refused),
+        Err(failure) => CallResults::failed(0, calls.len(), &failure),
     }
 }
 
 fn ask(service: &Service, body: &Json, calls: usize) -> Result<Vec<Json>, Failure> {
-    let answer = service.ask(body, MAX_REPLY_BYTES * (1 + calls as u64))?;
-    let list = match answer {
-        Json::Object(mut object) => NAMES.iter().find_map(|name| object.remove(*name)),
+    let reply = service.ask(body, MAX_REPLY_BYTES * (1 + calls as u64))?;
+    let list = match reply {
+        Json::Object(mut object) => SCORE_KEYS.iter().find_map(|name| object.remove(*name)),
         other => Some(other),
     };
+
     let redact = |value: Json| value.as_str().map(|text| service.redact(text).into()).unwrap_or(value);
     match list {
         Some(Json::Array(values)) if values.len() == calls => Ok(values.into_iter().map(redact).collect()),

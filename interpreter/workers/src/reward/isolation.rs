@@ -101,18 +101,18 @@ impl Search<'_> {
     }
 
     /// Halves failed requests, and returns the smallest ones that still fail.
-    fn bisect(&mut self, mut open: Vec<Attempt>) -> Result<Vec<Attempt>> {
+    fn bisect(&mut self, mut pending: Vec<Attempt>) -> Result<Vec<Attempt>> {
         let mut suspects = vec![];
         let mut requests = 0;
-        while let Some(attempt) = open.pop() {
+        while let Some(attempt) = pending.pop() {
             match (attempt.failure(), self.workers.middle(&attempt.calls, self.context)) {
                 (None, _) => self.answers.extend(attempt.answers),
                 (Some(_), None) => suspects.push(attempt),
                 _ if requests >= SPARE_REQUESTS + self.calls.len() / 2 || self.is_overdue() => suspects.push(attempt),
                 (Some(_), Some(middle)) => {
                     requests += 2;
-                    open.push(self.ask(attempt.calls.start..middle)?);
-                    open.push(self.ask(middle..attempt.calls.end)?);
+                    pending.push(self.ask(attempt.calls.start..middle)?);
+                    pending.push(self.ask(middle..attempt.calls.end)?);
                 }
             }
         }

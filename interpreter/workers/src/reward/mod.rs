@@ -145,6 +145,7 @@ impl RewardWorkers {
                 }
             }
         };
+
         Ok(RewardWorkers {
             reward: reward.clone(),
             source,
@@ -187,11 +188,11 @@ impl RewardWorkers {
     /// Limits this caller to its part of the workers, as one of `callers` callers.
     pub fn shared_by(mut self, callers: usize) -> RewardWorkers {
         if let Source::Python(workers) = &mut self.source
-            && let Some(all) = workers.concurrency()
+            && let Some(total) = workers.concurrency()
         {
-            let own = (all / callers).max(1);
-            workers.truncate(own);
-            self.reward.workers = Some(own);
+            let share = (total / callers).max(1);
+            workers.truncate(share);
+            self.reward.workers = Some(share);
         }
         self
     }
@@ -242,7 +243,13 @@ impl RewardWorkers {
     ) -> Result<Answers> {
         let mut early = stream.map_or(Ok(vec![]), CallStream::finish)?;
         early.sort_by_key(|answer| answer.at);
-        early.retain_mut(|answer| indices.binary_search(&answer.at).map(|own| answer.at = own).is_ok());
+        // From here on, positions count within `calls`; the end maps them back to the batch.
+        early.retain_mut(|answer| {
+            let Ok(position) = indices.binary_search(&answer.at) else { return false };
+            answer.at = position;
+            true
+        });
+
         let mut answers = self.answers(calls, context, early)?;
         for answer in &mut answers.results {
             answer.at = indices.get(answer.at).copied().unwrap_or(0);
@@ -252,26 +259,29 @@ impl RewardWorkers {
 
     /// The results of a batch of `count` calls, given the answers of all its callers. It fails as [`RewardWorkers::score`] does.
     pub fn settle(&self, answers: Vec<Answers>, count: usize, place: &dyn Fn(usize) -> String) -> Result<Scored> {
-        let retried = Vec::from_iter(answers.iter().flat_map(|own| own.retried.clone()));
-        let mut answers = Vec::from_iter(answers.into_iter().flat_map(|own| own.results));
+        let retried = Vec::from_iter(answers.iter().flat_map(|part| part.retried.clone()));
+        let mut answers = Vec::from_iter(answers.into_iter().flat_map(|part| part.results));
         answers.sort_by_key(|answer| answer.at);
+
         let otherwise = self.reward.otherwise.as_ref();
         let mut texts = vec![String::new(); count];
         if let Some(Const::Text(text)) = otherwise {
             texts.fill(text.clone());
         }
         let mut values = vec![otherwise.and_then(Const::number).unwrap_or(0.0); count];
+
         let mut failures = vec![];
-        let mut left = 0;
+        let mut none_count = 0;
         let results = answers.iter().flat_map(|a| (a.at..).zip(&a.results));
         for (i, result) in results {
             match result {
                 CallResult::Text(text) => texts[i].clone_from(text),
                 CallResult::Value(x) => values[i] = *x,
                 CallResult::None if self.suspended_otherwise.is_some() || self.reward.may_leave_unscored() => {
-                    (values[i], left) = (f64::NAN, left + 1)
+                    values[i] = f64::NAN;
+                    none_count += 1;
                 }
-                CallResult::None if otherwise.is_some() => left += 1,
+                CallResult::None if otherwise.is_some() => none_count += 1,
                 CallResult::None => failures.push((place(i), wrong_type(&self.reward, &Json::Null))),
                 CallResult::Error(failure) => {
                     if self.leaves_unscored(failure) {
@@ -281,12 +291,14 @@ impl RewardWorkers {
                 }
             }
         }
-        let warning = self.check_failures(&failures, left, count)?;
+        let warning = self.check_failures(&failures, none_count, count)?;
+
         let mut logs = RewardLogs::of(&answers);
         logs.metrics = logs.metrics.into_iter().map(|(name, value)| (secrets::mask(&name), value)).collect();
         for extra in &mut logs.extra {
             *extra = std::mem::take(extra).into_iter().map(|(name, value)| (secrets::mask(&name), value)).collect();
         }
+
         let unscored = values.iter().filter(|value| value.is_nan()).count();
         if unscored > 0 {
             logs.metrics.entry(UNSCORED.into()).or_insert(unscored as f64 / count as f64);
@@ -314,7 +326,12 @@ impl RewardWorkers {
     }
 
     /// The error or warning for the calls that failed or were left to other rewards.
-    fn check_failures(&self, failures: &[(String, Failure)], left: usize, calls: usize) -> Result<Option<Diagnostic>> {
+    fn check_failures(
+        &self,
+        failures: &[(String, Failure)],
+        none_count: usize,
+        calls: usize,
+    ) -> Result<Option<Diagnostic>> {
         // The signal may have arrived during a probe.
         if is_cancelled() || is_stopping() && !failures.is_empty() {
             return Err(interrupted(&self.reward));
@@ -324,27 +341,28 @@ impl RewardWorkers {
         }
 
         let mut counts = lock(&self.counts);
-        counts.add(calls, calls - failures.len() - left, failures.len());
-        let all = counts.without_success().map(|n| format!("all {n} responses so far"));
-        let all = all.or(counts.long_streak().map(|n| format!("every response of {n} batches in a row")));
+        counts.add(calls, calls - failures.len() - none_count, failures.len());
+        let extent = counts.without_success().map(|n| format!("all {n} responses so far"));
+        let extent = extent.or(counts.long_streak().map(|n| format!("every response of {n} batches in a row")));
+
         Ok(match (failures.first(), &self.reward.otherwise) {
             (Some((at, first)), None) => return Err(self.fatal(at, first)),
             (Some((at, first)), Some(value)) => {
-                if let Some(all) = all {
-                    return Err(self.broken(at, first, &all));
+                if let Some(extent) = extent {
+                    return Err(self.broken(at, first, &extent));
                 }
                 counts.is_warning_due().then(|| self.warning(failures, calls, value))
             }
-            (None, _) if left > 0 && self.reward.may_leave_unscored() => {
+            (None, _) if none_count > 0 && self.reward.may_leave_unscored() => {
                 // In a list, none is TRL's convention. A function of one response may just lack a `return`.
                 let is_due = if counts.has_succeeded {
                     self.calls_singly() && !self.has_warned_of_none.swap(true, Ordering::Relaxed)
                 } else {
                     counts.is_warning_due()
                 };
-                is_due.then(|| self.unscored_warning(left, calls))
+                is_due.then(|| self.unscored_warning(none_count, calls))
             }
-            (None, Some(value)) if left > 0 && !counts.has_succeeded => counts.is_warning_due().then(|| {
+            (None, Some(value)) if none_count > 0 && !counts.has_succeeded => counts.is_warning_due().then(|| {
                 let name = &self.reward.name;
                 let message =
                     format!("`{name}` has returned none for every response so far; `otherwise: {value}` used");
@@ -378,9 +396,9 @@ impl RewardWorkers {
         self.error(&format!("{at}: {}", failure.summary()), failure, &help)
     }
 
-    fn broken(&self, at: &str, first: &Failure, all: &str) -> Box<Diagnostic> {
+    fn broken(&self, at: &str, first: &Failure, extent: &str) -> Box<Diagnostic> {
         let help = "`otherwise` is meant for occasional failures; the model cannot learn from it alone";
-        self.error(&format!("{all} (now on {at}: {})", first.summary()), first, help)
+        self.error(&format!("{extent} (now on {at}: {})", first.summary()), first, help)
     }
 
     /// R403, with the failure's traceback above the help text.
@@ -438,7 +456,7 @@ pub(crate) fn interrupted(reward: &Reward) -> Box<Diagnostic> {
 /// Converts a value to the declared type: a text, a number, or a boolean as 1 or 0. Non-finite numbers are failures, and so is
 /// none unless the reward accepts it.
 pub(crate) fn outcome(reward: &Reward, value: &Json) -> std::result::Result<CallResult, Failure> {
-    let found = match (reward.result, value) {
+    let number = match (reward.result, value) {
         (Elem::Text, Json::String(text)) => return Ok(CallResult::Text(text.clone())),
         (_, Json::Null) if reward.accepts_none() => return Ok(CallResult::None),
         (Elem::Bool, Json::Bool(b)) => Some(f64::from(*b)),
@@ -447,8 +465,8 @@ pub(crate) fn outcome(reward: &Reward, value: &Json) -> std::result::Result<Call
         (Elem::Float, Json::Bool(b)) => Some(f64::from(*b)),
         _ => None,
     };
-    let found = found.filter(|x| x.is_finite()).map(CallResult::Value);
-    found.ok_or_else(|| wrong_type(reward, value))
+    let number = number.filter(|x| x.is_finite()).map(CallResult::Value);
+    number.ok_or_else(|| wrong_type(reward, value))
 }
 
 /// The failure for a result that does not have the declared type.
@@ -489,15 +507,16 @@ pub fn no_function<'a>(
     span: Span,
 ) -> Diagnostic {
     let message = format!("`{file}` has no function `{function}`");
-    let d = Diagnostic::error(Code::RewardUnresolvable, span, message);
+    let diagnostic = Diagnostic::error(Code::RewardUnresolvable, span, message);
     if let Some(near) = alike(function, names.clone()) {
-        return d.help(format!("a similar one: `{near}`"));
+        return diagnostic.help(format!("a similar one: `{near}`"));
     }
+
     let names: Vec<&str> = names.take(MAX_LISTED).collect();
     if names.is_empty() {
-        d.help("it defines no functions")
+        diagnostic.help("it defines no functions")
     } else {
-        d.help(format!("it defines: {}", names.join(", ")))
+        diagnostic.help(format!("it defines: {}", names.join(", ")))
     }
 }
 

@@ -54,6 +54,7 @@ impl Workers {
         let start = Instant::now();
         let first = Worker::start(&target)?;
         let import = start.elapsed();
+
         let style = first.style;
         let asks = first.asks.clone();
         let columns = first.columns.clone();
@@ -133,28 +134,31 @@ impl Workers {
         }
         let context = &*self.with_texts(calls, context);
         if self.style != CallStyle::Each {
-            return self.whole(reward, calls, context);
+            return self.score_together(reward, calls, context);
         }
-        let shared = WorkQueue {
+
+        let queue = WorkQueue {
             calls,
             context,
             next: AtomicUsize::new(0),
             stop: AtomicBool::new(false),
             start: Instant::now(),
         };
-        let shares = std::thread::scope(|scope| {
-            let shared = &shared;
-            let threads: Vec<_> =
-                (0..self.slots.len()).map(|index| scope.spawn(move || self.share(reward, index, shared))).collect();
-            let join = |t: std::thread::ScopedJoinHandle<'_, Result<_>>| match t.join() {
-                Ok(share) => share,
+        let worker_results = std::thread::scope(|scope| {
+            let queue = &queue;
+            let threads: Vec<_> = (0..self.slots.len())
+                .map(|index| scope.spawn(move || self.drain_queue(reward, index, queue)))
+                .collect();
+            let join = |thread: std::thread::ScopedJoinHandle<'_, Result<_>>| match thread.join() {
+                Ok(results) => results,
                 Err(_) => Err(failure("a thread that calls a reward panicked")),
             };
             threads.into_iter().map(join).collect::<Result<Vec<_>>>()
         })?;
-        let waited = shared.start.elapsed().as_micros() as u64;
+
+        let waited = queue.start.elapsed().as_micros() as u64;
         self.waited.fetch_add(waited, Ordering::Relaxed);
-        Ok(shares.into_iter().flatten().collect())
+        Ok(worker_results.into_iter().flatten().collect())
     }
 
     /// The context with the texts that the function asks for, where the caller has no tokens to make them from.
@@ -163,6 +167,7 @@ impl Workers {
         if is_complete || !ContextField::Texts.names().iter().any(|name| self.asks(name)) {
             return Cow::Borrowed(context);
         }
+
         let texts = calls.iter().enumerate().map(|(at, call)| {
             if let Some(Some(texts)) = context.texts.get(at) {
                 return texts.clone();
@@ -175,14 +180,15 @@ impl Workers {
     }
 
     /// Sends all calls in one request.
-    fn whole(&self, reward: &Reward, calls: &[Vec<Json>], context: &RunContext) -> Result<Vec<CallResults>> {
+    fn score_together(&self, reward: &Reward, calls: &[Vec<Json>], context: &RunContext) -> Result<Vec<CallResults>> {
         let mut slot = lock(&self.slots[0]);
         let mut worker = match slot.take() {
             Some(worker) => worker,
             None => Worker::start(&self.target)?,
         };
-        let given = &context.select(&Vec::from_iter(0..calls.len()));
-        let answers = worker.ask(calls, given, limit(reward), reward.workers);
+
+        let context = &context.select(&Vec::from_iter(0..calls.len()));
+        let answers = worker.ask(calls, context, limit(reward), reward.workers);
         if worker.alive() {
             *slot = Some(worker);
         }
@@ -190,14 +196,15 @@ impl Workers {
     }
 
     /// One worker's loop over the queue.
-    fn share(&self, reward: &Reward, index: usize, shared: &WorkQueue) -> Result<Vec<CallResults>> {
+    fn drain_queue(&self, reward: &Reward, index: usize, queue: &WorkQueue) -> Result<Vec<CallResults>> {
         let mut slot = lock(&self.slots[index]);
-        let mut share = Vec::new();
-        let left = || {
-            let next = shared.next.load(Ordering::Relaxed);
-            next < shared.calls.len() && !shared.stop.load(Ordering::Relaxed) && !is_cancelled()
+        let mut results = Vec::new();
+        let has_work = || {
+            let next = queue.next.load(Ordering::Relaxed);
+            next < queue.calls.len() && !queue.stop.load(Ordering::Relaxed) && !is_cancelled()
         };
-        while left() {
+
+        while has_work() {
             if self.is_optional(index) && self.uses_gpu() {
                 *slot = None;
                 break;
@@ -205,18 +212,19 @@ impl Workers {
 
             let mut worker = match slot.take() {
                 Some(worker) => worker,
-                None if !self.is_worth_starting(index, shared) => {
+                None if !self.is_worth_starting(index, queue) => {
                     std::thread::sleep(POLL_INTERVAL);
                     continue;
                 }
-                None => Worker::start(&self.target).inspect_err(|_| shared.stop.store(true, Ordering::Relaxed))?,
+                None => Worker::start(&self.target).inspect_err(|_| queue.stop.store(true, Ordering::Relaxed))?,
             };
-            let i = shared.next.fetch_add(1, Ordering::Relaxed);
-            let Some(call) = shared.calls.get(i..=i) else {
+
+            let i = queue.next.fetch_add(1, Ordering::Relaxed);
+            let Some(call) = queue.calls.get(i..=i) else {
                 *slot = Some(worker);
                 break;
             };
-            let mut answers = worker.ask(call, &shared.context.select(&[i]), limit(reward), None);
+            let mut answers = worker.ask(call, &queue.context.select(&[i]), limit(reward), None);
             self.uses_gpu.fetch_or(worker.uses_gpu, Ordering::Relaxed);
             self.has_answered.store(true, Ordering::Release);
 
@@ -225,12 +233,12 @@ impl Workers {
                 *slot = Some(worker);
             }
             if failure.is_some_and(|failure| is_fatal(reward, failure)) {
-                shared.stop.store(true, Ordering::Relaxed);
+                queue.stop.store(true, Ordering::Relaxed);
             }
             answers.iter_mut().for_each(|answer| answer.at += i);
-            share.extend(answers);
+            results.extend(answers);
         }
-        Ok(share)
+        Ok(results)
     }
 
     /// Whether worker `index` exists by default only, and so gives way if the function uses a GPU.
@@ -239,14 +247,14 @@ impl Workers {
     }
 
     /// Whether to start worker `index`: waiting until its import cost has accrued is within twice the optimum (ski rental).
-    fn is_worth_starting(&self, index: usize, shared: &WorkQueue) -> bool {
+    fn is_worth_starting(&self, index: usize, queue: &WorkQueue) -> bool {
         let may_use_gpu = gpu::is_shared() && !self.has_answered.load(Ordering::Acquire) || self.uses_gpu();
         if self.is_optional(index) && may_use_gpu {
             return false;
         }
 
         let before = Duration::from_micros(self.waited.load(Ordering::Relaxed));
-        before + shared.start.elapsed() >= self.import * index as u32
+        before + queue.start.elapsed() >= self.import * index as u32
     }
 }
 

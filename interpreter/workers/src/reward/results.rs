@@ -94,10 +94,11 @@ pub struct RewardLogs {
 impl RewardLogs {
     /// Merges the logs in call order, so that the result does not depend on timing.
     pub(crate) fn of(answers: &[CallResults]) -> RewardLogs {
-        let (mut logs, mut numbers) = (RewardLogs::default(), BTreeMap::<&str, Vec<f64>>::new());
+        let mut logs = RewardLogs::default();
+        let mut numbers = BTreeMap::<&str, Vec<f64>>::new();
         for answer in answers {
-            for (name, own) in &answer.metrics {
-                numbers.entry(name).or_default().extend(own);
+            for (name, values) in &answer.metrics {
+                numbers.entry(name).or_default().extend(values);
             }
             for (name, column) in &answer.extra {
                 let values = column.iter().take(answer.results.len()).enumerate();
@@ -110,8 +111,9 @@ impl RewardLogs {
                 }
             }
         }
-        let means = numbers.into_iter().map(|(name, all)| {
-            let mean = all.iter().sum::<f64>() / all.len() as f64;
+
+        let means = numbers.into_iter().map(|(name, values)| {
+            let mean = values.iter().sum::<f64>() / values.len() as f64;
             (name.to_string(), mean)
         });
         logs.metrics = means.collect();

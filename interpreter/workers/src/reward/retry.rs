@@ -21,7 +21,7 @@ use crate::service::outage::sleep_until;
 /// Attempts of a call that fails with [`Cause::Transient`] while the probe succeeds.
 pub(crate) const TRIES: u32 = 3;
 
-/// The first attempt at a flaky service after which no probe is made.
+/// From this attempt on, retries at a flaky service skip the probe.
 const FIRST_LATE_TRY: u32 = 5;
 
 /// Calls that succeeded before, repeated as a health check.
@@ -52,6 +52,7 @@ impl RewardWorkers {
         Ok(Answers { results, retried })
     }
 
+    /// Repeats failed calls until they succeed or their responses are to blame. `retried` collects them by cause.
     fn retry(
         &self,
         calls: &[Vec<Json>],
@@ -63,10 +64,12 @@ impl RewardWorkers {
         let mut most_answered = 0;
         let mut tries = 0;
         let mut outages = 0;
+
         self.outage.end();
         self.record(&early, retried);
         // An early failure may have been an outage that is over by now, which no probe could show.
         early.retain(|answer| is_settled(answer) || self.ends_run(answer));
+
         loop {
             let mut began = Instant::now();
             if most_answered == 0 {
@@ -76,24 +79,30 @@ impl RewardWorkers {
             answers.append(&mut early);
             answers = self.complete(answers, calls, context)?;
             self.record(&answers, retried);
+
             let results = answers.iter().flat_map(|answer| &answer.results);
             let failures: Vec<&Failure> = results.clone().filter_map(CallResult::failure).collect();
             if is_cancelled() || is_stopping() && !failures.is_empty() {
                 return Err(interrupted(&self.reward));
             }
+
+            // Progress restarts the time limit of an outage.
             let answered = results.count() - failures.len();
             if answered > most_answered {
-                (most_answered, began) = (answered, Instant::now());
+                most_answered = answered;
+                began = Instant::now();
                 self.outage.end();
                 self.keep_probe(&answers, calls, context);
             }
-            let worst = failures.iter().max_by_key(|f| (f.cause, f.retry_after));
-            let Some(&worst) = worst.filter(|f| f.cause > Cause::Result || answered == 0) else {
+
+            let worst = failures.iter().max_by_key(|failure| (failure.cause, failure.retry_after));
+            let Some(&worst) = worst.filter(|failure| failure.cause > Cause::Result || answered == 0) else {
                 return Ok(answers);
             };
             if self.is_trial || answers.iter().any(|answer| self.ends_run(answer)) {
                 return Ok(answers);
             }
+
             if worst.cause == Cause::Refused || (worst.cause == Cause::Transient && outages >= TRIES) {
                 self.find_probe(calls, context)?;
             }
@@ -109,15 +118,17 @@ impl RewardWorkers {
                 }
                 continue;
             }
+
+            // No outage was found, so this attempt counts against the responses.
             tries += 1;
-            let needed = match (worst.cause, &self.source) {
+            let max_tries = match (worst.cause, &self.source) {
                 (Cause::Transient, Source::Grade(_)) => self.outage.max_tries(judge::TRIES),
                 (Cause::Transient, _) => self.outage.max_tries(TRIES),
                 // The outage may have ended just before the probe.
                 _ if outages > 0 || self.has_probe() && (answered == 0 || !self.calls_singly()) => 2,
                 _ => 1,
             };
-            if tries >= needed {
+            if tries >= max_tries {
                 return Ok(answers);
             }
             self.outage.end();
@@ -146,17 +157,17 @@ impl RewardWorkers {
             return Ok(Some(worst.clone()));
         }
         let is_service = matches!(self.source, Source::Http(_));
-        let suspect = is_service && answered == 0 && worst.cause >= Cause::Refused;
-        Ok(self.run_probe()?.unwrap_or(suspect.then(|| worst.clone())))
+        let is_likely_outage = is_service && answered == 0 && worst.cause >= Cause::Refused;
+        Ok(self.run_probe()?.unwrap_or(is_likely_outage.then(|| worst.clone())))
     }
 
     /// Tries a batch's first and last call alone as the probe of a service that has none yet. Otherwise one bad response in the
     /// first batch would end a resumed run every time.
     fn find_probe(&self, calls: &[Vec<Json>], context: &RunContext) -> Result<()> {
         if matches!(self.source, Source::Http(_)) && calls.len() > 1 {
-            for alone in [0, calls.len() - 1].into_iter().filter(|_| !self.has_probe()) {
-                let calls = &calls[alone..=alone];
-                let context = &context.select(&[alone]);
+            for index in [0, calls.len() - 1].into_iter().filter(|_| !self.has_probe()) {
+                let calls = &calls[index..=index];
+                let context = &context.select(&[index]);
                 self.keep_probe(&self.ask(&ReplyCache::default(), calls, context)?, calls, context);
             }
         }
@@ -175,6 +186,7 @@ impl RewardWorkers {
             let help = "it refuses every request; check its key, its account and its URL, then resume the run";
             return Err(http::rejected(&self.reward, &failure.what, help));
         }
+
         let next = self.outage.next_try(began, &failure.summary(), failure.retry_after);
         sleep_until(next.map_err(|what| self.outage.error(&what))?);
         Ok(())
@@ -197,10 +209,10 @@ impl RewardWorkers {
         } else {
             let fatal = earlier.iter().find(|answer| self.ends_run(answer)).map(|answer| answer.at);
             let is_answered = |i: &usize| earlier.binary_search_by_key(i, |a| a.at).is_ok();
-            let open: Vec<usize> = (0..fatal.unwrap_or(calls.len())).filter(|i| !is_answered(i)).collect();
-            let own: Vec<Vec<Json>> = open.iter().map(|i| calls[*i].clone()).collect();
-            for mut answer in self.ask(&self.cache, &own, &context.select(&open))? {
-                answer.at = open[answer.at];
+            let missing: Vec<usize> = (0..fatal.unwrap_or(calls.len())).filter(|i| !is_answered(i)).collect();
+            let missing_calls: Vec<Vec<Json>> = missing.iter().map(|i| calls[*i].clone()).collect();
+            for mut answer in self.ask(&self.cache, &missing_calls, &context.select(&missing))? {
+                answer.at = missing[answer.at];
                 earlier.push(answer);
             }
         }
@@ -231,13 +243,15 @@ impl RewardWorkers {
         matches!(&self.source, Source::Python(workers) if workers.calls_singly())
     }
 
-    /// Keeps the batch as the probe, or the best response so far: one without code, say, may be scored while the sandbox is down.
+    /// Keeps calls that have succeeded as the probe: the whole batch, or for single calls the best response so far.
+    /// A poor response, such as one without code, may get its score even while the sandbox is down.
     pub(super) fn keep_probe(&self, answers: &[CallResults], calls: &[Vec<Json>], context: &RunContext) {
         let value = |answer: &CallResults| match answer.results[..] {
             [CallResult::Value(x)] => Some((x, answer.at)),
             [CallResult::Text(_)] => Some((0.0, answer.at)),
             _ => None,
         };
+
         let mut probe = lock(&self.probe);
         let is_whole = answers.iter().all(is_settled);
         let (score, chosen): (f64, Vec<usize>) = match &self.source {
@@ -255,6 +269,7 @@ impl RewardWorkers {
             _ if is_whole => (0.0, (0..calls.len()).collect()),
             _ => return,
         };
+
         *probe = Some(Probe {
             calls: chosen.iter().map(|i| calls[*i].clone()).collect(),
             context: context.select(&chosen),
@@ -276,6 +291,7 @@ impl RewardWorkers {
         let Some(Probe { calls, context, .. }) = probe else {
             return Ok(None);
         };
+
         let answers = self.ask(&ReplyCache::default(), &calls, &context)?;
         let results = answers.iter().flat_map(|answer| &answer.results);
         let is_answered = results.clone().any(|result| result.failure().is_none());

@@ -88,22 +88,24 @@ impl RunContext {
         self.texts.extend(other.texts);
         self.groups.extend(other.groups);
         self.seed = other.seed;
-        (self.data_source, self.trainer_state) = (other.data_source, other.trainer_state);
+        self.data_source = other.data_source;
+        self.trainer_state = other.trainer_state;
     }
 
     /// The context of a subset of the calls.
     pub fn select(&self, calls: &[usize]) -> RunContext {
-        fn some<T: Clone>(all: &[T], calls: &[usize]) -> Vec<T> {
-            calls.iter().filter_map(|i| all.get(*i).cloned()).collect()
+        fn pick<T: Clone>(values: &[T], calls: &[usize]) -> Vec<T> {
+            calls.iter().filter_map(|i| values.get(*i).cloned()).collect()
         }
+
         RunContext {
-            completion_ids: some(&self.completion_ids, calls),
-            prompts: some(&self.prompts, calls),
-            rows: some(&self.rows, calls),
-            texts: some(&self.texts, calls),
-            groups: some(&self.groups, calls),
+            completion_ids: pick(&self.completion_ids, calls),
+            prompts: pick(&self.prompts, calls),
+            rows: pick(&self.rows, calls),
+            texts: pick(&self.texts, calls),
+            groups: pick(&self.groups, calls),
             seed: self.seed,
-            seeds: some(&self.seeds, calls),
+            seeds: pick(&self.seeds, calls),
             data_source: self.data_source.clone(),
             trainer_state: self.trainer_state.clone(),
         }

@@ -71,19 +71,21 @@ fn serve(
         if is_abandoned.load(Ordering::Relaxed) || is_cancelled() {
             break;
         }
+
         let mut indices = vec![];
         let mut calls = vec![];
         let mut context = RunContext::default();
         for (index, prepare) in std::iter::once(first).chain(queue.try_iter()) {
-            let (arguments, own) = prepare();
+            let (arguments, call_context) = prepare();
             indices.push(index);
             calls.push(arguments);
-            context.append(own);
+            context.append(call_context);
         }
-        let mut new = workers.ask(&workers.cache, &calls, &context)?;
-        new.iter_mut().for_each(|answer| answer.at = indices[answer.at]);
-        let is_fatal = new.iter().any(|answer| workers.ends_run(answer));
-        answers.extend(new);
+
+        let mut results = workers.ask(&workers.cache, &calls, &context)?;
+        results.iter_mut().for_each(|answer| answer.at = indices[answer.at]);
+        let is_fatal = results.iter().any(|answer| workers.ends_run(answer));
+        answers.extend(results);
         if is_fatal {
             break;
         }

@@ -100,7 +100,7 @@ pub(crate) struct Worker {
     channel: JsonChannel,
     process: GuardedProcess,
     tail: Tail,
-    asked: u64,
+    request_id: u64,
     reward: Reward,
     /// The way the function is called.
     pub style: CallStyle,
@@ -114,15 +114,18 @@ pub(crate) struct Worker {
 impl Worker {
     /// Starts the process and waits until the user's file is imported.
     pub(crate) fn start(target: &Target) -> rlhf_base::Result<Worker> {
-        let ((file, function, span), reward) = (&target.function, &target.reward);
+        let (file, function, span) = &target.function;
+        let reward = &target.reward;
         let error = |code, message: String, help: &str| Box::new(Diagnostic::error(code, *span, message).help(help));
         let params: Vec<&str> = reward.params.iter().map(|(name, _)| &**name).collect();
         let python = &target.python.executable;
+
         let mut code = target.code.clone();
         code["import_log"] = target.python.import_log().into();
         code["accepts_none"] = reward.accepts_none().into();
         code["is_score"] = reward.options.is_score.into();
         code["shares_gpu"] = gpu::is_shared().into();
+
         let mut command = Command::new(python);
         let package = EntryPoint::RewardWorker.prepare(command.arg("-u"));
         command.arg(std::process::id().to_string()).args([&code.to_string(), reward.result.name()]).args(&params);
@@ -135,21 +138,26 @@ impl Worker {
             channel: JsonChannel::new(socket),
             process,
             tail,
-            asked: 0,
+            request_id: 0,
             reward: reward.clone(),
             style: CallStyle::Each,
             asks: vec![],
             columns: None,
             uses_gpu: false,
         };
+
         let not_imported = |failure: Failure| {
             let message = format!("`{file}` cannot be imported: {}", failure.summary());
             error(Code::RewardUnresolvable, message, &failure.trace())
         };
         let limit = Some(target.python.start);
         let deadline = until(limit);
-        worker.channel.send_text(&package, deadline).map_err(|error| not_imported(worker.broken(error, limit)))?;
+        worker
+            .channel
+            .send_text(&package, deadline)
+            .map_err(|error| not_imported(worker.channel_failure(error, limit)))?;
         let handshake: Handshake = worker.receive(deadline, limit).map_err(not_imported)?;
+
         if let Some(failure) = handshake.error {
             return Err(not_imported(failure));
         }
@@ -163,6 +171,7 @@ impl Worker {
                 format!("the reward declares ({}); such a function gets its arguments by name", params.join(", "));
             return Err(error(Code::RewardUnresolvable, message, &help));
         }
+
         worker.style = handshake.ready.unwrap_or(CallStyle::Each);
         worker.asks = handshake.asks;
         worker.columns = handshake.columns;
@@ -178,25 +187,26 @@ impl Worker {
         limit: Option<Duration>,
         concurrency: Option<usize>,
     ) -> Vec<CallResults> {
-        self.asked += 1;
+        self.request_id += 1;
         let request = WorkerRequest {
-            id: self.asked,
+            id: self.request_id,
             calls,
             run,
             limit: limit.map(|l| l.as_secs_f64()),
             concurrency: concurrency.unwrap_or(DEFAULT_CONCURRENCY).max(1),
         };
-        let patience = match self.style {
+        let reply_timeout = match self.style {
             CallStyle::Concurrent => limit.map(|l| l + GRACE),
             _ => limit,
         };
         let sent = self.channel.send(&request, until(limit));
+
         let mut answers: Vec<CallResults> = vec![];
-        let mut open = vec![true; calls.len()];
-        let mut failure = sent.map_err(|broken| self.broken(broken, limit)).err();
-        while failure.is_none() && open.contains(&true) {
-            match self.receive::<Reply>(until(patience), limit) {
-                Ok(reply) if reply.id != self.asked => {}
+        let mut is_pending = vec![true; calls.len()];
+        let mut failure = sent.map_err(|error| self.channel_failure(error, limit)).err();
+        while failure.is_none() && is_pending.contains(&true) {
+            match self.receive::<Reply>(until(reply_timeout), limit) {
+                Ok(reply) if reply.id != self.request_id => {}
                 Ok(Reply { error, hidden, uses_gpu, answer, .. }) => {
                     if uses_gpu && !std::mem::replace(&mut self.uses_gpu, true) {
                         warn_of_late_gpu_use(&self.reward);
@@ -204,18 +214,19 @@ impl Worker {
                     hidden_variables::warn(&self.reward, &hidden);
                     failure = error;
                     let end = answer.at + answer.results.len();
-                    if let Some(own @ [_, ..]) = open.get_mut(answer.at..end) {
-                        own.fill(false);
+                    if let Some(answered @ [_, ..]) = is_pending.get_mut(answer.at..end) {
+                        answered.fill(false);
                         answers.push(answer);
                     }
                 }
                 Err(lost) => failure = Some(lost),
             }
         }
+
         if let Some(mut failure) = failure {
-            let left = open.iter().enumerate().filter(|(_, open)| **open);
-            failure.is_shared = left.clone().count() > 1;
-            answers.extend(left.map(|(i, _)| CallResults::failed(i, 1, &failure)));
+            let pending = is_pending.iter().enumerate().filter(|(_, is_pending)| **is_pending);
+            failure.is_shared = pending.clone().count() > 1;
+            answers.extend(pending.map(|(i, _)| CallResults::failed(i, 1, &failure)));
         }
         answers
     }
@@ -236,7 +247,7 @@ impl Worker {
         limit: Option<Duration>,
     ) -> Result<T, Failure> {
         let line = self.channel.receive(until);
-        let line = line.map_err(|broken| self.broken(broken, limit))?;
+        let line = line.map_err(|error| self.channel_failure(error, limit))?;
         serde_json::from_slice(&line).map_err(|e| {
             self.process.end();
             Failure::plain(format!("the worker's reply is not JSON: {e}"))
@@ -244,22 +255,22 @@ impl Worker {
     }
 
     /// Kills the process after a channel error, and describes the failure.
-    fn broken(&mut self, broken: ChannelError, limit: Option<Duration>) -> Failure {
-        if let ChannelError::Image(why) = broken {
-            self.process.end();
-            return Failure::new(Cause::Unavailable, why);
-        }
-        if broken != ChannelError::Closed {
-            self.process.end();
-            let seconds = limit.unwrap_or_default().as_secs_f64();
-            return Failure::new(
-                Cause::Call,
-                match broken {
-                    ChannelError::TooLong => "its answer is too long".into(),
-                    _ => format!("no answer within {seconds} s"),
-                },
-            );
-        }
+    fn channel_failure(&mut self, error: ChannelError, limit: Option<Duration>) -> Failure {
+        let failure = match error {
+            ChannelError::Closed => return self.exit_failure(),
+            ChannelError::Image(why) => Failure::new(Cause::Unavailable, why),
+            ChannelError::TooLong => Failure::new(Cause::Call, "its answer is too long".into()),
+            ChannelError::Timeout => {
+                let seconds = limit.unwrap_or_default().as_secs_f64();
+                Failure::new(Cause::Call, format!("no answer within {seconds} s"))
+            }
+        };
+        self.process.end();
+        failure
+    }
+
+    /// Describes the end of a process that has closed its socket.
+    fn exit_failure(&mut self) -> Failure {
         let status = self.process.wait_for_exit(EXIT_GRACE).or_else(|| self.process.end());
         Failure {
             trace: self.tail.text(),

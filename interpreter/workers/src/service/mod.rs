@@ -23,9 +23,9 @@ const GRACE: Duration = Duration::from_secs(1);
 /// Redirects that a request follows.
 const REDIRECTS: u32 = 5;
 /// Characters of a reply that a message quotes.
-const QUOTED: usize = 160;
+const MAX_QUOTED_CHARS: usize = 160;
 /// Bytes of an error reply that are read.
-const REFUSAL: u64 = 1 << 16;
+const MAX_ERROR_BYTES: u64 = 1 << 16;
 
 /// An HTTP client of a JSON API.
 #[derive(Clone)]
@@ -55,9 +55,11 @@ impl Service {
         timeout: Option<f64>,
     ) -> Result<Service, MissingKey> {
         let bearer = token.map(|name| ("Authorization".to_string(), format!("Bearer ${name}")));
-        let (mut headers, mut keys) = (vec![], keys_of(url));
+        let mut headers = vec![];
+        let mut keys = keys_of(url);
         for (name, template) in extra.iter().chain(&bearer) {
-            let (mut value, mut copied) = (String::new(), 0);
+            let mut value = String::new();
+            let mut copied = 0;
             for (place, variable) in header_variables(template) {
                 let key = std::env::var(variable).unwrap_or_default().trim().to_string();
                 if key.is_empty() || !key.bytes().all(|byte| byte.is_ascii_graphic()) {
@@ -69,6 +71,7 @@ impl Service {
             }
             headers.push((name.clone(), Secret::new(value + &template[copied..])));
         }
+
         let limit = timeout.and_then(|s| Duration::try_from_secs_f64(s).ok());
         let mut service = Service {
             agent: ureq::agent(),
@@ -141,14 +144,14 @@ impl Service {
         }
     }
 
-    /// POSTs `body` and parses the reply, which must be shorter than `longest` bytes.
-    pub fn ask(&self, body: &Json, longest: u64) -> Result<Json, Failure> {
-        self.parse(&self.send_with_timeout(Some(body), longest)?)
+    /// POSTs `body` and parses the reply, which must be shorter than `max_bytes` bytes.
+    pub fn ask(&self, body: &Json, max_bytes: u64) -> Result<Json, Failure> {
+        self.parse(&self.send_with_timeout(Some(body), max_bytes)?)
     }
 
     /// GETs the URL and parses the reply; an empty one is null.
-    pub fn get(&self, longest: u64) -> Result<Json, Failure> {
-        match &self.send_with_timeout(None, longest)?[..] {
+    pub fn get(&self, max_bytes: u64) -> Result<Json, Failure> {
+        match &self.send_with_timeout(None, max_bytes)?[..] {
             [] => Ok(Json::Null),
             text => self.parse(text),
         }
@@ -168,7 +171,7 @@ impl Service {
 
     /// POSTs `body` and checks only the status.
     pub fn tell(&self, body: &Json) -> Result<(), Failure> {
-        self.send_with_timeout(Some(body), REFUSAL).map(drop)
+        self.send_with_timeout(Some(body), MAX_ERROR_BYTES).map(drop)
     }
 
     /// The error for an unusable reply.
@@ -176,36 +179,38 @@ impl Service {
         Failure::new(Cause::Call, format!("{} answered with {with}", self.shown()))
     }
 
-    pub fn redact(&self, said: &str) -> String {
-        self.keys.iter().fold(said.into(), |said, key| said.replace(key.expose(), "…"))
+    pub fn redact(&self, text: &str) -> String {
+        self.keys.iter().fold(text.into(), |text, key| text.replace(key.expose(), "…"))
     }
 
     /// The start of a reply on one line, with keys redacted.
-    pub fn quoted(&self, said: &str) -> String {
-        let said = self.redact(said).split_whitespace().collect::<Vec<_>>().join(" ");
-        match said.char_indices().nth(QUOTED) {
-            Some((end, _)) => format!("{}...", &said[..end]),
-            None => said,
+    pub fn quoted(&self, text: &str) -> String {
+        let text = self.redact(text).split_whitespace().collect::<Vec<_>>().join(" ");
+        match text.char_indices().nth(MAX_QUOTED_CHARS) {
+            Some((end, _)) => format!("{}...", &text[..end]),
+            None => text,
         }
     }
 
     /// Runs one request in a thread, so that the timeout holds whatever hangs.
-    fn send_with_timeout(&self, body: Option<&Json>, longest: u64) -> Result<Vec<u8>, Failure> {
+    fn send_with_timeout(&self, body: Option<&Json>, max_bytes: u64) -> Result<Vec<u8>, Failure> {
         let service = self.clone();
         let body = body.map(crate::external_json).transpose()?;
-        let (send, answer) = channel();
+        let (sender, receiver) = channel();
         // The receiver may be gone.
-        let thread = std::thread::Builder::new().spawn(move || drop(send.send(service.send(body.as_deref(), longest))));
+        let thread =
+            std::thread::Builder::new().spawn(move || drop(sender.send(service.send(body.as_deref(), max_bytes))));
         thread.map_err(|e| {
             Failure::new(
                 Cause::Exhausted,
                 format!("no thread for a request to {} ({e}); lower `workers:`", self.shown()),
             )
         })?;
+
         let mut since = Instant::now();
         loop {
             let until = self.limit.and_then(|limit| since.checked_add(limit.saturating_add(GRACE)));
-            match (receive(&answer, until), self.last_reply.as_deref().map(lock)) {
+            match (receive(&receiver, until), self.last_reply.as_deref().map(lock)) {
                 (Ok(Ok(reply)), Some(mut last)) => {
                     *last = Instant::now();
                     return Ok(reply);
@@ -218,7 +223,7 @@ impl Service {
     }
 
     /// POSTs a body, or GETs without one.
-    fn send(&self, body: Option<&str>, longest: u64) -> Result<Vec<u8>, Failure> {
+    fn send(&self, body: Option<&str>, max_bytes: u64) -> Result<Vec<u8>, Failure> {
         let request = match body {
             Some(_) => self.agent.post(&self.url).set("Content-Type", "application/json"),
             None => self.agent.get(&self.url),
@@ -228,9 +233,10 @@ impl Service {
             Some(body) => request.send_string(body),
             None => request.call(),
         };
-        let answer = match sent {
-            Ok(answer) if answer.status() < 300 => answer,
-            Ok(answer) | Err(ureq::Error::Status(_, answer)) => return Err(self.refusal(answer)),
+
+        let response = match sent {
+            Ok(response) if response.status() < 300 => response,
+            Ok(response) | Err(ureq::Error::Status(_, response)) => return Err(self.refusal(response)),
             Err(ureq::Error::Transport(error)) => {
                 let cause = std::error::Error::source(&error).and_then(|e| e.downcast_ref::<std::io::Error>());
                 if cause.is_some_and(|e| e.kind() == ErrorKind::TimedOut) {
@@ -257,42 +263,45 @@ impl Service {
                 return Err(Failure::new(cause, format!("{} did not answer: {}", self.shown(), self.quoted(&reason))));
             }
         };
+
         let mut text = vec![];
-        match answer.into_reader().take(longest).read_to_end(&mut text) {
+        match response.into_reader().take(max_bytes).read_to_end(&mut text) {
             Err(e) if e.kind() == ErrorKind::TimedOut => Err(self.timeout_error()),
             Err(e) => Err(Failure::new(
                 Cause::Disconnected,
                 format!("the response from {} was interrupted: {e}", self.shown()),
             )),
-            Ok(n) if n as u64 >= longest => Err(self.bad_reply("more data than was requested")),
+            Ok(n) if n as u64 >= max_bytes => Err(self.bad_reply("more data than was requested")),
             Ok(_) => Ok(text),
         }
     }
 
-    fn refusal(&self, answer: ureq::Response) -> Failure {
-        let status = answer.status();
-        let retry_after = answer.header("Retry-After").and_then(retry_after);
+    fn refusal(&self, response: ureq::Response) -> Failure {
+        let status = response.status();
+        let retry_after = response.header("Retry-After").and_then(retry_after);
         let mut text = vec![];
         // The status suffices if the body is lost.
-        let _ = answer.into_reader().take(REFUSAL).read_to_end(&mut text);
+        let _ = response.into_reader().take(MAX_ERROR_BYTES).read_to_end(&mut text);
+
         let object: Json = serde_json::from_slice(&text).unwrap_or_default();
         let message = ["/error/message", "/message", "/detail", "/error_message", "/error"]
             .iter()
             .find_map(|at| object.pointer(at)?.as_str());
         let text = String::from_utf8_lossy(&text);
-        let said = self.quoted(message.or(text.trim().lines().next()).unwrap_or_default());
+        let quote = self.quoted(message.or(text.trim().lines().next()).unwrap_or_default());
+
         // OpenAI reports an account without credit as 429.
         let has_no_credit = ["type", "code"].iter().any(|key| object["error"][key] == "insufficient_quota");
-        let meant = if has_no_credit { 402 } else { status };
+        let effective_status = if has_no_credit { 402 } else { status };
         Failure {
-            status: Some(meant),
-            cause: match meant {
+            status: Some(effective_status),
+            cause: match effective_status {
                 429 | 502 | 503 | 529 => Cause::Unavailable,
                 408 | 500.. => Cause::Transient,
                 _ => Cause::Refused,
             },
             retry_after: retry_after.unwrap_or_default(),
-            ..self.bad_reply(&format!("status {status}: {said}"))
+            ..self.bad_reply(&format!("status {status}: {quote}"))
         }
     }
 

@@ -52,7 +52,8 @@ impl Outage {
     /// Records a success, which resets the time limit and the backoff.
     pub fn end(&self) {
         let mut state = lock(&self.state);
-        (state.since, state.pauses) = (None, 0);
+        state.since = None;
+        state.pauses = 0;
     }
 
     /// Records that a transient failure was not caused by its response.
@@ -76,7 +77,8 @@ impl Outage {
     ///
     /// Past the limit the error is `what` with the reason to give up.
     pub fn next_try(&self, began: Instant, what: &str, retry_after: Duration) -> Result<Instant, String> {
-        let (mut state, now) = (lock(&self.state), Instant::now());
+        let mut state = lock(&self.state);
+        let now = Instant::now();
         let lasted = now - *state.since.get_or_insert(began);
         let limit = self.limit.as_secs_f64();
         if retry_after > self.limit.max(MINUTE) {
@@ -86,6 +88,7 @@ impl Outage {
         if lasted >= self.limit {
             return Err(format!("{what} (no answer for {limit} s)"));
         }
+
         if state.warned.is_none_or(|warned| now - warned >= MINUTE) {
             state.warned = Some(now);
             let left = (self.limit - lasted).as_secs_f64().ceil();
@@ -93,6 +96,7 @@ impl Outage {
             let help = format!("the run waits for up to {left} s more, then stops");
             progress::warn(Diagnostic::warning(self.code, self.span, message).help(help));
         }
+
         let shared = state.next_try.filter(|next| *next > now);
         let next = shared.unwrap_or_else(|| now + self.pause(state.pauses).min(self.limit - lasted));
         state.pauses += u32::from(shared.is_none());
@@ -125,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn pauses_double_up_to_a_limit_and_lose_at_most_half_to_jitter() {
+    fn pause_doubles_up_to_a_limit_with_jitter() {
         for (earlier, longest) in [(0, 0.25), (1, 0.5), (4, 4.0), (99, 15.0)] {
             let pause = outage(1e4).pause(earlier).as_secs_f64();
             assert!(longest / 2.0 <= pause && pause <= longest, "{pause}");
@@ -133,8 +137,10 @@ mod tests {
     }
 
     #[test]
-    fn callers_share_the_pause_that_a_server_asks_for() {
-        let (outage, now, hour) = (outage(1e4), Instant::now(), 60 * MINUTE);
+    fn next_try_shares_retry_after_between_callers() {
+        let outage = outage(1e4);
+        let now = Instant::now();
+        let hour = 60 * MINUTE;
         let asked = outage.next_try(now, "429", hour).unwrap();
         assert!(asked >= now + hour);
         assert_eq!(outage.next_try(now, "503", Duration::ZERO), Ok(asked));

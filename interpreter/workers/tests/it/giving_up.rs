@@ -1,4 +1,4 @@
-//! `progress`: its flags hold for a whole process, so this test has one of its own.
+//! Cancellation. The flags of `progress` are global, so this test runs in a process of its own.
 
 #![cfg(target_os = "linux")]
 
@@ -26,14 +26,16 @@ class Game:
 "#;
 
 #[test]
-fn calls_that_hang_end_when_the_work_is_given_up_and_leave_no_process() {
+fn cancellation_ends_hanging_calls_and_their_processes() {
     if !rlhf_test_support::child::is_alone() {
         return;
     }
+
     let folder = Folder::new("RLHF_PYTHON", &[("user.py", USER)]);
     let start_workers =
         |name: &str| folder.start_workers(&format!("reward r() -> float = python(\"user.py:{name}\", otherwise: 0)"));
-    let (hangs, raises) = (start_workers("hangs"), start_workers("raises"));
+    let hangs = start_workers("hangs");
+    let raises = start_workers("raises");
     let place = |_| String::new();
     let env = "env e() = python(\"user.py:Game\", turns: 2, otherwise: 0)";
     let mut env = folder.start(env, RewardUse::Unread).unwrap();
@@ -43,7 +45,8 @@ fn calls_that_hang_end_when_the_work_is_given_up_and_leave_no_process() {
     progress::stopping_flag().store(true, Ordering::SeqCst);
     assert!(raises.score(&[vec![]], &RunContext::default(), &place).is_err());
 
-    let (text, calls) = (String::new(), vec![]);
+    let text = String::new();
+    let calls = vec![];
     env.submit(0, &Request::Turn { text, calls });
     std::thread::scope(|scope| {
         let scored = scope.spawn(|| hangs.score(&[vec![]], &RunContext::default(), &place));
@@ -58,6 +61,7 @@ fn calls_that_hang_end_when_the_work_is_given_up_and_leave_no_process() {
         assert!(env.poll(Duration::from_secs(9999)).is_err());
         assert!(scored.join().unwrap().is_err());
     });
+
     drop((hangs, env));
     let pids = folder.read("pids");
     assert_eq!(pids.lines().count(), 3, "`close` was called");

@@ -77,11 +77,11 @@ fn start_workers(folder: &Folder, source: &str) -> RewardWorkers {
 fn score(workers: &RewardWorkers, texts: &[&str]) -> Result<(Vec<f64>, f64), String> {
     let calls: Vec<_> = texts.iter().map(|text| vec![json!(text)]).collect();
     let scored = workers.score(&calls, &RunContext::default(), &|i| format!("row {i}"));
-    scored.map(|scored| (scored.values, scored.failed)).map_err(|d| format!("{} {}", d.code, d.message))
+    scored.map(|scored| (scored.values, scored.failed)).map_err(|error| format!("{} {}", error.code, error.message))
 }
 
 #[test]
-fn a_reward_has_the_scores_of_an_unbroken_run_after_an_outage_or_a_signal() {
+fn reward_scores_are_unchanged_by_outages_and_signals() {
     std::thread::scope(|scope| {
         for function in ["each", "together", "batch", "command"] {
             scope.spawn(move || {
@@ -111,7 +111,7 @@ fn a_reward_has_the_scores_of_an_unbroken_run_after_an_outage_or_a_signal() {
 }
 
 #[test]
-fn an_outage_beyond_the_timeout_ends_the_run_whatever_otherwise_says() {
+fn outage_beyond_the_timeout_stops_the_run_despite_otherwise() {
     for error in ["ConnectionError('down')", "RuntimeError('down')"] {
         growing(std::time::Duration::from_secs(1), |limit| {
             let seconds = limit.as_secs();
@@ -121,12 +121,14 @@ fn an_outage_beyond_the_timeout_ends_the_run_whatever_otherwise_says() {
             if healthy != Ok((vec![1.0], 0.0)) {
                 return Err(healthy);
             }
+
             plan(&folder, &format!("always {error}"));
             // The first is scored without the sandbox, which does not make the others its own failures.
-            let said = score(&workers, &["no code", "1", "2"]).unwrap_err();
+            let message = score(&workers, &["no code", "1", "2"]).unwrap_err();
             assert!(
-                said.starts_with("R403 `r` is unavailable") && said.ends_with(&format!("(no answer for {seconds} s)")),
-                "{said}"
+                message.starts_with("R403 `r` is unavailable")
+                    && message.ends_with(&format!("(no answer for {seconds} s)")),
+                "{message}"
             );
             Ok(())
         })
@@ -135,19 +137,20 @@ fn an_outage_beyond_the_timeout_ends_the_run_whatever_otherwise_says() {
 }
 
 #[test]
-fn responses_that_fail_by_themselves_get_otherwise_until_all_do_for_long() {
+fn otherwise_applies_until_five_whole_batches_fail() {
     let folder = folder();
     let workers = start_workers(&folder, "python(\"user.py:each\", timeout: 5");
     assert_eq!(score(&workers, &["1", "crash", "connects", "x"]), Ok((vec![1.0, -1.0, -1.0, -1.0], 0.75)));
+
     for _ in 0..4 {
         assert_eq!(score(&workers, &["x"; 16]), Ok((vec![-1.0; 16], 1.0)));
     }
-    let said = score(&workers, &["x"; 16]).unwrap_err();
-    assert!(said.contains("every response of 5 batches in a row"), "{said}");
+    let message = score(&workers, &["x"; 16]).unwrap_err();
+    assert!(message.contains("every response of 5 batches in a row"), "{message}");
 }
 
 #[test]
-fn programs_and_forks_of_a_reward_die_of_sigterm() {
+fn reward_subprocesses_keep_the_default_sigterm_handler() {
     let folder = folder();
     let workers = start_workers(&folder, "python(\"user.py:children\", timeout: 60");
     assert_eq!(score(&workers, &[""]), Ok((vec![-30.0], 0.0)));
@@ -159,7 +162,7 @@ fn environment(folder: &Folder, name: &str, timeout: u32) -> Environment {
 }
 
 #[test]
-fn an_episode_is_replayed_after_an_outage_or_a_signal() {
+fn episode_is_replayed_after_an_outage_or_signal() {
     let folder = folder();
     let mut env = environment(&folder, "Game", 60);
     let mut play = |outage: &str| {
@@ -171,6 +174,7 @@ fn an_episode_is_replayed_after_an_outage_or_a_signal() {
         assert_eq!(folder.read("plan"), "");
         outcome
     };
+
     let unbroken = play("").unwrap();
     for outage in
         ["ConnectionRefusedError()\nConnectionRefusedError()", "RuntimeError()\nRuntimeError()", "signal_job()"]
@@ -181,7 +185,7 @@ fn an_episode_is_replayed_after_an_outage_or_a_signal() {
 }
 
 #[test]
-fn an_environment_that_stays_away_ends_the_run_and_an_episode_that_cannot_be_replayed_starts_again() {
+fn environment_outage_times_out_and_diverged_replay_restarts() {
     let play = |name, timeout, outage| {
         let folder = folder();
         let mut env = environment(&folder, name, timeout);
@@ -190,8 +194,10 @@ fn an_environment_that_stays_away_ends_the_run_and_an_episode_that_cannot_be_rep
         env.submit(0, &Request::Turn { text: "1".into(), calls: vec![] });
         (env.poll(std::time::Duration::from_secs(120)), env)
     };
+
     let error = play("Game", 1, "always ConnectionError()").0.unwrap_err();
     assert!(error.code == "R403" && error.help.unwrap().contains("`timeout:`"));
+
     let (results, mut env) = play("Unseeded", 60, "ConnectionError()");
     let failed = results.unwrap().remove(0).1.unwrap_err();
     assert!(env.try_restart("row 1", &failed, 7).unwrap());
@@ -199,19 +205,21 @@ fn an_environment_that_stays_away_ends_the_run_and_an_episode_that_cannot_be_rep
 }
 
 #[test]
-fn a_model_reads_of_an_outage_only_where_it_chose_the_address() {
+fn tool_connection_error_is_shown_only_if_the_model_chose_the_url() {
     let folder = folder();
     let mut env = environment(&folder, "search", 60);
     reset(&mut env, 7);
-    for (query, said) in [("cats", "found"), ("http://cats", "{'error': 'down'}")] {
+
+    for (query, expected) in [("cats", "found"), ("http://cats", "{'error': 'down'}")] {
         plan(&folder, "ConnectionError('down')");
         let call = rlhf_text::tool_calls::ToolCall {
             id: Default::default(),
             name: "search".into(),
             arguments: serde_json::from_value(json!({ "query": query })).unwrap(),
         };
-        let (text, calls) = (String::new(), vec![call]);
+        let text = String::new();
+        let calls = vec![call];
         let outcome = ask(&mut env, Request::Turn { text, calls });
-        assert_eq!(outcome.unwrap().observations, [said]);
+        assert_eq!(outcome.unwrap().observations, [expected]);
     }
 }

@@ -6,7 +6,7 @@ use rlhf_lang::source::Span;
 use rlhf_workers::reward::{ContextField, IMPORT_TIMEOUT, Python, RewardWorkers, RunContext, Scored, TrainerState};
 use serde_json::{Value as Json, json};
 
-/// Workers for the function `score` of such a file, and the folder that has it.
+/// Starts workers for the function `score` in `text`. The folder must outlive them.
 fn start_workers(
     text: &str,
     params: &[(&str, Elem)],
@@ -27,6 +27,7 @@ fn start_workers(
         span: Span::default(),
         turns: None,
     };
+
     let python =
         Python { executable: rlhf_test_support::variable("RLHF_PYTHON").into(), log: None, start: IMPORT_TIMEOUT };
     Ok((RewardWorkers::start(&reward, folder.path(), &python)?, folder))
@@ -52,7 +53,7 @@ fn score(workers: &RewardWorkers, calls: &[Vec<Json>]) -> Scored {
 const RESPONSE: (&str, Elem) = ("response", Elem::Text);
 
 #[test]
-fn the_run_gives_trls_functions_what_no_program_declares() {
+fn trl_function_gets_undeclared_context_arguments() {
     let text = "def score(completion_ids, prompts, trainer_state, **kwargs):\n\
                 \x20   assert kwargs['completions'] == ['ab', 'c'] and kwargs['answer'] == ['1', '2']\n\
                 \x20   assert prompts == ['p', 'qq'] and trainer_state.epoch == 0.5\n\
@@ -65,17 +66,17 @@ fn the_run_gives_trls_functions_what_no_program_declares() {
 }
 
 #[test]
-fn prompts_are_messages_where_completions_are() {
+fn prompts_are_messages_if_completions_are_messages() {
     let text = "def score(prompts, completions, **kwargs):\n\
                 \x20   assert [p[-1]['content'] for p in prompts] == ['p', 'qq']\n\
                 \x20   return [float(len(c[0]['content'])) for c in completions]\n";
     let (workers, _folder) = start_workers(text, &[("completion", Elem::Chat)], None).unwrap();
-    let said = |text: &str| vec![json!([{"role": "assistant", "content": text}])];
-    assert_eq!(score(&workers, &[said("ab"), said("c")]).values, [2.0, 1.0]);
+    let assistant_turn = |text: &str| vec![json!([{"role": "assistant", "content": text}])];
+    assert_eq!(score(&workers, &[assistant_turn("ab"), assistant_turn("c")]).values, [2.0, 1.0]);
 }
 
 #[test]
-fn what_a_reward_logs_comes_with_its_scores() {
+fn reward_logs_are_returned_with_the_scores() {
     let text = "def score(completions, log_extra, log_metric, **kwargs):\n\
                 \x20   log_extra('upper', [c.upper() for c in completions])\n\
                 \x20   log_metric('length', 1)\n\
@@ -88,20 +89,21 @@ fn what_a_reward_logs_comes_with_its_scores() {
 }
 
 #[test]
-fn verls_functions_are_given_the_data_set_and_what_they_do_not_name() {
+fn verl_function_gets_data_source_and_extra_info() {
     let text = "def score(data_source, solution_str, ground_truth, extra_info):\n\
                 \x20   assert data_source == 'openai/gsm8k'\n\
                 \x20   return {'score': extra_info['index'], 'acc': solution_str == ground_truth, 'pred': solution_str}\n";
     let params = [RESPONSE, ("answer", Elem::Text), ("index", Elem::Int)];
     let (workers, _folder) = start_workers(text, &params, None).unwrap();
     let scored = score(&workers, &[vec![json!("ab"), json!("ab"), json!(4)], vec![json!("c"), json!("d"), json!(5)]]);
+
     assert_eq!(scored.values, [4.0, 5.0]);
     assert_eq!(json!(scored.logs.metrics), json!({"acc": 0.5}));
     assert_eq!(json!(scored.logs.extra), json!([{"acc": true, "pred": "ab"}, {"acc": false, "pred": "c"}]));
 }
 
 #[test]
-fn functions_of_verls_batch_manager_get_lists() {
+fn verl_batch_function_gets_lists() {
     let text = "def score(data_sources, solution_strs, ground_truths, extra_infos):\n\
                 \x20   assert data_sources == ['openai/gsm8k'] * 2 and len(extra_infos) == 2\n\
                 \x20   return [float(s == t) for s, t in zip(solution_strs, ground_truths)]\n";
@@ -128,7 +130,7 @@ fn async_functions_are_awaited_in_every_form() {
 }
 
 #[test]
-fn a_function_that_waits_does_so_for_all_responses_at_a_time() {
+fn async_function_runs_all_calls_concurrently() {
     // Each call waits until all have begun, so one after the other would never end.
     let text = "import asyncio\n\
                 begun = 0\n\
@@ -141,6 +143,7 @@ fn a_function_that_waits_does_so_for_all_responses_at_a_time() {
     let (workers, _folder) = start_workers(text, &[RESPONSE], Some(-1.0)).unwrap();
     let calls: Vec<_> = (0..40).map(|i| vec![json!(i.to_string())]).collect();
     let scored = score(&workers, &calls);
+
     let expected = (0..40).map(|i| if i == 7 { -1.0 } else { f64::from(i) });
     assert_eq!(scored.values, expected.collect::<Vec<_>>());
     let warning = scored.warning.unwrap().message;
@@ -153,18 +156,20 @@ fn none_leaves_a_response_to_other_rewards() {
                 \x20   return [1.0 if t == 'math' else None for t in task]\n";
     let (workers, _folder) = start_workers(text, &[RESPONSE, ("task", Elem::Text)], Some(0.0)).unwrap();
     let task = |task: &str| vec![json!("ab"), json!(task)];
-    // A run whose data has none of its tasks is told.
+
+    // A reward that has applied to no response so far gets a warning.
     let scored = score(&workers, &[task("code"), task("code")]);
     assert_eq!(scored.values, [0.0, 0.0]);
     let warning = scored.warning.unwrap().message;
     assert!(warning.contains("returned none for every response so far"), "{warning}");
+
     let scored = score(&workers, &[task("math"), task("code")]);
     assert_eq!((scored.values, scored.warning), (vec![1.0, 0.0], None));
     assert_eq!(score(&workers, &[task("code"), task("code")]).warning, None);
 }
 
 #[test]
-fn functions_of_ones_own_may_ask_for_what_the_run_knows() {
+fn plain_function_can_take_context_arguments() {
     let text = "def score(response, trainer_state, completion_ids=None):\n\
                 \x20   return trainer_state.global_step + len(completion_ids)\n";
     let (workers, _folder) = start_workers(text, &[RESPONSE], None).unwrap();
@@ -173,7 +178,7 @@ fn functions_of_ones_own_may_ask_for_what_the_run_knows() {
 }
 
 #[test]
-fn names_that_an_argument_may_go_by_are_taken_only_where_nobody_else_has_them() {
+fn alias_is_not_used_if_another_parameter_has_its_name() {
     // `question` is the function's own argument; its prompts are the run's.
     let text = "def score(prompts, completions, question, **kwargs):\n\
                 \x20   assert prompts == ['p', 'qq'] and question == ['x', 'y']\n\

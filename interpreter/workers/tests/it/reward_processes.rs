@@ -11,7 +11,7 @@ use rlhf_test_support::time_limit::growing;
 use rlhf_workers::reward::{IMPORT_TIMEOUT, Python, RewardWorkers, RunContext};
 use serde_json::json;
 
-/// A folder with a script; its path marks every process that has it among its words.
+/// A folder with a script; its path identifies the processes of a test.
 struct Scene(tempfile::TempDir);
 
 impl Scene {
@@ -49,22 +49,25 @@ impl Scene {
     }
 
     fn command(&self, command: &str, timeout: f64) -> RewardWorkers {
-        let (command, span) = (command.into(), Span::default());
+        let command = command.into();
+        let span = Span::default();
         self.start_workers(RewardSource::Command { command, span }, timeout)
     }
 
     /// The processes that run in this scene.
     fn processes(&self) -> Vec<String> {
         let mark = self.0.path().to_string_lossy().into_owned();
-        let own = |path: &Path| {
+        let command_line_in_scene = |path: &Path| {
             let read = |name: &str| std::fs::read(path.join(name)).unwrap_or_default();
             let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).replace('\0', " ");
-            let (words, folder) = (text(read("cmdline")), std::fs::read_link(path.join("cwd")));
+            let command_line = text(read("cmdline"));
+            let folder = std::fs::read_link(path.join("cwd"));
             let is_here = folder.is_ok_and(|folder| folder.starts_with(self.0.path()));
-            (words.contains(&mark) || is_here).then_some(words)
+            (command_line.contains(&mark) || is_here).then_some(command_line)
         };
+
         let entries = std::fs::read_dir("/proc").unwrap().flatten();
-        entries.filter_map(|entry| own(&entry.path())).collect()
+        entries.filter_map(|entry| command_line_in_scene(&entry.path())).collect()
     }
 }
 
@@ -74,7 +77,7 @@ fn scores(workers: &RewardWorkers, responses: &[&str]) -> Vec<f64> {
     workers.score(&calls, &RunContext::default(), &place).unwrap().values
 }
 
-/// Starts programs without an end: one below the reward, one in a session of its own, one that has left its parent.
+/// Starts three endless processes: a child, one in a new session, and an orphan.
 const HELPERS: &str = "import os, subprocess, sys\n\
     here = os.path.dirname(os.path.abspath(__file__))\n\
     endless = [sys.executable, '-c', 'import time\\nwhile True: time.sleep(9)', here]\n\
@@ -87,29 +90,31 @@ const HELPERS: &str = "import os, subprocess, sys\n\
     \x20       os._exit(0)\n";
 
 #[test]
-fn workers_that_are_dropped_leave_no_process() {
+fn dropped_workers_leave_no_process() {
     let scene = Scene::new("rules.py", &format!("{HELPERS}def score(x):\n    helpers()\n    return 1\n"));
     let workers = scene.python(20.0);
     assert_eq!(scores(&workers, &["a", "b", "c"]), [1.0; 3]);
     assert!(scene.processes().len() >= 9, "{:?}", scene.processes());
+
     drop(workers);
     assert_eq!(scene.processes(), [""; 0]);
 }
 
 #[test]
-fn a_call_that_is_late_ends_with_what_it_runs() {
+fn timeout_kills_the_subprocesses_of_a_call() {
     let scene =
         Scene::new("rules.py", &format!("{HELPERS}def score(x):\n    helpers()\n    subprocess.run(endless)\n"));
     let workers = scene.python(0.5);
     assert_eq!(scores(&workers, &["a", "b"]), [-1.0; 2]);
+
     // A worker that waits for the next call may be there.
-    let mut left = scene.processes();
-    left.retain(|words| words.contains("time.sleep(9)"));
-    assert_eq!(left, [""; 0]);
+    let mut survivors = scene.processes();
+    survivors.retain(|command_line| command_line.contains("time.sleep(9)"));
+    assert_eq!(survivors, [""; 0]);
 }
 
 #[test]
-fn a_child_that_comes_back_does_not_answer() {
+fn forked_child_cannot_answer_a_call() {
     for end in ["return 7", "sys.exit()", "raise ValueError(7)"] {
         let scene = Scene::new(
             "rules.py",
@@ -123,7 +128,7 @@ fn a_child_that_comes_back_does_not_answer() {
 }
 
 #[test]
-fn a_reward_that_ends_its_process_group_harms_nobody_else() {
+fn killed_process_group_fails_only_its_own_call() {
     let scene = Scene::new(
         "rules.py",
         &format!(
@@ -137,7 +142,7 @@ fn a_reward_that_ends_its_process_group_harms_nobody_else() {
 }
 
 #[test]
-fn a_program_is_not_waited_for_longer_than_its_limit() {
+fn command_and_its_children_end_within_the_timeout() {
     let answer = "while read -r line; do echo 1; done";
     for (rest, expected) in [
         // It has answered, and left something that holds its output or its standard error.
@@ -153,9 +158,9 @@ fn a_program_is_not_waited_for_longer_than_its_limit() {
         let scene = Scene::new("score.sh", &format!("#!/bin/sh\ncd \"$(dirname \"$0\")\"\n{rest}\n"));
         growing(Duration::from_secs(2), |limit| {
             let workers = scene.command("./score.sh", limit.as_secs_f64());
-            let found = scores(&workers, &["a", "b"]);
+            let values = scores(&workers, &["a", "b"]);
             assert_eq!(scene.processes(), [""; 0], "{rest}");
-            if found == [expected; 2] { Ok(()) } else { Err(found) }
+            if values == [expected; 2] { Ok(()) } else { Err(values) }
         })
         .expect(&rest);
     }

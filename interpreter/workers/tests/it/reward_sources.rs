@@ -35,7 +35,8 @@ fn python(params: &[(&str, Elem)]) -> Reward {
 }
 
 fn command(words: &str) -> Reward {
-    let (command, span) = (words.into(), Span::default());
+    let command = words.into();
+    let span = Span::default();
     reward(&TEXTS, RewardSource::Command { command, span })
 }
 
@@ -76,7 +77,7 @@ fn scores(reward: &Reward, folder: &Path, rows: &[(&str, &str)]) -> Vec<f64> {
     workers.score(&calls(rows), &RunContext::default(), &place).unwrap().values
 }
 
-fn refused(reward: &Reward, folder: &Path, rows: &[(&str, &str)]) -> Diagnostic {
+fn score_error(reward: &Reward, folder: &Path, rows: &[(&str, &str)]) -> Diagnostic {
     let scored = start(reward, folder).and_then(|workers| workers.score(&calls(rows), &RunContext::default(), &place));
     *scored.unwrap_err()
 }
@@ -84,7 +85,7 @@ fn refused(reward: &Reward, folder: &Path, rows: &[(&str, &str)]) -> Diagnostic 
 const ROWS: [(&str, &str); 3] = [("4", "4"), ("5", "6"), ("7", "7")];
 
 #[test]
-fn a_function_with_trls_signature_gets_lists_once_a_batch() {
+fn trl_function_is_called_once_per_batch_with_lists() {
     let folder = script(
         "rules.py",
         "batches = 0\n\
@@ -97,38 +98,43 @@ fn a_function_with_trls_signature_gets_lists_once_a_batch() {
          \x20   return [len(p) + 10.0 * (t == a) for p, t, a in zip(prompts, texts, kwargs['answer'])]\n",
     );
     let params = [("completion", Elem::Chat), ("prompt", Elem::Text), ("answer", Elem::Text)];
-    let said = |text: &str| json!([{"role": "assistant", "content": text}]);
+    let assistant_turn = |text: &str| json!([{"role": "assistant", "content": text}]);
     let workers = start(&python(&params), folder.path()).unwrap();
-    let calls = [vec![said("4"), json!("2 + 2"), json!("4")], vec![said("5"), json!("1"), json!("6")]];
+    let calls =
+        [vec![assistant_turn("4"), json!("2 + 2"), json!("4")], vec![assistant_turn("5"), json!("1"), json!("6")]];
     assert_eq!(workers.score(&calls, &RunContext::default(), &place).unwrap().values, [15.0, 1.0]);
 }
 
 #[test]
-fn none_of_a_trl_function_is_a_failure_of_its_row_unless_otherwise_says_more() {
+fn trl_none_is_a_failure_without_otherwise() {
     let folder = script(
         "rules.py",
         "def score(completions, answer, **kwargs):\n\
          \x20   return [None if c == '5' else 1.0 for c in completions]\n",
     );
     let mut reward = python(&TEXTS);
-    let d = refused(&reward, folder.path(), &ROWS);
-    assert_eq!((d.code.as_str(), d.message.as_str()), ("R403", "`exact` failed on row 2: returned none, not float"));
-    assert!(d.help.unwrap().contains("`otherwise: 0`"));
+    let error = score_error(&reward, folder.path(), &ROWS);
+    assert_eq!(
+        (error.code.as_str(), error.message.as_str()),
+        ("R403", "`exact` failed on row 2: returned none, not float")
+    );
+    assert!(error.help.unwrap().contains("`otherwise: 0`"));
+
     reward.otherwise = Some(rlhf_lang::graph::Const::Float(0.0));
     assert_eq!(scores(&reward, folder.path(), &ROWS), [1.0, 0.0, 1.0]);
 }
 
 #[test]
-fn a_trl_function_that_gives_another_number_of_values_is_told() {
+fn trl_result_of_the_wrong_length_is_an_error() {
     let folder = script("rules.py", "def score(completions, **kwargs):\n    return [1.0]\n");
     assert_eq!(
-        refused(&python(&TEXTS), folder.path(), &ROWS).message,
+        score_error(&python(&TEXTS), folder.path(), &ROWS).message,
         "`exact` failed on row 1: returned 1 values for 3 completions"
     );
 }
 
 #[test]
-fn a_function_with_verls_signature_gets_its_arguments_by_name() {
+fn verl_function_gets_arguments_by_name() {
     let folder = script(
         "rules.py",
         "def score(data_source, solution_str, ground_truth, extra_info=None):\n\
@@ -139,15 +145,16 @@ fn a_function_with_verls_signature_gets_its_arguments_by_name() {
     let workers = start(&python(&params), folder.path()).unwrap();
     let calls = [vec![json!("4"), json!("4"), json!("sums")], vec![json!("4"), json!("5"), json!("sums")]];
     assert_eq!(workers.score(&calls, &RunContext::default(), &place).unwrap().values, [1.0, 0.0]);
+
     let alone = [("response", Elem::Text), ("level", Elem::Text)];
-    let d = start(&python(&alone), folder.path()).err().unwrap();
-    assert_eq!(d.code, "D312");
-    assert_eq!(d.message, "`score` of `rules.py` takes `ground_truth`, which the reward does not declare");
-    assert!(d.help.unwrap().contains("(response, level)"));
+    let error = start(&python(&alone), folder.path()).err().unwrap();
+    assert_eq!(error.code, "D312");
+    assert_eq!(error.message, "`score` of `rules.py` takes `ground_truth`, which the reward does not declare");
+    assert!(error.help.unwrap().contains("(response, level)"));
 }
 
 #[test]
-fn a_program_reads_an_object_a_line_and_writes_a_number_a_line() {
+fn command_reads_json_lines_and_writes_numbers() {
     // The script answers at the end of its input, like a program with buffered output.
     let folder = script(
         "score.py",
@@ -162,22 +169,23 @@ fn a_program_reads_an_object_a_line_and_writes_a_number_a_line() {
 }
 
 #[test]
-fn a_script_of_the_programs_folder_runs_with_its_words() {
+fn command_runs_a_local_script_with_arguments() {
     let folder = script("run tests.sh", "#!/bin/sh\nwhile read -r line; do echo \"$1\"; done\n");
     let reward = command("'./run tests.sh' 0.25");
     assert_eq!(scores(&reward, folder.path(), &ROWS), [0.25; 3]);
 }
 
 #[test]
-fn a_program_that_fails_is_told_with_its_row_and_its_words() {
+fn command_failure_reports_row_and_stderr() {
     let folder =
         script("fails.sh", "#!/bin/sh\nread -r line; echo 1\nread -r line; echo 'no memory left' >&2; exit 3\n");
     let mut reward = command("./fails.sh");
     reward.workers = None;
-    let d = refused(&reward, folder.path(), &ROWS);
-    assert_eq!(d.message, "`exact` failed on row 2: the program ended with exit status 3 after 1 line for 3 calls");
-    assert!(d.help.unwrap().contains("no memory left"));
-    for (line, said) in [
+    let error = score_error(&reward, folder.path(), &ROWS);
+    assert_eq!(error.message, "`exact` failed on row 2: the program ended with exit status 3 after 1 line for 3 calls");
+    assert!(error.help.unwrap().contains("no memory left"));
+
+    for (line, message) in [
         ("high", "wrote \"high\", not a number"),
         ("NaN", "returned none, not float"),
         ("\"1\"", "returned \"1\", not float"),
@@ -185,26 +193,27 @@ fn a_program_that_fails_is_told_with_its_row_and_its_words() {
         let text = format!("#!/bin/sh\nwhile read -r l; do echo '{line}'; done\n");
         let folder = script("odd.sh", &text);
         assert_eq!(
-            refused(&command("./odd.sh"), folder.path(), &ROWS).message,
-            format!("`exact` failed on row 1: {said}")
+            score_error(&command("./odd.sh"), folder.path(), &ROWS).message,
+            format!("`exact` failed on row 1: {message}")
         );
     }
-    let d = refused(&command("./missing.sh"), folder.path(), &ROWS);
-    assert_eq!((d.code.as_str(), d.message.as_str()), ("D312", "there is no program `./missing.sh`"));
-    let d = refused(&command("sh 'open"), folder.path(), &ROWS);
-    assert_eq!(d.message, "`sh 'open` is not a command");
-    let d = refused(&command("no-such-program-here"), folder.path(), &ROWS);
+
+    let error = score_error(&command("./missing.sh"), folder.path(), &ROWS);
+    assert_eq!((error.code.as_str(), error.message.as_str()), ("D312", "there is no program `./missing.sh`"));
+    let error = score_error(&command("sh 'open"), folder.path(), &ROWS);
+    assert_eq!(error.message, "`sh 'open` is not a command");
+    let error = score_error(&command("no-such-program-here"), folder.path(), &ROWS);
     // Found before the first response is sampled, though `otherwise` could stand for every call.
-    assert_eq!((d.code.as_str(), d.message.as_str()), ("D312", "there is no program `no-such-program-here`"));
+    assert_eq!((error.code.as_str(), error.message.as_str()), ("D312", "there is no program `no-such-program-here`"));
 }
 
 #[test]
-fn a_program_that_hangs_is_ended_at_the_timeout() {
+fn command_is_killed_at_the_timeout() {
     let folder = script("hangs.sh", "#!/bin/sh\nexec sleep 1000\n");
     let mut reward = command("./hangs.sh");
     reward.timeout = Some(0.2);
-    let d = refused(&reward, folder.path(), &ROWS);
-    assert_eq!(d.message, "`exact` failed on row 1: no answer within 0.2 s");
+    let error = score_error(&reward, folder.path(), &ROWS);
+    assert_eq!(error.message, "`exact` failed on row 1: no answer within 0.2 s");
 }
 
 /// A service that gives these answers, one a connection, and its requests' bodies. An answer breaks off at `✂`.
@@ -225,10 +234,11 @@ fn service(answers: &'static [(u16, &'static str)]) -> (String, std::thread::Joi
 }
 
 #[test]
-fn a_service_is_asked_once_a_batch_and_again_where_it_is_busy() {
+fn http_reward_sends_one_request_per_batch_and_retries_503() {
     let (url, requests) = service(&[(503, "busy"), (200, "[1, 0.5, true]")]);
     let folder = tempfile::tempdir().unwrap();
     assert_eq!(scores(&http(url), folder.path(), &ROWS), [1.0, 0.5, 1.0]);
+
     let bodies = requests.join().unwrap();
     assert_eq!(bodies[0], bodies[1]);
     assert_eq!(
@@ -239,12 +249,13 @@ fn a_service_is_asked_once_a_batch_and_again_where_it_is_busy() {
             {"response": "7", "answer": "7"},
         ])
     );
+
     let (url, _requests) = service(&[(200, "{\"scores\": [3, 2, 1]}")]);
     assert_eq!(scores(&http(url), folder.path(), &ROWS), [3.0, 2.0, 1.0]);
 }
 
 #[test]
-fn a_first_batch_that_is_refused_is_halved_if_a_call_alone_is_answered() {
+fn http_reward_bisects_a_refused_first_batch() {
     let folder = tempfile::tempdir().unwrap();
     // The batch, its first call, that call as the control, and both once more; then the two halves.
     const GOOD: (u16, &str) = (200, "[1]");
@@ -254,7 +265,7 @@ fn a_first_batch_that_is_refused_is_halved_if_a_call_alone_is_answered() {
 }
 
 #[test]
-fn an_answer_that_breaks_off_is_asked_for_again() {
+fn http_reward_retries_a_truncated_reply() {
     let folder = tempfile::tempdir().unwrap();
     // In the middle of the text, and in a text that claims to be whole.
     let (url, _requests) = service(&[(200, "[1, ✂0.5, 1]"), (200, "[1, 0."), (200, "[1, 0.5, 1]")]);
@@ -262,9 +273,9 @@ fn an_answer_that_breaks_off_is_asked_for_again() {
 }
 
 #[test]
-fn what_a_service_gets_wrong_is_told() {
+fn http_reward_reports_malformed_replies() {
     let folder = tempfile::tempdir().unwrap();
-    for (answers, said) in [
+    for (answers, message) in [
         (&[(200, "[1, null, 1]")][..], "row 2: returned none, not float"),
         (&[(200, "[1]")], "row 1: URL gave 1 numbers for 3 calls"),
         (
@@ -275,34 +286,36 @@ fn what_a_service_gets_wrong_is_told() {
         (&[(404, "no such path")], "row 1: URL answered with status 404: no such path"),
     ] {
         let (url, _requests) = service(answers);
-        let d = refused(&http(url.clone()), folder.path(), &ROWS);
-        let expected = format!("`exact` failed on {}", said.replace("URL", &url));
-        assert_eq!((d.code.as_str(), d.message), ("R403", expected));
+        let error = score_error(&http(url.clone()), folder.path(), &ROWS);
+        let expected = format!("`exact` failed on {}", message.replace("URL", &url));
+        assert_eq!((error.code.as_str(), error.message), ("R403", expected));
     }
 }
 
 #[test]
-fn a_service_that_stays_away_or_refuses_everything_ends_the_run_whatever_otherwise_says() {
+fn http_outage_or_total_refusal_stops_the_run_despite_otherwise() {
     let folder = tempfile::tempdir().unwrap();
     let mut reward = http(String::new());
     reward.otherwise = Some(rlhf_lang::graph::Const::Float(-1.0));
-    let at = |url| Reward { source: http(url).source, ..reward.clone() };
+    let reward_at = |url| Reward { source: http(url).source, ..reward.clone() };
+
     let (url, requests) = service(&[(404, "no such path")]);
     assert_eq!(
-        refused(&at(url.clone()), folder.path(), &ROWS).message,
+        score_error(&reward_at(url.clone()), folder.path(), &ROWS).message,
         format!("`exact` cannot be called: {url} answered with status 404: no such path")
     );
+
     // The server's port is closed now.
     requests.join().unwrap();
-    let away = Reward { timeout: Some(0.1), ..at(url) };
-    let said = refused(&away, folder.path(), &ROWS).message;
-    assert!(said.starts_with("`exact` is unavailable") && said.ends_with("(no answer for 0.1 s)"), "{said}");
+    let unreachable = Reward { timeout: Some(0.1), ..reward_at(url) };
+    let message = score_error(&unreachable, folder.path(), &ROWS).message;
+    assert!(message.starts_with("`exact` is unavailable") && message.ends_with("(no answer for 0.1 s)"), "{message}");
 
     // The second batch is refused and the first is answered again, twice; then the first is refused too.
     const GOOD: (u16, &str) = (200, "[1]");
     const BAD: (u16, &str) = (400, "too long");
     let (url, _requests) = service(&[GOOD, BAD, GOOD, BAD, GOOD, BAD, BAD]);
-    let workers = start(&at(url), folder.path()).unwrap();
+    let workers = start(&reward_at(url), folder.path()).unwrap();
     let score = || workers.score(&calls(&ROWS[..1]), &RunContext::default(), &place);
     assert_eq!(score().unwrap().failed, 0.0);
     assert_eq!(score().unwrap().values, [-1.0]);

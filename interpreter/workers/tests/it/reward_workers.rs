@@ -55,7 +55,7 @@ fn calls(args: &[&str]) -> Vec<Vec<Json>> {
 }
 
 #[test]
-fn results_come_in_the_order_of_the_calls_whatever_the_code_prints_or_reads() {
+fn scores_keep_call_order_despite_use_of_stdin_and_stdout() {
     let setup = Setup::new(
         "import os, sys, helper\n\
          def score(x):\n\
@@ -67,17 +67,19 @@ fn results_come_in_the_order_of_the_calls_whatever_the_code_prints_or_reads() {
     std::fs::write(setup.dir.path().join("helper.py"), "length = len\n").unwrap();
     let texts: Vec<String> = (0..100).map(|i| "é".repeat(i)).collect();
     let texts: Vec<&str> = texts.iter().map(String::as_str).collect();
+
     let workers = setup.start_workers().unwrap();
     let scored = workers.score(&calls(&texts), &RunContext::default(), &place).unwrap();
     assert_eq!(scored.values, (0..100).map(f64::from).collect::<Vec<_>>());
     assert_eq!(scored.warning, None);
+
     drop(workers);
     let log = std::fs::read_to_string(setup.dir.path().join("log")).unwrap();
     assert!(log.contains("more noise"));
 }
 
 #[test]
-fn a_call_that_raises_stops_the_run_with_its_line_and_traceback() {
+fn exception_stops_the_run_with_line_and_traceback() {
     let setup = Setup::new("def half(n):\n    return 1 / n\n\ndef score(x):\n    return half(len(x))\n");
     let fault = setup.start_workers().unwrap().score(&calls(&["ab", ""]), &RunContext::default(), &place).unwrap_err();
     assert_eq!(fault.message, "`exact` failed on row 2: line 2, ZeroDivisionError: division by zero");
@@ -88,7 +90,7 @@ fn a_call_that_raises_stops_the_run_with_its_line_and_traceback() {
 }
 
 #[test]
-fn otherwise_takes_the_place_of_failures_and_they_are_counted() {
+fn otherwise_replaces_failures_and_counts_them() {
     let mut setup = Setup::new(
         "import os, sys\n\
          def score(x):\n\
@@ -106,6 +108,7 @@ fn otherwise_takes_the_place_of_failures_and_they_are_counted() {
     let scored = workers.score(&calls(&names), &RunContext::default(), &place).unwrap();
     let expected = names.map(|n| if n == "ok" { 1.0 } else { -0.5 });
     assert_eq!(scored.values, expected);
+
     let warning = scored.warning.unwrap();
     assert_eq!(warning.level, Level::Warning);
     assert_eq!(warning.code, "R403");
@@ -115,29 +118,32 @@ fn otherwise_takes_the_place_of_failures_and_they_are_counted() {
          `otherwise: -0.5` used"
     );
     assert!(warning.help.unwrap().contains("rules.py\", line 3, in score"));
+
     // The workers that died were replaced.
     assert_eq!(workers.score(&calls(&["ok"; 8]), &RunContext::default(), &place).unwrap().values, [1.0; 8]);
 }
 
 #[test]
-fn a_reward_that_never_answers_ends_the_run_whatever_otherwise_says() {
+fn otherwise_does_not_cover_a_reward_that_always_fails() {
     let mut setup = Setup::new("def score(x):\n    return 1 / len(x[5:])\n");
     setup.reward.otherwise = Some(rlhf_lang::graph::Const::Float(0.0));
     let workers = setup.start_workers().unwrap();
     assert!(workers.score(&calls(&["a"; 4]), &RunContext::default(), &place).unwrap().warning.is_some());
+
     let fault = workers.score(&calls(&["a"; 4]), &RunContext::default(), &place).unwrap_err();
     assert!(fault.message.starts_with("`exact` failed on all 8 responses so far"), "{}", fault.message);
+
     let workers = setup.start_workers().unwrap();
-    // One answer is a sign of life.
+    // With one success per batch, the run continues, and warns less and less often.
     let mixed = ["a", "long enough"];
-    let mut logs =
+    let mut warned =
         (0..8).map(|_| workers.score(&calls(&mixed), &RunContext::default(), &place).unwrap().warning.is_some());
-    let logs: Vec<bool> = logs.by_ref().collect();
-    assert_eq!(logs, [true, true, false, true, false, false, false, true]);
+    let warned: Vec<bool> = warned.by_ref().collect();
+    assert_eq!(warned, [true, true, false, true, false, false, false, true]);
 }
 
 #[test]
-fn each_way_to_fail_is_told_apart() {
+fn failure_message_names_the_kind_of_failure() {
     for (body, expected) in [
         ("return None", "returned None, not float"),
         ("return '1.0'", "returned '1.0', not float"),
@@ -156,7 +162,7 @@ fn each_way_to_fail_is_told_apart() {
 }
 
 #[test]
-fn results_are_of_the_declared_type() {
+fn result_must_have_the_declared_type() {
     for (result, body, ok) in [
         (Elem::Int, "return 3", true),
         (Elem::Int, "return 3.0", false),
@@ -174,7 +180,7 @@ fn results_are_of_the_declared_type() {
 }
 
 #[test]
-fn a_hanging_call_ends_at_its_timeout() {
+fn timeout_ends_a_hanging_call() {
     let mut setup = Setup::new(
         "import time\n\
          def score(x):\n\
@@ -183,6 +189,7 @@ fn a_hanging_call_ends_at_its_timeout() {
     );
     setup.reward.otherwise = Some(rlhf_lang::graph::Const::Float(0.0));
     setup.reward.workers = Some(1);
+
     growing(Duration::from_millis(500), |limit| {
         let seconds = limit.as_secs_f64();
         setup.reward.timeout = Some(seconds);
@@ -196,7 +203,7 @@ fn a_hanging_call_ends_at_its_timeout() {
 }
 
 #[test]
-fn a_missing_function_is_named_with_the_nearest_one() {
+fn missing_function_error_suggests_a_similar_name() {
     let setup = Setup::new("def scores(x):\n    return 1\n");
     let fault = setup.start_workers().err().unwrap();
     assert_eq!(fault.code, "D312");
@@ -205,15 +212,17 @@ fn a_missing_function_is_named_with_the_nearest_one() {
 }
 
 #[test]
-fn a_file_that_is_missing_or_cannot_be_imported_says_why() {
+fn import_failure_reports_its_reason() {
     let mut setup = Setup::new("x = 1\nimport no_such_module\n");
     let fault = setup.start_workers().err().unwrap();
-    let (said, python) = fault.message.split_once(" (in ").unwrap();
-    assert_eq!(said, "`rules.py` cannot be imported: line 2, ModuleNotFoundError: No module named 'no_such_module'");
+    let (message, python) = fault.message.split_once(" (in ").unwrap();
+    assert_eq!(message, "`rules.py` cannot be imported: line 2, ModuleNotFoundError: No module named 'no_such_module'");
     assert!(python.contains("RLHF_PYTHON"), "{python}");
+
     setup = Setup::new("def score(x):\n    return (\n");
     let fault = setup.start_workers().err().unwrap().message;
     assert!(fault.starts_with("`rules.py` cannot be imported: line 2, SyntaxError: "), "{fault}");
+
     std::fs::remove_file(setup.dir.path().join("rules.py")).unwrap();
     let fault = setup.start_workers().err().unwrap();
     assert_eq!(fault.code, "D312");
@@ -221,7 +230,7 @@ fn a_file_that_is_missing_or_cannot_be_imported_says_why() {
 }
 
 #[test]
-fn a_python_that_cannot_be_started_is_named() {
+fn missing_python_is_named_in_the_error() {
     let setup = Setup::new("def score(x):\n    return 1\n");
     let python = Python { executable: "no-such-python".into(), log: None, start: IMPORT_TIMEOUT };
     let fault = RewardWorkers::start(&setup.reward, setup.dir.path(), &python).err().unwrap();

@@ -22,12 +22,13 @@ const ROWS: &str = r#"{"v": {"nums": [44, 2954312706550833698643], "x": 1.0, "s"
 "#;
 
 #[test]
-fn a_json_column_reaches_python_as_json_loads_gives_it_and_a_prompt_as_json_dumps_writes_it() {
+fn json_column_matches_json_loads_and_json_dumps() {
     let same = "import json, pathlib\nROWS = pathlib.Path(__file__).with_name('rows.jsonl').read_text().splitlines()\n\
         def same(i, v, text):\n  want = json.loads(ROWS[i])['v']\n  \
         return repr(v) == repr(want) and text == (want if isinstance(want, str) else json.dumps(want, ensure_ascii=False))\n";
     let list = format!("[{}]", ROWS.trim().replace('\n', ","));
     let folder = folder(&[("rows.jsonl", ROWS), ("rows.json", &list), ("same.py", same)]);
+
     for source in [r#"jsonl("rows.jsonl")"#, r#"json("rows.json")"#] {
         let table = folder.table(&format!("data d = {source} {{ v: json, nums: int[] }}")).unwrap();
         let calls = values(&table, 0).into_iter().enumerate().map(|(i, v)| json!([i, v, as_text::text(&v)]));
@@ -35,12 +36,13 @@ fn a_json_column_reaches_python_as_json_loads_gives_it_and_a_prompt_as_json_dump
         assert_eq!(folder.score(reward, calls.collect(), &RunContext::default()), Ok(vec![1.0; 3]));
         assert_eq!(json!(values(&table, 1)).to_string(), "[[1,2,3],[],[]]");
     }
+
     let table = folder.table(r#"data d = jsonl("rows.jsonl") { nums: float[] }"#).unwrap();
     assert_eq!(as_text::join(&values(&table, 0)[0], " + ").unwrap(), "1.0 + 2.0 + 3.0");
 }
 
 #[test]
-fn a_csv_file_holds_lists_and_objects_as_pandas_writes_them() {
+fn csv_cells_parse_lists_and_objects_from_pandas() {
     let folder = folder(&[("rows.csv", "v,nums,share\n\"{'a': [1, None]}\",[1 2],#DIV/0!\n007,[],1\n")]);
     let table = folder.table(r#"data d = csv("rows.csv") { v: json, nums: int[], share: float }"#).unwrap();
     assert_eq!(values(&table, 0), [json!({ "a": [1, null] }), json!("007")]);
@@ -49,7 +51,7 @@ fn a_csv_file_holds_lists_and_objects_as_pandas_writes_them() {
 }
 
 #[test]
-fn the_advice_for_a_list_names_the_type_that_keeps_it() {
+fn column_type_error_suggests_the_matching_type() {
     for (cell, declared, advised) in [
         ("[1, 2]", "text", "int[]"),
         ("[1, 2.5]", "int[]", "float[]"),
@@ -58,13 +60,13 @@ fn the_advice_for_a_list_names_the_type_that_keeps_it() {
         (r#"{"a": 1}"#, "text", "json"),
     ] {
         let folder = folder(&[("rows.jsonl", &format!("{{\"v\": {cell}}}\n").repeat(2))]);
-        let refused = folder.table(&format!(r#"data d = jsonl("rows.jsonl") {{ v: {declared} }}"#)).unwrap_err();
-        assert!(refused.help.unwrap().starts_with(&format!("declare `v: {advised}`")), "{cell}");
+        let error = folder.table(&format!(r#"data d = jsonl("rows.jsonl") {{ v: {declared} }}"#)).unwrap_err();
+        assert!(error.help.unwrap().starts_with(&format!("declare `v: {advised}`")), "{cell}");
     }
 }
 
 #[test]
-fn undeclared_columns_for_rewards_do_not_change_the_checksum_of_a_data_set() {
+fn dataset_checksum_ignores_undeclared_columns() {
     let folder = folder(&[("a.csv", "q,data_source\nx,gsm8k\n"), ("b.csv", "q\nx\n")]);
     let [with, without] =
         ["a", "b"].map(|name| folder.table(&format!(r#"data d = csv("{name}.csv") {{ q: text }}"#)).unwrap());
@@ -87,11 +89,12 @@ def of_games(environments, **kwargs): ...
 ";
 
 #[test]
-fn a_function_gets_the_data_source_and_the_extra_info_of_its_row() {
+fn reward_gets_data_source_and_extra_info_from_its_row() {
     let folder = folder(&[("r.py", REWARDS)]);
     let bare = RunContext { data_source: "rows.jsonl".into(), ..RunContext::default() };
     let row = json!({ "data_source": "abc", "extra_info": { "tolerance": 0.5 } });
     let with_row = RunContext { rows: vec![row.as_object().unwrap().clone().into()], ..bare.clone() };
+
     for (name, of_row, without) in [("verl", 5.5, 12.0), ("trl", 3.0, 1.0), ("plain", 3.0, 4.0)] {
         let reward = format!(r#"reward r(response: text, answer: text) -> float = python("r.py:{name}")"#);
         let score = |context| folder.score(&reward, json!([["a", "b"]]), context).unwrap()[0];
@@ -100,7 +103,7 @@ fn a_function_gets_the_data_source_and_the_extra_info_of_its_row() {
 }
 
 #[test]
-fn modules_files_in_packages_and_factories_are_named_as_they_are() {
+fn python_path_resolves_modules_packages_and_factories() {
     let folder = folder(&[
         ("r.py", REWARDS),
         ("pkg/__init__.py", "SCALE = 10"),
@@ -118,6 +121,7 @@ fn modules_files_in_packages_and_factories_are_named_as_they_are() {
         let reward = format!("reward r(response: text, answer: text) -> float = python({source})");
         folder.score(&reward, json!([["ab", "ab"]]), &RunContext::default())
     };
+
     for (source, expected) in [
         (r#""operator:eq""#, 1.0),
         (r#""pkg.sub:score""#, 10.0),
@@ -132,13 +136,14 @@ fn modules_files_in_packages_and_factories_are_named_as_they_are() {
     ] {
         assert_eq!(score(source), Ok(vec![expected]), "{source}");
     }
-    for (source, said) in [
+
+    for (source, expected) in [
         (r#""no_such.module:f""#, "No module named 'no_such'"),
         (r#""r.py:chat""#, "declare `completions: chat`"),
         (r#""r.py:of_games""#, "`.reward`"),
     ] {
         let message = score(source).unwrap_err();
-        assert!(message.contains(said), "{message}");
+        assert!(message.contains(expected), "{message}");
     }
 }
 
@@ -201,7 +206,7 @@ fn declared(name: &str, options: &str) -> String {
 }
 
 #[test]
-fn factories_partials_and_instances_are_environments_and_no_tool_is_called_to_find_out() {
+fn environment_kind_is_detected_without_calling_a_tool() {
     let folder = folder(&[("adapters.py", GAMES)]);
     for (name, options, rewards, level) in [
         ("annotated", "", Unread, 1),
@@ -215,6 +220,7 @@ fn factories_partials_and_instances_are_environments_and_no_tool_is_called_to_fi
         let mut env = folder.start(&declared(name, options), rewards).unwrap();
         assert_eq!(reset(&mut env, 0), format!("level {level}"));
     }
+
     let tools = |name, options| {
         let env = folder.start(&declared(name, options), Unread).unwrap();
         let function = |tool: &serde_json::Value| {
@@ -231,6 +237,7 @@ fn factories_partials_and_instances_are_environments_and_no_tool_is_called_to_fi
         tools("Tools", r#"tools: ["step", "look"]"#),
         (json!([["step", ["string"]], ["look", [null, "number"]]]), 1)
     );
+
     let read = folder.start(&declared("read", ""), Unread).unwrap();
     let kinds = |tools: &[serde_json::Value]| {
         ["path", "options"].map(|name| tools[0]["function"]["parameters"]["properties"][name]["type"].clone())
@@ -240,21 +247,22 @@ fn factories_partials_and_instances_are_environments_and_no_tool_is_called_to_fi
 }
 
 #[test]
-fn every_instance_is_closed_also_after_an_exception_and_a_timeout() {
+fn environment_is_closed_after_exceptions_and_timeouts() {
     let folder = folder(&[("adapters.py", GAMES)]);
     let mut env = folder.start(&declared("Closing", "timeout: 2"), Read).unwrap();
-    for (turn, said) in [("raise", "ZeroDivisionError"), ("hang", "no answer within 2 s")] {
+    for (turn, expected) in [("raise", "ZeroDivisionError"), ("hang", "no answer within 2 s")] {
         reset(&mut env, 0);
-        assert!(say(&mut env, turn).unwrap_err().contains(said));
+        assert!(say(&mut env, turn).unwrap_err().contains(expected));
     }
     reset(&mut env, 0);
     drop(env);
+
     let log = folder.read("log");
     assert_eq!((log.matches("open").count(), log.matches("close").count()), (3, 3), "{log}");
 }
 
 #[test]
-fn the_model_reads_the_new_text_of_an_observation_once() {
+fn observation_omits_text_that_was_already_shown() {
     let folder = folder(&[("adapters.py", GAMES)]);
     for (options, opening, reply) in [
         ("", "messages: Guess.\nGo.\nleft: 3", "messages: No.\nleft: 3"),
@@ -266,6 +274,7 @@ fn the_model_reads_the_new_text_of_an_observation_once() {
             assert_eq!(say(&mut env, "1").unwrap().observations, [reply]);
         }
     }
+
     let mut env = folder.start(&declared("History", r#"show: "question""#), Read).unwrap();
     let failed = ask(&mut env, Request::Reset { arguments: json!({}), seed: 0 }).unwrap_err();
     assert!(failed.ends_with("no field `question`; it has prompt, messages, left, hint"), "{failed}");

@@ -7,7 +7,7 @@ fn folder(files: &[(&str, &str)]) -> Folder {
 }
 
 #[test]
-fn slow_a_row_of_parquet_reaches_python_as_datasets_gives_it() {
+fn slow_parquet_rows_reach_python_as_in_datasets() {
     let same = "import pathlib\nROWS = eval(pathlib.Path(__file__).with_name('expected').read_text())\n\
         def same(i, name, v): return repr(v) == repr(ROWS[i][name])\n";
     let folder = folder(&[("same.py", same)]);
@@ -19,6 +19,7 @@ fn slow_a_row_of_parquet_reaches_python_as_datasets_gives_it() {
          d.Dataset.from_dict(rows, features=d.Features(kinds)).to_parquet('rows.parquet')\n\
          open('expected', 'w').write(repr(list(d.Dataset.from_parquet('rows.parquet', cache_dir='cache'))))",
     );
+
     let columns = ["nums", "shares", "mixed", "kwargs", "truth"];
     let data =
         r#"data d = parquet("rows.parquet") { nums: int[], shares: float[], mixed: json, kwargs: json, truth: json }"#;
@@ -31,11 +32,13 @@ fn slow_a_row_of_parquet_reaches_python_as_datasets_gives_it() {
 }
 
 #[test]
-fn slow_rewards_and_factories_of_trl_run_by_their_names() {
-    let (folder, said) = (folder(&[]), |text: &str| json!([{ "role": "assistant", "content": text }]));
+fn slow_trl_rewards_and_factories_load_by_module_name() {
+    let folder = folder(&[]);
+    let assistant_turn = |text: &str| json!([{ "role": "assistant", "content": text }]);
     let reward = r#"reward r(completions: chat, solution: text) -> float = python("trl.rewards:accuracy_reward")"#;
-    let calls = json!([[said(r"\boxed{0.5}"), r"$\frac12$"], [said(r"\boxed{2}"), r"$\frac12$"]]);
+    let calls = json!([[assistant_turn(r"\boxed{0.5}"), r"$\frac12$"], [assistant_turn(r"\boxed{2}"), r"$\frac12$"]]);
     assert_eq!(folder.score(reward, calls, &RunContext::default()), Ok(vec![1.0, 0.0]));
+
     let reward = r#"reward r(completion: text) -> float = python("trl.rewards:get_soft_overlong_punishment",
       args: { max_completion_len: 10, soft_punish_cache: 4 })"#;
     let context = RunContext { completion_ids: vec![vec![0; 6], vec![0; 8]], ..RunContext::default() };
@@ -43,13 +46,14 @@ fn slow_rewards_and_factories_of_trl_run_by_their_names() {
 }
 
 #[test]
-fn slow_a_task_of_reasoning_gym_is_that_of_its_seed() {
+fn slow_reasoning_gym_task_follows_the_seed() {
     let folder = folder(&[]);
     folder.run(
         "import json, reasoning_gym\n\
          json.dump(reasoning_gym.create_dataset('countdown', size=1, seed=5, max_numbers=4)[0], open('task', 'w'))",
     );
     let task: serde_json::Value = serde_json::from_str(&folder.read("task")).unwrap();
+
     let env = r#"env e() = python("std.envs:ReasoningGym", turns: 1, args: { task: "countdown", max_numbers: 4 })"#;
     let mut env = folder.start(env, Read).unwrap();
     let answer = format!("<answer>{}</answer>", task["answer"].as_str().unwrap());
@@ -61,7 +65,7 @@ fn slow_a_task_of_reasoning_gym_is_that_of_its_seed() {
 }
 
 #[test]
-fn slow_games_of_textarena_and_gem_are_won_by_bisection_in_the_same_way_for_one_seed() {
+fn slow_textarena_and_gem_games_are_winnable_and_seeded() {
     let folder = folder(&[]);
     for (source, (before, after)) in [
         (r#""std.envs:TextArena", args: { game: "GuessTheNumber-v0" }"#, ("[", "]")),
@@ -71,7 +75,8 @@ fn slow_games_of_textarena_and_gem_are_won_by_bisection_in_the_same_way_for_one_
         let mut env = folder.start(&format!("env e() = python({source}, turns: 9)"), Read).unwrap();
         let mut play = |seed| {
             let opening = reset(&mut env, seed);
-            let (mut low, mut high) = (1, if opening.contains("50") { 50 } else { 20 });
+            let mut low = 1;
+            let mut high = if opening.contains("50") { 50 } else { 20 };
             loop {
                 let guess = (low + high) / 2;
                 let outcome = say(&mut env, &format!("{before}{guess}{after}")).unwrap();
@@ -83,6 +88,7 @@ fn slow_games_of_textarena_and_gem_are_won_by_bisection_in_the_same_way_for_one_
                 (low, high) = if reply.contains("higher") { (guess + 1, high) } else { (low, guess - 1) };
             }
         };
+
         let games = [1, 2, 3, 1].map(&mut play);
         assert!(games.iter().all(|(_, reward)| *reward == 1.0), "{source}: {games:?}");
         assert!(games[0] == games[3] && (games[0] != games[1] || games[0] != games[2]), "{source}: {games:?}");
@@ -90,8 +96,9 @@ fn slow_games_of_textarena_and_gem_are_won_by_bisection_in_the_same_way_for_one_
 }
 
 #[test]
-fn slow_a_classifier_from_the_hub_gives_the_probability_of_its_label() {
-    let (folder, id) = (folder(&[]), "distilbert/distilbert-base-uncased-finetuned-sst-2-english");
+fn slow_classifier_returns_the_probability_of_its_label() {
+    let folder = folder(&[]);
+    let id = "distilbert/distilbert-base-uncased-finetuned-sst-2-english";
     let texts = json!(["A fine film, on the whole.", "dull ".repeat(900)]);
     folder.run(&format!(
         "import json, transformers as t\n\
@@ -100,6 +107,7 @@ fn slow_a_classifier_from_the_hub_gives_the_probability_of_its_label() {
          json.dump(logits.softmax(-1)[:, 1].tolist(), open('expected', 'w'))"
     ));
     let expected: Vec<f64> = serde_json::from_str(&folder.read("expected")).unwrap();
+
     let score = |label: &str| {
         let args = format!(r#"args: {{ model: "{id}", label: "{label}" }}"#);
         let reward = format!(r#"reward r(t: text) -> float = python("std.classifier:Classifier", workers: 1, {args})"#);
