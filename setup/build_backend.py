@@ -30,7 +30,7 @@ INSTALLER = "interpreter/driver/src/launch/install_libtorch.py"
 def build_wheel(
     wheel_directory: str, config_settings: dict[str, Any] | None = None, metadata_directory: str | None = None
 ) -> str:
-    # Only a build without isolation sees the user's torch. Runs pass over a pre-release, so it is not linked either.
+    # Only a build without isolation sees the user's torch. Runs ignore a pre-release, so it is not linked either.
     for torch in distributions(name="torch"):
         if re.fullmatch(r"2\.11\.\d+(\+.*)?", torch.version) and not os.environ.get("LIBTORCH"):
             os.environ["LIBTORCH"] = str(torch.locate_file("torch"))
@@ -42,13 +42,13 @@ def build_wheel(
 
 def download_libtorch() -> str:
     """Downloads the build for this machine's GPU, or else the small one: any of them can be linked."""
-    for build in dict.fromkeys([ask(PROBE, "--build"), "small"]):
-        if build and (folder := ask(INSTALLER, build)):
+    for build in dict.fromkeys([run_script(PROBE, "--build"), "small"]):
+        if build and (folder := run_script(INSTALLER, build)):
             return folder
     raise SystemExit("rlhf is built against libtorch 2.11, which could not be downloaded; set LIBTORCH to its folder")
 
 
-def ask(script: str, argument: str) -> str | None:
+def run_script(script: str, argument: str) -> str | None:
     """The last line that a script prints, unless it fails."""
-    ran = subprocess.run([sys.executable, "-I", script, argument], stdout=subprocess.PIPE, text=True, check=False)
-    return ran.stdout.splitlines()[-1] if ran.returncode == 0 else None
+    process = subprocess.run([sys.executable, "-I", script, argument], stdout=subprocess.PIPE, text=True, check=False)
+    return process.stdout.splitlines()[-1] if process.returncode == 0 else None

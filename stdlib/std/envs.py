@@ -14,7 +14,8 @@ class ReasoningGym:
 
     def __init__(self, task: str, **config: Any) -> None:
         self.gym = package("reasoning_gym", "reasoning-gym")
-        self.task, self.config = task, config
+        self.task = task
+        self.config = config
         self.reset(0)
 
     def reset(self, seed: int) -> str:
@@ -32,7 +33,8 @@ class TextArena:
 
     def __init__(self, game: str, **options: Any) -> None:
         self.arena = package("textarena", "textarena")
-        self.game, self.options = game, options
+        self.game = game
+        self.options = options
         self.reset(0)
 
     def reset(self, seed: int) -> dict[str, str]:
@@ -47,8 +49,9 @@ class TextArena:
 
     def observation(self) -> dict[str, str]:
         """Returns a dict instead of a string, so that the model is shown only the new part of the field."""
-        _, seen = self.env.get_observation()
-        return {"messages": (seen if isinstance(seen, str) else "\n".join(message[1] for message in seen)).strip()}
+        _, observed = self.env.get_observation()
+        text = observed if isinstance(observed, str) else "\n".join(message[1] for message in observed)
+        return {"messages": text.strip()}
 
 
 class GEM:
@@ -61,16 +64,16 @@ class GEM:
         return self.observation(*self.env.reset(seed=seed))
 
     def step(self, text: str) -> tuple[str, float, bool, bool, dict[str, Any]]:
-        seen, reward, done, truncated, info = self.env.step(text)
-        return self.observation(seen, info), reward, done, truncated, info
+        observed, reward, done, truncated, info = self.env.step(text)
+        return self.observation(observed, info), reward, done, truncated, info
 
     def close(self) -> None:
         if hasattr(self.env, "close"):
             self.env.close()
 
     @staticmethod
-    def observation(seen: str, info: dict[str, Any]) -> str:
-        return "\n".join(part.strip() for part in (info.get("prefix"), seen, info.get("suffix")) if part)
+    def observation(observed: str, info: dict[str, Any]) -> str:
+        return "\n".join(part.strip() for part in (info.get("prefix"), observed, info.get("suffix")) if part)
 
 
 def package(module: str, name: str) -> ModuleType:

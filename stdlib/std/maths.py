@@ -19,7 +19,10 @@ except ModuleNotFoundError as error:
     raise ModuleNotFoundError("std.maths needs `pip install math-verify`") from error
 
 # Limits per response: characters read around an answer marker, length and nesting depth of a formula, and candidates.
-WINDOW, MAX_LENGTH, MAX_DEPTH, MAX_CANDIDATES = 5000, 1000, 20, 20
+WINDOW = 5000
+MAX_LENGTH = 1000
+MAX_DEPTH = 20
+MAX_CANDIDATES = 20
 
 # One pattern per known unit. Any other word after a number is an unknown unit, which matches every unit.
 UNITS = (
@@ -97,12 +100,16 @@ def equal(response: str | None, answer: str | None) -> bool:
     gold = gold_of("" if answer is None else str(answer))
     if not gold.strip("~{} "):
         raise ValueError(f"the answer {str(answer)[-60:]!r} is empty")
+
     is_prose = bool(re.search(WORD, without_units(gold)[0]))
     candidates = list(dict.fromkeys(candidates_of((response or "").strip(), gold if is_prose else None)))
     if not 0 < len(candidates) <= MAX_CANDIDATES:
         return False
+
     # Several candidates are correct if they match the gold answer as a list, or if each one matches it.
-    return same(gold, ", ".join(candidates)) or (len(candidates) > 1 and all(same(gold, one) for one in candidates))
+    return same(gold, ", ".join(candidates)) or (
+        len(candidates) > 1 and all(same(gold, candidate) for candidate in candidates)
+    )
 
 
 def gold_of(answer: str) -> str:
@@ -111,6 +118,7 @@ def gold_of(answer: str) -> str:
     text = answer if "\n" in tail and "\\boxed" in answer else tail
     if (boxed := boxes(text)) is not None:
         return ", ".join(boxed)
+
     text = re.sub(r"(?<=[\d}]) (?=[a-zA-Z]\$)", "", text)  # A letter inside `$…$` is a variable, not a unit.
     closing = re.search(rf"{LEAD_IN}([^\n]+)$", text)
     return one_formula(closing[1] if closing and not re.search(WORD, normalized(closing[1])) else text)
@@ -125,23 +133,29 @@ def candidates_of(text: str, prose: str | None) -> list[str]:
         return [candidate for content in contents for candidate in candidates_of(content, prose) or [""]]
     if (boxed := boxes(text)) is not None:
         return boxed
+
     text = text[-WINDOW:]
     # A Markdown heading also starts with `####`, but it is followed by more lines and is not a bare number.
     hashes = re.search(r"####(?!.*####)(\s*[^\n]+$| *[-$\d.,/]+ *(?=\n))", text, re.DOTALL)
     text = normalized(hashes[1] if hashes else text)
     if prose and spelling(text) == spelling(prose):
         return [text]
+
+    # "Answer:" takes precedence over "the answer is", and a later one over an earlier one.
     for mark in sorted(re.finditer(LEAD_IN, text), key=lambda mark: ("is" not in mark[0], mark.start()), reverse=True):
         rest = text[mark.end() :].strip()
         line = rest.partition("\n")[0]
         clause = re.split(CLAUSE_END, line)[0].strip()
         if prose:
             return [line if spelling(line) == spelling(prose) else clause]
-        if found := formulas(clause):
+        if stated := formulas(clause):
             retraction = re.search(RETRACTION, rest[len(clause) :])
-            return (retraction and formulas(retraction.string[retraction.end() :]) or found[:1])[-1]
+            corrected = formulas(retraction.string[retraction.end() :]) if retraction else []
+            return corrected[-1] if corrected else stated[0]
         if clause == rest and "is" not in mark[0]:
             return []
+
+    # Without any marker, the answer is the last sentence or formula.
     if prose:
         sentence = re.split(CLAUSE_END, re.split(r"\n|\. (?!Or\b)", text)[-1])[0]
         return [re.sub(r"(?i)^(?:(?:so|thus|therefore),? )?(?:it|they|the \w+) (?:is |are )?", "", sentence)]
@@ -157,6 +171,7 @@ def boxes(text: str) -> list[str] | None:
     last = max(text.rfind("\\boxed"), text.rfind("\\fbox"))
     if last < 0:
         return None
+
     text = re.sub(r"\\boxed +([^\s{$]+)", r"\\boxed{\1}", around(text, last))
     spans: list[tuple[int, int, str]] = []
     opened: list[re.Match[str]] = []
@@ -164,7 +179,7 @@ def boxes(text: str) -> list[str] | None:
     for token in re.finditer(r"\\(?:boxed|fbox)\s*\{|\\.|[{}]", text):
         if token[0] == "{":
             opened.append(token)
-        elif len(token[0]) > 2:
+        elif len(token[0]) > 2:  # A box opens. An escaped character has length 2.
             opened.append(token)
             is_closed = False
         elif token[0] == "}" and opened and (box := opened.pop())[0] != "{":
@@ -172,6 +187,7 @@ def boxes(text: str) -> list[str] | None:
             spans = [span for span in spans if span[0] < box.start()]
             if content := text[box.end() : token.start()].strip():
                 spans.append((box.start(), token.end(), content))
+
     if not is_closed:
         return []
     return [one_formula(content) for content in groups(text, spans)[-1]] if spans else None
@@ -181,6 +197,7 @@ def formulas(text: str) -> list[list[str]]:
     """Returns the formulas between the words of a text, grouped into lists."""
     if "\n" not in text and not re.search(WORD, without_units(text)[0]):
         return [[result_of(text)]] if text else []
+
     spans = []
     gaps = re.finditer(rf"(?:~?{WORD}|\n|[.?:](?:\s|$)|(?<=[a-z])!|\b[aAI] (?=\d)|(?<=\d )[aI](?= [a-z]{{2}}))", text)
     for (_, start), (end, _) in pairwise([(0, 0), *(gap.span() for gap in gaps), (len(text), 0)]):
@@ -233,12 +250,14 @@ def spelling(text: str) -> str:
 
 def without_units(text: str) -> tuple[str, set[str]]:
     """Strips trailing units from a formula or from each item of a list. Also returns the `UNITS` that were found."""
-    items, units = [], set()
+    items = []
+    units = set()
     for item in re.sub(r",? ?~?\b(?:and|or)\b", ",", text).split(","):
         is_constant = not re.search(r"(?<![a-zA-Z\\])[a-zA-Z]", re.sub(r"^.*=| [msghL]\b.*", "", item))
         letter = r"| [msghL]\b" if is_constant else ""
         start = rf"(?: ~[a-zA-Z]| {WORD}| ?(?<![a-zA-Z]){ABBREVIATION}{letter})"
         unit = re.search(rf"(?<=[\w)\]}}%!]){start}(?:[a-zA-Z ~/.'-]|\\cdot|\^\{{?-?\d\}}?)*$", item[:MAX_LENGTH])
+
         amount = item[: unit.start()] if unit else item
         is_unit = unit and len(item) <= MAX_LENGTH and re.search(r"[\d\\π]", amount) and not re.search(WORD, amount)
         if is_unit and not re.search(NO_UNIT, item):
@@ -254,29 +273,36 @@ def same(gold: str, candidate: str) -> bool:
         return True
     if len(candidate) > MAX_LENGTH:
         return False
-    (left, left_units), (right, right_units) = without_units(gold), without_units(candidate)
+
+    left, left_units = without_units(gold)
+    right, right_units = without_units(candidate)
     if not (left_units <= right_units or right_units <= left_units):
         return False
     if ":" in left and re.search(r"(?i)(?<![a-z])[ap]\.?m\b", gold + " " + candidate):  # A time of day is not a ratio.
         return re.findall(r"[1-9]\d*", left) == re.findall(r"[1-9]\d*", right) and ":" in right
+
     if re.search(WORD, left):
         # Two sentences match if their words match and the formulas between the words are equivalent.
-        ours, theirs = (re.split(f"({WORD})", text.replace("~", "")) for text in (left, right))
-        return len(ours) == len(theirs) and all(
+        gold_parts, candidate_parts = (re.split(f"({WORD})", text.replace("~", "")) for text in (left, right))
+        return len(gold_parts) == len(candidate_parts) and all(
             spelling(a) == spelling(b) or (index % 2 == 0 and same_formula(a, b))
-            for index, (a, b) in enumerate(zip(ours, theirs, strict=True))
+            for index, (a, b) in enumerate(zip(gold_parts, candidate_parts, strict=True))
         )
     if re.search(WORD, right) and sorted(spelling(left)) != sorted(spelling(right)):
         return False
+
     # An apparent unit may be a variable: `\frac12 m` also equals `\frac{m}{2}`.
     return same_formula(left, right) or ((left, right) != (gold, candidate) and same_formula(gold, candidate))
 
 
 def same_formula(gold: str, candidate: str) -> bool:
-    left, right = parsed(gold), parsed(candidate)
+    left = parsed(gold)
+    right = parsed(candidate)
     # If the left-hand sides are equal, compare the right-hand sides: Math-Verify equates any two equations it cannot solve.
     if left and right and isinstance(left[0], Eq) and isinstance(right[0], Eq) and left[0].lhs == right[0].lhs:
-        left[0], right[0] = left[0].rhs, right[0].rhs
+        left[0] = left[0].rhs
+        right[0] = right[0].rhs
+
     # Math-Verify rounds to decimal places, so small numbers need one extra place per leading zero.
     with suppress(TimeoutException):
         zeros = timeout(2)(leading_zeros)(left + right)
@@ -289,11 +315,13 @@ def parsed(formula: str) -> list[Any]:
     depth = max(accumulate((c in "{([") - (c in "})]") for c in formula), default=0)
     if depth > MAX_DEPTH:
         return []
+
     formula = re.sub(r"\s+", " ", formula.replace("~", " ")).strip()
     if re.fullmatch(r"-?[\d.]+(?: [\d.]+)+", formula):  # Math-Verify would add space-separated numbers.
         formula = formula.replace(" ", ", ")
     if not re.search(r"[(\[]|\\\{", formula):  # Thousands separators in `h = 8,000` would be parsed as a list.
         formula = re.sub(r"(?<![\d,.])\d{1,3}(?:,\d{3})+(?!,?\d)", lambda number: number[0].replace(",", ""), formula)
+
     # The mantissa of scientific notation is made exact, since no number of decimal places suits every exponent.
     mantissa = r"(?<![\d.])(\d+)\.(\d+)(?= ?\\(?:times|cdot) ?10\^)"
     formula = re.sub(mantissa, lambda m: rf"\frac{{{m[1]}{m[2]}}}{{1{'0' * len(m[2])}}}", formula)

@@ -24,22 +24,24 @@ __all__ = [
 def check(program: StrPath, /, *, params: Params = NONE, options: Arguments = NONE, **more: object) -> list[Diagnostic]:
     """Returns a program's errors, warnings and hints. Raises `Error` only if it cannot be checked at all."""
     with closing(Objects()) as objects:
-        ended = capture(objects.command("check", {**options, "format": "json"}, program, params, more))
-    lines = map(json.loads, ended.stdout.splitlines())
+        process = capture(objects.command("check", {**options, "format": "json"}, program, params, more))
+
+    lines = map(json.loads, process.stdout.splitlines())
     diagnostics = [parse(Diagnostic, line) for line in lines if line.get("event") not in ("data", "row")]
-    if ended.returncode != 0 and not (ended.returncode == 1 and diagnostics):
-        raise failure(diagnostics, ended.returncode, ended.stderr.decode(errors="replace"))
+    if process.returncode != 0 and not (process.returncode == 1 and diagnostics):
+        raise failure(diagnostics, process.returncode, process.stderr.decode(errors="replace"))
     return diagnostics
 
 
 def show_rows(program: StrPath, count: int = 1, /, *, params: Params = NONE, **more: object) -> str:
     """Returns the first rows as the model reads them, with the trained tokens between ⟦ and ⟧, and what `check` says of the data."""
     with closing(Objects()) as objects:
-        ended = capture(objects.command("check", {"show_rows": count, "no_scripts": True}, program, params, more))
-    remarks = ended.stderr.decode(errors="replace")
-    if ended.returncode != 0 and not ended.stdout:
-        raise failure([], ended.returncode, remarks)
-    return ended.stdout.decode() + remarks
+        process = capture(objects.command("check", {"show_rows": count, "no_scripts": True}, program, params, more))
+
+    remarks = process.stderr.decode(errors="replace")
+    if process.returncode != 0 and not process.stdout:
+        raise failure([], process.returncode, remarks)
+    return process.stdout.decode() + remarks
 
 
 def plan(
@@ -53,11 +55,12 @@ def plan(
     """
     flags = {"on": on, "layout": layout, "like": like, "dtype": dtype, **options, "json": True}
     with closing(Objects()) as objects:
-        ended = capture(objects.command("plan", flags, program, params, more))
-    answer = json.loads(ended.stdout or "{}")
+        process = capture(objects.command("plan", flags, program, params, more))
+
+    answer = json.loads(process.stdout or "{}")
     diagnostics = [parse(Diagnostic, fields) for fields in answer.get("diagnostics", [])]
-    if ended.returncode != 0:
-        raise failure(diagnostics, ended.returncode, ended.stderr.decode(errors="replace"))
+    if process.returncode != 0:
+        raise failure(diagnostics, process.returncode, process.stderr.decode(errors="replace"))
     return parse(Plan, {**answer, "diagnostics": diagnostics})
 
 
@@ -70,8 +73,8 @@ def run(
     flags = {"out": out, "iterations": iterations, "seed": seed, "device": device, "ranks": ranks, "dtype": dtype}
     objects = Objects()
     try:
-        words = objects.command("run", {**flags, **options, "json": True}, program, params, more)
-        return Run(words, out, quiet=quiet, objects=objects)
+        command = objects.command("run", {**flags, **options, "json": True}, program, params, more)
+        return Run(command, out, quiet=quiet, objects=objects)
     except BaseException:
         objects.close()
         raise

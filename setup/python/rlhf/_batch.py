@@ -35,6 +35,7 @@ class Batch:
         for rollout, response, key in self._responses():
             row = key | {name: response[name] for name in ("context", "length", "finished")}
             row["text"] = "".join(response["tokens"])
+
             for value in self._values_of(rollout):
                 nested = value.get("per_response", value["value"])
                 row[_column_name(value, row)] = _select(nested, value, rollout, response)

@@ -21,11 +21,11 @@ NONE: Arguments = MappingProxyType({})
 
 def executable() -> str:
     """Finds `RLHF_EXECUTABLE`, else the `rlhf` of this package's checkout, else the one installed with it."""
-    named = os.environ.get("RLHF_EXECUTABLE")
-    if found := next(filter(shutil.which, [named] if named else _candidates()), None):
-        return found
-    advice = "correct or unset RLHF_EXECUTABLE" if named else "install rlhf-lang again"
-    raise Error([Diagnostic(f"the executable `{named or 'rlhf'}` is missing", help=advice)])
+    configured = os.environ.get("RLHF_EXECUTABLE")
+    if path := next(filter(shutil.which, [configured] if configured else _candidates()), None):
+        return path
+    advice = "correct or unset RLHF_EXECUTABLE" if configured else "install rlhf-lang again"
+    raise Error([Diagnostic(f"the executable `{configured or 'rlhf'}` is missing", help=advice)])
 
 
 def checkout() -> Path | None:
@@ -51,7 +51,7 @@ def environment() -> dict[str, str]:
 
 
 def own_paths() -> list[str]:
-    """The folders of the user's modules. Those of the library and of packages would break a reward that starts another Python."""
+    """The folders of the user's modules. Passing on the standard library or site-packages would break a reward that starts another Python."""
     library = os.path.dirname(os.__file__)
     paths = filter(os.path.isdir, map(os.path.abspath, sys.path))
     return [path for path in paths if not path.startswith(library) and "-packages" not in path]
@@ -61,21 +61,23 @@ def arguments(
     verb: str, flags: Arguments, program: StrPath | None = None, params: Params = NONE, more: Arguments = NONE
 ) -> list[str]:
     """Builds a command line. Flags and params that are `None` keep their defaults."""
-    words = [executable(), verb]
+    command = [executable(), verb]
     if not isinstance(params, Mapping):
         files = [params] if isinstance(params, str | os.PathLike) else params
-        words += [f"--params={os.fspath(file)}" for file in files]
+        command += [f"--params={os.fspath(file)}" for file in files]
         params = NONE
+
     for name, value in flags.items():
         flag = "--" + name.replace("_", "-")
         if value is not None and value is not False:
             values = value if isinstance(value, list | tuple) else [value]
-            words.append(flag if value is True else f"{flag}={','.join(map(_text, values))}")
+            command.append(flag if value is True else f"{flag}={','.join(map(_text, values))}")
+
     if program is not None:
         path = os.fspath(program)
         # `lr=1.rlhf` alone would be read as a param.
-        words += ["--", os.path.join(".", path) if "=" in path else path]
-    return words + [f"{name}={_text(value)}" for name, value in dict(**params, **more).items() if value is not None]
+        command += ["--", os.path.join(".", path) if "=" in path else path]
+    return command + [f"{name}={_text(value)}" for name, value in dict(**params, **more).items() if value is not None]
 
 
 def _text(value: object) -> str:
@@ -86,14 +88,14 @@ def _text(value: object) -> str:
     return json.dumps(value, ensure_ascii=False, default=os.fspath)
 
 
-def capture(words: list[str], stdin: str = "") -> subprocess.CompletedProcess[bytes]:
+def capture(command: list[str], stdin: str = "") -> subprocess.CompletedProcess[bytes]:
     """Runs a short command to its end."""
-    return subprocess.run(words, env=environment(), input=stdin.encode(), capture_output=True, check=False)
+    return subprocess.run(command, env=environment(), input=stdin.encode(), capture_output=True, check=False)
 
 
-def output(words: list[str], stdin: str = "") -> bytes:
+def output(command: list[str], stdin: str = "") -> bytes:
     """The standard output of a command. Raises `Error` if it fails."""
-    ended = capture(words, stdin)
-    if ended.returncode != 0:
-        raise failure([], ended.returncode, ended.stderr.decode(errors="replace"))
-    return ended.stdout
+    process = capture(command, stdin)
+    if process.returncode != 0:
+        raise failure([], process.returncode, process.stderr.decode(errors="replace"))
+    return process.stdout

@@ -36,11 +36,11 @@ def module_of(name: str, value: object) -> str:
     except Exception as error:
         label = getattr(value, "__qualname__", type(value).__name__)
         variable = _unstorable_variable(value, set())
-        message = (
-            f"`{name}={label}` cannot be stored with the run{variable and f', since it uses `{variable}`'}: {error}"
-        )
+        reason = f", since it uses `{variable}`" if variable else ""
+        message = f"`{name}={label}` cannot be stored with the run{reason}: {error}"
         advice = f'create that object inside the function, or move both to a file and pass `{name}="FILE.py:NAME"`'
         raise refusal(Code.REWARD_UNRESOLVABLE, message, advice) from error
+
     return MODULE.format(name=name, version=sys.version_info[:2], paths=own_paths(), encoded=base64.b64encode(pickled))
 
 
@@ -58,6 +58,7 @@ def _with_own_module(cloudpickle: ModuleType, value: object) -> bytes | None:
     is_own = file.startswith(tuple(own_paths())) and "-packages" not in file
     if module is None or not is_own or module.__name__ in cloudpickle.list_registry_pickle_by_value():
         return None
+
     cloudpickle.register_pickle_by_value(module)
     try:
         with suppress(Exception):
@@ -91,9 +92,11 @@ def _unstorable_variable(value: object, seen: set[int]) -> str:
         with suppress(ValueError):  # a cell without a value
             used = inspect.getclosurevars(value)
             variables |= {**used.globals, **used.nonlocals}
+
     for name, part in variables.items():
         if id(part) not in seen and not _is_storable(part):
-            return inspect.isfunction(part) and _unstorable_variable(part, seen) or str(name)
+            nested = _unstorable_variable(part, seen) if inspect.isfunction(part) else ""
+            return nested or str(name)
     return ""
 
 

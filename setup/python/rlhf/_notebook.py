@@ -30,12 +30,12 @@ def is_notebook() -> bool:
 def report_frame(directory: Path) -> str | None:
     """The page of `rlhf report`, in a frame that keeps its styles apart; None for a run without metrics."""
     page = _report(directory, "report.html")
+    if not page:
+        return page
+
     style = "width:100%;height:44rem;border:1px solid #8884;border-radius:6px;resize:vertical"
     # IPython warns of HTML that is only a frame.
-    return (
-        page
-        and f'<div><iframe title="Report" sandbox="allow-scripts" style="{style}" srcdoc="{html.escape(page)}"></iframe></div>'
-    )
+    return f'<div><iframe title="Report" sandbox="allow-scripts" style="{style}" srcdoc="{html.escape(page)}"></iframe></div>'
 
 
 class LiveView:
@@ -49,6 +49,7 @@ class LiveView:
         self._lines: deque[str] = deque(maxlen=KEPT_LINES)
         self._status = "Starting"
         self._progress = ""
+
         self._changed = threading.Event()
         self._closed = threading.Event()
         self._handle = display(self._bundle(), raw=True, display_id=True)
@@ -88,14 +89,18 @@ class LiveView:
     def _bundle(self) -> dict[str, str]:
         text = "".join(self._lines.copy())
         parts = [f'<p><progress {self._progress} style="width:16rem"></progress> <b>{self._status}</b></p>']
-        for diagnostic in {each.code or each.message: each for each in self.diagnostics.copy()}.values():
+
+        latest_by_code = {diagnostic.code or diagnostic.message: diagnostic for diagnostic in self.diagnostics.copy()}
+        for diagnostic in latest_by_code.values():
             style = "white-space:pre-wrap;border-left:3px solid #d97706;padding-left:.6em;margin:.5em 0"
             parts.append(f'<pre style="{style}">{html.escape(str(diagnostic))}</pre>')
+
         if curves := self.directory and _report(self.directory, "curves.svg"):
             encoded = base64.b64encode(curves.encode()).decode()
             parts.append(
                 f'<img alt="Curves of the metrics" style="max-width:100%" src="data:image/svg+xml;base64,{encoded}">'
             )
+
         # A reversed column begins scrolled to its end.
         style = f"display:flex;flex-direction:column-reverse;overflow:auto;max-height:{SHOWN_LINES * 1.4}em"
         parts.append(

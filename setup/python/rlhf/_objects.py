@@ -28,10 +28,12 @@ class Objects:
         if isinstance(params, Mapping):
             more = dict(**params, **more)
             params = {}
+
         if isinstance(program, str) and ("\n" in program or "{" in program) and not os.path.exists(program):
             program = self._write("program", "rlhf", [program])
         if _is_task_text(task := more.get("task")):
             more = {**more, "task": self._write("task", "rlhf", [str(task)])}
+
         objects = {name: value for name, value in more.items() if not _is_scalar(value)}
         sources = _sources(program, more.get("task")) if objects else {}
         files = {name: self._store(name, value, sources) for name, value in objects.items()}
@@ -42,10 +44,12 @@ class Objects:
             self._temporary.cleanup()
 
     def _store(self, name: str, value: object, sources: dict[str, str]) -> object:
+        """The command-line value for an object: the path of its file, or the object itself if it is a param."""
         if name == "weights" and "score" in sources and isinstance(value, list | tuple):
             return ",".join(map(str, value))
         if name == "score" and name in sources and isinstance(value, list | tuple) and len(value) > 1:
             return ",".join(map(self._score_entry, value))
+
         if name not in sources:
             if callable(value) or not isinstance(value, list | tuple | dict) and not hasattr(value, "tolist"):
                 known = ", ".join(f"`{source}` ({kind})" for source, kind in sources.items())
@@ -54,10 +58,12 @@ class Objects:
                 )
                 raise refusal("E012", message, f"it has {known or 'none'}")
             return value
+
         if sources[name] == "data":
             if isinstance(value, list | tuple) and value and all(map(_is_file_name, value)):
                 return ",".join(map(os.fspath, value))
             return self._write(name, "jsonl", lines_of(name, value))
+
         if sources[name] == "reward":
             value = value[0] if isinstance(value, list | tuple) and len(value) == 1 else value
             if not callable(value):
@@ -72,6 +78,7 @@ class Objects:
         if not callable(reward):
             advice = "each entry is a function, or text such as `reward.py:score` or a reward model's directory"
             raise refusal(Code.REWARD_UNRESOLVABLE, f"`score` has a {type(reward).__name__}, not a function", advice)
+
         name = getattr(getattr(reward, "func", reward), "__name__", type(reward).__name__)
         return self._store_function(re.sub(r"\W", "", name) or "score", reward)
 
@@ -84,6 +91,7 @@ class Objects:
         """Writes a file that is named by its content, so that a run can tell whether it is given the same again."""
         self._temporary = self._temporary or tempfile.TemporaryDirectory(prefix="rlhf-")
         path = Path(self._temporary.name, FOLDER, name)
+
         digest = hashlib.sha256()
         try:
             path.parent.mkdir(exist_ok=True)

@@ -35,7 +35,8 @@ class Error(Exception):
 
     def __init__(self, diagnostics: list[Diagnostic]) -> None:
         super().__init__(diagnostics)
-        self.diagnostics, self.diagnostic = diagnostics, diagnostics[0]
+        self.diagnostics = diagnostics
+        self.diagnostic = diagnostics[0]
 
     def __str__(self) -> str:
         return "\n".join(map(str, self.diagnostics))
@@ -77,7 +78,7 @@ class Saved:
 
 @dataclass(frozen=True)
 class Done:
-    """The run ended in good order; `stopped` by an interrupt rather than by its schedule."""
+    """The run ended without an error. `stopped` means by an interrupt rather than by its schedule."""
 
     iteration: int
     stopped: bool
@@ -101,13 +102,11 @@ class Plan:
     spans: list[dict[str, Any]] = field(repr=False)  # the timeline of calls and weight transfers
     runners_up: list[dict[str, Any]] = field(repr=False)
     diagnostics: list[Diagnostic]
-    range: dict[str, Any] | None = (
-        None  # on GPUs: `low` and `high` seconds, and whether a real GPU has `confirmed` them
-    )
+    # On GPUs: `low` and `high` seconds, and whether a real GPU has `confirmed` them.
+    range: dict[str, Any] | None = None
     host: dict[str, Any] | None = field(default=None, repr=False)  # loading, saving and offloading
-    counts: list[dict[str, Any]] = field(
-        default_factory=list, repr=False
-    )  # passes and weight traffic, by call and rank
+    # Passes and weight traffic, by call and rank.
+    counts: list[dict[str, Any]] = field(default_factory=list, repr=False)
 
 
 def parse(record: type[T], fields: Mapping[str, Any]) -> T:
@@ -136,5 +135,5 @@ class Code(Enum):
 
 
 def refusal(code: Code, message: str, advice: str) -> Error:
-    """Builds the exception for an argument that no command could be given."""
+    """Builds the exception for an argument that cannot be passed to the executable."""
     return Error([Diagnostic(message, code.value, help=advice)])

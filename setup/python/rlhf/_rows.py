@@ -26,6 +26,7 @@ def lines_of(name: str, table: object) -> Iterator[str]:
     for number, row in enumerate(_rows(name, table), 1):
         if not isinstance(row, Mapping):
             raise refusal(Code.UNREADABLE_DATA, f"row {number} of `{name}` is {row!r:.60}, not a dict", FORMS)
+
         cells = []
         for column, cell in row.items():
             try:
@@ -53,6 +54,7 @@ def _rows(name: str, table: Any) -> Iterable[object]:
         return _rows_of_columns(name, table)
     if isinstance(table, Sized) and isinstance(table, Iterable):
         return table
+
     # A stream may never end.
     advice = (
         "take its rows first, as in `list(itertools.islice(rows, 10_000))`" if isinstance(table, Iterable) else FORMS
@@ -64,6 +66,7 @@ def _rows_of_columns(name: str, columns: Mapping[str, Any]) -> Iterable[object]:
     if any(hasattr(split, "column_names") for split in columns.values()):
         advice = f"choose one, as in `dataset[{next(iter(columns))!r}]`"
         raise refusal(Code.UNREADABLE_DATA, f"`{name}` has the splits {', '.join(columns)}", advice)
+
     for column, cells in columns.items():
         is_list = isinstance(cells, Sized) and not isinstance(cells, str | bytes | Mapping)
         if not is_list or len(cells) != len(next(iter(columns.values()))):
@@ -83,6 +86,7 @@ def _plain(cell: Any) -> object:
         return str(cell)
     if hasattr(cell, "tolist"):
         return cell.tolist()
+
     if hasattr(cell, "getexif"):  # Pillow
         if getattr(cell, "is_animated", False) and cell.format != "MPO":
             warnings.warn("an image has several frames, and the model sees only the current one", stacklevel=1)

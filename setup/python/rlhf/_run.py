@@ -23,7 +23,7 @@ from ._run_dir import RunDir, load_run
 EVENTS: dict[str, type[Event]] = {
     kind.__name__.lower(): kind for kind in (Iteration, Eval, Saved, Done, Diagnostic, Recorded)
 }
-#: Saves and ends a run; ends it at once; kills it.
+#: Escalating signals: the first saves and ends a run, the second ends it without saving, the third kills it.
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGKILL)
 
 
@@ -38,17 +38,23 @@ class Run:
         self.dir = None if directory is None else Path(directory).absolute()
         #: The warnings and errors so far.
         self.diagnostics: list[Diagnostic] = []
+
         self._events: SimpleQueue[Event | None] = SimpleQueue()
         self._stderr: deque[str] = deque(maxlen=20)
         self._objects = objects or Objects()
         self._ended = threading.Event()
-        self._owner, self._cwd, self._stopped, self._reported = os.getpid(), Path.cwd(), False, False
+        self._owner = os.getpid()
+        self._cwd = Path.cwd()
+        self._stopped = False
+        self._reported = False
         self._view = LiveView() if not quiet and is_notebook() else None
-        # In its own session it misses the terminal's Ctrl-C, which with ours would count as two and discard the save.
+
+        # A new session keeps the terminal's Ctrl-C from the run: a second signal after ours would discard the save.
         self._process = Popen(words, env=environment(), stdin=DEVNULL, stdout=PIPE, stderr=PIPE, start_new_session=True)
         # The guard stops the run if this process dies without `atexit`, as a notebook's kernel does on a restart.
         guard = f"read _ || kill -TERM -{self._process.pid}"
         self._guard = Popen(guard, shell=True, stdin=PIPE, stdout=DEVNULL, stderr=DEVNULL, start_new_session=True)
+
         self._echo = threading.Thread(target=self._read_stderr, kwargs={"quiet": quiet}, daemon=True)
         self._echo.start()
         threading.Thread(target=self._read_events, daemon=True).start()
@@ -59,9 +65,8 @@ class Run:
             while (event := self._events.get()) is not None:
                 yield event
             self._events.put(None)  # ends later loops too
-        except (
-            GeneratorExit
-        ):  # Python ignores what a closed generator raises, so a failure waits for `stop` or the exit
+        except GeneratorExit:
+            # Python ignores what a closed generator raises, so a failure waits for `stop` or the exit
             if os.getpid() == self._owner:
                 self._end(*SIGNALS)
             raise
@@ -140,6 +145,7 @@ class Run:
                             self._view.show_progress(fields["iteration"], fields["last_iteration"])
                     if fields.get("level") != "error":  # errors are raised instead
                         self._events.put(event)
+
         self._process.wait()
         self._guard.communicate(b"\n")
         self._echo.join(timeout=2)  # a tracker's daemon may keep the pipe open

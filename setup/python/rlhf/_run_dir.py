@@ -64,8 +64,8 @@ class RunDir:
     @property
     def diagnostics(self) -> list[Row]:
         """A row per warning or error of the run: `iteration`, `level`, `code`, `message`, `help`, `file` and `line`."""
-        others = [f"ranks/{path.name}" for path in sorted(self.dir.glob("ranks/*.diagnostics.jsonl"))]
-        rows = [row for name in ["diagnostics.jsonl", *others] for row in self._lines(name)]
+        rank_files = [f"ranks/{path.name}" for path in sorted(self.dir.glob("ranks/*.diagnostics.jsonl"))]
+        rows = [row for name in ["diagnostics.jsonl", *rank_files] for row in self._lines(name)]
         return sorted(rows, key=lambda row: row["iteration"])
 
     @property
@@ -86,10 +86,11 @@ class RunDir:
         return report_frame(self.dir)
 
     def _reports(self, kind: str) -> list[Row]:
-        rows = {}  # of an iteration that was logged twice, the later line counts
+        rows = {}  # if an iteration was logged twice, the later line counts
         for line in self._lines("metrics.jsonl"):
             if line.pop("kind") == kind:
-                iteration, metrics = line.pop("iteration"), line.pop("metrics")
+                iteration = line.pop("iteration")
+                metrics = line.pop("metrics")
                 seconds = {f"seconds/{call}": time for call, time in line.pop("seconds").items()}
                 rows[iteration] = {"iteration": iteration, **metrics, **line, **seconds} | metrics
         return [rows[iteration] for iteration in sorted(rows)]
