@@ -152,7 +152,7 @@ impl TemplateStats {
             )
         };
         let place = Subject::Prompt(encoder.index);
-        Some(Finding::warning(Code::TemplateAppliedTwice, place, message, help + plain_form(encoder)))
+        Some(Finding::warning(Code::TemplateAppliedTwice, place, message, help + &plain_form(encoder)))
     }
 
     /// D305
