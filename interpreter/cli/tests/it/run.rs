@@ -149,6 +149,7 @@ fn json_gives_one_object_a_line_and_leaves_people_to_standard_error() {
         .collect();
     let expected = ["eval", "iteration", "iteration", "iteration", "eval", "saved", "done"];
     assert_eq!(events, expected);
+    assert_eq!(ran.out.matches(r#""last_iteration":3"#).count(), 3, "{}", ran.out);
     assert!(ran.err.contains("plan  one rank on cpu"), "{}", ran.err);
 }
 
