@@ -54,7 +54,7 @@ pub fn fix_all(text: &str, check: &dyn Fn(&str) -> Vec<Diagnostic>) -> Fixed {
 
 /// The stage that reports a diagnostic; a stage does not run while an earlier one fails.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Stage {
+enum CheckStage {
     /// The parsing of the text that is fixed. Its imports are parsed during lowering.
     Parsing,
     Lowering,
@@ -62,13 +62,13 @@ enum Stage {
     DataAndPlan,
 }
 
-impl Stage {
-    fn of(diagnostic: &Diagnostic) -> Stage {
+impl CheckStage {
+    fn of(diagnostic: &Diagnostic) -> CheckStage {
         match diagnostic.known_code() {
-            Some(Code::Syntax) if diagnostic.span().is_some_and(|span| span.file == FileId(0)) => Stage::Parsing,
-            Some(code) if code.is_language_error() => Stage::Lowering,
-            Some(code) if code.is_lint() => Stage::Linting,
-            _ => Stage::DataAndPlan,
+            Some(Code::Syntax) if diagnostic.span().is_some_and(|span| span.file == FileId(0)) => CheckStage::Parsing,
+            Some(code) if code.is_language_error() => CheckStage::Lowering,
+            Some(code) if code.is_lint() => CheckStage::Linting,
+            _ => CheckStage::DataAndPlan,
         }
     }
 }
@@ -85,10 +85,10 @@ impl State {
     }
 
     /// The number of errors of each stage.
-    fn errors(&self) -> BTreeMap<Stage, usize> {
+    fn errors(&self) -> BTreeMap<CheckStage, usize> {
         let mut count = BTreeMap::new();
         for d in self.diagnostics.iter().filter(|d| d.level == Level::Error) {
-            *count.entry(Stage::of(d)).or_default() += 1;
+            *count.entry(CheckStage::of(d)).or_default() += 1;
         }
         count
     }
@@ -98,7 +98,7 @@ impl State {
 fn step(state: &State, open: &[Diagnostic], check: &dyn Fn(&str) -> Vec<Diagnostic>) -> Option<(State, usize)> {
     let applied = apply(&state.text, FileId(0), open)?;
     let next = State::new(&applied.text, check(&applied.text));
-    let stage = open.iter().map(Stage::of).max()?;
+    let stage = open.iter().map(CheckStage::of).max()?;
     let before = state.errors();
     let after = next.errors();
     let grown = after.iter().any(|(s, n)| *s <= stage && *n > before.get(s).copied().unwrap_or(0));
@@ -107,7 +107,7 @@ fn step(state: &State, open: &[Diagnostic], check: &dyn Fn(&str) -> Vec<Diagnost
     let gone = left + applied.count <= state.diagnostics.iter().filter(wanted).count();
     let has_new_error = next.diagnostics.iter().any(|d| {
         d.level == Level::Error
-            && Stage::of(d) <= stage
+            && CheckStage::of(d) <= stage
             && !state.diagnostics.iter().any(|b| same(b, d))
             && d.span().is_some_and(|s| applied.places.iter().any(|p| touches(s, *p)))
     });
