@@ -66,12 +66,12 @@ impl LocalStore {
 
     /// Replaces a key's value if `change` returns a new one, and returns the resulting value.
     fn update(&self, key: &str, change: impl FnOnce(&str) -> Option<String>) -> String {
-        let mut all = lock(&self.values);
-        let text = all.entry(key.into()).or_default();
-        if let Some(new) = change(text) {
-            *text = new;
+        let mut values = lock(&self.values);
+        let value = values.entry(key.into()).or_default();
+        if let Some(new) = change(value) {
+            *value = new;
         }
-        text.clone()
+        value.clone()
     }
 }
 
@@ -91,8 +91,9 @@ impl Control for LocalStore {
 
     fn add(&self, key: &str, amount: i64) -> Result<i64> {
         let amount = amount * (1 + self.fake_peers as i64);
-        let number = |text: &str| text.parse().unwrap_or(0);
-        Ok(number(&self.update(key, |text| Some((number(text) + amount).to_string()))))
+        let parse = |text: &str| text.parse().unwrap_or(0);
+        let sum = self.update(key, |text| Some((parse(text) + amount).to_string()));
+        Ok(parse(&sum))
     }
 
     fn is_waiting(&self) -> bool {
@@ -163,18 +164,21 @@ mod tests {
     use tch::Kind;
 
     #[test]
-    fn a_rank_alone_keeps_its_numbers() -> Result<()> {
+    fn single_rank_collectives_return_their_input() -> Result<()> {
         let group = Alone::default().group(&[0])?;
         let tensor = Tensor::from_slice(&[1f32, 2.0, 3.0, 4.0]);
         group.all_reduce(&tensor, Combine::Sum)?;
         group.broadcast(&tensor, 0)?;
         assert_eq!(tensor, Tensor::from_slice(&[1f32, 2.0, 3.0, 4.0]));
+
         let whole = Tensor::zeros([2, 2], (Kind::Float, tensor.device()));
         group.all_gather(&tensor, &whole)?;
         assert_eq!(whole, tensor.view([2, 2]));
+
         let part = tensor.zeros_like();
         group.reduce_scatter(&whole, &part)?;
         assert_eq!(part, tensor);
+
         let received = whole.zeros_like();
         group.all_to_all(&whole, &[2], &received, &[2])?;
         assert_eq!(received, whole);
@@ -182,20 +186,22 @@ mod tests {
     }
 
     #[test]
-    fn a_rank_alone_has_nobody_to_write_to() -> Result<()> {
+    fn single_rank_refuses_messages_and_larger_groups() -> Result<()> {
         let world = Alone::default();
         let group = world.group(&[0])?;
         let tensor = Tensor::from_slice(&[1f32]);
+
         let error = group.receive(&tensor, 0).expect_err("nobody is there");
         assert_eq!(error.message, "rank 0 cannot send to or receive from itself");
         assert_eq!(group.send(&tensor, 0).err(), Some(error));
+
         assert!(world.group(&[0, 1]).is_err());
         assert!(world.group(&[]).is_err());
         Ok(())
     }
 
     #[test]
-    fn its_store_keeps_texts_and_counters() -> Result<()> {
+    fn local_store_supports_compare_and_set_and_counters() -> Result<()> {
         let control = Alone::default().control();
         assert_eq!(control.exchange("text", "", "first")?, "first");
         assert_eq!(control.exchange("text", "", "second")?, "first");

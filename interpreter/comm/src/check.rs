@@ -17,10 +17,12 @@ pub(crate) fn contiguous(tensor: &Tensor) -> Result<()> {
 pub(crate) fn parts(part: &Tensor, whole: &Tensor, members: usize) -> Result<()> {
     contiguous(part)?;
     contiguous(whole)?;
-    let (one, all) = (part.numel(), whole.numel());
-    if part.kind() != whole.kind() || one * members != all {
+
+    let part_len = part.numel();
+    let whole_len = whole.numel();
+    if part.kind() != whole.kind() || part_len * members != whole_len {
         return Err(CommError::invalid(format!(
-            "{members} parts of {one} {:?} do not add up to {all} {:?}",
+            "{members} parts of {part_len} {:?} do not add up to {whole_len} {:?}",
             part.kind(),
             whole.kind()
         )));
@@ -28,19 +30,21 @@ pub(crate) fn parts(part: &Tensor, whole: &Tensor, members: usize) -> Result<()>
     Ok(())
 }
 
-/// Checks the arguments of an all-to-all on group rank `own`, and returns the rows to send to each member and those to receive.
-pub(crate) fn splits(sides: [(&Tensor, &[i64]); 2], own: usize, members: usize) -> Result<[Vec<Tensor>; 2]> {
+/// Checks the arguments of an all-to-all on group rank `own_rank`, and returns the rows to send to each member and those to receive.
+pub(crate) fn splits(sides: [(&Tensor, &[i64]); 2], own_rank: usize, members: usize) -> Result<[Vec<Tensor>; 2]> {
     for (tensor, rows) in sides {
         contiguous(tensor)?;
-        let (shape, total) = (tensor.size(), rows.iter().sum());
+        let shape = tensor.size();
+        let total = rows.iter().sum();
         if rows.len() != members || rows.iter().any(|n| *n < 0) || shape.first() != Some(&total) {
             return Err(CommError::invalid(format!(
                 "{rows:?} does not split a tensor of shape {shape:?} among {members} members"
             )));
         }
     }
+
     let split = sides.map(|(tensor, rows)| tensor.detach().split_with_sizes(rows, 0));
-    own_rows(&split[0][own], &split[1][own])?;
+    own_rows(&split[0][own_rank], &split[1][own_rank])?;
     Ok(split)
 }
 
@@ -53,22 +57,22 @@ pub(crate) fn own_rows(sent: &Tensor, received: &Tensor) -> Result<()> {
     Ok(())
 }
 
-/// Checks that `place` is a group rank.
-pub(crate) fn member(place: usize, members: &[usize]) -> Result<()> {
-    if place < members.len() {
+/// Checks that `group_rank` is a group rank.
+pub(crate) fn member(group_rank: usize, members: &[usize]) -> Result<()> {
+    if group_rank < members.len() {
         Ok(())
     } else {
-        Err(CommError::invalid(format!("there is no index {place} in a group of {}", members.len())))
+        Err(CommError::invalid(format!("there is no index {group_rank} in a group of {}", members.len())))
     }
 }
 
-/// Checks that `place` is another member's group rank: no rank sends to itself.
-pub(crate) fn peer(place: usize, own: usize, members: &[usize]) -> Result<()> {
-    member(place, members)?;
-    if place != own {
+/// Checks that `group_rank` is another member's group rank: no rank sends to itself.
+pub(crate) fn peer(group_rank: usize, own_rank: usize, members: &[usize]) -> Result<()> {
+    member(group_rank, members)?;
+    if group_rank != own_rank {
         Ok(())
     } else {
-        Err(CommError::invalid(format!("rank {} cannot send to or receive from itself", members[own])))
+        Err(CommError::invalid(format!("rank {} cannot send to or receive from itself", members[own_rank])))
     }
 }
 

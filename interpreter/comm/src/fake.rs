@@ -33,10 +33,10 @@ pub struct Fake {
 #[derive(Debug)]
 struct FakeGroup {
     /// One past the last group rank if this rank is no member.
-    place: usize,
+    group_rank: usize,
     members: Vec<usize>,
     unreceived: Unreceived,
-    /// The latest messages, if the members run one call together and so keep pace.
+    /// The latest messages, at most one per member; older ones count as received. `None` for groups whose receivers may lag.
     latest: Option<Mutex<VecDeque<Message>>>,
 }
 
@@ -57,7 +57,7 @@ impl Fake {
     fn connect(&self, members: &[usize]) -> Result<FakeGroup> {
         check::members(members, self.ranks)?;
         Ok(FakeGroup {
-            place: members.binary_search(&self.rank).unwrap_or(members.len()),
+            group_rank: members.binary_search(&self.rank).unwrap_or(members.len()),
             members: members.to_vec(),
             unreceived: self.unreceived.clone(),
             latest: None,
@@ -94,7 +94,7 @@ impl World for Fake {
 impl FakeGroup {
     /// Checks what every operation needs: that this rank is a member, and that the tensor is contiguous.
     fn check(&self, tensor: &Tensor) -> Result<()> {
-        check::member(self.place, &self.members)?;
+        check::member(self.group_rank, &self.members)?;
         check::contiguous(tensor)
     }
 
@@ -107,7 +107,7 @@ impl FakeGroup {
 
 impl Group for FakeGroup {
     fn group_rank(&self) -> usize {
-        self.place
+        self.group_rank
     }
 
     fn members(&self) -> &[usize] {
@@ -123,20 +123,23 @@ impl Group for FakeGroup {
     }
 
     fn broadcast(&self, tensor: &Tensor, from: usize) -> Result<()> {
-        if from == self.place { self.wait_for_peers(tensor) } else { self.receive(tensor, from) }
+        if from == self.group_rank { self.wait_for_peers(tensor) } else { self.receive(tensor, from) }
     }
 
     fn all_gather(&self, part: &Tensor, whole: &Tensor) -> Result<()> {
         self.wait_for_peers(part)?;
         check::parts(part, whole, self.members.len())?;
+
         if part.device() != Device::Cpu || (part.dim() < 2 && !part.is_floating_point()) {
             repeat(part, whole);
             return Ok(());
         }
-        let (rows, len) = (part.detach().atleast_1d(), part.numel() as i64);
+
+        let rows = part.detach().atleast_1d();
+        let len = part.numel() as i64;
         for member in 0..self.members.len() as i64 {
             // Replicas are a power of two apart, which alone would give few distinct rotations.
-            let distance = member - self.place as i64;
+            let distance = member - self.group_rank as i64;
             let rotated = rows.roll([distance + distance / 3], [0]);
             copy(&rotated, &whole.view(-1).narrow(0, member * len, len));
         }
@@ -147,25 +150,26 @@ impl Group for FakeGroup {
         self.wait_for_peers(whole)?;
         check::parts(part, whole, self.members.len())?;
         let len = part.numel() as i64;
-        copy(&whole.view(-1).narrow(0, self.place as i64 * len, len), part);
+        copy(&whole.view(-1).narrow(0, self.group_rank as i64 * len, len), part);
         Ok(())
     }
 
     fn all_to_all(&self, send: &Tensor, send_rows: &[i64], receive: &Tensor, receive_rows: &[i64]) -> Result<()> {
         self.wait_for_peers(send)?;
         let sides = [(send, send_rows), (receive, receive_rows)];
-        let [sent, received] = check::splits(sides, self.place, self.members.len())?;
+        let [sent, received] = check::splits(sides, self.group_rank, self.members.len())?;
+
         match (send.kind(), send.device()) {
             (Kind::Int, Device::Cpu) => copy(&token_ids(receive.numel()), receive),
             _ => repeat(send, receive),
         }
-        copy(&sent[self.place], &received[self.place]);
+        copy(&sent[self.group_rank], &received[self.group_rank]);
         Ok(())
     }
 
     fn send(&self, tensor: &Tensor, to: usize) -> Result<Sending> {
         self.check(tensor)?;
-        check::peer(to, self.place, &self.members)?;
+        check::peer(to, self.group_rank, &self.members)?;
 
         let message = Arc::new(Mutex::new(Some(tensor.detach())));
         lock(&self.unreceived).push(message.clone());
@@ -190,7 +194,7 @@ impl Group for FakeGroup {
 
     fn receive(&self, tensor: &Tensor, from: usize) -> Result<()> {
         self.wait_for_peers(tensor)?;
-        check::peer(from, self.place, &self.members)?;
+        check::peer(from, self.group_rank, &self.members)?;
         let _ = tensor.detach().zero_();
         Ok(())
     }
@@ -203,19 +207,23 @@ fn deliver(message: Message) {
 
 /// Fills `to` by repeating the elements of `from`, or with zeros if there are none. It does not allocate.
 fn repeat(from: &Tensor, to: &Tensor) {
-    let (from, mut to) = (from.detach().view(-1), to.detach().view(-1));
-    let (len, total) = (from.numel() as i64, to.numel() as i64);
+    let from = from.detach().view(-1);
+    let mut to = to.detach().view(-1);
+    let len = from.numel() as i64;
+    let total = to.numel() as i64;
     if len == 0 {
         let _ = to.zero_();
         return;
     }
-    let (times, rest) = (total / len, total % len);
+
+    let times = total / len;
+    let rest = total % len;
     let mut rows = to.narrow(0, 0, times * len).view([times, len]);
     rows.copy_(&from.expand([times, len], false));
     copy(&from.narrow(0, 0, rest), &to.narrow(0, times * len, rest));
 }
 
-/// Pseudo-random token ids, i32. Copies of this rank's own sequences would be packed as one.
+/// Pseudo-random token ids, i32. Repeating this rank's ids would understate the work, since packing merges equal sequences.
 fn token_ids(count: usize) -> Tensor {
     let mut state = 1u64;
     let next = |_| {
@@ -238,19 +246,24 @@ mod tests {
     }
 
     #[test]
-    fn peers_return_what_this_rank_gives_them() -> Result<()> {
+    fn fake_collectives_derive_results_from_the_local_input() -> Result<()> {
         let world = Fake::new(5, 8)?;
         let group = world.group(&[1, 5, 7])?;
-        let (part, whole) = (integers(&[1, 2]), integers(&[9; 6]));
+        let part = integers(&[1, 2]);
+        let whole = integers(&[9; 6]);
+
         group.all_gather(&part, &whole)?;
         assert_eq!(whole, integers(&[1, 2, 1, 2, 1, 2]));
         group.all_gather(&part.view([2, 1]), &whole)?;
         assert_eq!(whole, integers(&[2, 1, 1, 2, 2, 1]));
+
         group.reduce_scatter(&integers(&[1, 2, 3, 4, 5, 6]), &part)?;
         assert_eq!(part, integers(&[3, 4]));
+
         let received = integers(&[9; 7]);
         group.all_to_all(&integers(&[1, 2, 3]), &[0, 1, 2], &received, &[4, 1, 2])?;
         assert_eq!(received, integers(&[1, 2, 3, 1, 1, 3, 1]));
+
         group.broadcast(&part, 0)?;
         assert_eq!(part, integers(&[0, 0]));
         assert_eq!(world.control().add("finished", 1)?, 8);
@@ -280,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rank_is_in_its_world_and_in_the_groups_that_it_uses() -> Result<()> {
+    fn fake_refuses_a_rank_outside_the_world_or_group() -> Result<()> {
         assert!(Fake::new(8, 8).is_err());
         let others = Fake::new(5, 8)?.group(&[0, 1])?;
         assert!(others.all_reduce(&integers(&[1]), Combine::Sum).is_err());
@@ -288,18 +301,22 @@ mod tests {
     }
 
     #[test]
-    fn collectives_count_as_on_a_ring() -> Result<()> {
+    fn sent_bytes_follow_the_ring_algorithm() -> Result<()> {
         thread_local!(static SENT: Cell<u64> = Cell::default());
         let world = Recorded::counting(Arc::new(Fake::new(1, 4)?), |bytes| SENT.set(bytes));
         let group = world.group(&[0, 1, 2, 3])?;
-        let (part, whole) = (integers(&[0]), integers(&[0; 4]));
+        let part = integers(&[0]);
+        let whole = integers(&[0; 4]);
         let sent = |result: Result<()>| result.map(|()| SENT.get());
+
         assert_eq!(sent(group.all_gather(&part, &whole))?, 24);
         assert_eq!(sent(group.reduce_scatter(&whole, &part))?, 24);
         assert_eq!(sent(group.all_reduce(&whole, Combine::Sum))?, 48);
         assert_eq!(sent(group.broadcast(&whole, 0))?, 32);
         assert_eq!(sent(group.broadcast(&whole, 2))?, 0);
-        let (rows, received) = ([1, 3, 0, 0], integers(&[0; 4]));
+
+        let rows = [1, 3, 0, 0];
+        let received = integers(&[0; 4]);
         assert_eq!(sent(group.all_to_all(&whole, &rows, &received, &rows))?, 8);
         Ok(())
     }

@@ -13,7 +13,7 @@ pub(crate) struct GroupCache(Mutex<Vec<SharedGroup>>);
 
 impl GroupCache {
     /// The group of these members, made by `connect` at the first call.
-    pub(crate) fn find_or(
+    pub(crate) fn get_or_connect(
         &self,
         members: &[usize],
         connect: impl FnOnce() -> Result<SharedGroup>,

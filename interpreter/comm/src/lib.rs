@@ -172,8 +172,8 @@ pub trait Group: std::fmt::Debug {
     fn reduce_scatter(&self, whole: &Tensor, part: &Tensor) -> Result<()>;
 
     /// Sends each member its consecutive rows of `send`, and concatenates those that it is sent into `receive`, as PyTorch's
-    /// `all_to_all_single` does. Both lists have a number of rows for each member, this one included; any may be 0. What one member
-    /// sends to another is what that one expects. The tensors do not overlap.
+    /// `all_to_all_single` does. Both lists have a number of rows for each member, this one included; any may be 0. The counts of a
+    /// sender and its receiver must agree. The tensors do not overlap.
     fn all_to_all(&self, send: &Tensor, send_rows: &[i64], receive: &Tensor, receive_rows: &[i64]) -> Result<()>;
 
     /// Starts an asynchronous [`Group::all_gather`] that overlaps with computation. Neither tensor may be used before the wait.

@@ -25,6 +25,7 @@ impl MemberRows<'_> {
     /// A view of the rows of each of `members` members.
     pub(crate) fn parts(&self, members: usize) -> Result<Vec<Tensor>> {
         check::contiguous(self.tensor)?;
+
         let shape = self.tensor.size();
         let bounds = self.ranges.iter().flat_map(|range| [range.start, range.end]);
         let is_within = |rows: &i64| [0].into_iter().chain(bounds).chain([*rows]).is_sorted();

@@ -42,7 +42,7 @@ pub struct Call {
 
 /// The sink for observed calls.
 #[derive(Clone, Debug)]
-enum Calls {
+enum CallSink {
     Logged(Arc<Mutex<Vec<Call>>>),
     Counted(fn(u64)),
 }
@@ -51,19 +51,19 @@ enum Calls {
 #[derive(Debug)]
 pub struct Recorded {
     world: Arc<dyn World>,
-    calls: Calls,
+    calls: CallSink,
 }
 
 #[derive(Debug)]
 struct RecordedGroup {
     group: Arc<dyn Group>,
-    calls: Calls,
+    calls: CallSink,
 }
 
 impl Recorded {
     /// Wraps `world`; calls through the wrapper are logged.
     pub fn new(world: Arc<dyn World>) -> Self {
-        let calls = Calls::Logged(Arc::default());
+        let calls = CallSink::Logged(Arc::default());
         Recorded { world, calls }
     }
 
@@ -72,7 +72,7 @@ impl Recorded {
     /// Collectives count as on a ring of n members, whatever the backend does: (n − 1) / n of the whole tensor for an all-gather
     /// or a reduce-scatter, twice that for an all-reduce, and the tensor for a broadcast, except at the end of the ring.
     pub fn counting(world: Arc<dyn World>, sent: fn(u64)) -> Self {
-        let calls = Calls::Counted(sent);
+        let calls = CallSink::Counted(sent);
         Recorded { world, calls }
     }
 
@@ -85,8 +85,8 @@ impl Recorded {
     /// All logged calls, in their order.
     pub fn calls(&self) -> Vec<Call> {
         match &self.calls {
-            Calls::Logged(calls) => lock(calls).clone(),
-            Calls::Counted(_) => vec![],
+            CallSink::Logged(calls) => lock(calls).clone(),
+            CallSink::Counted(_) => vec![],
         }
     }
 
@@ -141,33 +141,35 @@ impl RecordedGroup {
 
     /// Logs an all-to-all that sends each member a number of rows of a tensor.
     fn log_all_to_all(&self, tensor: &Tensor, rows: &[i64]) {
-        let others = rows.iter().sum::<i64>() - rows.get(self.group_rank()).unwrap_or(&0);
+        let rows_for_peers = rows.iter().sum::<i64>() - rows.get(self.group_rank()).unwrap_or(&0);
         let width: i64 = tensor.size().iter().skip(1).product();
-        self.log_elements(Collective::AllToAll, (others.max(0) * width) as usize, tensor, None);
+        self.log_elements(Collective::AllToAll, (rows_for_peers.max(0) * width) as usize, tensor, None);
     }
 
     /// Logs a call that moves `elements` elements of a tensor.
-    fn log_elements(&self, kind: Collective, elements: usize, of: &Tensor, peer: Option<usize>) {
+    fn log_elements(&self, kind: Collective, elements: usize, tensor: &Tensor, peer: Option<usize>) {
         let members = self.group.members();
-        let bytes = (elements * of.kind().elt_size_in_bytes()) as u64;
+        let bytes = (elements * tensor.kind().elt_size_in_bytes()) as u64;
         match &self.calls {
-            Calls::Logged(calls) => lock(calls).push(Call {
+            CallSink::Logged(calls) => lock(calls).push(Call {
                 kind,
-                peer: peer.and_then(|place| members.get(place).copied()),
+                peer: peer.and_then(|group_rank| members.get(group_rank).copied()),
                 members: members.to_vec(),
                 bytes,
             }),
-            Calls::Counted(sent) => sent(self.sent_on_ring(kind, bytes, peer)),
+            CallSink::Counted(sent) => sent(self.sent_on_ring(kind, bytes, peer)),
         }
     }
 
     fn sent_on_ring(&self, kind: Collective, bytes: u64, peer: Option<usize>) -> u64 {
         let count = self.group.members().len();
-        let (next, n) = ((self.group.group_rank() + 1) % count, count as u64);
+        let next_member = (self.group.group_rank() + 1) % count;
+        let ring_size = count as u64;
         match kind {
-            Collective::AllReduce => 2 * bytes * (n - 1) / n,
-            Collective::AllGather | Collective::ReduceScatter => bytes * (n - 1) / n,
-            Collective::Broadcast if peer == Some(next) => 0,
+            Collective::AllReduce => 2 * bytes * (ring_size - 1) / ring_size,
+            Collective::AllGather | Collective::ReduceScatter => bytes * (ring_size - 1) / ring_size,
+            // The last member of the ring does not send back to the root.
+            Collective::Broadcast if peer == Some(next_member) => 0,
             Collective::Broadcast | Collective::AllToAll | Collective::Send => bytes,
             Collective::Receive => 0,
         }
@@ -272,13 +274,14 @@ mod tests {
     use crate::alone::Alone;
 
     #[test]
-    fn calls_are_listed_with_their_sizes() -> Result<()> {
+    fn recorded_logs_calls_with_their_sizes() -> Result<()> {
         let world = Recorded::new(Arc::new(Alone::default()));
         let group = world.group(&[0])?;
         let tensor = Tensor::from_slice(&[1f32, 2.0, 3.0]);
         group.broadcast(&tensor, 0)?;
         group.all_reduce(&tensor, Combine::Max)?;
         group.all_reduce(&tensor.to_kind(Kind::BFloat16), Combine::Sum)?;
+
         let call = |kind, peer, bytes| {
             let members = vec![0];
             Call { kind, members, peer, bytes }

@@ -1,6 +1,6 @@
 //! The time that a thread has lost to communication: to transfers, and to ranks that were not ready for them.
 //!
-//! A GPU runs behind its host, so there a wait counts only while the current stream stands still for it. Neither a collective
+//! A GPU runs behind its host, so there a wait counts only while the current stream is blocked by it. Neither a collective
 //! that overlaps with computation nor one within a CUDA graph is counted.
 
 use std::cell::RefCell;
@@ -28,7 +28,7 @@ pub fn time_on_gpu(ordinal: usize) -> Result<()> {
     Ok(())
 }
 
-/// Returns this thread's waiting time since the last call. It never waits for a GPU, and so omits what that has yet to reach.
+/// Returns this thread's waiting time since the last call. It does not synchronize, so it omits waits that the GPU has not reached.
 pub fn take() -> Duration {
     WAITS.with_borrow_mut(|waits| match &mut waits.on_gpu {
         Some(timer) => timer.take(),

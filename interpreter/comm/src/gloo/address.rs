@@ -22,10 +22,10 @@ pub(super) struct Endpoint<'a> {
 
 impl<'a> Endpoint<'a> {
     /// Parses `host:port`; an IPv6 address is in brackets.
-    pub(super) fn of(text: &'a str) -> Result<Self> {
+    pub(super) fn parse(text: &'a str) -> Result<Self> {
         let parts = text.rsplit_once(':').and_then(|(host, port)| {
-            let bare = host.strip_prefix('[').and_then(|h| h.strip_suffix(']'));
-            let host = match bare {
+            let bracketed = host.strip_prefix('[').and_then(|h| h.strip_suffix(']'));
+            let host = match bracketed {
                 Some(host) => host,
                 None if host.contains(':') => return None,
                 None => host,
@@ -33,6 +33,7 @@ impl<'a> Endpoint<'a> {
             let port = port.parse().ok().filter(|port| *port > 0)?;
             (!host.is_empty()).then_some(Endpoint { host, port })
         });
+
         parts.ok_or_else(|| {
             CommError::new(format!(
                 "{text:?} is not a rendezvous address: write the address of rank 0's machine and a free port, as in \
@@ -47,27 +48,30 @@ impl<'a> Endpoint<'a> {
     /// resolves to loopback here, as on Debian, or an address that is forwarded to this machine.
     pub(super) fn listen(&self) -> std::io::Result<(TcpListener, IpAddr)> {
         let is_exact = self.host == "localhost" || self.host.parse::<IpAddr>().is_ok();
-        let named = (self.host, self.port).to_socket_addrs().into_iter().flatten();
+        let resolved = (self.host, self.port).to_socket_addrs().into_iter().flatten();
         let is_local_only = |ip: IpAddr| ip.is_loopback() || matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
-        for address in named.filter(|address| is_exact || !is_local_only(address.ip())) {
+
+        for address in resolved.filter(|address| is_exact || !is_local_only(address.ip())) {
             match TcpListener::bind(address) {
                 Err(error) if error.kind() != ErrorKind::AddrInUse => {}
                 bound => return Ok((bound?, address.ip())),
             }
         }
-        let all = TcpListener::bind((Ipv6Addr::UNSPECIFIED, self.port));
-        let all = all.or_else(|_| TcpListener::bind((Ipv4Addr::UNSPECIFIED, self.port)))?;
-        Ok((all, Ipv4Addr::LOCALHOST.into()))
+
+        // No resolved address is usable here, so listen on all interfaces.
+        let listener = TcpListener::bind((Ipv6Addr::UNSPECIFIED, self.port));
+        let listener = listener.or_else(|_| TcpListener::bind((Ipv4Addr::UNSPECIFIED, self.port)))?;
+        Ok((listener, Ipv4Addr::LOCALHOST.into()))
     }
 
     /// Waits until rank 0 listens, and returns this machine's address as rank 0 sees it.
     ///
     /// Rank 0's host name may not resolve yet when the ranks start, so it is looked up at every attempt.
-    pub(super) fn reach(&self, end: Instant) -> std::result::Result<IpAddr, String> {
+    pub(super) fn reach(&self, deadline: Instant) -> std::result::Result<IpAddr, String> {
         loop {
-            let left = end.saturating_duration_since(Instant::now());
-            match self.try_connect(left) {
-                Err(_) if left > POLL => thread::sleep(POLL),
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            match self.try_connect(remaining) {
+                Err(_) if remaining > POLL => thread::sleep(POLL),
                 answer => return answer,
             }
         }
@@ -76,15 +80,15 @@ impl<'a> Endpoint<'a> {
     /// Tries once to connect to rank 0.
     pub(super) fn try_connect(&self, timeout: Duration) -> std::result::Result<IpAddr, String> {
         let addresses = (self.host, self.port).to_socket_addrs();
-        let mut why = format!("{} has no address", self.host);
+        let mut reason = format!("{} has no address", self.host);
         for address in addresses.map_err(|e| e.to_string())? {
             let stream = TcpStream::connect_timeout(&address, timeout.max(POLL));
             match stream.and_then(|stream| stream.local_addr()) {
-                Ok(own) => return Ok(own.ip()),
-                Err(error) => why = error.to_string(),
+                Ok(local_address) => return Ok(local_address.ip()),
+                Err(error) => reason = error.to_string(),
             }
         }
-        Err(why)
+        Err(reason)
     }
 }
 
@@ -96,22 +100,22 @@ pub fn is_silent(meet: &str, timeout: Duration) -> bool {
     meet.to_socket_addrs().is_ok_and(|mut addresses| addresses.all(is_silent))
 }
 
-/// The address of this machine at which all ranks reach it: `own`, unless others cannot use that one.
+/// The address that this rank advertises to its peers: `local_address`, unless they cannot reach that one.
 ///
-/// Rank 0 sees itself by loopback, as do the ranks on its machine if its host name resolves to that. The other ranks decide:
-/// one on another machine, or else the first.
-pub(super) fn common(own: IpAddr, others: &[IpAddr]) -> IpAddr {
-    let far = others.iter().find(|other| !other.is_loopback());
-    match far.or(others.first()) {
-        Some(&other) if own.is_loopback() || own.is_ipv4() != other.is_ipv4() => {
-            source(SocketAddr::new(other, 1)).unwrap_or(own)
+/// A loopback address, which rank 0 always has, is useless on other machines, and so is one of another IP version. It is replaced
+/// by the local address of the route to a peer, preferably a remote one.
+pub(super) fn advertised(local_address: IpAddr, others: &[IpAddr]) -> IpAddr {
+    let remote = others.iter().find(|other| !other.is_loopback());
+    match remote.or(others.first()) {
+        Some(&other) if local_address.is_loopback() || local_address.is_ipv4() != other.is_ipv4() => {
+            route_source(SocketAddr::new(other, 1)).unwrap_or(local_address)
         }
-        _ => own,
+        _ => local_address,
     }
 }
 
 /// The local address that the system routes from towards `to`. A UDP socket finds it without sending.
-fn source(to: SocketAddr) -> std::io::Result<IpAddr> {
+fn route_source(to: SocketAddr) -> std::io::Result<IpAddr> {
     let any: IpAddr = match to {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
@@ -139,36 +143,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn meeting_points_are_names_or_addresses_with_a_port() -> Result<()> {
+    fn endpoint_parses_a_host_or_address_with_a_port() -> Result<()> {
         let endpoint = |host, port| Endpoint { host, port };
-        assert_eq!(Endpoint::of("node-0:29500")?, endpoint("node-0", 29500));
-        assert_eq!(Endpoint::of("10.0.0.1:80")?, endpoint("10.0.0.1", 80));
-        assert_eq!(Endpoint::of("[fd00::1]:80")?, endpoint("fd00::1", 80));
+        assert_eq!(Endpoint::parse("node-0:29500")?, endpoint("node-0", 29500));
+        assert_eq!(Endpoint::parse("10.0.0.1:80")?, endpoint("10.0.0.1", 80));
+        assert_eq!(Endpoint::parse("[fd00::1]:80")?, endpoint("fd00::1", 80));
+
         for wrong in ["node-0", "node-0:", ":80", "fd00::1:80", "node-0:0", "a:99999"] {
-            let error = Endpoint::of(wrong).expect_err(wrong);
+            let error = Endpoint::parse(wrong).expect_err(wrong);
             assert!(error.message.contains("10.0.0.1:29500"), "{error}");
         }
         Ok(())
     }
 
     #[test]
-    fn a_point_on_this_machine_is_reached_by_loopback() -> std::result::Result<(), String> {
+    fn endpoint_on_this_machine_is_reached_by_loopback() -> std::result::Result<(), String> {
         let listener = TcpListener::bind("127.0.0.1:0").map_err(|e| e.to_string())?;
         let port = listener.local_addr().map_err(|e| e.to_string())?.port();
         let host = "127.0.0.1";
-        let end = Instant::now() + Duration::from_secs(60);
-        assert!(Endpoint { host, port }.reach(end)?.is_loopback());
+        let deadline = Instant::now() + Duration::from_secs(60);
+        assert!(Endpoint { host, port }.reach(deadline)?.is_loopback());
+
         drop(listener);
         assert!(Endpoint { host, port }.reach(Instant::now()).is_err());
         Ok(())
     }
 
     #[test]
-    fn loopback_serves_where_the_others_use_it() {
+    fn advertised_address_stays_loopback_for_local_peers() {
         let here = IpAddr::from(Ipv4Addr::LOCALHOST);
         let there = IpAddr::from([10, 0, 0, 7]);
-        assert_eq!(common(here, &[here, here]), here);
-        assert_eq!(common(there, &[here, there]), there);
-        assert_eq!(common(here, &[]), here);
+        assert_eq!(advertised(here, &[here, here]), here);
+        assert_eq!(advertised(there, &[here, there]), there);
+        assert_eq!(advertised(here, &[]), here);
     }
 }

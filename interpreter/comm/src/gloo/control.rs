@@ -29,7 +29,7 @@ pub(super) struct GlooControl {
 #[derive(Debug)]
 struct Abortable {
     traffic: Traffic,
-    connected: Weak<Mutex<ProcessGroup>>,
+    process_group: Weak<Mutex<ProcessGroup>>,
     /// Group ranks of the other members.
     others: Vec<usize>,
 }
@@ -45,29 +45,34 @@ impl GlooControl {
         }
     }
 
-    /// Registers a group in which this rank is group rank `place` of `size`.
+    /// Registers a group in which this rank is group rank `group_rank` of `size`.
     pub(super) fn register(
         &self,
         traffic: Traffic,
-        connected: &Arc<Mutex<ProcessGroup>>,
-        (place, size): (usize, usize),
+        process_group: &Arc<Mutex<ProcessGroup>>,
+        (group_rank, size): (usize, usize),
     ) {
         if traffic == Traffic::Checkpoints {
-            // NCCL does not notice a death, and a rank may be in no collective for minutes.
-            let message =
-                lock(connected).receive(&Tensor::from(0i64), (place + 1) % size, UNUSED_TAGS + self.interfaces);
+            // NCCL does not notice a death, and a rank may be in no collective for minutes. So post a receive that the next
+            // rank never answers: it fails when that rank's connection closes.
+            let message = lock(process_group).receive(
+                &Tensor::from(0i64),
+                (group_rank + 1) % size,
+                UNUSED_TAGS + self.interfaces,
+            );
             let lost = self.lost.clone();
             std::thread::spawn(move || {
                 let waited = message.as_ref().map(|message| message.wait(FOREVER));
                 lost.store(!matches!(waited, Ok(Ok(()))), Ordering::SeqCst);
-                // It holds the group, which must not be torn down by this thread while the process exits.
+                // The message holds the group, which must not be torn down by this thread while the process exits.
                 std::mem::forget(message);
             });
         }
+
         lock(&self.groups).push(Abortable {
             traffic,
-            connected: Arc::downgrade(connected),
-            others: (0..size).filter(|other| *other != place).collect(),
+            process_group: Arc::downgrade(process_group),
+            others: (0..size).filter(|other| *other != group_rank).collect(),
         });
     }
 }
@@ -108,14 +113,15 @@ impl Control for GlooControl {
 }
 
 impl Abortable {
-    /// gloo has no call for this, but closes all connections of a group when one of its waits times out.
+    /// Closes the group's connections by letting a receive time out, since gloo has no call to abort a group.
     fn close(&self, tag: i32) {
-        let Some(connected) = self.connected.upgrade() else {
+        let Some(process_group) = self.process_group.upgrade() else {
             return;
         };
+
         let never_sent = Tensor::from(0i64);
         for other in &self.others {
-            let message = lock(&connected).receive(&never_sent, *other, tag);
+            let message = lock(&process_group).receive(&never_sent, *other, tag);
             // A connection that is closed already fails without a timeout.
             if message.and_then(|message| message.wait(Duration::from_millis(1))).is_err_and(|error| error.timed_out) {
                 return;

@@ -17,9 +17,9 @@ pub(super) struct DetachedSends(Mutex<Option<Queue>>);
 
 #[derive(Debug)]
 struct Queue {
-    put: Sender<Message>,
+    sender: Sender<Message>,
     /// Closed when all messages were received.
-    empty: Receiver<()>,
+    drained: Receiver<()>,
 }
 
 impl DetachedSends {
@@ -27,30 +27,30 @@ impl DetachedSends {
     pub(super) fn keep(&self, message: Message) {
         let mut queue = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         // The channel stays open: its receiving thread ends only after the sender is dropped.
-        let _ = queue.get_or_insert_with(Queue::open).put.send(message);
+        let _ = queue.get_or_insert_with(Queue::open).sender.send(message);
     }
 }
 
 impl Queue {
     fn open() -> Self {
-        let (put, messages) = channel::<Message>();
-        let (done, empty) = channel();
+        let (sender, messages) = channel::<Message>();
+        let (done, drained) = channel();
         thread::spawn(move || {
             for message in messages {
                 let _ = message.wait(MAX_TIMEOUT);
             }
             drop(done);
         });
-        Queue { put, empty }
+        Queue { sender, drained }
     }
 }
 
 impl Drop for DetachedSends {
     fn drop(&mut self) {
         let queue = self.0.get_mut().unwrap_or_else(PoisonError::into_inner);
-        if let Some(Queue { put, empty }) = queue.take() {
-            drop(put);
-            let _ = empty.recv_timeout(LINGER);
+        if let Some(Queue { sender, drained }) = queue.take() {
+            drop(sender);
+            let _ = drained.recv_timeout(LINGER);
         }
     }
 }

@@ -20,34 +20,34 @@ use crate::waits::Wait;
 use crate::{Combine, CommError, Group, Pending, Result, Sending, check, lock};
 
 /// Tags separate callers' messages from those of collectives.
-const MESSAGE: i32 = 0;
-const READY: i32 = 1;
-const FIRST_PART: i32 = 2;
+const MESSAGE_TAG: i32 = 0;
+const READY_TAG: i32 = 1;
+const FIRST_PART_TAG: i32 = 2;
 /// No message has this tag or a larger one.
-pub(super) const UNUSED_TAGS: i32 = FIRST_PART + (1 << 30);
+pub(super) const UNUSED_TAGS: i32 = FIRST_PART_TAG + (1 << 30);
 
 /// The tag of a collective's shard. It derives from the size, so shards of different sizes never match: gloo would abort.
 fn part_tag(part: &Tensor) -> i32 {
-    FIRST_PART + (part.numel() * part.kind().elt_size_in_bytes() % (1 << 30)) as i32
+    FIRST_PART_TAG + (part.numel() * part.kind().elt_size_in_bytes() % (1 << 30)) as i32
 }
 
 /// Maximum elements that a member sends in a direct [`Group::all_reduce`], in which everyone sends everything to everyone. Among
 /// three or more members that is more traffic than needed, but one round is faster than two.
-const SMALL: usize = 1 << 15;
+const MAX_DIRECT_ELEMENTS: usize = 1 << 15;
 
 /// Elements of a shard that are exchanged at once; bounds the receive buffers.
 const CHUNK: usize = 1 << 20;
 
 /// Elements that are reduced at once: intermediates stay in the cache, and libtorch wakes no other threads for so few.
-const CACHED: usize = 1 << 15;
+const CACHE_BLOCK: usize = 1 << 15;
 
 /// A gloo process group that this rank is a member of.
 #[derive(Debug)]
 pub(crate) struct GlooGroup {
-    pub(super) place: usize,
+    pub(super) group_rank: usize,
     pub(super) members: Vec<usize>,
     pub(super) waits: Waits,
-    pub(super) connected: Arc<Mutex<ProcessGroup>>,
+    pub(super) process_group: Arc<Mutex<ProcessGroup>>,
     pub(super) detached: Arc<DetachedSends>,
     pub(crate) sequence: Arc<Sequence>,
     /// The endpoint of the run's store.
@@ -108,72 +108,82 @@ impl GlooGroup {
     }
 
     /// Locks the group. Never held during a wait: the awaited member may need what another thread sends.
-    fn connected(&self) -> MutexGuard<'_, ProcessGroup> {
-        lock(&self.connected)
+    fn process_group(&self) -> MutexGuard<'_, ProcessGroup> {
+        lock(&self.process_group)
     }
 
     /// Sends a clear-to-send message, which only [`GlooGroup::wait_ready`] receives.
     pub(crate) fn signal_ready(&self, numbers: &Tensor, to: usize) -> Result<()> {
-        let message = self.connected().send(numbers, to, READY)?;
+        let message = self.process_group().send(numbers, to, READY_TAG)?;
         self.detached.keep(message);
         Ok(())
     }
 
     /// Waits for the next clear-to-send message, without a timeout.
     pub(crate) fn wait_ready(&self, numbers: &Tensor, from: usize) -> Result<()> {
-        let message = self.connected().receive(numbers, from, READY)?;
+        let message = self.process_group().receive(numbers, from, READY_TAG)?;
         message.wait(MAX_TIMEOUT).map_err(|error| error.waiting_for(self.members[from]))
     }
 
-    /// Starts an all-to-all: sends `give(member)` to each other member, and receives from it into `take(member)`.
+    /// Starts an all-to-all: sends `outgoing(member)` to each other member, and receives from it into `incoming(member)`.
     ///
     /// In step `s` every rank sends to the one `s` group ranks on, so that all links carry the same load.
-    fn exchange(&self, give: impl Fn(usize) -> Tensor, take: impl Fn(usize) -> Tensor) -> Result<Exchange> {
-        let (group, size) = (self.connected(), self.members.len());
+    fn exchange(&self, outgoing: impl Fn(usize) -> Tensor, incoming: impl Fn(usize) -> Tensor) -> Result<Exchange> {
+        let group = self.process_group();
+        let size = self.members.len();
         let mut messages = vec![];
+
         for step in 1..size {
-            let from = (self.place + size - step) % size;
-            let tensor = take(from);
+            let from = (self.group_rank + size - step) % size;
+            let tensor = incoming(from);
             if tensor.numel() > 0 {
                 let message = group.receive(&tensor, from, part_tag(&tensor))?;
                 messages.push((self.members[from], message));
             }
         }
+
         for step in 1..size {
-            let to = (self.place + step) % size;
-            let tensor = give(to);
+            let to = (self.group_rank + step) % size;
+            let tensor = outgoing(to);
             if tensor.numel() > 0 {
                 let message = group.send(&tensor, to, part_tag(&tensor))?;
                 messages.push((self.members[to], message));
             }
         }
+
         Ok(Exchange { messages, waits: self.waits.clone() })
     }
 
-    /// Reduce-scatter: sends `give(member)` to each member, and reduces what this rank is sent into `result`. The first
+    /// Reduce-scatter: sends `outgoing(member)` to each member, and reduces what this rank is sent into `result`. The first
     /// member's shard is the largest.
     ///
     /// Chunks are double-buffered: while one is reduced, the next is in flight.
-    fn reduce(&self, give: impl Fn(usize) -> Tensor, result: &Tensor, how: Combine) -> Result<()> {
-        let mut ahead = None;
-        let chunks = give(0).numel().div_ceil(CHUNK);
-        let buffer = || block_of(result, 0, CHUNK).empty_like();
+    fn reduce(&self, outgoing: impl Fn(usize) -> Tensor, result: &Tensor, how: Combine) -> Result<()> {
+        let chunks = outgoing(0).numel().div_ceil(CHUNK);
+        let new_buffer = || block_of(result, 0, CHUNK).empty_like();
         let buffers: Vec<Vec<Tensor>> =
-            (0..chunks.min(2)).map(|_| self.members.iter().map(|_| buffer()).collect()).collect();
+            (0..chunks.min(2)).map(|_| self.members.iter().map(|_| new_buffer()).collect()).collect();
+
+        // The extra iteration only finishes the last chunk.
+        let mut in_flight = None;
         for chunk in 0..=chunks {
-            let mut next = None;
+            // Start the exchange of this chunk.
+            let mut started = None;
             if chunk < chunks {
-                let own = block_of(&give(self.place), chunk, CHUNK);
+                let local = block_of(&outgoing(self.group_rank), chunk, CHUNK);
                 let buffers = buffers[chunk % 2].iter();
-                let mut all: Vec<Tensor> = buffers.map(|buffer| block_of(buffer, 0, own.numel())).collect();
-                all[self.place] = own;
-                let give = |to| block_of(&give(to), chunk, CHUNK);
-                let exchange = self.exchange(give, |from| all[from].shallow_clone())?;
-                next = Some((block_of(result, chunk, CHUNK), all, exchange));
+                let mut operands: Vec<Tensor> = buffers.map(|buffer| block_of(buffer, 0, local.numel())).collect();
+                operands[self.group_rank] = local;
+
+                let chunk_for = |to| block_of(&outgoing(to), chunk, CHUNK);
+                let exchange = self.exchange(chunk_for, |from| operands[from].shallow_clone())?;
+                started = Some((block_of(result, chunk, CHUNK), operands, exchange));
             }
-            if let Some((result, all, exchange)) = std::mem::replace(&mut ahead, next) {
+
+            // Reduce the previous chunk meanwhile.
+            if let Some((result, operands, exchange)) = std::mem::replace(&mut in_flight, started) {
                 exchange.finish()?;
-                combine_into(&result, &all, how);
+                combine_into(&result, &operands, how);
             }
         }
         Ok(())
@@ -194,36 +204,36 @@ impl Exchange {
     }
 }
 
-fn combine_into(result: &Tensor, all: &[Tensor], how: Combine) {
-    for block in 0..result.numel().div_ceil(CACHED) {
-        let parts = all.iter().map(|tensor| block_of(tensor, block, CACHED));
-        copy(&combine(parts, how), &block_of(result, block, CACHED));
+fn combine_into(result: &Tensor, operands: &[Tensor], how: Combine) {
+    for block in 0..result.numel().div_ceil(CACHE_BLOCK) {
+        let parts = operands.iter().map(|tensor| block_of(tensor, block, CACHE_BLOCK));
+        copy(&combine(parts, how), &block_of(result, block, CACHE_BLOCK));
     }
 }
 
 /// Block `number` of a flat tensor in blocks of `len`; the last may be shorter, and those after it are empty.
 fn block_of(flat: &Tensor, number: usize, len: usize) -> Tensor {
-    let (start, end) = (number * len, (number + 1) * len);
-    let (start, end) = (start.min(flat.numel()), end.min(flat.numel()));
+    let start = (number * len).min(flat.numel());
+    let end = ((number + 1) * len).min(flat.numel());
     flat.narrow(0, start as i64, (end - start) as i64)
 }
 
 /// Reduces tensors in order. Half precision accumulates in f32 and is rounded once, at the end.
 fn combine(mut tensors: impl Iterator<Item = Tensor>, how: Combine) -> Tensor {
     let first = tensors.next().expect("a group has members");
-    let exact = match first.kind() {
+    let accumulator_kind = match first.kind() {
         Kind::Half | Kind::BFloat16 => Kind::Float,
         kind => kind,
     };
-    tensors.fold(first.to_kind(exact), |sum, next| match how {
+    tensors.fold(first.to_kind(accumulator_kind), |sum, next| match how {
         Combine::Sum => sum + next,
-        Combine::Max => sum.maximum(&next.to_kind(exact)),
+        Combine::Max => sum.maximum(&next.to_kind(accumulator_kind)),
     })
 }
 
 impl Group for GlooGroup {
     fn group_rank(&self) -> usize {
-        self.place
+        self.group_rank
     }
 
     fn members(&self) -> &[usize] {
@@ -233,15 +243,17 @@ impl Group for GlooGroup {
     fn all_reduce(&self, tensor: &Tensor, how: Combine) -> Result<()> {
         check::contiguous(tensor)?;
         self.sequence.issue(Collective::AllReduce, tensor);
+
         let flat = tensor.detach().view(-1);
         let size = self.members.len();
-        if flat.numel() * (size - 1) <= SMALL {
+        if flat.numel() * (size - 1) <= MAX_DIRECT_ELEMENTS {
             return self.reduce(|_| flat.shallow_clone(), &flat, how);
         }
+
         // Reduce-scatter, then all-gather.
-        let share = |place: usize| block_of(&flat, place, flat.numel().div_ceil(size));
-        self.reduce(share, &share(self.place), how)?;
-        self.exchange(|_| share(self.place), share)?.finish()
+        let shard_of = |group_rank: usize| block_of(&flat, group_rank, flat.numel().div_ceil(size));
+        self.reduce(shard_of, &shard_of(self.group_rank), how)?;
+        self.exchange(|_| shard_of(self.group_rank), shard_of)?.finish()
     }
 
     fn broadcast(&self, tensor: &Tensor, from: usize) -> Result<()> {
@@ -251,7 +263,8 @@ impl Group for GlooGroup {
         if tensor.numel() == 0 {
             return Ok(());
         }
-        let message = self.connected().broadcast(tensor, from)?;
+
+        let message = self.process_group().broadcast(tensor, from)?;
         // A broadcast applies the group's timeout itself.
         let waits = Waits { limit: MAX_TIMEOUT, ..self.waits.clone() };
         waits.wait(&message)
@@ -264,68 +277,81 @@ impl Group for GlooGroup {
     fn begin_all_gather(&self, part: &Tensor, whole: &Tensor) -> Result<Pending> {
         check::parts(part, whole, self.members.len())?;
         self.sequence.issue(Collective::AllGather, whole);
-        let (part, whole) = (part.detach().view(-1), whole.detach().view(-1));
-        let of = |place: usize| block_of(&whole, place, part.numel());
-        copy(&part, &of(self.place));
-        let exchange = self.exchange(|_| part.shallow_clone(), of)?;
+
+        let part = part.detach().view(-1);
+        let whole = whole.detach().view(-1);
+        let shard_of = |group_rank: usize| block_of(&whole, group_rank, part.numel());
+        copy(&part, &shard_of(self.group_rank));
+        let exchange = self.exchange(|_| part.shallow_clone(), shard_of)?;
         Ok(Pending(Box::new(|| exchange.finish())))
     }
 
     fn begin_reduce_scatter(&self, whole: &Tensor, part: &Tensor) -> Result<Pending> {
         check::parts(part, whole, self.members.len())?;
         self.sequence.issue(Collective::ReduceScatter, whole);
-        let (whole, part) = (whole.detach().view(-1), part.detach().view(-1));
-        let of = |place: usize| block_of(&whole, place, part.numel());
-        let mut all: Vec<Tensor> = self.members.iter().map(|_| part.empty_like()).collect();
-        all[self.place] = of(self.place);
-        let exchange = self.exchange(of, |from| all[from].shallow_clone())?;
-        Ok(Pending(Box::new(move || exchange.finish().map(|()| combine_into(&part, &all, Combine::Sum)))))
+
+        let whole = whole.detach().view(-1);
+        let part = part.detach().view(-1);
+        let shard_of = |group_rank: usize| block_of(&whole, group_rank, part.numel());
+        let mut operands: Vec<Tensor> = self.members.iter().map(|_| part.empty_like()).collect();
+        operands[self.group_rank] = shard_of(self.group_rank);
+
+        let exchange = self.exchange(shard_of, |from| operands[from].shallow_clone())?;
+        Ok(Pending(Box::new(move || exchange.finish().map(|()| combine_into(&part, &operands, Combine::Sum)))))
     }
 
     fn reduce_scatter(&self, whole: &Tensor, part: &Tensor) -> Result<()> {
         check::parts(part, whole, self.members.len())?;
         self.sequence.issue(Collective::ReduceScatter, whole);
-        let (whole, part) = (whole.detach().view(-1), part.detach().view(-1));
-        let of = |place: usize| block_of(&whole, place, part.numel());
-        self.reduce(of, &part, Combine::Sum)
+
+        let whole = whole.detach().view(-1);
+        let part = part.detach().view(-1);
+        let shard_of = |group_rank: usize| block_of(&whole, group_rank, part.numel());
+        self.reduce(shard_of, &part, Combine::Sum)
     }
 
     fn all_to_all(&self, send: &Tensor, send_rows: &[i64], receive: &Tensor, receive_rows: &[i64]) -> Result<()> {
         let sides = [(send, send_rows), (receive, receive_rows)];
-        let [give, take] = check::splits(sides, self.place, self.members.len())?;
+        let [outgoing, incoming] = check::splits(sides, self.group_rank, self.members.len())?;
         self.sequence.issue(Collective::AllToAll, send);
-        let exchange = self.exchange(|to| give[to].view(-1), |from| take[from].view(-1))?;
-        copy(&give[self.place], &take[self.place]);
+
+        let exchange = self.exchange(|to| outgoing[to].view(-1), |from| incoming[from].view(-1))?;
+        copy(&outgoing[self.group_rank], &incoming[self.group_rank]);
         exchange.finish()
     }
 
     fn agrees_on_collectives(&self) -> Result<bool> {
-        let own = (self.sequence.end_call() >> 1) as i64;
-        // The largest hash, and the negated smallest.
-        let both = Tensor::from_slice(&[own, -own]);
-        self.reduce(|_| both.shallow_clone(), &both, Combine::Max)?;
-        Ok(both.int64_value(&[0]) == own && both.int64_value(&[1]) == -own)
+        let hash = (self.sequence.end_call() >> 1) as i64;
+        // One reduction gives the largest hash and the negated smallest.
+        let extremes = Tensor::from_slice(&[hash, -hash]);
+        self.reduce(|_| extremes.shallow_clone(), &extremes, Combine::Max)?;
+        Ok(extremes.int64_value(&[0]) == hash && extremes.int64_value(&[1]) == -hash)
     }
 
     fn send(&self, tensor: &Tensor, to: usize) -> Result<Sending> {
         check::contiguous(tensor)?;
-        check::peer(to, self.place, &self.members)?;
+        check::peer(to, self.group_rank, &self.members)?;
         if tensor.numel() == 0 {
             return Ok(Sending(Box::new(|| Ok(()))));
         }
-        let guard =
-            SendGuard { message: Some(self.connected().send(tensor, to, MESSAGE)?), detached: self.detached.clone() };
-        let (waits, rank) = (self.waits.clone(), self.members[to]);
+
+        let guard = SendGuard {
+            message: Some(self.process_group().send(tensor, to, MESSAGE_TAG)?),
+            detached: self.detached.clone(),
+        };
+        let waits = self.waits.clone();
+        let rank = self.members[to];
         Ok(Sending(Box::new(move || guard.wait(&waits, rank))))
     }
 
     fn receive(&self, tensor: &Tensor, from: usize) -> Result<()> {
         check::contiguous(tensor)?;
-        check::peer(from, self.place, &self.members)?;
+        check::peer(from, self.group_rank, &self.members)?;
         if tensor.numel() == 0 {
             return Ok(());
         }
-        let message = self.connected().receive(tensor, from, MESSAGE)?;
+
+        let message = self.process_group().receive(tensor, from, MESSAGE_TAG)?;
         self.waits.wait_for(&message, self.members[from])
     }
 }
@@ -339,7 +365,8 @@ pub(super) struct NonMember {
 
 impl NonMember {
     fn refuse<T>(&self) -> Result<T> {
-        let (rank, members) = (self.rank, &self.members);
+        let rank = self.rank;
+        let members = &self.members;
         Err(CommError::invalid(format!("rank {rank} is not in the group of ranks {members:?}")))
     }
 }

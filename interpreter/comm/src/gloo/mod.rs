@@ -75,7 +75,7 @@ pub struct Gloo {
     ranks: usize,
     meet: String,
     timeout: Duration,
-    device: Transport,
+    transport: Transport,
     groups: GroupCache,
     sequences: Arc<Sequences>,
     control: Arc<GlooControl>,
@@ -110,47 +110,52 @@ impl Gloo {
         if rank >= ranks {
             return Err(CommError::new(format!("there is no rank {rank} in a run of {ranks}")));
         }
-        let endpoint = Endpoint::of(meet)?;
-        let end = Instant::now() + timeout;
-        let (store, own) = loop {
-            let (store, own) = open(config, &endpoint, end)?;
+
+        let endpoint = Endpoint::parse(meet)?;
+        let deadline = Instant::now() + timeout;
+        let (store, local_address) = loop {
+            let (store, local_address) = open_store(config, &endpoint, deadline)?;
             // After a restart, the previous attempt's rank 0 may still be running.
-            let is_new = store.get(&here(rank)).is_ok_and(|earlier| earlier.is_none());
+            let is_new = store.get(&arrival_key(rank)).is_ok_and(|earlier| earlier.is_none());
             if is_new || is_child_world() {
-                break (store, own);
+                break (store, local_address);
             }
-            if Instant::now() + RETRY > end {
+            if Instant::now() + RETRY > deadline {
                 return Err(CommError::new(format!("the run at {meet} has a rank {rank} already")));
             }
             thread::sleep(RETRY);
         };
-        store.set(&here(rank), &own.to_string())?;
-        let all = arrivals(&store, ranks, end)?;
-        let own = address::common(own, &all[1..]);
+
+        store.set(&arrival_key(rank), &local_address.to_string())?;
+        let addresses = wait_for_arrivals(&store, ranks, deadline)?;
+        let local_address = address::advertised(local_address, &addresses[1..]);
+
         let interfaces = env::var("GLOO_SOCKET_IFNAME").ok().filter(|names| !names.is_empty());
-        let device = match &interfaces {
+        let transport = match &interfaces {
             Some(names) => Transport::at_interfaces(names).map_err(|error| {
                 CommError::new(format!(
                     "GLOO_SOCKET_IFNAME is {names:?}, which is not a network interface with an address ({error})"
                 ))
             }),
-            None => Transport::at_address(&own.to_string()),
+            None => Transport::at_address(&local_address.to_string()),
         };
+
         let interface_count = interfaces.as_ref().map_or(1, |names| names.split(',').count());
-        let control = GlooControl::new(connect(&endpoint, meet, timeout)?, interface_count);
+        let control = GlooControl::new(connect_to_store(&endpoint, meet, timeout)?, interface_count);
         let gloo = Gloo {
             control: Arc::new(control),
             rank,
             ranks,
             meet: meet.to_string(),
             timeout,
-            device: device?,
+            transport: transport?,
             groups: GroupCache::default(),
             sequences: Arc::default(),
             store,
         };
-        if all.iter().any(|address| !address.is_loopback()) {
-            ports::probe(&gloo, interfaces.is_none().then_some(own))?;
+
+        if addresses.iter().any(|address| !address.is_loopback()) {
+            ports::probe(&gloo, interfaces.is_none().then_some(local_address))?;
         }
         Ok(gloo)
     }
@@ -178,9 +183,10 @@ impl Gloo {
     }
 
     /// All-gathers a string per rank through the store, without opening a connection. Each name is used once.
-    pub fn gather(&self, name: &str, own: &str) -> Result<Vec<String>> {
+    pub fn gather(&self, name: &str, value: &str) -> Result<Vec<String>> {
         let key = |rank: usize| format!("{}/{name}/{rank}", key_prefix());
-        self.store.set(&key(self.rank), own)?;
+        self.store.set(&key(self.rank), value)?;
+
         let values = (0..self.ranks).map(|rank| {
             self.store.wait(&key(rank), self.timeout).map_err(|error| error.waiting_for(rank))?;
             Ok(self.store.get(&key(rank))?.unwrap_or_default())
@@ -192,7 +198,7 @@ impl Gloo {
     pub(crate) fn connect(&self, traffic: Traffic, name: &str, members: &[usize]) -> Result<Membership> {
         check::members(members, self.ranks)?;
         let members = members.to_vec();
-        let Some(place) = members.iter().position(|member| *member == self.rank) else {
+        let Some(group_rank) = members.iter().position(|member| *member == self.rank) else {
             let rank = self.rank;
             let group = NonMember { rank, members };
             return Ok(Membership::Unconnected(Arc::new(group)));
@@ -201,16 +207,18 @@ impl Gloo {
             let group = SingleGroup::new(self.rank);
             return Ok(Membership::Unconnected(Arc::new(group)));
         }
+
         // Name and members identify a group: all members ask for it, and none connects it twice.
         let prefix = format!("{}/{name}/{members:?}", key_prefix());
-        let position = (place, members.len());
-        let connected =
-            ProcessGroup::open(&self.store, &self.device, &prefix, position, self.timeout).map_err(|error| {
+        let position = (group_rank, members.len());
+        let process_group =
+            ProcessGroup::open(&self.store, &self.transport, &prefix, position, self.timeout).map_err(|error| {
                 CommError { message: format!("the ranks {members:?} did not connect: {error}"), ..error }
             })?;
-        let sequence = Arc::new(Sequence::new(&prefix, &members, place));
-        let connected = Arc::new(Mutex::new(connected));
-        self.control.register(traffic, &connected, position);
+
+        let sequence = Arc::new(Sequence::new(&prefix, &members, group_rank));
+        let process_group = Arc::new(Mutex::new(process_group));
+        self.control.register(traffic, &process_group, position);
         let waiting = match traffic {
             Traffic::Checkpoints => Arc::default(),
             Traffic::Collectives | Traffic::Messages => {
@@ -218,14 +226,15 @@ impl Gloo {
                 self.control.waiting.clone()
             }
         };
+
         Ok(Membership::Member(GlooGroup {
             sequence,
             meet: self.meet.clone(),
             prefix,
-            place,
+            group_rank,
             members,
             waits: Waits { limit: self.timeout, waiting },
-            connected,
+            process_group,
             detached: Arc::default(),
         }))
     }
@@ -242,7 +251,7 @@ impl World for Gloo {
 
     fn group(&self, members: &[usize]) -> Result<Arc<dyn Group>> {
         let connect = || self.connect(Traffic::Collectives, "group", members);
-        self.groups.find_or(members, || Ok(connect()?.group()))
+        self.groups.get_or_connect(members, || Ok(connect()?.group()))
     }
 
     fn dedicated_group(&self, name: &str, members: &[usize]) -> Result<Arc<dyn Group>> {
@@ -250,8 +259,8 @@ impl World for Gloo {
     }
 
     fn for_checkpoints(&self) -> Result<Arc<dyn Group + Send + Sync>> {
-        let all: Vec<usize> = (0..self.ranks).collect();
-        let membership = self.connect(Traffic::Checkpoints, "checkpoints", &all)?;
+        let members: Vec<usize> = (0..self.ranks).collect();
+        let membership = self.connect(Traffic::Checkpoints, "checkpoints", &members)?;
         Ok(membership.group())
     }
 
@@ -263,12 +272,12 @@ impl World for Gloo {
 impl Drop for Gloo {
     /// The store ends with rank 0, which therefore lets the others exit first.
     fn drop(&mut self) {
-        let end = Instant::now() + LINGER;
-        let _ = self.store.set(&gone(self.rank), "");
+        let deadline = Instant::now() + LINGER;
+        let _ = self.store.set(&exit_key(self.rank), "");
         if self.rank == 0 && !is_child_world() {
             for rank in 1..self.ranks {
-                let left = end.saturating_duration_since(Instant::now());
-                if left.is_zero() || self.store.wait(&gone(rank), left).is_err() {
+                let remaining = deadline.saturating_duration_since(Instant::now());
+                if remaining.is_zero() || self.store.wait(&exit_key(rank), remaining).is_err() {
                     return;
                 }
             }
@@ -284,17 +293,17 @@ pub fn child_world(name: &str) -> [(&'static str, String); 1] {
 
 /// A store connection for another thread, usable while the rank's main one is busy.
 fn another_connection(meet: &str, timeout: Duration) -> Result<Store> {
-    let endpoint = Endpoint::of(meet)?;
+    let endpoint = Endpoint::parse(meet)?;
     endpoint.try_connect(timeout).map_err(CommError::new)?;
-    Store::connect(endpoint.host, endpoint.port, timeout)
+    Store::connect_to_store(endpoint.host, endpoint.port, timeout)
 }
 
 /// The store key of a rank's arrival.
-fn here(rank: usize) -> String {
+fn arrival_key(rank: usize) -> String {
     format!("{}/here/{rank}", key_prefix())
 }
 
-fn gone(rank: usize) -> String {
+fn exit_key(rank: usize) -> String {
     format!("{}/gone/{rank}", key_prefix())
 }
 
@@ -308,7 +317,7 @@ fn is_child_world() -> bool {
 }
 
 /// Opens the store at the endpoint, which rank 0 serves; also returns this machine's address as seen from there.
-fn open(config: &Rendezvous, endpoint: &Endpoint, end: Instant) -> Result<(Store, IpAddr)> {
+fn open_store(config: &Rendezvous, endpoint: &Endpoint, deadline: Instant) -> Result<(Store, IpAddr)> {
     let &Rendezvous { rank, meet, .. } = config;
     let port = endpoint.port;
     if rank == 0 && !is_child_world() {
@@ -325,21 +334,22 @@ fn open(config: &Rendezvous, endpoint: &Endpoint, end: Instant) -> Result<(Store
         return Ok((store, Ipv4Addr::LOCALHOST.into()));
     }
 
-    let own = endpoint.reach(end).map_err(|why| {
+    let local_address = endpoint.reach(deadline).map_err(|reason| {
         CommError::timeout(format!(
-            "rank {rank} cannot reach {meet} ({why}); rank 0 must run there, and the port must be open between machines"
+            "rank {rank} cannot reach {meet} ({reason}); rank 0 must run there, and the port must be open between machines"
         ))
     })?;
-    Ok((connect(endpoint, meet, config.timeout)?, own))
+    Ok((connect_to_store(endpoint, meet, config.timeout)?, local_address))
 }
 
 /// Connects to rank 0's store. Another program on that port may never answer, and libtorch would wait forever.
-fn connect(endpoint: &Endpoint, meet: &str, timeout: Duration) -> Result<Store> {
-    let (host, port) = (endpoint.host.to_string(), endpoint.port);
-    let (answer, answered) = channel();
+fn connect_to_store(endpoint: &Endpoint, meet: &str, timeout: Duration) -> Result<Store> {
+    let host = endpoint.host.to_string();
+    let port = endpoint.port;
+    let (sender, receiver) = channel();
     // The thread ends with the process if nobody answers.
-    thread::spawn(move || answer.send(Store::connect(&host, port, timeout)));
-    answered.recv_timeout(timeout).unwrap_or_else(|_| {
+    thread::spawn(move || sender.send(Store::connect(&host, port, timeout)));
+    receiver.recv_timeout(timeout).unwrap_or_else(|_| {
         Err(CommError::timeout(format!(
             "the service at {meet} is not rank 0: another program may be using the port; choose another port"
         )))
@@ -347,35 +357,38 @@ fn connect(endpoint: &Endpoint, meet: &str, timeout: Duration) -> Result<Store> 
 }
 
 /// Waits for all ranks and returns their addresses.
-fn arrivals(store: &Store, ranks: usize, end: Instant) -> Result<Vec<IpAddr>> {
-    let mut found = vec![];
+fn wait_for_arrivals(store: &Store, ranks: usize, deadline: Instant) -> Result<Vec<IpAddr>> {
+    let mut addresses = vec![];
     let mut missing = vec![];
     for rank in 0..ranks {
-        let left = end.saturating_duration_since(Instant::now());
-        let came = if left.is_zero() {
-            store.get(&here(rank))?.is_some()
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let has_arrived = if remaining.is_zero() {
+            store.get(&arrival_key(rank))?.is_some()
         } else {
-            match store.wait(&here(rank), left) {
+            match store.wait(&arrival_key(rank), remaining) {
                 Err(error) if !error.timed_out => {
                     return Err(CommError::new(format!("rank 0 disconnected while waiting for rank {rank}: {error}")));
                 }
                 waited => waited.is_ok(),
             }
         };
-        if came {
-            let text = store.get(&here(rank))?.unwrap_or_default();
+
+        if has_arrived {
+            let text = store.get(&arrival_key(rank))?.unwrap_or_default();
             let address = text.parse();
-            found.push(address.map_err(|_| {
+            addresses.push(address.map_err(|_| {
                 CommError::new(format!("rank {rank} connected from {text:?}, which is not an address"))
             })?);
         } else {
             missing.push(rank);
         }
     }
+
     if missing.is_empty() {
-        return Ok(found);
+        return Ok(addresses);
     }
+
     let listed = Vec::from_iter(missing.iter().map(usize::to_string)).join(", ");
-    let message = format!("only {} of {ranks} ranks connected in time; missing: {listed}", found.len());
+    let message = format!("only {} of {ranks} ranks connected in time; missing: {listed}", addresses.len());
     Err(CommError { missing: missing.first().copied(), ..CommError::timeout(message) })
 }

@@ -14,8 +14,8 @@ use torch_sys::C_tensor;
 
 use crate::{CommError, Result};
 
-/// Size of the error message buffer; the bridge has the same constant.
-const WHY: usize = 1024;
+/// Size of the error message buffer; the bridge has the same constant, `WHY`.
+const ERROR_BYTES: usize = 1024;
 
 /// Declares an opaque type for each kind of pointer that the bridge owns.
 macro_rules! opaque {
@@ -34,7 +34,7 @@ unsafe extern "C" {
         listener: RawFd,
         timeout: i64,
         out: *mut *mut CStore,
-        why: *mut c_char,
+        error: *mut c_char,
     ) -> bool;
     fn rlhf_comm_store_close(store: *mut CStore);
     fn rlhf_comm_store_set(
@@ -42,7 +42,7 @@ unsafe extern "C" {
         key: *const c_char,
         value: *const u8,
         size: usize,
-        why: *mut c_char,
+        error: *mut c_char,
     ) -> bool;
     fn rlhf_comm_store_get(
         store: *mut CStore,
@@ -50,7 +50,7 @@ unsafe extern "C" {
         value: *mut u8,
         capacity: usize,
         size: *mut i64,
-        why: *mut c_char,
+        error: *mut c_char,
     ) -> bool;
     fn rlhf_comm_store_exchange(
         store: *mut CStore,
@@ -60,27 +60,28 @@ unsafe extern "C" {
         value: *mut u8,
         capacity: usize,
         size: *mut i64,
-        why: *mut c_char,
+        error: *mut c_char,
     ) -> bool;
     fn rlhf_comm_store_add(
         store: *mut CStore,
         key: *const c_char,
         amount: i64,
         sum: *mut i64,
-        why: *mut c_char,
+        error: *mut c_char,
     ) -> bool;
-    fn rlhf_comm_store_wait(store: *mut CStore, key: *const c_char, timeout: i64, why: *mut c_char) -> bool;
-    fn rlhf_comm_device_open(name: *const c_char, interfaces: bool, out: *mut *mut CDevice, why: *mut c_char) -> bool;
+    fn rlhf_comm_store_wait(store: *mut CStore, key: *const c_char, timeout: i64, error: *mut c_char) -> bool;
+    fn rlhf_comm_device_open(name: *const c_char, interfaces: bool, out: *mut *mut CDevice, error: *mut c_char)
+    -> bool;
     fn rlhf_comm_device_close(device: *mut CDevice);
     fn rlhf_comm_group_open(
         store: *mut CStore,
         device: *mut CDevice,
         prefix: *const c_char,
-        place: i32,
+        group_rank: i32,
         size: i32,
         timeout: i64,
         out: *mut *mut CGroup,
-        why: *mut c_char,
+        error: *mut c_char,
     ) -> bool;
     fn rlhf_comm_group_close(group: *mut CGroup);
     fn rlhf_comm_broadcast(
@@ -88,7 +89,7 @@ unsafe extern "C" {
         tensor: *const C_tensor,
         from: i32,
         out: *mut *mut CMessage,
-        why: *mut c_char,
+        error: *mut c_char,
     ) -> bool;
     fn rlhf_comm_send(
         group: *mut CGroup,
@@ -96,7 +97,7 @@ unsafe extern "C" {
         to: i32,
         tag: i32,
         out: *mut *mut CMessage,
-        why: *mut c_char,
+        error: *mut c_char,
     ) -> bool;
     fn rlhf_comm_receive(
         group: *mut CGroup,
@@ -104,27 +105,28 @@ unsafe extern "C" {
         from: i32,
         tag: i32,
         out: *mut *mut CMessage,
-        why: *mut c_char,
+        error: *mut c_char,
     ) -> bool;
-    fn rlhf_comm_message_wait(message: *mut CMessage, timeout: i64, why: *mut c_char) -> bool;
+    fn rlhf_comm_message_wait(message: *mut CMessage, timeout: i64, error: *mut c_char) -> bool;
     fn rlhf_comm_message_close(message: *mut CMessage);
 }
 
 /// Calls a bridge function; its message becomes the error.
 pub(crate) fn call(function: impl FnOnce(*mut c_char) -> bool) -> Result<()> {
-    let mut why = [0u8; WHY];
-    if function(why.as_mut_ptr().cast()) {
+    let mut error = [0u8; ERROR_BYTES];
+    if function(error.as_mut_ptr().cast()) {
         Ok(())
     } else {
-        let text = CStr::from_bytes_until_nul(&why).unwrap_or_default();
+        let text = CStr::from_bytes_until_nul(&error).unwrap_or_default();
         Err(CommError::from_backend(&text.to_string_lossy()))
     }
 }
 
 /// Calls a bridge function that writes a string, truncated to a kilobyte, and its size; `None` if the size is negative.
 fn call_for_string(function: impl FnOnce(*mut u8, usize, *mut i64, *mut c_char) -> bool) -> Result<Option<String>> {
-    let (mut size, mut text) = (0, [0u8; 1024]);
-    call(|why| function(text.as_mut_ptr(), text.len(), &mut size, why))?;
+    let mut size = 0;
+    let mut text = [0u8; 1024];
+    call(|error| function(text.as_mut_ptr(), text.len(), &mut size, error))?;
     let size = usize::try_from(size).ok().map(|s| s.min(text.len()));
     Ok(size.map(|size| String::from_utf8_lossy(&text[..size]).into_owned()))
 }
@@ -158,11 +160,12 @@ impl Store {
     }
 
     fn open(host: &str, port: u16, listener: RawFd, timeout: Duration) -> Result<Self> {
-        let (host, mut out) = (c_text(host)?, null_mut());
+        let host = c_text(host)?;
+        let mut out = null_mut();
         // SAFETY: the string lives through the call, which writes the pointer if it succeeds.
-        call(|why| unsafe {
+        call(|error| unsafe {
             let timeout = milliseconds(timeout);
-            rlhf_comm_store_open(host.as_ptr(), port, listener, timeout, &mut out, why)
+            rlhf_comm_store_open(host.as_ptr(), port, listener, timeout, &mut out, error)
         })?;
         Ok(Store(out))
     }
@@ -175,34 +178,39 @@ impl Store {
     pub(super) fn set(&self, key: &str, value: &str) -> Result<()> {
         let key = c_text(key)?;
         // SAFETY: the store is open until it is dropped; key and value live through the call.
-        call(|why| unsafe { rlhf_comm_store_set(self.0, key.as_ptr(), value.as_ptr(), value.len(), why) })
+        call(|error| unsafe { rlhf_comm_store_set(self.0, key.as_ptr(), value.as_ptr(), value.len(), error) })
     }
 
     /// The value of a key; `None` if it is unset. Does not wait.
     pub(super) fn get(&self, key: &str) -> Result<Option<String>> {
         let key = c_text(key)?;
         // SAFETY: as above; the bridge writes at most `capacity` bytes.
-        call_for_string(|to, capacity, size, why| unsafe {
-            rlhf_comm_store_get(self.0, key.as_ptr(), to, capacity, size, why)
+        call_for_string(|to, capacity, size, error| unsafe {
+            rlhf_comm_store_get(self.0, key.as_ptr(), to, capacity, size, error)
         })
     }
 
     /// Compare-and-set: sets a key to `desired` if it is `expected`; an absent key is empty. Returns the resulting value.
     pub(super) fn exchange(&self, key: &str, expected: &str, desired: &str) -> Result<String> {
-        let (key, expected, desired) = (c_text(key)?, c_text(expected)?, c_text(desired)?);
+        let key = c_text(key)?;
+        let expected = c_text(expected)?;
+        let desired = c_text(desired)?;
         // SAFETY: as for `get`.
-        let found = call_for_string(|to, capacity, size, why| unsafe {
-            let (key, expected, desired) = (key.as_ptr(), expected.as_ptr(), desired.as_ptr());
-            rlhf_comm_store_exchange(self.0, key, expected, desired, to, capacity, size, why)
+        let value = call_for_string(|to, capacity, size, error| unsafe {
+            let key = key.as_ptr();
+            let expected = expected.as_ptr();
+            let desired = desired.as_ptr();
+            rlhf_comm_store_exchange(self.0, key, expected, desired, to, capacity, size, error)
         });
-        found.map(Option::unwrap_or_default)
+        value.map(Option::unwrap_or_default)
     }
 
     /// Adds to a counter, which begins at 0, and returns its new value.
     pub(super) fn add(&self, key: &str, amount: i64) -> Result<i64> {
-        let (key, mut sum) = (c_text(key)?, 0);
+        let key = c_text(key)?;
+        let mut sum = 0;
         // SAFETY: the store is open until it is dropped; the key and the sum live through the call.
-        call(|why| unsafe { rlhf_comm_store_add(self.0, key.as_ptr(), amount, &mut sum, why) })?;
+        call(|error| unsafe { rlhf_comm_store_add(self.0, key.as_ptr(), amount, &mut sum, error) })?;
         Ok(sum)
     }
 
@@ -210,7 +218,7 @@ impl Store {
     pub(super) fn wait(&self, key: &str, timeout: Duration) -> Result<()> {
         let key = c_text(key)?;
         // SAFETY: the store is open until it is dropped; the key lives through the call.
-        call(|why| unsafe { rlhf_comm_store_wait(self.0, key.as_ptr(), milliseconds(timeout), why) })
+        call(|error| unsafe { rlhf_comm_store_wait(self.0, key.as_ptr(), milliseconds(timeout), error) })
     }
 }
 
@@ -242,9 +250,10 @@ impl Transport {
     }
 
     fn open(name: &str, interfaces: bool) -> Result<Self> {
-        let (name, mut out) = (c_text(name)?, null_mut());
+        let name = c_text(name)?;
+        let mut out = null_mut();
         // SAFETY: the string lives through the call, which writes the pointer if it succeeds.
-        call(|why| unsafe { rlhf_comm_device_open(name.as_ptr(), interfaces, &mut out, why) })?;
+        call(|error| unsafe { rlhf_comm_device_open(name.as_ptr(), interfaces, &mut out, error) })?;
         Ok(Transport(out))
     }
 }
@@ -260,7 +269,7 @@ impl Drop for Transport {
 #[derive(Debug)]
 pub(super) struct ProcessGroup(*mut CGroup);
 
-// SAFETY: nothing of it belongs to a thread. It is not `Sync`: calls come one after another.
+// SAFETY: the group has no thread-local state. It is not `Sync`: calls come one after another.
 unsafe impl Send for ProcessGroup {}
 
 impl ProcessGroup {
@@ -269,15 +278,18 @@ impl ProcessGroup {
         store: &Store,
         device: &Transport,
         prefix: &str,
-        (place, size): (usize, usize),
+        (group_rank, size): (usize, usize),
         timeout: Duration,
     ) -> Result<Self> {
-        let (prefix, mut out) = (c_text(prefix)?, null_mut());
+        let prefix = c_text(prefix)?;
+        let mut out = null_mut();
         // SAFETY: store and device are open; the call writes the pointer if it succeeds.
-        call(|why| unsafe {
-            let (prefix, timeout) = (prefix.as_ptr(), milliseconds(timeout));
-            let (place, size) = (place as i32, size as i32);
-            rlhf_comm_group_open(store.0, device.0, prefix, place, size, timeout, &mut out, why)
+        call(|error| unsafe {
+            let prefix = prefix.as_ptr();
+            let timeout = milliseconds(timeout);
+            let group_rank = group_rank as i32;
+            let size = size as i32;
+            rlhf_comm_group_open(store.0, device.0, prefix, group_rank, size, timeout, &mut out, error)
         })?;
         Ok(ProcessGroup(out))
     }
@@ -286,7 +298,7 @@ impl ProcessGroup {
     pub(super) fn broadcast(&self, tensor: &Tensor, from: usize) -> Result<Message> {
         let mut out = null_mut();
         // SAFETY: the group is open; the asynchronous work holds its own reference to the tensor.
-        call(|why| unsafe { rlhf_comm_broadcast(self.0, tensor.as_ptr(), from as i32, &mut out, why) })?;
+        call(|error| unsafe { rlhf_comm_broadcast(self.0, tensor.as_ptr(), from as i32, &mut out, error) })?;
         Ok(Message(out))
     }
 
@@ -294,7 +306,7 @@ impl ProcessGroup {
     pub(super) fn send(&self, tensor: &Tensor, to: usize, tag: i32) -> Result<Message> {
         let mut out = null_mut();
         // SAFETY: as above.
-        call(|why| unsafe { rlhf_comm_send(self.0, tensor.as_ptr(), to as i32, tag, &mut out, why) })?;
+        call(|error| unsafe { rlhf_comm_send(self.0, tensor.as_ptr(), to as i32, tag, &mut out, error) })?;
         Ok(Message(out))
     }
 
@@ -302,7 +314,7 @@ impl ProcessGroup {
     pub(super) fn receive(&self, tensor: &Tensor, from: usize, tag: i32) -> Result<Message> {
         let mut out = null_mut();
         // SAFETY: as for `send`.
-        call(|why| unsafe { rlhf_comm_receive(self.0, tensor.as_ptr(), from as i32, tag, &mut out, why) })?;
+        call(|error| unsafe { rlhf_comm_receive(self.0, tensor.as_ptr(), from as i32, tag, &mut out, error) })?;
         Ok(Message(out))
     }
 }
@@ -318,14 +330,14 @@ impl Drop for ProcessGroup {
 #[derive(Debug)]
 pub(super) struct Message(*mut CMessage);
 
-// SAFETY: waiting locks the message; nothing of it belongs to a thread.
+// SAFETY: waiting locks the message; it has no thread-local state.
 unsafe impl Send for Message {}
 
 impl Message {
     /// Waits for the send or receive to complete. A timeout breaks the whole group.
     pub(super) fn wait(&self, timeout: Duration) -> Result<()> {
         // SAFETY: the message is open until it is dropped.
-        call(|why| unsafe { rlhf_comm_message_wait(self.0, milliseconds(timeout), why) })
+        call(|error| unsafe { rlhf_comm_message_wait(self.0, milliseconds(timeout), error) })
     }
 }
 

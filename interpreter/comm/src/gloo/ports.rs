@@ -10,24 +10,28 @@ use crate::{CommError, Result};
 /// Connection timeout; generous, since the system accepts a connection without the listening process.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Each rank connects to the next one, and all fail if one cannot. `own` is this rank's address, unless gloo chooses it.
-pub(super) fn probe(gloo: &Gloo, own: Option<IpAddr>) -> Result<()> {
-    let listener = own.and_then(|own| TcpListener::bind((own, 0)).ok());
+/// Each rank connects to the next one, and all fail if one cannot. `local_ip` is this rank's address, unless gloo chooses it.
+pub(super) fn probe(gloo: &Gloo, local_ip: Option<IpAddr>) -> Result<()> {
+    let listener = local_ip.and_then(|local_ip| TcpListener::bind((local_ip, 0)).ok());
     let address = listener.as_ref().and_then(|listener| listener.local_addr().ok());
-    let all = gloo.gather("port", &address.map(|address| address.to_string()).unwrap_or_default())?;
-    let (rank, next) = (gloo.rank, (gloo.rank + 1) % gloo.ranks);
-    let failure = all[next].parse().ok().and_then(|address: SocketAddr| {
+    let addresses = gloo.gather("port", &address.map(|address| address.to_string()).unwrap_or_default())?;
+
+    let rank = gloo.rank;
+    let next = (gloo.rank + 1) % gloo.ranks;
+    let failure = addresses[next].parse().ok().and_then(|address: SocketAddr| {
         let error = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT.min(gloo.timeout / 2)).err()?;
         Some(format!("rank {rank} cannot reach rank {next} at {address} ({error})"))
     });
+
     let failures = gloo.gather("reached", &failure.unwrap_or_default())?;
-    let Some(failed) = failures.iter().position(|failure| !failure.is_empty()) else {
+    let Some(failed_rank) = failures.iter().position(|failure| !failure.is_empty()) else {
         return Ok(());
     };
+
     let message = format!(
         "{}: open the TCP ports of net.ipv4.ip_local_port_range between the machines, or name another network with \
          GLOO_SOCKET_IFNAME and NCCL_SOCKET_IFNAME",
-        failures[failed]
+        failures[failed_rank]
     );
-    Err(CommError { missing: Some((failed + 1) % gloo.ranks), ..CommError::timeout(message) })
+    Err(CommError { missing: Some((failed_rank + 1) % gloo.ranks), ..CommError::timeout(message) })
 }

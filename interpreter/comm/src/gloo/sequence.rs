@@ -20,7 +20,7 @@ use crate::{Result, lock};
 const REMEMBERED: usize = 1 << 14;
 /// The watchdog's polling interval.
 const TICK: Duration = Duration::from_secs(1);
-/// The watchdog compares after 2, 4, 8… silent ticks, and then at this interval.
+/// The watchdog compares after 2, 4, 8… ticks without a new collective, and then at this interval.
 const LONGEST_INTERVAL: u64 = 64;
 
 /// One step of a sequence.
@@ -64,12 +64,12 @@ struct Entries {
 pub(super) type Sequences = Mutex<Vec<Arc<Sequence>>>;
 
 impl Sequence {
-    /// An empty sequence for group rank `place` of the group with this name.
-    pub(super) fn new(name: &str, members: &[usize], place: usize) -> Sequence {
+    /// An empty sequence for group rank `group_rank` of the group with this name.
+    pub(super) fn new(name: &str, members: &[usize], group_rank: usize) -> Sequence {
         let size = members.len();
         Sequence {
             group: hash(name),
-            neighbours: [size - 1, 1].map(|by| members[(place + by) % size]),
+            neighbours: [size - 1, 1].map(|offset| members[(group_rank + offset) % size]),
             entries: Mutex::default(),
         }
     }
@@ -90,20 +90,21 @@ impl Sequence {
 
     fn push(&self, operation: Issued) -> u64 {
         let mut entries = lock(&self.entries);
-        let all = hash((entries.latest.back().map(|(all, _)| *all), operation));
+        let running_hash = hash((entries.latest.back().map(|(running_hash, _)| *running_hash), operation));
+
         if entries.latest.len() == REMEMBERED {
             entries.latest.pop_front();
         }
-        entries.latest.push_back((all, operation));
+        entries.latest.push_back((running_hash, operation));
         entries.count += 1;
-        all
+        running_hash
     }
 
     /// The state as one line: the group, the count, the hash, the last operation.
     fn line(&self) -> String {
         let entries = lock(&self.entries);
-        let (all, last) = entries.latest.back().copied().unwrap_or((0, Issued::EndOfCall));
-        format!("{} {} {all} {last}\n", self.group, entries.count)
+        let (running_hash, last) = entries.latest.back().copied().unwrap_or((0, Issued::EndOfCall));
+        format!("{} {} {running_hash} {last}\n", self.group, entries.count)
     }
 
     /// This rank's operation at the count of another member's state, if the two sequences differ up to there. A member that is
@@ -111,8 +112,8 @@ impl Sequence {
     fn contradiction(&self, theirs: &State) -> Option<Issued> {
         let entries = lock(&self.entries);
         let behind = usize::try_from(entries.count.checked_sub(theirs.count)?).ok()?;
-        let (own, operation) = entries.latest.iter().nth_back(behind)?;
-        (theirs.group == self.group && *own != theirs.hash).then_some(*operation)
+        let (local_hash, operation) = entries.latest.iter().nth_back(behind)?;
+        (theirs.group == self.group && *local_hash != theirs.hash).then_some(*operation)
     }
 }
 
@@ -124,7 +125,7 @@ struct State<'l> {
     last: &'l str,
 }
 
-fn states(lines: &str) -> Vec<State<'_>> {
+fn parse_states(lines: &str) -> Vec<State<'_>> {
     let state = |line| {
         let mut fields = str::splitn(line, 4, ' ');
         let mut number = || fields.next()?.parse::<u64>().ok();
@@ -134,15 +135,17 @@ fn states(lines: &str) -> Vec<State<'_>> {
 }
 
 /// The peer's operation and ours, if the two ranks deadlock: they differ within a group, or each is ahead in another one.
-fn mismatch(sequences: &[Arc<Sequence>], own: &[State], theirs: &[State]) -> Option<(String, String)> {
-    let within = theirs.iter().find_map(|state| {
+fn mismatch(sequences: &[Arc<Sequence>], ours: &[State], theirs: &[State]) -> Option<(String, String)> {
+    let within_group = theirs.iter().find_map(|state| {
         let operation = sequences.iter().find_map(|sequence| sequence.contradiction(state))?;
         Some((state.last.into(), operation.to_string()))
     });
-    let shared = own.iter().filter_map(|own| Some((own, theirs.iter().find(|state| state.group == own.group)?)));
-    within.or_else(|| {
-        let (ahead, _) = shared.clone().find(|(own, theirs)| own.count > theirs.count)?;
-        let (_, other) = shared.clone().find(|(own, theirs)| own.count < theirs.count)?;
+
+    // Otherwise look for two groups, with this rank ahead in one and the peer ahead in the other.
+    let shared = ours.iter().filter_map(|ours| Some((ours, theirs.iter().find(|state| state.group == ours.group)?)));
+    within_group.or_else(|| {
+        let (ahead, _) = shared.clone().find(|(ours, theirs)| ours.count > theirs.count)?;
+        let (_, other) = shared.clone().find(|(ours, theirs)| ours.count < theirs.count)?;
         Some((other.last.into(), format!("{} in another group", ahead.last)))
     })
 }
@@ -150,23 +153,27 @@ fn mismatch(sequences: &[Arc<Sequence>], own: &[State], theirs: &[State]) -> Opt
 /// Watches a rank's sequences as long as they exist. Returns a description of the first mismatch with a neighbour, or `None`
 /// once the rank has left.
 pub(super) fn watch(rank: usize, sequences: &Weak<Sequences>, connect: impl Fn() -> Result<Store>) -> Option<String> {
-    let (mut store, mut last, mut silent) = (None, String::new(), 0u64);
+    let mut store = None;
+    let mut previous_lines = String::new();
+    let mut idle_ticks = 0u64;
     loop {
         thread::sleep(TICK);
-        let all = lock(&*sequences.upgrade()?).clone();
-        let lines: String = all.iter().map(|sequence| sequence.line()).collect();
-        silent = if lines == last { silent + 1 } else { 0 };
-        last = lines;
-        if silent < 2 || !(silent.is_power_of_two() || silent.is_multiple_of(LONGEST_INTERVAL)) {
+        let snapshot = lock(&*sequences.upgrade()?).clone();
+        let lines: String = snapshot.iter().map(|sequence| sequence.line()).collect();
+        idle_ticks = if lines == previous_lines { idle_ticks + 1 } else { 0 };
+        previous_lines = lines;
+
+        if idle_ticks < 2 || !(idle_ticks.is_power_of_two() || idle_ticks.is_multiple_of(LONGEST_INTERVAL)) {
             continue;
         }
+
         // After a failure of the store, the next poll reconnects.
         let Ok(connected) = store.take().map_or_else(&connect, Ok) else {
             continue;
         };
-        match compare(rank, &all, &last, &connected) {
+        match compare(rank, &snapshot, &previous_lines, &connected) {
             Ok(None) => store = Some(connected),
-            Ok(found) => return found,
+            Ok(description) => return description,
             Err(_) => {}
         }
     }
@@ -176,11 +183,12 @@ pub(super) fn watch(rank: usize, sequences: &Weak<Sequences>, connect: impl Fn()
 fn compare(rank: usize, sequences: &[Arc<Sequence>], lines: &str, store: &Store) -> Result<Option<String>> {
     let key = |rank: usize| format!("{}/collectives/{rank}", super::key_prefix());
     store.set(&key(rank), lines)?;
+
     let neighbours: BTreeSet<usize> = sequences.iter().flat_map(|sequence| sequence.neighbours).collect();
     for other in neighbours {
         let theirs = store.get(&key(other))?.unwrap_or_default();
-        if let Some((theirs, own)) = mismatch(sequences, &states(lines), &states(&theirs)) {
-            return Ok(Some(format!("rank {other} is at {theirs}, where rank {rank} had {own}")));
+        if let Some((theirs, ours)) = mismatch(sequences, &parse_states(lines), &parse_states(&theirs)) {
+            return Ok(Some(format!("rank {other} is at {theirs}, where rank {rank} had {ours}")));
         }
     }
     Ok(None)

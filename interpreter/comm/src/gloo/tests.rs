@@ -13,17 +13,18 @@ use crate::Combine;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const SHORT: Duration = Duration::from_millis(400);
 
-/// Runs `each` as every rank of a run, and returns their results.
-fn run<T: Send>(ranks: usize, timeout: Duration, each: impl Fn(&Gloo) -> Result<T> + Sync) -> Result<Vec<T>> {
+/// Runs `body` as every rank of a run, and returns their results.
+fn run<T: Send>(ranks: usize, timeout: Duration, body: impl Fn(&Gloo) -> Result<T> + Sync) -> Result<Vec<T>> {
     let meet = &meeting_point();
-    let each = &each;
+    let body = &body;
     thread::scope(|scope| {
         let start = |rank| {
             scope.spawn(move || {
                 let config = Rendezvous { rank, ranks, meet, timeout };
-                each(&Gloo::rendezvous(&config)?)
+                body(&Gloo::rendezvous(&config)?)
             })
         };
+
         let threads: Vec<_> = (0..ranks).map(start).collect();
         let results = threads.into_iter().map(|t| t.join().expect("no panic"));
         results.collect()
@@ -36,38 +37,40 @@ fn everyone(world: &Gloo) -> Vec<usize> {
 
 /// Small integers that differ between ranks and indices: their sums are exact in every dtype.
 fn numbers(rank: usize, size: usize, kind: Kind) -> Tensor {
-    let all: Vec<i64> = (0..size).map(|i| ((i * 7 + rank * 3) % 11) as i64 - 5).collect();
-    Tensor::from_slice(&all).to_kind(kind)
+    let values: Vec<i64> = (0..size).map(|i| ((i * 7 + rank * 3) % 11) as i64 - 5).collect();
+    Tensor::from_slice(&values).to_kind(kind)
 }
 
 #[test]
-fn a_shared_text_changes_for_those_who_know_it() -> Result<()> {
+fn store_compare_and_set_loses_no_concurrent_update() -> Result<()> {
     const EACH: usize = 50;
-    let ends = run(3, TIMEOUT, |world| {
+    let final_values = run(3, TIMEOUT, |world| {
         let mut known = String::new();
         for _ in 0..EACH {
             loop {
                 let next = format!("{known}{}", world.rank());
-                let found = world.control().exchange("shared", &known, &next)?;
-                let is_ours = found == next;
-                known = found;
+                let current = world.control().exchange("shared", &known, &next)?;
+                let is_ours = current == next;
+                known = current;
                 if is_ours {
                     break;
                 }
             }
         }
+
         world.group(&everyone(world))?.all_reduce(&numbers(0, 1, Kind::Int64), Combine::Sum)?;
         world.control().exchange("shared", "what it never was", "")
     })?;
+
     for rank in ["0", "1", "2"] {
-        assert_eq!(ends[0].matches(rank).count(), EACH, "{}", ends[0]);
+        assert_eq!(final_values[0].matches(rank).count(), EACH, "{}", final_values[0]);
     }
-    assert!(ends.iter().all(|end| *end == ends[0]));
+    assert!(final_values.iter().all(|end| *end == final_values[0]));
     Ok(())
 }
 
 #[test]
-fn a_sum_of_halves_is_rounded_once() -> Result<()> {
+fn reduce_scatter_in_bf16_rounds_once() -> Result<()> {
     run(3, TIMEOUT, |world| {
         // 256 + 1 is 256 in bf16, where 258 is the next number.
         let whole = match world.rank() {
@@ -84,7 +87,7 @@ fn a_sum_of_halves_is_rounded_once() -> Result<()> {
 }
 
 #[test]
-fn three_hundred_megabytes_are_reduced_at_once() -> Result<()> {
+fn all_reduce_handles_300_megabytes() -> Result<()> {
     run(2, TIMEOUT, |world| {
         let group = world.group(&[0, 1])?;
         let value = 1.0 + world.rank() as f64;
@@ -98,17 +101,18 @@ fn three_hundred_megabytes_are_reduced_at_once() -> Result<()> {
 }
 
 #[test]
-fn a_rank_that_never_comes_is_named() -> Result<()> {
+fn rendezvous_timeout_names_the_missing_ranks() -> Result<()> {
     growing(SHORT, |timeout| {
         let meet = &meeting_point();
         let config = |rank| Rendezvous { rank, ranks: 3, meet, timeout };
         let error = Gloo::rendezvous(&config(0)).expect_err("nobody else came");
         assert!(error.timed_out);
         // Rank 0 has the same limit for connecting to its own store.
-        if !error.message.starts_with("only") {
+        if error.missing.is_none() {
             return Err(error);
         }
         assert_eq!(error.message, "only 1 of 3 ranks connected in time; missing: 1, 2");
+
         let error = Gloo::rendezvous(&config(1)).expect_err("rank 0 is gone");
         assert!(error.timed_out);
         assert!(error.message.contains(meet), "{error}");
@@ -117,17 +121,17 @@ fn a_rank_that_never_comes_is_named() -> Result<()> {
 }
 
 #[test]
-fn a_port_in_use_is_said() {
+fn rendezvous_reports_a_port_in_use() {
     let taken = TcpListener::bind("0.0.0.0:0").expect("there are free ports");
     let port = taken.local_addr().expect("it is bound").port();
     let config = Rendezvous { rank: 0, ranks: 2, meet: &format!("127.0.0.1:{port}"), timeout: SHORT };
     let error = Gloo::rendezvous(&config).expect_err("the port is taken");
-    let said = format!("port {port} is in use");
-    assert!(error.message.contains(&said) && !error.timed_out, "{error}");
+    let expected = format!("port {port} is in use");
+    assert!(error.message.contains(&expected) && !error.timed_out, "{error}");
 }
 
 #[test]
-fn another_program_at_the_meeting_point_is_not_waited_for() {
+fn rendezvous_times_out_if_another_program_has_the_port() {
     let other = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let meet = other.local_addr().expect("it has an address").to_string();
     let met = Gloo::rendezvous(&Rendezvous { rank: 1, ranks: 2, meet: &meet, timeout: Duration::from_secs(1) });
@@ -136,7 +140,7 @@ fn another_program_at_the_meeting_point_is_not_waited_for() {
 }
 
 #[test]
-fn a_member_that_does_not_come_to_a_collective_is_named() -> Result<()> {
+fn collective_timeout_names_the_missing_rank() -> Result<()> {
     growing(Duration::from_secs(3), |limit| {
         run(2, limit, |world| {
             let group = world.group(&[0, 1])?;
@@ -153,11 +157,14 @@ fn a_member_that_does_not_come_to_a_collective_is_named() -> Result<()> {
 }
 
 #[test]
-fn an_abort_ends_collectives_on_all_members_and_leaves_messages() -> Result<()> {
+fn abort_of_collectives_reaches_all_members_and_spares_message_groups() -> Result<()> {
     run(3, TIMEOUT, |world| {
-        let (group, messages) = (world.group(&[0, 1, 2])?, world.dedicated_group("messages", &[0, 1, 2])?);
-        let (control, number) = (world.control(), Tensor::from(world.rank() as i64));
+        let group = world.group(&[0, 1, 2])?;
+        let messages = world.dedicated_group("messages", &[0, 1, 2])?;
+        let control = world.control();
+        let number = Tensor::from(world.rank() as i64);
         control.add("connected", 1)?;
+
         std::thread::scope(|scope| {
             if world.rank() == 0 {
                 scope.spawn(|| {
@@ -171,6 +178,7 @@ fn an_abort_ends_collectives_on_all_members_and_leaves_messages() -> Result<()> 
             let error = group.receive(&number, usize::from(world.rank() == 0));
             assert!(error.is_err());
         });
+
         let sent = messages.send(&number.copy(), (world.rank() + 1) % 3)?;
         messages.receive(&number, (world.rank() + 2) % 3)?;
         assert_eq!(number.int64_value(&[]) as usize, (world.rank() + 2) % 3);
@@ -180,7 +188,7 @@ fn an_abort_ends_collectives_on_all_members_and_leaves_messages() -> Result<()> 
 }
 
 #[test]
-fn a_member_that_does_not_come_to_its_group_is_late() -> Result<()> {
+fn group_creation_times_out_without_a_member() -> Result<()> {
     growing(Duration::from_secs(2), |limit| {
         run(2, limit, |world| {
             if world.rank() == 0 {
@@ -195,7 +203,7 @@ fn a_member_that_does_not_come_to_its_group_is_late() -> Result<()> {
 }
 
 #[test]
-fn a_member_that_goes_away_breaks_the_operation() -> Result<()> {
+fn receive_fails_when_the_peer_exits() -> Result<()> {
     run(2, TIMEOUT, |world| {
         let group = world.group(&[0, 1])?;
         if world.rank() == 0 {
@@ -210,7 +218,7 @@ fn a_member_that_goes_away_breaks_the_operation() -> Result<()> {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn the_store_listens_at_the_meeting_point_alone() -> Result<()> {
+fn store_listens_only_at_the_rendezvous_address() -> Result<()> {
     let meet = &meeting_point();
     let _met = Gloo::rendezvous(&Rendezvous { rank: 0, ranks: 1, meet, timeout: Duration::from_secs(60) })?;
     assert!(TcpListener::bind(meet).is_err());
@@ -221,7 +229,7 @@ fn the_store_listens_at_the_meeting_point_alone() -> Result<()> {
 
 /// With `TORCH_FR_BUFFER_SIZE=2000`, libtorch's default, this can crash: see `disable_flight_recorder` in the bridge.
 #[test]
-fn threads_begin_to_use_their_groups_at_the_same_moment() -> Result<()> {
+fn new_groups_survive_simultaneous_first_use() -> Result<()> {
     let arrived = AtomicUsize::new(0);
     run(2, TIMEOUT, |world| {
         for round in 1..=200 {
@@ -229,6 +237,7 @@ fn threads_begin_to_use_their_groups_at_the_same_moment() -> Result<()> {
                 panic!("both ranks are members");
             };
             let tensor = Tensor::from((round + world.rank()) as i64);
+
             // A barrier would wake one thread long after the other.
             arrived.fetch_add(1, Ordering::SeqCst);
             let end = Instant::now() + TIMEOUT;
@@ -245,7 +254,7 @@ fn threads_begin_to_use_their_groups_at_the_same_moment() -> Result<()> {
 
 /// The thread that sends a GPU's messages waits for clear-to-send while its rank may be in a broadcast.
 #[test]
-fn a_waiting_broadcast_lets_other_threads_use_the_group() -> Result<()> {
+fn blocked_broadcast_lets_other_threads_use_the_group() -> Result<()> {
     run(2, TIMEOUT, |world| {
         let Membership::Member(group) = world.connect(Traffic::Collectives, "both", &[0, 1])? else {
             panic!("both ranks are members");
@@ -269,49 +278,56 @@ fn a_waiting_broadcast_lets_other_threads_use_the_group() -> Result<()> {
 }
 
 #[test]
-fn members_find_out_whether_they_issued_the_same_collectives() -> Result<()> {
+fn agrees_on_collectives_detects_a_mismatch() -> Result<()> {
     let verdicts = run(3, TIMEOUT, |world| {
         let group = world.group(&everyone(world))?;
         group.all_reduce(&numbers(0, 4, Kind::Float), Combine::Sum)?;
         let first = group.agrees_on_collectives()?;
+
         // Messages of the same size pair up, so both complete.
-        let (part, whole) = (numbers(0, 2, Kind::Float), numbers(0, 6, Kind::Float));
+        let part = numbers(0, 2, Kind::Float);
+        let whole = numbers(0, 6, Kind::Float);
         match world.rank() {
             1 => group.reduce_scatter(&whole, &part)?,
             _ => group.all_gather(&part, &whole)?,
         }
         Ok([first, group.agrees_on_collectives()?])
     })?;
+
     assert_eq!(verdicts, [[true, false]; 3]);
     Ok(())
 }
 
 #[test]
-fn the_watchdog_names_collectives_that_would_wait_for_each_other() -> Result<()> {
+fn watchdog_reports_collectives_of_different_sizes() -> Result<()> {
     let reports = run(2, TIMEOUT, |world| {
         let group = world.group(&everyone(world))?;
         let (report, reported) = std::sync::mpsc::channel();
         world.watch(move |detail| drop(report.send(detail)));
         let gather = |size: usize| {
-            let (part, whole) = (numbers(0, size, Kind::Float), numbers(0, 2 * size, Kind::Float));
+            let part = numbers(0, size, Kind::Float);
+            let whole = numbers(0, 2 * size, Kind::Float);
             group.begin_all_gather(&part, &whole)
         };
+
         gather(3)?.wait()?;
-        let own = gather(5 + world.rank())?;
+        let pending = gather(5 + world.rank())?;
         let detail = reported.recv_timeout(TIMEOUT);
+
         // Both watchdogs have reported before either rank continues. Then each issues what the other waits for.
         world.gather("reported", "")?;
         gather(6 - world.rank())?.wait()?;
-        own.wait()?;
+        pending.wait()?;
         Ok(detail)
     })?;
+
     let expected = "rank 1 is at AllGather of 48 bytes, where rank 0 had AllGather of 40 bytes";
     assert_eq!(reports[0].as_deref(), Ok(expected));
     Ok(())
 }
 
 #[test]
-fn the_watchdog_names_ranks_that_wait_in_different_groups() -> Result<()> {
+fn watchdog_reports_ranks_that_wait_in_different_groups() -> Result<()> {
     let reports = run(2, TIMEOUT, |world| {
         let groups = [world.dedicated_group("first", &[0, 1])?, world.dedicated_group("second", &[0, 1])?];
         let (report, reported) = std::sync::mpsc::channel();
@@ -319,14 +335,17 @@ fn the_watchdog_names_ranks_that_wait_in_different_groups() -> Result<()> {
         let gather = |group: usize| {
             groups[group].begin_all_gather(&numbers(0, 1 + group, Kind::Float), &numbers(0, 2 + 2 * group, Kind::Float))
         };
-        let own = gather(world.rank())?;
+
+        let pending = gather(world.rank())?;
         let detail = reported.recv_timeout(TIMEOUT);
+
         // Both watchdogs have reported before either rank continues.
         world.gather("reported", "")?;
         gather(1 - world.rank())?.wait()?;
-        own.wait()?;
+        pending.wait()?;
         Ok(detail)
     })?;
+
     let expected = "rank 1 is at AllGather of 16 bytes, where rank 0 had AllGather of 8 bytes in another group";
     assert_eq!(reports[0].as_deref(), Ok(expected));
     Ok(())

@@ -14,12 +14,12 @@ use super::watchdog::{POLL, Watchdog};
 use crate::{CommError, Result, lock};
 
 /// Time for which an abort waits for a call to return. A call takes microseconds, unless it waits for other members.
-const CALL: Duration = Duration::from_secs(1);
+const CALL_GRACE: Duration = Duration::from_secs(1);
 
 /// An NCCL communicator. All members make the same calls in the same order.
 #[derive(Debug)]
 pub(super) struct Communicator {
-    open: Arc<CommState>,
+    state: Arc<CommState>,
     watchdog: Arc<Watchdog>,
 }
 
@@ -38,11 +38,11 @@ pub(super) struct CommState {
 #[derive(Debug)]
 struct InFlight {
     /// Completes when the stream reaches the operation.
-    begun: CudaEvent,
+    started: CudaEvent,
     /// Completes with the operation; `None` until its call returns.
-    over: Option<CudaEvent>,
+    finished: Option<CudaEvent>,
     /// Time at which the operation was first seen to have begun.
-    since: Option<Instant>,
+    running_since: Option<Instant>,
 }
 
 impl Communicator {
@@ -50,30 +50,34 @@ impl Communicator {
     pub(super) fn join(
         watchdog: &Arc<Watchdog>,
         id: Id,
-        (place, members): (usize, &[usize]),
+        (group_rank, members): (usize, &[usize]),
         blocks: Option<usize>,
     ) -> Result<Self> {
         watchdog.check()?;
         let mut others = members.to_vec();
-        others.remove(place);
-        let (tell, told) = channel();
-        let (gpu, size) = (watchdog.gpu().clone(), members.len());
+        others.remove(group_rank);
+
+        let (sender, receiver) = channel();
+        let gpu = watchdog.gpu().clone();
+        let size = members.len();
         // NCCL waits forever for a missing member. The thread is then abandoned: the run is over.
         thread::spawn(move || {
             let joined = gpu.bind_thread();
-            let _ = tell.send(joined.and_then(|()| Handle::join(id, (place, size), blocks)));
+            let _ = sender.send(joined.and_then(|()| Handle::join(id, (group_rank, size), blocks)));
         });
-        let begun = Instant::now();
+
+        let start = Instant::now();
         let handle = loop {
-            match told.recv_timeout(POLL) {
+            match receiver.recv_timeout(POLL) {
                 Ok(joined) => break joined?,
-                Err(RecvTimeoutError::Timeout) if begun.elapsed() < watchdog.timeout() => watchdog.check()?,
+                Err(RecvTimeoutError::Timeout) if start.elapsed() < watchdog.timeout() => watchdog.check()?,
                 Err(_) => return Err(timed_out(&others, watchdog.timeout())),
             }
         };
-        let open = Arc::new(CommState { handle, others, calls: Mutex::default(), in_flight: Mutex::default() });
-        watchdog.add(open.clone());
-        Ok(Communicator { open, watchdog: watchdog.clone() })
+
+        let state = Arc::new(CommState { handle, others, calls: Mutex::default(), in_flight: Mutex::default() });
+        watchdog.add(state.clone());
+        Ok(Communicator { state, watchdog: watchdog.clone() })
     }
 
     /// Enqueues an operation on a stream of this rank's GPU. Tensors are contiguous, on that GPU, and keep their memory until
@@ -85,30 +89,37 @@ impl Communicator {
 
 /// Enqueues one operation on each of several communicators, as one NCCL group call. On separate streams they all progress
 /// concurrently, so no peer is left waiting.
-pub(super) fn queue(all: &[(&Communicator, Operation, &CudaStream)]) -> Result<()> {
-    let _calls: Vec<_> = all.iter().map(|(own, ..)| lock(&own.open.calls)).collect();
+pub(super) fn queue(operations: &[(&Communicator, Operation, &CudaStream)]) -> Result<()> {
+    let _calls: Vec<_> = operations.iter().map(|(communicator, ..)| lock(&communicator.state.calls)).collect();
     // Failures are recorded before communicators are aborted.
-    let check = || all.iter().try_for_each(|(own, ..)| own.watchdog.check());
+    let check = || operations.iter().try_for_each(|(communicator, ..)| communicator.watchdog.check());
     check()?;
+
     let mut watched = vec![];
-    for (own, _, stream) in all {
+    for (communicator, _, stream) in operations {
         // Operations captured into a CUDA graph run later, so their events would mean nothing.
         if is_capturing(stream)? {
             continue;
         }
-        let begun = stream.record_event(None)?;
-        lock(&own.open.in_flight).push_back(InFlight { begun, over: None, since: None });
-        watched.push((&own.open, stream));
+        let started = stream.record_event(None)?;
+        lock(&communicator.state.in_flight).push_back(InFlight { started, finished: None, running_since: None });
+        watched.push((&communicator.state, stream));
     }
-    let each = || all.iter().try_for_each(|(own, operation, stream)| own.open.handle.queue(operation, stream));
-    let queued = group_call(each);
+
+    let queue_all = || {
+        operations
+            .iter()
+            .try_for_each(|(communicator, operation, stream)| communicator.state.handle.queue(operation, stream))
+    };
+    let queued = group_call(queue_all);
     // A concurrent abort has a more informative error than NCCL's.
     check()?;
     queued?;
-    for (open, stream) in watched {
-        let over = stream.record_event(None)?;
-        if let Some(last) = lock(&open.in_flight).back_mut() {
-            last.over = Some(over);
+
+    for (state, stream) in watched {
+        let finished = stream.record_event(None)?;
+        if let Some(last) = lock(&state.in_flight).back_mut() {
+            last.finished = Some(finished);
         }
     }
     Ok(())
@@ -116,7 +127,7 @@ pub(super) fn queue(all: &[(&Communicator, Operation, &CudaStream)]) -> Result<(
 
 impl Drop for Communicator {
     fn drop(&mut self) {
-        self.watchdog.close(&self.open);
+        self.watchdog.close(&self.state);
     }
 }
 
@@ -125,24 +136,26 @@ impl CommState {
     pub(super) fn poll(&self, timeout: Duration) -> Result<()> {
         let mut in_flight = lock(&self.in_flight);
         while let Some(first) = in_flight.front_mut() {
-            if let Some(over) = &first.over
-                && over.try_is_complete()?
+            if let Some(finished) = &first.finished
+                && finished.try_is_complete()?
             {
                 in_flight.pop_front();
                 continue;
             }
-            if first.begun.try_is_complete()? {
-                let since = *first.since.get_or_insert_with(Instant::now);
-                if since.elapsed() > timeout {
+            if first.started.try_is_complete()? {
+                let running_since = *first.running_since.get_or_insert_with(Instant::now);
+                if running_since.elapsed() > timeout {
                     return Err(timed_out(&self.others, timeout));
                 }
             }
             break;
         }
+
         if in_flight.is_empty() {
-            // Peers may have exited.
+            // Peers may have exited normally, which NCCL would report as an error.
             return Ok(());
         }
+
         drop(in_flight);
         match self.calls.try_lock() {
             Ok(_call) => self.handle.failure(),
@@ -160,13 +173,13 @@ impl CommState {
 
     /// Aborts the communicator's operations, and frees it. A failure was recorded, so no call follows.
     pub(super) fn abort(&self) {
-        let end = Instant::now() + CALL;
+        let deadline = Instant::now() + CALL_GRACE;
         let _call = loop {
             match self.calls.try_lock() {
                 Ok(call) => break Some(call),
                 Err(TryLockError::Poisoned(call)) => break Some(call.into_inner()),
-                // A call that waits for other members itself ends by the abort.
-                Err(TryLockError::WouldBlock) if Instant::now() > end => break None,
+                // The running call waits for other members, and only the abort will end it.
+                Err(TryLockError::WouldBlock) if Instant::now() > deadline => break None,
                 Err(TryLockError::WouldBlock) => thread::sleep(Duration::from_millis(1)),
             }
         };

@@ -39,6 +39,7 @@ impl Gpu {
         if !unsafe { sys::is_culib_present() } {
             return Err(CommError::new("NVIDIA's driver is not installed: there is no libcuda.so"));
         }
+
         let context = CudaContext::new(ordinal)
             .map_err(|error| CommError::from_gpu(&format!("GPU {ordinal} cannot be used"), error))?;
         // SAFETY: only memory that cudarc allocates is tracked, and there is none. Otherwise the first new stream would
@@ -81,7 +82,8 @@ impl Gpu {
     /// libtorch's current stream on this thread.
     pub(super) fn stream(&self) -> Result<Arc<CudaStream>> {
         self.0.bind_to_thread()?;
-        let (ordinal, mut stream) = (self.0.ordinal(), null_mut());
+        let ordinal = self.0.ordinal();
+        let mut stream = null_mut();
         // SAFETY: the call writes the pointer if it succeeds.
         if !unsafe { rlhf_comm_current_stream(ordinal as i8, &mut stream) } {
             return Err(CommError::new(format!("libtorch has not opened GPU {ordinal}")));

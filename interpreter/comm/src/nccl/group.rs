@@ -26,7 +26,7 @@ pub(super) struct NcclGroup {
     gloo: Arc<GlooGroup>,
     watchdog: Arc<Watchdog>,
     /// Communicator of all members; created at the first call with a GPU tensor.
-    all: Mutex<Option<Communicator>>,
+    communicator: Mutex<Option<Communicator>>,
     /// Side stream for collectives that overlap with computation.
     side_stream: OnceLock<Arc<CudaStream>>,
     symmetric: OnceLock<SymmetricBuffer>,
@@ -39,15 +39,15 @@ pub(super) struct NcclGroup {
 struct Overlapped {
     gpu: Gpu,
     /// Completes with the collective; `None` once the current stream has waited for it.
-    over: Option<CudaEvent>,
+    finished: Option<CudaEvent>,
     _kept: [Tensor; 2],
 }
 
 impl Overlapped {
     fn wait(&mut self) -> Result<()> {
-        if let Some(over) = self.over.take() {
+        if let Some(finished) = self.finished.take() {
             let _wait = Wait::begin();
-            self.gpu.stream()?.wait(&over)?;
+            self.gpu.stream()?.wait(&finished)?;
         }
         Ok(())
     }
@@ -68,7 +68,7 @@ impl NcclGroup {
         NcclGroup {
             gloo: Arc::new(gloo),
             watchdog,
-            all: Mutex::default(),
+            communicator: Mutex::default(),
             side_stream: OnceLock::new(),
             symmetric: OnceLock::new(),
             outgoing: Mutex::default(),
@@ -83,9 +83,9 @@ impl NcclGroup {
     }
 
     fn are_on_gpu(&self, part: &Tensor, whole: &Tensor) -> Result<bool> {
-        let is = self.is_on_gpu(part)?;
-        if is == self.is_on_gpu(whole)? {
-            Ok(is)
+        let on_gpu = self.is_on_gpu(part)?;
+        if on_gpu == self.is_on_gpu(whole)? {
+            Ok(on_gpu)
         } else {
             Err(CommError::invalid(format!(
                 "a shard is on {:?} and the full tensor on {:?}",
@@ -96,16 +96,18 @@ impl NcclGroup {
     }
 
     /// Creates the communicator of all members. Group rank 0 generates its unique id.
-    fn meet(&self) -> Result<Communicator> {
-        let mut numbers = [0; Id::NUMBERS];
+    fn create_communicator(&self) -> Result<Communicator> {
+        let mut id_words = [0; Id::WORDS];
         if self.group_rank() == 0 {
-            numbers = Id::generate()?.0;
+            id_words = Id::generate()?.0;
         }
-        let shared = Tensor::from_slice(&numbers);
+
+        let shared = Tensor::from_slice(&id_words);
         self.gloo.broadcast(&shared, 0)?;
-        shared.copy_data(&mut numbers, Id::NUMBERS);
+        shared.copy_data(&mut id_words, Id::WORDS);
+
         let position = (self.group_rank(), self.members());
-        Communicator::join(&self.watchdog, Id(numbers), position, None)
+        Communicator::join(&self.watchdog, Id(id_words), position, None)
     }
 
     /// Enqueues a collective on the current stream. libtorch's allocator reuses memory in stream order, so the tensors stay
@@ -122,26 +124,31 @@ impl NcclGroup {
         let side_stream = match self.side_stream.get() {
             Some(side_stream) => side_stream,
             None => {
-                let made = gpu.side_stream()?;
-                self.side_stream.get_or_init(|| made)
+                let stream = gpu.side_stream()?;
+                self.side_stream.get_or_init(|| stream)
             }
         };
+
         side_stream.wait(&gpu.stream()?.record_event(None)?)?;
         self.queue_on(operation, side_stream)?;
-        let mut collective =
-            Overlapped { gpu, over: Some(side_stream.record_event(None)?), _kept: tensors.map(Tensor::shallow_clone) };
+        let mut collective = Overlapped {
+            gpu,
+            finished: Some(side_stream.record_event(None)?),
+            _kept: tensors.map(Tensor::shallow_clone),
+        };
         Ok(Pending(Box::new(move || collective.wait())))
     }
 
     fn queue_on(&self, operation: Operation, stream: &CudaStream) -> Result<()> {
-        let mut all = lock(&self.all);
-        let all = match &mut *all {
-            Some(all) => all,
+        let mut communicator = lock(&self.communicator);
+        let communicator = match &mut *communicator {
+            Some(communicator) => communicator,
             None if is_capturing(stream)? => {
                 return Err(CommError::new("a group's first operation on GPUs cannot be part of a CUDA graph"));
             }
-            none => none.insert(self.meet()?),
+            none => none.insert(self.create_communicator()?),
         };
+
         // A capture may fail midway on some ranks, so its collectives are not part of the sequence.
         if !is_capturing(stream)? {
             let (kind, whole) = match operation {
@@ -149,15 +156,15 @@ impl NcclGroup {
                 Operation::Broadcast { tensor, .. } => (Collective::Broadcast, tensor),
                 Operation::AllGather { whole, .. } => (Collective::AllGather, whole),
                 Operation::ReduceScatter { whole, .. } => (Collective::ReduceScatter, whole),
-                _ => return all.queue(operation, stream),
+                _ => return communicator.queue(operation, stream),
             };
             self.gloo.sequence.issue(kind, whole);
         }
-        all.queue(operation, stream)
+        communicator.queue(operation, stream)
     }
 
     /// The non-empty parts of an all-to-all that belong to other members, each with its group rank.
-    fn of_peers(&self, parts: Vec<Tensor>) -> Vec<(usize, Tensor)> {
+    fn peer_parts(&self, parts: Vec<Tensor>) -> Vec<(usize, Tensor)> {
         parts
             .into_iter()
             .enumerate()
@@ -226,6 +233,7 @@ impl Group for NcclGroup {
         if !self.are_on_gpu(part, whole)? {
             return self.gloo.all_gather(part, whole);
         }
+
         check::parts(part, whole, self.members().len())?;
         if part.numel() == 0 {
             return Ok(());
@@ -237,6 +245,7 @@ impl Group for NcclGroup {
         if !self.are_on_gpu(part, whole)? {
             return self.gloo.reduce_scatter(whole, part);
         }
+
         check::parts(part, whole, self.members().len())?;
         if part.numel() == 0 {
             return Ok(());
@@ -248,11 +257,14 @@ impl Group for NcclGroup {
         if !self.are_on_gpu(send, receive)? {
             return self.gloo.all_to_all(send, send_rows, receive, receive_rows);
         }
-        let (own, sides) = (self.group_rank(), [(send, send_rows), (receive, receive_rows)]);
-        let [give, take] = check::splits(sides, own, self.members().len())?;
-        copy(&give[own], &take[own]);
-        let [sends, receives] = &[give, take].map(|parts| self.of_peers(parts));
-        // Also without any rows: all members create the communicator together.
+
+        let group_rank = self.group_rank();
+        let sides = [(send, send_rows), (receive, receive_rows)];
+        let [outgoing, incoming] = check::splits(sides, group_rank, self.members().len())?;
+        copy(&outgoing[group_rank], &incoming[group_rank]);
+
+        let [sends, receives] = &[outgoing, incoming].map(|parts| self.peer_parts(parts));
+        // This is queued even without any rows, since all members create the communicator together.
         self.queue(Operation::AllToAll { sends, receives })?;
         if !is_capturing(&*self.watchdog.gpu().stream()?)? {
             self.gloo.sequence.issue(Collective::AllToAll, send);
@@ -264,6 +276,7 @@ impl Group for NcclGroup {
         if !self.are_on_gpu(part, whole)? || part.numel() == 0 {
             return self.gloo.begin_all_gather(part, whole);
         }
+
         check::parts(part, whole, self.members().len())?;
         self.begin(Operation::AllGather { part, whole }, [part, whole])
     }
@@ -272,6 +285,7 @@ impl Group for NcclGroup {
         if !self.are_on_gpu(part, whole)? || part.numel() == 0 {
             return self.gloo.begin_reduce_scatter(whole, part);
         }
+
         check::parts(part, whole, self.members().len())?;
         self.begin(Operation::ReduceScatter { whole, part }, [part, whole])
     }
@@ -293,7 +307,7 @@ impl Group for NcclGroup {
         let [own_source, own_target] = parts.each_ref().map(|parts| parts[self.group_rank()].shallow_clone());
         check::own_rows(&own_source, &own_target)?;
 
-        let [sends, receives] = &parts.map(|parts| self.of_peers(parts));
+        let [sends, receives] = &parts.map(|parts| self.peer_parts(parts));
         let pending = self.begin(Operation::AllToAll { sends, receives }, [send.tensor, receive.tensor])?;
         self.gloo.sequence.issue(Collective::AllToAll, send.tensor);
         copy(&own_source, &own_target);
@@ -304,12 +318,14 @@ impl Group for NcclGroup {
         if !self.watchdog.gpu().holds(tensor)? {
             return self.gloo.send(tensor, to);
         }
+
         self.watchdog.check()?;
         check::contiguous(tensor)?;
         check::peer(to, self.group_rank(), self.members())?;
         if tensor.numel() == 0 {
             return Ok(Sending(Box::new(|| Ok(()))));
         }
+
         let mut outgoing = lock(&self.outgoing);
         let link = outgoing.entry(to).or_insert_with(|| Outgoing::open(self.link(to)));
         link.send(tensor)
@@ -322,34 +338,40 @@ impl Group for NcclGroup {
     fn receive_all(&self, messages: &[(&Tensor, usize)]) -> Result<()> {
         let _wait = Wait::begin();
         let mut incoming = lock(&self.incoming);
+
         let mut on_gpu = vec![];
         for &(tensor, from) in messages {
             if !self.watchdog.gpu().holds(tensor)? {
                 self.gloo.receive(tensor, from)?;
                 continue;
             }
+
             self.watchdog.check()?;
             check::contiguous(tensor)?;
             check::peer(from, self.group_rank(), self.members())?;
             if let Entry::Vacant(link) = incoming.entry(from) {
                 link.insert(Incoming::open(self.link(from))?);
             }
-            on_gpu.extend((tensor.numel() > 0).then_some((from, tensor)));
+            if tensor.numel() > 0 {
+                on_gpu.push((from, tensor));
+            }
         }
-        let mut some: Vec<(&Incoming, &Tensor)> = vec![];
+
+        // A batch has at most one message per link. A link that has yet to connect gets a batch of its own.
+        let mut batch: Vec<(&Incoming, &Tensor)> = vec![];
         for (from, tensor) in on_gpu {
             let link = &incoming[&from];
             let is_new = !link.is_connected();
-            let again = some.iter().any(|(other, _)| std::ptr::eq(*other, link));
-            if is_new || again || some.len() == MAX_CONCURRENT {
-                p2p::receive(&std::mem::take(&mut some))?;
+            let is_in_batch = batch.iter().any(|(other, _)| std::ptr::eq(*other, link));
+            if is_new || is_in_batch || batch.len() == MAX_CONCURRENT {
+                p2p::receive(&std::mem::take(&mut batch))?;
             }
-            some.push((link, tensor));
+            batch.push((link, tensor));
             if is_new {
-                p2p::receive(&std::mem::take(&mut some))?;
+                p2p::receive(&std::mem::take(&mut batch))?;
             }
         }
-        p2p::receive(&some)
+        p2p::receive(&batch)
     }
 
     fn agrees_on_collectives(&self) -> Result<bool> {

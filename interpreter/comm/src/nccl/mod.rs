@@ -70,7 +70,7 @@ impl World for Nccl {
     }
 
     fn group(&self, members: &[usize]) -> Result<Arc<dyn Group>> {
-        self.groups.find_or(members, || self.connect(Traffic::Collectives, "group", members))
+        self.groups.get_or_connect(members, || self.connect(Traffic::Collectives, "group", members))
     }
 
     fn dedicated_group(&self, name: &str, members: &[usize]) -> Result<Arc<dyn Group>> {

@@ -29,7 +29,7 @@ struct CComm {
 /// `ncclUniqueId`, which all members need to create a communicator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
-pub(super) struct Id(pub(super) [i64; Id::NUMBERS]);
+pub(super) struct Id(pub(super) [i64; Id::WORDS]);
 
 /// `ncclConfig_t` as of version 2.17; later versions have more fields.
 #[repr(C)]
@@ -39,8 +39,8 @@ struct Config {
     version: c_uint,
     blocking: c_int,
     cluster: c_int,
-    least_blocks: c_int,
-    most_blocks: c_int,
+    min_blocks: c_int,
+    max_blocks: c_int,
     network: *const c_char,
 }
 
@@ -94,14 +94,15 @@ pub(super) fn open() -> Result<()> {
 }
 
 fn functions() -> Result<&'static Functions> {
-    static FOUND: OnceLock<Result<Functions>> = OnceLock::new();
-    let found = FOUND.get_or_init(|| {
+    static LOADED: OnceLock<Result<Functions>> = OnceLock::new();
+    let loaded = LOADED.get_or_init(|| {
         let missing = |error: libloading::Error| {
             // The reason is in the source of the error, if it has one.
-            let why = error.source().map(ToString::to_string);
-            let why = why.unwrap_or_else(|| error.to_string());
-            CommError::new(format!("GPU communication needs NCCL 2.17 or later, which cannot be loaded: {why}"))
+            let detail = error.source().map(ToString::to_string);
+            let detail = detail.unwrap_or_else(|| error.to_string());
+            CommError::new(format!("GPU communication needs NCCL 2.17 or later, which cannot be loaded: {detail}"))
         };
+
         // SAFETY: NVIDIA's library runs nothing on loading that depends on this process.
         let library = unsafe { Library::new(LIBRARY) }.map_err(missing)?;
         let functions = Functions::find(&library).map_err(missing)?;
@@ -109,32 +110,33 @@ fn functions() -> Result<&'static Functions> {
         std::mem::forget(library);
         Ok(functions)
     });
-    found.as_ref().map_err(Clone::clone)
+    loaded.as_ref().map_err(Clone::clone)
 }
 
 /// Converts an `ncclResult_t` to a result.
-fn to_result(functions: &Functions, answer: c_int) -> Result<()> {
-    if answer == 0 {
+fn to_result(functions: &Functions, status: c_int) -> Result<()> {
+    if status == 0 {
         return Ok(());
     }
+
     // SAFETY: both return strings that live as long as the library, or until its next error in this thread.
-    let [what, why] = unsafe {
-        [(functions.ncclGetErrorString)(answer), (functions.ncclGetLastError)(null_mut())].map(|text| {
+    let [summary, detail] = unsafe {
+        [(functions.ncclGetErrorString)(status), (functions.ncclGetLastError)(null_mut())].map(|text| {
             if text.is_null() { String::new() } else { CStr::from_ptr(text).to_string_lossy().into_owned() }
         })
     };
-    let why = why.lines().next().unwrap_or_default().trim();
-    Err(CommError::from_gpu("NCCL", if why.is_empty() { what } else { format!("{what}: {why}") }))
+    let detail = detail.lines().next().unwrap_or_default().trim();
+    Err(CommError::from_gpu("NCCL", if detail.is_empty() { summary } else { format!("{summary}: {detail}") }))
 }
 
 impl Id {
     /// Length in i64 words.
-    pub(super) const NUMBERS: usize = 16;
+    pub(super) const WORDS: usize = 16;
 
     /// Generates a new id.
     pub(super) fn generate() -> Result<Id> {
         let functions = functions()?;
-        let mut id = Id([0; Id::NUMBERS]);
+        let mut id = Id([0; Id::WORDS]);
         // SAFETY: the call writes the 128 bytes of an id.
         to_result(functions, unsafe { (functions.ncclGetUniqueId)(&mut id) })?;
         Ok(id)
@@ -170,7 +172,7 @@ pub(super) fn group_call(queue: impl FnOnce() -> Result<()>) -> Result<()> {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Handle(Comm);
 
-// SAFETY: a communicator belongs to no thread. NCCL asks for one call at a time, but for an abort.
+// SAFETY: a communicator belongs to no thread. NCCL asks for one call at a time, except for an abort.
 unsafe impl Send for Handle {}
 // SAFETY: as above.
 unsafe impl Sync for Handle {}
@@ -178,7 +180,7 @@ unsafe impl Sync for Handle {}
 impl Handle {
     /// Creates a communicator; blocks until all members have called this with their group rank and the same `id`, each in a
     /// thread that is bound to its GPU. `blocks` limits the thread blocks (CTAs) that it uses at a time.
-    pub(super) fn join(id: Id, (place, size): (usize, usize), blocks: Option<usize>) -> Result<Handle> {
+    pub(super) fn join(id: Id, (group_rank, size): (usize, usize), blocks: Option<usize>) -> Result<Handle> {
         let functions = functions()?;
         let config = Config {
             size: size_of::<Config>(),
@@ -187,72 +189,83 @@ impl Handle {
             // Otherwise NCCL starts a thread for every operation.
             blocking: 1,
             cluster: UNDEFINED,
-            least_blocks: UNDEFINED,
-            most_blocks: blocks.map_or(UNDEFINED, |blocks| blocks as c_int),
+            min_blocks: UNDEFINED,
+            max_blocks: blocks.map_or(UNDEFINED, |blocks| blocks as c_int),
             network: null(),
         };
-        let mut made = null_mut();
+
+        let mut comm = null_mut();
         // SAFETY: the call reads the configuration and writes the pointer if it succeeds.
         to_result(functions, unsafe {
-            let (place, size) = (place as c_int, size as c_int);
-            (functions.ncclCommInitRankConfig)(&mut made, size, id, place, &config)
+            let group_rank = group_rank as c_int;
+            let size = size as c_int;
+            (functions.ncclCommInitRankConfig)(&mut comm, size, id, group_rank, &config)
         })?;
-        Ok(Handle(made))
+        Ok(Handle(comm))
     }
 
     /// Enqueues an operation on a stream.
-    pub(super) fn queue(self, operation: &Operation, on: &CudaStream) -> Result<()> {
+    pub(super) fn queue(self, operation: &Operation, cuda_stream: &CudaStream) -> Result<()> {
         let functions = functions()?;
-        let (comm, stream) = (self.0, on.cu_stream().cast());
+        let comm = self.0;
+        let stream = cuda_stream.cu_stream().cast();
         // Operations without a reduction move bytes.
         const BYTE: c_int = 0;
         let bytes = |tensor: &Tensor| tensor.numel() * tensor.kind().elt_size_in_bytes();
+
         // SAFETY: callers uphold the preconditions in the module's docs; counts are those of the tensors.
-        let answer = unsafe {
+        let status = unsafe {
             match *operation {
                 Operation::AllReduce(tensor, how) => {
-                    let (data, kind) = (tensor.data_ptr(), data_type(tensor.kind())?);
+                    let data = tensor.data_ptr();
+                    let kind = data_type(tensor.kind())?;
                     let how = reduction(how);
                     (functions.ncclAllReduce)(data, data, tensor.numel(), kind, how, comm, stream)
                 }
                 Operation::ReduceScatter { whole, part } => {
-                    let (from, to) = (whole.data_ptr(), part.data_ptr());
-                    let (kind, how) = (data_type(part.kind())?, reduction(Combine::Sum));
+                    let from = whole.data_ptr();
+                    let to = part.data_ptr();
+                    let kind = data_type(part.kind())?;
+                    let how = reduction(Combine::Sum);
                     (functions.ncclReduceScatter)(from, to, part.numel(), kind, how, comm, stream)
                 }
                 Operation::Broadcast { tensor, from } => {
-                    let (data, from) = (tensor.data_ptr(), from as c_int);
+                    let data = tensor.data_ptr();
+                    let from = from as c_int;
                     (functions.ncclBroadcast)(data, data, bytes(tensor), BYTE, from, comm, stream)
                 }
                 Operation::AllGather { part, whole } => {
-                    let (from, to) = (part.data_ptr(), whole.data_ptr());
+                    let from = part.data_ptr();
+                    let to = whole.data_ptr();
                     (functions.ncclAllGather)(from, to, bytes(part), BYTE, comm, stream)
                 }
                 Operation::AllToAll { sends, receives } => {
                     let sends = sends.iter().map(|(to, tensor)| Operation::Send { tensor, to: *to });
                     let receives = receives.iter().map(|(from, tensor)| Operation::Receive { tensor, from: *from });
-                    return sends.chain(receives).try_for_each(|one| self.queue(&one, on));
+                    return sends.chain(receives).try_for_each(|operation| self.queue(&operation, cuda_stream));
                 }
                 Operation::Send { tensor, to } => {
-                    let (data, to) = (tensor.data_ptr(), to as c_int);
+                    let data = tensor.data_ptr();
+                    let to = to as c_int;
                     (functions.ncclSend)(data, bytes(tensor), BYTE, to, comm, stream)
                 }
                 Operation::Receive { tensor, from } => {
-                    let (data, from) = (tensor.data_ptr(), from as c_int);
+                    let data = tensor.data_ptr();
+                    let from = from as c_int;
                     (functions.ncclRecv)(data, bytes(tensor), BYTE, from, comm, stream)
                 }
             }
         };
-        to_result(functions, answer)
+        to_result(functions, status)
     }
 
     /// The communicator's asynchronous error, if it has one.
     pub(super) fn failure(self) -> Result<()> {
         let functions = functions()?;
-        let mut answer = 0;
+        let mut status = 0;
         // SAFETY: as for `queue`; the call writes the number.
-        to_result(functions, unsafe { (functions.ncclCommGetAsyncError)(self.0, &mut answer) })?;
-        to_result(functions, answer)
+        to_result(functions, unsafe { (functions.ncclCommGetAsyncError)(self.0, &mut status) })?;
+        to_result(functions, status)
     }
 
     /// Finalises the communicator with all members, and frees it.
@@ -268,7 +281,7 @@ impl Handle {
     /// Aborts all operations, and frees the communicator. A call that waits for other members returns.
     pub(super) fn abort(self) -> Result<()> {
         let functions = functions()?;
-        // SAFETY: as for `queue`, but that a call may hang.
+        // SAFETY: as for `queue`, except that NCCL allows an abort while another call is blocked.
         to_result(functions, unsafe { (functions.ncclCommAbort)(self.0) })
     }
 }

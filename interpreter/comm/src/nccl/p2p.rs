@@ -5,7 +5,7 @@
 //!
 //! The receiver sends a clear-to-send, through gloo, when its stream reaches the receive, and only then does the sender's GPU
 //! begin. An unmatched send would occupy a GPU, and CUDA sometimes synchronises the device, as when it frees memory: the sender
-//! might never reach what the receiver does first. For the same reason a receiver posts all receives that it has cleared at
+//! could deadlock with a receiver that waits for it. For the same reason a receiver posts all receives that it has cleared at
 //! once, each on its own stream.
 
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -44,9 +44,9 @@ pub(super) struct Link {
 #[derive(Debug)]
 pub(super) struct Outgoing {
     link: Link,
-    put: Option<Sender<SendRequest>>,
+    sender: Option<Sender<SendRequest>>,
     /// Closed when all messages were received.
-    empty: Receiver<()>,
+    drained: Receiver<()>,
 }
 
 /// The receiver's end.
@@ -55,7 +55,7 @@ pub(super) struct Incoming {
     link: Link,
     stream: Arc<CudaStream>,
     /// Created with the first message.
-    end: OnceLock<Communicator>,
+    communicator: OnceLock<Communicator>,
 }
 
 /// A queued send.
@@ -64,7 +64,7 @@ struct SendRequest {
     tensor: Tensor,
     /// Completes when the tensor has been written.
     ready: CudaEvent,
-    taken: Sender<Result<()>>,
+    completion: Sender<Result<()>>,
 }
 
 impl Link {
@@ -73,10 +73,10 @@ impl Link {
         self.gloo.members()[self.other]
     }
 
-    fn join(&self, id: Id, place: usize) -> Result<Communicator> {
+    fn join(&self, id: Id, group_rank: usize) -> Result<Communicator> {
         let mut ranks = [self.gloo.members()[self.gloo.group_rank()]; 2];
-        ranks[1 - place] = self.rank();
-        Communicator::join(&self.watchdog, id, (place, &ranks), Some(BLOCKS))
+        ranks[1 - group_rank] = self.rank();
+        Communicator::join(&self.watchdog, id, (group_rank, &ranks), Some(BLOCKS))
     }
 
     /// The stream on which a message is written or read.
@@ -90,26 +90,30 @@ impl Link {
     }
 
     /// Waits for the next clear-to-send, and sends.
-    fn send(&self, end: &mut Option<Communicator>, stream: &CudaStream, request: &SendRequest) -> Result<()> {
-        let ready = Tensor::zeros([1 + Id::NUMBERS as i64], (Kind::Int64, Device::Cpu));
+    fn send(&self, communicator: &mut Option<Communicator>, stream: &CudaStream, request: &SendRequest) -> Result<()> {
+        // A clear-to-send holds the expected bytes, and the communicator's id if this is the link's first message.
+        let ready = Tensor::zeros([1 + Id::WORDS as i64], (Kind::Int64, Device::Cpu));
         self.gloo.wait_ready(&ready, self.other)?;
-        let mut numbers = [0; 1 + Id::NUMBERS];
-        ready.copy_data(&mut numbers, 1 + Id::NUMBERS);
-        let [wanted, id @ ..] = numbers;
+        let mut header = [0; 1 + Id::WORDS];
+        ready.copy_data(&mut header, 1 + Id::WORDS);
+        let [expected, id @ ..] = header;
+
         let sent = bytes(&request.tensor);
-        if wanted != sent {
+        if expected != sent {
             let rank = self.rank();
-            let error = CommError::invalid(format!("rank {rank} expects {wanted} bytes but was sent {sent}"));
+            let error = CommError::invalid(format!("rank {rank} expects {expected} bytes but was sent {sent}"));
             self.watchdog.fail(error.clone());
             return Err(error);
         }
-        let end = match end {
-            Some(end) => end,
-            None => end.insert(self.join(Id(id), SENDER)?),
+
+        let communicator = match communicator {
+            Some(communicator) => communicator,
+            None => communicator.insert(self.join(Id(id), SENDER)?),
         };
+
         stream.wait(&request.ready)?;
         let send = Operation::Send { tensor: &request.tensor, to: RECEIVER };
-        let queued = end.queue(send, stream);
+        let queued = communicator.queue(send, stream);
         // The request keeps the tensor alive until the send completes or is aborted.
         stream.synchronize()?;
         queued.and(self.watchdog.check())
@@ -119,13 +123,14 @@ impl Link {
     fn work(&self, requests: Receiver<SendRequest>) -> Result<()> {
         self.watchdog.gpu().bind_thread()?;
         let stream = self.watchdog.gpu().side_stream()?;
-        let mut end = None;
+
+        let mut communicator = None;
         for request in requests {
-            let sent = self.send(&mut end, &stream, &request);
-            // A sender that waits does so to use the memory again.
+            let sent = self.send(&mut communicator, &stream, &request);
+            // Release the tensor first: the caller waits in order to reuse its memory.
             drop(request.tensor);
             // The sender may have dropped its handle.
-            let _ = request.taken.send(sent);
+            let _ = request.completion.send(sent);
         }
         Ok(())
     }
@@ -133,29 +138,31 @@ impl Link {
 
 impl Incoming {
     pub(super) fn open(link: Link) -> Result<Incoming> {
-        Ok(Incoming { stream: link.watchdog.gpu().side_stream()?, link, end: OnceLock::new() })
+        Ok(Incoming { stream: link.watchdog.gpu().side_stream()?, link, communicator: OnceLock::new() })
     }
 
     /// Whether the communicator exists, which the first message creates.
     pub(super) fn is_connected(&self) -> bool {
-        self.end.get().is_some()
+        self.communicator.get().is_some()
     }
 
     /// Sends the clear-to-send for the next message, which has this tensor's size.
     fn signal_ready(&self, tensor: &Tensor) -> Result<&Communicator> {
-        let id = match self.end.get() {
+        let id = match self.communicator.get() {
             None => Id::generate()?,
-            Some(_) => Id([0; Id::NUMBERS]),
+            Some(_) => Id([0; Id::WORDS]),
         };
-        let mut numbers = vec![bytes(tensor)];
-        numbers.extend(id.0);
+
+        let mut header = vec![bytes(tensor)];
+        header.extend(id.0);
         let Link { gloo, other, .. } = &self.link;
-        gloo.signal_ready(&Tensor::from_slice(&numbers), *other)?;
-        match self.end.get() {
-            Some(end) => Ok(end),
+        gloo.signal_ready(&Tensor::from_slice(&header), *other)?;
+
+        match self.communicator.get() {
+            Some(communicator) => Ok(communicator),
             None => {
-                let end = self.link.join(id, RECEIVER)?;
-                Ok(self.end.get_or_init(|| end))
+                let communicator = self.link.join(id, RECEIVER)?;
+                Ok(self.communicator.get_or_init(|| communicator))
             }
         }
     }
@@ -167,53 +174,57 @@ pub(super) fn receive(messages: &[(&Incoming, &Tensor)]) -> Result<()> {
     let Some((first, _)) = messages.first() else {
         return Ok(());
     };
-    let now = first.link.stream()?;
-    let ranks: Vec<usize> = messages.iter().map(|(own, _)| own.link.rank()).collect();
-    first.link.watchdog.synchronize(&now, &ranks)?;
-    let mut receipts = vec![];
-    for (own, tensor) in messages {
-        let end = own.signal_ready(tensor)?;
+
+    let current_stream = first.link.stream()?;
+    let ranks: Vec<usize> = messages.iter().map(|(incoming, _)| incoming.link.rank()).collect();
+    first.link.watchdog.synchronize(&current_stream, &ranks)?;
+
+    let mut receives = vec![];
+    for (incoming, tensor) in messages {
+        let communicator = incoming.signal_ready(tensor)?;
         let from = SENDER;
-        receipts.push((end, Operation::Receive { tensor, from }, &*own.stream));
+        receives.push((communicator, Operation::Receive { tensor, from }, &*incoming.stream));
     }
-    queue(&receipts)?;
+    queue(&receives)?;
+
     // The host waits, not the current stream: work queued there could block this rank's own sends.
-    messages.iter().try_for_each(|(own, _)| {
-        let rank = own.link.rank();
-        first.link.watchdog.synchronize(&own.stream, &[rank])
+    messages.iter().try_for_each(|(incoming, _)| {
+        let rank = incoming.link.rank();
+        first.link.watchdog.synchronize(&incoming.stream, &[rank])
     })
 }
 
 impl Outgoing {
     pub(super) fn open(link: Link) -> Outgoing {
-        let (put, requests) = channel();
-        let (done, empty) = channel();
-        let carrier = link.clone();
+        let (sender, requests) = channel();
+        let (done, drained) = channel();
+        let thread_link = link.clone();
         thread::spawn(move || {
-            if let Err(error) = carrier.work(requests) {
-                carrier.watchdog.fail(error);
+            if let Err(error) = thread_link.work(requests) {
+                thread_link.watchdog.fail(error);
             }
-            drop(carrier);
+            drop(thread_link);
             drop(done);
         });
-        Outgoing { link, put: Some(put), empty }
+        Outgoing { link, sender: Some(sender), drained }
     }
 
     /// Starts sending a tensor once the current stream has finished writing it.
     pub(super) fn send(&self, tensor: &Tensor) -> Result<Sending> {
         let ready = self.link.stream()?.record_event(None)?;
-        let (taken, told) = channel();
+        let (completion, completed) = channel();
         let tensor = tensor.detach();
-        if let Some(put) = &self.put {
-            // If the thread is gone, so is the other end of `taken`.
-            let _ = put.send(SendRequest { tensor, ready, taken });
+        if let Some(sender) = &self.sender {
+            // If the thread is gone, so is the other end of `completion`.
+            let _ = sender.send(SendRequest { tensor, ready, completion });
         }
+
         let link = self.link.clone();
         Ok(Sending(Box::new(move || {
             let _wait = Wait::begin();
             let timeout = link.watchdog.timeout();
-            let taken = told.recv_timeout(timeout);
-            taken.unwrap_or_else(|_| {
+            let completion = completed.recv_timeout(timeout);
+            completion.unwrap_or_else(|_| {
                 link.watchdog.check()?;
                 Err(timed_out(&[link.rank()], timeout))
             })
@@ -223,9 +234,9 @@ impl Outgoing {
 
 impl Drop for Outgoing {
     fn drop(&mut self) {
-        self.put = None;
+        self.sender = None;
         if self.link.watchdog.check().is_ok() {
-            let _ = self.empty.recv_timeout(LINGER);
+            let _ = self.drained.recv_timeout(LINGER);
         }
     }
 }

@@ -14,7 +14,7 @@ const MAX_UNREAD: usize = 256;
 
 type ElapsedTime = unsafe extern "C" fn(*mut f32, CUevent, CUevent) -> CUresult;
 
-/// A sum of intervals on a GPU. One whose events fail is omitted: the operation within it reports the GPU's error.
+/// A sum of intervals on a GPU. An interval whose events fail is omitted: the operation within it reports the GPU's error.
 pub(crate) struct StreamTimer {
     gpu: Gpu,
     elapsed_time: ElapsedTime,
@@ -54,7 +54,7 @@ impl StreamTimer {
         self.start = self.record();
     }
 
-    /// Ends the interval, which took the host so long.
+    /// Ends the interval; `on_host` is its duration on the host.
     pub(crate) fn end(&mut self, on_host: Duration) {
         let Some(start) = self.start.take() else { return };
         let Some(end) = self.record() else { return };

@@ -40,7 +40,7 @@ unsafe extern "C" {
     fn rlhf_comm_symmetric_open(
         store: *mut CStore,
         prefix: *const c_char,
-        place: i32,
+        group_rank: i32,
         size: i32,
         gpu: i8,
         capacity: i64,
@@ -48,9 +48,9 @@ unsafe extern "C" {
         buffer: *mut *mut C_tensor,
         pads: *mut CUdeviceptr,
         pad_bytes: *mut usize,
-        why: *mut c_char,
+        error: *mut c_char,
     ) -> bool;
-    fn rlhf_comm_symmetric_all_reduce(symmetric: &CSymmetric, tensor: *const C_tensor, why: *mut c_char) -> bool;
+    fn rlhf_comm_symmetric_all_reduce(symmetric: &CSymmetric, tensor: *const C_tensor, error: *mut c_char) -> bool;
 }
 
 /// A member's symmetric buffer. The memory is never freed: CUDA graphs hold its address, and freeing waits for the GPU.
@@ -59,7 +59,7 @@ pub(super) struct SymmetricBuffer {
     native: &'static CSymmetric,
     bytes: Mutex<Tensor>,
     /// Closed with the buffer, which ends the thread of [`SignalPads::release_on_failure`].
-    _until: Sender<()>,
+    _keep_alive: Sender<()>,
 }
 
 impl SymmetricBuffer {
@@ -73,7 +73,7 @@ impl SymmetricBuffer {
 
         let timed_out = |_| CommError::timeout(format!("no rendezvous within {:.0} s", timeout.as_secs_f64()));
         let (native, bytes, pads) = opened.recv_timeout(timeout).map_err(timed_out)??;
-        Ok(SymmetricBuffer { native, bytes: Mutex::new(bytes), _until: pads.release_on_failure(watchdog)? })
+        Ok(SymmetricBuffer { native, bytes: Mutex::new(bytes), _keep_alive: pads.release_on_failure(watchdog)? })
     }
 
     /// The beginning of the buffer as a tensor, if libtorch's kernels support its size and dtype.
@@ -91,7 +91,7 @@ impl SymmetricBuffer {
     /// Enqueues the sum of the members' views on the current stream.
     pub(super) fn all_reduce(&self, view: &Tensor) -> Result<()> {
         // SAFETY: the tensor lives through the call, and its memory forever.
-        call(|why| unsafe { rlhf_comm_symmetric_all_reduce(self.native, view.as_ptr(), why) })
+        call(|error| unsafe { rlhf_comm_symmetric_all_reduce(self.native, view.as_ptr(), error) })
     }
 }
 
@@ -108,9 +108,9 @@ fn rendezvous(group: &GlooGroup, gpu: &Gpu, timeout: Duration) -> Result<(&'stat
 
     let mut native = null_mut();
     let mut bytes = null_mut();
-    let mut pads = SignalPads { addresses: vec![0; group.members().len()], own: group.group_rank(), bytes: 0 };
+    let mut pads = SignalPads { addresses: vec![0; group.members().len()], group_rank: group.group_rank(), bytes: 0 };
     // SAFETY: the store is open, the prefix lives through the call, and there is room for an address per member.
-    call(|why| unsafe {
+    call(|error| unsafe {
         rlhf_comm_symmetric_open(
             store.as_ptr(),
             prefix.as_ptr(),
@@ -122,7 +122,7 @@ fn rendezvous(group: &GlooGroup, gpu: &Gpu, timeout: Duration) -> Result<(&'stat
             &mut bytes,
             pads.addresses.as_mut_ptr(),
             &mut pads.bytes,
-            why,
+            error,
         )
     })?;
     // SAFETY: the call has written both pointers. The first is never freed or changed, and the second is ours to free.
@@ -133,7 +133,7 @@ fn rendezvous(group: &GlooGroup, gpu: &Gpu, timeout: Duration) -> Result<(&'stat
 struct SignalPads {
     addresses: Vec<CUdeviceptr>,
     /// This rank's index among them.
-    own: usize,
+    group_rank: usize,
     bytes: usize,
 }
 
@@ -143,19 +143,19 @@ impl SignalPads {
     /// A run that stops amid decoding has queued all-reduces that some member never joins, and needs its GPU to save. As with
     /// NCCL's aborted collectives, their results are garbage.
     fn release_on_failure(self, watchdog: &Arc<Watchdog>) -> Result<Sender<()>> {
-        let (until, end) = channel();
+        let (keep_alive, shutdown) = channel();
         let gpu = watchdog.gpu().clone();
         let stream = gpu.side_stream()?;
         let has_failed = watchdog.failure_probe();
 
         // If this thread fails, the run's watchdog ends the process.
         thread::spawn(move || -> Result<()> {
-            let is_open_after = |pause| end.recv_timeout(pause) == Err(RecvTimeoutError::Timeout);
+            let is_open_after = |pause| shutdown.recv_timeout(pause) == Err(RecvTimeoutError::Timeout);
             while !has_failed() && is_open_after(POLL) {}
 
             gpu.bind_thread()?;
             // Empty pads let a kernel signal, and a full pad of its own ends its wait.
-            let phases = [(&self.addresses[..], 0), (&self.addresses[self.own..=self.own], 1)];
+            let phases = [(&self.addresses[..], 0), (&self.addresses[self.group_rank..=self.group_rank], 1)];
             for (pads, value) in phases.into_iter().cycle().take_while(|_| is_open_after(PULSE)) {
                 for &pad in pads {
                     let words = self.bytes / size_of::<u32>();
@@ -166,6 +166,6 @@ impl SignalPads {
             }
             Ok(())
         });
-        Ok(until)
+        Ok(keep_alive)
     }
 }

@@ -23,7 +23,7 @@ pub(super) const POLL: Duration = Duration::from_millis(100);
 pub(super) struct Watchdog {
     state: Arc<WatchdogState>,
     /// Closed when the last group is gone, which ends the thread.
-    _until: Sender<()>,
+    _keep_alive: Sender<()>,
 }
 
 #[derive(Debug)]
@@ -45,17 +45,19 @@ impl Watchdog {
             open: Mutex::default(),
             closing: Mutex::default(),
         });
-        let (until, end) = channel();
+
+        let (keep_alive, shutdown) = channel();
         let watched = state.clone();
         thread::spawn(move || {
             if let Err(error) = watched.gpu.bind_thread() {
                 watched.fail(error);
             }
-            while end.recv_timeout(POLL) == Err(RecvTimeoutError::Timeout) {
+            while shutdown.recv_timeout(POLL) == Err(RecvTimeoutError::Timeout) {
                 watched.poll();
             }
         });
-        Arc::new(Watchdog { state, _until: until })
+
+        Arc::new(Watchdog { state, _keep_alive: keep_alive })
     }
 
     pub(super) fn gpu(&self) -> &Gpu {
@@ -88,10 +90,11 @@ impl Watchdog {
     /// Synchronises a stream. It may be replaying a CUDA graph, whose operations are not watched, so this wait has its own
     /// timeout, which blames the ranks `others`.
     pub(super) fn synchronize(&self, stream: &CudaStream, others: &[usize]) -> Result<()> {
-        let (over, begun) = (stream.record_event(None)?, Instant::now());
-        while !over.try_is_complete()? {
+        let finished = stream.record_event(None)?;
+        let start = Instant::now();
+        while !finished.try_is_complete()? {
             self.check()?;
-            if begun.elapsed() > self.timeout() {
+            if start.elapsed() > self.timeout() {
                 self.fail(timed_out(others, self.timeout()));
             }
             thread::yield_now();
@@ -100,17 +103,17 @@ impl Watchdog {
     }
 
     /// Starts watching a communicator.
-    pub(super) fn add(&self, open: Arc<CommState>) {
-        lock(&self.state.open).push(open);
+    pub(super) fn add(&self, communicator: Arc<CommState>) {
+        lock(&self.state.open).push(communicator);
     }
 
     /// Stops watching a communicator and closes it, without waiting for the other members.
-    pub(super) fn close(&self, gone: &Arc<CommState>) {
+    pub(super) fn close(&self, closing: &Arc<CommState>) {
         let mut open = lock(&self.state.open);
-        open.retain(|open| !Arc::ptr_eq(open, gone));
-        // Otherwise it was aborted.
+        open.retain(|communicator| !Arc::ptr_eq(communicator, closing));
+        // After a failure the communicator has been aborted already.
         if self.state.failure.get().is_none() {
-            self.state.spawn_end(gone, CommState::close);
+            self.state.spawn_teardown(closing, CommState::close);
         }
     }
 }
@@ -118,9 +121,9 @@ impl Watchdog {
 impl Drop for Watchdog {
     /// Lingers, since exiting while peers still read from this GPU would break their operation.
     fn drop(&mut self) {
-        let end = Instant::now() + LINGER;
+        let deadline = Instant::now() + LINGER;
         for closed in lock(&self.state.closing).drain(..) {
-            let _ = closed.recv_timeout(end.saturating_duration_since(Instant::now()));
+            let _ = closed.recv_timeout(deadline.saturating_duration_since(Instant::now()));
         }
     }
 }
@@ -131,7 +134,8 @@ impl WatchdogState {
         if self.failure.get().is_some() {
             return;
         }
-        let polled = lock(&self.open).iter().try_for_each(|open| open.poll(self.timeout));
+
+        let polled = lock(&self.open).iter().try_for_each(|communicator| communicator.poll(self.timeout));
         if let Err(failure) = polled {
             self.fail(failure);
         }
@@ -142,19 +146,20 @@ impl WatchdogState {
         let open = lock(&self.open);
         if self.failure.set(failure).is_ok() {
             // In parallel: each abort frees memory, which may synchronise the device, including the other communicators.
-            for open in open.iter() {
-                self.spawn_end(open, CommState::abort);
+            for communicator in open.iter() {
+                self.spawn_teardown(communicator, CommState::abort);
             }
         }
     }
 
     /// Closes or aborts a communicator on its own thread, since that may wait for peers.
-    fn spawn_end(&self, open: &Arc<CommState>, end: fn(&CommState)) {
+    fn spawn_teardown(&self, communicator: &Arc<CommState>, teardown: fn(&CommState)) {
         let (done, closed) = channel();
-        let (gpu, open) = (self.gpu.clone(), open.clone());
+        let gpu = self.gpu.clone();
+        let communicator = communicator.clone();
         thread::spawn(move || {
             if gpu.bind_thread().is_ok() {
-                end(&open);
+                teardown(&communicator);
             }
             drop(done);
         });

@@ -29,26 +29,27 @@ pub enum Backend {
 }
 
 impl Backend {
-    /// Runs `each` as every rank of a run with the device for its tensors, and returns their results.
+    /// Runs `body` as every rank of a run with the device for its tensors, and returns their results.
     pub fn run<T: Send>(
         self,
         ranks: usize,
         timeout: Duration,
-        each: impl Fn(Arc<dyn World>, Device) -> Result<T> + Sync,
+        body: impl Fn(Arc<dyn World>, Device) -> Result<T> + Sync,
     ) -> Result<Vec<T>> {
         let meet = &meeting_point();
-        let each = &each;
+        let body = &body;
         thread::scope(|scope| {
             let start = |rank| {
                 scope.spawn(move || {
                     let config = Rendezvous { rank, ranks, meet, timeout };
                     let gloo = Gloo::rendezvous(&config)?;
                     match self {
-                        Backend::Gloo => each(Arc::new(gloo), Device::Cpu),
-                        Backend::Nccl => each(Arc::new(Nccl::new(gloo, rank)?), Device::Cuda(rank)),
+                        Backend::Gloo => body(Arc::new(gloo), Device::Cpu),
+                        Backend::Nccl => body(Arc::new(Nccl::new(gloo, rank)?), Device::Cuda(rank)),
                     }
                 })
             };
+
             let threads: Vec<_> = (0..ranks).map(start).collect();
             let results = threads.into_iter().map(|t| t.join().expect("no panic"));
             results.collect()
@@ -57,7 +58,7 @@ impl Backend {
 }
 
 /// Runs a test with each backend.
-fn everywhere(body: impl Fn(Backend) -> Result<()>) -> Result<()> {
+fn with_each_backend(body: impl Fn(Backend) -> Result<()>) -> Result<()> {
     if !child::is_child() {
         body(Backend::Gloo)?;
     }
@@ -83,18 +84,20 @@ const KINDS: [Kind; 5] = [Kind::Float, Kind::Double, Kind::BFloat16, Kind::Half,
 const SIZES: [usize; 5] = [0, 1, 2, 7, 5000];
 
 #[test]
-fn reductions_equal_the_plain_ones() -> Result<()> {
-    everywhere(|backend| {
+fn all_reduce_matches_local_sum_and_max() -> Result<()> {
+    with_each_backend(|backend| {
         for ranks in [2, 3, 8] {
             backend.run(ranks, TIMEOUT, |world, device| {
                 let group = world.group(&everyone(&*world))?;
                 for (kind, size) in KINDS.iter().flat_map(|k| SIZES.map(|size| (*k, size))) {
                     let all: Vec<Tensor> = (0..ranks).map(|rank| numbers(rank, size, kind)).collect();
                     let all = Tensor::stack(&all, 0);
+
                     let ours = numbers(world.rank(), size, kind).to_device(device);
                     group.all_reduce(&ours, Combine::Sum)?;
                     let expected = all.sum_dim_intlist(0, false, kind);
                     assert_eq!(on_cpu(&ours), expected, "{kind:?} {size}");
+
                     let ours = numbers(world.rank(), size, kind).to_device(device);
                     group.all_reduce(&ours, Combine::Max)?;
                     assert_eq!(on_cpu(&ours), all.amax([0], false), "{kind:?} {size}");
@@ -107,11 +110,12 @@ fn reductions_equal_the_plain_ones() -> Result<()> {
 }
 
 #[test]
-fn what_is_gathered_and_scattered_equals_the_plain_way() -> Result<()> {
-    everywhere(|backend| {
+fn all_gather_reduce_scatter_and_broadcast_match_local_results() -> Result<()> {
+    with_each_backend(|backend| {
         for ranks in [2, 3, 5] {
             backend.run(ranks, TIMEOUT, |world, device| {
-                let (rank, group) = (world.rank(), world.group(&everyone(&*world))?);
+                let rank = world.rank();
+                let group = world.group(&everyone(&*world))?;
                 for (kind, size) in KINDS.iter().flat_map(|k| SIZES.map(|size| (*k, size))) {
                     let parts: Vec<Tensor> = (0..ranks).map(|rank| numbers(rank, size, kind)).collect();
                     let whole = Tensor::zeros([ranks as i64, size as i64], (kind, device));
@@ -138,7 +142,7 @@ fn what_is_gathered_and_scattered_equals_the_plain_way() -> Result<()> {
 
 #[test]
 fn begin_all_to_all_moves_only_the_given_rows() -> Result<()> {
-    everywhere(|backend| {
+    with_each_backend(|backend| {
         backend.run(2, TIMEOUT, |world, device| {
             let group = world.group(&everyone(&*world))?;
             let source = Tensor::from_slice(&[1f32, 2.0, 3.0, 4.0]).to_device(device) + 10 * world.rank() as i64;
@@ -162,29 +166,34 @@ fn begin_all_to_all_moves_only_the_given_rows() -> Result<()> {
 }
 
 #[test]
-fn an_all_to_all_delivers_uneven_splits() -> Result<()> {
-    everywhere(|backend| {
+fn all_to_all_delivers_uneven_splits() -> Result<()> {
+    with_each_backend(|backend| {
         backend.run(4, TIMEOUT, |world, device| {
-            let (own, group) = (world.rank(), world.group(&everyone(&*world))?);
+            let own = world.rank();
+            let group = world.group(&everyone(&*world))?;
             // Rank 3 neither sends nor receives, and the others send nothing to one of them.
             let rows = |from: usize, to: usize| match from.max(to) {
                 3 => 0,
                 _ => (from + 2 * to + 1) % 3,
             };
+
             for (kind, width) in [(Kind::BFloat16, 3), (Kind::Uint8, 1), (Kind::Float, 70_000)] {
                 let part = |from, to| {
                     let all = numbers(from * 4 + to, rows(from, to) * width, Kind::Int64);
                     all.abs().to_kind(kind).view([-1, width as i64])
                 };
                 let sent = [0, 1, 2, 3].map(|to| part(own, to));
-                let due = [0, 1, 2, 3].map(|from| part(from, own));
+                let expected_parts = [0, 1, 2, 3].map(|from| part(from, own));
                 let lengths = |parts: &[Tensor; 4]| parts.each_ref().map(|part| part.size()[0]);
-                let [send, expected] = [&sent, &due].map(|parts| Tensor::cat(parts, 0));
-                let (send, receive) = (send.to_device(device), expected.to_device(device));
+
+                let [send, expected] = [&sent, &expected_parts].map(|parts| Tensor::cat(parts, 0));
+                let send = send.to_device(device);
+                let receive = expected.to_device(device);
                 let receive = receive.zeros_like();
-                group.all_to_all(&send, &lengths(&sent), &receive, &lengths(&due))?;
+                group.all_to_all(&send, &lengths(&sent), &receive, &lengths(&expected_parts))?;
                 assert_eq!(on_cpu(&receive), expected, "{kind:?}");
             }
+
             assert!(group.agrees_on_collectives()?);
             let none = Tensor::zeros([0, 1 + own as i64], (Kind::Float, device));
             group.all_to_all(&none, &[0; 4], &none, &[0; 4])?;
@@ -196,18 +205,21 @@ fn an_all_to_all_delivers_uneven_splits() -> Result<()> {
 }
 
 #[test]
-fn what_needs_several_chunks_is_whole() -> Result<()> {
+fn reductions_are_correct_across_chunks() -> Result<()> {
     let part = (2 << 20) + 5;
-    everywhere(|backend| {
+    with_each_backend(|backend| {
         backend.run(3, TIMEOUT, |world, device| {
-            let (rank, group) = (world.rank(), world.group(&[0, 1, 2])?);
+            let rank = world.rank();
+            let group = world.group(&[0, 1, 2])?;
             let all = [0, 1, 2].map(|rank| numbers(rank, 3 * part, Kind::Float));
             let sum = &all[0] + &all[1] + &all[2];
+
             let own = all[rank].to_device(device).copy();
             let ours = own.narrow(0, 0, part as i64).zeros_like();
             group.reduce_scatter(&own, &ours)?;
             let expected = sum.narrow(0, (rank * part) as i64, part as i64);
             assert_eq!(on_cpu(&ours), expected);
+
             let odd = 3 * part as i64 - 1;
             let ours = own.narrow(0, 0, odd);
             group.all_reduce(&ours, Combine::Sum)?;
@@ -219,8 +231,8 @@ fn what_needs_several_chunks_is_whole() -> Result<()> {
 }
 
 #[test]
-fn overlapping_groups_do_not_hear_each_other() -> Result<()> {
-    everywhere(|backend| {
+fn overlapping_groups_reduce_independently() -> Result<()> {
+    with_each_backend(|backend| {
         let sums = backend.run(4, TIMEOUT, |world, device| {
             let own = 10f64.powi(world.rank() as i32);
             let mut sums = vec![];
@@ -239,6 +251,7 @@ fn overlapping_groups_do_not_hear_each_other() -> Result<()> {
             }
             Ok(sums)
         })?;
+
         let expected = [vec![11, 1001, 1111], vec![11, 1110, 1111], vec![1110, 1111, 100], vec![1110, 1001, 1111]];
         assert_eq!(sums, expected);
         Ok(())
@@ -246,10 +259,11 @@ fn overlapping_groups_do_not_hear_each_other() -> Result<()> {
 }
 
 #[test]
-fn a_group_is_connected_once() -> Result<()> {
-    everywhere(|backend| {
+fn group_is_cached_by_its_members() -> Result<()> {
+    with_each_backend(|backend| {
         backend.run(2, TIMEOUT, |world, device| {
-            let (first, second) = (world.group(&[0, 1])?, world.group(&[0, 1])?);
+            let first = world.group(&[0, 1])?;
+            let second = world.group(&[0, 1])?;
             assert!(Arc::ptr_eq(&first, &second));
 
             // A rank that left now would close the connection that the other may still be making.
@@ -269,7 +283,7 @@ fn a_group_is_connected_once() -> Result<()> {
 
 #[test]
 fn messages_arrive_in_order() -> Result<()> {
-    everywhere(|backend| {
+    with_each_backend(|backend| {
         backend.run(3, TIMEOUT, |world, device| {
             let group = world.group(&[0, 1, 2])?;
             let message = |i: usize| numbers(i, 1 + i * 100, Kind::Float).to_device(device);
@@ -295,10 +309,11 @@ fn messages_arrive_in_order() -> Result<()> {
 }
 
 #[test]
-fn messages_of_several_members_come_together() -> Result<()> {
-    everywhere(|backend| {
+fn receive_all_takes_messages_from_several_peers() -> Result<()> {
+    with_each_backend(|backend| {
         backend.run(4, TIMEOUT, |world, device| {
-            let (group, own) = (world.group(&[0, 1, 2, 3])?, world.rank());
+            let group = world.group(&[0, 1, 2, 3])?;
+            let own = world.rank();
             let message = |from: usize, to: usize, turn: usize| numbers(from * 4 + to, 90 + turn, Kind::Float);
             // The first turn connects them.
             for turn in 0..3 {
@@ -306,14 +321,16 @@ fn messages_of_several_members_come_together() -> Result<()> {
                 for to in others() {
                     group.send(&message(own, to, turn).to_device(device), to)?;
                 }
+
                 let buffer = |from| {
                     let tensor = message(from, own, turn).to_device(device);
                     (tensor.zeros_like(), from)
                 };
-                let taken: Vec<(Tensor, usize)> = others().map(buffer).collect();
-                let places = taken.iter().map(|(tensor, from)| (tensor, *from));
+                let received: Vec<(Tensor, usize)> = others().map(buffer).collect();
+                let places = received.iter().map(|(tensor, from)| (tensor, *from));
                 group.receive_all(&places.collect::<Vec<_>>())?;
-                for (tensor, from) in &taken {
+
+                for (tensor, from) in &received {
                     assert_eq!(on_cpu(tensor), message(*from, own, turn), "{from} to {own}");
                 }
             }
@@ -324,12 +341,14 @@ fn messages_of_several_members_come_together() -> Result<()> {
 }
 
 #[test]
-fn large_messages_pass_each_other() -> Result<()> {
-    everywhere(|backend| {
+fn large_sends_in_both_directions_do_not_deadlock() -> Result<()> {
+    with_each_backend(|backend| {
         backend.run(2, TIMEOUT, |world, device| {
-            let (group, other) = (world.group(&[0, 1])?, 1 - world.rank());
+            let group = world.group(&[0, 1])?;
+            let other = 1 - world.rank();
             let ours = Tensor::full([10_000_000], world.rank() as f64, (Kind::Float, device));
             let theirs = ours.zeros_like();
+
             let sending = group.send(&ours, other)?;
             group.receive(&theirs, other)?;
             sending.wait()?;
@@ -341,18 +360,21 @@ fn large_messages_pass_each_other() -> Result<()> {
 }
 
 #[test]
-fn a_message_waits_for_no_other_operation() -> Result<()> {
-    everywhere(|backend| {
+fn unreceived_send_does_not_block_collectives() -> Result<()> {
+    with_each_backend(|backend| {
         backend.run(2, TIMEOUT, |world, device| {
             let group = world.group(&[0, 1])?;
             let tensor = Tensor::from_slice(&[world.rank() as f32, 1.0]).to_device(device);
+
             // Rank 0 sends before two all-reduces, and rank 1 receives after them.
             if world.rank() == 0 {
                 group.send(&tensor.copy(), 1)?;
             }
+
             for _ in 0..2 {
                 group.all_reduce(&tensor, Combine::Sum)?;
             }
+
             if world.rank() == 1 {
                 assert_eq!(on_cpu(&tensor), Tensor::from_slice(&[2f32, 4.0]));
                 group.receive(&tensor, 0)?;
@@ -365,8 +387,8 @@ fn a_message_waits_for_no_other_operation() -> Result<()> {
 }
 
 #[test]
-fn wrong_arguments_are_errors_and_not_waits() -> Result<()> {
-    everywhere(|backend| {
+fn invalid_arguments_fail_without_hanging() -> Result<()> {
+    with_each_backend(|backend| {
         backend.run(2, TIMEOUT, |world, device| {
             let group = world.group(&[0, 1])?;
             let tensor = Tensor::zeros([4, 4], (Kind::Float, device));
@@ -389,14 +411,16 @@ fn wrong_arguments_are_errors_and_not_waits() -> Result<()> {
 }
 
 #[test]
-fn a_member_that_does_not_come_is_named() -> Result<()> {
-    everywhere(|backend| {
+fn all_reduce_timeout_names_the_missing_rank() -> Result<()> {
+    with_each_backend(|backend| {
         growing(Duration::from_secs(3), |limit| {
             backend.run(2, limit, |world, device| {
-                let (group, other) = (world.group(&[0, 1])?, world.dedicated_group("end", &[0, 1])?);
+                let group = world.group(&[0, 1])?;
+                let other = world.dedicated_group("end", &[0, 1])?;
                 let tensor = Tensor::from(1f32).to_device(device);
                 group.all_reduce(&tensor, Combine::Sum)?;
                 group.synchronize()?;
+
                 if world.rank() == 0 {
                     let error = group.all_reduce(&tensor, Combine::Sum);
                     let error = error.and_then(|()| group.synchronize()).expect_err("rank 1 does not come");
@@ -404,6 +428,7 @@ fn a_member_that_does_not_come_is_named() -> Result<()> {
                     assert_eq!(error.missing, Some(1), "{error}");
                     world.control().exchange("shared", "", "seen")?;
                 }
+
                 while world.control().exchange("shared", "", "")? != "seen" {
                     thread::sleep(Duration::from_millis(20));
                 }
@@ -416,7 +441,7 @@ fn a_member_that_does_not_come_is_named() -> Result<()> {
 }
 
 #[test]
-fn gpus_do_not_take_messages_of_another_size() -> Result<()> {
+fn nccl_send_fails_on_a_size_mismatch() -> Result<()> {
     with_gpus(|| {
         growing(Duration::from_secs(2), |limit| {
             Backend::Nccl.run(2, limit, |world, device| {
@@ -426,6 +451,7 @@ fn gpus_do_not_take_messages_of_another_size() -> Result<()> {
                     0 => group.send(&message(3), 1)?.wait(),
                     _ => group.receive(&message(5), 0),
                 };
+
                 let error = error.expect_err("they differ");
                 let expected = match world.rank() {
                     0 if error.timed_out => return Err(error),
@@ -441,7 +467,7 @@ fn gpus_do_not_take_messages_of_another_size() -> Result<()> {
 }
 
 #[test]
-fn a_sum_among_gpus_can_be_part_of_a_graph() -> Result<()> {
+fn nccl_all_reduce_replays_in_a_cuda_graph() -> Result<()> {
     with_gpus(|| {
         Backend::Nccl.run(2, TIMEOUT, |world, device| {
             let group = world.group(&[0, 1])?;
@@ -449,9 +475,11 @@ fn a_sum_among_gpus_can_be_part_of_a_graph() -> Result<()> {
             let sum = || group.all_reduce(&tensor, Combine::Sum);
             let (first, _) = gpus::captured(world.rank(), sum);
             first.expect_err("the GPUs are not connected yet");
+
             sum()?;
             let (queued, graph) = gpus::captured(world.rank(), sum);
             queued?;
+
             for number in 1..4 {
                 let _ = tensor.shallow_clone().fill_(number + world.rank() as i64);
                 gpus::replay(world.rank(), &graph);
@@ -471,10 +499,12 @@ fn overlapped_collectives_need_each_of_their_stream_waits() -> Result<()> {
         Backend::Nccl.run(2, TIMEOUT, |world, device| {
             let group = world.group(&everyone(&*world))?;
             let ones = |len| Tensor::ones([len], (Kind::Float, device));
-            let (mut part, whole) = (ones(3), ones(6));
+            let mut part = ones(3);
+            let whole = ones(6);
             part *= 2;
             group.begin_all_gather(&part, &whole)?.wait()?;
             assert_eq!(on_cpu(&whole.neg()), on_cpu(&ones(6)) * -2);
+
             // A collective that is never waited for, of tensors that only it holds.
             let abandoned = group.begin_reduce_scatter(&ones(6), &ones(3))?;
             drop(abandoned);
@@ -482,6 +512,7 @@ fn overlapped_collectives_need_each_of_their_stream_waits() -> Result<()> {
         })?;
         Ok(())
     })?;
+
     let races = [
         ("1", "aten::mul_ writes", "ncclAllGather reads"),
         ("2", "ncclAllGather writes", "aten::neg reads"),
@@ -497,7 +528,7 @@ fn overlapped_collectives_need_each_of_their_stream_waits() -> Result<()> {
 }
 
 #[test]
-fn gpus_make_the_same_calls_and_numbers_as_cpus() -> Result<()> {
+fn nccl_matches_gloo_in_calls_and_results() -> Result<()> {
     with_gpus(|| {
         let results = [Backend::Gloo, Backend::Nccl].map(|backend| {
             backend.run(4, TIMEOUT, |world, device| {
@@ -506,8 +537,10 @@ fn gpus_make_the_same_calls_and_numbers_as_cpus() -> Result<()> {
                 Ok((world.calls(), on_cpu(&tensor)))
             })
         });
+
         let [cpus, gpus] = results;
-        let (cpus, gpus) = (cpus?, gpus?);
+        let cpus = cpus?;
+        let gpus = gpus?;
         assert!(cpus[0].0.len() > 8, "{cpus:?}");
         assert_eq!(cpus, gpus);
         Ok(())
@@ -522,11 +555,13 @@ fn program(world: &dyn World, device: Device) -> Result<Tensor> {
     for members in [vec![0, 1], vec![2, 3], everyone(world)] {
         groups.push(world.group(&members)?);
     }
-    let (near, all) = (&groups[rank / 2], &groups[2]);
-    assert_eq!(near.members(), pair);
+    let pair_group = &groups[rank / 2];
+    let all = &groups[2];
+    assert_eq!(pair_group.members(), pair);
+
     let mut x = numbers(rank, 60, Kind::Float).to_device(device);
     for step in 0..3 {
-        near.all_reduce(&x, Combine::Sum)?;
+        pair_group.all_reduce(&x, Combine::Sum)?;
         all.send(&(&x + step), (rank + 2) % 4)?;
         let next = x.zeros_like();
         all.receive(&next, (rank + 2) % 4)?;

@@ -20,16 +20,16 @@ const MEET: &str = "RLHF_COMM_TEST_MEET";
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 fn world(rank: usize, meet: &str) -> Result<Gloo> {
-    within(rank, meet, TIMEOUT)
+    rendezvous(rank, meet, TIMEOUT)
 }
 
-fn within(rank: usize, meet: &str, timeout: Duration) -> Result<Gloo> {
+fn rendezvous(rank: usize, meet: &str, timeout: Duration) -> Result<Gloo> {
     let ranks = 2;
     Gloo::rendezvous(&Rendezvous { rank, ranks, meet, timeout })
 }
 
 #[test]
-fn a_killed_rank_breaks_what_others_wait_for() -> Result<()> {
+fn gloo_receive_fails_when_the_peer_is_killed() -> Result<()> {
     if let Ok(meet) = env::var(MEET) {
         let one = Tensor::from(1f32);
         let group = world(0, &meet)?.group(&[0, 1])?;
@@ -37,29 +37,32 @@ fn a_killed_rank_breaks_what_others_wait_for() -> Result<()> {
         // Nothing comes: rank 1 kills this process.
         return group.receive(&one, 1);
     }
+
     let meet = meeting_point();
-    let mut other = start(&meet);
-    let seen = outlive(&mut other, &meet);
-    let _ = other.kill();
-    other.wait().expect("it was killed");
-    seen
+    let mut peer = spawn_rank_0(&meet);
+    let outcome = kill_gloo_peer(&mut peer, &meet);
+    let _ = peer.kill();
+    peer.wait().expect("it was killed");
+    outcome
 }
 
 /// Starts this test as rank 0. Rank 1 fails unless it comes to the rendezvous.
-fn start(meet: &str) -> Child {
+fn spawn_rank_0(meet: &str) -> Child {
     child::command().env(MEET, meet).stdout(Stdio::null()).spawn().expect("a test can be started")
 }
 
 /// Rank 1, which kills rank 0.
-fn outlive(other: &mut Child, meet: &str) -> Result<()> {
+fn kill_gloo_peer(peer: &mut Child, meet: &str) -> Result<()> {
     let one = Tensor::from(1f32);
     let world = world(1, meet)?;
     let group = world.group(&[0, 1])?;
     group.all_reduce(&one, Combine::Sum)?;
     assert_eq!(one.double_value(&[]), 2.0);
-    other.kill().expect("it runs until it is killed");
+
+    peer.kill().expect("it runs until it is killed");
     let error = group.receive(&one, 0).expect_err("nobody is there to send");
     assert!(!error.timed_out, "{error}");
+
     // The store went with rank 0.
     assert!(world.control().add("count", 1).is_err());
     Ok(())
@@ -67,42 +70,45 @@ fn outlive(other: &mut Child, meet: &str) -> Result<()> {
 
 /// GPUs do not notice the death: they wait until the timeout.
 #[test]
-fn a_killed_rank_is_missed_by_the_gpus_of_others() -> Result<()> {
+fn nccl_all_reduce_times_out_when_the_peer_is_killed() -> Result<()> {
     with_gpus(|| {
         if let Ok(meet) = env::var(MEET) {
-            let (_world, group, one) = gpu(0, &meet, TIMEOUT)?;
+            let (_world, group, one) = gpu_rank(0, &meet, TIMEOUT)?;
             group.all_reduce(&one, Combine::Sum)?;
             return group.receive(&one, 1);
         }
+
         growing(Duration::from_secs(4), |limit| {
             let meet = meeting_point();
-            let mut other = start(&meet);
-            let seen = miss(&mut other, &meet, limit);
-            let _ = other.kill();
-            other.wait().expect("it was killed");
-            seen
+            let mut peer = spawn_rank_0(&meet);
+            let outcome = kill_nccl_peer(&mut peer, &meet, limit);
+            let _ = peer.kill();
+            peer.wait().expect("it was killed");
+            outcome
         })
     })
 }
 
-fn gpu(rank: usize, meet: &str, timeout: Duration) -> Result<(Nccl, Arc<dyn Group>, Tensor)> {
-    let world = Nccl::new(within(rank, meet, timeout)?, rank)?;
+fn gpu_rank(rank: usize, meet: &str, timeout: Duration) -> Result<(Nccl, Arc<dyn Group>, Tensor)> {
+    let world = Nccl::new(rendezvous(rank, meet, timeout)?, rank)?;
     let group = world.group(&[0, 1])?;
     let one = Tensor::from(1f32).to_device(Device::Cuda(rank));
     Ok((world, group, one))
 }
 
 /// Rank 1, which kills rank 0.
-fn miss(other: &mut Child, meet: &str, limit: Duration) -> Result<()> {
-    let (_world, group, one) = gpu(1, meet, limit)?;
+fn kill_nccl_peer(peer: &mut Child, meet: &str, limit: Duration) -> Result<()> {
+    let (_world, group, one) = gpu_rank(1, meet, limit)?;
     group.all_reduce(&one, Combine::Sum)?;
     group.synchronize()?;
     assert_eq!(one.double_value(&[]), 2.0);
-    other.kill().expect("it runs until it is killed");
+
+    peer.kill().expect("it runs until it is killed");
     let called = group.all_reduce(&one, Combine::Sum);
     let error = called.and_then(|()| group.synchronize());
     let error = error.expect_err("nobody is there");
     assert!(error.timed_out && error.missing == Some(0), "{error}");
+
     // Every collective of this rank says so from then on.
     let one = Tensor::from(1f32);
     assert_eq!(group.all_reduce(&one, Combine::Sum), Err(error));

@@ -67,7 +67,7 @@ fn symmetric_all_reduce_without_its_peer_ends_after_an_abort() -> Result<()> {
 }
 
 #[test]
-fn symmetric_rendezvous_without_its_peer_times_out_and_leaves_nccl() -> Result<()> {
+fn symmetric_rendezvous_timeout_leaves_nccl_usable() -> Result<()> {
     with_gpus(|| {
         Backend::Nccl.run(2, TIMEOUT, |world, device| {
             let group = world.group(&[0, 1])?;
