@@ -57,7 +57,7 @@ pub(crate) fn own_rows(sent: &Tensor, received: &Tensor) -> Result<()> {
     Ok(())
 }
 
-/// Checks that `group_rank` is a group rank.
+/// Checks that `group_rank` belongs to a member.
 pub(crate) fn member(group_rank: usize, members: &[usize]) -> Result<()> {
     if group_rank < members.len() {
         Ok(())
@@ -66,7 +66,7 @@ pub(crate) fn member(group_rank: usize, members: &[usize]) -> Result<()> {
     }
 }
 
-/// Checks that `group_rank` is another member's group rank: no rank sends to itself.
+/// Checks that `group_rank` belongs to another member: no rank sends to itself.
 pub(crate) fn peer(group_rank: usize, own_rank: usize, members: &[usize]) -> Result<()> {
     member(group_rank, members)?;
     if group_rank != own_rank {

@@ -45,7 +45,7 @@ impl GlooControl {
         }
     }
 
-    /// Registers a group in which this rank is group rank `group_rank` of `size`.
+    /// Registers a group in which this rank is member `group_rank` of `size`.
     pub(super) fn register(
         &self,
         traffic: Traffic,

@@ -295,7 +295,7 @@ pub fn child_world(name: &str) -> [(&'static str, String); 1] {
 fn another_connection(meet: &str, timeout: Duration) -> Result<Store> {
     let endpoint = Endpoint::parse(meet)?;
     endpoint.try_connect(timeout).map_err(CommError::new)?;
-    Store::connect_to_store(endpoint.host, endpoint.port, timeout)
+    Store::connect(endpoint.host, endpoint.port, timeout)
 }
 
 /// The store key of a rank's arrival.

@@ -64,7 +64,7 @@ struct Entries {
 pub(super) type Sequences = Mutex<Vec<Arc<Sequence>>>;
 
 impl Sequence {
-    /// An empty sequence for group rank `group_rank` of the group with this name.
+    /// An empty sequence for one member of the group with this name.
     pub(super) fn new(name: &str, members: &[usize], group_rank: usize) -> Sequence {
         let size = members.len();
         Sequence {

@@ -94,7 +94,9 @@ impl RewardCommand {
             });
             let threads: Vec<_> = threads.collect();
             let answers = threads.into_iter().map(|(at, count, thread)| {
-                let lost = Failure::plain("the thread that runs it panicked".into());
+                let lost = Failure::plain(
+                    "bug in rlhf: the thread that runs it panicked; please report it with the log".into(),
+                );
                 thread.join().unwrap_or_else(|_| CallResults::failed(at, count, &lost))
             });
             answers.collect()

@@ -121,7 +121,11 @@ impl Workers {
             let starts = self.slots.iter().map(|slot| scope.spawn(move || start(slot)));
             let starts: Vec<_> = starts.collect();
             starts.into_iter().try_for_each(|start| {
-                let panicked = |_| Err(failure("a thread that starts a reward worker panicked"));
+                let panicked = |_| {
+                    Err(failure(
+                        "bug in rlhf: a thread that starts a reward worker panicked; please report it with the log",
+                    ))
+                };
                 start.join().unwrap_or_else(panicked)
             })
         })
@@ -151,7 +155,9 @@ impl Workers {
                 .collect();
             let join = |thread: std::thread::ScopedJoinHandle<'_, Result<_>>| match thread.join() {
                 Ok(results) => results,
-                Err(_) => Err(failure("a thread that calls a reward panicked")),
+                Err(_) => {
+                    Err(failure("bug in rlhf: a thread that calls a reward panicked; please report it with the log"))
+                }
             };
             threads.into_iter().map(join).collect::<Result<Vec<_>>>()
         })?;

@@ -47,7 +47,9 @@ impl CallStream {
     pub(super) fn finish(mut self) -> Result<Vec<CallResults>> {
         self.queue = None;
         let joined = self.thread.take().map_or(Ok(Ok(vec![])), JoinHandle::join);
-        joined.unwrap_or_else(|_| Err(failure("a thread that calls a reward panicked")))
+        joined.unwrap_or_else(|_| {
+            Err(failure("bug in rlhf: a thread that calls a reward panicked; please report it with the log"))
+        })
     }
 }
 

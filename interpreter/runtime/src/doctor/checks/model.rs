@@ -7,7 +7,7 @@ use tch::Tensor;
 
 use super::Built;
 use crate::doctor::subject::{Case, Subject};
-use crate::fault::Result;
+use crate::fault::{Fault, Result};
 use crate::generate::{GenerationRequest, SampleKey, Sampling, TokenizerInfo, generate};
 use crate::model::executors::cuda_decode::CAPTURED;
 use crate::model::{Dtype, HeadKind, Model};
@@ -66,7 +66,7 @@ fn generation<'s>(s: &Subject, model: Model) -> Case<'s> {
         let generated = generate(&model, ending, &request, &mut |_| true)?;
         if let Some(why) = crate::generate::capture_failure().filter(|_| rlhf_kernels::FastPath::CudaGraph.is_enabled())
         {
-            return Err(why.into());
+            return Err(Fault::device(why));
         }
         let tokens: Vec<i64> = generated.responses.concat().into_iter().map(i64::from).collect();
         Ok(vec![Tensor::from_slice(&tokens), Tensor::from_slice(&generated.logp)])

@@ -63,7 +63,7 @@ pub fn decoding(s: &Subject) -> Built<'_> {
         let dispatch = Dispatch::new(path, &selected, 0..experts as usize)?;
         let x = dispatch.permute(&x)?;
         let output = |matrix: &Matrix| dispatch.combine(&dispatch.forward(&x, matrix, None)?, None);
-        matrices.iter().map(output).collect()
+        matrices.iter().map(|matrix| Ok(output(matrix)?)).collect()
     })))
 }
 
