@@ -160,7 +160,7 @@ fn new_run_falls_back_to_the_cpu_with_the_reason() {
 
         let stored = machine.0.read("run/diagnostics.jsonl");
         assert_eq!(stored.matches("using the CPU").count(), 1, "{stored}");
-        assert!(!stored.contains("\"error\"") && !stored.contains("rank.log"), "{stored}");
+        assert!(!stored.contains("\"error\""), "{stored}");
     }
 }
 
@@ -170,7 +170,10 @@ fn fallback_is_a_json_warning_with_the_code_of_its_cause() {
     has(&output, r#""level":"warning""#);
     has(&output, r#""code":"R427""#);
     has(&output, r#""message":"using the CPU, since the run cannot start on the GPU (R426): wrong sums""#);
-    has(&output, r"check the links\n`--device cuda` makes this an error, and keeps the ranks' logs");
+    has(
+        &output,
+        r"has more\n`--device cuda` makes this an error, and keeps the ranks' logs, which this run overwrites",
+    );
 }
 
 #[test]

@@ -123,17 +123,11 @@ pub fn fallback_warning(fault: &Diagnostic, has_launched: bool) -> Diagnostic {
 
     let advice = fault.help.as_deref().unwrap_or_default();
     let help = if has_launched {
-        format!("{}\n`--device cuda` makes this an error, and keeps the ranks' logs", without_log_references(advice))
+        format!("{advice}\n`--device cuda` makes this an error, and keeps the ranks' logs, which this run overwrites")
     } else {
         format!("{advice}\n`--device cuda` makes this an error")
     };
     warning(message).help(help.trim_start())
-}
-
-/// Drops the clauses that name a log file from the first line of a help text. Later lines quote the log, and stay.
-fn without_log_references(help: &str) -> String {
-    let (advice, quoted) = help.split_at(help.find('\n').unwrap_or(help.len()));
-    Vec::from_iter(advice.split("; ").filter(|clause| !clause.contains(".log"))).join("; ") + quoted
 }
 
 fn warning(message: String) -> Diagnostic {
