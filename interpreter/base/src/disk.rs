@@ -5,18 +5,19 @@ use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-/// Writes a file atomically; several processes may do so at once. A file that was there passes on its permissions. A link
+/// Writes a file atomically; several processes may do so at once. An existing file keeps its permissions. A link
 /// is replaced, not followed.
 pub fn put(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     // Unlike `tempfile_in`, this keeps the errno of a failure, and lets the user's umask decide the permissions.
-    let mut fresh = tempfile::Builder::new().make_in(parent(path), |name| std::fs::File::create_new(name))?;
+    let mut temporary = tempfile::Builder::new().make_in(parent(path), |name| std::fs::File::create_new(name))?;
     if let Some(old) = path.symlink_metadata().ok().filter(|old| old.is_file()) {
         // Some file systems have no permissions.
-        let _ = fresh.as_file().set_permissions(Permissions::from_mode(old.permissions().mode() & 0o777));
+        let _ = temporary.as_file().set_permissions(Permissions::from_mode(old.permissions().mode() & 0o777));
     }
-    fresh.as_file_mut().write_all(bytes)?;
-    fresh.as_file().sync_all()?;
-    fresh.persist(path)?;
+
+    temporary.as_file_mut().write_all(bytes)?;
+    temporary.as_file().sync_all()?;
+    temporary.persist(path)?;
     Ok(())
 }
 
@@ -28,7 +29,7 @@ pub fn replace(path: &Path, text: &str) -> std::io::Result<()> {
     put(&path, text.as_bytes())
 }
 
-/// Puts a file or a directory into another one; by copying, where the file system has no hard links.
+/// Hard-links a file or a whole directory into `dir`. Copies it where the file system has no hard links.
 pub fn link_into(from: &Path, dir: &Path) -> std::io::Result<()> {
     let to = dir.join(from.file_name().unwrap_or_default());
     if from.symlink_metadata()?.is_dir() {
@@ -53,7 +54,7 @@ pub fn cache(purpose: &str) -> Option<PathBuf> {
     root.map(|root| root.join(purpose))
 }
 
-/// An empty variable counts as unset.
+/// The path in an environment variable. An empty variable counts as unset.
 pub fn path_from_env(name: &str) -> Option<PathBuf> {
     std::env::var_os(name).filter(|v| !v.is_empty()).map(PathBuf::from)
 }
@@ -71,11 +72,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_private_file_stays_private_when_it_is_written_again() -> std::io::Result<()> {
+    fn put_keeps_the_permissions_of_an_existing_file() -> std::io::Result<()> {
         let folder = tempfile::tempdir()?;
         let path = folder.path().join("report.html");
         put(&path, b"first")?;
         std::fs::set_permissions(&path, Permissions::from_mode(0o600))?;
+
         put(&path, b"second")?;
         assert_eq!(path.metadata()?.permissions().mode() & 0o777, 0o600);
         assert_eq!(std::fs::read(&path)?, b"second");

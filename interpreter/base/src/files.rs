@@ -18,12 +18,9 @@ pub fn within(folder: &Path, path: &str) -> PathBuf {
 /// The sibling of `path` with the most similar name.
 pub fn nearest(path: &Path) -> Option<PathBuf> {
     let wanted = path.file_name()?.to_string_lossy().into_owned();
-    let folder = match path.parent() {
-        Some(p) if !p.as_os_str().is_empty() => p,
-        _ => Path::new("."),
-    };
-    let entries = std::fs::read_dir(folder).ok()?;
-    let names = entries.filter_map(|e| e.ok()?.file_name().into_string().ok());
+    let entries = std::fs::read_dir(crate::disk::parent(path)).ok()?;
+    let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
+
     let (score, name) =
         names.map(|name| (strsim::jaro_winkler(&wanted, &name), name)).max_by(|a, b| a.0.total_cmp(&b.0))?;
     (score > 0.8).then(|| path.with_file_name(name))
@@ -32,10 +29,10 @@ pub fn nearest(path: &Path) -> Option<PathBuf> {
 /// The candidate most similar to `wanted`, if any is close enough.
 pub fn alike<'a>(wanted: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     candidates
-        .map(|c| (strsim::jaro_winkler(wanted, c), c))
+        .map(|candidate| (strsim::jaro_winkler(wanted, candidate), candidate))
         .filter(|(score, _)| *score > 0.75)
         .max_by(|a, b| a.0.total_cmp(&b.0))
-        .map(|(_, c)| c)
+        .map(|(_, candidate)| candidate)
 }
 
 /// Help text for a missing file.
@@ -52,18 +49,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_programs_folder_comes_before_the_working_directory() {
+    fn find_prefers_the_programs_folder_to_the_working_directory() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         // Tests run in the crate's folder, which has this file too.
-        let own = dir.path().join("Cargo.toml");
+        let beside_program = dir.path().join("Cargo.toml");
         assert_eq!(find(dir.path(), "Cargo.toml"), Some("Cargo.toml".into()));
-        std::fs::write(&own, "").expect("a small file");
-        assert_eq!(find(dir.path(), "Cargo.toml"), Some(own));
+
+        std::fs::write(&beside_program, "").expect("a small file");
+        assert_eq!(find(dir.path(), "Cargo.toml"), Some(beside_program));
         assert_eq!(find(dir.path(), "nothing"), None);
     }
 
     #[test]
-    fn a_missing_file_is_answered_with_the_nearest_name() {
+    fn help_for_a_missing_file_suggests_the_nearest_name() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         std::fs::write(dir.path().join("sums.jsonl"), "").expect("a small file");
         assert!(elsewhere(dir.path(), "summs.jsonl").ends_with("sums.jsonl`"));

@@ -17,7 +17,7 @@ use rlhf_graph::diag::{Diagnostic, NO_CODE};
 
 pub use hosts::{Hosts, host_name};
 
-/// A result whose error is a diagnostic. One without labels has no place in the program yet.
+/// A result whose error is a diagnostic. If that has no label, the caller may add a span of the program.
 pub type Result<T> = std::result::Result<T, Box<Diagnostic>>;
 
 /// An error without a code or a label.

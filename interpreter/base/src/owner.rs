@@ -9,7 +9,7 @@ use crate::{Result, untrusted};
 /// The file that the owner's processes lock.
 pub const LOCK: &str = ".lock";
 
-/// The file with the owner's id; until its lease ends, its machine and its process follow, each on a line.
+/// The file whose first line is the owner's id. Until its lease ends, two more lines name its machine and its process.
 pub const OWNER: &str = ".owner";
 
 /// Fails if the directory names another owner than `id`.
@@ -18,6 +18,7 @@ pub fn check(dir: &Path, id: &str) -> Result<()> {
     if record.lines().next().is_none_or(|owner| owner == id) {
         return Ok(());
     }
+
     let message = format!("another run has taken over `{}`, so this one stops without saving", dir.display());
     Err(Box::new(Diagnostic::bare(NO_CODE, message).help("give concurrent runs different `--out` directories")))
 }

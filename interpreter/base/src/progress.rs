@@ -65,12 +65,14 @@ pub fn warn(warning: Diagnostic) {
 }
 
 /// Waits for a message until the deadline, a disconnect or cancellation. Only a wait with a deadline sends heartbeats.
-pub fn receive<T>(from: &Receiver<T>, until: Option<Instant>) -> Result<T, RecvTimeoutError> {
+pub fn receive<T>(receiver: &Receiver<T>, deadline: Option<Instant>) -> Result<T, RecvTimeoutError> {
     loop {
-        let left = until.map(|until| until.saturating_duration_since(Instant::now()));
-        match from.recv_timeout(left.unwrap_or(PULSE).min(PULSE)) {
-            Err(RecvTimeoutError::Timeout) if !is_cancelled() && left != Some(Duration::ZERO) => {
-                until.inspect(|_| advance());
+        let remaining = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+        match receiver.recv_timeout(remaining.unwrap_or(PULSE).min(PULSE)) {
+            Err(RecvTimeoutError::Timeout) if !is_cancelled() && remaining != Some(Duration::ZERO) => {
+                if deadline.is_some() {
+                    advance();
+                }
             }
             received => return received.inspect(|_| advance()),
         }

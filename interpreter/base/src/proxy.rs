@@ -25,21 +25,21 @@ impl Proxy {
 
     /// Returns the proxy for a URL; `None` for a direct connection.
     pub fn of(url: &Url) -> Option<Proxy> {
-        Proxy::among(url, &|name| std::env::var(name).ok())
+        Proxy::from_variables(url, &|name| std::env::var(name).ok())
     }
 
-    fn among(url: &Url, variables: &dyn Fn(&str) -> Option<String>) -> Option<Proxy> {
-        // The lower-case variable wins, even if it is empty.
-        let either = |name: &str| {
-            let names = [name.to_lowercase(), name.to_uppercase()];
-            let mut set = names.into_iter().filter_map(|n| Some((variables(&n)?, n)));
-            set.next().filter(|(value, _)| !value.trim().is_empty())
+    fn from_variables(url: &Url, variables: &dyn Fn(&str) -> Option<String>) -> Option<Proxy> {
+        // A variable's value and its name. The lower-case variable wins, even if it is empty.
+        let lookup = |name: &str| {
+            let spellings = [name.to_lowercase(), name.to_uppercase()];
+            let first_set = spellings.into_iter().find_map(|spelling| Some((variables(&spelling)?, spelling)));
+            first_set.filter(|(value, _)| !value.trim().is_empty())
         };
-        if either("no_proxy").is_some_and(|(list, _)| is_direct(url, &list)) {
+        if lookup("no_proxy").is_some_and(|(list, _)| is_direct(url, &list)) {
             return None;
         }
-        let own = either(&format!("{}_proxy", url.scheme()));
-        let (address, variable) = own.or_else(|| either("all_proxy"))?;
+
+        let (address, variable) = lookup(&format!("{}_proxy", url.scheme())).or_else(|| lookup("all_proxy"))?;
         Some(Proxy { address: Secret::new(address.trim()), variable })
     }
 
@@ -51,6 +51,7 @@ impl Proxy {
             "socks5h" => "socks5",
             other => other,
         };
+
         let user = user.map(|user| {
             let user = percent_decode_str(user).decode_utf8_lossy();
             if user.contains(':') { format!("{user}@") } else { format!("{user}:@") }
@@ -77,14 +78,15 @@ impl Proxy {
 fn is_direct(url: &Url, list: &str) -> bool {
     let host = url.host_str().unwrap_or_default().to_lowercase();
     let port = url.port_or_known_default().map(|port| port.to_string());
-    list.split(',').map(|one| one.trim().to_lowercase()).any(|one| {
-        let (name, its_port) = match one.rsplit_once(':') {
+
+    list.split(',').map(|entry| entry.trim().to_lowercase()).any(|entry| {
+        let (name, entry_port) = match entry.rsplit_once(':') {
             Some((name, port)) if port.parse::<u16>().is_ok() => (name, Some(port.to_string())),
-            _ => (&*one, None),
+            _ => (&*entry, None),
         };
         let name = name.trim_start_matches('*').trim_start_matches('.');
-        let same = host == name || host.strip_suffix(name).is_some_and(|rest| rest.ends_with('.'));
-        one == "*" || (!name.is_empty() && same && (its_port.is_none() || its_port == port))
+        let is_same_host = host == name || host.strip_suffix(name).is_some_and(|rest| rest.ends_with('.'));
+        entry == "*" || (!name.is_empty() && is_same_host && (entry_port.is_none() || entry_port == port))
     })
 }
 
@@ -92,46 +94,49 @@ fn is_direct(url: &Url, list: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn of(url: &str, set: &[(&str, &str)]) -> Option<String> {
+    fn proxy_for(url: &str, set: &[(&str, &str)]) -> Option<String> {
         let url = Url::parse(url).expect("an address");
         let variables = |name: &str| {
-            let found = set.iter().find(|(n, _)| *n == name);
-            found.map(|(_, value)| value.to_string())
+            let variable = set.iter().find(|(n, _)| *n == name);
+            variable.map(|(_, value)| value.to_string())
         };
-        Proxy::among(&url, &variables).map(|proxy| proxy.address.expose().into())
+        Proxy::from_variables(&url, &variables).map(|proxy| proxy.address.expose().into())
     }
 
     #[test]
-    fn an_address_has_the_proxy_of_its_scheme() {
+    fn proxy_is_chosen_by_the_urls_scheme() {
         let hub = "https://huggingface.co/x";
-        let (client, all) = (("HTTPS_PROXY", "a:1"), ("ALL_PROXY", "b:2"));
-        assert_eq!(of(hub, &[client, all]).as_deref(), Some("a:1"));
-        assert_eq!(of("http://mirror/x", &[client, all]).as_deref(), Some("b:2"));
-        assert_eq!(of("http://mirror/x", &[client]), None);
-        assert_eq!(of(hub, &[client, ("https_proxy", "c:3")]).as_deref(), Some("c:3"));
-        assert_eq!(of(hub, &[client, ("https_proxy", "")]), None);
+        let https = ("HTTPS_PROXY", "a:1");
+        let fallback = ("ALL_PROXY", "b:2");
+        assert_eq!(proxy_for(hub, &[https, fallback]).as_deref(), Some("a:1"));
+        assert_eq!(proxy_for("http://mirror/x", &[https, fallback]).as_deref(), Some("b:2"));
+        assert_eq!(proxy_for("http://mirror/x", &[https]), None);
+        assert_eq!(proxy_for(hub, &[https, ("https_proxy", "c:3")]).as_deref(), Some("c:3"));
+        assert_eq!(proxy_for(hub, &[https, ("https_proxy", "")]), None);
     }
 
     #[test]
-    fn hosts_of_a_list_are_reached_directly() {
-        let of = |host: &str, list: &str| {
+    fn no_proxy_matches_hosts_domains_and_ports() {
+        let goes_direct = |host: &str, list: &str| {
             let url = format!("http://{host}/x");
-            of(&url, &[("http_proxy", "a:1"), ("NO_PROXY", list)]).is_none()
+            proxy_for(&url, &[("http_proxy", "a:1"), ("NO_PROXY", list)]).is_none()
         };
-        assert!(of("hub.local", "other, hub.local"));
-        assert!(of("cdn.hub.local", ".hub.local"));
-        assert!(of("cdn.hub.local", "hub.local"));
-        assert!(of("127.0.0.1:8000", "127.0.0.1"));
-        assert!(of("hub.local", "*"));
-        assert!(!of("myhub.local", "hub.local"));
-        assert!(!of("hub.local:80", "hub.local:8000"));
-        assert!(!of("hub.local", ""));
+
+        assert!(goes_direct("hub.local", "other, hub.local"));
+        assert!(goes_direct("cdn.hub.local", ".hub.local"));
+        assert!(goes_direct("cdn.hub.local", "hub.local"));
+        assert!(goes_direct("127.0.0.1:8000", "127.0.0.1"));
+        assert!(goes_direct("hub.local", "*"));
+
+        assert!(!goes_direct("myhub.local", "hub.local"));
+        assert!(!goes_direct("hub.local:80", "hub.local:8000"));
+        assert!(!goes_direct("hub.local", ""));
     }
 
     #[test]
-    fn a_password_is_sent_as_it_was_before_it_was_written_for_an_address() {
-        let coded = Proxy::declared("http://me:p%40ss@proxy:3128/");
-        assert_eq!(coded.url(), "http://me:p@ss@proxy:3128");
-        assert_eq!(coded.host(), "proxy:3128");
+    fn proxy_url_percent_decodes_the_password() {
+        let proxy = Proxy::declared("http://me:p%40ss@proxy:3128/");
+        assert_eq!(proxy.url(), "http://me:p@ss@proxy:3128");
+        assert_eq!(proxy.host(), "proxy:3128");
     }
 }

@@ -49,16 +49,17 @@ impl SaveIndex {
         }
     }
 
-    /// Verifies these JSON files of a state, and the sizes of all others. An earlier format has nothing to verify.
+    /// Verifies these JSON files of a state, and the sizes of all others. A format without an index has nothing to verify.
     pub fn verify(dir: &Path, format: u32, names: &[&str]) -> Result<()> {
         let Some(index) = SaveIndex::open(dir)? else {
             return if format < FIRST_FORMAT { Ok(()) } else { Err(damaged(&dir.join(INDEX), "is missing")) };
         };
+
         for (name, FileChecksum { bytes, .. }) in &index.files {
             let path = dir.join(name);
-            let found = path.metadata().map_err(|e| damaged(&path, format!("is listed in {INDEX}: {e}")))?.len();
-            if found != *bytes {
-                return Err(damaged(&path, format!("has {found} bytes, and {INDEX} lists {bytes}")));
+            let actual_bytes = path.metadata().map_err(|e| damaged(&path, format!("is listed in {INDEX}: {e}")))?.len();
+            if actual_bytes != *bytes {
+                return Err(damaged(&path, format!("has {actual_bytes} bytes, and {INDEX} lists {bytes}")));
             }
         }
         names.iter().try_for_each(|name| index.read(name).map(drop))

@@ -18,7 +18,7 @@ pub fn read(path: &Path) -> io::Result<String> {
 
 /// Opens a file for appending and reading. A symlink or a pipe of that name is replaced.
 pub fn append(path: &Path) -> io::Result<File> {
-    if path.symlink_metadata().is_ok_and(|facts| !facts.is_file()) {
+    if path.symlink_metadata().is_ok_and(|metadata| !metadata.is_file()) {
         fs::remove_file(path)?;
     }
     File::options().create(true).read(true).append(true).custom_flags(OFlags::NOFOLLOW.bits() as i32).open(path)

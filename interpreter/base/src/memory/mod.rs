@@ -33,16 +33,18 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[test]
-    fn the_portable_readings_agree_with_proc() {
+    fn portable_readings_agree_with_proc() {
         if !rlhf_test_support::child::is_alone() {
             return;
         }
+
         // Leaves a peak far above the resident memory, so that one is not taken for the other.
         drop(std::hint::black_box(vec![1_u8; 256 * MIB as usize]));
         let peak = linux::peak_resident().unwrap();
         let resident = linux::resident().unwrap();
         assert!(peak > resident + 128 * MIB, "{peak} and {resident}");
         assert!(portable::resident().unwrap().abs_diff(resident) < 64 * MIB);
+
         // A cgroup's limit lowers only the reading of Linux.
         let total = portable::total().unwrap();
         assert!(linux::total().unwrap() <= total);

@@ -4,12 +4,12 @@ use sysinfo::{ProcessRefreshKind, ProcessesToUpdate, System};
 
 /// The memory that can be allocated without swapping.
 pub fn available() -> Option<u64> {
-    known(machine().available_memory())
+    nonzero(system_memory().available_memory())
 }
 
 /// The total memory.
 pub fn total() -> Option<u64> {
-    known(machine().total_memory())
+    nonzero(system_memory().total_memory())
 }
 
 /// The resident memory of this process.
@@ -18,7 +18,7 @@ pub fn resident() -> Option<u64> {
     let mut system = System::new();
     let memory = ProcessRefreshKind::nothing().with_memory();
     system.refresh_processes_specifics(ProcessesToUpdate::Some(&[pid]), false, memory);
-    known(system.process(pid)?.memory())
+    nonzero(system.process(pid)?.memory())
 }
 
 /// The peak resident memory of this process.
@@ -28,16 +28,16 @@ pub fn peak_resident() -> Option<u64> {
 
     let unit = if cfg!(target_vendor = "apple") { 1 } else { 1024 };
     let peak = getrusage(UsageWho::RUSAGE_SELF).ok()?.max_rss();
-    known(u64::try_from(peak).ok()? * unit)
+    nonzero(u64::try_from(peak).ok()? * unit)
 }
 
-fn machine() -> System {
+fn system_memory() -> System {
     let mut system = System::new();
     system.refresh_memory();
     system
 }
 
 /// `sysinfo` reports 0 for what it cannot read.
-fn known(bytes: u64) -> Option<u64> {
+fn nonzero(bytes: u64) -> Option<u64> {
     (bytes > 0).then_some(bytes)
 }
