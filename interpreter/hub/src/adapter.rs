@@ -16,12 +16,12 @@ pub fn is_adapter(dir: &Path) -> bool {
 /// Returns an adapter's base model: a hub id, or a path that is absolute or relative to the adapter's directory or to the
 /// working directory. Fails for an unsupported adapter type.
 pub fn base(dir: &Path) -> Result<String> {
-    let named = Adapter::load(dir)?.base.ok_or_else(|| {
+    let base_name = Adapter::load(dir)?.base.ok_or_else(|| {
         let error = Error::new("it has no `base_model_name_or_path`");
         error.help("that key in its adapter_config.json must name the base checkpoint")
     })?;
-    let beside = dir.join(&named);
-    Ok(if beside.is_dir() { beside.display().to_string() } else { named })
+    let relative_to_adapter = dir.join(&base_name);
+    Ok(if relative_to_adapter.is_dir() { relative_to_adapter.display().to_string() } else { base_name })
 }
 
 #[cfg(test)]
@@ -29,19 +29,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_adapter_names_its_base() {
+    fn base_reads_the_adapters_configuration() {
         let folder = tempfile::tempdir().expect("a temporary directory");
         let dir = folder.path().join("adapter");
         std::fs::create_dir_all(folder.path().join("base")).expect("a folder");
         std::fs::create_dir_all(&dir).expect("a folder");
         assert!(!is_adapter(&dir));
+
         let write = |text: &str| std::fs::write(dir.join(files::ADAPTER_CONFIG), text).expect("a small file");
         write(r#"{"peft_type": "LORA", "base_model_name_or_path": "org/model"}"#);
         assert!(is_adapter(&dir));
         assert_eq!(base(&dir), Ok("org/model".into()));
         write(r#"{"peft_type": "LORA", "base_model_name_or_path": "../base"}"#);
-        let found = base(&dir).expect("it is beside the adapter");
-        assert!(Path::new(&found).is_dir(), "{found}");
+        let base_path = base(&dir).expect("it is beside the adapter");
+        assert!(Path::new(&base_path).is_dir(), "{base_path}");
+
         for (config, text) in [
             (r#"{"peft_type": "LORA"}"#, "no `base_model_name_or_path`"),
             (r#"{"peft_type": "IA3"}"#, "IA3 adapters are not supported"),

@@ -31,14 +31,14 @@ impl CachedRepo {
 
     /// Returns the revision's snapshot if it exists, even if incomplete.
     pub fn snapshot(&self) -> Option<Snapshot> {
-        let kept = fs::read_to_string(self.folder.join("refs").join(&self.revision));
-        let commit = kept.unwrap_or_else(|_| self.revision.clone());
-        let snapshot = self.at(commit.trim());
+        let reference = fs::read_to_string(self.folder.join("refs").join(&self.revision));
+        let commit = reference.unwrap_or_else(|_| self.revision.clone());
+        let snapshot = self.snapshot_at(commit.trim());
         snapshot.folder.is_dir().then_some(snapshot)
     }
 
     /// Returns the paths of a commit's snapshot, which need not exist.
-    pub fn at(&self, commit: &str) -> Snapshot {
+    pub fn snapshot_at(&self, commit: &str) -> Snapshot {
         Snapshot {
             folder: self.folder.join("snapshots").join(commit),
             list: self.folder.join(".files").join(commit),
@@ -53,61 +53,69 @@ impl CachedRepo {
 
     /// Links a blob into a snapshot.
     pub fn link(&self, etag: &str, snapshot: &Snapshot, file: &str) -> io::Result<()> {
-        let (blob, to) = (self.blob(etag), snapshot.folder.join(file));
-        let parent = to.parent().unwrap_or(&snapshot.folder);
+        let blob = self.blob(etag);
+        let link_path = snapshot.folder.join(file);
+        let parent = link_path.parent().unwrap_or(&snapshot.folder);
         fs::create_dir_all(parent)?;
+
         // A relative link stays right when the cache is moved.
-        let up = "../".repeat(file.matches('/').count() + 2);
-        let link = format!("{up}blobs/{etag}");
-        match std::os::unix::fs::symlink(&link, &to) {
+        let to_repo = "../".repeat(file.matches('/').count() + 2);
+        let target = format!("{to_repo}blobs/{etag}");
+        match std::os::unix::fs::symlink(&target, &link_path) {
             Ok(()) => Ok(()),
-            Err(_) if to.exists() => Ok(()),
+            Err(_) if link_path.exists() => Ok(()),
             // A dangling link to a deleted blob is replaced.
             Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {
-                fs::remove_file(&to)?;
-                std::os::unix::fs::symlink(&link, &to)
+                fs::remove_file(&link_path)?;
+                std::os::unix::fs::symlink(&target, &link_path)
             }
             // A file system without symlinks gets a copy.
-            Err(_) => fs::copy(&blob, &to).map(|_| ()),
+            Err(_) => fs::copy(&blob, &link_path).map(|_| ()),
         }
     }
 
     /// Records the revision's commit and its full file list.
-    pub fn keep(&self, commit: &str, files: &[String]) -> io::Result<()> {
-        let list = self.at(commit).list;
-        put(&list, &(files.join("\n") + "\n"))?;
-        if self.revision == commit { Ok(()) } else { put(&self.folder.join("refs").join(&self.revision), commit) }
+    pub fn record_commit(&self, commit: &str, files: &[String]) -> io::Result<()> {
+        let list = self.snapshot_at(commit).list;
+        write_if_changed(&list, &(files.join("\n") + "\n"))?;
+        if self.revision == commit {
+            Ok(())
+        } else {
+            write_if_changed(&self.folder.join("refs").join(&self.revision), commit)
+        }
     }
 
     /// Locks a blob until the result is dropped, with the same lock as huggingface_hub. Calls `wait` before blocking on another
     /// holder.
-    pub fn lock(&self, etag: &str, wait: &dyn Fn()) -> io::Result<Option<Lock>> {
+    pub fn lock(&self, etag: &str, on_wait: &dyn Fn()) -> io::Result<Option<Lock>> {
         let path = self.locks.join(format!("{etag}.lock"));
         loop {
             let mut options = OpenOptions::new();
             // The lock file is group-writable, for users who share the cache.
-            let file = options.write(true).create(true).truncate(false).mode(0o664);
-            let opened = fs::create_dir_all(&self.locks).and_then(|()| file.open(&path));
+            options.write(true).create(true).truncate(false).mode(0o664);
+            let opened = fs::create_dir_all(&self.locks).and_then(|()| options.open(&path));
             let file = match opened {
                 // Another process has just removed the folder.
                 Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
                 file => file?,
             };
+
             match flock(&file, FlockOperation::NonBlockingLockExclusive) {
                 Ok(()) => {}
                 Err(Errno::WOULDBLOCK) => {
-                    wait();
+                    on_wait();
                     flock(&file, FlockOperation::LockExclusive)?;
                 }
                 // Without locks, two processes may download the same file.
                 Err(_) => return Ok(None),
             }
+
             // The previous holder may have deleted the lock file, and then the next process locks a new one.
-            let same = fs::metadata(&path).is_ok_and(|there| {
-                let own = file.metadata();
-                own.is_ok_and(|own| (own.dev(), own.ino()) == (there.dev(), there.ino()))
+            let is_same_file = fs::metadata(&path).is_ok_and(|on_disk| {
+                let locked = file.metadata();
+                locked.is_ok_and(|locked| (locked.dev(), locked.ino()) == (on_disk.dev(), on_disk.ino()))
             });
-            if same {
+            if is_same_file {
                 return Ok(Some(Lock { _file: file, path }));
             }
         }
@@ -137,7 +145,9 @@ impl Drop for Lock {
 pub struct Snapshot {
     /// Folder with the files under their repository paths.
     pub folder: PathBuf,
+    /// The file list that this crate writes.
     list: PathBuf,
+    /// The file list that huggingface_hub writes.
     tree: PathBuf,
 }
 
@@ -148,9 +158,11 @@ impl Snapshot {
         struct Tree {
             files: serde_json::Map<String, serde_json::Value>,
         }
+
         if let Ok(list) = fs::read_to_string(&self.list) {
             return Some(list.lines().map(String::from).collect());
         }
+
         let tree = fs::read_to_string(&self.tree).ok()?;
         let tree: Tree = serde_json::from_str(&tree).ok()?;
         Some(tree.files.into_iter().map(|(name, _)| name).collect())
@@ -170,10 +182,11 @@ pub fn is_inside(file: &str) -> bool {
 }
 
 /// Writes a small file atomically, unless it is unchanged.
-fn put(path: &Path, text: &str) -> io::Result<()> {
-    if fs::read_to_string(path).is_ok_and(|there| there == text) {
+fn write_if_changed(path: &Path, text: &str) -> io::Result<()> {
+    if fs::read_to_string(path).is_ok_and(|on_disk| on_disk == text) {
         return Ok(());
     }
+
     let folder = path.parent().unwrap_or(path);
     fs::create_dir_all(folder)?;
     let file = tempfile::NamedTempFile::new_in(folder)?;

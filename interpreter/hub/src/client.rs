@@ -17,16 +17,16 @@ use super::repo_id::RepoId;
 use super::settings::Settings;
 
 /// Timeout of DNS resolution, and of connecting to one address.
-const CONNECT: Duration = Duration::from_secs(10);
-const REDIRECTS: usize = 10;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_REDIRECTS: usize = 10;
 /// Maximum attempts per request.
-const TRIES: u32 = 4;
+const MAX_TRIES: u32 = 4;
 /// Delay before the first retry; it doubles with each further one.
-const PAUSE: Duration = Duration::from_secs(1);
+const FIRST_PAUSE: Duration = Duration::from_secs(1);
 /// Longest rate-limit delay that is honoured. The hub's window is five minutes.
-const LONGEST: Duration = Duration::from_secs(300);
+const MAX_WAIT: Duration = Duration::from_secs(300);
 /// Maximum number of rate-limit delays per request.
-const WAITS: u32 = 2;
+const MAX_WAITS: u32 = 2;
 
 /// HTTP client for one repository.
 pub struct Client<'s> {
@@ -57,38 +57,40 @@ impl<'s> Client<'s> {
     }
 
     /// Builds a URL under the hub's endpoint.
-    pub fn address(&self, parts: &[&str]) -> Result<Url, HubError> {
+    pub fn url(&self, parts: &[&str]) -> Result<Url, HubError> {
         let endpoint = &self.settings.endpoint;
-        let wrong = || {
-            let what = format!("HF_ENDPOINT is `{endpoint}`, which is not a URL");
-            HubError::permanent(what).help("as in `HF_ENDPOINT=https://huggingface.co`")
+        let invalid_url = || {
+            let message = format!("HF_ENDPOINT is `{endpoint}`, which is not a URL");
+            HubError::permanent(message).help("as in `HF_ENDPOINT=https://huggingface.co`")
         };
+
         let url = Url::parse(endpoint).ok();
         let url = url.filter(|url| matches!(url.scheme(), "http" | "https"));
-        let mut url = url.ok_or_else(wrong)?;
-        url.path_segments_mut().map_err(|()| wrong())?.pop_if_empty().extend(parts);
+        let mut url = url.ok_or_else(invalid_url)?;
+        url.path_segments_mut().map_err(|()| invalid_url())?.pop_if_empty().extend(parts);
         Ok(url)
     }
 
     /// Sends a request, retrying with exponential backoff.
     pub fn send(&self, kind: RequestKind, url: &Url) -> Result<Response, HubError> {
-        let mut pause = PAUSE;
+        let mut pause = FIRST_PAUSE;
         let mut tries = 0;
         let mut waits = 0;
         loop {
             tries += 1;
-            let failure = match self.follow(kind, url) {
-                Ok(answer) => return Ok(answer),
+            let failure = match self.follow_redirects(kind, url) {
+                Ok(response) => return Ok(response),
                 Err(failure) => failure,
             };
-            if !failure.is_retryable || tries == TRIES {
+            if !failure.is_retryable || tries == MAX_TRIES {
                 return Err(failure);
             }
+
             match failure.wait {
                 None => std::thread::sleep(pause),
-                Some(wait) if wait <= LONGEST && waits < WAITS => {
+                Some(wait) if wait <= MAX_WAIT && waits < MAX_WAITS => {
                     waits += 1;
-                    self.observer.message(&format!("{}: waiting", failure.what));
+                    self.observer.message(&format!("{}: waiting", failure.message));
                     std::thread::sleep(wait);
                 }
                 Some(_) => return Err(failure),
@@ -98,35 +100,39 @@ impl<'s> Client<'s> {
     }
 
     /// Sends a request and follows its redirects.
-    fn follow(&self, kind: RequestKind, url: &Url) -> Result<Response, HubError> {
+    fn follow_redirects(&self, kind: RequestKind, url: &Url) -> Result<Response, HubError> {
         let mut url = url.clone();
-        for _ in 0..REDIRECTS {
-            let answer = self.once(kind, &url)?;
+        for _ in 0..MAX_REDIRECTS {
+            let response = self.send_once(kind, &url)?;
             self.has_connected.set(true);
-            let to = answer.header("Location").map(|to| url.join(to));
-            let next = match to.filter(|_| (300..400).contains(&answer.status())) {
+
+            let location = response.header("Location").map(|location| url.join(location));
+            let next = match location.filter(|_| (300..400).contains(&response.status())) {
                 Some(Ok(next)) => next,
-                _ => return Ok(answer),
+                _ => return Ok(response),
             };
+
             // An LFS file's metadata is in the redirect to its storage.
-            let told = answer.header("X-Linked-Etag").is_some() || !self.is_hub(&next);
-            if kind == RequestKind::Head && told {
-                return Ok(answer);
+            let has_metadata = response.header("X-Linked-Etag").is_some() || !self.is_hub(&next);
+            if kind == RequestKind::Head && has_metadata {
+                return Ok(response);
             }
             url = next;
         }
-        let what = format!("{} redirects in a loop", self.settings.endpoint);
-        Err(HubError::permanent(what))
+
+        let message = format!("{} redirects in a loop", self.settings.endpoint);
+        Err(HubError::permanent(message))
     }
 
-    fn once(&self, kind: RequestKind, url: &Url) -> Result<Response, HubError> {
+    fn send_once(&self, kind: RequestKind, url: &Url) -> Result<Response, HubError> {
         let proxy = Proxy::of(url);
-        let (method, limit) = match kind {
+        let (method, timeout) = match kind {
             RequestKind::Head => ("HEAD", self.settings.etag_timeout),
             RequestKind::Text => ("GET", self.settings.etag_timeout),
             RequestKind::From(_) => ("GET", self.settings.download_timeout),
         };
-        let agent = self.agent(proxy.as_ref(), limit)?;
+        let agent = self.agent(proxy.as_ref(), timeout)?;
+
         // A compressed response would hide the file's size.
         let mut request = agent.request_url(method, url).set("Accept-Encoding", "identity");
         if let RequestKind::From(start @ 1..) = kind {
@@ -136,10 +142,11 @@ impl<'s> Client<'s> {
         if let Some(token) = token {
             request = request.set("Authorization", &format!("Bearer {}", token.text.expose()));
         }
+
         request.call().map_err(|error| match error {
-            ureq::Error::Status(_, answer) => {
+            ureq::Error::Status(_, response) => {
                 self.has_connected.set(true);
-                HubError::from_status(&answer, url, self.settings, self.name)
+                HubError::from_status(&response, url, self.settings, self.name)
             }
             ureq::Error::Transport(error) => {
                 let mut failure = HubError::from_transport(&error, url, proxy.as_ref());
@@ -151,28 +158,30 @@ impl<'s> Client<'s> {
 
     /// Whether a URL belongs to the hub, which alone gets the token.
     fn is_hub(&self, url: &Url) -> bool {
-        let is = |hub: &str| Url::parse(hub).is_ok_and(|hub| hub.origin() == url.origin());
-        is(&self.settings.endpoint) || is("https://huggingface.co")
+        let has_origin_of = |hub: &str| Url::parse(hub).is_ok_and(|hub| hub.origin() == url.origin());
+        has_origin_of(&self.settings.endpoint) || has_origin_of("https://huggingface.co")
     }
 
-    fn agent(&self, proxy: Option<&Proxy>, limit: Duration) -> Result<Agent, HubError> {
+    fn agent(&self, proxy: Option<&Proxy>, timeout: Duration) -> Result<Agent, HubError> {
         let mut agents = self.agents.borrow_mut();
-        let key = (proxy.cloned(), limit);
+        let key = (proxy.cloned(), timeout);
         if let Some(agent) = agents.get(&key) {
             return Ok(agent.clone());
         }
+
         let mut builder = AgentBuilder::new()
             .redirects(0)
-            .resolver(addresses)
-            .timeout_connect(CONNECT)
-            .timeout_read(limit)
-            .timeout_write(limit)
+            .resolver(resolve_host)
+            .timeout_connect(CONNECT_TIMEOUT)
+            .timeout_read(timeout)
+            .timeout_write(timeout)
             .user_agent(concat!("rlhf/", env!("CARGO_PKG_VERSION")));
         if let Some(proxy) = proxy {
-            let wrong =
+            let invalid_url =
                 |_| HubError::permanent(format!("{} is not a usable proxy URL", proxy.variable)).help(proxy::EXPECTED);
-            builder = builder.proxy(ureq::Proxy::new(proxy.url()).map_err(wrong)?);
+            builder = builder.proxy(ureq::Proxy::new(proxy.url()).map_err(invalid_url)?);
         }
+
         let agent = builder.build();
         agents.insert(key, agent.clone());
         Ok(agent)
@@ -180,10 +189,10 @@ impl<'s> Client<'s> {
 }
 
 /// Resolves a host name with a timeout, which the system's resolver lacks.
-fn addresses(host: &str) -> io::Result<Vec<SocketAddr>> {
-    let (send, receive) = mpsc::channel();
+fn resolve_host(host: &str) -> io::Result<Vec<SocketAddr>> {
+    let (sender, receiver) = mpsc::channel();
     let name = host.to_string();
-    std::thread::spawn(move || send.send(name.to_socket_addrs().map(Vec::from_iter)));
-    let late = |_| io::Error::new(io::ErrorKind::TimedOut, "the DNS lookup timed out");
-    receive.recv_timeout(CONNECT).map_err(late)?
+    std::thread::spawn(move || sender.send(name.to_socket_addrs().map(Vec::from_iter)));
+    let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "the DNS lookup timed out");
+    receiver.recv_timeout(CONNECT_TIMEOUT).map_err(timed_out)?
 }

@@ -22,32 +22,35 @@ pub fn dataset(data: &Data, folder: &Path, observer: &dyn Observer) -> Result<Pa
     if let Some(directory) = files::find(folder, &data.path) {
         return Ok(directory);
     }
-    let Some(name) = name(data) else {
+    let Some(name) = repo_id(data) else {
         // Reading the path reports what is wrong with it.
         return rlhf_data::data_files(data, folder).map(|_| PathBuf::from(&data.path));
     };
+
     let settings = Settings::of_environment();
-    let there = cached_snapshot(&settings, &name);
-    let usable = there.as_ref().filter(|there| has_split(there, data, folder));
+    let snapshot = cached_snapshot(&settings, &name);
+    let usable = snapshot.as_ref().filter(|snapshot| has_split(snapshot, data, folder));
     // Without the file list, the split may have files that are not cached.
-    if let Some(there) = usable.filter(|there| there.files().is_some()) {
-        return Ok(there.folder.clone());
+    if let Some(snapshot) = usable.filter(|snapshot| snapshot.files().is_some()) {
+        return Ok(snapshot.folder.clone());
     }
+
     let fail = |failure| download_error(data, &settings, failure);
     let remote = match (Remote::open(&settings, &name, observer), usable) {
         (Ok(remote), _) => remote,
-        (Err(failure), Some(there)) => {
+        (Err(failure), Some(snapshot)) => {
             remote::report_fallback(&failure, &settings, &name, observer);
-            return Ok(there.folder.clone());
+            return Ok(snapshot.folder.clone());
         }
         (Err(failure), None) => {
             // A missing split can be reported from the cached file list.
-            if let Some(split) = there.and_then(|there| cached_split(&there, data)) {
+            if let Some(split) = snapshot.and_then(|snapshot| cached_split(&snapshot, data)) {
                 split?;
             }
             return Err(fail(failure));
         }
     };
+
     let cards = dataset_files::CARDS.into_iter();
     let cards = cards.filter(|card| remote.files.iter().any(|file| file == card));
     let cards = cards.map(|card| remote.text(card).map(|text| (card, text)));
@@ -56,56 +59,57 @@ pub fn dataset(data: &Data, folder: &Path, observer: &dyn Observer) -> Result<Pa
         let card = cards.iter().find(|(card, _)| *card == name);
         card.map(|(_, text)| text.clone())
     };
+
     let files = dataset_files::select(data, &remote.files, &text)?;
     let files: Vec<&str> = files.iter().map(String::as_str).collect();
     remote.download(&files).map_err(fail)?;
-    remote.keep().map_err(fail)
+    remote.finish().map_err(fail)
 }
 
 /// Returns the directory of an `hf` dataset that is on this machine already; from the cache only if the split is complete.
 pub fn local_dataset(data: &Data, folder: &Path) -> Option<PathBuf> {
     files::find(folder, &data.path).or_else(|| {
-        let there = cached_snapshot(&Settings::of_environment(), &name(data)?)?;
-        has_split(&there, data, folder).then_some(there.folder)
+        let snapshot = cached_snapshot(&Settings::of_environment(), &repo_id(data)?)?;
+        has_split(&snapshot, data, folder).then_some(snapshot.folder)
     })
 }
 
-fn name(data: &Data) -> Option<RepoId> {
+fn repo_id(data: &Data) -> Option<RepoId> {
     RepoId::parse(&data.path, RepoKind::Dataset).filter(|_| !is_path(&data.path))
 }
 
 /// Selects the split's files from the cached file list and dataset cards; `None` if those are not cached.
-fn cached_split(there: &Snapshot, data: &Data) -> Option<rlhf_base::Result<Vec<String>>> {
-    let files = there.files()?;
+fn cached_split(snapshot: &Snapshot, data: &Data) -> Option<rlhf_base::Result<Vec<String>>> {
+    let files = snapshot.files()?;
     let mut cards = dataset_files::CARDS.into_iter();
-    let is_there = |card: &str| there.has(card) || !files.iter().any(|file| file == card);
-    let text = |card: &str| rlhf_data::card(&there.folder, card);
-    cards.all(is_there).then(|| dataset_files::select(data, &files, &text))
+    let is_cached = |card: &str| snapshot.has(card) || !files.iter().any(|file| file == card);
+    let text = |card: &str| rlhf_data::card(&snapshot.folder, card);
+    cards.all(is_cached).then(|| dataset_files::select(data, &files, &text))
 }
 
 /// Whether all files of the split are cached. Without a file list, the cached files are taken as complete.
-fn has_split(there: &Snapshot, data: &Data, folder: &Path) -> bool {
-    match there.files() {
+fn has_split(snapshot: &Snapshot, data: &Data, folder: &Path) -> bool {
+    match snapshot.files() {
         Some(_) => {
-            let split = cached_split(there, data).and_then(Result::ok);
-            split.is_some_and(|split| split.iter().all(|file| there.has(file)))
+            let split = cached_split(snapshot, data).and_then(Result::ok);
+            split.is_some_and(|split| split.iter().all(|file| snapshot.has(file)))
         }
         None => {
-            let path = there.folder.display().to_string();
-            let here = Data { path, ..data.clone() };
-            rlhf_data::data_files(&here, folder).is_ok()
+            let path = snapshot.folder.display().to_string();
+            let cached_data = Data { path, ..data.clone() };
+            rlhf_data::data_files(&cached_data, folder).is_ok()
         }
     }
 }
 
 fn download_error(data: &Data, settings: &Settings, failure: HubError) -> Box<Diagnostic> {
-    let place = match &settings.cache {
+    let cache_note = match &settings.cache {
         Some(root) => format!("not in the cache ({})", root.display()),
         None => "no cache directory".into(),
     };
-    let message = format!("`{}` is not on this machine and cannot be downloaded: {}", data.path, failure.what);
+    let message = format!("`{}` is not on this machine and cannot be downloaded: {}", data.path, failure.message);
     let help = failure.help.unwrap_or_else(|| {
-        format!("`hf` also reads a local directory; or set HF_ENDPOINT to a reachable mirror; {place}")
+        format!("`hf` also reads a local directory; or set HF_ENDPOINT to a reachable mirror; {cache_note}")
     });
     Box::new(Diagnostic::error(Code::UnreadableData, data.path_span, message).help(help))
 }

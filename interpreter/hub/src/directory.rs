@@ -36,6 +36,7 @@ pub fn missing(dir: &Path, parts: Parts) -> Vec<String> {
     if !dir.join(files::CONFIG).is_file() {
         missing.push(files::CONFIG.to_string());
     }
+
     let index = dir.join(files::INDEX);
     // A rank prefers the single file if there is an index too.
     if parts == Parts::All && !dir.join(files::WEIGHTS).is_file() {
@@ -43,8 +44,9 @@ pub fn missing(dir: &Path, parts: Parts) -> Vec<String> {
         if shards.is_empty() {
             missing.push(WEIGHTS.to_string());
         }
-        missing.extend(shards.into_iter().filter(|s| !dir.join(s).is_file()));
+        missing.extend(shards.into_iter().filter(|shard| !dir.join(shard).is_file()));
     }
+
     if parts != Parts::Config && !dir.join("tokenizer.json").is_file() {
         missing.push("tokenizer.json".to_string());
     }
@@ -56,42 +58,45 @@ pub fn advice(dir: &Path) -> String {
     if !dir.is_dir() {
         return "a checkpoint is a directory, not a file".into();
     }
+
     // A run directory has its models in subfolders.
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    let mut inside: Vec<_> = entries.map(|e| e.path()).collect();
-    inside.sort();
-    if let Some(model) = inside.iter().find(|d| missing(d, Parts::All).is_empty()) {
+    let mut children: Vec<_> = entries.map(|entry| entry.path()).collect();
+    children.sort();
+    if let Some(model) = children.iter().find(|child| missing(child, Parts::All).is_empty()) {
         return format!("there is one inside: `{}`", model.display());
     }
-    let names = inside.iter().filter_map(|path| path.file_name());
+
+    let names = children.iter().filter_map(|path| path.file_name());
     let names: Vec<String> = names.map(|name| name.to_string_lossy().into()).collect();
     let lacks_weights = missing(dir, Parts::All).len() > missing(dir, Parts::Shape).len();
-    if lacks_weights && names.iter().any(|n| n.ends_with(".safetensors")) {
+    if lacks_weights && names.iter().any(|name| name.ends_with(".safetensors")) {
         return "the weights are one file `model.safetensors`, or the shards that \
                 `model.safetensors.index.json` names"
             .into();
     }
-    other(&names, "dir")
+    conversion_advice(&names, "dir")
 }
 
-/// Returns the help line for a model in an unsupported format; `from` is its location as a Python expression.
-pub fn other(names: &[String], from: &str) -> String {
+/// Returns the help line for a model in an unsupported format; `location` is a Python expression for its path or id.
+pub fn conversion_advice(names: &[String], location: &str) -> String {
     let has = |ending: &str| names.iter().any(|name| name.ends_with(ending));
-    let weights = has(".safetensors");
-    if !weights && (has(".bin") || has(".pt") || has(".pth")) {
+    let has_safetensors = has(".safetensors");
+
+    if !has_safetensors && (has(".bin") || has(".pt") || has(".pth")) {
         return format!(
             "weights are read as safetensors; convert with \
-             `AutoModelForCausalLM.from_pretrained({from}).save_pretrained(\"mine\")`"
+             `AutoModelForCausalLM.from_pretrained({location}).save_pretrained(\"mine\")`"
         );
     }
-    if !weights && has(".gguf") {
+    if !has_safetensors && has(".gguf") {
         return "GGUF files are not supported; a checkpoint has config.json, model.safetensors and tokenizer.json"
             .into();
     }
     if !has("tokenizer.json") && (has("tokenizer.model") || has("vocab.json")) {
         return format!(
             "a tokenizer is read as tokenizer.json; convert with \
-             `AutoTokenizer.from_pretrained({from}).save_pretrained(\"mine\")`"
+             `AutoTokenizer.from_pretrained({location}).save_pretrained(\"mine\")`"
         );
     }
     "a checkpoint directory has config.json, model.safetensors and tokenizer.json".into()
@@ -109,23 +114,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn weights_are_found_by_the_names_that_a_rank_reads() {
+    fn missing_accepts_a_single_weight_file_or_all_shards() {
         let folder = tempfile::tempdir().expect("a temporary directory");
         let dir = folder.path();
         let write = |name: &str, text: &str| {
             std::fs::write(dir.join(name), text).expect("a small file");
         };
+
         write("config.json", "{}");
         write("tokenizer.json", "{}");
         write("a.safetensors", "");
         assert_eq!(missing(dir, Parts::All), [WEIGHTS]);
         assert!(missing(dir, Parts::Shape).is_empty());
         assert!(advice(dir).contains("`model.safetensors`"));
+
         let index = r#"{"weight_map": {"x": "a.safetensors", "y": "b.safetensors"}}"#;
         write("model.safetensors.index.json", index);
         assert_eq!(missing(dir, Parts::All), ["b.safetensors"]);
         write("b.safetensors", "");
         assert!(missing(dir, Parts::All).is_empty());
+
         write("model.safetensors.index.json", "{}");
         assert_eq!(missing(dir, Parts::All), [WEIGHTS]);
         write("model.safetensors", "");

@@ -11,12 +11,12 @@ use url::Url;
 use super::repo_id::RepoId;
 use super::settings::Settings;
 
-const KEPT: &str = "the partial download is kept; rerun the command later to resume it";
+const RESUME_HELP: &str = "the partial download is kept; rerun the command later to resume it";
 
 /// A failed request or cache write.
 #[derive(Debug)]
 pub struct HubError {
-    pub what: String,
+    pub message: String,
     pub help: Option<String>,
     /// Whether a retry may succeed.
     pub is_retryable: bool,
@@ -28,13 +28,13 @@ pub struct HubError {
 
 impl HubError {
     /// Makes an error that is not retried.
-    pub fn permanent(what: impl Into<String>) -> HubError {
-        HubError { what: what.into(), help: None, is_retryable: false, wait: None, lacks_files: false }
+    pub fn permanent(message: impl Into<String>) -> HubError {
+        HubError { message: message.into(), help: None, is_retryable: false, wait: None, lacks_files: false }
     }
 
     /// Makes an error that is retried.
-    pub fn transient(what: impl Into<String>) -> HubError {
-        HubError { is_retryable: true, ..HubError::permanent(what) }
+    pub fn transient(message: impl Into<String>) -> HubError {
+        HubError { is_retryable: true, ..HubError::permanent(message) }
     }
 
     pub fn help(self, help: impl Into<String>) -> HubError {
@@ -43,15 +43,20 @@ impl HubError {
     }
 
     /// Converts an HTTP error status. The error codes are those of huggingface_hub's `hf_raise_for_status`.
-    pub fn from_status(answer: &Response, url: &Url, settings: &Settings, name: &RepoId) -> HubError {
-        let status = answer.status();
+    pub fn from_status(response: &Response, url: &Url, settings: &Settings, name: &RepoId) -> HubError {
+        let status = response.status();
         let mut url = url.clone();
         url.set_query(None);
-        let header = |name: &str| answer.header(name).map(plain).unwrap_or_default();
-        let (code, text) = (header("X-Error-Code"), header("X-Error-Message"));
-        let (endpoint, token) = (&settings.endpoint, &settings.token);
-        let (noun, page) = (name.noun(), format!("{endpoint}/{}", name.page()));
+        let header = |name: &str| response.header(name).map(short_line).unwrap_or_default();
+        let code = header("X-Error-Code");
+        let text = header("X-Error-Message");
+
+        let endpoint = &settings.endpoint;
+        let token = &settings.token;
+        let noun = name.noun();
+        let page = format!("{endpoint}/{}", name.page());
         let log_in = "log in with `hf auth login`, or set HF_TOKEN";
+
         let code = match (&*code, status) {
             ("", 404) if name.revision != "main" => "RevisionNotFound",
             (code, _) => code,
@@ -59,13 +64,13 @@ impl HubError {
         match (code, status) {
             ("GatedRepo", _) => {
                 let text = if text.is_empty() { "only approved accounts can download it".to_string() } else { text };
-                let how = match token {
+                let help = match token {
                     None => format!("ask for access at {page}, then {log_in}"),
                     Some(token) => {
                         format!("ask for access at {page} with the account whose token is in {}", token.source)
                     }
                 };
-                HubError::permanent(format!("this {noun} is gated: {text}")).help(how)
+                HubError::permanent(format!("this {noun} is gated: {text}")).help(help)
             }
             ("RevisionNotFound", _) => {
                 HubError::permanent(format!("{endpoint} has no revision `{}` of it", name.revision))
@@ -88,23 +93,23 @@ impl HubError {
                 HubError::permanent(format!("{endpoint} has no such {public}{noun}")).help(help)
             }
             (_, 429) => {
-                let wait = pause(&header("RateLimit"), &header("Retry-After"));
-                let until = wait.map(|wait| format!(" and asks to wait {} s", wait.as_secs()));
-                let until = until.unwrap_or_default();
-                let what = format!("{endpoint} is rate-limiting this machine{until}");
-                let more = match token {
+                let wait = retry_delay(&header("RateLimit"), &header("Retry-After"));
+                let delay = wait.map(|wait| format!(" and asks to wait {} s", wait.as_secs()));
+                let delay = delay.unwrap_or_default();
+                let message = format!("{endpoint} is rate-limiting this machine{delay}");
+                let login_advice = match token {
                     None => format!("the limit is higher if you {log_in}; "),
                     Some(_) => String::new(),
                 };
-                let help = format!("{more}{KEPT}");
-                HubError { wait, ..HubError::transient(what).help(help) }
+                let help = format!("{login_advice}{RESUME_HELP}");
+                HubError { wait, ..HubError::transient(message).help(help) }
             }
             _ => {
                 let text = if text.is_empty() { String::new() } else { format!(": {text}") };
-                let what = format!("{url} answered with status {status}{text}");
+                let message = format!("{url} answered with status {status}{text}");
                 match status {
-                    408 | 500.. => HubError::transient(what).help(KEPT),
-                    _ => HubError::permanent(what),
+                    408 | 500.. => HubError::transient(message).help(RESUME_HELP),
+                    _ => HubError::permanent(message),
                 }
             }
         }
@@ -119,16 +124,18 @@ impl HubError {
         };
         let text = error.to_string();
         let reason = text.strip_prefix(&format!("{url}: ")).unwrap_or(&text);
+
         if let Some((_, why)) = text.split_once("invalid peer certificate: ") {
             let about_time = ["verification time", "Expired", "NotValidYet"];
             let help = if about_time.iter().any(|words| why.contains(words)) {
                 "is the clock of this machine right?".into()
             } else {
-                trust()
+                certificate_help()
             };
-            let what = format!("this machine does not trust the certificate of {host} ({why})");
-            return HubError::permanent(what).help(help);
+            let message = format!("this machine does not trust the certificate of {host} ({why})");
+            return HubError::permanent(message).help(help);
         }
+
         let through = proxy.map(|proxy| format!(" through the proxy {} of {}", proxy.host(), proxy.variable));
         let through = through.unwrap_or_default();
         let failure = HubError::transient(format!("{host} cannot be reached{through} ({reason})"));
@@ -143,23 +150,23 @@ impl HubError {
 
     /// Converts an I/O error in the cache.
     pub fn disk(path: &Path, error: &io::Error) -> HubError {
-        let elsewhere = "set HF_HOME to move the cache";
+        let move_cache = "set HF_HOME to move the cache";
         let place = path.display();
         match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
                 HubError::permanent(format!("there is no space left for {place}")).help(format!(
-                    "the partial download is kept; free some space and rerun the command to resume it; {elsewhere}"
+                    "the partial download is kept; free some space and rerun the command to resume it; {move_cache}"
                 ))
             }
-            _ => HubError::permanent(format!("{place} cannot be written: {error}")).help(elsewhere),
+            _ => HubError::permanent(format!("{place} cannot be written: {error}")).help(move_cache),
         }
     }
 }
 
 /// Returns the help line for an untrusted certificate.
-fn trust() -> String {
-    let set = std::env::var_os("SSL_CERT_FILE").filter(|file| !Path::new(file).is_file());
-    match set {
+fn certificate_help() -> String {
+    let missing_file = std::env::var_os("SSL_CERT_FILE").filter(|file| !Path::new(file).is_file());
+    match missing_file {
         Some(file) => format!(
             "SSL_CERT_FILE names `{}`, which is not a file; unset it to use the system's certificates (the package \
              `ca-certificates`)",
@@ -173,19 +180,19 @@ fn trust() -> String {
 
 /// Parses the rate limit's delay. `"api";r=0;t=55` means no request is left for 55 seconds, or a fraction more; mirrors send
 /// Retry-After.
-fn pause(limit: &str, after: &str) -> Option<Duration> {
+fn retry_delay(rate_limit: &str, retry_after: &str) -> Option<Duration> {
     let part = |name: &str| {
-        let mut parts = limit.split(';').map(str::trim);
+        let mut parts = rate_limit.split(';').map(str::trim);
         parts.find_map(|part| part.strip_prefix(name)?.parse::<u64>().ok())
     };
     let reset = part("t=").filter(|_| part("r=") == Some(0));
     let seconds = reset.map(|reset| reset + 1);
-    let seconds = seconds.or_else(|| after.trim().parse().ok());
+    let seconds = seconds.or_else(|| retry_after.trim().parse().ok());
     seconds.map(Duration::from_secs)
 }
 
 /// Reduces a server's message to one short line.
-fn plain(text: &str) -> String {
+fn short_line(text: &str) -> String {
     text.chars().filter(|c| !c.is_control()).take(400).collect()
 }
 
@@ -194,8 +201,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_hub_says_how_long_to_wait() {
-        let seconds = |limit, after| pause(limit, after).map(|pause| pause.as_secs());
+    fn retry_delay_reads_rate_limit_and_retry_after() {
+        let seconds = |rate_limit, retry_after| retry_delay(rate_limit, retry_after).map(|delay| delay.as_secs());
         assert_eq!(seconds("\"api\";r=0;t=55", ""), Some(56));
         assert_eq!(seconds("\"api\";r=7;t=55", ""), None);
         assert_eq!(seconds("", "3"), Some(3));

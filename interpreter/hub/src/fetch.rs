@@ -29,33 +29,36 @@ pub enum Weights {
 pub fn resolve(
     settings: &Settings,
     name: &RepoId,
-    (parts, weights): (Parts, Weights),
+    parts: Parts,
+    weights: Weights,
     observer: &dyn Observer,
 ) -> Result<PathBuf, HubError> {
-    let there = cached_snapshot(settings, name);
-    let has_parts = |there: &Snapshot| directory::missing(&there.folder, parts).is_empty();
-    let is_done = |there: &&Snapshot| {
-        let is_listed = || there.files().is_some_and(|f| lacking(&f, parts).is_none());
-        is_refused(&there.folder) || is_whole(there) && (has_parts(there) || weights == Weights::Skip && is_listed())
+    let snapshot = cached_snapshot(settings, name);
+    let has_parts = |snapshot: &Snapshot| directory::missing(&snapshot.folder, parts).is_empty();
+    let is_sufficient = |snapshot: &&Snapshot| {
+        let hub_has_parts = || snapshot.files().is_some_and(|listed| first_missing(&listed, parts).is_none());
+        is_refused(&snapshot.folder)
+            || has_text_files(snapshot) && (has_parts(snapshot) || weights == Weights::Skip && hub_has_parts())
     };
-    if let Some(there) = there.as_ref().filter(is_done) {
-        return Ok(there.folder.clone());
+    if let Some(snapshot) = snapshot.as_ref().filter(is_sufficient) {
+        return Ok(snapshot.folder.clone());
     }
-    match (Remote::open(settings, name, observer), there.filter(has_parts)) {
+
+    match (Remote::open(settings, name, observer), snapshot.filter(has_parts)) {
         (Ok(remote), _) => fetch(remote, &name.id, parts, weights),
         // The cached files suffice. The fallback is reported later, when the weights are requested.
-        (Err(_), Some(there)) if weights == Weights::Skip => Ok(there.folder),
-        (Err(failure), Some(there)) => {
+        (Err(_), Some(snapshot)) if weights == Weights::Skip => Ok(snapshot.folder),
+        (Err(failure), Some(snapshot)) => {
             remote::report_fallback(&failure, settings, name, observer);
-            Ok(there.folder)
+            Ok(snapshot.folder)
         }
         (Err(failure), None) => Err(failure),
     }
 }
 
 /// Returns the first required file that a repository's list lacks.
-fn lacking(files: &[String], parts: Parts) -> Option<&'static str> {
-    let has = |file: &str| files.iter().any(|f| f == file);
+fn first_missing(files: &[String], parts: Parts) -> Option<&'static str> {
+    let has = |file: &str| files.iter().any(|listed| listed == file);
     match parts {
         _ if !has(CONFIG) => Some(CONFIG),
         Parts::All | Parts::Shape if !has("tokenizer.json") => Some("tokenizer.json"),
@@ -65,13 +68,13 @@ fn lacking(files: &[String], parts: Parts) -> Option<&'static str> {
 }
 
 /// Whether all configuration and tokenizer files are cached: the chat template or the end-of-turn token may be in any of them.
-fn is_whole(there: &Snapshot) -> bool {
-    let files = there.files();
-    files.is_some_and(|files| texts(&files).iter().all(|file| there.has(file)))
+fn has_text_files(snapshot: &Snapshot) -> bool {
+    let files = snapshot.files();
+    files.is_some_and(|files| text_files(&files).iter().all(|file| snapshot.has(file)))
 }
 
 /// Selects a repository's configuration and tokenizer files. Saved checkpoints carry them too, for other tools.
-fn texts(files: &[String]) -> Vec<&str> {
+fn text_files(files: &[String]) -> Vec<&str> {
     let is_known = |file: &str| file == CONFIG || untouched().any(|known| known == file);
     let files = files.iter().map(String::as_str);
     files.filter(|file| is_known(file) || file.starts_with(TEMPLATES)).collect()
@@ -79,44 +82,48 @@ fn texts(files: &[String]) -> Vec<&str> {
 
 /// Downloads a checkpoint's missing files, and returns its directory.
 fn fetch(remote: Remote, id: &str, parts: Parts, weights: Weights) -> Result<PathBuf, HubError> {
-    let has = |file: &str| remote.files.iter().any(|f| f == file);
-    let lacks = |what: &str| HubError {
+    let has = |file: &str| remote.files.iter().any(|listed| listed == file);
+    let missing_file = |what: &str| HubError {
         lacks_files: true,
-        ..HubError::permanent(format!("the hub has no {what} for it")).help(other(id, &remote.files))
+        ..HubError::permanent(format!("the hub has no {what} for it")).help(conversion_advice(id, &remote.files))
     };
+
+    // The configuration comes first, so that nothing more of an unsupported model is downloaded.
     if has(CONFIG) {
         remote.text(CONFIG)?;
         if is_refused(&remote.snapshot.folder) {
-            return remote.keep();
+            return remote.finish();
         }
     }
-    if let Some(file) = lacking(&remote.files, parts) {
-        return Err(lacks(file));
+    if let Some(file) = first_missing(&remote.files, parts) {
+        return Err(missing_file(file));
     }
+
     let wants_weights = parts == Parts::All && weights == Weights::Fetch;
     let shards =
         if wants_weights && !has(WEIGHTS) { directory::shards(&remote.text(INDEX)?) } else { Default::default() };
-    let mut files = texts(&remote.files);
+    let mut files = text_files(&remote.files);
     if wants_weights {
         match has(WEIGHTS) {
             true => files.push(WEIGHTS),
-            false if shards.is_empty() => return Err(lacks(WEIGHTS)),
+            false if shards.is_empty() => return Err(missing_file(WEIGHTS)),
             false => files.extend(shards.iter().map(String::as_str)),
         }
     }
     if let Some(shard) = files.iter().find(|file| !has(file)) {
-        return Err(lacks(shard));
+        return Err(missing_file(shard));
     }
+
     remote.download(&files)?;
-    remote.keep()
+    remote.finish()
 }
 
 /// Returns the help line for a repository in an unsupported format.
-fn other(id: &str, files: &[String]) -> String {
+fn conversion_advice(id: &str, files: &[String]) -> String {
     if files.iter().any(|file| file == ADAPTER_CONFIG) {
         format!("it is an adapter: `hf download {id} --local-dir mine`, then use `mine` as the checkpoint")
     } else {
-        directory::other(files, &format!("\"{id}\""))
+        directory::conversion_advice(files, &format!("\"{id}\""))
     }
 }
 
@@ -125,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_no_run_reads_is_not_fetched() {
+    fn text_files_selects_only_configuration_and_tokenizer() {
         let files = [
             "README.md",
             "additional_chat_templates/tools.jinja",
@@ -139,7 +146,7 @@ mod tests {
         ]
         .map(String::from);
         assert_eq!(
-            texts(&files),
+            text_files(&files),
             ["additional_chat_templates/tools.jinja", "chat_template.json", "config.json", "tokenizer.model"]
         );
     }

@@ -52,7 +52,7 @@ pub fn resolve(
             return resolve_base(&path, span, folder, parts, observer);
         }
         Some(path) => path,
-        None => from_hub(checkpoint, span, (parts, Weights::Fetch), observer).map_err(|e| e.diagnostic)?,
+        None => from_hub(checkpoint, span, parts, Weights::Fetch, observer).map_err(|e| e.diagnostic)?,
     };
     match unloadable::refusal(checkpoint, &directory, span) {
         Some(refusal) => Err(Box::new(refusal)),
@@ -71,39 +71,47 @@ fn is_id(checkpoint: &str, folder: &Path) -> bool {
 fn from_hub(
     checkpoint: &str,
     span: Span,
-    (parts, weights): (Parts, Weights),
+    parts: Parts,
+    weights: Weights,
     observer: &dyn Observer,
 ) -> Result<PathBuf, Unavailable> {
     let name = RepoId::parse(checkpoint, RepoKind::Model).ok_or_else(|| {
         let help = "a Hugging Face id is `organisation/model`; a directory is given as \
                     `base=path/to/directory`";
         let why = format!("`{checkpoint}` is neither a directory nor a Hugging Face id");
-        Unavailable { diagnostic: wrong(span, why.clone(), help.into()), lacks_files: false, why }
+        Unavailable { diagnostic: error_at(span, why.clone(), help.into()), lacks_files: false, why }
     })?;
+
     let settings = Settings::of_environment();
-    let failure = match fetch::resolve(&settings, &name, (parts, weights), observer) {
+    let failure = match fetch::resolve(&settings, &name, parts, weights, observer) {
         Ok(directory) => return Ok(directory),
         Err(failure) => failure,
     };
-    let cached = match (&settings.cache, cached_snapshot(&settings, &name)) {
+
+    let cache_note = match (&settings.cache, cached_snapshot(&settings, &name)) {
         (None, _) => "no cache directory".to_string(),
         (Some(root), None) => format!("not in the cache ({})", root.display()),
-        (Some(root), Some(there)) => {
-            let missing = list(&directory::missing(&there.folder, parts));
+        (Some(root), Some(snapshot)) => {
+            let missing = describe_missing(&directory::missing(&snapshot.folder, parts));
             format!("in the cache ({}) there is {missing}", root.display())
         }
     };
     let mut help = failure.help.unwrap_or_else(|| {
         format!(
             "give a local directory instead, such as `base=path/to/directory`, or set HF_ENDPOINT to a reachable mirror; \
-             {cached}"
+             {cache_note}"
         )
     });
-    if let Some(path) = rebuilt().filter(|_| checkpoint == DEFAULT_MODEL) {
+    if let Some(path) = legacy_default_model().filter(|_| checkpoint == DEFAULT_MODEL) {
         help += &format!("; an earlier set-up made one like it: `base={}`", path.display());
     }
-    let message = format!("`{checkpoint}` is not on this machine and cannot be downloaded: {}", failure.what);
-    Err(Unavailable { diagnostic: wrong(span, message, help), lacks_files: failure.lacks_files, why: failure.what })
+
+    let message = format!("`{checkpoint}` is not on this machine and cannot be downloaded: {}", failure.message);
+    Err(Unavailable {
+        diagnostic: error_at(span, message, help),
+        lacks_files: failure.lacks_files,
+        why: failure.message,
+    })
 }
 
 /// Returns a repository's cached snapshot.
@@ -112,7 +120,7 @@ fn cached_snapshot(settings: &Settings, name: &RepoId) -> Option<Snapshot> {
 }
 
 /// Finds the model with rounded weights that earlier versions put into a checkout.
-fn rebuilt() -> Option<PathBuf> {
+fn legacy_default_model() -> Option<PathBuf> {
     let root = PathBuf::from(std::env::var_os("RLHF_ROOT")?);
     let path = root.join(".cache/models/SmolLM2-135M-Instruct");
     has_parts(&path, Parts::All).then_some(path)
@@ -138,18 +146,19 @@ pub fn local_path(
         if missing.is_empty() {
             return Ok(Some(path));
         }
-        let missing = list(&missing);
+        let missing = describe_missing(&missing);
         let message = format!("`{checkpoint}` is not a complete checkpoint: {missing}");
-        return Err(wrong(span, message, directory::advice(&path)));
+        return Err(error_at(span, message, directory::advice(&path)));
     }
     if !is_path(checkpoint) {
         return Ok(None);
     }
-    let near = files::nearest(&files::within(folder, checkpoint));
-    let near = near.or_else(|| files::nearest(Path::new(checkpoint)));
+
+    let similar = files::nearest(&files::within(folder, checkpoint));
+    let similar = similar.or_else(|| files::nearest(Path::new(checkpoint)));
     let run = checkpoint.strip_prefix("runs/").and_then(|r| r.split('/').next());
-    let help = match (near, run) {
-        (Some(near), _) => format!("a similar name exists: `{}`", near.display()),
+    let help = match (similar, run) {
+        (Some(similar), _) => format!("a similar name exists: `{}`", similar.display()),
         (None, Some(run)) => {
             format!("an earlier run must create it: `rlhf run PROGRAM --out runs/{run}`")
         }
@@ -157,10 +166,10 @@ pub fn local_path(
                          tokenizer.json, or a Hugging Face id"
             .into(),
     };
-    Err(wrong(span, format!("no directory `{checkpoint}`"), help))
+    Err(error_at(span, format!("no directory `{checkpoint}`"), help))
 }
 
-fn wrong(span: Span, message: String, help: String) -> Box<Diagnostic> {
+fn error_at(span: Span, message: String, help: String) -> Box<Diagnostic> {
     Box::new(Diagnostic::error(NO_CODE, span, message).help(help))
 }
 
@@ -181,10 +190,11 @@ fn resolve_base(
     let unusable = |why: Error| {
         let shown = path.display();
         let message = format!("the adapter `{shown}` cannot be used: {}", why.message);
-        let mut d = Diagnostic::error(NO_CODE, span, message);
-        d.help = why.help;
-        Box::new(d)
+        let mut diagnostic = Diagnostic::error(NO_CODE, span, message);
+        diagnostic.help = why.help;
+        Box::new(diagnostic)
     };
+
     let base = adapter::base(path).map_err(unusable)?;
     if adapter(&base, folder).is_some() {
         let error = Error::new(format!("`{base}` is an adapter as well"));
@@ -193,6 +203,7 @@ fn resolve_base(
     resolve(&base, span, folder, parts, observer)
 }
 
+/// Whether a name is written like a path rather than a hub id. The path need not exist.
 fn is_path(checkpoint: &str) -> bool {
     // A revision, as in `org/set@refs/convert/parquet`, may have slashes of its own.
     let checkpoint = checkpoint.split('@').next().unwrap_or(checkpoint);
@@ -207,7 +218,7 @@ fn is_path(checkpoint: &str) -> bool {
             .is_some_and(|(first, _)| Path::new(first).is_dir())
 }
 
-fn list(missing: &[String]) -> String {
+fn describe_missing(missing: &[String]) -> String {
     format!("no {}", missing.join(", no "))
 }
 
@@ -216,7 +227,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_are_told_from_hub_ids() {
+    fn is_path_tells_paths_from_hub_ids() {
         for path in ["./x", "/x", "~/x", "a/b/c", "models/", "runs/mine"] {
             assert!(is_path(path), "{path}");
         }
@@ -225,10 +236,11 @@ mod tests {
     }
 
     #[test]
-    fn an_incomplete_directory_says_what_is_missing() {
+    fn resolve_names_the_missing_files_of_a_directory() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         std::fs::write(dir.path().join("config.json"), "{}").expect("a small file");
         let name = dir.path().display().to_string();
+
         let error = resolve(&name, Span::default(), Path::new("."), Parts::All, &());
         let message = error.expect_err("the directory has no weights").message;
         assert!(

@@ -10,12 +10,12 @@ use super::{adapter, cached_snapshot, is_path};
 
 /// Finds the folder of a checkpoint whose tokenizer is local; its weights may be missing.
 pub fn local_tokenizer(checkpoint: &str, folder: &Path) -> Option<PathBuf> {
-    with(checkpoint, folder, "tokenizer.json")
+    folder_with_file(checkpoint, folder, "tokenizer.json")
 }
 
 /// Finds the folder of a checkpoint whose configuration is local, which gives its size.
 pub fn local_config(checkpoint: &str, folder: &Path) -> Option<PathBuf> {
-    with(checkpoint, folder, "config.json")
+    folder_with_file(checkpoint, folder, "config.json")
 }
 
 /// The name under which another program loads a checkpoint, or an adapter's base: an absolute path, or a hub id.
@@ -26,16 +26,19 @@ pub fn portable_name(checkpoint: &str, folder: &Path) -> String {
     path.map_or(name.into(), |path| path.display().to_string())
 }
 
-fn with(checkpoint: &str, folder: &Path, file: &str) -> Option<PathBuf> {
-    let found = files::find(folder, checkpoint).or_else(|| {
+fn folder_with_file(checkpoint: &str, folder: &Path, file: &str) -> Option<PathBuf> {
+    let directory = files::find(folder, checkpoint).or_else(|| {
         let name = RepoId::parse(checkpoint, RepoKind::Model).filter(|_| !is_path(checkpoint))?;
         Some(cached_snapshot(&Settings::of_environment(), &name)?.folder)
     })?;
-    if found.join(file).is_file() {
-        return Some(found);
+    if directory.join(file).is_file() {
+        return Some(directory);
     }
-    // Files that an adapter lacks are in its base model.
-    let base = adapter::is_adapter(&found).then(|| adapter::base(&found).ok())??;
-    let is_whole = adapter(&base, folder).is_none();
-    is_whole.then(|| with(&base, folder, file))?
+
+    // Files that an adapter lacks are in its base model, which must not be another adapter.
+    if !adapter::is_adapter(&directory) {
+        return None;
+    }
+    let base = adapter::base(&directory).ok().filter(|base| adapter(base, folder).is_none())?;
+    folder_with_file(&base, folder, file)
 }

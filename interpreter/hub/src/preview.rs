@@ -34,25 +34,26 @@ pub struct Unavailable {
 impl HubModel {
     /// Lists the distinct hub models of a program.
     pub fn all(graph: &Graph, folder: &Path) -> Vec<HubModel> {
-        let mut found: Vec<HubModel> = vec![];
+        let mut models: Vec<HubModel> = vec![];
         for model in &graph.models {
             let Some((checkpoint, span)) = model.kind.checkpoint_at() else {
                 continue;
             };
             let base = adapter(checkpoint, folder).and_then(|dir| adapter::base(&dir).ok());
             let id = base.unwrap_or_else(|| checkpoint.into());
+
             let parts = Parts::of(model);
-            match found.iter_mut().find(|known| known.id == id) {
+            match models.iter_mut().find(|known| known.id == id) {
                 Some(known) if parts == Parts::All => known.parts = parts,
-                None if is_id(&id, folder) => found.push(HubModel { id, span, parts }),
+                None if is_id(&id, folder) => models.push(HubModel { id, span, parts }),
                 _ => {}
             }
         }
-        found
+        models
     }
 
     /// Downloads the configuration and tokenizer into the cache; only the configuration if the model is unsupported.
     pub fn preview(&self, observer: &dyn Observer) -> Result<(), Unavailable> {
-        from_hub(&self.id, self.span, (self.parts, Weights::Skip), observer).map(drop)
+        from_hub(&self.id, self.span, self.parts, Weights::Skip, observer).map(drop)
     }
 }

@@ -13,7 +13,7 @@ pub trait Observer {
     }
 }
 
-/// An observer as options hold it; `None` ignores everything.
+/// An observer that a struct of options can own; `None` ignores everything.
 pub type SharedObserver = Option<Arc<dyn Observer + Send + Sync>>;
 
 /// A piece of work that may take long.

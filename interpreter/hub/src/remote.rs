@@ -30,16 +30,17 @@ pub struct Remote<'s> {
 }
 
 /// Maximum bytes of a file list, enough for 100,000 files.
-const LONGEST: u64 = 1 << 27;
+const MAX_LIST_BYTES: u64 = 1 << 27;
 
 /// Response of the hub's revision API.
 #[derive(Deserialize)]
-struct Info {
+struct RevisionInfo {
     sha: String,
     #[serde(default)]
     siblings: Vec<Sibling>,
 }
 
+/// A file of the revision, in the API's terms.
 #[derive(Deserialize)]
 struct Sibling {
     rfilename: String,
@@ -54,6 +55,7 @@ impl<'s> Remote<'s> {
         }
         let no_cache = || HubError::permanent("neither HF_HOME nor HOME is set");
         let cache = settings.cache.as_deref().ok_or_else(no_cache)?;
+
         let requests = observer.begin(Task::HubRequests);
         let client = Client::new(settings, name, observer);
         let kind = match name.kind {
@@ -62,27 +64,29 @@ impl<'s> Remote<'s> {
         };
         let parts = ["api", kind].into_iter().chain(name.id.split('/'));
         let parts: Vec<&str> = parts.chain(["revision", &name.revision]).collect();
-        let mut url = client.address(&parts)?;
+        let mut url = client.url(&parts)?;
         url.set_query(Some("blobs=true"));
-        let answer = client.send(RequestKind::Text, &url)?;
-        let answer = BufReader::new(answer.into_reader().take(LONGEST));
-        let info: Option<Info> = serde_json::from_reader(answer).ok();
+
+        let response = client.send(RequestKind::Text, &url)?;
+        let response = BufReader::new(response.into_reader().take(MAX_LIST_BYTES));
+        let info: Option<RevisionInfo> = serde_json::from_reader(response).ok();
         let info = info.filter(|info| info.sha.chars().all(|c| c.is_ascii_alphanumeric()));
         let info = info.filter(|info| !info.sha.is_empty()).ok_or_else(|| {
-            let what = format!("{} does not respond like a Hugging Face hub", settings.endpoint);
-            HubError::permanent(what).help("a proxy that requires a login may have answered; check HF_ENDPOINT")
+            let message = format!("{} does not respond like a Hugging Face hub", settings.endpoint);
+            HubError::permanent(message).help("a proxy that requires a login may have answered; check HF_ENDPOINT")
         })?;
-        let known = info.siblings.into_iter();
-        let known: Vec<Sibling> = known.filter(|s| cache::is_inside(&s.rfilename)).collect();
+
+        let entries = info.siblings.into_iter();
+        let entries: Vec<Sibling> = entries.filter(|entry| cache::is_inside(&entry.rfilename)).collect();
         let repo = CachedRepo::new(cache, name);
         Ok(Remote {
             client,
-            snapshot: repo.at(&info.sha),
+            snapshot: repo.snapshot_at(&info.sha),
             repo,
             commit: info.sha,
             _requests: requests,
-            sizes: known.iter().filter_map(|s| Some((s.rfilename.clone(), s.size?))).collect(),
-            files: known.into_iter().map(|s| s.rfilename).collect(),
+            sizes: entries.iter().filter_map(|entry| Some((entry.rfilename.clone(), entry.size?))).collect(),
+            files: entries.into_iter().map(|entry| entry.rfilename).collect(),
         })
     }
 
@@ -100,79 +104,90 @@ impl<'s> Remote<'s> {
         if absent.is_empty() {
             return Ok(());
         }
-        let (id, endpoint) = (&self.client.name.id, &self.client.settings.endpoint);
+
+        let id = &self.client.name.id;
+        let endpoint = &self.client.settings.endpoint;
         let total: Option<u64> = absent.iter().map(|f| self.sizes.get(*f).copied()).sum();
         let size = total.map(|total| format!(", {}", number::bytes(total)));
         let size = size.unwrap_or_default();
         let count = number::count(absent.len(), "file");
         let observer = self.client.observer;
         observer.message(&format!("downloading {id} ({count}{size}) from {endpoint}"));
+
         let cache = self.client.settings.cache.as_deref();
-        if let (Some(free), Some(total)) = (cache.and_then(blob::free), total)
+        if let (Some(free), Some(total)) = (cache.and_then(blob::free_bytes), total)
             && free < total
         {
             let free = number::bytes(free);
             observer.message(&format!("{free} is free; set HF_HOME to move the cache"));
         }
-        let bar = observer.begin(Task::Download { total });
+
+        let progress = observer.begin(Task::Download { total });
         for file in absent {
-            bar.label(file);
-            self.fetch_file(file, &*bar)?;
+            progress.label(file);
+            self.fetch_file(file, &*progress)?;
         }
         Ok(())
     }
 
     /// Records the downloaded commit as the revision's snapshot, and returns its folder.
-    pub fn keep(self) -> Result<PathBuf, HubError> {
+    pub fn finish(self) -> Result<PathBuf, HubError> {
         let folder = self.snapshot.folder;
-        let kept = self.repo.keep(&self.commit, &self.files);
-        match kept {
+        match self.repo.record_commit(&self.commit, &self.files) {
             Err(e) if !folder.is_dir() => Err(HubError::disk(&folder, &e)),
             // With a read-only cache, the hub is asked again next time.
             _ => Ok(folder),
         }
     }
 
-    fn fetch_file(&self, file: &str, bar: &dyn Progress) -> Result<(), HubError> {
+    fn fetch_file(&self, file: &str, progress: &dyn Progress) -> Result<(), HubError> {
         if self.snapshot.has(file) {
             return Ok(());
         }
+
         let page = self.client.name.page();
         let parts = page.split('/').chain(["resolve", &self.commit]);
         let parts: Vec<&str> = parts.chain(file.split('/')).collect();
-        let url = self.client.address(&parts)?;
-        let answer = self.client.send(RequestKind::Head, &url)?;
-        let metadata = FileMetadata::of(&answer).ok_or_else(|| {
+        let url = self.client.url(&parts)?;
+        let response = self.client.send(RequestKind::Head, &url)?;
+        let metadata = FileMetadata::of(&response).ok_or_else(|| {
             let endpoint = &self.client.settings.endpoint;
-            let what = format!("{endpoint} sent no ETag, which a hub always does");
-            HubError::permanent(what).help("set HF_ENDPOINT to the hub or a mirror of it")
+            let message = format!("{endpoint} sent no ETag, which a hub always does");
+            HubError::permanent(message).help("set HF_ENDPOINT to the hub or a mirror of it")
         })?;
-        let (name, size) = (&self.client.name.id, metadata.size);
-        if let (false, Some(size)) = (self.sizes.contains_key(file), size) {
-            bar.extend(size);
+
+        let name = &self.client.name.id;
+        let size = metadata.size;
+        if !self.sizes.contains_key(file)
+            && let Some(size) = size
+        {
+            progress.extend(size);
         }
-        let waiting = || {
+
+        let report_wait = || {
             let line = format!("waiting for another download of {name}'s {file}");
             self.client.observer.message(&line);
         };
-        let disk = |e| HubError::disk(&self.snapshot.folder, &e);
-        let _lock = self.repo.lock(&metadata.etag, &waiting).map_err(disk)?;
+        let disk_error = |e| HubError::disk(&self.snapshot.folder, &e);
+        let _lock = self.repo.lock(&metadata.etag, &report_wait).map_err(disk_error)?;
+
         let blob = self.repo.blob(&metadata.etag);
         if blob.exists() {
-            bar.skip(size.unwrap_or_default())
+            progress.skip(size.unwrap_or_default())
         } else {
-            blob::download(&self.client, &url, &metadata, &blob, bar)?
+            blob::download(&self.client, &url, &metadata, &blob, progress)?
         }
         let linked = self.repo.link(&metadata.etag, &self.snapshot, file);
-        linked.map_err(disk)
+        linked.map_err(disk_error)
     }
 }
 
 /// Reports that the cached snapshot is used, since the file list could not be fetched.
-pub fn report_fallback(error: &HubError, settings: &Settings, name: &RepoId, to: &dyn Observer) {
+pub fn report_fallback(error: &HubError, settings: &Settings, name: &RepoId, observer: &dyn Observer) {
     // A user who set offline mode needs no message.
     if settings.offline.is_none() {
-        let (what, id) = (&error.what, &name.id);
-        to.message(&format!("{what}: using the cached copy of {id}"));
+        let message = &error.message;
+        let id = &name.id;
+        observer.message(&format!("{message}: using the cached copy of {id}"));
     }
 }

@@ -24,13 +24,18 @@ impl RepoId {
     /// Parses an id; `None` if it is malformed.
     pub fn parse(text: &str, kind: RepoKind) -> Option<RepoId> {
         let (id, revision) = text.split_once('@').unwrap_or((text, "main"));
-        let part = |p: &str| {
-            !matches!(p, "" | "." | "..")
-                && p.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.'))
+        let is_valid_part = |part: &str| {
+            !matches!(part, "" | "." | "..")
+                && part.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.'))
         };
+
         let mut parts = id.split('/');
-        let is_id = id.matches('/').count() < 2 && parts.all(part);
-        (is_id && revision.split('/').all(part)).then(|| RepoId { id: id.into(), kind, revision: revision.into() })
+        let is_id = id.matches('/').count() < 2 && parts.all(is_valid_part);
+        (is_id && revision.split('/').all(is_valid_part)).then(|| RepoId {
+            id: id.into(),
+            kind,
+            revision: revision.into(),
+        })
     }
 
     /// Returns the name of the repository's folder in the cache.
@@ -64,14 +69,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_that_leaves_the_cache_is_a_name() {
+    fn parse_refuses_malformed_ids_and_path_traversal() {
         for text in ["../x", "a/b/c", "a b", "", "a/", "a@", "a/b@../c", "a@b@c"] {
             assert_eq!(RepoId::parse(text, RepoKind::Model), None, "{text}");
         }
     }
 
     #[test]
-    fn a_revision_follows_the_name() {
+    fn parse_splits_off_the_revision() {
         let name = |text| RepoId::parse(text, RepoKind::Dataset).expect("a hub id");
         assert_eq!(name("org/set").revision, "main");
         let converted = name("org/set@refs/convert/parquet");

@@ -9,7 +9,7 @@ use rlhf_base::secrets::Secret;
 
 const ENDPOINT: &str = "https://huggingface.co";
 /// Default timeout.
-const LIMIT: Duration = Duration::from_secs(10);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Settings of all hub requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,7 +54,7 @@ impl Settings {
     }
 
     fn read(variables: Variables) -> Settings {
-        let path = |name: &str| Some(expanded(&variables(name)?, variables));
+        let path = |name: &str| Some(expand_path(&variables(name)?, variables));
         let home = path("HF_HOME").or_else(|| {
             let caches = path("XDG_CACHE_HOME");
             let caches = caches.or_else(|| Some(Path::new(&variables("HOME")?).join(".cache")));
@@ -62,10 +62,12 @@ impl Settings {
         });
         let cache = path("HF_HUB_CACHE").or_else(|| path("HUGGINGFACE_HUB_CACHE"));
         let cache = cache.or_else(|| Some(home.as_ref()?.join("hub")));
+
         // The first variable that is set decides, even if it is false.
         let offline = ["HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"].into_iter().find(|name| variables(name).is_some());
         let endpoint = variables("HF_ENDPOINT").unwrap_or_else(|| ENDPOINT.into());
-        let kept = path("HF_TOKEN_PATH").or_else(|| Some(home?.join("token")));
+        let token_file = path("HF_TOKEN_PATH").or_else(|| Some(home?.join("token")));
+
         Settings {
             endpoint: endpoint.trim_end_matches('/').into(),
             offline: offline.filter(|name| is_true(name, variables)),
@@ -73,7 +75,7 @@ impl Settings {
             token: if is_true("HF_HUB_DISABLE_IMPLICIT_TOKEN", variables) {
                 None
             } else {
-                token(kept.as_deref(), variables)
+                read_token(token_file.as_deref(), variables)
             },
             etag_timeout: seconds("HF_HUB_ETAG_TIMEOUT", variables),
             download_timeout: seconds("HF_HUB_DOWNLOAD_TIMEOUT", variables),
@@ -88,27 +90,29 @@ fn is_true(name: &str, variables: Variables) -> bool {
 
 fn seconds(name: &str, variables: Variables) -> Duration {
     let seconds = variables(name).and_then(|v| v.trim().parse().ok());
-    seconds.filter(|n| *n > 0).map_or(LIMIT, Duration::from_secs)
+    seconds.filter(|n| *n > 0).map_or(DEFAULT_TIMEOUT, Duration::from_secs)
 }
 
 /// Reads the token from a variable, or else from the file of `hf auth login`.
-fn token(kept: Option<&Path>, variables: Variables) -> Option<Token> {
+fn read_token(token_file: Option<&Path>, variables: Variables) -> Option<Token> {
     let token = |text: String, source: String| {
         let text = text.replace(['\r', '\n'], "").trim().to_string();
         (!text.is_empty()).then_some(Token { text: Secret::new(text), source })
     };
+
     let names = ["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"];
     if let Some(name) = names.into_iter().find(|name| variables(name).is_some())
         && let Some(token) = token(variables(name)?, name.into())
     {
         return Some(token);
     }
-    let kept = kept?;
-    token(std::fs::read_to_string(kept).ok()?, kept.display().to_string())
+
+    let token_file = token_file?;
+    token(std::fs::read_to_string(token_file).ok()?, token_file.display().to_string())
 }
 
 /// Expands `~`, `$NAME` and `${NAME}` as Python's `expanduser` and `expandvars` do. An unset variable stays as it is.
-fn expanded(text: &str, variables: Variables) -> PathBuf {
+fn expand_path(text: &str, variables: Variables) -> PathBuf {
     let home = || variables("HOME");
     let text = match text.strip_prefix('~') {
         Some(rest) if rest.is_empty() || rest.starts_with('/') => {
@@ -116,11 +120,12 @@ fn expanded(text: &str, variables: Variables) -> PathBuf {
         }
         _ => text.to_string(),
     };
+
     let names = Regex::new(r"\$(?:\{([^}]*)\}|([A-Za-z0-9_]+))").expect("a constant parses");
-    let value = |found: &Captures| {
-        let name = found.get(1).or_else(|| found.get(2));
+    let value = |captures: &Captures| {
+        let name = captures.get(1).or_else(|| captures.get(2));
         let value = name.and_then(|name| variables(name.as_str()));
-        value.unwrap_or_else(|| found[0].into())
+        value.unwrap_or_else(|| captures[0].into())
     };
     names.replace_all(&text, value).into_owned().into()
 }
@@ -153,10 +158,11 @@ mod tests {
 
     /// `tests/reference/hub_settings.py` wrote the fixture.
     #[test]
-    fn variables_mean_what_they_mean_to_huggingface_hub() {
+    fn settings_read_variables_as_huggingface_hub_does() {
         let cases = include_str!("../tests/fixtures/hub_settings.json");
         let cases: Vec<Case> = serde_json::from_str(cases).expect("the fixture is JSON");
         assert!(cases.len() > 30);
+
         for case in cases {
             let settings = read(&case.set);
             let token = settings.token.map(|token| format!("Bearer {}", token.text.expose()));
@@ -170,14 +176,16 @@ mod tests {
     }
 
     #[test]
-    fn a_token_may_come_from_a_file() {
+    fn settings_read_the_token_from_a_file() {
         let folder = tempfile::tempdir().expect("a temporary directory");
         std::fs::write(folder.path().join("token"), "kept\n").expect("a small file");
         let home = folder.path().display().to_string();
         let mut set = HashMap::from([("HF_HOME".to_string(), home)]);
+
         let token = read(&set).token.expect("it is in the file");
         assert_eq!(token.text.expose(), "kept");
         assert!(token.source.ends_with("/token"), "{}", token.source);
+
         set.insert("HF_TOKEN_PATH".into(), "/nowhere".into());
         assert_eq!(read(&set).token, None);
     }

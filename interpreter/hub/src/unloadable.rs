@@ -10,33 +10,37 @@ use serde_json::Value;
 
 /// Returns the error for `checkpoint`, whose configuration is in `dir`; `None` if it loads, or if the file is missing.
 pub fn refusal(checkpoint: &str, dir: &Path, span: Span) -> Option<Diagnostic> {
-    let (mut error, json) = error(dir)?;
+    let (mut error, json) = load_error(dir)?;
+
     // The id is more informative than a path in the cache.
-    if let (true, Err(plain)) = (super::is_id(checkpoint, Path::new(".")) && is_snapshot(dir), Config::from_json(&json))
+    if super::is_id(checkpoint, Path::new("."))
+        && is_snapshot(dir)
+        && let Err(without_path) = Config::from_json(&json)
     {
-        error = plain.context(&format!("`{checkpoint}`"));
+        error = without_path.context(&format!("`{checkpoint}`"));
     }
+
     if let Some(reward) = classifier_reward(checkpoint, &json) {
-        let rest = error.help.map(|help| format!("; as a model, {help}")).unwrap_or_default();
-        error.help = Some(format!("any text classifier can be a reward: `{reward}`{rest}"));
+        let model_help = error.help.map(|help| format!("; as a model, {help}")).unwrap_or_default();
+        error.help = Some(format!("any text classifier can be a reward: `{reward}`{model_help}"));
     }
     Some(diagnostic(error, span))
 }
 
 /// Whether `dir` has an unsupported configuration.
 pub fn is_refused(dir: &Path) -> bool {
-    error(dir).is_some()
+    load_error(dir).is_some()
 }
 
 /// Converts a checkpoint's read error to a diagnostic.
 pub fn diagnostic(error: Error, span: Span) -> Diagnostic {
-    let mut d = Diagnostic::error(Code::NoCheckpoint, span, error.message);
-    d.help = error.help;
-    d
+    let mut diagnostic = Diagnostic::error(Code::NoCheckpoint, span, error.message);
+    diagnostic.help = error.help;
+    diagnostic
 }
 
 /// Returns the configuration's load error with its JSON, which is null if it does not parse.
-fn error(dir: &Path) -> Option<(Error, Value)> {
+fn load_error(dir: &Path) -> Option<(Error, Value)> {
     let text = rlhf_base::untrusted::read(&dir.join(files::CONFIG)).ok()?;
     let json: Option<Value> = serde_json::from_str(&text).ok();
     // A configuration with sizes but no family is valid for planning, and is not meant to run.
@@ -53,10 +57,12 @@ fn is_snapshot(dir: &Path) -> bool {
 /// Suggests a reward declaration for a sequence classifier, with its positive label or else its last.
 fn classifier_reward(checkpoint: &str, config: &Value) -> Option<String> {
     config["architectures"][0].as_str()?.strip_suffix("ForSequenceClassification")?;
+
     let labels = config["id2label"].as_object().into_iter().flatten();
     let labels: Vec<&str> = labels.filter_map(|(_, label)| label.as_str()).collect();
     let positive = labels.iter().find(|label| label.eq_ignore_ascii_case("positive"));
     let label = positive.or(labels.last()).unwrap_or(&"LABEL_1");
+
     let name = if positive.is_some() { "positive" } else { "classified" };
     Some(format!(
         "reward {name}(t: text) -> float = python(\"std.classifier:Classifier\", args: {{ model: {checkpoint:?}, label: {label:?} }})"
