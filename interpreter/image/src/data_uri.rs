@@ -10,6 +10,7 @@ use crate::{Format, ImageId, Pixels, store};
 /// Pixels of a thumbnail's longer side, at most.
 const THUMBNAIL_SIDE: usize = 128;
 
+/// The data URI of an encoded image.
 pub fn encode(bytes: &[u8]) -> String {
     let media_type = match Format::of(bytes) {
         Some(Format::Png) => "image/png",
@@ -25,10 +26,13 @@ pub fn encode(bytes: &[u8]) -> String {
 
 /// The Base64 of a data URI, or a text that is the bare Base64 of an image.
 pub fn payload(text: &str) -> Option<&str> {
-    match text.strip_prefix("data:") {
-        Some(uri) => Some(uri.split_once(',').map_or(uri, |(_, payload)| payload)),
-        None => Format::of(&decode(text.get(..Format::SIGNATURE_BYTES / 3 * 4)?)?).map(|_| text),
+    if let Some(uri) = text.strip_prefix("data:") {
+        return Some(uri.split_once(',').map_or(uri, |(_, payload)| payload));
     }
+
+    // Four characters of Base64 hold three bytes.
+    let signature = decode(text.get(..Format::SIGNATURE_BYTES / 3 * 4)?)?;
+    Format::of(&signature).map(|_| text)
 }
 
 /// Decodes Base64, which may have line breaks and lack its padding.
@@ -45,6 +49,7 @@ pub fn resolve(value: &mut Json) -> Result<()> {
         let part = |image| uri(image).map(|url| json!({ "type": "image_url", "image_url": { "url": url } }));
         value["content"] = reference::content_parts(text, part)?;
     }
+
     match value {
         Json::Array(items) => items.iter_mut().try_for_each(resolve)?,
         Json::Object(fields) => fields.values_mut().try_for_each(resolve)?,
@@ -64,10 +69,10 @@ fn for_service(image: ImageId) -> Result<String> {
     if !matches!(Format::of(&bytes), Some(Format::Gif | Format::Tiff | Format::Bmp)) {
         return Ok(encode(&bytes));
     }
-    Ok(encode(&png(&image.pixels()?).map_err(|error| failure(error.to_string()))?))
+    Ok(encode(&encode_png(&image.pixels()?).map_err(|error| failure(error.to_string()))?))
 }
 
-fn png(pixels: &Pixels) -> std::io::Result<Vec<u8>> {
+fn encode_png(pixels: &Pixels) -> std::io::Result<Vec<u8>> {
     let mut bytes = vec![];
     let mut encoder = png::Encoder::new(&mut bytes, pixels.size.width as u32, pixels.size.height as u32);
     encoder.set_color(png::ColorType::Rgb);
@@ -80,10 +85,10 @@ pub fn thumbnail(image: ImageId) -> Result<String> {
     let pixels = store::get(image)?.pixels()?;
     let longer = pixels.size.longer_side().max(THUMBNAIL_SIDE);
     let small = pixels.lanczos(pixels.size.map(|side| (side * THUMBNAIL_SIDE).div_ceil(longer)));
-    Ok(encode(&jpeg(&small).map_err(|error| failure(error.to_string()))?))
+    Ok(encode(&encode_jpeg(&small).map_err(|error| failure(error.to_string()))?))
 }
 
-fn jpeg(pixels: &Pixels) -> std::io::Result<Vec<u8>> {
+fn encode_jpeg(pixels: &Pixels) -> std::io::Result<Vec<u8>> {
     let mut settings = mozjpeg::Compress::new(mozjpeg::ColorSpace::JCS_RGB);
     settings.set_size(pixels.size.width, pixels.size.height);
     let mut encoder = settings.start_compress(vec![])?;

@@ -15,7 +15,8 @@ use crate::{ImageId, Size, invalid, store, unsupported};
 const MAX_ASPECT: usize = 200;
 /// Idefics3's limit on an image's side in pixels.
 const MAX_EDGE: usize = 4096;
-/// Tiles along a side in the published processors. Their tokens carry no limit, and stored runs compare those tokens.
+/// Tiles along a side in the published processors. From this number on, the processor's own limit is not encoded in the token
+/// ids, which must stay equal to those of stored runs.
 const PUBLISHED_TILES: usize = 4;
 const TILE_BOUNDARY: &str = "<fake_token_around_image>";
 
@@ -39,7 +40,7 @@ pub enum PromptPiece {
 pub struct Tiling {
     /// The size in pixels to which the image is resized first.
     pub scaled: Size,
-    /// The rows and columns of tiles to which it is then stretched. Several are followed by a tile of the whole.
+    /// The rows and columns of tiles to which it is then stretched. If there are several, a tile of the whole image follows.
     pub tiles: Size,
 }
 
@@ -49,14 +50,12 @@ impl ImageLayout {
         let tower = config.tower.as_ref().map_err(unsupported)?;
         let sizing = Processor::load(folders, tower).map_err(|why| unsupported(&why))?.sizing;
         let max_tokens = max_tokens.unwrap_or(u32::MAX as usize);
+
         match sizing {
             Sizing::Tiles(TileSizing { tokens, .. }) if !(MIN_TOKENS..=max_tokens).contains(&tokens) => {
                 let why = Error::new(format!("one tile alone has {tokens} tokens"));
-                Err(unsupported(
-                    &why.help(format!(
-                        "a tile needs at least {MIN_TOKENS} tokens, and `image_tokens:` those of a tile"
-                    )),
-                ))
+                let help = format!("a tile needs at least {MIN_TOKENS} tokens, and `image_tokens:` those of a tile");
+                Err(unsupported(&why.help(help)))
             }
             _ => Ok(ImageLayout { sizing, max_tokens }),
         }
@@ -90,6 +89,7 @@ impl ImageLayout {
                 if size.longer_side() > MAX_ASPECT * size.height.min(size.width) {
                     return Err(refused(format!("and the model's processor takes ratios up to {MAX_ASPECT}")));
                 }
+
                 let grid = self.grid(size, sizing);
                 if grid.area() < MIN_TOKENS {
                     return Err(refused(format!(
@@ -108,12 +108,12 @@ impl ImageLayout {
     /// Whether this model's image processor can make the pixels for the tokens of `other`, within its size limit.
     pub fn is_compatible_with(&self, other: &ImageLayout) -> bool {
         match (self.sizing, other.sizing) {
-            (Sizing::Grid(own), Sizing::Grid(theirs)) => {
-                other.max_pixels(theirs) / theirs.token_side.pow(2) <= own.max_pixels / own.token_side.pow(2)
+            (Sizing::Grid(ours), Sizing::Grid(theirs)) => {
+                other.max_pixels(theirs) / theirs.token_side.pow(2) <= ours.max_pixels / ours.token_side.pow(2)
             }
-            (Sizing::Tiles(own), Sizing::Tiles(theirs)) => {
+            (Sizing::Tiles(ours), Sizing::Tiles(theirs)) => {
                 let max_tiles = other.max_tiles(theirs);
-                limited(own, max_tiles) == limited(theirs, max_tiles)
+                with_tile_limit(ours, max_tiles) == with_tile_limit(theirs, max_tiles)
             }
             _ => false,
         }
@@ -122,7 +122,7 @@ impl ImageLayout {
     /// The largest image, as a processor's `longest_edge`: a side for tiles, and an area for a grid.
     pub fn longest_edge(&self) -> usize {
         match self.sizing {
-            Sizing::Tiles(sizing) => limited(sizing, self.max_tiles(sizing)).longest_edge,
+            Sizing::Tiles(sizing) => with_tile_limit(sizing, self.max_tiles(sizing)).longest_edge,
             Sizing::Grid(sizing) => self.max_pixels(sizing),
         }
     }
@@ -149,6 +149,7 @@ impl ImageLayout {
 
     /// The most tiles along a side. The tokens carry it to other models, whose processors may allow more.
     fn max_tiles(&self, sizing: TileSizing) -> usize {
+        // One tile of the budget goes to the whole image.
         let by_tokens = (self.max_tokens / sizing.tokens - 1).isqrt();
         let by_edge = Some(sizing.longest_edge.div_ceil(sizing.tile)).filter(|tiles| *tiles < PUBLISHED_TILES);
         by_tokens.min(by_edge.unwrap_or(MAX_TILES)).clamp(1, MAX_TILES)
@@ -164,6 +165,7 @@ impl ImageLayout {
             let factor = (size.area() as f64 / max_pixels as f64).sqrt();
             size.map(|side| ((side as f64 / factor / token_side) as usize).clamp(1, self.max_tokens))
         };
+
         let nearest = size.map(|side| (side as f64 / token_side).round_ties_even() as usize);
         if nearest.area() * token_area > max_pixels {
             return shrunk();
@@ -171,6 +173,7 @@ impl ImageLayout {
         if nearest.area() * token_area >= min_pixels {
             return nearest;
         }
+
         let factor = (min_pixels as f64 / size.area() as f64).sqrt();
         let enlarged = size.map(|side| (side as f64 * factor / token_side).ceil() as usize);
         if enlarged.area() > self.max_tokens { shrunk() } else { enlarged }
@@ -179,19 +182,21 @@ impl ImageLayout {
     fn tile_pieces(&self, image: ImageId, size: Size, sizing: TileSizing) -> Vec<PromptPiece> {
         let max_tiles = self.max_tiles(sizing);
         let tiles = Tiling::of(size, sizing, max_tiles).tiles;
-        let count = if tiles.area() > 1 { tiles.area() } else { 0 };
+        // The tiles of the grid are followed by one of the whole image. An image that fits one tile has no grid.
+        let grid_tiles = if tiles.area() > 1 { tiles.area() } else { 0 };
+
         let mut pieces = vec![];
-        for index in 0..=count {
+        for index in 0..=grid_tiles {
             let row = index / tiles.width + 1;
             let column = index % tiles.width + 1;
             let breaks = if index == 0 || column > 1 {
                 ""
-            } else if index < count {
+            } else if index < grid_tiles {
                 "\n"
             } else {
                 "\n\n"
             };
-            let label = if index < count { format!("<row_{row}_col_{column}>") } else { "<global-img>".into() };
+            let label = if index < grid_tiles { format!("<row_{row}_col_{column}>") } else { "<global-img>".into() };
             pieces.push(PromptPiece::Text(format!("{breaks}{TILE_BOUNDARY}{label}")));
             pieces.push(PromptPiece::Span(ImageSpan {
                 image,
@@ -207,17 +212,18 @@ impl ImageLayout {
 impl Tiling {
     /// Idefics3's tiles of an image, with at most `max_tiles` along a side.
     pub fn of(size: Size, sizing: TileSizing, max_tiles: usize) -> Tiling {
-        let edge = limited(sizing, max_tiles).longest_edge;
+        let edge = with_tile_limit(sizing, max_tiles).longest_edge;
         let mut scaled = with_longer_side(size, edge, 2);
         if scaled.longer_side() > MAX_EDGE {
             scaled = with_longer_side(scaled, MAX_EDGE, 1);
         }
+
         let stretched = with_longer_side(scaled, scaled.longer_side().next_multiple_of(sizing.tile), 1);
         Tiling { scaled, tiles: stretched.map(|side| if sizing.splits { side.div_ceil(sizing.tile) } else { 1 }) }
     }
 }
 
-fn limited(sizing: TileSizing, max_tiles: usize) -> TileSizing {
+fn with_tile_limit(sizing: TileSizing, max_tiles: usize) -> TileSizing {
     TileSizing { longest_edge: sizing.longest_edge.min(max_tiles * sizing.tile), ..sizing }
 }
 

@@ -42,7 +42,7 @@ impl ImageId {
     const BITS: usize = 96;
 
     pub fn of(bytes: &[u8]) -> ImageId {
-        ImageId(Sha256::digest(bytes)[..Self::BITS / 8].iter().fold(0, |all, byte| all << 8 | u128::from(*byte)))
+        ImageId(Sha256::digest(bytes)[..Self::BITS / 8].iter().fold(0, |bits, byte| bits << 8 | u128::from(*byte)))
     }
 
     fn parse(hex: &str) -> Option<ImageId> {

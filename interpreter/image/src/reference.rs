@@ -16,9 +16,9 @@ const CLOSE: &str = "\u{fdd3}";
 
 /// The place of an image in a dataset's text, as in verl and LLaMA-Factory.
 pub const MARKER: &str = "<image>";
-/// A place that has no image yet.
+/// The stand-in for a marker to which no image has been assigned yet.
 pub const VACANT: &str = "\u{fdd2}vacant\u{fdd3}";
-/// An image that has found no place.
+/// The stand-in for an image for which the text has no marker.
 pub const SURPLUS: &str = "\u{fdd2}surplus\u{fdd3}";
 
 /// A part of a text.
@@ -36,14 +36,14 @@ pub fn of(image: ImageId) -> String {
 /// The non-empty parts of a text.
 pub fn parts(text: &str) -> Vec<Part<'_>> {
     let mut parts = vec![];
-    let mut done = 0;
-    for (place, inner) in delimited(text) {
+    let mut copied = 0;
+    for (range, inner) in delimited(text) {
         if let Some(image) = ImageId::parse(inner) {
-            parts.extend([Part::Text(&text[done..place.start]), Part::Image(image)]);
-            done = place.end;
+            parts.extend([Part::Text(&text[copied..range.start]), Part::Image(image)]);
+            copied = range.end;
         }
     }
-    parts.push(Part::Text(&text[done..]));
+    parts.push(Part::Text(&text[copied..]));
     parts.retain(|part| *part != Part::Text(""));
     parts
 }
@@ -78,44 +78,52 @@ pub fn content_parts(text: &str, image_part: impl Fn(ImageId) -> Result<Json>) -
 
 /// A text for people, with `<image DIGEST>` for each image.
 pub fn shown(text: &str) -> Cow<'_, str> {
-    replaced(text, |inner| Some(format!("<image {}>", ImageId::parse(inner)?)))
+    replace_references(text, |inner| Some(format!("<image {}>", ImageId::parse(inner)?)))
 }
 
 /// A text with a [`MARKER`] for each image.
 pub fn with_markers(text: &str) -> Cow<'_, str> {
-    replaced(text, |inner| ImageId::parse(inner).map(|_| MARKER.into()))
+    replace_references(text, |inner| ImageId::parse(inner).map(|_| MARKER.into()))
 }
 
-/// Adds its bytes to the first reference to each image.
+/// Embeds the bytes of each image in the first reference to it, for another process.
 pub fn with_bytes(text: &str) -> Result<Cow<'_, str>> {
     let mut sent = HashSet::new();
     let mut failure = None;
-    let whole = replaced(text, |inner| {
-        let image = store::get(ImageId::parse(inner).filter(|id| sent.insert(*id))?).ok()?;
+    let expanded = replace_references(text, |inner| {
+        let id = ImageId::parse(inner)?;
+        if !sent.insert(id) {
+            return None;
+        }
+        let image = store::get(id).ok()?;
         let bytes = image.bytes().map_err(|error| failure = Some(error)).ok()?;
         Some(format!("{OPEN}{inner}:{}{CLOSE}", BASE64_STANDARD.encode(bytes)))
     });
-    failure.map_or(Ok(whole), Err)
+    failure.map_or(Ok(expanded), Err)
 }
 
 /// Moves the bytes of a text's images into the store. A sender may omit their digests.
 pub fn without_bytes(text: &str) -> Cow<'_, str> {
-    replaced(text, |inner| Some(of(store::add_received(&BASE64_STANDARD.decode(inner.split_once(':')?.1).ok()?).id)))
+    replace_references(text, |inner| {
+        let (_digest, base64) = inner.split_once(':')?;
+        let bytes = BASE64_STANDARD.decode(base64).ok()?;
+        Some(of(store::add_received(&bytes).id))
+    })
 }
 
-fn replaced(text: &str, mut replacement: impl FnMut(&str) -> Option<String>) -> Cow<'_, str> {
-    let mut new = String::new();
-    let mut done = 0;
-    for (place, inner) in delimited(text) {
-        if let Some(other) = replacement(inner) {
-            new.extend([&text[done..place.start], &other]);
-            done = place.end;
+fn replace_references(text: &str, mut replacement: impl FnMut(&str) -> Option<String>) -> Cow<'_, str> {
+    let mut result = String::new();
+    let mut copied = 0;
+    for (range, inner) in delimited(text) {
+        if let Some(new_reference) = replacement(inner) {
+            result.extend([&text[copied..range.start], &new_reference]);
+            copied = range.end;
         }
     }
-    if done == 0 { text.into() } else { (new + &text[done..]).into() }
+    if copied == 0 { text.into() } else { (result + &text[copied..]).into() }
 }
 
-/// The bytes of each pair of delimiters, and the text between them.
+/// The byte range of each pair of delimiters, and the text between them.
 fn delimited(text: &str) -> impl Iterator<Item = (std::ops::Range<usize>, &str)> {
     // `contains` is the fastest search, and most texts have no image.
     let text = if text.contains(OPEN) { text } else { "" };

@@ -47,25 +47,23 @@ impl Taps {
         let step = inputs as f64 / outputs as f64;
         let stretch = step.max(1.0);
         let sinc = |x: f64| if x == 0.0 { 1.0 } else { (PI * x).sin() / (PI * x) };
+
         let taps = |output: usize| {
             let centre = (output as f64 + 0.5) * step;
             let first = (centre - SUPPORT * stretch + 0.5) as usize;
             let end = inputs.min((centre + SUPPORT * stretch + 0.5) as usize);
+
             let distances = (first..end).map(|input| (input as f64 - centre + 0.5) / stretch);
             let exact = Vec::from_iter(distances.map(|x| sinc(x) * sinc(x / SUPPORT)));
             let total: f64 = exact.iter().sum();
-            Taps {
-                first,
-                weights: exact
-                    .iter()
-                    .map(|weight| (weight / total * f64::from(1 << PRECISION)).round() as i32)
-                    .collect(),
-            }
+            let to_fixed_point = |weight: &f64| (weight / total * f64::from(1 << PRECISION)).round() as i32;
+            Taps { first, weights: exact.iter().map(to_fixed_point).collect() }
         };
         (0..outputs).map(taps).collect()
     }
 
     fn apply<'p>(&self, inputs: impl Iterator<Item = &'p [u8; 3]>) -> [u8; 3] {
+        // Starting at one half makes the final shift round to the nearest.
         let mut sums = [1i32 << (PRECISION - 1); 3];
         for (weight, pixel) in self.weights.iter().zip(inputs) {
             for (sum, level) in sums.iter_mut().zip(pixel) {

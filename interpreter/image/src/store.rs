@@ -29,7 +29,7 @@ pub struct Image {
     pub id: ImageId,
     /// The image's name in messages, with its row.
     pub name: String,
-    /// Encoded bytes.
+    /// Encoded size in bytes.
     pub len: usize,
     /// Whether frames or pages follow the first, which alone is decoded.
     pub has_more_frames: bool,
@@ -53,7 +53,10 @@ pub fn add(bytes: &[u8], name: &str, reader: Option<Reader>) -> Arc<Image> {
 /// Adds an image that another process has sent, or resets its age.
 pub fn add_received(bytes: &[u8]) -> Arc<Image> {
     let id = ImageId::of(bytes);
-    get(id).map_or_else(|_| add_as(id, bytes, "an image", None), insert)
+    match get(id) {
+        Ok(image) => insert(image),
+        Err(_) => add_as(id, bytes, "an image", None),
+    }
 }
 
 fn add_as(id: ImageId, bytes: &[u8], name: &str, reader: Option<Reader>) -> Arc<Image> {
@@ -89,7 +92,7 @@ pub fn has_seen_more_frames() -> bool {
     HAS_SEEN_MORE_FRAMES.load(Ordering::Relaxed)
 }
 
-/// D329 for an unknown image.
+/// Looks up an image; D329 if it is unknown.
 pub fn get(id: ImageId) -> Result<Arc<Image>> {
     lock().images.get(&id).cloned().ok_or_else(|| invalid(&format!("the image {id}"), "is unknown"))
 }
@@ -98,6 +101,7 @@ pub fn get(id: ImageId) -> Result<Arc<Image>> {
 pub fn expire(max_age: usize, in_use: impl FnOnce() -> HashSet<ImageId>) {
     let is_any_old = lock().ages.values().any(|age| *age >= max_age);
     let in_use = if is_any_old { in_use() } else { HashSet::new() };
+
     let Store { images, ages } = &mut *lock();
     ages.retain(|id, age| {
         let is_held = Arc::strong_count(&images[id]) > 1;
@@ -120,14 +124,15 @@ impl Image {
         match &self.source {
             Source::Memory(bytes) => Ok(bytes.clone()),
             Source::Disk(read) => {
-                let same = read(self.id).filter(|bytes| ImageId::of(bytes) == self.id);
-                same.map(Arc::from)
+                let unchanged = read(self.id).filter(|bytes| ImageId::of(bytes) == self.id);
+                unchanged
+                    .map(Arc::from)
                     .ok_or_else(|| invalid(&self.name, "has changed or disappeared since the run read it"))
             }
         }
     }
 
-    /// D329 if the image is damaged. It is decoded once to find out.
+    /// Decodes the image unless that has succeeded before; D329 if it is damaged.
     pub fn verify(&self) -> Result<()> {
         if !self.is_intact.load(Ordering::Relaxed) {
             self.pixels()?;
@@ -151,10 +156,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_unused_images_in_memory_expire() {
+    fn expire_drops_only_unused_images_in_memory() {
         let on_disk = add(b"row", "an image", Some(Arc::new(|_| Some(b"changed".into())))).id;
         let [pooled, unused] = [b"pooled", b"unused"].map(|bytes| add_received(bytes).id);
         add_received(b"row");
+
         for generation in 1..9 {
             expire(2, || [pooled].into());
             assert_eq!([on_disk, pooled, unused].map(|id| get(id).is_ok()), [true, true, generation <= 2]);

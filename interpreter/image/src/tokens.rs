@@ -25,7 +25,7 @@ pub(crate) const MAX_TILES: usize = (1 << (INDEX_BITS / 2)) - 1;
 /// The part of an image that a span shows, and its resolution.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum View {
-    /// The whole image, as rows of so many tokens, with M-RoPE positions.
+    /// The whole image, as rows of `columns` tokens, with M-RoPE positions.
     Grid { columns: usize },
     /// One of the tiles of an image whose longer side has at most `max_tiles`.
     Tile { max_tiles: usize, index: usize },
@@ -65,19 +65,21 @@ pub fn without_last_image(ids: &[u32]) -> usize {
 }
 
 impl ImageSpan {
+    /// The span's token ids. The first four carry the header, lowest bits first, and the others a payload of 0.
     pub fn ids(self) -> impl Iterator<Item = u32> {
         let view = match self.view {
             View::Grid { columns } => columns,
             View::Tile { max_tiles, index } => TILE | max_tiles << INDEX_BITS | index,
         };
         let header = (view as u128) << ImageId::BITS | self.image.0;
+
         let payload = move |at: usize| (header >> (at.min(MIN_TOKENS) * PAYLOAD_BITS)) as u32 % FIRST;
         (0..self.tokens).map(move |at| IMAGE | if at == 0 { FIRST } else { 0 } | payload(at))
     }
 
     /// The inverse of [`ImageSpan::ids`].
     fn of(ids: &[u32]) -> ImageSpan {
-        let header = ids.iter().take(MIN_TOKENS).rfold(0u128, |all, id| all << PAYLOAD_BITS | u128::from(id % FIRST));
+        let header = ids.iter().take(MIN_TOKENS).rfold(0u128, |bits, id| bits << PAYLOAD_BITS | u128::from(id % FIRST));
         let view = match (header >> ImageId::BITS) as usize {
             columns @ ..TILE => View::Grid { columns: columns.max(1) },
             tile => View::Tile { max_tiles: (tile - TILE) >> INDEX_BITS, index: tile % (1 << INDEX_BITS) },
@@ -85,7 +87,8 @@ impl ImageSpan {
         ImageSpan { image: ImageId(header % (1 << ImageId::BITS)), view, tokens: ids.len() }
     }
 
-    /// The RoPE positions that its first `count` tokens take. Those of a grid share one, and text continues after its longer side.
+    /// The number of RoPE positions that the first `count` tokens take. All tokens of a grid share one position, and the whole grid
+    /// advances it by its longer side.
     fn positions(self, count: usize) -> usize {
         match self.view {
             View::Grid { .. } if count < self.tokens => 0,
@@ -96,7 +99,7 @@ impl ImageSpan {
 }
 
 impl ImageToken {
-    /// The RoPE position of the next token, less its own.
+    /// The increase of the RoPE position from this token to the next.
     pub fn step(self) -> usize {
         self.span.positions(self.index + 1) - self.span.positions(self.index)
     }
@@ -119,11 +122,11 @@ impl SequenceImages {
 
     /// Adds the spans of `ids`, which begin at index `start` of the sequence.
     pub fn extend(&mut self, start: usize, ids: &[u32]) {
-        let mut done = 0;
-        while let Some(text) = ids[done..].iter().position(|id| is_image(*id)) {
-            let first = done + text;
-            done = first + 1 + ids[first + 1..].iter().take_while(|id| *id & (IMAGE | FIRST) == IMAGE).count();
-            self.0.push((start + first, ImageSpan::of(&ids[first..done])));
+        let mut end = 0;
+        while let Some(text_tokens) = ids[end..].iter().position(|id| is_image(*id)) {
+            let first = end + text_tokens;
+            end = first + 1 + ids[first + 1..].iter().take_while(|id| *id & (IMAGE | FIRST) == IMAGE).count();
+            self.0.push((start + first, ImageSpan::of(&ids[first..end])));
         }
     }
 
@@ -134,8 +137,8 @@ impl SequenceImages {
     /// The image tokens in a range of the sequence, each with its index in that range.
     pub fn tokens(&self, range: Range<usize>) -> impl Iterator<Item = (usize, ImageToken)> {
         self.0.iter().flat_map(move |&(first, span)| {
-            let own = first.max(range.start)..range.end.min(first + span.tokens);
-            own.map(move |at| (at - range.start, ImageToken { span, index: at - first }))
+            let overlap = first.max(range.start)..range.end.min(first + span.tokens);
+            overlap.map(move |at| (at - range.start, ImageToken { span, index: at - first }))
         })
     }
 
@@ -158,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn adjacent_spans_are_read_back_with_their_positions() {
+    fn sequence_images_reads_adjacent_spans_and_their_positions() {
         let grid = ImageSpan { image: ImageId::of(b"a"), view: View::Grid { columns: 2 }, tokens: 6 };
         let tile = ImageSpan {
             image: ImageId::of(b"b"),
@@ -166,6 +169,7 @@ mod tests {
             tokens: 4,
         };
         let ids = Vec::from_iter([7].into_iter().chain(grid.ids()).chain(tile.ids()).chain([8]));
+
         let images = SequenceImages::of(&ids);
         assert_eq!(images.0, [(1, grid), (7, tile)]);
         assert!((0..12).map(|at| images.position(at)).eq([0, 1, 1, 1, 1, 1, 1, 4, 5, 6, 7, 8]));

@@ -17,7 +17,7 @@ use crate::{Pixels, Size};
 pub const MAX_BYTES: usize = 40 << 20;
 /// Limit of a decoded image: Pillow's `MAX_IMAGE_PIXELS`.
 pub(crate) const MAX_PIXELS: usize = 89_478_485;
-/// Limit of either side, which bounds the coefficients of resampling. It is JPEG's.
+/// Limit of either side, which bounds the coefficients of resampling. JPEG has the same limit.
 const MAX_SIDE: usize = 65_535;
 
 type Decoded<T> = Result<T, Box<dyn std::error::Error>>;
@@ -59,7 +59,7 @@ pub(crate) fn size(bytes: &[u8]) -> Result<Size, String> {
 
 /// Whether frames or pages follow the first, which alone is decoded.
 pub(crate) fn has_more_frames(bytes: &[u8]) -> bool {
-    let has_more = by_format(bytes, |format| {
+    let has_more = run_decoder(bytes, |format| {
         Ok(match format {
             Format::Png => png_reader(bytes)?.info().animation_control.is_some_and(|control| control.num_frames > 1),
             Format::WebP => WebPDecoder::new(Cursor::new(bytes))?.num_frames() > 1,
@@ -71,9 +71,10 @@ pub(crate) fn has_more_frames(bytes: &[u8]) -> bool {
     has_more.unwrap_or(false)
 }
 
+/// Decodes an image to upright RGB.
 pub(crate) fn pixels(bytes: &[u8]) -> Result<Pixels, String> {
     let size = stored_size(bytes)?;
-    let samples = by_format(bytes, |format| match format {
+    let samples = run_decoder(bytes, |format| match format {
         Format::Png => png_samples(bytes),
         Format::Jpeg => jpeg_samples(bytes),
         Format::WebP => webp_samples(bytes),
@@ -81,7 +82,9 @@ pub(crate) fn pixels(bytes: &[u8]) -> Result<Pixels, String> {
         Format::Tiff => tiff::samples(bytes, size),
         Format::Bmp => bmp_samples(bytes),
     })?;
-    let rgb = samples.chunks_exact(samples.len() / size.area()).map(|pixel| match *pixel {
+
+    let channels = samples.len() / size.area();
+    let rgb = samples.chunks_exact(channels).map(|pixel| match *pixel {
         [r, g, b] => [r, g, b],
         [r, g, b, alpha] => [r, g, b].map(|level| on_white(level, alpha)),
         [grey, alpha] => [on_white(grey, alpha); 3],
@@ -90,9 +93,10 @@ pub(crate) fn pixels(bytes: &[u8]) -> Result<Pixels, String> {
     Ok(Orientation::of(bytes).upright(Pixels { size, rgb: rgb.collect() }))
 }
 
+/// The size before the EXIF orientation is applied. Fails if it exceeds the limits.
 fn stored_size(bytes: &[u8]) -> Result<Size, String> {
     let widened = |(width, height): (u32, u32)| (width as usize, height as usize);
-    let (width, height) = by_format(bytes, |format| {
+    let (width, height) = run_decoder(bytes, |format| {
         Ok(match format {
             Format::Png => widened(png::Decoder::new(Cursor::new(bytes)).read_header_info()?.size()),
             Format::Jpeg => Decompress::new_mem(bytes)?.size(),
@@ -102,6 +106,7 @@ fn stored_size(bytes: &[u8]) -> Result<Size, String> {
             Format::Bmp => widened(BmpDecoder::new(Cursor::new(bytes))?.dimensions()),
         })
     })?;
+
     let size = Size { height, width };
     if !(1..=MAX_PIXELS).contains(&size.area()) || size.longer_side() > MAX_SIDE {
         return Err(format!(
@@ -113,17 +118,21 @@ fn stored_size(bytes: &[u8]) -> Result<Size, String> {
 }
 
 /// Runs a decoder. libjpeg reports an error by unwinding.
-fn by_format<T>(bytes: &[u8], decode: impl FnOnce(Format) -> Decoded<T> + std::panic::UnwindSafe) -> Result<T, String> {
+fn run_decoder<T>(
+    bytes: &[u8],
+    decode: impl FnOnce(Format) -> Decoded<T> + std::panic::UnwindSafe,
+) -> Result<T, String> {
     let format = Format::of(bytes).ok_or("is not a PNG, JPEG, WebP, GIF, TIFF or BMP")?;
     let decoded = std::panic::catch_unwind(move || decode(format));
     let decoded = decoded.unwrap_or_else(|payload| {
         Err(payload.downcast_ref::<String>().map_or("it cannot be decoded", String::as_str).into())
     });
-    decoded.map_err(|why| {
-        if tiff::is_unsupported(&*why) {
-            format!("is a kind of TIFF that must be converted to PNG first: {why}")
+
+    decoded.map_err(|error| {
+        if tiff::is_unsupported(&*error) {
+            format!("is a kind of TIFF that must be converted to PNG first: {error}")
         } else {
-            format!("is damaged: {why}")
+            format!("is damaged: {error}")
         }
     })
 }
@@ -176,6 +185,7 @@ fn jpeg_samples(bytes: &[u8]) -> Decoded<Vec<u8>> {
     if !matches!(decoder.color_space(), ColorSpace::JCS_CMYK | ColorSpace::JCS_YCCK) {
         return Ok(decoder.rgb()?.read_scanlines()?);
     }
+
     // Adobe stores the inks inverted.
     let inks: Vec<[u8; 4]> = decoder.to_colorspace(ColorSpace::JCS_CMYK)?.read_scanlines()?;
     Ok(inks.into_iter().flat_map(|[c, m, y, k]| [c, m, y].map(|level| scaled(level, k))).collect())
@@ -190,6 +200,7 @@ impl Read for EndOfFile {
     }
 }
 
+/// Blends a level with a white background.
 fn on_white(level: u8, alpha: u8) -> u8 {
     255 - scaled(255 - level, alpha)
 }
@@ -206,7 +217,7 @@ struct Orientation(u32);
 impl Orientation {
     fn of(bytes: &[u8]) -> Orientation {
         let value = match Format::of(bytes) {
-            Some(Format::Tiff) => by_format(bytes, |_| tiff::orientation(bytes)).ok(),
+            Some(Format::Tiff) => run_decoder(bytes, |_| tiff::orientation(bytes)).ok(),
             _ => Orientation::in_exif(bytes),
         };
         Orientation(value.filter(|value| (1..=8).contains(value)).unwrap_or(1))
@@ -230,10 +241,11 @@ impl Orientation {
         if self.0 == 1 {
             return stored;
         }
+
         let size = self.size(stored.size);
-        let pixel = |at: usize| {
-            let mut row = at / size.width;
-            let mut column = at % size.width;
+        let pixel = |index: usize| {
+            let mut row = index / size.width;
+            let mut column = index % size.width;
             if self.is_transposed() {
                 std::mem::swap(&mut row, &mut column);
             }

@@ -54,6 +54,7 @@ pub fn samples(bytes: &[u8], size: Size) -> Decoded<Vec<u8>> {
     if raster.channels < color_channels {
         return Err(unsupported_colors());
     }
+
     let extra = header.find_tag_unsigned_vec::<u16>(Tag::ExtraSamples)?.and_then(|kinds| kinds.first().copied());
     let has_alpha = raster.channels > color_channels && extra != Some(UNSPECIFIED);
     let palette = header.find_tag_unsigned_vec::<u16>(Tag::ColorMap)?.unwrap_or_default();
@@ -61,6 +62,7 @@ pub fn samples(bytes: &[u8], size: Size) -> Decoded<Vec<u8>> {
         return Err("its palette is incomplete".into());
     }
 
+    // Samples of under 8 bits are stretched to 0..=255.
     let gain = 255 / (u8::MAX >> 8usize.saturating_sub(raster.bits));
     let color = |pixel: usize| {
         let level = |channel| raster.sample(pixel, channel) * gain;
@@ -101,6 +103,7 @@ impl Raster {
         if !bits.is_power_of_two() {
             return Err(unsupported_colors());
         }
+
         let layout = decoder.image_buffer_layout()?;
         let is_planar = layout.planes > 1;
         // The crate panics on the last tiles of a later plane.
@@ -115,7 +118,7 @@ impl Raster {
         let mut samples = DecodingResult::U8(vec![]);
         decoder.read_image_to_buffer(&mut samples)?;
 
-        // Pillow scales deep colors, but clips deep grey.
+        // With more than 8 bits per sample, Pillow scales colors to 8 bits, but clips grey at 255.
         let bytes = match samples {
             DecodingResult::U8(samples) => samples,
             DecodingResult::U16(samples) if channels > 1 => samples.iter().map(|sample| (sample >> 8) as u8).collect(),
@@ -168,7 +171,7 @@ fn as_plain_channels(bytes: &[u8]) -> Decoded<Vec<u8>> {
 
     // A directory is a count and entries. An entry is a tag, a type, a count and a value.
     let is_big_tiff = bytes[2..4].contains(&43);
-    let (count_bytes, entry_bytes, value_at) = if is_big_tiff { (8, 20, 12) } else { (2, 12, 8) };
+    let (count_bytes, entry_bytes, value_offset) = if is_big_tiff { (8, 20, 12) } else { (2, 12, 8) };
     let encode = if header.byte_order() == ByteOrder::BigEndian { u16::to_be_bytes } else { u16::to_le_bytes };
     let directory = usize::try_from(header.ifd_pointer().ok_or(TRUNCATED)?.0)?;
     let mut entries = copy.get_mut(directory + count_bytes..).ok_or(TRUNCATED)?.chunks_exact_mut(entry_bytes);
@@ -176,7 +179,7 @@ fn as_plain_channels(bytes: &[u8]) -> Decoded<Vec<u8>> {
     let entry = entries.find(|entry| entry.starts_with(&tag)).ok_or(TRUNCATED)?;
 
     entry[2..4].copy_from_slice(&encode(tiff::tags::Type::SHORT.to_u16()));
-    entry[value_at..][..2].copy_from_slice(&encode(Photometric::BlackIsZero.to_u16()));
+    entry[value_offset..][..2].copy_from_slice(&encode(Photometric::BlackIsZero.to_u16()));
     Ok(copy)
 }
 
@@ -202,8 +205,8 @@ fn joined_jpegs(bytes: &[u8], size: Size) -> Decoded<Vec<u8>> {
         let top = index / chunks_per_row * chunk.height;
         let left = index % chunks_per_row * chunk.width;
         let stored = stored_size(&jpeg)?;
-        if stored.width != chunk.width || !(chunk.height.min(size.height - top)..=chunk.height).contains(&stored.height)
-        {
+        let is_right_height = || (chunk.height.min(size.height - top)..=chunk.height).contains(&stored.height);
+        if stored.width != chunk.width || !is_right_height() {
             return Err("a strip or tile has the wrong size".into());
         }
 
@@ -224,5 +227,9 @@ fn chunk_ranges(header: &mut Decoder) -> Decoded<Vec<Range<usize>>> {
     };
     let offsets = header.find_tag_unsigned_vec::<u32>(offsets)?.unwrap_or_default();
     let lengths = header.find_tag_unsigned_vec::<u32>(lengths)?.unwrap_or_default();
-    Ok(offsets.into_iter().zip(lengths).map(|(at, length)| at as usize..at as usize + length as usize).collect())
+    Ok(offsets
+        .into_iter()
+        .zip(lengths)
+        .map(|(offset, length)| offset as usize..offset as usize + length as usize)
+        .collect())
 }
