@@ -31,12 +31,12 @@ fn program(lines: usize) -> String {
     text
 }
 
-fn checked(text: &str) -> Compiled {
+fn compile_text(text: &str) -> Compiled {
     compile(&Request { name: "program.rlhf", text, overrides: &[], load: &|_| None })
 }
 
-/// Milliseconds at a share of the sorted times.
-fn at(times: &mut [Duration], share: f64) -> f64 {
+/// A quantile of the times, in milliseconds.
+fn quantile_ms(times: &mut [Duration], share: f64) -> f64 {
     times.sort();
     let last = times.len().saturating_sub(1);
     let index = (last as f64 * share).round() as usize;
@@ -47,33 +47,38 @@ fn main() {
     let rounds = std::env::args().nth(1).and_then(|a| a.parse().ok()).unwrap_or(300);
     let text = program(500);
     let lines = text.lines().count();
-    let (mut edits, mut hovers) = (vec![], vec![]);
+
+    let mut edits = vec![];
+    let mut hovers = vec![];
     let mut diagnostics = 0;
     for round in 0..rounds {
         // A digit is typed somewhere: every line in turn, some of which then do not parse.
         let line = round * 37 % lines;
         let start: usize = text.lines().take(line).map(|l| l.len() + 1).sum();
         let length = text.lines().nth(line).map_or(0, str::len);
-        let place = start + length * (round % 5) / 5;
-        let place = (0..=place).rev().find(|i| text.is_char_boundary(*i)).unwrap_or(0);
+        let offset = start + length * (round % 5) / 5;
+        let offset = (0..=offset).rev().find(|i| text.is_char_boundary(*i)).unwrap_or(0);
         let mut edited = text.clone();
-        edited.insert(place, '7');
-        let begun = Instant::now();
-        let compiled = checked(&edited);
-        edits.push(begun.elapsed());
+        edited.insert(offset, '7');
+
+        let started = Instant::now();
+        let compiled = compile_text(&edited);
+        edits.push(started.elapsed());
         diagnostics += compiled.diagnostics.len();
+
         let document = Document::new(compiled);
-        let begun = Instant::now();
-        std::hint::black_box(document.hover(place as u32));
-        hovers.push(begun.elapsed());
+        let started = Instant::now();
+        std::hint::black_box(document.hover(offset as u32));
+        hovers.push(started.elapsed());
     }
+
     println!(
         "{{\"lines\": {lines}, \"bytes\": {}, \"rounds\": {rounds}, \"diagnostics\": {diagnostics}, \
          \"edit_p50_ms\": {:.3}, \"edit_p95_ms\": {:.3}, \"hover_p50_ms\": {:.4}, \"hover_max_ms\": {:.4}}}",
         text.len(),
-        at(&mut edits, 0.5),
-        at(&mut edits, 0.95),
-        at(&mut hovers, 0.5),
-        at(&mut hovers, 1.0),
+        quantile_ms(&mut edits, 0.5),
+        quantile_ms(&mut edits, 0.95),
+        quantile_ms(&mut hovers, 0.5),
+        quantile_ms(&mut hovers, 1.0),
     );
 }

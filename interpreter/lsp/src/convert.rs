@@ -22,14 +22,15 @@ impl Positions<'_> {
         Range { start: self.position(span.lo), end: self.position(span.hi) }
     }
 
-    pub fn offset(&self, at: Position) -> u32 {
-        self.source.offset(at.line, at.character, self.encoding)
+    pub fn offset(&self, position: Position) -> u32 {
+        self.source.offset(position.line, position.character, self.encoding)
     }
 
     /// Converts a range, whose ends may be in either order, to a span.
     pub fn span(&self, range: Range) -> Span {
-        let (a, b) = (self.offset(range.start), self.offset(range.end));
-        Span { file: FileId(0), lo: a.min(b), hi: a.max(b) }
+        let start = self.offset(range.start);
+        let end = self.offset(range.end);
+        Span { file: FileId(0), lo: start.min(end), hi: start.max(end) }
     }
 
     pub fn edits(&self, edits: &[(Span, String)]) -> Vec<TextEdit> {

@@ -6,17 +6,18 @@ use std::path::{Path, PathBuf};
 /// Writes a module's text to the folder, read-only, unless it is there already.
 pub fn write(folder: &Path, module: &str, text: &str) -> io::Result<PathBuf> {
     let path = folder.join(format!("{module}.rlhf"));
-    if std::fs::read_to_string(&path).is_ok_and(|there| there == text) {
+    if std::fs::read_to_string(&path).is_ok_and(|on_disk| on_disk == text) {
         return Ok(path);
     }
+
     std::fs::create_dir_all(folder)?;
     // The rename is atomic, so another server never reads a partial file.
-    let aside = folder.join(format!(".{module}.{}", std::process::id()));
-    std::fs::write(&aside, text)?;
-    let mut permissions = std::fs::metadata(&aside)?.permissions();
+    let temporary = folder.join(format!(".{module}.{}", std::process::id()));
+    std::fs::write(&temporary, text)?;
+    let mut permissions = std::fs::metadata(&temporary)?.permissions();
     permissions.set_readonly(true);
-    std::fs::set_permissions(&aside, permissions)?;
-    std::fs::rename(&aside, &path)?;
+    std::fs::set_permissions(&temporary, permissions)?;
+    std::fs::rename(&temporary, &path)?;
     Ok(path)
 }
 
@@ -25,7 +26,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_module_is_written_once_and_again_when_its_text_changes() -> io::Result<()> {
+    fn write_replaces_a_read_only_module_whose_text_has_changed() -> io::Result<()> {
         let folder = tempfile::tempdir()?;
         let path = write(folder.path(), "std.kl", "one")?;
         assert!(std::fs::metadata(&path)?.permissions().readonly());

@@ -40,20 +40,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_survives_the_way_to_an_address_and_back() {
+    fn path_of_inverts_uri_of() {
         let path = std::env::temp_dir().join("ein Ordner/ä#1.rlhf");
         let uri = uri_of(&path).expect("an absolute path has an address");
         assert_eq!(path_of(&uri), Some(normalize(&path)));
     }
 
     #[test]
-    fn a_text_without_a_file_has_no_path() {
+    fn path_of_is_none_for_an_unsaved_document() {
         let uri = Uri::from_str("untitled:Untitled-1").expect("an address");
         assert_eq!(path_of(&uri), None);
     }
 
     #[test]
-    fn dots_are_walked() {
+    fn normalize_resolves_dots() {
         assert_eq!(normalize(Path::new("/a/./b/../c.rlhf")), Path::new("/a/c.rlhf"));
     }
 }

@@ -16,45 +16,52 @@ use crate::{library, paths};
 impl View<'_> {
     /// Collects all diagnostics of the document.
     pub fn diagnostics(&self) -> PublishDiagnosticsParams {
-        let (text, compiled) = (self.text, self.document.compiled());
-        let own = compiled.diagnostics.iter();
-        let mut all: Vec<_> = own.map(|d| self.diagnostic(&compiled.sources, d)).collect();
+        let text = self.text;
+        let compiled = self.document.compiled();
+        let of_program = compiled.diagnostics.iter();
+        let mut diagnostics: Vec<_> =
+            of_program.map(|diagnostic| self.diagnostic(&compiled.sources, diagnostic)).collect();
         if let Some((sources, of_files)) = &text.file_diagnostics {
-            all.extend(of_files.iter().map(|d| self.diagnostic(sources, d)));
+            diagnostics.extend(of_files.iter().map(|diagnostic| self.diagnostic(sources, diagnostic)));
         }
-        PublishDiagnosticsParams::new(text.uri.clone(), all, Some(text.version))
+        PublishDiagnosticsParams::new(text.uri.clone(), diagnostics, Some(text.version))
     }
 
-    pub fn diagnostic(&self, sources: &Sources, d: &diag::Diagnostic) -> Diagnostic {
-        let (document, positions) = (self.document, self.positions);
-        let own = document.compiled().file.id;
-        let inside = d.span().filter(|s| s.file == own);
+    pub fn diagnostic(&self, sources: &Sources, diagnostic: &diag::Diagnostic) -> Diagnostic {
+        let document = self.document;
+        let positions = self.positions;
+        let this_file = document.compiled().file.id;
+        let local_span = diagnostic.span().filter(|span| span.file == this_file);
         // A problem of an imported file is shown where it is imported.
-        let span = inside
-            .or_else(|| import_of(document, sources, d.span()?))
+        let span = local_span
+            .or_else(|| import_of(document, sources, diagnostic.span()?))
             // A problem in a data file is shown where the program names that file.
-            .or_else(|| d.labels.iter().map(|l| l.span).find(|s| s.file == own));
-        let range = span.map_or(Range::default(), |s| positions.range(s));
-        let mut message = d.message.clone();
-        for note in [first_label(d), d.help.as_deref()].into_iter().flatten() {
+            .or_else(|| diagnostic.labels.iter().map(|label| label.span).find(|span| span.file == this_file));
+        let range = span.map_or(Range::default(), |span| positions.range(span));
+
+        let mut message = diagnostic.message.clone();
+        for note in [first_label(diagnostic), diagnostic.help.as_deref()].into_iter().flatten() {
             message.push('\n');
             message.push_str(note);
         }
-        let others = d.labels.iter().skip(usize::from(inside.is_some()));
-        let related: Vec<DiagnosticRelatedInformation> = others
+
+        let other_labels = diagnostic.labels.iter().skip(usize::from(local_span.is_some()));
+        let related: Vec<DiagnosticRelatedInformation> = other_labels
             .filter_map(|label| {
                 let location = self.location(sources, label.span)?;
-                let message = if label.text.is_empty() { d.message.clone() } else { label.text.clone() };
+                let message = if label.text.is_empty() { diagnostic.message.clone() } else { label.text.clone() };
                 Some(DiagnosticRelatedInformation { location, message })
             })
             .collect();
-        let fix = d.fix.as_ref().filter(|f| f.edits.iter().all(|(s, _)| s.file == own));
-        let data = fix.map(|f| serde_json::json!({ "title": f.title, "edits": positions.edits(&f.edits) }));
-        let unused = d.has_code_in(&[Code::UnusedBinding, Code::UnusedParam, Code::UnusedModel]);
+
+        let fix = diagnostic.fix.as_ref().filter(|fix| fix.edits.iter().all(|(span, _)| span.file == this_file));
+        let data = fix.map(|fix| serde_json::json!({ "title": fix.title, "edits": positions.edits(&fix.edits) }));
+        let unused = diagnostic.has_code_in(&[Code::UnusedBinding, Code::UnusedParam, Code::UnusedModel]);
+
         Diagnostic {
             range,
-            severity: Some(severity(d.level)),
-            code: (!d.code.is_empty()).then(|| NumberOrString::String(d.code.clone())),
+            severity: Some(severity(diagnostic.level)),
+            code: (!diagnostic.code.is_empty()).then(|| NumberOrString::String(diagnostic.code.clone())),
             code_description: None,
             source: Some("rlhf".into()),
             message,
@@ -69,6 +76,7 @@ impl View<'_> {
         // A diagnostic may refer to a source that is not in `sources`.
         let (_, source) = sources.iter().find(|(id, _)| *id == span.file)?;
         let name = &source.name;
+
         let uri = if span.file == self.document.compiled().file.id {
             self.text.uri.clone()
         } else if (name.starts_with("std.") || name.starts_with("task.")) && !name.ends_with(".rlhf") {
@@ -77,14 +85,15 @@ impl View<'_> {
         } else {
             paths::uri_of(&paths::normalize(&self.text.folder().join(name)))?
         };
+
         let encoding = self.positions.encoding;
         let range = Positions { source, encoding }.range(span);
         Some(Location { uri, range })
     }
 }
 
-fn first_label(d: &diag::Diagnostic) -> Option<&str> {
-    let text = d.labels.first()?.text.as_str();
+fn first_label(diagnostic: &diag::Diagnostic) -> Option<&str> {
+    let text = diagnostic.labels.first()?.text.as_str();
     (!text.is_empty()).then_some(text)
 }
 
@@ -92,8 +101,8 @@ fn first_label(d: &diag::Diagnostic) -> Option<&str> {
 fn import_of(document: &Document, sources: &Sources, span: Span) -> Option<Span> {
     let (_, source) = sources.iter().find(|(id, _)| *id == span.file)?;
     let items = document.compiled().file.items.iter();
-    let mut uses = items.filter_map(|i| match &i.kind {
-        ItemKind::Use(u) => Some(&u.path),
+    let mut uses = items.filter_map(|item| match &item.kind {
+        ItemKind::Use(import) => Some(&import.path),
         _ => None,
     });
     uses.find_map(|path| match path {

@@ -29,6 +29,7 @@ pub fn run(connection: &Connection, options: &Options) -> Result<(), String> {
     let (id, params) = connection.initialize_start().map_err(violation)?;
     let params: InitializeParams =
         serde_json::from_value(params).map_err(|e| format!("a message from the editor cannot be read: {e}"))?;
+
     let encoding = encoding(&params);
     let result = InitializeResult {
         capabilities: capabilities(encoding),
@@ -37,8 +38,9 @@ pub fn run(connection: &Connection, options: &Options) -> Result<(), String> {
     let finished = connection.initialize_finish(id, json!(result));
     finished.map_err(violation)?;
     if can_watch(&params) {
-        send(connection, watch());
+        send(connection, watch_registration());
     }
+
     let mut session = Session::new(options, encoding);
     loop {
         // Diagnostics wait until the editor pauses.
@@ -49,15 +51,18 @@ pub fn run(connection: &Connection, options: &Options) -> Result<(), String> {
             // The editor disconnected without a shutdown.
             return Ok(());
         };
+
         match message {
             Message::Request(request) => {
                 if connection.handle_shutdown(&request).map_err(violation)? {
                     return Ok(());
                 }
-                send(connection, guarded(request, &mut session));
+                send(connection, handle_request(request, &mut session));
             }
-            Message::Notification(n) if n.method == notification::Exit::METHOD => return Ok(()),
-            Message::Notification(n) => notified(connection, n, &mut session).unwrap_or_default(),
+            Message::Notification(notification) if notification.method == notification::Exit::METHOD => return Ok(()),
+            Message::Notification(notification) => {
+                handle_notification(connection, notification, &mut session).unwrap_or_default()
+            }
             Message::Response(_) => {}
         }
     }
@@ -104,12 +109,12 @@ fn capabilities(encoding: Encoding) -> ServerCapabilities {
 
 fn can_watch(params: &InitializeParams) -> bool {
     let workspace = params.capabilities.workspace.as_ref();
-    let watched = workspace.and_then(|w| w.did_change_watched_files.as_ref());
-    watched.and_then(|w| w.dynamic_registration) == Some(true)
+    let watched = workspace.and_then(|capability| capability.did_change_watched_files.as_ref());
+    watched.and_then(|capability| capability.dynamic_registration) == Some(true)
 }
 
 /// Builds the registration for notifications about `.rlhf` files that change on disk.
-fn watch() -> Request {
+fn watch_registration() -> Request {
     let options = DidChangeWatchedFilesRegistrationOptions {
         watchers: vec![FileSystemWatcher { glob_pattern: GlobPattern::String("**/*.rlhf".into()), kind: None }],
     };
@@ -125,7 +130,7 @@ fn watch() -> Request {
 }
 
 fn publish(connection: &Connection, session: &mut Session) {
-    for uri in session.texts.unsent() {
+    for uri in session.texts.take_unsent() {
         // A panic in the compiler loses only this document's diagnostics.
         if catch_unwind(AssertUnwindSafe(|| session.view(&uri).is_some())).is_ok()
             && let Some(view) = session.view(&uri)
@@ -141,8 +146,9 @@ fn send_diagnostics(connection: &Connection, params: PublishDiagnosticsParams) {
 }
 
 /// Handles one request. A panic fails the request, not the session.
-fn guarded(request: Request, session: &mut Session) -> Response {
-    let (id, method) = (request.id.clone(), request.method.clone());
+fn handle_request(request: Request, session: &mut Session) -> Response {
+    let id = request.id.clone();
+    let method = request.method.clone();
     catch_unwind(AssertUnwindSafe(|| answer(request, session))).unwrap_or_else(|_| {
         let message = format!("bug in rlhf: `{method}` failed; please report it with the text that is open");
         Response::new_err(id, ErrorCode::InternalError as i32, message)
@@ -151,16 +157,16 @@ fn guarded(request: Request, session: &mut Session) -> Response {
 
 fn answer(request: Request, session: &mut Session) -> Response {
     match request.method.as_str() {
-        request::HoverRequest::METHOD => with(request, |p| Ok(session.hover(p))),
-        request::InlayHintRequest::METHOD => with(request, |p| Ok(session.hints(p))),
-        request::Completion::METHOD => with(request, |p| Ok(session.complete(p))),
-        request::GotoDefinition::METHOD => with(request, |p| Ok(session.definition(p))),
-        request::References::METHOD => with(request, |p| Ok(session.references(p))),
-        request::PrepareRenameRequest::METHOD => with(request, |p| session.renamable(p)),
-        request::Rename::METHOD => with(request, |p| session.rename(p)),
-        request::Formatting::METHOD => with(request, |p| Ok(session.format(p))),
-        request::DocumentSymbolRequest::METHOD => with(request, |p| Ok(session.symbols(p))),
-        request::CodeActionRequest::METHOD => with(request, |p| Ok(session.actions(p))),
+        request::HoverRequest::METHOD => respond(request, |params| Ok(session.hover(params))),
+        request::InlayHintRequest::METHOD => respond(request, |params| Ok(session.hints(params))),
+        request::Completion::METHOD => respond(request, |params| Ok(session.complete(params))),
+        request::GotoDefinition::METHOD => respond(request, |params| Ok(session.definition(params))),
+        request::References::METHOD => respond(request, |params| Ok(session.references(params))),
+        request::PrepareRenameRequest::METHOD => respond(request, |params| session.renamable(params)),
+        request::Rename::METHOD => respond(request, |params| session.rename(params)),
+        request::Formatting::METHOD => respond(request, |params| Ok(session.format(params))),
+        request::DocumentSymbolRequest::METHOD => respond(request, |params| Ok(session.symbols(params))),
+        request::CodeActionRequest::METHOD => respond(request, |params| Ok(session.actions(params))),
         unknown => {
             let message = format!("`{unknown}` is not supported by this server");
             Response::new_err(request.id, ErrorCode::MethodNotFound as i32, message)
@@ -168,7 +174,7 @@ fn answer(request: Request, session: &mut Session) -> Response {
     }
 }
 
-fn with<P: DeserializeOwned, R: Serialize>(request: Request, answer: impl FnOnce(P) -> Answer<R>) -> Response {
+fn respond<P: DeserializeOwned, R: Serialize>(request: Request, answer: impl FnOnce(P) -> Answer<R>) -> Response {
     let id = request.id;
     let params = match serde_json::from_value(request.params) {
         Ok(params) => params,
@@ -184,31 +190,32 @@ fn with<P: DeserializeOwned, R: Serialize>(request: Request, answer: impl FnOnce
 }
 
 /// Handles a notification. `None` for a malformed one, which is ignored, since notifications have no response.
-fn notified(connection: &Connection, n: Notification, session: &mut Session) -> Option<()> {
-    let (texts, encoding) = (&mut session.texts, session.encoding);
-    match n.method.as_str() {
+fn handle_notification(connection: &Connection, notification: Notification, session: &mut Session) -> Option<()> {
+    let texts = &mut session.texts;
+    let encoding = session.encoding;
+    match notification.method.as_str() {
         notification::DidOpenTextDocument::METHOD => {
-            let d = read::<DidOpenTextDocumentParams>(n)?.text_document;
-            texts.open(d.uri.clone(), d.version, d.text);
-            check_files(session, &d.uri);
+            let document = parse_params::<DidOpenTextDocumentParams>(notification)?.text_document;
+            texts.open(document.uri.clone(), document.version, document.text);
+            check_files(session, &document.uri);
         }
         notification::DidChangeTextDocument::METHOD => {
-            let p: DidChangeTextDocumentParams = read(n)?;
-            let d = p.text_document;
-            texts.change(&d.uri, d.version, p.content_changes, encoding);
+            let params: DidChangeTextDocumentParams = parse_params(notification)?;
+            let document = params.text_document;
+            texts.change(&document.uri, document.version, params.content_changes, encoding);
         }
         notification::DidSaveTextDocument::METHOD => {
-            let d = read::<DidSaveTextDocumentParams>(n)?.text_document;
-            check_files(session, &d.uri);
+            let document = parse_params::<DidSaveTextDocumentParams>(notification)?.text_document;
+            check_files(session, &document.uri);
         }
         notification::DidCloseTextDocument::METHOD => {
-            let uri = read::<DidCloseTextDocumentParams>(n)?.text_document.uri;
+            let uri = parse_params::<DidCloseTextDocumentParams>(notification)?.text_document.uri;
             texts.close(&uri);
             send_diagnostics(connection, PublishDiagnosticsParams::new(uri, vec![], None));
         }
         notification::DidChangeWatchedFiles::METHOD => {
-            for change in read::<DidChangeWatchedFilesParams>(n)?.changes {
-                texts.changed(paths::path_of(&change.uri).as_deref());
+            for change in parse_params::<DidChangeWatchedFilesParams>(notification)?.changes {
+                texts.invalidate_importers(paths::path_of(&change.uri).as_deref());
             }
         }
         _ => {}
@@ -216,8 +223,8 @@ fn notified(connection: &Connection, n: Notification, session: &mut Session) -> 
     Some(())
 }
 
-fn read<P: DeserializeOwned>(n: Notification) -> Option<P> {
-    serde_json::from_value(n.params).ok()
+fn parse_params<P: DeserializeOwned>(notification: Notification) -> Option<P> {
+    serde_json::from_value(notification.params).ok()
 }
 
 fn check_files(session: &mut Session, uri: &Uri) {

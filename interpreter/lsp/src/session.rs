@@ -41,7 +41,8 @@ impl<'a> Session<'a> {
     pub fn view(&mut self, uri: &Uri) -> Option<View<'_>> {
         let text = self.texts.compiled(uri)?;
         let document = text.document.as_ref()?;
-        let (source, encoding) = (document.source(), self.encoding);
+        let source = document.source();
+        let encoding = self.encoding;
         Some(View { options: self.options, text, document, positions: Positions { source, encoding } })
     }
 }
@@ -49,7 +50,7 @@ impl<'a> Session<'a> {
 /// Chooses UTF-8 if the editor offers it, else UTF-16, which every editor supports.
 pub fn encoding(params: &InitializeParams) -> Encoding {
     let general = params.capabilities.general.as_ref();
-    let offered = general.and_then(|g| g.position_encodings.as_deref());
+    let offered = general.and_then(|general| general.position_encodings.as_deref());
     match offered {
         Some(offered) if offered.contains(&PositionEncodingKind::UTF8) => Encoding::Utf8,
         _ => Encoding::Utf16,

@@ -35,15 +35,15 @@ impl Text {
         parent.map_or(PathBuf::new(), Path::to_path_buf)
     }
 
-    fn stale(&mut self) {
+    fn invalidate(&mut self) {
         self.document = None;
         self.unsent = true;
     }
 
     fn imports(&self, file: &Path) -> bool {
         let folder = self.folder();
-        let imports = self.document.iter().flat_map(|d| &d.compiled().imports);
-        imports.map(|i| paths::normalize(&folder.join(i))).any(|i| i == file)
+        let imports = self.document.iter().flat_map(|document| &document.compiled().imports);
+        imports.map(|import| paths::normalize(&folder.join(import))).any(|import| import == file)
     }
 }
 
@@ -67,13 +67,13 @@ impl Texts {
             uri: uri.clone(),
         };
         self.open.insert(uri.as_str().to_string(), text);
-        self.changed(path.as_deref());
+        self.invalidate_importers(path.as_deref());
     }
 
     pub fn close(&mut self, uri: &Uri) {
         let closed = self.open.remove(uri.as_str());
         // Importers read the file on disk from now on.
-        self.changed(closed.and_then(|t| t.path).as_deref());
+        self.invalidate_importers(closed.and_then(|text| text.path).as_deref());
     }
 
     /// Applies an editor's changes in order.
@@ -87,6 +87,7 @@ impl Texts {
         let Some(text) = self.open.get_mut(uri.as_str()) else {
             return;
         };
+
         for change in changes {
             let new = match change.range {
                 None => change.text,
@@ -100,18 +101,19 @@ impl Texts {
             };
             text.source = Source::new(text.source.name.clone(), new);
         }
+
         text.version = version;
         text.file_diagnostics = None;
-        text.stale();
+        text.invalidate();
         let path = text.path.clone();
-        self.changed(path.as_deref());
+        self.invalidate_importers(path.as_deref());
     }
 
     /// Invalidates the documents that import a changed file.
-    pub fn changed(&mut self, file: Option<&Path>) {
+    pub fn invalidate_importers(&mut self, file: Option<&Path>) {
         for text in self.open.values_mut() {
             if file.is_some_and(|file| text.imports(file)) {
-                text.stale();
+                text.invalidate();
             }
         }
     }
@@ -141,9 +143,7 @@ impl Texts {
 
     /// Reads a file from its open document, else from disk.
     fn load(&self, path: &Path) -> Option<String> {
-        let open = self.open.values();
-        let mut open = open.filter(|t| t.path.as_deref() == Some(path));
-        match open.next() {
+        match self.open.values().find(|text| text.path.as_deref() == Some(path)) {
             Some(text) => Some(text.source.text.clone()),
             None => std::fs::read_to_string(path).ok(),
         }
@@ -157,24 +157,24 @@ impl Texts {
         let (Some(document), Some(_)) = (&text.document, &text.path) else {
             return;
         };
+
         let mut sources = document.compiled().sources.clone();
         let graph = document.compiled().graph.as_ref();
-        let found = graph.map(|graph| checker.check_files(graph, &text.folder(), &mut sources));
+        let diagnostics = graph.map(|graph| checker.check_files(graph, &text.folder(), &mut sources));
         if let Some(text) = self.open.get_mut(uri.as_str()) {
-            text.file_diagnostics = found.map(|found| (sources, found));
+            text.file_diagnostics = diagnostics.map(|diagnostics| (sources, diagnostics));
             text.unsent = true;
         }
     }
 
     /// Returns the URIs whose diagnostics need publishing, and marks them as published.
-    pub fn unsent(&mut self) -> Vec<Uri> {
-        let texts = self.open.values_mut().filter(|t| t.unsent);
-        texts
-            .map(|t| {
-                t.unsent = false;
-                t.uri.clone()
-            })
-            .collect()
+    pub fn take_unsent(&mut self) -> Vec<Uri> {
+        let mut uris = vec![];
+        for text in self.open.values_mut().filter(|text| text.unsent) {
+            text.unsent = false;
+            uris.push(text.uri.clone());
+        }
+        uris
     }
 }
 

@@ -1,4 +1,4 @@
-//! An editor without a window.
+//! A headless LSP client for tests.
 
 use std::path::Path;
 
@@ -41,7 +41,7 @@ pub struct Editor {
     pub capabilities: Value,
 }
 
-/// Runs the server and an editor against each other, from hello to goodbye.
+/// Runs the server and an editor against each other, from `initialize` to `exit`.
 pub fn session(capabilities: Value, script: impl FnOnce(&mut Editor) + Send) {
     session_with(capabilities, false, script);
 }
@@ -51,16 +51,20 @@ pub fn session_with(capabilities: Value, checks_files: bool, script: impl FnOnce
     let (server, client) = Connection::memory();
     let folder = tempfile::tempdir().expect("a temporary folder");
     let options = Options { library: folder.path().join("cache/std"), checks_files };
+
     std::thread::scope(|scope| {
         let editor = scope.spawn(move || {
             let mut editor = Editor { connection: client, folder, next: 0, version: 1, capabilities: Value::Null };
-            let hello = editor.ask("initialize", json!({ "capabilities": capabilities }));
-            editor.capabilities = hello["capabilities"].clone();
-            editor.tell("initialized", json!({}));
+            let initialized = editor.request("initialize", json!({ "capabilities": capabilities }));
+            editor.capabilities = initialized["capabilities"].clone();
+            editor.notify("initialized", json!({}));
+
             script(&mut editor);
-            assert_eq!(editor.ask("shutdown", Value::Null), Value::Null);
-            editor.tell("exit", Value::Null);
+
+            assert_eq!(editor.request("shutdown", Value::Null), Value::Null);
+            editor.notify("exit", Value::Null);
         });
+
         run(&server, &options).expect("the session ends in order");
         drop(server);
         if let Err(panic) = editor.join() {
@@ -70,7 +74,7 @@ pub fn session_with(capabilities: Value, checks_files: bool, script: impl FnOnce
 }
 
 impl Editor {
-    /// The answer to a request, passing over what the server says meanwhile.
+    /// Sends a request and returns its response, skipping the server's other messages.
     fn response(&mut self, method: &str, params: Value) -> Response {
         self.next += 1;
         let id = RequestId::from(self.next);
@@ -93,7 +97,7 @@ impl Editor {
     }
 
     /// The result of a request that is answered.
-    pub fn ask(&mut self, method: &str, params: Value) -> Value {
+    pub fn request(&mut self, method: &str, params: Value) -> Value {
         let response = self.response(method, params);
         match response.response_result {
             Ok(value) => value,
@@ -102,7 +106,7 @@ impl Editor {
     }
 
     /// The message of a request that is refused.
-    pub fn fail(&mut self, method: &str, params: Value) -> String {
+    pub fn request_error(&mut self, method: &str, params: Value) -> String {
         let response = self.response(method, params);
         match response.response_result {
             Ok(value) => panic!("{method}: {value}"),
@@ -110,7 +114,7 @@ impl Editor {
         }
     }
 
-    pub fn tell(&mut self, method: &str, params: Value) {
+    pub fn notify(&mut self, method: &str, params: Value) {
         self.send(Message::Notification(Notification { method: method.into(), params }));
     }
 
@@ -123,11 +127,11 @@ impl Editor {
         }
     }
 
-    /// Writes a file; its address.
+    /// Writes a file and returns its URI.
     pub fn write(&self, name: &str, text: &str) -> String {
         let path = self.folder.path().join(name);
         std::fs::write(&path, text).expect("a small file");
-        address(&path)
+        file_uri(&path)
     }
 
     /// Opens a text as the file of that name, which need not exist.
@@ -137,8 +141,8 @@ impl Editor {
     }
 
     pub fn open_at(&mut self, path: &Path, text: &str) -> String {
-        let uri = address(path);
-        self.tell(
+        let uri = file_uri(path);
+        self.notify(
             "textDocument/didOpen",
             json!({ "textDocument": { "uri": uri, "languageId": "rlhf", "version": 1, "text": text } }),
         );
@@ -147,7 +151,7 @@ impl Editor {
 
     pub fn change(&mut self, uri: &str, changes: Value) {
         self.version += 1;
-        self.tell(
+        self.notify(
             "textDocument/didChange",
             json!({ "textDocument": { "uri": uri, "version": self.version },
                     "contentChanges": changes }),
@@ -159,7 +163,7 @@ impl Editor {
     }
 
     pub fn close(&mut self, uri: &str) {
-        self.tell("textDocument/didClose", json!({ "textDocument": { "uri": uri } }));
+        self.notify("textDocument/didClose", json!({ "textDocument": { "uri": uri } }));
     }
 
     /// The next diagnostics of a text.
@@ -169,34 +173,34 @@ impl Editor {
 
     /// The next diagnostics of several texts, in whichever order they come.
     pub fn diagnostics_of(&mut self, uris: &[&str]) -> Vec<Vec<Value>> {
-        let mut found: Vec<Option<Vec<Value>>> = vec![None; uris.len()];
-        while found.iter().any(Option::is_none) {
-            let Message::Notification(n) = self.receive() else {
+        let mut diagnostics: Vec<Option<Vec<Value>>> = vec![None; uris.len()];
+        while diagnostics.iter().any(Option::is_none) {
+            let Message::Notification(notification) = self.receive() else {
                 continue;
             };
-            if n.method != "textDocument/publishDiagnostics" {
+            if notification.method != "textDocument/publishDiagnostics" {
                 continue;
             }
-            let of = uris.iter().position(|u| n.params["uri"] == *u);
-            if let Some(i) = of {
-                found[i] = n.params["diagnostics"].as_array().cloned();
+            let document = uris.iter().position(|u| notification.params["uri"] == *u);
+            if let Some(i) = document {
+                diagnostics[i] = notification.params["diagnostics"].as_array().cloned();
             }
         }
-        found.into_iter().flatten().collect()
+        diagnostics.into_iter().flatten().collect()
     }
 }
 
-fn address(path: &Path) -> String {
+fn file_uri(path: &Path) -> String {
     let url = url::Url::from_file_path(path).expect("an absolute path");
     url.to_string()
 }
 
-/// The place of the first occurrence of a text, counted in UTF-16.
-pub fn at(uri: &str, text: &str, what: &str) -> Value {
-    let at = text.find(what).expect("it is there");
-    let before = &text[..at];
+/// The position of the first occurrence of a text, counted in UTF-16.
+pub fn at(uri: &str, text: &str, needle: &str) -> Value {
+    let offset = text.find(needle).expect("it is there");
+    let before = &text[..offset];
     let line = before.matches('\n').count();
     let start = before.rfind('\n').map_or(0, |n| n + 1);
     json!({ "textDocument": { "uri": uri },
-            "position": { "line": line, "character": text[start..at].encode_utf16().count() } })
+            "position": { "line": line, "character": text[start..offset].encode_utf16().count() } })
 }
