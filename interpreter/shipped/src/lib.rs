@@ -29,7 +29,7 @@ pub fn is_unedited(name: &str, text: &str) -> bool {
     algorithms().contains(&(name, text))
 }
 
-/// The rows and environments of the shipped programs: the path that they write, and the text.
+/// The rows and environments of the shipped programs: each path as a program names it, and its text.
 pub fn data() -> &'static [(&'static str, &'static str)] {
     &DATA
 }
@@ -57,7 +57,7 @@ macro_rules! files {
     };
 }
 
-/// The tutorial's three programs come first.
+/// The shipped programs, beginning with the tutorial's three.
 static ALGORITHMS: Files = files![".rlhf":
     "sft", "reward", "ppo", "rlvr", "ppo_ema", "dpo", "raft", "grpo", "remax", "rloo", "reinforce_pp", "dapo", "dr_grpo",
     "async_grpo", "replay_grpo", "ttrl", "gigpo", "gspo", "cispo", "ipo", "kto", "orpo", "simpo", "online_dpo",

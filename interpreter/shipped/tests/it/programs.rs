@@ -1,11 +1,12 @@
-//! The shipped programs: all of them are there, short, and told of in the documents.
+//! The shipped programs: all are listed, short and documented.
 
 use std::path::Path;
 
+/// The name and the number of lines of each program in `algorithms/`.
 fn algorithms() -> Vec<(String, usize)> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../algorithms");
     let entries = std::fs::read_dir(folder).expect("the folder of programs");
-    let mut found: Vec<_> = entries
+    let mut programs: Vec<_> = entries
         .map(|entry| entry.expect("an entry").path())
         .filter(|path| path.extension().is_some_and(|e| e == "rlhf"))
         .map(|path| {
@@ -14,12 +15,12 @@ fn algorithms() -> Vec<(String, usize)> {
             (name.into_owned(), text.lines().count())
         })
         .collect();
-    found.sort();
-    found
+    programs.sort();
+    programs
 }
 
 #[test]
-fn every_program_of_the_folder_is_shipped() {
+fn algorithms_lists_every_program_of_the_folder() {
     let mut shipped: Vec<_> = rlhf_shipped::algorithms().iter().map(|(n, _)| *n).collect();
     shipped.sort_unstable();
     let names: Vec<_> = algorithms().into_iter().map(|(name, _)| name).collect();
@@ -27,16 +28,17 @@ fn every_program_of_the_folder_is_shipped() {
 }
 
 #[test]
-fn a_program_has_fewer_than_100_lines() {
+fn shipped_programs_have_fewer_than_100_lines() {
     let long: Vec<_> = algorithms().into_iter().filter(|(_, n)| *n >= 100).collect();
     assert!(long.is_empty(), "{long:?}");
 }
 
 #[test]
-fn the_table_of_programs_tells_their_lines() {
+fn algorithms_page_states_each_programs_lines() {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/algorithms.md");
     let page = std::fs::read_to_string(page).expect("the page is text");
-    let untold = algorithms().into_iter().filter(|(name, lines)| !page.contains(&format!("\n| {name} | {lines} |")));
-    let untold: Vec<_> = untold.collect();
-    assert!(untold.is_empty(), "{untold:?}");
+    let undocumented =
+        algorithms().into_iter().filter(|(name, lines)| !page.contains(&format!("\n| {name} | {lines} |")));
+    let undocumented: Vec<_> = undocumented.collect();
+    assert!(undocumented.is_empty(), "{undocumented:?}");
 }
