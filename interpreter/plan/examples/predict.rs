@@ -25,16 +25,18 @@ type Outcome<T> = Result<T, Box<dyn std::error::Error>>;
 const MEMORY: u64 = 64_000_000_000;
 
 fn main() -> Outcome<()> {
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    let [machine, program, config, prompt, plans @ ..] = &words[..] else {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let [machine, program, config, prompt, plans @ ..] = &args[..] else {
         return Err("a machine, a program, a configuration, a length and plans".into());
     };
+
     let machine: Machine = serde_json::from_str(&std::fs::read_to_string(machine)?)?;
     let text = std::fs::read_to_string(program)?;
     let compiled = compile(&request(program, &text));
     let graph = compiled.graph.ok_or("the program has errors")?;
     let config = serde_json::from_str(&std::fs::read_to_string(config)?)?;
     let shapes = vec![ModelShape::from_config(&config)?; graph.models.len()];
+
     for plan in plans {
         let placement = placement(&graph, plan)?;
         let cluster = machine.cluster(placement.ranks, MEMORY);
@@ -60,10 +62,11 @@ fn placement(graph: &Graph, plan: &str) -> Outcome<Placement> {
     if !Path::new(plan).is_file() {
         return Ok(Placement::symmetric(graph, plan.parse::<Layout>()?));
     }
+
     let text = std::fs::read_to_string(plan)?;
     let planned = compile_plan(&request(plan, &text), graph, &Sources::default());
     let place = planned.place.ok_or("the plan has errors")?;
-    Placement::of(graph, &place).map_err(|wrong| format!("{wrong:?}").into())
+    Placement::of(graph, &place).map_err(|diagnostics| format!("{diagnostics:?}").into())
 }
 
 fn request<'a>(name: &'a str, text: &'a str) -> Request<'a> {

@@ -53,22 +53,26 @@ impl Copies {
         let mut copies = Copies::default();
         let nodes = scopes(graph).flat_map(|scope| graph.order(scope));
         let nodes: Vec<NodeId> = nodes.collect();
+
         for id in &nodes {
             let node = graph.dag.node(*id);
             let Some((model, mesh)) = model(&node.kind).zip(placement.mesh(*id)) else {
                 continue;
             };
+
             for other in node.kind.other_models() {
                 let mesh = Mesh { layout: storage_layout(graph, other, mesh.layout), ..*mesh };
-                let copy = copies.shared(WeightCopy {
+                let copy = copies.find_or_add(WeightCopy {
                     late: samples_late(graph, node) && graph.changes(other),
                     ..WeightCopy::of(other, mesh)
                 });
                 copies.others.entry(id.0).or_default().push(copy);
             }
             let mesh = Mesh { layout: storage_layout(graph, model, mesh.layout), ..*mesh };
-            let copy = copies.shared(WeightCopy { late: samples_late(graph, node), ..WeightCopy::of(model, mesh) });
+            let copy =
+                copies.find_or_add(WeightCopy { late: samples_late(graph, node), ..WeightCopy::of(model, mesh) });
             copies.of.insert(id.0, copy);
+
             let target = &mut copies.all[copy.0 as usize].mesh;
             let offload = target.layout.offload;
             if matches!(node.kind, NodeKind::Train(_)) {
@@ -97,13 +101,13 @@ impl Copies {
     }
 
     /// Finds or adds the copy with these settings and this sharding.
-    fn shared(&mut self, wanted: WeightCopy) -> CopyId {
-        let alike = |c: &WeightCopy| {
+    fn find_or_add(&mut self, wanted: WeightCopy) -> CopyId {
+        let is_equivalent = |copy: &WeightCopy| {
             let mesh = wanted.mesh;
-            c.mesh.shards_like(&mesh) && WeightCopy { mesh, ..*c } == wanted
+            copy.mesh.shards_like(&mesh) && WeightCopy { mesh, ..*copy } == wanted
         };
-        let known = self.all.iter().position(alike);
-        let index = known.unwrap_or_else(|| {
+        let existing = self.all.iter().position(is_equivalent);
+        let index = existing.unwrap_or_else(|| {
             self.all.push(wanted);
             self.all.len() - 1
         });
@@ -113,27 +117,28 @@ impl Copies {
     /// Places an EMA update on its model's first copy, which becomes the source copy.
     fn place_ema_update(&mut self, id: NodeId, model: ModelId, toward: ModelId) {
         let first = |of: ModelId| {
-            let own = |c: &WeightCopy| c.model == of && !c.exact && !c.late;
-            let found = self.all.iter().position(own);
-            found.map(|i| CopyId(i as u32))
+            let is_plain = |copy: &WeightCopy| copy.model == of && !copy.exact && !copy.late;
+            self.all.iter().position(is_plain).map(|i| CopyId(i as u32))
         };
         let trained = self.source.get(&toward).copied();
-        let near = trained.or(first(toward));
-        let moved = first(model).unwrap_or_else(|| {
+        let target_source = trained.or(first(toward));
+        let ema_copy = first(model).unwrap_or_else(|| {
             // No call reads the EMA yet, so it is stored beside its target.
-            let mesh = near.map_or(Mesh::default(), |c| self.get(c).mesh);
-            self.shared(WeightCopy::of(model, mesh))
+            let mesh = target_source.map_or(Mesh::default(), |c| self.get(c).mesh);
+            self.find_or_add(WeightCopy::of(model, mesh))
         });
-        let mesh = self.get(moved).mesh;
-        let alike = near.filter(|c| self.get(*c).mesh.shards_like(&mesh));
-        let target = alike.unwrap_or_else(|| {
+
+        let mesh = self.get(ema_copy).mesh;
+        let reusable = target_source.filter(|c| self.get(*c).mesh.shards_like(&mesh));
+        let target = reusable.unwrap_or_else(|| {
             let mut mesh = mesh;
             mesh.layout.offload = None;
-            self.shared(WeightCopy { exact: trained.is_some(), ..WeightCopy::of(toward, mesh) })
+            self.find_or_add(WeightCopy { exact: trained.is_some(), ..WeightCopy::of(toward, mesh) })
         });
-        self.of.insert(id.0, moved);
+
+        self.of.insert(id.0, ema_copy);
         self.toward.insert(id.0, target);
-        self.source.insert(model, moved);
+        self.source.insert(model, ema_copy);
     }
 
     /// Whether a stale copy is on other ranks than its source, so that iterations overlap.

@@ -22,7 +22,7 @@ pub enum Coupling {
 #[derive(Clone, Copy)]
 struct Dependence {
     over: Coupling,
-    /// One of their forward passes, and its rollout.
+    /// The index of a forward pass that computes one of the live values, and its rollout.
     pass: (usize, RolloutId),
 }
 
@@ -49,32 +49,42 @@ impl Terms {
     /// Decomposes the loss of a `train` block.
     pub fn of(graph: &Graph, train: &Train) -> Terms {
         let mut analysis = Analysis::of_loss(graph, train);
-        let mut found = Terms::default();
+        let mut decomposition = Terms::default();
+
         // Each expression with whether it lies within a term.
-        let (mut open, mut seen) = (vec![(train.loss, false)], BTreeSet::new());
-        while let Some((e, is_within)) = open.pop() {
-            if !seen.insert((e.0, is_within)) {
+        let mut stack = vec![(train.loss, false)];
+        let mut seen = BTreeSet::new();
+        while let Some((id, is_within)) = stack.pop() {
+            if !seen.insert((id.0, is_within)) {
                 continue;
             }
-            let Some(dependence) = analysis.dependence(e) else {
-                found.constants.extend(is_within.then_some(e));
+            let Some(dependence) = analysis.dependence(id) else {
+                if is_within {
+                    decomposition.constants.push(id);
+                }
                 continue;
             };
-            let (expr, is_local) = (graph.expr(e), dependence.over <= analysis.widest);
-            found.terms.extend((is_local && !is_within).then_some((e, dependence.pass.0)));
-            found.has_branches |= !is_local && expr.op == Op::Select;
-            open.extend(expr.args.iter().map(|arg| (*arg, is_local)));
+
+            let expr = graph.expr(id);
+            let is_local = dependence.over <= analysis.widest;
+            if is_local && !is_within {
+                decomposition.terms.push((id, dependence.pass.0));
+            }
+            decomposition.has_branches |= !is_local && expr.op == Op::Select;
+            stack.extend(expr.args.iter().map(|arg| (*arg, is_local)));
         }
-        found
+        decomposition
     }
 
     /// Whether a term reads tokens of responses that its pass does not compute, which may therefore be on another replica.
     pub fn reads_other_tokens(&self, graph: &Graph, train: &Train) -> bool {
         let by_row = Coupling::of(graph, train) == Coupling::Row;
         let tokens = |forward: &Forward| graph.rollout(forward.rollout).tokens;
-        let is_tokens = |axis: &AxisId| graph.rollouts.iter().any(|r| graph.origin(r.tokens) == graph.origin(*axis));
+        let is_token_axis =
+            |axis: &AxisId| graph.rollouts.iter().any(|r| graph.origin(r.tokens) == graph.origin(*axis));
+
         self.terms.iter().any(|(term, pass)| {
-            let is_own = |axis: &AxisId| {
+            let is_computed_by_pass = |axis: &AxisId| {
                 let mut sources = std::iter::successors(Some(*axis), |axis| graph.axis(*axis).of);
                 if by_row {
                     sources.any(|source| train.forwards.iter().any(|f| tokens(f) == source))
@@ -82,13 +92,16 @@ impl Terms {
                     sources.any(|source| source == tokens(&train.forwards[*pass]))
                 }
             };
-            let (mut open, mut seen) = (vec![*term], BTreeSet::new());
-            while let Some(e) = open.pop() {
-                let operands = graph.expr(e).args.iter().filter(|_| !self.constants.contains(&e));
-                open.extend(operands.filter(|arg| seen.insert(**arg)));
+
+            let mut stack = vec![*term];
+            let mut seen = BTreeSet::new();
+            while let Some(id) = stack.pop() {
+                let operands = graph.expr(id).args.iter().filter(|_| !self.constants.contains(&id));
+                stack.extend(operands.filter(|arg| seen.insert(**arg)));
             }
-            let mut axes = seen.iter().flat_map(|e| &graph.expr(*e).ty.axes);
-            axes.any(|axis| is_tokens(axis) && !is_own(axis))
+
+            let mut axes = seen.iter().flat_map(|id| &graph.expr(*id).ty.axes);
+            axes.any(|axis| is_token_axis(axis) && !is_computed_by_pass(axis))
         })
     }
 }
@@ -96,24 +109,24 @@ impl Terms {
 struct Analysis<'g> {
     graph: &'g Graph,
     train: &'g Train,
-    known: HashMap<ExprRef, Option<Dependence>>,
+    cache: HashMap<ExprRef, Option<Dependence>>,
     widest: Coupling,
 }
 
 impl<'g> Analysis<'g> {
     fn of_loss(graph: &'g Graph, train: &'g Train) -> Analysis<'g> {
-        let mut analysis = Analysis { graph, train, known: HashMap::new(), widest: Coupling::Response };
+        let mut analysis = Analysis { graph, train, cache: HashMap::new(), widest: Coupling::Response };
         analysis.dependence(train.loss);
         analysis
     }
 
     /// Memoised dependence of an expression; `None` if it is known before the forward passes.
-    fn dependence(&mut self, e: ExprRef) -> Option<Dependence> {
-        if !self.known.contains_key(&e) {
-            let found = self.of(self.graph.expr(e));
-            self.known.insert(e, found);
+    fn dependence(&mut self, id: ExprRef) -> Option<Dependence> {
+        if !self.cache.contains_key(&id) {
+            let dependence = self.of(self.graph.expr(id));
+            self.cache.insert(id, dependence);
         }
-        self.known[&e]
+        self.cache[&id]
     }
 
     fn of(&mut self, expr: &Expr) -> Option<Dependence> {
@@ -125,19 +138,21 @@ impl<'g> Analysis<'g> {
             }
             Op::Value(value) => {
                 let forwards = &self.train.forwards;
-                let pass = forwards.iter().position(|f| f.outputs.iter().any(|(_, own)| *own == value))?;
+                let pass = forwards.iter().position(|f| f.outputs.iter().any(|(_, output)| *output == value))?;
                 return Some(Dependence { over: Coupling::Response, pass: (pass, forwards[pass].rollout) });
             }
             _ => expr.args.iter().map(|arg| self.dependence(*arg)).collect(),
         };
+
         let mut dependence = args.iter().flatten().copied().reduce(|a, b| {
-            let both = if a.pass == b.pass { Coupling::Response } else { Coupling::Row };
-            Dependence { over: both.max(a.over).max(b.over), ..a }
+            let between_passes = if a.pass == b.pass { Coupling::Response } else { Coupling::Row };
+            Dependence { over: between_passes.max(a.over).max(b.over), ..a }
         })?;
-        dependence.over = dependence.over.max(self.mixed(&expr.op, dependence.pass.1));
+        dependence.over = dependence.over.max(self.coupling_of_op(&expr.op, dependence.pass.1));
         if self.has_live_lengths(expr, &args) {
             dependence.over = Coupling::All;
         }
+
         if !is_affine(&expr.op, &args) {
             self.widest = self.widest.max(dependence.over);
         }
@@ -155,7 +170,7 @@ impl<'g> Analysis<'g> {
     }
 
     /// The coupling among the elements that an operation combines.
-    fn mixed(&self, op: &Op, rollout: RolloutId) -> Coupling {
+    fn coupling_of_op(&self, op: &Op, rollout: RolloutId) -> Coupling {
         let rollout = self.graph.rollout(rollout);
         let along = |axis: &AxisId| match *axis {
             axis if axis == rollout.tokens => Coupling::Response,

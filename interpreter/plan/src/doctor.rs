@@ -78,13 +78,13 @@ pub enum Verdict {
     Unchecked,
     /// The results are equal within rounding.
     Agrees,
-    /// They are, but the fallback is faster.
+    /// The results agree, but the fallback is faster.
     Slower,
     /// The results differ.
     Disagrees,
     /// The kernel raised an error or ended its process.
     Failed,
-    /// It did not end within [`HANG_SECONDS`].
+    /// The check did not end within [`HANG_SECONDS`].
     Hung,
 }
 
@@ -131,12 +131,13 @@ impl Finding {
 /// The fast paths to switch off: those that are faulty for any model, or slower for some and faster for none.
 pub fn fallbacks(findings: &[Finding]) -> Fallbacks {
     let reason = |name: &String| {
-        let own = findings.iter().filter(|f| f.fast_path.as_ref() == Some(name));
-        let verdicts: Vec<Verdict> = own.map(|finding| finding.verdict).collect();
+        let of_path = findings.iter().filter(|f| f.fast_path.as_ref() == Some(name));
+        let verdicts: Vec<Verdict> = of_path.map(|finding| finding.verdict).collect();
         let is_slower = verdicts.contains(&Verdict::Slower) && !verdicts.contains(&Verdict::Agrees);
         let faulty = verdicts.iter().any(|v| v.is_faulty()).then_some(Reason::Faulty);
         Some((name.clone(), faulty.or(is_slower.then_some(Reason::Slower))?))
     };
+
     let names = findings.iter().filter_map(|f| f.fast_path.as_ref());
     names.filter_map(reason).collect()
 }
@@ -147,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_fault_replaces_a_kernel_but_one_slower_model_does_not() {
+    fn fallbacks_follow_any_fault_but_not_one_slower_model() {
         let reason = |verdicts: [Verdict; 2]| {
             let findings =
                 verdicts.map(|verdict| Finding { fast_path: Some("norm".into()), verdict, ..Finding::default() });

@@ -99,9 +99,9 @@ impl LayerGroups {
 
     /// The most pages that a response holds on its way to `tokens`, of which it prefills up to `chunk` at a time.
     pub fn response_pages(&self, tokens: usize, chunk: usize) -> usize {
-        let all = tokens.div_ceil(self.page);
+        let pages = tokens.div_ceil(self.page);
         let visible = self.layers.window.saturating_add(chunk.max(ROUND)).div_ceil(self.page).saturating_add(1);
-        all.saturating_mul(self.full).saturating_add(all.min(visible).saturating_mul(self.windowed))
+        pages.saturating_mul(self.full).saturating_add(pages.min(visible).saturating_mul(self.windowed))
     }
 
     /// The pages in a capacity of [`CacheSize::tokens`].

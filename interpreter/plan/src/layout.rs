@@ -112,11 +112,11 @@ const NUMBERS: [(char, &str); 8] =
     [('d', "dp"), ('t', "tp"), ('p', "pp"), ('e', "ep"), ('c', "cp"), ('z', "zero"), ('m', "micro"), ('g', "decode")];
 
 /// The flags of a layout's short form.
-const WORDS: [(&str, &str); 4] =
+const FLAGS: [(&str, &str); 4] =
     [("sp", "sp"), ("rc", "recompute"), ("oh", "offload: host"), ("oo", "offload: optimizer")];
 
 /// Upper limit of every setting.
-const LARGEST: usize = 1_000_000;
+const MAX_SETTING: usize = 1_000_000;
 
 /// `d4t2p1`: dp 4, tp 2, pp 1. Other settings follow: `e2` ep, `c2` cp, `z1` zero, `m8` micro, `g16` decode (responses
 /// generated together), `sp`, `rc` recompute, `oh` and `oo` offload of the weights or the optimizer. So `d4t2p1z1m8rc` is
@@ -124,25 +124,27 @@ const LARGEST: usize = 1_000_000;
 impl fmt::Display for Layout {
     fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
         write!(f, "d{}t{}p{}", self.dp, self.tp, self.pp)?;
-        let more = [
+
+        let numbers = [
             ('e', (self.ep > 1).then_some(self.ep)),
             ('c', (self.cp > 1).then_some(self.cp)),
             ('z', (self.zero > 0).then_some(self.zero.into())),
             ('m', self.micro),
             ('g', self.decode),
         ];
-        for (letter, number) in more {
+        for (letter, number) in numbers {
             if let Some(number) = number {
                 write!(f, "{letter}{number}")?;
             }
         }
-        let words = [
+
+        let flags = [
             (self.sp, "sp"),
             (self.recompute, "rc"),
             (self.offload == Some(Offload::Host), "oh"),
             (self.offload == Some(Offload::Optimizer), "oo"),
         ];
-        words.iter().filter(|(is, _)| *is).try_for_each(|(_, word)| f.write_str(word))
+        flags.iter().filter(|(is_set, _)| *is_set).try_for_each(|(_, word)| f.write_str(word))
     }
 }
 
@@ -155,17 +157,18 @@ impl FromStr for Layout {
         let mut seen: Vec<&str> = vec![];
         let mut rest = text;
         while !rest.is_empty() {
-            let (name, after) = match WORDS.iter().find(|(word, _)| rest.starts_with(word)) {
+            let (name, after) = match FLAGS.iter().find(|(word, _)| rest.starts_with(word)) {
                 Some((word, name)) => {
-                    layout.set_word(word);
+                    layout.set_flag(word);
                     (*name, &rest[word.len()..])
                 }
                 None => {
-                    let (name, number, after) = numbered(rest)?;
+                    let (name, number, after) = parse_numeric_setting(rest)?;
                     layout.set_number(name, number)?;
                     (name, after)
                 }
             };
+
             let setting = name.split(':').next().unwrap_or(name);
             if seen.contains(&setting) {
                 return Err(format!("`{text}` sets `{setting}` twice"));
@@ -173,10 +176,11 @@ impl FromStr for Layout {
             seen.push(setting);
             rest = after;
         }
+
         let ranks = layout.dp.saturating_mul(layout.tp);
         match ranks.saturating_mul(layout.pp) {
             _ if seen.is_empty() => Err(format!("a layout is expected; {EXAMPLE}")),
-            ranks if ranks > LARGEST => Err(format!("`{text}` takes {ranks} ranks")),
+            ranks if ranks > MAX_SETTING => Err(format!("`{text}` takes {ranks} ranks")),
             _ => Ok(layout),
         }
     }
@@ -185,29 +189,30 @@ impl FromStr for Layout {
 const EXAMPLE: &str = "`d4t2p1` is dp 4, tp 2, pp 1";
 
 /// Parses a letter with its number, and returns the rest.
-fn numbered(text: &str) -> Result<(&'static str, usize, &str), String> {
+fn parse_numeric_setting(text: &str) -> Result<(&'static str, usize, &str), String> {
     let letter = text.chars().next().unwrap_or_default();
     let Some((_, name)) = NUMBERS.iter().find(|(known, _)| *known == letter) else {
         let letters = NUMBERS.map(|(letter, name)| format!("`{letter}` {name}"));
-        let words = WORDS.map(|(word, setting)| format!("`{word}` {setting}"));
+        let words = FLAGS.map(|(word, setting)| format!("`{word}` {setting}"));
         return Err(format!(
             "`{text}` does not begin with a layout setting; {EXAMPLE}. Settings with a number: {}; without one: {}",
             letters.join(", "),
             words.join(", ")
         ));
     };
+
     // The letter is ASCII.
     let digits = &text[1..];
     let end = digits.find(|c: char| !c.is_ascii_digit()).unwrap_or(digits.len());
     match digits[..end].parse() {
-        Ok(number) if number <= LARGEST => Ok((name, number, &digits[end..])),
+        Ok(number) if number <= MAX_SETTING => Ok((name, number, &digits[end..])),
         _ if end == 0 => Err(format!("`{letter}` has no number after it; {EXAMPLE}")),
         _ => Err(format!("`{name}` cannot be {}", &digits[..end])),
     }
 }
 
 impl Layout {
-    fn set_word(&mut self, word: &str) {
+    fn set_flag(&mut self, word: &str) {
         match word {
             "sp" => self.sp = true,
             "rc" => self.recompute = true,
@@ -280,8 +285,8 @@ impl Mesh {
     /// The coordinates of a global rank, if it is in the mesh.
     pub fn coordinates(&self, rank: usize) -> Option<Coordinates> {
         let Layout { dp, tp, .. } = self.layout;
-        let at = rank.checked_sub(self.first).filter(|at| *at < self.layout.ranks())?;
-        Some(Coordinates { tp: at % tp, dp: at / tp % dp, pp: at / (tp * dp) })
+        let offset = rank.checked_sub(self.first).filter(|offset| *offset < self.layout.ranks())?;
+        Some(Coordinates { tp: offset % tp, dp: offset / tp % dp, pp: offset / (tp * dp) })
     }
 
     /// The global rank at these coordinates.
@@ -327,8 +332,8 @@ impl Mesh {
     /// The ranks of the data-parallel group that hold the same experts.
     pub fn expert_data_group(&self, coords: Coordinates) -> Vec<usize> {
         let replicas = self.layout.expert_replicas();
-        let all = self.data_group(coords).into_iter();
-        all.skip(coords.dp % replicas).step_by(replicas).collect()
+        let data_group = self.data_group(coords).into_iter();
+        data_group.skip(coords.dp % replicas).step_by(replicas).collect()
     }
 
     /// The pipeline-parallel group of a rank, first stage first.
@@ -355,7 +360,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_rank_has_coordinates_and_is_in_its_groups() {
+    fn mesh_gives_every_rank_coordinates_and_groups() {
         let layout = Layout { dp: 3, tp: 2, pp: 2, ..Layout::default() };
         let mesh = Mesh { first: 5, layout };
         assert_eq!(mesh.ranks(), 5..17);
@@ -374,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn consecutive_replicas_share_their_rows() -> Result<(), String> {
+    fn context_group_has_consecutive_replicas() -> Result<(), String> {
         let layout = "d6t2c3".parse()?;
         let mesh = Mesh { first: 0, layout };
         let coords = mesh.coordinates(9).expect("a rank of the mesh");
@@ -384,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn consecutive_replicas_share_a_set_of_experts() {
+    fn expert_group_has_consecutive_replicas() {
         let groups = |layout: &str, rank| {
             let layout = layout.parse().expect("a layout");
             let mesh = Mesh { first: 1, layout };
@@ -399,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn a_layout_is_written_as_it_is_read() {
+    fn layout_round_trips_through_its_short_form() {
         for text in ["d4t2p1", "d1t8p2e4z3m8g16sprcoh", "d4t1p1c2z1oo"] {
             let layout: Layout = text.parse().expect("a layout");
             assert_eq!(layout.to_string(), text);
@@ -421,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_layout_is_told_what_would_be() {
+    fn layout_parse_errors_name_the_fault() {
         let refused = |text: &str, part: &str| {
             let error = text.parse::<Layout>().expect_err(text);
             assert!(error.contains(part), "{error}");
@@ -439,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_cover_everything_once() {
+    fn part_covers_every_index_once() {
         let parts: Vec<_> = (0..4).map(|i| part(10, 4, i)).collect();
         assert_eq!(parts, [0..2, 2..5, 5..7, 7..10]);
     }

@@ -34,7 +34,7 @@ pub(crate) struct Lowering<'g> {
     /// The copies that are refreshed right after a `train` call, with that call.
     prefetched: BTreeMap<CopyId, NodeId>,
     /// The step, then the evaluations.
-    parts: Vec<ScopePlan>,
+    scopes: Vec<ScopePlan>,
 }
 
 /// The lowered step or evaluation.
@@ -58,12 +58,13 @@ impl<'g> Lowering<'g> {
             reporter: 0,
             overlaps: false,
             prefetched: BTreeMap::new(),
-            parts: vec![],
+            scopes: vec![],
         };
+
         lowering.sections = lowering.sections();
         lowering.plan_overlap();
-        let parts = scopes(graph).map(|scope| lowering.part(scope));
-        lowering.parts = parts.collect();
+        let scopes = scopes(graph).map(|scope| lowering.plan_scope(scope));
+        lowering.scopes = scopes.collect();
         lowering
     }
 
@@ -80,14 +81,14 @@ impl<'g> Lowering<'g> {
     }
 
     /// The sections that have a rank of a node's mesh.
-    fn running(&self, id: NodeId) -> Option<&[Range<usize>]> {
+    fn sections_running(&self, id: NodeId) -> Option<&[Range<usize>]> {
         let ranks = self.mesh(id)?.ranks();
         let first = self.sections.partition_point(|section| section.end <= ranks.start);
         Some(&self.sections[first..self.sections.partition_point(|section| section.start < ranks.end)])
     }
 
     fn participants(&self, id: NodeId) -> Option<Range<usize>> {
-        let sections = self.running(id)?;
+        let sections = self.sections_running(id)?;
         Some(sections.first()?.start..sections.last()?.end)
     }
 
@@ -126,7 +127,7 @@ impl<'g> Lowering<'g> {
         bounds.windows(2).map(|pair| pair[0]..pair[1]).collect()
     }
 
-    fn part(&self, scope: Scope) -> ScopePlan {
+    fn plan_scope(&self, scope: Scope) -> ScopePlan {
         let order = self.graph.order(scope);
         let needed = self.sections.iter().map(|section| self.needed(&order, scope, section.start));
         ScopePlan { needed: needed.collect(), moves: self.moves(&order), order }
@@ -134,12 +135,14 @@ impl<'g> Lowering<'g> {
 
     /// Whether the section that begins with a rank needs the result of a node, by node.
     fn needed(&self, order: &[NodeId], scope: Scope, rank: usize) -> Vec<bool> {
-        let mut needed = vec![false; self.nodes()];
-        if rank == if scope == Scope::Step { self.reporter } else { 0 } {
+        let mut needed = vec![false; self.node_count()];
+        let reporter = if scope == Scope::Step { self.reporter } else { 0 };
+        if rank == reporter {
             for id in self.needs.reported(scope) {
                 needed[id.0 as usize] = true;
             }
         }
+
         // Inputs precede their readers, so one reverse pass finds everything.
         for id in order.iter().rev() {
             let kind = &self.graph.dag.node(*id).kind;
@@ -153,17 +156,18 @@ impl<'g> Lowering<'g> {
                 reads.iter().for_each(|read| needed[read.0 as usize] = true);
             }
         }
+
         // A rank with any work needs the loaded rows.
-        let any = order.iter().any(|id| needed[id.0 as usize]);
+        let has_work = order.iter().any(|id| needed[id.0 as usize]);
         for id in order {
-            if any && matches!(self.graph.dag.node(*id).kind, NodeKind::Load { .. }) {
+            if has_work && matches!(self.graph.dag.node(*id).kind, NodeKind::Load { .. }) {
                 needed[id.0 as usize] = true;
             }
         }
         needed
     }
 
-    fn nodes(&self) -> usize {
+    fn node_count(&self) -> usize {
         self.graph.dag.order().count()
     }
 
@@ -176,18 +180,17 @@ impl<'g> Lowering<'g> {
         let updates = self.prefetched.iter().filter_map(|(copy, update)| Some((*copy, position(update)?)));
         let mut fresh = BTreeSet::from_iter(updates.clone().map(|(copy, _)| copy));
         let mut moves = vec![];
-        let repeated = order.iter().position(|id| Some(*id) == self.refill).unwrap_or(0);
-        let uses = order
-            .iter()
-            .enumerate()
-            .flat_map(|(at, id)| self.copies.used_by(*id).filter(is_late).map(move |copy| (copy, at.max(repeated))));
+        let refill_index = order.iter().position(|id| Some(*id) == self.refill).unwrap_or(0);
+        let uses = order.iter().enumerate().flat_map(|(index, id)| {
+            self.copies.used_by(*id).filter(is_late).map(move |copy| (copy, index.max(refill_index)))
+        });
         let refreshed_after = BTreeMap::from_iter(uses.chain(updates));
 
-        for (at, id) in order.iter().enumerate() {
-            let left = refreshed_after.iter().filter(|(_, last)| **last + 1 == at).map(|(copy, _)| *copy);
+        for (index, id) in order.iter().enumerate() {
+            let due = refreshed_after.iter().filter(|(_, last)| **last + 1 == index).map(|(copy, _)| *copy);
             let read = self.copies.used_by(*id);
             let read = read.filter(|copy| !is_late(copy) && fresh.insert(*copy));
-            for copy in left.chain(read) {
+            for copy in due.chain(read) {
                 let source = self.copies.source.get(&self.copies.get(copy).model);
                 let source = source.filter(|source| **source != copy);
                 moves.extend(source.map(|source| (*id, *source, copy)));
@@ -197,7 +200,7 @@ impl<'g> Lowering<'g> {
     }
 
     pub fn program(&self, rank: usize) -> RankProgram {
-        let mut lists = self.parts.iter().map(|part| self.list(part, rank));
+        let mut lists = self.scopes.iter().map(|scope_plan| self.list(scope_plan, rank));
         let rewards = self.graph.dag.order().filter(|id| self.is_reward(*id));
         RankProgram {
             rank,
@@ -206,7 +209,7 @@ impl<'g> Lowering<'g> {
             copy_of: self.copies.of.clone(),
             other_copies: self.copies.others.clone(),
             toward: self.copies.toward.clone(),
-            // The first part is the step.
+            // The first scope is the step.
             step: lists.next().unwrap_or_default(),
             evals: lists.collect(),
             overlaps: self.overlaps,
@@ -217,72 +220,77 @@ impl<'g> Lowering<'g> {
         }
     }
 
-    fn list(&self, part: &ScopePlan, rank: usize) -> Vec<Instruction> {
+    fn list(&self, scope_plan: &ScopePlan, rank: usize) -> Vec<Instruction> {
         let section = self.sections.iter().position(|s| s.contains(&rank));
-        let Some(needed) = section.map(|s| &part.needed[s]) else {
+        let Some(needed) = section.map(|s| &scope_plan.needed[s]) else {
             return vec![];
         };
-        let mut list = ListBuilder { lowering: self, rank, has: vec![false; needed.len()], instructions: vec![] };
-        let mut moves = part.moves.iter().peekable();
-        for id in &part.order {
+
+        let mut list =
+            ListBuilder { lowering: self, rank, is_present: vec![false; needed.len()], instructions: vec![] };
+        let mut moves = scope_plan.moves.iter().peekable();
+        for id in &scope_plan.order {
             while let Some((_, from, to)) = moves.next_if(|(at, ..)| at == id) {
                 let takes_part = |c: &CopyId| self.copies.get(*c).mesh.ranks().contains(&rank);
                 if takes_part(from) || takes_part(to) {
-                    let (from, to) = (*from, *to);
+                    let from = *from;
+                    let to = *to;
                     list.instructions.push(Instruction::Reallocate { from, to });
                 }
             }
+
             if !needed[id.0 as usize] || !self.runs(*id, rank) {
                 continue;
             }
             if self.refill == Some(*id) {
                 // A refill repeats the list up to here, so all pending messages are received first.
-                let earlier = part.order.iter().take_while(|earlier| *earlier != id);
+                let earlier = scope_plan.order.iter().take_while(|earlier| *earlier != id);
                 earlier.filter(|earlier| needed[earlier.0 as usize]).for_each(|earlier| list.get(*earlier));
                 list.call(*id);
             } else if self.mesh(*id).is_some() {
                 list.call(*id);
-                self.sends(part, *id, rank, &mut list.instructions);
-            } else if self.needs.inputs(*id).iter().all(|input| list.has[input.0 as usize]) {
+                self.sends(scope_plan, *id, rank, &mut list.instructions);
+            } else if self.needs.inputs(*id).iter().all(|input| list.is_present[input.0 as usize]) {
                 // The node is cheap and its inputs are present, so it runs at once.
                 list.call(*id);
             }
         }
+
         // States for the next iteration first, then results that are only logged.
-        let next = |id: &&NodeId| self.graph.dag.node(**id).kind.carries();
-        let left = part.order.iter().filter(|id| needed[id.0 as usize]);
-        for id in left.clone().filter(next).chain(left) {
+        let carries_state = |id: &&NodeId| self.graph.dag.node(**id).kind.carries();
+        let results = scope_plan.order.iter().filter(|id| needed[id.0 as usize]);
+        for id in results.clone().filter(carries_state).chain(results) {
             list.get(*id);
         }
         self.with_offloads(list.instructions, rank)
     }
 
     /// Appends the sends of a node's results that fall to this rank of its mesh.
-    fn sends(&self, part: &ScopePlan, id: NodeId, rank: usize, instructions: &mut Vec<Instruction>) {
+    fn sends(&self, scope_plan: &ScopePlan, id: NodeId, rank: usize, instructions: &mut Vec<Instruction>) {
         let Some(source) = self.source(id).filter(|source| source.contains(&rank)) else {
             return;
         };
-        for (section, needed) in self.sections.iter().zip(&part.needed) {
+        for (section, needed) in self.sections.iter().zip(&scope_plan.needed) {
             if needed[id.0 as usize] && !self.runs(id, section.start) {
-                let own = overlapping(rank, source, section).filter(|to| self.senders(id, *to).contains(&rank));
-                instructions.extend(own.map(|to| Instruction::Send { node: id, to }));
+                let receivers = overlapping(rank, source, section).filter(|to| self.senders(id, *to).contains(&rank));
+                instructions.extend(receivers.map(|to| Instruction::Send { node: id, to }));
             }
         }
     }
 
     /// The section that sends the results of a node: the first of the largest that run it.
     fn source(&self, id: NodeId) -> Option<&Range<usize>> {
-        self.running(id)?.iter().rev().max_by_key(|section| section.len())
+        self.sections_running(id)?.iter().rev().max_by_key(|section| section.len())
     }
 
     /// The ranks that send a rank the results of a node: all that hold any of its responses, or one if the results have no tokens.
     /// So the messages of all ranks are linear in their number.
     fn senders(&self, id: NodeId, to: usize) -> Range<usize> {
         let section = self.sections.iter().find(|section| section.contains(&to));
-        let all = section.zip(self.source(id)).map_or(0..0, |(own, source)| overlapping(to, own, source));
+        let holders = section.zip(self.source(id)).map_or(0..0, |(target, source)| overlapping(to, target, source));
         match self.graph.dag.node(id).kind {
-            NodeKind::Generate { .. } | NodeKind::Forward(_) => all,
-            _ => all.start..all.end.min(all.start + 1),
+            NodeKind::Generate { .. } | NodeKind::Forward(_) => holders,
+            _ => holders.start..holders.end.min(holders.start + 1),
         }
     }
 
@@ -303,13 +311,14 @@ impl<'g> Lowering<'g> {
                 after[last + sends].push(copy);
             }
         }
-        let mut all = Vec::with_capacity(list.len());
+
+        let mut instructions = Vec::with_capacity(list.len());
         for (i, instruction) in list.into_iter().enumerate() {
-            all.extend(before[i].iter().copied().map(Instruction::Reload));
-            all.push(instruction);
-            all.extend(after[i].iter().copied().map(Instruction::Offload));
+            instructions.extend(before[i].iter().copied().map(Instruction::Reload));
+            instructions.push(instruction);
+            instructions.extend(after[i].iter().copied().map(Instruction::Offload));
         }
-        all
+        instructions
     }
 
     /// Whether an instruction needs a copy on the device.
@@ -323,10 +332,10 @@ impl<'g> Lowering<'g> {
     }
 }
 
-/// The ranks of the section `other` that hold any of the responses that a rank holds in its `own`.
-fn overlapping(rank: usize, own: &Range<usize>, other: &Range<usize>) -> Range<usize> {
-    let found = Slot::overlapping(rank - own.start, own.len(), other.len());
-    other.start + found.start..other.start + found.end
+/// The ranks of the section `other` that hold any of the responses that a rank holds in its `section`.
+fn overlapping(rank: usize, section: &Range<usize>, other: &Range<usize>) -> Range<usize> {
+    let offsets = Slot::overlapping(rank - section.start, section.len(), other.len());
+    other.start + offsets.start..other.start + offsets.end
 }
 
 /// The instruction list of one rank, under construction.
@@ -334,7 +343,7 @@ struct ListBuilder<'l, 'g> {
     lowering: &'l Lowering<'g>,
     rank: usize,
     /// Whether a result is present, by node.
-    has: Vec<bool>,
+    is_present: Vec<bool>,
     instructions: Vec<Instruction>,
 }
 
@@ -344,13 +353,13 @@ impl ListBuilder<'_, '_> {
         for input in self.lowering.needs.inputs(id) {
             self.get(*input);
         }
-        self.has[id.0 as usize] = true;
+        self.is_present[id.0 as usize] = true;
         self.instructions.push(Instruction::Call(id));
     }
 
     /// Computes or receives a node's results, unless they are present.
     fn get(&mut self, id: NodeId) {
-        if self.has[id.0 as usize] {
+        if self.is_present[id.0 as usize] {
             return;
         }
         if self.lowering.runs(id, self.rank) {
@@ -359,7 +368,7 @@ impl ListBuilder<'_, '_> {
         for read in self.lowering.needs.lengths(id) {
             self.get(*read);
         }
-        self.has[id.0 as usize] = true;
+        self.is_present[id.0 as usize] = true;
         let senders = self.lowering.senders(id, self.rank);
         self.instructions.extend(senders.map(|from| Instruction::Receive { node: id, from }));
     }

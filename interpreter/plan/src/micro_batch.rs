@@ -95,28 +95,28 @@ impl Schedule {
     /// The schedule of one of the layout's [shares](Layout::batch_shards). `has_output` says whether the pass computes anything
     /// for a response.
     pub fn new(
-        all: &impl Lengths,
+        lengths: &impl Lengths,
         has_output: impl Fn(usize) -> bool,
         (layout, share): (&Layout, usize),
         budget: Budget,
     ) -> Schedule {
-        Schedule::all(all, has_output, layout, budget).swap_remove(share)
+        Schedule::all(lengths, has_output, layout, budget).swap_remove(share)
     }
 
     /// The schedules of all shares.
     pub fn all(
-        all: &impl Lengths,
+        lengths: &impl Lengths,
         has_output: impl Fn(usize) -> bool,
         layout: &Layout,
         budget: Budget,
     ) -> Vec<Schedule> {
-        let shares = partition::partition(all, layout.batch_shards(), budget.unit());
-        Schedule::of_shares(all, &shares, has_output, layout, budget)
+        let shares = partition::partition(lengths, layout.batch_shards(), budget.unit());
+        Schedule::of_shares(lengths, &shares, has_output, layout, budget)
     }
 
     /// The schedules of all shares, given the share of each response.
     pub fn of_shares(
-        all: &impl Lengths,
+        lengths: &impl Lengths,
         shares: &[usize],
         has_output: impl Fn(usize) -> bool,
         layout: &Layout,
@@ -126,12 +126,15 @@ impl Schedule {
         for (response, share) in shares.iter().enumerate() {
             responses[*share].push(response);
         }
-        let mut passes = Vec::from_iter(responses.iter().map(|own| split(all, own, budget, layout.pp)));
-        let parts = passes.iter().flatten().flat_map(|pass| by_prompt(pass, all.group()));
-        let has_whole_groups = parts.count() == all.prompts();
-        for own in &mut passes {
-            own.retain(|pass| pass.iter().any(|r| has_output(*r)));
+
+        let mut passes = Vec::from_iter(responses.iter().map(|of_share| split(lengths, of_share, budget, layout.pp)));
+        let parts = passes.iter().flatten().flat_map(|pass| by_prompt(pass, lengths.group()));
+        let has_whole_groups = parts.count() == lengths.prompts();
+
+        for of_share in &mut passes {
+            of_share.retain(|pass| pass.iter().any(|r| has_output(*r)));
         }
+
         let most = passes.iter().map(Vec::len).max().unwrap_or(0);
         let schedule = |micro_batches| Schedule { micro_batches, most, has_whole_groups };
         passes.into_iter().map(schedule).collect()
@@ -144,29 +147,31 @@ pub fn by_prompt(responses: &[usize], group: usize) -> impl Iterator<Item = &[us
 }
 
 /// The tokens of a pass over ascending responses, with each of their prompts once.
-pub fn tokens(all: &impl Lengths, responses: &[usize]) -> usize {
-    let prompts = by_prompt(responses, all.group()).map(|own| all.prompt(own[0] / all.group()));
-    prompts.sum::<usize>() + responses.iter().map(|r| all.response(*r)).sum::<usize>()
+pub fn tokens(lengths: &impl Lengths, responses: &[usize]) -> usize {
+    let prompts = by_prompt(responses, lengths.group()).map(|of_prompt| lengths.prompt(of_prompt[0] / lengths.group()));
+    prompts.sum::<usize>() + responses.iter().map(|r| lengths.response(*r)).sum::<usize>()
 }
 
 /// The micro-batches of a replica with these ascending `responses` and `stages` pipeline stages. Each has consecutive prompts with
 /// all the replica's responses to them, or some responses of a prompt that exceeds the budget alone.
-pub fn split(all: &impl Lengths, responses: &[usize], budget: Budget, stages: usize) -> Vec<Vec<usize>> {
-    let parts: Vec<&[usize]> = by_prompt(responses, all.group()).collect();
-    if let Some(each) = budget.prompts {
-        return parts.chunks(each.max(1)).map(<[_]>::concat).collect();
+pub fn split(lengths: &impl Lengths, responses: &[usize], budget: Budget, stages: usize) -> Vec<Vec<usize>> {
+    let parts: Vec<&[usize]> = by_prompt(responses, lengths.group()).collect();
+    if let Some(prompts) = budget.prompts {
+        return parts.chunks(prompts.max(1)).map(<[_]>::concat).collect();
     }
+
     let limit = match stages {
         1 => budget.tokens,
-        _ => budget.tokens.min(tokens(all, responses).div_ceil(PER_STAGE * stages)),
+        _ => budget.tokens.min(tokens(lengths, responses).div_ceil(PER_STAGE * stages)),
     };
-    let size = |part: &&[usize]| tokens(all, part);
+    let size = |part: &&[usize]| tokens(lengths, part);
+
     let mut passes = vec![];
     for run in runs(&parts, limit, size) {
         match run {
             [part] if !budget.whole_groups && size(part) > limit => {
-                let capacity = limit.saturating_sub(all.prompt(part[0] / all.group()));
-                passes.extend(runs(part, capacity, |r| all.response(*r)).map(<[_]>::to_vec));
+                let capacity = limit.saturating_sub(lengths.prompt(part[0] / lengths.group()));
+                passes.extend(runs(part, capacity, |r| lengths.response(*r)).map(<[_]>::to_vec));
             }
             _ => passes.push(run.concat()),
         }
@@ -217,34 +222,35 @@ pub(crate) mod tests {
 
     /// The sizes of the micro-batches of a replica that has all responses.
     fn sizes(rows: &Table, budget: Budget, stages: usize) -> Vec<usize> {
-        let all = Vec::from_iter(0..rows.prompts() * rows.group());
-        let passes = split(rows, &all, budget, stages);
-        assert_eq!(passes.concat(), all);
+        let responses = Vec::from_iter(0..rows.prompts() * rows.group());
+        let passes = split(rows, &responses, budget, stages);
+        assert_eq!(passes.concat(), responses);
         passes.iter().map(Vec::len).collect()
     }
 
     #[test]
-    fn only_a_group_that_is_too_long_alone_is_split() {
+    fn split_divides_only_groups_that_exceed_the_budget() {
         let rows = Table(vec![(1, vec![1, 1]), (1, vec![1, 0]), (2, vec![4, 4])]);
-        let of = |tokens| sizes(&rows, Budget::tokens(tokens), 1);
-        assert_eq!(of(100), [6]);
-        assert_eq!(of(10), [4, 2]);
-        assert_eq!(of(9), [4, 1, 1]);
-        assert_eq!(of(1), [1; 6]);
+        let sizes_within = |tokens| sizes(&rows, Budget::tokens(tokens), 1);
+        assert_eq!(sizes_within(100), [6]);
+        assert_eq!(sizes_within(10), [4, 2]);
+        assert_eq!(sizes_within(9), [4, 1, 1]);
+        assert_eq!(sizes_within(1), [1; 6]);
+
         let whole = Budget { whole_groups: true, ..Budget::tokens(1) };
         assert_eq!(sizes(&rows, whole, 1), [2; 3]);
         assert!(sizes(&Table(vec![]), whole, 2).is_empty());
     }
 
     #[test]
-    fn parts_of_several_groups_share_a_pass() {
+    fn split_packs_parts_of_several_groups_into_one_pass() {
         let rows = Table(vec![(2, vec![3; 4]); 3]);
         let passes = split(&rows, &[1, 4, 5, 6, 11], Budget::tokens(16), 1);
         assert_eq!(passes, [vec![1, 4, 5, 6], vec![11]]);
     }
 
     #[test]
-    fn a_pipeline_gets_micro_batches_to_fill_it() {
+    fn split_makes_enough_micro_batches_to_fill_a_pipeline() {
         let rows = Table(vec![(2, vec![2]); 8]);
         let budget = Budget::tokens(100);
         assert_eq!(sizes(&rows, budget, 1), [8]);
@@ -263,7 +269,7 @@ pub(crate) mod tests {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
         #[test]
-        fn every_response_with_tokens_is_in_one_pass_within_the_budget(
+        fn schedule_has_every_nonempty_response_once_within_the_budget(
             rows in uneven(), budget in 1usize..90, dp in 1usize..5, pp in 1usize..3,
         ) {
             let layout = Layout { dp, pp, ..Layout::default() };

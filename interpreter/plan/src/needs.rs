@@ -25,33 +25,38 @@ impl Needs {
         let nodes: Vec<NodeId> = graph.dag.order().collect();
         let mut needs =
             Needs { inputs: vec![vec![]; nodes.len()], lengths: vec![vec![]; nodes.len()], reported: vec![] };
+
         let mut earlier = BTreeSet::new();
         for id in nodes {
             let node = graph.dag.node(id);
-            let before = |found: BTreeSet<NodeId>| -> Vec<NodeId> {
-                let same = |n: &NodeId| graph.dag.node(*n).scope == node.scope;
-                let found = found.into_iter().filter(|n| earlier.contains(n));
-                found.filter(same).collect()
+            let earlier_in_scope = |candidates: BTreeSet<NodeId>| -> Vec<NodeId> {
+                let is_in_scope = |n: &NodeId| graph.dag.node(*n).scope == node.scope;
+                let candidates = candidates.into_iter().filter(|n| earlier.contains(n));
+                candidates.filter(is_in_scope).collect()
             };
+
             let values = node.kind.values();
-            let own = values.iter().flat_map(|v| &graph.value(*v).ty.axes);
+            let axes = values.iter().flat_map(|v| &graph.value(*v).ty.axes);
             let rollout = node.kind.rollout().map(|r| producers.axes_of(r));
-            let own = own.copied().chain(rollout.into_iter().flatten()).collect();
-            let mut lengths = producers.lengths(own);
+            let axes = axes.copied().chain(rollout.into_iter().flatten()).collect();
+            let mut lengths = producers.lengths(axes);
             // Responses are sent without the text of their prompts.
             if let NodeKind::Generate { prompt, .. } = &node.kind {
                 lengths.extend(producers.read(*prompt));
             }
-            let read = graph.dag.inputs(id).filter(|(_, edge)| !matches!(edge, Edge::Version(_)));
-            let mut inputs: BTreeSet<NodeId> = read.map(|(from, _)| from).collect();
+
+            let data_edges = graph.dag.inputs(id).filter(|(_, edge)| !matches!(edge, Edge::Version(_)));
+            let mut inputs: BTreeSet<NodeId> = data_edges.map(|(from, _)| from).collect();
             for root in node.kind.exprs() {
                 inputs.extend(producers.read(root));
             }
             inputs.extend(&lengths);
-            needs.inputs[id.0 as usize] = before(inputs);
-            needs.lengths[id.0 as usize] = before(lengths);
+
+            needs.inputs[id.0 as usize] = earlier_in_scope(inputs);
+            needs.lengths[id.0 as usize] = earlier_in_scope(lengths);
             earlier.insert(id);
         }
+
         needs.reported = scopes(graph).map(|scope| producers.reported(scope)).collect();
         needs
     }
@@ -104,7 +109,7 @@ pub fn reward(graph: &Graph, rollout: RolloutId) -> Option<ValueId> {
 
     let declared = graph.rollout(rollout);
     let axes = declared.axes();
-    let fits = |value: &ValueId| {
+    let is_reward = |value: &ValueId| {
         let ty = &graph.value(*value).ty;
         let is_asserted =
             graph.assertions.iter().any(|assertion| graph.expr(assertion.condition).op == Op::Value(*value));
@@ -118,7 +123,7 @@ pub fn reward(graph: &Graph, rollout: RolloutId) -> Option<ValueId> {
         let metric = metrics(graph, scope).iter().find(|m| m.name == "reward" || m.name == "held_reward")?;
         let mean = graph.expr(metric.expr);
         match (&mean.op, graph.expr(*mean.args.first()?).op.clone()) {
-            (Op::Reduce { .. }, Op::Value(value)) => Some(value).filter(fits),
+            (Op::Reduce { .. }, Op::Value(value)) => Some(value).filter(is_reward),
             _ => None,
         }
     };
@@ -126,14 +131,14 @@ pub fn reward(graph: &Graph, rollout: RolloutId) -> Option<ValueId> {
     let kinds = || nodes.iter().map(|id| &graph.dag.node(*id).kind);
     let external = || {
         kinds().find_map(|kind| match kind {
-            NodeKind::Reward { value, .. } => Some(*value).filter(fits),
+            NodeKind::Reward { value, .. } => Some(*value).filter(is_reward),
             _ if kind.rollout() == Some(rollout) => Some(kind.members().iter().find(|(m, _)| *m == Member::Reward)?.1),
             _ => None,
         })
     };
     let bound = || {
         kinds().find_map(|kind| match kind {
-            NodeKind::Map { value, .. } => Some(*value).filter(fits),
+            NodeKind::Map { value, .. } => Some(*value).filter(is_reward),
             _ => None,
         })
     };
@@ -156,23 +161,23 @@ fn derived_rollouts(graph: &Graph, sampler: NodeId) -> BTreeSet<RolloutId> {
 pub fn source_rollouts(graph: &Graph, values: impl IntoIterator<Item = ValueId>) -> BTreeSet<RolloutId> {
     let mut sources = BTreeSet::new();
     let mut seen = BTreeSet::new();
-    let mut open = vec![];
+    let mut stack = vec![];
     for value in values {
         let Some(id) = graph.node_of(value) else { continue };
         let mut forwards = graph.dag.node(id).kind.forwards().iter();
         match forwards.find(|forward| forward.outputs.iter().any(|(_, output)| *output == value)) {
             Some(forward) => {
-                open.extend(graph.dag.order().find(|id| graph.dag.node(*id).kind.rollout() == Some(forward.rollout)))
+                stack.extend(graph.dag.order().find(|id| graph.dag.node(*id).kind.rollout() == Some(forward.rollout)))
             }
-            None => open.push(id),
+            None => stack.push(id),
         }
     }
 
-    while let Some(id) = open.pop() {
+    while let Some(id) = stack.pop() {
         let kind = &graph.dag.node(id).kind;
         sources.extend(kind.rollout());
         if seen.insert(id) && !matches!(kind, NodeKind::Generate { .. }) {
-            open.extend(
+            stack.extend(
                 graph.dag.inputs(id).filter(|(_, edge)| !matches!(edge, Edge::Version(_))).map(|(input, _)| input),
             );
         }
@@ -182,18 +187,22 @@ pub fn source_rollouts(graph: &Graph, values: impl IntoIterator<Item = ValueId>)
 
 /// The first rollout whose text the arguments of a reward read.
 pub fn scored_rollout(graph: &Graph, args: &[ExprRef]) -> Option<RolloutId> {
-    let mut open = Vec::from_iter(args.iter().rev().copied());
-    while let Some(e) = open.pop() {
-        let expr = graph.expr(e);
-        open.extend(expr.args.iter().rev());
+    let mut stack = Vec::from_iter(args.iter().rev().copied());
+    while let Some(expr_id) = stack.pop() {
+        let expr = graph.expr(expr_id);
+        stack.extend(expr.args.iter().rev());
+
         let Op::Value(value) = expr.op else { continue };
         match graph.node_of(value).map(|id| &graph.dag.node(id).kind) {
-            Some(NodeKind::Map { expr, .. }) => open.push(*expr),
+            Some(NodeKind::Map { expr, .. }) => stack.push(*expr),
             Some(
                 NodeKind::Generate { members, rollout, .. }
                 | NodeKind::Answer { members, rollout, .. }
                 | NodeKind::Select { members, rollout, .. },
-            ) if members.iter().any(|(member, own)| *own == value && (member.is_text() || *member == Member::Chat)) => {
+            ) if members.iter().any(|(member, member_value)| {
+                *member_value == value && (member.is_text() || *member == Member::Chat)
+            }) =>
+            {
                 return Some(*rollout);
             }
             _ => {}
@@ -224,6 +233,7 @@ impl<'g> Producers<'g> {
             tokens: BTreeMap::new(),
             parts: BTreeMap::new(),
         };
+
         for id in graph.dag.order() {
             let kind = &graph.dag.node(id).kind;
             producers.values.extend(kind.values().into_iter().map(|v| (v, id)));
@@ -233,23 +243,25 @@ impl<'g> Producers<'g> {
             if let Some(rollout) = kind.rollout() {
                 producers.rollouts.insert(rollout, id);
                 let tokens = graph.rollout(rollout).tokens;
-                let mut made = vec![tokens];
+                let mut new_axes = vec![tokens];
                 if let NodeKind::Select { from, .. } = kind {
                     let rows = graph.rollout(rollout).rows;
-                    made.extend([rows].into_iter().chain(graph.steps(rows)));
-                    made.retain(|axis| !producers.axes_of(*from).contains(axis) && !producers.loads.contains_key(axis));
+                    new_axes.extend([rows].into_iter().chain(graph.steps(rows)));
+                    new_axes
+                        .retain(|axis| !producers.axes_of(*from).contains(axis) && !producers.loads.contains_key(axis));
                 }
-                made.into_iter().for_each(|axis| producers.tokens.entry(axis).or_default().push(id));
+                new_axes.into_iter().for_each(|axis| producers.tokens.entry(axis).or_default().push(id));
             }
         }
+
         for expr in &graph.exprs {
             let part = match expr.op {
                 Op::Restrict(part) => part,
                 Op::Top { into, .. } => into,
                 _ => continue,
             };
-            if let Some(by) = expr.args.get(1) {
-                let (values, _) = producers.parts_of(*by);
+            if let Some(selector) = expr.args.get(1) {
+                let (values, _) = producers.values_and_axes(*selector);
                 producers.parts.entry(part).or_default().extend(values);
             }
         }
@@ -257,23 +269,25 @@ impl<'g> Producers<'g> {
     }
 
     /// The values and the axes that occur in an expression.
-    fn parts_of(&self, root: ExprRef) -> (BTreeSet<ValueId>, BTreeSet<AxisId>) {
-        let (mut values, mut axes) = (BTreeSet::new(), BTreeSet::new());
-        let (mut seen, mut open) = (BTreeSet::from([root]), vec![root]);
-        while let Some(e) = open.pop() {
-            let expr = self.graph.expr(e);
+    fn values_and_axes(&self, root: ExprRef) -> (BTreeSet<ValueId>, BTreeSet<AxisId>) {
+        let mut values = BTreeSet::new();
+        let mut axes = BTreeSet::new();
+        let mut seen = BTreeSet::from([root]);
+        let mut stack = vec![root];
+        while let Some(expr_id) = stack.pop() {
+            let expr = self.graph.expr(expr_id);
             axes.extend(&expr.ty.axes);
             if let Op::Value(value) = expr.op {
                 values.insert(value);
             }
-            open.extend(expr.args.iter().copied().filter(|a| seen.insert(*a)));
+            stack.extend(expr.args.iter().copied().filter(|a| seen.insert(*a)));
         }
         (values, axes)
     }
 
     /// The nodes that an expression reads.
     fn read(&self, root: ExprRef) -> BTreeSet<NodeId> {
-        let (values, axes) = self.parts_of(root);
+        let (values, axes) = self.values_and_axes(root);
         let mut nodes = self.lengths(axes);
         nodes.extend(values.iter().filter_map(|v| self.values.get(v)));
         nodes
@@ -287,16 +301,16 @@ impl<'g> Producers<'g> {
     /// The nodes that give axes their lengths.
     fn lengths(&self, axes: BTreeSet<AxisId>) -> BTreeSet<NodeId> {
         let mut nodes = BTreeSet::new();
-        let mut open: Vec<AxisId> = axes.iter().copied().collect();
+        let mut stack: Vec<AxisId> = axes.iter().copied().collect();
         let mut seen = axes;
-        while let Some(id) = open.pop() {
+        while let Some(id) = stack.pop() {
             let axis = self.graph.axis(id);
             nodes.extend(self.loads.get(&id));
             nodes.extend(self.tokens.get(&id).into_iter().flatten());
-            let chosen = self.parts.get(&id).into_iter().flatten();
-            nodes.extend(chosen.filter_map(|v| self.values.get(v)));
-            let above = axis.parents.iter().copied().chain(axis.of);
-            open.extend(above.filter(|a| seen.insert(*a)));
+            let selectors = self.parts.get(&id).into_iter().flatten();
+            nodes.extend(selectors.filter_map(|v| self.values.get(v)));
+            let parents = axis.parents.iter().copied().chain(axis.of);
+            stack.extend(parents.filter(|a| seen.insert(*a)));
         }
         nodes
     }

@@ -31,21 +31,23 @@ pub enum Unit {
 }
 
 /// Assigns each response to one of `shares` batch shards, keeping the largest token count low. Prompts are counted too.
-pub fn partition(all: &impl Lengths, shares: usize, unit: Unit) -> Vec<usize> {
+pub fn partition(lengths: &impl Lengths, shares: usize, unit: Unit) -> Vec<usize> {
     if shares == 1 {
-        return vec![0; all.prompts() * all.group()];
+        return vec![0; lengths.prompts() * lengths.group()];
     }
-    let mut groups = Vec::from_iter((0..all.prompts()).map(|p| (Reverse(all.row(p)), p)));
+
+    let mut groups = Vec::from_iter((0..lengths.prompts()).map(|p| (Reverse(lengths.row(p)), p)));
     groups.sort_unstable();
     let mean = groups.iter().map(|(size, _)| size.0).sum::<usize>() / shares;
-    let gains = |new: usize, old: usize| new * (100 + GAIN_PERCENT) < old * 100;
-    let mut best = Partition::new(all, &groups, shares, usize::MAX);
+    let is_improvement = |new: usize, old: usize| new * (100 + GAIN_PERCENT) < old * 100;
+
+    let mut best = Partition::new(lengths, &groups, shares, usize::MAX);
     for percent in WHOLE_PERCENT {
-        if unit == Unit::Group || all.group() == 1 || !gains(mean, best.fullest()) {
+        if unit == Unit::Group || lengths.group() == 1 || !is_improvement(mean, best.fullest()) {
             break;
         }
-        let finer = Partition::new(all, &groups, shares, mean * percent / 100);
-        if gains(finer.fullest(), best.fullest()) {
+        let finer = Partition::new(lengths, &groups, shares, mean * percent / 100);
+        if is_improvement(finer.fullest(), best.fullest()) {
             best = finer;
         }
     }
@@ -63,32 +65,39 @@ struct Partition {
 }
 
 impl Partition {
-    /// Assigns the `groups`, which are sorted by size: whole while a share stays within `whole` tokens, then response by response.
-    fn new(all: &impl Lengths, groups: &[(Reverse<usize>, usize)], shares: usize, whole: usize) -> Partition {
-        let group = all.group();
+    /// Assigns the `groups`, which are sorted by size: whole while a share stays within `whole_limit` tokens, then response by response.
+    fn new(lengths: &impl Lengths, groups: &[(Reverse<usize>, usize)], shares: usize, whole_limit: usize) -> Partition {
+        let group = lengths.group();
         let mut partition = Partition {
-            shares: vec![0; all.prompts() * group],
+            shares: vec![0; lengths.prompts() * group],
             loads: vec![0; shares],
             lightest: (0..shares).map(|share| (0, share)).collect(),
         };
-        let mut single = vec![];
+
+        let mut unassigned = vec![];
         for &(Reverse(size), prompt) in groups {
-            let (responses, (load, share)) = (prompt * group..(prompt + 1) * group, partition.lightest());
-            if load + size <= whole {
+            let responses = prompt * group..(prompt + 1) * group;
+            let (load, share) = partition.lightest();
+            if load + size <= whole_limit {
                 partition.add(responses, share, size);
             } else {
-                single.extend(responses.map(|r| (Reverse(all.response(r)), r)));
+                unassigned.extend(responses.map(|r| (Reverse(lengths.response(r)), r)));
             }
         }
-        single.sort_unstable();
-        let mut with_prompt: Vec<Vec<usize>> = vec![vec![]; all.prompts()];
-        for (Reverse(size), response) in single {
-            let (prompt, known) = (all.prompt(response / group), &mut with_prompt[response / group]);
+
+        unassigned.sort_unstable();
+        // The shares that already compute each prompt, and so take another response to it without the prompt's tokens.
+        let mut with_prompt: Vec<Vec<usize>> = vec![vec![]; lengths.prompts()];
+        for (Reverse(size), response) in unassigned {
+            let prompt = lengths.prompt(response / group);
+            let holders = &mut with_prompt[response / group];
             let (load, share) = partition.lightest();
-            match known.iter().map(|share| (partition.loads[*share], *share)).min() {
-                Some((own, share)) if own <= load + prompt => partition.add(response..response + 1, share, size),
+            match holders.iter().map(|share| (partition.loads[*share], *share)).min() {
+                Some((holder_load, share)) if holder_load <= load + prompt => {
+                    partition.add(response..response + 1, share, size)
+                }
                 _ => {
-                    known.push(share);
+                    holders.push(share);
                     partition.add(response..response + 1, share, prompt + size);
                 }
             }
@@ -126,7 +135,7 @@ pub struct SamplingShares {
 }
 
 impl SamplingShares {
-    /// For prompts of `prompt_tokens` on average, each with `group` responses of at most `limit` tokens.
+    /// Divides prompts of `prompt_tokens` on average, each with `group` responses of at most `limit` tokens.
     pub fn new(
         (prompts, group): (usize, usize),
         replicas: usize,
@@ -148,8 +157,8 @@ impl SamplingShares {
 
     /// The parts of a replica: each is a prompt, and the index in its group of the first response.
     pub fn parts(self, replica: usize) -> impl Iterator<Item = (usize, usize)> {
-        let own = part(self.prompts * self.parts, self.replicas, replica);
-        own.map(move |unit| (unit % self.prompts, unit / self.prompts * self.size))
+        let units = part(self.prompts * self.parts, self.replicas, replica);
+        units.map(move |unit| (unit % self.prompts, unit / self.prompts * self.size))
     }
 
     /// The responses of a replica, in the order of its parts.
@@ -209,27 +218,27 @@ mod tests {
 
     fn imbalance(rows: &Table, shares: usize, unit: Unit) -> f64 {
         let assigned = partition(rows, shares, unit);
-        let own = |share| Vec::from_iter((0..assigned.len()).filter(|r| assigned[*r] == share));
-        fullest_over_mean((0..shares).map(|share| micro_batch::tokens(rows, &own(share))))
+        let responses_of = |share| Vec::from_iter((0..assigned.len()).filter(|r| assigned[*r] == share));
+        fullest_over_mean((0..shares).map(|share| micro_batch::tokens(rows, &responses_of(share))))
     }
 
     #[test]
-    fn few_long_groups_are_split_until_replicas_are_even() {
+    fn partition_splits_long_groups_until_replicas_are_even() {
         for seed in 0..20 {
             for (prompts, group, shares) in [(16, 32, 32), (32, 16, 32), (8, 8, 8), (5, 16, 7)] {
                 let rows = long_tailed(prompts, group, seed);
-                let found = imbalance(&rows, shares, Unit::Response);
-                assert!(found <= 1.06, "{found} for {prompts} × {group} on {shares}");
+                let ratio = imbalance(&rows, shares, Unit::Response);
+                assert!(ratio <= 1.06, "{ratio} for {prompts} × {group} on {shares}");
             }
             assert!(imbalance(&long_tailed(32, 16, seed), 32, Unit::Group) > 1.5);
         }
     }
 
     #[test]
-    fn groups_stay_whole_where_splitting_gains_nothing() {
+    fn partition_keeps_groups_whole_if_splitting_gains_nothing() {
         let is_whole = |rows: &Table, shares| {
             let assigned = partition(rows, shares, Unit::Response);
-            assigned.chunks(rows.group()).all(|own| own.iter().all(|share| *share == own[0]))
+            assigned.chunks(rows.group()).all(|of_group| of_group.iter().all(|share| *share == of_group[0]))
         };
         assert!(is_whole(&long_tailed(512, 16, 1), 8));
         assert!(is_whole(&Table(vec![(9000, vec![10; 8]); 3]), 2));
@@ -241,7 +250,8 @@ mod tests {
         let imbalance = |rows: &Table, shares: SamplingShares| {
             fullest_over_mean((0..8).map(|d| shares.responses(d).map(|r| rows.response(r)).sum()))
         };
-        let (mut spread, mut whole) = (0.0f64, 0.0f64);
+        let mut spread = 0.0f64;
+        let mut whole = 0.0f64;
         for seed in 0..20 {
             let rows = long_tailed(128, 16, seed);
             spread = spread.max(imbalance(&rows, SamplingShares::new((128, 16), 8, (150, 16384))));
@@ -251,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_prompt_is_prefilled_once_unless_a_replica_would_be_idle() {
+    fn sampling_prefills_a_long_prompt_once_unless_a_replica_would_idle() {
         assert_eq!(SamplingShares::new((8, 8), 4, (16000, 256)).size, 8);
         assert_eq!(SamplingShares::new((2, 8), 4, (16000, 256)).size, 4);
         assert_eq!(SamplingShares::new((8, 8), 1, (10, 256)).size, 8);
@@ -261,22 +271,23 @@ mod tests {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
         #[test]
-        fn every_response_is_sampled_once(
+        fn sampling_shares_cover_every_response_once(
             prompts in 0usize..9, group in 1usize..13, replicas in 1usize..20, prompt in 1usize..99,
         ) {
             let shares = SamplingShares::new((prompts, group), replicas, (prompt, 32));
-            let mut all = Vec::from_iter((0..replicas).flat_map(|d| shares.responses(d)));
-            all.sort_unstable();
-            prop_assert!(all.into_iter().eq(0..prompts * group));
+            let mut sampled = Vec::from_iter((0..replicas).flat_map(|replica| shares.responses(replica)));
+            sampled.sort_unstable();
+            prop_assert!(sampled.into_iter().eq(0..prompts * group));
         }
 
         #[test]
-        fn a_slot_is_held_within_its_replica_and_by_overlapping_ranks_elsewhere(
+        fn slot_holders_are_in_the_replica_and_overlap_across_sections(
             count in 1usize..70, replicas in 1usize..1100, tp in 1usize..9, others in 1usize..1100, at: (usize, usize),
         ) {
             let replica = at.1 % replicas;
             let slot = Slot::new((at.0 % count, count), (replica, replicas));
-            let (rank, other) = (slot.holder(replicas * tp), slot.holder(others));
+            let rank = slot.holder(replicas * tp);
+            let other = slot.holder(others);
             prop_assert_eq!(rank / tp, replica);
             prop_assert!(Slot::overlapping(rank, replicas * tp, others).contains(&other));
             prop_assert!(Slot::overlapping(other, others, replicas * tp).contains(&rank));

@@ -44,7 +44,7 @@ pub struct RankProgram {
     pub sections: Vec<Range<usize>>,
     /// The ranks that run a reward together, by node: the sections that have a rank of its mesh.
     pub callers: BTreeMap<u32, Range<usize>>,
-    /// The first rank of the section that computes the step's metrics. That of rank 0 computes those of evaluations.
+    /// The first rank of the section that computes the step's metrics. The section of rank 0 computes the metrics of evaluations.
     pub reporter: usize,
 }
 
@@ -60,7 +60,7 @@ pub enum Instruction {
         /// The receiving rank.
         to: usize,
     },
-    /// Waits for the results of a node that ran elsewhere. A rank gets responses from every rank that holds some of its own.
+    /// Waits for the results of a node that ran elsewhere. A rank gets responses from every rank whose share overlaps its own.
     Receive {
         /// The node that produced the results.
         node: NodeId,
@@ -82,10 +82,10 @@ pub enum Instruction {
 }
 
 impl RankProgram {
-    /// The late copies that a call reads: its model's, then those of its other roles.
+    /// The stale copies that a call reads: its model's, then those of its other roles.
     pub fn late_copies(&self, node: u32) -> impl Iterator<Item = CopyId> {
-        let all = self.copy_of.get(&node).into_iter().chain(self.other_copies.get(&node).into_iter().flatten());
-        all.copied().filter(|copy| self.copy(*copy).late)
+        let copies = self.copy_of.get(&node).into_iter().chain(self.other_copies.get(&node).into_iter().flatten());
+        copies.copied().filter(|copy| self.copy(*copy).late)
     }
 
     /// The program of one rank of a placement.

@@ -139,10 +139,12 @@ pub fn moves(sources: &[RankShard], targets: &[RankShard], machine_of: &dyn Fn(u
         rounds: [BTreeMap::new(), BTreeMap::new()],
     };
     for cell in cells(sources, targets) {
-        choice.cell(&cell)?;
+        choice.route(&cell)?;
     }
+
     let rounds = choice.rounds.into_iter().map(|transfers| {
-        let transfers = transfers.into_iter().map(|((from, to), pieces)| Transfer { from, to, pieces: joined(pieces) });
+        let transfers =
+            transfers.into_iter().map(|((from, to), pieces)| Transfer { from, to, pieces: coalesce(pieces) });
         transfers.collect::<Vec<_>>()
     });
     let mut rounds: Vec<Vec<Transfer>> = rounds.collect();
@@ -157,13 +159,14 @@ pub fn lower_bound(sources: &[RankShard], targets: &[RankShard], machine_of: &dy
     let mut traffic = Traffic::default();
     for cell in cells(sources, targets) {
         let has: BTreeSet<usize> = cell.has.iter().map(|location| location.rank).collect();
-        let near: BTreeSet<usize> = has.iter().map(|rank| machine_of(*rank)).collect();
+        let holding_machines: BTreeSet<usize> = has.iter().map(|rank| machine_of(*rank)).collect();
         let needs = cell.needs.iter().map(|location| location.rank);
-        let lacks: Vec<usize> = needs.filter(|rank| !has.contains(rank)).collect();
-        let machines: BTreeSet<usize> = lacks.iter().map(|rank| machine_of(*rank)).collect();
+        let lacking: Vec<usize> = needs.filter(|rank| !has.contains(rank)).collect();
+        let machines: BTreeSet<usize> = lacking.iter().map(|rank| machine_of(*rank)).collect();
+
         let size = area(&cell.rows, &cell.columns);
-        traffic.ranks += size * lacks.len() as u64;
-        traffic.machines += size * machines.difference(&near).count() as u64;
+        traffic.ranks += size * lacking.len() as u64;
+        traffic.machines += size * machines.difference(&holding_machines).count() as u64;
     }
     traffic
 }
@@ -207,11 +210,12 @@ fn cells<'h>(sources: &'h [RankShard], targets: &'h [RankShard]) -> impl Iterato
             }
         }
     }
+
     matrices.into_iter().flat_map(|(matrix, sides)| {
         let tiles = || sides.iter().flatten().map(|(_, tile)| *tile);
         let rows = bounds(tiles().map(|tile| &tile.rows));
         let columns = bounds(tiles().map(|tile| &tile.columns));
-        let across = columns.len().saturating_sub(1);
+        let cells_per_row = columns.len().saturating_sub(1);
         let mut cells: Vec<Cell> = vec![];
         for row in rows.windows(2) {
             cells.extend(columns.windows(2).map(|column| Cell {
@@ -222,15 +226,16 @@ fn cells<'h>(sources: &'h [RankShard], targets: &'h [RankShard]) -> impl Iterato
                 needs: vec![],
             }));
         }
+
         for (side, tiles) in sides.iter().enumerate() {
             for (rank, tile) in tiles {
                 for row in within(&rows, &tile.rows) {
                     for column in within(&columns, &tile.columns) {
-                        let cell = &mut cells[row * across + column];
-                        let down = (cell.rows.start - tile.rows.start) * tile.pitch;
+                        let cell = &mut cells[row * cells_per_row + column];
+                        let row_offset = (cell.rows.start - tile.rows.start) * tile.pitch;
                         let location = Location {
                             rank: *rank,
-                            at: tile.at + down + cell.columns.start - tile.columns.start,
+                            at: tile.at + row_offset + cell.columns.start - tile.columns.start,
                             pitch: tile.pitch,
                         };
                         match side {
@@ -241,6 +246,7 @@ fn cells<'h>(sources: &'h [RankShard], targets: &'h [RankShard]) -> impl Iterato
                 }
             }
         }
+
         cells.retain(|cell| !cell.needs.is_empty());
         for cell in &mut cells {
             cell.has.sort_by_key(|location| location.rank);
@@ -281,32 +287,35 @@ struct SenderChoice<'m> {
 }
 
 impl SenderChoice<'_> {
-    fn cell(&mut self, cell: &Cell) -> Result<(), Gap> {
+    fn route(&mut self, cell: &Cell) -> Result<(), Gap> {
         let mut lacking: BTreeMap<usize, Vec<&Location>> = BTreeMap::new();
         for location in &cell.needs {
-            match cell.has.iter().find(|own| own.rank == location.rank) {
-                Some(own) => self.send(0, cell, own, location),
+            match cell.has.iter().find(|source| source.rank == location.rank) {
+                Some(source) => self.send(0, cell, source, location),
                 None => {
                     let machine = (self.machine_of)(location.rank);
                     lacking.entry(machine).or_default().push(location);
                 }
             }
         }
+
         for (machine, locations) in lacking {
-            let is_near = |location: &&Location| (self.machine_of)(location.rank) == machine;
-            let near: Vec<&Location> = cell.has.iter().filter(is_near).collect();
-            if !near.is_empty() {
+            let is_local = |location: &&Location| (self.machine_of)(location.rank) == machine;
+            let local_sources: Vec<&Location> = cell.has.iter().filter(is_local).collect();
+            if !local_sources.is_empty() {
                 for location in locations {
-                    if let Some(from) = self.sender(near.iter().copied(), location.rank) {
+                    if let Some(from) = self.sender(local_sources.iter().copied(), location.rank) {
                         self.send(0, cell, from, location);
                     }
                 }
                 continue;
             }
-            let first = least(&self.fetched, locations.iter().copied());
-            let from = first.and_then(|first| self.sender(cell.has.iter(), first.rank));
+
+            // The cell enters the machine at one rank, which forwards it in the second round.
+            let entry = least_loaded(&self.fetched, locations.iter().copied());
+            let from = entry.and_then(|entry| self.sender(cell.has.iter(), entry.rank));
             // `locations` is never empty, so only a source can be missing.
-            let (Some(first), Some(from)) = (first, from) else {
+            let (Some(entry), Some(from)) = (entry, from) else {
                 return Err(Gap {
                     rank: locations.first().map_or(0, |location| location.rank),
                     matrix: cell.matrix,
@@ -314,10 +323,11 @@ impl SenderChoice<'_> {
                     columns: cell.columns.clone(),
                 });
             };
-            *self.fetched.entry(first.rank).or_default() += area(&cell.rows, &cell.columns);
-            self.send(0, cell, from, first);
-            for location in locations.iter().filter(|location| location.rank != first.rank) {
-                self.send(1, cell, first, location);
+
+            *self.fetched.entry(entry.rank).or_default() += area(&cell.rows, &cell.columns);
+            self.send(0, cell, from, entry);
+            for location in locations.iter().filter(|location| location.rank != entry.rank) {
+                self.send(1, cell, entry, location);
             }
         }
         Ok(())
@@ -328,10 +338,10 @@ impl SenderChoice<'_> {
         let (connected, others): (Vec<_>, Vec<_>) =
             holders.partition(|holder| self.rounds[0].contains_key(&(holder.rank, receiver)));
         if connected.len() >= self.fan_in || others.is_empty() {
-            return least(&self.sent, connected.into_iter());
+            return least_loaded(&self.sent, connected.into_iter());
         }
 
-        let sender = least(&self.receivers, others.into_iter())?;
+        let sender = least_loaded(&self.receivers, others.into_iter())?;
         *self.receivers.entry(sender.rank).or_default() += 1;
         Some(sender)
     }
@@ -354,28 +364,33 @@ impl SenderChoice<'_> {
 }
 
 /// The location whose rank has the least load so far, the lowest rank among equals.
-fn least<'s>(load: &BTreeMap<usize, u64>, locations: impl Iterator<Item = &'s Location>) -> Option<&'s Location> {
+fn least_loaded<'s>(
+    load: &BTreeMap<usize, u64>,
+    locations: impl Iterator<Item = &'s Location>,
+) -> Option<&'s Location> {
     locations.min_by_key(|location| (load.get(&location.rank).copied().unwrap_or(0), location.rank))
 }
 
 /// Coalesces pieces that are adjacent in both buffers.
-fn joined(mut pieces: Vec<Piece>) -> Vec<Piece> {
+fn coalesce(mut pieces: Vec<Piece>) -> Vec<Piece> {
     pieces.sort_by_key(|p| (p.matrix, p.rows.start, p.columns.start));
-    let is_alike = |a: &Piece, b: &Piece| (a.matrix, a.from_pitch, a.to_pitch) == (b.matrix, b.from_pitch, b.to_pitch);
+    let has_same_strides =
+        |a: &Piece, b: &Piece| (a.matrix, a.from_pitch, a.to_pitch) == (b.matrix, b.from_pitch, b.to_pitch);
     // `dedup_by` passes a piece and then its predecessor, which stays.
     pieces.dedup_by(|b, a| {
         let width = a.columns.end - a.columns.start;
-        let beside = is_alike(a, b) && a.rows == b.rows && a.columns.end == b.columns.start;
-        let joins = beside && (a.from_at + width, a.to_at + width) == (b.from_at, b.to_at);
+        let is_adjacent = has_same_strides(a, b) && a.rows == b.rows && a.columns.end == b.columns.start;
+        let joins = is_adjacent && (a.from_at + width, a.to_at + width) == (b.from_at, b.to_at);
         if joins {
             a.columns.end = b.columns.end;
         }
         joins
     });
+
     pieces.sort_by_key(|p| (p.matrix, p.columns.start, p.rows.start));
     pieces.dedup_by(|b, a| {
         let height = a.rows.end - a.rows.start;
-        let joins = is_alike(a, b)
+        let joins = has_same_strides(a, b)
             && a.columns == b.columns
             && a.rows.end == b.rows.start
             && a.from_at + height * a.from_pitch == b.from_at
@@ -385,6 +400,7 @@ fn joined(mut pieces: Vec<Piece>) -> Vec<Piece> {
         }
         joins
     });
+
     pieces.sort_by_key(|p| (p.matrix, p.rows.start, p.columns.start));
     pieces
 }

@@ -39,21 +39,23 @@ pub fn rehearse(graph: &Graph, placement: &Placement, programs: &[RankProgram]) 
     let Some(first) = programs.first() else {
         return Ok(Rehearsal::default());
     };
+
     let nodes = graph.dag.order().count();
     let mut dry_run = DryRun {
         graph,
         placement,
         programs,
         needs: Needs::of(graph),
-        has: vec![vec![false; nodes]; programs.len()],
+        has_result: vec![vec![false; nodes]; programs.len()],
         offloaded: programs.iter().map(|p| initially_offloaded(first, p.rank)).collect(),
         versions: vec![0; first.copies.len()],
         newest: vec![0; graph.models.len()],
         started: vec![0; graph.models.len()],
         count: Rehearsal::default(),
     };
-    let is_late = first.copies.iter().any(|copy| copy.late);
-    for _ in 0..2 + usize::from(is_late) {
+
+    let has_stale_copy = first.copies.iter().any(|copy| copy.late);
+    for _ in 0..2 + usize::from(has_stale_copy) {
         for index in 0..graph.evals.len() {
             dry_run.run(Scope::Eval(index as u32))?;
         }
@@ -75,7 +77,7 @@ struct DryRun<'a> {
     programs: &'a [RankProgram],
     needs: Needs,
     /// The results that a rank has, by rank and node.
-    has: Vec<Vec<bool>>,
+    has_result: Vec<Vec<bool>>,
     /// Whether a copy is in host memory, by rank and copy.
     offloaded: Vec<Vec<bool>>,
     /// Weight version, by copy.
@@ -96,13 +98,13 @@ impl Participants {
     }
 
     fn ranks(&self) -> impl Iterator<Item = usize> {
-        let all = self.0.start.min(self.1.start)..self.0.end.max(self.1.end);
-        all.filter(|rank| self.contains(*rank))
+        let span = self.0.start.min(self.1.start)..self.0.end.max(self.1.end);
+        span.filter(|rank| self.contains(*rank))
     }
 
     fn len(&self) -> usize {
-        let both = self.0.end.min(self.1.end).saturating_sub(self.0.start.max(self.1.start));
-        self.0.len() + self.1.len() - both
+        let common = self.0.end.min(self.1.end).saturating_sub(self.0.start.max(self.1.start));
+        self.0.len() + self.1.len() - common
     }
 }
 
@@ -132,8 +134,9 @@ impl<'a> DryRun<'a> {
             sent: HashSet::new(),
             waiting: HashSet::new(),
         };
-        self.has.iter_mut().for_each(|has| has.fill(false));
+        self.has_result.iter_mut().for_each(|has_result| has_result.fill(false));
         self.started.clone_from(&self.newest);
+
         while let Some(rank) = state.ready.pop_front() {
             while let Some(instruction) = state.current(rank) {
                 if !self.advance(&mut state, rank, instruction)? {
@@ -143,16 +146,17 @@ impl<'a> DryRun<'a> {
                 self.count.instructions += 1;
             }
         }
+
         let stuck = (0..state.at.len()).find(|rank| state.current(*rank).is_some());
         if let Some(rank) = stuck {
-            return Err(self.stuck(&state, rank));
+            return Err(self.deadlock(&state, rank));
         }
-        self.complete(&state)
+        self.check_complete(&state)
     }
 
     /// Executes an instruction; false when the rank blocks on it.
     fn advance(&mut self, state: &mut ScopeState, rank: usize, instruction: Instruction) -> Result<bool, Mismatch> {
-        self.prepared(rank, instruction)?;
+        self.check_inputs(rank, instruction)?;
         match instruction {
             Instruction::Send { node, to } => {
                 self.count.messages += 1;
@@ -168,7 +172,7 @@ impl<'a> DryRun<'a> {
                     state.waiting.insert(message);
                     return Ok(false);
                 }
-                self.has[rank][node.0 as usize] = true;
+                self.has_result[rank][node.0 as usize] = true;
             }
             Instruction::Offload(copy) => self.offloaded[rank][copy.0 as usize] = true,
             Instruction::Reload(copy) => self.offloaded[rank][copy.0 as usize] = false,
@@ -179,6 +183,7 @@ impl<'a> DryRun<'a> {
                 if *arrived < group.len() {
                     return Ok(false);
                 }
+
                 state.arrived.remove(&(instruction, group.0.start));
                 self.run_collective(state.scope, instruction, &group)?;
                 for other in group.ranks().filter(|other| *other != rank) {
@@ -212,28 +217,31 @@ impl<'a> DryRun<'a> {
     }
 
     /// Checks that a rank has an instruction's inputs and weights.
-    fn prepared(&self, rank: usize, instruction: Instruction) -> Result<(), Mismatch> {
-        let (reads, what): (&[NodeId], _) = match instruction {
+    fn check_inputs(&self, rank: usize, instruction: Instruction) -> Result<(), Mismatch> {
+        let (reads, reader): (&[NodeId], _) = match instruction {
             Instruction::Call(id) => (self.needs.inputs(id), Some(id)),
             Instruction::Receive { node, .. } => (self.needs.lengths(node), Some(node)),
-            Instruction::Send { node, .. } if !self.has[rank][node.0 as usize] => {
+            Instruction::Send { node, .. } if !self.has_result[rank][node.0 as usize] => {
                 let name = self.name(node);
                 let message = format!("rank {rank} sends `{name}`, which it does not have");
                 return Err(self.fault(vec![rank], message, &[instruction]));
             }
             _ => (&[], None),
         };
-        let missing = reads.iter().find(|read| !self.has[rank][read.0 as usize]);
-        if let (Some(missing), Some(id)) = (missing, what) {
-            let (name, missing_name) = (self.name(id), self.name(*missing));
+        let missing = reads.iter().find(|read| !self.has_result[rank][read.0 as usize]);
+        if let (Some(missing), Some(id)) = (missing, reader) {
+            let name = self.name(id);
+            let missing_name = self.name(*missing);
             let message = format!("rank {rank} reaches `{name}` without `{missing_name}`");
             return Err(self.fault(vec![rank], message, &[instruction, Instruction::Call(*missing)]));
         }
+
         let group = self.group(instruction, rank);
         if !group.contains(rank) {
-            let message = format!("rank {rank} does not belong to {}", self.place(instruction));
+            let message = format!("rank {rank} does not belong to {}", self.describe(instruction));
             return Err(self.fault(vec![rank], message, &[instruction]));
         }
+
         let copies = match instruction {
             Instruction::Call(id) => {
                 let RankProgram { copy_of, toward, .. } = &self.programs[0];
@@ -245,7 +253,7 @@ impl<'a> DryRun<'a> {
         let offloaded = copies.into_iter().flatten().find(|c| self.offloaded[rank][c.0 as usize]);
         if let Some(copy) = offloaded {
             let model = self.model(self.programs[0].copy(copy).model);
-            let place = self.place(instruction);
+            let place = self.describe(instruction);
             let message = format!("rank {rank} reaches {place} with `{model}` in host memory");
             return Err(self.fault(vec![rank], message, &[instruction]));
         }
@@ -263,16 +271,17 @@ impl<'a> DryRun<'a> {
             _ => return Ok(()),
         };
         for rank in group.ranks() {
-            self.has[rank][id.0 as usize] = true;
+            self.has_result[rank][id.0 as usize] = true;
         }
+
         let program = &self.programs[0];
         let Some(copy) = program.copy_of.get(&id.0) else {
             return Ok(());
         };
         let model = program.copy(*copy).model;
         // The step reads the version it began with, and so does an evaluation. A step updates a model once.
-        let began = self.started[model.0 as usize];
-        let wanted = began.saturating_sub(usize::from(program.copy(*copy).late));
+        let initial_version = self.started[model.0 as usize];
+        let wanted = initial_version.saturating_sub(usize::from(program.copy(*copy).late));
         self.check_version(id, group, *copy, wanted)?;
         for other in program.other_copies.get(&id.0).into_iter().flatten() {
             let copy = program.copy(*other);
@@ -287,6 +296,7 @@ impl<'a> DryRun<'a> {
             let followed = program.copy(*toward).model;
             self.check_version(id, group, *toward, self.newest[followed.0 as usize])?;
         }
+
         if self.graph.dag.node(id).kind.changes().is_some() && scope == Scope::Step {
             self.newest[model.0 as usize] += 1;
             self.versions[copy.0 as usize] = self.newest[model.0 as usize];
@@ -299,21 +309,23 @@ impl<'a> DryRun<'a> {
         if version == wanted {
             return Ok(());
         }
-        let (name, model) = (self.name(id), self.model(self.programs[0].copy(copy).model));
+        let name = self.name(id);
+        let model = self.model(self.programs[0].copy(copy).model);
         let message =
             format!("`{name}` reads `{model}` as it was after {version} changes, and needs it after {wanted}");
         Err(self.fault(group.ranks().collect(), message, &[Instruction::Call(id)]))
     }
 
     /// Checks that no message is in flight and no call was skipped.
-    fn complete(&self, state: &ScopeState) -> Result<(), Mismatch> {
+    fn check_complete(&self, state: &ScopeState) -> Result<(), Mismatch> {
         if let Some((node, from, to)) = state.sent.iter().min() {
             let name = self.name(*node);
             let message = format!("rank {from} sends `{name}` to rank {to}, which never receives it");
             let send = Instruction::Send { node: *node, to: *to };
             return Err(self.fault(vec![*from, *to], message, &[send]));
         }
-        let lacks = |rank: usize, id: &NodeId| !self.has[rank][id.0 as usize];
+
+        let lacks = |rank: usize, id: &NodeId| !self.has_result[rank][id.0 as usize];
         for id in self.graph.order(state.scope) {
             let everywhere = self.graph.dag.node(id).kind.carries();
             let ranks = match self.participants(id) {
@@ -326,6 +338,7 @@ impl<'a> DryRun<'a> {
                 return Err(self.fault(vec![rank], message, &[Instruction::Call(id)]));
             }
         }
+
         let reported = self.needs.reported(state.scope);
         let rank = self.programs[0].reporter_of(state.scope);
         if let Some(id) = reported.iter().find(|id| lacks(rank, id)) {
@@ -336,7 +349,7 @@ impl<'a> DryRun<'a> {
     }
 
     /// Describes a deadlock: follows the waits until a rank repeats or has finished.
-    fn stuck(&self, state: &ScopeState, first: usize) -> Mismatch {
+    fn deadlock(&self, state: &ScopeState, first: usize) -> Mismatch {
         let mut ranks = vec![];
         let mut instructions = vec![];
         let mut message = format!("rank {first}");
@@ -344,26 +357,28 @@ impl<'a> DryRun<'a> {
         while let Some(instruction) = state.current(rank) {
             ranks.push(rank);
             instructions.push(instruction);
-            let for_whom = match instruction {
+            let awaited = match instruction {
                 Instruction::Receive { from, .. } => from,
                 _ => {
                     let group = self.group(instruction, rank);
                     let mut ranks = group.ranks();
-                    let late = ranks.find(|r| state.current(*r) != Some(instruction));
-                    late.unwrap_or(rank)
+                    let absent = ranks.find(|r| state.current(*r) != Some(instruction));
+                    absent.unwrap_or(rank)
                 }
             };
+
             message += &match instruction {
                 Instruction::Receive { node, .. } => {
-                    format!(" waits for `{}` from rank {for_whom}", self.name(node))
+                    format!(" waits for `{}` from rank {awaited}", self.name(node))
                 }
-                _ => format!(" waits for rank {for_whom} at {}", self.place(instruction)),
+                _ => format!(" waits for rank {awaited} at {}", self.describe(instruction)),
             };
-            if ranks.contains(&for_whom) {
+
+            if ranks.contains(&awaited) {
                 return self.fault(ranks, message, &instructions);
             }
             message += ", which";
-            rank = for_whom;
+            rank = awaited;
         }
         ranks.push(rank);
         self.fault(ranks, message + " has ended", &instructions)
@@ -371,17 +386,18 @@ impl<'a> DryRun<'a> {
 
     fn fault(&self, ranks: Vec<usize>, message: String, at: &[Instruction]) -> Mismatch {
         let mut spans = at.iter().map(|i| self.subject(*i));
-        let mut d = match spans.next() {
-            Some((span, what)) => Diagnostic::error(NO_CODE, span, message).here(what),
+        let mut diagnostic = match spans.next() {
+            Some((span, name)) => Diagnostic::error(NO_CODE, span, message).here(name),
             None => Diagnostic::bare(NO_CODE, message),
         };
-        for (span, what) in spans {
-            if d.labels.iter().all(|l| l.span != span) {
-                d = d.label(span, what);
+        for (span, name) in spans {
+            if diagnostic.labels.iter().all(|l| l.span != span) {
+                diagnostic = diagnostic.label(span, name);
             }
         }
+
         let help = "these lists were not derived from one plan; `rlhf graph --program` prints them";
-        Mismatch { ranks, diagnostic: Box::new(d.help(help)) }
+        Mismatch { ranks, diagnostic: Box::new(diagnostic.help(help)) }
     }
 
     /// The call or the model that an instruction is about: its span, and its name in backticks.
@@ -399,7 +415,7 @@ impl<'a> DryRun<'a> {
     }
 
     /// Names an instruction for a message.
-    fn place(&self, instruction: Instruction) -> String {
+    fn describe(&self, instruction: Instruction) -> String {
         let (_, name) = self.subject(instruction);
         match instruction {
             Instruction::Reallocate { .. } => format!("the reallocation of {name}"),

@@ -105,12 +105,12 @@ pub struct Mixers {
     pub parts: u64,
 }
 
-/// Sums over the descriptions of all layers. Sizes that no model has saturate.
+/// Sums over the descriptions of all layers, saturating on overflow.
 #[derive(Default)]
 struct LayerTotals {
     /// Parameters of the norms around blocks.
     norms: u64,
-    /// Parameters of token mixers, and those among them that are no matrices.
+    /// Parameters of token mixers, and those among them that are not in matrices.
     mixers: u64,
     mixer_vectors: u64,
     mlps: u64,
@@ -142,11 +142,12 @@ impl LayerTotals {
     fn add(&mut self, layer: &Layer, count: u64, heads: usize) {
         let add = |sum: &mut u64, each: u64| *sum = sum.saturating_add(each.saturating_mul(count));
         self.latent = self.latent.or(layer.latent_width().map(|width| width as u64));
+
         let [mixer, mlp] = &layer.blocks;
         let norms = [mixer.norm, mixer.post_norm, mlp.norm, mlp.post_norm];
-        let is_of = |norm: &NormOp, id| norm.weight == id || norm.bias == Some(id);
+        let belongs_to = |norm: &NormOp, id| norm.weight == id || norm.bias == Some(id);
         for (id, param) in layer.params.iter().enumerate() {
-            if norms.iter().flatten().any(|norm| is_of(norm, id)) {
+            if norms.iter().flatten().any(|norm| belongs_to(norm, id)) {
                 add(&mut self.norms, param.elements());
             } else if mlp.params.contains(&id) {
                 add(&mut self.mlps, param.elements());
@@ -159,9 +160,11 @@ impl LayerTotals {
             }
             self.has_bare_linears |= param.role == Role::BareLinear;
         }
+
         add(&mut self.post_norms, norms[1].iter().chain(&norms[3]).count() as u64);
         add(&mut self.moe_layers, matches!(mlp.output, Output::Moe(_)).into());
         mixer.widths[1..].iter().for_each(|width| add(&mut self.values, *width as u64));
+
         for op in layer.ops() {
             let parts = match op {
                 Op::Linear(_) => None,
@@ -195,7 +198,7 @@ impl LayerTotals {
 }
 
 /// A parameter count that no model reaches. Estimates for smaller ones fit in 64 bits.
-const MOST: u64 = 1 << 50;
+const MAX_PARAMETERS: u64 = 1 << 50;
 
 impl ModelShape {
     /// Whether sizes that were read from a file could be those of a model.
@@ -204,7 +207,7 @@ impl ModelShape {
         sizes.iter().all(|size| (1..1 << 24).contains(size))
             && self.experts < 1 << 24
             && self.mixers.is_none_or(|mixers| mixers.attention_layers <= self.layers)
-            && self.parameters() < MOST
+            && self.parameters() < MAX_PARAMETERS
     }
 
     /// Reads the sizes in a `config.json`, as [`config`] does.
@@ -214,8 +217,10 @@ impl ModelShape {
 
     /// The sizes of a model of this configuration; an error where no machine holds it.
     pub fn of(config: &Config) -> Result<Self, String> {
-        let (layers, hidden) = (config.layers as u64, config.hidden as u64);
-        let (totals, routing) = (LayerTotals::of(config), config.routing.as_ref());
+        let layers = config.layers as u64;
+        let hidden = config.hidden as u64;
+        let totals = LayerTotals::of(config);
+        let routing = config.routing.as_ref();
         let per_layer = |total: u64| total / layers.max(1);
         let mixers = totals.parts.map(|parts| Mixers {
             parameters: totals.mixers,
@@ -226,6 +231,7 @@ impl ModelShape {
             parts,
         });
         let mixer_vectors = mixers.map_or(totals.mixer_vectors, |_| 0);
+
         let shape = ModelShape {
             layers,
             hidden,
@@ -261,8 +267,9 @@ impl ModelShape {
                 window: config.windows.iter().flatten().max().map_or(0, |window| *window as u64),
             },
         };
+
         match shape.parameters() {
-            ..MOST => Ok(shape),
+            ..MAX_PARAMETERS => Ok(shape),
             _ => Err("its sizes describe a model too large for any machine".into()),
         }
     }
@@ -322,14 +329,15 @@ impl ModelShape {
     /// Parameters of an average rank before ZeRO: those that all `dp` replicas hold, then the routed experts, which
     /// [`Layout::expert_dp`] replicas hold.
     pub fn rank_parameters(&self, layout: &Layout) -> [u64; 2] {
-        let (routed, shards) = (self.passes.routed_parameters, layout.tp * layout.pp);
+        let routed = self.passes.routed_parameters;
+        let shards = layout.tp * layout.pp;
         [
             (self.parameters() - routed).div_ceil(shards as u64),
             routed.div_ceil((shards * layout.expert_replicas()) as u64),
         ]
     }
 
-    /// Parameters. Sizes that no model has saturate.
+    /// The number of parameters, saturating on overflow.
     pub fn parameters(&self) -> u64 {
         let times = u64::saturating_mul;
         let heads = times(2, self.heads).saturating_add(times(2, self.kv_heads));
@@ -346,10 +354,12 @@ impl ModelShape {
 
 /// Reads a `config.json`; the error names the entry that is wrong.
 ///
-/// One that names no family is read as Llama's: to plan for a model that nobody has yet, sizes are enough.
+/// A file that names no family is read as Llama's: to plan for a model that nobody has yet, sizes are enough.
 pub fn config(json: &Value) -> Result<Config, String> {
     let mut json = json.clone();
-    if let (false, Some(entries)) = (is_named(&json), json.as_object_mut()) {
+    if !is_named(&json)
+        && let Some(entries) = json.as_object_mut()
+    {
         entries.insert("model_type".into(), "llama".into());
     }
     Config::from_json(&json).map_err(|error| error.message)
@@ -365,7 +375,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn smollm2_has_the_parameters_its_name_says() {
+    fn parameters_of_smollm2_match_transformers() {
         let config = serde_json::json!({
             "hidden_size": 576, "num_attention_heads": 9, "num_key_value_heads": 3,
             "num_hidden_layers": 30, "intermediate_size": 1536, "vocab_size": 49152,
@@ -376,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn every_family_has_the_parameters_that_transformers_counts() {
+    fn parameters_of_every_family_match_transformers() {
         let llama = |class: &str, sizes: [u64; 6], more: serde_json::Value| {
             let [vocab, hidden, intermediate, layers, heads, kv_heads] = sizes;
             let mut config = serde_json::json!({
@@ -389,6 +399,7 @@ mod tests {
             }
             config
         };
+
         let tied = serde_json::json!({ "tie_word_embeddings": true });
         let none = serde_json::json!({});
         let gpt2 = serde_json::json!({
@@ -400,6 +411,7 @@ mod tests {
             "num_experts": 128, "num_experts_per_tok": 8, "moe_intermediate_size": 768,
             "head_dim": 128
         });
+
         let cases = [
             (gpt2, 124_439_808),
             (llama("GPTNeoXForCausalLM", [50304, 768, 3072, 12, 12, 12], none.clone()), 162_322_944),
@@ -421,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn replicas_divide_only_the_routed_experts() {
+    fn rank_parameters_divide_only_routed_experts_among_replicas() {
         let config = serde_json::json!({
             "model_type": "qwen3_moe", "hidden_size": 64, "num_attention_heads": 8,
             "num_hidden_layers": 2, "moe_intermediate_size": 16, "vocab_size": 64,
@@ -437,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn heads_share_key_and_value_heads_evenly() {
+    fn from_config_rejects_kv_heads_that_do_not_divide_heads() {
         let read = |heads: u64, kv_heads: u64| {
             ModelShape::from_config(&serde_json::json!({
                 "hidden_size": 64, "num_attention_heads": heads, "num_key_value_heads": kv_heads,
@@ -451,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn no_token_goes_to_more_experts_than_there_are() {
+    fn from_config_rejects_more_chosen_experts_than_exist() {
         let read = |experts: u64, chosen: u64| {
             ModelShape::from_config(&serde_json::json!({
                 "model_type": "qwen3_moe", "hidden_size": 64, "num_attention_heads": 8,
@@ -464,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn a_size_that_is_none_is_named() {
+    fn from_config_names_a_negative_size() {
         let config = serde_json::json!({ "hidden_size": -8 });
         assert_eq!(ModelShape::from_config(&config), Err("`hidden_size` should be a positive number; it is -8".into()));
     }

@@ -39,18 +39,21 @@ impl TowerShape {
             tower.tensors().iter().map(|(_, shape)| shape.iter().map(|n| *n as f64).product::<f64>()).sum();
         let linears = tower.projectors.iter().flat_map(|projector| &projector.linears);
         let of_projectors: f64 = linears.map(|linear| linear.inputs as f64 * linear.outputs as f64).sum();
+
         let patches = tower.merge.pow(2) as f64;
         let pairs: f64 = tower
             .blocks
             .iter()
             .map(|block| block.window.map_or(images.pairs, |side| images.pairs.min(images.tokens * side.pow(2) as f64)))
             .sum();
+
         // Attention with RoPE in f32 holds about 12 rows of the residual's width; the MLP has 3 and its own two.
         let widest = tower
             .blocks
             .iter()
             .map(|block| 3 * tower.hidden + 2 * block.up.outputs)
             .fold(12 * tower.hidden, usize::max);
+
         TowerShape {
             parameters: parameters as u64,
             activations: (images.largest as f64 * patches * widest as f64) as u64,

@@ -107,16 +107,19 @@ impl Job {
 
     fn graph(&self) -> Graph {
         let sizes = self.batch.into_iter().chain([self.tokens[2]]);
-        let named = ["PROMPTS", "GROUP", "MINIBATCH", "LIMIT"].into_iter().zip(sizes);
-        let text = named.fold(self.program.to_string(), |text, (name, size)| text.replace(name, &size.to_string()));
+        let placeholders = ["PROMPTS", "GROUP", "MINIBATCH", "LIMIT"].into_iter().zip(sizes);
+        let text =
+            placeholders.fold(self.program.to_string(), |text, (name, size)| text.replace(name, &size.to_string()));
+
         let compiled = compile(&Request { name: "job.rlhf", text: &text, overrides: &[], load: &|_| None });
         let diagnostics = compiled.diagnostics;
         compiled.graph.unwrap_or_else(|| panic!("{diagnostics:?}"))
     }
 
     fn shape(&self) -> ModelShape {
-        let known = MODELS.iter().find(|(name, _)| *name == self.model);
-        let (_, [layers, hidden, heads, kv_heads, width, experts, vocab]) = known.expect("a known model");
+        let entry = MODELS.iter().find(|(name, _)| *name == self.model);
+        let (_, [layers, hidden, heads, kv_heads, width, experts, vocab]) = entry.expect("a known model");
+
         let mut config = serde_json::json!({
             "model_type": if self.model.starts_with("Qwen3") { "qwen3" } else { "llama" },
             "num_hidden_layers": layers, "hidden_size": hidden, "num_attention_heads": heads,

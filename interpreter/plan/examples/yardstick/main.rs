@@ -14,11 +14,15 @@ fn main() {
     for (name, steps) in [("calibration", &CALIBRATION[..]), ("held out", &HELD_OUT)] {
         println!("\n{name}\n\n| source | model | `--on` | responses | mean tokens | published | forecast | error |");
         println!("|---|---|---|---|---|---|---|---|");
-        let (mut errors, mut within) = (vec![], 0);
+
+        let mut errors = vec![];
+        let mut within_range = 0;
         for step in steps {
             let Step { source, job, seconds, .. } = step;
-            let ([prompts, group, _], [_, mean, _]) = (job.batch, job.tokens);
+            let [prompts, group, _] = job.batch;
+            let [_, mean, _] = job.tokens;
             print!("| {source} | {} | `{}` | {prompts} × {group} | {mean} | {seconds:.0} s ", job.model, job.on);
+
             let Some(forecast) = forecast(step) else {
                 println!("| refused | |");
                 errors.push(f64::INFINITY);
@@ -27,11 +31,12 @@ fn main() {
             let error = 100.0 * (forecast.seconds / seconds - 1.0);
             println!("| {:.0} s | {error:+.0} % |", forecast.seconds);
             errors.push(error.abs());
-            within += usize::from(forecast.range.is_some_and(|r| (r.low..=r.high).contains(seconds)));
+            within_range += usize::from(forecast.range.is_some_and(|r| (r.low..=r.high).contains(seconds)));
         }
+
         errors.sort_by(f64::total_cmp);
         let median = (errors[(errors.len() - 1) / 2] + errors[errors.len() / 2]) / 2.0;
-        println!("\nmedian error {median:.0} %; {within} of {} within the forecast's range", steps.len());
+        println!("\nmedian error {median:.0} %; {within_range} of {} within the forecast's range", steps.len());
     }
 }
 

@@ -139,6 +139,7 @@ impl DeviceSpec {
         let (name, [memory, flops, f32_flops, bandwidth, inside, between, host, host_memory, efficiency]) =
             KINDS.into_iter().find(|(known, _)| *known == name)?;
         let link = |bandwidth: f64, latency: f64| Link { bandwidth: bandwidth * GB, latency };
+
         let gpu = DeviceSpec {
             name: name.into(),
             flops: flops * 1e12,
@@ -163,6 +164,7 @@ impl DeviceSpec {
         if !gpu.is_host() {
             return Some(gpu);
         }
+
         Some(DeviceSpec {
             grouped_efficiency: 1.0,
             bandwidth_efficiency: 1.0,
@@ -178,7 +180,7 @@ impl DeviceSpec {
     /// Looks up a known device by its product name, such as `NVIDIA H100 80GB HBM3`.
     pub fn like(product: &str) -> Option<DeviceSpec> {
         let product = product.to_lowercase();
-        let has_word = |word: &str| product.split([' ', '-']).any(|own| own == word);
+        let has_word = |word: &str| product.split([' ', '-']).any(|part| part == word);
         let (name, _) = KINDS.iter().rev().find(|(name, _)| {
             let model = name.split('-').next().unwrap_or(name);
             *name != DeviceSpec::HOST && has_word(model.trim_start_matches("rtx"))
@@ -191,7 +193,7 @@ impl DeviceSpec {
 
     /// `count` CPU cores as one device.
     pub fn cores(count: f64) -> DeviceSpec {
-        // It is in the table.
+        // `KINDS` has a row for the host.
         let mut device = DeviceSpec::named(DeviceSpec::HOST).expect("a kind");
         device.flops *= count;
         device.bandwidth *= count;
@@ -226,6 +228,7 @@ impl Cluster {
         let Some((devices, network)) = text.split_once('@') else {
             return Cluster::read_devices(text);
         };
+
         let mut cluster = Cluster::read_devices(devices)?;
         let gbps = network.to_lowercase().strip_suffix("gbps").and_then(|number| number.parse::<f64>().ok());
         let gbps = gbps.filter(|gbps| gbps.is_normal() && *gbps > 0.0).ok_or_else(|| {
@@ -246,13 +249,15 @@ impl Cluster {
         };
         let device = DeviceSpec::named(kind)
             .ok_or_else(|| format!("unknown device `{kind}`; known devices: {}", DeviceSpec::names()))?;
+
         let (nodes, devices) = sizes.split_once('x').unwrap_or(("1", sizes));
         let number = |text: &str| match text.parse::<usize>() {
             Ok(0) => Err(format!("`{sizes}` has no devices")),
             Ok(number) => Ok(number),
             Err(_) => Err(format!("`{sizes}` is not `NODES x DEVICES`, such as 2x8")),
         };
-        let (nodes, devices) = (number(nodes)?, number(devices)?);
+        let nodes = number(nodes)?;
+        let devices = number(devices)?;
         if nodes.saturating_mul(devices) > MAX_DEVICES {
             return Err(format!("`{sizes}` is more than {MAX_DEVICES} devices"));
         }
@@ -312,7 +317,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn product_names_find_their_kind() {
+    fn device_spec_is_found_by_product_name() {
         for (product, kind) in [
             ("Tesla T4", Some("t4")),
             ("NVIDIA L4", Some("l4")),

@@ -63,10 +63,10 @@ impl ProcessGroup {
 
     /// Seconds of an all-to-all in which each member sends `bytes`, spread evenly.
     pub fn all_to_all(&self, bytes: f64) -> f64 {
-        let each = bytes / self.size;
-        let near = (self.local - 1.0) * each / self.inside.bandwidth;
-        let far = (self.size - self.local) * each / self.between.bandwidth;
-        self.latency + near.max(far)
+        let bytes_per_peer = bytes / self.size;
+        let intra_node = (self.local - 1.0) * bytes_per_peer / self.inside.bandwidth;
+        let inter_node = (self.size - self.local) * bytes_per_peer / self.between.bandwidth;
+        self.latency + intra_node.max(inter_node)
     }
 
     /// The part of a transfer's time in which a CPU rank only waits for the network. Within a machine, its cores copy the bytes.
@@ -80,8 +80,8 @@ fn latency(cluster: &Cluster, size: usize, local: usize) -> f64 {
     let device = &cluster.device;
     if device.is_host() {
         // A CPU rank sends and receives a message per peer. A profile measures those of a whole machine together.
-        let near = (local - 1) as f64 / (cluster.devices - 1).max(1) as f64 * device.inside.latency;
-        return 2.0 * (near + (size - local) as f64 * device.between.latency);
+        let intra_node = (local - 1) as f64 / (cluster.devices - 1).max(1) as f64 * device.inside.latency;
+        return 2.0 * (intra_node + (size - local) as f64 * device.between.latency);
     }
 
     match device.profile {
@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_ring_uses_the_adapters_of_all_members_and_an_all_to_all_only_its_own() {
+    fn all_gather_uses_all_adapters_and_all_to_all_uses_one() {
         let mut cluster = Cluster::read("4x8:h100-80g").expect("a cluster");
         let link = |bandwidth| Link { bandwidth, latency: 0.0 };
         (cluster.device.inside, cluster.device.between) = (link(6.0), link(1.0));
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn cpu_ranks_send_to_every_peer_directly() {
+    fn all_reduce_on_cpus_sends_to_every_peer_directly() {
         let mut cluster = Cluster::read("2x2:cpu").expect("a cluster");
         cluster.device.inside = Link { bandwidth: 8.0, latency: 1.0 };
         cluster.device.between = Link { bandwidth: 1.0, latency: 10.0 };

@@ -84,6 +84,7 @@ impl Costs<'_> {
             adapters: lora.map(|lora| memory::adapters(shape, lora) as f64),
             base: graph.lora(model).map_or(Base::Full, |lora| lora.base),
         };
+
         let collectives = if matches!(work, Work::Train(..)) { UPDATE_COLLECTIVES } else { CALL_COLLECTIVES };
         let agreement =
             (AGREEMENT * (layout.ranks() as f64).log2()).max(collectives * cost.group(1, layout.ranks()).latency);
@@ -91,7 +92,8 @@ impl Costs<'_> {
             let budget = rows.budget(&self.workload, (work, model), &layout, pass_tokens);
             rows.passes(&layout, budget, Pace::of(work, &layout))
         };
-        let of_decoder = match work {
+
+        let decoder_seconds = match work {
             Work::Generate(_) => {
                 let concurrent = layout.decode.unwrap_or(limits.decoding as usize);
                 let replicas = rows.sampling(layout.dp, concurrent);
@@ -104,32 +106,32 @@ impl Costs<'_> {
             }
             Work::Train(_, head, updates) => {
                 let passes = passes();
-                let before = limits.extra_forwards * f64::from(passes.is_split)
+                let extra_forwards = limits.extra_forwards * f64::from(passes.is_split)
                     + f64::from(shape.passes.has_balance_loss && (passes.is_split || layout.ranks() > 1));
                 let offloaded = match layout.offload {
                     Some(Offload::Optimizer) => self.offloaded_step(model, &layout),
                     _ => 0.0,
                 };
-                let update = before * cost.score(&passes, head) + cost.update(&passes, head);
+                let update = extra_forwards * cost.score(&passes, head) + cost.update(&passes, head);
                 updates * (update + offloaded + cost.messages(&passes) + agreement)
             }
             Work::Reward(seconds) => seconds,
         };
-        of_decoder + shape.passes.tower.map_or(0.0, |_| self.uncached_prompts(work, &layout) * cost.shard.tower())
+        decoder_seconds + shape.passes.tower.map_or(0.0, |_| self.uncached_prompts(work, &layout) * cost.shard.tower())
     }
 
-    /// The prompts of a call whose images a rank has to encode. It has those of the prompts that it has sampled, and a trained model
+    /// The number of prompts whose images a rank has to encode. It caches the features of prompts that it sampled, and a trained model
     /// shares them with its reference.
     fn uncached_prompts(&self, work: Work, layout: &Layout) -> f64 {
         let graph = self.workload.graph;
         let samples =
             graph.order(Scope::Step).into_iter().any(|id| matches!(graph.dag.node(id).kind, NodeKind::Generate { .. }));
-        let elsewhere = 1.0 - (layout.tp * layout.pp) as f64 / self.cluster.ranks() as f64;
+        let sampled_elsewhere = 1.0 - (layout.tp * layout.pp) as f64 / self.cluster.ranks() as f64;
         match work {
             Work::Generate(batch) => batch.own(layout.dp).prompts,
-            Work::Score(batch, _) => elsewhere * batch.own(layout.batch_shards()).prompts,
+            Work::Score(batch, _) => sampled_elsewhere * batch.own(layout.batch_shards()).prompts,
             Work::Train(batch, _, updates) => {
-                updates * batch.own(layout.batch_shards()).prompts * if samples { elsewhere } else { 1.0 }
+                updates * batch.own(layout.batch_shards()).prompts * if samples { sampled_elsewhere } else { 1.0 }
             }
             Work::Reward(_) => 0.0,
         }
@@ -153,8 +155,8 @@ impl Costs<'_> {
         if device.is_host() {
             return 0.0;
         }
-        let held = memory::static_memory(&self.workload, model, layout, memory::Role::Trained);
-        held.optimizer as f64 / device.host
+        let state = memory::static_memory(&self.workload, model, layout, memory::Role::Trained);
+        state.optimizer as f64 / device.host
     }
 }
 
@@ -175,18 +177,20 @@ impl CallCost<'_> {
             transfer: self.stage_transfer(pass),
             host: HOST_PER_PASS,
         });
-        let step = |(count, all): &(f64, PassWork)| {
+
+        let step = |(count, batch): &(f64, PassWork)| {
             // Each stage works on a micro-batch, and reads its weights again for each.
-            let parts = (self.layout().pp as f64).min(all.tokens).max(1.0);
-            let each = *all * parts.recip();
-            let (through, slowest) = self.stages(&StageCost {
-                layer: self.layer(Op::Decode, each),
-                head: self.shard.seconds(Op::Sample, each) + self.logits_exchange(each, logits),
-                transfer: self.stage_transfer(each),
+            let micro_batches = (self.layout().pp as f64).min(batch.tokens).max(1.0);
+            let micro_batch = *batch * micro_batches.recip();
+            let (all_stages, slowest) = self.stages(&StageCost {
+                layer: self.layer(Op::Decode, micro_batch),
+                head: self.shard.seconds(Op::Sample, micro_batch) + self.logits_exchange(micro_batch, logits),
+                transfer: self.stage_transfer(micro_batch),
                 host: if is_host || self.layout().pp == 1 { 0.0 } else { HOST_PER_STEP },
             });
-            count * through.max(parts * slowest)
+            count * all_stages.max(micro_batches * slowest)
         };
+
         let gather = self.layers() * self.weight_gather();
         let host = replica.prefill.outputs * (TEXT_PER_TOKEN + MESSAGES_PER_TOKEN);
         gather + prefill + replica.steps.iter().map(step).sum::<f64>() + host
@@ -205,25 +209,28 @@ impl CallCost<'_> {
     /// Seconds of an update's forward and backward passes, its gradient reduction and its optimizer step.
     fn update(&self, passes: &Passes, head: Head) -> f64 {
         let layout = self.layout();
-        let back = self.share_of(Op::Backward);
+        let backward_share = self.share_of(Op::Backward);
         let backward = |pass| {
-            let again = f64::from(layout.recompute) * self.layer(Op::Forward, pass);
-            again + self.layer(Op::Backward, pass)
+            let recomputation = f64::from(layout.recompute) * self.layer(Op::Forward, pass);
+            recomputation + self.layer(Op::Backward, pass)
         };
+
         let reduction = self.adapters.map_or(self.layer_among_replicas(), |_| 0.0);
         let per_pass = f64::from(layout.zero >= 2) * reduction;
         let seconds = self.pipeline(passes, passes.stalls, |pass| StageCost {
             layer: self.overlapped(self.layer(Op::Forward, pass), self.weight_gather())
                 + self.overlapped(backward(pass), self.weight_gather() + per_pass),
-            head: self.head(Op::Head, pass, head) + back * self.head(Op::HeadBackward, pass, head),
+            head: self.head(Op::Head, pass, head) + backward_share * self.head(Op::HeadBackward, pass, head),
             transfer: 2.0 * self.stage_transfer(pass),
             host: 2.0 * HOST_PER_PASS + pass.outputs * layout.cp as f64 * LOSS_PER_TOKEN,
         });
+
         let step = |parameters| self.shard.seconds(Op::Optimizer, PassWork::decoding(parameters, 0.0));
-        if let Some(all) = self.adapters {
+        if let Some(adapters) = self.adapters {
             let mesh = self.group(1, layout.ranks());
-            return seconds + mesh.all_reduce(F32 as f64 * all) + step(all);
+            return seconds + mesh.all_reduce(F32 as f64 * adapters) + step(adapters);
         }
+
         // Unless gradients are sharded, the last backward pass overlaps their reduction: under ZeRO-1 a reduce-scatter, else an
         // all-reduce. Under ZeRO-1 and ZeRO-2 the updated weights are all-gathered.
         let (reductions, gathers) = match layout.zero {
@@ -232,16 +239,18 @@ impl CallCost<'_> {
             2 => (0.0, 1.0),
             _ => (0.0, 0.0),
         };
-        let last = backward(passes.mean * (layout.cp as f64).recip());
-        let layers = self.overlapped(last, reductions * reduction) - last + gathers * reduction;
+        let last_backward = backward(passes.mean * (layout.cp as f64).recip());
+        let layers = self.overlapped(last_backward, reductions * reduction) - last_backward + gathers * reduction;
+
         let shape = self.shard.shape;
-        let ends = memory::tables(shape) as f64 / (layout.tp * layout.pp.min(2)) as f64;
-        let ends = self.replicas().all_reduce(ends * self.shard.element_size()) + self.tied_gradient_sum(head);
+        let tables = memory::tables(shape) as f64 / (layout.tp * layout.pp.min(2)) as f64;
+        let tables = self.replicas().all_reduce(tables * self.shard.element_size()) + self.tied_gradient_sum(head);
+
         let updated = match layout.zero {
             0 => shape.rank_parameters(layout).iter().sum::<u64>() as f64,
             _ => shape.parameters() as f64 / layout.ranks() as f64,
         };
-        seconds + self.layers() * layers + ends + step(updated)
+        seconds + self.layers() * layers + tables + step(updated)
     }
 
     /// Seconds in which the first and the last stage sum their gradients of a tied embedding.
@@ -267,15 +276,16 @@ impl CallCost<'_> {
         if self.layout().pp == 1 {
             return steady;
         }
-        let (through, slowest) = stages(passes.largest);
-        steady + fills * (through - slowest)
+        let (all_stages, slowest) = stages(passes.largest);
+        steady + fills * (all_stages - slowest)
     }
 
     /// Seconds of one pass through all stages, and in the slowest.
     fn stages(&self, cost: &StageCost) -> (f64, f64) {
-        let (pp, layers) = (self.layout().pp, self.shard.shape.layers as usize);
+        let pp = self.layout().pp;
+        let layers = self.shard.shape.layers as usize;
         let last = part(layers, pp, pp - 1).len() as f64 * cost.layer + cost.head;
-        let through = layers as f64 * cost.layer + (pp - 1) as f64 * cost.transfer + cost.head;
+        let all_stages = layers as f64 * cost.layer + (pp - 1) as f64 * cost.transfer + cost.head;
         let earlier = match pp {
             1 => 0.0,
             _ => self.layers() * cost.layer + cost.transfer,
@@ -283,7 +293,7 @@ impl CallCost<'_> {
 
         // A CPU stage spends its own time on the message that it receives, and on the one that it sends.
         let messages = if pp > 1 && self.cluster.device.is_host() { 2.0 * self.stage_link().latency } else { 0.0 };
-        (through + cost.host + messages, last.max(earlier) + cost.host + messages)
+        (all_stages + cost.host + messages, last.max(earlier) + cost.host + messages)
     }
 
     /// Layers of the largest stage.
@@ -293,15 +303,17 @@ impl CallCost<'_> {
 
     /// Seconds of a layer's operation with the collectives inside it, and at least the host's time to launch them.
     fn layer(&self, op: Op, pass: PassWork) -> f64 {
-        let (device, layout, shape) = (&self.cluster.device, self.layout(), self.shard.shape);
+        let device = &self.cluster.device;
+        let layout = self.layout();
+        let shape = self.shard.shape;
         let layers = shape.layers as f64;
-        let row = shape.hidden as f64 * self.shard.element_size();
+        let token_bytes = shape.hidden as f64 * self.shard.element_size();
 
         // Under sequence parallelism the backward pass also gathers the inputs of both blocks again.
-        let sums = if op == Op::Backward && layout.sp { 3.0 } else { 2.0 };
-        let mut traffic = sums * self.group(1, layout.tp).all_reduce(pass.tokens * row);
+        let all_reduces = if op == Op::Backward && layout.sp { 3.0 } else { 2.0 };
+        let mut traffic = all_reduces * self.group(1, layout.tp).all_reduce(pass.tokens * token_bytes);
         if op == Op::Backward {
-            traffic -= self.backward_overlap_saving(pass, traffic / sums);
+            traffic -= self.backward_overlap_saving(pass, traffic / all_reduces);
         }
         if layout.cp > 1 {
             let keys = memory::kv_bytes_per_token(shape, &Layout { pp: 1, ..*layout }, 1) as f64;
@@ -310,7 +322,7 @@ impl CallCost<'_> {
             traffic += collectives * self.group(layout.tp, layout.cp).all_gather(bytes);
         }
 
-        let kernels = self.share_of(op) * self.shard.kernels(op) + f64::from(layout.tp > 1) * sums;
+        let kernels = self.share_of(op) * self.shard.kernels(op) + f64::from(layout.tp > 1) * all_reduces;
         // An MoE is captured only with its bf16 kernels.
         let is_captured =
             op == Op::Decode && !device.is_host() && (shape.experts == 0 || self.shard.dtype == Dtype::Bf16);
@@ -370,10 +382,10 @@ impl CallCost<'_> {
         let (exposed, forward_passes) = if has_weight_gradients { (1.0, 2.0) } else { (2.0, 1.0) };
         let per_moe_layer = shape.layers as f64 / shape.passes.moe_layers.max(1) as f64;
         let experts = per_moe_layer * self.shard.expert_matmuls(pass.tokens, size);
-        let beside = experts * if chunks > 1.0 { forward_passes } else { INPUT_PROJECTIONS };
+        let overlapping_compute = experts * if chunks > 1.0 { forward_passes } else { INPUT_PROJECTIONS };
 
         let kernels = (chunks - 1.0) * forward_passes * CHUNK_KERNELS;
-        2.0 * chunks * all_to_all - self.overlap_saving(beside, (2.0 * chunks - exposed) * all_to_all)
+        2.0 * chunks * all_to_all - self.overlap_saving(overlapping_compute, (2.0 * chunks - exposed) * all_to_all)
             + kernels * device.kernel
     }
 
@@ -409,11 +421,11 @@ impl CallCost<'_> {
     fn stage_transfer(&self, pass: PassWork) -> f64 {
         let layout = self.layout();
         let link = self.stage_link();
-        let shared = if layout.sp { layout.tp as f64 } else { 1.0 };
+        let senders = if layout.sp { layout.tp as f64 } else { 1.0 };
         let size =
             if self.shard.shape.passes.f32_residual { size_of::<f32>() as f64 } else { self.shard.element_size() };
         let bytes = pass.tokens * self.shard.shape.hidden as f64 * size;
-        link.latency + bytes / shared / link.bandwidth
+        link.latency + bytes / senders / link.bandwidth
     }
 
     fn stage_link(&self) -> Link {
@@ -430,16 +442,18 @@ impl CallCost<'_> {
 
     /// Seconds to all-gather a layer's weights among the replicas that hold them, or to reduce-scatter their gradient.
     fn layer_among_replicas(&self) -> f64 {
-        let (layout, shape) = (self.layout(), self.shard.shape);
+        let layout = self.layout();
+        let shape = self.shard.shape;
         let bytes = |parameters: f64| parameters * self.shard.element_size() / layout.tp as f64;
         let sharing = layout.expert_replicas();
         if sharing == 1 {
             return self.replicas().all_gather(bytes(shape.layer_parameters()));
         }
+
         let experts = shape.passes.routed_parameters as f64 / shape.layers as f64;
-        let alike = self.group(layout.ep, layout.expert_dp());
+        let expert_data_group = self.group(layout.ep, layout.expert_dp());
         self.replicas().all_gather(bytes(shape.layer_parameters() - experts))
-            + alike.all_gather(bytes(experts / sharing as f64))
+            + expert_data_group.all_gather(bytes(experts / sharing as f64))
     }
 
     /// Seconds of a computation overlapped with communication among replicas.

@@ -43,7 +43,8 @@ pub fn of(calls: &Calls, placement: &Placement, configs: &[Config]) -> Vec<Expec
     }
     let workload = &workload;
     let pass_tokens = calls.pass_tokens(placement, calls.costs.cluster.device.memory);
-    let mut all = vec![];
+
+    let mut counts = vec![];
     for (index, (call, mesh)) in calls.all().iter().zip(calls.meshes(placement)).enumerate() {
         let (Some(model), Work::Score(..) | Work::Train(..)) = (call.model, call.work) else {
             continue;
@@ -51,17 +52,18 @@ pub fn of(calls: &Calls, placement: &Placement, configs: &[Config]) -> Vec<Expec
         let layout = workload.layout(model, &mesh.layout);
         let mesh = Mesh { layout, ..mesh };
         let shares = shares(calls, workload, index, (model, &layout), pass_tokens);
+
         for (pp, tp) in (0..layout.pp).flat_map(|pp| (0..layout.tp).map(move |tp| (pp, tp))) {
-            let at = Coordinates { dp: 0, tp, pp };
-            let traffic = Traffic::new(workload, (model, &configs[model.0 as usize]), &mesh, at);
-            all.extend((0..layout.dp).map(|dp| ExpectedCounts {
+            let coords = Coordinates { dp: 0, tp, pp };
+            let traffic = Traffic::new(workload, (model, &configs[model.0 as usize]), &mesh, coords);
+            counts.extend((0..layout.dp).map(|dp| ExpectedCounts {
                 call: workload.graph.dag.node(call.node).name.clone(),
-                rank: mesh.rank(Coordinates { dp, ..at }),
+                rank: mesh.rank(Coordinates { dp, ..coords }),
                 ..traffic.counts(&layout, &shares[dp / layout.cp])
             }));
         }
     }
-    all
+    counts
 }
 
 /// The passes of one share of a call's rows.
@@ -82,26 +84,29 @@ fn shares(
 ) -> Vec<SharePasses> {
     let call = &calls.all()[index];
     let rows = calls.rows(index);
-    let (graph, shape) = (workload.graph, &workload.shapes[model.0 as usize]);
+    let graph = workload.graph;
+    let shape = &workload.shapes[model.0 as usize];
     let budget = rows.budget(workload, (call.work, model), layout, pass_tokens);
     let train = match &graph.dag.node(call.node).kind {
         NodeKind::Train(train) => Some(train),
         _ => None,
     };
     let epochs = train.map_or(1, |train| train.epochs as u64);
+
     let mut shares = vec![SharePasses::default(); layout.batch_shards()];
     for batch in &rows.batches {
         let schedules = Schedule::all(batch, |r| batch.response(r) > 0, layout, budget);
         for (share, schedule) in shares.iter_mut().zip(schedules) {
-            let own = schedule.micro_batches.len();
+            let without_fillers = schedule.micro_batches.len();
             let count = match Pace::of(call.work, layout) {
                 Pace::Lockstep => schedule.most,
-                Pace::Free => own,
+                Pace::Free => without_fillers,
             } as u64;
             // A filler has one token of a prompt and one of a response.
             let tokens = schedule.micro_batches.iter().map(|pass| micro_batch::tokens(batch, pass));
-            let tokens = tokens.sum::<usize>() as u64 + 2 * (count - own as u64);
-            let earlier = train.map_or(0, |train| {
+            let tokens = tokens.sum::<usize>() as u64 + 2 * (count - without_fillers as u64);
+
+            let extra_forwards = train.map_or(0, |train| {
                 let is_coupled = match Coupling::of(graph, train) {
                     Coupling::Response => false,
                     Coupling::Row => !schedule.has_whole_groups,
@@ -111,8 +116,9 @@ fn shares(
                 let counts_routing = shape.passes.has_balance_loss && (is_split || layout.ranks() > 1);
                 u64::from(is_coupled && is_split) + u64::from(counts_routing)
             });
-            share.forward += epochs * (1 + earlier) * count;
-            share.tokens += epochs * (1 + earlier) * tokens;
+
+            share.forward += epochs * (1 + extra_forwards) * count;
+            share.tokens += epochs * (1 + extra_forwards) * tokens;
             share.backward += epochs * u64::from(train.is_some()) * count;
             share.updates += epochs * u64::from(train.is_some());
         }
@@ -134,10 +140,13 @@ struct Traffic {
 }
 
 impl Traffic {
-    fn new(workload: &Workload, (model, config): (ModelId, &Config), mesh: &Mesh, at: Coordinates) -> Traffic {
-        let (layout, shard) = (&mesh.layout, mesh.shard(at));
-        let (shape, size) = (&workload.shapes[model.0 as usize], memory::element_size(workload.dtype(model)));
-        let ring = |elements: u64, ranks: usize| (ranks as u64 - 1) * elements.div_ceil(ranks as u64) * size;
+    fn new(workload: &Workload, (model, config): (ModelId, &Config), mesh: &Mesh, coords: Coordinates) -> Traffic {
+        let layout = &mesh.layout;
+        let shard = mesh.shard(coords);
+        let shape = &workload.shapes[model.0 as usize];
+        let size = memory::element_size(workload.dtype(model));
+
+        let ring_bytes = |elements: u64, ranks: usize| (ranks as u64 - 1) * elements.div_ceil(ranks as u64) * size;
         let layer = |index: usize| -> u64 {
             let params = Layer::of(config, &shard, index).params;
             let is_shared = |p: &Param| layout.expert_replicas() > 1 && p.stack.is_some();
@@ -145,10 +154,11 @@ impl Traffic {
             buckets
                 .map(|bucket| {
                     let ranks = if is_shared(&bucket[0]) { layout.expert_dp() } else { layout.dp };
-                    ring(bucket.iter().map(|p| p.elements()).sum(), ranks)
+                    ring_bytes(bucket.iter().map(|p| p.elements()).sum(), ranks)
                 })
                 .sum()
         };
+
         let table = shard.vocabulary(config).len() as u64 * shape.hidden;
         let is_scalar = matches!(workload.graph.head(model), ModelKind::Scalar { .. });
         let is_tied = shape.tied && !is_scalar;
@@ -157,36 +167,38 @@ impl Traffic {
             (false, true) => 0,
             (false, false) => table,
         };
-        let first = u64::from(shard.is_first()) * (table + shape.places);
-        let last = u64::from(shard.is_last()) * (shape.last_norm + head);
+        let first_stage_elements = u64::from(shard.is_first()) * (table + shape.places);
+        let last_stage_elements = u64::from(shard.is_last()) * (shape.last_norm + head);
+
         let ranks = layout.ranks() as u64;
         let lora = workload.graph.model(model).lora.as_ref();
         Traffic {
             layers: shard.layers(config).len() as u64,
             layer_bytes: shard.layers(config).map(layer).sum(),
-            end_bytes: ring(first, layout.dp) + ring(last, layout.dp),
+            end_bytes: ring_bytes(first_stage_elements, layout.dp) + ring_bytes(last_stage_elements, layout.dp),
             tied_bytes: u64::from(is_tied && shard.is_first() != shard.is_last()) * table * F32,
             adapter_bytes: lora.map(|lora| 2 * (ranks - 1) * memory::adapters(shape, lora) * F32 / ranks),
         }
     }
 
     fn counts(&self, layout: &Layout, passes: &SharePasses) -> ExpectedCounts {
-        let gathering = u64::from(layout.zero == 3 && layout.dp > 1) * (passes.forward + passes.backward);
+        let gathering_passes = u64::from(layout.zero == 3 && layout.dp > 1) * (passes.forward + passes.backward);
         // Gradients are reduce-scattered; then either they or the updated weights are all-gathered.
         let layer_collectives = match layout.zero {
             0 | 1 => 2 * passes.updates,
             2 => passes.backward + passes.updates,
             _ => passes.backward,
         };
-        let updates = match self.adapter_bytes {
+        let update_bytes = match self.adapter_bytes {
             Some(bytes) => passes.updates * bytes,
             None => layer_collectives * self.layer_bytes + passes.updates * (2 * self.end_bytes + self.tied_bytes),
         };
+
         ExpectedCounts {
             micro_batches: passes.forward,
             tokens: passes.tokens,
-            gathers: gathering * self.layers,
-            weight_bytes: gathering * self.layer_bytes + updates,
+            gathers: gathering_passes * self.layers,
+            weight_bytes: gathering_passes * self.layer_bytes + update_bytes,
             ..ExpectedCounts::default()
         }
     }

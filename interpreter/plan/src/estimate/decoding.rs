@@ -17,10 +17,12 @@ pub(crate) struct Decoding {
     pub buffers: u64,
     /// Bytes of its CUDA graphs, which outlast the call.
     pub graphs: u64,
-    /// Tokens of the prefill pass that `buffers` counts, and the bytes of each further one. A CPU uses chunked prefill instead.
-    prefill: (usize, u64),
+    /// Tokens of the prefill pass that `buffers` counts.
+    prefill_tokens: usize,
+    /// Bytes of each further prefill token; 0 on a CPU, which uses chunked prefill.
+    bytes_per_prefill_token: u64,
     /// Bytes of one token's keys and values.
-    token: u64,
+    bytes_per_token: u64,
     /// Bytes of one sequence's recurrent states.
     state: u64,
     /// The cache of one response with its prompt.
@@ -33,38 +35,47 @@ pub(crate) struct Decoding {
 impl Decoding {
     /// The needs of a `generate` call; `None` for other calls, and if an external engine samples.
     pub fn of(calls: &Calls, call: &Call, layout: &Layout, exchange: LogitsExchange) -> Option<Decoding> {
-        let (workload, is_host) = (&calls.costs.workload, calls.costs.cluster.device.is_host());
+        let workload = &calls.costs.workload;
+        let is_host = calls.costs.cluster.device.is_host();
         let graph = workload.graph;
         let (Work::Generate(batch), NodeKind::Generate { with, engine: None, .. }) =
             (call.longest, &graph.dag.node(call.node).kind)
         else {
             return None;
         };
+
         let model = &call.model?;
-        let (shape, width) = (&workload.shapes[model.0 as usize], calls.width(call));
-        let own = batch.own(layout.dp).open(graph.staleness(graph.dag.node(call.node)));
-        let rows = own.together(layout, &workload.limits).responses().round();
+        let shape = &workload.shapes[model.0 as usize];
+        let width = calls.width(call);
+        let replica_batch = batch.own(layout.dp).open(graph.staleness(graph.dag.node(call.node)));
+        let rows = replica_batch.together(layout, &workload.limits).responses().round();
         let episodes = with.as_ref().and_then(|with| graph.rewards[with.env.0 as usize].workers);
-        let responses = episodes.map_or(rows, |n| own.responses().min(n as f64)) as usize;
-        let prompts = kv_cache::live_prompts(own.prompts as usize, own.group as usize, responses);
-        let page = if is_host { kv_cache::SMALLEST_PAGE } else { kv_cache::gpu_page(own.response as usize) };
+        let responses = episodes.map_or(rows, |n| replica_batch.responses().min(n as f64)) as usize;
+        let prompts = kv_cache::live_prompts(replica_batch.prompts as usize, replica_batch.group as usize, responses);
+
+        let page = if is_host { kv_cache::SMALLEST_PAGE } else { kv_cache::gpu_page(replica_batch.response as usize) };
         let layers = shape.cached_layers(layout.pp);
         let groups = LayerGroups::new(layers, page);
         let is_partial = graph.staleness(graph.dag.node(call.node)).slices() > 1;
-        let response_pages =
-            groups.response_pages(own.response.ceil() as usize, usize::from(is_partial) * kv_cache::GPU_CHUNK_TOKENS);
+        let response_pages = groups.response_pages(
+            replica_batch.response.ceil() as usize,
+            usize::from(is_partial) * kv_cache::GPU_CHUNK_TOKENS,
+        );
         let size = |prompts: usize, responses: usize| {
-            let pages = prompts.saturating_mul(groups.prompt_pages(own.prompt.ceil() as usize));
+            let pages = prompts.saturating_mul(groups.prompt_pages(replica_batch.prompt.ceil() as usize));
             CacheSize {
                 tokens: groups.capacity_of(pages.saturating_add(responses.saturating_mul(response_pages))),
                 sequences: prompts.saturating_add(responses),
             }
         };
+
         let prefill = if is_host {
             memory::CPU_PREFILL_TOKENS as f64
         } else {
-            let replies = if with.is_some() { rows * own.response } else { 0.0 };
-            (rows / own.group * own.prompt + replies).min(memory::GPU_PREFILL_TOKENS as f64).max(own.prompt)
+            let replies = if with.is_some() { rows * replica_batch.response } else { 0.0 };
+            (rows / replica_batch.group * replica_batch.prompt + replies)
+                .min(memory::GPU_PREFILL_TOKENS as f64)
+                .max(replica_batch.prompt)
         };
 
         let step_rows = (rows as u64).div_ceil(if is_host { 1 } else { layout.pp as u64 });
@@ -72,7 +83,7 @@ impl Decoding {
         let logits = product(&[step_rows, shape.vocab.div_ceil(layout.tp as u64), 2, F32]);
 
         // The first prefill samples after all its prompts at once.
-        let sampled_rows = step_rows.max((rows / own.group) as u64);
+        let sampled_rows = step_rows.max((rows / replica_batch.group) as u64);
         let whole_rows = match exchange {
             _ if is_host || layout.tp == 1 => 0,
             LogitsExchange::AllGather => sampled_rows,
@@ -89,8 +100,9 @@ impl Decoding {
         Some(Decoding {
             buffers,
             graphs: if is_host { 0 } else { overhead::graphs(shape, step_rows, layout, width) },
-            prefill: (prefill as usize, if is_host { 0 } else { memory::prefill(shape, 1, layout, width) }),
-            token: product(&[
+            prefill_tokens: prefill as usize,
+            bytes_per_prefill_token: if is_host { 0 } else { memory::prefill(shape, 1, layout, width) },
+            bytes_per_token: product(&[
                 layers.per_token as u64,
                 memory::cached_elements(shape, layout, &calls.costs.cluster.device),
                 width,
@@ -113,21 +125,22 @@ impl Decoding {
             0 => usize::MAX,
             _ if self.bytes(self.wanted) <= available => self.wanted.sequences,
             state => {
-                let most =
+                let state_bytes =
                     (available / 2).min(available.saturating_sub(self.bytes(CacheSize { sequences: 0, ..self.least })));
-                self.wanted.sequences.min((most / state) as usize).max(self.least.sequences)
+                self.wanted.sequences.min((state_bytes / state) as usize).max(self.least.sequences)
             }
         };
-        let left = available.saturating_sub(product(&[sequences as u64, self.state]));
-        CacheSize { tokens: ((left / self.token.max(1)) as usize).max(self.least.tokens), sequences }
+
+        let token_bytes = available.saturating_sub(product(&[sequences as u64, self.state]));
+        CacheSize { tokens: ((token_bytes / self.bytes_per_token.max(1)) as usize).max(self.least.tokens), sequences }
     }
 
     /// A capacity with what the runtime needs to lower it for longer prompts.
     pub fn budget(&self, capacity: CacheSize) -> CacheBudget {
         CacheBudget {
             capacity,
-            prefill_tokens: self.prefill.0,
-            per_prefill_token: self.prefill.1 as f64 / self.token.max(1) as f64,
+            prefill_tokens: self.prefill_tokens,
+            per_prefill_token: self.bytes_per_prefill_token as f64 / self.bytes_per_token.max(1) as f64,
         }
     }
 
@@ -150,6 +163,7 @@ impl Decoding {
     }
 
     fn bytes(&self, size: CacheSize) -> u64 {
-        product(&[size.tokens as u64, self.token]).saturating_add(product(&[size.sequences as u64, self.state]))
+        product(&[size.tokens as u64, self.bytes_per_token])
+            .saturating_add(product(&[size.sequences as u64, self.state]))
     }
 }

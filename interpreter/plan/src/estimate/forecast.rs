@@ -148,18 +148,18 @@ pub struct RunnerUp {
 impl Forecast {
     /// Validates a stored forecast: its ranges lie within its cluster, whose size is within the limit.
     pub fn is_sound(&self) -> bool {
-        let all = self.nodes.saturating_mul(self.devices);
+        let ranks = self.nodes.saturating_mul(self.devices);
         let mut ranges =
             self.spans.iter().map(|s| (s.first, s.count)).chain(self.memory.iter().map(|h| (h.first, h.count)));
-        (1..=crate::layout::MAX_DEVICES).contains(&all)
-            && ranges.all(|(first, count)| count > 0 && first.saturating_add(count) <= all)
-            && self.memory.iter().all(|held| held.total() < u64::MAX)
+        (1..=crate::layout::MAX_DEVICES).contains(&ranks)
+            && ranges.all(|(first, count)| count > 0 && first.saturating_add(count) <= ranks)
+            && self.memory.iter().all(|peak| peak.total() < u64::MAX)
     }
 
     /// The peak memory of a device.
     pub fn of(&self, device: usize) -> Option<&PeakMemory> {
-        let has = |held: &&PeakMemory| (held.first..held.first + held.count).contains(&device);
-        self.memory.iter().find(has)
+        let has_device = |peak: &&PeakMemory| (peak.first..peak.first + peak.count).contains(&device);
+        self.memory.iter().find(has_device)
     }
 
     /// Forecasts one iteration of the step under a placement.
@@ -169,13 +169,15 @@ impl Forecast {
 
     /// [`Forecast::new`] for a caller that has the placement's occupancy.
     pub fn with_occupancy(calls: &Calls, placement: &Placement, occupancy: &Occupancy) -> Forecast {
-        let (workload, cluster) = (&calls.costs.workload, calls.costs.cluster);
+        let workload = &calls.costs.workload;
+        let cluster = calls.costs.cluster;
         let graph = workload.graph;
         let meshes = calls.meshes(placement);
         let pass_tokens = calls.pass_tokens_of(&meshes, occupancy, cluster.device.memory);
         let tasks = calls.run(&occupancy.effective, &calls.times(pass_tokens, occupancy.logits));
         let host = HostCosts::new(calls, &meshes, occupancy);
         let seconds = simulate::length(&tasks);
+
         let name = |call: usize| graph.dag.node(calls.all()[call].node).name.clone();
         let mut spans: Vec<Interval> = tasks
             .iter()
@@ -202,10 +204,11 @@ impl Forecast {
             })
             .collect();
         spans.sort_by(|a, b| (a.start, a.first).partial_cmp(&(b.start, b.first)).unwrap_or(Equal));
-        let worked: f64 = tasks.iter().map(|t| (t.end - t.start) * t.devices.len() as f64).sum();
+        let device_seconds: f64 = tasks.iter().map(|t| (t.end - t.start) * t.devices.len() as f64).sum();
+
         let mut memory: Vec<PeakMemory> = vec![];
         for share in &occupancy.shares {
-            let held = PeakMemory {
+            let peak = PeakMemory {
                 first: share.devices.start,
                 count: share.devices.len(),
                 weights: share.memory.weights,
@@ -216,11 +219,12 @@ impl Forecast {
                 largest: share.largest.map_or(String::new(), |id| graph.dag.node(id).name.clone()),
             };
             match memory.last_mut() {
-                Some(last) if last.is_like(&held) => last.count += held.count,
-                _ => memory.push(held),
+                Some(last) if last.has_same_usage(&peak) => last.count += peak.count,
+                _ => memory.push(peak),
             }
         }
-        let measured = |call: &Call| call.model.is_none_or(|m| calls.costs.basis(m) == Basis::Measured);
+
+        let is_measured = |call: &Call| call.model.is_none_or(|m| calls.costs.basis(m) == Basis::Measured);
         Forecast {
             format_version: FORMAT_VERSION,
             program: graph.name.clone(),
@@ -237,23 +241,23 @@ impl Forecast {
             }),
             micro_batch_tokens: pass_tokens,
             host: Some(host),
-            busy: worked / (seconds * cluster.ranks() as f64).max(f64::MIN_POSITIVE),
+            busy: device_seconds / (seconds * cluster.ranks() as f64).max(f64::MIN_POSITIVE),
             spans,
             memory,
-            basis: if calls.all().iter().all(measured) { Basis::Measured } else { Basis::Estimated },
+            basis: if calls.all().iter().all(is_measured) { Basis::Measured } else { Basis::Estimated },
             place: placement.source_on(graph, &cluster.device.name),
         }
     }
 
     /// The peak memory of the fullest device.
     pub fn peak(&self) -> Option<&PeakMemory> {
-        self.memory.iter().max_by_key(|held| held.total())
+        self.memory.iter().max_by_key(|peak| peak.total())
     }
 }
 
 impl PeakMemory {
-    fn is_like(&self, other: &PeakMemory) -> bool {
-        let own = |held: &PeakMemory| PeakMemory { first: 0, count: 0, ..held.clone() };
-        own(self) == own(other)
+    fn has_same_usage(&self, other: &PeakMemory) -> bool {
+        let without_range = |peak: &PeakMemory| PeakMemory { first: 0, count: 0, ..peak.clone() };
+        without_range(self) == without_range(other)
     }
 }

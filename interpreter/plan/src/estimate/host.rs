@@ -30,15 +30,19 @@ pub struct HostCosts {
 impl HostCosts {
     /// The costs with these meshes of the step's calls. A model is read and written by the machines of one of its meshes.
     pub(crate) fn new(calls: &Calls, meshes: &[Mesh], occupancy: &Occupancy) -> HostCosts {
-        let (workload, cluster) = (&calls.costs.workload, calls.costs.cluster);
+        let workload = &calls.costs.workload;
+        let cluster = calls.costs.cluster;
         let mut costs = HostCosts {
             offloaded: occupancy.offloaded(cluster),
             memory: cluster.host_memory(),
             ..HostCosts::default()
         };
+
         let mut placed: Vec<_> = calls.all().iter().zip(meshes).collect();
         let syncs = placed.iter().filter_map(|(call, mesh)| WeightSyncForecast::of(calls, call, mesh));
         costs.weight_sync = syncs.reduce(|a, b| a + b);
+
+        // Keep one call per model: its `train` call, if it has one.
         placed.sort_by_key(|(call, _)| (call.model.map(|model| model.0), !call.trains()));
         placed.dedup_by_key(|(call, _)| call.model);
         for (call, mesh) in placed {
@@ -47,15 +51,16 @@ impl HostCosts {
             };
             let machines = mesh.layout.ranks().div_ceil(cluster.devices) as f64;
             let seconds = |bytes: u64| bytes as f64 / (machines * cluster.device.disk);
+
             let shape = &workload.shapes[model.0 as usize];
             let parameters = memory::parameters(workload.graph.head(model), shape);
             let weights = parameters * memory::element_size(workload.dtype(model));
             costs.load_bytes += weights;
             costs.load_seconds += seconds(weights);
             if call.trains() {
-                let whole = memory::static_memory(workload, model, &Layout::default(), Role::Trained);
-                costs.save_bytes += weights + whole.optimizer;
-                costs.save_seconds += seconds(weights + whole.optimizer);
+                let unsharded = memory::static_memory(workload, model, &Layout::default(), Role::Trained);
+                costs.save_bytes += weights + unsharded.optimizer;
+                costs.save_seconds += seconds(weights + unsharded.optimizer);
             }
         }
         costs

@@ -45,7 +45,8 @@ impl RolloutLengths {
 
     /// Validates stored lengths: there are prompts, and each has equally many responses.
     pub fn is_sound(&self) -> bool {
-        let (prompts, responses) = (self.prompts.len(), self.responses.len());
+        let prompts = self.prompts.len();
+        let responses = self.responses.len();
         responses > 0 && responses.is_multiple_of(prompts)
     }
 
@@ -53,9 +54,11 @@ impl RolloutLengths {
     /// at its limit, or else a sample with the workload's means.
     pub(crate) fn assumed(workload: &Workload, rollout: RolloutId) -> RolloutLengths {
         let name = &workload.graph.rollout(rollout).name;
-        let (mean, limit) = (workload.batch(rollout), workload.at_limit().batch(rollout));
+        let mean = workload.batch(rollout);
+        let limit = workload.at_limit().batch(rollout);
         let group = (mean.group as usize).clamp(1, MAX_RESPONSES);
         let prompts = (mean.prompts as usize).clamp(1, MAX_RESPONSES / group);
+
         let mut recorded = workload.recorded.iter();
         let (prompts, responses) = match recorded.find(|r| r.name == *name && r.is_sound()) {
             Some(run) => {
@@ -136,17 +139,21 @@ fn log_normal(prompts: usize, group: usize, mean: f64, limit: f64) -> Vec<u32> {
     if mean >= limit {
         return vec![limit.ceil() as u32; count];
     }
+
     // Tukey's lambda distribution approximates the standard normal one.
     let normal = |index: usize, step: f64| {
         let p = (0.5 + index as f64 * step).fract();
         4.91 * (p.powf(0.14) - (1.0 - p).powf(0.14))
     };
-    let (golden, silver) = ((5f64.sqrt() - 1.0) / 2.0, std::f64::consts::SQRT_2 - 1.0);
+    let golden = (5f64.sqrt() - 1.0) / 2.0;
+    let silver = std::f64::consts::SQRT_2 - 1.0;
     let factor = |r: usize| (BETWEEN_PROMPTS * normal(r / group, golden) + WITHIN_GROUP * normal(r, silver)).exp();
     let factors: Vec<f64> = (0..count).map(factor).collect();
     let lengths = |median: f64| factors.iter().map(move |f| (median * f).min(limit));
+
     // Bisection; at the upper end every response is truncated.
-    let (mut low, mut high) = (0.0, limit * 200.0);
+    let mut low = 0.0;
+    let mut high = limit * 200.0;
     for _ in 0..40 {
         let median = (low + high) / 2.0;
         if lengths(median).sum::<f64>() < mean * count as f64 {
@@ -163,11 +170,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sample_has_its_mean_and_a_tail_up_to_the_limit() {
+    fn log_normal_has_the_given_mean_and_a_tail_up_to_the_limit() {
         for (mean, truncated) in [(1000.0, 0..8), (4000.0, 60..200), (8000.0, 850..1024)] {
             let lengths = log_normal(64, 16, mean, 8192.0);
-            let found = lengths.iter().sum::<u32>() as f64 / 1024.0;
-            assert!((found - mean).abs() < 1.0, "{found}");
+            let sample_mean = lengths.iter().sum::<u32>() as f64 / 1024.0;
+            assert!((sample_mean - mean).abs() < 1.0, "{sample_mean}");
             let at_limit = lengths.iter().filter(|n| **n == 8192).count();
             assert!(truncated.contains(&at_limit), "{mean}: {at_limit}");
             assert!(lengths.iter().any(|n| f64::from(*n) > (5.0 * mean).min(8191.0)));

@@ -77,14 +77,14 @@ impl Machine {
         let is_amount = |x: f64| (0.0..1e18).contains(&x);
         let is_point = |p: &Point| [p.size, p.context, p.seconds].into_iter().all(is_amount) && p.shape.is_sound();
         let is_link = |link: Link| is_amount(link.latency) && link.bandwidth >= 1.0;
-        let is_shared = |s: &Measurement| {
+        let is_measurement = |s: &Measurement| {
             (1..=MAX_DEVICES).contains(&s.ranks.saturating_mul(s.nodes()))
                 && is_amount(s.process as f64)
                 && s.link.is_none_or(is_link)
                 && s.network.is_none_or(|network| is_link(network.link))
                 && s.profile.points.iter().all(is_point)
         };
-        self.cores > 0 && self.shared.iter().all(is_shared)
+        self.cores > 0 && self.shared.iter().all(is_measurement)
     }
 
     /// The measurement with the most ranks.
@@ -105,16 +105,14 @@ impl Machine {
         }
 
         for new in &mut newer.shared {
-            let as_many = |old: &&Measurement| (old.ranks, old.threads) == (new.ranks, new.threads);
-            let before = self.shared.iter().find(as_many);
-            let before = before.map_or(&[][..], |old| &old.profile.points);
+            let has_same_ranks = |old: &&Measurement| (old.ranks, old.threads) == (new.ranks, new.threads);
+            let older = self.shared.iter().find(has_same_ranks);
+            let older = older.map_or(&[][..], |old| &old.profile.points);
             let points = &mut new.profile.points;
-            let known = |point: &&Point| {
-                let mut now = points.iter();
-                now.any(|p| (p.shape, p.dtype) == (point.shape, point.dtype))
-            };
-            let others: Vec<Point> = before.iter().filter(|p| !known(p)).copied().collect();
-            points.extend(others);
+            let is_remeasured =
+                |point: &&Point| points.iter().any(|p| (p.shape, p.dtype) == (point.shape, point.dtype));
+            let retained: Vec<Point> = older.iter().filter(|p| !is_remeasured(p)).copied().collect();
+            points.extend(retained);
         }
 
         if self.cores == newer.cores && !self.has_network() && !newer.has_network() {
@@ -129,10 +127,10 @@ impl Machine {
     /// Applies the measurements to a cluster in which each rank has a device of its own.
     pub fn measured(&self, mut cluster: Cluster) -> Cluster {
         let ranks = cluster.devices;
-        let nearest = |s: &&Measurement| s.ranks.abs_diff(ranks);
-        if let Some(shared) = self.shared.iter().min_by_key(nearest) {
-            cluster.device.profile = Some(shared.profile.clone());
-            cluster.device.process = shared.process;
+        let distance = |s: &&Measurement| s.ranks.abs_diff(ranks);
+        if let Some(measurement) = self.shared.iter().min_by_key(distance) {
+            cluster.device.profile = Some(measurement.profile.clone());
+            cluster.device.process = measurement.process;
         }
         self.set_links(&mut cluster);
         cluster
@@ -142,18 +140,20 @@ impl Machine {
     /// more ranks than cores share them in time.
     pub fn cluster(&self, ranks: usize, memory: u64) -> Cluster {
         let mut cluster = estimate(ranks, self.cores, memory);
-        let enough = self.shared.iter().filter(|s| s.ranks >= ranks);
-        let Some(shared) = enough.min_by_key(|s| s.ranks).or(self.largest()) else {
+        let large_enough = self.shared.iter().filter(|s| s.ranks >= ranks);
+        let Some(measurement) = large_enough.min_by_key(|s| s.ranks).or(self.largest()) else {
             return cluster;
         };
-        let turns = (ranks as f64 / self.cores.max(shared.ranks) as f64).max(1.0);
-        let mut profile = shared.profile.clone();
+
+        let ranks_per_core = (ranks as f64 / self.cores.max(measurement.ranks) as f64).max(1.0);
+        let mut profile = measurement.profile.clone();
         for point in &mut profile.points {
-            point.seconds *= turns;
+            point.seconds *= ranks_per_core;
         }
+
         let device = &mut cluster.device;
         device.profile = Some(profile);
-        device.process = shared.process;
+        device.process = measurement.process;
         self.set_links(&mut cluster);
         cluster
     }
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn ranks_get_what_as_many_have_measured() {
+    fn cluster_uses_the_measurement_with_enough_ranks() {
         let seconds = |ranks| {
             let device = machine().cluster(ranks, 100).device;
             device.profile.expect("a profile").points[0].seconds
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn newer_measurements_replace_those_of_the_same_model_and_type() {
+    fn updated_replaces_points_of_the_same_model_and_dtype() {
         let mut other = machine();
         for point in other.shared.iter_mut().flat_map(|s| &mut s.profile.points) {
             point.dtype = Dtype::Bf16;
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_is_read_as_it_was_written() {
+    fn machine_round_trips_through_json() {
         let text = serde_json::to_string(&machine()).expect("plain data");
         assert_eq!(serde_json::from_str::<Machine>(&text).ok(), Some(machine()));
     }

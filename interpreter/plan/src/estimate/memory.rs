@@ -82,49 +82,56 @@ pub(crate) fn static_memory(workload: &Workload, id: ModelId, layout: &Layout, r
     let declared = graph.model(id);
     let dtype = workload.dtype(id);
     let layout = &workload.layout(id, layout);
-    let count = share(parameters(graph.head(id), shape), shape, layout);
+    let count = device_parameters(parameters(graph.head(id), shape), shape, layout);
     let trained = match (role, &declared.optim) {
         (Role::Ema, _) => Trained::Ema,
         (Role::Trained, Some(optim)) => Trained::By(optim.moments),
         _ => Trained::Not,
     };
-    let ends = tables(shape).div_ceil(layout.tp as u64).min(count);
+    let table_count = tables(shape).div_ceil(layout.tp as u64).min(count);
+
     if let Some(lora) = graph.lora(id).filter(|_| has_frozen_base(workload, id)) {
         let layers = match lora.base {
-            Base::Nf4 => (count - ends).div_ceil(64).saturating_mul(NF4_BLOCK),
-            Base::Full => resident(count - ends, dtype, Trained::Not).weights,
+            Base::Nf4 => (count - table_count).div_ceil(64).saturating_mul(NF4_BLOCK),
+            Base::Full => resident(count - table_count, dtype, Trained::Not).weights,
         };
-        let layers = if layout.zero == 3 { zero_shard(layers, count - ends, shape, layout) } else { layers };
-        let base = resident(ends, dtype, Trained::Not).weights.saturating_add(layers);
+        let layers = if layout.zero == 3 { zero_shard(layers, count - table_count, shape, layout) } else { layers };
+        let base = resident(table_count, dtype, Trained::Not).weights.saturating_add(layers);
+
         let elements = adapters(shape, lora);
-        let own = match declared.kind {
+        let adapter_memory = match declared.kind {
             ModelKind::Frozen(of) if workload.shapes[of.0 as usize].passes.starts_from_adapter => {
                 adapter_shard(elements, dtype, trained, layout)
             }
             ModelKind::Frozen(_) => Memory::default(),
-            _ => adapted(elements, dtype, trained, layout),
+            _ => lora_memory(elements, dtype, trained, layout),
         };
-        let borrowed = if role == Role::Borrows { 0 } else { base };
+        let counted_base = if role == Role::Borrows { 0 } else { base };
         let selectors = resident(token_selectors(shape, lora).div_ceil(layout.tp as u64), dtype, trained);
         return Memory {
-            weights: own.weights.saturating_add(borrowed).saturating_add(selectors.weights),
-            gradients: own.gradients.saturating_add(selectors.gradients),
-            ..own
+            weights: adapter_memory.weights.saturating_add(counted_base).saturating_add(selectors.weights),
+            gradients: adapter_memory.gradients.saturating_add(selectors.gradients),
+            ..adapter_memory
         };
     }
-    let all = resident(count, dtype, trained);
+
+    let unsharded = resident(count, dtype, trained);
     // ZeRO shards the layers; of the embedding and the LM head it shards only the optimizer state.
-    let whole = resident(ends, dtype, trained);
-    let sharded = |bytes: u64, whole: u64, from: u8| {
-        if layout.zero >= from { whole + zero_shard(bytes - whole, count - ends, shape, layout) } else { bytes }
+    let of_tables = resident(table_count, dtype, trained);
+    let sharded = |bytes: u64, of_tables: u64, from_stage: u8| {
+        if layout.zero >= from_stage {
+            of_tables + zero_shard(bytes - of_tables, count - table_count, shape, layout)
+        } else {
+            bytes
+        }
     };
     let optimizer = match layout.zero {
-        0 => all.optimizer,
-        _ => zero_shard(all.optimizer, count, shape, layout),
+        0 => unsharded.optimizer,
+        _ => zero_shard(unsharded.optimizer, count, shape, layout),
     };
     Memory {
-        weights: sharded(all.weights, whole.weights, 3),
-        gradients: sharded(all.gradients, whole.gradients, 2),
+        weights: sharded(unsharded.weights, of_tables.weights, 3),
+        gradients: sharded(unsharded.gradients, of_tables.gradients, 2),
         optimizer,
         activations: 0,
     }
@@ -156,13 +163,13 @@ fn adapter_shard(elements: u64, dtype: Dtype, trained: Trained, layout: &Layout)
 }
 
 /// Memory of LoRA parameters: all of them in f32, and their [`adapter_shard`].
-fn adapted(elements: u64, dtype: Dtype, trained: Trained, layout: &Layout) -> Memory {
-    let all = resident(elements, Dtype::F32, trained);
-    let part = adapter_shard(elements, dtype, trained, layout);
+fn lora_memory(elements: u64, dtype: Dtype, trained: Trained, layout: &Layout) -> Memory {
+    let master = resident(elements, Dtype::F32, trained);
+    let shard = adapter_shard(elements, dtype, trained, layout);
     Memory {
-        weights: all.weights.saturating_add(part.weights),
-        gradients: all.gradients.saturating_add(part.gradients),
-        ..all
+        weights: master.weights.saturating_add(shard.weights),
+        gradients: master.gradients.saturating_add(shard.gradients),
+        ..master
     }
 }
 
@@ -181,8 +188,9 @@ pub(crate) enum Role {
 
 /// Parameters on the fullest device: those of its pipeline stage, divided by `tp`. The first and the last stage also hold the
 /// embedding or the LM head.
-fn share(parameters: u64, shape: &ModelShape, layout: &Layout) -> u64 {
-    let (tp, pp) = (layout.tp as u64, layout.pp as u64);
+fn device_parameters(parameters: u64, shape: &ModelShape, layout: &Layout) -> u64 {
+    let tp = layout.tp as u64;
+    let pp = layout.pp as u64;
     let others = parameters.saturating_sub(shape.passes.routed_parameters);
     let others = if pp == 1 {
         others
@@ -220,52 +228,60 @@ fn projections(shape: &ModelShape) -> [u64; 2] {
 
 /// Bytes that the passes of a call need beside the weights, in a layout. An activation has `width` bytes.
 pub(crate) fn activation_bytes(workload: &Workload, model: ModelId, work: Work, layout: &Layout, width: u64) -> u64 {
-    let (shape, limits) = (&workload.shapes[model.0 as usize], &workload.limits);
+    let shape = &workload.shapes[model.0 as usize];
+    let limits = &workload.limits;
     let (batch, head, kind) = match work {
         Work::Reward(_) | Work::Generate(_) => return 0,
         Work::Score(batch, head) => (batch, head, PassKind::Scoring),
         Work::Train(batch, head, _) => (batch, head, PassKind::Training),
     };
+
     let layout = &workload.layout(model, layout);
     let budget = match kind {
         PassKind::Scoring => limits.of_scoring(batch.prompt.ceil() as usize, layout),
         PassKind::Training => limits.of_training(shape, layout, limits.training as usize),
     };
     let tokens = largest_pass(&batch, layout, budget).div_ceil(layout.cp as u64);
-    pass(shape, tokens, head, kind, layout, width)
+    pass_bytes(shape, tokens, head, kind, layout, width)
         .max(tower_pass(shape, width))
-        .saturating_add(in_flight(workload, model, kind, layout))
+        .saturating_add(in_flight_bytes(workload, model, kind, layout))
 }
 
 /// Bytes that a GPU holds during a call for reductions over the vocabulary: its replica's hidden states, and in training also
 /// their gradient, those of the calls without a gradient, and a chunk of logits of each.
 pub(crate) fn distribution_bytes(workload: &Workload, call: NodeId, layout: &Layout) -> u64 {
     let graph = workload.graph;
-    let is_full = |forward: &Forward| forward.outputs.iter().any(|(output, _)| *output == ForwardOutput::Distribution);
+    let reads_distribution =
+        |forward: &Forward| forward.outputs.iter().any(|(output, _)| *output == ForwardOutput::Distribution);
+
     // Bytes of a call's states, and the logits of its chunk.
     let sizes = |id: NodeId| {
-        let (model, work) = (workload.model(id), workload.longest(id));
+        let model = workload.model(id);
+        let work = workload.longest(id);
         let (Some(model), Some(Work::Score(batch, _) | Work::Train(batch, ..))) = (model, work) else {
             return [0; 2];
         };
-        let (shape, own) = (&workload.shapes[model.0 as usize], batch.own(layout.dp));
-        let tokens = (own.responses() * own.response) as u64;
+        let shape = &workload.shapes[model.0 as usize];
+        let replica_batch = batch.own(layout.dp);
+        let tokens = (replica_batch.responses() * replica_batch.response) as u64;
         let states = product(&[tokens, shape.hidden, element_size(workload.dtype(model))]);
         [states, product(&[tokens, shape.vocab]).min(LOSS_LOGITS)]
     };
-    let is_scored = |id: &NodeId| matches!(&graph.dag.node(*id).kind, NodeKind::Forward(forward) if is_full(forward));
+    let is_scored =
+        |id: &NodeId| matches!(&graph.dag.node(*id).kind, NodeKind::Forward(forward) if reads_distribution(forward));
+
     match &graph.dag.node(call).kind {
-        NodeKind::Train(train) if train.forwards.iter().any(is_full) => {
+        NodeKind::Train(train) if train.forwards.iter().any(reads_distribution) => {
             let [states, logits] = sizes(call);
             let width = element_size(workload.dtype(train.model));
             // An adapted head is merged for these reductions, and gets a dense gradient.
             let shape = &workload.shapes[train.model.0 as usize];
             let is_merged = graph.lora(train.model).is_some_and(changes_tables);
             let head = product(&[is_merged.into(), shape.vocab, shape.hidden, F32 + width]);
-            let own = [states, states, logits * (F32 + width), head];
+            let of_training = [states, states, logits * (F32 + width), head];
             let scored = graph.dag.order().filter(is_scored).map(sizes);
             let scored = scored.flat_map(|[states, logits]| [states, logits * F32]);
-            scored.chain(own).fold(0, u64::saturating_add)
+            scored.chain(of_training).fold(0, u64::saturating_add)
         }
         _ if is_scored(&call) => sizes(call)[0],
         _ => 0,
@@ -274,11 +290,11 @@ pub(crate) fn distribution_bytes(workload: &Workload, call: NodeId, layout: &Lay
 
 /// Tokens of the largest micro-batch. Responses shorter than `batch` has them fill the budget more tightly.
 fn largest_pass(batch: &Batch, layout: &Layout, budget: Budget) -> u64 {
-    let own = batch.own(layout.batch_shards());
+    let replica_batch = batch.own(layout.batch_shards());
     let groups = |prompts: f64| Batch { prompts, ..*batch }.tokens();
-    let filled = groups(own.prompts).min(budget.tokens as f64);
+    let filled = groups(replica_batch.prompts).min(budget.tokens as f64);
     (match budget.prompts {
-        Some(prompts) => groups(own.prompts.min(prompts as f64)),
+        Some(prompts) => groups(replica_batch.prompts.min(prompts as f64)),
         None if budget.whole_groups => filled.max(groups(1.0)),
         None => filled.max(batch.prompt + batch.response),
     }) as u64
@@ -294,13 +310,15 @@ pub fn element_size(dtype: Dtype) -> u64 {
 
 /// Bytes of the layers that replicas exchange during a pass: two gathered ones under ZeRO-3, and the gradient of one in f32 with
 /// two being reduced from ZeRO-2 on.
-fn in_flight(workload: &Workload, model: ModelId, kind: PassKind, layout: &Layout) -> u64 {
+fn in_flight_bytes(workload: &Workload, model: ModelId, kind: PassKind, layout: &Layout) -> u64 {
     let shape = &workload.shapes[model.0 as usize];
     // Experts that only one replica holds are not exchanged.
     let experts = shape.passes.routed_parameters / shape.layers.max(1);
     let exchanged = u64::from(layout.expert_dp() > 1) * experts / layout.expert_replicas() as u64;
     let others = (shape.layer_parameters() as u64).saturating_sub(experts);
-    let (layer, zero) = ((others + exchanged).div_ceil(layout.tp as u64), layout.zero);
+    let layer = (others + exchanged).div_ceil(layout.tp as u64);
+    let zero = layout.zero;
+
     let weight = element_size(workload.dtype(model));
     let weights = if zero == 3 { 2 * weight } else { 0 };
     let gradients = match (kind, zero) {
@@ -316,7 +334,11 @@ fn in_flight(workload: &Workload, model: ModelId, kind: PassKind, layout: &Layou
 pub(super) fn gathered(workload: &Workload, model: ModelId, layout: &Layout) -> u64 {
     let shape = &workload.shapes[model.0 as usize];
     let is_sharded = layout.dp > 1 && workload.layout(model, layout).zero == 3;
-    product(&[is_sharded.into(), element_size(workload.dtype(model)), share(shape.parameters(), shape, layout)])
+    product(&[
+        is_sharded.into(),
+        element_size(workload.dtype(model)),
+        device_parameters(shape.parameters(), shape, layout),
+    ])
 }
 
 /// Activations of a vision tower's largest pass, which ends before the decoder's begins.
@@ -335,7 +357,7 @@ pub(super) fn towers(workload: &Workload, models: impl Iterator<Item = ModelId>)
 
 /// Activations of a prefill pass over `tokens`.
 pub(super) fn prefill(shape: &ModelShape, tokens: u64, layout: &Layout, width: u64) -> u64 {
-    pass(shape, tokens, Head::Scalar, PassKind::Scoring, layout, width)
+    pass_bytes(shape, tokens, Head::Scalar, PassKind::Scoring, layout, width)
 }
 
 /// LoRA parameters of a model: rank · (in + out) for each adapted layer. A target name of another family counts as every layer.
@@ -358,17 +380,18 @@ pub fn adapters(shape: &ModelShape, lora: &Lora) -> u64 {
         ("up_proj", narrow, wide),
         ("down_proj", wide, narrow),
     ];
-    let known = |target: &String| layers.iter().any(|(name, ..)| target.ends_with(name));
+
+    let is_known = |target: &String| layers.iter().any(|(name, ..)| target.ends_with(name));
     let targets = Targets(&lora.targets);
-    let all = targets.has_all_linear() || !targets.linears().all(known);
-    let rows = layers
+    let targets_every_layer = targets.has_all_linear() || !targets.linears().all(is_known);
+    let widths = layers
         .iter()
         .take(if shape.passes.has_frozen_experts { 4 } else { layers.len() })
-        .filter(|(name, ..)| all || lora.targets.iter().any(|t| t.ends_with(name)))
+        .filter(|(name, ..)| targets_every_layer || lora.targets.iter().any(|t| t.ends_with(name)))
         .fold(0u64, |sum, (_, input, output)| sum.saturating_add(*input).saturating_add(*output));
 
     let [low_rank_tables, other_tables] = table_counts(shape, lora);
-    product(&[rows, lora.rank as u64, shape.layers])
+    product(&[widths, lora.rank as u64, shape.layers])
         .saturating_add(product(&[low_rank_tables, lora.rank as u64, shape.vocab + hidden]))
         .saturating_add(product(&[other_tables, lora.tokens.len() as u64, hidden]))
 }
@@ -440,7 +463,7 @@ pub(super) fn cached_elements(shape: &ModelShape, layout: &Layout, device: &Devi
 }
 
 /// Activations of one packed pass over `tokens`.
-fn pass(shape: &ModelShape, tokens: u64, head: Head, kind: PassKind, layout: &Layout, width: u64) -> u64 {
+fn pass_bytes(shape: &ModelShape, tokens: u64, head: Head, kind: PassKind, layout: &Layout, width: u64) -> u64 {
     let vocab = shape.vocab.div_ceil(layout.tp as u64);
     let rows = (HEAD_LOGITS / vocab.max(1)).max(1).min(tokens);
     let kept = match (kind, layout.recompute) {
@@ -451,10 +474,11 @@ fn pass(shape: &ModelShape, tokens: u64, head: Head, kind: PassKind, layout: &La
         Head::Vocabulary => product(&[rows, vocab, F32, 3]).saturating_add(kept * F32),
         Head::Scalar => 0,
     };
+
     // The head's buffers are free again when the backward pass reaches the layers.
     let transient = transient(shape, kind, layout, width).max(context_transient(shape, kind, layout, width));
     let transient = product(&[tokens, transient]);
-    product(&[body(shape, tokens, kind, layout, width), width]).saturating_add(logits.max(transient))
+    product(&[saved_activations(shape, tokens, kind, layout, width), width]).saturating_add(logits.max(transient))
 }
 
 /// Bytes per token of the temporary tensors in one layer: of its mixer or its MLP, whichever has more.
@@ -469,11 +493,13 @@ fn transient(shape: &ModelShape, kind: PassKind, layout: &Layout, width: u64) ->
         // the rows that it sends and at most 4 / n as many, which is no more.
         _ => (copies.saturating_mul(3).div_ceil(layout.tp as u64), 1, 0),
     };
+
     let unfused = product(&[shape.mixers.map_or(0, |mixers| mixers.transient), F32]);
     let delta = match shape.passes.fused_delta {
         Some(elements) if width < F32 => elements.map(|count| product(&[count, width])),
         _ => [unfused / 2, unfused],
     };
+
     let tp = layout.tp as u64;
     let (attention, mlp, delta) = match kind {
         PassKind::Scoring => (
@@ -488,6 +514,7 @@ fn transient(shape: &ModelShape, kind: PassKind, layout: &Layout, width: u64) ->
             delta[1],
         ),
     };
+
     let residual = product(&[residual_elements(shape, width), 4 * width]);
     let largest = attention.max(delta).div_ceil(tp).max(mlp.div_ceil(tp).saturating_add(experts));
     largest.saturating_add(residual)
@@ -497,7 +524,8 @@ fn transient(shape: &ModelShape, kind: PassKind, layout: &Layout, width: u64) ->
 /// training their gradients, which FlashAttention expands to the query heads.
 fn context_transient(shape: &ModelShape, kind: PassKind, layout: &Layout, width: u64) -> u64 {
     let local = |heads: u64| product(&[2, heads.div_ceil(layout.tp as u64), shape.head_dim]);
-    let (queries, keys) = (local(shape.heads), local(shape.kv_heads));
+    let queries = local(shape.heads);
+    let keys = local(shape.kv_heads);
     let bytes = match kind {
         _ if layout.cp == 1 => return 0,
         PassKind::Scoring => keys * 2 * width,
@@ -512,8 +540,9 @@ fn residual_elements(shape: &ModelShape, width: u64) -> u64 {
 }
 
 /// Elements of the activations that the layers save.
-fn body(shape: &ModelShape, tokens: u64, kind: PassKind, layout: &Layout, width: u64) -> u64 {
-    let (tp, pp) = (layout.tp as u64, layout.pp as u64);
+fn saved_activations(shape: &ModelShape, tokens: u64, kind: PassKind, layout: &Layout, width: u64) -> u64 {
+    let tp = layout.tp as u64;
+    let pp = layout.pp as u64;
     // A layer saves for the backward pass: the inputs of its norms, queries, keys and values, attention's output, gate and up.
     // The rest is recomputed, as are gate and up under expert parallelism within `tp`. Across replicas the rows that a rank
     // receives are saved too.
@@ -532,13 +561,14 @@ fn body(shape: &ModelShape, tokens: u64, kind: PassKind, layout: &Layout, width:
     .div_ceil(tp);
     let local = |elements: u64| elements.div_ceil(if layout.sp { tp } else { 1 });
     let layer = local(residual).saturating_add(inner);
+
     // The first stage keeps as many micro-batches as there are stages, of its own layers each.
-    let kept = product(&[shape.layers.div_ceil(pp), pp]);
+    let saved_layers = product(&[shape.layers.div_ceil(pp), pp]);
     let elements = match (kind, layout.recompute) {
         (PassKind::Scoring, _) => layer,
-        (PassKind::Training, false) => layer.saturating_mul(kept),
-        // The input of every layer, and all of one.
-        (PassKind::Training, true) => layer.saturating_add(product(&[kept, local(stream)])),
+        (PassKind::Training, false) => layer.saturating_mul(saved_layers),
+        // The input of every layer, and the activations of the one that is recomputed.
+        (PassKind::Training, true) => layer.saturating_add(product(&[saved_layers, local(stream)])),
     };
     product(&[tokens, elements])
 }
@@ -590,7 +620,7 @@ mod tests {
     };
 
     #[test]
-    fn gradients_and_moments_are_f32_whatever_the_parameters_are() {
+    fn resident_gradients_and_moments_are_f32_for_any_dtype() {
         let f32 = resident(10, Dtype::F32, Trained::By(Moments::Full));
         assert_eq!((f32.weights, f32.gradients, f32.optimizer), (40, 40, 80));
         let bf16 = resident(10, Dtype::Bf16, Trained::By(Moments::Full));
@@ -603,7 +633,7 @@ mod tests {
     }
 
     #[test]
-    fn an_adapted_model_has_moments_of_its_adapters_alone() {
+    fn lora_memory_counts_moments_of_adapters_only() {
         let lora = |targets: &[&str]| Lora {
             rank: 2,
             alpha: 4.0,
@@ -625,12 +655,12 @@ mod tests {
         assert_eq!(adapters(&untied, &with_token(&["all-linear", "lm_head"])), all + head + 8);
         assert_eq!(adapters(&ModelShape { tied: true, ..SMALL }, &lora(&["lm_head", "embed_tokens"])), head);
 
-        let held = adapted(10, Dtype::Bf16, Trained::By(Moments::Bytes), &Layout::default());
+        let held = lora_memory(10, Dtype::Bf16, Trained::By(Moments::Bytes), &Layout::default());
         assert_eq!((held.weights, held.gradients, held.optimizer), (40 + 30, 40 + 60, 20));
     }
 
     #[test]
-    fn a_scalar_head_is_one_row() {
+    fn parameters_count_a_scalar_head_as_one_row() {
         let kind = ModelKind::Scalar { checkpoint: String::new(), per: Per::Token, span: Default::default() };
         let untied = ModelShape { tied: false, ..SMALL };
         let body = SMALL.parameters() - 100 * 8;
@@ -639,10 +669,10 @@ mod tests {
     }
 
     #[test]
-    fn what_no_machine_has_saturates() {
+    fn memory_estimates_saturate_on_overflow() {
         let huge = ModelShape { vocab: u64::MAX, layers: u64::MAX, ..SMALL };
         assert_eq!(huge.parameters(), u64::MAX);
-        assert_eq!(pass(&huge, 2048, Head::Vocabulary, PassKind::Training, &Layout::default(), 4), u64::MAX);
+        assert_eq!(pass_bytes(&huge, 2048, Head::Vocabulary, PassKind::Training, &Layout::default(), 4), u64::MAX);
         let memory = resident(huge.parameters(), Dtype::F32, Trained::By(Moments::Full));
         assert_eq!(memory.total(), u64::MAX);
     }
@@ -651,15 +681,15 @@ mod tests {
     fn sequence_parallelism_shards_the_inputs_that_recomputation_keeps() {
         let per_layer = |layout: &str| {
             let layout = layout.parse().expect("a layout");
-            let of = |layers| body(&ModelShape { layers, ..SMALL }, 10, PassKind::Training, &layout, F32);
+            let of = |layers| saved_activations(&ModelShape { layers, ..SMALL }, 10, PassKind::Training, &layout, F32);
             of(4) - of(3)
         };
         assert_eq!(["t2rc", "t2sprc"].map(per_layer), [80, 40]);
     }
 
     #[test]
-    fn a_pass_holds_its_layers_a_chunk_of_logits_and_those_that_it_keeps() {
-        let of = |shape, kind| pass(shape, 10, Head::Vocabulary, kind, &Layout::default(), 4);
+    fn pass_bytes_include_layers_a_logits_chunk_and_saved_logits() {
+        let of = |shape, kind| pass_bytes(shape, 10, Head::Vocabulary, kind, &Layout::default(), 4);
         let layer = 2 * 8 + 2 * 8 + 2 * 4 + 2 * 16;
         let scoring = 10 * layer * 4 + 10 * 100 * 4 * 3;
         assert_eq!(of(&SMALL, PassKind::Scoring), scoring);

@@ -37,8 +37,9 @@ pub(super) fn communicators<'m>(meshes: impl Iterator<Item = &'m Mesh>, rank: us
         let sharing = mesh.layout.expert_replicas();
         exchanges.extend((sharing > 1).then_some((mesh.first, mesh.layout.ep)));
         pipelines.insert((mesh.first, tp * dp, pp));
+
         // The tensor-, data-, pipeline- and context-parallel groups, the two of the experts, and the whole mesh.
-        let all = [
+        let strides_and_sizes = [
             (1, tp),
             (tp, dp),
             (tp * dp, pp),
@@ -47,7 +48,7 @@ pub(super) fn communicators<'m>(meshes: impl Iterator<Item = &'m Mesh>, rank: us
             (tp * sharing, dp / sharing),
             (1, tp * dp * pp),
         ];
-        for (stride, size) in all {
+        for (stride, size) in strides_and_sizes {
             let first = rank - (rank - mesh.first) / stride % size * stride;
             groups.extend((size > 1).then_some((first, stride, size)));
         }
@@ -92,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_distinct_group_of_a_rank_has_one_communicator() {
+    fn communicators_are_counted_once_per_distinct_group() {
         let mesh = |first, dp, tp, pp| Mesh { first, layout: Layout::of(dp, tp, pp) };
         let count = |meshes: &[Mesh], rank| communicators(meshes.iter(), rank) / COMMUNICATOR;
         assert_eq!(count(&[mesh(0, 1, 1, 1)], 0), 0);

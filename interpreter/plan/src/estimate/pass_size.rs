@@ -33,17 +33,19 @@ impl Calls<'_> {
                 else {
                     return true;
                 };
+
                 let full = Work::Score(Batch { prompts: (tokens * layout.dp) as f64, ..batch }, head);
-                let own = memory::activation_bytes(&workload, model, full, layout, self.width(call))
+                let activations = memory::activation_bytes(&workload, model, full, layout, self.width(call))
                     .saturating_add(self.distribution_bytes(call, layout));
                 let reloaded = match layout.offload {
                     Some(Offload::Host) => memory::static_memory(&workload, model, layout, Role::Read).weights,
                     _ => 0,
                 };
                 // Larger passes would leave the stages of a pipeline idle for longer.
-                layout.pp == 1 && MARGIN * own as f64 + reloaded as f64 <= headroom
+                layout.pp == 1 && MARGIN * activations as f64 + reloaded as f64 <= headroom
             })
         };
+
         self.sizes().find(fits).unwrap_or(0).max(SCORING_TOKENS as usize)
     }
 
@@ -57,11 +59,11 @@ impl Calls<'_> {
         let headroom = headroom(occupancy, free);
         let fits = |tokens: &usize| {
             if *tokens <= MICRO_TOKENS {
-                return self.training(meshes, *tokens, |batch, _| batch) <= headroom;
+                return self.training_bytes(meshes, *tokens, |batch, _| batch) <= headroom;
             }
             // Prompts may be longer than expected, so the pass counts as full.
             let full = |batch, layout: &Layout| Batch { prompts: (tokens * layout.dp) as f64, ..batch };
-            MARGIN * self.training(meshes, *tokens, full) <= headroom
+            MARGIN * self.training_bytes(meshes, *tokens, full) <= headroom
         };
         self.sizes().find(fits).unwrap_or(MICRO_TOKENS)
     }
@@ -72,16 +74,17 @@ impl Calls<'_> {
         let headroom = FULL * headroom(&self.memory_of(placement), free);
         let meshes = self.meshes(placement);
         let fits = |tokens: usize| {
-            let one = |_, layout: &Layout| Batch {
+            let single_sequence = |_, layout: &Layout| Batch {
                 prompts: 1.0,
                 group: 1.0,
                 prompt: 0.0,
                 response: (tokens * layout.cp) as f64,
             };
-            self.training(&meshes, tokens, one) <= headroom
+            self.training_bytes(&meshes, tokens, single_sequence) <= headroom
         };
+
         // Binary search, bit by bit.
-        (0..30).rev().fold(0, |most, bit| if fits(most | 1 << bit) { most | 1 << bit } else { most })
+        (0..30).rev().fold(0, |tokens, bit| if fits(tokens | 1 << bit) { tokens | 1 << bit } else { tokens })
     }
 
     fn sizes(&self) -> impl Iterator<Item = usize> {
@@ -90,7 +93,7 @@ impl Calls<'_> {
     }
 
     /// Bytes of the largest training pass with a budget of `tokens`. `rows` gives a minibatch, from the program's and the layout.
-    fn training(&self, meshes: &[Mesh], tokens: usize, rows: impl Fn(Batch, &Layout) -> Batch) -> f64 {
+    fn training_bytes(&self, meshes: &[Mesh], tokens: usize, rows: impl Fn(Batch, &Layout) -> Batch) -> f64 {
         let mut workload = self.costs.workload;
         workload.limits.training = tokens as f64;
         let calls = self.all().iter().zip(meshes);

@@ -62,19 +62,24 @@ impl Profile {
         size: f64,
         estimate: impl Fn(&Point) -> f64,
     ) -> Option<f64> {
-        let own = self.points.iter().filter(|p| p.op == op);
-        let distance = |p: &Point| (p.dtype != dtype, apart(&p.shape, shape));
-        let nearest =
-            own.clone().map(|p| (distance(p), p)).min_by(|(a, _), (b, _)| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)))?.1;
-        let mut known: Vec<(f64, f64)> = own
+        let points = self.points.iter().filter(|p| p.op == op);
+        let distance = |p: &Point| (p.dtype != dtype, shape_distance(&p.shape, shape));
+        let nearest = points
+            .clone()
+            .map(|p| (distance(p), p))
+            .min_by(|(a, _), (b, _)| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)))?
+            .1;
+
+        let mut log_ratios: Vec<(f64, f64)> = points
             .filter(|p| (p.shape, p.dtype) == (nearest.shape, nearest.dtype))
             .map(|p| (p.size.ln(), (p.seconds / estimate(p)).ln()))
             .collect();
-        known.sort_by(|a, b| a.0.total_cmp(&b.0));
-        let at = size.max(1.0).ln();
-        let after = known.partition_point(|(size, _)| *size < at);
-        let factor = match (after.checked_sub(1).map(|i| known[i]), known.get(after)) {
-            (Some(low), Some(high)) => low.1 + (high.1 - low.1) * (at - low.0) / (high.0 - low.0).max(1e-9),
+        log_ratios.sort_by(|a, b| a.0.total_cmp(&b.0));
+
+        let log_size = size.max(1.0).ln();
+        let after = log_ratios.partition_point(|(size, _)| *size < log_size);
+        let factor = match (after.checked_sub(1).map(|i| log_ratios[i]), log_ratios.get(after)) {
+            (Some(low), Some(high)) => low.1 + (high.1 - low.1) * (log_size - low.0) / (high.0 - low.0).max(1e-9),
             (Some(end), None) | (None, Some(&end)) => end.1,
             (None, None) => return None,
         };
@@ -83,7 +88,7 @@ impl Profile {
 }
 
 /// A distance between the layer and head shapes of two models.
-fn apart(a: &ModelShape, b: &ModelShape) -> f64 {
+fn shape_distance(a: &ModelShape, b: &ModelShape) -> f64 {
     let ratio = |a: u64, b: u64| ((a.max(1) as f64) / (b.max(1) as f64)).ln().abs();
     ratio(a.hidden, b.hidden)
         + ratio(a.intermediate, b.intermediate)
@@ -105,19 +110,22 @@ mod tests {
     }
 
     #[test]
-    fn a_measured_time_is_returned_and_between_two_the_factor_changes_evenly() {
-        let (small, large) = (shape(64), shape(512));
+    fn correction_interpolates_log_log_between_measurements() {
+        let small = shape(64);
+        let large = shape(512);
         let point =
             |shape, size, seconds| Point { op: Op::Forward, shape, dtype: Dtype::F32, size, context: 0.0, seconds };
         let bf16 = Point { dtype: Dtype::Bf16, ..point(small, 10.0, 20.0) };
         let profile = Profile {
             points: vec![point(small, 100.0, 300.0), point(small, 10.0, 10.0), bf16, point(large, 10.0, 70.0)],
         };
+
         let factor =
             |shape: &ModelShape, dtype, size: f64| profile.correction(Op::Forward, (shape, dtype), size, |p| p.size);
         let close = |a: f64, b: f64| (a - b).abs() < 1e-9;
         let typed = |shape, dtype, size| factor(shape, dtype, size).expect("it was measured");
         let of = |shape, size| typed(shape, Dtype::F32, size);
+
         assert!(close(of(&small, 10.0), 1.0) && close(of(&small, 100.0), 3.0));
         assert!(close(of(&small, 1000f64.sqrt()), 3f64.sqrt()));
         assert!(close(of(&small, 1.0), 1.0) && close(of(&small, 1e6), 3.0));

@@ -16,48 +16,57 @@ pub fn seconds(from: &Mesh, to: &Mesh, bytes: f64, cluster: &Cluster) -> f64 {
     if from.shards_like(to) {
         return 0.0;
     }
-    let (size, ranks) = (cluster.domain(), to.ranks());
-    let machines = ranks.start / size..ranks.end.div_ceil(size);
+
+    let domain_size = cluster.domain();
+    let ranks = to.ranks();
+    let machines = ranks.start / domain_size..ranks.end.div_ceil(domain_size);
     let examined = machines.len().min(EXAMINED);
-    let (mut near, mut most, mut all) = (0f64, 0f64, 0.0);
+
+    // Fractions of the model: the most that a rank lacks, and the parts that enter machines over the network.
+    let mut intra_node = 0f64;
+    let mut max_entering = 0f64;
+    let mut total_entering = 0.0;
     for i in 0..examined {
         let machine = machines.start + i * (machines.len() - 1) / (examined - 1).max(1);
-        let here = machine * size..(machine + 1) * size;
-        for rank in here.clone() {
+        let machine_ranks = machine * domain_size..(machine + 1) * domain_size;
+        for rank in machine_ranks.clone() {
             if let Some(coords) = to.coordinates(rank) {
-                let own = from.coordinates(rank).map_or(0.0, |s| both(from, s, to, coords));
-                near = near.max(replica_part(to) * (area(to, coords) - own * replica_part(from)));
+                let overlap = from.coordinates(rank).map_or(0.0, |s| common_fraction(from, s, to, coords));
+                intra_node =
+                    intra_node.max(replica_part(to) * (shard_fraction(to, coords) - overlap * replica_part(from)));
             }
         }
-        let sources = shards(from, here.clone());
+
+        let sources = shards(from, machine_ranks.clone());
         let lacking = |&(coords, part): &(Coordinates, f64)| {
-            let present = sources.iter().map(|(s, held)| held * both(from, *s, to, coords));
-            part * (area(to, coords) - present.sum::<f64>())
+            let present = sources.iter().map(|(s, held)| held * common_fraction(from, *s, to, coords));
+            part * (shard_fraction(to, coords) - present.sum::<f64>())
         };
-        let entering: f64 = shards(to, here).iter().map(lacking).sum();
-        most = most.max(entering);
-        all += entering * machines.len() as f64 / examined as f64;
+        let entering: f64 = shards(to, machine_ranks).iter().map(lacking).sum();
+        max_entering = max_entering.max(entering);
+        total_entering += entering * machines.len() as f64 / examined as f64;
     }
+
     let device = &cluster.device;
-    let sending = from.layout.ranks() as f64;
-    let taking = to.layout.ranks().min(size) as f64;
-    let far = (most / taking).max(all / sending) * bytes / device.between.bandwidth;
-    let near = near * bytes / device.inside.bandwidth;
-    let latency = if all > 1e-9 { device.between.latency } else { device.inside.latency };
-    latency + near + far
+    let senders = from.layout.ranks() as f64;
+    let receivers = to.layout.ranks().min(domain_size) as f64;
+    let inter_node = (max_entering / receivers).max(total_entering / senders) * bytes / device.between.bandwidth;
+    let intra_node = intra_node * bytes / device.inside.bandwidth;
+    let latency = if total_entering > 1e-9 { device.between.latency } else { device.inside.latency };
+    latency + intra_node + inter_node
 }
 
 /// The distinct tensor- and pipeline-parallel shards among some ranks, each with the part of it that they hold together.
 fn shards(mesh: &Mesh, ranks: Range<usize>) -> Vec<(Coordinates, f64)> {
-    let mut found: Vec<(Coordinates, f64)> = vec![];
+    let mut shards: Vec<(Coordinates, f64)> = vec![];
     for coords in ranks.filter_map(|rank| mesh.coordinates(rank)) {
         let coords = Coordinates { dp: 0, ..coords };
-        match found.iter_mut().find(|(known, _)| *known == coords) {
+        match shards.iter_mut().find(|(known, _)| *known == coords) {
             Some((_, part)) => *part = (*part + replica_part(mesh)).min(1.0),
-            None => found.push((coords, replica_part(mesh))),
+            None => shards.push((coords, replica_part(mesh))),
         }
     }
-    found
+    shards
 }
 
 /// The part of a shard that one replica holds. Nearly all weights of an MoE are experts.
@@ -69,16 +78,17 @@ fn replica_part(mesh: &Mesh) -> f64 {
 }
 
 /// The fraction of a model in a rank's shard, 0 to 1.
-fn area(mesh: &Mesh, coords: Coordinates) -> f64 {
-    both(mesh, coords, mesh, coords)
+fn shard_fraction(mesh: &Mesh, coords: Coordinates) -> f64 {
+    common_fraction(mesh, coords, mesh, coords)
 }
 
 /// The fraction of a model that two ranks' shards have in common.
-fn both(a: &Mesh, own: Coordinates, b: &Mesh, other: Coordinates) -> f64 {
+fn common_fraction(a: &Mesh, in_a: Coordinates, b: &Mesh, in_b: Coordinates) -> f64 {
     let overlap = |a: Range<f64>, b: Range<f64>| (a.end.min(b.end) - a.start.max(b.start)).max(0.0);
-    let (a, b) = (a.layout, b.layout);
-    overlap(interval(own.pp, a.pp), interval(other.pp, b.pp))
-        * overlap(interval(own.tp, a.tp), interval(other.tp, b.tp))
+    let a = a.layout;
+    let b = b.layout;
+    overlap(interval(in_a.pp, a.pp), interval(in_b.pp, b.pp))
+        * overlap(interval(in_a.tp, a.tp), interval(in_b.tp, b.tp))
 }
 
 fn interval(index: usize, parts: usize) -> Range<f64> {
@@ -104,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_there_does_not_move() {
+    fn resharding_skips_elements_that_a_rank_holds() {
         let seconds = |a, b| seconds(&a, &b, 20.0, &cluster());
         assert_eq!(seconds(mesh(0, "t2"), mesh(0, "t2")), 0.0);
         // Each replica has half and takes the other one from its neighbour.
@@ -116,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn an_element_enters_a_machine_once() {
+    fn resharding_sends_an_element_to_a_machine_once() {
         let seconds = |a, b| seconds(&a, &b, 20.0, &cluster());
         // Both replicas of the other machine want all: one brings half of it, and they exchange.
         let both = seconds(mesh(0, "d2"), mesh(2, "d2"));

@@ -83,7 +83,7 @@ fn needed_shards(from: &Layout, to: &Layout) -> usize {
     shards(from) / (from.tp * from.pp) * tensor * overlapping(from.pp, to.pp)
 }
 
-/// The most of `parts` equal parts of a range that one of `others` equal parts overlaps.
+/// A range is split evenly into `parts`, and also into `others`. Returns the most parts that one of the others overlaps.
 fn overlapping(parts: usize, others: usize) -> usize {
     let is_aligned = parts.is_multiple_of(others) || others.is_multiple_of(parts);
     parts.min(parts.div_ceil(others) + usize::from(!is_aligned))

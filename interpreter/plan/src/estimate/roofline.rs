@@ -13,18 +13,18 @@ use crate::layout::Layout;
 use crate::shape::ModelShape;
 
 /// Efficiency of attention relative to dense matmuls.
-const ATTENTION: f64 = 0.6;
+const ATTENTION_EFFICIENCY: f64 = 0.6;
 /// Rows of the busiest rank over the mean, where ranks hold whole experts.
 const IMBALANCE: f64 = 1.2;
 /// Reads and writes of the residual per layer, outside its matmuls: two norms, two additions.
-const RESIDUAL: f64 = 10.0;
+const RESIDUAL_ACCESSES: f64 = 10.0;
 /// Reads and writes of a token's copy for one expert: into the first projection, out of the second, and the weighted sum.
-const ROUTED: f64 = 4.0;
+const ROUTED_ACCESSES: f64 = 4.0;
 /// Bytes that a logit costs: written, read for its maximum, its sum and the token's own.
-const LOGIT: f64 = 16.0;
+const BYTES_PER_LOGIT: f64 = 16.0;
 /// Bytes that the optimizer moves per parameter: gradient, weights and moments are read, the last two written.
-const UPDATE: f64 = 28.0;
-/// Kernels of a dense layer and of an MoE layer, as the dry card counts them: in a decode step, and in a forward pass.
+const UPDATE_BYTES: f64 = 28.0;
+/// Kernels of a dense layer and of an MoE layer, as `bench/dry` counts them: in a decode step, and in a forward pass.
 const DECODE_KERNELS: [f64; 2] = [10.0, 16.0];
 const FORWARD_KERNELS: [f64; 2] = [17.0, 33.0];
 
@@ -62,10 +62,9 @@ impl Roofline<'_> {
 
     /// Seconds of the vision tower for the images of a mean prompt. Every rank runs the whole tower.
     pub fn tower(&self) -> f64 {
-        self.shape
-            .passes
-            .tower
-            .map_or(0.0, |tower| self.matmul(tower.products as f64 + tower.attention_products as f64 / ATTENTION, 0.0))
+        self.shape.passes.tower.map_or(0.0, |tower| {
+            self.matmul(tower.products as f64 + tower.attention_products as f64 / ATTENTION_EFFICIENCY, 0.0)
+        })
     }
 
     /// Kernels of a layer's operation.
@@ -85,34 +84,40 @@ impl Roofline<'_> {
 
     /// Seconds of an operation, from the device's specification.
     fn specified(&self, op: Op, pass: PassWork) -> f64 {
-        let (shape, tp) = (self.shape, self.layout.tp as f64);
+        let shape = self.shape;
+        let tp = self.layout.tp as f64;
         match op {
             Op::Forward | Op::Prefill | Op::Decode => self.layer(op, pass, self.element_size()),
-            // It reads the weights, and also accumulates their gradient in f32.
+            // The backward pass reads the weights, and also accumulates their gradient in f32.
             Op::Backward => 2.0 * self.layer(Op::Forward, pass, self.element_size() / 2.0 + F32 as f64),
             Op::Head | Op::Sample => {
                 let vocab = shape.vocab as f64 / tp;
                 let weights = vocab * shape.hidden as f64;
                 self.matmul(pass.tokens * weights, weights * self.element_size())
-                    + pass.tokens * vocab * LOGIT / self.bandwidth()
+                    + pass.tokens * vocab * BYTES_PER_LOGIT / self.bandwidth()
             }
             Op::HeadBackward => 2.0 * self.specified(Op::Head, pass),
-            Op::Optimizer => pass.tokens * UPDATE / self.bandwidth(),
+            Op::Optimizer => pass.tokens * UPDATE_BYTES / self.bandwidth(),
         }
     }
 
     /// Seconds of a mean layer that moves `weight_bytes` for each weight that it uses.
     fn layer(&self, op: Op, pass: PassWork, weight_bytes: f64) -> f64 {
-        let (shape, layout, tokens) = (self.shape, &self.layout, pass.tokens);
-        let (tp, layers) = (layout.tp as f64, shape.layers as f64);
-        let (hidden, size) = (shape.hidden as f64, self.element_size());
+        let shape = self.shape;
+        let layout = &self.layout;
+        let tokens = pass.tokens;
+        let tp = layout.tp as f64;
+        let layers = shape.layers as f64;
+        let hidden = shape.hidden as f64;
+        let size = self.element_size();
         let heads = (shape.heads * shape.head_dim) as f64;
         let kv = (shape.kv_heads * shape.head_dim) as f64;
 
         let matmuls = self.dense_matmuls(tokens, weight_bytes) + self.expert_matmuls(tokens, weight_bytes);
 
-        let hidden_pairs = (pass.pairs - tokens * shape.passes.window as f64).max(0.0);
-        let pairs = (shape.attention_layers() as f64 * pass.pairs - shape.passes.windowed_layers as f64 * hidden_pairs)
+        let pairs_outside_window = (pass.pairs - tokens * shape.passes.window as f64).max(0.0);
+        let pairs = (shape.attention_layers() as f64 * pass.pairs
+            - shape.passes.windowed_layers as f64 * pairs_outside_window)
             / layers;
         let attention = pairs
             * match op {
@@ -120,20 +125,24 @@ impl Roofline<'_> {
                 Op::Decode => {
                     // All heads multiply the same latents, which can take longer than reading them.
                     let products = (2 * shape.heads * shape.passes.latent.unwrap_or(0)) as f64 / tp;
-                    self.matmul(products / ATTENTION, memory::cached_elements(shape, layout, self.device) as f64 * size)
+                    self.matmul(
+                        products / ATTENTION_EFFICIENCY,
+                        memory::cached_elements(shape, layout, self.device) as f64 * size,
+                    )
                 }
-                _ => 4.0 * heads / tp / (self.flops() * ATTENTION),
+                _ => 4.0 * heads / tp / (self.flops() * ATTENTION_EFFICIENCY),
             };
-        let residual = RESIDUAL * hidden / if layout.sp { tp } else { 1.0 };
-        let copies = ROUTED * shape.passes.chosen_experts as f64 * hidden / tp.min(layout.ep as f64);
+
+        let residual = RESIDUAL_ACCESSES * hidden / if layout.sp { tp } else { 1.0 };
+        let copies = ROUTED_ACCESSES * shape.passes.chosen_experts as f64 * hidden / tp.min(layout.ep as f64);
         let inner = (3.0 * shape.intermediate as f64 + 4.0 * (heads + kv)) / tp;
         // A decode step reads and writes every recurrent state.
         let states = match op {
             Op::Decode => 2.0 * F32 as f64 * shape.state() as f64 / layers / tp,
             _ => 0.0,
         };
-        let rest = tokens * ((residual + copies + inner) * size + states) / self.bandwidth();
-        matmuls + attention + rest + self.kernels(op) * self.device.kernel
+        let memory_bound = tokens * ((residual + copies + inner) * size + states) / self.bandwidth();
+        matmuls + attention + memory_bound + self.kernels(op) * self.device.kernel
     }
 
     /// Seconds of a mean layer's forward matmuls outside its routed experts.

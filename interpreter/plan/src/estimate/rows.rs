@@ -17,7 +17,7 @@ use crate::micro_batch::{Budget, Lengths, Schedule};
 use crate::partition::{self, SamplingShares, Unit};
 
 /// Number of minibatches that are priced; the others are assumed to be alike.
-const PRICED: usize = 2;
+const PRICED_BATCHES: usize = 2;
 
 /// The size of a pass.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -112,7 +112,7 @@ impl Rows {
     /// The rows of a node with this work.
     pub fn of(workload: &Workload, node: NodeId, work: Work) -> Rows {
         let assumed = |rollout| RolloutLengths::assumed(workload, rollout);
-        let (all, batch) = match (&workload.graph.dag.node(node).kind, work) {
+        let (lengths, batch) = match (&workload.graph.dag.node(node).kind, work) {
             (NodeKind::Generate { rollout, .. }, Work::Generate(batch)) => (assumed(*rollout), batch),
             (kind, Work::Score(batch, _) | Work::Train(batch, ..)) => {
                 let forwards = kind.forwards();
@@ -121,16 +121,18 @@ impl Rows {
             }
             _ => return Rows::default(),
         };
-        let batches: Vec<_> = all.chunks(batch.prompts as usize).collect();
+
+        let batches: Vec<_> = lengths.chunks(batch.prompts as usize).collect();
         let mean = |batches: &[RolloutLengths]| {
             batches.iter().map(|b| b.total() as f64).sum::<f64>() / batches.len().max(1) as f64
         };
-        let priced = mean(&batches[..batches.len().min(PRICED)]).max(1.0);
-        let beyond_table = (batch.prompts / all.prompts().max(1) as f64).max(1.0);
+        let priced = mean(&batches[..batches.len().min(PRICED_BATCHES)]).max(1.0);
+        let beyond_table = (batch.prompts / lengths.prompts().max(1) as f64).max(1.0);
         let limit = match workload.longest(node) {
             Some(Work::Generate(longest)) => longest.response as usize,
             _ => 0,
         };
+
         Rows {
             limit,
             staleness: workload.graph.staleness(workload.graph.dag.node(node)),
@@ -141,7 +143,7 @@ impl Rows {
                 _ => false,
             },
             scale: mean(&batches) / priced * beyond_table,
-            longest_prompt: all.prompts.iter().max().map_or(0, |n| *n as usize),
+            longest_prompt: lengths.prompts.iter().max().map_or(0, |n| *n as usize),
             batches,
             ..Rows::default()
         }
@@ -168,21 +170,22 @@ impl Rows {
     /// The micro-batches of a mean batch.
     pub fn passes(&self, layout: &Layout, budget: Budget, pace: Pace) -> Passes {
         let key = (layout.batch_shards(), layout.pp, budget.tokens, budget.prompts);
-        let mut known = self.passes.borrow_mut();
-        let both = known.entry(key).or_insert_with(|| {
-            let priced = self.batches.iter().take(PRICED);
+        let mut cache = self.passes.borrow_mut();
+        let by_pace = cache.entry(key).or_insert_with(|| {
+            let priced = self.batches.iter().take(PRICED_BATCHES);
             let partition = |rows| partition::partition(rows, key.0, budget.unit());
             let mut assigned = self.assigned.borrow_mut();
             let assigned = assigned.entry(key.0).or_insert_with(|| priced.clone().map(partition).collect());
+
             let passes = |(rows, assigned): (&RolloutLengths, &Vec<usize>)| {
                 let schedules = Schedule::of_shares(rows, assigned, |r| rows.response(r) > 0, layout, budget);
-                let work = |own: Schedule| own.micro_batches.iter().map(|pass| packed(rows, pass)).collect();
+                let work = |schedule: Schedule| schedule.micro_batches.iter().map(|pass| packed(rows, pass)).collect();
                 schedules.into_iter().map(work).collect()
             };
             let shares: Vec<Vec<Vec<PassWork>>> = priced.zip(&*assigned).map(passes).collect();
             [Pace::Free, Pace::Lockstep].map(|pace| self.summary(&shares, pace, layout.pp))
         });
-        both[pace as usize]
+        by_pace[pace as usize]
     }
 
     /// The replicas that may sample longest, with `concurrent` responses at a time.
@@ -190,13 +193,15 @@ impl Rows {
         let Some(rows) = self.batches.first() else {
             return Rc::new([]);
         };
+
         let mut slowest = self.slowest.borrow_mut();
         let slowest = slowest.entry(replicas).or_insert_with(|| self.slowest_samplers(rows, replicas));
-        let most = slowest.iter().map(Vec::len).max().unwrap_or(0);
-        let concurrent = concurrent.min(most).max(1);
+        let max_responses = slowest.iter().map(Vec::len).max().unwrap_or(0);
+        let concurrent = concurrent.min(max_responses).max(1);
+
         let schedule = |share: &Vec<Slice>| decode(rows, share, concurrent).scaled(self.scale);
-        let mut known = self.sampling.borrow_mut();
-        let entry = known.entry((replicas, concurrent));
+        let mut cache = self.sampling.borrow_mut();
+        let entry = cache.entry((replicas, concurrent));
         entry.or_insert_with(|| slowest.iter().map(schedule).collect()).clone()
     }
 
@@ -208,6 +213,7 @@ impl Rows {
         } else {
             SamplingShares::new(size, replicas, (rows.mean().prompt as usize, self.limit))
         };
+
         let stale = self.staleness;
         let last = self.staleness.slices() - 1;
         // Each slice belongs to another batch, for which the responses of another replica stand.
@@ -215,55 +221,62 @@ impl Rows {
             (0..=last).rev().flat_map(move |slice| {
                 let start = slice.checked_sub(1).map_or(0, |before| stale.slice_end(before, self.limit));
                 let end = if slice == last { usize::MAX } else { stale.slice_end(slice, self.limit) };
-                let own = shares.responses((replica + slice * replicas / (last + 1)) % replicas);
-                own.filter(move |r| slice == 0 || rows.response(*r) > start).map(move |response| Slice {
+                let responses = shares.responses((replica + slice * replicas / (last + 1)) % replicas);
+                responses.filter(move |r| slice == 0 || rows.response(*r) > start).map(move |response| Slice {
                     response,
                     start,
                     tokens: rows.response(response).min(end) - start,
                 })
             })
         };
+
         let lengths = |replica: usize| slices(replica).map(|slice| slice.tokens);
         let tokens = |replica: usize| lengths(replica).sum::<usize>();
         let fullest = (0..replicas).max_by_key(|replica| tokens(*replica));
         let longest = (0..replicas).max_by_key(|replica| (lengths(*replica).max(), tokens(*replica)));
-        let both = fullest.into_iter().chain(longest.filter(|_| longest != fullest));
-        both.map(|replica| slices(replica).collect()).collect()
+        let candidates = fullest.into_iter().chain(longest.filter(|_| longest != fullest));
+        candidates.map(|replica| slices(replica).collect()).collect()
     }
 
     /// Averages the slowest passes of the priced batches, given those of each share of each.
     fn summary(&self, batches: &[Vec<Vec<PassWork>>], pace: Pace, stages: usize) -> Passes {
         let by_tokens = |a: &PassWork, b: &PassWork| a.tokens.total_cmp(&b.tokens);
         let total = |passes: &[PassWork]| passes.iter().fold(PassWork::default(), |a, b| a + *b);
-        let mut found = Passes::default();
+
+        let mut summary = Passes::default();
         let mut count = 0.0;
         for shares in batches {
-            let most = shares.iter().map(Vec::len).max().unwrap_or(0);
+            let max_passes = shares.iter().map(Vec::len).max().unwrap_or(0);
             let slowest: Vec<PassWork> = match pace {
                 Pace::Free => {
                     let fullest = shares.iter().max_by(|a, b| by_tokens(&total(a), &total(b)));
                     fullest.cloned().unwrap_or_default()
                 }
                 Pace::Lockstep => {
-                    let nth = |i| shares.iter().filter_map(move |own| own.get(i).copied());
-                    (0..most).filter_map(|i| nth(i).max_by(by_tokens)).collect()
+                    let nth = |i| shares.iter().filter_map(move |passes| passes.get(i).copied());
+                    (0..max_passes).filter_map(|i| nth(i).max_by(by_tokens)).collect()
                 }
             };
+
             let largest = slowest.iter().copied().max_by(by_tokens);
             count += slowest.len() as f64;
-            found.mean = found.mean + total(&slowest);
-            found.largest = found.largest + largest.unwrap_or_default() * (batches.len() as f64).recip();
-            if let (Some(largest), 2.., true) = (largest, stages, self.trains) {
+            summary.mean = summary.mean + total(&slowest);
+            summary.largest = summary.largest + largest.unwrap_or_default() * (batches.len() as f64).recip();
+            if let Some(largest) = largest
+                && stages > 1
+                && self.trains
+            {
                 let tokens: Vec<f64> = slowest.iter().map(|pass| pass.tokens).collect();
                 let filling = (stages - 1) as f64 * largest.tokens * batches.len() as f64;
-                found.stalls += one_forward_one_backward_idle(&tokens, stages) / filling;
+                summary.stalls += one_forward_one_backward_idle(&tokens, stages) / filling;
             }
-            found.is_split |= most > 1;
+            summary.is_split |= max_passes > 1;
         }
+
         Passes {
             count: self.scale * count / batches.len().max(1) as f64,
-            mean: found.mean * f64::max(count, 1.0).recip(),
-            ..found
+            mean: summary.mean * f64::max(count, 1.0).recip(),
+            ..summary
         }
     }
 }
@@ -273,12 +286,13 @@ impl Rows {
 fn one_forward_one_backward_idle(times: &[f64], stages: usize) -> f64 {
     let count = times.len();
     // The end of each micro-batch's latest pass, and of each stage's.
-    let mut passed = vec![0f64; count];
-    let mut free = vec![0f64; stages];
+    let mut batch_ends = vec![0f64; count];
+    let mut stage_ends = vec![0f64; stages];
     let mut run = |stage: usize, batch: usize, part: f64| {
-        free[stage] = free[stage].max(passed[batch]) + part * times[batch];
-        passed[batch] = free[stage];
+        stage_ends[stage] = stage_ends[stage].max(batch_ends[batch]) + part * times[batch];
+        batch_ends[batch] = stage_ends[stage];
     };
+
     // In each round one micro-batch passes all stages forward, and then every stage runs the backward pass that is due.
     for round in 0..count + stages {
         if round < count {
@@ -290,24 +304,25 @@ fn one_forward_one_backward_idle(times: &[f64], stages: usize) -> f64 {
             }
         }
     }
-    free[0] - times.iter().sum::<f64>()
+    stage_ends[0] - times.iter().sum::<f64>()
 }
 
 /// The work of a pass over some responses. Consecutive responses to one prompt share it.
 fn packed(rows: &RolloutLengths, responses: &[usize]) -> PassWork {
     let group = rows.group();
     let mut work = PassWork::default();
-    let mut last = None;
+    let mut previous_prompt = None;
     for &response in responses {
         let prompt = rows.prompt(response / group) as f64;
-        if last.replace(response / group) != Some(response / group) {
+        if previous_prompt.replace(response / group) != Some(response / group) {
             work.tokens += prompt;
             work.pairs += prompt * prompt / 2.0;
         }
-        let own = rows.response(response) as f64;
-        work.tokens += own;
-        work.pairs += own * (prompt + own / 2.0);
-        work.outputs += own;
+
+        let length = rows.response(response) as f64;
+        work.tokens += length;
+        work.pairs += length * (prompt + length / 2.0);
+        work.outputs += length;
     }
     work
 }
@@ -320,39 +335,45 @@ fn decode(rows: &RolloutLengths, slices: &[Slice], concurrent: usize) -> Samplin
     let mut now = 0;
     let mut pairs = 0.0;
     let mut prefill = PassWork::default();
-    let mut shared = None;
-    for &Slice { response, start, tokens: own } in slices {
+    let mut previous_prefix = None;
+    for &Slice { response, start, tokens: sampled } in slices {
         if running.len() == concurrent {
             now = running.pop().map_or(now, |Reverse((end, _))| end);
         }
         let prompt = rows.prompt(response / group) + start;
-        let is_shared = shared.replace((response / group, start)) == Some((response / group, start));
-        let read = if is_shared { start } else { prompt } as f64;
-        prefill = prefill + PassWork { tokens: read, pairs: read * (prompt as f64 - read / 2.0), outputs: own as f64 };
-        running.push(Reverse((now + own, prompt + own)));
-        pairs += own as f64 * (prompt as f64 + own as f64 / 2.0);
+        let is_shared = previous_prefix.replace((response / group, start)) == Some((response / group, start));
+        let prefilled = if is_shared { start } else { prompt } as f64;
+        prefill = prefill
+            + PassWork {
+                tokens: prefilled,
+                pairs: prefilled * (prompt as f64 - prefilled / 2.0),
+                outputs: sampled as f64,
+            };
+        running.push(Reverse((now + sampled, prompt + sampled)));
+        pairs += sampled as f64 * (prompt as f64 + sampled as f64 / 2.0);
     }
 
-    let last = running.into_sorted_vec();
+    let tail = running.into_sorted_vec();
     // The work that is left after a step. The longest responses come first.
-    let after = |step: usize| {
-        let left = last.iter().take_while(|Reverse((end, _))| *end > step);
+    let work_after = |step: usize| {
+        let left = tail.iter().take_while(|Reverse((end, _))| *end > step);
         left.fold(PassWork::default(), |work, Reverse((end, context))| {
             let tokens = (end - step) as f64;
             work + PassWork::decoding(tokens, tokens * (*context as f64 - tokens / 2.0))
         })
     };
-    let halves = (1..).map(|i| last.len() >> i).take_while(|left| *left > 0);
-    let ends = halves.chain([0]).filter_map(|left| last.get(left));
+
+    let halves = (1..).map(|i| tail.len() >> i).take_while(|left| *left > 0);
+    let ends = halves.chain([0]).filter_map(|left| tail.get(left));
     let mut steps = vec![];
-    let mut before = 0;
+    let mut previous_end = 0;
     let mut left = PassWork::decoding(prefill.outputs, pairs);
     for &Reverse((end, _)) in ends {
-        if end > before {
-            let count = (end - before) as f64;
-            let later = after(end);
+        if end > previous_end {
+            let count = (end - previous_end) as f64;
+            let later = work_after(end);
             steps.push((count, (left + later * -1.0) * count.recip()));
-            (before, left) = (end, later);
+            (previous_end, left) = (end, later);
         }
     }
     Sampling { prefill, steps }
@@ -402,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_decodes_until_its_longest_response_ends() {
+    fn decode_lasts_until_the_longest_response_ends() {
         let rows = table(&[2, 4, 6, 20, 4]);
         let steps = |concurrent| -> Vec<(f64, f64)> {
             let whole = |response| Slice { response, start: 0, tokens: rows.response(response) };
@@ -418,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sampling_round_lasts_as_long_as_its_longest_slice_and_prefills_the_earlier_ones() {
+    fn sampling_round_decodes_one_slice_and_prefills_earlier_ones() {
         let rows = Rows {
             batches: vec![table(&[2, 7, 20])],
             scale: 1.0,
@@ -432,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn every_long_micro_batch_stalls_a_pipeline() {
+    fn pipeline_stalls_on_every_long_micro_batch() {
         let idle = |times: &[f64]| one_forward_one_backward_idle(times, 4).round();
         assert_eq!([idle(&[3.0]), idle(&[3.0; 32])], [9.0, 9.0]);
         let rare = [[30.0, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0]; 4].concat();
@@ -440,7 +461,7 @@ mod tests {
     }
 
     #[test]
-    fn replicas_in_lockstep_wait_for_the_largest_pass_of_each_round() {
+    fn lockstep_replicas_wait_for_the_largest_pass_of_each_round() {
         let pass = |tokens| PassWork::decoding(tokens, 0.0);
         let shares = [vec![vec![pass(9.0), pass(1.0)], vec![pass(2.0), pass(4.0), pass(3.0)]]];
         let rows = Rows { scale: 1.0, ..Rows::default() };

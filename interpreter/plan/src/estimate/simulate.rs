@@ -98,20 +98,24 @@ impl<'w> Calls<'w> {
         let graph = workload.graph;
         let needs = Needs::of(graph);
         let mut all: Vec<Call> = vec![];
-        let (mut emas, mut carried) = (vec![], vec![]);
+        let mut emas = vec![];
+        let mut carried = vec![];
+
         // The calls that a node's results depend on, by node.
         let mut upstream: Vec<Vec<usize>> = vec![vec![]; graph.dag.order().count()];
         for id in graph.order(Scope::Step) {
             if let NodeKind::EmaUpdate { model, toward, .. } = graph.dag.node(id).kind {
                 emas.push((model, toward));
             }
-            let read = needs.inputs(id).iter();
-            let mut earlier: Vec<usize> = read.flat_map(|n| upstream[n.0 as usize].clone()).collect();
+
+            let inputs = needs.inputs(id).iter();
+            let mut earlier: Vec<usize> = inputs.flat_map(|n| upstream[n.0 as usize].clone()).collect();
             earlier.sort_unstable();
             earlier.dedup();
             if graph.dag.node(id).kind.carries() {
                 carried.extend(&earlier);
             }
+
             upstream[id.0 as usize] = match workload.of(id) {
                 Some(work) => {
                     let sampler = placement::sampler(graph, &graph.dag.node(id).kind);
@@ -129,6 +133,7 @@ impl<'w> Calls<'w> {
                 None => earlier,
             };
         }
+
         Calls {
             costs,
             evals: evals(&costs, &all),
@@ -148,9 +153,10 @@ impl<'w> Calls<'w> {
 
     /// The mesh of a reward that is colocated with its sampling, given the meshes of the earlier calls.
     pub(crate) fn following(&self, call: usize, meshes: &[Mesh]) -> Option<Mesh> {
-        let (graph, own) = (self.costs.workload.graph, &self.all[call]);
-        let sampler = &meshes[own.follows?];
-        Some(placement::beside(graph, &graph.dag.node(own.node).kind, sampler))
+        let graph = self.costs.workload.graph;
+        let reward = &self.all[call];
+        let sampler = &meshes[reward.follows?];
+        Some(placement::beside(graph, &graph.dag.node(reward.node).kind, sampler))
     }
 
     /// The rows of a call.
@@ -159,12 +165,12 @@ impl<'w> Calls<'w> {
     }
 
     /// Seconds of a call on a mesh, with training micro-batches of at most `pass_tokens`.
-    pub(crate) fn seconds(&self, call: usize, mesh: &Mesh, pass_tokens: usize, logits: LogitsExchange) -> f64 {
-        let own = &self.all[call];
-        match (own.work, own.model) {
+    pub(crate) fn seconds(&self, index: usize, mesh: &Mesh, pass_tokens: usize, logits: LogitsExchange) -> f64 {
+        let call = &self.all[index];
+        match (call.work, call.model) {
             (Work::Reward(seconds), _) => {
                 let Costs { workload, cluster } = &self.costs;
-                let time = match workload.graph.dag.node(own.node).kind {
+                let time = match workload.graph.dag.node(call.node).kind {
                     NodeKind::Reward { reward, .. } => workload.rewards.get(reward.0 as usize),
                     _ => None,
                 };
@@ -173,10 +179,10 @@ impl<'w> Calls<'w> {
                 seconds / time.filter(|time| time.is_per_rank).map_or(1, |_| machines) as f64
             }
             (work, Some(model)) => {
-                let seconds = |work| self.costs.seconds((work, &self.rows[call]), model, mesh, pass_tokens, logits);
-                let rescoring = self.costs.workload.rescoring(own.node, work);
-                let sync = WeightSyncForecast::of(self, own, mesh).unwrap_or_default();
-                sync.seconds() + seconds(work) + rescoring.map_or(0.0, seconds) + self.reload(own, mesh)
+                let seconds = |work| self.costs.seconds((work, &self.rows[index]), model, mesh, pass_tokens, logits);
+                let rescoring = self.costs.workload.rescoring(call.node, work);
+                let sync = WeightSyncForecast::of(self, call, mesh).unwrap_or_default();
+                sync.seconds() + seconds(work) + rescoring.map_or(0.0, seconds) + self.reload(call, mesh)
             }
             _ => 0.0,
         }
@@ -196,13 +202,13 @@ impl<'w> Calls<'w> {
 
     /// Schedules the tasks of one iteration, given the mesh of every call and their times.
     pub fn run(&self, meshes: &[Mesh], times: &dyn Times) -> Vec<Task> {
-        let apart = |(call, mesh): (&Call, &Mesh)| {
+        let is_remote_stale = |(call, mesh): (&Call, &Mesh)| {
             let source = call.model.and_then(|model| self.source(model, meshes));
             call.late && source.is_some_and(|source| source.ranks() != mesh.ranks())
         };
         let mesh = |id| meshes[self.index(id)];
         let trailing = self.independent.trailing_train(mesh).map(|id| self.index(id));
-        if trailing.is_none() && !self.all.iter().zip(meshes).any(apart) {
+        if trailing.is_none() && !self.all.iter().zip(meshes).any(is_remote_stale) {
             return self.iteration(meshes, times, &[], &Backlog::default());
         }
 
@@ -232,11 +238,11 @@ impl<'w> Calls<'w> {
         let busy = &backlog.busy;
         let mut tasks: Vec<Task> = Vec::with_capacity(2 * self.all.len());
         let mut ends = vec![0.0; self.all.len()];
-        let moved = |tasks: &[Task], call: usize, model, source: &Mesh| {
-            let moving = times.reshard(model, source, &meshes[call]);
+        let transfer = |tasks: &[Task], call: usize, model, source: &Mesh| {
+            let seconds = times.reshard(model, source, &meshes[call]);
             let [from, devices] = [source, &meshes[call]].map(Mesh::ranks);
-            let start = free(tasks, busy, &devices).max(free(tasks, busy, &from));
-            (moving > 0.0).then_some(Task { call, moves: Some(model), devices, from, start, end: start + moving })
+            let start = free_at(tasks, busy, &devices).max(free_at(tasks, busy, &from));
+            (seconds > 0.0).then_some(Task { call, moves: Some(model), devices, from, start, end: start + seconds })
         };
 
         // The layouts that have the newest weights.
@@ -252,13 +258,13 @@ impl<'w> Calls<'w> {
                 let is_fresh = |(m, f): &(ModelId, Mesh)| *m == model && f.shards_like(mesh);
                 if !fresh.iter().any(is_fresh) {
                     fresh.push((model, *mesh));
-                    tasks.extend(moved(&tasks, i, model, &source));
+                    tasks.extend(transfer(&tasks, i, model, &source));
                 }
             }
 
             let earliest = if call.trains() { backlog.end } else { 0.0 };
             let ready = call.needs.iter().map(|n| ends[*n]).fold(earliest, f64::max);
-            let start = free(&tasks, busy, &devices).max(ready);
+            let start = free_at(&tasks, busy, &devices).max(ready);
             let end = start + times.call(i, mesh);
             ends[i] = end;
             tasks.push(Task {
@@ -271,14 +277,14 @@ impl<'w> Calls<'w> {
             });
 
             for prefetch in prefetches.iter().filter(|prefetch| prefetch.update == call.node) {
-                tasks.extend(call.model.and_then(|model| moved(&tasks, self.index(prefetch.reader), model, mesh)));
+                tasks.extend(call.model.and_then(|model| transfer(&tasks, self.index(prefetch.reader), model, mesh)));
             }
             if let Some((model, source)) = source.filter(|_| call.late) {
                 // Stale weights are refreshed after their last reader.
                 let reads = |(c, m): (&Call, &Mesh)| c.late && c.model == call.model && m.shards_like(mesh);
                 let mut later = self.all.iter().zip(meshes).skip(i + 1);
                 if !later.any(reads) {
-                    tasks.extend(moved(&tasks, i, model, &source));
+                    tasks.extend(transfer(&tasks, i, model, &source));
                 }
             }
         }
@@ -287,31 +293,34 @@ impl<'w> Calls<'w> {
 
     /// The times until which earlier iterations keep devices busy. The `reporter` of the metrics waits for all their calls.
     fn backlog(&self, meshes: &[Mesh], reporter: usize, before: &[Vec<Task>]) -> Backlog {
-        let all = 0..self.costs.cluster.ranks();
+        let all_ranks = 0..self.costs.cluster.ranks();
         let end = before.last().map_or(0.0, |last| length(last));
         let mut busy = vec![(reporter..reporter + 1, end)];
+
         if let Some(last) = before.last() {
-            let ends = |call: usize| {
-                let own = last.iter().filter(move |t| t.call == call && t.moves.is_none());
-                own.map(|t| t.end).fold(0.0, f64::max)
+            let end_of = |call: usize| {
+                let tasks = last.iter().filter(move |t| t.call == call && t.moves.is_none());
+                tasks.map(|t| t.end).fold(0.0, f64::max)
             };
             for task in last {
                 busy.push((task.devices.clone(), task.end));
                 busy.push((task.from.clone(), task.end));
             }
+
             // Every rank computes the states, and an EMA update waits for its target's training.
-            busy.extend(self.carried.iter().map(|call| (all.clone(), ends(*call))));
+            busy.extend(self.carried.iter().map(|call| (all_ranks.clone(), end_of(*call))));
             for (model, toward) in &self.emas {
                 let trains = |c: &Call| c.model == Some(*toward) && c.trains();
                 let train = self.all.iter().position(trains);
-                if let Some((at, train)) = self.source(*model, meshes).zip(train) {
-                    busy.push((at.ranks(), ends(train)));
+                if let Some((ema_mesh, train)) = self.source(*model, meshes).zip(train) {
+                    busy.push((ema_mesh.ranks(), end_of(train)));
                 }
             }
         }
+
         // No rank begins an iteration before all have finished the last but one.
         if let [.., earlier, _] = before {
-            busy.push((all, length(earlier)));
+            busy.push((all_ranks, length(earlier)));
         }
         Backlog { busy, end }
     }
@@ -319,14 +328,15 @@ impl<'w> Calls<'w> {
     /// The mesh on which a model's weights are updated, if they are.
     fn source(&self, model: ModelId, meshes: &[Mesh]) -> Option<Mesh> {
         let trains = |c: &Call| c.model == Some(model) && c.trains();
-        if let Some(at) = self.all.iter().position(trains) {
-            return Some(meshes[at]);
+        if let Some(index) = self.all.iter().position(trains) {
+            return Some(meshes[index]);
         }
+
         // An EMA is updated on its model's first copy, or else beside its target.
         let (_, toward) = self.emas.iter().find(|(m, _)| *m == model)?;
         let first = |model| {
-            let own = |c: &Call| c.model == Some(model) && !c.late;
-            self.all.iter().position(own).map(|at| meshes[at])
+            let reads_newest = |c: &Call| c.model == Some(model) && !c.late;
+            self.all.iter().position(reads_newest).map(|index| meshes[index])
         };
         first(model).or_else(|| self.source(*toward, meshes)).or_else(|| first(*toward))
     }
@@ -343,11 +353,11 @@ impl<'w> Calls<'w> {
         let (Some(Offload::Host), Some(model), false) = (mesh.layout.offload, call.model, device.is_host()) else {
             return 0.0;
         };
-        let memory = self.held(model, mesh, call.role());
+        let memory = self.static_memory(model, mesh, call.role());
         (memory.weights + 2 * memory.optimizer) as f64 / device.host
     }
 
-    fn held(&self, model: ModelId, mesh: &Mesh, role: Role) -> Memory {
+    fn static_memory(&self, model: ModelId, mesh: &Mesh, role: Role) -> Memory {
         memory::static_memory(&self.costs.workload, model, &mesh.layout, role)
     }
 }
@@ -386,11 +396,11 @@ impl Calls<'_> {
 }
 
 /// The time at which all of these devices are free.
-fn free(tasks: &[Task], busy: &[Busy], devices: &Range<usize>) -> f64 {
-    let meets = |own: &Range<usize>| own.start < devices.end && devices.start < own.end;
-    let own = tasks.iter().filter(|t| meets(&t.devices) || meets(&t.from));
-    let before = busy.iter().filter(|(own, _)| meets(own)).map(|(_, end)| *end);
-    own.map(|t| t.end).chain(before).fold(0.0, f64::max)
+fn free_at(tasks: &[Task], busy: &[Busy], devices: &Range<usize>) -> f64 {
+    let intersects = |range: &Range<usize>| range.start < devices.end && devices.start < range.end;
+    let scheduled = tasks.iter().filter(|task| intersects(&task.devices) || intersects(&task.from));
+    let backlog = busy.iter().filter(|(range, _)| intersects(range)).map(|(_, end)| *end);
+    scheduled.map(|task| task.end).chain(backlog).fold(0.0, f64::max)
 }
 
 /// Seconds until the last task has ended.

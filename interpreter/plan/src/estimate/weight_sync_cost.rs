@@ -26,26 +26,31 @@ impl WeightSyncForecast {
     /// The sync before a call on a mesh; none without an engine, or if its servers have the weights already. Servers are assumed to
     /// have the cluster's devices.
     pub(crate) fn of(calls: &Calls, call: &Call, mesh: &Mesh) -> Option<WeightSyncForecast> {
-        let (workload, cluster) = (&calls.costs.workload, calls.costs.cluster);
-        let (graph, device) = (workload.graph, &cluster.device);
+        let workload = &calls.costs.workload;
+        let cluster = calls.costs.cluster;
+        let graph = workload.graph;
+        let device = &cluster.device;
         let (_, model, engine) = graph.engines().find(|(id, ..)| *id == call.node)?;
+
         let others = graph.calls_sharing_servers(call.node);
         let sharing =
-            Vec::from_iter(calls.all().iter().filter(|own| own.node == call.node || others.contains(&own.node)));
-        let at = sharing.iter().position(|other| other.node == call.node)?;
-        let before = sharing[at.checked_sub(1).unwrap_or(sharing.len() - 1)];
-        if (before.model, before.late) == (call.model, call.late) && (at > 0 || !graph.changes(model)) {
+            Vec::from_iter(calls.all().iter().filter(|other| other.node == call.node || others.contains(&other.node)));
+        let position = sharing.iter().position(|other| other.node == call.node)?;
+        let previous = sharing[position.checked_sub(1).unwrap_or(sharing.len() - 1)];
+        if (previous.model, previous.late) == (call.model, call.late) && (position > 0 || !graph.changes(model)) {
             return None;
         }
+
         let shape = &workload.shapes[model.0 as usize];
         let weights = shape.parameters() * memory::element_size(workload.dtype(model));
-        let (ranks, lora) = (mesh.layout.ranks(), graph.model(model).lora.as_ref());
+        let ranks = mesh.layout.ranks();
+        let lora = graph.model(model).lora.as_ref();
         let by_disk = |bytes: u64, machines: usize| {
             (bytes, bytes as f64 / device.disk / machines as f64, bytes as f64 / device.disk)
         };
         let (bytes, write_seconds, load_seconds) = match (
             engine.transfer,
-            lora.filter(|_| shape.passes.servers_read_adapters && before.model == call.model),
+            lora.filter(|_| shape.passes.servers_read_adapters && previous.model == call.model),
         ) {
             (Transfer::Disk, Some(lora)) => by_disk(F32 * memory::adapters(shape, lora), 1),
             (Transfer::Disk, None) => by_disk(weights, ranks.div_ceil(cluster.devices)),
@@ -55,6 +60,7 @@ impl WeightSyncForecast {
                 (weights, 0.0, gathering + weights as f64 / between_machines.bandwidth)
             }
         };
+
         // A probe reads the weights once per token.
         let probed_tokens = (engine.urls().len() * PROBE_TOKENS) as f64 / PROBE_EVERY as f64;
         Some(WeightSyncForecast {

@@ -119,14 +119,14 @@ impl Batch {
 
     /// Query-key pairs of causal attention.
     pub fn pairs(&self) -> f64 {
-        let own = self.response * (self.prompt + self.response / 2.0);
-        self.prompts * (self.prompt * self.prompt / 2.0 + self.group * own)
+        let per_response = self.response * (self.prompt + self.response / 2.0);
+        self.prompts * (self.prompt * self.prompt / 2.0 + self.group * per_response)
     }
 
     /// The largest of a batch's `shares`. With fewer prompts than shares, groups are split.
     pub fn own(&self, shares: usize) -> Batch {
-        let each = self.prompts / shares as f64;
-        Batch { prompts: each.ceil(), group: (self.group * each.min(1.0)).ceil(), ..*self }
+        let prompts_per_share = self.prompts / shares as f64;
+        Batch { prompts: prompts_per_share.ceil(), group: (self.group * prompts_per_share.min(1.0)).ceil(), ..*self }
     }
 
     /// The rows of the batches that a partial rollout samples together.
@@ -136,8 +136,8 @@ impl Batch {
 
     /// The rows that a replica with these prompts decodes at a time, if memory allows.
     pub fn together(&self, layout: &Layout, limits: &PassLimits) -> Batch {
-        let most = layout.decode.map_or(limits.decoding, |n| n as f64);
-        Batch { prompts: self.prompts.min(most / self.group.max(1.0)), ..*self }
+        let max_responses = layout.decode.map_or(limits.decoding, |n| n as f64);
+        Batch { prompts: self.prompts.min(max_responses / self.group.max(1.0)), ..*self }
     }
 
     /// Total responses.
@@ -147,7 +147,7 @@ impl Batch {
 }
 
 /// Rows of a dataset that is read whole.
-const MANY: f64 = 65536.0;
+const WHOLE_DATASET_ROWS: f64 = 65536.0;
 
 /// The work of a call. Plan fingerprints hash its `Debug` form.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -185,8 +185,8 @@ impl Workload<'_> {
             NodeKind::Reward { reward, value, .. } => {
                 let axes = graph.value(*value).ty.axes.iter();
                 let calls: f64 = axes.map(|axis| self.size(*axis)).product();
-                let each = self.rewards.get(reward.0 as usize);
-                Work::Reward(calls * each.map_or(0.0, |time| time.seconds))
+                let per_response = self.rewards.get(reward.0 as usize);
+                Work::Reward(calls * per_response.map_or(0.0, |time| time.seconds))
             }
             _ => return None,
         })
@@ -195,13 +195,15 @@ impl Workload<'_> {
     /// A node's work with every response at its limit, which is what memory has to hold.
     pub fn longest(&self, id: NodeId) -> Option<Work> {
         let workload = self.at_limit();
-        let (work, kind) = (workload.of(id)?, &self.graph.dag.node(id).kind);
+        let work = workload.of(id)?;
+        let kind = &self.graph.dag.node(id).kind;
         let (Work::Train(batch, head, updates), NodeKind::Train(train)) = (work, kind) else {
             return Some(work);
         };
+
         // The rollouts of a block, such as `win` and `lose`, are members of one group, which the runtime can split.
         let batches = train.forwards.iter().map(|forward| workload.batch(forward.rollout));
-        let longest = |of: fn(Batch) -> f64| batches.clone().map(of).fold(0.0, f64::max);
+        let longest = |length: fn(Batch) -> f64| batches.clone().map(length).fold(0.0, f64::max);
         let group = Batch {
             group: batches.clone().map(|batch| batch.group).sum(),
             prompt: longest(|batch| batch.prompt),
@@ -254,23 +256,27 @@ impl Workload<'_> {
     fn train(&self, train: &Train) -> Work {
         // Rollouts over the same prompts are branches of one tree.
         let batches: Vec<Batch> = train.forwards.iter().map(|f| self.batch(f.rollout)).collect();
-        let mut all = batches.first().copied().unwrap_or_default();
+        let mut batch = batches.first().copied().unwrap_or_default();
         let responses: f64 = batches.iter().map(|b| b.group * b.response).sum();
-        all.response = responses / all.group.max(1.0);
-        let rows = train.minibatch.map_or(all.prompts, |m| all.prompts.min(m as f64));
-        let updates = (all.prompts / rows.max(1.0)).ceil() * train.epochs as f64;
+        batch.response = responses / batch.group.max(1.0);
+
+        let rows = train.minibatch.map_or(batch.prompts, |m| batch.prompts.min(m as f64));
+        let updates = (batch.prompts / rows.max(1.0)).ceil() * train.epochs as f64;
         let outputs = train.forwards.iter().flat_map(|f| &f.outputs);
         let head = head(outputs.map(|(output, _)| *output));
-        all.prompts = rows;
-        Work::Train(all, head, updates)
+        batch.prompts = rows;
+        Work::Train(batch, head, updates)
     }
 
     pub(crate) fn batch(&self, rollout: RolloutId) -> Batch {
         let graph = self.graph;
-        let least = match graph.maker(rollout) {
-            Some(NodeKind::Generate { rollout: made, sampling, .. }) if *made == rollout => sampling.min_tokens as f64,
+        let min_tokens = match graph.maker(rollout) {
+            Some(NodeKind::Generate { rollout: sampled, sampling, .. }) if *sampled == rollout => {
+                sampling.min_tokens as f64
+            }
             _ => 0.0,
         };
+
         // A prompt that continues a rollout holds all of it. A reply is taken to be as long as a prompt of the data,
         // and all replies no longer than the limit of a response.
         let earlier = graph.maker(rollout).and_then(|maker| graph.continued(*maker.exprs().first()?));
@@ -282,6 +288,7 @@ impl Workload<'_> {
             .environment(rollout)
             .and_then(|env| graph.rewards[env.0 as usize].options.agent?.tokens)
             .filter(|_| self.lengths.response.is_none());
+
         let rollout = graph.rollout(rollout);
         let size = |axis| self.size(axis);
         let limit = size(rollout.tokens);
@@ -289,14 +296,14 @@ impl Workload<'_> {
             prompts: size(rollout.rows) * rollout.over.iter().copied().map(size).product::<f64>(),
             group: rollout.group.map_or(1.0, size),
             prompt: earlier.prompt + earlier.response + self.lengths.prompt,
-            response: self.lengths.response.unwrap_or(limit).clamp(least.min(limit), limit)
-                + bound.map_or(replies.min(limit), |all| (all as f64 - limit).max(0.0)),
+            response: self.lengths.response.unwrap_or(limit).clamp(min_tokens.min(limit), limit)
+                + bound.map_or(replies.min(limit), |episode_tokens| (episode_tokens as f64 - limit).max(0.0)),
         }
     }
 
     fn size(&self, axis: AxisId) -> f64 {
         // Only evaluations read all rows of a dataset: more than are computed at a time.
-        self.graph.most(axis).map_or(MANY, |n| n as f64)
+        self.graph.most(axis).map_or(WHOLE_DATASET_ROWS, |n| n as f64)
     }
 }
 

@@ -13,11 +13,12 @@ impl Placement {
     /// Checks the layouts against `shapes`, which are in the graph's order; without shapes, only the checks that need none. A
     /// diagnostic points at the setting in the graph's plan, or else, as for a layout from the command line, at the call.
     pub fn check(&self, graph: &Graph, shapes: &[ModelShape]) -> Vec<Diagnostic> {
-        let mut found: Vec<Diagnostic> = vec![];
+        let mut diagnostics: Vec<Diagnostic> = vec![];
         for (id, kind) in calls(graph) {
             let (Some(mesh), Some(model)) = (self.mesh(id), model(kind)) else {
                 continue;
             };
+
             let call = PlacedCall::of(graph, graph.dag.node(id), mesh.layout);
             let mut problems = vec![call.replicas(graph), call.context(), self.shared_server(graph, id, &call)];
             for model in [model].into_iter().chain(kind.other_models()) {
@@ -30,26 +31,27 @@ impl Placement {
                     call.experts(name, shape, shapes),
                 ]);
             }
-            for d in problems.into_iter().flatten() {
+
+            for problem in problems.into_iter().flatten() {
                 // A layout shared by all calls is reported once.
-                let same = |known: &Diagnostic| {
-                    known.message == d.message && (call.placed.is_none() || known.span() == d.span())
+                let is_duplicate = |known: &Diagnostic| {
+                    known.message == problem.message && (call.placed.is_none() || known.span() == problem.span())
                 };
-                if !found.iter().any(same) {
-                    found.push(d);
+                if !diagnostics.iter().any(is_duplicate) {
+                    diagnostics.push(problem);
                 }
             }
         }
-        found
+        diagnostics
     }
 
     /// R408: a call's first rank loads the weights, so two of them would overwrite each other's.
     fn shared_server(&self, graph: &Graph, id: NodeId, call: &PlacedCall) -> Option<Diagnostic> {
-        let own = self.mesh(id)?.first;
+        let second = self.mesh(id)?.first;
         graph.calls_sharing_servers(id).into_iter().find_map(|other| {
-            let first = self.mesh(other).filter(|mesh| mesh.first < own)?.first;
+            let first = self.mesh(other).filter(|mesh| mesh.first < second)?.first;
             let message = format!(
-                "`{}` and `{}` share a server, and ranks {first} and {own} would both load weights into it",
+                "`{}` and `{}` share a server, and ranks {first} and {second} would both load weights into it",
                 graph.dag.node(other).name,
                 call.node.name
             );
@@ -83,7 +85,8 @@ impl<'g> PlacedCall<'g> {
         let NodeKind::Train(train) = &self.node.kind else {
             return None;
         };
-        let (shares, responses) = (self.layout.batch_shards(), graph.responses_per_update(train)?);
+        let shares = self.layout.batch_shards();
+        let responses = graph.responses_per_update(train)?;
         idle_replicas(self.at("dp"), self.layout.dp, shares, responses)
     }
 
@@ -112,32 +115,35 @@ impl<'g> PlacedCall<'g> {
     /// P202 and P203: attention or KV heads that `tp` cannot shard.
     fn heads(&self, model: &str, shape: &ModelShape) -> Option<Diagnostic> {
         let tp = self.layout.tp as u64;
-        let (heads, kv_heads) = (shape.heads, shape.kv_heads.max(1));
-        let cannot = |what: &str| {
-            let legal = divisors(heads, |d| shape.shares_heads(d));
+        let heads = shape.heads;
+        let kv_heads = shape.kv_heads.max(1);
+        let cannot_shard = |what: &str| {
+            let valid = divisors(heads, |size| shape.shares_heads(size));
             let message = format!("`tp: {tp}` cannot shard {what} of `{model}`");
-            let d = Diagnostic::error(Code::HeadsNotDivisible, self.at("tp"), message);
-            d.help(format!("valid values: {legal}; `pp` splits a model further"))
+            let diagnostic = Diagnostic::error(Code::HeadsNotDivisible, self.at("tp"), message);
+            diagnostic.help(format!("valid values: {valid}; `pp` splits a model further"))
         };
+
         if !heads.is_multiple_of(tp) {
-            return Some(cannot(&format!("the {heads} attention heads")));
+            return Some(cannot_shard(&format!("the {heads} attention heads")));
         }
         if !shares(kv_heads, tp) {
-            return Some(cannot(&format!("the {kv_heads} key and value heads")));
+            return Some(cannot_shard(&format!("the {kv_heads} key and value heads")));
         }
         if let Some(mixers) = shape.mixers.filter(|mixers| !mixers.parts.is_multiple_of(tp)) {
             let what = match mixers.state {
                 0 => "the norms over all heads".to_string(),
                 _ => format!("the {} key heads of the gated delta layers", mixers.parts),
             };
-            return Some(cannot(&what));
+            return Some(cannot_shard(&what));
         }
+
         (tp > kv_heads).then(|| {
             let copies = tp / kv_heads;
             let message =
                 format!("`tp: {tp}` keeps {copies} copies of the {kv_heads} key and value heads of `{model}`");
-            let d = Diagnostic::warning(Code::KvHeadsReplicated, self.at("tp"), message);
-            d.help(format!(
+            let diagnostic = Diagnostic::warning(Code::KvHeadsReplicated, self.at("tp"), message);
+            diagnostic.help(format!(
                 "up to `tp: {kv_heads}` there is one copy; the KV cache of a response is {copies} times as large"
             ))
         })
@@ -145,14 +151,16 @@ impl<'g> PlacedCall<'g> {
 
     /// P204: more pipeline stages than layers, or uneven stages.
     fn stages(&self, model: &str, shape: &ModelShape) -> Option<Diagnostic> {
-        let (pp, layers) = (self.layout.pp as u64, shape.layers);
+        let pp = self.layout.pp as u64;
+        let layers = shape.layers;
         if layers.is_multiple_of(pp) {
             return None;
         }
-        let legal = divisors(layers, |d| d <= 2 * pp);
-        let mut d = Diagnostic::warning(Code::UnevenStages, self.at("pp"), "");
-        d.message = if pp > layers {
-            d.level = Level::Error;
+
+        let legal = divisors(layers, |size| size <= 2 * pp);
+        let mut diagnostic = Diagnostic::warning(Code::UnevenStages, self.at("pp"), "");
+        diagnostic.message = if pp > layers {
+            diagnostic.level = Level::Error;
             format!("`pp: {pp}` has more stages than `{model}` has layers: {layers}")
         } else {
             format!(
@@ -161,25 +169,28 @@ impl<'g> PlacedCall<'g> {
                 layers / pp + 1
             )
         };
-        Some(d.help(format!("these split it evenly: {legal}")))
+        Some(diagnostic.help(format!("these split it evenly: {legal}")))
     }
 
     /// P218: MoE experts that `ep` cannot divide.
-    fn experts(&self, model: &str, shape: &ModelShape, all: &[ModelShape]) -> Option<Diagnostic> {
-        let (ep, tp) = (self.layout.ep as u64, self.layout.tp as u64);
+    fn experts(&self, model: &str, shape: &ModelShape, shapes: &[ModelShape]) -> Option<Diagnostic> {
+        let ep = self.layout.ep as u64;
+        let tp = self.layout.tp as u64;
         if ep == 1 {
             return None;
         }
         if shape.experts == 0 {
             // A shared layout also covers dense models; `ep` is useless only if no model is an MoE.
-            let alone = all.iter().all(|shape| shape.experts == 0);
+            let are_all_dense = shapes.iter().all(|shape| shape.experts == 0);
             let message = format!("`ep: {ep}` does nothing: no model here has experts");
-            return alone.then(|| Diagnostic::warning(Code::IndivisibleExperts, self.at("ep"), message));
+            return are_all_dense.then(|| Diagnostic::warning(Code::IndivisibleExperts, self.at("ep"), message));
         }
+
         let samples = matches!(self.node.kind, NodeKind::Generate { .. });
         let dp = self.layout.dp as u64;
         let ranks = if samples { tp } else { tp * dp };
         let fits = |ep: u64| tp.is_multiple_of(ep) || (ep.is_multiple_of(tp) && ranks.is_multiple_of(ep));
+
         let mut help = format!("valid values: {}", divisors(shape.experts, fits));
         let message = if samples && self.layout.expert_replicas() > 1 {
             help += "; replicas decode independently, so only forward calls and `train` divide experts among them";
@@ -202,7 +213,7 @@ impl<'g> PlacedCall<'g> {
 
 /// Lists the wanted divisors of `n`, up to a bound that no layout reaches.
 fn divisors(n: u64, wanted: impl Fn(u64) -> bool) -> String {
-    let all = (1..=n.min(4096)).filter(|d| n.is_multiple_of(*d) && wanted(*d));
-    let all: Vec<String> = all.map(|d| d.to_string()).collect();
-    all.join(", ")
+    let divisors = (1..=n.min(4096)).filter(|d| n.is_multiple_of(*d) && wanted(*d));
+    let divisors: Vec<String> = divisors.map(|d| d.to_string()).collect();
+    divisors.join(", ")
 }

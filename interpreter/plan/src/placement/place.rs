@@ -26,10 +26,11 @@ impl Placement {
     /// not checked with its program.
     pub fn of(graph: &Graph, place: &WrittenPlan) -> Result<Placement, Vec<Diagnostic>> {
         let ranks = place.cluster.devices();
-        let wrong: Vec<Diagnostic> = place.calls.iter().filter_map(|c| unfit(c, ranks)).collect();
-        if !wrong.is_empty() {
-            return Err(wrong);
+        let errors: Vec<Diagnostic> = place.calls.iter().filter_map(|c| check_devices(c, ranks)).collect();
+        if !errors.is_empty() {
+            return Err(errors);
         }
+
         let mut placement = Placement { ranks, machine: place.cluster.gpus, calls: Default::default() };
         let named = |id: NodeId| {
             let name = &graph.dag.node(id).name;
@@ -38,12 +39,12 @@ impl Placement {
         for (id, kind) in calls(graph) {
             if let Some(placed) = named(id) {
                 let written = layout(placed);
-                let mut own = mesh(kind, placed.lo, written);
+                let mut call_mesh = mesh(kind, placed.lo, written);
                 if model(kind).is_some() {
                     // An `ep` that the call cannot have is reported, not changed.
-                    own.layout.ep = written.ep;
+                    call_mesh.layout.ep = written.ep;
                 }
-                placement.calls.insert(id.0, own);
+                placement.calls.insert(id.0, call_mesh);
             }
         }
         Ok(placement.complete(graph))
@@ -51,25 +52,27 @@ impl Placement {
 
     /// Gives a mesh to every call that has none: that of a similar call of the step for evaluations, else all ranks.
     pub(crate) fn complete(mut self, graph: &Graph) -> Placement {
-        let steps = |id: &NodeId| graph.dag.node(*id).scope == Scope::Step;
+        let is_in_step = |id: &NodeId| graph.dag.node(*id).scope == Scope::Step;
         let named = self.calls.clone();
-        for step in [true, false] {
-            let open = calls(graph).filter(|(id, _)| steps(id) == step);
-            for (id, kind) in open {
+
+        // The step comes first, since evaluations take its meshes.
+        for in_step in [true, false] {
+            for (id, kind) in calls(graph).filter(|(id, _)| is_in_step(id) == in_step) {
                 if self.calls.contains_key(&id.0) {
                     continue;
                 }
-                let like = (!step).then(|| like(graph, id)).flatten();
+
+                let similar = if in_step { None } else { like(graph, id) };
                 let is_reward = model(kind).is_none();
-                let found = like.filter(|other| !is_reward || named.contains_key(&other.0));
-                let own = match found.and_then(|other| self.mesh(other)) {
-                    Some(found) => mesh(kind, found.first, found.layout),
+                let similar = similar.filter(|other| !is_reward || named.contains_key(&other.0));
+                let call_mesh = match similar.and_then(|other| self.mesh(other)) {
+                    Some(similar) => mesh(kind, similar.first, similar.layout),
                     None if is_reward => sampler(graph, kind)
                         .and_then(|sampler| self.mesh(sampler))
                         .map_or(Mesh::default(), |sampler| beside(graph, kind, sampler)),
                     None => widest(graph, kind, self.ranks),
                 };
-                self.calls.insert(id.0, own);
+                self.calls.insert(id.0, call_mesh);
             }
         }
         self
@@ -98,22 +101,25 @@ pub(crate) fn beside(graph: &Graph, reward: &NodeKind, sampler: &Mesh) -> Mesh {
 pub(crate) fn like(graph: &Graph, id: NodeId) -> Option<NodeId> {
     let node = |id| graph.dag.node(id);
     let kind = &node(id).kind;
-    let likeness = |other: NodeId, is: &NodeKind| {
-        let same = match (kind, is) {
+    let likeness = |other: NodeId, other_kind: &NodeKind| {
+        let has_same_subject = match (kind, other_kind) {
             (NodeKind::Reward { reward: a, .. }, NodeKind::Reward { reward: b, .. }) => a == b,
-            _ => model(kind).is_some() && model(kind) == model(is),
+            _ => model(kind).is_some() && model(kind) == model(other_kind),
         };
-        match () {
-            _ if node(other).name == node(id).name => 3,
-            _ if same && discriminant(is) == discriminant(kind) => 2,
-            _ => u8::from(same),
+        if node(other).name == node(id).name {
+            3
+        } else if has_same_subject && discriminant(other_kind) == discriminant(kind) {
+            2
+        } else {
+            u8::from(has_same_subject)
         }
     };
+
     let step = calls(graph).filter(|(other, _)| node(*other).scope == Scope::Step);
-    let alike = step.map(|(other, is)| (likeness(other, is), other));
+    let candidates = step.map(|(other, other_kind)| (likeness(other, other_kind), other));
     // `min_by_key` returns the first of equals.
-    let found = alike.filter(|(likeness, _)| *likeness > 0);
-    found.min_by_key(|(l, _)| 3 - l).map(|(_, other)| other)
+    let similar = candidates.filter(|(likeness, _)| *likeness > 0);
+    similar.min_by_key(|(likeness, _)| std::cmp::Reverse(*likeness)).map(|(_, other)| other)
 }
 
 /// A data-parallel mesh on all ranks, or on as many as an update has responses.
@@ -127,23 +133,24 @@ fn widest(graph: &Graph, kind: &NodeKind, ranks: usize) -> Mesh {
 }
 
 fn layout(placed: &Placed) -> Layout {
-    let is = |name: &str, wanted: &Setting| {
+    let is_set = |name: &str, wanted: &Setting| {
         let mut settings = placed.settings.iter();
         settings.any(|(n, setting)| n == name && setting == wanted)
     };
-    let offload = |word: &str| is("offload", &Setting::Word(word.into()));
+    let offload = |word: &str| is_set("offload", &Setting::Word(word.into()));
+
     Layout {
         dp: placed.dp,
         tp: placed.tp,
         pp: placed.pp,
         ep: placed.int("ep").unwrap_or(1),
         cp: placed.int("cp").unwrap_or(1),
-        sp: is("sp", &Setting::Bool(true)),
+        sp: is_set("sp", &Setting::Bool(true)),
         // The language allows no more than 3.
         zero: placed.int("zero").unwrap_or(0).min(3) as u8,
         micro: placed.int("micro"),
         decode: placed.int("decode"),
-        recompute: is("recompute", &Setting::Bool(true)),
+        recompute: is_set("recompute", &Setting::Bool(true)),
         offload: match (offload("host"), offload("optimizer")) {
             (true, _) => Some(Offload::Host),
             (_, true) => Some(Offload::Optimizer),
@@ -153,17 +160,18 @@ fn layout(placed: &Placed) -> Layout {
 }
 
 /// P206 and P217, which the language also reports for a program's own plan.
-fn unfit(placed: &Placed, ranks: usize) -> Option<Diagnostic> {
+fn check_devices(placed: &Placed, ranks: usize) -> Option<Diagnostic> {
     let Placed { lo, hi, name, .. } = placed;
     if *hi > ranks {
         let devices = if ranks == 1 { "device" } else { "devices" };
         let message = format!("`gpus({lo}, {hi})` reaches past the {ranks} {devices} of the cluster");
         return Some(Diagnostic::error(Code::NoSuchGpu, placed.devices, message));
     }
-    let pieces = layout(placed).ranks();
-    (pieces != hi - lo).then(|| {
+
+    let shards = layout(placed).ranks();
+    (shards != hi - lo).then(|| {
         let count = hi - lo;
-        let message = format!("`{name}` is split into {pieces} shards on {count} devices");
+        let message = format!("`{name}` is split into {shards} shards on {count} devices");
         Diagnostic::error(Code::LayoutMismatch, placed.devices, message)
     })
 }

@@ -23,20 +23,22 @@ impl Placement {
             "" | "cpu" => String::new(),
             device => format!(", device: \"{device}\""),
         };
+
         let mut text = format!("place {name} on cluster(nodes: {nodes}, gpus: {machine}{device}) {{\n");
-        let mut said: Vec<&str> = vec![];
+        let mut written: Vec<&str> = vec![];
         for (id, kind) in calls(graph) {
             let name = graph.dag.node(id).name.as_str();
             // A line places every call of its name, so rewards that share a name and not a rank keep their defaults.
             let is_pinned = |mesh: &Mesh| {
                 let mut namesakes = calls(graph).filter(|(other, _)| graph.dag.node(*other).name == name);
-                mesh.layout.ranks() == 1 && namesakes.all(|(other, _)| self.mesh(other).is_none_or(|its| its == mesh))
+                mesh.layout.ranks() == 1
+                    && namesakes.all(|(other, _)| self.mesh(other).is_none_or(|other_mesh| other_mesh == mesh))
             };
             if let Some(mesh) = self.mesh(id)
-                && !said.contains(&name)
+                && !written.contains(&name)
                 && (model(kind).is_some() || is_pinned(mesh))
             {
-                said.push(name);
+                written.push(name);
                 // Writing to a string cannot fail.
                 let _ = writeln!(text, "  {name} on {}", devices(mesh));
             }
@@ -48,8 +50,8 @@ impl Placement {
 /// `gpus(0, 8) { dp: 4, tp: 2 }`
 fn devices(mesh: &Mesh) -> String {
     let ranks = mesh.ranks();
-    let said = settings(&mesh.layout).join(", ");
-    format!("gpus({}, {}) {{ {said} }}", ranks.start, ranks.end)
+    let settings = settings(&mesh.layout).join(", ");
+    format!("gpus({}, {}) {{ {settings} }}", ranks.start, ranks.end)
 }
 
 /// `dp: 4`, `tp: 2`
@@ -58,8 +60,9 @@ pub(crate) fn settings(layout: &Layout) -> Vec<String> {
         Offload::Host => "host".to_string(),
         Offload::Optimizer => "optimizer".to_string(),
     });
-    let number = |n: usize, usual: usize| (n != usual).then(|| n.to_string());
-    let truth = |is: bool| is.then(|| "true".to_string());
+    let number = |n: usize, default: usize| (n != default).then(|| n.to_string());
+    let flag = |is_set: bool| is_set.then(|| "true".to_string());
+
     let Layout { dp, tp, pp, .. } = *layout;
     let settings = [
         // `dp: 1` is written if no other size is; an omitted `dp` takes the remaining devices.
@@ -68,11 +71,11 @@ pub(crate) fn settings(layout: &Layout) -> Vec<String> {
         ("pp", number(pp, 1)),
         ("ep", number(layout.ep, 1)),
         ("cp", number(layout.cp, 1)),
-        ("sp", truth(layout.sp)),
+        ("sp", flag(layout.sp)),
         ("zero", number(layout.zero.into(), 0)),
         ("micro", layout.micro.map(|n| n.to_string())),
         ("decode", layout.decode.map(|n| n.to_string())),
-        ("recompute", truth(layout.recompute)),
+        ("recompute", flag(layout.recompute)),
         ("offload", offload),
     ];
     settings.into_iter().filter_map(|(name, value)| Some(format!("{name}: {}", value?))).collect()
@@ -80,9 +83,9 @@ pub(crate) fn settings(layout: &Layout) -> Vec<String> {
 
 /// Turns a program's name, which is a file stem, into an identifier.
 fn identifier(name: &str) -> String {
-    let plain = |c: char| if c.is_ascii_alphanumeric() { c } else { '_' };
-    let text: String = name.chars().map(plain).collect();
+    let sanitize = |c: char| if c.is_ascii_alphanumeric() { c } else { '_' };
+    let text: String = name.chars().map(sanitize).collect();
     let reserved = ["if", "then", "else", "and", "or", "not", "true", "false"];
-    let begins = text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_');
-    if begins && !reserved.contains(&text.as_str()) { text } else { format!("_{text}") }
+    let has_valid_start = text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_');
+    if has_valid_start && !reserved.contains(&text.as_str()) { text } else { format!("_{text}") }
 }

@@ -46,26 +46,26 @@ fn shards(mesh: &Mesh, layers: usize, matrices: &[Matrix]) -> Vec<RankShard> {
     mesh.ranks().map(shard).collect()
 }
 
-/// The elements of a tile with what they stand for: matrix, row and column in one number.
+/// The offset of each element of a tile, with a number that encodes its matrix, row and column.
 fn elements(tile: &Tile) -> impl Iterator<Item = (usize, u64)> {
     let at = |row: u64, column: u64| {
-        let down = (row - tile.rows.start) * tile.pitch;
-        (tile.at + down + column - tile.columns.start) as usize
+        let row_offset = (row - tile.rows.start) * tile.pitch;
+        (tile.at + row_offset + column - tile.columns.start) as usize
     };
     let columns = || tile.columns.clone();
-    let all = tile.rows.clone().flat_map(move |row| columns().map(move |column| (row, column)));
-    all.map(move |(row, column)| {
+    let coordinates = tile.rows.clone().flat_map(move |row| columns().map(move |column| (row, column)));
+    coordinates.map(move |(row, column)| {
         let number = (u64::from(tile.matrix) * 1000 + row) * 1000 + column + 1;
         (at(row, column), number)
     })
 }
 
-/// The buffer of a holding with its numbers, or empty.
+/// A shard's buffer, filled with the numbers of [`elements`] or with zeros.
 fn buffer(shard: &RankShard, filled: bool) -> Vec<u64> {
-    let all: Vec<(usize, u64)> = shard.tiles.iter().flat_map(elements).collect();
-    let length = all.iter().map(|(at, _)| at + 1).max().unwrap_or(0);
+    let entries: Vec<(usize, u64)> = shard.tiles.iter().flat_map(elements).collect();
+    let length = entries.iter().map(|(at, _)| at + 1).max().unwrap_or(0);
     let mut buffer = vec![0; length];
-    for (at, number) in all.into_iter().filter(|_| filled) {
+    for (at, number) in entries.into_iter().filter(|_| filled) {
         buffer[at] = number;
     }
     buffer
@@ -94,7 +94,7 @@ fn unpack(packed: Vec<u64>, bucket: &[Piece], buffer: &mut [u64]) {
 }
 
 /// Executes the transfers wave by wave. Every message must be received in the wave in which it is sent.
-fn carry_out(moves: &Moves, sources: &[RankShard], targets: &[RankShard], wave_size: u64) -> Vec<Vec<u64>> {
+fn execute(moves: &Moves, sources: &[RankShard], targets: &[RankShard], wave_size: u64) -> Vec<Vec<u64>> {
     let old: BTreeMap<_, _> = sources.iter().map(|shard| (shard.rank, buffer(shard, true))).collect();
     let mut new: BTreeMap<_, _> = targets.iter().map(|shard| (shard.rank, buffer(shard, false))).collect();
     let ranks: BTreeMap<_, _> =
@@ -129,13 +129,16 @@ fn carry_out(moves: &Moves, sources: &[RankShard], targets: &[RankShard], wave_s
 
 /// The lower bound, counted element by element.
 fn counted(sources: &[RankShard], targets: &[RankShard], machine: usize) -> Traffic {
-    let numbers =
-        |h: &RankShard| -> BTreeSet<u64> { h.tiles.iter().flat_map(elements).map(|(_, number)| number).collect() };
-    let of = |all: &[RankShard], wanted: &dyn Fn(usize) -> bool| -> BTreeSet<u64> {
-        all.iter().filter(|h| wanted(h.rank)).flat_map(numbers).collect()
+    let numbers = |shard: &RankShard| -> BTreeSet<u64> {
+        shard.tiles.iter().flat_map(elements).map(|(_, number)| number).collect()
     };
-    let lacking = |wanted: &dyn Fn(usize) -> bool| of(targets, wanted).difference(&of(sources, wanted)).count() as u64;
-    let ranks: BTreeSet<usize> = targets.iter().map(|h| h.rank).collect();
+    let held_by = |shards: &[RankShard], wanted: &dyn Fn(usize) -> bool| -> BTreeSet<u64> {
+        shards.iter().filter(|shard| wanted(shard.rank)).flat_map(numbers).collect()
+    };
+    let lacking =
+        |wanted: &dyn Fn(usize) -> bool| held_by(targets, wanted).difference(&held_by(sources, wanted)).count() as u64;
+
+    let ranks: BTreeSet<usize> = targets.iter().map(|shard| shard.rank).collect();
     let machines: BTreeSet<usize> = ranks.iter().map(|rank| rank / machine).collect();
     Traffic {
         ranks: ranks.iter().map(|rank| lacking(&|r| r == *rank)).sum(),
@@ -152,7 +155,7 @@ fn mesh() -> impl Strategy<Value = Mesh> {
 
 proptest! {
     #[test]
-    fn every_rank_gets_its_buffer_and_no_number_is_sent_twice(
+    fn moves_fill_every_buffer_with_minimal_traffic(
         from in mesh(),
         to in mesh(),
         layers in 1usize..5,
@@ -165,9 +168,11 @@ proptest! {
         let sources = shards(&from, layers, &matrices);
         let targets = shards(&to, layers, &matrices);
         let machine_of = |rank: usize| rank / machine;
+
         let moves = moves(&sources, &targets, &machine_of).expect("the sources have everything");
         let wanted: Vec<Vec<u64>> = targets.iter().map(|h| buffer(h, true)).collect();
-        prop_assert_eq!(carry_out(&moves, &sources, &targets, wave_size), wanted);
+        prop_assert_eq!(execute(&moves, &sources, &targets, wave_size), wanted);
+
         let least = lower_bound(&sources, &targets, &machine_of);
         prop_assert_eq!(moves.traffic(&machine_of), least);
         prop_assert_eq!(least, counted(&sources, &targets, machine));
@@ -181,7 +186,7 @@ fn replicas(dp: usize, tp: usize, first: usize) -> Mesh {
 }
 
 #[test]
-fn neighbouring_pieces_are_one() {
+fn moves_coalesce_adjacent_pieces() {
     let matrices = [(0, 8, 6, true), (0, 8, 6, false)];
     let sources = shards(&replicas(1, 4, 0), 1, &matrices);
     let whole = shards(&replicas(1, 1, 0), 1, &matrices);
@@ -194,7 +199,7 @@ fn neighbouring_pieces_are_one() {
 }
 
 #[test]
-fn an_element_that_no_rank_has_is_named() {
+fn moves_name_a_block_that_no_rank_has() {
     let matrices = [(0, 4, 4, true)];
     let half = shards(&replicas(1, 2, 0), 1, &matrices);
     let whole = shards(&replicas(1, 1, 5), 1, &matrices);
@@ -205,19 +210,20 @@ fn an_element_that_no_rank_has_is_named() {
 }
 
 #[test]
-fn the_load_is_even_over_sources_and_over_those_who_fetch() {
+fn moves_balance_senders_and_receivers() {
     let matrices: Vec<Matrix> = (0..64).map(|_| (0, 8, 8, true)).collect();
     let sources = shards(&replicas(8, 1, 0), 1, &matrices);
     let targets = shards(&replicas(8, 1, 8), 1, &matrices);
     let moves = moves(&sources, &targets, &|rank| rank / 8).expect("replicas");
+
     let first = &moves.rounds[0];
-    let numbers = |by: &dyn Fn(usize, usize) -> bool| -> u64 {
-        let own = first.iter().filter(|t| by(t.from, t.to));
-        own.flat_map(|t| &t.pieces).map(|p| (p.rows.end - p.rows.start) * 8).sum()
+    let elements_sent = |is_selected: &dyn Fn(usize, usize) -> bool| -> u64 {
+        let transfers = first.iter().filter(|t| is_selected(t.from, t.to));
+        transfers.flat_map(|t| &t.pieces).map(|p| (p.rows.end - p.rows.start) * 8).sum()
     };
     for rank in 0..8 {
-        assert_eq!(numbers(&|from, _| from == rank), 512);
-        assert_eq!(numbers(&|_, to| to == rank + 8), 512);
+        assert_eq!(elements_sent(&|from, _| from == rank), 512);
+        assert_eq!(elements_sent(&|_, to| to == rank + 8), 512);
     }
 }
 
@@ -234,16 +240,18 @@ fn llama_70b(layers: usize) -> Vec<Matrix> {
 }
 
 #[test]
-fn seventy_billion_parameters_on_64_ranks_take_few_pieces() {
+fn moves_of_70b_on_64_ranks_have_few_pieces() {
     // 80 layers of seven matrices, from training to generating.
     let matrices = llama_70b(80);
     let layout = |dp, tp, pp| Layout { dp, tp, pp, ..Layout::default() };
     let mesh = |layout| Mesh { first: 0, layout };
     let sources = shards(&mesh(layout(2, 8, 4)), 80, &matrices);
     let targets = shards(&mesh(layout(16, 4, 1)), 80, &matrices);
+
     let start = Instant::now();
     let moves = moves(&sources, &targets, &|rank| rank / 8).expect("all is there");
     println!("planned in {:?}", start.elapsed());
+
     let pieces: usize = moves.rounds.iter().flatten().map(|t| t.pieces.len()).sum();
     assert!(pieces <= 64 * 560 * 2, "{pieces}");
     assert_eq!(moves.traffic(&|rank| rank / 8), lower_bound(&sources, &targets, &|rank| rank / 8));

@@ -25,18 +25,21 @@ fn planned(job: Job) -> Forecast {
 
 fn planned_within(budget: &SearchBudget, job: Job) -> Forecast {
     job.with_calls(&job.cluster(), |calls| {
-        let found = search(calls, &[], budget).unwrap_or_else(|_| panic!("{} on {} is refused", job.model, job.on));
+        let result = search(calls, &[], budget).unwrap_or_else(|_| panic!("{} on {} is refused", job.model, job.on));
+
         let workload = calls.costs.workload;
-        let problems = found.placement.check(workload.graph, workload.shapes);
+        let problems = result.placement.check(workload.graph, workload.shapes);
         assert!(problems.iter().all(|d| d.level != rlhf_lang::diag::Level::Error), "{problems:?}");
-        let (best, host) = (&found.best, found.best.host.expect("a new forecast"));
+
+        let best = &result.best;
+        let host = result.best.host.expect("a new forecast");
         let peak = best.peak().expect("devices").total();
         assert!(peak as f64 <= 0.96 * best.device_memory as f64 && host.offloaded <= host.memory, "{}", best.place);
-        found.best
+        result.best
     })
 }
 
-fn given(job: Job, layout: &str) -> Forecast {
+fn in_layout(job: Job, layout: &str) -> Forecast {
     job.with_calls(&job.cluster(), |calls| {
         let placement = Placement::symmetric(calls.costs.workload.graph, layout.parse().expect("a layout"));
         Forecast::new(calls, &placement)
@@ -54,13 +57,13 @@ fn seconds(forecast: &Forecast, kind: Activity) -> f64 {
 }
 
 #[test]
-fn qwen3_235b_has_a_plan_on_128_h100() {
+fn search_fits_qwen3_235b_on_128_h100() {
     let forecast = planned(grpo("Qwen3-235B-A22B", "16x8:h100-80g", [16, 32, 16], [256, 8192, 8192]));
     assert!(forecast.busy > 0.9, "{}", forecast.place);
 }
 
 #[test]
-fn qwen3_30b_trains_on_eight_h100_with_its_optimizer_on_the_host() {
+fn search_offloads_the_optimizer_of_qwen3_30b_on_eight_h100() {
     let forecast = planned(grpo("Qwen3-30B-A3B", "8:h100-80g", [64, 8, 16], [256, 8192, 8192]));
     assert_eq!(training(&forecast).offload, Some(Offload::Optimizer));
     // Master weights and two moments of 30.5 billion parameters.
@@ -68,26 +71,26 @@ fn qwen3_30b_trains_on_eight_h100_with_its_optimizer_on_the_host() {
 }
 
 #[test]
-fn a_plan_offloads_no_more_than_the_host_holds() {
+fn search_offloads_no_more_than_the_host_holds() {
     let job = grpo("Llama-3.1-70B", "4x8:h100-80g", [64, 8, 16], [256, 2048, 2048]);
     let mut cluster = job.cluster();
     cluster.device.host_memory = 1;
-    let found = job.with_calls(&cluster, |calls| search(calls, &[], &BRIEF));
-    assert_eq!(found.expect("it fits").best.host.map(|host| host.offloaded), Some(0));
+    let result = job.with_calls(&cluster, |calls| search(calls, &[], &BRIEF));
+    assert_eq!(result.expect("it fits").best.host.map(|host| host.offloaded), Some(0));
 }
 
 #[test]
-fn a_32b_model_has_a_plan_at_128k_tokens_which_context_parallelism_makes_smaller() {
+fn context_parallelism_fits_a_32b_model_at_128k_tokens() {
     let job = grpo("Qwen2.5-32B", "16x8:h100-80g", [32, 8, 32], [1024, 130_048, 130_048]);
     let forecast = planned(job);
     assert!(forecast.busy > 0.9, "{}", forecast.place);
     // Without recomputation one rank's activations of a response take several times a GPU.
-    let fits = |layout| given(job, layout).peak().expect("devices").total() < forecast.device_memory;
+    let fits = |layout| in_layout(job, layout).peak().expect("devices").total() < forecast.device_memory;
     assert_eq!(["d16t8z1sp", "d16t8c8z1sp"].map(fits), [false, true]);
 }
 
 #[test]
-fn few_long_responses_are_trained_with_context_parallelism() {
+fn search_uses_context_parallelism_for_few_long_responses() {
     // Sampling takes nearly all the time, so a brief search ends before it has improved the training.
     let budget = SearchBudget { plans: 30_000, ..BRIEF };
     let forecast = planned_within(&budget, grpo("Qwen2.5-32B", "16x8:h100-80g", [2, 2, 2], [1024, 130_048, 130_048]));
@@ -95,7 +98,7 @@ fn few_long_responses_are_trained_with_context_parallelism() {
 }
 
 #[test]
-fn large_batches_of_long_responses_keep_all_devices_busy() {
+fn search_keeps_devices_busy_on_large_batches_of_long_responses() {
     for job in [
         grpo("Qwen2.5-32B", "16x8:h100-80g", [512, 16, 32], [256, 8000, 20480]),
         grpo("Qwen3-30B-A3B", "4x8:h100-80g", [512, 16, 32], [256, 5000, 8192]),
@@ -106,7 +109,7 @@ fn large_batches_of_long_responses_keep_all_devices_busy() {
 }
 
 #[test]
-fn ppo_with_two_70b_models_has_a_plan_on_128_a100() {
+fn search_fits_ppo_with_two_70b_models_on_128_a100() {
     let job = grpo("Llama-3.1-70B", "16x8:a100-80g", [512, 1, 128], [128; 3]);
     let forecast = planned(Job { program: PPO, ..job });
     assert!(forecast.busy > 0.8, "{}", forecast.place);
@@ -124,7 +127,7 @@ fn search_scores_with_zero_3_where_memory_is_short() {
 #[test]
 fn experts_across_replicas_take_less_memory_and_time_than_zero_3_between_machines() {
     let job = grpo("Qwen3-30B-A3B", "8x8:h100-80g", [64, 8, 8], [256, 1024, 1024]);
-    let [whole, divided, gathered] = ["d8t8z1sp", "d8t8e64z1sp", "d8t8z3sp"].map(|layout| given(job, layout));
+    let [whole, divided, gathered] = ["d8t8z1sp", "d8t8e64z1sp", "d8t8z3sp"].map(|layout| in_layout(job, layout));
     let gradients = |forecast: &Forecast| forecast.peak().expect("devices").gradients;
     assert!(5 * gradients(&divided) < gradients(&whole));
     assert!(seconds(&divided, Activity::Train) < seconds(&gathered, Activity::Train));
@@ -156,18 +159,18 @@ fn forecast_hides_a_part_of_the_collectives_of_training() {
 }
 
 #[test]
-fn more_replicas_than_prompts_train_faster() {
+fn training_gains_from_more_replicas_than_prompts() {
     let on = |on, layout| {
         let job = grpo("Llama-3.1-8B", on, [16, 32, 16], [256, 2000, 8192]);
-        seconds(&given(job, layout), Activity::Train)
+        seconds(&in_layout(job, layout), Activity::Train)
     };
     assert!(on("8x8:h100-80g", "d64z1") < 0.4 * on("2x8:h100-80g", "d16z1"));
 }
 
 #[test]
-fn the_longest_responses_set_the_time_of_sampling_but_not_of_training() {
+fn long_tail_slows_sampling_but_not_training() {
     let [even, uneven] = [2000, 16384]
-        .map(|limit| given(grpo("Llama-3.1-8B", "2x8:h100-80g", [64, 8, 64], [256, 2000, limit]), "d8t2z1sp"));
+        .map(|limit| in_layout(grpo("Llama-3.1-8B", "2x8:h100-80g", [64, 8, 64], [256, 2000, limit]), "d8t2z1sp"));
     let ratio = |kind| seconds(&uneven, kind) / seconds(&even, kind);
     assert!(ratio(Activity::Generate) > 3.0, "{}", ratio(Activity::Generate));
     assert!((1.0..1.25).contains(&ratio(Activity::Train)), "{}", ratio(Activity::Train));
@@ -177,7 +180,7 @@ fn the_longest_responses_set_the_time_of_sampling_but_not_of_training() {
 fn forecasts_of_published_steps_have_a_median_error_within_30_percent() {
     for steps in [&published::CALIBRATION[..], &published::HELD_OUT] {
         let error = |step: &published::Step| {
-            let forecast = step.layout.map_or_else(|| planned(step.job), |layout| given(step.job, layout));
+            let forecast = step.layout.map_or_else(|| planned(step.job), |layout| in_layout(step.job, layout));
             ((forecast.seconds / step.seconds - 1.0).abs(), step.source)
         };
         let errors: Vec<_> = steps.iter().map(error).collect();

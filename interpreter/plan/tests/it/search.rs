@@ -75,7 +75,7 @@ fn shape(layers: u64, hidden: u64) -> ModelShape {
     ModelShape::from_config(&config).expect("all sizes")
 }
 
-fn with<T>(graph: &Graph, shape: ModelShape, cluster: &Cluster, then: impl Fn(&Calls) -> T) -> T {
+fn with_calls<T>(graph: &Graph, shape: ModelShape, cluster: &Cluster, then: impl Fn(&Calls) -> T) -> T {
     let shapes = vec![shape; graph.models.len()];
     let workload = Workload {
         graph,
@@ -95,14 +95,14 @@ fn cluster(text: &str) -> Cluster {
 
 type Searched = Result<SearchResult, Box<Forecast>>;
 
-fn found(graph: &Graph, shape: ModelShape, cluster: &Cluster, plans: usize) -> Searched {
+fn search_within(graph: &Graph, shape: ModelShape, cluster: &Cluster, plans: usize) -> Searched {
     let budget = SearchBudget { plans, seed: 1 };
-    with(graph, shape, cluster, |calls| search(calls, &[], &budget))
+    with_calls(graph, shape, cluster, |calls| search(calls, &[], &budget))
 }
 
 /// Every aligned part of eight devices in every layout, as the search has them.
 fn meshes() -> Vec<Mesh> {
-    let mut all = vec![];
+    let mut meshes = vec![];
     for size in [1, 2, 4, 8] {
         for first in (0..8).step_by(size) {
             for tp in [1, 2, 4, 8] {
@@ -110,23 +110,24 @@ fn meshes() -> Vec<Mesh> {
                     if size % (tp * pp) == 0 {
                         let dp = size / tp / pp;
                         let layout = Layout { dp, tp, pp, ..Layout::default() };
-                        all.push(Mesh { first, layout });
+                        meshes.push(Mesh { first, layout });
                     }
                 }
             }
         }
     }
-    all
+    meshes
 }
 
 /// The search against all plans on eight devices.
-fn finds_the_best(graph: &Graph) {
+fn assert_matches_brute_force(graph: &Graph) {
     let cluster = cluster("8:a100-80g");
     // Small enough that no plan has to save memory.
     let shape = shape(16, 2048);
-    let best = found(graph, shape, &cluster, 200_000).expect("it fits");
+    let best = search_within(graph, shape, &cluster, 200_000).expect("it fits");
     assert!((0.01..0.02).contains(&best.left), "{}", best.left);
-    let least = with(graph, shape, &cluster, |calls| {
+
+    let optimum = with_calls(graph, shape, &cluster, |calls| {
         assert_eq!(calls.all().len(), 3);
         let times = calls.times(best.best.micro_batch_tokens, LogitsExchange::AllToAll);
         // Each call's meshes with their seconds: by default, or with all its rows at once.
@@ -141,28 +142,30 @@ fn finds_the_best(graph: &Graph) {
             };
             meshes().into_iter().map(timed).collect::<Vec<_>>()
         });
-        let mut least = f64::INFINITY;
+
+        let mut optimum = f64::INFINITY;
         for roll in &rolls {
             for anchor in &anchors {
                 for train in &trains {
-                    let own = [roll, anchor, train];
-                    let known = Known(own.map(|(_, seconds)| *seconds), &times);
-                    least = length(&calls.run(&own.map(|(mesh, _)| *mesh), &known)).min(least);
+                    let plan = [roll, anchor, train];
+                    let known = KnownTimes(plan.map(|(_, seconds)| *seconds), &times);
+                    optimum = length(&calls.run(&plan.map(|(mesh, _)| *mesh), &known)).min(optimum);
                 }
             }
         }
-        least
+        optimum
     });
+
     // A setting that saves less than 1 % is left out.
-    let ratio = best.best.seconds / least;
-    assert!((1.0 - 1e-9..1.01).contains(&ratio), "{} against {least}", best.best.seconds);
-    assert!((1.0 - best.left) * best.best.seconds <= least);
+    let ratio = best.best.seconds / optimum;
+    assert!((1.0 - 1e-9..1.01).contains(&ratio), "{} against {optimum}", best.best.seconds);
+    assert!((1.0 - best.left) * best.best.seconds <= optimum);
 }
 
 /// Seconds of `roll`, `ref` and `train policy`, and the source of those of moves.
-struct Known<'t>([f64; 3], &'t dyn Times);
+struct KnownTimes<'t>([f64; 3], &'t dyn Times);
 
-impl Times for Known<'_> {
+impl Times for KnownTimes<'_> {
     fn call(&self, call: usize, _: &Mesh) -> f64 {
         self.0[call]
     }
@@ -173,19 +176,19 @@ impl Times for Known<'_> {
 }
 
 #[test]
-fn on_eight_devices_the_search_finds_what_trying_everything_finds() {
-    finds_the_best(&graph(GRPO));
+fn search_matches_brute_force_on_eight_devices() {
+    assert_matches_brute_force(&graph(GRPO));
 }
 
 #[test]
-fn it_does_so_where_iterations_overlap() {
-    finds_the_best(&late(GRPO));
+fn search_matches_brute_force_with_overlapping_iterations() {
+    assert_matches_brute_force(&late(GRPO));
 }
 
 /// Seconds of each call, and of a move from device to device.
-struct Fixed<const CALLS: usize>([f64; CALLS], f64);
+struct FixedTimes<const CALLS: usize>([f64; CALLS], f64);
 
-impl<const CALLS: usize> Times for Fixed<CALLS> {
+impl<const CALLS: usize> Times for FixedTimes<CALLS> {
     fn call(&self, call: usize, _: &Mesh) -> f64 {
         self.0[call]
     }
@@ -196,26 +199,30 @@ impl<const CALLS: usize> Times for Fixed<CALLS> {
 }
 
 #[test]
-fn late_weights_let_devices_sample_while_others_train() {
-    let run = |graph: &Graph, devices: [usize; 3], times: Fixed<3>| {
-        with(graph, shape(16, 2048), &cluster("4:h100-80g"), |calls| {
+fn stale_weights_let_devices_sample_while_others_train() {
+    let run = |graph: &Graph, devices: [usize; 3], times: FixedTimes<3>| {
+        with_calls(graph, shape(16, 2048), &cluster("4:h100-80g"), |calls| {
             let mesh = |first| Mesh { first, ..Mesh::default() };
             calls.run(&devices.map(mesh), &times)
         })
     };
-    let seconds = |graph: &Graph, devices, calls| length(&run(graph, devices, Fixed(calls, 1.0)));
-    let (late, prompt) = (late(GRPO), graph(GRPO));
+    let seconds = |graph: &Graph, devices, calls| length(&run(graph, devices, FixedTimes(calls, 1.0)));
+    let late = late(GRPO);
+    let on_policy = graph(GRPO);
+
     // One after the other, and a move where the trained weights are elsewhere.
-    assert_eq!(seconds(&prompt, [0, 1, 1], [10.0, 2.0, 6.0]), 19.0);
+    assert_eq!(seconds(&on_policy, [0, 1, 1], [10.0, 2.0, 6.0]), 19.0);
     assert_eq!(seconds(&late, [0, 0, 0], [10.0, 2.0, 6.0]), 18.0);
     // The busier device sets the period: the first, then the second.
     assert_eq!(seconds(&late, [0, 1, 1], [10.0, 2.0, 6.0]), 11.0);
     assert_eq!(seconds(&late, [0, 1, 1], [4.0, 2.0, 6.0]), 9.0);
-    // Through the third device a rollout is on its way for 27 seconds, and the second one after it waits for that.
+
+    // On three devices an iteration takes 27 seconds, and at most two are in flight.
     let three = seconds(&late, [0, 2, 1], [10.0, 6.0, 10.0]);
     assert!((three - 13.5).abs() < 1e-9, "{three}");
+
     // The timeline begins with the sampling of the next rollout beside the work on this one.
-    let tasks = run(&late, [0, 1, 1], Fixed([10.0, 2.0, 6.0], 1.0));
+    let tasks = run(&late, [0, 1, 1], FixedTimes([10.0, 2.0, 6.0], 1.0));
     let mut spans: Vec<(usize, bool, f64, f64)> =
         tasks.iter().map(|t| (t.call, t.moves.is_some(), t.start, t.end)).collect();
     spans.sort_by(|a, b| a.partial_cmp(b).expect("numbers"));
@@ -225,14 +232,14 @@ fn late_weights_let_devices_sample_while_others_train() {
 
 #[test]
 fn search_finds_the_best_plan_for_a_frozen_sampler() {
-    finds_the_best(&graph(&GRPO.replace("generate(policy", "generate(anchor")));
+    assert_matches_brute_force(&graph(&GRPO.replace("generate(policy", "generate(anchor")));
 }
 
 #[test]
 fn forecast_trains_the_critic_beside_the_next_sampling() {
-    with(&graph(PPO), shape(16, 2048), &cluster("2:h100-80g"), |calls| {
+    with_calls(&graph(PPO), shape(16, 2048), &cluster("2:h100-80g"), |calls| {
         // `roll`, `s`, `ref`, `old`, `train actor`, `train critic`.
-        let times = Fixed([10.0, 1.0, 1.0, 2.0, 4.0, 12.0], 1.0);
+        let times = FixedTimes([10.0, 1.0, 1.0, 2.0, 4.0, 12.0], 1.0);
         let period =
             |devices: [usize; 6]| length(&calls.run(&devices.map(|first| Mesh { first, ..Mesh::default() }), &times));
 
@@ -247,7 +254,7 @@ fn forecast_trains_the_critic_beside_the_next_sampling() {
 fn search_overlaps_iterations_for_a_large_critic() {
     let graph = graph(&PPO.replace("G: 4", "G: 1"));
     let shapes = [shape(16, 2048), shape(40, 5120), shape(16, 2048), shape(16, 2048)];
-    let placement = with(&graph, shape(16, 2048), &cluster("2x8:a100-80g"), |calls| {
+    let placement = with_calls(&graph, shape(16, 2048), &cluster("2x8:a100-80g"), |calls| {
         let mut costs = calls.costs;
         costs.workload.shapes = &shapes;
         search(&Calls::new(costs), &[], &SearchBudget { plans: 3_000, seed: 0 }).expect("it fits").placement
@@ -257,13 +264,14 @@ fn search_overlaps_iterations_for_a_large_critic() {
 }
 
 #[test]
-fn only_a_reward_with_workers_on_every_rank_is_faster_on_more_machines() {
+fn reward_scales_with_machines_only_with_workers_on_every_rank() {
     let reward = "reward right(t: text) -> float = python(\"right.py:right\")\nmodel policy";
     let graph = graph(&GRPO.replace("model policy", reward).replace("len(roll, T)", "right(roll.text)"));
     let placement = Placement::symmetric(&graph, Layout::of(32, 1, 1));
     let seconds = |is_per_rank| {
-        with(&graph, shape(16, 2048), &cluster("4x8:h100-80g"), |calls| {
-            let (rewards, mut costs) = ([RewardTime { seconds: 0.5, is_per_rank }], calls.costs);
+        with_calls(&graph, shape(16, 2048), &cluster("4x8:h100-80g"), |calls| {
+            let rewards = [RewardTime { seconds: 0.5, is_per_rank }];
+            let mut costs = calls.costs;
             costs.workload.rewards = &rewards;
             let spans = Forecast::new(&Calls::new(costs), &placement).spans;
             let reward = spans.iter().find(|span| span.kind == Activity::Reward);
@@ -274,14 +282,14 @@ fn only_a_reward_with_workers_on_every_rank_is_faster_on_more_machines() {
 }
 
 #[test]
-fn late_weights_are_a_copy_more() {
+fn stale_weights_take_one_more_copy() {
     let weights = |graph: &Graph| {
-        with(graph, shape(16, 2048), &cluster("1:h100-80g"), |calls| {
+        with_calls(graph, shape(16, 2048), &cluster("1:h100-80g"), |calls| {
             let shares = calls.memory(&[Mesh::default(); 3]).shares;
             shares[0].memory.weights
         })
     };
-    // The policy and its anchor, and the policy as it was.
+    // The policy, its anchor, and the stale policy.
     assert_eq!(2 * weights(&late(GRPO)), 3 * weights(&graph(GRPO)));
 }
 
@@ -301,14 +309,14 @@ fn reinforce(limit: usize) -> Graph {
 fn sampling(shape: ModelShape, limit: usize, layout: &str) -> (Forecast, CacheBudget) {
     let graph = reinforce(limit);
     let placement = Placement::symmetric(&graph, layout.parse().expect("a layout"));
-    with(&graph, shape, &cluster("1:h100-80g"), |calls| {
+    with_calls(&graph, shape, &cluster("1:h100-80g"), |calls| {
         let cache = calls.memory_of(&placement).caches.pop_first().expect("one call samples").1;
         (Forecast::new(calls, &placement), cache)
     })
 }
 
 #[test]
-fn the_kv_cache_takes_what_is_free_and_no_more_than_its_responses_need() {
+fn kv_cache_takes_free_memory_up_to_what_responses_need() {
     let peak = |limit, layout| sampling(shape(16, 2048), limit, layout).0.peak().expect("a device").total();
     // Keys and values in bf16, of 16 layers with four heads of 128.
     let token = 2 * 2 * 16 * 4 * 128;
@@ -319,7 +327,7 @@ fn the_kv_cache_takes_what_is_free_and_no_more_than_its_responses_need() {
 }
 
 #[test]
-fn a_full_kv_cache_makes_sampling_slower_and_is_no_error() {
+fn kv_cache_limits_concurrency_when_full() {
     let (forecast, cache) = sampling(shape(16, 2048), 16384, "d1");
     let running = cache.capacity.tokens / (16384 + 256 / 8);
     assert!((64..128).contains(&running), "{running}");
@@ -328,11 +336,12 @@ fn a_full_kv_cache_makes_sampling_slower_and_is_no_error() {
 }
 
 #[test]
-fn the_prefill_of_a_long_prompt_takes_its_memory_from_the_kv_cache() {
+fn kv_cache_shrinks_for_the_prefill_of_a_long_prompt() {
     let cache = sampling(shape(16, 2048), 16384, "d1").1;
     assert_eq!(cache.beside_prefill(cache.prefill_tokens), cache.capacity);
     let longer = cache.beside_prefill(cache.prefill_tokens + 30_000);
-    let (per_position, hidden_state) = (2 * 2 * 16 * 4 * 128, 2 * 2048);
+    let per_position = 2 * 2 * 16 * 4 * 128;
+    let hidden_state = 2 * 2048;
     let freed_per_token = (cache.capacity.tokens - longer.tokens) * per_position / 30_000;
     // One layer's activations at a time: some hidden states for each token.
     let hidden_states = freed_per_token / hidden_state;
@@ -350,14 +359,14 @@ fn logits_go_by_all_to_all_where_its_buffers_fit() {
     let placement = Placement::symmetric(&graph, Layout::of(1, 4, 1));
     let mut cluster = cluster("4:h100-80g");
     let shape = || ModelShape { vocab: 150_000, ..shape(32, 4096) };
-    let roomy = with(&graph, shape(), &cluster, |calls| {
+    let roomy = with_calls(&graph, shape(), &cluster, |calls| {
         let seconds = |logits| sampling_seconds(calls, "t4", logits);
         assert!(seconds(LogitsExchange::AllToAll) < seconds(LogitsExchange::AllGather));
         calls.memory_of(&placement)
     });
 
     cluster.device.memory = roomy.peak() - 1;
-    let tight = with(&graph, shape(), &cluster, |calls| calls.memory_of(&placement));
+    let tight = with_calls(&graph, shape(), &cluster, |calls| calls.memory_of(&placement));
     assert_eq!([roomy.logits, tight.logits], [LogitsExchange::AllToAll, LogitsExchange::AllGather]);
     assert_eq!(roomy.shares[0].startup - tight.shares[0].startup, 3 * (400 << 20));
     assert!(tight.peak() <= cluster.device.memory);
@@ -366,7 +375,7 @@ fn logits_go_by_all_to_all_where_its_buffers_fit() {
 #[test]
 fn pipelined_decoding_gains_where_cache_reads_outweigh_the_weights() {
     let speedup = |limit, rows: usize| {
-        with(&reinforce(limit), shape(32, 4096), &cluster("4:h100-80g"), |calls| {
+        with_calls(&reinforce(limit), shape(32, 4096), &cluster("4:h100-80g"), |calls| {
             let seconds =
                 |stages: usize| sampling_seconds(calls, &format!("p{stages}g{rows}"), LogitsExchange::AllGather);
             seconds(1) / seconds(4)
@@ -377,11 +386,12 @@ fn pipelined_decoding_gains_where_cache_reads_outweigh_the_weights() {
 }
 
 #[test]
-fn a_training_pass_recomputes_from_the_length_that_does_not_fit() {
-    let (shape, free) = (shape(16, 2048), 40_000_000_000);
+fn recompute_above_is_the_longest_pass_that_fits() {
+    let shape = shape(16, 2048);
+    let free = 40_000_000_000;
     let graph = reinforce(512);
     let placement = Placement::symmetric(&graph, Layout::default());
-    let above = with(&graph, shape, &cluster("1:h100-80g"), |calls| calls.recompute_above(&placement, free));
+    let above = with_calls(&graph, shape, &cluster("1:h100-80g"), |calls| calls.recompute_above(&placement, free));
     // A program whose responses are that long, with a small KV cache.
     let peak = sampling(shape, above, "g1").0.peak().expect("a device").total();
     let filled = peak as f64 / free as f64;
@@ -389,7 +399,7 @@ fn a_training_pass_recomputes_from_the_length_that_does_not_fit() {
 }
 
 #[test]
-fn only_a_balance_loss_keeps_the_groups_of_an_moe_whole() {
+fn moe_groups_stay_whole_only_with_a_balance_loss() {
     let activations = |balance: bool| {
         let config = serde_json::json!({
             "model_type": "qwen3_moe", "num_hidden_layers": 8, "output_router_logits": balance,
@@ -402,17 +412,18 @@ fn only_a_balance_loss_keeps_the_groups_of_an_moe_whole() {
 }
 
 #[test]
-fn a_search_loses_to_no_plan_that_it_was_given_and_fits() {
+fn search_result_fits_and_is_no_slower_than_a_given_plan() {
     let graph = graph(PPO);
     for (devices, shape) in [("8:a100-80g", shape(32, 4096)), ("2x8:h100-80g", shape(40, 5120))] {
         let cluster = cluster(devices);
-        let (given, best) = with(&graph, shape, &cluster, |calls| {
+        let (given, best) = with_calls(&graph, shape, &cluster, |calls| {
             let layout: Layout = format!("t8p{}rc", cluster.nodes).parse().expect("a layout");
             let placement = Placement::symmetric(&graph, layout);
             let budget = SearchBudget { plans: 5_000, seed: 0 };
             let best = search(calls, std::slice::from_ref(&placement), &budget);
             (Forecast::new(calls, &placement), best.expect("it fits"))
         });
+
         let peak = best.best.peak().expect("devices").total();
         assert!(peak <= cluster.device.memory, "{peak}");
         assert!(best.best.seconds <= given.seconds);
@@ -421,21 +432,23 @@ fn a_search_loses_to_no_plan_that_it_was_given_and_fits() {
 }
 
 #[test]
-fn what_fits_nowhere_has_no_plan() {
+fn search_fails_if_no_plan_fits() {
     let graph = graph(GRPO);
     let large = shape(80, 8192);
-    let least = found(&graph, large, &cluster("1:a100-80g"), 1_000).expect_err("it is too large");
+    let least = search_within(&graph, large, &cluster("1:a100-80g"), 1_000).expect_err("it is too large");
     let peak = least.peak().expect("a device").total();
     assert!(peak > least.device_memory);
 }
 
 #[test]
-fn the_same_seed_finds_the_same_plan_and_its_text_says_it() {
+fn search_is_deterministic_and_its_plan_text_round_trips() {
     let graph = graph(PPO);
-    let (cluster, shape) = (cluster("2x4:h100-80g"), shape(24, 2048));
-    let search = || found(&graph, shape, &cluster, 20_000).expect("it fits");
+    let cluster = cluster("2x4:h100-80g");
+    let shape = shape(24, 2048);
+    let search = || search_within(&graph, shape, &cluster, 20_000).expect("it fits");
     let best = search();
     assert_eq!(search(), best);
+
     let planned = compile_plan(
         &Request { name: "plan.rlhf", text: &best.best.place, overrides: &[], load: &|_| None },
         &graph,
@@ -455,16 +468,17 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
     #[test]
-    fn time_covers_the_longest_chain_and_every_devices_work(own in any_plan(), is_stale: bool) {
-        // An iteration that overlaps the next is at an end when the one after that begins.
-        let is_critic_apart = own[5].ranks().all(|rank| !own[0].ranks().contains(&rank));
-        let lasts = if is_stale || is_critic_apart { 2.0 } else { 1.0 };
+    fn simulated_time_covers_the_critical_path_and_the_busiest_device(plan in any_plan(), is_stale: bool) {
+        // An iteration that overlaps the next spans two periods at most.
+        let is_critic_apart = plan[5].ranks().all(|rank| !plan[0].ranks().contains(&rank));
+        let periods = if is_stale || is_critic_apart { 2.0 } else { 1.0 };
         let graph = if is_stale { late(PPO) } else { graph(PPO) };
         let cluster = cluster("8:h100-80g");
-        with(&graph, shape(16, 2048), &cluster, |calls| {
+        with_calls(&graph, shape(16, 2048), &cluster, |calls| {
             let times = calls.times(2048, LogitsExchange::AllToAll);
-            let tasks = calls.run(&own, &times);
+            let tasks = calls.run(&plan, &times);
             let seconds = length(&tasks);
+
             for device in 0..8 {
                 let busy: f64 = tasks
                     .iter()
@@ -473,17 +487,18 @@ proptest! {
                     .sum();
                 assert!(busy <= seconds * (1.0 + 1e-9));
             }
+
             let mut chains: Vec<f64> = vec![];
             for (i, call) in calls.all().iter().enumerate() {
                 let before = call.needs.iter().map(|n| chains[*n]).fold(0.0, f64::max);
-                chains.push(before + times.call(i, &own[i]));
+                chains.push(before + times.call(i, &plan[i]));
             }
-            assert!(chains.iter().all(|chain| *chain <= lasts * seconds * (1.0 + 1e-9)));
+            assert!(chains.iter().all(|chain| *chain <= periods * seconds * (1.0 + 1e-9)));
         });
     }
 
     #[test]
-    fn better_devices_never_make_a_plan_slower(own in any_plan(), factor in 1.0..4.0f64, which in 0..6usize) {
+    fn simulated_time_never_grows_with_faster_devices(plan in any_plan(), factor in 1.0..4.0f64, which in 0..6usize) {
         let graph = graph(PPO);
         let before = cluster("2x4:h100-80g");
         let mut after = before.clone();
@@ -497,16 +512,17 @@ proptest! {
             _ => device.launch /= factor,
         }
         let seconds = |cluster: &Cluster| {
-            with(&graph, shape(16, 2048), cluster, |calls| {
-                length(&calls.run(&own, &calls.times(2048, LogitsExchange::AllToAll)))
+            with_calls(&graph, shape(16, 2048), cluster, |calls| {
+                length(&calls.run(&plan, &calls.times(2048, LogitsExchange::AllToAll)))
             })
         };
         prop_assert!(seconds(&after) <= seconds(&before) * (1.0 + 1e-9));
     }
 
     #[test]
-    fn a_larger_mesh_never_needs_more_memory_of_a_device(at in 0..3usize, dimension in 0..3usize) {
-        let (graph, cluster) = (graph(PPO), cluster("8:h100-80g"));
+    fn peak_memory_never_grows_with_a_larger_mesh(at in 0..3usize, dimension in 0..3usize) {
+        let graph = graph(PPO);
+        let cluster = cluster("8:h100-80g");
         let layout = |size: usize| {
             let mut layout = Layout::default();
             match dimension {
@@ -517,9 +533,9 @@ proptest! {
             layout
         };
         let peak = |size: usize| {
-            with(&graph, shape(16, 2048), &cluster, |calls| {
-                let own = vec![Mesh { first: 0, layout: layout(size) }; 6];
-                let shares = calls.memory(&own).shares;
+            with_calls(&graph, shape(16, 2048), &cluster, |calls| {
+                let plan = vec![Mesh { first: 0, layout: layout(size) }; 6];
+                let shares = calls.memory(&plan).shares;
                 shares.iter().map(|s| s.memory.total()).max().unwrap_or(0)
             })
         };
@@ -528,13 +544,13 @@ proptest! {
 }
 
 #[test]
-fn more_memory_never_makes_the_best_plan_slower() {
+fn search_result_is_never_slower_with_more_memory() {
     let graph = graph(PPO);
     let mut cluster = cluster("4:a100-80g");
     let mut before = f64::INFINITY;
     for gigabytes in [60, 80, 120, 400] {
         cluster.device.memory = gigabytes * 1_000_000_000;
-        let best = found(&graph, shape(32, 4096), &cluster, 60_000);
+        let best = search_within(&graph, shape(32, 4096), &cluster, 60_000);
         let seconds = best.map_or(f64::INFINITY, |f| f.best.seconds);
         assert!(seconds <= before * (1.0 + 1e-9), "{gigabytes}: {seconds} after {before}");
         before = seconds;

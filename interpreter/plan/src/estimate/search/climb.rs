@@ -11,7 +11,7 @@ use crate::layout::Mesh;
 use crate::placement::settings;
 
 /// Evaluations per distinct plan at most.
-const SEEN: f64 = 100.0;
+const MAX_EVALUATIONS_PER_PLAN: f64 = 100.0;
 /// Number of starting plans.
 const STARTS: usize = 8;
 /// Number of starting plans whose iterations overlap.
@@ -21,41 +21,46 @@ const OVERLAPPING_STARTS: usize = 3;
 /// calls.
 pub fn climb(prices: &Prices, initial: &[Vec<Mesh>], budget: &SearchBudget) -> Price {
     // A small space is soon exhausted.
-    let all = prices.options.iter().map(|of| of.len() as f64);
-    let mut left = (all.product::<f64>() * SEEN).min(budget.plans as f64) as usize;
+    let option_counts = prices.options.iter().map(|options| options.len() as f64);
+    let mut evaluations_left =
+        (option_counts.product::<f64>() * MAX_EVALUATIONS_PER_PLAN).min(budget.plans as f64) as usize;
+
     let mut starts: Vec<Price> = initial.iter().map(|meshes| prices.of(meshes)).collect();
     // The most sharded meshes need the least memory.
-    let pieces = |mesh: &&Mesh| mesh.layout.tp * mesh.layout.pp;
-    let most = |of: &Vec<Mesh>| of.iter().rev().max_by_key(pieces).copied();
-    let sharded = prices.options.iter().map(|of| most(of).unwrap_or_default());
+    let shards = |mesh: &&Mesh| mesh.layout.tp * mesh.layout.pp;
+    let most_sharded = |options: &Vec<Mesh>| options.iter().rev().max_by_key(shards).copied();
+    let sharded = prices.options.iter().map(|options| most_sharded(options).unwrap_or_default());
     let sharded: Vec<Mesh> = sharded.collect();
     starts.push(prices.of(&sharded));
     starts.sort_by(|a, b| a.cost.total_cmp(&b.cost));
     starts.truncate(STARTS);
     starts.insert(0, prices.of(&around_longest(prices, sharded)));
-    let mut reached: Vec<Price> = starts.into_iter().map(|start| improved(prices, start, &mut left)).collect();
-    reached.extend(overlapping(prices, budget));
-    reached.sort_by(|a, b| a.cost.total_cmp(&b.cost));
-    let mut best = reached.swap_remove(0);
+
+    let mut optima: Vec<Price> =
+        starts.into_iter().map(|start| descend(prices, start, &mut evaluations_left)).collect();
+    optima.extend(overlapping(prices, budget));
+    optima.sort_by(|a, b| a.cost.total_cmp(&b.cost));
+    let mut best = optima.swap_remove(0);
+
     let mut random = Random(budget.seed);
     if !best.cost.fits() {
         // Most likely no plan fits.
-        left = left.min(budget.plans / 10);
+        evaluations_left = evaluations_left.min(budget.plans / 10);
     }
-    while left > 0 {
+    while evaluations_left > 0 {
         let mut meshes = best.meshes.clone();
         for _ in 0..2 + random.below(2) {
             let call = random.below(meshes.len());
             // The faster options are drawn more often.
             let among = 1 + random.below(prices.options[call].len());
-            if let Some(any) = prices.options[call].get(random.below(among)) {
-                meshes[call] = *any;
+            if let Some(mesh) = prices.options[call].get(random.below(among)) {
+                meshes[call] = *mesh;
             }
         }
-        left -= 1;
-        let found = improved(prices, prices.of(&meshes), &mut left);
-        if found.cost < best.cost {
-            best = found;
+        evaluations_left -= 1;
+        let candidate = descend(prices, prices.of(&meshes), &mut evaluations_left);
+        if candidate.cost < best.cost {
+            best = candidate;
         }
     }
     best
@@ -66,18 +71,19 @@ pub fn simplified(prices: &Prices, mut best: Price) -> Price {
     let limit = Cost::Seconds(best.cost.seconds() * (1.0 + WORTHWHILE));
     let complexity = |meshes: &[Mesh]| -> usize {
         let is_new = |i: usize| !meshes[..i].iter().any(|other| other.shards_like(&meshes[i]));
-        let of = |i: usize| settings(&meshes[i].layout).len() + 2 * usize::from(is_new(i));
-        (0..meshes.len()).map(of).sum()
+        let of_call = |i: usize| settings(&meshes[i].layout).len() + 2 * usize::from(is_new(i));
+        (0..meshes.len()).map(of_call).sum()
     };
+
     for call in 0..best.meshes.len() {
         let ranks = best.meshes[call].ranks();
         for option in prices.options[call].iter().filter(|mesh| mesh.ranks() == ranks) {
             let mut meshes = best.meshes.clone();
             meshes[call] = *option;
-            if let Some(found) = prices.under(&meshes, limit)
-                && complexity(&found.meshes) < complexity(&best.meshes)
+            if let Some(candidate) = prices.under(&meshes, limit)
+                && complexity(&candidate.meshes) < complexity(&best.meshes)
             {
-                best = found;
+                best = candidate;
             }
         }
     }
@@ -126,8 +132,8 @@ fn overlapping(prices: &Prices, budget: &SearchBudget) -> Vec<Price> {
     starts.sort_by(|a, b| a.cost.total_cmp(&b.cost));
 
     // These starts have their own budget, since on many devices the others use up theirs.
-    let mut left = budget.plans / 4;
-    starts.into_iter().take(OVERLAPPING_STARTS).map(|start| improved(prices, start, &mut left)).collect()
+    let mut evaluations_left = budget.plans / 4;
+    starts.into_iter().take(OVERLAPPING_STARTS).map(|start| descend(prices, start, &mut evaluations_left)).collect()
 }
 
 /// The plan in which each model call has its fastest mesh of the given devices, if all have one.
@@ -139,27 +145,29 @@ fn fastest_on(prices: &Prices, devices: impl Fn(&Call) -> Range<usize>) -> Optio
 }
 
 /// Coordinate descent: gives each call in turn its best mesh, until none changes.
-fn improved(prices: &Prices, mut best: Price, left: &mut usize) -> Price {
+fn descend(prices: &Prices, mut best: Price, evaluations_left: &mut usize) -> Price {
     loop {
         let before = best.cost;
         for call in 0..best.meshes.len() {
             for option in &prices.options[call] {
-                if *left == 0 {
+                if *evaluations_left == 0 {
                     return best;
                 }
                 // The options are sorted by their own time.
                 if prices.call(call, option) >= best.cost.seconds() {
                     break;
                 }
+
                 let counted = prices.counted.get();
                 let mut meshes = best.meshes.clone();
                 meshes[call] = *option;
-                if let Some(found) = prices.under(&meshes, best.cost) {
-                    best = found;
+                if let Some(candidate) = prices.under(&meshes, best.cost) {
+                    best = candidate;
                 }
-                *left = left.saturating_sub(1 + prices.counted.get() - counted);
+                *evaluations_left = evaluations_left.saturating_sub(1 + prices.counted.get() - counted);
             }
         }
+
         if best.cost >= before {
             return best;
         }

@@ -5,7 +5,7 @@ use crate::estimate::simulate::Times;
 use crate::layout::Mesh;
 
 /// Devices up to which all plans can be tried.
-pub const FEW: usize = 8;
+pub const MAX_RANKS: usize = 8;
 
 /// The result of branch and bound.
 pub struct Proven {
@@ -15,14 +15,15 @@ pub struct Proven {
 }
 
 /// Finds the best plan, given a good one. Stops after `steps` mesh assignments; the bound then gives the remaining gap.
-pub fn exact(prices: &Prices, good: Price, steps: usize) -> Proven {
+pub fn exact(prices: &Prices, incumbent: Price, steps: usize) -> Proven {
     let calls = prices.calls.all().len();
     let mut areas = vec![0.0; calls + 1];
     for call in (0..calls).rev() {
         areas[call] = areas[call + 1] + prices.least_area(call);
     }
-    let timed = |(call, all): (usize, &Vec<Mesh>)| all.iter().map(|m| (prices.call(call, m), *m)).collect();
+    let timed = |(call, meshes): (usize, &Vec<Mesh>)| meshes.iter().map(|m| (prices.call(call, m), *m)).collect();
     let options = prices.options.iter().enumerate().map(timed).collect();
+
     let mut search = Search {
         prices,
         areas,
@@ -30,13 +31,14 @@ pub fn exact(prices: &Prices, good: Price, steps: usize) -> Proven {
         paths_to_update: prices.paths_to_update(),
         options,
         overlap: prices.calls.can_overlap(),
-        best: good,
+        best: incumbent,
         bound: f64::INFINITY,
         steps,
     };
     let idle = DeviceLoad { free: if search.overlap { f64::NEG_INFINITY } else { 0.0 }, taken: 0.0 };
     let mut state =
         State { ends: vec![0.0; calls], devices: vec![idle; prices.calls.costs.cluster.ranks()], meshes: vec![] };
+
     search.place(&mut state);
     Proven { bound: search.bound.min(search.best.cost.seconds()), best: search.best }
 }
@@ -86,14 +88,14 @@ impl Search<'_> {
 
         let following = self.prices.calls.following(call, &state.meshes);
         let before = state.devices.clone();
-        for at in 0..self.options[call].len() {
+        for option in 0..self.options[call].len() {
             let timed = |mesh| (self.prices.call(call, &mesh), mesh);
-            let (seconds, mesh) = following.map_or(self.options[call][at], timed);
-            let least = self.append(state, mesh, seconds);
+            let (seconds, mesh) = following.map_or(self.options[call][option], timed);
+            let lower_bound = self.append(state, mesh, seconds);
 
-            if least < self.best.cost.seconds() * (1.0 - 1e-9) {
+            if lower_bound < self.best.cost.seconds() * (1.0 - 1e-9) {
                 if self.steps == 0 {
-                    self.bound = self.bound.min(least);
+                    self.bound = self.bound.min(lower_bound);
                 } else {
                     self.steps -= 1;
                     self.place(state);
@@ -115,7 +117,7 @@ impl Search<'_> {
         }
     }
 
-    /// Adds the next call to a partial plan. Returns a lower bound on the seconds of all plans that begin so.
+    /// Adds the next call to a partial plan. Returns a lower bound on the seconds of all plans that extend it.
     fn append(&self, state: &mut State, mesh: Mesh, seconds: f64) -> f64 {
         let call = state.meshes.len();
         let inputs = self.prices.calls.all()[call].needs.iter().map(|need| state.ends[*need]);

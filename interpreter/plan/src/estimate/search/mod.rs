@@ -54,21 +54,24 @@ pub fn search(calls: &Calls, known: &[Placement], budget: &SearchBudget) -> Resu
     let known: Vec<Vec<Mesh>> = known.iter().map(|p| calls.meshes(p)).collect();
     let mut initial: Vec<Vec<Mesh>> = known.clone();
     initial.extend(symmetric.iter().map(|(_, meshes)| meshes.clone()));
+
     let mut best = climb::climb(&prices, &initial, budget);
     let mut bound = prices.least();
-    if calls.costs.cluster.ranks() <= exact::FEW {
+    if calls.costs.cluster.ranks() <= exact::MAX_RANKS {
         let proven = exact::exact(&prices, best, budget.plans / 10);
         bound = bound.max(proven.bound);
         best = proven.best;
     } else if best.cost.fits() {
         best = climb::simplified(&prices, best);
     }
+
     let placement = placement(calls, &best.meshes);
     let forecast = Forecast::new(calls, &placement);
     // A plan that lacks only the margin, or host memory, is better than none.
     if forecast.peak().is_none_or(|peak| peak.total() > forecast.device_memory) {
         return Err(Box::new(forecast));
     }
+
     let runners_up = runners_up(&prices, &symmetric, &known, &forecast);
     let left = 1.0 - (1.0 - space::WORTHWHILE) * (bound / forecast.seconds).min(1.0);
     Ok(SearchResult { placement, best: forecast, runners_up, left })
@@ -89,18 +92,19 @@ fn symmetric(prices: &Prices) -> Vec<(Layout, Vec<Mesh>)> {
             fastest
         })
         .collect();
+
     let calls = fastest.iter().zip(prices.calls.all());
     let first = calls.clone().find(|(_, call)| call.model.is_some());
-    let mut found = vec![];
-    for &layout in first.into_iter().flat_map(|(of, _)| of.keys()) {
+    let mut plans = vec![];
+    for &layout in first.into_iter().flat_map(|(meshes, _)| meshes.keys()) {
         let meshes = calls.clone().map(|(fastest, call)| match call.model {
             Some(_) => fastest.get(&layout).copied(),
             None => Some(Mesh::default()),
         });
         let meshes: Option<Vec<Mesh>> = meshes.collect();
-        found.extend(meshes.map(|meshes| (layout, meshes)));
+        plans.extend(meshes.map(|meshes| (layout, meshes)));
     }
-    found
+    plans
 }
 
 fn placement(calls: &Calls, meshes: &[Mesh]) -> Placement {
@@ -117,22 +121,23 @@ fn placement(calls: &Calls, meshes: &[Mesh]) -> Placement {
 }
 
 /// Lists the settings that `after` adds to `before`, to fit or to be faster.
-fn added(before: &[Mesh], after: &[Mesh]) -> String {
-    let all = |meshes: &[Mesh]| -> Vec<String> {
+fn added_settings(before: &[Mesh], after: &[Mesh]) -> String {
+    let settings_of = |meshes: &[Mesh]| -> Vec<String> {
         let layouts = meshes.iter().map(|mesh| settings(&mesh.layout));
         layouts.flatten().collect()
     };
-    let (known, mut more) = (all(before), vec![]);
-    for setting in all(after) {
-        if !known.contains(&setting) && !more.contains(&setting) {
-            more.push(setting);
+    let known = settings_of(before);
+    let mut new_settings = vec![];
+    for setting in settings_of(after) {
+        if !known.contains(&setting) && !new_settings.contains(&setting) {
+            new_settings.push(setting);
         }
     }
-    if more.is_empty() { String::new() } else { format!(", with {}", more.join(", ")) }
+    if new_settings.is_empty() { String::new() } else { format!(", with {}", new_settings.join(", ")) }
 }
 
 /// Relative difference below which two plans are equally fast.
-const ALIKE: f64 = 1e-3;
+const TIE_TOLERANCE: f64 = 1e-3;
 
 /// The plans that people try first, and why they lost.
 fn runners_up(
@@ -151,25 +156,26 @@ fn runners_up(
                 layout: Layout { dp: mesh.layout.dp, tp: mesh.layout.tp, pp: mesh.layout.pp, ..*layout },
                 ..*mesh
             });
-            let more = added(&sharding.collect::<Vec<_>>(), &price.meshes);
-            (format!("{layout} for every call{more}"), price)
+            let suffix = added_settings(&sharding.collect::<Vec<_>>(), &price.meshes);
+            (format!("{layout} for every call{suffix}"), price)
         })
         .collect();
     tried.sort_by(|(_, a), (_, b)| a.cost.total_cmp(&b.cost));
     tried.truncate(3);
+
     let given = known.iter().map(|meshes| {
         let price = prices.of(meshes);
-        let more = added(meshes, &price.meshes);
-        (format!("the initial plan{more}"), price)
+        let suffix = added_settings(meshes, &price.meshes);
+        (format!("the initial plan{suffix}"), price)
     });
     tried.extend(given);
     tried
         .into_iter()
-        .filter(|(_, price)| price.cost.seconds() > best.seconds * (1.0 + ALIKE))
+        .filter(|(_, price)| price.cost.seconds() > best.seconds * (1.0 + TIE_TOLERANCE))
         .map(|(plan, price)| {
             let (seconds, why) = if price.cost.fits() {
-                let own = Forecast::new(calls, &placement(calls, &price.meshes));
-                (Some(own.seconds), slower(&own, best))
+                let forecast = Forecast::new(calls, &placement(calls, &price.meshes));
+                (Some(forecast.seconds), explain_slowdown(&forecast, best))
             } else {
                 (None, "it does not fit in memory".into())
             };
@@ -179,18 +185,19 @@ fn runners_up(
 }
 
 /// Explains why a plan is slower than the best.
-fn slower(own: &Forecast, best: &Forecast) -> String {
-    let takes = |forecast: &Forecast, name: &str| {
+fn explain_slowdown(runner_up: &Forecast, best: &Forecast) -> String {
+    let seconds_of = |forecast: &Forecast, name: &str| {
         let spans = forecast.spans.iter().filter(|s| s.name == name);
         spans.map(|s| s.end - s.start).sum::<f64>()
     };
-    let names = own.spans.iter().map(|s| s.name.as_str());
-    let more = names.map(|name| (takes(own, name) - takes(best, name), name));
-    let most = more.max_by(|a, b| a.0.total_cmp(&b.0));
-    let lost = own.seconds - best.seconds;
-    match most {
-        Some((more, name)) if more > 0.3 * lost => {
-            format!("`{name}` takes {} longer", duration(more))
+    let names = runner_up.spans.iter().map(|s| s.name.as_str());
+    let excess = names.map(|name| (seconds_of(runner_up, name) - seconds_of(best, name), name));
+    let largest = excess.max_by(|a, b| a.0.total_cmp(&b.0));
+
+    let lost = runner_up.seconds - best.seconds;
+    match largest {
+        Some((excess, name)) if excess > 0.3 * lost => {
+            format!("`{name}` takes {} longer", duration(excess))
         }
         _ => "calls that could run together wait for each other".into(),
     }

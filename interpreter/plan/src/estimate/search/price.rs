@@ -25,7 +25,7 @@ pub struct Prices<'c> {
     pub options: Vec<Vec<Mesh>>,
     /// Memoised times, keyed by call, mesh, tokens of a training micro-batch (`None` for the best size) and exchange of logits.
     seconds: Memo<(usize, Mesh, Option<usize>, LogitsExchange)>,
-    moving: Memo<(ModelId, Mesh, Mesh)>,
+    reshard_seconds: Memo<(ModelId, Mesh, Mesh)>,
     /// The number of plans whose memory was counted, which costs more than their time.
     pub counted: Cell<usize>,
 }
@@ -80,7 +80,7 @@ impl<'c> Prices<'c> {
             options: vec![],
             calls,
             seconds: RefCell::default(),
-            moving: RefCell::default(),
+            reshard_seconds: RefCell::default(),
             counted: Cell::new(0),
         };
         let options = |(i, call)| space::options(calls, call, |mesh| prices.call(i, mesh));
@@ -136,7 +136,8 @@ impl<'c> Prices<'c> {
     /// The fastest memory savings with which a plan fits, given its `plain` price without any. Savings that are not needed to fit
     /// may still help, by leaving more memory to the KV cache and to micro-batches.
     fn cheapest(&self, meshes: &[Mesh], plain: Price, limit: Cost) -> Price {
-        let (mut tried, mut best) = (vec![plain.meshes.clone()], plain);
+        let mut tried = vec![plain.meshes.clone()];
+        let mut best = plain;
         for savings in Savings::all() {
             let meshes = savings.apply(self.calls, meshes);
             // Not every plan has replicas, or a frozen model.
@@ -159,7 +160,8 @@ impl<'c> Prices<'c> {
     /// The price of these meshes as they are, with the `decode` and the micro-batches that memory allows.
     fn exact(&self, meshes: Vec<Mesh>) -> Price {
         self.counted.set(self.counted.get() + 1);
-        let (cluster, occupancy) = (self.calls.costs.cluster, self.calls.memory(&meshes));
+        let cluster = self.calls.costs.cluster;
+        let occupancy = self.calls.memory(&meshes);
         let memory = cluster.device.memory;
         let margin = if cluster.device.is_host() { 0.0 } else { MARGIN };
         let missing_bytes = occupancy.peak().saturating_sub(((1.0 - margin) * memory as f64) as u64);
@@ -182,9 +184,10 @@ impl<'c> Prices<'c> {
         let pass_tokens = pass_tokens.filter(|_| calls.all()[call].trains());
         let logits = if calls.exchanges_logits(&calls.all()[call], mesh) { logits } else { LogitsExchange::default() };
         let key = (call, *mesh, pass_tokens, logits);
-        if let Some(known) = self.seconds.borrow().get(&key) {
-            return *known;
+        if let Some(cached) = self.seconds.borrow().get(&key) {
+            return *cached;
         }
+
         let seconds = match pass_tokens {
             Some(tokens) => calls.seconds(call, mesh, tokens, logits),
             None => {
@@ -276,8 +279,8 @@ impl Times for Prices<'_> {
     }
 
     fn reshard(&self, model: ModelId, from: &Mesh, to: &Mesh) -> f64 {
-        let mut known = self.moving.borrow_mut();
-        let entry = known.entry((model, *from, *to));
+        let mut cached = self.reshard_seconds.borrow_mut();
+        let entry = cached.entry((model, *from, *to));
         *entry.or_insert_with(|| self.calls.reshard(model, from, to))
     }
 }

@@ -14,7 +14,7 @@ use crate::layout::{Layout, Mesh, Offload};
 use crate::placement::Placement;
 
 /// Machines up to which every range is tried; of more, only the aligned ones and those at either end.
-const FEW: usize = 8;
+const EXHAUSTIVE_NODES: usize = 8;
 /// Minimum tokens of the longest sequence per context-parallel rank.
 const CONTEXT_TOKENS: f64 = 4096.0;
 /// The largest `ep`. Each member of an expert group has NCCL buffers for every other.
@@ -32,22 +32,25 @@ pub fn options(calls: &Calls, call: &Call, seconds: impl Fn(&Mesh) -> f64) -> Ve
         let ranks = call.follows.map_or(1, |_| cluster.ranks());
         return vec![Mesh { first: 0, layout: Layout::of(ranks, 1, 1) }];
     };
-    let (mut fitting, mut smallest) = (vec![], None);
+
+    let mut fitting = vec![];
+    let mut smallest = None;
     let mut by_count: HashMap<usize, Vec<Layout>> = HashMap::new();
     // Calls that share a server need the same first rank.
-    let is_free = calls.costs.workload.graph.calls_sharing_servers(call.node).is_empty();
-    for devices in ranges(cluster).into_iter().filter(|devices| is_free || devices.start == 0) {
+    let can_start_anywhere = calls.costs.workload.graph.calls_sharing_servers(call.node).is_empty();
+    for devices in ranges(cluster).into_iter().filter(|devices| can_start_anywhere || devices.start == 0) {
         let layouts = by_count.entry(devices.len()).or_insert_with(|| {
-            let mut all = layouts(calls, (call, model), devices.len());
-            all.retain(|layout| {
+            let mut candidates = layouts(calls, (call, model), devices.len());
+            candidates.retain(|layout| {
                 let bytes = least_memory(calls, (call, model), layout);
                 if smallest.is_none_or(|(least, _)| bytes < least) {
                     smallest = Some((bytes, *layout));
                 }
                 bytes <= cluster.device.memory
             });
-            all
+            candidates
         });
+
         for layout in layouts {
             let plain = Mesh { first: devices.start, layout: *layout };
             let larger = with_larger_batches(calls, call, plain);
@@ -58,6 +61,7 @@ pub fn options(calls: &Calls, call: &Call, seconds: impl Fn(&Mesh) -> f64) -> Ve
     if fitting.is_empty() {
         fitting.extend(smallest.map(|(_, layout)| Mesh { first: 0, layout }));
     }
+
     let mut timed: Vec<(f64, Mesh)> = fitting.into_iter().map(|m| (seconds(&m), m)).collect();
     timed.sort_by(|a, b| a.0.total_cmp(&b.0));
     timed.into_iter().map(|(_, mesh)| mesh).collect()
@@ -65,21 +69,25 @@ pub fn options(calls: &Calls, call: &Call, seconds: impl Fn(&Mesh) -> f64) -> Ve
 
 /// The valid layouts of a call on `count` devices, without memory savings.
 fn layouts(calls: &Calls, (call, model): (&Call, ModelId), count: usize) -> Vec<Layout> {
-    let (workload, cluster) = (&calls.costs.workload, calls.costs.cluster);
-    let (graph, shape) = (workload.graph, &workload.shapes[model.0 as usize]);
+    let workload = &calls.costs.workload;
+    let cluster = calls.costs.cluster;
+    let graph = workload.graph;
+    let shape = &workload.shapes[model.0 as usize];
     let (Work::Generate(batch) | Work::Score(batch, _) | Work::Train(batch, ..)) = call.longest else {
         return vec![];
     };
+
     let samples = matches!(call.work, Work::Generate(_));
     let doublings = |first: usize| std::iter::successors(Some(first), |n| n.checked_mul(2));
     let is_long = |cp: &usize| !samples && batch.prompt + batch.response >= *cp as f64 * CONTEXT_TOKENS;
     let cps: Vec<usize> = doublings(1).take_while(|cp| *cp == 1 || is_long(cp)).collect();
-    let mut found = vec![];
+
+    let mut layouts = vec![];
     for tp in divisors(count).filter(|tp| *tp <= cluster.devices && shape.shares_heads(*tp as u64)) {
         for pp in divisors(count / tp).filter(|pp| *pp as u64 <= shape.layers) {
             let dp = count / tp / pp;
-            let most = if samples { tp } else { MAX_EP.min(tp * dp) };
-            let eps = doublings(tp).take_while(|ep| *ep <= most).filter(|ep| *ep > 1 && shape.experts > 0);
+            let max_ep = if samples { tp } else { MAX_EP.min(tp * dp) };
+            let eps = doublings(tp).take_while(|ep| *ep <= max_ep).filter(|ep| *ep > 1 && shape.experts > 0);
             for (ep, &cp) in [1].into_iter().chain(eps).flat_map(|ep| cps.iter().map(move |cp| (ep, cp))) {
                 let layout = Layout {
                     ep,
@@ -94,24 +102,24 @@ fn layouts(calls: &Calls, (call, model): (&Call, ModelId), count: usize) -> Vec<
                     && layout.batch_shards() as f64 <= batch.responses().max(1.0)
                     && is_valid(calls, call, layout)
                 {
-                    found.push(layout);
+                    layouts.push(layout);
                 }
             }
         }
     }
-    found
+    layouts
 }
 
 /// Whether the checks of a plan accept a layout for a call.
 fn is_valid(calls: &Calls, call: &Call, layout: Layout) -> bool {
     let workload = &calls.costs.workload;
-    let alone = Placement {
+    let placement = Placement {
         ranks: layout.ranks(),
         machine: calls.costs.cluster.devices,
         calls: [(call.node.0, Mesh { first: 0, layout })].into(),
     };
-    let found = alone.check(workload.graph, workload.shapes);
-    found.iter().all(|d| d.level != Level::Error)
+    let diagnostics = placement.check(workload.graph, workload.shapes);
+    diagnostics.iter().all(|d| d.level != Level::Error)
 }
 
 /// Lower bound on the bytes that a call needs on a device: with all savings, and no other model beside it.
@@ -120,9 +128,9 @@ fn least_memory(calls: &Calls, (call, model): (&Call, ModelId), layout: &Layout)
     let mesh = Mesh { first: 0, layout: *layout };
     let layout = Savings::MOST.of(workload, call, false, mesh).layout;
     let role = if call.trains() { Role::Trained } else { Role::Read };
-    let held = memory::static_memory(workload, model, &layout, role);
+    let resident = memory::static_memory(workload, model, &layout, role);
     let activations = memory::activation_bytes(workload, model, call.longest, &layout, calls.width(call));
-    (held.weights + held.gradients).saturating_add(activations)
+    (resident.weights + resident.gradients).saturating_add(activations)
 }
 
 /// The mesh with more rows at a time than by default: a GPU decodes all its responses together, or [`unsplit`].
@@ -131,9 +139,11 @@ fn with_larger_batches(calls: &Calls, call: &Call, mesh: Mesh) -> Option<Mesh> {
         // Other losses gain nothing that the run's own choice of micro-batches does not.
         return unsplit(call, mesh).filter(|_| calls.costs.workload.limits.extra_forwards > 0.0);
     };
-    let own = batch.own(mesh.layout.dp).responses();
-    let layout = Layout { decode: Some((own.min(MAX_DECODE as f64) as usize).next_power_of_two()), ..mesh.layout };
-    let is_larger = own > calls.costs.workload.limits.decoding && !calls.costs.cluster.device.is_host();
+
+    let responses = batch.own(mesh.layout.dp).responses();
+    let layout =
+        Layout { decode: Some((responses.min(MAX_DECODE as f64) as usize).next_power_of_two()), ..mesh.layout };
+    let is_larger = responses > calls.costs.workload.limits.decoding && !calls.costs.cluster.device.is_host();
     is_larger.then_some(Mesh { layout, ..mesh })
 }
 
@@ -149,26 +159,27 @@ fn unsplit(call: &Call, mesh: Mesh) -> Option<Mesh> {
 /// Candidate device ranges: aligned parts of a machine, and whole machines.
 fn ranges(cluster: &Cluster) -> Vec<Range<usize>> {
     let Cluster { nodes, devices, .. } = *cluster;
-    let mut found = vec![];
-    for node in (0..nodes).filter(|n| nodes <= FEW || *n < 2 || *n + 2 >= nodes) {
+    let mut ranges = vec![];
+    for node in (0..nodes).filter(|n| nodes <= EXHAUSTIVE_NODES || *n < 2 || *n + 2 >= nodes) {
         let first = node * devices;
         for size in (0..).map(|i| 1 << i).take_while(|size| *size < devices) {
             let starts = (0..devices).step_by(size).filter(|s| s + size <= devices);
-            found.extend(starts.map(|s| first + s..first + s + size));
+            ranges.extend(starts.map(|s| first + s..first + s + size));
         }
-        found.push(first..first + devices);
+        ranges.push(first..first + devices);
     }
+
     for size in 2..=nodes {
         for start in 0..=nodes - size {
             let aligned = size.is_power_of_two() && start.is_multiple_of(size);
-            let end = start == 0 || start + size == nodes;
-            let even = size.is_multiple_of(nodes.div_ceil(2 * FEW));
-            if nodes <= FEW || aligned || (end && even) {
-                found.push(start * devices..(start + size) * devices);
+            let is_at_an_end = start == 0 || start + size == nodes;
+            let is_round_size = size.is_multiple_of(nodes.div_ceil(2 * EXHAUSTIVE_NODES));
+            if nodes <= EXHAUSTIVE_NODES || aligned || (is_at_an_end && is_round_size) {
+                ranges.push(start * devices..(start + size) * devices);
             }
         }
     }
-    found
+    ranges
 }
 
 fn divisors(n: usize) -> impl Iterator<Item = usize> {
@@ -213,19 +224,20 @@ impl Savings {
 
     /// The meshes of all calls with these savings.
     pub fn apply(self, calls: &Calls, meshes: &[Mesh]) -> Vec<Mesh> {
-        let all = calls.all();
-        let frozen = |model| !all.iter().any(|call| call.model == model && call.trains());
+        let step_calls = calls.all();
+        let frozen = |model| !step_calls.iter().any(|call| call.model == model && call.trains());
         let with_savings = |(i, call): (usize, &Call)| {
             let following = calls.following(i, meshes);
             following.unwrap_or_else(|| self.of(&calls.costs.workload, call, frozen(call.model), meshes[i]))
         };
-        let mut saved: Vec<Mesh> = all.iter().enumerate().map(with_savings).collect();
+        let mut saved: Vec<Mesh> = step_calls.iter().enumerate().map(with_savings).collect();
 
         // Sharding the weights that another call keeps whole would only add a copy.
-        for i in (0..all.len()).filter(|i| self.scoring && matches!(all[*i].work, Work::Score(..))) {
-            let keeps =
-                |(call, mesh): (&Call, &Mesh)| call.model == all[i].model && !call.late && mesh.shards_like(&meshes[i]);
-            if all.iter().zip(&saved).any(keeps) {
+        for i in (0..step_calls.len()).filter(|i| self.scoring && matches!(step_calls[*i].work, Work::Score(..))) {
+            let keeps_whole = |(call, mesh): (&Call, &Mesh)| {
+                call.model == step_calls[i].model && !call.late && mesh.shards_like(&meshes[i])
+            };
+            if step_calls.iter().zip(&saved).any(keeps_whole) {
                 saved[i].layout.zero = meshes[i].layout.zero;
             }
         }
@@ -237,13 +249,14 @@ impl Savings {
         if self.split && unsplit(call, mesh) == Some(mesh) {
             mesh.layout.micro = None;
         }
+
         let layout = &mut mesh.layout;
         if call.trains() {
             layout.recompute = self.recompute;
             layout.zero = match layout.zero {
                 // Without replicas or with LoRA there is nothing to shard.
                 0 => 0,
-                own => own.max(self.zero),
+                stage => stage.max(self.zero),
             };
             layout.offload = self.optimizer.then_some(Offload::Optimizer);
         } else if frozen {

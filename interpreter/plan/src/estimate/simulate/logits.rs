@@ -5,7 +5,7 @@ use crate::estimate::work::Work;
 use crate::layout::{Layout, Mesh};
 use crate::logits::LogitsExchange;
 
-/// The part of a GPU's memory up to which the buffers may fill it: more than a KV cache does, and less than a searched plan may.
+/// Maximum fraction of a GPU's memory in use with the all-to-all's buffers: above the limit for KV caches, below that for searches.
 const FULL: f64 = 0.95;
 /// The part of the concurrent responses that a KV cache must keep beside the buffers.
 const KEPT_RESPONSES: f64 = 0.95;

@@ -45,11 +45,13 @@ impl Occupancy {
     /// Bytes of offloaded state on the machine that has most.
     pub fn offloaded(&self, cluster: &Cluster) -> u64 {
         let on_machine = |machine: usize| {
-            let (start, end) = (machine * cluster.devices, (machine + 1) * cluster.devices);
-            let ranks = |own: &Range<usize>| own.end.min(end).saturating_sub(own.start.max(start));
+            let start = machine * cluster.devices;
+            let end = (machine + 1) * cluster.devices;
+            let ranks = |range: &Range<usize>| range.end.min(end).saturating_sub(range.start.max(start));
             let shares = self.shares.iter();
             shares.map(|s| s.offloaded.saturating_mul(ranks(&s.devices) as u64)).fold(0, u64::saturating_add)
         };
+
         // The machines in the middle of a range are alike.
         let first = self.shares.iter().map(|s| s.devices.start / cluster.devices);
         first.flat_map(|m| [m, m + 1]).map(on_machine).max().unwrap_or(0)
@@ -100,23 +102,25 @@ pub(super) struct Eval {
 
 /// The calls of all evaluations, given those of the step.
 pub(super) fn evals(costs: &Costs, step: &[Call]) -> Vec<Eval> {
-    let (workload, cluster) = (&costs.workload, costs.cluster);
+    let workload = &costs.workload;
+    let cluster = costs.cluster;
     let graph = workload.graph;
     let models = |id: NodeId| {
         let node = graph.dag.node(id);
-        let own = workload.model(id).filter(|_| node.scope != Scope::Step);
-        own.into_iter().chain(node.kind.other_models()).map(move |model| (id, model))
+        let evaluated = workload.model(id).filter(|_| node.scope != Scope::Step);
+        evaluated.into_iter().chain(node.kind.other_models()).map(move |model| (id, model))
     };
+
     let eval = |(id, model): (NodeId, ModelId)| {
         let like = placement::like(graph, id);
         let shape = &workload.shapes[model.0 as usize];
-        let tp = (1..=cluster.devices).rev().find(|tp| {
-            let shares = shape.shares_heads(*tp as u64);
-            shares && cluster.devices.is_multiple_of(*tp)
-        });
+        let tp = (1..=cluster.devices)
+            .rev()
+            .find(|tp| shape.shares_heads(*tp as u64) && cluster.devices.is_multiple_of(*tp));
         let tp = tp.unwrap_or(1);
         let pp = if cluster.nodes as u64 <= shape.layers { cluster.nodes } else { 1 };
         let layout = Layout::of(cluster.ranks() / tp / pp, tp, pp);
+
         Some(Eval {
             call: Call {
                 node: id,
@@ -171,6 +175,8 @@ impl Calls<'_> {
         let calls: Vec<(&Call, &Mesh)> = self.all.iter().zip(meshes).chain(evals).collect();
         let copies = self.copies(&calls);
         let weights: Vec<CopyMemory> = copies.iter().map(|copy| self.weights(copy)).collect();
+
+        // Divide the devices into ranges that belong to the same meshes.
         let mut bounds: Vec<usize> = calls
             .iter()
             .flat_map(|(_, mesh)| [mesh.ranks().start, mesh.ranks().end])
@@ -181,15 +187,18 @@ impl Calls<'_> {
         let resident = |pair: &[usize]| resident(pair[0]..pair[1], &weights);
         let mut shares: Vec<RangeMemory> = bounds.windows(2).map(resident).collect();
 
-        let (workload, device) = (&self.costs.workload, &self.costs.cluster.device);
+        let workload = &self.costs.workload;
+        let device = &self.costs.cluster.device;
         let decodings: Vec<Option<Decoding>> =
             calls.iter().map(|(call, mesh)| Decoding::of(self, call, &mesh.layout, logits)).collect();
 
         let reshardings = self.reshardings(&calls, meshes);
+
         for share in &mut shares {
             let rank = share.devices.start;
             let models = copies.iter().filter(|copy| copy.mesh.ranks().contains(&rank)).map(|copy| copy.model);
             share.memory.weights = share.memory.weights.saturating_add(memory::towers(workload, models));
+
             share.overhead = device.process;
             if device.is_host() {
                 continue;
@@ -210,7 +219,10 @@ impl Calls<'_> {
                 share.overhead = share.overhead.saturating_add(graphs.max().unwrap_or(0));
             }
         }
-        let (mut needs, mut caches, mut effective) = (vec![], BTreeMap::new(), meshes.to_vec());
+
+        let mut needs = vec![];
+        let mut caches = BTreeMap::new();
+        let mut effective = meshes.to_vec();
         for (index, (call, mesh)) in calls.iter().enumerate() {
             let Some(model) = call.model else {
                 continue;
@@ -219,7 +231,7 @@ impl Calls<'_> {
             let mut need = CallMemory {
                 call: call.node,
                 devices: mesh.ranks(),
-                own: memory::activation_bytes(
+                activations: memory::activation_bytes(
                     workload,
                     model,
                     workload.rescoring(call.node, call.longest).unwrap_or(call.longest),
@@ -232,16 +244,18 @@ impl Calls<'_> {
             };
             if call.trains() && mesh.layout.offload == Some(Offload::Optimizer) && !device.is_host() {
                 let state = copy.map_or(0, |c| weights[c].offloaded.optimizer);
-                need.own = need.own.max(state.min(memory::OPTIMIZER_BUCKETS));
+                need.activations = need.activations.max(state.min(memory::OPTIMIZER_BUCKETS));
             }
+
             if let (Work::Generate(usual), Some(decoding)) = (call.work, decodings[index]) {
                 need.frees_gradients = !device.is_host();
                 let capacity = decoding.capacity(self.cache_bytes(&shares, &need, &decoding));
-                need.own = need.own.max(decoding.peak(capacity));
+                need.activations = need.activations.max(decoding.peak(capacity));
                 // The models of one call share a capacity.
                 let shared = &mut caches.entry(call.node.0).or_insert(decoding.budget(capacity)).capacity;
                 shared.tokens = shared.tokens.min(capacity.tokens);
                 shared.sequences = shared.sequences.min(capacity.sequences);
+
                 let cap = usual
                     .own(mesh.layout.dp)
                     .open(workload.graph.staleness(workload.graph.dag.node(call.node)))
@@ -252,6 +266,7 @@ impl Calls<'_> {
                     mesh.layout.decode = Some(running);
                 }
             }
+
             for (_, sync) in reshardings.syncs.iter().filter(|(reader, _)| *reader == call.node) {
                 needs.extend(shares.iter().filter_map(|share| need.of_sync(sync, &share.devices, self.costs.cluster)));
             }
@@ -259,11 +274,11 @@ impl Calls<'_> {
         }
         for share in &mut shares {
             share.add_largest(&needs);
-            let own = &mut share.memory.activations;
+            let activations = &mut share.memory.activations;
             if device.is_host() && share.devices.start == 0 {
-                *own = (*own).max(self.saving(meshes));
+                *activations = (*activations).max(self.save_bytes(meshes));
             }
-            *own = own.saturating_add(share.overhead);
+            *activations = activations.saturating_add(share.overhead);
         }
         Occupancy { shares, caches, effective, logits }
     }
@@ -277,16 +292,18 @@ impl Calls<'_> {
             let beside = [need.reloaded.total(), decoding.buffers, share.overhead];
             memory - resident as f64 - beside.iter().map(|bytes| *bytes as f64).sum::<f64>()
         };
-        let own = shares.iter().filter(|share| need.devices.contains(&share.devices.start));
-        let least = own.map(free).fold(memory, f64::min);
+
+        let of_call = shares.iter().filter(|share| need.devices.contains(&share.devices.start));
+        let min_free = of_call.map(free).fold(memory, f64::min);
         if !cluster.device.is_host() {
-            return (least - GPU_RESERVE * memory) as u64;
+            return (min_free - GPU_RESERVE * memory) as u64;
         }
+
         // Ranks on CPUs share their machine's memory: one may exceed its part where others stay below theirs.
-        let all: f64 = shares.iter().map(|share| free(share) * share.devices.len() as f64).sum();
-        let shared = HOST_SHARE * all / cluster.ranks() as f64;
-        let fits_alone = least >= decoding.least() as f64;
-        (if fits_alone { shared.min(least) } else { shared }) as u64
+        let total_free: f64 = shares.iter().map(|share| free(share) * share.devices.len() as f64).sum();
+        let shared = HOST_SHARE * total_free / cluster.ranks() as f64;
+        let fits_alone = min_free >= decoding.least() as f64;
+        (if fits_alone { shared.min(min_free) } else { shared }) as u64
     }
 
     /// Bytes per activation element. A CPU computes in f32 whatever the weights' dtype.
@@ -306,7 +323,7 @@ impl Calls<'_> {
 
     /// Divides a copy's memory into the resident and the offloaded part.
     fn weights(&self, copy: &PlacedCopy) -> CopyMemory {
-        let mut memory = self.held(copy.model, &copy.mesh, copy.role);
+        let mut memory = self.static_memory(copy.model, &copy.mesh, copy.role);
         let is_host = self.costs.cluster.device.is_host();
         let mut offloaded = Memory::default();
         let offload = copy.mesh.layout.offload.filter(|_| !is_host);
@@ -316,6 +333,7 @@ impl Calls<'_> {
         if offload == Some(Offload::Host) && !memory::has_frozen_base(&self.costs.workload, copy.model) {
             offloaded.weights = std::mem::take(&mut memory.weights);
         }
+
         CopyMemory {
             devices: copy.mesh.ranks(),
             memory,
@@ -328,7 +346,7 @@ impl Calls<'_> {
     }
 
     /// Bytes that saving takes: rank 0 gathers a trained model that it does not hold whole, and copies one matrix at a time.
-    fn saving(&self, meshes: &[Mesh]) -> u64 {
+    fn save_bytes(&self, meshes: &[Mesh]) -> u64 {
         let trained = self.all.iter().zip(meshes).filter(|(call, _)| call.trains());
         let needs = trained.filter_map(|(call, mesh)| {
             let model = call.model?;
@@ -360,11 +378,13 @@ impl Calls<'_> {
                 None => copies.push(PlacedCopy { model, mesh: **mesh, role, late: call.late }),
             }
         }
+
         for (model, _) in &self.emas {
             if let Some(first) = copies.iter_mut().find(|c| c.model == *model && !c.late) {
                 first.role = Role::Ema;
             }
         }
+
         let workload = &self.costs.workload;
         // Copies with the same sharding share a frozen LoRA base, which is counted with the trained one, or else with the
         // first.
@@ -403,7 +423,7 @@ struct CallMemory {
     call: NodeId,
     devices: Range<usize>,
     /// Activations, caches and logits.
-    own: u64,
+    activations: u64,
     /// Offloaded state that is reloaded for the call.
     reloaded: Memory,
     /// Whether gradient buffers are released during the call. They are zeros between updates.
@@ -417,7 +437,7 @@ impl CallMemory {
         (buffers > 0).then(|| CallMemory {
             call: self.call,
             devices: devices.clone(),
-            own: buffers,
+            activations: buffers,
             reloaded: if self.devices.contains(&devices.start) { self.reloaded } else { Memory::default() },
             frees_gradients: false,
         })
@@ -431,12 +451,13 @@ impl CallMemory {
 
 /// The memory that devices in the same meshes hold between calls.
 fn resident(devices: Range<usize>, weights: &[CopyMemory]) -> RangeMemory {
-    let (mut memory, mut offloaded) = (Memory::default(), 0);
-    for own in weights.iter().filter(|w| w.devices.contains(&devices.start)) {
-        memory.weights += own.memory.weights;
-        memory.gradients += own.memory.gradients;
-        memory.optimizer += own.memory.optimizer;
-        offloaded += own.offloaded.total();
+    let mut memory = Memory::default();
+    let mut offloaded = 0;
+    for copy in weights.iter().filter(|w| w.devices.contains(&devices.start)) {
+        memory.weights += copy.memory.weights;
+        memory.gradients += copy.memory.gradients;
+        memory.optimizer += copy.memory.optimizer;
+        offloaded += copy.offloaded.total();
     }
     RangeMemory { devices, memory, overhead: 0, startup: 0, offloaded, largest: None }
 }
@@ -444,12 +465,14 @@ fn resident(devices: Range<usize>, weights: &[CopyMemory]) -> RangeMemory {
 impl RangeMemory {
     /// Adds the call on these devices that needs most beyond the resident memory.
     fn add_largest(&mut self, needs: &[CallMemory]) {
-        let here = needs.iter().filter(|need| need.devices.contains(&self.devices.start));
-        let beyond = here.map(|need| (need, need.own.saturating_sub(need.freed(&self.memory))));
-        if let Some((need, own)) = beyond.max_by_key(|(need, own)| own.saturating_add(need.reloaded.total())) {
+        let on_devices = needs.iter().filter(|need| need.devices.contains(&self.devices.start));
+        let beyond = on_devices.map(|need| (need, need.activations.saturating_sub(need.freed(&self.memory))));
+        if let Some((need, activations)) =
+            beyond.max_by_key(|(need, activations)| activations.saturating_add(need.reloaded.total()))
+        {
             self.memory.weights += need.reloaded.weights;
             self.memory.optimizer += need.reloaded.optimizer;
-            self.memory.activations = own;
+            self.memory.activations = activations;
             self.largest = Some(need.call);
         }
     }

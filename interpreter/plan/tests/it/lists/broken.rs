@@ -1,4 +1,4 @@
-//! Lists that do not fit are refused before anything starts, in words that name both sides.
+//! The rehearsal rejects inconsistent instruction lists, and names the ranks at fault.
 
 use rlhf_plan::program::{Instruction, RankProgram};
 use rlhf_plan::rehearse::{Mismatch, rehearse};
@@ -8,29 +8,31 @@ use super::programs::{Compiled, SUMS, program};
 /// The anchor has a rank of its own, which helps to train, too.
 const PLAN: &str = "roll on gpus(0, 1)\n ref on gpus(1, 2)\n train policy on gpus(0, 2)";
 
-fn broken(sums: &Compiled, spoil: impl FnOnce(&mut [RankProgram])) -> Mismatch {
+fn broken(sums: &Compiled, corrupt: impl FnOnce(&mut [RankProgram])) -> Mismatch {
     let placement = sums.on(2, PLAN);
     let mut programs = RankProgram::all(&sums.graph, &placement);
     rehearse(&sums.graph, &placement, &programs).expect("the lists fit as they are derived");
-    spoil(&mut programs);
+    corrupt(&mut programs);
     rehearse(&sums.graph, &placement, &programs).expect_err("a list is broken")
 }
 
 /// Takes an instruction out of a rank's step.
-fn take(program: &mut RankProgram, instruction: Instruction) {
+fn remove_instruction(program: &mut RankProgram, instruction: Instruction) {
     let at = program.step.iter().position(|i| *i == instruction);
     program.step.remove(at.expect("it is there"));
 }
 
 #[test]
-fn ranks_that_wait_for_each_other_are_both_named() {
+fn rehearse_names_both_ranks_of_a_deadlock() {
     let sums = program("sums", SUMS);
-    let (reference, train) = (sums.node("ref"), sums.node("train policy"));
+    let reference = sums.node("ref");
+    let train = sums.node("train policy");
     let send = Instruction::Send { node: reference, to: 0 };
     let fault = broken(&sums, |programs| {
-        take(&mut programs[1], send);
+        remove_instruction(&mut programs[1], send);
         programs[1].step.push(send);
     });
+
     assert_eq!(
         fault.diagnostic.message,
         "rank 0 waits for `ref` from rank 1, which waits for rank 0 at `train policy`"
@@ -42,32 +44,41 @@ fn ranks_that_wait_for_each_other_are_both_named() {
 }
 
 #[test]
-fn what_is_missing_left_over_or_out_of_turn_is_named() {
+fn rehearse_names_missing_extra_and_misplaced_instructions() {
     let sums = program("sums", SUMS);
-    let (roll, reference, train) = (sums.node("roll"), sums.node("ref"), sums.node("train policy"));
-    let said = |spoil: &dyn Fn(&mut [RankProgram])| broken(&sums, spoil).diagnostic.message.clone();
+    let roll = sums.node("roll");
+    let reference = sums.node("ref");
+    let train = sums.node("train policy");
+    let message_after = |corrupt: &dyn Fn(&mut [RankProgram])| broken(&sums, corrupt).diagnostic.message.clone();
     let send = |node, to| Instruction::Send { node, to };
+
     assert_eq!(
-        said(&|p| {
-            take(&mut p[1], send(reference, 0));
-            take(&mut p[1], Instruction::Call(train));
+        message_after(&|p| {
+            remove_instruction(&mut p[1], send(reference, 0));
+            remove_instruction(&mut p[1], Instruction::Call(train));
         }),
         "rank 0 waits for `ref` from rank 1, which has ended"
     );
-    assert_eq!(said(&|p| p[0].step.push(send(roll, 1))), "rank 0 sends `roll` to rank 1, which never receives it");
     assert_eq!(
-        said(&|p| take(&mut p[0], Instruction::Receive { node: reference, from: 1 })),
+        message_after(&|p| p[0].step.push(send(roll, 1))),
+        "rank 0 sends `roll` to rank 1, which never receives it"
+    );
+    assert_eq!(
+        message_after(&|p| remove_instruction(&mut p[0], Instruction::Receive { node: reference, from: 1 })),
         "rank 0 reaches `train policy` without `ref`"
     );
     assert_eq!(
-        said(&|p| p.iter_mut().for_each(|p| take(p, Instruction::Call(train)))),
+        message_after(&|p| p.iter_mut().for_each(|p| remove_instruction(p, Instruction::Call(train)))),
         "rank 0 leaves out `train policy`"
     );
-    assert_eq!(said(&|p| p[0].step.insert(3, Instruction::Call(reference))), "rank 0 does not belong to `ref`");
+    assert_eq!(
+        message_after(&|p| p[0].step.insert(3, Instruction::Call(reference))),
+        "rank 0 does not belong to `ref`"
+    );
 }
 
 #[test]
-fn weights_of_an_earlier_iteration_are_noticed() {
+fn rehearse_detects_outdated_weights() {
     let sums = program("sums", SUMS);
     let fault = broken(&sums, |programs| {
         for program in programs {

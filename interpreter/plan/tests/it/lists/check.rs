@@ -28,105 +28,118 @@ fn shape(heads: u64, kv_heads: u64, layers: u64, experts: u64) -> ModelShape {
     }
 }
 
-/// Codes, levels and first lines of what is said of a layout of every call.
-fn said(sums: &Compiled, layout: &str, shape: ModelShape) -> Vec<String> {
+/// The level, code and message of each diagnostic, when every call has this layout.
+fn problems(sums: &Compiled, layout: &str, shape: ModelShape) -> Vec<String> {
     let layout = layout.parse().expect("a layout");
     let placement = Placement::symmetric(&sums.graph, layout);
-    let found = placement.check(&sums.graph, &[shape, shape]);
-    let lines = found.iter().map(|d| format!("{:?} {}: {}", d.level, d.code, d.message));
+    let diagnostics = placement.check(&sums.graph, &[shape, shape]);
+    let lines = diagnostics.iter().map(|d| format!("{:?} {}: {}", d.level, d.code, d.message));
     lines.collect()
 }
 
 #[test]
-fn layouts_are_held_against_heads_layers_experts_and_rows() {
+fn check_compares_layouts_with_heads_layers_experts_and_rows() {
     let sums = program("sums", SUMS);
     let qwen = shape(28, 4, 28, 0);
     let of = |model: &str, text: &str| text.replace('_', model);
-    let both = |text: &str| vec![of("`policy`", text), of("`anchor`", text)];
-    assert_eq!(said(&sums, "d2t4p2", qwen), Vec::<String>::new());
-    assert_eq!(said(&sums, "t8", qwen), both("Error P202: `tp: 8` cannot shard the 28 attention heads of _"));
+    let for_both_models = |text: &str| vec![of("`policy`", text), of("`anchor`", text)];
+
+    assert_eq!(problems(&sums, "d2t4p2", qwen), Vec::<String>::new());
     assert_eq!(
-        said(&sums, "t4", shape(24, 6, 28, 0)),
-        both("Error P202: `tp: 4` cannot shard the 6 key and value heads of _")
+        problems(&sums, "t8", qwen),
+        for_both_models("Error P202: `tp: 8` cannot shard the 28 attention heads of _")
     );
     assert_eq!(
-        said(&sums, "t8", shape(32, 4, 28, 0)),
-        both("Warning P203: `tp: 8` keeps 2 copies of the 4 key and value heads of _")
+        problems(&sums, "t4", shape(24, 6, 28, 0)),
+        for_both_models("Error P202: `tp: 4` cannot shard the 6 key and value heads of _")
     );
     assert_eq!(
-        said(&sums, "p3", qwen),
-        both("Warning P204: `pp: 3` splits the 28 layers of _ into stages of 9 and 10")
+        problems(&sums, "t8", shape(32, 4, 28, 0)),
+        for_both_models("Warning P203: `tp: 8` keeps 2 copies of the 4 key and value heads of _")
     );
-    assert_eq!(said(&sums, "p3", shape(28, 4, 2, 0)), both("Error P204: `pp: 3` has more stages than _ has layers: 2"));
-    assert_eq!(said(&sums, "t4e3", shape(28, 4, 28, 6)), ["Error P218: `ep: 3` does not divide `tp: 4`"]);
     assert_eq!(
-        said(&sums, "t4e4", shape(28, 4, 28, 6)),
-        both("Error P218: `ep: 4` does not divide the 6 experts of _")
+        problems(&sums, "p3", qwen),
+        for_both_models("Warning P204: `pp: 3` splits the 28 layers of _ into stages of 9 and 10")
     );
+    assert_eq!(
+        problems(&sums, "p3", shape(28, 4, 2, 0)),
+        for_both_models("Error P204: `pp: 3` has more stages than _ has layers: 2")
+    );
+    assert_eq!(problems(&sums, "t4e3", shape(28, 4, 28, 6)), ["Error P218: `ep: 3` does not divide `tp: 4`"]);
+    assert_eq!(
+        problems(&sums, "t4e4", shape(28, 4, 28, 6)),
+        for_both_models("Error P218: `ep: 4` does not divide the 6 experts of _")
+    );
+
     let moe = shape(28, 4, 28, 24);
-    assert_eq!(said(&sums, "d4t2e4", moe), Vec::<String>::new());
-    assert_eq!(said(&sums, "d4t2e3", moe), ["Error P218: `ep: 3` is not a multiple of `tp: 2`"]);
-    assert_eq!(said(&sums, "d2t2e8", moe), ["Error P218: `ep: 8` does not divide the 4 ranks of `dp: 2` and `tp: 2`"]);
-    assert_eq!(said(&sums, "t2e2", qwen), ["Warning P218: `ep: 2` does nothing: no model here has experts"]);
-    assert_eq!(said(&sums, "d4t2c2", qwen), Vec::<String>::new());
-    assert_eq!(said(&sums, "d4c8", qwen), ["Error P220: `cp: 8` does not divide `dp: 4`"]);
+    assert_eq!(problems(&sums, "d4t2e4", moe), Vec::<String>::new());
+    assert_eq!(problems(&sums, "d4t2e3", moe), ["Error P218: `ep: 3` is not a multiple of `tp: 2`"]);
     assert_eq!(
-        said(&sums, "d33", qwen),
+        problems(&sums, "d2t2e8", moe),
+        ["Error P218: `ep: 8` does not divide the 4 ranks of `dp: 2` and `tp: 2`"]
+    );
+    assert_eq!(problems(&sums, "t2e2", qwen), ["Warning P218: `ep: 2` does nothing: no model here has experts"]);
+    assert_eq!(problems(&sums, "d4t2c2", qwen), Vec::<String>::new());
+    assert_eq!(problems(&sums, "d4c8", qwen), ["Error P220: `cp: 8` does not divide `dp: 4`"]);
+    assert_eq!(
+        problems(&sums, "d33", qwen),
         ["Warning P210: `dp: 33` leaves replicas idle: an update has only 32 responses"]
     );
-    assert!(said(&sums, "d3", qwen).is_empty());
+    assert!(problems(&sums, "d3", qwen).is_empty());
 }
 
 #[test]
 fn sampling_keeps_its_experts_within_a_replica() {
-    let (sums, moe) = (program("sums", SUMS), shape(28, 4, 28, 8));
+    let sums = program("sums", SUMS);
+    let moe = shape(28, 4, 28, 8);
     let graph = &sums.graph;
     let mut placement = Placement::symmetric(graph, "d4t2e8".parse().expect("a layout"));
     let is_roll = |id: &&u32| graph.dag.node(NodeId(**id)).name == "roll";
     let roll = *placement.calls.keys().find(is_roll).expect("a call");
     let layout = &mut placement.calls.get_mut(&roll).expect("a mesh").layout;
     assert_eq!(layout.ep, 2);
+
     layout.ep = 4;
     let written = program("sums", &format!("{SUMS}{}", placement.source(graph)));
     let graph = &written.graph;
     let placement = Placement::of(graph, graph.place.as_ref().expect("a plan"));
-    let found = placement.expect("a placement").check(graph, &[moe, moe]);
-    let messages: Vec<&str> = found.iter().map(|d| d.message.as_str()).collect();
+    let diagnostics = placement.expect("a placement").check(graph, &[moe, moe]);
+    let messages: Vec<&str> = diagnostics.iter().map(|d| d.message.as_str()).collect();
     assert_eq!(messages, ["`ep: 4` exceeds `tp: 2` in a `generate` call"]);
 }
 
 #[test]
-fn a_sharding_that_a_kind_of_layer_cannot_have_is_refused_with_the_reason() {
+fn check_names_the_layer_that_tp_cannot_shard() {
     let sums = program("sums", SUMS);
-    let said = |config| said(&sums, "t2", ModelShape::from_config(&config).expect("a shape"));
-    let olmo = said(serde_json::json!({ "model_type": "olmo2" }));
+    let problems = |config| problems(&sums, "t2", ModelShape::from_config(&config).expect("a shape"));
+    let olmo = problems(serde_json::json!({ "model_type": "olmo2" }));
     assert!(olmo[0].starts_with("Error P202: `tp: 2` cannot shard the norms over all heads"), "{olmo:?}");
-    let odd = said(serde_json::json!({ "model_type": "qwen3_5_text", "linear_num_key_heads": 1 }));
+    let odd = problems(serde_json::json!({ "model_type": "qwen3_5_text", "linear_num_key_heads": 1 }));
     assert!(odd[0].contains("the 1 key heads of the gated delta layers"), "{odd:?}");
-    assert_eq!(said(serde_json::json!({ "model_type": "qwen3_5_text" })), Vec::<String>::new());
+    assert_eq!(problems(serde_json::json!({ "model_type": "qwen3_5_text" })), Vec::<String>::new());
 }
 
 #[test]
-fn the_tokens_of_recurrent_layers_are_not_sharded() {
+fn check_rejects_cp_for_recurrent_layers() {
     let config = serde_json::json!({ "model_type": "qwen3_5_text" });
     let shape = ModelShape::from_config(&config).expect("a shape");
-    let said = said(&program("sums", SUMS), "d2c2", shape);
+    let problems = problems(&program("sums", SUMS), "d2c2", shape);
     let expected = "Error P220: `cp: 2` cannot shard the gated delta layers of `policy`";
-    assert!(said.iter().any(|line| line == expected), "{said:?}");
+    assert!(problems.iter().any(|line| line == expected), "{problems:?}");
 }
 
 #[test]
-fn adapters_are_trained_in_any_layout() {
+fn check_accepts_lora_in_any_layout() {
     let lora = SUMS.replace("optim:", "lora: {rank: 4, alpha: 8}, optim:");
     let sums = program("sums", &lora);
-    let said = |layout| said(&sums, layout, shape(4, 4, 4, 0));
+    let problems = |layout| problems(&sums, layout, shape(4, 4, 4, 0));
     for layout in ["d2", "t2", "p2", "d2z3"] {
-        assert_eq!(said(layout), Vec::<String>::new());
+        assert_eq!(problems(layout), Vec::<String>::new());
     }
 }
 
 #[test]
-fn a_problem_points_at_the_setting_in_the_plan_and_else_at_the_call() {
+fn check_points_at_the_setting_or_else_at_the_call() {
     let mut sums = program("sums", SUMS);
     let plan = "place p on cluster(gpus: 8) {\n  ref on gpus(0, 8) { tp: 8 }\n}\n";
     let shape = shape(28, 4, 28, 0);
@@ -134,22 +147,24 @@ fn a_problem_points_at_the_setting_in_the_plan_and_else_at_the_call() {
     let place = planned.place.expect("a plan");
     let placement = Placement::of(&sums.graph, &place).expect("it fits the cluster");
     sums.graph.place = Some(place);
-    let found = placement.check(&sums.graph, &[shape, shape]);
-    assert_eq!((found.len(), found[0].level), (1, Level::Error));
-    let span = found[0].span().expect("a place");
+
+    let diagnostics = placement.check(&sums.graph, &[shape, shape]);
+    assert_eq!((diagnostics.len(), diagnostics[0].level), (1, Level::Error));
+    let span = diagnostics[0].span().expect("a place");
     let source = planned.sources.get(span.file);
     assert_eq!((source.name.as_str(), source.slice(span)), ("plan.rlhf", "8"));
     assert_eq!(source.line_column(span.lo).0, 2);
-    let help = found[0].help.as_deref();
+    let help = diagnostics[0].help.as_deref();
     assert_eq!(help, Some("valid values: 1, 2, 4, 28; `pp` splits a model further"));
+
     sums.graph.place = None;
-    let found = placement.check(&sums.graph, &[shape, shape]);
+    let diagnostics = placement.check(&sums.graph, &[shape, shape]);
     let call = sums.graph.dag.node(sums.node("ref")).span;
-    assert_eq!(found[0].span(), Some(call));
+    assert_eq!(diagnostics[0].span(), Some(call));
 }
 
 #[test]
-fn what_a_plan_does_not_name_has_an_answer() {
+fn placement_has_defaults_for_unnamed_calls() {
     let held = format!(
         "{SUMS}\ndata held = jsonl(\"held.jsonl\") {{ question: text, answer: text }}\neval every 5 over held {{\n  best = generate(policy, question, temperature: 0)[T: ..8]\n  log accuracy: mean(if best.text == answer then 1 else 0)\n}}\n"
     );

@@ -11,7 +11,7 @@ use rlhf_plan::rehearse::rehearse;
 use super::programs::{SUMS, program, shipped};
 
 #[test]
-fn one_rank_calls_every_node_in_the_order_of_the_graph() {
+fn single_rank_calls_every_node_in_graph_order() {
     for shipped in shipped() {
         let graph = &shipped.graph;
         let order = |scope| {
@@ -39,20 +39,23 @@ fn disjoint_meshes_exchange_results_as_late_as_they_can() {
 }
 
 #[test]
-fn calls_that_lie_alike_share_weights_and_others_follow_the_trained_copy() {
+fn weight_copies_are_shared_by_calls_with_the_same_sharding() {
     let sums = program("sums", SUMS);
-    let alike = RankProgram::all(&sums.graph, &Placement::symmetric(&sums.graph, "d2z1m4".parse().expect("a layout")));
-    let copies = &alike[1].copies;
+    let symmetric =
+        RankProgram::all(&sums.graph, &Placement::symmetric(&sums.graph, "d2z1m4".parse().expect("a layout")));
+    let copies = &symmetric[1].copies;
     assert_eq!(copies.len(), 2, "one of the policy, one of its anchor");
-    let (roll, train) = (sums.node("roll"), sums.node("train policy"));
-    assert_eq!(alike[0].copy_of[&roll.0], alike[0].copy_of[&train.0]);
-    let layout = copies[alike[0].copy_of[&roll.0].0 as usize].mesh.layout;
+    let roll = sums.node("roll");
+    let train = sums.node("train policy");
+    assert_eq!(symmetric[0].copy_of[&roll.0], symmetric[0].copy_of[&train.0]);
+    let layout = copies[symmetric[0].copy_of[&roll.0].0 as usize].mesh.layout;
     assert_eq!((layout.zero, layout.micro), (1, Some(4)), "as it is trained");
-    let apart = sums.on(
+
+    let mixed = sums.on(
         2,
         "roll on gpus(0, 2) { tp: 2 }\n ref on gpus(0, 1) { offload: host }\n train policy on gpus(0, 2) { dp: 2 }",
     );
-    let steps = sums.steps(&apart);
+    let steps = sums.steps(&mixed);
     assert_eq!(
         steps[0].join(", "),
         "sums, policy d2t1p1 -> d1t2p1, roll, anchor back, ref, ref > 1, anchor away, r, adv, train policy"
@@ -61,9 +64,9 @@ fn calls_that_lie_alike_share_weights_and_others_follow_the_trained_copy() {
 }
 
 #[test]
-fn an_average_moves_where_it_lies_towards_exact_weights() {
-    let follows = SUMS.replace("  log reward", "  next anchor = lerp(anchor, policy, 0.1)\n  log reward");
-    let sums = program("sums", &follows);
+fn ema_update_runs_on_its_own_mesh_towards_master_weights() {
+    let with_ema = SUMS.replace("  log reward", "  next anchor = lerp(anchor, policy, 0.1)\n  log reward");
+    let sums = program("sums", &with_ema);
     let plan = |reference: &str| {
         let lines = format!("roll on gpus(0, 2)\n train policy on gpus(0, 2)\n ref on {reference}");
         let placement = sums.on(2, &lines);
@@ -73,10 +76,12 @@ fn an_average_moves_where_it_lies_towards_exact_weights() {
         (programs[0].clone(), last(&programs[0]), last(&programs[1]))
     };
     let blend = sums.node("next anchor").0;
-    let (alike, _, last) = plan("gpus(0, 2)");
+
+    let (colocated, _, last) = plan("gpus(0, 2)");
     assert!(last.ends_with("train policy, next anchor"), "{last}");
     let train = sums.node("train policy").0;
-    assert_eq!(alike.toward[&blend], alike.copy_of[&train]);
+    assert_eq!(colocated.toward[&blend], colocated.copy_of[&train]);
+
     let (apart, first, second) = plan("gpus(1, 2)");
     assert!(first.ends_with("train policy, policy d2t1p1 -> d1t1p1"), "{first}");
     assert!(second.ends_with("train policy, policy d2t1p1 -> d1t1p1, next anchor"), "{second}");
@@ -85,16 +90,18 @@ fn an_average_moves_where_it_lies_towards_exact_weights() {
 }
 
 #[test]
-fn late_weights_follow_after_their_last_use_and_in_a_copy_of_their_own() {
+fn stale_copy_is_refreshed_after_its_last_use() {
     let sums = program("sums", &SUMS.replace("temperature: 1)", "temperature: 1, stale: 1)"));
     let apart = sums.on(2, "roll on gpus(0, 1) { offload: host }\n ref on gpus(1, 2)\n train policy on gpus(1, 2)");
     let steps = sums.steps(&apart);
     assert_eq!(steps[0].join(", "), "sums, policy back, roll, roll > 1, policy d1t1p1 -> d1t1p1, policy away");
     assert_eq!(steps[1].join(", "), "sums, policy d1t1p1 -> d1t1p1, roll < 0, ref, r, adv, train policy");
+
     let programs = RankProgram::all(&sums.graph, &apart);
     assert!(programs.iter().all(|p| p.overlaps));
     // The training rank computes the metrics, so the sampling rank waits for nothing else.
     assert_eq!(programs[0].reporter, 1);
+
     let alone = RankProgram::single(&sums.graph);
     assert_eq!((alone.copies.len(), alone.overlaps), (3, false));
     rehearse(&sums.graph, &apart, &programs).expect("the lists fit");
@@ -131,7 +138,7 @@ fn iterations_overlap_only_if_sampling_reads_no_updated_weights() {
 }
 
 #[test]
-fn an_evaluation_and_what_never_changes_have_no_late_weights() {
+fn stale_copy_is_not_made_for_evaluations_or_frozen_models() {
     let text = SUMS.replace("generate(policy, question, temperature: 1)", "generate(anchor, question, stale: 2)");
     let held = format!(
         "{text}\ndata held = jsonl(\"held.jsonl\") {{ question: text }}\neval every 5 over held {{\n  best = generate(policy, question, temperature: 0, stale: 1)[T: ..8]\n  log length: mean(len(best, T))\n}}\n"
@@ -142,7 +149,7 @@ fn an_evaluation_and_what_never_changes_have_no_late_weights() {
 }
 
 #[test]
-fn a_rank_gets_responses_from_the_ranks_that_hold_some_of_its_own() {
+fn senders_are_the_ranks_with_overlapping_responses() {
     let sums = program("sums", SUMS);
     let lines = "roll on gpus(0, 6) { dp: 6 }\n ref on gpus(6, 10) { dp: 4 }\n train policy on gpus(6, 10) { dp: 4 }";
     let programs = RankProgram::all(&sums.graph, &sums.on(10, lines));
@@ -152,15 +159,17 @@ fn a_rank_gets_responses_from_the_ranks_that_hold_some_of_its_own() {
 }
 
 #[test]
-fn a_python_reward_follows_its_responses_unless_the_plan_names_it() {
+fn python_reward_is_colocated_with_sampling_unless_placed() {
     let declared = "reward exact(t: text) -> float = python(\"s.py:f\", timeout: 1, otherwise: 0)";
     let text = SUMS.replace("  log reward", "  s = exact(roll.text)\n  log s: mean(s)\n  log reward");
     let sums = program("sums", &format!("{declared}\n{text}"));
     let lines = "roll on gpus(4, 8) { dp: 2, pp: 2 }\n ref on gpus(0, 4)\n train policy on gpus(0, 4)";
     let reward = sums.node("s");
+
     let follows = sums.on(8, lines);
     assert_eq!(follows.mesh(reward).map(|mesh| mesh.ranks()), Some(4..6));
     assert_eq!(sums.place(&follows.source(&sums.graph)), follows);
+
     // A reward makes no section, and the one that has its rank evaluates its arguments.
     let named = RankProgram::all(&sums.graph, &sums.on(8, &format!("{lines}\n s on gpus(1, 2)")));
     assert_eq!(named[0].sections, [0..4, 4..8]);
@@ -168,11 +177,12 @@ fn a_python_reward_follows_its_responses_unless_the_plan_names_it() {
 }
 
 #[test]
-fn a_thousand_ranks_are_lowered_and_rehearsed_in_no_time() {
+fn lowering_is_linear_in_the_number_of_ranks() {
     let ppo = shipped().into_iter().find(|p| p.graph.name == "ppo");
     let ppo = ppo.expect("it is shipped");
     let layout = Layout { dp: 2, tp: 8, pp: 64, ..Layout::default() };
     let placement = Placement { machine: 8, ..Placement::symmetric(&ppo.graph, layout) };
+
     let start = Instant::now();
     let programs = RankProgram::all(&ppo.graph, &placement);
     let lowered = start.elapsed();

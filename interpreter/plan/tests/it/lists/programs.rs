@@ -1,4 +1,4 @@
-//! Programs to place, and the plans of texts.
+//! Test programs, and functions that place them by the text of a plan.
 
 use rlhf_lang::compile::{Request, compile};
 use rlhf_lang::graph::{Graph, NodeId};
@@ -43,14 +43,14 @@ pub fn program(name: &str, text: &str) -> Compiled {
 
 /// The shipped algorithms.
 pub fn shipped() -> Vec<Compiled> {
-    let all = rlhf_shipped::algorithms().iter();
-    all.map(|(name, text)| program(name, text)).collect()
+    let algorithms = rlhf_shipped::algorithms().iter();
+    algorithms.map(|(name, text)| program(name, text)).collect()
 }
 
 /// The shipped algorithms that sample in the step, with stale weights. A refilled batch cannot be stale.
 pub fn late() -> Vec<Compiled> {
-    let all = rlhf_shipped::algorithms().iter();
-    let late = all
+    let algorithms = rlhf_shipped::algorithms().iter();
+    let late = algorithms
         .map(|(name, text)| (name, text.replace("(policy, prompt)[G: group", "(policy, prompt, stale: 1)[G: group")));
     let changed = late.filter(|(_, text)| text.contains("stale") && !text.contains("rounds:"));
     changed.map(|(name, text)| program(name, &text)).collect()

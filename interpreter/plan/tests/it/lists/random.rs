@@ -1,4 +1,4 @@
-//! Whatever a plan says, its lists fit together, and it can be written down and read again.
+//! Random plans give consistent instruction lists, and round-trip through source text and JSON.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -37,18 +37,26 @@ fn line() -> impl Strategy<Value = Line> {
 fn written(graph: &Graph, machines: usize, lines: &[Line]) -> String {
     let mut text = format!("place p on cluster(nodes: {machines}, gpus: 8) {{\n");
     let ranks = machines * 8;
-    for ((name, trains), (there, first, [dp, tp, pp], [zero, sp, host, more])) in names(graph).iter().zip(lines) {
-        if !there {
+    for ((name, trains), (is_present, first, [dp, tp, pp], [zero, sp, host, recomputes])) in
+        names(graph).iter().zip(lines)
+    {
+        if !is_present {
             continue;
         }
+
         // Replicas divide the rows of an update.
         let is_even = graph.loads(Scope::Step).all(|(_, rows, _)| graph.most(rows).is_some_and(|n| n % 2 == 0));
         let dp = if *trains { 1 + dp % 2 * usize::from(is_even) } else { *dp };
         let count = dp * tp * pp;
         let first = first % (ranks + 1 - count.min(ranks));
-        let settings =
-            [(*zero, "zero: 3"), (*sp, "sp: true"), (*host, "offload: host"), (*more, "micro: 2, recompute: true")];
-        let settings = settings.iter().filter(|(is, _)| *is).map(|(_, s)| format!(", {s}"));
+
+        let settings = [
+            (*zero, "zero: 3"),
+            (*sp, "sp: true"),
+            (*host, "offload: host"),
+            (*recomputes, "micro: 2, recompute: true"),
+        ];
+        let settings = settings.iter().filter(|(is_set, _)| *is_set).map(|(_, s)| format!(", {s}"));
         let settings: String = settings.collect();
         text += &format!("  {name} on gpus({first}, {}) {{ dp: {dp}, tp: {tp}, pp: {pp}{settings} }}\n", first + count);
     }
@@ -59,7 +67,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
     #[test]
-    fn every_plan_passes_its_rehearsal_and_can_be_written_down(
+    fn random_plans_pass_the_rehearsal_and_round_trip(
         which in any::<prop::sample::Index>(),
         machines in 3usize..5,
         lines in prop::collection::vec(line(), 16),
@@ -68,13 +76,15 @@ proptest! {
         let program = which.get(&shipped);
         let graph = &program.graph;
         let placement = program.place(&written(graph, machines, &lines));
+
         let programs = RankProgram::all(graph, &placement);
         if let Err(fault) = rehearse(graph, &placement, &programs) {
             panic!("{}: {}\n{}", graph.name, fault.diagnostic.message, placement.source(graph));
         }
         prop_assert_eq!(&RankProgram::new(graph, &placement, 1), &programs[1]);
-        let again = program.place(&placement.source(graph));
-        prop_assert_eq!(&again, &placement);
+
+        let reparsed = program.place(&placement.source(graph));
+        prop_assert_eq!(&reparsed, &placement);
         let json = serde_json::to_string(&placement).expect("plain data");
         let sent: Placement = serde_json::from_str(&json).expect("what was written");
         prop_assert_eq!(sent, placement);
