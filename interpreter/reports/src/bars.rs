@@ -63,18 +63,19 @@ impl Bars {
 
     /// The SVG elements of the chart, as wide as their container.
     pub fn elements(&self) -> String {
-        let ticks = self.ticks.iter().map(|(at, text)| {
-            let anchor = match *at {
-                at if at <= 0.0 => "start",
-                at if at >= 1.0 => "end",
+        let ticks = self.ticks.iter().map(|(position, text)| {
+            let anchor = match *position {
+                position if position <= 0.0 => "start",
+                position if position >= 1.0 => "end",
                 _ => "middle",
             };
             format!(
                 "<text class=\"tick\" x=\"{}\" y=\"12\" text-anchor=\"{anchor}\">{}</text>\n",
-                percentage(*at),
+                percentage(*position),
                 escaped(text)
             )
         });
+
         let rows = self.rows.iter().enumerate();
         let rows = rows.map(|(i, row)| row.elements(AXIS + i * (TEXT + BAR + GAP), &self.ticks));
         ticks.chain(rows).collect()
@@ -83,21 +84,22 @@ impl Bars {
 
 impl Row {
     fn elements(&self, top: usize, ticks: &[(f64, String)]) -> String {
-        let bar = top + TEXT;
-        let inner = ticks.iter().filter(|(at, _)| *at > 0.0 && *at < 1.0);
-        let grid = inner.map(|(at, _)| {
+        let bar_top = top + TEXT;
+        let inner = ticks.iter().filter(|(position, _)| *position > 0.0 && *position < 1.0);
+        let grid = inner.map(|(position, _)| {
             format!(
                 "<line class=\"grid\" x1=\"{x}\" x2=\"{x}\" y1=\"{}\" y2=\"{}\"/>",
-                bar - 3,
-                bar + BAR + 3,
-                x = percentage(*at)
+                bar_top - 3,
+                bar_top + BAR + 3,
+                x = percentage(*position)
             )
         });
-        let inside: String = grid.chain(self.pieces.iter().map(|piece| piece.element(bar))).collect();
+        let inside: String = grid.chain(self.pieces.iter().map(|piece| piece.element(bar_top))).collect();
+
         format!(
             "<text class=\"name\" x=\"0\" y=\"{text}\">{}<tspan class=\"from1\">{}</tspan></text>\
              <text class=\"note\" x=\"100%\" y=\"{text}\" text-anchor=\"end\">{}</text>\n\
-             <rect class=\"track\" y=\"{bar}\" width=\"{}\" height=\"{BAR}\" rx=\"3\"/>{inside}\n",
+             <rect class=\"track\" y=\"{bar_top}\" width=\"{}\" height=\"{BAR}\" rx=\"3\"/>{inside}\n",
             escaped(&self.name),
             escaped(&self.detail),
             escaped(&self.note),
@@ -111,22 +113,24 @@ impl Piece {
     /// A nested `<svg>`, which clips a label that is too long.
     fn element(&self, y: usize) -> String {
         let part = self.to - self.from;
-        let named = first_fitting(part, self.name.chars().count());
-        let short = first_fitting(part, self.short.chars().count());
+        let name_breakpoint = first_fitting(part, self.name.chars().count());
+        let short_breakpoint = first_fitting(part, self.short.chars().count());
+
         let from = ["", " from1", " from2"];
         let mut labels = String::new();
-        if let Some(from) = from.get(named) {
+        if let Some(from) = from.get(name_breakpoint) {
             let name = escaped(&self.name);
             labels += &format!("<text class=\"on{from}\" x=\"7\" y=\"20\">{name}</text>");
         }
-        if short < named {
+        if short_breakpoint < name_breakpoint {
             labels += &format!(
                 "<text class=\"on{}{}\" x=\"50%\" y=\"20\" text-anchor=\"middle\">{}</text>",
-                from[short],
-                ["", " to1", " to2", ""][named],
+                from[short_breakpoint],
+                ["", " to1", " to2", ""][name_breakpoint],
                 escaped(&self.short)
             );
         }
+
         format!(
             "<svg x=\"{}\" y=\"{y}\" width=\"{}\" height=\"{BAR}\"><title>{}</title>\
              <rect class=\"piece {}\" width=\"100%\" height=\"100%\" rx=\"3\"/>{labels}</svg>\n",

@@ -29,24 +29,26 @@ pub fn table(iteration: &Iteration, forecast: Option<&Iteration>) -> String {
     let places = if iteration.devices > 1 { PLACES } else { &[] };
     let times = if forecast.is_some() { TIMES } else { TIME };
     let columns = [NAMES, places, times, SHARE].concat();
+
     let planned = forecast.unwrap_or(iteration);
-    let whole = iteration.devices as f64 * iteration.seconds;
+    let device_seconds = iteration.devices as f64 * iteration.seconds;
     let names = planned.names();
     let calls = names.iter().enumerate().map(|(i, name)| {
         let call = CallTotals::of(iteration, name);
         let row = CallRow {
             number: i + 1,
-            share: (call.work > 0.0).then(|| call.work / whole),
+            share: (call.work > 0.0).then(|| call.work / device_seconds),
             planned: CallTotals::of(planned, name),
             call,
         };
         columns.iter().map(|(_, _, cell)| cell(&row)).collect()
     });
-    let mut wait = vec![String::new(); columns.len()];
-    wait[1] = "idle".into();
-    wait[columns.len() - 1] = percent(1.0 - iteration.busy_on_average());
+
+    let mut idle_row = vec![String::new(); columns.len()];
+    idle_row[1] = "idle".into();
+    idle_row[columns.len() - 1] = percent(1.0 - iteration.busy_on_average());
     let heads: Vec<(&str, &str)> = columns.iter().map(|(head, class, _)| (*head, *class)).collect();
-    document::table(&heads, &calls.chain([wait]).collect::<Vec<_>>())
+    document::table(&heads, &calls.chain([idle_row]).collect::<Vec<_>>())
 }
 
 /// A call as measured and as planned.
@@ -101,11 +103,11 @@ impl<'a> CallTotals<'a> {
 
 /// `+12 %`, `−3 %`; a dash where one of them is missing.
 pub fn difference(measured: f64, expected: f64) -> String {
-    let off = (measured / expected - 1.0) * 100.0;
-    match off.round() {
-        _ if !off.is_finite() || measured <= 0.0 => "–".into(),
-        off if off < 0.0 => format!("−{} %", -off),
-        off if off > 0.0 => format!("+{off} %"),
+    let percent_off = (measured / expected - 1.0) * 100.0;
+    match percent_off.round() {
+        _ if !percent_off.is_finite() || measured <= 0.0 => "–".into(),
+        percent_off if percent_off < 0.0 => format!("−{} %", -percent_off),
+        percent_off if percent_off > 0.0 => format!("+{percent_off} %"),
         _ => "0 %".into(),
     }
 }

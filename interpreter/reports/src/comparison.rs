@@ -20,10 +20,13 @@ pub fn comparison_page(runs: &[Run]) -> String {
     let names: Vec<&str> = variants.iter().map(|v| v.name.as_str()).collect();
     let title = names.join(" · ");
     let ends = runs.iter().filter_map(|run| Some(format!("{}: {}", run.name, run.end.as_ref()?)));
-    let (runs, metrics) = (all_runs(variants), Metrics::of(variants, metrics::series));
+
+    let runs = all_runs(variants);
+    let metrics = Metrics::of(variants, metrics::series);
     let shown = metrics::results(&runs);
     let mean_time = |v: &Variant| v.runs.iter().map(Run::seconds).sum::<f64>() / v.runs.len() as f64;
     let time = row("time", variants.iter().map(|v| Some(duration(mean_time(v)))));
+
     let body = [
         document::head(
             &title,
@@ -122,13 +125,13 @@ impl Metrics {
 
     /// The series of a metric in the runs that have it, by variant.
     fn named(&self, name: &str) -> Vec<Vec<&Series>> {
-        let mut all = vec![];
+        let mut by_variant = vec![];
         for runs in &self.0 {
-            let found =
+            let series =
                 runs.iter().filter_map(|(leading, others)| leading.iter().chain(others).find(|s| s.name == name));
-            all.push(found.collect());
+            by_variant.push(series.collect());
         }
-        all
+        by_variant
     }
 }
 
@@ -142,8 +145,9 @@ fn differences(variants: &[Variant]) -> String {
     };
     let of_variant = |variant: &Variant| Vec::from_iter(variant.runs.iter().flat_map(settings));
     let settings: Vec<_> = variants.iter().map(of_variant).collect();
-    let all = || settings.iter().flatten();
-    let rows = distinct(all().map(|(name, _)| name.as_str())).into_iter().filter_map(|name| {
+
+    let all_settings = || settings.iter().flatten();
+    let rows = distinct(all_settings().map(|(name, _)| name.as_str())).into_iter().filter_map(|name| {
         let mut cells = vec![];
         let mut varies = false;
         for of_variant in &settings {
@@ -154,6 +158,7 @@ fn differences(variants: &[Variant]) -> String {
         varies |= cells.iter().any(|cell| *cell != cells[0]);
         varies.then(|| row(name, cells.into_iter()))
     });
+
     let rows: Vec<Vec<String>> = rows.collect();
     if rows.is_empty() {
         section("Differences", "The runs have the same programs, models, params and seeds.", "")
@@ -167,16 +172,18 @@ pub fn curves(variants: &[Variant], metrics: &Metrics, shown: &[(Phase, String)]
     let Some(iterations) = iterations(&all_runs(variants)) else {
         return String::new();
     };
+
     let figures = |class: &str, names: Vec<&str>, left: f64| {
         let figures = names.into_iter().filter_map(|name| {
-            let all = metrics.named(name);
-            let is_new = all.iter().flatten().any(|s| !metrics::is_among(s, shown));
-            let curves = all.iter().enumerate().map(|(i, seeds)| Seeds::of(i, seeds.iter().copied()));
+            let by_variant = metrics.named(name);
+            let is_new = by_variant.iter().flatten().any(|s| !metrics::is_among(s, shown));
+            let curves = by_variant.iter().enumerate().map(|(i, seeds)| Seeds::of(i, seeds.iter().copied()));
             let plot = is_new.then(|| curve::overlaid(name, &Vec::from_iter(curves), iterations, left));
             Some(curve::captioned(name, "", &plot?))
         });
         format!("<div class=\"{class}\">\n{}</div>\n", figures.collect::<String>())
     };
+
     let legend: String = labels(variants).map(|label| format!("<li>{label}</li>")).collect();
     let (leading, others) = metrics.names();
     section(
@@ -188,10 +195,11 @@ pub fn curves(variants: &[Variant], metrics: &Metrics, shown: &[(Phase, String)]
     )
 }
 
-/// The table of all metrics, after the number of iterations and the rows `more`.
-pub fn summaries(variants: &[Variant], metrics: &Metrics, more: Vec<Vec<String>>) -> String {
+/// The table of all metrics, after the number of iterations and the `extra_rows`.
+pub fn summaries(variants: &[Variant], metrics: &Metrics, extra_rows: Vec<Vec<String>>) -> String {
     let count = variants.iter().map(|v| Some(v.runs.first()?.steps.len().to_string()));
-    let mut rows = [vec![row("iterations", count)], more].concat();
+    let mut rows = [vec![row("iterations", count)], extra_rows].concat();
+
     let (leading, others) = metrics.names();
     let summary = |seeds: Vec<&Series>| Some(SeedSummary::of(seeds.into_iter().map(Some))?.to_string());
     let changes = |name| row(name, metrics.named(name).into_iter().map(summary));
@@ -237,17 +245,19 @@ mod tests {
     }
 
     #[test]
-    fn runs_share_figures_and_only_what_differs_is_listed() {
+    fn comparison_overlays_curves_and_lists_only_differing_settings() {
         let page = comparison_page(&[
             run("<a>", "<1>", "reward", [1.0, 2.0]),
             run("b", "2", "reward", [3.0, 4.0]),
             run("c", "2", "margin", [5.0, 6.0]),
         ]);
+
         let figure = page.split("<figure").find(|f| f.contains("<b>reward</b>")).expect("a figure");
         let (legend, figure) = figure.split_once("</ul>").expect("a line per run");
         assert_eq!(legend.matches("not logged").count(), 1);
         assert_eq!([0, 1, 2].map(|i| figure.contains(&curve::colour(i))), [true, true, false]);
         assert!(page.contains("&lt;1&gt;") && !page.contains("batch") && !page.contains("<a>"));
+
         let margin = page.lines().find(|line| line.contains(">margin</td>")).expect("a row");
         assert_eq!((margin.matches(ABSENT).count(), margin.matches('→').count()), (2, 1));
     }

@@ -1,5 +1,5 @@
-//! Evaluations against what the training before them cost, in sampled tokens and in time. Iterations cannot compare programs,
-//! since each does other work in one.
+//! Evaluations against the cost of the training before them, in sampled tokens and in time. Iterations cannot compare programs,
+//! since the work of an iteration differs between them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,7 +38,7 @@ pub struct CostPoint {
     /// The cost of the iterations before it.
     #[serde(flatten)]
     pub cost: Cost,
-    /// Its metrics.
+    /// The evaluation's metrics, by name.
     pub evals: BTreeMap<String, Spread>,
 }
 
@@ -155,7 +155,7 @@ pub fn section(variants: &[Variant]) -> String {
     document::section("Evaluations against cost", AXES, &content)
 }
 
-/// What training spends.
+/// A resource that training consumes.
 #[derive(Clone, Copy)]
 enum Resource {
     Tokens,

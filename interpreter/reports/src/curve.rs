@@ -8,14 +8,14 @@ use crate::metrics::Series;
 use crate::scale;
 
 /// Maximum of buckets that a curve is downsampled to.
-const PIECES: usize = 240;
+const MAX_BUCKETS: usize = 240;
 /// Below this many points each gets a dot, and there is no moving average.
 pub const FEW: usize = 12;
 /// The upper edge and the height of the plot within the figure, in percent.
 const TOP: f64 = 4.0;
 const HEIGHT: f64 = 80.0;
 /// The right edge of the plot: half a dot is beyond it.
-const WHOLE: f64 = 99.0;
+const RIGHT: f64 = 99.0;
 /// Colours of variants; further ones reuse them.
 const COLOURS: [&str; 8] = ["#3b82d0", "#e07020", "#1f9e77", "#d04a8c", "#8f6bd6", "#b39410", "#28aec4", "#858b96"];
 
@@ -74,7 +74,7 @@ impl Seeds {
     pub fn of<'a>(variant: usize, seeds: impl Iterator<Item = &'a Series> + Clone) -> Seeds {
         let trend = |series: &Series| match series.steps.len() {
             0..FEW => series.steps.clone(),
-            _ => smooth(&series.steps),
+            _ => moving_average(&series.steps),
         };
         Seeds {
             variant,
@@ -109,7 +109,7 @@ impl Band {
         }
         let line = |reduce: fn(&[f64]) -> f64| {
             let points = values.iter().map(|(x, ys)| (*x as f64, reduce(ys)));
-            last_of_each(&points.collect::<Vec<_>>())
+            last_per_bucket(&points.collect::<Vec<_>>())
         };
         Band {
             low: line(|ys| ys.iter().copied().fold(f64::INFINITY, f64::min)),
@@ -167,21 +167,24 @@ impl Plot {
 
     /// Gives the drawing area its size in pixels, within a panel.
     fn sized(self, (width, height): (f64, f64), left: f64) -> Plot {
-        Plot { size: (width * (WHOLE - left) / 100.0, height * HEIGHT / 100.0), ..self }
+        Plot { size: (width * (RIGHT - left) / 100.0, height * HEIGHT / 100.0), ..self }
     }
 
     /// Draws all bands first, so that none covers a line.
     fn bands(&self, curves: &[Seeds]) -> String {
-        let (mut areas, mut lines) = (String::new(), String::new());
+        let mut areas = String::new();
+        let mut lines = String::new();
         for Seeds { variant, steps, evals } in curves {
             if steps.mean.is_empty() && evals.mean.is_empty() {
                 continue;
             }
+
             let class = colour(*variant);
             for band in [steps, evals].into_iter().filter(|band| band.low != band.high) {
-                let corners: Vec<String> = band.outline().map(|p| self.place(*p)).collect();
+                let corners: Vec<String> = band.outline().map(|p| self.coordinates(*p)).collect();
                 areas += &format!("<polygon class=\"band {class}\" points=\"{}\"/>", corners.join(" "));
             }
+
             let dotted = if steps.mean.len() < FEW { &steps.mean[..] } else { &[] };
             lines += &format!(
                 "<g class=\"run {class}\">{}{}{}</g>",
@@ -196,24 +199,24 @@ impl Plot {
     fn curves(&self, series: &Series, marks: &[f64]) -> String {
         let steps = match series.steps.len() {
             0..FEW => self.trend(&series.steps),
-            _ => self.line("raw", &range(&series.steps)) + &self.trend(&series.steps),
+            _ => self.line("raw", &extremes_per_bucket(&series.steps)) + &self.trend(&series.steps),
         };
-        let marks: String = marks.iter().map(|x| format!("M{:.1} {}V0", self.across(*x), self.size.1)).collect();
+        let marks: String = marks.iter().map(|x| format!("M{:.1} {}V0", self.x_position(*x), self.size.1)).collect();
         format!("<path class=\"mark\" d=\"{marks}\"/>{steps}{}", self.evaluations(&series.evals))
     }
 
-    fn across(&self, x: f64) -> f64 {
+    fn x_position(&self, x: f64) -> f64 {
         let (start, end) = self.width;
         (x - start) / (end - start) * self.size.0
     }
 
-    fn place(&self, (x, y): (f64, f64)) -> String {
+    fn coordinates(&self, (x, y): (f64, f64)) -> String {
         let (low, high) = self.values;
-        format!("{:.1} {:.1}", self.across(x), (high - y) / (high - low) * self.size.1)
+        format!("{:.1} {:.1}", self.x_position(x), (high - y) / (high - low) * self.size.1)
     }
 
     fn line(&self, class: &str, points: &[(f64, f64)]) -> String {
-        let places: Vec<String> = points.iter().map(|p| self.place(*p)).collect();
+        let places: Vec<String> = points.iter().map(|p| self.coordinates(*p)).collect();
         match places.len() {
             0 | 1 => String::new(),
             _ => format!("<polyline class=\"{class}\" points=\"{}\"/>", places.join(" ")),
@@ -222,19 +225,19 @@ impl Plot {
 
     /// Draws dots as round line caps, since stretching the plot would turn circles into ellipses.
     fn dots(&self, class: &str, points: &[(f64, f64)]) -> String {
-        let dots: String = points.iter().map(|p| format!("M{}h0", self.place(*p))).collect();
+        let dots: String = points.iter().map(|p| format!("M{}h0", self.coordinates(*p))).collect();
         if points.is_empty() { String::new() } else { format!("<path class=\"{class}\" d=\"{dots}\"/>") }
     }
 
     fn trend(&self, steps: &[(f64, f64)]) -> String {
         match steps.len() {
             0..FEW => self.line("mean", steps) + &self.dots("dot", steps),
-            _ => self.line("mean", &last_of_each(&smooth(steps))),
+            _ => self.line("mean", &last_per_bucket(&moving_average(steps))),
         }
     }
 
     fn evaluations(&self, evals: &[(f64, f64)]) -> String {
-        let evals = last_of_each(evals);
+        let evals = last_per_bucket(evals);
         self.line("eval", &evals) + &self.dots("eval dot", &evals)
     }
 
@@ -253,53 +256,59 @@ impl Plot {
              <svg x=\"{left}%\" y=\"{TOP}%\" width=\"{}%\" height=\"{HEIGHT}%\" viewBox=\"0 0 1000 1000\" preserveAspectRatio=\"none\">\
              {content}</svg></svg>",
             axes(self, left),
-            WHOLE - left,
+            RIGHT - left,
             name = escaped(name),
         )
     }
 }
 
 fn axes(plot: &Plot, left: f64) -> String {
-    let ((low, high), (start, end), (first, last)) = (plot.values, plot.width, plot.iterations);
+    let (low, high) = plot.values;
+    let (start, end) = plot.width;
+    let (first, last) = plot.iterations;
+
     let values = scale::ticks(low, high).into_iter().map(|(tick, text)| {
         let y = TOP + (high - tick) / (high - low) * HEIGHT;
         format!(
-            "<line class=\"grid\" x1=\"{left}%\" x2=\"{WHOLE}%\" y1=\"{y:.1}%\" y2=\"{y:.1}%\"/>\
+            "<line class=\"grid\" x1=\"{left}%\" x2=\"{RIGHT}%\" y1=\"{y:.1}%\" y2=\"{y:.1}%\"/>\
              <text class=\"tick\" x=\"0\" y=\"{y:.1}%\" dy=\"4\">{text}</text>"
         )
     });
-    let whole =
+
+    let integer_ticks =
         scale::ticks(start, end).into_iter().filter(|(tick, _)| tick.fract() == 0.0 && *tick >= first && *tick <= last);
-    let iterations = whole.map(|(tick, text)| {
+    let iterations = integer_ticks.map(|(tick, text)| {
         let text = text.split('.').next().unwrap_or_default();
         let part = (tick - start) / (end - start);
         let anchor = if part > 0.94 { "end" } else { "middle" };
         format!(
             "<text class=\"tick\" x=\"{:.1}%\" y=\"97%\" text-anchor=\"{anchor}\">{text}</text>",
-            left + part * (WHOLE - left)
+            left + part * (RIGHT - left)
         )
     });
     values.chain(iterations).collect()
 }
 
 /// A centred moving average, 5 % of the run to each side, so it does not lag.
-fn smooth(points: &[(f64, f64)]) -> Vec<(f64, f64)> {
-    let side = (points.len() / 20).max(1);
-    let mut sums = vec![0.0];
-    sums.extend(points.iter().scan(0.0, |sum, point| {
+fn moving_average(points: &[(f64, f64)]) -> Vec<(f64, f64)> {
+    let radius = (points.len() / 20).max(1);
+    let mut prefix_sums = vec![0.0];
+    prefix_sums.extend(points.iter().scan(0.0, |sum, point| {
         *sum += point.1;
         Some(*sum)
     }));
+
     let means = points.iter().enumerate().map(|(i, (x, _))| {
-        let (from, to) = (i.saturating_sub(side), (i + side + 1).min(points.len()));
-        (*x, (sums[to] - sums[from]) / (to - from) as f64)
+        let from = i.saturating_sub(radius);
+        let to = (i + radius + 1).min(points.len());
+        (*x, (prefix_sums[to] - prefix_sums[from]) / (to - from) as f64)
     });
     means.collect()
 }
 
 /// Downsamples to the minimum and maximum of every bucket, so that no spike is lost.
-fn range(points: &[(f64, f64)]) -> Vec<(f64, f64)> {
-    let size = points.len().div_ceil(PIECES).max(1);
+fn extremes_per_bucket(points: &[(f64, f64)]) -> Vec<(f64, f64)> {
+    let size = points.len().div_ceil(MAX_BUCKETS).max(1);
     let ends = points.chunks(size).flat_map(|part| {
         let low = part.iter().min_by(|a, b| a.1.total_cmp(&b.1));
         let high = part.iter().max_by(|a, b| a.1.total_cmp(&b.1));
@@ -312,8 +321,8 @@ fn range(points: &[(f64, f64)]) -> Vec<(f64, f64)> {
 }
 
 /// Downsamples to the last point of every bucket.
-fn last_of_each(points: &[(f64, f64)]) -> Vec<(f64, f64)> {
-    let size = points.len().div_ceil(PIECES).max(1);
+fn last_per_bucket(points: &[(f64, f64)]) -> Vec<(f64, f64)> {
+    let size = points.len().div_ceil(MAX_BUCKETS).max(1);
     let pieces = points.chunks(size);
     pieces.filter_map(|part| part.last().copied()).collect()
 }
@@ -323,18 +332,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_run_is_thinned_and_keeps_its_spikes() {
+    fn downsampling_keeps_spikes() {
         let spike = |i: usize| if i == 4321 { 99.0 } else { (i % 7) as f64 };
         let points: Vec<(f64, f64)> = (1..=10_000).map(|i| (i as f64, spike(i))).collect();
-        let thin = range(&points);
-        assert!(thin.len() <= 2 * PIECES && thin.contains(&(4321.0, 99.0)));
+        let thin = extremes_per_bucket(&points);
+        assert!(thin.len() <= 2 * MAX_BUCKETS && thin.contains(&(4321.0, 99.0)));
         assert!(thin.windows(2).all(|w| w[0].0 <= w[1].0), "in order");
-        assert_eq!(last_of_each(&points).last(), Some(&(10_000.0, spike(10_000))));
-        assert_eq!(range(&points[..100]), points[..100]);
+        assert_eq!(last_per_bucket(&points).last(), Some(&(10_000.0, spike(10_000))));
+        assert_eq!(extremes_per_bucket(&points[..100]), points[..100]);
     }
 
     #[test]
-    fn a_band_spans_the_seeds_that_have_a_value() {
+    fn band_spans_the_seeds_that_have_a_value() {
         let points = [(1.0, 1.0), (2.0, 5.0), (1.0, 2.0), (1.0, 6.0)];
         let band = Band::of(points.into_iter());
         assert_eq!(band.mean, [(1.0, 3.0), (2.0, 5.0)]);
@@ -343,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn a_constant_and_a_single_point_are_drawn() {
+    fn figure_draws_a_constant_and_a_single_point() {
         for steps in [vec![(1.0, 3.0)], vec![(1.0, 0.0), (2.0, 0.0)]] {
             let series = Series { name: "a<b".into(), steps, evals: vec![] };
             let text = figure(&series, (1.0, 1.0), &[], 13.0);

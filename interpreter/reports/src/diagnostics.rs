@@ -36,42 +36,51 @@ pub fn of_run(run: &Run) -> String {
         0 => "at the start".into(),
         _ => format!("after iteration {iteration}"),
     };
-    list(run.diagnostics.iter().map(|d| (d, moment(d.iteration))))
+    list(run.diagnostics.iter().map(|diagnostic| (diagnostic, moment(diagnostic.iteration))))
 }
 
 /// The section of several runs: their warnings, each with the variants that had it.
 pub fn of_variants(variants: &[Variant]) -> String {
     list(variants.iter().flat_map(|variant| {
-        let all = variant.runs.iter().flat_map(|run| &run.diagnostics);
-        all.filter(|d| d.level == Level::Warning).map(|d| (d, format!("in {}", variant.name)))
+        let diagnostics = variant.runs.iter().flat_map(|run| &run.diagnostics);
+        diagnostics
+            .filter(|diagnostic| diagnostic.level == Level::Warning)
+            .map(|diagnostic| (diagnostic, format!("in {}", variant.name)))
     }))
 }
 
-/// Lists the first diagnostic of each code and line, with the occasions of all such.
-fn list<'d>(all: impl Iterator<Item = (&'d RunDiagnostic, String)>) -> String {
-    const NAMED: usize = 6;
+/// Lists the first diagnostic of each code and line, with all occasions on which it recurred.
+fn list<'d>(occurrences: impl Iterator<Item = (&'d RunDiagnostic, String)>) -> String {
+    const MAX_OCCASIONS: usize = 6;
     let mut kinds = BTreeMap::new();
-    for (d, occasion) in all {
-        let kind = if d.code.is_empty() { &d.message } else { &d.code };
-        kinds.entry((std::cmp::Reverse(d.level), kind, &d.file, d.line)).or_insert((d, vec![])).1.push(occasion);
+    for (diagnostic, occasion) in occurrences {
+        let kind = if diagnostic.code.is_empty() { &diagnostic.message } else { &diagnostic.code };
+        kinds
+            .entry((std::cmp::Reverse(diagnostic.level), kind, &diagnostic.file, diagnostic.line))
+            .or_insert((diagnostic, vec![]))
+            .1
+            .push(occasion);
     }
-    let item = |(d, occasions): &(&RunDiagnostic, Vec<String>)| {
+
+    let item = |(diagnostic, occasions): &(&RunDiagnostic, Vec<String>)| {
         let occasions = distinct(occasions.iter().map(String::as_str));
-        let mut when = occasions[..occasions.len().min(NAMED)].join(", ");
-        if occasions.len() > NAMED {
-            when += &format!(" and {} more", occasions.len() - NAMED);
+        let mut when = occasions[..occasions.len().min(MAX_OCCASIONS)].join(", ");
+        if occasions.len() > MAX_OCCASIONS {
+            when += &format!(" and {} more", occasions.len() - MAX_OCCASIONS);
         }
-        let file = d.file.as_deref().and_then(|file| file.rsplit('/').next());
-        let place = file.zip(d.line).map(|(file, line)| format!("{file}:{line}, ")).unwrap_or_default();
+
+        let file = diagnostic.file.as_deref().and_then(|file| file.rsplit('/').next());
+        let place = file.zip(diagnostic.line).map(|(file, line)| format!("{file}:{line}, ")).unwrap_or_default();
         format!(
             "<li><b>{} {}</b> {}<p>{}\n{}</p></li>\n",
-            if d.level == Level::Error { "Error" } else { "Warning" },
-            escaped(&d.code),
-            prose(&d.message),
+            if diagnostic.level == Level::Error { "Error" } else { "Warning" },
+            escaped(&diagnostic.code),
+            prose(&diagnostic.message),
             escaped(&(place + &when)),
-            prose(d.help.as_deref().unwrap_or_default())
+            prose(diagnostic.help.as_deref().unwrap_or_default())
         )
     };
+
     let items: String = kinds.values().map(item).collect();
     if items.is_empty() {
         items

@@ -28,7 +28,8 @@ pub fn document(title: &str, body: &str) -> String {
 
 /// Escapes a sentence, and renders its pairs of Markdown backticks as code.
 pub fn prose(text: &str) -> String {
-    let (mut markup, mut rest) = (String::new(), text);
+    let mut markup = String::new();
+    let mut rest = text;
     while let [before, code, after] = rest.splitn(3, '`').collect::<Vec<_>>()[..] {
         markup += &format!("{}<code>{}</code>", escaped(before), escaped(code));
         rest = after;
@@ -107,8 +108,8 @@ pub fn legend_of_classes(classes: &[&str]) -> String {
         ("other", "other"),
         ("waiting", "waiting or communicating"),
     ];
-    let there: Vec<_> = names.into_iter().filter(|(class, _)| classes.contains(class)).collect();
-    legend(&there)
+    let present: Vec<_> = names.into_iter().filter(|(class, _)| classes.contains(class)).collect();
+    legend(&present)
 }
 
 /// A table; columns have a name and a class, cells are markup.

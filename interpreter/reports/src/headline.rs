@@ -5,8 +5,8 @@ use rlhf_plan::estimate::forecast::{Basis, Forecast};
 
 /// `19.8 s per iteration, 83 % busy, peak 71 of 80 GB (estimated)`; on GPUs the time is a range.
 pub fn headline(forecast: &Forecast) -> String {
-    let memory = forecast.peak().map(|held| {
-        let memory = bytes_of(held.total(), forecast.device_memory);
+    let memory = forecast.peak().map(|peak| {
+        let memory = bytes_of(peak.total(), forecast.device_memory);
         format!(", peak {memory}")
     });
     let basis = match forecast.basis {
@@ -45,6 +45,7 @@ pub fn notes(forecast: &Forecast) -> Vec<String> {
             line += &format!(", offloads {} per machine", bytes_of(host.offloaded, host.memory));
         }
         lines.push(line);
+
         lines.extend(host.weight_sync.map(|sync| {
             format!(
                 "engine  gets {} per iteration: writing {}, loading {}, probing {}; its sampling is priced as that of the ranks",
@@ -56,6 +57,7 @@ pub fn notes(forecast: &Forecast) -> Vec<String> {
                 .into(),
         );
     }
+
     if forecast.range.is_some_and(|range| !range.confirmed) {
         lines.push(format!(
             "time    about {}, calibrated on published step times of other systems; no real GPU has confirmed it",

@@ -35,9 +35,9 @@ impl Input {
     }
 
     /// One of each input that occurs with different checksums.
-    pub fn changed<'i>(all: impl IntoIterator<Item = &'i Input>) -> Vec<&'i Input> {
+    pub fn changed<'i>(inputs: impl IntoIterator<Item = &'i Input>) -> Vec<&'i Input> {
         let mut versions: BTreeMap<_, BTreeSet<&Input>> = BTreeMap::new();
-        for input in all {
+        for input in inputs {
             versions.entry((input.kind, &input.path)).or_default().insert(input);
         }
         versions.into_values().filter_map(|versions| versions.into_iter().nth(1)).collect()

@@ -59,11 +59,12 @@ impl Iteration {
     /// forecast may come from a file.
     pub fn new(devices: usize, seconds: f64, blocks: Vec<Block>) -> Iteration {
         let devices = devices.max(1);
-        let is_there = |b: &Block| b.start >= 0.0 && b.start <= b.end && b.end.is_finite() && b.first < devices;
-        let blocks = blocks.into_iter().filter(is_there);
+        let is_valid = |b: &Block| b.start >= 0.0 && b.start <= b.end && b.end.is_finite() && b.first < devices;
+        let blocks = blocks.into_iter().filter(is_valid);
         let mut blocks: Vec<Block> =
             blocks.map(|b| Block { count: b.count.clamp(1, devices - b.first), ..b }).collect();
         blocks.sort_by(|a, b| a.start.total_cmp(&b.start));
+
         let ends = blocks.iter().map(|b| b.end);
         Iteration { devices, seconds: ends.chain([seconds]).filter(|s| s.is_finite()).fold(0.0, f64::max), blocks }
     }
@@ -105,10 +106,15 @@ impl Iteration {
     pub fn busy(&self, group: Group) -> f64 {
         let mut blocks = self.blocks_of(group);
         blocks.sort_by(|a, b| a.start.total_cmp(&b.start));
-        let (busy, _) = blocks.iter().fold((0.0, 0.0_f64), |(busy, until), b| {
-            let end = b.end.max(until);
-            (busy + end - b.start.max(until).min(end), end)
-        });
+
+        let mut busy = 0.0;
+        let mut covered_until = 0.0;
+        for block in blocks {
+            let end = block.end.max(covered_until);
+            let start = block.start.max(covered_until).min(end);
+            busy = busy + end - start;
+            covered_until = end;
+        }
         self.part(busy)
     }
 
@@ -160,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn devices_are_grouped_by_what_they_do() {
+    fn groups_join_devices_with_the_same_calls() {
         let blocks = vec![block("a", 0, 8, 0.0, 2.0), block("b", 4, 2, 2.0, 4.0)];
         let iteration = Iteration::new(8, 4.0, blocks);
         let groups: Vec<(usize, usize)> = iteration.groups().iter().map(|g| (g.first, g.count)).collect();
@@ -169,13 +175,13 @@ mod tests {
     }
 
     #[test]
-    fn what_overlaps_is_busy_once() {
+    fn busy_counts_overlapping_blocks_once() {
         let blocks = vec![block("a", 0, 1, 0.0, 2.0), block("b", 0, 1, 1.0, 3.0), block("c", 0, 1, 1.5, 2.0)];
         assert_eq!(Iteration::new(1, 4.0, blocks).busy_on_average(), 0.75);
     }
 
     #[test]
-    fn an_iteration_without_calls_or_time_is_one_idle_group() {
+    fn empty_iteration_is_one_idle_group() {
         let iteration = Iteration::new(0, f64::NAN, vec![]);
         assert_eq!((iteration.groups().len(), iteration.busy_on_average()), (1, 0.0));
     }

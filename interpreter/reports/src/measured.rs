@@ -15,7 +15,7 @@ use crate::run::Run;
 const VISIBLE: f64 = 1e-3;
 
 /// Relative error of an estimate above which the page suggests `rlhf profile`.
-const FAR: f64 = 0.5;
+const LARGE_ERROR: f64 = 0.5;
 
 /// The iteration of median duration, which represents a run.
 pub struct MedianIteration {
@@ -37,20 +37,23 @@ pub struct MedianIteration {
 pub fn median_iteration(run: &Run) -> Option<MedianIteration> {
     let steps = run.steps.iter().filter(|r| r.total_seconds.is_finite());
     let mut steps: Vec<&Report> = steps.collect();
-    let is_late = |r: &&Report| r.iteration > run.since;
-    if steps.iter().any(is_late) {
-        steps.retain(is_late);
+    let is_under_last_plan = |r: &&Report| r.iteration > run.since;
+    if steps.iter().any(is_under_last_plan) {
+        steps.retain(is_under_last_plan);
     }
     steps.sort_by(|a, b| a.total_seconds.total_cmp(&b.total_seconds));
     let median = *steps.get(steps.len().checked_sub(1)? / 2)?;
+
     let expected = run.forecast.as_ref().map(Iteration::from);
-    let placed = expected.map(|expected| (after(&expected, median), expected));
+    let placed = expected.map(|expected| (schedule_like_forecast(&expected, median), expected));
     let (blocks, expected) = match placed.filter(|(blocks, _)| !blocks.is_empty()) {
         Some((blocks, expected)) => (blocks, Some(expected)),
-        None => (one_by_one(run, median), None),
+        None => (schedule_in_sequence(run, median), None),
     };
-    let drawn = |name: &String| blocks.iter().any(|b| b.name == *name || expected.is_some() && b.name == call_of(name));
-    let left_out = median.seconds.iter().filter(|(name, _)| !drawn(name));
+
+    let is_drawn =
+        |name: &String| blocks.iter().any(|b| b.name == *name || expected.is_some() && b.name == call_of(name));
+    let left_out = median.seconds.iter().filter(|(name, _)| !is_drawn(name));
     Some(MedianIteration {
         number: median.iteration,
         of: steps.len(),
@@ -70,11 +73,12 @@ pub fn speed(forecast: Option<&Forecast>, median: &MedianIteration, (share, stat
         let error = median.seconds / forecast.seconds - 1.0;
         let word = if error < 0.0 { "less" } else { "more" };
         note += &format!(" That is {} {word} than the forecast of {expected}.", percent(error.abs()));
-        if matches!(forecast.basis, Basis::Estimated) && error.abs() > FAR {
+        if matches!(forecast.basis, Basis::Estimated) && error.abs() > LARGE_ERROR {
             note += " For a better forecast, run `rlhf profile` with the same program.";
         }
         figures.push((expected, "forecast"));
     }
+
     figures.push((percent(share), state));
     let content = document::key_figures(&figures) + &format!("<p>{}</p>\n", document::prose(&note));
     section("Time", "", &content)
@@ -82,21 +86,23 @@ pub fn speed(forecast: Option<&Forecast>, median: &MedianIteration, (share, stat
 
 /// The calls of a forecast with measured durations. Each waits for its devices and for all calls that were forecast to end
 /// before its start: its inputs are among them.
-fn after(expected: &Iteration, measured: &Report) -> Vec<Block> {
+fn schedule_like_forecast(expected: &Iteration, measured: &Report) -> Vec<Block> {
     let mut placed: Vec<(&Block, Block)> = vec![];
     for call in &expected.blocks {
         let parts = measured.seconds.iter().filter(|(name, _)| call_of(name) == call.name);
         let Some(seconds) = parts.map(|(_, seconds)| *seconds).reduce(|a, b| a + b) else {
             continue;
         };
+
         // A call that is expected several times has one measured sum.
         let part = match expected.seconds_of(&call.name) {
             whole if whole > 0.0 => (call.end - call.start) / whole,
             _ => 1.0,
         };
+
         let is_before = |b: &Block| b.touches(call.first, call.count) || b.end <= call.start;
-        let before = placed.iter().filter(|(was, _)| is_before(was));
-        let start = before.map(|(_, is)| is.end).fold(0.0, f64::max);
+        let predecessors = placed.iter().filter(|(forecast, _)| is_before(forecast));
+        let start = predecessors.map(|(_, actual)| actual.end).fold(0.0, f64::max);
         let block = Block { start, end: start + seconds * part, ..call.clone() };
         placed.push((call, block));
     }
@@ -109,13 +115,14 @@ fn call_of(name: &str) -> &str {
 }
 
 /// All calls on one device, in their order, without those that are too short to be seen.
-fn one_by_one(run: &Run, measured: &Report) -> Vec<Block> {
+fn schedule_in_sequence(run: &Run, measured: &Report) -> Vec<Block> {
     let sampled = run.samples.calls();
     let kind = |name: &str| match name {
         _ if name.starts_with("train ") => Some(Activity::Train),
         _ if sampled.contains(&name) => Some(Activity::Generate),
         _ => None,
     };
+
     let mut start = 0.0;
     let is_long = |seconds: f64| seconds >= VISIBLE * measured.total_seconds;
     let calls = measured.seconds.iter().filter(|(_, seconds)| is_long(**seconds));
@@ -154,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_wait_for_their_devices_and_for_what_came_before() {
+    fn scheduled_calls_wait_for_their_devices_and_predecessors() {
         let blocks = vec![
             block("roll", (0, 2), (0.0, 2.0)),
             block("ref", (0, 1), (2.0, 3.0)),
@@ -164,36 +171,37 @@ mod tests {
         ];
         let expected = Iteration::new(2, 8.0, blocks);
         let report = measured(9.0, &[("roll", 2.0), ("ref", 4.0), ("old", 1.0), ("train", 1.0)]);
-        let places: Vec<(f64, f64)> = after(&expected, &report).iter().map(|b| (b.start, b.end)).collect();
+        let places: Vec<(f64, f64)> =
+            schedule_like_forecast(&expected, &report).iter().map(|b| (b.start, b.end)).collect();
         // The two rollouts share their two seconds; training waits for `ref`, which took longer than expected.
         assert_eq!(places, [(0.0, 1.0), (1.0, 5.0), (1.0, 2.0), (5.0, 6.0), (6.0, 7.0)]);
     }
 
     #[test]
-    fn iterations_under_the_last_plan_stand_for_a_run() {
+    fn median_iteration_is_from_the_last_plan() {
         let mut steps = [9.0, 8.0, 2.0].map(|total| measured(total, &[("roll", total)]));
         for (step, iteration) in steps.iter_mut().zip(1..) {
             step.iteration = iteration;
         }
-        let after = |since| {
+        let median_since = |since| {
             let run = Run { steps: steps.clone().into(), since, ..Run::default() };
             median_iteration(&run).map(|t| (t.number, t.of))
         };
-        assert_eq!(after(0), Some((2, 3)));
-        assert_eq!(after(2), Some((3, 1)));
+        assert_eq!(median_since(0), Some((2, 3)));
+        assert_eq!(median_since(2), Some((3, 1)));
         // The run has resumed, and no iteration has ended since.
-        assert_eq!(after(3), Some((2, 3)));
+        assert_eq!(median_since(3), Some((2, 3)));
     }
 
     #[test]
-    fn without_a_forecast_one_device_does_one_call_after_the_other() {
+    fn median_iteration_without_a_forecast_has_calls_in_sequence() {
         let steps =
             [9.0, 4.0, 5.0].map(|total| measured(total, &[("roll", 3.0), ("next beta", 1e-5), ("train policy", 1.0)]));
         let run = Run { steps: steps.into(), ..Run::default() };
-        let typical = median_iteration(&run).expect("three iterations have ended");
-        assert_eq!(typical.seconds, 5.0);
-        assert_eq!(typical.left_out, [("next beta".to_string(), 1e-5)]);
-        assert_eq!(typical.iteration.names(), ["roll", "train policy"]);
-        assert_eq!(typical.iteration.busy(Group { first: 0, count: 1 }), 0.8);
+        let median = median_iteration(&run).expect("three iterations have ended");
+        assert_eq!(median.seconds, 5.0);
+        assert_eq!(median.left_out, [("next beta".to_string(), 1e-5)]);
+        assert_eq!(median.iteration.names(), ["roll", "train policy"]);
+        assert_eq!(median.iteration.busy(Group { first: 0, count: 1 }), 0.8);
     }
 }

@@ -73,25 +73,25 @@ fn logged(run: &Run) -> Vec<Series> {
     let mut seen = BTreeSet::new();
     let names = run.reports().flat_map(|r| r.metrics.keys());
     let names = names.filter(|name| seen.insert(name.as_str()) && is_shown(name, run.reports()));
-    let all = names.map(|name| Series::logged(name, &run.steps, &run.evals));
-    all.filter(|s| !s.is_empty()).collect()
+    let metrics = names.map(|name| Series::logged(name, &run.steps, &run.evals));
+    metrics.filter(|s| !s.is_empty()).collect()
 }
 
 /// The metrics of one phase in the order of the program, except that the main one comes first: the reward or accuracy, or
 /// else the first that is not a length.
 fn ranked(run: &Run, phase: Phase) -> Vec<Series> {
-    let mut all: Vec<Series> = logged(run).iter().filter_map(|s| s.of_phase(phase)).collect();
-    let main = leader(&all, REWARD).or_else(|| all.iter().position(|s| !s.is_about(LENGTH)));
+    let mut metrics: Vec<Series> = logged(run).iter().filter_map(|s| s.of_phase(phase)).collect();
+    let main = leader(&metrics, REWARD).or_else(|| metrics.iter().position(|s| !s.is_about(LENGTH)));
     if let Some(main) = main {
-        all[..=main].rotate_right(1);
+        metrics[..=main].rotate_right(1);
     }
-    all
+    metrics
 }
 
 /// The summary of every metric of one phase, the main one first.
 pub fn summaries(run: &Run, phase: Phase) -> Vec<(String, Summary)> {
-    let all = ranked(run, phase).into_iter();
-    all.map(|s| (s.name.clone(), s.summary())).collect()
+    let metrics = ranked(run, phase).into_iter();
+    metrics.map(|s| (s.name.clone(), s.summary())).collect()
 }
 
 /// The names of the evaluation metrics, the main one first. A length or a standard error counts only if it is the main one.
@@ -107,8 +107,8 @@ pub fn measures(run: &Run) -> Vec<String> {
 pub fn results(runs: &[&Run]) -> Vec<(Phase, String)> {
     let names = |phase: Phase, per_run: usize| {
         let mut seen = BTreeSet::new();
-        let all = runs.iter().flat_map(move |run| ranked(run, phase).into_iter().take(per_run));
-        all.filter(move |s| seen.insert(s.name.clone())).map(move |s| (phase, s.name))
+        let metrics = runs.iter().flat_map(move |run| ranked(run, phase).into_iter().take(per_run));
+        metrics.filter(move |s| seen.insert(s.name.clone())).map(move |s| (phase, s.name))
     };
     let training = names(Phase::Training, 1);
     let evaluations = names(Phase::Evaluation, RESULTS).take(RESULTS - 1);
@@ -137,8 +137,8 @@ fn derived(name: &str, run: &Run, value: fn(&Report) -> Option<f64>) -> Option<S
 /// [`series`] without the time of the iterations.
 pub fn untimed(run: &Run) -> (Vec<Series>, Vec<Series>) {
     let tokens = |r: &Report| Some(r.sampled_tokens as f64).filter(|n| *n > 0.0);
-    let all = logged(run).into_iter().chain(derived("sampled tokens", run, tokens));
-    let (mut leading, mut others): (Vec<_>, Vec<_>) = all.partition(|s| s.steps.is_empty());
+    let metrics = logged(run).into_iter().chain(derived("sampled tokens", run, tokens));
+    let (mut leading, mut others): (Vec<_>, Vec<_>) = metrics.partition(|s| s.steps.is_empty());
     for topic in [REWARD, KL, LENGTH, LOSS] {
         leading.extend(leader(&others, topic).map(|i| others.remove(i)));
     }
@@ -169,12 +169,12 @@ pub fn direction(name: &str) -> Option<Direction> {
 }
 
 /// Index of the series that represents a topic: the policy's if several match, else the first in the program.
-fn leader(all: &[Series], topic: Topic) -> Option<usize> {
+fn leader(metrics: &[Series], topic: Topic) -> Option<usize> {
     topic.iter().find_map(|word| {
-        let mut matching = all.iter().filter(|s| s.is_about(&[word]));
+        let mut matching = metrics.iter().filter(|s| s.is_about(&[word]));
         let first = matching.clone().next();
         let chosen = matching.find(|s| s.name.starts_with("policy.")).or(first)?;
-        all.iter().position(|s| s.name == chosen.name)
+        metrics.iter().position(|s| s.name == chosen.name)
     })
 }
 
@@ -202,12 +202,12 @@ mod tests {
         };
         let run = Run { steps: vec![report], ..Run::default() };
         let (leading, others) = series(&run);
-        let names = |all: Vec<Series>| all.into_iter().map(|s| s.name).collect();
+        let names = |metrics: Vec<Series>| metrics.into_iter().map(|s| s.name).collect();
         (names(leading), names(others))
     }
 
     #[test]
-    fn reward_kl_length_and_loss_lead() {
+    fn series_lead_with_reward_kl_length_and_loss() {
         let (leading, others) =
             names(&["beta", "critic.loss", "response_len", "mean_kl", "policy.loss", "score", "reward"]);
         assert_eq!(leading, ["reward", "mean_kl", "response_len", "policy.loss"]);
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_word_within_a_word_is_no_topic() {
+    fn topics_match_whole_words_only() {
         let (leading, _) = names(&["lens_flare", "closset", "tickle"]);
         assert!(leading.is_empty(), "{leading:?}");
     }

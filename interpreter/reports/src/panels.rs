@@ -37,6 +37,7 @@ pub fn curves_svg(run: &Run) -> Option<String> {
 pub fn bands_svg(title: &str, variants: &[Variant]) -> Option<String> {
     let runs = all_runs(variants);
     let iterations = iterations(&runs)?;
+
     let mut shown = metrics::results(&runs);
     for series in runs.iter().flat_map(|run| metrics::untimed(run).0) {
         let metric = (phase(&series), series.name);
@@ -45,6 +46,7 @@ pub fn bands_svg(title: &str, variants: &[Variant]) -> Option<String> {
             shown.push(metric);
         }
     }
+
     let panels = shown.iter().map(|(phase, name)| Panel {
         name: phase.title(name),
         note: String::new(),
@@ -79,6 +81,7 @@ fn image_of_variants(
             "polygon.{class},rect.{class}{{fill:{colour};stroke:{colour}}}.{class} path,.{class} polyline{{stroke:{colour}}}"
         )
     });
+
     let entry = |(i, variant): (usize, &Variant)| {
         format!(
             "<rect class=\"{}\" y=\"-10\" width=\"10\" height=\"10\"/><text class=\"name\" x=\"17\">{} <tspan class=\"note\">{}</tspan></text>",
@@ -124,11 +127,12 @@ fn image(title: &str, layout: Layout, panels: &[Panel], style: &str, legend: &[S
     if panels.is_empty() {
         return None;
     }
-    let (w, h) = layout.plot();
+
+    let (plot_width, plot_height) = layout.plot();
     let placed = panels.iter().enumerate().map(|(i, panel)| {
         format!(
             "<g transform=\"translate({} {})\"><text class=\"name\" y=\"20\">{} <tspan class=\"note\">{}</tspan></text>\
-             <svg y=\"{CAPTION}\" width=\"{w}\" height=\"{h}\" overflow=\"visible\">{}</svg></g>\n",
+             <svg y=\"{CAPTION}\" width=\"{plot_width}\" height=\"{plot_height}\" overflow=\"visible\">{}</svg></g>\n",
             MARGIN + i % layout.columns * layout.width,
             CAPTION + i / layout.columns * layout.height,
             escaped(&panel.name),
@@ -136,13 +140,16 @@ fn image(title: &str, layout: Layout, panels: &[Panel], style: &str, legend: &[S
             panel.plot,
         )
     });
+
     let bottom = CAPTION + panels.len().div_ceil(layout.columns) * layout.height;
     let lines = (1..)
         .zip(legend)
         .map(|(i, line)| format!("<g transform=\"translate({MARGIN} {})\">{line}</g>\n", bottom + i * LINE));
+
     // A legend's sentence needs two columns.
     let columns = panels.len().clamp(if legend.is_empty() { 1 } else { 2 }, layout.columns);
-    let (width, height) = (columns * layout.width, bottom + legend.len() * LINE + MARGIN);
+    let width = columns * layout.width;
+    let height = bottom + legend.len() * LINE + MARGIN;
     Some(format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{width}\" height=\"{height}\" \
          viewBox=\"0 0 {width} {height}\" font-family=\"system-ui, sans-serif\">\n\
@@ -161,12 +168,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_metric_with_values_has_a_panel_and_a_long_run_stays_small() {
+    fn curves_svg_has_a_panel_per_metric_and_stays_small() {
         let report = |iteration: usize| {
             let metrics = [("reward", Some(iteration as f64)), ("a<b", Some(1.0)), ("absent", None)];
             Report { iteration, metrics: metrics.map(|(name, value)| (name.into(), value)).into(), ..Report::default() }
         };
         let run = Run { steps: (1..=2000).map(report).collect(), evals: vec![report(0)], ..Run::default() };
+
         let text = curves_svg(&run).unwrap_or_default();
         assert_eq!(text.matches("class=\"name\"").count(), 3, "with seconds");
         assert_eq!(text.matches("class=\"eval dot\"").count(), 2);

@@ -26,17 +26,19 @@ pub fn plan_page(page: &PlanPage) -> String {
     let iteration = Iteration::from(forecast);
     let bars = timeline::bars(&iteration, &iteration.names(), iteration.seconds);
     let drawing = document::drawing(&bars, &headline(forecast)) + &document::kinds(&iteration);
-    let source = match forecast.basis {
+
+    let basis = match forecast.basis {
         Basis::Estimated => "Estimated from the device specifications, without running the program.",
         Basis::Measured => "Forecast from timings measured on this type of device.",
     };
-    let source = match forecast.range.filter(|range| !range.confirmed) {
-        Some(_) => format!("{source} No real GPU has confirmed this forecast."),
-        None => source.into(),
+    let basis = match forecast.range.filter(|range| !range.confirmed) {
+        Some(_) => format!("{basis} No real GPU has confirmed this forecast."),
+        None => basis.into(),
     };
+
     let about = format!("{} on {}", forecast.program, forecast.cluster);
     let body = [
-        document::head(&about, &sentence(forecast), &source),
+        document::head(&about, &sentence(forecast), &basis),
         section("Timeline", "One iteration. Devices that run the same calls share a row.", &drawing),
         match document::memory(forecast).as_str() {
             "" => String::new(),
@@ -56,8 +58,8 @@ pub fn plan_page(page: &PlanPage) -> String {
 }
 
 fn sentence(forecast: &Forecast) -> Vec<(String, &'static str)> {
-    let memory = forecast.peak().map(|held| {
-        let memory = bytes_of(held.total(), forecast.device_memory);
+    let memory = forecast.peak().map(|peak| {
+        let memory = bytes_of(peak.total(), forecast.device_memory);
         (memory, "peak memory")
     });
     let times = [(time(forecast), "per iteration"), (percent(forecast.busy), "busy")];
@@ -68,6 +70,7 @@ fn runners_up(plans: &[RunnerUp], best: f64) -> String {
     if plans.is_empty() {
         return String::new();
     }
+
     let row = |plan: &RunnerUp| {
         let (time, slower) = match plan.seconds {
             Some(seconds) => (duration(seconds), calls::difference(seconds, best)),

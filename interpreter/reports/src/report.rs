@@ -54,6 +54,7 @@ fn status(run: &Run) -> String {
         .then_some("There are no evaluations, so all metrics come from the training data.");
     let slow_hosts = run.timeline.as_ref().and_then(recorded::warning);
     let changed = inputs::warning(&[run]);
+
     let sentences = [
         Some(length.as_str()),
         run.end.as_deref(),
@@ -94,10 +95,12 @@ fn curves(run: &Run, shown: &[(Phase, String)]) -> String {
     let Some(iterations) = iterations(&[run]) else {
         return String::new();
     };
+
     let marks: Vec<f64> = run.evals.iter().map(|r| r.iteration as f64).collect();
     let marks = if marks.len() > MARKS { &[] } else { &marks[..] };
-    let figures = |class: &str, all: &[Series], left: f64| {
-        let figures = all.iter().filter(|s| !metrics::is_among(s, shown));
+
+    let figures = |class: &str, group: &[Series], left: f64| {
+        let figures = group.iter().filter(|s| !metrics::is_among(s, shown));
         let figures: String = figures.map(|s| curve::figure(s, iterations, marks, left)).collect();
         if figures.is_empty() { figures } else { format!("<div class=\"{class}\">\n{figures}</div>\n") }
     };
@@ -124,10 +127,12 @@ fn memory(run: &Run) -> String {
             return section("Memory", "The run has not recorded its peak memory.", &chart);
         }
     };
+
     let mut devices = run.forecast.iter().flat_map(|forecast| &forecast.memory);
-    let expected = devices.find(|held| held.first == 0);
+    let expected = devices.find(|peak| peak.first == 0);
     let mut figures = vec![(bytes(measured), label)];
-    figures.extend(expected.map(|held| (bytes(held.total()), "forecast")));
+    figures.extend(expected.map(|peak| (bytes(peak.total()), "forecast")));
+
     let resumed = match run.since {
         0 => String::new(),
         since => format!(" It covers the run since it resumed after iteration {since}."),
@@ -147,15 +152,16 @@ fn timing(run: &Run) -> String {
 }
 
 /// The measured timeline above the forecast one, on one axis, and the calls of both.
-fn times(typical: &MedianIteration) -> String {
-    let measured = &typical.iteration;
-    let expected = typical.expected.as_ref();
+fn times(median: &MedianIteration) -> String {
+    let measured = &median.iteration;
+    let expected = median.expected.as_ref();
     let longest = expected.map_or(0.0, |e| e.seconds).max(measured.seconds);
     let names = expected.unwrap_or(measured).names();
-    let line = |iteration: &Iteration, title: &str| {
+    let chart = |iteration: &Iteration, title: &str| {
         let bars = timeline::bars(iteration, &names, longest);
         format!("<h3>{title}</h3>\n{}", document::drawing(&bars, title))
     };
+
     let (note, left_out) = match expected {
         Some(_) => (
             "Durations are measured. Start times are derived from the order of the calls in the forecast.",
@@ -167,10 +173,11 @@ fn times(typical: &MedianIteration) -> String {
         ),
     };
     let others: Vec<String> =
-        typical.left_out.iter().map(|(name, seconds)| format!("{name} {}", duration(*seconds))).collect();
+        median.left_out.iter().map(|(name, seconds)| format!("{name} {}", duration(*seconds))).collect();
     let others = if others.is_empty() { String::new() } else { format!("{left_out}: {}.", others.join(", ")) };
-    let lines = line(measured, "Measured")
-        + &expected.map_or_else(String::new, |expected| line(expected, "Forecast"))
+
+    let charts = chart(measured, "Measured")
+        + &expected.map_or_else(String::new, |expected| chart(expected, "Forecast"))
         + &document::kinds(expected.unwrap_or(measured));
-    section("Timeline", note, &lines) + &section("Calls", &others, &calls::table(measured, expected))
+    section("Timeline", note, &charts) + &section("Calls", &others, &calls::table(measured, expected))
 }

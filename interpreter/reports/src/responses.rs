@@ -8,16 +8,17 @@ use crate::document::section;
 use crate::samples::{Sample, Samples};
 
 /// Characters and lines of a text that are shown collapsed.
-const SEEN: usize = 320;
-const LINES: usize = 8;
+const PREVIEW_CHARS: usize = 320;
+const PREVIEW_LINES: usize = 8;
 /// Characters of a text that are shown at most.
-const KEPT: usize = 20_000;
+const MAX_CHARS: usize = 20_000;
 
 /// Responses of the first and the last iteration side by side, then the best and the worst; nothing where a run has
 /// sampled none.
 pub fn responses(samples: &Samples) -> String {
     let iteration = |samples: &[&Sample]| samples.first().map_or(0, |s| s.iteration);
-    let (first, last) = (samples.first(), samples.last());
+    let first = samples.first();
+    let last = samples.last();
     let best: Vec<&Sample> = samples.best().iter().collect();
     let worst: Vec<&Sample> = samples.worst().iter().collect();
     let groups = [
@@ -26,6 +27,7 @@ pub fn responses(samples: &Samples) -> String {
         ("Highest rewards".into(), best),
         ("Lowest rewards".into(), worst),
     ];
+
     let calls = samples.calls();
     let groups: String = groups
         .iter()
@@ -35,6 +37,7 @@ pub fn responses(samples: &Samples) -> String {
             format!("<div><h3>{}</h3>\n{cards}</div>\n", escaped(title))
         })
         .collect();
+
     match groups.as_str() {
         "" => String::new(),
         groups => section(
@@ -93,6 +96,7 @@ fn thumbnails(sample: &Sample) -> String {
     embedded.sort_by_cached_key(|(digest, _)| {
         serde_json::json!([sample.prompt, sample.messages]).to_string().find(*digest)
     });
+
     let image = |(digest, uri): (&String, &String)| {
         format!("<img alt=\"image {0}\" title=\"{0}\" src=\"{1}\"/>", escaped(digest), escaped(uri))
     };
@@ -112,17 +116,20 @@ fn turns(sample: &Sample) -> String {
             let function = &call["function"];
             text += &format!("\n{}({})", function["name"].as_str().unwrap_or_default(), function["arguments"]);
         }
+
         // An agent's messages have their thread, and the sampled ones their `model`.
-        let (thread, model) = (message["thread"].as_u64(), message["model"].as_str());
+        let thread = message["thread"].as_u64();
+        let model = message["model"].as_str();
         let label = thread.map_or(role.into(), |thread| format!("thread {thread} · {}", model.unwrap_or(role)));
-        let (class, earned) = if role == "assistant" && thread.is_some() == model.is_some() {
+        let (class, reward) = if role == "assistant" && thread.is_some() == model.is_some() {
             ("turn", rewards.next().filter(|r| **r != 0.0))
         } else {
             ("turn told", None)
         };
-        let earned = earned.map_or(String::new(), |r| format!(" · {}", metric(*r)));
+        let reward = reward.map_or(String::new(), |r| format!(" · {}", metric(*r)));
+
         format!(
-            "<div class=\"{class}\"><span class=\"role\">{}{earned}</span>{}</div>",
+            "<div class=\"{class}\"><span class=\"role\">{}{reward}</span>{}</div>",
             escaped(&label),
             after_thought(message["reasoning_content"].as_str(), &text)
         )
@@ -140,11 +147,12 @@ fn after_thought(thought: Option<&str>, answer: &str) -> String {
 /// A prompt: text, or messages with their roles.
 fn prompt(prompt: &Value) -> String {
     let message = |message: &Value| {
-        let (role, content) = (message.get("role")?.as_str()?, message.get("content")?);
+        let role = message.get("role")?.as_str()?;
+        let content = message.get("content")?;
         let text = content.as_str().map_or_else(|| content.to_string(), String::from);
         Some(format!("<span class=\"role\">{}</span>{}", escaped(role), folded(&text)))
     };
-    let messages = prompt.as_array().and_then(|all| all.iter().map(message).collect::<Option<String>>());
+    let messages = prompt.as_array().and_then(|messages| messages.iter().map(message).collect::<Option<String>>());
     match (messages, prompt) {
         (Some(messages), _) => messages,
         (None, Value::String(text)) => folded(text),
@@ -160,23 +168,24 @@ fn folded(text: &str) -> String {
         "" => return "<p class=\"none\">whitespace only</p>".into(),
         text => text,
     };
-    let end = |limit: usize| text.char_indices().nth(limit).map_or(text.len(), |(at, _)| at);
-    let lines = text.match_indices('\n').nth(LINES - 1).map_or(text.len(), |(at, _)| at);
-    let seen = end(SEEN).min(lines);
+
+    let byte_offset = |limit: usize| text.char_indices().nth(limit).map_or(text.len(), |(at, _)| at);
+    let lines_end = text.match_indices('\n').nth(PREVIEW_LINES - 1).map_or(text.len(), |(at, _)| at);
+    let preview_end = byte_offset(PREVIEW_CHARS).min(lines_end);
     // A short remainder is not worth collapsing.
-    if text[seen..].chars().nth(40).is_none() {
+    if text[preview_end..].chars().nth(40).is_none() {
         return format!("<p dir=\"auto\">{}</p>", escaped(text));
     }
 
     // A very long text loses its middle, since its end has the answer.
     let paragraph = |part: &str| format!("<p dir=\"auto\">{}</p>", escaped(part));
-    let whole = match text.chars().count().saturating_sub(KEPT) {
+    let whole = match text.chars().count().saturating_sub(MAX_CHARS) {
         0 => paragraph(text),
-        left => format!(
-            "{}<p class=\"none\">{left} more characters are in the run directory</p>{}",
-            paragraph(&text[..end(KEPT / 2)]),
-            paragraph(&text[end(KEPT / 2 + left)..])
+        omitted => format!(
+            "{}<p class=\"none\">{omitted} more characters are in the run directory</p>{}",
+            paragraph(&text[..byte_offset(MAX_CHARS / 2)]),
+            paragraph(&text[byte_offset(MAX_CHARS / 2 + omitted)..])
         ),
     };
-    format!("<details><summary><p dir=\"auto\">{}…</p></summary>{whole}</details>", escaped(&text[..seen]))
+    format!("<details><summary><p dir=\"auto\">{}…</p></summary>{whole}</details>", escaped(&text[..preview_end]))
 }

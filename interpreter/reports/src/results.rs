@@ -8,20 +8,22 @@ use crate::metrics::{Phase, Series};
 use crate::run::Run;
 
 /// Characters of a value after which it is truncated, so that a long prompt leaves room for the results.
-const LONGEST: usize = 120;
+const MAX_VALUE_CHARS: usize = 120;
 
 /// The models and the params that all `runs` have in common.
 pub fn setup(runs: &[&Run]) -> String {
-    let line = |title: &str, of: fn(&Run) -> &[(String, String)]| {
-        let entries: String = (runs.iter().take(1).flat_map(|run| of(run)))
-            .filter(|entry| runs.iter().all(|run| of(run).contains(entry)))
+    let line = |title: &str, entries_of: fn(&Run) -> &[(String, String)]| {
+        let entries: String = (runs.iter().take(1).flat_map(|run| entries_of(run)))
+            .filter(|entry| runs.iter().all(|run| entries_of(run).contains(entry)))
             .map(|(name, value)| {
-                let (name, value) = (escaped(name), escaped(&shortened(value)));
+                let name = escaped(name);
+                let value = escaped(&shortened(value));
                 format!("<span>{name} <b><bdi>{value}</bdi></b></span> ")
             })
             .collect();
         if entries.is_empty() { entries } else { format!("<dt>{title}</dt><dd>{entries}</dd>\n") }
     };
+
     match line("Models", |run| &run.models) + &line("Params", |run| &run.params) {
         lines if lines.is_empty() => lines,
         lines => format!("<dl class=\"setup\">\n{lines}</dl>\n"),
@@ -29,7 +31,7 @@ pub fn setup(runs: &[&Run]) -> String {
 }
 
 fn shortened(value: &str) -> String {
-    match value.char_indices().nth(LONGEST) {
+    match value.char_indices().nth(MAX_VALUE_CHARS) {
         Some((end, _)) => format!("{}…", &value[..end]),
         None => value.into(),
     }

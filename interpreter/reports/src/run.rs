@@ -58,7 +58,7 @@ pub struct Run {
     pub diagnostics: Vec<RunDiagnostic>,
     /// Every version of the files that it has read.
     pub inputs: Vec<Input>,
-    /// Its first row as the model reads it.
+    /// The first row of the data as the model reads it.
     pub first_row: FirstRow,
     /// The latest recorded batches.
     pub batches: Vec<BatchRecord>,
@@ -125,8 +125,8 @@ pub fn short_name(checkpoint: &str) -> String {
 
 /// The first and the last iteration that has metrics in any of the runs.
 pub fn iterations(runs: &[&Run]) -> Option<(f64, f64)> {
-    let all = || runs.iter().flat_map(|run| run.reports()).map(|r| r.iteration);
-    Some((all().min()? as f64, all().max()? as f64))
+    let iterations = || runs.iter().flat_map(|run| run.reports()).map(|r| r.iteration);
+    Some((iterations().min()? as f64, iterations().max()? as f64))
 }
 
 fn in_order(mut reports: Vec<Report>) -> Vec<Report> {

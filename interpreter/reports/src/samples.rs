@@ -55,25 +55,25 @@ pub struct Samples {
 impl Samples {
     /// Responses of the first iteration, one per prompt.
     pub fn first(&self) -> Vec<&Sample> {
-        one_a_prompt(&self.first)
+        one_per_prompt(&self.first)
     }
 
     /// Responses of the last iteration, one per prompt; none if it is also the first.
     pub fn last(&self) -> Vec<&Sample> {
-        one_a_prompt(&self.last)
+        one_per_prompt(&self.last)
     }
 
     /// Highest rewards first; nothing where all rewards are the same.
     pub fn best(&self) -> &[Sample] {
-        if self.differ() { &self.best } else { &[] }
+        if self.rewards_differ() { &self.best } else { &[] }
     }
 
     /// Lowest rewards first; nothing where all rewards are the same.
     pub fn worst(&self) -> &[Sample] {
-        if self.differ() { &self.worst } else { &[] }
+        if self.rewards_differ() { &self.worst } else { &[] }
     }
 
-    fn differ(&self) -> bool {
+    fn rewards_differ(&self) -> bool {
         let reward = |samples: &[Sample]| samples.first().and_then(|s| s.reward);
         reward(&self.best) != reward(&self.worst)
     }
@@ -91,12 +91,13 @@ impl FromIterator<Sample> for Samples {
     fn from_iter<I: IntoIterator<Item = Sample>>(samples: I) -> Samples {
         let mut kept = Samples::default();
         for sample in samples {
-            rank(&mut kept.best, &sample, |a, b| b.total_cmp(&a));
-            rank(&mut kept.worst, &sample, |a, b| a.total_cmp(&b));
-            let fits = |of: &[Sample]| of.first().is_none_or(|s| s.iteration == sample.iteration);
-            if fits(&kept.first) {
+            insert_ranked(&mut kept.best, &sample, |a, b| b.total_cmp(&a));
+            insert_ranked(&mut kept.worst, &sample, |a, b| a.total_cmp(&b));
+
+            let is_same_iteration = |list: &[Sample]| list.first().is_none_or(|s| s.iteration == sample.iteration);
+            if is_same_iteration(&kept.first) {
                 kept.first.push(sample);
-            } else if fits(&kept.last) {
+            } else if is_same_iteration(&kept.last) {
                 kept.last.push(sample);
             } else {
                 kept.last = vec![sample];
@@ -107,24 +108,26 @@ impl FromIterator<Sample> for Samples {
 }
 
 /// Inserts a sample into a top list by reward: one per prompt, and the latest of equals.
-fn rank(kept: &mut Vec<Sample>, sample: &Sample, order: fn(f64, f64) -> Ordering) {
+fn insert_ranked(kept: &mut Vec<Sample>, sample: &Sample, order: fn(f64, f64) -> Ordering) {
     let reward = |s: &Sample| s.reward.filter(|r| r.is_finite());
     let Some(new) = reward(sample) else {
         return;
     };
-    let before = |k: &Sample| reward(k).is_some_and(|old| order(old, new) == Ordering::Less);
-    let place = kept.iter().take_while(|k| before(k)).count();
-    let same = |k: &Sample| k.row == sample.row && k.call == sample.call;
-    if place == SHOWN || kept[..place].iter().any(same) {
+
+    let ranks_higher = |other: &Sample| reward(other).is_some_and(|old| order(old, new) == Ordering::Less);
+    let position = kept.iter().take_while(|other| ranks_higher(other)).count();
+    let has_same_prompt = |other: &Sample| other.row == sample.row && other.call == sample.call;
+    if position == SHOWN || kept[..position].iter().any(has_same_prompt) {
         return;
     }
-    kept.retain(|k| !same(k));
-    kept.insert(place, sample.clone());
+
+    kept.retain(|other| !has_same_prompt(other));
+    kept.insert(position, sample.clone());
     kept.truncate(SHOWN);
 }
 
 /// A response to each of the first prompts; more of them where there are few prompts.
-fn one_a_prompt(samples: &[Sample]) -> Vec<&Sample> {
+fn one_per_prompt(samples: &[Sample]) -> Vec<&Sample> {
     let is_new = |i: usize, s: &Sample| {
         let mut earlier = samples[..i].iter();
         !earlier.any(|e| e.row == s.row && e.call == s.call)
@@ -158,13 +161,14 @@ mod tests {
     }
 
     #[test]
-    fn a_few_of_many_samples_are_kept() {
-        let all = (1..=1000).flat_map(|i| (0..8).map(move |k| sample(i, i + k / 2, Some((i % 10) as f64))));
-        let kept: Samples = all.collect();
+    fn samples_keep_a_bounded_selection() {
+        let samples = (1..=1000).flat_map(|i| (0..8).map(move |k| sample(i, i + k / 2, Some((i % 10) as f64))));
+        let kept: Samples = samples.collect();
         let places = |samples: &[&Sample]| {
             let places = samples.iter().map(|s| (s.iteration, s.row));
             places.collect::<Vec<_>>()
         };
+
         assert_eq!(places(&kept.first()), [(1, 1), (1, 2), (1, 3), (1, 4)]);
         assert_eq!(places(&kept.last())[0], (1000, 1000));
         assert_eq!((kept.first.len(), kept.last.len(), kept.best.len()), (8, 8, 4));
@@ -173,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn without_rewards_none_is_best() {
+    fn samples_have_no_best_without_differing_rewards() {
         let kept: Samples = [sample(1, 0, None), sample(1, 1, Some(f64::NAN))].into_iter().collect();
         assert!(kept.best().is_empty() && kept.worst().is_empty() && kept.last().is_empty());
         assert_eq!(kept.first().len(), 2);

@@ -9,6 +9,7 @@ pub fn extent(values: impl Iterator<Item = f64>) -> (f64, f64) {
     if gap > 1e-12 * high.abs().max(low.abs()) && gap > 0.0 {
         return (low, high);
     }
+
     let half = match high.abs() {
         0.0 => 0.5,
         size => size * 0.1,
@@ -18,15 +19,17 @@ pub fn extent(values: impl Iterator<Item = f64>) -> (f64, f64) {
 
 /// Round numbers inside a range, two to six of them, with as many decimals as tell them apart.
 pub fn ticks(low: f64, high: f64) -> Vec<(f64, String)> {
-    let rough = (high - low) / 5.0;
-    if !rough.is_finite() || rough <= 0.0 {
+    let min_step = (high - low) / 5.0;
+    if !min_step.is_finite() || min_step <= 0.0 {
         return vec![];
     }
-    let unit = 10f64.powf(rough.log10().floor());
-    let step = [1.0, 2.0, 5.0, 10.0].into_iter().map(|m| m * unit).find(|step| *step >= rough).unwrap_or(rough);
+
+    let unit = 10f64.powf(min_step.log10().floor());
+    let step = [1.0, 2.0, 5.0, 10.0].into_iter().map(|m| m * unit).find(|step| *step >= min_step).unwrap_or(min_step);
     // Rounding errors of the division must not lose a tick at an end.
     let first = (low / step - 1e-9).ceil() as i64;
     let last = (high / step + 1e-9).floor() as i64;
+
     let decimals = (-(step * 1.001).log10().floor()).max(0.0) as usize;
     let largest = low.abs().max(high.abs());
     let text = |tick: f64| match largest {
@@ -36,6 +39,7 @@ pub fn ticks(low: f64, high: f64) -> Vec<(f64, String)> {
         _ if decimals > 5 || largest >= 1e7 => number(tick),
         _ => format!("{tick:.decimals$}"),
     };
+
     let ticks = (first..=last.min(first + 10)).map(|i| i as f64 * step);
     ticks.map(|tick| (tick, text(tick))).collect()
 }
@@ -65,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_is_never_empty() {
+    fn extent_is_never_empty() {
         assert_eq!(extent([2.0, 1.0].into_iter()), (1.0, 2.0));
         assert_eq!(extent([0.0].into_iter()), (-0.5, 0.5));
         let (low, high) = extent([7.0, 7.0].into_iter());

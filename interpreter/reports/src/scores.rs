@@ -67,11 +67,12 @@ impl Score {
 }
 
 /// A section of the page; nothing without scores.
-pub fn scores(all: &[Score]) -> String {
-    if all.is_empty() {
+pub fn scores(scores: &[Score]) -> String {
+    if scores.is_empty() {
         return String::new();
     }
-    let (names, rows) = Score::table(all);
+
+    let (names, rows) = Score::table(scores);
     let columns = Vec::from_iter(names.into_iter().zip(["", "", "", "n", "n", "n", "n", "n", ""]));
     let rows = Vec::from_iter(rows.iter().map(|cells| cells.iter().map(|cell| escaped(cell)).collect()));
     let content = format!("<div class=\"runs\">{}</div>\n", table(&columns, &rows));

@@ -32,12 +32,12 @@ impl Summary {
 
     /// The iterations that the values come from: `mean of iterations 1–5 → 21–30`, `iteration 0 → 30`.
     pub fn basis(&self) -> String {
-        let [(a, b), (c, d)] = self.windows;
+        let [(first_start, first_end), (last_start, last_end)] = self.windows;
         match self.count {
             0 => "no values".into(),
-            1 => format!("iteration {a} only"),
-            _ if c == d => format!("iteration {a} → {d}"),
-            _ => format!("mean of iterations {a}–{b} → {c}–{d}"),
+            1 => format!("iteration {first_start} only"),
+            _ if last_start == last_end => format!("iteration {first_start} → {last_end}"),
+            _ => format!("mean of iterations {first_start}–{first_end} → {last_start}–{last_end}"),
         }
     }
 }
@@ -51,7 +51,9 @@ impl Series {
         };
         let count = points.len();
         let half = (count / 2).max(1).min(count);
-        let (first, last) = (&points[..half.min(first)], &points[count - half.min(last)..]);
+        let first = &points[..half.min(first)];
+        let last = &points[count - half.min(last)..];
+
         let iteration = |point: Option<&(f64, f64)>| point.map_or(0, |p| p.0 as usize);
         let mean = |part: &[(f64, f64)]| part.iter().map(|p| p.1).sum::<f64>() / part.len() as f64;
         Summary {
@@ -87,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn the_summary_compares_the_first_five_with_the_last_ten() {
+    fn summary_compares_the_first_five_with_the_last_ten() {
         let of_steps = |values: &[f64]| Summary::of("reward", &reports(values), &[]).to_string();
         let values: Vec<f64> = (0..30).map(f64::from).collect();
         assert_eq!(of_steps(&values), "2 → 24.5");
@@ -99,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn the_basis_names_the_iterations_that_have_values() {
+    fn basis_names_the_iterations_that_have_values() {
         let basis = |values: &[f64]| Summary::of("reward", &reports(values), &[]).basis();
         assert_eq!(basis(&[0.0; 30]), "mean of iterations 1–5 → 21–30");
         assert_eq!(basis(&[1.0, 5.0, 3.0, f64::NAN]), "iteration 1 → 3");

@@ -26,11 +26,13 @@ pub struct Sweep {
 impl Sweep {
     /// Renders the table of results, and every metric with a line and a band per variant.
     pub fn page(&self) -> String {
-        let (variants, title) = (&self.variants, self.title());
+        let variants = &self.variants;
+        let title = self.title();
         let runs = all_runs(variants);
         let (metrics, shown) = (Metrics::of(variants, metrics::untimed), metrics::results(&runs));
         let size = [count(variants.len(), "variant"), count(self.seeds, "seed")];
         let notes = Vec::from_iter(self.mixed_inputs().into_iter().chain(self.omissions.clone()));
+
         let body = [
             document::titled(&format!("Sweep of {}", size.join(" × ")), &title, &notes.join(" ")),
             results::setup(&runs),

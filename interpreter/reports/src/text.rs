@@ -9,9 +9,9 @@ use crate::scale;
 /// Header of the device column.
 const HEAD: &str = "devices";
 /// Minimum width of the plot, in columns.
-const LEAST: usize = 24;
+const MIN_PLOT_WIDTH: usize = 24;
 
-/// A line for every group of devices that do the same, under an axis in seconds. Readable without colour: calls carry
+/// A line for every group of devices with the same calls, under an axis in seconds. Readable without colour: calls carry
 /// their names, or numbers that are explained below. Lines are at most `width` wide, where that is 40 or more.
 pub fn timeline(forecast: &Forecast, width: usize) -> String {
     let iteration = Iteration::from(forecast);
@@ -19,14 +19,16 @@ pub fn timeline(forecast: &Forecast, width: usize) -> String {
     let labels: Vec<String> = groups.iter().map(|g| range(g.first, g.count)).collect();
     let lengths = labels.iter().map(|l| l.chars().count());
     let margin = lengths.fold(HEAD.len(), usize::max) + 2;
-    let plot = width.saturating_sub(margin).max(LEAST);
+    let plot_width = width.saturating_sub(margin).max(MIN_PLOT_WIDTH);
+
     let names = iteration.names();
     let drawn: Vec<TextRow> =
-        groups.iter().map(|group| draw(&iteration, &iteration.blocks_of(*group), &names, plot)).collect();
-    let mut lines = vec![format!("{HEAD:margin$}{}", axis(iteration.seconds, plot))];
+        groups.iter().map(|group| draw(&iteration, &iteration.blocks_of(*group), &names, plot_width)).collect();
+
+    let mut lines = vec![format!("{HEAD:margin$}{}", axis(iteration.seconds, plot_width))];
     let rows = labels.iter().zip(&drawn);
     lines.extend(rows.map(|(label, row)| format!("{label:margin$}{}", row.text)));
-    lines.extend(key(&iteration, &names, &drawn, width.max(LEAST)));
+    lines.extend(legend(&iteration, &names, &drawn, width.max(MIN_PLOT_WIDTH)));
     let lines = lines.iter().map(|line| format!("{}\n", line.trim_end()));
     lines.collect()
 }
@@ -40,13 +42,14 @@ struct TextRow {
     left_out: Vec<usize>,
 }
 
-fn draw(iteration: &Iteration, blocks: &[&Block], names: &[&str], plot: usize) -> TextRow {
-    let mut cells = vec![' '; plot];
+fn draw(iteration: &Iteration, blocks: &[&Block], names: &[&str], plot_width: usize) -> TextRow {
+    let mut cells = vec![' '; plot_width];
     let mut numbered = vec![];
     let mut left_out = vec![];
-    let column = |second: f64| (iteration.part(second) * plot as f64).round() as usize;
+    let column = |second: f64| (iteration.part(second) * plot_width as f64).round() as usize;
     for block in blocks {
-        let (from, to) = (column(block.start), column(block.end));
+        let from = column(block.start);
+        let to = column(block.end);
         let number = names.iter().position(|n| *n == block.name).unwrap_or(0);
         if block.is_move() {
             cells[from..to].fill('░');
@@ -68,9 +71,11 @@ fn bar(name: &str, number: usize, width: usize) -> (Vec<char>, bool) {
     let mut cells = vec!['█'; width];
     // The half block keeps calls apart that follow each other.
     cells[width - 1] = '▌';
-    let name: Vec<char> = format!(" {} ", plain(name)).chars().collect();
+
+    let name: Vec<char> = format!(" {} ", without_controls(name)).chars().collect();
     let named = name.len() + 2 <= width;
     let label = if named { name } else { (number + 1).to_string().chars().collect() };
+
     // A number that fills its bar replaces it; one that is longer is in the table alone.
     let at = usize::from(label.len() + 2 <= width);
     if at + label.len() <= width {
@@ -80,15 +85,16 @@ fn bar(name: &str, number: usize, width: usize) -> (Vec<char>, bool) {
 }
 
 /// `0         5         10        15        19.8 s`
-fn axis(seconds: f64, plot: usize) -> String {
-    let mut cells = vec![' '; plot];
-    let end: Vec<char> = format!("{} s", number(seconds)).chars().collect();
-    let free = plot.saturating_sub(end.len());
-    cells.splice(free.., end);
+fn axis(seconds: f64, plot_width: usize) -> String {
+    let mut cells = vec![' '; plot_width];
+    let total: Vec<char> = format!("{} s", number(seconds)).chars().collect();
+    let tick_columns = plot_width.saturating_sub(total.len());
+    cells.splice(tick_columns.., total);
+
     for (tick, label) in scale::ticks(0.0, seconds) {
         let label: Vec<char> = label.chars().collect();
-        let at = (tick / seconds * plot as f64).round() as usize;
-        if at + label.len() + 2 <= free {
+        let at = (tick / seconds * plot_width as f64).round() as usize;
+        if at + label.len() + 2 <= tick_columns {
             cells.splice(at..at + label.len(), label);
         }
     }
@@ -96,23 +102,26 @@ fn axis(seconds: f64, plot: usize) -> String {
 }
 
 /// The legend of numbers and shades, in lines of at most `width`.
-fn key(iteration: &Iteration, names: &[&str], drawn: &[TextRow], width: usize) -> Vec<String> {
-    let any = |n: &usize, of: fn(&TextRow) -> &Vec<usize>| drawn.iter().any(|row| of(row).contains(n));
-    let all = 0..names.len();
-    let mut entries: Vec<String> = all
+fn legend(iteration: &Iteration, names: &[&str], drawn: &[TextRow], width: usize) -> Vec<String> {
+    let is_in_any_row =
+        |call: &usize, list: fn(&TextRow) -> &Vec<usize>| drawn.iter().any(|row| list(row).contains(call));
+    let calls = 0..names.len();
+
+    let mut entries: Vec<String> = calls
         .clone()
-        .filter(|n| any(n, |row| &row.numbered))
-        .map(|n| {
-            let seconds = iteration.seconds_of(names[n]);
-            format!("{} {} {}", n + 1, plain(names[n]), duration(seconds))
+        .filter(|call| is_in_any_row(call, |row| &row.numbered))
+        .map(|call| {
+            let seconds = iteration.seconds_of(names[call]);
+            format!("{} {} {}", call + 1, without_controls(names[call]), duration(seconds))
         })
         .collect();
     if iteration.blocks.iter().any(Block::is_move) {
         entries.push("░ weight transfer".into());
     }
-    let left_out = all
-        .filter(|n| any(n, |row| &row.left_out) && !any(n, |row| &row.numbered))
-        .map(|n| plain(names[n]))
+
+    let left_out = calls
+        .filter(|call| is_in_any_row(call, |row| &row.left_out) && !is_in_any_row(call, |row| &row.numbered))
+        .map(|call| without_controls(names[call]))
         .collect::<Vec<_>>();
     if !left_out.is_empty() {
         entries.push(format!("too short to draw: {}", left_out.join(", ")));
@@ -135,6 +144,6 @@ fn wrapped(entries: &[String], width: usize) -> Vec<String> {
 }
 
 /// Blanks control characters, so that a name cannot move the cursor or change colours.
-fn plain(name: &str) -> String {
+fn without_controls(name: &str) -> String {
     name.replace(char::is_control, " ")
 }

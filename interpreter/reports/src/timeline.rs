@@ -23,17 +23,18 @@ pub fn svg(forecast: &Forecast) -> String {
     let iteration = Iteration::from(forecast);
     let names = iteration.names();
     let bars = bars(&iteration, &names, iteration.seconds);
-    let plot = WIDTH - 2 * MARGIN;
-    let list = TOP + bars.height() + 6;
-    let height = list + names.len().div_ceil(COLUMNS) * LINE + MARGIN;
-    let key: String = names
+    let plot_width = WIDTH - 2 * MARGIN;
+    let legend_top = TOP + bars.height() + 6;
+    let height = legend_top + names.len().div_ceil(COLUMNS) * LINE + MARGIN;
+
+    let legend: String = names
         .iter()
         .enumerate()
         .map(|(i, name)| {
             let first = iteration.blocks.iter().find(|b| b.name == *name);
             let class = class(first.and_then(|b| b.kind));
-            let x = MARGIN + i % COLUMNS * (plot / COLUMNS);
-            let y = list + i / COLUMNS * LINE + 12;
+            let x = MARGIN + i % COLUMNS * (plot_width / COLUMNS);
+            let y = legend_top + i / COLUMNS * LINE + 12;
             format!(
                 "<rect class=\"{class}\" x=\"{x}\" y=\"{}\" width=\"10\" height=\"10\" rx=\"2\"/>\
                  <text class=\"name\" x=\"{}\" y=\"{y}\">{} {} <tspan class=\"note\">{}</tspan></text>\n",
@@ -53,7 +54,7 @@ pub fn svg(forecast: &Forecast) -> String {
          <rect class=\"paper\" width=\"100%\" height=\"100%\"/>\n\
          <text class=\"title\" x=\"{MARGIN}\" y=\"30\">{program} on {}</text>\n\
          <text class=\"note\" x=\"{MARGIN}\" y=\"49\">{headline}</text>\n\
-         <svg x=\"{MARGIN}\" y=\"{TOP}\" width=\"{plot}\" height=\"{}\">\n{}</svg>\n{key}</svg>\n",
+         <svg x=\"{MARGIN}\" y=\"{TOP}\" width=\"{plot_width}\" height=\"{}\">\n{}</svg>\n{legend}</svg>\n",
         include_str!("drawing.css"),
         escaped(&forecast.cluster),
         bars.height(),
@@ -63,12 +64,12 @@ pub fn svg(forecast: &Forecast) -> String {
     )
 }
 
-/// A row for every group of devices that do the same, on an axis of `seconds`. Calls are numbered as in `names`.
+/// A row for every group of devices with the same calls, on an axis of `seconds`. Calls are numbered as in `names`.
 pub fn bars(iteration: &Iteration, names: &[&str], seconds: f64) -> Bars {
-    let part = if seconds > 0.0 { iteration.seconds / seconds } else { 1.0 };
+    let scale = if seconds > 0.0 { iteration.seconds / seconds } else { 1.0 };
     let piece = |block: &Block| Piece {
-        from: iteration.part(block.start) * part,
-        to: iteration.part(block.end) * part,
+        from: iteration.part(block.start) * scale,
+        to: iteration.part(block.end) * scale,
         class: class(block.kind),
         name: block.name.clone(),
         short: number_of(&block.name, names),
@@ -78,7 +79,7 @@ pub fn bars(iteration: &Iteration, names: &[&str], seconds: f64) -> Bars {
         name: devices(group.first, group.count),
         detail: String::new(),
         note: format!("{} busy", percent(iteration.busy(*group))),
-        track: part,
+        track: scale,
         pieces: iteration.blocks_of(*group).into_iter().map(piece).collect(),
     };
     Bars { ticks: ticks(seconds), rows: iteration.groups().iter().map(row).collect() }

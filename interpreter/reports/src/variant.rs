@@ -61,6 +61,7 @@ impl Variant {
                 None => groups.push(vec![run.clone()]),
             }
         }
+
         let variant =
             |runs: Vec<Run>| Variant { name: joined(&Vec::from_iter(runs.iter().map(|run| &*run.name))), runs };
         groups.into_iter().map(variant).collect()
@@ -68,8 +69,8 @@ impl Variant {
 
     /// Summarises every metric of one phase, the main one first.
     pub fn summaries(&self, phase: Phase) -> Vec<(String, SeedSummary)> {
-        let all = self.runs.iter().flat_map(|r| metrics::summaries(r, phase));
-        let names: Vec<String> = all.map(|(name, _)| name).collect();
+        let summaries = self.runs.iter().flat_map(|r| metrics::summaries(r, phase));
+        let names: Vec<String> = summaries.map(|(name, _)| name).collect();
         let names = distinct(names.iter().map(String::as_str)).into_iter();
         let summary = |name: &str| Some((name.into(), self.summary(phase, name)?));
         names.filter_map(summary).collect()
@@ -96,6 +97,7 @@ pub fn results_table(variants: &[Variant]) -> Vec<Vec<String>> {
     let shown = metrics::results(&all_runs(variants));
     let titles = shown.iter().map(|(phase, name)| phase.title(name));
     let header = ["variant".into(), "seeds".into()].into_iter().chain(titles);
+
     let row = |variant: &Variant| {
         let cell = |(phase, name): &(Phase, String)| {
             let summary = variant.summary(*phase, name);
@@ -104,6 +106,7 @@ pub fn results_table(variants: &[Variant]) -> Vec<Vec<String>> {
         let lead = [variant.name.clone(), variant.runs.len().to_string()];
         Vec::from_iter(lead.into_iter().chain(shown.iter().map(cell)))
     };
+
     let mut rows = vec![Vec::from_iter(header)];
     rows.extend(variants.iter().map(row));
     rows
@@ -112,11 +115,11 @@ pub fn results_table(variants: &[Variant]) -> Vec<Vec<String>> {
 impl SeedSummary {
     /// Summarises one series per run; none if no run has one.
     pub(crate) fn of<'a>(seeds: impl Iterator<Item = Option<&'a Series>>) -> Option<SeedSummary> {
-        let all = Vec::from_iter(seeds.map(|series| series.map(Series::summary)));
+        let summaries = Vec::from_iter(seeds.map(|series| series.map(Series::summary)));
         Some(SeedSummary {
-            first: Spread::of(all.iter().map(|s| s.map(|s| s.first)).collect())?,
-            last: Spread::of(all.iter().map(|s| s.map(|s| s.last)).collect())?,
-            is_single: all.iter().flatten().all(|s| s.count == 1),
+            first: Spread::of(summaries.iter().map(|s| s.map(|s| s.first)).collect())?,
+            last: Spread::of(summaries.iter().map(|s| s.map(|s| s.last)).collect())?,
+            is_single: summaries.iter().flatten().all(|s| s.count == 1),
         })
     }
 }
@@ -124,7 +127,8 @@ impl SeedSummary {
 impl Spread {
     pub(crate) fn of(values: Vec<Option<f64>>) -> Option<Spread> {
         let present = || values.iter().flatten();
-        let (first, n) = (*present().next()?, present().count() as f64);
+        let first = *present().next()?;
+        let n = present().count() as f64;
         // Differences from one value keep the mean of equal values exact, and their deviation 0.
         let mean = first + present().map(|x| x - first).sum::<f64>() / n;
         let squares: f64 = present().map(|x| (x - mean).powi(2)).sum();
@@ -166,12 +170,13 @@ fn joined(names: &[&str]) -> String {
     let [first, _, ..] = names else {
         return names.concat();
     };
-    let ends = first.rmatch_indices(['/', '-', '_', '=']);
-    let mut prefixes = ends.map(|(at, _)| &first[..=at]);
+
+    let separators = first.rmatch_indices(['/', '-', '_', '=']);
+    let mut prefixes = separators.map(|(at, _)| &first[..=at]);
     let prefix = prefixes.find(|prefix| names.iter().all(|name| name.starts_with(prefix)));
     let prefix = prefix.unwrap_or_default();
-    let rests: Vec<&str> = names.iter().map(|name| &name[prefix.len()..]).collect();
-    format!("{prefix}{{{}}}", rests.join(","))
+    let suffixes: Vec<&str> = names.iter().map(|name| &name[prefix.len()..]).collect();
+    format!("{prefix}{{{}}}", suffixes.join(","))
 }
 
 #[cfg(test)]
@@ -195,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn only_complete_runs_of_one_length_and_other_seeds_are_grouped() {
+    fn group_joins_only_complete_runs_that_differ_in_their_seed() {
         let failed = Run { end: Some("It failed.".into()), ..run("failed", ["1", "4"], &[0.0, 0.0]) };
         let variants = Variant::group(&[
             run("runs/a-1", ["1", "0"], &[0.1, 1.0]),

@@ -22,11 +22,11 @@ const MEANS: &str = "Values per token or step are averaged over a response, and 
 /// Consecutive responses to one row.
 struct Group<'a> {
     rollout: &'a RecordedRollout,
-    /// At least one.
+    /// The shown responses; at least one.
     responses: Vec<&'a RecordedResponse>,
-    /// The responses before them.
+    /// The number of the row's responses before the shown ones.
     skipped: usize,
-    /// The responses that the row has.
+    /// The number of all responses to the row.
     size: usize,
     columns: Vec<Column<'a>>,
 }
@@ -38,7 +38,7 @@ struct Column<'a> {
 }
 
 impl<'a> Group<'a> {
-    /// The group at a position among the recorded rows. Of a large one, it has the part with the response at fault.
+    /// The group at a position among the recorded rows. A large group is reduced to the part with the response at fault.
     fn at(record: &'a BatchRecord, rollout: &'a RecordedRollout, position: usize) -> Option<Group<'a>> {
         let members = rollout.responses.iter().filter(|response| response.group == position);
         let size = members.clone().count();
@@ -112,7 +112,8 @@ impl<'a> Column<'a> {
     }
 
     fn select(&self, nested: &'a Json, response: &RecordedResponse) -> &'a Json {
-        let index = |axis: &String| response.index.get(self.rollout.axes.iter().position(|own| own == axis)?);
+        let index =
+            |axis: &String| response.index.get(self.rollout.axes.iter().position(|candidate| candidate == axis)?);
         self.value.axes.iter().filter_map(index).fold(nested, |list, index| &list[*index])
     }
 }

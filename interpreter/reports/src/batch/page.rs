@@ -60,15 +60,15 @@ fn rollout_form(record: &BatchRecord, rollout: &RecordedRollout) -> String {
         Colouring { column, scale }
     }));
 
-    let mut room = MAX_SHADES / colourings.len().max(1);
+    let mut tokens_left = MAX_SHADES / colourings.len().max(1);
     let mut content = choices(&colourings);
     for (number, group) in groups.iter().enumerate() {
         let tokens: usize = group.responses.iter().map(|response| response.tokens.len()).sum();
-        if number > 0 && tokens > room {
+        if number > 0 && tokens > tokens_left {
             break;
         }
-        let limit = if tokens > room { room / group.responses.len() } else { usize::MAX };
-        room = room.saturating_sub(tokens);
+        let limit = if tokens > tokens_left { tokens_left / group.responses.len() } else { usize::MAX };
+        tokens_left = tokens_left.saturating_sub(tokens);
 
         let open = if number == 0 { " open=\"\"" } else { "" };
         let table = group_table(group, &colourings, limit);

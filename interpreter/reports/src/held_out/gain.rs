@@ -66,11 +66,12 @@ impl Gain {
     /// of two weighted means. With equal weights it is the standard deviation of the differences over √n, as in a paired t-test.
     pub(super) fn of(name: &str, pairs: &[Pair], rows: usize) -> Option<Gain> {
         let iterations = pairs.first()?.rows.map(|row| row.iteration);
-        let totals = [0, 1].map(|at| pairs.iter().map(|pair| pair.weights[at]).sum::<f64>());
-        let means =
-            [0, 1].map(|at| pairs.iter().map(|pair| pair.weights[at] * pair.values[at]).sum::<f64>() / totals[at]);
+        let totals = [0, 1].map(|side| pairs.iter().map(|pair| pair.weights[side]).sum::<f64>());
+        let means = [0, 1]
+            .map(|side| pairs.iter().map(|pair| pair.weights[side] * pair.values[side]).sum::<f64>() / totals[side]);
 
-        let influence = |pair: &Pair, at: usize| pair.weights[at] * (pair.values[at] - means[at]) / totals[at];
+        let influence =
+            |pair: &Pair, side: usize| pair.weights[side] * (pair.values[side] - means[side]) / totals[side];
         let squares: f64 = pairs.iter().map(|pair| (influence(pair, 1) - influence(pair, 0)).powi(2)).sum();
         let n = pairs.len() as f64;
 
@@ -111,7 +112,7 @@ impl fmt::Display for Gain {
     }
 }
 
-/// A difference of numbers of some `size`, or 0 if the order of a sum explains it.
+/// A difference of numbers of some `size`, or 0 if it is within floating-point rounding.
 fn without_rounding(difference: f64, size: f64) -> f64 {
     if difference.abs() <= 1e-12 * size.abs() { 0.0 } else { difference }
 }

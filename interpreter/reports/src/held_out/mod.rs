@@ -44,18 +44,21 @@ impl HeldOut {
         // `eval` blocks may run at different intervals, so each metric has its own first and last evaluation.
         let with_ends = |(name, _): (String, _)| {
             let logged = run.evals.iter().filter(|report| report.metrics.contains_key(&name));
-            let iterations = Vec::from_iter(logged.map(|report| report.iteration).filter(|at| stored.contains(at)));
+            let iterations =
+                Vec::from_iter(logged.map(|report| report.iteration).filter(|iteration| stored.contains(iteration)));
             Some((name, [*iterations.first()?, *iterations.last()?]))
         };
         let metrics = Vec::from_iter(metrics::summaries(run, Phase::Evaluation).into_iter().filter_map(with_ends));
+
         let needed = BTreeSet::from_iter(metrics.iter().flat_map(|(_, ends)| *ends));
-        let parse = |at: usize| Vec::<EvalRow>::from_iter(read(at).lines().flat_map(serde_json::from_str));
-        let files = BTreeMap::from_iter(needed.into_iter().map(|at| (at, parse(at))));
+        let parse =
+            |iteration: usize| Vec::<EvalRow>::from_iter(read(iteration).lines().flat_map(serde_json::from_str));
+        let files = BTreeMap::from_iter(needed.into_iter().map(|iteration| (iteration, parse(iteration))));
 
         let mut held_out = HeldOut::default();
         for (name, ends) in &metrics {
-            let [before, after] =
-                ends.map(|at| Vec::from_iter(files[&at].iter().filter(|row| row.metrics.contains_key(name))));
+            let [before, after] = ends
+                .map(|iteration| Vec::from_iter(files[&iteration].iter().filter(|row| row.metrics.contains_key(name))));
             if !after.is_empty() {
                 held_out.add(name, (ends[0] != ends[1]).then_some(&before[..]), &after);
             }

@@ -15,7 +15,7 @@ use crate::measured::{MedianIteration, speed};
 use crate::run::Run;
 use crate::{calls, timeline};
 
-/// Most ranks that are all drawn, and most slow ranks and hosts that are shown.
+/// Up to this many ranks, every rank is drawn. It also limits the slow ranks and hosts that are shown.
 const MAX_SHOWN: usize = 8;
 
 /// The sentences that name slow hosts, if there are any.
@@ -169,7 +169,7 @@ fn rank_row(recorded: &RecordedTimeline, rank: usize, names: &[&str], axis: f64)
     }
 }
 
-/// The slow hosts, or that there are none, and the ranks of which that is unknown.
+/// Sentences that name the slow hosts, if any, and the ranks whose speed could not be compared.
 fn verdict(recorded: &RecordedTimeline) -> String {
     let speeds = &recorded.speeds;
     if speeds.iterations < MIN_ITERATIONS {

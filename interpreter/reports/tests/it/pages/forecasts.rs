@@ -2,7 +2,7 @@
 
 use rlhf_plan::estimate::forecast::{Activity, Basis, FORMAT_VERSION, Forecast, Interval, PeakMemory, RunnerUp};
 
-/// Six calls on eight devices: the responses are sampled by all, read and learnt from by halves.
+/// Six calls on eight devices: all of them sample, and each half scores and trains.
 pub fn eight() -> Forecast {
     let spans = vec![
         span("roll", Activity::Generate, (0, 8), "d4t2p1", (0.0, 7.9)),
@@ -15,8 +15,8 @@ pub fn eight() -> Forecast {
     ];
     Forecast {
         memory: vec![
-            held(0, 4, [13.5, 6.7, 20.2, 30.4], "train policy"),
-            held(4, 4, [27.0, 13.5, 10.1, 12.8], "train critic"),
+            peak_memory(0, 4, [13.5, 6.7, 20.2, 30.4], "train policy"),
+            peak_memory(4, 4, [27.0, 13.5, 10.1, 12.8], "train critic"),
         ],
         ..forecast("1x8:h100-80g", (1, 8), 19.8, spans)
     }
@@ -35,14 +35,14 @@ pub fn sixty_four() -> Forecast {
     ];
     Forecast {
         memory: vec![
-            held(0, 32, [17.5, 8.8, 26.3, 21.0], "train policy"),
-            held(32, 32, [14.0, 3.4, 5.1, 9.9], "train critic"),
+            peak_memory(0, 32, [17.5, 8.8, 26.3, 21.0], "train policy"),
+            peak_memory(32, 32, [14.0, 3.4, 5.1, 9.9], "train critic"),
         ],
         ..forecast("8x8:h100-80g", (8, 8), 48.3, spans)
     }
 }
 
-/// A part of every call on 128 machines, and one call that only the last of them has.
+/// A forecast for 128 machines, with a reward on the last one only.
 pub fn thousand() -> Forecast {
     let spans = vec![
         span("roll", Activity::Generate, (0, 1024), "d256t4p1", (0.0, 41.0)),
@@ -52,7 +52,7 @@ pub fn thousand() -> Forecast {
         span("train policy", Activity::Train, (0, 1024), "d16t8p8", (47.0, 95.0)),
     ];
     Forecast {
-        memory: vec![held(0, 1024, [8.1, 4.0, 3.2, 51.0], "train policy")],
+        memory: vec![peak_memory(0, 1024, [8.1, 4.0, 3.2, 51.0], "train policy")],
         ..forecast("128x8:h100-80g", (128, 8), 95.0, spans)
     }
 }
@@ -68,7 +68,7 @@ pub fn one() -> Forecast {
         span("train critic", Activity::Train, (0, 1), "d1t1p1", (13.2, 18.9)),
     ];
     Forecast {
-        memory: vec![held(0, 1, [1.6, 1.1, 2.2, 1.9], "train policy")],
+        memory: vec![peak_memory(0, 1, [1.6, 1.1, 2.2, 1.9], "train policy")],
         device_memory: 16_000_000_000,
         basis: Basis::Measured,
         ..forecast("local", (1, 1), 18.9, spans)
@@ -96,13 +96,14 @@ fn span(
     Interval { name: name.into(), kind, first, count, layout: layout.into(), start, end }
 }
 
-fn held(first: usize, count: usize, gigabytes: [f64; 4], largest: &str) -> PeakMemory {
+fn peak_memory(first: usize, count: usize, gigabytes: [f64; 4], largest: &str) -> PeakMemory {
     let [weights, gradients, optimizer, activations] = gigabytes.map(|g| (g * 1e9) as u64);
     PeakMemory { overhead: 0, first, count, weights, gradients, optimizer, activations, largest: largest.into() }
 }
 
 fn forecast(cluster: &str, (nodes, devices): (usize, usize), seconds: f64, spans: Vec<Interval>) -> Forecast {
     let work: f64 = spans.iter().map(|s| (s.end - s.start) * s.count as f64).sum();
+
     // `d4t2p1` is `dp: 4, tp: 2, pp: 1`.
     let settings = |layout: &str| {
         let [pp, tp, dp] = [('p', ", pp: "), ('t', ", tp: "), ('d', "dp: ")];
@@ -114,6 +115,7 @@ fn forecast(cluster: &str, (nodes, devices): (usize, usize), seconds: f64, spans
         .filter(|s| s.kind != Activity::Move)
         .map(|s| format!("  {} on gpus({}, {}){}\n", s.name, s.first, s.first + s.count, settings(&s.layout)));
     let lines: String = lines.collect();
+
     Forecast {
         format_version: FORMAT_VERSION,
         program: "ppo".into(),

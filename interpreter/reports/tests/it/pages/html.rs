@@ -15,20 +15,22 @@ fn report(iterations: usize) -> Run {
     Run::read("runs/ppo-1", runs::metrics(iterations), runs::samples(iterations))
 }
 
-/// Holds a document against the rules of XML, which these pages keep: every element ends, where it should.
+/// Asserts that all elements are closed and properly nested, as in XML.
 fn assert_well_formed(text: &str) {
     let body = text.strip_prefix("<!DOCTYPE html>").unwrap_or(text);
     let mut open: Vec<&str> = vec![];
     let mut rest = body;
     while let Some(start) = rest.find('<') {
         let (before, tag) = rest.split_at(start);
-        // Styles are no markup.
+        // CSS may contain `>`.
         if open.last() != Some(&"style") {
             assert!(!before.contains('>'), "a stray `>` in {before:?}");
         }
+
         let end = tag.find('>').expect("a tag ends");
         let inner = &tag[1..end];
         assert_eq!(inner.matches('"').count() % 2, 0, "an attribute of <{inner}> ends");
+
         let name = inner.trim_start_matches('/').split([' ', '/', '\n']).next().unwrap_or_default();
         match (inner.starts_with('/'), inner.ends_with('/')) {
             (true, _) => assert_eq!(open.pop(), Some(name)),
@@ -40,7 +42,7 @@ fn assert_well_formed(text: &str) {
     assert!(open.is_empty(), "{open:?} never end");
 }
 
-fn assert_alone(text: &str) {
+fn assert_self_contained(text: &str) {
     for word in ["src=", "href=", "@import", "url(", "<script", "<link", "<iframe", "javascript:"] {
         assert!(!text.contains(word), "{word}");
     }
@@ -54,14 +56,14 @@ fn pages_and_images_are_well_formed_and_self_contained() {
     for forecast in plans {
         for text in [page(&forecast), svg(&forecast)] {
             assert_well_formed(&text);
-            assert_alone(&text);
+            assert_self_contained(&text);
             assert!(!text.contains("NaN") && !text.contains("inf%"));
         }
     }
 }
 
 #[test]
-fn the_page_of_a_plan_says_what_matters() {
+fn plan_page_shows_time_memory_plan_and_alternatives() {
     let text = page(&forecasts::eight());
     for part in [
         "<b>19.8 s</b> per iteration",
@@ -78,7 +80,7 @@ fn the_page_of_a_plan_says_what_matters() {
 }
 
 #[test]
-fn spans_are_drawn_in_proportion() {
+fn plan_page_draws_spans_to_scale() {
     let text = page(&forecasts::eight());
     // 7.9 of 19.8 seconds; then 10.3 to 19.8.
     assert_eq!(text.matches("x=\"0.00%\" y=\"42\" width=\"39.90%\"").count(), 1);
@@ -88,14 +90,14 @@ fn spans_are_drawn_in_proportion() {
 }
 
 #[test]
-fn memory_that_does_not_fit_is_said_so() {
+fn plan_page_marks_memory_that_does_not_fit() {
     let mut forecast = forecasts::eight();
     forecast.device_memory = 64_000_000_000;
     assert_eq!(page(&forecast).matches("does not fit</text>").count(), 1);
 }
 
 #[test]
-fn a_forecast_that_cannot_be_is_drawn_as_far_as_it_can() {
+fn plan_page_tolerates_an_invalid_forecast() {
     let mut forecast = forecasts::eight();
     forecast.spans[0].start = 9.0;
     forecast.spans[1].end = f64::INFINITY;
@@ -107,7 +109,7 @@ fn a_forecast_that_cannot_be_is_drawn_as_far_as_it_can() {
 }
 
 #[test]
-fn text_of_programs_stays_text() {
+fn plan_page_escapes_program_text() {
     let mut forecast = forecasts::eight();
     let bad = "</title><script>alert('1')</script>";
     forecast.program = bad.into();
@@ -118,15 +120,15 @@ fn text_of_programs_stays_text() {
     forecast.memory[0].largest = bad.into();
     for text in [page(&forecast), svg(&forecast)] {
         assert_well_formed(&text);
-        assert_alone(&text);
+        assert_self_contained(&text);
     }
 }
 
 #[test]
-fn text_of_models_stays_text() {
+fn report_escapes_model_output() {
     let text = report_page(&report(3));
     assert_well_formed(&text);
-    assert_alone(&text);
+    assert_self_contained(&text);
     assert!(
         text.contains("12 + 9 is &lt;b&gt;21&lt;/b&gt; &amp; that&#39;s &quot;final&quot;.&lt;/p&gt;&lt;script&gt;")
     );
@@ -134,7 +136,7 @@ fn text_of_models_stays_text() {
 }
 
 #[test]
-fn a_long_response_folds_and_is_truncated() {
+fn report_folds_and_truncates_a_long_response() {
     let text = report_page(&report(2));
     assert!(text.contains("<details><summary><p dir=\"auto\">one two three"));
     assert!(text.contains("more characters are in the run directory"));
@@ -142,7 +144,7 @@ fn a_long_response_folds_and_is_truncated() {
 }
 
 #[test]
-fn a_measured_run_stands_beside_its_forecast() {
+fn report_shows_measured_times_beside_the_forecast() {
     let run = Run { forecast: Some(forecasts::eight()), graph: GRAPH.into(), ..report(60) };
     let text = report_page(&run);
     assert_well_formed(&text);
@@ -159,7 +161,7 @@ fn a_measured_run_stands_beside_its_forecast() {
 }
 
 #[test]
-fn runs_of_any_length_are_drawn() {
+fn report_draws_runs_of_any_length() {
     for iterations in [0, 1, 2, 13] {
         let text = report_page(&report(iterations));
         assert_well_formed(&text);
@@ -171,7 +173,7 @@ fn runs_of_any_length_are_drawn() {
 }
 
 #[test]
-fn a_long_run_makes_a_page_no_larger_than_a_photograph() {
+fn report_of_a_long_run_stays_under_300_kb() {
     let run = Run::read("runs/long", runs::metrics(10_000), Vec::<String>::new());
     assert_eq!(run.steps.len(), 10_000);
     let text = report_page(&run);
@@ -179,7 +181,7 @@ fn a_long_run_makes_a_page_no_larger_than_a_photograph() {
 }
 
 #[test]
-fn broken_lines_and_missing_numbers_are_left_out() {
+fn report_skips_broken_lines_and_missing_numbers() {
     let lines = [
         r#"{"kind":"step","iteration":1,"metrics":{"reward":1.0,"kl":null},"seconds":{},"total_seconds":1.0,"sampled_tokens":0}"#,
         r#"{"kind":"step","iteration":2,"metrics":{"kl":null},"seconds":{},"total_seconds":1.0,"sampled_tokens":0}"#,

@@ -41,7 +41,7 @@ fn names(run: &Run) -> Vec<String> {
 }
 
 #[test]
-fn evaluations_and_reward_come_first() {
+fn results_begin_with_evaluations_and_reward() {
     let page = report_page(&run(&["kl", "reward", "policy.loss"], &["accuracy"]));
     assert_eq!(
         results(&page),
@@ -55,7 +55,7 @@ fn evaluations_and_reward_come_first() {
 }
 
 #[test]
-fn the_results_adapt_to_what_a_run_logs() {
+fn results_adapt_to_the_logged_metrics() {
     assert_eq!(names(&run(&["length", "nll", "policy.loss"], &[])), ["nll training"]);
     assert_eq!(names(&run(&["policy.loss"], &[])), ["policy.loss training"]);
     assert_eq!(names(&run(&["score"], &["score"])), ["score evaluation", "score training"]);
@@ -66,7 +66,7 @@ fn the_results_adapt_to_what_a_run_logs() {
 }
 
 #[test]
-fn a_single_value_is_not_shown_as_a_change() {
+fn results_show_a_single_value_without_a_change() {
     let page = report_page(&Run {
         steps: reports([1], &["reward"]),
         evals: reports([0], &["accuracy"]),
@@ -81,7 +81,7 @@ fn a_single_value_is_not_shown_as_a_change() {
 }
 
 #[test]
-fn models_params_and_measured_memory_are_shown() {
+fn report_shows_models_params_and_measured_memory() {
     let page = report_page(&Run {
         program: "grpo".into(),
         base: Some("Qwen/Qwen3-8B".into()),
@@ -103,7 +103,7 @@ fn models_params_and_measured_memory_are_shown() {
 }
 
 #[test]
-fn a_comparison_starts_with_the_results_of_each_run() {
+fn comparison_starts_with_the_results_of_each_run() {
     let short = Run { name: "runs/b".into(), steps: reports(1..=2, &["reward"]), ..Run::default() };
     assert_eq!(
         results(&comparison_page(&[run(&["reward"], &["accuracy"]), short])),

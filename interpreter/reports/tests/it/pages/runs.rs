@@ -47,7 +47,7 @@ fn line(kind: &str, iteration: usize, metrics: Value, seconds: f64) -> String {
     .to_string()
 }
 
-/// Lines of `samples.jsonl` with what a model should better not write.
+/// Lines of `samples.jsonl` with awkward responses: markup, right-to-left text, an empty one and a very long one.
 pub fn samples(iterations: usize) -> Vec<String> {
     let texts = [
         ("What is 12 + 9?", "12 + 9 is <b>21</b> & that's \"final\".</p><script>alert(1)</script>"),

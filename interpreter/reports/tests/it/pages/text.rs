@@ -11,34 +11,34 @@ fn shown(forecast: &Forecast, width: usize) -> String {
 }
 
 #[test]
-fn one_device_has_one_line() {
+fn timeline_of_one_device_has_one_line() {
     assert_snapshot!(shown(&forecasts::one(), 80));
 }
 
 #[test]
-fn devices_that_do_the_same_share_a_line() {
+fn timeline_merges_devices_with_the_same_calls() {
     assert_snapshot!(shown(&forecasts::eight(), 80));
 }
 
 #[test]
-fn calls_without_room_have_numbers() {
+fn timeline_numbers_calls_whose_names_do_not_fit() {
     assert_snapshot!(shown(&forecasts::sixty_four(), 80));
 }
 
 #[test]
-fn a_thousand_devices_have_as_many_lines_as_they_do_different_things() {
+fn timeline_of_a_thousand_devices_has_a_line_per_group() {
     assert_snapshot!(shown(&forecasts::thousand(), 80));
 }
 
 #[test]
-fn a_narrow_terminal_shows_numbers() {
+fn timeline_uses_numbers_in_a_narrow_terminal() {
     assert_snapshot!(shown(&forecasts::eight(), 44));
 }
 
 #[test]
-fn no_line_is_wider_than_the_terminal() {
-    let all = [forecasts::one(), forecasts::eight(), forecasts::sixty_four(), forecasts::thousand()];
-    for (width, forecast) in (40..200).flat_map(|width| all.iter().map(move |f| (width, f))) {
+fn timeline_is_never_wider_than_the_terminal() {
+    let plans = [forecasts::one(), forecasts::eight(), forecasts::sixty_four(), forecasts::thousand()];
+    for (width, forecast) in (40..200).flat_map(|width| plans.iter().map(move |f| (width, f))) {
         let text = timeline(forecast, width);
         let widest = text.lines().map(|l| l.chars().count()).max();
         assert!(widest <= Some(width), "{width}:\n{text}");
@@ -46,7 +46,7 @@ fn no_line_is_wider_than_the_terminal() {
 }
 
 #[test]
-fn nothing_to_draw_is_drawn_too() {
+fn timeline_tolerates_an_empty_forecast() {
     let mut forecast = forecasts::eight();
     forecast.spans.clear();
     assert_eq!(timeline(&forecast, 80).lines().count(), 2);
@@ -56,7 +56,7 @@ fn nothing_to_draw_is_drawn_too() {
 }
 
 #[test]
-fn a_name_cannot_speak_to_the_terminal() {
+fn timeline_blanks_control_characters() {
     let mut forecast = forecasts::eight();
     forecast.spans[0].name = "roll\u{1b}[31m\n".into();
     let text = timeline(&forecast, 80);
