@@ -11,7 +11,7 @@ FIRST_RESULTS = {
     "gradient clipping": "docs/guides/optimization",
     "out of memory": "docs/guides/troubleshooting",
     "resume": "docs/guides/runs",
-    "LoRA": "docs/guides/models",
+    "LoRA": "docs/guides/lora",
     "vLLM": "docs/guides/engines",
     "KL": "docs/guides/recipes",
     "M103": "lang/src/lint/m103",

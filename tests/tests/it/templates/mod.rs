@@ -85,6 +85,6 @@ fn slow_every_published_template_passes_or_is_refused_as_the_manual_says() {
             Vec::from_iter(named.copied()).join(", ")
         );
     }
-    let page = std::fs::read_to_string(root().join("docs/guides/templates.md")).unwrap();
+    let page = std::fs::read_to_string(root().join("docs/reference/chat-templates.md")).unwrap();
     assert!(page.contains(&rows), "the manual's table should be:\n{rows}");
 }
