@@ -98,3 +98,8 @@ fn debugging_guide_finds_its_mistake() {
 fn slow_inspect_bounds_the_record_of_long_responses() {
     assert_script_passes("tests/tasks/inspection.py", "LongResponses");
 }
+
+#[test]
+fn slow_manual_examples_run_as_written() {
+    assert_script_passes("tests/tasks/guides.py", "docs");
+}
