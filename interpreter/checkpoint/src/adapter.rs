@@ -49,7 +49,7 @@ pub struct Adapter {
 enum Selector {
     Names(Vec<String>),
     AllLinear,
-    /// A regex for full names; `None` if only Python reads it.
+    /// A regex for full names; `None` if it has Python syntax that the `regex` crate lacks.
     Pattern(Option<Regex>),
 }
 
@@ -82,7 +82,7 @@ pub const INNER: &str = "base_layer";
 /// PEFT's name for the wrapper of a table with trained rows.
 pub const TOKEN_ADAPTER: &str = "token_adapter";
 
-/// The name of those rows. They replace the base's, in spite of the name.
+/// The tensor of a [`TOKEN_ADAPTER`]'s trained rows. They replace the base's rows, although the name says "delta".
 pub const TOKEN_ROWS: &str = "trainable_tokens_delta";
 
 /// An adapter's `init_lora_weights`. PEFT subtracts the initial B·A from W, so that the model starts unchanged;
@@ -157,18 +157,20 @@ impl Adapter {
     pub fn from_json(json: &Value) -> Result<Adapter> {
         let ledger = Ledger::new(json);
         let fields = ledger.fields();
-        let other = |what: &str| {
+
+        let unsupported = |what: &str| {
             let error = Error::new(format!("{what} adapters are not supported"));
             Err(error.help(MERGE_HELP))
         };
         match fields.text("peft_type")? {
             Some("LORA") => {}
-            kind => return other(kind.unwrap_or("unknown")),
+            kind => return unsupported(kind.unwrap_or("unknown")),
         }
         let is_on = |key: &&&str| fields.get(key).is_some_and(|value| !is_off(value));
         if let Some(key) = UNSUPPORTED.iter().find(is_on) {
-            return other(&format!("LoRA with `{key}`"));
+            return unsupported(&format!("LoRA with `{key}`"));
         }
+
         Ok(Adapter {
             base: fields.text("base_model_name_or_path")?.filter(|name| !name.is_empty()).map(str::to_string),
             init: init(&fields)?,
@@ -189,7 +191,7 @@ impl Adapter {
                 one => one.and_then(Value::as_u64).into_iter().collect(),
             },
             saved_modules: texts(&fields, "modules_to_save")?,
-            // Last, when all else has been read.
+            // This field must come last, after all other keys have been read.
             unread: ledger.unread(&HARMLESS),
         })
     }
@@ -197,8 +199,11 @@ impl Adapter {
     /// The tokens whose rows of a module are trained, in the order of those rows.
     pub fn tokens_of(&self, module: &str) -> Option<&[u32]> {
         let table = Table::named(module)?;
-        let is_own = |name: Option<&str>| name.map_or(Some(Table::Embedding), Table::named) == Some(table);
-        self.tokens.iter().find(|(name, ids)| is_own(name.as_deref()) && !ids.is_empty()).map(|(_, ids)| &ids[..])
+        let is_same_table = |name: Option<&str>| name.map_or(Some(Table::Embedding), Table::named) == Some(table);
+        self.tokens
+            .iter()
+            .find(|(name, ids)| is_same_table(name.as_deref()) && !ids.is_empty())
+            .map(|(_, ids)| &ids[..])
     }
 
     /// The tokens with a trained row in any module.
@@ -231,21 +236,21 @@ impl Adapter {
     /// The full name of the parameter that a factor adapts, if `target_parameters` selects it. `module` is the factor's
     /// name before `.lora_`. PEFT nests the wrappers of one module's parameters, the last parameter outermost.
     pub fn parameter(&self, module: &str) -> Option<String> {
-        let (inner, holder): (Vec<&str>, Vec<&str>) = module.split('.').partition(|part| *part == INNER);
+        let (wrappers, holder): (Vec<&str>, Vec<&str>) = module.split('.').partition(|part| *part == INNER);
         let holder = holder.join(".");
-        let own: &[&str] = if is_named(&holder, EXPERTS) { &[STACKED[1].0, STACKED[0].0] } else { &["weight"] };
-        let names = own.iter().map(|name| format!("{holder}.{name}"));
-        names.filter(|name| self.is_target_parameter(name)).nth(inner.len())
+        let parameters: &[&str] = if is_named(&holder, EXPERTS) { &[STACKED[1].0, STACKED[0].0] } else { &["weight"] };
+        let names = parameters.iter().map(|name| format!("{holder}.{name}"));
+        names.filter(|name| self.is_target_parameter(name)).nth(wrappers.len())
     }
 
     /// Rank and scaling of a module or [parameter](Adapter::parameter), such as `model.layers.0.self_attn.q_proj`.
     pub fn scale(&self, module: &str) -> Scale {
-        let named = |patterns: &[(Regex, f64)]| {
-            let mut patterns = patterns.iter();
-            patterns.find_map(|(name, number)| name.is_match(module).then_some(*number))
+        let first_match = |patterns: &[(Regex, f64)]| {
+            patterns.iter().find_map(|(name, number)| name.is_match(module).then_some(*number))
         };
-        let rank = named(&self.ranks).map_or(self.rank, |rank| rank as usize);
-        let alpha = named(&self.alphas).unwrap_or(self.alpha);
+        let rank = first_match(&self.ranks).map_or(self.rank, |rank| rank as usize);
+        let alpha = first_match(&self.alphas).unwrap_or(self.alpha);
+
         let divisor = if self.is_rslora { (rank as f64).sqrt() } else { rank as f64 };
         Scale { rank, factor: alpha / divisor }
     }
@@ -260,7 +265,7 @@ impl Selector {
         })
     }
 
-    /// Whether it selects a module, if that is known.
+    /// Whether a module is selected; `None` for a pattern that did not compile.
     fn selects(&self, module: &str) -> Option<bool> {
         Some(match self {
             Selector::Names(names) => names.iter().any(|name| is_named(module, name)),
@@ -307,9 +312,9 @@ fn read<T>(path: &Path, parse: impl Fn(&Value) -> Result<T>) -> Result<T> {
 }
 
 fn texts(fields: &Fields, key: &str) -> Result<Vec<String>> {
-    let wrong = |value| Error::new(format!("`{key}` should list names; it has {}", short(value)));
+    let invalid = |value| Error::new(format!("`{key}` should list names; it has {}", short(value)));
     let values = fields.list(key)?.into_iter().flatten();
-    values.map(|value| value.as_str().map(String::from).ok_or_else(|| wrong(value))).collect()
+    values.map(|value| value.as_str().map(String::from).ok_or_else(|| invalid(value))).collect()
 }
 
 fn token_indices(fields: &Fields) -> Result<Vec<(Option<String>, Vec<u32>)>> {
@@ -333,6 +338,7 @@ fn init(fields: &Fields) -> Result<AdapterInit> {
     let Some(Value::String(name)) = fields.get(key) else {
         return Ok(AdapterInit::Zero);
     };
+
     match name.to_lowercase().as_str() {
         "pissa" => Ok(AdapterInit::Pissa),
         "olora" => Ok(AdapterInit::Olora),
@@ -354,13 +360,13 @@ fn pattern(fields: &Fields, key: &str) -> Result<Vec<(Regex, f64)>> {
     let entries = fields.object(key)?.into_iter().flatten();
     entries
         .map(|(name, value)| {
-            let wrong = |what: String| Error::new(format!("`{key}`: {what}"));
+            let invalid = |what: String| Error::new(format!("`{key}`: {what}"));
             let regex = Regex::new(&format!(r"^(?:.*\.)?(?:{name})$"))
-                .map_err(|_| wrong(format!("`{name}` is not a supported pattern")).help(MERGE_HELP))?;
+                .map_err(|_| invalid(format!("`{name}` is not a supported pattern")).help(MERGE_HELP))?;
             let number = value.as_f64().filter(|n| *n > 0.0);
             let number = number.ok_or_else(|| {
                 let value = short(value);
-                wrong(format!("`{name}` should be a positive number; it is {value}"))
+                invalid(format!("`{name}` should be a positive number; it is {value}"))
             })?;
             Ok((regex, number))
         })

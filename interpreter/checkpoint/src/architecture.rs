@@ -28,33 +28,37 @@ const BODY: &str = "Model";
 
 /// The family and the head that a `config.json` names: by `architectures`, else by `model_type`.
 pub(crate) fn of_config(json: &Value) -> Result<(&'static Family, HeadKind)> {
-    let names: Vec<&str> = match json.get("architectures").and_then(Value::as_array) {
+    let classes: Vec<&str> = match json.get("architectures").and_then(Value::as_array) {
         Some(list) => list.iter().filter_map(Value::as_str).collect(),
         None => Vec::new(),
     };
-    let kind = json.get("model_type").and_then(Value::as_str);
-    let by_kind = || {
-        let family = FAMILIES.iter().find(|f| Some(f.model_type) == kind)?;
+    let model_type = json.get("model_type").and_then(Value::as_str);
+
+    let by_model_type = || {
+        let family = FAMILIES.iter().find(|f| Some(f.model_type) == model_type)?;
         Some((family, HeadKind::Language))
     };
-    let found = if names.is_empty() { by_kind() } else { names.iter().find_map(|n| named(n)) };
-    let found = found.ok_or_else(|| {
-        let classes = FAMILIES.iter().map(|f| f.architecture);
-        let classes = classes.chain(COMPOSITES.iter().map(|c| c.architecture));
-        let mut known: Vec<&str> = classes.map(stem).collect();
-        known.sort_unstable();
-        known.dedup();
-        let message = match (names.first(), kind) {
-            (Some(name), _) => format!("architecture `{name}` is not supported"),
-            (None, Some(kind)) => format!("`model_type` `{kind}` is not supported"),
-            (None, None) => "`architectures` is missing, so the model family is unknown".to_string(),
-        };
-        Error::new(message).help(format!("supported: {}", known.join(", ")))
-    })?;
-    match (found.1, labels(json)) {
+    let resolved = if classes.is_empty() { by_model_type() } else { classes.iter().find_map(|n| of_class(n)) };
+    let (family, head) = resolved.ok_or_else(|| unknown_architecture(classes.first().copied(), model_type))?;
+
+    match (head, labels(json)) {
         (HeadKind::Scalar, Some(n)) if n != 1 => Err(several_labels("", n)),
-        _ => Ok(found),
+        _ => Ok((family, head)),
     }
+}
+
+fn unknown_architecture(class: Option<&str>, model_type: Option<&str>) -> Error {
+    let classes = FAMILIES.iter().map(|f| f.architecture).chain(COMPOSITES.iter().map(|c| c.architecture));
+    let mut supported: Vec<&str> = classes.map(stem).collect();
+    supported.sort_unstable();
+    supported.dedup();
+
+    let message = match (class, model_type) {
+        (Some(name), _) => format!("architecture `{name}` is not supported"),
+        (None, Some(kind)) => format!("`model_type` `{kind}` is not supported"),
+        (None, None) => "`architectures` is missing, so the model family is unknown".to_string(),
+    };
+    Error::new(message).help(format!("supported: {}", supported.join(", ")))
 }
 
 /// Whether a `config.json` names a family at all.
@@ -76,9 +80,8 @@ pub fn several_labels(place: &str, labels: usize) -> Error {
     Error::new(message).help("a reward model or a critic is saved with `num_labels=1`")
 }
 
-fn named(architecture: &str) -> Option<(&'static Family, HeadKind)> {
-    let mut families = FAMILIES.iter();
-    families.find_map(|family| {
+fn of_class(architecture: &str) -> Option<(&'static Family, HeadKind)> {
+    FAMILIES.iter().find_map(|family| {
         let rest = architecture.strip_prefix(stem(family.architecture))?;
         let head = match rest.trim_start_matches("Text") {
             _ if architecture == family.architecture => HeadKind::Language,
@@ -91,10 +94,9 @@ fn named(architecture: &str) -> Option<(&'static Family, HeadKind)> {
     })
 }
 
+/// A class name without the suffix of its LM head: `Llama` for `LlamaForCausalLM`.
 fn stem(architecture: &str) -> &str {
-    let endings = LANGUAGE.iter();
-    let mut stems = endings.filter_map(|end| architecture.strip_suffix(end));
-    stems.next().unwrap_or(architecture)
+    LANGUAGE.iter().find_map(|suffix| architecture.strip_suffix(suffix)).unwrap_or(architecture)
 }
 
 /// A classifier's number of labels, if configured: transformers writes `id2label` except for its default of 2.
@@ -110,40 +112,41 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_classifier_is_its_familys_body_with_a_scalar_head() {
+    fn of_config_gives_a_classifier_a_scalar_head() {
         for (family, name) in [
             ("LlamaForCausalLM", "LlamaForSequenceClassification"),
             ("Qwen2ForCausalLM", "Qwen2ForSequenceClassification"),
         ] {
-            let one = json!({ "architectures": [name], "id2label": { "0": "LABEL_0" } });
-            let found = of_config(&one).map(|(f, h)| (f.architecture, h));
-            assert_eq!(found.ok(), Some((family, HeadKind::Scalar)));
+            let config = json!({ "architectures": [name], "id2label": { "0": "LABEL_0" } });
+            let resolved = of_config(&config).map(|(f, h)| (f.architecture, h));
+            assert_eq!(resolved.ok(), Some((family, HeadKind::Scalar)));
         }
         assert_eq!(stem("GPT2LMHeadModel"), "GPT2");
     }
 
     #[test]
-    fn a_configuration_without_classes_is_known_by_its_type() {
-        let found = |config| of_config(&config).map(|(f, head)| (f.architecture, head));
-        let phi = found(json!({ "model_type": "phi3" }));
+    fn of_config_resolves_model_types_and_bare_backbones() {
+        let resolve = |config| of_config(&config).map(|(f, head)| (f.architecture, head));
+        let phi = resolve(json!({ "model_type": "phi3" }));
         assert_eq!(phi, Ok(("Phi3ForCausalLM", HeadKind::Language)));
-        let body = found(json!({ "architectures": ["GPT2Model"], "model_type": "gpt2" }));
+        let body = resolve(json!({ "architectures": ["GPT2Model"], "model_type": "gpt2" }));
         assert_eq!(body, Ok(("GPT2LMHeadModel", HeadKind::Language)));
+
         for other in [
             json!({ "model_type": "mamba" }),
             json!({ "architectures": ["MambaForCausalLM"], "model_type": "llama" }),
             json!({ "architectures": ["Gemma3nForCausalLM"] }),
             json!({}),
         ] {
-            assert!(found(other).is_err());
+            assert!(resolve(other).is_err());
         }
     }
 
     #[test]
-    fn a_classifier_of_several_labels_is_refused_with_their_number() {
+    fn of_config_rejects_a_classifier_with_several_labels() {
         let labels = json!({ "0": "no", "1": "maybe", "2": "yes" });
-        let three = json!({ "architectures": ["LlamaForSequenceClassification"], "id2label": labels });
-        let refused = of_config(&three).map_err(|f| f.to_string());
+        let config = json!({ "architectures": ["LlamaForSequenceClassification"], "id2label": labels });
+        let refused = of_config(&config).map_err(|f| f.to_string());
         assert_eq!(refused.err().as_deref(), Some("the classifier has 3 labels; a scalar head has 1 output"));
     }
 }

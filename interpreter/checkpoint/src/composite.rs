@@ -40,9 +40,9 @@ pub enum Saved {
 
 /// The modules in which transformers keeps a decoder.
 pub const DECODERS: [&str; 2] = [LANGUAGE_MODEL, TEXT_MODEL];
-/// That of most families.
+/// The decoder's module in most families.
 pub const LANGUAGE_MODEL: &str = "language_model";
-/// That of Idefics3.
+/// The decoder's module in Idefics3.
 pub const TEXT_MODEL: &str = "text_model";
 
 const GEMMA3: Composite = Composite {
@@ -158,37 +158,45 @@ impl Composite {
     /// Builds the `config.json` that the decoder would have as a standalone checkpoint.
     pub fn decoder(&self, json: &Value) -> Result<Map<String, Value>> {
         let outer = Fields::new(json);
-        let mut own: Map<String, Value> = serde_json::from_str(self.defaults).expect("the table holds JSON");
+        let mut config: Map<String, Value> = serde_json::from_str(self.defaults).expect("the table holds JSON");
         let inner = outer.object("text_config")?.or(json.as_object());
-        own.extend(inner.cloned().unwrap_or_default());
-        own.remove("vision_config");
+        config.extend(inner.cloned().unwrap_or_default());
+        config.remove("vision_config");
         for key in SHARED {
-            own.extend(outer.get(key).map(|value| (key.into(), value.clone())));
+            if let Some(value) = outer.get(key) {
+                config.insert(key.into(), value.clone());
+            }
         }
+
         // transformers 4 reads this key in `text_config`, 5 at the top level. A stored LM head that differs is loaded anyway.
         let tied = "tie_word_embeddings";
-        if own.get(tied) != Some(&Value::Bool(true)) {
-            own.extend(outer.get(tied).map(|value| (tied.into(), value.clone())));
+        if config.get(tied) != Some(&Value::Bool(true))
+            && let Some(value) = outer.get(tied)
+        {
+            config.insert(tied.into(), value.clone());
         }
+
         // For text the three components of an M-RoPE position are equal, which is plain RoPE.
         for key in ["rope_parameters", "rope_scaling"] {
-            if let Some(Value::Object(rope)) = own.get_mut(key) {
+            if let Some(Value::Object(rope)) = config.get_mut(key) {
                 rope.retain(|key, _| !key.starts_with("mrope"));
                 rope.values_mut().filter(|kind| *kind == "mrope").for_each(|kind| *kind = "default".into());
             }
         }
-        let named = own.get("model_type").and_then(Value::as_str);
-        let kind = named.filter(|kind| kind.trim_end_matches("_text") != self.model_type).unwrap_or(self.family);
+
+        let declared = config.get("model_type").and_then(Value::as_str);
+        let kind = declared.filter(|kind| kind.trim_end_matches("_text") != self.model_type).unwrap_or(self.family);
         let family = FAMILIES.iter().find(|family| family.model_type == kind);
         let family =
             family.ok_or_else(|| Error::new(format!("`text_config`: `model_type` `{kind}` is not supported")))?;
+
         let class = match json["architectures"][0].as_str() {
             Some(class) if class.ends_with(CLASSIFICATION) => classification(family),
             _ => family.architecture.into(),
         };
-        own.insert("architectures".into(), json!([class]));
-        own.insert("model_type".into(), family.model_type.into());
-        Ok(own)
+        config.insert("architectures".into(), json!([class]));
+        config.insert("model_type".into(), family.model_type.into());
+        Ok(config)
     }
 }
 

@@ -150,21 +150,22 @@ pub enum Branches {
 impl Config {
     /// Copies the configuration with another number of layers, repeating the pattern of layer types.
     pub fn with_layers(&self, layers: usize) -> Config {
-        fn keep<T: Clone>(all: &mut Vec<T>, layers: usize) {
-            *all = all.iter().cycle().take(layers).cloned().collect();
+        fn repeat_to<T: Clone>(per_layer: &mut Vec<T>, layers: usize) {
+            *per_layer = per_layer.iter().cycle().take(layers).cloned().collect();
         }
+
         let mut config = self.clone();
         config.layers = layers;
-        keep(&mut config.windows, layers);
+        repeat_to(&mut config.windows, layers);
         if let Positions::Rotary(ropes) = &mut config.encoding {
-            keep(&mut ropes.of_layer, layers);
+            repeat_to(&mut ropes.of_layer, layers);
         }
         if let Some(routing) = &mut config.routing {
-            keep(&mut routing.layers, layers);
-            keep(&mut routing.biases, layers);
+            repeat_to(&mut routing.layers, layers);
+            repeat_to(&mut routing.biases, layers);
         }
         if let Some(delta) = &mut config.delta {
-            keep(&mut delta.layers, layers);
+            repeat_to(&mut delta.layers, layers);
         }
         config
     }
@@ -201,6 +202,7 @@ impl Config {
                 format!("no checkpoint directory `{}`", dir.display())
             })
         })?;
+
         let json: Value =
             serde_json::from_str(&text).map_err(|e| Error::new(format!("`{}` is not JSON: {e}", path.display())))?;
         Config::from_json(&json).map_err(|error| error.context(&format!("`{}`", path.display())))
@@ -214,10 +216,12 @@ impl Config {
             let tower = family.and_then(|family| family.tower(json, &decoder)).map(Arc::new);
             return Ok(Config { composite: Some(class), tower, ..decoder });
         }
+
         let (family, head) = architecture::of_config(json)?;
         let fields = Fields::new(json);
         fields.refuse(family.unsupported)?;
         Quantization::from_json(json)?;
+
         let sizes = &family.sizes;
         let activation = activation(family, &fields)?;
         let hidden = fields.size(&sizes.hidden)?;
@@ -228,7 +232,8 @@ impl Config {
                 fields.first(sizes.layers.names).unwrap_or_default()
             )));
         }
-        let (heads, kv_heads, head_dim) = attention(family, &fields, hidden)?;
+        let HeadSizes { heads, kv_heads, head_dim } = head_sizes(family, &fields, hidden)?;
+
         let mut positions = fields.size(&sizes.positions)?;
         let windows = windows(family, &fields, layers)?;
         let encoding = match family.encoding {
@@ -240,19 +245,23 @@ impl Config {
                 Positions::Rotary(ropes)
             }
         };
+
         let intermediate = match &sizes.intermediate {
             Width::Own(size) => fields.size(size)?,
             Width::FourTimes(key) => fields.count(key)?.unwrap_or(4 * hidden),
         };
-        let eps = fields.number(family.eps.0)?.unwrap_or(family.eps.1);
-        let has_qk_norm = family.names.qk_norm.is_some() && fields.flag(family.qk_norm.0)?;
+        let (eps_key, default_eps) = family.eps;
+        let eps = fields.number(eps_key)?.unwrap_or(default_eps);
+        let (qk_norm_flag, qk_norm_scope) = family.qk_norm;
+        let has_qk_norm = family.names.qk_norm.is_some() && fields.flag(qk_norm_flag)?;
+
         let mut config = Config {
             family,
             mixer: None,
             mlp: None,
             composite: None,
             tower: Err(unsupported(family.architecture)),
-            qk_norm: has_qk_norm.then_some(family.qk_norm.1),
+            qk_norm: has_qk_norm.then_some(qk_norm_scope),
             delta: match family.names.delta {
                 Some(_) => Some(delta::read(&fields, layers, eps)?),
                 None => None,
@@ -296,6 +305,7 @@ impl Config {
             head,
             init_range: fields.number("initializer_range")?.unwrap_or(0.02),
         };
+
         (family.extend)(&mut config, &fields)?;
         if config.heads.saturating_mul(config.head_dim) > MAX_FEATURES {
             return Err(Error::new("its sizes describe a model too large for any machine"));
@@ -316,12 +326,12 @@ impl Config {
     /// Whether a tensor, by its name in the family, belongs to an MTP layer.
     pub fn is_mtp(&self, tensor: &str) -> bool {
         let names = self.family.names;
-        let number = || {
+        let mtp_index = || {
             let index = tensor.strip_prefix(names.layer)?.split('.').next()?;
             index.parse::<usize>().ok()?.checked_sub(self.layers)
         };
         matches!(names.mtp, MtpLayers::Prefix(start) if tensor.starts_with(start))
-            || number().is_some_and(|n| n < self.mtp_layers)
+            || mtp_index().is_some_and(|n| n < self.mtp_layers)
     }
 
     /// Layer index and checkpoint name of each router's selection bias.
@@ -346,10 +356,15 @@ const MAX_LAYERS: usize = 1 << 20;
 /// Limit of heads · head_dim, so that sums of such sizes cannot overflow.
 const MAX_FEATURES: usize = 1 << 50;
 
-/// Parses the query heads, the KV heads and the head dimension.
-fn attention(family: &Family, fields: &Fields, hidden: usize) -> Result<(usize, usize, usize)> {
+struct HeadSizes {
+    heads: usize,
+    kv_heads: usize,
+    head_dim: usize,
+}
+
+fn head_sizes(family: &Family, fields: &Fields, hidden: usize) -> Result<HeadSizes> {
     let heads = fields.size(&family.sizes.heads)?;
-    let (kv_heads, width) = match family.heads {
+    let (kv_heads, explicit_head_dim) = match family.heads {
         Heads::MultiHead => (heads, None),
         Heads::Grouped { kv_heads, head_dim } => {
             let key = "num_key_value_heads";
@@ -362,6 +377,7 @@ fn attention(family: &Family, fields: &Fields, hidden: usize) -> Result<(usize, 
             (kv_heads, fields.count("head_dim")?.or(head_dim))
         }
     };
+
     if heads % kv_heads != 0 {
         let error = Error::new(format!("{heads} attention heads are not a multiple of {kv_heads} key-value heads"));
         return Err(if fields.has_key("num_key_value_heads") {
@@ -371,9 +387,10 @@ fn attention(family: &Family, fields: &Fields, hidden: usize) -> Result<(usize, 
                 .help(format!("`num_key_value_heads` is missing; in {} it defaults to {kv_heads}", family.architecture))
         });
     }
-    match width {
-        Some(width) => Ok((heads, kv_heads, width)),
-        None if hidden.is_multiple_of(heads) => Ok((heads, kv_heads, hidden / heads)),
+
+    match explicit_head_dim {
+        Some(head_dim) => Ok(HeadSizes { heads, kv_heads, head_dim }),
+        None if hidden.is_multiple_of(heads) => Ok(HeadSizes { heads, kv_heads, head_dim: hidden / heads }),
         None => {
             let name = |names: &[&'static str]| fields.first(names).unwrap_or(names[0]);
             Err(Error::new(format!(
@@ -407,10 +424,10 @@ pub(crate) fn named_activation(fields: &Fields, key: &str) -> Result<Option<Acti
 }
 
 fn query_scale(family: &Family, fields: &Fields, head_dim: usize) -> Result<f64> {
-    let width = 1.0 / (head_dim as f64).sqrt();
+    let standard = 1.0 / (head_dim as f64).sqrt();
     match family.query_scale {
-        QueryScale::HeadDim => Ok(width),
-        QueryScale::Optional if fields.bool_or("scale_attn_weights", true)? => Ok(width),
+        QueryScale::HeadDim => Ok(standard),
+        QueryScale::Optional if fields.bool_or("scale_attn_weights", true)? => Ok(standard),
         QueryScale::Optional => Ok(1.0),
         QueryScale::Config => {
             let scalar = fields.positive("query_pre_attn_scalar")?.unwrap_or(256.0);
@@ -428,6 +445,7 @@ fn cap(fields: &Fields, option: Option<(&str, Option<f64>)>) -> Result<Option<f6
     }
 }
 
+/// Each layer's sliding window in tokens; `None` for full attention.
 fn windows(family: &Family, fields: &Fields, layers: usize) -> Result<Vec<Option<usize>>> {
     let is_enabled = match family.windows {
         Windows::Never => false,
@@ -435,14 +453,17 @@ fn windows(family: &Family, fields: &Fields, layers: usize) -> Result<Vec<Option
         Windows::AllIfUsed | Windows::FromLayer | Windows::NoRope => fields.bool_or("use_sliding_window", false)?,
     };
     let key = "sliding_window";
-    let width = match is_enabled {
-        false => None,
-        true if fields.has_key(key) => fields.count(key)?,
-        true => family.window,
+    let width = if !is_enabled {
+        None
+    } else if fields.has_key(key) {
+        fields.count(key)?
+    } else {
+        family.window
     };
     let Some(width) = width else {
         return Ok(vec![None; layers]);
     };
+
     let slides: Vec<bool> = match (family.windows, fields.list("layer_types")?) {
         (Windows::Never | Windows::All | Windows::AllIfUsed, _) => vec![true; layers],
         (_, Some(types)) => layer_types(types, layers, "sliding_attention")?,
@@ -465,6 +486,7 @@ pub(crate) fn layer_types(types: &[Value], layers: usize, other: &str) -> Result
     if types.len() != layers {
         return Err(Error::new(format!("`layer_types` lists {} layers; the model has {layers}", types.len())));
     }
+
     types
         .iter()
         .map(|kind| match kind.as_str() {

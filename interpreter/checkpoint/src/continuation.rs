@@ -38,20 +38,21 @@ impl Continuation {
     /// Decides for the adapter in `dir`. Reads only the safetensors header. Empty `targets` mean all linear layers.
     pub fn of(dir: &Path, rank: usize, targets: &[String]) -> Result<Continuation> {
         let adapter = Adapter::load(dir)?;
-        let kind = |why: String| Ok(Continuation::Merged(MergeReason::Kind(why)));
+        let merge_because = |why: String| Ok(Continuation::Merged(MergeReason::Kind(why)));
         if adapter.is_dora {
-            return kind("is DoRA".into());
+            return merge_because("is DoRA".into());
         }
         if adapter.init != AdapterInit::Zero {
-            return kind("changed its base when it was initialised".into());
+            return merge_because("changed its base when it was initialised".into());
         }
 
         let targets = Targets(targets);
         let is_target = |module: &str| targets.selects(module);
         let trained = adapter.training.as_ref();
-        let trained_targets = trained.map(|own| Targets(&own.targets));
+        let trained_targets = trained.map(|recorded| Targets(&recorded.targets));
         let has_all_targets = targets.has_all_linear()
-            || trained_targets.is_some_and(|own| !own.has_all_linear() && own.linears().all(|t| is_target(t)));
+            || trained_targets
+                .is_some_and(|recorded| !recorded.has_all_linear() && recorded.linears().all(|t| is_target(t)));
 
         // Other trainers may change tied tables separately, which `lora:` cannot. And a table has rows or factors, never both.
         let trained_tables = trained_targets.map(Targets::tables).unwrap_or_default();
@@ -59,7 +60,8 @@ impl Continuation {
         let keeps_tying = trained.is_some() || adapter.tokens.iter().all(|(module, _)| module.is_none());
         let continues_rows = keeps_tying && targets.tables().iter().all(|table| trained_tables.contains(table));
 
-        let (mut highest, mut outside) = (0, None);
+        let mut max_rank = 0;
+        let mut non_target = None;
         for (name, tensor) in header(&dir.join(files::ADAPTER_WEIGHTS))? {
             let name = name.strip_prefix(PREFIX).unwrap_or(&name);
             if name == "__metadata__"
@@ -70,11 +72,14 @@ impl Continuation {
                 continue;
             }
 
-            if let Some(((module, _), own)) = name.split_once(".lora_").zip(trained)
+            if let Some(recorded) = trained
+                && let Some((module, _)) = name.split_once(".lora_")
                 && Table::named(module).is_some()
             {
-                highest = highest.max(own.rank);
-                outside = outside.or((!has_all_tables).then(|| module.to_string()));
+                max_rank = max_rank.max(recorded.rank);
+                if !has_all_tables {
+                    non_target.get_or_insert_with(|| module.to_string());
+                }
                 continue;
             }
 
@@ -82,18 +87,20 @@ impl Continuation {
             let is_in_layer = name.split('.').any(|part| part.parse::<usize>().is_ok());
             let factor = name.split_once(".lora_A.").or(name.split_once(".lora_B."));
             let Some((module, _)) = factor.filter(|_| is_matrix && is_in_layer) else {
-                return kind(format!("holds `{name}`"));
+                return merge_because(format!("holds `{name}`"));
             };
+
             let parameter = adapter.parameter(module);
             let adapted = parameter.as_deref().unwrap_or(module);
-            highest = highest.max(trained.map_or_else(|| adapter.scale(adapted).rank, |own| own.rank));
+            max_rank = max_rank.max(trained.map_or_else(|| adapter.scale(adapted).rank, |recorded| recorded.rank));
             let mut spellings = linear_layers(adapted).into_iter();
             if !has_all_targets && !spellings.any(|modules| modules.iter().all(|m| is_target(m))) {
-                outside.get_or_insert_with(|| adapted.to_string());
+                non_target.get_or_insert_with(|| adapted.to_string());
             }
         }
-        Ok(match outside {
-            _ if highest > rank => Continuation::Merged(MergeReason::Rank(highest)),
+
+        Ok(match non_target {
+            _ if max_rank > rank => Continuation::Merged(MergeReason::Rank(max_rank)),
             Some(module) => Continuation::Merged(MergeReason::Target(module)),
             None => Continuation::Continued,
         })
@@ -130,11 +137,12 @@ fn linear_layers(adapted: &str) -> Vec<Vec<String>> {
         if let Some(layer) = adapted.strip_suffix(ROUTER) {
             spellings.push(vec![format!("{layer}{}", names.router)]);
         }
+
         let Some((holder, stack)) = adapted.rsplit_once('.') else {
             break;
         };
-        let found = holder.strip_suffix(EXPERTS).zip(STACKED.iter().find(|(name, _)| *name == stack));
-        if let Some((layer, (_, projections))) = found {
+        let stacked = holder.strip_suffix(EXPERTS).zip(STACKED.iter().find(|(name, _)| *name == stack));
+        if let Some((layer, (_, projections))) = stacked {
             let module = |p: &usize| format!("{layer}{}*.{}", names.expert, names.projections[*p]);
             spellings.push(projections.iter().map(module).collect());
         }
@@ -148,9 +156,13 @@ fn header(path: &Path) -> Result<BTreeMap<String, Value>> {
         let error = Error::new(format!("no adapter weights `{}`", path.display()));
         return Err(error.help("save the adapter again as safetensors"));
     }
+
     let read = || -> std::io::Result<_> {
-        let (mut file, mut length, mut bytes) = (File::open(path)?, [0; 8], vec![]);
+        let mut file = File::open(path)?;
+        let mut length = [0; 8];
         file.read_exact(&mut length)?;
+
+        let mut bytes = vec![];
         file.take(u64::from_le_bytes(length).min(files::MAX_HEADER_BYTES)).read_to_end(&mut bytes)?;
         Ok(serde_json::from_slice(&bytes)?)
     };

@@ -83,6 +83,7 @@ pub(crate) fn read(fields: &Fields, layers: usize, eps: f64) -> Result<DeltaLaye
         taps: size("linear_conv_kernel_dim", 4)?,
         eps,
     };
+
     if !shape.heads.is_multiple_of(shape.key_heads) {
         let Delta { heads, key_heads, .. } = shape;
         return Err(crate::Error::new(format!(
@@ -92,10 +93,11 @@ pub(crate) fn read(fields: &Fields, layers: usize, eps: f64) -> Result<DeltaLaye
     if let Some(other) = fields.text("hidden_act")?.filter(|name| !["silu", "swish"].contains(name)) {
         return Err(crate::Error::new(format!("`hidden_act` is `{other}`; gated delta layers have silu")));
     }
-    let every = fields.count("full_attention_interval")?.unwrap_or(4);
+
+    let interval = fields.count("full_attention_interval")?.unwrap_or(4);
     let layers = match fields.list("layer_types")? {
         Some(types) => layer_types(types, layers, "linear_attention")?,
-        None => (1..=layers).map(|n| n % every != 0).collect(),
+        None => (1..=layers).map(|n| n % interval != 0).collect(),
     };
     Ok(DeltaLayers { shape, layers })
 }

@@ -74,7 +74,7 @@ impl<'a> Fields<'a> {
         Fields(json, None)
     }
 
-    /// The entries of the object at a key, which are marked one by one.
+    /// The entries of the object at a key. The key itself is not marked as read, so its unread entries are still reported.
     pub(crate) fn nested(&self, key: &str) -> Fields<'a> {
         Fields(&self.0[key], self.1)
     }
@@ -165,13 +165,13 @@ impl<'a> Fields<'a> {
 
     /// Rejects unimplemented options that would change the computation, unless they are absent, null, false or 0.
     pub(crate) fn refuse(&self, unsupported: &[&str]) -> Result<()> {
-        let on = |value: &&Value| match value {
+        let is_on = |value: &&Value| match value {
             Value::Bool(false) => false,
             Value::Number(n) => n.as_f64() != Some(0.0),
             _ => true,
         };
         for key in unsupported {
-            if let Some(value) = self.get(key).filter(on) {
+            if let Some(value) = self.get(key).filter(is_on) {
                 let shown = match value {
                     Value::Array(_) | Value::Object(_) => "there".to_string(),
                     simple => simple.to_string(),

@@ -77,7 +77,7 @@ pub struct Decoding {
     pub eos: Vec<u32>,
     /// `None` if the run draws no samples. The checkpoint's recommendation is then kept.
     pub sampler: Option<Sampler>,
-    /// The limit of its longest responses, in tokens.
+    /// The run's largest limit on a response, in tokens.
     pub max_tokens: usize,
 }
 
@@ -93,14 +93,14 @@ pub struct Sampler {
 /// The generation settings of a saved model.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SavedSettings {
-    /// Its `generation_config.json`, unless the source's settings are right as they are.
+    /// The new `generation_config.json`; `None` if the source's settings need no change.
     pub changed: Option<Entries>,
     /// The source's settings that were removed or replaced, as `key: value`.
     pub unused: Vec<String>,
 }
 
 impl SavedSettings {
-    /// Derives them from the source's `generation_config.json`; if that is empty, from its `config.json`, as transformers does.
+    /// Derives the settings from the source's `generation_config.json`, or if that is empty from `config.json`, as transformers does.
     pub fn new(generation: &Entries, config: &Entries, decoding: &Decoding) -> SavedSettings {
         let in_config = in_model_config(config);
         let source = if generation.is_empty() { &in_config } else { generation };
@@ -158,6 +158,7 @@ fn in_model_config(config: &Entries) -> Entries {
     settings.map(|(key, value)| (key.clone(), value.clone())).collect()
 }
 
+/// Whether a setting has the value that switches it off.
 fn is_neutral(key: &str, value: &Value) -> bool {
     let neutral = if FACTORS.contains(&key) { 1.0 } else { 0.0 };
     is_off(value) || (value.as_f64() == Some(neutral) && !key.ends_with("_id"))
@@ -210,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn saved_settings_name_and_remove_all_that_is_not_known_to_be_harmless() {
+    fn saved_settings_remove_and_report_unknown_settings() {
         let source =
             json!({"forced_bos_token_id": 0, "min_length": 0, "new_penalty": 2, "num_beams": 1, "use_cache": true});
         let (changed, unused) = saved(source, json!({}), &Decoding::default());
@@ -224,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn saved_settings_sample_as_the_run() {
+    fn saved_settings_take_the_sampler_of_the_run() {
         let sampler = Sampler { temperature: 0.7, top_k: None, top_p: None, min_p: Some(0.1) };
         let decoding = Decoding { eos: vec![], sampler: Some(sampler), max_tokens: 100 };
         let source = json!({"do_sample": true, "max_new_tokens": 10, "temperature": 0.7, "top_k": 20, "top_p": 0.8});

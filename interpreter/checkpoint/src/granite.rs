@@ -27,15 +27,16 @@ pub(crate) fn read_hybrid(config: &mut Config, fields: &Fields) -> Result<()> {
                     ibm-granite/granite-4.0-350m";
         Err(Error::new(why).help(help))
     };
+
     let is_attention = |kind: &&Value| **kind == "attention" || **kind == "full_attention";
-    let key = fields.first(&["layer_types", "layers_block_type"]);
-    let key = key.unwrap_or("layer_types");
+    let key = fields.first(&["layer_types", "layers_block_type"]).unwrap_or("layer_types");
     let Some(kinds) = fields.list(key)? else {
         return refuse(format!("without `{key}` all layers are Mamba layers, which are not supported"));
     };
     if let Some(kind) = kinds.iter().find(|kind| !is_attention(kind)) {
         return refuse(format!("`{key}`: {} is not supported", short(kind)));
     }
+
     match fields.number("num_local_experts")?.unwrap_or(8.0) {
         0.0 => apply_multipliers(config, fields),
         experts => refuse(format!("`num_local_experts` is {experts}; Granite's experts are not supported")),

@@ -65,25 +65,27 @@ fn compressed_tensors(config: Fields) -> Result<Option<[usize; 2]>> {
     }
     let sparsity = Fields::new(&config.0["sparsity_config"]);
     expect(sparsity, "format", "dense".into())?;
+
     let mut block = None;
     for (_, group) in config.object("config_groups")?.into_iter().flatten() {
         let Some(weights) = Fields::new(group).get("weights").map(Fields::new) else {
             continue;
         };
-        let (kind, bits) = (weights.text("type")?, weights.count("num_bits")?);
-        let (kind, bits) = (kind.unwrap_or("int"), bits.unwrap_or(8));
+        let kind = weights.text("type")?.unwrap_or("int");
+        let bits = weights.count("num_bits")?.unwrap_or(8);
         if (kind, bits) != ("float", 8) {
             return Err(unsupported(&format!("compressed-tensors in {kind}{bits}")));
         }
         expect(weights, "symmetric", true.into())?;
-        let own = match weights.text("strategy")? {
+
+        let group_block = match weights.text("strategy")? {
             Some("group") => weights.count("group_size")?.map(|size| [1, size]),
             _ => block_size(weights, "block_structure")?,
         };
-        if own.zip(block).is_some_and(|(own, other)| own != other) {
+        if group_block.is_some() && block.is_some() && group_block != block {
             return Err(unsupported("more than one block size"));
         }
-        block = block.or(own);
+        block = block.or(group_block);
     }
     Ok(block)
 }

@@ -69,7 +69,7 @@ pub enum RopeScaling {
     LongRope(Vec<f64>),
 }
 
-const KINDS: &str = "supported: default, linear, dynamic, llama3, yarn, longrope";
+const SUPPORTED_TYPES: &str = "supported: default, linear, dynamic, llama3, yarn, longrope";
 
 /// Parses each layer's RoPE configuration, given the layers' sliding windows.
 pub(crate) fn by_layer(
@@ -80,13 +80,15 @@ pub(crate) fn by_layer(
     positions: usize,
 ) -> Result<Ropes> {
     let read = |fields: &Fields| read(fields, family, head_dim, positions);
-    let Encoding::RotaryByWindow(local) = family.encoding else {
+    let Encoding::RotaryByWindow(local_theta) = family.encoding else {
         let uses_rope = uses_rope(fields, family, windows.len())?;
         return Ok(Ropes {
             kinds: vec![read(fields)?],
             of_layer: uses_rope.into_iter().map(|rope| rope.then_some(0)).collect(),
         });
     };
+
+    // Full and sliding-window layers each have their own options. This call only checks the key's type.
     fields.object("rope_parameters")?;
     let by_kind = Fields::new(&fields.0["rope_parameters"]);
     let mut full = by_kind.object("full_attention")?.cloned().unwrap_or_default();
@@ -94,8 +96,9 @@ pub(crate) fn by_layer(
     let full = json!({ "rope_parameters": full, "rope_theta": fields.get("rope_theta") });
     let sliding = json!({
         "rope_parameters": by_kind.object("sliding_attention")?,
-        "rope_theta": fields.positive("rope_local_base_freq")?.unwrap_or(local),
+        "rope_theta": fields.positive("rope_local_base_freq")?.unwrap_or(local_theta),
     });
+
     Ok(Ropes {
         kinds: vec![read(&Fields::new(&full))?, read(&Fields::new(&sliding))?],
         of_layer: windows.iter().map(|window| Some(usize::from(window.is_some()))).collect(),
@@ -111,6 +114,7 @@ pub(crate) fn uses_rope(fields: &Fields, family: &Family, layers: usize) -> Resu
     let Encoding::RotaryButEvery(every) = family.encoding else {
         return Ok(vec![true; layers]);
     };
+
     let key = "no_rope_layers";
     let Some(listed) = fields.list(key)? else {
         let every = fields.count("no_rope_layer_interval")?.unwrap_or(every);
@@ -137,9 +141,10 @@ fn read(fields: &Fields, family: &Family, head_dim: usize, positions: usize) -> 
         Some(map) => Value::Object(map.clone()),
         None => serde_json::from_str(family.rope_parameters).expect("the table holds JSON"),
     };
-    let inner = Fields::new(&nested);
-    let either = |keys: &[&str]| -> Result<Option<f64>> {
-        for fields in [&inner, fields] {
+    let options = Fields::new(&nested);
+
+    let lookup = |keys: &[&str]| -> Result<Option<f64>> {
+        for fields in [&options, fields] {
             for key in keys {
                 if let Some(number) = fields.positive(key)? {
                     return Ok(Some(number));
@@ -148,14 +153,15 @@ fn read(fields: &Fields, family: &Family, head_dim: usize, positions: usize) -> 
         }
         Ok(None)
     };
-    let theta = either(&["rope_theta", "rotary_emb_base"])?.unwrap_or(family.theta);
-    let part = either(&["partial_rotary_factor"])?;
-    let part = match family.encoding {
-        Encoding::PartialRotary(older, default) => match part {
-            Some(part) => part,
-            None => fields.positive(older)?.unwrap_or(default),
+    let theta = lookup(&["rope_theta", "rotary_emb_base"])?.unwrap_or(family.theta);
+
+    let fraction = lookup(&["partial_rotary_factor"])?;
+    let fraction = match family.encoding {
+        Encoding::PartialRotary(legacy_key, default) => match fraction {
+            Some(fraction) => fraction,
+            None => fields.positive(legacy_key)?.unwrap_or(default),
         },
-        _ => match part {
+        _ => match fraction {
             Some(other) if other != 1.0 => {
                 return Err(Error::new(format!(
                     "`partial_rotary_factor` is {other}; {} rotates whole heads",
@@ -165,79 +171,86 @@ fn read(fields: &Fields, family: &Family, head_dim: usize, positions: usize) -> 
             _ => 1.0,
         },
     };
-    let width = (head_dim as f64 * part) as usize;
+    let width = (head_dim as f64 * fraction) as usize;
     if width == 0 || !width.is_multiple_of(2) || width > head_dim {
         return Err(Error::new(format!("rotary positions need an even head dimension; it is {width}")));
     }
     let plain = Rope { width, theta, scaling: RopeScaling::None, attention: 1.0, limit: None };
+
     let key = "original_max_position_embeddings";
-    let (outside, inside) = (fields.positive(key)?, inner.positive(key)?);
-    let kind = match inner.text("rope_type")? {
+    let outer_length = fields.positive(key)?;
+    let inner_length = options.positive(key)?;
+    let kind = match options.text("rope_type")? {
         Some(kind) => kind,
-        None => inner.text("type")?.unwrap_or("default"),
+        None => options.text("type")?.unwrap_or("default"),
     };
     let (kind, original) = match family.scaling {
-        Scaling::Named | Scaling::ScaledQueries => (kind, inside.or(outside).unwrap_or(positions as f64)),
+        Scaling::Named | Scaling::ScaledQueries => (kind, inner_length.or(outer_length).unwrap_or(positions as f64)),
         Scaling::LongRope(default) => {
             let kind = match kind {
                 "su" | "yarn" => "longrope",
                 kind => kind,
             };
-            (kind, outside.unwrap_or(default as f64))
+            (kind, outer_length.unwrap_or(default as f64))
         }
     };
-    let mut rope = scaled_by(plain, kind, &inner, original, positions)?;
-    let grows = inner.number("llama_4_scaling_beta")?.is_some_and(|beta| beta != 0.0);
-    if grows && family.scaling == Scaling::ScaledQueries {
+
+    let mut rope = scaled_by(plain, kind, &options, original, positions)?;
+    let scales_queries = options.number("llama_4_scaling_beta")?.is_some_and(|beta| beta != 0.0);
+    if scales_queries && family.scaling == Scaling::ScaledQueries {
         rope.limit = Some(original as usize);
     }
     Ok(rope)
 }
 
-fn scaled_by(plain: Rope, kind: &str, inner: &Fields, original: f64, positions: usize) -> Result<Rope> {
-    let need = |key: &str| {
-        inner.positive(key)?.ok_or_else(|| Error::new(format!("rotary scaling `{kind}` needs a number `{key}`")))
+fn scaled_by(plain: Rope, kind: &str, options: &Fields, original: f64, positions: usize) -> Result<Rope> {
+    let required = |key: &str| {
+        options.positive(key)?.ok_or_else(|| Error::new(format!("rotary scaling `{kind}` needs a number `{key}`")))
     };
+
     let rope = match kind {
         "default" => plain,
-        "linear" => Rope { scaling: RopeScaling::Linear { factor: need("factor")? }, ..plain },
+        "linear" => Rope { scaling: RopeScaling::Linear { factor: required("factor")? }, ..plain },
         // Dynamic NTK changes frequencies only beyond the original context length.
         "dynamic" => Rope { limit: Some(positions), ..plain },
         "llama3" => {
-            let (low, high) = (need("low_freq_factor")?, need("high_freq_factor")?);
+            let low = required("low_freq_factor")?;
+            let high = required("high_freq_factor")?;
             if low >= high {
                 return Err(Error::new(format!(
                     "`high_freq_factor` is {high}; it should be above `low_freq_factor`, {low}"
                 )));
             }
-            Rope { scaling: RopeScaling::Llama3 { factor: need("factor")?, low, high, original }, ..plain }
+            Rope { scaling: RopeScaling::Llama3 { factor: required("factor")?, low, high, original }, ..plain }
         }
-        "yarn" => yarn(plain, inner, original, positions)?,
-        "longrope" | "su" => longrope(plain, inner, original, positions)?,
+        "yarn" => yarn(plain, options, original, positions)?,
+        "longrope" | "su" => longrope(plain, options, original, positions)?,
         other => {
             let error = Error::new(format!("rotary scaling `{other}` is not supported"));
-            return Err(error.help(KINDS));
+            return Err(error.help(SUPPORTED_TYPES));
         }
     };
     Ok(rope)
 }
 
-fn yarn(plain: Rope, inner: &Fields, original: f64, positions: usize) -> Result<Rope> {
-    let factor = inner.positive("factor")?.unwrap_or(positions as f64 / original);
-    let longer = |scale: f64| {
+fn yarn(plain: Rope, options: &Fields, original: f64, positions: usize) -> Result<Rope> {
+    let factor = options.positive("factor")?.unwrap_or(positions as f64 / original);
+    let temperature = |scale: f64| {
         if factor > 1.0 { 0.1 * scale * factor.ln() + 1.0 } else { 1.0 }
     };
-    let nonzero = |key: &str| inner.number(key).map(|n| n.filter(|n| *n != 0.0));
+    let nonzero = |key: &str| options.number(key).map(|n| n.filter(|n| *n != 0.0));
     let scales = (nonzero("mscale")?, nonzero("mscale_all_dim")?);
-    let attention = inner.number("attention_factor")?.unwrap_or_else(|| match scales {
-        (Some(own), Some(all)) => longer(own) / longer(all),
-        _ => longer(1.0),
+    let attention = options.number("attention_factor")?.unwrap_or_else(|| match scales {
+        (Some(mscale), Some(mscale_all_dim)) => temperature(mscale) / temperature(mscale_all_dim),
+        _ => temperature(1.0),
     });
+
     let width = plain.width as f64;
+    // The index of the frequency that makes `turns` rotations over the original context length.
     let index = |turns: f64| width * (original / (turns * TAU)).ln() / (2.0 * plain.theta.ln());
     let low = index(nonzero("beta_fast")?.unwrap_or(32.0));
     let high = index(nonzero("beta_slow")?.unwrap_or(1.0));
-    let (low, high) = if !inner.bool_or("truncate", true)? { (low, high) } else { (low.floor(), high.ceil()) };
+    let (low, high) = if options.bool_or("truncate", true)? { (low.floor(), high.ceil()) } else { (low, high) };
     Ok(Rope {
         scaling: RopeScaling::Yarn { factor, low: low.max(0.0), high: high.min(width - 1.0) },
         attention,
@@ -245,9 +258,9 @@ fn yarn(plain: Rope, inner: &Fields, original: f64, positions: usize) -> Result<
     })
 }
 
-fn longrope(plain: Rope, inner: &Fields, original: f64, positions: usize) -> Result<Rope> {
+fn longrope(plain: Rope, options: &Fields, original: f64, positions: usize) -> Result<Rope> {
     let key = "short_factor";
-    let listed = inner.list(key)?;
+    let listed = options.list(key)?;
     let factors: Vec<f64> = listed.into_iter().flatten().filter_map(Value::as_f64).collect();
     if factors.len() != plain.width / 2 {
         return Err(Error::new(format!(
@@ -256,8 +269,9 @@ fn longrope(plain: Rope, inner: &Fields, original: f64, positions: usize) -> Res
             factors.len()
         )));
     }
-    let factor = inner.positive("factor")?.unwrap_or(positions as f64 / original);
-    let attention = inner
+
+    let factor = options.positive("factor")?.unwrap_or(positions as f64 / original);
+    let attention = options
         .number("attention_factor")?
         .unwrap_or_else(|| if factor > 1.0 { (1.0 + factor.ln() / original.ln()).sqrt() } else { 1.0 });
     Ok(Rope { scaling: RopeScaling::LongRope(factors), attention, limit: Some(original as usize), ..plain })
@@ -289,8 +303,8 @@ impl RopeScaling {
             }
             RopeScaling::Yarn { factor, low, high } => {
                 let span = if high == low { 0.001 } else { high - low };
-                let divided = ((i as f64 - low) / span).clamp(0.0, 1.0);
-                divided * plain / factor + (1.0 - divided) * plain
+                let ramp = ((i as f64 - low) / span).clamp(0.0, 1.0);
+                ramp * plain / factor + (1.0 - ramp) * plain
             }
             RopeScaling::LongRope(factors) => plain / factors[i],
         }

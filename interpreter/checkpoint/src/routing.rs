@@ -75,17 +75,19 @@ pub(crate) fn read(
     if key.and_then(|key| fields.get(key)) == Some(&Value::from(0)) {
         return Ok(None);
     }
+
     let experts = fields.size(&family.experts)?;
     let top_k = fields.count("num_experts_per_tok")?.unwrap_or(family.top_k);
     if top_k > experts {
         return Err(Error::new(format!("`num_experts_per_tok` is {top_k}; a layer has {experts} experts")));
     }
+
     let step = fields.count("decoder_sparse_step")?.unwrap_or(1);
-    let dense: Vec<u64> = match fields.list("mlp_only_layers")? {
+    let dense_layers: Vec<u64> = match fields.list("mlp_only_layers")? {
         Some(list) => list.iter().filter_map(Value::as_u64).collect(),
         None => Vec::new(),
     };
-    let (scoring, factor, first) = match family.router {
+    let (scoring, factor, first_moe_layer) = match family.router {
         Router::Softmax => (Scoring::Softmax, 1.0, 0),
         Router::Sigmoid(defaults) => (
             scoring(fields, &defaults, experts, top_k)?,
@@ -93,6 +95,7 @@ pub(crate) fn read(
             fields.number("first_k_dense_replace")?.map_or(defaults.dense_layers, |n| n as usize),
         ),
     };
+
     let width = match &family.width {
         Some(size) => fields.size(size)?,
         None => intermediate,
@@ -102,6 +105,7 @@ pub(crate) fn read(
     } else {
         0.0
     };
+
     Ok(Some(Routing {
         experts,
         top_k,
@@ -115,7 +119,9 @@ pub(crate) fn read(
         },
         biases: vec![vec![]; layers],
         normalised: fields.flag(family.normalised)?,
-        layers: (0..layers).map(|i| i >= first && (i + 1) % step == 0 && !dense.contains(&(i as u64))).collect(),
+        layers: (0..layers)
+            .map(|i| i >= first_moe_layer && (i + 1) % step == 0 && !dense_layers.contains(&(i as u64)))
+            .collect(),
         balance,
     }))
 }
@@ -123,8 +129,8 @@ pub(crate) fn read(
 fn scoring(fields: &Fields, defaults: &SigmoidRouter, experts: usize, top_k: usize) -> Result<Scoring> {
     let groups = fields.count("n_group")?.unwrap_or(defaults.groups);
     let top_groups = fields.count("topk_group")?.unwrap_or(defaults.top_groups);
-    let each = experts / groups;
-    if !experts.is_multiple_of(groups) || each < 2 || top_groups > groups || top_groups * each < top_k {
+    let group_size = experts / groups;
+    if !experts.is_multiple_of(groups) || group_size < 2 || top_groups > groups || top_groups * group_size < top_k {
         let message = format!(
             "{top_k} of {experts} experts cannot be chosen from {top_groups} (`topk_group`) of {groups} groups (`n_group`)"
         );

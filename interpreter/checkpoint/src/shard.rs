@@ -70,6 +70,6 @@ impl ModelShard {
     pub(crate) fn expert_shards(&self) -> [ShardIndex; 2] {
         let slices = self.tp.count * self.expert_replica.count / self.ep.max(1);
         let rank = self.expert_replica.index * self.tp.count + self.tp.index;
-        [(rank / slices, self.ep), (rank % slices, slices)].map(|(index, count)| ShardIndex { index, count })
+        [ShardIndex { index: rank / slices, count: self.ep }, ShardIndex { index: rank % slices, count: slices }]
     }
 }

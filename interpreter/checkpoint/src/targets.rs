@@ -21,7 +21,7 @@ pub enum Table {
 impl Table {
     pub const ALL: [Table; 2] = [Table::Embedding, Table::Head];
 
-    /// The table that has this module's last name in any family.
+    /// The table that the last component of `module` names in any family, such as `wte` or `lm_head`.
     pub fn named(module: &str) -> Option<Table> {
         let last = module.rsplit('.').next()?;
         let mut known =
@@ -73,7 +73,7 @@ impl<'a> Targets<'a> {
         self.tables().iter().any(|named| *named == table || config.tied)
     }
 
-    /// Fails for a module that `model` does not have, and if no table is left for the rows of so many `tokens`.
+    /// Fails for a target that `model` does not have. With `tokens` > 0 trained token rows, also fails if every table is a target.
     pub fn check(self, tokens: usize, config: &Config, model: &str) -> Result<()> {
         let known = Layer::adaptable_modules(config);
         if let Some(target) = self.linears().find(|target| !known.iter().any(|name| is_named(target, name))) {
@@ -99,7 +99,7 @@ pub fn unknown_target(target: &str, config: &Config, model: &str) -> Error {
         .help(format!("its linear layers are {known}; other targets are {ALL_LINEAR}, embed_tokens and lm_head"))
 }
 
-/// The id of an entry of `tokens:`, given the one that the tokenizer has for it.
+/// Validates `id`, the result of looking up an entry of `tokens:` in the tokenizer.
 pub fn token_id(token: &str, id: Option<u32>, config: &Config, model: &str) -> Result<u32> {
     let Some(id) = id else {
         let error = Error::new(format!("`tokens:` has `{token}`, which is not a token of `{model}`"));

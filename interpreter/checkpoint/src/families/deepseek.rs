@@ -43,7 +43,9 @@ pub(super) const DEEPSEEK_V3: Family = Family {
     eps: LLAMA.eps,
     encoding: Encoding::Rotary,
     experts: Some(EXPERTS),
-    extend: |config, fields| LatentAttention::read(config, fields, [1536, 128, 128]),
+    extend: |config, fields| {
+        LatentAttention::read(config, fields, LatentDefaults { q_rank: 1536, nope: 128, value: 128 })
+    },
     ..GLM4_MOE
 };
 
@@ -68,7 +70,7 @@ pub(super) const GLM4_MOE_LITE: Family = Family {
     }),
     extend: |config, fields| {
         read_mlp_layer_types(config, fields)?;
-        LatentAttention::read(config, fields, [768, 192, 256])
+        LatentAttention::read(config, fields, LatentDefaults { q_rank: 768, nope: 192, value: 256 })
     },
     ..DEEPSEEK_V3
 };
@@ -93,28 +95,37 @@ struct LatentAttention {
     is_interleaved: bool,
 }
 
+/// A family's defaults of `q_lora_rank`, `qk_nope_head_dim` and `v_head_dim`.
+struct LatentDefaults {
+    q_rank: usize,
+    nope: usize,
+    value: usize,
+}
+
 impl LatentAttention {
-    /// `defaults` are those of `q_lora_rank`, `qk_nope_head_dim` and `v_head_dim`.
-    fn read(config: &mut Config, fields: &Fields, defaults: [usize; 3]) -> Result<()> {
+    /// Reads the sizes of MLA, and makes it the token mixer of `config`.
+    fn read(config: &mut Config, fields: &Fields, defaults: LatentDefaults) -> Result<()> {
         let count = |key: &str, default: usize| fields.count(key).map(|count| count.unwrap_or(default));
         let mla = LatentAttention {
-            // Null is not absent.
-            q_rank: fields.count("q_lora_rank")?.or((!fields.has_key("q_lora_rank")).then_some(defaults[0])),
+            // An explicit null means that queries have no latent.
+            q_rank: if fields.has_key("q_lora_rank") { fields.count("q_lora_rank")? } else { Some(defaults.q_rank) },
             kv_rank: count("kv_lora_rank", 512)?,
-            nope: count("qk_nope_head_dim", defaults[1])?,
+            nope: count("qk_nope_head_dim", defaults.nope)?,
             rope: count("qk_rope_head_dim", 64)?,
-            value: count("v_head_dim", defaults[2])?,
+            value: count("v_head_dim", defaults.value)?,
             is_interleaved: fields.bool_or("rope_interleave", true)?,
         };
+
         // transformers ignores these keys, but the Python files of a checkpoint do not.
-        for (key, only) in
+        for (key, supported) in
             [("scoring_func", json!("sigmoid")), ("topk_method", json!("noaux_tc")), ("moe_layer_freq", json!(1))]
         {
-            if let Some(other) = fields.get(key).filter(|value| **value != only) {
+            if let Some(other) = fields.get(key).filter(|value| **value != supported) {
                 let error = Error::new(format!("`{key}` is {}, which is not supported", short(other)));
-                return Err(error.help(format!("supported: {only}")));
+                return Err(error.help(format!("supported: {supported}")));
             }
         }
+
         config.kv_heads = config.heads;
         // FlashAttention takes multiples of 8.
         config.head_dim = (mla.nope + mla.rope).max(mla.value).next_multiple_of(8);
@@ -129,6 +140,7 @@ impl LatentAttention {
     fn latent(b: &mut Builder, [projection, norm]: [&str; 2], width: usize, rank: usize) -> (ValueId, ValueId) {
         let rows = [b.replicated(width, Replication::Partial)];
         let projected = b.project(INPUT, &[(projection, &rows)], b.config.qkv_bias);
+
         let rows = b.replicated(rank, Replication::Partial);
         let weight = b.vector(norm, rows, Init::Constant(1.0));
         let norm = Op::Function(Function::RmsNorm { eps: LATENT_EPS }, vec![weight]);
@@ -138,15 +150,19 @@ impl LatentAttention {
 
 impl DescribeBlock for LatentAttention {
     fn describe(&self, b: &mut Builder) -> Output {
-        let (heads, nope, rope, value) = (b.config.heads, self.nope, self.rope, self.value);
+        let LatentAttention { nope, rope, value, .. } = *self;
+        let heads = b.config.heads;
+
         let (x, q_proj) = match self.q_rank {
             Some(rank) => {
                 let names = ["self_attn.q_a_proj", "self_attn.q_a_layernorm.weight"];
-                (Self::latent(b, names, rank, rank).1, "self_attn.q_b_proj")
+                let (_, q_latent) = Self::latent(b, names, rank, rank);
+                (q_latent, "self_attn.q_b_proj")
             }
             None => (INPUT, "self_attn.q_proj"),
         };
         let q = b.project(x, &[(q_proj, &[b.sharded(heads, nope + rope)])], false);
+
         let names = ["self_attn.kv_a_proj_with_mqa", "self_attn.kv_a_layernorm.weight"];
         let (compressed, latent) = Self::latent(b, names, self.kv_rank + rope, self.kv_rank);
         let rows = [b.sharded(heads, nope + value)];
@@ -165,14 +181,17 @@ impl DescribeBlock for LatentAttention {
             is_interleaved: self.is_interleaved,
         };
         let attention = AttentionOp { latent: Some(absorbed), ..b.attention() };
-        let (local, dim) = (attention.shape.heads, attention.shape.dim);
-        let expand = Function::LatentHeads { heads: local, nope, rope, dim, is_interleaved: self.is_interleaved };
+
+        let local_heads = attention.shape.heads;
+        let dim = attention.shape.dim;
+        let expand = Function::LatentHeads { heads: local_heads, nope, rope, dim, is_interleaved: self.is_interleaved };
         let expand = Op::Function(expand, vec![]);
         let qkv = b.op(expand, &[q, kv, compressed], attention.shape.qkv());
+
         let out = b.op(Op::Attention(attention), &[qkv], attention.shape.queries());
         if value < dim {
             let truncate = Function::TruncateHeads { dim, kept: value };
-            b.op(Op::Function(truncate, vec![]), &[out], local * value);
+            b.op(Op::Function(truncate, vec![]), &[out], local_heads * value);
         }
         b.project_out(value)
     }
@@ -191,7 +210,8 @@ fn yarn_scale(fields: &Fields) -> Result<f64> {
 
 /// Reads which layers are MoE layers from `mlp_layer_types`; by default all but the first.
 fn read_mlp_layer_types(config: &mut Config, fields: &Fields) -> Result<()> {
-    let (key, layers) = ("mlp_layer_types", config.layers);
+    let key = "mlp_layer_types";
+    let layers = config.layers;
     let is_moe = match fields.list(key)? {
         None => (0..layers).map(|layer| layer > 0).collect(),
         Some(types) if types.len() == layers && types.iter().all(|kind| kind == "dense" || kind == "sparse") => {
@@ -204,6 +224,7 @@ fn read_mlp_layer_types(config: &mut Config, fields: &Fields) -> Result<()> {
             )));
         }
     };
+
     if let Some(routing) = &mut config.routing {
         routing.layers = is_moe;
     }

@@ -48,6 +48,7 @@ fn read(config: &mut Config, fields: &Fields) -> Result<()> {
     if (0..config.layers).any(|layer| config.experts(layer).is_none()) {
         return Err(Error::new("gpt-oss has experts in every layer; this configuration has a layer without experts"));
     }
+
     let activation = Function::ClampedSwiGlu {
         alpha: fields.positive("swiglu_alpha")?.unwrap_or(1.702),
         limit: fields.positive("swiglu_limit")?.unwrap_or(7.0),
@@ -65,9 +66,11 @@ impl DescribeBlock for SinkAttention {
     fn describe(&self, b: &mut Builder) -> Output {
         let qkv = b.project_qkv();
         let mut attention = b.attention();
-        let (width, lse) = (attention.shape.queries(), b.value(attention.shape.heads));
+        let width = attention.shape.queries();
+        let lse = b.value(attention.shape.heads);
         attention.lse = Some(lse);
         let out = b.op(Op::Attention(attention), &[qkv], width);
+
         let heads = b.sharded(b.config.heads, 1);
         let sinks = b.vector("self_attn.sinks", heads, Init::Normal);
         let rescale = Op::Function(Function::AttentionSinks, vec![sinks]);
@@ -83,8 +86,7 @@ struct BiasedMoe(Function);
 
 impl DescribeBlock for BiasedMoe {
     fn describe(&self, b: &mut Builder) -> Output {
-        let routing = b.config.experts(b.index);
-        let routing = routing.expect("`read` has seen the experts");
+        let routing = b.config.experts(b.index).expect("`read` has seen the experts");
         b.role = Role::BareLinear;
         let moe = b.moe(routing, "mlp.router", true, |b, shard, local| {
             b.form = Form::Transposed;
@@ -92,6 +94,7 @@ impl DescribeBlock for BiasedMoe {
             let width = Split::of(shard, routing.width, 1);
             let up = b.column_parallel(&[("gate_up_proj", &[pairs])], b.config.hidden, true);
             let down = b.row_parallel("down_proj", shard, &width, true);
+
             let params = [Some(up.weight), up.bias, Some(down.weight), down.bias];
             let names = ["gate_up_proj", "gate_up_proj_bias", "down_proj", "down_proj_bias"];
             for (param, name) in params.into_iter().flatten().zip(names) {

@@ -16,8 +16,11 @@ impl Builder<'_> {
     /// Appends the fused projection to queries, keys and values.
     pub fn project_qkv(&mut self) -> ValueId {
         let config = self.config;
-        let (dim, kv_heads) = (config.head_dim, self.kv_heads());
-        let q = self.sharded(config.heads, dim * (1 + usize::from(self.is_gated())));
+        let dim = config.head_dim;
+        let kv_heads = self.kv_heads();
+        let query_width = if self.is_gated() { 2 * dim } else { dim };
+        let q = self.sharded(config.heads, query_width);
+
         let replicas = (self.shard.tp.count / config.kv_heads).max(1);
         let kv = Split {
             total: config.kv_heads * dim,
@@ -28,17 +31,19 @@ impl Builder<'_> {
             },
             is_primary: self.shard.tp.index.is_multiple_of(replicas),
         };
-        let (all, form) = ([q, kv.clone(), kv], self.form);
+
+        let sections = [q, kv.clone(), kv];
+        let previous_form = self.form;
         let modules = match config.family.names.qkv {
-            QkvNames::Separate(names) | QkvNames::Gated(names) => names.into_iter().zip(all.chunks(1)).collect(),
-            QkvNames::Fused(name) => vec![(name, &all[..])],
+            QkvNames::Separate(names) | QkvNames::Gated(names) => names.into_iter().zip(sections.chunks(1)).collect(),
+            QkvNames::Fused(name) => vec![(name, &sections[..])],
             QkvNames::Interleaved(name) => {
                 self.form = Form::Interleaved(config.heads as i64);
-                vec![(name, &all[..])]
+                vec![(name, &sections[..])]
             }
         };
         let qkv = self.project(INPUT, &modules, config.qkv_bias);
-        self.form = form;
+        self.form = previous_form;
         qkv
     }
 
@@ -56,9 +61,9 @@ impl Builder<'_> {
                 window: config.windows[self.index],
             },
             rope: config.rope_of(self.index),
-            qk_norm: norms.map(|([q, k], over)| {
+            qk_norm: norms.map(|([q, k], scope)| {
                 [(q, config.heads), (k, config.kv_heads)].map(|(name, heads)| {
-                    let heads = if over == QkNorm::Whole { heads } else { 1 };
+                    let heads = if scope == QkNorm::Whole { heads } else { 1 };
                     self.norm(name, heads * config.head_dim, Replication::Partial)
                 })
             }),
@@ -70,7 +75,8 @@ impl Builder<'_> {
 
     /// Declares the output projection of heads that are `dim` wide.
     pub fn project_out(&mut self, dim: usize) -> Output {
-        let (config, heads) = (self.config, self.sharded(self.config.heads, dim));
+        let config = self.config;
+        let heads = self.sharded(config.heads, dim);
         let name = config.family.names.o;
         Output::Linear(self.row_parallel(name, self.shard.tp, &heads, config.o_bias))
     }

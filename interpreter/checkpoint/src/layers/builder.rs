@@ -40,10 +40,10 @@ pub(crate) type Module<'m> = (&'m str, &'m [Split]);
 impl Split {
     /// `count` units of `width` features each, sharded without replication.
     pub fn of(shard: ShardIndex, count: usize, width: usize) -> Split {
-        let own = shard.of(count);
+        let units = shard.of(count);
         Split {
             total: count * width,
-            local: own.start * width..own.end * width,
+            local: units.start * width..units.end * width,
             replication: Replication::Sharded,
             is_primary: true,
         }
@@ -55,9 +55,10 @@ impl Split {
     }
 }
 
-/// The extent of a tensor whose rows are these sections; of a vector without `columns`.
+/// The extent of a tensor whose rows concatenate `sections`. Without `columns` it is a vector.
 fn extent(sections: &[Split], columns: Option<&Split>) -> Extent {
-    let (mut total, mut rows) = (0, vec![]);
+    let mut total = 0;
+    let mut rows = vec![];
     for section in sections {
         rows.push(RowRange {
             range: total + section.local.start as i64..total + section.local.end as i64,
@@ -66,6 +67,7 @@ fn extent(sections: &[Split], columns: Option<&Split>) -> Extent {
         });
         total += section.total as i64;
     }
+
     Extent {
         whole: [total].into_iter().chain(columns.map(|c| c.total as i64)).collect(),
         rows,
@@ -94,16 +96,21 @@ impl<'a> Builder<'a> {
         post_norm: Option<&str>,
         body: impl FnOnce(&mut Self) -> Output,
     ) -> Block {
-        let (hidden, first) = (self.config.hidden, self.params.len());
+        let hidden = self.config.hidden;
+        let first_param = self.params.len();
         self.widths = vec![hidden];
+
         let norm = norm.map(|name| self.norm(name, hidden, Replication::OnResidual));
         let output = body(self);
-        (self.form, self.role) = (self.config.family.names.matrices, Role::Linear);
+
+        // `body` may have changed the form and the role for its own matrices.
+        self.form = self.config.family.names.matrices;
+        self.role = Role::Linear;
         Block {
             norm,
             output,
             post_norm: post_norm.map(|name| self.norm(name, hidden, Replication::OnResidual)),
-            params: first..self.params.len(),
+            params: first_param..self.params.len(),
             ops: std::mem::take(&mut self.ops),
             widths: std::mem::take(&mut self.widths),
         }
@@ -131,8 +138,8 @@ impl<'a> Builder<'a> {
 
     /// Appends an op whose output has `width` local columns.
     pub fn op(&mut self, op: Op, inputs: &[ValueId], width: usize) -> ValueId {
-        let (inputs, output) = (inputs.to_vec(), self.value(width));
-        self.ops.push(Node { op, inputs, output });
+        let output = self.value(width);
+        self.ops.push(Node { op, inputs: inputs.to_vec(), output });
         output
     }
 
@@ -156,6 +163,7 @@ impl<'a> Builder<'a> {
         };
         let weights = parts("weight", Some(&inputs), Init::Normal);
         let biases = has_bias.then(|| parts("bias", None, Init::Constant(0.0)));
+
         let sections = modules.iter().flat_map(|(_, sections)| *sections);
         LinearOp {
             weight: self.param(weights, self.role),
@@ -185,10 +193,12 @@ impl<'a> Builder<'a> {
 
     /// Declares the weight of the model's kind of norm, and the bias of a LayerNorm.
     pub fn norm(&mut self, name: &str, width: usize, replication: Replication) -> NormOp {
-        let (rule, rows) = (self.config.norm, self.replicated(width, replication));
+        let rule = self.config.norm;
+        let rows = self.replicated(width, replication);
         let identity = Init::Constant(1.0 - rule.offset);
         let weight = self.vector(&format!("{name}.weight"), rows.clone(), identity);
         self.params[weight].role = Role::Scale(rule.offset);
+
         let bias = || self.vector(&format!("{name}.bias"), rows, Init::Constant(0.0));
         NormOp { rule, width, weight, bias: (rule.kind == NormKind::Layer).then(bias) }
     }

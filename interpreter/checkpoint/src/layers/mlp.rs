@@ -8,9 +8,8 @@ use crate::routing::Routing;
 use crate::shard::ShardIndex;
 
 pub(super) fn dense(b: &mut Builder) -> Output {
-    let (config, tp) = (b.config, b.shard.tp);
-    let (names, width) = (&config.family.names.mlp, config.intermediate);
-    Output::Mlp(mlp(b, names, "", tp, width, config.mlp_bias))
+    let config = b.config;
+    Output::Mlp(mlp(b, &config.family.names.mlp, "", b.shard.tp, config.intermediate, config.mlp_bias))
 }
 
 pub(super) fn moe(b: &mut Builder, routing: &Routing, names: &ExpertNames) -> Output {
@@ -29,6 +28,7 @@ pub(super) fn moe(b: &mut Builder, routing: &Routing, names: &ExpertNames) -> Ou
         }
         experts
     });
+
     moe.shared = names.shared.map(|prefix| {
         let expert = mlp(b, &projections, prefix, b.shard.tp, routing.shared, false);
         // Each rank's partial output gives a partial gradient of the gate.
@@ -48,15 +48,15 @@ impl Builder<'_> {
         has_bias: bool,
         experts: impl FnOnce(&mut Self, ShardIndex, &std::ops::Range<usize>) -> MlpOp,
     ) -> MoeOp {
-        let [of_experts, of_width] = self.shard.expert_shards();
-        let local = of_experts.of(routing.experts);
+        let [expert_shard, width_shard] = self.shard.expert_shards();
+        let local = expert_shard.of(routing.experts);
         let logits = [self.replicated(routing.experts, Replication::Replicated)];
         MoeOp {
             layer: routing.layers[..self.index].iter().filter(|is_moe| **is_moe).count(),
             router: routing.rule(),
             logits: self.column_parallel(&[(router, &logits)], self.config.hidden, has_bias),
             selection_bias: routing.biases[self.index].clone(),
-            experts: experts(self, of_width, &local),
+            experts: experts(self, width_shard, &local),
             local,
             shared: None,
         }
@@ -65,19 +65,21 @@ impl Builder<'_> {
 
 /// Declares an MLP whose `width` the ranks of `shard` divide. Its modules' names follow `prefix`.
 fn mlp(b: &mut Builder, names: &MlpNames, prefix: &str, shard: ShardIndex, width: usize, has_bias: bool) -> MlpOp {
-    let both = [(); 2].map(|()| Split::of(shard, width, 1));
-    let one = &both[..1];
+    let features = Split::of(shard, width, 1);
+    let fused = [features.clone(), features.clone()];
+    let single = std::slice::from_ref(&features);
     let (up, down) = match *names {
-        MlpNames::Gated([gate, up, down]) => (vec![(gate, one), (up, one)], down),
-        MlpNames::FusedGated([gate_up, down]) => (vec![(gate_up, &both[..])], down),
-        MlpNames::Plain([up, down]) => (vec![(up, one)], down),
+        MlpNames::Gated([gate, up, down]) => (vec![(gate, single), (up, single)], down),
+        MlpNames::FusedGated([gate_up, down]) => (vec![(gate_up, &fused[..])], down),
+        MlpNames::Plain([up, down]) => (vec![(up, single)], down),
     };
+
     let names: Vec<String> = up.iter().map(|(name, _)| format!("{prefix}{name}")).collect();
     let modules: Vec<_> = names.iter().zip(&up).map(|(name, (_, rows))| (name.as_str(), *rows)).collect();
     MlpOp {
         up: b.column_parallel(&modules, b.config.hidden, has_bias),
         activation: ActivationOp::Fused(b.config.gate),
-        width: both[0].local.len(),
-        down: b.row_parallel(&format!("{prefix}{down}"), shard, &both[0], has_bias),
+        width: features.local.len(),
+        down: b.row_parallel(&format!("{prefix}{down}"), shard, &features, has_bias),
     }
 }

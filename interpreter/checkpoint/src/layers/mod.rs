@@ -92,6 +92,7 @@ impl Layer {
     pub fn of(config: &Config, shard: &ModelShard, index: usize) -> Layer {
         let names = config.family.names;
         let mut b = Builder::new(config, shard, index);
+
         let mixer = b.block(names.input_norm, names.attention_norm, |b| {
             match (&config.mixer, config.delta(index).zip(names.delta.as_ref())) {
                 (Some(custom), _) => custom.0.describe(b),
@@ -99,6 +100,7 @@ impl Layer {
                 (None, None) => attention::describe(b),
             }
         });
+
         let mlp = b.block(names.post_norm, names.mlp_norm, |b| {
             let experts = config.experts(index).zip(names.experts.as_ref());
             match (&config.mlp, experts) {
@@ -107,21 +109,24 @@ impl Layer {
                 (None, None) => mlp::dense(b),
             }
         });
+
         Layer { params: b.finish(), blocks: [mixer, mlp], is_parallel: config.branches == Branches::Parallel }
     }
 
     /// One unsharded layer of each size that the model has, with the number of such layers.
     pub fn distinct(config: &Config) -> Vec<(Layer, usize)> {
+        // A layer's size depends on two choices: attention or DeltaNet, and dense or MoE.
         let mut kinds: [Option<(Layer, usize)>; 4] = Default::default();
         for index in 0..config.layers {
             let kind = 2 * usize::from(config.delta(index).is_some()) + usize::from(config.experts(index).is_some());
             let first = || (Layer::of(config, &ModelShard::WHOLE, index), 0);
-            kinds[kind].get_or_insert_with(first).1 += 1;
+            let (_, count) = kinds[kind].get_or_insert_with(first);
+            *count += 1;
         }
         kinds.into_iter().flatten().collect()
     }
 
-    /// The last names of the linear layers that LoRA can adapt, such as `q_proj`, in the order of the model.
+    /// The short names of the linear layers that LoRA can adapt, such as `q_proj`, in the order of the model.
     pub fn adaptable_modules(config: &Config) -> Vec<String> {
         let mut names: Vec<String> = vec![];
         let params = Layer::distinct(config).into_iter().flat_map(|(layer, _)| layer.params);

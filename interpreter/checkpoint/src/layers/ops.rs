@@ -150,9 +150,9 @@ pub struct MlpOp {
 /// The activation of an MLP.
 #[derive(Clone, Copy, Debug)]
 pub enum ActivationOp {
-    /// One that the kernels fuse.
+    /// An activation that the kernels fuse.
     Fused(Gate),
-    /// Any other, without parameters.
+    /// An activation without a kernel or parameters.
     Function(Function),
 }
 

@@ -10,7 +10,7 @@ use crate::names::Form;
 pub struct Param {
     /// The stored tensors; in an MoE, those of one expert.
     pub parts: Vec<StoredParam>,
-    /// The experts whose tensors follow each other in it.
+    /// In an MoE, the experts whose tensors this parameter stacks.
     pub stack: Option<ExpertStack>,
     pub role: Role,
 }
@@ -91,13 +91,13 @@ pub struct RowRange {
 /// The tensor-parallel ranks that hold the same values, and the relation of their gradients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Replication {
-    /// One rank holds them.
+    /// Held by one rank.
     Sharded,
-    /// Several ranks hold them, with equal gradients.
+    /// Held by several ranks, with equal gradients.
     Replicated,
-    /// All hold them and apply them to the residual: gradients are equal, or partial sums under sequence parallelism.
+    /// Held by all ranks and applied to the residual: gradients are equal, or partial sums under sequence parallelism.
     OnResidual,
-    /// All hold them, each with a partial sum of the gradient.
+    /// Held by all ranks, each with a partial sum of the gradient.
     Partial,
     /// This many adjacent ranks replicate a KV head, each with a partial sum of the gradient.
     KvReplicas(usize),
@@ -109,7 +109,7 @@ impl Param {
         self.stack.as_ref().map_or(1, |stack| stack.local.len())
     }
 
-    /// Elements on this rank. Sizes that no model has saturate.
+    /// The number of elements on this rank; saturates instead of overflowing.
     pub fn elements(&self) -> u64 {
         let of_part = |part: &StoredParam| {
             let sizes = part.extent.shape().into_iter();

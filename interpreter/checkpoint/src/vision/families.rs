@@ -37,16 +37,20 @@ impl TowerFamily {
             }
             TowerFamily::Qwen3_5 => qwen3(fields, decoder.hidden, &[])?,
         };
-        if !tower.hidden.is_multiple_of(tower.heads * tower.theta.map_or(1, |_| 4))
+
+        // 2-D RoPE rotates pairs along two axes, so it needs a head dimension that is a multiple of 4.
+        let head_multiple = if tower.theta.is_some() { 4 } else { 1 };
+        if !tower.hidden.is_multiple_of(tower.heads * head_multiple)
             || tower.tile.is_some_and(|tile| !(tile / tower.patch).is_multiple_of(tower.merge))
         {
             return Err(Error::new("the sizes in `vision_config` do not divide each other"));
         }
+
         let rope_axes = self.rope_axes(json.get("text_config").unwrap_or(json), decoder)?;
         Ok(Tower { rope_axes, ..tower })
     }
 
-    /// Qwen2.5-VL has a section of frequencies per coordinate. Later Qwens interleave them.
+    /// The M-RoPE coordinate of each frequency. Qwen2.5-VL has one section per coordinate; later Qwens interleave them.
     fn rope_axes(self, text: &Value, decoder: &Config) -> Result<Vec<RopeAxis>> {
         let default = match self {
             TowerFamily::Idefics3 => return Ok(vec![]),
@@ -58,6 +62,7 @@ impl TowerFamily {
         let [time, rows, columns] = indices(rope, "mrope_section", &default)?[..] else {
             return Err(Error::new("`mrope_section` should have three numbers"));
         };
+
         let axis = |i: usize| match self {
             TowerFamily::Qwen2_5 if i < time => RopeAxis::Time,
             TowerFamily::Qwen2_5 if i < time + rows => RopeAxis::Row,
@@ -77,6 +82,7 @@ fn idefics3(fields: Fields, merge: usize, outputs: usize) -> Result<Tower> {
     let depth = size(fields, "num_hidden_layers", 12)?;
     let patch = size(fields, "patch_size", 32)?;
     let tile = size(fields, "image_size", 224)?;
+
     let block = |index: usize| {
         let module = Module(format!("vision_model.encoder.layers.{index}"));
         TowerBlock {
@@ -90,6 +96,7 @@ fn idefics3(fields: Fields, merge: usize, outputs: usize) -> Result<Tower> {
             down: module.linear("mlp.fc2", width, hidden),
         }
     };
+
     let root = Module("vision_model".into());
     let projection = Module("connector".into()).linear("modality_projection.proj", hidden * merge * merge, outputs);
     Ok(Tower {
@@ -123,6 +130,7 @@ fn qwen3(fields: Fields, outputs: usize, deepstack: &[usize]) -> Result<Tower> {
     let frames = size(fields, "temporal_patch_size", 2)?;
     let merge = size(fields, "spatial_merge_size", 2)?;
     let merged = hidden * merge * merge;
+
     let block = |index: usize| {
         let module = Module(format!("visual.blocks.{index}"));
         TowerBlock {
@@ -136,15 +144,17 @@ fn qwen3(fields: Fields, outputs: usize, deepstack: &[usize]) -> Result<Tower> {
             down: module.linear("mlp.linear_fc2", width, hidden),
         }
     };
+
     let projector = |module: Module, block: usize, normed: usize| Projector {
         block,
         norm: module.norm("norm", normed),
         linears: vec![module.linear("linear_fc1", merged, merged), module.linear("linear_fc2", merged, outputs)],
     };
-    let further = (0..depth).filter_map(|block| {
+    let deepstack_projectors = (0..depth).filter_map(|block| {
         let index = deepstack.iter().position(|listed| *listed == block)?;
         Some(projector(Module(format!("visual.deepstack_merger_list.{index}")), block, merged))
     });
+
     Ok(Tower {
         patch,
         frames,
@@ -161,28 +171,33 @@ fn qwen3(fields: Fields, outputs: usize, deepstack: &[usize]) -> Result<Tower> {
         }),
         theta: Some(Fields::new(&fields.0["rope_parameters"]).positive("rope_theta")?.unwrap_or(1e4)),
         blocks: (0..depth).map(block).collect(),
-        projectors: [projector(Module("visual.merger".into()), depth - 1, hidden)].into_iter().chain(further).collect(),
+        projectors: [projector(Module("visual.merger".into()), depth - 1, hidden)]
+            .into_iter()
+            .chain(deepstack_projectors)
+            .collect(),
         rope_axes: vec![],
     })
 }
 
 /// The tower of Qwen2.5-VL: Qwen3-VL's with RMSNorm, SwiGLU and windows, and without learned positions.
 fn qwen2_5(fields: Fields, outputs: usize) -> Result<Tower> {
-    let mut filled =
+    let mut with_defaults =
         json!({ "depth": 32, "hidden_size": 3584, "intermediate_size": 3420, "patch_size": 14, "hidden_act": "silu" });
     for (key, value) in fields.0.as_object().into_iter().flatten() {
-        filled[key] = value.clone();
+        with_defaults[key] = value.clone();
     }
-    let mut tower = qwen3(Fields::new(&filled), outputs, &[])?;
+    let mut tower = qwen3(Fields::new(&with_defaults), outputs, &[])?;
+
     let window = (size(fields, "window_size", 112)? / tower.token_side()).max(1);
-    let full = indices(fields, "fullatt_block_indexes", &[7, 15, 23, 31])?;
+    let full_attention = indices(fields, "fullatt_block_indexes", &[7, 15, 23, 31])?;
     for (index, block) in tower.blocks.iter_mut().enumerate() {
         let [gate, up, down] = ["gate", "up", "down"].map(|part| format!("visual.blocks.{index}.mlp.{part}_proj"));
-        block.window = (!full.contains(&index)).then_some(window);
+        block.window = (!full_attention.contains(&index)).then_some(window);
         block.up.name = gate;
         block.multiplier = Some(Linear { name: up, ..block.up });
         block.down.name = down;
     }
+
     let merger = &mut tower.projectors[0];
     merger.norm.name = "visual.merger.ln_q".into();
     merger.linears[0].name = "visual.merger.mlp.0".into();
@@ -192,7 +207,7 @@ fn qwen2_5(fields: Fields, outputs: usize) -> Result<Tower> {
     Ok(Tower { positions: None, ..tower })
 }
 
-/// The name of a module that has others.
+/// The name of a parent module, from which those of its layers are built.
 struct Module(String);
 
 impl Module {
@@ -220,7 +235,8 @@ fn indices(fields: Fields, key: &str, default: &[usize]) -> Result<Vec<usize>> {
     let Some(listed) = fields.list(key)? else {
         return Ok(default.into());
     };
-    let all = listed.iter().map(|index| Some(index.as_u64()?.min(MAX_SIZE as u64) as usize));
-    all.collect::<Option<_>>()
+    let parsed = listed.iter().map(|index| Some(index.as_u64()?.min(MAX_SIZE as u64) as usize));
+    parsed
+        .collect::<Option<_>>()
         .ok_or_else(|| Error::new(format!("`{key}` should be a list of integers; it is {}", short(&fields.0[key]))))
 }

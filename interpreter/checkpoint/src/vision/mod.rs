@@ -74,9 +74,9 @@ pub struct TowerBlock {
     pub window: Option<usize>,
     pub out: Linear,
     pub mlp_norm: NormLayer,
-    /// The input of the activation.
+    /// The projection before the activation; in a GLU, the gate projection.
     pub up: Linear,
-    /// The other factor of a GLU.
+    /// In a GLU, the projection that multiplies the activation's output.
     pub multiplier: Option<Linear>,
     pub down: Linear,
 }
@@ -103,21 +103,26 @@ impl Tower {
             linears.extend(&projector.linears);
             norms.push(&projector.norm);
         }
+
         let tensor = |module: &str, part: &str, shape: &[usize]| {
             (format!("{module}.{part}"), shape.iter().map(|n| *n as i64).collect())
         };
-        let mut all = Vec::from_iter(
+        let mut tensors = Vec::from_iter(
             self.positions.iter().map(|table| tensor(table.name, "weight", &[table.side.pow(2), self.hidden])),
         );
         for Linear { name, inputs, outputs, has_bias } in linears {
-            all.push(tensor(name, "weight", &[*outputs, *inputs]));
-            all.extend(has_bias.then(|| tensor(name, "bias", &[*outputs])));
+            tensors.push(tensor(name, "weight", &[*outputs, *inputs]));
+            if *has_bias {
+                tensors.push(tensor(name, "bias", &[*outputs]));
+            }
         }
         for NormLayer { name, width } in norms {
-            all.push(tensor(name, "weight", &[*width]));
-            all.extend((self.norm.kind == crate::NormKind::Layer).then(|| tensor(name, "bias", &[*width])));
+            tensors.push(tensor(name, "weight", &[*width]));
+            if self.norm.kind == crate::NormKind::Layer {
+                tensors.push(tensor(name, "bias", &[*width]));
+            }
         }
-        all
+        tensors
     }
 
     /// Side of a token in pixels.

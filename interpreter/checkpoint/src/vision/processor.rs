@@ -121,6 +121,7 @@ impl Processor {
         if !fields.bool_or("do_resize", true)? {
             return Err(Error::new("`do_resize` is false, which is not supported"));
         }
+
         let defaults = match tower.tile {
             Some(tile) => Processor {
                 sizing: Sizing::Tiles(tiles(fields, tile, tower)?),
@@ -142,6 +143,7 @@ impl Processor {
             Some(3.0) => Filter::Bicubic,
             Some(other) => return Err(Error::new(format!("`resample` is {other}; supported are 1, 2 and 3"))),
         };
+
         let scale = if fields.bool_or("do_rescale", true)? {
             fields.positive("rescale_factor")?.unwrap_or(1.0 / 255.0)
         } else {
@@ -182,15 +184,19 @@ fn tiles(fields: Fields, tile: usize, tower: &Tower) -> Result<TileSizing> {
     })
 }
 
-fn expect_equal(key: &str, own: Option<usize>, of_tower: usize) -> Result<()> {
-    let other = own.filter(|own| *own != of_tower);
-    other.map_or(Ok(()), |own| Err(Error::new(format!("`{key}` is {own}, and the vision tower takes {of_tower}"))))
+fn expect_equal(key: &str, size: Option<usize>, expected: usize) -> Result<()> {
+    match size {
+        Some(size) if size != expected => {
+            Err(Error::new(format!("`{key}` is {size}, and the vision tower takes {expected}")))
+        }
+        _ => Ok(()),
+    }
 }
 
 fn per_channel(fields: Fields, key: &str, default: [f64; 3]) -> Result<[f64; 3]> {
     let Some(value) = fields.get(key) else {
         return Ok(default);
     };
-    let channels = value.as_f64().map(|all| [all; 3]).or_else(|| serde_json::from_value(value.clone()).ok());
+    let channels = value.as_f64().map(|scalar| [scalar; 3]).or_else(|| serde_json::from_value(value.clone()).ok());
     channels.ok_or_else(|| Error::new(format!("`{key}` should have three numbers; it is {}", short(value))))
 }

@@ -69,7 +69,7 @@ fn as_floats(value: &Value) -> Value {
 }
 
 #[test]
-fn absent_keys_take_the_defaults_of_transformers() -> Result<(), Error> {
+fn config_defaults_match_transformers() -> Result<(), Error> {
     let cases: Vec<Value> = serde_json::from_str(CASES).expect("the script writes JSON");
     for family in rlhf_checkpoint::families::FAMILIES {
         let name = family.model_type;
@@ -78,9 +78,11 @@ fn absent_keys_take_the_defaults_of_transformers() -> Result<(), Error> {
             "{name} needs an entry in tests/reference/config_defaults.py"
         );
     }
+
     for case in &cases {
         let config = Config::from_json(&case["config"])?;
-        let (ours, theirs) = (values(&config), expected(&case["values"]));
+        let ours = values(&config);
+        let theirs = expected(&case["values"]);
         for (key, value) in theirs.as_object().into_iter().flatten() {
             assert_eq!(as_floats(&ours[key]), as_floats(value), "`{key}` of {}", case["config"]);
         }
@@ -92,7 +94,7 @@ fn absent_keys_take_the_defaults_of_transformers() -> Result<(), Error> {
 }
 
 #[test]
-fn a_value_of_the_wrong_kind_is_named_with_its_key() {
+fn config_errors_name_the_key_and_its_value() {
     let cases = [
         (json!({ "num_hidden_layers": -2 }), "`num_hidden_layers` should be a positive number; it is -2"),
         (json!({ "num_attention_heads": "8" }), "`num_attention_heads` should be a positive number; it is \"8\""),
@@ -140,6 +142,7 @@ fn a_value_of_the_wrong_kind_is_named_with_its_key() {
             "`num_hidden_layers` is 1073741824; no model has more than 1048576",
         ),
     ];
+
     for (given, message) in cases {
         let mut config = given;
         if config["model_type"].is_null() {
@@ -151,7 +154,7 @@ fn a_value_of_the_wrong_kind_is_named_with_its_key() {
 }
 
 #[test]
-fn an_empty_rope_scaling_keeps_the_yarn_temperature_of_latent_attention() -> Result<(), Error> {
+fn latent_attention_keeps_its_yarn_temperature_with_empty_rope_scaling() -> Result<(), Error> {
     let config = Config::from_json(&json!({
         "model_type": "deepseek_v3",
         "rope_scaling": {},

@@ -23,7 +23,7 @@ fn configs(quantization: &Value) -> [Value; 3] {
 }
 
 #[test]
-fn fp8_and_mxfp4_are_read_with_their_block_size() -> Result<(), Error> {
+fn quantization_reads_fp8_and_mxfp4_with_their_block_size() -> Result<(), Error> {
     let fp8 = |block| Some(Quantization::Fp8 { block });
     let cases = [
         (Value::Null, None),
@@ -36,6 +36,7 @@ fn fp8_and_mxfp4_are_read_with_their_block_size() -> Result<(), Error> {
         ),
         (compressed(json!({ "type": "float", "num_bits": 8, "strategy": "group", "group_size": 32 })), fp8([1, 32])),
     ];
+
     for (quantization, expected) in cases {
         for config in configs(&quantization) {
             Config::from_json(&config)?;
@@ -46,7 +47,7 @@ fn fp8_and_mxfp4_are_read_with_their_block_size() -> Result<(), Error> {
 }
 
 #[test]
-fn other_formats_are_refused_by_name_with_a_way_out() {
+fn quantization_rejects_other_formats_by_name() {
     let float8 = |key: &str, value: Value| {
         let mut config = compressed(json!({ "type": "float", "num_bits": 8 }));
         config[key] = value;
@@ -66,6 +67,7 @@ fn other_formats_are_refused_by_name_with_a_way_out() {
         (float8("sparsity_config", json!({ "format": "sparse-24-bitmask" })), "`format` \"sparse-24-bitmask\""),
         (float8("config_groups", json!({ "a": group(64), "b": group(128) })), "more than one block size"),
     ];
+
     for (quantization, what) in cases {
         for config in configs(&quantization) {
             let error = Config::from_json(&config).expect_err(what);
@@ -76,7 +78,7 @@ fn other_formats_are_refused_by_name_with_a_way_out() {
 }
 
 #[test]
-fn a_block_size_is_two_positive_numbers() {
+fn quantization_rejects_an_invalid_block_size() {
     for block in [json!([0, 128]), json!([128]), json!("128x128")] {
         let [config, ..] = configs(&json!({ "quant_method": "fp8", "weight_block_size": block }));
         assert_eq!(
