@@ -16,10 +16,12 @@ pub fn join(list: &Json, separator: &str) -> Option<String> {
     Some(Vec::from_iter(list.as_array()?.iter().map(item)).join(separator))
 }
 
+/// A string without quotes, and any other value as JSON.
 fn item(value: &Json) -> String {
     value.as_str().map_or_else(|| dumps(value), Into::into)
 }
 
+/// Python's `json.dumps(value, ensure_ascii=False)`.
 fn dumps(value: &Json) -> String {
     if let Some(digits) = big_integers::digits(value) {
         return digits.into();

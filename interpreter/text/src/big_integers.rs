@@ -21,9 +21,12 @@ pub fn parse(text: &str) -> Option<Json> {
     if unsigned.is_empty() || !unsigned.bytes().all(|b| b.is_ascii_digit()) {
         return None;
     }
+
     let small = text.parse::<i64>().map(Json::from);
     let small = small.or_else(|_| text.parse::<u64>().map(Json::from));
-    let (sign, digits) = (&text[..usize::from(text.starts_with('-'))], unsigned.trim_start_matches('0'));
+
+    let sign = if text.starts_with('-') { "-" } else { "" };
+    let digits = unsigned.trim_start_matches('0');
     let big = || (digits.len() <= MAX_DIGITS).then(|| json!({ KEY: format!("{sign}{digits}") }));
     small.ok().or_else(big)
 }
@@ -38,12 +41,13 @@ pub fn wrap(text: &str) -> Cow<'_, str> {
     static LONG: LazyLock<Regex> = LazyLock::new(|| pattern("[0-9]{19}"));
     /// Strings and all other numbers are matched too, so that digits within them stay.
     static TOKEN: LazyLock<Regex> = LazyLock::new(|| pattern(r#"(?s)"(?:[^"\\]|\\.)*"|-?[0-9][0-9.eE+-]*"#));
+
     if !LONG.is_match(text) {
         return text.into();
     }
-    TOKEN.replace_all(text, |found: &Captures| match parse(&found[0]) {
+    TOKEN.replace_all(text, |token: &Captures| match parse(&token[0]) {
         Some(big) if big.is_object() => big.to_string(),
-        _ => found[0].into(),
+        _ => token[0].into(),
     })
 }
 
@@ -66,12 +70,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn json_keeps_all_digits_from_text_to_text() {
+    fn wrap_and_unwrap_keep_all_digits() {
         let text = r#"{"a":[2954312706550833698643,-9223372036854775809,18446744073709551615,0.5],"b":"\" 2954312706550833698643"}"#;
         let json: Json = serde_json::from_str(&wrap(text)).expect("JSON");
         assert_eq!(digits(&json["a"][1]), Some("-9223372036854775809"));
         assert_eq!(json["a"][2], u64::MAX);
         assert_eq!(unwrap(&json.to_string()), text);
+
         // A string that holds the wrapped form stays a string.
         let quoted = Json::from(json.to_string()).to_string();
         assert_eq!(unwrap(&quoted), quoted);

@@ -9,7 +9,7 @@ use serde_json::{Map, Value as Json};
 /// Keys under which an assistant message may have its reasoning, in the order in which transformers looks.
 const REASONING: [&str; 3] = ["reasoning_content", "thinking", "reasoning"];
 
-/// The role of the only message of a conversation that stands for a text, which no template renders.
+/// The role that marks a conversation of one message as plain text, which bypasses the chat template.
 pub const PLAIN_TEXT: &str = "plain text";
 
 /// A chat message with all keys from the dataset, in their order. `role` is a string: `system`, `user`, `assistant`, or any other
@@ -40,7 +40,7 @@ impl Message {
         match self.get("content") {
             Some(Json::String(text)) => text.into(),
             Some(data) if self.has_data() => crate::as_text::text(data).unwrap_or_default().into(),
-            Some(Json::Array(parts)) => parts.iter().filter_map(part).collect(),
+            Some(Json::Array(parts)) => parts.iter().filter_map(part_text).collect(),
             _ => "".into(),
         }
     }
@@ -55,9 +55,9 @@ impl Message {
             }
     }
 
-    /// Whether it says anything: a text, a thought, a call or a refusal.
+    /// Whether the message has any text, reasoning, tool call or refusal.
     pub fn has_content(&self) -> bool {
-        self.keys().any(|(key, part)| match (key.as_str(), part) {
+        self.keys().any(|(key, value)| match (key.as_str(), value) {
             ("role" | "name" | "weight", _) => false,
             ("content", _) => !self.text().trim().is_empty(),
             (_, Json::String(text)) => !text.trim().is_empty(),
@@ -78,18 +78,18 @@ impl Message {
 
     /// The value of a key, unless it is null.
     pub fn get(&self, key: &str) -> Option<&Json> {
-        self.0.get(key).filter(|part| !part.is_null())
+        self.0.get(key).filter(|value| !value.is_null())
     }
 
     /// The entries that are not null.
     pub fn keys(&self) -> impl Iterator<Item = (&String, &Json)> {
-        self.0.iter().filter(|(_, part)| !part.is_null())
+        self.0.iter().filter(|(_, value)| !value.is_null())
     }
 
     /// A copy with `key` set.
-    pub fn with(&self, key: &str, part: impl Into<Json>) -> Message {
+    pub fn with(&self, key: &str, value: impl Into<Json>) -> Message {
         let mut keys = self.0.clone();
-        keys.insert(key.into(), part.into());
+        keys.insert(key.into(), value.into());
         Message(keys)
     }
 
@@ -108,7 +108,7 @@ impl Message {
 }
 
 /// The text of one content part.
-fn part(part: &Json) -> Option<&str> {
+fn part_text(part: &Json) -> Option<&str> {
     part.as_str().or_else(|| part.get("text")?.as_str())
 }
 
@@ -120,7 +120,7 @@ impl From<Message> for Json {
 
 impl PartialEq for Message {
     fn eq(&self, other: &Message) -> bool {
-        self.keys().count() == other.keys().count() && self.keys().all(|(key, part)| other.get(key) == Some(part))
+        self.keys().count() == other.keys().count() && self.keys().all(|(key, value)| other.get(key) == Some(value))
     }
 }
 
@@ -186,7 +186,7 @@ impl Conversation {
         is_text.then(|| self.messages.iter().map(Message::text).collect())
     }
 
-    /// The text that this stands for; see [`PLAIN_TEXT`].
+    /// The text of a conversation that only wraps a plain text; see [`PLAIN_TEXT`].
     pub fn plain_text(&self) -> Option<&str> {
         match &self.messages[..] {
             [only] if only.role() == PLAIN_TEXT => only.get("content")?.as_str(),
@@ -207,7 +207,7 @@ impl Conversation {
 
     /// The template variables.
     pub fn variables(&self) -> impl Iterator<Item = (&String, &Json)> {
-        self.variables.iter().flat_map(|all| all.iter())
+        self.variables.iter().flat_map(|variables| variables.iter())
     }
 
     /// A copy with `messages` appended.
@@ -237,8 +237,8 @@ impl Conversation {
     /// A copy with `text` appended to the last message; after sampled messages it becomes a new user message.
     pub fn extended(&self, text: &str) -> Conversation {
         let mut messages = self.messages.to_vec();
-        let fixed = self.sampled.as_ref().map_or(0, |(_, count)| *count);
-        match messages[fixed..].last_mut() {
+        let sampled_count = self.sampled.as_ref().map_or(0, |(_, count)| *count);
+        match messages[sampled_count..].last_mut() {
             _ if text.is_empty() => {}
             Some(last) => *last = last.with("content", format!("{}{text}", last.text())),
             None => messages.push(Message::new("user", text)),
@@ -246,7 +246,7 @@ impl Conversation {
         Conversation { messages: messages.into(), ..self.clone() }
     }
 
-    /// A prompt with an environment's first observation, which comes before an answer that the prompt has begun.
+    /// Adds an environment's first observation to a prompt. A prefilled assistant message stays last.
     pub fn with_opening(&self, opening: &str) -> Conversation {
         match self.messages.split_last().filter(|_| self.sampled.is_none()) {
             Some((last, earlier)) if last.role() == "assistant" => {

@@ -13,7 +13,7 @@ const MAX_FIELDS: usize = 256;
 /// Fields that only link a result to its call, by role. Most templates go by their order instead.
 const HARMLESS: [(&str, &str); 2] = [("tool", "tool_call_id"), ("tool", "name")];
 
-/// The fields beside `role` and `content` that the conversations so far have.
+/// Collects the message fields other than `role` and `content`, and the template variables, that a dataset uses.
 #[derive(Debug, Default)]
 pub struct MessageFields {
     /// Each field, with the first message of each role that has it.
@@ -45,7 +45,7 @@ impl MessageFields {
         }
     }
 
-    /// The paths of those that the chat template does not read: `messages[].score`.
+    /// The paths of the recorded fields and variables that the chat template does not read, such as `messages[].score`.
     pub fn ignored_by(&self, tokenizer: &Tokenizer) -> BTreeSet<String> {
         let Some(template) = tokenizer.template() else { return BTreeSet::new() };
         let is_mentioned =
@@ -59,7 +59,9 @@ impl MessageFields {
         }
         for name in &self.variables {
             if name == "tools" {
-                ignored.extend(ignores_tools(tokenizer).then(|| name.clone()));
+                if ignores_tools(tokenizer) {
+                    ignored.insert(name.clone());
+                }
             } else if !is_mentioned(name) {
                 ignored.insert(format!("chat_template_kwargs.{name}"));
             }

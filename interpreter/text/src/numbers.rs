@@ -11,23 +11,26 @@ const THOUSANDS: [&str; 8] = [",\\!", ",", "{,}", "\\,", "\u{a0}", "\u{202f}", "
 /// `"+2e3"`, `".5"`, `"12%"`, `"1/2"`; not `"12 apples"`.
 pub fn parse_number(text: &str) -> Option<f64> {
     let text = text.trim();
-    let found = NumberMatch::first(text, 0)?;
-    let rest = text[found.end..].trim_start();
+    let number = NumberMatch::first(text, 0)?;
+
+    let rest = text[number.end..].trim_start();
     let rest = rest.strip_suffix('.').unwrap_or(rest);
     let unit = rest.strip_prefix('\\').unwrap_or(rest);
     let is_unit = |c: char| c == '%' || is_currency(c);
-    let mut after = unit.chars();
-    let is_alone = found.start == 0 && (rest.is_empty() || after.next().is_some_and(is_unit) && after.next().is_none());
-    found.value.filter(|_| is_alone)
+    let mut unit_chars = unit.chars();
+    let has_only_unit = unit_chars.next().is_some_and(is_unit) && unit_chars.next().is_none();
+    if number.start == 0 && (rest.is_empty() || has_only_unit) { number.value } else { None }
 }
 
 /// The last number in the text, or none. A full stop, a unit or a letter after the digits ends it:
 /// the last number of `"so 7 + 5 = 12."` and of `"$12."` is 12, of `"x-3"` 3, of `"= −3"` −3, of
 /// `"-$1,250.50"` −1250.5.
 pub fn last_number(text: &str) -> Option<f64> {
-    let (mut last, mut at) = (None, 0);
-    while let Some(found) = NumberMatch::first(text, at) {
-        (last, at) = (found.value, found.end);
+    let mut last = None;
+    let mut at = 0;
+    while let Some(number) = NumberMatch::first(text, at) {
+        last = number.value;
+        at = number.end;
     }
     last
 }
@@ -46,20 +49,23 @@ impl NumberMatch {
     fn first(text: &str, from: usize) -> Option<NumberMatch> {
         let first = from + text[from..].find(|c: char| c.is_ascii_digit())?;
         let before = &text[from..first];
+
         // `.5`, but not the end of `v1.5` or of `no.5`.
-        let bare = before.strip_suffix('.').filter(|_| !is_joined(&text[..first - 1]));
-        let (start, is_negative) = sign(text, from, from + bare.unwrap_or(before).len());
-        let (mut size, mut end) = match bare {
+        let before_point = before.strip_suffix('.').filter(|_| !is_joined(&text[..first - 1]));
+        let (start, is_negative) = sign(text, from, from + before_point.unwrap_or(before).len());
+        let (mut magnitude, mut end) = match before_point {
             Some(_) => fraction(text, first - 1),
-            None => plain(text, first),
+            None => parse_unsigned(text, first),
         };
+
         let is_date = before.ends_with('/') && text[..first - 1].ends_with(|c: char| c.is_ascii_digit());
-        if let Some((part, after)) = ratio(text, end).filter(|_| !is_date) {
-            (size, end) = (size.map(|size| size / part), after);
+        if let Some((part, after)) = parse_denominator(text, end).filter(|_| !is_date) {
+            (magnitude, end) = (magnitude.map(|magnitude| magnitude / part), after);
         } else if let Some((part, after)) = rest_of_mixed(text, first, end) {
-            (size, end) = (size.map(|size| size + part), after);
+            (magnitude, end) = (magnitude.map(|magnitude| magnitude + part), after);
         }
-        let value = size.map(|size| if is_negative { -size } else { size });
+
+        let value = magnitude.map(|magnitude| if is_negative { -magnitude } else { magnitude });
         Some(NumberMatch { start, end, value: value.filter(|x| x.is_finite()) })
     }
 }
@@ -69,22 +75,23 @@ impl NumberMatch {
 fn sign(text: &str, from: usize, digits: usize) -> (usize, bool) {
     let is_sign = |c: char| c == '+' || MINUS.contains(&c);
     let before = &text[from..digits];
-    let outside = without_currency(before);
+    let before_currency = without_currency(before);
+
     // The currency comes after the sign or before it.
-    for (inner, outer) in [(before, false), (outside.unwrap_or(before), true)] {
-        let Some(sign) = inner.chars().next_back().filter(|c| is_sign(*c)) else {
+    for (prefix, currency_follows) in [(before, false), (before_currency.unwrap_or(before), true)] {
+        let Some(sign) = prefix.chars().next_back().filter(|c| is_sign(*c)) else {
             continue;
         };
-        let rest = &inner[..inner.len() - sign.len_utf8()];
-        let currency = without_currency(rest).filter(|_| !outer);
+        let rest = &prefix[..prefix.len() - sign.len_utf8()];
+        let currency = without_currency(rest).filter(|_| !currency_follows);
         // In `5€–10€` the currency belongs to the previous number.
         let left = currency.unwrap_or(rest);
         if !is_joined(&text[..from + left.len()]) && !left.ends_with(MINUS) {
             return (from + left.len(), sign != '+');
         }
-        return (from + inner.len(), false);
+        return (from + prefix.len(), false);
     }
-    (from + outside.unwrap_or(before).len(), false)
+    (from + before_currency.unwrap_or(before).len(), false)
 }
 
 /// Strips a trailing currency sign, also `\$` and `€ `.
@@ -105,33 +112,36 @@ fn is_joined(before: &str) -> bool {
 }
 
 /// The end of a run of digits.
-fn run(text: &str, from: usize) -> usize {
+fn digits_end(text: &str, from: usize) -> usize {
     let digits = text.as_bytes()[from..].iter();
     from + digits.take_while(|b| b.is_ascii_digit()).count()
 }
 
 /// Parses digits with optional thousands separators, decimals and exponent; also returns their end.
-fn plain(text: &str, first: usize) -> (Option<f64>, usize) {
-    let mut end = run(text, first);
+fn parse_unsigned(text: &str, first: usize) -> (Option<f64>, usize) {
+    let mut end = digits_end(text, first);
     let mut digits = text[first..end].to_string();
-    let next = |end: usize| {
-        let between = THOUSANDS.iter().filter(|s| text[end..].starts_with(**s));
-        let in_threes = |start: &usize| run(text, *start) == start + 3;
-        let starts = between.map(|s| (end + s.len(), *s == " "));
-        let mut starts = starts.filter(|(start, bare)| !bare || text[*start..].starts_with('0'));
-        starts.find_map(|(start, _)| Some(start).filter(in_threes))
+
+    // The start of the group of three digits after a separator at `end`.
+    let next_group = |end: usize| {
+        THOUSANDS.iter().find_map(|&separator| {
+            let group = text[end..].strip_prefix(separator)?;
+            let is_group = digits_end(group, 0) == 3 && (separator != " " || group.starts_with('0'));
+            is_group.then_some(end + separator.len())
+        })
     };
     if digits.len() <= 3 {
-        while let Some(start) = next(end) {
+        while let Some(start) = next_group(end) {
             end = start + 3;
             digits += &text[start..end];
         }
     }
+
     let (rest, end) = decimals(text, end);
     (format!("{digits}{rest}").parse().ok(), end)
 }
 
-/// `.5`
+/// Parses a number without an integer part, such as `.5`; also returns its end.
 fn fraction(text: &str, point: usize) -> (Option<f64>, usize) {
     let (digits, end) = decimals(text, point);
     (format!("0{digits}").parse().ok(), end)
@@ -140,38 +150,41 @@ fn fraction(text: &str, point: usize) -> (Option<f64>, usize) {
 /// The decimals and the exponent at `from`, if any, and their end.
 fn decimals(text: &str, from: usize) -> (&str, usize) {
     let mut end = from;
-    if text[end..].starts_with('.') && run(text, end + 1) > end + 1 {
-        end = run(text, end + 1);
+    if text[end..].starts_with('.') && digits_end(text, end + 1) > end + 1 {
+        end = digits_end(text, end + 1);
     }
     if text[end..].starts_with(['e', 'E']) {
         let sign = usize::from(text[end + 1..].starts_with(['-', '+']));
         let digits = end + 1 + sign;
-        if run(text, digits) > digits {
-            end = run(text, digits);
+        if digits_end(text, digits) > digits {
+            end = digits_end(text, digits);
         }
     }
     (&text[from..end], end)
 }
 
 /// The denominator after a number that ends at `end`, as in `1/2`. A date such as `5/12/2024` has none.
-fn ratio(text: &str, end: usize) -> Option<(f64, usize)> {
+fn parse_denominator(text: &str, end: usize) -> Option<(f64, usize)> {
     let first = end + 1;
-    if !text[end..].starts_with('/') || run(text, first) == first {
+    if !text[end..].starts_with('/') || digits_end(text, first) == first {
         return None;
     }
-    let (by, after) = plain(text, first);
-    let is_date = text[after..].starts_with('/') && run(text, after + 1) > after + 1;
-    let by = by.filter(|by| *by != 0.0 && !is_date)?;
-    Some((by, after))
+
+    let (denominator, after) = parse_unsigned(text, first);
+    let is_date = text[after..].starts_with('/') && digits_end(text, after + 1) > after + 1;
+    let denominator = denominator.filter(|denominator| *denominator != 0.0 && !is_date)?;
+    Some((denominator, after))
 }
 
 /// The `1/2` of `2 1/2`, whose integer part spans `first..end`.
 fn rest_of_mixed(text: &str, first: usize, end: usize) -> Option<(f64, usize)> {
-    let above = end + 1;
-    if run(text, first) != end || !text[end..].starts_with(' ') || run(text, above) == above {
+    let start = end + 1;
+    if digits_end(text, first) != end || !text[end..].starts_with(' ') || digits_end(text, start) == start {
         return None;
     }
-    let (by, after) = ratio(text, run(text, above))?;
-    let above: f64 = text[above..run(text, above)].parse().ok()?;
-    (above < by && by.fract() == 0.0).then_some((above / by, after))
+
+    let slash = digits_end(text, start);
+    let (denominator, after) = parse_denominator(text, slash)?;
+    let numerator: f64 = text[start..slash].parse().ok()?;
+    (numerator < denominator && denominator.fract() == 0.0).then_some((numerator / denominator, after))
 }

@@ -17,9 +17,9 @@ pub fn common_text<'a>(a: &'a str, b: &str) -> &'a str {
 
 /// The common prefix of two conversations, without the last message of the shorter one.
 pub fn common_messages<'a>(a: &'a [Message], b: &[Message]) -> &'a [Message] {
-    let most = a.len().min(b.len()).saturating_sub(1);
-    let alike = a.iter().zip(b).take_while(|(x, y)| x == y).count();
-    &a[..alike.min(most)]
+    let max_length = a.len().min(b.len()).saturating_sub(1);
+    let shared = a.iter().zip(b).take_while(|(x, y)| x == y).count();
+    &a[..shared.min(max_length)]
 }
 
 /// The messages before the first assistant message.

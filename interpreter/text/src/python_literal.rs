@@ -69,7 +69,10 @@ impl<'a> Reader<'a> {
             items.push(self.value(depth)?);
             // A comma may be missing between dicts; two adjacent strings would be one.
             let is_dictionary = items.last().is_some_and(Json::is_object);
-            (self.eat(",") || self.peek(end) || is_dictionary && self.peek("{")).then_some(())?;
+            let is_delimited = self.eat(",") || self.peek(end) || is_dictionary && self.peek("{");
+            if !is_delimited {
+                return None;
+            }
         }
         Some(Json::Array(items))
     }
@@ -78,9 +81,13 @@ impl<'a> Reader<'a> {
         let mut items = Map::new();
         while !self.eat("}") {
             let key = self.string()?;
-            self.eat(":").then_some(())?;
+            if !self.eat(":") {
+                return None;
+            }
             items.insert(key, self.value(depth)?);
-            (self.eat(",") || self.peek("}")).then_some(())?;
+            if !self.eat(",") && !self.peek("}") {
+                return None;
+            }
         }
         Some(Json::Object(items))
     }
@@ -108,9 +115,9 @@ impl<'a> Reader<'a> {
             'r' => '\r',
             't' => '\t',
             'v' => '\x0b',
-            'x' => self.code(2)?,
-            'u' => self.code(4)?,
-            'U' => self.code(8)?,
+            'x' => self.hex_char(2)?,
+            'u' => self.hex_char(4)?,
+            'U' => self.hex_char(8)?,
             c @ ('\\' | '\'' | '"') => c,
             // Octal and named escapes are not supported.
             '0'..='7' | 'N' => return None,
@@ -124,7 +131,7 @@ impl<'a> Reader<'a> {
         Some(())
     }
 
-    fn code(&mut self, digits: usize) -> Option<char> {
+    fn hex_char(&mut self, digits: usize) -> Option<char> {
         char::from_u32(u32::from_str_radix(self.take(digits)?, 16).ok()?)
     }
 

@@ -1,4 +1,4 @@
-//! The calls of `score` that read text and not tokens, for `check` and the ranks alike.
+//! Decides which calls of `score` read text instead of tokens. `check` and the ranks share this rule.
 
 use rlhf_graph::{Forward, ForwardOutput, Graph, NodeKind, RolloutId, Selection};
 
@@ -7,6 +7,7 @@ pub fn reads_text(graph: &Graph, forward: &Forward) -> bool {
     forward.outputs.iter().any(|(output, _)| *output == ForwardOutput::Score) && !has_steps(graph, forward.rollout)
 }
 
+/// Whether the rollout, or one that it is selected from, was split into steps.
 fn has_steps(graph: &Graph, rollout: RolloutId) -> bool {
     match graph.kinds().find(|kind| kind.rollout() == Some(rollout)) {
         Some(NodeKind::Select { by: Selection::Steps { .. }, .. }) => true,

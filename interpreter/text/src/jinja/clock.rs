@@ -16,8 +16,9 @@ pub fn local_time() -> i64 {
 pub(super) fn at(time: i64, format: &str) -> String {
     static CODE: LazyLock<Regex> = LazyLock::new(|| crate::pattern("%[-_0]?."));
     let time = DateTime::from_timestamp(time, 0).unwrap_or_default().naive_utc();
-    let write = |found: &regex::Captures| {
-        let code = &found[0];
+
+    let expand = |captures: &regex::Captures| {
+        let code = &captures[0];
         let mut out = String::new();
         let is_known = StrftimeItems::new(code).all(|item| item != Item::Error);
         match code {
@@ -27,7 +28,7 @@ pub(super) fn at(time: i64, format: &str) -> String {
             _ => code.to_string(),
         }
     };
-    CODE.replace_all(format, write).into_owned()
+    CODE.replace_all(format, expand).into_owned()
 }
 
 #[cfg(test)]
@@ -35,7 +36,7 @@ mod tests {
     use super::at;
 
     #[test]
-    fn dates_are_written_as_strftime_writes_them() {
+    fn at_formats_dates_like_strftime() {
         assert_eq!(at(0, "%A %d %B %Y, %H:%M:%S"), "Thursday 01 January 1970, 00:00:00");
         assert_eq!(at(951_782_400, "%d %b %Y"), "29 Feb 2000");
         assert_eq!(at(1_735_689_599, "%-d/%m/%y day %j at 100%%, %I %p%Z"), "31/12/24 day 366 at 100%, 11 PM");

@@ -43,13 +43,13 @@ pub(super) fn add(environment: &mut Environment) {
 }
 
 /// An argument given by position or by keyword.
-fn named<'a, T>(given: Option<T>, named: &'a Kwargs, name: &'a str) -> JinjaResult<Option<T>>
+fn argument<'a, T>(positional: Option<T>, kwargs: &'a Kwargs, name: &'a str) -> JinjaResult<Option<T>>
 where
     Option<T>: ArgType<'a, Output = Option<T>>,
 {
-    match given {
-        Some(given) => Ok(Some(given)),
-        None if named.has(name) => named.get(name),
+    match positional {
+        Some(positional) => Ok(Some(positional)),
+        None if kwargs.has(name) => kwargs.get(name),
         None => Ok(None),
     }
 }
@@ -94,11 +94,12 @@ fn escape(value: &Value) -> Value {
 }
 
 /// A number or a numeric string, truncated to an integer; otherwise `default` (0).
-fn int(value: &Value, default: Option<Value>, base: Option<u32>, by_name: Kwargs) -> JinjaResult<Value> {
-    let default = named(default, &by_name, "default")?.unwrap_or_else(|| 0.into());
-    let base = named(base, &by_name, "base")?.unwrap_or(10);
-    by_name.assert_all_used()?;
-    let whole = match value.as_str().map(|t| t.trim().replace('_', "")) {
+fn int(value: &Value, default: Option<Value>, base: Option<u32>, kwargs: Kwargs) -> JinjaResult<Value> {
+    let default = argument(default, &kwargs, "default")?.unwrap_or_else(|| 0.into());
+    let base = argument(base, &kwargs, "base")?.unwrap_or(10);
+    kwargs.assert_all_used()?;
+
+    let integer = match value.as_str().map(|t| t.trim().replace('_', "")) {
         None => number(value).map(|x| x as i64),
         Some(text) => {
             let digits = match base {
@@ -107,22 +108,23 @@ fn int(value: &Value, default: Option<Value>, base: Option<u32>, by_name: Kwargs
                 2 => text.trim_start_matches("0b"),
                 _ => &*text,
             };
-            let whole = i64::from_str_radix(digits, base.clamp(2, 36)).ok();
+            let integer = i64::from_str_radix(digits, base.clamp(2, 36)).ok();
             let real = || text.parse::<f64>().ok().filter(|x| x.is_finite());
-            whole.or_else(|| real().map(|x| x as i64))
+            integer.or_else(|| real().map(|x| x as i64))
         }
     };
-    Ok(whole.map_or(default, Value::from))
+    Ok(integer.map_or(default, Value::from))
 }
 
-fn float(value: &Value, default: Option<Value>, by_name: Kwargs) -> JinjaResult<Value> {
-    let default = named(default, &by_name, "default")?.unwrap_or_else(|| 0.0.into());
-    by_name.assert_all_used()?;
-    let found = match value.as_str() {
+fn float(value: &Value, default: Option<Value>, kwargs: Kwargs) -> JinjaResult<Value> {
+    let default = argument(default, &kwargs, "default")?.unwrap_or_else(|| 0.0.into());
+    kwargs.assert_all_used()?;
+
+    let parsed = match value.as_str() {
         Some(text) => text.trim().replace('_', "").parse().ok(),
         None => number(value),
     };
-    Ok(found.map_or(default, Value::from))
+    Ok(parsed.map_or(default, Value::from))
 }
 
 fn indent(
@@ -130,26 +132,28 @@ fn indent(
     width: Option<Value>,
     first: Option<bool>,
     blank: Option<bool>,
-    by_name: Kwargs,
+    kwargs: Kwargs,
 ) -> JinjaResult<String> {
-    let width = named(width, &by_name, "width")?.unwrap_or_else(|| 4.into());
-    let first = named(first, &by_name, "first")?.unwrap_or(false);
-    let blank = named(blank, &by_name, "blank")?.unwrap_or(false);
-    by_name.assert_all_used()?;
-    let space = match width.as_usize() {
+    let width = argument(width, &kwargs, "width")?.unwrap_or_else(|| 4.into());
+    let first = argument(first, &kwargs, "first")?.unwrap_or(false);
+    let blank = argument(blank, &kwargs, "blank")?.unwrap_or(false);
+    kwargs.assert_all_used()?;
+
+    let indentation = match width.as_usize() {
         Some(width) => limits::spend(width).map(|()| " ".repeat(width))?,
         None => text(&width),
     };
+
     // A trailing newline is kept and starts an empty line.
-    let whole = text(value) + "\n";
+    let input = text(value) + "\n";
     let mut out = String::new();
-    for (i, line) in methods::lines(&whole, false).into_iter().enumerate() {
+    for (i, line) in methods::lines(&input, false).into_iter().enumerate() {
         if i > 0 {
             out.push('\n');
         }
         if (i == 0 && first) || (i > 0 && (blank || !line.is_empty())) {
-            limits::spend(space.len())?;
-            out.push_str(&space);
+            limits::spend(indentation.len())?;
+            out.push_str(&indentation);
         }
         out.push_str(line);
     }
@@ -163,28 +167,31 @@ fn items(value: &Value) -> JinjaResult<Value> {
     }
 }
 
-fn join(value: &Value, between: Option<String>, by: Option<String>, by_name: Kwargs) -> JinjaResult<String> {
-    let between = named(between, &by_name, "d")?.unwrap_or_default();
-    let by = named(by, &by_name, "attribute")?;
-    by_name.assert_all_used()?;
-    joined(value.try_iter()?.map(|item| attribute(item, by.as_deref())), &between)
+fn join(value: &Value, separator: Option<String>, path: Option<String>, kwargs: Kwargs) -> JinjaResult<String> {
+    let separator = argument(separator, &kwargs, "d")?.unwrap_or_default();
+    let path = argument(path, &kwargs, "attribute")?;
+    kwargs.assert_all_used()?;
+    joined(value.try_iter()?.map(|item| attribute(item, path.as_deref())), &separator)
 }
 
 /// The attribute of an item at a path such as `function.name`, or the item itself.
 fn attribute(item: Value, path: Option<&str>) -> JinjaResult<Value> {
     let parts = path.into_iter().flat_map(|path| path.split('.'));
-    let mut found = item;
+    let mut value = item;
     for part in parts {
-        found = match part.parse::<usize>() {
-            Ok(index) => found.get_item_by_index(index)?,
-            Err(_) => found.get_attr(part)?,
+        value = match part.parse::<usize>() {
+            Ok(index) => value.get_item_by_index(index)?,
+            Err(_) => value.get_attr(part)?,
         };
     }
-    Ok(found)
+    Ok(value)
 }
 
 fn replace(value: &Value, old: &Value, new: &Value, count: Option<usize>) -> JinjaResult<String> {
-    let (value, old, new) = (text(value), text(old), text(new));
+    let value = text(value);
+    let old = text(old);
+    let new = text(new);
+
     limits::replacing(&value, &old, &new)?;
     Ok(match count {
         Some(count) => value.replacen(&old, &new, count),
@@ -193,10 +200,11 @@ fn replace(value: &Value, old: &Value, new: &Value, count: Option<usize>) -> Jin
 }
 
 /// Rounds half to even, as Python does.
-fn round(value: &Value, precision: Option<i32>, method: Option<String>, by_name: Kwargs) -> JinjaResult<Value> {
-    let precision = named(precision, &by_name, "precision")?.unwrap_or(0);
-    let method = named(method, &by_name, "method")?;
-    by_name.assert_all_used()?;
+fn round(value: &Value, precision: Option<i32>, method: Option<String>, kwargs: Kwargs) -> JinjaResult<Value> {
+    let precision = argument(precision, &kwargs, "precision")?.unwrap_or(0);
+    let method = argument(method, &kwargs, "method")?;
+    kwargs.assert_all_used()?;
+
     let x = f64::try_from(value.clone())?;
     let scale = 10f64.powi(precision);
     Ok(Value::from(match method.as_deref() {
@@ -213,30 +221,32 @@ fn round(value: &Value, precision: Option<i32>, method: Option<String>, by_name:
     }))
 }
 
-fn sum(value: &Value, by: Option<String>, start: Option<f64>, by_name: Kwargs) -> JinjaResult<Value> {
-    let by = named(by, &by_name, "attribute")?;
-    let start = named(start, &by_name, "start")?.unwrap_or(0.0);
-    by_name.assert_all_used()?;
-    let (mut total, mut whole) = (start, start.fract() == 0.0);
+fn sum(value: &Value, path: Option<String>, start: Option<f64>, kwargs: Kwargs) -> JinjaResult<Value> {
+    let path = argument(path, &kwargs, "attribute")?;
+    let start = argument(start, &kwargs, "start")?.unwrap_or(0.0);
+    kwargs.assert_all_used()?;
+
+    let mut total = start;
+    let mut is_integer = start.fract() == 0.0;
     for item in value.try_iter()? {
-        let item = attribute(item, by.as_deref())?;
-        whole &= !item.is_number() || item.is_integer();
+        let item = attribute(item, path.as_deref())?;
+        is_integer &= !item.is_number() || item.is_integer();
         total += f64::try_from(item)?;
     }
-    Ok(if whole { Value::from(total as i64) } else { Value::from(total) })
+    Ok(if is_integer { Value::from(total as i64) } else { Value::from(total) })
 }
 
 /// Capitalizes each word; a word starts after a space, a hyphen or an opening bracket.
 fn title(value: &Value) -> String {
-    let mut begins = true;
+    let mut at_word_start = true;
     let mut out = String::new();
     for c in text(value).chars() {
-        if begins {
+        if at_word_start {
             out.extend(c.to_uppercase())
         } else {
             out.extend(c.to_lowercase())
         }
-        begins = c.is_whitespace() || "-({[<".contains(c);
+        at_word_start = c.is_whitespace() || "-({[<".contains(c);
     }
     out
 }
@@ -247,20 +257,22 @@ fn truncate(
     length: Option<usize>,
     killwords: Option<bool>,
     end: Option<String>,
-    by_name: Kwargs,
+    kwargs: Kwargs,
 ) -> JinjaResult<String> {
-    let length = named(length, &by_name, "length")?.unwrap_or(255);
-    let killwords = named(killwords, &by_name, "killwords")?.unwrap_or(false);
-    let end = named(end, &by_name, "end")?.unwrap_or_else(|| "...".to_string());
-    let leeway = by_name.get::<Option<usize>>("leeway")?.unwrap_or(5);
-    by_name.assert_all_used()?;
-    let whole = text(value);
-    if whole.chars().count() <= length.saturating_add(leeway) {
-        return Ok(whole);
+    let length = argument(length, &kwargs, "length")?.unwrap_or(255);
+    let killwords = argument(killwords, &kwargs, "killwords")?.unwrap_or(false);
+    let end = argument(end, &kwargs, "end")?.unwrap_or_else(|| "...".to_string());
+    let leeway = kwargs.get::<Option<usize>>("leeway")?.unwrap_or(5);
+    kwargs.assert_all_used()?;
+
+    let input = text(value);
+    if input.chars().count() <= length.saturating_add(leeway) {
+        return Ok(input);
     }
+
     let available = length.checked_sub(end.chars().count());
     let available = available.ok_or_else(|| invalid("length is less than that of the end"))?;
-    let start: String = whole.chars().take(available).collect();
+    let start: String = input.chars().take(available).collect();
     let kept = match start.rsplit_once(' ') {
         Some((words, _)) if !killwords => words,
         _ => &start,
@@ -279,15 +291,16 @@ fn to_json(
     ascii: Option<bool>,
     indent: Option<Value>,
     separators: Option<Vec<String>>,
-    by_name: Kwargs,
+    kwargs: Kwargs,
 ) -> JinjaResult<String> {
-    let indent = named(indent, &by_name, "indent")?.filter(|indent| !indent.is_none());
+    let indent = argument(indent, &kwargs, "indent")?.filter(|indent| !indent.is_none());
     limits::spend(indent.as_ref().and_then(Value::as_usize).unwrap_or(0))?;
     let indent = indent.map(|indent| match indent.as_str() {
         Some(text) => text.to_string(),
         None => " ".repeat(indent.as_usize().unwrap_or(0)),
     });
-    let separators = match named(separators, &by_name, "separators")?.as_deref() {
+
+    let separators = match argument(separators, &kwargs, "separators")?.as_deref() {
         Some([items, keys]) => (items.clone(), keys.clone()),
         Some(_) => {
             return Err(invalid("two separators are needed: between items, and after a key"));
@@ -295,12 +308,13 @@ fn to_json(
         None if indent.is_some() => (",".to_string(), ": ".to_string()),
         None => (", ".to_string(), ": ".to_string()),
     };
-    let json = JsonOptions {
+
+    let options = JsonOptions {
         indent,
         separators,
-        ascii: named(ascii, &by_name, "ensure_ascii")?.unwrap_or(false),
-        sorted: by_name.get::<Option<bool>>("sort_keys")?.unwrap_or(false),
+        ascii: argument(ascii, &kwargs, "ensure_ascii")?.unwrap_or(false),
+        sorted: kwargs.get::<Option<bool>>("sort_keys")?.unwrap_or(false),
     };
-    by_name.assert_all_used()?;
-    json.write(value)
+    kwargs.assert_all_used()?;
+    options.write(value)
 }

@@ -33,10 +33,12 @@ pub(super) fn add(environment: &mut Environment) {
 /// Renders with a fresh budget. Exceeding any limit is an [`ErrorKind::OutOfFuel`] error.
 pub fn render(template: &Template, variables: impl Serialize) -> JinjaResult<String> {
     BUDGET.set(Some(MAX_BYTES));
-    let mut written = CountingWriter(vec![]);
-    let made = template.render_captured_to(variables, &mut written).map(drop);
-    spend(0).and(made)?;
-    Ok(String::from_utf8_lossy(&written.0).into_owned())
+    let mut output = CountingWriter(vec![]);
+    let result = template.render_captured_to(variables, &mut output).map(drop);
+
+    // An exceeded budget takes precedence, even if the template has finished.
+    spend(0).and(result)?;
+    Ok(String::from_utf8_lossy(&output.0).into_owned())
 }
 
 /// Output buffer that charges every write, including the template's literal text.
@@ -72,17 +74,20 @@ pub(super) fn replacing(text: &str, old: &str, new: &str) -> JinjaResult<()> {
 
 /// Inserts the counting filter before each `+`, `~`, `*` and `|`. A filter binds tighter, so the meaning is unchanged.
 pub(super) fn with_counting(source: &str) -> String {
-    let (mut counted, mut done, mut is_behind_value) = (String::new(), 0, false);
+    let mut counted = String::new();
+    let mut copied = 0;
+    let mut follows_value = false;
+
     // Lexer errors are reported later, when the template is parsed.
     for (token, span) in tokenize(source, false, Default::default(), WhitespaceConfig::default()).map_while(Result::ok)
     {
-        if is_behind_value && matches!(token, Token::Plus | Token::Tilde | Token::Mul | Token::Pipe) {
+        if follows_value && matches!(token, Token::Plus | Token::Tilde | Token::Mul | Token::Pipe) {
             let at = span.start_offset as usize;
-            counted.extend([&source[done..at], "|", COUNT_FILTER]);
-            done = at;
+            counted.extend([&source[copied..at], "|", COUNT_FILTER]);
+            copied = at;
         }
         // `f(*list)` is no multiplication.
-        is_behind_value = !matches!(token, Token::ParenOpen | Token::Comma);
+        follows_value = !matches!(token, Token::ParenOpen | Token::Comma);
     }
-    counted + &source[done..]
+    counted + &source[copied..]
 }

@@ -10,16 +10,17 @@ use super::{JinjaResult, invalid, limits};
 /// Calls a method that minijinja does not know.
 pub(super) fn call(state: &State, value: &Value, method: &str, args: &[Value]) -> JinjaResult<Value> {
     limits::count(value)?;
-    if let ("replace", Some(whole), [old, new, ..]) = (method, value.as_str(), args) {
-        limits::replacing(whole, &text(old), &text(new))?;
+    if let ("replace", Some(string), [old, new, ..]) = (method, value.as_str(), args) {
+        limits::replacing(string, &text(old), &text(new))?;
     }
-    let made = match value.as_str() {
+
+    let result = match value.as_str() {
         Some(text) => text_method(text, method, args),
         None => list_method(value, method, args),
     };
-    match made {
+    match result {
         Err(e) if e.kind() == ErrorKind::UnknownMethod => pycompat::unknown_method_callback(state, value, method, args),
-        made => made,
+        result => result,
     }
 }
 
@@ -42,9 +43,9 @@ fn list_method(value: &Value, method: &str, args: &[Value]) -> JinjaResult<Value
         }
         "index" if is_list => {
             let (item,): (&Value,) = from_args(args)?;
-            let place = value.try_iter()?.position(|i| i == *item);
-            let place = place.ok_or_else(|| invalid(format!("{item} is not in the list")))?;
-            Ok(place.into())
+            let index = value.try_iter()?.position(|i| i == *item);
+            let index = index.ok_or_else(|| invalid(format!("{item} is not in the list")))?;
+            Ok(index.into())
         }
         _ => Err(Error::from(ErrorKind::UnknownMethod)),
     }
@@ -55,11 +56,12 @@ pub(super) const REVERSED: &str = "__reversed__";
 
 fn text_method(s: &str, method: &str, args: &[Value]) -> JinjaResult<Value> {
     let no_args = || from_args::<()>(args);
-    let all = |is: fn(char) -> bool| -> JinjaResult<Value> {
+    let all_chars = |predicate: fn(char) -> bool| -> JinjaResult<Value> {
         no_args()?;
-        Ok((!s.is_empty() && s.chars().all(is)).into())
+        Ok((!s.is_empty() && s.chars().all(predicate)).into())
     };
-    let is = |yes: bool| -> JinjaResult<Value> { no_args().map(|()| yes.into()) };
+    let predicate = |holds: bool| -> JinjaResult<Value> { no_args().map(|()| holds.into()) };
+
     Ok(match method {
         REVERSED => s.chars().rev().collect::<String>().into(),
         "casefold" => {
@@ -70,62 +72,62 @@ fn text_method(s: &str, method: &str, args: &[Value]) -> JinjaResult<Value> {
             let (width, fill): (usize, Option<char>) = from_args(args)?;
             let fill = fill.unwrap_or(' ');
             let missing = width.saturating_sub(s.chars().count());
-            let space = fill.to_string().repeat(missing.min(MAX_PADDING));
+            let padding = fill.to_string().repeat(missing.min(MAX_PADDING));
             match method {
                 "center" => center(s, width, fill),
-                "ljust" => format!("{s}{space}"),
-                _ => format!("{space}{s}"),
+                "ljust" => format!("{s}{padding}"),
+                _ => format!("{padding}{s}"),
             }
             .into()
         }
         "count" | "find" | "index" | "rfind" | "rindex" => {
             let (part, start, stop): (&str, Option<i64>, Option<i64>) = from_args(args)?;
-            let (before, within) = between(s, start, stop);
+            let (offset, within) = slice(s, start, stop);
             if method == "count" {
                 // An empty string matches between any two characters and at both ends.
                 return Ok(within.matches(part).count().into());
             }
-            let found = if method.starts_with('r') { within.rfind(part) } else { within.find(part) };
-            match found {
-                Some(at) => (before + within[..at].chars().count()).into(),
+            let position = if method.starts_with('r') { within.rfind(part) } else { within.find(part) };
+            match position {
+                Some(at) => (offset + within[..at].chars().count()).into(),
                 None if method.ends_with("find") => (-1).into(),
                 None => return Err(invalid("substring not found")),
             }
         }
         "endswith" | "startswith" => {
             let (part, start, stop): (&Value, Option<i64>, Option<i64>) = from_args(args)?;
-            let (_, within) = between(s, start, stop);
+            let (_, within) = slice(s, start, stop);
             let parts = match part.as_str() {
                 Some(_) => vec![part.clone()],
                 None => part.try_iter()?.collect(),
             };
-            let mut fits = false;
+            let mut matches = false;
             for part in &parts {
                 let part = part.as_str().ok_or_else(|| invalid(format!("{method} takes strings")))?;
-                fits |= match method {
+                matches |= match method {
                     "endswith" => within.ends_with(part),
                     _ => within.starts_with(part),
                 };
             }
-            fits.into()
+            matches.into()
         }
-        "isalnum" => return all(char::is_alphanumeric),
-        "isalpha" => return all(char::is_alphabetic),
-        "isdecimal" | "isdigit" | "isnumeric" => return all(char::is_numeric),
-        "isspace" => return all(is_space),
-        "islower" => return is(is_lower(s)),
-        "isupper" => return is(is_upper(s)),
+        "isalnum" => return all_chars(char::is_alphanumeric),
+        "isalpha" => return all_chars(char::is_alphabetic),
+        "isdecimal" | "isdigit" | "isnumeric" => return all_chars(char::is_numeric),
+        "isspace" => return all_chars(is_space),
+        "islower" => return predicate(is_lower(s)),
+        "isupper" => return predicate(is_upper(s)),
         "join" => {
             let (parts,): (&Value,) = from_args(args)?;
             joined(parts.try_iter()?.map(Ok), s)?.into()
         }
         "lstrip" | "rstrip" | "strip" => {
             let (set,): (Option<&str>,) = from_args(args)?;
-            let goes = |c: char| set.map_or_else(|| is_space(c), |set| set.contains(c));
+            let is_stripped = |c: char| set.map_or_else(|| is_space(c), |set| set.contains(c));
             match method {
-                "lstrip" => s.trim_start_matches(goes),
-                "rstrip" => s.trim_end_matches(goes),
-                _ => s.trim_matches(goes),
+                "lstrip" => s.trim_start_matches(is_stripped),
+                "rstrip" => s.trim_end_matches(is_stripped),
+                _ => s.trim_matches(is_stripped),
             }
             .into()
         }
@@ -146,17 +148,17 @@ fn text_method(s: &str, method: &str, args: &[Value]) -> JinjaResult<Value> {
             s.strip_suffix(part).unwrap_or(s).into()
         }
         "rsplit" | "split" => {
-            let (sep, maxsplit, by_name): (Option<Value>, Option<i64>, Kwargs) = from_args(args)?;
-            let sep = sep.or(by_name.get("sep")?).filter(|sep| !sep.is_none());
-            let maxsplit = maxsplit.or(by_name.get("maxsplit")?).unwrap_or(-1);
-            by_name.assert_all_used()?;
+            let (sep, maxsplit, kwargs): (Option<Value>, Option<i64>, Kwargs) = from_args(args)?;
+            let sep = sep.or(kwargs.get("sep")?).filter(|sep| !sep.is_none());
+            let maxsplit = maxsplit.or(kwargs.get("maxsplit")?).unwrap_or(-1);
+            kwargs.assert_all_used()?;
             let maxsplit = usize::try_from(maxsplit).unwrap_or(usize::MAX);
             let sep = sep.as_ref().map(text);
             Value::from_iter(split(s, sep.as_deref(), maxsplit, method == "rsplit")?)
         }
         "splitlines" => {
-            let (keep, by_name): (Option<bool>, Kwargs) = from_args(args)?;
-            let keep = keep.or(by_name.get("keepends")?).unwrap_or(false);
+            let (keep, kwargs): (Option<bool>, Kwargs) = from_args(args)?;
+            let keep = keep.or(kwargs.get("keepends")?).unwrap_or(false);
             Value::from_iter(lines(s, keep))
         }
         "swapcase" => {
@@ -186,6 +188,7 @@ const MAX_PADDING: usize = 1 << 20;
 /// Python's `str.center`.
 pub(super) fn center(s: &str, width: usize, fill: char) -> String {
     let missing = width.saturating_sub(s.chars().count()).min(MAX_PADDING);
+    // As in CPython, an odd padding has its extra character on the left if `width` is odd.
     let left = missing / 2 + (missing & width & 1);
     let space = |n: usize| fill.to_string().repeat(n);
     format!("{}{s}{}", space(left), space(missing - left))
@@ -212,14 +215,15 @@ pub(super) fn is_upper(s: &str) -> bool {
 }
 
 /// `s[start:stop]`, and its offset in characters.
-fn between(s: &str, start: Option<i64>, stop: Option<i64>) -> (usize, &str) {
+fn slice(s: &str, start: Option<i64>, stop: Option<i64>) -> (usize, &str) {
     let length = s.chars().count();
-    let place = |at: i64| match usize::try_from(at) {
+    let resolve = |at: i64| match usize::try_from(at) {
         Ok(at) => at.min(length),
         Err(_) => length.saturating_sub(at.unsigned_abs() as usize),
     };
-    let start = start.map_or(0, place);
-    let stop = stop.map_or(length, place).max(start);
+    let start = start.map_or(0, resolve);
+    let stop = stop.map_or(length, resolve).max(start);
+
     let byte = |at: usize| s.char_indices().nth(at).map_or(s.len(), |(byte, _)| byte);
     (start, &s[byte(start)..byte(stop)])
 }
@@ -244,16 +248,17 @@ fn words(s: &str, maxsplit: usize, right: bool) -> Vec<&str> {
     let mut parts = vec![];
     let mut rest = if right { s.trim_end_matches(is_space) } else { s.trim_start_matches(is_space) };
     while !rest.is_empty() {
-        let cut = match right {
+        let boundary = match right {
             _ if parts.len() == maxsplit => None,
             true => rest.rfind(is_space),
             false => rest.find(is_space),
         };
-        let Some(cut) = cut else {
+        let Some(boundary) = boundary else {
             parts.push(rest);
             break;
         };
-        let (left, after) = rest.split_at(cut);
+
+        let (left, after) = rest.split_at(boundary);
         if right {
             parts.push(after.trim_start_matches(is_space));
             rest = left.trim_end_matches(is_space);
@@ -266,18 +271,20 @@ fn words(s: &str, maxsplit: usize, right: bool) -> Vec<&str> {
 }
 
 /// Python's `str.splitlines`.
-pub(super) fn lines(s: &str, keep: bool) -> Vec<&str> {
-    let breaks =
+pub(super) fn lines(s: &str, keep_ends: bool) -> Vec<&str> {
+    let is_line_break =
         |c: char| matches!(c, '\n' | '\r' | '\x0b' | '\x0c' | '\x1c'..='\x1e' | '\u{85}' | '\u{2028}' | '\u{2029}');
-    let (mut lines, mut rest) = (vec![], s);
+
+    let mut lines = vec![];
+    let mut rest = s;
     while !rest.is_empty() {
-        let Some((at, c)) = rest.char_indices().find(|(_, c)| breaks(*c)) else {
+        let Some((at, c)) = rest.char_indices().find(|(_, c)| is_line_break(*c)) else {
             lines.push(rest);
             break;
         };
-        let behind = if rest[at..].starts_with("\r\n") { at + 2 } else { at + c.len_utf8() };
-        lines.push(&rest[..if keep { behind } else { at }]);
-        rest = &rest[behind..];
+        let next_line = if rest[at..].starts_with("\r\n") { at + 2 } else { at + c.len_utf8() };
+        lines.push(&rest[..if keep_ends { next_line } else { at }]);
+        rest = &rest[next_line..];
     }
     lines
 }

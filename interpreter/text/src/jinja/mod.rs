@@ -33,6 +33,7 @@ pub(crate) fn environment(time: i64) -> Environment<'static> {
         out.write_str(&python::text(value)).map_err(Error::from)
     });
     environment.set_unknown_method_callback(methods::call);
+
     minijinja_contrib::add_to_environment(&mut environment);
     limits::add(&mut environment);
     conditions::add(&mut environment);

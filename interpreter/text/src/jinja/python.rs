@@ -66,6 +66,7 @@ fn quoted(text: &str) -> String {
     // Characters for which Python's `str.isprintable` is false.
     static HIDDEN: LazyLock<Regex> = LazyLock::new(|| crate::pattern(r"[\p{C}\p{Z}&&[^ ]]"));
     let quote = if text.contains('\'') && !text.contains('"') { '"' } else { '\'' };
+
     let mut out = String::from(quote);
     for c in text.chars() {
         let code = c as u32;
@@ -95,6 +96,7 @@ fn number(value: &Value) -> String {
     if !x.is_finite() {
         return x.to_string().to_lowercase();
     }
+
     let scientific = format!("{x:e}");
     // Rust formats every finite number with an exponent here.
     let (digits, exponent) = scientific.split_once('e').expect("an exponent");
@@ -122,13 +124,14 @@ impl JsonOptions {
     /// `json.dumps(value)`
     pub(super) fn write(&self, value: &Value) -> JinjaResult<String> {
         let mut out = String::new();
-        self.value(&mut out, value, 0)?;
+        self.write_value(&mut out, value, 0)?;
         Ok(out)
     }
 
-    fn value(&self, out: &mut String, value: &Value, depth: usize) -> JinjaResult<()> {
+    fn write_value(&self, out: &mut String, value: &Value, depth: usize) -> JinjaResult<()> {
         limits::count(value)?;
         limits::spend(self.separators.0.len() + self.indent.as_ref().map_or(0, String::len) * depth)?;
+
         match value.kind() {
             ValueKind::None => out.push_str("null"),
             ValueKind::Bool => out.push_str(if value.is_true() { "true" } else { "false" }),
@@ -136,25 +139,25 @@ impl JsonOptions {
             ValueKind::String => self.text(out, value.as_str().unwrap_or_default()),
             ValueKind::Seq | ValueKind::Iterable => {
                 let items: Vec<Value> = value.try_iter()?.collect();
-                self.each(out, ['[', ']'], &items, depth, |out, item| self.value(out, item, depth + 1))?;
+                self.write_items(out, ['[', ']'], &items, depth, |out, item| self.write_value(out, item, depth + 1))?;
             }
             ValueKind::Map => {
                 let mut pairs = Vec::from_iter(pairs(value));
                 if self.sorted {
                     pairs.sort_by(|a, b| a.0.cmp(&b.0));
                 }
-                self.each(out, ['{', '}'], &pairs, depth, |out, (key, value)| {
+                self.write_items(out, ['{', '}'], &pairs, depth, |out, (key, value)| {
                     match key.kind() {
-                        ValueKind::String => self.value(out, key, depth)?,
+                        ValueKind::String => self.write_value(out, key, depth)?,
                         // Other keys become strings: `true`, `1`.
                         _ => {
                             let mut inner = String::new();
-                            self.value(&mut inner, key, depth)?;
+                            self.write_value(&mut inner, key, depth)?;
                             self.text(out, &inner);
                         }
                     }
                     out.push_str(&self.separators.1);
-                    self.value(out, value, depth + 1)
+                    self.write_value(out, value, depth + 1)
                 })?;
             }
             _ if is_big_integer(value) => out.push_str(&value.to_string()),
@@ -163,7 +166,8 @@ impl JsonOptions {
         Ok(())
     }
 
-    fn each<T>(
+    /// Writes `items` between brackets, with separators and indentation.
+    fn write_items<T>(
         &self,
         out: &mut String,
         [open, close]: [char; 2],
@@ -171,22 +175,23 @@ impl JsonOptions {
         depth: usize,
         write: impl Fn(&mut String, &T) -> JinjaResult<()>,
     ) -> JinjaResult<()> {
-        let line = |out: &mut String, depth: usize| {
+        let new_line = |out: &mut String, depth: usize| {
             if let Some(indent) = &self.indent {
                 out.push('\n');
                 out.push_str(&indent.repeat(depth));
             }
         };
+
         out.push(open);
         for (i, item) in items.iter().enumerate() {
             if i > 0 {
                 out.push_str(&self.separators.0);
             }
-            line(out, depth + 1);
+            new_line(out, depth + 1);
             write(out, item)?;
         }
         if !items.is_empty() {
-            line(out, depth);
+            new_line(out, depth);
         }
         out.push(close);
         Ok(())

@@ -15,7 +15,7 @@ use serde::Serialize;
 use crate::Tokenizer;
 pub use scalar::{Scalar, compare, text_op};
 
-/// A concatenation of more texts is unknown: a text joined with itself doubles with every line of the program.
+/// A concatenation of more texts than this counts as unknown, since a text can double with every line of the program.
 const MAX_PIECES: usize = 1024;
 
 /// The number of times that `join` is taken to repeat its separator, which may be the result of another `join`.
@@ -59,7 +59,7 @@ struct Node {
     kind: Kind,
     args: Vec<usize>,
     elem: Elem,
-    /// Texts concatenated in the value, at most.
+    /// An upper bound on the number of texts that the value concatenates.
     pieces: usize,
     /// Compiled on first use, since a check with cached results evaluates nothing.
     #[serde(skip)]
@@ -82,21 +82,32 @@ enum Kind {
 /// Compiles the expressions of a graph to [`RowExpr`]s.
 pub struct RowCompiler<'g> {
     graph: &'g Graph,
-    /// Each loaded column with its dataset and the `where` of its step.
-    columns: HashMap<ValueId, (&'g Column, usize, Option<ExprRef>)>,
+    columns: HashMap<ValueId, LoadedColumn<'g>>,
     bindings: HashMap<ValueId, ExprRef>,
+}
+
+/// A column that a step loads.
+#[derive(Clone, Copy)]
+struct LoadedColumn<'g> {
+    column: &'g Column,
+    /// The index of the dataset.
+    data: usize,
+    /// The `where` of the step.
+    filter: Option<ExprRef>,
 }
 
 impl<'g> RowCompiler<'g> {
     /// Indexes the columns and the bindings of a graph.
     pub fn new(graph: &'g Graph) -> RowCompiler<'g> {
-        let (mut columns, mut bindings) = (HashMap::new(), HashMap::new());
+        let mut columns = HashMap::new();
+        let mut bindings = HashMap::new();
         for kind in graph.kinds() {
             match kind {
                 NodeKind::Load { data, columns: loaded, filter, .. } if graph.pool(*data).is_none() => {
                     let data = data.0 as usize;
                     for (column, value) in loaded {
-                        columns.insert(*value, (&graph.data[data].columns[*column], data, *filter));
+                        let column = &graph.data[data].columns[*column];
+                        columns.insert(*value, LoadedColumn { column, data, filter: *filter });
                     }
                 }
                 NodeKind::Map { expr, value } => bindings.extend([(*value, *expr)]),
@@ -108,14 +119,16 @@ impl<'g> RowCompiler<'g> {
 
     /// Compiles an expression; [`RowExpr::unknown`] tells whether a row determines it.
     pub fn compile(&self, root: ExprRef) -> RowExpr {
-        let (mut out, mut done) = (RowExpr::default(), HashMap::new());
-        out.root = self.add(root, &mut out, &mut done);
-        let filter = done.keys().find_map(|e| self.column(*e)?.2);
-        out.filter = filter.map(|filter| self.add(filter, &mut out, &mut done));
+        let mut out = RowExpr::default();
+        let mut node_of = HashMap::new();
+        out.root = self.add(root, &mut out, &mut node_of);
+
+        let filter = node_of.keys().find_map(|e| self.column(*e)?.filter);
+        out.filter = filter.map(|filter| self.add(filter, &mut out, &mut node_of));
         out
     }
 
-    fn column(&self, e: ExprRef) -> Option<(&Column, usize, Option<ExprRef>)> {
+    fn column(&self, e: ExprRef) -> Option<LoadedColumn<'g>> {
         match self.graph.expr(e).op {
             Op::Value(value) => self.columns.get(&value).copied(),
             _ => None,
@@ -123,10 +136,10 @@ impl<'g> RowCompiler<'g> {
     }
 
     /// Appends the nodes of `root` in post-order, without recursion: chains of bindings may be long.
-    fn add(&self, root: ExprRef, out: &mut RowExpr, done: &mut HashMap<ExprRef, usize>) -> usize {
+    fn add(&self, root: ExprRef, out: &mut RowExpr, node_of: &mut HashMap<ExprRef, usize>) -> usize {
         let mut stack = vec![root];
-        while let Some(&e) = stack.last() {
-            let expr = self.graph.expr(e);
+        while let Some(&current) = stack.last() {
+            let expr = self.graph.expr(current);
             let alias = match expr.op {
                 Op::Value(value) => self.bindings.get(&value),
                 // A selection may keep any row, with its value unchanged.
@@ -145,33 +158,36 @@ impl<'g> RowCompiler<'g> {
                     | Op::OnText(_)
             );
             let args = if is_elementwise { &expr.args[..] } else { &[] };
+
+            // The expression stays on the stack until all of its operands have nodes.
             let mut operands = alias.into_iter().chain(args);
-            if let Some(operand) = operands.find(|operand| !done.contains_key(operand)) {
+            if let Some(operand) = operands.find(|operand| !node_of.contains_key(operand)) {
                 stack.push(*operand);
                 continue;
             }
             stack.pop();
+
             if let Some(alias) = alias {
-                done.insert(e, done[alias]);
-            } else if !done.contains_key(&e) {
-                let args: Vec<usize> = args.iter().map(|arg| done[arg]).collect();
+                node_of.insert(current, node_of[alias]);
+            } else if !node_of.contains_key(&current) {
+                let args: Vec<usize> = args.iter().map(|arg| node_of[arg]).collect();
                 let pieces = args.iter().map(|arg| out.nodes[*arg].pieces);
                 let pieces = match expr.op {
                     Op::OnText(TextOp::Concat | TextOp::Reply) => pieces.sum(),
                     Op::OnText(TextOp::Join) => pieces.max().unwrap_or(1) * JOINED_PIECES,
                     _ => pieces.max().unwrap_or(1),
                 };
-                let kind = match (&expr.op, self.graph.schedule, self.column(e)) {
+                let kind = match (&expr.op, self.graph.schedule, self.column(current)) {
                     (op, ..) if is_elementwise && pieces <= MAX_PIECES => Kind::Op(op.clone()),
                     (Op::Iterations, Schedule::Iterations(n), _) => Kind::Op(Op::Number(n as f64)),
-                    (.., Some((column, data, _))) => {
+                    (.., Some(LoadedColumn { column, data, .. })) => {
                         out.data = Some(data);
-                        let (name, source) = (column.name.clone(), column.source.clone());
-                        Kind::Column { name, source }
+                        Kind::Column { name: column.name.clone(), source: column.source.clone() }
                     }
-                    _ => Kind::Unknown(e),
+                    _ => Kind::Unknown(current),
                 };
-                done.insert(e, out.nodes.len());
+
+                node_of.insert(current, out.nodes.len());
                 out.nodes.push(Node {
                     kind,
                     args,
@@ -181,7 +197,7 @@ impl<'g> RowCompiler<'g> {
                 });
             }
         }
-        done[&root]
+        node_of[&root]
     }
 }
 
@@ -240,10 +256,12 @@ impl RowExpr {
 
     /// Evaluates the expression and its filter on a row.
     pub fn eval(&self, row: &dyn Cells) -> RowValue {
+        // Each node's value, and its `RowValue::has_none`.
         let mut values: Vec<(Option<Scalar>, bool)> = Vec::with_capacity(self.nodes.len());
         for node in &self.nodes {
             let arg = |i: usize| values[*node.args.get(i)?].0.as_ref();
             let value = self.apply(node, row, &arg);
+
             let operands = match (&node.kind, arg(0)) {
                 (Kind::Op(Op::Select), Some(Scalar::Bool(true))) => &node.args[1..2],
                 (Kind::Op(Op::Select), _) => &node.args[2..],
@@ -255,6 +273,7 @@ impl RowExpr {
             };
             values.push((value, has_none));
         }
+
         let is_false = |node: usize| values[node].0 == Some(Scalar::Bool(false));
         let is_filtered_out = self.filter.is_some_and(is_false);
         let (value, has_none) = values.swap_remove(self.root);
@@ -267,14 +286,15 @@ impl RowExpr {
             Kind::Op(op) => op,
             Kind::Unknown(_) => return None,
         };
-        let has = |b: bool| [arg(0), arg(1)].contains(&Some(&Scalar::Bool(b)));
+
+        let has_operand = |b: bool| [arg(0), arg(1)].contains(&Some(&Scalar::Bool(b)));
         match *op {
             Op::Number(x) => Some(Scalar::Num(x)),
             Op::Bool(b) => Some(Scalar::Bool(b)),
             Op::Text(ref text) => Some(Scalar::Text(Some(text.as_str().into()))),
             Op::Unary(op) => Some(scalar::unary(op, arg(0)?.number()?)),
-            Op::Binary(Binary::And) if has(false) => Some(Scalar::Bool(false)),
-            Op::Binary(Binary::Or) if has(true) => Some(Scalar::Bool(true)),
+            Op::Binary(Binary::And) if has_operand(false) => Some(Scalar::Bool(false)),
+            Op::Binary(Binary::Or) if has_operand(true) => Some(Scalar::Bool(true)),
             Op::Binary(op) => Some(scalar::binary(op, arg(0)?, arg(1)?)),
             Op::Clamp => {
                 let above = scalar::binary(Binary::Max, arg(0)?, arg(1)?);

@@ -64,11 +64,13 @@ impl Scalar {
 /// `regex` is the compiled `y` of `matches` and `extract`. `None` for operands of the wrong type.
 pub fn text_op(op: TextOp, (x, elem): (&Scalar, Elem), y: Option<&Scalar>, regex: Option<&Regex>) -> Option<Scalar> {
     use Scalar::{Bool, Chat, Num, Text};
-    let (a, b) = (x.text(), y.and_then(Scalar::text));
+    let a = x.text();
+    let b = y.and_then(Scalar::text);
     let both = a.zip(b);
     let text = |text: Option<&str>| Text(text.map(Arc::from));
     let owned = |text: Option<String>| Text(text.map(Arc::from));
     let number = |x: Option<f64>| Num(x.unwrap_or(f64::NAN));
+
     Some(match (op, x, y) {
         (TextOp::Contains, ..) => Bool(both.is_some_and(|(a, b)| a.contains(b))),
         (TextOp::StartsWith, ..) => Bool(both.is_some_and(|(a, b)| a.starts_with(b))),
@@ -77,8 +79,9 @@ pub fn text_op(op: TextOp, (x, elem): (&Scalar, Elem), y: Option<&Scalar>, regex
         (TextOp::Extract, ..) => {
             let regex = regex?;
             let groups = a.and_then(|a| regex.captures(a));
-            let found = groups.and_then(|groups| groups.get(usize::from(groups.len() > 1)));
-            text(found.map(|found| found.as_str()))
+            // The first capture group, or the whole match if the pattern has none.
+            let capture = groups.and_then(|groups| groups.get(usize::from(groups.len() > 1)));
+            text(capture.map(|capture| capture.as_str()))
         }
         (TextOp::Number, ..) => number(a.and_then(parse_number)),
         (TextOp::LastNumber, ..) => number(a.and_then(last_number)),
@@ -106,11 +109,12 @@ pub fn text_op(op: TextOp, (x, elem): (&Scalar, Elem), y: Option<&Scalar>, regex
         (TextOp::RemovePrefix, Text(_), _) => text(both.map(|(a, b)| a.strip_prefix(b).unwrap_or(a))),
         (TextOp::Opening, Chat(x), _) => Chat(x.with(prefix::opening(&x.messages))),
         (TextOp::System, ..) => {
-            let (system, rest) = (Message::new("system", a.unwrap_or_default()), y?.chat());
+            let system = Message::new("system", a.unwrap_or_default());
+            let rest = y?.chat();
             Chat(rest.with([&[system], &rest.messages[..]].concat()))
         }
         (TextOp::Reply, Chat(x), _) => Chat(x.followed_by(&y?.chat().messages)),
-        (TextOp::Images, _, Some(Scalar::Json(all))) => Chat(images::insert(&x.chat(), all)),
+        (TextOp::Images, _, Some(Scalar::Json(references))) => Chat(images::insert(&x.chat(), references)),
         (TextOp::Options, ..) => Chat(x.chat().with_options(b.unwrap_or_default())),
         (TextOp::Text | TextOp::Join | TextOp::Opening | TextOp::Reply | TextOp::Tokens, ..)
         | (TextOp::CommonPrefix | TextOp::RemovePrefix | TextOp::Images, ..) => return None,

@@ -48,23 +48,26 @@ impl ChannelTokens {
         turn: &[u32],
         tools: Option<&[Json]>,
     ) -> Option<SplitTurn> {
-        let begun = prompt.iter().rposition(|id| *id == self.start).map_or(&[][..], |at| &prompt[at..]);
-        let ids = [begun, turn].concat();
+        // The prompt may end inside a message, whose header then applies to the start of the turn.
+        let prefill = prompt.iter().rposition(|id| *id == self.start).map_or(&[][..], |at| &prompt[at..]);
+        let ids = [prefill, turn].concat();
         if !ids.contains(&self.channel) && !ids.contains(&self.message) {
             return None;
         }
+
         let mut thoughts = vec![];
         let mut answers = vec![];
         let mut preambles = vec![];
         let mut calls = vec![];
-        for ChannelMessage { header, body } in self.messages(&ids).into_iter().filter(|own| own.body.end > begun.len())
+        for ChannelMessage { header, body } in
+            self.messages(&ids).into_iter().filter(|message| message.body.end > prefill.len())
         {
             let header = tokenizer.decode_all(&ids[header]);
-            let text = || tokenizer.decode(&ids[body.start.max(begun.len())..body.end]);
+            let text = || tokenizer.decode(&ids[body.start.max(prefill.len())..body.end]);
             let recipient = word_after(&header, "to=").filter(|name| !["user", "all"].contains(name));
-            let is_own = matches!(word_after(&header, ""), Some("assistant" | "to" | ""));
+            let is_assistant = matches!(word_after(&header, ""), Some("assistant" | "to" | ""));
             match (recipient, word_after(&header, CHANNEL)) {
-                _ if !is_own => thoughts.push(text()),
+                _ if !is_assistant => thoughts.push(text()),
                 (Some(recipient), _) => {
                     let name = recipient.strip_prefix("functions.").unwrap_or(recipient);
                     calls.extend(tools.map(|tools| parse::named_call(name, &tokenizer.decode_all(&ids[body]), tools)));
@@ -74,10 +77,12 @@ impl ChannelTokens {
                 (None, Some(_)) => thoughts.push(text()),
             }
         }
+
         // Commentary tells the user of a call that follows; it never is the final answer.
-        let kept = if calls.is_empty() { &mut thoughts } else { &mut answers };
-        kept.extend(preambles);
+        let destination = if calls.is_empty() { &mut thoughts } else { &mut answers };
+        destination.extend(preambles);
         answers.retain(|answer| !answer.is_empty());
+
         let inline = calls.is_empty().then(|| tokenizer.decode(turn));
         Some(SplitTurn { thought: thoughts.join("\n").trim().into(), answer: answers.join("\n"), calls, inline })
     }
@@ -87,6 +92,7 @@ impl ChannelTokens {
         let mut messages = vec![];
         let mut first = 0;
         let mut header_end = None;
+        // An extra end token closes the last message.
         for (at, &id) in ids.iter().chain([&self.end]).enumerate() {
             if id == self.start || id == self.end || id == self.channel && header_end.is_some() {
                 messages.push(match header_end.take() {

@@ -10,7 +10,7 @@ use crate::tool_calls::{self, CallFormat, ParsedCall, parse};
 use crate::{Conversation, Message, Tokenizer};
 use thoughts::{TAG, TurnEnd, TurnStart};
 
-/// Bytes of a role's name between the special tokens of a header and the turn.
+/// Maximum length of the role's name that stands between a header's special tokens and the turn.
 const MAX_ROLE_BYTES: usize = 12;
 
 /// The parts of a sampled turn, without special tokens.
@@ -21,7 +21,7 @@ pub struct SplitTurn {
     /// The text after the thought and before the calls; empty if the thought is not closed.
     pub answer: String,
     pub calls: Vec<ParsedCall>,
-    /// The thought and the answer as they were written, where they make one text.
+    /// The thought and the answer as one text, as sampled. `None` for a harmony turn with calls.
     inline: Option<String>,
 }
 
@@ -62,11 +62,12 @@ impl Tokenizer {
             Some((last, body)) if self.eos.contains(last) => (body, TurnEnd::Complete),
             _ => (turn, TurnEnd::Truncated),
         };
-        if let Some(split) =
-            self.channels.and_then(|channels| channels.split(self, prompt, body, tools.map(|tools| tools.schemas)))
+        if let Some(channels) = self.channels
+            && let Some(split) = channels.split(self, prompt, body, tools.map(|tools| tools.schemas))
         {
             return split;
         }
+
         let start = self.turn_start(prompt);
         let mut calls = vec![];
         let mut before_calls = None;
@@ -76,6 +77,7 @@ impl Tokenizer {
             (before, calls) = parse::read(format, &text, start, schemas);
             before_calls = are_well_formed(&calls).then(|| before.to_string());
         }
+
         let has_special = before_calls.is_none() && body.iter().any(|id| self.is_special(*id));
         let text = before_calls.unwrap_or_else(|| self.decode_with_tags(body));
         let (thought, answer) = thoughts::split(&text, start, end);
@@ -99,7 +101,7 @@ impl Tokenizer {
         text.rfind(tag).map_or(tag, |at| &text[at..]).into()
     }
 
-    /// The turn that `prompt` ends within, from the opening tag of its thought, which may be closed. `None` without a thought.
+    /// The prefilled start of a turn in `prompt`, from its thought's opening tag on. `None` if it has no thought, open or closed.
     pub fn continued_thought(&self, prompt: &[u32]) -> Option<String> {
         let after_header = || {
             let header = prompt.iter().rposition(|id| self.turn_format.header.contains(id))?;
@@ -125,6 +127,7 @@ impl Tokenizer {
             Some(self.split(&prompt?, &turn?, None).answer.contains(THOUGHT))
         };
         let is_hidden = |tag: regex::Match| self.id_of(tag.as_str()).is_some_and(|id| self.is_special(id));
+
         if is_in_answer() == Some(true) {
             ThoughtMarks::Unknown
         } else if self.channels.is_some() || TAG.find_iter(self.template().unwrap_or_default()).any(is_hidden) {
@@ -138,7 +141,8 @@ impl Tokenizer {
     fn turn_start(&self, prompt: &[u32]) -> TurnStart {
         let header = prompt.iter().rposition(|id| self.turn_format.header.contains(id));
         let suffix = self.decode_all(&prompt[header.map_or(0, |at| at + 1)..]);
-        let open = TAG.find_iter(&suffix).last().filter(|&tag| {
+
+        let opening_tag = TAG.find_iter(&suffix).last().filter(|&tag| {
             let before = &suffix[..tag.start()];
             let begins_turn = match header {
                 Some(_) => thoughts::without_tags(before).trim().len() <= MAX_ROLE_BYTES,
@@ -146,7 +150,7 @@ impl Tokenizer {
             };
             thoughts::opens(tag.as_str()) && (begins_turn || suffix[tag.end()..].trim().is_empty())
         });
-        open.and_then(|tag| thoughts::pair_of(tag.as_str())).map_or(TurnStart::InAnswer, TurnStart::InThought)
+        opening_tag.and_then(|tag| thoughts::pair_of(tag.as_str())).map_or(TurnStart::InAnswer, TurnStart::InThought)
     }
 
     /// The text of token ids, with those special tokens that mark a thought.

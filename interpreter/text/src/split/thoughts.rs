@@ -49,21 +49,24 @@ pub fn verdict_of(text: &str) -> &str {
     if TAG.find(rest).is_some_and(|tag| tag.start() > 0) { rest } else { answer_of(text) }
 }
 
-/// Splits a text into its thought, with the tags, and its answer. All before the last closing tag is thought. Only tags of the
-/// first kind count.
+/// Splits a text into its thought, with the tags, and its answer, which follows the last closing tag. The first tag, in the prompt
+/// or in the text, decides which pair of [`TAGS`] applies.
 pub(crate) fn split(text: &str, start: TurnStart, end: TurnEnd) -> (&str, &str) {
-    let own = match start {
+    let pair = match start {
         TurnStart::InThought(tags) => Some(tags),
         TurnStart::InAnswer => TAG.find(text).and_then(|tag| pair_of(tag.as_str())),
     };
-    let Some([open, close]) = own else {
+    let Some([open, close]) = pair else {
         return ("", text);
     };
+
     let answer = match text.rsplit_once(close) {
         Some((_, rest)) => rest.trim_start(),
         None if start != TurnStart::InAnswer => "",
         None => text,
     };
+
+    // A thought that is opened again and not closed leaves no answer, unless the tag is only mentioned.
     let is_mention =
         |tag: regex::Match| tag.as_str() != open || end == TurnEnd::Complete && is_in_sentence(answer, tag);
     if TAG.find_iter(answer).all(is_mention) { text.split_at(text.len() - answer.len()) } else { (text, "") }

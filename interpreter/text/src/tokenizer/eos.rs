@@ -27,9 +27,9 @@ pub(crate) struct TurnFormat {
     pub header: Vec<u32>,
     /// All text after the content of the last message.
     pub suffix: String,
-    /// That text up to its EOS.
+    /// The part of `suffix` up to and including its EOS token.
     pub end: Option<EndToken>,
-    /// The suffix of an answer that other messages follow, if it is another. It need not be an EOS, as gpt-oss's `<|end|>` is not.
+    /// The end of an answer that other messages follow, if it differs from `end`. Not always an EOS: gpt-oss has `<|end|>`.
     pub earlier_end: Option<EndToken>,
     /// Whether the template writes no end of turn, so that the next role's token serves as EOS, as in GLM.
     pub ends_by_role: bool,
@@ -38,42 +38,52 @@ pub(crate) struct TurnFormat {
 impl TurnFormat {
     /// Probes the template. `stops` are the checkpoint's EOS ids: the first of them after the content ends a turn, else the last
     /// added token there, else the one that opens the next user message.
-    pub(crate) fn of(tokens: &Tokenizer, stops: &[u32]) -> TurnFormat {
-        let asked = Conversation::user("What is said?");
-        let whole = asked.followed_by(&[Message::new("assistant", SENTINEL)]);
-        let by_role = || tokens.opening_end(&whole, &Message::new("user", "And then?"), stops);
-        let around = |chat: &Conversation, turn| {
-            let text = tokens.render(chat, turn).ok()?;
+    pub(crate) fn of(tokenizer: &Tokenizer, stops: &[u32]) -> TurnFormat {
+        let question = Conversation::user("What is said?");
+        let exchange = question.followed_by(&[Message::new("assistant", SENTINEL)]);
+
+        let render_around_sentinel = |chat: &Conversation, turn| {
+            let text = tokenizer.render(chat, turn).ok()?;
             text.rsplit_once(SENTINEL).map(|(before, after)| (before.to_string(), after.to_string()))
         };
-        let Some((_, after)) = around(&whole, Turn::Closed) else {
+        let Some((_, after)) = render_around_sentinel(&exchange, Turn::Closed) else {
             return TurnFormat::default();
         };
-        let added = tokens.backend.get_added_vocabulary().get_added_tokens_decoder();
-        let (before_user, after_user) = around(&Conversation::user(SENTINEL), Turn::Open).unwrap_or_default();
-        let marks_in = |text: &str| {
+
+        let added = tokenizer.backend.get_added_vocabulary().get_added_tokens_decoder();
+        let (before_user, after_user) =
+            render_around_sentinel(&Conversation::user(SENTINEL), Turn::Open).unwrap_or_default();
+        let added_tokens_in = |text: &str| {
             let marks = added.iter().filter(|(_, token)| {
                 text.contains(&token.content) && !token.content.trim().is_empty() && !begins_tag(&token.content)
             });
             Vec::from_iter(marks.map(|(id, _)| *id))
         };
-        let found = |id: u32| {
-            let text = tokens.text_of(id).filter(|text| !text.is_empty())?;
+
+        let locate_end = |id: u32| {
+            let text = tokenizer.text_of(id).filter(|text| !text.is_empty())?;
             Some((after.find(&text)? + text.len(), id))
         };
-        let known = stops.iter().filter_map(|id| found(*id)).min();
-        let added = || added.keys().filter_map(|id| found(*id)).max();
-        let end = known.or_else(added).map(|(length, id)| EndToken { text: after[..length].into(), id });
-        let by_role = end.is_none().then(by_role).flatten();
+        let first_stop = stops.iter().filter_map(|id| locate_end(*id)).min();
+        let last_added = || added.keys().filter_map(|id| locate_end(*id)).max();
+        let end = first_stop.or_else(last_added).map(|(length, id)| EndToken { text: after[..length].into(), id });
+        let by_role = match end {
+            Some(_) => None,
+            None => tokenizer.opening_end(&exchange, &Message::new("user", "And then?"), stops),
+        };
+
         let earlier_end = || {
-            let (_, later) = around(&whole.followed_by(&[Message::new("user", "And then?")]), Turn::Open)?;
-            let first = tokens.leading_end(&later, &marks_in(&later))?;
+            let (_, later) =
+                render_around_sentinel(&exchange.followed_by(&[Message::new("user", "And then?")]), Turn::Open)?;
+            let first = tokenizer.leading_end(&later, &added_tokens_in(&later))?;
+            // A token of the user's header does not belong to the answer.
             let opens_user =
                 before_user.contains(first.text.trim()) && !after_user.trim_start().starts_with(first.text.trim());
             (!later.starts_with(&end.as_ref()?.text) && !opens_user).then_some(first)
         };
+
         TurnFormat {
-            header: marks_in(&after_user),
+            header: added_tokens_in(&after_user),
             earlier_end: earlier_end(),
             ends_by_role: by_role.is_some(),
             end: end.or(by_role),
@@ -83,10 +93,10 @@ impl TurnFormat {
 }
 
 impl Tokenizer {
-    /// The bytes of the first of some tokens in a text.
+    /// The byte range of the first occurrence of any of `ids` in a text.
     pub(super) fn find_token(&self, text: &str, ids: &[u32]) -> Option<Range<usize>> {
         let tokens = ids.iter().filter_map(|id| self.text_of(*id)).filter(|token| !token.is_empty());
-        tokens.filter_map(|token| text.find(&token).map(|at| at..at + token.len())).min_by_key(|found| found.start)
+        tokens.filter_map(|token| text.find(&token).map(|at| at..at + token.len())).min_by_key(|range| range.start)
     }
 
     /// The tokens that can end an answer in a rendered conversation.

@@ -23,12 +23,13 @@ pub(super) struct TokenizerFiles {
 }
 
 /// The standard special tokens; others are model-specific.
-const NAMES: [&str; 7] = ["bos_token", "eos_token", "unk_token", "sep_token", "pad_token", "cls_token", "mask_token"];
+const STANDARD_TOKENS: [&str; 7] =
+    ["bos_token", "eos_token", "unk_token", "sep_token", "pad_token", "cls_token", "mask_token"];
 
 pub(super) fn read(dir: &Path) -> Result<TokenizerFiles> {
     let config = object(&dir.join("tokenizer_config.json"))?;
     let model = object(&dir.join("config.json"))?;
-    let class = Class::of(&config, &model, wrote_four(&model));
+    let class = Class::of(&config, &model, is_saved_by_v4(&model));
     let (mut tokenizer, special) = class.read(dir, &config)?;
     add_tokens(dir, &mut tokenizer, &config, &special)?;
     Ok(TokenizerFiles { tokenizer, special, config })
@@ -40,31 +41,33 @@ pub(super) fn read(dir: &Path) -> Result<TokenizerFiles> {
 pub(super) fn portable_json(dir: &Path) -> Result<Option<(String, Map<String, Json>)>> {
     let config = object(&dir.join("tokenizer_config.json"))?;
     let model = object(&dir.join("config.json"))?;
-    let classes = [true, false].map(|four| Class::of(&config, &model, four));
-    if classes.iter().all(|class| class.takes_the_file()) {
+    let classes = [true, false].map(|is_v4| Class::of(&config, &model, is_v4));
+    if classes.iter().all(|class| class.uses_file_unchanged()) {
         return Ok(None);
     }
-    let parts = classes.map(|class| -> Result<Json> {
+
+    let pipelines = classes.map(|class| -> Result<Json> {
         let (tokenizer, _) = class.read(dir, &config)?;
-        let around = tokenizer.get_post_processor();
-        Ok(json!([tokenizer.get_normalizer(), tokenizer.get_pre_tokenizer(), around]))
+        let post_processor = tokenizer.get_post_processor();
+        Ok(json!([tokenizer.get_normalizer(), tokenizer.get_pre_tokenizer(), post_processor]))
     });
-    let [four, five] = parts;
-    if four? == five? {
+    let [in_v4, in_v5] = pipelines;
+    if in_v4? == in_v5? {
         return Ok(None);
     }
-    let loading = read(dir)?;
-    let text = loading.tokenizer.to_string(true);
-    Ok(Some((text.map_err(|e| failure(e.to_string()))?, loading.special)))
+
+    let files = read(dir)?;
+    let text = files.tokenizer.to_string(true);
+    Ok(Some((text.map_err(|e| failure(e.to_string()))?, files.special)))
 }
 
 /// Whether transformers 4 wrote a checkpoint, by its `config.json`.
-fn wrote_four(model: &Map<String, Json>) -> bool {
+fn is_saved_by_v4(model: &Map<String, Json>) -> bool {
     let version = model.get("transformers_version").and_then(Json::as_str);
     version.is_some_and(|version| version.starts_with("4."))
 }
 
-fn file(dir: &Path) -> Result<Tokenizer> {
+fn read_tokenizer_json(dir: &Path) -> Result<Tokenizer> {
     let path = dir.join("tokenizer.json");
     if !path.is_file() {
         let message = format!("`{}` has no tokenizer.json", dir.display());
@@ -73,6 +76,7 @@ fn file(dir: &Path) -> Result<Tokenizer> {
              `AutoTokenizer.from_pretrained(…).save_pretrained(…)` does",
         )));
     }
+
     let mut tokenizer =
         Tokenizer::from_file(&path).map_err(|e| failure(format!("`{}` cannot be read: {e}", path.display())))?;
     // A prompt is never truncated or padded, whatever the file says.
@@ -86,7 +90,7 @@ fn file(dir: &Path) -> Result<Tokenizer> {
 struct Class {
     kind: TokenizerClass,
     /// Whether it is the class of transformers 4 rather than 5.
-    four: bool,
+    is_v4: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -101,16 +105,17 @@ enum TokenizerClass {
 }
 
 impl Class {
-    fn of(config: &Map<String, Json>, model: &Map<String, Json>, four: bool) -> Class {
+    fn of(config: &Map<String, Json>, model: &Map<String, Json>, is_v4: bool) -> Class {
         let family = model.get("model_type").and_then(Json::as_str);
-        let named = config.get("tokenizer_class").filter(|class| !class.is_null());
-        let named = named.or(model.get("tokenizer_class")).and_then(Json::as_str);
-        let kind = match (named.unwrap_or("").trim_end_matches("Fast"), family.unwrap_or("")) {
+        let declared = config.get("tokenizer_class").filter(|class| !class.is_null());
+        let declared = declared.or(model.get("tokenizer_class")).and_then(Json::as_str);
+
+        let kind = match (declared.unwrap_or("").trim_end_matches("Fast"), family.unwrap_or("")) {
             // transformers 5 ignores the declared class for these families.
-            ("LlamaTokenizer", "mistral" | "mistral3" | "ministral3" | "mixtral" | "phi3") if !four => {
+            ("LlamaTokenizer", "mistral" | "mistral3" | "ministral3" | "mixtral" | "phi3") if !is_v4 => {
                 TokenizerClass::Plain
             }
-            ("LlamaTokenizer", "qwen2") if !four => TokenizerClass::Qwen2,
+            ("LlamaTokenizer", "qwen2") if !is_v4 => TokenizerClass::Qwen2,
             ("LlamaTokenizer" | "CodeLlamaTokenizer", _) => TokenizerClass::Llama,
             ("GemmaTokenizer", _) | ("", "gemma" | "gemma2" | "gemma3" | "gemma3_text") => TokenizerClass::Gemma,
             ("GPT2Tokenizer", _) | ("", "gpt2") => TokenizerClass::Gpt2,
@@ -120,27 +125,27 @@ impl Class {
             | ("", "qwen2" | "qwen3" | "qwen3_moe" | "qwen2_5_vl" | "qwen3_vl" | "qwen3_vl_moe") => {
                 TokenizerClass::Qwen2
             }
-            ("", "llama" | "mistral" | "mixtral" | "phi3") if four => TokenizerClass::Llama,
+            ("", "llama" | "mistral" | "mixtral" | "phi3") if is_v4 => TokenizerClass::Llama,
             _ => TokenizerClass::Plain,
         };
-        Class { kind, four }
+        Class { kind, is_v4 }
     }
 
     /// Whether the class uses `tokenizer.json` unchanged.
-    fn takes_the_file(self) -> bool {
+    fn uses_file_unchanged(self) -> bool {
         !matches!(self.kind, TokenizerClass::Gemma | TokenizerClass::GptNeoX | TokenizerClass::Llama)
     }
 
     /// Reads `tokenizer.json` as this class does, with the special tokens.
     fn read(self, dir: &Path, config: &Map<String, Json>) -> Result<(Tokenizer, Map<String, Json>)> {
-        let mut tokenizer = file(dir)?;
+        let mut tokenizer = read_tokenizer_json(dir)?;
         let special = special_tokens(dir, config, self, &tokenizer)?;
         self.adapt(&mut tokenizer, config, &special)?;
         Ok((tokenizer, special))
     }
 
     /// The class's default special tokens.
-    fn special(self) -> &'static [(&'static str, &'static str)] {
+    fn default_special_tokens(self) -> &'static [(&'static str, &'static str)] {
         match self.kind {
             TokenizerClass::Gemma => {
                 &[("bos_token", "<bos>"), ("eos_token", "<eos>"), ("unk_token", "<unk>"), ("pad_token", "<pad>")]
@@ -162,19 +167,19 @@ impl Class {
     /// Applies the class's changes to `tokenizer.json`.
     fn adapt(self, tokenizer: &mut Tokenizer, config: &Map<String, Json>, special: &Map<String, Json>) -> Result<()> {
         let flag = |key: &str| config.get(key).and_then(Json::as_bool);
-        match (self.kind, self.four) {
+        match (self.kind, self.is_v4) {
             // transformers 4 takes BOS and EOS insertion from the configuration, 5 from `tokenizer.json`.
             (TokenizerClass::Llama | TokenizerClass::Gemma, true) => {
-                let begins = flag("add_bos_token").unwrap_or(true);
-                let ends = flag("add_eos_token").unwrap_or(false);
-                surround(tokenizer, special, begins, ends)
+                let adds_bos = flag("add_bos_token").unwrap_or(true);
+                let adds_eos = flag("add_eos_token").unwrap_or(false);
+                set_post_processor(tokenizer, special, adds_bos, adds_eos)
             }
-            (TokenizerClass::GptNeoX, four) => {
-                let [begins, ends] = ["add_bos_token", "add_eos_token"].map(|key| flag(key) == Some(true));
-                surround(tokenizer, special, four && begins, four && ends)
+            (TokenizerClass::GptNeoX, is_v4) => {
+                let [adds_bos, adds_eos] = ["add_bos_token", "add_eos_token"].map(|key| flag(key) == Some(true));
+                set_post_processor(tokenizer, special, is_v4 && adds_bos, is_v4 && adds_eos)
             }
             // transformers 5 adds a prefix space, and with `legacy` also one after each special token.
-            (TokenizerClass::Llama, false) if !by_bytes(tokenizer) => {
+            (TokenizerClass::Llama, false) if !is_byte_level(tokenizer) => {
                 let scheme = match (flag("add_prefix_space"), flag("legacy")) {
                     (Some(false), _) => PrependScheme::Never,
                     (_, Some(true)) => PrependScheme::Always,
@@ -190,33 +195,39 @@ impl Class {
 }
 
 /// Whether a tokenizer is byte-level, as Llama 3's is.
-fn by_bytes(tokenizer: &Tokenizer) -> bool {
-    let bytes = |part: &PreTokenizerWrapper| matches!(part, PreTokenizerWrapper::ByteLevel(_));
+fn is_byte_level(tokenizer: &Tokenizer) -> bool {
+    let is_byte_step = |part: &PreTokenizerWrapper| matches!(part, PreTokenizerWrapper::ByteLevel(_));
     tokenizer.get_pre_tokenizer().is_some_and(|part| match part {
-        PreTokenizerWrapper::Sequence(parts) => parts.as_ref().iter().any(bytes),
-        one => bytes(one),
+        PreTokenizerWrapper::Sequence(parts) => parts.as_ref().iter().any(is_byte_step),
+        one => is_byte_step(one),
     })
 }
 
 /// Sets the post-processor that adds BOS, EOS, both or neither.
-fn surround(tokenizer: &mut Tokenizer, special: &Map<String, Json>, begins: bool, ends: bool) -> Result<()> {
+fn set_post_processor(
+    tokenizer: &mut Tokenizer,
+    special: &Map<String, Json>,
+    adds_bos: bool,
+    adds_eos: bool,
+) -> Result<()> {
     let token = |key: &str| {
         let text = special.get(key)?.as_str()?;
         Some((text.to_string(), tokenizer.token_to_id(text)?))
     };
-    let first = begins.then(|| token("bos_token")).flatten();
-    let last = ends.then(|| token("eos_token")).flatten();
-    if (begins && first.is_none()) || (ends && last.is_none()) {
+    let bos = adds_bos.then(|| token("bos_token")).flatten();
+    let eos = adds_eos.then(|| token("eos_token")).flatten();
+    if (adds_bos && bos.is_none()) || (adds_eos && eos.is_none()) {
         return Ok(());
     }
-    let mut form = vec!["$A:0".to_string()];
-    form.splice(0..0, first.iter().map(|(text, _)| format!("{text}:0")));
-    form.extend(last.iter().map(|(text, _)| format!("{text}:0")));
-    let made = TemplateProcessing::builder()
-        .try_single(form.join(" "))
-        .map(|form| form.special_tokens(first.into_iter().chain(last).collect::<Vec<_>>()).build());
-    match made {
-        Ok(Ok(around)) => tokenizer.with_post_processor(Some(around)),
+
+    let mut template = vec!["$A:0".to_string()];
+    template.splice(0..0, bos.iter().map(|(text, _)| format!("{text}:0")));
+    template.extend(eos.iter().map(|(text, _)| format!("{text}:0")));
+    let processor = TemplateProcessing::builder()
+        .try_single(template.join(" "))
+        .map(|template| template.special_tokens(bos.into_iter().chain(eos).collect::<Vec<_>>()).build());
+    match processor {
+        Ok(Ok(processor)) => tokenizer.with_post_processor(Some(processor)),
         Ok(Err(e)) => return Err(failure(e.to_string())),
         Err(e) => return Err(failure(e)),
     };
@@ -235,18 +246,20 @@ fn special_tokens(
     tokenizer: &Tokenizer,
 ) -> Result<Map<String, Json>> {
     let mut tokens = Map::new();
-    for (name, text) in class.special() {
+    for (name, text) in class.default_special_tokens() {
         if tokenizer.token_to_id(text).is_some() {
             tokens.insert((*name).into(), (*text).into());
         }
     }
+
     // This file takes precedence if it is read at all.
-    let separate = if config.contains_key("added_tokens_decoder") {
+    let tokens_map = if config.contains_key("added_tokens_decoder") {
         Map::new()
     } else {
         object(&dir.join("special_tokens_map.json"))?
     };
-    for source in [config, &separate] {
+
+    for source in [config, &tokens_map] {
         let of_model = ["extra_special_tokens", "model_specific_special_tokens"];
         let of_model = of_model.iter().filter_map(|key| source.get(*key)?.as_object());
         let named = source.iter().filter(|(key, _)| key.ends_with("_token"));
@@ -282,10 +295,11 @@ fn add_tokens(
             new.map(|(text, _)| AddedToken::from(text, false)).collect()
         }
     };
-    let named = NAMES.iter().filter_map(|name| special.get(*name)?.as_str());
+
+    let named = STANDARD_TOKENS.iter().filter_map(|name| special.get(*name)?.as_str());
     let lists = ["extra_special_tokens", "additional_special_tokens"];
     let listed = lists.iter().filter_map(|key| config.get(*key)?.as_array());
-    let others = special.iter().filter(|(name, _)| !NAMES.contains(&&***name));
+    let others = special.iter().filter(|(name, _)| !STANDARD_TOKENS.contains(&&***name));
     let others = others.filter_map(|(_, text)| text.as_str());
     for text in named.chain(others).chain(listed.flatten().filter_map(content)) {
         let known = tokenizer.get_added_vocabulary().get_vocab().contains_key(text);
@@ -293,6 +307,7 @@ fn add_tokens(
             added.push(AddedToken::from(text, true));
         }
     }
+
     tokenizer.add_tokens(&added);
     Ok(())
 }

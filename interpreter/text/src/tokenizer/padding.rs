@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use super::Tokenizer;
 
-/// A pad token that ends no text, so that the last token before the padding is the text's own.
+/// A pad token that is no EOS token, so that the end of a padded text can be found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Padding {
     /// The token id.
@@ -30,6 +30,7 @@ impl Tokenizer {
                 () => 4,
             }
         };
+
         let special = special.map(|(id, token)| (rank(id, &token.content), id, token.content));
         let chosen = special.min().map(|(_, id, text)| (id, text));
         let (id, text) = chosen.or_else(|| self.unused_token())?;
@@ -39,15 +40,16 @@ impl Tokenizer {
     /// An ordinary token whose string never occurs in text, so that making it special changes no tokenization. Preferably the last
     /// word with a space marker; a vocabulary without words has byte 0, or else the marker alone.
     fn unused_token(&self) -> Option<(u32, String)> {
-        let merit = |name: &str| match name.chars().count() {
+        let preference = |name: &str| match name.chars().count() {
             3.. if name.starts_with(['Ġ', '▁']) => Some(3),
             _ if name == "Ā" || name == "<0x00>" => Some(2),
             _ if name.starts_with(['Ġ', '▁']) => Some(1),
             _ => None,
         };
+
         let names = self.backend.get_vocab(false).into_iter();
         let ordinary = names.filter(|(_, id)| !self.eos.contains(id));
-        let (_, id, name) = ordinary.filter_map(|(name, id)| Some((merit(&name)?, id, name))).max()?;
+        let (_, id, name) = ordinary.filter_map(|(name, id)| Some((preference(&name)?, id, name))).max()?;
         Some((id, name))
     }
 
@@ -65,12 +67,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn padding_has_no_tokens() {
+    fn padding_ids_are_those_beyond_the_vocabulary() {
         let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/tokenizer");
-        let tokens = Tokenizer::load(fixture.as_ref()).expect("a fixture");
-        let count = tokens.vocab();
-        assert!(tokens.padding_ids(count).is_empty());
+        let tokenizer = Tokenizer::load(fixture.as_ref()).expect("a fixture");
+        let count = tokenizer.vocab();
+        assert!(tokenizer.padding_ids(count).is_empty());
         let padding: Vec<u32> = (count as u32..count as u32 + 5).collect();
-        assert_eq!(tokens.padding_ids(count + 5), padding);
+        assert_eq!(tokenizer.padding_ids(count + 5), padding);
     }
 }

@@ -12,7 +12,7 @@ use crate::{Conversation, Message};
 
 /// An assistant message as the template renders it when it is the last.
 pub(crate) struct RenderedTurn {
-    /// The messages before it with the generation prompt, without `unused`.
+    /// The earlier messages and the generation prompt, without `unused`.
     pub prompt: String,
     /// The end of the generation prompt that the rendered message lacks, such as an opening `<think>`.
     pub unused: String,
@@ -22,10 +22,11 @@ pub(crate) struct RenderedTurn {
     pub tail: String,
 }
 
-/// The text between an answer's own and the next turn.
+/// The text between an answer's content and the start of the next assistant turn.
 pub(super) struct Bridge {
     /// The answer's end; in GLM, the next role's token.
     pub end: String,
+    /// The messages that follow, and the generation prompt if there is one.
     pub rest: String,
 }
 
@@ -53,19 +54,24 @@ impl Tokenizer {
         if let Some(text) = whole.strip_prefix(&prompt) {
             return Ok(Some(self.ended_turn(prompt, "", text, answer)));
         }
+
+        // The prompt is no prefix of the conversation. Compare only what follows the previous message's content.
         let Some(previous) = earlier.messages.last() else {
             return Ok(None);
         };
-        let after =
+        let after_previous =
             |chat, turn| self.render_after(chat, earlier.messages.len() - 1, previous.with("content", SENTINEL), turn);
-        let Some((opened, answered)) = after(&earlier, Turn::Open)?.zip(after(chat, Turn::Closed)?) else {
+        let Some((prompt_suffix, answer_suffix)) =
+            after_previous(&earlier, Turn::Open)?.zip(after_previous(chat, Turn::Closed)?)
+        else {
             return Ok(None);
         };
-        let shared = self.common_prefix(&opened, &answered)?;
-        let Some(prompt) = prompt.strip_suffix(&opened[shared..]) else {
+
+        let shared = self.common_prefix(&prompt_suffix, &answer_suffix)?;
+        let Some(prompt) = prompt.strip_suffix(&prompt_suffix[shared..]) else {
             return Ok(None);
         };
-        let turn = self.ended_turn(prompt.into(), &opened[shared..], &answered[shared..], answer);
+        let turn = self.ended_turn(prompt.into(), &prompt_suffix[shared..], &answer_suffix[shared..], answer);
         Ok((shared > 0 || turn.follows_prompt()).then_some(turn))
     }
 
@@ -79,11 +85,13 @@ impl Tokenizer {
         {
             return Ok(Some(Bridge { rest: text[end.end..].into(), end: text[end].into() }));
         }
+
         let Some(mut text) = self.render_after(chat, index, Message::new("assistant", SENTINEL), turn)? else {
             return Ok(None);
         };
-        let own = self.turn_format.end.clone().filter(|end| text.starts_with(&end.text));
-        let rest = text.split_off(own.or_else(|| self.leading_end(&text, &ends)).map_or(0, |end| end.text.len()));
+        let usual_end = self.turn_format.end.clone().filter(|end| text.starts_with(&end.text));
+        let end = usual_end.or_else(|| self.leading_end(&text, &ends));
+        let rest = text.split_off(end.map_or(0, |end| end.text.len()));
         Ok(Some(Bridge { end: text, rest }))
     }
 
@@ -94,6 +102,7 @@ impl Tokenizer {
         let content = content.trim();
         let from =
             self.find_token(content, &self.eos).and_then(|_| text.find(content)).map_or(0, |at| at + content.len());
+
         let end = match self.find_token(&text[from..], &self.eos) {
             Some(eos) if self.turn_format.ends_by_role => from + eos.start,
             Some(eos) => from + eos.end,
@@ -113,6 +122,7 @@ impl Tokenizer {
         if long.starts_with(short) {
             return Ok(short.len());
         }
+
         let (_, offsets) = self.encode_after("", short)?;
         let splits_tag = |end: usize| TAG.find_iter(short).any(|tag| tag.start() < end && end < tag.end());
         let is_common =

@@ -74,16 +74,18 @@ pub(super) struct Source {
 /// Finds the templates as `AutoTokenizer` does: in `chat_template.jinja` and `additional_chat_templates/`, else in the tokenizer's
 /// configuration. In a list of named templates, `default` is the one for conversations.
 pub(super) fn source(dir: &Path, config: &Map<String, Json>) -> Result<Option<Source>> {
-    let written = |name: &str| super::read_text(&dir.join(name));
-    if let Some(text) = written("chat_template.jinja")? {
-        let with_tools = written("additional_chat_templates/tool_use.jinja")?;
+    let read_file = |name: &str| super::read_text(&dir.join(name));
+    if let Some(text) = read_file("chat_template.jinja")? {
+        let with_tools = read_file("additional_chat_templates/tool_use.jinja")?;
         return Ok(Some(Source { text, with_tools, with_images: None }));
     }
-    let separate = super::object(&dir.join("chat_template.json"))?;
+
+    let processor_config = super::object(&dir.join("chat_template.json"))?;
     // Only the processors of multimodal models read the second file.
-    let entry = [config, &separate].into_iter().find_map(|c| c.get("chat_template"));
-    let of_processor = separate.get("chat_template").filter(|own| Some(*own) != entry);
+    let entry = [config, &processor_config].into_iter().find_map(|c| c.get("chat_template"));
+    let of_processor = processor_config.get("chat_template").filter(|template| Some(*template) != entry);
     let with_images = of_processor.and_then(Json::as_str).map(String::from);
+
     Ok(match entry {
         Some(Json::String(text)) => Some(Source { text: text.clone(), with_tools: None, with_images }),
         Some(Json::Array(named)) => {
@@ -106,14 +108,16 @@ impl Template {
         for (name, token) in special {
             environment.add_global(name.clone(), jinja::data(token));
         }
-        let bad = |e: Error| failure(format!("the chat template does not parse: {}", line(&e)));
+
+        let parse_error = |e: Error| failure(format!("the chat template does not parse: {}", describe(&e)));
         let texts =
             [(CHAT, Some(&source.text)), (TOOLS, source.with_tools.as_ref()), (IMAGES, source.with_images.as_ref())];
         for (name, text) in texts {
-            let text = text.map(|text| jinja::rewritten(&with_blocks(text)));
-            let added = text.map(|text| environment.add_template_owned(name, text));
-            added.transpose().map_err(bad)?;
+            if let Some(text) = text {
+                environment.add_template_owned(name, jinja::rewritten(&with_blocks(text))).map_err(parse_error)?;
+            }
         }
+
         Ok(Template {
             environment,
             text: source.text,
@@ -126,7 +130,7 @@ impl Template {
         &self.text
     }
 
-    /// `images` is the model's layout, if the conversation has images. A template for text alone gets their references as text.
+    /// Renders a conversation. If it has images, `images` is the model's layout; a text-only template gets their references as text.
     pub(super) fn render(
         &self,
         conversation: &Conversation,
@@ -136,6 +140,7 @@ impl Template {
         if turn == Turn::Continued {
             return self.render_continued(conversation, images);
         }
+
         let messages = &conversation.messages;
         let forms = self.forms.get_or_init(|| {
             MessageForms::probe(|messages| self.write(CHAT, &Conversation::new([]), messages, Turn::Open).ok())
@@ -147,22 +152,25 @@ impl Template {
             });
             as_parts.map_or_else(|| self.write(CHAT, conversation, messages, turn), Ok)
         };
+
         let written = write(messages).or_else(|refused| {
             let plain = Vec::from_iter(messages.iter().map(simplified));
             if plain[..] == messages[..] { Err(refused) } else { write(&plain) }
         });
-        let refused = |e| failure(format!("the chat template refused this conversation: {}", line(&e)));
+        let refused = |e| failure(format!("the chat template refused this conversation: {}", describe(&e)));
         Ok(Rendered::of(written.map_err(refused)?))
     }
 
+    /// Renders up to the end of the last message's content, which a sentinel marks.
     fn render_continued(&self, conversation: &Conversation, images: Option<ImageLayout>) -> Result<Rendered> {
         let marked = conversation.with(conversation.messages.clone()).extended(&format!("{CONTINUATION} "));
         let whole = self.render(&marked, Turn::Closed, images)?.text;
-        let Some((begun, after)) = whole.rsplit_once(CONTINUATION) else {
+        let Some((before, after)) = whole.rsplit_once(CONTINUATION) else {
             return Err(failure("the chat template drops the assistant message with which the prompt ends"));
         };
+
         // A template that strips the marker's space would strip the message's own.
-        let text = if after.starts_with(' ') { begun } else { begun.trim_end() };
+        let text = if after.starts_with(' ') { before } else { before.trim_end() };
         Ok(Rendered { text: text.into(), generated: vec![] })
     }
 
@@ -176,25 +184,26 @@ impl Template {
     ) -> std::result::Result<String, Error> {
         let mut variables: BTreeMap<&str, Value> =
             BTreeMap::from([("tools", Value::from(())), ("documents", Value::from(()))]);
-        let given = conversation.variables();
-        variables.extend(given.map(|(name, json)| (name.as_str(), jinja::data(json))));
+        variables.extend(conversation.variables().map(|(name, json)| (name.as_str(), jinja::data(json))));
         variables.insert("messages", jinja::of_json(messages.into()));
         variables.insert("add_generation_prompt", Value::from(turn == Turn::Open));
+
         let with_tools = variables.get("tools").is_some_and(|tools| !tools.is_none());
-        let own = self.environment.get_template(if with_tools { TOOLS } else { preferred });
-        let template = own.or_else(|_| self.environment.get_template(CHAT))?;
-        let excessive = || Error::new(ErrorKind::OutOfFuel, "it takes too many steps or produces too much text");
-        let given = || json!([conversation, Vec::from_iter(conversation.variables())]).to_string().len();
+        let specific = self.environment.get_template(if with_tools { TOOLS } else { preferred });
+        let template = specific.or_else(|_| self.environment.get_template(CHAT))?;
+
+        let limit_error = || Error::new(ErrorKind::OutOfFuel, "it takes too many steps or produces too much text");
+        let input_size = || json!([conversation, Vec::from_iter(conversation.variables())]).to_string().len();
         let failing_size = self.failing_size.load(Ordering::Relaxed);
-        if failing_size < usize::MAX && given() >= failing_size {
-            return Err(excessive());
+        if failing_size < usize::MAX && input_size() >= failing_size {
+            return Err(limit_error());
         }
         match jinja::render(&template, variables) {
-            Ok(text) if text.len() <= MAX_OWN_TEXT || text.len() <= MAX_OWN_TEXT + 16 * given() => Ok(text),
+            Ok(text) if text.len() <= MAX_OWN_TEXT || text.len() <= MAX_OWN_TEXT + 16 * input_size() => Ok(text),
             Err(error) if error.kind() != ErrorKind::OutOfFuel => Err(error),
             _ => {
-                self.failing_size.fetch_min(given(), Ordering::Relaxed);
-                Err(excessive())
+                self.failing_size.fetch_min(input_size(), Ordering::Relaxed);
+                Err(limit_error())
             }
         }
     }
@@ -205,7 +214,10 @@ impl Rendered {
         if !marked.contains(BLOCK_END) {
             return Rendered { text: marked, generated: vec![] };
         }
-        let (mut text, mut generated, mut start) = (String::with_capacity(marked.len()), vec![], 0);
+
+        let mut text = String::with_capacity(marked.len());
+        let mut generated = vec![];
+        let mut start = 0;
         for c in marked.chars() {
             match c {
                 BLOCK_START => start = text.len(),
@@ -222,19 +234,18 @@ const GENERATION_FILTER: &str = "said_by_the_assistant";
 
 /// Rewrites `{% generation %}`, an extension of `transformers` that marks assistant text, to a filter block.
 fn with_blocks(source: &str) -> String {
-    let marks = crate::pattern(r"\{%([-+]?)\s*(end)?generation\s*([-+]?)%\}");
-    marks
-        .replace_all(source, |found: &regex::Captures| {
-            let block = match found.get(2) {
-                Some(_) => "endfilter".to_string(),
-                None => format!("filter {GENERATION_FILTER}"),
-            };
-            format!("{{%{} {block} {}%}}", &found[1], &found[3])
-        })
-        .into_owned()
+    let tags = crate::pattern(r"\{%([-+]?)\s*(end)?generation\s*([-+]?)%\}");
+    tags.replace_all(source, |tag: &regex::Captures| {
+        let block = match tag.get(2) {
+            Some(_) => "endfilter".to_string(),
+            None => format!("filter {GENERATION_FILTER}"),
+        };
+        format!("{{%{} {block} {}%}}", &tag[1], &tag[3])
+    })
+    .into_owned()
 }
 
-fn line(e: &Error) -> String {
+fn describe(e: &Error) -> String {
     let what = e.detail().map_or_else(|| e.kind().to_string(), Into::into);
     match e.line() {
         Some(line) => format!("{what} (line {line} of the template)"),

@@ -1,4 +1,4 @@
-//! Messages as a chat template takes them.
+//! Converts messages to the form that a chat template expects.
 
 use serde_json::{Map, Value as Json, json};
 
@@ -8,11 +8,13 @@ use crate::{Message, as_text, big_integers};
 /// The forms of a message's fields that a template renders. A field is converted only if the template would lose it or fail.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct MessageForms {
-    /// Content as a string, and as a list of text parts.
+    /// Whether content may be a string.
     text: bool,
+    /// Whether content may be a list of text parts.
     parts: bool,
-    /// A tool's result as a list of any values, and as an object.
+    /// Whether a tool's result may be a list of any values.
     lists: bool,
+    /// Whether a tool's result may be an object.
     objects: bool,
     calls: CallForm,
 }
@@ -40,6 +42,8 @@ impl MessageForms {
             objects: true,
             calls: CallForm::default(),
         };
+
+        // Renders a tool call with its result, and counts the sentinels that reach the text.
         let sentinels = |forms: MessageForms, argument: &str, result: Json| {
             let call = json!({ "id": "call00000", "type": "function", "function": { "name": "f", "arguments": { "x": argument } } });
             let content = if forms.calls.null_content { Json::Null } else { "".into() };
@@ -50,6 +54,7 @@ impl MessageForms {
             ];
             count(&render(messages.iter().map(|message| forms.convert(message)).collect()))
         };
+
         let mut candidates = [false, true]
             .into_iter()
             .flat_map(|null_content| [false, true].map(|text_arguments| CallForm { text_arguments, null_content }));
@@ -66,6 +71,7 @@ impl MessageForms {
         let mut fields = Map::from_iter(message.reasoning().map(|thought| ("thinking".into(), thought.clone())));
         fields.extend(message.keys().map(|(key, value)| (key.clone(), value.clone())));
         fields.extend(message.reasoning().map(|thought| ("reasoning_content".into(), thought.clone())));
+
         let is_rendered = match message.get("content") {
             Some(Json::String(_)) => self.text,
             Some(Json::Array(_)) if message.has_data() => self.lists,
@@ -76,6 +82,7 @@ impl MessageForms {
         if !is_rendered {
             fields["content"] = if self.text { message.text().into() } else { text_parts(&message.text()) };
         }
+
         if self.calls.null_content && !message.calls().is_empty() {
             fields.entry("content").or_insert(Json::Null);
         }
@@ -93,7 +100,8 @@ impl MessageForms {
     }
 }
 
-/// A message for a template that has refused it. Many need a content, and gpt-oss's takes either that or a thought beside a call.
+/// Simplifies a message that the template has refused. Many templates require `content`; beside a call, gpt-oss's accepts
+/// content or reasoning, but not both.
 pub(super) fn simplified(message: &Message) -> Message {
     match message.reasoning().and_then(Json::as_str) {
         _ if message.get("content").is_none() => message.with("content", ""),

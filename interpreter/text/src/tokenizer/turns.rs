@@ -88,10 +88,11 @@ impl Tokenizer {
     /// Extends each trained turn by the next role's token. After the last turn, appends the one that would follow.
     fn end_by_role(&self, chat: &Conversation, MaskedText { text, trained }: &mut MaskedText) {
         if let Some(last) = chat.messages.last().filter(|last| last.role() == "assistant") {
-            let calls = last.calls().first();
-            let result = calls.and_then(|_| self.opening_end(chat, &Message::new("tool", "Done."), &self.eos));
-            text.extend(result.as_ref().or(self.end_of_turn()).map(|end| end.text.as_str()));
+            let first_call = last.calls().first();
+            let tool_role = first_call.and_then(|_| self.opening_end(chat, &Message::new("tool", "Done."), &self.eos));
+            text.extend(tool_role.as_ref().or(self.end_of_turn()).map(|end| end.text.as_str()));
         }
+
         for answer in trained {
             answer.end += self.leading_end(&text[answer.end..], &self.eos).map_or(0, |end| end.text.len());
         }

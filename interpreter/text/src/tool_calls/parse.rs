@@ -36,47 +36,53 @@ type Parsed<T> = Result<T, String>;
 
 /// Returns the text before a turn's first call, and its calls. `tools` are the schemas.
 pub(crate) fn read<'t>(
-    form: CallFormat,
+    format: CallFormat,
     text: &'t str,
     start: TurnStart,
     tools: &[Json],
 ) -> (&'t str, Vec<ParsedCall>) {
     let mut parser = Parser { rest: text, tools, attempts: vec![] };
-    let (mut has_thought, mut before) = (start != TurnStart::InAnswer, 0);
+    let mut calls_start = 0;
+    let mut has_thought = start != TurnStart::InAnswer;
     if has_thought {
         parser.skip_thought();
     }
+
     // A call without a tag is only possible at the start of the answer.
-    let mut begins = true;
+    let mut at_answer_start = true;
     loop {
         if parser.attempts.is_empty() {
-            before = text.len() - parser.rest.len();
+            calls_start = text.len() - parser.rest.len();
         }
-        if form == CallFormat::Bare && std::mem::take(&mut begins) && parser.at_bare_call() {
+        if format == CallFormat::Bare && std::mem::take(&mut at_answer_start) && parser.at_bare_call() {
             parser.enclosed(PYTHON_TAG, None, Parser::json_calls);
         }
-        let Some(found) = TAGS.find(parser.rest) else {
-            return (text[..before].trim_end(), parser.attempts);
+
+        let Some(tag_match) = TAGS.find(parser.rest) else {
+            return (text[..calls_start].trim_end(), parser.attempts);
         };
         if parser.attempts.is_empty() {
-            before += found.start();
+            calls_start += tag_match.start();
         }
-        let tag = found.as_str();
-        let line = parser.rest[..found.start()].rsplit('\n').next().unwrap_or_default();
-        parser.rest = &parser.rest[found.end()..];
-        match (form, tag) {
-            // An unclosed tag within a sentence is only a mention.
-            _ if thoughts::TAGS
-                .iter()
-                .any(|[open, close]| *open == tag && (line.trim().is_empty() || parser.rest.contains(close))) =>
-            {
+        let tag = tag_match.as_str();
+        let line = parser.rest[..tag_match.start()].rsplit('\n').next().unwrap_or_default();
+        parser.rest = &parser.rest[tag_match.end()..];
+
+        // An unclosed tag within a sentence is only a mention.
+        let opens_thought = thoughts::TAGS
+            .iter()
+            .any(|[open, close]| *open == tag && (line.trim().is_empty() || parser.rest.contains(close)));
+        match (format, tag) {
+            _ if opens_thought => {
                 parser.skip_thought();
-                (has_thought, begins) = (true, true);
+                has_thought = true;
+                at_answer_start = true;
             }
             // Some models close a reasoning block that was never opened: everything before was a draft.
             _ if !has_thought && thoughts::TAGS.iter().any(|[_, close]| *close == tag) => {
                 parser.attempts.clear();
-                (has_thought, begins) = (true, true);
+                has_thought = true;
+                at_answer_start = true;
             }
             (CallFormat::Tagged, "<tool_call>") => parser.enclosed(tag, Some("</tool_call>"), Parser::json_calls),
             (CallFormat::Keyed, "<tool_call>") => parser.enclosed(tag, Some("</tool_call>"), Parser::keyed_call),
@@ -230,6 +236,7 @@ impl<'t> Parser<'t, '_> {
             let names_tool = json["name"].as_str().is_some_and(|name| schema_of(self.tools, name).is_some());
             has_arguments(&|key| json.get(key).is_some()) || only_name && names_tool
         };
+
         let mut ahead = Parser { attempts: vec![], ..*self };
         (self.peek("{") || self.peek("["))
             && match ahead.json() {
@@ -244,16 +251,17 @@ impl<'t> Parser<'t, '_> {
             Json::Array(calls) if !calls.is_empty() => calls,
             one => vec![one],
         };
-        for written in calls {
-            let name = written["name"].as_str().ok_or("it has no \"name\"")?;
-            let arguments = written.get("arguments").or(written.get("parameters"));
-            let mut keys = written.as_object().into_iter().flat_map(|keys| keys.keys());
+
+        for object in calls {
+            let name = object["name"].as_str().ok_or("it has no \"name\"")?;
+            let arguments = object.get("arguments").or(object.get("parameters"));
+            let mut keys = object.as_object().into_iter().flat_map(|keys| keys.keys());
             if let Some(stray) =
                 keys.find(|key| !["name", "arguments", "parameters", "id", "type"].contains(&key.as_str()))
             {
                 return Err(format!("\"{stray}\" stands outside of its \"arguments\""));
             }
-            self.push_json(name, arguments.cloned().unwrap_or_default(), written["id"].as_str())?;
+            self.push_json(name, arguments.cloned().unwrap_or_default(), object["id"].as_str())?;
         }
         Ok(())
     }
@@ -280,6 +288,7 @@ impl<'t> Parser<'t, '_> {
                 _ if label == "function" && !parser.peek("{") => (parser.name()?, None),
                 _ => (label, None),
             };
+
             let is_fenced = parser.eat("```json");
             let arguments = parser.json()?;
             if is_fenced {
@@ -306,10 +315,12 @@ impl<'t> Parser<'t, '_> {
     fn python_call(&mut self) -> Parsed<()> {
         let name = self.name()?;
         self.expect("(")?;
+
         let mut arguments = vec![];
         while !self.eat(")") {
             let key = self.name().and_then(|key| self.expect("=").map(|()| key));
             let key = key.map_err(|why| format!("{why}; an argument is written name=value"))?;
+
             let start = self.rest;
             let value = match self.json() {
                 Ok(value) if self.peek(",") || self.peek(")") => value,
@@ -325,6 +336,7 @@ impl<'t> Parser<'t, '_> {
                 self.expect(",")?;
             }
         }
+
         self.attempts.push(call(self.tools, name, arguments, None));
         Ok(())
     }
@@ -339,6 +351,7 @@ impl<'t> Parser<'t, '_> {
         let tags = Delimiters { key: "<parameter=", key_end: ">", value_end: "</parameter>", call_end: "</function>" };
         let name = self.name()?;
         self.expect(">")?;
+
         let mut arguments = vec![];
         while self.eat(tags.key) {
             let key = self.name()?;
@@ -347,6 +360,7 @@ impl<'t> Parser<'t, '_> {
             let value = value.strip_prefix('\n').unwrap_or(value);
             arguments.push((key.into(), Argument::Unquoted(value.strip_suffix('\n').unwrap_or(value))));
         }
+
         self.expect(tags.call_end)?;
         self.attempts.push(call(self.tools, name, arguments, None));
         Ok(())
@@ -357,6 +371,7 @@ impl<'t> Parser<'t, '_> {
         let tags =
             Delimiters { key: "<arg_key>", key_end: "</arg_key>", value_end: "</arg_value>", call_end: "</tool_call>" };
         let name = self.name()?;
+
         let mut arguments = vec![];
         while self.eat(tags.key) {
             let key = self.name()?;
@@ -364,6 +379,7 @@ impl<'t> Parser<'t, '_> {
             self.expect("<arg_value>")?;
             arguments.push((key.into(), Argument::Unquoted(self.unquoted(name, &tags)?)));
         }
+
         if !self.peek(tags.call_end) && !self.rest.trim().is_empty() {
             self.expect(tags.key)?;
         }
@@ -381,12 +397,14 @@ impl<'t> Parser<'t, '_> {
             let continues = next.is_empty() || next.starts_with(tags.key) || next.starts_with(tags.call_end);
             continues && next.split_once(tags.value_end).is_none_or(|(between, _)| between.contains(tags.key))
         };
+
         let missing = || format!("{} is missing", tags.value_end);
         let mut ends = text.match_indices(tags.value_end).map(|(at, _)| at);
         let first = ends.clone().next().ok_or_else(missing)?;
         let end = ends.find(ends_here).unwrap_or(first);
         let value = &text[..end];
         self.rest = after(end);
+
         // A value that runs into the next argument of this tool was not closed.
         let last_key = value.rsplit_once(tags.key).and_then(|(_, rest)| rest.split_once(tags.key_end));
         let is_declared =

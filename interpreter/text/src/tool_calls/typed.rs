@@ -46,22 +46,24 @@ pub(super) fn call(tools: &[Json], name: &str, written: Vec<(String, Argument)>,
             let value = match argument {
                 Argument::Value(value) => value,
                 Argument::Unquoted(text) => {
-                    of_text(text, schema).or_else(|| of_text(text, &Json::Null)).unwrap_or_default()
+                    coerce_text(text, schema).or_else(|| coerce_text(text, &Json::Null)).unwrap_or_default()
                 }
             };
             arguments.insert(key, value);
             continue;
         }
-        let is_required = parameters["required"].as_array().is_some_and(|all| all.contains(&key.as_str().into()));
+
+        let is_required =
+            parameters["required"].as_array().is_some_and(|entries| entries.contains(&key.as_str().into()));
         let (typed, text) = match &argument {
-            Argument::Value(value) => (of_value(value, schema), as_text::text(value).unwrap_or("null".into())),
-            Argument::Unquoted(text) => (of_text(text, schema), text.to_string()),
+            Argument::Value(value) => (coerce_value(value, schema), as_text::text(value).unwrap_or("null".into())),
+            Argument::Unquoted(text) => (coerce_text(text, schema), text.to_string()),
         };
         // `n: int = None` has a schema without null.
         let typed = typed.or_else(|| (is_null(&text) && !is_required).then_some(Json::Null));
         let Some(typed) = typed else {
             let shown: String = text.chars().take(60).collect();
-            let wanted = Vec::from_iter(alternatives(schema).into_iter().map(|(kind, schema)| {
+            let expected = Vec::from_iter(alternatives(schema).into_iter().map(|(kind, schema)| {
                 match schema["items"]["type"].as_str() {
                     Some(items) if kind == "array" => format!("array of {items}"),
                     _ => kind.into(),
@@ -69,10 +71,12 @@ pub(super) fn call(tools: &[Json], name: &str, written: Vec<(String, Argument)>,
             }));
             return Err(format!(
                 "The argument {key} of {name} must be of type {}, not `{shown}`.",
-                wanted.join(" or ")
+                expected.join(" or ")
             ));
         };
-        if let Some(listed) = schema["enum"].as_array().filter(|all| !typed.is_null() && !all.contains(&typed)) {
+
+        if let Some(listed) = schema["enum"].as_array().filter(|entries| !typed.is_null() && !entries.contains(&typed))
+        {
             return Err(format!("The argument {key} of {name} must be one of {}.", Json::from(&listed[..])));
         }
         if arguments.insert(key.clone(), typed).is_some() {
@@ -85,28 +89,32 @@ pub(super) fn call(tools: &[Json], name: &str, written: Vec<(String, Argument)>,
 /// The types that a schema allows, each with its own schema, in the order of [`TYPES`]. `any` where it names none.
 fn alternatives(schema: &Json) -> Vec<(&str, &Json)> {
     let union = schema["anyOf"].as_array().or(schema["oneOf"].as_array());
-    let mut all: Vec<(&str, &Json)> = match (union, &schema["type"]) {
+    let mut types: Vec<(&str, &Json)> = match (union, &schema["type"]) {
         (Some(members), _) => members.iter().flat_map(alternatives).collect(),
         (_, Json::Array(kinds)) => kinds.iter().filter_map(|kind| Some((kind.as_str()?, schema))).collect(),
         (_, kind) => vec![(kind.as_str().filter(|kind| TYPES.contains(kind)).unwrap_or("any"), schema)],
     };
-    all.extend((schema["nullable"] == true).then_some(("null", schema)));
-    all.sort_by_key(|(kind, _)| TYPES.iter().position(|known| known == kind).unwrap_or(TYPES.len()));
-    all
+    if schema["nullable"] == true {
+        types.push(("null", schema));
+    }
+    types.sort_by_key(|(kind, _)| TYPES.iter().position(|known| known == kind).unwrap_or(TYPES.len()));
+    types
 }
 
 /// Keeps a value's type if the schema allows it. Otherwise a scalar is converted via its text: `"20"` is 20.
-fn of_value(value: &Json, schema: &Json) -> Option<Json> {
-    if schema["enum"].as_array().is_some_and(|all| all.contains(value)) {
+fn coerce_value(value: &Json, schema: &Json) -> Option<Json> {
+    if schema["enum"].as_array().is_some_and(|entries| entries.contains(value)) {
         return Some(value.clone());
     }
-    let same = alternatives(schema).into_iter().find_map(|(kind, schema)| as_kind(value, kind, schema));
+
+    let same_type = alternatives(schema).into_iter().find_map(|(kind, schema)| as_kind(value, kind, schema));
     let is_scalar = !value.is_array() && !value.is_object() || big_integers::digits(value).is_some();
-    let converted = || of_text(&as_text::text(value).filter(|_| is_scalar)?, schema);
+    let converted = || coerce_text(&as_text::text(value).filter(|_| is_scalar)?, schema);
     // A float cannot become a string: 1.10 has lost its last digit.
-    same.or_else(|| converted().filter(|typed| !(typed.is_string() && value.is_f64())))
+    same_type.or_else(|| converted().filter(|typed| !(typed.is_string() && value.is_f64())))
 }
 
+/// Coerces the items of a value whose JSON type is `kind`; `None` for a value of another type.
 fn as_kind(value: &Json, kind: &str, schema: &Json) -> Option<Json> {
     let is_big = big_integers::digits(value).is_some();
     match (kind, value) {
@@ -119,15 +127,15 @@ fn as_kind(value: &Json, kind: &str, schema: &Json) -> Option<Json> {
         ("array", Json::Array(items))
             if schema["prefixItems"]
                 .as_array()
-                .is_none_or(|all| all.len() == items.len() || !schema["items"].is_null()) =>
+                .is_none_or(|prefix| prefix.len() == items.len() || !schema["items"].is_null()) =>
         {
-            let item = |(i, item)| of_value(item, schema["prefixItems"].get(i).unwrap_or(&schema["items"]));
+            let item = |(i, item)| coerce_value(item, schema["prefixItems"].get(i).unwrap_or(&schema["items"]));
             items.iter().enumerate().map(item).collect()
         }
         ("object", Json::Object(fields)) if !is_big => {
             let field = |(key, value): (&String, _)| {
                 let schema = schema["properties"].get(key).unwrap_or(&schema["additionalProperties"]);
-                Some((key.clone(), of_value(value, schema)?))
+                Some((key.clone(), coerce_value(value, schema)?))
             };
             fields.iter().map(field).collect::<Option<_>>().map(Json::Object)
         }
@@ -135,12 +143,14 @@ fn as_kind(value: &Json, kind: &str, schema: &Json) -> Option<Json> {
     }
 }
 
-fn of_text(text: &str, schema: &Json) -> Option<Json> {
+/// Parses a text as the first of the schema's types that it fits.
+fn coerce_text(text: &str, schema: &Json) -> Option<Json> {
     let word = text.trim();
     let mut listed = schema["enum"].as_array().into_iter().flatten();
     if let Some(entry) = listed.find(|entry| as_text::text(entry).as_deref() == Some(text)) {
         return Some(entry.clone());
     }
+
     let json = || big_integers::from_json(word).ok();
     let literal = || json().or_else(|| python_literal::literal(word));
     let real = || word.parse().ok().and_then(Number::from_f64);

@@ -23,7 +23,7 @@ struct Chat {
     /// The template whose text has the answers as they are to be learnt.
     right: String,
     messages: Value,
-    /// Messages of the prompt.
+    /// The number of messages in the prompt.
     opening: usize,
     given: Map<String, Value>,
     prompt: Vec<u32>,
@@ -59,7 +59,7 @@ fn with_template(name: &str, template: &str) -> Tokenizer {
     Tokenizer::load(dir.path()).unwrap()
 }
 
-/// A template without its marks, which is asked turn by turn.
+/// Removes the `{% generation %}` blocks of a template, so that its mask must be found turn by turn.
 fn without_marks(template: &str) -> String {
     let marks = regex::Regex::new(r"\{%(-?)\s*(end)?generation\s*(-?)%\}").unwrap();
     let nothing = "{%$1 if true %}{% endif $3%}";
@@ -74,24 +74,25 @@ fn chat(messages: &Value, given: &Map<String, Value>) -> Conversation {
     conversation(messages, &row).unwrap()
 }
 
-fn halves(whole: &Conversation, opening: usize) -> (Conversation, Conversation) {
+fn split_chat(whole: &Conversation, opening: usize) -> (Conversation, Conversation) {
     let (prompt, rest) = whole.messages.split_at(opening);
     (whole.with(prompt), whole.with(rest))
 }
 
-fn answer(tokens: &Tokenizer, prompt: &Conversation, response: &Conversation) -> EncodedExample {
-    tokens.encode_example(TextOrChatRef::Chat(prompt), TextOrChatRef::Chat(response)).unwrap()
+fn answer(tokenizer: &Tokenizer, prompt: &Conversation, response: &Conversation) -> EncodedExample {
+    tokenizer.encode_example(TextOrChatRef::Chat(prompt), TextOrChatRef::Chat(response)).unwrap()
 }
 
 #[test]
-fn messages_have_the_tokens_that_they_have_in_the_whole_conversation() {
+fn encode_example_matches_transformers_on_chats() {
     let Answers { templates, chats, .. } = fixture();
     assert_eq!(chats.len(), 10);
     let rewrites = |chat: &Chat| chat.template == "think" && chat.messages[3].is_object();
+
     for case in chats {
         let template = &templates[&case.template];
-        let about = format!("{} {}", case.tokenizer, case.template);
-        let (prompt, rest) = halves(&chat(&case.messages, &case.given), case.opening);
+        let label = format!("{} {}", case.tokenizer, case.template);
+        let (prompt, rest) = split_chat(&chat(&case.messages, &case.given), case.opening);
         let mask: Vec<bool> = case.mask.iter().map(|m| *m == 1).collect();
         let bare = without_marks(template);
         let templates = match (rewrites(&case), case.right == case.template) {
@@ -99,111 +100,123 @@ fn messages_have_the_tokens_that_they_have_in_the_whole_conversation() {
             (true, true) => vec![template],
             (true, false) => vec![&bare],
         };
+
         for template in templates {
-            let tokens = with_template(&case.tokenizer, template);
-            let made = answer(&tokens, &prompt, &rest);
-            assert_eq!(made.prompt, case.prompt, "{about}");
-            assert_eq!(made.response, case.response, "{about}");
-            assert_eq!(made.assistant, mask, "{about}");
+            let tokenizer = with_template(&case.tokenizer, template);
+            let example = answer(&tokenizer, &prompt, &rest);
+            assert_eq!(example.prompt, case.prompt, "{label}");
+            assert_eq!(example.response, case.response, "{label}");
+            assert_eq!(example.assistant, mask, "{label}");
         }
     }
 }
 
 #[test]
-fn texts_have_the_tokens_of_prompt_and_answer_together() {
+fn encode_example_matches_transformers_on_texts() {
     for case in fixture().texts {
-        let tokens = Tokenizer::load(&folder(&case.tokenizer)).unwrap();
-        let about = format!("{}: {:?}", case.tokenizer, case.asked);
-        let made = tokens.encode_example(TextOrChatRef::Text(&case.asked), TextOrChatRef::Text(&case.answer)).unwrap();
-        assert_eq!(made.prompt, case.prompt, "{about}");
-        assert_eq!(made.response, case.response, "{about}");
-        assert_eq!(made.text, case.answer);
-        assert_eq!(tokens.prompt(TextOrChatRef::Text(&case.asked)).unwrap(), case.prompt, "{about}");
+        let tokenizer = Tokenizer::load(&folder(&case.tokenizer)).unwrap();
+        let label = format!("{}: {:?}", case.tokenizer, case.asked);
+        let example =
+            tokenizer.encode_example(TextOrChatRef::Text(&case.asked), TextOrChatRef::Text(&case.answer)).unwrap();
+        assert_eq!(example.prompt, case.prompt, "{label}");
+        assert_eq!(example.response, case.response, "{label}");
+        assert_eq!(example.text, case.answer);
+        assert_eq!(tokenizer.prompt(TextOrChatRef::Text(&case.asked)).unwrap(), case.prompt, "{label}");
     }
 }
 
 #[test]
-fn a_text_behind_a_chat_ends_as_the_template_ends_an_answer() {
+fn text_response_to_a_chat_ends_with_the_end_of_turn_token() {
     let template = "{% for m in messages %}{{ m.role }}: {{ m.content }}<|start|>\n{% endfor %}";
-    let tokens = with_template("tokenizer", template);
-    let id = |text: &str| tokens.encode(text, false).unwrap()[0];
-    let (end, turn) = (id("<|end|>"), id("<|start|>"));
-    let last = |prompt: TextOrChatRef, text: &str| {
-        let made = tokens.encode_example(prompt, TextOrChatRef::Text(text)).unwrap();
-        made.response[made.response.len() - 2..].to_vec()
+    let tokenizer = with_template("tokenizer", template);
+    let id = |text: &str| tokenizer.encode(text, false).unwrap()[0];
+    let end = id("<|end|>");
+    let turn = id("<|start|>");
+    let last_two = |prompt: TextOrChatRef, text: &str| {
+        let example = tokenizer.encode_example(prompt, TextOrChatRef::Text(text)).unwrap();
+        example.response[example.response.len() - 2..].to_vec()
     };
     let asked = Conversation::user("Hello");
     let nine = id("9");
-    assert_eq!(last(TextOrChatRef::Chat(&asked), "19"), [nine, turn]);
-    assert_eq!(last(TextOrChatRef::Text("Hello"), "19"), [nine, end]);
-    // One that is there is not doubled, and what stands behind it is no part of the response.
-    assert_eq!(last(TextOrChatRef::Chat(&asked), "19<|start|>\n"), [nine, turn]);
-    assert_eq!(last(TextOrChatRef::Text("Hello"), "19<|end|>"), [nine, end]);
-    assert_eq!(tokens.eos(), [end, 0, turn]);
-    assert_eq!(tokens.unlisted_end().unwrap().text, "<|start|>");
+
+    assert_eq!(last_two(TextOrChatRef::Chat(&asked), "19"), [nine, turn]);
+    assert_eq!(last_two(TextOrChatRef::Text("Hello"), "19"), [nine, end]);
+    // An end token in the text is not doubled, and the whitespace after it is dropped.
+    assert_eq!(last_two(TextOrChatRef::Chat(&asked), "19<|start|>\n"), [nine, turn]);
+    assert_eq!(last_two(TextOrChatRef::Text("Hello"), "19<|end|>"), [nine, end]);
+
+    assert_eq!(tokenizer.eos(), [end, 0, turn]);
+    assert_eq!(tokenizer.unlisted_end().unwrap().text, "<|start|>");
 }
 
 #[test]
-fn a_text_gets_the_rest_of_the_header_that_the_generation_prompt_leaves_open() {
+fn text_response_completes_the_header_of_the_generation_prompt() {
     // As gpt-oss's: the prompt ends after the role, and the channel is the model's to write.
     let template = "{% for m in messages %}<|start|>{{ m.role }}<|none|>final<|start|>{{ m.content }}<|end|>\
                     {% endfor %}{% if add_generation_prompt %}<|start|>assistant{% endif %}";
-    let (tokens, prompt) = (with_template("tokenizer", template), Conversation::user("2+2?"));
-    let expected = answer(&tokens, &prompt, &prompt.with([Message::new("assistant", "4")]));
+    let tokenizer = with_template("tokenizer", template);
+    let prompt = Conversation::user("2+2?");
+    let expected = answer(&tokenizer, &prompt, &prompt.with([Message::new("assistant", "4")]));
+
     for text in ["4", "<|none|>final<|start|>4"] {
-        let found = tokens.encode_example(TextOrChatRef::Chat(&prompt), text.into()).unwrap();
-        assert_eq!((&found.prompt, &found.response), (&expected.prompt, &expected.response), "{text}");
+        let actual = tokenizer.encode_example(TextOrChatRef::Chat(&prompt), text.into()).unwrap();
+        assert_eq!((&actual.prompt, &actual.response), (&expected.prompt, &expected.response), "{text}");
     }
 }
 
 #[test]
-fn a_text_without_anything_before_it_is_read_from_its_first_token() {
+fn empty_prompt_takes_the_first_token_of_the_response() {
     let dir = tempfile::tempdir().unwrap();
     let file = std::fs::read_to_string(folder("tokenizer").join("tokenizer.json")).unwrap();
     let mut file: Value = serde_json::from_str(&file).unwrap();
     file["post_processor"] = Value::Null;
     std::fs::write(dir.path().join("tokenizer.json"), file.to_string()).unwrap();
     std::fs::write(dir.path().join("tokenizer_config.json"), r#"{"eos_token": "<|end|>"}"#).unwrap();
-    let tokens = Tokenizer::load(dir.path()).unwrap();
-    let made = tokens.encode_example(TextOrChatRef::Text(""), TextOrChatRef::Text("12 plus 7")).unwrap();
-    let whole = tokens.encode("12 plus 7<|end|>", false).unwrap();
-    assert_eq!([made.prompt, made.response].concat(), whole);
-    let empty = tokens.encode_example(TextOrChatRef::Text(""), TextOrChatRef::Text("")).unwrap_err();
+    let tokenizer = Tokenizer::load(dir.path()).unwrap();
+
+    let example = tokenizer.encode_example(TextOrChatRef::Text(""), TextOrChatRef::Text("12 plus 7")).unwrap();
+    let whole = tokenizer.encode("12 plus 7<|end|>", false).unwrap();
+    assert_eq!([example.prompt, example.response].concat(), whole);
+
+    let empty = tokenizer.encode_example(TextOrChatRef::Text(""), TextOrChatRef::Text("")).unwrap_err();
     assert!(empty.help.is_some(), "{}", empty.message);
 }
 
 #[test]
-fn an_answer_of_weight_0_is_context() {
+fn assistant_mask_excludes_answers_of_weight_zero() {
     let template = &fixture().templates["lines"];
-    let say = |weight: Value| {
+    let chat_with_weight = |weight: Value| {
         let messages = json!([
             {"role": "user", "content": "Capital?"},
             {"role": "assistant", "content": "Paris", "weight": weight},
             {"role": "user", "content": "Really?"},
             {"role": "assistant", "content": "Paris, of course"},
         ]);
-        halves(&conversation(&messages, &Map::new()).unwrap(), 1)
+        split_chat(&conversation(&messages, &Map::new()).unwrap(), 1)
     };
+
     for template in [template.clone(), without_marks(template)] {
-        let tokens = with_template("tokenizer", &template);
-        let made = |weight: Value| {
-            let (prompt, rest) = say(weight);
-            answer(&tokens, &prompt, &rest)
+        let tokenizer = with_template("tokenizer", &template);
+        let encode = |weight: Value| {
+            let (prompt, rest) = chat_with_weight(weight);
+            answer(&tokenizer, &prompt, &rest)
         };
-        let (all, one) = (made(json!(1)), made(json!(0)));
-        assert_eq!(all.response, one.response);
-        let first = tokens.encode("Paris<|end|>", false).unwrap().len();
-        assert!(all.assistant[..first].iter().all(|said| *said));
-        assert!(!one.assistant[..first].iter().any(|said| *said));
-        assert_eq!(all.assistant[first..], one.assistant[first..]);
-        assert!(one.assistant[first..].iter().any(|said| *said));
+        let weight_one = encode(json!(1));
+        let weight_zero = encode(json!(0));
+        assert_eq!(weight_one.response, weight_zero.response);
+
+        let first = tokenizer.encode("Paris<|end|>", false).unwrap().len();
+        assert!(weight_one.assistant[..first].iter().all(|is_trained| *is_trained));
+        assert!(!weight_zero.assistant[..first].iter().any(|is_trained| *is_trained));
+        assert_eq!(weight_one.assistant[first..], weight_zero.assistant[first..]);
+        assert!(weight_zero.assistant[first..].iter().any(|is_trained| *is_trained));
     }
 }
 
 #[test]
-fn what_the_template_leaves_out_is_said() {
+fn encode_example_warns_of_fields_that_the_template_drops() {
     let plain = "{% for m in messages %}<|start|>{{ m.role }}\n{{ m.content }}<|end|>\n{% endfor %}";
-    let tokens = with_template("tokenizer", plain);
+    let tokenizer = with_template("tokenizer", plain);
     let call = json!([{"type": "function", "function": {"name": "weather", "arguments": {}}}]);
     let messages = json!([
         {"role": "user", "content": "Weather?"},
@@ -213,9 +226,10 @@ fn what_the_template_leaves_out_is_said() {
     ]);
     let row = json!({"tools": [{"name": "weather"}]});
     let whole = conversation(&messages, row.as_object().unwrap()).unwrap();
-    let (prompt, rest) = halves(&whole, 1);
-    let said = answer(&tokens, &prompt, &rest).warnings;
-    let messages: Vec<&str> = said.iter().map(|d| d.message.as_str()).collect();
+    let (prompt, rest) = split_chat(&whole, 1);
+
+    let warnings = answer(&tokenizer, &prompt, &rest).warnings;
+    let messages: Vec<&str> = warnings.iter().map(|d| d.message.as_str()).collect();
     assert_eq!(
         messages,
         [
@@ -224,28 +238,30 @@ fn what_the_template_leaves_out_is_said() {
             "the chat template drops the row's `tools`",
         ]
     );
-    let all = with_template("tokenizer", &fixture().templates["all"]);
+
+    let complete = with_template("tokenizer", &fixture().templates["all"]);
     let thoughts = json!({"tools": [{"name": "weather"}], "chat_template_kwargs": {"thoughts": true}});
     let whole = conversation(&json!(whole), thoughts.as_object().unwrap()).unwrap();
-    let (prompt, rest) = halves(&whole, 1);
-    assert_eq!(answer(&all, &prompt, &rest).warnings, []);
+    let (prompt, rest) = split_chat(&whole, 1);
+    assert_eq!(answer(&complete, &prompt, &rest).warnings, []);
 }
 
 #[test]
-fn a_content_in_parts_is_one_text_where_the_template_reads_no_parts() {
+fn render_joins_content_parts_unless_the_template_reads_them() {
     let plain = with_template("tokenizer", "{{ messages[0].content + '<|end|>' }}");
     let template = "{% for p in messages[0].content %}{{ p.text }}/{% endfor %}";
-    let knowing = with_template(
+    let reads_parts = with_template(
         "tokenizer",
         &format!(
             "{{% if messages[0].content is string %}}{{{{ messages[0].content }}}}/{{% else %}}{template}{{% endif %}}"
         ),
     );
+
     let parts =
         json!([{"role": "user", "content": [{"type": "text", "text": "12 "}, {"type": "text", "text": "plus 7"}]}]);
     let chat = conversation(&parts, &Map::new()).unwrap();
     assert_eq!(plain.render(&chat, rlhf_text::Turn::Closed).unwrap(), "12 plus 7<|end|>");
-    assert_eq!(knowing.render(&chat, rlhf_text::Turn::Closed).unwrap(), "12 /plus 7/");
+    assert_eq!(reads_parts.render(&chat, rlhf_text::Turn::Closed).unwrap(), "12 /plus 7/");
 }
 
 #[derive(Deserialize)]
@@ -266,37 +282,39 @@ struct Masked {
 
 /// `tests/reference/assistant_masks.py` wrote the fixture.
 #[test]
-fn the_assistants_tokens_are_those_of_transformers() {
+fn assistant_mask_matches_transformers() {
     let masks: Masks = serde_json::from_str(include_str!("../fixtures/assistant_masks.json")).unwrap();
     for (name, template) in &masks.templates {
-        let tokens = with_template("tokenizer", template);
+        let tokenizer = with_template("tokenizer", template);
         let unmarked = with_template("tokenizer", &without_marks(template));
         for case in masks.cases.iter().filter(|c| c.template == *name) {
-            let (prompt, messages) = halves(&Conversation::new(case.messages.clone()), case.opening);
-            let made = answer(&tokens, &prompt, &messages);
-            assert_eq!(made.prompt, case.prompt, "{name}");
-            assert_eq!(made.response, case.response, "{name}");
+            let (prompt, messages) = split_chat(&Conversation::new(case.messages.clone()), case.opening);
+            let example = answer(&tokenizer, &prompt, &messages);
+            assert_eq!(example.prompt, case.prompt, "{name}");
+            assert_eq!(example.response, case.response, "{name}");
             let mask: Vec<bool> = case.mask.iter().map(|m| *m == 1).collect();
-            assert_eq!(made.assistant, mask, "{name}");
-            assert_eq!(answer(&unmarked, &prompt, &messages), made, "{name}");
+            assert_eq!(example.assistant, mask, "{name}");
+            assert_eq!(answer(&unmarked, &prompt, &messages), example, "{name}");
         }
     }
 }
 
-/// A model that thinks is asked with the begin of a thought, and its template leaves the thoughts out.
+/// The generation prompt opens a thought, and the template strips thoughts from answers.
 #[test]
-fn words_that_no_answer_follows_are_no_part_of_the_prompt() {
+fn encode_example_drops_a_think_tag_that_the_rendered_answer_lacks() {
     let template = "{% for m in messages %}<|start|>{{ m.role }}\n\
          {{ m.content.split('</think>')[-1] }}<|end|>{% endfor %}\
          {% if add_generation_prompt %}<|start|>assistant\n<think>{% endif %}";
-    let tokens = with_template("tokenizer", template);
-    let asked = Conversation::user("12 plus 7?");
-    let said = Conversation::new([Message::new("assistant", "<think>Well</think>19")]);
-    let made = answer(&tokens, &asked, &said);
-    let ids = |text: &str| tokens.encode(text, false).unwrap();
-    assert_eq!(made.prompt, ids("<|start|>user\n12 plus 7?<|end|><|start|>assistant\n"));
-    assert_eq!(made.response, ids("19<|end|>"));
-    let messages: Vec<&str> = made.warnings.iter().map(|d| d.message.as_str()).collect();
+    let tokenizer = with_template("tokenizer", template);
+    let prompt = Conversation::user("12 plus 7?");
+    let response = Conversation::new([Message::new("assistant", "<think>Well</think>19")]);
+
+    let example = answer(&tokenizer, &prompt, &response);
+    let ids = |text: &str| tokenizer.encode(text, false).unwrap();
+    assert_eq!(example.prompt, ids("<|start|>user\n12 plus 7?<|end|><|start|>assistant\n"));
+    assert_eq!(example.response, ids("19<|end|>"));
+
+    let messages: Vec<&str> = example.warnings.iter().map(|d| d.message.as_str()).collect();
     assert_eq!(
         messages,
         [
@@ -307,17 +325,19 @@ fn words_that_no_answer_follows_are_no_part_of_the_prompt() {
 }
 
 #[test]
-fn a_template_that_rewrites_the_prompt_gives_no_response() {
+fn encode_example_rejects_dropped_messages_and_empty_responses() {
     let template = "{{ messages | length }}{{ messages[-1].content }}";
-    let tokens = with_template("tokenizer", template);
+    let tokenizer = with_template("tokenizer", template);
     let hello = Conversation::user("Hello");
     let refused = |response: &Conversation| {
-        tokens.encode_example(TextOrChatRef::Chat(&hello), TextOrChatRef::Chat(response)).unwrap_err()
+        tokenizer.encode_example(TextOrChatRef::Chat(&hello), TextOrChatRef::Chat(response)).unwrap_err()
     };
-    let d = refused(&hello);
-    assert_eq!(d.message, "the chat template drops a message with the role `user`: \"Hello\"");
-    assert_eq!(d.code, "D311");
-    let d = refused(&Conversation::new([]));
-    assert_eq!(d.message, "the response has no messages; the messages before it have the roles `user`");
-    assert!(d.help.is_some());
+
+    let error = refused(&hello);
+    assert_eq!(error.message, "the chat template drops a message with the role `user`: \"Hello\"");
+    assert_eq!(error.code, "D311");
+
+    let error = refused(&Conversation::new([]));
+    assert_eq!(error.message, "the response has no messages; the messages before it have the roles `user`");
+    assert!(error.help.is_some());
 }

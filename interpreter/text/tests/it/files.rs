@@ -43,7 +43,7 @@ struct Case {
 #[derive(Debug, Deserialize, PartialEq)]
 struct Read {
     ids: Vec<Vec<u32>>,
-    /// Without what the tokenizer puts around a text.
+    /// The ids with `add_special_tokens=False`.
     bare: Vec<Vec<u32>>,
     bos: Option<u32>,
     pad: Option<u32>,
@@ -51,14 +51,14 @@ struct Read {
 
 impl Read {
     fn of(dir: &Path, texts: &[String]) -> Read {
-        let tokens = Tokenizer::load(dir).unwrap();
-        let encoded = |special| texts.iter().map(|text| tokens.encode(text, special).unwrap()).collect();
-        Read { ids: encoded(true), bare: encoded(false), bos: tokens.bos(), pad: tokens.pad() }
+        let tokenizer = Tokenizer::load(dir).unwrap();
+        let encoded = |special| texts.iter().map(|text| tokenizer.encode(text, special).unwrap()).collect();
+        Read { ids: encoded(true), bare: encoded(false), bos: tokenizer.bos(), pad: tokenizer.pad() }
     }
 }
 
-/// Each case, as the files of a folder.
-fn stored(mut test: impl FnMut(&Path, &[String], Case)) {
+/// Writes the files of each case into a folder, and runs `test` on it.
+fn for_each_case(mut test: impl FnMut(&Path, &[String], Case)) {
     let stored: Stored = serde_json::from_str(include_str!("../fixtures/tokenizer_files.json")).unwrap();
     assert!(stored.cases.len() > 25);
     for case in stored.cases {
@@ -78,23 +78,25 @@ fn stored(mut test: impl FnMut(&Path, &[String], Case)) {
 }
 
 #[test]
-fn a_tokenizers_files_are_read_as_transformers_reads_them() {
-    stored(|dir, texts, case| {
+fn load_matches_transformers() {
+    for_each_case(|dir, texts, case| {
         assert_eq!(Read::of(dir, texts), case.read, "{} {:?}", case.model_type, case.files);
     });
 }
 
 #[test]
-fn a_tokenizer_that_transformers_4_and_5_read_in_two_ways_is_saved_in_one() {
+fn portable_json_loads_alike_in_transformers_4_and_5() {
     let mut saved = 0;
-    stored(|dir, texts, case| {
-        let Some((common, special)) = Tokenizer::portable_json(dir).unwrap() else {
+    for_each_case(|dir, texts, case| {
+        let Some((portable, special)) = Tokenizer::portable_json(dir).unwrap() else {
             return;
         };
+
         let mut config = case.files["tokenizer_config.json"].clone();
         config["tokenizer_class"] = json!("PreTrainedTokenizerFast");
         assert_eq!(special["eos_token"], "</s>");
-        write(dir, &[("tokenizer.json", &common), ("tokenizer_config.json", &config.to_string())]);
+        write(dir, &[("tokenizer.json", &portable), ("tokenizer_config.json", &config.to_string())]);
+
         for version in ["4.57.6", "5.24.0"] {
             let model = json!({ "model_type": case.model_type, "transformers_version": version });
             write(dir, &[("config.json", &model.to_string())]);
@@ -110,7 +112,7 @@ fn a_tokenizer_that_transformers_4_and_5_read_in_two_ways_is_saved_in_one() {
 type Found<'a> = (&'a [(&'a str, &'a str)], Option<&'a str>);
 
 #[test]
-fn a_template_is_found_where_transformers_finds_it() {
+fn load_finds_the_template_where_transformers_does() {
     let named = r#"{"chat_template": [{"name": "rag", "template": "no"}, {"name": "default", "template": "config"}]}"#;
     let other = r#"{"chat_template": "processor"}"#;
     let cases: [Found; 5] = [
@@ -120,14 +122,15 @@ fn a_template_is_found_where_transformers_finds_it() {
         (&[("tokenizer_config.json", r#"{"chat_template": [{"name": "rag", "template": "no"}]}"#)], None),
         (&[], None),
     ];
+
     for (files, expected) in cases {
-        let tokens = Tokenizer::load(folder(files).path()).unwrap();
-        assert_eq!(tokens.template(), expected);
+        let tokenizer = Tokenizer::load(folder(files).path()).unwrap();
+        assert_eq!(tokenizer.template(), expected);
     }
 }
 
 #[test]
-fn padding_is_a_token_that_no_text_ends_with() {
+fn padding_is_never_an_eos_token() {
     let special = |names: &[&str]| {
         let tokens = names.iter().enumerate().map(|(i, name)| {
             let id = (1000 + i).to_string();
@@ -138,6 +141,7 @@ fn padding_is_a_token_that_no_text_ends_with() {
     let config = |eos: &str, pad: &str, names: &[&str]| {
         json!({"eos_token": eos, "pad_token": pad, "added_tokens_decoder": special(names)}).to_string()
     };
+
     for (config, expected) in [
         (config("<|end|>", "<|none|>", &[]), "<|none|>"),
         (config("<|end|>", "<|end|>", &["<|right_pad_id|>"]), "<|right_pad_id|>"),

@@ -24,9 +24,18 @@ impl Case {
     }
 }
 
-/// The schemas of tools; prompts, turns, and the calls in these as JSON.
-type Calls = (Vec<Value>, Vec<(String, String, String)>);
-type Template = (String, Tokenizer, Vec<Case>, Calls);
+/// A prompt, the rendered turn that follows it, and that turn's calls as JSON.
+type CallTurn = (String, String, String);
+
+/// A chat template with the outputs of transformers.
+struct Template {
+    name: String,
+    tokenizer: Tokenizer,
+    cases: Vec<Case>,
+    /// The schemas of the tools that `turns` call.
+    schemas: Vec<Value>,
+    turns: Vec<CallTurn>,
+}
 
 fn own_templates() -> Vec<Template> {
     templates_in(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/templates"))
@@ -35,14 +44,16 @@ fn own_templates() -> Vec<Template> {
 fn templates_in(folder: &str) -> Vec<Template> {
     let out = tempfile::tempdir().unwrap();
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/reference/template_cases.py");
-    let made = Command::new(variable("RLHF_PYTHON")).args([script, folder]).arg(out.path()).status();
-    assert!(made.unwrap().success());
+    let status = Command::new(variable("RLHF_PYTHON")).args([script, folder]).arg(out.path()).status();
+    assert!(status.unwrap().success());
+
     let read = |entry: fs::DirEntry| {
         let name = entry.file_name().into_string().unwrap();
-        let tokens = Tokenizer::load(&entry.path()).expect(&name);
+        let tokenizer = Tokenizer::load(&entry.path()).expect(&name);
         let cases = fs::read(entry.path().join("cases.json")).unwrap();
         let calls = fs::read(entry.path().join("calls.json")).unwrap();
-        (name, tokens, serde_json::from_slice(&cases).unwrap(), serde_json::from_slice(&calls).unwrap())
+        let (schemas, turns) = serde_json::from_slice(&calls).unwrap();
+        Template { name, tokenizer, cases: serde_json::from_slice(&cases).unwrap(), schemas, turns }
     };
     let templates: Vec<Template> = fs::read_dir(&out).unwrap().flatten().map(read).collect();
     assert!(templates.len() >= 7, "{folder} has {} templates", templates.len());
@@ -56,44 +67,44 @@ fn undated(text: Option<&str>) -> Option<String> {
 }
 
 #[test]
-fn templates_write_what_they_write_in_transformers() {
+fn render_matches_transformers() {
     check_rendering(&own_templates());
 }
 
 fn check_rendering(templates: &[Template]) {
-    let mut unlike = vec![];
-    for (name, tokens, cases, _) in templates {
+    let mut mismatches = vec![];
+    for Template { name, tokenizer, cases, .. } in templates {
         for (i, case) in cases.iter().enumerate() {
-            let ours = tokens.render(&case.chat(), Turn::Open);
+            let ours = tokenizer.render(&case.chat(), Turn::Open);
             if undated(ours.as_deref().ok()) != undated(case.text.as_deref()) {
-                unlike.push(format!("{name} {i}: {ours:?}\n{:?}", case.text));
+                mismatches.push(format!("{name} {i}: {ours:?}\n{:?}", case.text));
             }
         }
     }
-    assert!(unlike.is_empty(), "{}", unlike.join("\n"));
+    assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
 }
 
 #[test]
-fn a_turn_that_a_stop_string_ended_gets_its_end_token() {
+fn reply_adds_the_end_token_after_a_stop_string() {
     check_replies(&own_templates());
 }
 
 fn check_replies(templates: &[Template]) {
-    for (name, tokens, cases, _) in templates {
+    for Template { name, tokenizer, cases, .. } in templates {
         // A user's reply with thinking unset, on and off.
         for chat in cases[6..9].iter().map(Case::chat) {
             let (history, last) = chat.messages.split_at(2);
-            let reply = |written: &[u32]| tokens.reply(&chat.with(history), written, last, Turn::Open).expect(name);
+            let reply = |written: &[u32]| tokenizer.reply(&chat.with(history), written, last, Turn::Open).expect(name);
             let stopped = reply(&[5]);
-            let ended = reply(&[5, tokens.end_of_turn().unwrap().id]);
-            assert!(tokens.chat(&chat).unwrap().ends_with(&stopped), "{name}");
+            let ended = reply(&[5, tokenizer.end_of_turn().unwrap().id]);
+            assert!(tokenizer.chat(&chat).unwrap().ends_with(&stopped), "{name}");
             assert!(stopped.ends_with(&ended) && stopped.len() > ended.len(), "{name}");
         }
     }
 }
 
 #[test]
-fn a_call_that_a_template_writes_is_read_back_and_a_broken_one_is_told() {
+fn split_parses_rendered_calls_and_reports_truncated_ones() {
     check_written_calls(&own_templates());
 }
 
@@ -103,17 +114,19 @@ fn writes_calls(name: &str) -> bool {
 }
 
 fn check_written_calls(templates: &[Template]) {
-    for (name, tokens, cases, (schemas, turns)) in templates {
-        let shows = cases[9].text.as_ref().is_some_and(|text| text.contains("A forecast."));
-        let format = tokens.call_format();
-        assert_eq!(format.is_ok(), shows || name.contains("deepseek"), "{name}: {format:?}");
-        assert_eq!(tokens.unlisted_tools().is_none(), shows, "{name}");
+    for Template { name, tokenizer, cases, schemas, turns } in templates {
+        let lists_tools = cases[9].text.as_ref().is_some_and(|text| text.contains("A forecast."));
+        let format = tokenizer.call_format();
+        assert_eq!(format.is_ok(), lists_tools || name.contains("deepseek"), "{name}: {format:?}");
+        assert_eq!(tokenizer.unlisted_tools().is_none(), lists_tools, "{name}");
+
         let Some(format) = format.ok().filter(|_| writes_calls(name)) else { continue };
         let is_simple =
             |calls: &str| calls.matches("store").count() == 1 && calls.contains("count") && !calls.contains(['<', '_']);
-        let (asked, turn, _) = turns.iter().find(|(.., calls)| is_simple(calls)).expect(name);
-        let ids = |text: &str| tokens.encode(text, false).unwrap();
-        let read = |text: &str| tokens.split(&ids(asked), &ids(text), Some(Tools { format, schemas })).calls;
+        let (prompt, turn, _) = turns.iter().find(|(.., calls)| is_simple(calls)).expect(name);
+        let ids = |text: &str| tokenizer.encode(text, false).unwrap();
+        let read = |text: &str| tokenizer.split(&ids(prompt), &ids(text), Some(Tools { format, schemas })).calls;
+
         assert!(matches!(read(turn)[..], [Ok(_)]), "{name}: {turn}");
         assert!(
             matches!(&read(&turn[..turn.find("count").unwrap()])[..], [Err(why)] if why.contains("does not parse")),
@@ -126,75 +139,85 @@ fn check_written_calls(templates: &[Template]) {
 }
 
 #[test]
-fn random_calls_are_read_back_as_they_were() {
+fn tool_calls_round_trip_in_every_format() {
     assert_eq!(check_random_calls(&own_templates()), 9);
 }
 
 /// Returns the number of formats.
 fn check_random_calls(templates: &[Template]) -> usize {
     let mut forms = vec![];
-    for (name, tokens, _, (tools, turns)) in templates {
-        let Some(form) = tokens.call_format().ok().filter(|_| writes_calls(name)) else {
+    for Template { name, tokenizer, schemas: tools, turns, .. } in templates {
+        let Some(form) = tokenizer.call_format().ok().filter(|_| writes_calls(name)) else {
             continue;
         };
         assert!(turns.len() >= 40, "{name}");
-        for (asked, turn, calls) in turns {
-            let ids = |text| tokens.encode(text, false).unwrap();
-            let attempts = tokens.split(&ids(asked), &ids(turn), Some(Tools { format: form, schemas: tools })).calls;
+        for (prompt, turn, calls) in turns {
+            let ids = |text| tokenizer.encode(text, false).unwrap();
+            let attempts =
+                tokenizer.split(&ids(prompt), &ids(turn), Some(Tools { format: form, schemas: tools })).calls;
             let read: Result<Vec<_>, _> = attempts.into_iter().collect();
             let expected: Value = serde_json::from_str(&big_integers::wrap(calls)).unwrap();
             assert_eq!(read.map(|read| json!(read)), Ok(expected), "{name}: {turn}");
         }
+
         println!("{name}: {} turns in the form {form:?}", turns.len());
-        forms.extend((!forms.contains(&form)).then_some(form));
+        if !forms.contains(&form) {
+            forms.push(form);
+        }
     }
     forms.len()
 }
 
 #[test]
-fn every_answer_is_learnt_with_an_end_token() {
+fn assistant_mask_includes_end_tokens() {
     check_end_tokens(&own_templates());
 }
 
 fn check_end_tokens(templates: &[Template]) {
-    for (name, tokens, ..) in templates {
-        let asked = Conversation::user("Who?");
-        let said = [("assistant", "I."), ("user", "Why?"), ("assistant", "So.")];
-        let said = Conversation::new(said.map(|(role, text)| Message::new(role, text)));
-        let answer = tokens.encode_example(TextOrChatRef::Chat(&asked), TextOrChatRef::Chat(&said)).expect(name);
-        let learnt = answer.response.iter().zip(&answer.assistant).filter(|(_, is_trained)| **is_trained);
+    for Template { name, tokenizer, .. } in templates {
+        let prompt = Conversation::user("Who?");
+        let response = [("assistant", "I."), ("user", "Why?"), ("assistant", "So.")];
+        let response = Conversation::new(response.map(|(role, text)| Message::new(role, text)));
+        let answer =
+            tokenizer.encode_example(TextOrChatRef::Chat(&prompt), TextOrChatRef::Chat(&response)).expect(name);
+        let trained = answer.response.iter().zip(&answer.assistant).filter(|(_, is_trained)| **is_trained);
         // These end an earlier answer with a token that is no EOS.
         let ends = if ["own-channels", "gptoss", "olmo"].iter().any(|family| name.starts_with(family)) { 1 } else { 2 };
-        assert_eq!(learnt.filter(|(id, _)| tokens.eos().contains(id)).count(), ends, "{name}");
+        assert_eq!(trained.filter(|(id, _)| tokenizer.eos().contains(id)).count(), ends, "{name}");
     }
 }
 
 #[test]
-fn the_next_roles_mark_ends_a_turn_and_no_token_is_cut() {
+fn role_token_ends_a_turn_in_glm_templates() {
     check_role_marks(&own_templates());
 }
 
 fn check_role_marks(templates: &[Template]) {
-    for (name, tokens, cases, _) in
-        templates.iter().filter(|(name, ..)| ["own-keyed", "glm4_7"].contains(&name.as_str()))
+    for Template { name, tokenizer, cases, .. } in
+        templates.iter().filter(|template| ["own-keyed", "glm4_7"].contains(&template.name.as_str()))
     {
         let text =
-            |ids: &mut dyn Iterator<Item = &u32>| Vec::from_iter(ids.filter_map(|id| tokens.text_of(*id))).join(" ");
-        let learnt = |messages: &[Message]| {
-            let (asked, said) = (Conversation::user("?"), Conversation::new(messages));
-            let answer = tokens.encode_example(TextOrChatRef::Chat(&asked), TextOrChatRef::Chat(&said)).unwrap();
+            |ids: &mut dyn Iterator<Item = &u32>| Vec::from_iter(ids.filter_map(|id| tokenizer.text_of(*id))).join(" ");
+        let trained = |messages: &[Message]| {
+            let prompt = Conversation::user("?");
+            let response = Conversation::new(messages);
+            let answer =
+                tokenizer.encode_example(TextOrChatRef::Chat(&prompt), TextOrChatRef::Chat(&response)).unwrap();
             let pairs = answer.response.iter().zip(&answer.assistant);
             text(&mut pairs.filter(|(_, is_trained)| **is_trained).map(|(id, _)| id))
         };
-        let (plain, user) = (Message::new("assistant", "a"), Message::new("user", "b"));
-        assert_eq!(learnt(std::slice::from_ref(&plain)), "</think> a <|user|>", "{name}");
+
+        let plain = Message::new("assistant", "a");
+        let user = Message::new("user", "b");
+        assert_eq!(trained(std::slice::from_ref(&plain)), "</think> a <|user|>", "{name}");
         let thinking = plain.with("reasoning_content", "t");
-        assert_eq!(learnt(&[thinking, user.clone(), plain]), "t </think> a <|user|> </think> a <|user|>", "{name}");
-        assert!(learnt(&cases[12].messages[2..3]).ends_with("> <|observation|>"), "{name}");
-        // The user's words have their role, whichever end the model wrote.
-        for end in tokens.eos() {
+        assert_eq!(trained(&[thinking, user.clone(), plain]), "t </think> a <|user|> </think> a <|user|>", "{name}");
+        assert!(trained(&cases[12].messages[2..3]).ends_with("> <|observation|>"), "{name}");
+
+        // The reply has exactly one user token, whichever EOS token the model sampled.
+        for end in tokenizer.eos() {
             let reply =
-                tokens.reply(&Conversation::user("?"), &[*end], std::slice::from_ref(&user), Turn::Open).unwrap();
+                tokenizer.reply(&Conversation::user("?"), &[*end], std::slice::from_ref(&user), Turn::Open).unwrap();
             let whole = text(&mut [*end].iter().chain(&reply));
             assert!(
                 whole.ends_with("<|user|> b <|assistant|> <think>") && whole.matches("<|user|>").count() == 1,

@@ -15,18 +15,18 @@ struct Jinja {
 }
 
 #[test]
-fn templates_write_what_jinja_writes_in_python() {
+fn render_matches_python_jinja() {
     let Jinja { begin, messages, cases } = serde_json::from_str(include_str!("../fixtures/jinja.json")).unwrap();
     let chat = Conversation::new(messages);
     for (template, expected) in cases {
-        let tokens = with_template(&format!("{begin}{template}"));
-        let written = tokens.render(&chat, Turn::Closed).ok();
+        let tokenizer = with_template(&format!("{begin}{template}"));
+        let written = tokenizer.render(&chat, Turn::Closed).ok();
         assert_eq!(written, expected, "{template}");
     }
 }
 
 #[test]
-fn a_template_that_would_hang_or_fill_the_memory_is_refused() {
+fn render_enforces_step_and_memory_limits() {
     let growing = |first: &str, next: &str| {
         format!(
             "{{% set n = namespace(x={first}) %}}{{% for i in range(60) %}}{{% set n.x = {next} %}}{{% endfor %}}{{{{ n.x }}}}"
@@ -48,18 +48,21 @@ fn a_template_that_would_hang_or_fill_the_memory_is_refused() {
         let refused = with_template(&template).render(&Conversation::user("?"), Turn::Open).map(|text| text.len());
         assert!(refused.expect_err(&template).message.contains("too much text"), "{template}");
     }
+
     let long = "word ".repeat(1 << 20);
     let plain = with_template("{% for m in messages %}{{ m.role + ':' + m.content | trim }}{% endfor %}");
     assert_eq!(plain.render(&Conversation::user(&long), Turn::Open).unwrap().len(), long.len() + 4);
 }
 
 #[test]
-fn of_a_conversation_far_beyond_the_context_only_a_beginning_is_rendered() {
+fn encode_example_truncates_a_conversation_far_beyond_the_context() {
     let template = "{% for m in messages %}{{ m.role }}: {{ m.content }}\n{% endfor %}{% if add_generation_prompt %}assistant: {% endif %}";
-    let tokens = with_template(template).with_context_length(64);
-    let said = (0..60_000).map(|i| Message::new(["assistant", "user"][i % 2], "word"));
-    let (asked, said) = (Conversation::user("?"), Conversation::new(Vec::from_iter(said)));
-    let length = tokens.encode_example((&asked).into(), (&said).into()).unwrap().response.len();
+    let tokenizer = with_template(template).with_context_length(64);
+    let response = (0..60_000).map(|i| Message::new(["assistant", "user"][i % 2], "word"));
+    let response = Conversation::new(Vec::from_iter(response));
+    let prompt = Conversation::user("?");
+
+    let length = tokenizer.encode_example((&prompt).into(), (&response).into()).unwrap().response.len();
     assert!((65..10_000).contains(&length), "{length}");
 }
 

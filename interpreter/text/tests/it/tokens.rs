@@ -44,14 +44,14 @@ fn fixture() -> Fixture {
     serde_json::from_str(include_str!("../fixtures/chat_template.json")).unwrap()
 }
 
-fn small() -> PathBuf {
+fn small_tokenizer_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/tokenizer")
 }
 
 /// A copy of the small tokenizer that a test may change.
 fn copy() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
-    for entry in std::fs::read_dir(small()).unwrap() {
+    for entry in std::fs::read_dir(small_tokenizer_dir()).unwrap() {
         let entry = entry.unwrap();
         std::fs::copy(entry.path(), dir.path().join(entry.file_name())).unwrap();
     }
@@ -63,39 +63,40 @@ fn hello() -> Conversation {
 }
 
 #[test]
-fn texts_have_the_ids_of_transformers_and_come_back() {
-    let tokens = Tokenizer::load(&small()).unwrap();
+fn encode_matches_transformers_and_decode_inverts_it() {
+    let tokenizer = Tokenizer::load(&small_tokenizer_dir()).unwrap();
     for case in fixture().plain {
-        assert_eq!(tokens.encode(&case.text, false).unwrap(), case.bare, "{:?}", case.text);
-        assert_eq!(tokens.encode(&case.text, true).unwrap(), case.special, "{:?}", case.text);
+        assert_eq!(tokenizer.encode(&case.text, false).unwrap(), case.bare, "{:?}", case.text);
+        assert_eq!(tokenizer.encode(&case.text, true).unwrap(), case.special, "{:?}", case.text);
         let without = case.text.replace("<|end|>", "");
-        assert_eq!(tokens.decode(&case.special), without);
+        assert_eq!(tokenizer.decode(&case.special), without);
     }
-    assert!(tokens.vocab() >= 259);
+    assert!(tokenizer.vocab() >= 259);
 }
 
 #[test]
-fn templates_give_the_text_and_ids_of_transformers() {
+fn chat_matches_the_text_and_ids_of_transformers() {
     for chats in fixture().templates {
         let dir = copy();
         std::fs::write(dir.path().join("chat_template.jinja"), &chats.template).unwrap();
-        let tokens = Tokenizer::load(dir.path()).unwrap();
+        let tokenizer = Tokenizer::load(dir.path()).unwrap();
         for case in chats.cases {
-            assert_eq!(tokens.render(&case.messages, Turn::Open).unwrap(), case.text);
-            assert_eq!(tokens.chat(&case.messages).unwrap(), case.ids);
-            let closed = tokens.render(&case.messages, Turn::Closed).unwrap();
+            assert_eq!(tokenizer.render(&case.messages, Turn::Open).unwrap(), case.text);
+            assert_eq!(tokenizer.chat(&case.messages).unwrap(), case.ids);
+            let closed = tokenizer.render(&case.messages, Turn::Closed).unwrap();
             assert_eq!(closed, case.closed);
         }
     }
 }
 
 #[test]
-fn a_template_in_the_configuration_is_found_alone_or_among_named_ones() {
+fn load_reads_single_and_named_templates_from_the_config() {
     let template = "{{ eos_token }}{{ messages[0].content }}";
     let forms = [
         json!(template),
         json!([{"name": "tool_use", "template": "{{ tools[0] }}"}, {"name": "default", "template": template}]),
     ];
+
     for form in forms {
         let dir = copy();
         let config = json!({
@@ -103,18 +104,20 @@ fn a_template_in_the_configuration_is_found_alone_or_among_named_ones() {
             "chat_template": &form,
         });
         std::fs::write(dir.path().join("tokenizer_config.json"), config.to_string()).unwrap();
-        let tokens = Tokenizer::load(dir.path()).unwrap();
-        assert_eq!(tokens.render(&hello(), Turn::Open).unwrap(), "<|end|>Hello");
+        let tokenizer = Tokenizer::load(dir.path()).unwrap();
+        assert_eq!(tokenizer.render(&hello(), Turn::Open).unwrap(), "<|end|>Hello");
+
         let tools = json!({"tools": ["weather"]}).as_object().cloned().unwrap();
-        let written = tokens.render(&hello().with_variables(tools), Turn::Open).unwrap();
+        let written = tokenizer.render(&hello().with_variables(tools), Turn::Open).unwrap();
         let expected = if form.is_array() { "weather" } else { "<|end|>Hello" };
         assert_eq!(written, expected);
     }
 }
 
 #[test]
-fn every_id_that_ends_a_response_is_known() {
-    assert_eq!(Tokenizer::load(&small()).unwrap().eos(), [2, 0]);
+fn eos_merges_the_ids_of_config_and_tokenizer() {
+    assert_eq!(Tokenizer::load(&small_tokenizer_dir()).unwrap().eos(), [2, 0]);
+
     let dir = copy();
     std::fs::remove_file(dir.path().join("generation_config.json")).unwrap();
     std::fs::write(dir.path().join("config.json"), r#"{"eos_token_id": 7}"#).unwrap();
@@ -122,39 +125,42 @@ fn every_id_that_ends_a_response_is_known() {
 }
 
 #[test]
-fn a_checkpoint_without_a_template_says_so() {
-    let tokens = Tokenizer::load(&small()).unwrap();
-    assert!(!tokens.has_template());
-    let fault = tokens.chat(&hello()).unwrap_err();
-    assert_eq!(fault.code, "D310");
-    assert!(fault.help.is_some());
-    assert_eq!(fault.message, "`chat(…)` needs a chat template and this checkpoint has none");
+fn chat_fails_without_a_template() {
+    let tokenizer = Tokenizer::load(&small_tokenizer_dir()).unwrap();
+    assert!(!tokenizer.has_template());
+    let error = tokenizer.chat(&hello()).unwrap_err();
+    assert_eq!(error.code, "D310");
+    assert!(error.help.is_some());
+    assert_eq!(error.message, "`chat(…)` needs a chat template and this checkpoint has none");
 }
 
 #[test]
-fn a_template_that_refuses_or_does_not_parse_says_why() {
+fn template_errors_give_their_cause() {
     let dir = copy();
     let write = |text: &str| std::fs::write(dir.path().join("chat_template.jinja"), text).unwrap();
+
     write("a\n{{ raise_exception('system first') }}");
-    let tokens = Tokenizer::load(dir.path()).unwrap();
+    let tokenizer = Tokenizer::load(dir.path()).unwrap();
     assert_eq!(
-        tokens.chat(&hello()).unwrap_err().message,
+        tokenizer.chat(&hello()).unwrap_err().message,
         "the chat template refused this conversation: system first (line 2 of the template)"
     );
+
     write("{% for m in messages %}");
-    let fault = Tokenizer::load(dir.path()).unwrap_err().message;
-    assert!(fault.starts_with("the chat template does not parse: "), "{fault}");
+    let error = Tokenizer::load(dir.path()).unwrap_err().message;
+    assert!(error.starts_with("the chat template does not parse: "), "{error}");
 }
 
 #[test]
-fn a_missing_or_broken_tokenizer_is_named() {
+fn load_reports_a_missing_or_malformed_tokenizer() {
     let dir = tempfile::tempdir().unwrap();
-    let fault = Tokenizer::load(dir.path()).unwrap_err();
-    assert!(fault.message.ends_with("has no tokenizer.json"));
-    assert!(fault.help.is_some());
+    let error = Tokenizer::load(dir.path()).unwrap_err();
+    assert!(error.message.ends_with("has no tokenizer.json"));
+    assert!(error.help.is_some());
+
     std::fs::write(dir.path().join("tokenizer.json"), "{").unwrap();
-    let fault = Tokenizer::load(dir.path()).unwrap_err();
-    assert!(fault.message.contains("cannot be read"));
+    let error = Tokenizer::load(dir.path()).unwrap_err();
+    assert!(error.message.contains("cannot be read"));
 }
 
 #[test]
@@ -162,23 +168,23 @@ fn smollm2_equals_transformers() {
     let cases: Vec<Case> = serde_json::from_str(include_str!("../fixtures/chat_smollm2.json")).unwrap();
     assert_eq!(cases.len(), 3);
     let dir = rlhf_test_support::variable("RLHF_SMOLLM2");
-    let tokens = Tokenizer::load(Path::new(&dir)).unwrap();
+    let tokenizer = Tokenizer::load(Path::new(&dir)).unwrap();
     for case in cases {
-        assert_eq!(tokens.render(&case.messages, Turn::Open).unwrap(), case.text);
-        assert_eq!(tokens.chat(&case.messages).unwrap(), case.ids);
-        let closed = tokens.render(&case.messages, Turn::Closed).unwrap();
+        assert_eq!(tokenizer.render(&case.messages, Turn::Open).unwrap(), case.text);
+        assert_eq!(tokenizer.chat(&case.messages).unwrap(), case.ids);
+        let closed = tokenizer.render(&case.messages, Turn::Closed).unwrap();
         assert_eq!(closed, case.closed);
     }
-    assert_eq!(tokens.eos(), [2]);
-    assert_eq!(tokens.vocab(), 49_152);
+    assert_eq!(tokenizer.eos(), [2]);
+    assert_eq!(tokenizer.vocab(), 49_152);
 }
 
 #[test]
-fn a_text_of_megabytes_is_refused_as_a_prompt_and_truncated_as_a_response() {
+fn huge_text_is_refused_as_a_prompt_and_truncated_as_a_response() {
     let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/tokenizer");
-    let tokens = Tokenizer::load(fixture.as_ref()).unwrap().with_context_length(512);
+    let tokenizer = Tokenizer::load(fixture.as_ref()).unwrap().with_context_length(512);
     let long = "wörd ".repeat(4 << 20);
-    assert_eq!(tokens.prompt(long.as_str().into()).unwrap_err().code, "M119");
-    let response = tokens.encode_example("?".into(), long.as_str().into()).unwrap().response;
+    assert_eq!(tokenizer.prompt(long.as_str().into()).unwrap_err().code, "M119");
+    let response = tokenizer.encode_example("?".into(), long.as_str().into()).unwrap().response;
     assert!((513..1 << 19).contains(&response.len()), "{}", response.len());
 }

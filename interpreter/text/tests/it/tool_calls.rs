@@ -6,16 +6,16 @@ use rlhf_text::tool_calls::CallFormat::{self, *};
 use rlhf_text::{Tokenizer, Tools, big_integers};
 use serde_json::{Value, json};
 
-static TOKENS: LazyLock<Tokenizer> = LazyLock::new(|| {
+static TOKENIZER: LazyLock<Tokenizer> = LazyLock::new(|| {
     Tokenizer::load(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/tokenizer").as_ref()).unwrap()
 });
 
 /// The arguments of each call of a tool `f(x)` as JSON, and `!` for an error.
-fn read_after(asked: &str, form: CallFormat, turn: &str, x: &Value) -> String {
+fn parse_calls(prompt: &str, form: CallFormat, turn: &str, x: &Value) -> String {
     let parameters = json!({ "properties": { "x": x, "y": {} }, "required": ["x"] });
     let tools = [json!({ "function": { "name": "f", "parameters": parameters } })];
-    let ids = |text| TOKENS.encode(text, false).unwrap();
-    let attempts = TOKENS.split(&ids(asked), &ids(turn), Some(Tools { format: form, schemas: &tools })).calls;
+    let ids = |text| TOKENIZER.encode(text, false).unwrap();
+    let attempts = TOKENIZER.split(&ids(prompt), &ids(turn), Some(Tools { format: form, schemas: &tools })).calls;
     let shown = attempts.iter().map(|attempt| match attempt {
         Ok(call) => big_integers::unwrap(&json!(call.arguments).to_string()).into_owned(),
         Err(_) => "!".into(),
@@ -25,11 +25,12 @@ fn read_after(asked: &str, form: CallFormat, turn: &str, x: &Value) -> String {
 
 /// The order of vLLM's `coerce_to_schema_type`, but a value that fits no type is an error.
 #[test]
-fn a_value_without_quotes_gets_the_type_of_its_schema() {
+fn unquoted_arguments_are_coerced_to_their_schema() {
     let of = |kind: &str| json!({ "type": kind });
     let optional = json!({ "type": "string", "nullable": true });
     let union = json!({ "anyOf": [of("string"), of("integer")] });
     let numbers = json!({ "type": "array", "items": of("integer") });
+
     for (schema, written, expected) in [
         (of("boolean"), "FALSE", "false"),
         (of("boolean"), "maybe", "!"),
@@ -61,13 +62,13 @@ fn a_value_without_quotes_gets_the_type_of_its_schema() {
             (Elements, format!("<function=f>\n<parameter=x>\n{written}\n</parameter>\n</function>")),
             (Keyed, format!("<tool_call>f\n<arg_key>x</arg_key>\n<arg_value>{written}</arg_value>\n</tool_call>")),
         ] {
-            assert_eq!(read_after("", form, &turn, &schema), expected, "{turn}");
+            assert_eq!(parse_calls("", form, &turn, &schema), expected, "{turn}");
         }
     }
 }
 
 #[test]
-fn a_value_with_quotes_gets_the_type_of_its_schema_too() {
+fn json_arguments_are_coerced_to_their_schema() {
     for (kind, written, expected) in [
         (json!("integer"), r#""20""#, r#"{"x":20}"#),
         (json!("integer"), "3.0", r#"{"x":3}"#),
@@ -87,13 +88,13 @@ fn a_value_with_quotes_gets_the_type_of_its_schema_too() {
             (Pythonic, format!("<function_calls>f(x={written})</function_calls>")),
             (Bare, call.clone()),
         ] {
-            assert_eq!(read_after("", form, &turn, &json!({ "type": kind })), expected, "{turn}");
+            assert_eq!(parse_calls("", form, &turn, &json!({ "type": kind })), expected, "{turn}");
         }
     }
 }
 
 #[test]
-fn every_call_is_read_or_answered_with_an_error() {
+fn split_returns_a_call_or_an_error_for_each_attempt() {
     for (form, turn, expected) in [
         (Tagged, "<tool_call>CALL CALL</tool_call>", "1 1"),
         (Tagged, "<tool_call>CALL<tool_call>CALL", "1 1"),
@@ -120,19 +121,22 @@ fn every_call_is_read_or_answered_with_an_error() {
         (Pythonic, "<function_calls>f(x=2 - 1)</function_calls>", "!"),
         (Pythonic, r"<function_calls>f(x=('''a'b''', True, '\d'))</function_calls>", r#"{"x":["a'b",true,"\\d"]}"#),
     ] {
+        // `CALL` stands for a valid call, except within Mistral's tags.
         let turn = turn.replace("CALL_ID", "\0").replace("TOOL_CALLS", "\x01");
         let turn = turn.replace("CALL", r#"{"name": "f", "arguments": {"x": 1}}"#);
         let turn = turn.replace('\0', "CALL_ID").replace('\x01', "TOOL_CALLS");
-        let read = read_after("", form, &turn, &json!({}));
+        let read = parse_calls("", form, &turn, &json!({}));
         assert_eq!(read.replace(r#"{"x":1}"#, "1"), expected, "{turn}");
     }
 }
 
 #[test]
-fn a_draft_in_a_thought_is_no_call() {
+fn split_ignores_calls_inside_thoughts() {
     let call = |x: u8| format!(r#"<tool_call>{{"name": "f", "arguments": {{"x": {x}}}}}</tool_call>"#);
-    let (draft, real) = (call(0), call(1));
-    for (asked, turn, is_called) in [
+    let draft = call(0);
+    let real = call(1);
+
+    for (prompt, turn, is_called) in [
         ("", format!("<think>{draft}</think>{real}"), true),
         ("", format!("<think>I could write {draft}"), false),
         ("", format!("{draft} No.</think>{real}"), true),
@@ -143,6 +147,6 @@ fn a_draft_in_a_thought_is_no_call() {
         ("<think>\n\n</think>\n\n", real.clone(), true),
     ] {
         let expected = if is_called { r#"{"x":1}"# } else { "" };
-        assert_eq!(read_after(asked, Tagged, &turn, &json!({})), expected, "{asked}{turn}");
+        assert_eq!(parse_calls(prompt, Tagged, &turn, &json!({})), expected, "{prompt}{turn}");
     }
 }
