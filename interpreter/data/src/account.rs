@@ -1,4 +1,4 @@
-//! The account of a dataset: the forms of its rows, the columns that were read, and everything else by name.
+//! Tracks how a dataset was read: the forms of its rows, the columns that were used, and those that were ignored.
 
 use std::sync::Arc;
 
@@ -16,10 +16,10 @@ const MAX_NAMES: usize = 1024;
 /// Names that a line lists at most.
 const MAX_LISTED: usize = 24;
 
-/// Columns that go unnamed: the row numbers that pandas adds to a Parquet file.
+/// Columns that are not reported as ignored: the row numbers that pandas adds to a Parquet file.
 const HARMLESS: [&str; 1] = ["__index_level_0__"];
 
-/// The readings of the rows so far.
+/// Running counts of the forms and columns of the rows read so far.
 #[derive(Debug, Default)]
 pub struct Account {
     /// The number of rows of each form.
@@ -31,7 +31,7 @@ pub struct Account {
     pub(crate) message_fields: MessageFields,
 }
 
-/// The rows in which a column was read, and those in which it was not.
+/// The numbers of rows in which a column was read or ignored.
 #[derive(Debug, Default)]
 struct RowCounts {
     read: usize,
@@ -43,13 +43,13 @@ struct RowCounts {
 pub struct DataUse {
     /// The form of the rows, or several with their numbers of rows; empty without `trl:`.
     pub form: String,
-    /// The way to another form that the rows have too.
+    /// A hint that names the setting for another form, if the rows also match one.
     pub other_form: Option<String>,
     /// The columns that were read.
     pub columns: Vec<String>,
     /// The columns and the fields of messages that were not read, in at least one row.
     pub ignored: Vec<String>,
-    /// Those of `ignored` that a reward gets if it asks for them.
+    /// The subset of `ignored` that a reward gets if it asks for them.
     pub for_rewards: Vec<String>,
     /// Other parts of cells that were left out, in words.
     pub ignored_parts: Vec<String>,
@@ -68,7 +68,7 @@ impl Account {
         }
     }
 
-    /// Sums the account up. The chat template of `tokenizer` decides which fields of messages are read.
+    /// Summarizes the rows so far. The chat template of `tokenizer` decides which fields of messages are read.
     pub fn summary(&self, data: &Data, tokenizer: Option<&Tokenizer>) -> DataUse {
         let form = match self.forms[..] {
             [(only, _)] => only.into(),
@@ -169,7 +169,7 @@ impl Account {
 }
 
 impl DataUse {
-    /// Whether held-out rows need a line of their own beside that of the `training` rows.
+    /// Whether these held-out rows ignore anything that the `training` rows do not, and so need a status line of their own.
     pub fn adds_to(&self, training: &DataUse) -> bool {
         self.ignored.iter().any(|name| !training.ignored.contains(name))
             || self.ignored_parts.iter().any(|part| !training.ignored_parts.contains(part))

@@ -10,7 +10,7 @@ use serde_json::Value as Json;
 use crate::cell::MAX_SHOWN;
 use crate::{coerce, conversation, path};
 
-/// The setting that reads `column` from `header`, as the caller writes it.
+/// The setting that reads `column` from `header`, in the syntax of the command line or of the Python interface.
 pub(crate) fn mapping(data: &Data, column: &Column, header: &str) -> String {
     let name = format!("{}.{}", data.name, column.name);
     if data.path.rsplit('/').nth(1) == Some(crate::FROM_PYTHON) {
@@ -40,7 +40,10 @@ pub(crate) fn for_form(data: &Data, column: &Column, cell: &Json) -> Option<Stri
 
 /// Help text for a mismatched cell of a column.
 pub(crate) fn of(column: &Column, cell: &Json) -> String {
-    let (name, source, elem) = (&column.name, &column.source, column.elem.name());
+    let name = &column.name;
+    let source = &column.source;
+    let elem = column.elem.name();
+
     match (column.elem, cell) {
         (Elem::Chat, Json::String(_)) => {
             format!("declare `{name}: text` and write `chat({name})`: the text becomes the user's message")
@@ -79,7 +82,7 @@ pub(crate) fn of(column: &Column, cell: &Json) -> String {
         (Elem::Bool, _) => format!(
             "leave such rows out of the file, or declare `{name}: int`, which may be none, and write `{name} == 1`"
         ),
-        (_, Json::String(text)) => number(name, text),
+        (_, Json::String(text)) => for_number(name, text),
         (_, Json::Number(n)) if n.as_f64().is_some_and(|x| x.fract() != 0.0) => {
             format!("declare `{name}: float`")
         }
@@ -108,16 +111,17 @@ fn quoted(text: &str) -> String {
 
 /// Help text for a string in a numeric column. The language's `number` accepts thousands separators and a dollar sign,
 /// `last_number` any surrounding text.
-fn number(name: &str, text: &str) -> String {
+fn for_number(name: &str, text: &str) -> String {
     static THOUSANDS: LazyLock<Regex> = LazyLock::new(|| pattern(r"^-?\$?\d{1,3}(,\d{3})*(\.\d+)?$"));
-    static MARKS: LazyLock<Regex> = LazyLock::new(|| pattern(r"^[-+(]?\d[\d.,'\s]*[-)]?$"));
+    static OTHER_NOTATION: LazyLock<Regex> = LazyLock::new(|| pattern(r"^[-+(]?\d[\d.,'\s]*[-)]?$"));
+
     let text = text.trim();
     let plain = text.replace(['$', ','], "");
     match text {
         _ if THOUSANDS.is_match(text) => {
             format!("declare `{name}: text` and use `number({name})`, which is {plain} here")
         }
-        _ if MARKS.is_match(text) => {
+        _ if OTHER_NOTATION.is_match(text) => {
             "write the number with a decimal point and no separators or symbols other than a leading minus: -1234.5"
                 .into()
         }

@@ -24,7 +24,7 @@ const EXACT: f64 = 9_007_199_254_740_992.0;
 pub fn problem(data: &Data, column: &Column, row: &Row) -> Option<Diagnostic> {
     match row.object.get(&column.source) {
         None => Some(missing(data, column, row)),
-        Some(_) => read(data, column, row, Access::Decode).err().map(|d| *d),
+        Some(_) => read(data, column, row, Access::Decode).err().map(|error| *error),
     }
 }
 
@@ -34,16 +34,19 @@ pub(crate) fn read(data: &Data, column: &Column, row: &Row, access: Access) -> R
         let message = format!("{} of `{}`: {problem}", row.place(), row.file(&data.path));
         Box::new(Diagnostic::error(code, column.span, message).help(help))
     };
-    if let Some(wrong) = row.reading.error.as_ref().filter(|_| column.name == "prompt") {
-        return Err(error(wrong.code, &wrong.problem, &wrong.help));
+    if let Some(form_error) = row.reading.error.as_ref()
+        && column.name == "prompt"
+    {
+        return Err(error(form_error.code, &form_error.problem, &form_error.help));
     }
 
     let cell = row.object.get(&column.source).unwrap_or(&Json::Null);
-    scalar(column.elem, cell, ImageReader { row, source: &column.source, access }).map_err(|odd| {
-        let (source, elem) = (&column.source, column.elem.name());
-        let (problem, help) = match odd {
+    scalar(column.elem, cell, ImageReader { row, source: &column.source, access }).map_err(|mismatch| {
+        let source = &column.source;
+        let elem = column.elem.name();
+        let (problem, help) = match mismatch {
             CellError::Kind => {
-                let problem = format!("`{source}` {}, the program declares `{elem}`", shown(cell));
+                let problem = format!("`{source}` {}, the program declares `{elem}`", describe_cell(cell));
                 (problem, advice::for_form(data, column, cell).unwrap_or_else(|| advice::of(column, cell)))
             }
             CellError::Item(problem) => (problem, advice::of(column, cell)),
@@ -70,32 +73,36 @@ pub(crate) fn missing(data: &Data, column: &Column, row: &Row) -> Diagnostic {
         row.place(),
         list(names.iter().map(String::as_str))
     );
-    let d = Diagnostic::error(Code::MissingColumn, column.span, message);
-    let (name, elem) = (&column.name, column.elem.name());
-    let near = near(&column.source, &names);
+    let error = Diagnostic::error(Code::MissingColumn, column.span, message);
+
+    let name = &column.name;
+    let elem = column.elem.name();
+    let near = most_similar(&column.source, &names);
     let similar = near.map_or(String::new(), |near| format!("a similar one: `{near}`; "));
 
     // The declaration is in a task, which may be a shipped one.
     if column.span.file.0 != 0 || data.options.trl.is_some() {
         let mapping = advice::mapping(data, column, near.unwrap_or("NAME"));
-        return d.help(format!("{similar}{mapping} reads it from another column"));
+        return error.help(format!("{similar}{mapping} reads it from another column"));
     }
     let source = near.unwrap_or("its name");
-    d.help(format!("{similar}to read a column under another name, write `{name}: {elem} from \"{source}\"`"))
+    error.help(format!("{similar}to read a column under another name, write `{name}: {elem} from \"{source}\"`"))
 }
 
 /// The column name most similar to `wanted`, or else the path of the most similar nested field.
-fn near<'a>(wanted: &str, names: &'a [String]) -> Option<&'a str> {
+fn most_similar<'a>(wanted: &str, names: &'a [String]) -> Option<&'a str> {
     fn field(name: &str) -> &str {
         name.rsplit('.').next().unwrap_or(name)
     }
+
     let wanted_field = field(wanted);
-    let near = alike(wanted_field, names.iter().map(|name| field(name)));
-    let mut all = names.iter().map(String::as_str);
-    let same = all.clone().find(|name| name.eq_ignore_ascii_case(wanted));
-    same.or_else(|| alike(wanted, all.clone()))
-        .or_else(|| all.clone().find(|name| Some(field(name)) == near))
-        .or_else(|| all.find(|name| field(name).split('_').any(|word| word == wanted_field)))
+    let similar_field = alike(wanted_field, names.iter().map(|name| field(name)));
+    let mut candidates = names.iter().map(String::as_str);
+    let same_but_for_case = candidates.clone().find(|name| name.eq_ignore_ascii_case(wanted));
+    same_but_for_case
+        .or_else(|| alike(wanted, candidates.clone()))
+        .or_else(|| candidates.clone().find(|name| Some(field(name)) == similar_field))
+        .or_else(|| candidates.find(|name| field(name).split('_').any(|word| word == wanted_field)))
 }
 
 /// The keys of an object, listed for a message.
@@ -113,7 +120,7 @@ fn list<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String {
 }
 
 /// Describes a cell, with its value if that is short.
-fn shown(cell: &Json) -> String {
+fn describe_cell(cell: &Json) -> String {
     match cell {
         // Also a missing cell.
         Json::Null => "has no value".into(),
@@ -132,8 +139,8 @@ fn scalar(elem: Elem, cell: &Json, images: ImageReader) -> std::result::Result<S
         (Elem::Float | Elem::Int, Json::Null) => Scalar::Num(f64::NAN),
         (Elem::Float, Json::Number(n)) => Scalar::Num(n.as_f64().unwrap_or(f64::NAN)),
         (Elem::Int, Json::Number(n)) => {
-            let whole = n.as_f64().filter(|x| x.fract() == 0.0 && x.abs() < EXACT);
-            Scalar::Num(whole.ok_or(CellError::Kind)?)
+            let integer = n.as_f64().filter(|x| x.fract() == 0.0 && x.abs() < EXACT);
+            Scalar::Num(integer.ok_or(CellError::Kind)?)
         }
         (Elem::Bool, Json::Bool(b)) => Scalar::Bool(*b),
         (Elem::Text, Json::Null) => Scalar::Text(None),

@@ -8,7 +8,8 @@ use crate::formats::raw_json;
 use crate::{conversation, forms, path};
 
 /// Spellings of a missing value in spreadsheets and data frames, as pandas reads them.
-const NONE: [&str; 12] = ["", "#N/A", "<NA>", "N/A", "NA", "NULL", "NaN", "None", "n/a", "nan", "null", "-nan"];
+const MISSING_VALUES: [&str; 12] =
+    ["", "#N/A", "<NA>", "N/A", "NA", "NULL", "NaN", "None", "n/a", "nan", "null", "-nan"];
 /// Spreadsheet errors, which replace a number that could not be computed.
 const ERRORS: [&str; 8] = ["#DIV/0!", "#VALUE!", "#REF!", "#NAME?", "#NUM!", "#NULL!", "#SPILL!", "#CALC!"];
 
@@ -16,50 +17,54 @@ const ERRORS: [&str; 8] = ["#DIV/0!", "#VALUE!", "#REF!", "#NAME?", "#NUM!", "#N
 /// JSON, from which numbers are taken verbatim.
 pub(crate) fn fit(data: &Data, object: &mut Map<String, Json>, text: Option<&str>) {
     crate::headers::respell(data, object);
+
     for column in &data.columns {
         let source = &column.source;
         let Some(cell) = path::find(object, source, column.elem) else {
             continue;
         };
+
         // A cell that another column reads as `text` or `json` stays unchanged; this column casts it on access.
-        let also = |elem: Elem| {
+        let is_also_read_as = |elem: Elem| {
             let same = |c: &Column| c.source == *source && c.elem == elem;
             column.elem != elem && data.columns.iter().any(same)
         };
-        let fitted = match column.elem {
-            _ if also(Elem::Text) || also(Elem::Json) => None,
-            Elem::Json if data.format == DataFormat::Csv => cell.as_str().and_then(unpacked),
+        let coerced = match column.elem {
+            _ if is_also_read_as(Elem::Text) || is_also_read_as(Elem::Json) => None,
+            Elem::Json if data.format == DataFormat::Csv => cell.as_str().and_then(parse_json_cell),
             // A workbook has its own numbers and booleans, but no lists.
             Elem::Json if data.format == DataFormat::Xlsx => cell.as_str().and_then(conversation::parse_container),
             elem => cast(elem, &cell, &|| raw_json::find(text?, source)),
         };
-        let cell = match fitted {
+
+        let cell = match coerced {
             Some(cell) => cell,
             None if object.contains_key(source) => continue,
             None => cell.into_owned(),
         };
         object.insert(source.clone(), cell);
     }
+
     forms::spell_numbers(data, object, text);
 }
 
 /// Casts a cell to a type; `None` if it stays unchanged, valid or not. `spelled` returns the cell with its numbers verbatim.
 pub(crate) fn cast(elem: Elem, cell: &Json, spelled: &dyn Fn() -> Option<Json>) -> Option<Json> {
-    let digits = |n: &Number| Some(Json::String(n.to_string()));
+    let to_text = |n: &Number| Some(Json::String(n.to_string()));
     if let Some(big) = big_integers::digits(cell) {
         return match elem {
             Elem::Text => Some(big.into()),
-            Elem::Float | Elem::Int => number(big),
+            Elem::Float | Elem::Int => parse_number(big),
             _ => None,
         };
     }
+
     match (elem, cell) {
-        (Elem::Text, Json::Number(n)) if n.is_f64() => spelled().or_else(|| digits(n)),
-        (Elem::Text, Json::Number(n)) => digits(n),
+        (Elem::Text, Json::Number(n)) if n.is_f64() => spelled().or_else(|| to_text(n)),
+        (Elem::Text, Json::Number(n)) => to_text(n),
         (Elem::TextList | Elem::IntList | Elem::FloatList, Json::Null) => Some(Json::Array(vec![])),
         (Elem::TextList, Json::Array(items)) if items.iter().any(is_number) => spelled().or_else(|| {
-            let items = items.iter();
-            let items = items.map(|i| cast(Elem::Text, i, &|| None).unwrap_or(i.clone()));
+            let items = items.iter().map(|i| cast(Elem::Text, i, &|| None).unwrap_or(i.clone()));
             Some(items.collect())
         }),
         (Elem::IntList | Elem::FloatList, Json::Array(items)) => {
@@ -71,10 +76,10 @@ pub(crate) fn cast(elem: Elem, cell: &Json, spelled: &dyn Fn() -> Option<Json>) 
             let list = conversation::parse_container(text).filter(Json::is_array)?;
             cast(elem, &list, &|| None).or(Some(list))
         }
-        (Elem::Float | Elem::Int, Json::String(text)) => number(text),
+        (Elem::Float | Elem::Int, Json::String(text)) => parse_number(text),
         (Elem::Float | Elem::Int, Json::Bool(b)) => Some(Json::from(u8::from(*b))),
-        (Elem::Bool, Json::String(text)) if NONE.contains(&text.trim()) => Some(Json::Null),
-        (Elem::Bool, Json::String(text)) => truth(text).map(Json::Bool),
+        (Elem::Bool, Json::String(text)) if MISSING_VALUES.contains(&text.trim()) => Some(Json::Null),
+        (Elem::Bool, Json::String(text)) => parse_bool(text).map(Json::Bool),
         (Elem::Bool, Json::Number(n)) => match n.as_f64() {
             Some(0.0) => Some(Json::Bool(false)),
             Some(1.0) => Some(Json::Bool(true)),
@@ -90,11 +95,12 @@ pub(crate) fn is_number(json: &Json) -> bool {
 
 /// Casts an item of an `int[]` or a `float[]` to that kind of number, since Python tells them apart.
 fn list_item(list: Elem, item: &Json) -> Option<Json> {
-    let whole = item.as_str().and_then(|text| big_integers::parse(text.trim()));
-    let item = whole.as_ref().unwrap_or(item);
+    let integer = item.as_str().and_then(|text| big_integers::parse(text.trim()));
+    let item = integer.as_ref().unwrap_or(item);
     if list == Elem::IntList && is_number(item) && !item.is_f64() {
         return Some(item.clone());
     }
+
     let cast = cast(Elem::Float, item, &|| None);
     let number = cast.as_ref().unwrap_or(item);
     match number.as_f64() {
@@ -105,7 +111,7 @@ fn list_item(list: Elem, item: &Json) -> Option<Json> {
 }
 
 /// Parses a CSV cell as JSON or as a Python literal; null if it is empty.
-fn unpacked(cell: &str) -> Option<Json> {
+fn parse_json_cell(cell: &str) -> Option<Json> {
     match cell.trim() {
         "" => Some(Json::Null),
         text => big_integers::from_json(text).ok().or_else(|| {
@@ -118,26 +124,28 @@ fn unpacked(cell: &str) -> Option<Json> {
 
 /// Parses an unambiguous number; null for a missing value. A comma may separate thousands or decimals, and text around the digits
 /// may matter, so both are rejected.
-fn number(text: &str) -> Option<Json> {
+fn parse_number(text: &str) -> Option<Json> {
     let word = text.trim();
-    if NONE.contains(&word) || ERRORS.contains(&word) {
+    if MISSING_VALUES.contains(&word) || ERRORS.contains(&word) {
         return Some(Json::Null);
     }
     if ["true", "false"].contains(&word.to_ascii_lowercase().as_str()) {
-        return truth(word).map(|b| Json::from(u8::from(b)));
+        return parse_bool(word).map(|b| Json::from(u8::from(b)));
     }
+
     // Word processors write U+2212 for a minus.
     let word = word.replace('\u{2212}', "-");
-    let digits = |c: char| c.is_ascii_digit() || matches!(c, '.' | '-' | '+' | 'e' | 'E');
-    if !word.chars().all(digits) {
+    let is_numeric = |c: char| c.is_ascii_digit() || matches!(c, '.' | '-' | '+' | 'e' | 'E');
+    if !word.chars().all(is_numeric) {
         return None;
     }
-    let whole = word.parse::<i64>().ok().map(Number::from);
+
+    let integer = word.parse::<i64>().ok().map(Number::from);
     let real = || word.parse::<f64>().ok().and_then(Number::from_f64);
-    whole.or_else(real).map(Json::Number)
+    integer.or_else(real).map(Json::Number)
 }
 
-fn truth(text: &str) -> Option<bool> {
+fn parse_bool(text: &str) -> Option<bool> {
     match text.trim().to_ascii_lowercase().as_str() {
         "true" | "t" | "yes" | "y" | "1" | "1.0" => Some(true),
         "false" | "f" | "no" | "n" | "0" | "0.0" => Some(false),

@@ -22,24 +22,27 @@ impl ColumnNames {
     /// Records the columns of the next row of `data`.
     pub fn add(&mut self, data: &Data, row: &Row) {
         let path = row.file(&data.path);
-        let mut file = self.files.pop_if(|(last, _)| last == path).unwrap_or_else(|| (path.into(), BTreeSet::new()));
+        let (path, mut in_file) =
+            self.files.pop_if(|(last, _)| last == path).unwrap_or_else(|| (path.into(), BTreeSet::new()));
+
         for (name, cell) in &row.object {
-            if file.1.len() < MAX_NAMES
-                && !file.1.contains(name)
+            if in_file.len() < MAX_NAMES
+                && !in_file.contains(name)
                 && (!media::has_media(name, cell) || row.image_columns(data).contains(&name.as_str()))
             {
                 let aliases =
                     crate::mapped_columns(data).filter(|column| column.source == *name).map(|column| &column.name);
                 for name in aliases.chain([name]).chain(&crate::headers::parameter_name(name)) {
-                    file.1.insert(name.clone());
+                    in_file.insert(name.clone());
                     self.all.insert(name.clone());
                 }
             }
         }
-        self.files.push(file);
+
+        self.files.push((path, in_file));
     }
 
-    /// The columns of the dataset `name`, and then those of each file that lacks some, by its path.
+    /// Pairs the dataset's `name` with all columns, then the path of each file that lacks some with that file's columns.
     pub fn by_source<'a>(&'a self, name: &'a str) -> impl Iterator<Item = (&'a str, &'a BTreeSet<String>)> {
         let lacking = self.files.iter().filter(|(_, names)| names.len() < self.all.len());
         [(name, &self.all)].into_iter().chain(lacking.map(|(path, names)| (&**path, names)))

@@ -48,7 +48,7 @@ fn malformed(problem: impl Into<String>, help: impl Into<String>) -> CellError {
 
 pub(crate) const FORM: &str = "a chat is a list of {\"role\": \"user\", \"content\": \"…\"}";
 
-const NOTHING: &str = "an empty message has the content \"\"; or leave out such rows";
+const EMPTY_MESSAGE_HELP: &str = "an empty message has the content \"\"; or leave out such rows";
 
 /// Parses a cell as a conversation, with the chat template variables of its `row`.
 pub fn conversation(cell: &Json, row: &Map<String, Json>) -> Result<Conversation, CellError> {
@@ -88,11 +88,11 @@ fn parsed(cell: &Json) -> Result<Cow<'_, Json>, CellError> {
 
 /// Parses a list or an object from JSON or a Python literal.
 pub(crate) fn parse_container(text: &str) -> Option<Json> {
-    let found = big_integers::from_json(text)
+    let parsed = big_integers::from_json(text)
         .ok()
         .or_else(|| python_literal::literal(text))
         .or_else(|| python_literal::array_of_numbers(text));
-    found.filter(|json: &Json| json.is_array() || json.is_object())
+    parsed.filter(|json: &Json| json.is_array() || json.is_object())
 }
 
 /// The list or object that a text encodes, as in a CSV file.
@@ -102,8 +102,8 @@ pub(crate) fn parse_text(cell: &Json) -> Option<Json> {
 
 /// The key that holds a message's role.
 fn role_key(keys: &Map<String, Json>) -> Option<&'static str> {
-    let there = |key: &&str| keys.get(*key).is_some_and(|part| !part.is_null());
-    ["role", "from"].into_iter().find(there)
+    let is_present = |key: &&str| keys.get(*key).is_some_and(|value| !value.is_null());
+    ["role", "from"].into_iter().find(is_present)
 }
 
 fn message((index, item): (usize, &Json)) -> Result<Message, CellError> {
@@ -112,6 +112,7 @@ fn message((index, item): (usize, &Json)) -> Result<Message, CellError> {
         let problem = format!("message {number} is {}, not an object", describe(item));
         return Err(malformed(problem, FORM));
     };
+
     // Most messages need no conversion, and every one is parsed when a run starts.
     if is_plain_message(keys) {
         return Ok(Message::of(keys.clone()));
@@ -119,15 +120,16 @@ fn message((index, item): (usize, &Json)) -> Result<Message, CellError> {
     let converted = valued_parts::convert(keys);
     let keys = converted.as_ref().unwrap_or(keys);
 
-    let lacks = |what: &str, help: &str| {
+    let missing_field = |what: &str, help: &str| {
         let names = crate::cell::listed(keys);
         malformed(format!("message {number} has no `{what}` (it has {names})"), help)
     };
-    let from = role_key(keys).ok_or_else(|| lacks("role", FORM))?;
-    let Some(role) = keys[from].as_str() else {
-        let problem = format!("`{from}` of message {number} is {}, not text", describe(&keys[from]));
+    let role_field = role_key(keys).ok_or_else(|| missing_field("role", FORM))?;
+    let Some(role) = keys[role_field].as_str() else {
+        let problem = format!("`{role_field}` of message {number} is {}, not text", describe(&keys[role_field]));
         return Err(malformed(problem, FORM));
     };
+
     let content_key = if keys.get("content").is_some_and(|c| !c.is_null()) || !keys.contains_key("value") {
         "content"
     } else {
@@ -135,41 +137,42 @@ fn message((index, item): (usize, &Json)) -> Result<Message, CellError> {
     };
     let content = keys.get(content_key).filter(|content| !content.is_null());
     if let Some(content) = content {
-        check_content(named(role), content, content_key, number)?;
+        check_content(standard_role(role), content, content_key, number)?;
     }
-    let mut made = Map::new();
-    for (key, part) in keys {
+
+    let mut fields = Map::new();
+    for (key, value) in keys {
         match key.as_str() {
-            key if key == from => made.insert("role".into(), json!(named(role))),
-            key if key == content_key => made.insert("content".into(), part.clone()),
-            _ => made.insert(key.clone(), part.clone()),
+            key if key == role_field => fields.insert("role".into(), json!(standard_role(role))),
+            key if key == content_key => fields.insert("content".into(), value.clone()),
+            _ => fields.insert(key.clone(), value.clone()),
         };
     }
     if let ("function_call", Some(calls)) = (role, content.and_then(calls)) {
-        made.insert("content".into(), json!(""));
-        made.insert("tool_calls".into(), calls);
+        fields.insert("content".into(), json!(""));
+        fields.insert("tool_calls".into(), calls);
     }
-    let tells = |(key, part): (&String, &Json)| key != "role" && key != "weight" && !part.is_null();
-    match made.iter().any(tells) {
-        true => Ok(Message::of(made)),
-        false if keys.contains_key(content_key) => {
-            let problem = format!("`{content_key}` of message {number} is null");
-            Err(malformed(problem, NOTHING))
-        }
-        false => Err(lacks(content_key, NOTHING)),
+
+    let is_content = |(key, value): (&String, &Json)| key != "role" && key != "weight" && !value.is_null();
+    if fields.iter().any(is_content) {
+        Ok(Message::of(fields))
+    } else if keys.contains_key(content_key) {
+        Err(malformed(format!("`{content_key}` of message {number} is null"), EMPTY_MESSAGE_HELP))
+    } else {
+        Err(missing_field(content_key, EMPTY_MESSAGE_HELP))
     }
 }
 
 /// Whether a message is just a role and a text, under the names that templates read.
 fn is_plain_message(keys: &Map<String, Json>) -> bool {
     let is_plain = |(key, value): (&String, &Json)| {
-        value.as_str().is_some_and(|text| key == "content" || key == "role" && named(text) == text)
+        value.as_str().is_some_and(|text| key == "content" || key == "role" && standard_role(text) == text)
     };
     keys.len() == 2 && keys.iter().all(is_plain)
 }
 
 /// Maps ShareGPT's role names to those of chat templates.
-fn named(role: &str) -> &str {
+fn standard_role(role: &str) -> &str {
     match role {
         "human" => "user",
         "gpt" | "function_call" => "assistant",
@@ -180,15 +183,15 @@ fn named(role: &str) -> &str {
 
 /// Parses ShareGPT's tool calls: `{"name": …, "arguments": …}`, or a list of them.
 pub(crate) fn calls(content: &Json) -> Option<Json> {
-    let found = match parse_container(content.as_str()?)? {
-        Json::Array(all) => all,
+    let functions = match parse_container(content.as_str()?)? {
+        Json::Array(items) => items,
         one => vec![one],
     };
     let call = |function: Json| {
-        let named = function.get("name").is_some_and(Json::is_string);
-        named.then(|| json!({"type": "function", "function": function}))
+        let has_name = function.get("name").is_some_and(Json::is_string);
+        has_name.then(|| json!({"type": "function", "function": function}))
     };
-    found.into_iter().map(call).collect()
+    functions.into_iter().map(call).collect()
 }
 
 /// Whether a tool's result is a list or an object without media.
@@ -210,11 +213,13 @@ pub(crate) fn check_content(role: &str, content: &Json, key: &str, number: usize
             return Err(malformed(problem, FORM));
         }
     };
-    let silent =
+
+    let is_unsupported =
         |part: &&Json| !is_image_part(part) && !part.is_string() && !part.get("text").is_some_and(Json::is_string);
-    let Some(other) = parts.iter().find(silent) else {
+    let Some(other) = parts.iter().find(is_unsupported) else {
         return Ok(());
     };
+
     let what = match other.get("type").and_then(Json::as_str) {
         Some(kind) if kind.starts_with(['a', 'i']) => format!("an {kind}"),
         Some(kind) => format!("a {kind}"),
@@ -228,9 +233,9 @@ pub(crate) fn check_content(role: &str, content: &Json, key: &str, number: usize
 
 /// A row's chat template variables: `tools`, and the entries of `chat_template_kwargs`.
 fn variables(row: &Map<String, Json>) -> Result<Map<String, Json>, CellError> {
-    let mut found = Map::new();
+    let mut variables = Map::new();
     if !row.keys().any(|name| TEMPLATE_VARIABLES.contains(&name.as_str())) {
-        return Ok(found);
+        return Ok(variables);
     }
 
     let column = |name: &str| match row.get(name) {
@@ -238,13 +243,14 @@ fn variables(row: &Map<String, Json>) -> Result<Map<String, Json>, CellError> {
         Some(Json::String(text)) => parse_container(text).unwrap_or_else(|| json!(text)),
         other => other.cloned().unwrap_or_default(),
     };
-    let [tools, others] = TEMPLATE_VARIABLES;
+    let [tools, kwargs] = TEMPLATE_VARIABLES;
+
     match column(tools) {
         // Some templates write a tool prompt even for an empty list.
         Json::Null => {}
         Json::Array(list) if list.is_empty() => {}
         Json::Array(list) if list.iter().all(Json::is_object) => {
-            found.insert(tools.into(), list.into());
+            variables.insert(tools.into(), list.into());
         }
         other => {
             let problem = format!("`{tools}` is {}, not a list of tool descriptions", describe(&other));
@@ -252,14 +258,15 @@ fn variables(row: &Map<String, Json>) -> Result<Map<String, Json>, CellError> {
             return Err(malformed(problem, help));
         }
     }
-    match column(others) {
+
+    match column(kwargs) {
         Json::Null => {}
         // Arrow gives each row the keys of the others as nulls.
-        Json::Object(variables) => found.extend(variables.into_iter().filter(|(_, value)| !value.is_null())),
+        Json::Object(entries) => variables.extend(entries.into_iter().filter(|(_, value)| !value.is_null())),
         other => {
-            let problem = format!("`{others}` is {}, not an object", describe(&other));
+            let problem = format!("`{kwargs}` is {}, not an object", describe(&other));
             return Err(malformed(problem, "it holds the chat template's variables: {\"enable_thinking\": false}"));
         }
     }
-    Ok(found)
+    Ok(variables)
 }

@@ -28,7 +28,7 @@ impl DataFile {
 }
 
 /// Maximum depth at which a dataset's directory is searched.
-const DEPTH: usize = 12;
+const MAX_DEPTH: usize = 12;
 
 /// Bytes of a card that are read; its front matter may declare a thousand configurations.
 const MAX_CARD_BYTES: u64 = 16 << 20;
@@ -48,6 +48,7 @@ pub fn data_files(data: &Data, folder: &Path) -> Result<Vec<DataFile>> {
     if data.format != DataFormat::Hf {
         return listed_files(data, folder);
     }
+
     let root = find(data, folder, "directory")?;
     if !root.is_dir() {
         return Err(not_a_directory(data));
@@ -57,12 +58,12 @@ pub fn data_files(data: &Data, folder: &Path) -> Result<Vec<DataFile>> {
     if tables.is_empty() {
         return Ok(vec![DataFile { data: data.clone(), path: root }]);
     }
-    Ok(tables.iter().map(|name| of_directory(data, &root, name)).collect())
+    Ok(tables.iter().map(|name| file_in_directory(data, &root, name)).collect())
 }
 
 /// The files of the declared split in the directory of an `hf` dataset.
 pub fn split_files(data: &Data, root: &Path) -> Result<SplitFiles> {
-    dataset_files::split_files(data, &names(root), &|name| card(root, name))
+    dataset_files::split_files(data, &relative_paths(root), &|name| card(root, name))
 }
 
 /// D300 for a file in place of an `hf` dataset. The command line takes every path without a known extension for one.
@@ -84,10 +85,12 @@ pub fn glob_files(folder: &Path, pattern: &str) -> Vec<PathBuf> {
     if !pattern.contains(['*', '?', '[']) {
         return vec![];
     }
-    let matches = |whole: PathBuf| {
-        let root = whole.ancestors().skip(1).find(|path| path.is_dir()).unwrap_or(Path::new(""));
-        let escaped = Path::new(&glob::Pattern::escape(root.to_str()?)).join(whole.strip_prefix(root).ok()?);
+
+    let expand = |full_pattern: PathBuf| {
+        let root = full_pattern.ancestors().skip(1).find(|path| path.is_dir()).unwrap_or(Path::new(""));
+        let escaped = Path::new(&glob::Pattern::escape(root.to_str()?)).join(full_pattern.strip_prefix(root).ok()?);
         let options = glob::MatchOptions { require_literal_leading_dot: true, ..glob::MatchOptions::new() };
+
         // An unreadable folder stays, so that it is reported.
         let paths = glob::glob_with(escaped.to_str()?, options).ok()?.filter_map(|entry| match entry {
             // Excel keeps a lock file beside an open workbook.
@@ -97,9 +100,11 @@ pub fn glob_files(folder: &Path, pattern: &str) -> Vec<PathBuf> {
         });
         Some(Vec::from_iter(BTreeSet::from_iter(paths))).filter(|paths| !paths.is_empty())
     };
-    [files::within(folder, pattern), pattern.into()].into_iter().find_map(matches).unwrap_or_default()
+
+    [files::within(folder, pattern), pattern.into()].into_iter().find_map(expand).unwrap_or_default()
 }
 
+/// The files that a path names: one file, or a comma-separated list of files and globs.
 fn listed_files(data: &Data, folder: &Path) -> Result<Vec<DataFile>> {
     if files::find(folder, &data.path).is_some() {
         // A program's path may be a param, and no other reader could make sense of a workbook.
@@ -107,20 +112,22 @@ fn listed_files(data: &Data, folder: &Path) -> Result<Vec<DataFile>> {
             DataFormat::of_path(&data.path).filter(|format| *format == DataFormat::Xlsx).unwrap_or(data.format);
         return Ok(vec![DataFile { data: Data { format, ..data.clone() }, path: locate(data, folder)? }]);
     }
-    let part = |path: &str, folder: &Path| -> Result<DataFile> {
+
+    let data_file = |path: &str, folder: &Path| -> Result<DataFile> {
         let data = Data { format: DataFormat::of_file(path).unwrap_or(data.format), path: path.into(), ..data.clone() };
         Ok(DataFile { path: locate(&data, folder)?, data })
     };
+
     let mut parts = vec![];
     let pieces = Vec::from_iter(data.path.split(','));
     let are_files = pieces.iter().all(|piece| files::find(folder, piece).is_some_and(|path| path.is_file()));
     for entry in if are_files { pieces } else { listed_paths(&data.path) } {
         let matches = if files::find(folder, entry).is_some() { vec![] } else { glob_files(folder, entry) };
         if matches.is_empty() {
-            parts.push(part(entry, folder)?);
+            parts.push(data_file(entry, folder)?);
         }
         for path in matches {
-            parts.push(part(&path.to_string_lossy(), Path::new("."))?);
+            parts.push(data_file(&path.to_string_lossy(), Path::new("."))?);
         }
     }
     Ok(parts)
@@ -134,7 +141,7 @@ fn find(data: &Data, folder: &Path, kind: &str) -> Result<PathBuf> {
     })
 }
 
-fn of_directory(data: &Data, root: &Path, name: &str) -> DataFile {
+fn file_in_directory(data: &Data, root: &Path, name: &str) -> DataFile {
     let path = root.join(name);
     let format = match dataset_files::format(name) {
         // On the Hub, a `.json` file may be JSON or JSON Lines.
@@ -152,19 +159,21 @@ fn is_json_lines(path: &Path) -> bool {
         return false;
     };
     let bytes = std::io::BufReader::new(input.bytes).bytes().map_while(std::io::Result::ok);
-    let mark = "\u{feff}".as_bytes();
-    let mut text = bytes.filter(|b| !b.is_ascii_whitespace() && !mark.contains(b));
+    let bom = "\u{feff}".as_bytes();
+    let mut text = bytes.filter(|b| !b.is_ascii_whitespace() && !bom.contains(b));
     text.next() == Some(b'{')
 }
 
 /// The relative paths of a directory's files. Follows symlinks, which the Hub cache is made of, and skips hidden folders.
-fn names(root: &Path) -> Vec<String> {
-    let hidden = |name: &std::ffi::OsStr| name.as_encoded_bytes().starts_with(b".");
-    let entries = walkdir::WalkDir::new(root).follow_links(true).max_depth(DEPTH);
-    let entries = entries.into_iter();
-    let entries = entries.filter_entry(|e| e.depth() == 0 || !e.file_type().is_dir() || !hidden(e.file_name()));
-    let files = entries.flatten().filter(|e| e.file_type().is_file());
-    let paths = files.filter_map(|e| Some(e.path().strip_prefix(root).ok()?.to_str()?.to_string()));
+fn relative_paths(root: &Path) -> Vec<String> {
+    let is_hidden = |name: &std::ffi::OsStr| name.as_encoded_bytes().starts_with(b".");
+    let entries = walkdir::WalkDir::new(root).follow_links(true).max_depth(MAX_DEPTH);
+    let entries = entries
+        .into_iter()
+        .filter_entry(|entry| entry.depth() == 0 || !entry.file_type().is_dir() || !is_hidden(entry.file_name()));
+
+    let files = entries.flatten().filter(|entry| entry.file_type().is_file());
+    let paths = files.filter_map(|entry| Some(entry.path().strip_prefix(root).ok()?.to_str()?.to_string()));
     paths.collect()
 }
 
@@ -183,9 +192,9 @@ fn locate(data: &Data, folder: &Path) -> Result<PathBuf> {
     let path = find(data, folder, "file")?;
     if path.is_dir() {
         let message = format!("`{}` is a folder, not a file", data.path);
-        let inside = std::fs::read_dir(&path).into_iter().flatten().flatten();
-        let mut names: Vec<String> = inside
-            .filter_map(|e| e.file_name().into_string().ok())
+        let entries = std::fs::read_dir(&path).into_iter().flatten().flatten();
+        let mut names: Vec<String> = entries
+            .filter_map(|entry| entry.file_name().into_string().ok())
             .filter(|name| DataFormat::of_path(name).is_some())
             .collect();
         names.sort();
@@ -198,6 +207,7 @@ fn locate(data: &Data, folder: &Path) -> Result<PathBuf> {
         };
         return Err(data_error(data, message, help));
     }
+
     // A pipe or a device may never end.
     if !path.is_file() {
         let message = format!("`{}` is not a regular file", data.path);

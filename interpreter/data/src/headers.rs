@@ -38,7 +38,7 @@ pub(crate) fn respell(data: &Data, row: &mut Map<String, Json>) {
         Some((index, header.clone(), name))
     });
     for (index, header, name) in Vec::from_iter(changes) {
-        // A column `Tools` may as well list hammers.
+        // A column `Tools` of ordinary text is not the template's variable `tools`.
         let is_other_text = TEMPLATE_VARIABLES.contains(&name)
             && row[&header].as_str().is_some_and(|text| parse_container(text).is_none())
             && !is_declared(data, name);
@@ -51,7 +51,7 @@ pub(crate) fn respell(data: &Data, row: &mut Map<String, Json>) {
     }
 }
 
-/// The further name by which a reward's parameter takes a column such as `Answer`.
+/// The lower-case alias under which a reward's parameter gets a column such as `Answer`.
 pub(crate) fn parameter_name(header: &str) -> Option<String> {
     Some(header.trim_ascii().to_lowercase()).filter(|name| name != header)
 }

@@ -20,7 +20,7 @@ const PROMPTS: [&str; 6] = ["prompt", "question", "problem", "instruction", "inp
 /// Names of columns that are no part of a prompt.
 const RESPONSES: [&str; 8] = ["answer", "solution", "completion", "response", "output", "chosen", "rejected", "label"];
 
-/// The test of whether a row is on one side of a split.
+/// One side of a train/test split.
 #[derive(Clone, Copy)]
 pub(crate) struct Side {
     part: DataPart,
@@ -86,7 +86,9 @@ impl Sink for DistinctPrompts<'_> {
 /// The hash of a row's prompt with its images; `None` if the row has none of the declared columns, or no form.
 fn prompt_hash(data: &Data, row: &Row) -> Option<u64> {
     let cells = || data.columns.iter().filter_map(|column| Some((column, row.object.get(&column.source)?)));
-    cells().next().filter(|_| row.reading.error.is_none())?;
+    if cells().next().is_none() || row.reading.error.is_some() {
+        return None;
+    }
 
     let has_named_prompt = data.columns.iter().any(|column| PROMPTS.contains(&&*column.name));
     let is_prompt = |column: &Column| {

@@ -22,7 +22,7 @@ const SOURCES: [&str; 6] = ["bytes", "image", "image_url", "url", "path", "base6
 /// Keys beside an image that do not change what a model gets.
 const HARMLESS: [&str; 4] = ["type", "detail", "text", "index"];
 /// Characters of a path that a message quotes.
-const QUOTED: usize = 120;
+const MAX_QUOTED_CHARS: usize = 120;
 
 /// The work that reading a cell does for each image.
 #[derive(Clone, Copy)]
@@ -35,11 +35,11 @@ pub(crate) enum Access<'a> {
     Decode,
 }
 
-/// The images of a data file.
+/// A summary of the images of a data file.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ImageTotals {
     pub has_images: bool,
-    /// A checksum of the sizes of the files that they name; 0 without any. Reading them all would delay every start.
+    /// A checksum of the sizes of the image files; 0 without any. Hashing their contents would delay every start.
     pub size_checksum: u32,
 }
 
@@ -72,7 +72,7 @@ pub(crate) fn is_image_column(data: &Data, name: &str) -> bool {
         || forms::may_hold_messages(data, name)
 }
 
-/// Bytes of such a column as JSON. A list of numbers would take 70 times their memory.
+/// Encodes the bytes of an image as a data URI. A JSON list of numbers would take 70 times their memory.
 pub(crate) fn from_bytes(bytes: &[u8]) -> Json {
     Format::of(bytes).map_or_else(|| bytes.into(), |_| data_uri::encode(bytes).into())
 }
@@ -123,7 +123,7 @@ impl ImageReader<'_> {
         match &self.list(cell)?[..] {
             [] => Ok(Json::Null),
             [only] => Ok(only.clone()),
-            all => Err(invalid(&self.name(), &format!("is a list of {}", all.len()))
+            references => Err(invalid(&self.name(), &format!("is a list of {}", references.len()))
                 .help("declare it as `image[]`")
                 .into()),
         }
@@ -134,7 +134,7 @@ impl ImageReader<'_> {
         let parsed = parse_text(cell);
         let cell = parsed.as_ref().unwrap_or(cell);
         let items = as_list(cell).unwrap_or(std::slice::from_ref(cell));
-        items.iter().filter_map(|item| self.read(item).transpose()).map(|found| found.map(Json::from)).collect()
+        items.iter().filter_map(|item| self.read(item).transpose()).map(|image| image.map(Json::from)).collect()
     }
 
     /// A conversation with references for its content parts, and for the columns of images that TRL would add.
@@ -144,6 +144,7 @@ impl ImageReader<'_> {
         let Some(((source, images), [prompt, response])) = self.row.implicit_images().zip(exchange) else {
             return Ok(chat);
         };
+
         let images = ImageReader { source, ..*self }.list(images)?;
         let cells = &self.row.object;
         // The response may have markers too, so the images go into both together.
@@ -151,19 +152,22 @@ impl ImageReader<'_> {
             let parsed = source.and_then(|source| conversation(cells.get(source)?, cells).ok());
             self.with_parts(parsed.unwrap_or_else(|| Conversation::new([])))
         };
-        let asked = messages(prompt)?;
-        let whole = rlhf_text::images::insert(&asked.followed_by(&messages(response)?.messages), &images.into());
-        let (asked, answer) = whole.messages.split_at(asked.messages.len());
-        Ok(chat.with(if prompt == Some(self.source) { asked } else { answer }))
+        let prompt_part = messages(prompt)?;
+        let whole = rlhf_text::images::insert(&prompt_part.followed_by(&messages(response)?.messages), &images.into());
+        let (prompt_part, response_part) = whole.messages.split_at(prompt_part.messages.len());
+        Ok(chat.with(if prompt == Some(self.source) { prompt_part } else { response_part }))
     }
 
+    /// Joins the content parts of each message with images into one text, which has a reference for each image.
     fn with_parts(&self, chat: Conversation) -> Result<Conversation> {
         fn parts(message: &Message) -> Option<&Vec<Json>> {
             message.get("content")?.as_array().filter(|parts| parts.iter().any(is_image_part))
         }
+
         if !chat.messages.iter().any(|message| parts(message).is_some()) {
             return Ok(chat);
         }
+
         let text = |part: &Json| {
             if is_image_part(part) {
                 return Ok(self.read(part)?.unwrap_or_else(|| reference::VACANT.into()));
@@ -182,12 +186,14 @@ impl ImageReader<'_> {
         let Some(location) = Location::of(value).map_err(|problem| invalid(&self.name(), &problem))? else {
             return Ok(None);
         };
+
         let mut name = self.name();
         let mut file = None;
         if let Location::Path(path) = location {
-            name += &format!(" ({:?})", String::from_iter(path.chars().take(QUOTED)));
+            name += &format!(" ({:?})", String::from_iter(path.chars().take(MAX_QUOTED_CHARS)));
             file = Some(self.find(path).map_err(|problem| invalid(&name, &problem))?);
         }
+
         let (bytes, reader) = match (file, self.access) {
             (file, Access::Locate(totals)) => {
                 totals.set(totals.get().with_image(file.map(|(_, size)| size)));
@@ -202,6 +208,7 @@ impl ImageReader<'_> {
                 self.row_reader(),
             ),
         };
+
         let image = store::add(&bytes, &name, reader);
         image.size()?;
         if matches!(self.access, Access::Decode) {
@@ -210,6 +217,7 @@ impl ImageReader<'_> {
         Ok(Some(reference::of(image.id)))
     }
 
+    /// A function that reads an embedded image from the data file again, so that the store need not keep its bytes.
     fn row_reader(&self) -> Option<Reader> {
         let Access::Read(Some(index)) = self.access else {
             return None;
@@ -224,6 +232,7 @@ impl ImageReader<'_> {
         if path.contains("://") {
             return Err("is a URL, which is never fetched".into());
         }
+
         let folder = self.row.part.as_ref().map_or(Path::new(""), |part| part.folder());
         let file = files::find(folder, path).ok_or("does not exist")?;
         match file.metadata().ok().filter(std::fs::Metadata::is_file).ok_or("is not a file")?.len() {
@@ -279,10 +288,10 @@ fn as_list(cell: &Json) -> Option<&[Json]> {
 
 /// The bytes of an image anywhere in a value.
 fn search(value: &Json, id: ImageId) -> Option<Vec<u8>> {
-    let own = || Location::of(value).ok()??.bytes().filter(|bytes| ImageId::of(bytes) == id);
+    let matching_bytes = || Location::of(value).ok()??.bytes().filter(|bytes| ImageId::of(bytes) == id);
     match value {
         Json::Object(fields) => fields.values().find_map(|field| search(field, id)),
-        Json::Array(items) => own().or_else(|| items.iter().find_map(|item| search(item, id))),
-        _ => own().or_else(|| search(&parse_text(value)?, id)),
+        Json::Array(items) => matching_bytes().or_else(|| items.iter().find_map(|item| search(item, id))),
+        _ => matching_bytes().or_else(|| search(&parse_text(value)?, id)),
     }
 }

@@ -148,6 +148,7 @@ impl Row {
             let cell = |name| Some((String::from(name), self.object.get(name)?.clone()));
             return Ok(FOR_REWARDS.into_iter().filter_map(cell).collect());
         }
+
         let image_columns = self.image_columns(data);
         let mut cells = Map::new();
         for (name, cell) in &self.object {
@@ -211,7 +212,7 @@ trait Sink {
     fn full(&self) -> bool;
     /// Takes a row, with its byte offset and text if it is a verbatim line of the file on disk.
     fn take(&mut self, row: Row, line: Option<(u64, &str)>);
-    /// Passes over a row on the other side of a split. It may be the only one with some column.
+    /// Notes a row on the other side of a split, which may be the only row that has some column.
     fn skip(&mut self, _: &Row) {}
 }
 
@@ -228,9 +229,9 @@ pub fn read_files(parts: &[DataFile], extent: Extent) -> std::result::Result<Row
     let Some(first) = parts.first() else {
         return Ok(Rows { rows: vec![], complete: true });
     };
-    let mut kept = RowBuffer::new(&first.data, extent);
-    let complete = feed_parts(parts, extent, &mut kept, |kept| &mut kept.file)?;
-    Ok(kept.rows(complete))
+    let mut buffer = RowBuffer::new(&first.data, extent);
+    let complete = feed_parts(parts, extent, &mut buffer, |buffer| &mut buffer.file)?;
+    Ok(buffer.rows(complete))
 }
 
 /// Feeds the files in order, as [`feed`] does. With several, the sink's field `file` is set to the name of each.
@@ -243,8 +244,8 @@ fn feed_parts<S: Sink + Send>(
     let side = Side::of(parts)?;
     for part in parts {
         *file(sink) = (parts.len() > 1).then(|| part.data.path.as_str().into());
-        let read = feed(&part.data, &part.path, extent, side, sink);
-        if !read.map_err(|u| Box::new((part.data.clone(), *u)))? {
+        let complete = feed(&part.data, &part.path, extent, side, sink);
+        if !complete.map_err(|error| Box::new((part.data.clone(), *error)))? {
             return Ok(false);
         }
     }
@@ -278,7 +279,7 @@ fn feed(
     }
 }
 
-/// A sink that tells rows their file, and passes them on.
+/// A sink that attaches the file to each row, normalizes the row, and passes it on if it is on the wanted side of a split.
 struct FileSink<'a> {
     part: Arc<DataFile>,
     side: Option<Side>,
@@ -361,22 +362,24 @@ pub fn load(data: &Data, folder: &Path, scratch: &Path) -> Result<Table> {
     let files = data_files(data, folder)?;
     let side = Side::of(&files).map_err(|error| error.1.into_diagnostic())?;
 
-    let (mut opened, mut seen) = (vec![], SeenColumns::none(data));
+    let mut indices = vec![];
+    let mut seen = SeenColumns::none(data);
     let mut account = Account::default();
     for part in files {
-        let fail = |e: std::io::Error| jsonl::not_opened(&part.data, &e).into_diagnostic();
-        let file = File::open(&part.path).map_err(fail)?;
-        let mut rows = IndexBuilder::new(&part.data, file, scratch, &mut seen, &mut account);
-        feed(&part.data, &part.path, Extent::All, side, &mut rows).map_err(|u| u.into_diagnostic())?;
-        opened.push(Arc::new(rows.finish(&part)?));
+        let unreadable = |e: std::io::Error| jsonl::not_opened(&part.data, &e).into_diagnostic();
+        let file = File::open(&part.path).map_err(unreadable)?;
+        let mut builder = IndexBuilder::new(&part.data, file, scratch, &mut seen, &mut account);
+        feed(&part.data, &part.path, Extent::All, side, &mut builder).map_err(|error| error.into_diagnostic())?;
+        indices.push(Arc::new(builder.finish(&part)?));
     }
-    let table = Table { data: data.clone(), parts: opened, account, names: std::mem::take(&mut seen.names) };
-    let wrong = match table.rows() {
+
+    let table = Table { data: data.clone(), parts: indices, account, names: std::mem::take(&mut seen.names) };
+    let problem = match table.rows() {
         _ if data.pool.is_some() => None,
         0 => Some(no_rows(data)),
         _ => seen.problem(data),
     };
-    wrong.map_or(Ok(table), |d| Err(Box::new(d)))
+    problem.map_or(Ok(table), |error| Err(Box::new(error)))
 }
 
 /// The columns that the command line or a task reads under another name, by which rewards get them too. For a program's own `from`,

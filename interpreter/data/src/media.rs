@@ -49,7 +49,10 @@ fn unread_media(data: &Data, row: &Row) -> Option<Diagnostic> {
             let part = if crate::forms::may_read(data, name) { "a media file in " } else { "" };
             return Some(format!("{part}the column `{name}`"));
         }
-        let marker = in_cell(Some(cell).filter(|_| is_declared(data, name) && !has_images)?)?;
+        if has_images || !is_declared(data, name) {
+            return None;
+        }
+        let marker = find_marker(cell)?;
         Some(format!("{marker} in `{name}`"))
     })?;
 
@@ -101,15 +104,15 @@ pub(crate) fn is_media_column(name: &str) -> bool {
 }
 
 /// The first marker in a cell, or the first key of a message that has media.
-fn in_cell(cell: &Json) -> Option<String> {
+fn find_marker(cell: &Json) -> Option<String> {
     match cell {
         Json::String(text) => MARKER.find(text).map(|marker| format!("the marker `{}`", marker.as_str())),
-        Json::Array(items) => items.iter().find_map(in_cell),
+        Json::Array(items) => items.iter().find_map(find_marker),
         Json::Object(fields) => fields.iter().find_map(|(key, value)| {
             if fields.contains_key("role") && has_media(key, value) {
                 Some(format!("a message with `{key}`"))
             } else {
-                in_cell(value)
+                find_marker(value)
             }
         }),
         _ => None,

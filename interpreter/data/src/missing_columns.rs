@@ -10,12 +10,13 @@ use crate::{ColumnNames, Row, cell};
 /// The declared columns that the rows so far have.
 #[derive(Debug)]
 pub(crate) struct SeenColumns {
+    /// For each declared column, whether any row has had it.
     columns: Vec<bool>,
     /// The first row, if it lacks a column.
     first: Option<Row>,
     /// D302 for the first row that lacks a cell that cannot be none.
     gap: Option<Diagnostic>,
-    /// Empty unless all columns are read.
+    /// The names of all columns, declared or not; empty unless rewards may read any column.
     pub(crate) names: ColumnNames,
 }
 
@@ -29,13 +30,15 @@ impl SeenColumns {
         if data.options.reads_all_columns {
             self.names.add(data, row);
         }
+
         for (seen, column) in self.columns.iter_mut().zip(&data.columns) {
             if row.object.contains_key(&column.source) {
                 *seen = true;
             } else if self.gap.is_none() {
-                self.gap = cell::read(data, column, row, Access::Read(None)).err().map(|d| *d);
+                self.gap = cell::read(data, column, row, Access::Read(None)).err().map(|error| *error);
             }
         }
+
         if !self.all() && self.first.is_none() {
             self.first = Some(row.clone());
         }

@@ -63,12 +63,12 @@ fn has_calls(message: &Map<String, Json>) -> bool {
     message.iter().any(|(key, calls)| key == "tool_calls" && calls.is_array())
 }
 
-/// Nobody writes `tool_calls` into a user's message.
+/// Whether a user message has a null `tool_calls`, which only padding explains.
 fn has_padded_message(chat: &Json) -> bool {
     messages(chat).iter().any(|message| message["role"] == "user" && message.get("tool_calls") == Some(&Json::Null))
 }
 
-/// Outside the parameters, nulls such as `"strict": null` are usual.
+/// Whether a tool's parameters have a null that JSON Schema forbids. Elsewhere, nulls such as `"strict": null` are usual.
 fn has_padded_parameters(tools: &Json) -> bool {
     let mut functions = tools.as_array().into_iter().flatten().map(|tool| tool.get("function").unwrap_or(tool));
     functions.any(|function| has_invalid_null(&function["parameters"]))

@@ -79,12 +79,12 @@ impl ReadError {
 
     /// The diagnostic, pointing at the program, with the file's line in the help text.
     pub fn into_diagnostic(self) -> Box<Diagnostic> {
-        let mut d = self.diagnostic;
+        let mut diagnostic = self.diagnostic;
         if let Some(excerpt) = self.excerpt {
-            let help = d.help.take().unwrap_or_default();
-            d.help = Some(format!("the line is `{}`; {help}", excerpt.line));
+            let help = diagnostic.help.take().unwrap_or_default();
+            diagnostic.help = Some(format!("the line is `{}`; {help}", excerpt.line));
         }
-        d
+        diagnostic
     }
 
     /// The diagnostic, pointing into the data file, whose start is added to `sources`; at the program if the line is too far down
@@ -93,13 +93,16 @@ impl ReadError {
         let Some(Excerpt { before: Some(before), line, at }) = &self.excerpt else {
             return self.into_diagnostic();
         };
+
         let width = line[*at..].chars().next().map_or(0, char::len_utf8);
-        let lo = before.len() + at;
+        let start = before.len() + at;
         let file = sources.add(Source::new(data.path.clone(), format!("{before}{line}")));
-        let mut d = self.diagnostic;
-        d.labels.clear();
-        *d = d.label(Span::new(file, lo, lo + width), "here").label(data.path_span, "declared here");
-        d
+
+        let mut diagnostic = self.diagnostic;
+        diagnostic.labels.clear();
+        *diagnostic =
+            diagnostic.label(Span::new(file, start, start + width), "here").label(data.path_span, "declared here");
+        diagnostic
     }
 }
 
@@ -111,6 +114,6 @@ pub(crate) fn json_hint(reason: &str, rest: &str) -> Option<&'static str> {
     if ["'", "None", "True", "False"].iter().any(|python| rest.starts_with(python)) {
         return Some("this is a Python literal; `json.dumps(row)` writes JSON");
     }
-    let comment = rest.starts_with("//") || rest.starts_with('#');
-    comment.then_some("JSON has no comments: leave it out")
+    let is_comment = rest.starts_with("//") || rest.starts_with('#');
+    is_comment.then_some("JSON has no comments: leave it out")
 }

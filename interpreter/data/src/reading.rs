@@ -15,7 +15,7 @@ use crate::{Row, forms, null_padding};
 pub(crate) struct Reading {
     /// The name of the row's form, in a dataset with `trl:`.
     pub form: Option<&'static str>,
-    /// The way to another form that the row has too.
+    /// A hint that names the setting for another form, if the row also matches one.
     pub other_form: Option<String>,
     pub error: Option<Box<FormError>>,
     /// The use of each column that the file has. The normal form appends its own after them.
@@ -65,7 +65,7 @@ impl Row {
         let initial_use = |cell: &Json| if is_blank(cell) { ColumnUse::Blank } else { ColumnUse::Ignored };
         self.reading.columns = self.object.values().map(initial_use).collect();
 
-        // Padding hides what the sides of a pair have in common, and a form may unpack more of it.
+        // Padding is removed twice: it would hide the common prompt of a pair, and normalizing may parse text that has more.
         null_padding::remove(data, &mut self.object, &mut self.reading);
         forms::normalize(data, &mut self.object, &mut self.reading);
         null_padding::remove(data, &mut self.object, &mut self.reading);

@@ -11,22 +11,23 @@ use crate::missing_columns::SeenColumns;
 use crate::{DataFile, Extent, ReadError, Row, Sink, feed_parts};
 
 /// Maximum rows of a batch.
-const ROWS: usize = 2048;
+const MAX_BATCH_ROWS: usize = 2048;
 /// Bytes after which a batch is sent early.
-const BYTES: usize = 4 << 20;
+const MAX_BATCH_BYTES: usize = 4 << 20;
 /// Batches whose images stay in memory, among all streams of the process.
 const IMAGE_BATCHES: usize = 16;
 
-/// Passes the rows of all files to `see` in batches, while a thread reads ahead. With several files each row names its file; an
+/// Passes the rows of all files to `consume` in batches, while a thread reads ahead. With several files each row names its file; an
 /// error always does. Returns whether all rows were passed.
 pub fn stream(
     parts: &[DataFile],
     extent: Extent,
-    see: &mut dyn FnMut(&[Row]) -> ControlFlow<()>,
+    consume: &mut dyn FnMut(&[Row]) -> ControlFlow<()>,
 ) -> Result<bool, Box<(Data, ReadError)>> {
     let Some(DataFile { data, .. }) = parts.first() else {
         return Ok(true);
     };
+
     let (sender, batches) = sync_channel(1);
     std::thread::scope(|scope| {
         let reader = scope.spawn(move || {
@@ -35,7 +36,7 @@ pub fn stream(
                 seen: SeenColumns::none(data),
                 rows: vec![],
                 bytes: 0,
-                left: extent.rows(),
+                rows_left: extent.rows(),
                 file: None,
                 sender: Some(sender),
             };
@@ -43,16 +44,18 @@ pub fn stream(
             sink.send();
             Ok(complete && sink.sender.is_some())
         });
+
         for batch in batches {
             // The images of earlier batches are no longer needed.
             rlhf_image::store::expire(IMAGE_BATCHES, Default::default);
             // The reader stops once the receiver is dropped.
-            if see(&batch).is_break() {
+            if consume(&batch).is_break() {
                 break;
             }
         }
+
         match reader.join() {
-            Ok(read) => read,
+            Ok(result) => result,
             Err(panic) => std::panic::resume_unwind(panic),
         }
     })
@@ -64,7 +67,7 @@ struct Batches<'a> {
     seen: SeenColumns,
     rows: Vec<Row>,
     bytes: usize,
-    left: usize,
+    rows_left: usize,
     file: Option<Arc<str>>,
     /// `None` once the consumer has stopped.
     sender: Option<SyncSender<Vec<Row>>>,
@@ -75,14 +78,19 @@ impl Batches<'_> {
         self.bytes = 0;
         let mut rows = std::mem::take(&mut self.rows);
         rows.iter_mut().for_each(|row| self.seen.fill(self.data, row));
-        let wanted = |sender: &SyncSender<Vec<Row>>| rows.is_empty() || sender.send(rows).is_ok();
-        self.sender = self.sender.take().filter(wanted);
+
+        if let Some(sender) = &self.sender
+            && !rows.is_empty()
+            && sender.send(rows).is_err()
+        {
+            self.sender = None;
+        }
     }
 }
 
 impl Sink for Batches<'_> {
     fn full(&self) -> bool {
-        self.left == 0 || self.sender.is_none()
+        self.rows_left == 0 || self.sender.is_none()
     }
 
     fn skip(&mut self, row: &Row) {
@@ -90,15 +98,16 @@ impl Sink for Batches<'_> {
     }
 
     fn take(&mut self, mut row: Row, line: Option<(u64, &str)>) {
-        self.left -= 1;
+        self.rows_left -= 1;
         self.bytes += match line {
             Some((_, line)) => line.len(),
             None => row.object.values().map(size).sum(),
         };
+
         row.file = self.file.clone();
         self.seen.record(self.data, &row);
         self.rows.push(row);
-        if self.rows.len() == ROWS || self.bytes >= BYTES {
+        if self.rows.len() == MAX_BATCH_ROWS || self.bytes >= MAX_BATCH_BYTES {
             self.send();
         }
     }
@@ -106,11 +115,11 @@ impl Sink for Batches<'_> {
 
 /// Approximate size of a cell in bytes.
 pub(crate) fn size(cell: &Json) -> usize {
-    let parts = match cell {
+    let content = match cell {
         Json::String(text) => text.len(),
         Json::Array(items) => items.iter().map(size).sum(),
         Json::Object(object) => object.values().map(size).sum(),
         _ => 0,
     };
-    parts + size_of::<Json>()
+    content + size_of::<Json>()
 }

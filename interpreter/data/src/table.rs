@@ -71,7 +71,7 @@ pub struct Table {
     pub(crate) parts: Vec<Arc<FileIndex>>,
     /// All columns, if a reward may ask for any.
     pub names: ColumnNames,
-    /// How its rows were read.
+    /// The forms of the rows, and the columns that were read or ignored.
     pub account: Account,
 }
 
@@ -130,11 +130,11 @@ impl Table {
     }
 
     fn row_checksum(&self) -> u32 {
-        let mut all = crc32fast::Hasher::new();
+        let mut hasher = crc32fast::Hasher::new();
         for part in &self.parts {
-            all.combine(&part.checksum);
+            hasher.combine(&part.checksum);
         }
-        all.finalize()
+        hasher.finalize()
     }
 
     /// Bytes of memory that the index takes.
@@ -194,15 +194,16 @@ impl FileIndex {
     }
 
     pub(crate) fn row(&self, index: usize) -> Result<Row> {
-        let place = self.offsets[index];
-        let mut bytes = vec![0; place.length as usize];
-        let read = self.file.read_exact_at(&mut bytes, place.at);
-        let same = read.is_ok() && crc32fast::hash(&bytes) == place.checksum;
-        let text = std::str::from_utf8(&bytes).ok().filter(|_| same);
+        let offset = self.offsets[index];
+        let mut bytes = vec![0; offset.length as usize];
+        let read = self.file.read_exact_at(&mut bytes, offset.at);
+        let is_unchanged = read.is_ok() && crc32fast::hash(&bytes) == offset.checksum;
+        let text = std::str::from_utf8(&bytes).ok().filter(|_| is_unchanged);
         if let Some(Ok(Json::Object(object))) = text.map(|text| object::read(self.data(), text)) {
             let row = Row { part: Some(self.part.clone()), ..Row::new(index + 1, None, object) };
             return Ok(if self.is_scratch { row } else { row.normalized(self.data()) });
         }
+
         let path = &self.data().path;
         let number = index + 1;
         let message = format!("`{path}` changed while being read: row {number} is different");
@@ -227,7 +228,7 @@ pub(crate) struct IndexBuilder<'a> {
 }
 
 impl<'a> IndexBuilder<'a> {
-    /// `source` is the file itself; a scratch file is created in `folder` if needed. `seen` records the columns that the rows have.
+    /// Starts the index of the file `source`. A scratch file is created in `folder` if needed; `seen` records the rows' columns.
     pub(crate) fn new(
         data: &'a Data,
         source: File,
@@ -255,15 +256,17 @@ impl<'a> IndexBuilder<'a> {
         if let Some(fault) = self.fault {
             return Err(fault);
         }
+
         self.offsets.shrink_to_fit();
         let is_scratch = self.scratch.is_some();
         let file = match self.scratch {
             None => self.source,
             Some(scratch) => match scratch.into_inner() {
                 Ok(file) => file,
-                Err(e) => return Err(unwritten(self.data, self.folder, e.error())),
+                Err(e) => return Err(scratch_error(self.data, self.folder, e.error())),
             },
         };
+
         Ok(FileIndex {
             part: Arc::new(part.clone()),
             file,
@@ -275,7 +278,8 @@ impl<'a> IndexBuilder<'a> {
         })
     }
 
-    fn keep(&mut self, object: &Map<String, Json>) -> Result<()> {
+    /// Appends the needed cells of a row to the scratch file, and records their offset.
+    fn write_to_scratch(&mut self, object: &Map<String, Json>) -> Result<()> {
         let declared = self.data.columns.iter().map(|c| c.source.as_str());
         let wanted = declared.chain(implicit_columns(self.data).iter().copied());
         let cell = |source: &str| Some((source.to_string(), object.get(source)?.clone()));
@@ -283,17 +287,21 @@ impl<'a> IndexBuilder<'a> {
         let others =
             object.iter().filter(|(name, cell)| self.data.options.reads_all_columns && !media::has_media(name, cell));
         cells.extend(others.map(|(name, cell)| (name.clone(), cell.clone())));
-        let failed = |e: std::io::Error| unwritten(self.data, self.folder, &e);
+
+        let failed = |e: std::io::Error| scratch_error(self.data, self.folder, &e);
         let mut bytes = serde_json::to_vec(&cells).map_err(|e| failed(e.into()))?;
         self.checksum.update(&crc32fast::hash(&bytes).to_le_bytes());
-        let count = cells.len();
+
+        // The cells that are added from here on stay out of the dataset's checksum.
+        let hashed_cells = cells.len();
         cells.extend(for_rewards(self.data).iter().copied().filter_map(cell));
         for (name, _) in object.iter().filter(|(name, cell)| media::has_media(name, cell)) {
             cells.entry(name).or_insert(true.into());
         }
-        if cells.len() > count {
+        if cells.len() > hashed_cells {
             bytes = serde_json::to_vec(&cells).map_err(|e| failed(e.into()))?;
         }
+
         let scratch = match &mut self.scratch {
             Some(scratch) => scratch,
             none => none.insert(BufWriter::new(tempfile::tempfile_in(self.folder).map_err(failed)?)),
@@ -332,16 +340,16 @@ impl Sink for IndexBuilder<'_> {
             }
         }
 
-        let kept = match line {
+        let indexed = match line {
             Some((at, line)) => {
-                let place = RowOffset::of(at, line.as_bytes());
-                self.checksum.update(&place.checksum.to_le_bytes());
-                self.offsets.push(place);
+                let offset = RowOffset::of(at, line.as_bytes());
+                self.checksum.update(&offset.checksum.to_le_bytes());
+                self.offsets.push(offset);
                 Ok(())
             }
-            None => self.keep(&row.object),
+            None => self.write_to_scratch(&row.object),
         };
-        self.fault = kept.err();
+        self.fault = indexed.err();
     }
 }
 
@@ -352,7 +360,7 @@ impl RowOffset {
     }
 }
 
-fn unwritten(data: &Data, folder: &Path, error: &std::io::Error) -> Box<Diagnostic> {
+fn scratch_error(data: &Data, folder: &Path, error: &std::io::Error) -> Box<Diagnostic> {
     let message =
         format!("the rows of `{}` cannot be written to a scratch file in `{}`: {error}", data.path, folder.display());
     let help = format!("a `{}` file is unpacked into one; a jsonl file needs none", data.format);

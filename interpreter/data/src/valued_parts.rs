@@ -1,4 +1,4 @@
-//! The messages of LLaMA-Factory v1: parts of content with a `type` and a `value`, and `loss_weight`.
+//! Converts the messages of LLaMA-Factory v1, which have a `loss_weight` and content parts with a `type` and a `value`.
 
 use serde_json::{Map, Value as Json, json};
 

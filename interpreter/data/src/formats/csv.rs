@@ -20,27 +20,31 @@ pub(crate) fn read(data: &Data, path: &Path, extent: Extent, sink: &mut dyn Sink
     let unreadable = |e: std::io::Error| jsonl::not_opened(data, &e);
     let source = input::open(path).map_err(unreadable)?;
     let mut bytes = source.bytes.take(extent.bytes());
+
     let mut start = vec![];
-    let begun = bytes.by_ref().take(SNIFFED_BYTES).read_to_end(&mut start);
-    begun.map_err(unreadable)?;
+    bytes.by_ref().take(SNIFFED_BYTES).read_to_end(&mut start).map_err(unreadable)?;
     let dialect = Dialect::of(data, &start);
     let text = Normalizer::new(Cursor::new(start).chain(bytes), dialect.separator, dialect.spaced, dialect.escaped);
     let mut reader =
         ReaderBuilder::new().has_headers(false).flexible(true).delimiter(dialect.separator).from_reader(text);
-    let (mut names, mut count, mut record) = (None, 0, StringRecord::new());
-    let mut above = dialect.above;
+
+    let mut names = None;
+    let mut count = 0;
+    let mut record = StringRecord::new();
+    let mut title_rows = dialect.title_rows;
     let complete = loop {
-        let read = reader.read_record(&mut record);
+        let has_record = reader.read_record(&mut record);
         // Drops the row that the byte limit truncates.
         let text = reader.get_ref();
-        if text.taken >= extent.bytes() && reader.position().byte() >= text.passed {
+        if text.bytes_read >= extent.bytes() && reader.position().byte() >= text.bytes_returned {
             break false;
         }
-        if !read.map_err(|e| failed(data, &e))? {
+        if !has_record.map_err(|e| read_error(data, &e))? {
             break true;
         }
-        if above > 0 {
-            above -= 1;
+
+        if title_rows > 0 {
+            title_rows -= 1;
             continue;
         }
         let Some(names) = &names else {
@@ -54,19 +58,21 @@ pub(crate) fn read(data: &Data, path: &Path, extent: Extent, sink: &mut dyn Sink
         if sink.full() {
             break false;
         }
-        let cells = record.iter().skip(usize::from(dialect.numbered));
-        let cells: Vec<&str> = cells.collect();
+
+        let cells: Vec<&str> = record.iter().skip(usize::from(dialect.has_index_column)).collect();
         let line = record.position().map(|p| p.line() as usize);
         let extra = cells.get(names.len()..);
         if extra.is_none_or(|extra| extra.iter().any(|cell| !cell.is_empty())) {
-            return Err(uneven(data, line.unwrap_or(1), cells.len(), names.len()));
+            return Err(wrong_cell_count(data, line.unwrap_or(1), cells.len(), names.len()));
         }
+
         count += 1;
         let mut object = object(data, &dialect, names, &cells);
         image_folder::name_images(data, &mut object);
         coerce::fit(data, &mut object, None);
         sink.take(Row::new(count, line, object), None);
     };
+
     if count == 0 && !complete { Err(jsonl::no_whole_row(data)) } else { Ok(complete) }
 }
 
@@ -74,7 +80,7 @@ pub(crate) fn read(data: &Data, path: &Path, extent: Extent, sink: &mut dyn Sink
 fn header(data: &Data, record: &StringRecord) -> Result<Vec<String>, Box<ReadError>> {
     let names = Vec::from_iter(record.iter().map(|name| name.trim().to_string()));
     let spelling = |(header, trimmed): (&str, &String)| match headers::declared_spelling(data, header) {
-        // Whether these are meant depends on their cells.
+        // A header such as `Tools` is a template variable only if its cells hold JSON; `headers::respell` decides.
         Some(implicit) if crate::conversation::TEMPLATE_VARIABLES.contains(&implicit) => trimmed.clone(),
         Some(declared) if declared == header || names.iter().all(|other| other != declared) => declared.into(),
         _ => trimmed.clone(),
@@ -83,9 +89,9 @@ fn header(data: &Data, record: &StringRecord) -> Result<Vec<String>, Box<ReadErr
 
     let is_read = |name: &&String| headers::declared_spelling(data, name) == Some(name) || forms::may_read(data, name);
     for column in names.iter().filter(is_read) {
-        let same = names.iter().filter(|name| *name == column).count();
-        if same > 1 {
-            let message = format!("`{}` has {same} columns `{column}`", data.path);
+        let occurrences = names.iter().filter(|name| *name == column).count();
+        if occurrences > 1 {
+            let message = format!("`{}` has {occurrences} columns `{column}`", data.path);
             let help = "give them different names in the header line";
             return Err(ReadError::new(data, message, help));
         }
@@ -94,22 +100,22 @@ fn header(data: &Data, record: &StringRecord) -> Result<Vec<String>, Box<ReadErr
 }
 
 fn object(data: &Data, dialect: &Dialect, names: &[String], cells: &[&str]) -> Map<String, Json> {
-    let number = |name: &String| {
+    let is_numeric = |name: &String| {
         let mut columns = data.columns.iter().filter(|c| c.source == *name);
         columns.any(|c| matches!(c.elem, Elem::Float | Elem::Int))
     };
     let cells = names.iter().zip(cells).map(|(name, cell)| {
-        let decimal = dialect.decimal(cell).filter(|_| number(name));
+        let decimal = dialect.decimal(cell).filter(|_| is_numeric(name));
         let cell = decimal.unwrap_or_else(|| cell.to_string());
         (name.clone(), Json::String(cell))
     });
     cells.collect()
 }
 
-fn uneven(data: &Data, line: usize, found: usize, named: usize) -> Box<ReadError> {
-    let cells = number::count(found, "cell");
-    let message = format!("line {line} of `{}` has {cells}, and the header line has {named}", data.path);
-    let help = if found < named {
+fn wrong_cell_count(data: &Data, line: usize, actual: usize, expected: usize) -> Box<ReadError> {
+    let cells = number::count(actual, "cell");
+    let message = format!("line {line} of `{}` has {cells}, and the header line has {expected}", data.path);
+    let help = if actual < expected {
         "an empty cell still needs its comma, and a quoted cell needs its closing quote"
     } else {
         "a comma inside a cell needs quotes around the cell: \"1,250 apples\""
@@ -117,7 +123,7 @@ fn uneven(data: &Data, line: usize, found: usize, named: usize) -> Box<ReadError
     ReadError::new(data, message, help)
 }
 
-fn failed(data: &Data, error: &csv::Error) -> Box<ReadError> {
+fn read_error(data: &Data, error: &csv::Error) -> Box<ReadError> {
     let name = &data.path;
     let line = error.position().map_or(1, csv::Position::line);
     match error.kind() {

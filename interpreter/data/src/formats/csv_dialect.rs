@@ -23,34 +23,34 @@ pub(crate) struct Dialect {
     /// The cell separator.
     pub separator: u8,
     /// Rows above the header: a title, or Excel's `sep=` line.
-    pub above: usize,
+    pub title_rows: usize,
     /// A space follows every separator.
     pub spaced: bool,
     /// Quotes inside cells are escaped with a backslash.
     pub escaped: bool,
     /// Rows start with an index column that has no header.
-    pub numbered: bool,
+    pub has_index_column: bool,
 }
 
 impl Dialect {
     /// Sniffs the start of a file. If no declared name is found, the separator that gives most columns wins.
     pub(crate) fn of(data: &Data, start: &[u8]) -> Dialect {
-        let escaped = escaped(start);
+        let escaped = has_backslash_escapes(start);
         let mut best = None;
         let mut dialect = Dialect { separator: b',', escaped, ..Dialect::default() };
         for separator in SEPARATORS {
             let records = records(start, separator, escaped);
-            let Some((above, score)) = names(data, &records) else {
+            let Some((title_rows, score)) = find_header(data, &records) else {
                 continue;
             };
             if Some(score) > best {
                 best = Some(score);
                 dialect = Dialect {
                     separator,
-                    above,
-                    spaced: spaced(&records[above]),
+                    title_rows,
+                    spaced: is_spaced(&records[title_rows]),
                     escaped,
-                    numbered: numbered(&records[above..]),
+                    has_index_column: has_index_column(&records[title_rows..]),
                 };
             }
         }
@@ -61,11 +61,11 @@ impl Dialect {
     /// separator, and is left alone.
     pub(crate) fn decimal(&self, cell: &str) -> Option<String> {
         let (whole, fraction) = cell.trim().split_once(',')?;
-        let digits = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
+        let is_digits = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
         let whole_digits = whole.trim_start_matches(['-', '+']);
-        let thousands = fraction.len() == 3 && whole_digits.len() <= 3 && whole_digits != "0";
-        let plain = digits(whole_digits) && digits(fraction) && !thousands;
-        (self.separator != b',' && plain).then(|| format!("{whole}.{fraction}"))
+        let may_be_thousands = fraction.len() == 3 && whole_digits.len() <= 3 && whole_digits != "0";
+        let is_decimal = is_digits(whole_digits) && is_digits(fraction) && !may_be_thousands;
+        (self.separator != b',' && is_decimal).then(|| format!("{whole}.{fraction}"))
     }
 }
 
@@ -77,6 +77,7 @@ fn records(start: &[u8], separator: u8, escaped: bool) -> Vec<ByteRecord> {
         .from_reader(Normalizer::new(start, separator, false, escaped));
     let records = reader.byte_records().map_while(Result::ok);
     let mut records: Vec<ByteRecord> = records.take(SNIFFED_ROWS).collect();
+
     // The last record may be truncated.
     if start.len() as u64 == SNIFFED_BYTES && records.len() > 1 {
         records.pop();
@@ -84,32 +85,44 @@ fn records(start: &[u8], separator: u8, escaped: bool) -> Vec<ByteRecord> {
     records
 }
 
-/// The header's index and its score: the number of declared names in it, or without any its number of cells.
-fn names(data: &Data, records: &[ByteRecord]) -> Option<(usize, (usize, usize))> {
-    let full = |record: &ByteRecord| record.iter().filter(|c| !c.trim_ascii().is_empty()).count();
-    let named = |record: &ByteRecord| {
+/// How well a record fits as the header. Fields are compared in order.
+#[derive(Clone, Copy, PartialEq, PartialOrd)]
+struct HeaderScore {
+    declared_names: usize,
+    /// The record's width, which counts only if it has no declared name.
+    cells: usize,
+}
+
+/// The index of the most likely header, and its score.
+fn find_header(data: &Data, records: &[ByteRecord]) -> Option<(usize, HeaderScore)> {
+    let filled_cells = |record: &ByteRecord| record.iter().filter(|c| !c.trim_ascii().is_empty()).count();
+    let count_declared = |record: &ByteRecord| {
         let has = |source: &str| record.iter().any(|cell| is_root(cell.trim_ascii(), source.as_bytes()));
         let has_form = record.iter().any(|cell| crate::forms::is_leading_column(data, &String::from_utf8_lossy(cell)));
         data.columns.iter().filter(|c| has(&c.source)).count().max(has_form.into())
     };
-    let mut best = (0, named(records.first()?));
+
+    let mut best_index = 0;
+    let mut best_count = count_declared(records.first()?);
     for (index, record) in records.iter().enumerate().skip(1) {
         // One declared name may occur in any row; rows above a header have a single cell.
-        let certain =
-            |found: usize| found > 1 || full(record) > 1 && records[..index].iter().all(|above| full(above) <= 1);
-        let found = named(record);
-        if found > best.1 && certain(found) {
-            best = (index, found);
+        let is_plausible = |count: usize| {
+            count > 1 || filled_cells(record) > 1 && records[..index].iter().all(|earlier| filled_cells(earlier) <= 1)
+        };
+        let count = count_declared(record);
+        if count > best_count && is_plausible(count) {
+            best_index = index;
+            best_count = count;
         }
     }
-    match best {
-        (_, 0) => {
-            let widest = records.iter().map(full).max()?;
-            let index = records.iter().position(|record| 2 * full(record) > widest)?;
-            Some((index, (0, records[index].len())))
-        }
-        (index, found) => Some((index, (found, 0))),
+    if best_count > 0 {
+        return Some((best_index, HeaderScore { declared_names: best_count, cells: 0 }));
     }
+
+    // Without a declared name, the header is the first record that is more than half as full as the fullest.
+    let widest = records.iter().map(filled_cells).max()?;
+    let index = records.iter().position(|record| 2 * filled_cells(record) > widest)?;
+    Some((index, HeaderScore { declared_names: 0, cells: records[index].len() }))
 }
 
 /// Whether a column of the file is a declared one, or contains it as a nested field.
@@ -119,13 +132,13 @@ fn is_root(name: &[u8], source: &[u8]) -> bool {
     !name.is_empty() && rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(b"."))
 }
 
-fn spaced(names: &ByteRecord) -> bool {
+fn is_spaced(names: &ByteRecord) -> bool {
     names.len() > 1 && names.iter().skip(1).all(|name| name.starts_with(b" "))
 }
 
 /// Whether a quoted cell continues after a backslash and a quote: a closing quote is followed by no text, and a standard escaped
 /// quote by another quote.
-fn escaped(start: &[u8]) -> bool {
+fn has_backslash_escapes(start: &[u8]) -> bool {
     static CELL: LazyLock<Regex> = LazyLock::new(|| {
         let pattern = r#"(?m)(?:^|[,;|\t]) *"[^"]*\\"\w"#;
         Regex::new(pattern).expect("the pattern is constant")
@@ -134,11 +147,12 @@ fn escaped(start: &[u8]) -> bool {
 }
 
 /// Whether rows start with an index column without a header, as R writes it.
-fn numbered(records: &[ByteRecord]) -> bool {
+fn has_index_column(records: &[ByteRecord]) -> bool {
     let Some((names, rows)) = records.split_first() else {
         return false;
     };
     let number = |row: &ByteRecord| str::from_utf8(row.get(0)?).ok()?.parse::<usize>().ok();
-    let counts = |pair: &[ByteRecord]| matches!((number(&pair[0]), number(&pair[1])), (Some(a), Some(b)) if b == a + 1);
-    rows.len() > 1 && rows.iter().all(|row| row.len() == names.len() + 1) && rows.windows(2).all(counts)
+    let is_consecutive =
+        |pair: &[ByteRecord]| matches!((number(&pair[0]), number(&pair[1])), (Some(a), Some(b)) if b == a + 1);
+    rows.len() > 1 && rows.iter().all(|row| row.len() == names.len() + 1) && rows.windows(2).all(is_consecutive)
 }

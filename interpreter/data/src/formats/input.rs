@@ -29,21 +29,23 @@ pub(crate) struct Input {
 /// Opens a file. [`ErrorKind::Unsupported`] means an archive that is not a single compressed file.
 pub(crate) fn open(path: &Path) -> Result<Input> {
     let mut file = File::open(path)?;
-    let start = start(&mut file)?;
+    let start = read_signature(&mut file)?;
     file.rewind()?;
-    let packed = [GZIP, BZIP2, XZ, ZSTD, ZIP].into_iter().find(|magic| start.starts_with(magic));
-    let mut bytes: Box<dyn Read> = match packed {
+
+    let compression = [GZIP, BZIP2, XZ, ZSTD, ZIP].into_iter().find(|magic| start.starts_with(magic));
+    let mut bytes: Box<dyn Read> = match compression {
         Some(GZIP) => Box::new(MultiGzDecoder::new(file)),
         Some(BZIP2) => Box::new(MultiBzDecoder::new(file)),
         Some(XZ) => Box::new(XzReader::new(file, true)),
         Some(ZSTD) => Box::new(zstd::Decoder::new(file)?),
-        Some(_) => archived(file)?,
+        Some(_) => open_zip(file)?,
         None if utf16(&start).is_none() => {
             return Ok(Input { bytes: Box::new(file), plain: true });
         }
         None => Box::new(file),
     };
-    let start = self::start(&mut bytes)?;
+
+    let start = read_signature(&mut bytes)?;
     let encoding = utf16(&start);
     let bytes = Cursor::new(start).chain(bytes);
     Ok(Input {
@@ -56,7 +58,7 @@ pub(crate) fn open(path: &Path) -> Result<Input> {
 }
 
 /// Reads enough bytes to detect compression and encoding.
-fn start(bytes: &mut impl Read) -> Result<Vec<u8>> {
+fn read_signature(bytes: &mut impl Read) -> Result<Vec<u8>> {
     let mut start = vec![];
     bytes.take(5).read_to_end(&mut start)?;
     Ok(start)
@@ -74,32 +76,37 @@ fn utf16(start: &[u8]) -> Option<&'static Encoding> {
 }
 
 /// Opens the only file of a zip archive, ignoring macOS metadata.
-fn archived(file: File) -> Result<Box<dyn Read>> {
-    let unfit = |why: String| Error::new(ErrorKind::Unsupported, why);
+fn open_zip(file: File) -> Result<Box<dyn Read>> {
+    let unsupported = |why: String| Error::new(ErrorKind::Unsupported, why);
     let mut archive = ZipArchive::new(file).map_err(|e| Error::new(ErrorKind::InvalidData, e))?;
     let is_file = |name: &str| !name.ends_with('/') && !name.starts_with("__MACOSX/");
     let names = archive.file_names().map(|name| name.unwrap_or_default().into_owned()).enumerate();
     let files = Vec::from_iter(names.filter(|(_, name)| is_file(name)));
     let index = match &files[..] {
-        [] => return Err(unfit("it is an empty archive".into())),
+        [] => return Err(unsupported("it is an empty archive".into())),
         [(index, _)] => *index,
         [(_, first), (_, second), ..] => {
             let count = files.len();
-            return Err(unfit(format!("it is an archive of {count} files, such as `{first}` and `{second}`")));
+            return Err(unsupported(format!("it is an archive of {count} files, such as `{first}` and `{second}`")));
         }
     };
-    let packed = archive.by_index_raw(index)?;
-    let (at, size, method) = (packed.data_start(), packed.compressed_size(), packed.compression());
-    if packed.encrypted() {
-        return Err(unfit("it is a password-protected archive".into()));
+
+    let entry = archive.by_index_raw(index)?;
+    let offset = entry.data_start();
+    let size = entry.compressed_size();
+    let method = entry.compression();
+    if entry.encrypted() {
+        return Err(unsupported("it is a password-protected archive".into()));
     }
-    drop(packed);
+    drop(entry);
+
+    // The zip crate's reader would borrow the archive, so the entry is read from the file directly.
     let mut file = archive.into_inner();
-    file.seek(SeekFrom::Start(at.ok_or(ErrorKind::InvalidData)?))?;
+    file.seek(SeekFrom::Start(offset.ok_or(ErrorKind::InvalidData)?))?;
     let bytes = file.take(size);
     match method {
         CompressionMethod::STORE => Ok(Box::new(bytes)),
         CompressionMethod::DEFLATE => Ok(Box::new(DeflateDecoder::new(bytes))),
-        method => Err(unfit(format!("it is an archive compressed with {method}"))),
+        method => Err(unsupported(format!("it is an archive compressed with {method}"))),
     }
 }

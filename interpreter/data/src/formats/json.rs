@@ -24,7 +24,7 @@ use crate::read_error::{Excerpt, FilePrefix, ReadError, json_hint};
 use crate::{Extent, MAX_ROW_BYTES, Row, Sink, describe, path};
 use crate::{forms, headers};
 
-const LIST: &str = "a list of objects, such as [{\"question\": \"2 + 3 =\", \"answer\": \"5\"}]";
+const LIST_HELP: &str = "a list of objects, such as [{\"question\": \"2 + 3 =\", \"answer\": \"5\"}]";
 
 /// Whether a file is JSON Lines, which can be read line by line.
 pub(crate) fn has_lines(data: &Data, path: &Path) -> std::io::Result<bool> {
@@ -35,6 +35,7 @@ pub(crate) fn has_lines(data: &Data, path: &Path) -> std::io::Result<bool> {
     if !first.starts_with('{') {
         return Ok(data.format == DataFormat::Jsonl && !first.starts_with('['));
     }
+
     let first = object::without_non_finite(&first);
     Ok(match serde_json::from_str::<IgnoredAny>(&first) {
         Ok(_) if next_line(&mut file)?.is_some() => true,
@@ -65,9 +66,10 @@ fn next_line(file: &mut impl BufRead) -> std::io::Result<Option<String>> {
 pub(crate) fn read(data: &Data, path: &Path, extent: Extent, sink: &mut dyn Sink) -> Result<bool, Box<ReadError>> {
     let mut bytes = vec![];
     let source = input::open(path);
-    let read = source.and_then(|s| s.bytes.take(extent.bytes()).read_to_end(&mut bytes));
-    let read = read.map_err(|e| jsonl::not_opened(data, &e))?;
-    let truncated = read as u64 == extent.bytes();
+    let bytes_read = source.and_then(|s| s.bytes.take(extent.bytes()).read_to_end(&mut bytes));
+    let bytes_read = bytes_read.map_err(|e| jsonl::not_opened(data, &e))?;
+    let truncated = bytes_read as u64 == extent.bytes();
+
     let text = match std::str::from_utf8(&bytes) {
         Ok(text) => text,
         // The byte limit may split a character.
@@ -75,34 +77,36 @@ pub(crate) fn read(data: &Data, path: &Path, extent: Extent, sink: &mut dyn Sink
             std::str::from_utf8(&bytes[..e.valid_up_to()]).unwrap_or_default()
         }
         Err(e) => {
-            let (good, rest) = bytes.split_at(e.valid_up_to());
-            let (line, start) = last_line(good);
-            return Err(jsonl::not_utf8(data, line, rest, good.len() - start));
+            let (valid, rest) = bytes.split_at(e.valid_up_to());
+            let (line, start) = last_line(valid);
+            return Err(jsonl::not_utf8(data, line, rest, valid.len() - start));
         }
     };
+
     let text = object::without_non_finite(text.trim_start_matches('\u{feff}'));
     let first = text.trim_start().chars().next();
     if first.is_none() && !truncated {
         return Ok(true);
     }
-    let mut table = RowReader { data, sink, count: 0 };
-    let done = match first {
-        Some('{') => table.objects(&text),
-        Some('[') => table.list(&text, 0, &text),
-        _ => table.other(&text),
+
+    let mut reader = RowReader { data, sink, count: 0 };
+    let outcome = match first {
+        Some('{') => reader.read_objects(&text),
+        Some('[') => reader.read_list(&text, 0, &text),
+        _ => reader.reject_scalar(&text),
     };
-    let count = table.count;
-    match done {
+    let count = reader.count;
+    match outcome {
         Ok(()) => Ok(true),
         Err(Stop::Full) => Ok(false),
         // Drops the row that the byte limit truncates.
-        Err(Stop::SyntaxError(broken)) if truncated && broken.ends => match count {
+        Err(Stop::SyntaxError(error)) if truncated && error.is_eof => match count {
             // One object may hold all rows.
             0 if first == Some('{') => self::read(data, path, Extent::All, sink),
             0 => Err(jsonl::no_whole_row(data)),
             _ => Ok(false),
         },
-        Err(Stop::SyntaxError(broken)) => Err(malformed(data, &text, &broken)),
+        Err(Stop::SyntaxError(error)) => Err(malformed(data, &text, &error)),
         Err(Stop::NotTable(message, help)) => Err(ReadError::new(data, message, help)),
     }
 }
@@ -118,8 +122,8 @@ enum Stop {
 }
 
 impl From<SyntaxError> for Stop {
-    fn from(broken: SyntaxError) -> Stop {
-        Stop::SyntaxError(broken)
+    fn from(error: SyntaxError) -> Stop {
+        Stop::SyntaxError(error)
     }
 }
 
@@ -132,35 +136,36 @@ struct RowReader<'a> {
 
 impl RowReader<'_> {
     /// Reads one row, whose text starts at byte `at` of the file.
-    fn row(&mut self, text: &str, at: usize) -> Result<(), Stop> {
+    fn read_row(&mut self, text: &str, at: usize) -> Result<(), Stop> {
         let number = self.count + 1;
         if self.sink.full() {
             return Err(Stop::Full);
         }
+
         let row = object::read(self.data, text);
         let object = match row.map_err(|error| SyntaxError::of(&error, text, at))? {
             Json::Object(object) => object,
             other => {
-                let (path, found) = (&self.data.path, describe(&other));
-                let message = format!("row {number} of `{path}` is {found}, not an object");
+                let message = format!("row {number} of `{}` is {}, not an object", self.data.path, describe(&other));
                 let pandas = "; `to_json(…, orient=\"records\")` of pandas writes it";
-                let more = if other.is_array() { pandas } else { "" };
-                return Err(Stop::NotTable(message, format!("{LIST}{more}")));
+                let hint = if other.is_array() { pandas } else { "" };
+                return Err(Stop::NotTable(message, format!("{LIST_HELP}{hint}")));
             }
         };
+
         self.count = number;
         self.sink.take(Row::new(number, None, object), None);
         Ok(())
     }
 
     /// Reads the items of a list that starts at byte `at` of the file's text `whole`.
-    fn list(&mut self, list: &str, at: usize, whole: &str) -> Result<(), Stop> {
+    fn read_list(&mut self, list: &str, at: usize, whole: &str) -> Result<(), Stop> {
         let mut rows = Entries::of(list);
         while let Some(row) = rows.next() {
-            let row = row.map_err(|broken| SyntaxError { at: at + broken.at, ..broken });
-            let (_, row) = row?;
-            self.row(row, at + rows.end() - row.len())?;
+            let (_, row) = row.map_err(|error| SyntaxError { at: at + error.at, ..error })?;
+            self.read_row(row, at + rows.end() - row.len())?;
         }
+
         let rest = &list[rows.end().min(list.len())..];
         if rest.trim().is_empty() {
             Ok(())
@@ -168,33 +173,34 @@ impl RowReader<'_> {
             Err(Stop::SyntaxError(SyntaxError {
                 at: whole.len() - rest.trim_start().len(),
                 reason: "trailing characters".into(),
-                ends: false,
+                is_eof: false,
             }))
         }
     }
 
     /// Reads concatenated objects, or one object that holds the rows.
-    fn objects(&mut self, text: &str) -> Result<(), Stop> {
+    fn read_objects(&mut self, text: &str) -> Result<(), Stop> {
         let (first, mut end) = raw_json::value(text, 0)?;
         if text[end..].trim().is_empty() {
-            return self.only(first, text);
+            return self.read_single_object(first, text);
         }
-        self.row(first, end - first.len())?;
+
+        self.read_row(first, end - first.len())?;
         while !text[end..].trim().is_empty() {
             let (row, next) = raw_json::value(text, end)?;
             end = next;
-            self.row(row, end - row.len())?;
+            self.read_row(row, end - row.len())?;
         }
         Ok(())
     }
 
     /// Reads the rows of a single object.
-    fn only(&mut self, object: &str, whole: &str) -> Result<(), Stop> {
+    fn read_single_object(&mut self, object: &str, whole: &str) -> Result<(), Stop> {
         match layout(self.data, object)? {
-            Layout::Row => self.row(object, 0),
+            Layout::Row => self.read_row(object, 0),
             Layout::List(list) => {
                 let at = whole.find(list).unwrap_or_default();
-                self.list(list, at, &whole[..at + list.len()])
+                self.read_list(list, at, &whole[..at + list.len()])
             }
             Layout::Lists(names) => {
                 let path = &self.data.path;
@@ -202,16 +208,15 @@ impl RowReader<'_> {
                 let help = "a dataset is one list of objects: write each to a file of its own";
                 Err(Stop::NotTable(message, help.into()))
             }
-            Layout::Rows(rows) => rows.iter().try_for_each(|row| self.row(row, 0)),
+            Layout::Rows(rows) => rows.iter().try_for_each(|row| self.read_row(row, 0)),
         }
     }
 
     /// Rejects a value that is neither a list nor an object.
-    fn other(&mut self, text: &str) -> Result<(), Stop> {
-        let found: Json = serde_json::from_str(text).map_err(|e| SyntaxError::of(&e, text, 0))?;
-        let (path, found) = (&self.data.path, describe(&found));
-        let message = format!("`{path}` is {found}, and a dataset is a list of objects");
-        Err(Stop::NotTable(message, LIST.into()))
+    fn reject_scalar(&mut self, text: &str) -> Result<(), Stop> {
+        let value: Json = serde_json::from_str(text).map_err(|e| SyntaxError::of(&e, text, 0))?;
+        let message = format!("`{}` is {}, and a dataset is a list of objects", self.data.path, describe(&value));
+        Err(Stop::NotTable(message, LIST_HELP.into()))
     }
 }
 
@@ -229,10 +234,12 @@ enum Layout<'a> {
 
 fn layout<'a>(data: &Data, text: &'a str) -> Result<Layout<'a>, SyntaxError> {
     let fields: IndexMap<String, &str> = Entries::of(text).collect::<Result<_, _>>()?;
-    let begins = |field: &str, with: &str| {
+    let starts_with = |field: &str, prefix: &str| {
         let text = field.chars().filter(|c| !c.is_whitespace());
-        text.take(with.len()).eq(with.chars())
+        text.take(prefix.len()).eq(prefix.chars())
     };
+
+    // Columnar: `{"a": [1, …], "b": […]}`.
     let declared = fields.iter().filter_map(|(name, field)| {
         let column = data.columns.iter().find(|column| headers::is_same_name(name, &column.source));
         let elem = column.map(|column| column.elem).or(forms::is_leading_column(data, name).then_some(Elem::Chat));
@@ -241,45 +248,53 @@ fn layout<'a>(data: &Data, text: &'a str) -> Result<Layout<'a>, SyntaxError> {
     // Any value could be a `json` cell, so such a column says nothing about the layout.
     let declared: Vec<(Elem, &str)> = declared.filter(|(elem, _)| *elem != Elem::Json).collect();
     // A column is a list, or an object with a key for each row.
-    let column = |(elem, field): &(Elem, &str)| match elem {
-        Elem::Chat if data.options.trl.is_some() && begins(field, "[\"") => true,
+    let is_column = |(elem, field): &(Elem, &str)| match elem {
+        Elem::Chat if data.options.trl.is_some() && starts_with(field, "[\"") => true,
         _ if *elem == Elem::Chat || elem.is_json() || *elem == Elem::ImageList => {
-            begins(field, "[[") || begins(field, "{")
+            starts_with(field, "[[") || starts_with(field, "{")
         }
-        _ => begins(field, "[") || begins(field, "{"),
+        _ => starts_with(field, "[") || starts_with(field, "{"),
     };
-    let all = |with: char| fields.values().all(|field| field.starts_with(with));
-    if !declared.is_empty() && declared.iter().all(column) && (all('{') || all('[')) {
-        return Ok(Layout::Rows(columns(&fields)?));
+    let all_open_with = |prefix: char| fields.values().all(|field| field.starts_with(prefix));
+    if !declared.is_empty() && declared.iter().all(is_column) && (all_open_with('{') || all_open_with('[')) {
+        return Ok(Layout::Rows(transpose(&fields)?));
     }
-    let named = |fields: &IndexMap<String, &str>| {
+
+    // One row: `{"a": 1, "b": 2}`.
+    let has_declared_key = |fields: &IndexMap<String, &str>| {
         let is_declared = |name: &str| data.columns.iter().any(|column| path::below(&column.source, name).is_some());
         fields.keys().any(|name| {
             is_declared(headers::declared_spelling(data, name).unwrap_or(name)) || forms::is_leading_column(data, name)
         })
     };
-    if named(&fields) {
+    if has_declared_key(&fields) {
         return Ok(Layout::Row);
     }
+
+    // Rows by their index: `{"0": {"a": 1}, …}`.
     if !fields.is_empty() && fields.values().all(|field| field.starts_with('{')) {
         let first: Result<_, _> = Entries::of(fields[0]).collect();
-        if named(&first?) {
+        if has_declared_key(&first?) {
             let rows = fields.values().map(|row| row.to_string());
             return Ok(Layout::Rows(rows.collect()));
         }
     }
+
+    // pandas' `orient="split"`: `{"columns": ["a", …], "data": [[1, …], …]}`.
     if let (Some(names), Some(rows)) = (fields.get("columns"), fields.get("data"))
-        && begins(rows, "[[")
+        && starts_with(rows, "[[")
         && let Ok(names) = serde_json::from_str::<Vec<String>>(names)
     {
         let cells = |row: Result<(String, &str), SyntaxError>| {
             let cells: Vec<_> = Entries::of(row?.1).collect::<Result<_, _>>()?;
             let cells = cells.into_iter().map(|(_, cell)| cell);
-            Ok(joined(names.iter().map(String::as_str).zip(cells)))
+            Ok(row_text(names.iter().map(String::as_str).zip(cells)))
         };
         return Ok(Layout::Rows(Entries::of(rows).map(cells).collect::<Result<_, SyntaxError>>()?));
     }
-    let lists: Vec<_> = fields.iter().filter(|(_, f)| begins(f, "[{")).collect();
+
+    // A wrapper: `{"data": [{"a": 1}, …]}`.
+    let lists: Vec<_> = fields.iter().filter(|(_, f)| starts_with(f, "[{")).collect();
     Ok(match lists[..] {
         [] => Layout::Row,
         [(_, list)] => Layout::List(list),
@@ -288,7 +303,7 @@ fn layout<'a>(data: &Data, text: &'a str) -> Result<Layout<'a>, SyntaxError> {
 }
 
 /// Transposes a columnar table to rows.
-fn columns(fields: &IndexMap<String, &str>) -> Result<Vec<String>, SyntaxError> {
+fn transpose(fields: &IndexMap<String, &str>) -> Result<Vec<String>, SyntaxError> {
     let mut rows: IndexMap<String, Vec<(&str, &str)>> = IndexMap::new();
     for (name, column) in fields {
         for part in Entries::of(column) {
@@ -296,11 +311,11 @@ fn columns(fields: &IndexMap<String, &str>) -> Result<Vec<String>, SyntaxError> 
             rows.entry(key).or_default().push((name, cell));
         }
     }
-    Ok(rows.into_values().map(|row| joined(row.into_iter())).collect())
+    Ok(rows.into_values().map(|row| row_text(row.into_iter())).collect())
 }
 
 /// The JSON text of a row.
-fn joined<'a>(cells: impl Iterator<Item = (&'a str, &'a str)>) -> String {
+fn row_text<'a>(cells: impl Iterator<Item = (&'a str, &'a str)>) -> String {
     let cells = cells.map(|(name, cell)| format!("{}: {cell}", Json::from(name)));
     format!("{{{}}}", cells.collect::<Vec<_>>().join(", "))
 }
@@ -312,10 +327,12 @@ fn last_line(text: &[u8]) -> (usize, usize) {
     (number, start)
 }
 
-fn malformed(data: &Data, text: &str, broken: &SyntaxError) -> Box<ReadError> {
-    let (at, reason) = (broken.at.min(text.len()), &broken.reason);
+fn malformed(data: &Data, text: &str, error: &SyntaxError) -> Box<ReadError> {
+    let at = error.at.min(text.len());
+    let reason = &error.reason;
     let (line, start) = last_line(&text.as_bytes()[..at]);
     let end = text[start..].find('\n').map_or(text.len(), |i| start + i);
+
     let message = format!("line {line} of `{}` is not JSON: {reason} at column {}", data.path, at - start + 1);
     let rest = text.get(at..).unwrap_or_default().trim_start();
     let help = json_hint(reason, rest).unwrap_or("a dataset is a list of objects: [{…}, {…}]");

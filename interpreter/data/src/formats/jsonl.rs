@@ -21,53 +21,57 @@ pub(crate) const OTHER_ENCODING: &str = "save it as UTF-8; `iconv -f WINDOWS-125
 pub(crate) fn read(data: &Data, path: &Path, sink: &mut dyn Sink) -> Result<bool, Box<ReadError>> {
     let unreadable = |e: std::io::Error| not_opened(data, &e);
     let source = input::open(path).map_err(unreadable)?;
-    let plain = source.plain;
+    let is_seekable = source.plain;
     let mut file = BufReader::new(source.bytes);
-    let (mut before, mut bytes, mut count, mut at) = (FilePrefix::default(), vec![], 0, 0);
-    for number in 1.. {
+
+    let mut prefix = FilePrefix::default();
+    let mut bytes = vec![];
+    let mut rows = 0;
+    let mut offset = 0;
+    for line_number in 1.. {
         bytes.clear();
         let mut rest = file.by_ref().take(MAX_ROW_BYTES + 1);
-        let read = rest.read_until(b'\n', &mut bytes).map_err(unreadable)?;
-        if read == 0 {
+        let bytes_read = rest.read_until(b'\n', &mut bytes).map_err(unreadable)?;
+        if bytes_read == 0 {
             break;
         }
         if bytes.len() as u64 > MAX_ROW_BYTES {
-            return Err(too_long(data, number));
+            return Err(too_long(data, line_number));
         }
-        if number == 1 && bytes.starts_with(BOM) {
+
+        if line_number == 1 && bytes.starts_with(BOM) {
             bytes.drain(..BOM.len());
         }
-        let start = at + (read - bytes.len()) as u64;
-        at += read as u64;
+        let start = offset + (bytes_read - bytes.len()) as u64;
+        offset += bytes_read as u64;
+
         let line = std::str::from_utf8(&bytes)
-            .map_err(|e| not_utf8(data, number, &bytes[e.valid_up_to()..], e.valid_up_to()))?;
+            .map_err(|e| not_utf8(data, line_number, &bytes[e.valid_up_to()..], e.valid_up_to()))?;
         if !line.trim().is_empty() {
             if sink.full() {
                 return Ok(false);
             }
             let object = match object::read(data, line) {
                 Ok(Json::Object(object)) => object,
-                Ok(other) => return Err(not_an_object(data, number, &before, line, &other)),
-                Err(error) => return Err(malformed(data, number, &before, line, &error)),
+                Ok(other) => return Err(not_an_object(data, line_number, &prefix, line, &other)),
+                Err(error) => return Err(malformed(data, line_number, &prefix, line, &error)),
             };
-            count += 1;
-            sink.take(Row::new(count, Some(number), object), plain.then_some((start, line)));
+            rows += 1;
+            sink.take(Row::new(rows, Some(line_number), object), is_seekable.then_some((start, line)));
         }
-        before.push(line);
+        prefix.push(line);
     }
     Ok(true)
 }
 
 fn too_long(data: &Data, number: usize) -> Box<ReadError> {
-    let (path, limit) = (&data.path, MAX_ROW_BYTES >> 20);
-    let message = format!("line {number} of `{path}` is longer than {limit} MB");
+    let message = format!("line {number} of `{}` is longer than {} MB", data.path, MAX_ROW_BYTES >> 20);
     ReadError::new(data, message, EXAMPLE)
 }
 
 /// D300 for a first row that exceeds the byte limit.
 pub(crate) fn no_whole_row(data: &Data) -> Box<ReadError> {
-    let (path, limit) = (&data.path, MAX_ROW_BYTES >> 20);
-    let message = format!("the first row of `{path}` is longer than {limit} MB");
+    let message = format!("the first row of `{}` is longer than {} MB", data.path, MAX_ROW_BYTES >> 20);
     let help = match data.format {
         DataFormat::Csv => "an unclosed quote pulls the rest of the file into its cell",
         _ => "a dataset is a list of objects: [{…}, {…}]",
@@ -97,14 +101,15 @@ pub(crate) fn not_utf8(data: &Data, line: usize, rest: &[u8], column: usize) -> 
     let byte = rest.first().copied().unwrap_or_default();
     let message =
         format!("line {line} of `{}` is not UTF-8 text (byte {byte:#04x} at column {})", data.path, column + 1);
+
     // The extension may name another format.
     let format = DataFormat::of_path(&data.path).filter(|f| *f != data.format && *f != DataFormat::Jsonl);
     let help = format.map(|format| format!("`{format}(\"{}\")` reads it", data.path));
     ReadError::new(data, message, help.unwrap_or(OTHER_ENCODING.into()))
 }
 
-fn not_an_object(data: &Data, number: usize, before: &FilePrefix, line: &str, found: &Json) -> Box<ReadError> {
-    let message = format!("line {number} of `{}` is {}, not a JSON object", data.path, describe(found));
+fn not_an_object(data: &Data, number: usize, before: &FilePrefix, line: &str, value: &Json) -> Box<ReadError> {
+    let message = format!("line {number} of `{}` is {}, not a JSON object", data.path, describe(value));
     ReadError::at(data, message, EXAMPLE, Excerpt::new(before, line, 0))
 }
 
@@ -113,6 +118,7 @@ fn malformed(data: &Data, number: usize, before: &FilePrefix, line: &str, error:
     let reason = SyntaxError::of(error, line, 0).reason;
     let message =
         format!("line {number} of `{}` is not a JSON object: {reason} at column {}", data.path, error.column());
+
     let at = error.column().saturating_sub(1);
     let rest = line.get(at..).unwrap_or_default();
     let help = json_hint(&reason, rest.trim_start()).unwrap_or(EXAMPLE);

@@ -21,6 +21,7 @@ pub(crate) fn read(data: &Data, text: &str) -> serde_json::Result<Json> {
         let exact = wrapped.and_then(|wrapped| serde_json::from_str(&wrapped).ok());
         exact.map_or_else(|| serde_json::from_str(text), Ok)
     };
+
     let (mut row, text) = match parse(text) {
         Ok(row) => (row, Cow::Borrowed(text)),
         Err(error) => match without_non_finite(text) {
@@ -28,6 +29,7 @@ pub(crate) fn read(data: &Data, text: &str) -> serde_json::Result<Json> {
             text => (parse(&text)?, text),
         },
     };
+
     if let Json::Object(object) = &mut row {
         image_folder::name_images(data, object);
         coerce::fit(data, object, Some(&text));
@@ -43,16 +45,18 @@ pub(crate) fn without_non_finite(text: &str) -> Cow<'_, str> {
     if !text.contains("NaN") && !text.contains("Infinity") {
         return Cow::Borrowed(text);
     }
-    let (mut plain, mut done) = (String::new(), 0);
+
+    let mut replaced = String::new();
+    let mut copied = 0;
     let words = WORDS.find_iter(text);
     for word in words.filter(|word| !word.as_str().starts_with('"')) {
-        plain += &text[done..word.start()];
-        plain += &format!("{:width$}", "null", width = word.len());
-        done = word.end();
+        replaced += &text[copied..word.start()];
+        replaced += &format!("{:width$}", "null", width = word.len());
+        copied = word.end();
     }
-    match done {
+    match copied {
         0 => Cow::Borrowed(text),
-        _ => Cow::Owned(plain + &text[done..]),
+        _ => Cow::Owned(replaced + &text[copied..]),
     }
 }
 
@@ -61,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pythons_words_are_null_outside_of_strings() {
+    fn without_non_finite_replaces_nan_and_infinity_outside_strings() {
         let text = r#"{"a": NaN, "b": -Infinity, "c": "NaN \" Infinity", "d": [NaN]}"#;
         let plain = without_non_finite(text);
         let row: Json = serde_json::from_str(&plain).expect("JSON without words");

@@ -39,71 +39,77 @@ pub(crate) fn read(data: &Data, path: &Path, sink: &mut (dyn Sink + Send)) -> Re
 
 fn decode(data: &Data, path: &Path, sink: &mut dyn Sink) -> Result<bool, Box<ReadError>> {
     let file = File::open(path).map_err(|e| jsonl::not_opened(data, &e))?;
-    let reader = SerializedFileReader::new(file).map_err(|e| failed(data, &e))?;
+    let reader = SerializedFileReader::new(file).map_err(|e| read_error(data, &e))?;
     let schema = reader.metadata().file_metadata().schema();
     let fields = schema.get_fields();
     let paths: Vec<&str> = data.columns.iter().map(|c| c.source.as_str()).collect();
-    let (there, lacking): (Vec<&str>, Vec<&str>) = paths.iter().partition(|path| reaches(fields, path));
+    let (present_paths, missing_paths): (Vec<&str>, Vec<&str>) = paths.iter().partition(|path| reaches(fields, path));
 
-    let mut read = [&paths[..], implicit_columns(data), for_rewards(data)].concat();
-    let is_read_by_form = if lacking.is_empty() { forms::may_read_beside_declared } else { forms::may_read };
-    read.extend(fields.iter().map(|field| field.name()).filter(|name| {
+    let mut read_paths = [&paths[..], implicit_columns(data), for_rewards(data)].concat();
+    let is_read_by_form = if missing_paths.is_empty() { forms::may_read_beside_declared } else { forms::may_read };
+    read_paths.extend(fields.iter().map(|field| field.name()).filter(|name| {
         is_read_by_form(data, name) || declared_spelling(data, name).is_some_and(|declared| declared != *name)
     }));
-    let media = parquet_media::stand_ins(&reader, &read);
-    read.extend(fields.iter().map(|field| field.name()).filter(|name| {
+    let media = parquet_media::stand_ins(&reader, &read_paths);
+    read_paths.extend(fields.iter().map(|field| field.name()).filter(|name| {
         let is_for_rewards = data.options.reads_all_columns && !(is_media_column(name) && media.contains_key(*name));
         is_for_rewards || image_folder::is_metadata(&data.path)
     }));
-    let wanted = needed(fields, &read).map_err(|e| failed(data, &e))?;
+    let projected = project(fields, &read_paths).map_err(|e| read_error(data, &e))?;
 
     let leaves = reader.metadata().file_metadata().schema_descr().columns();
     let file_schema = Arc::new(FileSchema {
-        undecoded: undecoded(fields, &wanted),
+        undecoded: undecoded(fields, &projected),
         has_struct_arguments: leaves.iter().any(|leaf| leaf.path().string().contains(".arguments.")),
     });
 
     // The file's column names, for the message about a missing column.
-    let mut names = if lacking.is_empty() { Map::new() } else { outline(fields) };
+    let mut placeholders = if missing_paths.is_empty() { Map::new() } else { outline(fields) };
     // Media are not decoded, but the checks must know of them.
-    names.extend(media);
-    let encoded = json_fields(data, reader.metadata().file_metadata().schema_descr());
+    placeholders.extend(media);
+
+    let json_paths = json_fields(data, reader.metadata().file_metadata().schema_descr());
     let mut count = 0;
-    let mut take = |mut cells: Map<String, Json>| {
+    // Passes one row to the sink, and returns whether that is full.
+    let mut emit_row = |mut cells: Map<String, Json>| {
         count += 1;
-        for path in &encoded {
+        for path in &json_paths {
             if let Some(cell) = cells.get_mut(&path[0]) {
                 decode_json(cell, &path[1..]);
             }
         }
-        let mut object = names.clone();
+
+        let mut object = placeholders.clone();
         object.extend(cells);
         image_folder::name_images(data, &mut object);
         coerce::fit(data, &mut object, None);
         // A field of a null struct is null.
-        for path in &there {
+        for path in &present_paths {
             object.entry(*path).or_insert(Json::Null);
         }
+
         let mut row = Row::new(count, None, object);
         row.reading.schema = Some(file_schema.clone());
         sink.take(row, None);
         sink.full()
     };
-    if wanted.is_empty() {
+
+    if projected.is_empty() {
         let rows = reader.metadata().file_metadata().num_rows();
-        return Ok(!(0..rows).any(|_| take(Map::new())));
+        return Ok(!(0..rows).any(|_| emit_row(Map::new())));
     }
-    let projection = Type::group_type_builder(schema.name()).with_fields(wanted);
-    let projection = projection.build().map_err(|e| failed(data, &e))?;
+
+    let projection = Type::group_type_builder(schema.name()).with_fields(projected);
+    let projection = projection.build().map_err(|e| read_error(data, &e))?;
     let mut rows =
-        RowIter::from_file(Some(projection), &reader).map_err(|e| failed(data, &e))?.with_batch_size(BATCH_VALUES);
+        RowIter::from_file(Some(projection), &reader).map_err(|e| read_error(data, &e))?.with_batch_size(BATCH_VALUES);
     let cell = |(name, cell): (String, Field)| {
         let value = json(&cell, if is_image_column(data, &name) { images::from_bytes } else { |bytes| bytes.into() });
         (name, value)
     };
     while let Some(row) = rows.next() {
-        let cells = row.map_err(|e| failed(data, &e))?.into_columns().into_iter();
-        if take(cells.map(cell).collect()) {
+        let cells = row.map_err(|e| read_error(data, &e))?.into_columns().into_iter();
+        if emit_row(cells.map(cell).collect()) {
             return Ok(rows.next().is_none());
         }
     }
@@ -143,8 +149,8 @@ fn decode_json(cell: &mut Json, path: &[String]) {
 }
 
 /// Projects the schema onto `paths`, dropping the nested fields that none of them needs.
-fn needed(fields: &[TypePtr], paths: &[&str]) -> Result<Vec<TypePtr>, ParquetError> {
-    let mut needed = vec![];
+fn project(fields: &[TypePtr], paths: &[&str]) -> Result<Vec<TypePtr>, ParquetError> {
+    let mut projected = vec![];
     for field in fields {
         let below = paths.iter().filter_map(|path| path::below(path, field.name()));
         let below: Vec<&str> = below.collect();
@@ -152,18 +158,18 @@ fn needed(fields: &[TypePtr], paths: &[&str]) -> Result<Vec<TypePtr>, ParquetErr
             continue;
         }
         if below.contains(&"") || !is_struct(field) {
-            needed.push(field.clone());
+            projected.push(field.clone());
             continue;
         }
-        let inner = self::needed(field.get_fields(), &below)?;
+        let inner = project(field.get_fields(), &below)?;
         if !inner.is_empty() {
             let group = Type::group_type_builder(field.name())
                 .with_repetition(field.get_basic_info().repetition())
                 .with_fields(inner);
-            needed.push(group.build()?.into());
+            projected.push(group.build()?.into());
         }
     }
-    Ok(needed)
+    Ok(projected)
 }
 
 /// The paths of the fields that a projection leaves out.
@@ -205,7 +211,7 @@ fn outline(fields: &[TypePtr]) -> Map<String, Json> {
     cells.collect()
 }
 
-fn failed(data: &Data, error: &ParquetError) -> Box<ReadError> {
+fn read_error(data: &Data, error: &ParquetError) -> Box<ReadError> {
     let problem = error.to_string();
     let problem = problem.rsplit("Parquet error: ").next().unwrap_or(&problem);
     let problem = problem.lines().next().unwrap_or_default();

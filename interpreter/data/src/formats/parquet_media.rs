@@ -32,6 +32,7 @@ pub(super) fn stand_ins(file: &dyn FileReader, read: &[&str]) -> Map<String, Jso
     cells
 }
 
+/// A stand-in cell for a leaf column with media, judged by its first row group that is not all null.
 fn stand_in(file: &dyn FileReader, leaf_index: usize) -> Result<Option<Json>> {
     let schema = file.metadata().file_metadata().schema_descr();
     let leaf = schema.column(leaf_index);
@@ -51,9 +52,12 @@ fn stand_in(file: &dyn FileReader, leaf_index: usize) -> Result<Option<Json>> {
         return Ok((is_media_column(name) && leaf.max_rep_level() > 0).then(|| UNDECODED.into()));
     };
     let mut values = vec![];
-    while values.is_empty()
-        && column.read_records(SAMPLED_ROWS, Some(&mut vec![]), Some(&mut vec![]), &mut values)?.0 > 0
-    {}
+    while values.is_empty() {
+        let (records, ..) = column.read_records(SAMPLED_ROWS, Some(&mut vec![]), Some(&mut vec![]), &mut values)?;
+        if records == 0 {
+            break;
+        }
+    }
 
     Ok(values.iter().find_map(|value| {
         let is_image = Format::of(value.data()).is_some();

@@ -7,8 +7,8 @@ use crate::{Row, Sink};
 /// Feeds rows to `sink` until it is full. Returns whether the range is exhausted.
 pub(crate) fn read(data: &Data, sink: &mut dyn Sink) -> bool {
     let (start, stop) = data.path.split_once("..").unwrap_or_default();
-    let end = |text: &str| text.parse::<u64>().unwrap_or(0);
-    for (index, number) in (end(start)..end(stop)).enumerate() {
+    let bound = |text: &str| text.parse::<u64>().unwrap_or(0);
+    for (index, number) in (bound(start)..bound(stop)).enumerate() {
         if sink.full() {
             return false;
         }

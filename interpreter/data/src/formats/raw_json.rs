@@ -11,12 +11,12 @@ pub(crate) struct SyntaxError {
     /// The parser's message.
     pub reason: String,
     /// Whether the text ends too early.
-    pub ends: bool,
+    pub is_eof: bool,
 }
 
 impl SyntaxError {
     fn new(at: usize, reason: &str) -> SyntaxError {
-        SyntaxError { at, reason: reason.into(), ends: false }
+        SyntaxError { at, reason: reason.into(), is_eof: false }
     }
 
     /// Converts a parser error in a text that starts at byte `from`.
@@ -27,7 +27,7 @@ impl SyntaxError {
         SyntaxError {
             at: from + at.min(text.len()),
             reason: reason.split(" at line ").next().unwrap_or(&reason).into(),
-            ends: error.is_eof(),
+            is_eof: error.is_eof(),
         }
     }
 }
@@ -44,14 +44,14 @@ pub(crate) struct Entries<'a> {
 impl<'a> Entries<'a> {
     /// Iterates over a text that starts with a bracket.
     pub(crate) fn of(text: &'a str) -> Entries<'a> {
-        let mut parts = Entries { text, at: 0, count: 0, close: None };
-        parts.close = match parts.peek() {
+        let mut entries = Entries { text, at: 0, count: 0, close: None };
+        entries.close = match entries.peek() {
             Some(b'[') => Some(b']'),
             Some(b'{') => Some(b'}'),
             _ => None,
         };
-        parts.at += 1;
-        parts
+        entries.at += 1;
+        entries
     }
 
     /// The byte after the consumed entries.
@@ -66,7 +66,7 @@ impl<'a> Entries<'a> {
         self.text.as_bytes().get(self.at).copied()
     }
 
-    fn part(&mut self, close: u8) -> Result<Option<(String, &'a str)>, SyntaxError> {
+    fn next_entry(&mut self, close: u8) -> Result<Option<(String, &'a str)>, SyntaxError> {
         match (self.peek(), self.count) {
             (Some(byte), _) if byte == close => {
                 self.at += 1;
@@ -85,20 +85,24 @@ impl<'a> Entries<'a> {
             (Some(_), _) => return Err(SyntaxError::new(self.at, "expected `,` or `}`")),
             (None, _) => {}
         }
+
         let mut name = self.count.to_string();
         if close == b'}' {
-            let (at, key) = (self.at, self.value()?);
+            let at = self.at;
+            let key = self.value()?;
             name = serde_json::from_str(key).map_err(|_| SyntaxError::new(at, "key must be a string"))?;
             if self.peek().is_some_and(|byte| byte != b':') {
                 return Err(SyntaxError::new(self.at, "expected `:`"));
             }
             self.at += 1;
         }
+
         self.count += 1;
         Ok(Some((name, self.value()?)))
     }
 
     fn value(&mut self) -> Result<&'a str, SyntaxError> {
+        // Peeking skips whitespace.
         self.peek();
         let (value, end) = value(self.text, self.at.min(self.text.len()))?;
         self.at = end;
@@ -110,11 +114,11 @@ impl<'a> Iterator for Entries<'a> {
     type Item = Result<(String, &'a str), SyntaxError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let part = self.part(self.close?).transpose();
-        if !matches!(part, Some(Ok(_))) {
+        let entry = self.next_entry(self.close?).transpose();
+        if !matches!(entry, Some(Ok(_))) {
             self.close = None;
         }
-        part
+        entry
     }
 }
 
@@ -128,7 +132,7 @@ pub(crate) fn value(text: &str, from: usize) -> Result<(&str, usize), SyntaxErro
             Ok((rest[..end].trim(), from + end))
         }
         Some(Err(error)) => Err(SyntaxError::of(&error, rest, from)),
-        None => Err(SyntaxError { ends: true, ..SyntaxError::new(text.len(), "EOF while parsing a value") }),
+        None => Err(SyntaxError { is_eof: true, ..SyntaxError::new(text.len(), "EOF while parsing a value") }),
     }
 }
 
@@ -136,28 +140,32 @@ pub(crate) fn value(text: &str, from: usize) -> Result<(&str, usize), SyntaxErro
 pub(crate) fn find(text: &str, path: &str) -> Option<Json> {
     let text = text.trim();
     if path.is_empty() {
-        return spelled(text);
+        return parse_verbatim(text);
     }
+
     match text.as_bytes().first()? {
         b'{' | b'[' => {
-            let parts: Vec<_> = Entries::of(text).collect::<Result<_, _>>().ok()?;
+            let entries: Vec<_> = Entries::of(text).collect::<Result<_, _>>().ok()?;
             // The last of duplicate keys wins.
-            let part = |name: &str| parts.iter().rev().find(|(n, _)| n == name).map(|(_, p)| *p);
-            let own = part(path).map(|part| (part, ""));
+            let entry = |name: &str| entries.iter().rev().find(|(n, _)| n == name).map(|(_, p)| *p);
+
+            // A key that contains the dots takes precedence over nested fields.
+            let direct = entry(path).map(|entry| (entry, ""));
             let dots = path.match_indices('.');
-            let inner = dots.filter_map(|(dot, _)| Some((part(&path[..dot])?, &path[dot + 1..])));
-            let mut offsets = own.into_iter().chain(inner);
-            offsets.find_map(|(part, rest)| find(part, rest))
+            let nested = dots.filter_map(|(dot, _)| Some((entry(&path[..dot])?, &path[dot + 1..])));
+            let mut candidates = direct.into_iter().chain(nested);
+            candidates.find_map(|(entry, rest)| find(entry, rest))
         }
         b'"' => find(&serde_json::from_str::<String>(text).ok()?, path),
         _ => None,
     }
 }
 
-fn spelled(text: &str) -> Option<Json> {
+/// Parses a value, with its numbers as strings of their source text.
+fn parse_verbatim(text: &str) -> Option<Json> {
     match text.as_bytes().first()? {
         b'-' | b'0'..=b'9' => Some(Json::String(text.into())),
-        b'[' => Entries::of(text).map(|part| spelled(part.ok()?.1)).collect(),
+        b'[' => Entries::of(text).map(|entry| parse_verbatim(entry.ok()?.1)).collect(),
         _ => serde_json::from_str(text).ok(),
     }
 }
@@ -167,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_is_as_it_is_written() {
+    fn find_returns_numbers_verbatim() {
         let text = r#"{"a.b": 1.50, "a": {"b": 7, "c": ["x", 1e3]}, "t": "{\"n\": 12345678901234567890123}"}"#;
         for (path, expected) in [("a.b", "1.50"), ("a.c.1", "1e3"), ("t.n", "12345678901234567890123")] {
             assert_eq!(find(text, path), Some(expected.into()), "{path}");
@@ -178,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_end_where_the_text_is_no_json() {
+    fn entries_stop_at_a_syntax_error() {
         for (text, count, at, reason) in [
             ("[1, 2,]", 2, 6, "trailing comma"),
             ("[1 2]", 1, 3, "expected `,` or `]`"),
@@ -187,16 +195,18 @@ mod tests {
             ("{1: 2}", 0, 1, "key must be a string"),
             (r#"[{"a": }]"#, 0, 7, "expected value"),
         ] {
-            let mut parts = Entries::of(text);
-            assert_eq!(parts.by_ref().take(count).filter(Result::is_ok).count(), count);
-            let broken = parts.next().expect("an error").expect_err("no part");
-            assert_eq!((broken.at, broken.reason.as_str()), (at, reason), "{text}");
-            assert!(parts.next().is_none());
+            let mut entries = Entries::of(text);
+            assert_eq!(entries.by_ref().take(count).filter(Result::is_ok).count(), count);
+            let error = entries.next().expect("an error").expect_err("no part");
+            assert_eq!((error.at, error.reason.as_str()), (at, reason), "{text}");
+            assert!(entries.next().is_none());
         }
+
         for text in ["[1, 2", "[1,", r#"{"a""#, r#"{"a":"#, "["] {
-            let broken = Entries::of(text).find_map(Result::err).expect("an error");
-            assert!(broken.ends, "{text}: {}", broken.reason);
+            let error = Entries::of(text).find_map(Result::err).expect("an error");
+            assert!(error.is_eof, "{text}: {}", error.reason);
         }
+
         let mut whole = Entries::of(" [1, [2]] 3");
         assert_eq!((whole.by_ref().count(), whole.end()), (2, 9));
     }

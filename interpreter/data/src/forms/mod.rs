@@ -1,7 +1,7 @@
-//! The normal form of a row: a `prompt`, with a `completion` or with `chosen` and `rejected`. [`table`] lists the forms that lead
-//! to it, in a dataset with `trl:`.
+//! Converts the rows of a dataset with `trl:` to one normal form: a `prompt`, with a `completion` or with `chosen` and `rejected`.
+//! [`table`] lists the source forms, such as Alpaca and ShareGPT.
 //!
-//! In the normal form, a text is one message that is not in a list.
+//! The normal form stores a conversation as a list of messages, and a text as a single message without a list.
 
 mod reader;
 mod table;
@@ -24,16 +24,16 @@ const NORMAL: [&str; 4] = ["prompt", "completion", "chosen", "rejected"];
 /// Columns that hold the images of a conversation.
 pub(crate) const IMAGES: [&str; 2] = ["images", "image"];
 
-/// The key under which a text prompt has the messages before it. It is not made a list, since rewards get it as the text that it was.
+/// The key under which a text prompt keeps its system message and history. It stays a single message, so that rewards get a string.
 pub(crate) const EARLIER_MESSAGES: &str = "before this text";
 
-/// Brings a row into the normal form, and marks the columns that it reads. What no form supplies stays missing.
+/// Converts a row to the normal form, and marks the columns that it reads. A column that no form supplies stays missing.
 pub(crate) fn normalize(data: &Data, row: &mut Map<String, Json>, reading: &mut Reading) {
     let Some(prompt) = column(data, "prompt") else { return };
 
     let cells = FormReader::new(data, prompt, row, reading).read();
     let changed = cells.into_iter().filter_map(|(name, cell)| match cell {
-        Cow::Borrowed(cell) if row.get(name).is_some_and(|own| std::ptr::eq(own, cell)) => None,
+        Cow::Borrowed(cell) if row.get(name).is_some_and(|original| std::ptr::eq(original, cell)) => None,
         cell => Some((name.to_string(), cell.into_owned())),
     });
     let changed = Vec::from_iter(changed);
@@ -45,7 +45,7 @@ pub(crate) fn normalize(data: &Data, row: &mut Map<String, Json>, reading: &mut 
     }
 }
 
-/// Turns the fractions that may become a prompt or a response into texts, as the raw JSON `line` spells them: `1.50`.
+/// Converts the floats that may become a prompt or a response to text, as the raw JSON `line` spells them: `1.50`.
 pub(crate) fn spell_numbers(data: &Data, row: &mut Map<String, Json>, line: Option<&str>) {
     for (name, cell) in row.iter_mut().filter(|(_, cell)| cell.is_f64()) {
         let is_answer = source(data, "completion").is_some()
@@ -113,7 +113,7 @@ pub(crate) fn image_columns(data: &Data) -> &'static [&'static str] {
     if source(data, "prompt").is_some() && !has_declared_images { &IMAGES } else { &[] }
 }
 
-/// The prompt and the response of which a column of the normal form is one, by their names in the file.
+/// The file's names of the prompt column and the response column that `column` is paired in; `None` if it is neither.
 pub(crate) fn exchange<'d>(data: &'d Data, column: &str) -> Option<[Option<&'d str>; 2]> {
     let [prompt, responses @ ..] = NORMAL.map(|name| source(data, name));
     let is_prompt = prompt == Some(column);
@@ -127,6 +127,7 @@ fn column<'d>(data: &'d Data, name: &str) -> Option<&'d Column> {
     data.columns.iter().find(|column| column.name == name && column.elem == Elem::Chat)
 }
 
+/// The file's name for a column of the normal form.
 fn source<'d>(data: &'d Data, name: &str) -> Option<&'d str> {
     Some(&column(data, name)?.source)
 }

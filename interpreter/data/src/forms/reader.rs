@@ -29,6 +29,7 @@ struct Cell<'r> {
     value: &'r Json,
 }
 
+/// Converts one row. The `take` methods mark a cell of the file as read; the `put` methods add a cell of the normal form.
 pub(super) struct FormReader<'r> {
     data: &'r Data,
     prompt: &'r Column,
@@ -45,7 +46,7 @@ impl<'r> FormReader<'r> {
         FormReader { data, prompt, label, row, reading, normal: vec![] }
     }
 
-    /// The cells of the normal form. An error goes into the reading, and is reported for the prompt alone.
+    /// Returns the cells of the normal form. An error is stored in the [`Reading`], and reported once, for the prompt column.
     pub fn read(mut self) -> Vec<(&'r str, Cow<'r, Json>)> {
         if let Err(error) = self.read_all() {
             self.reading.error = Some(Box::new(error));
@@ -88,7 +89,7 @@ impl<'r> FormReader<'r> {
             return Ok(false);
         }
 
-        let is_whole = |(form, cell): &(&Form, Cell)| match form.layout {
+        let holds_whole_example = |(form, cell): &(&Form, Cell)| match form.layout {
             Layout::Conversation => declared.is_none_or(|declared| declared.index == cell.index),
             Layout::Document => {
                 declared.is_none() && self.declared(self.prompt).is_none_or(|cell| is_blank(cell.value))
@@ -97,7 +98,7 @@ impl<'r> FormReader<'r> {
         };
         let is_only_form = || self.forms().count() == 1 && self.declared(self.prompt).is_none();
         let is_candidate = |(_, cell): &(&Form, Cell)| !is_blank(cell.value) || is_only_form();
-        let Some((form, cell)) = self.forms().filter(is_candidate).find(is_whole) else { return Ok(false) };
+        let Some((form, cell)) = self.forms().filter(is_candidate).find(holds_whole_example) else { return Ok(false) };
         let separate_answer = self.find(COMPLETIONS).next().filter(|_| declared.is_none());
 
         if form.layout == Layout::Document {
@@ -116,7 +117,9 @@ impl<'r> FormReader<'r> {
 
         self.reading.form = Some(form.name);
         let other = self.forms().find(|(other, _)| !matches!(other.layout, Layout::Conversation | Layout::Document));
-        if let Some(answer) = separate_answer.filter(|_| form.layout == Layout::Document) {
+        if let Some(answer) = separate_answer
+            && form.layout == Layout::Document
+        {
             self.reading.other_form = Some(match other {
                 Some((other, _)) => {
                     format!("{} reads it as {}", advice::mapping(self.data, completion, answer.name), other.name)
@@ -140,12 +143,14 @@ impl<'r> FormReader<'r> {
 
         let Some(cell) = self.declared(completion) else { return Ok(false) };
         let value = self.value(cell);
-        let messages = value.get(1).and_then(|_| conversation::messages(&value).ok());
-        let Some(mut messages) =
-            messages.filter(|messages| ["system", "developer", "user"].contains(&messages[0].role()))
-        else {
+        let has_several_items = value.get(1).is_some();
+        if !has_several_items {
             return Ok(false);
-        };
+        }
+        let Ok(mut messages) = conversation::messages(&value) else { return Ok(false) };
+        if !["system", "developer", "user"].contains(&messages[0].role()) {
+            return Ok(false);
+        }
 
         // Any other prompt comes before these messages.
         if let Some(prompt) = self.declared(self.prompt) {
@@ -205,17 +210,18 @@ impl<'r> FormReader<'r> {
         Ok(true)
     }
 
+    /// Splits two texts into their common prompt, the chosen response and the rejected one.
     fn split_texts(&self, chosen: &str, rejected: &str) -> Option<[Json; 3]> {
         if self.declared(self.prompt).is_some() {
             return None;
         }
 
-        // Two answers may begin alike, too.
+        // The common prefix is no prompt if another column has one: two answers may begin alike.
         let common = prefix::common_text(chosen, rejected);
-        let is_elsewhere = |(form, cell): (&Form, Cell)| {
+        let is_separate_prompt = |(form, cell): (&Form, Cell)| {
             form.layout != Layout::Document && cell.value.as_str().is_none_or(|text| !common.contains(text.trim()))
         };
-        if common.is_empty() || self.forms().any(is_elsewhere) {
+        if common.is_empty() || self.forms().any(is_separate_prompt) {
             return None;
         }
 
@@ -223,6 +229,7 @@ impl<'r> FormReader<'r> {
         Some([&chosen[..end], &chosen[end..], &rejected[end..]].map(|text| text_message(PLAIN_TEXT, text.into())))
     }
 
+    /// Splits two conversations into their common prompt, the chosen response and the rejected one.
     fn split_conversations(&mut self, chosen: &Json, rejected: &Json) -> Option<[Json; 3]> {
         if chosen[0]["role"] == "assistant" {
             return None;
@@ -254,12 +261,12 @@ impl<'r> FormReader<'r> {
     /// Reads a row that has its prompt and each response in a cell of their own.
     fn read_separate(&mut self, responses: [(Option<&'r Column>, &'static [&'static str]); 3]) -> Result<()> {
         let mut answers = vec![];
-        let mut has_own_names = self.declared(self.prompt).is_some() && self.mapped("prompt").is_none();
+        let mut has_trl_names = self.declared(self.prompt).is_some() && self.mapped("prompt").is_none();
         for (column, other_names) in responses {
             if let Some(column) = column
                 && let Some(cell) = self.response(column, other_names)?
             {
-                has_own_names &= cell.name == column.source && self.mapped(&column.name).is_none();
+                has_trl_names &= cell.name == column.source && self.mapped(&column.name).is_none();
                 answers.push((column, self.take(cell)));
             }
         }
@@ -270,11 +277,13 @@ impl<'r> FormReader<'r> {
             _ if self.find(&["reward_model"]).next().is_some() => "verl",
             _ => "prompts",
         });
+
         let mut role = PLAIN_TEXT;
         let mut prompt = self.take_prompt()?;
         if self.reading.form == Some(ALPACA) || self.mapped("input").is_some() {
             prompt = prompt.map(|instruction| self.with_input(instruction));
         }
+
         match prompt {
             None => {}
             Some(text) if text.is_string() && self.data.options.trl == Some(TextPrompts::Plain) => {
@@ -296,7 +305,7 @@ impl<'r> FormReader<'r> {
 
                 self.put_chat_prompt(history, prompt);
                 // In TRL's forms a text ends with its end token. Elsewhere it stands for a message.
-                if !has_own_names {
+                if !has_trl_names {
                     role = "assistant";
                 }
             }
@@ -319,7 +328,7 @@ impl<'r> FormReader<'r> {
                 }
             }
             None => match self.prompt_form()? {
-                Some(found) => found,
+                Some(form_and_cell) => form_and_cell,
                 None => return Ok(None),
             },
         };
@@ -395,7 +404,10 @@ impl<'r> FormReader<'r> {
 
         let turns = history.as_array().and_then(|pairs| pairs.iter().map(turn).collect::<Option<Vec<_>>>());
         let messages = turns.map(Vec::into_flattened).or_else(|| conversation::messages(&history).ok());
-        messages.inspect(|_| self.reading.mark(cell.index)).unwrap_or_default()
+        if messages.is_some() {
+            self.reading.mark(cell.index);
+        }
+        messages.unwrap_or_default()
     }
 
     /// Begins a conversation with the row's system prompt, unless it has its own.
@@ -404,7 +416,7 @@ impl<'r> FormReader<'r> {
         let Some(text) = cell.value.as_str() else { return };
 
         match messages.iter().find(|message| message.role() == "system") {
-            Some(own) if own.text() != text => return,
+            Some(existing) if existing.text() != text => return,
             Some(_) => {}
             None => messages.insert(0, Message::new("system", text)),
         }
@@ -419,7 +431,7 @@ impl<'r> FormReader<'r> {
         }
     }
 
-    /// ShareGPT lists bare functions, and templates expect each inside a tool.
+    /// Wraps ShareGPT's bare functions in tool objects, which templates expect.
     fn wrap_tools(&mut self) {
         let Some(tools) = self.row.get("tools").map(parsed) else { return };
         let is_bare = |tool: &Json| tool["name"].is_string() && tool["type"].is_null();
@@ -437,7 +449,9 @@ impl<'r> FormReader<'r> {
                 text[EARLIER_MESSAGES] = Json::from_iter(earlier);
             }
             self.put(self.prompt, text);
-        } else if let Some(Ok(mut messages)) = self.addition(SYSTEMS).map(|_| conversation::messages(&prompt)) {
+        } else if self.addition(SYSTEMS).is_some()
+            && let Ok(mut messages) = conversation::messages(&prompt)
+        {
             self.add_system(&mut messages);
             self.put(self.prompt, Json::from_iter(messages));
         } else {
@@ -458,7 +472,7 @@ impl<'r> FormReader<'r> {
     }
 }
 
-/// The search for cells. A null cell counts as missing.
+/// Lookup of cells. A null cell counts as missing.
 impl<'r> FormReader<'r> {
     fn cells(&self) -> impl Iterator<Item = Cell<'r>> + use<'r> {
         // A workbook cannot tell an empty text from a missing one.
@@ -499,6 +513,7 @@ impl<'r> FormReader<'r> {
         self.data.columns.iter().find(|column| column.name == name && column.span.file != self.data.span.file)
     }
 
+    /// The cell of `column`, or the only cell with one of `other_names`.
     fn response(&self, column: &Column, other_names: &'static [&'static str]) -> Result<Option<Cell<'r>>> {
         if !self.accepts_other_names(column) {
             return Ok(self.declared(column));
@@ -512,7 +527,8 @@ impl<'r> FormReader<'r> {
         }
     }
 
-    /// Neither a misspelled mapping nor a gap in the declared column may lead to another column.
+    /// Whether a synonym may replace `column`: only if it is not mapped and the row lacks its key. A misspelled mapping or a null
+    /// cell must not fall back to another column.
     fn accepts_other_names(&self, column: &Column) -> bool {
         column.name == column.source && self.row.keys().all(|name| *name != column.source)
     }
@@ -545,7 +561,8 @@ impl<'r> FormReader<'r> {
 
     /// A cell's value, with a number as text, and messages that are stored as text parsed.
     fn value(&self, cell: Cell<'r>) -> Cow<'r, Json> {
-        // Where a format has lists, such a text may be the answer that is to be learned. It is not if the prompt is one too.
+        // In a format with lists, a text that encodes messages may be a literal answer. It is parsed only if the prompt is
+        // encoded too.
         let stores_messages_as_text = || {
             matches!(self.data.format, DataFormat::Csv | DataFormat::Xlsx)
                 || self

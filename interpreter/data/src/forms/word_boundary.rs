@@ -1,4 +1,4 @@
-//! Where two texts that begin alike can be split without breaking a token.
+//! Finds where two texts with a common prefix can be split without breaking a token.
 
 /// Characters that end a prompt or a role's marker, and seldom share a token with the next word.
 const SEPARATORS: &str = ">]:=?：？。，";

@@ -23,37 +23,40 @@ pub(crate) struct Configuration {
 pub(crate) fn configurations(text: &dyn Fn(&str) -> Option<String>) -> Result<Vec<Configuration>, String> {
     for name in CARDS.into_iter().rev() {
         let Some(text) = text(name) else { continue };
-        let yaml = if name.ends_with(".md") { head(&text) } else { Some(text.as_str()) };
+        let yaml = if name.ends_with(".md") { front_matter(&text) } else { Some(text.as_str()) };
         // Other metadata is not parsed, so errors in it do not matter.
         let Some(yaml) = yaml.filter(|yaml| yaml.lines().any(|l| l.starts_with("configs"))) else {
             continue;
         };
+
         let yaml = Yaml::read(yaml).map_err(|e| format!("{name} is no YAML: {e}"))?;
         let declared = yaml.get("configs").and_then(Yaml::list);
         if let Some(declared) = declared.filter(|declared| !declared.is_empty()) {
-            let read = declared.iter().map(|one| configuration(one));
-            let read = read.collect::<Result<_, _>>();
-            let mut all: Vec<Configuration> = read.map_err(|e| format!("{name}: {e}"))?;
-            if !all.iter().any(|c| c.default) {
+            let parsed: Result<Vec<_>, _> = declared.iter().map(|item| configuration(item)).collect();
+            let mut configs = parsed.map_err(|e| format!("{name}: {e}"))?;
+            if !configs.iter().any(|config| config.default) {
                 let described = described(&yaml);
-                for c in &mut all {
-                    c.default = Some(&c.name) == described.as_ref();
+                for config in &mut configs {
+                    config.default = Some(&config.name) == described.as_ref();
                 }
             }
-            return Ok(all);
+            return Ok(configs);
         }
     }
     Ok(vec![])
 }
 
 /// The YAML front matter between two `---` lines.
-fn head(text: &str) -> Option<&str> {
+fn front_matter(text: &str) -> Option<&str> {
     let text = text.trim_start_matches('\u{feff}').trim_start();
     let rest = text.strip_prefix("---")?;
-    let begin = rest.starts_with(['\n', '\r']);
+    if !rest.starts_with(['\n', '\r']) {
+        return None;
+    }
+
     let mut end = 0;
     for line in rest.split_inclusive('\n') {
-        if begin && end > 0 && line.trim_end() == "---" {
+        if end > 0 && line.trim_end() == "---" {
             return Some(&rest[..end]);
         }
         end += line.len();
@@ -65,7 +68,7 @@ fn head(text: &str) -> Option<&str> {
 fn described(document: &Yaml) -> Option<String> {
     let info = document.get("dataset_info")?;
     let only = match info.list() {
-        Some(all) => all.first().filter(|_| all.len() == 1)?,
+        Some(items) => items.first().filter(|_| items.len() == 1)?,
         None => info,
     };
     only.get("config_name").and_then(text)
@@ -74,12 +77,14 @@ fn described(document: &Yaml) -> Option<String> {
 fn configuration(yaml: &Yaml) -> Result<Configuration, String> {
     let name = yaml.get("config_name").and_then(text);
     let name = name.ok_or("an item of `configs` has no `config_name`")?;
-    let wrong =
+
+    let invalid_files =
         || format!("`data_files` of `{name}` is neither a path, a list of paths, nor a list of `split` and `path`");
     let splits = match yaml.get("data_files") {
         None => None,
-        Some(files) => Some(splits(files).ok_or_else(wrong)?),
+        Some(files) => Some(splits(files).ok_or_else(invalid_files)?),
     };
+
     let default = yaml.get("default").and_then(text);
     Ok(Configuration {
         default: name == "default" || default.is_some_and(|d| matches!(&*d.to_lowercase(), "true" | "yes" | "on")),

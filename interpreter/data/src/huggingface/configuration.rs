@@ -30,35 +30,43 @@ pub(crate) struct ConfigFiles<'n> {
 pub(crate) fn choose<'n>(
     data: &Data,
     files: Vec<File<'n>>,
-    text: &dyn Fn(&str) -> Option<String>,
+    read_card: &dyn Fn(&str) -> Option<String>,
 ) -> Result<ConfigFiles<'n>, SelectError> {
     let id = &data.path;
     if files.is_empty() {
-        let extensions: Vec<&str> = DataFormat::FILES.iter().map(|f| f.name()).collect();
+        let extensions: Vec<&str> = DataFormat::FILES.iter().map(|format| format.name()).collect();
         let help = format!("supported files end in .{}", extensions.join(", ."));
         return Err((format!("`{id}` has no file with rows"), help));
     }
-    let wrong = |what: String| {
+
+    let card_error = |what: String| {
         let help = "`configs` in its YAML header assigns files to splits; without it, the file names do";
         (format!("`{id}` cannot be read: {what}"), help.into())
     };
-    let declared = card::configurations(text).map_err(wrong)?;
+    let declared = card::configurations(read_card).map_err(card_error)?;
     let chosen = match &data.config {
         Some(name) => declared.iter().find(|c| c.name == *name),
         None => default_config(id, &declared)?,
     };
+
     let files: Vec<File> = match (chosen.map(|c| &c.folder), &data.config) {
-        (Some(Some(folder)), _) => files.into_iter().filter_map(|f| f.inside(folder)).collect(),
-        (None, Some(name)) => match files.iter().filter_map(|f| f.below(name)).collect() {
-            // `datasets` calls the whole dataset `default` if its card names no configuration.
-            none if Vec::is_empty(&none) && declared.is_empty() && name == "default" => files,
-            none if none.is_empty() => return Err(unknown(id, name, &declared, &files)),
-            below => below,
-        },
+        (Some(Some(folder)), _) => files.into_iter().filter_map(|file| file.inside(folder)).collect(),
+        (None, Some(name)) => {
+            let in_folder = Vec::from_iter(files.iter().filter_map(|file| file.below(name)));
+            if !in_folder.is_empty() {
+                in_folder
+            } else if declared.is_empty() && name == "default" {
+                // `datasets` calls the whole dataset `default` if its card names no configuration.
+                files
+            } else {
+                return Err(unknown_config(id, name, &declared, &files));
+            }
+        }
         _ => files,
     };
-    let Some(named) = chosen.and_then(|c| c.splits.as_ref()) else {
-        let paths: Vec<&str> = files.iter().map(|f| f.inner).collect();
+
+    let Some(declared_splits) = chosen.and_then(|c| c.splits.as_ref()) else {
+        let paths: Vec<&str> = files.iter().map(|file| file.inner).collect();
         let splits = splits::by_names(&paths);
         return Ok(ConfigFiles { files, splits, declared: false });
     };
@@ -67,8 +75,8 @@ pub(crate) fn choose<'n>(
         let patterns = patterns.collect::<Result<_, _>>()?;
         Ok(Split { name: name.clone(), patterns })
     };
-    let splits = named.iter().map(split).collect::<Result<_, _>>();
-    Ok(ConfigFiles { files, splits: splits.map_err(wrong)?, declared: true })
+    let splits = declared_splits.iter().map(split).collect::<Result<_, _>>();
+    Ok(ConfigFiles { files, splits: splits.map_err(card_error)?, declared: true })
 }
 
 /// The only configuration, or the default one.
@@ -78,16 +86,16 @@ fn default_config<'c>(id: &str, declared: &'c [Configuration]) -> Result<Option<
         ([], _) => Ok(None),
         ([one], _) | (_, &[one]) => Ok(Some(one)),
         ([first, ..], _) => {
-            let all = quoted(&declared.iter().map(|c| c.name.as_str()).collect());
+            let names = quoted(&declared.iter().map(|c| c.name.as_str()).collect());
             Err((
-                format!("`{id}` has the configurations {all}, and none was chosen"),
+                format!("`{id}` has the configurations {names}, and none was chosen"),
                 format!("as in `hf(\"{id}\", config: \"{}\")`", first.name),
             ))
         }
     }
 }
 
-fn unknown(id: &str, name: &str, declared: &[Configuration], files: &[File]) -> SelectError {
+fn unknown_config(id: &str, name: &str, declared: &[Configuration], files: &[File]) -> SelectError {
     let named: BTreeSet<&str> = declared.iter().map(|c| c.name.as_str()).collect();
     let folders = files.iter().filter_map(|f| f.path.rsplit_once('/'));
     let folders = folders.map(|(folder, _)| folder.split('/').next_back().unwrap_or(folder));
@@ -118,8 +126,8 @@ impl<'n> File<'n> {
 
     /// The file relative to a folder of this name at any depth.
     fn below(&self, name: &str) -> Option<File<'n>> {
-        let (mut at, parts) = (0, self.path.split('/'));
-        for part in parts {
+        let mut at = 0;
+        for part in self.path.split('/') {
             at += part.len() + 1;
             if part == name {
                 let inner = self.path.get(at..)?;
@@ -147,10 +155,10 @@ impl ConfigFiles<'_> {
     pub fn split(&self, data: &Data) -> Result<Split, SelectError> {
         let id = &data.path;
         let names: BTreeSet<&str> = self.splits.iter().map(|s| s.name.as_str()).collect();
-        let called = |name: &str| self.splits.iter().find(|s| s.name == name).cloned();
-        let Some(asked) = &data.split else {
+        let by_name = |name: &str| self.splits.iter().find(|s| s.name == name).cloned();
+        let Some(requested) = &data.split else {
             let only = (self.splits.len() == 1).then(|| self.splits[0].clone());
-            return called("train").or(only).ok_or_else(|| {
+            return by_name("train").or(only).ok_or_else(|| {
                 let first = names.first().unwrap_or(&"train");
                 (
                     format!("`{id}` has the splits {}, and none was chosen", quoted(&names)),
@@ -158,26 +166,28 @@ impl ConfigFiles<'_> {
                 )
             });
         };
+
         let paths: Vec<&str> = self.files.iter().map(|f| f.inner).collect();
-        let shards = || splits::of_shards(asked, &paths).filter(|_| !self.declared);
-        let keyword = || {
-            let wanted = splits::of_keyword(asked)?;
-            let mut same = self.splits.iter().filter(|s| splits::of_keyword(&s.name) == Some(wanted));
-            same.next().filter(|_| same.next().is_none()).cloned()
+        let by_shard_name = || splits::of_shards(requested, &paths).filter(|_| !self.declared);
+        let by_synonym = || {
+            let wanted = splits::of_keyword(requested)?;
+            let mut synonyms = self.splits.iter().filter(|s| splits::of_keyword(&s.name) == Some(wanted));
+            synonyms.next().filter(|_| synonyms.next().is_none()).cloned()
         };
-        let found = called(asked).or_else(shards).or_else(keyword);
-        found.ok_or_else(|| {
-            if asked.contains(['[', '+']) {
+
+        let split = by_name(requested).or_else(by_shard_name).or_else(by_synonym);
+        split.ok_or_else(|| {
+            if requested.contains(['[', '+']) {
                 return (
-                    format!("`{asked}` is a slice or a combination of splits, and `hf` reads one whole split"),
+                    format!("`{requested}` is a slice or a combination of splits, and `hf` reads one whole split"),
                     format!(
-                        "in Python, `load_dataset(\"{id}\", split=\"{asked}\").to_json(\"part.jsonl\")` writes these rows, \
+                        "in Python, `load_dataset(\"{id}\", split=\"{requested}\").to_json(\"part.jsonl\")` writes these rows, \
                          and `jsonl(\"part.jsonl\")` reads them"
                     ),
                 );
             }
             let help = format!("it has {}", quoted(&names));
-            (format!("`{id}` has no split `{asked}`"), help)
+            (format!("`{id}` has no split `{requested}`"), help)
         })
     }
 }

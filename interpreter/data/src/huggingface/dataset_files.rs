@@ -98,17 +98,17 @@ fn split_of_tables(
     images: &[File],
     text: &dyn Fn(&str) -> Option<String>,
 ) -> std::result::Result<SplitFiles, SelectError> {
-    let set = configuration::choose(data, tables, text)?;
-    let split = set.split(data)?;
-    let named = in_order(&split, &set.files);
+    let config = configuration::choose(data, tables, text)?;
+    let split = config.split(data)?;
+    let matched = in_order(&split, &config.files);
 
     // It is an image folder if the images beside and below the metadata outnumber the other tables.
-    let (metadata, others): (Vec<File>, Vec<File>) = named.iter().partition(|file| is_metadata(file.path));
+    let (metadata, others): (Vec<File>, Vec<File>) = matched.iter().partition(|file| is_metadata(file.path));
     let folders = BTreeSet::from_iter(metadata.iter().filter_map(|file| Path::new(file.path).parent()));
     let is_described = |image: &&File| Path::new(image.path).ancestors().any(|folder| folders.contains(folder));
     let images = Some(paths(images.iter().filter(is_described))).filter(|images| images.len() > others.len());
-    let read = one_format(&data.path, if images.is_some() { &metadata } else { &named })?;
-    whole(&data.path, &split, &named, &read)?;
+    let read = files_of_main_format(&data.path, if images.is_some() { &metadata } else { &matched })?;
+    check_complete(&data.path, &split, &matched, &read)?;
 
     let stems = BTreeSet::from_iter(read.iter().map(|file| stem(file.path)));
     let unread = paths(others.iter().filter(|file| !stems.contains(stem(file.path))));
@@ -120,12 +120,12 @@ fn split_of_images(
     images: Vec<File>,
     text: &dyn Fn(&str) -> Option<String>,
 ) -> std::result::Result<SplitFiles, SelectError> {
-    let set = configuration::choose(data, images, text)?;
-    let split = set.split(data)?;
-    let images = in_order(&split, &set.files);
-    whole(&data.path, &split, &images, &[])?;
+    let config = configuration::choose(data, images, text)?;
+    let split = config.split(data)?;
+    let images = in_order(&split, &config.files);
+    check_complete(&data.path, &split, &images, &[])?;
 
-    let classes = image_folder::classes(&set.paths_in_splits());
+    let classes = image_folder::classes(&config.paths_in_splits());
     Ok(SplitFiles { images: paths(&images), classes, ..SplitFiles::default() })
 }
 
@@ -141,24 +141,25 @@ fn stem(path: &str) -> &str {
 /// The files of a split in the order of its patterns.
 fn in_order<'n>(split: &Split, files: &[File<'n>]) -> Vec<File<'n>> {
     let mut seen = BTreeSet::new();
-    let mut found = vec![];
+    let mut ordered = vec![];
     for pattern in &split.patterns {
         let files = files.iter().filter(|f| pattern.matches(f.inner));
-        found.extend(files.filter(|f| seen.insert(f.path)));
+        ordered.extend(files.filter(|f| seen.insert(f.path)));
     }
-    found
+    ordered
 }
 
 /// The files of the most frequent format.
-fn one_format<'n>(id: &str, files: &[File<'n>]) -> std::result::Result<Vec<File<'n>>, SelectError> {
-    let about = |f: &File| is_metadata(f.path);
-    let own = !files.iter().all(about);
-    let counted = || files.iter().filter(|f| !own || !about(f));
-    let count = |ending: &str| counted().filter(|f| extensions(f.path).any(|e| e == ending)).count();
+fn files_of_main_format<'n>(id: &str, files: &[File<'n>]) -> std::result::Result<Vec<File<'n>>, SelectError> {
+    // Metadata files count only if there are no others.
+    let has_only_metadata = files.iter().all(|f| is_metadata(f.path));
+    let counted = || files.iter().filter(|f| has_only_metadata || !is_metadata(f.path));
+    let count = |extension: &str| counted().filter(|f| extensions(f.path).any(|e| e == extension)).count();
     // `max_by_key` keeps the last maximum, which is the table's first.
-    let most = EXTENSIONS.iter().rev().max_by_key(|(ending, _)| count(ending));
-    let format = most.map_or("", |(_, format)| format);
-    let of_format = |f: &&File| extensions(f.path).any(|e| kind(e) == Some(format));
+    let most_frequent = EXTENSIONS.iter().rev().max_by_key(|(extension, _)| count(extension));
+    let format = most_frequent.map_or("", |(_, format)| format);
+
+    let of_format = |f: &&File| extensions(f.path).any(|e| format_name(e) == Some(format));
     match format {
         "Arrow" => Err((
             format!("`{id}` holds Arrow files of `save_to_disk`, which are not supported"),
@@ -172,11 +173,12 @@ fn one_format<'n>(id: &str, files: &[File<'n>]) -> std::result::Result<Vec<File<
     }
 }
 
-/// Rejects a split with a missing file. `named` are its files, `read` the subset that is read.
-fn whole(id: &str, split: &Split, named: &[File], read: &[File]) -> std::result::Result<(), SelectError> {
+/// Rejects a split with a missing file. `matched` are the files that its patterns match, `read` the subset that is read.
+fn check_complete(id: &str, split: &Split, matched: &[File], read: &[File]) -> std::result::Result<(), SelectError> {
     let exact = split.patterns.iter().filter(|p| p.is_exact() && !is_image_file(p.text()));
-    let exact = exact.filter(|p| !named.iter().any(|f| p.matches(f.inner)));
+    let exact = exact.filter(|p| !matched.iter().any(|f| p.matches(f.inner)));
     let mut missing: Vec<String> = exact.map(|p| p.text().to_string()).collect();
+
     let shards = read.iter().filter_map(|f| Some((f, Shard::of(f.path)?)));
     let mut groups: BTreeMap<(&str, usize), Vec<(&File, Shard)>> = BTreeMap::new();
     for (file, shard) in shards {
@@ -184,18 +186,19 @@ fn whole(id: &str, split: &Split, named: &[File], read: &[File]) -> std::result:
         group.or_default().push((file, shard));
     }
     for ((_, count), group) in &groups {
-        let there: BTreeSet<usize> = group.iter().map(|(_, s)| s.index).collect();
+        let present: BTreeSet<usize> = group.iter().map(|(_, s)| s.index).collect();
         // Some datasets number shards from 1.
-        let first = usize::from(!there.contains(&0) && there.contains(count));
+        let first = usize::from(!present.contains(&0) && present.contains(count));
         let (file, shard) = group[0];
-        let gaps = (first..first + count).filter(|i| !there.contains(i));
+        let gaps = (first..first + count).filter(|i| !present.contains(i));
         let gaps = gaps.map(|i| shard.path(i));
         // A card may select only some of the shards.
         missing.extend(gaps.filter(|path| split.has(file.inner_of(path))));
     }
+
     let name = &split.name;
-    let declared = match &missing[..] {
-        [] if named.is_empty() => {
+    let problem = match &missing[..] {
+        [] if matched.is_empty() => {
             let patterns: Vec<&str> = split.patterns.iter().map(|p| p.text()).collect();
             format!("no file matches `{}`", patterns.join("`, `"))
         }
@@ -204,16 +207,16 @@ fn whole(id: &str, split: &Split, named: &[File], read: &[File]) -> std::result:
         [first, ..] => format!("{} files are missing, `{first}` first", missing.len()),
     };
     Err((
-        format!("`{id}` is missing files of the split `{name}`: {declared}"),
+        format!("`{id}` is missing files of the split `{name}`: {problem}"),
         "its card or the names of its other files refer to them: download or copy the dataset again".into(),
     ))
 }
 
 /// The format of a file by its extension.
 pub(crate) fn format(path: &str) -> DataFormat {
-    let known = extensions(path).find_map(|ending| match ending {
+    let known = extensions(path).find_map(|extension| match extension {
         "ndjson" => Some(DataFormat::Jsonl),
-        _ => DataFormat::named(ending).or_else(|| DataFormat::named(kind(ending)?)),
+        _ => DataFormat::named(extension).or_else(|| DataFormat::named(format_name(extension)?)),
     });
     known.unwrap_or(DataFormat::Jsonl)
 }
@@ -225,7 +228,7 @@ fn extensions(path: &str) -> impl Iterator<Item = &'static str> {
     parts.filter_map(|part| EXTENSIONS.iter().map(|(e, _)| *e).find(|e| part.eq_ignore_ascii_case(e)))
 }
 
-fn kind(ending: &str) -> Option<&'static str> {
-    let known = EXTENSIONS.iter().find(|(e, _)| *e == ending);
+fn format_name(extension: &str) -> Option<&'static str> {
+    let known = EXTENSIONS.iter().find(|(e, _)| *e == extension);
     known.map(|(_, format)| *format)
 }

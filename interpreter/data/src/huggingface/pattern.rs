@@ -33,18 +33,18 @@ impl Pattern {
 
     /// Whether a path matches. Hidden files, folders like `__pycache__` and metadata files must be named explicitly.
     pub fn matches(&self, path: &str) -> bool {
-        let of = self.text();
-        let describes = |path| METADATA_FILES.contains(&name(path)) && name(path) != name(of);
-        self.0.matches_with(path, OPTIONS) && !describes(path) && special(path) == special(of)
+        let pattern = self.text();
+        let is_unnamed_metadata = || METADATA_FILES.contains(&file_name(path)) && file_name(path) != file_name(pattern);
+        self.0.matches_with(path, OPTIONS) && !is_unnamed_metadata() && count_hidden(path) == count_hidden(pattern)
     }
 }
 
-fn name(path: &str) -> &str {
+fn file_name(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or_default()
 }
 
 /// The numbers of hidden components and of folders starting with `__` in a path.
-fn special(path: &str) -> (usize, usize) {
+fn count_hidden(path: &str) -> (usize, usize) {
     let hidden = path.split('/').filter(|part| part.starts_with('.'));
     let folders = path.rsplit('/').skip(1).filter(|p| p.starts_with("__"));
     (hidden.count(), folders.count())

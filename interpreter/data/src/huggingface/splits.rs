@@ -1,6 +1,6 @@
 //! Infers splits from file names, by the rules of `data_files.py` in `datasets`.
 //!
-//! | the first of these that there is | splits |
+//! | files (the first rule that matches applies) | splits |
 //! |---|---|
 //! | `data/NAME-00000-of-00002.parquet` | each NAME |
 //! | folders with a keyword in their name: `train/`, `my-test_2/` | those of the keywords |
@@ -45,30 +45,33 @@ pub(crate) fn by_names(paths: &[&str]) -> Vec<Split> {
     if !sharded.is_empty() {
         return sharded;
     }
+
     // Most files have no keyword, which is faster to check than the patterns.
     let words = || KEYWORDS.iter().flat_map(|(_, words)| words.iter());
-    let worded = |path: &&&str| words().any(|word| path.contains(word));
-    let worded: Vec<&str> = paths.iter().filter(worded).copied().collect();
-    let there = |split: &Split| worded.iter().any(|path| split.has(path));
-    for forms in [&IN_FOLDERS[..], &IN_NAMES] {
+    let has_keyword = |path: &&&str| words().any(|word| path.contains(word));
+    let candidates: Vec<&str> = paths.iter().filter(has_keyword).copied().collect();
+    let has_files = |split: &Split| candidates.iter().any(|path| split.has(path));
+    for templates in [&IN_FOLDERS[..], &IN_NAMES] {
         let splits = KEYWORDS.iter().map(|(name, words)| {
-            let forms = words.iter().flat_map(|word| forms.iter().map(move |f| (f, word)));
-            split(name, forms.map(|(form, word)| form.replace("WORD", word)))
+            let templates = words.iter().flat_map(|word| templates.iter().map(move |f| (f, word)));
+            split(name, templates.map(|(template, word)| template.replace("WORD", word)))
         });
-        let splits: Vec<Split> = splits.filter(there).collect();
+        let splits: Vec<Split> = splits.filter(has_files).collect();
         if !splits.is_empty() {
             return splits;
         }
     }
+
     vec![split("train", ["**".to_string()])]
 }
 
 fn sharded(paths: &[&str]) -> Vec<Split> {
-    let inside = paths.iter().filter_map(|path| path.strip_prefix("data/"));
-    let shards = inside.filter(|name| !name.contains('/')).filter_map(Shard::of);
+    let in_data = paths.iter().filter_map(|path| path.strip_prefix("data/"));
+    let shards = in_data.filter(|name| !name.contains('/')).filter_map(Shard::of);
     let names: BTreeSet<&str> = shards.filter_map(|s| s.split()).collect();
+
     let mut names = Vec::from_iter(names);
-    let rank = |name: &str| KEYWORDS.iter().position(|(usual, _)| *usual == name);
+    let rank = |name: &str| KEYWORDS.iter().position(|(standard, _)| *standard == name);
     names.sort_by_key(|name| rank(name).unwrap_or(KEYWORDS.len()));
     names.into_iter().map(|name| split(name, [shards_of(&format!("data/{name}-"))])).collect()
 }

@@ -23,9 +23,11 @@ pub(crate) enum Yaml {
 impl Yaml {
     /// Parses the first document. The error has the problem and its position.
     pub fn read(text: &str) -> Result<Rc<Yaml>, String> {
+        // The lists and maps that are not closed yet, each with its anchor and its items so far.
         let mut open: Vec<(usize, Vec<Rc<Yaml>>)> = vec![];
         let mut anchors: HashMap<usize, Rc<Yaml>> = HashMap::new();
         let mut budget = MAX_ALIAS_BYTES;
+
         for event in Parser::new_from_str(text) {
             let (event, _) = event.map_err(|e| e.to_string())?;
             let (anchor, value) = match event {
@@ -37,10 +39,10 @@ impl Yaml {
                     continue;
                 }
                 Event::SequenceEnd | Event::MappingEnd => {
-                    let (anchor, inside) = open.pop().unwrap_or_default();
+                    let (anchor, items) = open.pop().unwrap_or_default();
                     let value = match event {
-                        Event::SequenceEnd => Yaml::List(inside),
-                        _ => Yaml::Map(inside),
+                        Event::SequenceEnd => Yaml::List(items),
+                        _ => Yaml::Map(items),
                     };
                     (anchor, Rc::new(value))
                 }
@@ -52,10 +54,11 @@ impl Yaml {
                 },
                 _ => continue,
             };
+
             // A value without an anchor has the id 0.
             anchors.insert(anchor, value.clone());
             match open.last_mut() {
-                Some((_, inside)) => inside.push(value),
+                Some((_, items)) => items.push(value),
                 None => return Ok(value),
             }
         }
@@ -64,18 +67,18 @@ impl Yaml {
 
     /// A map's value for a key; the last of duplicate keys wins.
     pub fn get(&self, key: &str) -> Option<&Yaml> {
-        let Yaml::Map(inside) = self else {
+        let Yaml::Map(items) = self else {
             return None;
         };
-        let mut pairs = inside.chunks_exact(2).rev();
-        let found = pairs.find(|pair| pair[0].text() == Some(key))?;
-        Some(&*found[1]).filter(|value| !value.is_null())
+        let mut pairs = items.chunks_exact(2).rev();
+        let entry = pairs.find(|pair| pair[0].text() == Some(key))?;
+        Some(&*entry[1]).filter(|value| !value.is_null())
     }
 
     /// The values of a list.
     pub fn list(&self) -> Option<&[Rc<Yaml>]> {
         match self {
-            Yaml::List(inside) => Some(inside),
+            Yaml::List(items) => Some(items),
             _ => None,
         }
     }
@@ -94,7 +97,7 @@ impl Yaml {
         match self {
             _ if *budget == 0 || depth > MAX_DEPTH => false,
             Yaml::Text(_) => true,
-            Yaml::List(inside) | Yaml::Map(inside) => inside.iter().all(|value| value.fits(budget, depth + 1)),
+            Yaml::List(items) | Yaml::Map(items) => items.iter().all(|value| value.fits(budget, depth + 1)),
         }
     }
 
@@ -108,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn aliases_that_multiply_are_refused() {
+    fn read_rejects_exponential_aliases() {
         let doubled = |times: usize| {
             let lines = (1..=times).map(|i| format!("a{i}: &a{i} [*a{0}, *a{0}]\n", i - 1));
             Yaml::read(&format!("a0: &a0 x\n{}", lines.collect::<String>())).is_ok()

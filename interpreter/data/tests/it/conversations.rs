@@ -9,15 +9,15 @@ fn read(cell: Value) -> Result<Conversation, CellError> {
     conversation(&cell, &Map::new())
 }
 
-fn said(cell: Value) -> (String, String) {
+fn problem_and_help(cell: Value) -> (String, String) {
     match read(cell) {
-        Err(CellError::Part(said, way_out)) => (said, way_out),
+        Err(CellError::Part(problem, help)) => (problem, help),
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
-fn a_message_keeps_every_key_in_its_order() {
+fn conversation_keeps_all_keys_in_order() {
     let messages = json!([
         {"name": "Ann", "role": "user", "content": "Hi"},
         {"role": "assistant", "reasoning_content": "A greeting.", "tool_calls": [{"id": "1"}], "weight": 0},
@@ -30,7 +30,7 @@ fn a_message_keeps_every_key_in_its_order() {
 }
 
 #[test]
-fn messages_are_alike_whatever_is_null_in_them() {
+fn message_equality_ignores_nulls_and_key_order() {
     let one = read(json!([{"role": "user", "content": "Hi", "tool_calls": null}])).unwrap();
     let other = read(json!([{"content": "Hi", "role": "user"}])).unwrap();
     assert_eq!(one, other);
@@ -38,7 +38,7 @@ fn messages_are_alike_whatever_is_null_in_them() {
 }
 
 #[test]
-fn the_names_of_sharegpt_are_those_of_chat_templates() {
+fn conversation_converts_sharegpt_messages() {
     let call = json!({"name": "weather", "arguments": {"city": "Oslo"}});
     let chat = read(json!([
         {"from": "system", "value": "Be brief."},
@@ -47,6 +47,7 @@ fn the_names_of_sharegpt_are_those_of_chat_templates() {
         {"from": "observation", "value": "18"},
         {"from": "gpt", "value": "18 C", "weight": 1},
     ]));
+
     let calls = json!([{"type": "function", "function": call}]);
     let expected = [
         Message::new("system", "Be brief."),
@@ -56,6 +57,7 @@ fn the_names_of_sharegpt_are_those_of_chat_templates() {
         Message::new("assistant", "18 C").with("weight", 1),
     ];
     assert_eq!(chat.unwrap(), Conversation::new(expected));
+
     let one = read(json!({"from": "gpt", "value": "Hello"})).unwrap();
     assert_eq!(one, Conversation::new([Message::new("assistant", "Hello")]));
 }
@@ -68,7 +70,7 @@ struct Printed {
 
 /// `tests/reference/printed_chats.py` wrote the fixture.
 #[test]
-fn a_list_that_is_written_in_a_text_is_read() {
+fn conversation_parses_json_and_python_literals_in_text() {
     let printed: Vec<Printed> = serde_json::from_str(include_str!("../fixtures/printed_chats.json")).unwrap();
     assert_eq!(printed.len(), 21);
     for Printed { text, messages } in printed {
@@ -76,36 +78,40 @@ fn a_list_that_is_written_in_a_text_is_read() {
         assert_eq!(read(json!(messages.to_string())).unwrap(), expected);
         assert_eq!(read(json!(text)), Ok(expected), "{text}");
     }
+
     assert_eq!(read(json!("What is [1, 2]?")), Err(CellError::Kind));
-    let (said, way_out) = said(json!("[{'role': 'user', 'content': 'Hi'}, ...]"));
-    assert!(said.contains("neither JSON nor a Python literal"), "{said}");
-    assert!(way_out.contains("json.dumps"), "{way_out}");
+    let (problem, help) = problem_and_help(json!("[{'role': 'user', 'content': 'Hi'}, ...]"));
+    assert!(problem.contains("neither JSON nor a Python literal"), "{problem}");
+    assert!(help.contains("json.dumps"), "{help}");
     assert!(read(json!("[".repeat(100_000))).is_err());
 }
 
 #[test]
-fn a_row_gives_the_template_its_tools_and_variables() {
+fn conversation_takes_tools_and_variables_from_its_row() {
     let tools = json!([{"type": "function", "function": {"name": "weather"}}]);
-    let given = |row: Value| {
+    let variables = |row: Value| {
         let chat = conversation(&json!([{"role": "user", "content": "Hi"}]), row.as_object().unwrap());
         let chat = chat.unwrap();
-        let found = chat.variables().map(|(name, json)| (name.clone(), json.clone()));
-        Value::Object(found.collect())
+        let entries = chat.variables().map(|(name, json)| (name.clone(), json.clone()));
+        Value::Object(entries.collect())
     };
+
     let both = json!({"tools": tools, "enable_thinking": false});
     let kwargs = json!({"enable_thinking": false});
-    assert_eq!(given(json!({"tools": tools, "chat_template_kwargs": kwargs})), both);
+    assert_eq!(variables(json!({"tools": tools, "chat_template_kwargs": kwargs})), both);
     let texts = json!({"tools": tools.to_string(), "chat_template_kwargs": kwargs.to_string()});
-    assert_eq!(given(texts), both);
+    assert_eq!(variables(texts), both);
+
     for none in [json!(null), json!([]), json!("[]"), json!("")] {
-        assert_eq!(given(json!({"tools": none, "other": 1})), json!({}));
+        assert_eq!(variables(json!({"tools": none, "other": 1})), json!({}));
     }
-    let odd = conversation(&json!([]), json!({"tools": "a hammer"}).as_object().unwrap());
-    assert!(matches!(odd, Err(CellError::Part(said, _)) if said.starts_with("`tools` is text")));
+
+    let invalid = conversation(&json!([]), json!({"tools": "a hammer"}).as_object().unwrap());
+    assert!(matches!(invalid, Err(CellError::Part(problem, _)) if problem.starts_with("`tools` is text")));
 }
 
 #[test]
-fn what_is_no_conversation_says_which_message_lacks_what() {
+fn conversation_errors_name_the_message_and_its_field() {
     let user = json!({"role": "user", "content": "hi"});
     for (chat, expected) in [
         (json!([user, {"role": "assistant"}]), "message 2 has no `content` (it has `role`)"),
@@ -119,8 +125,8 @@ fn what_is_no_conversation_says_which_message_lacks_what() {
             "`content` of message 1 contains a video; only text and images are supported",
         ),
     ] {
-        let (said, way_out) = said(chat);
-        assert_eq!(said, expected);
-        assert!(!way_out.is_empty());
+        let (problem, help) = problem_and_help(chat);
+        assert_eq!(problem, expected);
+        assert!(!help.is_empty());
     }
 }

@@ -62,9 +62,9 @@ fn texts(data: &Data, folder: &Path) -> Vec<String> {
 }
 
 fn refused(data: &Data, folder: &Path) -> Diagnostic {
-    let d = *load(data, folder, &scratch()).unwrap_err();
-    assert!(d.help.is_some() && d.labels.len() == 1, "{d:?}");
-    d
+    let error = *load(data, folder, &scratch()).unwrap_err();
+    assert!(error.help.is_some() && error.labels.len() == 1, "{error:?}");
+    error
 }
 
 /// A directory with these files, each with one row that holds its name.
@@ -79,16 +79,18 @@ fn directory(files: &[&str]) -> tempfile::TempDir {
 }
 
 #[test]
-fn every_type_of_every_codec_is_read_in_any_order() {
+fn parquet_reads_every_type_and_codec_in_any_order() {
     for codec in ["none", "snappy", "zstd", "gzip"] {
         let data = declared("parquet", &format!("{codec}.parquet"), &ALL);
         let table = load(&data, &fixtures(), &scratch()).unwrap();
         assert_eq!(table.rows(), 10, "{codec}");
-        // Of other row groups, and one twice.
+
+        // The rows come from different row groups, and one is read twice.
         let cells = table.take(&[0, 1, 2, 3, 4, 5], &[9, 0, 3, 0, 2]).unwrap();
         let [Cells::Text(t), Cells::Int(i), Cells::Float(f), b, l, Cells::Chat(c)] = &cells[..] else {
             panic!("six columns of the declared types");
         };
+
         let some = |text: &str| Some(text.into());
         assert_eq!(*t, [None, some("é0"), some("é3"), some("é0"), some("é2")]);
         assert_eq!((i[0], i[1]), (9.0, 0.0));
@@ -104,19 +106,20 @@ fn every_type_of_every_codec_is_read_in_any_order() {
 }
 
 #[test]
-fn a_parquet_column_of_another_type_or_name_is_told_with_its_row() {
-    let d = refused(&declared("parquet", "none.parquet", &[("b", Elem::Text)]), &fixtures());
-    assert_eq!(d.code, "D302");
-    assert_eq!(d.message, "row 1 of `none.parquet`: `b` is true or false, the program declares `text`");
+fn parquet_reports_mistyped_and_missing_columns() {
+    let error = refused(&declared("parquet", "none.parquet", &[("b", Elem::Text)]), &fixtures());
+    assert_eq!(error.code, "D302");
+    assert_eq!(error.message, "row 1 of `none.parquet`: `b` is true or false, the program declares `text`");
+
     let columns = [("t", Elem::Text), ("extr", Elem::Text)];
-    let d = refused(&declared("parquet", "none.parquet", &columns), &fixtures());
-    assert_eq!(d.code, "D301");
-    assert_eq!(d.message, "`none.parquet` has no column `extr` (row 1 has `t`, `i`, `f`, `b`, `l`, `c`, `extra`)");
-    assert!(d.help.unwrap().contains("`extra`"));
+    let error = refused(&declared("parquet", "none.parquet", &columns), &fixtures());
+    assert_eq!(error.code, "D301");
+    assert_eq!(error.message, "`none.parquet` has no column `extr` (row 1 has `t`, `i`, `f`, `b`, `l`, `c`, `extra`)");
+    assert!(error.help.unwrap().contains("`extra`"));
 }
 
 #[test]
-fn only_the_head_of_a_parquet_file_is_decoded_for_a_check() {
+fn parquet_head_of_a_small_file_is_complete() {
     let path = fixtures().join("none.parquet");
     let data = declared("parquet", "none.parquet", &ALL);
     let read = rlhf_data::read(&data, &path, Extent::Head).unwrap();
@@ -125,9 +128,9 @@ fn only_the_head_of_a_parquet_file_is_decoded_for_a_check() {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
-    /// Some bytes of a file are others, or it ends early: there are rows or a diagnostic.
+    /// A file with changed bytes or a truncated end gives rows or a diagnostic.
     #[test]
-    fn a_damaged_parquet_file_is_a_diagnostic(
+    fn load_never_panics_on_damaged_parquet(
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..6),
         end in prop::option::of(any::<prop::sample::Index>()),
     ) {
@@ -141,28 +144,28 @@ proptest! {
             bytes.truncate(end.index(bytes.len()));
         }
         std::fs::write(dir.path().join("d.parquet"), bytes).unwrap();
-        if let Err(d) = load(&declared("parquet", "d.parquet", &ALL), dir.path(), dir.path()) {
-            prop_assert!(d.code.starts_with("D3") && d.help.is_some(), "{d:?}");
+        if let Err(error) = load(&declared("parquet", "d.parquet", &ALL), dir.path(), dir.path()) {
+            prop_assert!(error.code.starts_with("D3") && error.help.is_some(), "{error:?}");
         }
     }
 }
 
 proptest! {
-    /// Whatever the bytes are, there is a table or a diagnostic with a way out.
+    /// Any bytes give a table, or a diagnostic with help text.
     #[test]
-    fn no_file_brings_the_reader_down(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
+    fn load_never_panics_on_random_bytes(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
         let dir = tempfile::tempdir().unwrap();
         for format in DataFormat::FILES.iter().map(|f| f.name()) {
             std::fs::write(dir.path().join("train"), &bytes).unwrap();
-            if let Err(d) = load(&declared(format, "train", &ALL), dir.path(), dir.path()) {
-                prop_assert!(d.code.starts_with("D3") && d.help.is_some(), "{d:?}");
+            if let Err(error) = load(&declared(format, "train", &ALL), dir.path(), dir.path()) {
+                prop_assert!(error.code.starts_with("D3") && error.help.is_some(), "{error:?}");
             }
         }
     }
 }
 
 #[test]
-fn a_split_is_its_shards_in_order() {
+fn split_reads_its_shards_in_order() {
     assert_eq!(
         texts(&split("hub", "train"), &fixtures()),
         ["é0", "é1", "é2", "é3", "none", "é5", "é6", "é7", "é8", "none"]
@@ -171,36 +174,38 @@ fn a_split_is_its_shards_in_order() {
 }
 
 #[test]
-fn a_row_of_several_files_is_named_with_its_own() {
+fn row_error_names_the_shard() {
     let dir = directory(&["train-00000-of-00002.jsonl", "train-00001-of-00002.jsonl"]);
     let path = dir.path().join("set/train-00001-of-00002.jsonl");
     std::fs::write(path, "{\"t\": \"a\"}\n{\"t\": true}\n").unwrap();
-    let d = refused(&split("set", "train"), dir.path());
+    let error = refused(&split("set", "train"), dir.path());
     assert_eq!(
-        d.message,
+        error.message,
         "row 2 of `set/train-00001-of-00002.jsonl`: `t` is true or false, the program declares `text`"
     );
 }
 
 #[test]
-fn a_compressed_file_reads_as_the_file_itself() {
+fn load_decompresses_gzip() {
     use std::io::Write;
     let dir = tempfile::tempdir().unwrap();
     let file = std::fs::File::create(dir.path().join("t.jsonl")).unwrap();
     let mut gzip = flate2::write::GzEncoder::new(file, flate2::Compression::fast());
     gzip.write_all(b"{\"t\": \"a\"}\n\n{\"t\": \"b\"}\n").unwrap();
     gzip.finish().unwrap();
+
     assert_eq!(texts(&declared("jsonl", "t.jsonl", &ALL[..1]), dir.path()), ["a", "b"]);
 }
 
 #[test]
-fn a_file_that_changes_under_a_run_is_noticed_and_one_that_grows_is_not_disturbed() {
+fn take_detects_changed_rows_and_ignores_appended_ones() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("t.jsonl");
     std::fs::write(&path, "{\"t\": \"a\"}\n{\"t\": \"b\"}\n").unwrap();
     let table = load(&declared("jsonl", "t.jsonl", &ALL[..1]), dir.path(), dir.path()).unwrap();
+
     std::fs::write(&path, "{\"t\": \"a\"}\n{\"t\": \"c\"}\n{\"t\": \"d\"}\n").unwrap();
     assert_eq!(table.take(&[0], &[0]).unwrap(), [Cells::Text(vec![Some("a".into())])]);
-    let d = table.take(&[0], &[1]).unwrap_err();
-    assert_eq!(d.message, "`t.jsonl` changed while being read: row 2 is different");
+    let error = table.take(&[0], &[1]).unwrap_err();
+    assert_eq!(error.message, "`t.jsonl` changed while being read: row 2 is different");
 }

@@ -15,10 +15,10 @@ fn folder() -> std::path::PathBuf {
 fn read(data: &Data) -> Vec<Cells> {
     let scratch = tempfile::tempdir().unwrap();
     let table = load(data, &folder(), scratch.path());
-    all(&table.unwrap_or_else(|d| panic!("{}: {} ({:?})", data.path, d.message, d.help)))
+    all(&table.unwrap_or_else(|error| panic!("{}: {} ({:?})", data.path, error.message, error.help)))
 }
 
-/// The cells that the libraries have, by their name.
+/// The cells of column `name` as pandas and pyarrow read them.
 fn expected(part: &str, name: &str) -> Vec<Json> {
     let text = std::fs::read_to_string(folder().join("cells.json")).unwrap();
     let cells: Json = serde_json::from_str(&text).unwrap();
@@ -32,11 +32,12 @@ fn texts(part: &str, name: &str) -> Cells {
 }
 
 #[test]
-fn a_table_has_the_same_cells_in_every_form() {
+fn load_gives_the_same_cells_in_every_pandas_layout() {
     let columns = [("question", Elem::Text), ("level", Elem::Int), ("weight", Elem::Float), ("good", Elem::Bool)];
     let numbers = |name: &str| -> Vec<Option<f64>> { expected("rows", name).iter().map(Json::as_f64).collect() };
     let good = expected("rows", "good");
     let good: Vec<bool> = good.iter().filter_map(Json::as_bool).collect();
+
     let mut forms = 0;
     for entry in std::fs::read_dir(folder()).unwrap() {
         let name = entry.unwrap().file_name().into_string().unwrap();
@@ -46,21 +47,23 @@ fn a_table_has_the_same_cells_in_every_form() {
             _ => continue,
         };
         let cells = read(&declared(format, &name, &columns));
-        let [question, Cells::Int(level), Cells::Float(weight), Cells::Bool(right)] = &cells[..] else {
+        let [question, Cells::Int(level), Cells::Float(weight), Cells::Bool(labels)] = &cells[..] else {
             panic!("four columns of the declared types");
         };
-        let found = |cells: &[f64]| -> Vec<Option<f64>> { cells.iter().map(|x| (!x.is_nan()).then_some(*x)).collect() };
+
+        let with_nones =
+            |cells: &[f64]| -> Vec<Option<f64>> { cells.iter().map(|x| (!x.is_nan()).then_some(*x)).collect() };
         assert_eq!(*question, texts("rows", "question"), "{name}");
-        assert_eq!(found(level), numbers("level"), "{name}");
-        assert_eq!(found(weight), numbers("weight"), "{name}");
-        assert_eq!(*right, good, "{name}");
+        assert_eq!(with_nones(level), numbers("level"), "{name}");
+        assert_eq!(with_nones(weight), numbers("weight"), "{name}");
+        assert_eq!(*labels, good, "{name}");
         forms += 1;
     }
     assert!(forms >= 19, "{forms} forms");
 }
 
 #[test]
-fn fields_of_a_parquet_file_are_columns_whatever_packs_it() {
+fn parquet_reads_nested_fields_with_every_codec() {
     let columns = [
         ("reward_model.ground_truth", Elem::Text),
         ("answers.text", Elem::TextList),
@@ -74,6 +77,7 @@ fn fields_of_a_parquet_file_are_columns_whatever_packs_it() {
             panic!("five columns of the declared types");
         };
         assert_eq!(*truth, texts("nested", "reward_model.ground_truth"), "{codec}");
+
         let texts = expected("nested", "answers.text");
         for (row, list) in texts.iter().enumerate() {
             let list: Vec<&str> = list.as_array().unwrap().iter().filter_map(Json::as_str).collect();
@@ -81,6 +85,7 @@ fn fields_of_a_parquet_file_are_columns_whatever_packs_it() {
             assert_eq!(first[row].as_deref(), list.first().copied(), "{codec}");
             assert_eq!(second[row].is_nan(), list.len() < 2, "{codec}");
         }
+
         let numbers = expected("nested", "id");
         let digits: Vec<String> = numbers.iter().map(Json::to_string).collect();
         assert_eq!(id.iter().flatten().map(|t| t.to_string()).collect::<Vec<_>>(), digits, "{codec}");

@@ -8,7 +8,7 @@ use rlhf_graph::source::Span;
 use rlhf_graph::{Column, Data, DataFormat, Elem};
 use serde_json::{Value, json};
 
-fn set(split: Option<&str>, config: Option<&str>) -> Data {
+fn dataset(split: Option<&str>, config: Option<&str>) -> Data {
     Data {
         name: "rows".into(),
         format: DataFormat::Hf,
@@ -45,8 +45,8 @@ fn directory(files: &[&str], card: Option<&str>) -> tempfile::TempDir {
 
 fn rows(folder: &Path, data: &Data) -> Result<Vec<String>, Box<Diagnostic>> {
     let table = load(data, folder, folder)?;
-    let all: Vec<usize> = (0..table.rows()).collect();
-    let Cells::Text(texts) = table.take(&[0], &all)?.remove(0) else {
+    let indices: Vec<usize> = (0..table.rows()).collect();
+    let Cells::Text(texts) = table.take(&[0], &indices)?.remove(0) else {
         panic!("a column of texts");
     };
     Ok(texts.into_iter().flatten().map(|t| t.to_string()).collect())
@@ -54,35 +54,36 @@ fn rows(folder: &Path, data: &Data) -> Result<Vec<String>, Box<Diagnostic>> {
 
 fn refused(files: &[&str], card: Option<&str>, data: Data) -> String {
     let dir = directory(files, card);
-    let d = rows(dir.path(), &data).unwrap_err();
-    assert_eq!(d.code, "D300");
-    format!("{}; {}", d.message, d.help.unwrap())
+    let error = rows(dir.path(), &data).unwrap_err();
+    assert_eq!(error.code, "D300");
+    format!("{}; {}", error.message, error.help.unwrap())
 }
 
 /// The layouts and their rows are written by `tests/reference/data_sets.py`, half of them at random.
 #[test]
-fn every_split_has_the_rows_that_datasets_gives() {
+fn splits_match_the_datasets_library() {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/layouts.json");
     let cases: Vec<Value> = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
     let texts = |value: &Value| -> Vec<String> { serde_json::from_value(value.clone()).unwrap() };
-    let mut read = 0;
+
+    let mut compared = 0;
     for case in cases {
         let files = texts(&case["files"]);
         let files: Vec<&str> = files.iter().map(String::as_str).collect();
         let dir = directory(&files, case["card"].as_str());
         // A set that `datasets` refuses may be read, or refused as well.
         for (split, expected) in case["splits"].as_object().into_iter().flatten() {
-            let data = set(Some(split), case["config"].as_str());
+            let data = dataset(Some(split), case["config"].as_str());
             let rows = rows(dir.path(), &data);
             assert_eq!(rows.as_ref().ok(), Some(&texts(expected)), "{split} of {case}: {rows:?}");
-            read += 1;
+            compared += 1;
         }
     }
-    assert!(read > 200, "{read}");
+    assert!(compared > 200, "{compared}");
 }
 
 #[test]
-fn what_was_asked_for_by_other_words_is_still_found() {
+fn split_is_selected_by_synonym_shard_name_or_folder() {
     let sharded = ["train_sft-00000-of-00001.jsonl", "test_sft-00000-of-00001.jsonl"];
     let parts = ["main/train.jsonl", "socratic/train.jsonl", "socratic/test.jsonl"];
     for (files, split, config, expected) in [
@@ -94,14 +95,14 @@ fn what_was_asked_for_by_other_words_is_still_found() {
         (&["x.jsonl"], None, Some("default"), &["x.jsonl"]),
     ] {
         let dir = directory(files, None);
-        let found = rows(dir.path(), &set(split, config));
-        assert_eq!(found.unwrap(), expected, "{files:?} {split:?} {config:?}");
+        let actual = rows(dir.path(), &dataset(split, config));
+        assert_eq!(actual.unwrap(), expected, "{files:?} {split:?} {config:?}");
     }
 }
 
 #[test]
-fn a_choice_or_a_gap_is_told_with_the_names_there_are() {
-    let plain = |files: &[&str], split, config| refused(files, None, set(split, config));
+fn selection_errors_list_the_available_names() {
+    let plain = |files: &[&str], split, config| refused(files, None, dataset(split, config));
     assert_eq!(
         plain(&["train.jsonl", "test.jsonl"], Some("trian"), None),
         "`set` has no split `trian`; it has `test`, `train`"
@@ -125,36 +126,44 @@ fn a_choice_or_a_gap_is_told_with_the_names_there_are() {
         plain(&["data-00000-of-00001.arrow", "state.json"], None, None)
             .starts_with("`set` holds Arrow files of `save_to_disk`, which are not supported")
     );
+
     let card = "---\nconfigs:\n- config_name: a\n  data_files: a.jsonl\n- config_name: b\n  data_files: b.jsonl\n---\n";
     let files = ["a.jsonl", "b.jsonl"];
     assert_eq!(
-        refused(&files, Some(card), set(None, None)),
+        refused(&files, Some(card), dataset(None, None)),
         "`set` has the configurations `a`, `b`, and none was chosen; as in `hf(\"set\", config: \"a\")`"
     );
-    assert_eq!(refused(&files, Some(card), set(None, Some("c"))), "`set` has no configuration `c`; it has `a`, `b`");
+    assert_eq!(
+        refused(&files, Some(card), dataset(None, Some("c"))),
+        "`set` has no configuration `c`; it has `a`, `b`"
+    );
     assert!(
-        refused(&files, Some("---\nconfigs: [\n---\n"), set(None, None))
+        refused(&files, Some("---\nconfigs: [\n---\n"), dataset(None, None))
             .starts_with("`set` cannot be read: README.md is no YAML: ")
     );
 }
 
 #[test]
-fn a_split_of_which_a_file_is_missing_is_refused() {
+fn split_with_a_missing_file_is_refused() {
     let two = ["data/train-00000-of-00003.jsonl", "data/train-00002-of-00003.jsonl"];
     assert_eq!(
-        refused(&two, None, set(None, None)),
+        refused(&two, None, dataset(None, None)),
         "`set` is missing files of the split `train`: `data/train-00001-of-00003.jsonl` is missing; its card or the \
          names of its other files refer to them: download or copy the dataset again"
     );
     let one = ["x/part-00007-of-00100.jsonl"];
-    assert!(refused(&one, None, set(None, None)).contains("99 files are missing, `x/part-00000-of-00100.jsonl` first"));
+    assert!(
+        refused(&one, None, dataset(None, None)).contains("99 files are missing, `x/part-00000-of-00100.jsonl` first")
+    );
+
     let card = |path: &str| format!("---\nconfigs:\n- config_name: a\n  data_files: {path}\n---\n");
-    let said = refused(&["a.jsonl"], Some(&card("[a.jsonl, b.jsonl]")), set(None, None));
-    assert!(said.contains("`b.jsonl` is missing"), "{said}");
+    let message = refused(&["a.jsonl"], Some(&card("[a.jsonl, b.jsonl]")), dataset(None, None));
+    assert!(message.contains("`b.jsonl` is missing"), "{message}");
+
     // A card may name some of the shards, and some count from 1.
     let dir = directory(&two, Some(&card("data/train-00000-*")));
-    assert_eq!(rows(dir.path(), &set(None, None)).unwrap(), two[..1]);
+    assert_eq!(rows(dir.path(), &dataset(None, None)).unwrap(), two[..1]);
     let from_one = ["a-00001-of-00002.jsonl", "a-00002-of-00002.jsonl"];
     let dir = directory(&from_one, None);
-    assert_eq!(rows(dir.path(), &set(None, None)).unwrap(), from_one);
+    assert_eq!(rows(dir.path(), &dataset(None, None)).unwrap(), from_one);
 }

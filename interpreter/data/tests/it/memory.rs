@@ -13,13 +13,15 @@ static MEMORY: PeakAlloc = PeakAlloc;
 const ROWS: usize = 20_000;
 
 #[test]
-fn rows_stay_on_the_disk() {
+fn load_keeps_rows_on_disk() {
     // The allocator counts for every test of this binary, so this one has a process of its own.
     if !rlhf_test_support::child::is_alone() {
         return;
     }
+
     let dir = tempfile::tempdir().unwrap();
-    let (mut lines, mut table) = (String::new(), String::from("t,i\n"));
+    let mut lines = String::new();
+    let mut table = String::from("t,i\n");
     for i in 0..ROWS {
         let long = "x".repeat(1000 + i % 7);
         writeln!(lines, "{{\"t\": \"{i} {long}\", \"i\": {i}}}").unwrap();
@@ -28,6 +30,7 @@ fn rows_stay_on_the_disk() {
     let size = lines.len();
     std::fs::write(dir.path().join("d.jsonl"), lines).unwrap();
     std::fs::write(dir.path().join("d.csv"), table).unwrap();
+
     for format in ["jsonl", "csv"] {
         let column =
             |(name, elem): (&str, Elem)| Column { name: name.into(), source: name.into(), elem, span: Span::default() };
@@ -44,11 +47,13 @@ fn rows_stay_on_the_disk() {
             options: Default::default(),
             path_span: Span::default(),
         };
+
         let before = MEMORY.current_usage();
         MEMORY.reset_peak_usage();
         let rows = load(&data, dir.path(), dir.path()).unwrap();
         let peak = MEMORY.peak_usage() - before;
         let held = MEMORY.current_usage() - before;
+
         println!("{format}: {size} bytes, {peak} at the peak, {held} held");
         assert!(held < size / 40, "{format}: {held} of {size} bytes are held");
         assert!(peak < size / 5, "{format}: {peak} of {size} bytes at the peak");

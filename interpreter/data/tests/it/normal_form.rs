@@ -53,7 +53,7 @@ fn read(row: &Json, columns: &[&str]) -> ReadRow {
 }
 
 /// Messages of the user and of the assistant in turn.
-fn talk(texts: &[&str]) -> Json {
+fn dialogue(texts: &[&str]) -> Json {
     let roles = ["user", "assistant"].into_iter().cycle();
     roles.zip(texts).map(|(role, text)| json!({"role": role, "content": text})).collect()
 }
@@ -62,13 +62,13 @@ fn talk(texts: &[&str]) -> Json {
 fn forms_of_a_demonstration_give_one_conversation() {
     let parts = |text: &str| json!([{"type": "text", "value": text}]);
     for row in [
-        json!({"system": "S", "messages": talk(&["Add\n1 2", "3"])}),
-        json!({"system": "S", "prompt": "Add\n1 2", "messages": talk(&["Add\n1 2", "3"])}),
-        json!({"system": "S", "messages": talk(&["Add\n1 2"]), "response": "3"}),
+        json!({"system": "S", "messages": dialogue(&["Add\n1 2", "3"])}),
+        json!({"system": "S", "prompt": "Add\n1 2", "messages": dialogue(&["Add\n1 2", "3"])}),
+        json!({"system": "S", "messages": dialogue(&["Add\n1 2"]), "response": "3"}),
         json!({"system": "S", "conversations": [{"from": "human", "value": "Add\n1 2"}, {"from": "gpt", "value": "3"}]}),
         json!({"System": "S", "Instruction": "Add", " Input": "1 2", "OUTPUT": 3}),
         json!({"system_prompt": "S", "question": "Add\n1 2", "response": "3"}),
-        json!({"system": "S", "Prompt": talk(&["Add\n1 2"]), "Completion": [{"role": "assistant", "content": "3"}]}),
+        json!({"system": "S", "Prompt": dialogue(&["Add\n1 2"]), "Completion": [{"role": "assistant", "content": "3"}]}),
         json!({"system": "S", "messages": [{"role": "user", "content": parts("Add\n1 2")}, {"role": "assistant", "content": parts("3")}]}),
     ] {
         let read = read(&row, DEMOS);
@@ -83,19 +83,19 @@ fn forms_of_a_pair_give_one_prompt_and_two_answers() {
     let gpt = |text: &str| json!({"from": "gpt", "value": text});
     for row in [
         json!({"instruction": "Sky?", "input": "", "chosen": "It is blue", "rejected": "It is red"}),
-        json!({"messages": talk(&["Sky?"]), "chosen": "It is blue", "rejected": "It is red"}),
+        json!({"messages": dialogue(&["Sky?"]), "chosen": "It is blue", "rejected": "It is red"}),
         json!({"conversations": [{"from": "human", "value": "Sky?"}], "chosen": gpt("It is blue"), "rejected": gpt("It is red")}),
-        json!({"input": {"messages": talk(&["Sky?"])}, "preferred_output": answer("It is blue"), "non_preferred_output": answer("It is red")}),
-        json!({"chosen_messages": talk(&["Sky?", "It is blue"]), "rejected_messages": talk(&["Sky?", "It is red"])}),
+        json!({"input": {"messages": dialogue(&["Sky?"])}, "preferred_output": answer("It is blue"), "non_preferred_output": answer("It is red")}),
+        json!({"chosen_messages": dialogue(&["Sky?", "It is blue"]), "rejected_messages": dialogue(&["Sky?", "It is red"])}),
     ] {
         assert_eq!(read(&row, PAIRS).turns(), ["user: Sky?", "assistant: It is blue", "assistant: It is red"], "{row}");
     }
 }
 
 #[test]
-fn label_judges_the_last_answer_and_a_demonstration_teaches_all() {
+fn completion_is_the_last_answer_with_a_label_and_all_answers_without() {
     for row in [
-        json!({"messages": talk(&["a", "b", "c", "d"]), "label": false}),
+        json!({"messages": dialogue(&["a", "b", "c", "d"]), "label": false}),
         json!({"history": [["a", "b"]], "instruction": "c", "output": "d", "kto_tag": false}),
     ] {
         assert_eq!(read(&row, LABELS).turns(), ["user: a, assistant: b, user: c", "assistant: d"]);
@@ -104,11 +104,11 @@ fn label_judges_the_last_answer_and_a_demonstration_teaches_all() {
 }
 
 #[test]
-fn account_names_each_column_that_a_form_leaves() {
+fn account_lists_the_columns_that_a_form_ignores() {
     let own_system = json!([{"role": "system", "content": "T"}, {"role": "user", "content": "a"}]);
     for (row, ignored) in [
         (json!({"id": 1, "prompt": "a", "completion": "b", "Prompt": "c", "note": null}), &["id", "Prompt"][..]),
-        (json!({"prompt": "other", "messages": talk(&["a", "b"])}), &["prompt"]),
+        (json!({"prompt": "other", "messages": dialogue(&["a", "b"])}), &["prompt"]),
         (json!({"system": "S", "prompt": own_system, "completion": "b"}), &["system"]),
         (json!({"system": "S", "text": "a", "tools": [{"name": "f"}]}), &["system", "tools"]),
         (json!({"question": "a", "context": "c", "history": "of Rome", "answer": "b"}), &["context", "history"]),
@@ -175,7 +175,7 @@ fn form_is_not_decided_by_a_blank_cell_or_by_an_answer_in_json() {
 
 #[test]
 fn completion_that_repeats_its_prompt_may_open_with_a_developer_message() {
-    let mut completion = talk(&["a", "b"]);
+    let mut completion = dialogue(&["a", "b"]);
     completion.as_array_mut().unwrap().insert(0, json!({"role": "developer", "content": "S"}));
     assert_eq!(
         read(&json!({"prompt": "a", "completion": completion}), DEMOS).turns(),

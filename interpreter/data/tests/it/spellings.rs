@@ -5,7 +5,7 @@ use rlhf_data::Column as Cells;
 use rlhf_graph::Elem;
 
 use crate::common;
-use crate::common::{cells, loaded, said, texts};
+use crate::common::{cells, load_error, loaded, texts};
 
 const QA: [(&str, Elem); 2] = [("question", Elem::Text), ("answer", Elem::Text)];
 
@@ -15,9 +15,9 @@ fn qa(rows: &[[&str; 2]]) -> Vec<Cells> {
 }
 
 #[test]
-fn a_table_is_read_whatever_separates_its_cells() {
+fn csv_dialects_give_the_same_cells() {
     let clean = qa(&[["1, 2?", "3"], ["say \"x\"", "x"]]);
-    for (what, text) in [
+    for (dialect, text) in [
         ("commas", "question,answer\n\"1, 2?\",3\n\"say \"\"x\"\"\",x\n"),
         ("semicolons", "question;answer\n1, 2?;3\n\"say \"\"x\"\"\";x\n"),
         ("tabs", "question\tanswer\r\n1, 2?\t3\r\n\"say \"\"x\"\"\"\tx\r\n"),
@@ -34,35 +34,38 @@ fn a_table_is_read_whatever_separates_its_cells() {
         ("Spark's quotes", "question,answer\n\"1, 2?\",3\n\"say \\\"x\\\"\",x\n"),
         ("old Mac lines", "question,answer\r\"1, 2?\",3\r\"say \"\"x\"\"\",x"),
     ] {
-        assert_eq!(cells("csv", text, &QA), clean, "{what}");
+        assert_eq!(cells("csv", text, &QA), clean, "{dialect}");
     }
 }
 
 #[test]
-fn a_table_without_the_columns_lists_those_it_has() {
-    let [code, message, help] = said("csv", "frage;antwort\n1 + 1;2\n", &QA);
+fn csv_reports_missing_and_duplicate_columns() {
+    let [code, message, help] = load_error("csv", "frage;antwort\n1 + 1;2\n", &QA);
     assert_eq!(code, "D301");
     assert!(message.ends_with("has `frage`, `antwort`)"), "{message}");
     assert!(help.contains("from"), "{help}");
-    let [code, message, _] = said("csv", "answer,question,answer\n1,2,3\n", &QA);
+
+    let [code, message, _] = load_error("csv", "answer,question,answer\n1,2,3\n", &QA);
     assert_eq!(code, "D300");
     assert_eq!(message, "`train.csv` has 2 columns `answer`");
-    // Without its own names a table has none, though a cell is one of them.
-    let [code, ..] = said("csv", "a,b\nanswer,c\n", &[("answer", Elem::Text)]);
+
+    // A cell that happens to equal a declared name does not make its row the header.
+    let [code, ..] = load_error("csv", "a,b\nanswer,c\n", &[("answer", Elem::Text)]);
     assert_eq!(code, "D301");
 }
 
 #[test]
-fn decimal_commas_are_read_where_cells_are_apart_by_another_sign() {
+fn csv_reads_decimal_commas_unless_they_are_ambiguous() {
     let numbers = [("x", Elem::Float), ("t", Elem::Text)];
     let text = "x;t\n5,5;5,5\n-0,125;a\n1234,567;b\n1e3;c\n";
     let read = cells("csv", text, &numbers);
     assert_eq!(read[0], Cells::Float(vec![5.5, -0.125, 1234.567, 1000.0]));
     assert!(matches!(&read[1], Cells::Text(t) if t[0].as_deref() == Some("5,5")));
+
     for (format, text) in
         [("csv", "x;t\n1,250;a\n"), ("csv", "x,t\n\"1,250\",a\n"), ("jsonl", "{\"x\": \"1,250\", \"t\": \"\"}")]
     {
-        let [code, message, help] = said(format, text, &numbers);
+        let [code, message, help] = load_error(format, text, &numbers);
         assert_eq!(code, "D302");
         assert!(message.contains("`x` is the text `1,250`"), "{message}");
         assert!(help.contains("`x: text`") && help.contains("`number(x)`"), "{help}");
@@ -70,17 +73,18 @@ fn decimal_commas_are_read_where_cells_are_apart_by_another_sign() {
 }
 
 #[test]
-fn numbers_are_read_from_texts_that_are_plainly_numbers() {
+fn numeric_column_parses_only_unambiguous_text() {
     let text = "{\"n\": 8}\n{\"n\": \"5\"}\n{\"n\": \" 7 \"}\n{\"n\": \"5.0\"}\n{\"n\": \"1e3\"}\n{\"n\": \"−2\"}\n\
                 {\"n\": true}\n{\"n\": \"\"}\n{\"n\": \"N/A\"}\n{}\n";
-    for (elem, take) in [(Elem::Int, 0), (Elem::Float, 0)] {
-        let (Cells::Int(n) | Cells::Float(n)) = &cells("jsonl", text, &[("n", elem)])[take] else {
+    for elem in [Elem::Int, Elem::Float] {
+        let (Cells::Int(n) | Cells::Float(n)) = &cells("jsonl", text, &[("n", elem)])[0] else {
             panic!("a column of numbers");
         };
         assert_eq!(n[..7], [8.0, 5.0, 7.0, 5.0, 1000.0, -2.0, 1.0]);
         assert!(n[7..].iter().all(|x| x.is_nan()));
     }
-    for (value, way_out) in [
+
+    for (value, hint) in [
         ("5,5", "a decimal point"),
         ("$5", "`number(n)`, which is 5 here"),
         ("12 apples", "`last_number(n)`"),
@@ -88,17 +92,18 @@ fn numbers_are_read_from_texts_that_are_plainly_numbers() {
         ("many", "`n: text`"),
     ] {
         let row = format!("{{\"n\": 1}}\n{{\"n\": \"{value}\"}}");
-        let [code, message, help] = said("jsonl", row, &[("n", Elem::Float)]);
+        let [code, message, help] = load_error("jsonl", row, &[("n", Elem::Float)]);
         assert_eq!(code, "D302");
         assert_eq!(message, format!("row 2 of `train.jsonl`: `n` is the text `{value}`, the program declares `float`"));
-        assert!(help.contains(way_out), "{value}: {help}");
+        assert!(help.contains(hint), "{value}: {help}");
     }
-    let [_, _, help] = said("jsonl", "{\"n\": 9007199254740993}", &[("n", Elem::Int)]);
+
+    let [_, _, help] = load_error("jsonl", "{\"n\": 9007199254740993}", &[("n", Elem::Int)]);
     assert_eq!(help, "declare `n: text`, which keeps every digit");
 }
 
 #[test]
-fn a_text_has_numbers_as_they_are_written() {
+fn text_column_keeps_numbers_verbatim() {
     let text = "{\"a\": 8}\n{\"a\": \"8\"}\n{\"a\": 1.50}\n{\"a\": 12345678901234567890123}\n{\"a\": 1e3, \"b\": NaN}\n{\"b\": 1}\n";
     let expected = ["8", "8", "1.50", "12345678901234567890123", "1e3"];
     let mut expected: Vec<Option<String>> = expected.iter().map(|t| Some((*t).into())).collect();
@@ -106,6 +111,7 @@ fn a_text_has_numbers_as_they_are_written() {
     assert_eq!(texts("jsonl", text, "a"), expected);
     let list = format!("[{}]", text.trim_end().replace('\n', ",\n"));
     assert_eq!(texts("json", list, "a"), expected);
+
     let lists = cells("jsonl", "{\"l\": [1.50, \"x\"]}\n{\"l\": null}\n{}\n", &[("l", Elem::TextList)]);
     assert_eq!(
         lists,
@@ -118,7 +124,7 @@ fn a_text_has_numbers_as_they_are_written() {
 }
 
 #[test]
-fn labels_are_read_however_they_are_spelled() {
+fn bool_column_accepts_common_spellings() {
     let good = [("good", Elem::Bool)];
     for (no, yes) in [
         ("false", "true"),
@@ -136,18 +142,19 @@ fn labels_are_read_however_they_are_spelled() {
         assert_eq!(cells("jsonl", rows, &good), expected, "{yes}");
     }
     assert_eq!(cells("jsonl", "{\"good\": 0}\n{\"good\": 1.0}\n", &good), [Cells::Bool(vec![false, true])]);
-    for (cell, way_out) in [
+
+    for (cell, hint) in [
         ("\"bad\"", "declare `good: text` and compare it: `good == \"bad\"`"),
         ("2", "declare `good: int` and compare it: `good == 2`"),
         ("null", "leave such rows out of the file, or declare `good: int`, which may be none, and write `good == 1`"),
     ] {
-        let [code, _, help] = said("jsonl", format!("{{\"good\": {cell}}}"), &good);
-        assert_eq!((code.as_str(), help.as_str()), ("D302", way_out));
+        let [code, _, help] = load_error("jsonl", format!("{{\"good\": {cell}}}"), &good);
+        assert_eq!((code.as_str(), help.as_str()), ("D302", hint));
     }
 }
 
 #[test]
-fn a_key_that_some_rows_leave_out_is_none() {
+fn missing_key_is_none_if_other_rows_have_it() {
     let rows = "{\"q\": \"a\"}\n{\"q\": \"b\", \"input\": \"c\", \"n\": 2}\n";
     assert_eq!(texts("jsonl", rows, "input"), [None, Some("c".into())]);
     assert_eq!(texts("json", format!("[{}]", rows.trim().replace('\n', ",")), "input"), [None, Some("c".into())]);
@@ -155,30 +162,33 @@ fn a_key_that_some_rows_leave_out_is_none() {
         panic!("a column of numbers");
     };
     assert!(n[0].is_nan() && n[1] == 2.0);
-    let [code, message, _] = said("jsonl", rows, &[("inputs", Elem::Text)]);
+
+    let [code, message, _] = load_error("jsonl", rows, &[("inputs", Elem::Text)]);
     assert_eq!(code, "D301");
     assert_eq!(message, "`train.jsonl` has no column `inputs` (row 1 has `q`)");
+
     // A boolean cannot be none.
     let rows = "{\"q\": 1}\n{\"q\": 1, \"b\": true}\n";
-    let [code, message, _] = said("jsonl", rows, &[("q", Elem::Int), ("b", Elem::Bool)]);
+    let [code, message, _] = load_error("jsonl", rows, &[("q", Elem::Int), ("b", Elem::Bool)]);
     assert_eq!(code, "D302");
     assert_eq!(message, "row 1 of `train.jsonl`: `b` has no value, the program declares `bool`");
 }
 
 #[test]
-fn a_key_may_come_after_the_first_rows() {
+fn read_head_looks_ahead_for_a_late_column() {
     use rlhf_data::{Extent, HEAD, read};
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("late.jsonl");
     std::fs::write(&path, "{\"q\": 1}\n".repeat(2 * HEAD) + "{\"q\": 1, \"a\": 2}\n").unwrap();
     let data = common::declared("jsonl", "late.jsonl", &[("a", Elem::Int)]);
+
     let head = read(&data, &path, Extent::Head).unwrap();
     assert_eq!((head.rows.len(), head.complete), (HEAD, false));
     assert!(head.rows.iter().all(|row| row.object["a"].is_null()));
 }
 
 #[test]
-fn fields_inside_fields_are_columns_by_their_path() {
+fn nested_fields_are_read_by_their_path() {
     let row = "{\"reward_model\": {\"ground_truth\": \"72\", \"style\": \"rule\"}, \"answers\": {\"text\": [\"x\", \"y\"]}, \
                \"a.b\": 1, \"a\": {\"b\": 2, \"c.d\": 3}, \"extra\": \"{\\\"n\\\": 4.50}\"}";
     for (path, expected) in [
@@ -193,21 +203,23 @@ fn fields_inside_fields_are_columns_by_their_path() {
         }
         assert_eq!(texts("json", format!("[{row}]"), path)[0].as_deref(), Some(expected), "{path}");
     }
+
     let table = "question,reward_model\na,\"{\"\"ground_truth\"\": 7}\"\n";
     assert_eq!(texts("csv", table, "reward_model.ground_truth"), [Some("7".into())]);
+
     for wanted in ["ground_truth", "truth"] {
-        let [code, message, help] = said("jsonl", row, &[(wanted, Elem::Text)]);
+        let [code, message, help] = load_error("jsonl", row, &[(wanted, Elem::Text)]);
         assert_eq!(code, "D301");
         assert!(message.contains("`reward_model.ground_truth`"), "{message}");
         assert!(help.contains("from \"reward_model.ground_truth\""), "{help}");
     }
-    let [code, _, help] = said("jsonl", row, &[("reward_model", Elem::Text)]);
+    let [code, _, help] = load_error("jsonl", row, &[("reward_model", Elem::Text)]);
     assert_eq!(code, "D302");
     assert!(help.ends_with("`reward_model: text from \"reward_model.ground_truth\"`"), "{help}");
 }
 
 #[test]
-fn json_is_read_in_the_forms_that_tables_have() {
+fn json_reads_every_table_layout() {
     let x = [("x", Elem::Int), ("t", Elem::Text)];
     let clean = [Cells::Int(vec![1.0, 2.0]), Cells::Text(vec![Some("a".into()), Some("b".into())])];
     for text in [
@@ -226,10 +238,12 @@ fn json_is_read_in_the_forms_that_tables_have() {
         }
     }
     assert_eq!(cells("json", "{\"x\": 1, \"t\": \"a\"}", &x)[0], Cells::Int(vec![1.0]));
-    let [code, message, _] = said("json", "{\"train\": [{\"x\": 1}], \"test\": [{\"x\": 2}]}", &x);
+
+    let [code, message, _] = load_error("json", "{\"train\": [{\"x\": 1}], \"test\": [{\"x\": 2}]}", &x);
     assert_eq!(code, "D300");
     assert_eq!(message, "`train.json` is an object with the lists `train`, `test`");
-    for (text, way_out) in [
+
+    for (text, hint) in [
         ("[{\"x\": 1}, {\"x\": 2},]", "no comma"),
         ("{\"x\": 1},\n{\"x\": 2},\n", "no comma"),
         ("{'x': 1}\n{'x': 2}\n", "json.dumps"),
@@ -237,15 +251,15 @@ fn json_is_read_in_the_forms_that_tables_have() {
         ("// sums\n{\"x\": 1}\n", "no comments"),
     ] {
         for format in ["json", "jsonl"] {
-            let [code, _, help] = said(format, text, &x);
+            let [code, _, help] = load_error(format, text, &x);
             assert_eq!(code, "D300");
-            assert!(help.contains(way_out), "{format} {text}: {help}");
+            assert!(help.contains(hint), "{format} {text}: {help}");
         }
     }
 }
 
 #[test]
-fn text_in_utf_16_is_read() {
+fn load_decodes_utf_16() {
     let rows = "{\"t\": \"é\"}\r\n{\"t\": \"漢\"}\r\n";
     let little = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();
     let big = |text: &str| text.encode_utf16().flat_map(u16::to_be_bytes).collect::<Vec<u8>>();
@@ -256,7 +270,7 @@ fn text_in_utf_16_is_read() {
 }
 
 #[test]
-fn an_archive_of_several_files_names_them() {
+fn zip_of_several_files_is_refused_with_their_names() {
     // Two empty files, as `zip` stores them.
     let entry = |signature: &[u8], more: &[u8], name: &str| {
         let mut bytes = signature.to_vec();
@@ -275,12 +289,14 @@ fn an_archive_of_several_files_names_them() {
         fields[38] = at as u8;
         entry(b"PK\x01\x02", &fields, name)
     };
+
     let files = [local("a.csv"), local("b.csv")].concat();
     let index = [central("a.csv", 0), central("b.csv", local("a.csv").len())].concat();
     let mut end = vec![0; 18];
     (end[4], end[6], end[8], end[12]) = (2, 2, index.len() as u8, files.len() as u8);
     let archive = [files, index, entry(b"PK\x05\x06", &end, "")].concat();
-    let [code, message, _] = said("csv", archive, &QA);
+
+    let [code, message, _] = load_error("csv", archive, &QA);
     assert_eq!(code, "D300");
     assert_eq!(message, "`train.csv` cannot be read: it is an archive of 2 files, such as `a.csv` and `b.csv`");
     assert!(loaded("csv", b"\x1f\x8b\x08 damaged", &QA).is_err());

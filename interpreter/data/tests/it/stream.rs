@@ -7,7 +7,7 @@ use rlhf_data::{DataFile, Extent, Row, data_files, read_files, stream};
 use rlhf_graph::source::Span;
 use rlhf_graph::{Column, Data, DataFormat, Elem};
 
-fn set(format: &str, path: &str) -> Data {
+fn dataset(format: &str, path: &str) -> Data {
     Data {
         name: "d".into(),
         format: DataFormat::named(format).expect("a format"),
@@ -35,32 +35,35 @@ fn files(folder: &Path) -> Vec<Vec<DataFile>> {
     std::fs::create_dir(folder.join("many")).unwrap();
     write("many/train-00000-of-00002.jsonl", lines[..4000].join("\n"));
     write("many/train-00001-of-00002.jsonl", lines[4000..].join("\n"));
-    let sets = ["jsonl", "json", "csv"].map(|format| set(format, &format!("d.{format}")));
-    let sets = sets.iter().chain([&set("hf", "many")]).cloned().collect::<Vec<_>>();
-    sets.iter().map(|data| data_files(data, folder).unwrap()).collect()
+
+    let datasets = ["jsonl", "json", "csv"].map(|format| dataset(format, &format!("d.{format}")));
+    let datasets = datasets.iter().chain([&dataset("hf", "many")]).cloned().collect::<Vec<_>>();
+    datasets.iter().map(|data| data_files(data, folder).unwrap()).collect()
 }
 
 #[test]
-fn rows_come_in_batches_as_they_are_read_at_once() {
+fn stream_gives_the_same_rows_as_read_files() {
     let dir = tempfile::tempdir().unwrap();
     for parts in files(dir.path()) {
         for extent in [Extent::Head, Extent::First(3000), Extent::All] {
-            let whole = read_files(&parts, extent).unwrap();
-            let (mut rows, mut batches): (Vec<Row>, usize) = (vec![], 0);
+            let expected = read_files(&parts, extent).unwrap();
+            let mut rows: Vec<Row> = vec![];
+            let mut batches = 0;
             let complete = stream(&parts, extent, &mut |batch| {
                 rows.extend_from_slice(batch);
                 batches += 1;
                 ControlFlow::Continue(())
             });
-            assert_eq!(complete.unwrap(), whole.complete);
-            assert_eq!(rows, whole.rows);
+
+            assert_eq!(complete.unwrap(), expected.complete);
+            assert_eq!(rows, expected.rows);
             assert_eq!(batches > 1, extent != Extent::Head);
         }
     }
 }
 
 #[test]
-fn reading_ends_where_nobody_wants_more() {
+fn stream_stops_when_the_consumer_breaks() {
     let dir = tempfile::tempdir().unwrap();
     for parts in files(dir.path()) {
         let mut seen = 0;
@@ -74,11 +77,12 @@ fn reading_ends_where_nobody_wants_more() {
 }
 
 #[test]
-fn a_row_that_cannot_be_read_is_told_whatever_came_before_it() {
+fn stream_reports_an_error_in_a_later_batch() {
     let dir = tempfile::tempdir().unwrap();
     let lines = "{\"i\": 1}\n".repeat(5000) + "{\"i\": \n";
     std::fs::write(dir.path().join("d.jsonl"), lines).unwrap();
-    let parts = data_files(&set("jsonl", "d.jsonl"), dir.path()).unwrap();
+    let parts = data_files(&dataset("jsonl", "d.jsonl"), dir.path()).unwrap();
+
     let read = stream(&parts, Extent::All, &mut |_| ControlFlow::Continue(()));
     let (_, unreadable) = *read.unwrap_err();
     let message = unreadable.into_diagnostic().message;

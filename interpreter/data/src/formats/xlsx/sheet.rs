@@ -32,7 +32,7 @@ pub struct Lines<'a> {
 }
 
 impl Workbook {
-    /// The declared sheet, or else those that have values, with the hidden ones last. The first is read.
+    /// The declared sheet, or else all sheets with values, hidden ones last. The reader takes the first of them.
     pub fn candidate_sheets(&mut self, data: &Data) -> Result<Vec<String>> {
         let mut sheets = self.sheets.sheets_metadata().to_vec();
         sheets.retain(|sheet| sheet.typ == SheetType::WorkSheet);

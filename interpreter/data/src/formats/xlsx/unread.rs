@@ -11,7 +11,7 @@ use super::archive::{self, SAVE_AGAIN, Workbook};
 use crate::formats::decoder_thread;
 use crate::unread_parts::{listed, warning};
 
-/// D339 for each kind of them. Cells are searched in the first `rows` below the header. Reading reports a damaged file.
+/// D339 for each kind of unread part. Only the first `rows` below the header are searched. A damaged file is left to the reader.
 pub(crate) fn check(data: &Data, path: &Path, rows: usize) -> Vec<Diagnostic> {
     let search = || {
         let mut workbook = archive::open(data, path)?;

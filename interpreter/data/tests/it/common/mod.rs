@@ -48,7 +48,7 @@ pub fn all(table: &Table) -> Vec<Cells> {
 /// Every cell of a file that can be read.
 pub fn cells(format: &str, text: impl AsRef<[u8]>, columns: &[(&str, Elem)]) -> Vec<Cells> {
     let table = loaded(format, text, columns);
-    all(&table.unwrap_or_else(|d| panic!("{} ({:?})", d.message, d.help)))
+    all(&table.unwrap_or_else(|error| panic!("{} ({:?})", error.message, error.help)))
 }
 
 /// The only column of a file as texts.
@@ -63,11 +63,11 @@ pub fn refused(format: &str, text: impl AsRef<[u8]>, columns: &[(&str, Elem)]) -
     *loaded(format, text, columns).unwrap_err()
 }
 
-/// The code, the message and the way out of a file that is refused.
-pub fn said(format: &str, text: impl AsRef<[u8]>, columns: &[(&str, Elem)]) -> [String; 3] {
-    let d = refused(format, text, columns);
-    assert_eq!(d.labels.len(), 1, "it points at the program");
-    [d.code, d.message, d.help.unwrap()]
+/// The code, the message and the help text of the error for a file.
+pub fn load_error(format: &str, text: impl AsRef<[u8]>, columns: &[(&str, Elem)]) -> [String; 3] {
+    let error = refused(format, text, columns);
+    assert_eq!(error.labels.len(), 1, "it points at the program");
+    [error.code, error.message, error.help.unwrap()]
 }
 
 /// A folder with the files that a script of `tests/reference` writes. `python` is the variable that names its interpreter.
