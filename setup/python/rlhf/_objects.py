@@ -56,7 +56,7 @@ class Objects:
                 message = (
                     f"`{name}` is a {type(value).__name__}, and the program has no data, reward or env of that name"
                 )
-                raise refusal("E012", message, f"it has {known or 'none'}")
+                raise refusal(Code.UNKNOWN_PARAM, message, f"it has {known or 'none'}")
             return value
 
         if sources[name] == "data":
@@ -101,7 +101,7 @@ class Objects:
                     digest.update(encoded)
         except (OSError, UnicodeError) as error:
             advice = "text must be valid Unicode, and TMPDIR needs free space"
-            raise refusal("", f"`{name}` cannot be written to `{path.parent}`: {error}", advice) from error
+            raise refusal(Code.NONE, f"`{name}` cannot be written to `{path.parent}`: {error}", advice) from error
         return path.rename(path.with_name(f"{name}-{digest.hexdigest()[:12]}.{extension}"))
 
 

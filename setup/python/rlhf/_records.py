@@ -129,6 +129,8 @@ def failure(diagnostics: list[Diagnostic], status: int, stderr: str) -> Error:
 class Code(Enum):
     """The diagnostic codes that this package reports itself."""
 
+    NONE = ""
+    UNKNOWN_PARAM = "E012"
     UNREADABLE_DATA = "D300"
     WRONG_COLUMN_TYPE = "D302"
     REWARD_UNRESOLVABLE = "D312"
