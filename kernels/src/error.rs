@@ -7,7 +7,7 @@ use std::panic::Location;
 const OUT_OF_MEMORY: [&str; 2] = ["out of memory", "can't allocate memory"];
 
 /// A failure to prepare or to run a kernel.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KernelError {
     pub kind: KernelErrorKind,
     pub message: String,

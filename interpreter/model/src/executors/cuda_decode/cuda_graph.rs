@@ -110,7 +110,7 @@ impl CudaGraphStep {
         let is_captured = FastPath::CudaGraph.is_enabled() && CAPTURED.iter().all(|p| p.is_enabled());
         Ok(CudaGraphStep {
             counter: Tensor::zeros([1], (Kind::Int64, device)),
-            tables: layout.attention.iter().map(tables).collect::<std::result::Result<_, _>>()?,
+            tables: layout.attention.iter().map(tables).collect::<Result<_>>()?,
             state_rows: StateTable::idle(rows, device),
             buffers: StepBuffers::new(model, rows as i64),
             graphs: (is_captured && model.has_cuda_graph()).then(Vec::new),
