@@ -100,7 +100,7 @@ impl CudaGraphStep {
     pub(super) fn new(executor: &CudaExecutor, rows: usize) -> Result<CudaGraphStep> {
         let CudaExecutor { model, layout, .. } = executor;
         let device = model.device();
-        let tables = |shape| {
+        let tables = |shape| -> Result<GroupTables> {
             Ok(GroupTables {
                 writes: SlotMapping::idle(layout.shape, rows, device)?,
                 reads: AttentionPlan::idle(layout.shape, &kernel_scores(shape), rows, device)?,
