@@ -38,7 +38,9 @@ pub(super) fn remove(name: &str) {
 /// Whether `name=value` shows the value of a public param. It may be passed on under another name, unless that is like `password`.
 pub(super) fn contains(name: &str, value: &str) -> bool {
     let is_own_value = read().get(name).is_some_and(|values| values.match_start_of(value));
-    is_own_value || !is_unambiguous(name) && contains_text(value)
+    // In `"bearer" | "password" = "bearer"`, the last alternative stands where a name would.
+    let is_default = read().values().any(|values| values.texts.contains(name) && values.texts.contains(value));
+    is_own_value || is_default || !is_unambiguous(name) && contains_text(value)
 }
 
 /// Whether any public param has this text as a value.

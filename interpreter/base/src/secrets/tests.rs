@@ -119,12 +119,14 @@ fn public_params_overrule_guesses_for_their_own_values_only() {
     learn_param("token_agg", "seq-mean");
     learn_declarations(&[
         param("token_agg", r#""token-mean" | "seq-mean""#, "token-mean"),
+        param("login", r#""bearer" | "password""#, "bearer"),
         param("game_password", "public", "Open sesame"),
         Param { value: Const::Int(1), ..param("token_budget", "int", "") },
     ]);
 
     for text in [
         r#"param token_agg: "token-mean" | "seq-mean""#,
+        r#"param login: "bearer" | "password" = "bearer""#,
         r#"average(token_mode: "seq-mean")"#,
         "out/token_agg=seq-mean/token_budget=1024/game_password=Open_sesame/seed-0",
         "token_agg=seq-mean: token_budget=100000000 game_password=Open sesame",
