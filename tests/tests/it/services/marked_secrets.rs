@@ -167,7 +167,10 @@ fn sweep_names_variants_by_choices_but_not_by_secrets() {
 
     let sweep =
         "sweep p.rlhf token_agg=token-mean,seq-mean licence=/aMARKED,/bMARKED --threads 1 --no-save --out sweep";
-    assert_says(&unmarked(&scene, sweep, &[]), 0, &["token_agg=seq-mean licence=***"]);
+    let ran = unmarked(&scene, sweep, &[]);
+
+    assert_says(&ran, 0, &[]);
+    assert!(ran.out.contains("token_agg=seq-mean licence=***"), "{}", ran.out);
     assert_eq!(scene.read("sweep/token_agg=seq-mean/licence=___/seed-0/program.rlhf"), DECLARED);
 }
 
