@@ -16,7 +16,7 @@ use tch::{Kind, Tensor};
 use super::Built;
 use crate::doctor::subject::{Case, Subject, bytes};
 use crate::fault::Result;
-use crate::model::executors::cuda_decode::{BoundNorm, kernel_fault};
+use crate::model::executors::cuda_decode::BoundNorm;
 use crate::model::ops::attention::{cache_contents, kernel_scores, kernel_shape};
 use crate::model::ops::logits_kind;
 use crate::model::ops::rope::decoding_tables;
@@ -57,8 +57,8 @@ impl DecodeBatch {
         for span in places.iter().flat_map(|place| place.context.into_iter().chain([place.own])) {
             slots.pages.reserve(span.slot, span.len + STEPS);
         }
-        let mut cache = kernel_fault(KvTensors::new(1, cache_contents(&op), s.kind, s.device))?;
-        kernel_fault(cache.grow(slots.len(), s.device))?;
+        let mut cache = KvTensors::new(1, cache_contents(&op), s.kind, s.device)?;
+        cache.grow(slots.len(), s.device)?;
         for tensor in cache.tensors(0) {
             tensor.shallow_clone().copy_(&s.random(&[slots.len() as i64]));
         }
@@ -83,7 +83,7 @@ pub fn kv_store(s: &Subject) -> Built<'_> {
         return Ok(None);
     };
     let (op, shape) = (batch.op, batch.op.shape);
-    let writes = kernel_fault(SlotMapping::new(&batch.slots, &batch.places, STEPS, s.device))?;
+    let writes = SlotMapping::new(&batch.slots, &batch.places, STEPS, s.device)?;
     let [qkv, mut queries] = [shape.qkv(), shape.queries()].map(|width| s.random(&[batch.rows(), width as i64]));
     let [q, k] = [(); 2].map(|()| s.random(&[shape.dim as i64]));
     let rule = op.qk_norm.filter(|_| !op.norms_all_heads()).map(|[q, _]| q.rule);
@@ -121,7 +121,7 @@ pub fn attention(s: &Subject) -> Built<'_> {
         return Ok(None);
     };
     let (shape, scores) = (batch.op.shape, kernel_scores(&batch.op.shape));
-    let reads = kernel_fault(AttentionPlan::new(&batch.slots, &batch.places, &scores, STEPS, s.device))?;
+    let reads = AttentionPlan::new(&batch.slots, &batch.places, &scores, STEPS, s.device)?;
     let [queries, mut out] = [(); 2].map(|()| s.random(&[batch.rows(), shape.queries() as i64]));
     let mut lse = s.random_as(Kind::Float, &[batch.rows(), shape.heads as i64]);
     let mut scratch = s.random_as(Kind::Float, &[reads.scratch() as i64]);
@@ -197,7 +197,7 @@ pub fn sampler(s: &Subject) -> Built<'_> {
     };
     let skipped = StepRequest { logits_row: StepRequest::SKIPPED, ..request(0) };
     let requests: Vec<StepRequest> = (0..rows).map(request).chain([skipped]).collect();
-    let draws = kernel_fault(Requests::new(&requests, 1, s.device))?;
+    let draws = Requests::new(&requests, 1, s.device)?;
     let rule = |temperature, filter: Option<f64>| Rule {
         temperature,
         top_k: filter.map(|_| 50),

@@ -37,7 +37,10 @@ pub fn chunked(s: &Subject) -> Built<'_> {
     (0..3).for_each(|slot| states.begin(slot, None));
     let states = states.of_slots(0..3);
     Ok(Some(s.case(move || {
-        let (training, prefill, states) = (training.as_ref()?, prefill.as_ref()?, states.as_ref()?);
+        let training = training.as_ref().map_err(Clone::clone)?;
+        let prefill = prefill.as_ref().map_err(Clone::clone)?;
+        let states = states.as_ref().map_err(Clone::clone)?;
+
         let mut d = weights.map(|weight| weight.zeros_like().to_kind(Kind::Float));
         Ok(vec![
             training.forward(&projected, &weights)?,
