@@ -8,9 +8,11 @@ import re
 import shutil
 import sys
 from pathlib import Path
+from textwrap import dedent
 
 ROOT = Path(__file__).resolve().parent.parent
 LINK = re.compile(r"\[([^\]]*)\]\(([^)#:\s]+)(?:#[^)]*)?\)")
+GRAMMAR = ROOT / "editors/vscode/syntaxes/rlhf.tmLanguage.json"
 # The pages of `rlhf doc` and `rlhf explain`, below the pages of the manual that introduce them.
 SUBPAGES = {"docs/reference/library.md": "lang/src/reference", "docs/reference/diagnostics.md": "lang/src/lint"}
 
@@ -18,19 +20,40 @@ SUBPAGES = {"docs/reference/library.md": "lang/src/reference", "docs/reference/d
 def main() -> None:
     book = Path(sys.argv[1])
     shutil.rmtree(book, ignore_errors=True)
+
     summary = navigation()
     listed = [link[2] for link in LINK.finditer(summary)]
     files = with_linked_files(listed)
     summary += "- [Notes in the repository]()\n"
     summary += "".join(f"  - [{title(path)}]({path})\n" for path in files[len(listed) :] if path.endswith(".md"))
+    summary += "- [Program files]()\n"
+    summary += "".join(f"  - [{path}]({path}.md)\n" for path in sorted(files) if path.endswith(".rlhf"))
+
     for path in files:
-        (book / "src" / path).parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy(ROOT / path, book / "src" / path)
+        copy_to_book(path, book / "src" / path)
     for page in (book / "src/lang/src/reference").iterdir():
         # A heading that is only a name would come before the guide on that subject in a search.
-        page.write_text(re.sub(r"(?m)^## (.*)", r"## `\1` (built-in name)", page.read_text()))
+        text = re.sub(r"(?m)^## (.*)", r"## `\1` (built-in name)", page.read_text())
+        # These pages indent their programs, and only a fenced block can name its language.
+        page.write_text(re.sub(r"(?m)(^    .*\n)+", lambda block: f"```rlhf\n{dedent(block[0])}```\n", text))
     (book / "src/SUMMARY.md").write_text(summary)
+
     shutil.copy(ROOT / "docs/book.toml", book)
+    shutil.copytree(ROOT / "setup/theme", book, dirs_exist_ok=True)
+    (book / "grammar.js").write_text(f"const RLHF_GRAMMAR = {GRAMMAR.read_text()};")
+
+
+def copy_to_book(path: str, target: Path) -> None:
+    """Copies a file of the repository. A program becomes a page, because a browser would only download it."""
+    source = ROOT / path
+    target.parent.mkdir(parents=True, exist_ok=True)
+
+    if source.suffix == ".rlhf":
+        target.with_suffix(".rlhf.md").write_text(f"# {path}\n\n````rlhf\n{source.read_text()}````\n")
+    elif source.suffix == ".md":
+        target.write_text(re.sub(r"\]\(([^):\s]+\.rlhf)\)", r"](\1.md)", source.read_text()))
+    else:
+        shutil.copy(source, target)
 
 
 def navigation() -> str:
