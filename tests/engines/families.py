@@ -18,7 +18,8 @@ FAMILIES = [
     *("llama3-scaled-sharded", "mistral-window", "ministral3", "qwen2", "qwen3", "gemma", "gemma2", "gemma3", "phi3"),
     *("olmo2", "olmo3", "granite", "granite4", "smollm3", "seed-oss", "gpt-neox", "gpt2"),
 ]
-# The comparisons that fail, by fixture: these servers are started without adapters. docs/guides/engines.md has the causes.
+# The comparisons that fail, by fixture: these servers are started without adapters.
+# docs/reference/inference-servers.md has the causes.
 EXCEPTIONS = {name: ["adapter"] for name in ("phi3", "granite4", "gpt2")}
 PROGRAM = """
 data held = jsonl("held.jsonl") {{ question: text }}
