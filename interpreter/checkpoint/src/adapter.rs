@@ -306,7 +306,7 @@ pub fn is_named(module: &str, target: &str) -> bool {
 fn read<T>(path: &Path, parse: impl Fn(&Value) -> Result<T>) -> Result<T> {
     let place = format!("`{}`", path.display());
     let failed = |why: String| Error::new(why).context(&place);
-    let text = std::fs::read_to_string(path).map_err(|e| failed(e.to_string()))?;
+    let text = std::fs::read_to_string(path).map_err(|e| failed(e.to_string()).caused_by(&e))?;
     let json = serde_json::from_str(&text).map_err(|e| failed(e.to_string()))?;
     parse(&json).map_err(|error| error.context(&place))
 }

@@ -196,11 +196,12 @@ impl Config {
     pub fn load(dir: &Path) -> Result<Config> {
         let path = dir.join(files::CONFIG);
         let text = std::fs::read_to_string(&path).map_err(|e| {
-            Error::new(if dir.is_dir() {
+            let message = if dir.is_dir() {
                 format!("cannot read `{}`: {e}", path.display())
             } else {
                 format!("no checkpoint directory `{}`", dir.display())
-            })
+            };
+            Error::new(message).caused_by(&e)
         })?;
 
         let json: Value =

@@ -7,6 +7,8 @@ pub struct Error {
     pub message: String,
     /// A suggested fix, if known.
     pub help: Option<String>,
+    /// The errno, if a file could not be read.
+    pub errno: Option<i32>,
 }
 
 /// Results of this crate.
@@ -15,7 +17,12 @@ pub type Result<T> = std::result::Result<T, Error>;
 impl Error {
     /// An error without help.
     pub fn new(message: impl Into<String>) -> Error {
-        Error { message: message.into(), help: None }
+        Error { message: message.into(), help: None, errno: None }
+    }
+
+    /// Keeps the errno of the failed read, by which a save tells an unreachable disk from a bad file.
+    pub fn caused_by(self, cause: &std::io::Error) -> Error {
+        Error { errno: cause.raw_os_error(), ..self }
     }
 
     /// Adds a suggested fix.

@@ -228,7 +228,8 @@ impl From<Box<Diagnostic>> for Fault {
 
 impl From<rlhf_checkpoint::Error> for Fault {
     fn from(error: rlhf_checkpoint::Error) -> Self {
-        let fault = Fault::new(error.message);
+        let kind = error.errno.map_or(FaultKind::Other, FaultKind::Io);
+        let fault = Fault { kind, ..Fault::new(error.message) };
         match error.help {
             Some(help) => fault.help(help),
             None => fault,
@@ -289,6 +290,14 @@ mod tests {
         let expected = format!("bug in rlhf: no buffer ({}:{next_line}:", file!());
         assert!(fault.to_string().starts_with(&expected), "{fault}");
         assert_eq!(fault.diagnostic.help.as_deref(), Some(REPORT_BUG));
+    }
+
+    #[test]
+    fn checkpoint_error_keeps_the_errno_of_a_failed_read() {
+        let expected = std::fs::read("/dev/null/config.json").unwrap_err().raw_os_error().unwrap();
+        let error = rlhf_checkpoint::Config::load("/dev/null".as_ref()).unwrap_err();
+
+        assert_eq!(Fault::from(error).kind, FaultKind::Io(expected));
     }
 
     #[test]

@@ -96,7 +96,7 @@ impl Processor {
         for (path, pointer) in folders.iter().flat_map(|dir| Processor::files(dir)) {
             let place = format!("`{}`", path.display());
             let json = std::fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice::<Value>(&bytes)?));
-            let json = json.map_err(|e| Error::new(format!("{place} cannot be read: {e}")))?;
+            let json = json.map_err(|e| Error::new(format!("{place} cannot be read: {e}")).caused_by(&e))?;
 
             let ledger = Ledger::new(&json);
             let outer = ledger.fields();
