@@ -1,5 +1,5 @@
-//! Puts a diagnostic into the terms in which the user has called: settings for a shipped program, and Python's objects for the
-//! files that store them.
+//! Rewords diagnostics in the caller's terms: advice on a shipped program names its settings, and a file that stores a
+//! Python object is named after that object.
 
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::source::Sources;
@@ -23,7 +23,7 @@ pub fn reword(diagnostic: &mut Diagnostic, sources: &Sources) {
     }
 }
 
-/// `demos` for the file that stores the DataFrame of `demos=`.
+/// Returns the param whose DataFrame a file stores: `demos` for `demos-DIGEST.jsonl`.
 fn table_name(path: &str) -> Option<&str> {
     let (_, stored) = split_stored(path)?;
     let file = stored.strip_prefix(FROM_PYTHON)?.strip_prefix('/')?.strip_suffix(".jsonl")?;

@@ -105,7 +105,8 @@ impl Checker {
         let mut preview = Preview::default();
         let compiled = program.compile();
         let examples = examples::check(program, &compiled, workload::scripts(self.options.no_scripts));
-        let (mut sources, mut diagnostics) = (compiled.sources, compiled.diagnostics);
+        let mut sources = compiled.sources;
+        let mut diagnostics = compiled.diagnostics;
         diagnostics.extend(examples.diagnostics);
 
         let mut unchecked = Vec::from_iter(examples.unchecked);
@@ -140,19 +141,20 @@ impl Checker {
             edited.text = text.into();
             edited.compile()
         };
-        let language = fix::fix_all(&program.text, &|text| compile(text).diagnostics);
+        let language_fixes = fix::fix_all(&program.text, &|text| compile(text).diagnostics);
+
         // The data is checked only once the program compiles.
         let checker = std::cell::RefCell::new(self);
-        let all = fix::fix_all(&language.text, &|text| {
+        let file_fixes = fix::fix_all(&language_fixes.text, &|text| {
             let mut compiled = compile(text);
             if let Some(graph) = &compiled.graph {
                 let mut checker = checker.borrow_mut();
-                let found = checker.check_files(graph, &program.folder, &mut compiled.sources);
-                compiled.diagnostics.extend(found);
+                let diagnostics = checker.check_files(graph, &program.folder, &mut compiled.sources);
+                compiled.diagnostics.extend(diagnostics);
             }
             compiled.diagnostics
         });
-        (all.text, language.count + all.count)
+        (file_fixes.text, language_fixes.count + file_fixes.count)
     }
 
     /// Runs the rules that read files on a compiled program, and adds the data excerpts that they quote to `sources`.
@@ -163,18 +165,25 @@ impl Checker {
         if self.options.announce_scripts && scripts == Scripts::Run {
             rlhf_check::announce_scripts(graph, folder, observer);
         }
+
         let extent = self.extent();
-        let mut found = self.session.check(graph, folder, extent, sources, observer);
+        let mut diagnostics = self.session.check(graph, folder, extent, sources, observer);
+
         let mut graph = Cow::Borrowed(graph);
         if let Some(dtype) = self.options.dtype {
-            found.extend(dtypes::check_effect(&graph, dtype));
+            diagnostics.extend(dtypes::check_effect(&graph, dtype));
             dtypes::declare(graph.to_mut(), dtype);
         }
-        let plan = placement::check(&graph, folder, sources, (self.cluster.as_ref(), scripts));
-        // M119 for an actual prompt is more precise than for the mean length.
-        let has_long_prompt = found.iter().any(|d| d.code == Code::ContextOverflow);
-        found.extend(plan.into_iter().filter(|d| d.code != Code::ContextOverflow || !has_long_prompt));
-        found
+        let plan_diagnostics = placement::check(&graph, folder, sources, self.cluster.as_ref(), scripts);
+
+        // A context overflow found for an actual prompt is more precise than one estimated from the mean length.
+        let has_long_prompt = diagnostics.iter().any(|diagnostic| diagnostic.code == Code::ContextOverflow);
+        diagnostics.extend(
+            plan_diagnostics
+                .into_iter()
+                .filter(|diagnostic| diagnostic.code != Code::ContextOverflow || !has_long_prompt),
+        );
+        diagnostics
     }
 
     fn extent(&self) -> Extent {
@@ -197,10 +206,11 @@ impl Checker {
                     Err(failure) => drop(self.unreachable.insert(id.clone(), failure.why)),
                 }
             }
+
             if hub::local_config(id, folder).is_none() {
-                let why = self.unreachable.get(id);
-                let why = why.map_or("the hub is not contacted when scripts are disabled", String::as_str);
-                unchecked.push(format!("`{id}` was not checked, since it is not on this machine: {why}"));
+                let reason = self.unreachable.get(id);
+                let reason = reason.map_or("the hub is not contacted when scripts are disabled", String::as_str);
+                unchecked.push(format!("`{id}` was not checked, since it is not on this machine: {reason}"));
             }
         }
         refusals

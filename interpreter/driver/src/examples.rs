@@ -67,9 +67,9 @@ pub fn check(program: &Program, compiled: &Compiled, scripts: Scripts) -> Exampl
 /// The examples that compile, each with its jobs. The others add to `diagnostics`.
 fn compile(program: &Program, compiled: &Compiled, diagnostics: &mut Vec<Diagnostic>) -> Vec<(Example, Vec<EvalJob>)> {
     let mut ready = vec![];
-    let written =
+    let user_sources =
         compiled.sources.iter().filter(|(id, source)| *id == FileId(0) || compiled.imports.contains(&source.name));
-    for (id, source) in written {
+    for (id, source) in user_sources {
         // The imports of a task that the run has chosen are relative to the task's folder.
         let task = compiled.task.map(|task| Path::new(&compiled.sources.get(task).name));
         let task_folder =
@@ -95,10 +95,11 @@ fn compile(program: &Program, compiled: &Compiled, diagnostics: &mut Vec<Diagnos
 
 /// Evaluates a list of jobs. The last answer is kept, since the runs of a sweep all ask the same.
 fn evaluate(jobs: Value) -> Result<Vec<Outcome>> {
-    static LAST: Mutex<(Value, Vec<Outcome>)> = Mutex::new((Value::Null, vec![]));
-    let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
-    if last.0 == jobs {
-        return Ok(last.1.clone());
+    static CACHE: Mutex<(Value, Vec<Outcome>)> = Mutex::new((Value::Null, vec![]));
+    let mut cache = CACHE.lock().unwrap_or_else(PoisonError::into_inner);
+    let (cached_jobs, cached_outcomes) = &*cache;
+    if *cached_jobs == jobs {
+        return Ok(cached_outcomes.clone());
     }
 
     let sealed = secrets::sealed_json(&jobs).map_err(|error| Error::failed(error.to_string(), "start again"))?;
@@ -108,6 +109,6 @@ fn evaluate(jobs: Value) -> Result<Vec<Outcome>> {
     };
     let outcomes =
         outcomes.ok_or_else(|| Error::failed("`rlhf-rank` is of another version", "build or install it again"))?;
-    *last = (jobs, outcomes.clone());
+    *cache = (jobs, outcomes.clone());
     Ok(outcomes)
 }

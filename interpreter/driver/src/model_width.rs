@@ -1,4 +1,4 @@
-//! The setting `hidden_size`, by which default learning rates follow the model. The compiler reads no files, so it is given here.
+//! The setting `hidden_size`, which scales default learning rates. The compiler reads no files, so the driver supplies it.
 
 use std::path::Path;
 
@@ -29,7 +29,7 @@ pub fn fetch_config(program: &Program, observer: &dyn Observer) -> Option<()> {
     HubModel::all(&graph, &program.folder).iter().try_for_each(|model| model.preview(observer).ok())
 }
 
-/// `None` if no rate depends on the setting, or it has been given. A program's own param of that name is not the setting.
+/// Returns the setting's default; `None` if it is unused or overridden, or the program declares its own param of that name.
 fn default_width(graph: &Graph) -> Option<f64> {
     let param = graph.params.iter().find(|param| param.name == SETTING)?;
     param.value.number().filter(|_| !param.overridden && param.span.file != FileId(0))

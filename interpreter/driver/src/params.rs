@@ -102,7 +102,7 @@ impl Params {
     }
 
     fn single_values(&self) -> Result<Vec<(&str, &Value)>> {
-        let mut all = vec![];
+        let mut pairs = vec![];
         for (name, values) in &self.values {
             let [value] = &values[..] else {
                 let message = format!("`{name}` has {} values, and a run takes one", values.len());
@@ -114,26 +114,28 @@ impl Params {
                 };
                 let origin = values.iter().find_map(|value| value.origin.as_ref());
                 return Err(match origin {
-                    Some(origin) => mistake(&origin.file, origin.key.clone(), message, &help),
+                    Some(origin) => error_at(&origin.file, origin.key.clone(), message, &help),
                     None => Error::usage(message, help),
                 });
             };
-            all.push((name.as_str(), value));
+            pairs.push((name.as_str(), value));
         }
-        Ok(all)
+        Ok(pairs)
     }
 
     fn parse(&mut self, file: &Arc<Source>) -> Result<()> {
         let table = DeTable::parse(&file.text).map_err(|e| {
             let message = format!("`{}` is not valid TOML: {}", file.name, e.message());
-            mistake(file, e.span().unwrap_or_default(), message, FORMAT)
+            error_at(file, e.span().unwrap_or_default(), message, FORMAT)
         })?;
+
         let mut entries = Vec::from_iter(table.get_ref().iter());
         entries.sort_by_key(|(key, _)| key.span().start);
         if let Some((key, _)) = entries.get(MAX_KEYS) {
             let message = format!("`{}` has more than {MAX_KEYS} keys", file.name);
-            return Err(mistake(file, key.span(), message, FORMAT));
+            return Err(error_at(file, key.span(), message, FORMAT));
         }
+
         for (key, given) in entries {
             let name: &str = key.get_ref();
             let items: Vec<&Spanned<DeValue>> = match given.get_ref() {
@@ -143,14 +145,15 @@ impl Params {
             if items.is_empty() {
                 let message = format!("`{name}` has no value");
                 let help = "give it one, or remove the line to keep the default";
-                return Err(mistake(file, given.span(), message, help));
+                return Err(error_at(file, given.span(), message, help));
             }
+
             let value = |item: &Spanned<DeValue>| -> Result<Value> {
                 let text = scalar(item, file).ok_or_else(|| {
                     let kind = item.get_ref().type_str();
                     let message = format!("`{name}` holds a TOML {kind}, which no param can be");
                     let help = "a param is a number, a boolean or a string, at the top level of the file; quote a name with dots";
-                    mistake(file, key.span(), message, help)
+                    error_at(file, key.span(), message, help)
                 })?;
                 let origin = Some(Origin { file: file.clone(), key: key.span(), value: item.span() });
                 Ok(Value { text, origin })
@@ -165,31 +168,11 @@ impl Params {
 impl Value {
     /// Sets the param `name` of a program, which compiles to `declared`.
     pub fn assign(&self, name: &str, program: &mut Program, declared: Option<&Compiled>) {
-        let is_path = |p: &Param| p.name == name && ["path", "checkpoint"].contains(&&*p.ty);
-        let path = self.origin.as_ref().zip(declared).and_then(|(origin, declared)| {
-            let beside = |path: &str| origin.path(path, &program.folder);
-            let function_beside = |text: &str| {
-                let (file, function) = text.rsplit_once(':')?;
-                Some(format!("{}:{function}", beside(file)?))
-            };
-            let has_task = declared.task.is_some();
-            match declared.replaceable.iter().find(|item| item.name.text == name).map(|item| item.keyword) {
-                Some("data") => Some(
-                    Vec::from_iter(
-                        listed_paths(&self.text).into_iter().map(|path| origin.data_path(path).unwrap_or(path.into())),
-                    )
-                    .join(","),
-                ),
-                Some(_) if has_task && name == "score" => Some(replaced::map_scores(&self.text, |entry| match entry {
-                    ScoreEntry::Python(function) => function_beside(function),
-                    ScoreEntry::Model(path) => beside(path),
-                    _ => None,
-                })),
-                Some(_) => function_beside(&self.text),
-                None if has_task && name == "task" && self.text.ends_with(".rlhf") => beside(&self.text),
-                None => beside(&self.text).filter(|_| declared.params.iter().any(is_path)),
-            }
-        });
+        let path = self
+            .origin
+            .as_ref()
+            .zip(declared)
+            .and_then(|(origin, declared)| origin.resolve_paths(name, &self.text, &program.folder, declared));
         program.set_param(name, path.unwrap_or_else(|| self.text.clone()));
         if let Some(origin) = &self.origin {
             program.origins.push((name.into(), origin.clone()));
@@ -198,6 +181,34 @@ impl Value {
 }
 
 impl Origin {
+    /// Resolves the paths in the value of the param `name` against the params file's folder. `None` leaves the value as it is.
+    fn resolve_paths(&self, name: &str, value: &str, program_folder: &Path, declared: &Compiled) -> Option<String> {
+        let resolve = |path: &str| self.path(path, program_folder);
+        let resolve_function = |text: &str| {
+            let (file, function) = text.rsplit_once(':')?;
+            Some(format!("{}:{function}", resolve(file)?))
+        };
+        let is_path = |param: &Param| param.name == name && ["path", "checkpoint"].contains(&&*param.ty);
+
+        let has_task = declared.task.is_some();
+        let replaced_item = declared.replaceable.iter().find(|item| item.name.text == name);
+        match replaced_item.map(|item| item.keyword) {
+            Some("data") => {
+                let paths = listed_paths(value).into_iter().map(|path| self.data_path(path).unwrap_or(path.into()));
+                Some(Vec::from_iter(paths).join(","))
+            }
+            Some(_) if has_task && name == "score" => Some(replaced::map_scores(value, |entry| match entry {
+                ScoreEntry::Python(function) => resolve_function(function),
+                ScoreEntry::Model(path) => resolve(path),
+                _ => None,
+            })),
+            Some(_) => resolve_function(value),
+            None if has_task && name == "task" && value.ends_with(".rlhf") => resolve(value),
+            None if declared.params.iter().any(is_path) => resolve(value),
+            None => None,
+        }
+    }
+
     /// Returns the absolute form of a data file, a glob or a `DIRECTORY:SPLIT` that exists beside the params file.
     fn data_path(&self, text: &str) -> Option<String> {
         let folder = std::path::absolute(disk::parent(Path::new(&self.file.name))).ok()?;
@@ -255,12 +266,13 @@ fn scalar(value: &Spanned<DeValue>, file: &Source) -> Option<String> {
 
 fn source(path: &Path) -> Result<Source> {
     let name = path.display().to_string();
-    let unreadable = |why: &str| {
+    let unreadable = |reason: &str| {
         let near = files::nearest(path).filter(|_| !path.exists());
         let help = near.map(|near| format!("a similar name exists: `{}`", near.display()));
-        let message = format!("the params file `{name}` cannot be read: {why}");
+        let message = format!("the params file `{name}` cannot be read: {reason}");
         Error::usage(message, help.as_deref().unwrap_or(FORMAT))
     };
+
     let bytes = program::read(path).map_err(|e| unreadable(&e.to_string()))?;
     if bytes.len() > MAX_BYTES {
         return Err(unreadable("it is larger than 1 MB"));
@@ -271,7 +283,7 @@ fn source(path: &Path) -> Result<Source> {
 }
 
 /// Makes a usage error that points into a params file.
-fn mistake(file: &Source, at: Range<usize>, message: String, help: &str) -> Error {
+fn error_at(file: &Source, at: Range<usize>, message: String, help: &str) -> Error {
     let mut error = Error::usage(message, help);
     let id: FileId = error.sources.add(file.clone());
     error.diagnostics[0].labels.push(Label { span: Span::new(id, at.start, at.end), text: String::new() });

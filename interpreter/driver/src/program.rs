@@ -52,6 +52,7 @@ impl Program {
             Ok(bytes) => return Program::of_file(path, bytes),
             Err(error) => error,
         };
+
         let Some(text) = shipped(word) else {
             return Err(unreadable(path, &error));
         };
@@ -112,14 +113,18 @@ impl Program {
     pub(crate) fn set_param(&mut self, name: &str, value: String) {
         self.params.retain(|(other, _)| other != name);
         self.origins.retain(|(other, _)| other != name);
-        // A list of rewards has several objects, all in one folder.
-        let first = value.split_inclusive(":stored,").next().unwrap_or_default();
-        let above = replaced::split_stored(first).map(|(above, _)| above);
-        let above = above.map(|above| above.rsplit_once(",/").map_or(above.into(), |(_, last)| format!("/{last}")));
-        let above = above.filter(|above| self.objects.as_ref().is_none_or(|known| known == Path::new(above)));
-        let folder = format!("{}{}", above.as_deref().unwrap_or_default(), replaced::FROM_PYTHON);
+
+        // The value may name stored Python objects. Their parent folder moves to `self.objects`, so that the param is the
+        // same wherever they are. A list of rewards keeps all its objects in one folder, so the first is enough.
+        let first_object = value.split_inclusive(":stored,").next().unwrap_or_default();
+        let parent = replaced::split_stored(first_object).map(|(parent, _)| parent);
+        let parent =
+            parent.map(|parent| parent.rsplit_once(",/").map_or(parent.into(), |(_, last)| format!("/{last}")));
+        let parent = parent.filter(|parent| self.objects.as_ref().is_none_or(|known| known == Path::new(parent)));
+
+        let folder = format!("{}{}", parent.as_deref().unwrap_or_default(), replaced::FROM_PYTHON);
         self.params.push((name.into(), value.replace(&folder, replaced::FROM_PYTHON)));
-        self.objects = above.map(PathBuf::from).or(self.objects.take());
+        self.objects = parent.map(PathBuf::from).or(self.objects.take());
     }
 
     fn of_file(path: &Path, bytes: Vec<u8>) -> Result<Program> {
@@ -183,11 +188,12 @@ impl Program {
     /// The text of a file that the program imports, by its path in the program.
     #[doc(hidden)]
     pub fn imported_text(&self, path: &str) -> Option<String> {
-        let known = self.libraries.iter().find(|(file, _)| file == path);
-        let known = known.map(|(_, text)| text.clone());
-        if known.is_some() || rlhf_stdlib::declarations(path).is_some() {
-            return known;
+        let stored = self.libraries.iter().find(|(file, _)| file == path);
+        let stored = stored.map(|(_, text)| text.clone());
+        if stored.is_some() || rlhf_stdlib::declarations(path).is_some() {
+            return stored;
         }
+
         let is_object = replaced::split_stored(path).is_some();
         let folder = self.objects.as_ref().filter(|_| is_object).unwrap_or(&self.folder);
         String::from_utf8(read(&within(folder, path)).ok()?).ok()
@@ -212,6 +218,7 @@ impl Program {
         if !compiled.diagnostics.is_empty() {
             return Err(Error::from(compiled.diagnostics).with_sources(&compiled.sources));
         }
+
         let message = format!("`{}` has no step, so {consequence}", self.name);
         let no_step = || Error::failed(message, "a library can be imported by a program");
         Ok((compiled.graph.ok_or_else(no_step)?, compiled.sources))
@@ -230,8 +237,8 @@ pub fn given(value: &Const) -> String {
 
 /// Returns the text of a shipped algorithm.
 pub fn shipped(name: &str) -> Option<&'static str> {
-    let mut all = rlhf_shipped::algorithms().iter();
-    all.find(|(n, _)| *n == name).map(|(_, text)| *text)
+    let mut algorithms = rlhf_shipped::algorithms().iter();
+    algorithms.find(|(other, _)| *other == name).map(|(_, text)| *text)
 }
 
 /// Lists the names of the shipped algorithms, separated by commas.
@@ -241,15 +248,15 @@ pub fn algorithms() -> String {
 }
 
 /// Maximum size of a program, in bytes.
-const LARGEST: u64 = 64 << 20;
+const MAX_BYTES: u64 = 64 << 20;
 
 /// Reads a regular file. Anything else, such as a pipe, could block for ever.
 pub(crate) fn read(path: &Path) -> std::io::Result<Vec<u8>> {
-    let facts = std::fs::metadata(path)?;
-    if !facts.is_file() {
+    let metadata = std::fs::metadata(path)?;
+    if !metadata.is_file() {
         return Err(std::io::Error::other("it is not a file"));
     }
-    if facts.len() > LARGEST {
+    if metadata.len() > MAX_BYTES {
         return Err(std::io::Error::other("it is larger than 64 MB"));
     }
     std::fs::read(path)

@@ -13,8 +13,9 @@ use crate::Program;
 use crate::program::{self, Overrides};
 use crate::run_dir::saved_model::SavedModel;
 
-/// The name of the folder in which the Python package stores objects, and of its copy in a run directory. Params name its files
-/// from this folder on, and the files are named by their content, so a param has one value wherever the folder is.
+/// The folder in which the Python package stores objects; a run directory has a copy of the same name.
+///
+/// Paths in params begin at this folder, and its files are named by digest, so a param's value is the same anywhere.
 pub const FROM_PYTHON: &str = rlhf_data::FROM_PYTHON;
 
 /// Splits the path of a file in [`FROM_PYTHON`] into the folder above that one and the rest.
@@ -22,9 +23,9 @@ pub fn split_stored(path: &str) -> Option<(&str, &str)> {
     let (folder, name) = path.rsplit_once('/')?;
     let (_, digest) = name.split_once('.')?.0.rsplit_once('-')?;
     let is_digest = digest.len() == 12 && digest.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let above =
-        folder.strip_suffix(FROM_PYTHON).filter(|above| is_digest && (above.is_empty() || above.ends_with('/')))?;
-    Some(path.split_at(above.len()))
+    let parent =
+        folder.strip_suffix(FROM_PYTHON).filter(|parent| is_digest && (parent.is_empty() || parent.ends_with('/')))?;
+    Some(path.split_at(parent.len()))
 }
 
 /// A path in the form that does not depend on where [`FROM_PYTHON`] is.
@@ -42,23 +43,30 @@ pub fn resolve_task(program: &Program, compiled: &Compiled, overrides: &mut Over
 
     let path = files::within(Path::new("."), task);
     let is_shipped = program::shipped(&program.stem) == Some(&program.text);
-    let absolute = std::path::absolute(&path).ok().filter(|_| path.is_relative() && (path.exists() || is_shipped));
-    absolute.map(|path| *task = path.display().to_string()).is_some()
+    if path.is_relative()
+        && (path.exists() || is_shipped)
+        && let Ok(absolute) = std::path::absolute(&path)
+    {
+        *task = absolute.display().to_string();
+        return true;
+    }
+    false
 }
 
-/// The overrides of a program whose `graph` replaces sources, as a run records them: paths hold from any working directory, and
-/// the example rows of a shipped program are no evaluation of a run on other rows.
+/// Returns the overrides as a run records them, with paths that are valid from any working directory.
+///
+/// If the training data is replaced, the shipped example rows are disabled, since they cannot evaluate such a run.
 pub fn resolved_overrides(
     program: &Program,
     compiled: &Compiled,
     graph: &Graph,
     mut overrides: Overrides,
 ) -> Overrides {
-    let is_here = program.folder.canonicalize().ok() == Path::new(".").canonicalize().ok();
+    let is_in_working_dir = program.folder.canonicalize().ok() == Path::new(".").canonicalize().ok();
     let replacement = |name: &str| graph.params.iter().find(|param| param.name == name && param.source().is_some());
     for (name, value) in &mut overrides {
         let Some(param) = replacement(name) else { continue };
-        let resolve = |source: &str| if is_here { source.into() } else { absolute(param, source, program) };
+        let resolve = |source: &str| if is_in_working_dir { source.into() } else { absolute(param, source, program) };
         *value = match compiled.task {
             Some(_) if name == "score" => map_scores(value, |entry| match entry {
                 ScoreEntry::Python(function) => Some(resolve(function)),
@@ -78,7 +86,7 @@ pub fn resolved_overrides(
     overrides
 }
 
-/// D313 if the user's prompts are scored by the reward of the example rows, because the run names no other.
+/// Warns (D313) if the user's prompts are scored by the example rows' reward, because the run names no other.
 pub fn example_reward(graph: &Graph) -> Option<Diagnostic> {
     let is_replaced = |name: &str| graph.params.iter().any(|param| param.name == name && param.source().is_some());
     let is_example =
@@ -99,7 +107,7 @@ pub fn map_scores(list: &str, change: impl Fn(&ScoreEntry) -> Option<String>) ->
     Vec::from_iter(texts).join(",")
 }
 
-/// `runs/reward/judge` for `runs/reward`.
+/// Resolves a run directory to its trained model: `runs/reward/judge` for `runs/reward`.
 fn model_of_run(path: &str) -> Option<String> {
     let run = files::within(Path::new("."), path);
     let model = SavedModel::find(&run).ok().filter(|_| run.join(rlhf_plan::job::MANIFEST).is_file())?;
@@ -150,24 +158,31 @@ fn stored_paths(graph: &mut Graph) -> Vec<&mut String> {
 fn absolute(param: &Param, source: &str, program: &Program) -> String {
     // A file that the user lacks must not be found among the examples of a shipped program.
     let is_shipped = program::shipped(&program.stem) == Some(&program.text);
-    let here = Path::new(".");
-    let in_full = |path: &str| {
-        std::path::absolute(files::within(here, path)).map_or(path.into(), |path| path.display().to_string())
+    let working_dir = Path::new(".");
+    let to_absolute = |path: &str| {
+        std::path::absolute(files::within(working_dir, path)).map_or(path.into(), |path| path.display().to_string())
     };
+
     if source == NO_DATA || split_stored(source).is_some() {
         return source.into();
     }
+
     if param.ty == "data" {
         let entry = |path: &str| {
             let name = if DataFormat::of_file(path).is_some() { path } else { path.split(':').next().unwrap_or(path) };
             let is_found =
                 |folder: &Path| files::find(folder, name).is_some() || !rlhf_data::glob_files(folder, path).is_empty();
-            if is_found(here) || is_shipped && is_found(&program.folder) { in_full(path) } else { path.into() }
+            if is_found(working_dir) || is_shipped && is_found(&program.folder) {
+                to_absolute(path)
+            } else {
+                path.into()
+            }
         };
         return Vec::from_iter(listed_paths(source).into_iter().map(entry)).join(",");
     }
+
     let local =
-        source.rsplit_once(':').and_then(|(name, function)| Some((UserCode::local_file(here, name)?, function)));
+        source.rsplit_once(':').and_then(|(name, function)| Some((UserCode::local_file(working_dir, name)?, function)));
     local.map_or(source.into(), |(file, function)| format!("{}:{function}", file.display()))
 }
 

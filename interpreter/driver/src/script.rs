@@ -12,8 +12,11 @@ pub fn pythons() -> IndexSet<String> {
 
 /// Runs a script, isolated from the working directory, in the first Python that starts. `None` if none does.
 pub fn run(script: &str, configure: impl Fn(&mut Command) -> &mut Command) -> Option<Output> {
-    let run = |python| configure(Script(script).pass_to(Command::new(python).arg("-I")).ok()?).output().ok();
-    pythons().into_iter().find_map(run)
+    pythons().into_iter().find_map(|python| {
+        let mut command = Command::new(python);
+        let command = Script(script).pass_to(command.arg("-I")).ok()?;
+        configure(command).output().ok()
+    })
 }
 
 /// Returns the last line that a script has printed, or that of its error. Earlier lines may come from a site's start-up code.

@@ -13,7 +13,7 @@ use crate::shell::quoted;
 /// Values that vLLM's `--max-lora-rank` takes.
 const LORA_RANKS: [usize; 7] = [8, 16, 32, 64, 128, 256, 512];
 
-/// The start of one server. Keys appear as references to environment variables.
+/// The command that starts one server. Keys appear as references to environment variables.
 #[derive(Clone, Debug)]
 pub struct ServerCommand {
     /// The command without its address.
@@ -26,12 +26,15 @@ pub struct ServerCommand {
 impl ServerCommand {
     /// One for each server that the program names. `dtype` is that of models that declare none; by default bf16, as on GPUs.
     pub fn all(graph: &Graph, folder: &Path, dtype: Option<Dtype>) -> Vec<ServerCommand> {
-        let mut all: Vec<ServerCommand> = vec![];
+        let mut servers: Vec<ServerCommand> = vec![];
         for url in graph.engines().flat_map(|(.., engine)| engine.urls()) {
-            let new = ServerCommand::of(&url, graph, folder, dtype);
-            all.extend(new.filter(|new| all.iter().all(|known| (&known.host, known.port) != (&new.host, new.port))));
+            if let Some(server) = ServerCommand::of(&url, graph, folder, dtype)
+                && !servers.iter().any(|known| known.host == server.host && known.port == server.port)
+            {
+                servers.push(server);
+            }
         }
-        all
+        servers
     }
 
     /// The command for the server's own URL. It listens on loopback only, if that is the URL's host.
@@ -50,29 +53,32 @@ impl ServerCommand {
         format!("{} --host {} --port {port}", self.command, quoted(host))
     }
 
-    /// The server at `url`, with what all calls that name it need.
+    /// Builds the command for the server at `url`, with the flags that any of its calls needs.
     fn of(url: &String, graph: &Graph, folder: &Path, dtype: Option<Dtype>) -> Option<ServerCommand> {
         let calls = || graph.engines().filter(|(.., engine)| engine.urls().contains(url));
         let (_, model, engine) = calls().next()?;
         let checkpoint = graph.head(model).checkpoint()?;
+
         let config = rlhf_hub::local_config(checkpoint, folder).and_then(|dir| Config::load(&dir).ok());
-        let adapted = calls().filter(|(.., engine)| {
+        let adapter_calls = calls().filter(|(.., engine)| {
             engine.transfer == Transfer::Disk && config.as_ref().is_none_or(servers_read_adapters)
         });
         let models =
-            adapted.flat_map(|(id, model, _)| graph.dag.node(id).kind.other_models().into_iter().chain([model]));
-        let rank = models
+            adapter_calls.flat_map(|(id, model, _)| graph.dag.node(id).kind.other_models().into_iter().chain([model]));
+        let lora_rank = models
             .filter_map(|model| graph.lora(model))
             .filter(|lora| !changes_tables(lora))
             .map(|lora| lora.rank)
             .max();
-        let rank = rank.and_then(|rank| LORA_RANKS.into_iter().find(|most| rank <= *most));
+        let lora_rank =
+            lora_rank.and_then(|lora_rank| LORA_RANKS.into_iter().find(|supported| lora_rank <= *supported));
+
         let name = quoted(&rlhf_hub::portable_name(checkpoint, folder));
         let mut words: Vec<String> = vec![];
         match engine.kind {
             EngineKind::Vllm => {
                 words.extend(engine.token.iter().map(|key| format!("VLLM_API_KEY=\"${key}\"")));
-                words.extend(rank.map(|_| "VLLM_ALLOW_RUNTIME_LORA_UPDATING=1".into()));
+                words.extend(lora_rank.map(|_| "VLLM_ALLOW_RUNTIME_LORA_UPDATING=1".into()));
                 words.push(format!(
                     "VLLM_SERVER_DEV_MODE=1 vllm serve {name} --logprobs-mode processed_logprobs --max-model-len auto"
                 ));
@@ -84,14 +90,15 @@ impl ServerCommand {
                 words.push(format!("python3 -m sglang.launch_server --model-path {name}"));
                 words.extend(engine.token.iter().map(|key| format!("--api-key \"${key}\"")));
                 words.extend(engine.admin_variable().map(|key| format!("--admin-api-key \"${{{key}:?}}\"")));
-                words.extend(rank.map(|_| "--lora-target-modules qkv_proj o_proj gate_up_proj down_proj".into()));
+                words.extend(lora_rank.map(|_| "--lora-target-modules qkv_proj o_proj gate_up_proj down_proj".into()));
             }
         }
-        words.extend(rank.map(|rank| format!("--enable-lora --max-lora-rank {rank}")));
+        words.extend(lora_rank.map(|lora_rank| format!("--enable-lora --max-lora-rank {lora_rank}")));
         words.push(match work::dtype(graph, model, dtype.unwrap_or(Dtype::Bf16)) {
             Dtype::F32 => "--dtype float32".into(),
             Dtype::Bf16 => "--dtype bfloat16".into(),
         });
+
         let url = Url::parse(url).ok()?;
         Some(ServerCommand {
             command: words.join(" "),

@@ -11,7 +11,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_word_is_quoted_only_where_a_shell_would_split_it() {
+    fn quoted_adds_quotes_only_where_needed() {
         assert_eq!(quoted("token"), "token");
         assert_eq!(quoted("per token"), "'per token'");
         assert_eq!(quoted("it's"), r"'it'\''s'");

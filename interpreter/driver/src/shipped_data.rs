@@ -7,14 +7,14 @@ use rlhf_base::disk;
 /// Returns the folder from which a shipped program reads its data. The user's files of the same names in the working directory
 /// come first.
 pub fn folder(program: &str) -> PathBuf {
-    let here = PathBuf::from(".");
+    let working_dir = PathBuf::from(".");
     if named_by(program).any(|(path, _)| Path::new(path).exists()) {
-        return here;
+        return working_dir;
     }
     let mut folders = caches().map(|cache| cache.join(env!("CARGO_PKG_VERSION")));
     let unpacked = folders.find(|folder| unpack(named_by(program), folder).is_ok());
     // If nothing can be written, the data check reports the missing file.
-    unpacked.unwrap_or(here)
+    unpacked.unwrap_or(working_dir)
 }
 
 /// Unpacks missing data again for a resumed run, if it came from a cache that may have been cleared since. The run may be of an
@@ -40,9 +40,9 @@ fn caches() -> impl Iterator<Item = PathBuf> {
 
 /// The shipped files that a program or its task names.
 fn named_by(program: &str) -> impl Iterator<Item = (&'static str, &'static str)> {
-    let all = rlhf_shipped::data().iter().copied();
+    let shipped = rlhf_shipped::data().iter().copied();
     let task = program.split_whitespace().filter(|word| word.starts_with("task.")).find_map(rlhf_stdlib::declarations);
-    all.filter(move |(path, _)| program.contains(path) || task.is_some_and(|task| task.contains(path)))
+    shipped.filter(move |(path, _)| program.contains(path) || task.is_some_and(|task| task.contains(path)))
 }
 
 fn unpack_missing(program: &str, folder: &Path) -> std::io::Result<()> {
@@ -52,7 +52,7 @@ fn unpack_missing(program: &str, folder: &Path) -> std::io::Result<()> {
 fn unpack(files: impl Iterator<Item = (&'static str, &'static str)>, folder: &Path) -> std::io::Result<()> {
     for (path, text) in files {
         let path = folder.join(path);
-        if !std::fs::read(&path).is_ok_and(|there| there == text.as_bytes()) {
+        if !std::fs::read(&path).is_ok_and(|existing| existing == text.as_bytes()) {
             std::fs::create_dir_all(disk::parent(&path))?;
             disk::put(&path, text.as_bytes())?;
         }
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn restoring_writes_missing_files_and_keeps_those_of_an_earlier_version() {
+    fn unpack_missing_keeps_existing_files() {
         let [(kept, _), (missing, text), ..] = rlhf_shipped::data() else {
             panic!("fewer than two data files are shipped");
         };

@@ -16,21 +16,24 @@ pub fn locate(compiled: &mut Compiled, folder: &Path) -> Option<()> {
     let source = compiled.sources.get(task);
     let graph = compiled.graph.as_mut()?;
 
-    let home = match rlhf_stdlib::declarations(&source.name) {
+    let task_folder = match rlhf_stdlib::declarations(&source.name) {
         Some(_) if shipped_data::is_complete(&source.text, folder) => return None,
         Some(_) => shipped_data::folder(&source.text),
         // A task that Python gives as text has no folder of its own.
         None if replaced::split_stored(&source.name).is_some() => ".".into(),
         None => disk::parent(&files::within(folder, &source.name)),
     };
-    let home = home.canonicalize().ok().filter(|home| folder.canonicalize().ok().as_ref() != Some(home))?;
+    let task_folder = task_folder
+        .canonicalize()
+        .ok()
+        .filter(|task_folder| folder.canonicalize().ok().as_ref() != Some(task_folder))?;
 
-    locate_data(graph, task, &home);
-    locate_code_and_models(graph, task, &home);
+    locate_data(graph, task, &task_folder);
+    locate_code_and_models(graph, task, &task_folder);
     Some(())
 }
 
-fn locate_data(graph: &mut Graph, task: FileId, home: &Path) {
+fn locate_data(graph: &mut Graph, task: FileId, task_folder: &Path) {
     let is_replaced = |name: &str| {
         let source = graph.params.iter().find(|param| param.name == name).and_then(|param| param.source());
         // A held-out share has the path of the training rows.
@@ -39,7 +42,7 @@ fn locate_data(graph: &mut Graph, task: FileId, home: &Path) {
     for data in graph.data.iter_mut().filter(|data| data.span.file == task && !is_replaced(&data.name)) {
         // A file that the task lacks must not be found among the examples of a shipped program.
         let is_file = DataFormat::FILES.contains(&data.format);
-        let locate = |path: &str| match files::within(home, path) {
+        let locate = |path: &str| match files::within(task_folder, path) {
             beside if beside.exists() || is_file && !Path::new(path).exists() => beside.display().to_string(),
             _ => path.to_string(),
         };
@@ -47,13 +50,13 @@ fn locate_data(graph: &mut Graph, task: FileId, home: &Path) {
     }
 }
 
-fn locate_code_and_models(graph: &mut Graph, task: FileId, home: &Path) {
+fn locate_code_and_models(graph: &mut Graph, task: FileId, task_folder: &Path) {
     for reward in &mut graph.rewards {
         let is_given = graph.params.iter().any(|param| param.name == reward.name && param.source().is_some());
         if let RewardSource::Python { file, span, .. } = &mut reward.source
             && span.file == task
             && !is_given
-            && let Some(path) = UserCode::local_file(home, file)
+            && let Some(path) = UserCode::local_file(task_folder, file)
         {
             *file = path.display().to_string();
         }
@@ -62,9 +65,9 @@ fn locate_code_and_models(graph: &mut Graph, task: FileId, home: &Path) {
     for model in &mut graph.models {
         if let ModelKind::Scalar { checkpoint, span, .. } = &mut model.kind
             && span.file == task
-            && home.join(&*checkpoint).exists()
+            && task_folder.join(&*checkpoint).exists()
         {
-            *checkpoint = home.join(&*checkpoint).display().to_string();
+            *checkpoint = task_folder.join(&*checkpoint).display().to_string();
         }
     }
 }

@@ -56,9 +56,9 @@ pub fn read(on: &str, ranks: usize) -> Result<Cluster> {
         Some("json") => Description { profile: Some(on.into()), ..Description::default() }.cluster(),
         _ => Cluster::read(on),
     };
-    cluster.map_err(|why| {
+    cluster.map_err(|reason| {
         Error::usage(
-            format!("`--on {on}`: {why}"),
+            format!("`--on {on}`: {reason}"),
             "`--on 2x8:h100-80g` is two machines with eight devices each; `--on local` is this machine, `--on gpus` its \
              GPUs, and a file such as cluster.toml sets `nodes`, `devices`, `kind` (the closest known device) and any \
              values that differ from that kind; `rlhf profile -o cluster.json` measures a cluster",
@@ -86,8 +86,8 @@ pub fn local(ranks: usize, device: DeviceType) -> Result<Cluster> {
 pub fn copies_of_local(nodes: usize, ranks: usize, device: DeviceType) -> Result<Cluster> {
     let single = match device {
         DeviceType::Cpu => {
-            let memory = machine::all_memory().unwrap_or(UNKNOWN);
-            match cached(profiles::of_cores(), nodes)? {
+            let memory = machine::all_memory().unwrap_or(ASSUMED_MEMORY);
+            match cached_profile(profiles::of_cores(), nodes)? {
                 Some(profile) => profile.cluster(ranks, memory),
                 None => estimate(ranks, machine::all_cores(), memory),
             }
@@ -95,7 +95,7 @@ pub fn copies_of_local(nodes: usize, ranks: usize, device: DeviceType) -> Result
         DeviceType::Cuda => {
             let gpus = gpus::all();
             let cluster = gpus_alike(ranks, &gpus);
-            match cached(gpus.first().and_then(profiles::of_gpus), nodes)? {
+            match cached_profile(gpus.first().and_then(profiles::of_gpus), nodes)? {
                 Some(profile) => profile.measured(cluster),
                 None => cluster,
             }
@@ -104,8 +104,8 @@ pub fn copies_of_local(nodes: usize, ranks: usize, device: DeviceType) -> Result
     Ok(Cluster { nodes, ..single })
 }
 
-/// Reads the profile in the cache, given the path of a single machine's. Several `nodes` prefer that of a cluster.
-fn cached(single: Option<PathBuf>, nodes: usize) -> Result<Option<Machine>> {
+/// Reads the cached profile. `single` is the path of one machine's; for several `nodes`, a cluster's is preferred.
+fn cached_profile(single: Option<PathBuf>, nodes: usize) -> Result<Option<Machine>> {
     let cluster = single.as_deref().filter(|_| nodes > 1).map(profiles::of_cluster);
     let file = cluster.into_iter().chain(single).find(|path| path.is_file());
     file.map(|path| profiles::read(&path)).transpose()
@@ -130,7 +130,7 @@ fn gpus_alike(ranks: usize, gpus: &[Gpu]) -> Cluster {
 }
 
 /// Memory assumed if the system does not report it.
-const UNKNOWN: u64 = 16_000_000_000;
+const ASSUMED_MEMORY: u64 = 16_000_000_000;
 
 impl Description {
     fn read(file: &Path) -> Result<Description, String> {
@@ -222,18 +222,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_changes_what_is_known_of_a_kind() {
+    fn cluster_file_overrides_the_device_specification() {
         let folder = tempfile::tempdir().expect("a temporary directory");
         let file = folder.path().join("cluster.toml");
         let read = |text: &str| {
             std::fs::write(&file, text).expect("a small file");
             read(&file.display().to_string(), 1)
         };
+
         let cluster = read("nodes = 4\ndevices = 8\nkind = \"h100-80g\"\nbetween_gb_s = 12.5\n");
         let cluster = cluster.expect("a cluster");
         assert_eq!(cluster.to_string(), "4x8:h100-80g");
         assert_eq!(cluster.device.between.bandwidth, 12.5e9);
         assert_eq!(cluster.device.memory, 80_000_000_000);
+
         assert!(read("kind = \"h100\"").is_err());
         assert!(read("kind = \"h200\"\nspeed = 3").is_err());
         for wrong in ["tflops = 0", "memory_gb = 0", "host_gb_s = inf", "between_latency_us = -1"] {

@@ -37,11 +37,11 @@ pub fn instructions() -> Option<&'static str> {
 /// among all `on_node` ranks of this machine, since a launcher may or may not have pinned each process.
 pub fn threads(ranks: usize, on_node: usize) -> usize {
     let allowed = std::thread::available_parallelism().map_or(1, usize::from);
-    let each = match read("/proc/cpuinfo").map(|text| cores(&text)) {
+    let per_rank = match read("/proc/cpuinfo").map(|text| cores(&text)) {
         Some(cores) if cores > 0 => (allowed / ranks).min(cores / on_node),
         _ => allowed / on_node,
     };
-    each.max(1)
+    per_rank.max(1)
 }
 
 fn read(path: &str) -> Option<String> {
@@ -74,7 +74,7 @@ mod tests {
         flags\t\t: fpu avx2 avx512_bf16\n\nprocessor\t: 1\nphysical id\t: 0\ncore id\t\t: 0\n";
 
     #[test]
-    fn threads_of_one_core_count_once() {
+    fn cores_counts_hyperthreads_once() {
         assert_eq!(cores(TWO_THREADS_OF_ONE_CORE), 1);
         assert_eq!(cores("Features\t: fp asimd bf16\n"), 0);
     }

@@ -20,18 +20,18 @@ pub fn first(list: &str) -> Option<String> {
 
 /// Expands the task counts, one per node.
 pub fn counts(list: &str) -> Vec<usize> {
-    let mut all = vec![];
+    let mut per_node = vec![];
     for part in list.split(',') {
-        let (count, times) = match part.trim().strip_suffix(')') {
+        let (count, repeats) = match part.trim().strip_suffix(')') {
             Some(part) => part.split_once("(x").unwrap_or((part, "1")),
             None => (part.trim(), "1"),
         };
-        let (Ok(count), Ok(times)) = (count.parse::<usize>(), times.parse::<usize>()) else {
+        let (Ok(count), Ok(repeats)) = (count.parse::<usize>(), repeats.parse::<usize>()) else {
             return vec![];
         };
-        all.extend(std::iter::repeat_n(count, times));
+        per_node.extend(std::iter::repeat_n(count, repeats));
     }
-    all
+    per_node
 }
 
 #[cfg(test)]
@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_machine_of_a_list_is_written_out() {
+    fn first_expands_the_first_host_of_a_list() {
         for (list, host) in [
             ("node7", "node7"),
             ("node[01-03,7]", "node01"),
@@ -51,13 +51,14 @@ mod tests {
         ] {
             assert_eq!(first(list).as_deref(), Some(host), "{list}");
         }
+
         for broken in ["", ",a", "node[1-2"] {
             assert_eq!(first(broken), None, "{broken}");
         }
     }
 
     #[test]
-    fn counts_are_repeated_as_they_say() {
+    fn counts_expands_repetitions() {
         assert_eq!(counts("4"), [4]);
         assert_eq!(counts("2(x3),1"), [2, 2, 2, 1]);
         assert!(counts("two").is_empty());

@@ -54,12 +54,13 @@ def requirements(build: str) -> list[str]:
 
 
 def install(folder: Path, packages: list[str]) -> None:
-    """The folder appears by renaming, so an interrupted download is never used."""
+    """Installs into a temporary folder and renames it, so that an interrupted download is never used."""
     for leftover in folder.parent.glob(f"partial-{os.uname().nodename}.*"):
         shutil.rmtree(leftover, ignore_errors=True)
+
     with tempfile.TemporaryDirectory(prefix=f"partial-{os.uname().nodename}.", dir=folder.parent) as work:
         # Constraints and the like are meant for the user's own environment.
-        own = {
+        overrides = {
             "TMPDIR": work,
             "PIP_CONSTRAINT": os.devnull,
             "UV_CONSTRAINT": os.devnull,
@@ -68,7 +69,10 @@ def install(folder: Path, packages: list[str]) -> None:
         }
         # libtorch is the same for every Python, and the newest may have no wheel.
         options = ["--quiet", "--target", f"{work}/packages", "--python-version", "3.11", "--only-binary", ":all:"]
-        subprocess.run([*installer(work), *options, *packages], env=os.environ | own, stdout=sys.stderr, check=True)
+        subprocess.run(
+            [*installer(work), *options, *packages], env=os.environ | overrides, stdout=sys.stderr, check=True
+        )
+
         try:
             Path(work, "packages").rename(folder)
         except OSError:

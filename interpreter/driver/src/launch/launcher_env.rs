@@ -81,9 +81,9 @@ const PORTS: std::ops::Range<u64> = 20000..32000;
 impl LauncherEnv {
     /// Reads the environment. `None` without an external launcher, when this process starts all ranks itself.
     pub fn detect() -> Result<Option<LauncherEnv>> {
-        LauncherEnv::read(&|name| std::env::var(name).ok()).map_err(|what| {
+        LauncherEnv::read(&|name| std::env::var(name).ok()).map_err(|message| {
             Error::usage(
-                what,
+                message,
                 "each process of a run needs RLHF_TASK (its index from 0), RLHF_TASKS (the number of processes) and \
                  RLHF_MEET=HOST:PORT (where the first one listens); without these variables `rlhf run` starts all ranks \
                  itself",
@@ -94,10 +94,12 @@ impl LauncherEnv {
     /// The error names the variable that is invalid or missing.
     fn read(variable: &dyn Fn(&str) -> Option<String>) -> Result<Option<LauncherEnv>, String> {
         let variable = |name: &str| variable(name).filter(|value| !value.trim().is_empty());
-        let set = |s: &&LauncherVariables| variable(s.task).is_some() && variable(s.tasks).is_some();
-        let Some(launcher) = LAUNCHERS.iter().find(set) else {
+        let is_set =
+            |launcher: &&LauncherVariables| variable(launcher.task).is_some() && variable(launcher.tasks).is_some();
+        let Some(launcher) = LAUNCHERS.iter().find(is_set) else {
             return Ok(None);
         };
+
         let number = |name: &str| match variable(name) {
             Some(text) => match text.trim().parse::<usize>() {
                 Ok(n) => Ok(Some(n)),
@@ -105,22 +107,24 @@ impl LauncherEnv {
             },
             None => Ok(None),
         };
-        let (task, tasks) = (number(launcher.task)?, number(launcher.tasks)?);
-        let (task, tasks) = (task.unwrap_or(0), tasks.unwrap_or(1));
+        let task = number(launcher.task)?.unwrap_or(0);
+        let tasks = number(launcher.tasks)?.unwrap_or(1);
         if tasks <= 1 {
             return Ok(None);
         }
         if task >= tasks {
-            let (a, b) = (launcher.task, launcher.tasks);
-            return Err(format!("{a}={task} is not below {b}={tasks}"));
+            return Err(format!("{}={task} is not below {}={tasks}", launcher.task, launcher.tasks));
         }
+
         let on_node = number(launcher.on_node)?.or_else(|| slurm_tasks_here(&variable));
         let on_node = on_node.unwrap_or(1);
-        let told = ["RLHF_MACHINES", "GROUP_WORLD_SIZE", "OMPI_MCA_orte_num_nodes", "SLURM_STEP_NUM_NODES"];
-        let machines = told.into_iter().find_map(|name| variable(name)?.parse().ok());
-        let job = name(launcher.job, &variable);
-        let common_id = name(launcher.job, &|part| variable(part).filter(|_| part != AGENT_RESTARTS));
-        let meet = meet(&variable, on_node >= tasks, common_id.as_deref())?;
+        let node_count_variables =
+            ["RLHF_MACHINES", "GROUP_WORLD_SIZE", "OMPI_MCA_orte_num_nodes", "SLURM_STEP_NUM_NODES"];
+        let machines = node_count_variables.into_iter().find_map(|name| variable(name)?.parse().ok());
+
+        let job = job_id(launcher.job, &variable);
+        let common_id = job_id(launcher.job, &|part| variable(part).filter(|_| part != AGENT_RESTARTS));
+        let meet = rendezvous_address(&variable, on_node >= tasks, common_id.as_deref())?;
         Ok(Some(LauncherEnv {
             task,
             tasks,
@@ -135,32 +139,34 @@ impl LauncherEnv {
 type Variable<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// Joins the parts of the job id into a valid file name.
-fn name(parts: &[&str], variable: Variable) -> Option<String> {
+fn job_id(parts: &[&str], variable: Variable) -> Option<String> {
     // torchrun's default run id is `none`.
     let first = variable(parts[0]).filter(|name| name != "none")?;
     let rest = parts[1..].iter().filter_map(|part| variable(part));
-    let all: Vec<String> = std::iter::once(first).chain(rest).collect();
+    let values: Vec<String> = std::iter::once(first).chain(rest).collect();
     let is_special = |c: char| !c.is_ascii_alphanumeric() && !"._-".contains(c);
-    Some(all.join(".").replace(is_special, "-"))
+    Some(values.join(".").replace(is_special, "-"))
 }
 
 /// Returns the rendezvous address, at which rank 0 listens.
-fn meet(variable: Variable, one_machine: bool, job: Option<&str>) -> Result<String, String> {
+fn rendezvous_address(variable: Variable, one_machine: bool, job: Option<&str>) -> Result<String, String> {
     if let Some(meet) = variable("RLHF_MEET") {
         return match meet.rsplit_once(':').map(|(_, port)| port.parse::<u16>()) {
             Some(Ok(_)) => Ok(meet),
             _ => Err(format!("RLHF_MEET={meet} is not HOST:PORT")),
         };
     }
-    let given = variable("MASTER_PORT").and_then(|port| port.parse::<u16>().ok());
+
+    let master_port = variable("MASTER_PORT").and_then(|port| port.parse::<u16>().ok());
     // With its agent store, torchrun itself listens on `MASTER_PORT`.
-    let taken = variable("TORCHELASTIC_USE_AGENT_STORE").is_some_and(|v| v == "True");
-    let port = match (given, job) {
-        (Some(port), _) if !taken => port,
+    let is_master_port_taken = variable("TORCHELASTIC_USE_AGENT_STORE").is_some_and(|v| v == "True");
+    let port = match (master_port, job) {
+        (Some(port), _) if !is_master_port_taken => port,
         (Some(port), job) => port_of(&format!("{port} {}", job.unwrap_or_default())),
         (None, Some(job)) => port_of(job),
         (None, None) => PORT,
     };
+
     let nodes = || variable("SLURM_STEP_NODELIST").or_else(|| variable("SLURM_JOB_NODELIST"));
     let host = match variable("MASTER_ADDR") {
         // On one node loopback suffices, whatever host name the launcher gives.
@@ -201,6 +207,10 @@ mod tests {
         })
     }
 
+    fn address(environment: &str) -> String {
+        read(environment).expect(environment).expect(environment).meet
+    }
+
     /// Returns task, tasks, tasks on this node, rendezvous address and job id.
     fn launched(environment: &str) -> (usize, usize, usize, String, Option<String>) {
         let launched = read(environment).expect(environment).expect(environment);
@@ -218,19 +228,21 @@ mod tests {
         TORCHELASTIC_USE_AGENT_STORE=True";
 
     #[test]
-    fn a_task_of_slurm_meets_the_others_on_the_first_machine() {
+    fn slurm_tasks_rendezvous_on_the_first_node() {
         let (task, tasks, on_node, meet, job) = launched(STEP);
         assert_eq!((task, tasks, on_node), (3, 4, 2));
         assert_eq!(job.as_deref(), Some("4711.0"));
+
         let port = port_of("4711.0");
         assert_eq!(meet, format!("machine1:{port}"));
         assert!(PORTS.contains(&u64::from(port)));
+
         let next = STEP.replace("STEP_ID=0", "STEP_ID=1");
-        assert_ne!(launched(&next).3, meet, "steps of a job do not meet");
+        assert_ne!(address(&next), meet, "steps of a job do not meet");
     }
 
     #[test]
-    fn batch_scripts_and_shells_of_slurm_start_all_ranks_themselves() {
+    fn slurm_batch_scripts_and_shells_are_not_launchers() {
         for environment in [
             "",
             // sbatch
@@ -248,12 +260,13 @@ mod tests {
     }
 
     #[test]
-    fn torchrun_keeps_its_port_for_itself_unless_it_says_otherwise() {
+    fn torchrun_master_port_is_used_only_without_the_agent_store() {
         let (task, tasks, on_node, meet, job) = launched(TORCHRUN);
         assert_eq!((task, tasks, on_node), (1, 2, 2));
         assert_eq!(job.as_deref(), Some("night.0"));
         assert_ne!(meet, "127.0.0.1:34499");
         assert_eq!(meet.split(':').next(), Some("127.0.0.1"));
+
         let plain = "RANK=1 WORLD_SIZE=2 MASTER_ADDR=10.0.0.7 MASTER_PORT=34499 TORCHELASTIC_RUN_ID=none";
         let expected = (1, 2, 1, "10.0.0.7:34499".to_string(), None);
         assert_eq!(launched(plain), expected);
@@ -262,13 +275,14 @@ mod tests {
     #[test]
     fn torchrun_agents_with_different_restart_counts_derive_one_port() {
         let restarted = TORCHRUN.replace("RESTART_COUNT=0", "RESTART_COUNT=1");
-        assert_eq!(launched(&restarted).3, launched(TORCHRUN).3);
+        assert_eq!(address(&restarted), address(TORCHRUN));
     }
 
     #[test]
-    fn what_runs_inside_something_else_counts() {
+    fn nested_launchers_resolve_to_the_inner_one() {
         let both = format!("{STEP} {TORCHRUN}");
         assert_eq!(launched(&both), launched(TORCHRUN));
+
         let mpi = "OMPI_COMM_WORLD_RANK=5 OMPI_COMM_WORLD_SIZE=8 OMPI_COMM_WORLD_LOCAL_SIZE=4 \
             PMIX_NAMESPACE=prterun-machine1-77@1";
         let (task, tasks, on_node, meet, job) = launched(&format!("{STEP} {mpi}"));
@@ -278,28 +292,31 @@ mod tests {
     }
 
     #[test]
-    fn on_one_machine_nobody_has_to_say_where_to_meet() {
+    fn rendezvous_address_is_optional_only_on_one_machine() {
         let mpi = "OMPI_COMM_WORLD_RANK=1 OMPI_COMM_WORLD_SIZE=2 OMPI_COMM_WORLD_LOCAL_SIZE=2";
         assert_eq!(launched(mpi), (1, 2, 2, "127.0.0.1:29500".into(), None));
+
         let hydra = "PMI_RANK=1 PMI_SIZE=4 MPI_LOCALNRANKS=2 MPI_LOCALRANKID=1";
         let missing = read(hydra).expect_err("there are two machines");
         assert_eq!(missing, "no rendezvous address is set for the ranks");
-        let told = format!("{hydra} MASTER_ADDR=machine1");
-        assert_eq!(launched(&told).3, "machine1:29500");
-        assert_eq!(launched(&format!("{hydra} MASTER_ADDR=fd00::1")).3, "[fd00::1]:29500");
+
+        let with_address = format!("{hydra} MASTER_ADDR=machine1");
+        assert_eq!(address(&with_address), "machine1:29500");
+        assert_eq!(address(&format!("{hydra} MASTER_ADDR=fd00::1")), "[fd00::1]:29500");
     }
 
     #[test]
-    fn pods_of_an_indexed_job_and_scripts_use_the_variables_of_our_own() {
+    fn rlhf_variables_describe_kubernetes_pods_and_scripts() {
         let pod = "JOB_COMPLETION_INDEX=2 RLHF_TASKS=4 RLHF_MEET=rlhf-grpo-0.rlhf-grpo:29500";
         let expected = (2, 4, 1, "rlhf-grpo-0.rlhf-grpo:29500".to_string(), None);
         assert_eq!(launched(pod), expected);
-        let own = "RLHF_TASK=1 RLHF_TASKS=2 RLHF_TASKS_HERE=2 RLHF_MEET=a:1 RLHF_JOB=a/b";
-        assert_eq!(launched(own), (1, 2, 2, "a:1".into(), Some("a-b".into())));
+
+        let script = "RLHF_TASK=1 RLHF_TASKS=2 RLHF_TASKS_HERE=2 RLHF_MEET=a:1 RLHF_JOB=a/b";
+        assert_eq!(launched(script), (1, 2, 2, "a:1".into(), Some("a-b".into())));
     }
 
     #[test]
-    fn half_of_it_is_refused_with_the_variable_that_is_wrong() {
+    fn read_names_the_invalid_variable() {
         for (environment, error) in [
             ("RANK=x WORLD_SIZE=2", "RANK=x is not a number"),
             ("RANK=2 WORLD_SIZE=2", "RANK=2 is not below WORLD_SIZE=2"),

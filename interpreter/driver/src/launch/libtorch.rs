@@ -24,13 +24,13 @@ const SMALL_BUILD: &str = "small";
 const DEFAULT_BUILD: &str = "cu130";
 
 /// Prints torch's folder without importing it, which would take seconds. The working directory is left out of the search.
-const ASK: &str = "import sys; sys.path = [p for p in sys.path if p]; import importlib.util as u; \
+const LOCATE_TORCH_SCRIPT: &str = "import sys; sys.path = [p for p in sys.path if p]; import importlib.util as u; \
                    s = u.find_spec('torch'); print(s.submodule_search_locations[0] if s else '')";
 
 /// Loads the CUDA library as a rank does, which needs no GPU and no driver.
-const LOAD: &str = "import ctypes, os; ctypes.CDLL('libtorch_cuda.so'); os._exit(0)";
+const LOAD_CUDA_SCRIPT: &str = "import ctypes, os; ctypes.CDLL('libtorch_cuda.so'); os._exit(0)";
 
-const INSTALL: &str = include_str!("install_libtorch.py");
+const INSTALL_SCRIPT: &str = include_str!("install_libtorch.py");
 
 /// The devices that a libtorch must support.
 #[derive(Clone, Debug)]
@@ -44,7 +44,7 @@ pub enum Target {
 }
 
 impl Target {
-    /// The devices of so many ranks on this machine.
+    /// The devices that `ranks` ranks use on this machine.
     pub fn local(device: DeviceType, ranks: usize) -> Target {
         match device {
             DeviceType::Cpu => Target::Cpu,
@@ -110,7 +110,7 @@ impl Libtorch {
 
     /// Downloads a build into the cache, unless it is there, and tests it.
     pub fn download(build: &str) -> Result<Libtorch> {
-        let output = script::run(INSTALL, |command| command.arg(build).stderr(Stdio::inherit()));
+        let output = script::run(INSTALL_SCRIPT, |command| command.arg(build).stderr(Stdio::inherit()));
         let torch = script::answer(output).map(|folder| Libtorch::at(folder.into())).map_err(|_| {
             Error::failed(
                 format!("libtorch {LIBTORCH} ({build}) is not on this machine, and could not be downloaded"),
@@ -153,14 +153,14 @@ impl Libtorch {
             return Ok(Some(torch));
         }
 
-        let of_pythons = script::pythons().into_iter().filter_map(|python| torch_of(&python));
+        let installed = script::pythons().into_iter().filter_map(|python| torch_of(&python));
         let cache = disk::cache("libtorch").map(|cache| cache.join(format!("{LIBTORCH}.0")));
         let mut builds = Vec::from_iter(cache.iter().flat_map(|cache| entries(cache)));
         builds.sort_by_cached_key(|build| !target.best_build().is_ok_and(|best| build.ends_with(best)));
         let cached = builds.iter().map(|build| build.join("torch"));
 
         let mut seen = BTreeSet::new();
-        for folder in of_pythons.chain(cached).filter(|folder| folder.is_dir() && seen.insert(folder.clone())) {
+        for folder in installed.chain(cached).filter(|folder| folder.is_dir() && seen.insert(folder.clone())) {
             let torch = Libtorch::at(folder);
             match torch.check_candidate(target) {
                 Ok(()) => return Ok(Some(torch)),
@@ -234,7 +234,8 @@ impl Libtorch {
         if !self.folder.join("lib/libtorch_cuda.so").is_file() {
             return Err("cannot use GPUs: it has no lib/libtorch_cuda.so".into());
         }
-        let output = script::run(LOAD, |command| command.env(LIBRARY_PATH, library_path(&self.libraries())));
+        let output =
+            script::run(LOAD_CUDA_SCRIPT, |command| command.env(LIBRARY_PATH, library_path(&self.libraries())));
         script::answer(output)
             .map_err(|reason| format!("cannot use GPUs: {}", reason.trim_start_matches("OSError: ")))?;
 
@@ -255,7 +256,7 @@ fn describe_indexes(build: &str) -> String {
 }
 
 fn torch_of(python: &str) -> Option<PathBuf> {
-    let output = Command::new(python).args(["-c", ASK]).stdin(Stdio::null()).output();
+    let output = Command::new(python).args(["-c", LOCATE_TORCH_SCRIPT]).stdin(Stdio::null()).output();
     script::answer(output.ok()).ok().map(PathBuf::from)
 }
 

@@ -38,9 +38,10 @@ impl LocalRanks {
                 count: ranks,
                 on_node: ranks,
                 ranks,
-                meet: if ranks == 1 { String::new() } else { free()? },
+                meet: if ranks == 1 { String::new() } else { free_loopback_address()? },
             });
         };
+
         let ranks = ranks.unwrap_or(launched.tasks);
         let count = ranks / launched.tasks;
         if count * launched.tasks != ranks {
@@ -49,6 +50,7 @@ impl LocalRanks {
                 "start one process per rank, or one per machine with as many ranks on each",
             ));
         }
+
         Ok(LocalRanks {
             first: launched.task * count,
             count,
@@ -113,20 +115,21 @@ impl LocalRanks {
 
 /// Finds a free loopback port for the rendezvous. It is below the ephemeral range, where an outgoing connection might take it
 /// before the ranks do.
-fn free() -> Result<String> {
+fn free_loopback_address() -> Result<String> {
     // Concurrent runs of one process must differ too: the port stays free until rank 0 binds it.
     static RUNS: AtomicU32 = AtomicU32::new(0);
     let first = std::process::id().wrapping_add(RUNS.fetch_add(997, Ordering::Relaxed));
     let ports = (0..20_000).map(|i| 10_000 + (first.wrapping_add(i) % 20_000) as u16);
-    let mut last = std::io::Error::from(std::io::ErrorKind::AddrInUse);
+
+    let mut last_error = std::io::Error::from(std::io::ErrorKind::AddrInUse);
     for port in ports {
         match TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
             Ok(_) => return Ok(format!("{}:{port}", Ipv4Addr::LOCALHOST)),
-            Err(error) => last = error,
+            Err(error) => last_error = error,
         }
     }
     Err(Error::failed(
-        format!("there is no free port for the ranks' rendezvous: {last}"),
+        format!("there is no free port for the ranks' rendezvous: {last_error}"),
         "they need the loopback interface, 127.0.0.1",
     ))
 }
@@ -136,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_runs_of_one_process_get_different_ports() {
+    fn rendezvous_ports_differ_between_runs_of_one_process() {
         let address = || LocalRanks::new(None, Some(2)).expect("a free port").meet;
         assert_ne!(address(), address());
     }

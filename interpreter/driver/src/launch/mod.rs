@@ -38,7 +38,7 @@ pub struct Launcher {
 impl Launcher {
     /// Finds a libtorch for the target, and `rlhf-rank` unless `executable` names it.
     pub fn find(executable: Option<&Path>, target: &Target) -> Result<Launcher> {
-        let rank = executable.map_or_else(rank, |path| Ok(path.into()))?;
+        let rank = executable.map_or_else(find_rank_executable, |path| Ok(path.into()))?;
         Ok(Launcher { rank, libraries: Libtorch::find(target).map_err(Error::blame_device)?.libraries() })
     }
 
@@ -51,12 +51,13 @@ impl Launcher {
     }
 }
 
-fn rank() -> Result<PathBuf> {
+fn find_rank_executable() -> Result<PathBuf> {
     if let Some(path) = std::env::var_os("RLHF_RANK").map(PathBuf::from) {
         let message = format!("RLHF_RANK is not a file: {}", path.display());
         let missing = || Error::failed(message, "unset it to use the `rlhf-rank` next to `rlhf`");
         return path.is_file().then_some(path).ok_or_else(missing);
     }
+
     let name = format!("rlhf-rank{}", std::env::consts::EXE_SUFFIX);
     match std::env::current_exe().and_then(|exe| exe.canonicalize()) {
         Ok(exe) if exe.with_file_name(&name).is_file() => Ok(exe.with_file_name(name)),

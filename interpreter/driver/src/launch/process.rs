@@ -62,13 +62,14 @@ impl Launcher {
         inbox: &Inbox,
     ) -> std::io::Result<RankProcess> {
         let rank = rank_args.map_or(0, |rank_args| rank_args.rank);
-        let errors = untrusted::append(log)?;
-        let users = std::env::var_os(LIBRARY_PATH).unwrap_or_default();
+        let log_file = untrusted::append(log)?;
+        let user_library_path = std::env::var_os(LIBRARY_PATH).unwrap_or_default();
+
         let mut child = Command::new(&self.rank)
             .args(words)
             .args(rank_args.into_iter().flat_map(RankArgs::words))
             .env(LIBRARY_PATH, library_path(&self.libraries))
-            .env(USERS_LIBRARY_PATH, users)
+            .env(USERS_LIBRARY_PATH, user_library_path)
             .env("OMP_NUM_THREADS", threads.to_string())
             // NGC's images set this to 1, which rounds the inputs of f32 matrix products to TF32.
             .env_remove("TORCH_ALLOW_TF32_CUBLAS_OVERRIDE")
@@ -78,16 +79,19 @@ impl Launcher {
             .env_remove("TORCHELASTIC_USE_AGENT_STORE")
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            .stderr(errors)
+            .stderr(log_file)
             .process_group(0)
             .spawn()?;
         let pid = Pid::from_child(&child);
         process_groups::started(pid);
+
         let input = child.stdin.take();
         let is_reaped = Arc::new(Mutex::new(false));
         let watcher = {
-            let (log, is_reaped, send) = (log.to_path_buf(), is_reaped.clone(), inbox.send.clone());
-            std::thread::spawn(move || watch(rank, child, &is_reaped, &log, &send))
+            let log = log.to_path_buf();
+            let is_reaped = is_reaped.clone();
+            let sender = inbox.send.clone();
+            std::thread::spawn(move || watch(rank, child, &is_reaped, &log, &sender))
         };
         Ok(RankProcess { pid, is_reaped, watcher: Some(watcher), input, log: log.into() })
     }
@@ -95,12 +99,12 @@ impl Launcher {
 
 /// Returns a child's library path: `RLHF_CUDA`, which can supply another driver or CUDA library, then `libraries`, then the user's.
 pub fn library_path(libraries: &[PathBuf]) -> OsString {
-    let users = std::env::var_os(LIBRARY_PATH).unwrap_or_default();
+    let user_path = std::env::var_os(LIBRARY_PATH).unwrap_or_default();
     // To the linker an empty entry is the working directory.
-    let before = std::env::split_paths(&users).filter(|path| !path.as_os_str().is_empty());
-    let all = disk::path_from_env("RLHF_CUDA").into_iter().chain(libraries.iter().cloned()).chain(before);
+    let user_folders = std::env::split_paths(&user_path).filter(|path| !path.as_os_str().is_empty());
+    let folders = disk::path_from_env("RLHF_CUDA").into_iter().chain(libraries.iter().cloned()).chain(user_folders);
     // Joining fails only for a folder with a colon in its name, which the linker could not search anyway.
-    std::env::join_paths(all).unwrap_or(users)
+    std::env::join_paths(folders).unwrap_or(user_path)
 }
 
 impl RankProcess {
@@ -120,11 +124,11 @@ impl RankProcess {
     }
 
     /// Reads the last lines of the rank's log that are not blank.
-    pub fn log_tail(&self, lines: usize) -> String {
+    pub fn log_tail(&self, count: usize) -> String {
         let text = std::fs::read(&self.log).unwrap_or_default();
         let text = String::from_utf8_lossy(&text);
-        let all: Vec<&str> = text.lines().filter(|l| !l.trim().is_empty()).collect();
-        all[all.len().saturating_sub(lines)..].join("\n")
+        let lines: Vec<&str> = text.lines().filter(|line| !line.trim().is_empty()).collect();
+        lines[lines.len().saturating_sub(count)..].join("\n")
     }
 }
 
@@ -142,21 +146,24 @@ fn lock(is_reaped: &Mutex<bool>) -> MutexGuard<'_, bool> {
 }
 
 /// Forwards the rank's events until it exits.
-fn watch(rank: usize, mut child: Child, is_reaped: &Mutex<bool>, log: &Path, send: &Sender<Message>) {
+fn watch(rank: usize, mut child: Child, is_reaped: &Mutex<bool>, log: &Path, sender: &Sender<Message>) {
     let output = child.stdout.take();
-    let end = std::thread::scope(|scope| {
+    let exit = std::thread::scope(|scope| {
         if let Some(output) = output {
-            scope.spawn(|| listen(rank, BufReader::new(output), send, log));
+            scope.spawn(|| forward_events(rank, BufReader::new(output), sender, log));
         }
+
         let pid = Pid::from_child(&child);
         // Until it is reaped, the process keeps its pid, which is also its group id.
         let _ = waitid(WaitId::Pid(pid), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT);
         process_groups::ended(pid);
+
         let mut is_reaped = lock(is_reaped);
         // Reward workers do not outlive their rank, nor do they hold its standard output open.
         let _ = kill_process_group(pid, Signal::KILL);
         let status = child.wait();
         *is_reaped = true;
+
         match status.map(|status| (status.signal(), status.code())) {
             Ok((Some(signal), _)) => RankExit::Signal(signal),
             Ok((None, code)) => RankExit::Code(code.unwrap_or(1)),
@@ -164,16 +171,17 @@ fn watch(rank: usize, mut child: Child, is_reaped: &Mutex<bool>, log: &Path, sen
             Err(_) => RankExit::Code(1),
         }
     });
+
     // The receiver is gone once the run is over.
-    let _ = send.send(Message::Exited(rank, end));
+    let _ = sender.send(Message::Exited(rank, exit));
 }
 
-fn listen(rank: usize, output: impl BufRead, send: &Sender<Message>, log: &Path) {
+fn forward_events(rank: usize, output: impl BufRead, sender: &Sender<Message>, log: &Path) {
     let lines = output.split(b'\n').map_while(Result::ok);
     for line in lines.filter(|line| !line.is_empty()) {
         if let Ok(event) = serde_json::from_slice(&line) {
             // The pipe is drained even without a receiver, so that the rank never blocks on it.
-            let _ = send.send(Message::Event(rank, Box::new(event)));
+            let _ = sender.send(Message::Event(rank, Box::new(event)));
         } else if let Ok(mut file) = untrusted::append(log) {
             // A line that is no event was printed by a library, and goes to the log.
             let _ = file.write_all(&[line.as_slice(), b"\n"].concat());

@@ -20,15 +20,16 @@ pub fn ended(group: Pid) {
 /// Sends SIGSTOP to all ranks, calls `suspend`, then sends SIGCONT: for Ctrl-Z.
 pub fn while_ranks_are_suspended(suspend: impl FnOnce()) {
     let running = running();
-    let tell = |signal: Signal| {
+    let signal_all = |signal: Signal| {
         for group in running.iter() {
             // A rank that has just exited needs no signal.
             let _ = kill_process_group(*group, signal);
         }
     };
-    tell(Signal::STOP);
+
+    signal_all(Signal::STOP);
     suspend();
-    tell(Signal::CONT);
+    signal_all(Signal::CONT);
 }
 
 /// Locks the list, which is valid even if the mutex is poisoned.

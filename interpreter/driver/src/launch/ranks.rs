@@ -13,7 +13,7 @@ use super::{Blame, Inbox, Launcher, LocalRanks, RankExit, RankProcess};
 #[derive(Debug)]
 pub struct Ranks {
     local: LocalRanks,
-    all: Vec<Rank>,
+    ranks: Vec<Rank>,
     /// Counter of received messages, which orders the failures.
     sequence: usize,
     /// The first fault of the cluster that a rank has reported.
@@ -22,7 +22,7 @@ pub struct Ranks {
 
 #[derive(Debug)]
 struct Rank {
-    running: RankProcess,
+    process: RankProcess,
     state: RankState,
 }
 
@@ -47,7 +47,7 @@ struct RankState {
     lost: Option<(usize, String)>,
     /// The error that it reported after losing its peers.
     lost_error: Option<Diagnostic>,
-    end: Option<(usize, RankExit)>,
+    exit: Option<(usize, RankExit)>,
     /// Whether this process killed it.
     killed: bool,
 }
@@ -77,15 +77,18 @@ impl Launcher {
         if local.ranks > 1 {
             untrusted::folder(&out.join(RANKS))?;
         }
+
         let words = [OsStr::new(verb), job.as_os_str()];
         let start = |rank: usize| {
-            let (args, log) = (local.rank_args(rank), out.join(rank_log(rank)));
-            let running = self.start(args.as_ref(), &words, &log, threads, inbox)?;
+            let args = local.rank_args(rank);
+            let log = out.join(rank_log(rank));
+            let process = self.start(args.as_ref(), &words, &log, threads, inbox)?;
             let state = RankState::default();
-            Ok(Rank { running, state })
+            Ok(Rank { process, state })
         };
+
         Ok(Ranks {
-            all: local.here().map(start).collect::<std::io::Result<_>>()?,
+            ranks: local.here().map(start).collect::<std::io::Result<_>>()?,
             local: local.clone(),
             sequence: 0,
             reported_blame: None,
@@ -96,14 +99,14 @@ impl Launcher {
 impl Ranks {
     /// Asks all ranks to save and exit.
     pub fn stop(&mut self) {
-        self.all.iter_mut().for_each(|r| r.running.tell("stop"));
+        self.ranks.iter_mut().for_each(|rank| rank.process.tell("stop"));
     }
 
     /// Kills the remaining ranks and their reward workers.
     pub fn kill(&mut self) {
-        for rank in self.all.iter_mut().filter(|r| r.state.end.is_none()) {
+        for rank in self.ranks.iter_mut().filter(|rank| rank.state.exit.is_none()) {
             rank.state.killed = true;
-            rank.running.kill();
+            rank.process.kill();
         }
     }
 
@@ -119,22 +122,22 @@ impl Ranks {
 
         self.sequence += 1;
         let sequence = self.sequence;
-        if let Some(rank) = self.all.get_mut(rank - self.local.first) {
+        if let Some(rank) = self.ranks.get_mut(rank - self.local.first) {
             rank.state.record_event(sequence, event);
         }
     }
 
     /// Records a rank's exit.
-    pub fn record_exit(&mut self, rank: usize, end: RankExit) {
+    pub fn record_exit(&mut self, rank: usize, exit: RankExit) {
         self.sequence += 1;
-        if let Some(rank) = self.all.get_mut(rank - self.local.first) {
-            rank.state.end = Some((self.sequence, end));
+        if let Some(rank) = self.ranks.get_mut(rank - self.local.first) {
+            rank.state.exit = Some((self.sequence, exit));
         }
     }
 
     /// Whether any rank is still running.
     pub fn running(&self) -> bool {
-        self.all.iter().any(|rank| rank.state.end.is_none())
+        self.ranks.iter().any(|rank| rank.state.exit.is_none())
     }
 
     /// Whether the run is over: a rank has failed, or rank 0 has reported that it is done.
@@ -149,37 +152,37 @@ impl Ranks {
 
     /// Whether the first of these ranks has finished without an error.
     pub fn done(&self) -> bool {
-        self.all.first().is_some_and(|rank| rank.state.done)
+        self.ranks.first().is_some_and(|rank| rank.state.done)
     }
 
     /// Whether any rank has loaded its models. Before that there is nothing to save.
     pub fn ready(&self) -> bool {
-        self.all.iter().any(|rank| rank.state.ready)
+        self.ranks.iter().any(|rank| rank.state.ready)
     }
 
     /// Whether the run was stopped, by a signal to any of its processes.
     pub fn stopped(&self) -> bool {
-        self.all.iter().any(|rank| rank.state.stopped)
+        self.ranks.iter().any(|rank| rank.state.stopped)
     }
 
     /// Whether the run has done all of its program.
     pub fn complete(&self) -> bool {
-        self.all.iter().any(|rank| rank.state.complete)
+        self.ranks.iter().any(|rank| rank.state.complete)
     }
 
     /// Lists the ranks that this process had to kill.
     pub fn killed(&self) -> Vec<usize> {
-        let numbered = self.local.here().zip(&self.all);
+        let numbered = self.local.here().zip(&self.ranks);
         let killed = numbered.filter(|(_, rank)| rank.state.killed);
         killed.map(|(number, _)| number).collect()
     }
 
     /// Returns the rank that failed first, and the cause. Lost peers count only if no other failure is known.
     pub fn cause(&self) -> Option<(usize, Cause)> {
-        let numbered = self.local.here().zip(&self.all);
-        let failures = numbered.filter_map(|(n, rank)| Some((n, rank.state.failure(n)?)));
-        let first = failures.min_by_key(|(_, (class, sequence, _))| (*class, *sequence));
-        first.map(|(number, (_, _, cause))| (number, cause))
+        let numbered = self.local.here().zip(&self.ranks);
+        let failures = numbered.filter_map(|(number, rank)| Some((number, rank.state.failure(number)?)));
+        let first = failures.min_by_key(|(_, failure)| (failure.class, failure.sequence));
+        first.map(|(number, failure)| (number, failure.cause))
     }
 
     /// Returns the blame for a failed run.
@@ -187,14 +190,18 @@ impl Ranks {
         self.reported_blame.unwrap_or_else(|| match self.cause() {
             Some((_, Cause::Ended(RankExit::Signal(_)))) => Blame::OwnRank,
             // The error of another rank arrives with its own code.
-            Some((_, Cause::Lost(_, error))) if error.as_ref().is_none_or(|d| d.code == Code::RankLost) => Blame::Peers,
+            Some((_, Cause::Lost(_, error)))
+                if error.as_ref().is_none_or(|diagnostic| diagnostic.code == Code::RankLost) =>
+            {
+                Blame::Peers
+            }
             _ => Blame::Program,
         })
     }
 
     /// Returns a rank's last known position: the name of its current call, if any, and a description.
     pub fn place(&self, rank: usize) -> (Option<&str>, String) {
-        let state = &self.all[rank - self.local.first].state;
+        let state = &self.ranks[rank - self.local.first].state;
         match (&state.call, state.iteration) {
             (Some((call, n)), _) => (Some(call), format!("during `{call}` of iteration {n}")),
             (None, Some(n)) => (None, format!("after iteration {n}")),
@@ -204,8 +211,15 @@ impl Ranks {
 
     /// Returns a rank's process.
     pub fn process(&self, rank: usize) -> &RankProcess {
-        &self.all[rank - self.local.first].running
+        &self.ranks[rank - self.local.first].process
     }
+}
+
+/// One rank's failure. The root cause of a run's failure has the smallest class, then the smallest sequence number.
+struct RankFailure {
+    class: FailureClass,
+    sequence: usize,
+    cause: Cause,
 }
 
 /// Priority of a failure as the root cause; smaller comes first.
@@ -227,17 +241,19 @@ impl RankState {
                 self.call = None;
                 self.iteration = Some(report.iteration);
             }
-            Event::Diagnostic(d) if d.level != Level::Error => {}
-            Event::Diagnostic(d) if self.lost.is_some() => self.lost_error = Some(d.clone()),
-            Event::Diagnostic(d) => {
-                self.error.get_or_insert_with(|| (sequence, d.clone()));
+            Event::Diagnostic(diagnostic) if diagnostic.level != Level::Error => {}
+            Event::Diagnostic(diagnostic) if self.lost.is_some() => self.lost_error = Some(diagnostic.clone()),
+            Event::Diagnostic(diagnostic) => {
+                self.error.get_or_insert_with(|| (sequence, diagnostic.clone()));
             }
             Event::Lost { text } => {
                 self.lost.get_or_insert_with(|| (sequence, text.clone()));
             }
             Event::Ready { .. } => self.ready = true,
             Event::Done { stopped, complete, .. } => {
-                (self.done, self.stopped, self.complete) = (true, *stopped, *complete)
+                self.done = true;
+                self.stopped = *stopped;
+                self.complete = *complete;
             }
             Event::Measured(_) | Event::AllChecked => self.done = true,
             _ => {}
@@ -245,20 +261,22 @@ impl RankState {
     }
 
     /// Returns the failure of rank `number`, if any, with its class and sequence number.
-    fn failure(&self, number: usize) -> Option<(FailureClass, usize, Cause)> {
-        if let Some((sequence, d)) = &self.error {
-            return Some((FailureClass::Primary, *sequence, Cause::Reported(d.clone())));
+    fn failure(&self, number: usize) -> Option<RankFailure> {
+        if let Some((sequence, diagnostic)) = &self.error {
+            let cause = Cause::Reported(diagnostic.clone());
+            return Some(RankFailure { class: FailureClass::Primary, sequence: *sequence, cause });
         }
         if let Some((sequence, text)) = &self.lost {
             let cause = Cause::Lost(text.clone(), self.lost_error.clone());
-            return Some((FailureClass::Consequence, *sequence, cause));
+            return Some(RankFailure { class: FailureClass::Consequence, sequence: *sequence, cause });
         }
-        let (sequence, end) = self.end.filter(|_| !self.killed)?;
-        let class = match end {
+
+        let (sequence, exit) = self.exit.filter(|_| !self.killed)?;
+        let class = match exit {
             RankExit::Code(0) if self.done || number != 0 => return None,
             RankExit::Code(_) => FailureClass::Silent,
             RankExit::Signal(_) => FailureClass::Primary,
         };
-        Some((class, sequence, Cause::Ended(end)))
+        Some(RankFailure { class, sequence, cause: Cause::Ended(exit) })
     }
 }

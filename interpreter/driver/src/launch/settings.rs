@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use rlhf_base::disk;
 use rlhf_plan::job::RankArgs;
 
-/// Defaults as name, value, and other variables with which the user may have set the same.
+/// Defaults as name, value, and aliases: other variables that suppress the default if the user has set them.
 const SETTINGS: [(&str, &str, &[&str]); 7] = [
     // On a shared core, spinning OpenMP threads starve the thread that they wait for.
     ("OMP_WAIT_POLICY", "PASSIVE", &[]),
@@ -25,13 +25,15 @@ const SETTINGS: [(&str, &str, &[&str]); 7] = [
 ];
 
 pub fn of_rank(rank_args: Option<&RankArgs>) -> impl Iterator<Item = (&'static str, OsString)> {
-    let is_open = |name: &&str| std::env::var_os(name).is_none();
-    let fixed = SETTINGS.into_iter().filter(move |(_, _, others)| others.iter().all(is_open));
+    let is_unset = |name: &&str| std::env::var_os(name).is_none();
+    let fixed = SETTINGS.into_iter().filter(move |(_, _, aliases)| aliases.iter().all(is_unset));
     let kernels = disk::cache("kernels").map(|folder| ("RLHF_KERNELS", folder.into()));
+
     // With a rendezvous on loopback, NCCL's sockets stay on loopback too.
     let is_local =
         |rank_args: &&RankArgs| ["127.", "localhost:", "[::1]"].iter().any(|host| rank_args.meet.starts_with(host));
     let network = rank_args.filter(is_local).map(|_| ("NCCL_SOCKET_IFNAME", "lo".into()));
-    let all = fixed.map(|(name, value, _)| (name, value.into())).chain(kernels).chain(network);
-    all.filter(move |(name, _)| is_open(name))
+
+    let defaults = fixed.map(|(name, value, _)| (name, value.into())).chain(kernels).chain(network);
+    defaults.filter(move |(name, _)| is_unset(name))
 }

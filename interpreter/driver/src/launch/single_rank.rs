@@ -24,11 +24,13 @@ impl SingleRank {
     pub fn start(verb: &str, job: &impl Serialize, threads: usize, target: &Target) -> Result<SingleRank> {
         let launcher = Launcher::find(None, target)?;
         let folder = tempfile::tempdir().map_err(Error::no_temp_dir)?;
-        let (path, log) = (folder.path().join(JOB), folder.path().join(rank_log(0)));
+        let job_path = folder.path().join(JOB);
+        let log = folder.path().join(rank_log(0));
+
         let inbox = Inbox::default();
         let start = || {
-            std::fs::write(&path, serde_json::to_vec(job)?)?;
-            let words = [OsStr::new(verb), path.as_os_str()];
+            std::fs::write(&job_path, serde_json::to_vec(job)?)?;
+            let words = [OsStr::new(verb), job_path.as_os_str()];
             launcher.start(None, &words, &log, threads, &inbox)
         };
         Ok(SingleRank { process: start().map_err(|e| launcher.start_error(&e))?, inbox, _folder: folder })
@@ -44,8 +46,8 @@ impl SingleRank {
         match self.inbox.receive(Duration::MAX) {
             Some(Message::Event(_, event)) => Ok(Some(*event)),
             Some(Message::Exited(_, exit)) => {
-                let d = Diagnostic::bare(Code::RankLost, format!("the rank ended without an answer ({exit})"));
-                Err(d.help(self.process.log_tail(8)).into())
+                let diagnostic = Diagnostic::bare(Code::RankLost, format!("the rank ended without an answer ({exit})"));
+                Err(diagnostic.help(self.process.log_tail(8)).into())
             }
             _ => Ok(None),
         }

@@ -97,21 +97,21 @@ impl Allocation {
 
     /// The allocation that this process runs in.
     pub fn of_run(launched: Option<&LauncherEnv>, device: DeviceType, on: Option<NamedCluster>) -> Result<Allocation> {
-        // A launcher that does not tell the number of nodes has 1.
+        // `machines` is also 1 if the launcher does not report it, so 1 counts as unknown.
         let nodes = launched.map(|launched| launched.machines).filter(|nodes| *nodes > 1);
         let tasks = launched.map_or(1, |launched| launched.tasks);
         Ok(Allocation { tasks, ..Allocation::new(nodes, None, device, on)? })
     }
 
-    /// Takes over the `--on` of a run that resumes with so many ranks, unless the allocation has changed.
+    /// Restores the `--on` of a run that resumes with `ranks` ranks, unless the allocation has changed.
     pub fn remember(&mut self, stored: &Job, ranks: usize) {
-        if self.on.is_none() && self.is_that_of(stored, ranks) {
+        if self.on.is_none() && self.matches_stored(stored, ranks) {
             self.on = NamedCluster::of_job(stored).filter(|on| on.cluster.nodes == self.nodes);
         }
     }
 
-    /// Whether a stored run had these nodes and this kind of device, with so many ranks.
-    pub fn is_that_of(&self, stored: &Job, ranks: usize) -> bool {
+    /// Whether a stored run had these nodes, this kind of device, and `ranks` ranks.
+    pub fn matches_stored(&self, stored: &Job, ranks: usize) -> bool {
         let placement = &stored.placement;
         (stored.device, placement.ranks, placement.machine) == (self.device, ranks, ranks / self.nodes_of(ranks))
     }
@@ -124,11 +124,11 @@ impl Allocation {
     /// [`Allocation::ranks`] for a resumed run. One process per node says nothing about the devices, so they are as before.
     pub fn resumed_ranks(&self, stored: &Job) -> usize {
         let ranks = stored.placement.ranks;
-        let is_unchanged = self.devices.is_none() && self.tasks == self.nodes && self.is_that_of(stored, ranks);
+        let is_unchanged = self.devices.is_none() && self.tasks == self.nodes && self.matches_stored(stored, ranks);
         if is_unchanged { ranks } else { self.ranks() }
     }
 
-    /// Describes the devices of so many ranks for the cost model.
+    /// Describes the devices of `ranks` ranks for the cost model.
     pub fn cluster(&self, ranks: usize) -> Result<Cluster> {
         let nodes = self.nodes_of(ranks);
         match &self.on {
@@ -182,7 +182,7 @@ impl Allocation {
         })
     }
 
-    /// The cost model needs an even split; otherwise it assumes one node.
+    /// Returns the number of nodes for the cost model, which needs an even split of the ranks and otherwise assumes one node.
     fn nodes_of(&self, ranks: usize) -> usize {
         if ranks.is_multiple_of(self.nodes) { self.nodes } else { 1 }
     }

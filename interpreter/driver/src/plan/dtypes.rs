@@ -30,16 +30,16 @@ pub fn of_plan(path: Option<&Path>) -> Option<Dtype> {
     let path = path?;
     let text = untrusted::read(path).ok()?;
     let is_f32 = match text.lines().find_map(|line| line.strip_prefix(PLAN_LINE)) {
-        Some(said) if said.trim() == BF16_ON_CPUS => return Some(Dtype::Bf16),
-        Some(said) => said.trim() == Dtype::F32.name(),
+        Some(recorded) if recorded.trim() == BF16_ON_CPUS => return Some(Dtype::Bf16),
+        Some(recorded) => recorded.trim() == Dtype::F32.name(),
         None => text.contains(fingerprint::LINE) || path.ends_with(PLAN) && path.with_file_name(JOB).is_file(),
     };
     is_f32.then_some(Dtype::F32)
 }
 
-/// Formats the line that records the dtype of a plan for devices whose default is `usual`.
-pub fn plan_line(dtype: Dtype, usual: Dtype) -> String {
-    match (dtype, usual) {
+/// Formats the line that records the dtype of a plan for devices whose default is `device_default`.
+pub fn plan_line(dtype: Dtype, device_default: Dtype) -> String {
+    match (dtype, device_default) {
         (Dtype::Bf16, Dtype::F32) => format!("{PLAN_LINE}{BF16_ON_CPUS}\n"),
         _ => format!("{PLAN_LINE}{}\n", dtype.name()),
     }
@@ -64,9 +64,9 @@ pub fn declare(graph: &mut Graph, dtype: Dtype) {
 
 /// Warns of a `--dtype` that no model follows, since each declares another.
 pub fn check_effect(graph: &Graph, dtype: Dtype) -> Option<Diagnostic> {
-    let loaded = || graph.models.iter().filter(|m| m.kind.checkpoint().is_some());
+    let loaded = || graph.models.iter().filter(|model| model.kind.checkpoint().is_some());
     let first = loaded().next()?;
-    loaded().all(|m| m.dtype.is_some_and(|own| own != dtype)).then(|| {
+    loaded().all(|model| model.dtype.is_some_and(|declared| declared != dtype)).then(|| {
         let name = dtype.name();
         let message = format!("`--dtype {name}` has no effect: every model declares its own dtype");
         Diagnostic::warning(NO_CODE, first.span, message).help("remove `dtype:` from the models that follow the flag")

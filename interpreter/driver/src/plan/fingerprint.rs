@@ -22,23 +22,25 @@ pub fn line(graph: &Graph) -> String {
 /// Reports P212 for a plan that was generated for another version of the program.
 pub fn check(plan: &str, graph: &Graph, span: Span) -> Option<Diagnostic> {
     let line = plan.lines().find_map(|line| line.strip_prefix(LINE))?;
-    let then: Vec<(&str, &str)> = line.split(", ").filter_map(|digest| digest.rsplit_once(' ')).collect();
-    let now = digests(graph);
-    let is_same = |(name, digest): &&(String, String)| then.contains(&(name.as_str(), digest.as_str()));
-    let changed = now.iter().filter(|digest| !is_same(digest));
-    let gone = then.iter().filter(|(name, _)| now.iter().all(|(n, _)| n != name));
+    let stored: Vec<(&str, &str)> = line.split(", ").filter_map(|digest| digest.rsplit_once(' ')).collect();
+    let current = digests(graph);
+
+    let is_same = |(name, digest): &&(String, String)| stored.contains(&(name.as_str(), digest.as_str()));
+    let changed = current.iter().filter(|digest| !is_same(digest));
+    let removed = stored.iter().filter(|(name, _)| current.iter().all(|(other, _)| other != name));
     let names: Vec<String> = changed
         .map(|(name, _)| name.as_str())
-        .chain(gone.map(|(name, _)| *name))
+        .chain(removed.map(|(name, _)| *name))
         .map(|name| format!("`{name}`"))
         .collect();
     if names.is_empty() {
         return None;
     }
+
     let message =
         format!("this plan was made for another version of `{}`, which differs in {}", graph.name, names.join(", "));
-    let d = Diagnostic::warning(Code::StalePlan, span, message);
-    Some(d.help("it still gives the same results; `rlhf plan` finds the fastest one for this version"))
+    let warning = Diagnostic::warning(Code::StalePlan, span, message);
+    Some(warning.help("it still gives the same results; `rlhf plan` finds the fastest one for this version"))
 }
 
 /// Returns the name and digest of each call that a plan places.
@@ -54,6 +56,7 @@ fn digests(graph: &Graph) -> Vec<(String, String)> {
         rewards: &[],
         limits: PassLimits::OWN,
     };
+
     let digest = |id| {
         let model = workload.model(id).map(|id| {
             let checkpoint = graph.head(id).checkpoint();
@@ -87,12 +90,13 @@ step over sums[B: 4], iterations: 1 {
 "#;
 
     #[test]
-    fn only_calls_that_compute_something_else_are_named() {
+    fn check_names_only_calls_whose_workload_changed() {
         let saved = line(&graph(PROGRAM));
         let check = |text: &str| check(&saved, &graph(text), Span::default());
         assert_eq!(check(PROGRAM), None);
         assert_eq!(check(&PROGRAM.replace("1e-3", "1e-4")), None);
         assert_eq!(check(&format!("// a comment\n{PROGRAM}")), None);
+
         let longer = check(&PROGRAM.replace("..4", "..8")).expect("it is another program");
         assert!(longer.message.ends_with("in `roll`, `train policy`"), "{longer:?}");
         let renamed = check(&PROGRAM.replace("roll", "drawn")).expect("it is another program");

@@ -10,7 +10,7 @@ use rlhf_plan::job::{self, Report};
 use crate::{Error, Result, RunDir};
 
 /// Number of final iterations that are averaged for a run that recorded no lengths.
-const LAST: usize = 8;
+const AVERAGED_ITERATIONS: usize = 8;
 
 /// The lengths read from a run directory.
 #[derive(Debug, Default)]
@@ -32,11 +32,13 @@ pub fn read(path: &Path, observer: &dyn Observer) -> Result<KnownLengths> {
             "name a run of all ranks, or give a mean length with `--response-tokens`",
         ));
     }
+
     let mut rollouts = run.json::<RunLengths>(job::LENGTHS).unwrap_or_default().rollouts;
     rollouts.retain(RolloutLengths::is_sound);
     if let Some(first) = rollouts.first().map(RolloutLengths::mean) {
         return Ok(KnownLengths { prompt: Some(first.prompt), response: Some(first.response), rollouts });
     }
+
     let steps = run.metrics()?.steps;
     let response = run.graph().and_then(|graph| mean_response(&graph, &steps)).ok_or_else(|| {
         Error::usage(
@@ -64,7 +66,8 @@ fn mean_response(graph: &Graph, steps: &[Report]) -> Option<f64> {
         axes.map(|axis| graph.most(axis).map(|n| n as f64)).product::<Option<f64>>()
     };
     let responses: f64 = graph.order(Scope::Step).into_iter().filter_map(responses).sum();
-    let last = &steps[steps.len().saturating_sub(LAST)..];
-    let tokens: f64 = last.iter().map(|r| r.sampled_tokens as f64 + r.answer_tokens as f64).sum();
-    Some(tokens / (responses * last.len() as f64)).filter(|mean| mean.is_normal())
+
+    let recent = &steps[steps.len().saturating_sub(AVERAGED_ITERATIONS)..];
+    let tokens: f64 = recent.iter().map(|report| report.sampled_tokens as f64 + report.answer_tokens as f64).sum();
+    Some(tokens / (responses * recent.len() as f64)).filter(|mean| mean.is_normal())
 }

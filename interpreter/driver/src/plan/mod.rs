@@ -105,7 +105,7 @@ pub fn plan(program: &Program, options: &PlanOptions) -> Result<Plan> {
     })
 }
 
-/// `diagnostics` collects the findings before an error, too.
+/// Does the work of [`plan()`]. Warnings accumulate in `diagnostics`, so that they are reported with a later error too.
 fn search_or_estimate(
     program: &Program,
     options: &PlanOptions,
@@ -113,61 +113,68 @@ fn search_or_estimate(
     sources: &mut Sources,
     diagnostics: &mut Vec<Diagnostic>,
 ) -> Result<Plan> {
-    let (requested, observer) = (&options.placement, &options.observer);
+    let PlanOptions { placement: requested, observer, .. } = options;
     requested.validate()?;
-    let own = graph.place.clone();
+
+    let program_place = graph.place.clone();
     let mut given = None;
     if requested.layout.is_some() || requested.file().is_some() {
-        let (placement, found) = placement::given(requested, None, program, &mut graph, sources)?;
+        let (placement, findings) = placement::given(requested, None, program, &mut graph, sources)?;
         if placement.is_none() {
-            return Err(found.into());
+            return Err(findings.into());
         }
-        diagnostics.extend(found);
+        diagnostics.extend(findings);
         given = placement;
     }
     let ranks = given.as_ref().map(|p| p.ranks).or(requested.ranks);
     let cluster = target_cluster(options, &graph, ranks)?;
+
     // The fingerprint is of the program alone, so it comes before the default dtype.
     let fingerprint = fingerprint::line(&graph);
-    let usual = cluster.device.default_dtype();
-    let written = || dtypes::of_plan(requested.plan.as_deref());
-    let dtype = options.dtype.or_else(written).unwrap_or(usual);
+    let device_dtype = cluster.device.default_dtype();
+    let plan_dtype = || dtypes::of_plan(requested.plan.as_deref());
+    let dtype = options.dtype.or_else(plan_dtype).unwrap_or(device_dtype);
     diagnostics.extend(options.dtype.and_then(|d| dtypes::check_effect(&graph, d)));
-    if dtype != usual {
+    if dtype != device_dtype {
         dtypes::declare(&mut graph, dtype);
         if options.dtype.is_none() {
-            let (dtype, usual) = (dtype.name(), usual.name());
+            let dtype = dtype.name();
+            let device_dtype = device_dtype.name();
             observer.message(&format!(
-                "this plan was written for {dtype}, so models without a `dtype:` stay in {dtype}; a new plan uses {usual}"
+                "this plan was written for {dtype}, so models without a `dtype:` stay in {dtype}; a new plan uses {device_dtype}"
             ));
         }
     }
+
     let (shapes, configs) = workload::models(&graph, &program.folder, observer)?;
     let data = DataProfile::with_options(&graph, &program.folder, options)?;
     let calls = workload::calls(&graph, &shapes, &data, &cluster);
     diagnostics.extend(workload::too_long(&calls));
+
     let is_given = given.is_some();
     let (placement, forecast, runners_up, optimality_gap) = if let Some(mut placement) = given {
         if requested.layout.is_some() {
             // A layout does not say how ranks map to nodes.
             placement.machine = cluster.devices;
         }
-        diagnostics.extend(accept(placement.check(&graph, &shapes))?);
+        diagnostics.extend(fail_on_errors(placement.check(&graph, &shapes))?);
         let forecast = Forecast::new(&calls, &placement);
-        diagnostics.extend(accept(advice::check(&calls, &placement, &forecast))?);
+        diagnostics.extend(fail_on_errors(advice::check(&calls, &placement, &forecast))?);
         (placement, forecast, vec![], None)
     } else {
-        let own = own.filter(|own| own.cluster.devices() == cluster.ranks());
-        let own = Vec::from_iter(own.and_then(|place| Placement::of(&graph, &place).ok()));
+        let program_place = program_place.filter(|place| place.cluster.devices() == cluster.ranks());
+        let starting_points = Vec::from_iter(program_place.and_then(|place| Placement::of(&graph, &place).ok()));
         let budget = SearchBudget { seed: options.seed, ..SearchBudget::default() };
         let label = &format!("looking for the fastest plan on {cluster}");
         let _searching = observer.begin(Task::Wait { label });
-        let found = search(&calls, &own, &budget).map_err(|least| advice::too_small(&calls, &least))?;
-        diagnostics.extend(advice::unavoidable(&calls, &found));
-        let gap = Some(found.left).filter(|gap| gap.is_finite());
-        (found.placement, found.best, found.runners_up, gap)
+        let result =
+            search(&calls, &starting_points, &budget).map_err(|closest| advice::too_small(&calls, &closest))?;
+        diagnostics.extend(advice::unavoidable(&calls, &result));
+        let gap = Some(result.left).filter(|gap| gap.is_finite());
+        (result.placement, result.best, result.runners_up, gap)
     };
-    diagnostics.extend(partial_rollouts::advice((&graph, sources), forecast.seconds, |changed| {
+
+    diagnostics.extend(partial_rollouts::advice(&graph, sources, forecast.seconds, |changed| {
         let calls = workload::calls(changed, &shapes, &data, &cluster);
         if is_given {
             return Some(Forecast::new(&calls, &placement).seconds);
@@ -175,6 +182,7 @@ fn search_or_estimate(
         let budget = SearchBudget { seed: options.seed, ..SearchBudget::default() };
         Some(search(&calls, std::slice::from_ref(&placement), &budget).ok()?.best.seconds)
     }));
+
     let counts = counts::of(&calls, &placement, &configs);
     let text = format!(
         "// Written by `rlhf plan` for {}: {}.\n{}// Edit freely: `rlhf plan --plan` says what a change does.\n{}{}{}",
@@ -184,7 +192,7 @@ fn search_or_estimate(
             "// Network: {gbps:.0} Gb/s per machine; estimate changes with the same `--on`.\n"
         )),
         fingerprint,
-        dtypes::plan_line(dtype, usual),
+        dtypes::plan_line(dtype, device_dtype),
         forecast.place
     );
     Ok(Plan {
@@ -200,7 +208,7 @@ fn search_or_estimate(
 }
 
 /// Passes warnings through, and fails if there is an error among them.
-fn accept(diagnostics: Vec<Diagnostic>) -> Result<Vec<Diagnostic>> {
+fn fail_on_errors(diagnostics: Vec<Diagnostic>) -> Result<Vec<Diagnostic>> {
     if has_errors(&diagnostics) {
         return Err(diagnostics.into());
     }
@@ -223,6 +231,7 @@ fn target_cluster(options: &PlanOptions, graph: &Graph, ranks: Option<usize>) ->
         },
         (None, None) => cluster::local(ranks.unwrap_or(1), DeviceType::Cpu)?,
     };
+
     match ranks.filter(|ranks| *ranks != cluster.ranks()) {
         Some(ranks) => Err(Error::usage(
             format!(

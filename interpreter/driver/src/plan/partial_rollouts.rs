@@ -5,18 +5,19 @@ use rlhf_lang::display::number::duration;
 use rlhf_lang::graph::{Graph, NodeKind, Scope, Stale};
 use rlhf_lang::source::Sources;
 
-/// The slices that are tried for a program without any.
+/// Number of slices (iterations over which a response is sampled) to try for a program without partial rollouts.
 const SLICES: usize = 4;
 /// Speed-ups above which slices are advised, and below which they are advised against.
-const PAYS: f64 = 1.25;
-const DOES_NOT_PAY: f64 = 1.1;
+const ADVISE_ABOVE: f64 = 1.25;
+const DISCOURAGE_BELOW: f64 = 1.1;
 /// The shortest response limit for which slices are tried.
 const MIN_TOKENS: usize = 256;
 
 /// Compares an iteration of `seconds` with that of the program in which the longest rollout gains or loses its slices.
 /// `forecast` gives the seconds of a program, if it fits.
 pub fn advice(
-    (graph, sources): (&Graph, &Sources),
+    graph: &Graph,
+    sources: &Sources,
     seconds: f64,
     forecast: impl Fn(&Graph) -> Option<f64>,
 ) -> Option<Diagnostic> {
@@ -27,28 +28,33 @@ pub fn advice(
         _ => None,
     });
     let (limit, call) = limits.max()?;
+
     let node = graph.dag.node(call);
-    let (own, mut changed) = (graph.staleness(node), graph.clone());
-    let (newest, now) = (own.newest, duration(seconds));
-    if own.slices() > 1 {
-        changed.dag.set_stale(call, Stale::Plain(own.lag()));
-        let whole = duration(forecast(&changed).filter(|whole| *whole < DOES_NOT_PAY * seconds)?);
+    let staleness = graph.staleness(node);
+    let newest = staleness.newest;
+    let current = duration(seconds);
+    let mut changed = graph.clone();
+
+    if staleness.slices() > 1 {
+        changed.dag.set_stale(call, Stale::Plain(staleness.lag()));
+        let unsliced = duration(forecast(&changed).filter(|unsliced| *unsliced < DISCOURAGE_BELOW * seconds)?);
         let message = format!(
-            "partial rollouts do not pay here: an iteration takes {now}, and {whole} with `stale: {}`",
-            own.lag()
+            "partial rollouts do not pay here: an iteration takes {current}, and {unsliced} with `stale: {}`",
+            staleness.lag()
         );
         return Some(Diagnostic::hint(Code::PartialRollouts, node.span, message).help(
             "they pay where devices wait for a few long responses; `--like RUN` or `--response-tokens` gives the planner real lengths",
         ));
     }
+
     let oldest = newest + SLICES - 1;
     changed.dag.set_stale(call, Stale::Range(newest, oldest));
     if limit < MIN_TOKENS || !rlhf_lang::lint::prompts_are_known_early(&changed, sources) {
         return None;
     }
-    let sliced = duration(forecast(&changed).filter(|sliced| seconds > PAYS * sliced)?);
+    let sliced = duration(forecast(&changed).filter(|sliced| seconds > ADVISE_ABOVE * sliced)?);
     let message = format!(
-        "devices wait for the longest responses of `{}`: with `stale: {newest}..{oldest}` an iteration would take {sliced} instead of {now}",
+        "devices wait for the longest responses of `{}`: with `stale: {newest}..{oldest}` an iteration would take {sliced} instead of {current}",
         node.name
     );
     Some(

@@ -105,12 +105,13 @@ pub fn given(
     let mut name = program.name.clone();
     if let Some(file) = &options.plan {
         if !file.is_file() {
-            let what = if file.is_dir() { "is a folder" } else { "does not exist" };
+            let problem = if file.is_dir() { "is a folder" } else { "does not exist" };
             return Err(Error::usage(
-                format!("`{}` {what}", file.display()),
+                format!("`{}` {problem}", file.display()),
                 "`--plan` takes a file with a `place` item; a run of several ranks saves its own as plan.rlhf",
             ));
         }
+
         let plan = Program::open(&file.display().to_string())?;
         let planned = compile_plan(
             &Request {
@@ -124,6 +125,7 @@ pub fn given(
         );
         *sources = planned.sources;
         diagnostics = planned.diagnostics;
+
         let Some(place) = planned.place else {
             return Ok((None, diagnostics));
         };
@@ -133,17 +135,18 @@ pub fn given(
     } else if options.layout.is_some() {
         graph.place = None;
     }
+
     let placement = match (options.layout, &graph.place, options.ranks) {
         (Some(layout), None, ranks) => {
             check_ranks(ranks, layout.ranks(), &format!("`--layout {layout}` is"))?;
             Placement::symmetric(graph, layout)
         }
         (_, Some(place), ranks) => {
-            let said = format!("the plan of `{name}` is");
-            check_ranks(ranks, place.cluster.devices(), &said)?;
+            let subject = format!("the plan of `{name}` is");
+            check_ranks(ranks, place.cluster.devices(), &subject)?;
             match Placement::of(graph, place) {
                 Ok(placement) => placement,
-                Err(wrong) => return Ok((None, [diagnostics, wrong].concat())),
+                Err(errors) => return Ok((None, [diagnostics, errors].concat())),
             }
         }
         (None, None, ranks) => match ranks.or(allocated) {
@@ -151,15 +154,16 @@ pub fn given(
             Some(ranks) => Placement::widest(graph, ranks),
         },
     };
+
     diagnostics.extend(placement.check(graph, &[]));
     Ok((Some(placement).filter(|_| !has_errors(&diagnostics)), diagnostics))
 }
 
 /// Refuses a `--ranks` that differs from the plan's world size.
-fn check_ranks(ranks: Option<usize>, planned: usize, said: &str) -> Result<()> {
+fn check_ranks(ranks: Option<usize>, planned: usize, subject: &str) -> Result<()> {
     match ranks {
         Some(ranks) if ranks != planned => Err(Error::usage(
-            format!("`--ranks {ranks}`, and {said} for {planned}"),
+            format!("`--ranks {ranks}`, and {subject} for {planned}"),
             "leave out `--ranks`: the plan sets the number of ranks",
         )),
         _ => Ok(()),
@@ -173,45 +177,49 @@ pub fn check(
     graph: &Graph,
     folder: &Path,
     sources: &Sources,
-    (on, scripts): (Option<&Cluster>, Scripts),
+    on: Option<&Cluster>,
+    scripts: Scripts,
 ) -> Vec<Diagnostic> {
-    let found = match (&graph.place, on) {
+    let diagnostics = match (&graph.place, on) {
         (Some(place), _) => {
-            let (span, planned) = (place.cluster.span, place.cluster.devices());
+            let span = place.cluster.span;
+            let planned = place.cluster.devices();
             let named = cluster::named(&place.cluster);
             let cluster = on.or(named.as_ref().ok().and_then(Option::as_ref));
-            let mut found = match Placement::of(graph, place) {
+
+            let mut diagnostics = match Placement::of(graph, place) {
                 Ok(placement) => {
                     let shapes = local(graph, folder);
-                    let mut found = placement.check(graph, &shapes);
+                    let mut diagnostics = placement.check(graph, &shapes);
                     if shapes.is_empty() {
-                        found.extend(on.map(|on| unknown_shapes(graph, on)));
+                        diagnostics.extend(on.map(|on| unknown_shapes(graph, on)));
                     } else if let Some(cluster) = cluster.filter(|c| c.ranks() == placement.ranks) {
                         let cost = check_cost(graph, folder, &shapes, &placement, cluster, scripts);
-                        if !has_errors(&found) {
-                            found.extend(cost);
+                        if !has_errors(&diagnostics) {
+                            diagnostics.extend(cost);
                         }
                     }
-                    found
+                    diagnostics
                 }
-                Err(wrong) => wrong,
+                Err(errors) => errors,
             };
-            found.extend(match on {
+
+            diagnostics.extend(match on {
                 None => named.err().map(|kind| unknown_device(kind, span)),
                 Some(on) if planned != on.ranks() => {
                     let ranks = on.ranks();
                     let message = format!("the plan is for {planned} devices, and {on} has {ranks}");
-                    let d = Diagnostic::warning(Code::NoSuchGpu, span, message);
-                    Some(d.help("`rlhf plan` with the same `--on` finds one for them"))
+                    let diagnostic = Diagnostic::warning(Code::NoSuchGpu, span, message);
+                    Some(diagnostic.help("`rlhf plan` with the same `--on` finds one for them"))
                 }
                 Some(_) => None,
             });
-            found
+            diagnostics
         }
         (None, Some(cluster)) => check_feasible(graph, folder, cluster, scripts),
         (None, None) => return vec![],
     };
-    rlhf_check::silence(found, sources)
+    rlhf_check::silence(diagnostics, sources)
 }
 
 /// Reports problems that no plan can fix: the models do not fit, or the rewards are slow.
@@ -220,23 +228,24 @@ fn check_feasible(graph: &Graph, folder: &Path, on: &Cluster, scripts: Scripts) 
     if shapes.is_empty() {
         return vec![unknown_shapes(graph, on)];
     }
-    let expected = DataProfile::of(graph, folder, None, scripts);
-    let calls = workload::calls(graph, &shapes, &expected, on);
-    let mut found = workload::too_long(&calls);
+
+    let data = DataProfile::of(graph, folder, None, scripts);
+    let calls = workload::calls(graph, &shapes, &data, on);
+    let mut diagnostics = workload::too_long(&calls);
     match advice::soon(&calls) {
-        Ok(best) => found.extend(advice::unavoidable(&calls, &best)),
-        Err(least) => found.push(advice::too_small(&calls, &least)),
+        Ok(best) => diagnostics.extend(advice::unavoidable(&calls, &best)),
+        Err(closest) => diagnostics.push(advice::too_small(&calls, &closest)),
     }
-    found
+    diagnostics
 }
 
 /// Makes the D315 warning that memory cannot be estimated, since a model's shape is unknown.
 fn unknown_shapes(graph: &Graph, on: &Cluster) -> Diagnostic {
     let message =
         format!("whether `{}` fits on {on} is unknown: a model's checkpoint is not on this machine", graph.name);
-    let mut d = Diagnostic::bare(Code::NoCheckpoint, message);
-    d.level = Level::Warning;
-    d.help("its config.json is enough")
+    let mut diagnostic = Diagnostic::bare(Code::NoCheckpoint, message);
+    diagnostic.level = Level::Warning;
+    diagnostic.help("its config.json is enough")
 }
 
 /// Reports the plan's memory and performance problems.
@@ -248,18 +257,18 @@ fn check_cost(
     cluster: &Cluster,
     scripts: Scripts,
 ) -> Vec<Diagnostic> {
-    let expected = DataProfile::of(graph, folder, None, scripts);
-    let calls = workload::calls(graph, shapes, &expected, cluster);
-    let mut found = workload::too_long(&calls);
+    let data = DataProfile::of(graph, folder, None, scripts);
+    let calls = workload::calls(graph, shapes, &data, cluster);
+    let mut diagnostics = workload::too_long(&calls);
     let forecast = Forecast::new(&calls, placement);
-    found.extend(advice::check(&calls, placement, &forecast));
-    found
+    diagnostics.extend(advice::check(&calls, placement, &forecast));
+    diagnostics
 }
 
 /// Makes the P206 hint for an unknown device kind, on which no plan can be estimated.
 pub fn unknown_device(kind: &str, span: Span) -> Diagnostic {
-    let d = Diagnostic::hint(Code::NoSuchGpu, span, format!("unknown device `{kind}`"));
-    d.help(format!("known devices: {}; `--on cluster.toml` describes others", DeviceSpec::names()))
+    let diagnostic = Diagnostic::hint(Code::NoSuchGpu, span, format!("unknown device `{kind}`"));
+    diagnostic.help(format!("known devices: {}; `--on cluster.toml` describes others", DeviceSpec::names()))
 }
 
 /// Returns the shapes of all models from local checkpoints; empty if one is missing.

@@ -24,7 +24,7 @@ use crate::run_dir::forecast_inputs::{self, ForecastInputs};
 use crate::run_dir::resume::StoredRun;
 use crate::{Result, RunDir, shell};
 
-/// The least gain for which a run changes its plan, and with it the rounding of its sums.
+/// Minimum speed-up for which a run changes its plan. A new plan changes the rounding of sums.
 const MIN_GAIN: f64 = 0.05;
 
 /// The result of a search, compared with a run's plan.
@@ -38,7 +38,7 @@ enum Verdict {
     NoneFits,
 }
 
-/// Chooses the placement of a run that resumes on so many ranks. Also returns the sentence that explains the choice.
+/// Chooses the placement of a run that resumes on `ranks` ranks. Also returns the sentence that explains the choice.
 pub fn choose(
     earlier: &StoredRun,
     graph: &Graph,
@@ -64,10 +64,11 @@ pub fn choose(
     let calls = workload::calls(graph, &shapes, &data, &cluster);
 
     let is_valid = job.placement.is_for(graph) && !has_errors(&job.placement.check(graph, &shapes));
-    if !allocation.is_that_of(job, ranks) || !is_valid {
+    if !allocation.matches_stored(job, ranks) || !is_valid {
         let size = format!("{} on {}", count(ranks, "rank"), count(cluster.nodes, "node"));
         return Ok((workload::best(&calls), format!("the run takes a new plan for {size}, and for {lengths}")));
     }
+
     Ok(match compare(&calls, &job.placement) {
         Verdict::Keep => (
             job.placement.clone(),
@@ -93,7 +94,7 @@ pub fn advice(run: &RunDir) -> Option<String> {
     let inputs = ForecastInputs::read(run)?;
     let tasks = inputs.tasks;
     let verdict = forecast_inputs::with_costs(run, inputs, &lengths, |Costs { workload, cluster }, placement| {
-        // As in `choose`, the sizes of passes are open again.
+        // As in `choose`, the search may choose new pass sizes.
         let rewards = &workload::reward_times_for_search(workload.graph, tasks, || workload.rewards.to_vec());
         let workload = Workload { limits: PassLimits::of(workload.graph), rewards, ..workload };
         (placement.ranks > 1).then(|| compare(&Calls::new(Costs { workload, cluster }), placement))
@@ -113,16 +114,16 @@ pub fn advice(run: &RunDir) -> Option<String> {
 }
 
 fn compare(calls: &Calls, stored: &Placement) -> Verdict {
-    let Ok(found) = search(calls, std::slice::from_ref(stored), &SearchBudget::default()) else {
+    let Ok(result) = search(calls, std::slice::from_ref(stored), &SearchBudget::default()) else {
         return Verdict::NoneFits;
     };
     let forecast = Forecast::new(calls, stored);
     if forecast.peak().is_some_and(|peak| peak.total() > forecast.device_memory) {
-        return Verdict::Smaller(found.placement);
+        return Verdict::Smaller(result.placement);
     }
 
-    let gain = 1.0 - found.best.seconds / forecast.seconds;
-    if gain >= MIN_GAIN { Verdict::Faster(found.placement, gain) } else { Verdict::Keep }
+    let gain = 1.0 - result.best.seconds / forecast.seconds;
+    if gain >= MIN_GAIN { Verdict::Faster(result.placement, gain) } else { Verdict::Keep }
 }
 
 /// Reads the shapes of the checkpoints that a run began with, if they are all on this machine.

@@ -25,48 +25,49 @@ use super::like::{self, KnownLengths};
 use crate::{Error, Result};
 
 /// Prompt length in tokens if the data does not give one.
-const PROMPT: f64 = 128.0;
+const DEFAULT_PROMPT_TOKENS: f64 = 128.0;
 /// Tokens of an image if neither the data nor `image_tokens:` gives them.
 const IMAGE_TOKENS: usize = 1024;
 
 /// Computes a value for each model from the earlier models' values and its checkpoint. A frozen model gets its origin's.
 pub fn per_model<T: Clone, E>(
     graph: &Graph,
-    of: impl Fn(&[T], &Model, &str, Span) -> Result<T, E>,
+    compute: impl Fn(&[T], &Model, &str, Span) -> Result<T, E>,
 ) -> Result<Vec<T>, E> {
-    let mut all: Vec<T> = vec![];
+    let mut values: Vec<T> = vec![];
     for model in &graph.models {
         if let Some((checkpoint, span)) = model.kind.checkpoint_at() {
-            all.push(of(&all, model, checkpoint, span)?);
+            values.push(compute(&values, model, checkpoint, span)?);
         } else if let ModelKind::Frozen(origin) = model.kind {
             // A frozen model is declared after its origin.
-            all.push(all[origin.0 as usize].clone());
+            values.push(values[origin.0 as usize].clone());
         }
     }
-    Ok(all)
+    Ok(values)
 }
 
 /// Returns the shapes and configurations of all models. Only each `config.json` is needed, and no weights are downloaded.
 pub fn models(graph: &Graph, folder: &Path, observer: &dyn Observer) -> Result<(Vec<ModelShape>, Vec<Config>)> {
-    let all = per_model(graph, |earlier: &[(ModelShape, Config)], model, checkpoint, span| {
+    let pairs = per_model(graph, |earlier: &[(ModelShape, Config)], model, checkpoint, span| {
         let resolve = |name| hub::resolve(name, span, folder, Parts::Config, observer);
-        let found = resolve(checkpoint);
-        if found.is_ok() || !checkpoint.starts_with("runs/") {
-            let dir = found?;
+        let resolved = resolve(checkpoint);
+        if resolved.is_ok() || !checkpoint.starts_with("runs/") {
+            let dir = resolved?;
             return Ok((declared(&dir, graph, model, folder)?, read(&dir, span)?.1));
         }
-        // PPO is planned before its reward model is trained.
-        let (known, like) = match (earlier.first(), hub::DEFAULT_MODEL) {
+
+        // The checkpoint of a future run, such as PPO's reward model, is planned with another model's size.
+        let (stand_in, stand_in_name) = match (earlier.first(), hub::DEFAULT_MODEL) {
             (Some(first), _) => (first.clone(), graph.models[0].name.as_str()),
             (None, default) => (read(&resolve(default)?, span)?, default),
         };
         observer.message(&format!(
-            "`{checkpoint}` does not exist yet: `{}` is planned with the size of `{like}`",
+            "`{checkpoint}` does not exist yet: `{}` is planned with the size of `{stand_in_name}`",
             model.name
         ));
-        Ok(known)
+        Ok(stand_in)
     });
-    all.map(|all| all.into_iter().unzip())
+    pairs.map(|pairs| pairs.into_iter().unzip())
 }
 
 /// Converts the option `no_scripts`.
@@ -90,7 +91,10 @@ impl DataProfile {
     pub fn of(graph: &Graph, folder: &Path, prompt: Option<u32>, scripts: Scripts) -> DataProfile {
         let measured = || rlhf_check::prompt_tokens(graph, folder);
         DataProfile {
-            lengths: MeanLengths { prompt: prompt.map(f64::from).or_else(measured).unwrap_or(PROMPT), response: None },
+            lengths: MeanLengths {
+                prompt: prompt.map(f64::from).or_else(measured).unwrap_or(DEFAULT_PROMPT_TOKENS),
+                response: None,
+            },
             recorded: vec![],
             rewards: rlhf_check::reward_seconds(graph, folder, scripts),
         }
@@ -103,7 +107,8 @@ impl DataProfile {
         allocation: &Allocation,
         recorded: KnownLengths,
     ) -> DataProfile {
-        let prompt = recorded.prompt.or_else(|| rlhf_check::prompt_tokens(graph, folder)).unwrap_or(PROMPT);
+        let prompt =
+            recorded.prompt.or_else(|| rlhf_check::prompt_tokens(graph, folder)).unwrap_or(DEFAULT_PROMPT_TOKENS);
         let rewards = reward_times_for_search(graph, allocation.tasks, || {
             rlhf_check::reward_seconds(graph, folder, Scripts::Run)
         });
@@ -121,27 +126,29 @@ impl DataProfile {
             AxisSize::Ragged(n) => Some(n),
             _ => None,
         });
-        if let (Some(said), Some(longest)) = (options.response_tokens, longest.max())
-            && said as usize > longest
+        if let (Some(requested), Some(longest)) = (options.response_tokens, longest.max())
+            && requested as usize > longest
         {
             return Err(Error::usage(
-                format!("`--response-tokens {said}`, and no response of `{}` has more than {longest}", graph.name),
+                format!("`--response-tokens {requested}`, and no response of `{}` has more than {longest}", graph.name),
                 "the limit is in the program: `[T: ..max]`",
             ));
         }
+
         let scripts = scripts(options.no_scripts);
         let run = options.like.as_deref().map(|run| like::read(run, &options.observer));
         let run = run.transpose()?.unwrap_or_default();
         let prompt = options.prompt_tokens.or(run.prompt.map(|mean| mean.ceil() as u32));
-        let mut expected = DataProfile::of(graph, folder, prompt, scripts);
-        expected.lengths.response = options.response_tokens.map(f64::from).or(run.response);
+
+        let mut data = DataProfile::of(graph, folder, prompt, scripts);
+        data.lengths.response = options.response_tokens.map(f64::from).or(run.response);
         if options.response_tokens.is_none() {
-            expected.recorded = run.rollouts;
+            data.recorded = run.rollouts;
         }
         if let Some(tokens) = options.prompt_tokens {
-            expected.recorded.iter_mut().for_each(|rollout| rollout.prompts.fill(tokens));
+            data.recorded.iter_mut().for_each(|rollout| rollout.prompts.fill(tokens));
         }
-        Ok(expected)
+        Ok(data)
     }
 }
 
@@ -155,7 +162,7 @@ pub fn best(calls: &Calls) -> Placement {
 /// Reports M119 if the given or mean lengths exceed a model's context.
 pub fn too_long(calls: &Calls) -> Vec<Diagnostic> {
     let Workload { graph, shapes, .. } = calls.costs.workload;
-    let long = calls.all().iter().filter_map(|call| {
+    let warnings = calls.all().iter().filter_map(|call| {
         let (Work::Generate(batch), Some(model)) = (call.work, call.model) else {
             return None;
         };
@@ -170,24 +177,19 @@ pub fn too_long(calls: &Calls) -> Vec<Diagnostic> {
                 .help("`--prompt-tokens` and `--response-tokens` set these lengths")
         })
     });
-    long.collect()
+    warnings.collect()
 }
 
 /// Builds the cost model of a program's calls on a cluster.
-pub fn calls<'g>(
-    graph: &'g Graph,
-    shapes: &'g [ModelShape],
-    expected: &'g DataProfile,
-    cluster: &'g Cluster,
-) -> Calls<'g> {
+pub fn calls<'g>(graph: &'g Graph, shapes: &'g [ModelShape], data: &'g DataProfile, cluster: &'g Cluster) -> Calls<'g> {
     let limits = PassLimits::of(graph);
     let workload = Workload {
         graph,
         shapes,
         dtype: cluster.device.default_dtype(),
-        lengths: expected.lengths,
-        recorded: &expected.recorded,
-        rewards: &expected.rewards,
+        lengths: data.lengths,
+        recorded: &data.recorded,
+        rewards: &data.rewards,
         limits: match std::env::var("RLHF_TEST_SIZES").as_deref() {
             Ok("small") => limits.small(),
             _ => limits,
@@ -213,18 +215,19 @@ pub fn declared(dir: &Path, graph: &Graph, model: &Model, folder: &Path) -> Resu
 /// Reads a checkpoint's `config.json`.
 fn read(dir: &Path, span: Span) -> Result<(ModelShape, Config)> {
     let path = dir.join("config.json");
-    let wrong = |what: String| {
-        let message = format!("{}: {what}", path.display());
-        let d = Diagnostic::error(NO_CODE, span, message);
-        Error::from(d.help("without `architectures` and `model_type`, its sizes are read as Llama's"))
+    let invalid = |reason: String| {
+        let message = format!("{}: {reason}", path.display());
+        let error = Diagnostic::error(NO_CODE, span, message);
+        Error::from(error.help("without `architectures` and `model_type`, its sizes are read as Llama's"))
     };
-    let text = std::fs::read_to_string(&path).map_err(|e| wrong(e.to_string()))?;
-    let config = serde_json::from_str(&text).map_err(|e| wrong(e.to_string()))?;
-    let config = shape::config(&config).map_err(wrong)?;
-    Ok((ModelShape::of(&config).map_err(wrong)?, config))
+
+    let text = std::fs::read_to_string(&path).map_err(|e| invalid(e.to_string()))?;
+    let config = serde_json::from_str(&text).map_err(|e| invalid(e.to_string()))?;
+    let config = shape::config(&config).map_err(invalid)?;
+    Ok((ModelShape::of(&config).map_err(invalid)?, config))
 }
 
-/// The rewards' times in the search of a run with so many processes. Each process searches by itself and must find the same plan,
+/// The rewards' times in the search of a run with `tasks` processes. Each process searches by itself and must find the same plan,
 /// so only a single one may use its own timings.
 pub(super) fn reward_times_for_search(
     graph: &Graph,

@@ -36,9 +36,9 @@ impl Repository {
     pub fn open(name: &str) -> Result<Repository> {
         let repository = Repository { name: name.into(), python: python::with_package("huggingface_hub") };
         let opened = repository.call(&[]);
-        opened.map_err(|why| {
+        opened.map_err(|reason| {
             Error::failed(
-                format!("cannot push to `{name}`: {why}"),
+                format!("cannot push to `{name}`: {reason}"),
                 "the token comes from `hf auth login` or HF_TOKEN, and the hub's URL from HF_ENDPOINT",
             )
         })?;
@@ -51,10 +51,11 @@ impl Repository {
     }
 
     fn send(&self, snapshot: io::Result<Snapshot>) -> Result<String, String> {
-        let refused = |why: String| format!("the model was not pushed to `{}`: {why}", self.name);
+        let refused = |reason: String| format!("the model was not pushed to `{}`: {reason}", self.name);
         let Snapshot { folder, label } = snapshot.map_err(|e| refused(e.to_string()))?;
         let upload = [folder.path().as_os_str(), label.as_ref()];
         let (url, deleted) = self.call(&upload).map_err(refused)?;
+
         let mut line = format!("pushed {label} to {}", without_credentials(&url));
         if !deleted.is_empty() {
             line += &format!(" and deleted an earlier model's {}", deleted.join(", "));
@@ -68,34 +69,35 @@ impl Repository {
             .pass_to(&mut Command::new(&self.python))
             .and_then(|command| command.arg(&self.name).args(upload).stderr(Stdio::null()).output())
             .map_err(|e| format!("`{}` cannot be started: {e}", self.python))?;
+
         let text = String::from_utf8_lossy(&output.stdout);
-        let said = text.lines().last().map(String::from);
-        let said = said.unwrap_or_else(|| format!("the upload ended ({})", output.status));
+        let last_line = text.lines().last().map(String::from);
+        let last_line = last_line.unwrap_or_else(|| format!("the upload ended ({})", output.status));
         if !output.status.success() {
-            return Err(said);
+            return Err(last_line);
         }
         let deleted = text.lines().filter_map(|l| l.strip_prefix("deleted "));
-        Ok((said, deleted.map(String::from).collect()))
+        Ok((last_line, deleted.map(String::from).collect()))
     }
 }
 
 impl Snapshot {
     fn of(model: &SavedModel) -> io::Result<Snapshot> {
         let folder = tempfile::Builder::new().prefix("push-").tempdir_in(&model.run)?;
-        link(&model.folder(), folder.path())?;
+        link_tree(&model.folder(), folder.path())?;
         model_card::write(model, folder.path())?;
         Ok(Snapshot { folder, label: model.label() })
     }
 }
 
 /// Hard-links or copies a folder's files. Symlinks are skipped: in an untrusted run they may point at any file.
-fn link(from: &Path, to: &Path) -> io::Result<()> {
+fn link_tree(from: &Path, to: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(from)? {
         let entry = entry?;
         let (kind, to) = (entry.file_type()?, to.join(entry.file_name()));
         if kind.is_dir() {
             std::fs::create_dir(&to)?;
-            link(&entry.path(), &to)?;
+            link_tree(&entry.path(), &to)?;
         } else if kind.is_file() && std::fs::hard_link(entry.path(), &to).is_err() {
             std::fs::copy(entry.path(), &to)?;
         }
@@ -113,12 +115,15 @@ pub struct Uploads {
 
 impl Uploads {
     pub fn start(repository: Repository) -> Uploads {
-        let ((saves, waiting), (say, messages)) = (channel(), channel());
+        let (saves, waiting) = channel();
+        let (status_sender, messages) = channel();
+
         let thread = std::thread::spawn(move || {
             while let Ok(next) = waiting.recv() {
-                let (Ok(line) | Err(line)) = repository.send(waiting.try_iter().last().unwrap_or(next));
+                let newest = waiting.try_iter().last().unwrap_or(next);
+                let (Ok(line) | Err(line)) = repository.send(newest);
                 // The receiver is gone once the run is over.
-                let _ = say.send(line);
+                let _ = status_sender.send(line);
             }
         });
         Uploads { saves, thread, messages }

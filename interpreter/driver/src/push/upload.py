@@ -32,10 +32,13 @@ def send(repository: str, upload: list[str], seconds: float) -> str:
     # huggingface_hub sets no timeout itself.
     hub.get_session().timeout = seconds
     api = hub.HfApi()
+
     if upload:
-        folder, message = Path(upload[0]), upload[1]
+        folder = Path(upload[0])
+        message = upload[1]
         files = {path.relative_to(folder).as_posix(): path for path in sorted(folder.rglob("*")) if path.is_file()}
         stale = sorted(filter(MODEL_FILE.fullmatch, set(api.list_repo_files(repository)) - set(files)))
+
         operations = [hub.CommitOperationDelete(name) for name in stale]
         operations += [hub.CommitOperationAdd(name, path) for name, path in files.items()]
         # `upload_folder` may make several commits, between which the shards of two models are mixed.
@@ -56,8 +59,8 @@ def explain(error: Exception, seconds: float) -> tuple[str, bool]:
     if status in (401, 403):
         return f"the hub rejected the token (status {status}); it needs write access to the repository", False
     if status is not None and status >= 300:
-        said = getattr(error, "server_message", None) or ""
-        return f"the hub answered with status {status} {said}", status == 429 or status >= 500
+        detail = getattr(error, "server_message", None) or ""
+        return f"the hub answered with status {status} {detail}", status == 429 or status >= 500
     if "Timeout" in kind:
         return f"the hub did not respond for {seconds:g} s (RLHF_PUSH_TIMEOUT)", True
     if isinstance(error, (ValueError, KeyError, TypeError)):
@@ -71,22 +74,25 @@ def main() -> int:
     except ImportError:
         print(f"{sys.executable} has no huggingface_hub; `pip install huggingface_hub`")
         return 1
+
     token = get_token()
     if not token:
         print("there is no token; `hf auth login`, or set HF_TOKEN")
         return 1
+
     seconds = float(os.environ.get("RLHF_PUSH_TIMEOUT") or 300)
     for attempt in range(1, TRIES + 1):
         try:
             print(send(sys.argv[1], sys.argv[2:], seconds))
             return 0
         except Exception as error:  # noqa: BLE001 - a traceback could show the token
-            sentence, again = explain(error, seconds)
-        if not again or attempt == TRIES:
+            message, may_retry = explain(error, seconds)
+        if not may_retry or attempt == TRIES:
             break
         time.sleep(attempt)
+
     times = f" ({attempt} times)" if attempt > 1 else ""
-    print(" ".join(sentence.replace(token, "…").split())[:300] + times)
+    print(" ".join(message.replace(token, "…").split())[:300] + times)
     return 1
 
 

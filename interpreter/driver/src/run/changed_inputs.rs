@@ -13,16 +13,17 @@ use super::validate::Validated;
 use crate::run_dir::inputs;
 use crate::run_dir::manifest::Manifest;
 
-/// Warns of changed code and configurations. Returns the inputs, which count once the ranks have loaded them.
+/// Warns of changed code and configurations. Returns the current inputs, to be recorded once the ranks have loaded them.
 pub fn compare(
     run: &Validated,
     job: &Job,
     manifest: &mut Manifest,
     reporter: &mut Reporter,
 ) -> io::Result<BTreeSet<Input>> {
-    // A launch that was killed has left its imports.
+    // If the previous launch was killed, the files that its workers imported are not yet in the manifest.
     manifest.record_inputs(job, &BTreeSet::new())?;
     inputs::forget_imports(Path::new(&job.out));
+
     let checkpoints = Vec::from_iter(job.checkpoints.iter().map(PathBuf::from));
     let current = inputs::current(&run.graph, &run.program.folder, &checkpoints, &manifest.inputs);
     for input in Input::changed(current.iter().chain(&manifest.inputs)) {
@@ -35,8 +36,8 @@ pub fn compare(
             }
             InputKind::Data | InputKind::Weights | InputKind::Template => continue,
         };
-        let changed = Diagnostic::bare(NO_CODE, format!("{input} has changed since the run read it")).help(help);
-        reporter.diagnostic(Diagnostic { level: Level::Warning, ..changed });
+        let warning = Diagnostic::bare(NO_CODE, format!("{input} has changed since the run read it")).help(help);
+        reporter.diagnostic(Diagnostic { level: Level::Warning, ..warning });
     }
     Ok(current)
 }

@@ -34,11 +34,11 @@ pub fn decide(program: &Program, options: &RunOptions, dir: &Path) -> Result<Con
     let run = RunDir::new(dir);
     // An extension gets its resume state before its manifest changes, and other processes may be reading both.
     let manifest = run.manifest();
-    let saved = run.is_resumable();
+    let has_save = run.is_resumable();
     let manifest = match manifest {
         Ok(manifest) => Some(manifest),
         // Without a manifest, nothing has happened that a new run would not repeat.
-        Err(e) if e.kind() == ErrorKind::NotFound && !saved => None,
+        Err(e) if e.kind() == ErrorKind::NotFound && !has_save => None,
         Err(e) => {
             return Err(Error::usage(
                 format!("`{}` cannot be read: {e}", dir.join(MANIFEST).display()),
@@ -46,25 +46,27 @@ pub fn decide(program: &Program, options: &RunOptions, dir: &Path) -> Result<Con
             ));
         }
     };
+
     // A run that `--iterations` ended is unfinished even if its state is gone.
-    let wanted = match run.graph().map(|graph| graph.schedule) {
+    let target_iteration = match run.graph().map(|graph| graph.schedule) {
         Some(Schedule::Iterations(count)) => count.min(options.iterations.unwrap_or(count)),
         _ => 0,
     };
-    let over = |m: &Manifest| {
-        m.outcome
-            .as_ref()
-            .is_some_and(|o| o.completed && (m.iterations.is_none() || o.saved_iteration.unwrap_or(wanted) >= wanted))
-            && !saved_nothing(&run)
+    let is_finished = |manifest: &Manifest| {
+        let Some(outcome) = &manifest.outcome else { return false };
+        let has_reached_target =
+            manifest.iterations.is_none() || outcome.saved_iteration.is_none_or(|saved| saved >= target_iteration);
+        outcome.completed && has_reached_target && !saved_nothing(&run)
     };
-    let Some(manifest) = manifest.filter(|m| saved || over(m)) else {
+    let Some(manifest) = manifest.filter(|manifest| has_save || is_finished(manifest)) else {
         return Ok(Continuation::Begin);
     };
 
-    let mut changes = changes(program, options, &run, &manifest);
+    // If only integer params differ, and they set a valid new length, the run is extended rather than refused.
+    let mut changes = differences(program, options, &run, &manifest);
     let (unextended, length) = split_changed_integers(program, &manifest);
     if !length.is_empty()
-        && self::changes(&unextended, options, &run, &manifest).is_empty()
+        && differences(&unextended, options, &run, &manifest).is_empty()
         && let Ok(mut stored) = StoredRun::read(&run)
         && stored.extend(&length).is_ok()
     {
@@ -73,23 +75,25 @@ pub fn decide(program: &Program, options: &RunOptions, dir: &Path) -> Result<Con
         }
         changes.clear();
     }
+
     if !changes.is_empty() {
         let shown = dir.display().to_string();
         let resume = format!("`rlhf run --resume {}` resumes it with its original settings; ", shell::quoted(&shown));
-        let resume = if saved { resume.as_str() } else { "" };
+        let resume = if has_save { resume.as_str() } else { "" };
         return Err(Error::usage(
             format!("`{shown}` was started with different settings: {}", changes.join("; ")),
             format!("{resume}another `--out` begins a new run"),
         ));
     }
+
     Ok(match options.iterations {
-        _ if !saved => Continuation::Done,
+        _ if !has_save => Continuation::Done,
         Some(iterations) if StoredRun::read(&run)?.has_reached(iterations) => Continuation::Done,
         _ => Continuation::Resume,
     })
 }
 
-/// Takes the integer params that differ from the stored run's out of a program. They may be a new length.
+/// Returns the program with its integer params reset to the stored run's, and the changed ones, which may be a new length.
 pub(super) fn split_changed_integers(program: &Program, manifest: &Manifest) -> (Program, Overrides) {
     let is_changed = |(name, value): &(String, String)| match (value.parse::<i64>(), manifest.params.get(name)) {
         (Ok(now), Some(Const::Int(before))) => now != *before,
@@ -97,6 +101,7 @@ pub(super) fn split_changed_integers(program: &Program, manifest: &Manifest) -> 
         _ => false,
     };
     let (changed, mut params): (Overrides, Overrides) = program.params.iter().cloned().partition(is_changed);
+
     for (name, _) in changed.iter().filter(|(name, _)| manifest.overridden.contains(name)) {
         params.extend(manifest.params.get(name).map(|before| (name.clone(), program::given(before))));
     }
@@ -111,16 +116,19 @@ pub fn all_changes(program: &Program, options: &RunOptions, run: &RunDir) -> Vec
     };
     let device = options.device.unwrap_or(manifest.device);
     let options = RunOptions { dtype: Some(validate::new_dtype(options, device)), ..options.clone() };
-    let mut changes = changes(program, &options, run, &manifest);
+    let mut changes = differences(program, &options, run, &manifest);
+
     let iterations = |n: Option<usize>| n.map_or("absent".into(), |n| n.to_string());
     let presence = |is_given: bool| String::from(if is_given { "given" } else { "absent" });
-    let name = |device: DeviceType| format!("{device:?}").to_lowercase();
+    let device_name = |device: DeviceType| format!("{device:?}").to_lowercase();
     for (flag, before, now) in [
         ("--iterations", iterations(manifest.iterations), iterations(options.iterations)),
-        ("--device", name(manifest.device), name(device)),
+        ("--device", device_name(manifest.device), device_name(device)),
         ("--no-save", presence(saved_nothing(run)), presence(options.saves_nothing())),
     ] {
-        changes.extend((before != now).then(|| format!("`{flag}` was {before} and is {now}")));
+        if before != now {
+            changes.push(format!("`{flag}` was {before} and is {now}"));
+        }
     }
     changes
 }
@@ -132,12 +140,12 @@ fn saved_nothing(run: &RunDir) -> bool {
 }
 
 /// Lists the differences between this request and the stored run's.
-fn changes(program: &Program, options: &RunOptions, run: &RunDir, manifest: &Manifest) -> Vec<String> {
+fn differences(program: &Program, options: &RunOptions, run: &RunDir, manifest: &Manifest) -> Vec<String> {
     let before_upgrade = BeforeUpgrade::of(program, run);
     let program = before_upgrade.as_ref().map_or(program, |earlier| &earlier.program);
 
     // Secrets are ignored: a key may have been replaced, or be sealed for another machine.
-    let public = |text: &str| secrets::mask(&secrets::unseal(text));
+    let without_secrets = |text: &str| secrets::mask(&secrets::unseal(text));
     let compiled = program.compile();
     let library_copies = manifest.libraries.iter().map(|library| library.copy.as_path());
     for copy in library_copies.chain([Path::new(PROGRAM)]) {
@@ -148,18 +156,20 @@ fn changes(program: &Program, options: &RunOptions, run: &RunDir, manifest: &Man
     // Comments and layout are ignored: those of a shipped program can change with an upgrade.
     let is_stored = |text: &str, copy: &Path, digest: &str| {
         manifest::sha256(text) == digest
-            || untrusted::read(&run.path().join(copy))
-                .is_ok_and(|stored| manifest::sha256(&stored) == digest && same_code(&public(&stored), &public(text)))
+            || untrusted::read(&run.path().join(copy)).is_ok_and(|stored| {
+                manifest::sha256(&stored) == digest && same_code(&without_secrets(&stored), &without_secrets(text))
+            })
     };
     let mut changes = vec![];
     if !is_stored(&program.text, Path::new(PROGRAM), &manifest.program.sha256) {
         changes.push(format!("`{}` has changed", program.name));
     }
+
     // A shipped library that is no longer imported shows as a changed program or param.
     for library in manifest.libraries.iter().filter(|library| !is_shipped_library(&library.file)) {
         let mut sources = compiled.sources.iter().map(|(_, source)| source);
-        let same = |text: &str| is_stored(text, &library.copy, &library.sha256);
-        if !sources.any(|s| s.name == library.file && same(&s.text)) {
+        let is_unchanged = |text: &str| is_stored(text, &library.copy, &library.sha256);
+        if !sources.any(|source| source.name == library.file && is_unchanged(&source.text)) {
             changes.push(format!("`{}` has changed", library.file));
         }
     }
@@ -176,15 +186,16 @@ fn changes(program: &Program, options: &RunOptions, run: &RunDir, manifest: &Man
         before_upgrade.is_none() || is_given(name) || (manifest.overridden.contains(name) && !is_automatic(name))
     };
     for param in compiled.graph.iter().flat_map(|graph| &graph.params).filter(|param| is_compared(&param.name)) {
-        let (name, now) = (&param.name, &param.value);
+        let name = &param.name;
+        let now = &param.value;
         if let Some(before) = manifest.params.get(name).filter(|before| *before != now) {
             let [before, now] = [before, now].map(program::given);
-            changes.extend(
-                (!secrets::is_same_setting(param, &before, &now))
-                    .then(|| format!("`{name}` was {before} and is {now}")),
-            );
+            if !secrets::is_same_setting(param, &before, &now) {
+                changes.push(format!("`{name}` was {before} and is {now}"));
+            }
         }
     }
+
     for param in
         compiled.params.iter().filter(|param| is_compared(&param.name) && !manifest.params.contains_key(&param.name))
     {
@@ -192,6 +203,7 @@ fn changes(program: &Program, options: &RunOptions, run: &RunDir, manifest: &Man
             changes.push(format!("`{}` was the program's own and is replaced", param.name));
         }
     }
+
     let removed = manifest.overridden.iter().filter(|name| compiled.params.iter().all(|param| param.name != **name));
     let removed = removed.filter(|name| is_compared(name) && compiled.graph.is_some());
     changes.extend(removed.map(|name| format!("`{name}` was given and is not")));

@@ -29,7 +29,7 @@ impl DeviceChoice {
         if let Some(device) = requested_device(request.options.device)? {
             return Ok(DeviceChoice::Fixed(device));
         }
-        // The processes of a launcher cannot confer before their ranks start, so all take the CPU. The first says so.
+        // A launcher's processes cannot communicate before their ranks start, so all use the CPU. Only the first warns.
         if !request.is_first() {
             return Ok(DeviceChoice::Fixed(DeviceType::Cpu));
         }
@@ -95,7 +95,7 @@ pub fn check_all_reduce() -> Result<()> {
     }
 }
 
-/// Refuses more ranks than GPUs. Returns the status line of a run that has taken the GPUs by itself.
+/// Refuses more ranks than GPUs. Returns the status line of a run that has chosen the GPUs automatically.
 pub fn claim_gpus(ranks: usize) -> Result<String> {
     let gpus = gpus::all();
     let visible = gpus.len();
@@ -111,9 +111,9 @@ pub fn claim_gpus(ranks: usize) -> Result<String> {
         .blame_device());
     }
 
-    let share = if ranks < visible { format!(" of {visible}") } else { String::new() };
-    let more = if ranks == 1 && visible > 1 { format!("`--ranks {visible}` uses all, ") } else { String::new() };
-    Ok(format!("gpu   {ranks}{share} × {}; {more}`--device cpu` uses the CPU", gpus[0].name))
+    let of_visible = if ranks < visible { format!(" of {visible}") } else { String::new() };
+    let ranks_hint = if ranks == 1 && visible > 1 { format!("`--ranks {visible}` uses all, ") } else { String::new() };
+    Ok(format!("gpu   {ranks}{of_visible} × {}; {ranks_hint}`--device cpu` uses the CPU", gpus[0].name))
 }
 
 /// Makes the warning of a run that takes the CPU after this fault. If ranks were launched, those on the CPU replace their logs.

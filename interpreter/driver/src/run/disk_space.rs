@@ -14,7 +14,7 @@ use crate::Result;
 use crate::run_dir::saved_model::is_model;
 
 /// The least that a run's manifest, job, logs and plots take, in bytes.
-const RUN_FILES: f64 = 131_072.0;
+const RUN_FILE_BYTES: f64 = 131_072.0;
 
 /// Refuses a run that could not save its models even once, and warns if later saves would fail. `out` need not exist yet.
 pub fn check(out: &Path, settings: &SaveSettings, shapes: &[ModelShape]) -> Result<Vec<Diagnostic>> {
@@ -23,31 +23,32 @@ pub fn check(out: &Path, settings: &SaveSettings, shapes: &[ModelShape]) -> Resu
     let Some(disk) = rustix::fs::statvfs(existing).ok().filter(|disk| disk.f_blocks > 0) else {
         return Ok(vec![]);
     };
-    let free = disk.f_bavail as f64 * disk.f_frsize as f64 + used(out, |name| name.starts_with(STAGING));
+    let free = disk.f_bavail as f64 * disk.f_frsize as f64 + used_bytes(out, |name| name.starts_with(STAGING));
 
     // A directory is complete before the earlier one is removed. Kept checkpoints expire only after all models are saved.
     let size = SaveSize::of(settings, shapes);
     let keep = settings.keep;
     let is_latest_linked = keep.last > 0 && has_hard_links(existing);
     let versions = settings.kept() as f64 + f64::from(!is_latest_linked);
-    let staying = versions * size.models + size.state;
-    let written = size.state.max(if settings.kept() > 0 { size.models } else { size.largest_model });
+    let retained = versions * size.models + size.state;
+    let in_flight = size.state.max(if settings.kept() > 0 { size.models } else { size.largest_model });
 
-    let replaced = used(out, |name| match name {
+    // Existing saves that this run replaces give their space back.
+    let replaced = used_bytes(out, |name| match name {
         RESUME | END_STATE => true,
         BEST => keep.best.is_some(),
         _ if name.starts_with(KEPT) => keep.last > 0,
         _ => is_model(&out.join(name)) && !name.ends_with(BASE_SUFFIX),
     });
-    let bases = (size.bases - used(out, |name| name.ends_with(BASE_SUFFIX))).max(0.0);
-    let need = (staying - replaced).max(0.0) + written + bases + size.served + RUN_FILES;
-    if free >= need {
+    let bases = (size.bases - used_bytes(out, |name| name.ends_with(BASE_SUFFIX))).max(0.0);
+    let needed = (retained - replaced).max(0.0) + in_flight + bases + size.served + RUN_FILE_BYTES;
+    if free >= needed {
         return Ok(vec![]);
     }
 
     let message = format!(
         "the saves of this run need about {} of disk space, and `{}` has {} free",
-        bytes(need as u64),
+        bytes(needed as u64),
         out.display(),
         bytes(free as u64)
     );
@@ -72,13 +73,14 @@ fn has_hard_links(dir: &Path) -> bool {
 }
 
 /// Bytes of the entries of a directory with a wanted name. The hard links of a file share its size.
-fn used(dir: &Path, is_wanted: impl Fn(&str) -> bool) -> f64 {
+fn used_bytes(dir: &Path, is_wanted: impl Fn(&str) -> bool) -> f64 {
     let entries = |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten();
-    let mut open = Vec::from_iter(entries(dir).filter(|entry| is_wanted(&entry.file_name().to_string_lossy())));
+    let mut pending = Vec::from_iter(entries(dir).filter(|entry| is_wanted(&entry.file_name().to_string_lossy())));
+
     let mut total = 0;
-    while let Some(entry) = open.pop() {
+    while let Some(entry) = pending.pop() {
         match entry.metadata() {
-            Ok(folder) if folder.is_dir() => open.extend(entries(&entry.path())),
+            Ok(folder) if folder.is_dir() => pending.extend(entries(&entry.path())),
             file => total += file.map_or(0, |file| file.len() / file.nlink().max(1)),
         }
     }

@@ -11,51 +11,55 @@ use crate::launch::{LocalRanks, Ranks};
 pub const HEARTBEAT: Duration = Duration::from_millis(HEARTBEAT_MILLIS);
 
 /// Extra time, on top of the patience, for a rank to load libtorch before its first event.
-const STARTING: Duration = Duration::from_secs(60);
+const STARTUP_GRACE: Duration = Duration::from_secs(60);
 
 /// Timer since the last event of any local rank.
 pub struct Heartbeat {
     patience: Duration,
-    /// The silence after which the ranks of other processes take these for lost.
+    /// Silence after which the ranks of other processes consider the local ranks lost.
     peer_timeout: Duration,
     /// Sum of the waits without an event. Unlike a clock, it excludes the time that this process is suspended.
     silence: Duration,
     /// Part of `silence` that is exempt from the limits.
-    allowed: Duration,
+    grace: Duration,
 }
 
 impl Heartbeat {
     pub fn new(patience: Duration, peer_timeout: Duration) -> Heartbeat {
-        Heartbeat { patience, peer_timeout, silence: Duration::ZERO, allowed: STARTING }
+        Heartbeat { patience, peer_timeout, silence: Duration::ZERO, grace: STARTUP_GRACE }
     }
 
     /// Resets the timer, on any event of a rank.
     pub fn reset(&mut self) {
-        (self.silence, self.allowed) = (Duration::ZERO, HEARTBEAT);
+        self.silence = Duration::ZERO;
+        self.grace = HEARTBEAT;
     }
 
     /// Counts one [`HEARTBEAT`] without an event. At a limit it returns the warning that names the ranks, or the error that ends
     /// the run.
     pub fn missed(&mut self, ranks: &Ranks, local: &LocalRanks) -> Option<Diagnostic> {
         self.silence += HEARTBEAT;
+
         let has_waiting_peers = local.count < local.ranks && !local.meet.is_empty() && ranks.ready() && !ranks.done();
         let (timeout, setting) = if has_waiting_peers && self.peer_timeout < self.patience {
             (self.peer_timeout, "RLHF_HEARTBEAT_TIMEOUT")
         } else {
             (self.patience, "`--patience`")
         };
+
+        // Each limit is reported once, in the heartbeat during which the silence crosses it.
         let limits = [timeout, Duration::from_secs_f64(stall_warning(self.patience.as_secs_f64()))];
         let reached = limits
             .into_iter()
-            .find(|limit| (self.silence - HEARTBEAT..self.silence).contains(&(*limit + self.allowed)))?;
+            .find(|limit| (self.silence - HEARTBEAT..self.silence).contains(&(*limit + self.grace)))?;
 
         let on_host = local.on_host();
-        let who = match local.count {
+        let subject = match local.count {
             1 => format!("rank {}{on_host} does", local.first),
             count => format!("ranks {} to {}{on_host} do", local.first, local.first + count - 1),
         };
         let message = format!(
-            "no progress for {} s: {who} not respond, last seen {}",
+            "no progress for {} s: {subject} not respond, last seen {}",
             reached.as_secs_f64(),
             ranks.place(local.first).1
         );
@@ -63,6 +67,7 @@ impl Heartbeat {
             "{setting} ends a run after {} s without progress; `--restarts N` then resumes it",
             timeout.as_secs_f64()
         );
+
         let mut stall = Diagnostic::bare(Code::RankLost, message).help(help);
         if reached != timeout {
             stall.level = Level::Warning;

@@ -10,12 +10,12 @@ use rlhf_lang::source::Span;
 use rlhf_plan::estimate::memory::DECODING_ROWS;
 use rlhf_plan::placement::Placement;
 
-/// Bytes of a response beside its tokens, and of each token in all its copies.
+/// Fixed bytes per response, and bytes per token summed over all copies of it.
 const RESPONSE_BYTES: f64 = 1000.0;
 const TOKEN_BYTES: f64 = 16.0;
 /// Further bytes of a response of the current batch, while it is sampled and trained on.
 const WORKING_BYTES: f64 = 2000.0;
-/// Bytes that an environment's supervisor and each of its workers have for themselves.
+/// Private memory of an environment's supervisor, and of each of its workers.
 const SUPERVISOR_BYTES: f64 = 40e6;
 const WORKER_BYTES: f64 = 3.5e6;
 /// Bytes of an agent's process with the `openai` client.
@@ -33,55 +33,63 @@ pub struct HostNeeds {
 #[derive(Default)]
 struct EpisodeNeeds {
     bytes: f64,
-    /// The processes of the episodes that are being sampled. Paused ones give theirs up if need be.
+    /// Processes of the running episodes. Paused episodes do not count, since they can release their processes.
     processes: f64,
 }
 
 impl HostNeeds {
-    /// The needs of the ranks `here`. Responses count at their limit, and half of the episodes of later batches as paused.
-    pub fn new(graph: &Graph, placement: &Placement, here: &Range<usize>) -> HostNeeds {
+    /// Estimates the needs of `local_ranks`. It assumes that responses reach their length limit, and that half of the
+    /// episodes that `stale:` samples ahead are paused.
+    pub fn new(graph: &Graph, placement: &Placement, local_ranks: &Range<usize>) -> HostNeeds {
         let span = graph.models.first().map(|model| model.span).unwrap_or_default();
         let mut needs = HostNeeds { span, ..HostNeeds::default() };
         let iterations = match graph.schedule {
             Schedule::Iterations(count) => count as f64,
             Schedule::Epochs(_) => f64::INFINITY,
         };
+
         for id in graph.dag.order() {
             let node = graph.dag.node(id);
             if let NodeKind::Append(append) = &node.kind {
                 let rows = graph.pool(append.data).map_or(0, |pool| pool.size) as f64;
                 // No run adds more rows than its iterations make.
-                let added = iterations * size(graph, append.axes.iter().copied());
+                let added = iterations * element_count(graph, append.axes.iter().copied());
                 for (_, rollout) in &append.rollouts {
                     let group = graph.rollout(*rollout).group.filter(|axis| !append.axes.contains(axis));
                     needs.response_bytes +=
-                        rows.min(added) * size(graph, group) * response_bytes(graph, *rollout) / 2.0;
+                        rows.min(added) * element_count(graph, group) * response_bytes(graph, *rollout) / 2.0;
                 }
             }
+
             let (NodeKind::Generate { rollout, with, engine, .. }, Some(mesh)) = (&node.kind, placement.mesh(id))
             else {
                 continue;
             };
+
             let replicas = if engine.is_some() { 1 } else { mesh.layout.dp };
-            let ranks = here.clone().filter_map(|rank| mesh.coordinates(rank));
-            let local = ranks.filter(|at| at.tp == 0 && at.pp == 0 && at.dp < replicas).count() as f64;
-            let batch = size(graph, graph.rollout(*rollout).axes()) / replicas as f64;
-            let later = batch * graph.staleness(node).lookahead() as f64;
-            needs.response_bytes += local * (batch + later) * response_bytes(graph, *rollout);
-            needs.response_bytes += local * batch * WORKING_BYTES;
+            let ranks = local_ranks.clone().filter_map(|rank| mesh.coordinates(rank));
+            let local_replicas =
+                ranks.filter(|position| position.tp == 0 && position.pp == 0 && position.dp < replicas).count() as f64;
+            let batch = element_count(graph, graph.rollout(*rollout).axes()) / replicas as f64;
+            let lookahead = batch * graph.staleness(node).lookahead() as f64;
+            needs.response_bytes += local_replicas * (batch + lookahead) * response_bytes(graph, *rollout);
+            needs.response_bytes += local_replicas * batch * WORKING_BYTES;
             if needs.environments.is_empty() {
                 needs.span = node.span;
             }
+
             if let Some(with) = with {
                 let env = &graph.rewards[with.env.0 as usize];
                 let rows = engine.as_ref().map(|engine| engine.workers * engine.urls().len()).or(mesh.layout.decode);
-                let running =
-                    (batch + later / 2.0).min(env.workers.or(rows).map_or(DECODING_ROWS as f64, |rows| rows as f64));
+                let running = (batch + lookahead / 2.0)
+                    .min(env.workers.or(rows).map_or(DECODING_ROWS as f64, |rows| rows as f64));
                 let agents = f64::from(env.options.agent.is_some());
-                let open = (running + later / 2.0).min(batch + later / 2.0);
-                let own = needs.environments.entry(with.env.0).or_default();
-                own.bytes = own.bytes.max(local * (SUPERVISOR_BYTES + open * (WORKER_BYTES + agents * AGENT_BYTES)));
-                own.processes = own.processes.max(local * running * (1.0 + agents));
+                let live_episodes = (running + lookahead / 2.0).min(batch + lookahead / 2.0);
+                let env_needs = needs.environments.entry(with.env.0).or_default();
+                env_needs.bytes = env_needs
+                    .bytes
+                    .max(local_replicas * (SUPERVISOR_BYTES + live_episodes * (WORKER_BYTES + agents * AGENT_BYTES)));
+                env_needs.processes = env_needs.processes.max(local_replicas * running * (1.0 + agents));
             }
         }
         needs
@@ -105,7 +113,7 @@ impl HostNeeds {
         self.environments.values().map(|env| env.processes).sum::<f64>() as usize
     }
 
-    /// P201 if these needs exceed the `memory` that tensors leave, or the limit on `processes`.
+    /// Returns the error P201 if these needs exceed the `memory` left after tensors, or the limit on `processes`.
     pub fn refusal(&self, memory: Option<u64>, processes: Option<usize>) -> Option<Diagnostic> {
         if let Some(limit) = processes.filter(|limit| self.processes() > *limit) {
             let message =
@@ -113,6 +121,7 @@ impl HostNeeds {
             let help = "lower `workers:` of the `env`, which counts per replica, or raise `ulimit -u` or the container's limit";
             return Some(Diagnostic::error(Code::OutOfMemory, self.span, message).help(help));
         }
+
         let left = number::bytes(memory.filter(|memory| self.bytes() > *memory)?);
         let message = format!(
             "this run needs about {} of host memory beside its models, and {left} is left",
@@ -136,15 +145,16 @@ pub fn process_limit() -> Option<usize> {
     let number_after = |path: &str, label: &str| -> Option<usize> {
         std::fs::read_to_string(path).ok()?.split_once(label)?.1.split_whitespace().next()?.parse().ok()
     };
+
     let is_root = number_after("/proc/self/status", "Uid:") == Some(0);
-    let of_user = number_after("/proc/self/limits", "Max processes").filter(|_| !is_root);
-    of_user.into_iter().chain(number_after("/sys/fs/cgroup/pids.max", "")).min()
+    let user_limit = number_after("/proc/self/limits", "Max processes").filter(|_| !is_root);
+    user_limit.into_iter().chain(number_after("/sys/fs/cgroup/pids.max", "")).min()
 }
 
-fn size(graph: &Graph, axes: impl IntoIterator<Item = AxisId>) -> f64 {
+fn element_count(graph: &Graph, axes: impl IntoIterator<Item = AxisId>) -> f64 {
     axes.into_iter().map(|axis| graph.most(axis).unwrap_or(1) as f64).product()
 }
 
 fn response_bytes(graph: &Graph, rollout: RolloutId) -> f64 {
-    RESPONSE_BYTES + TOKEN_BYTES * size(graph, [graph.rollout(rollout).tokens])
+    RESPONSE_BYTES + TOKEN_BYTES * element_count(graph, [graph.rollout(rollout).tokens])
 }

@@ -11,12 +11,12 @@ const LOSSES: [&str; 9] = ["loss", "nll", "kl", "error", "errors", "mse", "mae",
 
 /// Returns the requested retention. A resumed run keeps the settings that are not given again.
 pub fn requested(options: &RunOptions, graph: &Graph, earlier: Option<&Job>) -> Result<Keep> {
-    let before = earlier.map(|job| job.keep.clone()).unwrap_or_default();
-    let best = options.keep_best.as_deref().map(|word| criterion(word, graph));
+    let stored = earlier.map(|job| job.keep.clone()).unwrap_or_default();
+    let best = options.keep_best.as_deref().map(|word| parse_criterion(word, graph));
     Ok(Keep {
-        last: options.keep.unwrap_or(before.last),
-        best: best.transpose()?.or(before.best),
-        optimizer: options.keep_optimizer || before.optimizer,
+        last: options.keep.unwrap_or(stored.last),
+        best: best.transpose()?.or(stored.best),
+        optimizer: options.keep_optimizer || stored.optimizer,
     })
 }
 
@@ -28,7 +28,8 @@ pub fn line(criterion: &Criterion) -> String {
     }
 }
 
-fn criterion(word: &str, graph: &Graph) -> Result<Criterion> {
+/// Parses `NAME`, `max:NAME` or `min:NAME`, and checks that an evaluation logs the metric.
+fn parse_criterion(word: &str, graph: &Graph) -> Result<Criterion> {
     let is_loss = |part: &str| LOSSES.contains(&part);
     let criterion = match word.split_once(':') {
         Some(("max", name)) => Criterion::Max(name.into()),
@@ -36,19 +37,21 @@ fn criterion(word: &str, graph: &Graph) -> Result<Criterion> {
         _ if word.to_lowercase().split('_').any(is_loss) => Criterion::Min(word.into()),
         _ => Criterion::Max(word.into()),
     };
+
     let (Criterion::Max(name) | Criterion::Min(name)) = &criterion;
     let logged = graph.evals.iter().flat_map(|eval| &eval.metrics);
     let logged: Vec<&str> = logged.map(|metric| metric.name.as_str()).collect();
     if logged.contains(&name.as_str()) {
         return Ok(criterion);
     }
-    let way_out = if logged.is_empty() {
+
+    let advice = if logged.is_empty() {
         "add an `eval every N over DATA { … }` that logs it".into()
     } else {
         format!("the evaluations log: {}", logged.join(", "))
     };
     Err(Error::usage(
         format!("`--keep-best {word}`: no evaluation logs `{name}`"),
-        format!("{way_out}. A step's metrics are measured before its update, so they cannot rank checkpoints"),
+        format!("{advice}. A step's metrics are measured before its update, so they cannot rank checkpoints"),
     ))
 }

@@ -14,7 +14,7 @@ use crate::run_dir::manifest;
 
 /// Lists the program, its libraries and the inputs of the manifest.
 pub fn collect(options: &RunOptions, run: &Validated, checkpoints: &[PathBuf]) -> MachineInputs {
-    // Plans are compared as placements.
+    // The plan file is left out: the ranks compare the placement itself.
     let is_program = |name: &Path| name.extension() == Some("rlhf".as_ref()) && Some(name) != options.placement.file();
     let texts = run.sources.iter().filter(|(_, source)| is_program(source.name.as_ref())).map(|(_, source)| {
         let file = FileDigest { name: String::new(), digest: manifest::sha256(&secrets::mask(&source.text)) };

@@ -141,7 +141,7 @@ pub struct PendingRun {
 }
 
 impl PendingRun {
-    /// Does the first half of [`start`].
+    /// Validates the options and checks the program: the first half of [`start`].
     pub fn new(program: &Program, options: &RunOptions) -> Result<PendingRun> {
         PendingRun::of(Origin::New(program.clone()), options)
     }
@@ -149,6 +149,7 @@ impl PendingRun {
     fn of(origin: Origin, options: &RunOptions) -> Result<PendingRun> {
         options.validate()?;
         let launched = LauncherEnv::detect()?;
+
         let has_directory = options.out.is_some() || matches!(origin, Origin::Resumed(..));
         if options.restarts > 0 && launched.is_some() && !has_directory {
             return Err(Error::usage(
@@ -156,6 +157,7 @@ impl PendingRun {
                 "add `--out DIR`, on a volume that all machines share",
             ));
         }
+
         let is_one_of_several = launched.as_ref().is_some_and(|launched| launched.tasks > 1);
         let is_resumed = matches!(origin, Origin::Resumed(..));
         if options.only_rank.is_some() && (is_one_of_several || is_resumed) {
@@ -164,10 +166,12 @@ impl PendingRun {
                 "leave out the launcher and `--resume`",
             ));
         }
+
         if let Origin::New(program) = &origin {
             crate::model_width::fetch_config(program, &options.observer);
         }
         gpus::forget();
+
         let request = Request {
             origin,
             options: options.clone(),
@@ -179,16 +183,18 @@ impl PendingRun {
         Ok(PendingRun { request, validated })
     }
 
-    /// This run with the time that the chat templates of its sweep read.
+    /// Sets the time that chat templates read, so that all runs of a sweep render the same date.
     pub(crate) fn with_template_time(self, template_time: i64) -> PendingRun {
         PendingRun { request: Request { template_time, ..self.request }, ..self }
     }
 
-    /// Does the second half of [`start`].
+    /// Spawns the thread that launches and supervises the ranks: the second half of [`start`].
     pub fn start(self) -> Result<Run> {
-        let ((send, events), mut inbox) = (channel(), Inbox::default());
+        let (sender, events) = channel();
+        let mut inbox = Inbox::default();
         let stop = inbox.stop_handle();
-        let supervise = move || restarts::run(self.request, self.validated, &send, &mut inbox);
+
+        let supervise = move || restarts::run(self.request, self.validated, &sender, &mut inbox);
         let supervisor = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(supervise);
         let supervisor =
             supervisor.map_err(|e| Error::failed(format!("no thread can be started: {e}"), "start again"))?;

@@ -41,18 +41,22 @@ pub fn checkpoints(
     earlier: Option<&Job>,
     observer: &dyn Observer,
 ) -> Result<Vec<PathBuf>> {
-    workload::per_model(graph, |before, model, checkpoint, span| {
+    workload::per_model(graph, |preceding, model, checkpoint, span| {
         let parts = Parts::of(model);
-        let began = earlier.and_then(|job| job.checkpoints.get(before.len()));
-        if let Some(kept) = began.filter(|dir| hub::has_parts(Path::new(dir), parts)) {
+        let original = earlier.and_then(|job| job.checkpoints.get(preceding.len()));
+        if let Some(kept) = original.filter(|dir| hub::has_parts(Path::new(dir), parts)) {
             return Ok(kept.into());
         }
-        let now = hub::resolve(checkpoint, span, folder, parts, observer)?;
-        if let Some(began) = began {
-            let (name, now) = (&model.name, now.display());
-            observer.message(&format!("`{name}` began with {began}, which no longer exists; it resumes with {now}"));
+
+        let resolved = hub::resolve(checkpoint, span, folder, parts, observer)?;
+        if let Some(original) = original {
+            let name = &model.name;
+            let resolved = resolved.display();
+            observer.message(&format!(
+                "`{name}` began with {original}, which no longer exists; it resumes with {resolved}"
+            ));
         }
-        Ok(now)
+        Ok(resolved)
     })
 }
 
@@ -60,10 +64,10 @@ pub fn checkpoints(
 /// the ranks fail instead of loading the bare base.
 pub fn adapters(graph: &Graph, folder: &Path, earlier: Option<&Job>) -> Vec<Option<PathBuf>> {
     let adapter = |(index, model): (usize, &Model)| {
-        let began = earlier.and_then(|job| job.adapters.get(index)?.as_ref().map(PathBuf::from));
+        let original = earlier.and_then(|job| job.adapters.get(index)?.as_ref().map(PathBuf::from));
         let named = || hub::adapter(model.kind.checkpoint()?, folder);
-        let kept = began.clone().filter(|dir| dir.is_dir());
-        kept.or_else(named).or(began)
+        let kept = original.clone().filter(|dir| dir.is_dir());
+        kept.or_else(named).or(original)
     };
     graph.models.iter().enumerate().map(adapter).collect()
 }
@@ -99,48 +103,50 @@ pub fn datasets(graph: &mut Graph, folder: &Path, observer: &dyn Observer) -> Re
     Ok(())
 }
 
-/// Checks that the local ranks `here` fit in host or GPU memory, and formats the plan's status line.
-pub fn plan(
+/// Checks that the local ranks fit in host or GPU memory. Returns the plan's status line.
+pub fn check_memory(
     run: &Validated,
     shapes: &[ModelShape],
     forecast: &Forecast,
     spec: &DeviceSpec,
-    here: Range<usize>,
+    local_ranks: Range<usize>,
     threads: usize,
 ) -> Result<String> {
     let graph = &run.graph;
     let device = run.choice.device();
-    let host = HostNeeds::new(graph, &run.placement, &here);
+    let host = HostNeeds::new(graph, &run.placement, &local_ranks);
+
     let (need, available) = match device {
-        DeviceType::Cpu => (needed(forecast, &here), machine::available_memory()),
+        DeviceType::Cpu => (needed_memory(forecast, &local_ranks), machine::available_memory()),
         DeviceType::Cuda => {
-            let each = here.clone().map(|rank| needed(forecast, &(rank..rank + 1)));
-            let count = each.len();
-            let most = each.max_by_key(Memory::total).unwrap_or_default();
-            (most, free(device, count))
+            let per_rank = local_ranks.clone().map(|rank| needed_memory(forecast, &(rank..rank + 1)));
+            let count = per_rank.len();
+            let largest = per_rank.max_by_key(Memory::total).unwrap_or_default();
+            (largest, free_bytes_per_rank(device, count))
         }
     };
-    if let Some(available) = available.filter(|a| need.total() > *a) {
+    if let Some(available) = available.filter(|available| need.total() > *available) {
         let mut refusal = too_large(graph, run.dtype, spec, &need, available);
         if device == DeviceType::Cuda {
             refusal.message += " on the GPU";
-            mention_other_processes(&mut refusal, here.len());
+            mention_other_processes(&mut refusal, local_ranks.len());
             return Err(Error::from(refusal).blame_device());
         }
         return Err(refusal.into());
     }
+
     let on_host = match device {
         DeviceType::Cpu => need.total(),
         DeviceType::Cuda => 0,
     };
     if let Some(refusal) =
-        host.refusal(machine::available_memory().map(|all| all.saturating_sub(on_host)), process_limit())
+        host.refusal(machine::available_memory().map(|bytes| bytes.saturating_sub(on_host)), process_limit())
     {
         return Err(refusal.into());
     }
 
-    for rank in here.map(|rank| rank..rank + 1) {
-        let tensor_bytes = if device == DeviceType::Cpu { needed(forecast, &rank).total() } else { 0 };
+    for rank in local_ranks.map(|rank| rank..rank + 1) {
+        let tensor_bytes = if device == DeviceType::Cpu { needed_memory(forecast, &rank).total() } else { 0 };
         let rank_needs = HostNeeds::new(graph, &run.placement, &rank);
         if let Some(refusal) = address_space::refusal(tensor_bytes, &rank_needs, threads) {
             return Err(refusal.into());
@@ -157,8 +163,8 @@ pub fn plan(
     if let (DeviceType::Cpu, Some(instructions)) = (device, machine::instructions()) {
         line += &format!(", {instructions}");
     }
-    line += &format!(" · {}", models(graph, shapes, run.dtype));
-    if let Some(rollout) = responses(graph) {
+    line += &format!(" · {}", describe_models(graph, shapes, run.dtype));
+    if let Some(rollout) = describe_rollout(graph) {
         line += &format!(" · {rollout}");
     }
     if host.processes() > 1 {
@@ -167,21 +173,22 @@ pub fn plan(
     if device == DeviceType::Cuda {
         line += &format!(" · {} on the host", number::bytes(host.bytes()));
     }
+
     let total = if device == DeviceType::Cpu { on_host + host.bytes() } else { need.total() };
     line += &format!(" · needs about {}", number::bytes(total));
     if let Some(available) = available {
         line += &format!(" of {}", number::bytes(available));
     }
     // A save copies its tensors if memory allows, so that training continues during the write.
-    let saved = forecast.host.map_or(0, |host| host.save_bytes);
-    if device == DeviceType::Cpu && saved > need.total() / 10 {
-        line += &format!(", and up to {} more during a save", number::bytes(saved));
+    let save_bytes = forecast.host.map_or(0, |host| host.save_bytes);
+    if device == DeviceType::Cpu && save_bytes > need.total() / 10 {
+        line += &format!(", and up to {} more during a save", number::bytes(save_bytes));
     }
     Ok(line)
 }
 
 /// Returns the free bytes per rank when `ranks` share this machine, if known.
-pub fn free(device: DeviceType, ranks: usize) -> Option<u64> {
+pub fn free_bytes_per_rank(device: DeviceType, ranks: usize) -> Option<u64> {
     match device {
         DeviceType::Cpu => {
             let share = machine::available_memory().map(|all| all / ranks as u64);
@@ -192,15 +199,15 @@ pub fn free(device: DeviceType, ranks: usize) -> Option<u64> {
 }
 
 /// Sums the forecast memory of a range of ranks.
-fn needed(forecast: &Forecast, ranks: &Range<usize>) -> Memory {
+fn needed_memory(forecast: &Forecast, ranks: &Range<usize>) -> Memory {
     let mut need = Memory::default();
-    for held in &forecast.memory {
-        let end = ranks.end.min(held.first + held.count);
-        let count = end.saturating_sub(ranks.start.max(held.first)) as u64;
-        need.weights += count * held.weights;
-        need.gradients += count * held.gradients;
-        need.optimizer += count * held.optimizer;
-        need.activations += count * held.activations;
+    for peak in &forecast.memory {
+        let end = ranks.end.min(peak.first + peak.count);
+        let count = end.saturating_sub(ranks.start.max(peak.first)) as u64;
+        need.weights += count * peak.weights;
+        need.gradients += count * peak.gradients;
+        need.optimizer += count * peak.optimizer;
+        need.activations += count * peak.activations;
     }
     need
 }
@@ -216,17 +223,18 @@ fn too_large(graph: &Graph, dtype: Dtype, device: &DeviceSpec, need: &Memory, av
         ("master weights and optimizer state", need.optimizer),
         ("activations", need.activations),
     ]
-    .map(|(what, n)| format!("{what} {}", number::bytes(n)));
-    let mut ways = advice::model_remedies(graph, dtype, device);
+    .map(|(part, bytes)| format!("{part} {}", number::bytes(bytes)));
+
+    let mut remedies = advice::model_remedies(graph, dtype, device);
     if 2 * need.activations > need.total() {
-        ways.insert(0, "`--plan auto` (it chooses `recompute` and `micro`)");
+        remedies.insert(0, "`--plan auto` (it chooses `recompute` and `micro`)");
     }
-    ways.extend(["a smaller checkpoint", "shorter responses"]);
-    let help = format!("{}; {}", parts.join(" · "), advice::to_need_less(&ways));
+    remedies.extend(["a smaller checkpoint", "shorter responses"]);
+    let help = format!("{}; {}", parts.join(" · "), advice::to_need_less(&remedies));
     Diagnostic::error(Code::OutOfMemory, span, message).help(help)
 }
 
-/// Adds to P201 the memory that other processes hold on the fullest GPU of so many ranks.
+/// Adds to an out-of-memory error the memory that other processes hold on the fullest of the first `ranks` GPUs.
 fn mention_other_processes(refusal: &mut Diagnostic, ranks: usize) {
     /// Bytes of an idle GPU that its driver may reserve.
     const RESERVED: u64 = 3 << 29;
@@ -242,7 +250,7 @@ fn mention_other_processes(refusal: &mut Diagnostic, ranks: usize) {
 }
 
 /// Describes the models: `policy 135M f32 + anchor (frozen)`.
-fn models(graph: &Graph, shapes: &[ModelShape], dtype: Dtype) -> String {
+fn describe_models(graph: &Graph, shapes: &[ModelShape], dtype: Dtype) -> String {
     let parts = graph.models.iter().zip(shapes);
     let parts = parts.map(|(model, shape)| match model.kind {
         ModelKind::Frozen(_) => format!("{} (frozen)", model.name),
@@ -259,13 +267,14 @@ fn models(graph: &Graph, shapes: &[ModelShape], dtype: Dtype) -> String {
 }
 
 /// Describes the step's first rollout: `64 responses ≤ 24 tokens per iteration`.
-fn responses(graph: &Graph) -> Option<String> {
+fn describe_rollout(graph: &Graph) -> Option<String> {
     let nodes = graph.order(rlhf_lang::graph::Scope::Step);
     let rollout = nodes.into_iter().find_map(|id| match &graph.dag.node(id).kind {
         NodeKind::Generate { rollout, .. } | NodeKind::Answer { rollout, .. } => Some(*rollout),
         _ => None,
     })?;
     let rollout = graph.rollout(rollout);
+
     let fixed = |axis| match graph.axis(axis).size {
         AxisSize::Fixed(n) => Some(n),
         _ => None,
@@ -275,6 +284,7 @@ fn responses(graph: &Graph) -> Option<String> {
     let AxisSize::Ragged(longest) = graph.axis(rollout.tokens).size else {
         return None;
     };
+
     let responses = number::count(rows, "response");
     let tokens = number::count(longest, "token");
     Some(format!("{responses} ≤ {tokens} per iteration"))

@@ -89,6 +89,7 @@ impl RunOptions {
             ),
             ("--push-every-save", self.push_every_save && self.push.is_none(), "`--push` names no repository"),
         ];
+
         let idle = flags.into_iter().filter(|(_, is_idle, _)| *is_idle);
         idle.map(|(flag, _, reason)| format!("`{flag}` has no effect: {reason}")).collect()
     }
@@ -98,8 +99,9 @@ impl RunOptions {
     pub fn validate(&self) -> Result<()> {
         let is_tracker = |name: &String| name == "none" || TRACKERS.contains(&name.as_str());
         let needs_save = self.keep.is_some() || self.keep_best.is_some() || self.keep_optimizer || self.push.is_some();
-        let goes_on = self.continues || self.restarts > 0;
+        let may_resume = self.continues || self.restarts > 0;
         let trackers = format!("there are {}", TRACKERS.join(", "));
+
         let (message, help) = if self.iterations == Some(0) && needs_save {
             ("`--iterations 0` only evaluates, and leaves nothing to keep or to push", "leave out one of them")
         } else if self.threads == Some(0) || self.patience == Some(0) {
@@ -108,7 +110,7 @@ impl RunOptions {
             ("`continues` needs a directory", "set `out`")
         } else if self.no_save && needs_save {
             ("`no_save` leaves nothing to keep or to push", "unset one of them")
-        } else if self.only_rank.is_some() && (needs_save || goes_on || !self.track.is_empty()) {
+        } else if self.only_rank.is_some() && (needs_save || may_resume || !self.track.is_empty()) {
             (
                 "`only_rank` cannot be combined with keeping checkpoints, pushing, resuming or tracking",
                 "unset one of them",

@@ -46,9 +46,9 @@ struct Resolved<'a> {
 pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mut Reporter) -> Result<Launch> {
     let mut lock = validated.lock.take();
     let options = &request.options;
-    let first = request.is_first();
+    let is_first = request.is_first();
     let Validated { program, graph, placement, earlier, .. } = &validated;
-    has_iterations_left(options, earlier.as_ref())?;
+    check_iterations_left(options, earlier.as_ref())?;
     reporter.summary.ranks = placement.ranks;
     reporter.summary.only_rank = options.only_rank;
 
@@ -68,53 +68,57 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
     let shapes = placement::shapes(graph, &checkpoints, &program.folder)?;
     reporter.warn_once(check_placement(&validated, &shapes)?);
     reporter.warn_once(idle_devices(&validated, &local));
+
     let cluster = sizing::cluster(request, &validated)?;
     let (sizing, forecast, forecast_inputs) = sizing::choose(options, &validated, &shapes, &cluster, &local);
-    let plan = models::plan(&validated, &shapes, &forecast, &cluster.device, local.here(), sizing.threads);
-    let plan = reporter.blame_gpus(plan)?;
+    let plan_line = models::check_memory(&validated, &shapes, &forecast, &cluster.device, local.here(), sizing.threads);
+    let plan_line = reporter.blame_gpus(plan_line)?;
 
-    let publisher = if first { Publisher::requested(options, graph)? } else { None };
+    let publisher = if is_first { Publisher::requested(options, graph)? } else { None };
     let out = directory(request, &validated)?;
     reporter.summary.dir.clone_from(&out);
-    if first && lock.is_none() {
+    if is_first && lock.is_none() {
         lock = Some(DirectoryLock::acquire(&out)?);
     }
-    if first {
+    if is_first {
         replaced::store(&mut resolved.graph, &out).map_err(|e| unwritable(&out, &e))?;
     }
     let job = assemble_job(request, &validated, resolved, sizing, &out, lock.as_ref())?;
 
+    // The first process writes the run's shared files. Every other process writes only its own job.
     let mut manifest = None;
     let mut inputs = BTreeSet::new();
-    let mut name = format!("{RANKS}/{}.json", local.first);
-    if first {
+    let mut job_file = format!("{RANKS}/{}.json", local.first);
+    if is_first {
         lock.iter().try_for_each(DirectoryLock::check)?;
         make_room(&out, &job, earlier.as_ref(), &shapes, reporter)?;
         reporter.notices(validated.notices.clone());
         reporter.notices(options.without_effect(&job));
+
         let summary = &mut reporter.summary;
         let opened = open_records(options, &validated, &job, &checkpoints, summary);
         let opened = manifest.insert(opened.map_err(|e| unwritable(&out, &e))?);
         inputs = changed_inputs::compare(&validated, &job, opened, reporter).map_err(|e| unwritable(&out, &e))?;
-        write(&out, FORECAST, &forecast)?;
+        write_json(&out, FORECAST, &forecast)?;
         forecast_inputs.write(&out).map_err(|e| unwritable(&out, &e))?;
         write_first_row(&out, &validated)?;
-        name = JOB.into();
+        job_file = JOB.into();
     }
 
-    reporter.log.open(&out, if first { 0 } else { local.first });
+    reporter.log.open(&out, if is_first { 0 } else { local.first });
     if let Some(line) = gpu_line {
         reporter.note(line);
     }
-    reporter.note(plan);
-    announce(options, reporter, (&job, stored), &forecast, &local);
-    write(&out, &name, &job)?;
+    reporter.note(plan_line);
+    announce(options, reporter, &job, stored, &forecast, &local);
+
+    write_json(&out, &job_file, &job)?;
     if secrets::is_key_temporary() {
         reporter.notice_once(
             "the key for this run's secrets cannot be stored, so only `--continue` resumes it; set RLHF_CACHE",
         );
     }
-    Ok(Launch { launcher, local, job, job_path: out.join(name), manifest, inputs, lock, publisher })
+    Ok(Launch { launcher, local, job, job_path: out.join(job_file), manifest, inputs, lock, publisher })
 }
 
 /// Finds the executable and the libtorch of the ranks. Also returns the status line of a run that has taken the GPUs by itself.
@@ -214,11 +218,12 @@ fn make_room(
     if earlier.is_none() {
         earlier_models::refuse_as_base(job)?;
     }
-    let kept = match earlier {
+
+    let notices = match earlier {
         Some(earlier) => earlier_models::keep_ahead(out, earlier.iteration),
         None => earlier_models::set_aside(out),
     };
-    reporter.notices(kept.map_err(|e| unwritable(out, &e))?);
+    reporter.notices(notices.map_err(|e| unwritable(out, &e))?);
 
     if !job.no_save && job.only_rank.is_none() {
         reporter.warn_once(disk_space::check(out, &SaveSettings::of(job), shapes)?);
@@ -244,7 +249,7 @@ fn check_peers_can_be_fake(graph: &Graph) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn has_iterations_left(options: &RunOptions, earlier: Option<&StoredRun>) -> Result<()> {
+pub(super) fn check_iterations_left(options: &RunOptions, earlier: Option<&StoredRun>) -> Result<()> {
     if let (Some(earlier), Some(iterations)) = (earlier, options.iterations)
         && earlier.has_reached(iterations)
     {
@@ -263,11 +268,12 @@ pub(super) fn has_iterations_left(options: &RunOptions, earlier: Option<&StoredR
 /// Returns the run directory: the resumed one, a new one, or the one that the first process creates.
 fn directory(request: &Request, validated: &Validated) -> Result<PathBuf> {
     let options = &request.options;
-    let (program, earlier) = (&validated.program, &validated.earlier);
+    let Validated { program, earlier, .. } = validated;
     let shared = request.launched.as_ref().and_then(|launched| {
         let job = launched.job.as_deref();
         create::shared(options.out.as_deref(), &program.stem, job)
     });
+
     Ok(match (earlier, request.is_first()) {
         (Some(earlier), true) => earlier.dir.clone(),
         (Some(earlier), false) => create::join(Some(earlier.dir.clone()))?,
@@ -303,6 +309,7 @@ fn open_records(
             .collect();
         Manifest::create(job, &validated.program, &libraries, checkpoints)?
     };
+
     if job.placement.ranks > 1 {
         let dtype = dtypes::plan_line(job.dtype, dtypes::on(job.device));
         let plan = job.placement.source(&job.graph) + &dtype;
@@ -315,12 +322,14 @@ fn open_records(
 fn announce(
     options: &RunOptions,
     reporter: &Reporter,
-    (job, stored): (&Job, Option<&Job>),
+    job: &Job,
+    stored: Option<&Job>,
     forecast: &Forecast,
     local: &LocalRanks,
 ) {
-    let (graph, python) = (&job.graph, &job.python);
+    let Job { graph, python, .. } = job;
     let ranks = local.ranks;
+
     if options.placement.is_auto() && forecast.basis == Basis::Estimated {
         let flag = if job.device == DeviceType::Cuda { " --device cuda" } else { "" };
         reporter.note(format!(
@@ -333,6 +342,7 @@ fn announce(
     if ranks > 1 {
         reporter.note(job.placement.source(graph).trim_end());
     }
+
     reporter.note(format!("run   {}", job.out));
     let left_out = graph.params.iter().find(|param| param.source() == Some(NO_DATA));
     if let Some(param) = left_out.filter(|_| graph.evals.is_empty()) {
@@ -341,6 +351,7 @@ fn announce(
     if let Some(criterion) = &job.keep.best {
         reporter.note(keep::line(criterion));
     }
+
     if let Some(rank) = job.only_rank {
         reporter.notice(format!(
             "only rank {rank} of {ranks} runs, against fake peers: its metrics are meaningless, and its saves are discarded"
@@ -351,6 +362,7 @@ fn announce(
             local.count, local.meet
         ));
     }
+
     if let Some(job) = stored.filter(|job| job.python != *python && !graph.rewards.is_empty()) {
         reporter.notice_once(format!(
             "rewards ran in {} and now run in {python}; set RLHF_PYTHON to use another",
@@ -374,10 +386,10 @@ fn write_first_row(out: &Path, validated: &Validated) -> Result<()> {
     let mut row = FirstRow { datasets: preview.lines(), calls: preview.rows };
     // The ids would spell out a secret that the text masks.
     row.calls.iter_mut().for_each(|call| call.ids.clear());
-    write(out, FIRST_ROW, &secrets::in_strings(serde_json::json!(row), &secrets::mask))
+    write_json(out, FIRST_ROW, &secrets::in_strings(serde_json::json!(row), &secrets::mask))
 }
 
-fn write(out: &Path, name: &str, value: &impl Serialize) -> Result<()> {
+fn write_json(out: &Path, name: &str, value: &impl Serialize) -> Result<()> {
     let json = secrets::sealed_json(value).map_err(std::io::Error::from);
     let written = json.and_then(|json| disk::put(&out.join(name), json.to_string().as_bytes()));
     written.map_err(|e| unwritable(out, &e))
@@ -385,15 +397,15 @@ fn write(out: &Path, name: &str, value: &impl Serialize) -> Result<()> {
 
 /// Checks that the models can be sharded as placed, and that the ranks' instruction lists match. Returns the warnings.
 pub(super) fn check_placement(validated: &Validated, shapes: &[ModelShape]) -> Result<Vec<Diagnostic>> {
-    let found = validated.placement.check(&validated.graph, shapes);
-    let found = rlhf_check::silence(found, &validated.sources);
-    if has_errors(&found) {
-        return Err(found.into());
+    let diagnostics = validated.placement.check(&validated.graph, shapes);
+    let diagnostics = rlhf_check::silence(diagnostics, &validated.sources);
+    if has_errors(&diagnostics) {
+        return Err(diagnostics.into());
     }
 
-    let (graph, placement) = (&validated.graph, &validated.placement);
+    let Validated { graph, placement, .. } = validated;
     match rehearse(graph, placement, &RankProgram::all(graph, placement)) {
-        Ok(_) => Ok(found),
+        Ok(_) => Ok(diagnostics),
         Err(fault) => Err(fault.diagnostic.into()),
     }
 }
@@ -401,7 +413,7 @@ pub(super) fn check_placement(validated: &Validated, shapes: &[ModelShape]) -> R
 /// Warns of the devices of a job that the plan does not use.
 fn idle_devices(validated: &Validated, local: &LocalRanks) -> Vec<Diagnostic> {
     let mut allocation = validated.allocation.clone();
-    // A launcher shows a job the GPUs that it has reserved. Those of inference servers are among them.
+    // Under a launcher, the visible GPUs are those reserved for the job. Inference servers would use some of them.
     let has_servers = validated.graph.engines().next().is_some();
     if allocation.devices.is_none() && allocation.tasks > 1 && allocation.device == DeviceType::Cuda && !has_servers {
         allocation.devices = Some(gpus::all().len().max(local.on_node));

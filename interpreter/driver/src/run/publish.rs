@@ -23,12 +23,13 @@ pub struct Publisher {
 impl Publisher {
     /// Opens the requested repository, so that a wrong name or token is found before training.
     pub fn requested(options: &RunOptions, graph: &Graph) -> Result<Option<Publisher>> {
-        let Some(to) = &options.push else {
+        let Some(repository_name) = &options.push else {
             return Ok(None);
         };
         let model = first_trained(graph)
             .ok_or_else(|| Error::usage("the program trains no model that could be pushed", "omit `--push`"))?;
-        let repository = Repository::open(to)?;
+
+        let repository = Repository::open(repository_name)?;
         Ok(Some(Publisher {
             uploads: options.push_every_save.then(|| Uploads::start(repository.clone())),
             repository,
@@ -44,7 +45,7 @@ impl Publisher {
             && let Some(out) = Path::new(path).parent()
             && Path::new(path).ends_with(&self.model)
         {
-            uploads.saved(&saved(out, &self.model, Some(*iteration)));
+            uploads.saved(&saved_model(out, &self.model, Some(*iteration)));
         }
     }
 
@@ -58,13 +59,22 @@ impl Publisher {
 
     /// Uploads the last save of a completed run. Reports and returns the error if that fails.
     pub fn push_last_save(self, reporter: &mut Reporter) -> Option<Diagnostic> {
-        let (out, to) = (&reporter.summary.dir, &self.repository.name);
-        let model = saved(out, &self.model, reporter.summary.saved_iteration);
-        reporter.notice(format!("pushing {} to {to}", model.label()));
-        let why = self.repository.push(&model).map(|line| reporter.notice(line)).err()?;
+        let out = &reporter.summary.dir;
+        let repository = &self.repository.name;
+        let model = saved_model(out, &self.model, reporter.summary.saved_iteration);
+        reporter.notice(format!("pushing {} to {repository}", model.label()));
+
+        let reason = match self.repository.push(&model) {
+            Ok(line) => {
+                reporter.notice(line);
+                return None;
+            }
+            Err(reason) => reason,
+        };
+
         let out = shell::quoted(&out.display().to_string());
-        let help = format!("it is saved; `rlhf push {out} {to}` tries again");
-        let error = Diagnostic::bare(NO_CODE, why).help(help);
+        let help = format!("it is saved; `rlhf push {out} {repository}` tries again");
+        let error = Diagnostic::bare(NO_CODE, reason).help(help);
         reporter.diagnostic(error.clone());
         Some(error)
     }
@@ -75,13 +85,13 @@ pub fn write_model_cards(reporter: &Reporter) {
     let summary = &reporter.summary;
     for folder in summary.checkpoints.iter().map(Path::new) {
         let name = folder.file_name().unwrap_or_default();
-        let model = saved(&summary.dir, name, summary.saved_iteration);
+        let model = saved_model(&summary.dir, name, summary.saved_iteration);
         if let Err(error) = model_card::write(&model, &model.folder()) {
             reporter.notice(format!("the model card of {} cannot be written: {error}", folder.display()));
         }
     }
 }
 
-fn saved(out: &Path, name: impl Into<PathBuf>, iteration: Option<usize>) -> SavedModel {
+fn saved_model(out: &Path, name: impl Into<PathBuf>, iteration: Option<usize>) -> SavedModel {
     SavedModel { run: out.into(), name: name.into(), iteration }
 }

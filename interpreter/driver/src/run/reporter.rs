@@ -31,13 +31,13 @@ pub struct Reporter<'a> {
     row_warnings: BTreeSet<(Code, Option<Span>)>,
     /// The messages of the warnings about rewards that any rank or worker may find.
     reward_warnings: BTreeSet<String>,
-    /// Present until the ranks are ready, if the run has taken the GPUs by itself.
+    /// Set until the ranks are ready, if the run has chosen the GPUs automatically.
     pub gpu_attempt: Option<GpuAttempt>,
-    /// Warnings that the caller has from an abandoned attempt on the GPUs.
+    /// Warnings already sent during an abandoned attempt on the GPUs, which are not sent again.
     pub known_warnings: Vec<Diagnostic>,
 }
 
-/// A start on the GPUs that may still give way to the CPU.
+/// A launch on the GPUs that may still fall back to the CPU.
 #[derive(Default)]
 pub struct GpuAttempt {
     /// The error that ended the attempt. The caller gets a warning of the fallback instead.
@@ -105,7 +105,7 @@ impl<'a> Reporter<'a> {
     /// Sends warnings that every process of the run has, from the first one only.
     pub fn warn_once(&mut self, warnings: Vec<Diagnostic>) {
         if self.request.is_first() {
-            warnings.into_iter().for_each(|d| self.diagnostic(d));
+            warnings.into_iter().for_each(|diagnostic| self.diagnostic(diagnostic));
         }
     }
 
@@ -166,7 +166,7 @@ impl<'a> Reporter<'a> {
         let summary = &mut self.summary;
         let event = match event {
             job::Event::Note { text } => return self.note(text),
-            job::Event::Diagnostic(d) => return self.diagnostic(d),
+            job::Event::Diagnostic(diagnostic) => return self.diagnostic(diagnostic),
             job::Event::DeviceFault => {
                 if let Some(attempt) = &mut self.gpu_attempt {
                     attempt.rank_blames_device = true;

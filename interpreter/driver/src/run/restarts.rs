@@ -1,6 +1,7 @@
 //! The supervisor's outer loop: launches the ranks, and with `--restarts N` again after one was lost or has stalled. A run that
 //! has taken the GPUs by itself, and cannot start on them, is launched again on the CPU.
 
+use std::path::Path;
 use std::sync::mpsc::Sender;
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ use crate::{DeviceType, Error, ErrorKind, Result, RunDir};
 /// Pause of a multi-process run before it reads its directory again: rank 0 may be finishing a save until then.
 const PAUSE: Duration = Duration::from_secs(6);
 
-/// Runs the job, and resumes it after R402 as often as the options allow without a new save in between.
+/// Runs the job, and restarts it after a lost rank (R402). `--restarts` limits the restarts since the last new save.
 pub(super) fn run(
     mut request: Request,
     mut validated: Option<Validated>,
@@ -28,28 +29,22 @@ pub(super) fn run(
     inbox: &mut Inbox,
 ) -> Result<RunSummary> {
     let policy = FaultPolicy::from_env()?;
-    let limit = request.options.restarts;
+    let max_restarts = request.options.restarts;
     let mut restarts = 0;
     let mut known_warnings = vec![];
     let mut fallback = validated.as_ref().and_then(|validated| validated.choice.warning());
+
     loop {
         let mut reporter = Reporter::new(&request, events);
         let Some(mut attempt) = validated else {
             let dir = request.options.out.clone().unwrap_or_default();
-            reporter.notice(format!("`{}` has completed all its iterations", dir.display()));
-            let done = RunDir::new(&dir)
-                .manifest()
-                .ok()
-                .and_then(|manifest| manifest.outcome)
-                .map(|outcome| outcome.iteration);
-            if let Some(asked) = request.options.iterations.filter(|asked| done.is_some_and(|done| *asked > done)) {
-                reporter
-                    .notice_once(format!("`--iterations {asked}` only stops a run early; `steps={asked}` extends it"));
-            }
+            report_already_complete(&dir, &request, &reporter);
             return Ok(RunSummary { dir, ..reporter.summary });
         };
+
         let device = attempt.choice.device();
         let resumed_from = attempt.earlier.as_ref().map(|earlier| (earlier.iteration, earlier.evaluated));
+
         let sources = attempt.sources.clone();
         reporter.sources = sources.clone();
         reporter.finished = attempt.earlier.as_ref().map_or(0, |earlier| earlier.iteration);
@@ -60,26 +55,28 @@ pub(super) fn run(
         reporter.known_warnings = std::mem::take(&mut known_warnings);
         reporter.warn_once(std::mem::take(&mut attempt.warnings));
         reporter.notices(attempt.choice.notice());
-        // A run that begins again loses its stored diagnostics.
+        // Starting over deletes the stored diagnostics, so the fallback warning is reported again.
         if let (Some(warning), None) = (&fallback, &attempt.earlier) {
             reporter.diagnostic(warning.clone());
         }
 
         let launch = prepare::prepare(&request, attempt, &mut reporter);
-        let cause = launch.and_then(|launch| launch.supervise(&mut reporter, inbox, &policy));
+        let outcome = launch.and_then(|launch| launch.supervise(&mut reporter, inbox, &policy));
         gpus::forget();
 
         if let Some(GpuAttempt { failure: Some(failure), warnings, .. }) = reporter.gpu_attempt.take() {
-            // Ctrl-C also ends a download of libtorch.
+            // The failure may be a download of libtorch that Ctrl-C has ended, which is no reason to fall back.
             if inbox.is_stopping || inbox.receive(Duration::ZERO).is_some() {
                 return Ok(RunSummary { status: Status::Aborted, ..reporter.summary });
             }
-            let warning = fallback.insert(device::fallback_warning(&failure, cause.is_ok()));
+
+            let has_launched = outcome.is_ok();
+            let warning = fallback.insert(device::fallback_warning(&failure, has_launched));
             known_warnings = warnings;
 
             // Ranks that were launched have left a directory without a save, in which the run begins again.
             let dir = reporter.summary.dir;
-            if cause.is_ok() {
+            if has_launched {
                 request.options.out = Some(dir);
                 request.options.continues = true;
             }
@@ -89,16 +86,18 @@ pub(super) fn run(
             continue;
         }
 
-        for refusal in cause.as_ref().err().into_iter().flat_map(|error| &error.diagnostics) {
-            reporter.log.push(refusal, &sources, reporter.finished);
+        if let Err(error) = &outcome {
+            for refusal in &error.diagnostics {
+                reporter.log.push(refusal, &sources, reporter.finished);
+            }
         }
-        let Some(failure) = cause.map_err(|error| error.with_sources(&sources))? else {
+        let Some(failure) = outcome.map_err(|error| error.with_sources(&sources))? else {
             return Ok(reporter.summary);
         };
 
         // A restart on these machines would wait for the silent one.
         let needs_other_machines = matches!(failure.blame, Blame::SilentTask(_)) && policy.abandons_lost_machines();
-        if failure.cause.code != Code::RankLost || inbox.is_stopping || limit == 0 || needs_other_machines {
+        if failure.cause.code != Code::RankLost || inbox.is_stopping || max_restarts == 0 || needs_other_machines {
             return Err(give_up(failure, &request, &policy, reporter, inbox));
         }
 
@@ -108,15 +107,15 @@ pub(super) fn run(
             return Ok(RunSummary { status: Status::Aborted, ..reporter.summary });
         }
 
-        // Every process reads the save from the disk, so that all have the same budget.
+        // A new save resets the count. Every process reads it from the disk, so that all count alike.
         if resume::saved_position(&reporter.summary.dir) > resumed_from {
             restarts = 0;
         }
-        if restarts == limit {
+        if restarts == max_restarts {
             return Err(give_up(failure, &request, &policy, reporter, inbox));
         }
         restarts += 1;
-        reporter.notice(format!("restart {restarts} of at most {limit}"));
+        reporter.notice(format!("restart {restarts} of at most {max_restarts}"));
         let summary = reporter.summary;
 
         // Without a save the device would be chosen anew, and a GPU that has just failed would give way to the CPU.
@@ -127,9 +126,22 @@ pub(super) fn run(
             request.origin = Origin::Resumed(summary.dir, vec![]);
         } else {
             // If nothing was saved, a new run begins again in the same directory.
-            (request.options.out, request.options.continues) = (Some(summary.dir), true);
+            request.options.out = Some(summary.dir);
+            request.options.continues = true;
         }
         validated = validate(&request, &Reporter::new(&request, events))?;
+    }
+}
+
+/// Tells the user that `--continue` has found nothing left to do.
+fn report_already_complete(dir: &Path, request: &Request, reporter: &Reporter) {
+    reporter.notice(format!("`{}` has completed all its iterations", dir.display()));
+
+    let outcome = RunDir::new(dir).manifest().ok().and_then(|manifest| manifest.outcome);
+    if let Some(asked) = request.options.iterations
+        && outcome.is_some_and(|outcome| asked > outcome.iteration)
+    {
+        reporter.notice_once(format!("`--iterations {asked}` only stops a run early; `steps={asked}` extends it"));
     }
 }
 

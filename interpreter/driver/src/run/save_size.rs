@@ -72,7 +72,7 @@ impl<'a> SaveSettings<'a> {
         self.keep.last.min(saves).saturating_add(self.keep.best.is_some().into())
     }
 
-    /// The layout in which a model is trained. A model that follows another is taken to be data parallel.
+    /// The layout in which a model is trained. One that follows another model, as an EMA does, counts as data parallel.
     fn layout(&self, model: ModelId) -> Layout {
         let dag = &self.graph.dag;
         let mut changes = dag.order().filter(|node| dag.node(*node).kind.changes() == Some(model));
@@ -107,35 +107,39 @@ impl SaveSize {
         let config = Config::load(source).ok();
         let tensors = config.as_ref().map_or(0.0, tensor_count);
         let parameters = memory::parameters(graph.head(id), shape) as f64;
-        let width = memory::element_size(model.dtype.unwrap_or(settings.dtype)) as f64;
+        let element_size = memory::element_size(model.dtype.unwrap_or(settings.dtype)) as f64;
         let tower = config.and_then(|config| config.tower.ok()).map(|tower| tower.tensors()).unwrap_or_default();
-        let tower =
-            tower.iter().map(|(_, sizes)| sizes.iter().map(|n| *n as f64).product::<f64>() * width + TENSOR_ENTRY);
+        let tower = tower
+            .iter()
+            .map(|(_, sizes)| sizes.iter().map(|n| *n as f64).product::<f64>() * element_size + TENSOR_ENTRY);
 
-        let text = text_bytes(files::text_folder(source, source_adapter)) + SMALL_FILES;
-        let folder =
-            parameters * width + tower.sum::<f64>() + tensors * TENSOR_ENTRY + layout.ranks() as f64 * BLOCK + text;
+        let small_file_bytes = text_bytes(files::text_folder(source, source_adapter)) + SMALL_FILES;
+        let folder_bytes = parameters * element_size
+            + tower.sum::<f64>()
+            + tensors * TENSOR_ENTRY
+            + layout.ranks() as f64 * BLOCK
+            + small_file_bytes;
         let adapters = model.lora.as_ref().map(|lora| memory::adapters(shape, lora) as f64);
-        let adapter_folder = adapters.map(|count| 4.0 * count + tensors * TENSOR_ENTRY + text);
-        self.models += folder + adapter_folder.unwrap_or(0.0);
-        self.largest_model = self.largest_model.max(folder);
+        let adapter_folder_bytes = adapters.map(|count| 4.0 * count + tensors * TENSOR_ENTRY + small_file_bytes);
+        self.models += folder_bytes + adapter_folder_bytes.unwrap_or(0.0);
+        self.largest_model = self.largest_model.max(folder_bytes);
 
         if let Some((dir, lora)) = source_adapter.zip(model.lora.as_ref())
             && matches!(Continuation::of(dir, lora.rank, &lora.targets), Ok(Continuation::Merged(_)))
         {
-            self.bases += folder;
+            self.bases += folder_bytes;
         }
         if graph.engines().any(|(_, served, engine)| served == id && engine.transfer == Transfer::Disk) {
-            self.served += adapter_folder.filter(|_| shape.passes.servers_read_adapters).unwrap_or(folder);
+            self.served += adapter_folder_bytes.filter(|_| shape.passes.servers_read_adapters).unwrap_or(folder_bytes);
         }
 
         // Master weights and both moments are stored in f32, as one rectangle per tensor shard. Replicas split some of those.
-        let exact_buffers = if model.optim.is_some() { 3.0 } else { 1.0 };
-        let late_buffers = f64::from(has_late_weights(graph, id));
+        let f32_buffers = if model.optim.is_some() { 3.0 } else { 1.0 };
+        let stale_buffers = f64::from(has_stale_weights(graph, id));
         let splits = if layout.zero == 0 { 1.0 } else { shape.layers as f64 + 2.0 };
         let rectangles = tensors * layout.tp as f64 + 3.0 * splits * ((layout.dp - 1) * layout.tp) as f64;
-        self.state += adapters.unwrap_or(parameters) * (4.0 * exact_buffers + width * late_buffers);
-        self.state += rectangles * (exact_buffers + late_buffers) * TENSOR_ENTRY;
+        self.state += adapters.unwrap_or(parameters) * (4.0 * f32_buffers + element_size * stale_buffers);
+        self.state += rectangles * (f32_buffers + stale_buffers) * TENSOR_ENTRY;
     }
 }
 
@@ -153,7 +157,8 @@ fn text_bytes(dir: &Path) -> f64 {
     lengths.map(|length| (length / BLOCK).ceil() * BLOCK).sum()
 }
 
-fn has_late_weights(graph: &Graph, id: ModelId) -> bool {
+/// Whether a call with `stale:` samples from an older version of this model, which a save must store too.
+fn has_stale_weights(graph: &Graph, id: ModelId) -> bool {
     graph.dag.order().map(|node| graph.dag.node(node)).any(|node| {
         (matches!(node.kind, NodeKind::Generate { model, .. } if model == id) || node.kind.other_models().contains(&id))
             && graph.staleness(node).lag() > 0

@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn uncoded_warnings_at_one_span_are_each_shown_once() {
+    fn admit_shows_each_uncoded_warning_at_a_span_once() {
         let mut shown = ShownWarnings::default();
         let mut admit = |rank, message: &str| shown.admit(&Diagnostic::warning("", Span::default(), message), rank);
 

@@ -28,11 +28,11 @@ pub(super) struct Sizing {
     pub reduced_sizes: Option<ReducedSizes>,
     pub snapshot_memory: u64,
     pub counted: Vec<u64>,
-    /// The source of the KV caches and of the exchange of logits.
+    /// The memory estimate, from which the job takes the sizes of KV caches and of the logits exchange.
     pub occupancy: Occupancy,
 }
 
-/// Describes the run's machines. A lone rank takes their number from its plan.
+/// Describes the run's machines. With `--only-rank`, their number comes from the plan.
 pub(super) fn cluster(request: &Request, validated: &Validated) -> Result<Cluster> {
     let Validated { placement, allocation, .. } = validated;
     let ranks = placement.ranks;
@@ -52,7 +52,7 @@ pub(super) fn choose(
 ) -> (Sizing, Forecast, ForecastInputs) {
     let Validated { program, graph, placement, choice, earlier, .. } = validated;
     let device = choice.device();
-    let free = models::free(device, local.on_node);
+    let free = models::free_bytes_per_rank(device, local.on_node);
     // A run does not wait for its rewards to be timed.
     let data = DataProfile::of(graph, &program.folder, None, Scripts::LeaveOut);
     let mut available = cluster.clone();
@@ -61,12 +61,13 @@ pub(super) fn choose(
 
     // A resumed run keeps its thread count and micro-batch size, since they change the rounding of sums.
     let has_same_meshes = |stored: &Placement| stored.ranks == placement.ranks && stored.calls == placement.calls;
-    let same = earlier.as_ref().filter(|earlier| has_same_meshes(&earlier.job.placement));
+    let resumed_on_same_meshes = earlier.as_ref().filter(|earlier| has_same_meshes(&earlier.job.placement));
     let threads = match options.threads {
         Some(threads) => threads.into(),
-        None => same.map_or_else(|| machine::threads(local.count, local.on_node), |earlier| earlier.job.threads),
+        None => resumed_on_same_meshes
+            .map_or_else(|| machine::threads(local.count, local.on_node), |earlier| earlier.job.threads),
     };
-    let pass_tokens = match same.filter(|_| device == DeviceType::Cpu) {
+    let pass_tokens = match resumed_on_same_meshes.filter(|_| device == DeviceType::Cpu) {
         Some(earlier) => earlier.job.pass_tokens,
         None => calls.pass_tokens(placement, free.unwrap_or(0)),
     };
@@ -90,13 +91,14 @@ pub(super) fn choose(
         recompute_above: free.map(|free| calls.recompute_above(placement, free)),
         reduced_sizes: may_shrink.then(|| ReducedSizes::new(&calls, placement, &occupancy)),
         snapshot_memory: match options.only_rank {
-            // A lone rank takes the snapshot that the plan's machines would take, unless that duplicates offloaded state.
+            // With `--only-rank`, always snapshot as the planned machines would, unless that duplicates offloaded state.
             Some(_) if !placement.calls.values().any(keeps_optimizer_on_host) => u64::MAX,
             _ => snapshot_memory(device, &counted, &forecast, local.on_node),
         },
         counted,
         occupancy,
     };
+
     let inputs = ForecastInputs::of(&calls.costs, &forecast, validated.allocation.tasks);
     (sizing, forecast, inputs)
 }
@@ -108,6 +110,6 @@ fn snapshot_memory(device: DeviceType, counted: &[u64], forecast: &Forecast, on_
         DeviceType::Cpu => counted.iter().max().copied(),
         DeviceType::Cuda => forecast.host.map(|host| host.offloaded / on_node.max(1) as u64),
     };
-    let free = models::free(DeviceType::Cpu, on_node).unwrap_or(0);
+    let free = models::free_bytes_per_rank(DeviceType::Cpu, on_node).unwrap_or(0);
     free.saturating_sub(on_host.unwrap_or(0)) / 2
 }

@@ -100,13 +100,13 @@ pub(super) fn excuse_absent_files(diagnostics: &mut [Diagnostic], graph: &Graph,
     excused.extend(code.map(|span| (Code::RewardUnresolvable, span)));
     for diagnostic in diagnostics {
         if excused.iter().any(|(code, span)| diagnostic.code == *code && diagnostic.span() == Some(*span)) {
-            *diagnostic = left_to_nodes(diagnostic.clone());
+            *diagnostic = downgrade_to_warning(diagnostic.clone());
         }
     }
 }
 
 /// Turns an error that the nodes may not have into a warning.
-pub(super) fn left_to_nodes(mut diagnostic: Diagnostic) -> Diagnostic {
+pub(super) fn downgrade_to_warning(mut diagnostic: Diagnostic) -> Diagnostic {
     if diagnostic.level != Level::Error {
         return diagnostic;
     }
@@ -118,12 +118,12 @@ pub(super) fn left_to_nodes(mut diagnostic: Diagnostic) -> Diagnostic {
 /// Does the checks of `prepare` that need no device, and returns their warnings.
 fn check_validated(run: &Validated, options: &RunOptions, submission: Submission) -> Result<Vec<Diagnostic>> {
     let Validated { program, graph, earlier, .. } = run;
-    prepare::has_iterations_left(options, earlier.as_ref())?;
+    prepare::check_iterations_left(options, earlier.as_ref())?;
     let keep = keep::requested(options, graph, earlier.as_ref().map(|earlier| &earlier.job))?;
 
     let mut warnings = Vec::from_iter(graph.models.iter().filter_map(|model| {
         let (checkpoint, span) = model.kind.checkpoint_at()?;
-        Some(left_to_nodes(*hub::local_path(checkpoint, span, &program.folder, Parts::of(model)).err()?))
+        Some(downgrade_to_warning(*hub::local_path(checkpoint, span, &program.folder, Parts::of(model)).err()?))
     }));
     warnings.extend(graph.data.iter().filter_map(|data| unchecked_dataset(data, &program.folder)));
 
@@ -137,8 +137,8 @@ fn check_validated(run: &Validated, options: &RunOptions, submission: Submission
     }
 
     if submission == Submission::Direct {
-        warnings.extend(run_code(run, options)?.into_iter().map(left_to_nodes));
-        warnings.extend(check_disk(run, options, &keep, &shapes).into_iter().flatten().map(left_to_nodes));
+        warnings.extend(run_code(run, options)?.into_iter().map(downgrade_to_warning));
+        warnings.extend(check_disk(run, options, &keep, &shapes).into_iter().flatten().map(downgrade_to_warning));
     }
     Ok(warnings)
 }
@@ -160,7 +160,7 @@ fn check_memory(run: &Validated, options: &RunOptions, shapes: &[ModelShape]) ->
 
     let findings = if options.placement.is_auto() {
         let result = advice::soon(&calls).or_else(|_| search(&calls, &[], &SearchBudget::default()));
-        Vec::from_iter(result.err().map(|least| advice::too_small(&calls, &least)))
+        Vec::from_iter(result.err().map(|closest| advice::too_small(&calls, &closest)))
     } else {
         advice::check(&calls, &run.placement, &Forecast::new(&calls, &run.placement))
     };

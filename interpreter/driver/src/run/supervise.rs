@@ -64,16 +64,17 @@ impl Launch {
         inbox: &mut Inbox,
         policy: &FaultPolicy,
     ) -> Result<Option<Failure>> {
-        let (job, local) = (&self.job, &self.local);
+        let Launch { job, local, .. } = &self;
         let out = Path::new(&job.out);
         let start = Instant::now();
         reporter.send(super::Event::Launched { dir: out.into() });
         let started = self.launcher.start_all("run", local, &self.job_path, out, job.threads, inbox);
         let mut ranks = started.map_err(|e| self.launcher.start_error(&e))?;
+
         let mut trackers = None;
         let heartbeat = Heartbeat::new(Duration::from_secs_f64(job.patience), policy.heartbeat_timeout);
         let killed = self.relay(&mut ranks, heartbeat, &mut trackers, reporter, inbox);
-        let (job, local) = (&self.job, &self.local);
+        let Launch { job, local, .. } = &self;
         let out = Path::new(&job.out);
         reporter.summary.seconds = start.elapsed().as_secs_f64();
 
@@ -82,13 +83,16 @@ impl Launch {
         let (status, mut cause) = match killed {
             None if is_ok && ranks.stopped() => (Status::Stopped, None),
             None if is_ok => (Status::Completed, None),
-            None => (Status::Failed, Some(failure(job, local, &ranks))),
+            None => (Status::Failed, Some(root_cause(job, local, &ranks))),
             Some(Kill::Stall(error)) => (Status::Failed, Some(*error)),
             Some(Kill::Interrupt) => (Status::Aborted, None),
         };
         reporter.summary.status = status;
         let is_ok = matches!(status, Status::Completed | Status::Stopped);
-        if let Some(cause) = cause.clone().filter(|_| reporter.failure.is_none()) {
+
+        if reporter.failure.is_none()
+            && let Some(cause) = cause.clone()
+        {
             match ranks.cause() {
                 // The process of rank 0, or of the failed rank, reports the details.
                 Some((_, Cause::Lost(..))) if local.first > 0 => reporter.notice(cause.message),
@@ -98,13 +102,14 @@ impl Launch {
         if is_ok && let Some(rank) = ranks.killed().first() {
             reporter.notice(format!("rank {rank} did not exit after the run finished, so it was killed"));
         }
+
         let is_owner = self.lock.as_ref().is_some_and(|lock| lock.check().is_ok());
-        if let Some(manifest) = self.manifest.as_mut().filter(|_| is_owner) {
-            // Ranks that refused to load have made no result with their imports.
+        if is_owner && let Some(manifest) = &mut self.manifest {
+            // Imports are recorded only if the ranks became ready: otherwise no result depends on them.
             if !ranks.ready() || manifest.record_inputs(job, &BTreeSet::new()).is_ok() {
                 inputs::forget_imports(out);
             }
-            let is_recorded = record(manifest, reporter, ranks.stopped());
+            let is_recorded = record_outcome(manifest, reporter, ranks.stopped());
             // The manifest comes first: with neither a state nor a finished manifest, `--continue` would begin again.
             if is_ok
                 && ranks.complete()
@@ -121,6 +126,8 @@ impl Launch {
             // The launch on the CPU is the one to track and publish.
             return Ok(cause.map(|cause| Failure { cause, blame }));
         }
+
+        // A second Ctrl-C skips the waits for uploads and trackers.
         let trackers = trackers.unwrap_or_else(|| self.start_trackers());
         if let Some(mut publisher) = self.publisher.filter(|_| inbox.interrupts < 2) {
             publisher.wait(reporter);
@@ -128,6 +135,7 @@ impl Launch {
                 cause = publisher.push_last_save(reporter);
             }
         }
+
         if is_ok {
             trackers.succeed();
         }
@@ -151,12 +159,15 @@ impl Launch {
         inbox: &mut Inbox,
     ) -> Option<Kill> {
         let local = &self.local;
-        let mut warned = ShownWarnings::default();
-        let (mut killed, mut deadline) = (None, None);
+        let mut shown_warnings = ShownWarnings::default();
+        let mut killed = None;
+        let mut deadline = None;
+
         while ranks.running() {
             if reporter.gpu_attempt.is_none() {
                 trackers.get_or_insert_with(|| self.start_trackers()).relay(reporter);
             }
+
             match inbox.receive(HEARTBEAT) {
                 Some(Message::Event(rank, event)) => {
                     heartbeat.reset();
@@ -169,6 +180,7 @@ impl Launch {
                     if let Some(publisher) = &self.publisher {
                         publisher.on_event(&event, reporter);
                     }
+
                     // The manifest is written again at the end, where a failure is reported.
                     let _ = match (&*event, &mut self.manifest) {
                         (Event::Fallbacks { fallbacks }, Some(manifest)) => {
@@ -179,7 +191,8 @@ impl Launch {
                         }
                         _ => Ok(()),
                     };
-                    if is_relayed(&event, rank, local, &mut warned) {
+
+                    if is_relayed(&event, rank, local, &mut shown_warnings) {
                         reporter.rank_event(*event);
                     }
                 }
@@ -196,6 +209,7 @@ impl Launch {
                     None => {}
                 },
             }
+
             if killed.is_some() || deadline.is_some_and(|deadline| Instant::now() >= deadline) {
                 ranks.kill();
             }
@@ -214,55 +228,60 @@ impl Launch {
 fn is_relayed(event: &Event, rank: usize, local: &LocalRanks, warned: &mut ShownWarnings) -> bool {
     match event {
         _ if local.meet.is_empty() => true,
-        Event::Diagnostic(d) if d.level == Level::Error => false,
-        Event::Diagnostic(d) => warned.admit(d, rank),
+        Event::Diagnostic(diagnostic) if diagnostic.level == Level::Error => false,
+        Event::Diagnostic(diagnostic) => warned.admit(diagnostic, rank),
         Event::Recorded { .. } | Event::DeviceFault => true,
         _ => rank == 0,
     }
 }
 
 /// Returns the error that ended the run: a rank's own, or R402 for a rank that exited without one.
-fn failure(job: &Job, local: &LocalRanks, ranks: &Ranks) -> Diagnostic {
+fn root_cause(job: &Job, local: &LocalRanks, ranks: &Ranks) -> Diagnostic {
     let (rank, cause) = match ranks.cause() {
-        Some((rank, Cause::Reported(d))) if local.ranks > 1 && (d.help.is_none() || !local.on_host().is_empty()) => {
-            let advice = d.help.as_ref().map_or(String::new(), |help| format!("{help}\n"));
+        Some((rank, Cause::Reported(diagnostic)))
+            if local.ranks > 1 && (diagnostic.help.is_none() || !local.on_host().is_empty()) =>
+        {
+            let advice = diagnostic.help.as_ref().map_or(String::new(), |help| format!("{help}\n"));
             let log = ranks.process(rank).log.display();
-            return d.help(format!("{advice}rank {rank}{} reported this; its log is {log}", local.on_host()));
+            return diagnostic.help(format!("{advice}rank {rank}{} reported this; its log is {log}", local.on_host()));
         }
-        Some((_, Cause::Reported(d) | Cause::Lost(_, Some(d)))) => return d,
-        Some((rank, Cause::Ended(end))) => (rank, format!("({end})")),
+        Some((_, Cause::Reported(diagnostic) | Cause::Lost(_, Some(diagnostic)))) => return diagnostic,
+        Some((rank, Cause::Ended(exit))) => (rank, format!("({exit})")),
         Some((rank, Cause::Lost(text, None))) => (rank, format!("because others were lost: {text}")),
         None => (local.first, "before the run finished".into()),
     };
-    let who = match local.ranks {
+
+    let subject = match local.ranks {
         1 => "the rank".into(),
         ranks => format!("rank {rank} of {ranks}{}", local.on_host()),
     };
     let (call, during) = ranks.place(rank);
-    let message = format!("{who} stopped {during} {cause}");
+    let message = format!("{subject} stopped {during} {cause}");
+
     let graph = &job.graph;
     let node = graph.dag.order().find(|id| Some(graph.dag.node(*id).name.as_str()) == call);
-    let d = match node {
+    let diagnostic = match node {
         Some(id) => Diagnostic::error(Code::RankLost, graph.dag.node(id).span, message),
         None => Diagnostic::bare(Code::RankLost, message),
     };
+
     let process = ranks.process(rank);
     let log = process.log.display();
-    d.help(match process.log_tail(12).as_str() {
+    diagnostic.help(match process.log_tail(12).as_str() {
         "" => format!("{log} is empty"),
         tail => format!("the end of {log}:\n{tail}"),
     })
 }
 
 /// Finishes the manifest and draws the curves. Returns whether the manifest was written.
-fn record(manifest: &mut Manifest, reporter: &Reporter, stopped: bool) -> bool {
+fn record_outcome(manifest: &mut Manifest, reporter: &Reporter, stopped: bool) -> bool {
     let summary = &reporter.summary;
     let (out, seconds) = (&summary.dir, summary.seconds);
-    let iteration = summary.steps.last().map_or(0, |r| r.iteration);
+    let iteration = summary.steps.last().map_or(0, |report| report.iteration);
     let outcome = RunOutcome {
         completed: summary.status == Status::Completed,
         stopped,
-        failure: reporter.failure.as_ref().map(|d| d.message.clone()),
+        failure: reporter.failure.as_ref().map(|diagnostic| diagnostic.message.clone()),
         iteration,
         seconds: (seconds * 10.0).round() / 10.0,
         peak_memory: summary.peak_memory,
@@ -270,10 +289,12 @@ fn record(manifest: &mut Manifest, reporter: &Reporter, stopped: bool) -> bool {
         saved_iteration: summary.saved_iteration,
     };
     let written = manifest.finish(out, outcome);
+
     let name = out.file_name().unwrap_or_default().to_string_lossy();
     let title = format!("{name}  ·  {}, {}", number::count(iteration, "iteration"), number::duration(seconds));
     let run = Run { name: title, steps: summary.steps.clone(), evals: summary.evals.clone(), ..Run::default() };
     let drawn = curves_svg(&run).map_or(Ok(()), |svg| disk::put(&out.join(CURVES), svg.as_bytes()));
+
     let is_recorded = written.is_ok();
     for error in [written.err(), drawn.err()].into_iter().flatten() {
         reporter.notice(format!("the run directory {} cannot be written: {error}", out.display()));

@@ -46,7 +46,8 @@ impl BeforeUpgrade {
     }
 }
 
-/// A notice for each reward whose none became `otherwise` when the run was saved, and now leaves a response unscored.
+/// Returns a notice for each reward whose `None` counted as its `otherwise` value in the stored run, and now leaves
+/// the response unscored.
 pub(super) fn unscored_notices(stored: &Graph, current: &Graph) -> Vec<String> {
     let notice = |reward: &Reward| {
         let earlier = stored.rewards.iter().find(|earlier| earlier.name == reward.name && !earlier.options.is_score)?;

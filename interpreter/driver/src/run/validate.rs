@@ -59,6 +59,7 @@ pub(super) fn validate(request: &Request, observer: &dyn Observer) -> Result<Opt
         _ if request.launched.is_some() => Scripts::Run,
         _ => Scripts::BeforeRun,
     });
+
     let mut begin = |program: &Program| check(request, program.clone(), None, &mut session, observer).map(Some);
     let mut lock = None;
     let (dir, length) = match (&request.origin, &options.out) {
@@ -68,10 +69,11 @@ pub(super) fn validate(request: &Request, observer: &dyn Observer) -> Result<Opt
             }
             let mut decision = continuation::decide(program, options, out)?;
             if matches!(decision, Continuation::Begin) && request.is_first() && out.join(MANIFEST).exists() {
-                // The earlier attempt could save until now.
+                // An earlier attempt may have saved since the decision, so decide again under the lock.
                 lock = Some(DirectoryLock::acquire(out)?);
                 decision = continuation::decide(program, options, out)?;
             }
+
             match decision {
                 Continuation::Begin => return Ok(begin(program)?.map(|validated| Validated { lock, ..validated })),
                 Continuation::Resume => (out, Overrides::new()),
@@ -87,6 +89,7 @@ pub(super) fn validate(request: &Request, observer: &dyn Observer) -> Result<Opt
             (dir, length.clone())
         }
     };
+
     resume::recover_state(dir);
     if lock.is_none() && request.is_first() && dir.join(MANIFEST).exists() {
         lock = Some(DirectoryLock::acquire(dir)?);
@@ -161,19 +164,22 @@ pub fn preflight(
         submitted: None,
         template_time: rlhf_text::local_time(),
     };
-    let (folder, observer) = (&program.folder, &options.observer);
+
+    let folder = &program.folder;
+    let observer = &options.observer;
     let run = check(&request, program.clone(), None, session, observer)?;
+
     let checkpoints = workload::per_model(&run.graph, |_, _, checkpoint, span| {
         Ok(hub::resolve(checkpoint, span, folder, Parts::Config, observer)?)
     });
-    let found = checkpoints.and_then(|checkpoints| {
+    let checked = checkpoints.and_then(|checkpoints| {
         keep::requested(options, &run.graph, None)?;
         let shapes = placement::shapes(&run.graph, &checkpoints, folder)?;
-        let mut found = run.placement.check(&run.graph, &shapes);
-        found.retain(|d| d.level == Level::Error);
-        if found.is_empty() { Ok(()) } else { Err(Error::from(found)) }
+        let mut errors = run.placement.check(&run.graph, &shapes);
+        errors.retain(|diagnostic| diagnostic.level == Level::Error);
+        if errors.is_empty() { Ok(()) } else { Err(Error::from(errors)) }
     });
-    found.map_err(|error| error.with_sources(&run.sources))?;
+    checked.map_err(|error| error.with_sources(&run.sources))?;
     Ok((run.warnings, run.sources))
 }
 
@@ -188,6 +194,7 @@ fn dtype(options: &RunOptions, device: DeviceType, earlier: Option<&StoredRun>) 
     let Some(earlier) = earlier else {
         return Ok(new_dtype(options, device));
     };
+
     let stored = earlier.job.dtype;
     match options.dtype.filter(|dtype| *dtype != stored) {
         None => Ok(stored),
@@ -219,6 +226,7 @@ fn allocate(request: &Request, stored: Option<&Job>) -> Result<(DeviceChoice, Al
     Ok((choice, allocation))
 }
 
+/// Compiles a program, checks its inputs, and chooses its device, dtype and placement. `earlier` is the run to resume.
 fn check(
     request: &Request,
     program: Program,
@@ -232,7 +240,9 @@ fn check(
             "give the run's original command again, with `--continue --out DIR`; only `--resume` by the same user unseals a secret",
         ));
     }
-    let (options, folder) = (&request.options, &program.folder);
+
+    let options = &request.options;
+    let folder = &program.folder;
     let stored = earlier.as_ref().map(|earlier| &earlier.job);
     let (choice, mut allocation) = allocate(request, stored)?;
     let device = choice.device();
@@ -246,13 +256,18 @@ fn check(
             dtypes::declare(graph, dtype);
         }
     };
+
     let compiled = program.compile();
     let begins_here = earlier.is_none() && request.is_first();
     let examples = if begins_here { examples::check(&program, &compiled, Scripts::Run) } else { Default::default() };
-    let (mut sources, mut diagnostics) = (compiled.sources, compiled.diagnostics);
+    let mut sources = compiled.sources;
+    let mut diagnostics = compiled.diagnostics;
     diagnostics.extend(examples.diagnostics);
     let mut notices = Vec::from_iter(examples.unchecked);
-    let (mut graph, mut placement, mut unavailable) = (compiled.graph, None, None);
+
+    let mut graph = compiled.graph;
+    let mut placement = None;
+    let mut unavailable = None;
     if let Some(graph) = &mut graph {
         // An extended run may be longer than its program says.
         graph.schedule = stored.map_or(graph.schedule, |job| job.graph.schedule);
@@ -262,11 +277,13 @@ fn check(
                 "add an `eval` block, or give its data, as in `held=FILE`; `rlhf check` checks a program without running it",
             ));
         }
-        diagnostics.extend(options.dtype.and_then(|d| dtypes::check_effect(graph, d)));
-        // A search needs the dtype, and a plan file's fingerprint is of the program without it.
+
+        diagnostics.extend(options.dtype.and_then(|dtype| dtypes::check_effect(graph, dtype)));
+        // The search needs the dtype now. Otherwise it is declared later, since a plan's fingerprint excludes it.
         if options.placement.is_auto() {
             declare_dtype(graph);
         }
+
         // A resumed run keeps the models that it began with.
         if earlier.is_none() {
             let models = HubModel::all(graph, folder);
@@ -277,6 +294,7 @@ fn check(
         }
         rlhf_check::settle_tokenizers(graph, folder);
         diagnostics.extend(session.check(graph, folder, Extent::Head, &mut sources, &()));
+
         placement = match &earlier {
             Some(earlier) if options.placement == PlacementOptions::default() => Some(earlier.placement(graph)?),
             // The nodes search, since they know their devices.
@@ -294,13 +312,14 @@ fn check(
                 Some(chosen)
             }
             _ => {
-                let (chosen, mut found) =
+                let (chosen, mut plan_diagnostics) =
                     placement::choose(&options.placement, &allocation, &program, graph, &mut sources, observer)?;
                 // `--plan auto` reads the checkpoints too, and would repeat their diagnostics.
-                found.retain(|d| {
-                    d.code != Code::NoCheckpoint || diagnostics.iter().all(|known| known.message != d.message)
+                plan_diagnostics.retain(|diagnostic| {
+                    diagnostic.code != Code::NoCheckpoint
+                        || diagnostics.iter().all(|known| known.message != diagnostic.message)
                 });
-                diagnostics.extend(found);
+                diagnostics.extend(plan_diagnostics);
                 chosen
             }
         };
@@ -310,19 +329,22 @@ fn check(
             submission::excuse_absent_files(&mut diagnostics, graph, folder);
         }
     }
+
     // A missing checkpoint is resolved again before the launch, and is an error then.
-    let is_deferred = |d: &Diagnostic| d.code == Code::NoCheckpoint && d.level == Level::Warning;
-    diagnostics.retain(|d| d.level != Level::Hint && !is_deferred(d));
+    let is_deferred =
+        |diagnostic: &Diagnostic| diagnostic.code == Code::NoCheckpoint && diagnostic.level == Level::Warning;
+    diagnostics.retain(|diagnostic| diagnostic.level != Level::Hint && !is_deferred(diagnostic));
     if !has_errors(&diagnostics) {
         diagnostics.extend(unavailable.map(|model| match request.submitted {
-            Some(_) => submission::left_to_nodes(*model.diagnostic),
+            Some(_) => submission::downgrade_to_warning(*model.diagnostic),
             None => *model.diagnostic,
         }));
     }
     diagnostics.iter_mut().for_each(|diagnostic| caller_terms::reword(diagnostic, &sources));
-    let is_sound = !has_errors(&diagnostics);
-    let (Some(graph), Some(mut placement), true) = (graph, placement, is_sound) else {
-        if is_sound {
+
+    let is_valid = !has_errors(&diagnostics);
+    let (Some(graph), Some(mut placement), true) = (graph, placement, is_valid) else {
+        if is_valid {
             let message = format!("`{}` has no `step`, so there is nothing to run", program.name);
             let help = "a library is imported by a program: `use \"mine.rlhf\" { f }`";
             diagnostics.push(Diagnostic::bare(NO_CODE, message).help(help));
@@ -341,6 +363,7 @@ fn check(
             ));
         }
     }
+
     Ok(Validated {
         preview: if request.is_first() { session.preview(&graph, folder, Extent::Head, 1) } else { Preview::default() },
         program,

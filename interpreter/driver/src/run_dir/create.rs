@@ -26,15 +26,17 @@ pub fn create(wanted: Option<&Path>, program: &str) -> Result<PathBuf> {
             "`--out DIR` chooses another directory",
         )
     };
+
     if let Some(path) = wanted {
         check_unused(path)?;
         create_dir_all(path).and_then(|()| std::fs::read_dir(path)).map_err(|e| fail(path, e))?;
         return Ok(path.into());
     }
+
     let runs = Path::new("runs");
     create_dir_all(runs).map_err(|e| fail(runs, e))?;
-    for n in last_number(runs, program) + 1.. {
-        let path = runs.join(format!("{program}-{n}"));
+    for number in last_number(runs, program) + 1.. {
+        let path = runs.join(format!("{program}-{number}"));
         match std::fs::create_dir(&path) {
             Ok(()) => return Ok(path),
             // Another run has just taken this number.
@@ -70,10 +72,11 @@ pub fn is_leftover(name: &OsStr) -> bool {
 /// Returns the run directory of a process other than the first, with a folder for its ranks' logs: `expected`, on the local disk
 /// if the nodes share none, or else a temporary one.
 pub fn join(expected: Option<PathBuf>) -> Result<PathBuf> {
-    let made = expected.filter(|path| untrusted::folder(&path.join(RANKS)).is_ok());
-    if let Some(path) = made {
+    let usable = expected.filter(|path| untrusted::folder(&path.join(RANKS)).is_ok());
+    if let Some(path) = usable {
         return Ok(path);
     }
+
     let folder = tempfile::Builder::new().prefix("rlhf-").tempdir();
     // The directory is kept, since its logs are read after the run.
     let folder = folder.map(tempfile::TempDir::keep);
@@ -94,11 +97,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_next_number_follows_the_largest() {
+    fn last_number_is_the_largest_for_the_program() {
         let runs = tempfile::tempdir().expect("a temporary directory");
         for name in ["grpo-2", "grpo-10", "grpo-big-77", "ppo-30", "grpo-x"] {
             std::fs::create_dir(runs.path().join(name)).expect("a folder");
         }
+
         assert_eq!(last_number(runs.path(), "grpo"), 10);
         assert_eq!(last_number(runs.path(), "dpo"), 0);
     }

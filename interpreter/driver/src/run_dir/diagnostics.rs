@@ -10,7 +10,7 @@ use rlhf_lang::source::Sources;
 use rlhf_plan::job::{DIAGNOSTICS, RANKS};
 use rlhf_reports::RunDiagnostic;
 
-/// Warnings of one code, or without one of one message, that a launch stores at most.
+/// Maximum number of warnings that a launch stores per code. Warnings without a code are counted per message.
 const MAX_PER_CODE: usize = 200;
 
 /// The writer of a launch. Lines wait in memory until the run directory exists, and while its disk is full.
@@ -36,11 +36,12 @@ impl DiagnosticLog {
         if *count > MAX_PER_CODE && diagnostic.level != Level::Error {
             return;
         }
-        let place = diagnostic.span().and_then(|span| {
+
+        let location = diagnostic.span().and_then(|span| {
             let (_, source) = sources.iter().find(|(id, _)| *id == span.file)?;
             Some((source.name.clone(), source.line_column(span.lo).0))
         });
-        let (file, line) = place.unzip();
+        let (file, line) = location.unzip();
         let Diagnostic { level, code, message, help, .. } = diagnostic.clone();
         self.unwritten +=
             &format!("{}\n", serde_json::json!(RunDiagnostic { iteration, level, code, message, help, file, line }));
@@ -48,7 +49,9 @@ impl DiagnosticLog {
     }
 
     fn flush(&mut self) {
-        if let Some(Ok(mut file)) = self.path.as_deref().filter(|_| !self.unwritten.is_empty()).map(untrusted::append)
+        if !self.unwritten.is_empty()
+            && let Some(path) = &self.path
+            && let Ok(mut file) = untrusted::append(path)
             && let Ok(before) = file.metadata()
         {
             match file.write_all(self.unwritten.as_bytes()) {
@@ -68,14 +71,15 @@ impl Drop for DiagnosticLog {
 
 /// Reads the diagnostics of all processes, in the order of their iterations.
 pub fn read(dir: &Path) -> Vec<RunDiagnostic> {
-    let others = std::fs::read_dir(dir.join(RANKS)).into_iter().flatten().flatten().map(|entry| entry.path());
+    let rank_files = std::fs::read_dir(dir.join(RANKS)).into_iter().flatten().flatten().map(|entry| entry.path());
     let mut paths = vec![dir.join(DIAGNOSTICS)];
-    paths.extend(others.filter(|path| path.to_string_lossy().ends_with(DIAGNOSTICS)));
+    paths.extend(rank_files.filter(|path| path.to_string_lossy().ends_with(DIAGNOSTICS)));
     paths.sort();
-    let mut all: Vec<RunDiagnostic> = vec![];
+
+    let mut diagnostics: Vec<RunDiagnostic> = vec![];
     for text in paths.iter().flat_map(|path| untrusted::read(path)) {
-        all.extend(text.lines().flat_map(serde_json::from_str::<RunDiagnostic>));
+        diagnostics.extend(text.lines().flat_map(serde_json::from_str::<RunDiagnostic>));
     }
-    all.sort_by_key(|d| d.iteration);
-    all
+    diagnostics.sort_by_key(|diagnostic| diagnostic.iteration);
+    diagnostics
 }

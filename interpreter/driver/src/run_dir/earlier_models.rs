@@ -18,10 +18,12 @@ const LOGS: &[&str] = &[METRICS, SAMPLES];
 /// folder when it has saved iteration N again. Returns a notice for each model.
 pub fn keep_ahead(dir: &Path, resumed: usize) -> io::Result<Vec<String>> {
     let mut notices = vec![];
-    for name in entries(dir)?.into_iter().filter(|name| is_model(&dir.join(name)) && !name.ends_with(BASE_SUFFIX)) {
+    for name in folder_names(dir)?.into_iter().filter(|name| is_model(&dir.join(name)) && !name.ends_with(BASE_SUFFIX))
+    {
         let Some(iteration) = saved_iteration(dir, &name).filter(|saved| *saved > resumed) else {
             continue;
         };
+
         let kept = dir.join(format!("{KEPT}{iteration}"));
         untrusted::folder(&kept)?;
         for name in LOGS.iter().chain([&&*name]) {
@@ -31,6 +33,7 @@ pub fn keep_ahead(dir: &Path, resumed: usize) -> io::Result<Vec<String>> {
                 fs::rename(staging.path().join(name), kept.join(name))?;
             }
         }
+
         notices.push(format!(
             "`{name}` was saved after iteration {iteration}, and the run resumes after {resumed}; it is kept in {} until the run reaches that iteration",
             kept.display()
@@ -57,23 +60,26 @@ pub fn refuse_as_base(job: &Job) -> Result<()> {
 
 /// Makes room for a run that starts over. If the earlier one saved a model, its files move to `earlier-N`, which a notice says.
 pub fn set_aside(dir: &Path) -> io::Result<Vec<String>> {
-    let mut models = entries(dir)?;
+    let mut models = folder_names(dir)?;
     models.retain(|name| name.starts_with(KEPT) || is_model(&dir.join(name)));
     let present =
         |names: &[&str]| Vec::from_iter(names.iter().map(PathBuf::from).filter(|name| dir.join(name).exists()));
     let batches = super::batches::file_names(dir);
+
     if models.is_empty() {
         batches.iter().try_for_each(|name| fs::remove_file(dir.join(name)))?;
         eval_rows::remove_from(dir, 0)?;
-        return present(&[LOGS, &[job::DIAGNOSTICS]].concat())
-            .iter()
-            .try_for_each(|log| fs::remove_file(dir.join(log)))
-            .map(|()| vec![]);
+        for log in present(&[LOGS, &[job::DIAGNOSTICS]].concat()) {
+            fs::remove_file(dir.join(log))?;
+        }
+        return Ok(vec![]);
     }
+
     let mut folders = (1..).map(|number| dir.join(format!("earlier-{number}")));
     let earlier = folders.find(|folder| folder.symlink_metadata().is_err()).expect("numbers outlast folders");
     fs::create_dir(&earlier)?;
-    // These are replaced by renaming, which leaves a link as it is.
+
+    // Hard links suffice for these files: the new run replaces them by renaming, which leaves the links intact.
     for name in present(&[job::PROGRAM, job::MANIFEST, job::JOB, "libraries"]) {
         disk::link_into(&dir.join(name), &earlier)?;
     }
@@ -82,6 +88,7 @@ pub fn set_aside(dir: &Path) -> io::Result<Vec<String>> {
     for name in results.into_iter().chain(models.into_iter().chain(batches).map(PathBuf::from)) {
         fs::rename(dir.join(&name), earlier.join(&name))?;
     }
+
     Ok(vec![format!(
         "`{}` has trained models and no resume state, so the run starts over; they are kept in {}, with their logs",
         dir.display(),
@@ -89,7 +96,7 @@ pub fn set_aside(dir: &Path) -> io::Result<Vec<String>> {
     )])
 }
 
-/// The iteration of a saved model. One of an earlier version does not state it, and may be of the last one that was logged.
+/// The iteration of a saved model. Older versions did not store it, so the manifest and the metrics are fallbacks.
 pub(super) fn saved_iteration(dir: &Path, model: &str) -> Option<usize> {
     let run = RunDir::new(dir);
     let stated = run.json::<LineStamp>(Path::new(model).join(ITERATION)).ok().map(|stamp| stamp.iteration);
@@ -99,7 +106,7 @@ pub(super) fn saved_iteration(dir: &Path, model: &str) -> Option<usize> {
 }
 
 /// The names of a directory's visible folders.
-fn entries(dir: &Path) -> io::Result<Vec<String>> {
+fn folder_names(dir: &Path) -> io::Result<Vec<String>> {
     let folders = fs::read_dir(dir)?.flatten().filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
     let names = folders.filter_map(|entry| entry.file_name().into_string().ok());
     Ok(names.filter(|name| !name.starts_with('.')).collect())

@@ -68,12 +68,12 @@ impl StoredRun {
     fn with_length(&self, params: &Overrides) -> Result<(Program, Schedule)> {
         let compile = |program: &Program| program.compile_graph("there is nothing to extend").map(|(graph, _)| graph);
         let is_declared = |name: &str| self.job.graph.params.iter().any(|param| param.name == name);
-        let without = |omitted: Option<&String>| {
+        let with_params_except = |omitted: Option<&String>| {
             let kept = params.iter().filter(|(name, _)| is_declared(name) && Some(name) != omitted);
             kept.fold(self.program.clone(), |program, (name, value)| program.with_param(name, value))
         };
 
-        let program = without(None);
+        let program = with_params_except(None);
         let mut schedule = self.job.graph.schedule;
         for param @ (name, value) in params {
             let refusal = || {
@@ -84,21 +84,21 @@ impl StoredRun {
             };
             let number = value.parse::<u32>().map_err(|_| refusal())? as usize;
             schedule = match name.as_str() {
-                // A requeued job repeats its command.
+                // The run already has this value, as when a requeued job repeats its command.
                 _ if self.program.params.contains(param) => continue,
                 _ if is_declared(name) => {
                     let new @ (Schedule::Iterations(length) | Schedule::Epochs(length)) = compile(&program)?.schedule;
-                    let other = compile(&without(Some(name)))?;
-                    if other.params.iter().any(|p| p.name == *name && p.value.number() == Some(number as f64)) {
+                    let baseline = compile(&with_params_except(Some(name)))?;
+                    if baseline.params.iter().any(|p| p.name == *name && p.value.number() == Some(number as f64)) {
                         continue;
                     }
                     // `steps=0` leaves the length to `epochs`.
-                    if other.schedule == new || ![0, length].contains(&number) {
+                    if baseline.schedule == new || ![0, length].contains(&number) {
                         return Err(refusal());
                     }
                     new
                 }
-                // These two also serve a program whose length is a literal.
+                // `steps` and `epochs` also extend a program that does not declare them.
                 "steps" if number == 0 => continue,
                 "steps" => Schedule::Iterations(number),
                 "epochs" if number > 0 => Schedule::Epochs(number),
@@ -137,6 +137,7 @@ impl StoredRun {
             }
             remove_if_present(&state.join(name)).and_then(|()| disk::link_into(&model, &state)).map_err(unwritable)?;
         }
+
         fs::rename(&state, self.dir.join(RESUME)).map_err(unwritable)
     }
 }
@@ -145,7 +146,7 @@ fn remove_if_present(dir: &Path) -> io::Result<()> {
     if dir.exists() { fs::remove_dir_all(dir) } else { Ok(()) }
 }
 
-/// `30 iterations`, `2 epochs`
+/// Formats a run's length: `30 iterations`, `2 epochs`.
 pub(super) fn length(schedule: Schedule) -> String {
     match schedule {
         Schedule::Iterations(iterations) => count(iterations, "iteration"),

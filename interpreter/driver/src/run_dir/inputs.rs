@@ -47,37 +47,45 @@ pub fn with_files<'i>(
     checkpoints: &[PathBuf],
     earlier: impl IntoIterator<Item = &'i Input>,
 ) -> BTreeMap<Input, Vec<HashedFile>> {
-    let mut found = BTreeMap::new();
+    let mut inputs = BTreeMap::new();
     let mut add = |kind, path: &str, paths: Vec<PathBuf>| {
         let files = digests(kind, paths).unwrap_or_default();
         if let Some(last) = files.last() {
-            found.insert(Input { kind, path: replaced::portable(path).into(), sha256: last.digest.clone() }, files);
+            inputs.insert(Input { kind, path: replaced::portable(path).into(), sha256: last.digest.clone() }, files);
         }
     };
+
     let imported = earlier.into_iter().filter(|input| input.kind == InputKind::Code).map(|input| input.path.clone());
     let named = rlhf_check::local_code(graph, folder).into_iter().map(|path| relative(&path, folder));
     for path in BTreeSet::from_iter(named.chain(imported)) {
         add(InputKind::Code, &path, vec![folder.join(&path)]);
     }
+
     for data in &graph.data {
         let name = [&data.path].into_iter().chain(&data.config).chain(&data.split);
         add(InputKind::Data, &Vec::from_iter(name.cloned()).join(":"), rlhf_check::data_paths(data, folder));
     }
+
     for (index, model) in graph.models.iter().enumerate() {
         if let Some(path) = model.template.as_ref().filter(|_| model.stored_template.is_none()) {
             add(InputKind::Template, path, Vec::from_iter(rlhf_base::files::find(folder, path)));
         }
+
         let Some(name) = model.kind.checkpoint() else { continue };
         let base = checkpoints.get(index).cloned().or_else(|| hub::local_config(name, folder));
         let Some(base) = base.filter(|dir| hub::has_parts(dir, Parts::of(model))) else { continue };
         let dirs = Vec::from_iter([base].into_iter().chain(hub::adapter(name, folder)));
-        let small = files::without_weights().chain([files::ADAPTER_CONFIG]);
-        add(InputKind::Config, name, small.flat_map(|file| dirs.iter().map(move |dir| dir.join(file))).collect());
+        let config_files = files::without_weights().chain([files::ADAPTER_CONFIG]);
+        add(
+            InputKind::Config,
+            name,
+            config_files.flat_map(|file| dirs.iter().map(move |dir| dir.join(file))).collect(),
+        );
         if model.init == Init::Checkpoint {
             add(InputKind::Weights, name, dirs.iter().flat_map(|dir| weight_files(dir)).collect());
         }
     }
-    found
+    inputs
 }
 
 /// The files that the workers of the run in `dir` have imported since [`forget_imports`], oldest first. `folder` is the program's.
@@ -107,16 +115,17 @@ fn weight_files(dir: &Path) -> BTreeSet<PathBuf> {
     paths.filter(|path| path.extension() == Some("safetensors".as_ref())).collect()
 }
 
-/// The running SHA-256 over those of the files that exist. A sweep asks before each run, so results are kept until a file changes.
+/// Hashes the existing files into one running SHA-256. Results are cached until a file changes, for the runs of a sweep.
 fn digests(kind: InputKind, mut paths: Vec<PathBuf>) -> Option<Vec<HashedFile>> {
-    static KNOWN: Mutex<BTreeMap<Vec<[u64; 5]>, Vec<HashedFile>>> = Mutex::new(BTreeMap::new());
+    static CACHE: Mutex<BTreeMap<Vec<[u64; 5]>, Vec<HashedFile>>> = Mutex::new(BTreeMap::new());
     paths.retain(|path| path.is_file());
     let samples = SAMPLES.checked_div(paths.len() as u64)?.max(2);
+
     let stamp =
         |file: fs::Metadata| [file.dev(), file.ino(), file.len(), file.ctime() as u64, file.ctime_nsec() as u64];
     let stamps = Vec::from_iter(paths.iter().flat_map(fs::metadata).map(stamp));
-    let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some(files) = known.get(&stamps) {
+    let mut cache = CACHE.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some(files) = cache.get(&stamps) {
         return Some(files.clone());
     }
 
@@ -126,7 +135,7 @@ fn digests(kind: InputKind, mut paths: Vec<PathBuf>) -> Option<Vec<HashedFile>> 
         hash_file(&path, (kind == InputKind::Weights).then_some(samples), &mut hasher).ok()?;
         files.push(HashedFile { path, digest: format!("{:x}", hasher.clone().finalize()) });
     }
-    Some(known.entry(stamps).or_insert(files).clone())
+    Some(cache.entry(stamps).or_insert(files).clone())
 }
 
 fn hash_file(path: &Path, samples: Option<u64>, hasher: &mut Sha256) -> io::Result<()> {
@@ -135,6 +144,7 @@ fn hash_file(path: &Path, samples: Option<u64>, hasher: &mut Sha256) -> io::Resu
     let Some(samples) = samples.filter(|samples| length > samples * SAMPLE_BYTES) else {
         return io::copy(&mut BufReader::with_capacity(1 << 20, file), hasher).map(drop);
     };
+
     let mut bytes = vec![0; SAMPLE_BYTES as usize];
     for sample in 0..samples {
         file.read_exact_at(&mut bytes, (length - SAMPLE_BYTES) * sample / (samples - 1))?;

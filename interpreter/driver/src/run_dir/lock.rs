@@ -44,10 +44,12 @@ impl DirectoryLock {
         if let Some(host) = lease_holder(dir) {
             return Err(still_running(dir, &format!(" on {host}")));
         }
+
         let id = format!("{:016x}", RandomState::new().hash_one(SystemTime::now()));
         let record = format!("{id}\n{}\n{}\n", host_name(), std::process::id());
         disk::put(&dir.join(OWNER), record.as_bytes()).map_err(|e| unlockable(dir, e))?;
         let record = File::options().write(true).open(dir.join(OWNER)).map_err(|e| unlockable(dir, e))?;
+
         owner::check(dir, &id)?;
         Ok(DirectoryLock { dir: dir.into(), _lease: renew_lease(record, id.clone()), id, _file: file })
     }
@@ -72,8 +74,8 @@ impl Drop for DirectoryLock {
 pub fn wait_for_release(dir: &Path, policy: &FaultPolicy) {
     // An owner that is cut off from its peers needs a heartbeat timeout to notice, and then saves.
     let cut_off = policy.relaunch.map_or(Duration::ZERO, |_| 2 * policy.heartbeat_timeout);
-    let until = Instant::now() + cut_off + RELEASE_TIMEOUT;
-    while dir.join(LOCK).exists() && lock_file(dir).is_err() && Instant::now() < until {
+    let deadline = Instant::now() + cut_off + RELEASE_TIMEOUT;
+    while dir.join(LOCK).exists() && lock_file(dir).is_err() && Instant::now() < deadline {
         thread::sleep(POLL_INTERVAL);
     }
 }
@@ -88,12 +90,12 @@ pub fn lock_file(dir: &Path) -> Result<File> {
     Ok(file)
 }
 
-/// The machine of an owner that still renews its lease. Clocks differ, so this waits for a renewal.
+/// Returns the host of a live owner. Clocks differ between machines, so this waits to see the lease being renewed.
 fn lease_holder(dir: &Path) -> Option<String> {
     let path = dir.join(OWNER);
-    let until = Instant::now() + LEASE_DURATION;
+    let deadline = Instant::now() + LEASE_DURATION;
     let mut first_seen = None;
-    while Instant::now() < until {
+    while Instant::now() < deadline {
         // Opening a file makes NFS fetch its attributes.
         let record = untrusted::read(&path).ok()?;
         let [_, host, pid] = record.lines().collect::<Vec<_>>()[..] else {
@@ -103,6 +105,7 @@ fn lease_holder(dir: &Path) -> Option<String> {
         if host == host_name() && test_kill_process(pid) == Err(Errno::SRCH) {
             return None;
         }
+
         let renewed = path.metadata().ok()?.modified().ok()?;
         if *first_seen.get_or_insert(renewed) != renewed {
             return Some(host.into());
@@ -112,7 +115,8 @@ fn lease_holder(dir: &Path) -> Option<String> {
     None
 }
 
-/// Rewrites the id in the open `record`, which advances its time. A later owner has another file.
+/// Starts a thread that keeps rewriting the id in `record`, which advances its modification time, until the returned
+/// sender is dropped. A later owner replaces the file, so the thread cannot overwrite that owner's id.
 fn renew_lease(record: File, id: String) -> Sender<()> {
     let (lease, ended) = channel();
     thread::spawn(move || {

@@ -123,7 +123,8 @@ impl Manifest {
         let dir = Path::new(&job.out);
         inputs::forget_imports(dir);
         disk::put(&dir.join(PROGRAM), secrets::seal(&program.text).as_bytes())?;
-        let store = |(i, library): (usize, &&Source)| {
+
+        let store_library = |(i, library): (usize, &&Source)| {
             // Copies are numbered, since two folders may each have a library of the same name.
             let name = Path::new(&library.name).file_name().unwrap_or_default();
             let copy = PathBuf::from(format!("libraries/{}-{}", i + 1, name.display()));
@@ -131,6 +132,7 @@ impl Manifest {
             disk::put(&dir.join(&copy), secrets::seal(&library.text).as_bytes())?;
             Ok(StoredLibrary { file: library.name.clone(), copy, sha256: sha256(&secrets::seal(&library.text)) })
         };
+
         let params = || job.graph.params.iter();
         let models = job.graph.models.iter().zip(checkpoints);
         let manifest = Manifest {
@@ -140,9 +142,9 @@ impl Manifest {
                 file: program.name.clone(),
                 sha256: sha256(&secrets::seal(&program.text)),
             },
-            libraries: libraries.iter().enumerate().map(store).collect::<io::Result<_>>()?,
-            params: params().map(|p| (p.name.clone(), p.value.clone())).collect(),
-            overridden: params().filter(|p| p.overridden).map(|p| p.name.clone()).collect(),
+            libraries: libraries.iter().enumerate().map(store_library).collect::<io::Result<_>>()?,
+            params: params().map(|param| (param.name.clone(), param.value.clone())).collect(),
+            overridden: params().filter(|param| param.overridden).map(|param| param.name.clone()).collect(),
             seed: job.seed,
             iterations: job.iterations,
             extended_to: None,
@@ -170,10 +172,13 @@ impl Manifest {
         let mut manifest = RunDir::new(dir).manifest()?;
         if let Some(graph) = extended {
             manifest.extended_to = Some(graph.schedule);
-            manifest.params = graph.params.iter().map(|p| (p.name.clone(), p.value.clone())).collect();
-            manifest.overridden = graph.params.iter().filter(|p| p.overridden).map(|p| p.name.clone()).collect();
+            manifest.params = graph.params.iter().map(|param| (param.name.clone(), param.value.clone())).collect();
+            manifest.overridden =
+                graph.params.iter().filter(|param| param.overridden).map(|param| param.name.clone()).collect();
         }
-        (manifest.ended, manifest.outcome) = (None, None);
+
+        manifest.ended = None;
+        manifest.outcome = None;
         manifest.resumed.push(Resumption { after_iteration, at: now() });
         manifest.save(dir)?;
         Ok(manifest)
@@ -199,13 +204,14 @@ impl Manifest {
 
     /// Records how the run in `dir` ended.
     pub fn finish(&mut self, dir: &Path, outcome: RunOutcome) -> io::Result<()> {
-        (self.ended, self.outcome) = (Some(now()), Some(outcome));
+        self.ended = Some(now());
+        self.outcome = Some(outcome);
         self.save(dir)
     }
 
     /// Rebuilds the program from the copies in the run directory, verifying their digests.
     pub fn program(self, run: &RunDir, job: &Job) -> Result<Program> {
-        let text = |name: &Path, digest: &str| {
+        let read_verified = |name: &Path, digest: &str| {
             let path = run.path.join(name);
             let text = untrusted::read(&path);
             let text = text.map_err(|e| unreadable(&path, &e.to_string()))?;
@@ -219,18 +225,19 @@ impl Manifest {
             }
         };
         let library = |library: &StoredLibrary| {
-            let text = text(&library.copy, &library.sha256)?;
+            let text = read_verified(&library.copy, &library.sha256)?;
             Ok((library.file.clone(), text))
         };
+
         let libraries = self.libraries.iter().map(library);
-        let overridden = job.graph.params.iter().filter(|p| p.overridden);
+        let overridden = job.graph.params.iter().filter(|param| param.overridden);
         Ok(Program {
             name: self.program.file,
             stem: self.program.name,
-            text: text(Path::new(PROGRAM), &self.program.sha256)?,
+            text: read_verified(Path::new(PROGRAM), &self.program.sha256)?,
             folder: PathBuf::from(&job.base),
             file: None,
-            params: overridden.map(|p| (p.name.clone(), program::given(&p.value))).collect(),
+            params: overridden.map(|param| (param.name.clone(), program::given(&param.value))).collect(),
             origins: vec![],
             objects: Some(run.path.clone()),
             is_stored: true,
@@ -252,19 +259,19 @@ impl Manifest {
     /// Lists the settings that determine a run's results. Source files appear with a prefix of their digest.
     pub fn settings(&self) -> Vec<(String, String)> {
         let program = &self.program;
-        let mut all = vec![("program".into(), format!("{} ({:.8})", program.name, program.sha256))];
+        let mut entries = vec![("program".into(), format!("{} ({:.8})", program.name, program.sha256))];
         for library in &self.libraries {
-            all.push((library.file.clone(), format!("{:.8}", library.sha256)));
+            entries.push((library.file.clone(), format!("{:.8}", library.sha256)));
         }
-        all.extend(self.param_texts());
-        all.extend(self.extended_to.map(|length| ("extended to".into(), super::extension::length(length))));
-        all.extend([
+        entries.extend(self.param_texts());
+        entries.extend(self.extended_to.map(|length| ("extended to".into(), super::extension::length(length))));
+        entries.extend([
             (SEED.into(), self.seed.to_string()),
             ("--device".into(), text(json!(self.device))),
             ("default dtype".into(), self.dtype.name().into()),
             ("rlhf version".into(), self.versions.rlhf.clone()),
         ]);
-        all
+        entries
     }
 
     /// Describes why a run is incomplete; `None` if it completed.

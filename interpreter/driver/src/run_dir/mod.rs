@@ -125,7 +125,7 @@ impl RunDir {
     /// Chooses the record that the report of this run draws, and forecasts it with its real lengths.
     #[doc(hidden)]
     pub fn timeline(&self, run: &rlhf_reports::Run, mut records: Vec<IterationRecord>) -> Option<RecordedTimeline> {
-        // Resuming takes back the iterations after the save.
+        // Resuming discards the iterations after the save, but their records may remain.
         records.retain(|record| run.steps.iter().any(|step| step.iteration == record.iteration));
 
         let mut timeline = RecordedTimeline::new(records)?;
@@ -151,18 +151,22 @@ impl RunDir {
     }
 
     fn report_with(&self, samples: &str) -> Result<rlhf_reports::Run> {
-        let (name, metrics) = (self.path.display().to_string(), self.metrics_text()?);
+        let name = self.path.display().to_string();
+        let metrics = self.metrics_text()?;
         let mut run = rlhf_reports::Run::read(&name, metrics.lines(), samples.lines());
         run.forecast = self.json(job::FORECAST).ok().filter(Forecast::is_sound);
+
         if let Some(graph) = self.graph() {
             run.graph = secrets::mask(&show::svg(&graph));
             run.models = model_sources(&graph);
             let trained = saved_model::first_trained(&graph);
             run.base = trained.and_then(|name| base_checkpoint(&graph, name));
         }
+
         run.first_row = self.json(rlhf_plan::shown_row::FIRST_ROW).unwrap_or_default();
         run.scores = self.scores();
         run.diagnostics = self.diagnostics();
+
         if let Ok(manifest) = self.manifest() {
             run.program = manifest.program.name.clone();
             if run.models.is_empty() {
@@ -172,14 +176,16 @@ impl RunDir {
             run.params = manifest.param_texts();
             run.settings = manifest.settings();
             run.inputs = manifest.inputs.iter().chain(&manifest.replaced_inputs).cloned().collect();
-            let peak = manifest.outcome.as_ref().and_then(|o| o.peak_memory);
+
+            let peak = manifest.outcome.as_ref().and_then(|outcome| outcome.peak_memory);
             // A rank reports 0 where it cannot measure.
             let peak = peak.filter(|bytes| *bytes > 0);
             run.memory = peak.map(match manifest.device {
                 job::DeviceType::Cpu => MeasuredMemory::Cpu,
                 job::DeviceType::Cuda => MeasuredMemory::Gpu,
             });
-            run.since = manifest.resumed.last().map_or(0, |r| r.after_iteration);
+
+            run.since = manifest.resumed.last().map_or(0, |resumption| resumption.after_iteration);
             run.end = manifest.early_end().map(|end| secrets::mask(&end));
         }
         Ok(run)

@@ -23,19 +23,22 @@ const MARK: &str = "<!-- Written by rlhf. Remove this line to keep your changes.
 /// Writes the card of a model into `folder`.
 pub fn write(model: &SavedModel, folder: &Path) -> io::Result<()> {
     let path = folder.join(FILE);
-    if untrusted::read(&path).is_ok_and(|there| !there.contains(MARK.trim_end())) {
+    if untrusted::read(&path).is_ok_and(|existing| !existing.contains(MARK.trim_end())) {
         return Ok(());
     }
+
     let dir = RunDir::new(&model.run);
     let manifest = dir.manifest()?;
     let unreadable = || io::Error::other("the run's program does not compile");
     let program = dir.program().map_err(|_| unreadable())?;
     let graph = program.compile().graph.ok_or_else(unreadable)?;
+
     let metrics = dir.metrics_text().unwrap_or_default();
     let mut run = Run::read("", metrics.lines(), [""; 0]);
     for reports in [&mut run.steps, &mut run.evals] {
         reports.retain(|report| model.iteration.is_none_or(|n| report.iteration <= n));
     }
+
     let label = model.label();
     let (score_columns, scores) = Score::table(&Vec::from_iter(dir.scores().into_iter().filter(|s| s.model == label)));
     let data = graph.data.iter().filter(|data| data.pool.is_none());
@@ -44,6 +47,7 @@ pub fn write(model: &SavedModel, folder: &Path) -> io::Result<()> {
     let mut settings = manifest.settings();
     settings.retain(|setting| !params.contains(setting));
     let base = base_checkpoint(&graph, &declared_name(model));
+
     let card = [
         metadata(model, &graph, &program.folder),
         introduction(base.as_deref(), &manifest.program.name, &label),
@@ -85,23 +89,27 @@ fn metadata(model: &SavedModel, graph: &Graph, folder: &Path) -> String {
         let parsed = RepoId::parse(name, kind).filter(|_| files::find(folder, name).is_none());
         parsed.map(|name| name.id)
     };
-    let own = declared_name(model);
-    let kind =
-        (0..).zip(&graph.models).find(|(_, m)| m.name == own).map(|(id, _)| graph.head(rlhf_lang::graph::ModelId(id)));
-    let sets = graph.data.iter().filter(|d| d.format == DataFormat::Hf);
-    let sets = BTreeSet::from_iter(sets.filter_map(|d| on_hub(&d.path, RepoKind::Dataset)));
-    let library = if model.name.ends_with(&own) { "transformers" } else { "peft" };
+
+    let model_name = declared_name(model);
+    let kind = (0..)
+        .zip(&graph.models)
+        .find(|(_, m)| m.name == model_name)
+        .map(|(id, _)| graph.head(rlhf_lang::graph::ModelId(id)));
+    let datasets = graph.data.iter().filter(|data| data.format == DataFormat::Hf);
+    let datasets = BTreeSet::from_iter(datasets.filter_map(|data| on_hub(&data.path, RepoKind::Dataset)));
+    let library = if model.name.ends_with(&model_name) { "transformers" } else { "peft" };
     let task = match kind {
         Some(ModelKind::Scalar { .. }) => "text-classification",
         _ if has_image_processor(&model.folder()) => "image-text-to-text",
         _ => "text-generation",
     };
-    let base = base_checkpoint(graph, &own).and_then(|base| on_hub(&base, RepoKind::Model));
+    let base = base_checkpoint(graph, &model_name).and_then(|base| on_hub(&base, RepoKind::Model));
+
     let entries = [
         ("library_name", json!(library)),
         ("pipeline_tag", json!(task)),
         ("base_model", json!(base)),
-        ("datasets", json!((!sets.is_empty()).then_some(sets))),
+        ("datasets", json!((!datasets.is_empty()).then_some(datasets))),
         ("tags", json!(["rlhf"])),
     ];
     let lines: String =
@@ -137,26 +145,28 @@ fn literal(text: &str) -> String {
 }
 
 /// Formats a section with a table whose cells are Markdown; nothing without rows.
-fn table(title: &str, heads: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
+fn table(title: &str, columns: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let cell = |text: &String| text.replace('|', "\\|");
     let line = |row: Vec<String>| format!("| {} |\n", Vec::from_iter(row.iter().map(cell)).join(" | "));
     let body: String = rows.into_iter().map(line).collect();
     if body.is_empty() {
         return body;
     }
-    let (head, rule) = (heads.join(" | "), "|---".repeat(heads.len()));
+    let head = columns.join(" | ");
+    let rule = "|---".repeat(columns.len());
     format!("\n## {title}\n\n| {head} |\n{rule}|\n{body}")
 }
 
 /// Returns a fence longer than any run of backticks in a text.
-fn ticks(text: &str, least: usize) -> String {
+fn ticks(text: &str, min_length: usize) -> String {
     let longer = text.split(|c| c != '`').map(|run| run.len() + 1);
-    "`".repeat(longer.fold(least, usize::max))
+    "`".repeat(longer.fold(min_length, usize::max))
 }
 
 /// Formats text as inline code, on one line.
 fn code(text: &str) -> String {
-    let (text, ticks) = (text.replace(['\n', '\r'], " "), ticks(text, 1));
+    let ticks = ticks(text, 1);
+    let text = text.replace(['\n', '\r'], " ");
     match ticks.len() {
         _ if text.is_empty() => text,
         1 => format!("`{text}`"),
@@ -176,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_title_names_the_base_model_and_the_program() {
+    fn introduction_names_the_base_model_and_the_program() {
         let title = |base, program| {
             let text = introduction(Some(base), program, "policy after iteration 30");
             text.lines().next().unwrap_or_default().to_string()
@@ -186,13 +196,13 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_not_set_as_code() {
+    fn value_formats_numbers_as_plain_text() {
         let cells = ["4e-6", "0.2500 ± 0.1250", "sums.jsonl", ""].map(value);
         assert_eq!(cells, ["4e-6", "0.2500 ± 0.1250", "`sums.jsonl`", ""]);
     }
 
     #[test]
-    fn text_cannot_leave_its_cell_or_its_block() {
+    fn table_and_fenced_escape_markdown_delimiters() {
         let drawn = table("T", &["a"], [vec![value("x | `y`\n<b>")]]);
         assert!(drawn.ends_with("| `` x \\| `y` <b> `` |\n"), "{drawn}");
         assert_eq!(

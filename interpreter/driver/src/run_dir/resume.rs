@@ -64,20 +64,22 @@ impl StoredRun {
 
     fn read_state(run: &RunDir, folder: &str) -> Result<StoredRun> {
         let manifest: Manifest = run.json(MANIFEST)?;
-        let state = run.path.join(folder);
-        if !state.exists() {
+        let state_dir = run.path.join(folder);
+        if !state_dir.exists() {
             return Err(nothing_to_resume(&run.path));
         }
-        let saved = untrusted::read(&state.join(STATE)).and_then(|text| Ok(serde_json::from_str(&text)?));
-        let saved: State = saved.map_err(|e| damaged(&state.join(STATE), format!("cannot be read: {e}")))?;
-        SaveIndex::verify(&state, saved.format_version, &[STATE, JOB])?;
+
+        let state = untrusted::read(&state_dir.join(STATE)).and_then(|text| Ok(serde_json::from_str(&text)?));
+        let state: State = state.map_err(|e| damaged(&state_dir.join(STATE), format!("cannot be read: {e}")))?;
+        SaveIndex::verify(&state_dir, state.format_version, &[STATE, JOB])?;
         let mut job: Job = run.json(Path::new(folder).join(JOB))?;
-        if saved.iteration > u32::MAX as usize || job.threads > u16::MAX.into() {
-            return Err(unreadable(&state, "its number of iterations or threads is out of range"));
+
+        if state.iteration > u32::MAX as usize || job.threads > u16::MAX.into() {
+            return Err(unreadable(&state_dir, "its number of iterations or threads is out of range"));
         }
         let is_name = |name: &String| Path::new(name).components().eq([Component::Normal(name.as_ref())]);
-        if state.is_symlink() && folder == END_STATE || !saved.exported_models.iter().all(is_name) {
-            return Err(unreadable(&state, "it refers to a folder outside the run directory"));
+        if state_dir.is_symlink() && folder == END_STATE || !state.exported_models.iter().all(is_name) {
+            return Err(unreadable(&state_dir, "it refers to a folder outside the run directory"));
         }
 
         // The run may have been extended since this save.
@@ -90,14 +92,15 @@ impl StoredRun {
                 }
             }
         }
+
         Ok(StoredRun {
             program: manifest.program(run, &job)?,
             dir: run.path.clone(),
             job,
-            iteration: saved.iteration,
-            evaluated: saved.evaluated,
+            iteration: state.iteration,
+            evaluated: state.evaluated,
             is_complete: folder == END_STATE,
-            exported_models: saved.exported_models,
+            exported_models: state.exported_models,
             extended_from: None,
         })
     }
@@ -135,13 +138,14 @@ impl StoredRun {
             Err(e) if e.kind() == ErrorKind::NotFound => return Ok(String::new()),
             read => read?,
         };
+
         // A killed run may leave a truncated last line.
-        let stays = |line: &&str| match LineStamp::of(line) {
+        let is_saved = |line: &&str| match LineStamp::of(line) {
             Some(LineStamp { iteration, kind }) if kind == "eval" && !self.evaluated => iteration < self.iteration,
             Some(LineStamp { iteration, .. }) => iteration <= self.iteration,
             None => false,
         };
-        let kept = text.lines().filter(stays).map(|line| format!("{line}\n"));
+        let kept = text.lines().filter(is_saved).map(|line| format!("{line}\n"));
         let kept: String = kept.collect();
         disk::put(&path, kept.as_bytes())?;
         Ok(kept)

@@ -32,25 +32,28 @@ pub struct BaseModel {
 impl SavedModel {
     /// Finds a model from its own folder, or from a folder that holds the program's first trained model.
     pub fn find(path: &Path) -> Result<SavedModel> {
-        let wrong = |what: &str| {
+        let usage_error = |problem: &str| {
             Error::usage(
-                format!("`{}` {what}", path.display()),
+                format!("`{}` {problem}", path.display()),
                 "name a run that has trained and saved a model, such as runs/grpo-1",
             )
         };
-        let full = path.canonicalize().map_err(|e| wrong(&format!("cannot be read: {e}")))?;
-        let run = full
+
+        let absolute = path.canonicalize().map_err(|e| usage_error(&format!("cannot be read: {e}")))?;
+        let run = absolute
             .ancestors()
             .take(3)
             .find(|dir| dir.join(MANIFEST).is_file())
-            .ok_or_else(|| wrong("is not part of a run"))?;
-        let mut name = full.strip_prefix(run).unwrap_or(&full).to_path_buf();
-        if !is_model(&full) {
+            .ok_or_else(|| usage_error("is not part of a run"))?;
+
+        let mut name = absolute.strip_prefix(run).unwrap_or(&absolute).to_path_buf();
+        if !is_model(&absolute) {
             name.extend(RunDir::new(run).graph().as_ref().and_then(first_trained));
         }
         if !is_model(&run.join(&name)) {
-            return Err(wrong("contains no model"));
+            return Err(usage_error("contains no model"));
         }
+
         let iteration = match name.parent().and_then(Path::to_str) {
             Some("") => RunDir::new(run).manifest().ok().and_then(|manifest| manifest.outcome?.saved_iteration),
             kept => kept.and_then(|kept| kept_iteration(run, kept)),

@@ -1,6 +1,6 @@
 //! The devices of a sweep's runs, if the user requests none.
 //!
-//! The seeds of a variant share theirs, and a stored sweep that has used only the CPU continues there. Otherwise a variant chooses
+//! The seeds of a variant share a device, and a stored sweep that has used only the CPU continues there. Otherwise a variant chooses
 //! for itself, since it alone may be too large for the GPUs.
 
 use super::{RunState, SweepRun};

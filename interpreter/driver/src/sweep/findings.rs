@@ -7,12 +7,13 @@ use crate::error::has_errors;
 use crate::{Error, ErrorKind, Result};
 
 /// Maximum number of variants that a diagnostic names.
-const NAMED: usize = 4;
+const MAX_NAMED_VARIANTS: usize = 4;
 
 /// Diagnostics, with the source texts that they point into.
 #[derive(Debug, Default)]
 pub struct Findings {
-    all: Vec<(Diagnostic, Vec<String>)>,
+    /// Each distinct diagnostic, with the names of the variants that have it.
+    entries: Vec<(Diagnostic, Vec<String>)>,
     sources: Sources,
     is_usage: bool,
 }
@@ -20,15 +21,15 @@ pub struct Findings {
 impl Findings {
     /// Adds the diagnostics of a variant.
     pub fn add(&mut self, variant: &str, diagnostics: Vec<Diagnostic>, sources: &Sources) {
-        for mut d in diagnostics {
-            d.labels.retain_mut(|label| self.adopt(&mut label.span, sources));
-            for (span, _) in d.fix.iter_mut().flat_map(|fix| &mut fix.edits) {
-                self.adopt(span, sources);
+        for mut diagnostic in diagnostics {
+            diagnostic.labels.retain_mut(|label| self.remap_span(&mut label.span, sources));
+            for (span, _) in diagnostic.fix.iter_mut().flat_map(|fix| &mut fix.edits) {
+                self.remap_span(span, sources);
             }
-            match self.all.iter_mut().find(|(known, _)| *known == d) {
+            match self.entries.iter_mut().find(|(known, _)| *known == diagnostic) {
                 Some((_, variants)) if variants.last().is_some_and(|last| last == variant) => {}
                 Some((_, variants)) => variants.push(variant.into()),
-                None => self.all.push((d, vec![variant.into()])),
+                None => self.entries.push((diagnostic, vec![variant.into()])),
             }
         }
     }
@@ -40,29 +41,32 @@ impl Findings {
     }
 
     /// Whether a warning with this code and message is among the findings.
-    pub fn has(&self, d: &Diagnostic) -> bool {
-        let is_same = |(known, _): &(Diagnostic, _)| (&known.code, &known.message) == (&d.code, &d.message);
-        d.level != Level::Error && self.all.iter().any(is_same)
+    pub fn has(&self, diagnostic: &Diagnostic) -> bool {
+        let is_same =
+            |(known, _): &(Diagnostic, _)| (&known.code, &known.message) == (&diagnostic.code, &diagnostic.message);
+        diagnostic.level != Level::Error && self.entries.iter().any(is_same)
     }
 
     /// Returns the warnings, or fails if there is an error. A diagnostic that not all of the `total` variants have names them.
     pub fn conclude(&self, total: usize) -> Result<(Vec<Diagnostic>, Sources)> {
-        let named = |(d, variants): &(Diagnostic, Vec<String>)| {
-            let mut d = d.clone();
+        let with_variant_names = |(diagnostic, variants): &(Diagnostic, Vec<String>)| {
+            let mut diagnostic = diagnostic.clone();
             if variants.len() < total {
-                let names = variants.iter().take(NAMED).map(|name| format!("`{name}`"));
-                let more = match variants.len().saturating_sub(NAMED) {
+                let names = variants.iter().take(MAX_NAMED_VARIANTS).map(|name| format!("`{name}`"));
+                let more = match variants.len().saturating_sub(MAX_NAMED_VARIANTS) {
                     0 => String::new(),
                     more => format!(" and {more} more"),
                 };
-                d.message += &format!(" (in {}{more})", Vec::from_iter(names).join(", "));
+                diagnostic.message += &format!(" (in {}{more})", Vec::from_iter(names).join(", "));
             }
-            d
+            diagnostic
         };
-        let diagnostics: Vec<Diagnostic> = self.all.iter().map(named).collect();
+
+        let diagnostics: Vec<Diagnostic> = self.entries.iter().map(with_variant_names).collect();
         if !has_errors(&diagnostics) {
             return Ok((diagnostics, self.sources.clone()));
         }
+
         let mut error = Error::from(diagnostics).with_sources(&self.sources);
         if self.is_usage {
             error.kind = ErrorKind::Usage;
@@ -71,7 +75,7 @@ impl Findings {
     }
 
     /// Remaps a span from `sources` to the same text in the findings' sources; false if `sources` lacks its file.
-    fn adopt(&mut self, span: &mut Span, sources: &Sources) -> bool {
+    fn remap_span(&mut self, span: &mut Span, sources: &Sources) -> bool {
         let Some((_, source)) = sources.iter().find(|(id, _)| *id == span.file) else {
             return false;
         };

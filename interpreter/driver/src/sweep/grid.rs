@@ -15,7 +15,7 @@ use crate::params::{Params, Value};
 use crate::{Error, Program, Result};
 
 /// Maximum length in characters of a value in a variant's name, and of a param's name or value in a directory name.
-const LONGEST: usize = 48;
+const MAX_LABEL_CHARS: usize = 48;
 
 /// The variants of a sweep. Their directories are not yet unique.
 #[derive(Default)]
@@ -221,23 +221,27 @@ fn labels(values: &[Value]) -> Vec<String> {
         let has_more = |value: &Value| value.text.strip_prefix(folder).is_some_and(|rest| !rest.is_empty());
         folder.starts_with('/') && values.iter().all(has_more)
     };
-    let shared = folders.find(is_shared).unwrap_or_default();
+    let shared_folder = folders.find(is_shared).unwrap_or_default();
+
     let label = |value: &Value| {
         let masked = without_credentials(&value.text);
-        let text = masked.strip_prefix(shared).unwrap_or(&masked);
+        let text = masked.strip_prefix(shared_folder).unwrap_or(&masked);
         let chars: Vec<char> = text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
-        if chars.len() <= LONGEST {
+        if chars.len() <= MAX_LABEL_CHARS {
             return String::from_iter(chars);
         }
-        let (head, tail) = (&chars[..LONGEST / 2], &chars[chars.len() - LONGEST / 2 + 1..]);
+        let head = &chars[..MAX_LABEL_CHARS / 2];
+        let tail = &chars[chars.len() - MAX_LABEL_CHARS / 2 + 1..];
         format!("{}…{}", String::from_iter(head), String::from_iter(tail))
     };
-    let all: Vec<String> = values.iter().map(label).collect();
-    let numbered = |(i, label): (usize, &String)| match all[..i].iter().filter(|l| *l == label).count() {
-        0 => label.clone(),
-        before => format!("{label}~{}", before + 1),
-    };
-    all.iter().enumerate().map(numbered).collect()
+
+    let shortened: Vec<String> = values.iter().map(label).collect();
+    let numbered =
+        |(i, label): (usize, &String)| match shortened[..i].iter().filter(|earlier| *earlier == label).count() {
+            0 => label.clone(),
+            repeats => format!("{label}~{}", repeats + 1),
+        };
+    shortened.iter().enumerate().map(numbered).collect()
 }
 
 /// Keeps the characters that every file system and shell takes as they are. Windows drops a dot at the end of a name.
@@ -245,7 +249,7 @@ fn portable(text: &str) -> String {
     let plain = |c: char| {
         if c.is_ascii_alphanumeric() || "+-.".contains(c) { c } else { '_' }
     };
-    let mut name: String = text.chars().take(LONGEST).map(plain).collect();
+    let mut name: String = text.chars().take(MAX_LABEL_CHARS).map(plain).collect();
     if name.ends_with('.') {
         name.push('_');
     }

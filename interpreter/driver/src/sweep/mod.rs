@@ -183,11 +183,11 @@ impl Sweep {
 
     /// Lists the runs in their order: seed by seed, so that a sweep that is stopped early has every variant.
     pub fn runs(&self) -> Vec<SweepRun> {
-        let mut all = vec![];
+        let mut sweep_runs = vec![];
         for &seed in &self.record.seeds {
             for (index, variant) in self.record.variants.iter().enumerate() {
                 let dir = self.dir.join(variant.run_dir(seed));
-                all.push(SweepRun {
+                sweep_runs.push(SweepRun {
                     variant: variant.name.clone(),
                     seed,
                     state: RunState::of(&RunDir::new(&dir)),
@@ -196,7 +196,7 @@ impl Sweep {
                 });
             }
         }
-        all
+        sweep_runs
     }
 
     /// Locks the sweep's directory, if it exists. Fails if another sweep is running there.
@@ -209,11 +209,12 @@ impl Sweep {
 
     /// Checks every variant that has an incomplete run, which **runs the program's reward code**. Returns the distinct warnings.
     pub fn check(&mut self) -> Result<(Vec<Diagnostic>, Sources)> {
-        let (runs, mut session) = (self.runs(), Session::new(Scripts::Run));
+        let runs = self.runs();
+        let mut session = Session::new(Scripts::Run);
         let mut findings = Findings::default();
         for (index, variant) in self.record.variants.iter().enumerate() {
-            let is_left = |run: &SweepRun| run.index == index && run.state != RunState::Complete;
-            if !runs.iter().any(is_left) {
+            let is_incomplete = |run: &SweepRun| run.index == index && run.state != RunState::Complete;
+            if !runs.iter().any(is_incomplete) {
                 continue;
             }
             match run::preflight(&self.programs[index], &self.options, &mut session) {
@@ -221,6 +222,7 @@ impl Sweep {
                 Err(error) => findings.add_error(&variant.name, error),
             }
         }
+
         self.findings = findings;
         self.findings.conclude(self.programs.len())
     }
@@ -246,6 +248,7 @@ impl Sweep {
             if run.state == RunState::Complete {
                 continue;
             }
+
             self.record.set_failure(&self.dir, &run, None)?;
             if let Err(error) = self.train(&run, &devices, &mut show) {
                 // Ctrl-C also reaches the reward processes of a check.
@@ -255,6 +258,7 @@ impl Sweep {
                 show(SweepEvent::Failed(error));
             }
         }
+
         let report = report(&self.dir)?;
         report.write(&self.dir)?;
         Ok(report)
@@ -271,6 +275,7 @@ impl Sweep {
 
         let pending = PendingRun::new(&self.programs[run.index], &options)?;
         self.refuse_changed_inputs(&self.programs[run.index..=run.index])?;
+
         // The lock keeps an interrupt from being lost between the test and the start.
         let mut interruption = self.interrupter.state();
         if interruption.is_requested {
@@ -279,6 +284,7 @@ impl Sweep {
         let mut started = pending.with_template_time(self.record.template_time).start()?;
         interruption.current = Some(started.stop_handle());
         drop(interruption);
+
         for event in started.by_ref() {
             match &event {
                 Event::Diagnostic { diagnostic, .. } if self.findings.has(diagnostic) => {}
@@ -303,7 +309,11 @@ impl Sweep {
             readers.extend(read.map(|input| ((input, &self.programs[run.index].folder), run.dir.clone())));
         }
 
-        for program in programs.iter().filter(|_| !readers.is_empty()) {
+        if readers.is_empty() {
+            return Ok(());
+        }
+
+        for program in programs {
             // Programs in two folders may each have a `reward.py` of their own.
             let shared = readers
                 .iter()
@@ -323,7 +333,7 @@ impl Sweep {
         Ok(())
     }
 
-    /// Gives the runs that have not begun the shipped texts of those that have, so that a report never mixes two versions.
+    /// After an upgrade, makes new runs use the shipped texts that earlier runs stored, so that a report never mixes versions.
     fn keep_texts_before_upgrade(&mut self) {
         let mut begun = self.runs();
         begun.retain(|run| run.state != RunState::New);

@@ -82,32 +82,37 @@ impl Record {
         let template_time = earlier.as_ref().map_or_else(rlhf_text::local_time, |record| record.template_time);
         let earlier = earlier.into_iter().flat_map(|r| r.variants.into_iter().chain(r.earlier));
         let mut earlier: Vec<Variant> = earlier.collect();
+
         // Some file systems ignore case.
         let mut taken: BTreeSet<String> = earlier.iter().map(|v| v.dir.to_lowercase()).collect();
-        let mut unknown = vec![];
+        let mut new_variants = vec![];
         for variant in &mut variants {
             match earlier.iter().position(|old| old.is_same(variant)) {
-                Some(at) => {
-                    let old = earlier.remove(at);
-                    (variant.dir, variant.failures) = (old.dir, old.failures);
+                Some(index) => {
+                    let old = earlier.remove(index);
+                    variant.dir = old.dir;
+                    variant.failures = old.failures;
                 }
-                None => unknown.push(variant),
+                None => new_variants.push(variant),
             }
         }
-        for variant in unknown {
+
+        for variant in new_variants {
             // The same name with other params means that a fixed param has changed. The runs there then refuse to continue.
-            if let Some(at) = earlier.iter().position(|old| old.name == variant.name) {
-                variant.dir = earlier.remove(at).dir;
+            if let Some(index) = earlier.iter().position(|old| old.name == variant.name) {
+                variant.dir = earlier.remove(index).dir;
                 continue;
             }
+
             let wanted = variant.dir.clone();
-            for n in 2.. {
+            for suffix in 2.. {
                 if taken.insert(variant.dir.to_lowercase()) {
                     break;
                 }
-                variant.dir = format!("{wanted}_{n}");
+                variant.dir = format!("{wanted}_{suffix}");
             }
         }
+
         Record {
             format_version: FORMAT_VERSION,
             program: program.into(),
@@ -137,10 +142,11 @@ impl Record {
     /// Reads the record of a sweep's directory.
     pub fn read(dir: &Path) -> Result<Record> {
         let path = dir.join(RECORD);
-        let unreadable = |why: String| {
-            let message = format!("`{}` cannot be read: {why}", path.display());
+        let unreadable = |reason: String| {
+            let message = format!("`{}` cannot be read: {reason}", path.display());
             Error::usage(message, "restore it, or begin a new sweep with another `--out`")
         };
+
         let text = untrusted::read(&path).map_err(|e| unreadable(e.to_string()))?;
         let mut record: Record = secrets::from_sealed_json(&text).map_err(|e| unreadable(e.to_string()))?;
         for variant in record.variants.iter_mut().chain(&mut record.earlier).filter(|v| v.program.is_empty()) {
@@ -166,7 +172,7 @@ impl Record {
         write(&dir.join(RECORD), &format!("{:#}\n", secrets::in_strings(serde_json::json!(self), &secrets::seal)))
     }
 
-    /// Records the error of a run, or that it has none. The message loses the paths of the sweep's and the working directory.
+    /// Records or clears a run's error. Paths in the message become relative to the sweep's or the working directory.
     pub fn set_failure(&mut self, dir: &Path, run: &SweepRun, error: Option<&Error>) -> Result<()> {
         let failures = &mut self.variants[run.index].failures;
         let had_failed = failures.remove(&run.seed).is_some();
@@ -181,7 +187,7 @@ impl Record {
     }
 }
 
-/// Names a run for trackers: by its directory, and in a sweep by the folders from the sweep's on.
+/// Names a run for trackers after its directory. In a sweep, the folders of the sweep and the variant come first.
 pub fn run_name(run: &Path) -> String {
     let names = || run.ancestors().filter_map(Path::file_name).map(|name| name.to_string_lossy());
     let is_seed = names().next().is_some_and(|name| name.starts_with(SEED));

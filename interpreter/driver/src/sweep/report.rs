@@ -15,7 +15,7 @@ use crate::{DeviceType, Result, RunDir};
 const FORMAT_VERSION: u32 = 1;
 
 /// Maximum number of failure messages on the page; the summary has all.
-const EXPLAINED: usize = 8;
+const MAX_SHOWN_FAILURES: usize = 8;
 
 /// The results of a sweep's complete runs.
 #[derive(Clone, Debug)]
@@ -41,13 +41,16 @@ pub fn report(dir: &Path) -> Result<SweepReport> {
     let mut programs = Vec::from_iter(record.variants.iter().map(|variant| variant.program.clone()));
     programs.dedup();
 
-    let (mut variants, mut summaries) = (vec![], vec![]);
-    let (mut failures, mut unfinished) = (vec![], 0);
+    let mut variants = vec![];
+    let mut summaries = vec![];
+    let mut failures = vec![];
+    let mut unfinished = 0;
     let mut on_cpu = vec![];
     for stored in &record.variants {
         let name = if stored.name.is_empty() { &record.program } else { &stored.name };
         let mut variant = Variant { name: name.clone(), runs: vec![] };
-        let (mut runs, mut seeds) = (vec![], vec![]);
+        let mut runs = vec![];
+        let mut seeds = vec![];
         let mut cpu_runs = 0;
         for &seed in &record.seeds {
             let run = RunDir::new(dir.join(stored.run_dir(seed)));
@@ -96,9 +99,10 @@ pub fn report(dir: &Path) -> Result<SweepReport> {
         variants.push(variant);
     }
 
-    let (failed, total) = (failures.len(), variants.len() * record.seeds.len());
-    let counts = [(failed, "failed"), (unfinished, "not finished")].into_iter().filter(|(n, _)| *n > 0);
-    let counts = counts.map(|(n, what)| format!("Left out, {what}: {n} of {total} runs."));
+    let failed = failures.len();
+    let total = variants.len() * record.seeds.len();
+    let counts = [(failed, "failed"), (unfinished, "not finished")].into_iter().filter(|(count, _)| *count > 0);
+    let counts = counts.map(|(count, reason)| format!("Left out, {reason}: {count} of {total} runs."));
     let notices = record.notices.into_iter().chain(mixed_devices(&variants, &on_cpu));
     Ok(SweepReport {
         summary: json!({ "format_version": FORMAT_VERSION, "program": record.program, "variants": summaries }),
@@ -107,7 +111,7 @@ pub fn report(dir: &Path) -> Result<SweepReport> {
             programs,
             variants,
             seeds: record.seeds.len(),
-            omissions: notices.chain(counts).chain(failures.into_iter().take(EXPLAINED)).collect(),
+            omissions: notices.chain(counts).chain(failures.into_iter().take(MAX_SHOWN_FAILURES)).collect(),
         },
         failed,
         unfinished,

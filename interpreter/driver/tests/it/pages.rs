@@ -7,15 +7,16 @@ use rlhf_lang::source::Sources;
 use rlhf_test_support::folder::Folder;
 
 /// Codes beside those of data that need a checkpoint's files or a plan's placement.
-const ELSEWHERE: [&str; 11] = ["M119", "M120", "P202", "P203", "P204", "P208", "P209", "P211", "P213", "P218", "P220"];
+const OTHER_CODES: [&str; 11] =
+    ["M119", "M120", "P202", "P203", "P204", "P208", "P209", "P211", "P213", "P218", "P220"];
 
 fn check(folder: &Folder, program: &str) -> (Sources, Vec<Diagnostic>) {
     let program = Program::from_text("p.rlhf", program, folder.path());
     let report = rlhf_driver::check(&program, &CheckOptions::default()).expect("valid options");
-    let (sources, mut found) = (report.sources, report.diagnostics);
+    let mut diagnostics = report.diagnostics;
     // Whether a comment has an effect is only known with the data.
-    found.retain(|d| d.code != "L008");
-    (sources, found)
+    diagnostics.retain(|diagnostic| diagnostic.code != "L008");
+    (report.sources, diagnostics)
 }
 
 /// A fenced block: the words after the fence, and its text.
@@ -39,7 +40,7 @@ fn blocks(page: &str, section: &str) -> Vec<Block> {
 }
 
 /// Diagnostics of an example: named files and one program.
-fn said(example: &[Block]) -> (Sources, Vec<Diagnostic>) {
+fn check_example(example: &[Block]) -> (Sources, Vec<Diagnostic>) {
     let folder = Folder::new();
     let mut program = None;
     for (info, text) in example {
@@ -54,47 +55,49 @@ fn said(example: &[Block]) -> (Sources, Vec<Diagnostic>) {
 }
 
 #[test]
-fn every_page_about_files_has_an_example_that_fails_and_one_that_passes() {
+fn diagnostic_pages_have_a_failing_and_a_passing_example() {
     let codes: Vec<&str> =
-        RULES.iter().map(|rule| rule.code).filter(|c| c.starts_with('D') || ELSEWHERE.contains(c)).collect();
-    assert!(codes.len() > ELSEWHERE.len());
-    let mut wrong = vec![];
+        RULES.iter().map(|rule| rule.code).filter(|c| c.starts_with('D') || OTHER_CODES.contains(c)).collect();
+    assert!(codes.len() > OTHER_CODES.len());
+
+    let mut mismatches = vec![];
     for code in codes {
         let page = Rule::find(code).expect("a listed code has a page").page;
         assert!(page.starts_with(&format!("# {code}: ")), "{code}");
-        let words = |found: &[Diagnostic]| -> Vec<String> {
-            let all = found.iter();
-            all.map(|d| format!("{}: {}", d.code, d.message)).collect()
+        let messages = |diagnostics: &[Diagnostic]| -> Vec<String> {
+            diagnostics.iter().map(|diagnostic| format!("{}: {}", diagnostic.code, diagnostic.message)).collect()
         };
-        let (_, found) = said(&blocks(page, "Fails"));
-        // One cause, one message, which points at something and offers something to do.
-        match &found[..] {
-            [d] if d.code == code && d.help.is_some() && d.span().is_some() => {}
-            _ => wrong.push((code, words(&found))),
+
+        let (_, diagnostics) = check_example(&blocks(page, "Fails"));
+        // The example must give exactly one diagnostic, with a span and a help line.
+        match &diagnostics[..] {
+            [diagnostic] if diagnostic.code == code && diagnostic.help.is_some() && diagnostic.span().is_some() => {}
+            _ => mismatches.push((code, messages(&diagnostics))),
         }
-        let (_, found) = said(&blocks(page, "Passes"));
-        if !found.is_empty() {
-            wrong.push((code, words(&found)));
+
+        let (_, diagnostics) = check_example(&blocks(page, "Passes"));
+        if !diagnostics.is_empty() {
+            mismatches.push((code, messages(&diagnostics)));
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
+    assert!(mismatches.is_empty(), "{mismatches:#?}");
 }
 
 #[test]
-fn first_lines_are_short_and_name_what_was_found() {
+fn diagnostic_messages_are_short_and_specific() {
     let messages: Vec<String> = RULES
         .iter()
         .map(|rule| rule.code)
-        .filter(|c| c.starts_with('D') || ELSEWHERE.contains(c))
+        .filter(|c| c.starts_with('D') || OTHER_CODES.contains(c))
         .map(|code| {
             let page = Rule::find(code).expect("a listed code has a page").page;
-            let (sources, found) = said(&blocks(page, "Fails"));
-            let d = &found[0];
-            assert!(d.message.chars().count() <= 100, "{}", d.message);
-            let help = d.help.clone().unwrap_or_default();
-            let span = d.span().expect("a place");
+            let (sources, diagnostics) = check_example(&blocks(page, "Fails"));
+            let diagnostic = &diagnostics[0];
+            assert!(diagnostic.message.chars().count() <= 100, "{}", diagnostic.message);
+            let help = diagnostic.help.clone().unwrap_or_default();
+            let span = diagnostic.span().expect("a place");
             let at = sources.get(span.file).slice(span);
-            format!("{:?} {code}: {}\n  at: {at}\n  {help}\n", d.level, d.message)
+            format!("{:?} {code}: {}\n  at: {at}\n  {help}\n", diagnostic.level, diagnostic.message)
         })
         .collect();
     insta::assert_snapshot!(messages.join("\n"));

@@ -48,26 +48,29 @@ pub struct Trackers {
 impl Trackers {
     /// Starts these trackers for a job, without waiting for them.
     pub fn start(names: &[String], job: &Job) -> Trackers {
-        let (say, messages) = channel();
+        let (sender, messages) = channel();
         let start = |name: &String| {
             let (input, lines) = channel();
             // The receiver is still in scope.
-            let _ = input.send(order(name, job).to_string());
+            let _ = input.send(tracker_settings(name, job).to_string());
+
             let log = Path::new(&job.out).join(format!("trackers/{name}.log"));
-            let (own, say) = (name.clone(), say.clone());
+            let tracker = name.clone();
+            let sender = sender.clone();
             let thread = std::thread::spawn(move || {
                 // The receiver is gone if a tracker outlives its run.
-                let say = |line: &str| drop(say.send(format!("track {own}: {line}")));
-                match follow(&own, &log, lines, &say) {
+                let notify = |line: &str| drop(sender.send(format!("track {tracker}: {line}")));
+                match run_tracker(&tracker, &log, lines, &notify) {
                     Ok(status) if status.success() => {}
                     Ok(status) => {
-                        say(&format!("ended early ({status}), which does not affect the run; see {}", log.display()))
+                        notify(&format!("ended early ({status}), which does not affect the run; see {}", log.display()))
                     }
-                    Err(e) => say(&format!("cannot be started: {e}; set RLHF_PYTHON to choose its Python")),
+                    Err(e) => notify(&format!("cannot be started: {e}; set RLHF_PYTHON to choose its Python")),
                 }
             });
             (input, (name.clone(), thread))
         };
+
         let (inputs, threads) = names.iter().map(start).unzip();
         Trackers { inputs, threads, messages }
     }
@@ -88,14 +91,16 @@ impl Trackers {
     /// Waits up to [`PATIENCE`] for the trackers to flush, unless an interrupt comes.
     pub fn finish(mut self, reporter: &Reporter, inbox: &mut Inbox) {
         self.inputs.clear();
-        let until = Instant::now() + PATIENCE;
+
+        let deadline = Instant::now() + PATIENCE;
         let busy = || self.threads.iter().filter(|(_, thread)| !thread.is_finished());
         let interrupts = inbox.interrupts;
-        while busy().next().is_some() && Instant::now() < until && inbox.interrupts == interrupts {
+        while busy().next().is_some() && Instant::now() < deadline && inbox.interrupts == interrupts {
             self.relay(reporter);
             inbox.receive(Duration::from_millis(50));
         }
         self.relay(reporter);
+
         for (name, _) in busy() {
             reporter
                 .notice(format!("track {name}: still sending; it continues in the background for at most ten minutes"));
@@ -104,10 +109,11 @@ impl Trackers {
 }
 
 /// Runs one tracker to its end, in its own process group so that Ctrl-C does not reach it.
-fn follow(name: &str, log: &Path, lines: Receiver<String>, say: &dyn Fn(&str)) -> std::io::Result<ExitStatus> {
+fn run_tracker(name: &str, log: &Path, lines: Receiver<String>, notify: &dyn Fn(&str)) -> std::io::Result<ExitStatus> {
     untrusted::folder(&rlhf_base::disk::parent(log))?;
     // Folder for trackers that store files in the run directory.
     untrusted::folder(&log.with_extension(""))?;
+
     let mut child = Command::new(python::with_package(name))
         .arg("-u")
         .args(TRACKER.arguments())
@@ -118,15 +124,17 @@ fn follow(name: &str, log: &Path, lines: Receiver<String>, say: &dyn Fn(&str)) -
         .stderr(untrusted::append(log)?)
         .process_group(0)
         .spawn()?;
+
     if let (Some(mut input), Some(output)) = (child.stdin.take(), child.stdout.take()) {
         std::thread::spawn(move || {
             input.write_all(TRACKER.0.as_bytes())?;
             lines.iter().try_for_each(|line| writeln!(input, "{line}"))
         });
-        BufReader::new(output).lines().map_while(Result::ok).for_each(|line| say(&line));
+        BufReader::new(output).lines().map_while(Result::ok).for_each(|line| notify(&line));
     }
     let status = child.wait();
-    // The log is no pipe, since a tracker may outlive this process.
+
+    // A tracker may outlive this process, so it writes its log directly. Secrets can only be masked afterwards.
     if let Ok(text) = untrusted::read(log)
         && secrets::mask(&text) != text
     {
@@ -135,14 +143,17 @@ fn follow(name: &str, log: &Path, lines: Receiver<String>, say: &dyn Fn(&str)) -
     status
 }
 
-fn order(tracker: &str, job: &Job) -> Value {
+/// Builds the first message to a tracker's script: the run to follow, and its params.
+fn tracker_settings(tracker: &str, job: &Job) -> Value {
     let graph = &job.graph;
     let shown = |value: &Const| match value {
         Const::Text(text) => json!(without_credentials(text)),
         other => json!(other),
     };
-    let mut config: Map<String, Value> = graph.params.iter().map(|p| (p.name.clone(), shown(&p.value))).collect();
+    let mut config: Map<String, Value> =
+        graph.params.iter().map(|param| (param.name.clone(), shown(&param.value))).collect();
     config.entry("seed").or_insert(json!(job.seed));
+
     let run = Path::new(&job.out).canonicalize().unwrap_or_else(|_| job.out.clone().into());
     json!({
         "tracker": tracker,

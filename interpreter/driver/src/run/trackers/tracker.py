@@ -25,13 +25,17 @@ from typing import Any, Protocol
 
 COLUMNS = ["iteration", "prompt", "response", "reward"]
 # A table holds the latest samples since the one before. Each is an upload, so they are a minute apart.
-TABLE_ROWS, TABLE_SECONDS = 256, 60
-# Seconds between polls of the files, before a retry, and that this process may outlive its run.
-GLANCE, RETRY, AFTERLIFE = 0.5, 30, 600
+TABLE_ROWS = 256
+TABLE_SECONDS = 60
+
+POLL_SECONDS = 0.5
+RETRY_SECONDS = 30
+# The time for which this process may keep sending after its run has ended.
+LINGER_SECONDS = 600
 
 
 @dataclass
-class Order:
+class Settings:
     tracker: str
     run: str
     project: str
@@ -54,7 +58,7 @@ class State:
 
 class Tracker(Protocol):
     id: str
-    place: str
+    location: str
 
     def metrics(self, iteration: int, values: dict[str, float]) -> None: ...
     def table(self, iteration: int, rows: list[list[Any]]) -> None: ...
@@ -62,22 +66,22 @@ class Tracker(Protocol):
 
 
 class Wandb:
-    def __init__(self, order: Order, known: str) -> None:
+    def __init__(self, settings: Settings, resumed_id: str) -> None:
         import wandb
 
         self.make_table = wandb.Table
         self.run = wandb.init(
-            id=known or None,
-            resume="allow" if known else None,
-            project=os.environ.get("WANDB_PROJECT", order.project),
-            name=os.environ.get("WANDB_NAME", order.name),
-            dir=os.environ.get("WANDB_DIR", os.path.join(order.run, "trackers")),
+            id=resumed_id or None,
+            resume="allow" if resumed_id else None,
+            project=os.environ.get("WANDB_PROJECT", settings.project),
+            name=os.environ.get("WANDB_NAME", settings.name),
+            dir=os.environ.get("WANDB_DIR", os.path.join(settings.run, "trackers")),
         )
-        self.run.config.update(order.config, allow_val_change=True)
-        # W&B's own step takes one row and never goes back, and an evaluation follows its iteration.
+        self.run.config.update(settings.config, allow_val_change=True)
+        # W&B's own step advances with every row, but an iteration and its evaluation need the same x value.
         self.run.define_metric("*", step_metric="iteration")
         self.id = self.run.id
-        self.place = os.path.dirname(self.run.dir) if self.run.offline else self.run.url
+        self.location = os.path.dirname(self.run.dir) if self.run.offline else self.run.url
 
     def metrics(self, iteration: int, values: dict[str, float]) -> None:
         self.run.log({**values, "iteration": iteration})
@@ -90,25 +94,25 @@ class Wandb:
 
 
 class Mlflow:
-    def __init__(self, order: Order, known: str) -> None:
-        # MLflow refuses a folder as its store unless it is told twice.
+    def __init__(self, settings: Settings, resumed_id: str) -> None:
+        # MLflow refuses a folder as its store unless this variable is set.
         os.environ.setdefault("MLFLOW_ALLOW_FILE_STORE", "true")
         import mlflow
 
         self.mlflow = mlflow
-        if not known and not {"MLFLOW_EXPERIMENT_NAME", "MLFLOW_EXPERIMENT_ID", "MLFLOW_RUN_ID"} & set(os.environ):
-            mlflow.set_experiment(order.project)
-        run = mlflow.active_run() or mlflow.start_run(run_id=known or None, run_name=order.name)
-        # Params cannot change there.
-        mlflow.log_params({name: value for name, value in order.config.items() if name not in run.data.params})
+        if not resumed_id and not {"MLFLOW_EXPERIMENT_NAME", "MLFLOW_EXPERIMENT_ID", "MLFLOW_RUN_ID"} & set(os.environ):
+            mlflow.set_experiment(settings.project)
+        run = mlflow.active_run() or mlflow.start_run(run_id=resumed_id or None, run_name=settings.name)
+        # MLflow refuses to change a param, so a resumed run logs only new ones.
+        mlflow.log_params({name: value for name, value in settings.config.items() if name not in run.data.params})
         self.id = run.info.run_id
-        self.place = f"run {self.id}"
+        self.location = f"run {self.id}"
 
     def metrics(self, iteration: int, values: dict[str, float]) -> None:
-        def allowed(name: str) -> str:
+        def sanitize(name: str) -> str:
             return "".join(c if c.isalnum() or c in "_-. /" else "_" for c in name)
 
-        self.mlflow.log_metrics({allowed(name): value for name, value in values.items()}, step=iteration)
+        self.mlflow.log_metrics({sanitize(name): value for name, value in values.items()}, step=iteration)
 
     def table(self, iteration: int, rows: list[list[Any]]) -> None:
         columns = {name: [row[at] for row in rows] for at, name in enumerate(COLUMNS)}
@@ -119,15 +123,15 @@ class Mlflow:
 
 
 class Tensorboard:
-    def __init__(self, order: Order, known: str) -> None:
+    def __init__(self, settings: Settings, resumed_id: str) -> None:
         from tensorboard.plugins.hparams.summary_v2 import hparams_pb
         from tensorboard.summary.writer.event_file_writer import EventFileWriter
 
-        self.id = order.name
-        self.place = os.path.join(order.run, "trackers", "tensorboard")
-        self.writer = EventFileWriter(self.place)
-        if not known:
-            self.write(0, [hparams_pb(order.config)])
+        self.id = settings.name
+        self.location = os.path.join(settings.run, "trackers", "tensorboard")
+        self.writer = EventFileWriter(self.location)
+        if not resumed_id:
+            self.write(0, [hparams_pb(settings.config)])
 
     def write(self, iteration: int, summaries: list[Any]) -> None:
         from tensorboard.compat.proto.event_pb2 import Event
@@ -144,7 +148,7 @@ class Tensorboard:
     def table(self, iteration: int, rows: list[list[Any]]) -> None:
         from tensorboard.plugins.text.summary_v2 import text_pb
 
-        # Cells are Markdown there: as indented blocks, what a model wrote stays text.
+        # TensorBoard renders cells as Markdown. Indenting them keeps a model's output literal.
         cells = [["\n".join(f"    {line}" for line in str(cell).splitlines()) for cell in row] for row in rows]
         self.write(iteration, [text_pb("rollouts/samples", [COLUMNS, *cells])])
 
@@ -153,15 +157,15 @@ class Tensorboard:
 
 
 class Trackio:
-    def __init__(self, order: Order, known: str) -> None:
+    def __init__(self, settings: Settings, resumed_id: str) -> None:
         import trackio
 
         self.trackio = trackio
-        # Runs resume by name there, and every working directory has a `grpo-1`.
-        self.id = known or f"{order.name}-{uuid.uuid4().hex[:4]}"
-        project = os.environ.get("TRACKIO_PROJECT", order.project)
-        trackio.init(project=project, name=self.id, config=order.config, resume="allow")
-        self.place = f"run {self.id} of the project {project}"
+        # Trackio resumes runs by name, and names such as `grpo-1` recur, so a random suffix is added.
+        self.id = resumed_id or f"{settings.name}-{uuid.uuid4().hex[:4]}"
+        project = os.environ.get("TRACKIO_PROJECT", settings.project)
+        trackio.init(project=project, name=self.id, config=settings.config, resume="allow")
+        self.location = f"run {self.id} of the project {project}"
 
     def metrics(self, iteration: int, values: dict[str, float]) -> None:
         self.trackio.log(values, step=iteration)
@@ -173,7 +177,7 @@ class Trackio:
         self.trackio.finish()
 
 
-TRACKERS: dict[str, Callable[[Order, str], Tracker]] = {
+TRACKERS: dict[str, Callable[[Settings, str], Tracker]] = {
     "wandb": Wandb,
     "mlflow": Mlflow,
     "tensorboard": Tensorboard,
@@ -185,7 +189,8 @@ class Tail:
     """Reader of a growing file. A line whose handling fails is yielded again."""
 
     def __init__(self, path: Path) -> None:
-        self.path, self.offset = path, 0
+        self.path = path
+        self.offset = 0
 
     def __iter__(self) -> Iterator[dict[str, Any]]:
         if not self.path.exists():
@@ -210,8 +215,9 @@ def values_of(line: dict[str, Any], ambiguous: list[str]) -> dict[str, float]:
 
 
 def row_of(sample: dict[str, Any]) -> list[Any]:
-    """The response of an episode is all its messages, and why it ended."""
-    prompt, response = sample["prompt"], sample["response"]
+    """Makes a table row of a sample. For an episode, the response is its transcript and the reason that it ended."""
+    prompt = sample["prompt"]
+    response = sample["response"]
     if sample.get("messages"):
         response = f"{transcript(sample['messages'])}\n(end: {sample.get('end')})"
     return [
@@ -236,25 +242,29 @@ def transcript(messages: list[dict[str, Any]]) -> str:
 class Relay:
     """Sends new lines to a tracker. Iterations that a resumed run repeats identically are sent once."""
 
-    def __init__(self, order: Order) -> None:
-        self.order = order
-        self.path = Path(order.run, "trackers", f"{order.tracker}.json")
-        self.state = State(**json.loads(self.path.read_bytes())) if order.resumed and self.path.is_file() else State()
-        self.tracker = TRACKERS[order.tracker](order, self.state.id)
+    def __init__(self, settings: Settings) -> None:
+        self.settings = settings
+        self.path = Path(settings.run, "trackers", f"{settings.tracker}.json")
+        self.state = (
+            State(**json.loads(self.path.read_bytes())) if settings.resumed and self.path.is_file() else State()
+        )
+        self.tracker = TRACKERS[settings.tracker](settings, self.state.id)
         self.state.id = self.tracker.id
         self.save()
-        self.metrics, self.samples = Tail(Path(order.run, "metrics.jsonl")), Tail(Path(order.run, "samples.jsonl"))
+
+        self.metrics = Tail(Path(settings.run, "metrics.jsonl"))
+        self.samples = Tail(Path(settings.run, "samples.jsonl"))
         self.rows: deque[list[Any]] = deque(maxlen=TABLE_ROWS)
 
     def save(self) -> None:
-        fresh = self.path.with_suffix(f".{uuid.uuid4().hex}")
-        fresh.write_text(json.dumps(asdict(self.state)))
-        fresh.replace(self.path)
+        staged = self.path.with_suffix(f".{uuid.uuid4().hex}")
+        staged.write_text(json.dumps(asdict(self.state)))
+        staged.replace(self.path)
 
     def send_metrics(self) -> None:
         for line in self.metrics:
             if line["iteration"] > getattr(self.state, line["kind"]):
-                self.tracker.metrics(line["iteration"], values_of(line, self.order.ambiguous))
+                self.tracker.metrics(line["iteration"], values_of(line, self.settings.ambiguous))
                 setattr(self.state, line["kind"], line["iteration"])
                 self.save()
 
@@ -268,6 +278,7 @@ class Relay:
                 self.rows.append(row_of(sample))
         if not self.rows:
             return False
+
         self.tracker.table(self.state.step, list(self.rows))
         self.rows.clear()
         self.state.samples = self.state.step
@@ -279,21 +290,24 @@ class Run:
     """The pipes to `rlhf run`."""
 
     def __init__(self) -> None:
-        # Packages print to the log, and a prompt for a key gets no answer.
-        self.input, self.output = os.fdopen(os.dup(0), "rb"), os.dup(1)
+        # The pipes move to private descriptors, so that packages print to the log, and a prompt for a key reads EOF.
+        self.input = os.fdopen(os.dup(0), "rb")
+        self.output = os.dup(1)
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
         os.dup2(2, 1)
-        self.order = Order(**json.loads(self.input.readline()))
-        self.over, self.code = threading.Event(), 1
+
+        self.settings = Settings(**json.loads(self.input.readline()))
+        self.over = threading.Event()
+        self.code = 1
         threading.Thread(target=self.wait, daemon=True).start()
 
     def wait(self) -> None:
         self.code = int(self.input.read().strip() != b"done")
         self.over.set()
-        time.sleep(AFTERLIFE)
+        time.sleep(LINGER_SECONDS)
         os._exit(1)
 
-    def say(self, text: str) -> None:
+    def notify(self, text: str) -> None:
         try:
             os.write(self.output, f"{text.splitlines()[0][:300]}\n".encode(errors="replace"))
         except BrokenPipeError:
@@ -301,35 +315,41 @@ class Run:
 
 
 def follow(run: Run) -> int:
-    relay, table_due, has_failed = None, 0.0, False
+    relay = None
+    table_due = 0.0
+    has_failed = False
+
     while True:
-        is_last, pause = run.over.is_set(), GLANCE
+        is_last = run.over.is_set()
+        pause = POLL_SECONDS
         try:
             if relay is None:
-                relay = Relay(run.order)
-                run.say(str(relay.tracker.place))
+                relay = Relay(run.settings)
+                run.notify(str(relay.tracker.location))
             relay.send_metrics()
             if (is_last or time.monotonic() >= table_due) and relay.send_samples():
                 table_due = time.monotonic() + TABLE_SECONDS
             if is_last:
                 relay.tracker.finish(run.code)
                 return 0
-        except Exception as error:  # noqa: BLE001 - each package has its own for an unreachable server
+        except Exception as error:  # noqa: BLE001 - each package has its own exception for an unreachable server
             traceback.print_exc()
             if isinstance(error, ImportError) and relay is None:
-                run.say(f"{error}; `{sys.executable} -m pip install {run.order.tracker}` installs it")
+                run.notify(f"{error}; `{sys.executable} -m pip install {run.settings.tracker}` installs it")
                 return 1
             if not has_failed:
-                run.say(f"{type(error).__name__}: {error}")
+                run.notify(f"{type(error).__name__}: {error}")
             if is_last:
                 return 1
-            has_failed, pause = True, RETRY
+            has_failed = True
+            pause = RETRY_SECONDS
+
         run.over.wait(pause)
 
 
 def main() -> int:
     run = Run()
-    with open(Path(run.order.run, "trackers", f"{run.order.tracker}.log"), "rb") as log:
+    with open(Path(run.settings.run, "trackers", f"{run.settings.tracker}.log"), "rb") as log:
         try:
             # The tracker of an earlier start may still be sending.
             fcntl.flock(log, fcntl.LOCK_EX)
