@@ -42,8 +42,8 @@ impl Cli {
     pub fn subcommand(path: &[&str]) -> clap::Command {
         let mut cli = Cli::command();
         cli.build();
-        let found = path.iter().try_fold(&cli, |c, name| c.find_subcommand(name));
-        found.expect("callers name their own subcommand").clone()
+        let subcommand = path.iter().try_fold(&cli, |command, name| command.find_subcommand(name));
+        subcommand.expect("callers name their own subcommand").clone()
     }
 }
 

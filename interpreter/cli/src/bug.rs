@@ -32,12 +32,13 @@ pub fn tracker() -> Option<String> {
 }
 
 fn describe(info: &PanicHookInfo) -> Diagnostic {
-    let place = info.location().map_or(String::new(), |l| format!(" ({l})"));
+    let location = info.location().map_or(String::new(), |l| format!(" ({l})"));
     let owned = info.payload().downcast_ref::<String>().map(String::as_str);
-    let said = owned.or(info.payload().downcast_ref::<&str>().copied());
-    let first = said.unwrap_or("no message").lines().next().unwrap_or_default();
+    let message = owned.or(info.payload().downcast_ref::<&str>().copied());
+    let first_line = message.unwrap_or("no message").lines().next().unwrap_or_default();
+
     let tracker = tracker().map_or(String::new(), |url| format!(" at {url}"));
-    Diagnostic::bare(NO_CODE, format!("bug in rlhf: {first}{place}")).help(format!(
+    Diagnostic::bare(NO_CODE, format!("bug in rlhf: {first_line}{location}")).help(format!(
         "a report{tracker} needs three things: the version (rlhf {}), the command line (`{}`), and the program file with the \
          libraries it imports; RUST_BACKTRACE=1 adds a backtrace",
         crate::args::version(),
@@ -50,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_panic_is_exit_code_3_and_anything_else_is_its_own() {
+    fn guard_turns_a_panic_into_exit_code_3() {
         assert_eq!(guard(|| 1), 1);
         assert_eq!(guard(|| panic!("one\ntwo")), BUG);
         let _ = std::panic::take_hook();

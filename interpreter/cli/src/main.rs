@@ -59,8 +59,10 @@ fn command() -> u8 {
         Command::New(args) => command::new::new(args),
         Command::Lsp => command::lsp::lsp(),
     };
+
     let code = outcome.unwrap_or_else(|error| {
-        let (sources, diagnostics) = (&error.sources, &error.diagnostics);
+        let sources = &error.sources;
+        let diagnostics = &error.diagnostics;
         match &cli.command {
             Command::Check(args) => report::print(args.format, sources, diagnostics),
             Command::Eval(args) => report::print(args.format, sources, diagnostics),
@@ -73,6 +75,7 @@ fn command() -> u8 {
         }
         if error.kind == ErrorKind::Usage { 2 } else { 1 }
     });
+
     let Some(error) = output::failure() else {
         return code;
     };

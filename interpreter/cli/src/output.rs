@@ -60,23 +60,24 @@ pub fn failure() -> Option<&'static str> {
 
 /// Replaces control characters other than tabs and line ends, and bidirectional overrides, with visible symbols.
 pub fn escape(text: &str) -> Cow<'_, str> {
-    let ends = |at: usize| text[at..].starts_with("\r\n");
-    let obeyed = |(at, c): (usize, char)| match c {
+    let is_line_end = |at: usize| text[at..].starts_with("\r\n");
+    let needs_escape = |(at, c): (usize, char)| match c {
         '\n' | '\t' => false,
-        '\r' => !ends(at),
+        '\r' => !is_line_end(at),
         '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => true,
         c => c.is_control(),
     };
-    if !text.char_indices().any(obeyed) {
+    if !text.char_indices().any(needs_escape) {
         return Cow::Borrowed(text);
     }
-    let sign = |c: char| match c {
+
+    let symbol = |c: char| match c {
         '\0'..='\u{1f}' => char::from_u32(0x2400 + u32::from(c)).unwrap_or('\u{fffd}'),
         '\u{7f}' => '␡',
         _ => '\u{fffd}',
     };
     let chars = text.char_indices();
-    let chars = chars.map(|(at, c)| if obeyed((at, c)) { sign(c) } else { c });
+    let chars = chars.map(|(at, c)| if needs_escape((at, c)) { symbol(c) } else { c });
     Cow::Owned(chars.collect())
 }
 
@@ -85,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_terminal_gets_signs_for_what_it_would_obey() {
+    fn escape_replaces_control_characters() {
         for (text, expected) in [
             ("plain é\tword\r\nnext\n", "plain é\tword\r\nnext\n"),
             ("\u{1b}]0;title\u{7}", "␛]0;title␇"),

@@ -18,7 +18,8 @@ pub fn on_interrupt(interrupt: impl Fn() + Send + 'static) -> Result<()> {
             if signal == SIGTSTP {
                 launch::while_ranks_are_suspended(|| drop(emulate_default_handler(SIGTSTP)));
             } else if std::mem::take(&mut is_first) || signal == SIGINT {
-                // A second interrupt ends a run unsaved, and both a scheduler and its launcher may send SIGTERM.
+                // Only SIGINT counts as a second interrupt, which skips the save: a scheduler and its launcher may both
+                // send SIGTERM.
                 interrupt();
             }
         }

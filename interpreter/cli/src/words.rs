@@ -94,10 +94,12 @@ fn tip(unknown: &str, words: &[String]) -> Option<String> {
     if words[0] == "eval" {
         return Some(format!("`rlhf run {} --iterations 0` evaluates without training", quoted(word)));
     }
+
     let name = unknown.strip_prefix("--")?.replace('-', "_");
     let compiled = Program::open(word).ok()?.compile();
     let sources = compiled.replaceable.iter().map(|item| &item.name.text);
     compiled.params.iter().map(|param| &param.name).chain(sources).find(|known| **known == name)?;
+
     let attached = words.iter().find_map(|word| word.strip_prefix(unknown)?.strip_prefix('='));
     let next = words.iter().skip_while(|word| *word != unknown).nth(1).filter(|next| !next.starts_with("--"));
     let value = attached.or(next.map(String::as_str)).unwrap_or("VALUE");
@@ -128,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn overrides_are_told_from_files() {
+    fn split_separates_overrides_from_files() {
         let words: Vec<String> = ["a=b.rlhf", "./x=1", "lr=1e-5", "grpo"].map(String::from).into();
         let (files, overrides) = split(&words).expect("each name is given once");
         assert_eq!(files, ["./x=1", "grpo"]);

@@ -36,7 +36,7 @@ pub fn benchmark(args: &Benchmark) -> Result<u8> {
     let trained =
         Subject { label: model.label(), model_args: json!({ "pretrained": model.folder().to_string_lossy() }) };
     let mut scores = evaluate(args, &trained, &model.run)?;
-    // They are kept even if the baseline fails.
+    // The scores are stored now, so that they survive a failure of the baseline.
     store(&model, &scores)?;
 
     if let Some(baseline) = baseline {
@@ -72,8 +72,8 @@ fn base_model(model: &SavedModel) -> Result<(String, Value)> {
     let help = "name a directory or a Hugging Face id with `--baseline-model`";
     let unknown = || Error::usage(format!("the run records no base model of `{}`", model.name.display()), help);
     let base = model.base().ok_or_else(unknown)?;
-    if let Some(gone) = base.adapter.iter().chain([&base.folder]).find(|folder| !Path::new(folder).is_dir()) {
-        return Err(Error::usage(format!("the base model `{}` is no longer in `{gone}`", base.name), help));
+    if let Some(missing) = base.adapter.iter().chain([&base.folder]).find(|folder| !Path::new(folder).is_dir()) {
+        return Err(Error::usage(format!("the base model `{}` is no longer in `{missing}`", base.name), help));
     }
 
     let mut model_args = json!({ "pretrained": base.folder });
@@ -97,8 +97,8 @@ fn evaluate(args: &Benchmark, subject: &Subject, run: &Path) -> Result<Vec<Score
     untrusted::folder(&folder).map_err(|e| unwritable(run, e))?;
     let out = tempfile::Builder::new().prefix("lm-eval-").tempdir_in(folder).map_err(|e| unwritable(run, e))?;
 
-    rate(args, subject.model_args.clone(), out.path())?;
-    read(&out.keep(), &subject.label).ok_or_else(|| {
+    run_harness(args, subject.model_args.clone(), out.path())?;
+    read_scores(&out.keep(), &subject.label).ok_or_else(|| {
         Error::failed(
             "lm-evaluation-harness wrote no results",
             "leave `--output_path` and `--predict_only` out of its options",
@@ -133,7 +133,7 @@ fn unwritable(run: &Path, error: std::io::Error) -> Error {
     Error::unwritable(run, error, "the results are kept in the run's directory")
 }
 
-fn rate(args: &Benchmark, mut model_args: Value, out: &Path) -> Result<()> {
+fn run_harness(args: &Benchmark, mut model_args: Value, out: &Path) -> Result<()> {
     let python = python::with_package("lm_eval");
     let device = match super::device_or_cpu(args.device)? {
         DeviceType::Cpu => "cpu",
@@ -145,6 +145,7 @@ fn rate(args: &Benchmark, mut model_args: Value, out: &Path) -> Result<()> {
             DtypeArg::Bf16 => "bfloat16",
         });
     }
+
     let mut command = Command::new(&python);
     command
         .args(["-c", HARNESS, "--model", "hf", "--tasks", &args.tasks])
@@ -153,6 +154,7 @@ fn rate(args: &Benchmark, mut model_args: Value, out: &Path) -> Result<()> {
         .arg(out)
         .args(&args.options)
         .stdin(Stdio::null());
+
     match command.status() {
         Ok(status) if status.success() => Ok(()),
         Ok(status) if status.code() == Some(127) => Err(Error::failed(
@@ -169,18 +171,20 @@ fn rate(args: &Benchmark, mut model_args: Value, out: &Path) -> Result<()> {
 }
 
 /// Parses the scores in `out/MODEL/results_DATE.json`, whose keys are `METRIC,FILTER` and `METRIC_stderr,FILTER`.
-fn read(out: &Path, model: &str) -> Option<Vec<Score>> {
+fn read_scores(out: &Path, model: &str) -> Option<Vec<Score>> {
     let mut files =
         std::fs::read_dir(out).ok()?.flatten().flat_map(|folder| std::fs::read_dir(folder.path())).flatten().flatten();
     let file = files.find(|file| file.file_name().to_string_lossy().starts_with("results_"))?;
+
     // Python writes NaN and infinities as bare words, which JSON lacks.
     let text = regex::Regex::new(r"(?m): (NaN|-?Infinity)(,?)$")
         .ok()?
         .replace_all(&untrusted::read(&file.path()).ok()?, ": null$2")
         .into_owned();
-    let all: Value = serde_json::from_str(&text).ok()?;
+    let output: Value = serde_json::from_str(&text).ok()?;
+
     let mut scores = vec![];
-    for (task, results) in all["results"].as_object()? {
+    for (task, results) in output["results"].as_object()? {
         for (key, value) in results.as_object()? {
             let (Some((metric, filter)), Some(value)) = (key.split_once(','), value.as_f64()) else {
                 continue;
@@ -190,8 +194,8 @@ fn read(out: &Path, model: &str) -> Option<Vec<Score>> {
                     model: model.into(),
                     task: task.clone(),
                     metric: if filter == "none" { metric.into() } else { format!("{metric} ({filter})") },
-                    shots: all["n-shot"][task].as_u64(),
-                    samples: all["n-samples"][task]["effective"].as_u64(),
+                    shots: output["n-shot"][task].as_u64(),
+                    samples: output["n-samples"][task]["effective"].as_u64(),
                     value,
                     error: results[format!("{metric}_stderr,{filter}")].as_f64(),
                     baseline: None,

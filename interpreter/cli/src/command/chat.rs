@@ -21,34 +21,38 @@ use crate::{output, progress, report};
 pub fn chat(args: &Chat) -> Result<u8> {
     let name = checkpoint(&args.model)?;
     let mut rank = start(&job(args, &name)?)?;
-    let is_typed = std::io::stdin().is_terminal();
-    if is_typed {
+    let is_interactive = std::io::stdin().is_terminal();
+    if is_interactive {
         output::err(&format!("{name} · `/clear` begins a new conversation, Ctrl-D ends\n"));
     }
-    let opening: Vec<Message> = args.system.iter().map(|text| Message::new("system", text)).collect();
-    let mut messages = opening.clone();
-    let mut code = 0;
+
+    let system_prompt: Vec<Message> = args.system.iter().map(|text| Message::new("system", text)).collect();
+    let mut messages = system_prompt.clone();
+    let mut exit_code = 0;
     let mut lines = std::io::stdin().lines();
     loop {
-        if is_typed {
+        if is_interactive {
             output::err("\n> ");
         }
         let line = lines.next().transpose();
         let line = line.map_err(|e| {
             Error::failed(format!("the input cannot be read: {e}"), "messages are lines of text in UTF-8")
         })?;
+
         match line.as_deref() {
-            None | Some("/exit") => return Ok(code),
+            None | Some("/exit") => return Ok(exit_code),
             Some("") => {}
-            Some("/clear") => messages.clone_from(&opening),
+            Some("/clear") => messages.clone_from(&system_prompt),
             Some(line) if args.json => {
-                let given: Vec<Message> = serde_json::from_str(line).map_err(|e| {
+                let conversation: Vec<Message> = serde_json::from_str(line).map_err(|e| {
                     Error::usage(
                         format!("a line is not a list of messages: {e}"),
                         r#"as in `[{"role": "user", "content": "Hello"}]`"#,
                     )
                 })?;
-                let Some(text) = answer(&mut rank, &[&opening[..], &given].concat(), |_| ())? else { return Ok(1) };
+                let Some(text) = answer(&mut rank, &[&system_prompt[..], &conversation].concat(), |_| ())? else {
+                    return Ok(1);
+                };
                 output::object(&json!(Message::new("assistant", text)));
             }
             Some(text) => {
@@ -57,7 +61,7 @@ pub fn chat(args: &Chat) -> Result<u8> {
                     Some(answer) => messages.push(Message::new("assistant", answer)),
                     None => {
                         messages.pop();
-                        code = 1;
+                        exit_code = 1;
                     }
                 }
             }
@@ -72,8 +76,9 @@ fn checkpoint(word: &str) -> Result<String> {
     let Some(entries) = std::fs::read_dir(dir).ok().filter(|_| !is_checkpoint) else {
         return Ok(word.into());
     };
+
     // `policy.new` is a save in progress, and `policy-base` is the model before training.
-    let speaks = |path: &PathBuf| {
+    let is_language_model = |path: &PathBuf| {
         path.extension().is_none()
             && !path
                 .to_string_lossy()
@@ -81,8 +86,9 @@ fn checkpoint(word: &str) -> Result<String> {
                 .is_some_and(|trained| std::path::Path::new(trained).exists())
             && Config::load(path).is_ok_and(|c| c.head == HeadKind::Language)
     };
-    let mut models: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).filter(speaks).collect();
+    let mut models: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).filter(is_language_model).collect();
     models.sort();
+
     let policy = models.iter().find(|path| path.ends_with("policy"));
     match (policy, &models[..]) {
         (Some(model), _) | (None, [model]) => Ok(model.display().to_string()),
@@ -98,17 +104,18 @@ fn checkpoint(word: &str) -> Result<String> {
 }
 
 fn job(args: &Chat, name: &str) -> Result<ChatJob> {
-    let here = Path::new(".");
+    let working_dir = Path::new(".");
     let observer = progress::verbose();
-    let dir = hub::resolve(name, Span::default(), here, Parts::All, &observer).map_err(|mut d| {
+    let dir = hub::resolve(name, Span::default(), working_dir, Parts::All, &observer).map_err(|mut diagnostic| {
         // There is no program to point into.
-        d.labels.clear();
-        d
+        diagnostic.labels.clear();
+        diagnostic
     })?;
+
     let device = super::device_or_cpu(args.device)?;
     Ok(ChatJob {
         checkpoint: dir.display().to_string(),
-        adapter: hub::adapter(name, here).map(|dir| dir.display().to_string()),
+        adapter: hub::adapter(name, working_dir).map(|dir| dir.display().to_string()),
         device,
         dtype: args.dtype.map_or_else(|| dtypes::on(device), Into::into),
         threads: machine::all_cores(),
@@ -122,9 +129,9 @@ fn job(args: &Chat, name: &str) -> Result<ChatJob> {
 fn start(job: &ChatJob) -> Result<SingleRank> {
     let mut rank = SingleRank::start("chat", job, job.threads, &Target::local(job.device, 1))?;
     loop {
-        match next(&mut rank)? {
+        match next_event(&mut rank)? {
             Event::Ready { .. } => return Ok(rank),
-            Event::Diagnostic(d) => return Err(d.into()),
+            Event::Diagnostic(diagnostic) => return Err(diagnostic.into()),
             Event::Note { text } => output::err(&format!("{text}\n")),
             _ => {}
         }
@@ -136,7 +143,7 @@ fn answer(rank: &mut SingleRank, messages: &[Message], show: fn(&str)) -> Result
     rank.process.tell(&json!(messages).to_string());
     let mut answer = String::new();
     loop {
-        match next(rank)? {
+        match next_event(rank)? {
             Event::Text { text } => {
                 show(&text);
                 answer += &text;
@@ -148,8 +155,8 @@ fn answer(rank: &mut SingleRank, messages: &[Message], show: fn(&str)) -> Result
                 }
                 return Ok(Some(answer));
             }
-            Event::Diagnostic(d) => {
-                report::bare(d);
+            Event::Diagnostic(diagnostic) => {
+                report::bare(diagnostic);
                 return Ok(None);
             }
             _ => {}
@@ -157,6 +164,6 @@ fn answer(rank: &mut SingleRank, messages: &[Message], show: fn(&str)) -> Result
     }
 }
 
-fn next(rank: &mut SingleRank) -> Result<Event> {
+fn next_event(rank: &mut SingleRank) -> Result<Event> {
     Ok(rank.next_event()?.expect("no stop handle was taken"))
 }

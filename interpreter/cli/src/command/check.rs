@@ -17,6 +17,7 @@ pub fn check(args: &Check) -> Result<u8> {
     if files.is_empty() {
         return Err(Error::usage("no program was given", "as in `rlhf check grpo.rlhf`"));
     }
+
     let mut checker = Checker::new(&CheckOptions {
         on: args.on.clone(),
         all_rows: args.all_rows,
@@ -26,14 +27,15 @@ pub fn check(args: &Check) -> Result<u8> {
         observer: progress::verbose(),
         dtype: args.dtype.map(Into::into),
     })?;
-    let open = || files.iter().map(|file| words::open(file, &params, &args.params));
+    let open_programs = || files.iter().map(|file| words::open(file, &params, &args.params));
     if args.fix {
-        open().flatten().try_for_each(|program| fix(&mut checker, &program))?;
+        open_programs().flatten().try_for_each(|program| fix(&mut checker, &program))?;
     }
     if !args.watch {
-        return Ok(show(args, &check_all(args, &mut checker, open()), None));
+        return Ok(show(args, &check_all(args, &mut checker, open_programs()), None));
     }
-    open().try_for_each(|program| words::file(&program?, "watch").map(drop))?;
+
+    open_programs().try_for_each(|program| words::file(&program?, "watch").map(drop))?;
     let mut watch = Watch::new()?;
     loop {
         let results = check_all(args, &mut checker, watch.open(&files, &params, &args.params, None)?);
@@ -51,7 +53,7 @@ pub fn check(args: &Check) -> Result<u8> {
 struct Checked {
     name: String,
     report: CheckReport,
-    took: Duration,
+    duration: Duration,
 }
 
 fn check_all(
@@ -60,11 +62,12 @@ fn check_all(
     programs: impl IntoIterator<Item = Result<Program>>,
 ) -> Vec<Result<Checked>> {
     let check = |program: Result<Program>| {
-        let (start, program) = (Instant::now(), program?);
+        let start = Instant::now();
+        let program = program?;
         Ok(Checked {
             report: checker.check_with_rows(&program, args.show_rows.map_or(0, usize::from)),
             name: program.name,
-            took: start.elapsed(),
+            duration: start.elapsed(),
         })
     };
     programs.into_iter().map(check).collect()
@@ -72,22 +75,24 @@ fn check_all(
 
 /// Prints the results and returns the exit code. `watched` is the number of watched files.
 fn show(args: &Check, results: &[Result<Checked>], watched: Option<usize>) -> u8 {
-    let mut code = 0;
+    let mut exit_code = 0;
     for (i, result) in results.iter().enumerate() {
         let checked = match result {
             Ok(checked) => checked,
             Err(error) => {
                 report::print(args.format, &error.sources, &error.diagnostics);
-                code = 2;
+                exit_code = 2;
                 continue;
             }
         };
+
         let diagnostics = &checked.report.diagnostics;
         report::print(args.format, &checked.report.sources, diagnostics);
         let count = |level| diagnostics.iter().filter(|d| d.level == level).count();
-        let (errors, warnings) = (count(Level::Error), count(Level::Warning));
+        let errors = count(Level::Error);
+        let warnings = count(Level::Warning);
         if errors > 0 || (args.deny == Some(Deny::Warnings) && warnings > 0) {
-            code = code.max(1);
+            exit_code = exit_code.max(1);
         }
 
         let preview = &checked.report.preview;
@@ -97,6 +102,7 @@ fn show(args: &Check, results: &[Result<Checked>], watched: Option<usize>) -> u8
             (None | Some(0), _) | (_, Format::Github) => {}
             _ => report::preview::print_rows(preview),
         }
+
         if args.format == Format::Human {
             for line in preview.lines() {
                 output::err(&format!("data  {line}\n"));
@@ -107,18 +113,19 @@ fn show(args: &Check, results: &[Result<Checked>], watched: Option<usize>) -> u8
             for command in &checked.report.servers {
                 output::err(&format!("start a server with:\n  {command}\n"));
             }
-            let last = i + 1 == results.len();
-            let watched = watched.filter(|_| last).map(|n| number::count(n, "file"));
+
+            let is_last = i + 1 == results.len();
+            let watched = watched.filter(|_| is_last).map(|n| number::count(n, "file"));
             let watched = watched.map_or(String::new(), |n| format!(", watching {n}"));
             output::err(&format!(
                 "{}: {} ({}){watched}\n",
                 checked.name,
                 verdict(errors, warnings, count(Level::Hint)),
-                took(checked.took),
+                format_duration(checked.duration),
             ));
         }
     }
-    code
+    exit_code
 }
 
 /// Applies the safe fixes to a program's file.
@@ -134,7 +141,7 @@ fn fix(checker: &mut Checker, program: &Program) -> Result<()> {
 }
 
 /// Formats a duration in milliseconds, or from 10 s on in larger units.
-fn took(time: Duration) -> String {
+fn format_duration(time: Duration) -> String {
     match time.as_secs() {
         0..10 => format!("{} ms", time.as_millis()),
         _ => number::duration(time.as_secs_f64()),

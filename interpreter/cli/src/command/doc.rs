@@ -21,14 +21,15 @@ pub fn doc(args: &Doc) -> Result<u8> {
         output::out(&overview());
         return Ok(0);
     };
+
     let name = name.trim();
     if let Some(text) = rlhf_stdlib::declarations(name) {
         output::out(text);
         return Ok(0);
     }
-    let found = lookup(name);
-    if !found.is_empty() {
-        output::out(&found.join("\n"));
+    let pages = lookup(name);
+    if !pages.is_empty() {
+        output::out(&pages.join("\n"));
         return Ok(0);
     }
     if program::shipped(name).is_some() {
@@ -38,17 +39,18 @@ pub fn doc(args: &Doc) -> Result<u8> {
         ));
         return Ok(0);
     }
+
     let functions: Vec<Function> = modules().flat_map(|m| m.functions).collect();
     let bare = functions.iter().map(|f| f.name.clone());
     let paths = functions.iter().map(|f| f.path());
     let modules = modules().map(|m| m.path.to_string());
     let entries = reference::entries().iter().map(|e| e.name.to_string());
     let names: Vec<String> = bare.chain(paths).chain(modules).chain(entries).collect();
-    let near = crate::words::similar(name, names.iter().map(String::as_str));
+    let suggestion = crate::words::similar(name, names.iter().map(String::as_str));
     Err(Error::usage(
         format!("nothing is called `{name}`"),
-        match near {
-            Some(near) => format!("a similar name exists: `rlhf doc {near}`"),
+        match suggestion {
+            Some(suggestion) => format!("a similar name exists: `rlhf doc {suggestion}`"),
             None => "`rlhf doc` lists all names".into(),
         },
     ))
@@ -108,46 +110,48 @@ fn module(path: &'static str) -> Option<Module> {
     Some(Module { path, doc: file.doc.trim().into(), functions: functions.collect() })
 }
 
-fn function(module: &'static str, text: &str, item: &ast::Item, f: &ast::Fn) -> Function {
+fn function(module: &'static str, text: &str, item: &ast::Item, declaration: &ast::Fn) -> Function {
     let source = text.get(item.span.range()).unwrap_or_default();
     // The signature ends with the result type, or else with the last parameter.
-    let last = f.params.iter().map(|p| match &p.default {
+    let param_ends = declaration.params.iter().map(|param| match &param.default {
         Some(default) => default.span.hi,
-        None => p.ty.span.hi,
+        None => param.ty.span.hi,
     });
-    let end = f.result.as_ref().map(|ty| ty.span.hi).or(last.max());
-    let end = end.unwrap_or(f.name.span.hi).saturating_sub(item.span.lo) as usize;
+    let end = declaration.result.as_ref().map(|ty| ty.span.hi).or(param_ends.max());
+    let end = end.unwrap_or(declaration.name.span.hi).saturating_sub(item.span.lo) as usize;
     let (head, body) = source.split_at_checked(end).unwrap_or((source, ""));
-    let given = f.params.iter().filter(|p| p.default.is_none());
-    let given: Vec<String> = given
-        .map(|p| match text.get(p.ty.span.range()) {
-            Some("axis" | "axes") => p.name.text.to_uppercase(),
-            _ => p.name.text.clone(),
+
+    let arguments = declaration.params.iter().filter(|param| param.default.is_none());
+    let arguments: Vec<String> = arguments
+        .map(|param| match text.get(param.ty.span.range()) {
+            Some("axis" | "axes") => param.name.text.to_uppercase(),
+            _ => param.name.text.clone(),
         })
         .collect();
+
     Function {
         module,
-        name: f.name.text.clone(),
+        name: declaration.name.text.clone(),
         signature: one_line(head),
         doc: item.doc.clone().unwrap_or_default(),
         body: body.trim().into(),
-        call: format!("{}({})", f.name.text, given.join(", ")),
+        call: format!("{}({})", declaration.name.text, arguments.join(", ")),
     }
 }
 
 /// Returns the pages of all items with this name.
 fn lookup(name: &str) -> Vec<String> {
-    let mut found = vec![];
+    let mut pages = vec![];
     for module in modules() {
         if module.path == name {
-            found.push(contents(&module));
+            pages.push(module_page(&module));
         }
         let named = |f: &&Function| f.name == name || f.path() == name;
-        found.extend(module.functions.iter().filter(named).map(Function::page));
+        pages.extend(module.functions.iter().filter(named).map(Function::page));
     }
     let entries = reference::entries().iter().filter(|e| e.name == name);
-    found.extend(entries.map(entry));
-    found
+    pages.extend(entries.map(entry));
+    pages
 }
 
 fn entry(entry: &Entry) -> String {
@@ -163,7 +167,7 @@ fn entry(entry: &Entry) -> String {
     text
 }
 
-fn contents(module: &Module) -> String {
+fn module_page(module: &Module) -> String {
     let mut text = format!("{}\n\n{}", module.path, paragraphs(&module.doc));
     let functions = module.functions.iter();
     let rows: Vec<(&str, &str)> = functions.map(|f| (f.name.as_str(), f.doc.trim())).collect();
@@ -173,13 +177,15 @@ fn contents(module: &Module) -> String {
 
 fn overview() -> String {
     let mut text = String::from("Modules\n");
-    let all: Vec<Module> = modules().collect();
-    let rows: Vec<(&str, &str)> = all.iter().map(|m| (m.path, m.doc.as_str())).collect();
+    let library: Vec<Module> = modules().collect();
+    let rows: Vec<(&str, &str)> = library.iter().map(|m| (m.path, m.doc.as_str())).collect();
     text += &table(&rows);
+
     text += "\nVerbs\n";
     let verbs = of_chapter(Chapter::Verb).filter(|e| !e.name.starts_with('.'));
     let rows: Vec<(&str, &str)> = verbs.map(|e| (e.name, e.doc)).collect();
     text += &table(&rows);
+
     for (title, chapter) in [
         ("Operators", Chapter::Operator),
         ("Items", Chapter::Item),
@@ -189,7 +195,7 @@ fn overview() -> String {
         ("Types", Chapter::Type),
     ] {
         let names: Vec<&str> = of_chapter(chapter).map(|e| e.name).collect();
-        let names = textwrap::fill(&names.join(" "), options("  ", "  "));
+        let names = textwrap::fill(&names.join(" "), wrap_options("  ", "  "));
         text += &format!("\n{title}\n{names}\n");
     }
     text + "\n`rlhf doc NAME` shows the details of each.\n"
@@ -208,16 +214,17 @@ fn table(rows: &[(&str, &str)]) -> String {
     for (name, doc) in rows {
         let head = format!("  {name:width$}  ");
         let rest = " ".repeat(width + 4);
-        text += &textwrap::fill(&sentence(doc), options(&head, &rest));
+        text += &textwrap::fill(&first_sentence(doc), wrap_options(&head, &rest));
         text += "\n";
     }
     text
 }
 
 /// Returns the first sentence of a paragraph. A period inside brackets or a number does not end it.
-fn sentence(doc: &str) -> String {
+fn first_sentence(doc: &str) -> String {
     let joined = doc.split("\n\n").next().unwrap_or_default();
     let joined = joined.split_whitespace().collect::<Vec<_>>().join(" ");
+
     let mut depth = 0usize;
     let mut chars = joined.char_indices().peekable();
     while let Some((i, c)) = chars.next() {
@@ -236,7 +243,7 @@ fn sentence(doc: &str) -> String {
 fn paragraphs(doc: &str) -> String {
     let paragraphs = doc.trim().split("\n\n").map(|paragraph| {
         let joined = paragraph.split_whitespace().collect::<Vec<_>>().join(" ");
-        textwrap::fill(&joined, options("", ""))
+        textwrap::fill(&joined, wrap_options("", ""))
     });
     paragraphs.collect::<Vec<_>>().join("\n\n") + "\n"
 }
@@ -246,7 +253,9 @@ fn signature(line: &str) -> String {
     if line.chars().count() <= WIDTH {
         return line.into();
     }
-    let (mut text, mut depth) = (String::new(), 0);
+
+    let mut text = String::new();
+    let mut depth = 0;
     for c in line.chars() {
         match (c, depth) {
             ('(', 0) => text += "(\n  ",
@@ -264,7 +273,7 @@ fn indented(block: &str) -> String {
     block.lines().map(|l| format!("    {l}\n")).collect()
 }
 
-fn options<'a>(first: &'a str, rest: &'a str) -> textwrap::Options<'a> {
+fn wrap_options<'a>(first: &'a str, rest: &'a str) -> textwrap::Options<'a> {
     textwrap::Options::new(WIDTH)
         .initial_indent(first)
         .subsequent_indent(rest)
@@ -278,25 +287,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_function_of_the_library_has_a_page_with_its_text_and_a_call() {
+    fn library_functions_all_have_a_complete_page() {
         for module in modules() {
             assert!(!module.functions.is_empty(), "{}", module.path);
-            for f in &module.functions {
-                assert!(!f.doc.is_empty(), "{}", f.path());
-                assert!(f.signature.starts_with("fn ") && f.signature.contains("->"));
-                assert!(f.body.starts_with(['=', '{']), "{}: {}", f.path(), f.body);
-                let page = f.page();
+            for function in &module.functions {
+                assert!(!function.doc.is_empty(), "{}", function.path());
+                assert!(function.signature.starts_with("fn ") && function.signature.contains("->"));
+                assert!(function.body.starts_with(['=', '{']), "{}: {}", function.path(), function.body);
+                let page = function.page();
                 let wide = page.lines().find(|l| l.chars().count() > WIDTH + 4);
-                assert_eq!(wide, None, "{}", f.path());
+                assert_eq!(wide, None, "{}", function.path());
             }
         }
     }
 
     #[test]
-    fn a_long_signature_has_one_argument_per_line() {
+    fn signature_wraps_to_one_argument_per_line() {
         let page = &lookup("std.grpo.group_relative")[0];
         assert!(page.starts_with("fn group_relative(\n  r: float[..],\n  g: axis,\n"), "{page}");
         assert!(page.contains("\n  after: float = 1e30,\n) -> float[..]\n"), "{page}");
+
         let name = "f".repeat(WIDTH);
         assert_eq!(
             signature(&format!("{name}(x: float[.., T])[G, T]")),
@@ -305,11 +315,11 @@ mod tests {
     }
 
     #[test]
-    fn a_point_ends_a_sentence_where_a_space_follows() {
+    fn first_sentence_ignores_periods_in_brackets_and_numbers() {
         assert_eq!(
-            sentence("p - q (Schulman, 2017,\narXiv:1707. x) of 1.5. More."),
+            first_sentence("p - q (Schulman, 2017,\narXiv:1707. x) of 1.5. More."),
             "p - q (Schulman, 2017, arXiv:1707. x) of 1.5"
         );
-        assert_eq!(sentence("one"), "one");
+        assert_eq!(first_sentence("one"), "one");
     }
 }

@@ -36,7 +36,7 @@ pub fn eval(args: &Eval) -> Result<u8> {
         scope.fall_back_to(batch.program.clone());
     }
 
-    let grad = args.grad.iter().map(|name| position(&given, name)).collect::<Result<_>>()?;
+    let grad = args.grad.iter().map(|name| input_id(&given, name)).collect::<Result<_>>()?;
     let mut compiled = scope.compile(args, &given).inspect_err(|_| batch.iter().for_each(Batch::print_names))?;
     if let Some(batch) = &batch {
         batch.apply_run_context(&mut compiled, &given);
@@ -48,12 +48,13 @@ pub fn eval(args: &Eval) -> Result<u8> {
     let mut rank = SingleRank::start("eval", &job, 1, &Target::Cpu)?;
     let handle = rank.stop_handle();
     signals::on_interrupt(move || handle.interrupt())?;
+
     let value = loop {
         match rank.next_event()? {
             Some(Event::Value { value, grad: None }) => break value,
             Some(Event::Value { value, grad }) => break json!({ "value": value, "grad": grad }),
-            Some(Event::Diagnostic(d)) => {
-                return Err(Error::from(d).with_sources(&compiled.sources));
+            Some(Event::Diagnostic(diagnostic)) => {
+                return Err(Error::from(diagnostic).with_sources(&compiled.sources));
             }
             Some(_) => {}
             None => return Ok(signals::INTERRUPTED),
@@ -63,7 +64,7 @@ pub fn eval(args: &Eval) -> Result<u8> {
     Ok(0)
 }
 
-fn position(inputs: &[InputValue], name: &str) -> Result<ValueId> {
+fn input_id(inputs: &[InputValue], name: &str) -> Result<ValueId> {
     let names: Vec<&str> = inputs.iter().map(|given| given.input.name.as_str()).collect();
     let help = match names.iter().position(|n| *n == name) {
         Some(i) => return Ok(ValueId(i as u32)),

@@ -24,15 +24,20 @@ pub fn explain(args: &Explain) -> Result<u8> {
         output::out(&list());
         return Ok(0);
     };
+
     let code = code.trim();
     if let Some(rule) = Rule::find(code) {
         output::out(&format!("{}\n", rule.page.trim_end()));
         return Ok(0);
     }
+
     let wanted = code.to_uppercase();
-    let near = crate::words::similar(&wanted, RULES.iter().map(|rule| rule.code));
-    let near = near.map_or(String::new(), |near| format!("a similar code is `{near}`; "));
-    Err(Error::usage(format!("no diagnostic has the code `{code}`"), format!("{near}`rlhf explain` lists all codes")))
+    let suggestion = crate::words::similar(&wanted, RULES.iter().map(|rule| rule.code));
+    let suggestion = suggestion.map_or(String::new(), |suggestion| format!("a similar code is `{suggestion}`; "));
+    Err(Error::usage(
+        format!("no diagnostic has the code `{code}`"),
+        format!("{suggestion}`rlhf explain` lists all codes"),
+    ))
 }
 
 fn list() -> String {

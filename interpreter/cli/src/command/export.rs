@@ -17,11 +17,13 @@ pub fn export(args: &Export) -> Result<u8> {
     if args.out.symlink_metadata().is_ok() {
         return Err(Error::usage(format!("`{shown}` exists already"), "remove it, or name another directory"));
     }
+
     let unwritable = |e| Error::failed(format!("`{shown}` cannot be written: {e}"), "name another directory");
     let out = std::path::absolute(&args.out).map_err(unwritable)?;
     let parent = out.parent().unwrap_or(&out);
     fs::create_dir_all(parent).map_err(unwritable)?;
     let staging = tempfile::Builder::new().prefix(STAGING).tempdir_in(parent).map_err(unwritable)?;
+
     let job = ExportJob { checkpoint: model.folder().display().to_string(), out: staging.path().display().to_string() };
     let mut rank = SingleRank::start("export", &job, machine::all_cores(), &Target::Cpu)?;
     let handle = rank.stop_handle();
@@ -29,11 +31,12 @@ pub fn export(args: &Export) -> Result<u8> {
     loop {
         match rank.next_event()? {
             Some(Event::Saved { .. }) => break,
-            Some(Event::Diagnostic(d)) => return Err(d.into()),
+            Some(Event::Diagnostic(diagnostic)) => return Err(diagnostic.into()),
             Some(_) => {}
             None => return Ok(signals::INTERRUPTED),
         }
     }
+
     fs::rename(staging.path(), &out).map_err(unwritable)?;
     output::out(&format!("{shown} has {} in bf16\n", model.label()));
     Ok(0)

@@ -17,16 +17,19 @@ pub fn fmt(args: &Fmt) -> Result<u8> {
     let mut failed = false;
     for file in &args.files {
         if file == "-" {
-            failed |= !stream(args.check)?;
+            failed |= !format_stdin(args.check)?;
             continue;
         }
-        let (path, program) = (Path::new(file), Program::open(file)?);
+
+        let path = Path::new(file);
+        let program = Program::open(file)?;
         if !path.is_file() {
             return Err(Error::usage(
                 format!("`{file}` is a shipped program and has no file to rewrite"),
                 "formatting needs a file",
             ));
         }
+
         let Some(text) = formatted(file, &program.text) else {
             failed = true;
             continue;
@@ -34,6 +37,7 @@ pub fn fmt(args: &Fmt) -> Result<u8> {
         if text == program.text {
             continue;
         }
+
         if args.check {
             output::out(&format!("{file} is not formatted\n"));
             failed = true;
@@ -44,11 +48,13 @@ pub fn fmt(args: &Fmt) -> Result<u8> {
     Ok(u8::from(failed))
 }
 
-fn stream(check: bool) -> Result<bool> {
+/// Formats standard input to standard output, or only checks it. Returns whether that has succeeded.
+fn format_stdin(check: bool) -> Result<bool> {
     let mut text = String::new();
     std::io::stdin()
         .read_to_string(&mut text)
         .map_err(|e| Error::failed(format!("standard input: {e}"), "text in UTF-8 is expected"))?;
+
     let Some(formatted) = formatted("<stdin>", &text) else {
         return Ok(false);
     };
@@ -67,6 +73,7 @@ fn formatted(name: &str, text: &str) -> Option<String> {
     if errors.is_empty() {
         return Some(result.text);
     }
+
     let mut sources = Sources::default();
     sources.add(Source::new(name, text));
     report::print(Format::Human, &sources, &errors);

@@ -28,9 +28,10 @@ pub fn graph(args: &Graph) -> Result<u8> {
             "add `--program` to see its effect on each rank's instructions",
         ));
     }
+
     let (graph, sources) = program.compile_graph("it has no graph")?;
     let text = if args.program {
-        lists_of(args, &program, graph, sources)?
+        instruction_lists(args, &program, graph, sources)?
     } else if args.svg {
         show::svg(&graph)
     } else if args.dot {
@@ -50,8 +51,8 @@ pub fn graph(args: &Graph) -> Result<u8> {
 }
 
 /// Formats the instruction lists of all ranks.
-fn lists_of(args: &Graph, program: &Program, mut graph: graph::Graph, mut sources: Sources) -> Result<String> {
-    let (chosen, mut found) = placement::choose(
+fn instruction_lists(args: &Graph, program: &Program, mut graph: graph::Graph, mut sources: Sources) -> Result<String> {
+    let (chosen, mut diagnostics) = placement::choose(
         &args.plan.options(),
         &Allocation::local(DeviceType::Cpu),
         program,
@@ -61,11 +62,12 @@ fn lists_of(args: &Graph, program: &Program, mut graph: graph::Graph, mut source
     )?;
     let shapes = placement::local(&graph, &program.folder);
     if let Some(placement) = &chosen {
-        found.extend(placement.check(&graph, &shapes));
+        diagnostics.extend(placement.check(&graph, &shapes));
     }
-    found.retain(|d| d.level == Level::Error);
-    let placement = chosen.filter(|_| found.is_empty());
-    let placement = placement.ok_or_else(|| Error::from(found).with_sources(&sources))?;
+
+    diagnostics.retain(|d| d.level == Level::Error);
+    let placement = chosen.filter(|_| diagnostics.is_empty());
+    let placement = placement.ok_or_else(|| Error::from(diagnostics).with_sources(&sources))?;
     let dtype = dtypes::on(DeviceType::Cpu);
     Ok(lists::lists(&graph, &placement, &shapes, dtype))
 }

@@ -30,7 +30,7 @@ pub fn new(args: &New) -> Result<u8> {
             ));
         }
         (None, Some(from)) => {
-            known(from)?;
+            check_shipped(from)?;
             return Err(Error::usage("no output file was given", format!("as in `rlhf new mine.rlhf --from {from}`")));
         }
         (None, None) => {
@@ -38,58 +38,60 @@ pub fn new(args: &New) -> Result<u8> {
             return Ok(0);
         }
     };
-    known(from)?;
+    check_shipped(from)?;
     copy(&Program::open(from)?, file)?;
     Ok(0)
 }
 
 fn copy(source: &Program, file: &str) -> Result<PathBuf> {
-    let path = with_ending(Path::new(file));
-    write(&path, source.text.as_bytes()).map_err(|e| unwritten(&path, e))?;
+    let path = with_default_extension(Path::new(file));
+    write(&path, source.text.as_bytes()).map_err(|e| write_error(&path, e))?;
     output::out(&format!("{}  a copy of {}\n", path.display(), source.name));
-    for line in companions(source, &source.compile(), &disk::parent(&path))? {
+    for line in copy_named_files(source, &source.compile(), &disk::parent(&path))? {
         output::out(&format!("{line}\n"));
     }
     output::out(&format!("`rlhf check {}` checks it\n", path.display()));
     Ok(path)
 }
 
-fn known(name: &str) -> Result<()> {
+fn check_shipped(name: &str) -> Result<()> {
     if program::shipped(name).is_some() {
         return Ok(());
     }
-    let all = rlhf_shipped::algorithms().iter().map(|(n, _)| *n);
-    let near = crate::words::similar(name, all);
-    let near = near.map_or(String::new(), |near| format!("a similar name: `{near}`; "));
+    let algorithms = rlhf_shipped::algorithms().iter().map(|(n, _)| *n);
+    let suggestion = crate::words::similar(name, algorithms);
+    let suggestion = suggestion.map_or(String::new(), |suggestion| format!("a similar name: `{suggestion}`; "));
     Err(Error::usage(
         format!("no shipped algorithm is called `{name}`"),
-        format!("{near}these are shipped: {}", program::algorithms()),
+        format!("{suggestion}these are shipped: {}", program::algorithms()),
     ))
 }
 
 fn list() -> String {
-    let all = rlhf_shipped::algorithms();
-    let width = all.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
+    let algorithms = rlhf_shipped::algorithms();
+    let width = algorithms.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
     let mut text = String::new();
-    for (name, program) in all {
-        text += &format!("  {name:width$}  {}\n", about(program));
+    for (name, program) in algorithms {
+        text += &format!("  {name:width$}  {}\n", summary(program));
     }
-    let example = all.first().map_or("grpo", |(name, _)| name);
+    let example = algorithms.first().map_or("grpo", |(name, _)| name);
     text += &format!("\n`rlhf new mine.rlhf --from {example}` copies one.\n\nTasks:\n");
 
     for name in rlhf_stdlib::tasks() {
         let task = rlhf_stdlib::declarations(&format!("task.{name}")).unwrap_or_default();
-        text += &format!("  {name:width$}  {}\n", about(task));
+        text += &format!("  {name:width$}  {}\n", summary(task));
     }
     text + "\n`rlhf new mine.rlhf --task sums` copies one.\n"
 }
 
 /// Returns the first sentence of a program's description, without the citations in parentheses.
-fn about(program: &str) -> String {
+fn summary(program: &str) -> String {
     let lines = program.lines().map_while(|l| l.strip_prefix("//!"));
-    let whole = lines.map(str::trim).collect::<Vec<_>>().join(" ");
-    let (mut text, mut depth) = (String::new(), 0);
-    for c in whole.chars() {
+    let description = lines.map(str::trim).collect::<Vec<_>>().join(" ");
+
+    let mut text = String::new();
+    let mut depth = 0;
+    for c in description.chars() {
         match c {
             '(' => depth += 1,
             ')' => depth -= 1,
@@ -97,13 +99,14 @@ fn about(program: &str) -> String {
             _ => {}
         }
     }
+
     let first = text.split(". ").next().unwrap_or_default();
     let words: Vec<&str> = first.split_whitespace().collect();
     words.join(" ").replace(" ,", ",").replace(" .", ".").trim_end_matches('.').into()
 }
 
 /// Adds `.rlhf` to a path without an extension.
-fn with_ending(path: &Path) -> PathBuf {
+fn with_default_extension(path: &Path) -> PathBuf {
     match path.extension() {
         Some(_) => path.into(),
         None => path.with_extension("rlhf"),
@@ -115,7 +118,7 @@ fn write(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     File::create_new(path)?.write_all(bytes)
 }
 
-fn unwritten(path: &Path, error: std::io::Error) -> Error {
+fn write_error(path: &Path, error: std::io::Error) -> Error {
     let shown = path.display();
     match error.kind() {
         ErrorKind::AlreadyExists => {
@@ -131,19 +134,20 @@ fn unwritten(path: &Path, error: std::io::Error) -> Error {
 
 /// Copies the data and reward scripts that the program names beside its copy, whose folder its paths are relative to. Returns a
 /// status line for each.
-fn companions(source: &Program, compiled: &Compiled, folder: &Path) -> Result<Vec<String>> {
+fn copy_named_files(source: &Program, compiled: &Compiled, folder: &Path) -> Result<Vec<String>> {
     let facts = &compiled.facts;
-    let files = facts.data.iter().filter(|d| DataFormat::FILES.contains(&d.format));
-    let data = files.map(|d| {
-        let columns: Vec<&str> = d.columns.iter().map(|c| c.source.as_str()).collect();
-        (d.path.as_str(), format!("with {}", columns.join(", ")))
+    let files = facts.data.iter().filter(|dataset| DataFormat::FILES.contains(&dataset.format));
+    let data = files.map(|dataset| {
+        let columns: Vec<&str> = dataset.columns.iter().map(|column| column.source.as_str()).collect();
+        (dataset.path.as_str(), format!("with {}", columns.join(", ")))
     });
-    let rewards = facts.rewards.iter().filter_map(|r| match &r.source {
+    let rewards = facts.rewards.iter().filter_map(|reward| match &reward.source {
         RewardSource::Python { file, function, .. } if file.contains('/') || file.ends_with(".py") => {
             Some((file.as_str(), format!("with the function {function}")))
         }
         _ => None,
     });
+
     let mut lines = vec![];
     for (path, content) in data.chain(rewards) {
         let to = rlhf_base::files::within(folder, path);
@@ -151,13 +155,14 @@ fn companions(source: &Program, compiled: &Compiled, folder: &Path) -> Result<Ve
             lines.push(format!("{}  already exists", to.display()));
             continue;
         }
+
         let from = rlhf_base::files::find(&source.folder, path).filter(|_| is_inside(path));
-        let found = from.and_then(|from| Some((std::fs::read(&from).ok()?, from)));
-        match found {
+        let original = from.and_then(|from| Some((std::fs::read(&from).ok()?, from)));
+        match original {
             Some((bytes, from)) => {
                 std::fs::create_dir_all(disk::parent(&to))
                     .and_then(|()| write(&to, &bytes))
-                    .map_err(|e| unwritten(&to, e))?;
+                    .map_err(|e| write_error(&to, e))?;
                 lines.push(format!("{}  a copy of {}", to.display(), from.display()));
             }
             None => lines.push(format!("{}  is expected, {content}", to.display())),
@@ -177,15 +182,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_ending_is_added_where_there_is_none() {
-        let shown = |name: &str| with_ending(Path::new(name)).display().to_string();
+    fn with_default_extension_keeps_an_existing_extension() {
+        let shown = |name: &str| with_default_extension(Path::new(name)).display().to_string();
         assert_eq!(shown("mine"), "mine.rlhf");
         assert_eq!(shown("a.b/mine"), "a.b/mine.rlhf");
         assert_eq!(shown("mine.txt"), "mine.txt");
     }
 
     #[test]
-    fn only_what_lies_in_the_folder_is_copied() {
+    fn is_inside_rejects_parent_and_absolute_paths() {
         assert!(is_inside("data/sums.jsonl") && is_inside("./sums.jsonl"));
         assert!(!is_inside("../sums.jsonl") && !is_inside("/sums.jsonl"));
     }

@@ -47,6 +47,7 @@ pub fn plan(args: &PlanFor) -> Result<u8> {
     outfile::check_writable(args.output.as_deref(), "a plan", is_plan)?;
     outfile::check_writable(args.html.as_deref(), "a page", outfile::is_markup)?;
     outfile::check_writable(args.svg.as_deref(), "an image", outfile::is_markup)?;
+
     let options = PlanOptions {
         on: args.on.clone(),
         placement: args.plan.options(),
@@ -80,12 +81,14 @@ fn write(args: &PlanFor, plan: &Plan) -> Result<u8> {
     if let Some(path) = &args.svg {
         outfile::write(path, &svg(best))?;
     }
-    let mut changed = None;
+
+    let mut diff = None;
     if let Some(path) = &args.output {
         let before = std::fs::read_to_string(path).unwrap_or_default();
-        changed = (!before.is_empty()).then(|| differences(&before, &plan.text));
+        diff = (!before.is_empty()).then(|| differences(&before, &plan.text));
         outfile::write(path, &plan.text)?;
     }
+
     if args.json {
         let answer = JsonPlan {
             forecast: best,
@@ -98,9 +101,10 @@ fn write(args: &PlanFor, plan: &Plan) -> Result<u8> {
             .map_err(|e| Error::failed(format!("the plan cannot be written: {e}"), "try again"))?;
         output::raw(&format!("{text}\n"));
     } else {
-        output::out(&describe(plan, changed.as_deref()));
+        output::out(&describe(plan, diff.as_deref()));
     }
-    let differs = changed.is_some_and(|changed| !changed.is_empty());
+
+    let differs = diff.is_some_and(|diff| !diff.is_empty());
     Ok(if args.detailed_exitcode && differs { CHANGED } else { 0 })
 }
 
@@ -113,19 +117,20 @@ fn is_plan(text: &str) -> bool {
 }
 
 /// Formats the plan for the terminal, with its headline last.
-fn describe(plan: &Plan, changed: Option<&str>) -> String {
+fn describe(plan: &Plan, diff: Option<&str>) -> String {
     let best = &plan.forecast;
     let width = console::Term::stdout().size_checked();
     let width = width.map_or(100, |(_, columns)| usize::from(columns).min(120));
     let mut text = format!("{}\n{}\n", timeline(best, width), best.place);
+
     if !plan.runners_up.is_empty() {
         text += "also tried\n";
     }
-    for other in &plan.runners_up {
-        let seconds = other.seconds;
+    for runner_up in &plan.runners_up {
+        let seconds = runner_up.seconds;
         let seconds = seconds.map_or("-".into(), |s| format!("{} s", number::number(s)));
         // Writing to a string cannot fail.
-        let _ = writeln!(text, "  {seconds:>10}  {}: {}", other.plan, other.why);
+        let _ = writeln!(text, "  {seconds:>10}  {}: {}", runner_up.plan, runner_up.why);
     }
     if let Some(gap) = plan.optimality_gap.filter(|gap| *gap > NOTABLE_GAP) {
         let _ = writeln!(
@@ -134,9 +139,10 @@ fn describe(plan: &Plan, changed: Option<&str>) -> String {
             (100.0 * gap).ceil()
         );
     }
-    match changed {
+
+    match diff {
         Some("") => text += "\nthe saved plan is the same\n",
-        Some(changed) => text = format!("{text}\n{changed}"),
+        Some(diff) => text = format!("{text}\n{diff}"),
         None => {}
     }
     let mut lines = notes(best);
@@ -147,15 +153,17 @@ fn describe(plan: &Plan, changed: Option<&str>) -> String {
 /// Returns the removed and added lines between two plans. Comments, which contain times, are ignored.
 fn differences(before: &str, after: &str) -> String {
     let lines = |text: &str| -> Vec<String> {
-        let lines = text.lines().filter(|l| !l.starts_with("//"));
+        let lines = text.lines().filter(|line| !line.starts_with("//"));
         lines.map(str::to_string).collect()
     };
-    let (before, after) = (lines(before), lines(after));
-    let gone = before.iter().filter(|l| !after.contains(l));
-    let new = after.iter().filter(|l| !before.contains(l));
-    let gone = gone.map(|l| format!("- {l}\n"));
-    let new = new.map(|l| format!("+ {l}\n"));
-    gone.chain(new).collect()
+    let before = lines(before);
+    let after = lines(after);
+
+    let removed = before.iter().filter(|line| !after.contains(line));
+    let added = after.iter().filter(|line| !before.contains(line));
+    let removed = removed.map(|line| format!("- {line}\n"));
+    let added = added.map(|line| format!("+ {line}\n"));
+    removed.chain(added).collect()
 }
 
 #[cfg(test)]
@@ -163,12 +171,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_lines_of_the_plan_differ() {
+    fn differences_and_is_plan_ignore_comments() {
         let plan = "// now\nplace x on cluster(gpus: 2) {\n  roll on gpus(0, 2) { dp: 2 }\n}\n";
         let other = plan.replace("dp", "tp").replace("now", "then");
         assert_eq!(differences(plan, &plan.replace("now", "then")), "");
         let lines = "-   roll on gpus(0, 2) { dp: 2 }\n+   roll on gpus(0, 2) { tp: 2 }\n";
         assert_eq!(differences(plan, &other), lines);
+
         assert!(is_plan(plan) && is_plan(&other));
         assert!(!is_plan(&format!("param lr: float = 1\n{plan}")));
         assert!(!is_plan(&format!("{plan}param lr: float = 1\n")));

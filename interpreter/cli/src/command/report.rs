@@ -24,19 +24,20 @@ pub fn report(args: &Report) -> Result<u8> {
     }
 
     let mut subject = Subject::read(&args.runs)?;
-    let usual = match subject {
+    let default_path = match subject {
         Subject::Comparison(_) => "comparison.html".into(),
         _ => args.runs[0].join("report.html"),
     };
-    if args.output.is_none() && usual.symlink_metadata().is_ok_and(|facts| !facts.is_file()) {
+    if args.output.is_none() && default_path.symlink_metadata().is_ok_and(|metadata| !metadata.is_file()) {
         // An untrusted run may have a symlink or a pipe at the default path. If removing it fails, writing reports the error.
-        let _ = std::fs::remove_file(&usual);
+        let _ = std::fs::remove_file(&default_path);
     }
-    let path = args.output.clone().unwrap_or(usual);
-    let (what, text) = if path.extension() == Some("svg".as_ref()) {
-        let nothing =
+    let path = args.output.clone().unwrap_or(default_path);
+
+    let (kind, text) = if path.extension() == Some("svg".as_ref()) {
+        let no_metrics =
             || Error::failed("no metric has been logged, so there is nothing to draw", "wait for a run to complete");
-        ("an image", subject.image().ok_or_else(nothing)?)
+        ("an image", subject.image().ok_or_else(no_metrics)?)
     } else {
         if let Subject::Run(run) = &mut subject {
             let dir = RunDir::new(&args.runs[0]);
@@ -45,7 +46,8 @@ pub fn report(args: &Report) -> Result<u8> {
         }
         ("a page", subject.page())
     };
-    outfile::check_writable(Some(&path), what, outfile::is_markup)?;
+
+    outfile::check_writable(Some(&path), kind, outfile::is_markup)?;
     outfile::write(&path, &text)?;
     output::out(&format!("{}\n", path.display()));
     Ok(0)

@@ -29,20 +29,22 @@ pub fn sweep(args: &args::Sweep) -> Result<u8> {
         sweep.lock()?;
     }
     let (warnings, sources) = sweep.check()?;
-    diagnostics(args, &sources, &warnings);
-    let (runs, dir) = (sweep.runs(), sweep.dir().to_path_buf());
+    print_diagnostics(args, &sources, &warnings);
+    let runs = sweep.runs();
+    let dir = sweep.dir().to_path_buf();
     if args.dry_run {
         list(args, &runs);
         return Ok(0);
     }
 
-    let (interrupter, handle) = (sweep.interrupter(), sweep.interrupter());
+    let interrupter = sweep.interrupter();
+    let handle = sweep.interrupter();
     signals::on_interrupt(move || handle.interrupt())?;
     let mut terminal = Terminal::new(mode);
     let report = sweep.run(|event| match event {
         SweepEvent::Turn(number, run) => {
             terminal = Terminal::new(mode);
-            event_line(args, "run", json!(run));
+            print_event(args, "run", json!(run));
             terminal.print(&heading(number, runs.len(), &run));
         }
         SweepEvent::Run(event) => terminal.show(event),
@@ -50,7 +52,7 @@ pub fn sweep(args: &args::Sweep) -> Result<u8> {
     })?;
 
     terminal.print(&results(&report, &dir));
-    event_line(args, "summary", report.summary);
+    print_event(args, "summary", report.summary);
     Ok(match (report.unfinished, report.failed) {
         (0, 0) => 0,
         (1.., _) if interrupter.is_interrupted() => INTERRUPTED,
@@ -61,7 +63,7 @@ pub fn sweep(args: &args::Sweep) -> Result<u8> {
 /// Prints an error that was not an event already.
 pub fn show(error: &Error, args: &args::Sweep) {
     if error.kind != ErrorKind::Run {
-        diagnostics(args, &error.sources, &error.diagnostics);
+        print_diagnostics(args, &error.sources, &error.diagnostics);
     }
 }
 
@@ -94,15 +96,17 @@ fn programs_and_params(args: &args::Sweep) -> Result<(Vec<Program>, Params)> {
     Ok((programs, params))
 }
 
-fn diagnostics(args: &args::Sweep, sources: &Sources, diagnostics: &[Diagnostic]) {
+fn print_diagnostics(args: &args::Sweep, sources: &Sources, diagnostics: &[Diagnostic]) {
     report::print(Format::Human, sources, diagnostics);
-    for d in diagnostics.iter().filter(|_| args.output.json) {
-        output::object(&report::event(sources, d));
+    if args.output.json {
+        for diagnostic in diagnostics {
+            output::object(&report::event(sources, diagnostic));
+        }
     }
 }
 
 /// Prints an object as an event, with `--json`.
-fn event_line(args: &args::Sweep, event: &str, mut object: Value) {
+fn print_event(args: &args::Sweep, event: &str, mut object: Value) {
     if args.output.json {
         object["event"] = event.into();
         output::object(&object);
@@ -141,7 +145,7 @@ fn state(run: &SweepRun) -> &'static str {
 /// Prints the runs of `--dry-run`.
 fn list(args: &args::Sweep, runs: &[SweepRun]) {
     if args.output.json {
-        return runs.iter().for_each(|run| event_line(args, "run", json!(run)));
+        return runs.iter().for_each(|run| print_event(args, "run", json!(run)));
     }
     let row = |run: &SweepRun| {
         let dir = run.dir.display().to_string();
@@ -178,9 +182,10 @@ fn results(report: &SweepReport, dir: &Path) -> String {
     if report.failed + report.unfinished > 0 {
         text += "The same command continues the sweep, and tries failed runs again.\n";
     }
+
     let files = ["report", "curves", "summary"].into_iter().zip(SweepReport::FILES);
     let files = files.filter(|(_, name)| dir.join(name).exists());
-    let files = files.map(|(what, name)| format!("\n  {what:7}  {}", dir.join(name).display()));
+    let files = files.map(|(label, name)| format!("\n  {label:7}  {}", dir.join(name).display()));
     text + &String::from_iter(files)
 }
 
@@ -189,6 +194,7 @@ fn aligned(rows: &[Vec<String>]) -> String {
     let cells = |column: usize| rows.iter().filter_map(move |row| row.get(column));
     let width = |column| cells(column).map(|cell| console::measure_text_width(cell)).max();
     let widths: Vec<usize> = (0..).map_while(width).collect();
+
     let line = |row: &Vec<String>| {
         let cells = row.iter().zip(&widths);
         let cells = cells.map(|(cell, width)| console::pad_str(cell, *width, console::Alignment::Left, None));

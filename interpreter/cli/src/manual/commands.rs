@@ -8,15 +8,17 @@ use crate::args::Cli;
 const START: &str = "<!-- commands -->\n";
 
 #[test]
-fn the_reference_has_every_command_and_flag() {
+fn reference_has_every_command_and_flag() {
     let mut cli = Cli::command();
     cli.build();
     let generated = cli.get_subcommands().map(section).collect::<String>() + "\n";
+
     let page = read(COMMANDS_PAGE);
     let current = between(&page, START, "<!-- end -->");
     if current == generated {
         return;
     }
+
     assert!(std::env::var_os("UPDATE_SPEC").is_some(), "{COMMANDS_PAGE} is out of date; `tests/update` regenerates it");
     let page = page.replacen(&[START, current].concat(), &[START, &generated].concat(), 1);
     std::fs::write(path(COMMANDS_PAGE), page).expect("the page is writable");
@@ -33,8 +35,10 @@ fn section(command: &Command) -> String {
     if command.has_subcommands() {
         return text + &command.get_subcommands().map(section).collect::<String>();
     }
+
     let usage = command.clone().render_usage().to_string();
     text += &format!("\n```text\n{}\n```\n", usage.trim_start_matches("Usage: "));
+
     let mut listed: Vec<String> = vec![];
     if is_launcher {
         text += "\nIt takes the arguments of [`rlhf run`](#rlhf-run), and these:\n";
@@ -55,10 +59,12 @@ fn row(argument: &Arg) -> String {
         Some((help, default)) => (help, default.strip_suffix(']').map(str::to_string)),
         None => (help.as_str(), None),
     };
+
     let mut words = vec![];
     words.extend(argument.get_short().map(|short| format!("-{short},")));
     words.extend(argument.get_long().map(|long| format!("--{long}")));
     words.extend(argument.is_last_set().then(|| "--".to_string()));
+
     let mut description = format!("{help}.");
     if argument.get_action().takes_values() {
         let names = argument.get_value_names().unwrap_or_default();
@@ -74,6 +80,7 @@ fn row(argument: &Arg) -> String {
     if let Some(default) = default {
         description += &format!(" Default: {default}.");
     }
+
     let cells = [format!("`{}`", words.join(" ")), description];
     let [name, description] = cells.map(|cell| cell.replace('|', "\\|"));
     format!("| {name} | {description} |\n")

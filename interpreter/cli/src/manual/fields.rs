@@ -23,18 +23,18 @@ fn assert_rows(heading: &str, names: &[String]) {
 /// Returns the serialized fields of structs, from their source.
 fn fields(file: &str, structs: &[&str]) -> Vec<String> {
     let source = read(file);
-    let of = |name: &&str| {
+    let fields_of = |name: &&str| {
         let body = between(&source, &format!("pub struct {name} {{"), "\n}");
         let flattened = captures(r"#\[serde\(flatten\)\]\s+(?:pub )?(\w+):", body);
-        let mut all = captures(r"(?m)^    (?:pub )?(\w+):", body);
-        all.retain(|field| !flattened.contains(field));
-        all
+        let mut names = captures(r"(?m)^    (?:pub )?(\w+):", body);
+        names.retain(|field| !flattened.contains(field));
+        names
     };
-    structs.iter().flat_map(of).collect()
+    structs.iter().flat_map(fields_of).collect()
 }
 
 #[test]
-fn the_reference_has_every_field_of_the_metrics() {
+fn reference_has_every_metrics_field() {
     // Every field is spelled out, with a value that is serialized, so that a new one does not compile until it is added here.
     let report = Report {
         iteration: 1,
@@ -48,6 +48,7 @@ fn the_reference_has_every_field_of_the_metrics() {
         gpu_memory: Some(1),
         gpu_utilisation: Some(1.0),
     };
+
     let kind = "step".into();
     let line = serde_json::json!(MetricsLine { kind, report });
     let names: Vec<String> = line.as_object().unwrap().keys().cloned().collect();
@@ -55,10 +56,11 @@ fn the_reference_has_every_field_of_the_metrics() {
 }
 
 #[test]
-fn the_reference_has_every_automatic_metric() {
+fn reference_has_every_automatic_metric() {
     let source = read("interpreter/runtime/src/train/metrics.rs");
     let names = captures(r#""(\w+)""#, between(&source, "\nfn names(", "\n}"));
     assert!(names.contains(&"grad_norm".into()), "{names:?}");
+
     let mut names: Vec<String> = names.iter().map(|name| format!("MODEL.{name}")).collect();
     names.extend([FAILED, UNSCORED, "retried/CAUSE", "unasked"].map(|name| format!("NAME/{name}")));
     let refill = read("interpreter/runtime/src/interpret/refill.rs");
@@ -67,48 +69,49 @@ fn the_reference_has_every_automatic_metric() {
 }
 
 #[test]
-fn the_reference_has_every_field_of_the_samples() {
+fn reference_has_every_sample_field() {
     let file = "interpreter/runtime/src/save/logs.rs";
     let names = fields(file, &["Sample<'a>", "EpisodeRecord<'a>"]);
     assert_rows("samples.jsonl", &names);
 }
 
 #[test]
-fn the_reference_has_every_field_of_an_evaluation_row() {
+fn reference_has_every_evaluation_row_field() {
     assert_rows("eval-rows", &fields("interpreter/plan/src/eval_row.rs", &["EvalRow"]));
 }
 
 #[test]
-fn the_reference_has_every_field_of_the_manifest() {
+fn reference_has_every_manifest_field() {
     let file = "interpreter/driver/src/run_dir/manifest.rs";
     let structs = ["Manifest", "Versions", "RunOutcome"];
     assert_rows("manifest.json", &fields(file, &structs));
 }
 
 #[test]
-fn the_reference_has_every_field_of_the_counts() {
+fn reference_has_every_rank_count_field() {
     let names = fields("interpreter/plan/src/counts.rs", &["RankCounts", "Counts"]);
     assert_rows("Counts of a rank", &names);
 }
 
 #[test]
-fn the_reference_has_every_field_of_a_check() {
+fn reference_has_every_doctor_field() {
     let names = fields("interpreter/plan/src/doctor.rs", &["System", "Finding"]);
     assert_rows("Checks as JSON", &names);
 }
 
 #[test]
-fn the_reference_has_every_field_of_a_plan() {
+fn reference_has_every_plan_field() {
     let mut names = fields("interpreter/plan/src/estimate/forecast.rs", &["Forecast"]);
     names.extend(["runners_up", "left", "counts", "diagnostics"].map(String::from));
     assert_rows("Plans as JSON", &names);
 }
 
 #[test]
-fn the_reference_has_every_name_of_the_python_package() {
+fn reference_has_every_python_name() {
     let source = read("setup/python/rlhf/__init__.py");
     let names = captures(r#""(\w+)""#, between(&source, "__all__ = [", "]"));
     assert!(names.contains(&"load_run".into()), "{names:?}");
+
     let words = captures(r"[`.](\w+)", &read("docs/reference/python.md"));
     let missing: Vec<_> = names.iter().filter(|n| !words.contains(n)).collect();
     assert!(missing.is_empty(), "python.md lacks {missing:?}");

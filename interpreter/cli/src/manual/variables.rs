@@ -70,7 +70,8 @@ impl Sources {
         if let Ok(entries) = path.read_dir() {
             return entries.flatten().for_each(|entry| self.add(&entry.path()));
         }
-        let (all, comment) = match path.extension().and_then(|e| e.to_str()) {
+
+        let (buffer, comment) = match path.extension().and_then(|e| e.to_str()) {
             Some("rs" | "cpp") => (&mut self.code, "//"),
             Some("py") => (&mut self.code, "#"),
             Some("sh") | None => (&mut self.shell, "#"),
@@ -79,7 +80,7 @@ impl Sources {
         let text = std::fs::read_to_string(path).unwrap_or_default();
         let text = text.split("#[cfg(test)]\nmod tests {").next();
         let lines = text.unwrap_or_default().split_inclusive('\n');
-        all.extend(lines.filter(|line| !line.trim_start().starts_with(comment)));
+        buffer.extend(lines.filter(|line| !line.trim_start().starts_with(comment)));
     }
 
     /// The variables that the sources read or set.
@@ -92,16 +93,18 @@ impl Sources {
         // The hub's client derives these names from a URL's scheme.
         let proxies = captures(r#""(\w+_proxy|\{\}_proxy)""#, &self.code);
         let proxies = proxies.iter().flat_map(|name| ["http", "https"].map(|s| name.replace("{}", s).to_uppercase()));
-        let all = literals.into_iter().chain(calls).chain(shell).chain(proxies);
-        all.filter(|name| !NOT_VARIABLES.contains(&name.as_str())).collect()
+
+        let names = literals.into_iter().chain(calls).chain(shell).chain(proxies);
+        names.filter(|name| !NOT_VARIABLES.contains(&name.as_str())).collect()
     }
 }
 
 #[test]
-fn the_reference_has_exactly_the_variables_of_the_sources() {
+fn reference_has_exactly_the_variables_of_the_sources() {
     let page = read(COMMANDS_PAGE);
     let (_, tables) = page.split_once("<!-- end -->").expect("the commands end");
     assert_eq!(between(tables, "\n## ", "\n"), "Environment variables");
+
     let documented: BTreeSet<String> = row_names(tables).into_iter().collect();
     let used = Sources::read().variables();
     let missing: Vec<_> = used.difference(&documented).collect();

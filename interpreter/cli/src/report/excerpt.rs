@@ -10,7 +10,7 @@ use crate::output::escape;
 /// Placeholder for truncated text.
 const ELLIPSIS: &str = "…";
 /// Minimum number of characters kept of a mark that is itself too long.
-const SHORTEST: usize = 8;
+const MIN_MARK_CHARS: usize = 8;
 
 /// Source text with truncated lines.
 #[derive(Debug)]
@@ -26,23 +26,24 @@ impl Excerpt {
     /// mapped into the truncated text.
     pub fn new(source: &Source, marks: &[Range<usize>], width: usize) -> (Self, Vec<Range<usize>>) {
         let mut text = String::new();
-        let mut moved: Vec<Range<usize>> = marks.to_vec();
+        let mut mapped: Vec<Range<usize>> = marks.to_vec();
         let mut start = 0;
         for line in source.text.split_inclusive('\n') {
             let end = start + line.len();
-            let kept = kept(line, start, marks, width);
-            for (mark, moved) in marks.iter().zip(&mut moved) {
-                let last = end == source.text.len();
-                if (start..end).contains(&mark.start) || (last && mark.start == end) {
-                    moved.start = text.len() + place(&kept, mark.start - start);
+            let kept = kept_ranges(line, start, marks, width);
+            for (mark, mapped) in marks.iter().zip(&mut mapped) {
+                let is_last_line = end == source.text.len();
+                if (start..end).contains(&mark.start) || (is_last_line && mark.start == end) {
+                    mapped.start = text.len() + truncated_offset(&kept, mark.start - start);
                 }
                 if (start < mark.end && mark.end <= end) || (mark.is_empty() && mark.end == start) {
-                    moved.end = text.len() + place(&kept, mark.end - start);
+                    mapped.end = text.len() + truncated_offset(&kept, mark.end - start);
                 }
             }
-            write(&mut text, line, &kept);
+            write_kept(&mut text, line, &kept);
             start = end;
         }
+
         // An escape symbol may have more bytes than its control character.
         let shift = |at: usize| {
             if text[..at].ends_with('\r') && text[at..].starts_with('\n') {
@@ -51,46 +52,52 @@ impl Excerpt {
                 escape(&text[..at]).len()
             }
         };
-        for moved in &mut moved {
-            *moved = shift(moved.start)..shift(moved.end.max(moved.start));
+        for mapped in &mut mapped {
+            *mapped = shift(mapped.start)..shift(mapped.end.max(mapped.start));
         }
         let text = escape(&text).into_owned();
+
         let column = |mark: &Range<usize>| source.line_column(mark.start as u32).1 - 1;
-        let starts = moved.iter().map(|m| m.start);
+        let starts = mapped.iter().map(|m| m.start);
         let columns = starts.zip(marks.iter().map(column)).collect();
         let name = escape(&source.name).into();
         let excerpt = Excerpt { name, text, columns };
-        (excerpt, moved)
+        (excerpt, mapped)
     }
 }
 
 /// Returns the ranges of a line that are kept, sorted and disjoint. `start` is the line's offset in the text.
-fn kept(line: &str, start: usize, marks: &[Range<usize>], width: usize) -> Vec<Range<usize>> {
+fn kept_ranges(line: &str, start: usize, marks: &[Range<usize>], width: usize) -> Vec<Range<usize>> {
     let whole = 0..line.len();
-    let body = line.trim_end_matches(['\n', '\r']).len();
-    if line[..body].chars().count() <= width {
+    let body_end = line.trim_end_matches(['\n', '\r']).len();
+    if line[..body_end].chars().count() <= width {
         return vec![whole];
     }
-    let inside = |m: &&Range<usize>| m.start < start + body && m.end >= start;
-    let mut here: Vec<Range<usize>> =
-        marks.iter().filter(inside).map(|m| m.start.saturating_sub(start)..(m.end - start).min(body)).collect();
-    if here.is_empty() {
-        here.push(0..0);
+
+    let is_on_line = |mark: &&Range<usize>| mark.start < start + body_end && mark.end >= start;
+    let mut line_marks: Vec<Range<usize>> = marks
+        .iter()
+        .filter(is_on_line)
+        .map(|mark| mark.start.saturating_sub(start)..(mark.end - start).min(body_end))
+        .collect();
+    if line_marks.is_empty() {
+        line_marks.push(0..0);
     }
-    here.sort_by_key(|m| m.start);
+    line_marks.sort_by_key(|mark| mark.start);
+
     // Maximum length of a kept range; the ellipses beside it take one character each.
-    let limit = (width / here.len()).saturating_sub(2).max(SHORTEST);
+    let limit = (width / line_marks.len()).saturating_sub(2).max(MIN_MARK_CHARS);
     let mut parts: Vec<Range<usize>> = vec![];
-    for mark in here {
+    for mark in line_marks {
         let length = line[mark.clone()].chars().count();
         let part = if length >= limit {
             let from = backward(line, mark.start, limit / 4);
-            from..forward(line, from, limit).min(body)
+            from..forward(line, from, limit).min(body_end)
         } else {
             let before = (limit - length) / 2;
             let from = backward(line, mark.start, before);
             // Width unused on one side goes to the other.
-            let part = from..forward(line, from, limit).min(body);
+            let part = from..forward(line, from, limit).min(body_end);
             backward(line, part.end, limit).min(part.start)..part.end
         };
         match parts.last_mut() {
@@ -98,17 +105,18 @@ fn kept(line: &str, start: usize, marks: &[Range<usize>], width: usize) -> Vec<R
             _ => parts.push(part),
         }
     }
+
     // The line ending is kept, so that line numbers stay right.
-    if body < line.len() {
+    if body_end < line.len() {
         match parts.last_mut() {
-            Some(last) if last.end == body => last.end = line.len(),
-            _ => parts.push(body..line.len()),
+            Some(last) if last.end == body_end => last.end = line.len(),
+            _ => parts.push(body_end..line.len()),
         }
     }
     parts
 }
 
-fn write(text: &mut String, line: &str, kept: &[Range<usize>]) {
+fn write_kept(text: &mut String, line: &str, kept: &[Range<usize>]) {
     let mut at = 0;
     for part in kept {
         if part.start > at {
@@ -123,22 +131,23 @@ fn write(text: &mut String, line: &str, kept: &[Range<usize>]) {
 }
 
 /// Maps a byte offset of a line into its truncated form; a removed byte maps to the truncation point.
-fn place(kept: &[Range<usize>], byte: usize) -> usize {
-    let (mut out, mut at) = (0, 0);
+fn truncated_offset(kept: &[Range<usize>], byte: usize) -> usize {
+    let mut offset = 0;
+    let mut at = 0;
     for part in kept {
         if part.start > at {
             if byte < part.start {
-                return out;
+                return offset;
             }
-            out += ELLIPSIS.len();
+            offset += ELLIPSIS.len();
         }
         if byte <= part.end {
-            return out + byte - part.start;
+            return offset + byte - part.start;
         }
-        out += part.len();
+        offset += part.len();
         at = part.end;
     }
-    out
+    offset
 }
 
 /// Returns the offset `count` characters before a byte.
@@ -163,20 +172,20 @@ impl SourceCode for Excerpt {
         before: usize,
         after: usize,
     ) -> Result<Box<dyn SpanContents<'a> + 'a>, MietteError> {
-        let found = self.text.read_span(span, before, after)?;
+        let contents = self.text.read_span(span, before, after)?;
         // The heading shows the column in the original line.
-        let whole = self.columns.iter().find(|(at, _)| *at == span.offset());
-        let column = match whole {
+        let original = self.columns.iter().find(|(at, _)| *at == span.offset());
+        let column = match original {
             Some((_, column)) if before == 0 => *column,
-            _ => found.column(),
+            _ => contents.column(),
         };
         Ok(Box::new(MietteSpanContents::new_named(
             self.name.clone(),
-            found.data(),
-            *found.span(),
-            found.line(),
+            contents.data(),
+            *contents.span(),
+            contents.line(),
             column,
-            found.line_count(),
+            contents.line_count(),
         )))
     }
 }
@@ -187,13 +196,13 @@ mod tests {
 
     fn excerpt(text: &str, mark: Range<usize>, width: usize) -> (String, String) {
         let source = Source::new("a.rlhf", text);
-        let (excerpt, moved) = Excerpt::new(&source, std::slice::from_ref(&mark), width);
-        let marked = excerpt.text[moved[0].clone()].to_string();
+        let (excerpt, mapped) = Excerpt::new(&source, std::slice::from_ref(&mark), width);
+        let marked = excerpt.text[mapped[0].clone()].to_string();
         (excerpt.text, marked)
     }
 
     #[test]
-    fn short_lines_stay_as_they_are() {
+    fn excerpt_keeps_short_lines() {
         let text = "one\ntwo three\r\n";
         assert_eq!(excerpt(text, 4..7, 20), (text.into(), "two".into()));
         assert_eq!(excerpt("", 0..0, 20), ("".into(), "".into()));
@@ -201,15 +210,16 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_stays_at_its_words_behind_control_characters() {
+    fn excerpt_shifts_marks_past_escaped_characters() {
         let (text, marked) = excerpt("a\u{1b}[31m b\r\nc\u{9b}d\n", 13..14, 40);
         assert_eq!((text.as_str(), marked.as_str()), ("a␛[31m b\r\nc\u{fffd}d\n", "d"));
     }
 
     #[test]
-    fn a_long_line_is_cut_around_the_mark() {
+    fn excerpt_truncates_a_long_line_around_the_mark() {
         let text = format!("short\n{}here{}\nend\n", "a".repeat(500), "ä".repeat(500));
         let (cut, marked) = excerpt(&text, 506..510, 40);
+
         assert_eq!(marked, "here");
         let lines: Vec<&str> = cut.lines().collect();
         assert_eq!((lines[0], lines[2]), ("short", "end"));
@@ -218,18 +228,20 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_at_an_end_of_the_line_has_more_of_the_other_side() {
+    fn excerpt_keeps_marks_at_either_end_of_a_line() {
         let text = format!("here{}\n{}there", "a".repeat(500), "b".repeat(500));
+
         let (cut, marked) = excerpt(&text, 0..4, 40);
         assert_eq!((marked.as_str(), cut.lines().count()), ("here", 2));
         assert!(cut.lines().all(|l| l.chars().count() <= 40), "{cut}");
+
         let (cut, marked) = excerpt(&text, text.len() - 5..text.len(), 40);
         assert_eq!(marked, "there");
         assert!(cut.lines().all(|l| l.chars().count() <= 40), "{cut}");
     }
 
     #[test]
-    fn a_mark_longer_than_the_screen_keeps_its_beginning() {
+    fn excerpt_keeps_the_beginning_of_an_overlong_mark() {
         let text = format!("x = {}", "a".repeat(500));
         let (cut, marked) = excerpt(&text, 4..504, 40);
         assert!(cut.chars().count() <= 40, "{cut}");
@@ -237,14 +249,15 @@ mod tests {
     }
 
     #[test]
-    fn marks_far_apart_on_one_line_are_all_there() {
+    fn excerpt_keeps_distant_marks_on_one_line() {
         let text = format!("{}one{}two{}", " ".repeat(300), "-".repeat(300), " ".repeat(300));
         let source = Source::new("a.rlhf", text);
-        let (excerpt, moved) = Excerpt::new(&source, &[603..606, 300..303], 60);
-        assert_eq!(&excerpt.text[moved[0].clone()], "two");
-        assert_eq!(&excerpt.text[moved[1].clone()], "one");
+        let (excerpt, mapped) = Excerpt::new(&source, &[603..606, 300..303], 60);
+
+        assert_eq!(&excerpt.text[mapped[0].clone()], "two");
+        assert_eq!(&excerpt.text[mapped[1].clone()], "one");
         assert!(excerpt.text.chars().count() <= 60, "{}", excerpt.text);
-        let contents = excerpt.read_span(&moved[0].clone().into(), 0, 0);
+        let contents = excerpt.read_span(&mapped[0].clone().into(), 0, 0);
         assert_eq!(contents.expect("it is inside").column(), 603);
     }
 }

@@ -15,11 +15,12 @@ const GUTTER: usize = 6;
 
 /// Renders a diagnostic for standard error as lines of text, the last one empty. It has colours only on a terminal, and never
 /// with `NO_COLOR`.
-pub fn render(sources: &Sources, d: &Diagnostic) -> String {
+pub fn render(sources: &Sources, diagnostic: &Diagnostic) -> String {
     let terminal = console::Term::stderr();
     let is_plain = std::env::var_os("NO_COLOR").is_some_and(|v| !v.is_empty());
     let size = terminal.size_checked();
     let width = size.map_or(100, |(_, columns)| usize::from(columns).clamp(40, 140));
+
     let theme = GraphicalTheme {
         characters: ThemeCharacters::unicode(),
         styles: if terminal.is_term() && !is_plain && console::colors_enabled_stderr() {
@@ -28,17 +29,18 @@ pub fn render(sources: &Sources, d: &Diagnostic) -> String {
             ThemeStyles::none()
         },
     };
-    let drawer = GraphicalReportHandler::new_themed(theme)
+    let renderer = GraphicalReportHandler::new_themed(theme)
         .with_width(width)
         .with_links(false)
         // A path or a `name=value` that is wrapped in the middle cannot be copied.
         .with_word_separator(textwrap::WordSeparator::AsciiSpace)
         .with_word_splitter(textwrap::WordSplitter::NoHyphenation)
         .with_break_words(false);
+
     let mut text = String::new();
-    match drawer.render_report(&mut text, &MietteDiagnostic::new(sources, d, width)) {
+    match renderer.render_report(&mut text, &MietteDiagnostic::new(sources, diagnostic, width)) {
         Ok(()) => text,
-        Err(_) => format!("{}: {}\n", super::level(d.level), escape(&d.message)),
+        Err(_) => format!("{}: {}\n", super::level(diagnostic.level), escape(&diagnostic.message)),
     }
 }
 
@@ -55,29 +57,33 @@ struct MietteDiagnostic {
 }
 
 impl MietteDiagnostic {
-    fn new(sources: &Sources, d: &Diagnostic, width: usize) -> Self {
-        let severity = match d.level {
+    fn new(sources: &Sources, diagnostic: &Diagnostic, width: usize) -> Self {
+        let severity = match diagnostic.level {
             Level::Error => Severity::Error,
             Level::Warning => Severity::Warning,
             Level::Hint => Severity::Advice,
         };
-        let first = d.span().map(|span| span.file);
-        let mut elsewhere: Vec<FileId> = d.labels.iter().map(|l| l.span.file).collect();
+
+        let primary_file = diagnostic.span().map(|span| span.file);
+        let mut elsewhere: Vec<FileId> = diagnostic.labels.iter().map(|label| label.span.file).collect();
         elsewhere.sort();
         elsewhere.dedup();
-        elsewhere.retain(|file| Some(*file) != first);
-        let help = d.help.as_ref().or(d.fix.as_ref().map(|fix| &fix.title));
-        let excerpt = first.map(|file| marked(sources, file, &d.labels, width));
+        elsewhere.retain(|file| Some(*file) != primary_file);
+
+        let help = diagnostic.help.as_ref().or(diagnostic.fix.as_ref().map(|fix| &fix.title));
+        let excerpt = primary_file.map(|file| labeled_excerpt(sources, file, &diagnostic.labels, width));
         let (source, labels) = excerpt.unzip();
         let related = |file: FileId| {
             let mut other = Diagnostic::bare(NO_CODE, format!("and in {}", sources.get(file).name));
-            (other.level, other.labels) = (Level::Hint, d.labels.clone());
+            other.level = Level::Hint;
+            other.labels = diagnostic.labels.clone();
             other.labels.retain(|label| label.span.file == file);
             MietteDiagnostic::new(sources, &other, width)
         };
+
         MietteDiagnostic {
-            message: escape(&d.message).into(),
-            code: Some(d.code.clone()).filter(|c| !c.is_empty()),
+            message: escape(&diagnostic.message).into(),
+            code: Some(diagnostic.code.clone()).filter(|c| !c.is_empty()),
             severity,
             help: help.map(|help| escape(help).into()),
             source,
@@ -88,32 +94,34 @@ impl MietteDiagnostic {
 }
 
 /// Returns the excerpt of one file with its labeled spans.
-fn marked(sources: &Sources, file: FileId, labels: &[Label], width: usize) -> (Excerpt, Vec<LabeledSpan>) {
+fn labeled_excerpt(sources: &Sources, file: FileId, labels: &[Label], width: usize) -> (Excerpt, Vec<LabeledSpan>) {
     let source = sources.get(file);
     let source = &Source::new(&source.name, secrets::blank(&source.text));
     let length = source.text.len();
-    let of_file = labels.iter().filter(|l| l.span.file == file && length > 0);
-    let of_file: Vec<&Label> = of_file.collect();
+    let file_labels = labels.iter().filter(|label| label.span.file == file && length > 0);
+    let file_labels: Vec<&Label> = file_labels.collect();
+
     let boundary = |at: u32| {
         // A span past the end would make miette drop the whole snippet.
         let at = (at as usize).min(length);
         (0..=at).rev().find(|i| source.text.is_char_boundary(*i))
     };
-    let marks: Vec<_> = of_file
+    let marks: Vec<_> = file_labels
         .iter()
         .map(|label| {
             let lo = boundary(label.span.lo).unwrap_or(0);
             lo..boundary(label.span.hi).unwrap_or(lo).max(lo)
         })
         .collect();
-    let lines = source.text.lines().count().to_string().len();
-    let (excerpt, marks) = Excerpt::new(source, &marks, width.saturating_sub(GUTTER + lines));
-    let spans = of_file.iter().zip(marks).enumerate();
+
+    let line_number_width = source.text.lines().count().to_string().len();
+    let (excerpt, marks) = Excerpt::new(source, &marks, width.saturating_sub(GUTTER + line_number_width));
+    let spans = file_labels.iter().zip(marks).enumerate();
     let spans = spans.map(|(i, (label, mark))| {
-        let words = Some(escape(&label.text).into()).filter(|t: &String| !t.is_empty());
+        let caption = Some(escape(&label.text).into()).filter(|t: &String| !t.is_empty());
         match i {
-            0 => LabeledSpan::new_primary_with_span(words, mark),
-            _ => LabeledSpan::new_with_span(words, mark),
+            0 => LabeledSpan::new_primary_with_span(caption, mark),
+            _ => LabeledSpan::new_with_span(caption, mark),
         }
     });
     let spans = spans.collect();
@@ -151,6 +159,6 @@ impl miette::Diagnostic for MietteDiagnostic {
 
     fn related<'a>(&'a self) -> Option<Box<dyn Iterator<Item = &'a dyn miette::Diagnostic> + 'a>> {
         let elsewhere = self.elsewhere.iter();
-        Some(Box::new(elsewhere.map(|d| d as &dyn miette::Diagnostic)))
+        Some(Box::new(elsewhere.map(|diagnostic| diagnostic as &dyn miette::Diagnostic)))
     }
 }

@@ -18,31 +18,36 @@ use serde_json::{Value, json};
 const FORMAT_VERSION: u32 = 1;
 
 /// Converts a diagnostic to the object above.
-pub fn object(sources: &Sources, d: &Diagnostic) -> Value {
-    let text = |span, text: &str| joined([place(sources, Some(span)), json!({ "text": text })]);
-    let labels: Value = d.labels.iter().map(|l| text(l.span, &l.text)).collect();
-    let fix = d.fix.as_ref().map(|fix| {
-        let edits: Value = fix.edits.iter().map(|(span, t)| text(*span, t)).collect();
+pub fn object(sources: &Sources, diagnostic: &Diagnostic) -> Value {
+    let text = |span, text: &str| joined([location(sources, Some(span)), json!({ "text": text })]);
+    let labels: Value = diagnostic.labels.iter().map(|label| text(label.span, &label.text)).collect();
+    let fix = diagnostic.fix.as_ref().map(|fix| {
+        let edits: Value = fix.edits.iter().map(|(span, replacement)| text(*span, replacement)).collect();
         json!({ "title": fix.title, "edits": edits })
     });
     joined([
-        json!({ "format_version": FORMAT_VERSION, "code": d.code, "level": d.level, "message": d.message }),
-        place(sources, d.span()),
-        json!({ "help": d.help, "labels": labels, "fix": fix }),
+        json!({
+            "format_version": FORMAT_VERSION,
+            "code": diagnostic.code,
+            "level": diagnostic.level,
+            "message": diagnostic.message,
+        }),
+        location(sources, diagnostic.span()),
+        json!({ "help": diagnostic.help, "labels": labels, "fix": fix }),
     ])
 }
 
 /// Converts diagnostics to a list of objects.
 pub fn objects(sources: &Sources, diagnostics: &[Diagnostic]) -> Value {
-    diagnostics.iter().map(|d| object(sources, d)).collect()
+    diagnostics.iter().map(|diagnostic| object(sources, diagnostic)).collect()
 }
 
 /// Converts a diagnostic to an event of `rlhf run --json`.
-pub fn event(sources: &Sources, d: &Diagnostic) -> Value {
-    joined([json!({ "event": "diagnostic" }), object(sources, d)])
+pub fn event(sources: &Sources, diagnostic: &Diagnostic) -> Value {
+    joined([json!({ "event": "diagnostic" }), object(sources, diagnostic)])
 }
 
-fn place(sources: &Sources, span: Option<Span>) -> Value {
+fn location(sources: &Sources, span: Option<Span>) -> Value {
     let file = span.map(|span| &sources.get(span.file).name);
     let (line, column) = span.map(|s| sources.get(s.file).line_column(s.lo)).unzip();
     let (end_line, end_column) = span.map(|s| sources.get(s.file).line_column(s.hi)).unzip();

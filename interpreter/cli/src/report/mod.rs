@@ -30,21 +30,21 @@ pub enum Format {
 
 /// Prints diagnostics in the order given.
 pub fn print(format: Format, sources: &Sources, diagnostics: &[Diagnostic]) {
-    for mut d in diagnostics.iter().cloned() {
-        secrets::mask_diagnostic(&mut d);
-        let d = &d;
+    for mut diagnostic in diagnostics.iter().cloned() {
+        secrets::mask_diagnostic(&mut diagnostic);
+        let diagnostic = &diagnostic;
         match format {
-            Format::Human => output::styled(&human::render(sources, d)),
-            Format::Json => output::object(&json::object(sources, d)),
-            Format::Concise => output::out(&concise(sources, d)),
-            Format::Github => output::out(&github::command(sources, d)),
+            Format::Human => output::styled(&human::render(sources, diagnostic)),
+            Format::Json => output::object(&json::object(sources, diagnostic)),
+            Format::Concise => output::out(&concise(sources, diagnostic)),
+            Format::Github => output::out(&github::command(sources, diagnostic)),
         }
     }
 }
 
 /// Prints a diagnostic without source text to standard error.
-pub fn bare(d: Diagnostic) {
-    print(Format::Human, &Sources::default(), &[d]);
+pub fn bare(diagnostic: Diagnostic) {
+    print(Format::Human, &Sources::default(), &[diagnostic]);
 }
 
 /// Returns the name of a level.
@@ -57,8 +57,8 @@ pub fn level(level: Level) -> &'static str {
 }
 
 /// Formats a diagnostic on one line, with its location.
-pub fn concise(sources: &Sources, d: &Diagnostic) -> String {
-    let place = match d.span() {
+pub fn concise(sources: &Sources, diagnostic: &Diagnostic) -> String {
+    let location = match diagnostic.span() {
         Some(span) => {
             let source = sources.get(span.file);
             let (line, column) = source.line_column(span.lo);
@@ -66,12 +66,13 @@ pub fn concise(sources: &Sources, d: &Diagnostic) -> String {
         }
         None => String::new(),
     };
-    let code = match d.code.as_str() {
+    let code = match diagnostic.code.as_str() {
         "" => String::new(),
         code => format!("[{code}]"),
     };
+
     // Newlines in a message or a path are replaced, so that line-based tools get one line.
-    let line = format!("{place}{}{code}: {}", level(d.level), d.message);
+    let line = format!("{location}{}{code}: {}", level(diagnostic.level), diagnostic.message);
     format!("{}\n", line.replace(['\n', '\r'], " "))
 }
 
@@ -84,8 +85,8 @@ mod tests {
     fn concise_is_one_line_with_place_level_and_code() {
         let mut sources = Sources::default();
         let id = sources.add(Source::new("a.rlhf", "step {\n  x = yy\n}\n"));
-        let d = Diagnostic::error("E010", Span::new(id, 13, 15), "no `yy` in this step");
-        assert_eq!(concise(&sources, &d), "a.rlhf:2:7: error[E010]: no `yy` in this step\n");
+        let diagnostic = Diagnostic::error("E010", Span::new(id, 13, 15), "no `yy` in this step");
+        assert_eq!(concise(&sources, &diagnostic), "a.rlhf:2:7: error[E010]: no `yy` in this step\n");
         let bare = Diagnostic::bare("", "no such device");
         assert_eq!(concise(&sources, &bare), "error: no such device\n");
     }

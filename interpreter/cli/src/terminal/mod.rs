@@ -110,6 +110,7 @@ impl Terminal {
                 BARS.suspend(|| output::object(&object));
             }
         }
+
         match event {
             Event::Note(line) => self.status(&line),
             Event::Notice(line) => BARS.suspend(|| output::err(&format!("{line}\n"))),
@@ -152,7 +153,7 @@ impl Terminal {
         });
     }
 
-    /// Shows a batch in any mode: only the process whose rank has recorded it hears of it.
+    /// Shows a recorded batch even in a secondary process, since only the recording rank's process gets the event.
     fn recorded_batch(&self, path: &str) {
         let width = console::Term::stdout().size_checked().map_or(PIPE_WIDTH, |(_, columns)| columns.into());
         let text = batches::read(path.as_ref())
@@ -169,6 +170,7 @@ impl Terminal {
         if !matches!(self.mode, Mode::Table | Mode::Json) {
             return;
         }
+
         self.bar = BARS.add(ProgressBar::new(iterations as u64));
         // The template is a constant; the default style would serve too.
         if let Ok(style) = ProgressStyle::with_template("{pos}/{len} [{bar:32}] {prefix}{msg}") {
@@ -192,10 +194,11 @@ impl Terminal {
         self.bar.set_position(report.iteration as u64);
         self.bar.set_message("");
         self.finished += 1;
+
         // Iterations cost about the same, so their mean gives a better ETA than a moving rate.
-        let left = self.iterations.saturating_sub(report.iteration) as f64;
-        let left = left * self.start.elapsed().as_secs_f64() / self.finished as f64;
-        let left = if left < 60.0 { format!("{left:.0} s") } else { number::duration(left) };
+        let iterations_left = self.iterations.saturating_sub(report.iteration) as f64;
+        let seconds = iterations_left * self.start.elapsed().as_secs_f64() / self.finished as f64;
+        let left = if seconds < 60.0 { format!("{seconds:.0} s") } else { number::duration(seconds) };
         self.bar.set_prefix(format!("{left} left  "));
     }
 }

@@ -14,20 +14,21 @@ use super::table;
 /// Formats the summary, one entry per line.
 pub fn lines(run: &RunSummary) -> Vec<String> {
     let dir = &run.dir;
-    let mut head = format!(
+    let mut headline = format!(
         "{} in {}",
         number::count(run.steps.len() - run.resumed_steps, "iteration"),
         number::duration(run.seconds)
     );
     if let Some(peak) = run.peak_memory {
-        head += &format!(" · peak memory {}", number::bytes(peak));
+        headline += &format!(" · peak memory {}", number::bytes(peak));
         if run.ranks > 1 {
-            head += &format!(" on rank {}", run.only_rank.unwrap_or(0));
+            headline += &format!(" on rank {}", run.only_rank.unwrap_or(0));
         }
     }
     if run.status == Status::Stopped {
-        head += " · stopped early";
+        headline += " · stopped early";
     }
+
     let mut rows = vec![];
     if run.evals.len() > 1
         && let Some(gain) = RunDir::new(dir).gain()
@@ -38,7 +39,7 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
     for name in names(&run.evals).filter(|name| !is_share_without_score(name)) {
         rows.push((name, described(Summary::of(name, &[], &run.evals), "eval, ")));
     }
-    for name in names(&run.steps).filter(|name| table::is_own(name) && !is_share_without_score(name)) {
+    for name in names(&run.steps).filter(|name| table::is_program_metric(name) && !is_share_without_score(name)) {
         rows.push((name, described(Summary::of(name, &run.steps, &[]), "")));
     }
     rows.extend(shares_without_score(&run.steps, "iteration"));
@@ -46,24 +47,25 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
 
     let last = run.steps.last().map_or(0, |r| r.iteration);
     for path in &run.checkpoints {
-        let of = match run.saved_iteration {
+        let note = match run.saved_iteration {
             Some(saved) if saved < last => format!("  (saved after iteration {saved})"),
             _ => String::new(),
         };
-        rows.push(("checkpoint", format!("{path}{of}")));
+        rows.push(("checkpoint", format!("{path}{note}")));
     }
     if run.checkpoints.is_empty() {
         let trained = names(&run.steps).filter_map(|name| name.strip_suffix(".grad_norm"));
         // A resumed run has the checkpoints of its earlier launch until it saves again.
         let earlier = |model: &str| Some(dir.join(model)).filter(|p| p.join("config.json").exists());
         rows.extend(trained.map(|model| {
-            let said = match earlier(model) {
+            let status = match earlier(model) {
                 Some(path) => format!("{}  (saved before the run resumed)", path.display()),
                 None => "not saved".into(),
             };
-            ("checkpoint", said)
+            ("checkpoint", status)
         }));
     }
+
     let files = [
         ("best", BEST),
         ("metrics", METRICS),
@@ -71,10 +73,10 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
         ("eval rows", eval_rows::FOLDER),
         ("curves", CURVES),
     ];
-    for (what, file) in files {
+    for (label, file) in files {
         let path = dir.join(file);
         if path.exists() {
-            rows.push((what, path.display().to_string()));
+            rows.push((label, path.display().to_string()));
         }
     }
 
@@ -86,16 +88,16 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
         rows.push(("resume", format!("rlhf run --resume {quoted}")));
     }
 
-    let width = rows.iter().map(|(n, _)| n.chars().count()).max();
+    let width = rows.iter().map(|(label, _)| label.chars().count()).max();
     let width = width.unwrap_or(0);
-    let rows = rows.iter().map(|(n, text)| format!("  {n:width$}  {text}"));
-    std::iter::once(head).chain(rows).collect()
+    let rows = rows.iter().map(|(label, text)| format!("  {label:width$}  {text}"));
+    std::iter::once(headline).chain(rows).collect()
 }
 
 /// Returns the names of the displayed metrics, in the order of the first report.
 fn names(reports: &[Report]) -> impl Iterator<Item = &str> {
-    let all = reports.iter().take(1).flat_map(|r| r.metrics.keys());
-    all.map(String::as_str).filter(move |name| is_shown(name, reports))
+    let keys = reports.iter().take(1).flat_map(|r| r.metrics.keys());
+    keys.map(String::as_str).filter(move |name| is_shown(name, reports))
 }
 
 /// The totals of failed and of unscored responses. `first → last` would hide those in the middle of a run.
@@ -105,8 +107,8 @@ fn shares_without_score<'r>(reports: &'r [Report], unit: &str) -> Vec<(&'r str, 
         let shares = reports.iter().filter_map(|report| *report.metrics.get(name)?).filter(|share| *share > 0.0);
         let affected = shares.clone().count();
         let percent = number::metric(100.0 * shares.sum::<f64>() / reports.len() as f64);
-        let all = number::count(reports.len(), unit);
-        (affected > 0).then(|| (name.as_str(), format!("{percent} % in total  (in {affected} of {all})")))
+        let total = number::count(reports.len(), unit);
+        (affected > 0).then(|| (name.as_str(), format!("{percent} % in total  (in {affected} of {total})")))
     };
     BTreeSet::from_iter(names).into_iter().filter_map(row).collect()
 }

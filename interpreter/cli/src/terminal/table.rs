@@ -10,7 +10,7 @@ pub struct Table {
     columns: Vec<Column>,
     iterations: usize,
     /// The number of models that are trained.
-    calls: usize,
+    trained_models: usize,
     width: Option<usize>,
 }
 
@@ -27,10 +27,10 @@ const TIMING: [(&str, usize); 2] = [("tok/s", 6), ("seconds", 7)];
 const GAP: &str = "  ";
 
 /// Suffixes of the metrics that every trained model reports, beside the program's own.
-const GENERIC: [&str; 6] = [".loss", ".grad_norm", ".lr", ".balance", ".drift", ".routing_drift"];
+const AUTOMATIC_SUFFIXES: [&str; 6] = [".loss", ".grad_norm", ".lr", ".balance", ".drift", ".routing_drift"];
 
 /// Minimum column width: four digits, the decimal point and the decimals.
-const NARROWEST: usize = 9;
+const MIN_WIDTH: usize = 9;
 
 /// Characters after the decimal point of every value.
 const DECIMALS: usize = 4;
@@ -39,15 +39,15 @@ impl Table {
     /// Makes columns for the program's own metrics, taken from the first report. `width` is the terminal's, if that is known.
     pub fn new(first: &Report, iterations: usize, width: Option<usize>) -> Self {
         let with_names_of = |name_width: fn(&str) -> usize| {
-            let metrics = first.metrics.iter().filter(|(name, _)| is_own(name) && is_shown(name, [first]));
+            let metrics = first.metrics.iter().filter(|(name, _)| is_program_metric(name) && is_shown(name, [first]));
             let metrics = metrics.map(|(name, value)| {
                 // The first value may grow tenfold before it needs an exponent.
-                let value = cell(*value, 2 * NARROWEST).chars().count() + 1;
-                (name.as_str(), name_width(name).max(value).max(NARROWEST))
+                let value = cell(*value, 2 * MIN_WIDTH).chars().count() + 1;
+                (name.as_str(), name_width(name).max(value).max(MIN_WIDTH))
             });
             let columns = metrics.chain(TIMING).map(|(name, width)| Column { name: name.into(), width });
-            let calls = first.seconds.keys().filter(|name| name.starts_with("train ")).count();
-            Table { columns: columns.collect(), iterations, calls, width }
+            let trained_models = first.seconds.keys().filter(|name| name.starts_with("train ")).count();
+            Table { columns: columns.collect(), iterations, trained_models, width }
         };
 
         let wide = with_names_of(|name| name.chars().count());
@@ -132,7 +132,7 @@ impl Table {
 
     /// Shortens `train MODEL` to `train` if only one model is trained.
     fn call<'a>(&self, name: &'a str) -> &'a str {
-        if name.starts_with("train ") && self.calls == 1 { "train" } else { name }
+        if name.starts_with("train ") && self.trained_models == 1 { "train" } else { name }
     }
 }
 
@@ -161,11 +161,13 @@ fn cell(value: Option<f64>, width: usize) -> String {
     let Some(x) = value.filter(|x| x.is_finite()) else {
         return number::metric(None);
     };
+
     // Adding 0 turns −0 into 0.
     let fixed = format!("{:.DECIMALS$}", x + 0.0);
     if fixed.len() <= width && (x == 0.0 || x.abs() >= 1e-4) {
         return fixed;
     }
+
     let is_aligned = |text: &String| text.split_once('.').is_some_and(|(_, after)| after.len() == DECIMALS);
     let aligned = [format!("{x:.2e}"), format!("{x:.1e}")].into_iter().find(is_aligned);
     aligned.unwrap_or_else(|| format!("{x:.0e}"))
@@ -181,8 +183,8 @@ pub fn evaluation(report: &Report) -> String {
 }
 
 /// Whether the program logs a metric itself, rather than training adding it.
-pub fn is_own(name: &str) -> bool {
-    !GENERIC.iter().any(|ending| name.ends_with(ending))
+pub fn is_program_metric(name: &str) -> bool {
+    !AUTOMATIC_SUFFIXES.iter().any(|ending| name.ends_with(ending))
 }
 
 #[cfg(test)]
@@ -208,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_stand_under_their_names() {
+    fn row_aligns_with_the_header() {
         let table = Table::new(&report(), 60, None);
         let (header, row) = (table.header(), table.row(&report()));
         assert_eq!(header, " iter     reward         kl   tok/s  seconds");
@@ -216,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn decimal_points_line_up() {
+    fn cell_aligns_decimal_points() {
         let values = [0.0, -0.0, 9.01e-4, 0.235, -12.5, 4e-6, 123_456.0, 3e-12];
         assert_eq!(
             values.map(|x| format!("{:>9}", cell(Some(x), 9))),
@@ -225,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_that_does_not_sample_shows_the_rate_of_its_answers() {
+    fn row_rate_counts_answer_tokens_without_sampling() {
         let rate = |sampled_tokens| {
             let report = Report { sampled_tokens, answer_tokens: 1660, ..report() };
             let row = Table::new(&report, 60, None).row(&report);

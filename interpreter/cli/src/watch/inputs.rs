@@ -31,13 +31,13 @@ impl Inputs {
     /// Sets the watched paths, and returns those that are new.
     pub fn replace(&mut self, paths: BTreeSet<PathBuf>, canonical: &dyn Fn(&Path) -> Option<PathBuf>) -> Vec<PathBuf> {
         self.known.retain(|path, _| paths.contains(path));
-        let fresh = paths.into_iter().filter(|p| !self.known.contains_key(p));
-        let fresh: Vec<PathBuf> = fresh.collect();
-        for path in &fresh {
+        let added = paths.into_iter().filter(|p| !self.known.contains_key(p));
+        let added: Vec<PathBuf> = added.collect();
+        for path in &added {
             let input = Input { content: Content::Missing, target: target(path, canonical) };
             self.known.insert(path.clone(), input);
         }
-        fresh
+        added
     }
 
     /// Records the current contents of these paths.
@@ -58,9 +58,9 @@ impl Inputs {
 
     /// Returns the folders to watch: each path's parent, or its nearest existing ancestor.
     pub fn folders(&self, exists: &dyn Fn(&Path) -> bool) -> BTreeSet<PathBuf> {
-        let places = self.known.iter().flat_map(|(path, i)| places(path, i));
-        places
-            .filter_map(|place| place.ancestors().skip(1).find(|above| exists(above)))
+        let paths = self.known.iter().flat_map(|(path, input)| path_and_target(path, input));
+        paths
+            .filter_map(|path| path.ancestors().skip(1).find(|ancestor| exists(ancestor)))
             .map(Path::to_path_buf)
             .collect()
     }
@@ -69,9 +69,12 @@ impl Inputs {
     pub fn moved(&self, touched: &BTreeSet<PathBuf>) -> bool {
         touched.is_empty()
             || self.known.iter().any(|(path, input)| {
-                let above = |t: &PathBuf| places(path, input).any(|p| p != t && p.starts_with(t));
-                let link = |t: &PathBuf| input.target.is_some() && path == t;
-                touched.iter().any(|t| above(t) || link(t))
+                let is_ancestor = |touched_path: &PathBuf| {
+                    path_and_target(path, input)
+                        .any(|watched| watched != touched_path && watched.starts_with(touched_path))
+                };
+                let is_link = |touched_path: &PathBuf| input.target.is_some() && path == touched_path;
+                touched.iter().any(|touched_path| is_ancestor(touched_path) || is_link(touched_path))
             })
     }
 
@@ -79,13 +82,14 @@ impl Inputs {
     pub fn changed(&mut self, touched: &BTreeSet<PathBuf>, content: &dyn Fn(&Path) -> Content) -> bool {
         let mut changed = false;
         for (path, input) in &mut self.known {
-            let concerns = touched.is_empty() || places(path, input).any(|p| touched.iter().any(|t| p.starts_with(t)));
-            if !concerns {
+            let is_touched =
+                touched.is_empty() || path_and_target(path, input).any(|p| touched.iter().any(|t| p.starts_with(t)));
+            if !is_touched {
                 continue;
             }
-            let now = content(path);
-            changed |= now != input.content;
-            input.content = now;
+            let current = content(path);
+            changed |= current != input.content;
+            input.content = current;
         }
         changed
     }
@@ -97,7 +101,7 @@ impl Inputs {
     }
 }
 
-fn places<'a>(path: &'a Path, input: &'a Input) -> impl Iterator<Item = &'a Path> {
+fn path_and_target<'a>(path: &'a Path, input: &'a Input) -> impl Iterator<Item = &'a Path> {
     std::iter::once(path).chain(input.target.as_deref())
 }
 
@@ -119,15 +123,15 @@ mod tests {
 
     fn inputs(names: &[&str]) -> Inputs {
         let mut inputs = Inputs::default();
-        let fresh = inputs.replace(paths(names), &same);
-        inputs.read(&fresh, &|_| Content::File([1; 32]));
+        let added = inputs.replace(paths(names), &same);
+        inputs.read(&added, &|_| Content::File([1; 32]));
         inputs
     }
 
     const OTHER: Content = Content::File([2; 32]);
 
     #[test]
-    fn a_save_that_changes_nothing_is_no_change() {
+    fn changed_ignores_a_save_of_the_same_content() {
         let mut inputs = inputs(&["/a/p.rlhf"]);
         let touched = paths(&["/a/p.rlhf"]);
         assert!(!inputs.changed(&touched, &|_| Content::File([1; 32])));
@@ -136,14 +140,14 @@ mod tests {
     }
 
     #[test]
-    fn files_beside_those_that_were_read_are_not_even_looked_at() {
+    fn changed_does_not_read_unwatched_files() {
         let mut inputs = inputs(&["/a/p.rlhf"]);
         let touched = paths(&["/a/.p.rlhf.swp", "/a/q.rlhf", "/a/p.rlhf~"]);
         assert!(!inputs.changed(&touched, &|path| panic!("{path:?} is read")));
     }
 
     #[test]
-    fn a_folder_that_appears_concerns_what_is_in_it() {
+    fn changed_rereads_the_files_in_a_touched_folder() {
         let mut inputs = inputs(&["/a/data/rows.jsonl", "/a/p.rlhf"]);
         let touched = paths(&["/a/data"]);
         let content = |path: &Path| {
@@ -155,35 +159,36 @@ mod tests {
     }
 
     #[test]
-    fn missing_files_are_watched_from_the_nearest_folder_that_exists() {
+    fn folders_falls_back_to_the_nearest_existing_ancestor() {
         let inputs = inputs(&["/a/p.rlhf", "/a/data/deep/rows.jsonl", "/b/q.rlhf"]);
         let exists = |path: &Path| [Path::new("/a"), Path::new("/")].contains(&path);
         assert_eq!(inputs.folders(&exists), paths(&["/", "/a"]));
     }
 
     #[test]
-    fn a_link_is_watched_where_it_is_and_where_it_leads() {
+    fn symlink_and_its_target_are_both_watched() {
         let mut inputs = Inputs::default();
-        let leads = |_: &Path| Some(PathBuf::from("/store/p.rlhf"));
-        let fresh = inputs.replace(paths(&["/a/p.rlhf"]), &leads);
-        inputs.read(&fresh, &|_| Content::File([1; 32]));
+        let resolve = |_: &Path| Some(PathBuf::from("/store/p.rlhf"));
+        let added = inputs.replace(paths(&["/a/p.rlhf"]), &resolve);
+        inputs.read(&added, &|_| Content::File([1; 32]));
+
         assert_eq!(inputs.folders(&|_| true), paths(&["/a", "/store"]));
         assert!(inputs.changed(&paths(&["/store/p.rlhf"]), &|_| OTHER));
         assert!(inputs.moved(&paths(&["/a/p.rlhf"])));
     }
 
     #[test]
-    fn lost_events_mean_that_anything_may_have_changed() {
+    fn lost_events_count_as_touching_every_path() {
         let mut inputs = inputs(&["/a/p.rlhf", "/b/q.rlhf"]);
         assert!(inputs.moved(&paths(&[])));
         assert!(inputs.changed(&paths(&[]), &|_| OTHER));
     }
 
     #[test]
-    fn only_paths_that_were_not_there_are_new() {
+    fn replace_returns_only_added_paths() {
         let mut inputs = inputs(&["/a/p.rlhf", "/a/old.rlhf"]);
-        let fresh = inputs.replace(paths(&["/a/p.rlhf", "/a/new.rlhf"]), &same);
-        assert_eq!(fresh, [PathBuf::from("/a/new.rlhf")]);
+        let added = inputs.replace(paths(&["/a/p.rlhf", "/a/new.rlhf"]), &same);
+        assert_eq!(added, [PathBuf::from("/a/new.rlhf")]);
         assert_eq!(inputs.count(), 2);
         assert!(!inputs.changed(&paths(&["/a/old.rlhf"]), &|_| OTHER));
     }

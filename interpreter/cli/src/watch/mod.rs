@@ -21,7 +21,7 @@ use crate::{signals, words};
 use inputs::{Content, Inputs};
 
 /// Bytes of a file that are hashed, together with its length: a dataset may be far larger.
-const HASHED: u64 = 64 << 20;
+const HASHED_BYTES: u64 = 64 << 20;
 
 /// Debounce interval: an editor's save is several file events in a row.
 const DEBOUNCE: Duration = Duration::from_millis(5);
@@ -60,9 +60,11 @@ impl Watch {
     /// Makes a watch without files, which receives the process's interrupts from now on.
     pub fn new() -> Result<Watch> {
         let (send, receive) = channel();
-        let (interrupts, touches) = (send.clone(), send.clone());
+        let interrupts = send.clone();
         signals::on_interrupt(move || drop(interrupts.send(Message::Wake(Wake::Interrupted))))?;
-        let notice = move |event: notify::Result<notify::Event>| {
+
+        let touches = send.clone();
+        let on_file_event = move |event: notify::Result<notify::Event>| {
             let touched = match event {
                 Ok(event) if is_read(&event.kind) => return,
                 Ok(event) => event.paths,
@@ -72,7 +74,7 @@ impl Watch {
             // The receiver is gone once the command ends.
             let _ = touches.send(Message::Touched(touched));
         };
-        let watcher = notify::recommended_watcher(notice).map_err(unwatchable)?;
+        let watcher = notify::recommended_watcher(on_file_event).map_err(unwatchable)?;
         Ok(Watch {
             watcher,
             folders: BTreeSet::new(),
@@ -100,7 +102,7 @@ impl Watch {
             });
             let reads = reads.chain(files.files.iter().cloned());
             // A file that was read before it was watched may have changed unnoticed.
-            if !self.follow(&reads.chain(plan.map(PathBuf::from)).collect())? {
+            if !self.set_paths(&reads.chain(plan.map(PathBuf::from)).collect())? {
                 return Ok(programs);
             }
         }
@@ -118,6 +120,7 @@ impl Watch {
             if let Some(wake) = self.queued.pop_front() {
                 return Ok(wake);
             }
+
             let mut batches = match self.receive.recv().expect("the watch holds a sender") {
                 Message::Wake(wake) => return Ok(wake),
                 Message::Touched(paths) => vec![paths],
@@ -128,6 +131,8 @@ impl Watch {
                     Message::Touched(paths) => batches.push(paths),
                 }
             }
+
+            // An empty list means that any path may have changed, which covers all other lists.
             if batches.iter().any(Vec::is_empty) {
                 batches.clear();
             }
@@ -138,13 +143,13 @@ impl Watch {
     }
 
     /// Sets the watched paths. Returns true if one is new: it may have changed since it was read, so it must be read again.
-    fn follow(&mut self, paths: &BTreeSet<PathBuf>) -> Result<bool> {
+    fn set_paths(&mut self, paths: &BTreeSet<PathBuf>) -> Result<bool> {
         let absolute = paths.iter().filter_map(|p| std::path::absolute(p).ok());
-        let fresh = self.inputs.replace(absolute.collect(), &canonical);
-        self.arm()?;
-        // Hashing after arming leaves no gap in which a change is missed.
-        self.inputs.read(&fresh, &content);
-        Ok(!fresh.is_empty())
+        let added = self.inputs.replace(absolute.collect(), &canonical);
+        self.update_watches()?;
+        // Hashing after the watches are set leaves no gap in which a change is missed.
+        self.inputs.read(&added, &content);
+        Ok(!added.is_empty())
     }
 
     /// Whether the content of a watched file has changed, given the touched paths; an empty set means any path.
@@ -156,7 +161,7 @@ impl Watch {
                 let _ = self.watcher.unwatch(&folder);
             }
             self.inputs.resolve(&canonical);
-            self.arm()?;
+            self.update_watches()?;
         }
         Ok(self.inputs.changed(touched, &content))
     }
@@ -166,7 +171,7 @@ impl Watch {
         self.inputs.count()
     }
 
-    fn arm(&mut self) -> Result<()> {
+    fn update_watches(&mut self) -> Result<()> {
         let wanted = self.inputs.folders(&|path| path.is_dir());
         for folder in self.folders.difference(&wanted) {
             let _ = self.watcher.unwatch(folder);
@@ -203,7 +208,7 @@ fn hash(path: &Path) -> std::io::Result<[u8; 32]> {
     let file = File::open(path)?;
     let mut hasher = Sha256::new();
     hasher.update(file.metadata()?.len().to_le_bytes());
-    std::io::copy(&mut file.take(HASHED), &mut hasher)?;
+    std::io::copy(&mut file.take(HASHED_BYTES), &mut hasher)?;
     Ok(hasher.finalize().into())
 }
 

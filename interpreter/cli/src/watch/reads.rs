@@ -16,27 +16,28 @@ pub fn reads(program: &Program, compiled: &Compiled) -> BTreeSet<PathBuf> {
     let mut paths: BTreeSet<PathBuf> = program.file.iter().cloned().collect();
     let imports = compiled.imports.iter();
     paths.extend(imports.map(|path| within(&program.folder, path)));
+
     let facts = &compiled.facts;
     let scripts = facts.rewards.iter().filter_map(|reward| match &reward.source {
         RewardSource::Python { file, .. } => Some(file),
         _ => None,
     });
-    let (sets, data): (Vec<&Data>, Vec<&Data>) = facts.data.iter().partition(|d| d.format == DataFormat::Hf);
-    for set in sets {
+
+    let (datasets, data): (Vec<&Data>, Vec<&Data>) = facts.data.iter().partition(|d| d.format == DataFormat::Hf);
+    for dataset in datasets {
         // A local directory is watched with the files of its split; hub datasets are not watched.
-        if let Some(directory) = find(&program.folder, &set.path) {
+        if let Some(directory) = find(&program.folder, &dataset.path) {
             let cards = rlhf_data::huggingface::dataset_files::CARDS.map(|card| directory.join(card));
             paths.extend(cards.into_iter().filter(|card| card.exists()));
             paths.insert(directory);
-            let parts = rlhf_data::data_files(set, &program.folder).unwrap_or_default();
+            let parts = rlhf_data::data_files(dataset, &program.folder).unwrap_or_default();
             paths.extend(parts.into_iter().map(|part| part.path));
         }
     }
-    paths.extend(
-        scripts
-            .clone()
-            .filter_map(|name| UserCode::local_file(&program.folder, name).filter(|_| !name.ends_with(".py"))),
-    );
+
+    let modules = scripts.clone().filter(|name| !name.ends_with(".py"));
+    paths.extend(modules.filter_map(|name| UserCode::local_file(&program.folder, name)));
+
     let files = data.iter().filter(|d| !matches!(d.format, DataFormat::Range | DataFormat::Pool));
     let parts = files.clone().flat_map(|data| rlhf_data::data_files(data, &program.folder)).flatten();
     paths.extend(parts.map(|part| part.path));
@@ -45,6 +46,7 @@ pub fn reads(program: &Program, compiled: &Compiled) -> BTreeSet<PathBuf> {
         paths.insert(within(&program.folder, path));
         paths.insert(PathBuf::from(path));
     }
+
     for checkpoint in facts.models.iter().filter_map(|m| m.kind.checkpoint()) {
         if let Some(directory) = find(&program.folder, checkpoint) {
             paths.extend(files::without_weights().map(|name| directory.join(name)));

@@ -104,7 +104,7 @@ impl Machine {
 }
 
 #[track_caller]
-fn has(output: &str, part: &str) {
+fn assert_contains(output: &str, part: &str) {
     assert!(output.contains(part), "{part} is not in: {output}");
 }
 
@@ -123,8 +123,8 @@ fn reports_device_fault(message: &str) -> String {
 fn new_run_takes_the_gpu_and_says_so() {
     let machine = Machine::new();
     let output = machine.run("", &[("RLHF_DRY_GPUS", "8"), ("TORCH_ALLOW_TF32_CUBLAS_OVERRIDE", "1")], "cuda");
-    has(&output, "gpu 1 of 8 × NVIDIA H100 80GB HBM3; `--ranks 8` uses all");
-    has(&output, "bf16");
+    assert_contains(&output, "gpu 1 of 8 × NVIDIA H100 80GB HBM3; `--ranks 8` uses all");
+    assert_contains(&output, "bf16");
     machine.assert_rank_had("NVIDIA_TF32_OVERRIDE=0");
     assert!(!machine.0.read("environment").contains("TORCH_ALLOW_TF32"));
 
@@ -132,8 +132,8 @@ fn new_run_takes_the_gpu_and_says_so() {
         let output = machine.run(flags, &[variable], "cpu");
         assert!(!output.contains("GPU") && !output.contains("CPU"), "{output}");
     }
-    has(&machine.rlhf("run sums.rlhf", &[("RLHF_DEVICE", "gpu")], 2), "RLHF_DEVICE=gpu names no device");
-    has(&machine.rlhf("plan sums.rlhf", &[], 0), "`--on gpus` plans for this machine's NVIDIA H100");
+    assert_contains(&machine.rlhf("run sums.rlhf", &[("RLHF_DEVICE", "gpu")], 2), "RLHF_DEVICE=gpu names no device");
+    assert_contains(&machine.rlhf("plan sums.rlhf", &[], 0), "`--on gpus` plans for this machine's NVIDIA H100");
 }
 
 #[test]
@@ -153,9 +153,9 @@ fn new_run_falls_back_to_the_cpu_with_the_reason() {
         ("", ("RLHF_DRY_DRIVER", "11080"), "no build of libtorch fits"),
     ] {
         let output = machine.run(flags, &[variable], "cpu");
-        has(&output, "using the CPU");
-        has(&output, reason);
-        has(&output, "policy 210k f32");
+        assert_contains(&output, "using the CPU");
+        assert_contains(&output, reason);
+        assert_contains(&output, "policy 210k f32");
         assert_eq!(output.matches("L002").count(), 1, "{output}");
 
         let stored = machine.0.read("run/diagnostics.jsonl");
@@ -167,10 +167,10 @@ fn new_run_falls_back_to_the_cpu_with_the_reason() {
 #[test]
 fn fallback_is_a_json_warning_with_the_code_of_its_cause() {
     let output = Machine::new().run("--json --quiet", &[("ON_GPU", &reports("R426", "wrong sums"))], "cpu");
-    has(&output, r#""level":"warning""#);
-    has(&output, r#""code":"R427""#);
-    has(&output, r#""message":"using the CPU, since the run cannot start on the GPU (R426): wrong sums""#);
-    has(
+    assert_contains(&output, r#""level":"warning""#);
+    assert_contains(&output, r#""code":"R427""#);
+    assert_contains(&output, r#""message":"using the CPU, since the run cannot start on the GPU (R426): wrong sums""#);
+    assert_contains(
         &output,
         r"has more\n`--device cuda` makes this an error, and keeps the ranks' logs, which this run overwrites",
     );
@@ -179,17 +179,20 @@ fn fallback_is_a_json_warning_with_the_code_of_its_cause() {
 #[test]
 fn unknown_all_reduce_is_refused_before_a_job_is_submitted() {
     let machine = Machine::new();
-    has(&machine.rlhf("launch slurm sums.rlhf --gpus 8", &[("RLHF_ALL_REDUCE", "symetric")], 1), "is no all-reduce");
+    assert_contains(
+        &machine.rlhf("launch slurm sums.rlhf --gpus 8", &[("RLHF_ALL_REDUCE", "symetric")], 1),
+        "is no all-reduce",
+    );
     assert!(!machine.0.exists("submitted"));
 }
 
 #[test]
 fn gpu_line_precedes_the_lines_of_the_plan() {
-    has(&Machine::new().run("--plan auto", &[], "cuda"), "uses the CPU plan one rank on a GPU");
+    assert_contains(&Machine::new().run("--plan auto", &[], "cuda"), "uses the CPU plan one rank on a GPU");
 }
 
 #[test]
-fn fallback_hides_no_error_of_a_chosen_gpu_an_input_or_a_started_run() {
+fn fallback_does_not_hide_other_errors() {
     let machine = Machine::new();
     let reward = reports("R403", "the reward finds no CUDA");
     let checkpoint = reports("", "the GPU checkpoint has no tensor `model.norm.weight`");
@@ -209,13 +212,13 @@ fn fallback_hides_no_error_of_a_chosen_gpu_an_input_or_a_started_run() {
 }
 
 #[test]
-fn processes_of_a_launcher_all_take_the_cpu() {
+fn launcher_processes_all_default_to_the_cpu() {
     let machine = Machine::new();
     let task = |index| [("RLHF_TASK", index), ("RLHF_TASKS", "2"), ("RLHF_MEET", "127.0.0.1:29500")];
-    has(&machine.run("", &task("0"), "cpu"), "only with `--device cuda`");
+    assert_contains(&machine.run("", &task("0"), "cpu"), "only with `--device cuda`");
 
     machine.rlhf("run sums.rlhf --out run", &task("1"), 0);
-    has(&machine.0.read("run/ranks/1.json"), r#""device":"cpu""#);
+    assert_contains(&machine.0.read("run/ranks/1.json"), r#""device":"cpu""#);
 }
 
 #[test]
@@ -236,10 +239,10 @@ fn sweep_confines_a_fallback_to_its_variant_and_reports_it() {
 
     assert_eq!(machine.job("mixed/batch=1/seed-1")["device"], "cpu");
     assert_eq!(machine.job("mixed/batch=2/seed-0")["device"], "cuda");
-    has(&output, "using the CPU, like the earlier seeds");
-    has(&output, "`batch=1` ran on the CPU and the rest on GPUs");
-    has(&machine.0.read("mixed/report.html"), "times are not comparable");
-    has(&machine.0.read("mixed/summary.json"), r#""device": "cpu""#);
+    assert_contains(&output, "using the CPU, like the earlier seeds");
+    assert_contains(&output, "`batch=1` ran on the CPU and the rest on GPUs");
+    assert_contains(&machine.0.read("mixed/report.html"), "times are not comparable");
+    assert_contains(&machine.0.read("mixed/summary.json"), r#""device": "cpu""#);
 }
 
 #[test]
@@ -252,10 +255,10 @@ fn sweep_stored_on_the_cpu_continues_there_unless_a_device_is_requested() {
     sweep("1,2", &[NO_GPU]);
     assert!(!sweep("1,2,3", &[NO_GPU]).contains("CPU"));
 
-    has(&sweep("1,2,3,4", &[]), "using the CPU, like the sweep's stored runs");
+    assert_contains(&sweep("1,2,3,4", &[]), "using the CPU, like the sweep's stored runs");
     assert_eq!(machine.job("grid/batch=4/seed-0")["device"], "cpu");
 
-    has(&sweep("1,2,3,4,5", &[("RLHF_DEVICE", "cuda")]), "times are not comparable");
+    assert_contains(&sweep("1,2,3,4,5", &[("RLHF_DEVICE", "cuda")]), "times are not comparable");
     assert_eq!(machine.job("grid/batch=5/seed-0")["device"], "cuda");
 }
 
@@ -266,7 +269,7 @@ fn restart_before_a_save_keeps_the_gpu() {
     let script = r#"mkdir started && echo '{"event":"ready","iterations":3,"done":0}'; exit 1"#;
     let output = machine.rlhf("run sums.rlhf --out run --restarts 2", &[("ON_GPU", script)], 1);
 
-    has(&output, "restart 2 of at most 2");
+    assert_contains(&output, "restart 2 of at most 2");
     assert_eq!(machine.job("run")["device"], "cuda", "{output}");
 }
 
@@ -288,12 +291,12 @@ fn memory_of_mig_and_gb10_is_known_without_nvml() {
         let sizes = [("RLHF_DRY_TOTAL_MIB", "3000"), ("RLHF_DRY_FREE_MIB", "2900")];
         machine.run("", &[sizes, [("RLHF_DRY_NVML", nvml), ("RLHF_DRY_CAPABILITY", capability)]].concat(), "cuda")
     };
-    has(&card("1", "90"), "of 3.04 GB");
+    assert_contains(&card("1", "90"), "of 3.04 GB");
     // The probe's own context takes 300 MiB.
-    has(&card("0", "90"), "of 2.73 GB");
+    assert_contains(&card("0", "90"), "of 2.73 GB");
     assert!(!machine.job("run")["reduced_sizes"].is_null());
     // The host has that much available.
-    has(&card("0", "121"), "of 3.15 GB");
+    assert_contains(&card("0", "121"), "of 3.15 GB");
 }
 
 #[test]
@@ -321,7 +324,7 @@ for cuda, capability, machine, expected in [
 }
 
 #[test]
-fn slow_unfit_torch_of_the_user_is_passed_over() {
+fn slow_libtorch_search_skips_an_unsuitable_installed_torch() {
     let machine = Machine::with_index();
     let whole = ["libtorch_cuda.so", "libmock_cublas.so"];
     machine.install("cache/libtorch/2.11.0/cu126", "2.11.0+cu126", &whole);
@@ -349,7 +352,7 @@ fn slow_download_suits_the_driver_and_the_gpu() {
         let machine = Machine::with_index();
         machine.run("", &[card, &[SEARCH]].concat(), "cuda");
         machine.assert_rank_had(&format!("{build}/nvidia/cublas/lib"));
-        has(&machine.0.read(&format!("cache/libtorch/2.11.0/{build}/torch/version.py")), build);
+        assert_contains(&machine.0.read(&format!("cache/libtorch/2.11.0/{build}/torch/version.py")), build);
     }
 }
 
@@ -361,13 +364,16 @@ fn slow_launch_gets_a_libtorch_for_gpus_before_it_submits() {
 
     // The login node's small libtorch is refused with the loader's reason, whether it is named or found.
     let small = ("LIBTORCH", "cache/libtorch/2.11.0/small/torch");
-    has(&machine.rlhf(LAUNCH, &[small, NO_GPU], 1), "libmock_cublas.so: cannot open");
-    has(&machine.rlhf(LAUNCH, &[SEARCH, NO_GPU, OFFLINE], 1), "libmock_cublas.so: cannot open");
-    has(&machine.rlhf(&format!("{LAUNCH} --print"), &[SEARCH, NO_GPU], 0), "the nodes will download libtorch");
+    assert_contains(&machine.rlhf(LAUNCH, &[small, NO_GPU], 1), "libmock_cublas.so: cannot open");
+    assert_contains(&machine.rlhf(LAUNCH, &[SEARCH, NO_GPU, OFFLINE], 1), "libmock_cublas.so: cannot open");
+    assert_contains(
+        &machine.rlhf(&format!("{LAUNCH} --print"), &[SEARCH, NO_GPU], 0),
+        "the nodes will download libtorch",
+    );
     assert!(!machine.0.exists("submitted"));
-    has(&machine.run("", &[SEARCH, OFFLINE], "cpu"), "could not be downloaded");
+    assert_contains(&machine.run("", &[SEARCH, OFFLINE], "cpu"), "could not be downloaded");
 
-    has(&machine.rlhf(LAUNCH, &[SEARCH, NO_GPU], 0), "libtorch 2.11.0+cu130 is ready");
+    assert_contains(&machine.rlhf(LAUNCH, &[SEARCH, NO_GPU], 0), "libtorch 2.11.0+cu130 is ready");
     assert!(!machine.0.read("submitted").contains("LIBTORCH"));
     machine.run("--device cuda", &[SEARCH, OFFLINE], "cuda");
     machine.assert_rank_had("cu130/torch/lib");
@@ -376,14 +382,17 @@ fn slow_launch_gets_a_libtorch_for_gpus_before_it_submits() {
 #[test]
 fn slow_setup_prepares_an_offline_cluster() {
     let machine = Machine::with_index();
-    has(&machine.rlhf("setup --cuda 550.54", &[], 2), "expected MAJOR.MINOR");
-    has(&machine.rlhf("setup --cuda 11.8", &[], 2), "needs driver 525");
+    assert_contains(&machine.rlhf("setup --cuda 550.54", &[], 2), "expected MAJOR.MINOR");
+    assert_contains(&machine.rlhf("setup --cuda 11.8", &[], 2), "needs driver 525");
 
     let failure = machine.rlhf("setup --cuda 12.4", &[OFFLINE], 1);
     assert!(failure.contains("cu126, from RLHF_TORCH_INDEX") && !failure.contains("rlhf setup"), "{failure}");
 
-    has(&machine.rlhf("setup sums.rlhf --cuda 12.4", &[SEARCH, NO_GPU], 0), "libtorch (cu126) is in");
-    has(&machine.rlhf("launch slurm sums.rlhf --gpus 8", &[SEARCH, NO_GPU, OFFLINE], 0), "2.11.0+cu126 is ready");
+    assert_contains(&machine.rlhf("setup sums.rlhf --cuda 12.4", &[SEARCH, NO_GPU], 0), "libtorch (cu126) is in");
+    assert_contains(
+        &machine.rlhf("launch slurm sums.rlhf --gpus 8", &[SEARCH, NO_GPU, OFFLINE], 0),
+        "2.11.0+cu126 is ready",
+    );
     machine.run("--device cuda", &[SEARCH, OLD_DRIVER, OFFLINE], "cuda");
     machine.assert_rank_had("cu126/torch/lib");
 }

@@ -9,7 +9,7 @@ use rlhf_test_support::{Ran, Scene};
 use serde_json::Value;
 
 use crate::mock_hub;
-use crate::mock_hub::{Asked, COMMIT, Fault, Hub};
+use crate::mock_hub::{COMMIT, Fault, Hub, HubRequest};
 
 const ROWS: &str = "{\"question\": \"1 + 1 =\", \"answer\": \"2\"}\n\
                     {\"question\": \"2 + 1 =\", \"answer\": \"3\"}\n";
@@ -27,7 +27,8 @@ fn with_data(id: &str) -> Scene {
 
 /// A hub with a sharded model, and with more than a run reads.
 fn with_model(scene: &Scene) -> Hub {
-    let (config, tokenizer) = (scene.read("model/config.json"), scene.read("model/tokenizer.json"));
+    let config = scene.read("model/config.json");
+    let tokenizer = scene.read("model/tokenizer.json");
     Hub::new(&[
         ("org/small/README.md", "# Small"),
         ("org/small/config.json", &config),
@@ -66,22 +67,23 @@ fn run(scene: &Scene, hub: &Hub, out: &str) -> Ran {
 }
 
 /// The messages without the breaks between their lines.
-fn said(ran: &Ran) -> String {
+fn printed(ran: &Ran) -> String {
     let words = format!("{} {}", ran.out, ran.err);
     let words = words.split_whitespace().filter(|word| *word != "│");
     words.collect::<Vec<_>>().join(" ")
 }
 
 /// The files whose content was asked for.
-fn sent(asked: &[Asked]) -> Vec<&str> {
-    let contents = asked.iter().filter(|a| a.method == "GET" && !a.path.contains("/api/"));
-    // Large ones are asked for twice: at the hub, then where it sends them.
-    let contents = contents.filter(|a| a.path.contains("/store/") || !a.path.ends_with(".safetensors"));
-    contents.filter_map(|a| a.path.rsplit('/').next()).collect()
+fn downloaded(requests: &[HubRequest]) -> Vec<&str> {
+    let contents = requests.iter().filter(|request| request.method == "GET" && !request.path.contains("/api/"));
+    // A large file is requested twice: from the hub, then from the storage server that it redirects to.
+    let contents =
+        contents.filter(|request| request.path.contains("/store/") || !request.path.ends_with(".safetensors"));
+    contents.filter_map(|request| request.path.rsplit('/').next()).collect()
 }
 
 #[test]
-fn a_data_set_is_downloaded_once_and_then_found_in_the_cache() {
+fn dataset_is_downloaded_once_and_then_cached() {
     let hub = Hub::new(&[
         ("datasets/org/sums/README.md", "# Sums"),
         ("datasets/org/sums/data/train-00000-of-00001.jsonl", ROWS),
@@ -92,24 +94,28 @@ fn a_data_set_is_downloaded_once_and_then_found_in_the_cache() {
         let words = ["run", "sums.rlhf", "--out", out];
         ran(&mut online(&scene, &hub, &words))
     };
+
     let first = run("first");
     assert_eq!(first.code, 0, "{}{}", first.out, first.err);
     assert!(first.out.contains("downloading org/sums (1 file"), "{}", first.out);
-    assert_eq!(sent(&hub.asked()), ["README.md", "train-00000-of-00001.jsonl"]);
+    assert_eq!(downloaded(&hub.take_requests()), ["README.md", "train-00000-of-00001.jsonl"]);
+
     let job: Value = serde_json::from_str(&scene.read("first/job.json")).expect("a job");
     let path = job["graph"]["data"][0]["path"].as_str().expect("a path");
     let snapshot = format!("datasets--org--sums/snapshots/{COMMIT}");
     assert!(path.ends_with(&snapshot), "{path}");
     let kept = std::path::Path::new(path).join("data/train-00000-of-00001.jsonl");
     assert_eq!(std::fs::read_to_string(kept).expect("a file"), ROWS);
+
     let second = run("second");
     assert_eq!(second.code, 0, "{}{}", second.out, second.err);
-    assert_eq!(hub.asked(), []);
+    assert_eq!(hub.take_requests(), []);
+
     // The dataset's rows are checked like a file's.
     let wrong = scene.read("sums.rlhf").replace("answer: text", "answer: text, level: int from \"question\"");
     scene.write("wrong.rlhf", &wrong);
     let ran = scene.rlhf(&["check", "wrong.rlhf"]);
-    assert!(said(&ran).contains("D302"), "{}", said(&ran));
+    assert!(printed(&ran).contains("D302"), "{}", printed(&ran));
 }
 
 #[test]
@@ -139,12 +145,12 @@ fn image_folder_is_downloaded_with_the_images_of_its_split() {
     let scene = with_data("org/sums");
     let run = ran(&mut online(&scene, &hub, &["run", "sums.rlhf"]));
 
-    assert_eq!(run.code, 0, "{}", said(&run));
-    assert_eq!(sent(&hub.asked()), ["metadata.jsonl", "1.png"]);
+    assert_eq!(run.code, 0, "{}", printed(&run));
+    assert_eq!(downloaded(&hub.take_requests()), ["metadata.jsonl", "1.png"]);
 }
 
 #[test]
-fn a_part_of_a_data_set_is_not_the_data_set() {
+fn partial_dataset_is_completed_by_the_next_run() {
     let more = ROWS.lines().next().expect("a row");
     let hub = Hub::new(&[
         ("datasets/org/sums/train-00000-of-00002.jsonl", ROWS),
@@ -155,36 +161,40 @@ fn a_part_of_a_data_set_is_not_the_data_set() {
         let words = ["run", "sums.rlhf", "--out", out];
         ran(&mut online(&scene, &hub, &words))
     };
+
     hub.fault("00001-of", Fault::Status(403, String::new()));
     let broken = run("broken");
-    assert_eq!(broken.code, 1, "{}", said(&broken));
-    assert!(said(&broken).contains("status 403"), "{}", said(&broken));
-    hub.mend();
-    hub.asked();
+    assert_eq!(broken.code, 1, "{}", printed(&broken));
+    assert!(printed(&broken).contains("status 403"), "{}", printed(&broken));
+
+    hub.clear_faults();
+    hub.take_requests();
     assert_eq!(run("whole").code, 0);
-    assert_eq!(sent(&hub.asked()), ["train-00001-of-00002.jsonl"]);
+    assert_eq!(downloaded(&hub.take_requests()), ["train-00001-of-00002.jsonl"]);
 }
 
 #[test]
-fn a_data_set_that_is_not_here_says_what_was_tried() {
+fn uncached_dataset_fails_an_offline_run_but_not_a_check() {
     let scene = with_data("org/sums");
     let ran = scene.rlhf(&["run", "sums.rlhf"]);
     assert_eq!(ran.code, 1);
-    let said = said(&ran);
-    assert!(said.contains("`org/sums` is not on this machine"), "{said}");
-    assert!(said.contains("HF_HUB_OFFLINE forbids it"), "{said}");
-    // A check leaves it to the run.
+    let printed = printed(&ran);
+    assert!(printed.contains("`org/sums` is not on this machine"), "{printed}");
+    assert!(printed.contains("HF_HUB_OFFLINE forbids it"), "{printed}");
+
+    // `check` downloads no dataset, so it passes.
     let ran = scene.rlhf(&["check", "sums.rlhf"]);
     assert_eq!(ran.code, 0, "{}{}", ran.out, ran.err);
 }
 
 #[test]
-fn only_the_weights_that_the_index_names_are_fetched() {
+fn download_fetches_only_the_weights_in_the_index() {
     let scene = Scene::scripted();
     let hub = with_model(&scene);
     let first = run(&scene, &hub, "first");
-    assert_eq!(first.code, 0, "{}", said(&first));
-    let mut files: Vec<String> = sent(&hub.asked()).into_iter().map(String::from).collect();
+    assert_eq!(first.code, 0, "{}", printed(&first));
+
+    let mut files: Vec<String> = downloaded(&hub.take_requests()).into_iter().map(String::from).collect();
     files.sort();
     assert_eq!(
         files,
@@ -197,42 +207,46 @@ fn only_the_weights_that_the_index_names_are_fetched() {
             "tokenizer_config.json"
         ]
     );
-    // A link leads to content that has the hub's name for it.
+
+    // A snapshot's files are symlinks to blobs.
     let weights = format!("hub/models--org--small/snapshots/{COMMIT}/model-1-of-2.safetensors");
     let link = std::fs::read_link(scene.path(&weights)).expect("a link");
     assert!(link.starts_with("../../blobs"), "{}", link.display());
     assert_eq!(scene.read(&weights), "the first half");
     assert_eq!(scene.read("hub/models--org--small/refs/main"), COMMIT);
+
     assert_eq!(run(&scene, &hub, "second").code, 0);
-    assert_eq!(hub.asked(), []);
+    assert_eq!(hub.take_requests(), []);
 }
 
 #[test]
-fn a_download_goes_on_at_the_byte_where_it_broke() {
+fn download_resumes_at_the_byte_where_it_broke() {
     let scene = Scene::scripted();
     let hub = with_model(&scene);
-    hub.fault("store/org/small/model-2", Fault::Cut(4));
+    hub.fault("store/org/small/model-2", Fault::Disconnect(4));
     let ran = run(&scene, &hub, "first");
-    assert_eq!(ran.code, 0, "{}", said(&ran));
-    let asked = hub.asked();
-    let ranges = asked.iter().filter_map(|a| a.range.as_deref());
-    // Once to the hub, once to where it leads.
+    assert_eq!(ran.code, 0, "{}", printed(&ran));
+
+    let requests = hub.take_requests();
+    let ranges = requests.iter().filter_map(|request| request.range.as_deref());
+    // One request goes to the hub, and one to its storage server.
     assert_eq!(ranges.collect::<Vec<_>>(), ["bytes=4-"; 2]);
     let weights = format!("hub/models--org--small/snapshots/{COMMIT}/model-2-of-2.safetensors");
     assert_eq!(scene.read(&weights), "the second half");
 }
 
 #[test]
-fn what_an_earlier_attempt_left_is_kept_unless_it_is_damaged() {
-    for (left, ranges) in [("the sec", 2), ("another", 2), ("longer than it can be", 0)] {
+fn download_reuses_a_partial_file_unless_it_is_damaged() {
+    for (partial, ranges) in [("the sec", 2), ("another", 2), ("longer than it can be", 0)] {
         let scene = Scene::scripted();
         let hub = with_model(&scene);
         let name = mock_hub::hash("the second half");
-        scene.write(&format!("hub/models--org--small/blobs/{name}.incomplete"), left);
+        scene.write(&format!("hub/models--org--small/blobs/{name}.incomplete"), partial);
+
         let ran = run(&scene, &hub, "first");
-        assert_eq!(ran.code, 0, "{}", said(&ran));
-        let asked = hub.asked();
-        assert_eq!(asked.iter().filter(|a| a.range.is_some()).count(), ranges, "{left}");
+        assert_eq!(ran.code, 0, "{}", printed(&ran));
+        let requests = hub.take_requests();
+        assert_eq!(requests.iter().filter(|request| request.range.is_some()).count(), ranges, "{partial}");
         let weights = format!("hub/models--org--small/snapshots/{COMMIT}/model-2-of-2.safetensors");
         assert_eq!(scene.read(&weights), "the second half");
     }
@@ -245,55 +259,60 @@ fn damaged_weights_are_refused() {
     hub.fault("store/org/small/model-2", Fault::Damaged);
     let broken = run(&scene, &hub, "first");
     assert_eq!(broken.code, 1);
-    assert!(said(&broken).contains("corrupt: its SHA-256"), "{}", said(&broken));
+    assert!(printed(&broken).contains("corrupt: its SHA-256"), "{}", printed(&broken));
     assert_eq!(run(&scene, &hub, "second").code, 0);
 }
 
 #[test]
-fn a_snapshot_without_a_file_of_the_hub_is_not_complete() {
+fn incomplete_snapshot_works_offline_and_is_completed_online() {
     let scene = Scene::scripted();
     let hub = with_model(&scene);
     assert_eq!(run(&scene, &hub, "first").code, 0);
-    // As other programs leave it that need less of it.
+
+    // Other tools leave such a partial snapshot if they need fewer files.
     let folder = "hub/models--org--small";
     std::fs::remove_dir_all(scene.path(&format!("{folder}/.files"))).expect("a folder");
     let file = format!("{folder}/snapshots/{COMMIT}/tokenizer_config.json");
     std::fs::remove_file(scene.path(&file)).expect("a link");
-    hub.asked();
-    // Without the hub it works.
+    hub.take_requests();
+
+    // Offline, the partial snapshot is used.
     let words = ["run", "sums.rlhf", "base=org/small", "--out", "offline"];
     assert_eq!(scene.rlhf(&words).code, 0);
+
     hub.fault("/api/", Fault::Status(403, String::new()));
     let refused = run(&scene, &hub, "refused");
-    assert_eq!(refused.code, 0, "{}", said(&refused));
-    assert!(said(&refused).contains("using the cached copy of"), "{}", said(&refused));
-    hub.mend();
-    hub.asked();
+    assert_eq!(refused.code, 0, "{}", printed(&refused));
+    assert!(printed(&refused).contains("using the cached copy of"), "{}", printed(&refused));
+
+    hub.clear_faults();
+    hub.take_requests();
     // The blob is cached, so it is linked, not fetched.
     assert_eq!(run(&scene, &hub, "second").code, 0);
-    assert!(sent(&hub.asked()).is_empty());
+    assert!(downloaded(&hub.take_requests()).is_empty());
     assert_eq!(scene.read(&file), "{}");
     assert_eq!(run(&scene, &hub, "third").code, 0);
-    assert_eq!(hub.asked(), []);
+    assert_eq!(hub.take_requests(), []);
 }
 
 /// A hub with `org/small`, and `org/other` with this configuration and these further files.
 fn with_other(scene: &Scene, config: &str, files: &[&str]) -> Hub {
-    let (own, tokenizer) = (scene.read("model/config.json"), scene.read("model/tokenizer.json"));
+    let small_config = scene.read("model/config.json");
+    let tokenizer = scene.read("model/tokenizer.json");
     let names: Vec<String> = files.iter().map(|file| format!("org/other/{file}")).collect();
-    let mut all = vec![
-        ("org/small/config.json", own.as_str()),
+    let mut hub_files = vec![
+        ("org/small/config.json", small_config.as_str()),
         ("org/small/tokenizer.json", &tokenizer),
         ("org/small/model.safetensors", "weights"),
         ("org/other/config.json", config),
     ];
-    all.extend(names.iter().map(|name| (name.as_str(), tokenizer.as_str())));
+    hub_files.extend(names.iter().map(|name| (name.as_str(), tokenizer.as_str())));
     scene.write("two.rlhf", &format!("{PROGRAM}\nmodel other = causal(\"org/other\")\n"));
-    Hub::new(&all)
+    Hub::new(&hub_files)
 }
 
 #[test]
-fn a_model_that_does_not_load_is_refused_before_any_weights_are_fetched() {
+fn unsupported_model_is_refused_before_weights_are_fetched() {
     let encoder =
         r#"{"architectures": ["BertForSequenceClassification"], "id2label": {"0": "POSITIVE", "1": "NEGATIVE"}}"#;
     let cases = [
@@ -313,44 +332,50 @@ fn a_model_that_does_not_load_is_refused_before_any_weights_are_fetched() {
             "the hub has no model.safetensors for it",
         ),
     ];
+
     for (config, files, expected) in cases {
         for verb in [&["check"][..], &["run"], &["run", "--plan", "auto"]] {
             let scene = Scene::scripted();
             let hub = with_other(&scene, config, files);
             scene.rank(DONE);
             let ran = ran(&mut online(&scene, &hub, &[verb, &["two.rlhf", "base=org/small"]].concat()));
-            assert_eq!(ran.code, 1, "{verb:?}: {}", said(&ran));
-            assert_eq!(said(&ran).matches(expected).count(), 1, "{verb:?}: {}", said(&ran));
-            assert!(hub.asked().iter().all(|asked| !asked.path.contains("safetensors")));
+            assert_eq!(ran.code, 1, "{verb:?}: {}", printed(&ran));
+            assert_eq!(printed(&ran).matches(expected).count(), 1, "{verb:?}: {}", printed(&ran));
+            assert!(hub.take_requests().iter().all(|request| !request.path.contains("safetensors")));
         }
     }
 }
 
 #[test]
-fn check_names_the_models_that_it_could_not_look_at() {
+fn check_names_the_models_that_it_could_not_inspect() {
     let scene = Scene::scripted();
     let hub = with_other(&scene, r#"{"model_type": "mamba"}"#, &[]);
     let check = |words: &[&str]| ran(&mut online(&scene, &hub, &[&["check"], words].concat()));
+
     let unseen = check(&["two.rlhf", "--no-scripts"]);
-    assert_eq!((unseen.code, hub.asked()), (0, vec![]));
-    assert!(said(&unseen).contains("`org/other` was not checked"), "{}", said(&unseen));
+    assert_eq!((unseen.code, hub.take_requests()), (0, vec![]));
+    assert!(printed(&unseen).contains("`org/other` was not checked"), "{}", printed(&unseen));
+
     let nowhere = check(&["sums.rlhf", "base=org/nowhere"]);
-    assert!(said(&nowhere).contains("`org/nowhere` was not checked"), "{}", said(&nowhere));
+    assert!(printed(&nowhere).contains("`org/nowhere` was not checked"), "{}", printed(&nowhere));
+
     assert_eq!(check(&["two.rlhf"]).code, 1);
-    hub.asked();
+    hub.take_requests();
     // The configuration is in the cache now.
-    assert_eq!((check(&["two.rlhf", "--no-scripts"]).code, hub.asked()), (1, vec![]));
+    assert_eq!((check(&["two.rlhf", "--no-scripts"]).code, hub.take_requests()), (1, vec![]));
 }
 
 #[test]
-fn a_template_that_only_the_hub_has_is_fetched_before_the_data_is_checked() {
+fn uncached_chat_template_is_fetched_before_the_data_check() {
     let scene = Scene::scripted();
-    let (config, tokenizer) = (scene.read("model/config.json"), scene.read("model/tokenizer.json"));
+    let config = scene.read("model/config.json");
+    let tokenizer = scene.read("model/tokenizer.json");
     let kept = [("config.json", &*config), ("tokenizer.json", &tokenizer), ("model.safetensors", "weights")];
     for (file, text) in kept {
         scene.write(&format!("hub/models--org--small/snapshots/{COMMIT}/{file}"), text);
     }
     scene.write("hub/models--org--small/refs/main", COMMIT);
+
     let hub = Hub::new(&[
         ("org/small/config.json", &config),
         ("org/small/tokenizer.json", &tokenizer),
@@ -359,29 +384,32 @@ fn a_template_that_only_the_hub_has_is_fetched_before_the_data_is_checked() {
     ]);
     let chatting = PROGRAM.replace("(policy, question", "(policy, chat(question)");
     scene.write("sums.rlhf", &chatting);
+
     let offline = scene.rlhf(&["check", "sums.rlhf", "base=org/small"]);
-    assert!(said(&offline).contains("D310"), "{}", said(&offline));
+    assert!(printed(&offline).contains("D310"), "{}", printed(&offline));
+
     let ran = run(&scene, &hub, "out");
-    assert_eq!(ran.code, 0, "{}", said(&ran));
-    assert_eq!(sent(&hub.asked()), ["chat_template.jinja"]);
+    assert_eq!(ran.code, 0, "{}", printed(&ran));
+    assert_eq!(downloaded(&hub.take_requests()), ["chat_template.jinja"]);
 }
 
 #[test]
-fn the_token_goes_to_the_hub_alone() {
+fn token_is_sent_to_the_hub_but_not_to_its_storage() {
     let scene = Scene::scripted();
     let hub = with_model(&scene);
     scene.rank(DONE);
     let words = ["run", "sums.rlhf", "base=org/small"];
     let ran = ran(online(&scene, &hub, &words).env("HF_TOKEN", "secret"));
-    assert_eq!(ran.code, 0, "{}", said(&ran));
-    for asked in hub.asked() {
-        let wanted = (!asked.path.starts_with("/store/")).then_some("Bearer secret");
-        assert_eq!(asked.token.as_deref(), wanted, "{}", asked.path);
+    assert_eq!(ran.code, 0, "{}", printed(&ran));
+
+    for request in hub.take_requests() {
+        let wanted = (!request.path.starts_with("/store/")).then_some("Bearer secret");
+        assert_eq!(request.token.as_deref(), wanted, "{}", request.path);
     }
 }
 
 #[test]
-fn refusals_say_what_to_do() {
+fn hub_errors_come_with_advice() {
     let cases: [(u16, &str, bool, &[&str]); 6] = [
         (
             401,
@@ -410,6 +438,7 @@ fn refusals_say_what_to_do() {
             &["is rate-limiting this machine", "wait 3600 s", "the partial download is kept"],
         ),
     ];
+
     for (status, headers, token, wanted) in cases {
         let scene = Scene::scripted();
         let hub = with_model(&scene);
@@ -419,33 +448,35 @@ fn refusals_say_what_to_do() {
         if token {
             command.env("HF_TOKEN", "secret");
         }
+
         let ran = ran(&mut command);
-        assert_eq!(ran.code, 1, "{}", said(&ran));
+        assert_eq!(ran.code, 1, "{}", printed(&ran));
         for words in wanted {
-            assert!(said(&ran).contains(words), "{words}: {}", said(&ran));
+            assert!(printed(&ran).contains(words), "{words}: {}", printed(&ran));
         }
-        assert!(!said(&ran).contains("secret"));
+        assert!(!printed(&ran).contains("secret"));
     }
 }
 
 #[test]
-fn the_hub_is_asked_through_the_proxy_of_the_environment() {
+fn hub_requests_use_the_proxy_of_the_environment() {
     let scene = Scene::scripted();
     let hub = with_model(&scene);
     scene.rank(DONE);
     let mut command = online(&scene, &hub, &["run", "sums.rlhf", "base=org/small"]);
     command.env("HF_ENDPOINT", "http://hub.test").env("http_proxy", &hub.url);
     let ran = ran(&mut command);
-    assert_eq!(ran.code, 0, "{}", said(&ran));
-    let asked = hub.asked();
+    assert_eq!(ran.code, 0, "{}", printed(&ran));
+
+    let requests = hub.take_requests();
     // The hub's storage host is in NO_PROXY.
-    let through = asked.iter().filter(|a| a.path.starts_with("http://hub.test/"));
-    let direct = asked.iter().filter(|a| a.path.starts_with("/store/"));
-    assert_eq!((through.count(), direct.count()), (asked.len() - 2, 2));
+    let proxied = requests.iter().filter(|request| request.path.starts_with("http://hub.test/"));
+    let direct = requests.iter().filter(|request| request.path.starts_with("/store/"));
+    assert_eq!((proxied.count(), direct.count()), (requests.len() - 2, 2));
 }
 
 #[test]
-fn of_two_that_want_the_same_one_downloads() {
+fn concurrent_runs_download_each_file_once() {
     let scene = Scene::scripted();
     let hub = with_model(&scene);
     scene.rank(DONE);
@@ -459,16 +490,17 @@ fn of_two_that_want_the_same_one_downloads() {
     for mut child in [start("first"), start("second")] {
         assert!(child.wait().expect("it ends").success());
     }
-    let asked = hub.asked();
-    let mut files = sent(&asked);
+
+    let requests = hub.take_requests();
+    let mut files = downloaded(&requests);
     files.sort();
-    let all = files.len();
+    let total = files.len();
     files.dedup();
-    assert_eq!(files.len(), all, "{files:?}");
+    assert_eq!(files.len(), total, "{files:?}");
 }
 
 #[test]
-fn a_run_that_goes_on_keeps_the_model_that_it_began_with() {
+fn resumed_run_keeps_its_original_checkpoint() {
     let scene = Scene::scripted();
     let hub = with_model(&scene);
     assert_eq!(run(&scene, &hub, "first").code, 0);
@@ -476,26 +508,29 @@ fn a_run_that_goes_on_keeps_the_model_that_it_began_with() {
     let snapshot = scene.path(&format!("hub/models--org--small/snapshots/{COMMIT}"));
     let snapshot = snapshot.display().to_string();
     assert!(job.contains(&snapshot), "{job}");
-    // As if the name had stood for this directory.
+
+    // Pretend that the model's id resolved to this directory when the run began.
     let earlier = scene.path("model").display().to_string();
     let state = "first/resume-state";
     scene.write(&format!("{state}/job.json"), &job.replace(&snapshot, &earlier));
     scene.write(&format!("{state}/state.json"), r#"{"iteration": 1, "evaluated": false}"#);
-    let again = || {
+
+    let resume = || {
         let ran = scene.rlhf(&["run", "--resume", "first"]);
-        assert_eq!(ran.code, 0, "{}", said(&ran));
+        assert_eq!(ran.code, 0, "{}", printed(&ran));
         let job: Value = serde_json::from_str(&scene.read("first/job.json")).expect("a job");
-        (job["checkpoints"][0].clone(), said(&ran))
+        (job["checkpoints"][0].clone(), printed(&ran))
     };
-    assert_eq!(again().0, earlier);
+    assert_eq!(resume().0, earlier);
+
     std::fs::remove_file(scene.path("model/model.safetensors")).expect("it exists");
-    let (now, said) = again();
+    let (now, printed) = resume();
     assert_eq!(now, snapshot);
-    assert!(said.contains("which no longer exists"), "{said}");
+    assert!(printed.contains("which no longer exists"), "{printed}");
 }
 
 #[test]
-fn an_interrupt_ends_a_download_at_once_and_keeps_what_has_arrived() {
+fn interrupt_ends_a_download_and_keeps_the_partial_file() {
     let scene = Scene::scripted();
     let hub = with_model(&scene);
     scene.rank(DONE);
@@ -505,29 +540,32 @@ fn an_interrupt_ends_a_download_at_once_and_keeps_what_has_arrived() {
     command.env("HF_HUB_DOWNLOAD_TIMEOUT", "3600");
     command.stdout(std::process::Stdio::null());
     let mut child = command.spawn().expect("rlhf starts");
+
     let name = mock_hub::hash("the second half");
     let part = scene.path(&format!("hub/models--org--small/blobs/{name}.incomplete"));
     while std::fs::read(&part).unwrap_or_default() != b"the " {
         assert!(child.try_wait().expect("a process").is_none(), "it ended");
         std::thread::sleep(std::time::Duration::from_millis(5));
     }
+
     let pid = rustix::process::Pid::from_child(&child);
     let interrupt = rustix::process::Signal::INT;
     rustix::process::kill_process(pid, interrupt).expect("it runs");
     let ended = child.wait().expect("it ends");
     assert_eq!(ended.signal(), Some(interrupt.as_raw()));
+
     assert_eq!(run(&scene, &hub, "second").code, 0);
-    let asked = hub.asked();
-    assert!(asked.iter().any(|a| a.range.as_deref() == Some("bytes=4-")));
+    let requests = hub.take_requests();
+    assert!(requests.iter().any(|request| request.range.as_deref() == Some("bytes=4-")));
 }
 
 #[test]
-fn a_mirror_cannot_name_a_file_outside_the_cache() {
+fn etag_cannot_name_a_file_outside_the_cache() {
     let scene = Scene::scripted();
     let hub = with_model(&scene);
     let etag = format!("ETag: {}\r\n", scene.path("outside").display());
     hub.fault("/config.json", Fault::Status(200, etag));
     let ran = run(&scene, &hub, "run");
-    assert!(said(&ran).contains("sent no ETag"), "{}", said(&ran));
+    assert!(printed(&ran).contains("sent no ETag"), "{}", printed(&ran));
     assert!(!scene.exists("outside"));
 }

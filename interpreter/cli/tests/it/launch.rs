@@ -1,4 +1,4 @@
-//! `rlhf launch`: what clusters are told.
+//! `rlhf launch`: the jobs that it generates for SLURM, Ray and Kubernetes.
 
 use rlhf_test_support::scripted::PROGRAM;
 use rlhf_test_support::{Ran, Scene, ran};
@@ -11,14 +11,14 @@ fn launch(scene: &Scene, words: &str) -> Ran {
     ran(command.output().expect("rlhf starts"))
 }
 
-fn has(text: &str, parts: &[&str]) {
+fn assert_contains(text: &str, parts: &[&str]) {
     for part in parts {
         assert!(text.contains(part), "{part} is not in:\n{text}");
     }
 }
 
 #[test]
-fn slurm_gets_a_batch_script_that_starts_a_process_a_machine() {
+fn slurm_script_starts_one_process_per_node() {
     let scene = Scene::scripted();
     let words = "slurm sums.rlhf batch=3 --nodes 4 --gpus 8 --seed 7 --print -- --partition=gpu --time=2:00:00";
     let ran = launch(&scene, words);
@@ -34,20 +34,30 @@ fn slurm_gets_a_batch_script_that_starts_a_process_a_machine() {
         " run sums.rlhf batch=3 --seed 7 --ranks 32 --device cuda --restarts 3 ",
         "#SBATCH --signal=TERM@300\n#SBATCH --requeue\n#SBATCH --open-mode=append\n",
     ];
-    has(&ran.out, &parts);
+    assert_contains(&ran.out, &parts);
     assert_eq!(ran.out.matches('@').count(), 1, "{}", ran.out);
+
     for (words, signal) in [("-- --time=8", "TERM@120\n"), ("--notice 200 -- --time=8", "TERM@200\n")] {
-        has(&launch(&scene, &format!("slurm sums.rlhf --print {words}")).out, &[signal]);
+        assert_contains(&launch(&scene, &format!("slurm sums.rlhf --print {words}")).out, &[signal]);
     }
+
     let ran = launch(&scene, "slurm sums.rlhf --no-save --print -- --cpus-per-task=4");
     assert!(!ran.out.contains("requeue"), "{}", ran.out);
     assert!(!ran.out.contains("--exclusive"), "{}", ran.out);
     assert!(ran.out.ends_with(" run sums.rlhf --no-save\n"), "{}", ran.out);
 }
 
-/// Runs the batch script of `rlhf launch slurm WORDS` as job 7, after the shell commands of `setting`. Gives the exit code,
-/// the arguments that `rlhf run` got, and whether the job was requeued.
-fn batch(words: &str, setting: &str) -> (i32, String, bool) {
+/// The result of running a batch script against a mock SLURM.
+#[derive(Debug, PartialEq)]
+struct BatchOutcome {
+    code: i32,
+    /// The arguments that `rlhf run` got.
+    arguments: String,
+    requeued: bool,
+}
+
+/// Runs the batch script of `rlhf launch slurm WORDS` as job 7, after the shell commands of `setting`.
+fn batch(words: &str, setting: &str) -> BatchOutcome {
     const SLURM: &str = r#"
 SLURM_JOB_ID=7 state=RUNNING requeue=1 ends=130 reaches=2
 save() { mkdir -p "$1/resume-state"; echo "{\"iteration\": $2, \"evaluated\": true}" >"$1/resume-state/state.json"; }
@@ -62,11 +72,11 @@ scontrol() { if [ "$*" = "requeue 7" ]; then touch requeued; else echo "JobState
         .env_remove("SLURM_RESTART_COUNT")
         .env_remove("SLURM_ARRAY_JOB_ID");
     let ran = ran(bash.output().expect("bash starts"));
-    (ran.code, ran.out.trim().into(), scene.exists("requeued"))
+    BatchOutcome { code: ran.code, arguments: ran.out.trim().into(), requeued: scene.exists("requeued") }
 }
 
 #[test]
-fn a_slurm_job_is_requeued_after_a_signal_only_with_a_new_save() {
+fn slurm_requeues_after_a_signal_only_with_a_new_save() {
     for (setting, code, requeued) in [
         ("", 130, true),
         ("ends=137; save runs/sums-job-7 1", 137, true),
@@ -77,10 +87,10 @@ fn a_slurm_job_is_requeued_after_a_signal_only_with_a_new_save() {
         ("state=COMPLETING", 130, false),
         ("requeue=0", 130, false),
     ] {
-        let ended = batch("sums.rlhf", setting);
-        assert_eq!((ended.0, ended.2), (code, requeued), "{setting}");
+        let outcome = batch("sums.rlhf", setting);
+        assert_eq!((outcome.code, outcome.requeued), (code, requeued), "{setting}");
     }
-    assert!(!batch("sums.rlhf --restarts 0", "ends=137").2);
+    assert!(!batch("sums.rlhf --restarts 0", "ends=137").requeued);
 }
 
 /// Runs a batch script as job 7 on the nodes a, b and c, once for each of `starts`: shell commands in the place of `srun`. Returns
@@ -143,37 +153,40 @@ fn slurm_excludes_the_blamed_node_if_it_has_a_spare() {
 }
 
 #[test]
-fn a_requeued_job_continues_in_the_directory_of_its_first_start() {
+fn requeued_job_continues_in_its_first_directory() {
     for (words, first, added) in [
         ("sums.rlhf", "sums.rlhf --restarts 3 --out runs/sums-job-7", " --continue"),
         ("sums.rlhf --out it's --restarts=0", "sums.rlhf --out it's --restarts=0", " --continue"),
         ("sums.rlhf --out a --continue", "sums.rlhf --out a --continue --restarts 3", ""),
     ] {
-        assert_eq!(batch(words, ""), (130, first.into(), true));
-        assert_eq!(batch(words, "SLURM_RESTART_COUNT=1").1, format!("{first}{added}"));
+        assert_eq!(batch(words, ""), BatchOutcome { code: 130, arguments: first.into(), requeued: true });
+        assert_eq!(batch(words, "SLURM_RESTART_COUNT=1").arguments, format!("{first}{added}"));
     }
 }
 
 #[test]
-fn ray_is_told_a_directory_per_submission_and_how_to_restart() {
+fn ray_gets_a_directory_per_submission_and_restart_settings() {
     let scene = Scene::scripted();
     scene.rank("printf '%s' \"$4\"");
-    let told = |words: &[&str]| -> serde_json::Value {
+    let request = |words: &[&str]| -> serde_json::Value {
         let mut command = scene.command(&[&["launch", "ray", "sums.rlhf"], words].concat());
         let output = command.env("RLHF_PYTHON", scene.path("rank.sh")).output();
         serde_json::from_str(&ran(output.expect("rlhf starts")).out).expect("the driver's argument")
     };
-    let (first, second) = (told(&[]), told(&[]));
+
+    let first = request(&[]);
+    let second = request(&[]);
     assert_ne!(first["out"], second["out"]);
-    has(&first["command"].to_string(), &[&format!("\"--out\",{}]", first["out"])]);
-    has(&first.to_string(), &[r#""again":["--continue"]"#, r#""restarts":3"#, r#""notice":300"#]);
-    has(&told(&["--no-save"]).to_string(), &[r#""--no-save"]"#, r#""restarts":0"#]);
+    assert_contains(&first["command"].to_string(), &[&format!("\"--out\",{}]", first["out"])]);
+    assert_contains(&first.to_string(), &[r#""again":["--continue"]"#, r#""restarts":3"#, r#""notice":300"#]);
+    assert_contains(&request(&["--no-save"]).to_string(), &[r#""--no-save"]"#, r#""restarts":0"#]);
 }
 
 #[test]
-fn kubernetes_keeps_the_directory_volume_and_restarts_that_are_named() {
+fn kubernetes_uses_the_given_directory_volume_and_restarts() {
     let scene = Scene::scripted();
     let manifest = |words: &str| launch(&scene, &format!("kubernetes --image a {words}"));
+
     let ran = manifest("p.rlhf --out /data/a --volume fast:/data --restarts 5 --notice=60");
     let parts = [
         r#""p.rlhf","--out","/data/a","--restarts","5","--continue"]"#,
@@ -182,21 +195,24 @@ fn kubernetes_keeps_the_directory_volume_and_restarts_that_are_named() {
         "mountPath: \"/data\"\n",
         "claimName: \"fast\"\n",
     ];
-    has(&ran.out, &parts);
+    assert_contains(&ran.out, &parts);
     assert!(!ran.err.contains("warning"), "{}", ran.err);
+
     let ran = manifest("--resume elsewhere/a");
-    has(&ran.out, &[r#""--resume","elsewhere/a","--restarts","3"]"#]);
-    has(&ran.err, &["`elsewhere/a` is not under `/runs`"]);
+    assert_contains(&ran.out, &[r#""--resume","elsewhere/a","--restarts","3"]"#]);
+    assert_contains(&ran.err, &["`elsewhere/a` is not under `/runs`"]);
+
     let ran = manifest("p.rlhf --no-save");
-    has(&ran.out, &[r#""--no-save"]"#, "backoffLimit: 0\n  template:"]);
+    assert_contains(&ran.out, &[r#""--no-save"]"#, "backoffLimit: 0\n  template:"]);
     assert!(!ran.out.contains("claimName"), "{}", ran.out);
+
     for wrong in ["Fast", "fast:data", ":/data"] {
         assert_eq!(manifest(&format!("p.rlhf --volume {wrong}")).code, 2);
     }
 }
 
 #[test]
-fn kubernetes_gets_an_indexed_job_whose_pods_find_the_first() {
+fn kubernetes_manifest_is_an_indexed_job_with_a_rendezvous_address() {
     let scene = Scene::scripted();
     let ran = launch(&scene, "kubernetes /data/My_Run.rlhf --nodes 2 --gpus 4 --image a/b:1 --quiet");
     assert_eq!(ran.code, 0, "{}", ran.err);
@@ -211,15 +227,16 @@ fn kubernetes_gets_an_indexed_job_whose_pods_find_the_first() {
         "value: rlhf-my-run-0.rlhf-my-run:29500\n",
         "              nvidia.com/gpu: 4\n",
     ];
-    has(&ran.out, &parts);
+    assert_contains(&ran.out, &parts);
     assert!(!ran.out.contains('@'), "{}", ran.out);
+
     let help = launch(&scene, "kubernetes --help");
     assert_eq!(help.code, 0, "{}", help.err);
-    has(&help.out, &["--image <IMAGE>", "--nodes <N>"]);
+    assert_contains(&help.out, &["--image <IMAGE>", "--nodes <N>"]);
 }
 
 #[test]
-fn a_cluster_that_is_not_here_is_named_with_a_way_out() {
+fn launch_reports_missing_tools_and_invalid_arguments() {
     let scene = Scene::scripted();
     for (words, code, parts) in [
         ("slurm sums.rlhf", 1, ["`sbatch` was not found", "--print"]),
@@ -231,17 +248,17 @@ fn a_cluster_that_is_not_here_is_named_with_a_way_out() {
     ] {
         let ran = launch(&scene, words);
         assert_eq!(ran.code, code, "{words}\n{}", ran.err);
-        has(&ran.err, &parts);
+        assert_contains(&ran.err, &parts);
     }
 }
 
 #[test]
-fn a_program_with_a_mistake_waits_for_no_machine() {
+fn launch_refuses_an_invalid_program_before_submitting() {
     let scene = Scene::scripted();
     scene.write("wrong.rlhf", &PROGRAM.replace("mean(r)", "mean(q)"));
     let ran = launch(&scene, "slurm wrong.rlhf");
     assert_eq!(ran.code, 1);
-    has(&ran.err, &["E010", "wrong.rlhf"]);
+    assert_contains(&ran.err, &["E010", "wrong.rlhf"]);
     assert!(!ran.err.contains("sbatch"), "{}", ran.err);
 }
 
@@ -262,12 +279,12 @@ fn on_all_clusters(scene: &Scene, words: &str) -> [Ran; 3] {
 fn launch_states_all_reserved_devices_for_the_search() {
     let scene = Scene::scripted();
     for ran in on_all_clusters(&scene, "sums.rlhf --on 2x2:cpu --plan auto") {
-        has(&ran.out, &["--on 2x2:cpu --plan auto --ranks 4"]);
+        assert_contains(&ran.out, &["--on 2x2:cpu --plan auto --ranks 4"]);
         assert!(!ran.err.contains("warning"), "{}", ran.err);
     }
     for flags in ["--nodes 2 --gpus 8", "--on 2x8:h100-80g"] {
         let ran = launch(&scene, &format!("slurm sums.rlhf {flags} --plan auto --print"));
-        has(&ran.out, &["--nodes=2\n", "--gpus-per-node=8\n", "--ranks 16"]);
+        assert_contains(&ran.out, &["--nodes=2\n", "--gpus-per-node=8\n", "--ranks 16"]);
     }
 }
 
@@ -287,10 +304,10 @@ fn launch_refuses_a_job_that_cannot_start() {
     ] {
         for ran in on_all_clusters(&scene, &format!("sums.rlhf {words}")) {
             assert_eq!((ran.code, ran.out.as_str()), (code, ""), "{words}: {}", ran.err);
-            has(&ran.err, &[part]);
+            assert_contains(&ran.err, &[part]);
         }
     }
-    has(&launch(&scene, "slurm sums.rlhf --out model").err, &["is not empty"]);
+    assert_contains(&launch(&scene, "slurm sums.rlhf --out model").err, &["is not empty"]);
 }
 
 #[test]
@@ -309,7 +326,7 @@ fn launch_warns_of_idle_devices_and_of_files_that_only_nodes_may_have() {
     ] {
         for ran in on_all_clusters(&scene, &format!("sums.rlhf {words}")) {
             assert_eq!(ran.code, 0, "{words}: {}", ran.err);
-            has(&ran.err, &[part]);
+            assert_contains(&ran.err, &[part]);
         }
     }
 }
@@ -319,11 +336,11 @@ fn launch_warns_if_reserved_and_planned_devices_differ() {
     let scene = Scene::scripted();
     let warnings = |words: &str| launch(&scene, &format!("slurm sums.rlhf --print --nodes 2 {words}")).err;
 
-    has(&warnings("-- --gres=gpu:8"), &["without sbatch's `--gres=gpu:8`"]);
-    has(&warnings("--gpus 2 --device cpu"), &["leave all GPUs of `--gpus 2` idle"]);
-    has(&warnings("--device cuda"), &["reserves none"]);
+    assert_contains(&warnings("-- --gres=gpu:8"), &["without sbatch's `--gres=gpu:8`"]);
+    assert_contains(&warnings("--gpus 2 --device cpu"), &["leave all GPUs of `--gpus 2` idle"]);
+    assert_contains(&warnings("--device cuda"), &["reserves none"]);
     for option in ["--gpus-per-node=4", "-N 3", "--nodes=1-2", "--gres gpu:h100:8", "-G2"] {
-        has(&warnings(&format!("--gpus 2 -- {option}")), &[&format!("without sbatch's `{option}`")]);
+        assert_contains(&warnings(&format!("--gpus 2 -- {option}")), &[&format!("without sbatch's `{option}`")]);
     }
 
     let agreeing = warnings("--gpus 2 -- -N2 --gres=gpu:h100:2 --gpus 4");
@@ -335,39 +352,40 @@ fn help_lists_the_flags_of_the_cluster_and_of_the_run() {
     let scene = Scene::scripted();
     let ran = launch(&scene, "slurm --help");
     assert_eq!(ran.code, 0, "{}", ran.err);
-    has(&ran.out, &["--nodes", "--seed", "--print"]);
+    assert_contains(&ran.out, &["--nodes", "--seed", "--print"]);
 }
 
 #[test]
-fn clusters_get_settings_with_their_values_and_secrets_by_name() {
+fn launch_forwards_settings_by_value_and_secrets_by_name() {
     let scene = Scene::scripted();
     let reward = "reward fine(t: text) -> float = command(\"true\", env: [\"JUDGE\"])\nmodel policy";
     scene.write("sums.rlhf", &PROGRAM.replace("model policy", reward));
-    // In the place of Ray's Python: it shows what any list of processes would.
+    // This script replaces Ray's Python and prints its argument, which `ps` would show to anyone.
     scene.rank("printf '%s' \"$4\"");
-    let told = |words: &[&str]| {
+    let launch_output = |words: &[&str]| {
         let mut command = scene.command(&[&["launch"], words].concat());
         command.envs([("NCCL_IB_HCA", "mlx5"), ("HF_TOKEN", "hush"), ("JUDGE", "hush")]);
         let ran = ran(command.env("RLHF_PYTHON", scene.path("rank.sh")).output().expect("rlhf starts"));
-        let all = ran.out + &ran.err;
-        has(&all, &["NCCL_IB_HCA", "mlx5"]);
-        assert!(!all.contains("hush"), "{all}");
-        all
+        let output = ran.out + &ran.err;
+        assert_contains(&output, &["NCCL_IB_HCA", "mlx5"]);
+        assert!(!output.contains("hush"), "{output}");
+        output
     };
-    told(&["slurm", "sums.rlhf", "--print"]);
-    has(&told(&["ray", "sums.rlhf"]), &["\"HF_TOKEN\"", "\"JUDGE\""]);
-    let manifest = told(&["kubernetes", "sums.rlhf", "--image", "a"]);
-    has(&manifest, &["secretRef", "JUDGE", "kind: NetworkPolicy", "automountServiceAccountToken: false"]);
+
+    launch_output(&["slurm", "sums.rlhf", "--print"]);
+    assert_contains(&launch_output(&["ray", "sums.rlhf"]), &["\"HF_TOKEN\"", "\"JUDGE\""]);
+    let manifest = launch_output(&["kubernetes", "sums.rlhf", "--image", "a"]);
+    assert_contains(&manifest, &["secretRef", "JUDGE", "kind: NetworkPolicy", "automountServiceAccountToken: false"]);
     assert!(!manifest.contains("LIBTORCH"), "{manifest}");
 }
 
 #[test]
-fn a_name_puts_no_line_into_a_batch_script() {
+fn slurm_refuses_a_program_name_with_a_newline() {
     let scene = Scene::scripted();
     scene.write("a\nb.rlhf", PROGRAM);
     let ran = launch(&scene, "slurm a\nb.rlhf --print");
     assert_eq!((ran.code, ran.out.as_str()), (2, ""));
-    has(&ran.err, &["control character"]);
+    assert_contains(&ran.err, &["control character"]);
 }
 
 /// A scene with `served.rlhf`, which samples through vLLM.
@@ -386,7 +404,7 @@ step over sums[B: 2], iterations: 1 {
 }
 
 #[test]
-fn a_slurm_job_starts_its_servers_on_their_own_gpus_and_tells_the_run() {
+fn slurm_starts_servers_on_their_own_gpus_and_passes_their_urls() {
     const SLURM: &str = r#"
 export CUDA_VISIBLE_DEVICES=2,3,4,5,6,7 KEY=secret
 vllm() { echo "on $CUDA_VISIBLE_DEVICES with $VLLM_API_KEY: $*"; }
@@ -400,11 +418,12 @@ scontrol() { echo a b; }
         "slurm served.rlhf --nodes 2 --gpus 2 --servers 2 --server-gpus 2 --server-options --enforce-eager --print",
     )
     .out;
-    has(&script, &["--gpus-per-node=6", "--ranks 4"]);
+    assert_contains(&script, &["--gpus-per-node=6", "--ranks 4"]);
+
     let mut bash = std::process::Command::new("bash");
-    let said = ran(bash.args(["-c", &format!("{SLURM}{script}")]).output().expect("bash starts")).out;
-    has(
-        &said,
+    let output = ran(bash.args(["-c", &format!("{SLURM}{script}")]).output().expect("bash starts")).out;
+    assert_contains(
+        &output,
         &[
             "on 4,5 with secret: serve org/it's",
             "--max-lora-rank 32",
@@ -412,8 +431,8 @@ scontrol() { echo a b; }
             "run through http://a:8100 http://b:8100 http://a:8101 http://b:8101:",
         ],
     );
-    assert_eq!(said.matches("on 6,7 ").count(), 4, "a server is restarted three times");
-    assert!(!said.contains("--server"), "{said}");
+    assert_eq!(output.matches("on 6,7 ").count(), 4, "a server is restarted three times");
+    assert!(!output.contains("--server"), "{output}");
 }
 
 #[test]
@@ -422,10 +441,13 @@ fn kubernetes_runs_servers_as_sidecars_that_see_the_run_directory() {
     let manifest =
         launch(&scene, "kubernetes served.rlhf --image own --nodes 2 --gpus 1 --servers 1 --server-image theirs").out;
     let (sidecars, run) = manifest.split_once("      containers:").expect("a container");
-    has(
+    assert_contains(
         sidecars,
         &["initContainers:", "restartPolicy: Always", "image: \"theirs\"", "--port 8100", "mountPath: \"/runs\""],
     );
-    has(run, &["image: \"own\"", "http://rlhf-served-0.rlhf-served:8100 http://rlhf-served-1.rlhf-served:8100"]);
-    has(&launch(&scene, "kubernetes grpo --image own --gpus 1 --servers 1").err, &["with one engine"]);
+    assert_contains(
+        run,
+        &["image: \"own\"", "http://rlhf-served-0.rlhf-served:8100 http://rlhf-served-1.rlhf-served:8100"],
+    );
+    assert_contains(&launch(&scene, "kubernetes grpo --image own --gpus 1 --servers 1").err, &["with one engine"]);
 }

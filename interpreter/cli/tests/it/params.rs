@@ -28,7 +28,7 @@ fn manifest(scene: &Scene, words: &str) -> Value {
 }
 
 #[test]
-fn later_files_and_the_command_line_override_a_params_file() {
+fn params_file_is_overridden_by_later_files_and_the_command_line() {
     let scene = scene();
     scene.write("a.toml", "\u{feff}# Windows\r\nrate = 1\r\nbatch = [1, 2]\r\nkind = 'plain'\r\n");
     scene.write("b.toml", "kind = \"fancy\"\n");
@@ -39,22 +39,24 @@ fn later_files_and_the_command_line_override_a_params_file() {
 }
 
 #[test]
-fn a_path_is_looked_up_beside_its_params_file_first() {
+fn params_file_paths_resolve_beside_the_file_first() {
     let scene = scene();
     for file in ["config.json", "tokenizer.json", "model.safetensors"] {
         scene.write(&format!("conf/own/{file}"), &scene.read(&format!("model/{file}")));
     }
+
     scene.write("conf/own.toml", "base = './own'");
     let base = &manifest(&scene, "--params conf/own.toml")["params"]["base"];
     let base = base.as_str().expect("a checkpoint is text");
     assert!(base.starts_with('/') && base.ends_with("/conf/own"), "{base}");
+
     scene.write("conf/usual.toml", "base = './model'");
     let base = &manifest(&scene, "--params conf/usual.toml")["params"]["base"];
     assert_eq!(base, "./model");
 }
 
 #[test]
-fn a_mistake_in_a_params_file_is_shown_at_its_line() {
+fn params_file_errors_point_at_their_line() {
     let scene = scene();
     for (line, code, expected) in [
         ("bach = 1", 1, "p.toml:2:1: error[E012]: `sums.rlhf` has no parameter `bach`"),
@@ -72,12 +74,13 @@ fn a_mistake_in_a_params_file_is_shown_at_its_line() {
         assert!(ran.out.contains(expected), "{line}: {}{}", ran.out, ran.err);
         assert_eq!(ran.code, code, "{line}");
     }
+
     let ran = rlhf(&scene, "run sums.rlhf --params q.toml");
     assert!(ran.code == 2 && ran.err.contains("`p.toml`"), "{}", ran.err);
 }
 
 #[test]
-fn a_job_gets_the_values_of_a_params_file_and_the_dtype() {
+fn launch_forwards_params_file_values_and_the_dtype() {
     let scene = scene();
     scene.write("p.toml", "batch = 0x10\nrate = 0.25\n");
     scene.write("sums.jsonl", &scene.read("sums.jsonl").repeat(6));
@@ -87,11 +90,12 @@ fn a_job_gets_the_values_of_a_params_file_and_the_dtype() {
 }
 
 #[test]
-fn the_dtype_flag_is_for_models_that_declare_none() {
+fn dtype_flag_applies_only_to_models_that_declare_none() {
     let scene = scene();
     assert_eq!(manifest(&scene, "--dtype bf16")["dtype"], "bf16");
     let ran = rlhf(&scene, "run sums.rlhf --dtype bf16");
     assert!(ran.out.contains("bf16 with f32 masters"), "{}", ran.out);
+
     scene.write("own.rlhf", &PROGRAM.replace("(base,", "(base, dtype: f32,"));
     let ran = rlhf(&scene, "run own.rlhf --dtype bf16");
     assert!(ran.out.contains("policy 210k f32"), "{}", ran.out);
@@ -99,13 +103,14 @@ fn the_dtype_flag_is_for_models_that_declare_none() {
 }
 
 #[test]
-fn a_run_does_not_continue_in_another_dtype() {
+fn resuming_refuses_another_dtype() {
     let scene = scene();
     let run = |dtype: &str| rlhf(&scene, &format!("run sums.rlhf --out run --continue{dtype}"));
     assert_eq!(run(" --dtype bf16").code, 0);
     assert_eq!(run("").code, 0);
     let ran = run(" --dtype f32");
     assert!(ran.code == 2 && ran.err.contains("`--dtype` was bf16 and is f32"), "{}", ran.err);
+
     scene.write("run/resume-state/job.json", &scene.read("run/job.json"));
     scene.write("run/resume-state/state.json", r#"{"iteration": 1, "evaluated": true}"#);
     let ran = rlhf(&scene, "run --resume run --dtype f32");
@@ -113,17 +118,19 @@ fn a_run_does_not_continue_in_another_dtype() {
 }
 
 #[test]
-fn a_plan_for_cpus_keeps_its_dtype_and_one_for_gpus_does_not() {
+fn plan_file_keeps_bf16_on_cpus_only_if_it_was_made_for_cpus() {
     let scene = scene();
     let plan = |words: &str| {
         let ran = rlhf(&scene, &format!("plan sums.rlhf -o plan.rlhf {words}"));
         assert_eq!(ran.code, 0, "{}", ran.err);
     };
+
     plan("--dtype bf16");
     let ran = rlhf(&scene, "run sums.rlhf --plan plan.rlhf");
     assert!(ran.out.contains("bf16 with f32 masters"), "{}", ran.out);
     assert!(!ran.err.contains("P212"), "{}", ran.err);
     assert_eq!(manifest(&scene, "--plan plan.rlhf --dtype f32")["dtype"], "f32");
+
     plan("--on 1:a100-80g");
     assert_eq!(manifest(&scene, "--plan plan.rlhf")["dtype"], "f32");
 }

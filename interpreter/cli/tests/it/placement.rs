@@ -4,7 +4,7 @@ use rlhf_test_support::scripted::PROGRAM;
 use rlhf_test_support::{Ran, Scene};
 use serde_json::Value;
 
-/// A run of one iteration; of several ranks the first one speaks.
+/// A scripted rank that runs one iteration. Only rank 0 sends events.
 const GOOD: &str = r#"
 case "$*" in *"--rank 1"*) exit 0;; esac
 echo '{"event":"ready","iterations":1,"done":0}'
@@ -19,20 +19,21 @@ const PAIR: &str = "place sums on cluster(nodes: 1, gpus: 2) {
 }
 ";
 
-fn holds(text: &str, parts: &[&str]) {
+fn assert_contains(text: &str, parts: &[&str]) {
     for part in parts {
         assert!(text.contains(part), "{part} is not in:\n{text}");
     }
 }
 
 #[test]
-fn a_run_of_several_ranks_prints_its_plan_and_keeps_it() {
+fn multi_rank_run_prints_and_stores_its_plan() {
     let scene = Scene::scripted();
     scene.rank(GOOD);
     let ran = scene.rlhf(&["run", "sums.rlhf", "--ranks", "2"]);
     assert_eq!(ran.code, 0, "{}", ran.err);
     let plan = "place sums on cluster(nodes: 1, gpus: 2) {\n  roll on gpus(0, 2) { dp: 2 }\n";
-    holds(&ran.out, &["plan  2 ranks on cpu", plan]);
+    assert_contains(&ran.out, &["plan  2 ranks on cpu", plan]);
+
     let again = scene.rlhf(&["run", "sums.rlhf", "--plan", "runs/sums-1/plan.rlhf"]);
     assert_eq!(again.code, 0, "{}", again.err);
     let job = |run: &str| -> Value {
@@ -41,13 +42,14 @@ fn a_run_of_several_ranks_prints_its_plan_and_keeps_it() {
     };
     let first = &job("sums-1")["placement"];
     assert_eq!((&first["ranks"], first), (&2.into(), &job("sums-2")["placement"]));
+
     let alone = scene.rlhf(&["run", "sums.rlhf"]);
     assert!(!alone.out.contains("place "), "{}", alone.out);
     assert!(!scene.exists("runs/sums-3/plan.rlhf"));
 }
 
 #[test]
-fn a_file_or_a_layout_counts_before_the_programs_own_plan() {
+fn plan_and_layout_flags_override_the_plan_of_the_program() {
     let scene = Scene::scripted();
     scene.write("sums.rlhf", &format!("{PROGRAM}\n{PAIR}"));
     scene.write("one.rlhf", "place sums on cluster(gpus: 1) { roll on gpus(0, 1) }\n");
@@ -56,15 +58,16 @@ fn a_file_or_a_layout_counts_before_the_programs_own_plan() {
         assert_eq!(ran.code, 0, "{}", ran.err);
         ran
     };
-    let own = lists(&[]);
-    holds(&own.out, &[PAIR, "reallocate  policy d2t1p1 to d1t2p1, if it has changed"]);
-    holds(&lists(&["--layout", "p2"]).out, &["roll on gpus(0, 2) { pp: 2 }", "step, ranks 0, 1"]);
-    holds(&lists(&["--plan", "one.rlhf"]).out, &["gpus: 1", "step, rank 0"]);
-    holds(&lists(&["--ranks", "2"]).out, &[PAIR]);
+
+    let default = lists(&[]);
+    assert_contains(&default.out, &[PAIR, "reallocate  policy d2t1p1 to d1t2p1, if it has changed"]);
+    assert_contains(&lists(&["--layout", "p2"]).out, &["roll on gpus(0, 2) { pp: 2 }", "step, ranks 0, 1"]);
+    assert_contains(&lists(&["--plan", "one.rlhf"]).out, &["gpus: 1", "step, rank 0"]);
+    assert_contains(&lists(&["--ranks", "2"]).out, &[PAIR]);
 }
 
 #[test]
-fn what_does_not_fit_is_said_with_both_sides() {
+fn run_refuses_a_plan_that_contradicts_flags_or_model() {
     let scene = Scene::scripted();
     scene.rank(GOOD);
     scene.write("pair.rlhf", PAIR);
@@ -73,8 +76,9 @@ fn what_does_not_fit_is_said_with_both_sides() {
     let refused = |words: &[&str], code: i32, parts: &[&str]| {
         let ran = scene.rlhf(&[&["run", "sums.rlhf"], words].concat());
         assert_eq!(ran.code, code, "{words:?}\n{}", ran.err);
-        holds(&ran.err, parts);
+        assert_contains(&ran.err, parts);
     };
+
     let sizes = ["`--ranks 4`", "the plan of `pair.rlhf` is for 2"];
     refused(&["--plan", "pair.rlhf", "--ranks", "4"], 2, &sizes);
     let sizes = ["`--ranks 4`", "`--layout d2t1p1` is for 2"];
@@ -84,6 +88,7 @@ fn what_does_not_fit_is_said_with_both_sides() {
     refused(&["--plan", "wide.rlhf"], 1, &["P217", "wide.rlhf:2"]);
     refused(&["--plan", "bare.rlhf"], 1, &["`bare.rlhf` contains no `place` block"]);
     refused(&["--plan", "none.rlhf"], 2, &["`none.rlhf` does not exist"]);
+
     // The checkpoint has 4 heads and 2 layers.
     refused(&["--layout", "t8"], 1, &["P202", "the 4 attention heads of `policy`"]);
     refused(&["--layout", "p3"], 1, &["P204", "more stages than `policy` has layers"]);
@@ -91,20 +96,21 @@ fn what_does_not_fit_is_said_with_both_sides() {
 }
 
 #[test]
-fn a_check_holds_the_programs_plan_against_its_checkpoint() {
+fn check_compares_the_plan_with_the_checkpoint() {
     let scene = Scene::scripted();
     let plan = PAIR.replace("gpus: 2", "gpus: 3").replace("(0, 2) { tp: 2 }", "(0, 3) { tp: 3 }");
     scene.write("sums.rlhf", &format!("{PROGRAM}\n{plan}"));
     let ran = scene.rlhf(&["check", "sums.rlhf", "--format", "concise"]);
     assert_eq!(ran.code, 1);
-    holds(&ran.out, &["error[P202]: `tp: 3` cannot shard the 4 attention heads of `policy`"]);
+    assert_contains(&ran.out, &["error[P202]: `tp: 3` cannot shard the 4 attention heads of `policy`"]);
+
     let allowed = format!("{PROGRAM}\n{PAIR}");
     scene.write("sums.rlhf", &allowed);
     assert_eq!(scene.rlhf(&["check", "sums.rlhf", "--deny", "warnings"]).code, 0);
 }
 
 #[test]
-fn the_manual_shows_the_lists_as_they_are_printed() {
+fn manual_shows_instruction_lists_as_printed() {
     let manual = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/language/plans.md");
     let manual = std::fs::read_to_string(manual).expect("the chapter is there");
     let block = |after: &str, fence: &str| {
@@ -115,12 +121,14 @@ fn the_manual_shows_the_lists_as_they_are_printed() {
     let program = block("# Plans", "```rlhf\n");
     let program = program.split("\nplace ").next().expect("there is a first part");
     let plan = block("## What each rank executes", "```rlhf fragment\n");
+
     let scene = Scene::scripted();
     scene.write("mine.rlhf", &format!("{program}\n{plan}"));
-    // Sizes are shown of checkpoints that are there.
+    // The manual shows no sizes, which are printed if the checkpoint exists.
     std::fs::remove_file(scene.path("model/config.json")).expect("it exists");
     let ran = scene.rlhf(&["graph", "mine.rlhf", "--program"]);
     assert_eq!(ran.code, 0, "{}", ran.err);
+
     let shown = block("prints the lists", "```text\n");
     assert!(
         !shown.is_empty() && ran.out.ends_with(&shown),

@@ -26,23 +26,24 @@ fn run(scene: &Scene) -> Command {
 }
 
 #[test]
-fn rewards_run_in_the_users_python_unless_only_the_own_one_has_their_packages() {
+fn rewards_use_the_users_python_unless_only_rlhfs_has_their_packages() {
     let scene = Scene::scripted();
     let active = environment(&scene, "active", &[("both.py", ""), ("mine.py", "")]);
-    let own = environment(&scene, "checkout/.venv", &[("both.py", ""), ("ours.py", "")]);
+    let bundled = environment(&scene, "checkout/.venv", &[("both.py", ""), ("ours.py", "")]);
     let program = PROGRAM
         .replace("model policy", "reward fine(t: text) -> float = python(\"fine.py:fine\")\nmodel policy")
         .replace("if roll.text == answer then 1 else 0", "fine(roll.text)");
     scene.write("sums.rlhf", &program);
     scene.write("beside.py", "def later():\n    import ours\n");
     scene.rank("");
+
     for (imports, named, expected) in [
         ("import both", "", &active),
-        ("import both", own.as_str(), &own),
-        ("import both, ours", "", &own),
-        ("import beside", "", &own),
+        ("import both", bundled.as_str(), &bundled),
+        ("import both, ours", "", &bundled),
+        ("import beside", "", &bundled),
         ("import beside", active.as_str(), &active),
-        ("try:\n    import ours, nowhere\nexcept ImportError:\n    pass", "", &own),
+        ("try:\n    import ours, nowhere\nexcept ImportError:\n    pass", "", &bundled),
         ("def unused():\n    import mine, ours", "", &active),
     ] {
         scene.write("fine.py", &format!("{imports}\ndef fine(t):\n    return 1.0\n"));
@@ -54,7 +55,7 @@ fn rewards_run_in_the_users_python_unless_only_the_own_one_has_their_packages() 
 }
 
 #[test]
-fn libtorch_comes_from_the_own_environment_and_another_version_is_not_used() {
+fn libtorch_search_skips_other_versions_and_uses_rlhfs_environment() {
     let scene = Scene::scripted();
     let with_torch = |name: &str, version: &str| {
         let version = format!("__version__ = '{version}'");
@@ -76,9 +77,11 @@ fn libtorch_comes_from_the_own_environment_and_another_version_is_not_used() {
             .output()
             .expect("rlhf starts"))
     };
+
     with_torch("active", "2.1.0+cpu");
     let refused = start();
     assert!(refused.err.contains("`rlhf setup`") && refused.err.contains("2.1.0+cpu"), "{}", refused.err);
+
     with_torch("checkout/.venv", "2.11.0+cu126");
     start();
     for part in ["checkout/.venv", "cuda_nvrtc/lib", "register=0"] {

@@ -24,15 +24,17 @@ echo '{"event":"done","iteration":3,"stopped":false,"peak_memory":3100000000}'
 "#;
 
 #[test]
-fn a_run_prints_a_plan_a_line_an_iteration_and_a_summary() {
+fn run_prints_a_plan_a_table_and_a_summary() {
     let scene = Scene::scripted();
     scene.rank(GOOD);
     let ran = scene.rlhf(&["run", "sums.rlhf"]);
     assert_eq!(ran.code, 0, "{}{}", ran.out, ran.err);
+
     let lines: Vec<&str> = ran.out.lines().collect();
     assert!(lines[0].starts_with("plan  one rank on cpu, "), "{}", ran.out);
     assert!(lines[0].contains("policy 210k f32"), "{}", lines[0]);
     assert!(lines[0].contains("4 responses ≤ 8 tokens per iteration"), "{}", lines[0]);
+
     let table = [
         "run   runs/sums-1",
         "loading policy",
@@ -44,6 +46,7 @@ fn a_run_prints_a_plan_a_line_an_iteration_and_a_summary() {
         "eval 3  accuracy 0.5  (1.5 s)",
     ];
     assert_eq!(lines[1..=table.len()], table);
+
     let summary = lines[table.len() + 1..].join("\n");
     for part in [
         "3 iterations in ",
@@ -56,18 +59,20 @@ fn a_run_prints_a_plan_a_line_an_iteration_and_a_summary() {
     ] {
         assert!(summary.contains(part), "{part} is not in:\n{summary}");
     }
+
     assert!(scene.read("runs/sums-1/curves.svg").contains("accuracy (eval)"));
     let log = scene.read("runs/sums-1/rank.log");
     assert!(log.contains("a library says something") && log.contains("this is no event"));
 }
 
 #[test]
-fn the_run_directory_holds_what_is_needed_to_run_again() {
+fn run_directory_stores_the_program_and_its_settings() {
     let scene = Scene::scripted();
     scene.rank(GOOD);
     let ran = scene.rlhf(&["run", "sums.rlhf", "batch=1", "--seed", "7", "--threads", "1", "--quiet"]);
     assert_eq!(ran.code, 0, "{}", ran.err);
     assert!(ran.out.starts_with("3 iterations in"), "{}", ran.out);
+
     let manifest: Value = serde_json::from_str(&scene.read("runs/sums-1/manifest.json")).expect("JSON");
     assert_eq!(manifest["format_version"], 1);
     assert_eq!(manifest["program"]["name"], "sums");
@@ -78,13 +83,14 @@ fn the_run_directory_holds_what_is_needed_to_run_again() {
     assert_eq!(manifest["outcome"]["completed"], true);
     assert_eq!(manifest["outcome"]["iteration"], 3);
     assert_eq!(scene.read("runs/sums-1/program.rlhf"), PROGRAM);
+
     let job: Value = serde_json::from_str(&scene.read("runs/sums-1/job.json")).expect("JSON");
     assert_eq!(job["seed"], 7);
     assert!(job["checkpoints"][0].as_str().is_some_and(|c| c.ends_with("/model")));
 }
 
 #[test]
-fn the_libraries_of_a_program_are_kept_with_its_run() {
+fn run_directory_stores_imported_libraries() {
     let scene = Scene::scripted();
     scene.rank(GOOD);
     let library = "fn twice(x: float[..]) -> float[..] = 2 * x\n";
@@ -93,8 +99,10 @@ fn the_libraries_of_a_program_are_kept_with_its_run() {
         .replace("data sums", "use \"lib/mine.rlhf\" { twice }\n\ndata sums")
         .replace("log reward: mean(r)", "log reward: mean(twice(r))");
     scene.write("sums.rlhf", &program);
+
     let ran = scene.rlhf(&["run", "sums.rlhf", "--quiet"]);
     assert_eq!(ran.code, 0, "{}", ran.err);
+
     let manifest: Value = serde_json::from_str(&scene.read("runs/sums-1/manifest.json")).expect("JSON");
     let libraries = manifest["libraries"].as_array().map_or(0, Vec::len);
     assert_eq!(libraries, 1, "{}", manifest["libraries"]);
@@ -106,7 +114,7 @@ fn the_libraries_of_a_program_are_kept_with_its_run() {
 }
 
 #[test]
-fn a_group_beyond_all_sense_is_refused_in_words() {
+fn run_refuses_an_absurd_group_size() {
     let scene = Scene::scripted();
     scene.rank(GOOD);
     let program = PROGRAM.replace("G: 2", "G: 1000000000000");
@@ -118,27 +126,30 @@ fn a_group_beyond_all_sense_is_refused_in_words() {
 }
 
 #[test]
-fn runs_are_numbered_and_a_full_directory_is_refused() {
+fn run_directories_are_numbered_and_must_be_empty() {
     let scene = Scene::scripted();
     scene.rank(GOOD);
     for _ in 0..2 {
         assert_eq!(scene.rlhf(&["run", "sums.rlhf", "--quiet"]).code, 0);
     }
     assert!(scene.exists("runs/sums-2/manifest.json"));
+
     let ran = scene.rlhf(&["run", "sums.rlhf", "--out", "runs/sums-2"]);
     assert_eq!(ran.code, 2);
     assert!(ran.err.contains("`runs/sums-2` is not empty"), "{}", ran.err);
+
     let ran = scene.rlhf(&["run", "sums.rlhf", "--out", "deep/new", "--quiet"]);
     assert_eq!(ran.code, 0);
     assert!(scene.exists("deep/new/manifest.json"));
 }
 
 #[test]
-fn json_gives_one_object_a_line_and_leaves_people_to_standard_error() {
+fn json_flag_prints_events_to_stdout_and_text_to_stderr() {
     let scene = Scene::scripted();
     scene.rank(GOOD);
     let ran = scene.rlhf(&["run", "sums.rlhf", "--json"]);
     assert_eq!(ran.code, 0, "{}", ran.err);
+
     let events: Vec<String> = ran
         .out
         .lines()
@@ -154,7 +165,7 @@ fn json_gives_one_object_a_line_and_leaves_people_to_standard_error() {
 }
 
 #[test]
-fn a_dead_rank_is_reported_with_its_call_and_its_last_words() {
+fn dead_rank_is_reported_with_its_call_and_log_tail() {
     let scene = Scene::scripted();
     scene.rank(
         r#"echo '{"event":"ready","iterations":3,"done":0}'
@@ -162,6 +173,7 @@ echo '{"event":"progress","iteration":1,"call":"roll","done":1,"total":8}'
 echo "terminate called after throwing" >&2
 kill -9 $$"#,
     );
+
     let ran = scene.rlhf(&["run", "sums.rlhf"]);
     assert_eq!(ran.code, 1);
     for part in [
@@ -173,28 +185,31 @@ kill -9 $$"#,
     ] {
         assert!(ran.err.contains(part), "{part} is not in:\n{}", ran.err);
     }
+
     let manifest: Value = serde_json::from_str(&scene.read("runs/sums-1/manifest.json")).expect("JSON");
     assert_eq!(manifest["outcome"]["completed"], false);
 }
 
 #[test]
-fn a_diagnostic_of_the_rank_is_drawn_once() {
+fn rank_diagnostic_is_printed_once() {
     let scene = Scene::scripted();
     scene.rank(
         r#"echo '{"event":"diagnostic","code":"R401","level":"error","message":"the loss became NaN","labels":[{"span":{"file":0,"lo":0,"hi":9},"text":""}],"help":"a smaller step","fix":null}'
 exit 1"#,
     );
+
     let ran = scene.rlhf(&["run", "sums.rlhf", "--json"]);
     assert_eq!(ran.code, 1);
     assert_eq!(ran.err.matches("the loss became NaN").count(), 1, "{}", ran.err);
     assert!(!ran.err.contains("R402") && ran.err.contains("a smaller step"), "{}", ran.err);
+
     let last: Value = serde_json::from_str(ran.out.lines().last().unwrap_or_default()).expect("JSON");
     assert_eq!((&last["code"], &last["line"]), (&"R401".into(), &1.into()));
     assert_eq!(last["file"], "sums.rlhf");
 }
 
 #[test]
-fn an_interrupt_asks_the_rank_to_stop_and_the_run_ends_in_good_order() {
+fn interrupt_stops_the_rank_cleanly() {
     let scene = Scene::scripted();
     scene.rank(
         r#"echo '{"event":"ready","iterations":3,"done":0}'
@@ -204,6 +219,7 @@ echo '{"event":"iteration","iteration":1,"metrics":{"reward":0.5},"seconds":{},"
 echo '{"event":"done","iteration":1,"stopped":true,"peak_memory":0}'
 test "$word" = stop"#,
     );
+
     let mut command = scene.command(&["run", "sums.rlhf"]);
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("rlhf starts");
     let mut out = BufReader::new(child.stdout.take().expect("it is piped"));
@@ -213,11 +229,13 @@ test "$word" = stop"#,
         line.clear();
         assert_ne!(out.read_line(&mut line).expect("text"), 0);
     }
+
     let pid = rustix::process::Pid::from_child(&child);
     rustix::process::kill_process(pid, rustix::process::Signal::INT).expect("the child lives");
     let mut rest = String::new();
     out.read_to_string(&mut rest).expect("text");
     let ran = rlhf_test_support::ran(child.wait_with_output().expect("it ends"));
+
     // As shells expect: `rlhf run a && rlhf run b` ends here.
     assert_eq!(ran.code, 130, "{rest}{}", ran.err);
     assert!(ran.err.contains("saving and stopping"), "{}", ran.err);
@@ -225,7 +243,7 @@ test "$word" = stop"#,
 }
 
 #[test]
-fn what_cannot_be_found_is_said_with_a_way_out() {
+fn run_refuses_bad_arguments_and_missing_files_with_advice() {
     let scene = Scene::scripted();
     scene.rank(GOOD);
     let refused = |words: &[&str], code: i32, parts: &[&str]| {
@@ -235,6 +253,7 @@ fn what_cannot_be_found_is_said_with_a_way_out() {
             assert!(ran.err.contains(part), "{part} is not in:\n{}", ran.err);
         }
     };
+
     refused(&["run", "sums.rlhf", "--device", "gpu"], 2, &["invalid value 'gpu'", "cuda"]);
     refused(&["run", "sum.rlhf"], 2, &["no file `sum.rlhf`", "`sums.rlhf`"]);
     refused(&["run"], 2, &["no program was given", "grpo"]);
@@ -247,7 +266,7 @@ fn what_cannot_be_found_is_said_with_a_way_out() {
 }
 
 #[test]
-fn a_model_larger_than_memory_is_refused_before_it_is_loaded() {
+fn run_refuses_a_model_larger_than_memory_before_loading() {
     let scene = Scene::scripted();
     scene.rank("echo started > started");
     scene.write(
@@ -255,6 +274,7 @@ fn a_model_larger_than_memory_is_refused_before_it_is_loaded() {
         r#"{"hidden_size": 65536, "num_attention_heads": 512, "num_hidden_layers": 1000,
             "intermediate_size": 262144, "vocab_size": 1000000}"#,
     );
+
     let ran = scene.rlhf(&["run", "sums.rlhf"]);
     assert_eq!(ran.code, 1);
     for part in ["P201", "is available", "master weights and optimizer state", "dtype: bf16"] {
@@ -271,13 +291,15 @@ fn a_model_larger_than_memory_is_refused_before_it_is_loaded() {
 }
 
 #[test]
-fn a_missing_libtorch_or_rank_is_named_with_its_remedy() {
+fn run_reports_a_missing_libtorch_or_rank_executable() {
     let scene = Scene::scripted();
     scene.rank(GOOD);
+
     let output = scene.command(&["run", "sums.rlhf"]).env("LIBTORCH", scene.path("nowhere")).output();
     let ran = rlhf_test_support::ran(output.expect("rlhf starts"));
     assert_eq!(ran.code, 1);
     assert!(ran.err.contains("LIBTORCH="), "{}", ran.err);
+
     let output = scene.command(&["run", "sums.rlhf"]).env("RLHF_RANK", scene.path("nowhere")).output();
     let ran = rlhf_test_support::ran(output.expect("rlhf starts"));
     assert_eq!(ran.code, 1);

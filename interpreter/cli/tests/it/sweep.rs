@@ -38,11 +38,11 @@ fn sweep(scene: &Scene, words: &str) -> Ran {
 
 fn assert_ends(ran: &Ran, code: i32, parts: &[&str]) {
     // Diagnostics are wrapped.
-    let all = format!("{}{}", ran.out, ran.err).replace('│', " ");
-    let all = Vec::from_iter(all.split_whitespace()).join(" ");
-    assert_eq!(ran.code, code, "{all}");
+    let output = format!("{}{}", ran.out, ran.err).replace('│', " ");
+    let output = Vec::from_iter(output.split_whitespace()).join(" ");
+    assert_eq!(ran.code, code, "{output}");
     for part in parts {
-        assert!(all.contains(part), "{part} is not in:\n{all}");
+        assert!(output.contains(part), "{part} is not in:\n{output}");
     }
 }
 
@@ -62,17 +62,20 @@ fn summary(scene: &Scene, dir: &str) -> Value {
 }
 
 #[test]
-fn a_sweep_runs_seed_by_seed_and_reports_the_mean_and_spread() {
+fn sweep_runs_seed_by_seed_and_reports_mean_and_spread() {
     let scene = scene();
     let ran = sweep(&scene, "batch=1,3 --seeds 2");
     assert_ends(&ran, 0, &["batch=1 2 0 ± 0 → 1.5 ± 0.71", "batch=3 2 0 ± 0 → 3.5 ± 0.71"]);
+
     let dir = "runs/sums-sweep-batch";
     let runs = ["1/seed-0", "3/seed-0", "1/seed-1", "3/seed-1"].map(|run| format!("{dir}/batch={run}"));
     assert_eq!(started(&scene), runs);
+
     let second = &summary(&scene, dir)["variants"][1];
     assert_eq!(second["params"], json!({ "batch": 3 }));
     let last = json!({ "mean": 3.5, "std": 0.5f64.sqrt(), "values": [3.0, 4.0] });
     assert_eq!(second["steps"]["reward"]["last"], last);
+
     let [page, image, _] = report(&scene, dir);
     for text in [&page, &image] {
         assert_eq!(text.matches("<polygon class=\"band").count(), 2);
@@ -89,11 +92,12 @@ fn a_sweep_runs_seed_by_seed_and_reports_the_mean_and_spread() {
 }
 
 #[test]
-fn all_variants_are_checked_before_any_starts() {
+fn sweep_checks_all_variants_before_starting_any() {
     let scene = scene();
     let ran = sweep(&scene, "batch=1,0 note=a,b");
     assert_ends(&ran, 1, &["(in `batch=0 note=a`, `batch=0 note=b`)"]);
     assert_eq!(ran.err.matches("E013").count(), 1, "{}", ran.err);
+
     assert_ends(&sweep(&scene, "base=./model,./modle"), 1, &["(in `base=./modle`)"]);
     scene.write("p.toml", "batch = [1, 2.5]\n");
     assert_ends(&sweep(&scene, "--params p.toml"), 1, &["p.toml:1:13"]);
@@ -106,7 +110,7 @@ fn all_variants_are_checked_before_any_starts() {
 }
 
 #[test]
-fn any_values_get_portable_and_distinct_directories() {
+fn sweep_directories_are_portable_and_distinct() {
     let scene = scene();
     let long = "x".repeat(300);
     let list = format!(r"note=a\,b,A/b,../..,,<b>é,{long}1{long},{long}2{long}");
@@ -125,15 +129,16 @@ fn any_values_get_portable_and_distinct_directories() {
 }
 
 #[test]
-fn a_failed_run_is_reported_and_tried_again() {
+fn sweep_reports_and_retries_a_failed_run() {
     let scene = scene();
     scene.write("hook.sh", "[ $batch$seed != 10 ] || exit 7");
     let words = "batch=1,2 --seeds 2 --out s";
-    let said = "`batch=1` failed with seed 0: the rank stopped";
-    assert_ends(&sweep(&scene, words), 1, &["failed: 1 of 4 runs", said, "batch=1 1 0 → 2"]);
+    let failure = "`batch=1` failed with seed 0: the rank stopped";
+    assert_ends(&sweep(&scene, words), 1, &["failed: 1 of 4 runs", failure, "batch=1 1 0 → 2"]);
     assert_eq!(started(&scene).len(), 4);
     assert_eq!(summary(&scene, "s")["variants"][0]["runs"][0]["status"], "failed");
     assert!(report(&scene, "s")[0].contains("failed with seed 0"));
+
     scene.write("hook.sh", "");
     assert_ends(&sweep(&scene, words), 0, &[]);
     assert_eq!(started(&scene), ["s/batch=1/seed-0"]);
@@ -141,19 +146,22 @@ fn a_failed_run_is_reported_and_tried_again() {
 }
 
 #[test]
-fn an_unsaved_sweep_ends_with_the_same_report_after_signals() {
+fn sweep_without_saves_gives_the_same_report_after_signals() {
     let scene = scene();
     let base = scene.path("model").display().to_string();
     let run = |out: &str| sweep(&scene, &format!("batch=1,2 base={base} --seeds 2 --no-save --out {out}"));
     assert_ends(&run("whole"), 0, &[]);
     started(&scene);
+
     // A kill in the middle of writing a directory's first file leaves such a file.
     scene.write("cut/.tmpAbc123", "");
     scene.write("hook.sh", "[ $batch$seed != 20 ] || { kill -KILL $PPID; exit; }");
     assert_ends(&run("cut"), -1, &[]);
+
     scene.write("cut/batch=2/seed-1/.tmpAbc123", "");
     scene.write("hook.sh", "[ $batch$seed != 11 ] || { kill -TERM $PPID; read -r _; exit; }");
     assert_ends(&run("cut"), 130, &["not finished: 2 of 4 runs"]);
+
     scene.write("hook.sh", "");
     assert_ends(&run("cut"), 0, &[]);
     let runs = ["1/seed-0", "2/seed-0", "2/seed-0", "1/seed-1", "1/seed-1", "2/seed-1"];
@@ -163,10 +171,11 @@ fn an_unsaved_sweep_ends_with_the_same_report_after_signals() {
 }
 
 #[test]
-fn more_seeds_and_values_extend_a_sweep_and_other_changes_are_refused() {
+fn sweep_accepts_more_seeds_and_values_but_no_other_change() {
     let scene = scene();
     assert_ends(&sweep(&scene, "batch=1 --out s"), 0, &[]);
     assert_eq!(started(&scene), ["s/seed-0"]);
+
     for (words, change) in [
         ("batch=2", "`batch` was 1 and is 2"),
         ("batch=1 --iterations 1", "`--iterations` was absent and is 1"),
@@ -175,8 +184,10 @@ fn more_seeds_and_values_extend_a_sweep_and_other_changes_are_refused() {
     ] {
         assert_ends(&sweep(&scene, &format!("{words} --out s")), 2, &[change, "another `--out`"]);
     }
+
     assert_ends(&sweep(&scene, "batch=1,2 --seeds 2 --threads 1 --out s"), 0, &[]);
     assert_eq!(started(&scene), ["s/batch=2/seed-0", "s/seed-1", "s/batch=2/seed-1"]);
+
     // A narrower grid loses no run.
     assert_ends(&sweep(&scene, "batch=2 --out s"), 0, &[]);
     assert_ends(&sweep(&scene, "batch=02,1 --seeds 2 --out s"), 0, &[]);
@@ -190,13 +201,14 @@ fn more_seeds_and_values_extend_a_sweep_and_other_changes_are_refused() {
 }
 
 #[test]
-fn a_stored_sweep_is_read_and_one_that_points_elsewhere_is_refused() {
+fn stored_sweep_is_read_unless_it_points_outside_its_directory() {
     let scene = scene();
     let stored = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/stored/sweep-format-1");
     let ran = scene.rlhf(&["report", &stored.display().to_string(), "-o", "a.html"]);
     assert_ends(&ran, 0, &[]);
     let page = scene.read("a.html");
     assert!(page.contains("not finished: 3 of 4 runs") && page.contains("lr=0.01"));
+
     let record = std::fs::read_to_string(stored.join("sweep.json")).expect("the sample exists");
     scene.write("s/sweep.json", &record.replace("\"dir\": \"", "\"dir\": \"../"));
     assert_ends(&sweep(&scene, "--out s"), 2, &["outside the sweep's"]);

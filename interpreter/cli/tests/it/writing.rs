@@ -1,4 +1,4 @@
-//! The commands that write programs, and those that only read out what is known.
+//! `check --fix` and `new`, which write programs, and the output of `check`, `graph`, `doc` and `explain`.
 
 use std::fs::File;
 use std::os::unix::fs::PermissionsExt;
@@ -8,7 +8,7 @@ use rlhf_test_support::{Scene, ran};
 use serde_json::Value;
 
 #[test]
-fn safe_changes_are_made_in_the_file_and_what_is_left_is_reported() {
+fn check_fix_applies_safe_fixes_and_reports_the_rest() {
     let scene = Scene::scripted();
     let wrong = PROGRAM
         .replace("temperature: 1", "temperature= 1")
@@ -18,22 +18,25 @@ fn safe_changes_are_made_in_the_file_and_what_is_left_is_reported() {
     let mode = std::fs::Permissions::from_mode(0o640);
     std::fs::set_permissions(scene.path("wrong.rlhf"), mode).expect("it is there");
     std::os::unix::fs::symlink("wrong.rlhf", scene.path("link.rlhf")).expect("a link");
+
     let ran = scene.rlhf(&["check", "--fix", "link.rlhf"]);
     assert_eq!(ran.code, 1, "{}", ran.err);
     assert!(ran.err.contains("link.rlhf: 3 problems fixed"), "{}", ran.err);
     assert!(ran.err.contains("link.rlhf: 1 error"), "{}", ran.err);
+
     let right = PROGRAM.replace("== answer then", "== answer and true then").replace("mean(r)\n}", "mean(q)\n}");
     assert_eq!(scene.read("wrong.rlhf"), right);
     let link = scene.path("link.rlhf").symlink_metadata();
     assert!(link.expect("it is there").is_symlink());
     let metadata = scene.path("wrong.rlhf").metadata().expect("it is there");
     assert_eq!(metadata.permissions().mode() & 0o777, 0o640);
+
     let ran = scene.rlhf(&["check", "--fix", "wrong.rlhf"]);
     assert!(!ran.err.contains("fixed"), "{}", ran.err);
 }
 
 #[test]
-fn only_files_that_are_named_are_changed() {
+fn check_fix_changes_only_the_named_files() {
     let scene = Scene::scripted();
     let library = "fn twice(x: float[..]) -> float[..] = 2 ** x\n";
     scene.write("mine.rlhf", library);
@@ -41,8 +44,10 @@ fn only_files_that_are_named_are_changed() {
         .replace("data sums", "use \"mine.rlhf\" { twice }\n\ndata sums")
         .replace("log reward: mean(r)", "log reward: mean(twice(r))");
     scene.write("sums.rlhf", &program);
+
     scene.rlhf(&["check", "--fix", "sums.rlhf"]);
     assert_eq!(scene.read("mine.rlhf"), library);
+
     let ran = scene.rlhf(&["check", "--fix", "sums.rlhf", "mine.rlhf"]);
     assert_eq!(ran.code, 0, "{}", ran.err);
     assert!(ran.err.contains("mine.rlhf: 1 problem fixed"), "{}", ran.err);
@@ -51,7 +56,7 @@ fn only_files_that_are_named_are_changed() {
 }
 
 #[test]
-fn a_shipped_program_has_no_file_to_mend() {
+fn check_fix_refuses_a_shipped_program() {
     let scene = Scene::scripted();
     let ran = scene.rlhf(&["check", "--fix", "grpo"]);
     assert_eq!(ran.code, 2, "{}", ran.err);
@@ -59,7 +64,7 @@ fn a_shipped_program_has_no_file_to_mend() {
 }
 
 #[test]
-fn a_missing_file_does_not_keep_the_others_from_being_checked() {
+fn check_continues_after_a_missing_file() {
     let scene = Scene::scripted();
     let ran = scene.rlhf(&["check", "sums.rlhf", "nothing.rlhf", "sums.rlhf"]);
     assert_eq!(ran.code, 2, "{}", ran.err);
@@ -68,7 +73,7 @@ fn a_missing_file_does_not_keep_the_others_from_being_checked() {
 }
 
 #[test]
-fn a_param_that_is_given_twice_is_refused_with_both_values() {
+fn duplicate_param_is_refused_with_both_values() {
     let scene = Scene::scripted();
     for verb in ["check", "run", "graph"] {
         let ran = scene.rlhf(&[verb, "sums.rlhf", "batch=1", "batch=2"]);
@@ -78,7 +83,7 @@ fn a_param_that_is_given_twice_is_refused_with_both_values() {
 }
 
 #[test]
-fn a_code_host_gets_one_command_a_problem() {
+fn github_format_prints_one_command_per_diagnostic() {
     let scene = Scene::scripted();
     scene.write("bad.rlhf", &PROGRAM.replace("mean(r)\n}", "mean(rr)\n}"));
     let ran = scene.rlhf(&["check", "bad.rlhf", "--format", "github"]);
@@ -89,11 +94,12 @@ fn a_code_host_gets_one_command_a_problem() {
 }
 
 #[test]
-fn a_line_of_thousands_of_characters_is_shown_around_the_mistake() {
+fn check_truncates_a_long_line_around_the_error() {
     let scene = Scene::scripted();
     let text = "a".repeat(1500);
     let long = format!("mean(if answer == \"{text}\" then rr else 0 * {}1)\n}}", " ".repeat(900));
     scene.write("bad.rlhf", &PROGRAM.replace("mean(r)\n}", &long));
+
     let ran = scene.rlhf(&["check", "bad.rlhf"]);
     assert!(ran.err.contains("…aaa") && ran.err.contains("then rr else"), "{}", ran.err);
     assert!(ran.err.contains("bad.rlhf:20:1541"), "{}", ran.err);
@@ -102,10 +108,11 @@ fn a_line_of_thousands_of_characters_is_shown_around_the_mistake() {
 }
 
 #[test]
-fn the_graph_is_drawn_with_versions_axes_prompts_and_stops() {
+fn graph_shows_versions_axes_prompts_and_stops() {
     let scene = Scene::scripted();
     let program = PROGRAM.replace("question, temperature: 1", "\"Sum: \" + question, temperature: 1, stop: \"\\n\"");
     scene.write("sums.rlhf", &program);
+
     let text = scene.rlhf(&["graph", "sums.rlhf"]).out;
     for part in [
         "step, 3 iterations",
@@ -116,6 +123,7 @@ fn the_graph_is_drawn_with_versions_axes_prompts_and_stops() {
     ] {
         assert!(text.contains(part), "{part} is not in:\n{text}");
     }
+
     let mermaid = scene.rlhf(&["graph", "sums.rlhf", "--mermaid"]);
     assert_eq!(mermaid.code, 0, "{}", mermaid.err);
     for part in [
@@ -128,6 +136,7 @@ fn the_graph_is_drawn_with_versions_axes_prompts_and_stops() {
         assert!(mermaid.out.contains(part), "{part} is not in:\n{}", mermaid.out);
     }
     assert_eq!(scene.rlhf(&["graph", "sums.rlhf", "--mermaid", "--svg"]).code, 2);
+
     for form in ["--dot", "--svg"] {
         let drawn = scene.rlhf(&["graph", "sums.rlhf", form]).out;
         assert!(drawn.contains("policy@start") && drawn.contains("[B, G, T]"), "{drawn}");
@@ -135,7 +144,7 @@ fn the_graph_is_drawn_with_versions_axes_prompts_and_stops() {
 }
 
 #[test]
-fn one_of_something_is_not_several() {
+fn graph_uses_the_singular_for_counts_of_one() {
     let scene = Scene::scripted();
     let program = PROGRAM.replace("iterations: 3", "iterations: 1");
     scene.write("sums.rlhf", &program);
@@ -145,7 +154,7 @@ fn one_of_something_is_not_several() {
 }
 
 #[test]
-fn a_full_disk_is_an_error_and_a_reader_that_went_away_is_not() {
+fn stdout_fails_on_a_full_disk_but_not_on_a_closed_pipe() {
     let scene = Scene::scripted();
     if cfg!(target_os = "linux") {
         let full = File::options().write(true).open("/dev/full").expect("it can be opened");
@@ -154,6 +163,7 @@ fn a_full_disk_is_an_error_and_a_reader_that_went_away_is_not() {
         assert_eq!(ran.code, 1);
         assert!(ran.err.contains("standard output is incomplete"), "{}", ran.err);
     }
+
     let (reader, writer) = std::io::pipe().expect("a pipe");
     drop(reader);
     let output = scene.command(&["graph", "sums.rlhf"]).stdout(writer).output();
@@ -169,6 +179,7 @@ fn doc_has_a_page_for_functions_modules_and_verbs() {
         assert_eq!(ran.code, 0, "{}", ran.err);
         ran.out
     };
+
     let k3 = page(&["k3"]);
     for part in [
         "fn k3(p: float[..], q: float[..], limit: float = 1e30, cap: float = 1e30) -> float[..]",
@@ -179,14 +190,17 @@ fn doc_has_a_page_for_functions_modules_and_verbs() {
         assert!(k3.contains(part), "{part} is not in:\n{k3}");
     }
     assert_eq!(page(&["std.kl.k3"]), k3);
+
     let module = page(&["std.kl"]);
     assert!(module.contains("k1  ") && module.contains("k3  "), "{module}");
     let verb = page(&["generate"]);
     assert!(verb.contains("generate(") && verb.contains("greedy"), "{verb}");
-    let all = page(&[]);
+
+    let overview = page(&[]);
     for part in ["std.grpo", "generate", "logp", "suffix_sum"] {
-        assert!(all.contains(part), "{part} is not in:\n{all}");
+        assert!(overview.contains(part), "{part} is not in:\n{overview}");
     }
+
     let ran = scene.rlhf(&["doc", "genrate"]);
     assert_eq!(ran.code, 2);
     assert!(ran.err.contains("rlhf doc generate"), "{}", ran.err);
@@ -201,6 +215,7 @@ fn explain_lists_the_codes_by_letter() {
     assert!(at("E010  unknown-name") < at("M  mistakes in the training algorithm"));
     assert!(at("M  mistakes in the training algorithm") < at("M102  "));
     assert!(at("M102  ") < at("D301  missing-column"));
+
     let ran = scene.rlhf(&["explain", "E31"]);
     assert!(ran.code == 2 && ran.err.contains("`E031`"), "{}", ran.err);
 }
@@ -210,6 +225,7 @@ fn new_copies_a_shipped_program_and_names_the_data_it_expects() {
     let scene = Scene::scripted();
     let ran = scene.rlhf(&["new"]);
     assert!(ran.code == 0 && ran.out.contains("  grpo          Group"), "{}", ran.out);
+
     let ran = scene.rlhf(&["new", "mine", "--from", "grpo"]);
     assert_eq!(ran.code, 0, "{}", ran.err);
     assert!(ran.out.contains("mine.rlhf  a copy of grpo.rlhf"), "{}", ran.out);
@@ -217,10 +233,12 @@ fn new_copies_a_shipped_program_and_names_the_data_it_expects() {
     let mut shipped = rlhf_shipped::algorithms().iter();
     let grpo = shipped.find(|(name, _)| *name == "grpo");
     assert_eq!(Some(scene.read("mine.rlhf").as_str()), grpo.map(|(_, t)| *t));
+
     scene.write("mine.rlhf", "edited");
     let ran = scene.rlhf(&["new", "mine.rlhf", "--from", "grpo"]);
     assert!(ran.code == 2 && ran.err.contains("already exists"), "{}", ran.err);
     assert_eq!(scene.read("mine.rlhf"), "edited");
+
     let ran = scene.rlhf(&["new", "other", "--from", "gpro"]);
     assert!(ran.code == 2 && ran.err.contains("similar name: `grpo`"), "{}", ran.err);
     let ran = scene.rlhf(&["new", "other"]);
@@ -229,7 +247,7 @@ fn new_copies_a_shipped_program_and_names_the_data_it_expects() {
 }
 
 #[test]
-fn new_copies_the_data_where_it_is_at_hand() {
+fn new_copies_data_without_overwriting() {
     let scene = Scene::scripted();
     let rows = scene.read("sums.jsonl");
     scene.write("checkout/algorithms/grpo.rlhf", PROGRAM);
@@ -240,10 +258,12 @@ fn new_copies_the_data_where_it_is_at_hand() {
         let command = command.env("RLHF_ROOT", scene.path("checkout"));
         ran(command.output().expect("rlhf starts"))
     };
+
     let ran = copy("mine/a.rlhf");
     assert_eq!(ran.code, 0, "{}", ran.err);
     assert!(ran.out.contains("mine/sums.jsonl  a copy of"), "{}", ran.out);
     assert_eq!(scene.read("mine/sums.jsonl"), rows);
+
     scene.write("mine/sums.jsonl", "mine");
     let ran = copy("mine/b.rlhf");
     assert!(ran.out.contains("mine/sums.jsonl  already exists"), "{}", ran.out);
@@ -251,15 +271,16 @@ fn new_copies_the_data_where_it_is_at_hand() {
 }
 
 #[test]
-fn numbers_of_a_run_are_passed_on_as_they_came() {
+fn json_events_keep_floats_exact() {
     let scene = Scene::scripted();
-    // A number that a fast reader rounds to its neighbour.
+    // A fast but inexact float parser rounds this number to its neighbour.
     let number = "1.0715086071862673e-301";
     let awkward = "0.013671875000000001";
     scene.rank(&format!(
         r#"echo '{{"event":"iteration","iteration":1,"metrics":{{"a":{number},"b":{awkward}}},"seconds":{{}},"total_seconds":1.0,"sampled_tokens":1}}'
 echo '{{"event":"done","iteration":1,"stopped":false,"peak_memory":1}}'"#
     ));
+
     let ran = scene.rlhf(&["run", "sums.rlhf", "--json", "--quiet"]);
     assert_eq!(ran.code, 0, "{}", ran.err);
     let line = ran.out.lines().next().unwrap_or_default();

@@ -46,34 +46,34 @@ fn scene() -> Scene {
 }
 
 #[test]
-fn every_mistake_in_the_data_has_its_message_and_no_other() {
+fn data_mistakes_each_give_exactly_the_expected_diagnostic() {
     let scene = scene();
     for (name, expected) in programs() {
         let ran = scene.rlhf(&["check", &name, "--format", "json"]);
-        let found: Vec<Value> =
+        let diagnostics: Vec<Value> =
             ran.out.lines().map(|l| serde_json::from_str(l).expect("one JSON object per line")).collect();
-        let counted: Vec<(usize, String)> = found
+        let reported: Vec<(usize, String)> = diagnostics
             .iter()
-            .filter(|d| d["level"] != "hint")
-            .map(|d| {
-                let line = d["line"].as_u64().unwrap_or_default();
-                let code = d["code"].as_str().unwrap_or_default();
+            .filter(|diagnostic| diagnostic["level"] != "hint")
+            .map(|diagnostic| {
+                let line = diagnostic["line"].as_u64().unwrap_or_default();
+                let code = diagnostic["code"].as_str().unwrap_or_default();
                 (line as usize, code.to_string())
             })
             .collect();
-        assert_eq!(counted, expected, "{name}: {}", ran.out);
+        assert_eq!(reported, expected, "{name}: {}", ran.out);
         assert_eq!(ran.code, 1, "{name}");
     }
 }
 
 #[test]
-fn messages_about_data_fit_a_line() {
+fn data_diagnostics_fit_on_one_line() {
     let scene = scene();
     for (name, _) in programs() {
         let ran = scene.rlhf(&["check", &name, "--format", "json"]);
         for line in ran.out.lines() {
-            let d: Value = serde_json::from_str(line).expect("one JSON object per line");
-            let message = d["message"].as_str().unwrap_or_default();
+            let diagnostic: Value = serde_json::from_str(line).expect("one JSON object per line");
+            let message = diagnostic["message"].as_str().unwrap_or_default();
             assert!(message.chars().count() <= 100, "{name}: {message}");
         }
     }

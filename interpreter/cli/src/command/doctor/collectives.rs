@@ -10,7 +10,7 @@ use rlhf_plan::job::{Event, JOB};
 
 use crate::signals;
 
-/// The findings of all collectives between so many GPUs; `None` if the user interrupts. The ranks' job and logs go into `scratch`.
+/// Checks the collectives between `gpus` GPUs; `None` if the user interrupts. The ranks' job and logs go into `scratch`.
 pub fn check(job: &DoctorJob, gpus: usize, scratch: &Path) -> Result<Option<Vec<Finding>>> {
     let launcher = Launcher::find(None, &Target::local(job.device, gpus))?;
     let path = scratch.join(JOB);
@@ -18,18 +18,22 @@ pub fn check(job: &DoctorJob, gpus: usize, scratch: &Path) -> Result<Option<Vec<
     loop {
         let text = serde_json::to_vec(&job).map_err(std::io::Error::from);
         text.and_then(|text| std::fs::write(&path, text)).map_err(Error::no_temp_dir)?;
-        let (local, mut inbox) = (LocalRanks::new(None, Some(gpus))?, Inbox::default());
+
+        let local = LocalRanks::new(None, Some(gpus))?;
+        let mut inbox = Inbox::default();
         let handle = inbox.stop_handle();
         signals::on_interrupt(move || handle.interrupt())?;
         let ranks = launcher.start_all("collectives", &local, &path, scratch, 1, &inbox);
         let mut ranks = ranks.map_err(|e| launcher.start_error(&e))?;
-        let (mut provisional, mut is_hung) = (None, false);
+
+        let mut in_progress = None;
+        let mut is_hung = false;
         while ranks.running() && ranks.cause().is_none() && !is_hung {
             match inbox.receive(Duration::from_secs(HANG_SECONDS)) {
                 Some(Message::Event(rank, event)) => match *event {
-                    Event::Checking(finding) => provisional = Some(finding),
+                    Event::Checking(finding) => in_progress = Some(finding),
                     Event::Checked(finding) => {
-                        provisional = None;
+                        in_progress = None;
                         job.done.push(finding);
                     }
                     other => ranks.record_event(rank, &other),
@@ -39,23 +43,27 @@ pub fn check(job: &DoctorJob, gpus: usize, scratch: &Path) -> Result<Option<Vec<
                 None => is_hung = true,
             }
         }
-        let why = match ranks.cause() {
+
+        let reason = match ranks.cause() {
             None if !is_hung => return Ok(Some(job.done)),
             None => None,
-            Some((rank, Cause::Reported(d) | Cause::Lost(_, Some(d)))) => Some(format!("rank {rank}: {}", d.message)),
-            Some((rank, Cause::Ended(end))) => Some(format!("rank {rank} ended with {end}")),
+            Some((rank, Cause::Reported(error) | Cause::Lost(_, Some(error)))) => {
+                Some(format!("rank {rank}: {}", error.message))
+            }
+            Some((rank, Cause::Ended(exit))) => Some(format!("rank {rank} ended with {exit}")),
             Some((rank, Cause::Lost(text, None))) => Some(format!("rank {rank}: {text}")),
         };
+
         // Ranks that fail outside a check cannot connect, and would fail again.
-        let is_last = provisional.is_none();
-        let finding = provisional.unwrap_or_else(|| Finding {
+        let is_last = in_progress.is_none();
+        let finding = in_progress.unwrap_or_else(|| Finding {
             check: "rendezvous".into(),
             subject: format!("{gpus} GPUs"),
             verdict: Verdict::Failed,
             ..Finding::default()
         });
-        job.done.push(match why {
-            Some(why) => finding.because(why),
+        job.done.push(match reason {
+            Some(reason) => finding.because(reason),
             None => finding.hung(),
         });
         if is_last {

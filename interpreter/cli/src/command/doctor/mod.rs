@@ -36,11 +36,12 @@ pub fn doctor(args: &Doctor) -> Result<u8> {
         None if system.gpus.is_empty() => DeviceType::Cpu,
         None => DeviceType::Cuda,
     };
-    let (folder, dtype) =
-        (tempfile::tempdir().map_err(Error::no_temp_dir)?, args.dtype.map_or_else(|| dtypes::on(device), Into::into));
+
+    let folder = tempfile::tempdir().map_err(Error::no_temp_dir)?;
+    let dtype = args.dtype.map_or_else(|| dtypes::on(device), Into::into);
     let job = DoctorJob {
         models: match &args.words[..] {
-            [] => built_in(folder.path(), dtype).map_err(Error::no_temp_dir)?,
+            [] => write_built_in_configs(folder.path(), dtype).map_err(Error::no_temp_dir)?,
             words => subjects::models(words, &args.params, folder.path(), dtype)?,
         },
         device,
@@ -49,11 +50,13 @@ pub fn doctor(args: &Doctor) -> Result<u8> {
         is_short: false,
         done: vec![],
     };
-    // The table of a check that cannot start would lack what a bug report needs most.
+
+    // The system is printed first, so that a bug report has it even if the checks cannot start.
     if !args.json {
         output::out(&table::system(&system, device));
     }
-    let Some(mut findings) = kernels(&job)? else {
+
+    let Some(mut findings) = check_kernels(&job)? else {
         return Ok(signals::INTERRUPTED);
     };
     if device == DeviceType::Cuda && system.gpus.len() > 1 {
@@ -67,6 +70,7 @@ pub fn doctor(args: &Doctor) -> Result<u8> {
         DeviceType::Cuda => doctor::fallbacks(&findings),
         DeviceType::Cpu => doctor::Fallbacks::new(),
     };
+
     if args.json {
         output::object(&json!({
             "rlhf": env!("CARGO_PKG_VERSION"),
@@ -81,7 +85,7 @@ pub fn doctor(args: &Doctor) -> Result<u8> {
     Ok(u8::from(!findings.iter().all(table::has_passed)))
 }
 
-fn built_in(scratch: &Path, dtype: Dtype) -> std::io::Result<Vec<(String, Dtype)>> {
+fn write_built_in_configs(scratch: &Path, dtype: Dtype) -> std::io::Result<Vec<(String, Dtype)>> {
     let write = |(index, config): (usize, &&str)| {
         let directory = scratch.join(index.to_string());
         std::fs::create_dir(&directory)?;
@@ -124,13 +128,14 @@ fn system_for(target: &Target) -> Result<System> {
 }
 
 /// The findings of all kernels; `None` if the user interrupts.
-fn kernels(job: &DoctorJob) -> Result<Option<Vec<Finding>>> {
+fn check_kernels(job: &DoctorJob) -> Result<Option<Vec<Finding>>> {
     let mut rank = SingleRank::start("doctor", job, job.threads, &Target::local(job.device, 1))?;
     let mut findings = vec![];
     let handle = rank.stop_handle();
     signals::on_interrupt(move || handle.interrupt())?;
     let bar = ProgressBar::new_spinner();
     bar.enable_steady_tick(std::time::Duration::from_millis(200));
+
     loop {
         match rank.next_event()? {
             Some(Event::Checked(finding)) => {

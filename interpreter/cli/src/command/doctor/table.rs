@@ -6,20 +6,21 @@ use rlhf_plan::job::DeviceType;
 
 const COLUMNS: [&str; 7] = ["check", "model", "verdict", "error", "µs", "fallback µs", "GB/s"];
 /// Columns of text, which are aligned left.
-const TEXTS: usize = 3;
+const TEXT_COLUMNS: usize = 3;
 
 /// The versions and the GPUs, and what a run on GPUs would lack.
 pub fn system(system: &System, device: DeviceType) -> String {
-    let known = |version: &Option<String>| version.clone().unwrap_or_else(|| "not found".into());
+    let version_text = |version: &Option<String>| version.clone().unwrap_or_else(|| "not found".into());
     let mut text = format!(
         "* rlhf {}, torch {}\n* CUDA driver {}, NVRTC {}\n",
         crate::args::version(),
-        known(&system.torch),
-        known(&system.driver),
-        known(&system.nvrtc),
+        version_text(&system.torch),
+        version_text(&system.driver),
+        version_text(&system.nvrtc),
     );
-    for same in system.gpus.chunk_by(|a, b| a == b) {
-        text += &format!("* {} × {}\n", same.len(), same[0]);
+
+    for identical in system.gpus.chunk_by(|a, b| a == b) {
+        text += &format!("* {} × {}\n", identical.len(), identical[0]);
     }
     for missing in &system.missing {
         text += &format!("* For a run on GPUs: {missing}\n");
@@ -40,26 +41,29 @@ pub fn findings(findings: &[Finding], fallbacks: &Fallbacks) -> String {
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
     let widths: [usize; 7] = std::array::from_fn(width);
     rows.insert(1, widths.map(|width| "-".repeat(width)));
+
     let mut text = String::new();
     for row in &rows {
         for (column, (cell, width)) in row.iter().zip(widths).enumerate() {
             text += &match column {
-                ..TEXTS => format!("| {cell:<width$} "),
+                ..TEXT_COLUMNS => format!("| {cell:<width$} "),
                 _ => format!("| {cell:>width$} "),
             };
         }
         text += "|\n";
     }
     text += "\n";
+
     for finding in findings {
         if let Some(detail) = &finding.detail {
             text += &format!("* {} ({}): {detail}\n", finding.check, finding.subject);
         }
     }
-    let all = number::count(findings.len(), "check");
+
+    let total = number::count(findings.len(), "check");
     text += &match findings.iter().filter(|finding| !has_passed(finding)).count() {
-        0 => format!("All {all} passed.\n"),
-        failed => format!("{failed} of {all} did not pass.\n"),
+        0 => format!("All {total} passed.\n"),
+        failed => format!("{failed} of {total} did not pass.\n"),
     };
     if !fallbacks.is_empty() {
         let names: Vec<&str> = fallbacks.keys().map(String::as_str).collect();
@@ -83,6 +87,7 @@ fn row(finding: &Finding) -> [String; 7] {
         Verdict::Failed => "FAILED",
         Verdict::Hung => "HUNG",
     };
+
     let micros = |seconds: Option<f64>| seconds.map_or(String::new(), |s| format!("{:.0}", s * 1e6));
     let speed = finding.bytes.zip(finding.seconds);
     [

@@ -28,7 +28,9 @@ impl Batch {
         Ok(Batch { record, program: path.parent().and_then(|dir| RunDir::new(dir).program().ok()) })
     }
 
-    /// The values that the command mentions and does not give itself. Others are left out: selections reuse the names of axes.
+    /// Returns the recorded values that the command mentions and does not set itself.
+    ///
+    /// The others are left out, since a selection can reuse an axis name and would conflict with them.
     pub fn inputs(&self, args: &Eval, given: &[InputValue]) -> Result<Vec<InputValue>> {
         let (_, overrides) = words::split(&args.params)?;
         let given =
@@ -39,7 +41,7 @@ impl Batch {
             !given.contains(&name) && (was_set || args.grad.contains(name) || mentions(&args.expression, name))
         };
 
-        // Functions read these without being passed them.
+        // Functions read states and columns implicitly, so these are always included.
         let is_ambient = |value: &RecordedValue| {
             matches!(value.kind, ValueKind::State | ValueKind::Column)
                 && value.elem != Elem::Chat
@@ -120,7 +122,7 @@ fn mentions(expression: &str, name: &str) -> bool {
     words(expression).windows(name.len().max(1)).any(|window| window == name)
 }
 
-/// The token ids of responses that agree in their first `depth` of `axes` indices, nested by the others.
+/// Nests the responses' token ids by their indices from `depth` to `axes`. All share their first `depth` indices.
 fn nested_ids(responses: &[RecordedResponse], depth: usize, axes: usize) -> Value {
     if depth == axes {
         return json!(responses.first().map(|response| &response.ids));

@@ -7,11 +7,11 @@ use serde_json::Value;
 /// Parses `name[A, B]=VALUE`, where VALUE is JSON, `@file.json`, or else literal text.
 pub fn parse(text: &str) -> Result<InputValue> {
     let example = "as in `--let 'lp[B,T]=[[0.1, 0.2], [0.3]]'` or `--let eps=0.2`";
-    let wrong = |what: &str| Error::usage(format!("`--let {text}`: {what}"), example);
+    let usage_error = |problem: &str| Error::usage(format!("`--let {text}`: {problem}"), example);
 
-    let (head, value) = text.split_once('=').ok_or_else(|| wrong("`=` is missing"))?;
+    let (head, value) = text.split_once('=').ok_or_else(|| usage_error("`=` is missing"))?;
     let name = head.split('[').next().unwrap_or(head).trim();
-    InputValue::new(head, read(value.trim(), name)?).map_err(|what| wrong(&what))
+    InputValue::new(head, read(value.trim(), name)?).map_err(|problem| usage_error(&problem))
 }
 
 fn read(value: &str, name: &str) -> Result<Value> {
@@ -29,6 +29,7 @@ fn read(value: &str, name: &str) -> Result<Value> {
             )
         });
     }
+
     match serde_json::from_str(value) {
         Ok(value) => Ok(value),
         // A malformed list is an error; a bare word is text.
@@ -51,14 +52,14 @@ mod tests {
     }
 
     #[test]
-    fn lists_of_different_lengths_make_a_ragged_axis() {
+    fn parse_makes_a_ragged_axis_of_uneven_lists() {
         assert_eq!(axes("lp[B, T]=[[1, 2], [3]]"), [("B".into(), Some(2)), ("T".into(), None)]);
         assert_eq!(axes("x[B]=[1, 2]"), [("B".into(), Some(2))]);
         assert_eq!(axes("eps=0.2"), []);
     }
 
     #[test]
-    fn elements_are_numbers_booleans_or_text() {
+    fn parse_infers_the_element_type() {
         let elem = |text| parse(text).expect("it is well formed").input.elem;
         assert_eq!(elem("x=0.5"), Elem::Float);
         assert_eq!(elem("x[B]=[true, false]"), Elem::Bool);
@@ -67,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_refused() {
+    fn parse_refuses_malformed_inputs() {
         for text in ["x", "x[B=1", "1x=2", "x=[1]", "x[B]=1", "x[B]=[1, \"a\"]", "x[B]=[1,", "x=@no-such-file.json"] {
             assert!(parse(text).is_err(), "{text}");
         }

@@ -34,7 +34,7 @@ impl Scope {
         Ok(scope)
     }
 
-    /// Adds a program beneath the other texts, unless `--use` has named one.
+    /// Adds a program with the lowest precedence, unless `--use` has named one.
     pub fn fall_back_to(&mut self, program: Option<Program>) {
         if let (None, Some(program)) = (&self.program, program) {
             self.uses.insert(0, program.name.clone());
@@ -62,8 +62,11 @@ impl Scope {
             Some(program) => {
                 // Paths on the command line are relative to the working directory, and the program's to its folder.
                 let load = |path: &str| {
-                    let of_program = (!self.uses.iter().any(|used| used == path)).then(|| program.imported_text(path));
-                    of_program.flatten().or_else(|| read(path))
+                    if self.uses.iter().any(|used| used == path) {
+                        read(path)
+                    } else {
+                        program.imported_text(path).or_else(|| read(path))
+                    }
                 };
                 let overrides = [program.params.clone(), overrides.clone()].concat();
                 let request = Request { name: &program.name, text: &program.text, overrides: &overrides, load: &load };

@@ -16,18 +16,20 @@ use rlhf_plan::shape::ModelShape;
 pub fn lists(graph: &Graph, placement: &Placement, shapes: &[ModelShape], dtype: Dtype) -> String {
     let programs = RankProgram::all(graph, placement);
     let writer = Writer { graph, shapes, dtype, programs: &programs };
+
     let mut text = placement.source(graph);
     text += "\nweights\n";
     // A placement has at least one rank, and all ranks list the same copies.
-    let copies = programs.first().map_or(0, |p| p.copies.len());
-    for copy in (0..copies).map(|c| CopyId(c as u32)) {
+    let copies = programs.first().map_or(0, |program| program.copies.len());
+    for copy in (0..copies).map(|index| CopyId(index as u32)) {
         // Writing to a string cannot fail.
         let _ = writeln!(text, "  {}", writer.weights(copy));
     }
-    text += &writer.part("step", |p| &p.step);
+
+    text += &writer.part("step", |program| &program.step);
     for (index, eval) in graph.evals.iter().enumerate() {
         let title = format!("eval every {}", number::count(eval.every, "iteration"));
-        text += &writer.part(&title, |p| &p.evals[index]);
+        text += &writer.part(&title, |program| &program.evals[index]);
     }
     text
 }
@@ -40,12 +42,14 @@ struct Writer<'a> {
 }
 
 impl Writer<'_> {
+    /// Formats the step or an evaluation. Ranks with equal instruction lists are shown together.
     fn part(&self, title: &str, list: impl Fn(&RankProgram) -> &Vec<Instruction>) -> String {
         let mut groups: Vec<(&Vec<Instruction>, Vec<Range<usize>>)> = vec![];
         for program in self.programs {
-            let (own, rank) = (list(program), program.rank);
-            let Some((_, ranks)) = groups.iter_mut().find(|(known, _)| *known == own) else {
-                groups.push((own, std::iter::once(rank..rank + 1).collect()));
+            let instructions = list(program);
+            let rank = program.rank;
+            let Some((_, ranks)) = groups.iter_mut().find(|(known, _)| *known == instructions) else {
+                groups.push((instructions, std::iter::once(rank..rank + 1).collect()));
                 continue;
             };
             match ranks.last_mut().filter(|last| last.end == rank) {
@@ -53,9 +57,10 @@ impl Writer<'_> {
                 None => ranks.push(rank..rank + 1),
             }
         }
+
         let mut text = String::new();
-        for (list, who) in groups {
-            let _ = writeln!(text, "\n{title}, {}", ranks(&who));
+        for (list, rank_ranges) in groups {
+            let _ = writeln!(text, "\n{title}, {}", ranks(&rank_ranges));
             if list.is_empty() {
                 text += "  nothing\n";
             }
@@ -89,7 +94,8 @@ impl Writer<'_> {
             Instruction::Reallocate { from, to } => {
                 let size = self.size(self.programs[0].copy(to).model);
                 let size = size.map_or(String::new(), |n| format!(" ({})", number::bytes(n)));
-                let (from, to) = (self.copy(from), self.sharding(to));
+                let from = self.copy(from);
+                let to = self.sharding(to);
                 format!("reallocate  {from} to {to}, if it has changed{size}")
             }
             Instruction::Offload(copy) => format!("offload     {}", self.copy(copy)),
@@ -114,12 +120,12 @@ impl Writer<'_> {
             zero: if layout.zero == 3 { 3 } else { 0 },
             ..Layout::default()
         };
-        let kept = match (copy.exact, copy.late) {
+        let suffix = match (copy.exact, copy.late) {
             (true, _) => " in f32",
             (_, true) => " one version behind",
             _ => "",
         };
-        format!("{sharding}{kept}")
+        format!("{sharding}{suffix}")
     }
 
     fn weights(&self, id: CopyId) -> String {
@@ -142,14 +148,14 @@ impl Writer<'_> {
 }
 
 /// Formats rank ranges: `rank 0`, `ranks 0, 1`, `ranks 0 to 3, 8`.
-fn ranks(all: &[Range<usize>]) -> String {
-    let part = |r: &Range<usize>| match r.len() {
-        0 | 1 => r.start.to_string(),
-        2 => format!("{}, {}", r.start, r.start + 1),
-        _ => format!("{} to {}", r.start, r.end - 1),
+fn ranks(ranges: &[Range<usize>]) -> String {
+    let part = |range: &Range<usize>| match range.len() {
+        0 | 1 => range.start.to_string(),
+        2 => format!("{}, {}", range.start, range.start + 1),
+        _ => format!("{} to {}", range.start, range.end - 1),
     };
-    let parts: Vec<String> = all.iter().map(part).collect();
-    let word = match all {
+    let parts: Vec<String> = ranges.iter().map(part).collect();
+    let word = match ranges {
         [one] if one.len() == 1 => "rank",
         _ => "ranks",
     };

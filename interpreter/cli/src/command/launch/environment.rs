@@ -32,7 +32,7 @@ const PREFIXES: [&str; 21] = [
     "TRACKIO_",
 ];
 /// Variables that hold paths on this machine.
-const PLACES: [&str; 10] = [
+const PATH_VARIABLES: [&str; 10] = [
     "LIBTORCH",
     "RLHF_PYTHON",
     "VIRTUAL_ENV",
@@ -59,12 +59,13 @@ impl Environment {
     pub fn of(run: &Run) -> Environment {
         // The program may exist only in the container.
         let graph = super::program(run).ok().and_then(|program| program.compile().graph);
-        let named = graph.as_ref().map(Graph::secrets).unwrap_or_default();
-        let all =
+        let program_secrets = graph.as_ref().map(Graph::secrets).unwrap_or_default();
+        let variables =
             std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+
         let mut environment = Environment::default();
-        for (name, value) in all.filter(|(_, value)| !value.is_empty()) {
-            if named.contains(&name.as_str()) || is_needed(&name) && is_secret(&name, &value) {
+        for (name, value) in variables.filter(|(_, value)| !value.is_empty()) {
+            if program_secrets.contains(&name.as_str()) || is_needed(&name) && is_secret(&name, &value) {
                 environment.secrets.push(name);
             } else if is_needed(&name) {
                 environment.settings.insert(name, value);
@@ -79,7 +80,7 @@ impl Environment {
         self.settings.iter().filter(|(name, value)| {
             let is_path = value.starts_with(['/', '~', '.']) || value.contains(":///");
             // Offline mode relies on this machine's cache.
-            !PLACES.contains(&name.as_str()) && !is_path && !name.ends_with("_OFFLINE")
+            !PATH_VARIABLES.contains(&name.as_str()) && !is_path && !name.ends_with("_OFFLINE")
         })
     }
 }
@@ -89,5 +90,5 @@ fn is_needed(name: &str) -> bool {
     // NCCL's host id must differ between nodes.
     is_plain
         && name != "NCCL_HOSTID"
-        && (PLACES.contains(&name) || PREFIXES.iter().any(|prefix| name.starts_with(prefix)))
+        && (PATH_VARIABLES.contains(&name) || PREFIXES.iter().any(|prefix| name.starts_with(prefix)))
 }

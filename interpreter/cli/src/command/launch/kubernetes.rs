@@ -30,7 +30,7 @@ const FAILURE_POLICY: &str = "  podFailurePolicy:
         onExitCodes: { containerName: rlhf, operator: In, values: [1, 2] }";
 
 /// Maximum length of a job's name, so that `NAME-123` is still a valid host name.
-const NAME: usize = 50;
+const MAX_NAME_LENGTH: usize = 50;
 
 /// Memory that a pod requests for each rank. The program may exist only in the image, so its real need is not known.
 const GIB_PER_RANK: usize = 4;
@@ -45,11 +45,13 @@ pub fn launch(args: &Kubernetes, job: &ClusterJob) -> Result<u8> {
             .flat_map(|pod| servers.iter().map(move |server| format!("http://{name}-{pod}.{name}:{}", server.port)));
         environment.settings.insert(Engine::URLS_VARIABLE.into(), Vec::from_iter(urls).join(" "));
     }
+
     let volume = match job.directory {
         Directory::Unsaved if servers.is_empty() => args.volume.clone(),
         _ => Some(args.volume.clone().unwrap_or_default()),
     };
     output::raw(&manifest(args, job, &environment, volume.as_ref(), &servers));
+
     if let Some(Volume { claim, path }) = &volume {
         output::err(&format!(
             "the pods wait for the PersistentVolumeClaim `{claim}`, which all of them write to (ReadWriteMany); use \
@@ -66,8 +68,10 @@ pub fn launch(args: &Kubernetes, job: &ClusterJob) -> Result<u8> {
             ));
         }
     }
+
     if !environment.secrets.is_empty() {
-        let (names, secret) = (environment.secrets.join("|"), name(&job.name));
+        let names = environment.secrets.join("|");
+        let secret = name(&job.name);
         output::err(&format!(
             "secrets are not in the manifest; this gives them to the pods:\n  \
              env | grep -E '^({names})=' | kubectl create secret generic {secret} --from-env-file=/dev/stdin\n"
@@ -84,21 +88,23 @@ fn manifest(
     servers: &[NodeServer],
 ) -> String {
     let settings = environment.portable().map(|(name, value)| {
-        format!("            - name: {name}\n              value: {}", serde_json::json!(literal(value)))
+        format!("            - name: {name}\n              value: {}", serde_json::json!(escape_dollars(value)))
     });
+
     let mut words = vec!["rlhf".into()];
-    words.extend(job.words.iter().map(|word| literal(word)));
+    words.extend(job.words.iter().map(|word| escape_dollars(word)));
     if let (Directory::PerJob | Directory::Unsaved, None, Some(volume)) =
         (&job.directory, &args.cluster.run.out, volume)
     {
         // Kubernetes expands the variable.
         let out = volume.path.join(&job.name);
-        words.extend(["--out".into(), literal(&out.to_string_lossy()) + "-job-$(RLHF_JOB)"]);
+        words.extend(["--out".into(), escape_dollars(&out.to_string_lossy()) + "-job-$(RLHF_JOB)"]);
     }
-    // A pod is not told whether it replaces another.
+    // A pod cannot tell whether it replaces an earlier one, so every pod gets `--continue`.
     if matches!(job.directory, Directory::New(_) | Directory::PerJob) {
         words.push("--continue".into());
     }
+
     let policy = match job.directory {
         Directory::Unsaved => "",
         _ => FAILURE_POLICY,
@@ -111,6 +117,7 @@ fn manifest(
         format!("        - name: runs\n          persistentVolumeClaim:\n            claimName: \"{claim}\"")
     });
     let gpus = job.gpus.map(|gpus| format!("            limits:\n              nvidia.com/gpu: {gpus}"));
+
     let values = [
         ("name", name(&job.name)),
         ("nodes", job.allocation.nodes.to_string()),
@@ -121,28 +128,29 @@ fn manifest(
         ("mount", mount.unwrap_or_default()),
         ("claim", claim.unwrap_or_default()),
         ("gpus", gpus.unwrap_or_default()),
-        ("cpus", job.each.to_string()),
-        ("memory", (job.each * GIB_PER_RANK).to_string()),
+        ("cpus", job.ranks_per_node.to_string()),
+        ("memory", (job.ranks_per_node * GIB_PER_RANK).to_string()),
         // JSON is YAML too.
         ("image", serde_json::json!(args.image).to_string()),
         ("command", serde_json::json!(words).to_string()),
     ];
+
     let mut sidecars = String::from(if servers.is_empty() { "" } else { "      initContainers:\n" });
     for server in servers {
-        let own = [
+        let server_values = [
             ("port", server.port.to_string()),
             ("gpus", args.engine.server_gpus.to_string()),
             ("image", serde_json::json!(args.server_image.as_ref().or(args.image.as_ref())).to_string()),
-            ("command", serde_json::json!(["bash", "-c", literal(&server.command)]).to_string()),
+            ("command", serde_json::json!(["bash", "-c", escape_dollars(&server.command)]).to_string()),
         ];
-        // The first value of a name counts.
-        sidecars += &fill(SERVER, &[&own[..], &values].concat());
+        // `fill` takes the first value of a name, so the server's values override the job's.
+        sidecars += &fill(SERVER, &[&server_values[..], &values].concat());
     }
     fill(MANIFEST, &[&values[..], &[("servers", sidecars.trim_end().into())]].concat())
 }
 
 /// Escapes a command's word or a variable's value, in which Kubernetes would expand `$(NAME)` and reduce `$$`.
-fn literal(text: &str) -> String {
+fn escape_dollars(text: &str) -> String {
     text.replace('$', "$$")
 }
 
@@ -150,7 +158,7 @@ fn literal(text: &str) -> String {
 fn name(program: &str) -> String {
     let plain = program.replace(|c: char| !c.is_ascii_alphanumeric(), "-");
     let mut name = format!("rlhf-{}", plain.to_ascii_lowercase());
-    name.truncate(NAME);
+    name.truncate(MAX_NAME_LENGTH);
     name.trim_end_matches('-').into()
 }
 
@@ -159,10 +167,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_those_of_hosts() {
+    fn name_is_a_valid_host_name() {
         assert_eq!(name("grpo"), "rlhf-grpo");
         assert_eq!(name("My_Run.v2"), "rlhf-my-run-v2");
         assert_eq!(name("_"), "rlhf");
-        assert!(name(&"x".repeat(99)).len() <= NAME);
+        assert!(name(&"x".repeat(99)).len() <= MAX_NAME_LENGTH);
     }
 }

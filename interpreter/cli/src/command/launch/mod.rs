@@ -36,6 +36,7 @@ pub fn launch(args: &Launch) -> Result<u8> {
         output::out(&format!("{help}\n"));
         return Ok(0);
     }
+
     if run.watch {
         return Err(Error::usage(
             "`--watch` is for runs on this machine",
@@ -53,6 +54,7 @@ pub fn launch(args: &Launch) -> Result<u8> {
         words.truncate(words.len() - args.options.len() - 1);
     }
     let job = describe_job(cluster, &words)?;
+
     // Compiling learns the declared secrets. The program may exist only in the container.
     if let Ok(program) = program(run) {
         program.compile();
@@ -98,7 +100,7 @@ struct ClusterJob {
     /// The `--ranks` among the words.
     stated_ranks: Option<usize>,
     /// Ranks per node, as far as the command line determines it.
-    each: usize,
+    ranks_per_node: usize,
     directory: Directory,
     /// The value of `--restarts`, which covers killed processes too.
     restarts: u32,
@@ -135,7 +137,7 @@ const NOTICE: u16 = 300;
 const RESTARTS: u32 = 3;
 
 /// Flags that take a value and are not passed on: those of `launch` itself, and `--params`.
-const VALUED: [&str; 11] = [
+const LAUNCH_FLAGS: [&str; 11] = [
     "--nodes",
     "--gpus",
     "--notice",
@@ -155,6 +157,7 @@ fn describe_job(cluster: &ClusterRun, words: &[String]) -> Result<ClusterJob> {
         Some(dir) => super::run::new_length(run).map(|_| dir.as_path())?,
         None => Path::new(words::program_name(&run.words)?.0),
     };
+
     let resumed = run.resume.as_ref().or(run.out.as_ref().filter(|_| run.continues));
     let stored = resumed.and_then(|dir| StoredRun::read(&RunDir::new(dir)).ok()).map(|earlier| earlier.job);
     let allocation = allocate(cluster, stored.as_ref())?;
@@ -164,7 +167,7 @@ fn describe_job(cluster: &ClusterRun, words: &[String]) -> Result<ClusterJob> {
     let reserved = gpus.or(allocation.devices).map(|devices| nodes * devices);
     // With `--continue`, a job that reserves devices is placed on them as a new one is.
     let stored = stored.filter(|_| run.resume.is_some() || reserved.is_none());
-    let ranks = run.plan.ranks.or_else(|| planned(run, stored.as_ref(), &allocation)).or(reserved);
+    let ranks = run.plan.ranks.or_else(|| planned_ranks(run, stored.as_ref(), &allocation)).or(reserved);
     if let Some(ranks) = ranks.filter(|ranks| !ranks.is_multiple_of(nodes)) {
         return Err(Error::usage(
             format!("{ranks} ranks cannot be divided among {nodes} machines"),
@@ -175,34 +178,39 @@ fn describe_job(cluster: &ClusterRun, words: &[String]) -> Result<ClusterJob> {
         allocation.check_ranks(ranks)?;
     }
 
-    let mut all = vec!["run".to_string()];
-    all.extend(passed(words));
-    all.extend(params_of_files(run)?);
+    let mut arguments = vec!["run".to_string()];
+    arguments.extend(forwarded_arguments(words));
+    arguments.extend(params_of_files(run)?);
+
     // A search needs the number of ranks. A layout, a plan file and a resumed run have their own.
     let has_plan = run.resume.is_some() || stored.is_some() || run.plan.layout.is_some() || run.plan.plan.is_some();
     let stated_ranks = run.plan.ranks.or(ranks.filter(|_| !has_plan || run.plan.options().is_auto()));
-    if let Some(ranks) = stated_ranks.filter(|_| run.plan.ranks.is_none()) {
-        all.extend(["--ranks".into(), ranks.to_string()]);
+    if run.plan.ranks.is_none()
+        && let Some(ranks) = stated_ranks
+    {
+        arguments.extend(["--ranks".into(), ranks.to_string()]);
     }
-    if cluster.gpus.is_some() && !all.iter().any(|word| word.starts_with("--device")) {
-        all.extend(["--device".into(), "cuda".into()]);
+    if cluster.gpus.is_some() && !arguments.iter().any(|word| word.starts_with("--device")) {
+        arguments.extend(["--device".into(), "cuda".into()]);
     }
+
     let restarts = if run.no_save {
         0
-    } else if all.iter().any(|word| word.starts_with("--restarts")) {
+    } else if arguments.iter().any(|word| word.starts_with("--restarts")) {
         run.restarts
     } else {
-        all.extend(["--restarts".into(), RESTARTS.to_string()]);
+        arguments.extend(["--restarts".into(), RESTARTS.to_string()]);
         RESTARTS
     };
+
     let stem = file.file_stem().unwrap_or_default();
     Ok(ClusterJob {
         name: stem.to_string_lossy().into(),
-        words: all,
+        words: arguments,
         allocation,
         gpus,
         stated_ranks,
-        each: ranks.map_or(1, |ranks| ranks / nodes),
+        ranks_per_node: ranks.map_or(1, |ranks| ranks / nodes),
         directory: Directory::of(run),
         restarts,
     })
@@ -215,7 +223,7 @@ fn allocate(cluster: &ClusterRun, stored: Option<&Job>) -> Result<Allocation> {
     let device = cluster.run.device.map(Into::into).or(implied).or(stored.map(|job| job.device));
     let device = requested_device(device)?.unwrap_or_default();
 
-    // A lone rank needs one GPU, whatever its plan.
+    // `--only-rank` needs one GPU, whatever the plan.
     let gpus = cluster.gpus.filter(|_| device == DeviceType::Cuda && cluster.run.only_rank.is_none());
     Allocation::new(cluster.nodes.map(usize::from), gpus.map(usize::from), device, on)
 }
@@ -225,25 +233,28 @@ fn params_of_files(run: &Run) -> Result<Vec<String>> {
     if run.params.files.is_empty() {
         return Ok(vec![]);
     }
+
     let (name, given) = words::program_name(&run.words)?;
     let params = words::params(&given, &run.params)?;
-    let mut all = match Program::open(name) {
+    let mut overrides = match Program::open(name) {
         Ok(program) => params.apply(program)?.params,
         // The program may exist only in the container.
         Err(_) => params.overrides()?,
     };
-    all.retain(|param| !given.contains(param));
+    overrides.retain(|param| !given.contains(param));
+
     let word = |(name, value): (String, String)| {
-        let unfit = || {
-            Error::usage(format!("`{name}` cannot be the name of a param"), "`rlhf run FILE --help` lists the params")
-        };
-        words::is_param_name(&name).then(|| format!("{name}={value}")).ok_or_else(unfit)
+        if !words::is_param_name(&name) {
+            let message = format!("`{name}` cannot be the name of a param");
+            return Err(Error::usage(message, "`rlhf run FILE --help` lists the params"));
+        }
+        Ok(format!("{name}={value}"))
     };
-    all.into_iter().map(word).collect()
+    overrides.into_iter().map(word).collect()
 }
 
 /// Returns the world size of the stored, the given or the program's plan, if there is one.
-fn planned(run: &Run, stored: Option<&Job>, allocation: &Allocation) -> Option<usize> {
+fn planned_ranks(run: &Run, stored: Option<&Job>, allocation: &Allocation) -> Option<usize> {
     let options = run.plan.options();
     if options.is_auto() {
         return stored.map(|job| allocation.resumed_ranks(job));
@@ -264,12 +275,12 @@ fn planned(run: &Run, stored: Option<&Job>, allocation: &Allocation) -> Option<u
 }
 
 /// Filters the arguments that are passed on to `rlhf run`.
-fn passed(words: &[String]) -> Vec<String> {
+fn forwarded_arguments(words: &[String]) -> Vec<String> {
     let mut kept = vec![];
     let mut words = words.iter();
     while let Some(word) = words.next() {
-        let own = VALUED.iter().find(|flag| word.starts_with(**flag));
-        match own.map(|flag| &word[flag.len()..]) {
+        let launch_flag = LAUNCH_FLAGS.iter().find(|flag| word.starts_with(**flag));
+        match launch_flag.map(|flag| &word[flag.len()..]) {
             // The flag's value is the next argument.
             Some("") => drop(words.next()),
             Some(rest) if rest.starts_with('=') => {}
@@ -300,7 +311,7 @@ fn executable() -> Result<String> {
 
 /// Substitutes the `@name@` placeholders of a template in one pass, so values are not expanded. Lines left empty are dropped.
 fn fill(text: &str, values: &[(&str, String)]) -> String {
-    let mut all = String::new();
+    let mut result = String::new();
     for line in text.lines() {
         let parts = line.split('@').enumerate().map(|(i, part)| {
             let value = values.iter().find(|(name, _)| i % 2 == 1 && *name == part);
@@ -308,10 +319,10 @@ fn fill(text: &str, values: &[(&str, String)]) -> String {
         });
         let filled: String = parts.collect();
         if line.is_empty() || !filled.trim().is_empty() {
-            all += &format!("{filled}\n");
+            result += &format!("{filled}\n");
         }
     }
-    all
+    result
 }
 
 #[cfg(test)]
@@ -319,15 +330,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_launch_does_not_know_is_for_the_run() {
+    fn forwarded_arguments_omit_the_flags_of_launch() {
         let words = "grpo.rlhf --nodes 4 lr=1e-5 --gpus=8 --seed 7 --print --ranks 32 --quiet";
         let words: Vec<String> = words.split(' ').map(String::from).collect();
         let expected = "grpo.rlhf lr=1e-5 --seed 7 --ranks 32 --quiet";
-        assert_eq!(passed(&words).join(" "), expected);
+        assert_eq!(forwarded_arguments(&words).join(" "), expected);
     }
 
     #[test]
-    fn places_are_filled_and_empty_lines_that_come_of_it_go_away() {
+    fn fill_substitutes_placeholders_once_and_drops_emptied_lines() {
         let values = [("a", String::new()), ("b", "two\nlines".to_string())];
         assert_eq!(fill("@a@", &[("a", "@b@".into()), ("b", "x".into())]), "@b@\n");
         assert_eq!(fill("@a@\n\nx @b@\n", &values), "\nx two\nlines\n");

@@ -38,7 +38,7 @@ pub fn check(launch: &Launch, args: &Run, job: &ClusterJob) -> Result<()> {
         report::print(Format::Human, &checked.sources, &checked.warnings);
     }
 
-    if let Some(idle) = allocation.devices_without_rank(job.each * allocation.nodes) {
+    if let Some(idle) = allocation.devices_without_rank(job.ranks_per_node * allocation.nodes) {
         report::bare(idle);
     }
     if job.gpus.is_some() && allocation.device == DeviceType::Cpu {

@@ -25,8 +25,8 @@ pub fn launch(args: &ClusterRun, cluster_job: &ClusterJob) -> Result<u8> {
     let mut words = [&[executable()?], &cluster_job.words[..]].concat();
     let random = RandomState::new().hash_one(std::process::id());
     let job = format!("ray-{:08x}", random >> 32);
-    // The first start refuses a directory that another submission has filled.
-    let (out, again) = match &cluster_job.directory {
+    // Only a restart gets `--continue`, so that the first start refuses a directory that another submission has filled.
+    let (out, restart_flag) = match &cluster_job.directory {
         Directory::Unsaved => (None, None),
         Directory::Resumed(dir) => (Some(dir.display().to_string()), None),
         Directory::New(dir) => (Some(dir.display().to_string()), Some("--continue")),
@@ -36,10 +36,11 @@ pub fn launch(args: &ClusterRun, cluster_job: &ClusterJob) -> Result<u8> {
             (Some(out), Some("--continue"))
         }
     };
+
     let Environment { settings, secrets } = Environment::of(&args.run);
-    let told = json!({
+    let request = json!({
         "command": words,
-        "again": Vec::from_iter(again),
+        "again": Vec::from_iter(restart_flag),
         "job": job,
         "out": out,
         "files": { "lock": LOCK, "state": format!("{RESUME}/{STATE}"), "failures": format!("{RANKS}/failures-{job}") },
@@ -48,14 +49,15 @@ pub fn launch(args: &ClusterRun, cluster_job: &ClusterJob) -> Result<u8> {
         "environment": settings,
         "secrets": secrets,
         "machines": cluster_job.allocation.nodes,
-        "cpus": cluster_job.each,
+        "cpus": cluster_job.ranks_per_node,
         "gpus": cluster_job.gpus,
     });
+
     let source = driver_file().map_err(|error| {
         Error::failed(format!("no temporary file can be written: {error}"), "set TMPDIR to a writable folder")
     })?;
     let python = python::with_package("ray");
-    let error = Command::new(&python).arg("-u").args(DRIVER.arguments()).arg(told.to_string()).stdin(source).exec();
+    let error = Command::new(&python).arg("-u").args(DRIVER.arguments()).arg(request.to_string()).stdin(source).exec();
     Err(Error::failed(format!("`{python}` cannot be started: {error}"), "set RLHF_PYTHON to a Python that has Ray"))
 }
 

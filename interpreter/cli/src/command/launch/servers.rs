@@ -17,6 +17,7 @@ pub fn on_node(cluster: &ClusterRun, args: &Servers, host: &str) -> Result<Vec<N
     let Some(count) = args.servers else {
         return Ok(vec![]);
     };
+
     let program = super::program(&cluster.run)?;
     let graph = program.compile().graph.filter(|graph| graph.has_one_engine());
     let engines = graph.iter().flat_map(|graph| graph.engines());
@@ -29,18 +30,20 @@ pub fn on_node(cluster: &ClusterRun, args: &Servers, host: &str) -> Result<Vec<N
             format!("`export {key}=$(openssl rand -hex 16)` makes one"),
         ));
     }
-    let all = graph.map(|graph| ServerCommand::all(&graph, &program.folder, cluster.run.dtype.map(Into::into)));
-    let Some(first) = all.iter().flatten().next() else {
+
+    let commands = graph.map(|graph| ServerCommand::all(&graph, &program.folder, cluster.run.dtype.map(Into::into)));
+    let Some(first) = commands.iter().flatten().next() else {
         return Err(Error::usage(
             format!("`--servers` needs a valid program with one engine, and `{}` is not one", program.name),
             "write `engine: vllm(\"http://localhost:8000\")` in `generate`, with the same URL in all calls; `rlhf check` shows errors",
         ));
     };
-    let start = first.port.clamp(1024, u16::MAX - count);
+
+    let first_port = first.port.clamp(1024, u16::MAX - count);
     let server = |port| {
         let mut command = format!("{} --tensor-parallel-size {}", first.listening_at(host, port), args.server_gpus);
         command.extend(args.server_options.iter().map(|options| format!(" {options}")));
         NodeServer { command, port }
     };
-    Ok((start..start + count).map(server).collect())
+    Ok((first_port..first_port + count).map(server).collect())
 }

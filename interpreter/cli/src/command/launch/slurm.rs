@@ -71,6 +71,7 @@ fn script(args: &Slurm, job: &ClusterJob) -> Result<String> {
             "rename the program, or write the option on one line",
         ));
     }
+
     let folder = std::env::current_dir()
         .map_err(|e| Error::failed(format!("no working directory: {e}"), "change to another directory"))?;
     let words = std::iter::once(executable()?).chain(job.words.iter().cloned());
@@ -80,11 +81,12 @@ fn script(args: &Slurm, job: &ClusterJob) -> Result<String> {
     let exports = environment.iter().map(|(name, value)| format!("export {name}={}", quoted(value)));
     let options = args.options.iter();
     let options = options.map(|option| format!("#SBATCH {}", quoted(option)));
+
     // Without a CPU request a job gets one core and a fraction of the memory.
-    let sized = |option: &String| option.starts_with("--cpus") || option.starts_with("-c");
+    let asks_cpus = |option: &String| option.starts_with("--cpus") || option.starts_with("-c");
     let asks_memory =
         |option: &String| matches!(option.split('=').next(), Some("--mem" | "--mem-per-cpu" | "--mem-per-gpu"));
-    let machine = if args.options.iter().any(sized) {
+    let machine = if args.options.iter().any(asks_cpus) {
         ""
     } else if args.options.iter().any(asks_memory) {
         // sbatch refuses two kinds of memory request.
@@ -92,11 +94,13 @@ fn script(args: &Slurm, job: &ClusterJob) -> Result<String> {
     } else {
         "#SBATCH --exclusive\n#SBATCH --mem=0"
     };
+
     let servers = servers::on_node(&args.cluster, &args.engine, addresses(job).0)?;
     let gpus = gpus_before(args, job, servers.len());
     let gpus = (gpus > 0).then(|| format!("#SBATCH --gpus-per-node={gpus}"));
+
     let srun = format!("srun --kill-on-bad-exit=1 --cpu-bind=none {}", words.join(" "));
-    let (requeue, start) = match requeuing(job, &srun) {
+    let (requeue, start) = match requeue_lines(job, &srun) {
         Some(start) => {
             let notice = notice(args);
             let options = format!("#SBATCH --signal=TERM@{notice}\n#SBATCH --requeue\n#SBATCH --open-mode=append");
@@ -104,6 +108,7 @@ fn script(args: &Slurm, job: &ClusterJob) -> Result<String> {
         }
         None => (String::new(), format!("exec {srun}")),
     };
+
     let values = [
         ("name", quoted(&job.name)),
         ("nodes", job.allocation.nodes.to_string()),
@@ -113,7 +118,7 @@ fn script(args: &Slurm, job: &ClusterJob) -> Result<String> {
         ("options", options.collect::<Vec<_>>().join("\n")),
         ("folder", quoted(&folder.display().to_string())),
         ("environment", exports.collect::<Vec<_>>().join("\n")),
-        ("servers", starting(args, job, &servers)),
+        ("servers", server_lines(args, job, &servers)),
         ("start", start),
     ];
     Ok(fill(SCRIPT, &values))
@@ -133,17 +138,20 @@ fn gpus_before(args: &Slurm, job: &ClusterJob, servers: usize) -> usize {
 }
 
 /// Returns the lines that start the servers and list them in the environment.
-fn starting(args: &Slurm, job: &ClusterJob, servers: &[NodeServer]) -> String {
+fn server_lines(args: &Slurm, job: &ClusterJob, servers: &[NodeServer]) -> String {
     if servers.is_empty() {
         return String::new();
     }
+
     let path =
         args.server_env.iter().map(|dir| format!("PATH={}:\"$PATH\" ", quoted(&dir.join("bin").to_string_lossy())));
     let path: String = path.collect();
-    let calls = servers.iter().enumerate().map(|(at, NodeServer { command, port })| {
-        let (first, last) = (gpus_before(args, job, at) + 1, gpus_before(args, job, at + 1));
+    let calls = servers.iter().enumerate().map(|(index, NodeServer { command, port })| {
+        let first = gpus_before(args, job, index) + 1;
+        let last = gpus_before(args, job, index + 1);
         format!("serve {port} {first}-{last} {}", quoted(&format!("{path}{command}")))
     });
+
     let values = [
         ("restarts", job.restarts.to_string()),
         ("hosts", addresses(job).1.into()),
@@ -153,18 +161,19 @@ fn starting(args: &Slurm, job: &ClusterJob, servers: &[NodeServer]) -> String {
 }
 
 /// Returns the end of a script that runs `srun` and requeues its job; `None` for a run that saves nothing.
-fn requeuing(job: &ClusterJob, srun: &str) -> Option<String> {
-    // The first start refuses a directory that another submission has filled.
+fn requeue_lines(job: &ClusterJob, srun: &str) -> Option<String> {
+    // Only a restart gets `--continue`, so that the first start refuses a directory that another submission has filled.
     let continues = "${SLURM_RESTART_COUNT:+--continue}";
-    let given = |dir: &Path| quoted(&dir.display().to_string());
+    let quoted_path = |dir: &Path| quoted(&dir.display().to_string());
     let (out, command) = match &job.directory {
         Directory::Unsaved => return None,
-        Directory::Resumed(dir) => (given(dir), srun.into()),
-        Directory::New(dir) => (given(dir), format!("{srun} {continues}")),
+        Directory::Resumed(dir) => (quoted_path(dir), srun.into()),
+        Directory::New(dir) => (quoted_path(dir), format!("{srun} {continues}")),
         Directory::PerJob => {
             (quoted(&format!("runs/{}-job-", job.name)) + "$SLURM_JOB_ID", format!("{srun} --out \"$out\" {continues}"))
         }
     };
+
     let signal = match job.restarts {
         0 => "-eq 130",
         _ => "-gt 128",
@@ -193,6 +202,7 @@ fn time_limit(options: &[String]) -> Option<u64> {
         "--time" | "-t" => options.get(i + 1).map(String::as_str),
         _ => option.strip_prefix("--time=").or(option.strip_prefix("-t")),
     })?;
+
     let parts: Vec<&str> = text.split(['-', ':']).collect();
     let units: &[u64] = match parts.len() {
         _ if text.contains('-') => &[86400, 3600, 60, 1],
@@ -206,7 +216,7 @@ fn time_limit(options: &[String]) -> Option<u64> {
 
 /// Pipes the script to sbatch and returns the job id.
 fn submit(script: &str) -> Result<String> {
-    let lost = |e: std::io::Error| match e.kind() {
+    let cannot_run = |e: std::io::Error| match e.kind() {
         ErrorKind::NotFound => Error::failed(
             "`sbatch` was not found",
             "run this on a machine from which SLURM jobs are submitted, or write the script with `--print` \
@@ -214,22 +224,29 @@ fn submit(script: &str) -> Result<String> {
         ),
         _ => Error::failed(format!("`sbatch` cannot be run: {e}"), "try `sbatch --version`"),
     };
-    let mut child =
-        Command::new("sbatch").arg("--parsable").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().map_err(lost)?;
+
+    let mut child = Command::new("sbatch")
+        .arg("--parsable")
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .map_err(cannot_run)?;
     if let Some(mut input) = child.stdin.take() {
         // If sbatch stops reading, it prints its own error.
         let _ = input.write_all(script.as_bytes());
     }
-    let ended = child.wait_with_output().map_err(lost)?;
-    if !ended.status.success() {
+
+    let result = child.wait_with_output().map_err(cannot_run)?;
+    if !result.status.success() {
         return Err(Error::failed(
             "SLURM rejected the job",
             "options for sbatch go after `--`: `-- --partition=gpu --time=2:00:00`",
         ));
     }
-    // `4711`, or `4711;cluster`
-    let said = String::from_utf8_lossy(&ended.stdout);
-    let job = said.trim().split(';').next().unwrap_or_default();
+
+    // sbatch prints `4711`, or `4711;cluster`.
+    let stdout = String::from_utf8_lossy(&result.stdout);
+    let job = stdout.trim().split(';').next().unwrap_or_default();
     Ok(job.into())
 }
 
@@ -238,7 +255,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn time_limits_are_read_as_sbatch_reads_them() {
+    fn time_limit_parses_the_formats_of_sbatch() {
         for (options, seconds) in [
             ("--time=10", Some(600)),
             ("--time 10:30", Some(630)),

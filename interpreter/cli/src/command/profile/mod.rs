@@ -31,11 +31,12 @@ pub fn profile(args: &Profile) -> Result<u8> {
         DeviceType::Cpu => vec![],
         DeviceType::Cuda => gpus::all(),
     };
-    let file = || match device {
+
+    let cache_file = || match device {
         DeviceType::Cpu => profiles::of_cores(),
         DeviceType::Cuda => profiles::of_gpus(gpus.first()?),
     };
-    let Some(path) = args.output.clone().or_else(file) else {
+    let Some(path) = args.output.clone().or_else(cache_file) else {
         if device == DeviceType::Cuda && gpus.is_empty() {
             return Err(Error::usage(
                 format!("`--device cuda`: {}", gpus::why_none()),
@@ -57,7 +58,7 @@ pub fn profile(args: &Profile) -> Result<u8> {
     signals::on_interrupt(move || handle.interrupt())?;
 
     let cores = machine::all_cores();
-    let (processor, kind, most) = match device {
+    let (processor, kind, max_ranks) = match device {
         DeviceType::Cpu => (machine::cpu_name(), DeviceSpec::HOST.into(), cores),
         DeviceType::Cuda => {
             let name = gpus.first().map(|gpu| gpu.name.clone());
@@ -67,7 +68,7 @@ pub fn profile(args: &Profile) -> Result<u8> {
     let world_sizes = match (args.ranks, &launched) {
         (Some(ranks), _) => vec![ranks],
         (None, Some(launched)) => vec![launched.tasks * (gpus.len() / launched.on_node).max(1)],
-        (None, None) => numbers(most),
+        (None, None) => rank_counts(max_ranks),
     };
 
     let mut shared = vec![];
@@ -112,11 +113,11 @@ enum Outcome {
 }
 
 /// Returns the rank counts to measure: 1, 2, 4, … up to one per core or GPU.
-fn numbers(cores: usize) -> Vec<usize> {
+fn rank_counts(cores: usize) -> Vec<usize> {
     let powers = std::iter::successors(Some(1), |n| Some(2 * n));
-    let mut numbers: Vec<usize> = powers.take_while(|n| *n < cores).collect();
-    numbers.push(cores);
-    numbers
+    let mut rank_counts: Vec<usize> = powers.take_while(|n| *n < cores).collect();
+    rank_counts.push(cores);
+    rank_counts
 }
 
 /// Runs the benchmark on concurrent ranks.
@@ -132,10 +133,12 @@ fn measure(
     let text = serde_json::to_vec(job).map_err(|e| failed(e.into()))?;
     std::fs::create_dir_all(out).and_then(|()| std::fs::write(&path, text)).map_err(failed)?;
     let mut ranks = launcher.start_all("profile", local, &path, out, job.threads, inbox).map_err(failed)?;
-    let who = format!("{}, {} each", number::count(local.ranks, "rank"), number::count(job.threads, "thread"));
+
+    let label = format!("{}, {} each", number::count(local.ranks, "rank"), number::count(job.threads, "thread"));
     let bar = if local.first == 0 { ProgressBar::new_spinner() } else { ProgressBar::hidden() };
     bar.enable_steady_tick(std::time::Duration::from_millis(200));
-    bar.set_message(who.clone());
+    bar.set_message(label.clone());
+
     let mut measured = None;
     while ranks.running() {
         match inbox.receive(std::time::Duration::MAX) {
@@ -143,13 +146,13 @@ fn measure(
                 ranks.record_event(rank, &event);
                 match *event {
                     Event::Note { text } => {
-                        let text = format!("{who}: {text}");
+                        let text = format!("{label}: {text}");
                         if bar.is_hidden() {
                             output::err(&format!("{text}\n"));
                         }
                         bar.set_message(text);
                     }
-                    Event::Measured(found) => measured = Some(found),
+                    Event::Measured(measurement) => measured = Some(measurement),
                     Event::Diagnostic(warning) if warning.level != Level::Error => {
                         bar.suspend(|| report::bare(warning))
                     }
@@ -172,24 +175,24 @@ fn measure(
 }
 
 fn failure(ranks: &Ranks) -> Diagnostic {
-    let (rank, why) = match ranks.cause() {
-        Some((_, Cause::Reported(d) | Cause::Lost(_, Some(d)))) => return d,
-        Some((rank, Cause::Ended(end))) => (rank, end.to_string()),
+    let (rank, reason) = match ranks.cause() {
+        Some((_, Cause::Reported(diagnostic) | Cause::Lost(_, Some(diagnostic)))) => return diagnostic,
+        Some((rank, Cause::Ended(exit))) => (rank, exit.to_string()),
         Some((rank, Cause::Lost(text, None))) => (rank, text),
         None => (0, "it measured nothing".into()),
     };
-    let words = ranks.process(rank).log_tail(8);
-    Diagnostic::bare(Code::RankLost, format!("rank {rank} stopped measuring: {why}")).help(words)
+    let log_tail = ranks.process(rank).log_tail(8);
+    Diagnostic::bare(Code::RankLost, format!("rank {rank} stopped measuring: {reason}")).help(log_tail)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::numbers;
+    use super::rank_counts;
 
     #[test]
-    fn ranks_double_up_to_the_cores() {
-        assert_eq!(numbers(1), [1]);
-        assert_eq!(numbers(2), [1, 2]);
-        assert_eq!(numbers(6), [1, 2, 4, 6]);
+    fn rank_counts_double_up_to_the_cores() {
+        assert_eq!(rank_counts(1), [1]);
+        assert_eq!(rank_counts(2), [1, 2]);
+        assert_eq!(rank_counts(6), [1, 2, 4, 6]);
     }
 }

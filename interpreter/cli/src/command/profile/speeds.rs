@@ -16,6 +16,7 @@ pub fn table(machine: &Machine, device: DeviceType) -> String {
         }
         DeviceType::Cuda => format!("{}\n", machine.processor),
     };
+
     let points = machine.shared.iter().flat_map(|s| &s.profile.points);
     let mut models: Vec<(ModelShape, Dtype)> = vec![];
     for model in points.map(|p| (p.shape, p.dtype)) {
@@ -23,6 +24,7 @@ pub fn table(machine: &Machine, device: DeviceType) -> String {
             models.push(model);
         }
     }
+
     for (shape, dtype) in models {
         let dtype = dtype.name();
         let size = number::parameters(shape.parameters());
@@ -31,25 +33,28 @@ pub fn table(machine: &Machine, device: DeviceType) -> String {
             "{:>7}{:>9}{:>9}{:>9}{:>12}{:>14}\n",
             "ranks", "threads", "score", "train", "decode one", "decode many"
         );
-        for shared in &machine.shared {
-            let [score, train, one, many] = speeds(shared, &shape);
-            text +=
-                &format!("{:>7}{:>9}{score:>9.0}{train:>9.0}{one:>12.0}{many:>14.0}\n", shared.ranks, shared.threads);
+        for measurement in &machine.shared {
+            let [score, train, one, many] = speeds(measurement, &shape);
+            text += &format!(
+                "{:>7}{:>9}{score:>9.0}{train:>9.0}{one:>12.0}{many:>14.0}\n",
+                measurement.ranks, measurement.threads
+            );
         }
     }
-    for shared in &machine.shared {
-        if let Some(link) = shared.link {
+
+    for measurement in &machine.shared {
+        if let Some(link) = measurement.link {
             text += &format!(
                 "\n{} reach each other at {:.2} GB/s after {:.0} µs\n",
-                number::count(shared.ranks, "rank"),
+                number::count(measurement.ranks, "rank"),
                 link.bandwidth / 1e9,
                 link.latency * 1e6
             );
         }
-        if let Some(Network { nodes, link }) = shared.network {
+        if let Some(Network { nodes, link }) = measurement.network {
             text += &format!(
                 "\n{nodes} machines reach each other at {:.3} Gb/s after {:.0} µs\n",
-                link.bandwidth * shared.ranks as f64 * 8.0 / 1e9,
+                link.bandwidth * measurement.ranks as f64 * 8.0 / 1e9,
                 link.latency * 1e6
             );
         }
@@ -58,18 +63,19 @@ pub fn table(machine: &Machine, device: DeviceType) -> String {
 }
 
 /// Returns a whole model's tokens per second in scoring, training, and decoding of one and of many sequences.
-fn speeds(shared: &Measurement, shape: &ModelShape) -> [f64; 4] {
-    let own = |op: Op| {
-        let points = shared.profile.points.iter();
+fn speeds(measurement: &Measurement, shape: &ModelShape) -> [f64; 4] {
+    let points_of = |op: Op| {
+        let points = measurement.profile.points.iter();
         points.filter(move |p| p.op == op && p.shape == *shape)
     };
-    let each = |point: Option<&Point>| point.map_or(f64::NAN, |p| p.seconds / p.size);
-    let most = |op| each(own(op).max_by(|a, b| a.size.total_cmp(&b.size)));
-    let least = |op| each(own(op).min_by(|a, b| a.size.total_cmp(&b.size)));
+    let seconds_per_token = |point: Option<&Point>| point.map_or(f64::NAN, |p| p.seconds / p.size);
+    let at_largest_size = |op| seconds_per_token(points_of(op).max_by(|a, b| a.size.total_cmp(&b.size)));
+    let at_smallest_size = |op| seconds_per_token(points_of(op).min_by(|a, b| a.size.total_cmp(&b.size)));
+
     let layers = shape.layers as f64;
-    let score = layers * most(Op::Forward) + most(Op::Head);
-    let gradient = layers * most(Op::Backward) + most(Op::HeadBackward);
-    let one = layers * least(Op::Decode) + least(Op::Sample);
-    let many = layers * most(Op::Decode) + most(Op::Sample);
+    let score = layers * at_largest_size(Op::Forward) + at_largest_size(Op::Head);
+    let gradient = layers * at_largest_size(Op::Backward) + at_largest_size(Op::HeadBackward);
+    let one = layers * at_smallest_size(Op::Decode) + at_smallest_size(Op::Sample);
+    let many = layers * at_largest_size(Op::Decode) + at_largest_size(Op::Sample);
     [score, score + gradient, one, many].map(f64::recip)
 }

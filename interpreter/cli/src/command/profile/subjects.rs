@@ -15,29 +15,36 @@ const SMOLLM2: &str = include_str!("smollm2.json");
 
 /// Returns the directory and dtype of each distinct model shape in the program that `words` name. Without a program it is
 /// SmolLM2's shape, whose `config.json` is written into `scratch`.
-pub fn models(words: &[String], files: &ParamsFiles, scratch: &Path, usual: Dtype) -> Result<Vec<(String, Dtype)>> {
+pub fn models(
+    words: &[String],
+    files: &ParamsFiles,
+    scratch: &Path,
+    default_dtype: Dtype,
+) -> Result<Vec<(String, Dtype)>> {
     if words.is_empty() {
         std::fs::write(scratch.join("config.json"), SMOLLM2).map_err(Error::no_temp_dir)?;
-        return Ok(vec![(scratch.display().to_string(), usual)]);
+        return Ok(vec![(scratch.display().to_string(), default_dtype)]);
     }
     let program = words::program(words, files)?;
     let (graph, sources) = program.compile_graph("it has no models")?;
-    distinct(&graph, &program.folder, usual).map_err(|error| error.with_sources(&sources))
+    distinct(&graph, &program.folder, default_dtype).map_err(|error| error.with_sources(&sources))
 }
 
-fn distinct(graph: &Graph, folder: &Path, usual: Dtype) -> Result<Vec<(String, Dtype)>> {
-    let (mut found, mut seen, observer) = (vec![], vec![], progress::verbose());
+fn distinct(graph: &Graph, folder: &Path, default_dtype: Dtype) -> Result<Vec<(String, Dtype)>> {
+    let observer = progress::verbose();
+    let mut subjects = vec![];
+    let mut seen = vec![];
     for (id, model) in (0..).map(ModelId).zip(&graph.models) {
         let Some(checkpoint) = graph.head(id).checkpoint() else {
             continue;
         };
         let directory = hub::resolve(checkpoint, model.span, folder, Parts::Shape, &observer)?;
         let shape = std::fs::read_to_string(directory.join("config.json")).unwrap_or_default();
-        let kind = (shape, work::dtype(graph, id, usual));
+        let kind = (shape, work::dtype(graph, id, default_dtype));
         if !seen.contains(&kind) {
-            found.push((directory.display().to_string(), kind.1));
+            subjects.push((directory.display().to_string(), kind.1));
             seen.push(kind);
         }
     }
-    Ok(found)
+    Ok(subjects)
 }

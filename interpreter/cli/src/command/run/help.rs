@@ -25,17 +25,19 @@ const GROUPS: [(&str, &[&str]); 5] = [
 /// Prints the params and sources of the program, if one is named, and the flags of every run; with `--json`, only the sources.
 pub fn print(args: &Run) -> Result<u8> {
     let words = &args.words;
-    let mut run = Cli::subcommand(&["run"]);
+    let mut subcommand = Cli::subcommand(&["run"]);
     if words.is_empty() {
-        output::out(&format!("{}\n", run.render_help()));
+        output::out(&format!("{}\n", subcommand.render_help()));
         return Ok(0);
     }
+
     let program = crate::words::program(words, &args.params)?;
     if args.output.json {
         let sources = program.compile().replaceable.into_iter().map(|item| (item.name.text, item.keyword.into()));
         output::object(&json!({ "sources": Map::from_iter(sources) }));
         return Ok(0);
     }
+
     let compiled = command::compile(&program);
     let mut text = String::new();
     if !compiled.file.doc.trim().is_empty() {
@@ -44,8 +46,9 @@ pub fn print(args: &Run) -> Result<u8> {
     text += &format!("Usage: rlhf run {} [name=value]... [flags]\n", words[0]);
     text += &secrets::mask(&grouped_params(&compiled));
     text += &sources(&compiled);
-    let flags = run.help_template("{options}").render_help();
+    let flags = subcommand.help_template("{options}").render_help();
     text += &format!("\nFlags:\n{}\n", flags.to_string().trim_end());
+
     output::out(&text);
     Ok(u8::from(!compiled.diagnostics.is_empty()))
 }
@@ -84,8 +87,10 @@ fn grouped_params(compiled: &Compiled) -> String {
 
     let is_shared = |param: &Param| GROUPS.iter().any(|(_, names)| names.contains(&&*param.name));
     let others = declared.iter().copied().filter(|param| !is_shared(param));
-    let (of_task, of_program): (Vec<_>, Vec<_>) = others.partition(|param| Some(param.span.file) == compiled.task);
-    let mut text = params("Params", &of_program) + &params("Task", &of_task);
+    let (task_params, program_params): (Vec<_>, Vec<_>) =
+        others.partition(|param| Some(param.span.file) == compiled.task);
+
+    let mut text = params("Params", &program_params) + &params("Task", &task_params);
     for (title, names) in GROUPS {
         let members = names.iter().filter_map(|name| declared.iter().copied().find(|param| param.name == *name));
         text += &params(title, &Vec::from_iter(members));
@@ -97,25 +102,27 @@ fn params(title: &str, params: &[&Param]) -> String {
     if params.is_empty() {
         return String::new();
     }
-    let width = params.iter().map(|p| p.name.chars().count()).max();
+
+    let width = params.iter().map(|param| param.name.chars().count()).max();
     let width = width.unwrap_or(0);
     let mut text = format!("\n{title}:\n");
-    for p in params {
-        text += &format!("  {:width$}  {}", p.name, p.ty);
-        if let Some(range) = &p.range {
+    for param in params {
+        text += &format!("  {:width$}  {}", param.name, param.ty);
+        if let Some(range) = &param.range {
             text += &format!(" in {range}");
         }
-        match &p.default {
-            Some(default) if p.overridden && is_literal(default) => text += &format!(" = {default}"),
-            Some(_) if p.overridden => {}
-            Some(_) => text += &format!(" = {}", literal(&p.value)),
+        match &param.default {
+            Some(default) if param.overridden && is_literal(default) => text += &format!(" = {default}"),
+            Some(_) if param.overridden => {}
+            Some(_) => text += &format!(" = {}", literal(&param.value)),
             None => text += "  (required)",
         }
-        if p.overridden {
-            text += &format!("  (given: {}={})", p.name, shell(&p.value));
+        if param.overridden {
+            text += &format!("  (given: {}={})", param.name, shell(&param.value));
         }
         text += "\n";
-        for line in p.doc.trim().lines() {
+
+        for line in param.doc.trim().lines() {
             text += &format!("  {:width$}    {}\n", "", line.trim());
         }
     }
@@ -148,7 +155,7 @@ mod tests {
     use rlhf_lang::source::Span;
 
     #[test]
-    fn a_param_shows_its_type_range_default_and_doc() {
+    fn params_shows_type_range_default_and_doc() {
         let mut param = Param {
             name: "clip".into(),
             ty: "float".into(),
@@ -159,10 +166,12 @@ mod tests {
             overridden: false,
             span: Span::default(),
         };
+
         assert_eq!(
             params("Params", &[&param]),
             "\nParams:\n  clip  float in 0..1 = 0.2\n          Half-width of the trust region.\n"
         );
+
         param.overridden = true;
         param.value = Const::Float(0.3);
         assert!(params("Params", &[&param]).contains("float in 0..1 = 0.2  (given: clip=0.3)"));

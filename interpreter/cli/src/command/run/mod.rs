@@ -24,6 +24,7 @@ pub fn run(args: &Run) -> Result<u8> {
     if args.help {
         return help::print(args);
     }
+
     let launched = LauncherEnv::detect()?;
     if args.watch && launched.is_some() {
         return Err(Error::usage(
@@ -31,6 +32,7 @@ pub fn run(args: &Run) -> Result<u8> {
             "omit `--watch`, or run the program on one machine",
         ));
     }
+
     let secondary = launched.filter(|launched| launched.task > 0);
     let mode = match secondary {
         Some(_) => Mode::Secondary,
@@ -38,11 +40,12 @@ pub fn run(args: &Run) -> Result<u8> {
     };
     let options = options(args, mode);
     options.validate()?;
+
     if args.watch {
         return watch::run(args, &options, mode);
     }
     match train(args, &options, mode) {
-        // A scheduler, and the `b` of `a && b`, take 0 for a complete run.
+        // Only a complete run exits with 0: schedulers and `&&` in a shell take that code to mean "finished".
         Ok(summary) if summary.status == Status::Completed => Ok(0),
         Ok(_) => Ok(INTERRUPTED),
         Err(error) if error.kind == ErrorKind::Usage => Err(error),
@@ -63,12 +66,13 @@ fn train(args: &Run, options: &RunOptions, mode: Mode) -> Result<RunSummary> {
     };
     let handle = run.stop_handle();
     signals::on_interrupt(move || handle.interrupt())?;
+
     let mut terminal = Terminal::new(mode);
     run.by_ref().for_each(|event| terminal.show(event));
     run.wait()
 }
 
-/// Returns the params beside `--resume`.
+/// Returns the params given with `--resume`, such as `steps=60`, which extend the run.
 pub fn new_length(args: &Run) -> Result<Overrides> {
     let (programs, params) = words::split(&args.words)?;
     match programs.first() {
@@ -110,25 +114,30 @@ pub fn options(args: &Run, mode: Mode) -> RunOptions {
     }
 }
 
-/// Prints an error that was not an event already; with `--json` for scripts too. A `secondary` process of a multi-process run
-/// prints one line per error, such as a file that its machine lacks.
+/// Prints an error, unless the run has already reported it as an event. With `--json` it goes to standard output too.
+///
+/// A `secondary` process of a multi-process run prints one line per error, such as a file that its machine lacks.
 pub fn show(error: &Error, args: &Run, secondary: Option<&LauncherEnv>) {
-    let (diagnostics, sources) = (&error.diagnostics, &error.sources);
+    let Error { diagnostics, sources, .. } = error;
     if error.kind == ErrorKind::Run {
         return;
     }
+
     if let Some(LauncherEnv { task, tasks, .. }) = secondary {
-        for d in diagnostics.iter().filter(|d| d.level == Level::Error) {
+        for diagnostic in diagnostics.iter().filter(|diagnostic| diagnostic.level == Level::Error) {
             output::err(&format!(
                 "process {task} of {tasks} on {}: {}",
                 rlhf_base::host_name(),
-                report::concise(sources, d)
+                report::concise(sources, diagnostic)
             ));
         }
         return;
     }
+
     report::print(Format::Human, sources, diagnostics);
-    for d in diagnostics.iter().filter(|_| args.output.json) {
-        output::object(&report::event(sources, d));
+    if args.output.json {
+        for diagnostic in diagnostics {
+            output::object(&report::event(sources, diagnostic));
+        }
     }
 }

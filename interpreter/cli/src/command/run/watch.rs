@@ -15,26 +15,32 @@ use crate::{output, words};
 pub fn run(args: &Run, options: &RunOptions, mode: Mode) -> Result<u8> {
     words::file(&words::program(&args.words, &args.params)?, "watch")?;
     let mut watch = Watch::new()?;
-    let mut next = validate(args, options, &mut watch)?;
+    let mut next_run = validate(args, options, &mut watch)?;
+
     loop {
-        let Some(pending) = next.take() else {
+        let Some(pending) = next_run.take() else {
             let files = number::count(watch.count(), "file");
             output::err(&format!("watching {files}; Ctrl-C quits\n"));
             match watch.wait()? {
-                Wake::Changed => next = validate(args, options, &mut watch)?,
+                Wake::Changed => next_run = validate(args, options, &mut watch)?,
                 _ => return Ok(0),
             }
             continue;
         };
+
         let mut run = pending.start()?;
-        let (handle, forward) = (run.stop_handle(), watch.event_sink());
+        // The run's events join the watcher's queue, so that one loop waits for events, edits and Ctrl-C.
+        let handle = run.stop_handle();
+        let forward = watch.event_sink();
         let forwarder = std::thread::spawn(move || {
             run.by_ref().for_each(|event| forward(Some(event)));
             forward(None);
             run
         });
+
         let mut terminal = Terminal::new(mode);
-        let (mut is_interrupted, mut is_stopping) = (false, false);
+        let mut is_interrupted = false;
+        let mut is_stopping = false;
         loop {
             match watch.wait()? {
                 Wake::Run(Some(event)) => terminal.show(*event),
@@ -44,14 +50,16 @@ pub fn run(args: &Run, options: &RunOptions, mode: Mode) -> Result<u8> {
                     handle.interrupt();
                 }
                 Wake::Changed => {
-                    next = validate(args, options, &mut watch)?;
-                    if next.is_some() && !std::mem::replace(&mut is_stopping, true) {
+                    next_run = validate(args, options, &mut watch)?;
+                    if next_run.is_some() && !is_stopping {
+                        is_stopping = true;
                         handle.stop();
                         terminal.show(Event::Notice("the program has changed: saving and stopping".into()));
                     }
                 }
             }
         }
+
         match forwarder.join().expect("forwarding does not panic").wait() {
             Err(error) if error.kind == ErrorKind::Usage => return Err(error),
             Err(error) => show(&error, args, None),

@@ -1,4 +1,4 @@
-//! A hub on this machine. Like the real one it keeps large files at another address, where it sends those who ask.
+//! A mock Hugging Face hub on loopback. Like the real one, it redirects requests for large files to a storage server.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -14,33 +14,33 @@ pub const COMMIT: &str = "0123456789012345678901234567890123456789";
 
 /// A client's request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Asked {
+pub struct HubRequest {
     pub method: String,
-    /// With its host, where it came as to a proxy.
+    /// The path, or the whole URL if the hub was contacted as a proxy.
     pub path: String,
     pub range: Option<String>,
     pub token: Option<String>,
 }
 
-/// An answer in the place of the right one.
+/// An injected fault, which replaces the correct response.
 #[derive(Clone, Debug)]
 pub enum Fault {
     /// A status with further headers.
     Status(u16, String),
-    /// The connection ends after so many bytes, once.
-    Cut(usize),
-    /// Nothing comes after so many bytes, once.
+    /// Closes the connection after this many bytes, once.
+    Disconnect(usize),
+    /// Stalls after this many bytes, once.
     Stall(usize),
-    /// Other bytes, as many, once.
+    /// Sends wrong bytes of the right length, once.
     Damaged,
 }
 
 #[derive(Debug, Default)]
 struct State {
     files: BTreeMap<String, Vec<u8>>,
-    /// By a part of the path.
+    /// Each fault, with a substring of the paths that it applies to.
     faults: Vec<(String, Fault)>,
-    asked: Vec<Asked>,
+    requests: Vec<HubRequest>,
     store: String,
 }
 
@@ -72,18 +72,18 @@ impl Hub {
         self.state.lock().expect("no thread panicked")
     }
 
-    /// Paths with this part are answered otherwise from now on.
+    /// Injects a fault into the responses for paths that contain `part`.
     pub fn fault(&self, part: &str, fault: Fault) {
         self.state().faults.push((part.into(), fault));
     }
 
-    pub fn mend(&self) {
+    pub fn clear_faults(&self) {
         self.state().faults.clear();
     }
 
     /// The requests since the last call.
-    pub fn asked(&self) -> Vec<Asked> {
-        std::mem::take(&mut self.state().asked)
+    pub fn take_requests(&self) -> Vec<HubRequest> {
+        std::mem::take(&mut self.state().requests)
     }
 }
 
@@ -97,37 +97,40 @@ fn answer(request: Request, mut stream: &TcpStream, state: &Mutex<State>) -> std
     let range = headers.remove("range");
     let token = headers.remove("authorization");
     let mut state = state.lock().expect("no thread panicked");
-    let (start, is_head) = (range.clone(), method == "HEAD");
-    let start = start.and_then(|r| r.strip_prefix("bytes=")?.strip_suffix('-')?.parse().ok());
-    state.asked.push(Asked { method, path: path.clone(), range, token });
-    let place = path.trim_start_matches("http://hub.test").split('?').next();
-    let place = place.unwrap_or_default().trim_start_matches('/').to_string();
-    let (status, headers, mut body) = state.find(&place, start.unwrap_or(0));
-    let (mut status, mut headers, mut sent) = (status, headers, body.len());
+    let is_head = method == "HEAD";
+    let start = range.as_ref().and_then(|r| r.strip_prefix("bytes=")?.strip_suffix('-')?.parse().ok());
+    state.requests.push(HubRequest { method, path: path.clone(), range, token });
+
+    let route = path.trim_start_matches("http://hub.test").split('?').next();
+    let route = route.unwrap_or_default().trim_start_matches('/').to_string();
+    let (mut status, mut headers, mut body) = state.find(&route, start.unwrap_or(0));
+    let mut sent_bytes = body.len();
     let mut stalls = false;
+
     let fault = state.faults.iter().position(|(part, _)| path.contains(part));
     match fault.map(|at| (at, state.faults[at].1.clone())) {
         Some((_, Fault::Status(other, more))) => {
-            (status, headers, body, sent) = (other, more, vec![], 0);
+            (status, headers, body, sent_bytes) = (other, more, vec![], 0);
         }
         Some((at, fault)) if status < 300 && !is_head => {
             state.faults.remove(at);
             match fault {
-                Fault::Cut(after) => sent = after,
-                Fault::Stall(after) => (sent, stalls) = (after, true),
+                Fault::Disconnect(after) => sent_bytes = after,
+                Fault::Stall(after) => (sent_bytes, stalls) = (after, true),
                 _ => body.fill(b'?'),
             }
         }
         _ => {}
     }
     drop(state);
+
     let length = body.len();
     let head = http::head(status, &headers, length);
     stream.write_all(head.as_bytes())?;
     if is_head {
         Ok(())
     } else {
-        stream.write_all(&body[..sent.min(length)])?;
+        stream.write_all(&body[..sent_bytes.min(length)])?;
         // The connection stays open as long as the test.
         if stalls {
             loop {
@@ -140,39 +143,43 @@ fn answer(request: Request, mut stream: &TcpStream, state: &Mutex<State>) -> std
 
 impl State {
     /// Status, headers and body of a right answer.
-    fn find(&self, place: &str, start: usize) -> (u16, String, Vec<u8>) {
-        let none = |code: &str| (404, format!("X-Error-Code: {code}\r\n"), vec![]);
-        if let Some(file) = place.strip_prefix("store/") {
+    fn find(&self, route: &str, start: usize) -> (u16, String, Vec<u8>) {
+        let not_found = |code: &str| (404, format!("X-Error-Code: {code}\r\n"), vec![]);
+        if let Some(file) = route.strip_prefix("store/") {
             let body = &self.files[file];
             let status = if start > 0 { 206 } else { 200 };
             return (status, String::new(), body[start.min(body.len())..].to_vec());
         }
-        if let Some(place) = place.strip_prefix("api/") {
-            let place = place.trim_start_matches("models/");
-            let (name, _) = place.split_once("/revision/").unwrap_or_default();
+
+        if let Some(route) = route.strip_prefix("api/") {
+            let route = route.trim_start_matches("models/");
+            let (name, _) = route.split_once("/revision/").unwrap_or_default();
             let files = self.files.iter().filter_map(|(path, body)| {
                 let file = path.strip_prefix(name)?.strip_prefix('/')?;
                 Some(json!({"rfilename": file, "size": body.len()}))
             });
             let files: Vec<_> = files.collect();
             return if files.is_empty() {
-                none("RepoNotFound")
+                not_found("RepoNotFound")
             } else {
                 (200, String::new(), json!({"sha": COMMIT, "siblings": files}).to_string().into())
             };
         }
-        let path = place.replace(&format!("/resolve/{COMMIT}"), "");
+
+        let path = route.replace(&format!("/resolve/{COMMIT}"), "");
         let Some(body) = self.files.get(&path) else {
-            return none("EntryNotFound");
+            return not_found("EntryNotFound");
         };
-        let (hash, size) = (format!("{:x}", Sha256::digest(body)), body.len());
+        let hash = format!("{:x}", Sha256::digest(body));
+        let size = body.len();
         let commit = format!("X-Repo-Commit: {COMMIT}\r\n");
         if path.ends_with(".safetensors") {
-            let to = format!("Location: {}/store/{path}\r\n", self.store);
+            let location = format!("Location: {}/store/{path}\r\n", self.store);
             let linked = format!("X-Linked-Etag: \"{hash}\"\r\nX-Linked-Size: {size}\r\n");
-            return (302, commit + &to + &linked, vec![]);
+            return (302, commit + &location + &linked, vec![]);
         }
-        // A name that is no hash of the content, as small files have it.
+
+        // The ETag of a small file is not the SHA-256 of its content.
         let etag = format!("ETag: \"{}\"\r\n", &hash[..40]);
         let status = if start > 0 { 206 } else { 200 };
         (status, commit + &etag, body[start.min(size)..].to_vec())
