@@ -34,28 +34,31 @@ pub struct EnvTokens {
     pub thread: usize,
 }
 
-/// The tokens of a thread. Those of the model have their index in the response.
+/// The tokens of a thread. A token that the model has sampled is paired with its index in the response.
 pub type Thread = Vec<(u32, Option<usize>)>;
 
 /// The threads of a response, at least one, without its prompt.
 pub fn threads(tokens: &[u32], env_tokens: &[EnvTokens]) -> Vec<Thread> {
-    let (mut replies, mut all, mut current) = (env_tokens.iter().peekable(), vec![vec![]], 0);
-    for at in 0..=tokens.len() {
-        if let Some(reply) = replies.next_if(|reply| reply.before == at) {
+    let mut replies = env_tokens.iter().peekable();
+    let mut threads = vec![vec![]];
+    let mut current = 0;
+
+    for index in 0..=tokens.len() {
+        if let Some(reply) = replies.next_if(|reply| reply.before == index) {
             current = reply.thread;
-            all.resize(all.len().max(current + 1), vec![]);
-            all[current].extend(reply.tokens.iter().map(|token| (*token, None)));
+            threads.resize(threads.len().max(current + 1), vec![]);
+            threads[current].extend(reply.tokens.iter().map(|token| (*token, None)));
         }
-        all[current].extend(tokens.get(at).map(|token| (*token, Some(at))));
+        threads[current].extend(tokens.get(index).map(|token| (*token, Some(index))));
     }
-    all
+    threads
 }
 
-/// All that the model has read and written in the thread of the last of `env_tokens`, up to the end of `tokens`.
+/// The model's context in the thread of the last turn: its inputs and its outputs, up to the end of `tokens`.
 pub fn context(prompt: &[u32], tokens: &[u32], env_tokens: &[EnvTokens]) -> Vec<u32> {
     let thread = last_thread(env_tokens);
-    let own = turns(prompt, tokens, env_tokens).filter(|(own, _)| *own == thread);
-    Vec::from_iter(own.flat_map(|(_, parts)| parts)).concat()
+    let thread_turns = turns(prompt, tokens, env_tokens).filter(|(turn_thread, _)| *turn_thread == thread);
+    Vec::from_iter(thread_turns.flat_map(|(_, parts)| parts)).concat()
 }
 
 /// Each turn's thread, with the tokens that the model reads before it and those that it writes.
@@ -102,11 +105,11 @@ impl TokenBatch {
     /// Offset of each response in a flat per-token tensor, and the total: `responses + 1` entries.
     pub fn offsets(&self) -> Vec<usize> {
         let mut offsets = Vec::with_capacity(self.responses.len() + 1);
-        let mut at = 0;
-        offsets.push(at);
+        let mut offset = 0;
+        offsets.push(offset);
         for response in &self.responses {
-            at += response.len();
-            offsets.push(at);
+            offset += response.len();
+            offsets.push(offset);
         }
         offsets
     }
@@ -164,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_part_of_a_group_has_its_prompt() {
+    fn select_part_keeps_the_prompt_of_a_partial_group() {
         let long = vec![0; 4];
         let rows = TokenBatch {
             prompts: vec![vec![1].into(), vec![2].into(), vec![3, 3].into()],
@@ -174,6 +177,7 @@ mod tests {
             routing: vec![],
         };
         assert_eq!(rows.select_part(0..4), rows.select_prompts(0..2));
+
         let part = TokenBatch {
             prompts: vec![vec![3, 3].into()],
             group: 1,

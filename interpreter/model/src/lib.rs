@@ -112,8 +112,8 @@ pub struct DecodingCache(Mutex<Option<Box<dyn Any + Send>>>);
 
 impl DecodingCache {
     pub fn replace(&self, new: Option<Box<dyn Any + Send>>) -> Option<Box<dyn Any + Send>> {
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        std::mem::replace(&mut kept, new)
+        let mut current = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        std::mem::replace(&mut current, new)
     }
 }
 
@@ -128,7 +128,7 @@ pub struct ModelPart {
     pub rounding: Rounding,
     /// Whether the residual stream is in f32 at least. Its gradient stays in the model's dtype.
     pub f32_residual: bool,
-    /// The vision tower, if the model shares one with others. Otherwise a checkpoint gives it its own.
+    /// A vision tower to share with other models. Without one, loading a checkpoint creates it.
     pub tower: Option<Arc<VisionTower>>,
 }
 
@@ -150,9 +150,9 @@ impl ModelPart {
     /// meshes in the same order.
     pub fn of(world: &dyn World, mesh: &Mesh, device: Device) -> rlhf_comm::Result<Option<ModelPart>> {
         let groups = ProcessGroups::new(world, mesh)?;
-        let seat = mesh.coordinates(world.rank());
-        Ok(groups.zip(seat).map(|(groups, seat)| ModelPart {
-            shard: mesh.shard(seat),
+        let coordinates = mesh.coordinates(world.rank());
+        Ok(groups.zip(coordinates).map(|(groups, coordinates)| ModelPart {
+            shard: mesh.shard(coordinates),
             groups,
             device,
             base: BaseFormat::Full,
@@ -180,12 +180,12 @@ pub struct Model {
     zero_shards: ZeroShards,
     flat: Tensor,
     gradient: Option<Tensor>,
-    progress: params::gradients::Reduction,
+    reduction: params::gradients::Reduction,
     adapted: Option<Rc<LocalAdapters>>,
     /// The layers in NF4, which are then not in `flat`.
     four_bits: Option<Rc<FourBits>>,
     /// Whether `flat` is shared with another model.
-    lent: bool,
+    is_borrowed: bool,
     offload_buffer: OffloadBuffer,
     dtype: Dtype,
     rounding: Rounding,
@@ -218,19 +218,22 @@ impl Model {
 
     /// A shard whose parameters are uninitialised.
     pub fn blank(whole: &Config, dtype: Dtype, part: &ModelPart) -> Result<Model> {
-        let parts = rlhf_plan::shape::ModelShape::of(whole).ok().and_then(|shape| shape.mixers);
-        if parts.is_some_and(|mixers| !mixers.parts.is_multiple_of(part.shard.tp.count as u64)) {
+        let mixers = rlhf_plan::shape::ModelShape::of(whole).ok().and_then(|shape| shape.mixers);
+        if mixers.is_some_and(|mixers| !mixers.parts.is_multiple_of(part.shard.tp.count as u64)) {
             return Err(Fault::code(
                 Code::HeadsNotDivisible,
                 format!("`tp: {}` cannot shard the layers of {}", part.shard.tp.count, whole.family.architecture),
             ));
         }
+
         let layout = ParameterMap::new(whole, &part.shard);
-        let (data, zero) = (&part.groups.data, part.groups.layout.zero);
-        let shares = ZeroShards::new(&layout, data.group_rank(), data.members().len(), zero);
+        let data = &part.groups.data;
+        let zero = part.groups.layout.zero;
+        let zero_shards = ZeroShards::new(&layout, data.group_rank(), data.members().len(), zero);
+
         let len = match part.base {
-            BaseFormat::Full => shares.len(shares.weights()),
-            BaseFormat::Nf4 => shares.ends().iter().map(parallel::zero::length).sum(),
+            BaseFormat::Full => zero_shards.len(zero_shards.weights()),
+            BaseFormat::Nf4 => zero_shards.ends().iter().map(parallel::zero::length).sum(),
         };
         let flat = Tensor::f_empty([len], (dtype.kind(), part.device)).map_err(|_| {
             let bytes = len as u64 * dtype.bytes() as u64;
@@ -240,6 +243,7 @@ impl Model {
         rlhf_kernels::storage::prefer_huge_pages(&flat);
         let four_bits =
             (part.base == BaseFormat::Nf4).then(|| Rc::new(FourBits::blank(&layout, (dtype.kind(), part.device))));
+
         let model = Model {
             decoding: Arc::default(),
             weights: layout.weights.ends(|_| Tensor::new()),
@@ -250,27 +254,27 @@ impl Model {
             tower: part.tower.clone(),
             groups: part.groups.clone(),
             layout: Arc::new(layout),
-            zero_shards: shares,
+            zero_shards,
             flat,
             recompute_above: usize::MAX,
             gradient: None,
-            progress: Default::default(),
+            reduction: Default::default(),
             adapted: None,
             four_bits,
-            lent: false,
+            is_borrowed: false,
             offload_buffer: OffloadBuffer::default(),
             dtype,
         };
-        Ok(model.viewed())
+        Ok(model.with_views())
     }
 
     /// This shard, without adapters or NF4, over another flat buffer.
     pub fn over(&self, flat: Tensor, dtype: Dtype) -> Model {
-        self.with(self.zero_shards.clone(), flat, dtype).viewed()
+        self.with(self.zero_shards.clone(), flat, dtype).with_views()
     }
 
     /// This shard with other ZeRO shards and another buffer, and without views yet.
-    fn with(&self, shares: ZeroShards, flat: Tensor, dtype: Dtype) -> Model {
+    fn with(&self, zero_shards: ZeroShards, flat: Tensor, dtype: Dtype) -> Model {
         Model {
             decoding: Arc::default(),
             weights: self.layout.weights.ends(|_| Tensor::new()),
@@ -281,20 +285,20 @@ impl Model {
             tower: self.tower.clone(),
             groups: self.groups.clone(),
             layout: self.layout.clone(),
-            zero_shards: shares,
+            zero_shards,
             flat,
             recompute_above: usize::MAX,
             gradient: None,
-            progress: Default::default(),
+            reduction: Default::default(),
             adapted: None,
             four_bits: None,
-            lent: false,
+            is_borrowed: false,
             offload_buffer: OffloadBuffer::default(),
             dtype,
         }
     }
 
-    fn viewed(mut self) -> Model {
+    fn with_views(mut self) -> Model {
         self.view();
         self
     }
@@ -309,12 +313,13 @@ impl Model {
 
     /// Points [`Model::weights`] at the current buffers.
     fn view(&mut self) {
-        let end = |slot: &Slot| self.zero_shards.end_slot(slot, self.storage()).view(&self.flat);
-        let mut weights = self.layout.weights.ends(end);
+        let view_slot = |slot: &Slot| self.zero_shards.end_slot(slot, self.storage()).view(&self.flat);
+        let mut weights = self.layout.weights.ends(view_slot);
         if !self.is_sharded() {
             let layer = |i| self.layer_in(i, |slot| slot.view(&self.flat));
             weights.layers.extend((0..self.layout.layers.len()).map(layer));
         }
+
         if let Some(adapted) = &self.adapted
             && let Some(head) = &adapted.head
         {
@@ -323,7 +328,7 @@ impl Model {
         self.weights = weights;
     }
 
-    /// A layer's parameters as `view` gives them, unless they are in NF4.
+    /// A layer's parameters. `view` maps a slot to its tensor; NF4 layers have their own storage and ignore it.
     fn layer_in(&self, index: usize, view: impl Fn(&Slot) -> Tensor) -> Vec<Weight> {
         let weight = |slot: &Slot| Weight {
             matrix: match &self.four_bits {
@@ -342,7 +347,7 @@ impl Model {
             return self.snapshot_in(dtype);
         }
         let base = self.with(self.zero_shards.clone(), self.flat.shallow_clone(), dtype);
-        Model { lent: true, four_bits: self.four_bits.clone(), ..base }.viewed()
+        Model { is_borrowed: true, four_bits: self.four_bits.clone(), ..base }.with_views()
     }
 
     /// This shard with other process groups, which shard it in the same way.
@@ -356,10 +361,10 @@ impl Model {
             groups: groups.clone(),
             adapted: self.adapted.clone(),
             four_bits: self.four_bits.clone(),
-            lent: true,
+            is_borrowed: true,
             ..self.with(self.zero_shards.clone(), self.flat.shallow_clone(), self.dtype)
         }
-        .viewed()
+        .with_views()
     }
 
     /// A plain copy of the parameters as they are now, in another dtype.
@@ -409,9 +414,9 @@ impl Model {
     /// Moves the weights to a device. `changed` says whether they may differ from their last offloaded copy.
     ///
     /// The gradient is freed, as it is zero between calls. A model with adapters and the frozen one that shares its base stay
-    /// where they are: moved, each would have a base of its own.
+    /// where they are, since moving would give each its own copy of the base.
     pub fn place(&mut self, device: Device, changed: bool) {
-        if self.device() == device || self.lent || !self.is_plain() {
+        if self.device() == device || self.is_borrowed || !self.is_plain() {
             return;
         }
         self.gradient = None;

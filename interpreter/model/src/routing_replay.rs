@@ -18,7 +18,7 @@ use crate::Model;
 /// The records of a response's tokens, concatenated; empty without any.
 pub type RoutingRecords = Arc<[i64]>;
 
-/// Every word in the place of a missing record.
+/// The value of every word of a missing record.
 pub const NO_RECORD: i64 = -1;
 
 /// The contents of a record.
@@ -49,11 +49,11 @@ pub(crate) struct SampledRouting {
     codec: RoutingCodec,
     /// The packed tokens that have a record.
     recorded: Tensor,
-    /// The checksums of those tokens on the first pipeline stage, and zeros on the others.
+    /// The checksums of the recorded tokens on the first pipeline stage, and zeros on the others.
     checksums: Tensor,
     /// The packed tokens that are replayed.
     replayed: Tensor,
-    /// The experts of those tokens, `[replayed, local layers, k]`.
+    /// The experts of the replayed tokens, `[replayed, local layers, k]`.
     experts: Tensor,
 }
 
@@ -62,10 +62,12 @@ impl RoutingCodec {
     pub fn new(model: &Model) -> Option<RoutingCodec> {
         let routing = model.config.routing.as_ref()?;
         let local = model.moe_layers();
+
         let stream = Stream::new(0, 0, 0);
         let experts = routing.experts as i64;
         let term = |index: i64| (stream.uniform(index as u64, 0, 0) * 2f64.powi(40)) as i64;
         let terms = Vec::from_iter((local.start * experts..local.end * experts).map(term));
+
         Some(RoutingCodec {
             layers: routing.layers.iter().filter(|is_moe| **is_moe).count() as i64,
             top_k: routing.top_k as i64,
@@ -98,9 +100,9 @@ impl RoutingCodec {
 
     /// A view of this stage's ids in `records`, `[tokens, local layers, k]`.
     fn local_experts(&self, records: &Tensor) -> Tensor {
-        let checksum = (8 / self.id.elt_size_in_bytes()) as i64;
-        let all = records.view_dtype(self.id).narrow(1, checksum, self.layers * self.top_k);
-        all.unflatten(1, [self.layers, self.top_k]).slice(1, self.local.start, self.local.end, 1)
+        let checksum_width = (8 / self.id.elt_size_in_bytes()) as i64;
+        let ids = records.view_dtype(self.id).narrow(1, checksum_width, self.layers * self.top_k);
+        ids.unflatten(1, [self.layers, self.top_k]).slice(1, self.local.start, self.local.end, 1)
     }
 }
 
@@ -110,12 +112,14 @@ impl SampledRouting {
         if records.iter().all(Vec::is_empty) {
             return None;
         }
+
         let codec = RoutingCodec::new(model)?;
         let width = codec.width(RoutingDetail::Experts);
         let recorded = || (0i64..).zip(records).filter(|(_, record)| !record.is_empty());
         let replayed = || recorded().filter(|(_, record)| record.len() == width);
         let on_device = |words: Vec<i64>| Tensor::from_slice(&words).to_device(model.device());
         let words = on_device(replayed().flat_map(|(_, record)| record).copied().collect());
+
         Some(SampledRouting {
             recorded: on_device(recorded().map(|(token, _)| token).collect()),
             checksums: on_device(recorded().map(|(_, record)| record[0] * i64::from(model.shard.is_first())).collect()),
@@ -148,16 +152,18 @@ impl Model {
             Output::Moe(op) => Some(op.layer as i64),
             _ => None,
         });
-        layers.next().map_or(0..0, |first| first..layers.last().unwrap_or(first) + 1)
+        let Some(first) = layers.next() else { return 0..0 };
+        let last = layers.last().unwrap_or(first);
+        first..last + 1
     }
 
-    /// The shape of this stage's selected experts for so many tokens: `[local MoE layers, tokens, k]`.
+    /// The shape of this stage's selected experts in a pass: `[local MoE layers, tokens, k]`.
     pub(crate) fn selection_shape(&self, tokens: i64) -> [i64; 3] {
         let top_k = self.config.routing.as_ref().map_or(0, |routing| routing.top_k);
         [self.moe_layers().count() as i64, tokens, top_k as i64]
     }
 
-    /// Stacks the experts that each local MoE layer has selected for so many tokens. A stage may have no such layer.
+    /// Stacks the experts that each local MoE layer has selected in a pass. A stage may have no such layer.
     pub(crate) fn stack_selected(&self, layers: &[Tensor], tokens: i64) -> Tensor {
         match layers {
             [] => Tensor::empty(self.selection_shape(tokens), (Kind::Int64, self.device())),

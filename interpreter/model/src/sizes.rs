@@ -9,11 +9,11 @@ use rlhf_plan::estimate::memory;
 /// Sizes of passes, chunks, pages and buckets.
 #[derive(Clone, Copy, Debug)]
 pub struct Sizes {
-    /// Tokens of a training micro-batch at most, whatever memory allows.
+    /// Maximum tokens of a training micro-batch, even if memory allows more.
     pub training_tokens: usize,
     /// Tokens above which a training pass recomputes its activations, whatever memory allows.
     pub recompute_above: usize,
-    /// Tokens of a micro-batch without a gradient at most, whatever memory allows.
+    /// Maximum tokens of a micro-batch without a gradient, even if memory allows more.
     pub scoring_tokens: usize,
     /// Tokens of a prefill pass on a CPU: enough to use it fully, few enough for small activations.
     pub cpu_prefill_tokens: usize,
@@ -21,9 +21,9 @@ pub struct Sizes {
     pub gpu_prefill_tokens: usize,
     /// Tokens of a prefill chunk of one response on a GPU: of a reply, or of a recomputation after preemption.
     pub gpu_chunk_tokens: usize,
-    /// Tokens of a reply up to which a GPU computes it as rows of a decode step, each of which reads the episode's whole KV cache.
+    /// The longest reply that a GPU computes as rows of a decode step. Each such row reads the episode's whole KV cache.
     pub gpu_rows_per_response: usize,
-    /// Rows that a decode step of episodes on a GPU may have at least, since short replies take rows too.
+    /// Minimum row limit of a multi-turn decode step on a GPU, since short replies take rows too.
     pub episode_rows: usize,
     /// Rows whose logits exist at a time while a CPU decodes.
     pub sampled_rows: usize,
@@ -57,11 +57,11 @@ pub struct Sizes {
     pub context_chunk: usize,
     /// Columns of hidden states that move between ranks at a time.
     pub moved_columns: i64,
-    /// Tokens of a KV page, in place of the device's choice. CPU kernels keep their layout, and only the scheduler counts so.
+    /// Overrides the tokens of a KV page. On a CPU this affects only the scheduler's accounting, not the kernels' layout.
     pub page: Option<usize>,
-    /// Capacity of the KV cache at most, in sequences of the longest length, whatever memory allows.
+    /// Maximum capacity of the KV cache, in sequences of the longest length, even if memory allows more.
     pub cached_sequences: f64,
-    /// Shards of a resume state that hold open responses and pools at most. Every rank reads those.
+    /// Maximum shards of a resume state that hold open responses and pools. Every rank reads all of these shards.
     pub response_shards: usize,
 }
 

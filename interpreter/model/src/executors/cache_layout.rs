@@ -43,7 +43,7 @@ pub struct Growth {
 }
 
 impl Growth {
-    /// The growth of the sequences of `places` in so many steps. The rows of a sequence are adjacent.
+    /// The growth of the sequences of `places` in `steps` decode steps. The rows of a sequence are adjacent.
     pub fn of_steps(places: &[TokenSlot], steps: usize) -> Vec<Growth> {
         let growth = |rows: &[TokenSlot]| {
             let start = rows[0].own.len - 1;
@@ -61,6 +61,8 @@ impl CacheLayout {
     /// The layout of a model's shard in pages of `page` tokens.
     pub fn new(model: &Model, page: usize) -> CacheLayout {
         let groups = model.layer_groups(page);
+
+        // A layer joins the latest group with the same attention, unless that group is full.
         let mut attention: Vec<AttentionConfig> = vec![];
         let mut layers: Vec<CacheLayer> = vec![];
         for op in model.attention_ops() {
@@ -73,6 +75,7 @@ impl CacheLayout {
                 }
             });
         }
+
         let empty = AttentionShape { layers: 0, heads: 1, kv_heads: 1, dim: 4 };
         let shape = AttentionShape {
             layers: layers.iter().map(|layer| layer.index + 1).max().unwrap_or(0),
@@ -119,15 +122,16 @@ impl Model {
         let config = &self.config;
         let stages = self.shard.pp.count;
         let windows = |layers: Range<usize>| layers.filter(|i| config.delta(*i).is_none()).map(|i| config.windows[i]);
-        let most = |is_of_kind: fn(&Option<usize>) -> bool| {
+        let max_per_stage = |is_of_kind: fn(&Option<usize>) -> bool| {
             let counts =
                 (0..stages).map(|stage| windows(part(config.layers, stages, stage)).filter(is_of_kind).count());
             counts.max().unwrap_or(0)
         };
+
         let layers = CachedLayers {
             per_token: windows(0..config.layers).count().div_ceil(stages),
-            full: most(Option::is_none),
-            windowed: most(Option::is_some),
+            full: max_per_stage(Option::is_none),
+            windowed: max_per_stage(Option::is_some),
             window: windows(0..config.layers).flatten().max().unwrap_or(0),
         };
         LayerGroups::new(layers, page)

@@ -44,8 +44,8 @@ impl PrefillChunk<'_> {
 
     /// The tokens' indices in the whole sequence. After an image, RoPE may have lower positions.
     pub fn positions(&self) -> Range<usize> {
-        let before = self.context.map_or(0, |prompt| prompt.len);
-        before + self.start..before + self.end()
+        let prompt_len = self.context.map_or(0, |prompt| prompt.len);
+        prompt_len + self.start..prompt_len + self.end()
     }
 
     /// The positions that the chunk adds to its slot.
@@ -55,7 +55,8 @@ impl PrefillChunk<'_> {
 
     /// The tokens as rows of a decode step.
     pub fn places(&self) -> impl Iterator<Item = TokenSlot> {
-        let (context, slot) = (self.context, self.slot);
+        let context = self.context;
+        let slot = self.slot;
         let place =
             move |(index, len)| TokenSlot { position: self.images.position(index), context, own: Prefix { slot, len } };
         self.positions().zip(self.start + 1..).map(place)
@@ -72,10 +73,10 @@ impl PrefillChunk<'_> {
 /// The image tokens among the concatenated tokens of some chunks.
 pub(crate) fn image_rows(chunks: &[PrefillChunk]) -> Vec<(usize, ImageToken)> {
     let mut rows = vec![];
-    let mut before = 0;
+    let mut offset = 0;
     for chunk in chunks {
-        rows.extend(chunk.images.tokens(chunk.positions()).map(|(row, token)| (before + row, token)));
-        before += chunk.tokens.len();
+        rows.extend(chunk.images.tokens(chunk.positions()).map(|(row, token)| (offset + row, token)));
+        offset += chunk.tokens.len();
     }
     rows
 }
@@ -141,6 +142,7 @@ struct StateLayers {
 }
 
 impl StateLayers {
+    /// The index of `op` among the ops of its kind; 0 for an op without state.
     fn next(&mut self, op: &Op) -> usize {
         let count = match op {
             Op::Attention(_) => &mut self.attention,

@@ -35,7 +35,7 @@ pub struct TrainExecutor {
     /// The model's groups, if replicas divide its experts.
     expert_replicas: Option<ProcessGroups>,
     /// Tokens of the largest pass among the expert-parallel replicas, all-reduced at first use.
-    most_tokens: OnceCell<i64>,
+    max_tokens: OnceCell<i64>,
     /// The division of the tokens that expert-parallel replicas exchange.
     chunking: Chunking,
     embedding: EmbeddingLookup,
@@ -84,7 +84,7 @@ struct SavedBlock {
     /// The residual that the block read.
     input: Tensor,
     values: Vec<Option<Tensor>>,
-    /// Of each attention op, in their order.
+    /// The activations of each attention op, in order.
     attention: Vec<SavedAttention>,
     output: SavedOutput,
     /// Input of the post-norm.
@@ -105,14 +105,15 @@ impl TrainExecutor {
         let tp = TensorParallel::new(&model.groups, packed.len());
         let device = model.device();
         let context = packed.shard.as_ref().map(|shard| &shard.tokens);
-        let like = (model.flat.kind(), device);
-        let plan = |shape| PackedAttention::new(shape, &packed.branches, context, like);
+        let options = (model.flat.kind(), device);
+        let plan = |shape| PackedAttention::new(shape, &packed.branches, context, options);
+
         TrainExecutor {
             embedding: EmbeddingLookup::new(model, packed, &tp),
             tp,
             kind: model.flat.kind(),
             expert_replicas: model.exchanges_tokens().then(|| model.groups.clone()),
-            most_tokens: OnceCell::new(),
+            max_tokens: OnceCell::new(),
             chunking: Chunking {
                 is_on_gpu: device.is_cuda(),
                 has_nf4_experts: model.four_bits.is_some(),
@@ -123,11 +124,11 @@ impl TrainExecutor {
             delta: model
                 .delta_ops()
                 .next()
-                .map(|op| ChunkedDelta::new(op.shape, &packed.branches, like))
+                .map(|op| ChunkedDelta::new(op.shape, &packed.branches, options))
                 .map(expect_kernel),
             read: None,
             counted: (!packed.repeated.is_empty()).then(|| {
-                let tokens = (0i64..).zip(&packed.repeated).filter(|(_, is)| !**is);
+                let tokens = (0i64..).zip(&packed.repeated).filter(|(_, is_repeated)| !**is_repeated);
                 Tensor::from_slice(&Vec::from_iter(tokens.map(|(token, _)| token))).to_device(model.device())
             }),
             shard: packed.shard.clone(),
@@ -135,15 +136,15 @@ impl TrainExecutor {
         }
     }
 
-    /// Plans a pass of whose result only these rows are read.
+    /// Plans a pass whose output is read only at `rows`.
     pub fn reading(model: &Model, packed: &Packed, rows: &Tensor) -> TrainExecutor {
         // The load-balancing loss reads all tokens, and sequence parallelism divides them among ranks.
-        let skips = model.shard.is_last() && model.config.routing.is_none() && !model.groups.layout.sp;
-        let distinct = || {
+        let can_skip_rows = model.shard.is_last() && model.config.routing.is_none() && !model.groups.layout.sp;
+        let distinct_rows = || {
             let is_read = Tensor::zeros([packed.len()], (Kind::Bool, model.device()));
             is_read.index_fill(0, rows, 1).nonzero().view(-1)
         };
-        TrainExecutor { read: skips.then(distinct), ..TrainExecutor::new(model, packed) }
+        TrainExecutor { read: can_skip_rows.then(distinct_rows), ..TrainExecutor::new(model, packed) }
     }
 
     /// The residual after the last local layer, `[tokens, hidden]`, before the final norm. A pipeline stage also sends it on.
@@ -157,15 +158,19 @@ impl TrainExecutor {
 
     /// [`TrainExecutor::forward`], with the activations for [`TrainExecutor::backward`].
     pub fn forward_saving(&self, model: &Model) -> (Tensor, Activations) {
-        let (mut x, mut layers, mut router_stats) = (self.input(model), vec![], RouterStats::default());
-        let recomputes = model.groups.layout.recompute || self.most_tokens() as usize > model.recompute_above;
+        let mut x = self.input(model);
+        let mut layers = vec![];
+        let mut router_stats = RouterStats::default();
+        let recomputes = model.groups.layout.recompute || self.max_tokens() as usize > model.recompute_above;
         let mode = if recomputes { Mode::Inference } else { Mode::Training };
+
         let mut selected = vec![];
         let mut observers = Observers {
             router_stats: Some(&mut router_stats),
             state: None,
             selected: self.sampled_routing.is_some().then_some(&mut selected),
         };
+
         for (index, params) in model.layers(0..model.layout.layers.len()) {
             let input = x.shallow_clone();
             let (output, mut blocks) = self.layer(model, index, &params, input, mode, &mut observers);
@@ -178,6 +183,7 @@ impl TrainExecutor {
             });
             x = output;
         }
+
         if let Some(sampled) = &self.sampled_routing {
             router_stats.differences.push(sampled.differences(&model.stack_selected(&selected, self.tp.tokens())));
         }
@@ -201,24 +207,27 @@ impl TrainExecutor {
             Some(d_output) => self.tp.local_rows(&d_output).contiguous(),
             None => self.receive(model, 1, self.kind),
         };
+
         let is_filler = self.shard.as_ref().is_some_and(|shard| shard.is_filler);
         let balance = model.config.balance().filter(|_| !is_filler);
         let d_balance = balance.and_then(|weight| {
             let d_balance = all_routes.unwrap_or(saved.router_stats).gradient()?;
             Some((d_balance * weight).to_device(model.device()))
         });
+
         let layers = model.layers((0..saved.layers.len()).rev());
         for ((index, params), saved) in layers.zip(saved.layers.into_iter().rev()) {
             let blocks = match saved {
                 SavedLayer::Blocks(blocks) => blocks,
                 SavedLayer::Input(x) => {
-                    let none = &mut Observers::default();
-                    self.layer(model, index, &params, x, Mode::Training, none).1
+                    let no_observers = &mut Observers::default();
+                    self.layer(model, index, &params, x, Mode::Training, no_observers).1
                 }
             };
             d_x = self.layer_backward(model, index, (&params, &grads.layer(index)), &blocks, d_x, d_balance.as_ref());
             grads.finish(index);
         }
+
         if model.shard.is_first() {
             self.embedding.backward(model, grads, &self.tp, &d_x);
         } else {
@@ -227,29 +236,31 @@ impl TrainExecutor {
         grads.wait();
     }
 
-    /// Tokens of this pass; of the largest among replicas that exchange tokens or keys, since these must recompute together.
-    fn most_tokens(&self) -> i64 {
+    /// The number of tokens in this pass. Replicas that exchange tokens or keys take their maximum, since they must
+    /// agree on recomputation.
+    fn max_tokens(&self) -> i64 {
         let Some(groups) = &self.expert_replicas else {
             let shard = self.shard.as_ref();
             return shard.map_or(self.tp.tokens(), |shard| shard.tokens.width);
         };
+
         // Context parallelism ties further replicas to these.
         let group = match groups.layout.cp {
             1 => &groups.experts,
             _ => &groups.data,
         };
-        *self.most_tokens.get_or_init(|| {
-            let most = Tensor::from_slice(&[self.tp.tokens()]);
-            unwind_if_lost(group.all_reduce(&most, Combine::Max));
-            most.int64_value(&[0])
+        *self.max_tokens.get_or_init(|| {
+            let tokens = Tensor::from_slice(&[self.tp.tokens()]);
+            unwind_if_lost(group.all_reduce(&tokens, Combine::Max));
+            tokens.int64_value(&[0])
         })
     }
 
-    /// The replicas to whose experts the tokens `x` go, if any.
+    /// The expert-parallel replicas that the tokens `x` are dispatched to, if any.
     fn expert_replicas(&self, op: &MoeOp, x: &Tensor) -> Option<ExpertReplicas<'_>> {
         let groups = self.expert_replicas.as_ref()?;
         let chunks = self.chunking.chunks(|| {
-            let rows = (self.most_tokens() as usize).div_ceil(groups.layout.tp) * op.router.top_k;
+            let rows = (self.max_tokens() as usize).div_ceil(groups.layout.tp) * op.router.top_k;
             rows * x.size()[1] as usize * x.kind().elt_size_in_bytes()
         });
         Some(ExpertReplicas { groups, chunks })
@@ -265,13 +276,14 @@ impl TrainExecutor {
         observers: &mut Observers,
     ) -> (Tensor, Vec<SavedBlock>) {
         let layer = &model.layout.descriptions[index];
-        let (mut x, mut blocks) = (input.shallow_clone(), vec![]);
+        let mut x = input.shallow_clone();
+        let mut blocks = vec![];
         for (position, block) in layer.blocks.iter().enumerate() {
             let rows = self.rows(model, index, position);
-            let residual = selected(&x, rows);
-            let read = if layer.is_parallel { selected(&input, rows) } else { residual.shallow_clone() };
-            let (output, saved) = self.block(block, params, read, &residual, mode, observers);
-            x = replaced(&x, rows, output);
+            let residual = select_rows(&x, rows);
+            let block_input = if layer.is_parallel { select_rows(&input, rows) } else { residual.shallow_clone() };
+            let (output, saved) = self.block(block, params, block_input, &residual, mode, observers);
+            x = replace_rows(&x, rows, output);
             blocks.push(saved);
         }
         (self.embedding.after_layer(index, x), blocks)
@@ -287,23 +299,26 @@ impl TrainExecutor {
         mut d_x: Tensor,
         d_balance: Option<&Tensor>,
     ) -> Tensor {
-        let (layer, mut pending) = (&model.layout.descriptions[index], vec![]);
+        let layer = &model.layout.descriptions[index];
+        let mut pending = vec![];
         for (position, block) in layer.blocks.iter().enumerate().rev() {
-            let (rows, saved) = (self.rows(model, index, position), &saved[position]);
-            let d_out = selected(&d_x, rows);
+            let rows = self.rows(model, index, position);
+            let saved = &saved[position];
+            let d_out = select_rows(&d_x, rows);
             let d_normed = self.block_backward(block, (params, grads), saved, &d_out, d_balance);
             pending.push((block, saved, rows, d_normed));
+
             // Parallel blocks all start from the gradient of the layer's output.
             if layer.is_parallel && position > 0 {
                 continue;
             }
             while let Some((block, saved, rows, d_normed)) = pending.pop() {
-                let mut d_input = selected(&d_x, rows);
+                let mut d_input = select_rows(&d_x, rows);
                 match &block.norm {
                     Some(op) => norm::backward(op, params, grads, &saved.input, &d_normed, &mut d_input),
                     None => d_input += d_normed,
                 }
-                d_x = replaced(&d_x, rows, d_input);
+                d_x = replace_rows(&d_x, rows, d_input);
             }
         }
         d_x
@@ -322,6 +337,7 @@ impl TrainExecutor {
         let mut values: Vec<Option<Tensor>> = block.widths.iter().map(|_| None).collect();
         let is_saved = |value| mode == Mode::Training && block.saves(value);
         let mut attention = vec![];
+
         values[INPUT] = Some(self.tp.gather(&self.normed(block, params, &input)));
         for (position, node) in block.ops.iter().enumerate() {
             let mut inputs: Vec<Tensor> = node.inputs.iter().map(|id| value(&values, *id)).collect();
@@ -330,16 +346,17 @@ impl TrainExecutor {
                     values[id] = None;
                 }
             }
-            let mut cached = |state: &Tensor| observers.state.as_mut()?(&node.op, params, state);
+
+            let mut state_hook = |state: &Tensor| observers.state.as_mut()?(&node.op, params, state);
             values[node.output] = Some(match &node.op {
                 Op::Linear(op) => {
                     if block.latent_attention().is_some_and(|(_, mla)| mla.latent == node.inputs[0]) {
-                        let _ = cached(&inputs[0]);
+                        let _ = state_hook(&inputs[0]);
                     }
                     Linear::new(op, params).forward(&inputs[0])
                 }
                 Op::Function(function, ids) => function::forward(*function, &inputs, &tensors(ids, params)),
-                Op::GatedDelta(op) => match cached(&inputs[0]) {
+                Op::GatedDelta(op) => match state_hook(&inputs[0]) {
                     Some((out, _)) => out,
                     None => {
                         let weights = delta_weights(op, |id| params[id].matrix.dense());
@@ -347,26 +364,34 @@ impl TrainExecutor {
                     }
                 },
                 Op::Attention(op) => {
-                    let (plan, x) = (self.plan(op), inputs.remove(0));
-                    let (out, lse, saved) = plan.forward(op, params, &self.rope, x, mode, cached);
-                    op.lse.inspect(|id| values[*id] = lse);
-                    attention.extend((mode == Mode::Training).then_some(saved));
+                    let plan = self.plan(op);
+                    let x = inputs.remove(0);
+                    let (out, lse, saved) = plan.forward(op, params, &self.rope, x, mode, state_hook);
+                    if let Some(id) = op.lse {
+                        values[id] = lse;
+                    }
+                    if mode == Mode::Training {
+                        attention.push(saved);
+                    }
                     out
                 }
             });
         }
+
         let x = value(&values, block.result());
         for id in (0..values.len()).filter(|id| !is_saved(*id)) {
             values[id] = None;
         }
+
         let row_parallel = |op: &LinearOp, x: &Tensor| {
             let linear = Linear::new(op, params);
             if self.tp.is_alone() && block.post_norm.is_none() && residual.kind() == self.kind {
                 return (linear.forward_onto(residual, x), None);
             }
             let out = biased(self.tp.reduce(linear.product(x)), linear.bias());
-            added(block, params, out, residual)
+            add_to_residual(block, params, out, residual)
         };
+
         let ((sum, unnormed), output) = match &block.output {
             Output::Linear(op) => (row_parallel(op, &x), SavedOutput::Linear),
             Output::Mlp(op) => {
@@ -382,14 +407,16 @@ impl TrainExecutor {
                 if let Some(sampled) = &self.sampled_routing {
                     routes = sampled.replay(op, routes);
                 }
+
                 let (partial, saved) = moe::forward(op, params, &x, routes, self.expert_replicas(op, &x));
                 if let Some(stats) = &mut observers.router_stats {
                     stats.add(&op.router, &saved.routes, self.counted.as_ref());
                 }
-                let sum = added(block, params, self.tp.reduce(partial), residual);
+                let sum = add_to_residual(block, params, self.tp.reduce(partial), residual);
                 (sum, SavedOutput::Moe(Box::new(saved)))
             }
         };
+
         let saved = SavedBlock { input, values, attention, output, unnormed };
         (sum, saved)
     }
@@ -500,8 +527,7 @@ impl TrainExecutor {
     }
 
     fn plan(&self, op: &AttentionOp) -> &PackedAttention {
-        let found = self.attention.iter().find(|plan| plan.shape == op.shape);
-        found.expect("every shape of attention has a plan")
+        self.attention.iter().find(|plan| plan.shape == op.shape).expect("every shape of attention has a plan")
     }
 
     pub(super) fn delta(&self) -> &ChunkedDelta {
@@ -548,7 +574,7 @@ fn send(model: &Model, x: &Tensor, offset: isize) {
 }
 
 /// `residual + post_norm(out)`, and the post-norm's input where there is one.
-fn added(block: &Block, params: &[Weight], out: Tensor, residual: &Tensor) -> (Tensor, Option<Tensor>) {
+fn add_to_residual(block: &Block, params: &[Weight], out: Tensor, residual: &Tensor) -> (Tensor, Option<Tensor>) {
     let add = |mut out: Tensor| if out.kind() == residual.kind() { out.g_add_(residual) } else { residual + out };
     match &block.post_norm {
         None => (add(out), None),
@@ -560,14 +586,14 @@ fn value(values: &[Option<Tensor>], id: usize) -> Tensor {
     values[id].as_ref().expect("a value lives until its last reader").shallow_clone()
 }
 
-fn selected(all: &Tensor, rows: Option<&Tensor>) -> Tensor {
-    rows.map_or_else(|| all.shallow_clone(), |rows| all.index_select(0, rows))
+fn select_rows(tensor: &Tensor, rows: Option<&Tensor>) -> Tensor {
+    rows.map_or_else(|| tensor.shallow_clone(), |rows| tensor.index_select(0, rows))
 }
 
-/// `all` with `new` in the place of `rows`.
-fn replaced(all: &Tensor, rows: Option<&Tensor>, new: Tensor) -> Tensor {
+/// `tensor` with `values` in the place of `rows`.
+fn replace_rows(tensor: &Tensor, rows: Option<&Tensor>, values: Tensor) -> Tensor {
     match rows {
-        Some(rows) => all.index_copy(0, rows, &new),
-        None => new,
+        Some(rows) => tensor.index_copy(0, rows, &values),
+        None => values,
     }
 }

@@ -41,9 +41,9 @@ pub(super) struct BatchLimits {
     pub in_flight: usize,
     /// Tokens per prefill chunk of a response.
     pub chunk_tokens: usize,
-    /// Tokens of all prefill chunks between two steps; at least those of one.
+    /// Tokens of all prefill chunks between two steps; at least `chunk_tokens`.
     pub prefill_tokens: usize,
-    /// Uncached tokens of a response up to which they are rows of a step, and no prefill chunk.
+    /// A response with at most this many uncached tokens computes them in a decode step, without a prefill chunk.
     pub rows_per_response: usize,
 }
 
@@ -64,7 +64,7 @@ impl<'a> DecodeStep<'a> {
         Tensor::from_slice(&Vec::from_iter(self.draws.iter().map(|draw| draw.logits_row as i64)))
     }
 
-    /// The draws, for logits that have only their rows.
+    /// The draws, renumbered for logits that have one row per draw.
     pub fn compact_draws(&self) -> Vec<DrawRequest<'a>> {
         let renumbered = |(logits_row, draw)| DrawRequest { logits_row, ..draw };
         let draws = self.draws.iter().copied();
@@ -72,11 +72,11 @@ impl<'a> DecodeStep<'a> {
     }
 }
 
-/// Converts a draw for the CPU sampler, whose logits begin at row `first`.
-pub(super) fn cpu_request<'a>(next: &DrawRequest<'a>, first: usize) -> sample::Request<'a> {
+/// Converts a draw for the CPU sampler, whose logits begin at row `first_row`.
+pub(super) fn cpu_request<'a>(draw: &DrawRequest<'a>, first_row: usize) -> sample::Request<'a> {
     sample::Request {
-        row: next.logits_row - first,
-        banned: next.banned,
-        u: next.stream.uniform(next.row, next.sample, next.position),
+        row: draw.logits_row - first_row,
+        banned: draw.banned,
+        u: draw.stream.uniform(draw.row, draw.sample, draw.position),
     }
 }

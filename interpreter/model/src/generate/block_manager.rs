@@ -78,10 +78,15 @@ impl BlockManager {
             .values()
             .map(|running| running.pages.max(pages(running.reserved, running.scheduled, running.prefix)));
         let responses = running.chain([pages(candidate.tokens, 0, candidate.prefix)]);
-        let others = self.prompts.iter().filter(|(id, prompt)| prompt.users > 0 && **id != candidate.prompt);
-        let prompts = others.map(|(_, prompt)| prompt.pages).chain([self.groups.prompt_pages(candidate.prompt_tokens)]);
-        let (count, pages) = responses.chain(prompts).fold((0, 0), |(count, sum), pages| (count + 1, sum + pages));
-        self.responses.is_empty() || pages <= self.pages && count <= self.sequences
+
+        let other_prompts = self.prompts.iter().filter(|(id, prompt)| prompt.users > 0 && **id != candidate.prompt);
+        let prompts =
+            other_prompts.map(|(_, prompt)| prompt.pages).chain([self.groups.prompt_pages(candidate.prompt_tokens)]);
+        let (count, total_pages) =
+            responses.chain(prompts).fold((0, 0), |(count, sum), pages| (count + 1, sum + pages));
+
+        let fits = total_pages <= self.pages && count <= self.sequences;
+        self.responses.is_empty() || fits
     }
 
     /// Allocates pages for a response's tokens, and for its prompt unless that is cached.
@@ -92,6 +97,7 @@ impl BlockManager {
             CachedPrompt { pages, users: 0 }
         });
         prompt.users += 1;
+
         let running = Running {
             pages: 0,
             reserved: candidate.tokens,
@@ -106,8 +112,8 @@ impl BlockManager {
     /// Whether the free pages suffice for a running response to compute these positions.
     pub(super) fn has_space(&self, response: usize, positions: &Range<usize>) -> bool {
         let running = self.responses[&response];
-        let more = running.computing(positions, &self.groups).pages.saturating_sub(running.pages);
-        more == 0 || self.used + more <= self.pages
+        let extra_pages = running.grown_to(positions, &self.groups).pages.saturating_sub(running.pages);
+        extra_pages == 0 || self.used + extra_pages <= self.pages
     }
 
     /// Whether pages or sequences exceed the capacity.
@@ -119,7 +125,7 @@ impl BlockManager {
     pub(super) fn grow(&mut self, response: usize, positions: &Range<usize>) {
         if let Some(running) = self.responses.get_mut(&response) {
             self.used -= running.pages;
-            *running = running.computing(positions, &self.groups);
+            *running = running.grown_to(positions, &self.groups);
             self.used += running.pages;
         }
     }
@@ -134,8 +140,9 @@ impl BlockManager {
 
     /// Frees the pages of an idle prompt; false if it had none.
     pub(super) fn release_prompt(&mut self, prompt: usize) -> bool {
-        let removed = self.prompts.remove(&prompt);
-        removed.inspect(|prompt| self.used -= prompt.pages).is_some()
+        let Some(removed) = self.prompts.remove(&prompt) else { return false };
+        self.used -= removed.pages;
+        true
     }
 
     /// The eviction candidate: the idle prompt that will be needed last.
@@ -165,7 +172,7 @@ impl BlockManager {
 
 impl Running {
     /// The response with the pages that it holds while it computes these positions.
-    fn computing(self, positions: &Range<usize>, groups: &LayerGroups) -> Running {
+    fn grown_to(self, positions: &Range<usize>, groups: &LayerGroups) -> Running {
         let reserved = self.reserved.max(positions.end);
         let scheduled = self.scheduled.max(positions.end);
         let visible = scheduled.div_ceil(groups.page) - groups.window_start(positions.start) / groups.page;

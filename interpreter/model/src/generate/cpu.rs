@@ -47,7 +47,9 @@ impl<'m> CpuBackend<'m> {
 
     /// Prefills chunks of distinct slots, and returns the residual at the last token of each, `[chunks, hidden]`.
     fn prefill_together(&mut self, chunks: &[PrefillChunk]) -> Result<Vec<f32>> {
-        let (mut tokens, mut places, mut ends) = (vec![], vec![], vec![]);
+        let mut tokens = vec![];
+        let mut places = vec![];
+        let mut ends = vec![];
         for chunk in chunks {
             if let Some(source) = chunk.source {
                 self.executor.fork(source, chunk.slot, chunk.start);
@@ -56,19 +58,22 @@ impl<'m> CpuBackend<'m> {
             places.extend(chunk.places());
             ends.push(tokens.len() - 1);
         }
+
         // At least a pass per pipeline stage.
-        let each = tokens.len().div_ceil(self.model.shard.pp.count);
-        let each = each.next_multiple_of(LANES).min(SIZES.cpu_prefill_tokens);
-        let mut last = vec![];
+        let pass_tokens = tokens.len().div_ceil(self.model.shard.pp.count);
+        let pass_tokens = pass_tokens.next_multiple_of(LANES).min(SIZES.cpu_prefill_tokens);
+
+        let mut residuals = vec![];
         let mut images = image_rows(chunks).into_iter().peekable();
-        for (i, (tokens, places)) in tokens.chunks(each).zip(places.chunks(each)).enumerate() {
-            let own = std::iter::from_fn(|| images.next_if(|(row, _)| row / each == i));
-            self.forward(tokens, places, &Vec::from_iter(own.map(|(row, token)| (row % each, token))))?;
-            let here = ends.iter().filter(|end| *end / each == i);
-            let here: Vec<usize> = here.map(|end| end % each).collect();
-            last.extend(self.executor.residual().gather(&here).to_rows());
+        for (pass, (tokens, places)) in tokens.chunks(pass_tokens).zip(places.chunks(pass_tokens)).enumerate() {
+            let pass_images = std::iter::from_fn(|| images.next_if(|(row, _)| row / pass_tokens == pass));
+            self.forward(tokens, places, &Vec::from_iter(pass_images.map(|(row, token)| (row % pass_tokens, token))))?;
+
+            let ends_in_pass = ends.iter().filter(|end| *end / pass_tokens == pass);
+            let last_rows: Vec<usize> = ends_in_pass.map(|end| end % pass_tokens).collect();
+            residuals.extend(self.executor.residual().gather(&last_rows).to_rows());
         }
-        Ok(last)
+        Ok(residuals)
     }
 
     /// Samples from rows of the residual, a few rows' logits at a time.
@@ -76,7 +81,9 @@ impl<'m> CpuBackend<'m> {
         let (Some(head), logits, rule) = (&mut self.head, &mut self.logits, &self.rule) else {
             return Ok(vec![]);
         };
-        let (model, mut sampled) = (self.model, Vec::with_capacity(draws.len()));
+
+        let model = self.model;
+        let mut sampled = Vec::with_capacity(draws.len());
         for chunk in draws.chunk_by(|a, b| a.logits_row / SIZES.sampled_rows == b.logits_row / SIZES.sampled_rows) {
             let rows: Vec<usize> = (chunk[0].logits_row..=chunk[chunk.len() - 1].logits_row).collect();
             let requests: Vec<Request> = chunk.iter().map(|draw| cpu_request(draw, rows[0])).collect();
@@ -87,6 +94,7 @@ impl<'m> CpuBackend<'m> {
                 }));
                 continue;
             }
+
             parallel::run(|| head.logits(&residual.gather(&rows), logits));
             let sharded = VocabParallelLogits {
                 logits,
@@ -113,12 +121,12 @@ impl Backend for CpuBackend<'_> {
     }
 
     fn prefill(&mut self, prompts: SlotPrompts, draws: &[DrawRequest]) -> Result<Vec<DrawResult>> {
-        let (common, rests) = self.prefixes.insert(prompts);
+        let (common, suffixes) = self.prefixes.insert(prompts);
         if let Some(common) = common {
             self.prefill_chunks(&[common])?;
         }
-        let last = self.prefill_together(&rests)?;
-        self.sample(&Panels::from_rows(&last, self.model.config.hidden), draws)
+        let residuals = self.prefill_together(&suffixes)?;
+        self.sample(&Panels::from_rows(&residuals, self.model.config.hidden), draws)
     }
 
     fn prefill_chunks(&mut self, chunks: &[PrefillChunk]) -> Result<()> {

@@ -59,14 +59,18 @@ impl<'a> CudaBackend<'a> {
         let Device::Cuda(ordinal) = model.device() else {
             return Err(Fault::internal("CUDA decoding: the model is on the CPU"));
         };
+
         let positions = match turns {
             Turns::One => request.longest_prompt() + request.sampling.max_tokens,
             Turns::Several => model.config.positions,
         };
         let layout = CacheLayout::new(model, page);
         let groups = layout.groups;
-        // Its vote comes before any allocation can fail.
+
+        // Ranks agree here on whether to reuse their graphs. Do it before allocating: a rank that ran out of memory
+        // would leave the others waiting.
         let graphs = GraphCache::take(model, &layout, positions)?;
+
         let mut backend = CudaBackend {
             model,
             request,
@@ -83,7 +87,7 @@ impl<'a> CudaBackend<'a> {
             prefixes: PrefixCache::new(model, page),
             graphs,
         };
-        backend.resize(groups.pages_in(request.cache.tokens.min(request.wanted(&groups))))?;
+        backend.resize(groups.pages_in(request.cache.tokens.min(request.required_capacity(&groups))))?;
         Ok(backend)
     }
 
@@ -114,7 +118,7 @@ impl<'a> CudaBackend<'a> {
         self.layout.advance(&mut self.slots.pages, &Vec::from_iter(chunks.iter().map(PrefillChunk::growth)));
         for chunk in chunks {
             let is_new = chunk.start == 0 || chunk.source.is_some();
-            if let Some(states) = self.states.as_mut().filter(|_| is_new) {
+            if is_new && let Some(states) = &mut self.states {
                 let prompt = chunk.context.map(|prompt| prompt.slot);
                 states.begin(chunk.slot, chunk.source.or(prompt));
             }
@@ -129,14 +133,18 @@ impl<'a> CudaBackend<'a> {
         let budget = self.prefill_tokens;
         let (executor, _) = self.executor();
         let mut chunks = chunks.to_vec();
+
         // An environment's prompts are not known when the KV cache is sized, so no memory is left for a longer pass.
-        for rest in chunks.iter_mut().filter(|_| turns == Turns::Several) {
-            while rest.tokens.len() > budget {
-                let (first, others) = rest.clone().split_at(budget);
-                executor.prefill(&[first])?;
-                *rest = others;
+        if turns == Turns::Several {
+            for chunk in &mut chunks {
+                while chunk.tokens.len() > budget {
+                    let (first, rest) = chunk.clone().split_at(budget);
+                    executor.prefill(&[first])?;
+                    *chunk = rest;
+                }
             }
         }
+
         passes(&chunks, budget).filter_map(|pass| executor.prefill(pass).transpose()).collect()
     }
 
@@ -180,19 +188,21 @@ impl Backend for CudaBackend<'_> {
 
     fn prefill(&mut self, prompts: SlotPrompts, draws: &[DrawRequest]) -> Result<Vec<DrawResult>> {
         let _range = nvtx::range("prefill");
-        let (common, rests) = self.prefixes.insert(prompts);
+        let (common, suffixes) = self.prefixes.insert(prompts);
         self.prefill_together(common.as_slice())?;
-        let residuals = self.prefill_together(&rests)?;
+        let residuals = self.prefill_together(&suffixes)?;
+
         let model = self.model;
         let logits = match &Vec::from_iter(residuals.iter().map(|residual| model.logits(residual)))[..] {
             [] => return Ok(vec![]),
-            [all] => all.shallow_clone(),
+            [only] => only.shallow_clone(),
             parts => Tensor::cat(parts, 0),
         };
+
         let mut sampler = DeviceSampler::new(model, self.request.rule(), draws, 1)?;
-        let like = (Kind::Int64, model.device());
-        let unread = Tensor::empty([draws.len() as i64], like);
-        sampler.sample(&self.gpu, &Tensor::zeros([1], like), &logits, &unread)?;
+        let options = (Kind::Int64, model.device());
+        let unused_next_tokens = Tensor::empty([draws.len() as i64], options);
+        sampler.sample(&self.gpu, &Tensor::zeros([1], options), &logits, &unused_next_tokens)?;
         sampler.read()
     }
 
@@ -206,7 +216,8 @@ impl Backend for CudaBackend<'_> {
         self.layout.advance(&mut self.slots.pages, &Growth::of_steps(&step.places, step.repeats));
         self.allocate()?;
         begin_states(&mut self.states, &step.places);
-        let rows = padded(self.limits().tokens, step.tokens.len());
+
+        let rows = padded_batch_size(self.limits().tokens, step.tokens.len());
         let model = self.model;
         let request = self.request;
         let (executor, steps) = self.executor();
@@ -214,8 +225,8 @@ impl Backend for CudaBackend<'_> {
         graph.begin(&executor, &step.places, step.repeats)?;
 
         let [tokens, positions] = upload_inputs(step, rows, model.device());
-        let samples = model.shard.is_last() && !step.draws.is_empty();
-        let sampler = samples.then(|| DeviceSampler::new(model, request.rule(), &step.draws, step.repeats));
+        let is_sampling = model.shard.is_last() && !step.draws.is_empty();
+        let sampler = is_sampling.then(|| DeviceSampler::new(model, request.rule(), &step.draws, step.repeats));
         let mut sampler = sampler.transpose()?;
         let drawn_rows = selected.is_some().then(|| step.drawn_rows().to_device(model.device()));
 
@@ -258,16 +269,16 @@ fn upload_inputs(step: &DecodeStep, rows: usize, device: Device) -> [Tensor; 2] 
 /// Groups consecutive chunks into prefill passes within the token budget. A chunk that exceeds it is a pass of its own.
 fn passes<'c, 't>(chunks: &'c [PrefillChunk<'t>], budget: usize) -> impl Iterator<Item = &'c [PrefillChunk<'t>]> {
     let tokens = |chunk: &PrefillChunk| chunk.tokens.len() + chunk.positions().start / KEYS_PER_TOKEN;
-    let mut held = chunks.first().map_or(0, tokens);
+    let mut pass_tokens = chunks.first().map_or(0, tokens);
     chunks.chunk_by(move |_, next| {
-        let fits = held + tokens(next) <= budget;
-        held = tokens(next) + if fits { held } else { 0 };
+        let fits = pass_tokens + tokens(next) <= budget;
+        pass_tokens = tokens(next) + if fits { pass_tokens } else { 0 };
         fits
     })
 }
 
-/// The batch size for so many running rows: the smallest of `all`, half of it, a quarter… that holds them.
-fn padded(all: usize, running: usize) -> usize {
-    let halves = std::iter::successors(Some(all), |rows| (*rows > 1).then(|| rows.div_ceil(2)));
-    halves.take_while(|rows| *rows >= running).last().unwrap_or(all)
+/// The batch size for `running` rows: the smallest of `full_size`, half of it, a quarter… that holds them.
+fn padded_batch_size(full_size: usize, running: usize) -> usize {
+    let halves = std::iter::successors(Some(full_size), |rows| (*rows > 1).then(|| rows.div_ceil(2)));
+    halves.take_while(|rows| *rows >= running).last().unwrap_or(full_size)
 }

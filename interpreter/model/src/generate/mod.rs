@@ -97,7 +97,7 @@ pub struct TokenizerInfo<'a> {
 }
 
 /// Tokens decoded beyond a stop string's bytes when looking for it: a token's text can depend on its neighbours.
-const MARGIN: usize = 8;
+const STOP_MARGIN: usize = 8;
 
 impl TokenizerInfo<'_> {
     /// Whether the last of a response's tokens ends the turn that began at `turn`. A stop string may begin among the `given` tokens.
@@ -108,16 +108,19 @@ impl TokenizerInfo<'_> {
         turn: usize,
         given: usize,
     ) -> bool {
-        let is_end = !sampling.ignore_eos && tokens.last().is_some_and(|last| self.eos.contains(last));
-        is_end
-            || self.stops(&limits.stop, &tokens[turn..])
-            || tokens.len() >= sampling.min_tokens
-                && (self.stops(&sampling.stop, &tokens[turn..]) || self.completes_stop(&sampling.stop, tokens, given))
+        let is_eos = !sampling.ignore_eos && tokens.last().is_some_and(|last| self.eos.contains(last));
+        if is_eos || self.contains_stop(&limits.stop, &tokens[turn..]) {
+            return true;
+        }
+
+        tokens.len() >= sampling.min_tokens
+            && (self.contains_stop(&sampling.stop, &tokens[turn..])
+                || self.completes_stop(&sampling.stop, tokens, given))
     }
 
     /// Whether the last token completes a stop string that may have begun among the `given` tokens.
     fn completes_stop(&self, stops: &[String], tokens: &[u32], given: usize) -> bool {
-        let start = stops.iter().map(|stop| tokens.len().saturating_sub(stop.len() + MARGIN)).min();
+        let start = stops.iter().map(|stop| tokens.len().saturating_sub(stop.len() + STOP_MARGIN)).min();
         let count = |tokens: &[u32]| -> usize {
             let text = (self.decode)(tokens);
             stops.iter().map(|stop| text.matches(stop.as_str()).count()).sum()
@@ -126,11 +129,11 @@ impl TokenizerInfo<'_> {
     }
 
     /// Whether a stop string occurs in the text of the last tokens, of which at least one per byte of the string is decoded.
-    fn stops(&self, stops: &[String], tokens: &[u32]) -> bool {
+    fn contains_stop(&self, stops: &[String], tokens: &[u32]) -> bool {
         let Some(longest) = stops.iter().map(String::len).max() else {
             return false;
         };
-        let text = (self.decode)(&tokens[tokens.len().saturating_sub(longest + MARGIN)..]);
+        let text = (self.decode)(&tokens[tokens.len().saturating_sub(longest + STOP_MARGIN)..]);
         stops.iter().any(|stop| text.contains(stop.as_str()))
     }
 }
@@ -241,17 +244,19 @@ impl<'a> GenerationRequest<'a> {
     }
 
     /// The KV cache capacity in tokens at which single-turn responses never wait for memory.
-    fn wanted(&self, groups: &LayerGroups) -> usize {
-        let mut prompts: Vec<usize> = self.prompts.iter().map(|p| groups.prompt_pages(p.len())).collect();
-        prompts.sort_unstable();
+    fn required_capacity(&self, groups: &LayerGroups) -> usize {
+        let mut prompt_pages: Vec<usize> = self.prompts.iter().map(|p| groups.prompt_pages(p.len())).collect();
+        prompt_pages.sort_unstable();
+
         let pages = |slice: Slice| groups.response_pages(slice.end, slice.prefix.len().min(SIZES.gpu_chunk_tokens));
-        let mut ends = Vec::from_iter(self.active_slices().map(pages));
-        ends.sort_unstable();
+        let mut response_pages = Vec::from_iter(self.active_slices().map(pages));
+        response_pages.sort_unstable();
+
         // Skipped responses thin out their groups.
-        let group = if ends.len() < prompts.len() * self.group { 1 } else { self.group };
-        let live = kv_cache::live_prompts(prompts.len(), group, self.max_running());
-        let responses = ends.into_iter().rev().take(self.max_running()).fold(0, usize::saturating_add);
-        groups.capacity_of(responses.saturating_add(prompts.iter().rev().take(live).sum()))
+        let group = if response_pages.len() < prompt_pages.len() * self.group { 1 } else { self.group };
+        let live_prompts = kv_cache::live_prompts(prompt_pages.len(), group, self.max_running());
+        let responses = response_pages.into_iter().rev().take(self.max_running()).fold(0, usize::saturating_add);
+        groups.capacity_of(responses.saturating_add(prompt_pages.iter().rev().take(live_prompts).sum()))
     }
 
     fn longest_prompt(&self) -> usize {
@@ -335,34 +340,34 @@ pub struct CacheUsage {
 /// model's positions, a sampling parameter out of range, non-finite logits.
 pub fn generate(
     model: &Model,
-    ending: TokenizerInfo,
+    tokenizer: TokenizerInfo,
     request: &GenerationRequest,
     poll: &mut dyn FnMut(GenerationProgress) -> bool,
 ) -> Result<Generated> {
-    stream(model, ending, request, poll, &|_| {})
+    stream(model, tokenizer, request, poll, &|_| {})
 }
 
 /// [`generate`] with streaming: calls `on_token` after each new token.
 pub fn stream(
     model: &Model,
-    ending: TokenizerInfo,
+    tokenizer: TokenizerInfo,
     request: &GenerationRequest,
     poll: &mut dyn FnMut(GenerationProgress) -> bool,
     on_token: &dyn Fn(NewToken),
 ) -> Result<Generated> {
-    decode(model, ending, request, None, poll, on_token)
+    decode(model, tokenizer, request, None, poll, on_token)
 }
 
 /// Multi-turn [`generate`]: the environment gives each episode its prompt and replies to its turns. A response is the model's
 /// tokens of all turns, and is finished if its last turn is.
 pub fn generate_episodes(
     model: &Model,
-    ending: TokenizerInfo,
+    tokenizer: TokenizerInfo,
     request: &GenerationRequest,
     environment: &mut dyn Environment,
     poll: &mut dyn FnMut(GenerationProgress) -> bool,
 ) -> Result<Generated> {
-    decode(model, ending, request, Some(environment), poll, &|_| {})
+    decode(model, tokenizer, request, Some(environment), poll, &|_| {})
 }
 
 /// Tokens of a GPU's prefill passes in a single-turn call with these prompts, unless one prompt has more.
@@ -385,52 +390,59 @@ pub fn slow_path(model: &Model) -> Option<&'static str> {
 
 fn decode(
     model: &Model,
-    ending: TokenizerInfo,
+    tokenizer: TokenizerInfo,
     request: &GenerationRequest,
     environment: Option<&mut dyn Environment>,
     poll: &mut dyn FnMut(GenerationProgress) -> bool,
     on_token: &dyn Fn(NewToken),
 ) -> Result<Generated> {
     check(model, request)?;
+
     // The cached decoders need all layers of the stage in memory, in f32 or bf16.
     let on_gpu = model.device() != Device::Cpu;
     let has_decoder = if on_gpu { model.has_cuda_decoder() } else { rlhf_kernels::FastPath::CpuDecode.is_enabled() };
     let is_uncached = model.dtype() == Dtype::F64 || model.is_sharded() || !has_decoder;
-    let limit = request.sampling.max_tokens;
-    let page = SIZES.page.unwrap_or(if on_gpu { kv_cache::gpu_page(limit) } else { kv_cache::SMALLEST_PAGE });
+
+    let max_tokens = request.sampling.max_tokens;
+    let page = SIZES.page.unwrap_or(if on_gpu { kv_cache::gpu_page(max_tokens) } else { kv_cache::SMALLEST_PAGE });
     let turns = environment.as_ref().map_or(Turns::One, |_| Turns::Several);
-    let most = (SIZES.cached_sequences * (request.longest_prompt() + limit + 1) as f64) as usize;
+    let size_limit = (SIZES.cached_sequences * (request.longest_prompt() + max_tokens + 1) as f64) as usize;
     let groups = model.layer_groups(page);
-    let wanted = request.wanted(&groups);
-    let tensors = groups.size * if model.attention_ops().any(|op| op.latent.is_some()) { 1 } else { 2 };
-    let capacity = request.cache.tokens.min(most);
+    let required_capacity = request.required_capacity(&groups);
+    let cache_tensors = groups.size * if model.attention_ops().any(|op| op.latent.is_some()) { 1 } else { 2 };
+    let capacity = request.cache.tokens.min(size_limit);
     let tokens = capacity.min(match turns {
-        Turns::One => wanted,
+        Turns::One => required_capacity,
         // Replies have any length. A cache that grows for them holds one of its tensors twice.
-        Turns::Several if on_gpu => wanted.max(capacity - capacity / (tensors + 1)),
+        Turns::Several if on_gpu => required_capacity.max(capacity - capacity / (cache_tensors + 1)),
         Turns::Several => usize::MAX,
     });
+
     let request = &GenerationRequest { cache: CacheSize { tokens, ..request.cache }, ..*request };
-    let banned_early = &[ending.eos, ending.padding_ids].concat();
-    let call = GenerationContext { model, request, groups, ending, banned_early, on_token };
+    let banned_early = &[tokenizer.eos, tokenizer.padding_ids].concat();
+    let call = GenerationContext { model, request, groups, tokenizer, banned_early, on_token };
     if is_uncached {
         return Scheduler::new(call, &mut Uncached::new(model, request), environment).run(poll);
     }
     if !on_gpu {
         return Scheduler::new(call, &mut CpuBackend::new(model, request)?, environment).run(poll);
     }
-    let initial = tokens.min(wanted);
+
+    // If the KV cache does not fit on the GPU, the call starts again with half of it.
+    let initial_tokens = tokens.min(required_capacity);
     let allocated = match guarded(|| CudaBackend::new(model, request, page, turns)) {
-        Err(fault) if initial > page && fault.is_out_of_memory() => None,
+        Err(fault) if initial_tokens > page && fault.is_out_of_memory() => None,
         other => Some(other?),
     };
+
     // All ranks of a replica schedule by the same capacity.
     let allocated = vote::if_all_have(&*model.groups.tensor, allocated)?;
     let Some(mut decoder) = vote::if_all_have(&*model.groups.stages, allocated)? else {
-        let cache = CacheSize { tokens: initial / 2, ..request.cache };
+        let cache = CacheSize { tokens: initial_tokens / 2, ..request.cache };
         eprintln!("the KV cache cannot be allocated; trying {} tokens", cache.tokens);
-        return decode(model, ending, &GenerationRequest { cache, ..*request }, environment, poll, on_token);
+        return decode(model, tokenizer, &GenerationRequest { cache, ..*request }, environment, poll, on_token);
     };
+
     let generated = Scheduler::new(call, &mut decoder, environment).run(poll)?;
     decoder.keep_graphs()?;
     Ok(generated)
@@ -449,6 +461,7 @@ pub fn check(model: &Model, request: &GenerationRequest) -> Result<()> {
     if request.group == 0 {
         return Err(Fault::new("a group of 0 responses").help("a group has at least 1"));
     }
+
     let temperature = sampling.temperature;
     let max_tokens = sampling.max_tokens;
     if !(temperature >= 0.0 && temperature.is_finite()) {
@@ -460,17 +473,20 @@ pub fn check(model: &Model, request: &GenerationRequest) -> Result<()> {
     if sampling.top_k == Some(0) {
         return Err(Fault::new("top_k 0 leaves no token").help("top_k is at least 1"));
     }
+
     for (prompt, row) in prompts.iter().zip(rows.iter().map(|r| data_row(*r))) {
         if prompt.is_empty() {
             return Err(Fault::new(format!("the prompt of row {row} is empty"))
                 .help("a prompt has at least one token; a template or a beginning-of-sequence token gives one"));
         }
+
         let vocab = model.config.vocab;
         if let Some(token) = text_ids(&**prompt).find(|t| *t as usize >= vocab) {
             return Err(
                 Fault::new(format!("the prompt of row {row} has token {token}; the model has {vocab}")).help(RESIZE)
             );
         }
+
         let positions = model.config.positions;
         if prompt.len() + max_tokens > positions {
             return Err(Fault::new(format!(

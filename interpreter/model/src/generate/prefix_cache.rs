@@ -43,19 +43,24 @@ impl PrefixCache {
         let [(slot, first), others @ ..] = prompts else {
             return (None, vec![]);
         };
-        let shared = |(_, other): &(usize, Arc<[u32]>)| self.shared(&first[..first.len() - 1], other);
-        let prefix = others.iter().map(shared).min().unwrap_or(0);
+
+        let shared_len = |(_, other): &(usize, Arc<[u32]>)| self.shared_len(&first[..first.len() - 1], other);
+        let common_len = others.iter().map(shared_len).min().unwrap_or(0);
+
         let mut common = None;
         let mut rest = self.uncached(*slot, first);
-        if let count @ 1.. = prefix.saturating_sub(rest.start) {
-            let (before, after) = rest.split_at(count);
-            (common, rest) = (Some(before), after);
-            self.by_slot.insert(*slot, first[..prefix].into());
+        if common_len > rest.start {
+            let count = common_len - rest.start;
+            let (head, tail) = rest.split_at(count);
+            common = Some(head);
+            rest = tail;
+            self.by_slot.insert(*slot, first[..common_len].into());
         }
+
         let others = others.iter().map(|(slot, other)| self.uncached(*slot, other));
-        let rests = std::iter::once(rest).chain(others).collect();
+        let suffixes = std::iter::once(rest).chain(others).collect();
         self.by_slot.extend(prompts.iter().cloned());
-        (common, rests)
+        (common, suffixes)
     }
 
     /// Forgets the prompt in a slot, if it has one.
@@ -66,9 +71,9 @@ impl PrefixCache {
     /// A prompt without its longest cached prefix.
     fn uncached<'p>(&self, slot: usize, prompt: &'p [u32]) -> PrefillChunk<'p> {
         let sources = self.by_slot.iter().filter_map(|(source, cached)| {
-            let len = self.shared(cached, prompt);
-            let is_kept = self.reuse == Reuse::AnyPrefix || len == cached.len();
-            (len > 0 && is_kept).then_some((len, *source))
+            let len = self.shared_len(cached, prompt);
+            let is_reusable = self.reuse == Reuse::AnyPrefix || len == cached.len();
+            (len > 0 && is_reusable).then_some((len, *source))
         });
         let (start, source) = sources.max().unzip();
         let start = start.unwrap_or(0);
@@ -82,13 +87,13 @@ impl PrefixCache {
         }
     }
 
-    /// Tokens of the whole blocks with which both begin. A prompt's last token is never shared: its logits are needed. An image is
-    /// shared only if all its ids are equal.
-    fn shared(&self, cached: &[u32], prompt: &[u32]) -> usize {
+    /// The length of the common prefix, in tokens of whole blocks. A prompt's last token is never shared: its logits are
+    /// needed. An image is shared only if all its ids are equal.
+    fn shared_len(&self, cached: &[u32], prompt: &[u32]) -> usize {
         let pairs = cached.iter().zip(&prompt[..prompt.len() - 1]);
         let equal = pairs.take_while(|(a, b)| a == b).count();
-        let known = if equal == cached.len() { equal } else { without_last_image(&prompt[..equal]) };
-        known / self.block * self.block
+        let shareable = if equal == cached.len() { equal } else { without_last_image(&prompt[..equal]) };
+        shareable / self.block * self.block
     }
 }
 
@@ -110,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn whole_blocks_of_a_common_prefix_are_computed_once() {
+    fn prefix_cache_computes_common_blocks_once() {
         for reuse in [Reuse::AnyPrefix, Reuse::Whole] {
             assert_eq!(
                 insert(&mut cache(reuse), &[(0, &[1, 2, 3, 4]), (1, &[1, 2, 3, 5])]),
@@ -120,18 +125,19 @@ mod tests {
     }
 
     #[test]
-    fn a_later_prompt_copies_the_longest_cached_prefix_but_not_its_last_token() {
+    fn prefix_cache_reuses_longest_prefix_except_last_token() {
         let mut cache = cache(Reuse::AnyPrefix);
         insert(&mut cache, &[(0, &[1, 2, 3, 4, 5, 6]), (1, &[1, 2, 7])]);
         let again: &[u32] = &[1, 2, 3, 4, 5, 6];
         assert_eq!(insert(&mut cache, &[(2, again)]), [(2, vec![5, 6], Some(0))]);
+
         cache.release(0);
         cache.release(2);
         assert_eq!(insert(&mut cache, &[(3, again)]), [(3, vec![3, 4, 5, 6], Some(1))]);
     }
 
     #[test]
-    fn a_recurrent_state_is_copied_only_from_the_end_of_a_prompt() {
+    fn prefix_cache_reuses_only_whole_prompts_with_recurrent_states() {
         let mut cache = cache(Reuse::Whole);
         insert(&mut cache, &[(0, &[1, 2, 3, 4])]);
         assert_eq!(insert(&mut cache, &[(1, &[1, 2, 5])]), [(1, vec![1, 2, 5], None)]);

@@ -46,6 +46,7 @@ impl RoutingLog {
         for (records, tokens) in self.records.iter_mut().zip(responses) {
             records.resize(tokens.len() * self.codec.width(self.detail), NO_RECORD);
         }
+
         let longest = self.records.iter().map(Vec::len).max().unwrap_or(0);
         if stages.members().len() > 1 && longest > 0 {
             for bucket in self.records.chunks_mut(BUCKET_WORDS.div_ceil(longest)) {

@@ -34,18 +34,21 @@ impl VocabParallelLogits<'_> {
             let rows = floats(&rows)?;
             return Ok(sample::sample_rows(rows, self.vocabulary, rule, requests));
         }
+
         let part = VocabShard { logits: self.logits, tokens: self.tokens.clone(), rule, requests };
-        let tops = Tensor::from_slice(&part.tops());
-        self.group.all_reduce(&tops, Combine::Max)?;
-        let tops = Vec::<f32>::try_from(&tops)?;
-        let own = Tensor::from_slice(&part.weights(&tops));
+        let maxima = Tensor::from_slice(&part.tops());
+        self.group.all_reduce(&maxima, Combine::Max)?;
+        let maxima = Vec::<f32>::try_from(&maxima)?;
+
+        let local_weights = Tensor::from_slice(&part.weights(&maxima));
         let count = self.group.members().len() as i64;
-        let all = Tensor::empty([count * own.numel() as i64], (Kind::Double, Device::Cpu));
-        self.group.all_gather(&own, &all)?;
-        let weights = Vec::<f64>::try_from(&all)?;
+        let gathered = Tensor::empty([count * local_weights.numel() as i64], (Kind::Double, Device::Cpu));
+        self.group.all_gather(&local_weights, &gathered)?;
+        let weights = Vec::<f64>::try_from(&gathered)?;
+
         // One rank has each draw, the others zeros.
-        let draws = part.draws(self.group.group_rank(), &tops, &weights);
-        let draws = draws.iter().flat_map(|d| d.as_ref().map_or([0.0; 2], encode));
+        let draws = part.draws(self.group.group_rank(), &maxima, &weights);
+        let draws = draws.iter().flat_map(|draw| draw.as_ref().map_or([0.0; 2], encode));
         let draws = Tensor::from_slice(&draws.collect::<Vec<_>>());
         self.group.all_reduce(&draws, Combine::Sum)?;
         decode(&draws)
@@ -92,7 +95,8 @@ fn encode(draw: &DrawResult) -> [f64; 2] {
 fn decode(encoded: &Tensor) -> Result<Vec<DrawResult>> {
     let encoded = Vec::<f64>::try_from(encoded)?;
     let draw = |pair: &[f64]| {
-        let (token, logp) = (pair[0] as u32, pair[1]);
+        let token = pair[0] as u32;
+        let logp = pair[1];
         match logp {
             _ if logp.is_nan() => Err(SampleError::NotFinite { token }),
             f64::INFINITY => Err(SampleError::NothingLeft),

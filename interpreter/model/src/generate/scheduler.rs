@@ -7,8 +7,8 @@
 //!
 //! Long replies and recomputations are a chunked prefill, which alternates with the decoding steps of the other responses.
 //!
-//! All ranks of a model replica run the scheduler on the same draws and observations, so they form the same batches. Response `s`
-//! has cache slot `s`; the prompts' slots follow.
+//! All ranks of a model replica run the scheduler on the same draws and observations, so they form the same batches. A response's
+//! cache slot is its index; the prompts' slots follow.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
@@ -36,7 +36,7 @@ pub(super) struct GenerationContext<'a> {
     pub model: &'a Model,
     pub request: &'a GenerationRequest<'a>,
     pub groups: LayerGroups,
-    pub ending: TokenizerInfo<'a>,
+    pub tokenizer: TokenizerInfo<'a>,
     /// Tokens that are banned before `min_tokens`: EOS and padding ids.
     pub banned_early: &'a [u32],
     pub on_token: &'a dyn Fn(NewToken),
@@ -52,13 +52,13 @@ pub(super) struct Scheduler<'a, 'p> {
     prompts: Vec<PromptState>,
     block_manager: BlockManager,
     /// Admitted prompts that wait for their prefill.
-    uncomputed: Vec<usize>,
+    prompts_to_prefill: Vec<usize>,
     /// The number of responses started; they start in order.
-    entered: usize,
+    opened: usize,
     /// The waiting queue: new and preempted responses, which have tokens to compute and no pages.
     waiting: BTreeSet<usize>,
     /// Admitted responses that wait for their prompt's prefill.
-    entering: Vec<usize>,
+    awaiting_prompt: Vec<usize>,
     /// Running responses that have tokens to compute, in a step or in a prefill chunk.
     ready: BTreeSet<usize>,
     /// Whether the last launch found no response with a page for its next token.
@@ -67,9 +67,10 @@ pub(super) struct Scheduler<'a, 'p> {
     is_step_due: bool,
     in_flight: VecDeque<(Batch, Vec<DrawResult>)>,
     /// Tokens of all environment replies so far.
-    replied: usize,
-    /// The largest budget of a slice, and the responses so far that had none.
+    reply_tokens: usize,
+    /// The most tokens that any slice samples.
     budget: usize,
+    /// Responses so far whose slices had no token to sample.
     skipped: usize,
     routing: Option<RoutingLog>,
     progress: GenerationProgress,
@@ -80,8 +81,9 @@ pub(super) struct Scheduler<'a, 'p> {
 struct ResponseState {
     /// The index of its prompt in the scheduler's `prompts`.
     prompt: usize,
-    /// The model's tokens, and the log-probabilities of those that this call has sampled.
+    /// The tokens that the model has sampled, in this call and in earlier ones.
     tokens: Vec<u32>,
+    /// The log-probabilities of the tokens that this call has sampled.
     logp: Vec<f32>,
     finished: bool,
     /// The start of its current turn in `tokens`.
@@ -93,8 +95,9 @@ struct ResponseState {
     images: SequenceImages,
     /// The length of `context` at the start of the call.
     prefix: usize,
-    /// The context tokens in the KV cache, and the most that ever were.
+    /// The number of context tokens in the KV cache.
     cached: usize,
+    /// The maximum of `cached` so far. Tokens below it count as recomputed after a preemption.
     computed: usize,
     /// The parts of `context` that are prefilled, ascending. Other tokens are rows of decoding steps.
     chunks: Vec<Range<usize>>,
@@ -114,7 +117,7 @@ struct PromptState {
     group: usize,
     tokens: Arc<[u32]>,
     /// The first token of each response of the group, sampled from the prefill's logits; empty before the prefill.
-    firsts: Vec<DrawResult>,
+    first_draws: Vec<DrawResult>,
     /// Whether it has been prefilled since it last got pages.
     is_computed: bool,
 }
@@ -143,15 +146,15 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             groups: vec![GroupState::default(); request.prompts.len()],
             prompts: vec![],
             block_manager,
-            uncomputed: vec![],
-            entered: 0,
+            prompts_to_prefill: vec![],
+            opened: 0,
             waiting: BTreeSet::new(),
-            entering: vec![],
+            awaiting_prompt: vec![],
             ready: BTreeSet::new(),
             is_stalled: false,
             is_step_due: false,
             in_flight: VecDeque::new(),
-            replied: 0,
+            reply_tokens: 0,
             budget: request.active_slices().map(|slice| slice.budget()).max().unwrap_or(0),
             skipped: 0,
             routing: RoutingLog::new(call.model, request),
@@ -164,26 +167,30 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         if self.budget == 0 {
             self.progress.done = self.progress.rows;
         }
+
         let mut proceed = Ok(true);
         while matches!(proceed, Ok(true)) && self.progress.done < self.progress.rows {
             self.open_responses();
             self.admit();
             self.poll_environment()?;
-            self.start_entering()?;
+            self.start_prefilled()?;
+
             if self.launch()? && self.in_flight.len() < self.backend.limits().in_flight {
                 continue;
             }
-            if let Some((work, draws)) = self.receive_batch()? {
-                proceed = self.process_outputs(work, &draws).map(|()| {
+            if let Some((batch, draws)) = self.receive_batch()? {
+                proceed = self.process_outputs(batch, &draws).map(|()| {
                     self.progress.cached.capacity = self.backend.allocated_tokens();
                     poll(self.progress)
                 });
             }
         }
+
         // Drain the last stage's messages, which must not reach the next call.
         while self.receive_batch()?.is_some() {}
         proceed?;
         crate::counts::add(|counts| counts.decode_steps += self.progress.steps as u64);
+
         let mut generated = Generated { complete: self.progress.done == self.progress.rows, ..Generated::default() };
         for mut sequence in self.sequences {
             sequence.tokens.drain(..sequence.tokens.len() - sequence.logp.len());
@@ -197,8 +204,8 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         Ok(generated)
     }
 
-    fn open(&self) -> usize {
-        self.entered - self.progress.done
+    fn open_count(&self) -> usize {
+        self.opened - self.progress.done
     }
 
     /// Starts responses up to the limit of concurrent ones.
@@ -206,49 +213,54 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         let request = self.call.request;
         let limit = self.environment.as_ref().and_then(|environment| environment.max_episodes());
         let limit = limit.unwrap_or(request.max_running());
-        while self.entered < self.progress.rows && self.open() < limit {
-            let s = self.entered;
-            let slice = request.slice(s);
-            self.sequences[s].tokens = slice.prefix.to_vec();
-            self.sequences[s].turn = slice.given;
+
+        while self.opened < self.progress.rows && self.open_count() < limit {
+            let response = self.opened;
+            let slice = request.slice(response);
+            self.sequences[response].tokens = slice.prefix.to_vec();
+            self.sequences[response].turn = slice.given;
             match &mut self.environment {
                 _ if slice.budget() == 0 => {
                     self.skipped += 1;
-                    self.end(s);
+                    self.end(response);
                 }
-                Some(environment) => environment.reset(s),
-                None => self.enqueue(s, request.prompts[s / request.group].clone(), slice.prefix.to_vec()),
+                Some(environment) => environment.reset(response),
+                None => {
+                    self.enqueue(response, request.prompts[response / request.group].clone(), slice.prefix.to_vec())
+                }
             }
-            self.entered += 1;
+            self.opened += 1;
         }
     }
 
     /// Admits waiting responses, oldest first, while the cache has space for them.
     fn admit(&mut self) {
         let expected = self.expected_length();
-        while let Some(&s) = self.waiting.first() {
-            let prompt = self.sequences[s].prompt;
+        while let Some(&response) = self.waiting.first() {
+            let prompt = self.sequences[response].prompt;
             let candidate = Candidate {
-                response: s,
-                tokens: self.sequences[s].context.len(),
-                prefix: self.sequences[s].prefix,
+                response,
+                tokens: self.sequences[response].context.len(),
+                prefix: self.sequences[response].prefix,
                 prompt,
                 prompt_tokens: self.prompts[prompt].tokens.len(),
             };
             if !self.block_manager.admits(&candidate, expected) {
                 return;
             }
+
             if !self.block_manager.has_prompt(prompt) {
-                self.uncomputed.push(prompt);
+                self.prompts_to_prefill.push(prompt);
                 self.progress.cached.grow(0, candidate.prompt_tokens);
             }
             self.block_manager.admit(&candidate);
             while self.block_manager.is_overfull() && self.evict_prompt() {}
-            let sequence = &mut self.sequences[s];
+
+            let sequence = &mut self.sequences[response];
             sequence.chunks.clear();
             sequence.add_chunks(0, &self.backend.limits());
             sequence.is_pinned = true;
-            self.entering.extend(self.waiting.pop_first());
+            self.awaiting_prompt.extend(self.waiting.pop_first());
         }
     }
 
@@ -258,69 +270,75 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         let limit = self.budget;
         match self.progress.done - self.skipped {
             0 => limit,
-            done => (self.progress.tokens / done).min(limit) + self.replied / done,
+            done => (self.progress.tokens / done).min(limit) + self.reply_tokens / done,
         }
     }
 
     /// Allocates pages for a running response to hold `tokens`, by evicting idle prompts and then preempting younger responses.
     /// False if it has to wait.
-    fn reserve(&mut self, s: usize, tokens: usize) -> bool {
-        let positions = self.sequences[s].cached..tokens;
-        while !self.block_manager.has_space(s, &positions) {
+    fn reserve(&mut self, response: usize, tokens: usize) -> bool {
+        let positions = self.sequences[response].cached..tokens;
+        while !self.block_manager.has_space(response, &positions) {
             if self.evict_prompt() {
                 continue;
             }
-            let victim = self.block_manager.younger_than(s).find(|young| !self.sequences[*young].is_pinned);
+
+            let victim = self.block_manager.younger_than(response).find(|young| !self.sequences[*young].is_pinned);
             match victim {
                 Some(victim) => {
                     self.release(victim);
-                    // One that waits for a reply has no work until that comes.
+                    // A victim that waits for its environment is queued when the reply arrives.
                     self.waiting.extend(self.ready.take(&victim));
                 }
                 None if self.block_manager.running() == 1 => break,
                 None => return false,
             }
         }
-        self.block_manager.grow(s, &positions);
+
+        self.block_manager.grow(response, &positions);
         true
     }
 
     /// Evicts a prompt that no running response attends to; false if there is none.
     fn evict_prompt(&mut self) -> bool {
-        let idle = self.block_manager.idle_prompt();
-        idle.inspect(|p| self.release_prompt(*p)).is_some()
+        let Some(prompt) = self.block_manager.idle_prompt() else { return false };
+        self.release_prompt(prompt);
+        true
     }
 
-    fn release_prompt(&mut self, p: usize) {
-        if self.block_manager.release_prompt(p) {
-            self.backend.release(self.progress.rows + p);
-            self.progress.cached.release(self.prompts[p].tokens.len());
-            self.prompts[p].is_computed = false;
+    fn release_prompt(&mut self, prompt: usize) {
+        if self.block_manager.release_prompt(prompt) {
+            self.backend.release(self.progress.rows + prompt);
+            self.progress.cached.release(self.prompts[prompt].tokens.len());
+            self.prompts[prompt].is_computed = false;
         }
     }
 
-    fn release(&mut self, s: usize) {
-        self.block_manager.release(s);
-        self.backend.release(s);
-        self.progress.cached.release(std::mem::take(&mut self.sequences[s].cached));
+    fn release(&mut self, response: usize) {
+        self.block_manager.release(response);
+        self.backend.release(response);
+        self.progress.cached.release(std::mem::take(&mut self.sequences[response].cached));
     }
 
-    /// Queues a response to the prompt `tokens`, after which earlier calls have left `context`.
-    fn enqueue(&mut self, s: usize, tokens: Arc<[u32]>, context: Vec<u32>) {
-        let sequence = &mut self.sequences[s];
+    /// Queues a response to the prompt `tokens`. `context` holds the tokens that earlier calls have added after the prompt.
+    fn enqueue(&mut self, response: usize, tokens: Arc<[u32]>, context: Vec<u32>) {
+        let sequence = &mut self.sequences[response];
         sequence.computed = 0;
         sequence.images = SequenceImages::of(&tokens);
         sequence.images.extend(tokens.len(), &context);
-        (sequence.prefix, sequence.context) = (context.len(), context);
-        let group = s / self.call.request.group;
-        let mut own = self.groups[group].prompts.iter().copied();
-        let known = own.find(|p| self.prompts[*p].tokens == tokens);
-        self.sequences[s].prompt = known.unwrap_or(self.prompts.len());
-        if known.is_none() {
+        sequence.prefix = context.len();
+        sequence.context = context;
+
+        let group = response / self.call.request.group;
+        let mut group_prompts = self.groups[group].prompts.iter().copied();
+        let existing = group_prompts.find(|p| self.prompts[*p].tokens == tokens);
+        self.sequences[response].prompt = existing.unwrap_or(self.prompts.len());
+        if existing.is_none() {
             self.groups[group].prompts.push(self.prompts.len());
-            self.prompts.push(PromptState { group, tokens, firsts: vec![], is_computed: false });
+            self.prompts.push(PromptState { group, tokens, first_draws: vec![], is_computed: false });
         }
-        self.waiting.insert(s);
+
+        self.waiting.insert(response);
     }
 
     fn poll_environment(&mut self) -> Result<()> {
@@ -328,20 +346,23 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             return Ok(());
         };
         let is_idle = (self.ready.is_empty() || self.is_stalled)
-            && self.entering.is_empty()
+            && self.awaiting_prompt.is_empty()
             && self.in_flight.is_empty()
             && self.progress.done < self.progress.rows;
-        for (s, observation) in environment.observations(if is_idle { EngineLoad::Idle } else { EngineLoad::Busy })? {
+
+        for (response, observation) in
+            environment.observations(if is_idle { EngineLoad::Idle } else { EngineLoad::Busy })?
+        {
             match observation {
-                Observation::Prompt(tokens) => self.enqueue(s, tokens.into(), vec![]),
+                Observation::Prompt(tokens) => self.enqueue(response, tokens.into(), vec![]),
                 Observation::Resumed { prompt, context, turn } => {
-                    self.release(s);
-                    self.sequences[s].turn = turn;
-                    self.enqueue(s, prompt.into(), context);
+                    self.release(response);
+                    self.sequences[response].turn = turn;
+                    self.enqueue(response, prompt.into(), context);
                 }
                 Observation::Reply(tokens) => {
-                    let sequence = &mut self.sequences[s];
-                    self.replied += tokens.len();
+                    let sequence = &mut self.sequences[response];
+                    self.reply_tokens += tokens.len();
                     let last_sampled = sequence.context.len() - 1;
                     sequence
                         .images
@@ -349,31 +370,33 @@ impl<'a, 'p> Scheduler<'a, 'p> {
                     sequence.context.extend(tokens);
                     sequence.add_chunks(last_sampled, &self.backend.limits());
                     sequence.turn = sequence.tokens.len();
-                    if self.block_manager.is_running(s) {
-                        self.ready.insert(s);
+
+                    if self.block_manager.is_running(response) {
+                        self.ready.insert(response);
                     } else {
-                        self.waiting.insert(s);
+                        self.waiting.insert(response);
                     }
                 }
-                Observation::Limits(limits) => self.sequences[s].limits = limits,
-                Observation::Over => self.end(s),
+                Observation::Limits(limits) => self.sequences[response].limits = limits,
+                Observation::Over => self.end(response),
             }
         }
+
         self.admit();
         Ok(())
     }
 
     /// Starts the responses whose prompt is prefilled: a new one with its first token, a preempted one from its context.
-    fn start_entering(&mut self) -> Result<()> {
-        for s in std::mem::take(&mut self.entering) {
-            let sequence = &self.sequences[s];
+    fn start_prefilled(&mut self) -> Result<()> {
+        for response in std::mem::take(&mut self.awaiting_prompt) {
+            let sequence = &self.sequences[response];
             let group = self.call.request.group;
             let prompt = &self.prompts[sequence.prompt];
             if prompt.is_computed {
-                let first = sequence.tokens.is_empty().then(|| prompt.firsts[s % group]);
-                self.extend(s, first)?;
+                let first = sequence.tokens.is_empty().then(|| prompt.first_draws[response % group]);
+                self.extend(response, first)?;
             } else {
-                self.entering.push(s);
+                self.awaiting_prompt.push(response);
             }
         }
         Ok(())
@@ -383,7 +406,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
     fn launch(&mut self) -> Result<bool> {
         let steps_before = self.progress.steps;
         let mut launched = None;
-        if !self.uncomputed.is_empty() {
+        if !self.prompts_to_prefill.is_empty() {
             launched = Some(self.prefill()?);
         } else if self.is_step_due {
             launched = self.step()?;
@@ -394,15 +417,16 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         if launched.is_none() && !self.is_step_due {
             launched = self.step()?;
         }
+
         self.is_stalled = launched.is_none() && !self.ready.is_empty();
-        let Some((work, draws)) = launched else {
+        let Some((batch, draws)) = launched else {
             return Ok(false);
         };
-        self.is_step_due = matches!(work, Batch::Chunks);
+        self.is_step_due = matches!(batch, Batch::Chunks);
         if !draws.is_empty() {
             send_draws(&*self.call.model.groups.stages, &draws)?;
         }
-        self.in_flight.push_back((work, draws));
+        self.in_flight.push_back((batch, draws));
 
         let steps = self.progress.steps - steps_before;
         crate::counts::add(|counts| counts.batches_in_flight += (steps * self.in_flight.len()) as u64);
@@ -410,20 +434,21 @@ impl<'a, 'p> Scheduler<'a, 'p> {
     }
 
     fn prefill(&mut self) -> Result<(Batch, Vec<DrawResult>)> {
-        let new = std::mem::take(&mut self.uncomputed);
-        let size = self.call.request.group;
+        let prompt_ids = std::mem::take(&mut self.prompts_to_prefill);
+        let group_size = self.call.request.group;
         let mut prompts = vec![];
         let mut draws = vec![];
-        for (row, p) in new.iter().enumerate() {
-            let prompt = &self.prompts[*p];
-            if !prompt.firsts.is_empty() {
+        for (row, id) in prompt_ids.iter().enumerate() {
+            let prompt = &self.prompts[*id];
+            if !prompt.first_draws.is_empty() {
                 self.progress.recomputed += prompt.tokens.len();
             }
-            prompts.push((self.progress.rows + p, prompt.tokens.clone()));
-            let responses = prompt.group * size..(prompt.group + 1) * size;
-            draws.extend(responses.map(|s| self.call.draw_request(row, s, 0)));
+            prompts.push((self.progress.rows + id, prompt.tokens.clone()));
+            let responses = prompt.group * group_size..(prompt.group + 1) * group_size;
+            draws.extend(responses.map(|response| self.call.draw_request(row, response, 0)));
         }
-        Ok((Batch::Prefill(new), self.backend.prefill(&prompts, &draws)?))
+
+        Ok((Batch::Prefill(prompt_ids), self.backend.prefill(&prompts, &draws)?))
     }
 
     /// Runs the next prefill chunks of responses together, oldest first, within the token budget. None if no response has one that can run.
@@ -432,25 +457,31 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         let mut tokens = 0;
         let mut scheduled = vec![];
         let mut next = 0;
-        while let Some((s, range)) = self.ready.range(next..).find_map(|s| Some((*s, self.sequences[*s].due_chunk()?)))
+        while let Some((response, range)) =
+            self.ready.range(next..).find_map(|response| Some((*response, self.sequences[*response].due_chunk()?)))
         {
-            if tokens + range.len() > budget || !self.reserve(s, range.end) {
+            if tokens + range.len() > budget || !self.reserve(response, range.end) {
                 break;
             }
             tokens += range.len();
-            scheduled.push((s, range.len()));
-            next = s + 1;
+            scheduled.push((response, range.len()));
+            next = response + 1;
         }
         if scheduled.is_empty() {
             return Ok(None);
         }
+
         let sequences = &self.sequences;
-        let chunks =
-            Vec::from_iter(scheduled.iter().map(|&(s, count)| sequences[s].next_tokens(s, self.prompt_of(s), count)));
+        let chunks = Vec::from_iter(
+            scheduled
+                .iter()
+                .map(|&(response, count)| sequences[response].next_tokens(response, self.prompt_of(response), count)),
+        );
         self.backend.prefill_chunks(&chunks)?;
+
         self.progress.steps += scheduled.len();
-        for (s, count) in scheduled {
-            self.sequences[s].mark_cached(count, &mut self.progress);
+        for (response, count) in scheduled {
+            self.sequences[response].mark_cached(count, &mut self.progress);
         }
         Ok(Some((Batch::Chunks, vec![])))
     }
@@ -460,53 +491,59 @@ impl<'a, 'p> Scheduler<'a, 'p> {
     fn step(&mut self) -> Result<Option<(Batch, Vec<DrawResult>)>> {
         let request = self.call.request;
         let limits = self.backend.limits();
-        let share = self.decoding_count().min(request.max_running()).div_ceil(limits.in_flight);
+        let max_responses = self.decoding_count().min(request.max_running()).div_ceil(limits.in_flight);
+
         let mut step = DecodeStep { repeats: limits.repeats, ..DecodeStep::default() };
         let mut drawing = vec![];
         let mut next = 0;
-        while drawing.len() < share
+        while drawing.len() < max_responses
             && step.tokens.len() < limits.tokens
-            && let Some(&s) = self.ready.range(next..).next()
+            && let Some(&response) = self.ready.range(next..).next()
         {
-            next = s + 1;
-            let left = self.left_in_slice(s);
-            let cached = self.sequences[s].cached;
-            let count = self.sequences[s].due_rows().min(limits.tokens - step.tokens.len());
+            next = response + 1;
+            let left = self.left_in_slice(response);
+            let cached = self.sequences[response].cached;
+            let count = self.sequences[response].due_rows().min(limits.tokens - step.tokens.len());
             if count == 0 {
                 continue;
             }
+
             let repeats = if count > 1 { 1 } else { step.repeats.min(left) };
-            if !self.reserve(s, cached + count + repeats - 1) {
+            if !self.reserve(response, cached + count + repeats - 1) {
                 break;
             }
-            let prompt = self.prompt_of(s);
-            let sequence = &mut self.sequences[s];
-            let rows = sequence.next_tokens(s, prompt, count);
+
+            let prompt = self.prompt_of(response);
+            let sequence = &mut self.sequences[response];
+            let rows = sequence.next_tokens(response, prompt, count);
             step.tokens.extend(rows.tokens);
             step.places.extend(rows.places());
             sequence.mark_cached(count, &mut self.progress);
+
             if sequence.cached == sequence.context.len() {
                 sequence.is_pinned = true;
                 let drawn = sequence.tokens.len();
-                step.draws.push(self.call.draw_request(step.tokens.len() - 1, s, drawn));
+                step.draws.push(self.call.draw_request(step.tokens.len() - 1, response, drawn));
                 // All repetitions ban the same tokens.
-                let banning = request.sampling.min_tokens.checked_sub(drawn).filter(|n| *n > 0);
-                step.repeats = step.repeats.min(left).min(banning.unwrap_or(left));
-                drawing.extend(self.ready.take(&s));
+                let until_min_tokens = request.sampling.min_tokens.checked_sub(drawn).filter(|n| *n > 0);
+                step.repeats = step.repeats.min(left).min(until_min_tokens.unwrap_or(left));
+                drawing.extend(self.ready.take(&response));
             }
         }
+
         if step.tokens.is_empty() {
             return Ok(None);
         }
         if step.draws.len() < step.tokens.len() {
             step.repeats = 1;
         }
+
         let repeats = step.repeats;
         let log = self.routing.as_mut().filter(|_| !drawing.is_empty());
         let mut selected = vec![];
         let draws = self.backend.step(&step, log.is_some().then_some(&mut selected))?;
         if let Some(log) = log {
-            log.add(&selected, drawing.iter().map(|s| (*s, self.sequences[*s].logp.len())))?;
+            log.add(&selected, drawing.iter().map(|response| (*response, self.sequences[*response].logp.len())))?;
         }
         self.progress.steps += repeats;
         Ok(Some((Batch::Step { drawing, repeats }, draws)))
@@ -523,73 +560,82 @@ impl<'a, 'p> Scheduler<'a, 'p> {
     }
 
     /// The prompt of a response in the KV cache.
-    fn prompt_of(&self, s: usize) -> Prefix {
-        let prompt = self.sequences[s].prompt;
+    fn prompt_of(&self, response: usize) -> Prefix {
+        let prompt = self.sequences[response].prompt;
         Prefix { slot: self.progress.rows + prompt, len: self.prompts[prompt].tokens.len() }
     }
 
     /// Waits for the oldest batch in flight; returns it with its draws on every stage.
     fn receive_batch(&mut self) -> Result<Option<(Batch, Vec<DrawResult>)>> {
-        let Some((work, mut draws)) = self.in_flight.pop_front() else {
+        let Some((batch, mut draws)) = self.in_flight.pop_front() else {
             return Ok(None);
         };
-        let count = match &work {
+        let count = match &batch {
             Batch::Prefill(prompts) => prompts.len() * self.call.request.group,
             Batch::Chunks => 0,
             Batch::Step { drawing, repeats } => drawing.len() * repeats,
         };
+
         let stages = &*self.call.model.groups.stages;
         if count > 0 && !self.call.model.shard.is_last() {
             draws = receive_draws(stages, count)?;
-            if let (Batch::Step { drawing, .. }, true) = (&work, stages.is_fake()) {
+            if stages.is_fake()
+                && let Batch::Step { drawing, .. } = &batch
+            {
                 let responses = drawing.iter().cycle().take(count);
-                draws = responses.map(|s| Ok(self.made_up_draw(*s))).collect();
+                draws = responses.map(|response| Ok(self.fake_draw(*response))).collect();
             }
         }
-        Ok(Some((work, draws)))
+        Ok(Some((batch, draws)))
     }
 
     /// Sampling for a fake last stage. It picks tokens of the prompt, up to a uniformly distributed length.
-    fn made_up_draw(&self, s: usize) -> Draw {
+    fn fake_draw(&self, response: usize) -> Draw {
         let request = self.call.request;
-        let response = &self.sequences[s];
-        let least = request.sampling.min_tokens;
-        let most = request.sampling.max_tokens;
-        let spread = most.saturating_sub(least) as f64 * request.stream(s).uniform(s as u64, 0, 0);
-        let ends = response.tokens.len() - response.turn >= least + spread as usize;
-        let eos = self.call.ending.eos;
-        let prompt = &self.prompts[response.prompt].tokens;
-        let u = request.stream(s).uniform(s as u64, 1, response.tokens.len() as u32);
+        let sequence = &self.sequences[response];
+        let min_tokens = request.sampling.min_tokens;
+        let max_tokens = request.sampling.max_tokens;
+        let spread =
+            max_tokens.saturating_sub(min_tokens) as f64 * request.stream(response).uniform(response as u64, 0, 0);
+        let ends = sequence.tokens.len() - sequence.turn >= min_tokens + spread as usize;
+
+        let eos = self.call.tokenizer.eos;
+        let prompt = &self.prompts[sequence.prompt].tokens;
+        let u = request.stream(response).uniform(response as u64, 1, sequence.tokens.len() as u32);
         let mut picks = prompt.iter().skip((u * prompt.len() as f64) as usize);
         let token = eos.first().filter(|_| ends).or(picks.find(|token| !eos.contains(token) && !is_image(**token)));
         Draw { token: token.copied().unwrap_or(0), logp: 0.0 }
     }
 
-    fn process_outputs(&mut self, work: Batch, draws: &[DrawResult]) -> Result<()> {
+    fn process_outputs(&mut self, batch: Batch, draws: &[DrawResult]) -> Result<()> {
         self.is_stalled = false;
-        match work {
+        match batch {
             Batch::Prefill(prompts) => {
                 let groups = draws.chunks(self.call.request.group);
-                for (p, firsts) in prompts.into_iter().zip(groups) {
-                    self.prompts[p].firsts = firsts.to_vec();
+                for (p, first_draws) in prompts.into_iter().zip(groups) {
+                    self.prompts[p].first_draws = first_draws.to_vec();
                     self.prompts[p].is_computed = true;
                 }
-                self.start_entering()
+                self.start_prefilled()
             }
             Batch::Chunks => Ok(()),
-            Batch::Step { drawing, .. } => drawing
-                .iter()
-                .enumerate()
-                .try_for_each(|(i, s)| self.extend(*s, draws[i..].iter().step_by(drawing.len()).copied())),
+            Batch::Step { drawing, .. } => {
+                // The draws are `[repeats, responses]`.
+                for (column, response) in drawing.iter().enumerate() {
+                    self.extend(*response, draws[column..].iter().step_by(drawing.len()).copied())?;
+                }
+                Ok(())
+            }
         }
     }
 
     /// Appends sampled tokens to a response until its turn ends; later ones are dropped.
-    fn extend(&mut self, s: usize, draws: impl IntoIterator<Item = DrawResult>) -> Result<()> {
-        self.sequences[s].is_pinned = false;
+    fn extend(&mut self, response: usize, draws: impl IntoIterator<Item = DrawResult>) -> Result<()> {
+        self.sequences[response].is_pinned = false;
         for draw in draws {
-            let sequence = &mut self.sequences[s];
-            let draw = draw.map_err(|fault| self.call.explain(fault, s, sequence))?;
+            let sequence = &mut self.sequences[response];
+            let draw = draw.map_err(|fault| self.call.explain(fault, response, sequence))?;
+
             // A repetition has cached the previous token.
             if sequence.cached < sequence.context.len() {
                 sequence.mark_cached(1, &mut self.progress);
@@ -598,66 +644,71 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             sequence.tokens.push(draw.token);
             sequence.logp.push(draw.logp);
             self.progress.tokens += 1;
-            let ending = self.call.ending;
+
+            let tokenizer = self.call.tokenizer;
             let sampling = self.call.request.sampling;
-            let given = self.call.request.slice(s).given;
-            sequence.finished = ending.ends_turn((sampling, &sequence.limits), &sequence.tokens, sequence.turn, given);
-            let is_last = sequence.finished || self.left(s) == 0;
-            (self.call.on_token)(NewToken { response: s, tokens: &self.sequences[s].tokens, is_last });
+            let given = self.call.request.slice(response).given;
+            sequence.finished =
+                tokenizer.ends_turn((sampling, &sequence.limits), &sequence.tokens, sequence.turn, given);
+            let is_last = sequence.finished || self.left(response) == 0;
+            (self.call.on_token)(NewToken { response, tokens: &self.sequences[response].tokens, is_last });
+
             if is_last {
-                self.end_turn(s);
+                self.end_turn(response);
                 return Ok(());
             }
-            if self.left_in_slice(s) == 0 {
+            if self.left_in_slice(response) == 0 {
                 match &mut self.environment {
-                    Some(environment) => environment.pause(s),
-                    None => self.end(s),
+                    Some(environment) => environment.pause(response),
+                    None => self.end(response),
                 }
                 return Ok(());
             }
         }
-        self.ready.insert(s);
+
+        self.ready.insert(response);
         Ok(())
     }
 
     /// Positions of the model that a response has not used.
-    fn free_positions(&self, s: usize) -> usize {
-        let sequence = &self.sequences[s];
+    fn free_positions(&self, response: usize) -> usize {
+        let sequence = &self.sequences[response];
         let used = self.prompts[sequence.prompt].tokens.len() + sequence.context.len();
         self.call.model.config.positions.saturating_sub(used)
     }
 
     /// Tokens that a response may still sample in this turn.
-    fn left(&self, s: usize) -> usize {
-        let ResponseState { tokens, turn, limits, .. } = &self.sequences[s];
+    fn left(&self, response: usize) -> usize {
+        let ResponseState { tokens, turn, limits, .. } = &self.sequences[response];
         let allowed = self.call.request.sampling.max_tokens - tokens.len();
-        allowed.min(self.free_positions(s)).min(limits.left(tokens.len() - turn))
+        allowed.min(self.free_positions(response)).min(limits.left(tokens.len() - turn))
     }
 
-    fn left_in_slice(&self, s: usize) -> usize {
-        self.left(s).min(self.call.request.slice(s).end - self.sequences[s].tokens.len())
+    fn left_in_slice(&self, response: usize) -> usize {
+        self.left(response).min(self.call.request.slice(response).end - self.sequences[response].tokens.len())
     }
 
-    fn end_turn(&mut self, s: usize) {
-        let room = (self.left(s) > 0).then(|| self.free_positions(s) - 1);
+    fn end_turn(&mut self, response: usize) {
+        let room = (self.left(response) > 0).then(|| self.free_positions(response) - 1);
         let Some(environment) = &mut self.environment else {
-            return self.end(s);
+            return self.end(response);
         };
-        let sequence = &self.sequences[s];
+        let sequence = &self.sequences[response];
         let turn = Turn { tokens: &sequence.tokens[sequence.turn..], finished: sequence.finished, room };
-        environment.step(s, turn);
+        environment.step(response, turn);
     }
 
-    fn end(&mut self, s: usize) {
+    fn end(&mut self, response: usize) {
         self.progress.done += 1;
-        self.release(s);
-        self.sequences[s].context = vec![];
-        let size = self.call.request.group;
-        let group = &mut self.groups[s / size];
+        self.release(response);
+        self.sequences[response].context = vec![];
+
+        let group_size = self.call.request.group;
+        let group = &mut self.groups[response / group_size];
         group.ended += 1;
-        if group.ended == size {
-            for p in std::mem::take(&mut group.prompts) {
-                self.release_prompt(p);
+        if group.ended == group_size {
+            for prompt in std::mem::take(&mut group.prompts) {
+                self.release_prompt(prompt);
             }
         }
     }
@@ -726,31 +777,30 @@ impl CacheUsage {
 }
 
 impl<'a> GenerationContext<'a> {
-    /// The draw at a position of response `s`, whose logits are in `logits_row`.
-    fn draw_request(&self, logits_row: usize, s: usize, position: usize) -> DrawRequest<'a> {
-        let (row, sample) = self.request.key_of(s);
+    /// The draw at a position of a response, whose logits are in `logits_row`.
+    fn draw_request(&self, logits_row: usize, response: usize, position: usize) -> DrawRequest<'a> {
+        let (row, sample) = self.request.key_of(response);
         let sampling = self.request.sampling;
         let is_early = position < sampling.min_tokens && !sampling.ignore_eos;
         DrawRequest {
             logits_row,
-            stream: self.request.stream(s),
+            stream: self.request.stream(response),
             row,
             sample: sample as u32,
             position: position as u32,
-            banned: if is_early { self.banned_early } else { self.ending.padding_ids },
+            banned: if is_early { self.banned_early } else { self.tokenizer.padding_ids },
             until: u32::MAX,
         }
     }
 
-    fn explain(&self, fault: SampleError, s: usize, sequence: &ResponseState) -> Fault {
-        let (row, sample) = self.request.key_of(s);
-        let what = match fault {
+    fn explain(&self, error: SampleError, response: usize, sequence: &ResponseState) -> Fault {
+        let (row, sample) = self.request.key_of(response);
+        let problem = match error {
             SampleError::NotFinite { token } => format!("the logit of token {token} is not finite"),
             SampleError::NothingLeft => "no token has a probability above 0".into(),
         };
         let token = sequence.tokens.len();
-        let response = sample;
         let row = data_row(row);
-        Fault::code(Code::NotFinite, format!("{what} at token {token} of response {response} to row {row}"))
+        Fault::code(Code::NotFinite, format!("{problem} at token {token} of response {sample} to row {row}"))
     }
 }

@@ -36,13 +36,15 @@ impl<'a> Uncached<'a> {
         draws: &[DrawRequest],
         selected: Option<&mut Vec<Tensor>>,
     ) -> Result<Vec<DrawResult>> {
-        let Some(own) = self.model.last_logits(&TokenBatch::unanswered(sequences), selected) else {
+        let Some(local_logits) = self.model.last_logits(&TokenBatch::unanswered(sequences), selected) else {
             return Ok(vec![]);
         };
-        let logits = logits_exchange::all_gather(&*self.model.groups.tensor, &own, self.model.config.vocab)?;
+
+        let logits = logits_exchange::all_gather(&*self.model.groups.tensor, &local_logits, self.model.config.vocab)?;
         let vocabulary = logits.size()[1] as usize;
         let logits = Vec::<f32>::try_from(logits.to_kind(Kind::Float).contiguous().view(-1))?;
-        let requests: Vec<_> = draws.iter().map(|next| cpu_request(next, 0)).collect();
+
+        let requests: Vec<_> = draws.iter().map(|draw| cpu_request(draw, 0)).collect();
         let rule = self.request.rule();
         Ok(sample::sample_rows(&logits, vocabulary, &rule, &requests))
     }

@@ -28,7 +28,7 @@ impl VerifiedBlocks {
         VerifiedBlocks { checksums, tensor_bytes, last: Mutex::default() }
     }
 
-    /// Fills `bytes` from byte `from` of the tensor on. `read` does so without verifying.
+    /// Fills `bytes` from offset `from` of the tensor, verifying each block. `read` is the underlying, unverified read.
     pub fn read(
         &self,
         from: usize,
@@ -39,6 +39,8 @@ impl VerifiedBlocks {
         let end = from + bytes.len();
         for number in from / BLOCK_BYTES..end.div_ceil(BLOCK_BYTES) {
             let start = number * BLOCK_BYTES;
+
+            // `take` invalidates the cached block, in case reading or verifying fails.
             if block.number.take() != Some(number) {
                 block.bytes.resize(BLOCK_BYTES.min(self.tensor_bytes - start), 0);
                 read(start, &mut block.bytes)?;
@@ -47,6 +49,7 @@ impl VerifiedBlocks {
                 }
             }
             block.number = Some(number);
+
             let first = from.max(start);
             let last = end.min(start + BLOCK_BYTES);
             bytes[first - from..last - from].copy_from_slice(&block.bytes[first - start..last - start]);
@@ -60,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flipped_bit_fails_only_the_reads_of_its_block() {
+    fn verified_read_fails_only_in_the_corrupt_block() {
         let mut stored = Vec::from_iter((0..3 * BLOCK_BYTES + 10).map(|at| (at % 251) as u8));
         let blocks = VerifiedBlocks::new(block_checksums(&stored), stored.len());
         stored[2 * BLOCK_BYTES + 500] ^= 1;
@@ -69,6 +72,7 @@ mod tests {
             let unverified = |from: usize, bytes: &mut [u8]| io::Read::read_exact(&mut &stored[from..], bytes);
             blocks.read(from, &mut bytes, unverified).ok().map(|()| bytes)
         };
+
         for from in [0, BLOCK_BYTES - 3, 2 * BLOCK_BYTES - 10, 3 * BLOCK_BYTES] {
             assert_eq!(read(from).as_deref(), Some(&stored[from..from + 10]));
             assert_eq!(read(2 * BLOCK_BYTES - 9), None);

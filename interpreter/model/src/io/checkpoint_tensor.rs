@@ -43,32 +43,34 @@ pub struct CheckpointTensor {
 impl CheckpointTensor {
     /// Lists the tensors of the checkpoint in `dir`, by file and then by name. Reads only headers.
     pub(crate) fn list(dir: &Path) -> Result<Vec<CheckpointTensor>> {
-        let mut all = vec![];
+        let mut raw_tensors = vec![];
         for path in weight_paths(dir)? {
-            all.extend(SafetensorsFile::open(&path)?.tensors());
+            raw_tensors.extend(SafetensorsFile::open(&path)?.tensors());
         }
         let quantization = Quantization::load(dir)?;
         if let Some(Quantization::Fp8 { .. }) = quantization {
-            all.retain(|raw| !UNUSED.iter().any(|end| raw.name.ends_with(end)));
+            raw_tensors.retain(|raw| !UNUSED.iter().any(|suffix| raw.name.ends_with(suffix)));
         }
+
         // Scales may be in another file than their codes.
-        let by_name: HashMap<&str, _> = all.iter().map(|raw| (&*raw.name, raw)).collect();
-        let mut used = HashSet::new();
+        let by_name: HashMap<&str, _> = raw_tensors.iter().map(|raw| (&*raw.name, raw)).collect();
+        let mut scale_names = HashSet::new();
         let mut scales = |raw: &RawTensor, name: &str, suffixes: &[&str]| {
             let mut names = suffixes.iter().map(|suffix| format!("{name}{suffix}"));
-            let found = names.find_map(|name| by_name.get(&*name)).ok_or_else(|| {
+            let tensor = names.find_map(|name| by_name.get(&*name)).ok_or_else(|| {
                 let message = format!("tensor {raw} has no scales `{name}{}`", suffixes[0]);
                 Fault::new(message).help(INCOMPLETE)
             })?;
-            used.insert(found.name.clone());
-            Result::Ok(RawTensor::clone(found))
+            scale_names.insert(tensor.name.clone());
+            Result::Ok(RawTensor::clone(tensor))
         };
+
         let mut tensors = vec![];
-        for raw in &all {
+        for raw in &raw_tensors {
             let packed = raw.name.strip_suffix("_blocks");
             let (name, dequantizer) = match (quantization, raw.dtype(), packed) {
                 (Some(Quantization::Fp8 { block }), Stored::F8_E4M3, _) => {
-                    // Both are factors, in spite of the first one's name.
+                    // `_scale_inv` is a multiplier like `_scale`, despite its name.
                     let scales = scales(raw, &raw.name, &["_scale_inv", "_scale"])?;
                     (&*raw.name, Some(Dequantizer::fp8(raw, scales, block)?))
                 }
@@ -80,7 +82,8 @@ impl CheckpointTensor {
             };
             tensors.push(CheckpointTensor { name: name.into(), raw: raw.clone(), dequantizer });
         }
-        tensors.retain(|tensor| !used.contains(&tensor.name));
+
+        tensors.retain(|tensor| !scale_names.contains(&tensor.name));
         Ok(tensors)
     }
 
@@ -125,20 +128,22 @@ impl CheckpointTensor {
             return self.raw.whole();
         };
         let (stack, columns) = dequantizer.shape.split_at(dequantizer.shape.len() - 1);
-        let all = Rectangle::whole(&[stack.iter().product(), columns[0]]);
-        Ok(dequantizer.read(&self.raw, &all)?.view(&dequantizer.shape[..]))
+        let rectangle = Rectangle::whole(&[stack.iter().product(), columns[0]]);
+        Ok(dequantizer.read(&self.raw, &rectangle)?.view(&dequantizer.shape[..]))
     }
 
-    /// Reads a rectangle of the matrix that begins at element `first` and has so many `columns`; f32 if the tensor is quantized.
+    /// Reads a rectangle of the matrix that begins at element `first` and is `columns` wide; f32 if the tensor is quantized.
     /// The matrix consists of whole rows of the tensor.
     pub(crate) fn rectangle(&self, (first, columns): (i64, i64), wanted: &Rectangle) -> Result<Tensor> {
         let Some(dequantizer) = &self.dequantizer else {
             return self.raw.rectangle(self.raw.float_kind()?, (first, columns), wanted);
         };
         assert!(dequantizer.shape.last() == Some(&columns) && first % columns == 0);
-        let above = first / columns;
-        let wanted =
-            Rectangle { rows: above + wanted.rows.start..above + wanted.rows.end, columns: wanted.columns.clone() };
+        let first_row = first / columns;
+        let wanted = Rectangle {
+            rows: first_row + wanted.rows.start..first_row + wanted.rows.end,
+            columns: wanted.columns.clone(),
+        };
         dequantizer.read(&self.raw, &wanted)
     }
 }
@@ -151,29 +156,31 @@ pub(crate) fn weight_paths(dir: &Path) -> Result<Vec<PathBuf>> {
         return Ok(vec![single]);
     }
     if !index.is_file() {
-        let other = dir.join("pytorch_model.bin").is_file();
+        let has_pickle = dir.join("pytorch_model.bin").is_file();
         let fault = Fault::new(format!("no weights in `{}`", dir.display()));
-        return Err(fault.help(if other {
+        return Err(fault.help(if has_pickle {
             "pytorch_model.bin is not supported: save the model again as safetensors"
         } else {
             "expected model.safetensors, or model.safetensors.index.json with its shards"
         }));
     }
+
     let text = std::fs::read_to_string(&index)?;
     let json: serde_json::Value =
         serde_json::from_str(&text).map_err(|e| Fault::new(format!("`{}` is not JSON: {e}", index.display())))?;
     let map = json.get("weight_map").and_then(|m| m.as_object());
-    let named = map.into_iter().flatten().filter_map(|(_, f)| f.as_str());
-    let named: BTreeSet<&str> = named.collect();
-    if named.is_empty() {
+    let file_names = map.into_iter().flatten().filter_map(|(_, f)| f.as_str());
+    let file_names: BTreeSet<&str> = file_names.collect();
+
+    if file_names.is_empty() {
         return Err(Fault::new(format!("`{}` names no files", index.display())));
     }
-    if let Some(file) = named.iter().find(|file| !dir.join(file).is_file()) {
+    if let Some(file) = file_names.iter().find(|file| !dir.join(file).is_file()) {
         let index = index.display();
         let fault = Fault::new(format!("`{index}` names `{file}`, which is missing"));
         return Err(fault.help("copy or download the file as well"));
     }
-    Ok(named.into_iter().map(|file| dir.join(file)).collect())
+    Ok(file_names.into_iter().map(|file| dir.join(file)).collect())
 }
 
 #[cfg(test)]
@@ -186,18 +193,20 @@ mod tests {
     /// Compares every rectangle between the given edges, in each matrix of the tensor.
     fn assert_reads(tensor: &CheckpointTensor, expected: &Tensor, edges: &[i64]) -> Result<()> {
         assert!(tensor.whole()?.equal(expected), "{}", tensor.name);
+
         let &[rows, columns] = expected.size().last_chunk().expect("matrices");
         let ranges = |len: i64| {
             let edges = edges.iter().copied().filter(move |edge| *edge < len);
             let edges = edges.chain([len]);
             let from = |start| edges.clone().map(move |end| start..end);
-            let all = edges.clone().flat_map(from);
-            all.filter(|range| !range.is_empty()).collect::<Vec<_>>()
+            let pairs = edges.clone().flat_map(from);
+            pairs.filter(|range| !range.is_empty()).collect::<Vec<_>>()
         };
+
         for (index, matrix) in (0..).zip(expected.view([-1, rows, columns]).unbind(0)) {
-            for own in ranges(rows) {
-                for across in ranges(columns) {
-                    let wanted = Rectangle { rows: own.clone(), columns: across };
+            for row_range in ranges(rows) {
+                for column_range in ranges(columns) {
+                    let wanted = Rectangle { rows: row_range.clone(), columns: column_range };
                     let read = tensor.rectangle((index * rows * columns, columns), &wanted)?;
                     assert!(read.equal(&wanted.of(&matrix)), "{}", wanted.label(&tensor.name));
                 }
@@ -208,12 +217,13 @@ mod tests {
 
     /// `tests/reference/quantized.py` wrote the fixtures.
     #[test]
-    fn every_code_and_layout_of_scales_dequantizes_as_in_transformers() -> Result<()> {
+    fn dequantize_matches_transformers_for_all_codes_and_scale_layouts() -> Result<()> {
         let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../runtime/tests/fixtures/quantized");
         for name in ["tensors-fp8", "tensors-mxfp4"] {
             let [quantized, plain] =
                 ["quantized", "dequantized"].map(|form| CheckpointTensor::list(&fixtures.join(name).join(form)));
-            let (quantized, plain) = (quantized?, plain?);
+            let quantized = quantized?;
+            let plain = plain?;
             assert_eq!(quantized.len(), plain.len());
             for (tensor, expected) in quantized.iter().zip(&plain) {
                 assert_eq!((&tensor.name, tensor.shape()), (&expected.name, expected.shape()));
@@ -224,8 +234,10 @@ mod tests {
     }
 
     #[test]
-    fn a_matrix_of_several_chunks_with_ragged_blocks_of_128_equals_libtorchs_conversion() -> Result<()> {
-        let (rows, columns, like) = (1100, 1000, (Kind::Float, Device::Cpu));
+    fn dequantize_matches_libtorch_across_chunks_and_partial_blocks() -> Result<()> {
+        let rows = 1100;
+        let columns = 1000;
+        let like = (Kind::Float, Device::Cpu);
         let codes: Vec<u8> = (0..rows * columns).map(|i| (i % 251 % 127 + i % 2 * 128) as u8).collect();
         let scales = Tensor::linspace(0.001, 0.9, 9 * 8, like).view([9, 8]);
         let mut bytes = [0; 9 * 8 * 4];

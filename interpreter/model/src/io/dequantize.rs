@@ -59,24 +59,27 @@ pub(crate) struct Dequantizer {
 impl Dequantizer {
     /// For E4M3 `codes` `[…, rows, columns]`. Each of the two axes has one scale, one per element, or one per `block`.
     pub(crate) fn fp8(codes: &RawTensor, scales: RawTensor, block: [usize; 2]) -> Result<Self> {
-        let (shape, mut grid) = (codes.shape(), scales.shape());
+        let shape = codes.shape();
+        let mut grid = scales.shape();
         // A per-tensor scale may be a scalar, and per-channel or per-expert scales a vector.
         grid.resize(grid.len().max(shape.len()), 1);
+
         let block_along = |len: i64, count: i64, block: usize| {
             let sizes = [block as i64, len.max(1), 1];
             sizes.into_iter().find(|size| (len + size - 1) / size == count)
         };
         let layout = || {
             let (stack, &[rows, columns]) = shape.split_last_chunk()?;
-            let (stacked, &[down, across]) = grid.split_last_chunk()?;
-            let stride = match stacked {
-                _ if stacked == stack => down * across,
-                _ if stacked.iter().all(|len| *len == 1) => 0,
+            let (grid_stack, &[grid_rows, grid_columns]) = grid.split_last_chunk()?;
+            let stride = match grid_stack {
+                _ if grid_stack == stack => grid_rows * grid_columns,
+                _ if grid_stack.iter().all(|len| *len == 1) => 0,
                 _ => return None,
             };
-            let block = [block_along(rows, down, block[0])?, block_along(columns, across, block[1])?];
+            let block = [block_along(rows, grid_rows, block[0])?, block_along(columns, grid_columns, block[1])?];
             Some(([rows, columns], block, stride))
         };
+
         let (matrix, block, stride) = layout().ok_or_else(|| {
             let help = format!(
                 "FP8 has a scale per tensor, per channel or per block of {block:?}, the size in `quantization_config`"
@@ -109,17 +112,20 @@ impl Dequantizer {
         let height = self.shape[self.shape.len() - 2];
         let mut row = wanted.rows.start;
         while row < wanted.rows.end && wanted.area() > 0 {
-            let (matrix, top) = (row / height, row % height);
+            let matrix = row / height;
+            let top = row % height;
             let count = (height - top).min(wanted.rows.end - row);
-            let (rows, columns) = (top..top + count, wanted.columns.clone());
+            let rows = top..top + count;
+            let columns = wanted.columns.clone();
             let out = result.narrow(0, row - wanted.rows.start, count);
             let (rows, columns, out) = match self.format {
                 CodeFormat::Fp8 => (rows, columns, out),
                 CodeFormat::Mxfp4 => (columns, rows, out.tr()),
             };
-            let step = (CHUNK / out.size()[1]).max(1);
-            for start in rows.clone().step_by(step as usize) {
-                let chunk = Rectangle { rows: start..rows.end.min(start + step), columns: columns.clone() };
+
+            let chunk_rows = (CHUNK / out.size()[1]).max(1);
+            for start in rows.clone().step_by(chunk_rows as usize) {
+                let chunk = Rectangle { rows: start..rows.end.min(start + chunk_rows), columns: columns.clone() };
                 out.narrow(0, start - rows.start, chunk.shape()[0]).copy_(&self.dequantize(codes, matrix, &chunk)?);
             }
             row += count;
@@ -129,32 +135,38 @@ impl Dequantizer {
 
     /// Dequantizes a rectangle of one stored matrix.
     fn dequantize(&self, codes: &RawTensor, matrix: i64, wanted: &Rectangle) -> Result<Tensor> {
-        let ([rows, columns], [down, across]) = (self.matrix, self.block);
+        let [rows, columns] = self.matrix;
+        let [block_rows, block_columns] = self.block;
         let per_byte = match self.format {
             CodeFormat::Fp8 => 1,
             CodeFormat::Mxfp4 => 2,
         };
-        let (bytes, pitch) = (wanted.in_blocks([1, per_byte]), columns / per_byte);
-        let read = codes.rectangle(Kind::Uint8, (matrix * rows * pitch, pitch), &bytes)?;
-        let read = Vec::<u8>::try_from(read.view(-1))?;
+        let bytes = wanted.in_blocks([1, per_byte]);
+        let row_bytes = columns / per_byte;
+        let code_bytes = codes.rectangle(Kind::Uint8, (matrix * rows * row_bytes, row_bytes), &bytes)?;
+        let code_bytes = Vec::<u8>::try_from(code_bytes.view(-1))?;
+
         let table = &*E4M3;
         let mut values: Vec<f32> = match self.format {
-            CodeFormat::Fp8 => read.iter().map(|code| table[*code as usize]).collect(),
+            CodeFormat::Fp8 => code_bytes.iter().map(|code| table[*code as usize]).collect(),
             CodeFormat::Mxfp4 => {
-                read.iter().flat_map(|pair| [pair & 15, pair >> 4].map(|code| E2M1[code as usize])).collect()
+                code_bytes.iter().flat_map(|pair| [pair & 15, pair >> 4].map(|code| E2M1[code as usize])).collect()
             }
         };
+
         let blocks = wanted.in_blocks(self.block);
         let scales = self.read_scales(matrix, &blocks)?;
         // MXFP4 may have decoded one more column on either side.
-        let (left, width) = (bytes.columns.start * per_byte, bytes.shape()[1] * per_byte);
+        let left = bytes.columns.start * per_byte;
+        let width = bytes.shape()[1] * per_byte;
         for (row, values) in wanted.rows.clone().zip(values.chunks_mut(width as usize)) {
-            let first = (row / down - blocks.rows.start) * blocks.shape()[1];
+            let first = (row / block_rows - blocks.rows.start) * blocks.shape()[1];
             for (block, scale) in blocks.columns.clone().zip(&scales[first as usize..]) {
-                let edge = |block: i64| (block * across - left).clamp(0, width) as usize;
+                let edge = |block: i64| (block * block_columns - left).clamp(0, width) as usize;
                 values[edge(block)..edge(block + 1)].iter_mut().for_each(|value| *value *= scale);
             }
         }
+
         let values = Tensor::from_slice(&values).view([-1, width]);
         Ok(values.narrow(1, wanted.columns.start - left, wanted.shape()[1]))
     }

@@ -120,7 +120,8 @@ impl Checkpoint {
         let shares_embedding = config.tied;
         let mut checkpoint = Checkpoint::of(dir, config, shares_embedding)?;
         checkpoint.untie_differing_head()?;
-        checkpoint.read_choice_biases()?;
+        checkpoint.read_selection_biases()?;
+
         if let Some(adapter) = adapter {
             let peft = PeftAdapter::open(adapter, &checkpoint.config)?;
             // An adapter on one of two tied matrices unties them.
@@ -173,6 +174,7 @@ impl Checkpoint {
         let Some(peft) = self.peft.as_ref().filter(|_| self.merges && rounds) else {
             return Ok(None);
         };
+
         let layout = ParameterMap::new(&self.config, &ModelShard::WHOLE);
         let mut loss = RoundingLoss::default();
         let adapted = layout.parameters.iter().filter(|p| peft.adapts(&p.name));
@@ -181,9 +183,9 @@ impl Checkpoint {
                 continue;
             };
             let after = peft.merged(parameter, before.shallow_clone(), dtype)?;
-            let exact = &after - before.to_kind(dtype.kind());
-            let held = |whole| self.rounded_as(base, parameter, whole, dtype).to_kind(dtype.kind());
-            loss.add(&exact, &held(before), &held(after));
+            let exact_update = &after - before.to_kind(dtype.kind());
+            let round = |whole| self.rounded_as(base, parameter, whole, dtype).to_kind(dtype.kind());
+            loss.add(&exact_update, &round(before), &round(after));
         }
         Ok(loss.share())
     }
@@ -232,11 +234,12 @@ impl Checkpoint {
         let stored_name = |name: &str| match self.locations.get(name) {
             Some(location) => {
                 let parts = location.tensor.name.split('.');
-                let kept = |part: &&str| composite::DECODERS.contains(part) || !WRAPPERS.contains(part);
-                parts.filter(kept).collect::<Vec<_>>().join(".")
+                let is_kept = |part: &&str| composite::DECODERS.contains(part) || !WRAPPERS.contains(part);
+                parts.filter(is_kept).collect::<Vec<_>>().join(".")
             }
             None => composite::module_name(self.config.composite, name),
         };
+
         let layout = ParameterMap::new(whole, &ModelShard::WHOLE);
         let is_stacked = |name: &str| self.locations.get(name).is_some_and(|location| location.is_stacked);
         let mut tensors = SavedTensor::of_decoder(whole, &layout, dtype, is_stacked);
@@ -252,6 +255,7 @@ impl Checkpoint {
                 _ => stored_name(&tensor.name),
             };
         }
+
         for tensor in self.others {
             tensors.push(SavedTensor {
                 name: tensor.name.clone(),
@@ -271,9 +275,9 @@ impl Checkpoint {
         })
     }
 
-    /// Loads all stored parameters. Only the one named `drawn` may be missing: the caller initializes it.
-    fn load(&self, dtype: Dtype, part: &ModelPart, drawn: Option<&str>) -> Result<Model> {
-        self.check(drawn)?;
+    /// Loads all stored parameters. Only the one named `new_parameter` may be missing: the caller initializes it.
+    fn load(&self, dtype: Dtype, part: &ModelPart, new_parameter: Option<&str>) -> Result<Model> {
+        self.check(new_parameter)?;
         let mut model = Model::blank(&self.config, dtype, part)?;
         let source = TowerSource {
             checkpoint: self.dir.clone(),
@@ -282,10 +286,12 @@ impl Checkpoint {
             device: part.device,
         };
         model.tower.get_or_insert_with(|| VisionTower::new(source));
+
         if part.base == BaseFormat::Full {
             self.fill(&model, Buffer::Weights, &model.flat)?;
             return Ok(model);
         }
+
         for parameter in &model.layout.parameters {
             if let Some(whole) = self.parameter(parameter, Format::of(dtype, part))? {
                 model.put(parameter, &whole);
@@ -296,32 +302,35 @@ impl Checkpoint {
     }
 
     /// Fills a buffer of a model that is not in NF4: see [`Model::fill`]. A parameter that the adapter changes is read whole.
-    pub(crate) fn fill(&self, model: &Model, buffer: Buffer, numbers: &Tensor) -> Result<()> {
+    pub(crate) fn fill(&self, model: &Model, buffer: Buffer, destination: &Tensor) -> Result<()> {
         let is_changed = |name: &str| {
             let peft = self.peft.as_ref();
             self.is_on_nf4() || peft.is_some_and(|peft| peft.replaces(name) || (self.merges && peft.changes(name)))
         };
+
         // The rectangles of a parameter are requested consecutively.
-        let mut last: (String, Option<Tensor>) = Default::default();
-        model.fill(buffer, numbers, &mut |parameter, wanted| {
+        let mut cached_name = String::new();
+        let mut cached_whole = None;
+        model.fill(buffer, destination, &mut |parameter, wanted| {
             if !is_changed(&parameter.name) {
                 let Some(location) = self.location(&parameter.name) else {
                     return Ok(None);
                 };
                 let stored = self.read(parameter, location, wanted)?;
-                return Ok(Some(match numbers.kind() {
+                return Ok(Some(match destination.kind() {
                     kind @ Kind::BFloat16 => {
                         location.rounding(model.rounding).round_to(&parameter.name, wanted, &stored, kind)
                     }
                     _ => stored,
                 }));
             }
-            if last.0 != parameter.name {
+
+            if cached_name != parameter.name {
                 let format = Format { dtype: model.dtype, base: BaseFormat::Full, rounding: model.rounding };
-                let whole = self.parameter(parameter, format)?;
-                last = (parameter.name.clone(), whole);
+                cached_whole = self.parameter(parameter, format)?;
+                cached_name.clone_from(&parameter.name);
             }
-            Ok(last.1.as_ref().map(|whole| wanted.of(whole)))
+            Ok(cached_whole.as_ref().map(|whole| wanted.of(whole)))
         })
     }
 
@@ -338,10 +347,10 @@ impl Checkpoint {
 
     /// Reads a whole parameter without merging the adapter.
     fn base_parameter(&self, parameter: &Parameter, mut format: Format) -> Result<Option<Tensor>> {
-        let replaced = self.peft.as_ref().map(|peft| peft.replacement(parameter));
-        let replaced = replaced.transpose()?.flatten();
-        let mut stored = match (replaced, self.location(&parameter.name)) {
-            (Some(replaced), _) => replaced,
+        let replacement = self.peft.as_ref().map(|peft| peft.replacement(parameter));
+        let replacement = replacement.transpose()?.flatten();
+        let mut stored = match (replacement, self.location(&parameter.name)) {
+            (Some(replacement), _) => replacement,
             (None, Some(location)) => {
                 format.rounding = location.rounding(format.rounding);
                 let shape = &parameter.extent.whole[..];
@@ -349,6 +358,7 @@ impl Checkpoint {
             }
             (None, None) => return Ok(None),
         };
+
         // An NF4 model quantizes the stored values itself.
         if self.is_on_nf4() && (self.merges || format.base == BaseFormat::Full) {
             stored = self.rounded_as(BaseFormat::Nf4, parameter, stored, format.dtype);
@@ -379,25 +389,28 @@ impl Checkpoint {
         let whole = &parameter.extent.whole;
         location.tensor.expect(&location.shape(parameter))?;
         let index = location.stack(parameter).map_or(0, |stack| stack.index);
+
         if location.is_transposed(parameter) {
             let outputs = location.tensor.shape()[2];
-            let before = index as i64 * whole[0];
-            let columns = before % outputs + wanted.rows.start..before % outputs + wanted.rows.end;
+            let first_output = index as i64 * whole[0];
+            let columns = first_output % outputs + wanted.rows.start..first_output % outputs + wanted.rows.end;
             let stored = Rectangle { rows: wanted.columns.clone(), columns };
-            return Ok(location.tensor.rectangle((before / outputs * outputs * whole[1], outputs), &stored)?.tr());
+            let expert_start = first_output / outputs * outputs * whole[1];
+            return Ok(location.tensor.rectangle((expert_start, outputs), &stored)?.tr());
         }
+
         let first = index as i64 * whole.iter().product::<i64>();
         read_rectangle(parameter.form, whole, wanted, |columns, stored| {
             location.tensor.rectangle((first, columns), stored)
         })
     }
 
-    fn read_choice_biases(&mut self) -> Result<()> {
-        let named = self.config.selection_biases();
+    fn read_selection_biases(&mut self) -> Result<()> {
+        let bias_names = self.config.selection_biases();
         let Some(routing) = &mut self.config.routing else {
             return Ok(());
         };
-        for (layer, name) in named {
+        for (layer, name) in bias_names {
             let location = self.locations.get(&name).ok_or_else(|| {
                 Fault::new(format!("`{}` has no tensor `{name}`", self.dir.display())).help(INCOMPLETE)
             })?;
@@ -411,15 +424,14 @@ impl Checkpoint {
     /// The location of a parameter; for a tied embedding or head, of the other one if only that is stored.
     fn location(&self, name: &str) -> Option<&Location> {
         let names = self.config.family.names;
-        let other = match name.strip_suffix(".weight") {
+        let tied_module = match name.strip_suffix(".weight") {
             Some(module) if module == names.embed => Some(names.head),
             Some(module) if module == names.head => Some(names.embed),
             _ => None,
         };
-        let own = self.locations.get(name);
-        own.or_else(|| {
-            let other = other.filter(|_| self.shares_embedding)?;
-            self.locations.get(&format!("{other}.weight"))
+        self.locations.get(name).or_else(|| {
+            let tied_module = tied_module.filter(|_| self.shares_embedding)?;
+            self.locations.get(&format!("{tied_module}.weight"))
         })
     }
 
@@ -427,17 +439,19 @@ impl Checkpoint {
         let names = self.config.family.names;
         let layout = ParameterMap::new(&self.config, &ModelShard::WHOLE);
         // An unused head may be stored.
-        let spare = format!("{}.weight", names.head);
+        let head_name = format!("{}.weight", names.head);
         let biases = self.config.selection_biases();
-        let alone =
-            layout.parameters.iter().map(|p| &p.name).chain([&spare]).chain(biases.iter().map(|(_, name)| name));
+        let unstacked =
+            layout.parameters.iter().map(|p| &p.name).chain([&head_name]).chain(biases.iter().map(|(_, name)| name));
+
         // The parameters in each tensor that a checkpoint may have.
-        let mut contents: HashMap<&str, Vec<&str>> = alone.map(|name| (&name[..], vec![&name[..]])).collect();
+        let mut contents: HashMap<&str, Vec<&str>> = unstacked.map(|name| (&name[..], vec![&name[..]])).collect();
         for parameter in &layout.parameters {
             if let Some(stack) = &parameter.stack {
                 contents.entry(&stack.name).or_default().push(&parameter.name);
             }
         }
+
         let mut unknown = vec![];
         for tensor in CheckpointTensor::list(&self.dir)? {
             let name = &tensor.name;
@@ -445,27 +459,30 @@ impl Checkpoint {
                 self.others.push(tensor);
                 continue;
             }
-            let Some(full) = full_name(name, names.body, |name| contents.contains_key(name)) else {
+            let Some(canonical_name) = full_name(name, names.body, |name| contents.contains_key(name)) else {
                 // The ignored tensors are buffers that follow from the configuration.
                 if self.config.is_mtp(name) || name.starts_with(VALUE_HEAD) {
                     self.skipped.push(name.clone());
-                } else if !names.ignored.iter().any(|end| name.ends_with(end)) {
+                } else if !names.ignored.iter().any(|suffix| name.ends_with(suffix)) {
                     unknown.push(name.clone());
                 }
                 continue;
             };
-            for &parameter in &contents[&full[..]] {
-                let location = Location { tensor: tensor.clone(), is_stacked: parameter != full };
+
+            for &parameter in &contents[&canonical_name[..]] {
+                let location = Location { tensor: tensor.clone(), is_stacked: parameter != canonical_name };
                 match self.locations.get(parameter) {
                     Some(first) => expect_same(parameter, &first.tensor, &tensor)?,
                     None => drop(self.locations.insert(parameter.into(), location)),
                 }
             }
         }
+
         let Some(first) = unknown.first() else {
             return Ok(());
         };
-        let (dir, more) = (self.dir.display(), more(unknown.len()));
+        let dir = self.dir.display();
+        let more = more(unknown.len());
         let architecture = self.config.family.architecture;
         let message = format!("`{dir}` holds a tensor `{first}`{more} that {architecture} does not have");
         Err(Fault::new(message))
@@ -482,6 +499,7 @@ impl Checkpoint {
         if !is_tied || embed.tensor.is_same(&head.tensor)? {
             return Ok(());
         }
+
         self.config.tied = false;
         let message = format!(
             "`{}` declares tied embeddings, but has its own `{}.weight`, which is used",
@@ -494,19 +512,20 @@ impl Checkpoint {
         Ok(())
     }
 
-    /// Fails unless every parameter but `drawn` is stored in its expected shape.
-    fn check(&self, drawn: Option<&str>) -> Result<()> {
+    /// Fails unless every parameter but `new_parameter` is stored in its expected shape.
+    fn check(&self, new_parameter: Option<&str>) -> Result<()> {
         let layout = ParameterMap::new(&self.config, &ModelShard::WHOLE);
         if let Some(peft) = &self.peft {
             peft.check(&layout)?;
         }
+
         let mut missing = vec![];
         for parameter in &layout.parameters {
             let name = parameter.name.as_str();
-            let is_replaced = self.peft.as_ref().is_some_and(|c| c.replaces(name));
+            let is_replaced = self.peft.as_ref().is_some_and(|peft| peft.replaces(name));
             match self.location(name) {
                 Some(location) => location.tensor.expect(&location.shape(parameter))?,
-                None if is_replaced || drawn == Some(name) => {}
+                None if is_replaced || new_parameter == Some(name) => {}
                 None => missing.push(match &parameter.stack {
                     Some(stack) if stack.is_required => &stack.name,
                     _ => name,
@@ -514,10 +533,12 @@ impl Checkpoint {
             }
         }
         missing.dedup();
+
         let Some(first) = missing.first() else {
             return Ok(());
         };
-        let (dir, more) = (self.dir.display(), more(missing.len()));
+        let dir = self.dir.display();
+        let more = more(missing.len());
         let fault = Fault::new(format!("`{dir}` has no tensor `{first}`{more}"));
         Err(if first.starts_with(self.config.family.names.head) {
             fault.help("`tie_word_embeddings: true` in config.json ties the head to the embedding")
@@ -556,14 +577,15 @@ pub(crate) fn full_name(name: &str, body: &str, is_known: impl Fn(&str) -> bool)
 }
 
 /// Fails for a parameter that is stored twice, unless both tensors are identical.
-fn expect_same(full: &str, first: &CheckpointTensor, second: &CheckpointTensor) -> Result<()> {
+fn expect_same(name: &str, first: &CheckpointTensor, second: &CheckpointTensor) -> Result<()> {
     if first.is_same(second)? {
         return Ok(());
     }
-    let message = format!("`{full}` is stored twice with different values: as {} and as {}", first.raw, second.raw);
+    let message = format!("`{name}` is stored twice with different values: as {} and as {}", first.raw, second.raw);
     Err(Fault::new(message).help("remove the one that is out of date"))
 }
 
+/// The suffix of a message that names only the first of `count` tensors.
 fn more(count: usize) -> String {
     match count {
         0 | 1 => String::new(),

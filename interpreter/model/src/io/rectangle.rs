@@ -35,7 +35,7 @@ impl Rectangle {
 
     /// The blocks of this size that it touches, as a rectangle of the grid of blocks.
     pub(crate) fn in_blocks(&self, [rows, columns]: [i64; 2]) -> Rectangle {
-        let blocks = |own: &Range<i64>, size: i64| own.start / size..(own.end + size - 1) / size;
+        let blocks = |range: &Range<i64>, size: i64| range.start / size..(range.end + size - 1) / size;
         Rectangle { rows: blocks(&self.rows, rows), columns: blocks(&self.columns, columns) }
     }
 
@@ -53,7 +53,8 @@ impl Rectangle {
         };
         let (tensor, ranges) = label.strip_suffix(']')?.rsplit_once('[')?;
         let (rows, columns) = ranges.split_once(',')?;
-        let (rows, columns) = (range(rows)?, range(columns)?);
+        let rows = range(rows)?;
+        let columns = range(columns)?;
         Some((tensor, Rectangle { rows, columns }))
     }
 
@@ -77,28 +78,32 @@ impl Rectangle {
         if covered != self.area() {
             return Ok(None);
         }
-        let mut all = None;
+
+        let mut assembled = None;
         for (overlap, part, source) in overlaps {
             let values = read(source, &overlap.within(part))?;
             if overlap == *self {
                 return Ok(Some(values));
             }
-            let all = all.get_or_insert_with(|| Tensor::empty(self.shape(), (values.kind(), Device::Cpu)));
-            overlap.within(self).of(all).copy_(&values);
+            let assembled = assembled.get_or_insert_with(|| Tensor::empty(self.shape(), (values.kind(), Device::Cpu)));
+            overlap.within(self).of(assembled).copy_(&values);
         }
-        Ok(all)
+        Ok(assembled)
     }
 
     fn overlap(&self, other: &Rectangle) -> Option<Rectangle> {
-        let both =
+        let intersect =
             |a: &Range<i64>, b: &Range<i64>| Some(a.start.max(b.start)..a.end.min(b.end)).filter(|r| !r.is_empty());
-        Some(Rectangle { rows: both(&self.rows, &other.rows)?, columns: both(&self.columns, &other.columns)? })
+        Some(Rectangle {
+            rows: intersect(&self.rows, &other.rows)?,
+            columns: intersect(&self.columns, &other.columns)?,
+        })
     }
 
     /// This rectangle relative to the corner of an enclosing one.
     fn within(&self, outer: &Rectangle) -> Rectangle {
-        let back = |own: &Range<i64>, by: i64| own.start - by..own.end - by;
-        Rectangle { rows: back(&self.rows, outer.rows.start), columns: back(&self.columns, outer.columns.start) }
+        let shift = |range: &Range<i64>, origin: i64| range.start - origin..range.end - origin;
+        Rectangle { rows: shift(&self.rows, outer.rows.start), columns: shift(&self.columns, outer.columns.start) }
     }
 }
 
@@ -108,19 +113,20 @@ mod tests {
     use tch::Kind;
 
     #[test]
-    fn a_label_is_read_back() {
+    fn rectangle_label_round_trips() {
         let rectangle = Rectangle { rows: 3..9, columns: 0..4 };
         assert_eq!(Rectangle::parse(&rectangle.label("a[0].b")), Some(("a[0].b", rectangle)));
         assert_eq!(Rectangle::parse("a[9:3,0:4]"), None);
     }
 
     #[test]
-    fn a_rectangle_is_assembled_from_parts_that_cover_it() -> Result<()> {
+    fn rectangle_assembles_only_from_parts_that_cover_it() -> Result<()> {
         let whole = Tensor::arange(24, (Kind::Float, Device::Cpu)).view([4, 6]);
         let parts = [(0..1, 0..6), (1..4, 0..2), (1..4, 2..6)].map(|(rows, columns)| {
             let part = Rectangle { rows, columns };
             (part.clone(), part.of(&whole).copy())
         });
+
         let wanted = Rectangle { rows: 0..3, columns: 1..5 };
         let read = |part: &Tensor, inner: &Rectangle| Ok(inner.of(part));
         assert_eq!(wanted.assemble(&parts, read)?, Some(wanted.of(&whole)));

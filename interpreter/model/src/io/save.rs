@@ -32,6 +32,7 @@ pub(super) fn write_with_metadata(
         }
         return failure.into_inner().map_or(Ok(()), Err);
     };
+
     let written = replace(dir, name, |path| {
         let entries = [("format", "pt")].iter().chain(metadata);
         let header = HashMap::from_iter(entries.map(|(key, value)| (key.to_string(), value.to_string())));
@@ -44,6 +45,7 @@ pub(super) fn write_with_metadata(
         })?;
         failure.get().map_or(Ok(()), |fault: &Fault| Err(std::io::Error::other(fault.to_string())))
     });
+
     failure.into_inner().map_or(written, Err)
 }
 
@@ -57,12 +59,14 @@ fn replace(dir: &Path, name: &str, write: impl FnOnce(&Path) -> std::io::Result<
     fs::create_dir_all(dir).map_err(|e| unwritable(dir, e))?;
     let path = dir.join(name);
     let partial = dir.join(format!(".{name}.{}", std::process::id()));
+
     let written = write(&partial).and_then(|()| {
         File::options().write(true).open(&partial)?.sync_all()?;
         fs::rename(&partial, &path)?;
         // The rename is durable only once the directory is synced.
         File::open(dir)?.sync_all()
     });
+
     written.map_err(|e| {
         // A failure to remove the partial file adds nothing to the first error.
         let _ = fs::remove_file(&partial);
@@ -115,7 +119,7 @@ impl<'t> LazyTensor<'t> {
         }
     }
 
-    /// This tensor with a function that sees its bytes when they are written.
+    /// Sets a callback that receives the tensor's bytes as they are written.
     pub(super) fn inspected(self, inspect: impl Fn(&[u8]) + 't) -> Self {
         LazyTensor { inspect: Box::new(inspect), ..self }
     }

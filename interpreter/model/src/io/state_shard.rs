@@ -52,8 +52,12 @@ pub fn write_shard(
     let blocks: usize = parts.iter().map(|(_, part)| part.bytes().div_ceil(BLOCK_BYTES)).sum();
     let mut tensors = Vec::from_iter(parts.into_iter().map(|(label, part)| {
         let key = label.clone();
-        (label, part.inspected(move |bytes| drop(checksums.borrow_mut().insert(key.clone(), block_checksums(bytes)))))
+        let record_checksums = move |bytes: &[u8]| {
+            checksums.borrow_mut().insert(key.clone(), block_checksums(bytes));
+        };
+        (label, part.inspected(record_checksums))
     }));
+
     // safetensors writes the narrowest dtype last, so all checksums are known by then.
     let table = LazyTensor::fallible(Kind::Uint8, &[4 * blocks as i64], || {
         let bytes = Vec::from_iter(checksums.borrow().values().flatten().flat_map(|crc| crc.to_le_bytes()));
@@ -61,6 +65,7 @@ pub fn write_shard(
     });
     tensors.push((CHECKSUMS.into(), table));
     write_with_metadata(dir, &shard_name(number), &[(SAVE_ID, save)], tensors)?;
+
     let Some(path) = dir.map(|dir| dir.join(shard_name(number))) else {
         return Ok(None);
     };
@@ -80,8 +85,8 @@ pub fn index_shards(index: &mut SaveIndex, shards: Vec<WrittenShard>) -> Result<
 }
 
 pub(super) fn add_rectangle(table: &mut TensorTable, shard: usize, label: &str) -> Result<()> {
-    let foreign = || Fault::new(format!("`{label}` in {} is not part of a resume state", shard_name(shard)));
-    let (tensor, Rectangle { rows, columns }) = Rectangle::parse(label).ok_or_else(foreign)?;
+    let invalid_label = || Fault::new(format!("`{label}` in {} is not part of a resume state", shard_name(shard)));
+    let (tensor, Rectangle { rows, columns }) = Rectangle::parse(label).ok_or_else(invalid_label)?;
     table.entry(tensor.into()).or_default().push((shard, [rows.start, rows.end, columns.start, columns.end]));
     Ok(())
 }
@@ -94,6 +99,7 @@ impl Shard {
         if shard.file.metadata(SAVE_ID) != index.map(|index| &*index.save) {
             return Err(damaged(&path, format!("and {INDEX} belong to different saves")).into());
         }
+
         if let Some(index) = index {
             let table = shard.file.get(CHECKSUMS).map_or(Ok(vec![]), |table| table.all_bytes())?;
             let mut table = table.as_chunks().0.iter().copied().map(u32::from_le_bytes);
@@ -116,7 +122,8 @@ impl Shard {
         let label = rectangle.label(tensor);
         let part = self.file.get(&label).filter(|part| part.shape() == rectangle.shape());
         let mut part = part.ok_or_else(|| damaged(self.file.path(), format!("lacks `{label}`")))?;
-        part.blocks = self.checksums.get(&label).map(|own| Arc::new(VerifiedBlocks::new(own.clone(), part.size())));
+        part.blocks =
+            self.checksums.get(&label).map(|checksums| Arc::new(VerifiedBlocks::new(checksums.clone(), part.size())));
         Ok(part)
     }
 

@@ -61,27 +61,31 @@ impl StoredState {
         Ok(StoredState { dir: dir.into(), is_sharded: !ranks.is_empty(), index, table, shards: shards.into() })
     }
 
-    /// Fills `values`, a `buffer` of `model`, from the buffer `stored` of the model `name`. `whole` is the unsharded configuration.
+    /// Fills `values`, a `buffer` of `model`, from the buffer `buffer_name` of the model `model_name`. `whole` is the unsharded configuration.
     /// Collective over the mesh.
     pub fn fill(
         &self,
         (model, whole): (&Model, &Config),
-        (name, stored): (&str, &str),
+        (model_name, buffer_name): (&str, &str),
         buffer: Buffer,
         values: &Tensor,
     ) -> Result<()> {
-        match (model.adapters().is_some(), !self.is_sharded) {
-            (true, false) => model.fill_adapters(values, |own| self.read(&tensor_name(name, stored, ADAPTERS), own)),
-            (true, true) => {
-                let all = self.whole_adapters(name, stored, &values.size())?;
-                model.fill_adapters(values, |own| Ok(own.of(&all)))
+        if model.adapters().is_some() {
+            if self.is_sharded {
+                return model.fill_adapters(values, |rectangle| {
+                    self.read(&tensor_name(model_name, buffer_name, ADAPTERS), rectangle)
+                });
             }
-            (false, false) => model.fill(buffer, values, &mut |parameter, own| {
-                self.read(&tensor_name(name, stored, &parameter.name), own).map(Some)
-            }),
-            (false, true) => {
-                Checkpoint::of_state(&self.dir.join(name).join(stored), whole)?.fill(model, buffer, values)
-            }
+            let adapters = self.whole_adapters(model_name, buffer_name, &values.size())?;
+            return model.fill_adapters(values, |rectangle| Ok(rectangle.of(&adapters)));
+        }
+
+        if self.is_sharded {
+            model.fill(buffer, values, &mut |parameter, rectangle| {
+                self.read(&tensor_name(model_name, buffer_name, &parameter.name), rectangle).map(Some)
+            })
+        } else {
+            Checkpoint::of_state(&self.dir.join(model_name).join(buffer_name), whole)?.fill(model, buffer, values)
         }
     }
 
@@ -90,9 +94,9 @@ impl StoredState {
         let Some(length) = self.table.get(name).into_iter().flatten().map(|(_, [_, end, ..])| *end).max() else {
             return Ok(Tensor::f_from_slice::<i64>(&[])?);
         };
-        let all = self.assemble(name, &Rectangle::of_vector(0..length), |part, _| part.whole())?;
-        let lacking = || Fault::new(format!("`{}` lacks a part of `{name}`", self.dir.display())).help(INCOMPLETE);
-        Ok(all.ok_or_else(lacking)?.view(-1))
+        let values = self.assemble(name, &Rectangle::of_vector(0..length), |part, _| part.whole())?;
+        let incomplete = || Fault::new(format!("`{}` lacks a part of `{name}`", self.dir.display())).help(INCOMPLETE);
+        Ok(values.ok_or_else(incomplete)?.view(-1))
     }
 
     fn read(&self, tensor: &str, wanted: &Rectangle) -> Result<Tensor> {
@@ -115,6 +119,7 @@ impl StoredState {
             let stored = Rectangle { rows: top..bottom, columns: left..right };
             (stored.clone(), (number, stored))
         });
+
         wanted.assemble(&Vec::from_iter(parts), |(number, stored), inner| {
             let mut shards = self.shards.borrow_mut();
             let shard = match shards.entry(*number) {
@@ -126,13 +131,13 @@ impl StoredState {
     }
 
     /// Reads the adapters, or their moments, from a state of format 1 or 2.
-    fn whole_adapters(&self, name: &str, stored: &str, shape: &[i64]) -> Result<Tensor> {
-        let (file, tensor) = match stored {
+    fn whole_adapters(&self, model_name: &str, buffer_name: &str, shape: &[i64]) -> Result<Tensor> {
+        let (file, tensor) = match buffer_name {
             LATE => ("late-adapters.safetensors", "numbers"),
             WEIGHTS => ("adapters.safetensors", "numbers"),
             moment => ("adapters.safetensors", moment),
         };
-        let file = SafetensorsFile::open(&self.dir.join(name).join(file))?;
+        let file = SafetensorsFile::open(&self.dir.join(model_name).join(file))?;
         let missing = || Fault::new(format!("`{}` has no `{tensor}`", file.path().display()));
         file.get(tensor).ok_or_else(|| missing().help(INCOMPLETE))?.read(shape)
     }

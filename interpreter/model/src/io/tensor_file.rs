@@ -22,7 +22,7 @@ use crate::io::rectangle::Rectangle;
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// Bytes of one sample of a tensor.
-const SAMPLE: usize = 512;
+const SAMPLE_BYTES: usize = 512;
 
 /// An open safetensors file.
 pub(crate) struct SafetensorsFile {
@@ -46,41 +46,46 @@ pub struct RawTensor {
 impl SafetensorsFile {
     /// Reads and validates the header; an error says how the file is broken.
     pub(crate) fn open(path: &Path) -> Result<Arc<SafetensorsFile>> {
-        let broken = |why: String| {
-            let fault = Fault::new(format!("`{}` {why}", path.display()));
+        let broken = |problem: String| {
+            let fault = Fault::new(format!("`{}` {problem}", path.display()));
             fault.help("copy or download the file again")
         };
         let mut file = File::open(path).map_err(|e| Fault::io(format!("cannot read `{}`", path.display()), &e))?;
         let size = file.metadata()?.len();
+
         let mut length = [0; 8];
         file.read_exact(&mut length).map_err(|_| broken(format!("is truncated: {size} bytes")))?;
-        let header = u64::from_le_bytes(length);
-        if header.checked_add(8).is_none_or(|end| end > size) {
+        let header_bytes = u64::from_le_bytes(length);
+        if header_bytes.checked_add(8).is_none_or(|end| end > size) {
             return Err(match &length {
                 b"version " => Fault::new(format!("`{}` is a Git LFS pointer", path.display()))
                     .help("`git lfs pull` in its repository fetches the weights"),
                 [b'<', b'!' | b'h' | b'H', ..] => broken("is a web page, not weights".into()),
-                _ => broken(format!("is truncated: it has {size} bytes and its header alone should have {header}")),
+                _ => {
+                    broken(format!("is truncated: it has {size} bytes and its header alone should have {header_bytes}"))
+                }
             });
         }
-        if header > MAX_HEADER_BYTES {
+        if header_bytes > MAX_HEADER_BYTES {
             return Err(broken("is not a safetensors file: its header is too long".into()));
         }
-        let mut bytes = vec![0; header as usize];
+
+        let mut bytes = vec![0; header_bytes as usize];
         file.read_exact(&mut bytes)?;
         let metadata: Metadata =
             serde_json::from_slice(&bytes).map_err(|e| broken(format!("is not a safetensors file: {e}")))?;
-        let start = 8 + header;
+        let start = 8 + header_bytes;
         let end = start + metadata.data_len() as u64;
         if end > size {
             return Err(broken(format!("is truncated: it has {size} bytes and its tensors need {end}")));
         }
+
         let tensors = metadata.tensors();
         Ok(Arc::new(SafetensorsFile {
             path: path.to_path_buf(),
             file,
             start,
-            tensors: tensors.into_iter().map(|(n, t)| (n, t.clone())).collect(),
+            tensors: tensors.into_iter().map(|(name, info)| (name, info.clone())).collect(),
             metadata: metadata.metadata().clone().unwrap_or_default(),
         }))
     }
@@ -139,16 +144,16 @@ impl RawTensor {
         }
     }
 
-    /// Fails if `found`, its shape after any dequantization, is not the `wanted` one.
-    pub(crate) fn expect_shape(&self, found: &[i64], wanted: &[i64]) -> Result<()> {
-        match found {
-            _ if found == wanted => Ok(()),
+    /// Fails if `actual`, its shape after any dequantization, is not the `expected` one.
+    pub(crate) fn expect_shape(&self, actual: &[i64], expected: &[i64]) -> Result<()> {
+        match actual {
+            _ if actual == expected => Ok(()),
             [labels, _] if *labels != 1 && self.name.starts_with(SCALAR_HEAD) => {
                 let place = format!(" in `{}`", self.file.path.display());
                 Err(several_labels(&place, *labels as usize).into())
             }
             _ => {
-                let message = format!("tensor {self} has shape {found:?}; config.json implies {wanted:?}");
+                let message = format!("tensor {self} has shape {actual:?}; config.json implies {expected:?}");
                 Err(Fault::new(message).help("a size that config.json leaves out is its family's default"))
             }
         }
@@ -159,11 +164,13 @@ impl RawTensor {
         if (self.dtype(), self.shape()) != (other.dtype(), other.shape()) {
             return Ok(false);
         }
-        let (mut a, mut b) = (vec![0; CHUNK_BYTES], vec![0; CHUNK_BYTES]);
-        for at in (0..self.size()).step_by(CHUNK_BYTES) {
-            let count = CHUNK_BYTES.min(self.size() - at);
-            self.bytes(at, &mut a[..count])?;
-            other.bytes(at, &mut b[..count])?;
+
+        let mut a = vec![0; CHUNK_BYTES];
+        let mut b = vec![0; CHUNK_BYTES];
+        for offset in (0..self.size()).step_by(CHUNK_BYTES) {
+            let count = CHUNK_BYTES.min(self.size() - offset);
+            self.bytes(offset, &mut a[..count])?;
+            other.bytes(offset, &mut b[..count])?;
             if a[..count] != b[..count] {
                 return Ok(false);
             }
@@ -174,43 +181,45 @@ impl RawTensor {
     /// Reads a floating-point tensor that must have this shape.
     pub(crate) fn read(&self, shape: &[i64]) -> Result<Tensor> {
         self.expect_shape(&self.shape(), shape)?;
-        self.contiguous(0, shape, self.float_kind()?)
+        self.read_contiguous(0, shape, self.float_kind()?)
     }
 
-    /// Reads it in its own shape; it may hold indices.
+    /// Reads the whole tensor in its stored shape and dtype, which may be int64.
     pub(crate) fn whole(&self) -> Result<Tensor> {
-        self.contiguous(0, &self.shape(), self.kind()?)
+        self.read_contiguous(0, &self.shape(), self.kind()?)
     }
 
-    /// Reads, as elements of `kind`, a rectangle of the matrix that begins at element `first` and has so many `columns`. No other
+    /// Reads, as elements of `kind`, a rectangle of the matrix that begins at element `first` and is `columns` wide. No other
     /// bytes are read.
     pub(crate) fn rectangle(&self, kind: Kind, (first, columns): (i64, i64), rectangle: &Rectangle) -> Result<Tensor> {
-        let width = kind.elt_size_in_bytes();
-        let start = |row: i64| (first + row * columns + rectangle.columns.start) as usize * width;
-        let [rows, own] = rectangle.shape();
-        if own == columns {
-            return self.contiguous(start(rectangle.rows.start), &[rows, own], kind);
+        let element_bytes = kind.elt_size_in_bytes();
+        let start = |row: i64| (first + row * columns + rectangle.columns.start) as usize * element_bytes;
+        let [rows, width] = rectangle.shape();
+        if width == columns {
+            return self.read_contiguous(start(rectangle.rows.start), &[rows, width], kind);
         }
-        let tensor = Tensor::f_empty([rows, own], (kind, Device::Cpu))?;
-        let row_bytes = own as usize * width;
-        let together = (CHUNK_BYTES / row_bytes.max(1)).max(1);
-        for before in (0..rows).step_by(together) {
-            let count = (rows - before).min(together as i64);
+
+        // Partial rows are not contiguous in the file, so each takes its own read.
+        let tensor = Tensor::f_empty([rows, width], (kind, Device::Cpu))?;
+        let row_bytes = width as usize * element_bytes;
+        let chunk_rows = (CHUNK_BYTES / row_bytes.max(1)).max(1);
+        for rows_read in (0..rows).step_by(chunk_rows) {
+            let count = (rows - rows_read).min(chunk_rows as i64);
             let mut bytes = vec![0; count as usize * row_bytes];
-            for (row, bytes) in (rectangle.rows.start + before..).zip(bytes.chunks_mut(row_bytes)) {
+            for (row, bytes) in (rectangle.rows.start + rows_read..).zip(bytes.chunks_mut(row_bytes)) {
                 self.bytes(start(row), bytes)?;
             }
-            tensor.narrow(0, before, count).copy_(&Tensor::f_from_data_size(&bytes, &[count, own], kind)?);
+            tensor.narrow(0, rows_read, count).copy_(&Tensor::f_from_data_size(&bytes, &[count, width], kind)?);
         }
         Ok(tensor)
     }
 
     /// Reads `count` evenly spaced samples of its bytes, including the first and last; all bytes of a small tensor.
     pub(crate) fn samples(&self, count: usize) -> Result<Vec<u8>> {
-        let mut bytes = vec![0; (count * SAMPLE).min(self.size())];
+        let mut bytes = vec![0; (count * SAMPLE_BYTES).min(self.size())];
         let left_out = self.size() - bytes.len();
-        for (i, sample) in bytes.chunks_mut(SAMPLE).enumerate() {
-            self.bytes(i * SAMPLE + left_out * i / (count - 1).max(1), sample)?;
+        for (i, sample) in bytes.chunks_mut(SAMPLE_BYTES).enumerate() {
+            self.bytes(i * SAMPLE_BYTES + left_out * i / (count - 1).max(1), sample)?;
         }
         Ok(bytes)
     }
@@ -231,17 +240,24 @@ impl RawTensor {
         to - from
     }
 
-    /// Reads consecutive elements from byte `from` on, in chunks: the heap would keep a second copy of an embedding.
-    fn contiguous(&self, from: usize, shape: &[i64], kind: Kind) -> Result<Tensor> {
+    /// Reads consecutive elements, starting at byte `from`. It reads in chunks, since the allocator would retain a
+    /// temporary as large as the embedding table.
+    fn read_contiguous(&self, from: usize, shape: &[i64], kind: Kind) -> Result<Tensor> {
         let tensor = Tensor::f_empty(shape, (kind, Device::Cpu))?;
-        let (flat, width) = (tensor.view(-1), kind.elt_size_in_bytes());
-        let size = tensor.numel() * width;
+        let flat = tensor.view(-1);
+        let element_bytes = kind.elt_size_in_bytes();
+        let size = tensor.numel() * element_bytes;
+
         let mut bytes = vec![0; CHUNK_BYTES.min(size)];
-        for at in (0..size).step_by(CHUNK_BYTES) {
-            let chunk = &mut bytes[..CHUNK_BYTES.min(size - at)];
-            self.bytes(from + at, chunk)?;
-            let count = (chunk.len() / width) as i64;
-            flat.narrow(0, (at / width) as i64, count).copy_(&Tensor::f_from_data_size(chunk, &[count], kind)?);
+        for offset in (0..size).step_by(CHUNK_BYTES) {
+            let chunk = &mut bytes[..CHUNK_BYTES.min(size - offset)];
+            self.bytes(from + offset, chunk)?;
+            let count = (chunk.len() / element_bytes) as i64;
+            flat.narrow(0, (offset / element_bytes) as i64, count).copy_(&Tensor::f_from_data_size(
+                chunk,
+                &[count],
+                kind,
+            )?);
         }
         Ok(tensor)
     }

@@ -26,33 +26,39 @@ pub(crate) fn to_stored(form: Form, tensor: &Tensor) -> Tensor {
     }
 }
 
-/// Reads a rectangle of a tensor of this `shape`, both in the decoder's layout. `stored` reads a rectangle of the checkpoint's
+/// Reads a rectangle of a tensor of this `shape`, both in the decoder's layout. `read_stored` reads a rectangle of the checkpoint's
 /// matrix, given that matrix's number of columns.
 pub(crate) fn read_rectangle(
     form: Form,
     shape: &[i64],
     wanted: &Rectangle,
-    stored: impl Fn(i64, &Rectangle) -> Result<Tensor>,
+    read_stored: impl Fn(i64, &Rectangle) -> Result<Tensor>,
 ) -> Result<Tensor> {
     let [height, pitch] = Rectangle::whole(shape).shape();
-    let (own, across) = (&wanted.rows, &wanted.columns);
+    let wanted_rows = &wanted.rows;
+    let wanted_columns = &wanted.columns;
+
     match form {
         Form::Transposed if shape.len() == 2 => {
-            let (rows, columns) = (across.clone(), own.clone());
-            Ok(stored(height, &Rectangle { rows, columns })?.tr())
+            let rows = wanted_columns.clone();
+            let columns = wanted_rows.clone();
+            Ok(read_stored(height, &Rectangle { rows, columns })?.tr())
         }
         Form::Interleaved(heads) => {
-            let width = height / (3 * heads);
+            // A block is one head's rows of Q, K or V. The decoder orders blocks `[3, heads]`, the file `[heads, 3]`.
+            let head_dim = height / (3 * heads);
             let read = |block: i64| {
-                let moved = (block % heads * 3 + block / heads - block) * width;
-                let rows = own.start.max(block * width) + moved..own.end.min((block + 1) * width) + moved;
-                let columns = across.clone();
-                stored(pitch, &Rectangle { rows, columns })
+                let shift = (block % heads * 3 + block / heads - block) * head_dim;
+                let start = wanted_rows.start.max(block * head_dim);
+                let end = wanted_rows.end.min((block + 1) * head_dim);
+                let rows = start + shift..end + shift;
+                let columns = wanted_columns.clone();
+                read_stored(pitch, &Rectangle { rows, columns })
             };
-            let blocks = (own.start / width..(own.end + width - 1) / width).map(read);
+            let blocks = (wanted_rows.start / head_dim..(wanted_rows.end + head_dim - 1) / head_dim).map(read);
             Ok(Tensor::f_cat(&blocks.collect::<Result<Vec<_>>>()?, 0)?)
         }
-        _ => stored(pitch, wanted),
+        _ => read_stored(pitch, wanted),
     }
 }
 
@@ -67,12 +73,13 @@ mod tests {
     use tch::Kind;
 
     #[test]
-    fn every_form_comes_back_as_it_was() {
+    fn stored_layout_round_trips_for_every_form() {
         let matrix = Tensor::arange(12 * 5, (Kind::Float, tch::Device::Cpu)).view([12, 5]);
         for form in [Form::Plain, Form::Transposed, Form::Interleaved(2), Form::Conv1d] {
             let stored = to_stored(form, &matrix);
             assert_eq!(stored.size(), form.shape(&[12, 5]));
             assert!(from_stored(form, &stored).equal(&matrix), "{form:?}");
+
             let wanted = Rectangle { rows: 1..10, columns: 2..4 };
             let read =
                 read_rectangle(form, &[12, 5], &wanted, |columns, part| Ok(part.of(&stored.view([-1, columns]))));
@@ -81,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn interleaved_heads_become_queries_then_keys_then_values() -> Result<()> {
+    fn from_stored_deinterleaves_qkv() -> Result<()> {
         // Two heads of width 1: q0 k0 v0 q1 k1 v1.
         let stored = Tensor::from_slice(&[0i64, 10, 20, 1, 11, 21]);
         let read = Vec::<i64>::try_from(from_stored(Form::Interleaved(2), &stored))?;

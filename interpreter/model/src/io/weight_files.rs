@@ -61,10 +61,11 @@ impl SavedTensor {
                 Some(stack) => (stack.name.clone(), stack.shape.clone()),
                 None => (parameter.name.clone(), parameter.form.shape(&parameter.slot.shape)),
             };
+
             // The model orders experts as the stacked tensor does.
-            let same = parameters.last_mut().filter(|last| last.name == name);
-            match same.map(|last| &mut last.source) {
-                Some(TensorSource::Parameters(earlier)) => earlier.push(index),
+            let same_stack = parameters.last_mut().filter(|last| last.name == name);
+            match same_stack.map(|last| &mut last.source) {
+                Some(TensorSource::Parameters(indices)) => indices.push(index),
                 _ => parameters.push(SavedTensor {
                     name,
                     kind: dtype.kind(),
@@ -73,6 +74,7 @@ impl SavedTensor {
                 }),
             }
         }
+
         let biases = whole.selection_biases().into_iter().filter_map(|(layer, name)| {
             let routing = whole.routing.as_ref()?;
             let mut biases = routing.biases[layer].clone();
@@ -122,11 +124,16 @@ impl WeightFiles {
         indices.map(|index| &self.layout.parameters[*index])
     }
 
-    /// Writes one file into `dir` atomically, or discards it. `whole` returns one parameter at a time, in the decoder's layout.
-    pub fn write(&self, file: usize, dir: Option<&Path>, whole: &dyn Fn(&Parameter) -> Result<Tensor>) -> Result<()> {
-        let tensors = self.files[file].iter().map(|t| {
-            let lazy = LazyTensor::fallible(t.kind, &t.shape, move || self.values(t, whole));
-            (t.name.clone(), lazy)
+    /// Writes one file into `dir` atomically, or discards it. `read_parameter` returns one parameter at a time, in the decoder's layout.
+    pub fn write(
+        &self,
+        file: usize,
+        dir: Option<&Path>,
+        read_parameter: &dyn Fn(&Parameter) -> Result<Tensor>,
+    ) -> Result<()> {
+        let tensors = self.files[file].iter().map(|tensor| {
+            let lazy = LazyTensor::fallible(tensor.kind, &tensor.shape, move || self.values(tensor, read_parameter));
+            (tensor.name.clone(), lazy)
         });
         save::write_tensors(dir, &self.name(file), tensors.collect())
     }
@@ -136,13 +143,18 @@ impl WeightFiles {
         self.files.iter().flatten()
     }
 
-    /// The elements of a tensor in their stored order. `whole` is that of [`WeightFiles::write`].
-    pub fn values(&self, tensor: &SavedTensor, whole: &dyn Fn(&Parameter) -> Result<Tensor>) -> Result<Tensor> {
+    /// The elements of a tensor in their stored order. See [`WeightFiles::write`] for `read_parameter`.
+    pub fn values(
+        &self,
+        tensor: &SavedTensor,
+        read_parameter: &dyn Fn(&Parameter) -> Result<Tensor>,
+    ) -> Result<Tensor> {
         let parameter = |index: &usize| {
             let parameter = &self.layout.parameters[*index];
-            let values = whole(parameter)?.reshape(&parameter.slot.shape[..]);
+            let values = read_parameter(parameter)?.reshape(&parameter.slot.shape[..]);
             Ok(to_stored(parameter.form, &values))
         };
+
         match &tensor.source {
             TensorSource::Parameters(indices) => match &indices[..] {
                 [one] => parameter(one),
@@ -150,13 +162,14 @@ impl WeightFiles {
                     // The writer's own experts are on its GPU, and those of other ranks on the host.
                     let on_host = |index| Ok(parameter(index)?.f_to_device(Device::Cpu)?);
                     let experts: Result<Vec<_>> = several.iter().map(on_host).collect();
-                    let all = Tensor::f_cat(&experts?, 0)?;
+                    let stacked = Tensor::f_cat(&experts?, 0)?;
+
                     // Experts that the source stores transposed are saved that way.
                     let stack =
                         self.layout.parameters[several[0]].stack.as_ref().filter(|stack| stack.shape != tensor.shape);
                     Ok(match stack {
-                        Some(stack) => all.f_reshape(&stack.shape)?.f_transpose(1, 2)?.contiguous(),
-                        None => all,
+                        Some(stack) => stacked.f_reshape(&stack.shape)?.f_transpose(1, 2)?.contiguous(),
+                        None => stacked,
                     })
                 }
             },
@@ -170,14 +183,15 @@ impl WeightFiles {
         if self.files.len() == 1 {
             return Ok(());
         }
-        let named = self
+
+        let weight_map = self
             .files
             .iter()
             .enumerate()
-            .flat_map(|(file, tensors)| tensors.iter().map(move |t| (&t.name, self.name(file))));
+            .flat_map(|(file, tensors)| tensors.iter().map(move |tensor| (&tensor.name, self.name(file))));
         let index = json!({
             "metadata": { "total_size": self.sizes().iter().sum::<u64>() },
-            "weight_map": named.collect::<BTreeMap<_, _>>(),
+            "weight_map": weight_map.collect::<BTreeMap<_, _>>(),
         });
         save::write_text(dir, files::INDEX, &index)
     }
@@ -214,21 +228,24 @@ fn tensors_per_file(sizes: &[u64], writers: u64) -> Vec<usize> {
     let total = sizes.iter().sum::<u64>().max(1);
     let writers = writers.min((total / USUAL_FILE).max(FEW_FILES)).min(total / SMALLEST_FILE).max(1);
     let files = total.div_ceil(LARGEST_FILE).next_multiple_of(writers);
-    let (mut counts, mut before, mut open) = (vec![], 0, None);
+
+    let mut counts = vec![];
+    let mut offset = 0;
+    let mut current_file = None;
     for size in sizes {
         // A tensor goes to the file that contains its midpoint.
-        let share = (before + size / 2) * files / total;
-        match (open, counts.last_mut()) {
-            (Some((last, bytes)), Some(count)) if last == share && bytes + size <= LARGEST_FILE => {
+        let file = (offset + size / 2) * files / total;
+        match (current_file, counts.last_mut()) {
+            (Some((last, bytes)), Some(count)) if last == file && bytes + size <= LARGEST_FILE => {
                 *count += 1;
-                open = Some((share, bytes + size));
+                current_file = Some((file, bytes + size));
             }
             _ => {
                 counts.push(1);
-                open = Some((share, *size));
+                current_file = Some((file, *size));
             }
         }
-        before += size;
+        offset += size;
     }
     counts
 }
@@ -245,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn a_70b_model_has_files_of_at_most_5_gb_for_any_number_of_writers() {
+    fn weight_files_stay_below_5_gb_for_any_number_of_writers() {
         let layer = [134, 17, 17, 134, 470, 470, 470].map(|megabytes| megabytes * 1_000_000);
         let sizes = [&[2_101_000_000], &layer.repeat(80)[..], &[2_101_000_000]].concat();
         for writers in [1, 8, 128, 1024] {
@@ -256,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn a_model_is_one_file_for_one_writer_and_where_it_is_tiny() {
+    fn weight_files_are_not_split_for_one_writer_or_a_tiny_model() {
         assert_eq!(file_sizes(&[100_000_000; 40], 1), [4_000_000_000]);
         assert_eq!(file_sizes(&[100_000; 40], 8), [4_000_000]);
         assert_eq!(file_sizes(&[1_000_000; 40], 8), [5_000_000; 8]);

@@ -47,7 +47,7 @@ struct WorkingCopyLink {
     master: Submatrix,
     working: Submatrix,
     scale: f64,
-    /// The base's values, where the adapters replace those and the working copy holds the difference.
+    /// For trained token rows: the base's rows. The working copy then holds the difference from them.
     replaced: Option<Tensor>,
     /// Whether this rank contributes the gradient: of ranks with identical gradients, only one does.
     counted: bool,
@@ -55,7 +55,7 @@ struct WorkingCopyLink {
 
 #[derive(Debug)]
 struct Submatrix {
-    of: Slot,
+    matrix: Slot,
     /// The first row and column.
     corner: [i64; 2],
     size: [i64; 2],
@@ -63,7 +63,7 @@ struct Submatrix {
 
 impl Submatrix {
     fn view(&self, flat: &Tensor) -> Tensor {
-        self.of.view(flat).narrow(0, self.corner[0], self.size[0]).narrow(1, self.corner[1], self.size[1])
+        self.matrix.view(flat).narrow(0, self.corner[0], self.size[0]).narrow(1, self.corner[1], self.size[1])
     }
 }
 
@@ -74,13 +74,13 @@ impl WorkingCopyLink {
         working: (&Slot, [i64; 2]),
         size: [i64; 2],
         scale: f64,
-        of: &Parameter,
+        parameter: &Parameter,
     ) -> WorkingCopyLink {
-        let rectangle = |(of, corner): (&Slot, _)| Submatrix { of: of.clone(), corner, size };
-        let rows = &of.extent.rows[0];
+        let submatrix = |(matrix, corner): (&Slot, _)| Submatrix { matrix: matrix.clone(), corner, size };
+        let rows = &parameter.extent.rows[0];
         WorkingCopyLink {
-            master: rectangle(master),
-            working: rectangle(working),
+            master: submatrix(master),
+            working: submatrix(working),
             scale,
             replaced: None,
             counted: rows.replication != Replication::Replicated || rows.is_primary,
@@ -93,8 +93,12 @@ impl LocalAdapters {
         let layout = &*model.layout;
         let map = &adapters.map;
         let targets: HashMap<String, usize> = map.targets.iter().map(|target| target.weight.clone()).zip(0..).collect();
+
+        // Modules that one matrix fuses, such as Q, K and V, share a term: their A are stacked, their B block-diagonal.
         let params = (0..layout.layers.len()).flat_map(|layer| layout.params(layer));
-        let (mut cursor, mut terms, mut links) = (Cursor(0), HashMap::new(), vec![]);
+        let mut cursor = Cursor(0);
+        let mut terms = HashMap::new();
+        let mut links = vec![];
         for (param, slot) in params.filter(|(param, _)| param.role == Role::Linear) {
             let stacked = param.stacked() as i64;
             let row = |p: &Parameter| (p.slot.offset - slot.offset) / slot.shape[1];
@@ -105,15 +109,16 @@ impl LocalAdapters {
                         .push((parameter, &map.targets[*target]));
                 }
             }
+
             let ranks = map.rank * experts.iter().map(Vec::len).max().unwrap_or(0) as i64;
             if ranks == 0 {
                 continue;
             }
             let term = [[stacked * ranks, slot.shape[1]], [slot.shape[0], ranks]].map(|shape| cursor.slot(&shape));
-            for (e, modules) in (0..).zip(experts) {
-                for (i, (parameter, target)) in (0..).zip(modules) {
-                    let first = e * ranks + i * map.rank;
-                    let corner = [row(parameter), i * map.rank];
+            for (expert, modules) in (0..).zip(experts) {
+                for (position, (parameter, target)) in (0..).zip(modules) {
+                    let first = expert * ranks + position * map.rank;
+                    let corner = [row(parameter), position * map.rank];
                     links.extend(module_links(map, (parameter, target), &term, first, corner));
                 }
             }
@@ -122,9 +127,9 @@ impl LocalAdapters {
 
         for table in &map.tables {
             if let Some(parameter) = table.parameter(layout) {
-                let (term, own_links) = table_links(&adapters, model, parameter, &table.update, &mut cursor);
+                let (term, new_links) = table_links(&adapters, model, parameter, &table.update, &mut cursor);
                 terms.insert(parameter.slot.offset, term);
-                links.extend(own_links);
+                links.extend(new_links);
             }
         }
 
@@ -169,7 +174,8 @@ impl LocalAdapters {
             }
             link.working.view(&self.working).copy_(&values);
         }
-        // Unlike A and B, a head starts on bf16 numbers.
+
+        // Unlike A and B, a head starts on bf16 values, so rounding to nearest would lose its small updates.
         if let Some((master, working)) = self.adapters.map.head.as_ref().zip(self.head.as_ref()) {
             let name = format!("{SCALAR_HEAD}.weight");
             let exact = master.view(&self.adapters.flat);
@@ -179,22 +185,23 @@ impl LocalAdapters {
     }
 }
 
-/// The links of one module, whose A begins at row `first` of the term's A, and whose B at `corner` of the term's B.
+/// The links of one module, whose A begins at row `first_row` of the term's A, and whose B at `corner` of the term's B.
 fn module_links(
     map: &AdapterMap,
     (parameter, target): (&Parameter, &TargetModule),
     [a, b]: &[Slot; 2],
-    first: i64,
+    first_row: i64,
     mut corner: [i64; 2],
 ) -> Vec<WorkingCopyLink> {
     let columns = &parameter.extent.columns;
     let mut links = vec![WorkingCopyLink::new(
         (&target.a, [0, columns.start]),
-        (a, [first, 0]),
+        (a, [first_row, 0]),
         [map.rank, length(columns)],
         1.0,
         parameter,
     )];
+
     for rows in &parameter.extent.rows {
         let count = length(&rows.range);
         links.push(WorkingCopyLink::new(
@@ -248,6 +255,8 @@ impl Model {
     pub fn adapt(&mut self, whole: &Config, lora: &LoraConfig, draws: &WeightInit) -> Result<()> {
         let map = AdapterMap::new(whole, lora, draws.model)?;
         let flat = Tensor::zeros([map.count], (wide(self.flat.kind()), self.device()));
+
+        // Every rank holds all adapters, so initial values from the base are all-reduced from the ranks that have them.
         if let Some(head) = &map.head {
             let mut head = head.view(&flat);
             if self.shard.is_last() {
@@ -310,6 +319,7 @@ impl Model {
         let adapted =
             self.adapted.as_ref().filter(|_| self.dtype == Dtype::Bf16 && self.rounding == Rounding::Nearest)?;
         let is_adapted = |p: &&Parameter| adapted.adapts(p) && self.zero_shards.piece(&p.slot).is_some();
+
         let mut loss = RoundingLoss::default();
         for parameter in RoundingLoss::sample(self.layout.parameters.iter().filter(is_adapted).collect()) {
             let (_, merged) = self.merged_piece(parameter)?;
@@ -337,40 +347,43 @@ impl Model {
     }
 
     /// All-reduces the gradient of this rank's terms into the gradient of the adapters. Collective over the mesh.
-    pub(crate) fn adapters_gradient(&self, adapted: &LocalAdapters, own: &Tensor) -> Tensor {
-        let all = adapted.adapters.flat.zeros_like();
+    pub(crate) fn adapters_gradient(&self, adapted: &LocalAdapters, local_gradient: &Tensor) -> Tensor {
+        let gradient = adapted.adapters.flat.zeros_like();
         for link in adapted.links.iter().filter(|link| link.counted) {
-            link.master.view(&all).copy_(&(link.working.view(own) * link.scale));
+            link.master.view(&gradient).copy_(&(link.working.view(local_gradient) * link.scale));
         }
+
         let _payload = counts::sending(Payload::Weights);
-        unwind_if_lost(self.groups.all.all_reduce(&all, Combine::Sum));
-        all
+        unwind_if_lost(self.groups.all.all_reduce(&gradient, Combine::Sum));
+        gradient
     }
 
     /// This rank's shard of a parameter without its adapter, in the form of [`Model::merged_piece`].
     pub(crate) fn base_piece(&self, parameter: &Parameter) -> Option<(i64, Tensor)> {
-        let (own, at) = self.zero_shards.piece(&parameter.slot)?;
-        let all = match &self.four_bits {
+        let (range, offset) = self.zero_shards.piece(&parameter.slot)?;
+        let tensor = match &self.four_bits {
             Some(layers) if self.zero_shards.layer_of(&parameter.slot).is_some() => layers.at(&parameter.slot).dense(),
             Some(_) => self.zero_shards.end_slot(&parameter.slot, Storage::Sharded).view(&self.flat),
-            None => return Some((at, self.flat.narrow(0, at, length(&own)))),
+            None => return Some((offset, self.flat.narrow(0, offset, length(&range)))),
         };
-        Some((at, all.reshape([-1]).narrow(0, own.start, length(&own))))
+        Some((offset, tensor.reshape([-1]).narrow(0, range.start, length(&range))))
     }
 
     /// This rank's shard of a parameter, with its adapter merged and not yet rounded: its offset in a plain [`Model::flat`], and
-    /// its values. With an NF4 base they are valid until the next call. Only a table is rounded already, for its size.
+    /// its values. With an NF4 base they are valid until the next call. A table is already rounded, to save memory.
     pub(crate) fn merged_piece(&self, parameter: &Parameter) -> Option<(i64, Tensor)> {
-        let (own, _) = self.zero_shards.piece(&parameter.slot)?;
-        let (at, base) = self.base_piece(parameter)?;
-        let piece = |all: Tensor| all.reshape([-1]).narrow(0, own.start, length(&own));
+        let (range, _) = self.zero_shards.piece(&parameter.slot)?;
+        let (offset, base) = self.base_piece(parameter)?;
+        let piece = |tensor: Tensor| tensor.reshape([-1]).narrow(0, range.start, length(&range));
         let Some(adapted) = &self.adapted else {
-            return Some((at, base));
+            return Some((offset, base));
         };
+
         let Adapters { map, flat } = &adapted.adapters;
         let merged = match (adapted.targets.get(&parameter.name), &map.head) {
             (Some(target), _) => {
-                let (target, extent) = (&map.targets[*target], &parameter.extent);
+                let target = &map.targets[*target];
+                let extent = &parameter.extent;
                 let a = target.a.view(flat).narrow(1, extent.columns.start, length(&extent.columns));
                 let [a, b] = [a, parameter.rows_of(&target.b.view(flat))].map(|factor| factor.to_device(self.device()));
                 piece(b.mm(&a)) * map.scale() + base
@@ -378,7 +391,7 @@ impl Model {
             (None, Some(head)) if scalar_head(&self.layout) == Some(parameter) => piece(head.view(flat)),
             _ => self.merged_table(parameter).map_or(base, piece),
         };
-        Some((at, merged))
+        Some((offset, merged))
     }
 
     /// [`Model::merged_piece`] of every parameter, one at a time.
@@ -390,8 +403,8 @@ impl Model {
     pub fn merged(&self, dtype: Dtype, device: Device) -> Tensor {
         let len = self.zero_shards.len(self.zero_shards.weights());
         let flat = Tensor::empty([len], (dtype.kind(), device));
-        for (at, piece) in self.merged_pieces() {
-            flat.narrow(0, at, piece.size()[0]).copy_(&self.round_to(at, &piece, dtype));
+        for (offset, piece) in self.merged_pieces() {
+            flat.narrow(0, offset, piece.size()[0]).copy_(&self.round_to(offset, &piece, dtype));
         }
         flat
     }

@@ -81,8 +81,8 @@ impl AdapterMap {
     /// Lays out adapters for the target modules of `lora`, or for all linear layers of the body if it names none. Fails for a
     /// target that matches no linear layer of `model`.
     pub fn new(whole: &Config, lora: &LoraConfig, model: &str) -> Result<AdapterMap> {
-        let wanted = Targets(&lora.targets);
-        wanted.check(lora.tokens.len(), whole, model)?;
+        let requested = Targets(&lora.targets);
+        requested.check(lora.tokens.len(), whole, model)?;
 
         let layout = ParameterMap::new(whole, &ModelShard::WHOLE);
         let linears = linears(&layout);
@@ -90,7 +90,7 @@ impl AdapterMap {
         let rank = lora.rank as i64;
         let targets: Vec<TargetModule> = linears
             .iter()
-            .filter(|(module, _)| wanted.selects(&module_name(whole.composite, module)))
+            .filter(|(module, _)| requested.selects(&module_name(whole.composite, module)))
             .map(|(module, parameter)| TargetModule {
                 module: module_name(whole.composite, module),
                 a: cursor.slot(&[rank, parameter.slot.shape[1]]),
@@ -99,8 +99,9 @@ impl AdapterMap {
                 form: parameter.form,
             })
             .collect();
-        let absent = |t: &&String| !targets.iter().any(|found| is_named(&found.module, t));
-        if let Some(target) = wanted.linears().find(absent) {
+
+        let is_unmatched = |name: &&String| !targets.iter().any(|target| is_named(&target.module, name));
+        if let Some(target) = requested.linears().find(is_unmatched) {
             return Err(unknown_target(target, whole, model).into());
         }
 

@@ -42,7 +42,7 @@ pub(crate) struct PeftAdapter {
     /// Whether the head is tied to the embedding, and changes with it.
     is_tied: bool,
     /// Cache of the last A and B read, in f32, with A's name. The experts of a stack share them and are read consecutively.
-    latest: RefCell<Option<(String, [Tensor; 2])>>,
+    cached_factors: RefCell<Option<(String, [Tensor; 2])>>,
 }
 
 /// The tensors of an adapted module.
@@ -79,19 +79,21 @@ impl PeftAdapter {
             let message = format!("no adapter weights `{}`", path.display());
             return Err(Fault::new(message).help("save the adapter again as safetensors"));
         }
+
         let tensors = SafetensorsFile::open(&path)?.tensors();
         let mut peft = PeftAdapter {
             adapter,
-            latest: RefCell::default(),
+            cached_factors: RefCell::default(),
             low_rank: BTreeMap::new(),
             whole: BTreeMap::new(),
             rows: BTreeMap::new(),
             is_tied: false,
             path,
         };
+
         let layout = ParameterMap::new(config, &ModelShard::WHOLE);
-        let known = parameter_names(&layout);
-        let is_known = |name: &str| known.contains(name);
+        let names = parameter_names(&layout);
+        let is_known = |name: &str| names.contains(name);
         for tensor in tensors {
             let name = &tensor.name;
             if config.composite.is_some_and(|class| class.is_other(name)) {
@@ -174,15 +176,15 @@ impl PeftAdapter {
             // PEFT's frozen copy of a fully trained module.
             return Ok(());
         }
-        let full = |parameter: &str| {
-            let full = full_name(parameter, config.family.names.body, is_known);
-            full.unwrap_or_else(|| parameter.to_string())
+
+        let canonical_name = |parameter: &str| {
+            full_name(parameter, config.family.names.body, is_known).unwrap_or_else(|| parameter.to_string())
         };
         if let Some((module, TOKEN_ROWS)) = plain.rsplit_once('.') {
-            return self.add_rows(full(&format!("{module}.weight")), module, &tensor, config);
+            return self.add_rows(canonical_name(&format!("{module}.weight")), module, &tensor, config);
         }
         let Some((module, part)) = plain.split_once(".lora_") else {
-            return match self.whole.insert(full(&plain), tensor.clone()) {
+            return match self.whole.insert(canonical_name(&plain), tensor.clone()) {
                 Some(other) if !other.is_same(&tensor)? => {
                     Err(self.unreadable(format!("has different values in `{}` and `{name}`", other.name)))
                 }
@@ -196,9 +198,9 @@ impl PeftAdapter {
         }
         let parameter_scale = parameter.as_ref().map(|name| self.adapter.scale(name));
         for (module, block) in matrices(config, module, parameter.as_deref()) {
-            let weight = full(&format!("{module}.weight"));
+            let weight = canonical_name(&format!("{module}.weight"));
             let module = weight.strip_suffix(".weight").unwrap_or(&module);
-            let place = self.low_rank.entry(module.to_string()).or_insert_with(|| LowRank {
+            let low_rank = self.low_rank.entry(module.to_string()).or_insert_with(|| LowRank {
                 scale: parameter_scale.unwrap_or_else(|| self.adapter.scale(&module_name(config.composite, module))),
                 block,
                 a: None,
@@ -207,12 +209,13 @@ impl PeftAdapter {
                 magnitude: None,
                 is_embedding: part.starts_with("embedding"),
             });
-            // The adapter's own name may stand between these and `weight`.
+
+            // Only the first segment counts: the adapter's name may follow, as in `lora_A.default.weight`.
             let slot = match part.split('.').next() {
-                Some("A" | "embedding_A") => &mut place.a,
-                Some("B") if part.ends_with(".bias") => &mut place.bias,
-                Some("B" | "embedding_B") => &mut place.b,
-                Some("magnitude_vector") => &mut place.magnitude,
+                Some("A" | "embedding_A") => &mut low_rank.a,
+                Some("B") if part.ends_with(".bias") => &mut low_rank.bias,
+                Some("B" | "embedding_B") => &mut low_rank.b,
+                Some("magnitude_vector") => &mut low_rank.magnitude,
                 _ => {
                     return Err(self.unreadable(format!("contains `{name}`, which is not supported")));
                 }
@@ -270,12 +273,13 @@ impl PeftAdapter {
         let weights = self.low_rank.keys().map(|module| format!("{module}.weight"));
         let with_bias = self.low_rank.iter().filter(|(_, change)| change.bias.is_some());
         let biases = with_bias.map(|(module, _)| format!("{module}.bias"));
-        let wanted = weights.chain(biases).chain(self.whole.keys().chain(self.rows.keys()).cloned());
-        let known = parameter_names(layout);
-        for wanted in wanted {
-            if !known.contains(wanted.as_str()) {
+        let changed = weights.chain(biases).chain(self.whole.keys().chain(self.rows.keys()).cloned());
+
+        let model_names = parameter_names(layout);
+        for name in changed {
+            if !model_names.contains(name.as_str()) {
                 let path = self.path.display();
-                let message = format!("`{path}` adapts `{wanted}`, which this model does not have");
+                let message = format!("`{path}` adapts `{name}`, which this model does not have");
                 return Err(Fault::new(message));
             }
         }
@@ -320,13 +324,17 @@ impl PeftAdapter {
         let Some((module, _, change)) = changed else {
             return Ok(stored);
         };
+
         // The base is in the model's dtype, whatever the file's is.
         let stored = stored.to_kind(dtype.kind()).to_kind(Kind::Float);
         let factor = change.scale.factor;
-        if let (1, Some(bias)) = (shape.len(), &change.bias) {
+        if shape.len() == 1
+            && let Some(bias) = &change.bias
+        {
             let bias = from_stored(parameter.form, &bias.read(shape)?);
             return Ok(stored + bias.to_kind(Kind::Float) * factor);
         }
+
         let [a, b] = self.factors(module, change, parameter)?;
         let product = b.mm(&a) * factor;
         let base = self.base(change.scale, stored, dtype);
@@ -337,11 +345,13 @@ impl PeftAdapter {
                 Ok(base + product)
             };
         };
+
+        // DoRA rescales each row to its learned magnitude.
         let sum = base + product;
-        let lengths = sum.linalg_norm(2.0, [1i64].as_slice(), true, Kind::Float);
-        let wanted = magnitude.read(&shape[..1])?;
-        let wanted = from_stored(parameter.form, &wanted.to_kind(Kind::Float));
-        Ok(sum * (wanted.unsqueeze(1) / lengths))
+        let row_norms = sum.linalg_norm(2.0, [1i64].as_slice(), true, Kind::Float);
+        let magnitudes = magnitude.read(&shape[..1])?;
+        let magnitudes = from_stored(parameter.form, &magnitudes.to_kind(Kind::Float));
+        Ok(sum * (magnitudes.unsqueeze(1) / row_norms))
     }
 
     /// Copies this adapter into `adapters`, whose B are 0. Its factors take the first ranks; the other ranks are unchanged.
@@ -356,21 +366,22 @@ impl PeftAdapter {
             }
         }
 
-        let targets: HashMap<&str, _> = map.low_rank_modules().map(|t| (t.weight.as_str(), t)).collect();
+        let targets: HashMap<&str, _> = map.low_rank_modules().map(|target| (target.weight.as_str(), target)).collect();
         for parameter in &ParameterMap::new(&map.whole, &ModelShard::WHOLE).parameters {
             let module = parameter.name.strip_suffix(".weight");
             let Some((module, change)) = module.and_then(|module| self.low_rank.get_key_value(module)) else {
                 continue;
             };
+
             let [a, b] = self.factors(module, change, parameter)?;
             // The B of a stacked matrix has zero columns for its neighbour's ranks.
-            let used = b.ne(0.0).any_dim(0, false).nonzero().view(-1);
-            let rank = used.size()[0];
+            let used_ranks = b.ne(0.0).any_dim(0, false).nonzero().view(-1);
+            let rank = used_ranks.size()[0];
             match targets.get(parameter.name.as_str()) {
                 _ if rank == 0 => {}
                 Some(target) if rank <= map.rank => {
-                    let b = b.index_select(1, &used) * (change.scale.factor / map.scale());
-                    target.a.view(flat).narrow(0, 0, rank).copy_(&a.index_select(0, &used));
+                    let b = b.index_select(1, &used_ranks) * (change.scale.factor / map.scale());
+                    target.a.view(flat).narrow(0, 0, rank).copy_(&a.index_select(0, &used_ranks));
                     target.b.view(flat).narrow(1, 0, rank).copy_(&b);
                 }
                 _ => {
@@ -389,54 +400,59 @@ impl PeftAdapter {
     /// Reads A `[rank, in]` and B `[out, rank]` of a parameter, f32 and in the decoder's layout.
     fn factors(&self, module: &str, change: &LowRank, parameter: &Parameter) -> Result<[Tensor; 2]> {
         let (Some(a), Some(b)) = (&change.a, &change.b) else {
-            let there = change.a.as_ref().or(change.b.as_ref());
-            let there = there.map_or(module, |tensor| &tensor.name);
-            return Err(self.unreadable(format!("has no pair for `{there}`")));
+            let present = change.a.as_ref().or(change.b.as_ref());
+            let present = present.map_or(module, |tensor| &tensor.name);
+            return Err(self.unreadable(format!("has no pair for `{present}`")));
         };
+
         let (experts, parts) = change.block.map_or((1, 1), |block| (block.experts, block.parts));
         let rank = change.scale.rank as i64;
         let ranks = rank.saturating_mul(experts);
-        if let Some(other) = a.shape().first().filter(|found| **found != ranks) {
-            let (other, config) = (*other as f64 / experts as f64, files::ADAPTER_CONFIG);
-            return Err(self.unreadable(format!("has rank {other} in `{}`; {config} says {rank}", a.name)));
+        if let Some(stored_rank) = a.shape().first().filter(|rows| **rows != ranks) {
+            let stored_rank = *stored_rank as f64 / experts as f64;
+            let config = files::ADAPTER_CONFIG;
+            return Err(self.unreadable(format!("has rank {stored_rank} in `{}`; {config} says {rank}", a.name)));
         }
         let &[outputs, inputs] = &parameter.extent.whole[..] else {
             return Err(self.unreadable(format!("adapts `{module}`, which is not a matrix")));
         };
+
         let read =
             |tensor: &RawTensor, shape: [i64; 2]| -> Result<Tensor> { Ok(tensor.read(&shape)?.to_kind(Kind::Float)) };
         if change.is_embedding {
             return Ok([read(b, [inputs, rank])?.tr(), read(a, [rank, outputs])?.tr()]);
         }
-        let known = self.latest.take().filter(|(name, _)| *name == a.name);
-        let [all_a, all_b] = match known {
+
+        let cached = self.cached_factors.take().filter(|(name, _)| *name == a.name);
+        let [stored_a, stored_b] = match cached {
             Some((_, factors)) => factors,
             None => [read(a, [ranks, inputs])?, read(b, [parts * outputs, ranks])?],
         };
-        let own = match (change.block, parameter.form) {
+        let module_factors = match (change.block, parameter.form) {
             (Some(ExpertBlock { expert, part, .. }), _) => [
-                all_a.narrow(0, expert * rank, rank),
-                all_b.view([parts, outputs, rank, experts]).get(part).select(2, expert),
+                stored_a.narrow(0, expert * rank, rank),
+                stored_b.view([parts, outputs, rank, experts]).get(part).select(2, expert),
             ],
             // A matrix that is stored transposed has untransposed A and B.
-            (None, Form::Transposed) => [all_a.shallow_clone(), all_b.shallow_clone()],
-            (None, form) => [all_a.shallow_clone(), from_stored(form, &all_b)],
+            (None, Form::Transposed) => [stored_a.shallow_clone(), stored_b.shallow_clone()],
+            (None, form) => [stored_a.shallow_clone(), from_stored(form, &stored_b)],
         };
-        self.latest.replace(Some((a.name.clone(), [all_a, all_b])));
-        Ok(own)
+        self.cached_factors.replace(Some((a.name.clone(), [stored_a, stored_b])));
+        Ok(module_factors)
     }
 
     /// The residual base that the adapter was trained on, f32 `[out, in]`: for PiSSA and OLoRA, PEFT subtracts the initial adapter
     /// from the weights and rounds them to their dtype.
     fn base(&self, scale: Scale, stored: Tensor, dtype: Dtype) -> Tensor {
         let rank = scale.rank as i64;
-        let first = match self.adapter.init {
+        let initial_update = match self.adapter.init {
             AdapterInit::Zero => return stored,
             AdapterInit::Pissa => {
                 let (u, s, v) = stored.svd(true, true);
                 let rank = rank.min(s.size()[0]);
                 let root = (s.narrow(0, 0, rank) / scale.factor).sqrt();
-                let (b, a) = (u.narrow(1, 0, rank) * &root, v.narrow(1, 0, rank) * &root);
+                let b = u.narrow(1, 0, rank) * &root;
+                let a = v.narrow(1, 0, rank) * &root;
                 b.mm(&a.tr())
             }
             AdapterInit::Olora => {
@@ -445,8 +461,9 @@ impl PeftAdapter {
                 q.narrow(1, 0, rank).mm(&r.narrow(0, 0, rank))
             }
         };
-        let rest = stored - first * scale.factor;
-        rest.to_kind(dtype.kind()).to_kind(Kind::Float)
+
+        let residual = stored - initial_update * scale.factor;
+        residual.to_kind(dtype.kind()).to_kind(Kind::Float)
     }
 }
 
@@ -458,19 +475,22 @@ fn matrices(config: &Config, module: &str, parameter: Option<&str>) -> Vec<(Stri
     if let Some(layer) = module.strip_suffix(ROUTER) {
         return vec![(format!("{layer}{}", names.router), None)];
     }
-    let stack = STACKED.iter().find(|(name, _)| parameter.is_some_and(|own| own.ends_with(name)));
+    let stack = STACKED.iter().find(|(name, _)| parameter.is_some_and(|parameter| parameter.ends_with(name)));
     let Some((layer, (_, projections))) = module.strip_suffix(EXPERTS).zip(stack) else {
         return vec![(module.into(), None)];
     };
-    let (experts, parts) = (routing.experts as i64, projections.len() as i64);
-    let of_expert = |expert| {
+
+    let experts = routing.experts as i64;
+    let parts = projections.len() as i64;
+    let expert_matrices = |expert| {
         (0..).zip(*projections).map(move |(part, projection)| {
-            let (prefix, name) = (names.expert, names.projections[*projection]);
+            let prefix = names.expert;
+            let name = names.projections[*projection];
             let block = ExpertBlock { expert, experts, part, parts };
             (format!("{layer}{prefix}{expert}.{name}"), Some(block))
         })
     };
-    (0..experts).flat_map(of_expert).collect()
+    (0..experts).flat_map(expert_matrices).collect()
 }
 
 fn parameter_names(layout: &ParameterMap) -> HashSet<&str> {

@@ -43,13 +43,15 @@ struct PeftTargets<'t> {
 }
 
 impl Adapters {
-    /// Writes the adapters into `dir`. `base` names their base checkpoint, and `held` is its format during training.
-    pub fn save(&self, dir: &Path, base: &str, held: BaseFormat) -> Result<()> {
-        let (map, targets) = (&self.map, self.map.peft_targets());
-        let named = |module: &str, part: &str| format!("{PREFIX}{module}.{part}weight");
-        let routers = targets.routers.iter().map(|(layer, t)| (format!("{layer}{ROUTER}"), *t));
+    /// Writes the adapters into `dir`. `base` names their base checkpoint, and `base_format` is its format during training.
+    pub fn save(&self, dir: &Path, base: &str, base_format: BaseFormat) -> Result<()> {
+        let map = &self.map;
+        let targets = self.map.peft_targets();
+        let tensor_name = |module: &str, part: &str| format!("{PREFIX}{module}.{part}weight");
+
+        let routers = targets.routers.iter().map(|(layer, target)| (format!("{layer}{ROUTER}"), *target));
         let mut tensors = Vec::new();
-        let modules = targets.modules.iter().map(|t| (t.module.clone(), *t));
+        let modules = targets.modules.iter().map(|target| (target.module.clone(), *target));
         for (module, target) in modules.chain(routers) {
             let b = target.b.view(&self.flat);
             // B's rows are W's; a W that is stored transposed has the same A and B.
@@ -58,9 +60,10 @@ impl Adapters {
                 form => to_stored(form, &b),
             };
             let a = target.a.view(&self.flat);
-            tensors.push((named(&module, "lora_A."), LazyTensor::of(a)));
-            tensors.push((named(&module, "lora_B."), LazyTensor::of(b)));
+            tensors.push((tensor_name(&module, "lora_A."), LazyTensor::of(a)));
+            tensors.push((tensor_name(&module, "lora_B."), LazyTensor::of(b)));
         }
+
         for (&(layer, index), stack) in &targets.stacks {
             let module = if targets.stacks.contains_key(&(layer, index + 1)) {
                 format!("{layer}{EXPERTS}.{INNER}")
@@ -68,21 +71,26 @@ impl Adapters {
                 format!("{layer}{EXPERTS}")
             };
             let [a, b] = self.stacked(stack, STACKED[index].1.len() as i64);
-            tensors.push((named(&module, "lora_A."), a));
-            tensors.push((named(&module, "lora_B."), b));
+            tensors.push((tensor_name(&module, "lora_A."), a));
+            tensors.push((tensor_name(&module, "lora_B."), b));
         }
-        if let Some(place) = &map.head {
-            let head = LazyTensor::of(place.view(&self.flat));
-            tensors.push((named(SCALAR_HEAD, ""), head));
+
+        if let Some(slot) = &map.head {
+            let head = LazyTensor::of(slot.view(&self.flat));
+            tensors.push((tensor_name(SCALAR_HEAD, ""), head));
         }
         tensors.extend(self.table_tensors());
         save::write_tensors(Some(dir), files::ADAPTER_WEIGHTS, tensors)?;
-        if held == BaseFormat::Nf4 || !targets.stacks.is_empty() || self.changes_tables() {
-            let training =
-                Training { rank: map.lora.rank, targets: map.lora.targets.clone(), is_on_nf4: held == BaseFormat::Nf4 };
+
+        if base_format == BaseFormat::Nf4 || !targets.stacks.is_empty() || self.changes_tables() {
+            let training = Training {
+                rank: map.lora.rank,
+                targets: map.lora.targets.clone(),
+                is_on_nf4: base_format == BaseFormat::Nf4,
+            };
             save::write_text(dir, files::ADAPTER_TRAINING, &training.to_json())?;
         }
-        save::write_text(dir, files::ADAPTER_CONFIG, &map.description(base, &targets))
+        save::write_text(dir, files::ADAPTER_CONFIG, &map.adapter_config(base, &targets))
     }
 
     /// The rows and factors of the embedding and the LM head.
@@ -112,26 +120,30 @@ impl Adapters {
     fn stacked<'s>(&'s self, stack: &'s StackedTargets, parts: i64) -> [LazyTensor<'s>; 2] {
         let routing = self.map.whole.routing.as_ref();
         let experts = routing.map_or(0, |routing| routing.experts as i64);
-        let (rank, first) = (self.map.rank, stack[0].0);
-        let (inputs, outputs) = (first.a.shape[1], first.b.shape[0]);
-        let like = (self.flat.kind(), tch::Device::Cpu);
+        let rank = self.map.rank;
+        let first = stack[0].0;
+        let inputs = first.a.shape[1];
+        let outputs = first.b.shape[0];
+        let options = (self.flat.kind(), tch::Device::Cpu);
+
         let a = move || {
-            let all = Tensor::zeros([experts, parts, rank, inputs], like);
+            let stacked = Tensor::zeros([experts, parts, rank, inputs], options);
             for (target, expert, part) in stack {
-                all.get(*expert).get(*part).copy_(&target.a.view(&self.flat));
+                stacked.get(*expert).get(*part).copy_(&target.a.view(&self.flat));
             }
-            all
+            stacked
         };
         let b = move || {
-            let all = Tensor::zeros([parts, outputs, parts, rank, experts], like);
+            let stacked = Tensor::zeros([parts, outputs, parts, rank, experts], options);
             for (target, expert, part) in stack {
-                let mut block = all.select(4, *expert).select(2, *part).get(*part);
+                let mut block = stacked.select(4, *expert).select(2, *part).get(*part);
                 block.copy_(&target.b.view(&self.flat));
             }
-            all
+            stacked
         };
+
         let ranks = experts * parts * rank;
-        [LazyTensor::new(like.0, &[ranks, inputs], a), LazyTensor::new(like.0, &[parts * outputs, ranks], b)]
+        [LazyTensor::new(options.0, &[ranks, inputs], a), LazyTensor::new(options.0, &[parts * outputs, ranks], b)]
     }
 }
 
@@ -142,7 +154,9 @@ impl AdapterMap {
         for adapted in &self.tables {
             if let TableUpdate::LowRank(target) = &adapted.update {
                 tables.push((adapted.table, target));
-                tables.extend(self.has_tied_head().then_some((Table::Head, target)));
+                if self.has_tied_head() {
+                    tables.push((Table::Head, target));
+                }
             }
         }
         tables
@@ -153,25 +167,29 @@ impl AdapterMap {
     }
 
     fn peft_targets(&self) -> PeftTargets<'_> {
-        let (mut all, keeps_modules) = (PeftTargets::default(), self.peft_converts());
+        let mut targets = PeftTargets::default();
+        let keeps_modules = self.peft_converts();
         for target in &self.targets {
-            match self.routed(&target.module).filter(|_| !keeps_modules) {
-                None => all.modules.push(target),
-                Some(MoeRole::Router { layer }) => drop(all.routers.insert(layer, target)),
+            let role = if keeps_modules { None } else { self.moe_role(&target.module) };
+            match role {
+                None => targets.modules.push(target),
+                Some(MoeRole::Router { layer }) => {
+                    targets.routers.insert(layer, target);
+                }
                 Some(MoeRole::Expert { layer, expert, projection }) => {
-                    for (index, (_, own)) in STACKED.iter().enumerate() {
-                        if let Some(part) = own.iter().position(|p| *p == projection) {
-                            let stack = all.stacks.entry((layer, index)).or_default();
+                    for (index, (_, projections)) in STACKED.iter().enumerate() {
+                        if let Some(part) = projections.iter().position(|p| *p == projection) {
+                            let stack = targets.stacks.entry((layer, index)).or_default();
                             stack.push((target, expert, part as i64));
                         }
                     }
                 }
             }
         }
-        all
+        targets
     }
 
-    fn routed<'t>(&self, module: &'t str) -> Option<MoeRole<'t>> {
+    fn moe_role<'t>(&self, module: &'t str) -> Option<MoeRole<'t>> {
         let names = self.whole.family.names.experts.as_ref()?;
         if let Some(layer) = module.strip_suffix(names.router) {
             return Some(MoeRole::Router { layer });
@@ -191,27 +209,30 @@ impl AdapterMap {
         let Some(names) = &self.whole.family.names.experts else {
             return true;
         };
+
         let listed = self.target_modules(self.targets.iter());
-        let has = |name: &str| listed.contains(name);
-        let mut routed = self.targets.iter().filter(|t| self.routed(&t.module).is_some());
+        let is_listed = |name: &str| listed.contains(name);
+        let mut moe_targets = self.targets.iter().filter(|t| self.moe_role(&t.module).is_some());
         names.peft_converts
-            && has(names.projections[0]) == has(names.projections[1])
-            && routed.all(|target| suffixes(&target.module).next().is_some_and(has))
+            && is_listed(names.projections[0]) == is_listed(names.projections[1])
+            && moe_targets.all(|target| suffixes(&target.module).next().is_some_and(is_listed))
     }
 
     /// The shortest names that select these modules and no other linear layer.
     fn target_modules<'t>(&self, modules: impl Iterator<Item = &'t TargetModule>) -> BTreeSet<&'t str> {
         let modules: HashSet<&str> = modules.map(|target| target.module.as_str()).collect();
         let layout = ParameterMap::new(&self.whole, &ModelShard::WHOLE);
-        let all = linears(&layout).into_iter();
-        let all: Vec<String> = all.map(|(module, _)| module_name(self.whole.composite, module)).collect();
-        let others = all.iter().filter(|module| !modules.contains(module.as_str()));
-        let taken: HashSet<&str> = others.flat_map(|module| suffixes(module)).collect();
+        let linear_modules = linears(&layout).into_iter();
+        let linear_modules: Vec<String> =
+            linear_modules.map(|(module, _)| module_name(self.whole.composite, module)).collect();
+        let others = linear_modules.iter().filter(|module| !modules.contains(module.as_str()));
+        let ambiguous: HashSet<&str> = others.flat_map(|module| suffixes(module)).collect();
+
         let shortest = |module: &'t str| {
             // A vision tower has modules with the same last names.
-            let free = suffixes(module)
-                .find(|end| !taken.contains(end) && !DECODERS.iter().any(|decoder| module.contains(decoder)));
-            free.unwrap_or(module)
+            let unique = suffixes(module)
+                .find(|suffix| !ambiguous.contains(suffix) && !DECODERS.iter().any(|decoder| module.contains(decoder)));
+            unique.unwrap_or(module)
         };
         modules.iter().copied().map(shortest).collect()
     }
@@ -226,6 +247,7 @@ impl AdapterMap {
         for (name, layer) in routers.chain(stacks) {
             layers.entry(name).or_default().push(layer);
         }
+
         let mut names = vec![];
         for (name, layers) in layers {
             if layers.len() == moe_layers {
@@ -238,8 +260,8 @@ impl AdapterMap {
     }
 
     /// `adapter_config.json`.
-    fn description(&self, base: &str, targets: &PeftTargets) -> Value {
-        let (task, whole) = match self.head {
+    fn adapter_config(&self, base: &str, targets: &PeftTargets) -> Value {
+        let (task, modules_to_save) = match self.head {
             Some(_) => ("SEQ_CLS", json!([SCALAR_HEAD])),
             None => ("CAUSAL_LM", Value::Null),
         };
@@ -255,7 +277,7 @@ impl AdapterMap {
             "lora_alpha": self.lora.alpha,
             "lora_dropout": 0.0,
             "target_modules": modules,
-            "modules_to_save": whole,
+            "modules_to_save": modules_to_save,
             "bias": "none",
             "fan_in_fan_out": self.targets.iter().any(|t| t.form == Form::Transposed),
             "init_lora_weights": true,

@@ -25,7 +25,7 @@ pub(crate) const LM_HEAD: &str = "lm_head";
 #[derive(Clone, Debug)]
 pub(crate) struct AdaptedTable {
     pub(crate) table: Table,
-    /// Its name among the model's parameters.
+    /// The table's name among the model's parameters.
     pub(crate) weight: String,
     pub(crate) update: TableUpdate,
 }
@@ -80,7 +80,7 @@ pub(crate) fn peft_name(table: Table, whole: &Config) -> String {
 }
 
 impl ParameterMap {
-    /// The parameter that this rank embeds with, or that is its head.
+    /// This rank's shard of the embedding or of the head, if it has one.
     pub(crate) fn table(&self, table: Table) -> Option<&Parameter> {
         let slot = match table {
             Table::Embedding => &self.weights.embed,
@@ -98,7 +98,7 @@ impl AdapterMap {
         tokens.filter(|(_, id)| rows.contains(id)).map(|(index, id)| (index, id - rows.start)).collect()
     }
 
-    /// The tables with trained rows, each with the slot of those.
+    /// The tables with trained rows, each with the slot of its rows in the adapters.
     pub(crate) fn token_rows(&self) -> impl Iterator<Item = (&AdaptedTable, &Slot)> {
         self.tables.iter().filter_map(|table| match &table.update {
             TableUpdate::Rows(rows) => Some((table, rows)),

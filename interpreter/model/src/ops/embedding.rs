@@ -18,7 +18,7 @@ use crate::{Model, Packed};
 pub(crate) struct EmbeddingLookup {
     /// Rows of the local embedding.
     ids: Tensor,
-    /// The packed tokens that those belong to, where the vocabulary is sharded.
+    /// If the vocabulary is sharded, the packed tokens whose ids are in this rank's shard.
     tokens: Option<Tensor>,
     /// Rows of the learned position embedding.
     positions: Option<Tensor>,
@@ -34,13 +34,15 @@ impl EmbeddingLookup {
         let images = Vec::from_iter(packed.images.iter().copied().filter(|(row, _)| local.contains(&(*row as i64))));
         let image_features = unwind_if_failed(model.image_features(&images));
         let image_rows = Vec::from_iter(images.iter().map(|(row, _)| *row as i64 - local.start));
-        let (ids, own) = (&packed.ids, model.shard.vocabulary(&model.config));
-        let is_local = || ids.ge(own.start as i64).logical_and(&ids.lt(own.end as i64));
+
+        let ids = &packed.ids;
+        let vocabulary = model.shard.vocabulary(&model.config);
+        let is_local = || ids.ge(vocabulary.start as i64).logical_and(&ids.lt(vocabulary.end as i64));
         let tokens = (model.shard.tp.count > 1).then(|| is_local().nonzero().view(-1));
         let positions = || Tensor::from_slice(&packed.positions).to_device(model.device());
         EmbeddingLookup {
             ids: match &tokens {
-                Some(tokens) => ids.index_select(0, tokens) - own.start as i64,
+                Some(tokens) => ids.index_select(0, tokens) - vocabulary.start as i64,
                 None => ids.shallow_clone(),
             },
             tokens,
@@ -58,6 +60,7 @@ impl EmbeddingLookup {
             let mut partial = Tensor::zeros(shape, (x.kind(), x.device()));
             x = tp.reduce(partial.index_copy_(0, tokens, &x));
         }
+
         if let Some(scale) = model.embed_scale() {
             let _ = x.g_mul_scalar_(scale);
         }
@@ -90,8 +93,8 @@ impl EmbeddingLookup {
             return;
         }
 
-        let of_text = self.image_rows.as_ref().map(|rows| d_x.index_fill(0, rows, 0));
-        let mut d_x = tp.gather(of_text.as_ref().unwrap_or(d_x));
+        let d_text = self.image_rows.as_ref().map(|rows| d_x.index_fill(0, rows, 0));
+        let mut d_x = tp.gather(d_text.as_ref().unwrap_or(d_x));
         if let Some(scale) = model.embed_scale() {
             let _ = d_x.g_mul_scalar_(scale);
         }

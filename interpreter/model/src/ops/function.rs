@@ -70,6 +70,7 @@ pub(crate) fn backward(function: Function, inputs: &[Tensor], params: &[Tensor],
             parts.push(gradient);
         }
     }
+
     let d_params = parts.split_off(inputs.len()).into_iter();
     let d_params = d_params.filter_map(|parts| parts.into_iter().reduce(|a, b| a + b));
     parts.into_iter().map(concatenated).chain(d_params).collect()
@@ -80,14 +81,14 @@ fn chunks<'t>(tensors: impl IntoIterator<Item = &'t Tensor>) -> impl Iterator<It
     let tensors: Vec<&Tensor> = tensors.into_iter().collect();
     let width: i64 = tensors.iter().map(|tensor| tensor.size()[1]).sum();
     let rows = tensors[0].size()[0];
-    let each = (SIZES.function_elements / width).max(1);
-    (0..rows.max(1)).step_by(each as usize).map(move |first| {
-        let rows = |tensor: &&Tensor| tensor.narrow(0, first, each.min(rows - first));
+    let chunk_rows = (SIZES.function_elements / width).max(1);
+    (0..rows.max(1)).step_by(chunk_rows as usize).map(move |first| {
+        let rows = |tensor: &&Tensor| tensor.narrow(0, first, chunk_rows.min(rows - first));
         tensors.iter().map(rows).collect()
     })
 }
 
-/// The rows of all parts as one contiguous tensor, without copying a single part.
+/// The rows of all parts as one contiguous tensor, without a copy if there is only one part.
 pub(super) fn concatenated(parts: Vec<Tensor>) -> Tensor {
     match &parts[..] {
         [only] => only.contiguous(),
@@ -102,23 +103,28 @@ mod tests {
     use rlhf_checkpoint::{NormKind, config::Norm};
 
     #[test]
-    fn the_rms_norm_kernel_and_its_written_gradient_agree_with_the_function() {
+    fn rms_norm_function_matches_kernel_in_forward_and_backward() {
         tch::manual_seed(0);
         let random = |shape: &[i64]| Tensor::randn(shape, tch::kind::FLOAT_CPU);
-        let (x, weight, d_y) = (random(&[7, 24]), random(&[24]), random(&[7, 24]));
+        let x = random(&[7, 24]);
+        let weight = random(&[24]);
+        let d_y = random(&[7, 24]);
         let rule = Norm { kind: NormKind::Rms, eps: 0.1, offset: 0.0 };
         let norm = |weight| NormWeights { weight, bias: None };
-        let (mut d_x, mut d_norm) = (x.zeros_like(), norm(weight.zeros_like()));
+        let mut d_x = x.zeros_like();
+        let mut d_norm = norm(weight.zeros_like());
         let kernel = norm(weight.copy());
         kernel.backward(&rule, &x, &d_y, &mut d_x, &mut d_norm);
         let expected = [kernel.forward(&rule, &x), d_x, d_norm.weight];
 
-        let (function, inputs, params) = (Function::RmsNorm { eps: 0.1 }, [x], [weight]);
-        let mut found = backward(function, &inputs, &params, &d_y);
-        found.insert(0, forward(function, &inputs, &params));
-        assert_eq!(found.len(), expected.len());
-        for (found, expected) in found.iter().zip(&expected) {
-            assert!(found.allclose(expected, 1e-5, 1e-5, false));
+        let function = Function::RmsNorm { eps: 0.1 };
+        let inputs = [x];
+        let params = [weight];
+        let mut actual = backward(function, &inputs, &params, &d_y);
+        actual.insert(0, forward(function, &inputs, &params));
+        assert_eq!(actual.len(), expected.len());
+        for (actual, expected) in actual.iter().zip(&expected) {
+            assert!(actual.allclose(expected, 1e-5, 1e-5, false));
         }
     }
 }

@@ -41,9 +41,9 @@ impl<'w> GroupedLinear<'w> {
     /// The gradient of the input, given that of the output.
     pub fn backward_input(&self, d_y: &Tensor) -> Tensor {
         let Weight { matrix, term } = &self.params[self.op.weight];
-        let d_x = self.transposed(d_y, matrix, None);
+        let d_x = self.transposed_product(d_y, matrix, None);
         match term {
-            Some(LoraTerm { a, b }) => self.transposed(&self.transposed(d_y, b, None), a, Some(d_x)),
+            Some(LoraTerm { a, b }) => self.transposed_product(&self.transposed_product(d_y, b, None), a, Some(d_x)),
             None => d_x,
         }
     }
@@ -53,7 +53,7 @@ impl<'w> GroupedLinear<'w> {
     pub fn output_dots(&self, x: &Tensor, d_x: &Tensor, d_y: &Tensor) -> Tensor {
         let dots = |left: &Tensor, right: &Tensor| expect_kernel(self.dispatch.dots(left, right));
         match self.owned_bias() {
-            Some(bias) => dots(x, d_x) + dots(&ones(x), &self.transposed(d_y, &bias, None)),
+            Some(bias) => dots(x, d_x) + dots(&ones(x), &self.transposed_product(d_y, &bias, None)),
             None => dots(x, d_x),
         }
     }
@@ -66,6 +66,7 @@ impl<'w> GroupedLinear<'w> {
             None => x.shallow_clone(),
         };
         let add = |sums: &Tensor, x: &Tensor, d_y: &Tensor| expect_kernel(self.dispatch.backward_weights(sums, x, d_y));
+
         match (&grads[self.op.weight], &self.params[self.op.weight].term) {
             (GradBuffer::Dense(d_weight), _) => {
                 add(d_weight, &weighted(x), d_y);
@@ -74,7 +75,7 @@ impl<'w> GroupedLinear<'w> {
                 }
             }
             (GradBuffer::Lora(Some(d_term)), Some(LoraTerm { a, b })) => {
-                add(&d_term.a, x, &weighted(&self.transposed(d_y, b, None)));
+                add(&d_term.a, x, &weighted(&self.transposed_product(d_y, b, None)));
                 add(&d_term.b, &weighted(&self.product(x, a, None)), d_y);
             }
             (GradBuffer::Lora(_), _) => {}
@@ -91,18 +92,18 @@ impl<'w> GroupedLinear<'w> {
         expect_kernel(self.dispatch.forward(x, right, onto))
     }
 
-    fn transposed(&self, x: &Tensor, right: &dyn StackedMatrices, onto: Option<Tensor>) -> Tensor {
+    fn transposed_product(&self, x: &Tensor, right: &dyn StackedMatrices, onto: Option<Tensor>) -> Tensor {
         expect_kernel(self.dispatch.backward_input(x, right, onto))
     }
 }
 
 impl StackedMatrices for Matrix {
     fn experts(&self, range: Range<i64>, count: i64) -> Tensor {
-        let each = match self {
+        let expert_rows = match self {
             Matrix::Dense(matrix) => matrix.size()[0],
             Matrix::Nf4(weights, _) => weights.size()[0],
         } / count;
-        let rows = self.narrow(range.start * each, (range.end - range.start) * each);
+        let rows = self.narrow(range.start * expert_rows, (range.end - range.start) * expert_rows);
         rows.dense()
     }
 

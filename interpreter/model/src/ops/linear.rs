@@ -28,7 +28,7 @@ pub enum Matrix {
 pub struct LoraTerm {
     /// The modules' A, concatenated, `[ranks, in]`.
     pub a: Tensor,
-    /// Their B times alpha / rank, block-diagonal, `[out, ranks]`.
+    /// The modules' B times alpha / rank, block-diagonal, `[out, ranks]`.
     pub b: Tensor,
 }
 
@@ -153,7 +153,7 @@ impl GradBuffer {
 }
 
 impl Matrix {
-    /// The matrix in the model's dtype. One dequantised from NF4 is valid until the next is.
+    /// The matrix in the model's dtype. NF4 is dequantised into a shared workspace, which the next call overwrites.
     pub fn dense(&self) -> Tensor {
         match self {
             Matrix::Dense(matrix) => matrix.shallow_clone(),

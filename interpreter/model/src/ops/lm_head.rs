@@ -55,21 +55,23 @@ impl LmHead<'_> {
         if self.is_fused(hidden) {
             return expect_kernel(self.forward_fused(hidden, targets, want_entropy));
         }
+
         let mut logps = Vec::new();
         let mut entropies = Vec::new();
         let mut scratch = SoftmaxBuffer::new(self, hidden);
         for (start, len) in scratch.chunks() {
             let targets = targets.narrow(0, start, len);
             let logp = scratch.log_softmax(self, &hidden.narrow(0, start, len), &targets);
-            let (chosen, is_local) = self.local_targets(&targets);
-            let own = logp.gather(1, &chosen, false);
-            logps.push(masked(own, &is_local).squeeze_dim(1));
+            let (indices, is_local) = self.local_targets(&targets);
+            let target_logp = logp.gather(1, &indices, false);
+            logps.push(masked(target_logp, &is_local).squeeze_dim(1));
             if want_entropy {
                 let kind = logp.kind();
                 let mean = (logp.exp() * &logp).sum_dim_intlist([1i64].as_slice(), false, kind);
                 entropies.push(mean.neg());
             }
         }
+
         TokenScores {
             logp: self.sum(concat(&logps, hidden.kind())),
             entropy: want_entropy.then(|| self.sum(concat(&entropies, hidden.kind()))),
@@ -126,18 +128,19 @@ impl LmHead<'_> {
         if self.is_alone() {
             return (targets, None);
         }
-        let (own, count) = (targets - self.first, self.weight.size()[0]);
-        let is_local = own.ge(0).logical_and(&own.lt(count));
-        (own.clamp(0, count - 1), Some(is_local))
+        let indices = targets - self.first;
+        let count = self.weight.size()[0];
+        let is_local = indices.ge(0).logical_and(&indices.lt(count));
+        (indices.clamp(0, count - 1), Some(is_local))
     }
 
-    /// Log of this shard's probability mass per token, `[tokens, 1]`, given its logsumexp `own`. It turns the shard's softmax into
+    /// Log of this shard's probability mass per token, `[tokens, 1]`, given its logsumexp `shard_lse`. It turns the shard's softmax into
     /// its part of the global one.
-    fn log_mass(&self, own: &Tensor) -> Tensor {
-        let top = own.copy();
-        unwind_if_lost(self.group.all_reduce(&top, Combine::Max));
-        let all = self.sum((own - &top).exp()).log() + top;
-        own - all
+    fn log_mass(&self, shard_lse: &Tensor) -> Tensor {
+        let max = shard_lse.copy();
+        unwind_if_lost(self.group.all_reduce(&max, Combine::Max));
+        let global_lse = self.sum((shard_lse - &max).exp()).log() + max;
+        shard_lse - global_lse
     }
 
     /// Accumulates the weight's gradient into `d_weight` (f32), if it is trained, and returns the gradient of `hidden`, given the
@@ -158,6 +161,7 @@ impl LmHead<'_> {
             let d_entropy = entropy.map(|(_, d_entropy)| d_entropy);
             return expect_kernel(self.backward_fused(hidden, saved, d_logp, d_entropy, d_weight));
         }
+
         let d_hidden = Tensor::empty(hidden.size(), (hidden.kind(), hidden.device()));
         let mut scratch = SoftmaxBuffer::new(self, hidden);
         let scale = 1.0 / self.temperature;
@@ -165,23 +169,25 @@ impl LmHead<'_> {
             let targets = targets.narrow(0, start, len);
             let rows = hidden.narrow(0, start, len);
             let part = |t: &Tensor| t.narrow(0, start, len).unsqueeze(1);
-            let d_chosen = part(d_logp) * scale;
+            let d_target = part(d_logp) * scale;
+
             let mut d_logits = match entropy {
                 None => {
                     let mut p = scratch.softmax(self, &rows, &targets);
-                    p.g_mul_(&-&d_chosen)
+                    p.g_mul_(&-&d_target)
                 }
                 Some((entropy, d_entropy)) => {
                     let logp = scratch.log_softmax(self, &rows, &targets);
-                    let derivative = (&logp + part(entropy)) * (part(d_entropy) * scale) + &d_chosen;
+                    let derivative = (&logp + part(entropy)) * (part(d_entropy) * scale) + &d_target;
                     logp.exp() * -derivative
                 }
             };
-            let (chosen, is_local) = self.local_targets(&targets);
-            let _ = d_logits.scatter_add_(1, &chosen, &masked(d_chosen, &is_local));
+            let (indices, is_local) = self.local_targets(&targets);
+            let _ = d_logits.scatter_add_(1, &indices, &masked(d_target, &is_local));
             if let Some(derivative) = &scratch.derivative {
                 let _ = d_logits.g_mul_(derivative);
             }
+
             let d_logits = d_logits.to_kind(hidden.kind());
             let mut d_rows = times(&d_logits, self.weight);
             self.accumulate(&rows, 0, &d_logits, d_weight, &mut d_rows);
@@ -222,29 +228,30 @@ impl SoftmaxBuffer {
 
     /// The start and length of each chunk.
     fn chunks(&self) -> impl Iterator<Item = (i64, i64)> + use<> {
-        let (tokens, rows) = (self.tokens, self.rows);
+        let tokens = self.tokens;
+        let rows = self.rows;
         (0..tokens).step_by(rows as usize).map(move |start| (start, rows.min(tokens - start)))
     }
 
     fn log_softmax(&mut self, head: &LmHead, hidden: &Tensor, targets: &Tensor) -> Tensor {
         let out = self.normalized.narrow(0, 0, hidden.size()[0]);
         let logits = self.logits(head, hidden, targets);
-        let mut own = logits.internal_log_softmax_out(&out, 1, false);
+        let mut logp = logits.internal_log_softmax_out(&out, 1, false);
         if !head.is_alone() {
-            own += head.log_mass(&(row_max(&logits) - row_max(&own)));
+            logp += head.log_mass(&(row_max(&logits) - row_max(&logp)));
         }
-        own
+        logp
     }
 
     fn softmax(&mut self, head: &LmHead, hidden: &Tensor, targets: &Tensor) -> Tensor {
         let out = self.normalized.narrow(0, 0, hidden.size()[0]);
         let logits = self.logits(head, hidden, targets);
-        let mut own = logits.internal_softmax_out(&out, 1, false);
+        let mut probabilities = logits.internal_softmax_out(&out, 1, false);
         if head.is_alone() {
-            return own;
+            return probabilities;
         }
-        let sum = row_max(&logits) - row_max(&own).log();
-        own.g_mul_(&head.log_mass(&sum).exp())
+        let shard_lse = row_max(&logits) - row_max(&probabilities).log();
+        probabilities.g_mul_(&head.log_mass(&shard_lse).exp())
     }
 
     /// Logits over temperature, f32 at least.

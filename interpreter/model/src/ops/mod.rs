@@ -45,11 +45,11 @@ pub fn expect_kernel<T>(result: Result<T, KernelError>) -> T {
 /// Chunks of a flat tensor, as starts and lengths, for several element-wise ops in a row. On a CPU a chunk stays in the cache.
 pub fn sweep(flat: &Tensor) -> impl Iterator<Item = (i64, i64)> + use<> {
     let len = flat.size()[0];
-    let piece = match flat.device() {
+    let chunk_len = match flat.device() {
         Device::Cpu => 1 << 16,
         _ => 1 << 26,
     };
-    (0..len).step_by(piece as usize).map(move |start| (start, piece.min(len - start)))
+    (0..len).step_by(chunk_len as usize).map(move |start| (start, chunk_len.min(len - start)))
 }
 
 /// The kernel implementation for tensors of this device and dtype.

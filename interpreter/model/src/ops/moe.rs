@@ -43,7 +43,7 @@ struct LocalExperts {
 #[derive(Debug)]
 struct ExchangedExperts {
     groups: ProcessGroups,
-    /// The copies of these tokens, sorted over all experts.
+    /// The permutation that sorts this rank's token copies by expert.
     order: Dispatch,
     exchange: TokenExchange,
     /// The rows of each received chunk, and the pass over them. With several rounds they are too many to keep, and are dispatched
@@ -93,8 +93,11 @@ pub(crate) fn forward(
                 up: None,
             };
             let sum = experts.forward(op, params, x, Some(&routes.weights));
-            // On a GPU it has rows for the experts of all ranks, since the host does not know how many are local.
-            experts.up.take_if(|_| op.local.len() < op.router.experts);
+            // On a GPU `up` has rows for the experts of all ranks, since the host does not know how many are local. So it
+            // is recomputed instead of saved.
+            if op.local.len() < op.router.experts {
+                experts.up = None;
+            }
             run_shared();
             (sum, SavedExperts::Local(experts))
         }
@@ -199,6 +202,7 @@ impl LocalExperts {
         let dispatch = &self.dispatch;
         let [up, down] = projections(op, params, dispatch);
         let permuted = |x: &Tensor| expect_kernel(dispatch.permute(x));
+
         let (d_up, d_weights) = {
             let projected = match &self.up {
                 Some(saved) => saved.shallow_clone(),
@@ -212,6 +216,7 @@ impl LocalExperts {
             down.backward_weights(grads, &activated, &d_out, Some(weights));
             (d_up, down.output_dots(&activated, &d_unweighted, &d_out))
         };
+
         let d_x = expect_kernel(dispatch.combine(&up.backward_input(&d_up), None));
         ExpertGradients { d_x, d_weights, d_up }
     }
@@ -224,7 +229,7 @@ impl LocalExperts {
 }
 
 impl ExchangedExperts {
-    /// This rank's partial output for `x`. Outputs are weighted and summed where their token is, as on one rank. `meanwhile` runs
+    /// This rank's partial output for `x`. Outputs are weighted and summed where their token is, as on one rank. `overlapped` runs
     /// beside the first dispatch.
     fn forward(
         op: &MoeOp,
@@ -232,17 +237,18 @@ impl ExchangedExperts {
         replicas: ExpertReplicas,
         x: &Tensor,
         routes: &Routes,
-        meanwhile: impl FnOnce(),
+        overlapped: impl FnOnce(),
     ) -> (Tensor, ExchangedExperts) {
         let groups = replicas.groups;
-        let own = |all| own_tokens(groups, all);
-        let order = Dispatch::new(layer_path(op, x), &own(&routes.experts), 0..op.router.experts);
+        let local = |tensor| own_tokens(groups, tensor);
+        let order = Dispatch::new(layer_path(op, x), &local(&routes.experts), 0..op.router.experts);
         let order = expect_kernel(order);
+
         // Queued before the host waits, since the device is idle from then until the all-to-all.
-        let sent = vec![expect_kernel(order.permute(&own(x)))];
+        let sent = vec![expect_kernel(order.permute(&local(x)))];
         let exchange = TokenExchange::new(replicas, &order.ends(), x.device());
         let mut trip = exchange.begin(sent);
-        meanwhile();
+        overlapped();
 
         let mut received = (exchange.rounds == 1).then(Vec::new);
         for chunk in 0..exchange.chunks {
@@ -255,13 +261,13 @@ impl ExchangedExperts {
         }
 
         let [out] = trip.finish();
-        let sum = expect_kernel(order.combine(&out, Some(&own(&routes.weights))));
+        let sum = expect_kernel(order.combine(&out, Some(&local(&routes.weights))));
         let saved = ExchangedExperts { groups: groups.clone(), order, exchange, received };
         (as_partial(groups, sum, x), saved)
     }
 
     /// This rank's partial gradients of `x` and of the routing `weights`. The weights travel to the experts, which find their
-    /// gradient without the outputs. `meanwhile` runs beside the first dispatch.
+    /// gradient without the outputs. `overlapped` runs beside the first dispatch.
     fn backward(
         &self,
         op: &MoeOp,
@@ -269,17 +275,21 @@ impl ExchangedExperts {
         x: &Tensor,
         weights: &Tensor,
         d_y: &Tensor,
-        meanwhile: impl FnOnce(),
+        overlapped: impl FnOnce(),
     ) -> [Tensor; 2] {
-        let (groups, order) = (&self.groups, &self.order);
-        let permuted = |all| expect_kernel(order.permute(&own_tokens(groups, all)));
-        let own_weights = own_tokens(groups, weights);
-        // A row of width 1 for each copy turns values per copy into values per row, and back.
-        let ones = own_weights.ones_like().view([-1, 1]);
-        let mut sent = vec![permuted(d_y), expect_kernel(order.scale(&ones, &own_weights))];
-        sent.extend(self.received.is_none().then(|| permuted(x)));
+        let groups = &self.groups;
+        let order = &self.order;
+        let permuted = |tensor| expect_kernel(order.permute(&own_tokens(groups, tensor)));
+        let local_weights = own_tokens(groups, weights);
+
+        // With a column of ones, `scale` permutes the routing weights into expert order, and `dots` permutes them back.
+        let ones = local_weights.ones_like().view([-1, 1]);
+        let mut sent = vec![permuted(d_y), expect_kernel(order.scale(&ones, &local_weights))];
+        if self.received.is_none() {
+            sent.push(permuted(x));
+        }
         let mut trip = self.exchange.begin(sent);
-        meanwhile();
+        overlapped();
 
         for chunk in 0..self.exchange.chunks {
             let mut inputs = trip.receive(chunk);
@@ -341,6 +351,7 @@ fn gated_backward(
     let (d_up, activated) = mlp::activate_backward(expert, up, &d_ungated * sigmoid);
     down.backward_weights(grads, &activated, &(d_y * sigmoid));
     let d_x = Linear::new(&expert.up, params).backward(grads, x, &d_up);
+
     let d_sigmoid = (d_ungated * activated).sum_dim_intlist(1, true, wide(x.kind()));
     let d_logit = (d_sigmoid * (sigmoid - sigmoid.square())).to_kind(x.kind());
     d_x + Linear::new(gate, params).backward(grads, x, &d_logit)

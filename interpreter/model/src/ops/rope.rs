@@ -61,21 +61,22 @@ pub(crate) fn tables_by_token(config: &Config, positions: &[i64], images: &Image
 /// Angles `[tokens, width / 2]`. Under M-RoPE, some frequencies of an image's token add its row or its column to the position.
 fn angles(config: &Config, rope: &Rope, positions: &[i64], images: &ImageRows) -> Vec<f32> {
     let frequencies = rope.frequencies();
-    let mut all = Vec::with_capacity(positions.len() * frequencies.len());
+    let mut angles = Vec::with_capacity(positions.len() * frequencies.len());
     for position in positions {
-        all.extend(frequencies.iter().map(|frequency| *position as f32 * frequency));
+        angles.extend(frequencies.iter().map(|frequency| *position as f32 * frequency));
     }
+
     let axes = config.tower.as_ref().map_or(&[][..], |tower| &tower.rope_axes);
-    for (at, token) in images {
+    for (index, token) in images {
         let [row, column] = token.offsets();
-        for ((angle, frequency), axis) in all[at * frequencies.len()..].iter_mut().zip(&frequencies).zip(axes) {
+        for ((angle, frequency), axis) in angles[index * frequencies.len()..].iter_mut().zip(&frequencies).zip(axes) {
             let offset = match axis {
                 RopeAxis::Time => 0,
                 RopeAxis::Row => row,
                 RopeAxis::Column => column,
             };
-            *angle = (positions[*at] + offset as i64) as f32 * frequency;
+            *angle = (positions[*index] + offset as i64) as f32 * frequency;
         }
     }
-    all
+    angles
 }

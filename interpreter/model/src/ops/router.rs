@@ -24,25 +24,29 @@ pub(crate) fn route(path: MoePath, op: &MoeOp, params: &[Weight], x: &Tensor) ->
 ///
 /// With v the top scores, s their sum and w = f·v/s: dv = (f·dw − Σ dw·w) / s.
 pub(crate) fn backward(rule: &RouterRule, routes: &Routes, d_weights: Tensor, d_balance: Option<&Tensor>) -> Tensor {
-    let (scores, kind) = (&routes.scores, routes.scores.kind());
+    let scores = &routes.scores;
+    let kind = routes.scores.kind();
     let d_top = if rule.normalised {
-        let along = (&d_weights * &routes.weights).sum_dim_intlist(-1, true, kind);
-        (d_weights * rule.factor - along) / row_sums(&routes.top_scores)
+        let dot = (&d_weights * &routes.weights).sum_dim_intlist(-1, true, kind);
+        (d_weights * rule.factor - dot) / row_sums(&routes.top_scores)
     } else {
         d_weights * rule.factor
     };
     let mut d_scores = scores.zeros_like();
     let _ = d_scores.scatter_add_(1, &routes.experts, &d_top);
+
     match (d_balance, rule.scoring) {
         (None, _) => {}
         (Some(balance), Scoring::Softmax) => d_scores += balance,
         // The balance loss reads p = s / Σs, so ds = (dp − Σ dp·p) / Σs.
         (Some(balance), Scoring::Sigmoid { .. }) => {
-            let (balance, sum) = (balance.to_kind(kind), row_sums(scores));
-            let along = (scores * &balance).sum_dim_intlist(-1, true, kind) / &sum;
-            d_scores += (balance - along) / sum;
+            let balance = balance.to_kind(kind);
+            let sum = row_sums(scores);
+            let dot = (scores * &balance).sum_dim_intlist(-1, true, kind) / &sum;
+            d_scores += (balance - dot) / sum;
         }
     }
+
     match rule.scoring {
         Scoring::Softmax => Tensor::internal_softmax_backward_data(&d_scores, scores, -1, kind),
         Scoring::Sigmoid { .. } => d_scores * scores * (1.0 - scores),
@@ -55,8 +59,9 @@ pub(crate) fn route_row(op: &MoeOp, logits: &[f32]) -> Vec<(usize, f32)> {
     let (scores, total, experts) = match rule.scoring {
         Scoring::Softmax => {
             let max = logits.iter().copied().fold(f32::NEG_INFINITY, f32::max);
-            let scores: Vec<f32> = logits.iter().map(|l| (l - max).exp()).collect();
-            let (total, experts) = (scores.iter().sum(), top_k(&scores, rule.top_k));
+            let scores: Vec<f32> = logits.iter().map(|logit| (logit - max).exp()).collect();
+            let total = scores.iter().sum();
+            let experts = top_k(&scores, rule.top_k);
             (scores, total, experts)
         }
         Scoring::Sigmoid { groups, top_groups } => {
@@ -65,15 +70,18 @@ pub(crate) fn route_row(op: &MoeOp, logits: &[f32]) -> Vec<(usize, f32)> {
             for (score, bias) in biased.iter_mut().zip(&op.selection_bias) {
                 *score += bias;
             }
-            let each = biased.len() / groups;
-            let merit = |group: &[f32]| top_k(group, 2).iter().map(|e| group[*e]).sum();
-            let merits: Vec<f32> = biased.chunks(each).map(merit).collect();
-            for group in &top_k(&merits, groups)[top_groups..] {
-                biased[group * each..][..each].fill(f32::NEG_INFINITY);
+
+            // Only experts of the best groups can be selected. A group's score is the sum of its top two.
+            let group_size = biased.len() / groups;
+            let group_score = |group: &[f32]| top_k(group, 2).iter().map(|e| group[*e]).sum();
+            let group_scores: Vec<f32> = biased.chunks(group_size).map(group_score).collect();
+            for group in &top_k(&group_scores, groups)[top_groups..] {
+                biased[group * group_size..][..group_size].fill(f32::NEG_INFINITY);
             }
             (scores, 1.0, top_k(&biased, rule.top_k))
         }
     };
+
     let total =
         if rule.normalised { experts.iter().map(|&e| scores[e]).sum::<f32>() + LEAST_SUM as f32 } else { total };
     let weighted = |&e: &usize| (e, scores[e] / total * rule.factor as f32);
@@ -108,17 +116,19 @@ impl RouterStats {
     /// Counts one layer of one pass, or only its `counted` tokens. Sigmoid scores count as fractions of their sum, as in
     /// DeepSeek-V3 (2024, arXiv:2412.19437, eq. 19).
     pub(crate) fn add(&mut self, rule: &RouterRule, routes: &Routes, counted: Option<&Tensor>) {
-        let rest = |all: &Tensor| counted.map_or(all.shallow_clone(), |own| all.index_select(0, own));
-        let mut probabilities = rest(&routes.scores);
+        let counted_rows =
+            |tensor: &Tensor| counted.map_or(tensor.shallow_clone(), |rows| tensor.index_select(0, rows));
+        let mut probabilities = counted_rows(&routes.scores);
         if rule.scoring != Scoring::Softmax {
             probabilities = &probabilities / row_sums(&probabilities);
         }
+
         // `bincount` would synchronise with the host.
         let mut selected = probabilities.zeros_like();
-        let _ = selected.scatter_value_(1, &rest(&routes.experts), 1.0);
-        let both = Tensor::stack(&[&selected, &probabilities], 0);
+        let _ = selected.scatter_value_(1, &counted_rows(&routes.experts), 1.0);
+        let stacked = Tensor::stack(&[&selected, &probabilities], 0);
         self.merge(&RouterStats {
-            sums: Some(both.sum_dim_intlist(1, false, Kind::Double)),
+            sums: Some(stacked.sum_dim_intlist(1, false, Kind::Double)),
             rows: probabilities.size()[0] as f64,
             differences: vec![],
         });
@@ -126,10 +136,10 @@ impl RouterStats {
 
     /// Adds the statistics of other tokens.
     pub fn merge(&mut self, other: &RouterStats) {
-        if let Some(more) = &other.sums {
+        if let Some(other_sums) = &other.sums {
             self.sums = Some(match &self.sums {
-                Some(own) => own + more.to_device(own.device()),
-                None => more.shallow_clone(),
+                Some(sums) => sums + other_sums.to_device(sums.device()),
+                None => other_sums.shallow_clone(),
             });
         }
         self.rows += other.rows;
@@ -145,9 +155,10 @@ impl RouterStats {
             unwind_if_lost(groups.stages.all_reduce(&differences, Combine::Sum));
             counts = [differences.count_nonzero(None).double_value(&[]), differences.numel() as f64];
         }
+
         let counts = Tensor::from_slice(&counts);
         groups.sum_over_rows(&counts);
-        let [differing, recorded] = [0, 1].map(|at| counts.double_value(&[at]));
+        let [differing, recorded] = [0, 1].map(|index| counts.double_value(&[index]));
         (recorded > 0.0).then(|| differing / recorded)
     }
 
@@ -157,9 +168,9 @@ impl RouterStats {
             Some(sums) => sums.to_device(Device::Cpu).view(-1),
             None => Tensor::zeros([2 * experts as i64], tch::kind::DOUBLE_CPU),
         };
-        let all = Tensor::cat(&[Tensor::from_slice(&[self.rows]), sums], 0);
-        groups.sum_over_rows(&all);
-        RouterStats { rows: all.double_value(&[0]), sums: Some(all.slice(0, 1, None, 1).view([2, -1])), ..self }
+        let totals = Tensor::cat(&[Tensor::from_slice(&[self.rows]), sums], 0);
+        groups.sum_over_rows(&totals);
+        RouterStats { rows: totals.double_value(&[0]), sums: Some(totals.slice(0, 1, None, 1).view([2, -1])), ..self }
     }
 
     /// The gradient of [`RouterStats::balance`] with respect to any token's probabilities, f64 `[experts]`; none without

@@ -39,7 +39,7 @@ pub struct AdamW {
     first: Tensor,
     second: Tensor,
     master: Option<Tensor>,
-    /// The GPU that updates the state, if that stays on the host.
+    /// The ordinal of the GPU that runs the update, if the state is offloaded to the host.
     updated_on: Option<usize>,
     /// Pinned host buffers of the moments and master weights.
     offload_buffers: [OffloadBuffer; 3],
@@ -53,12 +53,14 @@ impl AdamW {
 
     /// [`AdamW::new`] with a format for the moments. An f64 model, which serves to compare plans, always has f64 moments.
     pub fn with_moments(model: &Model, betas: (f64, f64), eps: f64, weight_decay: f64, moments: MomentFormat) -> Self {
-        let (trained, kind) = (model.trained(), wide(model.trained().kind()));
-        let len = model.updated().iter().map(|s| s.len).sum::<i64>();
-        let held = match (moments, kind) {
+        let trained = model.trained();
+        let kind = wide(model.trained().kind());
+        let len = model.updated().iter().map(|range| range.len).sum::<i64>();
+        let moment_kind = match (moments, kind) {
             (MomentFormat::Bytes, Kind::Float) => Kind::Uint8,
             _ => kind,
         };
+
         let updated_on = match (trained.device(), model.groups.layout.offload) {
             (Device::Cuda(ordinal), Some(Offload::Optimizer)) => Some(ordinal),
             _ => None,
@@ -68,17 +70,19 @@ impl AdamW {
             Some(ordinal) => expect_kernel(offload_buffers[index].allocate(len as usize, kind, ordinal)),
             None => Tensor::empty([len], (kind, trained.device())),
         };
+
         let optimizer = AdamW {
             betas,
             eps,
             weight_decay,
             steps: 0,
-            first: empty(0, held),
-            second: empty(1, held),
+            first: empty(0, moment_kind),
+            second: empty(1, moment_kind),
             master: (trained.kind() != kind).then(|| empty(2, kind)),
             updated_on,
             offload_buffers,
         };
+
         optimizer.update(model, |range, mut buffers| {
             for moment in &mut buffers.moments {
                 let _ = moment.zero_();
@@ -98,10 +102,10 @@ impl AdamW {
 
     /// Both moments of the range that this rank updates, f32 at least. 8-bit moments are decoded on the host.
     pub fn moments(&self) -> [Tensor; 2] {
-        let both = [&self.first, &self.second];
+        let moments = [&self.first, &self.second];
         match self.first.kind() {
-            Kind::Uint8 => bytes::decoded(both),
-            _ => both.map(Tensor::shallow_clone),
+            Kind::Uint8 => bytes::decoded(moments),
+            _ => moments.map(Tensor::shallow_clone),
         }
     }
 
@@ -118,24 +122,26 @@ impl AdamW {
         fill: impl Fn(&Model, Buffer, &Tensor) -> Result<()>,
     ) -> Result<()> {
         self.steps = steps;
-        let is_in_bytes = self.first.kind() == Kind::Uint8;
-        let moments = [&self.first, &self.second].map(|own| {
-            if is_in_bytes { Tensor::empty(own.size(), (Kind::Float, Device::Cpu)) } else { own.shallow_clone() }
+
+        let is_8_bit = self.first.kind() == Kind::Uint8;
+        let moments = [&self.first, &self.second].map(|moment| {
+            if is_8_bit { Tensor::empty(moment.size(), (Kind::Float, Device::Cpu)) } else { moment.shallow_clone() }
         });
         fill(model, Buffer::FirstMoment, &moments[0])?;
         fill(model, Buffer::SecondMoment, &moments[1])?;
-        if is_in_bytes {
+        if is_8_bit {
             let [first, second] = bytes::encoded(moments.each_ref());
             self.first.copy_(&first);
             self.second.copy_(&second);
         }
+
         match &self.master {
             None => fill(model, Buffer::Weights, model.trained())?,
             Some(master) => {
                 fill(model, Buffer::Master, master)?;
-                for (own, range) in self.buckets(model) {
+                for (state_range, range) in self.buckets(model) {
                     let mut trained = model.trained().narrow(0, range.weights, range.len);
-                    trained.copy_(&master.narrow(0, own.start, range.len));
+                    trained.copy_(&master.narrow(0, state_range.start, range.len));
                 }
             }
         }
@@ -169,13 +175,14 @@ impl AdamW {
                 expect_kernel(kernels.adamw(&rule, self.steps, norm, &gradient, &mut buffers));
             });
         }
+
         model.after_step();
         norm
     }
 
     /// Calls `change` with every bucket: its range of the model, and its weights and moments on the model's device.
     fn update(&self, model: &Model, change: impl Fn(&UpdateRange, Buffers)) {
-        let (owns, ranges): (Vec<_>, Vec<_>) = self.buckets(model).into_iter().unzip();
+        let (state_ranges, ranges): (Vec<_>, Vec<_>) = self.buckets(model).into_iter().unzip();
         let state = Vec::from_iter([&self.first, &self.second].into_iter().chain(&self.master));
         let change = |range: &UpdateRange, state: &[Tensor]| {
             let trained = model.trained().narrow(0, range.weights, range.len);
@@ -186,29 +193,33 @@ impl AdamW {
             let moments = [0, 1].map(|index| state[index].shallow_clone());
             change(range, Buffers { weights, rounded, moments })
         };
+
         if let Some(ordinal) = self.updated_on {
-            let each = |index: usize, state: &[Tensor]| change(&ranges[index], state);
-            return expect_kernel(gpu(ordinal).and_then(|gpu| gpu.update_in_buckets(&state, &owns, each)));
+            let update_bucket = |index: usize, state: &[Tensor]| change(&ranges[index], state);
+            return expect_kernel(
+                gpu(ordinal).and_then(|gpu| gpu.update_in_buckets(&state, &state_ranges, update_bucket)),
+            );
         }
-        for (own, range) in owns.iter().zip(&ranges) {
-            let state = state.iter().map(|all| all.narrow(0, own.start, range.len));
+        for (state_range, range) in state_ranges.iter().zip(&ranges) {
+            let state = state.iter().map(|tensor| tensor.narrow(0, state_range.start, range.len));
             change(range, &Vec::from_iter(state));
         }
     }
 
     /// The ranges of the state that are updated at a time, each with its range of the model.
     fn buckets(&self, model: &Model) -> Vec<(Range<i64>, UpdateRange)> {
-        let most = self.updated_on.map_or(i64::MAX, |_| SIZES.optimizer_bucket);
-        let (mut buckets, mut at) = (vec![], 0);
+        let max_len = self.updated_on.map_or(i64::MAX, |_| SIZES.optimizer_bucket);
+        let mut buckets = vec![];
+        let mut offset = 0;
         for span in model.updated() {
-            for start in (0..span.len).step_by(most as usize) {
+            for start in (0..span.len).step_by(max_len as usize) {
                 let range = UpdateRange {
                     weights: span.weights + start,
                     gradient: span.gradient + start,
-                    len: most.min(span.len - start),
+                    len: max_len.min(span.len - start),
                 };
-                buckets.push((at..at + range.len, range));
-                at += range.len;
+                buckets.push((offset..offset + range.len, range));
+                offset += range.len;
             }
         }
         buckets

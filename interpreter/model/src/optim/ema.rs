@@ -56,28 +56,30 @@ impl Ema {
         self.step_from(0, model, toward, EmaTarget::Plain, rate);
     }
 
-    /// [`Ema::step`] for the range that begins at element `at` and has the length of `toward`.
+    /// [`Ema::step`] for the range that begins at element `start` and has the length of `toward`.
     ///
-    /// An average takes on the offsets of what it follows, so the target gets offsets exactly if the average has them.
-    pub fn step_from(&mut self, at: i64, model: &Model, toward: &Tensor, target: EmaTarget, rate: f64) {
-        let lerp = |at: i64, toward: &Tensor| {
-            let own = |all: &Tensor| all.narrow(0, at, toward.size()[0]);
-            let exact = own(self.exact.as_ref().unwrap_or(model.flat()));
-            let rounded = self.exact.as_ref().map(|_| own(model.flat()));
+    /// An EMA converges to its target's rounding offsets. So they are added to the target, or removed from it, to match
+    /// whether the EMA's model has offsets.
+    pub fn step_from(&mut self, start: i64, model: &Model, toward: &Tensor, target: EmaTarget, rate: f64) {
+        let lerp = |start: i64, toward: &Tensor| {
+            let narrow = |flat: &Tensor| flat.narrow(0, start, toward.size()[0]);
+            let exact = narrow(self.exact.as_ref().unwrap_or(model.flat()));
+            let rounded = self.exact.as_ref().map(|_| narrow(model.flat()));
             Ema::lerp(exact, rounded, toward, rate);
         };
         if model.has_offsets() == (target == EmaTarget::WithOffsets) {
-            return lerp(at, toward);
+            return lerp(start, toward);
         }
+
         let bucket = SIZES.optimizer_bucket;
-        for (at, toward) in (at..).step_by(bucket as usize).zip(toward.split(bucket, 0)) {
+        for (start, toward) in (start..).step_by(bucket as usize).zip(toward.split(bucket, 0)) {
             let toward = toward.to_device_(model.device(), Kind::Float, false, true);
             match target {
                 // The working weights equal the masters without their offsets, in expectation.
-                EmaTarget::WithOffsets => lerp(at, &toward.to_kind(Kind::BFloat16)),
+                EmaTarget::WithOffsets => lerp(start, &toward.to_kind(Kind::BFloat16)),
                 EmaTarget::Plain => {
-                    model.offset_masters(at, &toward);
-                    lerp(at, &toward);
+                    model.offset_masters(start, &toward);
+                    lerp(start, &toward);
                 }
             }
         }
@@ -90,20 +92,22 @@ impl Ema {
             && let Device::Cuda(ordinal) = exact.device()
         {
             // Offloaded master weights come to the GPU in buckets.
-            let most = match toward.device() {
+            let bucket_len = match toward.device() {
                 Device::Cpu => SIZES.optimizer_bucket,
                 _ => toward.size()[0].max(1),
             };
-            for (start, toward) in (0i64..).step_by(most as usize).zip(toward.split(most, 0)) {
-                let piece = |all: &Tensor| all.narrow(0, start, toward.size()[0]);
-                let (exact, rounded) = (piece(&exact), rounded.as_ref().map(piece));
+            for (start, toward) in (0i64..).step_by(bucket_len as usize).zip(toward.split(bucket_len, 0)) {
+                let piece = |flat: &Tensor| flat.narrow(0, start, toward.size()[0]);
+                let exact = piece(&exact);
+                let rounded = rounded.as_ref().map(piece);
                 let toward = toward.to_device(exact.device());
                 expect_kernel(blend(ordinal, &toward, rate, exact, rounded));
             }
             return;
         }
+
         for (start, len) in sweep(toward) {
-            let piece = |t: &Tensor| t.narrow(0, start, len);
+            let piece = |flat: &Tensor| flat.narrow(0, start, len);
             let mut weights = piece(&exact);
             // The other model's master weights may be offloaded to the host with its optimizer.
             let toward = piece(toward).to_device(weights.device());
@@ -122,10 +126,12 @@ fn blend(
     mut exact: Tensor,
     mut rounded: Option<Tensor>,
 ) -> Result<(), KernelError> {
-    let (len, device) = (exact.numel(), exact.device());
+    let len = exact.numel();
+    let device = exact.device();
     let tiles = &[Tile::whole(len)];
-    let all = Side { len, tiles };
+    let side = Side { len, tiles };
     let rounded = rounded.as_mut().map(Out::of).transpose()?;
-    let (toward, exact) = (Span::of(toward)?, Out::of(&mut exact)?);
-    Blend::new(all, all, device)?.run(&gpu(ordinal)?, toward, rate as f32, exact, rounded)
+    let toward = Span::of(toward)?;
+    let exact = Out::of(&mut exact)?;
+    Blend::new(side, side, device)?.run(&gpu(ordinal)?, toward, rate as f32, exact, rounded)
 }

@@ -39,7 +39,7 @@ pub(crate) struct Bucket {
     pub layer: Option<usize>,
     pub group: ReplicaGroup,
     /// This replica's group rank in `group`.
-    pub place: i64,
+    pub group_rank: i64,
     /// The size of `group`.
     pub replicas: i64,
     /// The offset of this bucket's elements in a [`Storage::Sharded`] buffer.
@@ -53,35 +53,36 @@ impl Bucket {
     }
 
     /// This replica's shard, in the parameter map.
-    pub(crate) fn own(&self) -> Range<i64> {
-        let own = own_rows(length(&self.range), self.place, self.replicas);
-        self.range.start + own.start..self.range.start + own.end
+    pub(crate) fn shard(&self) -> Range<i64> {
+        let rows = own_rows(length(&self.range), self.group_rank, self.replicas);
+        self.range.start + rows.start..self.range.start + rows.end
     }
 
     /// The bucket's elements that a buffer holds, as a range of the parameter map, and their offset in the buffer.
     pub(crate) fn held(&self, storage: Storage) -> (Range<i64>, i64) {
         match storage {
             Storage::Replicated => (self.range.clone(), self.range.start),
-            Storage::Sharded if self.is_sharded(storage) => (self.own(), self.sharded_at),
+            Storage::Sharded if self.is_sharded(storage) => (self.shard(), self.sharded_at),
             Storage::Sharded => (self.range.clone(), self.sharded_at),
         }
     }
 
     /// The start and length of this replica's shard in a buffer.
-    pub(crate) fn own_in(&self, storage: Storage) -> (i64, i64) {
-        let (own, (held, at)) = (self.own(), self.held(storage));
-        (at + own.start - held.start, length(&own))
+    pub(crate) fn shard_in(&self, storage: Storage) -> (i64, i64) {
+        let shard = self.shard();
+        let (held, offset) = self.held(storage);
+        (offset + shard.start - held.start, length(&shard))
     }
 
     /// A view of the bucket's elements in a buffer.
     pub(crate) fn view(&self, buffer: &Tensor, storage: Storage) -> Tensor {
-        let (held, at) = self.held(storage);
-        buffer.narrow(0, at, length(&held))
+        let (held, offset) = self.held(storage);
+        buffer.narrow(0, offset, length(&held))
     }
 
     /// A view of this replica's shard in a buffer.
-    pub(crate) fn own_view(&self, buffer: &Tensor, storage: Storage) -> Tensor {
-        let (start, len) = self.own_in(storage);
+    pub(crate) fn shard_view(&self, buffer: &Tensor, storage: Storage) -> Tensor {
+        let (start, len) = self.shard_in(storage);
         buffer.narrow(0, start, len)
     }
 }
@@ -94,8 +95,8 @@ impl WholeLayer {
     /// A view of a slot of the layer.
     pub(crate) fn view(&self, slot: &Slot) -> Tensor {
         let mut buckets = self.0.iter();
-        let found = buckets.rfind(|(bucket, _)| bucket.range.start <= slot.offset);
-        let (bucket, elements) = found.expect("a slot of the layer");
+        let enclosing = buckets.rfind(|(bucket, _)| bucket.range.start <= slot.offset);
+        let (bucket, elements) = enclosing.expect("a slot of the layer");
         slot.back(bucket.range.start).view(elements)
     }
 }

@@ -22,13 +22,13 @@ impl ContextParallel {
     }
 
     /// The rows of all members.
-    pub fn all_gather(&self, own: &Tensor) -> Tensor {
-        all_gather_rows(&*self.group, own, self.rows())
+    pub fn all_gather(&self, local: &Tensor) -> Tensor {
+        all_gather_rows(&*self.group, local, self.rows())
     }
 
-    /// Sums a gathered tensor over the members, and writes this member's rows to `own`.
-    pub fn reduce_scatter(&self, all: &Tensor, own: &mut Tensor) {
-        let sum = reduce_scatter_rows(&*self.group, &all.to_kind(own.kind()));
-        own.copy_(&sum.narrow(0, 0, own.size()[0]));
+    /// Sums a gathered tensor over the members, and writes this member's rows to `local`.
+    pub fn reduce_scatter(&self, gathered: &Tensor, local: &mut Tensor) {
+        let sum = reduce_scatter_rows(&*self.group, &gathered.to_kind(local.kind()));
+        local.copy_(&sum.narrow(0, 0, local.size()[0]));
     }
 }

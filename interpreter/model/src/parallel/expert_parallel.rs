@@ -57,20 +57,21 @@ pub(crate) struct RoundTrip<'e, const N: usize> {
     returning: Option<[PendingTensor; N]>,
 }
 
-/// The tokens that this rank sends, of a tensor over its replica's. Tensor-parallel ranks have the same tokens, so they divide them.
-pub(crate) fn own_tokens(groups: &ProcessGroups, all: &Tensor) -> Tensor {
-    let (place, count) = (groups.tensor.group_rank(), groups.tensor.members().len());
-    let own = own_rows(all.size()[0], place as i64, count as i64);
-    all.narrow(0, own.start, length(&own))
+/// This rank's rows of a tensor over its replica's tokens. Tensor-parallel ranks have the same tokens, so each sends a share.
+pub(crate) fn own_tokens(groups: &ProcessGroups, tensor: &Tensor) -> Tensor {
+    let group_rank = groups.tensor.group_rank();
+    let count = groups.tensor.members().len();
+    let rows = own_rows(tensor.size()[0], group_rank as i64, count as i64);
+    tensor.narrow(0, rows.start, length(&rows))
 }
 
-/// The values of [`own_tokens`] as this rank's part of a sum over the tensor-parallel ranks, of the shape of `like`.
-pub(crate) fn as_partial(groups: &ProcessGroups, own: Tensor, like: &Tensor) -> Tensor {
-    if own.size() == like.size() {
-        return own;
+/// The inverse of [`own_tokens`]: pads `local` with zeros to the shape of `like`, for a sum over the tensor-parallel ranks.
+pub(crate) fn as_partial(groups: &ProcessGroups, local: Tensor, like: &Tensor) -> Tensor {
+    if local.size() == like.size() {
+        return local;
     }
     let partial = like.zeros_like();
-    own_tokens(groups, &partial).copy_(&own);
+    own_tokens(groups, &partial).copy_(&local);
     partial
 }
 
@@ -79,27 +80,31 @@ impl TokenExchange {
     /// Collective over the expert-parallel group; the host waits for the device.
     pub fn new(replicas: ExpertReplicas, ends: &Tensor, device: Device) -> TokenExchange {
         let group = replicas.groups.experts.clone();
-        let (own, size) = (group.group_rank(), group.members().len());
-        let local = ends.size()[0] / size as i64;
+        let group_rank = group.group_rank();
+        let size = group.members().len();
+        let local_experts = ends.size()[0] / size as i64;
         let ends = all_gather_rows(&*group, &ends.unsqueeze(0), size as i64);
         // `[members, experts + 1]`: the first row for each expert, then the number of rows.
         let bounds = |ends: Tensor| ends.to_kind(Kind::Int64).constant_pad_nd([1, 0]);
+
         // The experts of the received rows follow from the table on the device: an upload would wait for the device again.
         let on_device = bounds(ends.to_device(device));
-        let from = |first| on_device.narrow(1, own as i64 * local + first, local);
-        let counts = (from(1) - from(0)).reshape([-1]);
+        let local_bounds = |first| on_device.narrow(1, group_rank as i64 * local_experts + first, local_experts);
+        let counts = (local_bounds(1) - local_bounds(0)).reshape([-1]);
+
         let on_host = bounds(ends.to_device(Device::Cpu));
-        let every_rank = |first| on_host.slice(1, first, None, local);
-        // `[from, to]`
-        let rows = every_rank(local) - every_rank(0).narrow(1, 0, size as i64);
-        let most = |dim| rows.sum_dim_intlist(dim, false, Kind::Int64).max();
-        let [most_received, most_sent] = [0, 1].map(|dim| most(dim).int64_value(&[]) as usize);
-        let capacity = SIZES.expert_capacity * most_sent;
+        let rank_bounds = |first| on_host.slice(1, first, None, local_experts);
+        // The number of rows between each pair of members, `[sender, receiver]`.
+        let rows = rank_bounds(local_experts) - rank_bounds(0).narrow(1, 0, size as i64);
+        let max_total = |dim| rows.sum_dim_intlist(dim, false, Kind::Int64).max();
+        let [max_received, max_sent] = [0, 1].map(|dim| max_total(dim).int64_value(&[]) as usize);
+        let capacity = SIZES.expert_capacity * max_sent;
+
         let [send_rows, receive_rows] =
-            [0, 1].map(|dim| Vec::<i64>::try_from(rows.select(dim, own as i64)).expect("a vector on the host"));
+            [0, 1].map(|dim| Vec::<i64>::try_from(rows.select(dim, group_rank as i64)).expect("a vector on the host"));
         let received: i64 = receive_rows.iter().sum();
-        let selected = Tensor::repeat_interleave(&counts, received).remainder(local);
-        let rounds = most_received.div_ceil(capacity.max(1)).max(1);
+        let selected = Tensor::repeat_interleave(&counts, received).remainder(local_experts);
+        let rounds = max_received.div_ceil(capacity.max(1)).max(1);
         TokenExchange {
             group,
             send_rows,
@@ -131,12 +136,12 @@ impl TokenExchange {
     }
 
     fn dispatch(&self, inputs: &[Tensor], chunk: usize) -> Vec<PendingTensor> {
-        let [at_home, at_experts] = &self.places(chunk);
+        let [sender_ranges, expert_ranges] = &self.places(chunk);
         let begin = |rows| {
-            let received = empty_rows(rows, at_experts.iter().map(length).sum());
+            let received = empty_rows(rows, expert_ranges.iter().map(length).sum());
             self.all_to_all(
-                MemberRows { tensor: rows, ranges: at_home },
-                MemberRows { tensor: &received, ranges: at_experts },
+                MemberRows { tensor: rows, ranges: sender_ranges },
+                MemberRows { tensor: &received, ranges: expert_ranges },
             )
         };
         inputs.iter().map(begin).collect()
@@ -181,13 +186,13 @@ impl<const N: usize> RoundTrip<'_, N> {
             self.buffers.extend(results.iter().map(|rows| empty_rows(rows, exchange.send_rows.iter().sum())));
         }
 
-        let [at_home, at_experts] = &exchange.places(chunk);
+        let [sender_ranges, expert_ranges] = &exchange.places(chunk);
         let returning = std::array::from_fn(|index| {
-            let send = MemberRows { tensor: &results[index], ranges: at_experts };
-            exchange.all_to_all(send, MemberRows { tensor: &self.buffers[index], ranges: at_home })
+            let send = MemberRows { tensor: &results[index], ranges: expert_ranges };
+            exchange.all_to_all(send, MemberRows { tensor: &self.buffers[index], ranges: sender_ranges })
         });
 
-        // The results of the chunk before have travelled beside this one's computation. Waiting frees them.
+        // The previous chunk's results were sent during this chunk's computation. Waiting for them frees their memory.
         for earlier in self.returning.replace(returning).into_iter().flatten() {
             let _ = earlier.wait();
         }
@@ -248,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rank_that_is_sent_everything_takes_it_in_rounds() {
+    fn token_exchange_splits_skewed_routing_into_rounds() {
         for (chunks, expected) in [(1, vec![20; 2]), (5, vec![4; 10])] {
             let meet = &meeting_point();
             let [first, others @ ..] = std::thread::scope(|scope| {

@@ -24,26 +24,27 @@ pub(crate) enum GradDestination {
 #[derive(Debug)]
 pub(crate) struct GradReducer {
     replicas: Arc<dyn Group>,
-    wire: Kind,
+    wire_kind: Kind,
     scattering: Option<(PendingTensor, GradDestination)>,
     gathering: Option<(PendingTensor, Tensor)>,
 }
 
 impl GradReducer {
-    pub(crate) fn new(replicas: Arc<dyn Group>, wire: Kind) -> GradReducer {
-        GradReducer { replicas, wire, scattering: None, gathering: None }
+    pub(crate) fn new(replicas: Arc<dyn Group>, wire_kind: Kind) -> GradReducer {
+        GradReducer { replicas, wire_kind, scattering: None, gathering: None }
     }
 
     /// Begins to reduce a bucket, which must not change before [`GradReducer::finish`].
-    pub(crate) fn send(&mut self, bucket: &Tensor, to: GradDestination) {
+    pub(crate) fn send(&mut self, bucket: &Tensor, destination: GradDestination) {
         let _payload = counts::sending(Payload::Weights);
-        let next = begin_reduce_scatter_rows(&*self.replicas, &bucket.to_kind(self.wire));
+        let next = begin_reduce_scatter_rows(&*self.replicas, &bucket.to_kind(self.wire_kind));
         self.advance();
-        self.scattering = Some((next, to));
+        self.scattering = Some((next, destination));
     }
 
     /// Waits until every bucket has reached its destination.
     pub(crate) fn finish(&mut self) {
+        // A bucket has two stages: the reduce-scatter, then the all-gather.
         self.advance();
         self.advance();
     }
@@ -52,13 +53,14 @@ impl GradReducer {
         if let Some((sum, mut whole)) = self.gathering.take() {
             whole.copy_(&sum.wait());
         }
-        let Some((part, to)) = self.scattering.take() else {
+
+        let Some((part, destination)) = self.scattering.take() else {
             return;
         };
         let part = part.wait();
-        match to {
-            GradDestination::AddToShard(mut own) => own += part,
-            GradDestination::Shard(mut own) => own.copy_(&part),
+        match destination {
+            GradDestination::AddToShard(mut shard) => shard += part,
+            GradDestination::Shard(mut shard) => shard.copy_(&part),
             GradDestination::Bucket(whole) => {
                 let _payload = counts::sending(Payload::Weights);
                 let sum = begin_all_gather_rows(&*self.replicas, &part, whole.size()[0]);

@@ -60,9 +60,12 @@ impl Model {
             Replicas::All => self.zero_shards.at_least_zero1(),
             Replicas::OnlyThis => self.zero_shards.clone(),
         };
+
         let part = |region: Region| {
-            let (index, shape) = (region.index, region.rectangle.shape());
-            let (offset, area) = (region.offset, region.rectangle.area());
+            let index = region.index;
+            let shape = region.rectangle.shape();
+            let offset = region.offset;
+            let area = region.rectangle.area();
             OwnedPart {
                 tensor: &self.layout.parameters[index].name,
                 rectangle: region.rectangle,
@@ -72,14 +75,16 @@ impl Model {
                         WeightForm::Merged => self.merged_piece(parameter),
                         WeightForm::Base => self.base_piece(parameter),
                     });
-                    let ((held, _), (at, values)) = held.expect("a rank holds the weights that it owns");
+                    let ((held, _), (flat_offset, values)) = held.expect("a rank holds the weights that it owns");
                     let first = offset - held.start;
-                    let values = self.round_to(at + first, &values.narrow(0, first, area), self.dtype).view(shape);
+                    let values =
+                        self.round_to(flat_offset + first, &values.narrow(0, first, area), self.dtype).view(shape);
                     // NF4 matrices are dequantized into one shared workspace, so they are copied.
                     values.to_dtype(self.dtype.kind(), false, self.four_bits.is_some())
                 }),
             }
         };
+
         let regions = self.regions(&shards, Buffer::Weights).into_iter();
         regions.filter(|region| region.is_counted).map(part).collect()
     }
@@ -89,6 +94,7 @@ impl Model {
         if self.adapted.is_some() {
             return self.owned_adapters(values, Replicas::All);
         }
+
         let part = |region: Region| {
             let name = &self.layout.parameters[region.index].name;
             OwnedPart::within(values, region.at, name, region.rectangle)
@@ -100,11 +106,14 @@ impl Model {
 
     /// This rank's part of `values`, a buffer over the adapters.
     pub fn owned_adapters(&self, values: &Tensor, replicas: Replicas) -> Vec<OwnedPart<'_>> {
-        let own = match replicas {
+        let rectangle = match replicas {
             Replicas::All => self.own_adapters(),
             Replicas::OnlyThis => Rectangle::whole(&values.size()),
         };
-        Vec::from_iter((own.area() > 0).then(|| OwnedPart::within(values, own.rows.start, ADAPTERS, own)))
+        if rectangle.area() == 0 {
+            return vec![];
+        }
+        vec![OwnedPart::within(values, rectangle.rows.start, ADAPTERS, rectangle)]
     }
 
     /// Fills `values`, a buffer over the parameters. Collective over the data-parallel group.
@@ -117,7 +126,9 @@ impl Model {
             }
             progress::advance();
         }
-        if !(buffer.is_optimizer_state() && self.zero_shards.zero > 0) {
+
+        let stays_sharded = buffer.is_optimizer_state() && self.zero_shards.zero > 0;
+        if !stays_sharded {
             at_least_zero1.all_gather(values, &self.groups);
         }
         Ok(())
@@ -125,32 +136,35 @@ impl Model {
 
     /// Fills `values`, a buffer over the adapters. Collective over the mesh.
     pub fn fill_adapters(&self, values: &Tensor, read: impl FnOnce(&Rectangle) -> Result<Tensor>) -> Result<()> {
-        let own = self.own_adapters();
-        let own = match own.area() {
+        let rectangle = self.own_adapters();
+        let shard = match rectangle.area() {
             0 => values.narrow(0, 0, 0),
-            _ => read(&own)?.view(-1).to_kind(values.kind()).to_device(values.device()),
+            _ => read(&rectangle)?.view(-1).to_kind(values.kind()).to_device(values.device()),
         };
-        values.shallow_clone().copy_(&all_gather_rows(&*self.groups.all, &own, values.size()[0]));
+        values.shallow_clone().copy_(&all_gather_rows(&*self.groups.all, &shard, values.size()[0]));
         Ok(())
     }
 
     /// This rank's range of the adapters. Every rank of the mesh has all of them, so all ranks divide them.
     fn own_adapters(&self) -> Rectangle {
-        let all = &self.groups.all;
-        let (place, count) = (all.group_rank() as i64, all.members().len() as i64);
-        Rectangle::of_vector(own_rows(self.trained().size()[0], place, count))
+        let group = &self.groups.all;
+        let group_rank = group.group_rank() as i64;
+        let count = group.members().len() as i64;
+        Rectangle::of_vector(own_rows(self.trained().size()[0], group_rank, count))
     }
 
     /// The regions of a buffer that a replica with these `shards` updates.
     fn regions(&self, shards: &ZeroShards, buffer: Buffer) -> Vec<Region> {
         let is_packed = buffer.is_optimizer_state() && self.zero_shards.zero > 0;
         let spans = shards.updated(Storage::Replicated).into_iter().zip(shards.updated(shards.weights()));
-        let (mut regions, mut packed) = (vec![], 0);
-        for ((start, len), (among_weights, _)) in spans {
+
+        let mut regions = vec![];
+        let mut packed_offset = 0;
+        for ((start, len), (weight_offset, _)) in spans {
             let span = start..start + len;
-            let at = if is_packed { packed } else { among_weights };
-            regions.extend(self.layout.regions(&span, at));
-            packed += length(&span);
+            let offset = if is_packed { packed_offset } else { weight_offset };
+            regions.extend(self.layout.regions(&span, offset));
+            packed_offset += length(&span);
         }
         regions
     }

@@ -49,33 +49,35 @@ impl ProcessGroups {
 
     /// Creates the groups of a mesh; none for a rank outside it. Every rank of the run creates them in the same order.
     pub fn new(world: &dyn World, mesh: &Mesh) -> rlhf_comm::Result<Option<ProcessGroups>> {
-        let mut found: [Option<Arc<dyn Group>>; 8] = Default::default();
+        let mut joined: [Option<Arc<dyn Group>>; 8] = Default::default();
         for rank in mesh.ranks() {
             // Every rank of a mesh has coordinates in it.
-            let Some(seat) = mesh.coordinates(rank) else {
+            let Some(coordinates) = mesh.coordinates(rank) else {
                 continue;
             };
-            let rows = mesh.ranks().filter(|r| mesh.coordinates(*r).map(|s| s.tp) == Some(seat.tp));
+            let rows = mesh.ranks().filter(|r| mesh.coordinates(*r).map(|s| s.tp) == Some(coordinates.tp));
             let groups = [
-                mesh.tensor_group(seat),
-                mesh.data_group(seat),
-                mesh.context_group(seat),
-                mesh.batch_group(seat),
-                mesh.expert_group(seat),
-                mesh.expert_data_group(seat),
-                mesh.stage_group(seat),
+                mesh.tensor_group(coordinates),
+                mesh.data_group(coordinates),
+                mesh.context_group(coordinates),
+                mesh.batch_group(coordinates),
+                mesh.expert_group(coordinates),
+                mesh.expert_data_group(coordinates),
+                mesh.stage_group(coordinates),
                 rows.collect(),
             ];
-            for (members, found) in groups.iter().zip(&mut found) {
+
+            for (members, slot) in groups.iter().zip(&mut joined) {
                 // Each group is made once, at its first member's turn.
                 if members[0] == rank {
                     let group = world.group(members)?;
                     if members.contains(&world.rank()) {
-                        *found = Some(group);
+                        *slot = Some(group);
                     }
                 }
             }
         }
+
         let all = world.group(&mesh.ranks().collect::<Vec<_>>())?;
         let [
             Some(tensor),
@@ -86,7 +88,7 @@ impl ProcessGroups {
             Some(expert_data),
             Some(stages),
             Some(rows),
-        ] = found
+        ] = joined
         else {
             return Ok(None);
         };
@@ -136,20 +138,21 @@ impl ProcessGroups {
     /// Opens the connections of all groups that carry tensors on `device`, and those between pipeline stages, for a model of width
     /// `hidden`. NCCL takes its buffers from the driver at first use, when libtorch's allocator may hold all memory.
     pub fn warm_up(&self, device: Device, hidden: usize) -> rlhf_comm::Result<()> {
-        let (place, count) = (self.stages.group_rank(), self.stages.members().len());
-        let one = || Tensor::zeros([1], (Kind::Float, device));
+        let stage = self.stages.group_rank();
+        let stage_count = self.stages.members().len();
+        let element = || Tensor::zeros([1], (Kind::Float, device));
         let mut groups = vec![&self.tensor, &self.data, &self.context, &self.stages, &self.all];
 
         let all_to_all = |group: &dyn Group| {
             let rows = vec![1; group.members().len()];
-            let each = || one().repeat([rows.len() as i64]);
-            group.all_to_all(&each(), &rows, &each(), &rows)
+            let buffer = || element().repeat([rows.len() as i64]);
+            group.all_to_all(&buffer(), &rows, &buffer(), &rows)
         };
         if self.layout.expert_replicas() > 1 {
             groups.extend([&self.experts, &self.expert_data]);
             all_to_all(&*self.experts)?;
         }
-        if self.logits == LogitsExchange::AllToAll && place + 1 == count {
+        if self.logits == LogitsExchange::AllToAll && stage + 1 == stage_count {
             all_to_all(&*self.tensor)?;
         }
 
@@ -160,10 +163,10 @@ impl ProcessGroups {
         }
 
         // Both directions around the ring: a tied embedding connects the first stage and the last.
-        for by in [1, count - 1] {
-            if count > 1 {
-                self.stages.send(&one(), (place + by) % count)?;
-                self.stages.receive(&one(), (place + count - by) % count)?;
+        for distance in [1, stage_count - 1] {
+            if stage_count > 1 {
+                self.stages.send(&element(), (stage + distance) % stage_count)?;
+                self.stages.receive(&element(), (stage + stage_count - distance) % stage_count)?;
             }
         }
         Ok(())
@@ -193,10 +196,10 @@ fn warm_up_algorithms(group: &dyn Group, largest: i64, device: Device) -> rlhf_c
     Ok(())
 }
 
-/// The shard of `len` rows that belongs to member `place` of `count`.
-pub(crate) fn own_rows(len: i64, place: i64, count: i64) -> Range<i64> {
+/// The shard of `len` rows that belongs to `member` in a group of `count`.
+pub(crate) fn own_rows(len: i64, member: i64, count: i64) -> Range<i64> {
     let part = largest(len, count);
-    (place * part).min(len)..((place + 1) * part).min(len)
+    (member * part).min(len)..((member + 1) * part).min(len)
 }
 
 /// The result of an asynchronous collective.
@@ -221,47 +224,48 @@ impl PendingTensor {
 }
 
 /// All-gathers `len` rows from the members' shards.
-pub(crate) fn all_gather_rows(group: &dyn Group, own: &Tensor, len: i64) -> Tensor {
-    let ((), whole) = gather_by(group, own, len, Group::all_gather);
+pub(crate) fn all_gather_rows(group: &dyn Group, shard: &Tensor, len: i64) -> Tensor {
+    let ((), whole) = gather_by(group, shard, len, Group::all_gather);
     whole
 }
 
 /// Asynchronous [`all_gather_rows`].
-pub(crate) fn begin_all_gather_rows(group: &dyn Group, own: &Tensor, len: i64) -> PendingTensor {
-    let (pending, whole) = gather_by(group, own, len, Group::begin_all_gather);
+pub(crate) fn begin_all_gather_rows(group: &dyn Group, shard: &Tensor, len: i64) -> PendingTensor {
+    let (pending, whole) = gather_by(group, shard, len, Group::begin_all_gather);
     PendingTensor(pending, whole)
 }
 
 /// Reduce-scatters: returns this member's shard of the sum over all members.
 pub(crate) fn reduce_scatter_rows(group: &dyn Group, whole: &Tensor) -> Tensor {
-    let ((), own) = scatter_by(group, whole, Group::reduce_scatter);
-    own
+    let ((), shard) = scatter_by(group, whole, Group::reduce_scatter);
+    shard
 }
 
 /// Asynchronous [`reduce_scatter_rows`].
 pub(crate) fn begin_reduce_scatter_rows(group: &dyn Group, whole: &Tensor) -> PendingTensor {
-    let (pending, own) = scatter_by(group, whole, Group::begin_reduce_scatter);
-    PendingTensor(pending, own)
+    let (pending, shard) = scatter_by(group, whole, Group::begin_reduce_scatter);
+    PendingTensor(pending, shard)
 }
 
 /// A collective from one tensor into another.
 type Collective<G, T> = fn(&G, &Tensor, &Tensor) -> rlhf_comm::Result<T>;
 
-fn gather_by<G: Group + ?Sized, T>(group: &G, own: &Tensor, len: i64, gather: Collective<G, T>) -> (T, Tensor) {
+fn gather_by<G: Group + ?Sized, T>(group: &G, shard: &Tensor, len: i64, gather: Collective<G, T>) -> (T, Tensor) {
     let count = group.members().len() as i64;
-    let part = largest(len, count);
-    let whole = Tensor::empty(shape(own, count * part), (own.kind(), own.device()));
-    let issued = unwind_if_lost(gather(group, &padded(own, part), &whole));
+    let shard_rows = largest(len, count);
+    let whole = Tensor::empty(shape(shard, count * shard_rows), (shard.kind(), shard.device()));
+    let issued = unwind_if_lost(gather(group, &padded(shard, shard_rows), &whole));
     (issued, whole.narrow(0, 0, len))
 }
 
 fn scatter_by<G: Group + ?Sized, T>(group: &G, whole: &Tensor, scatter: Collective<G, T>) -> (T, Tensor) {
-    let (len, count) = (whole.size()[0], group.members().len() as i64);
-    let part = largest(len, count);
-    let sum = Tensor::empty(shape(whole, part), (whole.kind(), whole.device()));
-    let own = own_rows(len, group.group_rank() as i64, count);
-    let issued = unwind_if_lost(scatter(group, &padded(whole, count * part), &sum));
-    (issued, sum.narrow(0, 0, own.end - own.start))
+    let len = whole.size()[0];
+    let count = group.members().len() as i64;
+    let shard_rows = largest(len, count);
+    let sum = Tensor::empty(shape(whole, shard_rows), (whole.kind(), whole.device()));
+    let shard = own_rows(len, group.group_rank() as i64, count);
+    let issued = unwind_if_lost(scatter(group, &padded(whole, count * shard_rows), &sum));
+    (issued, sum.narrow(0, 0, shard.end - shard.start))
 }
 
 /// Rows of the largest shard.
@@ -278,11 +282,11 @@ fn shape(like: &Tensor, rows: i64) -> Vec<i64> {
 
 /// Pads with zero rows to `len`.
 fn padded(rows: &Tensor, len: i64) -> Tensor {
-    let held = rows.size()[0];
-    if held == len {
+    let row_count = rows.size()[0];
+    if row_count == len {
         return rows.contiguous();
     }
     let padded = Tensor::zeros(shape(rows, len), (rows.kind(), rows.device()));
-    padded.narrow(0, 0, held).copy_(rows);
+    padded.narrow(0, 0, row_count).copy_(rows);
     padded
 }

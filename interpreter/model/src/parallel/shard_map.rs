@@ -61,24 +61,26 @@ impl ParameterMap {
     pub(crate) fn regions(&self, span: &Range<i64>, at: i64) -> Vec<Region> {
         let mut regions = vec![];
         let first = self.parameters.partition_point(|p| p.slot.offset + p.slot.len() <= span.start);
-        let inside = self.parameters.iter().enumerate().skip(first).take_while(|(_, p)| p.slot.offset < span.end);
-        for (index, parameter) in inside {
+        let overlapping = self.parameters.iter().enumerate().skip(first).take_while(|(_, p)| p.slot.offset < span.end);
+
+        for (index, parameter) in overlapping {
             let extent = &parameter.extent;
             let width = extent.columns.end - extent.columns.start;
             let mut start = parameter.slot.offset;
             for rows in &extent.rows {
                 let count = (rows.range.end - rows.range.start) * width;
-                let (from, to) = (start.max(span.start), (start + count).min(span.end));
-                for (own_rows, columns, before) in rectangles(from - start..to - start, width) {
-                    let moved = |range: Range<i64>, by: i64| range.start + by..range.end + by;
+                let from = start.max(span.start);
+                let to = (start + count).min(span.end);
+                for (local_rows, columns, skipped) in rectangles(from - start..to - start, width) {
+                    let shift = |range: Range<i64>, by: i64| range.start + by..range.end + by;
                     regions.push(Region {
                         index,
                         rectangle: Rectangle {
-                            rows: moved(own_rows, rows.range.start),
-                            columns: moved(columns, extent.columns.start),
+                            rows: shift(local_rows, rows.range.start),
+                            columns: shift(columns, extent.columns.start),
                         },
-                        offset: from + before - parameter.slot.offset,
-                        at: at + from + before - span.start,
+                        offset: from + skipped - parameter.slot.offset,
+                        at: at + from + skipped - span.start,
                         is_counted: rows.is_primary,
                     });
                 }
@@ -105,21 +107,22 @@ impl ShardMap {
 
     fn held_by(&self, mesh: &Mesh, rank: usize, buffer: Buffer) -> RankShard {
         let mut tiles = vec![];
-        if let Some(seat) = mesh.coordinates(rank) {
-            let layout = ParameterMap::new(&self.whole, &mesh.shard(seat));
-            let shards = ZeroShards::new(&layout, seat.dp, mesh.layout.dp, mesh.layout.zero);
+        if let Some(coordinates) = mesh.coordinates(rank) {
+            let layout = ParameterMap::new(&self.whole, &mesh.shard(coordinates));
+            let shards = ZeroShards::new(&layout, coordinates.dp, mesh.layout.dp, mesh.layout.zero);
             let spans = match buffer {
                 Buffer::Weights | Buffer::Ema => shards.spans(),
                 Buffer::Master | Buffer::FirstMoment | Buffer::SecondMoment => {
                     let mut at = 0;
-                    let updated = shards.updated(Storage::Replicated).into_iter();
-                    let placed = updated.map(|(start, len)| {
+                    let mut spans = vec![];
+                    for (start, len) in shards.updated(Storage::Replicated) {
+                        spans.push((start..start + len, at));
                         at += len;
-                        (start..start + len, at - len)
-                    });
-                    placed.collect()
+                    }
+                    spans
                 }
             };
+
             let regions = spans.iter().flat_map(|(span, at)| layout.regions(span, *at));
             tiles.extend(regions.map(|region| {
                 let parameter = &layout.parameters[region.index];
@@ -141,21 +144,22 @@ impl ShardMap {
 /// Splits a contiguous range of a matrix with `width` columns into at most three rectangles: rows, columns, and the offset in the
 /// range.
 fn rectangles(elements: Range<i64>, width: i64) -> Vec<(Range<i64>, Range<i64>, i64)> {
-    let mut found = vec![];
-    let mut at = elements.start;
-    while at < elements.end {
-        let (row, column) = (at / width, at % width);
-        let whole = (elements.end - at) / width;
-        let (rows, columns) = if column == 0 && whole > 0 {
-            (row..row + whole, 0..width)
+    let mut parts = vec![];
+    let mut start = elements.start;
+    while start < elements.end {
+        let row = start / width;
+        let column = start % width;
+        let whole_rows = (elements.end - start) / width;
+        let (rows, columns) = if column == 0 && whole_rows > 0 {
+            (row..row + whole_rows, 0..width)
         } else {
-            (row..row + 1, column..width.min(column + elements.end - at))
+            (row..row + 1, column..width.min(column + elements.end - start))
         };
         let count = (rows.end - rows.start) * (columns.end - columns.start);
-        found.push((rows, columns, at - elements.start));
-        at += count;
+        parts.push((rows, columns, start - elements.start));
+        start += count;
     }
-    found
+    parts
 }
 
 #[cfg(test)]
@@ -163,9 +167,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn neighbouring_elements_are_a_part_of_a_row_whole_rows_and_another_part() {
-        let found = rectangles(3..14, 4);
-        assert_eq!(found, [(0..1, 3..4, 0), (1..3, 0..4, 1), (3..4, 0..2, 9)]);
+    fn rectangles_split_a_range_into_partial_and_whole_rows() {
+        let parts = rectangles(3..14, 4);
+        assert_eq!(parts, [(0..1, 3..4, 0), (1..3, 0..4, 1), (3..4, 0..2, 9)]);
         assert_eq!(rectangles(5..7, 4), [(1..2, 1..3, 0)]);
     }
 }

@@ -26,11 +26,12 @@ pub struct TensorParallel {
 
 impl TensorParallel {
     pub fn new(groups: &ProcessGroups, tokens: i64) -> TensorParallel {
-        let (place, count) = (groups.tensor.group_rank(), groups.tensor.members().len());
+        let group_rank = groups.tensor.group_rank();
+        let count = groups.tensor.members().len();
         TensorParallel {
             group: groups.tensor.clone(),
             tokens,
-            local: (groups.layout.sp && count > 1).then(|| own_rows(tokens, place as i64, count as i64)),
+            local: (groups.layout.sp && count > 1).then(|| own_rows(tokens, group_rank as i64, count as i64)),
         }
     }
 
@@ -93,8 +94,8 @@ impl TensorParallel {
     /// [`TensorParallel::gather`] of a tensor on `device` that is needed later. It is computed now only if its all-gather can overlap
     /// with the computation until then.
     pub(crate) fn prefetch(&self, device: Device, local: impl Fn() -> Tensor) -> impl FnOnce() -> Tensor {
-        let begins = self.local.is_some() && self.overlaps(device);
-        let pending = begins.then(|| begin_all_gather_rows(&*self.group, &local(), self.tokens));
+        let is_overlapped = self.local.is_some() && self.overlaps(device);
+        let pending = is_overlapped.then(|| begin_all_gather_rows(&*self.group, &local(), self.tokens));
         move || pending.map_or_else(|| self.gather(&local()), PendingTensor::wait)
     }
 

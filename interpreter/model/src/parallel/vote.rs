@@ -7,13 +7,13 @@ use crate::counts::{self, Payload};
 use crate::fault::Result;
 
 /// Whether any rank of the group says yes. The votes travel on the host, so it does not wait for a GPU.
-pub fn any(group: &dyn Group, own: bool) -> Result<bool> {
+pub fn any(group: &dyn Group, vote: bool) -> Result<bool> {
     if group.members().len() == 1 {
-        return Ok(own);
+        return Ok(vote);
     }
 
     let _payload = counts::sending(Payload::Values);
-    let votes = Tensor::from_slice(&[i64::from(own)]);
+    let votes = Tensor::from_slice(&[i64::from(vote)]);
     group.all_reduce(&votes, Combine::Max)?;
     Ok(votes.int64_value(&[0]) > 0)
 }
@@ -24,6 +24,6 @@ pub fn barrier(group: &dyn Group) -> Result<()> {
 }
 
 /// Each rank's own value if every rank of the group has one, and otherwise `None` on all.
-pub(crate) fn if_all_have<T>(group: &dyn Group, own: Option<T>) -> Result<Option<T>> {
-    Ok(if any(group, own.is_none())? { None } else { own })
+pub(crate) fn if_all_have<T>(group: &dyn Group, value: Option<T>) -> Result<Option<T>> {
+    Ok(if any(group, value.is_none())? { None } else { value })
 }

@@ -61,8 +61,8 @@ impl Deref for LayerRef<'_> {
 }
 
 impl ZeroShards {
-    /// The sharding at ZeRO stage `zero` for replica `place` of `count`.
-    pub(crate) fn new(layout: &ParameterMap, place: usize, count: usize, zero: u8) -> ZeroShards {
+    /// The sharding at ZeRO stage `zero` for replica `replica` of `count`.
+    pub(crate) fn new(layout: &ParameterMap, replica: usize, count: usize, zero: u8) -> ZeroShards {
         let mut shards = ZeroShards {
             layers: layout.layers.clone(),
             buckets: vec![],
@@ -73,16 +73,18 @@ impl ZeroShards {
                 _ => zero,
             },
         };
+
         let ends = shards.ends().map(|end| (end, None, ReplicaGroup::Data));
         let layers = layout.layers.iter().zip(&layout.divided_from).enumerate();
-        let layers = layers.flat_map(|(i, (layer, &experts))| {
+        let layers = layers.flat_map(|(i, (layer, &experts_start))| {
             [
-                (layer.start..experts, Some(i), ReplicaGroup::Data),
-                (experts..layer.end, Some(i), ReplicaGroup::ExpertData),
+                (layer.start..experts_start, Some(i), ReplicaGroup::Data),
+                (experts_start..layer.end, Some(i), ReplicaGroup::ExpertData),
             ]
         });
-        let all = ends.into_iter().chain(layers);
-        for (range, layer, group) in all.filter(|(range, ..)| !range.is_empty()) {
+
+        let ranges = ends.into_iter().chain(layers);
+        for (range, layer, group) in ranges.filter(|(range, ..)| !range.is_empty()) {
             let stride = match group {
                 ReplicaGroup::Data => 1,
                 ReplicaGroup::ExpertData => layout.expert_replicas,
@@ -91,7 +93,7 @@ impl ZeroShards {
                 range,
                 layer,
                 group,
-                place: (place / stride) as i64,
+                group_rank: (replica / stride) as i64,
                 replicas: count.div_ceil(stride) as i64,
                 sharded_at: shards.len(Storage::Sharded),
             });
@@ -109,21 +111,22 @@ impl ZeroShards {
         if self.zero == 0 {
             return;
         }
+
         let storage = self.weights();
-        let is_replicated = |b: &&Bucket| b.replicas > 1 && !b.is_sharded(storage);
-        let begun = self.buckets.iter().filter(is_replicated).map(|bucket| {
-            let own = bucket.own_view(buffer, storage);
+        let is_replicated = |bucket: &&Bucket| bucket.replicas > 1 && !bucket.is_sharded(storage);
+        let gathers = self.buckets.iter().filter(is_replicated).map(|bucket| {
+            let shard = bucket.shard_view(buffer, storage);
             let whole = bucket.view(buffer, storage);
             if length(&bucket.range) % bucket.replicas != 0 {
-                return (begin_gather(bucket, &own, groups), Some(whole));
+                return (begin_gather(bucket, &shard, groups), Some(whole));
             }
 
             // Equal shards need no padding, so they are gathered in place. A temporary could be as large as the embedding table.
             let _payload = counts::sending(Payload::Weights);
-            (PendingTensor::new(bucket.group.of(groups).begin_all_gather(&own.copy(), &whole), whole), None)
+            (PendingTensor::new(bucket.group.of(groups).begin_all_gather(&shard.copy(), &whole), whole), None)
         });
 
-        for (pending, destination) in prefetched(begun) {
+        for (pending, destination) in prefetched(gathers) {
             let gathered = pending.wait();
             if let Some(mut whole) = destination {
                 whole.copy_(&gathered);
@@ -137,7 +140,7 @@ impl ZeroShards {
             return vec![(0..self.total, 0)];
         }
         let buckets = self.buckets.iter();
-        buckets.map(|b| b.held(Storage::Sharded)).collect()
+        buckets.map(|bucket| bucket.held(Storage::Sharded)).collect()
     }
 
     /// The layout of the weight buffer.
@@ -161,23 +164,23 @@ impl ZeroShards {
         match storage {
             Storage::Replicated => self.total,
             Storage::Sharded => self.buckets.last().map_or(0, |last| {
-                let (held, at) = last.held(storage);
-                at + length(&held)
+                let (held, start) = last.held(storage);
+                start + length(&held)
             }),
         }
     }
 
     /// The ranges of the parameters before and after the layers.
     pub(crate) fn ends(&self) -> [Range<i64>; 2] {
-        let first = self.layers.first().map_or(self.total, |l| l.start);
-        let last = self.layers.last().map_or(self.total, |l| l.end);
+        let first = self.layers.first().map_or(self.total, |layer| layer.start);
+        let last = self.layers.last().map_or(self.total, |layer| layer.end);
         [0..first, last..self.total]
     }
 
     /// The buckets of a layer, or those of the ends.
     pub(crate) fn buckets_of(&self, layer: Option<usize>) -> &[Bucket] {
-        let first = self.buckets.partition_point(|b| b.layer < layer);
-        &self.buckets[first..self.buckets.partition_point(|b| b.layer <= layer)]
+        let first = self.buckets.partition_point(|bucket| bucket.layer < layer);
+        &self.buckets[first..self.buckets.partition_point(|bucket| bucket.layer <= layer)]
     }
 
     /// The offset in a buffer of an element of the ends.
@@ -199,12 +202,12 @@ impl ZeroShards {
         if self.zero == 0 {
             return vec![(0, self.total)];
         }
-        self.buckets.iter().map(|b| b.own_in(storage)).collect()
+        self.buckets.iter().map(|bucket| bucket.shard_in(storage)).collect()
     }
 
     /// The layer that a slot belongs to; none for the ends.
     pub(crate) fn layer_of(&self, slot: &Slot) -> Option<usize> {
-        self.layers.iter().position(|l| l.contains(&slot.offset))
+        self.layers.iter().position(|layer| layer.contains(&slot.offset))
     }
 
     /// The elements of a slot that the weight buffer holds, and their offset there.
@@ -213,18 +216,20 @@ impl ZeroShards {
         let (Storage::Sharded, Some(i)) = (storage, self.layer_of(slot)) else {
             return Some((0..slot.len(), self.end_at(slot.offset, storage)));
         };
+
         let mut buckets = self.buckets_of(Some(i)).iter();
-        let (held, at) = buckets.find(|bucket| bucket.range.contains(&slot.offset))?.held(storage);
+        let (held, start) = buckets.find(|bucket| bucket.range.contains(&slot.offset))?.held(storage);
         let first = slot.offset;
-        let (from, to) = (first.max(held.start), (first + slot.len()).min(held.end));
-        (from < to).then(|| (from - first..to - first, at + from - held.start))
+        let from = first.max(held.start);
+        let to = (first + slot.len()).min(held.end);
+        (from < to).then(|| (from - first..to - first, start + from - held.start))
     }
 }
 
 /// Begins to all-gather a bucket from this replica's shard of it.
-fn begin_gather(bucket: &Bucket, own: &Tensor, groups: &ProcessGroups) -> PendingTensor {
+fn begin_gather(bucket: &Bucket, shard: &Tensor, groups: &ProcessGroups) -> PendingTensor {
     let _payload = counts::sending(Payload::Weights);
-    begin_all_gather_rows(&**bucket.group.of(groups), own, length(&bucket.range))
+    begin_all_gather_rows(&**bucket.group.of(groups), shard, length(&bucket.range))
 }
 
 /// The buckets of a layer whose ZeRO-3 all-gathers are in flight.
@@ -232,7 +237,7 @@ struct PendingLayer(Vec<(Bucket, PendingTensor)>);
 
 impl PendingLayer {
     fn wait(self) -> WholeLayer {
-        WholeLayer(self.0.into_iter().map(|(b, all)| (b, all.wait())).collect())
+        WholeLayer(self.0.into_iter().map(|(bucket, pending)| (bucket, pending.wait())).collect())
     }
 }
 
@@ -253,11 +258,11 @@ impl Model {
     /// Under ZeRO-3 each layer is all-gathered from the replicas' shards just before use, and the next layer's all-gather overlaps
     /// with the computation. All replicas must ask for the same layers in the same order.
     pub(crate) fn layers(&self, order: impl Iterator<Item = usize>) -> impl Iterator<Item = (usize, LayerRef<'_>)> {
-        let begun = order.map(|i| {
+        let gathers = order.map(|i| {
             heartbeat();
             (i, self.is_sharded().then(|| self.begin_all_gather(i)))
         });
-        prefetched(begun).map(|(i, pending)| match pending {
+        prefetched(gathers).map(|(i, pending)| match pending {
             None => (i, LayerRef::Local(&self.weights.layers[i])),
             Some(pending) => {
                 let whole = pending.wait();
@@ -271,10 +276,10 @@ impl Model {
     fn begin_all_gather(&self, layer: usize) -> PendingLayer {
         counts::add(|counts| counts.gathers += 1);
         let begin = |bucket: &Bucket| {
-            let own = bucket.view(&self.flat, Storage::Sharded);
+            let shard = bucket.view(&self.flat, Storage::Sharded);
             let whole = match bucket.replicas {
-                1 => PendingTensor::done(own),
-                _ => begin_gather(bucket, &own, &self.groups),
+                1 => PendingTensor::done(shard),
+                _ => begin_gather(bucket, &shard, &self.groups),
             };
             (bucket.clone(), whole)
         };
@@ -298,15 +303,16 @@ impl Model {
         for end in self.zero_shards.buckets_of(None) {
             end.view(&flat, Storage::Replicated).copy_(&end.view(&self.flat, Storage::Sharded));
         }
+
         let mut shards = self.zero_shards.clone();
         shards.zero = 0;
         Model { decoding: self.decoding.clone(), adapted: self.adapted.clone(), ..self.with(shards, flat, self.dtype) }
-            .viewed()
+            .with_views()
     }
 
     /// The ZeRO-3 weight buffer of one of `count` replicas of this unsharded model.
-    pub fn share_of(&self, place: usize, count: usize) -> Tensor {
-        let shards = ZeroShards::new(&self.layout, place, count, 3);
+    pub fn share_of(&self, replica: usize, count: usize) -> Tensor {
+        let shards = ZeroShards::new(&self.layout, replica, count, 3);
         let spans = shards.spans().into_iter();
         let parts = spans.map(|(span, _)| self.flat.narrow(0, span.start, length(&span)));
         Tensor::cat(&parts.collect::<Vec<_>>(), 0)
@@ -314,13 +320,14 @@ impl Model {
 
     /// Sets this rank's shard of a parameter from the whole tensor.
     pub(crate) fn put(&self, parameter: &Parameter, whole: &Tensor) {
-        let (slot, value) = (&parameter.slot, || parameter.shard_of(whole));
+        let slot = &parameter.slot;
+        let value = || parameter.shard_of(whole);
         match (&self.four_bits, self.zero_shards.layer_of(slot)) {
             (Some(layers), Some(_)) => layers.put(parameter, whole),
             (None, Some(_)) if self.is_sharded() => {
-                if let Some((own, at)) = self.zero_shards.piece(slot) {
-                    let part = value().reshape([-1]).narrow(0, own.start, length(&own));
-                    self.flat.narrow(0, at, length(&own)).copy_(&part);
+                if let Some((range, start)) = self.zero_shards.piece(slot) {
+                    let part = value().reshape([-1]).narrow(0, range.start, length(&range));
+                    self.flat.narrow(0, start, length(&range)).copy_(&part);
                 }
             }
             _ => self.zero_shards.end_slot(slot, self.storage()).view(&self.flat).copy_(&value()),
@@ -333,12 +340,13 @@ impl Model {
         if shards.zero == 0 {
             return master.shallow_clone();
         }
+
         let flat = Tensor::empty(self.flat.size(), (master.kind(), master.device()));
-        let mut at = 0;
+        let mut start = 0;
         for bucket in &shards.buckets {
-            let mut own = bucket.own_view(&flat, shards.weights());
-            own.copy_(&master.narrow(0, at, own.size()[0]));
-            at += own.size()[0];
+            let mut shard = bucket.shard_view(&flat, shards.weights());
+            shard.copy_(&master.narrow(0, start, shard.size()[0]));
+            start += shard.size()[0];
         }
         shards.all_gather(&flat, &self.groups);
         flat

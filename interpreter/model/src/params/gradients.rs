@@ -49,7 +49,7 @@ pub(crate) struct Gradients {
     /// Whether unsharded layers are reduced as they are finished.
     is_last: bool,
     /// One reducer for each [`ReplicaGroup`], so that all buckets of a layer overlap with the next layer.
-    sums: [GradReducer; 2],
+    reducers: [GradReducer; 2],
 }
 
 impl Gradients {
@@ -85,15 +85,16 @@ impl Gradients {
     /// The gradient buffers of a layer's parameters, valid until [`Gradients::finish`].
     pub(crate) fn layer(&mut self, index: usize) -> Vec<GradBuffer> {
         let params = self.layout.params(index);
-        let like = (self.buffer.kind(), self.buffer.device());
+        let options = (self.buffer.kind(), self.buffer.device());
         if let Some(adapted) = &self.adapted {
             let buffer = |(param, slot): (&Param, &Slot)| match param.role {
                 Role::Linear | Role::BareLinear => GradBuffer::Lora(adapted.term(slot, &self.buffer)),
                 // Kernels accumulate these gradients, and nothing reads them.
-                Role::Scale(_) | Role::Other => GradBuffer::Dense(Tensor::zeros(&slot.shape[..], like)),
+                Role::Scale(_) | Role::Other => GradBuffer::Dense(Tensor::zeros(&slot.shape[..], options)),
             };
             return params.map(buffer).collect();
         }
+
         let whole = self.whole_layer(index);
         let views = params.map(|(_, slot)| GradBuffer::Dense(whole.view(slot)));
         let views = views.collect();
@@ -108,10 +109,13 @@ impl Gradients {
             None if self.is_last => self.whole_layer(index),
             None => return,
         };
-        let (layer, parameters) = (&self.layout.layers[index], self.layout.parameters.iter());
+
+        let layer = &self.layout.layers[index];
+        let parameters = self.layout.parameters.iter();
         // No gradient of an expert is partial.
-        let inside = parameters.filter(|p| p.stack.is_none() && layer.contains(&p.slot.offset));
-        reduce_partial(inside.map(|p| (p, whole.view(&p.slot))), &self.groups);
+        let non_experts = parameters.filter(|p| p.stack.is_none() && layer.contains(&p.slot.offset));
+        reduce_partial(non_experts.map(|p| (p, whole.view(&p.slot))), &self.groups);
+
         for (bucket, elements) in &whole.0 {
             self.reduce(bucket, elements);
         }
@@ -119,15 +123,15 @@ impl Gradients {
 
     /// Waits for the reductions in flight.
     pub(crate) fn wait(&mut self) {
-        self.sums.iter_mut().for_each(GradReducer::finish);
+        self.reducers.iter_mut().for_each(GradReducer::finish);
     }
 
     /// A layer's buckets in the buffer; zeros for those of which it has only a shard.
     fn whole_layer(&self, index: usize) -> WholeLayer {
-        let like = (self.buffer.kind(), self.buffer.device());
+        let options = (self.buffer.kind(), self.buffer.device());
         let whole = |bucket: &Bucket| {
             let elements = if bucket.is_sharded(self.storage) {
-                Tensor::zeros([length(&bucket.range)], like)
+                Tensor::zeros([length(&bucket.range)], options)
             } else {
                 bucket.view(&self.buffer, self.storage)
             };
@@ -142,17 +146,18 @@ impl Gradients {
         if bucket.replicas == 1 {
             return;
         }
-        let sums = &mut self.sums[bucket.group as usize];
-        let own = bucket.own_view(&self.buffer, self.storage);
+
+        let reducer = &mut self.reducers[bucket.group as usize];
+        let shard = bucket.shard_view(&self.buffer, self.storage);
         if bucket.is_sharded(self.storage) {
-            sums.send(elements, GradDestination::AddToShard(own));
+            reducer.send(elements, GradDestination::AddToShard(shard));
         } else if self.zero_shards.zero > 0 {
-            sums.send(elements, GradDestination::Shard(own));
+            reducer.send(elements, GradDestination::Shard(shard));
         } else {
             // Only the last piece needs padding to equal shards.
             let len = (SIZES.bucket / bucket.replicas).max(1) * bucket.replicas;
             for piece in elements.split(len, 0) {
-                sums.send(&piece, GradDestination::Bucket(piece.shallow_clone()));
+                reducer.send(&piece, GradDestination::Bucket(piece.shallow_clone()));
             }
         }
     }
@@ -162,19 +167,20 @@ impl Model {
     /// The gradient buffers, allocated as zeros on first use.
     pub(crate) fn gradients(&mut self) -> Gradients {
         let storage = self.zero_shards.gradients();
-        let like = (wide(self.flat.kind()), self.flat.device());
+        let options = (wide(self.flat.kind()), self.flat.device());
         let len = match &self.adapted {
             Some(adapted) => adapted.working.size()[0],
             None => self.zero_shards.len(storage),
         };
-        let buffer = self.gradient.get_or_insert_with(|| Tensor::zeros([len], like));
-        let end = |slot: &Slot| match (&self.adapted, &slot.shape[..]) {
+        let buffer = self.gradient.get_or_insert_with(|| Tensor::zeros([len], options));
+
+        let view_slot = |slot: &Slot| match (&self.adapted, &slot.shape[..]) {
             (None, _) => self.zero_shards.end_slot(slot, storage).view(buffer),
-            (Some(_), [width]) => Tensor::zeros([*width], like),
-            (Some(_), _) => Tensor::zeros([0], like),
+            (Some(_), [width]) => Tensor::zeros([*width], options),
+            (Some(_), _) => Tensor::zeros([0], options),
         };
         Gradients {
-            ends: self.layout.weights.ends(end),
+            ends: self.layout.weights.ends(view_slot),
             adapted: self.adapted.clone(),
             buffer: buffer.shallow_clone(),
             storage,
@@ -183,15 +189,15 @@ impl Model {
             layout: self.layout.clone(),
             open: None,
             is_last: false,
-            sums: ReplicaGroup::ALL.map(|group| GradReducer::new(group.of(&self.groups).clone(), self.flat.kind())),
+            reducers: ReplicaGroup::ALL.map(|group| GradReducer::new(group.of(&self.groups).clone(), self.flat.kind())),
         }
     }
 
     /// The gradient buffers for a backward pass through all layers.
     pub(crate) fn pass_gradients(&mut self) -> Gradients {
-        let is_last = self.progress == Reduction::Last;
+        let is_last = self.reduction == Reduction::Last;
         if is_last {
-            self.progress = Reduction::Done;
+            self.reduction = Reduction::Done;
         }
         Gradients { is_last, ..self.gradients() }
     }
@@ -200,11 +206,14 @@ impl Model {
     /// of the mesh calls this once, also one that has no pass.
     pub fn last_backward(&mut self, pass: impl FnOnce(&mut Model)) {
         let has_whole_layers = self.adapted.is_none() && self.zero_shards.gradients() == Storage::Replicated;
-        if has_whole_layers && !self.groups.is_alone() && self.progress == Reduction::Open {
-            self.progress = Reduction::Last;
+        if has_whole_layers && !self.groups.is_alone() && self.reduction == Reduction::Open {
+            self.reduction = Reduction::Last;
         }
+
         pass(self);
-        if self.progress == Reduction::Last {
+
+        // A rank that ran no backward pass must still take part in the reductions.
+        if self.reduction == Reduction::Last {
             let mut gradients = self.pass_gradients();
             (0..self.layout.layers.len()).rev().for_each(|layer| gradients.finish(layer));
             gradients.wait();
@@ -215,13 +224,15 @@ impl Model {
     /// after the last backward pass.
     pub(crate) fn settled_gradient(&mut self) -> Tensor {
         self.last_backward(|_| ());
-        self.progress = Reduction::Open;
+        self.reduction = Reduction::Open;
+
         // Without a pass the gradient is zeros, so that an update is the same under every layout.
         let gradients = self.gradients();
         let gradient = gradients.buffer.shallow_clone();
         if self.adapted.is_none() && !self.groups.is_alone() {
             self.reduce_ends(gradients);
         }
+
         match &self.adapted {
             Some(adapted) => self.adapters_gradient(adapted, &gradient),
             None => gradient,
@@ -234,38 +245,41 @@ impl Model {
     }
 
     fn reduce_ends(&self, mut gradients: Gradients) {
-        let shares = &self.zero_shards;
+        let shards = &self.zero_shards;
         let storage = gradients.storage;
         let buffer = gradients.buffer.shallow_clone();
+
         let parameters = self.layout.parameters.iter();
-        let ends = parameters.filter(|p| shares.layer_of(&p.slot).is_none());
-        let placed = ends.map(|p| (p, shares.end_slot(&p.slot, storage).view(&buffer)));
-        reduce_partial(placed, &self.groups);
-        self.join_tied(&buffer, storage);
-        for end in shares.buckets_of(None) {
+        let ends = parameters.filter(|p| shards.layer_of(&p.slot).is_none());
+        let views = ends.map(|p| (p, shards.end_slot(&p.slot, storage).view(&buffer)));
+        reduce_partial(views, &self.groups);
+        self.sum_tied_gradients(&buffer, storage);
+
+        for end in shards.buckets_of(None) {
             gradients.reduce(end, &end.view(&buffer, storage));
         }
         gradients.wait();
     }
 
     /// Sums the gradients of a tied embedding and head between the first and the last pipeline stage.
-    fn join_tied(&self, gradient: &Tensor, storage: Storage) {
+    fn sum_tied_gradients(&self, gradient: &Tensor, storage: Storage) {
         let stages = &self.groups.stages;
         let last = stages.members().len() - 1;
         let tied = self.config.tied && self.config.head == HeadKind::Language;
-        let (slot, other) = match stages.group_rank() {
+        let (slot, peer) = match stages.group_rank() {
             _ if last == 0 || !tied => return,
             0 => (&self.layout.weights.embed, last),
-            place if place == last => (&self.layout.weights.head, 0),
+            stage if stage == last => (&self.layout.weights.head, 0),
             _ => return,
         };
-        let mut own = self.zero_shards.end_slot(slot, storage).view(gradient);
-        let theirs = own.zeros_like();
+
+        let mut local = self.zero_shards.end_slot(slot, storage).view(gradient);
+        let received = local.zeros_like();
         let _payload = counts::sending(Payload::Weights);
-        unwind_if_lost(stages.send(&own.copy(), other));
-        unwind_if_lost(stages.receive(&theirs, other));
+        unwind_if_lost(stages.send(&local.copy(), peer));
+        unwind_if_lost(stages.receive(&received, peer));
         // Both stages add the same two tensors, so they keep the same matrix.
-        own += theirs;
+        local += received;
     }
 
     /// The ranges of [`Model::trained`] that this rank updates.
@@ -273,9 +287,9 @@ impl Model {
         if self.adapted.is_some() {
             return vec![UpdateRange { weights: 0, gradient: 0, len: self.trained().size()[0] }];
         }
-        let shares = &self.zero_shards;
-        let gradients = shares.updated(shares.gradients()).into_iter();
-        let weights = shares.updated(shares.weights()).into_iter();
+        let shards = &self.zero_shards;
+        let gradients = shards.updated(shards.gradients()).into_iter();
+        let weights = shards.updated(shards.weights()).into_iter();
         weights.zip(gradients).map(|((weights, len), (gradient, _))| UpdateRange { weights, gradient, len }).collect()
     }
 
@@ -283,34 +297,37 @@ impl Model {
     pub(crate) fn norm(&self, gradient: &Tensor) -> f64 {
         match self.adapted {
             // Every rank has all adapters.
-            Some(_) => square(gradient).sqrt(),
+            Some(_) => sum_of_squares(gradient).sqrt(),
             None => self.squared_norm(gradient).sqrt(),
         }
     }
 
     /// The squared norm of a reduced gradient over all shards, each element counted once.
     fn squared_norm(&self, gradient: &Tensor) -> f64 {
-        let shares = &self.zero_shards;
+        let shards = &self.zero_shards;
         let mut secondary = self.layout.secondary();
-        if shares.zero == 0 {
+        if shards.zero == 0 {
             // Replicas that update everything have equal gradients: only the first counts.
-            let copies = shares.buckets.iter().filter(|bucket| bucket.place > 0);
+            let copies = shards.buckets.iter().filter(|bucket| bucket.group_rank > 0);
             secondary.extend(copies.map(|bucket| bucket.range.clone()));
             secondary.sort_by_key(|gap| gap.start);
         }
+
         let mut sum = 0.0;
-        let spans = shares.updated(shares.gradients()).into_iter();
-        for ((start, len), (origin, _)) in spans.zip(shares.updated(Storage::Replicated)) {
+        let spans = shards.updated(shards.gradients()).into_iter();
+        for ((start, len), (origin, _)) in spans.zip(shards.updated(Storage::Replicated)) {
             // Elements whose primary replica is on another rank are skipped.
-            let (mut at, end) = (origin, origin + len);
-            for gap in secondary.iter().filter(|g| g.end > origin && g.start < end) {
-                if gap.start > at {
-                    sum += square(&gradient.narrow(0, start + at - origin, gap.start - at));
+            let mut cursor = origin;
+            let end = origin + len;
+            for gap in secondary.iter().filter(|gap| gap.end > origin && gap.start < end) {
+                if gap.start > cursor {
+                    sum += sum_of_squares(&gradient.narrow(0, start + cursor - origin, gap.start - cursor));
                 }
-                at = gap.end.clamp(at, end);
+                cursor = gap.end.clamp(cursor, end);
             }
-            sum += square(&gradient.narrow(0, start + at - origin, end - at));
+            sum += sum_of_squares(&gradient.narrow(0, start + cursor - origin, end - cursor));
         }
+
         if self.groups.is_alone() {
             return sum;
         }
@@ -331,53 +348,58 @@ pub(crate) struct UpdateRange {
 }
 
 /// The sum of squares, accumulated in f64 over chunks.
-fn square(numbers: &Tensor) -> f64 {
+fn sum_of_squares(numbers: &Tensor) -> f64 {
     expect_kernel(variant(numbers).squares(numbers))
 }
 
 /// Sums the partial gradients of replicated parameters over the tensor-parallel ranks, in one all-reduce.
-fn reduce_partial<'p>(placed: impl Iterator<Item = (&'p Parameter, Tensor)>, groups: &ProcessGroups) {
-    let (ranks, place) = (groups.tensor.members().len(), groups.tensor.group_rank());
+fn reduce_partial<'p>(gradients: impl Iterator<Item = (&'p Parameter, Tensor)>, groups: &ProcessGroups) {
+    let ranks = groups.tensor.members().len();
+    let group_rank = groups.tensor.group_rank();
     if ranks == 1 {
         return;
     }
+
     let mut parts = vec![];
-    for (parameter, gradient) in placed {
+    for (parameter, gradient) in gradients {
         let mut first = 0;
         for rows in &parameter.extent.rows {
             let count = rows.range.end - rows.range.start;
-            let own = gradient.narrow(0, first, count);
+            let local = gradient.narrow(0, first, count);
             first += count;
-            let (others, at) = match rows.replication {
+            let (shard_count, shard) = match rows.replication {
                 Replication::Partial => (1, 0),
                 Replication::OnResidual if groups.layout.sp => (1, 0),
-                Replication::KvReplicas(replicas) => (ranks / replicas, place / replicas),
+                Replication::KvReplicas(replicas) => (ranks / replicas, group_rank / replicas),
                 Replication::Sharded | Replication::Replicated | Replication::OnResidual => {
                     continue;
                 }
             };
+
             // The rows of all ranks, zeros except for the local ones.
-            let mut shape = own.size();
-            shape[0] *= others as i64;
-            let padded = Tensor::zeros(shape.as_slice(), (own.kind(), own.device()));
-            let at = at as i64 * count;
-            padded.narrow(0, at, count).copy_(&own);
-            parts.push((own, at, padded));
+            let mut shape = local.size();
+            shape[0] *= shard_count as i64;
+            let padded = Tensor::zeros(shape.as_slice(), (local.kind(), local.device()));
+            let first_row = shard as i64 * count;
+            padded.narrow(0, first_row, count).copy_(&local);
+            parts.push((local, first_row, padded));
         }
     }
     if parts.is_empty() {
         return;
     }
+
     let flat: Vec<Tensor> = parts.iter().map(|(.., padded)| padded.view(-1)).collect();
-    let all = Tensor::cat(&flat, 0);
+    let sums = Tensor::cat(&flat, 0);
     // These few elements count as bookkeeping, also within a backward pass.
     let _payload = counts::sending(Payload::Values);
-    unwind_if_lost(groups.tensor.all_reduce(&all, Combine::Sum));
-    let mut begin = 0;
-    for (mut own, at, padded) in parts {
+    unwind_if_lost(groups.tensor.all_reduce(&sums, Combine::Sum));
+
+    let mut offset = 0;
+    for (mut local, first_row, padded) in parts {
         let len = padded.numel() as i64;
-        let summed = all.narrow(0, begin, len).view(padded.size().as_slice());
-        begin += len;
-        own.copy_(&summed.narrow(0, at, own.size()[0]));
+        let summed = sums.narrow(0, offset, len).view(padded.size().as_slice());
+        offset += len;
+        local.copy_(&summed.narrow(0, first_row, local.size()[0]));
     }
 }

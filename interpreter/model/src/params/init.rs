@@ -14,7 +14,7 @@ use crate::params::weights::Parameter;
 pub struct WeightInit<'a> {
     /// The run's seed.
     pub seed: u64,
-    /// The model's name in the program: two critics of one run start apart.
+    /// The model's name in the program: two critics of one run get different weights.
     pub model: &'a str,
 }
 
@@ -72,7 +72,8 @@ pub(crate) fn fill_head(model: &Model, draws: &WeightInit) {
 }
 
 fn initialise(model: &Model, parameter: &Parameter, draws: &WeightInit) {
-    let (name, shape) = (&parameter.name, &parameter.extent.whole[..]);
+    let name = &parameter.name;
+    let shape = &parameter.extent.whole[..];
     let values = match parameter.init {
         Init::Normal => draws.normal(name, shape, model.config.init_range),
         Init::Constant(value) => Tensor::full(shape, value, (Kind::Float, Device::Cpu)),
@@ -94,7 +95,7 @@ mod tests {
     const DRAWS: WeightInit = WeightInit { seed: 7, model: "critic" };
 
     #[test]
-    fn normal_numbers_have_their_mean_deviation_and_tails() {
+    fn normal_init_has_gaussian_moments() {
         let x = DRAWS.normal("x", &[100, 1001], 0.02).to_kind(Kind::Double) / 0.02;
         let count = x.numel() as f64;
         let moment = |p: f64| x.pow_tensor_scalar(p).mean(Kind::Double).double_value(&[]);
@@ -105,18 +106,20 @@ mod tests {
     }
 
     #[test]
-    fn uniform_numbers_stay_within_their_bound_and_fill_it() {
+    fn uniform_init_spans_its_bounds() {
         let x = DRAWS.uniform("x", &[20_000], 0.5);
-        let (low, high) = (x.min().double_value(&[]), x.max().double_value(&[]));
+        let low = x.min().double_value(&[]);
+        let high = x.max().double_value(&[]);
         assert!((-0.5..-0.499).contains(&low) && (0.499..=0.5).contains(&high));
         assert!(x.mean(Kind::Double).double_value(&[]).abs() < 0.01);
     }
 
     #[test]
-    fn seed_model_and_tensor_each_give_other_numbers_and_nothing_else_does() {
+    fn weight_init_depends_only_on_seed_model_and_tensor_name() {
         let base = DRAWS.normal("x", &[8], 1.0);
         let longer = DRAWS.normal("x", &[40_000], 1.0);
         assert!(longer.narrow(0, 0, 8).equal(&base));
+
         let others = [
             WeightInit { seed: 8, ..DRAWS }.normal("x", &[8], 1.0),
             WeightInit { model: "judge", ..DRAWS }.normal("x", &[8], 1.0),

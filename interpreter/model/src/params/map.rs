@@ -19,9 +19,10 @@ pub struct ParameterMap {
     pub parameters: Vec<Parameter>,
     /// Elements of each local layer.
     pub layers: Vec<Range<i64>>,
-    /// The first element of each local layer's experts, if replicas divide them; they then come last. Else the layer's end.
+    /// For each local layer, the offset of the experts that replicas divide, which come last in it. Without such experts,
+    /// the end of the layer.
     pub divided_from: Vec<i64>,
-    /// Consecutive replicas that divide the experts.
+    /// The number of consecutive replicas that divide the experts.
     pub expert_replicas: usize,
     /// The description of each local layer.
     pub descriptions: Vec<Layer>,
@@ -30,7 +31,8 @@ pub struct ParameterMap {
 impl ParameterMap {
     /// The layout of one shard of a model.
     pub fn new(config: &Config, shard: &ModelShard) -> ParameterMap {
-        let (names, hidden) = (config.family.names, config.hidden as i64);
+        let names = config.family.names;
+        let hidden = config.hidden as i64;
         let replicated = |shape: &[i64]| Extent::whole(shape, Replication::Replicated, shard.tp.index == 0);
         let tokens = shard.vocabulary(config);
         let vocab_parallel = |is_primary| {
@@ -39,6 +41,7 @@ impl ParameterMap {
             extent.rows[0].range = tokens.start as i64..tokens.end as i64;
             extent
         };
+
         let absent = |shape: &[i64]| Slot { offset: 0, shape: shape.to_vec() };
         let mut list = ParameterList::default();
         let mut weights = Weights {
@@ -53,11 +56,16 @@ impl ParameterMap {
             let table = replicated(&[config.positions as i64, hidden]);
             weights.positions = names.positions.map(|name| list.matrix(name, table));
         }
-        let (mut layers, mut divided_from, mut descriptions) = (vec![], vec![], vec![]);
+
+        let mut layers = vec![];
+        let mut divided_from = vec![];
+        let mut descriptions = vec![];
         let expert_replicas = shard.expert_replica.count;
         for index in shard.layers(config) {
-            let (layer, start) = (Layer::of(config, shard, index), list.end());
+            let layer = Layer::of(config, shard, index);
+            let start = list.end();
             let prefix = format!("{}{index}.", names.layer);
+
             let (divided, common): (Vec<_>, Vec<_>) =
                 (0..layer.params.len()).partition(|id| expert_replicas > 1 && layer.params[*id].stack.is_some());
             let mut slots = vec![absent(&[0]); layer.params.len()];
@@ -69,10 +77,12 @@ impl ParameterMap {
             };
             divided_from.push(append(common));
             append(divided);
+
             weights.layers.push(slots);
             layers.push(start..list.end());
             descriptions.push(layer);
         }
+
         if shard.is_last() {
             let mut vector = |suffix: &str, value: f64| {
                 let name = format!("{}.{suffix}", names.norm);
@@ -90,30 +100,31 @@ impl ParameterMap {
                 HeadKind::Language => list.matrix(names.head, vocab_parallel(true)),
             };
         }
+
         ParameterMap { weights, parameters: list.0, layers, divided_from, expert_replicas, descriptions }
     }
 
     /// Elements of the buffer whose primary replica is on another rank.
     pub fn secondary(&self) -> Vec<Range<i64>> {
-        let mut found = vec![];
+        let mut ranges = vec![];
         for parameter in &self.parameters {
             let width = parameter.extent.columns.end - parameter.extent.columns.start;
-            let mut at = parameter.slot.offset;
+            let mut start = parameter.slot.offset;
             for rows in &parameter.extent.rows {
-                let end = at + (rows.range.end - rows.range.start) * width;
+                let end = start + (rows.range.end - rows.range.start) * width;
                 if !rows.is_primary {
-                    found.push(at..end);
+                    ranges.push(start..end);
                 }
-                at = end;
+                start = end;
             }
         }
-        found
+        ranges
     }
 
     /// The stored tensors that a slot fuses.
     pub(crate) fn within(&self, slot: &Slot) -> &[Parameter] {
-        let before = |offset| self.parameters.partition_point(|p| p.slot.offset < offset);
-        &self.parameters[before(slot.offset)..before(slot.offset + slot.len())]
+        let index_at = |offset| self.parameters.partition_point(|p| p.slot.offset < offset);
+        &self.parameters[index_at(slot.offset)..index_at(slot.offset + slot.len())]
     }
 
     /// The parameters of a local layer with their slots.
@@ -148,7 +159,8 @@ impl ParameterList {
 
     /// Appends the stored tensors of a layer's parameter, expert after expert. Returns the slot that spans them.
     fn fused(&mut self, layer: &str, param: &Param) -> Slot {
-        let (offset, parts) = (self.end(), &param.parts);
+        let offset = self.end();
+        let parts = &param.parts;
         let experts = param.stack.as_ref().map_or(0..1, |stack| stack.local.clone());
         for expert in experts {
             for (position, part) in parts.iter().enumerate() {
@@ -168,6 +180,7 @@ impl ParameterList {
                 self.push(&prefix, part, param.role, Some(entry));
             }
         }
+
         let mut shape = parts[0].extent.shape();
         shape[0] = param.stacked() as i64 * parts.iter().map(|part| part.extent.shape()[0]).sum::<i64>();
         Slot { offset, shape }

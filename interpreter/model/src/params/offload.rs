@@ -24,6 +24,7 @@ impl OffloadBuffer {
             }
             return;
         };
+
         let is_new = self.0.is_none();
         if is_new {
             // After a failure the tensor goes to pageable memory.
@@ -33,6 +34,7 @@ impl OffloadBuffer {
             *tensor = tensor.to_device(device);
             return;
         };
+
         let mut host = host.tensor().view(&tensor.size()[..]);
         if changed || is_new {
             host.copy_(tensor);

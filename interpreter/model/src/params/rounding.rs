@@ -104,11 +104,13 @@ impl Offsets {
             let word = |index: i64| (stream.uniform(index as u64, vector, 0) * 2f64.powi(32)) as u32 as i32 | 1;
             Tensor::from_slice(&Vec::from_iter(indices.clone().map(word))).to_device(values.device())
         };
+
         // Temporaries stay in a CPU's cache, and small beside a GPU's weights.
         let chunk = if values.device() == Device::Cpu { 1 << 17 } else { 1 << 22 };
         let rows = (chunk / length(&rectangle.columns).max(1)).max(1);
         let [a, b] = [0, 1].map(|vector| words(&rectangle.rows, vector).unsqueeze(1).split(rows, 0));
         let x = words(&rectangle.columns, 2);
+
         let chunks = values.view(rectangle.shape()).view_dtype(Kind::Int).split(rows, 0);
         for ((mut bits, a), b) in chunks.into_iter().zip(a).zip(b) {
             let mut offsets = b.addcmul(&a, &x).bitwise_right_shift_tensor_scalar_(16).bitwise_or_(1);
@@ -132,21 +134,23 @@ mod tests {
     }
 
     #[test]
-    fn every_bf16_number_rounds_to_itself() {
-        let all = Tensor::arange(1 << 16, INT64_CPU).to_kind(Kind::Int16).view_dtype(Kind::BFloat16).repeat([16, 1]);
-        let again = narrowed("w", &all.to_kind(Kind::Float));
-        assert!(again.isnan().equal(&all.isnan()));
-        let bits = |of: &Tensor| of.view_dtype(Kind::Int16).masked_fill(&all.isnan(), 0);
-        assert!(bits(&again).equal(&bits(&all)));
+    fn stochastic_rounding_keeps_every_bf16_value() {
+        let values = Tensor::arange(1 << 16, INT64_CPU).to_kind(Kind::Int16).view_dtype(Kind::BFloat16).repeat([16, 1]);
+        let rounded = narrowed("w", &values.to_kind(Kind::Float));
+
+        assert!(rounded.isnan().equal(&values.isnan()));
+        let bits = |tensor: &Tensor| tensor.view_dtype(Kind::Int16).masked_fill(&values.isnan(), 0);
+        assert!(bits(&rounded).equal(&bits(&values)));
     }
 
     #[test]
-    fn a_share_of_a_spacing_moves_that_share_of_every_row_and_column() {
+    fn stochastic_rounding_is_unbiased_in_every_row_and_column() {
         // The spacing below a power of two is half of that above.
         for (weight, spacing) in [(1.5, 1.0 / 128.0), (-1.5, 1.0 / 128.0), (1.0, 1.0 / 128.0), (1.0, -1.0 / 256.0)] {
             for share in [0.02, 0.3, 0.9] {
                 let values = Tensor::full([1024, 1024], weight + share * spacing, FLOAT_CPU);
                 let error = (narrowed("w", &values).to_kind(Kind::Double) - weight) / spacing - share;
+
                 let deviation = f64::sqrt(share * (1.0 - share));
                 assert!(error.mean(None).double_value(&[]).abs() < 4.0 * deviation / 1024.0, "{weight} {share}");
                 for axis in [0, 1] {
@@ -158,11 +162,12 @@ mod tests {
     }
 
     #[test]
-    fn a_rectangle_rounds_as_within_its_tensor_and_another_tensor_rounds_differently() {
+    fn stochastic_rounding_depends_on_tensor_name_but_not_on_sharding() {
         let values = Tensor::full([700, 400], 1.0 + 1.0 / 256.0, FLOAT_CPU);
         let whole = narrowed("w", &values);
         let part = Rectangle { rows: 3..650, columns: 70..399 };
         assert!(Rounding::default().round_to("w", &part, &part.of(&values), Kind::BFloat16).equal(&part.of(&whole)));
+
         let agreeing = narrowed("v", &values).eq_tensor(&whole).mean(Kind::Double).double_value(&[]);
         assert!((agreeing - 0.5).abs() < 0.01, "{agreeing}");
     }

@@ -24,18 +24,18 @@ pub(crate) struct RoundingLoss {
 }
 
 impl RoundingLoss {
-    /// Evenly spaced elements of `all`.
-    pub(crate) fn sample<T>(all: Vec<T>) -> impl Iterator<Item = T> {
-        let step = all.len().div_ceil(SAMPLED).max(1);
-        all.into_iter().step_by(step)
+    /// Evenly spaced elements of `items`.
+    pub(crate) fn sample<T>(items: Vec<T>) -> impl Iterator<Item = T> {
+        let step = items.len().div_ceil(SAMPLED).max(1);
+        items.into_iter().step_by(step)
     }
 
     /// Adds the `exact` update of a matrix whose stored values go from `before` to `after`.
     pub(crate) fn add(&mut self, exact: &Tensor, before: &Tensor, after: &Tensor) {
         let rounded = after.to_kind(exact.kind()) - before;
-        let along = |change: Tensor| (change * exact).sum(Kind::Float).double_value(&[]);
-        self.kept += along(rounded);
-        self.whole += along(exact.shallow_clone());
+        let dot_with_exact = |change: Tensor| (change * exact).sum(Kind::Float).double_value(&[]);
+        self.kept += dot_with_exact(rounded);
+        self.whole += dot_with_exact(exact.shallow_clone());
     }
 
     /// The lost fraction, if it exceeds [`TOLERATED`].
@@ -53,11 +53,13 @@ impl Model {
             None => p.role == Role::Linear,
         };
         let trained = self.layout.parameters.iter().filter(is_trained);
-        let held = trained.filter_map(|parameter| Some((parameter, self.zero_shards.piece(&parameter.slot)?.0)));
+        let local_pieces =
+            trained.filter_map(|parameter| Some((parameter, self.zero_shards.piece(&parameter.slot)?.0)));
+
         let mut loss = RoundingLoss::default();
-        for (parameter, own) in RoundingLoss::sample(held.collect()) {
+        for (parameter, range) in RoundingLoss::sample(local_pieces.collect()) {
             let before = parameter.shard_of(&source.whole_parameter(parameter, Dtype::F32)?);
-            let before = before.reshape([-1]).narrow(0, own.start, length(&own));
+            let before = before.reshape([-1]).narrow(0, range.start, length(&range));
             let (_, after) = self.merged_piece(parameter).expect("this rank holds a piece");
             let after = after.to_device(Device::Cpu);
             loss.add(&(&after - &before), &before.to_kind(Kind::BFloat16), &after.to_kind(Kind::BFloat16));

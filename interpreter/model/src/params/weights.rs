@@ -93,7 +93,7 @@ pub struct StackEntry {
     pub name: String,
     /// Shape of the stacked tensor in the file.
     pub shape: Vec<i64>,
-    /// Parameters of the same size that precede this one there.
+    /// The position in the stacked tensor, counted in parameters of this size.
     pub index: usize,
     /// Whether transformers reads the stacked tensor only.
     pub is_required: bool,
@@ -116,7 +116,8 @@ impl Parameter {
 
     /// The local rows and columns of the whole tensor.
     pub(crate) fn shard_of(&self, whole: &Tensor) -> Tensor {
-        let (rows, columns) = (self.rows_of(whole), &self.extent.columns);
+        let rows = self.rows_of(whole);
+        let columns = &self.extent.columns;
         match self.extent.whole.len() {
             1 => rows,
             _ => rows.narrow(1, columns.start, length(columns)),

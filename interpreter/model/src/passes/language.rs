@@ -49,10 +49,10 @@ impl Model {
         want_entropy: bool,
     ) -> (TokenScores, Option<Tensor>) {
         let (scores, hidden, selection) = self.scored(rows, softmax, want_entropy);
-        (scores, hidden.map(|own| selection.gathered(&own)))
+        (scores, hidden.map(|local| selection.gathered(&local)))
     }
 
-    /// The scores of all tokens, and the hidden states of this rank's.
+    /// The scores of all tokens of the batch, and the hidden states of this rank's tokens.
     fn scored(
         &self,
         rows: &TokenBatch,
@@ -99,13 +99,14 @@ impl Model {
         if let Some(selected) = selected {
             selected.push(self.stack_selected(&layers, packed.len()).index_select(1, &packed.last));
         }
-        let last = self.shard.is_last();
-        last.then(|| self.logits(&residual.index_select(0, &packed.last)))
+
+        let is_last = self.shard.is_last();
+        is_last.then(|| self.logits(&residual.index_select(0, &packed.last)))
     }
 
     /// Logits of rows of the residual, over this rank's vocabulary shard.
     pub fn logits(&self, residual: &Tensor) -> Tensor {
-        let hidden = self.last_norm(residual);
+        let hidden = self.final_norm(residual);
         let logits = head(self, Softmax::from(1.0)).project(&hidden, 0, self.weights.head.size()[0]);
         let logits = logits.to_kind(wide(logits.kind()));
         match self.config.logit_cap {
@@ -121,11 +122,11 @@ impl Model {
             return None;
         }
         let residual = TrainExecutor::reading(self, packed, indices).forward(self, Observers::default());
-        let last = self.shard.is_last();
-        last.then(|| self.last_norm(&residual.index_select(0, indices)))
+        let is_last = self.shard.is_last();
+        is_last.then(|| self.final_norm(&residual.index_select(0, indices)))
     }
 
-    fn last_norm(&self, residual: &Tensor) -> Tensor {
+    fn final_norm(&self, residual: &Tensor) -> Tensor {
         self.scaled(self.weights.norm.forward(&self.config.norm, residual))
     }
 
@@ -142,18 +143,20 @@ impl Packed {
     /// Scores the distinct tokens, given the hidden states of all.
     fn scores(&self, model: &Model, head: &LmHead, hidden: Option<&Tensor>, want_entropy: bool) -> TokenScores {
         match hidden {
-            Some(hidden) => head.forward(&self.once(hidden), &self.once(&self.targets), want_entropy),
+            Some(hidden) => {
+                head.forward(&self.select_distinct(hidden), &self.select_distinct(&self.targets), want_entropy)
+            }
             None => TokenScores::none(model, self.distinct.size()[0], want_entropy),
         }
     }
 
-    fn once(&self, per_token: &Tensor) -> Tensor {
+    fn select_distinct(&self, per_token: &Tensor) -> Tensor {
         per_token.index_select(0, &self.distinct)
     }
 
     /// Expands the scores of this rank's distinct tokens to all tokens of the batch.
     fn per_token(&self, distinct: &TokenScores, selection: &Selection) -> TokenScores {
-        distinct.map(|values| selection.gathered(&values.index_select(0, &self.alike)))
+        distinct.map(|values| selection.gathered(&values.index_select(0, &self.distinct_index)))
     }
 }
 
@@ -193,11 +196,13 @@ impl Trunk {
     pub(crate) fn forward(model: &Model, packed: Packed, selected: impl FnOnce(&Packed) -> Tensor) -> Trunk {
         let (packed, selection) = model.token_shard(packed, selected);
         let indices = &selection.indices;
-        let (mut layers, mut residual) = (None, None);
+
+        let mut layers = None;
+        let mut residual = None;
         if !packed.is_empty() {
             let executor = TrainExecutor::reading(model, &packed, indices);
-            let (all, saved) = executor.forward_saving(model);
-            residual = model.shard.is_last().then(|| all.index_select(0, indices));
+            let (output, saved) = executor.forward_saving(model);
+            residual = model.shard.is_last().then(|| output.index_select(0, indices));
             layers = Some((executor, saved));
         }
         Trunk { packed, layers, selection, residual, whole: None }
@@ -216,21 +221,24 @@ impl Trunk {
     /// Final hidden states of the selected tokens, `[indices, hidden]`; none except on the last stage.
     pub(crate) fn hidden(&self, model: &Model) -> Option<Tensor> {
         let residual = self.residual.as_ref()?;
-        Some(model.last_norm(residual))
+        Some(model.final_norm(residual))
     }
 
     /// Accumulates the gradients of the final norm and the layers into `grads`, given the gradient of [`Trunk::hidden`] if any.
     pub(crate) fn backward(self, model: &Model, grads: &mut Gradients, d_hidden: Option<Tensor>) {
         let d_residual = self.residual.zip(d_hidden).map(|(residual, d_hidden)| {
-            let mut d_chosen = residual.zeros_like();
-            let (rule, d_hidden) = (&model.config.norm, model.scaled(d_hidden));
-            model.weights.norm.backward(rule, &residual, &d_hidden, &mut d_chosen, grads.norm());
+            let mut d_selected = residual.zeros_like();
+            let rule = &model.config.norm;
+            let d_hidden = model.scaled(d_hidden);
+            model.weights.norm.backward(rule, &residual, &d_hidden, &mut d_selected, grads.norm());
+
             let shape = [self.packed.len(), model.config.hidden as i64];
             let kind = wide(residual.kind());
             Tensor::zeros(shape, (kind, residual.device()))
-                .index_add_(0, &self.selection.indices, &d_chosen.to_kind(kind))
+                .index_add_(0, &self.selection.indices, &d_selected.to_kind(kind))
                 .to_kind(model.dtype.kind())
         });
+
         if let Some((executor, saved)) = self.layers {
             executor.backward(model, grads, saved, d_residual, self.whole);
         }
@@ -287,12 +295,12 @@ impl LivePass {
     /// without tokens. Collective over the context-parallel group.
     pub fn states(&self, model: &Model) -> Option<Tensor> {
         let hidden = self.trunk.hidden(model);
-        hidden.map(|own| self.trunk.selection.gathered(&own))
+        hidden.map(|local| self.trunk.selection.gathered(&local))
     }
 
     /// Sets the gradient of the loss with respect to [`LivePass::states`], if there is one.
     pub fn with_state_gradient(self, d_states: Option<Tensor>) -> Self {
-        let d_states = d_states.map(|all| self.trunk.selection.own(&all));
+        let d_states = d_states.map(|gradient| self.trunk.selection.local_gradient(&gradient));
         LivePass { d_states, ..self }
     }
 
@@ -316,20 +324,32 @@ impl LivePass {
         }
         let mut grads = model.pass_gradients();
         let model: &Model = model;
-        let all = [Some(d_logp), d_entropy, self.d_states.as_ref()];
-        let is_zero = || all.iter().flatten().all(|d| d.any().int64_value(&[]) == 0);
+
+        // A zero gradient changes nothing. With several ranks the pass still runs, for its collectives.
+        let d_outputs = [Some(d_logp), d_entropy, self.d_states.as_ref()];
+        let is_zero = || d_outputs.iter().flatten().all(|gradient| gradient.any().int64_value(&[]) == 0);
         if model.groups.is_alone() && model.config.balance().is_none() && is_zero() {
             return;
         }
-        let (kind, packed) = (wide(model.flat.kind()), &self.trunk.packed);
-        let summed = |gradient: &Tensor| {
-            let all = gradient.to_kind(kind).to_device(model.device());
-            self.scores.logp.zeros_like().index_add_(0, &packed.alike, &self.trunk.selection.own(&all))
+
+        let kind = wide(model.flat.kind());
+        let packed = &self.trunk.packed;
+        let sum_duplicates = |gradient: &Tensor| {
+            let per_token = gradient.to_kind(kind).to_device(model.device());
+            self.scores.logp.zeros_like().index_add_(
+                0,
+                &packed.distinct_index,
+                &self.trunk.selection.local_gradient(&per_token),
+            )
         };
-        let (d_logp, d_entropy) = (summed(d_logp), d_entropy.map(summed));
+        let d_logp = sum_duplicates(d_logp);
+        let d_entropy = d_entropy.map(sum_duplicates);
+
         let d_hidden = self.trunk.hidden(model).map(|hidden| {
-            let (head, d_weight) = (head(model, self.softmax), grads.lm_head());
-            let (states, targets) = (packed.once(&hidden), packed.once(&packed.targets));
+            let head = head(model, self.softmax);
+            let d_weight = grads.lm_head();
+            let states = packed.select_distinct(&hidden);
+            let targets = packed.select_distinct(&packed.targets);
             let through_head = head.backward(&states, &targets, self.scores, &d_logp, d_entropy.as_ref(), &d_weight);
             let direct = self.d_states.unwrap_or_else(|| hidden.zeros_like());
             direct.index_add(0, &packed.distinct, &through_head)
@@ -345,8 +365,8 @@ impl TokenScores {
 
     /// Zeros for a stage other than the last, to which the last stage's scores are added.
     fn none(model: &Model, tokens: i64, want_entropy: bool) -> TokenScores {
-        let like = (wide(model.flat.kind()), model.flat.device());
-        let zeros = || Tensor::zeros([tokens], like);
+        let options = (wide(model.flat.kind()), model.flat.device());
+        let zeros = || Tensor::zeros([tokens], options);
         TokenScores { logp: zeros(), entropy: want_entropy.then(zeros), saved: None }
     }
 }

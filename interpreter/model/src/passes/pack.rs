@@ -46,7 +46,7 @@ pub struct Packed {
     /// The first response token of each distinct pair of predicting token and target, `[distinct]`.
     pub distinct: Tensor,
     /// For each response token, its index in `distinct`, `[tokens]`.
-    pub alike: Tensor,
+    pub distinct_index: Tensor,
     /// The packed tokens of each prompt, except under [`PrefixSharing::Prefixes`].
     pub prompts: Vec<Range<usize>>,
     /// For each packed token, whether it repeats a prompt: that of a split group, which another micro-batch has too, or in a thread
@@ -65,13 +65,16 @@ impl Packed {
         branches: Vec<Branch>,
         [predicting, targets]: [&[i64]; 2],
     ) -> Packed {
-        let (mut known, mut distinct, mut alike) = (HashMap::new(), vec![], vec![]);
+        let mut index_of_pair = HashMap::new();
+        let mut distinct = vec![];
+        let mut distinct_index = vec![];
         for (token, pair) in (0i64..).zip(predicting.iter().zip(targets)) {
-            alike.push(*known.entry(pair).or_insert_with(|| {
+            distinct_index.push(*index_of_pair.entry(pair).or_insert_with(|| {
                 distinct.push(token);
                 distinct.len() as i64 - 1
             }));
         }
+
         let in_vocabulary = |ids: &[i64]| {
             Tensor::from_slice(&Vec::from_iter(ids.iter().map(|id| if is_image(*id as u32) { 0 } else { *id })))
         };
@@ -84,7 +87,7 @@ impl Packed {
             last: Tensor::from_slice::<i64>(&[]),
             branches,
             distinct: Tensor::from_slice(&distinct),
-            alike: Tensor::from_slice(&alike),
+            distinct_index: Tensor::from_slice(&distinct_index),
             prompts: vec![],
             repeated: vec![],
             routing: vec![],
@@ -95,13 +98,13 @@ impl Packed {
     /// Packs prompts with their responses. A prompt none of whose responses has a token is left out.
     pub fn rows(rows: &TokenBatch, sharing: PrefixSharing) -> Packed {
         let mut packing = Packing { sharing, ..Packing::default() };
-        for (p, prompt) in rows.prompts.iter().enumerate() {
+        for (prompt_index, prompt) in rows.prompts.iter().enumerate() {
             let mut end = None;
-            for response in rows.responses_of(&[p]).filter(|r| !rows.responses[*r].is_empty()) {
+            for response in rows.responses_of(&[prompt_index]).filter(|r| !rows.responses[*r].is_empty()) {
                 let end = *end.get_or_insert_with(|| packing.prompt(prompt));
                 packing.response(end, (rows, response), 1);
             }
-            packing.prompts.resize(p + 1, 0..0);
+            packing.prompts.resize(prompt_index + 1, 0..0);
         }
         packing.finish()
     }
@@ -109,9 +112,9 @@ impl Packed {
     /// Packs prompts with their responses, with every token as an input, so that each response has a final hidden state.
     pub fn whole(rows: &TokenBatch, sharing: PrefixSharing) -> Packed {
         let mut packing = Packing { sharing, ..Packing::default() };
-        for (p, prompt) in rows.prompts.iter().enumerate() {
+        for (prompt_index, prompt) in rows.prompts.iter().enumerate() {
             let end = packing.prompt(prompt);
-            for response in rows.responses_of(&[p]) {
+            for response in rows.responses_of(&[prompt_index]) {
                 let last = packing.response(end, (rows, response), 0);
                 packing.last.push(last as i64);
             }
@@ -128,7 +131,7 @@ impl Packed {
 
     /// Marks the tokens of the prompts that are `repeated`.
     pub fn repeating(mut self, repeated: &[bool]) -> Packed {
-        for (tokens, _) in self.prompts.iter().zip(repeated).filter(|(_, is)| **is) {
+        for (tokens, _) in self.prompts.iter().zip(repeated).filter(|(_, is_repeated)| **is_repeated) {
             self.repeated.resize(self.positions.len(), false);
             self.repeated[tokens.clone()].fill(true);
         }
@@ -137,14 +140,14 @@ impl Packed {
 
     /// Moves the tensors to a device.
     pub fn on(self, device: Device) -> Packed {
-        let there = |tensor: Tensor| tensor.to_device(device);
+        let to_device = |tensor: Tensor| tensor.to_device(device);
         Packed {
-            ids: there(self.ids),
-            predicting: there(self.predicting),
-            targets: there(self.targets),
-            last: there(self.last),
-            distinct: there(self.distinct),
-            alike: there(self.alike),
+            ids: to_device(self.ids),
+            predicting: to_device(self.predicting),
+            targets: to_device(self.targets),
+            last: to_device(self.last),
+            distinct: to_device(self.distinct),
+            distinct_index: to_device(self.distinct_index),
             ..self
         }
     }
@@ -186,49 +189,58 @@ impl Packing {
         last
     }
 
-    /// Adds a response after the packed token `prompt`; returns its last index. The last `unread` tokens of each thread are no inputs.
+    /// Adds a response after the packed token `prompt`, and returns the index of its last packed token. The last `unread`
+    /// tokens of each thread are targets only, and are not packed.
     fn response(&mut self, prompt: usize, (rows, response): (&TokenBatch, usize), unread: usize) -> usize {
-        let (tokens, env_tokens, first) = (&rows.responses[response], rows.env_tokens(response), self.targets.len());
+        let tokens = &rows.responses[response];
+        let env_tokens = rows.env_tokens(response);
+        let first_target = self.targets.len();
         self.targets.extend(tokens.iter().copied().map(i64::from));
         self.predicting.resize(self.targets.len(), 0);
-        let mut ends = vec![];
+
+        let mut thread_ends = vec![];
         for thread in threads(tokens, env_tokens) {
             let inputs = Vec::from_iter(thread[..thread.len() - unread].iter().map(|(token, _)| *token));
             // A later thread begins with tokens of the environment, so `prompt` predicts none of it.
-            let mut shared = if ends.is_empty() { vec![] } else { self.repeated_prompt(&thread, &inputs) };
+            let mut shared = if thread_ends.is_empty() { vec![] } else { self.repeated_prompt(&thread, &inputs) };
             if self.sharing == PrefixSharing::Prompts && !shared.is_empty() {
                 self.repeated.resize(self.ids.len(), false);
                 self.repeated.extend(shared.drain(..).map(|_| true));
             }
-            let after = if ends.is_empty() { Some(prompt) } else { shared.last().copied() };
-            let own = self.insert(after, &inputs, shared.len());
-            let indices = [vec![prompt], shared, own].concat();
-            for (index, own) in indices.iter().zip(thread).filter_map(|(index, (_, own))| Some((*index, own?))) {
-                self.predicting[first + own] = index as i64;
+
+            let after = if thread_ends.is_empty() { Some(prompt) } else { shared.last().copied() };
+            let inserted = self.insert(after, &inputs, shared.len());
+            let indices = [vec![prompt], shared, inserted].concat();
+            for (index, (_, response_index)) in indices.iter().zip(thread) {
+                if let Some(response_index) = response_index {
+                    self.predicting[first_target + response_index] = *index as i64;
+                }
             }
-            ends.push(indices[indices.len() - 1]);
+            thread_ends.push(indices[indices.len() - 1]);
         }
+
         if let Some(records) = rows.routing.get(response).filter(|records| !records.is_empty()) {
             self.routing.resize(self.ids.len(), vec![]);
-            let pairs = self.predicting[first..].iter().zip(records.chunks(records.len() / tokens.len()));
+            let pairs = self.predicting[first_target..].iter().zip(records.chunks(records.len() / tokens.len()));
             for (index, record) in pairs.filter(|(index, record)| **index != prompt as i64 && record[0] >= 0) {
                 self.routing[*index as usize] = record.to_vec();
             }
         }
-        ends[last_thread(env_tokens)]
+        thread_ends[last_thread(env_tokens)]
     }
 
-    /// The packed tokens of the last prompt with which a thread begins. One that predicts a sampled token keeps its own routing.
+    /// The packed tokens of the latest prompt that a thread repeats at its start. A token that predicts a sampled token is
+    /// excluded, since it has its own routing record.
     fn repeated_prompt(&self, thread: &[(u32, Option<usize>)], ids: &[u32]) -> Vec<usize> {
         let prompt =
             self.prompts.last().filter(|_| self.sharing != PrefixSharing::Prefixes).cloned().unwrap_or_default();
         let images = image_tokens(ids);
-        let is_repeated = |(index, at): &(usize, usize)| {
+        let is_repeated = |(index, packed_index): &(usize, usize)| {
             thread.get(index + 1).is_some_and(|(_, sampled)| sampled.is_none())
-                && self.ids[*at] == i64::from(ids[*index])
-                && self.images.get(at) == images.get(index)
+                && self.ids[*packed_index] == i64::from(ids[*index])
+                && self.images.get(packed_index) == images.get(index)
         };
-        prompt.enumerate().take_while(is_repeated).map(|(_, at)| at).collect()
+        prompt.enumerate().take_while(is_repeated).map(|(_, packed_index)| packed_index).collect()
     }
 
     /// Inserts the tokens from index `start` on after a packed token, along existing edges and then as a new branch; returns their indices.
@@ -236,32 +248,41 @@ impl Packing {
         let images = image_tokens(ids);
         let mut ids = ids.iter().copied().enumerate().skip(start).peekable();
         let mut indices = vec![];
-        while let Some((at, id)) = ids.peek()
+
+        while let Some((offset, id)) = ids.peek()
             && let Some(&index) = self.next.get(&(after, *id))
-            && self.images.get(&index) == images.get(at)
+            && self.images.get(&index) == images.get(offset)
         {
             ids.next();
-            indices.push(*after.insert(index));
+            after = Some(index);
+            indices.push(index);
         }
+
         let mut branch = Branch { before: vec![], tokens: self.ids.len()..self.ids.len() };
         if let Some(after) = after {
             let parent = &self.branches[self.branches.partition_point(|branch| branch.tokens.end <= after)];
             branch.before.clone_from(&parent.before);
             branch.before.push(parent.tokens.start..after + 1);
         }
-        for (at, id) in ids {
+        for (offset, id) in ids {
             let position = after
                 .map_or(0, |last| self.positions[last] + self.images.get(&last).map_or(1, |token| token.step() as i64));
-            self.images.extend(images.get(&at).map(|token| (self.ids.len(), *token)));
+            if let Some(token) = images.get(&offset) {
+                self.images.insert(self.ids.len(), *token);
+            }
             if self.sharing == PrefixSharing::Prefixes {
                 self.next.insert((after, id), branch.tokens.end);
             }
             self.ids.push(id.into());
             self.positions.push(position);
-            indices.push(*after.insert(branch.tokens.end));
+            after = Some(branch.tokens.end);
+            indices.push(branch.tokens.end);
             branch.tokens.end += 1;
         }
-        self.branches.extend((!branch.tokens.is_empty()).then_some(branch));
+
+        if !branch.tokens.is_empty() {
+            self.branches.push(branch);
+        }
         indices
     }
 
@@ -291,7 +312,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prompt_is_packed_once_and_predicts_every_first_token() -> Result<(), tch::TchError> {
+    fn packing_shares_the_prompt_within_a_group() -> Result<(), tch::TchError> {
         let rows = TokenBatch {
             prompts: vec![vec![5, 6].into(), vec![7].into()],
             group: 2,
@@ -299,6 +320,7 @@ mod tests {
             env_tokens: vec![],
             routing: vec![],
         };
+
         let packed = Packed::rows(&rows, PrefixSharing::Prompts);
         assert_eq!(Vec::<i64>::try_from(&packed.ids)?, [5, 6, 1, 2, 7, 8]);
         assert_eq!(packed.positions, [0, 1, 2, 3, 0, 1]);
@@ -309,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn a_common_prefix_is_packed_once() -> Result<(), tch::TchError> {
+    fn packing_shares_common_prefixes() -> Result<(), tch::TchError> {
         let rows = TokenBatch {
             prompts: vec![vec![5, 6].into(), vec![5, 7].into()],
             group: 2,
@@ -317,16 +339,17 @@ mod tests {
             env_tokens: vec![],
             routing: vec![],
         };
+
         let packed = Packed::rows(&rows, PrefixSharing::Prefixes);
         assert_eq!(Vec::<i64>::try_from(&packed.ids)?, [5, 6, 1, 2, 4, 7, 8]);
         assert_eq!(packed.positions, [0, 1, 2, 3, 3, 1, 2]);
-        assert_eq!(Vec::<i64>::try_from(&packed.alike)?, [0, 1, 2, 0, 3, 4, 5, 6, 5, 6]);
+        assert_eq!(Vec::<i64>::try_from(&packed.distinct_index)?, [0, 1, 2, 0, 3, 4, 5, 6, 5, 6]);
         assert!(packed.branches[2].seen().eq([0, 1, 2, 4]));
         Ok(())
     }
 
     #[test]
-    fn twenty_threads_have_their_system_prompt_once() {
+    fn packing_shares_the_system_prompt_among_threads() {
         let request = |turn: u32| [vec![5; 100], vec![10 + turn]].concat();
         let thread = |turn: usize| crate::batch::EnvTokens { before: turn, tokens: request(turn as u32), thread: turn };
         let rows = TokenBatch {
@@ -334,17 +357,19 @@ mod tests {
             env_tokens: vec![(1..20).map(thread).collect()],
             ..TokenBatch::unanswered(vec![request(0).into()])
         };
+
         for sharing in [PrefixSharing::Prefixes, PrefixSharing::Threads] {
             let packed = Packed::rows(&rows, sharing);
             assert_eq!(packed.positions[100..], [100; 20]);
             assert!(packed.branches[19].seen().eq((0..100).chain([119])));
         }
+
         let unshared = Packed::rows(&rows, PrefixSharing::Prompts);
-        assert_eq!(unshared.repeated.iter().filter(|is| !**is).count(), 120);
+        assert_eq!(unshared.repeated.iter().filter(|is_repeated| !**is_repeated).count(), 120);
     }
 
     #[test]
-    fn whole_rows_have_every_token_and_a_last_token_each() -> Result<(), tch::TchError> {
+    fn packing_whole_rows_includes_last_tokens() -> Result<(), tch::TchError> {
         let rows = TokenBatch {
             prompts: vec![vec![5, 6].into(), vec![7].into()],
             group: 2,
@@ -352,6 +377,7 @@ mod tests {
             env_tokens: vec![],
             routing: vec![],
         };
+
         let packed = Packed::whole(&rows, PrefixSharing::Prompts);
         assert_eq!(Vec::<i64>::try_from(&packed.ids)?, [5, 6, 1, 2, 7, 8]);
         assert_eq!(packed.positions, [0, 1, 2, 3, 0, 1]);
@@ -361,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn images_whose_first_ids_are_equal_share_no_token() {
+    fn packing_does_not_share_different_images_with_equal_first_ids() {
         let prompt = |columns| {
             let span = rlhf_image::tokens::ImageSpan {
                 image: rlhf_image::ImageId::of(b""),
@@ -370,12 +396,13 @@ mod tests {
             };
             [5].into_iter().chain(span.ids()).chain([6]).collect()
         };
+
         let packed = Packed::whole(&TokenBatch::unanswered([2, 4, 4].map(prompt).into()), PrefixSharing::Prefixes);
         assert_eq!(packed.positions, [0, 1, 1, 1, 1, 3, 1, 1, 1, 1, 5]);
     }
 
     #[test]
-    fn a_prompt_without_response_tokens_is_left_out() {
+    fn packing_omits_prompts_without_response_tokens() {
         let rows = TokenBatch {
             prompts: vec![vec![5, 6].into(), vec![7].into()],
             group: 1,

@@ -50,13 +50,14 @@ impl ValuedStates {
 
     /// Splits values in the order of [`ValuedStates::indices`] into the two kinds.
     fn split(self, values: &Tensor, responses: i64) -> ScalarValues {
-        let (values, all) = (values.to_device(Device::Cpu), values.size()[0]);
+        let count = values.size()[0];
+        let values = values.to_device(Device::Cpu);
         let tokens = match self {
-            ValuedStates::Before => all,
+            ValuedStates::Before => count,
             ValuedStates::After => 0,
-            ValuedStates::All => all - responses,
+            ValuedStates::All => count - responses,
         };
-        ScalarValues { before: values.narrow(0, 0, tokens), after: values.narrow(0, tokens, all - tokens) }
+        ScalarValues { before: values.narrow(0, 0, tokens), after: values.narrow(0, tokens, count - tokens) }
     }
 }
 
@@ -128,6 +129,7 @@ impl ScalarPass {
         if trunk.is_empty() {
             return;
         }
+
         let parts = match self.states {
             ValuedStates::Before => vec![&grads.before],
             ValuedStates::After => vec![&grads.after],
@@ -135,7 +137,8 @@ impl ScalarPass {
         };
         let kind = wide(model.flat.kind());
         let d_values = Tensor::cat(&parts, 0).to_kind(kind).to_device(model.device());
-        let d_values = trunk.selection.own(&d_values);
+        let d_values = trunk.selection.local_gradient(&d_values);
+
         let mut gradients = model.pass_gradients();
         let model: &Model = model;
         let d_hidden = trunk.hidden(model).map(|hidden| {

@@ -37,7 +37,7 @@ pub(crate) struct Selection {
 struct Exchange {
     outputs: ContextParallel,
     /// The positions of this rank's tokens among all selected ones.
-    own: Tensor,
+    positions: Tensor,
     /// The gathered row of every selected token.
     order: Tensor,
 }
@@ -45,36 +45,38 @@ struct Exchange {
 impl Model {
     /// This rank's part of a packed batch, on its device, and of the tokens that `selected` lists by their packed rows.
     pub(crate) fn token_shard(&self, packed: Packed, selected: impl FnOnce(&Packed) -> Tensor) -> (Packed, Selection) {
-        let (group, device) = (&self.groups.context, self.device());
+        let group = &self.groups.context;
+        let device = self.device();
         if group.members().len() == 1 || packed.is_empty() {
             let packed = packed.on(device);
             let selection = Selection { indices: selected(&packed), exchange: None };
             return (packed, selection);
         }
+
         let partition = Partition::new(&packed.branches, group.members().len(), SIZES.context_chunk);
-        let selection = partition.selection(&numbers(&selected(&packed)), group, device);
+        let selection = partition.selection(&to_vec(&selected(&packed)), group, device);
         (partition.packed(&packed, group).on(device), selection)
     }
 }
 
 impl Selection {
     /// The values of all selected tokens, given those at [`Selection::indices`]. Collective over the context-parallel group.
-    pub fn gathered(&self, own: &Tensor) -> Tensor {
+    pub fn gathered(&self, local: &Tensor) -> Tensor {
         match &self.exchange {
-            Some(Exchange { outputs, order, .. }) => outputs.all_gather(own).index_select(0, order),
-            None => own.shallow_clone(),
+            Some(Exchange { outputs, order, .. }) => outputs.all_gather(local).index_select(0, order),
+            None => local.shallow_clone(),
         }
     }
 
     /// The gradient at [`Selection::indices`], given that of all selected tokens.
-    pub fn own(&self, all: &Tensor) -> Tensor {
+    pub fn local_gradient(&self, gradient: &Tensor) -> Tensor {
         match &self.exchange {
-            Some(Exchange { own, .. }) if own.numel() == 0 => {
-                let shape = [&[1], &all.size()[1..]].concat();
-                Tensor::zeros(shape, (all.kind(), all.device()))
+            Some(Exchange { positions, .. }) if positions.numel() == 0 => {
+                let shape = [&[1], &gradient.size()[1..]].concat();
+                Tensor::zeros(shape, (gradient.kind(), gradient.device()))
             }
-            Some(Exchange { own, .. }) => all.index_select(0, own),
-            None => all.shallow_clone(),
+            Some(Exchange { positions, .. }) => gradient.index_select(0, positions),
+            None => gradient.shallow_clone(),
         }
     }
 }
@@ -98,36 +100,39 @@ struct TokenChunk {
 }
 
 impl Partition {
-    /// Splits a branch on its own if that gives chunks of at least `least` tokens; consecutive shorter branches are split together.
-    fn new(branches: &[Branch], members: usize, least: usize) -> Partition {
-        let is_short = |branch: &Branch| branch.tokens.len() < 2 * members * least;
-        let (mut chunks, mut held) = (vec![], vec![0; members]);
+    /// Splits a branch on its own if that gives chunks of at least `min_chunk` tokens; consecutive shorter branches are split together.
+    fn new(branches: &[Branch], members: usize, min_chunk: usize) -> Partition {
+        let is_short = |branch: &Branch| branch.tokens.len() < 2 * members * min_chunk;
+        let mut chunks = vec![];
+        let mut member_tokens = vec![0; members];
         for run in branches.chunk_by(|a, b| is_short(a) && is_short(b)) {
-            let (start, end) = (run[0].tokens.start, run[run.len() - 1].tokens.end);
+            let start = run[0].tokens.start;
+            let end = run[run.len() - 1].tokens.end;
             // A member gets as many tokens as a round-robin assignment would give it.
-            let dealt = |member: usize, tokens: usize| (tokens + members - 1 - member) / members;
-            let count = |member| dealt(member, end) - dealt(member, start);
+            let round_robin = |member: usize, tokens: usize| (tokens + members - 1 - member) / members;
+            let count = |member| round_robin(member, end) - round_robin(member, start);
             let early = (0..members).map(|member| (member, count(member) / 2));
             let late = (0..members).map(|member| (member, count(member).div_ceil(2)));
-            let mut at = start;
+
+            let mut offset = start;
             for (member, len) in early.chain(late.rev()).filter(|(_, len)| *len > 0) {
-                chunks.push(TokenChunk { tokens: at..at + len, member, row: held[member] });
-                at += len;
-                held[member] += len;
+                chunks.push(TokenChunk { tokens: offset..offset + len, member, row: member_tokens[member] });
+                offset += len;
+                member_tokens[member] += len;
             }
         }
-        Partition { chunks, width: held[0] }
+        Partition { chunks, width: member_tokens[0] }
     }
 
     /// The chunks that overlap `tokens`, each clipped to that range.
     fn pieces(&self, tokens: Range<usize>) -> impl Iterator<Item = TokenChunk> {
         let first = self.chunks.partition_point(|chunk| chunk.tokens.end <= tokens.start);
         self.chunks[first..].iter().map_while(move |chunk| {
-            let own = chunk.tokens.start.max(tokens.start)..chunk.tokens.end.min(tokens.end);
-            (!own.is_empty()).then(|| TokenChunk {
-                row: chunk.row + own.start - chunk.tokens.start,
+            let overlap = chunk.tokens.start.max(tokens.start)..chunk.tokens.end.min(tokens.end);
+            (!overlap.is_empty()).then(|| TokenChunk {
+                row: chunk.row + overlap.start - chunk.tokens.start,
                 member: chunk.member,
-                tokens: own,
+                tokens: overlap,
             })
         })
     }
@@ -146,48 +151,55 @@ impl Partition {
     }
 
     /// A member's pieces of the branches, in gathered rows.
-    fn branches(&self, all: &[Branch], member: usize) -> Vec<Branch> {
-        let mut own = vec![];
-        for branch in all {
-            let before = branch.before.iter().flat_map(|r| self.pieces(r.clone()));
+    fn branches(&self, branches: &[Branch], member: usize) -> Vec<Branch> {
+        let mut local = vec![];
+        for branch in branches {
+            let before = branch.before.iter().flat_map(|range| self.pieces(range.clone()));
             let mut before: Vec<_> = before.map(|piece| self.gathered(&piece)).collect();
             for piece in self.pieces(branch.tokens.clone()) {
-                own.extend(
-                    (piece.member == member).then(|| Branch { before: before.clone(), tokens: self.gathered(&piece) }),
-                );
+                if piece.member == member {
+                    local.push(Branch { before: before.clone(), tokens: self.gathered(&piece) });
+                }
                 before.push(self.gathered(&piece));
             }
         }
-        own
+        local
     }
 
     /// This rank's tokens of a batch, with the response tokens that they predict. It has at least one of each.
-    fn packed(&self, all: &Packed, group: &Arc<dyn Group>) -> Packed {
+    fn packed(&self, batch: &Packed, group: &Arc<dyn Group>) -> Packed {
         let member = group.group_rank();
-        let own = self.chunks.iter().filter(|chunk| chunk.member == member);
-        let mut tokens: Vec<usize> = own.flat_map(|chunk| chunk.tokens.clone()).collect();
-        let mut branches = self.branches(&all.branches, member);
-        let mut repeated = Vec::from_iter(tokens.iter().filter_map(|token| all.repeated.get(*token).copied()));
-        let routing = tokens.iter().map_while(|token| all.routing.get(*token).cloned()).collect();
+        let chunks = self.chunks.iter().filter(|chunk| chunk.member == member);
+        let mut tokens: Vec<usize> = chunks.flat_map(|chunk| chunk.tokens.clone()).collect();
+        let mut branches = self.branches(&batch.branches, member);
+        let mut repeated = Vec::from_iter(tokens.iter().filter_map(|token| batch.repeated.get(*token).copied()));
+        let routing = tokens.iter().map_while(|token| batch.routing.get(*token).cloned()).collect();
+
         let is_filler = tokens.is_empty();
         if is_filler {
-            (tokens, repeated) = (vec![0], vec![true]);
+            tokens = vec![0];
+            repeated = vec![true];
             branches.push(Branch { before: vec![], tokens: member * self.width..member * self.width + 1 });
         }
-        let own_pair = |(token, target): (i64, i64)| {
+
+        let local_pair = |(token, target): (i64, i64)| {
             let (holder, row) = self.locate(token);
             (holder == member).then_some((row, target))
         };
-        let pairs = numbers(&all.predicting).into_iter().zip(numbers(&all.targets));
-        let mut pairs: Vec<_> = pairs.filter_map(own_pair).collect();
+        let pairs = to_vec(&batch.predicting).into_iter().zip(to_vec(&batch.targets));
+        let mut pairs: Vec<_> = pairs.filter_map(local_pair).collect();
         if pairs.is_empty() {
             pairs.push((0, 0));
         }
         let (predicting, targets): (Vec<_>, Vec<_>) = pairs.into_iter().unzip();
-        let own = |all: &[i64]| Vec::from_iter(tokens.iter().map(|token| all[*token]));
-        let inputs = (&own(&numbers(&all.ids))[..], own(&all.positions));
-        let images =
-            all.images.iter().filter_map(|(at, token)| Some((tokens.binary_search(at).ok()?, *token))).collect();
+
+        let select_local = |values: &[i64]| Vec::from_iter(tokens.iter().map(|token| values[*token]));
+        let inputs = (&select_local(&to_vec(&batch.ids))[..], select_local(&batch.positions));
+        let images = batch
+            .images
+            .iter()
+            .filter_map(|(index, token)| Some((tokens.binary_search(index).ok()?, *token)))
+            .collect();
         let tokens = ContextParallel { group: group.clone(), width: self.width as i64 };
         Packed {
             images,
@@ -199,27 +211,31 @@ impl Partition {
     }
 
     fn selection(&self, selected: &[i64], group: &Arc<dyn Group>, device: Device) -> Selection {
-        let (mut indices, mut own, mut places) = (vec![], vec![], vec![]);
+        let mut indices = vec![];
+        let mut positions = vec![];
+        let mut places = vec![];
         let mut counts = vec![0i64; group.members().len()];
         for (position, token) in (0i64..).zip(selected) {
             let (member, row) = self.locate(*token);
             if member == group.group_rank() {
                 indices.push(row);
-                own.push(position);
+                positions.push(position);
             }
             places.push((member as i64, counts[member]));
             counts[member] += 1;
         }
         indices.resize(indices.len().max(1), 0);
+
         let width = counts.into_iter().fold(1, i64::max);
         let order = Vec::from_iter(places.iter().map(|(member, row)| member * width + row));
-        let [indices, own, order] = [indices, own, order].map(|rows| Tensor::from_slice(&rows).to_device(device));
+        let [indices, positions, order] =
+            [indices, positions, order].map(|rows| Tensor::from_slice(&rows).to_device(device));
         let outputs = ContextParallel { group: group.clone(), width };
-        Selection { indices, exchange: Some(Exchange { outputs, own, order }) }
+        Selection { indices, exchange: Some(Exchange { outputs, positions, order }) }
     }
 }
 
-fn numbers(indices: &Tensor) -> Vec<i64> {
+fn to_vec(indices: &Tensor) -> Vec<i64> {
     Vec::try_from(indices).expect("a vector of indices")
 }
 
@@ -244,41 +260,43 @@ mod tests {
 
     /// Each token of some branches, with the tokens that it attends to.
     fn keys(branches: &[Branch]) -> Vec<Vec<usize>> {
-        let of = |branch: &Branch| {
+        let branch_keys = |branch: &Branch| {
             let seen: Vec<usize> = branch.seen().collect();
             Vec::from_iter((branch.position()..seen.len()).map(|last| seen[..=last].to_vec()))
         };
-        branches.iter().flat_map(of).collect()
+        branches.iter().flat_map(branch_keys).collect()
     }
 
     #[test]
-    fn every_token_is_on_one_rank_and_attends_to_the_same_keys() {
-        let all = tree(&[(5, [23, 1]), (1, [0, 2]), (17, [3, 40])]);
-        for (members, least) in [(2, 1), (3, 2), (4, 100), (200, 1)] {
-            let partition = Partition::new(&all, members, least);
+    fn partition_assigns_each_token_once_and_keeps_its_keys() {
+        let branches = tree(&[(5, [23, 1]), (1, [0, 2]), (17, [3, 40])]);
+        for (members, min_chunk) in [(2, 1), (3, 2), (4, 100), (200, 1)] {
+            let partition = Partition::new(&branches, members, min_chunk);
             let gathered = |token: usize| {
                 let (member, row) = partition.locate(token as i64);
                 member * partition.width + row as usize
             };
             let renumbered = |keys: Vec<usize>| Vec::from_iter(keys.into_iter().map(gathered));
-            let mut expected = Vec::from_iter(keys(&all).into_iter().map(renumbered));
+            let mut expected = Vec::from_iter(keys(&branches).into_iter().map(renumbered));
             expected.sort_by_key(|keys| keys.last().copied());
-            let found = (0..members).flat_map(|member| keys(&partition.branches(&all, member)));
-            assert_eq!(Vec::from_iter(found), expected);
+
+            let actual = (0..members).flat_map(|member| keys(&partition.branches(&branches, member)));
+            assert_eq!(Vec::from_iter(actual), expected);
         }
     }
 
     #[test]
-    fn ranks_have_equal_tokens_and_equal_attention_with_uneven_lengths() {
-        let all = tree(&[(300, [90_001, 700]), (9_000, [20_000, 5_003])]);
-        let partition = Partition::new(&all, 8, 128);
-        let scores = |own: &Branch| own.tokens.len() * (own.position() + own.tokens.len() / 2);
-        let total: usize = all.iter().map(scores).sum();
+    fn partition_balances_tokens_and_attention_of_uneven_lengths() {
+        let branches = tree(&[(300, [90_001, 700]), (9_000, [20_000, 5_003])]);
+        let partition = Partition::new(&branches, 8, 128);
+        let scores = |branch: &Branch| branch.tokens.len() * (branch.position() + branch.tokens.len() / 2);
+        let total: usize = branches.iter().map(scores).sum();
+
         for member in 0..8 {
-            let own = partition.branches(&all, member);
-            let tokens: usize = own.iter().map(|branch| branch.tokens.len()).sum();
+            let local = partition.branches(&branches, member);
+            let tokens: usize = local.iter().map(|branch| branch.tokens.len()).sum();
             assert!(partition.width - tokens <= 1);
-            let share = own.iter().map(scores).sum::<usize>() as f64 / total as f64;
+            let share = local.iter().map(scores).sum::<usize>() as f64 / total as f64;
             assert!((8.0 * share - 1.0).abs() < 0.01, "{member}: {share}");
         }
     }

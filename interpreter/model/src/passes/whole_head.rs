@@ -20,7 +20,7 @@ impl Model {
 
         let whole = self.head_of_zeros();
         if self.shard.is_last() {
-            self.own_tokens(&whole).copy_(&shard);
+            self.vocabulary_shard(&whole).copy_(&shard);
         }
         self.sum_within_replica(&whole);
         whole.to_kind(self.flat.kind())
@@ -39,7 +39,7 @@ impl Model {
         let result = add(Some(&whole));
         self.sum_within_replica(&whole);
 
-        let d_shard = self.own_tokens(&whole);
+        let d_shard = self.vocabulary_shard(&whole);
         match (d_head, self.table_term(Table::Head)) {
             (GradBuffer::Dense(mut d_head), _) if self.shard.is_last() => d_head += d_shard,
             (GradBuffer::Lora(Some(mut d_term)), Some(LoraTerm { a, b })) => {
@@ -65,9 +65,9 @@ impl Model {
         Tensor::zeros([self.config.vocab as i64, self.config.hidden as i64], (wide(self.flat.kind()), self.device()))
     }
 
-    fn own_tokens(&self, whole: &Tensor) -> Tensor {
-        let own = self.shard.vocabulary(&self.config);
-        whole.narrow(0, own.start as i64, own.len() as i64)
+    fn vocabulary_shard(&self, whole: &Tensor) -> Tensor {
+        let vocabulary = self.shard.vocabulary(&self.config);
+        whole.narrow(0, vocabulary.start as i64, vocabulary.len() as i64)
     }
 
     /// All-reduces over the tensor-parallel ranks and the stages of this replica.

@@ -66,10 +66,13 @@ impl TowerAttention {
     fn batched(&self, qkv: &[Tensor; 3]) -> Tensor {
         let mut outputs = vec![];
         let mut start = 0;
-        for alike in self.lengths.chunk_by(i64::eq) {
-            let patches = alike.iter().sum();
+        for equal_lengths in self.lengths.chunk_by(i64::eq) {
+            let patches = equal_lengths.iter().sum();
             let [q, k, v] = qkv.each_ref().map(|part| {
-                part.narrow(0, start, patches).unflatten(0, [-1, alike[0]]).to_kind(wide(part.kind())).transpose(1, 2)
+                part.narrow(0, start, patches)
+                    .unflatten(0, [-1, equal_lengths[0]])
+                    .to_kind(wide(part.kind()))
+                    .transpose(1, 2)
             });
             outputs.push(attend(&q, &k, &v).transpose(1, 2).flatten(0, 1));
             start += patches;

@@ -53,6 +53,7 @@ impl FeatureCache {
                 CachedFeatures { tiles, bytes, last_lookup: 0 }
             }
         };
+
         while self.bytes > self.limit
             && let Some((&oldest, CachedFeatures { bytes, .. })) =
                 self.entries.iter().min_by_key(|(_, entry)| entry.last_lookup)
@@ -60,6 +61,7 @@ impl FeatureCache {
             self.bytes -= bytes;
             self.entries.remove(&oldest);
         }
+
         self.lookups += 1;
         entry.last_lookup = self.lookups;
         Ok(&self.entries.entry(key).or_insert(entry).tiles)
@@ -74,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_least_recently_used_image_is_evicted() -> Result<()> {
+    fn feature_cache_evicts_the_least_recently_used_image() -> Result<()> {
         let mut cache = FeatureCache { limit: 2, ..FeatureCache::default() };
         let mut computed = vec![];
         for &name in b"abacab" {

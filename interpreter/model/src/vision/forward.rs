@@ -45,6 +45,7 @@ impl TowerWeights {
             tensors.insert(name, values.to_kind(kind).to_device(source.device));
             heartbeat();
         }
+
         if let Some(name) = missing.keys().next() {
             let message =
                 format!("the model gets an image, and `{}` has no tensor `{name}`", source.checkpoint.display());
@@ -81,8 +82,9 @@ impl TowerWeights {
             });
             x += self.attention(block, &x, rope.as_ref(), attention);
             x += self.mlp(block, &x);
-            let own = tower.projectors.iter().enumerate().filter(|(_, projector)| projector.block == index);
-            outputs.extend(own.map(|(at, projector)| (at, self.project(projector, &x))));
+
+            let projectors = tower.projectors.iter().enumerate().filter(|(_, projector)| projector.block == index);
+            outputs.extend(projectors.map(|(position, projector)| (position, self.project(projector, &x))));
         }
         Tensor::stack(&Vec::from_iter(outputs.into_values()), 0)
     }
@@ -101,6 +103,7 @@ impl TowerWeights {
             let planes = square.to_kind(wide(self.kind)).unsqueeze(0).permute([0, 3, 1, 2]);
             return planes.upsample_bilinear2d(grid, true, None, None).get(0).permute([1, 2, 0]).to_kind(self.kind);
         }
+
         // transformers finds a patch's entry by comparing fractions in f32, which for some sides gives its neighbour's.
         let on_host = (Kind::Float, Device::Cpu);
         let step = 1.0 / side as f64;
@@ -129,6 +132,7 @@ impl TowerWeights {
         let side = side.unwrap_or(usize::MAX);
         let merge = self.tower.merge;
         let columns = grid[1] as usize / merge;
+
         let mut windows: BTreeMap<_, Vec<i64>> = BTreeMap::new();
         for patch in 0..grid[0] * grid[1] {
             let token = patch as usize / merge.pow(2);

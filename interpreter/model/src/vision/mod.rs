@@ -60,6 +60,7 @@ impl VisionTower {
             Some(loaded) => loaded,
             none => none.insert(LoadedTower::load(&self.source, config)?),
         };
+
         // All tiles of an image are computed together, and cached under the first.
         let (first, tile) = match span.view {
             View::Tile { max_tiles, index } => (ImageSpan { view: View::Tile { max_tiles, index: 0 }, ..span }, index),
@@ -74,7 +75,7 @@ impl VisionTower {
             };
             Ok(pixels::tiles(first, processor)?.into_iter().map(encode).collect())
         })?;
-        tiles.get(tile).map(Tensor::shallow_clone).ok_or_else(pixels::other_layout)
+        tiles.get(tile).map(Tensor::shallow_clone).ok_or_else(pixels::processor_mismatch)
     }
 }
 
@@ -91,8 +92,8 @@ impl LoadedTower {
 }
 
 impl Model {
-    /// The tower's outputs for these tokens that this pipeline stage needs, on the host, each `[tokens, hidden]`. The first are their
-    /// embeddings. The one at `i + 1` is added after the local layer `i`.
+    /// The tower's outputs for these image tokens, as far as this pipeline stage needs them; each `[tokens, hidden]`, on
+    /// the host. Output 0 holds the tokens' embeddings, and output `i + 1` is added after local layer `i`.
     pub(crate) fn image_features(&self, rows: &ImageRows) -> Result<Vec<Tensor>> {
         if rows.is_empty() {
             return Ok(vec![]);
@@ -102,6 +103,7 @@ impl Model {
         if !self.shard.is_first() && first_layer + 1 >= projectors {
             return Ok(vec![]);
         }
+
         let tower = self
             .tower
             .as_ref()

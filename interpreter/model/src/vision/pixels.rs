@@ -25,7 +25,7 @@ pub(super) fn tiles(span: ImageSpan, processor: &Processor) -> Result<Vec<Tensor
             let whole = (tiles.area() > 1).then(|| tensor(&resize(stretched, Size::square(sizing.tile))));
             Ok(parts.chain(whole).collect())
         }
-        _ => Err(other_layout()),
+        _ => Err(processor_mismatch()),
     }
 }
 
@@ -36,7 +36,7 @@ pub(super) fn normalized(tile: &Tensor, processor: &Processor) -> Tensor {
     (tile.to_kind(Kind::Float) - mean) / std
 }
 
-pub(super) fn other_layout() -> Fault {
+pub(super) fn processor_mismatch() -> Fault {
     Fault::code(
         Code::ImagesWithoutTower,
         "the model gets the tokens of an image that another kind of processor has made",
@@ -53,6 +53,7 @@ fn resized(image: Pixels, size: Size, filter: Filter) -> Pixels {
         Filter::Bicubic => planes().internal_upsample_bicubic2d_aa(shape, false, None, None),
         Filter::Bilinear => planes().internal_upsample_bilinear2d_aa(shape, false, None, None),
     };
+
     let mut rgb = vec![[0; 3]; size.area()];
     planes.permute([0, 2, 3, 1]).contiguous().copy_data_u8(rgb.as_flattened_mut(), 3 * size.area());
     Pixels { size, rgb }

@@ -53,12 +53,14 @@ impl CpuAttention {
     pub fn reserve(&mut self, config: &Config, places: &[TokenSlot], images: &ImageRows) {
         self.cache.update(|table| self.layout.advance(table, &Growth::of_steps(places, 1)));
         self.places = (0..self.layout.attention.len()).map(|group| self.layout.places(places, group)).collect();
+
         self.rope_by_token = (!images.is_empty()).then(|| {
             for (row, place) in self.places.iter_mut().flat_map(|group| group.iter_mut().enumerate()) {
                 place.position = row;
             }
             tables_by_token(config, &Vec::from_iter(places.iter().map(|place| place.position as i64)), images)
         });
+
         for place in places {
             if place.position >= self.positions {
                 self.positions = (place.position + 1).next_power_of_two();
@@ -78,35 +80,44 @@ impl CpuAttention {
     ) {
         let CacheLayer { group, index: layer } = self.layout.layers[layer];
         let places = &self.places[group];
-        let (dim, queries) = (op.shape.dim, op.shape.queries());
+        let dim = op.shape.dim;
+        let queries = op.shape.queries();
+
         // Each head's query is followed by its gate.
-        let source = |feature: usize| feature + (feature / dim * dim).min(queries);
+        let projected_index = |feature: usize| feature + (feature / dim * dim).min(queries);
         let qkv = if op.is_gated {
             self.ungated.widen(op.shape.qkv());
             self.ungated.resize(projected.rows());
-            for p in 0..projected.panels() {
-                for (feature, to) in self.ungated.panel_mut(p).iter_mut().enumerate() {
-                    *to = projected.panel(p)[source(feature)];
+            for panel in 0..projected.panels() {
+                for (feature, to) in self.ungated.panel_mut(panel).iter_mut().enumerate() {
+                    *to = projected.panel(panel)[projected_index(feature)];
                 }
             }
             &mut self.ungated
         } else {
             &mut *projected
         };
+
         let columns = [(0, queries), (queries, op.shape.keys())];
         for (norm, (first, width)) in op.qk_norm.iter().flatten().zip(columns) {
-            let (weight, eps) = (params.vector(norm.weight), norm.rule.eps as f32);
+            let weight = params.vector(norm.weight);
+            let eps = norm.rule.eps as f32;
             rms_norm_heads(qkv, first, width / norm.width, weight, eps);
         }
+
         let rope = op.rope.map(|index| &self.rope_by_token.as_ref().unwrap_or(&self.rope)[index]);
         store(&mut self.cache, layer, qkv, places, rope, &mut self.queries);
+
         let lse = op.lse.map(|_| &mut self.lse);
         let scores = kernel_scores(&op.shape);
         attend(&self.cache, layer, &self.queries, places, &scores, out, lse);
-        for p in (0..out.panels()).filter(|_| op.is_gated) {
-            for (feature, out) in out.panel_mut(p).iter_mut().enumerate() {
-                let gates = projected.panel(p)[source(feature) + dim].0;
-                out.0.iter_mut().zip(gates).for_each(|(x, gate)| *x /= 1.0 + (-gate).exp());
+
+        if op.is_gated {
+            for panel in 0..out.panels() {
+                for (feature, out) in out.panel_mut(panel).iter_mut().enumerate() {
+                    let gates = projected.panel(panel)[projected_index(feature) + dim].0;
+                    out.0.iter_mut().zip(gates).for_each(|(x, gate)| *x /= 1.0 + (-gate).exp());
+                }
             }
         }
     }

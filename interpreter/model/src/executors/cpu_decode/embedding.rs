@@ -73,18 +73,18 @@ fn table_term(model: &Model, table: Table) -> Result<Option<LowRank<'_>>> {
     model.table_term(table).map(|term| Ok(LowRank { a: matrix(&term.a)?, b: matrix(&term.b)? })).transpose()
 }
 
-/// [`Model::image_features`] among the `rows` of a pass.
+/// [`Model::image_features`], scattered to their rows in a pass of `rows` tokens. Other rows are zeros.
 pub(super) fn image_features(model: &Model, images: &ImageRows, rows: usize) -> Result<Vec<Panels>> {
-    let spread = |features: Tensor| {
+    let scatter = |features: Tensor| {
         let values = Vec::<f32>::try_from(features.to_kind(Kind::Float).view(-1))?;
-        let mut all = Panels::new(model.config.hidden);
-        all.clear(rows);
-        for ((row, _), own) in images.iter().zip(values.chunks(model.config.hidden)) {
-            all.set_row(*row, own.iter().copied());
+        let mut panels = Panels::new(model.config.hidden);
+        panels.clear(rows);
+        for ((row, _), row_features) in images.iter().zip(values.chunks(model.config.hidden)) {
+            panels.set_row(*row, row_features.iter().copied());
         }
-        Ok(all)
+        Ok(panels)
     };
-    model.image_features(images)?.into_iter().map(spread).collect()
+    model.image_features(images)?.into_iter().map(scatter).collect()
 }
 
 /// The final norm and the local rows of the LM head.
@@ -94,7 +94,7 @@ pub(crate) struct CpuHead<'m> {
     bias: Vec<f32>,
     head: Matrix<'m>,
     term: Option<LowRank<'m>>,
-    /// The term's part of the logits.
+    /// The LoRA term's contribution to the logits.
     term_logits: Vec<f32>,
     cap: Option<f32>,
     normed: Panels,
@@ -106,7 +106,8 @@ impl<'m> CpuHead<'m> {
         if !model.shard.is_last() {
             return Ok(None);
         }
-        let (config, final_norm) = (&model.config, &model.weights.norm);
+        let config = &model.config;
+        let final_norm = &model.weights.norm;
         let scale = config.state_scale().unwrap_or(1.0) as f32;
         let weight = vector(&final_norm.weight, config.norm.offset)?;
         Ok(Some(CpuHead {

@@ -23,26 +23,30 @@ pub(super) fn absorption(op: &LatentOp, weights: &[Weight]) -> Result<Vec<f32>> 
     vector(&keys.transpose(1, 2).contiguous(), 0.0)
 }
 
-/// The queries, the key and the value of attention over the cache, which has this `shape`, from the values of the block.
+/// Builds the queries, the key and the value for attention over the latent cache. `values` are the block's activations.
 pub(super) fn absorb(op: &LatentOp, shape: &AttentionConfig, params: &CpuParams, values: &[Panels]) -> Panels {
     let LatentOp { nope, rope, rank, .. } = *op;
     let queries = &values[op.queries];
-    let halves =
+
+    // Interleaved RoPE pairs are reordered into two halves, as the kernels expect.
+    let rope_features =
         |first: usize| (0..rope).map(move |i| first + if op.is_interleaved { 2 * i % rope + 2 * i / rope } else { i });
+
     let mut qkv = Panels::new(shape.qkv());
     qkv.resize(queries.rows());
     for (head, elements) in params.absorption.chunks(rank * nope).enumerate() {
         let weight = Matrix { elements: Elements::F32(elements), rows: rank, columns: nope };
         let first = head * (nope + rope);
-        qkv.copy_features(head * shape.dim, queries, halves(first + nope));
+        qkv.copy_features(head * shape.dim, queries, rope_features(first + nope));
         qkv.copy_features(
             head * shape.dim + rope,
             &projected(queries, first..first + nope, &Linear::new(weight, None)),
             0..rank,
         );
     }
+
     let rope_key = &values[op.rope_key];
-    qkv.copy_features(shape.queries(), rope_key, halves(rope_key.features() - rope));
+    qkv.copy_features(shape.queries(), rope_key, rope_features(rope_key.features() - rope));
     for first in [shape.queries(), shape.queries() + shape.keys()] {
         qkv.copy_features(first + rope, &values[op.latent], 0..rank);
     }

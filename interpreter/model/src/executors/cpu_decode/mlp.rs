@@ -32,6 +32,7 @@ impl CpuMlp {
             project(x, &params.linear(linear), &mut logits);
             logits.to_rows()
         };
+
         let mut routed = vec![vec![]; op.router.experts];
         for (row, logits) in logits(&op.logits).chunks(op.router.experts).enumerate() {
             for (expert, weight) in route_row(op, logits) {
@@ -39,9 +40,10 @@ impl CpuMlp {
                 self.selected.push(expert as i64);
             }
         }
+
         self.out.widen(sum.features());
-        let local = routed[op.local.clone()].iter().enumerate();
-        for (expert, routed) in local.filter(|(_, routed)| !routed.is_empty()) {
+        let local_experts = routed[op.local.clone()].iter().enumerate();
+        for (expert, routed) in local_experts.filter(|(_, routed)| !routed.is_empty()) {
             let rows: Vec<usize> = routed.iter().map(|(row, _)| *row).collect();
             self.activate(&op.experts, params, expert, &x.gather(&rows));
             let down = params.features(&op.experts.down, expert, 0..sum.features());
@@ -50,6 +52,7 @@ impl CpuMlp {
                 sum.add_row(row, &self.out, i, weight);
             }
         }
+
         match &op.shared {
             None => {}
             Some((shared, None)) => self.add(shared, params, x, sum),

@@ -58,16 +58,17 @@ impl<'m> CpuExecutor<'m> {
     pub fn new(model: &'m Model) -> Result<Self> {
         let layers = &model.layout.descriptions;
         let hidden = || Panels::new(model.config.hidden);
-        let bound = |(layer, params): (&'m Layer, &'m Vec<_>)| Ok((layer, CpuParams::new(layer, params)?));
-        let values = model.blocks().map(|block| block.widths.len());
+        let bind = |(layer, params): (&'m Layer, &'m Vec<_>)| Ok((layer, CpuParams::new(layer, params)?));
+        let value_counts = model.blocks().map(|block| block.widths.len());
+
         Ok(CpuExecutor {
             model,
             embedding: CpuEmbedding::new(model)?,
-            layers: layers.iter().zip(&model.weights.layers).map(bound).collect::<Result<_>>()?,
+            layers: layers.iter().zip(&model.weights.layers).map(bind).collect::<Result<_>>()?,
             work: CpuWorkspace {
                 residual: hidden(),
                 inputs: [hidden(), hidden()],
-                values: vec![Panels::new(0); values.max().unwrap_or(0)],
+                values: vec![Panels::new(0); value_counts.max().unwrap_or(0)],
                 partial: hidden(),
                 attention: CpuAttention::new(model),
                 states: model.recurrent_states(),
@@ -92,7 +93,7 @@ impl<'m> CpuExecutor<'m> {
         self.work.attention.layout.allocated_tokens(self.work.attention.cache.table())
     }
 
-    /// Gives the empty slot `to` the first `tokens` tokens of `from`; with recurrent states, `from` holds no more.
+    /// Copies the first `tokens` tokens of slot `from` to the empty slot `to`. With recurrent states, these must be all its tokens.
     pub fn fork(&mut self, from: usize, to: usize, tokens: usize) {
         let CpuAttention { cache, layout, .. } = &mut self.work.attention;
         layout.slots(from).zip(layout.slots(to)).for_each(|(from, to)| cache.copy(from, to, tokens));
@@ -112,18 +113,22 @@ impl<'m> CpuExecutor<'m> {
 
     /// Runs the local layers on one token per place, and sends the residual on to the next pipeline stage.
     pub fn forward(&mut self, tokens: &[u32], places: &[TokenSlot], images: &ImageRows) -> Result<()> {
-        let (stages, tensor) = (&*self.model.groups.stages, &*self.model.groups.tensor);
-        let tensor = Some(tensor).filter(|group| group.members().len() > 1);
-        let (work, layers) = (&mut self.work, &self.layers);
+        let stages = &*self.model.groups.stages;
+        let tp_group = &*self.model.groups.tensor;
+        let tp_group = Some(tp_group).filter(|group| group.members().len() > 1);
+        let work = &mut self.work;
+        let layers = &self.layers;
+
         begin_states(&mut work.states, places);
         work.attention.reserve(&self.model.config, places, images);
         work.image_features = embedding::image_features(self.model, images, places.len())?;
         work.residual.resize(places.len());
         work.mlp.selected.clear();
+
         match &self.embedding {
             Some(embedding) => {
                 embedding.forward(tokens, places, &mut work.residual);
-                all_reduce(tensor, &mut work.residual)?;
+                all_reduce(tp_group, &mut work.residual)?;
                 // No rank has an embedding for the id of an image token.
                 if let Some(features) = work.image_features.first() {
                     work.residual.add(features);
@@ -135,10 +140,12 @@ impl<'m> CpuExecutor<'m> {
                 work.residual.copy_tensor(&received);
             }
         }
-        match tensor {
-            None => parallel::run(|| work.layers(layers, places, None))?,
-            Some(_) => work.layers(layers, places, tensor)?,
+
+        match tp_group {
+            None => parallel::run(|| work.run_layers(layers, places, None))?,
+            Some(_) => work.run_layers(layers, places, tp_group)?,
         }
+
         if !self.model.shard.is_last() {
             // The send completes in the background, while this stage works on other rows.
             stages.send(&work.residual.to_tensor(), stages.group_rank() + 1)?;
@@ -148,18 +155,19 @@ impl<'m> CpuExecutor<'m> {
 }
 
 impl CpuWorkspace {
-    fn layers(
+    fn run_layers(
         &mut self,
         layers: &[(&Layer, CpuParams)],
         places: &[TokenSlot],
-        tensor: Option<&dyn Group>,
+        tp_group: Option<&dyn Group>,
     ) -> rlhf_comm::Result<()> {
         let mut numbering = StateLayers::default();
         for (index, (layer, params)) in layers.iter().enumerate() {
             // Parallel blocks share one all-reduce.
             for blocks in layer.blocks.chunks(1 + usize::from(layer.is_parallel)) {
                 let post_norm = blocks[0].post_norm.as_ref();
-                let is_fused = tensor.is_none() && post_norm.is_none();
+                let is_fused = tp_group.is_none() && post_norm.is_none();
+
                 parallel::run(|| {
                     for (block, input) in blocks.iter().zip(&mut self.inputs) {
                         params.norm(block.norm.as_ref(), &self.residual, input);
@@ -167,9 +175,10 @@ impl CpuWorkspace {
                     if !is_fused {
                         self.partial.clear(places.len());
                     }
+
                     for (position, block) in blocks.iter().enumerate() {
                         std::mem::swap(&mut self.inputs[position], &mut self.values[INPUT]);
-                        self.ops(block, params, places, &mut numbering);
+                        self.run_ops(block, params, places, &mut numbering);
                         let sum = if is_fused { &mut self.residual } else { &mut self.partial };
                         let x = &self.values[block.result()];
                         match &block.output {
@@ -180,12 +189,14 @@ impl CpuWorkspace {
                         std::mem::swap(&mut self.inputs[position], &mut self.values[INPUT]);
                     }
                 });
+
                 if !is_fused {
-                    all_reduce(tensor, &mut self.partial)?;
+                    all_reduce(tp_group, &mut self.partial)?;
                     params.norm(post_norm, &self.partial, &mut self.inputs[0]);
                     self.residual.add(&self.inputs[0]);
                 }
             }
+
             if let Some(features) = self.image_features.get(index + 1) {
                 self.residual.add(features);
             }
@@ -193,17 +204,20 @@ impl CpuWorkspace {
         Ok(())
     }
 
-    fn ops(&mut self, block: &Block, params: &CpuParams, places: &[TokenSlot], numbering: &mut StateLayers) {
+    fn run_ops(&mut self, block: &Block, params: &CpuParams, places: &[TokenSlot], numbering: &mut StateLayers) {
         for node in block.decoding_ops() {
             let (values, rest) = self.values.split_at_mut(node.output);
-            let (out, layer) = (&mut rest[0], numbering.next(&node.op));
+            let out = &mut rest[0];
+            let layer = numbering.next(&node.op);
             out.widen(block.widths[node.output]);
             match &node.op {
                 Op::Linear(op) => project(&values[node.inputs[0]], &params.linear(op), out),
                 Op::Attention(op) => {
                     let x = &mut values[node.inputs[0]];
                     self.attention.forward(op, params, layer, x, out);
-                    op.lse.inspect(|id| values[*id].clone_from(&self.attention.lse));
+                    if let Some(id) = op.lse {
+                        values[id].clone_from(&self.attention.lse);
+                    }
                 }
                 Op::GatedDelta(op) => {
                     let slots: Vec<usize> = places.iter().map(|place| place.own.slot).collect();
@@ -218,6 +232,7 @@ impl CpuWorkspace {
                 }
             }
         }
+
         if let Some((attention, op)) = block.latent_attention() {
             let cached = attention.cached();
             let mut qkv = latent::absorb(op, &cached.shape, params, &self.values);

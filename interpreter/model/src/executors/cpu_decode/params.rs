@@ -17,7 +17,7 @@ use crate::ops::linear::{self, Weight};
 
 /// The parameters of one layer, by their `ParamId`.
 pub(super) struct CpuParams<'m> {
-    all: Vec<CpuParam<'m>>,
+    by_id: Vec<CpuParam<'m>>,
     /// See [`latent::absorption`]; empty without MLA.
     pub absorption: Vec<f32>,
 }
@@ -45,9 +45,10 @@ impl<'m> CpuParams<'m> {
             };
             Ok(CpuParam::Linear(base, term))
         };
+
         let roles = layer.params.iter().map(|param| param.role);
         Ok(CpuParams {
-            all: roles.zip(weights).map(read).collect::<Result<_>>()?,
+            by_id: roles.zip(weights).map(read).collect::<Result<_>>()?,
             absorption: layer.blocks[0]
                 .latent_attention()
                 .map_or(Ok(vec![]), |(_, op)| latent::absorption(op, weights))?,
@@ -55,7 +56,7 @@ impl<'m> CpuParams<'m> {
     }
 
     pub fn vector(&self, id: ParamId) -> &[f32] {
-        match &self.all[id] {
+        match &self.by_id[id] {
             CpuParam::Vector(vector) => vector,
             CpuParam::Linear(..) => {
                 unreachable!("ops read parameters in the role that they declared")
@@ -67,12 +68,13 @@ impl<'m> CpuParams<'m> {
         self.features(op, 0, 0..op.outputs)
     }
 
-    /// Some output features of one of the stacked experts; outside an MoE, of expert 0.
+    /// The linear layer for a range of output features of one stacked expert. Outside an MoE, `expert` is 0.
     pub fn features(&self, op: &LinearOp, expert: usize, features: Range<usize>) -> Linear<'_> {
-        let CpuParam::Linear(weight, term) = &self.all[op.weight] else {
+        let CpuParam::Linear(weight, term) = &self.by_id[op.weight] else {
             unreachable!("ops read parameters in the role that they declared");
         };
-        let (first, count) = (expert * op.outputs + features.start, features.len());
+        let first = expert * op.outputs + features.start;
+        let count = features.len();
         Linear {
             weight: weight.part(first, count),
             bias: op.bias.filter(|_| op.owns_bias).map(|id| &self.vector(id)[first..first + count]),

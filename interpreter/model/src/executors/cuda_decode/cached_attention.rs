@@ -29,22 +29,27 @@ pub(super) struct CachedAttention {
 impl CachedAttention {
     pub fn new(executor: &CudaExecutor, group: usize, chunks: &[PrefillChunk]) -> Self {
         let shape = executor.layout.attention[group];
-        let (mut lengths, mut keys) = (vec![], vec![]);
+        let mut lengths = vec![];
+        let mut keys = vec![];
         for chunk in chunks {
             let context = chunk.context.iter().map(|prompt| (prompt.slot, prompt.len));
             let spans = context.chain([(chunk.slot, chunk.end())]);
-            let all = spans.flat_map(|(slot, len)| (0..len).map(move |index| (slot, index)));
+            let sequence_keys = spans.flat_map(|(slot, len)| (0..len).map(move |index| (slot, index)));
+
             // The window hides these keys even from the first query.
             let position = chunk.positions().start;
-            let hidden = shape.window.map_or(0, |w| (position + 1).saturating_sub(w));
-            keys.extend(all.skip(hidden));
-            let seen = chunk.positions().end - hidden;
-            lengths.push((chunk.tokens.len() as i64, seen as i64));
+            let masked = shape.window.map_or(0, |w| (position + 1).saturating_sub(w));
+            keys.extend(sequence_keys.skip(masked));
+            let visible = chunk.positions().end - masked;
+            lengths.push((chunk.tokens.len() as i64, visible as i64));
         }
-        let (kind, device) = (executor.model.flat.kind(), executor.model.device());
+
+        let kind = executor.model.flat.kind();
+        let device = executor.model.device();
         let has_flash = shape.cap.is_none() && flash::serves(device, kind, shape.dim);
         let longest = lengths.iter().map(|(_, keys)| *keys as usize).max().unwrap_or(0);
         let is_efficient = !has_flash && has_efficient(&shape, longest, kind, device);
+
         CachedAttention {
             efficient: is_efficient.then(|| efficient::Sequences::new(&lengths, shape.scale, device)),
             shape,
@@ -71,23 +76,28 @@ impl CachedAttention {
             Some(latent) => latent.expand(&gathered(&cache[0])),
             None => cache.each_ref().map(|cache| gathered(cache).view([-1, kv_heads, dim])),
         };
+
         if let Some(sequences) = &self.flash {
             let saved = sequences.forward(&q.contiguous(), &k, &v)?;
             return Ok((saved.out.flatten(1, 2), op.lse.map(|_| saved.lse())));
         }
+
         if let Some(sequences) = &self.efficient {
             let [k, v] = [k, v].map(|rows| rows.repeat_interleave_self_int(shape.heads as i64 / kv_heads, 1, None));
             let saved = sequences.forward(&[q, k, v])?;
             return Ok((saved.out().flatten(1, 2).to_kind(qkv.kind()), op.lse.map(|_| sequences.lse(&saved))));
         }
-        let (of_queries, of_keys): (Vec<i64>, Vec<i64>) = self.lengths.iter().copied().unzip();
-        let [k, v] = [k, v].map(|all| all.split_with_sizes(&of_keys, 0));
-        let (mut out, mut lse) = (vec![], vec![]);
-        for (i, q) in q.split_with_sizes(&of_queries, 0).iter().enumerate() {
+
+        // The fallback materialises the scores, for a block of queries at a time.
+        let (query_counts, key_counts): (Vec<i64>, Vec<i64>) = self.lengths.iter().copied().unzip();
+        let [k, v] = [k, v].map(|rows| rows.split_with_sizes(&key_counts, 0));
+        let mut out = vec![];
+        let mut lse = vec![];
+        for (i, q) in q.split_with_sizes(&query_counts, 0).iter().enumerate() {
             let [k, v] = [&k[i], &v[i]].map(|rows| rows.to_kind(Kind::Float).transpose(0, 1));
-            let block = (SIZES.function_elements / (shape.heads as i64 * of_keys[i])).max(1);
-            let mut end = of_keys[i] - of_queries[i];
-            for q in q.split(block, 0) {
+            let block_queries = (SIZES.function_elements / (shape.heads as i64 * key_counts[i])).max(1);
+            let mut end = key_counts[i] - query_counts[i];
+            for q in q.split(block_queries, 0) {
                 let count = q.size()[0];
                 end += count;
                 let scores = self.scores(&q, &k.narrow(1, 0, end));
@@ -103,7 +113,10 @@ impl CachedAttention {
     /// Scaled, soft-capped and masked scores, f32 `[heads, queries, keys]`, of the queries `[queries, heads, dim]` that belong
     /// to the last of the keys `[kv_heads, keys, dim]`.
     fn scores(&self, q: &Tensor, k: &Tensor) -> Tensor {
-        let (shape, queries, keys) = (&self.shape, q.size()[0], k.size()[1]);
+        let shape = &self.shape;
+        let queries = q.size()[0];
+        let keys = k.size()[1];
+
         // Query heads that share a KV head become further queries of it.
         let grouped = [shape.kv_heads as i64, -1, shape.dim as i64];
         let q = q.to_kind(Kind::Float).transpose(0, 1).reshape(grouped);
@@ -112,11 +125,12 @@ impl CachedAttention {
         if let Some(cap) = shape.cap {
             let _ = scores.g_div_scalar_(cap).tanh_().g_mul_scalar_(cap);
         }
-        let all = Tensor::ones([queries, keys], (Kind::Bool, q.device()));
-        let mut hidden = all.triu(keys - queries + 1);
+
+        let ones = Tensor::ones([queries, keys], (Kind::Bool, q.device()));
+        let mut mask = ones.triu(keys - queries + 1);
         if let Some(window) = shape.window {
-            hidden = hidden.logical_or(&all.tril(keys - queries - window as i64));
+            mask = mask.logical_or(&ones.tril(keys - queries - window as i64));
         }
-        scores.masked_fill_(&hidden, f64::NEG_INFINITY)
+        scores.masked_fill_(&mask, f64::NEG_INFINITY)
     }
 }

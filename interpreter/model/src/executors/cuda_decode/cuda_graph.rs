@@ -48,11 +48,20 @@ pub struct CudaGraphStep {
     /// Address of each row's recurrent state.
     pub(super) state_rows: StateTable,
     pub(super) buffers: StepBuffers,
-    /// A graph for each grid size of the attention kernels, which grows with the sequences, and the traffic of one replay.
-    /// None if the model runs eagerly.
-    graphs: Option<Vec<(Vec<usize>, CudaGraph, Counts)>>,
+    /// A graph for each grid size. None if the model runs eagerly.
+    graphs: Option<Vec<CapturedGraph>>,
     /// Whether the step has run eagerly. cuBLAS and libtorch load kernels on first use, and NCCL connects, which a capture may forbid.
     is_warm: bool,
+}
+
+/// The CUDA graph of a step, for sequences of about one length.
+#[derive(Debug)]
+struct CapturedGraph {
+    /// The attention kernel's grid size in each group of layers. It grows with the sequences.
+    grid: Vec<usize>,
+    graph: CudaGraph,
+    /// The traffic of one replay.
+    traffic: Counts,
 }
 
 /// The places of a step's rows in the KV cache, for one group of attention layers.
@@ -130,6 +139,7 @@ impl CudaGraphStep {
     /// Assigns sequences to the first rows for the next `steps` steps, by refilling the tables in place.
     pub fn begin(&mut self, executor: &CudaExecutor, places: &[TokenSlot], steps: usize) -> Result<()> {
         let _ = self.counter.zero_();
+
         let mut fits = true;
         for (group, tables) in self.tables.iter_mut().enumerate() {
             let places = &executor.layout.places(places, group);
@@ -139,6 +149,7 @@ impl CudaGraphStep {
                 tables.plain = Some(PagedRows::new(executor.slots, places, steps, self.counter.device()));
             }
         }
+
         if !fits {
             // The tables have moved, so the graphs hold stale addresses.
             self.graphs.iter_mut().for_each(Vec::clear);
@@ -146,6 +157,7 @@ impl CudaGraphStep {
             let scratch = scratches.max().unwrap_or(0);
             self.buffers.scratch = Tensor::empty([scratch as i64], (Kind::Float, self.counter.device()));
         }
+
         if let Some(states) = executor.states {
             let slots: Vec<usize> = places.iter().map(|place| place.own.slot).collect();
             states.fill(&mut self.state_rows, &slots);
@@ -160,39 +172,49 @@ impl CudaGraphStep {
             self.is_warm = true;
             return work(self);
         };
+
         let grid: Vec<usize> = self.tables.iter().map(|tables| tables.reads.blocks()).collect();
-        if let Some((_, graph, traffic)) = graphs.iter().find(|(captured, ..)| *captured == grid) {
+        if let Some(CapturedGraph { graph, traffic, .. }) = graphs.iter().find(|captured| captured.grid == grid) {
             counts::add(|counts| *counts += *traffic);
             return Ok(graph.launch()?);
         }
-        let before = counts::total();
+
+        let counts_before = counts::total();
         let captured = match capture_failure() {
-            Some(why) => Err(why.to_string()),
+            Some(reason) => Err(reason.to_string()),
             None => executor.gpu.capture(|_| guarded(|| work(self))).map_err(|fault| fault.to_string()),
         };
-        let traffic = counts::total() - before;
-        let own_failure = captured.as_ref().err().cloned();
+        let traffic = counts::total() - counts_before;
+
+        let local_failure = captured.as_ref().err().cloned();
         let Some((graph, ())) = vote::if_all_have(&*executor.model.groups.tensor, captured.ok())? else {
             CAPTURE_FAILURE.get_or_init(|| {
-                let why = own_failure.unwrap_or_else(|| "the capture of another rank has failed".into());
-                eprintln!("decoding continues without CUDA graphs: {why}");
-                why
+                let reason = local_failure.unwrap_or_else(|| "the capture of another rank has failed".into());
+                eprintln!("decoding continues without CUDA graphs: {reason}");
+                reason
             });
             counts::add(|counts| *counts = *counts - traffic);
             self.graphs = None;
             return work(self);
         };
+
         graph.launch()?;
-        self.graphs.get_or_insert_default().push((grid, graph, traffic));
+        self.graphs.get_or_insert_default().push(CapturedGraph { grid, graph, traffic });
         Ok(())
     }
 }
 
 impl StepBuffers {
     fn new(model: &Model, rows: i64) -> StepBuffers {
-        let (config, device, kind) = (&model.config, model.device(), model.flat.kind());
+        let config = &model.config;
+        let device = model.device();
+        let kind = model.flat.kind();
         let layers = &model.layout.descriptions;
-        let (mut values, mut temporaries, mut lse) = (vec![0; INPUT + 1], [0; 2], 0);
+
+        // All blocks share the buffers, so each buffer gets the largest width that any block needs.
+        let mut values = vec![0; INPUT + 1];
+        let mut temporaries = [0; 2];
+        let mut lse = 0;
         let mut reserve = |widths: [usize; 2]| temporaries = [0, 1].map(|i| temporaries[i].max(widths[i]));
         for block in model.blocks() {
             values.resize(values.len().max(block.widths.len()), 0);
@@ -204,13 +226,16 @@ impl StepBuffers {
                 if let Op::Attention(op) = &node.op {
                     let ungated = usize::from(op.is_gated) * op.shape.qkv();
                     reserve([ungated, op.shape.queries()]);
-                    lse = op.lse.map_or(lse, |_| op.shape.heads);
+                    if op.lse.is_some() {
+                        lse = op.shape.heads;
+                    }
                 }
             }
             if let Output::Mlp(op) = &block.output {
                 reserve([op.up.outputs, op.width]);
             }
         }
+
         let matrix = |width: usize, kind| Tensor::empty([rows, width as i64], (kind, device));
         let flat = |width| matrix(width, kind).flatten(0, 1);
         let hidden = || matrix(config.hidden, kind);
@@ -218,6 +243,7 @@ impl StepBuffers {
         let is_parallel = layers.iter().any(|layer| layer.is_parallel);
         let symmetric = model.groups.tensor.symmetric_tensor(&[rows, config.hidden as i64], kind);
         let symmetric = symmetric.filter(|_| FastPath::SymmetricAllReduce.is_enabled());
+
         StepBuffers {
             rows,
             residual: matrix(config.hidden, model.residual_kind()),

@@ -17,7 +17,7 @@ use crate::ops::rope::decoding_tables;
 use crate::parallel::vote;
 
 /// Batch sizes that are kept at most. A call uses its full batch, half of it, and so on.
-const MOST: usize = 16;
+const MAX_BATCH_SIZES: usize = 16;
 
 /// The captured steps of a model, and the tensors that all of them read.
 #[derive(Debug)]
@@ -42,11 +42,13 @@ impl GraphCache {
         let config = &model.config;
         let device = model.device();
         let weights = model.flat.data_ptr() as usize;
-        let kept = model.decoding.replace(None).and_then(|kept| kept.downcast::<GraphCache>().ok());
-        let valid = kept.filter(|kept| kept.weights == weights && kept.positions >= positions);
-        if let Some(kept) = vote::if_all_have(&*model.groups.tensor, valid)? {
-            return Ok(*kept);
+
+        let cache = model.decoding.replace(None).and_then(|cache| cache.downcast::<GraphCache>().ok());
+        let valid = cache.filter(|cache| cache.weights == weights && cache.positions >= positions);
+        if let Some(cache) = vote::if_all_have(&*model.groups.tensor, valid)? {
+            return Ok(*cache);
         }
+
         // Doubling keeps recaptures rare as sequences grow.
         let positions = positions.next_power_of_two().min(config.positions);
         let on_device = |rope: &Rotary| {
@@ -55,6 +57,7 @@ impl GraphCache {
         };
         let rope = decoding_tables(config, positions);
         let contents = model.attention_ops().next().map_or(CacheContents::KeysAndValues, cache_contents);
+
         Ok(GraphCache {
             weights,
             positions,
@@ -73,13 +76,13 @@ impl GraphCache {
 }
 
 impl GraphSteps {
-    /// The step of this batch size.
+    /// The step of this batch size. Creating one may evict the least recently used.
     pub fn of(&mut self, rows: usize, executor: &CudaExecutor) -> Result<&mut CudaGraphStep> {
         let step = match self.0.iter().position(|step| step.rows() == rows) {
-            Some(known) => self.0.remove(known),
+            Some(index) => self.0.remove(index),
             None => CudaGraphStep::new(executor, rows)?,
         };
-        if self.0.len() == MOST {
+        if self.0.len() == MAX_BATCH_SIZES {
             self.0.remove(0);
         }
         self.0.push(step);

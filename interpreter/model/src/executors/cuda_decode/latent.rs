@@ -23,12 +23,14 @@ impl<'a> LatentAttention<'a> {
         let op = self.op;
         let shape = self.attention.cached().shape;
         let [heads, dim, nope, rope, rank] = [shape.heads, shape.dim, op.nope, op.rope, op.rank].map(|n| n as i64);
+
         let queries = values[op.queries].unflatten(1, [heads, -1]);
         let by_head = queries.narrow(2, 0, nope).transpose(0, 1);
         let mut absorbed = by_head.bmm(&self.by_head(&self.up.matrix())[0]);
         if let Some(LoraTerm { a, b }) = self.up.term() {
             absorbed += by_head.bmm(&self.by_head(b)[0]).matmul(a);
         }
+
         let qkv = Tensor::zeros([queries.size()[0], heads + 2, dim], (queries.kind(), queries.device()));
         let write = |to: Tensor, ends_in_rope: &Tensor, latent: &Tensor| {
             let rotary = ends_in_rope.narrow(-1, -rope, rope);

@@ -83,12 +83,15 @@ impl CudaExecutor<'_> {
         } else {
             stages.receive(&step.buffers.residual, stages.group_rank() - 1)?;
         }
-        step.run(self, |step| self.layers(step))?;
+
+        step.run(self, |step| self.run_layers(step))?;
+
         let buffers = &step.buffers;
         if model.shard.is_last() {
             let logits = buffers.softcapped.as_ref().unwrap_or(&buffers.logits);
             return Ok(Some(logits.shallow_clone()));
         }
+
         // A copy, since the next step overwrites the residual before this one has arrived.
         stages.send(&buffers.residual.copy(), stages.group_rank() + 1)?;
         Ok(None)
@@ -100,19 +103,21 @@ impl CudaExecutor<'_> {
         let StepBuffers { residual, partial, .. } = &mut step.buffers;
         let is_widened = residual.kind() != embed.kind();
         let x = if is_widened { &mut *partial } else { &mut *residual };
+
         if model.shard.tp.count == 1 {
             let _ = embed.index_select_out(x, 0, tokens);
             if let Some(LoraTerm { a, b }) = model.table_term(Table::Embedding) {
                 add_product(x, &b.index_select(0, tokens), a);
             }
         } else {
-            let own = model.shard.vocabulary(&model.config);
-            let ids = tokens - own.start as i64;
-            let is_local = ids.ge(0).logical_and(&ids.lt(own.len() as i64));
-            let rows = model.embedding_rows(&ids.clamp(0, own.len() as i64 - 1));
+            let vocabulary = model.shard.vocabulary(&model.config);
+            let ids = tokens - vocabulary.start as i64;
+            let is_local = ids.ge(0).logical_and(&ids.lt(vocabulary.len() as i64));
+            let rows = model.embedding_rows(&ids.clamp(0, vocabulary.len() as i64 - 1));
             x.copy_(&(rows * is_local.unsqueeze(1)));
             model.groups.tensor.all_reduce(x, Combine::Sum)?;
         }
+
         if let Some(scale) = model.embed_scale() {
             let _ = x.g_mul_scalar_(scale);
         }
@@ -126,7 +131,7 @@ impl CudaExecutor<'_> {
     }
 
     /// The work that a CUDA graph captures: the local layers, and on the last stage the final norm and the LM head.
-    fn layers(&self, step: &CudaGraphStep) -> Result<()> {
+    fn run_layers(&self, step: &CudaGraphStep) -> Result<()> {
         let model = self.model;
         let buffers = &step.buffers;
         let mut numbering = StateLayers::default();
@@ -140,11 +145,12 @@ impl CudaExecutor<'_> {
                     residual.norm_into(&self.gpu, norm, &mut input.shallow_clone())?;
                 }
                 for (block, input) in blocks.iter().zip(&buffers.inputs) {
-                    let x = self.ops(block, params, input, step, &mut numbering)?;
-                    self.output(block, params, &x, buffers, &mut residual, &mut selected)?;
+                    let x = self.run_ops(block, params, input, step, &mut numbering)?;
+                    self.add_output(block, params, &x, buffers, &mut residual, &mut selected)?;
                 }
             }
         }
+
         if !selected.is_empty() {
             let _ = Tensor::stack_out(&buffers.selected, &selected, 0);
         }
@@ -161,11 +167,13 @@ impl CudaExecutor<'_> {
         if let Some(scale) = config.state_scale() {
             let _ = normed.g_mul_scalar_(scale);
         }
+
         let mut logits = logits_into(&buffers.logits, &normed, &model.weights.head);
         if let Some(LoraTerm { a, b }) = model.table_term(Table::Head) {
             let low_rank = buffers.view(&buffers.low_rank, a.size()[0] as usize);
             add_product(&mut logits, &normed.mm_out(&low_rank, &a.tr()), &b.tr());
         }
+
         if let Some((cap, softcapped)) = config.logit_cap.zip(buffers.softcapped.as_ref()) {
             let mut softcapped = softcapped.shallow_clone();
             softcapped.copy_(&logits);
@@ -175,7 +183,7 @@ impl CudaExecutor<'_> {
     }
 
     /// Runs a block's ops and returns the value that its output reads.
-    fn ops(
+    fn run_ops(
         &self,
         block: &Block,
         params: &[Weight],
@@ -186,6 +194,7 @@ impl CudaExecutor<'_> {
         let buffers = &step.buffers;
         let mut values: Vec<Tensor> = block.widths.iter().map(|_| Tensor::new()).collect();
         values[INPUT] = input.shallow_clone();
+
         for node in block.decoding_ops() {
             let x = &values[node.inputs[0]];
             let layer = numbering.next(&node.op);
@@ -194,7 +203,9 @@ impl CudaExecutor<'_> {
                 Op::Linear(op) => project(op, params, x, buffers, &mut out),
                 Op::Attention(op) => {
                     self.attention(op, params, layer, x, step, &mut out)?;
-                    op.lse.inspect(|id| values[*id] = buffers.lse.shallow_clone());
+                    if let Some(id) = op.lse {
+                        values[id] = buffers.lse.shallow_clone();
+                    }
                 }
                 Op::GatedDelta(op) => {
                     let states = self.states.expect("gated DeltaNet layers have states");
@@ -209,6 +220,7 @@ impl CudaExecutor<'_> {
             }
             values[node.output] = out;
         }
+
         let Some((attention, op)) = block.latent_attention() else {
             return Ok(values.swap_remove(block.result()));
         };
@@ -227,7 +239,7 @@ impl CudaExecutor<'_> {
     }
 
     /// Adds a block's output to the residual. `selected` receives an MoE's experts.
-    fn output(
+    fn add_output(
         &self,
         block: &Block,
         params: &[Weight],
@@ -239,6 +251,7 @@ impl CudaExecutor<'_> {
         // The output of a parallel block may be pending in `partial`, which this one overwrites.
         let mut residual = stream.flush().shallow_clone();
         let is_fused = block.post_norm.is_none() && self.model.shard.tp.count == 1 && residual.kind() == x.kind();
+
         let mut row_parallel = |op: &LinearOp, x: &Tensor| {
             let linear = Linear::new(op, params);
             let mut sum = if is_fused {
@@ -249,6 +262,7 @@ impl CudaExecutor<'_> {
             add_lora(linear.term(), x, buffers, &mut sum);
             (sum, linear.bias())
         };
+
         let (mut sum, bias) = match &block.output {
             Output::Linear(op) => row_parallel(op, x),
             Output::Mlp(op) => {
@@ -267,6 +281,8 @@ impl CudaExecutor<'_> {
                 (buffers.for_all_reduce(moe::forward(op, params, x, routes, None).0), None)
             }
         };
+
+        // A fused projection has already accumulated into the residual.
         let is_added = sum.data_ptr() == residual.data_ptr();
         if !is_added {
             self.model.groups.tensor.all_reduce(&sum, Combine::Sum)?;
@@ -295,6 +311,7 @@ impl CudaExecutor<'_> {
         let shape = &op.shape;
         let buffers = &step.buffers;
         let heads = [-1, shape.dim as i64];
+
         let mut qkv = projected.shallow_clone();
         let mut gates = None;
         if op.is_gated {
@@ -304,12 +321,14 @@ impl CudaExecutor<'_> {
             qkv.narrow(1, 0, shape.queries() as i64).unflatten(1, heads).copy_(&queries);
             qkv.narrow(1, shape.queries() as i64, rest.size()[1]).copy_(&rest);
         }
+
         let mut queries = buffers.view(&buffers.temporaries[1], shape.queries());
         let norms = match &op.qk_norm {
             Some(norms) if op.norms_all_heads() => {
                 // The buffers of the queries and of the output are still free.
                 for (norm, mut part) in norms.iter().zip(queries_and_keys(shape, &qkv)) {
-                    let [mut rows, mut normed] = [&queries, &*out].map(|free| buffers.view(&free.view(-1), norm.width));
+                    let [mut rows, mut normed] =
+                        [&queries, &*out].map(|buffer| buffers.view(&buffer.view(-1), norm.width));
                     rows.copy_(&part);
                     BoundNorm::new(norm, params).write(&self.gpu, &rows, &mut normed)?;
                     part.copy_(&normed);
@@ -324,36 +343,41 @@ impl CudaExecutor<'_> {
             }),
             None => None,
         };
+
         let angles = op.rope.map(|index| &self.rope[index]);
         let angles = angles.map(|(table, dim)| Span::of(table).map(|table| RopeTable { table, dim: *dim }));
-        let from = QkvInput { qkv: Span::of(&qkv)?, norms, angles: angles.transpose()? };
+        let input = QkvInput { qkv: Span::of(&qkv)?, norms, angles: angles.transpose()? };
+
         let CacheLayer { group, index } = self.layout.layers[layer];
         let tables = &step.tables[group];
         let cache = self.kv_cache.tensors(index);
         let counter = Span::of(&step.counter)?;
         let layer = self.kv_cache.layer(index);
-        let plain = |path: FastPath| tables.plain.as_ref().filter(|_| !path.is_enabled());
-        if let Some(rows) = plain(FastPath::KvStore) {
+        let fallback = |path: FastPath| tables.plain.as_ref().filter(|_| !path.is_enabled());
+
+        if let Some(rows) = fallback(FastPath::KvStore) {
             let per_head = op.qk_norm.as_ref().filter(|_| norms.is_some());
             let per_head = per_head.map(|both| both.each_ref().map(|n| (&n.rule, params[n.weight].tensor())));
             let rope = op.rope.map(|index| &self.rope[index]);
             rows.store(&step.counter, &qkv, per_head, rope, cache, &queries)?;
         } else {
             let queries = Out::of(&mut queries)?;
-            tables.writes.store(&self.gpu, counter, &from, QkvOutput { queries, layer })?;
+            tables.writes.store(&self.gpu, counter, &input, QkvOutput { queries, layer })?;
         }
+
         let mut lse = op.lse.map(|_| buffers.lse.shallow_clone());
-        if let Some(rows) = plain(FastPath::DecodeAttention) {
+        if let Some(rows) = fallback(FastPath::DecodeAttention) {
             let scores = kernel_scores(shape);
             rows.attend(&step.counter, &scores, cache, &queries, (out, lse.as_ref()));
         } else {
             let reads = &tables.reads;
             let mut scratch = buffers.scratch.narrow(0, 0, reads.scratch() as i64);
-            let to = (Out::of(out)?, lse.as_mut().map(Out::of).transpose()?);
+            let outputs = (Out::of(out)?, lse.as_mut().map(Out::of).transpose()?);
             let scratch = Out::of(&mut scratch)?;
             let queries = Span::of(&queries)?;
-            reads.attend(&self.gpu, counter, layer, scratch, queries, to)?;
+            reads.attend(&self.gpu, counter, layer, scratch, queries, outputs)?;
         }
+
         if let Some(mut gates) = gates {
             let _ = out.unflatten(1, heads).g_mul_(&gates.sigmoid_());
         }

@@ -17,7 +17,7 @@ use crate::{Packed, PrefixSharing};
 
 /// The rows of the KV cache that a group of layers reads and writes in a pass: see [`CudaExecutor::cache_rows`].
 struct CacheAccess {
-    /// The rows that the chunks copy from their sources, and those that they copy them to.
+    /// The source and destination rows of shared prefixes.
     copied: Option<[Tensor; 2]>,
     /// The rows of the chunks' tokens.
     written: Tensor,
@@ -40,8 +40,11 @@ impl CudaExecutor<'_> {
         let executor = TrainExecutor::new(model, &packed);
         let access = Vec::from_iter((0..self.layout.attention.len()).map(|group| self.cache_access(chunks, group)));
         let slots = chunks.iter().map(|chunk| chunk.slot);
-        let states = self.states.map(|all| all.of_slots(slots)).transpose()?;
-        let (mut numbering, mut launched) = (StateLayers::default(), Ok(()));
+        let states = self.states.map(|states| states.of_slots(slots)).transpose()?;
+
+        let mut numbering = StateLayers::default();
+        // The hook cannot return an error, so it records one for the end of the pass.
+        let mut launch_result = Ok(());
         let mut latents = Tensor::new();
         let state = &mut |op: &Op, params: &[Weight], x: &Tensor| {
             let layer = numbering.next(op);
@@ -59,14 +62,16 @@ impl CudaExecutor<'_> {
                 }
                 Op::Function(..) => Ok(None),
             };
-            output.unwrap_or_else(|why| {
-                launched = Err(why);
+            output.unwrap_or_else(|error| {
+                launch_result = Err(error);
                 None
             })
         };
+
         let observers = Observers { state: Some(state), ..Observers::default() };
         let residual = executor.forward(model, observers);
-        launched?;
+        launch_result?;
+
         let is_last = model.shard.is_last();
         Ok(is_last.then(|| residual.index_select(0, &packed.last)))
     }
@@ -77,14 +82,16 @@ impl CudaExecutor<'_> {
         let device = self.model.device();
         let row =
             |(slot, index)| (self.slots.element(self.layout.slots(slot).start + group, 0, index) / shape.dim) as i64;
-        let first: Vec<i64> = tokens.into_iter().map(row).collect();
+        let first_head_rows: Vec<i64> = tokens.into_iter().map(row).collect();
         let heads = Tensor::arange(shape.kv_heads as i64, (Kind::Int64, device));
-        let first = Tensor::from_slice(&first).to_device(device).unsqueeze(1);
-        (first + heads * self.slots.pages.size() as i64).view(-1)
+        let first_head_rows = Tensor::from_slice(&first_head_rows).to_device(device).unsqueeze(1);
+        (first_head_rows + heads * self.slots.pages.size() as i64).view(-1)
     }
 
     fn cache_access(&self, chunks: &[PrefillChunk], group: usize) -> CacheAccess {
-        let (mut from, mut to, mut written) = (vec![], vec![], vec![]);
+        let mut from = vec![];
+        let mut to = vec![];
+        let mut written = vec![];
         for chunk in chunks {
             if let Some(source) = chunk.source {
                 from.extend((0..chunk.start).map(|index| (source, index)));
@@ -92,11 +99,12 @@ impl CudaExecutor<'_> {
             }
             written.extend((chunk.start..chunk.end()).map(|index| (chunk.slot, index)));
         }
-        let continues = chunks.iter().any(|chunk| chunk.positions().start > 0);
+
+        let has_cached_keys = chunks.iter().any(|chunk| chunk.positions().start > 0);
         CacheAccess {
             copied: (!from.is_empty()).then(|| [from, to].map(|tokens| self.cache_rows(group, tokens))),
             written: self.cache_rows(group, written),
-            attention: continues.then(|| CachedAttention::new(self, group, chunks)),
+            attention: has_cached_keys.then(|| CachedAttention::new(self, group, chunks)),
         }
     }
 
@@ -115,6 +123,7 @@ impl CudaExecutor<'_> {
         let caches = self.kv_cache.tensors(index);
         let shape = &op.shape;
         let [dim, queries, keys] = [self.layout.shape.dim, shape.queries(), shape.keys()].map(|n| n as i64);
+
         let latent = op.latent.as_ref().map(|latent| LatentAttention::new(op, latent, params));
         let written = match latent {
             Some(latent) => vec![latent.cache_rows(qkv, latents)],
@@ -129,6 +138,7 @@ impl CudaExecutor<'_> {
 
             let _ = cache.index_copy_(0, &access.written, &rows.reshape([-1, dim]));
         }
+
         access.attention.as_ref().map(|plan| plan.forward(op, latent, qkv, caches)).transpose()
     }
 }

@@ -11,7 +11,7 @@ use crate::{Dtype, ModelShard, ParameterMap, Rectangle};
 /// SmolLM2-135M, and 0.136 in SmolLM2-135M-Instruct.
 const EQUAL_ROWS: f64 = 0.05;
 
-/// Reserved tokens are adjacent, or pad the vocabulary. So many ids on either side of a token, and at the end, are compared.
+/// Reserved tokens are adjacent, or pad the vocabulary. This many ids on either side of a token, and at the end, are compared.
 const NEIGHBOURS: i64 = 256;
 
 impl Checkpoint {

@@ -13,13 +13,13 @@ use super::{first_query, keys_and_values};
 use crate::ops::wide;
 
 /// Most queries of a block along the sequence.
-const QUERIES: i64 = 256;
+const MAX_QUERIES: i64 = 256;
 /// Most scores of a block over all heads.
-const SCORES: i64 = 1 << 23;
-/// Queries that a block of a long response keeps whatever its scores take, since each block gathers all its keys.
+const MAX_SCORES: i64 = 1 << 23;
+/// Fewest queries of a block of a long response, even beyond [`MAX_SCORES`], since each block gathers all its keys.
 const MIN_QUERIES: i64 = 32;
 /// Most keys of a block that saves its probabilities. Beyond that they would outgrow the other activations, and are recomputed.
-const SAVED_KEYS: i64 = 512;
+const MAX_SAVED_KEYS: i64 = 512;
 
 /// The blocks of one packed batch.
 #[derive(Debug)]
@@ -43,45 +43,61 @@ struct QueryBlock {
     query_rows: Tensor,
     /// Packed rows of the keys, `[count · keys]`.
     key_rows: Tensor,
-    /// Indices into `query_rows` of the padding and of the real queries, and the packed rows of the latter.
-    padding: Option<[Tensor; 3]>,
+    padding: Option<BlockPadding>,
+}
+
+/// The padding of a block whose spans differ in length.
+#[derive(Debug)]
+struct BlockPadding {
+    /// Indices into `query_rows` of the padding.
+    padded: Tensor,
+    /// Indices into `query_rows` of the real queries.
+    real: Tensor,
+    /// Packed rows of the real queries.
+    real_rows: Tensor,
 }
 
 impl BlockAttention {
     pub fn new(shape: &AttentionConfig, branches: &[Branch], device: Device) -> BlockAttention {
-        let (mut blocks, first) = (vec![], first_query(branches));
+        let mut blocks = vec![];
+        let first = first_query(branches);
         for siblings in branches.chunk_by(|a, b| a.before == b.before) {
             let before = siblings[0].before.iter().cloned().flatten();
             let prefix: Vec<i64> = before.map(|row| row as i64).collect();
-            let mut add = |spans: &[Range<i64>], queries, seen: Option<&Tensor>| {
-                blocks.push(QueryBlock::new(shape, &prefix, (spans, first), queries, seen, device))
+            let mut add_block = |spans: &[Range<i64>], queries, key_rows: Option<&Tensor>| {
+                blocks.push(QueryBlock::new(shape, &prefix, (spans, first), queries, key_rows, device))
             };
-            let mut short = vec![];
+
+            // A long branch is split into several blocks.
+            let mut short_spans = vec![];
             for branch in siblings {
                 let span = branch.tokens.start as i64..branch.tokens.end as i64;
                 let len = branch.tokens.len() as i64;
-                let step =
-                    (SCORES / (shape.heads as i64 * (prefix.len() as i64 + len)).max(1)).clamp(MIN_QUERIES, QUERIES);
-                if len <= step {
-                    short.push(span);
+                let block_queries = (MAX_SCORES / (shape.heads as i64 * (prefix.len() as i64 + len)).max(1))
+                    .clamp(MIN_QUERIES, MAX_QUERIES);
+                if len <= block_queries {
+                    short_spans.push(span);
                     continue;
                 }
-                let seen = Vec::from_iter(prefix.iter().copied().chain(span.clone()));
-                let seen = Tensor::from_slice(&seen).to_device(device);
-                for start in (0..len).step_by(step as usize) {
-                    add(std::slice::from_ref(&span), start..len.min(start + step), Some(&seen));
+                let key_rows = Vec::from_iter(prefix.iter().copied().chain(span.clone()));
+                let key_rows = Tensor::from_slice(&key_rows).to_device(device);
+                for start in (0..len).step_by(block_queries as usize) {
+                    add_block(std::slice::from_ref(&span), start..len.min(start + block_queries), Some(&key_rows));
                 }
             }
-            short.sort_by_key(|span| span.start - span.end);
-            while let Some(longest) = short.first().map(|span| span.end - span.start) {
+
+            // Short branches are batched, longest first.
+            short_spans.sort_by_key(|span| span.start - span.end);
+            while let Some(longest) = short_spans.first().map(|span| span.end - span.start) {
                 let scores = shape.heads as i64 * longest * (prefix.len() as i64 + longest);
                 // Unequal lengths share a block while at most a quarter of it is padding.
-                let similar = short.iter().take_while(|span| 4 * (span.end - span.start) >= 3 * longest);
-                let rest = short.split_off(similar.count().min((SCORES / scores).max(1) as usize));
-                add(&short, 0..longest, None);
-                short = rest;
+                let similar = short_spans.iter().take_while(|span| 4 * (span.end - span.start) >= 3 * longest);
+                let rest = short_spans.split_off(similar.count().min((MAX_SCORES / scores).max(1) as usize));
+                add_block(&short_spans, 0..longest, None);
+                short_spans = rest;
             }
         }
+
         let side = blocks.iter().map(|block| block.queries).max().unwrap_or(0);
         let triangle = Tensor::full([side, side], f64::NEG_INFINITY, (Kind::Float, device)).triu(1);
         BlockAttention { shape: *shape, blocks, triangle }
@@ -101,7 +117,7 @@ impl BlockAttention {
             let probabilities = self.scores(block, &q, &k).softmax(-1, q.kind());
             block.scatter(&mut out, &probabilities.bmm(&v));
             if let Some(saved) = &mut saved {
-                saved.push((block.keys <= SAVED_KEYS).then_some(probabilities));
+                saved.push((block.keys <= MAX_SAVED_KEYS).then_some(probabilities));
             }
         }
         out
@@ -127,17 +143,20 @@ impl BlockAttention {
         d_out: &Tensor,
         d_lse: Option<&Tensor>,
     ) -> (Tensor, Option<Tensor>) {
-        let (shape, queries) = (&self.shape, self.shape.queries() as i64);
+        let shape = &self.shape;
+        let queries = self.shape.queries() as i64;
         let d_qkv = Tensor::zeros(qkv.size(), (qkv.kind(), qkv.device()));
         let mut d_q = d_qkv.narrow(1, 0, queries);
         let d_gathered = gathered.map(Tensor::zeros_like);
         let mut d_kv = keys_and_values(shape, &d_qkv, d_gathered.as_ref());
+
         for (block, saved) in self.blocks.iter().zip(saved) {
             let [q, k, v] = block.gather(shape, qkv, gathered);
             let probabilities = match saved {
                 Some(saved) => saved.shallow_clone(),
                 None => self.scores(block, &q, &k).softmax(-1, q.kind()),
             };
+
             let d_out = block.gather_gradient(d_out);
             let d_v = probabilities.transpose(-2, -1).bmm(&d_out);
             let d_p = d_out.bmm(&v.transpose(-2, -1));
@@ -149,13 +168,14 @@ impl BlockAttention {
                 d_scores *= 1.0 - self.softcapped(cap, &q, &k).square();
             }
             let d_scores = d_scores * shape.scale;
+
             block.scatter(&mut d_q, &d_scores.bmm(&k));
             let by_token = |by_head: Tensor| {
                 let heads = by_head.view([block.count, block.kv_heads, block.keys, -1]);
                 heads.transpose(1, 2).reshape([block.count * block.keys, -1])
             };
-            let pair = Tensor::cat(&[d_scores.transpose(-2, -1).bmm(&q), d_v].map(by_token), 1);
-            let _ = d_kv.index_add_(0, &block.key_rows, &pair.to_kind(qkv.kind()));
+            let d_block_kv = Tensor::cat(&[d_scores.transpose(-2, -1).bmm(&q), d_v].map(by_token), 1);
+            let _ = d_kv.index_add_(0, &block.key_rows, &d_block_kv.to_kind(qkv.kind()));
         }
         (d_qkv, d_gathered)
     }
@@ -167,10 +187,12 @@ impl BlockAttention {
             None => Tensor::empty([1], (q.kind(), q.device())).baddbmm(q, &k.transpose(-2, -1), 0.0, self.shape.scale),
             Some(cap) => self.softcapped(cap, q, k) * cap,
         };
+
         let QueryBlock { queries, keys, group, .. } = *block;
         let by_head = scores.unflatten(1, [group, queries]);
         let triangle = |side| self.triangle.narrow(0, 0, side).narrow(1, 0, side);
         let _ = by_head.narrow(3, keys - queries, queries).g_add_(&triangle(queries));
+
         // A sliding window hides the first keys from the last queries.
         if let Some(side) = self.shape.window.map(|window| keys + 1 - window as i64).filter(|side| *side > 1) {
             let _ = by_head.narrow(2, queries - side, side).narrow(3, 0, side).g_add_(&triangle(side).tr());
@@ -185,37 +207,50 @@ impl BlockAttention {
 }
 
 impl QueryBlock {
-    /// The tokens `within` each span as queries, which see `prefix` and their span up to themselves. `first` is the row of the
-    /// batch's first query among the keys. `seen` has the rows of `prefix` and of a single span, for all its blocks to share.
+    /// A block whose queries are the positions `within` each span. A query attends to `prefix`, and causally to its span.
+    ///
+    /// `first` is the row of the batch's first query among the keys. The blocks of one long span pass the same `shared_keys`:
+    /// the rows of `prefix` and of that span.
     fn new(
         shape: &AttentionConfig,
         prefix: &[i64],
         (spans, first): (&[Range<i64>], i64),
         within: Range<i64>,
-        seen: Option<&Tensor>,
+        shared_keys: Option<&Tensor>,
         device: Device,
     ) -> QueryBlock {
         let queries = within.end - within.start;
         let window = shape.window.map_or(i64::MAX, |w| w as i64);
         // Keys that the window hides even from the first query.
-        let unseen = (prefix.len() as i64 + within.start + 1 - window).max(0);
-        let (mut query_rows, mut key_rows) = (vec![], vec![]);
-        let (mut padded, mut real, mut real_rows) = (vec![], vec![], vec![]);
+        let masked_keys = (prefix.len() as i64 + within.start + 1 - window).max(0);
+
+        let mut query_rows = vec![];
+        let mut key_rows = vec![];
+        let mut padded = vec![];
+        let mut real = vec![];
+        let mut real_rows = vec![];
         for span in spans {
             let row = |i: i64| Some(span.start + i).filter(|row| *row < span.end);
             for i in within.clone() {
                 let query = row(i).map(|row| row - first);
-                query.map_or(&mut padded, |_| &mut real).push(query_rows.len() as i64);
+                let index = query_rows.len() as i64;
+                if query.is_some() {
+                    real.push(index);
+                } else {
+                    padded.push(index);
+                }
                 real_rows.extend(query);
                 query_rows.push(query.unwrap_or(0));
             }
+
             // Padding among the keys comes after every real query, where the mask hides it.
-            let own = (0..within.end).map(|i| row(i).unwrap_or(0));
-            if seen.is_none() {
-                key_rows.extend(prefix.iter().copied().chain(own).skip(unseen as usize));
+            let span_keys = (0..within.end).map(|i| row(i).unwrap_or(0));
+            if shared_keys.is_none() {
+                key_rows.extend(prefix.iter().copied().chain(span_keys).skip(masked_keys as usize));
             }
         }
-        let keys = prefix.len() as i64 + within.end - unseen;
+
+        let keys = prefix.len() as i64 + within.end - masked_keys;
         let indices = |rows: Vec<i64>| Tensor::from_slice(&rows).to_device(device);
         let group = (shape.heads / shape.kv_heads) as i64;
         QueryBlock {
@@ -225,15 +260,21 @@ impl QueryBlock {
             kv_heads: shape.kv_heads as i64,
             group,
             query_rows: indices(query_rows),
-            key_rows: seen.map_or_else(|| indices(key_rows), |rows| rows.narrow(0, unseen, keys)),
-            padding: (!padded.is_empty()).then(|| [padded, real, real_rows].map(indices)),
+            key_rows: shared_keys.map_or_else(|| indices(key_rows), |rows| rows.narrow(0, masked_keys, keys)),
+            padding: (!padded.is_empty()).then(|| BlockPadding {
+                padded: indices(padded),
+                real: indices(real),
+                real_rows: indices(real_rows),
+            }),
         }
     }
 
     /// Queries `[count · kv_heads, group · queries, dim]`, then keys and values `[count · kv_heads, keys, dim]`, in f32 at least.
     fn gather(&self, shape: &AttentionConfig, qkv: &Tensor, gathered: Option<&Tensor>) -> [Tensor; 3] {
-        let (queries, keys) = (shape.queries() as i64, shape.keys() as i64);
+        let queries = shape.queries() as i64;
+        let keys = shape.keys() as i64;
         let q = self.by_head(&qkv.narrow(1, 0, queries).index_select(0, &self.query_rows));
+
         let kv = keys_and_values(shape, qkv, gathered).index_select(0, &self.key_rows);
         let by_head = |part: i64| {
             let rows = kv.narrow(1, part * keys, keys).to_kind(wide(kv.kind()));
@@ -246,7 +287,7 @@ impl QueryBlock {
     /// The rows of a gradient in the layout of the queries, 0 at padding.
     fn gather_gradient(&self, gradient: &Tensor) -> Tensor {
         let mut rows = gradient.index_select(0, &self.query_rows);
-        if let Some([padded, ..]) = &self.padding {
+        if let Some(BlockPadding { padded, .. }) = &self.padding {
             let _ = rows.index_fill_(0, padded, 0.0);
         }
         self.by_head(&rows)
@@ -269,7 +310,7 @@ impl QueryBlock {
             .to_kind(out.kind());
         let _ = match &self.padding {
             None => out.index_copy_(0, &self.query_rows, &rows),
-            Some([_, real, real_rows]) => out.index_copy_(0, real_rows, &rows.index_select(0, real)),
+            Some(BlockPadding { real, real_rows, .. }) => out.index_copy_(0, real_rows, &rows.index_select(0, real)),
         };
     }
 }
@@ -279,14 +320,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_sequences_equal_sdpa_with_a_whole_mask_and_keep_their_scores_bounded() {
+    fn block_attention_matches_sdpa_with_bounded_scores() {
         const TOKENS: i64 = 600;
         tch::manual_seed(0);
         for (heads, window) in [(64, None), (2, Some(1)), (2, Some(100)), (2, Some(300)), (2, Some(599))] {
             let shape = AttentionConfig { heads, kv_heads: 1, dim: 4, scale: 0.5, cap: None, window };
             let branch = Branch { before: vec![], tokens: 0..TOKENS as usize };
             let attention = BlockAttention::new(&shape, &[branch], Device::Cpu);
-            assert!(attention.blocks.iter().all(|block| block.group * block.queries * block.keys <= SCORES));
+            assert!(attention.blocks.iter().all(|block| block.group * block.queries * block.keys <= MAX_SCORES));
 
             let qkv = Tensor::randn([TOKENS, shape.qkv() as i64], (Kind::Float, Device::Cpu));
             let parts = qkv.view([1, TOKENS, -1, 4]).transpose(1, 2).split_with_sizes([heads as i64, 1, 1], 1);

@@ -15,9 +15,9 @@ use crate::ops::expect_kernel;
 use crate::ops::function::concatenated;
 
 /// The most keys of a call, relative to those of the pass.
-const COPIES: f64 = 1.5;
+const MAX_KEY_RATIO: f64 = 1.5;
 /// The most queries of a call when each sequence is padded to the longest, relative to those of the pass.
-const PADDING: usize = 4;
+const MAX_PADDING_RATIO: usize = 4;
 
 /// The calls of one packed batch. Together they have every query once, in packed order.
 #[derive(Debug)]
@@ -40,26 +40,29 @@ impl EfficientAttention {
     pub fn new(shape: AttentionConfig, branches: &[Branch], keys: usize, device: Device) -> Self {
         let first = first_query(branches);
         let tokens: usize = branches.iter().map(|branch| branch.tokens.len()).sum();
+
         let mut calls = vec![];
         let mut rest = branches;
         while !rest.is_empty() {
             let mut lengths = vec![];
-            let mut rows = vec![];
+            let mut key_rows = vec![];
             let mut longest = 0;
             for branch in rest {
-                let seen = branch.position() + branch.tokens.len();
+                let visible_keys = branch.position() + branch.tokens.len();
                 longest = branch.tokens.len().max(longest);
-                if (rows.len() + seen) as f64 > COPIES * keys as f64 || (lengths.len() + 1) * longest > PADDING * tokens
-                {
+                let too_many_keys = (key_rows.len() + visible_keys) as f64 > MAX_KEY_RATIO * keys as f64;
+                let too_much_padding = (lengths.len() + 1) * longest > MAX_PADDING_RATIO * tokens;
+                if too_many_keys || too_much_padding {
                     break;
                 }
-                lengths.push((branch.tokens.len() as i64, seen as i64));
-                rows.extend(branch.seen().map(|row| row as i64));
+                lengths.push((branch.tokens.len() as i64, visible_keys as i64));
+                key_rows.extend(branch.seen().map(|row| row as i64));
             }
+
             calls.push(EfficientCall {
                 sequences: Sequences::new(&lengths, shape.scale, device),
                 queries: rest[0].tokens.start as i64 - first..rest[lengths.len() - 1].tokens.end as i64 - first,
-                keys: Tensor::from_slice(&rows).to_device(device),
+                keys: Tensor::from_slice(&key_rows).to_device(device),
             });
             rest = &rest[lengths.len()..];
         }
@@ -92,11 +95,13 @@ impl EfficientAttention {
         let d_qkv = zeros(qkv);
         let d_gathered = gathered.map(zeros);
         let d_kv = self.by_kv_head(&d_qkv, d_gathered.as_ref());
+
         for (call, saved) in self.calls.iter().zip(saved) {
             let parts = self.parts(call, qkv, gathered);
             let d_out = rows(d_out, &call.queries).reshape_as(&parts[0]);
             let d_lse = d_lse.map(|d_lse| rows(d_lse, &call.queries));
             let [d_q, d_k, d_v] = call.sequences.backward(&d_out, d_lse.as_ref(), &parts, saved);
+
             self.queries(call, &d_qkv).copy_(&d_q);
             for (mut sum, by_head) in d_kv.unbind(1).into_iter().zip([d_k, d_v]) {
                 let by_group = by_head.unflatten(1, [self.shape.kv_heads as i64, -1]);

@@ -66,9 +66,10 @@ impl PackedAttention {
         context: Option<&ContextParallel>,
         (kind, device): (Kind, Device),
     ) -> PackedAttention {
-        let own = branches.last().map_or(0, |branch| branch.tokens.end);
-        let keys = context.map_or(own, |context| context.rows() as usize);
+        let local_keys = branches.last().map_or(0, |branch| branch.tokens.end);
+        let keys = context.map_or(local_keys, |context| context.rows() as usize);
         let longest = branches.iter().map(|branch| branch.position() + branch.tokens.len()).max().unwrap_or(0);
+
         let backend = if has_flash(shape.cap, shape.dim, kind, device) {
             AttentionBackend::Flash(FlashAttention::new(shape, branches, keys, device))
         } else if has_efficient(&shape, longest, kind, device) {
@@ -84,7 +85,7 @@ impl PackedAttention {
 
     /// The output `[tokens, heads · dim]` and, if the op asks for it, the log-sum-exp. It may overwrite `projected`.
     ///
-    /// `cached` gets the queries, keys and values after RoPE, and may compute the softmax over a KV cache instead.
+    /// `cache_hook` gets the queries, keys and values after RoPE, and may compute the softmax over a KV cache instead.
     pub fn forward(
         &self,
         op: &AttentionOp,
@@ -92,9 +93,10 @@ impl PackedAttention {
         rope: &RopeTables,
         projected: Tensor,
         mode: Mode,
-        cached: impl FnOnce(&Tensor) -> Option<(Tensor, Option<Tensor>)>,
+        cache_hook: impl FnOnce(&Tensor) -> Option<(Tensor, Option<Tensor>)>,
     ) -> (Tensor, Option<Tensor>, SavedAttention) {
-        let (mut qkv, mut gates) = (projected, None);
+        let mut qkv = projected;
+        let mut gates = None;
         if op.is_gated {
             let [queries, logits, rest] = gated_parts(&op.shape, &qkv);
             gates = Some(logits.sigmoid().flatten(1, 2));
@@ -102,9 +104,11 @@ impl PackedAttention {
         }
         let unnormed = qk_norm::forward(op, params, rope, &mut qkv, mode);
         let gathered = self.all_gather(&qkv);
-        let (mut flash, mut probabilities) = (None, vec![]);
+
+        let mut flash = None;
+        let mut probabilities = vec![];
         let mut efficient = vec![];
-        let (mut out, lse) = cached(&qkv).unwrap_or_else(|| match &self.backend {
+        let (mut out, lse) = cache_hook(&qkv).unwrap_or_else(|| match &self.backend {
             AttentionBackend::Kernel(kernel) => {
                 let (out, lse) = kernel.forward(&qkv, gathered.as_ref());
                 (out, op.lse.and(Some(lse)))
@@ -123,6 +127,7 @@ impl PackedAttention {
                 (out, op.lse.map(|_| blocks.lse(&qkv, gathered.as_ref())))
             }
         });
+
         let gates = gates.map(|gates| {
             out = &out * &gates;
             [gates, out.shallow_clone()]
@@ -146,9 +151,11 @@ impl PackedAttention {
             d_out = &d_out * gates;
             d_gates
         });
-        let (qkv, d_lse) = (&saved.qkv, d_lse.as_ref());
-        let kept = saved.gathered.as_ref().map(Tensor::shallow_clone);
-        let gathered = kept.or_else(|| self.all_gather(qkv));
+
+        let qkv = &saved.qkv;
+        let d_lse = d_lse.as_ref();
+        let saved_kv = saved.gathered.as_ref().map(Tensor::shallow_clone);
+        let gathered = saved_kv.or_else(|| self.all_gather(qkv));
         let gathered = gathered.as_ref();
         let (mut d_qkv, d_gathered) = match &self.backend {
             AttentionBackend::Kernel(kernel) => kernel.backward(qkv, gathered, &d_out, d_lse),
@@ -160,19 +167,22 @@ impl PackedAttention {
             AttentionBackend::Blocks(blocks) => blocks.backward(qkv, gathered, &saved.probabilities, &d_out, d_lse),
         };
         drop(d_out);
+
         if let Some((context, d_gathered)) = self.context.as_ref().zip(d_gathered) {
             context.reduce_scatter(&d_gathered, &mut keys_and_values(&self.shape, &d_qkv, None));
         }
         qk_norm::backward(op, (params, grads), rope, saved.unnormed.as_ref(), &mut d_qkv);
+
         let Some(d_gates) = d_gates else {
             return d_qkv;
         };
-        let (queries, width) = (op.shape.queries() as i64, op.shape.qkv() as i64);
+        let queries = op.shape.queries() as i64;
+        let width = op.shape.qkv() as i64;
         let shape = [d_qkv.size()[0], width + queries];
         let d_projected = Tensor::empty(shape, (d_qkv.kind(), d_qkv.device()));
         let parts = [d_qkv.narrow(1, 0, queries), d_gates, d_qkv.narrow(1, queries, width - queries)];
-        for (mut to, part) in gated_parts(&op.shape, &d_projected).into_iter().zip(parts) {
-            to.copy_(&part.reshape_as(&to));
+        for (mut destination, part) in gated_parts(&op.shape, &d_projected).into_iter().zip(parts) {
+            destination.copy_(&part.reshape_as(&destination));
         }
         d_projected
     }
@@ -188,36 +198,43 @@ impl Model {
     /// The prefixes that the sequences of a pass share. An MoE's balance loss counts the tokens of every response, a gated
     /// DeltaNet passes its state on only where a branch ends, and a GPU without FlashAttention copies each branch's prefix.
     pub fn sharing(&self) -> PrefixSharing {
-        let (config, kind, device) = (&self.config, self.flat.kind(), self.device());
-        let takes_branches = device == Device::Cpu || has_flash(config.attention_cap, config.head_dim, kind, device);
-        match config.routing {
-            _ if config.delta.is_some() => PrefixSharing::Prompts,
-            // A balance loss depends on which tokens are shared, so the device must not decide that.
-            _ if !takes_branches && config.balance().is_none() => PrefixSharing::Prompts,
-            Some(_) => PrefixSharing::Threads,
-            None => PrefixSharing::Prefixes,
+        let config = &self.config;
+        let kind = self.flat.kind();
+        let device = self.device();
+        let has_tree_attention =
+            device == Device::Cpu || has_flash(config.attention_cap, config.head_dim, kind, device);
+
+        // A balance loss depends on which tokens are shared, so the device must not decide that.
+        let is_limited_by_device = !has_tree_attention && config.balance().is_none();
+        if config.delta.is_some() || is_limited_by_device {
+            PrefixSharing::Prompts
+        } else if config.routing.is_some() {
+            PrefixSharing::Threads
+        } else {
+            PrefixSharing::Prefixes
         }
     }
 }
 
 /// Views of a projection whose heads have output gates: queries and gates, both `[tokens, heads, dim]`, then keys and values.
 pub(crate) fn gated_parts(shape: &AttentionConfig, projected: &Tensor) -> [Tensor; 3] {
-    let both = 2 * shape.queries() as i64;
-    let heads = projected.narrow(1, 0, both).unflatten(1, [-1, 2, shape.dim as i64]);
-    let rest = projected.narrow(1, both, 2 * shape.keys() as i64);
+    let gated_width = 2 * shape.queries() as i64;
+    let heads = projected.narrow(1, 0, gated_width).unflatten(1, [-1, 2, shape.dim as i64]);
+    let rest = projected.narrow(1, gated_width, 2 * shape.keys() as i64);
     [heads.select(2, 0), heads.select(2, 1), rest]
 }
 
 /// Views of the queries and of the keys.
 pub(crate) fn queries_and_keys(shape: &AttentionConfig, qkv: &Tensor) -> [Tensor; 2] {
-    let (queries, keys) = (shape.queries() as i64, shape.keys() as i64);
+    let queries = shape.queries() as i64;
+    let keys = shape.keys() as i64;
     [qkv.narrow(1, 0, queries), qkv.narrow(1, queries, keys)]
 }
 
 /// The keys and values that the queries of `qkv` attend to: those that were gathered, or else a view of its own.
 fn keys_and_values(shape: &AttentionConfig, qkv: &Tensor, gathered: Option<&Tensor>) -> Tensor {
-    let own = || qkv.narrow(1, shape.queries() as i64, 2 * shape.keys() as i64);
-    gathered.map_or_else(own, Tensor::shallow_clone)
+    let local = || qkv.narrow(1, shape.queries() as i64, 2 * shape.keys() as i64);
+    gathered.map_or_else(local, Tensor::shallow_clone)
 }
 
 /// The row of the first query among the keys.

@@ -13,7 +13,7 @@ use crate::ops::{Mode, expect_kernel, norm, variant};
 /// Queries and keys before their norms, one row per application of a norm.
 pub(crate) type Unnormed = [Tensor; 2];
 
-/// Returns what the backward pass needs, at least in training and if the op has norms.
+/// Applies QK norm and RoPE to `qkv`. Returns the norms' inputs for the backward pass; inference may omit them.
 pub fn forward(
     op: &AttentionOp,
     params: &[Weight],
@@ -29,6 +29,7 @@ pub fn forward(
         expect_kernel(fused.forward(&gpu, qkv, unnormed.as_mut()));
         return unnormed;
     }
+
     let unnormed = op.qk_norm.map(|norms| {
         let parts = queries_and_keys(&op.shape, qkv);
         [0, 1].map(|i| {
@@ -53,6 +54,7 @@ pub fn backward(
     let Some((norms, unnormed)) = op.qk_norm.as_ref().zip(unnormed) else {
         return rope.rotate(op, d_qkv, -1.0);
     };
+
     if let Some(fused) = fused(op, params, rope, d_qkv)
         && let Variant::Gpu(gpu) = variant(d_qkv)
     {
@@ -62,11 +64,13 @@ pub fn backward(
         }
         return;
     }
+
     rope.rotate(op, d_qkv, -1.0);
     for (i, mut part) in queries_and_keys(&op.shape, d_qkv).into_iter().enumerate() {
         let d_normed = part.reshape_as(&unnormed[i]).copy();
         let mut d_rows = d_normed.zeros_like();
-        let (norm, rows) = (&norms[i], &unnormed[i]);
+        let norm = &norms[i];
+        let rows = &unnormed[i];
         norm::backward(norm, params, grads, rows, &d_normed, &mut d_rows);
         part.copy_(&d_rows.view_as(&part));
     }

@@ -42,6 +42,7 @@ impl LmHead<'_> {
             truncation: self.truncate(hidden, targets),
             logits: vec![],
         };
+
         for (start, width) in self.vocabulary_chunks(rows) {
             let logits = self.chunk_logits(hidden, start, width, saved.truncation.as_ref());
             saved.distributions.fold(&logits, self.first + start)?;
@@ -49,8 +50,9 @@ impl LmHead<'_> {
                 saved.logits.push(logits);
             }
         }
+
         if !self.is_alone() {
-            let all_reduce = |how| move |own: &Tensor| unwind_if_lost(self.group.all_reduce(own, how));
+            let all_reduce = |combine| move |partial: &Tensor| unwind_if_lost(self.group.all_reduce(partial, combine));
             saved.distributions.join(all_reduce(Combine::Max), all_reduce(Combine::Sum))?;
         }
         let [logp, entropy] = saved.distributions.scores()?;
@@ -66,24 +68,32 @@ impl LmHead<'_> {
         d_entropy: Option<&Tensor>,
         d_weight: &GradBuffer,
     ) -> Result<Tensor, KernelError> {
-        let (rows, kind) = (hidden.size()[0], hidden.kind());
+        let rows = hidden.size()[0];
+        let kind = hidden.kind();
         let active = d_logp.logical_or(d_entropy.unwrap_or(d_logp)).nonzero().view(-1);
-        let own = |all: &Tensor| {
-            if active.size() == [rows] { all.shallow_clone() } else { all.index_select(0, &active) }
+        let active_rows = |tensor: &Tensor| {
+            if active.size() == [rows] { tensor.shallow_clone() } else { tensor.index_select(0, &active) }
         };
-        let (states, d_logp, d_entropy) = (own(hidden), own(d_logp), d_entropy.map(own));
+        let states = active_rows(hidden);
+        let d_logp = active_rows(d_logp);
+        let d_entropy = d_entropy.map(active_rows);
         let distributions = saved.distributions.select(&active);
-        let truncation = saved.truncation.map(|all| all.select(&active));
-        let mut kept = saved.logits.into_iter();
+        let truncation = saved.truncation.map(|truncation| truncation.select(&active));
+
+        let mut saved_logits = saved.logits.into_iter();
         let mut d_states = Tensor::zeros(states.size(), (Kind::Float, hidden.device()));
-        for (start, width) in self.vocabulary_chunks(rows).filter(|_| active.numel() > 0) {
-            let weight = self.weight.narrow(0, start, width);
-            let logits = kept
-                .next()
-                .map_or_else(|| self.chunk_logits(&states, start, width, truncation.as_ref()), |all| own(&all));
-            let d_logits = distributions.gradient(&logits, self.first + start, &d_logp, d_entropy.as_ref(), kind)?;
-            add_product(&mut d_states, &d_logits, &weight);
-            self.accumulate(&states, start, &d_logits, d_weight, &mut d_states);
+        if active.numel() > 0 {
+            for (start, width) in self.vocabulary_chunks(rows) {
+                let weight = self.weight.narrow(0, start, width);
+                let logits = match saved_logits.next() {
+                    Some(logits) => active_rows(&logits),
+                    None => self.chunk_logits(&states, start, width, truncation.as_ref()),
+                };
+                let d_logits =
+                    distributions.gradient(&logits, self.first + start, &d_logp, d_entropy.as_ref(), kind)?;
+                add_product(&mut d_states, &d_logits, &weight);
+                self.accumulate(&states, start, &d_logits, d_weight, &mut d_states);
+            }
         }
         Ok(hidden.zeros_like().index_copy_(0, &active, &self.sum(d_states.to_kind(kind))))
     }
@@ -99,8 +109,9 @@ impl LmHead<'_> {
 
     /// The start and width of each chunk of this rank's vocabulary shard.
     pub(super) fn vocabulary_chunks(&self, rows: i64) -> impl Iterator<Item = (i64, i64)> + use<> {
-        let (count, most) = (self.weight.size()[0], 1 + SIZES.head_logits / rows);
-        let width = (most as usize).next_multiple_of(SIZES.vocabulary_block);
+        let count = self.weight.size()[0];
+        let unaligned_width = 1 + SIZES.head_logits / rows;
+        let width = (unaligned_width as usize).next_multiple_of(SIZES.vocabulary_block);
         let starts = (0..count).step_by(width);
         starts.map(move |start| (start, (width as i64).min(count - start)))
     }

@@ -72,6 +72,7 @@ impl LmHead<'_> {
         if filters.top_k.is_some() {
             floor = floor.maximum(&midpoints.narrow(1, -1, 1));
         }
+
         let Some(p) = filters.top_p else {
             return floor;
         };
@@ -79,16 +80,22 @@ impl LmHead<'_> {
         if filters.top_k.is_some() {
             mass = &mass / mass.narrow(1, -1, 1);
         }
-        let last = mass.lt(p).sum_dim_intlist(1, true, Kind::Int64);
-        let found = floor.maximum(&midpoints.gather(1, &last.clamp(0, count - 1), false));
+        let last_kept = mass.lt(p).sum_dim_intlist(1, true, Kind::Int64);
+        let thresholds = floor.maximum(&midpoints.gather(1, &last_kept.clamp(0, count - 1), false));
         if filters.top_k.is_some() || count == self.vocabulary {
-            return found;
+            return thresholds;
         }
-        let short = last.view(-1).eq(count).nonzero().view(-1);
-        if short.numel() == 0 {
-            return found;
+
+        // Rows whose candidates do not reach top-p are searched again, with more candidates.
+        let unresolved_rows = last_kept.view(-1).eq(count).nonzero().view(-1);
+        if unresolved_rows.numel() == 0 {
+            return thresholds;
         }
-        found.index_copy(0, &short, &self.thresholds(&hidden.index_select(0, &short), filters, GROWTH * count))
+        thresholds.index_copy(
+            0,
+            &unresolved_rows,
+            &self.thresholds(&hidden.index_select(0, &unresolved_rows), filters, GROWTH * count),
+        )
     }
 
     /// The `count` largest soft-capped logits of each row over all shards, descending and padded with −∞, and the log-sum-exp of
@@ -98,6 +105,7 @@ impl LmHead<'_> {
         let kind = wide(hidden.kind());
         let mut largest = Tensor::full([rows, count], f64::NEG_INFINITY, (kind, hidden.device()));
         let mut lse = largest.narrow(1, 0, 1).copy();
+
         for (start, width) in self.vocabulary_chunks(rows) {
             let mut logits = self.project(hidden, start, width).to_kind(kind);
             if let Some(cap) = self.cap {
@@ -106,19 +114,19 @@ impl LmHead<'_> {
             largest = Tensor::cat(&[&largest, &logits], 1).topk(count, 1, true, false).0;
             lse = lse.logaddexp(&logits.g_div_scalar_(self.temperature).logsumexp(1, true));
         }
-        (self.of_all_shards(largest).topk(count, 1, true, true).0, self.of_all_shards(lse).logsumexp(1, true))
+        (self.all_gather_columns(largest).topk(count, 1, true, true).0, self.all_gather_columns(lse).logsumexp(1, true))
     }
 
     /// The columns of all vocabulary shards, side by side.
-    fn of_all_shards(&self, own: Tensor) -> Tensor {
+    fn all_gather_columns(&self, local: Tensor) -> Tensor {
         if self.is_alone() {
-            return own;
+            return local;
         }
-        let all = Tensor::empty(
-            [self.group.members().len() as i64, own.size()[0], own.size()[1]],
-            (own.kind(), own.device()),
+        let gathered = Tensor::empty(
+            [self.group.members().len() as i64, local.size()[0], local.size()[1]],
+            (local.kind(), local.device()),
         );
-        unwind_if_lost(self.group.all_gather(&own, &all));
-        all.transpose(0, 1).flatten(1, 2)
+        unwind_if_lost(self.group.all_gather(&local, &gathered));
+        gathered.transpose(0, 1).flatten(1, 2)
     }
 }
