@@ -77,34 +77,34 @@ fn with_reward(options: &str, script: &str) -> Scene {
 }
 
 #[test]
-fn a_param_without_a_value_is_asked_for() {
+fn missing_param_value_is_reported() {
     let scene = edited("param clip: float in 0..1 = 0.2", "param clip: float in 0..1");
     fails(&scene, &[], &["`clip`", "p.rlhf:2:7", "clip="]);
 }
 
 #[test]
-fn a_misspelt_param_gets_the_nearest_name() {
+fn misspelt_param_suggests_the_nearest_name() {
     fails(&scene(), &["clpi=0.1"], &["no parameter `clpi`", "similar: `clip: float in 0..1"]);
 }
 
 #[test]
-fn a_param_out_of_range_shows_the_range() {
+fn param_out_of_range_shows_the_range() {
     fails(&scene(), &["clip=3"], &["`clip=3` is outside `0..1`", "p.rlhf:2:"]);
 }
 
 #[test]
-fn a_param_of_another_type_shows_its_type() {
+fn param_of_wrong_type_shows_the_expected_type() {
     fails(&scene(), &["clip=wide"], &["`clip=wide` is not a number", "p.rlhf:2:7"]);
 }
 
 #[test]
-fn an_unknown_name_gets_the_nearest_one() {
+fn unknown_name_suggests_the_nearest_name() {
     let scene = edited("log reward: mean(r)", "log reward: mean(rol.finished)");
     fails(&scene, &[], &["no `rol` in this step", "`roll`", "p.rlhf:11:"]);
 }
 
 #[test]
-fn an_unknown_column_is_named_with_those_there_are() {
+fn unknown_column_lists_the_available_columns() {
     let scene = edited("answer: text }", "anser: text }");
     scene.write("p.rlhf", &scene.read("p.rlhf").replace("roll.text, answer", "roll.text, anser"));
     let words = ["`sums.jsonl` has no column `anser`", "`answer`", "p.rlhf:3:"];
@@ -112,7 +112,7 @@ fn an_unknown_column_is_named_with_those_there_are() {
 }
 
 #[test]
-fn a_malformed_row_is_shown_with_its_file_and_line() {
+fn malformed_row_is_shown_with_its_file_and_line() {
     let scene = scene();
     let text = scene.read("sums.jsonl") + "{\"question\": \"9 + 9 =\", answer: 18}\n";
     scene.write("sums.jsonl", &text);
@@ -120,7 +120,7 @@ fn a_malformed_row_is_shown_with_its_file_and_line() {
 }
 
 #[test]
-fn a_row_of_another_type_far_down_is_found_before_training() {
+fn mistyped_late_row_is_found_before_training() {
     let scene = scene();
     let rows = "{\"question\": \"1 + 1 =\", \"answer\": \"2\"}\n".repeat(300);
     scene.write("sums.jsonl", &(rows + "{\"question\": [4], \"answer\": \"2\"}\n"));
@@ -128,25 +128,25 @@ fn a_row_of_another_type_far_down_is_found_before_training() {
 }
 
 #[test]
-fn an_empty_data_set_is_refused() {
+fn empty_data_set_is_refused() {
     let scene = scene();
     scene.write("sums.jsonl", "");
     fails(&scene, &[], &["sums.jsonl", "no rows", "p.rlhf:3:"]);
 }
 
 #[test]
-fn a_data_file_that_is_not_there_is_named() {
+fn missing_data_file_is_reported() {
     let scene = edited("sums.jsonl", "summs.jsonl");
     fails(&scene, &[], &["no file `summs.jsonl`", "`sums.jsonl`", "p.rlhf:3:"]);
 }
 
 #[test]
-fn a_checkpoint_that_is_not_there_is_named() {
+fn missing_checkpoint_is_reported() {
     fails(&scene(), &["base=./modle"], &["no directory `./modle`", "`./model`", "p.rlhf:4:"]);
 }
 
 #[test]
-fn a_checkpoint_without_a_part_says_which() {
+fn incomplete_checkpoint_names_the_missing_file() {
     for (file, words) in [
         ("config.json", "config.json"),
         ("model.safetensors", "weights (model.safetensors, or"),
@@ -157,7 +157,7 @@ fn a_checkpoint_without_a_part_says_which() {
 }
 
 #[test]
-fn weights_that_are_cut_off_are_refused() {
+fn truncated_weights_file_is_refused() {
     let scene = scene();
     let bytes = scene.bytes("model/model.safetensors");
     let short = &bytes[..bytes.len() - 100];
@@ -166,7 +166,7 @@ fn weights_that_are_cut_off_are_refused() {
 }
 
 #[test]
-fn a_tensor_that_the_model_does_not_have_is_named() {
+fn unexpected_tensor_is_reported() {
     let extra = "model.layers.0.self_attn.gate.weight";
     let scene = with_checkpoint(|c| {
         c.tensors.insert(extra.into(), (vec![2], vec![0.0, 1.0]));
@@ -175,7 +175,7 @@ fn a_tensor_that_the_model_does_not_have_is_named() {
 }
 
 #[test]
-fn a_tensor_that_is_missing_is_named() {
+fn missing_tensor_is_reported() {
     let scene = with_checkpoint(|c| {
         c.tensors.remove("model.norm.weight");
     });
@@ -183,7 +183,7 @@ fn a_tensor_that_is_missing_is_named() {
 }
 
 #[test]
-fn a_tensor_of_another_shape_is_named_with_both_shapes() {
+fn tensor_shape_mismatch_shows_both_shapes() {
     let scene = with_checkpoint(|c| {
         c.tensors.insert("model.norm.weight".into(), (vec![31], vec![1.0; 31]));
     });
@@ -191,13 +191,13 @@ fn a_tensor_of_another_shape_is_named_with_both_shapes() {
 }
 
 #[test]
-fn an_architecture_that_is_not_supported_is_answered_with_those_that_are() {
+fn unsupported_architecture_lists_the_supported_ones() {
     let scene = with_checkpoint(|c| c.config["architectures"] = serde_json::json!(["MambaForCausalLM"]));
     fails(&scene, &[], &["MambaForCausalLM", "not supported", "Gemma2, Gemma3", "p.rlhf:"]);
 }
 
 #[test]
-fn a_chat_without_a_template_is_refused() {
+fn chat_without_a_template_is_refused() {
     let scene = with_checkpoint(|c| {
         let config = c.tokenizer_config.as_object_mut().expect("an object");
         config.remove("chat_template");
@@ -206,53 +206,53 @@ fn a_chat_without_a_template_is_refused() {
 }
 
 #[test]
-fn prompt_and_response_beyond_the_positions_are_refused_before_training() {
+fn context_overflow_is_refused_before_training() {
     let scene = edited("T: ..4", "T: ..120");
     fails(&scene, &[], &["128 positions", "p.rlhf:6:"]);
     assert!(!scene.path("run").exists());
 }
 
 #[test]
-fn a_reward_script_that_is_not_there_is_named() {
+fn missing_reward_script_is_reported() {
     let scene = with_reward("", "");
     std::fs::remove_file(scene.path("reward.py")).expect("it was there");
     fails(&scene, &[], &["no file `reward.py`", "p.rlhf:5:"]);
 }
 
 #[test]
-fn a_reward_function_that_is_not_there_gets_the_nearest_name() {
+fn missing_reward_function_suggests_the_nearest_name() {
     let scene = with_reward("", "def scores(response):\n    return 1.0\n");
     fails(&scene, &[], &["no function `score`", "`scores`", "p.rlhf:5:"]);
 }
 
 #[test]
-fn a_reward_script_that_cannot_be_imported_shows_why() {
+fn reward_import_error_shows_its_cause() {
     let script = "import no_such_module_at_all\n\ndef score(response):\n    return 1\n";
     let scene = with_reward("", script);
     fails(&scene, &[], &["reward.py", "line 1", "no_such_module_at_all", "p.rlhf:5:"]);
 }
 
 #[test]
-fn a_reward_that_raises_shows_its_line() {
+fn reward_exception_shows_its_line() {
     let scene = with_reward("", "def score(response):\n    return 1 / 0\n");
     fails(&scene, &[], &["points", "line 2", "ZeroDivisionError", "otherwise", "p.rlhf:"]);
 }
 
 #[test]
-fn a_reward_that_hangs_ends_at_its_timeout() {
+fn reward_that_hangs_ends_at_its_timeout() {
     let script = "import time\ndef score(response):\n    time.sleep(1000)\n";
     let scene = with_reward(", timeout: 1", script);
     fails(&scene, &[], &["points", "1 s", "p.rlhf:"]);
 }
 
 #[test]
-fn a_reward_of_another_type_shows_what_it_returned() {
+fn reward_of_wrong_type_shows_the_returned_value() {
     let scene = with_reward("", "def score(response):\n    return 'good'\n");
     fails(&scene, &[], &["points", "'good'", "float", "p.rlhf:"]);
 }
 
 #[test]
-fn a_reward_that_raises_is_replaced_where_the_program_says_so() {
+fn reward_exception_falls_back_to_otherwise() {
     let scene = with_reward(", otherwise: 0", "def score(response):\n    return 1 / 0\n");
     let ran = scene.train(&["p.rlhf", "--out", "run"]);
     let said = plain(&ran.err);
@@ -261,7 +261,7 @@ fn a_reward_that_raises_is_replaced_where_the_program_says_so() {
 }
 
 #[test]
-fn a_run_directory_that_is_not_empty_is_left_alone() {
+fn non_empty_run_directory_is_refused_and_unchanged() {
     let scene = scene();
     scene.write("full/notes.txt", "mine");
     let ran = scene.rlhf(&["run", "p.rlhf", "--out", "full"]);
@@ -273,21 +273,21 @@ fn a_run_directory_that_is_not_empty_is_left_alone() {
 }
 
 #[test]
-fn a_config_that_is_not_json_is_named() {
+fn invalid_config_json_is_reported() {
     let scene = scene();
     scene.write("model/config.json", "{\"architectures\": [");
     fails(&scene, &[], &["config.json", "p.rlhf:"]);
 }
 
 #[test]
-fn a_tokenizer_that_is_not_one_is_named() {
+fn invalid_tokenizer_is_reported() {
     let scene = scene();
     scene.write("model/tokenizer.json", "{}");
     fails(&scene, &[], &["tokenizer.json", "p.rlhf:"]);
 }
 
 #[test]
-fn a_model_that_does_not_fit_in_memory_is_refused_before_it_is_loaded() {
+fn oversized_model_is_refused_before_loading() {
     let scene = with_checkpoint(|c| {
         c.config["num_hidden_layers"] = 100_000.into();
         c.config["intermediate_size"] = (1 << 20).into();
@@ -298,7 +298,7 @@ fn a_model_that_does_not_fit_in_memory_is_refused_before_it_is_loaded() {
 }
 
 #[test]
-fn a_save_without_room_is_told_and_leaves_no_half_of_a_checkpoint() {
+fn save_on_a_full_disk_fails_without_a_partial_checkpoint() {
     let scene = scene();
     // No file may pass 100 kB: the weights have 143.
     let limits = "trap '' XFSZ; ulimit -f 100; exec \"$@\"";

@@ -25,7 +25,7 @@ fn has(scene: &Scene, expected: &[(&str, &[f64])]) {
 }
 
 #[test]
-fn rounds_read_on_until_the_limit_and_the_next_iteration_goes_on_from_there() {
+fn rounds_read_rows_up_to_the_limit_and_advance_the_cursor() {
     let program = "step over sums[B: 2], iterations: 3, shuffle: false {
       gold = answer(question, answer)[T: ..8]
       old = logp(policy, gold)[V]
@@ -49,7 +49,7 @@ fn rounds_read_on_until_the_limit_and_the_next_iteration_goes_on_from_there() {
 }
 
 #[test]
-fn a_condition_passes_over_rows_and_reads_their_states() {
+fn where_filters_rows_by_columns_and_states() {
     let program = "state seen: int[sums] = 0
     step over sums[B: 2] where n != 5 and seen < 1, held[C: 1], iterations: 4, shuffle: false {
       next seen = if n > 2 then 1 else 0
@@ -59,7 +59,7 @@ fn a_condition_passes_over_rows_and_reads_their_states() {
 }
 
 #[test]
-fn a_condition_that_too_few_rows_meet_is_reported_once() {
+fn where_with_too_few_rows_warns_once() {
     let scene = Scene::new();
     let program = "step over sums[B: 2] where n > 10, iterations: 2 { log n: sum(n) }";
     scene.write("mine.rlhf", &format!("{ITEMS}{program}"));
@@ -89,7 +89,7 @@ fn top_chooses_rows_of_a_rollout_and_minibatches_count_them() {
 }
 
 #[test]
-fn steps_have_the_tokens_of_their_response_and_go_on_from_before_them() {
+fn split_steps_keep_their_tokens_and_can_be_resampled() {
     let program = r#"step over sums[B: 2], iterations: 1 {
       gold = answer(question, "a\nbcd\nef\ng")[T: ..16]
       steps = split(gold, "\n")[S: ..3]
@@ -118,7 +118,7 @@ fn steps_have_the_tokens_of_their_response_and_go_on_from_before_them() {
 }
 
 #[test]
-fn a_reward_speaks_and_its_otherwise_stands_in() {
+fn text_reward_falls_back_to_otherwise() {
     let scene = Scene::new();
     scene.write("say.py", "def say(n):\n    return 'é' * n if n > 2 else 0\n");
     let program = r#"reward say(n: int) -> text = python("say.py:say", timeout: 60, otherwise: "?")
@@ -127,7 +127,7 @@ fn a_reward_speaks_and_its_otherwise_stands_in() {
 }
 
 #[test]
-fn mathematical_answers_are_equal_however_they_are_written() {
+fn maths_equal_accepts_equivalent_notations() {
     let scene = Scene::new();
     let said =
         ["0.5", r"50\%", r"So it is $\frac{2}{4}$.", r"\boxed{1/2}", "The answer is 0.5.", "12", r"\frac13", "no idea"];

@@ -44,7 +44,7 @@ fn weights(scene: &Scene, checkpoint: &str) -> Vec<(String, Vec<f32>)> {
 }
 
 #[test]
-fn a_state_is_read_as_the_iteration_began_and_an_evaluation_reads_the_newest() {
+fn state_update_is_visible_to_eval_and_the_next_iteration() {
     let scene = Scene::new();
     scene.write("states.rlhf", STATES);
     scene.train(&["states.rlhf", "--out", "run"]);
@@ -59,7 +59,7 @@ fn a_state_is_read_as_the_iteration_began_and_an_evaluation_reads_the_newest() {
 }
 
 #[test]
-fn a_state_that_is_no_longer_finite_ends_the_run_where_it_is_set() {
+fn non_finite_state_stops_the_run_at_its_assignment() {
     let scene = Scene::new();
     let text = STATES.replace("next scale = scale * 2", "next scale = log(0 - scale)");
     scene.write("states.rlhf", &text);
@@ -94,7 +94,7 @@ eval every 1 over held {
 "#;
 
 #[test]
-fn a_model_that_follows_moves_by_its_rate_towards_the_updated_weights_and_is_saved() {
+fn ema_reference_moves_towards_the_policy_and_is_saved() {
     let scene = Scene::new();
     scene.write("ema.rlhf", FOLLOWS);
     scene.train(&["ema.rlhf", "--out", "run"]);
@@ -114,7 +114,7 @@ fn a_model_that_follows_moves_by_its_rate_towards_the_updated_weights_and_is_sav
 }
 
 #[test]
-fn a_rate_that_changes_moves_a_model_when_it_is_not_zero() {
+fn ema_reference_moves_only_when_its_rate_is_nonzero() {
     let scene = Scene::new();
     let text = FOLLOWS
         .replace("iterations: 1", "iterations: 3")
@@ -128,7 +128,7 @@ fn a_rate_that_changes_moves_a_model_when_it_is_not_zero() {
 }
 
 #[test]
-fn next_without_lerp_takes_the_new_weights_as_they_are() {
+fn next_without_lerp_copies_the_weights() {
     let scene = Scene::new();
     let text = FOLLOWS.replace("lerp(anchor, policy, 0.25)", "policy");
     scene.write("copy.rlhf", &text);

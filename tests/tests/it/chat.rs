@@ -17,7 +17,7 @@ fn talk(scene: &Scene, command: &mut Command, input: &str) -> (Option<i32>, Stri
 }
 
 #[test]
-fn slow_a_conversation_with_a_run_has_the_answers_of_transformers() {
+fn slow_chat_answers_match_transformers() {
     let scene = Scene::new();
     let variable = |name: &str| std::env::var(name).expect("./test sets it");
     let model = variable("RLHF_SMOLLM2");
@@ -33,7 +33,7 @@ fn slow_a_conversation_with_a_run_has_the_answers_of_transformers() {
 }
 
 #[test]
-fn a_message_that_is_too_long_is_refused_and_the_chat_goes_on() {
+fn chat_refuses_an_overlong_message_and_continues() {
     let scene = Scene::new();
     let chat = |input: &str| talk(&scene, &mut scene.command(&["chat", "model", "--max-tokens", "4"]), input);
     let (code, out, err) = chat(&format!("{}\n1 + 1 =\n", "1 + ".repeat(5000)));
@@ -43,7 +43,7 @@ fn a_message_that_is_too_long_is_refused_and_the_chat_goes_on() {
 }
 
 #[test]
-fn what_cannot_talk_is_named() {
+fn chat_reports_a_missing_run_or_model() {
     let scene = Scene::new();
     scene.write("runs/a-1/metrics.jsonl", "");
     for (word, said) in [("runs/a-1", "contains no language model"), ("runs/a-2", "runs/a-1")] {

@@ -120,7 +120,7 @@ fn assert_unbroken(scene: &Scene) {
 }
 
 #[test]
-fn slow_sigterm_to_one_rank_or_to_all_processes_gives_up_a_reward_and_saves() {
+fn slow_sigterm_cancels_a_pending_reward_and_saves() {
     for (plan, layout, to_all) in [("", "d2z3", true), (APART, "", false)] {
         let words: &[&str] = if layout.is_empty() { &[] } else { &["--layout", layout] };
         let scene = scene(&format!("{PROGRAM}{plan}"), words);
@@ -141,7 +141,7 @@ fn slow_sigterm_to_one_rank_or_to_all_processes_gives_up_a_reward_and_saves() {
 }
 
 #[test]
-fn a_reward_that_fails_on_one_rank_saves_the_state_of_all() {
+fn reward_failure_on_one_rank_saves_all_ranks() {
     let scene = scene(PROGRAM, &["--layout", "t2p2"]);
     scene.write("raise", "");
     let failed =
@@ -156,7 +156,7 @@ fn a_reward_that_fails_on_one_rank_saves_the_state_of_all() {
 }
 
 #[test]
-fn an_update_that_is_not_finite_ends_the_run_until_it_may_be_skipped() {
+fn non_finite_update_stops_the_run_unless_skipping_is_allowed() {
     let scene = scene(&format!("{PROGRAM}{APART}"), &["divisor=0", "--skip-non-finite", "1"]);
     let skipped: Vec<Value> =
         scene.metrics("whole", "step").iter().map(|line| line["metrics"]["policy.skipped"].clone()).collect();
@@ -170,7 +170,7 @@ fn an_update_that_is_not_finite_ends_the_run_until_it_may_be_skipped() {
 }
 
 #[test]
-fn a_learning_rate_below_zero_is_refused_before_its_update() {
+fn negative_learning_rate_is_refused_before_the_update() {
     let scene = written(&PROGRAM.replace("lr: 1e-3", "lr: 1e-3 * (2 - iteration)"));
     let failed = scene.rlhf(&["run", "p.rlhf", "--out", "cut", "--threads", "1"]);
     assert!(
@@ -182,7 +182,7 @@ fn a_learning_rate_below_zero_is_refused_before_its_update() {
 }
 
 #[test]
-fn a_killed_rank_and_a_frozen_one_are_named_and_restarted() {
+fn killed_and_frozen_ranks_are_reported_and_restarted() {
     let scene = scene(PROGRAM, &["--layout", "d2z1"]);
     let mut run = held(&scene, &["--layout", "d2z1", "--restarts", "2", "--patience", "6"]);
     signal("KILL", &[rank(&run, 1)]);
@@ -218,7 +218,7 @@ fn slow_restarts_count_from_the_last_new_save() {
 }
 
 #[test]
-fn slow_heartbeat_hands_a_silent_machine_to_the_launcher() {
+fn slow_heartbeat_timeout_reports_the_machine_to_the_launcher() {
     for (silent, survivor, code) in [(1, 0, 75), (0, 1, 76)] {
         let scene = written(PROGRAM);
         let meet = rlhf_comm::gloo::meeting_point();
@@ -251,7 +251,7 @@ fn slow_heartbeat_hands_a_silent_machine_to_the_launcher() {
 }
 
 #[test]
-fn slow_a_process_whose_partner_was_killed_restarts_and_meets_its_successor() {
+fn slow_surviving_process_restarts_and_joins_the_replaced_peer() {
     let scene = scene(PROGRAM, &["--layout", "d2z1"]);
     let meet = rlhf_comm::gloo::meeting_point();
     let start = |task: &str| {
@@ -285,7 +285,7 @@ fn slow_a_process_whose_partner_was_killed_restarts_and_meets_its_successor() {
 }
 
 #[test]
-fn a_job_that_is_started_again_at_once_waits_for_the_ranks_of_the_killed_one() {
+fn relaunch_waits_for_orphaned_ranks() {
     let scene = scene(PROGRAM, &[]);
     let run = held(&scene, &["--continue"]);
     // The frozen rank keeps the lock of the directory.
@@ -303,7 +303,7 @@ fn a_job_that_is_started_again_at_once_waits_for_the_ranks_of_the_killed_one() {
 }
 
 #[test]
-fn slow_a_single_rank_that_is_frozen_or_waits_without_a_limit_ends_after_the_patience() -> Result<(), String> {
+fn slow_patience_stops_a_frozen_or_blocked_single_rank() -> Result<(), String> {
     growing(Duration::from_secs(3), |patience| {
         let patience = patience.as_secs().to_string();
         let says = |stall: &str| format!("no progress for {patience} s: {stall}");
@@ -322,7 +322,7 @@ fn slow_a_single_rank_that_is_frozen_or_waits_without_a_limit_ends_after_the_pat
 }
 
 #[test]
-fn a_call_that_advances_outlasts_the_patience_and_the_heartbeat_timeout() -> Result<(), String> {
+fn timeouts_spare_a_long_call_that_makes_progress() -> Result<(), String> {
     growing(Duration::from_secs(3), |patience| {
         let patience = patience.as_secs();
         let scene = written(PROGRAM);
@@ -344,7 +344,7 @@ fn a_call_that_advances_outlasts_the_patience_and_the_heartbeat_timeout() -> Res
 }
 
 #[test]
-fn other_weights_under_a_resumed_run_are_refused_unless_they_are_allowed() {
+fn resume_refuses_changed_base_weights_unless_allowed() {
     let scene = written(&PROGRAM.replace("optim:", "lora: { rank: 2 }, optim:"));
     scene.train(&["p.rlhf", "--out", "cut", "--iterations", "1"]);
     Checkpoint::new(8).write(&scene.path("model"));
@@ -356,7 +356,7 @@ fn other_weights_under_a_resumed_run_are_refused_unless_they_are_allowed() {
 }
 
 #[test]
-fn the_next_iteration_ends_while_a_save_is_held_back() {
+fn blocked_save_does_not_block_training() {
     let evaluated = "data held = jsonl(\"held.jsonl\") { question: text }
 eval every 3 over held {
   best = generate(policy, question, temperature: 0)[T: ..2]
@@ -393,7 +393,7 @@ fn sizes(dir: &Path) -> Vec<u64> {
 }
 
 #[test]
-fn every_rank_writes_its_share_and_any_layout_resumes() {
+fn sharded_save_is_balanced_and_resumes_under_another_layout() {
     let scene = written(PROGRAM);
     Checkpoint::new(7).with_mlps_of(12_000).write(&scene.path("model"));
     scene.train(&["p.rlhf", "--out", "whole", "--iterations", "2"]);

@@ -50,7 +50,7 @@ fn assert_gives_way(scene: &Scene, variables: Variables, reason: &str) {
 }
 
 #[test]
-fn symmetric_all_reduce_gives_way_after_a_stale_sum() {
+fn symmetric_all_reduce_falls_back_after_a_stale_sum() {
     let scene = scene();
     let stale = (LINK, "symmetric:stale");
     // Without the opt-in, the fault does no harm.
@@ -63,7 +63,7 @@ fn symmetric_all_reduce_gives_way_after_a_stale_sum() {
 }
 
 #[test]
-fn slow_symmetric_all_reduce_gives_way_after_a_refusal_or_a_hang() {
+fn slow_symmetric_all_reduce_falls_back_after_a_refusal_or_a_hang() {
     let scene = scene();
     run(&scene, &[NO_TRIAL], DENSE, "nccl");
 
@@ -77,7 +77,7 @@ fn slow_symmetric_all_reduce_gives_way_after_a_refusal_or_a_hang() {
 }
 
 #[test]
-fn slow_symmetric_all_reduce_gives_the_numbers_of_the_cpu_and_is_tried_once() {
+fn slow_symmetric_all_reduce_matches_the_cpu_and_is_checked_once() {
     let scene = scene();
     let new_machine = scene.path("machine").display().to_string();
     let variables = [SYMMETRIC, ("NCCL_HOSTID", &*new_machine), ("TORCH_SYMM_MEM_DISABLE_MULTICAST", "1")];
@@ -105,7 +105,7 @@ fn collective_trial_refuses_wrong_sums_and_unknown_all_reduces() {
 }
 
 #[test]
-fn slow_collective_trial_ends_a_hang_and_names_the_ways_out() {
+fn slow_collective_trial_times_out_and_suggests_workarounds() {
     let ran = run(&scene(), &[(LINK, "nccl:hang"), (HUNG_CHECK, "all_reduce")], DENSE, "hung");
     let said = said(&ran);
     assert_eq!(ran.code, 1, "{said}");
@@ -115,7 +115,7 @@ fn slow_collective_trial_ends_a_hang_and_names_the_ways_out() {
 }
 
 #[test]
-fn slow_collective_trial_that_fails_moves_a_run_without_a_device_to_the_cpu() {
+fn slow_collective_trial_failure_falls_back_to_the_cpu_if_no_device_is_set() {
     let words = ["run", DENSE, "--threads", "1", "--layout", "t2", "--no-save"];
     let ran = on_gpu(&scene(), &[TWO_GPUS, ("RLHF_DEVICE", ""), (LINK, "nccl:wrong")], &words);
     let said = said(&ran);
@@ -123,7 +123,7 @@ fn slow_collective_trial_that_fails_moves_a_run_without_a_device_to_the_cpu() {
 }
 
 #[test]
-fn slow_collective_trial_gives_up_cuda_graphs_that_nccl_refuses() {
+fn slow_collective_trial_disables_cuda_graphs_that_nccl_refuses() {
     let scene = scene();
     let ran = run(&scene, &[(LINK, "nccl:no_graphs")], DENSE, "eager");
     assert_eq!((ran.code, ran.err.matches("R409").count()), (0, 1), "{}", ran.err);

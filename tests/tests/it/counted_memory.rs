@@ -54,7 +54,7 @@ fn write_large(scene: &Scene) {
 }
 
 #[test]
-fn slow_adapters_on_8b_with_32_responses_of_1024_tokens_take_what_is_planned_and_at_most_24_gb() {
+fn slow_lora_on_8b_fits_24_gb_and_matches_the_forecast() {
     let scene = Scene::new();
     write_large(&scene);
     scene.write("grpo.rlhf", GRPO);

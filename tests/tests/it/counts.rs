@@ -39,7 +39,7 @@ fn counts(scene: &Scene, run: &str, rank: usize) -> RankCounts {
 }
 
 #[test]
-fn a_rank_alone_counts_what_it_counts_among_its_peers_and_leaves_no_checkpoint() {
+fn only_rank_matches_real_counts_and_leaves_no_checkpoint() {
     let scene = scene(EVEN);
     let run = ["main.rlhf", "--iterations", "2", "--out"];
     scene.train(&[&run[..], &["all"]].concat());
@@ -100,7 +100,7 @@ place apart on cluster(gpus: 5) {
 "#;
 
 #[test]
-fn a_rank_alone_makes_up_the_results_of_calls_on_other_ranks() {
+fn only_rank_synthesizes_the_results_of_other_ranks() {
     let scene = scene(APART);
     scene.write("length.py", "def score(response):\n    print('scored')\n    return len(response)\n");
     for (rank, call) in [(1, "roll"), (4, "train policy")] {
@@ -178,12 +178,12 @@ fn assert_planned(scene: &Scene, model: &str, layout: &str) {
 }
 
 #[test]
-fn the_planner_counts_what_the_ranks_count() {
+fn planner_counts_match_rank_counts() {
     assert_planned(&scene(UNEVEN), "model", "d2z3");
 }
 
 #[test]
-fn the_planner_counts_the_long_replies_of_episodes() {
+fn planner_counts_include_environment_replies() {
     let program =
         UNEVEN.replace("question, temperature: 1, stop", "chat(question), with: game(question), temperature: 1, stop");
     let scene = scene(&format!("env game(question: text) = python(\"game.py:Game\", turns: 2)\n{program}"));
@@ -196,7 +196,7 @@ fn the_planner_counts_the_long_replies_of_episodes() {
 }
 
 #[test]
-fn slow_twelve_plans_have_the_counts_of_the_planner() {
+fn slow_planner_counts_match_under_twelve_layouts() {
     let scene = scene(UNEVEN);
     let mut tied = Checkpoint::new(7);
     tied.config["tie_word_embeddings"] = true.into();
@@ -216,7 +216,7 @@ fn slow_twelve_plans_have_the_counts_of_the_planner() {
 }
 
 #[test]
-fn a_frozen_model_has_its_own_context_parallelism() {
+fn frozen_model_has_its_own_context_parallelism() {
     for (of_anchor, of_policy) in [(2, 1), (1, 2)] {
         let scene = scene(&format!(
             "{UNEVEN}

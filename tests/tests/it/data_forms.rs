@@ -23,7 +23,7 @@ const TALKS: &str = r#"{"messages": [{"role": "system", "content": "Be brief."},
 "#;
 
 #[test]
-fn a_conversation_trains_on_what_the_assistant_says() {
+fn conversation_trains_only_on_assistant_tokens() {
     let scene = Scene::new();
     scene.write("talks.jsonl", TALKS);
     let text = program(
@@ -43,7 +43,7 @@ fn a_conversation_trains_on_what_the_assistant_says() {
 }
 
 #[test]
-fn an_implicit_prompt_is_the_explicit_one() {
+fn implicit_prompt_matches_explicit_prompt() {
     let scene = Scene::new();
     let message = |role: &str, text: &str| format!("{{\"role\": \"{role}\", \"content\": \"{text}\"}}");
     let (mut explicit, mut implicit) = (String::new(), String::new());
@@ -83,7 +83,7 @@ fn an_implicit_prompt_is_the_explicit_one() {
 }
 
 #[test]
-fn shards_of_parquet_are_trained_on() {
+fn parquet_shards_load_for_training() {
     let scene = Scene::new();
     let hub = Path::new(env!("CARGO_MANIFEST_DIR")).join("../interpreter/data/tests/fixtures/hub");
     let data = format!("data rows = hf({hub:?}, split: \"train\") {{ c: chat }}");
@@ -96,7 +96,7 @@ fn shards_of_parquet_are_trained_on() {
 }
 
 #[test]
-fn rewards_of_a_program_and_of_a_trl_function_are_summed_with_weights() {
+fn command_and_trl_rewards_sum_with_weights() {
     let scene = Scene::new();
     scene.write("score.py", "import json, sys\nfor line in sys.stdin:\n    print(len(json.loads(line)['answer']))\n");
     scene.write(
@@ -123,7 +123,7 @@ fn rewards_of_a_program_and_of_a_trl_function_are_summed_with_weights() {
 }
 
 #[test]
-fn a_conversation_without_an_answer_is_named_before_the_run_starts() {
+fn conversation_without_an_answer_is_refused_before_training() {
     let scene = Scene::new();
     let text = TALKS.replace(", {\"role\": \"assistant\", \"content\": \"2\"}", "");
     scene.write("talks.jsonl", &text);
@@ -140,7 +140,7 @@ fn a_conversation_without_an_answer_is_named_before_the_run_starts() {
 }
 
 #[test]
-fn what_a_refused_cell_is_told_to_be_declared_as_works() {
+fn suggested_column_type_fixes_a_refused_cell() {
     let scene = Scene::new();
     scene.write(
         "rows.jsonl",

@@ -165,7 +165,7 @@ fn owners(scene: &Scene) -> BTreeMap<String, (String, String)> {
 }
 
 #[test]
-fn every_kernel_has_a_check_that_it_passes() {
+fn doctor_checks_every_kernel() {
     let owners = owners(&scene());
     let mut unchecked = kernels_in(&root().join("kernels/src"));
     assert!(unchecked.contains("norm_rms"));
@@ -174,7 +174,7 @@ fn every_kernel_has_a_check_that_it_passes() {
 }
 
 #[test]
-fn without_a_gpu_it_checks_the_cpu_and_says_what_is_missing() {
+fn doctor_without_a_gpu_checks_the_cpu() {
     let scene = scene();
     let mut command = scene.command(&["doctor", "nf4-f32.rlhf"]);
     let output = command.env("CUDA_VISIBLE_DEVICES", "").output().unwrap();
@@ -186,7 +186,7 @@ fn without_a_gpu_it_checks_the_cpu_and_says_what_is_missing() {
 }
 
 #[test]
-fn a_crash_is_named_and_hides_neither_later_checks_nor_the_collectives() {
+fn doctor_reports_a_crash_and_runs_the_remaining_checks() {
     let variables = [("RLHF_GPU_SPOIL", "norm_backward:crash"), ("RLHF_GPU_COUNT", "2")];
     let checks = doctor(&scene(), &variables, "nf4-f32.rlhf");
     assert_eq!(faults(&checks), [("norm", "failed")].into(), "{checks:#?}");
@@ -197,7 +197,7 @@ fn a_crash_is_named_and_hides_neither_later_checks_nor_the_collectives() {
 }
 
 #[test]
-fn slow_a_run_replaces_a_spoiled_kernel_with_one_warning_and_checks_only_once() {
+fn slow_run_replaces_a_spoiled_kernel_with_one_warning_and_checks_only_once() {
     let (scene, program) = (scene(), "nf4-f32.rlhf");
     scene.train(&[program, "--out", "cpu"]);
     for out in ["first", "second"] {
@@ -210,7 +210,7 @@ fn slow_a_run_replaces_a_spoiled_kernel_with_one_warning_and_checks_only_once() 
 }
 
 #[test]
-fn all_fallbacks_together_give_the_numbers_of_the_cpu() {
+fn all_fallbacks_together_match_the_cpu() {
     let (scene, program) = (scene(), "qwen3_5_moe-f32.rlhf");
     scene.train(&[program, "--out", "cpu"]);
     let variables = [("RLHF_FALLBACK", "all"), ("RLHF_DOCTOR", "off"), ("RLHF_TEST_SIZES", "small")];
@@ -224,7 +224,7 @@ fn all_fallbacks_together_give_the_numbers_of_the_cpu() {
 }
 
 #[test]
-fn slow_a_kernel_that_hangs_is_named() {
+fn slow_doctor_reports_a_hung_kernel() {
     let checks = doctor(&scene(), &[("RLHF_GPU_SPOIL", "logp_fold:hang")], "nf4-f32.rlhf");
     assert_eq!(faults(&checks), [("logp", "hung")].into());
     assert_eq!(checks.last().unwrap()["check"], "cuda_graph");
@@ -269,7 +269,7 @@ fn assert_spoiled_kernels_are_replaced(first: usize) {
 }
 
 #[test]
-fn slow_each_fallback_alone_gives_the_numbers_of_the_cpu() {
+fn slow_each_fallback_alone_matches_the_cpu() {
     let (scene, mut done) = (scene(), BTreeSet::new());
     for name in ["nf4"].into_iter().chain(FAMILIES) {
         let program = format!("{name}-f32.rlhf");

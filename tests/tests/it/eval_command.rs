@@ -29,7 +29,7 @@ fn close(found: &Value, expected: &Value) {
 }
 
 #[test]
-fn a_mean_over_ragged_rows_is_by_token_or_by_response() {
+fn mean_of_ragged_rows_averages_by_token_or_by_response() {
     let x = "x[B, T]=[[1, 2, 3], [10]]";
     close(&eval(&["mean(x)", "--let", x]), &4.0.into());
     let found = eval(&["mean(mean(x, T), B)", "--let", x, "--grad", "x"]);
@@ -39,7 +39,7 @@ fn a_mean_over_ragged_rows_is_by_token_or_by_response() {
 }
 
 #[test]
-fn the_clipped_surrogate_stops_the_gradient_outside_the_region() {
+fn clipped_has_no_gradient_outside_the_clip_range() {
     let words = [
         "sum(clipped(exp(lp - old), adv, 0.2))",
         "--use",
@@ -60,7 +60,7 @@ fn the_clipped_surrogate_stops_the_gradient_outside_the_region() {
 }
 
 #[test]
-fn k3_is_a_kl_estimate_with_its_gradient() {
+fn k3_value_and_gradient_match_the_formula() {
     let words =
         ["mean(k3(p, q))", "--use", "std.kl", "--let", "p[B]=[-1, -2]", "--let", "q[B]=[-1.5, -1]", "--grad", "p"];
     let found = eval(&words);
@@ -79,7 +79,7 @@ fn group_relative_centres_and_scales_each_group() {
 }
 
 #[test]
-fn a_suffix_sum_decays_along_each_response() {
+fn suffix_sum_decays_along_each_response() {
     let words = ["suffix_sum(x, T, decay: 0.5)", "--let", "x[B, T]=[[1, 2, 4], [8]]"];
     close(&eval(&words), &serde_json::json!([[3.0, 4.0, 4.0], [8.0]]));
     let words = ["sum(suffix_sum(x, T, decay: 0.5))", "--let", "x[B, T]=[[1, 2, 4], [8]]", "--grad", "x"];
@@ -88,7 +88,7 @@ fn a_suffix_sum_decays_along_each_response() {
 }
 
 #[test]
-fn texts_and_numbers_stand_in_expressions() {
+fn eval_accepts_text_inputs() {
     let words = [
         "if last_number(t) == number(a) then 1 else 0",
         "--let",
@@ -100,7 +100,7 @@ fn texts_and_numbers_stand_in_expressions() {
 }
 
 #[test]
-fn a_wrong_expression_is_drawn_with_the_problem_in_it() {
+fn eval_error_shows_the_expression() {
     let scene = Scene::new();
     for (words, said) in [
         (vec!["mean(lpp)", "--let", "lp[B]=[1, 2]"], vec!["no `lpp`", "`lp`", "mean(lpp)"]),
@@ -120,7 +120,7 @@ fn a_wrong_expression_is_drawn_with_the_problem_in_it() {
 }
 
 #[test]
-fn a_gradient_of_no_input_lists_the_inputs() {
+fn grad_of_an_unknown_input_lists_the_inputs() {
     let scene = Scene::new();
     let ran = scene.rlhf(&["eval", "a + b", "--let", "a=1", "--let", "b=2", "--grad", "c"]);
     assert_eq!(ran.code, 2);
@@ -129,7 +129,7 @@ fn a_gradient_of_no_input_lists_the_inputs() {
 }
 
 #[test]
-fn a_gradient_of_what_is_no_number_says_so() {
+fn grad_refuses_non_numeric_values() {
     let scene = Scene::new();
     for (expression, says) in [
         ("x > 1", "a gradient needs a scalar, and this is bool"),
@@ -182,7 +182,7 @@ fn through_the_command(scene: &Scene, fixture: &Value, case: &losses::Case) {
 }
 
 #[test]
-fn slow_losses_and_gradients_by_the_command_equal_trl_and_openrlhf() {
+fn slow_eval_losses_and_gradients_match_trl_and_openrlhf() {
     let fixture = losses::fixture();
     let scene = Scene::new();
     let cases = Mutex::new(losses::CASES.iter());

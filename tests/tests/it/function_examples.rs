@@ -60,7 +60,7 @@ fn examples_of_the_standard_library_hold() {
 }
 
 #[test]
-fn examples_use_default_params_and_name_place_and_values() {
+fn examples_use_default_params_and_report_location_and_values() {
     let findings = findings(&project(), &["in/mine.rlhf", "base=./absent", "beta=7"]);
     let [finding] = &findings[..] else { panic!("{findings:#?}") };
     assert!(finding.contains("lib.rlhf:1:56"), "{finding}");
@@ -95,7 +95,7 @@ fn examples_compare_shapes_small_numbers_and_texts() {
 }
 
 #[test]
-fn examples_without_a_rank_are_named_and_prose_needs_none() {
+fn examples_are_reported_as_unevaluated_without_the_rank_executable() {
     let scene = Scene::with(&[("lib.rlhf", LIBRARY), ("prose.rlhf", "/// Example: see the paper.\nfn f() = 1\n")]);
     for (file, is_named) in [("lib.rlhf", true), ("prose.rlhf", false)] {
         let output = scene.command(&["check", file, "--deny", "warnings"]).env("RLHF_RANK", "absent").output().unwrap();

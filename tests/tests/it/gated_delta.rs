@@ -44,7 +44,7 @@ fn metrics(scene: &Scene, run: &str) -> Vec<Value> {
 }
 
 #[test]
-fn slow_it_samples_as_it_scores_and_two_ranks_have_the_numbers_of_one() {
+fn slow_gated_delta_is_consistent_across_sampling_scoring_and_layouts() {
     let scene = scene();
     let ran = scene.train(&["grpo.rlhf", "--out", "one"]);
     assert!(!ran.err.contains("R404"), "{}", ran.err);
@@ -63,7 +63,7 @@ fn slow_it_samples_as_it_scores_and_two_ranks_have_the_numbers_of_one() {
 }
 
 #[test]
-fn it_resumes_bit_for_bit() {
+fn gated_delta_resumes_bit_for_bit() {
     let scene = scene();
     scene.train(&["grpo.rlhf", "--out", "whole"]);
     scene.train(&["grpo.rlhf", "--out", "cut", "--iterations", "2"]);

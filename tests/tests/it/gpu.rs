@@ -94,7 +94,7 @@ pub fn same_metrics(scene: &Scene, run: &str, reference: &str) {
 }
 
 #[test]
-fn slow_a_small_kv_cache_and_small_passes_change_no_response() {
+fn slow_small_kv_cache_and_small_passes_change_no_response() {
     let scene = Scene::new();
     let uneven = r#"temperature: 1, stop: ["a", "e", "i", "o", "u", "n", "r", "s", "t", "l"])[G: 4, T: ..40]"#;
     scene.write("grpo.rlhf", &GRPO.replace("temperature: 1)[G: 2, T: ..5]", uneven));
@@ -107,7 +107,7 @@ fn slow_a_small_kv_cache_and_small_passes_change_no_response() {
 }
 
 #[test]
-fn slow_gpus_draw_the_responses_of_the_cpu_and_learn_the_same() {
+fn slow_gpu_sampling_and_training_match_the_cpu() {
     let scene = scene();
     scene.train(&["grpo.rlhf", "--out", "cpu"]);
     scene.write("apart.rlhf", APART);
@@ -133,7 +133,7 @@ fn slow_gpus_draw_the_responses_of_the_cpu_and_learn_the_same() {
 }
 
 #[test]
-fn slow_adapters_on_four_bits_with_moments_in_eight_are_those_of_the_cpu() {
+fn slow_qlora_with_8_bit_adam_matches_the_cpu() {
     let scene = scene();
     scene.write("grpo.rlhf", &GRPO.replace("optim: adamw(", "lora: {rank: 2, bits: 4}, optim: adamw(bits: 8, "));
     scene.write("apart.rlhf", APART);
@@ -146,7 +146,7 @@ fn slow_adapters_on_four_bits_with_moments_in_eight_are_those_of_the_cpu() {
 }
 
 #[test]
-fn a_gpu_without_room_says_what_the_plan_had_counted_on() {
+fn insufficient_gpu_memory_is_reported() {
     let scene = scene();
     let ran = on_gpus(&scene, "1", &[("RLHF_GPU_MEMORY", "300000")], &["--out", "full"]);
     assert_eq!(ran.code, 1, "{}{}", ran.out, ran.err);
@@ -154,7 +154,7 @@ fn a_gpu_without_room_says_what_the_plan_had_counted_on() {
 }
 
 #[test]
-fn soft_capped_attention_is_named_once_on_gpus() {
+fn soft_capped_attention_warns_once_on_gpus() {
     let scene = Scene::new();
     let mut checkpoint = rlhf_test_support::Checkpoint::new(1);
     checkpoint.config["architectures"] = ["Gemma2ForCausalLM"].into();
@@ -171,7 +171,7 @@ fn soft_capped_attention_is_named_once_on_gpus() {
 }
 
 #[test]
-fn a_machine_without_gpus_says_so() {
+fn missing_or_shared_gpu_is_reported() {
     let scene = scene();
     let mut command = scene.command(&["run", "grpo.rlhf", "--device", "cuda"]);
     let ran = rlhf_test_support::ran(command.env("CUDA_VISIBLE_DEVICES", "").output().expect("rlhf starts"));
@@ -211,7 +211,7 @@ fn as_tasks(scene: &Scene, gpus: &str, tasks: &[(&str, &str)], words: &[&str]) -
 }
 
 #[test]
-fn slow_ranks_take_the_gpus_of_their_own_machines_however_they_are_laid_out() {
+fn slow_ranks_use_local_gpus_under_any_task_distribution() {
     let scene = scene();
     scene.train(&["grpo.rlhf", "--out", "cpu"]);
     let (a, b) = (("NCCL_HOSTID", "a"), ("NCCL_HOSTID", "b"));
@@ -229,7 +229,7 @@ fn slow_ranks_take_the_gpus_of_their_own_machines_however_they_are_laid_out() {
 }
 
 #[test]
-fn a_driver_that_is_too_old_is_named_with_what_is_needed() {
+fn outdated_driver_error_names_the_required_version() {
     let ran = on_gpus(&scene(), "1", &[("RLHF_GPU_DRIVER", "12040")], &[]);
     assert!(["12.4", "580", "LIBTORCH"].iter().all(|word| ran.err.contains(word)), "{}", ran.err);
 }
@@ -259,7 +259,7 @@ fn slow_new_run_takes_the_gpu_and_resumed_run_keeps_its_device() {
 }
 
 #[test]
-fn slow_gpus_compute_in_bf16_unless_a_run_or_a_plan_began_otherwise() {
+fn slow_gpu_dtype_defaults_to_bf16_unless_stored_otherwise() {
     let scene = Scene::new();
     scene.write("grpo.rlhf", &GRPO.replace("dtype: f32, ", ""));
     let plan_line = |words: &[&str]| {
@@ -278,7 +278,7 @@ fn slow_gpus_compute_in_bf16_unless_a_run_or_a_plan_began_otherwise() {
 }
 
 #[test]
-fn slow_the_vocabulary_is_reduced_on_gpus_as_on_the_cpu() {
+fn slow_vocabulary_reduction_on_gpus_matches_the_cpu() {
     let scene = Scene::new();
     scene.write("grpo.rlhf", &include_str!("../../methods/distill.rlhf").replace("./model\"", "./model\", dtype: f32"));
     scene.write("apart.rlhf", &APART.replace("ref on", "q on").replace("(0, 2) { tp: 2,", "(0, 1) {"));
@@ -307,7 +307,7 @@ fn slow_hidden_states_reach_the_ranks_that_reduce_over_the_vocabulary() {
 }
 
 #[test]
-fn a_capture_that_fails_on_one_rank_costs_one_warning_and_changes_no_number() {
+fn cuda_graph_capture_failure_warns_once_and_keeps_results() {
     let scene = scene();
     scene.train(&["grpo.rlhf", "--out", "cpu"]);
     let settings = [("RLHF_GPU_SPOIL", "capture_1"), ("RLHF_DOCTOR", "off")];
@@ -320,7 +320,7 @@ fn a_capture_that_fails_on_one_rank_costs_one_warning_and_changes_no_number() {
 }
 
 #[test]
-fn memory_that_nccl_takes_shrinks_passes_and_changes_no_number() {
+fn nccl_memory_shrinks_passes_and_keeps_results() {
     let scene = scene();
     scene.train(&["grpo.rlhf", "--iterations", "1", "--out", "cpu"]);
     let passes = |nccl: &str| {

@@ -44,13 +44,13 @@ fn reward_loads_once_on_each_gpu_before_memory_is_sized() {
 }
 
 #[test]
-fn slow_reward_has_the_workers_that_it_asks_for() {
+fn slow_reward_starts_the_requested_workers() {
     let (scene, ran) = run("load()\nscore = lambda response: 1.0", "timeout: 100, workers: 4");
     assert_eq!(loaded(&scene, &ran), ["0,1", "0,1", "1,0", "1,0"]);
 }
 
 #[test]
-fn slow_reward_that_loads_in_a_call_keeps_one_process_and_is_named() {
+fn slow_lazily_loaded_reward_keeps_one_process_and_warns() {
     let (scene, ran) = run("", "timeout: 100");
     assert_eq!(loaded(&scene, &ran), ["0,1", "1,0"]);
     assert_eq!(ran.err.matches(LATE_USE).count(), 1, "{}", ran.err);
@@ -66,7 +66,7 @@ fn reward_that_fills_the_gpu_ends_the_run_out_of_memory() {
 }
 
 #[test]
-fn slow_full_gpu_is_no_score() {
+fn slow_reward_out_of_gpu_memory_is_retried() {
     let fails_at_first = r#"
 class OutOfMemoryError(MemoryError): pass
 class XlaRuntimeError(RuntimeError): pass

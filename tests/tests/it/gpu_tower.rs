@@ -20,7 +20,7 @@ step over shown[B: 1], iterations: 1 {
 "#;
 
 #[test]
-fn slow_tower_has_the_numbers_of_the_cpu_with_its_kernel_and_with_its_fallback() {
+fn slow_vision_tower_kernel_and_fallback_match_the_cpu() {
     let scene = scene();
     scene.train(&["f32.rlhf", "--out", "cpu"]);
 

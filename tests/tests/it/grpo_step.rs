@@ -159,7 +159,7 @@ fn close(found: f64, expected: f64, what: &str) {
 }
 
 #[test]
-fn the_step_equals_pytorch() {
+fn grpo_step_matches_pytorch() {
     let prepared = Prepared::new();
     assert_eq!(prepared.train.forwards[0].temperature, prepared.fixture.temperature);
     let (updates, weights) = prepared.run(usize::MAX);
@@ -185,7 +185,7 @@ fn after(update: usize) -> PathBuf {
 }
 
 #[test]
-fn before_the_first_update_every_importance_ratio_is_one() {
+fn importance_ratio_is_one_before_the_first_update() {
     let prepared = Prepared::new();
     let drift = prepared.run(usize::MAX).0[0].drift.expect("the rollout is the policy's own");
     assert!(drift.mean < 1e-3 && drift.outside == 0.0, "{drift:?}");

@@ -78,17 +78,17 @@ const PREFIXES: Cases = Cases {
 };
 
 #[test]
-fn guard_of_roles_finds_a_policy_gradient_on_another_model() {
+fn role_guard_finds_a_policy_gradient_on_another_model() {
     assert_warnings(&ROLES, "", &[]);
 }
 
 #[test]
-fn guard_of_baselines_finds_skipped_responses() {
+fn baseline_guard_finds_skipped_responses() {
     assert_warnings(&BASELINES, "", &[]);
 }
 
 #[test]
-fn guard_of_prefixes_tells_a_policy_gradient_from_sft() {
+fn prefix_guard_distinguishes_a_policy_gradient_from_sft() {
     assert_warnings(&PREFIXES, "", &[]);
 }
 
@@ -100,7 +100,7 @@ fn slow_guards_agree_on_other_layouts_and_on_selected_rows() {
 }
 
 #[test]
-fn guard_of_roles_finds_a_whole_loss_on_another_model_and_can_be_allowed() {
+fn role_guard_finds_a_whole_loss_on_another_model_and_can_be_allowed() {
     let step = format!(
         r#"step over sums[B: 2], iterations: 2 {{
   play = {PLAY}[T: ..12]
@@ -117,7 +117,7 @@ fn guard_of_roles_finds_a_whole_loss_on_another_model_and_can_be_allowed() {
 }
 
 #[test]
-fn guard_of_baselines_checks_an_untrained_rollout_or_says_that_it_cannot() {
+fn baseline_guard_checks_an_untrained_rollout_or_reports_skipping_it() {
     let program = r#"reward size(response: text) -> float = command("sed s/.*/1/", timeout: 100, otherwise: 0)
 step over sums[B: 2], iterations: 1 {
   roll = generate(policy, question)[G: 3, T: ..4]
@@ -137,7 +137,7 @@ step over sums[B: 2], iterations: 1 {
 }
 
 #[test]
-fn drift_leaves_out_given_tokens() {
+fn drift_excludes_prefix_tokens() {
     let step = r#"step over sums[B: 4], iterations: 1 {
   roll = generate(policy, question, prefix: "abc")[G: 4, T: ..8]
   train policy { minimize -mean(if roll.given then 0 else logp(policy, roll) * chars(roll.text)) }

@@ -204,7 +204,7 @@ fn survives(scene: &Scene, openings: &[(&str, &str)]) {
 }
 
 #[test]
-fn slow_mutated_run_directories() {
+fn slow_mutated_run_directories_cause_no_crash() {
     let scene = scene();
     scene.write("p.rlhf", &[PROGRAM, EVALUATION].concat());
     scene.train(&["p.rlhf", "base=model", "--out", "run", "--iterations", "1", "--inspect", "1"]);
@@ -234,7 +234,7 @@ fn slow_mutated_run_directories() {
 }
 
 #[test]
-fn mutated_plans() {
+fn mutated_plans_cause_no_crash() {
     let scene = scene();
     let plan = "place p on cluster(nodes: 2 , gpus: 2 , device: \"h200\" ) {\n  roll on gpus( 0 , 2 ) { tp: 2 , decode: 4 }\n  \
                 train policy on gpus( 0 , 4 ) { dp: 2 , pp: 2 , zero: 1 , micro: 1 }\n}\n";
@@ -243,7 +243,7 @@ fn mutated_plans() {
 }
 
 #[test]
-fn slow_mutated_profiles() {
+fn slow_mutated_profiles_cause_no_crash() {
     let scene = scene();
     assert_eq!(scene.rlhf(&["profile", "p.rlhf"]).code, 0);
     let mut profiles = std::fs::read_dir(scene.path("cache/profile")).expect("it was written");
@@ -252,7 +252,7 @@ fn slow_mutated_profiles() {
 }
 
 #[test]
-fn mutated_adapters() {
+fn mutated_adapters_cause_no_crash() {
     let scene = scene();
     let config = json!({
         "peft_type": "LORA", "base_model_name_or_path": "../model", "r": 4, "lora_alpha": 8, "use_rslora": false,
@@ -265,7 +265,7 @@ fn mutated_adapters() {
 }
 
 #[test]
-fn mutated_data_cards() {
+fn mutated_data_cards_cause_no_crash() {
     let scene = scene();
     scene.write("p.rlhf", &PROGRAM.replace("jsonl(\"sums.jsonl\")", "hf(\"./set\", split: \"train\")"));
     scene.write("set/data/rows.jsonl", &scene.read("sums.jsonl"));

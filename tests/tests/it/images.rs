@@ -42,7 +42,7 @@ fn bad_images_are_named_with_their_rows() {
 }
 
 #[test]
-fn slow_real_packages_write_the_images_of_shipped_programs() {
+fn slow_images_work_with_third_party_packages() {
     assert_class_passes("RLHF_LONG_PYTHON", "Libraries");
 }
 

@@ -30,7 +30,7 @@ fn weights(scene: &Scene, dir: &str) -> Vec<u8> {
 }
 
 #[test]
-fn the_last_and_the_best_checkpoints_stay_through_a_resumption() {
+fn latest_and_best_checkpoints_survive_resuming() {
     let scene = scene();
     scene.train(&["p.rlhf", "--out", "two", "--iterations", "2"]);
     scene.train(&["p.rlhf", "--out", "run", "--iterations", "3", "--keep", "2", "--keep-best", "peak"]);
@@ -43,7 +43,7 @@ fn the_last_and_the_best_checkpoints_stay_through_a_resumption() {
 }
 
 #[test]
-fn a_loss_is_best_when_lowest_unless_the_flag_says_otherwise() {
+fn keep_best_minimizes_a_loss_by_default() {
     let scene = scene();
     for (out, metric, ranks, iteration) in [("low", "held_loss", "2", 5), ("high", "max:held_loss", "1", 1)] {
         scene.train(&["p.rlhf", "--out", out, "--keep-best", metric, "--ranks", ranks]);
@@ -53,7 +53,7 @@ fn a_loss_is_best_when_lowest_unless_the_flag_says_otherwise() {
 }
 
 #[test]
-fn a_metric_that_no_evaluation_logs_is_refused_before_the_run() {
+fn keep_best_refuses_an_unknown_metric() {
     let scene = scene();
     let ran = scene.rlhf(&["run", "p.rlhf", "--keep-best", "accuracy"]);
     assert!(ran.code == 2 && ran.err.contains("peak, held_loss"), "{}", ran.err);

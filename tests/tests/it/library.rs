@@ -33,7 +33,7 @@ fn options(scene: &Scene, out: &str) -> RunOptions {
 }
 
 #[test]
-fn the_example_trains_the_same_model_as_the_command_line() {
+fn example_trains_the_same_model_as_the_command_line() {
     let scene = Scene::new();
     let program = program(&scene).with_param("iterations", 8);
     let model = example::train(&program, &options(&scene, "library")).expect("it trains");
@@ -44,7 +44,7 @@ fn the_example_trains_the_same_model_as_the_command_line() {
 }
 
 #[test]
-fn a_stopped_run_saves_and_resumes_where_it_was() {
+fn stopped_run_saves_and_resumes_where_it_was() {
     let scene = Scene::new();
     let endless = program(&scene).with_param("iterations", 1_000_000);
     let mut run = rlhf_driver::start(&endless, &options(&scene, "parts")).expect("it starts");
@@ -83,7 +83,7 @@ fn dropping_a_run_saves_it() {
 }
 
 #[test]
-fn a_plan_is_saved_and_run_on_two_ranks() {
+fn saved_plan_runs_on_two_ranks() {
     let scene = Scene::new();
     let placement = PlacementOptions { ranks: Some(2), ..PlacementOptions::default() };
     let plan = rlhf_driver::plan(&program(&scene), &PlanOptions { placement, ..PlanOptions::default() });
@@ -129,7 +129,7 @@ fn errors_carry_their_diagnostics() {
 }
 
 #[test]
-fn the_failure_of_a_rank_is_an_event_and_the_result() {
+fn rank_failure_is_both_an_event_and_an_error() {
     let scene = Scene::new();
     let mut options = options(&scene, "run");
     options.rank_executable = Some("false".into());

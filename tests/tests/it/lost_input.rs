@@ -39,7 +39,7 @@ fn implicit_prompt_ends_between_words() {
 }
 
 #[test]
-fn equal_truncated_pair_is_named_beyond_the_checked_rows() {
+fn pair_made_equal_by_truncation_is_reported_in_a_late_row() {
     for (rejected, is_equal) in [("the same, then bad", true), ("another long answer", false)] {
         let short = (0..299).map(|n| json!({"prompt": format!("q{n}"), "chosen": "a", "rejected": "b"}));
         let long = json!({"prompt": "q", "chosen": "the same, then good", "rejected": rejected});
@@ -52,7 +52,7 @@ fn equal_truncated_pair_is_named_beyond_the_checked_rows() {
 }
 
 #[test]
-fn dropout_of_a_trained_model_is_named() {
+fn ignored_dropout_is_reported() {
     let scene = Scene::new();
     let sft = "sft demos=sums.jsonl batch=6 limit=8 lora=2";
     let said = train(&scene, &format!("{sft} base=./model --out=first"));
@@ -65,7 +65,7 @@ fn dropout_of_a_trained_model_is_named() {
 }
 
 #[test]
-fn stripped_token_is_named_until_it_is_ordinary() {
+fn stripped_special_token_is_reported() {
     let scene = Scene::with(&[
         ("rows.jsonl", r#"{"prompt": "q", "completion": "<answer>4"}"#),
         ("tag.py", "def score(response):\n    return float('<answer>' in response)\n"),

@@ -71,7 +71,7 @@ fn sampled_tokens(steps: &[Value]) -> Vec<f64> {
 }
 
 #[test]
-fn treepo_and_reflection_sample_no_token_in_vain() {
+fn treepo_and_reflection_sample_only_needed_tokens() {
     for name in ["treepo", "reflect"] {
         let steps = holds(name, "3");
         assert!(series(&steps, "ended").iter().sum::<f64>() > 0.0, "{name}");
@@ -81,12 +81,12 @@ fn treepo_and_reflection_sample_no_token_in_vain() {
 }
 
 #[test]
-fn prefix_rft() {
+fn prefix_rft_has_prefix_tokens_in_every_iteration() {
     assert!(series(&holds("prefix_rft", "3"), "given").iter().all(|tokens| *tokens > 0.0));
 }
 
 #[test]
-fn each_role_of_rema_is_sampled_by_its_own_model() {
+fn rema_samples_each_role_with_its_own_model() {
     let steps = holds("rema", "3");
     for metric in ["planner_gap", "worker_gap"] {
         assert!(series(&steps, metric).iter().all(|gap| *gap < 1e-5), "{steps:?}");
@@ -104,7 +104,7 @@ fn spec_rl_samples_less_in_its_second_epoch() {
 }
 
 #[test]
-fn spo() {
+fn spo_remembers_prompts_across_iterations() {
     let known = series(&holds("spo", "3"), "known");
     assert!(known[0] == 0.0 && known[3] >= 2.0, "{known:?}");
 }

@@ -12,7 +12,7 @@ use rlhf_runtime::batch::TokenBatch;
 use rlhf_runtime::expr::{self, Env};
 use rlhf_runtime::frame::Rollout;
 use rlhf_runtime::model::{Dtype, Model};
-use rlhf_runtime::train::{Update, measure};
+use rlhf_runtime::train::{Update, forward_backward};
 use rlhf_runtime::value::Value;
 use rlhf_test_support::Checkpoint;
 use tch::Tensor;
@@ -175,7 +175,7 @@ impl Prepared {
         let mut model = self.policy.snapshot();
         let drawn: Vec<Rollout> = self.train.forwards.iter().map(|f| self.drawn[&f.rollout].select(rows)).collect();
         let mut env = self.env.restrict(self.rows, rows).expect("these rows");
-        let done = measure(&self.graph, &self.train, &mut env, &drawn, &mut model, micro_tokens);
+        let done = forward_backward(&self.graph, &self.train, &mut env, &drawn, &mut model, micro_tokens);
         let done = done.expect("a sound loss");
         let gradient = match model.gradient() {
             Some(gradient) => gradient.copy(),
@@ -275,7 +275,7 @@ fn holds(draw: &Draw, budget: usize) {
 }
 
 #[test]
-fn only_what_is_not_a_sum_couples_responses() {
+fn coupling_arises_only_from_non_additive_losses() {
     for (name, above, inside) in shapes() {
         let graph = graph(above, &inside);
         let found = graph.dag.order().find_map(|id| match &graph.dag.node(id).kind {
@@ -292,7 +292,7 @@ fn only_what_is_not_a_sum_couples_responses() {
 }
 
 #[test]
-fn the_loss_of_a_micro_batch_costs_that_micro_batch() {
+fn micro_batches_differentiate_each_token_once() {
     let (own, anchor) = (load(7), load(8));
     let draw = Draw {
         prompts: vec![vec![1, 2]; ROWS],
@@ -314,12 +314,12 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 12, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn slow_numbers_do_not_move_with_the_budget_of_a_pass(draw in draw(), budget in 2usize..80) {
+    fn slow_update_is_independent_of_the_token_budget(draw in draw(), budget in 2usize..80) {
         holds(&draw, budget);
     }
 
     #[test]
-    fn responses_of_rows_left_out_are_neither_read_nor_trained_on(draw in draw()) {
+    fn excluded_rows_affect_neither_loss_nor_gradient(draw in draw()) {
         let (own, anchor) = (load(7), load(8));
         let above = "rows D = B where x > 0";
         let inside = format!("{RATIO} minimize -mean(ratio * s, [D, G, T])");

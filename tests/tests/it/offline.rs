@@ -19,7 +19,7 @@ fn reference_point(prompts: [&str; 2], setting: &str) -> (f64, f64) {
 }
 
 #[test]
-fn kto_reference_point_is_of_mismatched_prompts() {
+fn kto_reference_point_uses_mismatched_prompts() {
     let (mismatched, matched) = reference_point(["aaa", "bbb"], "form=plain");
     assert!(mismatched < 0.95 * matched, "{mismatched} {matched}");
 }

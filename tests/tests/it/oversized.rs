@@ -48,12 +48,12 @@ fn assert_ends(program: &str, code: i32, part: &str) {
 }
 
 #[test]
-fn a_million_responses_are_refused_under_a_limit_on_address_space() {
+fn huge_batch_is_refused_under_an_address_space_limit() {
     assert_ends(&PROGRAM.replace("G: 4", "G: 250000").replace("RESULT", "1"), 1, "ulimit -v");
 }
 
 #[test]
-fn slow_doubled_texts_are_refused() {
+fn slow_exponentially_growing_texts_are_refused() {
     for (place, first, link, part) in [
         ("top", "\"ab\"", "@ + @", "E015"),
         ("step", "\"ab\"", "@ + @", "E015"),

@@ -435,7 +435,7 @@ fn random_plan(graph: &Graph, random: &mut Random) -> Placement {
 }
 
 #[test]
-fn slow_two_hundred_random_plans_are_rehearsed_and_some_of_them_run() {
+fn slow_random_plans_pass_rehearsal_and_match_one_rank() {
     let alone = Alone::new("ppo", PPO);
     let mut random = Random(11);
     for i in 0..200 {
@@ -451,7 +451,7 @@ fn slow_two_hundred_random_plans_are_rehearsed_and_some_of_them_run() {
 
 /// Optimizers of replicas that share their state keep the exact weights in parts.
 #[test]
-fn slow_an_average_follows_weights_in_bf16_that_replicas_share() {
+fn slow_ema_tracks_bf16_weights_under_every_zero_stage() {
     let scene = Scene::new();
     Checkpoint::new(9).with_scalar_head().write(&scene.path("judge"));
     // An average that goes all the way is what it follows.
@@ -485,6 +485,6 @@ fn slow_dpo_gives_the_same_numbers_on_every_plan() {
 }
 
 #[test]
-fn slow_remax_of_a_mixture_gives_the_same_numbers_on_every_plan() {
+fn slow_remax_on_moe_gives_the_same_numbers_on_every_plan() {
     check("remax", PLANS[3].1, PLANS[3].2);
 }

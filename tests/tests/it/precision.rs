@@ -70,7 +70,7 @@ fn assert_moves_the_same_weights(scene: &Scene, run: &str, reference: &str) {
 }
 
 #[test]
-fn bf16_moves_as_far_as_f32_unless_it_rounds_to_nearest() {
+fn bf16_keeps_small_updates_unless_rounding_to_nearest() {
     let scene = scene();
     train(&scene, "f32", &[], "");
     train(&scene, "bf16", &[], "--dtype bf16");
@@ -82,7 +82,7 @@ fn bf16_moves_as_far_as_f32_unless_it_rounds_to_nearest() {
 }
 
 #[test]
-fn a_rate_of_zero_saves_the_checkpoints_bits_in_a_model_and_its_ema() {
+fn zero_learning_rate_preserves_model_and_ema_bits() {
     let scene = scene();
     for dtype in ["f32", "bf16"] {
         let anchor = format!("model anchor = frozen(policy, dtype: {dtype})\nstep");
@@ -94,7 +94,7 @@ fn a_rate_of_zero_saves_the_checkpoints_bits_in_a_model_and_its_ema() {
 }
 
 #[test]
-fn an_ema_moves_as_far_in_any_pair_of_dtypes() {
+fn ema_keeps_small_updates_in_any_pair_of_dtypes() {
     let scene = scene();
     for [policy, anchor] in [["f32", "f32"], ["bf16", "bf16"], ["bf16", "f32"], ["f32", "bf16"]] {
         let declared = format!("model anchor = frozen(policy, dtype: {anchor})\nstep");
@@ -105,7 +105,7 @@ fn an_ema_moves_as_far_in_any_pair_of_dtypes() {
 }
 
 #[test]
-fn one_two_and_four_ranks_move_the_same_weights() {
+fn stochastic_rounding_is_independent_of_layout() {
     let scene = scene();
     let ema = [("step", "model anchor = frozen(policy)\nstep"), EMA_UPDATE];
     train(&scene, "one", &ema, "--dtype bf16");
@@ -118,7 +118,7 @@ fn one_two_and_four_ranks_move_the_same_weights() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn slow_a_gpu_with_an_offloaded_optimizer_moves_the_weights_that_a_cpu_moves() {
+fn slow_stochastic_rounding_with_an_offloaded_optimizer_matches_the_cpu() {
     let scene = scene();
     train(&scene, "cpu", &[], "--dtype bf16");
     let words = ["run", "sft.rlhf", "--device", "cuda", "--layout", "oo", "--threads", "1", "--out", "gpu"];
@@ -129,7 +129,7 @@ fn slow_a_gpu_with_an_offloaded_optimizer_moves_the_weights_that_a_cpu_moves() {
 }
 
 #[test]
-fn a_resumed_run_adds_no_second_offset() {
+fn stochastic_rounding_resumes_exactly() {
     let scene = scene();
     let ema = [("step", "model anchor = frozen(policy)\nstep"), EMA_UPDATE];
     train(&scene, "whole", &ema, "--dtype bf16");
@@ -141,7 +141,7 @@ fn a_resumed_run_adds_no_second_offset() {
 }
 
 #[test]
-fn a_run_that_was_stored_without_a_rounding_resumes_with_nearest() {
+fn rounding_defaults_to_nearest_for_older_runs() {
     let scene = scene();
     // Adapters have no offsets, so this state is what earlier versions stored.
     train(&scene, "old", &[LORA], "--dtype bf16 --iterations 2");
@@ -155,7 +155,7 @@ fn a_run_that_was_stored_without_a_rounding_resumes_with_nearest() {
 }
 
 #[test]
-fn an_f32_checkpoint_keeps_its_training_in_bf16_under_any_layout_and_seed() {
+fn loading_f32_as_bf16_keeps_small_updates() {
     let scene = scene();
     train(&scene, "f32", &[], "");
     train(&scene, "read", &[], "base=f32/policy lr=0 --dtype bf16");
@@ -165,7 +165,7 @@ fn an_f32_checkpoint_keeps_its_training_in_bf16_under_any_layout_and_seed() {
 }
 
 #[test]
-fn a_reference_with_the_policys_checkpoint_is_rounded_like_it() {
+fn reference_and_policy_round_a_shared_checkpoint_alike() {
     let scene = Scene::new();
     let reference = ("step", "model anchor = causal(base)\nstep");
     let gap =
@@ -182,7 +182,7 @@ fn a_reference_with_the_policys_checkpoint_is_rounded_like_it() {
 }
 
 #[test]
-fn merging_keeps_an_adapter_and_gives_the_same_weights_on_saving_and_on_loading() {
+fn adapter_merge_keeps_small_updates_on_save_and_on_load() {
     let scene = scene();
     let saved = train(&scene, "lora", &[LORA], "lr=3e-5 --dtype bf16 --layout d2z3");
     train(&scene, "exact", &[], "base=lora/policy-adapter lr=0");
@@ -193,7 +193,7 @@ fn merging_keeps_an_adapter_and_gives_the_same_weights_on_saving_and_on_loading(
 }
 
 #[test]
-fn an_f32_run_says_what_rounding_to_nearest_loses_and_its_export_keeps_that() {
+fn f32_run_reports_the_bf16_rounding_loss_and_export_avoids_it() {
     let scene = scene();
     let said = train(&scene, "f32", &[], "").err;
     let words = Vec::from_iter(said.split_whitespace().filter(|word| *word != "│"));
@@ -210,7 +210,7 @@ fn an_f32_run_says_what_rounding_to_nearest_loses_and_its_export_keeps_that() {
 }
 
 #[test]
-fn a_benchmark_in_bf16_warns_of_an_f32_model() {
+fn benchmark_in_bf16_warns_of_an_f32_model() {
     let scene = scene();
     for dtype in ["f32", "bf16"] {
         train(&scene, dtype, &[], &format!("--dtype {dtype}"));
@@ -221,7 +221,7 @@ fn a_benchmark_in_bf16_warns_of_an_f32_model() {
 }
 
 #[test]
-fn an_export_that_fails_says_why_and_leaves_nothing() {
+fn failed_export_reports_the_cause_and_leaves_no_files() {
     let scene = scene();
     train(&scene, "run", &[LORA], "");
     scene.write("run/policy/model.safetensors", "damaged");

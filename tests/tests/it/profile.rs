@@ -19,7 +19,7 @@ step over sums[B: 2], iterations: 1 {
 "#;
 
 #[test]
-fn slow_every_operation_is_measured_once_a_size_by_each_number_of_ranks() {
+fn slow_profile_measures_each_operation_once_per_size_and_rank_count() {
     let scene = Scene::new();
     scene.write("mine.rlhf", PROGRAM);
     let read = || -> Machine {

@@ -88,7 +88,7 @@ fn sentiment_continues_the_first_four_words() {
 }
 
 #[test]
-fn calculator_asks_the_problem_with_its_tool() {
+fn calculator_prompt_contains_the_problem() {
     let scene = scene_with_rows(r#"{"Body": "Al has 2 figs.", "Question": "How many?", "Answer": "2"}"#);
     scene.write(
         "model/chat_template.jinja",
@@ -108,7 +108,7 @@ fn countdown_asks_for_the_target() {
 }
 
 #[test]
-fn slow_real_packages_generate_and_verify_the_puzzles_of_family() {
+fn slow_family_generates_and_verifies_puzzles() {
     let scene = scene();
     let python = std::env::var("RLHF_LONG_PYTHON").expect("`./test --long` sets it");
     let words = ["run", "family", "base=./model", "puzzles=2", "--iterations=2", "--out=run"];
@@ -127,7 +127,7 @@ fn blocks<'a>(page: &'a str, language: &str) -> Vec<&'a str> {
 }
 
 #[test]
-fn the_page_on_your_own_task_trains_with_its_csv_files_and_its_reward() {
+fn own_task_tutorial_trains_as_written() {
     let page = include_str!("../../../docs/start/your-own-task.md");
     let scene = scene();
     for (language, files) in [("csv", &["tickets.csv", "held.csv"][..]), ("python", &["reward.py"])] {
@@ -174,7 +174,7 @@ fn train_port(scene: &Scene, checkpoint: &str, sizes: &[(&str, &str)], sources: 
 }
 
 #[test]
-fn the_port_of_the_trl_script_trains_with_the_same_reward_function() {
+fn trl_port_trains_with_the_same_reward_function() {
     let scene = scene();
     scene.write("score.py", blocks(PORTS, "python")[0]);
     train_port(&scene, "HuggingFaceTB/SmolLM2-135M-Instruct", &[], &[]);
@@ -182,7 +182,7 @@ fn the_port_of_the_trl_script_trains_with_the_same_reward_function() {
 }
 
 #[test]
-fn the_trl_script_trains_as_one_call_from_python() {
+fn trl_script_trains_as_one_call_from_python() {
     let scene = scene();
     let scripts = blocks(PORTS, "python");
     scene.write("score.py", scripts[0]);
@@ -214,7 +214,7 @@ def default_compute_score(data_source, solution_str, ground_truth, extra_info=No
 "#;
 
 #[test]
-fn the_port_of_the_verl_recipe_skips_long_prompts_and_passes_verls_columns() {
+fn verl_port_skips_long_prompts_and_passes_its_columns() {
     let scene = scene();
     scene.write("verl/utils/reward_score.py", VERL_REWARD);
     for (source, length) in [("short", 4), ("long", 1025)] {
@@ -241,7 +241,7 @@ tag_count_reward = format_reward
 "#;
 
 #[test]
-fn the_port_of_the_open_r1_configuration_trains_with_its_system_prompt_and_three_rewards() {
+fn open_r1_port_trains_with_its_system_prompt_and_three_rewards() {
     let scene = scene_with_rows(r#"{"problem": "1 + 1 =", "solution": "2"}"#);
     scene.write("open_r1/rewards.py", OPEN_R1_REWARDS);
     let sizes = [("B: 32", "B: 2"), ("..1024", "..8")];

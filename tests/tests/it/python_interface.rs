@@ -6,7 +6,7 @@ use std::process::Command;
 use rlhf_test_support::{Checkpoint, Scene, executable};
 
 #[test]
-fn the_python_package_checks_plans_trains_stops_and_reads_runs() {
+fn python_package_checks_plans_trains_stops_and_reads_runs() {
     run(&Scene::new(), "python_interface.py", &[]);
 }
 
@@ -16,7 +16,7 @@ fn objects_in_memory_are_stored_with_a_run() {
 }
 
 #[test]
-fn a_replaced_reward_gets_the_columns_that_it_names() {
+fn replaced_reward_gets_the_columns_that_it_names() {
     own_task("Rewards");
 }
 

@@ -78,12 +78,12 @@ fn gpt_oss_in_mxfp4_is_the_base_of_qlora() {
 }
 
 #[test]
-fn a_quantized_vision_tower_is_saved_dequantized() {
+fn quantized_vision_tower_is_saved_dequantized() {
     trains_alike("gemma3-vision", "dtype: f32", "d1");
 }
 
 #[test]
-fn slow_an_adapter_on_an_fp8_base_is_trained_and_loaded_again() {
+fn slow_adapter_on_an_fp8_base_is_trained_and_loaded_again() {
     for lora in ["rank: 2", "rank: 2, bits: 4"] {
         let scene = trains_alike("mistral", &format!("dtype: f32, lora: {{ {lora} }}"), "d1");
         let [own, plain] = ["quantized", "dequantized"].map(|form| {

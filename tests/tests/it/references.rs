@@ -31,7 +31,7 @@ fn comparison(script: &str) -> Command {
 }
 
 #[test]
-fn the_stored_grpo_step_is_that_of_pytorch() {
+fn stored_grpo_step_is_that_of_pytorch() {
     assert_succeeds(python().args(["tests/reference/grpo_step.py", "check", &format!("{FIXTURES}/grpo_step")]));
 }
 
@@ -116,12 +116,12 @@ fn slow_saved_models_generate_as_the_run_and_unused_parts_are_named() {
 }
 
 #[test]
-fn the_maths_verifier_judges_known_answers() {
+fn maths_verifier_judges_known_answers() {
     assert_succeeds(Command::new(variable("RLHF_TOOLS_PYTHON")).arg("stdlib/tests/maths_test.py"));
 }
 
 #[test]
-fn the_calculator_and_the_countdown_verifier_judge_known_answers() {
+fn calculator_and_the_countdown_verifier_judge_known_answers() {
     assert_succeeds(python().arg("stdlib/tests/arithmetic_test.py"));
 }
 
@@ -132,6 +132,6 @@ fn compiled_attention_keeps_its_bandwidth() {
 }
 
 #[test]
-fn the_shipped_sums_equal_their_generator() {
+fn shipped_sums_equal_their_generator() {
     assert_succeeds(python().args(["algorithms/data/make_sums.py", "--check"]));
 }

@@ -89,7 +89,7 @@ step over sums[B: 3], iterations: 4 {
 "#;
 
 #[test]
-fn what_a_call_has_read_keeps_its_value_under_rounds_and_stale() {
+fn call_inputs_keep_their_values_under_rounds_and_stale() {
     let rounds = ", limit: 9, rounds: 3";
     let stale = ", stale: 0..2";
     for (stale, rounds, ranks) in [("", rounds, "1"), (stale, "", "1"), (stale, rounds, "2")] {
@@ -108,7 +108,7 @@ fn what_a_call_has_read_keeps_its_value_under_rounds_and_stale() {
 }
 
 #[test]
-fn queued_batches_are_drawn_again_from_changed_rows() {
+fn queued_batches_are_redrawn_after_the_data_change() {
     let scene = Scene::new();
     let step = r#"step over sums[B: 2] where number(answer) % 2 == 0, iterations: 5 {
   roll = generate(policy, question, stale: 0..3)[G: 2, T: ..8]

@@ -79,23 +79,23 @@ fn goes_on(program: &str, words: &[&str], models: &[&str]) {
 }
 
 #[test]
-fn a_run_in_two_parts_is_the_run_in_one() {
+fn resume_matches_an_uninterrupted_run() {
     goes_on(ALL, &[], &["policy", "critic", "anchor"]);
 }
 
 #[test]
-fn so_it_is_on_several_ranks_with_shared_optimizers() {
+fn resume_is_exact_under_zero_3() {
     goes_on(ALL, &["--layout", "d2z3"], &["policy", "critic", "anchor"]);
 }
 
 #[test]
-fn adapters_go_on_with_their_moments() {
+fn resume_restores_adapters_and_their_moments() {
     let adapted = ALL.replace("dtype: bf16, ", "dtype: bf16, lora: { rank: 2 }, ");
     goes_on(&adapted, &[], &["policy", "critic", "anchor"]);
 }
 
 #[test]
-fn a_reference_in_another_type_stays_the_base_of_resumed_adapters() {
+fn resume_with_lora_keeps_a_reference_of_another_dtype() {
     let adapted = ALL
         .replace("dtype: bf16, ", "dtype: f32, lora: { rank: 2 }, ")
         .replace("frozen(policy)", "frozen(policy, dtype: bf16)")
@@ -104,7 +104,7 @@ fn a_reference_in_another_type_stays_the_base_of_resumed_adapters() {
 }
 
 #[test]
-fn slow_a_base_in_four_bits_and_moments_in_eight_go_on_among_ranks() {
+fn slow_resume_restores_sharded_qlora_and_8_bit_moments() {
     let small = ALL
         .replace("dtype: bf16, ", "dtype: bf16, lora: { rank: 2, bits: 4 }, ")
         .replace("100)", "100, bits: 8)")
@@ -114,7 +114,7 @@ fn slow_a_base_in_four_bits_and_moments_in_eight_go_on_among_ranks() {
 
 /// Format 1 has them as a merged model, which is the checkpoint of the iteration before.
 #[test]
-fn late_adapters_of_format_1_are_read() {
+fn resume_reads_stale_adapters_of_format_1() {
     let scene = Scene::new();
     scene.write(
         "all.rlhf",
@@ -150,7 +150,7 @@ fn late_adapters_of_format_1_are_read() {
 }
 
 #[test]
-fn slow_models_that_the_first_rank_does_not_train_go_on_too() {
+fn slow_resume_restores_models_trained_on_other_ranks() {
     let apart = "place apart on cluster(gpus: 2) {
   roll on gpus(0, 1)
   old on gpus(0, 1)
@@ -168,7 +168,7 @@ fn slow_models_that_the_first_rank_does_not_train_go_on_too() {
 }
 
 #[test]
-fn a_run_goes_on_under_another_plan() {
+fn resume_accepts_another_plan() {
     let scene = Scene::new();
     scene.write("all.rlhf", &ALL.replace("bf16", "f32"));
     scene.train(&["all.rlhf", "--out", "whole"]);
@@ -208,7 +208,7 @@ fn release_gate(scene: &Scene) {
 }
 
 #[test]
-fn an_interrupted_run_goes_on_from_the_end_of_an_iteration() {
+fn resume_is_exact_after_an_interrupt() {
     let scene = Scene::new();
     let program = ALL.replace("(if matches(roll.text, \"[a-z]\") then 1 else 0)", "gate(roll.text)");
     scene.write("all.rlhf", &format!("{GATE}{}", program.replace("iterations: 5", "iterations: 40")));
@@ -248,7 +248,7 @@ eval every 1 over held {
 "#;
 
 #[test]
-fn what_an_interrupt_leaves_unfinished_is_done_again() {
+fn resume_repeats_an_interrupted_update_or_evaluation() {
     let scene = Scene::new();
     // The evaluation's second call waits for its first, in which the interrupt comes.
     let twice = "odd(if odd(best.text) > 0 then best.text else question)";
@@ -294,7 +294,7 @@ def odd(t):
 }
 
 #[test]
-fn a_run_that_was_killed_goes_on_from_what_was_saved_last() {
+fn resume_after_a_kill_starts_from_the_last_save() {
     let scene = Scene::new();
     let reward = "reward right(t: text) -> float = python(\"right.py:right\", workers: 1)\n";
     let program = ALL.replace("(if matches(roll.text, \"[a-z]\") then 1 else 0)", "right(roll.text)");
@@ -329,7 +329,7 @@ def right(t):
 }
 
 #[test]
-fn data_that_have_changed_are_said() {
+fn resume_warns_of_changed_data() {
     let scene = Scene::new();
     scene.write("all.rlhf", ALL);
     scene.train(&["all.rlhf", "--out", "cut", "--iterations", "1"]);
@@ -345,7 +345,7 @@ fn data_that_have_changed_are_said() {
 }
 
 #[test]
-fn a_state_is_found_after_a_save_was_killed_between_two_renames() {
+fn resume_recovers_a_save_killed_between_renames() {
     let scene = Scene::new();
     scene.write("all.rlhf", ALL);
     scene.train(&["all.rlhf", "--out", "cut", "--iterations", "4"]);
@@ -355,7 +355,7 @@ fn a_state_is_found_after_a_save_was_killed_between_two_renames() {
 }
 
 #[test]
-fn what_is_no_run_is_said() {
+fn resume_refuses_a_missing_run() {
     let scene = Scene::new();
     let none = scene.rlhf(&["run", "--resume", "runs/none"]);
     assert_eq!(none.code, 2);
@@ -365,7 +365,7 @@ fn what_is_no_run_is_said() {
 }
 
 #[test]
-fn a_run_whose_reward_failed_goes_on_when_it_is_mended() {
+fn resume_succeeds_after_a_failed_reward_is_fixed() {
     let scene = Scene::new();
     let program = LONG.replace("gate(roll.text)", "odd(roll.text)").replace("0.1 * r", "r");
     scene.write("fails.rlhf", &program);
@@ -393,7 +393,7 @@ def odd(t):
 
 /// Version 0.1.0 wrote the sample after two of four iterations, and had these losses when it ran without a break.
 #[test]
-fn a_run_of_format_2_resumes_where_it_was_in_its_data() {
+fn resume_restores_the_data_position_of_format_2() {
     let steps = resumed("run-format-2", &[]);
     let sums: Vec<_> =
         steps.iter().map(|step| ["n", "seen"].map(|key| step["metrics"][key].as_f64().expect("a number"))).collect();
@@ -415,7 +415,7 @@ fn resumed(name: &str, words: &[&str]) -> Vec<Value> {
 }
 
 #[test]
-fn a_run_of_format_1_resumes() {
+fn resume_reads_format_1() {
     let steps = resumed("run-format-1", &[]);
     assert_eq!(steps.len(), 4);
     for (step, expected) in steps[2..].iter().zip([1.482_449_8, 0.660_676_06]) {
@@ -427,13 +427,13 @@ fn a_run_of_format_1_resumes() {
 /// Both samples are of one program after two iterations: whole weights, moments and late weights in format 2; in format 3 the shards
 /// of `d2t2z1`, with the rollout of the third iteration, whose loss is not finite.
 #[test]
-fn full_weights_of_formats_2_and_3_resume_under_another_layout() {
+fn resume_reshards_full_weights_of_formats_2_and_3() {
     ends_like_an_unbroken_run(&["run-format-3", "run-format-2-full"]);
 }
 
 /// Both samples are of `d2` after two iterations.
 #[test]
-fn open_responses_and_a_pool_of_formats_4_and_5_resume() {
+fn resume_reads_open_responses_and_pools_of_formats_4_and_5() {
     ends_like_an_unbroken_run(&["run-format-4", "run-format-5"]);
 }
 

@@ -44,7 +44,7 @@ fn numbers(scene: &Scene, run: &str) -> Vec<Value> {
 }
 
 #[test]
-fn tokens_prompts_and_the_iteration_come_from_the_run() {
+fn reward_receives_tokens_prompts_and_the_iteration() {
     let scene = scene();
     scene.train(&["late.rlhf", "--out", "run"]);
     for (kind, score) in [("step", "s"), ("eval", "late")] {
@@ -69,7 +69,7 @@ fn tokens_prompts_and_the_iteration_come_from_the_run() {
 }
 
 #[test]
-fn a_run_that_goes_on_and_a_reward_on_another_rank_tell_the_same() {
+fn reward_context_is_the_same_after_resuming_and_on_another_rank() {
     let scene = scene();
     scene.train(&["late.rlhf", "--out", "whole", "--seed", "3"]);
     scene.train(&["late.rlhf", "--out", "cut", "--seed", "3", "--iterations", "2"]);
@@ -114,7 +114,7 @@ def late(response):
 
 #[cfg(target_os = "linux")]
 #[test]
-fn nothing_is_left_of_a_reward_after_a_check_or_a_run_that_was_killed() {
+fn reward_processes_end_after_a_check_or_a_killed_run() {
     let scene = scene();
     scene.write("late.py", ENDLESS);
     let gold = PROGRAM
@@ -177,7 +177,7 @@ of """ + text(nums) + ": " + join(nums, "+") + ", " + text(i / 3, decimals: 2)
 "#;
 
 #[test]
-fn a_reward_gets_the_values_of_its_row_and_a_changed_file_is_named_on_resuming() {
+fn reward_receives_its_row_and_resume_reports_an_edited_script() {
     let scene = Scene::new();
     let row = |i: usize| {
         let truth = json!({ "ground_truth": { "target": 10 * i } });
@@ -197,7 +197,7 @@ fn a_reward_gets_the_values_of_its_row_and_a_changed_file_is_named_on_resuming()
 }
 
 #[test]
-fn a_run_imports_a_reward_once_and_so_does_a_check() {
+fn reward_is_imported_once_per_run_or_check() {
     let code =
         "open(__file__ + '.log', 'a').write('.')\ndef late(completion, scale):\n    return scale * len(completion)\n";
     let program = PROGRAM

@@ -76,7 +76,7 @@ fn timeless(scene: &Scene, run: &str) -> Vec<Value> {
 }
 
 #[test]
-fn a_run_leaves_metrics_samples_curves_a_manifest_and_a_checkpoint() {
+fn run_writes_metrics_samples_curves_a_manifest_and_a_checkpoint() {
     let scene = grpo();
     let ran = scene.train(&["grpo.rlhf", "group=5", "--seed", "3", "--out", "run"]);
     for what in ["plan", "reward", "kl", "3 iterations", "checkpoint", "accuracy"] {
@@ -139,7 +139,7 @@ fn a_run_leaves_metrics_samples_curves_a_manifest_and_a_checkpoint() {
 }
 
 #[test]
-fn a_saved_policy_is_the_start_of_another_run() {
+fn saved_policy_can_start_another_run() {
     let scene = grpo();
     scene.train(&["grpo.rlhf", "--out", "first"]);
     scene.train(&["grpo.rlhf", "base=first/policy", "--out", "second"]);
@@ -151,7 +151,7 @@ fn a_saved_policy_is_the_start_of_another_run() {
 }
 
 #[test]
-fn a_seed_fixes_every_number_and_another_seed_gives_other_samples() {
+fn seed_determines_samples_metrics_and_weights() {
     let scene = grpo();
     for (run, seed) in [("a", "5"), ("b", "5"), ("c", "6")] {
         scene.train(&["grpo.rlhf", "--seed", seed, "--out", run]);
@@ -164,7 +164,7 @@ fn a_seed_fixes_every_number_and_another_seed_gives_other_samples() {
 }
 
 #[test]
-fn the_number_of_threads_does_not_change_the_samples() {
+fn thread_count_does_not_change_the_samples() {
     let scene = grpo();
     for threads in ["1", "2"] {
         scene.train(&["grpo.rlhf", "--threads", threads, "--out", threads]);
@@ -173,7 +173,7 @@ fn the_number_of_threads_does_not_change_the_samples() {
 }
 
 #[test]
-fn minibatches_epochs_and_shuffling_take_several_steps_an_iteration() {
+fn minibatches_and_epochs_make_several_updates_per_iteration() {
     let scene = grpo();
     let whole = "train policy {";
     let cut = "train policy, minibatch: 2, epochs: 2, shuffle: true {";
@@ -187,7 +187,7 @@ fn minibatches_epochs_and_shuffling_take_several_steps_an_iteration() {
 }
 
 #[test]
-fn iterations_on_the_command_line_stop_early_with_the_same_schedule() {
+fn iterations_flag_stops_early_with_the_same_schedule() {
     let scene = grpo();
     scene.train(&["grpo.rlhf", "--out", "long"]);
     scene.train(&["grpo.rlhf", "--iterations", "1", "--out", "short"]);
@@ -201,7 +201,7 @@ fn iterations_on_the_command_line_stop_early_with_the_same_schedule() {
 }
 
 #[test]
-fn a_reward_in_python_scores_every_response() {
+fn python_reward_scores_every_response() {
     let scene = grpo();
     scene.write(
         "reward.py",
@@ -243,7 +243,7 @@ fn falls(losses: &[f64]) {
 }
 
 #[test]
-fn supervised_fine_tuning_on_a_fixed_batch_lowers_its_loss() {
+fn sft_lowers_the_loss_of_a_fixed_batch() {
     let scene = fixed_batch();
     let program = r#"
 data pairs = jsonl("pairs.jsonl") { question: text, chosen: text }
@@ -262,7 +262,7 @@ step over pairs[B: 4], iterations: 8 {
 }
 
 #[test]
-fn direct_preference_optimization_on_a_fixed_batch_lowers_its_loss() {
+fn dpo_lowers_the_loss_of_a_fixed_batch() {
     let scene = fixed_batch();
     let program = r#"
 use std.dpo { dpo, margin }
@@ -304,7 +304,7 @@ fn tied_heads_train_and_are_saved_tied() {
 }
 
 #[test]
-fn an_interrupt_ends_a_run_in_order_with_the_checkpoint_saved() {
+fn interrupt_saves_a_checkpoint_and_stops() {
     let scene = grpo();
     scene.write("long.rlhf", &GRPO.replace("iterations: 3", "iterations: 100000"));
     let mut run = scene.start(&["run", "long.rlhf", "--threads", "1", "--json", "--out", "run"]);
@@ -326,7 +326,7 @@ fn an_interrupt_ends_a_run_in_order_with_the_checkpoint_saved() {
 
 /// The ranks end in the iteration's midst: what follows the second reward is never begun.
 #[test]
-fn processes_that_were_told_different_things_say_so_instead_of_training() {
+fn processes_with_different_seeds_refuse_to_train() {
     let scene = grpo();
     let meet = rlhf_comm::gloo::meeting_point();
     let start = |task: &str, seed: &str| {
@@ -346,7 +346,7 @@ fn processes_that_were_told_different_things_say_so_instead_of_training() {
 }
 
 #[test]
-fn an_interrupt_ends_several_ranks_in_the_midst_of_a_call() {
+fn interrupt_stops_all_ranks_during_a_call() {
     let scene = grpo();
     let wait = "import os, time\n\ndef score(response):\n    open('scoring', 'w').close()\n    \
                 while not os.path.exists('go'):\n        time.sleep(0.01)\n    return len(response)\n";
@@ -374,7 +374,7 @@ fn an_interrupt_ends_several_ranks_in_the_midst_of_a_call() {
 }
 
 #[test]
-fn a_save_that_fails_leaves_the_earlier_checkpoint() {
+fn failed_save_keeps_the_earlier_checkpoint() {
     let scene = grpo();
     let text = GRPO.replace("iterations: 3", "iterations: 100000");
     scene.write("long.rlhf", &text.replace("eval every 2", "eval every 1"));
@@ -393,7 +393,7 @@ fn a_save_that_fails_leaves_the_earlier_checkpoint() {
 }
 
 #[test]
-fn a_run_whose_responses_all_score_alike_says_that_nothing_is_learnt() {
+fn constant_reward_warns_that_the_model_is_not_learning() {
     let scene = grpo();
     let program = GRPO
         .replace("iterations: 3", "iterations: 6")
@@ -405,7 +405,7 @@ fn a_run_whose_responses_all_score_alike_says_that_nothing_is_learnt() {
 }
 
 #[test]
-fn the_terminal_the_report_and_the_model_card_summarise_a_metric_alike() {
+fn metric_summary_is_the_same_in_terminal_report_and_model_card() {
     const COUNTING: &str = r#"
 data sums = jsonl("sums.jsonl") { question: text, answer: text }
 model policy = causal("./model", dtype: f32, optim: adamw(1e-5))
@@ -459,7 +459,7 @@ step over sums[B: 2], iterations: 2 {{
 
 /// Rank 0 takes its time over the first model while the other rank still has 19 MB of the second.
 #[test]
-fn slow_ranks_leave_only_when_every_large_model_is_saved() {
+fn slow_ranks_exit_only_after_every_model_is_saved() {
     const TWO: &str = r#"
 data sums = jsonl("sums.jsonl") { question: text, answer: text }
 model first = causal("./first", dtype: f32, optim: adamw(1e-3))

@@ -32,7 +32,7 @@ class Game:
 "#;
 
 #[test]
-fn decode_holds_where_sampling_shares_its_weights_with_training() {
+fn decode_limit_applies_when_sampling_shares_weights_with_training() {
     let scene = Scene::new();
     let game = "env game() = python(\"game.py:Game\", turns: 1, timeout: 60)\nmodel policy";
     let program =
@@ -51,7 +51,7 @@ fn decode_holds_where_sampling_shares_its_weights_with_training() {
 }
 
 #[test]
-fn responses_that_could_not_all_reach_their_limit_in_memory_are_sampled() {
+fn sampling_does_not_reserve_memory_for_the_full_token_limit() {
     let scene = Scene::new();
     let mut long = Checkpoint::new(1);
     long.config["max_position_embeddings"] = 2_000_000.into();
@@ -64,7 +64,7 @@ fn responses_that_could_not_all_reach_their_limit_in_memory_are_sampled() {
 }
 
 #[test]
-fn drift_is_logged_in_every_iteration_and_warned_of_where_the_mean_ratio_hides_it() {
+fn drift_is_logged_and_warns_even_if_the_mean_ratio_is_one() {
     let scene = Scene::new();
     scene.write("grpo.rlhf", GRPO);
     scene.write("bf16.rlhf", &GRPO.replace("base, optim", "base, dtype: bf16, optim"));
@@ -89,7 +89,7 @@ fn drift_is_logged_in_every_iteration_and_warned_of_where_the_mean_ratio_hides_i
 }
 
 #[test]
-fn responses_scored_behind_another_prompt_have_no_drift() {
+fn drift_is_not_logged_when_scoring_with_another_prompt() {
     let scene = Scene::new();
     scene.write("grpo.rlhf", &GRPO.replace("logp(policy, roll)", "logp(policy, roll, prompt: answer + question)"));
     let ran = scene.train(&["grpo.rlhf", "--out", "run"]);
@@ -99,7 +99,7 @@ fn responses_scored_behind_another_prompt_have_no_drift() {
 }
 
 #[test]
-fn a_run_with_no_save_leaves_metrics_and_no_model() {
+fn no_save_writes_metrics_but_no_model() {
     let scene = Scene::new();
     scene.write("grpo.rlhf", GRPO);
     scene.train(&["grpo.rlhf", "--no-save", "--iterations", "1", "--out", "run"]);

@@ -100,7 +100,7 @@ fn adapted() -> Model {
 }
 
 #[test]
-fn the_loss_is_that_of_transformers_numbers() {
+fn critic_loss_matches_transformers() {
     let tensors = Tensor::read_safetensors(folder().join("expected.safetensors"));
     let tensors = tensors.expect("a committed fixture");
     let of = |name: &str| {
@@ -120,7 +120,7 @@ fn the_loss_is_that_of_transformers_numbers() {
 }
 
 #[test]
-fn micro_batches_do_not_change_the_numbers_of_a_critic() {
+fn critic_update_is_independent_of_micro_batches() {
     for model in [critic, adapted] {
         let (whole, weights) = run(model(), usize::MAX);
         let (cut, cut_weights) = run(model(), 1);

@@ -29,7 +29,7 @@ step over sums[B: 1], iterations: 1 {{
 }
 
 #[test]
-fn rewards_see_only_the_secrets_that_the_program_names_and_none_of_the_ranks_libraries() {
+fn rewards_inherit_only_declared_secrets_and_the_users_library_path() {
     let scene = Scene::new();
     scene.write("json.py", "raise SystemExit('the working directory was searched')\n");
     scene.write(
@@ -49,7 +49,7 @@ fn rewards_see_only_the_secrets_that_the_program_names_and_none_of_the_ranks_lib
 }
 
 #[test]
-fn a_service_gets_its_token_and_no_message_or_page_shows_a_key() {
+fn service_token_is_sent_but_never_shown() {
     let scene = Scene::new();
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let address = listener.local_addr().expect("it is bound");

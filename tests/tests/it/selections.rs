@@ -37,7 +37,7 @@ fn zero(line: &Value, metrics: &[&str]) {
 }
 
 #[test]
-fn the_best_of_a_group_is_a_rollout_with_the_numbers_of_its_responses() {
+fn pick_keeps_the_values_of_the_chosen_responses() {
     let scene = Scene::new();
     let rest = r#"
   i    = argmax(s, G)
@@ -65,7 +65,7 @@ fn the_best_of_a_group_is_a_rollout_with_the_numbers_of_its_responses() {
 }
 
 #[test]
-fn the_top_of_a_group_is_its_best_responses_in_order() {
+fn top_returns_the_best_responses_in_order() {
     let scene = Scene::new();
     let rest = r#"
   two   = top(roll, G, by: s, k: 2)
@@ -113,7 +113,7 @@ const WEIGHED: &str = r#"
 "#;
 
 #[test]
-fn a_loss_over_a_part_of_the_rows_is_the_loss_of_those_rows() {
+fn loss_over_selected_rows_matches_a_masked_loss() {
     let scene = Scene::new();
     let part = run(&scene, "part", 3, KEPT);
     let weighed = run(&scene, "weighed", 3, WEIGHED);
@@ -128,7 +128,7 @@ fn a_loss_over_a_part_of_the_rows_is_the_loss_of_those_rows() {
 }
 
 #[test]
-fn a_limit_takes_the_first_rows_that_are_left() {
+fn rows_limit_caps_the_selection() {
     let scene = Scene::new();
     let rest = r#"
   rows D = B where number(answer) > 0, limit: 2
@@ -145,7 +145,7 @@ fn a_limit_takes_the_first_rows_that_are_left() {
 }
 
 #[test]
-fn an_update_with_no_row_left_is_skipped_and_said() {
+fn empty_selection_skips_the_update_and_warns() {
     let scene = Scene::new();
     let rest = KEPT.replace("number(answer) > 4", "number(answer) > 1000");
     let file = "none.rlhf";
@@ -168,7 +168,7 @@ fn an_update_with_no_row_left_is_skipped_and_said() {
 }
 
 #[test]
-fn a_minibatch_has_the_rows_of_a_part_that_are_among_its_own() {
+fn minibatch_sees_only_its_own_selected_rows() {
     let scene = Scene::new();
     let cut = KEPT.replace(
         "train policy {",
@@ -181,7 +181,7 @@ fn a_minibatch_has_the_rows_of_a_part_that_are_among_its_own() {
 }
 
 #[test]
-fn every_response_may_have_a_prompt_of_its_own_and_draws_numbers_of_its_own() {
+fn per_response_prompts_are_sampled_independently() {
     let scene = Scene::new();
     let rest = r#"
   again = generate(policy, if roll.text == "never" then "a" else "b", temperature: 1)[U: ..6]
@@ -224,7 +224,7 @@ fn every_response_may_have_a_prompt_of_its_own_and_draws_numbers_of_its_own() {
 }
 
 #[test]
-fn the_rows_that_top_chooses_can_be_sampled_again() {
+fn rows_chosen_by_top_can_be_sampled_again() {
     let scene = Scene::new();
     let rest = r#"
   far  = top(question, B, by: number(answer), k: 2)
@@ -264,7 +264,7 @@ fn the_rows_that_top_chooses_can_be_sampled_again() {
 }
 
 #[test]
-fn a_reward_is_called_only_where_its_condition_holds() {
+fn reward_is_called_only_where_its_condition_holds() {
     let scene = Scene::with(&[("odd.py", "def odd(n):\n    assert n % 2 == 1\n    return n\n")]);
     let rest = r#"
   n = index(G) + number(answer)
@@ -277,7 +277,7 @@ reward odd(n: float) -> float = python("odd.py:odd")
 }
 
 #[test]
-fn a_stop_string_in_a_prefix_does_not_end_the_response() {
+fn stop_string_in_a_prefix_does_not_end_the_response() {
     let rest = r#"
   led = generate(policy, question, prefix: "a.b", stop: ".")[K: 4, U: ..9]
   log other: mean(not matches(led.text, "^a[.]b")), sampled: mean(sum(not led.given, U))
@@ -289,7 +289,7 @@ fn a_stop_string_in_a_prefix_does_not_end_the_response() {
 }
 
 #[test]
-fn a_stop_string_may_begin_in_the_prefix() {
+fn stop_string_may_begin_in_the_prefix() {
     let stops = Vec::from_iter(('a'..='z').map(|letter| format!("q{letter}")));
     let rest = format!(
         r#"

@@ -26,7 +26,7 @@ fn show_rows_prints_what_the_guide_says() {
 }
 
 #[test]
-fn run_names_what_only_a_late_row_has_and_its_report_shows_the_first() {
+fn run_reports_ignored_fields_of_late_rows_and_shows_the_first_row() {
     let mut row = json!({"messages": [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "<b>"}]});
     let first_rows = format!("{row}\n").repeat(300);
     row["source"] = "web".into();

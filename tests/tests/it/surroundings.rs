@@ -34,7 +34,7 @@ step over sums[B: 2], iterations: 400 {
 "#;
 
 #[test]
-fn a_line_that_does_not_fit_on_the_disk_is_no_part_of_a_line() {
+fn full_disk_leaves_no_partial_json_line() {
     let scene = Scene::new();
     scene.write("samples.rlhf", SAMPLES);
     let run = scene.command(&["run", "samples.rlhf", "--threads", "1", "--quiet", "--out", "run"]);
@@ -81,7 +81,7 @@ fn control_characters_of_data_and_names_never_reach_the_terminal() {
 }
 
 #[test]
-fn ctrl_z_stops_the_ranks_and_fg_lets_them_go_on() {
+fn ctrl_z_suspends_the_ranks_and_fg_resumes_them() {
     let scene = Scene::new();
     scene.write("samples.rlhf", SAMPLES);
     let mut run = scene.start(&["run", "samples.rlhf", "--json", "--threads", "1", "--out", "run"]);
@@ -114,7 +114,7 @@ fn ctrl_z_stops_the_ranks_and_fg_lets_them_go_on() {
 }
 
 #[test]
-fn one_command_begins_a_run_and_goes_on_with_it() {
+fn continue_starts_or_resumes_a_run() {
     let scene = scene();
     let night = ["p.rlhf", "--out", "a night", "--continue"];
     let cut = scene.train(&[&night[..], &["--iterations", "2"]].concat());
@@ -158,7 +158,7 @@ fn continue_ignores_comments_and_layout_but_not_code() {
 }
 
 #[test]
-fn a_run_that_ended_before_its_first_save_begins_again() {
+fn continue_restarts_a_run_without_a_save() {
     let scene = scene();
     scene.write("night/program.rlhf", TRAINS);
     scene.write("night/metrics.jsonl", "{\"kind\":\"step\",\"itera");
@@ -170,7 +170,7 @@ fn a_run_that_ended_before_its_first_save_begins_again() {
 }
 
 #[test]
-fn a_run_that_fails_after_it_went_on_names_the_checkpoint_it_still_has() {
+fn failed_resume_names_the_existing_checkpoint() {
     let scene = scene();
     scene.train(&["p.rlhf", "--out", "run", "--iterations", "2"]);
     scene.write("fine.py", "def fine(t):\n    raise ValueError('no')\n");
@@ -181,7 +181,7 @@ fn a_run_that_fails_after_it_went_on_names_the_checkpoint_it_still_has() {
 }
 
 #[test]
-fn a_damaged_manifest_does_not_make_a_saved_run_begin_again() {
+fn continue_refuses_a_damaged_manifest() {
     let scene = scene();
     scene.train(&["p.rlhf", "--out", "night", "--iterations", "2"]);
     scene.write("night/manifest.json", "{");
@@ -191,7 +191,7 @@ fn a_damaged_manifest_does_not_make_a_saved_run_begin_again() {
 }
 
 #[test]
-fn a_reward_that_lacked_a_package_is_tried_again_once_it_is_installed() {
+fn check_retries_a_reward_after_its_package_is_installed() {
     let scene = scene();
     let program = TRAINS
         .replace("t: text", "response: text, answer: text")

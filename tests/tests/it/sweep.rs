@@ -31,7 +31,7 @@ enum End {
 }
 
 #[test]
-fn slow_a_killed_sweep_ends_with_the_same_report() {
+fn slow_killed_sweep_ends_with_the_same_report() {
     let scene = Scene::new();
     scene.write("p.rlhf", PROGRAM);
     let words = |out| ["sweep", "p.rlhf", "lr=1e-3,1e-2", "--seeds", "2", "--threads", "1", "--json", "--out", out];
@@ -99,7 +99,7 @@ fn planned(scene: &Scene, words: &str, field: &str) -> Vec<Value> {
 }
 
 #[test]
-fn programs_are_compared_by_cost_after_an_interruption() {
+fn sweep_compares_programs_by_cost_after_an_interruption() {
     let scene = two_programs();
     let words = "p.rlhf,wide.rlhf wide:lr=0.02 lr=0.01 group=3 --seeds 2 --out s";
     let mut first = scene.start(&Vec::from_iter("sweep --threads 1 --json".split(' ').chain(words.split(' '))));
@@ -138,7 +138,7 @@ fn programs_are_compared_by_cost_after_an_interruption() {
 }
 
 #[test]
-fn params_go_to_the_programs_that_have_them() {
+fn sweep_passes_params_only_to_programs_that_declare_them() {
     let scene = two_programs();
     scene.write("rates.toml", "\"p:lr\" = [0.1, 0.2]");
     for (params, variants) in [
@@ -167,7 +167,7 @@ fn params_go_to_the_programs_that_have_them() {
 }
 
 #[test]
-fn programs_can_join_an_older_sweep_with_their_own_files() {
+fn sweep_of_an_older_format_accepts_new_programs() {
     let scene = two_programs();
     sweep(&scene, "p.rlhf --out s", 0);
     let mut record = read_json(&scene, "s/sweep.json");

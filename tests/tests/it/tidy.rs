@@ -164,7 +164,7 @@ fn reachable(all: &BTreeMap<String, BTreeSet<String>>, from: &str) -> BTreeSet<S
 }
 
 #[test]
-fn every_room_sees_only_what_the_table_allows() {
+fn crate_dependencies_follow_the_import_table() {
     let all = dependencies();
     for (room, allowed) in IMPORTS.iter().copied() {
         let found: Vec<&String> = all[room]
@@ -183,7 +183,7 @@ fn every_room_sees_only_what_the_table_allows() {
 }
 
 #[test]
-fn only_the_command_line_sees_the_libraries_of_a_terminal() {
+fn terminal_libraries_are_used_only_by_the_cli() {
     let all = dependencies();
     for (room, _) in IMPORTS.iter().filter(|(room, _)| *room != "rlhf") {
         let seen = reachable(&all, room);
@@ -194,7 +194,7 @@ fn only_the_command_line_sees_the_libraries_of_a_terminal() {
 }
 
 #[test]
-fn the_library_prints_nothing_reads_no_arguments_and_never_exits() {
+fn library_prints_nothing_reads_no_arguments_and_never_exits() {
     let words = ["print!", "println!", "io::stdout", "io::stderr", "env::args", "process::exit"];
     for room in ["hub", "check", "driver"] {
         let found = breaking(&format!("interpreter/{room}/src"), &words);
@@ -260,7 +260,7 @@ fn no_file_is_longer_than_1000_lines() {
 }
 
 #[test]
-fn every_module_says_what_it_is() {
+fn every_module_has_a_doc_comment() {
     let sources = sources();
     let silent: Vec<&String> =
         sources.iter().filter(|(_, text)| !text.starts_with("//!")).map(|(path, _)| path).collect();
@@ -268,7 +268,7 @@ fn every_module_says_what_it_is() {
 }
 
 #[test]
-fn the_language_knows_no_files_clock_environment_or_terminal() {
+fn pure_crates_do_no_io() {
     let words =
         ["std::fs", "std::env", "std::net", "std::time", "std::thread", "std::process", "println!", "eprintln!"];
     for folder in ["lang/src", "lang/graph/src", "interpreter/plan/src", "interpreter/reports/src"] {
@@ -278,7 +278,7 @@ fn the_language_knows_no_files_clock_environment_or_terminal() {
 }
 
 #[test]
-fn executors_know_no_model_family() {
+fn executors_do_not_depend_on_model_families() {
     let words = ["family", "families", "names::", "model_type"];
     let found = breaking("interpreter/model/src/executors", &words);
     assert!(found.is_empty(), "{found:#?}");
@@ -324,7 +324,7 @@ fn first_word(text: &str) -> &str {
 }
 
 #[test]
-fn the_modules_of_the_runtime_import_each_other_in_one_order() {
+fn runtime_modules_import_only_lower_layers() {
     let layer = |module: &str| RUNTIME_LAYERS.iter().position(|layer| layer.contains(&module));
     let mut found = vec![];
     for (path, text) in sources() {
@@ -340,7 +340,7 @@ fn the_modules_of_the_runtime_import_each_other_in_one_order() {
 }
 
 #[test]
-fn no_two_types_of_the_runtime_have_one_name() {
+fn runtime_type_names_are_unique() {
     let mut files: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (path, text) in sources().iter().filter(|(path, _)| path.starts_with(RUNTIME) || path.starts_with(MODEL)) {
         // Associated types and the types of unit tests are indented.
@@ -357,7 +357,7 @@ fn no_two_types_of_the_runtime_have_one_name() {
 }
 
 #[test]
-fn a_model_knows_neither_programs_nor_estimates() {
+fn model_crate_does_not_depend_on_programs_or_estimates() {
     let mut found = breaking(MODEL, &["rlhf_graph", "rlhf_plan::estimate"]);
     // A fault is a diagnostic, a program declares some settings, and the planner's sizes are the defaults.
     found.retain(|place| {
@@ -369,7 +369,7 @@ fn a_model_knows_neither_programs_nor_estimates() {
 }
 
 #[test]
-fn unsafe_code_is_in_the_kernels_and_where_ranks_speak_alone() {
+fn unsafe_code_is_confined_to_kernels_and_comm() {
     // Split, so that this line is not found.
     let word = concat!("un", "safe");
     let forms = [format!("{word} {{"), format!("{word} fn"), format!("{word} impl"), format!("{word} extern")];
@@ -419,7 +419,7 @@ fn codes(text: &str) -> Vec<String> {
 }
 
 #[test]
-fn what_ranks_execute_does_not_depend_on_estimates() {
+fn rank_programs_do_not_depend_on_estimates() {
     let mut found = breaking("interpreter/plan/src", &["estimate::"]);
     // An event of `job.rs` carries what `rlhf profile` measured.
     found.retain(|place| !place.contains("/estimate/") && !place.contains("/job.rs"));

@@ -73,19 +73,19 @@ fn distance(name: &str, program: &str, model: &str) -> f64 {
 }
 
 #[test]
-fn fifty_steps_of_sft_follow_trl() {
+fn sft_matches_trl_for_fifty_steps() {
     let apart = distance("sft", SFT, "policy");
     assert!(apart < 1e-3, "{apart}");
 }
 
 #[test]
-fn fifty_steps_of_dpo_follow_trl() {
+fn dpo_matches_trl_for_fifty_steps() {
     let apart = distance("dpo", DPO, "policy");
     assert!(apart < 1e-3, "{apart}");
 }
 
 #[test]
-fn fifty_steps_of_a_reward_model_follow_trl() {
+fn reward_model_matches_trl_for_fifty_steps() {
     let apart = distance("reward", REWARD, "judge");
     assert!(apart < 1e-3, "{apart}");
 }

@@ -115,7 +115,7 @@ fn numbers(list: &Value) -> Vec<f64> {
 }
 
 #[test]
-fn slow_a_reward_model_learns_pairs_and_transformers_gives_its_scores() {
+fn slow_reward_model_learns_pairs_and_matches_transformers() {
     let scene = scene();
     scene.write("reward.rlhf", REWARD);
     scene.train(&["reward.rlhf", "--out", "run"]);
@@ -166,7 +166,7 @@ print(json.dumps(scores))
 }
 
 #[test]
-fn slow_a_classifier_that_transformers_saved_starts_a_reward_model() {
+fn slow_reward_model_loads_a_transformers_classifier() {
     let scene = scene();
     let text = r#"
 import json, sys
@@ -199,7 +199,7 @@ print(json.dumps(model(torch.tensor([[1, 2, 3, 257]])).logits[0].tolist()))
 }
 
 #[test]
-fn a_critic_learns_returns_and_its_frozen_copy_stays() {
+fn critic_learns_returns_while_its_frozen_copy_is_unchanged() {
     let scene = scene();
     for (dtype, out) in [("f32", "f32"), ("bf16", "bf16")] {
         scene.write("critic.rlhf", &CRITIC.replace("dtype: f32", &format!("dtype: {dtype}")));
@@ -219,7 +219,7 @@ fn a_critic_learns_returns_and_its_frozen_copy_stays() {
 }
 
 #[test]
-fn a_new_head_follows_the_seed() {
+fn new_head_is_initialized_from_the_seed() {
     let scene = scene();
     scene.write("critic.rlhf", CRITIC);
     for (seed, out) in [("1", "a"), ("1", "b"), ("2", "c")] {
@@ -231,7 +231,7 @@ fn a_new_head_follows_the_seed() {
 }
 
 #[test]
-fn a_critic_does_not_move_with_minibatches_that_are_cut() {
+fn critic_learns_faster_with_minibatches_and_epochs() {
     let scene = scene();
     scene.write("critic.rlhf", CRITIC);
     let cut = CRITIC.replace("train critic {", "train critic, minibatch: 2, epochs: 2 {");
@@ -242,7 +242,7 @@ fn a_critic_does_not_move_with_minibatches_that_are_cut() {
 }
 
 #[test]
-fn replicas_save_the_adapted_policy_of_one_rank_whatever_they_share() {
+fn lora_save_under_zero_3_matches_one_rank() {
     let scene = scene();
     scene.write("lora.rlhf", LORA);
     let saved = |layout: &str| {
@@ -261,7 +261,7 @@ fn replicas_save_the_adapted_policy_of_one_rank_whatever_they_share() {
 }
 
 #[test]
-fn slow_a_policy_trains_through_adapters_and_is_saved_merged_and_as_peft_does() {
+fn slow_lora_policy_is_saved_merged_and_in_peft_format() {
     let scene = scene();
     scene.write("lora.rlhf", LORA);
     scene.train(&["lora.rlhf", "--out", "run"]);
@@ -319,7 +319,7 @@ print(json.dumps([len(tensors), (after - whole).abs().max().item(), (after - bef
 }
 
 #[test]
-fn a_critic_trains_through_adapters_with_its_head_whole() {
+fn lora_critic_trains_and_saves_a_classifier_adapter() {
     let scene = scene();
     let text = CRITIC.replace(
         "per: token, dtype: f32",
@@ -336,7 +336,7 @@ fn a_critic_trains_through_adapters_with_its_head_whole() {
 }
 
 #[test]
-fn random_weights_need_no_stored_ones() {
+fn random_init_needs_no_weights_file() {
     let scene = scene();
     std::fs::remove_file(scene.path("model/model.safetensors")).expect("it was there");
     let program = r#"
@@ -366,7 +366,7 @@ step over sums[B: 6], iterations: 6 {
 }
 
 #[test]
-fn an_adapter_on_a_layer_that_is_not_there_ends_the_run_before_it_begins() {
+fn unknown_lora_target_is_refused() {
     let scene = scene();
     let text = LORA.replace("alpha: 8", "alpha: 8, targets: [\"c_attn\"]");
     scene.write("lora.rlhf", &text);
@@ -380,7 +380,7 @@ fn an_adapter_on_a_layer_that_is_not_there_ends_the_run_before_it_begins() {
 }
 
 #[test]
-fn an_actor_a_critic_and_a_reward_model_train_over_groups() {
+fn actor_and_critic_train_on_groups_scored_by_a_reward_model() {
     let scene = scene();
     let program = r#"
 data sums = jsonl("sums.jsonl") { question: text }

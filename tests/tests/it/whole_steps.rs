@@ -72,7 +72,7 @@ fn zero(line: &Value, metrics: &[&str]) {
 }
 
 #[test]
-fn an_actor_and_its_critic_learn_from_one_rollout() {
+fn actor_and_its_critic_learn_from_one_rollout() {
     let scene = Scene::new();
     scene.write("rows.jsonl", ROWS);
     scene.write("ppo.rlhf", PPO);
@@ -122,7 +122,7 @@ step over sums[B: 4], iterations: 2 {
 "#;
 
 #[test]
-fn a_second_turn_is_scored_picked_and_trained_on_like_the_first() {
+fn second_turn_is_scored_picked_and_trained_on_like_the_first() {
     let scene = Scene::new();
     scene.write("rows.jsonl", ROWS);
     scene.write("turns.rlhf", TURNS);

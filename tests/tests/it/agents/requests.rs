@@ -28,7 +28,7 @@ step over rows[B: 1], iterations: 1 {{
 }
 
 #[test]
-fn a_field_is_followed_or_named() {
+fn request_fields_are_honoured_or_reported() {
     let (model, run) = play(r#"agent("app.py:fields""#, &["x</s>y", &CALL.repeat(2), "c", " it is"]);
     assert!(model.tokens.decode_all(&run.prompts[0]).ends_with("<think></think>"));
     assert!(model.tokens.decode_all(&run.prompts[3]).ends_with("assistant\nSo"));
@@ -39,7 +39,7 @@ fn a_field_is_followed_or_named() {
 }
 
 #[test]
-fn a_response_is_continued_by_its_id_or_by_its_items() {
+fn responses_api_continues_by_id_or_by_items() {
     for is_stored in [true, false] {
         let source = format!(r#"agent("app.py:responses", thoughts: separate, args: {{ is_stored: {is_stored} }}"#);
         let turn = format!("<think>Hm</think>{CALL}");
@@ -68,7 +68,7 @@ fn side_calls_are_trained_only_if_the_program_names_them() {
 }
 
 #[test]
-fn functions_over_environments_are_summed_and_logged() {
+fn environment_reward_functions_are_summed_and_logged() {
     let source = r#"python("app.py:Hall", reward: ["income", "app.py:effort", "other_task"]"#;
     let (model, _) = play(source, &[&CALL.replace(r#", "hall": "C""#, ""), "Done"]);
     assert_eq!(["reward", "app/income", "app/effort"].map(|name| curve(&model.scene, name)[0]), [11.0, 14.0, -3.0]);

@@ -30,7 +30,7 @@ fn run(agent: &str, changes: &[[&str; 2]]) -> (Scene, Ran) {
 }
 
 #[test]
-fn an_episode_whose_client_hung_up_is_replayed_or_sampled_again() {
+fn client_hang_up_replays_or_resamples_the_episode() {
     for is_repeatable in [true, false] {
         let agent = format!(r#""app.py:impatient", args: {{ is_repeatable: {is_repeatable} }}"#);
         let (scene, ran) = run(&agent, &[["= play.reward", "= play.reward + slow(play.text)"]]);
@@ -41,7 +41,7 @@ fn an_episode_whose_client_hung_up_is_replayed_or_sampled_again() {
 }
 
 #[test]
-fn a_full_machine_changes_no_token_or_stops_the_run() {
+fn resource_exhaustion_keeps_the_samples_or_stops_the_run() {
     let with_room = |room: usize| format!(r#""app.py:crowded", args: {{ room: {room} }}"#);
     let (free, _) = run(&with_room(99), &[]);
     let (full, ran) = run(&with_room(2), &[]);
@@ -51,7 +51,7 @@ fn a_full_machine_changes_no_token_or_stops_the_run() {
 }
 
 #[test]
-fn a_command_that_cannot_fork_is_played_again() {
+fn fork_failure_retries_the_episode() {
     let command = r#"command: "mkdir once 2>/dev/null && { echo sh: Cannot fork >&2; exit 2; }; python3 -c 'import app; print(app.crowded(99))'""#;
     let (scene, ran) = run(command, &[]);
     assert_says(&ran, 0, "no room for all episodes");
@@ -60,7 +60,7 @@ fn a_command_that_cannot_fork_is_played_again() {
 }
 
 #[test]
-fn an_episode_without_a_request_leaves_the_baseline_as_it_is() {
+fn episode_without_a_request_does_not_change_the_baseline() {
     let (scene, ran) = run(r#""app.py:cached""#, &[[", stale: 0..1", ""], ["iterations: 2", "iterations: 99"]]);
     assert_says(&ran, 1, "does a cache answer");
     assert_eq!(

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn slow_an_episode_that_fails_gets_otherwise_and_leaves_the_others_alone() {
+fn slow_failed_episode_gets_otherwise_without_affecting_others() {
     let scene = scene();
     let once = |name: &str, options: &str| program(name, options).replace("iterations: 2", "iterations: 1");
     let sound = samples(&scene, "sound", &once("Dice", ""));
@@ -40,14 +40,14 @@ fn slow_an_episode_that_fails_gets_otherwise_and_leaves_the_others_alone() {
 }
 
 #[test]
-fn a_limit_that_leaves_no_second_turn_is_told_once() {
+fn token_limit_that_prevents_a_second_turn_warns_once() {
     let short = program("Dice", "timeout: 60, otherwise: 0").replace("T: ..24", "T: ..1");
     let ran = run(&scene(), "short", &short);
     assert_eq!((ran.code, ran.err.matches("had a second turn").count()), (0, 1), "{}", ran.err);
 }
 
 #[test]
-fn a_reset_that_fails_leaves_an_empty_response_until_all_do() {
+fn reset_failure_stops_the_run_only_if_all_resets_fail() {
     let scene = scene();
     for (out, condition, code) in [("some", "int(answer) % 2", 0), ("all", "False", 1)] {
         let class = format!(
@@ -62,7 +62,7 @@ fn a_reset_that_fails_leaves_an_empty_response_until_all_do() {
 }
 
 #[test]
-fn the_share_of_failures_covers_all_rounds_and_evaluations_under_any_plan() {
+fn failure_rate_covers_all_rounds_and_evaluations_under_any_plan() {
     let scene = scene();
     scene.write(
         "user.py",
@@ -131,7 +131,7 @@ fn check_reads_a_class_without_running_it() {
 
 #[test]
 #[cfg(target_os = "linux")]
-fn a_run_outlives_its_supervisor_resumes_to_the_bit_and_leaves_no_process() {
+fn episodes_survive_supervisor_exit_and_resume_without_leaking_processes() {
     let scene = scene();
     let watched = program("Watched", "timeout: 60, otherwise: 0, workers: 2");
     scene.write("end-supervisor", "");

@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 use super::*;
 
 #[test]
-fn every_form_of_step_plays_alike_also_where_the_import_starts_a_thread() {
+fn environment_interfaces_give_identical_samples() {
     let scene = scene();
     let expected = samples(&scene, "Dice", &program("Dice", ""));
     let threaded = "from concurrent.futures import ThreadPoolExecutor\nfrom games import Dice\n\
@@ -22,7 +22,7 @@ fn every_form_of_step_plays_alike_also_where_the_import_starts_a_thread() {
 }
 
 #[test]
-fn tools_answer_and_the_model_is_told_of_calls_that_fail() {
+fn tool_results_and_errors_reach_the_model() {
     let scene = scene();
     let all = samples(&scene, "class", &program("Adder", ""));
     for told in ["5", "{'error': 'Once is enough.'}", "does not parse"] {
@@ -39,7 +39,7 @@ fn tools_answer_and_the_model_is_told_of_calls_that_fail() {
 }
 
 #[test]
-fn numbered_rows_serve_an_environment_that_makes_its_own_tasks() {
+fn range_data_drives_an_environment_that_generates_tasks() {
     let scene = scene();
     scene.write(
         "own.py",
@@ -65,7 +65,7 @@ eval every 1 over held {
 }
 
 #[test]
-fn a_documented_method_beside_step_is_named_with_both_readings() {
+fn documented_method_beside_step_warns_unless_tools_are_listed() {
     let scene = scene();
     scene.write("maze.py", "class Maze:\n  reward = 1\n  def reset(self, answer): ...\n  def step(self, to: str): ...\n  def add(self, a: int, b: int):\n    'Adds.'\n    return a + b\n");
     let maze = |options| program("Maze", options).replace("games.py", "maze.py");
@@ -83,7 +83,7 @@ impl Drop for Server {
 }
 
 #[test]
-fn slow_an_openenv_server_is_played_by_text_by_fields_and_by_its_tools() {
+fn slow_openenv_supports_text_field_and_tool_actions() {
     let python = std::env::var("RLHF_TOOLS_PYTHON").expect("./test sets it");
     let mut command = Command::new(&python);
     command.args(["-c", include_str!("openenv_server.py")]).stdout(Stdio::piped());

@@ -21,7 +21,7 @@ fn placed(program: &str, lines: &str) -> String {
 }
 
 #[test]
-fn an_environment_that_says_nothing_gives_the_plain_rollout_to_the_bit() {
+fn silent_environment_matches_a_plain_rollout_exactly() {
     let scene = scene();
     let silent = program("Silent", LIMIT).replace("play.reward + ", "");
     let silent = format!("{}log finished: mean(play.finished)\n}}", silent.split("log reward").next().unwrap());
@@ -37,7 +37,7 @@ fn an_environment_that_says_nothing_gives_the_plain_rollout_to_the_bit() {
 }
 
 #[test]
-fn slow_delays_workers_and_plans_change_no_token() {
+fn slow_episodes_are_independent_of_delays_workers_and_plans() {
     let scene = scene();
     let dice = program("Dice", LIMIT);
     let expected = samples(&scene, "one", &dice);
@@ -59,7 +59,7 @@ fn slow_delays_workers_and_plans_change_no_token() {
 
 #[test]
 #[cfg(target_os = "linux")]
-fn slow_a_gpu_plays_the_episodes_of_the_cpu() {
+fn slow_gpu_episodes_match_the_cpu() {
     let scene = scene();
     let expected = samples(&scene, "cpu", &program("Dice", LIMIT).replace("G: 4", "G: 2"));
     let mut command = scene.command(&["run", "talk.rlhf", "--device", "cuda", "--threads", "1", "--out", "gpu"]);
@@ -71,7 +71,7 @@ fn slow_a_gpu_plays_the_episodes_of_the_cpu() {
 }
 
 #[test]
-fn trained_log_probabilities_are_those_of_transformers() {
+fn episode_log_probabilities_match_transformers() {
     let scene = scene();
     // Only broken calls, whose messages keep their text.
     scene.write("model/tokenizer.json", &scene.read("model/tokenizer.json").replace("3}}", "3"));
@@ -91,7 +91,7 @@ fn trained_log_probabilities_are_those_of_transformers() {
 }
 
 #[test]
-fn members_are_what_the_samples_show_also_of_a_selection() {
+fn rollout_members_match_the_logged_samples() {
     let scene = scene();
     let chosen = "best = pick(play, G, argmax(play.reward, G))\n  again = logp(policy, best)\n  \
                   log best: sum(best.turn_reward), gap: max(abs(again - best.logp))\n  train policy";
@@ -120,7 +120,7 @@ fn members_are_what_the_samples_show_also_of_a_selection() {
 }
 
 #[test]
-fn a_rollout_is_continued_token_for_token_wherever_it_was_sampled() {
+fn continued_rollout_keeps_its_tokens_under_any_plan() {
     let program = r#"
 data sums = jsonl("sums.jsonl") { question: text, answer: text }
 model policy = causal("./model", dtype: f32)

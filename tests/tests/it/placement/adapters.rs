@@ -7,7 +7,7 @@ fn adapted(program: &str, lora: &str) -> String {
 }
 
 #[test]
-fn slow_an_adapted_actor_and_critic_give_the_same_numbers_on_every_plan() {
+fn slow_lora_actor_and_critic_match_on_every_plan() {
     check(
         "ppo",
         &adapted(PPO, ""),
@@ -22,7 +22,7 @@ fn slow_an_adapted_actor_and_critic_give_the_same_numbers_on_every_plan() {
 }
 
 #[test]
-fn slow_a_base_in_four_bits_is_the_same_however_it_is_cut() {
+fn slow_qlora_matches_on_every_plan() {
     // Where all rewards of a group are equal, AdamW would blow up mere rounding.
     let uneven = GRPO.replace("len(roll, T) +", "mean(roll.logp, T) +");
     check(
@@ -33,6 +33,6 @@ fn slow_a_base_in_four_bits_is_the_same_however_it_is_cut() {
 }
 
 #[test]
-fn slow_so_are_adapters_of_experts_and_of_their_router() {
+fn slow_qlora_on_moe_matches_on_every_plan() {
     check("remax", &adapted(REMAX, ", bits: 4"), &[("t2", &[]), ("t2e2sp", &[("roll", 0, "d2")]), ("d2e2", &[])]);
 }

@@ -80,23 +80,23 @@ const APART_PLANS: [Plan; 5] = [
 ];
 
 #[test]
-fn slow_late_weights_give_the_same_numbers_on_every_plan() {
+fn slow_stale_weights_match_on_every_plan() {
     check("late", LATE, &LATE_PLANS);
 }
 
 #[test]
-fn slow_iterations_that_overlap_give_the_same_numbers() {
+fn slow_overlapping_iterations_match_one_rank() {
     check("apart", APART, &APART_PLANS);
 }
 
 #[test]
-fn slow_late_adapters_give_the_same_numbers_on_every_plan() {
+fn slow_stale_adapters_match_on_every_plan() {
     let adapted = LATE.replace("optim:", "lora: {rank: 2, alpha: 4}, optim:");
     check("adapted", &adapted, &LATE_PLANS[2..]);
 }
 
 #[test]
-fn plans_with_late_weights_are_rehearsed_and_end_anywhere() {
+fn random_plans_with_stale_weights_pass_rehearsal() {
     let mut random = Random(5);
     for text in [LATE, APART] {
         let graph = graph("late", text);
@@ -111,7 +111,7 @@ fn plans_with_late_weights_are_rehearsed_and_end_anywhere() {
 
 /// The weights after one training are those that a run of one iteration saves.
 #[test]
-fn a_rollout_is_sampled_as_the_model_was_before_the_latest_training() {
+fn stale_rollout_uses_the_previous_weights() {
     let scene = Scene::new();
     let alone = graph("apart", APART);
     let mut short = job(&scene, &alone, &Placement::single(&alone));
@@ -152,7 +152,7 @@ def wait(question, iteration):
 "#;
 
 #[test]
-fn a_rank_samples_the_next_rollout_before_this_one_is_trained_on() {
+fn stale_sampling_overlaps_with_training() {
     let rewards = "reward begin(question: text, iteration: float) -> float = python(\"gate.py:begin\", timeout: 60)\n\
                    reward wait(question: text, iteration: float) -> float = python(\"gate.py:wait\", timeout: 60)\n";
     let text = APART

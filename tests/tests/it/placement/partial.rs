@@ -75,7 +75,7 @@ fn resumes_under_any_plan(program: &str) -> Scene {
 }
 
 #[test]
-fn slow_without_updates_slices_have_the_rows_and_tokens_of_whole_responses() {
+fn slow_partial_rollouts_match_whole_rollouts_without_updates() {
     for with in ["", ", with: game()"] {
         let [whole, sliced] = ["0", "0..3"].map(|stale| {
             samples(&scene(&PROGRAM.replace("OPTIONS", &format!("stale: {stale}{with}"))), "run", &["lr=0"])
@@ -85,7 +85,7 @@ fn slow_without_updates_slices_have_the_rows_and_tokens_of_whole_responses() {
 }
 
 #[test]
-fn slow_a_prompt_sees_the_state_of_the_iteration_that_began_it() {
+fn slow_partial_rollout_prompt_reads_the_state_of_its_first_iteration() {
     let scene =
         resumes_under_any_plan(&PROGRAM.replace("OPTIONS", "stale: 0..3").replace("text(iteration)", "text(level)"));
     assert_eq!(curve(&scene, "whole", "age"), [0.0, 1.0, 2.0, 3.0, 3.0, 3.0]);
@@ -104,7 +104,7 @@ fn slow_paused_episodes_are_replayed_in_refilled_batches() {
 }
 
 #[test]
-fn an_episode_that_replays_differently_starts_again_and_has_its_true_age() {
+fn diverged_replay_restarts_the_episode_and_resets_its_age() {
     let scene = scene(&PROGRAM.replace("OPTIONS", "stale: 0..3, with: game()"));
     let plans = [["--layout", "d2"], ["--layout", "t2"], ["--plan", "apart.rlhf"]];
     for (run, plan) in ["a", "b", "c"].into_iter().zip(plans) {
@@ -135,7 +135,7 @@ fn four_slices_take_a_quarter_of_the_decode_steps() {
 }
 
 #[test]
-fn open_batches_are_trained_before_a_condition_without_rows_ends_the_run() {
+fn open_batches_are_trained_before_an_empty_filter_ends_the_run() {
     let filtered = PROGRAM.replace("[B: 2]", "[B: 2] where question != answer and iteration <= 3");
     let scene = scene(&filtered.replace("OPTIONS", "stale: 0..3"));
     assert!(scene.rlhf(&["run", "p.rlhf", "--out", "run"]).err.contains("D314"));

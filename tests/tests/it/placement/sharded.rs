@@ -87,7 +87,7 @@ step over sums[B: 4], iterations: 2 {
 "#;
 
 #[test]
-fn slow_values_of_different_rollouts_meet_as_on_one_rank() {
+fn slow_values_combined_across_rollouts_match_one_rank() {
     let alone = Alone::with_files("meeting", MEETING, &[("score.py", REWARDS)]);
     let plans: [Plan; 2] = [("d2", &[]), ("d3", &[("roll", 1, "d2")])];
     for plan in &plans {
@@ -123,7 +123,7 @@ def noted(t, completion_ids):
 ";
 
 #[test]
-fn slow_four_replicas_share_two_prompts_evenly_and_each_scores_its_own_responses_as_they_end() {
+fn slow_replicas_balance_tokens_and_score_responses_as_they_finish() {
     let (scene, graph) = (Scene::new(), graph("uneven", UNEVEN));
     scene.write("score.py", NOTING);
     let left = run(&scene, job(&scene, &graph, &placement(&graph, &("d4", &[]))), "run");

@@ -13,12 +13,12 @@ const FILES: [&str; 6] =
     ["shard-00000.safetensors", "shard-00001.safetensors", "state.json", "job.json", "index.json", "tensors.json"];
 
 #[test]
-fn a_damaged_state_is_never_trained_on() {
+fn damaged_state_is_never_trained_on() {
     damage(0..24);
 }
 
 #[test]
-fn slow_a_state_damaged_in_200_ways_is_refused_or_resumes_exactly() {
+fn slow_state_damaged_in_200_ways_is_refused_or_resumes_exactly() {
     damage(24..224);
 }
 

@@ -32,7 +32,7 @@ fn run_on_both(scene: &Scene) -> [Ran; 2] {
 }
 
 #[test]
-fn machines_with_equal_inputs_under_other_paths_train_and_are_recorded() {
+fn machines_accept_equal_inputs_at_different_paths() {
     let scene = two_machines();
     for ran in run_on_both(&scene) {
         assert_eq!(ran.code, 0, "{}", ran.err);
@@ -41,7 +41,7 @@ fn machines_with_equal_inputs_under_other_paths_train_and_are_recorded() {
 }
 
 #[test]
-fn slow_machines_with_other_inputs_are_named_with_the_file() {
+fn slow_input_mismatch_between_machines_names_the_file() {
     for (change, file) in [
         ("sort -r sums.jsonl >1/sums.jsonl", "sums.jsonl`"),
         ("echo 'x = 1' >>1/score.py", "`score.py`"),

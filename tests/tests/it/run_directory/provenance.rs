@@ -6,7 +6,7 @@ use serde_json::Value;
 use super::{PROGRAM, assert_says, scene, shell, words};
 
 #[test]
-fn the_manifest_has_all_local_code_and_resuming_names_what_changed() {
+fn manifest_lists_local_code_and_resume_reports_changes() {
     let scene = scene(
         "sys.path.append('far'); __import__('hidden'); open('made.py', 'w'); import rules.first; __import__('made')",
     );
@@ -39,7 +39,7 @@ fn the_manifest_has_all_local_code_and_resuming_names_what_changed() {
 }
 
 #[test]
-fn runs_with_other_inputs_share_no_table_or_band() {
+fn runs_with_different_inputs_are_not_aggregated() {
     let scene = scene("pass");
     assert_eq!(scene.rlhf(&words("sweep p.rlhf --seeds 1 --threads 1 --out s")).code, 0);
     for (file, name) in [("score.py", "score.py"), ("sums.jsonl", "sums.jsonl"), ("model/model.safetensors", "./model")]
@@ -59,14 +59,14 @@ fn runs_with_other_inputs_share_no_table_or_band() {
 }
 
 #[test]
-fn an_edit_during_a_sweep_ends_it() {
+fn sweep_stops_when_an_input_is_edited() {
     let scene = scene("print(file=open(__file__, 'a'), flush=True)");
     assert_says(&scene.rlhf(&words("sweep p.rlhf --seeds 2 --threads 1 --out s")), 1, "`score.py` has changed since");
     assert!(scene.exists("s/seed-0/policy") && !scene.exists("s/seed-1"));
 }
 
 #[test]
-fn a_warning_is_stored_and_leads_every_report_as_text() {
+fn warnings_are_stored_and_shown_escaped_at_the_top_of_reports() {
     let scene = scene("raise ValueError('<script>')");
     scene.write("p.rlhf", &PROGRAM.replace("workers: 1", "workers: 1, timeout: 99, otherwise: 0"));
     assert_eq!(scene.rlhf(&words("sweep p.rlhf --seeds 1 --threads 1 --quiet --out s")).code, 0);
@@ -80,7 +80,7 @@ fn a_warning_is_stored_and_leads_every_report_as_text() {
 }
 
 #[test]
-fn slow_check_names_what_it_did_not_try_and_waits_for_an_import() {
+fn slow_check_reports_untried_rewards_and_waits_for_slow_imports() {
     let scene = scene("pass");
     assert_says(&scene.rlhf(&words("check p.rlhf")), 0, "`own` was not tried, since it gets no column");
     let with_answers = PROGRAM.replace(": text", ": text, answer: text").replace("roll.text", "roll.text, answer");

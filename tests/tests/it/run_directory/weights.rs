@@ -12,7 +12,7 @@ int fsync(int file) { if (access(\"full\", F_OK)) return 0; errno = ENOSPC; retu
 ";
 
 #[test]
-fn the_last_save_waits_for_space_within_its_patience() {
+fn final_save_waits_for_disk_space_until_the_timeout() {
     let scene = scene("open('full', 'w')");
     scene.write("full.c", FULL_DISK);
     scene.train(&words("p.rlhf --ranks 2 --out whole"));
@@ -32,7 +32,7 @@ fn the_last_save_waits_for_space_within_its_patience() {
 }
 
 #[test]
-fn checkpoints_that_will_not_fit_are_warned_of_before_training() {
+fn low_disk_space_warns_before_training() {
     let scene = scene("raise ValueError");
     scene.write("p.rlhf", &PROGRAM.replace("iterations: 4", "iterations: 1000000000"));
     for (keep, is_warned) in [("1000000000", true), ("3", false)] {
@@ -43,7 +43,7 @@ fn checkpoints_that_will_not_fit_are_warned_of_before_training() {
 }
 
 #[test]
-fn a_model_that_is_further_on_is_kept() {
+fn newer_checkpoint_survives_a_restart_from_an_older_state() {
     let scene = scene("pass");
     scene.train(&words("p.rlhf --out run --iterations 1"));
     shell(&scene, "cp -R run/resume-state first");
@@ -64,7 +64,7 @@ fn a_model_that_is_further_on_is_kept() {
 }
 
 #[test]
-fn an_evaluation_that_is_repeated_on_resuming_can_be_the_best() {
+fn keep_best_counts_an_evaluation_repeated_on_resuming() {
     let scene = scene("assert not os.path.exists('broken')");
     let eval = "data held = jsonl(\"held.jsonl\") { question: text }\neval every 1 over held {\n log peak: 0 * mean(own(question)) - abs(iteration - 2)\n}\n";
     scene.write("p.rlhf", &format!("{PROGRAM}{eval}"));
@@ -77,7 +77,7 @@ fn an_evaluation_that_is_repeated_on_resuming_can_be_the_best() {
 }
 
 #[test]
-fn of_two_runs_that_share_no_file_lock_only_one_writes() {
+fn lease_allows_one_writer_without_a_shared_file_lock() {
     let scene = scene("while os.path.exists('hold'): time.sleep(0.01)");
     scene.write("hold", "");
     let command = words("run p.rlhf --threads 1 --json --out run --continue");

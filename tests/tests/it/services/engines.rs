@@ -62,7 +62,7 @@ fn slow_grpo_learns_through_an_engine_as_it_does_without_one() {
 }
 
 #[test]
-fn slow_what_is_wrong_with_an_engine_is_named() {
+fn slow_engine_faults_are_diagnosed() {
     let scene = Scene::new();
     Checkpoint::new(8).write(&scene.path("other"));
     for (flaw, says) in [
@@ -87,7 +87,7 @@ fn slow_what_is_wrong_with_an_engine_is_named() {
 }
 
 #[test]
-fn slow_late_weights_other_plans_retries_and_resuming_change_no_token() {
+fn slow_stale_engine_samples_are_independent_of_plans_retries_and_resuming() {
     let scene = Scene::new();
     let program = GRPO.replace("iterations: 16", "iterations: 4").replace("1e-2)", "1e-3), lora: { rank: 2 }");
     let rewards = |flaw: Flaw, out: &str, starts: &[&[&str]]| {
@@ -120,7 +120,7 @@ fn slow_late_weights_other_plans_retries_and_resuming_change_no_token() {
 }
 
 #[test]
-fn every_turn_of_an_episode_is_a_request() {
+fn engine_samples_multi_turn_episodes() {
     let scene = Scene::new();
     scene.write("game.py", "class Game:\n    def reset(self):\n        return ''\n    def step(self, text):\n        return 'again', len(text), False\n");
     let mut model = Checkpoint::new(7);
@@ -160,7 +160,7 @@ fn responses(scene: &Scene, options: &str, out: &str, flags: &[&str]) -> Vec<Str
 }
 
 #[test]
-fn slow_a_server_that_starts_late_or_restarts_within_a_call_changes_no_token() {
+fn slow_engine_restart_or_late_start_keeps_the_samples() {
     let scene = Scene::new();
     let flaws = [
         (Flaw::None, "vllm", "d1"),
@@ -197,7 +197,7 @@ fn servers_share_a_call_by_whole_groups() {
 }
 
 #[test]
-fn slow_the_ratio_starts_at_one_whatever_a_server_reports_and_wherever_it_stops() {
+fn slow_importance_ratio_starts_at_one_with_any_engine_options() {
     let scene = Scene::new();
     let (url, _) = start(&scene.path("model"), Flaw::StopsEarly);
     for (at, (kind, options)) in [
@@ -217,7 +217,7 @@ fn slow_the_ratio_starts_at_one_whatever_a_server_reports_and_wherever_it_stops(
 }
 
 #[test]
-fn a_missing_admin_key_is_named_before_any_weights_are_sent() {
+fn missing_admin_key_is_named_before_any_weights_are_sent() {
     let scene = Scene::new();
     let (url, _) = start(&scene.path("model"), Flaw::NoAdminKey);
     write(&scene, GRPO, &format!(", engine: sglang(\"{url}\", admin: \"KEY\")"));
@@ -226,7 +226,7 @@ fn a_missing_admin_key_is_named_before_any_weights_are_sent() {
 }
 
 #[test]
-fn metrics_and_the_forecast_have_the_weight_sync() {
+fn weight_sync_appears_in_metrics_and_the_forecast() {
     let scene = Scene::new();
     let (url, _) = start(&scene.path("model"), Flaw::None);
     scene.write("apart.rlhf", "place apart on cluster(nodes: 1, gpus: 2) {\n  train policy on gpus(0, 1) { dp: 1 }\n  roll on gpus(1, 2) { dp: 1 }\n}\n");
@@ -254,7 +254,7 @@ fn calls_that_share_a_server_begin_at_the_same_device() {
 }
 
 #[test]
-fn a_port_that_cannot_exist_is_an_error() {
+fn invalid_engine_port_is_refused() {
     let scene = Scene::new();
     write(&scene, GRPO, ", engine: vllm(\"http://localhost:99999\")");
     assert_says(&rlhf(&scene, &["check", "p.rlhf"], &[]), 1, &["65535"]);

@@ -20,7 +20,7 @@ table = {"results": {task: results}, "n-shot": {task: 5}, "n-samples": {task: {"
 "#;
 
 #[test]
-fn the_table_of_the_harness_is_in_the_report_and_on_the_card() {
+fn benchmark_results_appear_in_the_report_and_model_card() {
     let scene = Scene::new();
     scene.write("p.rlhf", SFT);
     scene.write("packages/lm_eval/__main__.py", HARNESS);

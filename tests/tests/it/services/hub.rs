@@ -117,7 +117,7 @@ pub fn hub(scene: &Scene, trouble: Option<(&'static str, Reply)>) -> (Arc<Mutex<
 const RUN: [&str; 8] = ["run", "p.rlhf", "--threads", "1", "--out", "run", "--push", "me/tiny"];
 
 #[test]
-fn slow_what_arrives_is_what_transformers_loads_with_a_card() {
+fn slow_push_uploads_a_loadable_model_with_its_card() {
     let scene = Scene::new();
     let (hub, rlhf) = hub(&scene, None);
     assert_says(&rlhf(&[&RUN[..], &["--push-every-save"]].concat()), 0, &["pushed policy after iteration 2 to"]);
@@ -150,7 +150,7 @@ fn slow_what_arrives_is_what_transformers_loads_with_a_card() {
 }
 
 #[test]
-fn a_sharded_model_replaces_earlier_weights_in_one_commit() {
+fn push_replaces_earlier_weights_in_one_commit() {
     let scene = Scene::new();
     let (hub, rlhf) = hub(&scene, None);
     assert_says(&rlhf(&RUN[..6]), 0, &[]);
@@ -187,7 +187,7 @@ fn a_sharded_model_replaces_earlier_weights_in_one_commit() {
 }
 
 #[test]
-fn a_refused_token_is_found_before_training() {
+fn push_checks_the_token_before_training() {
     let scene = Scene::new();
     let (_, rlhf) = hub(&scene, Some(("create", Reply::Raw(401, "", json!({ "error": SECRET }).to_string()))));
     assert_says(&rlhf(&RUN), 1, &["cannot push to `me/tiny`", "rejected the token"]);
@@ -195,7 +195,7 @@ fn a_refused_token_is_found_before_training() {
 }
 
 #[test]
-fn slow_a_failed_upload_is_a_sentence_and_can_be_repeated() {
+fn slow_failed_push_is_explained_and_can_be_retried() {
     let refusal = |status| Reply::Raw(status, "", json!({ "error": format!("not {SECRET}") }).to_string());
     let cases = [
         (refusal(429), "status 429 not … (3 times)"),

@@ -53,7 +53,7 @@ fn repeats_without_asking(source: &str, asked: &Mutex<Vec<String>>) {
 }
 
 #[test]
-fn a_judge_is_asked_a_few_prompts_at_a_time_and_none_twice() {
+fn judge_requests_are_cached_and_limited_in_concurrency() {
     let (asked, open, most) = (Arc::new(Mutex::new(vec![])), AtomicUsize::new(0), Arc::new(AtomicUsize::new(0)));
     let (seen, peak) = (asked.clone(), most.clone());
     let url = serve(move |request| {
@@ -75,7 +75,7 @@ fn a_judge_is_asked_a_few_prompts_at_a_time_and_none_twice() {
 }
 
 #[test]
-fn a_service_gets_its_headers_and_no_batch_twice() {
+fn http_reward_sends_its_headers_and_caches_batches() {
     let asked = Arc::new(Mutex::new(vec![]));
     let seen = asked.clone();
     let url = serve(move |request| {
@@ -88,7 +88,7 @@ fn a_service_gets_its_headers_and_no_batch_twice() {
 }
 
 #[test]
-fn a_judge_that_fails_ends_the_run_with_a_sentence_after_bounded_time_or_requests() {
+fn judge_failure_stops_the_run_after_bounded_retries() {
     let refusal = |status, header| {
         Reply::Raw(status, header, json!({ "error": { "message": format!("no {SECRET}") } }).to_string())
     };
@@ -128,7 +128,7 @@ fn a_judge_that_fails_ends_the_run_with_a_sentence_after_bounded_time_or_request
 }
 
 #[test]
-fn a_pause_of_the_judge_is_waited_out_and_a_prompt_that_breaks_it_gets_otherwise() {
+fn judge_retries_rate_limits_and_uses_otherwise_for_a_failing_prompt() {
     let (scene, count, poison) = (Scene::new(), AtomicUsize::new(0), Mutex::new(None));
     let url = serve(move |request| {
         let prompt = request.json()["messages"].to_string();
@@ -148,7 +148,7 @@ fn a_pause_of_the_judge_is_waited_out_and_a_prompt_that_breaks_it_gets_otherwise
 }
 
 #[test]
-fn a_refused_key_ends_the_run_before_any_update_whatever_otherwise_says() {
+fn rejected_judge_key_stops_the_run_despite_otherwise() {
     let scene = Scene::new();
     let url = serve(|_| Reply::Raw(401, "", String::new()));
     scene.write("p.rlhf", &PROGRAM.replace("SOURCE", &grade(&url, ", otherwise: 0")).replace("G: 4", "G: 2"));
@@ -167,7 +167,7 @@ fn first_iteration(source: &str, variables: &[(&str, &str)]) -> [f64; 2] {
 }
 
 #[test]
-fn a_request_has_the_system_message_the_token_limit_and_the_extra_fields() {
+fn judge_request_has_the_system_message_token_limit_and_extra_fields() {
     for body in [
         "{ chat_template_kwargs: { enable_thinking: false } }",
         r#""{\"chat_template_kwargs\": {\"enable_thinking\": false}}""#,
@@ -190,7 +190,7 @@ fn a_request_has_the_system_message_the_token_limit_and_the_extra_fields() {
 }
 
 #[test]
-fn only_an_answer_that_the_judge_has_finished_is_a_score() {
+fn judge_scores_only_from_finished_answers() {
     let parts = json!([{ "type": "thinking", "text": "Score: 1" }, { "type": "text", "text": "Score: " }, { "type": "text", "text": "16" }]);
     // Seven prompts of eight get 8.
     for (reason, message, expected) in [
@@ -211,7 +211,7 @@ fn only_an_answer_that_the_judge_has_finished_is_a_score() {
 }
 
 #[test]
-fn a_judge_outside_the_private_network_is_reached_through_the_proxy() {
+fn judge_outside_the_private_network_is_reached_through_the_proxy() {
     let (direct, proxy) = (serve(|_| completion("1")), serve(|_| completion("2")));
     let variables = [("http_proxy", &*proxy), ("no_proxy", "")];
     let reward = |url: &str, options: &str| first_iteration(&grade(url, options), &variables)[0];
@@ -221,7 +221,7 @@ fn a_judge_outside_the_private_network_is_reached_through_the_proxy() {
 }
 
 #[test]
-fn unusable_options_of_a_judge_are_named() {
+fn invalid_judge_options_are_reported() {
     let scene = Scene::new();
     for (option, says) in [
         ("body: { stream: true }", "`body` cannot set `stream`"),

@@ -78,7 +78,7 @@ fn unmarked(scene: &Scene, line: &str, variables: &[(&str, &str)]) -> Ran {
 }
 
 #[test]
-fn a_run_that_fails_in_any_way_shows_and_stores_no_secret_and_resumes() {
+fn secrets_stay_hidden_through_failures_and_resuming() {
     let scene = Scene::new();
     write_program(&scene);
     for (failure, message) in [

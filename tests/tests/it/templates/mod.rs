@@ -59,7 +59,7 @@ fn table(templates: &[Template]) -> BTreeMap<[String; 4], Vec<&str>> {
 }
 
 #[test]
-fn a_template_of_each_kind_gives_the_tokens_of_transformers() {
+fn own_templates_match_transformers() {
     let (_files, templates) = templates(&own_templates());
     assert_eq!(Vec::from_iter(table(&templates).into_keys()), [[PASSES; 4]]);
 }

@@ -79,11 +79,11 @@ fn environments_and_agents_get_the_prompts_of_transformers() {
 }
 
 #[test]
-fn slow_episodes_follow_one_half_of_the_published_templates() {
+fn slow_episodes_follow_the_published_templates_part_1() {
     play_published(0);
 }
 
 #[test]
-fn slow_episodes_follow_the_other_half_of_the_published_templates() {
+fn slow_episodes_follow_the_published_templates_part_2() {
     play_published(1);
 }

@@ -34,7 +34,7 @@ fn log_probabilities(scene: &Scene, run: &str) -> Vec<Value> {
 }
 
 #[test]
-fn a_sweep_and_a_resumed_run_keep_their_date_and_their_template() {
+fn sweep_and_a_resumed_run_keep_their_date_and_their_template() {
     let scene = scene();
     run_in(&scene, TODAY, "sweep dated.rlhf --seeds 1 --iterations 1 --out sweep");
     run_in(&scene, TOMORROW, "sweep dated.rlhf --seeds 2 --iterations 1 --out sweep");
@@ -64,7 +64,7 @@ fn check_reads_the_template_that_the_program_names() {
 }
 
 #[test]
-fn a_run_warns_of_an_image_in_a_late_row() {
+fn run_warns_of_an_image_in_a_late_row() {
     let program = "data rows = csv(\"rows.csv\") { question: text }
 step over rows[B: 301], iterations: 1 { log length: mean(chars(question)) }";
     for (last, is_warned) in

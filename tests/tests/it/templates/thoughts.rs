@@ -48,7 +48,7 @@ fn say(role: &str, content: &str) -> Value {
 }
 
 #[test]
-fn a_turn_is_split_by_tags_by_its_prompt_and_by_channels() {
+fn split_separates_thought_from_answer() {
     let tagged = model("tagged", "<|im_end|>").tokens;
     let channels = model("channels", "<|return|>").tokens;
     for (tokens, prompt, turn, thought, answer) in [
@@ -124,7 +124,7 @@ step over rows[B: 1], iterations: 3 {
 }
 
 #[test]
-fn a_thought_stays_in_the_text_only_where_its_tags_show() {
+fn thought_stays_inline_only_if_its_tags_are_visible() {
     let messages = json!([say("user", "Go."), say("assistant", "")]);
     let tagged = model("tagged", "<|im_end|>");
     let inline = "<think>4</think>5";
@@ -145,7 +145,7 @@ fn a_thought_stays_in_the_text_only_where_its_tags_show() {
 }
 
 #[test]
-fn an_agents_messages_are_read_or_the_run_stops() {
+fn agent_messages_reach_the_prompt_or_stop_the_run() {
     let model = model("deepseek", "<｜end▁of▁sentence｜>");
     let turns = ["So.<｜end▁of▁sentence｜>"; 2];
     let late = json!([say("user", "Go."), say("assistant", ""), say("system", "Be brief."), say("assistant", "")]);
@@ -167,7 +167,7 @@ fn an_agents_messages_are_read_or_the_run_stops() {
 }
 
 #[test]
-fn a_tools_list_is_a_list_for_rewards_and_a_text_for_the_model() {
+fn tool_result_list_is_a_list_for_rewards_and_text_for_the_model() {
     let model = model("tagged", "<|im_end|>");
     let results = [json!([["atlas", 3], "primer"]), json!([{ "type": "text", "text": "None left." }])];
     let messages = json!(results.map(|content| json!({ "role": "tool", "content": content })));
@@ -179,7 +179,7 @@ fn a_tools_list_is_a_list_for_rewards_and_a_text_for_the_model() {
 }
 
 #[test]
-fn a_reply_after_a_long_history_is_rendered_as_a_later_one() {
+fn reply_after_a_long_history_renders_as_a_later_turn() {
     let model = model("tagged", "<|im_end|>");
     let template = "{% for m in messages %}{{ m.content + ('!' if loop.index > 3 else '') + eos_token }}{% endfor %}";
     model.scene.write("model/chat_template.jinja", template);
@@ -191,7 +191,7 @@ fn a_reply_after_a_long_history_is_rendered_as_a_later_one() {
 }
 
 #[test]
-fn an_excluded_stop_string_is_no_part_of_the_answer_and_sampling_after_eos_is_reported() {
+fn answer_excludes_the_stop_string_and_sampling_after_eos_warns() {
     let program = r#"
 data rows = jsonl("sums.jsonl") { question: text }
 step over rows[B: 1], iterations: 1 {
@@ -204,7 +204,7 @@ step over rows[B: 1], iterations: 1 {
 }
 
 #[test]
-fn a_score_gets_the_text_that_it_names_and_is_warned_of_other_thoughts() {
+fn reward_gets_the_requested_text_and_unexpected_thoughts_warn() {
     let program = r#"
 use "task.rlhf" { rows, prompt, score }
 step over rows[B: 1], iterations: 1 {
