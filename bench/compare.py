@@ -77,6 +77,7 @@ def main() -> None:
         "--disturbed", action="store_true", help="also time rlhf next to a process at 50 percent CPU load"
     )
     parser.add_argument("--results", type=Path, metavar="DIR", help=RESULTS_HELP)
+
     options = parser.parse_args()
     if options.steps < 2:
         parser.error("--steps: at least 2, since the first is dropped")
@@ -93,6 +94,7 @@ def main() -> None:
         if options.only != "rlhf":
             precisions = ["f32"] if dtype == "f32" else [f"bf16 {way}" for way in options.trl_bf16]
             sides |= {f"TRL {precision}": partial(trl, training, precision) for precision in precisions}
+
     results = Results(options.results)
     runs = {name: results.get(f"{options.job} {name}", asdict(training), side) for name, side in sides.items()}
 

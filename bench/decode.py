@@ -80,6 +80,7 @@ def main() -> None:
     )
     parser.add_argument("--only", choices=["llama.cpp", "rlhf"], help="time only one side")
     parser.add_argument("--results", type=Path, metavar="DIR", help=RESULTS_HELP)
+
     options = parser.parse_args()
     if min(options.repeats, options.threads, *options.sequences) < 1:
         parser.error("--sequences, --repeats and --threads must be at least 1")
@@ -103,6 +104,7 @@ def main() -> None:
                 run = results.get(f"{name} llama.cpp {digest(program)}", settings, measure)
                 theirs, decoder = Spread.of(run["speeds"]), f"{program} {run['options']}"
                 table.append([dtype, sequences, decoder, f"{theirs:.1f}", f"{ours / theirs:.2f}" if ours else ""])
+
     print(f"{job.steps} decode steps after {job.prompt_tokens} tokens of prompt; threads: {job.threads}")
     print(f"medians of {job.repeats}, with their ranges")
     print_table(table)
@@ -154,6 +156,7 @@ def llama(program: str, job: Decoding, options: str) -> Json:
         "--device": "none",
         "--output-format": "jsonl",
     }
+
     command = [program, *(str(word) for flag in flags.items() for word in flag), *options.split()]
     # A BLAS library has threads of its own.
     limits = dict.fromkeys(["OMP_NUM_THREADS", "MKL_NUM_THREADS"], str(job.threads))
@@ -162,6 +165,7 @@ def llama(program: str, job: Decoding, options: str) -> Json:
     )
     if done.returncode != 0:
         sys.exit(f"{done.stderr[-2000:]}\n{' '.join(command)} ended with status {done.returncode}")
+
     lines = [json.loads(line) for line in done.stdout.splitlines() if line.startswith("{")]
     expect(
         "llama.cpp's prompt tokens, steps, sequences and threads",

@@ -36,11 +36,13 @@ def measure(rlhf: str, model: str, folder: Path, oldest: int) -> tuple[float, fl
         subprocess.run(
             [rlhf, "run", "p.rlhf", f"base={model}", f"oldest={oldest}", "--quiet", *flags], cwd=folder, check=True
         )
+
     counts = [json.loads(file.read_text())["calls"]["roll"] for file in (out / "ranks").glob("*.counts.json")]
     steps = max(rank["decode_steps"] for rank in counts) / MEASURED_ITERATIONS
     lines = [json.loads(line) for line in (out / "metrics.jsonl").read_text().splitlines()][1:]
     seconds = statistics.fmean(line["total_seconds"] for line in lines)
     sampling, lengths = statistics.fmean(line["seconds"]["roll"] for line in lines), lines[-1]["metrics"]
+
     print(
         f"stale: 0..{oldest}: {steps:.0f} decode steps, {sampling:.1f} s of sampling, {seconds:.1f} s per iteration",
         end="; ",

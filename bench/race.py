@@ -107,6 +107,7 @@ def main() -> None:
     parser.add_argument("--threads", type=int, default=THREADS, help="threads of each side (default: %(default)s)")
     parser.add_argument("--only", choices=["trl", "rlhf"], help="run only one side")
     parser.add_argument("--results", type=Path, metavar="DIR", help=RESULTS_HELP)
+
     options = parser.parse_args()
     if min(options.seeds, options.limit, options.held_out, options.threads) < 1:
         parser.error("--seeds, --limit, --held-out and --threads must be at least 1")
@@ -136,6 +137,7 @@ def main() -> None:
     for seed, same_seed in enumerate(zip(*runs.values(), strict=True)):
         for checksums in zip(*(run["positive/checksum"] for run in same_seed), strict=False):
             expect(f"the checksum of a batch of prompts of seed {seed}", checksums[-1], checksums[0])
+
     print(", ".join(f"{name} {value}" for name, value in asdict(settings).items()))
     print(
         f"{options.prompt} prompts, seeds: {options.seeds}; the target is a reward of {options.target} on {len(held_out)} held-out prompts"
@@ -203,6 +205,7 @@ def follow(race: Race, child: Child) -> Json:
                 for name in ("reward", "kl", "policy.grad_norm", "positive/seconds", "positive/checksum"):
                     run.setdefault(name, []).append(metrics[name])
                 continue
+
             evaluated = event["at"]
             run.setdefault("start", evaluated - event["total_seconds"])
             say(
@@ -211,6 +214,7 @@ def follow(race: Race, child: Child) -> Json:
             run["held_reward"].append(metrics["held_reward"])
             if metrics["held_reward"] >= race.target:
                 break
+
     if not run["seconds"]:
         sys.exit(f"the untrained model is at the target of {race.target}; raise --target")
     return run

@@ -128,6 +128,7 @@ class Kernel:
             weights[loop.start : loop.stop] = [weights[i] * count for i in loop]
             if count > 1:
                 needed.add(loop[-1])
+
         shortest = [0.0] + [math.inf] * len(self.code)
         for i, instruction in enumerate(self.code):
             target = instruction.target
@@ -137,6 +138,7 @@ class Kernel:
                 following.append(target)
             for j in following:
                 shortest[j] = min(shortest[j], shortest[i] + weights[i])
+
         exits = (i for i in range(max(needed), len(self.code)) if self.code[i].text.startswith("EXIT"))
         lower = min(shortest[i] + 1 for i in exits)
         if lower == math.inf:

@@ -36,6 +36,7 @@ def main() -> int:
     parser.add_argument("--apart", action="store_true", help="sample and train on different ranks")
     parser.add_argument("--rlhf", type=Path, required=True, help=argparse.SUPPRESS)
     options = parser.parse_args()
+
     print(
         f"{'':8}{'ranks':>6}"
         + "".join(f"{name:>19}{'falls by':>10}" for name in COLUMNS)
@@ -64,6 +65,7 @@ def write_inputs(folder: Path, batch: int) -> None:
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
     tokenizer.decoder = decoders.ByteLevel()
     tokenizer.add_special_tokens([END])
+
     template = "{% for message in messages %}{{ message.content }}{% endfor %}"
     files = {
         "tokenizer.json": json.loads(tokenizer.to_str()),
@@ -76,10 +78,12 @@ def write_inputs(folder: Path, batch: int) -> None:
             "max_position_embeddings": 2 * LIMIT,
         },
     }
+
     (folder / "data").mkdir()
     for name, content in files.items():
         (folder / name).write_text(json.dumps(content))
     write_tiny_model(folder / "model", folder)
+
     rows = [{"question": f"What is {i} - {i - i % 10}?", "answer": str(i % 10)} for i in range(2 * batch)]
     for name in ("sums.jsonl", "sums.held.jsonl"):
         (folder / "data" / name).write_text("".join(json.dumps(row) + "\n" for row in rows))
@@ -93,6 +97,7 @@ def run(options: argparse.Namespace, folder: Path, program: str, ranks: int) -> 
     lines = [f"{sampling} on gpus(0, {middle})", *(f"{call} on gpus({middle}, {ranks})" for call in others)]
     plan = "\n".join([f"\nplace bench on cluster(gpus: {ranks}) {{", *(lines if options.apart else []), "}\n"])
     (folder / "bench.rlhf").write_text(text + plan)
+
     out = folder / f"{program}-{ranks}"
     command = [
         options.rlhf,

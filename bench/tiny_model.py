@@ -31,6 +31,7 @@ def write_tiny_model(into: Path, tokenizer_from: Path, sizes: Shape = TINY) -> N
     into.mkdir()
     for name in ("tokenizer.json", "tokenizer_config.json", "generation_config.json"):
         shutil.copy(tokenizer_from / name, into)
+
     config = json.loads((tokenizer_from / "config.json").read_text())
     hidden = sizes.hidden
     inner = sizes.inner

@@ -90,6 +90,7 @@ def main(settings: Json) -> None:
         weight_decay=0.0,
         **shared_settings(str(Path(settings["prompts"]).parent / "run"), "cpu", settings["precision"]),
     )
+
     prompts = Dataset.from_list(read_rows(settings["prompts"]))
     trainer = GRPOTrainer(model=settings["base"], reward_funcs=reward, args=config, train_dataset=prompts)
     verify(trainer, settings["precision"])

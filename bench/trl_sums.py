@@ -39,6 +39,7 @@ class WarmupTrainer(GRPOTrainer):  # type: ignore[misc]
 def main(model: str, seed: str, precision: str, folder: str) -> None:
     rows = map(json.loads, (ROOT / "algorithms/data/sums.jsonl").read_text().splitlines())
     sums = [{"prompt": [{"role": "user", "content": row["question"]}], "answer": row["answer"]} for row in rows]
+
     config = GRPOConfig(
         per_device_train_batch_size=4 * 8,
         num_generations=8,
@@ -51,6 +52,7 @@ def main(model: str, seed: str, precision: str, folder: str) -> None:
         learning_rate=4e-6,
         **shared_settings(folder, "cpu", precision),
     )
+
     trainer = WarmupTrainer(model=model, reward_funcs=reward, args=config, train_dataset=Dataset.from_list(sums))
     verify(trainer, precision)
     trainer.add_callback(Report())

@@ -37,6 +37,7 @@ def train_with_trl(model: str, steps: int) -> None:
         }
         for row in map(json.loads, (ROOT / "algorithms/data/digits.jsonl").read_text().splitlines())
     ]
+
     with scratch() as folder:
         config = GRPOConfig(
             per_device_train_batch_size=GROUP,
@@ -49,6 +50,7 @@ def train_with_trl(model: str, steps: int) -> None:
             max_steps=steps,
             **shared_settings(str(folder), "cpu", "f32"),
         )
+
         processor = AutoProcessor.from_pretrained(model, size={"longest_edge": 512}, padding_side="left")
         trainer = GRPOTrainer(
             model, reward, config, Dataset.from_list(rows), processing_class=processor, callbacks=[REPORT]
@@ -69,10 +71,12 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=3, help="timed steps of each side")
     parser.add_argument("--as-trl", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
+
     model = snapshot_download(MODEL, allow_patterns=["*.json", "*.txt", "model.safetensors"])
     if options.as_trl:
         train_with_trl(model, options.steps + 1)
         return
+
     theirs = step_seconds(Child([sys.executable, *sys.argv, "--as-trl"]))
     with scratch() as folder:
         flags = {

@@ -31,15 +31,18 @@ def main() -> int:
     own, flags = split_flags(sys.argv[1:])
     parser = make_parser()
     options = parser.parse_intermixed_args(own)
+
     if options.budgets:
         try:
             with_bf16 = [name for name, card in CARDS.items() if card.capability >= 80]
             return budgets.hold([options.card] if options.card else with_bf16)
         except (OSError, ValueError) as error:
             parser.exit(2, f"bench/dry: {error}\n")
+
     jobs = {name: customised(job, options, flags) for name, job in chosen_jobs(parser, options).items()}
     if options.json and not options.json.parent.is_dir():
         parser.error(f"--json: there is no directory {options.json.parent}")
+
     results, outcomes = {}, {}
     for name, job in jobs.items():
         print(report.heading(name, job), flush=True)
@@ -53,9 +56,11 @@ def main() -> int:
                     results[label], outcomes[label] = {**asdict(outcome), "failures": failures}, outcome
             except (OSError, ValueError) as error:
                 parser.exit(2, f"bench/dry: {error}\n")
+
     print(report.alone_table(outcomes), end="")
     if options.json:
         options.json.write_text(json.dumps(results, indent=1) + "\n")
+
     failed = [name for name, result in results.items() if result["failures"]]
     if len(results) > 1:
         print(
@@ -99,6 +104,7 @@ def make_parser() -> argparse.ArgumentParser:
         help="the checkpoint for a param (`base`): a "
         f"directory with a config.json and a tokenizer, or one of {', '.join(shape_names())}; repeatable",
     )
+
     add("--layers", type=positive, metavar="N", help="keep only the first N layers of each model")
     add("--card", choices=CARDS, help="the GPU (h100)")
     add("--gpus", type=positive, metavar="N", help="GPUs and ranks of a machine (1)")
@@ -117,6 +123,7 @@ def make_parser() -> argparse.ArgumentParser:
         metavar="N",
         help=f"mean tokens of a response before truncation ({Job.mean_length})",
     )
+
     add("--gsm8k", type=Path, metavar="DIR", help="GSM8K's real train.jsonl and test.jsonl, for the job gsm8k")
     add("--json", type=Path, metavar="FILE", help="write all counts of all ranks to this file")
     add("--keep", type=Path, metavar="DIR", help="keep models, data, logs and the run directory in DIR/NAME")

@@ -34,6 +34,7 @@ def unmet(job: Job, outcome: Outcome) -> list[str]:
     finished = len(outcome.sampled_tokens)
     if finished < job.iterations:
         return [f"{finished} of {job.iterations} iterations finished"]
+
     failures = unmet_resharding(job, outcome)
     if outcome.only_rank:
         return failures + unmet_alone(outcome)
@@ -41,6 +42,7 @@ def unmet(job: Job, outcome: Outcome) -> list[str]:
         failures.append("no backward pass computed a gradient")
     if job.all_reduce == "symmetric" and "all-reduce in symmetric memory" not in outcome.output:
         failures.append("libtorch has refused the symmetric all-reduce")
+
     for rank in outcome.ranks:
         if rank.root.peak_allocated > job.most_memory:
             failures.append(f"rank {rank.gpu}: the peak is over {job.most_memory / 1e9:.1f} GB")

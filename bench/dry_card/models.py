@@ -61,6 +61,7 @@ def write_model(source: str, layers: int | None, folder: Path, cache: Path) -> N
                 shutil.copyfile(path, folder / path.name)
     else:
         raise ValueError(f"`{source}` is neither a directory with a config.json nor one of {', '.join(shape_names())}")
+
     if layers is not None:
         keep_layers(config.get("text_config", config), layers)
     (folder / "config.json").write_text(json.dumps(config, indent=2))

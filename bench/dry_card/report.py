@@ -64,6 +64,7 @@ def text(outcome: Outcome, failures: list[str]) -> str:
         parts.append(f"Resharding takes at most {size(buffers)} of buffers on a rank.")
     if unmodelled := sorted({function for rank in outcome.ranks for function in rank.unmodelled}):
         parts.append(f"warning: not counted, since the card has only stubs for them: {', '.join(unmodelled)}")
+
     summary = (
         f"{len(outcome.sampled_tokens)} iterations and {sum(outcome.sampled_tokens):,} sampled tokens "
         f"in {outcome.wall_seconds:.0f} s of wall time"

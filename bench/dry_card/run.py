@@ -93,6 +93,7 @@ def run_alone(job: Job, folder: Path) -> Iterator[Outcome]:
     planned = subprocess.run(command, capture_output=True, text=True, check=False)
     if planned.returncode != 0:
         raise ValueError(f"`rlhf plan` exited with {planned.returncode}: {planned.stderr}")
+
     forecast = json.loads(planned.stdout)
     for rank in (rank + job.nodes * job.gpus if rank < 0 else rank for rank in job.only_ranks):
         own = folder / f"rank-{rank}"
@@ -134,6 +135,7 @@ def launch(job: Job, inputs: Path, words: list[str], outputs: Path) -> Outcome:
         "--out",
         str(out),
     ]
+
     variables = environment(job, Path(os.environ["RLHF_DRY_BUILD"]), logs)
     variables |= response_tokens(inputs / "models" / next(iter(job.models)), job.answers)
     start = time.monotonic()

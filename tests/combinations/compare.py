@@ -63,11 +63,13 @@ def assert_close(features: Features, folder: Path, name: str) -> list[str]:
     reference, run = folder / "reference", folder / name
     tolerance = BF16 if features.get("bf16") else ADAM_8BIT if features.get("adam_8bit") else F32
     diverged, rows = first_divergence(reference, run)
+
     expected, actual = read_metrics(reference), read_metrics(run)
     for key in sorted(key for key in expected.keys() | actual.keys() if key[0] < diverged):
         a, b = expected.get(key, ABSENT), actual.get(key, ABSENT)
         if not is_close(key, a, b, tolerance):
             raise Failure(Property.SAME_NUMBERS, f"{describe(key)} is {b} in the {name} run, {a} in the reference")
+
     # Rounding can flip a token, and then all later numbers differ. In f32 that is so rare that it is accepted in one
     # row only, and not before the first update.
     if tolerance is F32 and diverged <= ITERATIONS and (diverged <= 1 or rows != 1):

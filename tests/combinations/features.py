@@ -233,6 +233,7 @@ def consistent(drawn: Features) -> Features:
         drop("answer_end")
     if get("second_data_set") == "long":
         drop("cuda")
+
     if get("cuda"):
         # The stand-in GPU is too slow for the features that multiply the tokens.
         drop("long_prompts", "steps", "continuation", "epochs", "pool")
@@ -243,10 +244,12 @@ def consistent(drawn: Features) -> Features:
         drop("engine")
     else:
         drop("f32_residual")
+
     if get("selection") == "rounds":
         features["identity"] = True
     if not get("selection"):
         drop("train_over_selection")
+
     if get("environment"):
         drop("steps", "raw_prompts", "prefix")
     else:
@@ -260,6 +263,7 @@ def consistent(drawn: Features) -> Features:
     if get("role_model"):
         # The models of a call share their chat template.
         drop("roles", "replay_routing", "thoughts")
+
     if get("prefix") == "draft" and get("renormalize"):
         features["prefix"] = "trunk"
     if get("prefix") in ("trunk", "draft") and get("stale"):
@@ -270,12 +274,14 @@ def consistent(drawn: Features) -> Features:
         drop("stop_excluded")
     if get("raw_prompts") and get("continuation") == "turn":
         features["continuation"] = "tokens"
+
     if get("filter") == "state":
         features["row_state"] = True
     if get("steps") == "reward-model":
         features.setdefault("reward_model", "frozen")
     if not (get("reference") or get("teacher")):
         drop("vocabulary", "teacher_prompt")
+
     if get("family") not in LONG_CONTEXT_FAMILIES:
         drop("long_prompts")
     if not FAMILIES[features["family"]].experts:
@@ -287,10 +293,12 @@ def consistent(drawn: Features) -> Features:
         drop("replay_routing")
     if not get("lora"):
         drop("from_adapter", "lora_tables")
+
     if get("ranks", 1) == 1:
         drop("data_parallel", "zero")
     if get("ranks", 1) == 1 or get("placement") != "per-call" or get("data_parallel") or not get("critic"):
         drop("overlap")
+
     if get("interruption") == "failure":
         features["python_reward"] = True
     if not get("python_reward"):

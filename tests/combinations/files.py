@@ -88,12 +88,14 @@ def write_checkpoint(fixture: Path, folder: Path, features: Features) -> None:
     folder.mkdir(parents=True)
     for file in [fixture / "model.safetensors", *fixture.glob("preprocessor_config.json")]:
         shutil.copy(file, folder)
+
     config = json.loads((fixture / "config.json").read_text())
     for section in (config, config.get("text_config", {})):
         if "max_position_embeddings" in section:
             section["max_position_embeddings"] = 4096
         if features.get("balance_loss") == "config" and "router_aux_loss_coef" in section:
             section |= {"output_router_logits": True, "router_aux_loss_coef": BALANCE_COEFFICIENT}
+
     flags = {"single_word": False, "lstrip": False, "rstrip": False, "normalized": False, "special": True}
     byte_level = {"type": "ByteLevel", "add_prefix_space": False, "trim_offsets": True, "use_regex": False}
     vocabulary = {token: i for i, token in enumerate(SPECIAL_TOKENS + TOKENS)}
@@ -113,6 +115,7 @@ def write_checkpoint(fixture: Path, folder: Path, features: Features) -> None:
         },
         "generation_config.json": {"eos_token_id": EOS_TOKEN_IDS},
     }
+
     for name, content in files.items():
         (folder / name).write_text(json.dumps(content))
     if features.get("thoughts"):

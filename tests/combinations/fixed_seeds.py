@@ -85,10 +85,12 @@ def covered(case: Case) -> set[str]:
         features.pop("symmetric_all_reduce", None)
     if "stale" in features or "interruption" not in features:
         features.pop("overlap", None)
+
     # Too little of a bf16 run is compared for it to stand for its other features.
     if features.get("bf16"):
         on_gpu = {f"scenario {case.seed % SCENARIO_PERIOD}"} if scenario(case.seed).get("bf16") == [True] else set()
         return {*(f"{name}: True" for name in ("bf16", "f32_residual") if name in features), *on_gpu}
+
     labels = {f"scenario {case.seed % SCENARIO_PERIOD}", *(f"{name}: {value}" for name, value in features.items())}
     for call, mesh in case.plan.items():
         labels |= {f"setting {name}: {value}" for name, value in mesh.settings.items()}
@@ -97,6 +99,7 @@ def covered(case: Case) -> set[str]:
         labels.add("experts across replicas")
     if "cp" in training:
         labels.add("cp in training")
+
     if not features.get("small_sizes"):
         labels.add("default sizes")
     elif features.get("cuda") and features.get("ranks") == 2:

@@ -30,8 +30,10 @@ def main() -> int:
     if options.fixed and (missing := uncovered(FIXED_SEEDS)):
         print(f"The fixed seeds do not cover {', '.join(missing)}. fixed_seeds.py prints a list that does.")
         return 1
+
     for ending in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(ending, lambda *_: cancelled.set())
+
     seeds = options.seeds + (FIXED_SEEDS if options.fixed else [])
     counts: Counter[str] = Counter()
     with ThreadPoolExecutor(options.jobs) as pool:
@@ -42,6 +44,7 @@ def main() -> int:
                     print(f"seed {seed} {result.status}{': ' if result.message else ''}{result.message}", flush=True)
         finally:
             cancelled.set()
+
     too_many_skipped = counts["skipped"] > MAX_SKIPPED_SHARE * counts.total()
     if too_many_skipped:
         print(f"`rlhf check` refuses more than {MAX_SKIPPED_SHARE:.0%} of the programs.")

@@ -60,6 +60,7 @@ def draw_plan(seed: int, features: Features) -> Plan:
             value = rng.choice(feature.values)
             if rng.random() < feature.probability and applies(setting, value, kind, limits, degrees):
                 settings[setting] = value
+
         if kind is CallKind.TRAIN or name == "demo_logp":
             settings.pop("micro", None)
             settings |= {"micro": features["micro"]} if "micro" in features else {}
@@ -74,6 +75,7 @@ def draw_plan(seed: int, features: Features) -> Plan:
     if placement == "layout":
         sampling = draw_settings(ALL_CALLS, common, CallKind.GENERATE, shared)
         return {ALL_CALLS: Mesh(0, sampling | draw_settings(ALL_CALLS, common, CallKind.TRAIN, shared))}
+
     plan = {}
     for name, call in program.calls.items():
         rng = random.Random(f"{seed} ranks of {name}")

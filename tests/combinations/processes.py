@@ -52,6 +52,7 @@ def run_command(
             stderr=output,
             start_new_session=True,
         )
+
     try:
         while process.poll() is None:
             if interruption and interruption.is_due():

@@ -82,6 +82,7 @@ class Program:
         loss = " + ".join([*self.loss_terms, *not_finite])
         training = [*self.training, f"minimize {loss}", "log live: " + self.average("lp")]
         training += ["assert lp <= 0"] if self.get("assertions") else []
+
         step = [
             *self.before_training,
             "adv = " + " + ".join(self.advantage_terms),
@@ -95,6 +96,7 @@ class Program:
             "greedy_logp = logp(policy, greedy)",
             "log confidence: mean(greedy_logp)",
         ]
+
         lines = [
             *self.items,
             "",
@@ -102,6 +104,7 @@ class Program:
             "",
             *block(f"eval every {EVAL_EVERY} over held_out", evaluation),
         ]
+
         body = "".join(line + "\n" for line in lines)
         used = {module: [name for name in names if name + "(" in body] for module, names in LIBRARY.items()}
         return "".join(f"use std.{module} {{ {', '.join(names)} }}\n" for module, names in used.items() if names) + body
@@ -123,8 +126,10 @@ class Program:
             self.items.append(f'use "{TASK}" {{ sums, held_out, score, {", ".join(columns)} }}')
         else:
             self.items += data
+
         balance = f"balance: {BALANCE_COEFFICIENT}" if self.get("balance_loss") == "option" else None
         self.trained_model("policy", "causal", self.lora, balance)
+
         conditions = {
             "column": f"chars({self.question}) % 5 < 1 + iteration",
             "few": "number(answer) < 4 + iteration",
@@ -148,6 +153,7 @@ class Program:
         options += f", {self.get('renormalize')}, renormalize: true" if self.get("renormalize") else ""
         options += ", replay_routing: true" if self.get("replay_routing") else ""
         options += ', engine: sglang("http://replaced.invalid")' if self.get("engine") else ""
+
         question = f'{self.question} + join(nums, "+")' if self.get("row_values") else self.question
         max_tokens = 12 if self.get("environment") else 9
         if skipped := {"prompts": "number(answer)", "responses": "number(answer) + index(G)"}.get(
@@ -161,9 +167,11 @@ class Program:
         )
         if self.get("stale"):
             self.advantage_terms.append("0.05 * roll.age")
+
         rewards = ['(if matches(roll.text, "[a-c]") then 1 else 0)']
         if self.get("thoughts"):
             rewards.append("0.1 * chars(roll.answer) - 0.03 * chars(roll.thought)")
+
         if environment := self.get("environment"):
             limits = "turns: 3, timeout: 100, otherwise: -1, workers: 3"
             if self.get("environment_factory"):
@@ -179,6 +187,7 @@ class Program:
             self.items.append(f"env game(answer: text) = {source}")
             rewards.append("roll.reward")
             self.metrics.append("turns: mean(roll.turns)")
+
         workers = 4 if self.get("rewards_on_samplers") else 1
         if self.get("python_reward"):
             script = f'python("user_code.py:grade", timeout: 100, workers: {workers})'
@@ -192,12 +201,14 @@ class Program:
             )
             self.calls["graded"] = Call(CallKind.REWARD, None)
             rewards.append("graded")
+
         if self.get("row_values"):
             script = f'python("user_code:compute_score", args: {{ weight: 0.1 }}, timeout: 100, workers: {workers})'
             self.items.append(f"reward of_row(response: text, ground_truth: json) -> float = {script}")
             self.before_training.append("by_row = of_row(roll.text, truth)")
             self.calls["by_row"] = Call(CallKind.REWARD, None)
             rewards.append("by_row")
+
         if self.get("replaced_sources"):
             self.items.append(
                 f'reward given(response: text) -> float = python("absent.py:absent", timeout: 100, workers: {workers})'
@@ -205,6 +216,7 @@ class Program:
             rewards.append("given(roll.text)")
         if self.get("task"):
             rewards.append("score(roll)")
+
         self.before_training.append("r = " + " + ".join(rewards))
 
     def add_samplers(self) -> str:
@@ -382,11 +394,13 @@ class Program:
         coupling, rows = self.get("coupling"), self.loss_rows
         if not coupling:
             return
+
         if coupling == "pair":
             self.before_training += ["win = pick(roll, G, argmax(r, G))", "lose = pick(roll, G, argmax(-r, G))"]
             self.training.append("margin = 0.1 * (sum(logp(policy, win), T) - 0.5 * sum(logp(policy, lose), T))")
         else:
             self.training.append("total = 0.1 * sum(lp, T)")
+
         terms = {
             "response": f"-mean(log_sigmoid(total + r), [{rows}, G])",
             "group": f"-mean(log_sigmoid(total - mean(total, G) - 0.3 * pick(total, G, (index(G) + 1) % 3)), [{rows}, G])",
@@ -412,6 +426,7 @@ class Program:
         kind = self.get("second_data_set")
         if not kind:
             return
+
         if self.get("trl_forms"):
             form = "plain" if self.get("raw_prompts") else "chat"
             self.items.append(
@@ -419,6 +434,7 @@ class Program:
             )
         else:
             self.items.append('data demos = jsonl("demos.jsonl") { question: text, shown: text }')
+
         self.batches.append(f"demos[C: {2 if kind == 'sampled' else 3}]")
         prompt = self.prompt("demos.question", images=None)
         if kind == "sampled":
@@ -455,6 +471,7 @@ class Program:
         kind = self.get("pool")
         if not kind:
             return
+
         rows = "D" if self.get("selection") else "B"
         columns, cells = {
             "groups": ("said: rollout, gain: float[G]", f"{rows}, said: roll, gain: r"),
@@ -464,9 +481,11 @@ class Program:
         if kind == "prompts" and self.get("images"):
             columns += ", seen_then: image[]"
             cells += ", seen_then: images"
+
         self.items.append(f"data kept = pool(size: 5) {{ {columns} }}")
         self.batches.append("kept[R: 3]")
         self.after_training.append(f"next kept = append({cells})")
+
         if kind == "prompts":
             self.generate("replayed", f"generate(policy, {self.prompt('kept.said', images='kept.seen_then')})[P: ..3]")
         else:

@@ -36,15 +36,18 @@ class CaseRuns:
         self.notes: list[str] = []
         self.servers = ""
         self.on_gpu = bool(self.get("cuda") and os.environ.get("RLHF_CUDA"))
+
         self.sources = ["sums=sums-*.jsonl", "given=user_code.py:by_name"] if self.get("replaced_sources") else []
         second_score = "partial_score" if self.get("python_reward") else "by_name"
         self.sources += [f"score=task,user_code.py:{second_score}", *TASK_SETTINGS] if self.get("task") else []
         self.program = [PROGRAM, *self.sources, "--seed", str(case.seed), *KEEP_FLAGS.get(self.get("keep", ""), [])]
         self.program += ["--skip-non-finite", "8"] if self.get("skip_non_finite") else []
         self.program += ["--dtype", "bf16" if self.get("bf16") else "f32"] if self.get("dtype_flag") else []
+
         self.device = ["--device", "cuda"] if self.on_gpu else []
         self.inspect = ["--inspect", f"1,{ITERATIONS}"] if self.get("inspect") else []
         self.plan = layout_flags(case.plan)
+
         self.variables = {"RLHF_TEST_SIZES": "small"} if self.get("small_sizes") else {}
         self.variables |= {"RLHF_GPU_COUNT": str(self.get("ranks", 1))} if self.on_gpu else {}
         self.variables |= {"REWARD_CUDA_DRIVER": f"{os.environ['RLHF_CUDA']}/libcuda.so.1"} if self.on_gpu else {}
@@ -58,6 +61,7 @@ class CaseRuns:
         if self.get("from_adapter"):
             data = [source for source in self.sources if source.startswith("sums=")]
             self.run_to_end(SFT_RUN, [SFT_PROGRAM, *data, "--out", SFT_RUN], {}, Property.RUNS)
+
         with engine_server(self.folder) if self.get("engine") else nullcontext("") as self.servers:
             self.run_planned()
             assert_identity(self.folder / "planned")
@@ -101,6 +105,7 @@ class CaseRuns:
         if self.get("interruption") == "iterations":
             self.run_to_end("interrupted", [*flags, "--iterations", str(iterations)], self.variables, Property.RUNS)
             return
+
         metrics, broken = self.folder / "resumed" / "metrics.jsonl", self.folder / "broken"
         strike, expected = {
             "SIGINT": (lambda pid: send(signal.SIGINT, [pid]), INTERRUPTED_CODE),
@@ -114,6 +119,7 @@ class CaseRuns:
         interruption = Interruption(
             strike, is_due=lambda: metrics.exists() and metrics.read_bytes().count(b'"kind":"step"') >= iterations
         )
+
         code, output = self.command("interrupted", run_arguments(flags), self.variables, interruption)
         broken.unlink(missing_ok=True)
         if code == 0 and expected != 0:

@@ -342,10 +342,12 @@ def soak(rlhf: Path, folder: Path, seed: int, faults: int, player: str) -> str:
         program = program.replace(old, new)
     random.seed(seed)
     write_files(folder, program, seed, faults, judge.server_port)
+
     if player == "class":
         subprocess.run(command(rlhf, "unbroken", "--quiet"), cwd=folder, check=True, stdout=subprocess.DEVNULL)
     # The run must not outpace its faults.
     judge.delay_seconds = 0.1
+
     drawn = (FAULTS * faults)[:faults]
     rng.shuffle(drawn)
     job, during_saves = Job(rlhf, folder, judge, rng), 0
@@ -364,12 +366,14 @@ def soak(rlhf: Path, folder: Path, seed: int, faults: int, player: str) -> str:
     finally:
         for session in job.sessions:
             send(signal.SIGKILL, session_members(session))
+
     if player == "agent":
         print(assert_no_gradient(folder / RUN))
     else:
         assert_identical(folder / "unbroken", folder / RUN)
     if job.is_saving():
         raise Failure(Property.RESUMES, "an unfinished save is left")
+
     counts = ", ".join(f"{count} {name}" for name, count in sorted(Counter(fault.__name__ for fault in drawn).items()))
     slowest = max(job.seconds_to_exit, default=0)
     return f"{counts}; {during_saves} during saves; at most {slowest:.1f} s from SIGTERM to exit"
@@ -385,6 +389,7 @@ def main() -> int:
     )
     parser.add_argument("--into", type=Path, help="a new folder that keeps the runs and soak.log")
     args = parser.parse_args()
+
     os.environ.setdefault("RLHF_PYTHON", sys.executable)
     with tempfile.TemporaryDirectory() as temporary:
         folder = args.into or Path(temporary, "soak")
