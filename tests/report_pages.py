@@ -73,7 +73,7 @@ class Reports(unittest.TestCase):
         page.goto((self.runs[run].dir / "report.html").as_uri())
         return page
 
-    def test_markup_stays_text(self) -> None:
+    def test_markup_is_escaped(self) -> None:
         for run in self.runs:
             page = self.open(run)
             self.assertEqual(page.locator("script, img, u").count(), 0, run)
@@ -115,7 +115,7 @@ class Reports(unittest.TestCase):
             self.assertGreater(statistics.correlation(opacities, [max(-token[name], 0) for token in recorded]), 0.99)
         page.locator("section:has(.recorded)").screenshot(path=SCREENSHOTS / "batch.png")
 
-    def test_gain_leads_the_page(self) -> None:
+    def test_gain_is_shown_first(self) -> None:
         values = [row["held_reward"] for row in self.runs["trained"].eval_rows]
         changes = [after - before for before, after in zip(values[:40], values[-40:], strict=True)]
         gain = self.open("trained").locator(".gain b")

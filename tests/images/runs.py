@@ -187,7 +187,7 @@ class Runs(Scene):
 
         self.assertEqual([sft("set"), sft("rows.xlsx:My rows")], [sft("rows.jsonl")] * 2)
 
-    def test_an_image_passes_the_tower_once_and_a_full_cache_changes_no_number(self):
+    def test_image_is_encoded_once_and_cache_eviction_keeps_results(self):
         expected = train("--layout=p2")
         self.assertEqual(tower_passes(), len(URIS))
         self.assertEqual(train("--layout=p2", RLHF_IMAGE_CACHE_MIB="0"), expected)
@@ -204,7 +204,7 @@ class Runs(Scene):
         rlhf.run("p.rlhf", rows=rows, out="python", quiet=True, options={"threads": 1}).wait()
         self.assertEqual(steps("python"), expected)
 
-    def test_a_run_of_format_6_resumes(self):
+    def test_resume_reads_format_6(self):
         """The sample is of `d2` after two iterations, with images and given tokens in open responses and in a pool."""
         shutil.copytree(STORED, "stored")
         shutil.copy(STORED / "program.rlhf", "p.rlhf")
@@ -222,7 +222,7 @@ class Runs(Scene):
         IMAGES[0].resize((50, 50)).save("0.png")
         self.assertIn("one of its images has changed", command("run", "--resume", "run", "--iterations=2").stderr)
 
-    def test_chat_answers_as_a_run_does_also_with_the_image_processor_of_an_adapter(self):
+    def test_chat_matches_the_run_and_uses_the_adapters_image_processor(self):
         def chat(*parts, role="user", model="./model"):
             lines = "".join(json.dumps([user(part)[0] | {"role": role}]) + "\n" for part in parts)
             return command("chat", model, "--json", "--temperature=0", "--max-tokens=12", "--dtype=f32", stdin=lines)
@@ -248,7 +248,7 @@ class Runs(Scene):
         for role in ("user", "tool"):
             self.assertIn("contains an audio", chat({"type": "audio", "audio": "0.wav"}, role=role).stderr)
 
-    def test_a_saved_model_scales_images_as_in_training(self):
+    def test_saved_model_scales_images_as_in_training(self):
         IMAGES[0].resize((200, 150)).save("0.png")
         write_rows([{"question": "what?", "images": ["0.png"]}] * 4)
 
@@ -270,7 +270,7 @@ class Runs(Scene):
 
 
 class UserCode(Scene):
-    def test_a_reward_gets_pillow_images_and_a_judge_content_parts(self):
+    def test_reward_gets_pillow_images_and_a_judge_content_parts(self):
         url, requests = self.serve()
         Path("user.py").write_text("def red(text, images):\n    return images[0].getpixel((1, 2))[0]\n")
         items = f"""reward red(text: text, images: image[]) -> float = python("user.py:red", timeout: 60, workers: 1)
@@ -280,7 +280,7 @@ class UserCode(Scene):
         contents = [json.loads(body)["messages"][-1]["content"] for body in requests if body]
         self.assertEqual({parts[0]["image_url"]["url"] for parts in contents if isinstance(parts, list)}, set(URIS))
 
-    def test_an_observation_has_its_image_for_a_judge_and_a_marker_for_python(self):
+    def test_observation_has_its_image_for_a_judge_and_a_marker_for_python(self):
         url, requests = self.serve()
         Path("user.py").write_text(CAMERA)
         items = f"""env camera() = python("user.py:Camera", turns: 2, timeout: 60, workers: 1)
@@ -292,7 +292,7 @@ class UserCode(Scene):
         self.assertGreater(train()[0]["reward"], 0)
         self.assertIn(b'"url":"data:image/png', b"".join(requests))
 
-    def test_a_reward_in_the_form_of_trl_gets_the_image_column(self):
+    def test_trl_reward_gets_the_image_column(self):
         for column, cell, first in (("image", str, "cell"), ("images", lambda uri: [uri], "cell[0]")):
             write_rows({"prompt": "what?", column: cell(uri)} for uri in URIS)
             reds = f"[{first}.getpixel((1, 2))[0] for cell in {column}]"
@@ -311,7 +311,7 @@ class UserCode(Scene):
             self.assertIn("image-text-to-text", Path("run/policy/README.md").read_text())
             self.assertEqual(metrics[0]["reward"], sum(image.getpixel((1, 2))[0] for image in IMAGES) / 4)
 
-    def test_the_model_sees_the_image_of_a_tool(self):
+    def test_tool_image_reaches_the_model(self):
         add_tool_calls(Path("model"))
         Path("user.py").write_text(
             'from PIL import Image\ndef count():\n    "Looks."\n    return Image.open("0.png")\n'
@@ -325,7 +325,7 @@ class UserCode(Scene):
         IMAGES[0].rotate(180).save("0.png")
         self.assertNotEqual(train()[0]["sure"], before)
 
-    def test_an_image_anywhere_in_the_result_of_a_tool_reaches_the_tower(self):
+    def test_image_anywhere_in_the_result_of_a_tool_reaches_the_tower(self):
         add_tool_calls(Path("model"))
         IMAGES[0].resize((40, 32)).save("0.png")
         write_program(
@@ -348,7 +348,7 @@ class UserCode(Scene):
                 train("--iterations=1", "--layout=p2")
                 self.assertEqual(tower_passes(), len(URIS) + 1)
 
-    def test_a_numpy_frame_is_an_image_even_without_pillow(self):
+    def test_numpy_frame_is_an_image_even_without_pillow(self):
         IMAGES[0].resize((40, 32)).save("0.png")
         write_program(
             'env camera() = python("user.py:Camera", turns: 2, timeout: 60, workers: 1)',
@@ -363,7 +363,7 @@ class UserCode(Scene):
             numpy.save("0.npy", numpy.asfortranarray(Image.open("0.png").convert(mode)))
             self.assertAlmostEqual(train()[0]["sure"], expected, places=5)
 
-    def test_an_image_that_disappears_stops_the_run_and_is_no_failed_episode(self):
+    def test_missing_image_stops_the_run_instead_of_failing_the_episode(self):
         write_rows({"question": "what?", "images": [f"{at}.png"]} for at in range(4))
         reset = "def reset(self, images):\n        if Path('run').exists(): Path('1.png').write_text(''); Path('2.png').write_text('')"
         Path("user.py").write_text(
@@ -384,7 +384,7 @@ class BadInput(Scene):
         for word in words:
             self.assertIn(word, " ".join(done.stderr.replace("│", "").split()))
 
-    def test_a_bad_image_is_named_with_its_row(self):
+    def test_bad_image_is_named_with_its_row(self):
         url, requests = self.serve()
         header = b"IHDR" + struct.pack(">II", 60000, 60000) + FILES[0][24:29]
         Path("huge.png").write_bytes(FILES[0][:12] + header + struct.pack(">I", zlib.crc32(header)) + FILES[0][33:])
@@ -401,11 +401,11 @@ class BadInput(Scene):
                 self.assert_refused("D329", "row 5", problem)
         self.assertEqual(requests, [])
 
-    def test_markers_must_match(self):
+    def test_image_markers_must_match_the_images(self):
         write_rows([*ROWS, {"question": "<image><image>", "images": ["0.png"]}])
         self.assert_refused("D329", "row 5", "2")
 
-    def test_a_run_names_a_bad_row_that_check_does_not_read(self):
+    def test_run_names_a_bad_row_that_check_does_not_read(self):
         Path("cut.png").write_bytes(FILES[0][:-60])
         edit_program("[B: 4]", '[B: 1] where question != "what?"')
         for question, name in (("x", "cut.png"), ("x", "absent.png"), ("<image><image>", "0.png")):
@@ -443,7 +443,7 @@ class BadInput(Scene):
         write_program('model judge = scalar("./text", per: response)', reward="score(judge, roll)")
         self.assert_refused("D328", "row 1")
 
-    def test_a_model_without_a_tower_and_an_engine_are_refused(self):
+    def test_images_are_refused_without_a_tower_or_with_an_engine(self):
         write_checkpoint(FIXTURES / "qwen3", Path("text"), {})
         write_program('model other = causal("./text")\n', reward="logp(other, roll)")
         self.assert_refused("D328", "row 1")
@@ -459,7 +459,7 @@ class Libraries(Scene):
 
         Dataset.from_list(list(rows)).to_parquet(path)
 
-    def test_the_forms_of_trl_and_verl_train_alike(self):
+    def test_trl_and_verl_formats_train_alike(self):
         forms = [
             [{"prompt": user({"type": "image_url", "image_url": {"url": uri}})} for uri in URIS],
             [{"prompt": user({"type": "image"}), "images": [image]} for image in IMAGES],
@@ -487,7 +487,7 @@ class Libraries(Scene):
         write_program('model judge = scalar("./judge", per: response)', reward="score(judge, roll)")
         self.assertNotEqual(train()[0]["reward"], 0)
 
-    def test_an_agent_sends_its_images_through_either_api(self):
+    def test_agent_sends_its_images_through_either_api(self):
         Path("user.py").write_text(AGENTS)
         results = []
         for agent in ("completions", "responses"):

@@ -158,7 +158,7 @@ class Scores(unittest.TestCase):
     def assert_chats(self, judge: str, chats: list[list[Json]]) -> None:
         self.assert_texts(judge, [render(judge, chat) for chat in chats])
 
-    def test_finished_and_truncated_responses_in_any_template_and_tokenizer(self) -> None:
+    def test_score_handles_finished_and_truncated_responses_in_any_template(self) -> None:
         for judge in "same", "rating", "other", "padded":
             with self.subTest(judge):
                 write_program(judge, sampling())
@@ -166,13 +166,13 @@ class Scores(unittest.TestCase):
                 self.assertEqual({sample["finished"] for sample in lines("samples.jsonl")}, {True, False})
                 self.assert_chats(judge, sampled_chats())
 
-    def test_two_ranks(self) -> None:
+    def test_score_works_on_two_ranks(self) -> None:
         write_program("other", sampling())
         for layout in "d2", "t2", "p2":
             run("--layout", layout)
             self.assert_chats("other", sampled_chats())
 
-    def test_one_rank_against_fake_peers(self) -> None:
+    def test_score_works_against_fake_peers(self) -> None:
         write_program("other", sampling())
         self.assertIn("fake peers", run("--layout", "d3t2", "--only-rank", "1"))
 
@@ -182,13 +182,13 @@ class Scores(unittest.TestCase):
             run()
             self.assert_texts(judge, [f"{a['content']} {b['content']}<end>" for a, b in sampled_chats()])
 
-    def test_multi_turn_prompt_whose_answer_is_begun(self) -> None:
+    def test_score_handles_a_multi_turn_prompt_with_a_prefilled_answer(self) -> None:
         write_program("other", sampling('talk, prefix: " a"'))
         run()
         samples = lines("samples.jsonl")
         self.assert_chats("other", [[*s["prompt"][:-1], assistant("well " + s["response"])] for s in samples])
 
-    def test_another_prompt(self) -> None:
+    def test_score_accepts_another_prompt(self) -> None:
         write_program("other", sampling(scoring=', prompt: chat("judge " + question)'))
         run()
         self.assert_chats("other", [[user("judge " + a["content"]), b] for a, b in sampled_chats()])
@@ -211,13 +211,13 @@ class Scores(unittest.TestCase):
         self.assertEqual([message["thread"] for message in samples[0]["messages"]], [0, 1, 1, 0, 0])
         self.assert_chats("other", [[*s["prompt"], s["messages"][0], *s["messages"][3:]] for s in samples])
 
-    def test_answers_that_the_policy_reads_too(self) -> None:
+    def test_score_handles_answers_shared_with_the_policy(self) -> None:
         for column, messages in ("good", "messages"), ("messages", "messages"), ("turns", "turns"):
             write_program("other", answering(column) + "\nlp = logp(policy, gold)\nlog lp: mean(lp)")
             run()
             self.assert_chats("other", written_chats(messages))
 
-    def test_truncated_answers(self) -> None:
+    def test_score_handles_truncated_answers(self) -> None:
         write_program("same", answering("good", limit=6))
         run()
         self.assert_chats("same", [[user(question), assistant("a fine")] for question in QUESTIONS])
@@ -226,7 +226,7 @@ class Scores(unittest.TestCase):
         run()
         self.assert_texts("same", [render("same", chat).split("ase<end>")[0] for chat in written_chats("turns")])
 
-    def test_training_reads_what_scoring_reads(self) -> None:
+    def test_training_and_scoring_read_the_same_tokens(self) -> None:
         for body, chats in (answering("good"), written_chats), (sampling(), sampled_chats):
             rollout, scoring = body.split("\n", 1)
             write_program(
@@ -235,7 +235,7 @@ class Scores(unittest.TestCase):
             run("--layout", "d2")
             self.assert_chats("other", chats())
 
-    def test_saved_models_are_read_where_they_were_trained(self) -> None:
+    def test_saved_models_score_at_the_position_used_in_training(self) -> None:
         body = "gold = answer(chat(question), good)[T: ..64]\ntrain judge { minimize mean(score(judge, gold)) }"
         write_program("policy", body, options=", optim: adamw(1e-3), lora: { rank: 2 }")
         run()
@@ -272,7 +272,7 @@ class Scores(unittest.TestCase):
             done = start("run", "p.rlhf")
             self.assertIn("M120", done.stdout + done.stderr)
 
-    def test_warnings_for_an_untrained_head_and_a_missing_template(self) -> None:
+    def test_untrained_head_and_missing_template_warn(self) -> None:
         for judge, warning in ("policy", "gives random scores"), ("base", "has no chat template"):
             write_program(judge, sampling())
             self.assertIn(warning, run())

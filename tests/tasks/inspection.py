@@ -69,7 +69,7 @@ class Records(Inspection):
         for alone, together in zip(inspected.batches[:2], sharded.batches, strict=True):
             self.assertEqual(list(differences(alone.record, together.record)), [])
 
-    def test_eval_repeats_the_loss_and_its_pushes(self):
+    def test_eval_reproduces_the_loss_and_its_gradients(self):
         run = self.train("grpo", *TASK, "beta=0.5", "--inspect=2")
         [batch] = run.batches
         loss = "mean(mean(beta * k3(lp, ref) - clipped(exp(lp - roll.logp), adv, clip), T), [B, G])"

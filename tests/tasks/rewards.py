@@ -176,7 +176,7 @@ class EdgeCases(Rewards):
         )
         self.assertGreater(self.train("mine.rlhf", *TASK, "score=reward.py:mixed").metrics[0]["policy.grad_norm"], 0)
 
-    def test_an_explicit_argument_reaches_a_parameter_named_full_response(self):
+    def test_explicit_argument_reaches_a_parameter_named_full_response(self):
         for columns in ("false", "true"):
             reward = (
                 f'reward size(response: text) -> float = python("reward.py:length", timeout: 100, columns: {columns})'
@@ -187,7 +187,7 @@ class EdgeCases(Rewards):
                 self.train("mine.rlhf", *TASK, "score=reward.py:mixed", out=columns).metrics[0]["added"], 3
             )
 
-    def test_a_continuation_stays_in_the_thought_that_the_template_opened(self):
+    def test_continuation_stays_in_the_thought_that_the_template_opened(self):
         replace_last_tokens(Path("model"), ["<think>"])
         turns = "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>{% endfor %}"
         Path("model/chat_template.jinja").write_text(
@@ -204,7 +204,7 @@ class EdgeCases(Rewards):
         [warning] = self.warnings("R403", "rlvr", *SMALL, "prompts=mine.csv", "steps=2", scores)
         self.assertIn("get no score from it, though any other rewards still count", warning)
 
-    def test_code_that_a_response_did_not_write_is_no_broken_installation(self):
+    def test_code_missing_from_a_response_is_not_an_installation_error(self):
         checks = [
             ("star", "from empty import *\nadd(1, 2)", False),
             ("executed", "exec('x = 1', globals())\nsolve()", False),
@@ -263,7 +263,7 @@ class EveryAlgorithmUnscored(Rewards):
 
 
 class Diagnostics(Rewards):
-    def test_a_failure_leaves_one_group_unscored_and_the_summary_has_the_total(self):
+    def test_reward_failure_leaves_one_group_unscored_and_is_counted(self):
         _, output = command(
             "run", "rlvr", *SMALL, "prompts=mine.csv", "steps=4", "score=reward.py:fragile", "--threads=1"
         )
@@ -271,12 +271,12 @@ class Diagnostics(Rewards):
         self.assertRegex(output, r"score/unscored +6.25 %")
         self.assertNotIn("R416", output)
 
-    def test_a_constant_reward_is_named_beside_one_that_varies(self):
+    def test_constant_reward_is_named_beside_one_that_varies(self):
         [warning] = self.warnings("R416", "rlvr", *TASK, "score=reward.py:fragile,reward.py:setting")
         self.assertIn("`setting` never varies: it has given 1", warning)
 
     @mock.patch.dict(os.environ, PASS_REWARD="5", UNREAD_TOKEN="6")
-    def test_a_hidden_variable_is_named_once_and_the_advice_passes_it(self):
+    def test_hidden_variable_is_named_once_and_the_advice_passes_it(self):
         Path("agent.rlhf").write_text(
             Path("game.rlhf")
             .read_text()

@@ -120,25 +120,25 @@ class EveryAlgorithm(Scene):
                     self.assertEqual(len(trained), len(untrained))
                     self.assertTrue(trained != untrained, "the weights have not changed")
 
-    def test_two_rewards(self):
+    def test_algorithms_train_on_two_rewards(self):
         self.train_reward_model()
         self.try_all(
             ["prompts=mine.csv", "score=reward.py:checksum,reward.py:length"], NEED_OTHER_ROWS | NEED_AN_ENVIRONMENT
         )
 
-    def test_reward_model(self):
+    def test_algorithms_train_on_a_reward_model(self):
         self.train_reward_model()
         self.try_all(
             ["prompts=mine.csv", "score=rm"], NEED_OTHER_ROWS | NEED_AN_ENVIRONMENT | {"vineppo": "continuation"}
         )
 
-    def test_environment(self):
+    def test_algorithms_train_on_an_environment(self):
         self.train_reward_model()
         self.try_all(
             ["task=game.rlhf"], NEED_OTHER_ROWS | HAVE_A_TASK_PARAM | {"treepo": "episode", "vineppo": "episode"}
         )
 
-    def test_images(self):
+    def test_algorithms_train_on_images(self):
         shutil.rmtree("model")
         write_checkpoint(FIXTURES / "vision/qwen3_vl", Path("model"), {})
         write_rows("images.jsonl", [{"prompt": "what?", "images": [image_uri(row)], "weight": 1} for row in range(16)])
@@ -167,7 +167,7 @@ class Runs(Scene):
         self.assertLess(self.train(*words).metrics[0]["gap"], 1e-5)
         self.assertGreater(self.train(*words, "bootstrap=true", out="twice").metrics[0]["gap"], 1e-3)
 
-    def test_a_task_in_another_folder_finds_its_files_and_is_stored_with_the_run(self):
+    def test_task_in_another_folder_finds_its_files_and_is_stored_with_the_run(self):
         Path("task").mkdir()
         for file in ("mine.csv", "reward.py", "game.rlhf"):
             shutil.move(file, "task")
@@ -183,7 +183,7 @@ class Runs(Scene):
         self.assertTrue(weights(rlhf.load_run("run")) == weights(whole))
         self.assertIn("held_reward", whole.evals[0])
 
-    def test_a_held_out_share_is_never_trained_on(self):
+    def test_held_out_share_is_never_trained_on(self):
         Path("seen.py").write_text(
             "def row(response, prompt):\n    return 2 ** int(str(prompt).split('is ')[1].split('?')[0])\n"
         )
@@ -210,7 +210,7 @@ class Runs(Scene):
         self.assertEqual((step["score.half"], step["score.three"]), (0.5, 3))
         self.assertAlmostEqual(step["reward"], step["score.task"] - 2, places=5)
 
-    def test_a_judge_gets_the_rubric_and_the_prompt(self):
+    def test_judge_gets_the_rubric_and_the_prompt(self):
         requests = []
 
         class Judge(BaseHTTPRequestHandler):
@@ -251,7 +251,7 @@ class Runs(Scene):
         steps = map(json.loads, Path("run/metrics.jsonl").read_text().splitlines())
         self.assertEqual([step["answer_tokens"] for step in steps], [3, 3, 3])
 
-    def test_the_default_rate_reads_the_width_of_the_model(self):
+    def test_default_learning_rate_depends_on_the_model_width(self):
         config = json.loads(Path("model/config.json").read_text())
         Path("model/config.json").write_text(json.dumps(config | {"hidden_size": 4096}))
         self.assertRegex(command("run", "grpo", "base=./model", "--help")[1], r"lr +float in 0..1 = 1e-6")
@@ -276,12 +276,12 @@ class Runs(Scene):
         self.assertAlmostEqual(run.metrics[0]["score"], 3 + run.metrics[0]["score.judge"], places=5)
         self.assertEqual(run.evals[0]["held_score.echo"], 3)
 
-    def test_a_forgotten_score_is_named(self):
+    def test_missing_score_is_reported(self):
         Path("sums.csv").write_text("prompt,answer\n" + "one?,1\n" * 4)
         self.assertIn("without `score=`", command("check", "grpo", *SMALL, "prompts=sums.csv")[1])
         self.assertNotIn("D313", command("check", "grpo", *SMALL, "prompts=sums.csv", "score=task")[1])
 
-    def test_a_sweep_gives_a_setting_to_the_algorithms_that_read_it(self):
+    def test_sweep_gives_a_setting_to_the_algorithms_that_read_it(self):
         words = ["sweep", "grpo,remax", *SMALL, "task=game.rlhf", "steps=1", "--threads=1", "--out=sweep"]
         self.assertIn("separate variants", command(*words, "score=task,reward.py:length", "weights=1,2")[1])
         self.assertEqual(command(*words, "group=2,4")[0], 0)
@@ -289,7 +289,7 @@ class Runs(Scene):
         variants = json.loads(Path("sweep/summary.json").read_text())["variants"]
         self.assertEqual([variant["program"] for variant in variants], ["grpo", "grpo", "remax"])
 
-    def test_the_commands_of_the_tutorial_train_on_the_files_of_its_script(self):
+    def test_tutorial_commands_train_on_the_generated_files(self):
         for split in ("train", "dev", "test"):
             Path(f"{split}.tsv").write_text("".join(f"{split} {row} is a film\t{row % 2}\n" for row in range(280)))
         subprocess.run([sys.executable, ROOT / "docs/start/reviews.py", "."], check=True, capture_output=True)
@@ -307,7 +307,7 @@ class Runs(Scene):
         self.assertEqual(len(rlhf.load_run("runs/ppo").metrics), 12)
         self.assertIn("standard_error", rlhf.load_run("runs/sentiment-2").evals[0])
 
-    def test_a_copied_task_trains(self):
+    def test_copied_task_trains(self):
         self.assertEqual(command("new", "copy", "--task", "sums")[0], 0)
         self.assertEqual(command("check", "copy.rlhf")[0], 0)
         self.assertIn("accuracy", self.train("raft", *SMALL, "task=copy.rlhf", "steps=1", "held_rows=2").evals[0])

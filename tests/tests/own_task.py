@@ -55,7 +55,7 @@ class Case(unittest.TestCase):
 
 
 class Objects(Case):
-    def test_a_frame_and_a_lambda_resume_bit_for_bit_in_another_process_and_folder(self):
+    def test_dataframe_and_lambda_resume_exactly_in_another_process_and_folder(self):
         weight = 0.25
         task = {
             "prompts": pandas.DataFrame(ROWS),
@@ -85,7 +85,7 @@ class Objects(Case):
         self.assert_refused("`prompts` was", prompts=ROWS[::-1], **task)
         self.assert_refused("`score` was given and is not", **task | {"score": None})
 
-    def test_what_cannot_be_stored_is_named(self):
+    def test_unserializable_object_is_reported(self):
         lock = threading.Lock()
         self.assert_refused("uses `lock`", score=lambda response: lock.locked())
         self.assert_refused("row 1 of `prompts`: `guard`", prompts=[{"prompt": "a", "guard": lock}])
@@ -99,7 +99,7 @@ class Objects(Case):
         self.assertIn("⟦Blue", shown)
         self.assertIn("ignored: `id`", shown)
 
-    def test_a_class_replaces_an_environment(self):
+    def test_class_replaces_an_environment(self):
         class Game:
             def reset(self, words):
                 return "Go"
@@ -119,7 +119,7 @@ class Rewards(Case):
             reward(score=lambda response, level: level is None, prompts=[{"prompt": "a"}, *ROWS[1:]]), 0.25
         )
 
-    def test_functions_of_trl_get_the_form_of_their_prompts(self):
+    def test_trl_rewards_get_the_format_of_their_prompts(self):
         def kinds(prompts, completions, **kwargs):
             return [
                 n + 10 * isinstance(p, list) + 100 * isinstance(c, list)
@@ -129,19 +129,19 @@ class Rewards(Case):
         chats = [row | {"prompt": [{"role": "user", "content": row["prompt"]}]} for row in ROWS]
         self.assertEqual([reward(score=kinds), reward(score=kinds, prompts=chats)], [1.5, 111.5])
 
-    def test_functions_of_verl_get_its_nested_truth(self):
+    def test_verl_rewards_get_the_nested_ground_truth(self):
         rows = [row | {"data_source": "abc", "reward_model": {"ground_truth": row["level"]}} for row in ROWS]
         self.assertEqual(
             reward(prompts=rows, score=lambda data_source, solution_str, ground_truth: len(data_source) + ground_truth),
             4.5,
         )
 
-    def test_a_replacement_gets_the_declared_arguments_and_the_args_that_it_takes(self):
+    def test_replacement_gets_the_declared_arguments_and_the_args_that_it_takes(self):
         self.assertEqual(reward(PROGRAM, rows=ROWS, mark=lambda a, b=0: b), 1.5)
         self.assertEqual(reward(PROGRAM, rows=ROWS, mark=lambda level, response, scale=1: scale * level), 15)
         self.assertEqual(reward(PROGRAM, rows=ROWS, mark=lambda response, prompt: len(prompt)), 5)
 
-    def test_a_missing_or_ambiguous_column_is_refused_before_the_run(self):
+    def test_missing_or_ambiguous_column_is_refused_before_the_run(self):
         self.assert_refused("(?s)takes `levl`.*similar one: `level`", score=lambda response, levl: 0)
         self.assert_refused("`held` has no such column", score=lambda response, level: 0, held=[{"prompt": "a"}])
         self.assert_refused("`prompt` of `score` could mean", score=lambda prompt, level: 0)
@@ -158,14 +158,14 @@ class Files(Case):
         pandas.DataFrame(ROWS[1:]).to_json("data/b.jsonl.gz", orient="records", lines=True)
         Path("mine.py").write_text("def score(response, level):\n    return int(level)\n")
 
-    def test_lists_globs_and_the_home_directory(self):
+    def test_data_paths_accept_lists_globs_and_the_home_directory(self):
         with mock.patch.dict(os.environ, HOME=os.path.abspath("data")):
             for prompts in ["data/*", "data/a.csv,data/b.jsonl.gz", ["~/a.csv", "~/b*.jsonl.gz"]]:
                 self.assertEqual(reward(prompts=prompts, score="mine.py:score"), 1.5, prompts)
         self.assert_refused(r"no file `data/c\*.csv`", prompts="data/a.csv,data/c*.csv")
         self.assert_refused("without rows", prompts="none")
 
-    def test_nothing_stands_in_for_a_missing_file_or_column(self):
+    def test_missing_file_or_column_has_no_fallback(self):
         self.assert_refused("no file", prompts="data/prompts.jsonl")
         Path("other.csv").write_text("prompt,rank\na,1\n")
         self.assert_refused("other.csv` has no such column", prompts="data/b.jsonl.gz,other.csv", score="mine.py:score")
@@ -175,7 +175,7 @@ class Files(Case):
             "no column `questoin`", "dpo", base=MODEL, pairs=[pair] * 8, params={"pairs.prompt": "questoin"}
         )
 
-    def test_a_sweep_varies_a_source(self):
+    def test_sweep_varies_a_source(self):
         swept = command(
             "sweep",
             "rlvr",
@@ -191,13 +191,13 @@ class Files(Case):
         runs = [rlhf.load_run(manifest.parent) for manifest in sorted(Path("sweep").rglob("manifest.json"))]
         self.assertEqual([sum(row["reward"] for row in run.metrics) for run in runs], [0, 6])
 
-    def test_no_iterations_only_evaluate(self):
+    def test_zero_iterations_only_evaluate(self):
         task = {"prompts": None, "score": "mine.py:score", "iterations": 0}
         run = train(held="data/b.jsonl.gz", **task)
         self.assertEqual((run.metrics, run.checkpoints, [row["held_reward"] for row in run.evals]), ([], {}, [2]))
         self.assert_refused("has no evaluation", held="none", **task)
 
-    def test_a_prompt_beyond_the_context_is_left_out_by_its_tokens(self):
+    def test_overlong_prompt_is_filtered_by_its_token_count(self):
         task = {"prompts": [{"prompt": "x" * 5000, "level": 100}, *ROWS], "score": "mine.py:score", "form": "plain"}
         self.assert_refused("M119", **task)
         # A byte is a token.

@@ -135,7 +135,7 @@ class Training(Case):
         self.assertEqual({sample["reward"] for sample in stored.samples}, {2.0})
         self.assertEqual(stored.checkpoints, {"policy": stored.dir / "policy"})
 
-    def test_the_example_of_the_docs_breaks_out_of_a_run_and_resumes_it(self) -> None:
+    def test_docs_example_breaks_out_of_a_run_and_resumes_it(self) -> None:
         # The name of a shipped algorithm means the file in `algorithms/`, if there is one.
         program = (ROOT / "tests/stored/programs/grpo.rlhf").read_text().replace("iterations: 30", "iterations: 4")
         program = re.sub('HuggingFaceTB/[^"]*', "./model", program).replace("data/", "").replace("sums.held", "held")
@@ -153,7 +153,7 @@ class Training(Case):
 
 
 class Errors(Case):
-    def test_a_wrong_program_is_listed_by_check_and_raised_by_plan_and_run(self) -> None:
+    def test_wrong_program_is_listed_by_check_and_raised_by_plan_and_run(self) -> None:
         Path("wrong.rlhf").write_text(ENDLESS.replace("policy, known)", "policy, knwon)"))
         error = next(d for d in rlhf.check("wrong.rlhf") if d.level == "error")
         self.assertEqual((error.code, error.file, error.line), ("E010", "wrong.rlhf", 7))
@@ -174,7 +174,7 @@ class Errors(Case):
             rlhf.plan("endless.rlhf", layout="t7", on="7:h200")
         self.assertEqual(raised.exception.diagnostic.code, "P202")
 
-    def test_a_failure_in_training_is_raised_from_the_loop(self) -> None:
+    def test_failure_in_training_is_raised_from_the_loop(self) -> None:
         Path("endless.rlhf").write_text(ENDLESS.replace("known)) }", "known)) / (2 - iteration) }"))
         run, seen = self.endless(), []
         with self.assertRaises(rlhf.Error) as raised:
@@ -182,14 +182,14 @@ class Errors(Case):
         self.assertEqual((raised.exception.diagnostic.code, raised.exception.diagnostic.line, seen), ("R401", 7, [1]))
         self.assertRaises(rlhf.Error, run.wait)
 
-    def test_a_failure_behind_a_break_is_raised_from_the_with(self) -> None:
+    def test_failure_after_a_break_is_raised_on_leaving_the_context(self) -> None:
         saved = json.dumps({"event": "saved", "iteration": 1, "path": "p"})
         self.fake(f"trap '' TERM; echo '{saved}'; echo bye >&2; exit 1")
         with self.assertRaisesRegex(rlhf.Error, r"(?s)status 1.*bye"), rlhf.run("any", quiet=True) as run:
             for _ in run:
                 break
 
-    def test_full_pipes_do_not_block_and_a_crash_shows_its_last_words(self) -> None:
+    def test_full_pipes_do_not_block_and_a_crash_shows_its_last_output(self) -> None:
         saved = json.dumps({"event": "saved", "iteration": 1, "path": "p", "newer": 0})
         self.fake(f"yes noise | head -n 50000 >&2; yes '{saved}' | head -n 3000; echo bye >&2; printf '{{'; kill -9 $$")
         seen = []
@@ -213,7 +213,7 @@ class Interrupts(Case):
         self.assertEqual(caller.stdout.readline(), "training\n")
         return caller
 
-    def test_stop(self) -> None:
+    def test_stop_saves_the_run(self) -> None:
         run = self.endless()
         for event in run:
             if isinstance(event, rlhf.Iteration):
@@ -221,20 +221,20 @@ class Interrupts(Case):
         self.assertTrue(event.stopped)
         self.assert_saved_and_gone()
 
-    def test_an_exception_in_the_loop(self) -> None:
+    def test_exception_in_the_loop_saves_the_run(self) -> None:
         with self.assertRaises(ZeroDivisionError):
             for event in self.endless():
                 if isinstance(event, rlhf.Iteration):
                     raise ZeroDivisionError
         self.assert_saved_and_gone()
 
-    def test_leaving_a_with(self) -> None:
+    def test_leaving_the_context_saves_the_run(self) -> None:
         with self.endless() as run:
             events = iter(run)
             next(event for event in events if isinstance(event, rlhf.Iteration))
         self.assert_saved_and_gone()
 
-    def test_stopping_before_training_has_begun(self) -> None:
+    def test_stop_works_before_training_begins(self) -> None:
         self.endless().stop()
         self.assertEqual(processes_of(self.out), [])
 
@@ -245,24 +245,24 @@ class Interrupts(Case):
         caller.wait()
         self.assert_saved_and_gone()
 
-    def test_a_notebook_interrupts_the_kernel_alone(self) -> None:
+    def test_notebook_interrupts_the_kernel_alone(self) -> None:
         caller = self.caller("loop")
         caller.send_signal(signal.SIGINT)
         self.assertEqual(caller.stdout.read(), "True\n")
         caller.wait()
         self.assert_saved_and_gone()
 
-    def test_the_exit_of_the_interpreter(self) -> None:
+    def test_interpreter_exit_saves_the_run(self) -> None:
         self.assertEqual(self.caller("exit").wait(), 0)
         self.assert_saved_and_gone()
 
-    def test_a_killed_interpreter(self) -> None:
+    def test_killing_the_interpreter_saves_the_run(self) -> None:
         self.caller("loop").kill()
         while processes_of(self.out):
             time.sleep(0.05)
         self.assert_saved_and_gone()
 
-    def test_an_interrupt_while_saving_is_passed_on(self) -> None:
+    def test_interrupt_while_saving_is_passed_on(self) -> None:
         saved = json.dumps({"event": "saved", "iteration": 1, "path": "p"})
         traps = f"trap 'kill -INT $PPID' TERM; trap 'touch {self.out}; exit 130' INT"
         self.fake(f"{traps}; echo '{saved}'; while :; do sleep 0.05; done")
@@ -272,7 +272,7 @@ class Interrupts(Case):
                 run.stop()
         self.assertTrue(Path(self.out).exists())
 
-    def test_a_stop_from_outside_is_an_error(self) -> None:
+    def test_stop_from_outside_is_an_error(self) -> None:
         self.fake("exit 130")
         self.assertRaisesRegex(rlhf.Error, "stopped from outside by SIGTERM", rlhf.run("any").wait)
         self.fake("kill -TERM $$")
@@ -299,7 +299,7 @@ class Files(Case):
         self.assertEqual((run.metrics, run.samples), (whole, [{"row": 1}]))
         self.assertEqual(list(run.checkpoints), ["checkpoint-best/policy-adapter", "policy"])
 
-    def test_a_checkout_uses_its_own_launcher(self) -> None:
+    def test_checkout_uses_its_own_launcher(self) -> None:
         shutil.copytree(ROOT / "setup", f"{self.out}/setup")
         Path(self.out, "rlhf").symlink_to(os.environ["RLHF_EXECUTABLE"])
         environment = {**os.environ, "RLHF_EXECUTABLE": "", "PYTHONPATH": f"{self.out}/setup/python"}

@@ -26,22 +26,22 @@ fn assert_script_passes(script: &str, test: &str) {
 
 #[test]
 fn every_algorithm_trains_on_a_csv_with_two_rewards_or_says_why() {
-    assert_passes("EveryAlgorithm.test_two_rewards");
+    assert_passes("EveryAlgorithm.test_algorithms_train_on_two_rewards");
 }
 
 #[test]
 fn every_algorithm_trains_on_a_reward_model_or_says_why() {
-    assert_passes("EveryAlgorithm.test_reward_model");
+    assert_passes("EveryAlgorithm.test_algorithms_train_on_a_reward_model");
 }
 
 #[test]
 fn every_algorithm_trains_on_an_environment_or_says_why() {
-    assert_passes("EveryAlgorithm.test_environment");
+    assert_passes("EveryAlgorithm.test_algorithms_train_on_an_environment");
 }
 
 #[test]
 fn every_algorithm_trains_on_images_or_says_why() {
-    assert_passes("EveryAlgorithm.test_images");
+    assert_passes("EveryAlgorithm.test_algorithms_train_on_images");
 }
 
 #[test]
