@@ -5,6 +5,7 @@ use crate::ast::{CommentKind, File};
 use crate::diag::{Code, Diagnostic, Level};
 use crate::source::{FileId, Source, Sources, Span};
 
+/// One `// allow(CODE): reason` comment.
 struct Allow {
     code: String,
     span: Span,
@@ -26,44 +27,52 @@ impl Allow {
 
 /// Removes allowed diagnostics, and reports an `allow` without a reason (L007) or an effect (L008). Codes that start
 /// with E cannot be allowed: such a program has no meaning.
-pub(crate) fn allow(file: &File, sources: &Sources, found: Vec<Diagnostic>) -> Vec<Diagnostic> {
+pub(crate) fn allow(file: &File, sources: &Sources, diagnostics: Vec<Diagnostic>) -> Vec<Diagnostic> {
     let mut allows = allowances(file, sources);
     if allows.is_empty() {
-        return found;
+        return diagnostics;
     }
-    let text = sources.get(file.id);
-    let failed = found.iter().any(|d| d.level == Level::Error && d.is_language_error());
-    let mut kept: Vec<Diagnostic> = found
-        .into_iter()
-        .filter(|d| {
-            let Some(span) = d.span().filter(|s| s.file == file.id) else {
-                return true;
-            };
-            let (line, _) = text.line_column(span.lo);
-            let allowed = allows.iter_mut().find(|a| a.covers(&d.code) && a.line == line && !d.is_language_error());
-            match allowed {
-                Some(a) => {
-                    a.used = true;
-                    false
-                }
-                None => true,
-            }
-        })
-        .collect();
-    for a in allows {
-        if !a.reason {
+
+    let source = sources.get(file.id);
+    let has_errors = diagnostics.iter().any(|d| d.level == Level::Error && d.is_language_error());
+
+    let mut kept = vec![];
+    for diagnostic in diagnostics {
+        let span = diagnostic.span().filter(|span| span.file == file.id);
+        let line = span.map(|span| source.line_column(span.lo).0);
+        match allows.iter_mut().find(|comment| comment.covers(&diagnostic.code) && Some(comment.line) == line) {
+            Some(comment) if !diagnostic.is_language_error() => comment.used = true,
+            _ => kept.push(diagnostic),
+        }
+    }
+
+    for comment in allows {
+        if !comment.reason {
             kept.push(
-                Diagnostic::warning(Code::UnexplainedAllow, a.span, format!("`allow({})` gives no reason", a.code))
-                    .help(format!("as in `// allow({}): the reason`", a.code)),
+                Diagnostic::warning(
+                    Code::UnexplainedAllow,
+                    comment.span,
+                    format!("`allow({})` gives no reason", comment.code),
+                )
+                .help(format!("as in `// allow({}): the reason`", comment.code)),
             );
         }
+
         // Graph rules do not run after errors, and data rules run elsewhere. Released programs allow M112 at token
         // means, where it is not reported.
-        let is_exempt = a.code == Code::LengthWeightedLoss || a.is_retired();
-        if !a.used && !is_exempt && !failed && !RULES.iter().any(|r| r.code == a.code && r.is_reported_later()) {
+        let is_exempt = comment.code == Code::LengthWeightedLoss || comment.is_retired();
+        if !comment.used
+            && !is_exempt
+            && !has_errors
+            && !RULES.iter().any(|r| r.code == comment.code && r.is_reported_later())
+        {
             kept.push(
-                Diagnostic::warning(Code::UselessAllow, a.span, format!("`allow({})` silences nothing here", a.code))
-                    .help("remove it, or move it directly above the line it applies to"),
+                Diagnostic::warning(
+                    Code::UselessAllow,
+                    comment.span,
+                    format!("`allow({})` silences nothing here", comment.code),
+                )
+                .help("remove it, or move it directly above the line it applies to"),
             );
         }
     }
@@ -71,25 +80,27 @@ pub(crate) fn allow(file: &File, sources: &Sources, found: Vec<Diagnostic>) -> V
 }
 
 fn allowances(file: &File, sources: &Sources) -> Vec<Allow> {
-    let text = sources.get(file.id);
+    let source = sources.get(file.id);
     let mut allows = vec![];
-    for c in file.comments.iter().filter(|c| c.kind == CommentKind::Line) {
-        let Some(rest) = c.text.trim().strip_prefix("allow(") else {
+    for comment in file.comments.iter().filter(|comment| comment.kind == CommentKind::Line) {
+        let Some(rest) = comment.text.trim().strip_prefix("allow(") else {
             continue;
         };
         let Some((code, reason)) = rest.split_once(')') else {
             continue;
         };
-        let (own, _) = text.line_column(c.span.lo);
-        let mut line = own;
+
+        // A comment on a line of its own applies to the next line with code.
+        let (mut line, _) = source.line_column(comment.span.lo);
         let is_comment =
-            |n: usize| text.line(n).is_some_and(|l| l.trim_start().starts_with("//") || l.trim().is_empty());
+            |n: usize| source.line(n).is_some_and(|l| l.trim_start().starts_with("//") || l.trim().is_empty());
         while is_comment(line) {
             line += 1;
         }
+
         allows.push(Allow {
             code: code.trim().into(),
-            span: c.span,
+            span: comment.span,
             line,
             reason: !reason.trim_start_matches(':').trim().is_empty(),
             used: false,

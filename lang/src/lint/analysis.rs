@@ -22,6 +22,7 @@ pub(super) struct Logp {
     pub temperature: f64,
 }
 
+/// A graph with the indexes that the rules query.
 pub(super) struct Analysis<'g> {
     pub graph: &'g Graph,
     pub sources: &'g Sources,
@@ -46,6 +47,7 @@ impl<'g> Analysis<'g> {
                 users[a.0 as usize].push(ExprRef(i as u32));
             }
         }
+
         let mut analysis = Analysis {
             graph,
             sources,
@@ -56,17 +58,22 @@ impl<'g> Analysis<'g> {
             producers: BTreeMap::new(),
             ranges: OnceCell::new(),
         };
+
         // `latest` may read a rollout above the call that samples it.
-        graph.kinds().filter(|kind| matches!(kind, NodeKind::Generate { .. })).for_each(|kind| analysis.note(kind));
+        graph
+            .kinds()
+            .filter(|kind| matches!(kind, NodeKind::Generate { .. }))
+            .for_each(|kind| analysis.record_provenance(kind));
         for id in graph.dag.order() {
             let kind = &graph.dag.node(id).kind;
-            analysis.note(kind);
+            analysis.record_provenance(kind);
             analysis.producers.extend(produced_values(kind).into_iter().map(|v| (v, id)));
         }
         analysis
     }
 
-    fn note(&mut self, kind: &NodeKind) {
+    /// Records which model, rollout and temperature a node's samples and log-probabilities come from.
+    fn record_provenance(&mut self, kind: &NodeKind) {
         let passes = match kind {
             NodeKind::Generate { model, rollout, members, sampling, .. } => {
                 self.samplers.insert(*rollout, *model);
@@ -95,13 +102,15 @@ impl<'g> Analysis<'g> {
                 }
                 return;
             }
-            NodeKind::Forward(f) => std::slice::from_ref(f),
+            NodeKind::Forward(pass) => std::slice::from_ref(pass),
             NodeKind::Train(t) => &t.forwards,
             _ => return,
         };
-        for f in passes {
-            for (_, value) in f.outputs.iter().filter(|(o, _)| *o == ForwardOutput::Logp) {
-                let logp = Logp { value: *value, model: f.model, rollout: f.rollout, temperature: f.temperature };
+
+        for pass in passes {
+            for (_, value) in pass.outputs.iter().filter(|(o, _)| *o == ForwardOutput::Logp) {
+                let logp =
+                    Logp { value: *value, model: pass.model, rollout: pass.rollout, temperature: pass.temperature };
                 self.logps.insert(*value, logp);
             }
         }
@@ -149,10 +158,10 @@ impl<'g> Analysis<'g> {
     /// The subexpressions of `root`, itself included, in ascending order.
     pub(super) fn parts(&self, root: ExprRef) -> BTreeSet<ExprRef> {
         let mut parts = BTreeSet::from([root]);
-        let mut open = vec![root];
-        while let Some(e) = open.pop() {
+        let mut pending = vec![root];
+        while let Some(e) = pending.pop() {
             let args = &self.graph.expr(e).args;
-            open.extend(args.iter().copied().filter(|a| parts.insert(*a)));
+            pending.extend(args.iter().copied().filter(|a| parts.insert(*a)));
         }
         parts
     }
@@ -193,12 +202,13 @@ impl<'g> Analysis<'g> {
 
     /// A span in the main file for an expression: its own, else that of a user or of a subexpression.
     pub(super) fn program_span(&self, e: ExprRef) -> Span {
-        let here = self.graph.expr(e).span;
-        if here.file == FileId(0) {
-            return here;
+        let own_span = self.graph.expr(e).span;
+        if own_span.file == FileId(0) {
+            return own_span;
         }
-        let up = self.users[e.0 as usize].iter().map(|u| self.graph.expr(*u).span).find(|s| s.file == FileId(0));
-        let down = || {
+
+        let user_span = self.users[e.0 as usize].iter().map(|u| self.graph.expr(*u).span).find(|s| s.file == FileId(0));
+        let part_span = || {
             let parts = self.parts(e);
             let spans = parts.iter().rev().map(|p| self.graph.expr(*p));
             spans
@@ -206,7 +216,7 @@ impl<'g> Analysis<'g> {
                 .map(|p| p.span)
                 .find(|s| s.file == FileId(0))
         };
-        up.or_else(down).unwrap_or(here)
+        user_span.or_else(part_span).unwrap_or(own_span)
     }
 
     /// The transitive inputs of `root`, back to data and models: the values that it reads, the values that their nodes
@@ -217,8 +227,8 @@ impl<'g> Analysis<'g> {
 
     fn origins_of(&self, values: Vec<ValueId>) -> BTreeSet<ValueId> {
         let mut seen = BTreeSet::new();
-        let mut open = values;
-        while let Some(v) = open.pop() {
+        let mut pending = values;
+        while let Some(v) = pending.pop() {
             if !seen.insert(v) {
                 continue;
             }
@@ -226,7 +236,7 @@ impl<'g> Analysis<'g> {
                 continue;
             };
             for e in node_reads(&self.graph.dag.node(*id).kind) {
-                open.extend(self.values_in(e));
+                pending.extend(self.values_in(e));
             }
         }
         seen
@@ -243,22 +253,22 @@ impl<'g> Analysis<'g> {
     }
 
     /// The values that a loss is computed from, excluding the conditions that select its rows.
-    fn terms(&self, loss: ExprRef) -> Vec<ValueId> {
+    fn loss_inputs(&self, loss: ExprRef) -> Vec<ValueId> {
         let mut seen = BTreeSet::new();
-        let mut found = vec![];
-        let mut open = vec![loss];
-        while let Some(e) = open.pop() {
+        let mut values = vec![];
+        let mut pending = vec![loss];
+        while let Some(e) = pending.pop() {
             if !seen.insert(e) {
                 continue;
             }
             let expr = self.graph.expr(e);
             match expr.op {
-                Op::Value(v) => found.push(v),
-                Op::Restrict(_) => open.extend(&expr.args[..1]),
-                _ => open.extend(&expr.args),
+                Op::Value(v) => values.push(v),
+                Op::Restrict(_) => pending.extend(&expr.args[..1]),
+                _ => pending.extend(&expr.args),
             }
         }
-        found
+        values
     }
 
     /// Whether a value is a reward: an external one, a score, or a rule over text.
@@ -277,14 +287,14 @@ impl<'g> Analysis<'g> {
     /// The rollout and member that a value belongs to.
     pub(super) fn member(&self, v: ValueId) -> Option<(RolloutId, Member)> {
         let kind = &self.graph.dag.node(*self.producers.get(&v)?).kind;
-        let (member, _) = kind.members().iter().find(|(_, own)| *own == v)?;
+        let (member, _) = kind.members().iter().find(|(_, value)| *value == v)?;
         Some((kind.rollout()?, *member))
     }
 
     /// The forward pass that produces a value, and the kind of output.
     pub(super) fn output(&self, v: ValueId) -> Option<(&'g Forward, ForwardOutput)> {
         let mut passes = self.graph.kinds().flat_map(NodeKind::forwards);
-        passes.find_map(|pass| Some((pass, pass.outputs.iter().find(|(_, own)| *own == v)?.0)))
+        passes.find_map(|pass| Some((pass, pass.outputs.iter().find(|(_, value)| *value == v)?.0)))
     }
 
     /// The source text of an expression; `None` inside a library function or a built-in one.
@@ -297,6 +307,7 @@ impl<'g> Analysis<'g> {
         (!is_inner && span.file == FileId(0)).then(|| self.sources.get(span.file).slice(span))
     }
 
+    /// Whether an expression computes a non-text value from a text.
     fn reads_text(&self, e: ExprRef) -> bool {
         let expr = self.graph.expr(e);
         let text = |a: &ExprRef| self.graph.expr(*a).ty.elem == Elem::Text;
@@ -320,11 +331,11 @@ impl<'g> Analysis<'g> {
     /// The log-probabilities p and q of an estimator of KL(p‖q) in one of the usual forms.
     pub(super) fn kl(&self, e: ExprRef) -> Option<(Logp, Logp)> {
         let expr = self.graph.expr(e);
-        let one = |e: ExprRef| matches!(self.graph.expr(e).op, Op::Number(v) if v == 1.0);
+        let is_one = |e: ExprRef| matches!(self.graph.expr(e).op, Op::Number(v) if v == 1.0);
         match &expr.op {
             // (p - q)^2, with or without a factor of one half; symmetric in p and q.
             Op::Binary(Binary::Pow) => self.log_ratio(expr.args[0]),
-            Op::Binary(Binary::Sub) if one(expr.args[1]) => {
+            Op::Binary(Binary::Sub) if is_one(expr.args[1]) => {
                 let inner = self.graph.expr(expr.args[0]);
                 let a = inner.args.first().copied()?;
                 let b = inner.args.get(1).copied()?;
@@ -337,7 +348,7 @@ impl<'g> Analysis<'g> {
                     // exp(-(p - q)) + (p - q) - 1
                     Op::Binary(Binary::Add) => {
                         let (exp, x) = match self.exponent(a) {
-                            Some(found) => (found, b),
+                            Some(ratio) => (ratio, b),
                             None => (self.exponent(b)?, a),
                         };
                         let (q, p) = exp;
@@ -350,6 +361,7 @@ impl<'g> Analysis<'g> {
         }
     }
 
+    /// The two sides of the log-ratio in `exp(log_ratio)`.
     fn exponent(&self, e: ExprRef) -> Option<(Logp, Logp)> {
         let expr = self.graph.expr(e);
         match expr.op {
@@ -363,16 +375,17 @@ impl<'g> Analysis<'g> {
         let live = self.live(train, false);
         self.parts(train.loss).into_iter().any(|e| {
             let expr = self.graph.expr(e);
-            let limits = match &expr.op {
+            let is_limit = match &expr.op {
                 Op::Clamp | Op::Binary(Binary::Min | Binary::Max) => true,
                 // A soft clip.
                 Op::Unary(Unary::Sigmoid | Unary::LogSigmoid | Unary::Tanh) => true,
                 _ => false,
             };
-            let limited = limits && expr.args.iter().any(|a| live[a.0 as usize]);
+            let limits_live_value = is_limit && expr.args.iter().any(|a| live[a.0 as usize]);
+
             // A KL to the model at the start of the iteration is a trust region too.
-            let held = || live[e.0 as usize] && self.kl(e).is_some_and(|(p, q)| p.model == q.model);
-            limited || held()
+            let is_kl_to_self = || live[e.0 as usize] && self.kl(e).is_some_and(|(p, q)| p.model == q.model);
+            limits_live_value || is_kl_to_self()
         })
     }
 
@@ -385,23 +398,26 @@ impl<'g> Analysis<'g> {
     /// The policy-gradient pass of a `train`: live log-probabilities of the model's own samples, in a loss that reads a
     /// reward.
     pub(super) fn policy_pass<'t>(&self, train: &'t Train) -> Option<&'t Forward> {
-        let origins = self.origins_of(self.terms(train.loss));
-        let rewarded = origins.into_iter().any(|v| self.is_reward(v));
-        let samples = |f: &&Forward| {
-            let logp = f.outputs.iter().any(|(o, _)| *o == ForwardOutput::Logp);
-            logp && self.is_sampler(train.model, f.rollout)
+        let origins = self.origins_of(self.loss_inputs(train.loss));
+        let reads_reward = origins.into_iter().any(|v| self.is_reward(v));
+
+        let scores_own_samples = |pass: &&Forward| {
+            let has_logp = pass.outputs.iter().any(|(o, _)| *o == ForwardOutput::Logp);
+            has_logp && self.is_sampler(train.model, pass.rollout)
         };
-        train.forwards.iter().find(samples).filter(|_| rewarded)
+        train.forwards.iter().find(scores_own_samples).filter(|_| reads_reward)
     }
 
     /// The passes of a policy gradient over stale samples, each with the call that sampled.
     pub(super) fn stale_passes<'t>(&self, train: &'t Train) -> Vec<(&'t Forward, &'g Node)> {
         let graph = self.graph;
-        let read = self.values_in(train.loss);
+        let loss_inputs = self.values_in(train.loss);
         let with_sampler = |pass: &'t Forward| {
-            let maker = graph.maker(pass.rollout)?.rollout();
-            let node = graph.dag.order().map(|id| graph.dag.node(id)).find(|node| node.kind.rollout() == maker)?;
-            let is_read = pass.outputs.iter().any(|(output, v)| *output == ForwardOutput::Logp && read.contains(v));
+            let sampled_rollout = graph.maker(pass.rollout)?.rollout();
+            let node =
+                graph.dag.order().map(|id| graph.dag.node(id)).find(|node| node.kind.rollout() == sampled_rollout)?;
+            let is_read =
+                pass.outputs.iter().any(|(output, v)| *output == ForwardOutput::Logp && loss_inputs.contains(v));
             (is_read && graph.staleness(node).oldest > 0 && self.policy_pass(train).is_some()).then_some((pass, node))
         };
         train.forwards.iter().filter_map(with_sampler).collect()
@@ -455,29 +471,29 @@ impl<'g> Analysis<'g> {
 
     /// The values that the selection of a rollout's responses depends on.
     pub(super) fn selection_inputs(&self, r: RolloutId) -> BTreeSet<ValueId> {
-        let mut found = BTreeSet::new();
+        let mut inputs = BTreeSet::new();
         for id in self.graph.dag.order() {
             if let NodeKind::Select { from, by, rollout, .. } = &self.graph.dag.node(id).kind
                 && *rollout == r
             {
                 let mut by = *by;
-                found.extend(by.operand().into_iter().flat_map(|e| self.origins(*e)));
-                found.extend(self.selection_inputs(*from));
+                inputs.extend(by.operand().into_iter().flat_map(|e| self.origins(*e)));
+                inputs.extend(self.selection_inputs(*from));
             }
         }
-        found
+        inputs
     }
 
     /// Whether `b` depends on `a`, directly or transitively.
     pub(super) fn precedes(&self, a: NodeId, b: NodeId) -> bool {
         let mut seen = BTreeSet::from([b]);
-        let mut open = vec![b];
-        while let Some(id) = open.pop() {
+        let mut pending = vec![b];
+        while let Some(id) = pending.pop() {
             if id == a {
                 return true;
             }
             let inputs = self.graph.dag.inputs(id).map(|(from, _)| from);
-            open.extend(inputs.filter(|i| seen.insert(*i)));
+            pending.extend(inputs.filter(|i| seen.insert(*i)));
         }
         false
     }
@@ -497,10 +513,10 @@ impl<'g> Analysis<'g> {
 
     /// The span of an operand within a statement. An expression shared with earlier lines is located by its name.
     pub(super) fn operand(&self, e: ExprRef, statement: Span) -> Option<Span> {
-        let own = self.graph.expr(e).span;
-        let inside = own.file == statement.file && statement.lo <= own.lo && own.hi <= statement.hi;
+        let span = self.graph.expr(e).span;
+        let is_inside = span.file == statement.file && statement.lo <= span.lo && span.hi <= statement.hi;
         match self.graph.expr(e).op {
-            _ if inside => Some(own),
+            _ if is_inside => Some(span),
             Op::Value(v) => self.word(statement, self.value_name(v)),
             _ => None,
         }
@@ -509,10 +525,10 @@ impl<'g> Analysis<'g> {
     /// The span of the loss within a `train` statement, or of `minimize` if the expression is shared with earlier
     /// lines.
     pub(super) fn loss_span(&self, train: &Train, statement: Span) -> Span {
-        let home = self.program_span(train.loss);
-        let word = self.word(statement, "minimize").unwrap_or(statement);
-        let inside = home.file == word.file && word.hi <= home.lo && home.hi <= statement.hi;
-        if inside { home } else { word }
+        let loss = self.program_span(train.loss);
+        let keyword = self.word(statement, "minimize").unwrap_or(statement);
+        let is_inside = loss.file == keyword.file && keyword.hi <= loss.lo && loss.hi <= statement.hi;
+        if is_inside { loss } else { keyword }
     }
 
     /// The span of a statement's head, such as `train policy`.
@@ -529,6 +545,7 @@ impl<'g> Analysis<'g> {
         &self.graph.value(v).name
     }
 
+    /// A span's text in backticks for a message, or "this" if it is empty, long or has several lines.
     pub(super) fn quote(&self, span: Span) -> String {
         let text = self.sources.get(span.file).slice(span);
         if text.is_empty() || text.len() > 48 || text.contains('\n') {

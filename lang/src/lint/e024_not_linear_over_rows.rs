@@ -9,24 +9,27 @@ use crate::graph::{AxisId, AxisSize, Binary, ExprRef, Op, Reduce, Unary};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let graph = analysis.graph;
-    let mut found = vec![];
+    let mut diagnostics = vec![];
     for (train, _) in analysis.trains() {
         let Some(rows) = train.forwards.first().map(|f| graph.rollout(f.rollout).rows) else {
             continue;
         };
         let live = analysis.live(train, false);
         let is_live = |e: &ExprRef| live[e.0 as usize];
+
+        // For each expression: whether it contains a live value that is reduced over the rows.
         let mut row_reduced = vec![false; graph.exprs.len()];
         for e in analysis.parts(train.loss) {
             let expr = graph.expr(e);
             let over_rows = matches!(&expr.op, Op::Reduce { axes, .. } if axes.contains(&rows));
             let reduced_args: Vec<bool> = expr.args.iter().map(|a| row_reduced[a.0 as usize]).collect();
-            let reduced = over_rows && is_live(&expr.args[0]);
-            if expr.op == Op::Stop || !reduced && !reduced_args.contains(&true) {
+            let reduces_live_rows = over_rows && is_live(&expr.args[0]);
+            if expr.op == Op::Stop || !reduces_live_rows && !reduced_args.contains(&true) {
                 continue;
             }
             row_reduced[e.0 as usize] = true;
-            let linear = match &expr.op {
+
+            let is_linear = match &expr.op {
                 Op::Reduce { op, .. } => {
                     matches!(op, Reduce::Mean | Reduce::Sum | Reduce::Count)
                 }
@@ -36,10 +39,11 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                 Op::Select => !is_live(&expr.args[0]),
                 _ => false,
             };
-            if linear && !expr.ty.axes.contains(&rows) {
+            if is_linear && !expr.ty.axes.contains(&rows) {
                 continue;
             }
-            let at = analysis.program_span(e);
+
+            let span = analysis.program_span(e);
             let axis = match graph.axis(rows).name.as_str() {
                 "" => "rows",
                 name => name,
@@ -54,18 +58,18 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                     "a differentiable sum or mean over `{axis}` may only be added and scaled; take other statistics of `stop(x)`"
                 ),
             };
-            found.push(
+            diagnostics.push(
                 Diagnostic::error(
                     Code::NotLinearOverRows,
-                    at,
-                    format!("{} is not linear in a differentiable value reduced over `{axis}`", analysis.quote(at)),
+                    span,
+                    format!("{} is not linear in a differentiable value reduced over `{axis}`", analysis.quote(span)),
                 )
                 .help(help),
             );
             break;
         }
     }
-    found
+    diagnostics
 }
 
 /// The token axis of a reduction over the rows and the tokens at once.

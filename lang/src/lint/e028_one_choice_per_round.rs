@@ -1,4 +1,6 @@
-//! E028: a statistic of a round's rows that alone chooses the tokens which a repeated call reads.
+//! E028: under `rounds:`, a statistic over a round's rows selects the tokens that a repeated call reads.
+//!
+//! All rows of a round then share one choice, which can change in the next round.
 
 use super::analysis::Analysis;
 use crate::diag::{Code, Diagnostic};
@@ -7,6 +9,7 @@ use crate::graph::{Node, NodeKind, Op};
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let graph = analysis.graph;
     let error = |node: &Node| {
+        // The expressions that select tokens: the call's operands, and those of a `pick` or `top` that it reads.
         let mut choices = match node.kind {
             NodeKind::Select { .. } | NodeKind::Answer { .. } => node.kind.exprs(),
             _ => vec![],
@@ -17,7 +20,10 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                 && expr.ty.axes.iter().any(|axis| !graph.axis(*axis).parents.is_empty())
         });
         choices.extend(selections.map(|expr| expr.args[1]));
-        choices.into_iter().find(|e| graph.is_round_statistic(*e))?;
+        if !choices.into_iter().any(|e| graph.is_round_statistic(e)) {
+            return None;
+        }
+
         let message = format!(
             "under `rounds:`, `{}` makes one choice for all rows of a round, and another in the next",
             node.name
@@ -27,5 +33,6 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                 .help("choose for each row, or move the calls that read it below `rows`"),
         )
     };
+
     graph.repeated_calls().into_iter().filter_map(error).collect()
 }

@@ -15,33 +15,35 @@ pub(super) const NEAR: f64 = 1e-5;
 pub(super) const FAR: f64 = 5.0;
 
 /// The derivative of `loss` as all elements of a value move together; `None` if it depends on the data.
-pub(super) fn gradient(analysis: &Analysis, loss: ExprRef, of: ValueId, step: f64) -> Option<f64> {
+pub(super) fn gradient(analysis: &Analysis, loss: ExprRef, variable: ValueId, step: f64) -> Option<f64> {
     let parts = analysis.graph.unfolded(loss);
-    let at = |moved: f64| {
-        let mut known: BTreeMap<ExprRef, f64> = BTreeMap::new();
+    let loss_at = |offset: f64| {
+        let mut values: BTreeMap<ExprRef, f64> = BTreeMap::new();
         for e in &parts {
-            let number = if analysis.graph.expr(*e).op == Op::Value(of) {
-                Some(LOGP + moved)
+            let number = if analysis.graph.expr(*e).op == Op::Value(variable) {
+                Some(LOGP + offset)
             } else {
-                number(analysis, *e, &known)
+                evaluate(analysis, *e, &values)
             };
-            known.extend(number.map(|number| (*e, number)));
+            values.extend(number.map(|number| (*e, number)));
         }
-        known.get(&loss).copied()
+        values.get(&loss).copied()
     };
-    Some((at(step)? - at(-step)?) / (2.0 * step)).filter(|gradient| gradient.is_finite())
+
+    Some((loss_at(step)? - loss_at(-step)?) / (2.0 * step)).filter(|gradient| gradient.is_finite())
 }
 
-fn number(analysis: &Analysis, e: ExprRef, known: &BTreeMap<ExprRef, f64>) -> Option<f64> {
+/// An expression's value, given the `values` of its operands; `None` if it depends on the data.
+fn evaluate(analysis: &Analysis, e: ExprRef, values: &BTreeMap<ExprRef, f64>) -> Option<f64> {
     let graph = analysis.graph;
-    let arg = |i: usize| known.get(&graph.expr(e).args[i]).copied();
+    let arg = |i: usize| values.get(&graph.expr(e).args[i]).copied();
     Some(match &graph.expr(e).op {
         Op::Number(x) => *x,
         Op::Bool(holds) => f64::from(*holds),
         Op::State(s) => graph.states[s.0 as usize].init.number()?,
         Op::Len(_) => TOKENS,
         Op::Value(v) => match analysis.definition(*v) {
-            Some(bound) => *known.get(&bound)?,
+            Some(bound) => *values.get(&bound)?,
             None if analysis.logps.contains_key(v) || !analysis.producers.contains_key(v) => LOGP,
             None if matches!(analysis.member(*v), Some((_, crate::graph::Member::Assistant))) => 1.0,
             None => return None,

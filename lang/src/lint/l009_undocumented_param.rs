@@ -5,16 +5,17 @@ use crate::diag::Level;
 use crate::diag::{Code, Diagnostic};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
-    let bare = analysis.graph.params.iter().filter(|p| p.doc.trim().is_empty());
-    bare.map(|p| {
-        let mut d = Diagnostic::warning(
-            Code::UndocumentedParam,
-            p.span,
-            format!("`{}` has no doc comment, so `--help` will not describe it", p.name),
-        )
-        .help("describe it in a `/// …` comment on the line above");
-        d.level = Level::Hint;
-        d
-    })
-    .collect()
+    let undocumented = analysis.graph.params.iter().filter(|param| param.doc.trim().is_empty());
+    undocumented
+        .map(|param| {
+            let mut diagnostic = Diagnostic::warning(
+                Code::UndocumentedParam,
+                param.span,
+                format!("`{}` has no doc comment, so `--help` will not describe it", param.name),
+            )
+            .help("describe it in a `/// …` comment on the line above");
+            diagnostic.level = Level::Hint;
+            diagnostic
+        })
+        .collect()
 }

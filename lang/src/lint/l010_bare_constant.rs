@@ -6,67 +6,68 @@ use crate::source::{Sources, Span};
 
 /// Reads the tree: in the graph a param and a number are alike.
 pub(crate) fn check(file: &File, sources: &Sources) -> Vec<Diagnostic> {
-    let mut found = vec![];
+    let mut diagnostics = vec![];
     for item in &file.items {
         if let ItemKind::Step(step) = &item.kind {
             for stmt in &step.body {
                 if let StmtKind::Train { body, .. } = &stmt.kind {
                     let mut numbers = vec![];
-                    body.iter().for_each(|s| statement(s, &mut numbers));
-                    found.extend(diagnostic(&numbers, sources));
+                    body.iter().for_each(|s| collect_in_statement(s, &mut numbers));
+                    diagnostics.extend(diagnostic(&numbers, sources));
                 }
             }
         }
     }
-    found
+    diagnostics
 }
 
 /// One message for the numbers of a loss.
 fn diagnostic(numbers: &[Span], sources: &Sources) -> Option<Diagnostic> {
     let (first, others) = numbers.split_first()?;
-    let text = |s: &Span| format!("`{}`", sources.get(s.file).slice(*s));
-    let all: Vec<String> = numbers.iter().map(text).collect();
-    let message = match &all[..] {
+    let quote = |s: &Span| format!("`{}`", sources.get(s.file).slice(*s));
+    let quoted: Vec<String> = numbers.iter().map(quote).collect();
+    let message = match &quoted[..] {
         [one] => format!("{one} is hard-coded in a loss; as a `param` it could be swept"),
         [many @ .., last] => {
             format!("{} and {last} are hard-coded in a loss; as params they could be swept", many.join(", "))
         }
         [] => return None,
     };
-    let mut d = Diagnostic::warning(Code::BareConstant, *first, message)
-        .help(format!("give it a name, as in `param coefficient: float in 0.. = {}`", text(first).trim_matches('`')));
+
+    let mut hint = Diagnostic::warning(Code::BareConstant, *first, message)
+        .help(format!("give it a name, as in `param coefficient: float in 0.. = {}`", quote(first).trim_matches('`')));
     for other in others {
-        d = d.label(*other, "");
+        hint = hint.label(*other, "");
     }
-    d.level = Level::Hint;
-    Some(d)
+    hint.level = Level::Hint;
+    Some(hint)
 }
 
-fn statement(s: &Stmt, found: &mut Vec<Span>) {
-    match &s.kind {
-        StmtKind::Bind { value, .. } | StmtKind::Minimize(value) => expression(value, found),
+fn collect_in_statement(statement: &Stmt, numbers: &mut Vec<Span>) {
+    match &statement.kind {
+        StmtKind::Bind { value, .. } | StmtKind::Minimize(value) => collect_in_expression(value, numbers),
         _ => {}
     }
 }
 
-fn expression(e: &Expr, found: &mut Vec<Span>) {
-    let args = |args: &[Arg], found: &mut Vec<Span>| {
-        args.iter().for_each(|a| expression(&a.value, found));
+fn collect_in_expression(e: &Expr, numbers: &mut Vec<Span>) {
+    let args = |args: &[Arg], numbers: &mut Vec<Span>| {
+        args.iter().for_each(|a| collect_in_expression(&a.value, numbers));
     };
     match &e.kind {
-        ExprKind::Number { value, int: false } if is_hyperparameter(*value) => found.push(e.span),
-        ExprKind::Call { args: a, .. } | ExprKind::Record(a) => args(a, found),
+        ExprKind::Number { value, int: false } if is_hyperparameter(*value) => numbers.push(e.span),
+        ExprKind::Call { args: a, .. } | ExprKind::Record(a) => args(a, numbers),
         ExprKind::Member { base: x, .. } | ExprKind::Unary { operand: x, .. } | ExprKind::Paren(x) => {
-            expression(x, found)
+            collect_in_expression(x, numbers)
         }
         ExprKind::Binary { left, right, .. } => {
-            expression(left, found);
-            expression(right, found);
+            collect_in_expression(left, numbers);
+            collect_in_expression(right, numbers);
         }
         ExprKind::If { cond, then, otherwise } => {
-            [cond, then, otherwise].into_iter().for_each(|x| expression(x, found))
+            [cond, then, otherwise].into_iter().for_each(|x| collect_in_expression(x, numbers))
         }
-        ExprKind::List(entries) => entries.iter().for_each(|x| expression(x, found)),
+        ExprKind::List(entries) => entries.iter().for_each(|x| collect_in_expression(x, numbers)),
         _ => {}
     }
 }

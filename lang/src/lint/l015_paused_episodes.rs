@@ -14,17 +14,23 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let slices = graph.staleness(node).slices();
         let env = &graph.rewards[graph.environment(rollout)?.0 as usize];
         let axes = &graph.axis(graph.rollout(rollout).tokens).parents;
-        let open = axes.iter().filter_map(|axis| graph.most(*axis)).fold(slices, usize::saturating_mul);
-        if slices == 1 || open <= env.workers.unwrap_or(MANY_PROCESSES) {
+        let open_episodes = axes.iter().filter_map(|axis| graph.most(*axis)).fold(slices, usize::saturating_mul);
+        if slices == 1 || open_episodes <= env.workers.unwrap_or(MANY_PROCESSES) {
             return None;
         }
+
         let limit = env.workers.map(|workers| format!(", more than `workers: {workers}`"));
-        let message =
-            format!("`{}` keeps up to {open} episodes of `{}` open{}", node.name, env.name, limit.unwrap_or_default());
-        let at = analysis.word(node.span, "stale").unwrap_or(node.span);
-        Some(Diagnostic::warning(Code::PausedEpisodes, at, message).help(
+        let message = format!(
+            "`{}` keeps up to {open_episodes} episodes of `{}` open{}",
+            node.name,
+            env.name,
+            limit.unwrap_or_default()
+        );
+        let span = analysis.word(node.span, "stale").unwrap_or(node.span);
+        Some(Diagnostic::warning(Code::PausedEpisodes, span, message).help(
             "a paused episode with state keeps its process or session; raise `workers:` if that many are affordable, or use fewer slices",
         ))
     };
+
     graph.lookahead_calls().filter_map(|(node, _)| excess(node)).collect()
 }

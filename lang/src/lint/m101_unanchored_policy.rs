@@ -5,32 +5,34 @@ use crate::diag::{Code, Diagnostic, Level};
 use crate::graph::Op;
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
-    let mut found = vec![];
+    let mut diagnostics = vec![];
     for (train, span) in analysis.trains() {
         // M111 covers several updates on one rollout.
         let Some(pass) = analysis.policy_pass(train).filter(|_| analysis.updates(train) == 1) else {
             continue;
         };
-        let others = analysis
+
+        let reads_other_model = analysis
             .origins(train.loss)
             .into_iter()
             .any(|v| analysis.logps.get(&v).is_some_and(|l| l.model != train.model));
-        let decided = analysis
+        let is_deliberate = analysis
             .parts(train.loss)
             .into_iter()
             .any(|e| matches!(analysis.graph.expr(e).op, Op::Stop | Op::OverVocabulary(..)));
-        if others || decided || analysis.is_clipped(train) {
+        if reads_other_model || is_deliberate || analysis.is_clipped(train) {
             continue;
         }
+
         let name = analysis.model_name(train.model);
         let roll = &analysis.graph.rollout(pass.rollout).name;
         let message = format!("`{name}` is trained without a KL penalty to a reference model");
-        let d = Diagnostic::warning(Code::UnanchoredPolicy, analysis.head_span(span, name), message)
+        let diagnostic = Diagnostic::warning(Code::UnanchoredPolicy, analysis.head_span(span, name), message)
             .label(pass.span, format!("the loss weights `{roll}` by a reward"));
         let help = format!(
             "this is common with verifiable rewards; otherwise add `k3(lp, ref)` from std.kl, with `model anchor = frozen({name})`. Clipping only acts from the second update on a rollout"
         );
-        found.push(Diagnostic { level: Level::Hint, ..d.help(help) });
+        diagnostics.push(Diagnostic { level: Level::Hint, ..diagnostic.help(help) });
     }
-    found
+    diagnostics
 }

@@ -1,83 +1,78 @@
 //! M102: an importance ratio whose denominator is not the policy that sampled the responses.
 
+use std::collections::BTreeSet;
+
 use super::analysis::{Analysis, Logp};
 use crate::diag::{Code, Diagnostic};
-use crate::graph::{Binary, ExprRef, Op, Unary};
+use crate::graph::{Binary, ExprRef, Op, Unary, ValueId};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
-    let mut found = vec![];
+    let mut diagnostics = vec![];
     for (train, _) in analysis.trains() {
-        let parts = analysis.parts(train.loss);
         let live = Analysis::live_values(train);
-        for e in &parts {
-            let expr = analysis.graph.expr(*e);
-            if let Some((top, bottom)) = clipped_log(analysis, *e)
-                && live.contains(&top.value)
-                && analysis.samplers.contains_key(&bottom.rollout)
-            {
-                let a = analysis.value_name(top.value);
-                let b = analysis.value_name(bottom.value);
-                let message = "this clips a log-ratio around 1, as if it were a ratio".to_string();
-                found.push(
-                    Diagnostic::error(Code::VersionMixup, analysis.program_span(expr.args[0]), message)
-                        .help(format!("the ratio is `exp({a} - {b})`")),
-                );
-                continue;
-            }
-            if !matches!(expr.op, Op::Unary(Unary::Exp)) {
-                continue;
-            }
-            let Some((top, bottom)) = analysis.log_ratio(expr.args[0]) else {
-                continue;
-            };
-            if !analysis.samplers.contains_key(&bottom.rollout) {
-                continue;
-            }
-            let is_sampler = |model| analysis.is_sampler(model, bottom.rollout);
-            let is_live = |v| live.contains(&v);
-            let own = is_sampler(top.model) && is_sampler(bottom.model);
-            if own && !is_live(top.value) && is_live(bottom.value) && is_weight(analysis, *e) {
-                let a = analysis.value_name(top.value);
-                let b = analysis.value_name(bottom.value);
-                found.push(
-                    Diagnostic::error(
-                        Code::VersionMixup,
-                        analysis.program_span(*e),
-                        format!(
-                            "this ratio is inverted: `{a}` is from the sampling policy, `{b}` from the trained one"
-                        ),
-                    )
-                    .help(format!("an importance ratio is `exp({b} - {a})`")),
-                );
-                continue;
-            }
-            if is_sampler(bottom.model) || !is_weight(analysis, *e) {
-                continue;
-            }
-            let a = analysis.model_name(top.model);
-            let b = analysis.model_name(bottom.model);
-            let roll = &analysis.graph.rollout(bottom.rollout).name;
-            let what = if a == b {
-                format!("this ratio divides by `{b}`")
-            } else {
-                format!("this ratio divides `{a}` by `{b}`")
-            };
-            found.push(
-                Diagnostic::error(
-                    Code::VersionMixup,
-                    analysis.program_span(*e),
-                    format!("{what}; it needs the version that sampled `{roll}`"),
-                )
-                .label(analysis.graph.value(bottom.value).span, format!("scored by `{b}`"))
-                .help(format!("an importance ratio divides by the sampling policy: `{roll}.logp`")),
-            );
+        for e in analysis.parts(train.loss) {
+            diagnostics.extend(missing_exp(analysis, e, &live).or_else(|| wrong_ratio(analysis, e, &live)));
         }
     }
-    found
+    diagnostics
+}
+
+/// M102 for a log-ratio that is clipped as if it were a ratio.
+fn missing_exp(analysis: &Analysis, e: ExprRef, live: &BTreeSet<ValueId>) -> Option<Diagnostic> {
+    let (numerator, denominator) = clamped_log_ratio(analysis, e)?;
+    if !live.contains(&numerator.value) || !analysis.samplers.contains_key(&denominator.rollout) {
+        return None;
+    }
+
+    let new = analysis.value_name(numerator.value);
+    let old = analysis.value_name(denominator.value);
+    let span = analysis.program_span(analysis.graph.expr(e).args[0]);
+    let message = "this clips a log-ratio around 1, as if it were a ratio";
+    Some(Diagnostic::error(Code::VersionMixup, span, message).help(format!("the ratio is `exp({new} - {old})`")))
+}
+
+/// M102 for an importance weight that is inverted, or that divides by a model which did not sample.
+fn wrong_ratio(analysis: &Analysis, e: ExprRef, live: &BTreeSet<ValueId>) -> Option<Diagnostic> {
+    let expr = analysis.graph.expr(e);
+    if !matches!(expr.op, Op::Unary(Unary::Exp)) {
+        return None;
+    }
+    let (numerator, denominator) = analysis.log_ratio(expr.args[0])?;
+    if !analysis.samplers.contains_key(&denominator.rollout) {
+        return None;
+    }
+    let is_sampler = |model| analysis.is_sampler(model, denominator.rollout);
+    let error = |message: String| Diagnostic::error(Code::VersionMixup, analysis.program_span(e), message);
+
+    let is_inverted = !live.contains(&numerator.value) && live.contains(&denominator.value);
+    if is_sampler(numerator.model) && is_sampler(denominator.model) && is_inverted && is_weight(analysis, e) {
+        let old = analysis.value_name(numerator.value);
+        let new = analysis.value_name(denominator.value);
+        let message =
+            format!("this ratio is inverted: `{old}` is from the sampling policy, `{new}` from the trained one");
+        return Some(error(message).help(format!("an importance ratio is `exp({new} - {old})`")));
+    }
+    if is_sampler(denominator.model) || !is_weight(analysis, e) {
+        return None;
+    }
+
+    let dividend = analysis.model_name(numerator.model);
+    let divisor = analysis.model_name(denominator.model);
+    let roll = &analysis.graph.rollout(denominator.rollout).name;
+    let division = if dividend == divisor {
+        format!("this ratio divides by `{divisor}`")
+    } else {
+        format!("this ratio divides `{dividend}` by `{divisor}`")
+    };
+    Some(
+        error(format!("{division}; it needs the version that sampled `{roll}`"))
+            .label(analysis.graph.value(denominator.value).span, format!("scored by `{divisor}`"))
+            .help(format!("an importance ratio divides by the sampling policy: `{roll}.logp`")),
+    )
 }
 
 /// The log-probabilities of a log-ratio that is clamped around 1, as in `clamp(ratio, 0.8, 1.2)`.
-fn clipped_log(analysis: &Analysis, e: ExprRef) -> Option<(Logp, Logp)> {
+fn clamped_log_ratio(analysis: &Analysis, e: ExprRef) -> Option<(Logp, Logp)> {
     let expr = analysis.graph.expr(e);
     let number = |i: usize| match analysis.graph.expr(expr.args[i]).op {
         Op::Number(x) => Some(x),
@@ -86,6 +81,7 @@ fn clipped_log(analysis: &Analysis, e: ExprRef) -> Option<(Logp, Logp)> {
     if !matches!(expr.op, Op::Clamp) {
         return None;
     }
+
     let low = number(1)?;
     let high = number(2)?;
     let around_one = (0.0..1.0).contains(&low) && high > 1.0;

@@ -4,10 +4,17 @@ use super::analysis::Analysis;
 use crate::diag::{Code, Diagnostic};
 use crate::graph::{ExprRef, NodeKind, Op, Unary, ValueId};
 
+/// A log-probability that is reported for its temperature.
+struct Cause {
+    value: ValueId,
+    /// Whether the reported ratio divides by the sampling policy.
+    is_to_sampler: bool,
+}
+
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
-    let mut found: Vec<Diagnostic> = vec![];
-    // A ratio to the sampling policy takes precedence over one to a reference.
-    let mut reported: Vec<(ValueId, bool)> = vec![];
+    let mut diagnostics: Vec<Diagnostic> = vec![];
+    // One entry per diagnostic.
+    let mut reported: Vec<Cause> = vec![];
     for (i, expr) in analysis.graph.exprs.iter().enumerate() {
         if !matches!(expr.op, Op::Unary(Unary::Exp)) {
             continue;
@@ -18,27 +25,31 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         if a.rollout != b.rollout || a.temperature == b.temperature {
             continue;
         }
+
         // The cause is the operand that does not use the rollout's own temperature.
-        let own = analysis.temperatures.get(&a.rollout).copied();
-        let cause = if own == Some(a.temperature) { b.value } else { a.value };
-        let sampled = matches!(analysis.producers.get(&b.value), Some(id)
+        let sampling_temperature = analysis.temperatures.get(&a.rollout).copied();
+        let cause = if sampling_temperature == Some(a.temperature) { b.value } else { a.value };
+        let is_to_sampler = matches!(analysis.producers.get(&b.value), Some(id)
             if matches!(analysis.graph.dag.node(*id).kind, NodeKind::Generate { .. }));
-        if let Some(known) = reported.iter().position(|(value, _)| *value == cause) {
-            if !sampled || reported[known].1 {
+
+        // Report each cause once. A ratio to the sampling policy takes precedence over one to a reference.
+        if let Some(earlier) = reported.iter().position(|earlier| earlier.value == cause) {
+            if !is_to_sampler || reported[earlier].is_to_sampler {
                 continue;
             }
-            reported.remove(known);
-            found.remove(known);
+            reported.remove(earlier);
+            diagnostics.remove(earlier);
         }
-        reported.push((cause, sampled));
-        let an = analysis.value_name(a.value);
-        let bn = analysis.value_name(b.value);
-        found.push(
+        reported.push(Cause { value: cause, is_to_sampler });
+
+        let a_name = analysis.value_name(a.value);
+        let b_name = analysis.value_name(b.value);
+        diagnostics.push(
             Diagnostic::error(
                 Code::TemperatureMismatch,
                 analysis.program_span(ExprRef(i as u32)),
                 format!(
-                    "this ratio compares `{an}` at temperature {} with `{bn}` at temperature {}",
+                    "this ratio compares `{a_name}` at temperature {} with `{b_name}` at temperature {}",
                     a.temperature, b.temperature
                 ),
             )
@@ -47,5 +58,5 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             .help("remove `temperature:` to score the rollout at its sampling temperature"),
         );
     }
-    found
+    diagnostics
 }

@@ -6,7 +6,7 @@ use crate::diag::{Code, Diagnostic};
 use crate::graph::{ExprRef, NodeKind, Op, Sampling, Unary};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
-    let mut found = vec![];
+    let mut diagnostics = vec![];
     for id in analysis.graph.dag.order() {
         let node = analysis.graph.dag.node(id);
         let NodeKind::Generate { rollout, sampling, engine, .. } = &node.kind else {
@@ -15,9 +15,10 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let reordered =
             engine.as_ref().and_then(|engine| Some((engine.kind.name(), engine.kind.reordered_filter(sampling)?)));
         let is_corrected = sampling.scored_truncation().is_some() && reordered.is_none();
-        let Some(cut) = truncation(sampling).filter(|_| !is_corrected) else {
+        let Some(option) = truncation(sampling).filter(|_| !is_corrected) else {
             continue;
         };
+
         let ratios: Vec<(usize, bool)> = analysis
             .graph
             .exprs
@@ -26,34 +27,36 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             .filter(|(_, e)| matches!(e.op, Op::Unary(Unary::Exp)))
             .filter_map(|(i, e)| {
                 let (a, b) = analysis.log_ratio(e.args[0])?;
-                let sampled = analysis.producers.get(&b.value) == Some(&id);
-                (a.rollout == *rollout && b.rollout == *rollout).then_some((i, sampled))
+                let is_to_sampler = analysis.producers.get(&b.value) == Some(&id);
+                (a.rollout == *rollout && b.rollout == *rollout).then_some((i, is_to_sampler))
             })
             .collect();
         // Prefer the ratio to the sampling policy, if there is one.
-        let to_sampler = ratios.iter().find(|(_, sampled)| *sampled);
+        let to_sampler = ratios.iter().find(|(_, is_to_sampler)| *is_to_sampler);
         let Some((ratio, _)) = to_sampler.or(ratios.first()).copied() else {
             continue;
         };
+
         let name = &analysis.graph.rollout(*rollout).name;
         let help = match (sampling.truncation(), reordered) {
             (_, Some((engine, filter))) => format!("{engine} combines `top_p` and `{filter}` in its own order; use one of them, with `renormalize: true`"),
             (Some(_), None) => "add `renormalize: true` to score over the tokens that sampling keeps, or sample from the full distribution".into(),
             (None, None) => "sample from the full distribution when the loss uses an importance ratio".into(),
         };
-        found.push(
+        diagnostics.push(
             Diagnostic::warning(
                 Code::TruncatedSampling,
                 node.span,
-                format!("{cut} reshapes the distribution that `{name}.logp` is measured under; the ratio is biased"),
+                format!("{option} reshapes the distribution that `{name}.logp` is measured under; the ratio is biased"),
             )
             .label(analysis.program_span(ExprRef(ratio as u32)), "this ratio")
             .help(help),
         );
     }
-    found
+    diagnostics
 }
 
+/// The sampling option that truncates the distribution, quoted for a message.
 fn truncation(sampling: &Sampling) -> Option<String> {
     if sampling.temperature == 0.0 {
         return Some("`temperature: 0`".into());

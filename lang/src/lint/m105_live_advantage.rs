@@ -5,17 +5,18 @@ use crate::diag::{Code, Diagnostic};
 use crate::graph::{Binary, ExprRef, Op, Unary};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
-    let mut found = vec![];
+    let mut diagnostics = vec![];
     for (train, _) in analysis.trains() {
         let live = analysis.live(train, false);
         let is_live = |e: ExprRef| live[e.0 as usize];
-        let weight = |e: ExprRef| {
-            let direct = match analysis.graph.expr(e).op {
+        let is_live_probability = |e: ExprRef| {
+            let is_logp_or_ratio = match analysis.graph.expr(e).op {
                 Op::Value(v) => analysis.logps.contains_key(&v),
                 _ => analysis.ratio(e).is_some(),
             };
-            direct && is_live(e)
+            is_logp_or_ratio && is_live(e)
         };
+
         for e in analysis.parts(train.loss) {
             let expr = analysis.graph.expr(e);
             if !matches!(expr.op, Op::Binary(Binary::Mul)) {
@@ -23,7 +24,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             }
             let a = expr.args[0];
             let b = expr.args[1];
-            let advantage = match (weight(a), weight(b)) {
+            let advantage = match (is_live_probability(a), is_live_probability(b)) {
                 (true, false) => b,
                 (false, true) => a,
                 _ => continue,
@@ -31,32 +32,36 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             if !is_live(advantage) || !reads_a_reward(analysis, advantage) {
                 continue;
             }
+
             let values = Analysis::live_values(train);
             let source = analysis.parts(advantage).into_iter().find_map(|p| match analysis.graph.expr(p).op {
                 Op::Value(v) if values.contains(&v) => Some(v),
                 _ => None,
             });
             let name = source.map_or("a differentiable value", |v| analysis.value_name(v));
+
+            // If the only live factor is a weight beside the advantage, point at that weight.
             let factors = factors(analysis, advantage).into_iter();
-            let open: Vec<ExprRef> = factors.filter(|f| is_live(*f)).collect();
-            if let [weight] = open[..]
+            let live_factors: Vec<ExprRef> = factors.filter(|f| is_live(*f)).collect();
+            if let [weight] = live_factors[..]
                 && !reads_a_reward(analysis, weight)
             {
                 let message = format!("this weight depends on `{name}`, so the gradient flows through it too");
-                let d = Diagnostic::error(Code::LiveAdvantage, analysis.program_span(weight), message);
+                let diagnostic = Diagnostic::error(Code::LiveAdvantage, analysis.program_span(weight), message);
                 let text = analysis.quote(analysis.program_span(weight));
                 let stopped = match text.trim_matches('`') {
                     "this" => "wrapping it in `stop(…)`".to_string(),
                     text => format!("`stop({text})`"),
                 };
-                found.push(d.help(format!("{stopped} makes it a constant")));
+                diagnostics.push(diagnostic.help(format!("{stopped} makes it a constant")));
                 break;
             }
-            let at = analysis.program_span(advantage);
-            found.push(
+
+            let span = analysis.program_span(advantage);
+            diagnostics.push(
                 Diagnostic::error(
                     Code::LiveAdvantage,
-                    at,
+                    span,
                     format!("this advantage depends on `{name}`, so the gradient flows through it"),
                 )
                 .help("wrap it in `stop(…)`, or compute it above `train`, to make it a constant"),
@@ -64,7 +69,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             break;
         }
     }
-    found
+    diagnostics
 }
 
 /// The factors of a product.
@@ -78,7 +83,7 @@ fn factors(analysis: &Analysis, e: ExprRef) -> Vec<ExprRef> {
     }
 }
 
-/// An expression of log-probabilities alone is an estimator, not an advantage.
+/// Whether an expression reads more than log-probabilities, which alone form an estimator and not an advantage.
 fn reads_a_reward(analysis: &Analysis, e: ExprRef) -> bool {
     analysis.parts(e).into_iter().any(|p| match analysis.graph.expr(p).op {
         Op::Value(v) => !analysis.logps.contains_key(&v),

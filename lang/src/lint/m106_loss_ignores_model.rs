@@ -5,11 +5,12 @@ use crate::diag::{Code, Diagnostic};
 use crate::graph::{Binary, ExprRef, Op, Train};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
-    let mut found = vec![];
+    let mut diagnostics = vec![];
     for (train, span) in analysis.trains() {
         if analysis.differentiable(train)[train.loss.0 as usize] {
             continue;
         }
+
         let name = analysis.model_name(train.model);
         let behind_stop = analysis.live(train, true)[train.loss.0 as usize];
         let help = if analysis.live(train, false)[train.loss.0 as usize] {
@@ -20,7 +21,8 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         } else {
             format!("gradients flow through `logp({name}, roll)` and `entropy({name}, roll)` inside `train {name}`")
         };
-        found.push(
+
+        diagnostics.push(
             Diagnostic::error(
                 Code::LossIgnoresModel,
                 analysis.loss_span(train, span),
@@ -29,7 +31,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             .help(help),
         );
     }
-    found
+    diagnostics
 }
 
 /// Help for a ratio of a live log-probability to itself within `root`, if there is one.
@@ -37,11 +39,11 @@ pub(super) fn self_ratio_help(analysis: &Analysis, train: &Train, root: ExprRef)
     let live = Analysis::live_values(train);
     analysis.parts(root).into_iter().find_map(|e| {
         let expr = analysis.graph.expr(e);
-        let same = matches!(expr.op, Op::Binary(Binary::Sub)) && expr.args[0] == expr.args[1];
-        let lp = analysis.logp(*expr.args.first()?).filter(|_| same)?;
-        let name = analysis.value_name(lp.value);
-        let roll = &analysis.graph.rollout(lp.rollout).name;
-        live.contains(&lp.value).then(|| {
+        let is_self_difference = matches!(expr.op, Op::Binary(Binary::Sub)) && expr.args[0] == expr.args[1];
+        let logp = analysis.logp(*expr.args.first()?).filter(|_| is_self_difference)?;
+        let name = analysis.value_name(logp.value);
+        let roll = &analysis.graph.rollout(logp.rollout).name;
+        live.contains(&logp.value).then(|| {
             format!("this divides `{name}` by itself, which is 1; an importance ratio is `exp({name} - {roll}.logp)`")
         })
     })

@@ -5,20 +5,22 @@ use crate::diag::{Code, Diagnostic};
 use crate::graph::{AxisId, AxisSize, Binary, Expr, ExprRef, Op, Reduce};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
-    let mut found = vec![];
+    let mut diagnostics = vec![];
     for (i, expr) in analysis.graph.exprs.iter().enumerate() {
-        found.extend(own_mean(analysis, i, expr));
+        diagnostics.extend(minus_own_mean(analysis, i, expr));
+
         let Op::Reduce { op, axes, biased } = &expr.op else {
             continue;
         };
-        let one = |a: &AxisId| analysis.graph.axis(*a).size == AxisSize::Fixed(1);
-        if !matches!(op, Reduce::Std | Reduce::Var) || *biased || !axes.iter().all(one) {
+        let has_one_entry = |a: &AxisId| analysis.graph.axis(*a).size == AxisSize::Fixed(1);
+        if !matches!(op, Reduce::Std | Reduce::Var) || *biased || !axes.iter().all(has_one_entry) {
             continue;
         }
+
         let names: Vec<&str> = axes.iter().map(|a| analysis.graph.axis(*a).name.as_str()).collect();
         let axis = names.join(", ");
         let introduced = analysis.graph.axis(axes[0]).span;
-        found.push(
+        diagnostics.push(
             Diagnostic::error(
                 Code::GroupOfOne,
                 analysis.program_span(ExprRef(i as u32)),
@@ -28,26 +30,28 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             .help("at least two are needed"),
         );
     }
-    found
+    diagnostics
 }
 
 /// `r - mean(r, G)` where `G` has one entry.
-fn own_mean(analysis: &Analysis, i: usize, expr: &Expr) -> Option<Diagnostic> {
+fn minus_own_mean(analysis: &Analysis, i: usize, expr: &Expr) -> Option<Diagnostic> {
     let Op::Binary(Binary::Sub) = expr.op else {
         return None;
     };
     let Op::Reduce { op: Reduce::Mean, axes, .. } = &analysis.graph.expr(expr.args[1]).op else {
         return None;
     };
-    let one = |a: &AxisId| analysis.graph.axis(*a).size == AxisSize::Fixed(1);
+
+    let has_one_entry = |a: &AxisId| analysis.graph.axis(*a).size == AxisSize::Fixed(1);
     // If it is divided by the standard deviation, that is reported instead.
-    let divided = analysis.users[i].iter().any(|u| {
+    let is_divided = analysis.users[i].iter().any(|u| {
         let user = analysis.graph.expr(*u);
         matches!(user.op, Op::Binary(Binary::Div)) && user.args[0].0 as usize == i
     });
-    if analysis.graph.expr(expr.args[1]).args[0] != expr.args[0] || !axes.iter().all(one) || divided {
+    if analysis.graph.expr(expr.args[1]).args[0] != expr.args[0] || !axes.iter().all(has_one_entry) || is_divided {
         return None;
     }
+
     let axis = &analysis.graph.axis(axes[0]).name;
     Some(
         Diagnostic::error(

@@ -5,7 +5,7 @@ use crate::diag::{Code, Diagnostic};
 use crate::graph::{Binary, ExprRef, Op, Reduce};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
-    let mut found = vec![];
+    let mut diagnostics = vec![];
     for (i, expr) in analysis.graph.exprs.iter().enumerate() {
         let Op::Binary(Binary::Div) = expr.op else {
             continue;
@@ -14,16 +14,17 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let Op::Reduce { op: Reduce::Std | Reduce::Var, .. } = analysis.graph.expr(divisor).op else {
             continue;
         };
-        let at = analysis.program_span(ExprRef(i as u32));
-        let by = analysis.program_span(divisor);
-        found.push(
+
+        let span = analysis.program_span(ExprRef(i as u32));
+        let divisor_span = analysis.program_span(divisor);
+        diagnostics.push(
             Diagnostic::warning(
                 Code::UnguardedDivision,
-                at,
-                format!("{} is 0 when all entries are equal", analysis.quote(by)),
+                span,
+                format!("{} is 0 when all entries are equal", analysis.quote(divisor_span)),
             )
             .help("add a small constant to the divisor, such as `+ 1e-4`"),
         );
     }
-    found
+    diagnostics
 }

@@ -5,7 +5,7 @@ use super::regression::is_regression;
 use crate::diag::{Code, Diagnostic};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
-    let mut found = vec![];
+    let mut diagnostics = vec![];
     for (train, span) in analysis.trains() {
         let updates = analysis.updates(train);
         let Some(pass) = analysis.policy_pass(train) else {
@@ -14,9 +14,10 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         if updates < 2 || analysis.is_clipped(train) || is_regression(analysis, train) {
             continue;
         }
+
         let roll = &analysis.graph.rollout(pass.rollout).name;
         let name = analysis.model_name(train.model);
-        found.push(
+        diagnostics.push(
             Diagnostic::warning(
                 Code::StaleRatio,
                 analysis.head_span(span, name),
@@ -28,5 +29,5 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             )),
         );
     }
-    found
+    diagnostics
 }

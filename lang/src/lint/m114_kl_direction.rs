@@ -5,7 +5,7 @@ use crate::diag::{Code, Diagnostic};
 use crate::graph::{Binary, ExprRef, Op};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
-    let mut found = vec![];
+    let mut diagnostics = vec![];
     for i in 0..analysis.graph.exprs.len() {
         let e = ExprRef(i as u32);
         // A square is symmetric.
@@ -20,19 +20,20 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         {
             continue;
         }
-        let a = analysis.value_name(p.value);
-        let b = analysis.value_name(q.value);
-        let of = analysis.model_name(p.model);
-        let is = analysis.model_name(q.model);
-        found.push(
+
+        let p_name = analysis.value_name(p.value);
+        let q_name = analysis.value_name(q.value);
+        let p_model = analysis.model_name(p.model);
+        let q_model = analysis.model_name(q.model);
+        diagnostics.push(
             Diagnostic::warning(
                 Code::KlDirection,
                 analysis.program_span(e),
-                format!("this KL estimator needs samples from `{of}`, but the samples come from `{is}`"),
+                format!("this KL estimator needs samples from `{p_model}`, but the samples come from `{q_model}`"),
             )
-            .label(analysis.graph.value(p.value).span, format!("`{a}`: scored by `{of}`"))
-            .help(format!("swap the arguments: `k3({b}, {a})`, the sampling model first")),
+            .label(analysis.graph.value(p.value).span, format!("`{p_name}`: scored by `{p_model}`"))
+            .help(format!("swap the arguments: `k3({q_name}, {p_name})`, the sampling model first")),
         );
     }
-    found
+    diagnostics
 }

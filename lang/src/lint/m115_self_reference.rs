@@ -7,16 +7,17 @@ use std::collections::BTreeSet;
 use crate::graph::{ExprRef, ValueId};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
-    let mut found: Vec<Diagnostic> = vec![];
+    let mut diagnostics: Vec<Diagnostic> = vec![];
     let live: BTreeSet<ValueId> = analysis.trains().flat_map(|(t, _)| Analysis::live_values(t)).collect();
-    let mut losses: BTreeSet<ExprRef> = BTreeSet::new();
+    let mut loss_parts: BTreeSet<ExprRef> = BTreeSet::new();
     // With several updates the policy moves within the iteration, so such a KL is a valid trust region.
     for (train, _) in analysis.trains().filter(|(t, _)| analysis.updates(t) == 1) {
-        losses.extend(analysis.parts(train.loss));
+        loss_parts.extend(analysis.parts(train.loss));
     }
+
     for i in 0..analysis.graph.exprs.len() {
         let e = ExprRef(i as u32);
-        let pair = analysis.kl(e).filter(|_| losses.contains(&e));
+        let pair = analysis.kl(e).filter(|_| loss_parts.contains(&e));
         let Some((p, q)) = pair else {
             continue;
         };
@@ -27,23 +28,25 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         if analysis.is_sampled(p.value) || analysis.is_sampled(q.value) {
             continue;
         }
+
         // The operand that serves as the reference.
         let reference = if live.contains(&q.value) { p } else { q };
         let name = analysis.value_name(reference.value);
         let model = analysis.model_name(p.model);
-        let at = analysis.graph.value(reference.value).span;
-        if found.iter().any(|d| d.labels.get(1).is_some_and(|l| l.span == at)) {
+        let span = analysis.graph.value(reference.value).span;
+        if diagnostics.iter().any(|d| d.labels.get(1).is_some_and(|l| l.span == span)) {
             continue;
         }
-        found.push(
+
+        diagnostics.push(
             Diagnostic::warning(
                 Code::SelfReference,
                 analysis.program_span(e),
                 format!("`{name}` is scored by `{model}` itself; this KL starts at 0 and stays there"),
             )
-            .label(at, format!("scored by `{model}`"))
+            .label(span, format!("scored by `{model}`"))
             .help(format!("a reference model needs its own weights: `model ref = frozen({model})`")),
         );
     }
-    found
+    diagnostics
 }

@@ -5,17 +5,18 @@ use crate::diag::{Code, Diagnostic};
 use crate::graph::{Binary, ExprRef, ForwardOutput, Op};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
-    let mut found = vec![];
+    let mut diagnostics = vec![];
     for (train, _) in analysis.trains() {
         let live = analysis.live(train, false);
         let values = Analysis::live_values(train);
-        let critic = |v| {
+        let is_critic_output = |v| {
             let outputs = train.forwards.iter().flat_map(|f| &f.outputs);
             outputs.into_iter().any(|(o, w)| *w == v && *o == ForwardOutput::Value)
         };
         let reads_critic = |e: ExprRef| {
-            live[e.0 as usize] && analysis.values_in(e).into_iter().any(|v| values.contains(&v) && critic(v))
+            live[e.0 as usize] && analysis.values_in(e).into_iter().any(|v| values.contains(&v) && is_critic_output(v))
         };
+
         let target = analysis.parts(train.loss).into_iter().find(|e| {
             let expr = analysis.graph.expr(*e);
             // A regression error whose target also reads the critic.
@@ -26,24 +27,24 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                 return true;
             }
             let bootstraps = matches!(expr.op, Op::SuffixSum(_) | Op::PrefixSum(_) | Op::Shift { .. });
-            bootstraps
-                && live[e.0 as usize]
-                && analysis.values_in(*e).into_iter().any(|v| values.contains(&v) && critic(v))
+            bootstraps && reads_critic(*e)
         });
         let Some(target) = target else {
             continue;
         };
+
         let name = analysis.model_name(train.model);
         let source = analysis.values_in(target).into_iter().find(|v| values.contains(v));
-        let mut d = Diagnostic::error(
+        let mut diagnostic = Diagnostic::error(
             Code::CriticTargetLive,
             analysis.program_span(target),
             format!("the value target uses `{name}` as it is trained, so the gradient flows into the target"),
         );
         if let Some(v) = source {
-            d = d.label(analysis.graph.value(v).span, "differentiable here");
+            diagnostic = diagnostic.label(analysis.graph.value(v).span, "differentiable here");
         }
-        found.push(d.help(format!("compute the target above `train {name}`, where its values are constants")));
+        diagnostics
+            .push(diagnostic.help(format!("compute the target above `train {name}`, where its values are constants")));
     }
-    found
+    diagnostics
 }

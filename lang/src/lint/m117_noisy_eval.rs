@@ -6,7 +6,7 @@ use crate::graph::{AxisSize, NodeKind, Scope};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let graph = analysis.graph;
-    let mut found = vec![];
+    let mut diagnostics = vec![];
     for id in graph.dag.order() {
         let node = graph.dag.node(id);
         let (Scope::Eval(_), NodeKind::Generate { rollout, sampling, .. }) = (node.scope, &node.kind) else {
@@ -16,22 +16,23 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         if sampling.temperature == 0.0 || roll.group.is_some() {
             continue;
         }
+
         // The standard error of a rate near one half.
-        let wobble = match graph.axis(roll.rows).size {
+        let standard_error = match graph.axis(roll.rows).size {
             AxisSize::Fixed(n) => format!(" by ±{:.1} %", 50.0 / (n as f64).sqrt()),
             _ => String::new(),
         };
-        found.push(
+        diagnostics.push(
             Diagnostic::warning(
                 Code::NoisyEval,
                 node.span,
                 format!(
-                    "this evaluation samples once per prompt at temperature {}; its rates will vary{wobble}",
+                    "this evaluation samples once per prompt at temperature {}; its rates will vary{standard_error}",
                     sampling.temperature
                 ),
             )
             .help("`temperature: 0` is greedy; `[G: 8, T: …]` averages over eight responses per prompt"),
         );
     }
-    found
+    diagnostics
 }

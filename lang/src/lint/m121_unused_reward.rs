@@ -11,13 +11,15 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     if analysis.trains().next().is_none() {
         return vec![];
     }
+
+    // The values that reach a loss, or are carried to a later iteration.
     let mut reached: BTreeSet<ValueId> = BTreeSet::new();
     for (train, _) in analysis.trains() {
         reached.extend(analysis.origins(train.loss));
         reached.extend(train.condition.iter().flat_map(|e| analysis.origins(*e)));
         // Values that select the trained responses also reach the loss.
-        for f in &train.forwards {
-            reached.extend(analysis.selection_inputs(f.rollout));
+        for pass in &train.forwards {
+            reached.extend(analysis.selection_inputs(pass.rollout));
         }
     }
     for id in graph.dag.order() {
@@ -25,7 +27,8 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             reached.extend(graph.dag.node(id).kind.exprs().into_iter().flat_map(|e| analysis.origins(e)));
         }
     }
-    let mut found = vec![];
+
+    let mut diagnostics = vec![];
     for id in graph.dag.order() {
         let node = graph.dag.node(id);
         if node.scope != Scope::Step {
@@ -33,12 +36,12 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         }
         let value = match &node.kind {
             NodeKind::Reward { value, .. } => Some(*value).filter(|v| analysis.is_reward(*v)),
-            NodeKind::Forward(f) => f.outputs.iter().find(|(o, _)| *o == ForwardOutput::Score).map(|(_, v)| *v),
+            NodeKind::Forward(pass) => pass.outputs.iter().find(|(o, _)| *o == ForwardOutput::Score).map(|(_, v)| *v),
             NodeKind::Generate { rollout, .. } => {
                 // One view of an episode's rewards is enough: the total, or those of its tokens, turns or selections.
                 let views = graph
                     .kinds()
-                    .filter(|kind| kind.rollout().and_then(|own| graph.maker(own)?.rollout()) == Some(*rollout));
+                    .filter(|kind| kind.rollout().and_then(|view| graph.maker(view)?.rollout()) == Some(*rollout));
                 let rewards = views.flat_map(NodeKind::members).filter(|(member, _)| member.is_reward());
                 rewards.map(|(_, v)| *v).max_by_key(|v| reached.contains(v))
             }
@@ -47,7 +50,8 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let Some(value) = value.filter(|v| !reached.contains(v)) else {
             continue;
         };
-        found.push(
+
+        diagnostics.push(
             Diagnostic::warning(
                 Code::UnusedReward,
                 graph.value(value).span,
@@ -56,5 +60,5 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             .help("use it in an advantage, or move it to an `eval` if it is only monitored"),
         );
     }
-    found
+    diagnostics
 }

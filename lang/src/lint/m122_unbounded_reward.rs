@@ -5,10 +5,10 @@ use crate::diag::{Code, Diagnostic};
 use crate::graph::{Elem, Reward, RewardSource};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
-    let mut found = vec![];
+    let mut diagnostics = vec![];
     for reward in &analysis.graph.rewards {
         let fallback = if reward.result == Elem::Text { "\"\"" } else { "0" };
-        let (missing, then, fix, means) = match (reward.timeout, &reward.otherwise) {
+        let (missing, consequence, fix, meaning) = match (reward.timeout, &reward.otherwise) {
             (Some(_), Some(_)) => continue,
             (Some(_), None) if names_tools(reward) => continue,
             (None, None) => (
@@ -30,14 +30,19 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                 "the reward for a failed call",
             ),
         };
+
         let name = &reward.name;
-        let help = format!("add `{fix}`: {means}");
-        found.push(
-            Diagnostic::warning(Code::UnboundedReward, reward.span, format!("`{name}` has no {missing}; {then}"))
-                .help(help),
+        let help = format!("add `{fix}`: {meaning}");
+        diagnostics.push(
+            Diagnostic::warning(
+                Code::UnboundedReward,
+                reward.span,
+                format!("`{name}` has no {missing}; {consequence}"),
+            )
+            .help(help),
         );
     }
-    found
+    diagnostics
 }
 
 /// Whether an environment is named like functions rather than like a class. Failures of such tools are returned to the

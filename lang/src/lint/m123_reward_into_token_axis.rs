@@ -8,7 +8,7 @@ use crate::graph::{Binary, ExprRef, Op, Unary};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let graph = analysis.graph;
-    let mut found: Vec<Diagnostic> = vec![];
+    let mut diagnostics: Vec<Diagnostic> = vec![];
     for (i, expr) in graph.exprs.iter().enumerate() {
         let Op::SuffixSum(axis) = expr.op else {
             continue;
@@ -18,42 +18,44 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             if ty.axes.is_empty() || ty.axes.contains(&axis) {
                 continue;
             }
-            let reward = analysis.origins(term).into_iter().any(|v| analysis.is_reward(v));
-            if !reward {
+            let reads_reward = analysis.origins(term).into_iter().any(|v| analysis.is_reward(v));
+            if !reads_reward {
                 continue;
             }
+
             // Point at the use in the sum rather than at the binding.
-            let whole = analysis.program_span(ExprRef(i as u32));
-            let named = match graph.expr(term).op {
-                Op::Value(v) => analysis.word(whole, analysis.value_name(v)),
+            let sum_span = analysis.program_span(ExprRef(i as u32));
+            let name_span = match graph.expr(term).op {
+                Op::Value(v) => analysis.word(sum_span, analysis.value_name(v)),
                 _ => None,
             };
-            let at = named.unwrap_or_else(|| analysis.program_span(term));
-            if found.iter().any(|d| d.span() == Some(at)) {
+            let span = name_span.unwrap_or_else(|| analysis.program_span(term));
+            if diagnostics.iter().any(|d| d.span() == Some(span)) {
                 continue;
             }
-            let what = analysis.quote(at);
-            let t = &graph.axis(axis).name;
-            let x = what.trim_matches('`');
-            found.push(
+
+            let quoted = analysis.quote(span);
+            let axis_name = &graph.axis(axis).name;
+            let operand = quoted.trim_matches('`');
+            diagnostics.push(
                 Diagnostic::warning(
                     Code::RewardIntoTokenAxis,
-                    at,
-                    format!("{what} is counted once per token of `{t}`"),
+                    span,
+                    format!("{quoted} is counted once per token of `{axis_name}`"),
                 )
-                .help(format!("for a reward at the end of the response: `at_last({x}, {t})`")),
+                .help(format!("for a reward at the end of the response: `at_last({operand}, {axis_name})`")),
             );
         }
     }
-    found
+    diagnostics
 }
 
 /// The terms of a sum, following bound names; a shared term appears once.
 fn terms_of(analysis: &Analysis, root: ExprRef) -> BTreeSet<ExprRef> {
     let mut terms = BTreeSet::new();
     let mut seen = BTreeSet::new();
-    let mut open = vec![root];
-    while let Some(e) = open.pop() {
+    let mut pending = vec![root];
+    while let Some(e) = pending.pop() {
         if !seen.insert(e) {
             continue;
         }
@@ -63,8 +65,8 @@ fn terms_of(analysis: &Analysis, root: ExprRef) -> BTreeSet<ExprRef> {
             _ => None,
         };
         match (defined, is_sum(analysis, e)) {
-            (Some(inner), _) => open.push(inner),
-            (None, true) => open.extend(&expr.args),
+            (Some(inner), _) => pending.push(inner),
+            (None, true) => pending.extend(&expr.args),
             (None, false) => {
                 terms.insert(e);
             }

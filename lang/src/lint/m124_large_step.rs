@@ -7,13 +7,13 @@ use crate::diag::{Code, Diagnostic};
 use crate::graph::{Binary, Expr, ExprRef, Graph, Init, Op, Schedule, Unary};
 
 /// Threshold for full fine-tuning, whose usual rates are 1e-7 to 5e-5.
-const FULL: f64 = 5e-4;
+const FULL_LIMIT: f64 = 5e-4;
 /// Threshold for adapters, whose usual rates are 1e-5 to 5e-4.
-const ADAPTER: f64 = 5e-3;
+const ADAPTER_LIMIT: f64 = 5e-3;
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let graph = analysis.graph;
-    let mut found = vec![];
+    let mut diagnostics = vec![];
     let mut reported = BTreeSet::new();
     for (train, _) in analysis.trains() {
         let model = graph.model(train.model);
@@ -23,30 +23,32 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         if model.init == Init::Random {
             continue;
         }
-        let (limit, usual, what) = match model.lora {
-            Some(_) => (ADAPTER, 1e-4, "an adapter"),
-            None => (FULL, 1e-5, "full weights"),
+
+        let (limit, usual, trained) = match model.lora {
+            Some(_) => (ADAPTER_LIMIT, 1e-4, "an adapter"),
+            None => (FULL_LIMIT, 1e-5, "full weights"),
         };
         let Some(largest) = largest(graph, optim.lr) else {
             continue;
         };
-        let home = analysis.program_span(optim.lr);
+        let span = analysis.program_span(optim.lr);
         // Two blocks may train one model, and two models share one rate.
-        if largest < limit || !reported.insert((home.file, home.lo, home.hi)) {
+        if largest < limit || !reported.insert((span.file, span.lo, span.hi)) {
             continue;
         }
+
         let largest = rounded(largest);
-        let times = (largest / usual).round();
-        found.push(
+        let factor = (largest / usual).round();
+        diagnostics.push(
             Diagnostic::warning(
                 Code::LargeStep,
-                home,
-                format!("a learning rate of {largest:e} on {what} is {times}× the usual one"),
+                span,
+                format!("a learning rate of {largest:e} on {trained} is {factor}× the usual one"),
             )
-            .help(format!("{usual:e} is a common choice for {what}")),
+            .help(format!("{usual:e} is a common choice for {trained}")),
         );
     }
-    found
+    diagnostics
 }
 
 /// Rounds a learning rate to two significant digits.
@@ -60,33 +62,33 @@ fn largest(graph: &Graph, e: ExprRef) -> Option<f64> {
         Schedule::Iterations(n) => n as f64,
         Schedule::Epochs(_) => 1000.0,
     };
-    let at = [1.0, (n / 10.0).ceil(), (n / 2.0).ceil(), n];
+    let probes = [1.0, (n / 10.0).ceil(), (n / 2.0).ceil(), n];
     let parts = parts(graph, e);
-    at.into_iter().filter_map(|i| number(graph, &parts, i, n)).reduce(f64::max)
+    probes.into_iter().filter_map(|i| evaluate(graph, &parts, i, n)).reduce(f64::max)
 }
 
 /// The subexpressions of `root`, operands first.
 fn parts(graph: &Graph, root: ExprRef) -> BTreeSet<ExprRef> {
     let mut parts = BTreeSet::from([root]);
-    let mut open = vec![root];
-    while let Some(e) = open.pop() {
-        open.extend(graph.expr(e).args.iter().copied().filter(|a| parts.insert(*a)));
+    let mut pending = vec![root];
+    while let Some(e) = pending.pop() {
+        pending.extend(graph.expr(e).args.iter().copied().filter(|a| parts.insert(*a)));
     }
     parts
 }
 
 /// Evaluates the last of `parts`, a scalar function of `iteration`, `iterations` and constants.
-fn number(graph: &Graph, parts: &BTreeSet<ExprRef>, iteration: f64, iterations: f64) -> Option<f64> {
-    let mut known: BTreeMap<ExprRef, f64> = BTreeMap::new();
+fn evaluate(graph: &Graph, parts: &BTreeSet<ExprRef>, iteration: f64, iterations: f64) -> Option<f64> {
+    let mut values: BTreeMap<ExprRef, f64> = BTreeMap::new();
     for e in parts {
-        let value = operation(graph.expr(*e), &known, iteration, iterations)?;
-        known.insert(*e, value);
+        let value = evaluate_op(graph.expr(*e), &values, iteration, iterations)?;
+        values.insert(*e, value);
     }
-    known.last_key_value().map(|(_, v)| *v)
+    values.last_key_value().map(|(_, v)| *v)
 }
 
-fn operation(expr: &Expr, known: &BTreeMap<ExprRef, f64>, iteration: f64, iterations: f64) -> Option<f64> {
-    let arg = |i: usize| known.get(expr.args.get(i)?).copied();
+fn evaluate_op(expr: &Expr, values: &BTreeMap<ExprRef, f64>, iteration: f64, iterations: f64) -> Option<f64> {
+    let arg = |i: usize| values.get(expr.args.get(i)?).copied();
     Some(match &expr.op {
         Op::Number(v) => *v,
         Op::Iteration => iteration,

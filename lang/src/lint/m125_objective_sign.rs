@@ -7,24 +7,26 @@ use crate::graph::{Binary, ExprRef, NodeKind, Op, Selection, Train};
 use crate::source::Span;
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
-    let mut found = vec![];
+    let mut diagnostics = vec![];
     for (train, span) in analysis.trains() {
         let signs = Signs::new(analysis, train);
-        found.extend(lowered_likelihood(analysis, train, &signs, span));
+        diagnostics.extend(lowered_likelihood(analysis, train, &signs, span));
+
         // A weight that is a negated advantage correctly enters the loss with a plus sign.
-        let rewarded = signs.weights.iter().any(|(e, sign)| {
-            let value = match analysis.graph.expr(*e).op {
+        let has_negated_reward = signs.weights.iter().any(|(e, sign)| {
+            let is_reward = match analysis.graph.expr(*e).op {
                 Op::Value(v) => analysis.is_reward(v),
                 _ => false,
             };
-            value && *sign == Sign::Minus
+            is_reward && *sign == Sign::Minus
         });
-        let wrong =
+        let added_objective =
             signs.loss.iter().find(|(e, sign)| **sign == Sign::Plus && is_objective(analysis, **e, &signs.live));
-        let Some((e, _)) = wrong.filter(|_| !rewarded) else {
+        let Some((e, _)) = added_objective.filter(|_| !has_negated_reward) else {
             continue;
         };
-        found.push(
+
+        diagnostics.push(
             Diagnostic::warning(
                 Code::ObjectiveSign,
                 analysis.program_span(*e),
@@ -33,7 +35,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             .help("negate an objective to maximize it: `minimize -mean(…)`"),
         );
     }
-    found
+    diagnostics
 }
 
 /// M125 for a loss that lowers the likelihood of demonstrations or selected responses, and raises no other.
@@ -49,6 +51,7 @@ fn lowered_likelihood(analysis: &Analysis, train: &Train, signs: &Signs, stateme
                 )
         })
     };
+
     let is_live = |e: &ExprRef| signs.is_live(*e) && matches!(graph.expr(*e).op, Op::Value(_));
     let mut examples = signs
         .loss
@@ -59,13 +62,14 @@ fn lowered_likelihood(analysis: &Analysis, train: &Train, signs: &Signs, stateme
     let (Some((rollout, Sign::Plus)), None) = (examples.next(), examples.next()) else {
         return None;
     };
+
     let name = &graph.rollout(rollout).name;
-    let d = Diagnostic::warning(
+    let diagnostic = Diagnostic::warning(
         Code::ObjectiveSign,
         analysis.loss_span(train, statement),
         format!("this loss grows with the likelihood of `{name}`, so minimizing it unlearns them"),
     );
-    Some(d.help("negate a likelihood to maximize it: `minimize -mean(logp(…))`"))
+    Some(diagnostic.help("negate a likelihood to maximize it: `minimize -mean(logp(…))`"))
 }
 
 /// Whether an expression is a live, possibly clipped importance ratio times a constant that depends on a reward.
@@ -74,16 +78,17 @@ fn is_objective(analysis: &Analysis, e: ExprRef, live: &[bool]) -> bool {
     let (Op::Binary(Binary::Mul), [a, b]) = (&expr.op, &expr.args[..]) else {
         return false;
     };
+
     let is_ratio = |x: ExprRef| {
         live[x.0 as usize]
-            && analysis.ratio(x).is_some_and(|(top, bottom)| {
-                let sampled = analysis.is_sampler(bottom.model, bottom.rollout);
-                top.rollout == bottom.rollout && sampled
+            && analysis.ratio(x).is_some_and(|(numerator, denominator)| {
+                let sampled = analysis.is_sampler(denominator.model, denominator.rollout);
+                numerator.rollout == denominator.rollout && sampled
             })
     };
-    let rewarded = |x: ExprRef| {
+    let is_advantage = |x: ExprRef| {
         let mut origins = analysis.origins(x).into_iter();
         !live[x.0 as usize] && origins.any(|v| analysis.is_reward(v))
     };
-    (is_ratio(*a) && rewarded(*b)) || (is_ratio(*b) && rewarded(*a))
+    (is_ratio(*a) && is_advantage(*b)) || (is_ratio(*b) && is_advantage(*a))
 }

@@ -8,61 +8,65 @@ use crate::diag::{Code, Diagnostic};
 use crate::graph::{Binary, ExprRef, Op, Reduce, Train, Unary};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
-    let mut found = vec![];
+    let mut diagnostics = vec![];
     for (train, _) in analysis.trains() {
-        let open = analysis.differentiable(train);
+        let differentiable = analysis.differentiable(train);
         // M106 covers a loss without any gradient.
-        if !open[train.loss.0 as usize] {
+        if !differentiable[train.loss.0 as usize] {
             continue;
         }
+
         for term in terms(analysis, train.loss) {
-            let counts = is_penalty(analysis, term)
+            let needs_gradient = is_penalty(analysis, term)
                 || is_surrogate(analysis, train, term)
-                || is_of_samples(analysis, train, term);
-            if open[term.0 as usize] || !counts {
+                || depends_on_policy(analysis, train, term);
+            if differentiable[term.0 as usize] || !needs_gradient {
                 continue;
             }
-            let at = analysis.program_span(term);
+
+            let span = analysis.program_span(term);
             let name = analysis.model_name(train.model);
-            let quoted = analysis.quote(at);
-            let what = match quoted.len() {
+            let quoted = analysis.quote(span);
+            let subject = match quoted.len() {
                 ..=32 => quoted.as_str(),
                 _ => "this",
             };
-            found.push(
+            diagnostics.push(
                 Diagnostic::warning(
                     Code::DeadTerm,
-                    at,
-                    format!("{what} does not depend on the trained weights of `{name}`: it has no gradient"),
+                    span,
+                    format!("{subject} does not depend on the trained weights of `{name}`: it has no gradient"),
                 )
                 .help(help(analysis, train, term)),
             );
             break;
         }
     }
-    found
+    diagnostics
 }
 
 fn help(analysis: &Analysis, train: &Train, term: ExprRef) -> String {
     let name = analysis.model_name(train.model);
-    let stopped = || {
-        let behind = analysis.live(train, true)[term.0 as usize];
+    let blocked_gradient_help = || {
+        let reads_live_value = analysis.live(train, true)[term.0 as usize];
         let has_stop = analysis.parts(term).iter().any(|e| analysis.graph.expr(*e).op == Op::Stop);
         let help = if has_stop {
             "`stop(…)` blocks the gradient; remove it to train on this term"
         } else {
             "comparisons and rounding have no gradient; penalize the excess instead, as in `max(x - limit, 0)`"
         };
-        behind.then(|| help.into())
+        reads_live_value.then(|| help.into())
     };
+
     if analysis.origins(term).iter().all(|v| analysis.output(*v).is_none() && !analysis.logps.contains_key(v)) {
         return "a length or a reward changes the model only through the advantage: add it to the reward".into();
     }
+
     let outputs = analysis.leaves(term).into_iter().filter_map(|v| analysis.output(v));
     let verb =
         outputs.filter(|(pass, _)| pass.model == train.model).map(|(_, output)| output.name()).next().unwrap_or("logp");
-    let itself = self_ratio_help(analysis, train, term);
-    itself.or_else(stopped).unwrap_or_else(|| {
+    let self_ratio = self_ratio_help(analysis, train, term);
+    self_ratio.or_else(blocked_gradient_help).unwrap_or_else(|| {
         format!("call `{verb}({name}, …)` inside `train {name}`; values computed above the block are constants")
     })
 }
@@ -84,7 +88,7 @@ fn is_surrogate(analysis: &Analysis, train: &Train, term: ExprRef) -> bool {
 
 /// Whether training is meant to change a term: it reads an earlier pass of the trained model, or a property of its
 /// responses.
-fn is_of_samples(analysis: &Analysis, train: &Train, term: ExprRef) -> bool {
+fn depends_on_policy(analysis: &Analysis, train: &Train, term: ExprRef) -> bool {
     let is_own = |v| match analysis.output(v) {
         Some((pass, _)) => pass.model == train.model && analysis.producers.contains_key(&v),
         None => analysis.is_sampled(v) && analysis.policy_pass(train).is_some(),
@@ -98,13 +102,14 @@ fn is_of_samples(analysis: &Analysis, train: &Train, term: ExprRef) -> bool {
 fn terms(analysis: &Analysis, root: ExprRef) -> BTreeSet<ExprRef> {
     let mut terms = BTreeSet::new();
     let mut seen = BTreeSet::new();
-    let mut open = vec![root];
-    while let Some(e) = open.pop() {
+    let mut pending = vec![root];
+    while let Some(e) = pending.pop() {
         if !seen.insert(e) {
             continue;
         }
+
         let expr = analysis.graph.expr(e);
-        let constant = |a: &ExprRef| {
+        let is_constant = |a: &ExprRef| {
             analysis.values_in(*a).is_empty()
                 && analysis.parts(*a).iter().all(|part| !matches!(analysis.graph.expr(*part).op, Op::Len(_)))
         };
@@ -112,13 +117,13 @@ fn terms(analysis: &Analysis, root: ExprRef) -> BTreeSet<ExprRef> {
             _ if analysis.kl(e).or(analysis.log_ratio(e)).is_some() => {
                 terms.insert(e);
             }
-            Op::Binary(Binary::Add | Binary::Sub) => open.extend(&expr.args),
-            Op::Unary(Unary::Neg) | Op::Restrict(_) => open.extend(&expr.args[..1]),
-            Op::Reduce { op: Reduce::Mean | Reduce::Sum, .. } => open.extend(&expr.args),
-            Op::Binary(Binary::Mul | Binary::Div) if expr.args.iter().any(constant) => {
-                open.extend(expr.args.iter().filter(|a| !constant(a)));
+            Op::Binary(Binary::Add | Binary::Sub) => pending.extend(&expr.args),
+            Op::Unary(Unary::Neg) | Op::Restrict(_) => pending.extend(&expr.args[..1]),
+            Op::Reduce { op: Reduce::Mean | Reduce::Sum, .. } => pending.extend(&expr.args),
+            Op::Binary(Binary::Mul | Binary::Div) if expr.args.iter().any(is_constant) => {
+                pending.extend(expr.args.iter().filter(|a| !is_constant(a)));
             }
-            Op::Binary(Binary::Div) if analysis.values_in(expr.args[1]).is_empty() => open.push(expr.args[0]),
+            Op::Binary(Binary::Div) if analysis.values_in(expr.args[1]).is_empty() => pending.push(expr.args[0]),
             _ => {
                 terms.insert(e);
             }

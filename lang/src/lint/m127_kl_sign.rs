@@ -6,19 +6,19 @@ use crate::diag::{Code, Diagnostic};
 use crate::graph::{Binary, ExprRef, Op, Train};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
-    let mut found = vec![];
+    let mut diagnostics = vec![];
     for (train, _) in analysis.trains() {
         let signs = Signs::new(analysis, train);
-        found.extend(in_loss(analysis, train, &signs).or_else(|| in_reward(analysis, train, &signs)));
+        diagnostics.extend(in_loss(analysis, train, &signs).or_else(|| in_reward(analysis, train, &signs)));
     }
-    found
+    diagnostics
 }
 
 /// M127 for a loss that decreases with the KL between the trained model and a constant.
 fn in_loss(analysis: &Analysis, train: &Train, signs: &Signs) -> Option<Diagnostic> {
     let live = Analysis::live_values(train);
-    let falls = signs.loss.iter().filter(|(_, sign)| **sign == Sign::Minus);
-    let (e, to) = falls.into_iter().find_map(|(e, _)| {
+    let subtracted = signs.loss.iter().filter(|(_, sign)| **sign == Sign::Minus);
+    let (e, reference) = subtracted.into_iter().find_map(|(e, _)| {
         let (p, q) = analysis.kl(*e).filter(|_| signs.is_live(*e))?;
         match (live.contains(&p.value), live.contains(&q.value)) {
             (true, false) => Some((*e, q)),
@@ -26,37 +26,39 @@ fn in_loss(analysis: &Analysis, train: &Train, signs: &Signs) -> Option<Diagnost
             _ => None,
         }
     })?;
+
     let name = analysis.model_name(train.model);
-    let to = analysis.value_name(to.value);
-    let message = format!("this loss falls as `{name}` moves away from `{to}`: the KL has the wrong sign");
-    let d = Diagnostic::warning(Code::KlSign, analysis.program_span(e), message);
-    Some(d.help("add the penalty to the loss: `beta * kl - …`"))
+    let reference = analysis.value_name(reference.value);
+    let message = format!("this loss falls as `{name}` moves away from `{reference}`: the KL has the wrong sign");
+    let diagnostic = Diagnostic::warning(Code::KlSign, analysis.program_span(e), message);
+    Some(diagnostic.help("add the penalty to the loss: `beta * kl - …`"))
 }
 
 /// M127 for a reward that increases with the KL from the sampling policy to another model.
 fn in_reward(analysis: &Analysis, train: &Train, signs: &Signs) -> Option<Diagnostic> {
-    let own = |rollout, model| model == train.model && analysis.is_sampler(model, rollout);
+    let is_sampling_policy = |rollout, model| model == train.model && analysis.is_sampler(model, rollout);
     signs.weights.iter().find_map(|(e, sign)| {
         let (p, q) = distance(analysis, *e)?;
-        let ours = (own(p.rollout, p.model), own(q.rollout, q.model));
+        let policy_sides = (is_sampling_policy(p.rollout, p.model), is_sampling_policy(q.rollout, q.model));
+
         // The weight in a loss is -r, so a rewarded term has a minus sign.
-        let (to, help) = match (ours, sign) {
+        let (reference, help) = match (policy_sides, sign) {
             ((true, false), Sign::Minus) => (q, "subtract the penalty from the reward: `r - beta * kl`".to_string()),
             ((false, true), Sign::Plus) if p.rollout == q.rollout => {
                 let p = analysis.value_name(p.value);
                 let q = analysis.value_name(q.value);
                 let help = format!("a KL takes the sampling policy first: `k1({q}, {p})`");
-                return Some(rewarded(analysis, train, *e, p, help));
+                return Some(rewarded_kl(analysis, train, *e, p, help));
             }
             _ => return None,
         };
-        Some(rewarded(analysis, train, *e, analysis.value_name(to.value), help))
+        Some(rewarded_kl(analysis, train, *e, analysis.value_name(reference.value), help))
     })
 }
 
-fn rewarded(analysis: &Analysis, train: &Train, e: ExprRef, to: &str, help: String) -> Diagnostic {
+fn rewarded_kl(analysis: &Analysis, train: &Train, e: ExprRef, reference: &str, help: String) -> Diagnostic {
     let name = analysis.model_name(train.model);
-    let message = format!("this rewards `{name}` for moving away from `{to}`: the KL has the wrong sign");
+    let message = format!("this rewards `{name}` for moving away from `{reference}`: the KL has the wrong sign");
     Diagnostic::warning(Code::KlSign, analysis.program_span(e), message).help(help)
 }
 

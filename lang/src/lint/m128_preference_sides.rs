@@ -1,7 +1,5 @@
 //! M128: the two sides of a preference are swapped, identical, or computed differently.
 
-use std::collections::BTreeSet;
-
 use super::analysis::Analysis;
 use super::gradients::{FAR, NEAR, TOKENS, gradient};
 use super::signs::{Sign, Signs};
@@ -12,7 +10,9 @@ use crate::source::Span;
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let trains = analysis.trains();
     trains
-        .filter_map(|(train, span)| check_sides(analysis, train, span).or_else(|| references(analysis, train, span)))
+        .filter_map(|(train, span)| {
+            check_sides(analysis, train, span).or_else(|| misplaced_reference(analysis, train, span))
+        })
         .collect()
 }
 
@@ -37,17 +37,18 @@ struct Side {
 fn check_sides(analysis: &Analysis, train: &Train, span: Span) -> Option<Diagnostic> {
     let signs = Signs::new(analysis, train);
     let side = |sign: Sign| {
-        let mut found = signs.loss.iter().filter(move |(_, s)| **s == sign);
-        found.find_map(|(e, _)| side(analysis, train, *e))
+        let mut terms = signs.loss.iter().filter(move |(_, s)| **s == sign);
+        terms.find_map(|(e, _)| side(analysis, train, *e))
     };
     let (raised, lowered) = side(Sign::Minus).zip(side(Sign::Plus)).or_else(|| by_gradients(analysis, train))?;
     if raised.output != lowered.output {
         return None;
     }
-    swapped(analysis, train, span, &raised, &lowered)
-        .or_else(|| same(analysis, &raised, &lowered))
-        .or_else(|| templates(analysis, &raised, &lowered))
-        .or_else(|| lengths(analysis, train, &raised, &lowered))
+
+    swapped_sides(analysis, train, span, &raised, &lowered)
+        .or_else(|| identical_sides(analysis, &raised, &lowered))
+        .or_else(|| template_mismatch(analysis, &raised, &lowered))
+        .or_else(|| reduction_mismatch(analysis, train, &raised, &lowered))
 }
 
 /// The raised and the lowered side by finite differences, for when sign analysis is inconclusive. With an added
@@ -60,44 +61,51 @@ fn by_gradients(analysis: &Analysis, train: &Train) -> Option<(Side, Side)> {
         let is_trend = gradient(analysis, train.loss, value, FAR).is_none_or(|far| far * near >= 0.0);
         Some((side, if is_trend { near } else { 0.0 }))
     });
+
     let mut sides: [(Side, f64); 2] = sides.collect::<Vec<_>>().try_into().ok()?;
     let is_rejected = |side: &Side| column(analysis, side.text).is_some_and(|name| is_named(name, REJECTED));
+
+    // A raised side comes first, and of two raised sides the rejected one.
     sides.sort_by_key(|(side, gradient)| (*gradient > -FLAT, !is_rejected(side)));
-    let [(raised, up), (lowered, down)] = sides;
-    (up < -FLAT && (down > FLAT || is_rejected(&raised))).then_some((raised, lowered))
+    let [(raised, raised_gradient), (lowered, lowered_gradient)] = sides;
+    (raised_gradient < -FLAT && (lowered_gradient > FLAT || is_rejected(&raised))).then_some((raised, lowered))
 }
 
 /// Checks that each reference is subtracted from the policy's value for the same response, with the same reduction.
-fn references(analysis: &Analysis, train: &Train, statement: Span) -> Option<Diagnostic> {
+fn misplaced_reference(analysis: &Analysis, train: &Train, statement: Span) -> Option<Diagnostic> {
     if train.forwards.len() < 2 {
         return None;
     }
+
     let live = Analysis::live_values(train);
     let logps = analysis
         .leaves(train.loss)
         .into_iter()
         .filter_map(|v| Some((analysis.logps.get(&v)?, gradient(analysis, train.loss, v, NEAR)?)));
-    let (own, fixed): (Vec<_>, Vec<_>) = logps
+    let (live_logps, references): (Vec<_>, Vec<_>) = logps
         .filter(|(logp, gradient)| gradient.abs() > FLAT || !live.contains(&logp.value))
         .partition(|(logp, _)| live.contains(&logp.value));
-    fixed.iter().find_map(|(reference, gradient)| {
-        let (_, own) = own.iter().find(|(logp, _)| logp.rollout == reference.rollout)?;
+
+    references.iter().find_map(|(reference, gradient)| {
+        let (_, live_gradient) = live_logps.iter().find(|(logp, _)| logp.rollout == reference.rollout)?;
         let name = analysis.value_name(reference.value);
-        let ratio = -gradient / own;
-        let (message, help) = if gradient.abs() < FLAT && fixed.len() == 1 {
+        let ratio = -gradient / live_gradient;
+
+        let (message, help) = if gradient.abs() < FLAT && references.len() == 1 {
             (
                 format!("`{name}` cancels out: it is used as the reference of both responses"),
                 "each response needs its own reference: `(win - ref_win) - (lose - ref_lose)`",
             )
-        } else if *gradient > FLAT && *own > 0.0 {
+        } else if *gradient > FLAT && *live_gradient > 0.0 {
             (
                 format!("`{name}` is on the wrong side: it is not subtracted from its own response"),
                 "the margin is `(win - ref_win) - (lose - ref_lose)`",
             )
         } else if (ratio.ln().abs() - TOKENS.ln()).abs() < 1e-3 {
-            let (theirs, ours) = if ratio > 1.0 { ("sum", "mean") } else { ("mean", "sum") };
+            // The gradients differ by the assumed length of a response.
+            let (reference_op, policy_op) = if ratio > 1.0 { ("sum", "mean") } else { ("mean", "sum") };
             (
-                format!("`{name}` is reduced over tokens by {theirs}, but the trained model by {ours}"),
+                format!("`{name}` is reduced over tokens by {reference_op}, but the trained model by {policy_op}"),
                 "subtract first, then reduce: `mean(lp - ref, T)`",
             )
         } else {
@@ -111,21 +119,23 @@ fn is_named(column: &str, words: &str) -> bool {
     column.split('_').any(|part| words.split(' ').any(|word| word == part))
 }
 
+/// The side that an expression scores, if it is a live log-probability or score of an `answer`.
 fn side(analysis: &Analysis, train: &Train, at: ExprRef) -> Option<Side> {
     let Op::Value(value) = analysis.graph.expr(at).op else {
         return None;
     };
-    let (output, rollout) = train.forwards.iter().find_map(|f| {
-        let (output, _) = f.outputs.iter().find(|(_, v)| *v == value)?;
-        Some((*output, f.rollout))
+    let (output, rollout) = train.forwards.iter().find_map(|pass| {
+        let (output, _) = pass.outputs.iter().find(|(_, v)| *v == value)?;
+        Some((*output, pass.rollout))
     })?;
     if !matches!(output, ForwardOutput::Logp | ForwardOutput::Score) {
         return None;
     }
+
     analysis.graph.dag.order().find_map(|id| {
         let node = analysis.graph.dag.node(id);
         match &node.kind {
-            NodeKind::Answer { prompt, chat, text, rollout: made, .. } if *made == rollout => {
+            NodeKind::Answer { prompt, chat, text, rollout: answered, .. } if *answered == rollout => {
                 Some(Side { at, output, rollout, prompt: *prompt, chat: *chat, text: *text, span: node.span })
             }
             _ => None,
@@ -150,23 +160,34 @@ fn column<'f>(analysis: &'f Analysis, text: ExprRef) -> Option<&'f str> {
 fn side_name<'f>(analysis: &'f Analysis, v: ValueId) -> &'f str {
     let key = analysis.graph.kinds().find_map(|kind| match kind {
         NodeKind::Load { data, columns, .. } => {
-            let (index, _) = columns.iter().find(|(_, own)| *own == v)?;
+            let (index, _) = columns.iter().find(|(_, candidate)| *candidate == v)?;
             Some(analysis.graph.data[data.0 as usize].columns.get(*index)?.source.as_str())
         }
         _ => None,
     });
     let name = analysis.value_name(v);
-    [name].into_iter().chain(key).find(|own| is_named(own, CHOSEN) || is_named(own, REJECTED)).unwrap_or(name)
+    [name]
+        .into_iter()
+        .chain(key)
+        .find(|candidate| is_named(candidate, CHOSEN) || is_named(candidate, REJECTED))
+        .unwrap_or(name)
 }
 
-fn swapped(analysis: &Analysis, train: &Train, statement: Span, raised: &Side, lowered: &Side) -> Option<Diagnostic> {
+fn swapped_sides(
+    analysis: &Analysis,
+    train: &Train,
+    statement: Span,
+    raised: &Side,
+    lowered: &Side,
+) -> Option<Diagnostic> {
     let columns = (column(analysis, raised.text)?, column(analysis, lowered.text)?);
     if !is_named(columns.0, REJECTED) || !is_named(columns.1, CHOSEN) {
         return None;
     }
+
     let message = format!("this loss raises `{}` and lowers `{}`", columns.0, columns.1);
     // The subtraction that combines the two sides, and whether the lowered side comes first.
-    let meet = analysis.parts(train.loss).into_iter().find_map(|e| {
+    let margin = analysis.parts(train.loss).into_iter().find_map(|e| {
         let expr = analysis.graph.expr(e);
         let (Op::Binary(Binary::Sub), [a, b]) = (&expr.op, &expr.args[..]) else {
             return None;
@@ -179,7 +200,8 @@ fn swapped(analysis: &Analysis, train: &Train, statement: Span, raised: &Side, l
             _ => None,
         }
     });
-    Some(match meet {
+
+    Some(match margin {
         Some((e, false)) => Diagnostic::warning(Code::PreferenceSides, analysis.program_span(e), message)
             .help("the chosen response comes first, the rejected one is subtracted"),
         _ => Diagnostic::warning(Code::PreferenceSides, analysis.loss_span(train, statement), message)
@@ -187,7 +209,7 @@ fn swapped(analysis: &Analysis, train: &Train, statement: Span, raised: &Side, l
     })
 }
 
-fn same(analysis: &Analysis, raised: &Side, lowered: &Side) -> Option<Diagnostic> {
+fn identical_sides(analysis: &Analysis, raised: &Side, lowered: &Side) -> Option<Diagnostic> {
     if raised.text != lowered.text || raised.prompt != lowered.prompt {
         return None;
     }
@@ -195,11 +217,11 @@ fn same(analysis: &Analysis, raised: &Side, lowered: &Side) -> Option<Diagnostic
     let name = column(analysis, later.text).unwrap_or("response");
     let at = analysis.word(later.span, name).unwrap_or(later.span);
     let message = format!("both sides of this preference are `{name}`, so there is nothing to prefer");
-    let d = Diagnostic::warning(Code::PreferenceSides, at, message);
-    Some(d.help("one side is the chosen response, the other the rejected one"))
+    let diagnostic = Diagnostic::warning(Code::PreferenceSides, at, message);
+    Some(diagnostic.help("one side is the chosen response, the other the rejected one"))
 }
 
-fn templates(analysis: &Analysis, raised: &Side, lowered: &Side) -> Option<Diagnostic> {
+fn template_mismatch(analysis: &Analysis, raised: &Side, lowered: &Side) -> Option<Diagnostic> {
     let (with, without) = match (raised.chat, lowered.chat) {
         (true, false) => (raised, lowered),
         (false, true) => (lowered, raised),
@@ -214,35 +236,34 @@ fn templates(analysis: &Analysis, raised: &Side, lowered: &Side) -> Option<Diagn
         name(with),
         name(without)
     );
-    let d = Diagnostic::warning(Code::PreferenceSides, at, message);
-    Some(d.help(format!("use `chat({})` on both sides", prompt.trim_matches('`'))))
+    let diagnostic = Diagnostic::warning(Code::PreferenceSides, at, message);
+    Some(diagnostic.help(format!("use `chat({})` on both sides", prompt.trim_matches('`'))))
 }
 
-fn lengths(analysis: &Analysis, train: &Train, raised: &Side, lowered: &Side) -> Option<Diagnostic> {
+fn reduction_mismatch(analysis: &Analysis, train: &Train, raised: &Side, lowered: &Side) -> Option<Diagnostic> {
     let parts = analysis.parts(train.loss);
     // A sum divided by its length is a mean.
     let divides = parts.iter().any(|e| matches!(analysis.graph.expr(*e).op, Op::Len(_)));
     if raised.output != ForwardOutput::Logp || divides {
         return None;
     }
-    let taken = |side: &Side| {
+
+    let token_reductions = |side: &Side| {
         let tokens = analysis.graph.rollout(side.rollout).tokens;
-        let over = parts.iter().filter_map(|e| match &analysis.graph.expr(*e).op {
-            Op::Reduce { op, axes, .. } if axes.contains(&tokens) => Some((*op == Reduce::Mean, *e)),
-            _ => None,
-        });
-        over.filter(|(_, e)| analysis.parts(*e).contains(&side.at)).collect::<BTreeSet<(bool, ExprRef)>>()
+        let reduces_tokens =
+            |e: &ExprRef| matches!(&analysis.graph.expr(*e).op, Op::Reduce { axes, .. } if axes.contains(&tokens));
+        Vec::from_iter(parts.iter().copied().filter(|e| reduces_tokens(e) && analysis.parts(*e).contains(&side.at)))
     };
-    let a = taken(raised);
-    let b = taken(lowered);
-    let all = |set: &BTreeSet<(bool, ExprRef)>, mean: bool| !set.is_empty() && set.iter().all(|(m, _)| *m == mean);
-    let mean = match (all(&a, true) && all(&b, false), all(&a, false) && all(&b, true)) {
-        (true, _) => &a,
-        (_, true) => &b,
-        _ => return None,
-    };
-    let (_, at) = mean.first()?;
+    let is_mean = |e: &ExprRef| matches!(analysis.graph.expr(*e).op, Op::Reduce { op: Reduce::Mean, .. });
+    let of_raised = token_reductions(raised);
+    let of_lowered = token_reductions(lowered);
+    let (means, sums) = if of_raised.iter().all(is_mean) { (of_raised, of_lowered) } else { (of_lowered, of_raised) };
+    if sums.is_empty() || sums.iter().any(is_mean) || !means.iter().all(is_mean) {
+        return None;
+    }
+
+    let at = means.first()?;
     let message = "one response is averaged over its tokens, but the other is summed";
-    let d = Diagnostic::warning(Code::PreferenceSides, analysis.program_span(*at), message);
-    Some(d.help("reduce both the same way: sums as in DPO, or means as in SimPO"))
+    let diagnostic = Diagnostic::warning(Code::PreferenceSides, analysis.program_span(*at), message);
+    Some(diagnostic.help("reduce both the same way: sums as in DPO, or means as in SimPO"))
 }

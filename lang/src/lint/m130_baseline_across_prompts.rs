@@ -16,23 +16,25 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         _ => None,
     });
     let groups: Vec<_> = groups.flatten().filter(|(_, g)| graph.axis(*g).size != AxisSize::Fixed(1)).collect();
-    let mut found: Vec<Diagnostic> = vec![];
+
+    let mut diagnostics: Vec<Diagnostic> = vec![];
     for (i, expr) in graph.exprs.iter().enumerate() {
         let (Op::Binary(Binary::Sub), [x, mean]) = (&expr.op, &expr.args[..]) else {
             continue;
         };
-        let below = graph.expr(*mean);
-        let Op::Reduce { op: Reduce::Mean, axes, .. } = &below.op else {
+        let baseline = graph.expr(*mean);
+        let Op::Reduce { op: Reduce::Mean, axes, .. } = &baseline.op else {
             continue;
         };
-        let left = &below.ty.axes;
-        let across = groups.iter().find(|(rows, group)| axes.contains(rows) && left.contains(group));
-        let Some((rows, group)) = across.filter(|_| below.args[0] == *x) else {
+        let remaining_axes = &baseline.ty.axes;
+        let across = groups.iter().find(|(rows, group)| axes.contains(rows) && remaining_axes.contains(group));
+        let Some((rows, group)) = across.filter(|_| baseline.args[0] == *x) else {
             continue;
         };
+
         let rows = &graph.axis(*rows).name;
         let group = &graph.axis(*group).name;
-        found.push(
+        diagnostics.push(
             Diagnostic::warning(
                 Code::BaselineAcrossPrompts,
                 analysis.program_span(ExprRef(i as u32)),
@@ -43,5 +45,5 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             )),
         );
     }
-    found
+    diagnostics
 }

@@ -9,37 +9,41 @@ use crate::graph::{Binary, Elem, ExprRef, NodeKind, Op, Reduce, TextOp, Unary, V
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let graph = analysis.graph;
     let causes = causes(analysis, &pooled_causes(analysis));
-    let mut reached: Vec<(ExprRef, Option<ExprRef>, &str)> =
+
+    // Each expression that must not be none, with the condition that guards it and its name in the message.
+    let mut sinks: Vec<(ExprRef, Option<ExprRef>, &str)> =
         analysis.trains().map(|(train, _)| (train.loss, train.condition, "the loss")).collect();
-    reached.extend(analysis.prompts().map(|(_, prompt)| (prompt, None, "a prompt")));
-    reached.extend(graph.kinds().filter_map(|kind| Some((kind.start().keep?, None, "`keep:`"))));
+    sinks.extend(analysis.prompts().map(|(_, prompt)| (prompt, None, "a prompt")));
+    sinks.extend(graph.kinds().filter_map(|kind| Some((kind.start().keep?, None, "`keep:`"))));
     for id in graph.dag.order() {
         if let NodeKind::Next { expr, .. } = graph.dag.node(id).kind {
-            reached.push((expr, None, "a state"));
+            sinks.push((expr, None, "a state"));
         }
     }
-    let mut found = vec![];
+
+    let mut diagnostics = vec![];
     let mut reported = BTreeSet::new();
-    for (root, condition, what) in reached {
+    for (root, condition, sink) in sinks {
         for cause in &causes[root.0 as usize] {
             if condition.is_some_and(|condition| graph.unfolded(condition).contains(cause)) || !reported.insert(*cause)
             {
                 continue;
             }
-            let (lacks, value) =
+
+            let (missing, default) =
                 if graph.expr(*cause).ty.elem == Elem::Text { ("match", "\"\"") } else { ("number", "0") };
-            let message = format!("without a {lacks} this is none, which reaches {what} and ends the run");
+            let message = format!("without a {missing} this is none, which reaches {sink} and ends the run");
             let help = if is_compared(analysis, &causes, *cause) {
                 format!(
-                    "give this use alone a default, in a second call with `otherwise: {value}`; in the key or comparison, a default would count as an answer"
+                    "give this use alone a default, in a second call with `otherwise: {default}`; in the key or comparison, a default would count as an answer"
                 )
             } else {
-                format!("give a default as the last argument: `otherwise: {value}`")
+                format!("give a default as the last argument: `otherwise: {default}`")
             };
-            found.push(Diagnostic::warning(Code::NoneInLoss, analysis.program_span(*cause), message).help(help));
+            diagnostics.push(Diagnostic::warning(Code::NoneInLoss, analysis.program_span(*cause), message).help(help));
         }
     }
-    found
+    diagnostics
 }
 
 /// Whether a parse is also a key or a side of `==`, where none must stay distinct from every answer.
@@ -49,37 +53,41 @@ fn is_compared(analysis: &Analysis, causes: &[BTreeSet<ExprRef>], cause: ExprRef
         Op::Binary(Binary::Eq) if expr.args[0] != expr.args[1] => &expr.args[..],
         _ => &[],
     });
-    compared.map(|e| &causes[e.0 as usize]).any(|own| own.contains(&cause))
+    compared.map(|e| &causes[e.0 as usize]).any(|operand_causes| operand_causes.contains(&cause))
 }
 
 /// The causes of none that `append` stores in pool columns, unless its condition guards them.
 fn pooled_causes(analysis: &Analysis) -> BTreeMap<ValueId, BTreeSet<ExprRef>> {
     let graph = analysis.graph;
-    let mut found = BTreeMap::new();
-    for pair in graph.kinds().flat_map(|a| graph.kinds().map(move |b| (a, b))) {
-        let (data, columns) = match pair.1 {
+    let mut by_column = BTreeMap::new();
+    for (writer, reader) in graph.kinds().flat_map(|a| graph.kinds().map(move |b| (a, b))) {
+        let (data, columns) = match reader {
             NodeKind::Load { data, columns, .. } => (data, &columns[..]),
             NodeKind::Latest { of, value, .. } => (&of.data, &[(of.column, *value)][..]),
             _ => continue,
         };
-        if let NodeKind::Append(append) = pair.0
+        if let NodeKind::Append(append) = writer
             && append.data == *data
         {
             let causes = causes(analysis, &BTreeMap::new());
             let guarded = graph.unfolded(append.condition);
             for (column, value) in columns {
-                let cell =
-                    append.values.iter().filter(|(own, ..)| own == column).flat_map(|(_, e, _)| &causes[e.0 as usize]);
-                found.insert(
+                let stored_causes = append
+                    .values
+                    .iter()
+                    .filter(|(written, ..)| written == column)
+                    .flat_map(|(_, e, _)| &causes[e.0 as usize]);
+                by_column.insert(
                     *value,
-                    cell.copied()
+                    stored_causes
+                        .copied()
                         .filter(|e| !guarded.contains(e) && !guards_text(analysis, append.condition, *e))
                         .collect(),
                 );
             }
         }
     }
-    found
+    by_column
 }
 
 /// For every expression, the parses of generated text that can make it none.
@@ -87,55 +95,65 @@ fn causes(analysis: &Analysis, pooled: &BTreeMap<ValueId, BTreeSet<ExprRef>>) ->
     let graph = analysis.graph;
     let mut causes: Vec<BTreeSet<ExprRef>> = vec![];
     for (e, expr) in (0..).map(ExprRef).zip(&graph.exprs) {
-        let of = |args: &[ExprRef]| -> BTreeSet<ExprRef> {
+        let causes_in = |args: &[ExprRef]| -> BTreeSet<ExprRef> {
             args.iter().filter_map(|arg| causes.get(arg.0 as usize)).flatten().copied().collect()
         };
         // A condition that reads the cause is assumed to guard it.
-        let unless_asked = |condition: ExprRef| {
-            let mut own = of(&expr.args);
-            own.retain(|cause| !graph.unfolded(condition).contains(cause) && !guards_text(analysis, condition, *cause));
-            own
+        let unguarded_by = |condition: ExprRef| {
+            let mut remaining = causes_in(&expr.args);
+            remaining.retain(|cause| {
+                !graph.unfolded(condition).contains(cause) && !guards_text(analysis, condition, *cause)
+            });
+            remaining
         };
+
         causes.push(match expr.op {
             _ if expr.ty.elem == Elem::Bool => BTreeSet::new(),
             Op::OnText(TextOp::Number | TextOp::LastNumber | TextOp::Extract) if may_fail(analysis, e) => [e].into(),
-            Op::Value(v) => pooled.get(&v).cloned().unwrap_or_else(|| of(analysis.definition(v).as_slice())),
+            Op::Value(v) => pooled.get(&v).cloned().unwrap_or_else(|| causes_in(analysis.definition(v).as_slice())),
             Op::Select => {
                 // A comparison with none is false, so none takes the `else`.
                 let is_negated = graph
                     .unfolded(expr.args[0])
                     .iter()
                     .any(|e| matches!(graph.expr(*e).op, Op::Unary(Unary::Not) | Op::Reduce { op: Reduce::Count, .. }));
-                &unless_asked(expr.args[0]) | &of(if is_negated { &[] } else { &expr.args[2..] })
+                let mut unguarded = unguarded_by(expr.args[0]);
+                if !is_negated {
+                    unguarded.extend(causes_in(&expr.args[2..]));
+                }
+                unguarded
             }
-            Op::Restrict(_) => unless_asked(expr.args[1]),
+            Op::Restrict(_) => unguarded_by(expr.args[1]),
             // A key that is none matches nothing, which also leaves out the values that are none with it.
-            Op::Keyed { .. } => &of(&expr.args[..1]) - &of(&expr.args[1..]),
-            Op::Top { .. } => of(&expr.args[..1]),
+            Op::Keyed { .. } => &causes_in(&expr.args[..1]) - &causes_in(&expr.args[1..]),
+            Op::Top { .. } => causes_in(&expr.args[..1]),
             Op::Len(_) | Op::Reduce { op: Reduce::Count | Reduce::Argmax, .. } | Op::OnText(TextOp::Reply) => {
                 BTreeSet::new()
             }
-            _ => of(&expr.args),
+            _ => causes_in(&expr.args),
         });
     }
     causes
 }
 
+/// Whether a `number`, `last_number` or `extract` of generated text can give none.
 fn may_fail(analysis: &Analysis, e: ExprRef) -> bool {
     let pattern = analysis.graph.expr(e).args.get(1).map(|p| &analysis.graph.expr(*p).op);
     let always_matches =
         || matches!(pattern, Some(Op::Text(p)) if regex::Regex::new(p).is_ok_and(|regex| regex.is_match("")));
-    // `number(extract(t, "([0-9]+)", otherwise: "0"))`
+
+    // A numeric default counts as a guard, as in `number(extract(t, "([0-9]+)", otherwise: "0"))`
     let text = analysis.graph.expr(analysis.bound(analysis.graph.expr(e).args[0]));
     if text.op == Op::Select && matches!(&analysis.graph.expr(text.args[2]).op, Op::Text(t) if t.parse::<f64>().is_ok())
     {
         return false;
     }
+
     // D322 checks columns against the actual rows.
     analysis.leaves(e).iter().any(|v| !analysis.is_column(*v)) && !always_matches()
 }
 
-/// `if matches(t, "[0-9]") then last_number(t) else 0`
+/// Whether a condition tests the text that `cause` parses, as in `if matches(t, "[0-9]") then last_number(t) else 0`.
 fn guards_text(analysis: &Analysis, condition: ExprRef, cause: ExprRef) -> bool {
     let read = analysis.graph.unfolded(cause);
     analysis

@@ -20,13 +20,15 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             .chain(graph.values.iter().map(|v| &v.name))
             .any(|name| name == base)
     };
+
     // If the prompt also includes the question, `{answer}` is a format example for the model.
-    let shows_form = analysis.prompts().all(|(node, prompt)| {
-        let read = analysis.leaves(prompt);
+    let answer_is_example = analysis.prompts().all(|(node, prompt)| {
+        let inputs = analysis.leaves(prompt);
         matches!(node.kind, NodeKind::Generate { .. })
-            && !read.is_empty()
-            && read.iter().all(|v| analysis.is_column(*v))
+            && !inputs.is_empty()
+            && inputs.iter().all(|v| analysis.is_column(*v))
     });
+
     let parts: BTreeSet<_> =
         analysis.prompts().flat_map(|(node, _)| node.kind.exprs()).flat_map(|e| graph.unfolded(e)).collect();
     parts
@@ -37,16 +39,18 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             };
             let name = text.match_indices('{').find_map(|(at, _)| {
                 // `\boxed{answer}` is LaTeX.
-                let is_argument = text[..at].trim_end_matches(char::is_alphabetic).ends_with('\\');
-                Some(text[at + 1..].split_once('}')?.0.trim())
-                    .filter(|word| !is_argument && is_name(word) && !(*word == "answer" && shows_form))
+                let is_tex_argument = text[..at].trim_end_matches(char::is_alphabetic).ends_with('\\');
+                let word = text[at + 1..].split_once('}')?.0.trim();
+                let is_intended = is_tex_argument || (word == "answer" && answer_is_example);
+                (!is_intended && is_name(word)).then_some(word)
             })?;
-            let d = Diagnostic::warning(
+
+            let diagnostic = Diagnostic::warning(
                 Code::LiteralBraces,
                 analysis.program_span(e),
                 format!("`{{{name}}}` is not interpolated: every prompt contains it literally"),
             );
-            Some(d.help(format!("join strings with `+`: `\"…\" + {name} + \"…\"`")))
+            Some(diagnostic.help(format!("join strings with `+`: `\"…\" + {name} + \"…\"`")))
         })
         .collect()
 }

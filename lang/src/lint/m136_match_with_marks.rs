@@ -7,7 +7,7 @@ use crate::diag::{Code, Diagnostic};
 use crate::graph::{Binary, ExprRef, Op, TextOp};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
-    let mut found = vec![];
+    let mut diagnostics = vec![];
     for expr in &analysis.graph.exprs {
         let is_number = expr.op == Op::OnText(TextOp::Number);
         if !is_number && expr.op != Op::Binary(Binary::Eq) {
@@ -23,27 +23,32 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let Ok(regex) = regex_syntax::parse(text) else {
             continue;
         };
-        let always = literals(first_group(&regex).unwrap_or(&regex));
+
+        let required_text = literals(first_group(&regex).unwrap_or(&regex));
         let is_delimiter = |c: char| "<>#:=".contains(c) || c.is_ascii_alphabetic() && !"eE".contains(c);
-        let meets_column = || expr.args.iter().any(|arg| analysis.leaves(*arg).iter().any(|v| analysis.is_column(*v)));
-        let then = match is_number {
-            true if always.contains(is_delimiter) => "it is never a number",
-            false if ["</", "\\boxed", "####", ": "].iter().any(|mark| always.contains(mark)) && meets_column() => {
+        let reads_column = || expr.args.iter().any(|arg| analysis.leaves(*arg).iter().any(|v| analysis.is_column(*v)));
+        let consequence = match is_number {
+            true if required_text.contains(is_delimiter) => "it is never a number",
+            false
+                if ["</", "\\boxed", "####", ": "].iter().any(|mark| required_text.contains(mark))
+                    && reads_column() =>
+            {
                 "it never equals a plain answer"
             }
             _ => continue,
         };
-        let d = Diagnostic::warning(
+
+        let diagnostic = Diagnostic::warning(
             Code::MatchWithMarks,
             analysis.program_span(pattern),
-            format!("the extracted text includes its delimiters, so {then}"),
+            format!("the extracted text includes its delimiters, so {consequence}"),
         );
-        found.push(d.help(
+        diagnostics.push(diagnostic.help(
             "`extract` returns the first capture group, or else the whole match: put `(…)` around the part to extract",
         ));
     }
-    found.dedup();
-    found
+    diagnostics.dedup();
+    diagnostics
 }
 
 /// The regular expression by which a text was extracted.
@@ -69,8 +74,10 @@ fn literals(regex: &Hir) -> String {
     match regex.kind() {
         HirKind::Literal(bytes) => String::from_utf8_lossy(&bytes.0).into(),
         HirKind::Repetition(repeated) if repeated.min == 0 => String::new(),
-        HirKind::Alternation(all) if all.iter().all(|one| literals(one).contains(char::is_alphabetic)) => {
-            literals(&all[0])
+        HirKind::Alternation(branches)
+            if branches.iter().all(|branch| literals(branch).contains(char::is_alphabetic)) =>
+        {
+            literals(&branches[0])
         }
         HirKind::Alternation(_) => String::new(),
         other => other.subs().iter().map(literals).collect(),

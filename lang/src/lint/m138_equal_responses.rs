@@ -17,12 +17,13 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                 (_, Some(1)) => "top_k: 1",
                 _ => return None,
             };
-            let d = Diagnostic::warning(
+
+            let diagnostic = Diagnostic::warning(
                 Code::EqualResponses,
                 node.span,
                 format!("with `{cause}` all {size} responses to a prompt are identical"),
             );
-            Some(d.help("remove it to sample different responses, or drop the group axis to sample only one"))
+            Some(diagnostic.help("remove it to sample different responses, or drop the group axis to sample only one"))
         })
         .collect()
 }

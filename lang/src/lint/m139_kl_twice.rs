@@ -12,12 +12,13 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         .filter(|(train, _)| analysis.policy_pass(train).is_some())
         .filter_map(|(train, _)| {
             let signs = Signs::new(analysis, train);
-            let to_other = |e: &ExprRef| Some((*e, reference(analysis, *e, train.model)?));
-            let (in_reward, to) = signs.weights.keys().find_map(to_other)?;
-            let paid = signs.loss.iter().filter(|(e, sign)| signs.is_live(**e) && **sign == Sign::Plus);
-            let (in_loss, _) = paid.filter_map(|(e, _)| to_other(e)).find(|(_, model)| *model == to)?;
+            let with_reference = |e: &ExprRef| Some((*e, reference(analysis, *e, train.model)?));
+            let (in_reward, anchor) = signs.weights.keys().find_map(with_reference)?;
+            let penalties = signs.loss.iter().filter(|(e, sign)| signs.is_live(**e) && **sign == Sign::Plus);
+            let (in_loss, _) = penalties.filter_map(|(e, _)| with_reference(e)).find(|(_, model)| *model == anchor)?;
+
             let message =
-                format!("the KL to `{}` counts twice: in the reward and here in the loss", analysis.model_name(to));
+                format!("the KL to `{}` counts twice: in the reward and here in the loss", analysis.model_name(anchor));
             Some(
                 Diagnostic::warning(Code::KlTwice, analysis.program_span(in_loss), message)
                     .label(analysis.program_span(in_reward), "in the reward")

@@ -7,18 +7,19 @@ use crate::graph::Member;
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let graph = analysis.graph;
-    let mut found = vec![];
+    let mut diagnostics = vec![];
     for (train, span) in analysis.trains() {
         for (pass, sampler) in analysis.stale_passes(train) {
             let mut members = analysis.origins(train.loss).into_iter().filter_map(|v| analysis.member(v));
-            if members.any(|(of, member)| member == Member::Logp && graph.maker(of) == Some(&sampler.kind))
+            if members.any(|(rollout, member)| member == Member::Logp && graph.maker(rollout) == Some(&sampler.kind))
                 || is_regression(analysis, train)
             {
                 continue;
             }
+
             let roll = &graph.rollout(pass.rollout).name;
             let message = format!("`{roll}` is sampled by older weights, and this loss has no importance weight");
-            found.push(
+            diagnostics.push(
                 Diagnostic::warning(Code::StaleWithoutWeight, analysis.loss_span(train, span), message)
                     .label(analysis.word(sampler.span, "stale").unwrap_or(sampler.span), "off-policy")
                     .help(format!(
@@ -28,5 +29,5 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             break;
         }
     }
-    found
+    diagnostics
 }

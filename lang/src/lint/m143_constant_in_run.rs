@@ -9,53 +9,69 @@ use crate::graph::{Binary, Const, Elem, Expr, ExprRef, Op};
 const FAR: f64 = 1e12;
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
-    let graph = analysis.graph;
     let ranges = analysis.ranges();
-    let mut found = late_schedules(analysis);
-    // For each expression: whether it is constant although an operand is not, and this is not yet reported.
-    let mut collapsed: Vec<bool> = vec![];
-    for (e, expr) in (0..).map(ExprRef).zip(&graph.exprs) {
-        if let Some(Interval(holds, _)) = ranges
-            .constant_band(analysis, expr)
-            .filter(|_| analysis.source_text(e).is_some() && !is_switched_off(analysis, e))
+    let mut diagnostics = late_schedules(analysis);
+
+    // An expression *collapses* if it is constant although an operand varies. Inside a library function that cannot be
+    // reported, so it is recorded here, per expression, and reported at the first user in the program's own text.
+    let mut unreported: Vec<bool> = vec![];
+    for (e, expr) in (0..).map(ExprRef).zip(&analysis.graph.exprs) {
+        let is_reportable = || analysis.source_text(e).is_some() && !is_switched_off(analysis, e);
+        if let Some(Interval(value, _)) = ranges.constant_band(analysis, expr)
+            && is_reportable()
         {
-            let message =
-                format!("{} {} holds", analysis.quote(expr.span), if holds == 0.0 { "never" } else { "always" });
-            found.push(
-                Diagnostic::warning(Code::ConstantInRun, expr.span, message)
-                    .help("`x > low and x < high` is between two limits, and `x < low or x > high` outside them"),
-            );
+            diagnostics.push(constant_band(analysis, expr, value));
         }
-        let varying = expr.args.iter().find(|arg| ranges.get(**arg).point().is_none());
-        // A factor of 0 and a constant condition are how programs switch terms off.
-        use Binary::*;
-        let is_limit =
-            matches!(expr.op, Op::Clamp | Op::Unary(_) | Op::Binary(Eq | Ne | Lt | Le | Gt | Ge | Min | Max));
-        let is_new = varying.is_some() && is_limit || expr.args.iter().any(|arg| collapsed[arg.0 as usize]);
-        let value = ranges.get(e).point().filter(|_| is_new);
-        collapsed.push(value.is_some() && analysis.source_text(e).is_none());
-        let Some(value) = value.filter(|_| analysis.source_text(e).is_some() && !is_switched_off(analysis, e)) else {
-            continue;
-        };
-        let result = match expr.ty.elem {
-            Elem::Bool if value == 0.0 => "never holds".into(),
-            Elem::Bool => "always holds".into(),
-            _ => format!("is always {}", value + 0.0),
-        };
-        let is_input = |part: &ExprRef| ranges.get(*part).point().is_none() && analysis.source_text(*part).is_some();
-        let help = analysis.parts(e).into_iter().rfind(is_input).map(|input| {
-            let Interval(lo, hi) = ranges.get(input);
-            format!("{} lies between {} and {}; ", analysis.quote(graph.expr(input).span), lo as f32, hi as f32)
-        });
-        if found.iter().all(|d| d.span() != Some(expr.span)) {
-            let d =
-                Diagnostic::warning(Code::ConstantInRun, expr.span, format!("{} {result}", analysis.quote(expr.span)));
-            found.push(d.help(
-                help.unwrap_or_default() + "change the constant that it is compared with, or the limit that bounds it",
-            ));
+
+        let has_varying_operand = expr.args.iter().any(|arg| ranges.get(*arg).point().is_none());
+        let has_collapsed_operand = expr.args.iter().any(|arg| unreported[arg.0 as usize]);
+        let may_collapse = (has_varying_operand && is_limit(&expr.op)) || has_collapsed_operand;
+        let collapsed_value = ranges.get(e).point().filter(|_| may_collapse);
+        unreported.push(collapsed_value.is_some() && analysis.source_text(e).is_none());
+
+        if let Some(value) = collapsed_value
+            && is_reportable()
+            && diagnostics.iter().all(|d| d.span() != Some(expr.span))
+        {
+            diagnostics.push(constant_value(analysis, e, value));
         }
     }
-    found
+    diagnostics
+}
+
+/// Whether an operation can bound or compare its operand. Products and `if` do not count: a factor of 0 and a constant
+/// condition are how programs switch terms off.
+fn is_limit(op: &Op) -> bool {
+    use Binary::*;
+    matches!(op, Op::Clamp | Op::Unary(_) | Op::Binary(Eq | Ne | Lt | Le | Gt | Ge | Min | Max))
+}
+
+/// M143 for two comparisons that together are constant, as in `x > 0 or x < 1`.
+fn constant_band(analysis: &Analysis, expr: &Expr, value: f64) -> Diagnostic {
+    let message = format!("{} {} holds", analysis.quote(expr.span), if value == 0.0 { "never" } else { "always" });
+    Diagnostic::warning(Code::ConstantInRun, expr.span, message)
+        .help("`x > low and x < high` is between two limits, and `x < low or x > high` outside them")
+}
+
+/// M143 for an expression that always equals `value`. The help gives the range of its last varying input.
+fn constant_value(analysis: &Analysis, e: ExprRef, value: f64) -> Diagnostic {
+    let graph = analysis.graph;
+    let expr = graph.expr(e);
+    let result = match expr.ty.elem {
+        Elem::Bool if value == 0.0 => "never holds".into(),
+        Elem::Bool => "always holds".into(),
+        // Adding 0 turns -0 into 0.
+        _ => format!("is always {}", value + 0.0),
+    };
+
+    let ranges = analysis.ranges();
+    let is_input = |part: &ExprRef| ranges.get(*part).point().is_none() && analysis.source_text(*part).is_some();
+    let range = analysis.parts(e).into_iter().rfind(is_input).map(|input| {
+        let Interval(lo, hi) = ranges.get(input);
+        format!("{} lies between {} and {}; ", analysis.quote(graph.expr(input).span), lo as f32, hi as f32)
+    });
+    Diagnostic::warning(Code::ConstantInRun, expr.span, format!("{} {result}", analysis.quote(expr.span)))
+        .help(range.unwrap_or_default() + "change the constant that it is compared with, or the limit that bounds it")
 }
 
 /// Whether an expression's source text names a param that is 0 or false.
@@ -73,8 +89,9 @@ fn late_schedules(analysis: &Analysis) -> Vec<Diagnostic> {
         return vec![];
     };
     // A decay reaches its floor just after the last iteration.
-    let at = [1.0, last + 2.5, FAR].map(|i| Ranges::at(analysis, i));
-    let mut found = Vec::<Diagnostic>::new();
+    let ranges_over_time = [1.0, last + 2.5, FAR].map(|i| Ranges::at(analysis, i));
+    let mut diagnostics = Vec::<Diagnostic>::new();
+
     let at_last = Ranges::at(analysis, last);
     let rates = analysis.graph.models.iter().filter_map(|model| Some(model.optim.as_ref()?.lr));
     for lr in rates.filter(|lr| at_last.get(*lr).1 < 0.0) {
@@ -83,22 +100,23 @@ fn late_schedules(analysis: &Analysis) -> Vec<Diagnostic> {
             analysis.program_span(lr),
             format!("this learning rate is negative by iteration {last}"),
         );
-        found.push(d.help("decay over `iterations`, or use `linear` or `cosine`"));
+        diagnostics.push(d.help("decay over `iterations`, or use `linear` or `cosine`"));
     }
+
     for expr in exprs {
-        if let [Some(first), Some(end), Some(far)] = at.each_ref().map(|ranges| branch(expr, ranges))
+        if let [Some(first), Some(end), Some(far)] = ranges_over_time.each_ref().map(|ranges| branch(expr, ranges))
             && (first == end || expr.op == Op::Clamp)
             && end != far
-            && found.iter().all(|d| d.span() != Some(expr.span))
+            && diagnostics.iter().all(|d| d.span() != Some(expr.span))
         {
             let message = format!("{} is scheduled beyond the run's {last} iterations", analysis.quote(expr.span));
-            found.push(
+            diagnostics.push(
                 Diagnostic::warning(Code::ConstantInRun, expr.span, message)
                     .help("schedules count iterations, not optimizer steps: shorten it, or raise `iterations:`"),
             );
         }
     }
-    found
+    diagnostics
 }
 
 /// For a piecewise function of constants: whether the first operand exceeds each of the others.

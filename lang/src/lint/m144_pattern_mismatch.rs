@@ -8,13 +8,13 @@ use crate::graph::{Binary, Expr, ExprRef, Member, NodeKind, Op, TextOp};
 use crate::pattern::{self, Mistake};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
-    let mut found: Vec<Diagnostic> = vec![];
+    let mut diagnostics: Vec<Diagnostic> = vec![];
     for expr in &analysis.graph.exprs {
         if let Some(Mistake { message, help }) = mistake(analysis, expr) {
-            found.push(Diagnostic::warning(Code::PatternMismatch, expr.span, message).help(help));
+            diagnostics.push(Diagnostic::warning(Code::PatternMismatch, expr.span, message).help(help));
         }
     }
-    found
+    diagnostics
 }
 
 /// A role that the call of `subject` does not list, if it lists its roles.
@@ -48,23 +48,25 @@ fn mistake(analysis: &Analysis, expr: &Expr) -> Option<Mistake> {
         [a, b] => (a, text(analysis, b)?),
         _ => return None,
     };
+
     if matches!(expr.op, Op::Binary(Binary::Eq | Binary::Ne))
         && let Some(mistake) = unknown_role(analysis, subject, constant)
     {
         return Some(mistake);
     }
-    let found = |message: String, help: &str| Some(Mistake { message, help: help.into() });
+
+    let report = |message: String, help: &str| Some(Mistake { message, help: help.into() });
     match expr.op {
         Op::OnText(op @ (TextOp::Matches | TextOp::Extract)) => {
             let hir = regex_syntax::parse(constant).ok()?;
             let is_sampled = analysis.leaves(subject).into_iter().any(|v| analysis.is_sampled(v));
-            let own = match op {
+            let specific = match op {
                 TextOp::Extract => pattern::capture_mistake(&hir),
                 _ if hir.properties().minimum_len() == Some(0)
                     && hir.properties().look_set().is_empty()
                     && !constant.is_empty() =>
                 {
-                    found(
+                    report(
                         "this pattern matches the empty text, and so every text".into(),
                         "`matches` searches anywhere: use `+` for `*`, or anchor it with `^` and `$`",
                     )
@@ -72,7 +74,7 @@ fn mistake(analysis: &Analysis, expr: &Expr) -> Option<Mistake> {
                 _ => None,
             };
             let general = if is_sampled { pattern::mistake(constant, &hir) } else { pattern::tex_mistake(constant) };
-            general.or(own).or_else(|| wrong_case(analysis, subject, &pattern::required_text(&hir)))
+            general.or(specific).or_else(|| wrong_case(analysis, subject, &pattern::required_text(&hir)))
         }
         Op::OnText(TextOp::Contains | TextOp::StartsWith | TextOp::EndsWith) => {
             match [".*", ".+", "\\d+", "\\s*", "\\s+", "\\w+", "[0-9]"]
@@ -80,22 +82,25 @@ fn mistake(analysis: &Analysis, expr: &Expr) -> Option<Mistake> {
                 .find(|syntax| constant.replace("**", "").contains(syntax))
             {
                 Some(syntax) => {
-                    found(format!("this looks for `{syntax}` literally"), "`matches` takes a regular expression")
+                    report(format!("this looks for `{syntax}` literally"), "`matches` takes a regular expression")
                 }
                 None if constant.contains("\times") || constant.contains("\text") => {
-                    found("`\\t` is a tab here, and begins no TeX command".into(), "make the string raw: `r\"…\"`")
+                    report("`\\t` is a tab here, and begins no TeX command".into(), "make the string raw: `r\"…\"`")
                 }
                 None => wrong_case(analysis, subject, constant),
             }
         }
         Op::Binary(Binary::Eq | Binary::Ne) => {
-            let made = analysis.graph.expr(analysis.bound(subject));
-            match made.op {
-                Op::OnText(TextOp::Trim) if constant.trim() != constant => {
-                    found(format!("the result of `trim` never equals {constant:?}"), "remove the white space around it")
-                }
-                Op::OnText(TextOp::Extract) if can_capture(text(analysis, made.args[1])?, constant) == Some(false) => {
-                    found(
+            let producer = analysis.graph.expr(analysis.bound(subject));
+            match producer.op {
+                Op::OnText(TextOp::Trim) if constant.trim() != constant => report(
+                    format!("the result of `trim` never equals {constant:?}"),
+                    "remove the white space around it",
+                ),
+                Op::OnText(TextOp::Extract)
+                    if can_capture(text(analysis, producer.args[1])?, constant) == Some(false) =>
+                {
+                    report(
                         format!("the group of `extract` never matches {constant:?}"),
                         "`extract` returns the first group alone, or none if nothing matches",
                     )
@@ -116,12 +121,12 @@ fn text<'g>(analysis: &Analysis<'g>, e: ExprRef) -> Option<&'g str> {
 
 /// Letters in `wanted` that a `lower` or an `upper` has removed from `subject`.
 fn wrong_case(analysis: &Analysis, subject: ExprRef, wanted: &str) -> Option<Mistake> {
-    let made = analysis.graph.expr(analysis.bound(subject));
-    let (function, converted) = match made.op {
+    let producer = analysis.graph.expr(analysis.bound(subject));
+    let (function, converted) = match producer.op {
         Op::OnText(TextOp::Lower) => ("lower", wanted.to_lowercase()),
         Op::OnText(TextOp::Upper) => ("upper", wanted.to_uppercase()),
         Op::OnText(TextOp::Trim | TextOp::Extract) | Op::Restrict(_) => {
-            return wrong_case(analysis, made.args[0], wanted);
+            return wrong_case(analysis, producer.args[0], wanted);
         }
         _ => return None,
     };

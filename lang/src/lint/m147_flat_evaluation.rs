@@ -11,12 +11,13 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         NodeKind::Generate { model, .. } => Some((node, *model)),
         kind => Some((node, kind.forwards().first()?.model)),
     }));
-    let is_flat = calls.iter().all(|(_, model)| !graph.changes(*model));
-    Vec::from_iter(calls.first().zip(analysis.trains().next()).filter(|_| is_flat).map(
-        |((node, model), (train, _))| {
-            let message = format!("this evaluates `{}`, which never changes", analysis.model_name(*model));
-            Diagnostic::warning(Code::FlatEvaluation, node.span, message)
-                .help(format!("evaluate `{}`, which is trained", analysis.model_name(train.model)))
-        },
-    ))
+    if calls.iter().any(|(_, model)| graph.changes(*model)) {
+        return vec![];
+    }
+    let Some((node, model)) = calls.first() else { return vec![] };
+    let Some((train, _)) = analysis.trains().next() else { return vec![] };
+
+    let message = format!("this evaluates `{}`, which never changes", analysis.model_name(*model));
+    let help = format!("evaluate `{}`, which is trained", analysis.model_name(train.model));
+    vec![Diagnostic::warning(Code::FlatEvaluation, node.span, message).help(help)]
 }

@@ -11,20 +11,24 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         | NodeKind::Select { by: Selection::Prompt { prompt, chat, .. }, .. } => Some((analysis.bound(prompt), chat)),
         _ => None,
     };
+
     let mismatch = |e: ExprRef| {
-        let (top, bottom) = analysis.ratio(e).filter(|_| graph.expr(e).op == Op::Clamp)?;
-        let is_mixed =
-            graph.maker(top.rollout) == graph.maker(bottom.rollout) && prompt(top.rollout)? != prompt(bottom.rollout)?;
-        let d = Diagnostic::warning(
+        let (numerator, denominator) = analysis.ratio(e).filter(|_| graph.expr(e).op == Op::Clamp)?;
+        let is_mixed = graph.maker(numerator.rollout) == graph.maker(denominator.rollout)
+            && prompt(numerator.rollout)? != prompt(denominator.rollout)?;
+        let diagnostic = Diagnostic::warning(
             Code::RatioAcrossPrompts,
             analysis.program_span(graph.expr(e).args[0]),
             "the two sides of this ratio have different prompts, so it does not start at 1",
         );
-        is_mixed.then(|| d.help("remove `prompt:`, or divide by a `logp` with the same `prompt:` from above `train`"))
+        is_mixed.then(|| {
+            diagnostic.help("remove `prompt:`, or divide by a `logp` with the same `prompt:` from above `train`")
+        })
     };
-    let found = analysis.trains().filter_map(|(train, _)| {
+
+    let diagnostics = analysis.trains().filter_map(|(train, _)| {
         let live = analysis.live(train, false);
         analysis.parts(train.loss).into_iter().filter(|e| live[e.0 as usize]).find_map(mismatch)
     });
-    found.collect()
+    diagnostics.collect()
 }

@@ -6,26 +6,30 @@ use crate::graph::{Member, NodeKind, Selection};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let graph = analysis.graph;
-    let found = analysis.prompts().filter_map(|(node, prompt)| {
+    let diagnostics = analysis.prompts().filter_map(|(node, prompt)| {
         let NodeKind::Select { from, .. } = node.kind else {
             return None;
         };
-        let whole = graph.kinds().find_map(|kind| match *kind {
-            NodeKind::Select { from: whole, by: Selection::Steps { .. }, rollout, .. } if rollout == from => {
-                Some(&graph.rollout(whole).name)
+        let unsplit = graph.kinds().find_map(|kind| match *kind {
+            NodeKind::Select { from: unsplit, by: Selection::Steps { .. }, rollout, .. } if rollout == from => {
+                Some(&graph.rollout(unsplit).name)
             }
             _ => None,
         })?;
+
         let is_context =
             |v| matches!(analysis.member(v), Some((_, Member::Before | Member::History | Member::Observation)));
+        if analysis.leaves(prompt).into_iter().any(is_context) {
+            return None;
+        }
+
         let steps = &graph.rollout(from).name;
-        let d = Diagnostic::warning(
+        let diagnostic = Diagnostic::warning(
             Code::DroppedContext,
             node.span,
             format!("each of `{steps}` directly follows this prompt, without those before it"),
         );
-        (!analysis.leaves(prompt).into_iter().any(is_context))
-            .then(|| d.help(format!("score `{whole}` instead, whose tokens keep their context")))
+        Some(diagnostic.help(format!("score `{unsplit}` instead, whose tokens keep their context")))
     });
-    found.collect()
+    diagnostics.collect()
 }

@@ -7,19 +7,23 @@ use crate::graph::{NodeKind, Op};
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let graph = analysis.graph;
     let sampled = analysis.prompts().filter(|(node, _)| matches!(node.kind, NodeKind::Generate { .. }));
-    let found = sampled.filter_map(|(node, prompt)| {
+    let diagnostics = sampled.filter_map(|(node, prompt)| {
         let prompt = analysis.bound(prompt);
         let continued = graph.continued(prompt).filter(|_| matches!(graph.expr(prompt).op, Op::Value(_)))?;
-        graph
+        let continues_answer = graph
             .kinds()
-            .find(|kind| matches!(kind, NodeKind::Answer { rollout, end: None, .. } if *rollout == continued))?;
+            .any(|kind| matches!(kind, NodeKind::Answer { rollout, end: None, .. } if *rollout == continued));
+        if !continues_answer {
+            return None;
+        }
+
         let name = &graph.rollout(continued).name;
-        let d = Diagnostic::warning(
+        let diagnostic = Diagnostic::warning(
             Code::SampledAfterEnd,
             node.span,
             format!("this samples after the end token of `{name}`"),
         );
-        Some(d.help(format!("`prefix:` gives responses a beginning; `chat({name}, text)` begins a new turn")))
+        Some(diagnostic.help(format!("`prefix:` gives responses a beginning; `chat({name}, text)` begins a new turn")))
     });
-    found.collect()
+    diagnostics.collect()
 }

@@ -394,11 +394,11 @@ fn without_consequences(mut diagnostics: Vec<Diagnostic>) -> Vec<Diagnostic> {
 /// Runs only the rules about a graph's plan.
 pub(crate) fn check_plan(graph: &Graph, sources: &Sources) -> Vec<Diagnostic> {
     let analysis = Analysis::new(graph, sources);
-    let found = RULES.iter().flat_map(|rule| match rule.stage {
+    let diagnostics = RULES.iter().flat_map(|rule| match rule.stage {
         Stage::Plan(check) => check(&analysis),
         _ => vec![],
     });
-    found.collect()
+    diagnostics.collect()
 }
 
 /// Whether a graph whose `stale:` was changed is free of E027.

@@ -6,12 +6,12 @@ use crate::graph::{NodeId, NodeKind, Placed, WrittenPlan};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let place = analysis.graph.place.as_ref();
-    place.map_or(vec![], |place| conflict(analysis, place))
+    place.map_or(vec![], |place| conflicts(analysis, place))
 }
 
-fn conflict(analysis: &Analysis, place: &WrittenPlan) -> Vec<Diagnostic> {
+fn conflicts(analysis: &Analysis, place: &WrittenPlan) -> Vec<Diagnostic> {
     let graph = analysis.graph;
-    let ids: Vec<(NodeId, &Placed)> = place
+    let calls: Vec<(NodeId, &Placed)> = place
         .calls
         .iter()
         .filter_map(|call| {
@@ -21,20 +21,23 @@ fn conflict(analysis: &Analysis, place: &WrittenPlan) -> Vec<Diagnostic> {
             (!is_reward).then_some((id, call))
         })
         .collect();
-    let mut found = vec![];
-    for (i, (a, first)) in ids.iter().enumerate() {
-        for (b, second) in ids.iter().skip(i + 1) {
+
+    let mut diagnostics = vec![];
+    for (i, (a, first)) in calls.iter().enumerate() {
+        for (b, second) in calls.iter().skip(i + 1) {
+            // The two calls share the devices `lo..hi`.
             let lo = first.lo.max(second.lo);
             let hi = first.hi.min(second.hi);
-            let used = (first.hi - first.lo) + (second.hi - second.lo) - hi.saturating_sub(lo);
+            let used_devices = (first.hi - first.lo) + (second.hi - second.lo) - hi.saturating_sub(lo);
             let same_scope = graph.dag.node(*a).scope == graph.dag.node(*b).scope;
-            if lo >= hi || used >= place.cluster.devices() || !same_scope {
+            if lo >= hi || used_devices >= place.cluster.devices() || !same_scope {
                 continue;
             }
             if analysis.precedes(*a, *b) || analysis.precedes(*b, *a) {
                 continue;
             }
-            found.push(
+
+            diagnostics.push(
                 Diagnostic::warning(
                     Code::MeshConflict,
                     second.devices,
@@ -50,5 +53,5 @@ fn conflict(analysis: &Analysis, place: &WrittenPlan) -> Vec<Diagnostic> {
             );
         }
     }
-    found
+    diagnostics
 }

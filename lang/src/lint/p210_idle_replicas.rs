@@ -5,15 +5,16 @@ use crate::diag::Diagnostic;
 use crate::graph::{NodeKind, Placed, idle_replicas};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
-    analysis.placed().filter_map(|call| has_idle(analysis, call)).collect()
+    analysis.placed().filter_map(|call| check_call(analysis, call)).collect()
 }
 
-fn has_idle(analysis: &Analysis, call: &Placed) -> Option<Diagnostic> {
+fn check_call(analysis: &Analysis, call: &Placed) -> Option<Diagnostic> {
     let node = analysis.graph.dag.order().map(|id| analysis.graph.dag.node(id)).find(|n| n.name == call.name)?;
     // P217 reports a layout whose product differs from the number of devices.
     if call.dp.saturating_mul(call.tp).saturating_mul(call.pp) != call.hi - call.lo {
         return None;
     }
+
     let NodeKind::Train(train) = &node.kind else {
         return None;
     };

@@ -15,20 +15,22 @@ fn unknown_call(analysis: &Analysis, call: &Placed) -> Option<Diagnostic> {
     if names.contains(call.name.as_str()) {
         return None;
     }
-    let all: Vec<&str> = names.iter().copied().collect();
-    let d = Diagnostic::error(
+
+    let names: Vec<&str> = names.iter().copied().collect();
+    let diagnostic = Diagnostic::error(
         Code::UnknownCall,
         call.name_span,
-        format!("`place` names `{}`; this program has `{}`", call.name, all.join("`, `")),
+        format!("`place` names `{}`; this program has `{}`", call.name, names.join("`, `")),
     );
-    let near =
-        all.iter().map(|n| (strsim::osa_distance(n, &call.name), *n)).min().filter(|(distance, _)| *distance <= 2);
-    Some(match near {
-        Some((_, near)) if !near.starts_with("train ") && !call.name.starts_with("train ") => d
-            .help(format!("a similar one: `{near}`"))
-            .guess(format!("use `{near}`"), vec![(call.name_span, near.into())]),
-        Some((_, near)) => d.help(format!("a similar one: `{near}`")),
-        None => d.help("a call is named after its binding"),
+
+    let nearest =
+        names.iter().map(|n| (strsim::osa_distance(n, &call.name), *n)).min().filter(|(distance, _)| *distance <= 2);
+    Some(match nearest {
+        Some((_, nearest)) if !nearest.starts_with("train ") && !call.name.starts_with("train ") => diagnostic
+            .help(format!("a similar one: `{nearest}`"))
+            .guess(format!("use `{nearest}`"), vec![(call.name_span, nearest.into())]),
+        Some((_, nearest)) => diagnostic.help(format!("a similar one: `{nearest}`")),
+        None => diagnostic.help("a call is named after its binding"),
     })
 }
 

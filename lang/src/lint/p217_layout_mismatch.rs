@@ -9,8 +9,8 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         return vec![];
     };
     // P206 covers devices that do not exist.
-    let there = analysis.placed().filter(|call| call.hi <= place.cluster.devices());
-    there.filter_map(mismatch).collect()
+    let within_cluster = analysis.placed().filter(|call| call.hi <= place.cluster.devices());
+    within_cluster.filter_map(mismatch).collect()
 }
 
 fn mismatch(call: &Placed) -> Option<Diagnostic> {

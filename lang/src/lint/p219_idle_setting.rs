@@ -10,12 +10,12 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let mut nodes = dag.order().map(|id| dag.node(id));
         nodes.find(|n| n.name == call.name).map(|n| &n.kind)
     };
-    let known = analysis.placed().filter_map(|call| Some((call, kind(call)?)));
-    let settings = known.flat_map(|(call, kind)| {
-        let all = call.settings.iter();
-        all.filter_map(move |(name, value)| idle(call, kind, name, value))
+    let calls = analysis.placed().filter_map(|call| Some((call, kind(call)?)));
+    let diagnostics = calls.flat_map(|(call, kind)| {
+        let settings = call.settings.iter();
+        settings.filter_map(move |(name, value)| idle(call, kind, name, value))
     });
-    settings.collect()
+    diagnostics.collect()
 }
 
 /// P219 with the reason, if a setting has no effect.
@@ -23,9 +23,10 @@ fn idle(call: &Placed, kind: &NodeKind, name: &str, value: &Setting) -> Option<D
     if matches!(value, Setting::Bool(false) | Setting::Int(0)) || *value == Setting::Word("none".into()) {
         return None;
     }
+
     let trains = matches!(kind, NodeKind::Train(_));
     let samples = matches!(kind, NodeKind::Generate { .. });
-    let why = match (name, value) {
+    let reason = match (name, value) {
         _ if matches!(kind, NodeKind::Reward { .. }) => "a reward is called from its first device",
         ("sp", _) if call.tp == 1 => "it shards tokens among the tensor-parallel devices, and `tp` is 1",
         ("cp", _) if samples => "it applies to forward calls and training; `tp` and `pp` shard a rollout's KV cache",
@@ -41,6 +42,7 @@ fn idle(call: &Placed, kind: &NodeKind, name: &str, value: &Setting) -> Option<D
         }
         _ => return None,
     };
+
     let message = format!("`{name}` does nothing for `{}`", call.name);
-    Some(Diagnostic::warning(Code::IdleSetting, call.at(name), message).help(why))
+    Some(Diagnostic::warning(Code::IdleSetting, call.at(name), message).help(reason))
 }

@@ -11,7 +11,7 @@ const ANY: Interval = Interval(-INFINITY, INFINITY);
 const UNIT: Interval = Interval(0.0, 1.0);
 const NON_NEGATIVE: Interval = Interval(0.0, INFINITY);
 
-/// A closed interval.
+/// A closed interval: the lower bound, then the upper bound.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Interval(pub f64, pub f64);
 
@@ -19,13 +19,13 @@ pub(super) struct Interval(pub f64, pub f64);
 pub(super) struct Ranges(Vec<Interval>);
 
 impl Ranges {
-    /// The ranges over a whole run. A state lies in the hull of 0, 1 and its initial value if its update keeps it
-    /// there.
+    /// The ranges over a whole run. Each state is first assumed to stay in the smallest interval that holds 0, 1 and
+    /// its initial value. A state whose update can leave that interval becomes unbounded, and the analysis repeats.
     pub fn of_run(analysis: &Analysis) -> Ranges {
         let graph = analysis.graph;
         let mut states = Vec::from_iter(graph.states.iter().map(|state| UNIT.with(state.init.number().unwrap_or(0.0))));
         loop {
-            let ranges = Ranges::given(analysis, Interval(1.0, run_length(analysis).1), &states);
+            let ranges = Ranges::compute(analysis, Interval(1.0, run_length(analysis).1), &states);
             let escapes = |kind: &NodeKind| match *kind {
                 NodeKind::Next { state, expr } => {
                     Some(state.0 as usize).filter(|s| states[*s].union(ranges.get(expr)) != states[*s])
@@ -41,18 +41,18 @@ impl Ranges {
 
     /// The ranges in one iteration.
     pub fn at(analysis: &Analysis, iteration: f64) -> Ranges {
-        Ranges::given(analysis, Interval(iteration, iteration), &[])
+        Ranges::compute(analysis, Interval(iteration, iteration), &[])
     }
 
-    fn given(analysis: &Analysis, iterations: Interval, states: &[Interval]) -> Ranges {
+    fn compute(analysis: &Analysis, iterations: Interval, states: &[Interval]) -> Ranges {
         let mut ranges = Ranges(vec![]);
         for expr in &analysis.graph.exprs {
-            let found = match expr.op {
+            let interval = match expr.op {
                 Op::Iteration => iterations,
                 Op::State(state) => states.get(state.0 as usize).copied().unwrap_or(ANY),
                 _ => ranges.derive(analysis, expr),
             };
-            ranges.0.push(if expr.ty.elem == Elem::Bool && found.point().is_none() { UNIT } else { found });
+            ranges.0.push(if expr.ty.elem == Elem::Bool && interval.point().is_none() { UNIT } else { interval });
         }
         ranges
     }
@@ -63,9 +63,11 @@ impl Ranges {
 
     /// The only value of an `and` or an `or` of two comparisons of one number with constants, as in `x > 0 or x < 1`.
     pub fn constant_band(&self, analysis: &Analysis, expr: &Expr) -> Option<Interval> {
-        let Op::Binary(joined @ (Binary::And | Binary::Or)) = expr.op else {
+        let Op::Binary(connective @ (Binary::And | Binary::Or)) = expr.op else {
             return None;
         };
+
+        // Splits a comparison into its variable, its constant limit, and its result as a function of the variable.
         let comparison = |e: ExprRef| {
             let Expr { op: Op::Binary(op), args, .. } = analysis.graph.expr(analysis.bound(e)) else {
                 return None;
@@ -76,36 +78,42 @@ impl Ranges {
                 if side == 0 { op.apply(limit, x) } else { op.apply(x, limit) }
             }))
         };
-        let (x, a, first) = comparison(expr.args[0])?;
-        let (y, b, second) = comparison(expr.args[1])?;
-        let values =
-            Interval::of([-INFINITY, a, a.midpoint(b), b, INFINITY].map(|x| joined.apply(first(x), second(x))));
+        let (x, first_limit, first) = comparison(expr.args[0])?;
+        let (y, second_limit, second) = comparison(expr.args[1])?;
+
+        // The result can change only at the limits, so five points cover every case.
+        let values = Interval::of(
+            [-INFINITY, first_limit, first_limit.midpoint(second_limit), second_limit, INFINITY]
+                .map(|x| connective.apply(first(x), second(x))),
+        );
         Some(values).filter(|values| x == y && values.point().is_some())
     }
 
+    /// The interval of an expression, from those of its operands.
     fn derive(&self, analysis: &Analysis, expr: &Expr) -> Interval {
         let graph = analysis.graph;
         let arg = |i: usize| self.get(expr.args[i]);
-        let most = |axis: AxisId| match graph.refill {
+        let max_size = |axis: AxisId| match graph.refill {
             Some(refill) if refill.rows == graph.origin(axis) => INFINITY,
             // `by` and `weight` see all rows.
             _ if graph.priority(axis).is_some() => INFINITY,
             _ => graph.most(axis).map_or(INFINITY, |n| n as f64),
         };
+
         match &expr.op {
             Op::Number(x) => Interval(*x, *x),
             Op::Bool(b) => Interval::of([f64::from(*b)]),
             Op::Iterations => run_length(analysis),
-            Op::Value(v) => analysis.definition(*v).map_or_else(|| leaf(analysis, *v), |e| self.get(e)),
+            Op::Value(v) => analysis.definition(*v).map_or_else(|| call_range(analysis, *v), |e| self.get(e)),
             Op::Uniform(_) => Interval(0.0, 1f64.next_down()),
-            Op::Len(axis) => Interval(0.0, most(*axis)),
-            Op::Index(axis) => Interval(0.0, most(*axis) - 1.0),
+            Op::Len(axis) => Interval(0.0, max_size(*axis)),
+            Op::Index(axis) => Interval(0.0, max_size(*axis) - 1.0),
             Op::OnText(TextOp::Words) => match graph.expr(analysis.bound(expr.args[0])).op {
                 // A word has at least one token.
                 Op::Value(v) => analysis
                     .member(v)
                     .filter(|(_, member)| member.is_text())
-                    .map_or(NON_NEGATIVE, |(r, _)| Interval(0.0, most(graph.rollout(r).tokens))),
+                    .map_or(NON_NEGATIVE, |(r, _)| Interval(0.0, max_size(graph.rollout(r).tokens))),
                 _ => NON_NEGATIVE,
             },
             Op::OnText(TextOp::Chars | TextOp::Tokens) => NON_NEGATIVE,
@@ -118,8 +126,8 @@ impl Ranges {
             Op::Binary(op) => self.constant_band(analysis, expr).unwrap_or(binary(*op, arg(0), arg(1))),
             Op::Reduce { op, axes, .. } | Op::Keyed { op, axes, .. } => {
                 let x = arg(0);
-                let count = Interval(0.0, axes.iter().map(|a| most(*a)).product());
-                let is_full =
+                let count = Interval(0.0, axes.iter().map(|a| max_size(*a)).product());
+                let is_never_empty =
                     expr.args.len() == 1 && axes.iter().all(|a| matches!(graph.axis(*a).size, AxisSize::Fixed(_)));
                 match op {
                     Reduce::Sum => binary(Binary::Mul, x, count),
@@ -128,7 +136,7 @@ impl Ranges {
                     Reduce::Std => Interval(0.0, (x.1 - x.0) * 0.71),
                     Reduce::Var => Interval(0.0, (x.1 - x.0).powi(2) / 2.0),
                     Reduce::Any | Reduce::All => UNIT,
-                    _ if is_full => x,
+                    _ if is_never_empty => x,
                     _ => x.with(0.0),
                 }
             }
@@ -143,6 +151,7 @@ impl Interval {
         (self.0 == self.1).then_some(self.0)
     }
 
+    /// The smallest interval that holds all the numbers.
     fn of<const N: usize>(numbers: [f64; N]) -> Interval {
         if numbers.iter().any(|x| x.is_nan()) {
             return ANY;
@@ -167,7 +176,7 @@ pub(super) fn run_length(analysis: &Analysis) -> Interval {
 }
 
 /// The range of a call's result.
-fn leaf(analysis: &Analysis, v: ValueId) -> Interval {
+fn call_range(analysis: &Analysis, v: ValueId) -> Interval {
     let graph = analysis.graph;
     let turns =
         |r| graph.environment(r).and_then(|env| graph.rewards[env.0 as usize].turns).map_or(INFINITY, |n| n as f64);
@@ -181,7 +190,7 @@ fn leaf(analysis: &Analysis, v: ValueId) -> Interval {
     }
 }
 
-/// All functions but `abs` are monotonic.
+/// The range of a unary function. All but `abs` are monotonic, so the ends of `x` decide it.
 fn unary(op: Unary, x: Interval) -> Interval {
     let ends = Interval::of([x.0, x.1].map(|end| op.apply(end)));
     if op == Unary::Abs && x.0 < 0.0 && x.1 > 0.0 { ends.with(0.0) } else { ends }
@@ -189,10 +198,11 @@ fn unary(op: Unary, x: Interval) -> Interval {
 
 fn binary(op: Binary, x: Interval, y: Interval) -> Interval {
     // An infinite end is never reached, so 0 times it is 0.
-    let at = |(a, b): (f64, f64)| {
+    let apply = |(a, b): (f64, f64)| {
         if op == Binary::Mul && (a == 0.0 || b == 0.0) { 0.0 } else { op.apply(a, b) }
     };
-    let corners = Interval::of([(x.0, y.0), (x.0, y.1), (x.1, y.0), (x.1, y.1)].map(at));
+    let corners = Interval::of([(x.0, y.0), (x.0, y.1), (x.1, y.0), (x.1, y.1)].map(apply));
+
     match op {
         _ if x.point().and(y.point()).is_some() => corners,
         Binary::Add => Interval::of([x.0 + y.0, x.1 + y.1]),

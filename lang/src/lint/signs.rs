@@ -60,7 +60,7 @@ impl Signs {
 /// Static facts about a number.
 #[derive(Clone, Copy, Default)]
 struct Range {
-    known: Option<f64>,
+    constant: Option<f64>,
     never_negative: bool,
 }
 
@@ -74,18 +74,18 @@ impl Walk<'_> {
     /// Propagates signs from `roots` to the operands of every expression that `enter` accepts.
     fn propagate(&self, roots: Vec<(ExprRef, Sign)>, enter: impl Fn(ExprRef) -> bool) -> BTreeMap<ExprRef, Sign> {
         let mut signs: BTreeMap<ExprRef, Sign> = BTreeMap::new();
-        let mut open = roots;
+        let mut pending = roots;
         // A sign changes at most once, to unknown, so the loop terminates.
-        while let Some((e, sign)) = open.pop() {
+        while let Some((e, sign)) = pending.pop() {
             let sign = match signs.get(&e) {
-                Some(known) if *known == sign || *known == Sign::Unknown => continue,
+                Some(previous) if *previous == sign || *previous == Sign::Unknown => continue,
                 Some(_) => Sign::Unknown,
                 None => sign,
             };
             signs.insert(e, sign);
             if enter(e) {
-                let below = self.operands(e).into_iter();
-                open.extend(below.map(|(a, partial)| (a, sign.times(partial))));
+                let operands = self.operands(e).into_iter();
+                pending.extend(operands.map(|(a, partial)| (a, sign.times(partial))));
             }
         }
         signs
@@ -116,12 +116,12 @@ impl Walk<'_> {
                 [factor(*a, *b), factor(*b, *a)].into_iter().flatten().collect()
             }
             (Op::Binary(Binary::Div), [a, b]) => {
-                let below = self.live[b.0 as usize].then_some((*b, Unknown));
-                let above = self.factor_sign(*a, *b).map(|partial| (*a, partial));
-                above.into_iter().chain(below).collect()
+                let denominator = self.live[b.0 as usize].then_some((*b, Unknown));
+                let numerator = self.factor_sign(*a, *b).map(|partial| (*a, partial));
+                numerator.into_iter().chain(denominator).collect()
             }
             (Op::Binary(Binary::Pow), [x, _]) => match self.square_base(*x) {
-                Some(found) => vec![found],
+                Some(base) => vec![base],
                 None => vec![(*x, Unknown)],
             },
             (Op::Unary(Unary::Neg), [a]) => vec![(*a, Minus)],
@@ -167,7 +167,7 @@ impl Walk<'_> {
     fn factor_sign(&self, x: ExprRef, by: ExprRef) -> Option<Sign> {
         let range = self.ranges[by.0 as usize];
         let both_live = self.live[x.0 as usize] && self.live[by.0 as usize];
-        match range.known {
+        match range.constant {
             Some(0.0) => None,
             Some(v) if v < 0.0 => Some(Sign::Minus),
             _ if range.never_negative && !both_live => Some(Sign::Plus),
@@ -190,6 +190,7 @@ impl Walk<'_> {
         self.score_sign(x).map(|partial| (weight, partial))
     }
 
+    /// `Plus` for a log-probability or a ratio, `Minus` for a negated one, and otherwise `None`.
     fn score_sign(&self, x: ExprRef) -> Option<Sign> {
         if self.analysis.logp(x).is_some() || self.analysis.ratio(x).is_some() {
             return Some(Sign::Plus);
@@ -201,33 +202,35 @@ impl Walk<'_> {
 
     /// Whether `b` is computed from `a`, as its mean is.
     fn is_baseline(&self, b: ExprRef, a: ExprRef) -> bool {
-        self.ranges[a.0 as usize].known.is_none()
+        self.ranges[a.0 as usize].constant.is_none()
             && !self.live[a.0 as usize]
             && !self.live[b.0 as usize]
-            && self.within(b, a, 5)
+            && self.contains(b, a, 5)
     }
 
-    fn within(&self, whole: ExprRef, part: ExprRef, depth: usize) -> bool {
+    /// Whether `part` occurs at most `depth` levels below `whole`.
+    fn contains(&self, whole: ExprRef, part: ExprRef, depth: usize) -> bool {
         if whole == part || depth == 0 {
             return whole == part;
         }
+
         let expr = self.analysis.graph.expr(whole);
         let bound = match expr.op {
             Op::Value(v) => self.analysis.definition(v),
             _ => None,
         };
-        let mut below = expr.args.iter().copied().chain(bound);
-        below.any(|a| self.within(a, part, depth - 1))
+        let mut operands = expr.args.iter().copied().chain(bound);
+        operands.any(|a| self.contains(a, part, depth - 1))
     }
 
     /// For the base of a square such as `(m - 1)^2`: `m`, and the sign of the derivative at `m = 0`.
     fn square_base(&self, x: ExprRef) -> Option<(ExprRef, Sign)> {
         let expr = self.analysis.graph.expr(x);
-        let [m, at] = expr.args[..] else { return None };
-        let above = self.ranges[at.0 as usize].known? > 0.0;
+        let [m, offset] = expr.args[..] else { return None };
+        let is_positive = self.ranges[offset.0 as usize].constant? > 0.0;
         match expr.op {
-            Op::Binary(Binary::Sub) if above => Some((m, Sign::Minus)),
-            Op::Binary(Binary::Add) if above => Some((m, Sign::Plus)),
+            Op::Binary(Binary::Sub) if is_positive => Some((m, Sign::Minus)),
+            Op::Binary(Binary::Add) if is_positive => Some((m, Sign::Plus)),
             _ => None,
         }
     }
@@ -238,19 +241,19 @@ fn ranges(analysis: &Analysis) -> Vec<Range> {
     let mut ranges: Vec<Range> = Vec::with_capacity(analysis.graph.exprs.len());
     for i in 0..analysis.graph.exprs.len() {
         let e = ExprRef(i as u32);
-        let known = known(analysis, &ranges, e);
-        let never_negative = match known {
+        let constant = constant(analysis, &ranges, e);
+        let never_negative = match constant {
             Some(v) => v >= 0.0,
             None => never_negative(analysis, &ranges, e),
         };
-        ranges.push(Range { known, never_negative });
+        ranges.push(Range { constant, never_negative });
     }
     ranges
 }
 
-fn known(analysis: &Analysis, ranges: &[Range], e: ExprRef) -> Option<f64> {
+fn constant(analysis: &Analysis, ranges: &[Range], e: ExprRef) -> Option<f64> {
     let expr = analysis.graph.expr(e);
-    let arg = |i: usize| ranges[expr.args[i].0 as usize].known;
+    let arg = |i: usize| ranges[expr.args[i].0 as usize].constant;
     match &expr.op {
         Op::Number(v) => Some(*v),
         Op::Unary(Unary::Neg) => Some(-arg(0)?),
@@ -272,10 +275,11 @@ fn known(analysis: &Analysis, ranges: &[Range], e: ExprRef) -> Option<f64> {
 
 fn never_negative(analysis: &Analysis, ranges: &[Range], e: ExprRef) -> bool {
     let expr = analysis.graph.expr(e);
-    let is = |i: usize| {
+    let non_negative = |i: usize| {
         let arg = expr.args.get(i);
         arg.is_some_and(|a| ranges[a.0 as usize].never_negative)
     };
+
     match &expr.op {
         _ if expr.ty.elem == Elem::Bool => true,
         Op::Len(_) | Op::Index(_) | Op::Iteration | Op::Iterations => true,
@@ -292,22 +296,22 @@ fn never_negative(analysis: &Analysis, ranges: &[Range], e: ExprRef) -> bool {
         Op::Unary(Unary::Exp | Unary::Abs | Unary::Sqrt) => true,
         Op::Unary(Unary::Sigmoid | Unary::Softplus | Unary::Relu) => true,
         Op::Binary(op) => match op {
-            Binary::Add | Binary::Mul | Binary::Div | Binary::Min => is(0) && is(1),
-            Binary::Max => is(0) || is(1),
+            Binary::Add | Binary::Mul | Binary::Div | Binary::Min => non_negative(0) && non_negative(1),
+            Binary::Max => non_negative(0) || non_negative(1),
             Binary::Pow => {
-                let power = ranges[expr.args[1].0 as usize].known;
-                is(0) || power.is_some_and(|n| n % 2.0 == 0.0)
+                let power = ranges[expr.args[1].0 as usize].constant;
+                non_negative(0) || power.is_some_and(|n| n % 2.0 == 0.0)
             }
             _ => false,
         },
-        Op::Select => is(1) && is(2),
-        Op::Clamp => is(1) || (is(0) && is(2)),
+        Op::Select => non_negative(1) && non_negative(2),
+        Op::Clamp => non_negative(1) || (non_negative(0) && non_negative(2)),
         Op::Reduce { op, .. } => match op {
-            Reduce::Mean | Reduce::Sum | Reduce::Max | Reduce::Min => is(0),
+            Reduce::Mean | Reduce::Sum | Reduce::Max | Reduce::Min => non_negative(0),
             // Other reductions may have any sign.
             _ => matches!(op, Reduce::Std | Reduce::Var | Reduce::Any | Reduce::All | Reduce::Count | Reduce::Argmax),
         },
-        Op::Stop | Op::Restrict(_) | Op::Pick(_) | Op::First(_) | Op::Last(_) | Op::AtLast(_) => is(0),
+        Op::Stop | Op::Restrict(_) | Op::Pick(_) | Op::First(_) | Op::Last(_) | Op::AtLast(_) => non_negative(0),
         _ => false,
     }
 }

@@ -20,9 +20,10 @@ pub(super) struct Batch {
     pub fixed: Vec<(ExprRef, f64)>,
     /// The only turn or token at which better responses differ.
     pub turn: Option<usize>,
-    /// The number of better responses in the second row; `None` means half. The others have one, and all but one.
+    /// The number of better responses in the second of the three rows; `None` means half of the group. In the first
+    /// row one response is better, and in the third all but one are.
     pub middle: Option<usize>,
-    /// One bit per assumption of the loss.
+    /// One bit per assumption: a yes-or-no guess about something that only a run knows, such as a condition's value.
     pub assumed: u64,
     /// Whether all other numbers and conditions differ between responses too.
     pub is_noisy: bool,
@@ -33,7 +34,8 @@ pub(super) struct Batch {
 impl Batch {
     /// A batch whose responses differ in one signal.
     pub fn ranked(loss: &Loss, subject: Subject, signal: Signal) -> Batch {
-        let mut perturbed = Vec::from_iter(loss.linked(signal).map(|own| (own.expr, signal.levels)));
+        let mut perturbed = Vec::from_iter(loss.linked(signal).map(|linked| (linked.expr, signal.levels)));
+
         // Responses with different rewards have different texts, which matters where those are keys.
         let graph = loss.analysis.graph;
         for e in loss.parts.keys().filter(|e| matches!(graph.expr(**e).op, Op::Keyed { .. }) && **e != signal.expr) {
@@ -53,19 +55,27 @@ impl Batch {
     /// This batch under each combination of the assumptions that it leaves open, or under a sample of them.
     pub fn variants(&self, loss: &Loss) -> impl Iterator<Item = Batch> + use<> {
         let open = loss.parts.iter().filter_map(|(e, part)| match part.role {
-            _ if self.perturbed.iter().any(|(own, _)| own == e) => None,
+            _ if self.perturbed.iter().any(|(perturbed, _)| perturbed == e) => None,
             Role::Signal(_, assumption) | Role::Condition(assumption) => Some(assumption),
             _ => None,
         });
         let open = Vec::from_iter(open.chain([0]));
+
         let batch = self.clone();
         (0..1u64 << open.len().min(MAX_ENUMERATED)).map(move |variant| {
             let bits = match variant {
                 _ if open.len() <= MAX_ENUMERATED => variant,
-                0 | 1 => variant.wrapping_neg(),
+                0 => 0,
+                1 => u64::MAX,
                 _ => hash(variant),
             };
-            let denied = open.iter().enumerate().fold(0, |all, (i, own)| all | (bits >> (i % 64) & 1) << (own % 64));
+
+            // Bit `i` of `bits` makes the `i`th open assumption false.
+            let mut denied = 0;
+            for (i, assumption) in open.iter().enumerate() {
+                let bit = (bits >> (i % 64)) & 1;
+                denied |= bit << (assumption % 64);
+            }
             Batch { assumed: !denied, ..batch.clone() }
         })
     }
@@ -77,6 +87,7 @@ impl Batch {
         };
         let counts = [1, self.middle.unwrap_or(group.size / 2), group.size - 1];
         let better = if group == rows { 1 } else { counts[position[rows.slot] % SIZE] };
+
         // Better responses come first in some variants and last in others, since a loss may read `index(G)`.
         let rank = if self.assumes(0) { group.size - 1 - position[group.slot] } else { position[group.slot] };
         f64::from(rank < better) - better as f64 / group.size as f64
@@ -85,16 +96,17 @@ impl Batch {
     /// The value of an input of the loss.
     pub fn value(&self, loss: &Loss, e: ExprRef, part: &Part, position: &[usize]) -> f64 {
         let turn = part.shape.find(DimKind::Sequence).map(|dim| position[dim.slot]);
-        if let Some((_, levels)) = self.perturbed.iter().find(|(own, _)| *own == e) {
-            let is_at_turn = self.turn.zip(turn).is_none_or(|(wanted, own)| wanted == own);
+        if let Some((_, levels)) = self.perturbed.iter().find(|(key, _)| *key == e) {
+            let is_at_turn = self.turn.zip(turn).is_none_or(|(wanted, turn)| wanted == turn);
             // The rewards of the turns add up to that of the episode.
             let is_episode = matches!(part.role, Role::Signal(Signal { kind: SignalKind::Episode, .. }, _));
             let shares = if is_episode && turn.is_some() && self.turn.is_none() { SIZE } else { 1 };
             return levels[usize::from(is_at_turn && self.contrast(position) > 0.0)] / shares as f64;
         }
-        if let Some((_, value)) = self.fixed.iter().find(|(own, _)| *own == e) {
+        if let Some((_, value)) = self.fixed.iter().find(|(key, _)| *key == e) {
             return *value;
         }
+
         let graph = loss.analysis.graph;
         let expr = graph.expr(e);
         let noise = self.is_noisy.then(|| {
@@ -103,6 +115,7 @@ impl Batch {
         });
         let holds = |assumption| noise.map_or(self.assumes(assumption), |noise| noise > 0.5);
         let between = |small: f64, large: f64| small + (large - small) * noise.unwrap_or(f64::from(self.assumes(0)));
+
         match (&part.role, &expr.op) {
             (Role::Signal(Signal { kind: SignalKind::Measure, .. }, _), _) if self.is_noisy => between(0.0, 8.0).exp(),
             (Role::Signal(signal, assumption), _) => signal.levels[usize::from(holds(*assumption))],

@@ -17,10 +17,11 @@ pub(super) fn check(ranking: &Ranking) -> Option<Diagnostic> {
     if loss.analysis.graph.steps(loss.analysis.graph.rollout(ranking.subject.rollout).rows).is_some() {
         return None;
     }
-    values(ranking).or_else(|| rewards(ranking))
+    misplaced_values(ranking).or_else(|| misplaced_rewards(ranking))
 }
 
-fn values(ranking: &Ranking) -> Option<Diagnostic> {
+/// M145 for a loss that credits a token with the value estimates of earlier tokens.
+fn misplaced_values(ranking: &Ranking) -> Option<Diagnostic> {
     let loss = ranking.loss;
     let critics = loss.outputs().filter(|(_, output)| {
         output.kind == ForwardOutput::Value && !output.is_live && output.source == ranking.subject.rollout
@@ -29,6 +30,7 @@ fn values(ranking: &Ranking) -> Option<Diagnostic> {
     let estimates = ranking
         .with_effect(Effect::Lowers)
         .filter(|signal| is_sequence(ranking, signal.expr) && !ranking.is_direct(*signal));
+
     for (e, levels) in critics.map(|(e, _)| (e, [0.5, 0.6])).chain(estimates.map(|signal| (signal.expr, signal.levels)))
     {
         let batch = Batch::differing(ranking.subject, e, levels);
@@ -38,18 +40,20 @@ fn values(ranking: &Ranking) -> Option<Diagnostic> {
             credit[0] < credit[1] - ZERO && credit[1] < credit[2] - ZERO && credit[2] < -ZERO
         };
         if loss.always(&Batch { turn: Some(0), ..batch.clone() }, lowers_all) {
-            let d = warning(ranking, e, "this credits each token with the temporal differences before it");
-            return Some(d.help(USE_RETURNS));
+            let diagnostic = warning(ranking, e, "this credits each token with the temporal differences before it");
+            return Some(diagnostic.help(USE_RETURNS));
         }
+
         if looks_back(ranking, batch) {
-            let d = warning(ranking, e, "this credits each token with the value before it");
-            return Some(d.help("a temporal difference takes the next value, `shift(v, T, by: -1)`"));
+            let diagnostic = warning(ranking, e, "this credits each token with the value before it");
+            return Some(diagnostic.help("a temporal difference takes the next value, `shift(v, T, by: -1)`"));
         }
     }
     None
 }
 
-fn rewards(ranking: &Ranking) -> Option<Diagnostic> {
+/// M145 for a loss that credits a token with earlier rewards, or only the last token with the final reward.
+fn misplaced_rewards(ranking: &Ranking) -> Option<Diagnostic> {
     let loss = ranking.loss;
     // A critic or rewards per step can pass the final reward on to earlier tokens.
     let has_dense_credit = loss.parts.iter().any(|(e, part)| match &part.role {
@@ -61,6 +65,7 @@ fn rewards(ranking: &Ranking) -> Option<Diagnostic> {
         Role::Signal(..) | Role::Turn => is_sequence(ranking, *e),
         _ => false,
     });
+
     let reaches_only_end = |pass: &mut Evaluation| {
         let credit = pass.credit();
         // A scalar head may be trained on the last token alone.
@@ -68,6 +73,7 @@ fn rewards(ranking: &Ranking) -> Option<Diagnostic> {
             || pass.trained().iter().any(|x| x.turn == 0 && x.update != 0.0);
         trains_first && credit[0].abs() < ZERO && credit[1].abs() < ZERO && credit[2] > ZERO
     };
+
     ranking.with_effect(Effect::Raises).filter(|signal| ranking.is_reward(*signal)).find_map(|signal| {
         let batch = ranking.batch(signal);
         let message = if is_sequence(ranking, signal.expr) {
@@ -82,7 +88,7 @@ fn rewards(ranking: &Ranking) -> Option<Diagnostic> {
 
 /// Whether a gain in the middle turn counts more for the turn after it than for the turn before it.
 fn looks_back(ranking: &Ranking, batch: Batch) -> bool {
-    let at = |turn| Batch { turn: Some(turn), is_unfiltered: true, ..batch.clone() };
+    let gain_at = |turn| Batch { turn: Some(turn), is_unfiltered: true, ..batch.clone() };
     let favours_later = |pass: &mut Evaluation| {
         let credit = pass.credit();
         credit[2] > credit[0].max(0.0) + ZERO
@@ -92,7 +98,7 @@ fn looks_back(ranking: &Ranking, batch: Batch) -> bool {
         let credit = pass.credit();
         credit[0] > ZERO && credit[2] > credit[0] + ZERO
     };
-    ranking.loss.always(&at(1), favours_later) && !ranking.loss.always(&at(0), is_weighted)
+    ranking.loss.always(&gain_at(1), favours_later) && !ranking.loss.always(&gain_at(0), is_weighted)
 }
 
 /// A warning at the operation that carries `source` to later tokens, or else at the loss.

@@ -16,9 +16,11 @@ pub(super) fn check(ranking: &Ranking) -> Option<Diagnostic> {
     let is_value = |output: &Output| output.kind == ForwardOutput::Value && output.is_copy;
     let values = || loss.outputs().filter(|(_, output)| is_value(output) && output.source == ranking.subject.rollout);
     let (old, _) = values().find(|(_, output)| !output.is_live)?;
-    let all_at = |value: f64| Vec::from_iter(values().map(|(e, _)| (e, value)));
+    let all_values_at = |value: f64| Vec::from_iter(values().map(|(e, _)| (e, value)));
+
+    // Sets every value to `error`. The effect is `Raises` if training moves the values back towards 0.
     let correction = |error: f64, states: Vec<_>| {
-        let batch = Batch { fixed: [all_at(error), states].concat(), is_unfiltered: true, ..Batch::default() };
+        let batch = Batch { fixed: [all_values_at(error), states].concat(), is_unfiltered: true, ..Batch::default() };
         loss.measure(&batch, |pass| pass.trained().iter().map(|x| -x.update * error.signum()).sum())
     };
     let persists = |error| matches!(correction(error, vec![]), Effect::Flat | Effect::Lowers);
@@ -29,15 +31,19 @@ pub(super) fn check(ranking: &Ranking) -> Option<Diagnostic> {
             loss.warning("this loss does not correct a critic whose values are all too high or too low").help(TARGET),
         );
     }
+
     // The return of the last token does not depend on what the critic predicted there.
-    let batch =
-        Batch { fixed: all_at(0.5), is_unfiltered: true, ..Batch::differing(ranking.subject, old, [0.5, 0.501]) };
+    let batch = Batch {
+        fixed: all_values_at(0.5),
+        is_unfiltered: true,
+        ..Batch::differing(ranking.subject, old, [0.5, 0.501])
+    };
     if loss.always(&batch, |pass| pass.credit()[SIZE - 1] < -ZERO) {
         return Some(
             loss.warning("this critic's target falls as its old value rises, so it is not the return").help(TARGET),
         );
     }
-    bootstrap(ranking)
+    reversed_bootstrap(ranking)
 }
 
 /// The values of the states in the first iteration.
@@ -50,15 +56,20 @@ fn initial_states(loss: &Loss) -> impl Iterator<Item = (ExprRef, f64)> {
 }
 
 /// A target that continues after the end of finished responses, and not after truncated ones.
-fn bootstrap(ranking: &Ranking) -> Option<Diagnostic> {
+fn reversed_bootstrap(ranking: &Ranking) -> Option<Diagnostic> {
     let loss = ranking.loss;
     let (end, _) = loss.outputs().find(|(_, output)| output.kind == ForwardOutput::End)?;
     let finished = *loss.parts.keys().find(|e| loss.signals.member(**e) == Some(Member::Finished))?;
-    let effect = |holds| {
-        loss.effect(&Batch { fixed: vec![(finished, holds)], ..Batch::differing(ranking.subject, end, [0.0, 1.0]) })
+
+    let effect = |is_finished| {
+        loss.effect(&Batch {
+            fixed: vec![(finished, is_finished)],
+            ..Batch::differing(ranking.subject, end, [0.0, 1.0])
+        })
     };
     (effect(0.0) == Effect::Flat && effect(1.0) == Effect::Raises).then(|| {
-        let d = ranking.warning("this critic's target bootstraps finished responses, and not truncated ones", end);
-        d.help("no reward follows a finished response: `if roll.finished then 0 else v.end`")
+        let diagnostic =
+            ranking.warning("this critic's target bootstraps finished responses, and not truncated ones", end);
+        diagnostic.help("no reward follows a finished response: `if roll.finished then 0 else v.end`")
     })
 }

@@ -19,11 +19,14 @@ pub(super) fn check(loss: &Loss) -> Option<Diagnostic> {
     if !is_supervised {
         return None;
     }
-    let largest = |pass: &mut Evaluation| pass.trained().iter().map(|x| x.update).reduce(f64::max).unwrap_or(0.0);
-    if loss.train.forwards.len() > 1 && loss.measure(&Batch::default(), largest) == Effect::Lowers {
-        let d = loss.warning("this loss makes all of its responses less likely");
-        return Some(d.help("the margin of a preference is `(win - ref_win) - (lose - ref_lose)`"));
+
+    let largest_update =
+        |pass: &mut Evaluation| pass.trained().iter().map(|x| x.update).reduce(f64::max).unwrap_or(0.0);
+    if loss.train.forwards.len() > 1 && loss.measure(&Batch::default(), largest_update) == Effect::Lowers {
+        let diagnostic = loss.warning("this loss makes all of its responses less likely");
+        return Some(diagnostic.help("the margin of a preference is `(win - ref_win) - (lose - ref_lose)`"));
     }
+
     let mask = *loss.parts.keys().find(|e| loss.signals.member(**e) == Some(Member::Assistant))?;
     let skips_assistant = |pass: &mut Evaluation| {
         let trained = pass.trained();

@@ -19,8 +19,8 @@ pub(super) struct Ranking<'a> {
 impl<'a> Ranking<'a> {
     pub fn all(loss: &'a Loss) -> impl Iterator<Item = Self> {
         loss.subjects().into_iter().map(move |subject| {
-            let tried = |signal| (signal, loss.effect(&Batch::ranked(loss, subject, signal)));
-            let mut effects = Vec::from_iter(loss.signals_of(subject).map(tried));
+            let with_effect = |signal| (signal, loss.effect(&Batch::ranked(loss, subject, signal)));
+            let mut effects = Vec::from_iter(loss.signals_of(subject).map(with_effect));
             effects.sort_by_key(|(signal, _)| std::cmp::Reverse(signal.kind));
             Ranking { loss, subject, effects }
         })
@@ -31,7 +31,7 @@ impl<'a> Ranking<'a> {
     }
 
     pub fn with_effect(&self, effect: Effect) -> impl Iterator<Item = Signal> {
-        self.effects.iter().filter(move |(_, own)| *own == effect).map(|(signal, _)| *signal)
+        self.effects.iter().filter(move |(_, measured)| *measured == effect).map(|(signal, _)| *signal)
     }
 
     /// A warning that points at the expression in which the responses differed.
@@ -39,14 +39,15 @@ impl<'a> Ranking<'a> {
         self.loss.warning(message).label(self.loss.analysis.program_span(e), "tried on responses that differ only here")
     }
 
-    /// Whether more of a signal is better, unless it is a cost. A number that a later response states is a verdict.
+    /// Whether a signal has a direction: higher is better, unless the program uses it as a cost. That includes a number
+    /// parsed from a later response, such as a judge's verdict.
     pub fn is_reward(&self, signal: Signal) -> bool {
         let op = &self.loss.analysis.graph.expr(signal.expr).op;
         let is_verdict = matches!(op, Op::OnText(TextOp::Number | TextOp::LastNumber)) && !self.is_direct(signal);
         signal.kind >= SignalKind::Rule || is_verdict
     }
 
-    /// Whether training follows a reward for length, beside which any signal may be a cost.
+    /// Whether training follows a reward on the response's length. If so, any other signal may be a cost.
     fn follows_length(&self) -> bool {
         let mut inputs = self.loss.parts.iter().filter(|(e, part)| {
             matches!(self.loss.analysis.graph.expr(**e).op, Op::Len(_)) && part.shape.0.contains(&self.subject.group)
@@ -69,14 +70,17 @@ impl<'a> Ranking<'a> {
     fn is_cost(&self, signal: Signal) -> bool {
         let loss = self.loss;
         let batch = self.batch(signal);
-        let rewards = loss.dependents(|e, _| batch.perturbed.iter().any(|(own, _)| *own == e));
+        let rewards = loss.dependents(|e, _| batch.perturbed.iter().any(|(perturbed, _)| *perturbed == e));
         let is_state = |e: &ExprRef| matches!(loss.analysis.graph.expr(*e).op, Op::State(_));
+
+        // The totals are the expressions that depend on the signal and feed directly into an advantage.
         let advantages = loss.dependents(|e, part| match (&part.role, &loss.analysis.graph.expr(e).op) {
             (Role::Output(output), _) => output.is_live || output.kind == ForwardOutput::Value,
             (Role::Signal(..), _) => !loss.signals.follows(e, self.subject.rollout),
             (_, Op::Binary(Binary::Sub)) => part.operands.iter().any(is_state),
             _ => rewards.contains(&e) && part.reduced.0.contains(&self.subject.group),
         });
+
         let operands = advantages.iter().flat_map(|e| &loss.parts[e].operands);
         let mut totals = operands.filter(|e| rewards.contains(e) && !advantages.contains(e));
         totals.any(|total| {
@@ -101,13 +105,14 @@ impl<'a> Ranking<'a> {
     /// Whether an expression multiplies another value that has axes, as a mask or a weight does.
     fn is_factor(&self, e: ExprRef) -> bool {
         let graph = self.loss.analysis.graph;
-        let is_view = |mut own| loop {
-            own = self.loss.analysis.bound(own);
-            match graph.expr(own).op {
-                Op::Restrict(_) => own = graph.expr(own).args[0],
-                _ => break own == e,
+        let is_view = |mut operand| loop {
+            operand = self.loss.analysis.bound(operand);
+            match graph.expr(operand).op {
+                Op::Restrict(_) => operand = graph.expr(operand).args[0],
+                _ => break operand == e,
             }
         };
+
         self.loss.parts.keys().map(|user| graph.expr(*user)).any(|user| {
             user.op == Op::Binary(Binary::Mul)
                 && user.args.iter().all(|arg| !graph.expr(*arg).ty.axes.is_empty())
@@ -117,26 +122,34 @@ impl<'a> Ranking<'a> {
 }
 
 /// A reward that training lowers, and that is neither a cost nor an opponent's reward.
-pub(super) fn reversed(ranking: &Ranking, all: &[Ranking]) -> Option<Diagnostic> {
-    let is_policy = |own: &&Ranking| own.subject.output == ForwardOutput::Logp;
-    let others = || all.iter().filter(is_policy).filter(|own| !std::ptr::addr_eq(*own, ranking));
-    let has_opponent = others().any(|own| own.loss.train.model != ranking.loss.train.model);
+pub(super) fn reversed(ranking: &Ranking, rankings: &[Ranking]) -> Option<Diagnostic> {
+    let is_policy = |other: &&Ranking| other.subject.output == ForwardOutput::Logp;
+    let others = || rankings.iter().filter(is_policy).filter(|other| !std::ptr::addr_eq(*other, ranking));
+    let has_opponent = others().any(|other| other.loss.train.model != ranking.loss.train.model);
+
     let is_mistake = |signal: &Signal| {
         let mut raised = ranking.with_effect(Effect::Raises).chain(ranking.with_effect(Effect::Unknown));
+
+        // The direction of an environment's reward or of a correct answer is certain.
         if signal.kind >= SignalKind::Episode && is_policy(&ranking) && ranking.is_direct(*signal) && !has_opponent {
             // Beside another reward, a match can be a penalty, as for a forbidden word.
-            return !raised
-                .any(|own| own.kind >= SignalKind::External && ranking.is_direct(own) && !ranking.is_cost(own));
+            return !raised.any(|other| {
+                other.kind >= SignalKind::External && ranking.is_direct(other) && !ranking.is_cost(other)
+            });
         }
-        let is_contested = others().any(|own| own.with_effect(Effect::Raises).any(|own| own.expr == signal.expr));
+
+        // Any other reward may be lowered on purpose: as a cost, or because another policy raises it.
+        let is_contested =
+            others().any(|other| other.with_effect(Effect::Raises).any(|raised| raised.expr == signal.expr));
         ranking.is_reward(*signal)
             && !is_contested
-            && !raised.any(|own| own.kind > signal.kind || !ranking.is_cost(own))
+            && !raised.any(|other| other.kind > signal.kind || !ranking.is_cost(other))
             && !ranking.is_cost(*signal)
             && !ranking.follows_length()
     };
     let signal =
         ranking.with_effect(Effect::Lowers).filter(is_mistake).find(|signal| !ranking.depends_on_scale(*signal))?;
+
     Some(if is_policy(&ranking) {
         ranking.warning("this loss makes better responses less likely", signal.expr).help(
             "one sign is wrong between the reward and `minimize`: an advantage is `r - baseline`, and an objective is \
@@ -149,7 +162,7 @@ pub(super) fn reversed(ranking: &Ranking, all: &[Ranking]) -> Option<Diagnostic>
     })
 }
 
-/// A term that pays for reaching the token limit.
+/// M145 for a term that rewards reaching the token limit.
 pub(super) fn truncation(ranking: &Ranking) -> Option<Diagnostic> {
     let loss = ranking.loss;
     let graph = loss.analysis.graph;
@@ -162,12 +175,14 @@ pub(super) fn truncation(ranking: &Ranking) -> Option<Diagnostic> {
             && effect([limit, limit - 1.0]) == Effect::Lowers
             && effect([1.0, limit / 4.0]) == Effect::Flat
     };
+
     let unfinished = ranking.with_effect(Effect::Lowers).find(|signal| {
         signal.kind == SignalKind::Completion && ranking.is_direct(*signal) && !ranking.is_factor(signal.expr)
     });
     let e = unfinished.map(|signal| signal.expr).or_else(|| loss.parts.keys().copied().find(pays_only_near_limit))?;
-    let d = ranking.warning("this loss makes truncated responses more likely", e);
-    Some(d.help("subtract a positive penalty from the reward, and add a negative one such as `soft_overlong`"))
+
+    let diagnostic = ranking.warning("this loss makes truncated responses more likely", e);
+    Some(diagnostic.help("subtract a positive penalty from the reward, and add a negative one such as `soft_overlong`"))
 }
 
 /// A response that gains as much from its group's mean reward as from its own.
@@ -179,14 +194,18 @@ pub(super) fn added_baseline(ranking: &Ranking) -> Option<Diagnostic> {
         let update = |row, side: f64| {
             trained.iter().find(|x| x.row == row && x.contrast * side > 0.0).map_or(f64::NAN, |x| x.update)
         };
-        let own = update(0, 1.0) - update(0, -1.0);
-        let shared = (update(SIZE - 1, -1.0) - update(0, -1.0)) * size / (size - 2.0);
-        own > ZERO && (shared / own - 1.0).abs() < 1e-6
+
+        // `side` is 1 for a better response and -1 for a worse one. The last row has `size - 2` more better
+        // responses than the first, which raises its mean reward.
+        let own_gain = update(0, 1.0) - update(0, -1.0);
+        let gain_from_mean = (update(SIZE - 1, -1.0) - update(0, -1.0)) * size / (size - 2.0);
+        own_gain > ZERO && (gain_from_mean / own_gain - 1.0).abs() < 1e-6
     };
+
     ranking.loss.always(&ranking.batch(signal), is_added).then(|| {
-        let d = ranking
+        let diagnostic = ranking
             .warning("this loss adds the group's mean reward, so it reinforces worse responses too", signal.expr);
-        d.help("subtract the baseline: `r - mean(r, G)`")
+        diagnostic.help("subtract the baseline: `r - mean(r, G)`")
     })
 }
 
@@ -195,6 +214,7 @@ pub(super) fn entropy(ranking: &Ranking) -> Option<Diagnostic> {
     let loss = ranking.loss;
     let (e, _) = loss.outputs().find(|(_, output)| output.is_live && output.kind == ForwardOutput::Entropy)?;
     let signal = ranking.with_effect(Effect::Raises).next()?;
+
     // A target entropy is approached from below too.
     let effects = [0.01, 0.5].map(|entropy| {
         let batch = Batch { fixed: vec![(e, entropy)], ..ranking.batch(signal) };

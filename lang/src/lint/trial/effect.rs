@@ -21,6 +21,7 @@ impl Loss<'_> {
         self.measure(batch, |pass| pass.preference())
     }
 
+    /// The sign of `measurement` over all variants of a batch.
     pub fn measure(&self, batch: &Batch, measurement: impl Fn(&mut Evaluation) -> f64) -> Effect {
         let mut effect = Effect::Flat;
         for variant in batch.variants(self) {
@@ -34,10 +35,11 @@ impl Loss<'_> {
         effect
     }
 
-    /// Whether a fault shows in every variant that has a gradient, and there is one.
+    /// Whether some variant has a gradient, and every such variant is faulty.
     pub fn always(&self, batch: &Batch, is_faulty: impl Fn(&mut Evaluation) -> bool) -> bool {
         let verdict = |pass: &mut Evaluation| {
             let has_gradient = pass.trained().iter().any(|x| x.update.abs() > ZERO);
+            // One sound variant with a gradient makes the effect `Raises`.
             f64::from(has_gradient) * if is_faulty(pass) { -1.0 } else { 1.0 }
         };
         self.measure(batch, verdict) == Effect::Lowers

@@ -32,6 +32,7 @@ fn votes(ranking: &Ranking) -> Option<Diagnostic> {
         let batch = Batch { fixed: numbers_if_empty(loss), ..ranking.batch(signal) };
         (has_key && loss.effect(&batch) == Effect::Raises).then_some(key)
     })?;
+
     let message = "responses without an answer share this key, so they vote together and are rewarded";
     Some(
         Diagnostic::warning(Code::FailedTrial, analysis.program_span(key), message)
@@ -52,6 +53,7 @@ fn vote_key(loss: &Loss, e: ExprRef) -> Option<ExprRef> {
     }
 }
 
+/// A rewarded text search that the empty response always passes, such as `contains(answer, roll.text)`.
 fn matches_every_row(ranking: &Ranking) -> Option<Diagnostic> {
     let loss = ranking.loss;
     let graph = loss.analysis.graph;
@@ -62,16 +64,18 @@ fn matches_every_row(ranking: &Ranking) -> Option<Diagnostic> {
         if !matches!(expr.op, Op::OnText(_)) || !expr.args.get(1).is_some_and(reads_response) {
             return false;
         }
+
         let fixed = numbers_if_empty(loss);
-        // The match must still pay with the other conditions as the empty response meets them.
+        // The match must still be rewarded when all other conditions have their values for an empty response.
         fixed.contains(&(signal.expr, 1.0)) && loss.effect(&Batch { fixed, ..ranking.batch(*signal) }) == Effect::Raises
     })?;
-    let d = Diagnostic::warning(
+
+    let diagnostic = Diagnostic::warning(
         Code::FailedTrial,
         loss.analysis.program_span(signal.expr),
         "an empty response earns this reward on every row",
     );
-    Some(d.help(
+    Some(diagnostic.help(
         "the text to search comes first, as in `contains(roll.text, answer)`; or require a response that is not empty",
     ))
 }
@@ -101,6 +105,7 @@ fn evaluate<'a>(loss: &Loss<'a>, e: ExprRef, known: &BTreeMap<ExprRef, Known<'a>
     let arg = |index: usize| known.get(expr.args.get(index)?).copied();
     let boolean = |holds: bool| Number(f64::from(holds));
     let matches_empty = |pattern| Regex::new(pattern).is_ok_and(|regex| regex.is_match(""));
+
     Some(match (&expr.op, arg(0), arg(1)) {
         (Op::Number(x), ..) => Number(*x),
         (Op::Text(text), ..) => Text(text),

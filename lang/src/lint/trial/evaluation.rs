@@ -14,6 +14,7 @@ pub(super) struct Evaluation<'a> {
     batch: Batch,
     /// The values of the parts, by expression.
     tensors: Vec<Option<Tensor<'a>>>,
+    /// The element being computed: one index per axis of the graph.
     position: Vec<usize>,
     tape: Tape,
     gradients: Vec<f64>,
@@ -51,11 +52,13 @@ impl<'a> Evaluation<'a> {
             tape: Tape::new(),
             gradients: vec![],
         };
+
         for e in &loss.order {
             let part = &loss.parts[e];
-            let elements = pass.aligned(*e, part).or_else(|| pass.by_position(*e, part))?;
+            let elements = pass.compute_aligned(*e, part).or_else(|| pass.compute_by_position(*e, part))?;
             pass.tensors[e.0 as usize] = Some(Tensor { shape: &part.shape, elements });
         }
+
         let result = pass.read(loss.train.loss)?;
         pass.gradients = pass.tape.gradients(result);
         (result.value.is_finite() && pass.gradients.iter().all(|x| x.is_finite())).then_some(pass)
@@ -65,15 +68,17 @@ impl<'a> Evaluation<'a> {
     pub fn elements(&mut self, e: ExprRef) -> Vec<Element> {
         let part = &self.loss.parts[&e];
         let mut position = vec![0; self.position.len()];
-        let mut found = vec![];
+        let mut selected = vec![];
+
         for _ in 0..part.shape.count() {
             self.position.copy_from_slice(&position);
             if let Some(x) = self.read(e) {
                 if let Role::Output(output) = &part.role {
-                    output.selections.iter().for_each(|selection| self.undo(*selection));
+                    output.selections.iter().for_each(|selection| self.undo_selection(*selection));
                 }
+
                 let index = |kind| part.shape.find(kind).map_or(0, |dim| position[dim.slot]);
-                found.push(Element {
+                selected.push(Element {
                     value: x.value,
                     update: -self.gradients[x.entry],
                     contrast: self.batch.contrast(&self.position),
@@ -83,14 +88,15 @@ impl<'a> Evaluation<'a> {
             }
             part.shape.advance(&mut position);
         }
-        found
+        selected
     }
 
     /// The elements of the subject's live outputs, or of all live outputs in a batch without a subject.
     pub fn trained(&mut self) -> Vec<Element> {
         let subject = self.batch.subject;
         let outputs = self.loss.outputs().filter(|(_, output)| {
-            output.is_live && subject.is_none_or(|own| own.rollout == output.source && own.output == output.kind)
+            output.is_live
+                && subject.is_none_or(|subject| subject.rollout == output.source && subject.output == output.kind)
         });
         outputs.flat_map(|(e, _)| self.elements(e)).collect()
     }
@@ -108,7 +114,7 @@ impl<'a> Evaluation<'a> {
     }
 
     /// The elements of the commonest operations, if every operand is a scalar or has the shape of the result.
-    fn aligned(&mut self, e: ExprRef, part: &Part) -> Option<Vec<Option<Scalar>>> {
+    fn compute_aligned(&mut self, e: ExprRef, part: &Part) -> Option<Vec<Option<Scalar>>> {
         let operand = |index: usize| {
             let tensor = self.tensors[part.operands.get(index)?.0 as usize].as_ref()?;
             let is_aligned = tensor.shape.0.is_empty() || tensor.shape.0 == part.shape.0;
@@ -123,7 +129,7 @@ impl<'a> Evaluation<'a> {
         }
     }
 
-    fn by_position(&mut self, e: ExprRef, part: &Part) -> Option<Vec<Option<Scalar>>> {
+    fn compute_by_position(&mut self, e: ExprRef, part: &Part) -> Option<Vec<Option<Scalar>>> {
         self.position.fill(0);
         let mut elements = Vec::with_capacity(part.shape.count());
         for _ in 0..part.shape.count() {
@@ -211,7 +217,7 @@ impl<'a> Evaluation<'a> {
             Op::Keyed { op, biased, matching, .. } => self.read(args[1]).map(|key| {
                 let compare = if matching == KeyMatch::Equal { Binary::Eq } else { Binary::Le };
                 let elements = self.along(&part.reduced, |pass| {
-                    pass.read(args[1]).filter(|own| compare.apply(own.value, key.value) != 0.0)?;
+                    pass.read(args[1]).filter(|other_key| compare.apply(other_key.value, key.value) != 0.0)?;
                     Some(pass.read(args[0])?.value.into())
                 });
                 self.tape.reduce(op, &elements, f64::from(!biased))
@@ -227,15 +233,16 @@ impl<'a> Evaluation<'a> {
         }
     }
 
+    /// An expression's element at the current position; `None` in a row that is not selected.
     fn read(&self, e: ExprRef) -> Option<Scalar> {
         let tensor = self.tensors[e.0 as usize].as_ref()?;
         tensor.elements[tensor.shape.offset(&self.position)]
     }
 
     fn read_at(&mut self, e: ExprRef, dim: Dim, index: usize) -> Option<Scalar> {
-        let own = std::mem::replace(&mut self.position[dim.slot], index.min(dim.size - 1));
+        let saved_index = std::mem::replace(&mut self.position[dim.slot], index.min(dim.size - 1));
         let element = self.read(e);
-        self.position[dim.slot] = own;
+        self.position[dim.slot] = saved_index;
         element
     }
 
@@ -251,6 +258,7 @@ impl<'a> Evaluation<'a> {
         self.read_at(args[0], dim, self.read(args[1])?.value as usize)
     }
 
+    /// The sum of `args[0]` over `indices`, discounted by `args[1]`.
     fn scan(&mut self, args: &[ExprRef], dim: Dim, mut indices: impl Iterator<Item = usize>) -> Option<Scalar> {
         indices.try_fold(Scalar::default(), |sum, index| {
             let term = self.read_at(args[0], dim, index);
@@ -286,7 +294,7 @@ impl<'a> Evaluation<'a> {
     }
 
     /// Moves the position from a selected response to its place in the group.
-    fn undo(&mut self, selection: Selection) {
+    fn undo_selection(&mut self, selection: Selection) {
         let place = match selection {
             Selection::Pick { axis, index } => self.dim(axis).zip(self.read(index).map(|x| x.value as usize)),
             Selection::Top { axis, by, into } => self.dim(axis).zip(self.ranked(by, axis, into)),

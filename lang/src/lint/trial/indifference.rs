@@ -13,14 +13,16 @@ use crate::graph::{Binary, Elem, ForwardOutput, Op};
 pub(super) fn check(ranking: &Ranking) -> Option<Diagnostic> {
     let loss = ranking.loss;
     let (signal, _) = *ranking.effects.first()?;
-    if ranking.effects.iter().any(|(own, effect)| own.kind == signal.kind && *effect != Effect::Flat) {
+    if ranking.effects.iter().any(|(other, effect)| other.kind == signal.kind && *effect != Effect::Flat) {
         return None;
     }
+
     let batch = ranking.batch(signal);
     let is_flat = |batch: &Batch| loss.effect(batch) == Effect::Flat;
     // A filter may ask for differences in several rewards at once.
     let mut joint = batch.clone();
-    joint.perturbed.extend(ranking.effects.iter().map(|(own, _)| (own.expr, own.levels)));
+    joint.perturbed.extend(ranking.effects.iter().map(|(other, _)| (other.expr, other.levels)));
+
     let is_in_loss = loss.dependents(|e, _| e == signal.expr).contains(&loss.train.loss);
     let help = match loss.effect(&Batch { is_unfiltered: true, ..batch.clone() }) {
         Effect::Raises | Effect::Lowers if controls_filters(ranking) && is_flat(&joint) => {
@@ -32,19 +34,21 @@ pub(super) fn check(ranking: &Ranking) -> Option<Diagnostic> {
         }
         _ => return None,
     };
+
     // A filter may keep only the rows with a certain number of better responses, or with rewards in a certain range.
     let size = ranking.subject.group.size;
-    let counts = (2..size - 1)
+    let other_counts = (2..size - 1)
         .filter(|count| *count < 8 || count % (size / 8) == 0)
         .map(|count| Batch { middle: Some(count), ..batch.clone() });
-    let scales = ranking.effects.iter().flat_map(|(own, _)| {
-        other_levels(ranking, *own).into_iter().map(|levels| {
-            let mut scaled = ranking.batch(Signal { levels, ..*own });
+    let other_scales = ranking.effects.iter().flat_map(|(other, _)| {
+        other_levels(ranking, *other).into_iter().map(|levels| {
+            let mut scaled = ranking.batch(Signal { levels, ..*other });
             scaled.perturbed.extend(&batch.perturbed);
             scaled
         })
     });
-    counts.chain(scales).all(|batch| is_flat(&batch)).then(|| {
+
+    other_counts.chain(other_scales).all(|batch| is_flat(&batch)).then(|| {
         ranking.warning("this loss makes better responses no more likely than worse ones", signal.expr).help(help)
     })
 }
@@ -52,18 +56,22 @@ pub(super) fn check(ranking: &Ranking) -> Option<Diagnostic> {
 /// Whether the trial varies every signal that selects rows, along all of its groups.
 fn controls_filters(ranking: &Ranking) -> bool {
     let loss = ranking.loss;
-    let foreign = loss.dependents(|e, part| {
+    let reads_unvaried_signal = loss.dependents(|e, part| {
         let mut groups = part.shape.0.iter().filter(|dim| dim.kind == DimKind::Group);
         let is_varied =
-            ranking.effects.iter().any(|(own, _)| own.expr == e) && groups.all(|dim| *dim == ranking.subject.group);
+            ranking.effects.iter().any(|(other, _)| other.expr == e) && groups.all(|dim| *dim == ranking.subject.group);
         matches!(part.role, Role::Signal(..)) && !is_varied
     });
+
     let restrictions =
         loss.parts.keys().map(|e| loss.analysis.graph.expr(*e)).filter(|e| matches!(e.op, Op::Restrict(_)));
-    !restrictions.map(|e| e.args[1]).chain(loss.train.condition).any(|condition| foreign.contains(&condition))
+    !restrictions
+        .map(|e| e.args[1])
+        .chain(loss.train.condition)
+        .any(|condition| reads_unvaried_signal.contains(&condition))
 }
 
-/// Whether nothing else tells the responses apart.
+/// Whether `signal` is all that the loss could learn from: no other input tells the responses apart.
 fn is_only_source(ranking: &Ranking, signal: Signal) -> bool {
     let loss = ranking.loss;
     let mut noisy = Batch { is_noisy: true, is_unfiltered: true, ..ranking.batch(signal) };
@@ -71,18 +79,22 @@ fn is_only_source(ranking: &Ranking, signal: Signal) -> bool {
     if loss.parts[&signal.expr].shape.0.last() != Some(&ranking.subject.group) {
         noisy.perturbed.clear();
     }
+
     // A term may have no gradient only because the model still equals its reference.
     let constants = loss.outputs().filter(|(_, output)| !output.is_live && output.kind == ForwardOutput::Logp);
     let fixed =
         constants.filter(|(_, output)| output.model != loss.train.model).map(|(e, _)| (e, LOGP + 0.1)).collect();
     let drifted = Batch { fixed, ..ranking.batch(signal) };
+
     // The batch has too few tokens to try a weight by position.
     let reads_position = loss.parts.keys().any(|e| matches!(loss.analysis.graph.expr(*e).op, Op::Index(_)));
+
     // A reward for a whole group, such as pass@k, has its baseline across groups.
     let groups = Batch::ranked(loss, Subject { group: ranking.subject.rows, ..ranking.subject }, signal);
     let ranks_groups = loss.always(&groups, |pass| {
         pass.preference() > ZERO && pass.trained().iter().map(|x| x.update).sum::<f64>().abs() < ZERO
     });
+
     ranking.is_reward(signal)
         && !reads_position
         && !ranks_groups
@@ -98,6 +110,7 @@ fn other_levels(ranking: &Ranking, signal: Signal) -> Vec<[f64; 2]> {
     if expr.ty.elem == Elem::Bool || expr.op == Op::Select {
         return vec![];
     }
+
     let live = loss.dependents(|_, part| matches!(&part.role, Role::Output(output) if output.is_live));
     let mut levels = vec![[0.0, LARGE], [-LARGE, 0.0]];
     for e in loss.dependents(|e, _| e == signal.expr).difference(&live) {

@@ -27,15 +27,18 @@ pub(super) struct Loss<'a> {
     pub parts: BTreeMap<ExprRef, Part>,
     /// The order of evaluation. Live values come last, since they have only the rows of `train … over`.
     pub order: Vec<ExprRef>,
-    /// The number of assumptions, each of which a batch makes one way or the other.
+    /// The number of assumptions: yes-or-no guesses about values that only a run knows. Trials try both answers.
     pub assumptions: usize,
     pub iterations: f64,
     /// The shape of each axis of the graph.
     pub axes: Vec<Shape>,
+    /// The number of elements in one evaluation.
     elements: usize,
+    /// The number of elements evaluated so far.
     work: Cell<usize>,
 }
 
+/// One subexpression of a loss.
 pub(super) struct Part {
     pub role: Role,
     pub operands: Vec<ExprRef>,
@@ -95,18 +98,20 @@ impl<'a> Loss<'a> {
             elements: 0,
             work: Cell::new(0),
         };
+
         let mut roles = BTreeMap::new();
-        let mut open = Vec::from_iter(train.condition.into_iter().chain([train.loss]));
-        while let Some(e) = open.pop() {
+        let mut pending = Vec::from_iter(train.condition.into_iter().chain([train.loss]));
+        while let Some(e) = pending.pop() {
             roles.entry(e).or_insert_with(|| {
                 let role = loss.role(e);
-                open.extend(loss.operands(e, &role));
+                pending.extend(loss.operands(e, &role));
                 role
             });
         }
         for (e, role) in roles {
             loss.add(e, role)?;
         }
+
         let is_live = |part: &Part| matches!(&part.role, Role::Output(output) if output.is_live);
         let live = loss.dependents(|_, part| is_live(part));
         loss.order = loss.parts.keys().filter(|e| !live.contains(e)).chain(&live).copied().collect();
@@ -123,7 +128,7 @@ impl<'a> Loss<'a> {
         (!self.is_exhausted()).then_some(())
     }
 
-    /// Whether an evaluation was refused, which might have cleared the loss.
+    /// Whether the work limit stopped an evaluation. It might have refuted a finding, so none is reported.
     pub fn is_exhausted(&self) -> bool {
         self.work.get() > MAX_WORK
     }
@@ -152,38 +157,41 @@ impl<'a> Loss<'a> {
 
     /// The signals that change with one: all views of an episode's reward, or else only itself.
     pub fn linked(&self, signal: Signal) -> impl Iterator<Item = Signal> {
-        let episodes = |own: Signal| (own.kind == SignalKind::Episode).then(|| &self.signals.inputs(own.expr).rollouts);
+        let episodes =
+            |other: Signal| (other.kind == SignalKind::Episode).then(|| &self.signals.inputs(other.expr).rollouts);
         let views =
-            self.all_signals().filter(move |own| episodes(*own).is_some() && episodes(*own) == episodes(signal));
+            self.all_signals().filter(move |other| episodes(*other).is_some() && episodes(*other) == episodes(signal));
         views.chain([signal])
     }
 
     pub fn subjects(&self) -> Vec<Subject> {
-        let mut found = vec![];
+        let mut subjects = vec![];
         for (_, output) in self.outputs().filter(|(_, output)| output.is_live) {
             let dims = self.shape(&self.analysis.graph.rollout(output.source).axes()).0;
             let group = dims.iter().rfind(|dim| dim.kind == DimKind::Group && dim.size > 1).unwrap_or(&dims[0]);
             let subject = Subject { rollout: output.source, output: output.kind, rows: dims[0], group: *group };
             if matches!(output.kind, ForwardOutput::Logp | ForwardOutput::Value)
                 && self.analysis.samplers.contains_key(&output.source)
-                && !found.contains(&subject)
+                && !subjects.contains(&subject)
             {
-                found.push(subject);
+                subjects.push(subject);
             }
         }
-        found
+        subjects
     }
 
     /// The parts that satisfy a predicate, and those computed from them other than through a selection of rows.
     pub fn dependents(&self, is_root: impl Fn(ExprRef, &Part) -> bool) -> BTreeSet<ExprRef> {
-        let mut found = BTreeSet::new();
+        let mut dependents = BTreeSet::new();
         for (e, part) in &self.parts {
-            let read = if let Op::Restrict(_) = self.analysis.graph.expr(*e).op { 1 } else { usize::MAX };
-            if is_root(*e, part) || part.operands.iter().take(read).any(|operand| found.contains(operand)) {
-                found.insert(*e);
+            let followed_operands = if let Op::Restrict(_) = self.analysis.graph.expr(*e).op { 1 } else { usize::MAX };
+            if is_root(*e, part)
+                || part.operands.iter().take(followed_operands).any(|operand| dependents.contains(operand))
+            {
+                dependents.insert(*e);
             }
         }
-        found
+        dependents
     }
 
     fn shape(&self, axes: &[AxisId]) -> Shape {
@@ -197,6 +205,7 @@ impl<'a> Loss<'a> {
         for operand in &operands {
             vocabulary = vocabulary.or(self.parts.get(operand)?.shape.find(DimKind::Vocabulary));
         }
+
         let mut shape = self.shape(&expr.ty.axes);
         let mut reduced = Shape::default();
         match &expr.op {
@@ -206,6 +215,7 @@ impl<'a> Loss<'a> {
             Op::Vocabulary(axis) => shape.0.extend(self.shape(&[*axis]).0),
             _ => shape.0.extend(vocabulary),
         }
+
         self.elements = self.elements.saturating_add(shape.count().saturating_mul(reduced.count()));
         self.parts.insert(e, Part { role, operands, shape, reduced });
         (self.elements <= MAX_ELEMENTS).then_some(())
@@ -233,6 +243,7 @@ impl<'a> Loss<'a> {
             self.assumptions += 1;
             return signal.map_or(Role::Condition(assumption), |signal| Role::Signal(signal, assumption));
         }
+
         match expr.op {
             Op::Value(v) if self.analysis.definition(v).is_none() => match self.signals.member(e) {
                 Some(Member::Turn | Member::Step | Member::Observation) => Role::Turn,
@@ -249,12 +260,16 @@ impl<'a> Loss<'a> {
         let analysis = self.analysis;
         let (kind, model, rollout, temperature) = match analysis.output(v) {
             Some((pass, kind)) => (kind, pass.model, pass.rollout, pass.temperature),
-            None => analysis.logps.get(&v).map(|own| (ForwardOutput::Logp, own.model, own.rollout, own.temperature))?,
+            None => {
+                analysis.logps.get(&v).map(|logp| (ForwardOutput::Logp, logp.model, logp.rollout, logp.temperature))?
+            }
         };
+
         let source = self.signals.source(rollout);
         let trained = self.train.forwards.iter().find(|pass| self.signals.source(pass.rollout) == source);
         let has_same_input = trained
             .is_none_or(|pass| pass.temperature == temperature && self.prompt(pass.rollout) == self.prompt(rollout));
+
         Some(Output {
             kind,
             model,
@@ -280,9 +295,10 @@ impl<'a> Loss<'a> {
 
 /// Whether a model computes the same function as the trained one until that is updated.
 fn starts_as(graph: &Graph, model: ModelId, trained: ModelId) -> bool {
-    let own = graph.model(model);
-    let other = graph.model(trained);
-    let is_plain = [own, other].iter().all(|model| model.init == Init::Checkpoint && model.lora.is_none());
-    let is_reloaded = is_plain && own.kind.checkpoint() == other.kind.checkpoint() && own.dtype == other.dtype;
-    model == trained || own.kind == ModelKind::Frozen(trained) || is_reloaded && !graph.changes(model)
+    let candidate = graph.model(model);
+    let target = graph.model(trained);
+    let is_plain = [candidate, target].iter().all(|model| model.init == Init::Checkpoint && model.lora.is_none());
+    let is_reloaded =
+        is_plain && candidate.kind.checkpoint() == target.kind.checkpoint() && candidate.dtype == target.dtype;
+    model == trained || candidate.kind == ModelKind::Frozen(trained) || is_reloaded && !graph.changes(model)
 }

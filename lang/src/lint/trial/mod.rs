@@ -1,8 +1,8 @@
 //! Trials of a loss on small synthetic batches, without a model.
 //!
 //! [`signals`] finds the expressions by which a program ranks responses. In a [`batch`], responses differ in one of
-//! them, and an [`evaluation`] gives the gradient at every token. What only a run can know is assumed both ways, and a
-//! fault is reported only if no assumption removes it. No trial reads a name.
+//! them, and an [`evaluation`] gives the gradient at every token. A value that only a run knows is tried both ways, and
+//! a fault is reported only if no such assumption removes it. No trial depends on the names in a program.
 
 mod batch;
 mod credit;
@@ -32,6 +32,7 @@ pub(super) fn failures(analysis: &Analysis) -> Vec<Diagnostic> {
     let losses =
         Vec::from_iter(analysis.trains().filter_map(|(train, span)| Loss::new(analysis, &signals, train, span)));
     let rankings = Vec::from_iter(losses.iter().flat_map(Ranking::all));
+
     let try_subject = |ranking: &Ranking| match ranking.subject.output {
         ForwardOutput::Value => {
             critic::check(ranking).or_else(|| direction::reversed(ranking, &[])).or_else(|| credit::check(ranking))
@@ -44,11 +45,12 @@ pub(super) fn failures(analysis: &Analysis) -> Vec<Diagnostic> {
             .or_else(|| empty_response::check(ranking))
             .or_else(|| credit::check(ranking)),
     };
+
     let try_loss = |loss: &Loss| {
-        let mut own = rankings.iter().filter(|ranking| ranking.loss.span == loss.span);
+        let mut of_loss = rankings.iter().filter(|ranking| ranking.loss.span == loss.span);
         references::check(loss)
             .or_else(|| demonstrations::check(loss))
-            .or_else(|| own.find_map(try_subject))
+            .or_else(|| of_loss.find_map(try_subject))
             .filter(|_| !loss.is_exhausted())
     };
     losses.iter().filter_map(try_loss).collect()

@@ -31,10 +31,11 @@ impl Shape {
         let axis = graph.axis(id);
         let single = |size, kind| Shape(vec![Dim { slot: id.0 as usize, size, kind }]);
         let is_loaded = || graph.kinds().any(|kind| matches!(kind, NodeKind::Load { axis, .. } if *axis == id));
+
         match (axis.size, axis.of) {
             (AxisSize::Steps(steps), _) => {
                 let axes = graph.axis(steps).parents.iter().chain([&steps]);
-                Shape(axes.flat_map(|own| Shape::of_axis(graph, *own).0).collect())
+                Shape(axes.flat_map(|outer| Shape::of_axis(graph, *outer).0).collect())
             }
             (AxisSize::Fixed(size), _) if !is_loaded() => single(size.max(1), DimKind::Group),
             (AxisSize::Vocabulary(_), _) => single(SIZE, DimKind::Vocabulary),

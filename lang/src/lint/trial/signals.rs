@@ -52,15 +52,15 @@ pub(super) struct Signals<'a> {
 
 impl<'a> Signals<'a> {
     pub fn new(analysis: &'a Analysis) -> Self {
-        let mut all = Signals { analysis, inputs: vec![], signals: vec![] };
+        let mut table = Signals { analysis, inputs: vec![], signals: vec![] };
         for index in 0..analysis.graph.exprs.len() {
             let expr = ExprRef(index as u32);
-            all.inputs.push(all.collect_inputs(expr));
-            let signal = all.classify(expr).map(|(kind, levels)| Signal { expr, kind, levels });
-            all.inputs[index].has_reward |= signal.is_some_and(|signal| signal.kind > SignalKind::Measure);
-            all.signals.push(signal);
+            table.inputs.push(table.collect_inputs(expr));
+            let signal = table.classify(expr).map(|(kind, levels)| Signal { expr, kind, levels });
+            table.inputs[index].has_reward |= signal.is_some_and(|signal| signal.kind > SignalKind::Measure);
+            table.signals.push(signal);
         }
-        all
+        table
     }
 
     pub fn get(&self, e: ExprRef) -> Option<Signal> {
@@ -81,6 +81,7 @@ impl<'a> Signals<'a> {
             self.inputs(arg).has_text
                 && matches!(graph.expr(arg).op, Op::Reduce { op: Reduce::Std | Reduce::Var | Reduce::Max, .. })
         };
+
         match expr.op {
             _ if expr.ty.elem != Elem::Bool || self.get(e).is_some() => false,
             Op::Bool(_) | Op::Restrict(_) | Op::Unary(_) => false,
@@ -108,10 +109,10 @@ impl<'a> Signals<'a> {
     /// Whether an expression reads a rollout, or one whose prompt depends on it.
     pub fn follows(&self, e: ExprRef, rollout: RolloutId) -> bool {
         let mut seen = BTreeSet::new();
-        let mut open = vec![e];
-        while let Some(e) = open.pop() {
-            let fresh = self.inputs(e).rollouts.iter().filter(|own| seen.insert(**own));
-            open.extend(fresh.filter_map(|own| self.producer(*own)).flat_map(NodeKind::exprs));
+        let mut pending = vec![e];
+        while let Some(e) = pending.pop() {
+            let unvisited = self.inputs(e).rollouts.iter().filter(|source| seen.insert(**source));
+            pending.extend(unvisited.filter_map(|source| self.producer(*source)).flat_map(NodeKind::exprs));
         }
         seen.contains(&rollout)
     }
@@ -137,6 +138,7 @@ impl<'a> Signals<'a> {
         let expr = analysis.graph.expr(e);
         let mut inputs = Inputs::default();
         let mut operands = expr.args.clone();
+
         if let Op::Value(v) = expr.op {
             match self.node(v) {
                 Some(NodeKind::Load { .. }) => inputs.columns.extend([v]),
@@ -144,8 +146,8 @@ impl<'a> Signals<'a> {
                 Some(NodeKind::Reward { args, .. }) => operands.extend(args),
                 node => {
                     let rollout = node.and_then(NodeKind::rollout).or_else(|| Some(analysis.output(v)?.0.rollout));
-                    let sampled = rollout.filter(|own| analysis.samplers.contains_key(own));
-                    inputs.rollouts.extend(sampled.map(|own| self.source(own)));
+                    let sampled = rollout.filter(|rollout| analysis.samplers.contains_key(rollout));
+                    inputs.rollouts.extend(sampled.map(|rollout| self.source(rollout)));
                     inputs.has_text = analysis.member(v).is_some_and(|(_, member)| member.is_text());
                 }
             }
@@ -153,24 +155,28 @@ impl<'a> Signals<'a> {
         if let Op::Restrict(_) = expr.op {
             operands.truncate(1);
         }
-        for own in operands.iter().filter_map(|operand| self.inputs.get(operand.0 as usize)) {
-            inputs.rollouts.extend(&own.rollouts);
-            inputs.columns.extend(&own.columns);
-            inputs.has_text |= own.has_text;
-            inputs.has_reward |= own.has_reward;
+
+        for inherited in operands.iter().filter_map(|operand| self.inputs.get(operand.0 as usize)) {
+            inputs.rollouts.extend(&inherited.rollouts);
+            inputs.columns.extend(&inherited.columns);
+            inputs.has_text |= inherited.has_text;
+            inputs.has_reward |= inherited.has_reward;
         }
         inputs
     }
 
+    /// The kind of signal that an expression is, with its values on a worse and on a better response.
     fn classify(&self, e: ExprRef) -> Option<(SignalKind, [f64; 2])> {
         const RISING: [f64; 2] = [0.0, 1.0];
         const FALLING: [f64; 2] = [1.0, 0.0];
+
         let graph = self.analysis.graph;
         let expr = graph.expr(e);
         let inputs = self.inputs(e);
         if inputs.rollouts.is_empty() || !matches!(expr.ty.elem, Elem::Float | Elem::Int | Elem::Bool) {
             return None;
         }
+
         match expr.op {
             Op::Value(v) => match self.node(v)? {
                 NodeKind::Reward { .. } => Some((SignalKind::External, RISING)),
@@ -210,16 +216,18 @@ impl<'a> Signals<'a> {
             if !response.has_text || response.has_reward {
                 return None;
             }
+
             // A response that a vote or a reward has chosen serves as the label.
             if target.has_reward && matches!(graph.expr(self.analysis.bound(sides[1 - side])).op, Op::Pick(_)) {
                 return Some(SignalKind::Answer);
             }
-            let prompts = response.rollouts.iter().filter_map(|own| match self.producer(*own)? {
+
+            let prompts = response.rollouts.iter().filter_map(|rollout| match self.producer(*rollout)? {
                 NodeKind::Generate { prompt, .. } => self.inputs.get(prompt.0 as usize),
                 _ => None,
             });
-            let shown = prompts.flat_map(|prompt| prompt.columns.iter().copied()).collect();
-            let kind = if target.columns.is_subset(&shown) { SignalKind::Rule } else { SignalKind::Answer };
+            let shown_columns = prompts.flat_map(|prompt| prompt.columns.iter().copied()).collect();
+            let kind = if target.columns.is_subset(&shown_columns) { SignalKind::Rule } else { SignalKind::Answer };
             (target.rollouts.is_empty() && !target.columns.is_empty()).then_some(kind)
         })
     }
@@ -234,6 +242,7 @@ impl<'a> Signals<'a> {
         };
         let then = constant(1)?;
         let otherwise = constant(2)?;
+
         let condition = graph.expr(self.analysis.bound(args[0]));
         let is_finished = |e| self.member(e) == Some(Member::Finished);
         if is_finished(args[0]) {

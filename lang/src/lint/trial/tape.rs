@@ -112,10 +112,10 @@ impl Tape {
         let mut gradients = vec![0.0; self.0.len()];
         gradients[result.entry] = 1.0;
         for entry in (1..=result.entry).rev() {
-            let own = gradients[entry];
-            if own != 0.0 {
+            let upstream = gradients[entry];
+            if upstream != 0.0 {
                 for (operand, partial) in self.0[entry] {
-                    gradients[operand] += own * partial;
+                    gradients[operand] += upstream * partial;
                 }
             }
         }
