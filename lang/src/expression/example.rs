@@ -23,7 +23,7 @@ const MAX_LINES: usize = 16;
 /// A stated value of an expression.
 #[derive(Clone, Debug)]
 pub struct Example {
-    /// The function below it.
+    /// The name of the function that the example documents.
     pub function: String,
     pub expression: String,
     pub inputs: Vec<InputValue>,
@@ -42,7 +42,7 @@ struct Iterations {
 
 /// Reads the examples of a text. A line that calls its function but has another form gives a diagnostic; prose gives nothing.
 pub fn examples(id: FileId, source: &Source) -> Vec<Result<Example, Box<Diagnostic>>> {
-    // One that is misspelled, or stands in the middle of a line, gets a hint.
+    // A marker in lower case, or in the middle of a line, is found too, so that it gets a hint.
     let has_marker = |text: &str| text.contains(MARKER) || text.contains("example:");
     if !has_marker(&source.text) {
         return vec![];

@@ -29,7 +29,7 @@ impl InputValue {
         }
 
         let mut elem = None;
-        infer_elem(&value, &axes, 0, &mut elem).map_err(|what| format!("`{name}` {what}"))?;
+        infer_elem(&value, &axes, 0, &mut elem).map_err(|problem| format!("`{name}` {problem}"))?;
         Ok(InputValue::typed(name, elem.unwrap_or(Elem::Float), &axes, value))
     }
 
@@ -60,7 +60,7 @@ fn is_name(word: &str) -> bool {
 /// Infers the element type, and checks that there is one level of lists for each axis.
 fn infer_elem(value: &Value, axes: &[&str], depth: usize, elem: &mut Option<Elem>) -> Result<(), String> {
     if depth == axes.len() {
-        let found = match value {
+        let leaf_elem = match value {
             Value::Number(_) => Some(Elem::Float),
             Value::Bool(_) => Some(Elem::Bool),
             Value::String(_) => Some(Elem::Text),
@@ -72,7 +72,7 @@ fn infer_elem(value: &Value, axes: &[&str], depth: usize, elem: &mut Option<Elem
             }
             Value::Object(_) => return Err("contains an object".into()),
         };
-        if found.is_some_and(|found| *elem.get_or_insert(found) != found) {
+        if leaf_elem.is_some_and(|leaf_elem| *elem.get_or_insert(leaf_elem) != leaf_elem) {
             return Err("mixes numbers, text and booleans".into());
         }
         return Ok(());

@@ -103,7 +103,7 @@ struct Context<'a> {
     load: &'a dyn Fn(&str) -> Option<String>,
 }
 
-/// The kind of axis that `index` takes an input's axis of uniform length for.
+/// How `index` interprets an input's axis of uniform length: as tokens, or as a group.
 #[derive(Clone, Copy, Default, PartialEq)]
 pub(crate) enum IndexedAxis {
     Tokens,
@@ -122,7 +122,7 @@ impl Context<'_> {
         // Every round turns at least one more axis into a sequence.
         for _ in 0..=self.inputs.iter().map(|input| input.axes.len()).sum::<usize>() {
             let mut sema = Sema::new("expression", self.load);
-            sema.bare = true;
+            sema.is_standalone = true;
             sema.indexed_axis = indexed_axis;
             let value = self.lower(&mut sema, text, &ragged);
 
@@ -142,7 +142,7 @@ impl Context<'_> {
         let id = sema.sources.add(Source::new("expression", text));
         let whole = Span::new(id, 0, text.len());
         let missing_params = self.program.map(|program| sema.open_program(program, self.param_inputs));
-        let module = sema.adopt("expression", nothing(id));
+        let module = sema.adopt("expression", empty_file(id));
         if self.program.is_none() {
             sema.add_prelude();
         }
@@ -156,7 +156,7 @@ impl Context<'_> {
         let (parsed, diagnostics) = crate::syntax::parse_expression(id, text);
         sema.diagnostics.extend(diagnostics);
         let mut env = Env::of(module);
-        declare(sema, &mut env, self.inputs, ragged, whole)?;
+        declare_inputs(sema, &mut env, self.inputs, ragged, whole)?;
         let value = sema.val(&parsed, &mut env).and_then(|val| match val {
             Val::Prompt(messages) => Some(messages),
             val => sema.as_expr(val, &parsed),
@@ -168,21 +168,21 @@ impl Context<'_> {
     }
 }
 
-/// Inputs become values, their axes become names.
-fn declare(sema: &mut Sema, env: &mut Env, inputs: &[Input], ragged: &[String], whole: Span) -> Option<()> {
+/// Declares each input as a value, and each of its axes as a name.
+fn declare_inputs(sema: &mut Sema, env: &mut Env, inputs: &[Input], ragged: &[String], whole: Span) -> Option<()> {
     for input in inputs {
         let name = ast::Name { text: input.name.clone(), span: whole };
         let mut axes: Vec<AxisId> = vec![];
-        for (at, (axis, length)) in input.axes.iter().enumerate() {
-            let last = at + 1 == input.axes.len();
-            let sequence = length.is_none() || ragged.contains(axis);
+        for (index, (axis, length)) in input.axes.iter().enumerate() {
+            let is_last = index + 1 == input.axes.len();
+            let is_sequence = length.is_none() || ragged.contains(axis);
             let size = match length {
-                Some(n) if !sequence => AxisSize::Fixed(*n),
+                Some(n) if !is_sequence => AxisSize::Fixed(*n),
                 Some(n) => AxisSize::Ragged(*n),
                 None => AxisSize::Ragged(usize::MAX >> 1),
             };
 
-            if sequence && !last {
+            if is_sequence && !is_last {
                 return sema.fail(Diagnostic::bare(
                     Code::WrongKindOfAxis,
                     format!("`{axis}` of `{}` is a sequence, so it must be the innermost axis", input.name),
@@ -197,8 +197,8 @@ fn declare(sema: &mut Sema, env: &mut Env, inputs: &[Input], ragged: &[String], 
 
         let ty = Type { elem: input.elem, axes };
         let value = sema.value(&input.name, ty.clone(), whole);
-        let x = sema.emit(Op::Value(value), vec![], ty, whole);
-        env.push(&name, Val::Expr(x), LocalKind::Argument);
+        let expr = sema.emit(Op::Value(value), vec![], ty, whole);
+        env.push(&name, Val::Expr(expr), LocalKind::Argument);
     }
     Some(())
 }
@@ -213,57 +213,57 @@ fn input_axis(
     outer: &[AxisId],
     whole: Span,
 ) -> Option<AxisId> {
-    let known = env.find(axis).map(|l| l.val.clone());
-    let a = match known {
+    let existing = env.find(axis).map(|l| l.val.clone());
+    let id = match existing {
         None => {
             let parents = match size {
                 AxisSize::Ragged(_) => outer.to_vec(),
                 _ => vec![],
             };
-            let a = sema.new_axis(axis, size, parents, whole);
+            let id = sema.new_axis(axis, size, parents, whole);
             let name = ast::Name { text: axis.into(), span: whole };
-            env.push(&name, Val::Axis(a), LocalKind::Axis);
-            return Some(a);
+            env.push(&name, Val::Axis(id), LocalKind::Axis);
+            return Some(id);
         }
-        Some(Val::Axis(a)) => a,
+        Some(Val::Axis(id)) => id,
         Some(_) => {
             return sema
                 .fail(Diagnostic::bare(Code::DuplicateName, format!("`{axis}` is an input and an axis of `{input}`")));
         }
     };
 
-    let have = sema.graph.axis(a).clone();
-    if outer.contains(&a) {
+    let declared = sema.graph.axis(id).clone();
+    if outer.contains(&id) {
         return sema.fail(Diagnostic::bare(Code::DuplicateName, format!("`{input}` has the axis `{axis}` twice")));
     }
 
-    match (have.size, size) {
+    match (declared.size, size) {
         (AxisSize::Fixed(m), AxisSize::Fixed(n)) if m != n => sema.fail(Diagnostic::bare(
             Code::NoSuchAxis,
             format!("`{axis}` has length {n} in `{input}` but length {m} in an earlier input"),
         )),
-        (AxisSize::Ragged(_), _) if have.parents != outer => sema.fail(Diagnostic::bare(
+        (AxisSize::Ragged(_), _) if declared.parents != outer => sema.fail(Diagnostic::bare(
             Code::NoSuchAxis,
             format!(
                 "`{axis}` is a sequence over `{}`, and `{input}` has it over `{}`",
-                sema.show_axes(&have.parents),
+                sema.show_axes(&declared.parents),
                 sema.show_axes(outer),
             ),
         )),
         (AxisSize::Ragged(m), AxisSize::Fixed(n) | AxisSize::Ragged(n)) => {
             // Lengths are compared at evaluation, when the values are known.
-            sema.graph.axes[a.0 as usize].size = AxisSize::Ragged(m.max(n));
-            Some(a)
+            sema.graph.axes[id.0 as usize].size = AxisSize::Ragged(m.max(n));
+            Some(id)
         }
         (AxisSize::Fixed(_), AxisSize::Ragged(_)) => {
             // The first input happened to be uniform.
-            sema.sequences.insert(a);
-            Some(a)
+            sema.sequences.insert(id);
+            Some(id)
         }
-        _ => Some(a),
+        _ => Some(id),
     }
 }
 
-fn nothing(id: FileId) -> ast::File {
+fn empty_file(id: FileId) -> ast::File {
     ast::File { id, doc: String::new(), items: vec![], comments: vec![], exprs: 0 }
 }

@@ -24,51 +24,53 @@ struct Group {
 }
 
 impl Printer<'_, '_> {
-    /// Prints the tokens `a..b` at the current position of a line with this indentation.
-    pub fn line(&mut self, a: usize, b: usize, indent: usize, pad: Option<usize>) {
-        let piece = Piece { first: a, pad };
-        let width = indent + flat_width(self.tokens, piece, a, b);
-        let commented = b > a && self.comment_before(self.tokens.code[b - 1].lo);
-        if self.tokens.at(a) == "log" && pad.is_none() && width > WIDTH && !commented {
-            return self.metrics(piece, a, b, indent);
+    /// Prints the tokens `start..end` at the current position of a line with this indentation.
+    pub fn line(&mut self, start: usize, end: usize, indent: usize, pad: Option<usize>) {
+        let piece = Piece { first: start, pad };
+        let width = indent + flat_width(self.tokens, piece, start, end);
+        let has_comment = end > start && self.comment_before(self.tokens.code[end - 1].lo);
+        if self.tokens.at(start) == "log" && pad.is_none() && width > WIDTH && !has_comment {
+            return self.print_metrics(piece, start, end, indent);
         }
-        self.run(piece, a, b, indent, 0);
+        self.print_tokens(piece, start, end, indent, 0);
     }
 
     /// Prints a long `log` with one metric per line.
-    fn metrics(&mut self, piece: Piece, a: usize, b: usize, indent: usize) {
-        let all = parts(self.tokens, Group { open: a, close: b });
-        let inner = indent + "log ".len();
+    fn print_metrics(&mut self, piece: Piece, start: usize, end: usize, indent: usize) {
+        let metrics = parts(self.tokens, Group { open: start, close: end });
+        let inner_indent = indent + "log ".len();
         self.out.push_str("log ");
-        for (k, (from, to)) in all.iter().enumerate() {
+        for (k, (from, to)) in metrics.iter().enumerate() {
             if k > 0 {
                 self.out.push(',');
-                self.newline(inner, false);
+                self.newline(inner_indent, false);
             }
-            self.run(piece, *from, *to, inner, 1);
+            self.print_tokens(piece, *from, *to, inner_indent, 1);
         }
     }
 
-    /// Prints `a..b`; `tail` columns follow on the same line.
-    fn run(&mut self, piece: Piece, a: usize, b: usize, indent: usize, tail: usize) {
-        if b <= a {
+    /// Prints `start..end`; `tail` columns follow on the same line.
+    fn print_tokens(&mut self, piece: Piece, start: usize, end: usize, indent: usize, tail: usize) {
+        if end <= start {
             return;
         }
-        let commented = self.comment_before(self.tokens.code[b - 1].lo);
-        let width = flat_width(self.tokens, piece, a, b);
-        if !commented && self.column() + width + tail <= WIDTH {
-            for i in a..b {
-                self.token(piece, a, b, i, indent);
+
+        let has_comment = self.comment_before(self.tokens.code[end - 1].lo);
+        let width = flat_width(self.tokens, piece, start, end);
+        if !has_comment && self.column() + width + tail <= WIDTH {
+            for i in start..end {
+                self.print_token(piece, start, end, i, indent);
             }
             return;
         }
-        let broken = self.broken_groups(piece, a, b, indent, tail);
-        let mut i = a;
-        while i < b {
-            self.token(piece, a, b, i, indent);
+
+        let broken = self.broken_groups(piece, start, end, indent, tail);
+        let mut i = start;
+        while i < end {
+            self.print_token(piece, start, end, i, indent);
             match broken.iter().find(|g| g.open == i) {
                 Some(group) => {
-                    self.group(piece, *group, indent);
+                    self.print_group(piece, *group, indent);
                     i = group.close + 1;
                 }
                 None => i += 1,
@@ -76,14 +78,14 @@ impl Printer<'_, '_> {
         }
     }
 
-    /// One token, and what separates it from the one before.
-    fn token(&mut self, piece: Piece, a: usize, b: usize, i: usize, indent: usize) {
-        if dropped(self.tokens, i, b) {
+    /// Prints token `i` of `start..end`, with the comments or spaces before it.
+    fn print_token(&mut self, piece: Piece, start: usize, end: usize, i: usize, indent: usize) {
+        if is_trailing_comma(self.tokens, i, end) {
             return;
         }
         if self.inner_comments(i, indent + 2) {
             self.newline(indent + 2, false);
-        } else if i > a {
+        } else if i > start {
             let spaces = spaces(self.tokens, piece, i);
             self.out.extend(std::iter::repeat_n(' ', spaces));
         }
@@ -91,65 +93,69 @@ impl Printer<'_, '_> {
     }
 
     /// Prints a broken group with one element per line, and its closing bracket.
-    fn group(&mut self, piece: Piece, group: Group, indent: usize) {
-        let inner = indent + 2;
+    fn print_group(&mut self, piece: Piece, group: Group, indent: usize) {
+        let inner_indent = indent + 2;
         let parts = parts(self.tokens, group);
-        let comma = parts.len() > 1;
+        let has_commas = parts.len() > 1;
         for (from, to) in &parts {
             // Comments on their own lines stay above the element that they precede.
-            self.inner_comments(*from, inner);
-            self.newline(inner, false);
-            self.run(piece, *from, *to, inner, usize::from(comma));
-            if comma {
+            self.inner_comments(*from, inner_indent);
+            self.newline(inner_indent, false);
+            self.print_tokens(piece, *from, *to, inner_indent, usize::from(has_commas));
+            if has_commas {
                 self.out.push(',');
             }
         }
-        self.inner_comments(group.close, inner);
+
+        self.inner_comments(group.close, inner_indent);
         self.newline(indent, false);
         self.out.push_str(self.tokens.at(group.close));
     }
 
-    /// The groups of `a..b` that are broken: those with comments in them, then the widest ones until
+    /// The groups of `start..end` that are broken: those with comments in them, then the widest ones until
     /// the lines fit.
-    fn broken_groups(&self, piece: Piece, a: usize, b: usize, indent: usize, tail: usize) -> Vec<Group> {
+    fn broken_groups(&self, piece: Piece, start: usize, end: usize, indent: usize, tail: usize) -> Vec<Group> {
         let tokens = self.tokens;
-        let all: Vec<Group> = groups(tokens, a, b).into_iter().collect();
-        let commented = |g: &Group| {
-            let lo = tokens.code[g.open].hi;
-            let hi = tokens.code[g.close].lo;
+
+        let has_comment = |group: &Group| {
+            let lo = tokens.code[group.open].hi;
+            let hi = tokens.code[group.close].lo;
             let next = tokens.comments.partition_point(|c| (c.span.lo as usize) < lo);
             tokens.comments.get(next).is_some_and(|c| (c.span.lo as usize) < hi)
         };
-        let (mut broken, mut rest): (Vec<Group>, Vec<Group>) = all.into_iter().partition(|g| commented(g));
-        rest.retain(|g| g.close > g.open + 1);
-        if rest.len() > MANY_GROUPS {
-            broken.append(&mut rest);
-            broken.sort_by_key(|g| g.open);
+
+        let (mut broken, mut flat): (Vec<Group>, Vec<Group>) =
+            groups(tokens, start, end).into_iter().partition(|group| has_comment(group));
+        flat.retain(|group| group.close > group.open + 1);
+        if flat.len() > MANY_GROUPS {
+            broken.append(&mut flat);
+            broken.sort_by_key(|group| group.open);
             return broken;
         }
-        rest.sort_by_key(|g| flat_width(tokens, piece, g.open, g.close + 1));
-        while self.widest(piece, a, b, indent, &broken) + tail > WIDTH {
-            let Some(next) = rest.pop() else {
+
+        flat.sort_by_key(|group| flat_width(tokens, piece, group.open, group.close + 1));
+        while self.widest_line(piece, start, end, indent, &broken) + tail > WIDTH {
+            let Some(next) = flat.pop() else {
                 break;
             };
             broken.push(next);
-            broken.sort_by_key(|g| g.open);
+            broken.sort_by_key(|group| group.open);
         }
         broken
     }
 
-    /// The widest of the lines that `a..b` takes, the content of broken groups left out.
-    fn widest(&self, piece: Piece, a: usize, b: usize, indent: usize, broken: &[Group]) -> usize {
+    /// The widest of the lines that `start..end` takes, the content of broken groups left out.
+    fn widest_line(&self, piece: Piece, start: usize, end: usize, indent: usize, broken: &[Group]) -> usize {
         let mut column = self.column();
         let mut widest = 0;
-        let mut from = a;
+        let mut from = start;
         for group in broken {
             column += flat_width(self.tokens, piece, from, group.open + 1);
             widest = widest.max(column);
             column = indent;
             from = group.close;
         }
-        widest.max(column + flat_width(self.tokens, piece, from, b))
+        widest.max(column + flat_width(self.tokens, piece, from, end))
     }
 
     /// Columns taken on the current line.
@@ -159,29 +165,29 @@ impl Printer<'_, '_> {
     }
 }
 
-/// The outermost groups of `a..b`, in order.
-fn groups(tokens: &Tokens, a: usize, b: usize) -> Vec<Group> {
-    let mut found = vec![];
+/// The outermost groups of `start..end`, in order.
+fn groups(tokens: &Tokens, start: usize, end: usize) -> Vec<Group> {
+    let mut outermost = vec![];
     let mut open = vec![];
-    for i in a..b {
+    for i in start..end {
         match tokens.at(i) {
             "(" | "[" | "{" => open.push(i),
             ")" | "]" | "}" => {
-                if let Some(start) = open.pop()
+                if let Some(opener) = open.pop()
                     && open.is_empty()
                 {
-                    found.push(Group { open: start, close: i });
+                    outermost.push(Group { open: opener, close: i });
                 }
             }
             _ => {}
         }
     }
-    found
+    outermost
 }
 
 /// The comma-separated elements of a group.
 fn parts(tokens: &Tokens, group: Group) -> Vec<(usize, usize)> {
-    let mut found = vec![];
+    let mut elements = vec![];
     let mut depth = 0usize;
     let mut from = group.open + 1;
     for i in group.open + 1..group.close {
@@ -189,29 +195,29 @@ fn parts(tokens: &Tokens, group: Group) -> Vec<(usize, usize)> {
             "(" | "[" | "{" => depth += 1,
             ")" | "]" | "}" => depth = depth.saturating_sub(1),
             "," if depth == 0 => {
-                found.push((from, i));
+                elements.push((from, i));
                 from = i + 1;
             }
             _ => {}
         }
     }
     if from < group.close {
-        found.push((from, group.close));
+        elements.push((from, group.close));
     }
-    found
+    elements
 }
 
 /// Whether token `i` is a trailing comma, which is not printed; a broken group adds its own.
-fn dropped(tokens: &Tokens, i: usize, b: usize) -> bool {
-    tokens.at(i) == "," && (i + 1 == b || matches!(tokens.at(i + 1), ")" | "]" | "}"))
+fn is_trailing_comma(tokens: &Tokens, i: usize, end: usize) -> bool {
+    tokens.at(i) == "," && (i + 1 == end || matches!(tokens.at(i + 1), ")" | "]" | "}"))
 }
 
-/// The width of `a..b` on one line.
-fn flat_width(tokens: &Tokens, piece: Piece, a: usize, b: usize) -> usize {
-    (a..b)
-        .filter(|i| !dropped(tokens, *i, b))
+/// The width of `start..end` on one line.
+fn flat_width(tokens: &Tokens, piece: Piece, start: usize, end: usize) -> usize {
+    (start..end)
+        .filter(|i| !is_trailing_comma(tokens, *i, end))
         .map(|i| {
-            let before = if i > a { spaces(tokens, piece, i) } else { 0 };
+            let before = if i > start { spaces(tokens, piece, i) } else { 0 };
             before + tokens.at(i).chars().count()
         })
         .sum()
@@ -221,16 +227,17 @@ fn flat_width(tokens: &Tokens, piece: Piece, a: usize, b: usize) -> usize {
 fn spaces(tokens: &Tokens, piece: Piece, i: usize) -> usize {
     match piece.pad {
         Some(pad) if i == piece.first + 1 => (pad + 1).saturating_sub(tokens.at(piece.first).len()).max(1),
-        _ => usize::from(spaced(tokens, piece, i)),
+        _ => usize::from(has_space_before(tokens, piece, i)),
     }
 }
 
-fn spaced(tokens: &Tokens, piece: Piece, i: usize) -> bool {
+fn has_space_before(tokens: &Tokens, piece: Piece, i: usize) -> bool {
     let before = i - 1;
-    let one = tokens.at(before);
-    let two = tokens.at(i);
+    let left = tokens.at(before);
+    let right = tokens.at(i);
     let after_value = tokens.ends_value(before) && !is_keyword(tokens, piece, before);
-    match (one, two) {
+
+    match (left, right) {
         (_, "," | ";" | ":" | ")" | "]") => false,
         ("(" | "[" | ".", _) | (_, ".") => false,
         ("{", "}") => false,
@@ -239,7 +246,7 @@ fn spaced(tokens: &Tokens, piece: Piece, i: usize) -> bool {
         (_, "..") => !after_value,
         ("..", "=") => true,
         ("..", _) => false,
-        (_, "(") => !tokens.is_word(before) || is_hard(one) || is_keyword(tokens, piece, before),
+        (_, "(") => !tokens.is_word(before) || is_hard(left) || is_keyword(tokens, piece, before),
         (_, "[") => !after_value,
         _ => true,
     }
@@ -255,6 +262,7 @@ fn is_keyword(tokens: &Tokens, piece: Piece, i: usize) -> bool {
     if piece.pad.is_some() {
         return false;
     }
+
     let word = tokens.at(i);
     if i == piece.first {
         return matches!(word, "minimize" | "assert" | "return");

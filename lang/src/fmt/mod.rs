@@ -27,9 +27,9 @@ pub struct Formatted {
 pub fn format(text: &str) -> Formatted {
     let parsed = parse_with_layout(FileId(0), text);
     let mut out = print::program(&parsed);
-    let broken = !parsed.diagnostics.is_empty();
+    let has_errors = !parsed.diagnostics.is_empty();
     // Reindenting around a broken piece can change its extent; such a text is left unchanged.
-    if !same_words(&parsed, &out) || (broken && !settled(&out)) {
+    if !same_words(&parsed, &out) || (has_errors && !is_fixed_point(&out)) {
         out = text.to_string();
     }
     Formatted { text: out, diagnostics: parsed.diagnostics }
@@ -57,7 +57,8 @@ fn without_comments(text: &str) -> String {
     code
 }
 
-fn settled(text: &str) -> bool {
+/// Whether formatting leaves a text unchanged.
+fn is_fixed_point(text: &str) -> bool {
     let again = parse_with_layout(FileId(0), text);
     let printed = print::program(&again);
     printed == text && same_words(&again, &printed)
@@ -78,7 +79,7 @@ mod tests {
     use super::same_code;
 
     #[test]
-    fn comments_and_layout_are_not_code() {
+    fn same_code_ignores_comments_and_layout() {
         let plain = "param n: int in 1.. = 4\nfn f(x: float) -> float {\n  y = max(x, n)\n  return y\n}\n";
         let edited = "//! Title.\n\n/// Help.\nparam n:int in 1..=4 // Why.\n\nfn f(\n  x: float, // Input.\n) -> float {\n    \
                       y = max(x,n); return y\n}";
@@ -87,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn the_content_of_a_string_is_code() {
+    fn same_code_compares_the_content_of_strings() {
         let with = |text: &str| format!("param p: text = \"\"\"{text}\"\"\"\n");
         for (a, b) in [("a // b", "a // c"), ("a b", "a  b"), ("a\nb", "a\n\nb")] {
             assert!(!same_code(&with(a), &with(b)), "{a:?} and {b:?}");

@@ -6,7 +6,7 @@ use crate::syntax::tokens::Tokens;
 /// The text of a program.
 pub(super) fn program(parsed: &Parsed<'_>) -> String {
     let mut printer = Printer { tokens: &parsed.tokens, out: String::new(), comment: 0 };
-    printer.nodes(&parsed.nodes, 0, 0, parsed.tokens.text.len());
+    printer.print_nodes(&parsed.nodes, 0, 0, parsed.tokens.text.len());
     if !printer.out.is_empty() {
         printer.out.push('\n');
     }
@@ -21,38 +21,39 @@ pub(super) struct Printer<'a, 't> {
 }
 
 impl Printer<'_, '_> {
-    /// The pieces between two offsets of the source, each on a line of its own.
-    fn nodes(&mut self, nodes: &[Node], indent: usize, start: usize, end: usize) {
+    /// Prints the pieces between two offsets of the source, each on a line of its own.
+    fn print_nodes(&mut self, nodes: &[Node], indent: usize, start: usize, end: usize) {
         let mut position = start;
-        let mut begun = false;
+        let mut has_output = false;
         let pads = self.alignment(nodes);
         for (node, pad) in nodes.iter().zip(pads) {
             let first = self.tokens.code[node.first()].lo;
-            begun |= self.comments_before(first, &mut position, indent, begun);
-            let blank = begun && self.blank(position, first);
+            has_output |= self.print_comments_before(first, &mut position, indent, has_output);
+            let blank = has_output && self.has_blank_line(position, first);
             self.newline(indent, blank);
-            begun = true;
-            self.node(node, indent, pad);
+            has_output = true;
+            self.print_node(node, indent, pad);
             position = self.tokens.code[node.end() - 1].hi;
         }
-        self.comments_before(end, &mut position, indent, begun);
+        self.print_comments_before(end, &mut position, indent, has_output);
     }
 
-    fn node(&mut self, node: &Node, indent: usize, pad: usize) {
+    fn print_node(&mut self, node: &Node, indent: usize, pad: usize) {
         match node {
-            Node::Line { a, b, bind } => self.line(*a, *b, indent, bind.then_some(pad)),
-            Node::Verbatim { a, b } => {
-                let span = self.tokens.span(*a, *b);
+            Node::Line { start, end, bind } => self.line(*start, *end, indent, bind.then_some(pad)),
+            Node::Verbatim { start, end } => {
+                let span = self.tokens.span(*start, *end);
                 self.out.push_str(&self.tokens.text[span.range()]);
                 self.skip_comments(span.hi as usize);
             }
-            Node::Block { a, open, body, close } => {
-                self.line(*a, open + 1, indent, None);
-                let start = self.tokens.code[*open].hi;
-                let end = self.tokens.code[*close].lo;
-                let length = self.out.len();
-                self.nodes(body, indent + 2, start, end);
-                if self.out.len() > length {
+            Node::Block { start, open, body, close } => {
+                self.line(*start, open + 1, indent, None);
+                let body_start = self.tokens.code[*open].hi;
+                let body_end = self.tokens.code[*close].lo;
+
+                let length_before = self.out.len();
+                self.print_nodes(body, indent + 2, body_start, body_end);
+                if self.out.len() > length_before {
                     self.newline(indent, false);
                 }
                 self.out.push('}');
@@ -63,36 +64,38 @@ impl Printer<'_, '_> {
     /// For each piece, the padded width of the name before its `=`: the widest in its run of adjacent bindings.
     fn alignment(&self, nodes: &[Node]) -> Vec<usize> {
         let mut pads = vec![0; nodes.len()];
-        let mut run = 0;
+        let mut run_start = 0;
         for i in 0..nodes.len() {
-            let Node::Line { a, bind: true, .. } = nodes[i] else {
-                run = i + 1;
+            let Node::Line { start, bind: true, .. } = nodes[i] else {
+                run_start = i + 1;
                 continue;
             };
-            let joined = i > run && self.adjacent(&nodes[i - 1], &nodes[i]);
-            if !joined {
-                run = i;
+            let continues_run = i > run_start && self.are_adjacent(&nodes[i - 1], &nodes[i]);
+            if !continues_run {
+                run_start = i;
             }
-            let width = self.tokens.at(a).len();
-            let widest = width.max(if joined { pads[i - 1] } else { 0 });
+
+            let width = self.tokens.at(start).len();
+            let widest = width.max(if continues_run { pads[i - 1] } else { 0 });
             pads[i] = widest;
-            if joined && widest > pads[i - 1] {
-                pads[run..i].fill(widest);
+            if continues_run && widest > pads[i - 1] {
+                pads[run_start..i].fill(widest);
             }
         }
         pads
     }
 
     /// Whether two pieces have neither a blank line nor a comment line between them.
-    fn adjacent(&self, one: &Node, two: &Node) -> bool {
-        let from = self.tokens.code[one.end() - 1].hi;
-        let to = self.tokens.code[two.first()].lo;
+    fn are_adjacent(&self, upper: &Node, lower: &Node) -> bool {
+        let from = self.tokens.code[upper.end() - 1].hi;
+        let to = self.tokens.code[lower.first()].lo;
         let comments = &self.tokens.comments;
         let first = comments.partition_point(|c| (c.span.lo as usize) < from);
         let between = comments[first..]
             .iter()
             .zip(&self.tokens.comment_line_start[first..])
             .take_while(|(c, _)| (c.span.lo as usize) < to);
+
         let mut position = from;
         for (comment, alone) in between {
             if *alone {
@@ -100,35 +103,37 @@ impl Printer<'_, '_> {
             }
             position = comment.span.hi as usize;
         }
-        !self.blank(position, to)
+        !self.has_blank_line(position, to)
     }
 
     /// Whether the source has an empty line between two offsets with no token between them.
-    fn blank(&self, from: usize, to: usize) -> bool {
+    fn has_blank_line(&self, from: usize, to: usize) -> bool {
         let gap = self.tokens.text.get(from..to).unwrap_or("");
         gap.bytes().filter(|b| *b == b'\n').count() > 1
     }
 
     /// Prints the comments before `offset`; returns whether any was on its own line.
-    fn comments_before(&mut self, offset: usize, position: &mut usize, indent: usize, begun: bool) -> bool {
-        let mut own = false;
+    fn print_comments_before(&mut self, offset: usize, position: &mut usize, indent: usize, has_output: bool) -> bool {
+        let mut started_line = false;
         while let Some(comment) = self.tokens.comments.get(self.comment) {
             if comment.span.lo as usize >= offset {
                 break;
             }
-            let trailing = !self.tokens.comment_line_start[self.comment];
-            if trailing && !self.out.is_empty() && !own {
+
+            let is_trailing = !self.tokens.comment_line_start[self.comment];
+            if is_trailing && !self.out.is_empty() && !started_line {
                 self.out.push_str("  ");
             } else {
-                let blank = (begun || own) && self.blank(*position, comment.span.lo as usize);
+                let blank = (has_output || started_line) && self.has_blank_line(*position, comment.span.lo as usize);
                 self.newline(indent, blank);
-                own = true;
+                started_line = true;
             }
+
             self.out.push_str(&self.tokens.text[comment.span.range()]);
             *position = comment.span.hi as usize;
             self.comment += 1;
         }
-        own
+        started_line
     }
 
     fn skip_comments(&mut self, offset: usize) {
@@ -160,10 +165,10 @@ impl Printer<'_, '_> {
     /// must follow.
     pub fn inner_comments(&mut self, i: usize, indent: usize) -> bool {
         let offset = self.tokens.code[i].lo;
-        let mut any = false;
+        let mut has_printed = false;
         while self.comment_before(offset) {
-            let trailing = !self.tokens.comment_line_start[self.comment];
-            if trailing && !any {
+            let is_trailing = !self.tokens.comment_line_start[self.comment];
+            if is_trailing && !has_printed {
                 self.out.push_str("  ");
             } else {
                 self.newline(indent, false);
@@ -171,8 +176,8 @@ impl Printer<'_, '_> {
             let span = self.tokens.comments[self.comment].span;
             self.out.push_str(&self.tokens.text[span.range()]);
             self.comment += 1;
-            any = true;
+            has_printed = true;
         }
-        any
+        has_printed
     }
 }

@@ -21,27 +21,30 @@ impl Candidates<'_> {
             .and_then(|m| document.defined(m))
             .or_else(|| self.callable(&call.callee))
             .and_then(|at| document.function(at));
-        let mut takes: Vec<(String, String)> = vec![];
-        if let Some((_, f)) = declared {
-            for p in &f.params {
-                let end = p.default.as_ref().map_or(p.ty.span.hi, |d| d.span.hi);
-                let rest = Span { lo: p.ty.span.lo, hi: end, ..p.ty.span };
-                takes.push((p.name.text.clone(), document.text(rest).to_string()));
+
+        // The callee's parameters: each label, with the text of its type and default.
+        let mut params: Vec<(String, String)> = vec![];
+        if let Some((_, function)) = declared {
+            for param in &function.params {
+                let end = param.default.as_ref().map_or(param.ty.span.hi, |d| d.span.hi);
+                let rest = Span { lo: param.ty.span.lo, hi: end, ..param.ty.span };
+                params.push((param.name.text.clone(), document.text(rest).to_string()));
             }
         } else {
             let entries = reference::entries().iter();
             let entry = entries.filter(|e| e.name == call.callee);
             let entry = entry.max_by_key(|e| !e.arguments().is_empty());
-            for a in entry.map(Entry::arguments).unwrap_or_default() {
-                takes.push((a.label.into(), a.rest.into()));
+            for argument in entry.map(Entry::arguments).unwrap_or_default() {
+                params.push((argument.label.into(), argument.rest.into()));
             }
         }
-        let wanted = match &call.label {
-            Some(l) => takes.iter().find(|(name, _)| name == l),
-            None => takes.get(call.index),
+
+        let current = match &call.label {
+            Some(l) => params.iter().find(|(name, _)| name == l),
+            None => params.get(call.index),
         };
-        let axes = wanted.is_some_and(|(_, rest)| rest.starts_with("ax"));
-        if axes {
+        let takes_axis = current.is_some_and(|(_, rest)| rest.starts_with("ax"));
+        if takes_axis {
             self.operand_axes(call);
         }
         if call.label.as_deref() == Some("with") {
@@ -50,10 +53,11 @@ impl Candidates<'_> {
                 self.def(id, 0);
             }
         }
-        if call.front {
-            for (i, (label, rest)) in takes.iter().enumerate() {
+
+        if call.allows_label {
+            for (i, (label, rest)) in params.iter().enumerate() {
                 // An argument before the cursor is given by its position.
-                if call.given.contains(label) || i < call.index.min(takes.len()) {
+                if call.given.contains(label) || i < call.index.min(params.len()) {
                     continue;
                 }
                 let candidate = self.push(1, CompletionKind::Label, label);
@@ -63,6 +67,7 @@ impl Candidates<'_> {
         }
     }
 
+    /// The definition of the function with this name: in the file, imported, or in the prelude.
     fn callable(&self, name: &str) -> Option<Span> {
         let document = self.document;
         match document.names.item(name) {
@@ -89,24 +94,26 @@ impl Candidates<'_> {
                 None => self.axes_within(span),
             };
         }
+
         let listed = call.list.as_deref().unwrap_or_default();
         if axes.is_empty() {
             let names = &document.names;
             for id in names.visible(self.replace.lo) {
                 let def = names.def(id);
-                let ragged = match document.meaning(def.span) {
-                    Some(NameKind::Axis(a)) => document.is_ragged(*a),
+                let is_ragged = match document.meaning(def.span) {
+                    Some(NameKind::Axis(axis)) => document.is_ragged(*axis),
                     _ => true,
                 };
-                let fits = def.kind == DefKind::Axis && (ragged || !ragged_only);
+                let fits = def.kind == DefKind::Axis && (is_ragged || !ragged_only);
                 if fits && !listed.contains(&def.name) {
                     self.def(id, 0);
                 }
             }
             return;
         }
-        for a in axes {
-            let name = document.axis_name(a).to_string();
+
+        for axis in axes {
+            let name = document.axis_name(axis).to_string();
             if !listed.contains(&name) {
                 self.push(0, CompletionKind::Axis, &name);
             }
@@ -120,6 +127,7 @@ impl Candidates<'_> {
         let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_';
         let names = &document.names;
         let visible = names.visible(self.replace.lo);
+
         let mut axes = vec![];
         for word in text.split(|c| !is_word(c)) {
             let def = visible.iter().map(|d| names.def(*d));

@@ -16,28 +16,28 @@ use super::{Document, first_word};
 pub(super) struct Candidates<'d> {
     pub(super) document: &'d Document,
     pub(super) replace: Span,
-    found: Vec<Completion>,
+    completions: Vec<Completion>,
 }
 
 impl<'d> Candidates<'d> {
     pub fn new(document: &'d Document, replace: Span) -> Self {
-        Candidates { document, replace, found: vec![] }
+        Candidates { document, replace, completions: vec![] }
     }
 
     /// The completions, best first, without duplicates.
     pub fn sorted(mut self) -> Vec<Completion> {
-        self.found.sort_by(|a, b| (a.rank, &a.label).cmp(&(b.rank, &b.label)));
+        self.completions.sort_by(|a, b| (a.rank, &a.label).cmp(&(b.rank, &b.label)));
         let mut seen = std::collections::HashSet::new();
-        self.found.retain(|c| seen.insert(c.label.clone()));
-        self.found
+        self.completions.retain(|c| seen.insert(c.label.clone()));
+        self.completions
     }
 
     pub fn has_axes(&self) -> bool {
-        self.found.iter().any(|c| c.kind == CompletionKind::Axis)
+        self.completions.iter().any(|c| c.kind == CompletionKind::Axis)
     }
 
     pub(super) fn push(&mut self, rank: u8, kind: CompletionKind, label: &str) -> &mut Completion {
-        self.found.push(Completion {
+        self.completions.push(Completion {
             label: label.into(),
             kind,
             detail: String::new(),
@@ -47,11 +47,11 @@ impl<'d> Candidates<'d> {
             rank,
             also: vec![],
         });
-        let last = self.found.len() - 1;
-        &mut self.found[last]
+        let last = self.completions.len() - 1;
+        &mut self.completions[last]
     }
 
-    fn entry(&mut self, rank: u8, kind: CompletionKind, entry: &Entry) -> &mut Completion {
+    fn push_entry(&mut self, rank: u8, kind: CompletionKind, entry: &Entry) -> &mut Completion {
         let (detail, doc) = described(entry);
         let candidate = self.push(rank, kind, entry.name);
         candidate.detail = detail.lines().next().unwrap_or_default().to_string();
@@ -59,16 +59,17 @@ impl<'d> Candidates<'d> {
         candidate
     }
 
+    /// Completes a fixed list of keywords or labels.
     pub fn words(&mut self, words: &[&str]) {
-        for w in words {
-            let kind = match *w {
+        for word in words {
+            let kind = match *word {
                 "minibatch" | "epochs" | "shuffle" | "iterations" => CompletionKind::Label,
                 "adamw" => CompletionKind::Operator,
                 _ => CompletionKind::Keyword,
             };
-            let candidate = self.push(0, kind, w);
+            let candidate = self.push(0, kind, word);
             if kind == CompletionKind::Label {
-                candidate.insert = format!("{w}: ");
+                candidate.insert = format!("{word}: ");
             }
         }
     }
@@ -76,11 +77,12 @@ impl<'d> Candidates<'d> {
     pub fn item_keywords(&mut self) {
         for word in ITEMS {
             if let Some(entry) = reference::within(word, Chapter::Item) {
-                self.entry(0, CompletionKind::Keyword, entry);
+                self.push_entry(0, CompletionKind::Keyword, entry);
             }
         }
     }
 
+    /// Completes the keywords that can begin a statement in this kind of body.
     pub fn statement(&mut self, body: &str) {
         let words: &[&str] = match body {
             "step" => &["train", "log", "next", "rows", "assert"],
@@ -90,7 +92,7 @@ impl<'d> Candidates<'d> {
         };
         for word in words {
             if let Some(entry) = reference::within(word, Chapter::Statement) {
-                self.entry(0, CompletionKind::Keyword, entry);
+                self.push_entry(0, CompletionKind::Keyword, entry);
             }
         }
     }
@@ -98,7 +100,7 @@ impl<'d> Candidates<'d> {
     pub fn types(&mut self) {
         for entry in reference::entries() {
             if entry.chapter == Chapter::Type {
-                self.entry(0, CompletionKind::Type, entry);
+                self.push_entry(0, CompletionKind::Type, entry);
             }
         }
         for word in ["chat", "image", "json", "model"] {
@@ -112,6 +114,7 @@ impl<'d> Candidates<'d> {
         self.named(&[CompletionKind::Axis]);
     }
 
+    /// Completes the model kinds or sources that can follow the `=` of an item.
     pub fn kinds(&mut self, item: &str) {
         let chapter = if item == "model" { Chapter::Model } else { Chapter::Source };
         for entry in reference::entries() {
@@ -124,7 +127,7 @@ impl<'d> Candidates<'d> {
                     _ => matches!(item, "data" | "model"),
                 };
             if fits {
-                self.entry(0, CompletionKind::Operator, entry);
+                self.push_entry(0, CompletionKind::Operator, entry);
             }
         }
     }
@@ -146,11 +149,12 @@ impl<'d> Candidates<'d> {
             Some(_) => return self.named(&[CompletionKind::Param]),
             None => self.written_cases(),
         };
+
         let before = self.document.source().text.get(..at as usize);
-        let quoted = before.is_some_and(|t| t.ends_with('"'));
+        let in_quotes = before.is_some_and(|t| t.ends_with('"'));
         for case in cases {
             let candidate = self.push(0, CompletionKind::Choice, &case);
-            if !quoted {
+            if !in_quotes {
                 candidate.insert = format!("\"{case}\"");
             }
         }
@@ -176,13 +180,13 @@ impl<'d> Candidates<'d> {
             return;
         }
 
-        let dotted = before.ends_with('.');
+        let follows_dot = before.ends_with('.');
         for module in rlhf_stdlib::modules() {
-            let name = if dotted { module.strip_prefix("std.").unwrap_or(module) } else { module };
+            let name = if follows_dot { module.strip_prefix("std.").unwrap_or(module) } else { module };
             let doc = rlhf_stdlib::module(module).unwrap_or_default();
-            let first = doc.lines().next().and_then(|l| l.strip_prefix("//! "));
+            let summary = doc.lines().next().and_then(|l| l.strip_prefix("//! "));
             let candidate = self.push(0, CompletionKind::Module, name);
-            candidate.doc = first.unwrap_or_default().to_string();
+            candidate.doc = summary.unwrap_or_default().to_string();
         }
     }
 
@@ -190,22 +194,24 @@ impl<'d> Candidates<'d> {
     pub fn functions_of(&mut self, path: &str) {
         let document = self.document;
         let mut sources = document.compiled.sources.iter();
-        let own = document.compiled.file.id;
-        let file = sources.find(|(id, s)| s.name == path && *id != own);
-        let standard = library::functions().iter().filter(|f| f.module == path);
-        for f in standard {
-            self.function(0, f);
+        let main_file = document.compiled.file.id;
+        let file = sources.find(|(id, s)| s.name == path && *id != main_file);
+
+        let standard = library::functions().iter().filter(|function| function.module == path);
+        for function in standard {
+            self.push_function(0, function);
         }
         if let Some((id, source)) = file
             && rlhf_stdlib::module(path).is_none()
             && let Some(tree) = document.tree(id)
         {
-            for f in library::of_file("", tree, source) {
-                self.function(0, &f);
+            for function in library::of_file("", tree, source) {
+                self.push_function(0, &function);
             }
         }
-        let named: Vec<String> = self.imported(path);
-        self.found.retain(|c| !named.contains(&c.label));
+
+        let imported: Vec<String> = self.imported(path);
+        self.completions.retain(|c| !imported.contains(&c.label));
     }
 
     /// The names already imported from a path, except the one at the cursor.
@@ -216,20 +222,20 @@ impl<'d> Candidates<'d> {
             ItemKind::Use(u) => Some(u),
             _ => None,
         });
-        let same = uses.filter(|u| match &u.path {
+        let of_path = uses.filter(|u| match &u.path {
             UsePath::File(p, _) => p == path,
             UsePath::Dotted(names) => {
                 let names: Vec<&str> = names.iter().map(|n| n.text.as_str()).collect();
                 names.join(".") == path
             }
         });
-        same.flat_map(|u| &u.names).filter(|n| n.span.lo != self.replace.lo).map(|n| n.text.clone()).collect()
+        of_path.flat_map(|u| &u.names).filter(|n| n.span.lo != self.replace.lo).map(|n| n.text.clone()).collect()
     }
 
-    fn function(&mut self, rank: u8, f: &LibraryFunction) -> &mut Completion {
-        let candidate = self.push(rank, CompletionKind::Function, &f.name);
-        candidate.detail = f.signature.clone();
-        candidate.doc = f.doc.clone();
+    fn push_function(&mut self, rank: u8, function: &LibraryFunction) -> &mut Completion {
+        let candidate = self.push(rank, CompletionKind::Function, &function.name);
+        candidate.detail = function.signature.clone();
+        candidate.doc = function.doc.clone();
         candidate
     }
 
@@ -245,46 +251,47 @@ impl<'d> Candidates<'d> {
             document.meaning(m.span).or_else(|| document.meaning(def?))
         });
         // The statement at the cursor may not parse, so the name is looked up where it is bound.
-        let named = meaning.or_else(|| self.bound_before(dot));
-        match named {
+        let kind = meaning.or_else(|| self.bound_before(dot));
+
+        match kind {
             Some(NameKind::Rollout(r)) => {
-                let sampled =
+                let is_sampled =
                     document.compiled.facts.rollouts.get(r.0 as usize).is_none_or(|r| !self.is_answer(&r.name));
                 if document.compiled.facts.episodes.contains(r) {
                     for name in [".reward", ".turn_reward", ".turn", ".turns", ".chat", ".failed"] {
-                        self.member(name);
+                        self.push_member(name);
                     }
                 }
                 if document.compiled.facts.agents.contains(r) {
-                    self.member(".role");
-                    self.member(".threads");
+                    self.push_member(".role");
+                    self.push_member(".threads");
                 }
                 if self.is_call_of("split", dot) {
                     let is_turns = document.compiled.facts.episodes.contains(r);
-                    self.member(if is_turns { ".observation" } else { ".before" });
-                    self.member(".step");
+                    self.push_member(if is_turns { ".observation" } else { ".before" });
+                    self.push_member(".step");
                 }
                 for name in [".text", ".answer", ".thought", ".logp", ".age", ".given", ".finished"] {
-                    if sampled || !matches!(name, ".logp" | ".age" | ".given") {
-                        self.member(name);
+                    if is_sampled || !matches!(name, ".logp" | ".age" | ".given") {
+                        self.push_member(name);
                     }
                 }
             }
             Some(NameKind::Value(ty)) if !ty.axes.is_empty() && self.is_call_of("value", dot) => {
-                self.member(".end");
+                self.push_member(".end");
             }
             Some(_) => {}
             None => {
                 for name in [".text", ".logp", ".finished", ".end"] {
-                    self.member(name);
+                    self.push_member(name);
                 }
             }
         }
     }
 
-    fn member(&mut self, name: &str) {
+    fn push_member(&mut self, name: &str) {
         if let Some(entry) = reference::builtin(name) {
-            let candidate = self.entry(0, CompletionKind::Member, entry);
+            let candidate = self.push_entry(0, CompletionKind::Member, entry);
             candidate.label = name.trim_start_matches('.').into();
             candidate.insert = candidate.label.clone();
         }
@@ -311,16 +318,16 @@ impl<'d> Candidates<'d> {
         let Some(id) = self.named_before(dot) else {
             return false;
         };
-        self.bound_to(&self.document.names.def(id).span, verb)
+        self.is_bound_to(&self.document.names.def(id).span, verb)
     }
 
     fn is_answer(&self, name: &str) -> bool {
         let defs = self.document.names.defs.iter();
         let mut bound = defs.filter(|d| d.kind == DefKind::Binding && d.name == name);
-        bound.any(|d| self.bound_to(&d.span, "answer"))
+        bound.any(|d| self.is_bound_to(&d.span, "answer"))
     }
 
-    fn bound_to(&self, name: &Span, verb: &str) -> bool {
+    fn is_bound_to(&self, name: &Span, verb: &str) -> bool {
         let rest = self.document.text_after(*name);
         let value = rest.strip_prefix('=').unwrap_or_default().trim_start();
         first_word(value) == verb
@@ -341,7 +348,8 @@ impl<'d> Candidates<'d> {
         let document = self.document;
         let def = document.names.def(id);
         let meaning = document.meaning(def.span);
-        let shown = meaning.and_then(|w| document.show(w)).unwrap_or_default();
+        let shown_type = meaning.and_then(|w| document.show(w)).unwrap_or_default();
+
         let mut doc = String::new();
         let detail = match def.kind {
             DefKind::Function | DefKind::Import => {
@@ -350,28 +358,30 @@ impl<'d> Candidates<'d> {
                     _ => Some(def.span),
                 };
                 match at.and_then(|at| Some((at, document.function(at)?))) {
-                    Some((at, (item, f))) => {
+                    Some((at, (item, function))) => {
                         doc = item.doc.clone().unwrap_or_default();
                         let source = document.compiled.sources.get(at.file);
-                        library::signature(item, f, source)
+                        library::signature(item, function, source)
                     }
                     None => String::new(),
                 }
             }
-            DefKind::Column | DefKind::Argument if shown.is_empty() => {
+            DefKind::Column | DefKind::Argument if shown_type.is_empty() => {
                 def.ty.map_or("", |t| document.text(t)).to_string()
             }
             DefKind::Param => {
                 let item = document.compiled.file.items.get(def.item);
                 doc = item.and_then(|i| i.doc.clone()).unwrap_or_default();
-                shown
+                shown_type
             }
             DefKind::Axis => String::new(),
-            _ => shown,
+            _ => shown_type,
         };
+
         let name = def.name.clone();
         let candidate = self.push(rank, kind_of(def.kind), &name);
-        (candidate.detail, candidate.doc) = (detail, doc);
+        candidate.detail = detail;
+        candidate.doc = doc;
     }
 
     /// Completes everything that is valid in an expression.
@@ -379,11 +389,11 @@ impl<'d> Candidates<'d> {
         let document = self.document;
         let at = self.replace.lo;
         let text = document.source().text.get(..at as usize);
-        let line = text.and_then(|t| t.rfind('\n')).map_or(0, |n| n as u32);
+        let line_start = text.and_then(|t| t.rfind('\n')).map_or(0, |n| n as u32);
         for id in document.names.visible(at) {
             let def = document.names.def(id);
             // A binding is not in scope on its own line.
-            if def.kind == DefKind::Binding && def.span.lo >= line {
+            if def.kind == DefKind::Binding && def.span.lo >= line_start {
                 continue;
             }
             let rank = match def.kind {
@@ -394,77 +404,77 @@ impl<'d> Candidates<'d> {
             };
             self.def(id, rank);
         }
+
         let block = document.names.block(at).map(|b| b.place);
-        let verbs = matches!(block, Some(VersionRead::Step | VersionRead::Eval | VersionRead::Train(_)));
+        let allows_verbs = matches!(block, Some(VersionRead::Step | VersionRead::Eval | VersionRead::Train(_)));
         for entry in reference::entries() {
             match entry.chapter {
                 Chapter::Operator => {
-                    self.entry(5, CompletionKind::Operator, entry);
+                    self.push_entry(5, CompletionKind::Operator, entry);
                 }
-                Chapter::Verb if verbs && !entry.name.starts_with('.') => {
-                    self.entry(4, CompletionKind::Verb, entry);
+                Chapter::Verb if allows_verbs && !entry.name.starts_with('.') => {
+                    self.push_entry(4, CompletionKind::Verb, entry);
                 }
                 _ => {}
             }
         }
+
         for word in ["if", "iteration", "iterations"] {
             if let Some(entry) = reference::within(word, Chapter::Statement) {
-                self.entry(6, CompletionKind::Keyword, entry);
+                self.push_entry(6, CompletionKind::Keyword, entry);
             }
         }
         for word in ["then", "else", "and", "or", "not", "true", "false"] {
             self.push(7, CompletionKind::Keyword, word);
         }
-        for f in library::functions() {
-            let visible = self.found.iter().any(|c| c.label == f.name);
-            match f.module == library::PRELUDE {
-                true => {
-                    self.function(4, f);
-                }
-                false if !visible => {
-                    let also = self.import(f);
-                    let candidate = self.function(8, f);
-                    candidate.also = vec![also];
-                    candidate.detail = format!("{} (from {})", f.signature, f.module);
-                }
-                false => {}
+
+        for function in library::functions() {
+            let is_offered = self.completions.iter().any(|c| c.label == function.name);
+            if function.module == library::PRELUDE {
+                self.push_function(4, function);
+            } else if !is_offered {
+                let import = self.import_edit(function);
+                let candidate = self.push_function(8, function);
+                candidate.also = vec![import];
+                candidate.detail = format!("{} (from {})", function.signature, function.module);
             }
         }
     }
 
     /// The edit that imports a function: into the `use` of its module, or as a new line at the top.
-    fn import(&self, f: &LibraryFunction) -> (Span, String) {
-        let own = self.document.compiled.file.id;
+    fn import_edit(&self, function: &LibraryFunction) -> (Span, String) {
+        let main_file = self.document.compiled.file.id;
         let file = &self.document.compiled.file;
         let mut last_use = None;
         for item in &file.items {
-            let ItemKind::Use(u) = &item.kind else {
+            let ItemKind::Use(import) = &item.kind else {
                 continue;
             };
             last_use = Some(item.span.hi);
-            let UsePath::Dotted(path) = &u.path else {
+            let UsePath::Dotted(path) = &import.path else {
                 continue;
             };
             let path: Vec<&str> = path.iter().map(|n| n.text.as_str()).collect();
-            if path.join(".") == f.module
-                && let Some(last) = u.names.last()
+            if path.join(".") == function.module
+                && let Some(last) = import.names.last()
             {
                 let at = last.span.hi as usize;
-                return (Span::new(own, at, at), format!(", {}", f.name));
+                return (Span::new(main_file, at, at), format!(", {}", function.name));
             }
         }
-        let line = format!("use {} {{ {} }}", f.module, f.name);
+
+        let line_start = format!("use {} {{ {} }}", function.module, function.name);
         match last_use {
-            Some(end) => (Span::new(own, end as usize, end as usize), format!("\n{line}")),
+            Some(end) => (Span::new(main_file, end as usize, end as usize), format!("\n{line_start}")),
             None => {
                 let doc = file.comments.iter();
                 let mut doc = doc.filter(|c| c.kind == crate::syntax::ast::CommentKind::Module);
                 match doc.next_back() {
                     Some(c) => {
                         let end = c.span.hi as usize;
-                        (Span::new(own, end, end), format!("\n{line}"))
+                        (Span::new(main_file, end, end), format!("\n{line_start}"))
                     }
-                    None => (Span::new(own, 0, 0), format!("{line}\n")),
+                    None => (Span::new(main_file, 0, 0), format!("{line_start}\n")),
                 }
             }
         }
@@ -479,6 +489,7 @@ impl<'d> Candidates<'d> {
             let candidate = self.push(2, CompletionKind::Label, word);
             candidate.insert = format!("{word}: ");
         }
+
         let names = &self.document.names;
         for (i, def) in names.defs.iter().enumerate() {
             if matches!(def.kind, DefKind::Binding | DefKind::Model) {

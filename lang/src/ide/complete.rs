@@ -57,9 +57,11 @@ impl Document {
         while !source.text.is_char_boundary(offset as usize) {
             offset -= 1;
         }
+
         let cursor = Cursor::at(&source.text, offset);
         let replace = Span { file: self.compiled.file.id, lo: cursor.word.0, hi: cursor.word.1 };
         let mut candidates = super::candidates::Candidates::new(self, replace);
+
         match &cursor.context {
             Context::Nothing => {}
             Context::Member(dot) => candidates.members(*dot),

@@ -67,7 +67,7 @@ pub(super) struct Call {
     /// The names in the list, if the cursor is inside one.
     pub list: Option<Vec<String>>,
     /// Whether the cursor is at the start of an argument, where a label is allowed.
-    pub front: bool,
+    pub allows_label: bool,
 }
 
 /// The cursor in a text.
@@ -85,6 +85,7 @@ impl Cursor {
         let text = &text[base..end];
         let tokens = Tokens::scan(FileId(0), text);
         let at = offset as usize - base;
+
         let touching = |t: &Token| t.lo < at && at <= t.hi;
         let current = tokens.code.iter().position(touching);
         let word = current.filter(|i| tokens.is_word(*i));
@@ -93,15 +94,17 @@ impl Cursor {
             None => tokens.code.partition_point(|t| t.hi <= at && t.lo < at),
         };
         let lo = word.map_or(at, |i| tokens.code[i].lo);
+
         // A comment extends to the end of its line, white space included.
-        let line = text[..at].rfind('\n').map_or(0, |n| n + 1);
-        let in_comment = tokens.comments.iter().any(|c| (line..at).contains(&(c.span.lo as usize)));
+        let line_start = text[..at].rfind('\n').map_or(0, |n| n + 1);
+        let in_comment = tokens.comments.iter().any(|c| (line_start..at).contains(&(c.span.lo as usize)));
         let in_text = current.is_some_and(|i| match tokens.code[i].kind {
             TokenKind::Text => at < tokens.code[i].hi,
             TokenKind::OpenText => true,
             TokenKind::Number | TokenKind::BadNumber => true,
             _ => false,
         });
+
         let reader = Reader { tokens: &tokens, before, lo };
         let mut context = match (in_comment, in_text) {
             (true, _) => Context::Nothing,
@@ -115,19 +118,19 @@ impl Cursor {
 
 /// The byte range from the start of the item around an offset to the start of the next item.
 fn item_around(text: &str, at: usize) -> (usize, usize) {
-    let begins = |line: &str| ITEMS.contains(&super::first_word(line));
-    let mut front = 0;
-    let mut from = 0;
+    let begins_item = |line: &str| ITEMS.contains(&super::first_word(line));
+    let mut item_start = 0;
+    let mut line_start = 0;
     for line in text.split_inclusive('\n') {
-        if begins(line) {
-            if from > at {
-                return (front, from);
+        if begins_item(line) {
+            if line_start > at {
+                return (item_start, line_start);
             }
-            front = from;
+            item_start = line_start;
         }
-        from += line.len();
+        line_start += line.len();
     }
-    (front, text.len())
+    (item_start, text.len())
 }
 
 impl Context {
@@ -138,7 +141,8 @@ impl Context {
             Context::Value(Some(call)) => {
                 call.at += base;
                 if let Some((lo, hi)) = &mut call.first {
-                    (*lo, *hi) = (*lo + base, *hi + base);
+                    *lo += base;
+                    *hi += base;
                 }
             }
             _ => {}
@@ -148,7 +152,7 @@ impl Context {
 
 /// An open bracket before the cursor.
 #[derive(Clone, Copy)]
-struct Frame {
+struct OpenBracket {
     open: usize,
     mark: u8,
 }
@@ -162,7 +166,8 @@ struct Reader<'a, 't> {
 }
 
 impl<'t> Reader<'_, 't> {
-    fn back(&self, n: usize) -> &'t str {
+    /// The text of the `n`th token before the cursor's word; empty if there is none.
+    fn token_before(&self, n: usize) -> &'t str {
         match self.before.checked_sub(n) {
             Some(i) => self.tokens.at(i),
             None => "",
@@ -201,7 +206,7 @@ impl<'t> Reader<'_, 't> {
     }
 
     /// Whether the cursor's word is the first on its line.
-    fn fresh_line(&self) -> bool {
+    fn is_line_start(&self) -> bool {
         let Some(last) = self.before.checked_sub(1) else {
             return true;
         };
@@ -209,31 +214,32 @@ impl<'t> Reader<'_, 't> {
         self.tokens.text[from..self.lo].contains('\n')
     }
 
-    fn frames(&self, head: usize) -> Vec<Frame> {
-        let mut frames: Vec<Frame> = vec![];
+    /// The brackets between the item's first token and the cursor that are still open, outermost first.
+    fn brackets(&self, head: usize) -> Vec<OpenBracket> {
+        let mut brackets: Vec<OpenBracket> = vec![];
         for i in head..self.before {
             // An unclosed bracket does not extend over the following statements.
             if self.tokens.code[i].line_start && self.begins_statement(i) {
-                let brace = frames.iter().rposition(|f| f.mark == b'{');
-                frames.truncate(brace.map_or(0, |b| b + 1));
+                let brace = brackets.iter().rposition(|f| f.mark == b'{');
+                brackets.truncate(brace.map_or(0, |b| b + 1));
             }
             let mark = self.tokens.at(i);
             match mark {
-                "(" | "[" | "{" => frames.push(Frame { open: i, mark: mark.as_bytes()[0] }),
+                "(" | "[" | "{" => brackets.push(OpenBracket { open: i, mark: mark.as_bytes()[0] }),
                 ")" | "]" | "}" => {
                     let opener = match mark {
                         ")" => b'(',
                         "]" => b'[',
                         _ => b'{',
                     };
-                    if let Some(at) = frames.iter().rposition(|f| f.mark == opener) {
-                        frames.truncate(at);
+                    if let Some(at) = brackets.iter().rposition(|f| f.mark == opener) {
+                        brackets.truncate(at);
                     }
                 }
                 _ => {}
             }
         }
-        frames
+        brackets
     }
 
     fn begins_statement(&self, i: usize) -> bool {
@@ -244,27 +250,28 @@ impl<'t> Reader<'_, 't> {
     }
 
     fn context(&self) -> Context {
-        if self.back(1) == "." && self.back(2) != "." {
+        if self.token_before(1) == "." && self.token_before(2) != "." {
             return self.member();
         }
         let Some(head) = self.item() else {
-            return if self.fresh_line() { Context::Item } else { Context::Nothing };
+            return if self.is_line_start() { Context::Item } else { Context::Nothing };
         };
-        let frames = self.frames(head);
+
+        let brackets = self.brackets(head);
         let item = self.tokens.at(head);
-        match frames.last() {
-            None if self.fresh_line() && self.complete(head) => Context::Item,
+        match brackets.last() {
+            None if self.is_line_start() && self.is_item_complete(head) => Context::Item,
             None => self.in_head(item, head),
-            Some(f) if f.mark == b'{' => self.in_braces(item, head, &frames),
-            Some(_) => self.in_brackets(item, head, &frames),
+            Some(f) if f.mark == b'{' => self.in_braces(item, head, &brackets),
+            Some(_) => self.in_brackets(item, head, &brackets),
         }
     }
 
     /// Whether the text before the cursor's line can be a complete item.
-    fn complete(&self, head: usize) -> bool {
+    fn is_item_complete(&self, head: usize) -> bool {
         self.before > head + 1
             && !matches!(
-                self.back(1),
+                self.token_before(1),
                 "=" | "," | ":" | "->" | "+" | "-" | "*" | "/" | "^" | "then" | "else" | "if" | "in"
             )
     }
@@ -275,7 +282,7 @@ impl<'t> Reader<'_, 't> {
         };
         if let Some(head) = self.item()
             && self.tokens.at(head) == "use"
-            && self.frames(head).is_empty()
+            && self.brackets(head).is_empty()
         {
             return Context::Module;
         }
@@ -284,7 +291,7 @@ impl<'t> Reader<'_, 't> {
 
     /// The context outside all brackets.
     fn in_head(&self, item: &str, head: usize) -> Context {
-        let last = self.back(1);
+        let last = self.token_before(1);
         match item {
             "use" => Context::Module,
             "param" | "state" if last == ":" => Context::Type,
@@ -309,10 +316,10 @@ impl<'t> Reader<'_, 't> {
         }
     }
 
-    fn in_braces(&self, item: &str, head: usize, frames: &[Frame]) -> Context {
-        let last = self.back(1);
-        let braces = frames.iter().filter(|f| f.mark == b'{').count();
-        let open = frames.last().map_or(head, |f| f.open);
+    fn in_braces(&self, item: &str, head: usize, brackets: &[OpenBracket]) -> Context {
+        let last = self.token_before(1);
+        let braces = brackets.iter().filter(|f| f.mark == b'{').count();
+        let open = brackets.last().map_or(head, |f| f.open);
         match item {
             "use" => Context::Import(self.path(head, open)),
             "data" if last == ":" => Context::Type,
@@ -336,10 +343,11 @@ impl<'t> Reader<'_, 't> {
     }
 
     fn in_body(&self, body: &'static str) -> Context {
-        let last = self.back(1);
-        if (self.fresh_line() && !self.continues_line()) || matches!(last, "{" | ";") {
+        let last = self.token_before(1);
+        if (self.is_line_start() && !self.continues_line()) || matches!(last, "{" | ";") {
             return Context::Statement(body);
         }
+
         // The words of the statement before the cursor.
         let begins = |i: &usize| self.tokens.code[*i].line_start && self.begins_or_opens(*i);
         let from = (0..self.before).rev().find(begins).unwrap_or(self.before);
@@ -364,7 +372,7 @@ impl<'t> Reader<'_, 't> {
     /// Whether the previous line ends in the middle of an expression.
     fn continues_line(&self) -> bool {
         matches!(
-            self.back(1),
+            self.token_before(1),
             "=" | "+"
                 | "-"
                 | "*"
@@ -399,34 +407,38 @@ impl<'t> Reader<'_, 't> {
         path.trim_matches('"').to_string()
     }
 
-    fn in_brackets(&self, item: &str, head: usize, frames: &[Frame]) -> Context {
-        let last = self.back(1);
-        let Some(frame) = frames.last() else {
+    fn in_brackets(&self, item: &str, head: usize, brackets: &[OpenBracket]) -> Context {
+        let last = self.token_before(1);
+        let Some(bracket) = brackets.last() else {
             return Context::Value(None);
         };
-        let outer = frames.len() < 2;
-        let signature = matches!(item, "fn" | "reward" | "env") && !self.after_equals(head);
-        if signature && frames.first().is_some_and(|f| f.mark == b'(') {
-            return match (frame.mark, last) {
+
+        let is_outermost = brackets.len() < 2;
+        let in_signature = matches!(item, "fn" | "reward" | "env") && !self.after_equals(head);
+        if in_signature && brackets.first().is_some_and(|f| f.mark == b'(') {
+            return match (bracket.mark, last) {
                 (b'[', _) => Context::TypeAxes,
                 (_, ":") => Context::Type,
                 (_, "=") => Context::Value(None),
                 _ => Context::Nothing,
             };
         }
-        if signature && frame.mark == b'[' {
+        if in_signature && bracket.mark == b'[' {
             return Context::TypeAxes;
         }
+
         // The axes that a step or a verb introduces.
-        let binds = frame.mark == b'['
-            && (self.tokens.at(frame.open.saturating_sub(1)) == ")" || (outer && matches!(item, "step" | "eval")));
-        if binds {
+        let binds_axes = bracket.mark == b'['
+            && (self.tokens.at(bracket.open.saturating_sub(1)) == ")"
+                || (is_outermost && matches!(item, "step" | "eval")));
+        if binds_axes {
             return match last {
                 "[" | "," => Context::TypeAxes,
                 _ => Context::Value(None),
             };
         }
-        let call = self.call(frames);
+
+        let call = self.call(brackets);
         match call.as_ref().and_then(|c| c.label.as_deref()) {
             Some("dtype") => Context::Words(&["f32", "bf16"]),
             Some("per") => Context::Words(&["token", "response"]),
@@ -438,15 +450,16 @@ impl<'t> Reader<'_, 't> {
         }
     }
 
-    fn call(&self, frames: &[Frame]) -> Option<Call> {
-        let at = frames.iter().rposition(|f| f.mark == b'(')?;
+    fn call(&self, brackets: &[OpenBracket]) -> Option<Call> {
+        let at = brackets.iter().rposition(|f| f.mark == b'(')?;
         // Only a list may be open between the call and the cursor.
-        let list = match frames.len() - at {
+        let list = match brackets.len() - at {
             1 => None,
-            2 if frames[at + 1].mark == b'[' => Some(frames[at + 1].open),
+            2 if brackets[at + 1].mark == b'[' => Some(brackets[at + 1].open),
             _ => return None,
         };
-        let open = frames[at].open;
+
+        let open = brackets[at].open;
         let callee = open.checked_sub(1).filter(|i| self.tokens.is_name(*i))?;
         let mut call = Call {
             callee: self.tokens.at(callee).to_string(),
@@ -456,38 +469,40 @@ impl<'t> Reader<'_, 't> {
             given: vec![],
             first: None,
             list: None,
-            front: matches!(self.back(1), "(" | ","),
+            allows_label: matches!(self.token_before(1), "(" | ","),
         };
+
         let end = list.unwrap_or(self.before);
         let mut depth = 0usize;
-        let mut front = open + 1;
+        let mut argument_start = open + 1;
         for i in open + 1..end {
             match self.tokens.at(i) {
                 "(" | "[" | "{" => depth += 1,
                 ")" | "]" | "}" => depth = depth.saturating_sub(1),
                 "," if depth == 0 => {
-                    if call.index == 0 && front < i {
-                        let span = self.tokens.span(front, i);
+                    if call.index == 0 && argument_start < i {
+                        let span = self.tokens.span(argument_start, i);
                         call.first = Some((span.lo, span.hi));
                     }
                     call.index += 1;
                     call.label = None;
-                    front = i + 1;
+                    argument_start = i + 1;
                 }
-                ":" if depth == 0 && i == front + 1 => {
-                    let label = self.tokens.at(front).to_string();
+                ":" if depth == 0 && i == argument_start + 1 => {
+                    let label = self.tokens.at(argument_start).to_string();
                     call.given.push(label.clone());
                     call.label = Some(label);
                 }
                 _ => {}
             }
         }
+
         // Labels after the cursor also count as given.
         call.given.extend(self.labels_after());
         if let Some(open) = list {
             let words = (open + 1..self.before).filter(|i| self.tokens.is_word(*i));
             call.list = Some(words.map(|i| self.tokens.at(i).to_string()).collect());
-            call.front = false;
+            call.allows_label = false;
         }
         Some(call)
     }

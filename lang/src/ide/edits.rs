@@ -21,29 +21,36 @@ pub fn format(text: &str) -> Option<(Span, String)> {
     if new == text {
         return None;
     }
+
+    // Replace only the part between the common prefix and the common suffix.
     let same = |(a, b): &(char, char)| a == b;
     let width = |(c, _): (char, char)| c.len_utf8();
-    let front: usize = text.chars().zip(new.chars()).take_while(same).map(width).sum();
-    let old_rest = &text[front..];
-    let new_rest = &new[front..];
+    let prefix_len: usize = text.chars().zip(new.chars()).take_while(same).map(width).sum();
+    let old_rest = &text[prefix_len..];
+    let new_rest = &new[prefix_len..];
     let backwards = old_rest.chars().rev().zip(new_rest.chars().rev());
-    let back: usize = backwards.take_while(same).map(width).sum();
-    let span = Span::new(FileId(0), front, text.len() - back);
-    Some((span, new_rest[..new_rest.len() - back].to_string()))
+    let suffix_len: usize = backwards.take_while(same).map(width).sum();
+
+    let span = Span::new(FileId(0), prefix_len, text.len() - suffix_len);
+    Some((span, new_rest[..new_rest.len() - suffix_len].to_string()))
 }
 
 impl Document {
     /// The fixes of diagnostics that touch a range of this text.
     pub fn actions(&self, range: Span) -> Vec<Action> {
-        let own = self.compiled.file.id;
+        let main_file = self.compiled.file.id;
         let diagnostics = self.compiled.diagnostics.iter().enumerate();
         diagnostics
-            .filter_map(|(i, d)| {
-                let at = d.span()?;
-                let fix = d.fix.as_ref()?;
-                let touches = at.file == own && at.lo <= range.hi && range.lo <= at.hi;
-                let here = fix.edits.iter().all(|(s, _)| s.file == own);
-                (touches && here).then(|| Action { title: fix.title.clone(), diagnostic: i, edits: fix.edits.clone() })
+            .filter_map(|(i, problem)| {
+                let at = problem.span()?;
+                let fix = problem.fix.as_ref()?;
+                let touches = at.file == main_file && at.lo <= range.hi && range.lo <= at.hi;
+                let is_local = fix.edits.iter().all(|(s, _)| s.file == main_file);
+                (touches && is_local).then(|| Action {
+                    title: fix.title.clone(),
+                    diagnostic: i,
+                    edits: fix.edits.clone(),
+                })
             })
             .collect()
     }

@@ -35,12 +35,13 @@ impl Document {
         if self.in_comment(offset) {
             return None;
         }
+
         let mention = self.names.at(offset);
-        let about = mention.and_then(|m| {
-            let (code, doc) = self.about(m)?;
+        let of_name = mention.and_then(|m| {
+            let (code, doc) = self.describe(m)?;
             Some(Hover { span: m.span, code, doc })
         });
-        about.or_else(|| self.expression(offset))
+        of_name.or_else(|| self.expression(offset))
     }
 
     pub(super) fn in_comment(&self, offset: u32) -> bool {
@@ -49,34 +50,35 @@ impl Document {
         comments[..after].last().is_some_and(|c| offset <= c.span.hi)
     }
 
-    fn about(&self, m: &Mention) -> Option<(String, String)> {
-        match m.target {
-            Target::Def(id) => self.about_def(id, m),
-            Target::Word(chapter) => self.about_word(m.span, chapter),
-            Target::Label(head) => self.about_label(m.span, head),
-            Target::Open => match self.defined(m) {
-                Some(at) => self.about_function(at).or_else(|| self.about_item(at)),
-                None => self.about_builtin(m.span),
+    /// The code and the documentation of a mention's hover.
+    fn describe(&self, mention: &Mention) -> Option<(String, String)> {
+        match mention.target {
+            Target::Def(id) => self.describe_def(id, mention),
+            Target::Word(chapter) => self.describe_word(mention.span, chapter),
+            Target::Label(head) => self.describe_label(mention.span, head),
+            Target::Open => match self.defined(mention) {
+                Some(at) => self.describe_function(at).or_else(|| self.describe_item(at)),
+                None => self.describe_builtin(mention.span),
             },
         }
     }
 
-    fn about_def(&self, id: DefId, m: &Mention) -> Option<(String, String)> {
+    fn describe_def(&self, id: DefId, mention: &Mention) -> Option<(String, String)> {
         let def = self.names.def(id);
         match def.kind {
             DefKind::Import => {
-                self.imported(def).and_then(|at| self.about_function(at).or_else(|| self.about_item(at)))
+                self.imported(def).and_then(|at| self.describe_function(at).or_else(|| self.describe_item(at)))
             }
-            DefKind::Function => self.about_function(def.span),
+            DefKind::Function => self.describe_function(def.span),
             DefKind::Param | DefKind::Data | DefKind::Reward | DefKind::State => {
                 Some((self.declaration(def), self.doc(def)))
             }
             DefKind::Model => {
-                let version = self.version(id, m.place);
+                let version = self.version(id, mention.place);
                 Some((self.declaration(def), join(&[&version, &self.doc(def)])))
             }
-            DefKind::Column => self.about_column(def, m.span),
-            DefKind::Argument => self.about_argument(def),
+            DefKind::Column => self.describe_column(def, mention.span),
+            DefKind::Argument => self.describe_argument(def),
             DefKind::Axis => {
                 let code = match self.meaning(def.span) {
                     Some(NameKind::Axis(a)) => self.axis(*a),
@@ -85,12 +87,12 @@ impl Document {
                 Some((code, String::new()))
             }
             DefKind::Binding => {
-                let meaning = self.meaning(m.span).or_else(|| self.meaning(def.span));
+                let meaning = self.meaning(mention.span).or_else(|| self.meaning(def.span));
                 let Some(meaning) = meaning else {
                     return Some((def.name.clone(), String::new()));
                 };
                 let doc = match meaning {
-                    NameKind::Rollout(r) => self.about_rollout(*r),
+                    NameKind::Rollout(r) => self.describe_rollout(*r),
                     _ => String::new(),
                 };
                 let ty = self.show(meaning)?;
@@ -169,14 +171,14 @@ impl Document {
         }
     }
 
-    fn about_rollout(&self, r: RolloutId) -> String {
+    fn describe_rollout(&self, r: RolloutId) -> String {
         let axes = self.rollout_axes(r);
         let lines: Vec<String> = axes.iter().map(|a| format!("`{}`", self.axis(*a))).collect();
         lines.join("  \n")
     }
 
     /// A function of any file, with its documentation and where it is from.
-    fn about_function(&self, at: Span) -> Option<(String, String)> {
+    fn describe_function(&self, at: Span) -> Option<(String, String)> {
         let (item, f) = self.function(at)?;
         let source = self.compiled.sources.get(at.file);
         let doc = item.doc.clone().unwrap_or_default();
@@ -185,7 +187,7 @@ impl Document {
     }
 
     /// A setting or an item of a task, by a span within it.
-    fn about_item(&self, at: Span) -> Option<(String, String)> {
+    fn describe_item(&self, at: Span) -> Option<(String, String)> {
         let item = self.tree(at.file)?.items.iter().find(|item| item.span.range().contains(&(at.lo as usize)))?;
         let from = format!("From `{}`.", self.compiled.sources.get(at.file).name);
 
@@ -216,11 +218,12 @@ impl Document {
         let def = self.names.def(id);
         let name = &def.name;
         let models = &self.compiled.facts.models;
-        let frozen = models.iter().find(|m| m.span == def.span);
-        if let Some(ModelKind::Frozen(of)) = frozen.map(|m| &m.kind) {
-            let of = models.get(of.0 as usize).map_or("another model", |m| &m.name);
-            return format!("`{name}`: the initial weights of `{of}`, never trained.");
+        let model = models.iter().find(|m| m.span == def.span);
+        if let Some(ModelKind::Frozen(original)) = model.map(|m| &m.kind) {
+            let original = models.get(original.0 as usize).map_or("another model", |m| &m.name);
+            return format!("`{name}`: the initial weights of `{original}`, never trained.");
         }
+
         match place {
             VersionRead::Train(Some(trained)) if trained == id => {
                 format!("`{name}`, being trained in `train {name}`: gradients flow through it.")
@@ -233,12 +236,13 @@ impl Document {
         }
     }
 
-    fn about_column(&self, def: &Def, at: Span) -> Option<(String, String)> {
+    fn describe_column(&self, def: &Def, at: Span) -> Option<(String, String)> {
         let item = self.compiled.file.items.get(def.item)?;
         let ItemKind::Data(data) = &item.kind else {
             return None;
         };
         let column = data.columns.iter().find(|c| c.name.span == def.span)?;
+
         let ty = match self.meaning(at) {
             Some(NameKind::Value(ty)) => self.compiled.facts.show_type(ty),
             _ => self.text(column.ty.span).to_string(),
@@ -250,7 +254,7 @@ impl Document {
         Some((format!("{}: {ty}", def.name), doc))
     }
 
-    fn about_argument(&self, def: &Def) -> Option<(String, String)> {
+    fn describe_argument(&self, def: &Def) -> Option<(String, String)> {
         let declared = one_line(self.text(def.ty?));
         let doc = match self.meaning(def.span).and_then(|w| self.show(w)) {
             Some(shown) if shown != declared => format!("`{shown}` in the first call."),
@@ -259,23 +263,22 @@ impl Document {
         Some((format!("{}: {declared}", def.name), doc))
     }
 
-    fn about_word(&self, span: Span, chapter: Chapter) -> Option<(String, String)> {
+    fn describe_word(&self, span: Span, chapter: Chapter) -> Option<(String, String)> {
         let word = self.text(span);
         let lo = span.lo.checked_sub(1)?;
         let is_member = self.text(Span { lo, hi: span.lo, ..span }) == ".";
-        let entry = if is_member {
-            let entry = reference::builtin(&format!(".{word}"))?;
-            return Some(match self.meaning(span).and_then(|w| self.show(w)) {
-                Some(ty) => (format!(".{word}: {ty}"), entry.doc.to_string()),
-                None => described(entry),
-            });
-        } else {
-            reference::within(word, chapter)?
-        };
-        Some(described(entry))
+        if !is_member {
+            return reference::within(word, chapter).map(described);
+        }
+
+        let entry = reference::builtin(&format!(".{word}"))?;
+        Some(match self.meaning(span).and_then(|meaning| self.show(meaning)) {
+            Some(ty) => (format!(".{word}: {ty}"), entry.doc.to_string()),
+            None => described(entry),
+        })
     }
 
-    fn about_builtin(&self, span: Span) -> Option<(String, String)> {
+    fn describe_builtin(&self, span: Span) -> Option<(String, String)> {
         // A built-in name counts only where it is called.
         let called = self.text_after(span).starts_with('(');
         let entry = reference::builtin(self.text(span))?;
@@ -287,14 +290,15 @@ impl Document {
         text.get(span.hi as usize..).unwrap_or_default().trim_start()
     }
 
-    fn about_label(&self, span: Span, head: Span) -> Option<(String, String)> {
+    fn describe_label(&self, span: Span, head: Span) -> Option<(String, String)> {
         let label = self.text(span);
-        if let Some((_, f)) = self.called(head) {
-            let p = f.params.iter().find(|p| p.name.text == label)?;
-            let end = p.default.as_ref().map_or(p.ty.span.hi, |d| d.span.hi);
-            let code = self.text(Span { hi: end, ..p.name.span });
-            return Some((one_line(code), format!("Of `{}`.", f.name.text)));
+        if let Some((_, function)) = self.called(head) {
+            let param = function.params.iter().find(|param| param.name.text == label)?;
+            let end = param.default.as_ref().map_or(param.ty.span.hi, |d| d.span.hi);
+            let code = self.text(Span { hi: end, ..param.name.span });
+            return Some((one_line(code), format!("Of `{}`.", function.name.text)));
         }
+
         let word = first_word(self.text(head));
         let mut entries = reference::entries().iter().filter(|e| e.name == word);
         let entry = entries.find(|e| e.signature.contains(label))?;
@@ -307,9 +311,9 @@ impl Document {
 
     /// The innermost expression at a byte with its type.
     fn expression(&self, offset: u32) -> Option<Hover> {
-        let own = self.compiled.file.id;
+        let main_file = self.compiled.file.id;
         let values = self.compiled.facts.values.iter();
-        let around = values.filter(|(s, _)| s.file == own && s.lo <= offset && offset < s.hi);
+        let around = values.filter(|(s, _)| s.file == main_file && s.lo <= offset && offset < s.hi);
         let (span, _) = around.min_by_key(|(s, _)| s.hi - s.lo)?;
         let ty = self.value(*span)?;
         Some(Hover { span: *span, code: self.compiled.facts.show_type(ty), doc: String::new() })

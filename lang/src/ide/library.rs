@@ -34,31 +34,31 @@ fn of_module(module: &'static str) -> Vec<LibraryFunction> {
 /// The functions of one parsed file.
 pub(super) fn of_file(module: &'static str, file: &ast::File, source: &Source) -> Vec<LibraryFunction> {
     let functions = file.items.iter().filter_map(|item| match &item.kind {
-        ItemKind::Fn(f) => Some((item, f)),
+        ItemKind::Fn(function) => Some((item, function)),
         _ => None,
     });
     functions
-        .map(|(item, f)| LibraryFunction {
+        .map(|(item, function)| LibraryFunction {
             module,
-            name: f.name.text.clone(),
-            signature: signature(item, f, source),
+            name: function.name.text.clone(),
+            signature: signature(item, function, source),
             doc: item.doc.clone().unwrap_or_default(),
         })
         .collect()
 }
 
 /// `fn f(x: float[..]) -> float[..]` on one line.
-pub(super) fn signature(item: &ast::Item, f: &ast::Fn, source: &Source) -> String {
-    let head = match &f.result {
+pub(super) fn signature(item: &ast::Item, function: &ast::Fn, source: &Source) -> String {
+    let head_end = match &function.result {
         Some(result) => result.span.hi,
         None => {
-            let last = f.params.last();
-            let from = last.map_or(f.name.span.hi, |p| p.default.as_ref().map_or(p.ty.span.hi, |d| d.span.hi));
+            let last = function.params.last();
+            let from = last.map_or(function.name.span.hi, |p| p.default.as_ref().map_or(p.ty.span.hi, |d| d.span.hi));
             let rest = source.text.get(from as usize..).unwrap_or_default();
             from + rest.find(')').map_or(0, |i| i as u32 + 1)
         }
     };
-    let text = source.text.get(item.span.lo as usize..head as usize);
+    let text = source.text.get(item.span.lo as usize..head_end as usize);
     one_line(text.unwrap_or_default())
 }
 

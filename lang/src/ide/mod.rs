@@ -53,18 +53,21 @@ impl Document {
     pub fn new(compiled: Compiled) -> Self {
         let text = &compiled.sources.get(compiled.file.id).text;
         let names = Names::of(&compiled.file, text);
+
         let mut meanings: HashMap<Span, usize> = HashMap::new();
-        for (i, o) in compiled.facts.names.iter().enumerate() {
-            let known = meanings.entry(o.span).or_insert(i);
+        for (i, occurrence) in compiled.facts.names.iter().enumerate() {
+            let chosen = meanings.entry(occurrence.span).or_insert(i);
             // A function is lowered at every call; the first resolved occurrence counts.
-            if compiled.facts.names[*known].kind == NameKind::Unknown {
-                *known = i;
+            if compiled.facts.names[*chosen].kind == NameKind::Unknown {
+                *chosen = i;
             }
         }
+
         let mut values = HashMap::new();
         for (i, (span, _)) in compiled.facts.values.iter().enumerate() {
             values.entry(*span).or_insert(i);
         }
+
         let sources = compiled.sources.iter();
         let standard = sources.filter(|(_, s)| rlhf_stdlib::module(&s.name).is_some());
         let standard = standard.map(|(id, _)| (id, OnceCell::new())).collect();
@@ -122,7 +125,7 @@ impl Document {
 
     /// The span of a mention's definition, in any file.
     fn defined(&self, mention: &Mention) -> Option<Span> {
-        let noted = || {
+        let from_facts = || {
             let index = *self.meanings.get(&mention.span)?;
             self.compiled.facts.names[index].def
         };
@@ -134,7 +137,7 @@ impl Document {
                     _ => Some(def.span),
                 }
             }
-            Target::Open => noted().or_else(|| self.prelude(self.text(mention.span))),
+            Target::Open => from_facts().or_else(|| self.prelude(self.text(mention.span))),
             Target::Word(_) | Target::Label(_) => None,
         }
     }

@@ -116,6 +116,7 @@ impl Names {
         for (index, item) in file.items.iter().enumerate() {
             walk.item(index, item);
         }
+
         let mut names = walk.names;
         names.mentions.sort_by_key(|m| (m.span.lo, m.span.hi));
         names.mentions.dedup_by_key(|m| m.span);
@@ -130,8 +131,8 @@ impl Names {
     /// The mention that covers a byte, or ends at it.
     pub fn at(&self, offset: u32) -> Option<&Mention> {
         let after = self.mentions.partition_point(|m| m.span.lo <= offset);
-        let near = self.mentions[..after].last()?;
-        (offset <= near.span.hi).then_some(near)
+        let nearest = self.mentions[..after].last()?;
+        (offset <= nearest.span.hi).then_some(nearest)
     }
 
     /// Every mention of a definition, itself included.
@@ -147,31 +148,33 @@ impl Names {
 
     /// The definitions in scope at an offset, without shadowed ones.
     pub fn visible(&self, offset: u32) -> Vec<DefId> {
-        let columns = self.blocks.iter();
-        let columns = columns
+        let data_item = self
+            .blocks
+            .iter()
             .filter(|b| b.span.lo <= offset && offset <= b.span.hi)
             .find_map(|b| b.data)
             .map(|d| self.def(d).item);
-        let readable = |d: &Def| match (d.kind, d.visible) {
-            (DefKind::Column, _) => Some(d.item) == columns,
+        let is_in_scope = |d: &Def| match (d.kind, d.visible) {
+            (DefKind::Column, _) => Some(d.item) == data_item,
             (_, None) => true,
             (_, Some(span)) => span.lo < offset && offset <= span.hi,
         };
-        let mut found: Vec<DefId> = vec![];
+
+        let mut in_scope: Vec<DefId> = vec![];
         // Locals are defined after the names that they shadow.
         for (i, def) in self.defs.iter().enumerate().rev() {
-            let hidden = found.iter().any(|f| self.def(*f).name == def.name);
-            if !hidden && readable(def) {
-                found.push(DefId(i));
+            let is_shadowed = in_scope.iter().any(|f| self.def(*f).name == def.name);
+            if !is_shadowed && is_in_scope(def) {
+                in_scope.push(DefId(i));
             }
         }
-        found
+        in_scope
     }
 
     /// The definition of an item's name.
     pub fn item(&self, name: &str) -> Option<DefId> {
-        let own = |d: &Def| d.name == name && d.visible.is_none() && !matches!(d.kind, DefKind::Column);
-        self.defs.iter().position(own).map(DefId)
+        let is_item = |d: &Def| d.name == name && d.visible.is_none() && !matches!(d.kind, DefKind::Column);
+        self.defs.iter().position(is_item).map(DefId)
     }
 }
 

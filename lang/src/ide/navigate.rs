@@ -36,14 +36,14 @@ impl Document {
     }
 
     /// The parameter, in another file, that a label refers to.
-    fn argument(&self, m: &Mention) -> Option<Span> {
-        let Target::Label(head) = m.target else {
+    fn argument(&self, mention: &Mention) -> Option<Span> {
+        let Target::Label(head) = mention.target else {
             return None;
         };
-        let (_, f) = self.called(head)?;
-        let label = first_word(self.text(m.span));
-        let p = f.params.iter().find(|p| p.name.text == label)?;
-        Some(p.name.span)
+        let (_, function) = self.called(head)?;
+        let label = first_word(self.text(mention.span));
+        let param = function.params.iter().find(|param| param.name.text == label)?;
+        Some(param.name.span)
     }
 
     /// The file that the path of a `use` at a byte names.
@@ -51,11 +51,11 @@ impl Document {
         use crate::syntax::ast::{ItemKind, UsePath};
         let items = self.compiled.file.items.iter();
         let mut uses = items.filter_map(|i| match &i.kind {
-            ItemKind::Use(u) => Some(u),
+            ItemKind::Use(import) => Some(import),
             _ => None,
         });
-        let (name, _) = uses.find_map(|u| {
-            let (name, span) = match &u.path {
+        let (name, _) = uses.find_map(|import| {
+            let (name, span) = match &import.path {
                 UsePath::File(path, span) => (path.clone(), *span),
                 UsePath::Dotted(names) => {
                     let span = names.first()?.span.to(names.last()?.span);
@@ -64,6 +64,7 @@ impl Document {
             };
             (span.lo <= offset && offset <= span.hi).then_some((name, span))
         })?;
+
         let mut sources = self.compiled.sources.iter();
         // A file cannot import itself, so the program's own source is skipped.
         let (file, _) = sources.find(|(f, s)| s.name == name && *f != self.compiled.file.id)?;

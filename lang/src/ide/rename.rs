@@ -21,20 +21,23 @@ impl Document {
         if to == def.name {
             return Ok(vec![]);
         }
-        self.free(def, to)?;
-        self.all_readable(def)?;
+        self.check_new_name(def, to)?;
+        self.check_unparsed_text(def)?;
+
         let mentions = self.names.mentions_of(id);
         let mut edits: Vec<(Span, String)> = mentions.map(|m| (m.span, to.to_string())).collect();
-        edits.extend(self.source_name(def));
+        edits.extend(self.keep_column_key(def));
         Ok(edits)
     }
 
+    /// The span and the definition of the name at an offset, or the reason why it cannot be renamed.
     fn subject(&self, offset: u32) -> Result<(Span, DefId), String> {
-        let nothing = || "there is no name here".to_string();
+        let no_name = || "there is no name here".to_string();
         if self.in_comment(offset) {
-            return Err(nothing());
+            return Err(no_name());
         }
-        let mention = self.names.at(offset).ok_or_else(nothing)?;
+
+        let mention = self.names.at(offset).ok_or_else(no_name)?;
         let name = self.text(mention.span);
         match mention.target {
             Target::Def(id) if self.names.def(id).kind == DefKind::Import => {
@@ -86,14 +89,15 @@ impl Document {
     }
 
     /// Checks that the new name is valid and unused in the definition's scope.
-    fn free(&self, def: &Def, to: &str) -> Result<(), String> {
+    fn check_new_name(&self, def: &Def, to: &str) -> Result<(), String> {
         let mut chars = to.chars();
-        let starts = chars.next().is_some_and(|c| c.is_ascii_alphabetic() || c == '_');
-        if !starts || !chars.all(|c| c.is_ascii_alphanumeric() || c == '_') {
+        let has_valid_start = chars.next().is_some_and(|c| c.is_ascii_alphabetic() || c == '_');
+        if !has_valid_start || !chars.all(|c| c.is_ascii_alphanumeric() || c == '_') {
             return Err(format!(
                 "`{to}` is not a valid name: use letters, digits and `_`, and do not start with a digit"
             ));
         }
+
         if is_hard(to) {
             return Err(format!("`{to}` is a keyword"));
         }
@@ -105,11 +109,12 @@ impl Document {
         if prelude.any(|f| f.module == library::PRELUDE && f.name == to) {
             return Err(format!("`{to}` is a function of `{}`", library::PRELUDE));
         }
-        let meets = |other: &&Def| {
-            let items = other.visible.is_none() || def.visible.is_none();
-            other.name == to && (items || other.item == def.item)
+
+        let collides = |other: &&Def| {
+            let either_is_global = other.visible.is_none() || def.visible.is_none();
+            other.name == to && (either_is_global || other.item == def.item)
         };
-        match self.names.defs.iter().find(meets) {
+        match self.names.defs.iter().find(collides) {
             Some(other) => {
                 let line = self.source().line_column(other.span.lo).0;
                 Err(format!("`{to}` is already a name, on line {line}"))
@@ -119,7 +124,7 @@ impl Document {
     }
 
     /// Rejects the rename if the name occurs in text that does not parse, whose mentions are unknown.
-    fn all_readable(&self, def: &Def) -> Result<(), String> {
+    fn check_unparsed_text(&self, def: &Def) -> Result<(), String> {
         let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_';
         for bad in &self.names.bad {
             let mut words = self.text(*bad).split(|c| !is_word(c));
@@ -131,8 +136,8 @@ impl Document {
         Ok(())
     }
 
-    /// `question: text` becomes `q: text from "question"`.
-    fn source_name(&self, def: &Def) -> Option<(Span, String)> {
+    /// The edit that keeps a renamed column's key in the file: `question: text` becomes `q: text from "question"`.
+    fn keep_column_key(&self, def: &Def) -> Option<(Span, String)> {
         let ItemKind::Data(data) = &self.compiled.file.items.get(def.item)?.kind else {
             return None;
         };

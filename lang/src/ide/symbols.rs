@@ -57,6 +57,7 @@ impl Document {
             children: vec![],
         };
         let slice = |s: Span| one_line(self.text(s));
+
         let mut symbol = match kind {
             ItemKind::Param(p) => named(SymbolKind::Param, &p.name, slice(p.ty.span)),
             ItemKind::Model(m) => named(SymbolKind::Model, &m.name, slice(m.value.span)),
@@ -97,9 +98,10 @@ impl Document {
             }
             ItemKind::Use(_) | ItemKind::Bad(_) => return None,
         };
+
         // The placeholder name of a broken item may lie outside its span.
-        let inside = symbol.span.lo <= symbol.selection.lo && symbol.selection.hi <= symbol.span.hi;
-        if !inside {
+        let is_inside = symbol.span.lo <= symbol.selection.lo && symbol.selection.hi <= symbol.span.hi;
+        if !is_inside {
             symbol.selection = symbol.span;
         }
         Some(symbol)
@@ -107,8 +109,8 @@ impl Document {
 
     fn statements(&self, body: &[Stmt]) -> Vec<Symbol> {
         let mut symbols = vec![];
-        for s in body {
-            let (name, kind, selection, children) = match &s.kind {
+        for statement in body {
+            let (name, kind, selection, children) = match &statement.kind {
                 StmtKind::Bind { name, .. } => (name.text.clone(), SymbolKind::Binding, name.span, vec![]),
                 StmtKind::Rows { name, .. } => (name.text.clone(), SymbolKind::Binding, name.span, vec![]),
                 StmtKind::Train { model, body, .. } => {
@@ -118,6 +120,7 @@ impl Document {
                 }
                 _ => continue,
             };
+
             let meaning = self.meaning(selection);
             symbols.push(Symbol {
                 name,
@@ -126,7 +129,7 @@ impl Document {
                     SymbolKind::Binding => meaning.and_then(|w| self.show(w)).unwrap_or_default(),
                     _ => String::new(),
                 },
-                span: s.span,
+                span: statement.span,
                 selection,
                 children,
             });

@@ -24,6 +24,7 @@ pub(super) struct Walk<'f> {
     /// The step's bindings, which the plan refers to.
     step: Vec<DefId>,
     place: VersionRead,
+    /// The index of the current item.
     index: usize,
     /// The end offset of the current block.
     end: u32,
@@ -64,8 +65,8 @@ impl<'f> Walk<'f> {
                         self.define(&c.name, DefKind::Column, None, ty);
                     }
                 }
-                ItemKind::Fn(f) => self.arguments(&f.params, item.span),
-                ItemKind::Reward(r) => self.arguments(&r.params, item.span),
+                ItemKind::Fn(f) => self.define_arguments(&f.params, item.span),
+                ItemKind::Reward(r) => self.define_arguments(&r.params, item.span),
                 _ => {}
             }
         }
@@ -76,7 +77,7 @@ impl<'f> Walk<'f> {
         self.items.entry(name.text.clone()).or_insert(id);
     }
 
-    fn arguments(&mut self, params: &[FnParam], item: Span) {
+    fn define_arguments(&mut self, params: &[FnParam], item: Span) {
         for p in params {
             let ty = Some(p.ty.span);
             self.define(&p.name, DefKind::Argument, Some(item), ty);
@@ -91,7 +92,7 @@ impl<'f> Walk<'f> {
     }
 
     /// Defines a local name, in scope from `from` to the end of the block.
-    fn local(&mut self, name: &Name, kind: DefKind, from: u32) {
+    fn define_local(&mut self, name: &Name, kind: DefKind, from: u32) {
         let visible = Span { lo: from, hi: self.end, ..name.span };
         let id = self.define(name, kind, Some(visible), None);
         self.scope.push(id);
@@ -102,7 +103,7 @@ impl<'f> Walk<'f> {
     }
 
     /// Records the keyword at the start of `span`.
-    fn word(&mut self, span: Span, chapter: Chapter) {
+    fn record_keyword(&mut self, span: Span, chapter: Chapter) {
         let text = self.text.get(span.range()).unwrap_or_default();
         let end = text.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(text.len());
         if reference::within(&text[..end], chapter).is_some() {
@@ -117,8 +118,9 @@ impl<'f> Walk<'f> {
         self.scope.clear();
         self.data.clear();
         self.place = VersionRead::Items;
+
         if !matches!(item.kind, ItemKind::Bad(_)) {
-            self.word(item.span, Chapter::Item);
+            self.record_keyword(item.span, Chapter::Item);
         }
         match &item.kind {
             ItemKind::Use(_) => {}
@@ -132,7 +134,7 @@ impl<'f> Walk<'f> {
             ItemKind::Data(d) => {
                 self.source(&d.source, Chapter::Source);
                 for c in &d.columns {
-                    self.word(c.ty.span, Chapter::Type);
+                    self.record_keyword(c.ty.span, Chapter::Type);
                 }
             }
             ItemKind::Model(m) => self.source(&m.value, Chapter::Model),
@@ -146,13 +148,13 @@ impl<'f> Walk<'f> {
                 self.source(&r.source, Chapter::Source);
             }
             ItemKind::State(s) => {
-                self.word(s.ty.span, Chapter::Type);
+                self.record_keyword(s.ty.span, Chapter::Type);
                 self.expr(&s.init);
             }
             ItemKind::Fn(f) => self.function(f, item.span),
             ItemKind::Step(s) => {
                 for batch in &s.batches {
-                    self.open(item.span, VersionRead::Step, &batch.over);
+                    self.enter_block(item.span, VersionRead::Step, &batch.over);
                     self.binders(&batch.axes, item.span.lo);
                     batch.filter.iter().for_each(|e| self.expr(e));
                     batch.priority.iter().for_each(|(_, e)| self.expr(e));
@@ -164,7 +166,7 @@ impl<'f> Walk<'f> {
             }
             ItemKind::Eval(e) => {
                 self.expr(&e.every);
-                self.open(item.span, VersionRead::Eval, &e.over);
+                self.enter_block(item.span, VersionRead::Eval, &e.over);
                 self.binders(&e.axes, item.span.lo);
                 self.statements(&e.body);
             }
@@ -178,7 +180,7 @@ impl<'f> Walk<'f> {
         }
     }
 
-    /// The brackets in the types of columns and states, which name the step's axes, datasets and columns.
+    /// Records the names in the brackets of column and state types, which refer to the step's axes, datasets and columns.
     fn names_in_types(&mut self) {
         let types = self.file.items.iter().flat_map(|item| match &item.kind {
             ItemKind::Data(d) => d.columns.iter().map(|c| &c.ty).collect(),
@@ -187,42 +189,46 @@ impl<'f> Walk<'f> {
         });
         for pattern in types.flat_map(|ty| ty.axes.iter().flatten()) {
             if let AxisPattern::Name(name) = pattern {
-                self.reference(&name.text, name.span);
+                self.record_use(&name.text, name.span);
             }
         }
     }
 
-    fn open(&mut self, span: Span, place: VersionRead, over: &Name) {
+    /// Enters a `step` or an `eval` over the dataset `over`, whose columns come into scope.
+    fn enter_block(&mut self, span: Span, place: VersionRead, over: &Name) {
         let data = self.items.get(&over.text).copied();
         let data = data.filter(|d| self.names.def(*d).kind == DefKind::Data);
-        self.reference(&over.text, over.span);
+        self.record_use(&over.text, over.span);
         self.place = place;
+
         // A pool's columns are not in scope unqualified.
         let is_pool =
             |d: &DefId| matches!(&self.file.items[self.names.def(*d).item].kind, ItemKind::Data(d) if d.is_pool());
         self.data.extend(data.filter(|d| !is_pool(d)));
-        self.block(span);
+        self.record_block(span);
     }
 
-    fn block(&mut self, span: Span) {
+    fn record_block(&mut self, span: Span) {
         self.names.blocks.push(Block { span, place: self.place, data: self.data.last().copied() });
     }
 
     fn function(&mut self, f: &Fn, span: Span) {
         self.place = VersionRead::Function;
-        self.block(span);
-        let own = |d: &Def| d.kind == DefKind::Argument;
-        for p in &f.params {
+        self.record_block(span);
+
+        let is_argument = |d: &Def| d.kind == DefKind::Argument;
+        for param in &f.params {
             // Declared already; a function has few arguments.
-            let at = self.names.defs.iter().position(|d| own(d) && d.span == p.name.span);
+            let at = self.names.defs.iter().position(|d| is_argument(d) && d.span == param.name.span);
             self.scope.extend(at.map(DefId));
         }
-        for p in &f.params {
-            self.ty(&p.ty);
-            if let Some(d) = &p.default {
+        for param in &f.params {
+            self.ty(&param.ty);
+            if let Some(d) = &param.default {
                 self.expr(d);
             }
         }
+
         if let Some(result) = &f.result {
             self.ty(result);
         }
@@ -244,7 +250,7 @@ impl<'f> Walk<'f> {
     /// Records a type's name and axes; in a signature, a new name defines an axis.
     fn ty(&mut self, ty: &Type) {
         if let TypeKind::Name(_) | TypeKind::List(_) = ty.kind {
-            self.word(ty.span, Chapter::Type);
+            self.record_keyword(ty.span, Chapter::Type);
         }
         for pattern in ty.axes.iter().flatten() {
             let AxisPattern::Name(name) = pattern else {
@@ -256,64 +262,64 @@ impl<'f> Walk<'f> {
                 Some(d) => self.mention(name.span, Target::Def(d)),
                 None => {
                     let from = self.file.items.get(self.index).map_or(0, |i| i.span.lo);
-                    self.local(name, DefKind::Axis, from);
+                    self.define_local(name, DefKind::Axis, from);
                 }
             }
         }
     }
 
     fn binders(&mut self, binders: &[AxisBinder], from: u32) {
-        for b in binders {
-            match &b.size {
+        for binder in binders {
+            match &binder.size {
                 Some(AxisSize::Fixed(e) | AxisSize::Ragged(e)) => self.expr(e),
                 None => {}
             }
-            let known = self.find(&b.name.text);
-            match (&b.size, known) {
-                (None, Some(d)) => self.mention(b.name.span, Target::Def(d)),
-                _ => self.local(&b.name, DefKind::Axis, from),
+            let existing = self.find(&binder.name.text);
+            match (&binder.size, existing) {
+                (None, Some(d)) => self.mention(binder.name.span, Target::Def(d)),
+                _ => self.define_local(&binder.name, DefKind::Axis, from),
             }
         }
     }
 
     fn statements(&mut self, body: &[Stmt]) {
-        for s in body {
-            match &s.kind {
+        for statement in body {
+            match &statement.kind {
                 StmtKind::Bind { name, value } => {
                     self.expr(value);
-                    self.local(name, DefKind::Binding, s.span.hi);
+                    self.define_local(name, DefKind::Binding, statement.span.hi);
                 }
                 StmtKind::Rows { name, of, cond, options } => {
-                    self.word(s.span, Chapter::Statement);
-                    self.reference(&of.text, of.span);
+                    self.record_keyword(statement.span, Chapter::Statement);
+                    self.record_use(&of.text, of.span);
                     self.expr(cond);
-                    self.options(s.span, options);
-                    self.local(name, DefKind::Axis, s.span.hi);
+                    self.options(statement.span, options);
+                    self.define_local(name, DefKind::Axis, statement.span.hi);
                 }
                 StmtKind::Train { model, over, options, body } => {
                     if let Some(over) = over {
-                        self.reference(&over.text, over.span);
+                        self.record_use(&over.text, over.span);
                     }
-                    self.train(s.span, model, options, body);
+                    self.train(statement.span, model, options, body);
                 }
                 StmtKind::Minimize(e) => {
-                    self.word(s.span, Chapter::Statement);
+                    self.record_keyword(statement.span, Chapter::Statement);
                     self.expr(e);
                 }
                 StmtKind::Assert { condition, message } => {
-                    self.word(s.span, Chapter::Statement);
+                    self.record_keyword(statement.span, Chapter::Statement);
                     self.expr(condition);
                     message.iter().for_each(|message| self.expr(message));
                 }
                 StmtKind::Log(entries) => {
-                    self.word(s.span, Chapter::Statement);
+                    self.record_keyword(statement.span, Chapter::Statement);
                     for (_, e) in entries {
                         self.expr(e);
                     }
                 }
                 StmtKind::Next { name, value } => {
-                    self.word(s.span, Chapter::Statement);
-                    self.reference(&name.text, name.span);
+                    self.record_keyword(statement.span, Chapter::Statement);
+                    self.record_use(&name.text, name.span);
                     // The labels of `append` are the columns of its pool.
                     if let (Some(&pool), ExprKind::Call { args, .. }) = (self.items.get(&name.text), &value.kind) {
                         for label in args.iter().filter_map(|arg| arg.label.as_ref()) {
@@ -324,25 +330,28 @@ impl<'f> Walk<'f> {
                     }
                     self.expr(value);
                 }
-                StmtKind::Bad => self.names.bad.push(s.span),
+                StmtKind::Bad => self.names.bad.push(statement.span),
             }
         }
     }
 
     fn train(&mut self, span: Span, model: &Name, options: &[Arg], body: &[Stmt]) {
-        self.word(span, Chapter::Statement);
-        let outer = self.place;
-        let end = self.end;
-        let depth = self.scope.len();
+        self.record_keyword(span, Chapter::Statement);
+        let outer_place = self.place;
+        let outer_end = self.end;
+        let outer_depth = self.scope.len();
+
         let trained = self.items.get(&model.text).copied();
         self.place = VersionRead::Train(trained);
-        self.reference(&model.text, model.span);
+        self.record_use(&model.text, model.span);
         self.options(span, options);
-        self.block(span);
+        self.record_block(span);
         self.end = span.hi;
         self.statements(body);
-        self.scope.truncate(depth);
-        (self.place, self.end) = (outer, end);
+
+        self.scope.truncate(outer_depth);
+        self.place = outer_place;
+        self.end = outer_end;
     }
 
     /// Records the options of the keyword at the start of `span`.
@@ -372,15 +381,15 @@ impl<'f> Walk<'f> {
 
     /// Walks an expression iteratively, since a long chain of operators is as deep as it is long.
     fn expr(&mut self, e: &Expr) {
-        let mut open = vec![e];
-        while let Some(e) = open.pop() {
+        let mut pending = vec![e];
+        while let Some(e) = pending.pop() {
             match &e.kind {
-                ExprKind::Name(name) => self.reference(name, e.span),
+                ExprKind::Name(name) => self.record_use(name, e.span),
                 ExprKind::Call { callee, args, axes } => {
                     self.callee(callee);
-                    for a in args {
-                        self.label(a, callee);
-                        open.push(&a.value);
+                    for arg in args {
+                        self.label(arg, callee);
+                        pending.push(&arg.value);
                     }
                     self.binders(axes, e.span.hi);
                 }
@@ -391,18 +400,18 @@ impl<'f> Walk<'f> {
                     };
                     let column = data.and_then(|data| self.column(*data, &member.text));
                     self.mention(member.span, column.map_or(Target::Word(Chapter::Verb), Target::Def));
-                    open.push(base);
+                    pending.push(base);
                 }
-                ExprKind::Unary { operand: x, .. } | ExprKind::Paren(x) => open.push(x),
-                ExprKind::Binary { left, right, .. } => open.extend([&**left, &**right]),
+                ExprKind::Unary { operand: x, .. } | ExprKind::Paren(x) => pending.push(x),
+                ExprKind::Binary { left, right, .. } => pending.extend([&**left, &**right]),
                 ExprKind::If { cond, then, otherwise } => {
-                    self.word(e.span, Chapter::Statement);
-                    open.extend([&**cond, &**then, &**otherwise]);
+                    self.record_keyword(e.span, Chapter::Statement);
+                    pending.extend([&**cond, &**then, &**otherwise]);
                 }
-                ExprKind::List(entries) => open.extend(entries),
-                ExprKind::Record(args) => open.extend(args.iter().map(|a| &a.value)),
+                ExprKind::List(entries) => pending.extend(entries),
+                ExprKind::Record(args) => pending.extend(args.iter().map(|arg| &arg.value)),
                 ExprKind::Range { lo, hi } => {
-                    open.extend(lo.iter().chain(hi).map(|e| &**e));
+                    pending.extend(lo.iter().chain(hi).map(|e| &**e));
                 }
                 ExprKind::Bad => self.names.bad.push(e.span),
                 ExprKind::Number { .. } | ExprKind::Text(_) | ExprKind::Bool(_) => {}
@@ -423,14 +432,14 @@ impl<'f> Walk<'f> {
     }
 
     /// Records an argument's label, which resolves to the parameter if the function is in this file.
-    fn label(&mut self, a: &Arg, callee: &Name) {
-        let Some(label) = &a.label else {
+    fn label(&mut self, arg: &Arg, callee: &Name) {
+        let Some(label) = &arg.label else {
             return;
         };
         let function = self.items.get(&callee.text).copied();
         let item = function.map(|f| self.names.def(f).item);
-        let own = |d: &Def| d.kind == DefKind::Argument && Some(d.item) == item && d.name == label.text;
-        let target = match self.names.defs.iter().position(own) {
+        let is_parameter = |d: &Def| d.kind == DefKind::Argument && Some(d.item) == item && d.name == label.text;
+        let target = match self.names.defs.iter().position(is_parameter) {
             Some(d) => Target::Def(DefId(d)),
             None => Target::Label(callee.span),
         };
@@ -452,7 +461,7 @@ impl<'f> Walk<'f> {
         self.names.defs.iter().position(column).map(DefId)
     }
 
-    fn reference(&mut self, name: &str, span: Span) {
+    fn record_use(&mut self, name: &str, span: Span) {
         let target = match self.find(name) {
             Some(d) => Target::Def(d),
             None if matches!(name, "iteration" | "iterations") => Target::Word(Chapter::Statement),

@@ -81,13 +81,13 @@ pub fn entries() -> &'static [Entry] {
 /// The entry of a name, preferring a call to a keyword: `log` is the logarithm.
 pub fn builtin(name: &str) -> Option<&'static Entry> {
     let calls = [Chapter::Operator, Chapter::Verb];
-    let call = entries().iter().find(|e| e.name == name && calls.contains(&e.chapter));
-    call.or_else(|| entries().iter().find(|e| e.name == name))
+    let call = entries().iter().find(|entry| entry.name == name && calls.contains(&entry.chapter));
+    call.or_else(|| entries().iter().find(|entry| entry.name == name))
 }
 
 /// The entry of a name in one chapter: `log` is also a statement.
 pub fn within(name: &str, chapter: Chapter) -> Option<&'static Entry> {
-    entries().iter().find(|e| e.name == name && e.chapter == chapter)
+    entries().iter().find(|entry| entry.name == name && entry.chapter == chapter)
 }
 
 impl Entry {
@@ -97,6 +97,7 @@ impl Entry {
         let Some(inner) = line.split_once('(').map(|(_, rest)| rest) else {
             return vec![];
         };
+
         let mut arguments = vec![];
         let mut depth = 0usize;
         let mut from = 0;
@@ -156,43 +157,43 @@ mod tests {
     use crate::graph::Builtin;
 
     #[test]
-    fn every_built_in_operator_and_verb_has_an_entry() {
+    fn reference_covers_every_builtin() {
         let names = Builtin::names();
         let missing: Vec<_> = names.filter(|n| builtin(n).is_none()).collect();
         assert!(missing.is_empty(), "{missing:?} need a section in a page of lang/src/reference");
     }
 
     #[test]
-    fn every_call_of_the_reference_exists() {
+    fn reference_lists_only_existing_calls() {
         let calls = entries()
             .iter()
-            .filter(|e| matches!(e.chapter, Chapter::Operator | Chapter::Verb) && !e.name.starts_with('.'));
-        for e in calls {
-            assert!(Builtin::named(e.name).is_some(), "{}", e.name);
+            .filter(|entry| matches!(entry.chapter, Chapter::Operator | Chapter::Verb) && !entry.name.starts_with('.'));
+        for entry in calls {
+            assert!(Builtin::named(entry.name).is_some(), "{}", entry.name);
         }
     }
 
     #[test]
-    fn no_name_stands_twice_in_a_chapter_and_none_is_without_text() {
-        for e in entries() {
+    fn entries_are_unique_and_documented() {
+        for entry in entries() {
             let same = entries().iter();
-            let same = same.filter(|o| o.name == e.name && o.chapter == e.chapter);
-            assert_eq!(same.count(), 1, "{}", e.name);
-            assert!(e.doc.ends_with('.'), "{}: {}", e.name, e.doc);
-            assert!(e.signature.contains(e.name), "{}", e.name);
-            assert!(!e.doc.contains("\n    "), "{}", e.name);
+            let same = same.filter(|o| o.name == entry.name && o.chapter == entry.chapter);
+            assert_eq!(same.count(), 1, "{}", entry.name);
+            assert!(entry.doc.ends_with('.'), "{}: {}", entry.name, entry.doc);
+            assert!(entry.signature.contains(entry.name), "{}", entry.name);
+            assert!(!entry.doc.contains("\n    "), "{}", entry.name);
         }
     }
 
     #[test]
-    fn a_word_with_two_meanings_is_the_call_unless_its_chapter_is_named() {
-        assert_eq!(builtin("log").map(|e| e.chapter), Some(Chapter::Operator));
+    fn builtin_prefers_a_call_to_a_keyword() {
+        assert_eq!(builtin("log").map(|entry| entry.chapter), Some(Chapter::Operator));
         let statement = within("log", Chapter::Statement);
-        assert!(statement.is_some_and(|e| e.signature.starts_with("log name")));
+        assert!(statement.is_some_and(|entry| entry.signature.starts_with("log name")));
     }
 
     #[test]
-    fn the_arguments_of_a_call_are_read_from_its_signature() {
+    fn arguments_are_read_from_the_signature() {
         let shift = builtin("shift").map(Entry::arguments).unwrap_or_default();
         let shown: Vec<_> = shift.iter().map(|a| (a.label, a.optional)).collect();
         assert_eq!(shown, [("x", false), ("axis", false), ("by", true), ("fill", true)]);

@@ -32,11 +32,11 @@ impl Body {
     }
 
     /// The formatter's node for the block; a block with unbalanced braces is kept verbatim.
-    pub fn node(&self, a: usize, open: usize) -> Node {
+    pub fn node(&self, start: usize, open: usize) -> Node {
         if !self.balanced {
-            return Node::Verbatim { a, b: self.end };
+            return Node::Verbatim { start, end: self.end };
         }
-        Node::Block { a, open, body: self.nodes.clone(), close: self.end - 1 }
+        Node::Block { start, open, body: self.nodes.clone(), close: self.end - 1 }
     }
 }
 
@@ -55,6 +55,7 @@ impl Reader<'_, '_> {
         body
     }
 
+    /// Parses the block whose `{` is token `open`. `level` is its nesting depth, and `braces` the balance of its item.
     fn block(&self, open: usize, limit: usize, level: usize, braces: Braces) -> Body {
         let tokens = self.tokens;
         let mut body = Body::empty(limit);
@@ -64,6 +65,7 @@ impl Reader<'_, '_> {
             body.balanced = false;
             return body;
         }
+
         let margin = tokens.code[open].indent;
         let last_close = (open..limit).rev().find(|i| tokens.at(*i) == "}");
         let mut i = open + 1;
@@ -72,24 +74,28 @@ impl Reader<'_, '_> {
                 i += 1;
             }
             if i >= limit {
-                let reported = body.nodes.last().is_some_and(|n| n.end() >= limit) && !body.balanced;
-                if !reported {
+                let is_reported = body.nodes.last().is_some_and(|n| n.end() >= limit) && !body.balanced;
+                if !is_reported {
                     self.report(unclosed(tokens, open));
                 }
                 body.balanced = false;
                 return body;
             }
+
+            // If a `}` is missing, the block ends where the indentation does.
             let token = tokens.code[i];
-            let close = tokens.at(i) == "}";
-            let outside = token.indent < margin || (!close && token.indent == margin && level > 0);
-            if braces == Braces::Missing && token.line_start && outside {
+            let is_close = tokens.at(i) == "}";
+            let is_outdented = token.indent < margin || (!is_close && token.indent == margin && level > 0);
+            if braces == Braces::Missing && token.line_start && is_outdented {
                 self.report(unclosed(tokens, open));
                 body.balanced = false;
                 body.end = i;
                 return body;
             }
-            let displaced = token.indent != margin || !token.line_start;
-            if close && braces == Braces::Surplus && last_close != Some(i) && displaced {
+
+            // If there is a `}` too many, it is one that does not line up with the block's head.
+            let is_displaced = token.indent != margin || !token.line_start;
+            if is_close && braces == Braces::Surplus && last_close != Some(i) && is_displaced {
                 let message = "this `}` closes nothing";
                 self.report(
                     Diagnostic::error(Code::Syntax, tokens.span(i, i + 1), message)
@@ -99,7 +105,8 @@ impl Reader<'_, '_> {
                 i += 1;
                 continue;
             }
-            if close {
+
+            if is_close {
                 body.end = i + 1;
                 return body;
             }
@@ -107,32 +114,33 @@ impl Reader<'_, '_> {
         }
     }
 
-    /// Parses the statement at `a` into `body`; returns the token after it.
-    fn statement(&self, a: usize, limit: usize, level: usize, braces: Braces, body: &mut Body) -> usize {
-        let opening = opening(self.tokens, a);
+    /// Parses the statement at `start` into `body`; returns the token after it.
+    fn statement(&self, start: usize, limit: usize, level: usize, braces: Braces, body: &mut Body) -> usize {
+        let opening = opening(self.tokens, start);
         if opening == Some(Opening::Train) {
-            return self.train(a, limit, level, braces, body);
+            return self.train(start, limit, level, braces, body);
         }
-        let same_line = (a + 1..limit).take_while(|i| !self.tokens.begins_line(*i)).last();
+        let last_on_line = (start + 1..limit).take_while(|i| !self.tokens.begins_line(*i)).last();
         if opening.is_none()
-            && let Some(open) = same_line.filter(|last| self.tokens.at(*last) == "{")
+            && let Some(open) = last_on_line.filter(|last| self.tokens.at(*last) == "{")
         {
-            return self.unknown_block(a, open, limit, level, braces, body);
+            return self.unknown_block(start, open, limit, level, braces, body);
         }
-        let b = statement_end(self.tokens, a, limit, braces).max(a + 1);
+
+        let end = statement_end(self.tokens, start, limit, braces).max(start + 1);
         let kind = match opening {
-            Some(Opening::Bind) => self.statement_piece(Piece::Bind, a, b, bind),
-            Some(Opening::Rows) => self.statement_piece(Piece::Rows, a, b, rows),
-            Some(Opening::Log) => self.statement_piece(Piece::Log, a, b, log),
-            Some(Opening::Assert) => self.statement_piece(Piece::Assert, a, b, assertion),
-            Some(Opening::Next) => self.statement_piece(Piece::Next, a, b, next),
-            Some(Opening::Minimize) => self.statement_piece(Piece::Minimize, a, b, |builder, pair| {
+            Some(Opening::Bind) => self.statement_piece(Piece::Bind, start, end, bind),
+            Some(Opening::Rows) => self.statement_piece(Piece::Rows, start, end, rows),
+            Some(Opening::Log) => self.statement_piece(Piece::Log, start, end, log),
+            Some(Opening::Assert) => self.statement_piece(Piece::Assert, start, end, assertion),
+            Some(Opening::Next) => self.statement_piece(Piece::Next, start, end, next),
+            Some(Opening::Minimize) => self.statement_piece(Piece::Minimize, start, end, |builder, pair| {
                 let value = children(pair).next()?;
                 Some(StmtKind::Minimize(builder.value(value)))
             }),
             Some(Opening::Return) => {
                 // Cached as a `Minimize`, which also holds one value.
-                let value = self.statement_piece(Piece::Return, a, b, |builder, pair| {
+                let value = self.statement_piece(Piece::Return, start, end, |builder, pair| {
                     let value = children(pair).next()?;
                     Some(StmtKind::Minimize(builder.value(value)))
                 });
@@ -140,48 +148,55 @@ impl Reader<'_, '_> {
                     StmtKind::Minimize(value) => Some(value),
                     _ => None,
                 });
-                let verbatim = value.is_none();
-                let value = value.unwrap_or_else(|| self.bad(self.tokens.span(a + 1, b)));
-                body.returns.push((a, value));
-                body.nodes.push(if verbatim { Node::Verbatim { a, b } } else { Node::Line { a, b, bind: false } });
-                return b;
+                let is_verbatim = value.is_none();
+                let value = value.unwrap_or_else(|| self.bad(self.tokens.span(start + 1, end)));
+                body.returns.push((start, value));
+                body.nodes.push(if is_verbatim {
+                    Node::Verbatim { start, end }
+                } else {
+                    Node::Line { start, end, bind: false }
+                });
+                return end;
             }
             Some(Opening::Train) => None,
             None => {
                 let diagnostic =
-                    foreign_opening(self.tokens, a).unwrap_or_else(|| unknown_statement(self.tokens, a, b));
+                    foreign_opening(self.tokens, start).unwrap_or_else(|| unknown_statement(self.tokens, start, end));
                 self.report(diagnostic);
                 None
             }
         };
+
         let bind = opening == Some(Opening::Bind);
         body.nodes.push(match kind {
-            Some(_) => Node::Line { a, b, bind },
-            None => Node::Verbatim { a, b },
+            Some(_) => Node::Line { start, end, bind },
+            None => Node::Verbatim { start, end },
         });
-        let read = kind.is_some();
-        let kind = kind.unwrap_or_else(|| self.broken(opening, a, b));
-        let span = self.tokens.span(a, b);
+
+        let is_parsed = kind.is_some();
+        let kind = kind.unwrap_or_else(|| self.recover_statement(opening, start, end));
+        let span = self.tokens.span(start, end);
         body.statements.push(Stmt { span, kind });
-        if !read && bind {
-            body.statements.extend(self.further_names(a, b));
+        if !is_parsed && bind {
+            body.statements.extend(self.further_names(start, end));
         }
-        b
+        end
     }
 
     /// Error recovery for `x = 1 y = 2`: binds the names after the first too.
-    fn further_names(&self, a: usize, b: usize) -> Vec<Stmt> {
+    fn further_names(&self, start: usize, end: usize) -> Vec<Stmt> {
         let tokens = self.tokens;
         let mut depth = 0usize;
-        let mut found = vec![];
-        for i in a + 2..b {
+        let mut names = vec![];
+        for i in start + 2..end {
             match tokens.at(i) {
                 "(" | "[" | "{" => depth += 1,
                 ")" | "]" | "}" => depth = depth.saturating_sub(1),
-                "=" if depth == 0 && tokens.is_name(i - 1) => found.push(i - 1),
+                "=" if depth == 0 && tokens.is_name(i - 1) => names.push(i - 1),
                 _ => {}
             }
         }
+
         let statement = |i: usize| Stmt {
             span: tokens.span(i, i + 1),
             kind: StmtKind::Bind {
@@ -189,13 +204,13 @@ impl Reader<'_, '_> {
                 value: self.bad(tokens.span(i, i + 1)),
             },
         };
-        found.into_iter().map(statement).collect()
+        names.into_iter().map(statement).collect()
     }
 
     /// Error recovery for `train policy:`: reports it once and parses the indented lines as its block.
     fn colon_block(
         &self,
-        (a, colon): (usize, usize),
+        (start, colon): (usize, usize),
         limit: usize,
         level: usize,
         braces: Braces,
@@ -210,38 +225,41 @@ impl Reader<'_, '_> {
             )
             .help(Piece::Train.example()),
         );
-        let parts = self.statement_piece(Piece::Train, a, colon, train_head);
-        let margin = tokens.code[a].indent;
+
+        let head = self.statement_piece(Piece::Train, start, colon, train_head);
+        let margin = tokens.code[start].indent;
         let mut inner = Body::empty(limit);
         let mut i = colon + 1;
         while i < limit && tokens.code[i].indent > margin && tokens.at(i) != "}" {
             i = self.statement(i, limit, level + 1, braces, &mut inner);
         }
-        let own = tokens.code.get(i).is_some_and(|t| t.line_start && t.indent == margin);
-        if i < limit && tokens.at(i) == "}" && own && braces == Braces::Surplus {
+
+        let is_at_margin = tokens.code.get(i).is_some_and(|t| t.line_start && t.indent == margin);
+        if i < limit && tokens.at(i) == "}" && is_at_margin && braces == Braces::Surplus {
             i += 1;
         }
-        body.nodes.push(Node::Verbatim { a, b: i });
-        let kind = match parts {
+
+        body.nodes.push(Node::Verbatim { start, end: i });
+        let kind = match head {
             Some(StmtKind::Train { model, over, options, .. }) => {
                 StmtKind::Train { model, over, options, body: inner.statements }
             }
             _ => StmtKind::Bad,
         };
-        body.statements.push(Stmt { span: tokens.span(a, i), kind });
+        body.statements.push(Stmt { span: tokens.span(start, i), kind });
         i
     }
 
     /// The recoverable part of a statement that does not parse: its name, or the presence of a loss.
-    fn broken(&self, opening: Option<Opening>, a: usize, b: usize) -> StmtKind {
+    fn recover_statement(&self, opening: Option<Opening>, start: usize, end: usize) -> StmtKind {
         let name = |i: usize| Name { text: self.tokens.at(i).to_string(), span: self.tokens.span(i, i + 1) };
-        let rest = |from: usize| self.bad(self.tokens.span(from.min(b), b));
+        let rest = |from: usize| self.bad(self.tokens.span(from.min(end), end));
         match opening {
-            Some(Opening::Bind) => StmtKind::Bind { name: name(a), value: rest(a + 2) },
-            Some(Opening::Next) if self.tokens.at(a + 2) == "=" => {
-                StmtKind::Next { name: name(a + 1), value: rest(a + 3) }
+            Some(Opening::Bind) => StmtKind::Bind { name: name(start), value: rest(start + 2) },
+            Some(Opening::Next) if self.tokens.at(start + 2) == "=" => {
+                StmtKind::Next { name: name(start + 1), value: rest(start + 3) }
             }
-            Some(Opening::Minimize) => StmtKind::Minimize(rest(a + 1)),
+            Some(Opening::Minimize) => StmtKind::Minimize(rest(start + 1)),
             _ => StmtKind::Bad,
         }
     }
@@ -250,57 +268,65 @@ impl Reader<'_, '_> {
     /// inside.
     fn unknown_block(
         &self,
-        a: usize,
+        start: usize,
         open: usize,
         limit: usize,
         level: usize,
         braces: Braces,
         body: &mut Body,
     ) -> usize {
-        let diagnostic = foreign_opening(self.tokens, a).unwrap_or_else(|| unknown_statement(self.tokens, a, open));
+        let diagnostic =
+            foreign_opening(self.tokens, start).unwrap_or_else(|| unknown_statement(self.tokens, start, open));
         self.report(diagnostic);
+
         let inner = self.block(open, limit, level + 1, braces);
         body.balanced &= inner.balanced;
-        body.nodes.push(Node::Verbatim { a, b: inner.end });
-        let span = self.tokens.span(a, inner.end);
+        body.nodes.push(Node::Verbatim { start, end: inner.end });
+        let span = self.tokens.span(start, inner.end);
         body.statements.push(Stmt { span, kind: StmtKind::Bad });
         inner.end
     }
 
-    fn train(&self, a: usize, limit: usize, level: usize, braces: Braces, body: &mut Body) -> usize {
+    fn train(&self, start: usize, limit: usize, level: usize, braces: Braces, body: &mut Body) -> usize {
         let tokens = self.tokens;
-        let head = self.prefix(Rule::train_head, a, self.head_limit(a, limit));
-        if let Some(colon) = head.filter(|end| *end < limit && tokens.at(*end) == ":")
+        let after_head = self.prefix(Rule::train_head, start, self.head_limit(start, limit));
+        if let Some(colon) = after_head.filter(|head_end| *head_end < limit && tokens.at(*head_end) == ":")
             && tokens.begins_line(colon + 1)
         {
-            return self.colon_block((a, colon), limit, level, braces, body);
+            return self.colon_block((start, colon), limit, level, braces, body);
         }
-        let exact = head.filter(|end| *end < limit && tokens.at(*end) == "{");
-        let Some(open) = exact.or_else(|| self.body_open(a, limit)) else {
-            let b = statement_end(tokens, a, limit, braces).max(a + 1);
-            let before = self.reported();
-            self.piece(Piece::Train, a, b, |_, _| ());
-            if self.reported() == before {
+
+        let open_after_head = after_head.filter(|head_end| *head_end < limit && tokens.at(*head_end) == "{");
+        let Some(open) = open_after_head.or_else(|| self.body_open(start, limit)) else {
+            let end = statement_end(tokens, start, limit, braces).max(start + 1);
+            let reported_before = self.reported();
+
+            // Parse the head only to report its errors.
+            self.piece(Piece::Train, start, end, |_, _| ());
+            if self.reported() == reported_before {
                 let message = "expected `{` after the head of this `train`";
-                let here = tokens.span(b - 1, b);
+                let here = tokens.span(end - 1, end);
                 let help = Piece::Train.example();
                 self.report(Diagnostic::error(Code::Syntax, here, message).help(help));
             }
-            let span = tokens.span(a, b);
+
+            let span = tokens.span(start, end);
             body.statements.push(Stmt { span, kind: StmtKind::Bad });
-            body.nodes.push(Node::Verbatim { a, b });
-            return b;
+            body.nodes.push(Node::Verbatim { start, end });
+            return end;
         };
-        let parts = self.statement_piece(Piece::Train, a, open, train_head);
+
+        let head = self.statement_piece(Piece::Train, start, open, train_head);
         let inner = self.block(open, limit, level + 1, braces);
         body.balanced &= inner.balanced;
-        body.nodes.push(match parts {
-            Some(_) => inner.node(a, open),
-            None => Node::Verbatim { a, b: inner.end },
+        body.nodes.push(match head {
+            Some(_) => inner.node(start, open),
+            None => Node::Verbatim { start, end: inner.end },
         });
-        let span = tokens.span(a, inner.end);
+
+        let span = tokens.span(start, inner.end);
         body.returns.extend(inner.returns);
-        let kind = match parts {
+        let kind = match head {
             Some(StmtKind::Train { model, over, options, .. }) => {
                 StmtKind::Train { model, over, options, body: inner.statements }
             }
@@ -324,10 +350,11 @@ impl Reader<'_, '_> {
                 );
             }
         }
+
         let mut returns = std::mem::take(&mut body.returns).into_iter();
         let Some((at, value)) = returns.next() else {
-            let broken = body.statements.iter().any(|s| matches!(s.kind, StmtKind::Bad));
-            if body.balanced && !broken {
+            let has_bad_statement = body.statements.iter().any(|s| matches!(s.kind, StmtKind::Bad));
+            if body.balanced && !has_bad_statement {
                 let message = "this `fn` has no `return`";
                 self.report(
                     Diagnostic::error(Code::Syntax, tokens.span(open, open + 1), message)
@@ -337,18 +364,19 @@ impl Reader<'_, '_> {
             let span = tokens.span(open, open + 1);
             return (self.bad(span), body);
         };
-        let here = tokens.span(at, at + 1);
+
+        let return_span = tokens.span(at, at + 1);
         if let Some((second, _)) = returns.next() {
             let message = "a `fn` has one `return`";
             self.report(
                 Diagnostic::error(Code::Syntax, tokens.span(second, second + 1), message)
-                    .label(here, "the first is here")
+                    .label(return_span, "the first is here")
                     .help("choose between values with `if c then a else b`"),
             );
-        } else if let Some(late) = body.statements.iter().find(|s| s.span.lo > here.lo) {
+        } else if let Some(late) = body.statements.iter().find(|s| s.span.lo > return_span.lo) {
             self.report(
                 Diagnostic::error(Code::Syntax, late.span, "this comes after the `return`")
-                    .label(here, "the `fn` ends here"),
+                    .label(return_span, "the `fn` ends here"),
             );
         }
         (value, body)
@@ -360,6 +388,7 @@ impl Reader<'_, '_> {
         let braces = braces(tokens, open, limit);
         let mut body = Body::empty(limit);
         let mut calls = vec![];
+
         let mut i = open + 1;
         loop {
             match tokens.at(i) {
@@ -374,15 +403,15 @@ impl Reader<'_, '_> {
                     return (calls, body);
                 }
                 _ => {
-                    let b = statement_end(tokens, i, limit, braces).max(i + 1);
-                    let parts = self.piece(Piece::PlaceCall, i, b, place_call).flatten();
-                    body.nodes.push(match parts {
-                        Some(_) => Node::Line { a: i, b, bind: false },
-                        None => Node::Verbatim { a: i, b },
+                    let end = statement_end(tokens, i, limit, braces).max(i + 1);
+                    let parsed = self.piece(Piece::PlaceCall, i, end, place_call).flatten();
+                    body.nodes.push(match parsed {
+                        Some(_) => Node::Line { start: i, end, bind: false },
+                        None => Node::Verbatim { start: i, end },
                     });
-                    let span = tokens.span(i, b);
-                    calls.extend(parts.map(|call| PlaceCall { span, ..call }));
-                    i = b;
+                    let span = tokens.span(i, end);
+                    calls.extend(parsed.map(|call| PlaceCall { span, ..call }));
+                    i = end;
                 }
             }
         }

@@ -114,15 +114,16 @@ impl Builder<'_, '_> {
         let span = self.span(&pair);
         let mut lo = None;
         let mut hi = None;
-        let mut range = false;
+        let mut is_range = false;
         for part in children(pair) {
             match part.as_rule() {
-                Rule::dots => range = true,
-                _ if range => hi = Some(Box::new(self.expr(part))),
+                Rule::dots => is_range = true,
+                _ if is_range => hi = Some(Box::new(self.expr(part))),
                 _ => lo = Some(Box::new(self.expr(part))),
             }
         }
-        match (range, lo) {
+
+        match (is_range, lo) {
             (false, Some(lo)) => *lo,
             (_, lo) => self.make(span, ExprKind::Range { lo, hi }),
         }
@@ -132,10 +133,11 @@ impl Builder<'_, '_> {
     pub fn expr(&self, pair: Pair<'_, Rule>) -> Expr {
         let span = self.span(&pair);
         let parts: Pairs<'_, Rule> = pair.into_inner();
-        let outer = self.depth.get();
+        let outer_depth = self.depth.get();
         if !self.descend(parts.len(), span) {
             return self.make(span, ExprKind::Bad);
         }
+
         let parts = parts.filter(|p| p.as_rule() != Rule::comment);
         let expr = OPERATORS
             .map_primary(|operand| self.operand(operand))
@@ -150,7 +152,7 @@ impl Builder<'_, '_> {
             })
             .map_infix(|left, op, right| self.binary(left, op, right))
             .parse(parts);
-        self.ascend(outer);
+        self.ascend(outer_depth);
         expr
     }
 
@@ -194,6 +196,7 @@ impl Builder<'_, '_> {
             Rule::rem => BinaryOp::Rem,
             _ => BinaryOp::Pow,
         };
+
         if let ExprKind::Binary { op: inner, .. } = left.kind
             && is_comparison(op)
             && is_comparison(inner)
@@ -205,6 +208,7 @@ impl Builder<'_, '_> {
             );
             return self.make(left.span.to(right.span), ExprKind::Bad);
         }
+
         let span = left.span.to(right.span);
         let left = Box::new(left);
         let right = Box::new(right);
@@ -213,13 +217,14 @@ impl Builder<'_, '_> {
 
     /// An atom and the members read from it.
     fn operand(&self, pair: Pair<'_, Rule>) -> Expr {
-        let outer = self.depth.get();
+        let outer_depth = self.depth.get();
         let whole = self.span(&pair);
         let mut parts = children(pair).collect::<Vec<_>>().into_iter();
         let Some(atom) = parts.next() else { unreachable!("the grammar gives every operand an atom") };
         if !self.descend(parts.len(), whole) {
             return self.make(whole, ExprKind::Bad);
         }
+
         let mut expr = self.atom(atom);
         for member in parts {
             let member_span = self.span(&member);
@@ -231,7 +236,7 @@ impl Builder<'_, '_> {
             let member = self.name(label);
             expr = self.make(span, ExprKind::Member { base, member });
         }
-        self.ascend(outer);
+        self.ascend(outer_depth);
         expr
     }
 
@@ -293,18 +298,19 @@ impl Builder<'_, '_> {
                 _ => ExprKind::Name(callee.text),
             };
         };
+
         let args = self.args(args);
         let axes = parts.next().map_or(vec![], |axes| self.axes(axes));
         ExprKind::Call { callee, args, axes }
     }
 
     fn capital_bool(&self, name: Name) -> ExprKind {
-        let right = name.text.to_lowercase();
+        let lowercase = name.text.to_lowercase();
         self.report(
-            Diagnostic::error(Code::Syntax, name.span, format!("`{}` is written `{right}` here", name.text))
-                .fix(format!("write `{right}`"), vec![(name.span, right.clone())]),
+            Diagnostic::error(Code::Syntax, name.span, format!("`{}` is written `{lowercase}` here", name.text))
+                .fix(format!("write `{lowercase}`"), vec![(name.span, lowercase.clone())]),
         );
-        ExprKind::Bool(right == "true")
+        ExprKind::Bool(lowercase == "true")
     }
 
     /// The `arg` children of a pair.
@@ -351,6 +357,7 @@ impl Builder<'_, '_> {
         if pair.as_str().starts_with('r') {
             return inner.replace("\r\n", "\n");
         }
+
         let mut out = String::with_capacity(inner.len());
         let mut rest = inner.char_indices();
         while let Some((at, c)) = rest.next() {
@@ -362,6 +369,7 @@ impl Builder<'_, '_> {
                 out.push(c);
                 continue;
             }
+
             let Some((_, escaped)) = rest.next() else {
                 break;
             };
@@ -412,6 +420,7 @@ impl Builder<'_, '_> {
             let values = children(first).map(|text| (self.text(&text), self.span(&text))).collect();
             return Type { span, kind: TypeKind::Enum(values), axes: None };
         }
+
         let name = first.as_str().to_string();
         let axes: Option<Vec<AxisPattern>> =
             parts.next().map(|axes| children(axes).filter_map(|p| self.pattern(p)).collect());
@@ -447,14 +456,14 @@ fn unicode_escape(text: &str) -> Option<(char, usize)> {
 
 /// E001 for a backslash before `letter`, at the start of `rest`.
 fn unknown_escape(letter: char, rest: &str, at: Span) -> Diagnostic {
-    let d = Diagnostic::error(Code::Syntax, at, format!("`\\{letter}` is not an escape"));
+    let diagnostic = Diagnostic::error(Code::Syntax, at, format!("`\\{letter}` is not an escape"));
     // Doubling the backslash is right for a text but wrong for a pattern, so no fix is offered.
     if let Some(command) = crate::pattern::tex_command(rest) {
         let help = format!(
             "write `r\"\\{command}{{…}}\"` for a text, and `r\"\\\\{command}\\{{…\\}}\"` for a regular expression"
         );
-        return d.help(help);
+        return diagnostic.help(help);
     }
     let help = format!("for a backslash itself write two, `\\\\{letter}`, or make the string raw: `r\"…\"`");
-    d.help(help).fix("double the backslash", vec![(at, format!("\\\\{letter}"))])
+    diagnostic.help(help).fix("double the backslash", vec![(at, format!("\\\\{letter}"))])
 }

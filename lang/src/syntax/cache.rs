@@ -61,25 +61,25 @@ pub(crate) struct Origin {
 }
 
 /// The cached piece, shifted to its position, with the number of ids that it uses.
-pub(crate) fn lookup(piece: Piece, text: &str, at: Origin) -> Option<(Cached, u32)> {
+pub(crate) fn lookup(piece: Piece, text: &str, origin: Origin) -> Option<(Cached, u32)> {
     CACHE.with_borrow(|cache| {
         let entry = cache.entries.get(&(piece, text.into()))?;
         let mut cached = entry.cached.clone();
-        let to = Offset { file: at.file, bytes: at.lo as i64, ids: i64::from(at.id) };
+        let to_absolute = Offset { file: origin.file, bytes: origin.lo as i64, ids: i64::from(origin.id) };
         match &mut cached {
-            Cached::Statement(s) => s.shift(to),
-            Cached::Item(i) => i.shift(to),
+            Cached::Statement(s) => s.shift(to_absolute),
+            Cached::Item(i) => i.shift(to_absolute),
         }
         Some((cached, entry.ids))
     })
 }
 
 /// Caches a piece that parsed without diagnostics.
-pub(crate) fn insert(piece: Piece, text: &str, at: Origin, ids: u32, mut cached: Cached) {
-    let back = Offset { file: FileId(0), bytes: -(at.lo as i64), ids: -i64::from(at.id) };
+pub(crate) fn insert(piece: Piece, text: &str, origin: Origin, ids: u32, mut cached: Cached) {
+    let to_relative = Offset { file: FileId(0), bytes: -(origin.lo as i64), ids: -i64::from(origin.id) };
     match &mut cached {
-        Cached::Statement(s) => s.shift(back),
-        Cached::Item(i) => i.shift(back),
+        Cached::Statement(s) => s.shift(to_relative),
+        Cached::Item(i) => i.shift(to_relative),
     }
     CACHE.with_borrow_mut(|cache| {
         cache.grow(text.len());
@@ -93,12 +93,13 @@ pub(crate) fn prefix_len(rule: Rule, text: &str, find: impl FnOnce() -> Option<u
     if let Some(cached) = CACHE.with_borrow(|cache| cache.prefixes.get(&key).copied()) {
         return cached;
     }
-    let found = find();
+
+    let length = find();
     CACHE.with_borrow_mut(|cache| {
         cache.grow(text.len());
-        cache.prefixes.insert(key, found);
+        cache.prefixes.insert(key, length);
     });
-    found
+    length
 }
 
 /// Clears the cache, so that the next parse is cold.

@@ -122,10 +122,10 @@ impl Piece {
 /// A piece that did not parse.
 pub(crate) struct Failure {
     pub piece: Piece,
-    /// The piece's tokens are `a..b`.
-    pub a: usize,
-    pub b: usize,
-    /// The first unexpected token; `b` when the piece ends too early.
+    /// The piece's tokens are `start..end`.
+    pub start: usize,
+    pub end: usize,
+    /// The first unexpected token; `end` when the piece ends too early.
     pub at: usize,
     /// The rules that the grammar expected at `at`.
     pub expected: Vec<Rule>,
@@ -140,32 +140,34 @@ impl Failure {
 
 /// The diagnostic of a failure.
 pub(crate) fn explain(tokens: &Tokens, failure: &Failure) -> Diagnostic {
-    mistakes::find(tokens, failure).unwrap_or_else(|| plain(tokens, failure))
+    mistakes::find(tokens, failure).unwrap_or_else(|| generic_error(tokens, failure))
 }
 
-/// `expected … after …`
-fn plain(tokens: &Tokens, failure: &Failure) -> Diagnostic {
-    let &Failure { piece, a, b, at, .. } = failure;
+/// The message for a failure that is no known mistake: `expected … after …`.
+fn generic_error(tokens: &Tokens, failure: &Failure) -> Diagnostic {
+    let &Failure { piece, start, end, at, .. } = failure;
     let after = after(tokens, failure);
-    let here = if at < b {
+    let span = if at < end {
         tokens.span(at, at + 1)
     } else {
         // At the end of the piece, point at its last token.
-        tokens.span(b - 1, b)
+        tokens.span(end - 1, end)
     };
+
     let wanted = match wanted(failure) {
-        Some("a value") if at > a && tokens.at(at - 1) == "in" => Some("a range"),
+        Some("a value") if at > start && tokens.at(at - 1) == "in" => Some("a range"),
         Some("`{`") if piece == Piece::Data => Some("the columns in `{ … }`"),
         Some("`{`") if piece == Piece::Use => Some("the names to take in `{ … }`"),
         wanted => wanted,
     };
     let message = match wanted {
         Some(wanted) => format!("expected {wanted} {after}"),
-        None if at < b && at > a => format!("`{}` does not fit {after}", shown(tokens, at)),
+        None if at < end && at > start => format!("`{}` does not fit {after}", shown(tokens, at)),
         None => format!("this {} does not parse", piece.noun()),
     };
-    let mut diagnostic = Diagnostic::error(Code::Syntax, here, message).help(piece.example());
-    if at < b {
+
+    let mut diagnostic = Diagnostic::error(Code::Syntax, span, message).help(piece.example());
+    if at < end {
         let token = shown(tokens, at);
         diagnostic = diagnostic.here(format!("found `{token}`"));
         if wanted.is_none() && tokens.begins_value(at) && tokens.ends_value(at - 1) {
@@ -182,13 +184,16 @@ fn plain(tokens: &Tokens, failure: &Failure) -> Diagnostic {
 
 /// The `after …` part of a message.
 fn after(tokens: &Tokens, failure: &Failure) -> String {
-    let &Failure { piece, a, at, .. } = failure;
+    let &Failure { piece, start, at, .. } = failure;
     let noun = piece.noun();
-    let named = !matches!(piece, Piece::Bind | Piece::Expression | Piece::PlaceCall);
-    match at - a {
+    let has_keyword = !matches!(piece, Piece::Bind | Piece::Expression | Piece::PlaceCall);
+    match at - start {
         0 => format!("at the start of this {noun}"),
-        1 if named => format!("after {noun}"),
-        2 if named && tokens.is_name(at - 1) && !matches!(piece, Piece::Log | Piece::Minimize | Piece::Assert) => {
+        1 if has_keyword => format!("after {noun}"),
+        2 if has_keyword
+            && tokens.is_name(at - 1)
+            && !matches!(piece, Piece::Log | Piece::Minimize | Piece::Assert) =>
+        {
             match piece {
                 Piece::Step | Piece::Eval | Piece::Return => {
                     format!("after `{}`", shown(tokens, at - 1))
@@ -212,9 +217,10 @@ pub(crate) fn shown(tokens: &Tokens, i: usize) -> String {
 /// The one expected item to name in the message. `None` if the preceding text is complete, so that only an end or an
 /// operator could follow.
 fn wanted(failure: &Failure) -> Option<&'static str> {
-    let first =
+    let first_expected =
         |pairs: &[(Rule, &'static str)]| pairs.iter().find(|(rule, _)| failure.expects(*rule)).map(|(_, word)| *word);
-    let keyword = first(&[
+
+    let keyword = first_expected(&[
         (Rule::kw_then, "`then`"),
         (Rule::kw_else, "`else`"),
         (Rule::kw_over, "`over`"),
@@ -228,7 +234,8 @@ fn wanted(failure: &Failure) -> Option<&'static str> {
     if failure.expects(Rule::EOI) {
         return None;
     }
-    first(&[
+
+    first_expected(&[
         (Rule::fn_param, "an argument such as `x: float[..]`"),
         (Rule::metric, "a metric such as `reward: mean(r)`"),
         (Rule::column, "a column such as `question: text`"),

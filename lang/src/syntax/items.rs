@@ -17,110 +17,124 @@ impl Reader<'_, '_> {
         let count = self.tokens.code.len();
         let mut starts = item_boundaries(self.tokens);
         starts.push(count);
+
         let mut items = vec![];
         let mut nodes = vec![];
-        let mut documented = 0;
-        for (start, limit) in starts.iter().zip(starts.iter().skip(1)) {
-            let mut a = *start;
-            while a < *limit {
-                if self.tokens.at(a) == ";" {
-                    a += 1;
+        let mut previous_end = 0;
+        for (boundary, limit) in starts.iter().zip(starts.iter().skip(1)) {
+            let mut start = *boundary;
+            while start < *limit {
+                if self.tokens.at(start) == ";" {
+                    start += 1;
                     continue;
                 }
-                let (kind, node) = self.item(a, *limit);
-                let b = node.end().max(a + 1);
-                let span = self.tokens.span(a, b);
-                let doc = doc_lines(self.tokens, CommentKind::Doc, documented, span.lo as usize);
-                documented = span.hi as usize;
+
+                let (kind, node) = self.item(start, *limit);
+                let end = node.end().max(start + 1);
+                let span = self.tokens.span(start, end);
+                let doc = doc_lines(self.tokens, CommentKind::Doc, previous_end, span.lo as usize);
+                previous_end = span.hi as usize;
                 items.push(Item { span, doc, kind });
                 nodes.push(node);
-                a = b;
+                start = end;
             }
         }
         (items, nodes)
     }
 
-    pub fn item(&self, a: usize, limit: usize) -> (ItemKind, Node) {
-        match self.tokens.at(a) {
-            "use" => self.line(Piece::Use, a, limit, use_item),
-            "param" => self.line(Piece::Param, a, limit, param),
-            "data" => self.line(Piece::Data, a, limit, data),
-            "model" => self.line(Piece::Model, a, limit, model),
-            "reward" => self.line(Piece::Reward, a, limit, reward),
-            "env" => self.line(Piece::Env, a, limit, environment),
-            "state" => self.line(Piece::State, a, limit, state),
-            "fn" => self.function(a, limit),
-            "step" => self.block_item(Piece::Step, a, limit),
-            "eval" => self.block_item(Piece::Eval, a, limit),
-            "place" => self.block_item(Piece::Place, a, limit),
+    pub fn item(&self, start: usize, limit: usize) -> (ItemKind, Node) {
+        match self.tokens.at(start) {
+            "use" => self.line(Piece::Use, start, limit, use_item),
+            "param" => self.line(Piece::Param, start, limit, param),
+            "data" => self.line(Piece::Data, start, limit, data),
+            "model" => self.line(Piece::Model, start, limit, model),
+            "reward" => self.line(Piece::Reward, start, limit, reward),
+            "env" => self.line(Piece::Env, start, limit, environment),
+            "state" => self.line(Piece::State, start, limit, state),
+            "fn" => self.function(start, limit),
+            "step" => self.block_item(Piece::Step, start, limit),
+            "eval" => self.block_item(Piece::Eval, start, limit),
+            "place" => self.block_item(Piece::Place, start, limit),
             _ => {
-                let diagnostic = foreign_opening(self.tokens, a).unwrap_or_else(|| unknown_item(self.tokens, a, limit));
+                let diagnostic =
+                    foreign_opening(self.tokens, start).unwrap_or_else(|| unknown_item(self.tokens, start, limit));
                 self.report(diagnostic);
-                (self.bad_item(a, limit), Node::Verbatim { a, b: limit })
+                (self.bad_item(start, limit), Node::Verbatim { start, end: limit })
             }
         }
     }
 
     /// Error recovery for an item that does not parse. If it starts with a keyword and a name, only that name is
     /// poisoned.
-    fn bad_item(&self, a: usize, b: usize) -> ItemKind {
-        let names = ["param", "data", "model", "reward", "env", "state", "fn", "def"];
-        let named = names.contains(&self.tokens.at(a)) && a + 1 < b && self.tokens.is_name(a + 1);
-        ItemKind::Bad(
-            named.then(|| Name { text: self.tokens.at(a + 1).to_string(), span: self.tokens.span(a + 1, a + 2) }),
-        )
+    fn bad_item(&self, start: usize, end: usize) -> ItemKind {
+        let keywords = ["param", "data", "model", "reward", "env", "state", "fn", "def"];
+        let has_name = keywords.contains(&self.tokens.at(start)) && start + 1 < end && self.tokens.is_name(start + 1);
+        ItemKind::Bad(has_name.then(|| Name {
+            text: self.tokens.at(start + 1).to_string(),
+            span: self.tokens.span(start + 1, start + 2),
+        }))
     }
 
     /// An item without a block.
     fn line(
         &self,
         piece: Piece,
-        a: usize,
+        start: usize,
         limit: usize,
         build: impl FnOnce(&Builder, Pair<'_, Rule>) -> Option<ItemKind>,
     ) -> (ItemKind, Node) {
-        let b = item_end(self.tokens, a, limit);
-        match self.item_piece(piece, a, b, build) {
-            Some(kind) => (kind, Node::Line { a, b, bind: false }),
-            None => (self.bad_item(a, b), Node::Verbatim { a, b }),
+        let end = item_end(self.tokens, start, limit);
+        match self.item_piece(piece, start, end, build) {
+            Some(kind) => (kind, Node::Line { start, end, bind: false }),
+            None => (self.bad_item(start, end), Node::Verbatim { start, end }),
         }
     }
 
-    fn function(&self, a: usize, limit: usize) -> (ItemKind, Node) {
-        let Some(head) = self.prefix(Rule::fn_head, a, self.fn_head_limit(a, limit)) else {
-            let b = item_end(self.tokens, a, limit);
-            let end = self.body_open(a, b).unwrap_or(b);
-            self.piece(Piece::Fn, a, end, |_, _| ());
-            return (self.bad_item(a, b), Node::Verbatim { a, b });
+    fn function(&self, start: usize, limit: usize) -> (ItemKind, Node) {
+        let Some(after_head) = self.prefix(Rule::fn_head, start, self.fn_head_limit(start, limit)) else {
+            let end = item_end(self.tokens, start, limit);
+            let head_end = self.body_open(start, end).unwrap_or(end);
+
+            // Parse the head only to report its errors.
+            self.piece(Piece::Fn, start, head_end, |_, _| ());
+            return (self.bad_item(start, end), Node::Verbatim { start, end });
         };
-        if self.tokens.at(head) != "{" {
-            return self.line(Piece::FnExpr, a, limit, |builder, pair| {
-                let mut parts = children(pair);
-                let (name, params, result) = fn_head(builder, parts.next()?)?;
-                Some(ItemKind::Fn(Fn { name, params, result, bindings: vec![], value: builder.value(parts.next()?) }))
+
+        if self.tokens.at(after_head) != "{" {
+            return self.line(Piece::FnExpr, start, limit, |builder, pair| {
+                let mut signature = children(pair);
+                let (name, params, result) = fn_head(builder, signature.next()?)?;
+                Some(ItemKind::Fn(Fn {
+                    name,
+                    params,
+                    result,
+                    bindings: vec![],
+                    value: builder.value(signature.next()?),
+                }))
             });
         }
-        let parts = self.item_piece(Piece::Fn, a, head, fn_without_body);
-        let (value, body) = self.fn_body(head, limit);
-        let node = body.node(a, head);
-        let unread = self.bad_item(a, head);
-        let kind = match parts {
+
+        let signature = self.item_piece(Piece::Fn, start, after_head, fn_without_body);
+        let (value, body) = self.fn_body(after_head, limit);
+        let node = body.node(start, after_head);
+        let fallback = self.bad_item(start, after_head);
+        let kind = match signature {
             Some(ItemKind::Fn(f)) => ItemKind::Fn(Fn { bindings: body.statements, value, ..f }),
-            _ => unread,
+            _ => fallback,
         };
         (kind, node)
     }
 
-    /// The first statement that begins a line after the head at `a`, or `limit`.
-    pub fn head_limit(&self, a: usize, limit: usize) -> usize {
+    /// The first statement that begins a line after the head at `start`, or `limit`.
+    pub fn head_limit(&self, start: usize, limit: usize) -> usize {
         let starts = |i: &usize| statement_starts(self.tokens, *i);
-        (a + 1..limit).find(starts).unwrap_or(limit)
+        (start + 1..limit).find(starts).unwrap_or(limit)
     }
 
-    /// The index after the first `{` or `=` outside the parentheses of the `fn` at `a`.
-    fn fn_head_limit(&self, a: usize, limit: usize) -> usize {
+    /// The index after the first `{` or `=` outside the parentheses of the `fn` at `start`.
+    fn fn_head_limit(&self, start: usize, limit: usize) -> usize {
         let mut depth = 0usize;
-        for i in a..limit {
+        for i in start..limit {
             match self.tokens.at(i) {
                 "(" | "[" => depth += 1,
                 ")" | "]" => depth = depth.saturating_sub(1),
@@ -132,27 +146,29 @@ impl Reader<'_, '_> {
     }
 
     /// `step`, `eval` and `place`: a head and a block.
-    fn block_item(&self, piece: Piece, a: usize, limit: usize) -> (ItemKind, Node) {
+    fn block_item(&self, piece: Piece, start: usize, limit: usize) -> (ItemKind, Node) {
         let head_rule = match piece {
             Piece::Step => Rule::step_head,
             Piece::Eval => Rule::eval_head,
             _ => Rule::place_head,
         };
-        let end = self.prefix(head_rule, a, self.head_limit(a, limit));
-        let Some(open) = end.filter(|end| self.tokens.at(*end) == "{" && *end < limit) else {
-            return (ItemKind::Bad(None), self.broken_block(piece, a, end, limit));
+        let head_end = self.prefix(head_rule, start, self.head_limit(start, limit));
+        let Some(open) = head_end.filter(|head_end| self.tokens.at(*head_end) == "{" && *head_end < limit) else {
+            return (ItemKind::Bad(None), self.broken_block(piece, start, head_end, limit));
         };
+
         if piece == Piece::Place {
-            let head = self.piece(piece, a, open, place_head).flatten();
+            let head = self.piece(piece, start, open, place_head).flatten();
             let (calls, body) = self.place_calls(open, limit);
-            let node = body.node(a, open);
+            let node = body.node(start, open);
             let kind = head
                 .map_or(ItemKind::Bad(None), |(program, cluster)| ItemKind::Place(Place { program, cluster, calls }));
             return (kind, node);
         }
-        let head = self.item_piece(piece, a, open, block_head);
+
+        let head = self.item_piece(piece, start, open, block_head);
         let body = self.item_block(open, limit);
-        let node = body.node(a, open);
+        let node = body.node(start, open);
         let kind = match head {
             Some(ItemKind::Step(step)) => ItemKind::Step(Step { body: body.statements, ..step }),
             Some(ItemKind::Eval(eval)) => ItemKind::Eval(Eval { body: body.statements, ..eval }),
@@ -162,32 +178,33 @@ impl Reader<'_, '_> {
     }
 
     /// Reports a head that does not parse, and still parses the statements after it.
-    fn broken_block(&self, piece: Piece, a: usize, head: Option<usize>, limit: usize) -> Node {
-        let Some(open) = self.body_open(a, limit) else {
-            let b = head.unwrap_or_else(|| item_end(self.tokens, a, limit));
-            let before = self.reported();
-            self.piece(piece, a, b, |_, _| ());
-            if self.reported() == before {
+    fn broken_block(&self, piece: Piece, start: usize, head_end: Option<usize>, limit: usize) -> Node {
+        let Some(open) = self.body_open(start, limit) else {
+            let end = head_end.unwrap_or_else(|| item_end(self.tokens, start, limit));
+            let reported_before = self.reported();
+            self.piece(piece, start, end, |_, _| ());
+            if self.reported() == reported_before {
                 let noun = piece.noun();
-                let at = self.tokens.span(b - 1, b);
+                let at = self.tokens.span(end - 1, end);
                 let message = format!("expected `{{` after the head of this {noun}");
-                let plain = || Diagnostic::error(Code::Syntax, at, message).help(piece.example());
-                self.report(swallowed(self.tokens, a, limit).unwrap_or_else(plain));
+                let missing_brace = || Diagnostic::error(Code::Syntax, at, message).help(piece.example());
+                self.report(swallowed(self.tokens, start, limit).unwrap_or_else(missing_brace));
             }
-            return Node::Verbatim { a, b: limit };
+            return Node::Verbatim { start, end: limit };
         };
-        self.piece(piece, a, open, |_, _| ());
-        let end = match piece {
+
+        self.piece(piece, start, open, |_, _| ());
+        let block_end = match piece {
             Piece::Place => self.place_calls(open, limit).1.end,
             _ => self.item_block(open, limit).end,
         };
-        Node::Verbatim { a, b: end }
+        Node::Verbatim { start, end: block_end }
     }
 
-    /// The `{` that opens the block of the item or statement at `a`: the last token of its line.
-    pub fn body_open(&self, a: usize, limit: usize) -> Option<usize> {
-        (a..limit)
-            .take_while(|i| *i == a || !statement_starts(self.tokens, *i))
+    /// The `{` that opens the block of the item or statement at `start`: the last token of its line.
+    pub fn body_open(&self, start: usize, limit: usize) -> Option<usize> {
+        (start..limit)
+            .take_while(|i| *i == start || !statement_starts(self.tokens, *i))
             .find(|i| self.tokens.at(*i) == "{" && self.tokens.begins_line(i + 1))
     }
 }
@@ -212,6 +229,7 @@ fn block_head(builder: &Builder, pair: Pair<'_, Rule>) -> Option<ItemKind> {
             _ => {}
         }
     }
+
     let body = vec![];
     Some(if is_eval {
         let Batch { over, axes, .. } = batches.pop()?;
@@ -242,6 +260,7 @@ fn param(builder: &Builder, pair: Pair<'_, Rule>) -> Option<ItemKind> {
     let mut parts = children(pair);
     let name = builder.name(parts.next()?);
     let ty = builder.ty(parts.next()?);
+
     let mut range = None;
     let mut default = None;
     for part in parts {

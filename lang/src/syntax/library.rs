@@ -22,7 +22,7 @@ pub(crate) struct Library {
 /// A function that is not parsed yet.
 struct LazyFn {
     name: Name,
-    at: Range<usize>,
+    range: Range<usize>,
 }
 
 impl Library {
@@ -30,17 +30,17 @@ impl Library {
     pub fn of(file: FileId, text: &'static str) -> Self {
         let mut functions = vec![];
         let mut items = vec![];
-        for at in pieces(text) {
-            match text[at.clone()].strip_prefix("fn ") {
+        for range in pieces(text) {
+            match text[range.clone()].strip_prefix("fn ") {
                 Some(rest) => {
                     let length = rest.find('(').unwrap_or(rest.len());
-                    let lo = at.start + "fn ".len();
+                    let lo = range.start + "fn ".len();
                     functions.push(LazyFn {
                         name: Name { text: rest[..length].to_string(), span: Span::new(file, lo, lo + length) },
-                        at,
+                        range,
                     });
                 }
-                None => items.push(item(file, text, at)),
+                None => items.push(item(file, text, range)),
             }
         }
         Library {
@@ -64,7 +64,7 @@ impl Library {
     /// A function, parsed.
     pub fn function(&self, i: usize) -> Option<Fn> {
         let f = self.functions.get(i)?;
-        match item(self.file, self.text, f.at.clone()).kind {
+        match item(self.file, self.text, f.range.clone()).kind {
             ItemKind::Fn(f) => Some(f),
             _ => None,
         }
@@ -74,19 +74,20 @@ impl Library {
 /// The byte range of each item, up to the start of the next.
 fn pieces(text: &str) -> Vec<Range<usize>> {
     let mut starts = vec![];
-    let mut at = 0;
+    let mut offset = 0;
     for line in text.split_inclusive('\n') {
         if line.starts_with("fn ") || line.starts_with("use ") {
-            starts.push(at);
+            starts.push(offset);
         }
-        at += line.len();
+        offset += line.len();
     }
+
     let ends = starts.iter().skip(1).copied().chain([text.len()]);
     starts.iter().copied().zip(ends).map(|(a, b)| a..b).collect()
 }
 
-fn item(file: FileId, text: &str, at: Range<usize>) -> Item {
-    let tokens = Tokens::part(file, text, at);
+fn item(file: FileId, text: &str, range: Range<usize>) -> Item {
+    let tokens = Tokens::part(file, text, range);
     let (kind, node) = Reader::new(&tokens).item(0, tokens.code.len());
     Item { span: tokens.span(0, node.end()), doc: None, kind }
 }
@@ -96,18 +97,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_module_reads_as_it_parses() {
+    fn lazy_parse_equals_full_parse_for_every_module() {
         for name in rlhf_stdlib::modules().iter().chain(&["std.prelude"]) {
             let text = rlhf_stdlib::module(name).expect("it is listed");
-            let (whole, found) = crate::syntax::parse(FileId(3), text);
-            assert!(found.is_empty(), "{name}: {found:?}");
+            let (whole, diagnostics) = crate::syntax::parse(FileId(3), text);
+            assert!(diagnostics.is_empty(), "{name}: {diagnostics:?}");
             let library = Library::of(FileId(3), text);
             let mut functions = 0;
             for Item { kind, span, .. } in &whole.items {
                 match kind {
                     ItemKind::Fn(f) => {
-                        let read = library.function(functions).expect("one more function");
-                        assert_eq!(without_numbers(&read), without_numbers(f), "{name}, function {functions}");
+                        let lazy = library.function(functions).expect("one more function");
+                        assert_eq!(without_ids(&lazy), without_ids(f), "{name}, function {functions}");
                         assert_eq!(library.name(functions).map(|n| n.span), Some(f.name.span));
                         functions += 1;
                     }
@@ -119,7 +120,7 @@ mod tests {
     }
 
     /// A tree as text, without its expression ids, which a lazy parse counts from the item's start.
-    fn without_numbers(tree: &Fn) -> String {
+    fn without_ids(tree: &Fn) -> String {
         let text = format!("{tree:#?}");
         let lines: Vec<&str> = text.lines().collect();
         let ids = |i: usize| i > 0 && lines[i - 1].contains("ExprId(");

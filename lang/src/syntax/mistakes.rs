@@ -15,7 +15,7 @@ fn error(span: Span, message: impl Into<String>) -> Diagnostic {
 /// The known mistake behind a failure, if it is one.
 pub(crate) fn find(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
     lexical(tokens, failure)
-        .or_else(|| swallowed(tokens, failure.a, failure.b))
+        .or_else(|| swallowed(tokens, failure.start, failure.end))
         .or_else(|| comma_before_block(tokens, failure))
         .or_else(|| foreign_word(tokens, failure))
         .or_else(|| equals_sign(tokens, failure))
@@ -24,24 +24,25 @@ pub(crate) fn find(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
         .or_else(|| conditional(tokens, failure))
         .or_else(|| comma(tokens, failure))
         .or_else(|| python::find(tokens, failure))
-        .or_else(|| shape(tokens, failure))
+        .or_else(|| unsupported_form(tokens, failure))
 }
 
 /// `a // 2]`: an intended division starts a comment, which hides the closing bracket.
-pub(crate) fn swallowed(tokens: &Tokens, a: usize, b: usize) -> Option<Diagnostic> {
-    let piece = tokens.span(a, b);
-    let begin = tokens.comments.partition_point(|c| c.span.lo < piece.lo);
-    let comments = tokens.comments[begin..].iter().zip(&tokens.comment_line_start[begin..]);
+pub(crate) fn swallowed(tokens: &Tokens, start: usize, end: usize) -> Option<Diagnostic> {
+    let piece = tokens.span(start, end);
+    let first_comment = tokens.comments.partition_point(|c| c.span.lo < piece.lo);
+    let comments = tokens.comments[first_comment..].iter().zip(&tokens.comment_line_start[first_comment..]);
     for (comment, alone) in comments {
         let next = tokens.index_at(comment.span.lo as usize);
-        if next > b || comment.span.lo > piece.hi + 1 {
+        if next > end || comment.span.lo > piece.hi + 1 {
             break;
         }
+
         // `#` begins a comment too, with a message of its own.
         let text = &tokens.text[comment.span.range()];
-        let open = innermost(tokens, a, next.min(b)).map(|open| partner(tokens.at(open)));
-        let closes = open.is_some_and(|close| comment.text.contains(close));
-        if !alone && closes && text.starts_with("//") {
+        let closer = innermost(tokens, start, next.min(end)).map(|closer| partner(tokens.at(closer)));
+        let hides_closer = closer.is_some_and(|close| comment.text.contains(close));
+        if !alone && hides_closer && text.starts_with("//") {
             let lo = comment.span.lo as usize;
             let slashes = Span::new(comment.span.file, lo, lo + 2);
             return Some(
@@ -55,11 +56,12 @@ pub(crate) fn swallowed(tokens: &Tokens, a: usize, b: usize) -> Option<Diagnosti
 
 /// Tokens that the language does not have, up to where parsing stopped.
 fn lexical(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
-    let last = (failure.at + 1).min(failure.b);
-    (failure.a..last).find_map(|i| {
+    let last = (failure.at + 1).min(failure.end);
+    (failure.start..last).find_map(|i| {
         let here = tokens.span(i, i + 1);
         let replace = |right: &str| vec![(here, right.to_string())];
         let text = tokens.at(i);
+
         Some(match tokens.code[i].kind {
             TokenKind::OpenText if text.trim_start_matches('r').starts_with("\"\"\"") => {
                 error(here, "this string has no closing `\"\"\"`")
@@ -98,10 +100,10 @@ fn lexical(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
 
 /// Keywords of other languages at the failing token, or just before it.
 fn foreign_word(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
-    let &Failure { a, b, at, .. } = failure;
+    let &Failure { start, end, at, .. } = failure;
     let here = |i: usize| tokens.span(i, i + 1);
-    let before = at.checked_sub(1).filter(|i| *i >= a);
-    for i in before.into_iter().chain([at]).filter(|i| *i < b) {
+    let before = at.checked_sub(1).filter(|i| *i >= start);
+    for i in before.into_iter().chain([at]).filter(|i| *i < end) {
         match tokens.at(i) {
             "lambda" if i < at => {
                 return Some(
@@ -138,29 +140,32 @@ fn foreign_word(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
 
 /// `=` where something else is meant.
 fn equals_sign(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
-    let &Failure { a, b, at, .. } = failure;
-    if at >= b || tokens.at(at) != "=" || at == a {
+    let &Failure { start, end, at, .. } = failure;
+    if at >= end || tokens.at(at) != "=" || at == start {
         return None;
     }
+
     let here = tokens.span(at, at + 1);
-    let condition = (a..at)
+    let in_condition = (start..at)
         .rev()
         .take_while(|i| !matches!(tokens.at(*i), "then" | "else"))
         .any(|i| matches!(tokens.at(i), "if" | "where"));
-    if condition {
+    if in_condition {
         return Some(
             error(here, "`=` gives a name to a value; `==` compares").fix("write `==`", vec![(here, "==".into())]),
         );
     }
-    let opener = innermost(tokens, a, at)?;
-    let labelled = tokens.is_word(at - 1) && matches!(tokens.at(at - 2), "(" | "," | "{" | "[");
-    if labelled && opener < at {
+
+    let opener = innermost(tokens, start, at)?;
+    let follows_label = tokens.is_word(at - 1) && matches!(tokens.at(at - 2), "(" | "," | "{" | "[");
+    if follows_label && opener < at {
         let word = tokens.at(at - 1);
         if matches!(word, "dim" | "axis") {
             let label = tokens.span(at - 1, at + 1);
-            let d = error(label, "the axis is a positional argument, as in `mean(x, T)`");
-            return Some(d.fix(format!("leave out `{word}=`"), vec![(label, String::new())]));
+            let diagnostic = error(label, "the axis is a positional argument, as in `mean(x, T)`");
+            return Some(diagnostic.fix(format!("leave out `{word}=`"), vec![(label, String::new())]));
         }
+
         let gap = Span::new(here.file, tokens.code[at - 1].hi, here.hi as usize);
         let message = format!("the label `{word}` is followed by `:`, not `=`");
         return Some(error(here, message).fix("write `:`", vec![(gap, ":".into())]));
@@ -170,9 +175,9 @@ fn equals_sign(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
 
 /// Unbalanced brackets.
 fn brackets(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
-    let &Failure { a, b, at, .. } = failure;
-    let found = balance(tokens, a, b);
-    if let Some((open, close)) = found.crossed.filter(|(_, close)| *close <= at) {
+    let &Failure { start, end, at, .. } = failure;
+    let unmatched = balance(tokens, start, end);
+    if let Some((open, close)) = unmatched.crossed.filter(|(_, close)| *close <= at) {
         let opener = tokens.at(open);
         let closer = tokens.at(close);
         let message = format!("this `{opener}` is closed by `{closer}`");
@@ -181,17 +186,19 @@ fn brackets(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
         diagnostic = diagnostic.help(format!("expected `{}`", partner(opener)));
         return Some(diagnostic);
     }
-    if let Some(stray) = found.stray.iter().find(|s| **s <= at) {
+
+    if let Some(stray) = unmatched.stray.iter().find(|s| **s <= at) {
         let here = tokens.span(*stray, stray + 1);
         return Some(
             error(here, format!("this `{}` closes nothing", tokens.at(*stray)))
                 .fix("remove it", vec![(here, String::new())]),
         );
     }
+
     // The innermost open bracket is the unclosed one.
-    let open = *found.open.iter().rfind(|o| **o < at.max(a + 1))?;
+    let open = *unmatched.open.iter().rfind(|o| **o < at.max(start + 1))?;
     // Two adjacent values on one line are a missing comma rather than an unclosed bracket.
-    let adjacent = at < b && tokens.begins_value(at) && tokens.ends_value(at - 1);
+    let adjacent = at < end && tokens.begins_value(at) && tokens.ends_value(at - 1);
     if adjacent && !tokens.begins_line(at) {
         return None;
     }
@@ -215,42 +222,45 @@ fn partner(opener: &str) -> &'static str {
 
 /// `if` without `then` or `else`, and Python's order.
 fn conditional(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
-    let &Failure { a, b, at, .. } = failure;
-    let form = "`if` gives a value: `if c then a else b`";
+    let &Failure { start, end, at, .. } = failure;
+    let help = "`if` gives a value: `if c then a else b`";
     if failure.expects(Rule::kw_where) {
         return None;
     }
-    if at < b && tokens.at(at) == "if" && at > a && tokens.ends_value(at - 1) {
-        return Some(error(tokens.span(at, at + 1), "`if` comes before the value it chooses").help(form));
+    if at < end && tokens.at(at) == "if" && at > start && tokens.ends_value(at - 1) {
+        return Some(error(tokens.span(at, at + 1), "`if` comes before the value it chooses").help(help));
     }
-    if at < b && tokens.at(at) == "else" && !failure.expects(Rule::kw_else) {
-        return Some(error(tokens.span(at, at + 1), "this `else` has no `if … then` before it").help(form));
+    if at < end && tokens.at(at) == "else" && !failure.expects(Rule::kw_else) {
+        return Some(error(tokens.span(at, at + 1), "this `else` has no `if … then` before it").help(help));
     }
+
     let missing = match (failure.expects(Rule::kw_then), failure.expects(Rule::kw_else)) {
         (true, _) => "then",
         (_, true) => "else",
         _ => return None,
     };
+
     // The `if` whose part is missing: going back, each `else` pairs with an earlier `if`.
-    let mut complete = 0usize;
-    let origin = (a..at).rev().find(|i| match tokens.at(*i) {
+    let mut unpaired_elses = 0usize;
+    let if_token = (start..at).rev().find(|i| match tokens.at(*i) {
         "else" => {
-            complete += 1;
+            unpaired_elses += 1;
             false
         }
-        "if" if complete > 0 => {
-            complete -= 1;
+        "if" if unpaired_elses > 0 => {
+            unpaired_elses -= 1;
             false
         }
         "if" => true,
         _ => false,
     })?;
-    let adjacent = at < b && tokens.begins_value(at) && tokens.ends_value(at - 1);
-    if adjacent && !matches!(tokens.at(at), "if" | "not") && missing == "else" && has_else(tokens, at, b) {
+    let adjacent = at < end && tokens.begins_value(at) && tokens.ends_value(at - 1);
+    if adjacent && !matches!(tokens.at(at), "if" | "not") && missing == "else" && has_else(tokens, at, end) {
         return None;
     }
-    let mut diagnostic = error(tokens.span(origin, origin + 1), format!("this `if` has no `{missing}`")).help(form);
-    if at < b {
+
+    let mut diagnostic = error(tokens.span(if_token, if_token + 1), format!("this `if` has no `{missing}`")).help(help);
+    if at < end {
         let text = format!("expected `{missing}` here");
         diagnostic = diagnostic.label(tokens.span(at, at + 1), text);
     }
@@ -263,50 +273,56 @@ fn has_else(tokens: &Tokens, from: usize, to: usize) -> bool {
 
 /// A comma missing between two values.
 fn comma(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
-    let &Failure { piece, a, b, at, .. } = failure;
-    if at >= b || at == a || !tokens.ends_value(at - 1) || !tokens.begins_value(at) {
+    let &Failure { piece, start, end, at, .. } = failure;
+    if at >= end || at == start || !tokens.ends_value(at - 1) || !tokens.begins_value(at) {
         return None;
     }
-    let end = tokens.code[at - 1].hi;
+
+    let previous_end = tokens.code[at - 1].hi;
     let insert = |title: &str, mark: &str| {
-        let point = Span::new(tokens.file, end, end);
+        let point = Span::new(tokens.file, previous_end, previous_end);
         (title.to_string(), vec![(point, mark.to_string())])
     };
+
     if piece == Piece::Step && tokens.at(at - 1) == "where" && tokens.at(at - 2) == "," {
         let here = tokens.span(at - 2, at - 1);
         return Some(error(here, "no `,` goes before `where`").fix("remove it", vec![(here, String::new())]));
     }
-    let colon = || {
+    let missing_colon = || {
         let (title, edits) = insert("add a colon", ":");
         let message = format!("expected `:` after `{}`", shown(tokens, at - 1));
         Some(error(tokens.span(at, at + 1), message).fix(title, edits))
     };
-    let Some(open) = innermost(tokens, a, at) else {
-        let options = matches!(piece, Piece::Train | Piece::Step | Piece::Log | Piece::Rows);
-        if options && tokens.is_word(at) && tokens.at(at + 1) == ":" {
+
+    // Outside brackets, a comma can only be missing between options.
+    let Some(open) = innermost(tokens, start, at) else {
+        let takes_options = matches!(piece, Piece::Train | Piece::Step | Piece::Log | Piece::Rows);
+        if takes_options && tokens.is_word(at) && tokens.at(at + 1) == ":" {
             let (title, edits) = insert("add a comma", ",");
             let message = format!("expected `,` before `{}`", shown(tokens, at));
             return Some(error(tokens.span(at, at + 1), message).fix(title, edits));
         }
-        let label = options && failure.expects(Rule::colon) && tokens.at(at - 2) == ",";
-        return if label { colon() } else { None };
+        let is_label = takes_options && failure.expects(Rule::colon) && tokens.at(at - 2) == ",";
+        return if is_label { missing_colon() } else { None };
     };
+
     if !failure.expects(Rule::comma) {
         return None;
     }
-    let axes = tokens.at(open) == "[" && open > a && tokens.ends_value(open - 1);
-    if axes && failure.expects(Rule::colon) && !tokens.is_word(at) {
-        return colon();
+    let is_axis_bracket = tokens.at(open) == "[" && open > start && tokens.ends_value(open - 1);
+    if is_axis_bracket && failure.expects(Rule::colon) && !tokens.is_word(at) {
+        return missing_colon();
     }
+
     let between = match tokens.at(open) {
-        "(" if open > a && tokens.is_name(open - 1) => "arguments",
+        "(" if open > start && tokens.is_name(open - 1) => "arguments",
         "(" => return None,
         "[" => "the parts of this list",
         _ => "the parts of this `{ … }`",
     };
     let (title, edits) = insert("add a comma", ",");
     let here = tokens.span(at, at + 1);
-    if tokens.code[at].lo == end && matches!(tokens.code[at].kind, TokenKind::Text) {
+    if tokens.code[at].lo == previous_end && matches!(tokens.code[at].kind, TokenKind::Text) {
         let prefix = tokens.span(at - 1, at);
         let message = format!("strings do not take the prefix `{}`", shown(tokens, at - 1));
         return Some(
@@ -327,38 +343,39 @@ fn comma_before_block(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> 
         return None;
     }
     let stray = |i: &usize| tokens.at(*i) == "," && tokens.at(i + 1) == "{";
-    let i = (failure.a..failure.at).find(stray)?;
+    let i = (failure.start..failure.at).find(stray)?;
     let here = tokens.span(i, i + 1);
     let message = "no `,` goes before the `{` of a block";
     Some(error(here, message).fix("remove it", vec![(here, String::new())]))
 }
 
-/// The last opener of `a..at` that is still open at `at`.
-fn innermost(tokens: &Tokens, a: usize, at: usize) -> Option<usize> {
-    balance(tokens, a, at).open.last().copied()
+/// The last opener of `start..at` that is still open at `at`.
+fn innermost(tokens: &Tokens, start: usize, at: usize) -> Option<usize> {
+    balance(tokens, start, at).open.last().copied()
 }
 
 /// Unsupported forms: indexing, method calls, numbers without a leading digit.
-fn shape(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
-    let &Failure { a, b, at, .. } = failure;
+fn unsupported_form(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
+    let &Failure { start, end, at, .. } = failure;
     let kind = |i: usize| tokens.code.get(i).map(|t| t.kind);
-    let number = |i: usize| kind(i) == Some(TokenKind::Number);
-    if at >= a + 2 && tokens.at(at - 1) == "." && number(at - 2) {
+    let is_number = |i: usize| kind(i) == Some(TokenKind::Number);
+    if at >= start + 2 && tokens.at(at - 1) == "." && is_number(at - 2) {
         let point = tokens.span(at - 2, at);
         let message = "a decimal point needs a digit after it, as in `1.0`";
         return Some(error(point, message));
     }
-    if at >= b || at == a {
+
+    if at >= end || at == start {
         return None;
     }
     let here = tokens.span(at, at + 1);
-    let inside = innermost(tokens, a, at).filter(|open| *open > a);
+    let opener = innermost(tokens, start, at).filter(|open| *open > start);
     match tokens.at(at) {
         "[" if tokens.ends_value(at - 1) => Some(
             error(here, "values are not indexed with brackets")
                 .help("`pick(x, G, index)` selects; a bracket after a call names axes, as in `[G: 8, T: ..64]`"),
         ),
-        ":" if inside.is_some_and(|o| tokens.at(o) == "[" && !tokens.ends_value(o - 1)) => {
+        ":" if opener.is_some_and(|o| tokens.at(o) == "[" && !tokens.ends_value(o - 1)) => {
             Some(error(here, "list elements cannot have labels").help(
                 "start a conversation with `chat(question, system: \"…\")`, and continue it with `chat(roll, text)`",
             ))
@@ -367,13 +384,13 @@ fn shape(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
             error(here, format!("`.{}` is a member, not a function", shown(tokens, at - 1)))
                 .help("functions take the value as an argument, as in `mean(x, T)`"),
         ),
-        "." if number(at + 1) && !tokens.ends_value(at - 1) => {
+        "." if is_number(at + 1) && !tokens.ends_value(at - 1) => {
             Some(error(here, "a number begins with a digit, as in `0.5`"))
         }
-        "," if inside.is_some_and(|o| tokens.at(o) == "(" && !tokens.is_name(o - 1)) => {
+        "," if opener.is_some_and(|o| tokens.at(o) == "(" && !tokens.is_name(o - 1)) => {
             Some(error(here, "parentheses hold one value").help("a list goes in brackets, as in `[B, G]`"))
         }
-        ".." if inside.is_some_and(|o| tokens.at(o) == "[" && tokens.ends_value(o - 1)) => Some(
+        ".." if opener.is_some_and(|o| tokens.at(o) == "[" && tokens.ends_value(o - 1)) => Some(
             error(here, "the length of an axis is `n` or at most `..n`")
                 .help("as in `[G: 8, T: ..64]`; `min_tokens:` sets the minimum length of a response"),
         ),
@@ -386,9 +403,9 @@ fn shape(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
             && is_infix(tokens.at(at))
             && is_infix(tokens.at(at - 1)) =>
         {
-            let one = tokens.at(at - 1);
-            let two = tokens.at(at);
-            let message = format!("a value is missing between `{one}` and `{two}`");
+            let first = tokens.at(at - 1);
+            let second = tokens.at(at);
+            let message = format!("a value is missing between `{first}` and `{second}`");
             Some(error(here, message))
         }
         _ => None,
@@ -400,15 +417,16 @@ fn is_infix(mark: &str) -> bool {
 }
 
 /// A line that begins as in another language.
-pub(crate) fn foreign_opening(tokens: &Tokens, a: usize) -> Option<Diagnostic> {
-    let word = tokens.at(a);
-    let here = tokens.span(a, a + 1);
+pub(crate) fn foreign_opening(tokens: &Tokens, start: usize) -> Option<Diagnostic> {
+    let word = tokens.at(start);
+    let here = tokens.span(start, start + 1);
     if !FOREIGN.contains(&word) && word != "if" {
         return None;
     }
-    if let Some(diagnostic) = python::import(tokens, a) {
+    if let Some(diagnostic) = python::import(tokens, start) {
         return Some(diagnostic);
     }
+
     let (message, help) = match word {
         "def" | "function" | "func" => {
             (format!("`{word}` is written `fn`"), "as in `fn half(x: float[..]) -> float[..] = x / 2`")
@@ -444,30 +462,34 @@ pub(crate) fn foreign_opening(tokens: &Tokens, a: usize) -> Option<Diagnostic> {
 }
 
 /// A line outside any block that begins no item.
-pub(crate) fn unknown_item(tokens: &Tokens, a: usize, b: usize) -> Diagnostic {
-    let word = tokens.at(a);
-    let here = tokens.span(a, a + 1);
-    let statement = STATEMENTS.contains(&word) || (tokens.is_name(a) && tokens.at(a + 1) == "=");
-    if let Some(similar) = near(word, &ITEMS).filter(|_| tokens.at(a + 1) != "=") {
-        let d = error(here, format!("`{word}` does not start a declaration")).help(format!("similar: `{similar}`"));
+pub(crate) fn unknown_item(tokens: &Tokens, start: usize, end: usize) -> Diagnostic {
+    let word = tokens.at(start);
+    let here = tokens.span(start, start + 1);
+    let is_statement = STATEMENTS.contains(&word) || (tokens.is_name(start) && tokens.at(start + 1) == "=");
+
+    if let Some(similar) = near(word, &ITEMS).filter(|_| tokens.at(start + 1) != "=") {
+        let diagnostic =
+            error(here, format!("`{word}` does not start a declaration")).help(format!("similar: `{similar}`"));
         // An item's keyword is followed by a name or a file.
-        return if tokens.is_name(a + 1) || tokens.at(a + 1).starts_with('"') {
-            d.fix(format!("write `{similar}`"), vec![(here, similar.into())])
+        return if tokens.is_name(start + 1) || tokens.at(start + 1).starts_with('"') {
+            diagnostic.fix(format!("write `{similar}`"), vec![(here, similar.into())])
         } else {
-            d
+            diagnostic
         };
     }
     if matches!(word, ")" | "]" | "}") {
         return error(here, format!("this `{word}` closes nothing")).fix("remove it", vec![(here, String::new())]);
     }
-    if statement {
-        let what = match tokens.at(a + 1) {
+
+    if is_statement {
+        let what = match tokens.at(start + 1) {
             "=" => "a binding".to_string(),
             _ => format!("`{word}`"),
         };
         return error(here, format!("{what} belongs in a block, not outside"))
             .help("as in `step over d[B: 8], iterations: 60 { … }`; outside, a `param` names a value");
     }
+
     if ITEMS.contains(&word) {
         let help = match word {
             "step" => Piece::Step.example(),
@@ -476,24 +498,27 @@ pub(crate) fn unknown_item(tokens: &Tokens, a: usize, b: usize) -> Diagnostic {
         };
         return error(here, format!("this `{word}` is not complete")).help(help);
     }
-    if let Some(diagnostic) = lexical(tokens, &whole(a, b)) {
+
+    if let Some(diagnostic) = lexical(tokens, &failure_at_end(start, end)) {
         return diagnostic;
     }
-    error(here, format!("`{}` does not start a declaration", shown(tokens, a)))
+    error(here, format!("`{}` does not start a declaration", shown(tokens, start)))
         .help("declarations start with `use param data model reward state fn step eval place`")
 }
 
 /// A line in a block that begins no statement.
-pub(crate) fn unknown_statement(tokens: &Tokens, a: usize, b: usize) -> Diagnostic {
-    let word = tokens.at(a);
-    let here = tokens.span(a, a + 1);
-    if let Some(diagnostic) = lexical(tokens, &whole(a, b)) {
+pub(crate) fn unknown_statement(tokens: &Tokens, start: usize, end: usize) -> Diagnostic {
+    let word = tokens.at(start);
+    let here = tokens.span(start, start + 1);
+    if let Some(diagnostic) = lexical(tokens, &failure_at_end(start, end)) {
         return diagnostic;
     }
     if matches!(word, ")" | "]" | "}") {
         return error(here, format!("this `{word}` closes nothing")).fix("remove it", vec![(here, String::new())]);
     }
-    if STATEMENTS.contains(&word) && a + 1 < b + 1 {
+
+    // A keyword that is incomplete or misplaced.
+    if STATEMENTS.contains(&word) && start + 1 < end + 1 {
         let piece = match word {
             "rows" => Piece::Rows,
             "train" => Piece::Train,
@@ -503,17 +528,19 @@ pub(crate) fn unknown_statement(tokens: &Tokens, a: usize, b: usize) -> Diagnost
             "next" => Piece::Next,
             _ => Piece::Return,
         };
-        if word == "log" && matches!(tokens.at(a + 1), "(" | "{") {
-            let open = tokens.span(a + 1, a + 2);
-            let message = format!("`log` takes `name: value`, without `{}`", tokens.at(a + 1));
+        if word == "log" && matches!(tokens.at(start + 1), "(" | "{") {
+            let open = tokens.span(start + 1, start + 2);
+            let message = format!("`log` takes `name: value`, without `{}`", tokens.at(start + 1));
             return error(open, message).help(piece.example());
         }
         return error(here, format!("this `{word}` is not complete")).help(piece.example());
     }
-    if ITEMS.contains(&word) && tokens.is_name(a + 1) && b > a + 1 {
+    if ITEMS.contains(&word) && tokens.is_name(start + 1) && end > start + 1 {
         return error(here, format!("`{word}` belongs outside blocks")).help("move it above the `step`");
     }
-    if matches!(word, "maximize" | "maximise" | "max") && tokens.is_word(a) && b > a + 1 {
+
+    // A misspelled keyword.
+    if matches!(word, "maximize" | "maximise" | "max") && tokens.is_word(start) && end > start + 1 {
         return error(here, "there is no `maximize`: a loss is always minimized")
             .help("to maximize an objective, negate it: `minimize -…`");
     }
@@ -521,37 +548,40 @@ pub(crate) fn unknown_statement(tokens: &Tokens, a: usize, b: usize) -> Diagnost
         "minimise" | "loss" | "min" => Some("minimize"),
         _ => None,
     });
-    if let Some(similar) = similar.filter(|_| tokens.is_word(a) && b > a + 1) {
+    if let Some(similar) = similar.filter(|_| tokens.is_word(start) && end > start + 1) {
         return error(here, format!("`{word}` does not start a statement"))
             .help(format!("similar: `{similar}`"))
             .fix(format!("write `{similar}`"), vec![(here, similar.into())]);
     }
-    match tokens.at(a + 1) {
-        _ if b <= a + 1 => {}
-        "==" if tokens.is_name(a) => {
-            let equals = tokens.span(a + 1, a + 2);
+
+    // A binding with something else in place of its `=`.
+    match tokens.at(start + 1) {
+        _ if end <= start + 1 => {}
+        "==" if tokens.is_name(start) => {
+            let equals = tokens.span(start + 1, start + 2);
             return error(equals, "`==` compares; `=` gives a name to a value")
                 .fix("write `=`", vec![(equals, "=".into())]);
         }
-        ":" if tokens.is_name(a) => {
-            let colon = tokens.span(a + 1, a + 2);
+        ":" if tokens.is_name(start) => {
+            let colon = tokens.span(start + 1, start + 2);
             return error(colon, format!("expected `=` after the name `{word}`"))
                 .help("as in `adv = r - mean(r, G)`; types are not written in a block");
         }
-        "," if tokens.is_name(a) => {
-            return error(tokens.span(a + 1, a + 2), "a binding has one name")
+        "," if tokens.is_name(start) => {
+            return error(tokens.span(start + 1, start + 2), "a binding has one name")
                 .help("bind each value on a line of its own");
         }
         _ => {}
     }
-    if tokens.is_name(a) && tokens.begins_value(a + 1) && b > a + 1 {
-        return error(tokens.span(a + 1, a + 2), format!("expected `=` after the name `{word}`"))
+    if tokens.is_name(start) && tokens.begins_value(start + 1) && end > start + 1 {
+        return error(tokens.span(start + 1, start + 2), format!("expected `=` after the name `{word}`"))
             .help("a statement is `name = …` or begins with `rows train minimize log next assert`");
     }
-    error(tokens.span(a, b), "this value has no name and no effect")
+
+    error(tokens.span(start, end), "this value has no name and no effect")
         .help("bind it, as in `x = …`, or report it with `log name: …`")
 }
 
-fn whole(a: usize, b: usize) -> Failure {
-    Failure { piece: Piece::Bind, a, b, at: b, expected: vec![] }
+fn failure_at_end(start: usize, end: usize) -> Failure {
+    Failure { piece: Piece::Bind, start, end, at: end, expected: vec![] }
 }

@@ -31,21 +31,22 @@ pub fn parse(file: FileId, text: &str) -> (ast::File, Vec<Diagnostic>) {
 
 /// Drops fixes that cause new syntax errors where they edit, such as an item's keyword that no item follows.
 fn retain_valid_fixes(file: FileId, text: &str, diagnostics: &mut [Diagnostic]) {
-    let before = diagnostics.len();
+    let errors_before = diagnostics.len();
     let mut tried = 0;
-    for d in diagnostics.iter_mut().filter(|d| d.fix.is_some()) {
+    for diagnostic in diagnostics.iter_mut().filter(|diagnostic| diagnostic.fix.is_some()) {
         tried += 1;
-        let holds = |applied: &edit::Applied| {
-            let after = parse_with_layout(file, &applied.text).diagnostics;
-            let near = |at: Span| (applied.places.iter()).any(|p| p.lo <= at.hi && at.lo <= p.hi);
-            after.len() <= before || !after.iter().filter_map(Diagnostic::span).any(near)
+        let is_valid = |applied: &edit::Applied| {
+            let errors_after = parse_with_layout(file, &applied.text).diagnostics;
+            let touches_edit = |at: Span| (applied.places.iter()).any(|p| p.lo <= at.hi && at.lo <= p.hi);
+            errors_after.len() <= errors_before || !errors_after.iter().filter_map(Diagnostic::span).any(touches_edit)
         };
+
         let applied = match tried {
-            ..=TRIED_FIXES => edit::apply(text, file, std::slice::from_ref(d)),
+            ..=TRIED_FIXES => edit::apply(text, file, std::slice::from_ref(diagnostic)),
             _ => None,
         };
-        if !applied.as_ref().is_some_and(holds) {
-            d.fix = None;
+        if !applied.as_ref().is_some_and(is_valid) {
+            diagnostic.fix = None;
         }
     }
 }
@@ -71,29 +72,29 @@ pub fn parse_expression(file: FileId, text: &str) -> (ast::Expr, Vec<Diagnostic>
 pub(crate) enum Node {
     /// An item or statement without a block.
     Line {
-        a: usize,
-        b: usize,
+        start: usize,
+        end: usize,
         /// Whether the line is a binding, `name = …`, in a block.
         bind: bool,
     },
     /// `head { body }`
-    Block { a: usize, open: usize, body: Vec<Node>, close: usize },
+    Block { start: usize, open: usize, body: Vec<Node>, close: usize },
     /// A piece that did not parse.
-    Verbatim { a: usize, b: usize },
+    Verbatim { start: usize, end: usize },
 }
 
 impl Node {
     /// The first token.
     pub fn first(&self) -> usize {
         match self {
-            Node::Line { a, .. } | Node::Block { a, .. } | Node::Verbatim { a, .. } => *a,
+            Node::Line { start, .. } | Node::Block { start, .. } | Node::Verbatim { start, .. } => *start,
         }
     }
 
     /// One past the last token.
     pub fn end(&self) -> usize {
         match self {
-            Node::Line { b, .. } | Node::Verbatim { b, .. } => *b,
+            Node::Line { end, .. } | Node::Verbatim { end, .. } => *end,
             Node::Block { close, .. } => close + 1,
         }
     }
@@ -142,24 +143,25 @@ pub(crate) struct Reader<'a, 't> {
 impl<'a, 't> Reader<'a, 't> {
     pub fn new(tokens: &'a Tokens<'t>) -> Self {
         let reader = Reader { tokens, ids: Cell::new(0), diagnostics: RefCell::new(vec![]) };
-        reader.hash_comments();
-        reader.divisions();
+        reader.report_hash_comments();
+        reader.report_floor_divisions();
         reader
     }
 
     /// `# …` is read as a comment and reported once.
-    fn hash_comments(&self) {
+    fn report_hash_comments(&self) {
         let text = self.tokens.text.as_bytes();
         let comments = self.tokens.comments.iter();
         // In `'#'` the error is the single quotes.
-        let quoted = |lo: usize| lo > 0 && text[lo - 1] == b'\'';
+        let is_quoted = |lo: usize| lo > 0 && text[lo - 1] == b'\'';
         let mut hashes = comments.filter(|c| {
             let lo = c.span.lo as usize;
-            text.get(lo) == Some(&b'#') && !quoted(lo)
+            text.get(lo) == Some(&b'#') && !is_quoted(lo)
         });
         let Some(first) = hashes.next() else {
             return;
         };
+
         let lo = first.span.lo as usize;
         let mut edits = vec![(Span::new(first.span.file, lo, lo + 1), "//".to_string())];
         for other in hashes {
@@ -174,15 +176,15 @@ impl<'a, 't> Reader<'a, 't> {
     }
 
     /// `x = r // 3`: a trailing comment that is only a number was meant as a division.
-    fn divisions(&self) {
+    fn report_floor_divisions(&self) {
         let comments = self.tokens.comments.iter().zip(&self.tokens.comment_line_start);
-        for (c, alone) in comments {
-            let number = c.text.trim().trim_end_matches(')').parse::<f64>().is_ok();
-            if c.kind != CommentKind::Line || *alone || !number {
+        for (comment, alone) in comments {
+            let is_number = comment.text.trim().trim_end_matches(')').parse::<f64>().is_ok();
+            if comment.kind != CommentKind::Line || *alone || !is_number {
                 continue;
             }
             self.report(
-                Diagnostic::error(Code::Syntax, c.span, "`//` begins a comment, so nothing is divided here")
+                Diagnostic::error(Code::Syntax, comment.span, "`//` begins a comment, so nothing is divided here")
                     .help("`a / b` divides, `floor(a / b)` rounds down"),
             );
         }
@@ -199,9 +201,9 @@ impl<'a, 't> Reader<'a, 't> {
 
     /// The diagnostics, in source order.
     fn into_diagnostics(self) -> Vec<Diagnostic> {
-        let mut all = self.diagnostics.into_inner();
-        all.sort_by_key(|d| d.span().map_or(0, |s| s.lo));
-        all
+        let mut diagnostics = self.diagnostics.into_inner();
+        diagnostics.sort_by_key(|d| d.span().map_or(0, |s| s.lo));
+        diagnostics
     }
 
     /// A `Bad` expression for text that did not parse.
@@ -211,16 +213,16 @@ impl<'a, 't> Reader<'a, 't> {
         ast::Expr { id: ast::ExprId(id), span, kind: ExprKind::Bad }
     }
 
-    /// Parses the tokens `a..b` as one piece and builds its node; a failure is reported.
+    /// Parses the tokens `start..end` as one piece and builds its node; a failure is reported.
     pub fn piece<T>(
         &self,
         piece: Piece,
-        a: usize,
-        b: usize,
+        start: usize,
+        end: usize,
         build: impl FnOnce(&Builder, Pair<'_, Rule>) -> T,
     ) -> Option<T> {
         let tokens = self.tokens;
-        if let Some(deep) = too_deep(tokens, a, b) {
+        if let Some(deep) = too_deep(tokens, start, end) {
             self.report(
                 Diagnostic::error(
                     Code::Syntax,
@@ -231,7 +233,8 @@ impl<'a, 't> Reader<'a, 't> {
             );
             return None;
         }
-        let range = tokens.span(a, b).range();
+
+        let range = tokens.span(start, end).range();
         let offset = range.start;
         match Grammar::parse(piece.rule(), &tokens.text[range]) {
             Ok(mut pairs) => {
@@ -247,7 +250,7 @@ impl<'a, 't> Reader<'a, 't> {
                     pest::error::ErrorVariant::ParsingError { positives, .. } => positives,
                     pest::error::ErrorVariant::CustomError { .. } => vec![],
                 };
-                let failure = Failure { piece, a, b, at: tokens.index_at(at).clamp(a, b), expected };
+                let failure = Failure { piece, start, end, at: tokens.index_at(at).clamp(start, end), expected };
                 self.report(explain(tokens, &failure));
                 None
             }
@@ -258,82 +261,86 @@ impl<'a, 't> Reader<'a, 't> {
     pub fn statement_piece(
         &self,
         piece: Piece,
-        a: usize,
-        b: usize,
+        start: usize,
+        end: usize,
         build: impl FnOnce(&Builder, Pair<'_, Rule>) -> Option<ast::StmtKind>,
     ) -> Option<ast::StmtKind> {
-        let known = |k| match k {
+        let from_cache = |k| match k {
             Cached::Statement(s) => Some(s),
             Cached::Item(_) => None,
         };
-        let parse = || self.piece(piece, a, b, build).flatten();
-        self.cached(piece, a, b, known, parse, Cached::Statement)
+        let parse = || self.piece(piece, start, end, build).flatten();
+        self.cached(piece, start, end, from_cache, parse, Cached::Statement)
     }
 
     /// Like [`Reader::piece`], for an item without a block.
     pub fn item_piece(
         &self,
         piece: Piece,
-        a: usize,
-        b: usize,
+        start: usize,
+        end: usize,
         build: impl FnOnce(&Builder, Pair<'_, Rule>) -> Option<ast::ItemKind>,
     ) -> Option<ast::ItemKind> {
-        let known = |k| match k {
+        let from_cache = |k| match k {
             Cached::Item(i) => Some(i),
             Cached::Statement(_) => None,
         };
-        let parse = || self.piece(piece, a, b, build).flatten();
-        self.cached(piece, a, b, known, parse, Cached::Item)
+        let parse = || self.piece(piece, start, end, build).flatten();
+        self.cached(piece, start, end, from_cache, parse, Cached::Item)
     }
 
+    /// Takes a piece from the cache, or else parses it and caches it if it has no diagnostics.
     fn cached<T: Clone>(
         &self,
         piece: Piece,
-        a: usize,
-        b: usize,
-        known: impl FnOnce(Cached) -> Option<T>,
+        start: usize,
+        end: usize,
+        from_cache: impl FnOnce(Cached) -> Option<T>,
         parse: impl FnOnce() -> Option<T>,
-        keep: impl FnOnce(T) -> Cached,
+        to_cache: impl FnOnce(T) -> Cached,
     ) -> Option<T> {
-        let span = self.tokens.span(a, b);
+        let span = self.tokens.span(start, end);
         let text = &self.tokens.text[span.range()];
-        let place = cache::Origin { file: span.file, lo: span.lo as usize, id: self.ids.get() };
-        if let Some((found, ids)) = cache::lookup(piece, text, place)
-            && let Some(found) = known(found)
+        let origin = cache::Origin { file: span.file, lo: span.lo as usize, id: self.ids.get() };
+        if let Some((entry, ids)) = cache::lookup(piece, text, origin)
+            && let Some(entry) = from_cache(entry)
         {
-            self.ids.set(place.id + ids);
-            return Some(found);
+            self.ids.set(origin.id + ids);
+            return Some(entry);
         }
-        let before = self.reported();
-        let made = parse()?;
-        if self.reported() == before {
-            let ids = self.ids.get() - place.id;
-            cache::insert(piece, text, place, ids, keep(made.clone()));
+
+        let reported_before = self.reported();
+        let parsed = parse()?;
+        if self.reported() == reported_before {
+            let ids = self.ids.get() - origin.id;
+            cache::insert(piece, text, origin, ids, to_cache(parsed.clone()));
         }
-        Some(made)
+        Some(parsed)
     }
 
-    /// The token after the match, if `rule` matches a prefix of `a..limit`.
-    pub fn prefix(&self, rule: Rule, a: usize, limit: usize) -> Option<usize> {
-        if too_deep(self.tokens, a, limit).is_some() {
+    /// The token after the match, if `rule` matches a prefix of `start..limit`.
+    pub fn prefix(&self, rule: Rule, start: usize, limit: usize) -> Option<usize> {
+        if too_deep(self.tokens, start, limit).is_some() {
             return None;
         }
-        let range = self.tokens.span(a, limit).range();
+
+        let range = self.tokens.span(start, limit).range();
         let offset = range.start;
         let text = &self.tokens.text[range];
         let matched = cache::prefix_len(rule, text, || {
             let pair = Grammar::parse(rule, text).ok()?.next()?;
             Some(pair.as_span().end())
         })?;
-        let end = self.tokens.trim(offset, offset + matched).hi;
-        Some(self.tokens.index_at(end as usize).clamp(a, limit))
+
+        let end_offset = self.tokens.trim(offset, offset + matched).hi;
+        Some(self.tokens.index_at(end_offset as usize).clamp(start, limit))
     }
 }
 
-/// The token at which `a..b` exceeds the nesting limit.
-fn too_deep(tokens: &Tokens, a: usize, b: usize) -> Option<usize> {
+/// The token at which `start..end` exceeds the nesting limit.
+fn too_deep(tokens: &Tokens, start: usize, end: usize) -> Option<usize> {
     let mut depth = 0usize;
-    for i in a..b {
+    for i in start..end {
         match tokens.at(i) {
             "(" | "[" | "{" | "if" => depth += 1,
             ")" | "]" | "}" => depth = depth.saturating_sub(1),

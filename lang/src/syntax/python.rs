@@ -15,12 +15,12 @@ fn error(span: Span, message: impl Into<String>) -> Diagnostic {
 
 /// Methods, names of libraries, and a second statement on one line.
 pub(crate) fn find(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
-    let &Failure { a, b, at, .. } = failure;
-    if at >= b || at < a + 2 {
+    let &Failure { start, end, at, .. } = failure;
+    if at >= end || at < start + 2 {
         return None;
     }
     match tokens.at(at) {
-        "(" if at >= a + 3 && tokens.at(at - 2) == "." => Some(method(tokens, at)),
+        "(" if at >= start + 3 && tokens.at(at - 2) == "." => Some(method(tokens, at)),
         _ => second_statement(tokens, failure),
     }
 }
@@ -31,11 +31,12 @@ fn method(tokens: &Tokens, at: usize) -> Diagnostic {
     let base = tokens.at(at - 3);
     let whole = tokens.span(at - 3, at);
     if LIBRARIES.contains(&base) {
-        let before = Span::new(tokens.file, tokens.code[at - 3].lo, tokens.code[at - 1].lo);
+        let prefix = Span::new(tokens.file, tokens.code[at - 3].lo, tokens.code[at - 1].lo);
         return error(whole, format!("`{base}.{name}` is written `{name}`"))
             .help("functions have no module prefix; import library functions, as in `use std.kl { k3 }`")
-            .fix(format!("write `{name}`"), vec![(before, String::new())]);
+            .fix(format!("write `{name}`"), vec![(prefix, String::new())]);
     }
+
     let here = tokens.span(at - 2, at);
     match name {
         "detach" => error(here, "`x.detach()` is written `stop(x)`")
@@ -63,19 +64,21 @@ fn method(tokens: &Tokens, at: usize) -> Diagnostic {
 
 /// `lp = logp(policy, roll) loss = …`
 fn second_statement(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
-    let &Failure { piece, a, at, .. } = failure;
+    let &Failure { piece, start, at, .. } = failure;
     if !matches!(piece, Piece::Bind | Piece::Minimize | Piece::Assert | Piece::Next | Piece::Log) {
         return None;
     }
-    let depth = (a..at).fold(0i32, |depth, i| match tokens.at(i) {
+
+    let depth = (start..at).fold(0i32, |depth, i| match tokens.at(i) {
         "(" | "[" | "{" => depth + 1,
         ")" | "]" | "}" => depth - 1,
         _ => depth,
     });
-    let begins = depth == 0 && tokens.is_name(at) && tokens.at(at + 1) == "=";
-    if !begins || !tokens.ends_value(at - 1) || tokens.begins_line(at) {
+    let begins_binding = depth == 0 && tokens.is_name(at) && tokens.at(at + 1) == "=";
+    if !begins_binding || !tokens.ends_value(at - 1) || tokens.begins_line(at) {
         return None;
     }
+
     let name = shown(tokens, at);
     let gap = Span::new(tokens.file, tokens.code[at - 1].hi, tokens.code[at].lo);
     let indent = " ".repeat(tokens.code[at].indent);
@@ -87,9 +90,9 @@ fn second_statement(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
 
 /// `x[0]`, `x[:, -1]`: a bracket after a value that names no axes.
 pub(crate) fn index(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
-    let &Failure { a, b, at, .. } = failure;
+    let &Failure { start, end, at, .. } = failure;
     let mut open = vec![];
-    for i in a..=at.min(b.saturating_sub(1)) {
+    for i in start..=at.min(end.saturating_sub(1)) {
         match tokens.at(i) {
             "(" | "[" | "{" => open.push(i),
             ")" | "]" | "}" if i < at => {
@@ -98,41 +101,44 @@ pub(crate) fn index(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
             _ => {}
         }
     }
-    let bracket = open.last().copied().filter(|i| tokens.at(*i) == "[" && *i > a)?;
+    let bracket = open.last().copied().filter(|i| tokens.at(*i) == "[" && *i > start)?;
     if !tokens.ends_value(bracket - 1) {
         return None;
     }
+
     let inside = bracket + 1;
-    let number = tokens.code.get(inside).is_some_and(|t| t.kind == TokenKind::Number);
-    let slice = matches!(tokens.at(inside), ":" | "-" | "...");
+    let is_number = tokens.code.get(inside).is_some_and(|t| t.kind == TokenKind::Number);
+    let is_slice = matches!(tokens.at(inside), ":" | "-" | "...");
     // An axis bracket never follows a plain name.
-    let behind_name = tokens.is_name(bracket - 1) && bracket == at;
-    if !number && !slice && !behind_name {
+    let follows_name = tokens.is_name(bracket - 1) && bracket == at;
+    if !is_number && !is_slice && !follows_name {
         return None;
     }
-    let close = (inside..b).find(|i| tokens.at(*i) == "]" || tokens.begins_line(*i));
-    let end = close.filter(|i| tokens.at(*i) == "]").map_or(bracket + 1, |i| i + 1);
+
+    let close = (inside..end).find(|i| tokens.at(*i) == "]" || tokens.begins_line(*i));
+    let after_bracket = close.filter(|i| tokens.at(*i) == "]").map_or(bracket + 1, |i| i + 1);
     Some(
-        error(tokens.span(bracket, end), "values are not indexed with brackets")
+        error(tokens.span(bracket, after_bracket), "values are not indexed with brackets")
             .help("`pick(x, G, index)` selects along an axis, `first(x, T)` and `last(x, T)` at the ends"),
     )
 }
 
 /// `from std.kl import k3`
-pub(crate) fn import(tokens: &Tokens, a: usize) -> Option<Diagnostic> {
-    if tokens.at(a) != "from" {
+pub(crate) fn import(tokens: &Tokens, start: usize) -> Option<Diagnostic> {
+    if tokens.at(start) != "from" {
         return None;
     }
-    let end = (a + 1..tokens.code.len()).find(|i| tokens.begins_line(*i)).unwrap_or(tokens.code.len());
-    let import = (a + 1..end).find(|i| tokens.at(*i) == "import")?;
-    let plain = |i: usize| tokens.is_name(i) || matches!(tokens.at(i), "." | ",");
-    let path: String = (a + 1..import).map(|i| tokens.at(i)).collect();
-    if path.is_empty() || import + 1 >= end || !(a + 1..end).all(plain) {
+    let end = (start + 1..tokens.code.len()).find(|i| tokens.begins_line(*i)).unwrap_or(tokens.code.len());
+    let import = (start + 1..end).find(|i| tokens.at(*i) == "import")?;
+    let is_plain = |i: usize| tokens.is_name(i) || matches!(tokens.at(i), "." | ",");
+    let path: String = (start + 1..import).map(|i| tokens.at(i)).collect();
+    if path.is_empty() || import + 1 >= end || !(start + 1..end).all(is_plain) {
         return None;
     }
+
     let names: Vec<&str> = (import + 1..end).filter(|i| tokens.is_name(*i)).map(|i| tokens.at(i)).collect();
     let names = names.join(", ");
-    let whole = tokens.span(a, end);
+    let whole = tokens.span(start, end);
     Some(
         error(whole, "`from … import …` is written `use … { … }`")
             .fix(format!("write `use {path} {{ {names} }}`"), vec![(whole, format!("use {path} {{ {names} }}"))]),
@@ -141,14 +147,15 @@ pub(crate) fn import(tokens: &Tokens, a: usize) -> Option<Diagnostic> {
 
 /// `'yes'`, with a fix if the closing quote is on the same line.
 pub(super) fn single_quotes(tokens: &Tokens, here: Span) -> Diagnostic {
-    let d = error(here, "strings use double quotes, `\"`");
+    let diagnostic = error(here, "strings use double quotes, `\"`");
     let rest = &tokens.text[here.hi as usize..];
     let line = rest.lines().next().unwrap_or_default();
     let inside = line.split('\'').next().unwrap_or_default();
     if inside.len() == line.len() || inside.contains(['"', '\\']) {
-        return d;
+        return diagnostic;
     }
+
     let close = here.hi as usize + inside.len();
     let quote = |lo: usize| (Span::new(here.file, lo, lo + 1), "\"".to_string());
-    d.fix("write double quotes", vec![quote(here.lo as usize), quote(close)])
+    diagnostic.fix("write double quotes", vec![quote(here.lo as usize), quote(close)])
 }

@@ -34,13 +34,14 @@ pub(crate) enum Opening {
 /// The first token of each item. Inside open brackets, only a line indented no deeper than the current item starts one:
 /// that means a missing bracket, while an indented `data d = …` is a misplaced line of a block.
 pub(crate) fn item_boundaries(tokens: &Tokens) -> Vec<usize> {
-    let mut found = vec![];
+    let mut starts = vec![];
     let mut depth = 0usize;
     let mut margin = 0;
     for (i, token) in tokens.code.iter().enumerate() {
         if i == 0 || ((depth == 0 || token.indent <= margin) && item_starts(tokens, i)) {
-            found.push(i);
-            (depth, margin) = (0, token.indent);
+            starts.push(i);
+            depth = 0;
+            margin = token.indent;
         }
         match tokens.at(i) {
             "(" | "[" | "{" => depth += 1,
@@ -48,7 +49,7 @@ pub(crate) fn item_boundaries(tokens: &Tokens) -> Vec<usize> {
             _ => {}
         }
     }
-    found
+    starts
 }
 
 /// Whether an item begins with token `i`.
@@ -56,6 +57,7 @@ fn item_starts(tokens: &Tokens, i: usize) -> bool {
     if !tokens.begins_line(i) || !tokens.is_word(i) {
         return false;
     }
+
     let next = tokens.at(i + 1);
     match tokens.at(i) {
         "step" => next == "over",
@@ -67,8 +69,8 @@ fn item_starts(tokens: &Tokens, i: usize) -> bool {
         }
         word if ITEMS.contains(&word) => tokens.is_name(i + 1),
         word => {
-            let margin = tokens.code[i].line_start && tokens.code[i].indent == 0;
-            margin
+            let at_margin = tokens.code[i].line_start && tokens.code[i].indent == 0;
+            at_margin
                 && tokens.is_name(i + 1)
                 && !STATEMENTS.contains(&word)
                 && (FOREIGN.contains(&word) || near(word, &ITEMS).is_some())
@@ -84,10 +86,12 @@ pub(crate) fn opening(tokens: &Tokens, i: usize) -> Option<Opening> {
     if tokens.at(i + 1) == "=" {
         return Some(Opening::Bind);
     }
+
     let next_is_name = tokens.is_name(i + 1);
     let another_follows =
         tokens.begins_line(i + 1) && (tokens.at(i + 2) == "=" || STATEMENTS.contains(&tokens.at(i + 1)));
     let value_follows = (tokens.begins_value(i + 1) && !another_follows) || matches!(tokens.at(i + 1), "(" | "[" | "-");
+
     match tokens.at(i) {
         "rows" if next_is_name => Some(Opening::Rows),
         "train" if next_is_name => Some(Opening::Train),
@@ -105,9 +109,11 @@ pub(crate) fn statement_starts(tokens: &Tokens, i: usize) -> bool {
     if !tokens.begins_line(i) {
         return false;
     }
-    let named_above = i > 0 && tokens.begins_line(i - 1) && matches!(tokens.at(i - 1), "rows" | "next");
+
+    // In `rows D = …` and `next s = …`, the name may be on the line after the keyword.
+    let follows_keyword = i > 0 && tokens.begins_line(i - 1) && matches!(tokens.at(i - 1), "rows" | "next");
     match opening(tokens, i) {
-        Some(Opening::Bind) if named_above => false,
+        Some(Opening::Bind) if follows_keyword => false,
         None => false,
         // A line `minimize (x)` could continue the previous line.
         Some(Opening::Minimize | Opening::Assert | Opening::Return) if matches!(tokens.at(i + 1), "(" | "-" | "[") => {
@@ -120,12 +126,14 @@ pub(crate) fn statement_starts(tokens: &Tokens, i: usize) -> bool {
 /// Whether token `i` begins a line that cannot continue the piece that began at `first`.
 fn cannot_continue(tokens: &Tokens, first: usize, i: usize) -> bool {
     let word = tokens.at(i);
-    let lone_keyword = i == first + 1 && (STATEMENTS.contains(&tokens.at(first)) || ITEMS.contains(&tokens.at(first)));
-    let closer = matches!(word, ")" | "]" | "}");
+    let follows_lone_keyword =
+        i == first + 1 && (STATEMENTS.contains(&tokens.at(first)) || ITEMS.contains(&tokens.at(first)));
+    let is_closer = matches!(word, ")" | "]" | "}");
+
     tokens.begins_line(i)
-        && (closer || (tokens.begins_value(i) && word != "{"))
+        && (is_closer || (tokens.begins_value(i) && word != "{"))
         && tokens.ends_value(i - 1)
-        && !lone_keyword
+        && !follows_lone_keyword
         // A plan may place a call that is named like such a word.
 && (!joins(word) || tokens.at(i + 1) == "on")
         && !joins(tokens.at(i - 1))
@@ -146,9 +154,9 @@ pub(crate) enum Braces {
     Surplus,
 }
 
-/// Counts the braces of `a..b`.
-pub(crate) fn braces(tokens: &Tokens, a: usize, b: usize) -> Braces {
-    let count = |brace| (a..b).filter(|i| tokens.at(*i) == brace).count();
+/// Counts the braces of `start..end`.
+pub(crate) fn braces(tokens: &Tokens, start: usize, end: usize) -> Braces {
+    let count = |brace| (start..end).filter(|i| tokens.at(*i) == brace).count();
     match count("{").cmp(&count("}")) {
         std::cmp::Ordering::Equal => Braces::Even,
         std::cmp::Ordering::Greater => Braces::Missing,
@@ -158,21 +166,22 @@ pub(crate) fn braces(tokens: &Tokens, a: usize, b: usize) -> Braces {
 
 /// The end of the statement that begins at `first`: one past its last token, at most `limit`.
 pub(crate) fn statement_end(tokens: &Tokens, first: usize, limit: usize, braces: Braces) -> usize {
-    let mut open = Vec::new();
+    let mut open_brackets = Vec::new();
     for i in first..limit {
         if i > first {
             if statement_starts(tokens, i) {
                 return i;
             }
-            if open.is_empty() && cannot_continue(tokens, first, i) {
+            if open_brackets.is_empty() && cannot_continue(tokens, first, i) {
                 return i;
             }
         }
+
         match tokens.at(i) {
-            ";" if open.is_empty() => return i,
-            "(" | "[" | "{" => open.push(tokens.at(i)),
+            ";" if open_brackets.is_empty() => return i,
+            "(" | "[" | "{" => open_brackets.push(tokens.at(i)),
             ")" | "]" => {
-                open.pop();
+                open_brackets.pop();
             }
             "}" if braces != Braces::Even
                 && tokens.code[i].line_start
@@ -180,8 +189,8 @@ pub(crate) fn statement_end(tokens: &Tokens, first: usize, limit: usize, braces:
             {
                 return i;
             }
-            "}" => match open.iter().rposition(|o| *o == "{") {
-                Some(at) => open.truncate(at),
+            "}" => match open_brackets.iter().rposition(|o| *o == "{") {
+                Some(at) => open_brackets.truncate(at),
                 None => return i,
             },
             _ => {}
@@ -207,17 +216,17 @@ pub(crate) fn item_end(tokens: &Tokens, first: usize, limit: usize) -> usize {
 
 /// The candidate nearest to `word`, if it is close enough to be a typo.
 pub(crate) fn near(word: &str, candidates: &[&'static str]) -> Option<&'static str> {
-    let limit = match word.len() {
+    let max_distance = match word.len() {
         0..=2 => 0,
         3..=4 => 1,
         _ => 2,
     };
     candidates
         .iter()
-        .map(|c| (strsim::damerau_levenshtein(word, c), *c))
-        .filter(|(d, c)| *d <= limit && *d < c.len() && *d > 0)
+        .map(|candidate| (strsim::damerau_levenshtein(word, candidate), *candidate))
+        .filter(|(distance, candidate)| *distance <= max_distance && *distance < candidate.len() && *distance > 0)
         .min()
-        .map(|(_, c)| c)
+        .map(|(_, candidate)| candidate)
 }
 
 /// Unmatched brackets of a range of tokens.
@@ -231,13 +240,13 @@ pub(crate) struct Balance {
     pub crossed: Option<(usize, usize)>,
 }
 
-/// Matches the brackets of the tokens `a..b`.
-pub(crate) fn balance(tokens: &Tokens, a: usize, b: usize) -> Balance {
-    let mut found = Balance::default();
-    for i in a..b {
+/// Matches the brackets of the tokens `start..end`.
+pub(crate) fn balance(tokens: &Tokens, start: usize, end: usize) -> Balance {
+    let mut unmatched = Balance::default();
+    for i in start..end {
         let opener = match tokens.at(i) {
             "(" | "[" | "{" => {
-                found.open.push(i);
+                unmatched.open.push(i);
                 continue;
             }
             ")" => "(",
@@ -245,25 +254,26 @@ pub(crate) fn balance(tokens: &Tokens, a: usize, b: usize) -> Balance {
             "}" => "{",
             _ => continue,
         };
-        match found.open.last() {
+
+        match unmatched.open.last() {
             Some(top) if tokens.at(*top) == opener => {
-                found.open.pop();
+                unmatched.open.pop();
             }
             Some(top) => {
                 let top = *top;
-                match found.open.iter().rposition(|o| tokens.at(*o) == opener) {
+                match unmatched.open.iter().rposition(|o| tokens.at(*o) == opener) {
                     Some(at) => {
-                        found.crossed.get_or_insert((top, i));
-                        found.open.truncate(at);
+                        unmatched.crossed.get_or_insert((top, i));
+                        unmatched.open.truncate(at);
                     }
                     None => {
-                        found.crossed.get_or_insert((top, i));
-                        found.stray.push(i);
+                        unmatched.crossed.get_or_insert((top, i));
+                        unmatched.stray.push(i);
                     }
                 }
             }
-            None => found.stray.push(i),
+            None => unmatched.stray.push(i),
         }
     }
-    found
+    unmatched
 }

@@ -54,12 +54,13 @@ impl<'t> Tokens<'t> {
     /// Tokenises a range of whole lines.
     pub fn part(file: FileId, text: &'t str, part: Range<usize>) -> Self {
         let mut tokens = Tokens { file, text, code: vec![], comments: vec![], comment_line_start: vec![] };
-        let mut end = part.start;
+        let mut previous_end = part.start;
         let mut indent = 0;
         let pairs = Grammar::parse(Rule::tokens, &text[part.clone()]).expect("the rule `tokens` matches any text");
+
         // Whether the line so far contains only `;`, which the formatter removes.
-        let mut bare = true;
-        for pair in pairs.flat_map(|all| all.into_inner()) {
+        let mut line_is_empty = true;
+        for pair in pairs.flat_map(|root| root.into_inner()) {
             let kind = match pair.as_rule() {
                 Rule::EOI => break,
                 Rule::comment => None,
@@ -71,23 +72,25 @@ impl<'t> Tokens<'t> {
                 Rule::mark => Some(TokenKind::Punct),
                 _ => Some(TokenKind::Other),
             };
+
             let span = pair.as_span();
             let lo = part.start + span.start();
             let hi = part.start + span.end();
-            let gap = &text.as_bytes()[end..lo];
+            let gap = &text.as_bytes()[previous_end..lo];
             let newline = gap.iter().rposition(|b| matches!(b, b'\n' | b'\r'));
-            let line_start = newline.is_some() || end == part.start;
+            let line_start = newline.is_some() || previous_end == part.start;
             if line_start {
                 indent = gap.len() - newline.map_or(0, |n| n + 1);
-                bare = true;
+                line_is_empty = true;
             }
-            end = hi;
+            previous_end = hi;
+
             let Some(kind) = kind else {
                 tokens.comments.push(comment(file, lo, &text[lo..hi]));
-                tokens.comment_line_start.push(bare);
+                tokens.comment_line_start.push(line_is_empty);
                 continue;
             };
-            bare &= &text[lo..hi] == ";";
+            line_is_empty &= &text[lo..hi] == ";";
             tokens.code.push(Token { kind, lo, hi, line_start, indent });
         }
         tokens
@@ -140,11 +143,11 @@ impl<'t> Tokens<'t> {
         }
     }
 
-    /// The span of the tokens `a..b`; an empty range gives the empty span before `a`.
-    pub fn span(&self, a: usize, b: usize) -> Span {
-        let lo = self.code.get(a).map_or(self.text.len(), |t| t.lo);
-        let hi = match b.checked_sub(1).and_then(|last| self.code.get(last)) {
-            Some(last) if b > a => last.hi,
+    /// The span of the tokens `start..end`; an empty range gives the empty span before `start`.
+    pub fn span(&self, start: usize, end: usize) -> Span {
+        let lo = self.code.get(start).map_or(self.text.len(), |t| t.lo);
+        let hi = match end.checked_sub(1).and_then(|last| self.code.get(last)) {
+            Some(last) if end > start => last.hi,
             _ => lo,
         };
         Span::new(self.file, lo, hi)
