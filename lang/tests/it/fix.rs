@@ -1,4 +1,4 @@
-//! Safe changes are applied as far as they leave a text better, and no further.
+//! Applying fixes: a safe fix is applied only if it improves the text.
 
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::fix::{Fixed, apply, fix_all};
@@ -28,7 +28,7 @@ fn check(text: &str) -> Vec<Diagnostic> {
     compile(&request).diagnostics
 }
 
-fn mended(text: &str) -> Fixed {
+fn fixed(text: &str) -> Fixed {
     fix_all(text, &check)
 }
 
@@ -42,17 +42,17 @@ fn change(edits: Vec<(Span, &str)>) -> Diagnostic {
 }
 
 #[test]
-fn changes_that_do_not_touch_are_applied_together() {
-    let all = [change(vec![(at(4, 5), "D")]), change(vec![(at(0, 1), "AA")])];
-    let applied = apply("a b c", FILE, &all).expect("there are changes");
+fn apply_combines_disjoint_fixes() {
+    let diagnostics = [change(vec![(at(4, 5), "D")]), change(vec![(at(0, 1), "AA")])];
+    let applied = apply("a b c", FILE, &diagnostics).expect("there are changes");
     assert_eq!((applied.text.as_str(), applied.count), ("AA b D", 2));
     assert_eq!(applied.places, [at(0, 2), at(5, 6)]);
 }
 
 #[test]
-fn of_changes_that_overlap_the_first_is_applied() {
-    let all = [change(vec![(at(0, 3), "x")]), change(vec![(at(2, 5), "y")])];
-    let applied = apply("a b c", FILE, &all).expect("there are changes");
+fn apply_takes_the_first_of_overlapping_fixes() {
+    let diagnostics = [change(vec![(at(0, 3), "x")]), change(vec![(at(2, 5), "y")])];
+    let applied = apply("a b c", FILE, &diagnostics).expect("there are changes");
     assert_eq!((applied.text.as_str(), applied.count), ("x c", 1));
     let twice = [change(vec![(at(1, 1), "x")]), change(vec![(at(1, 1), "x")])];
     let applied = apply("ab", FILE, &twice).expect("there are changes");
@@ -60,7 +60,7 @@ fn of_changes_that_overlap_the_first_is_applied() {
 }
 
 #[test]
-fn changes_elsewhere_or_out_of_the_text_are_left_out() {
+fn apply_skips_edits_outside_the_text() {
     let other = Span::new(FileId(1), 0, 1);
     for edits in [
         vec![(other, "x")],
@@ -74,9 +74,9 @@ fn changes_elsewhere_or_out_of_the_text_are_left_out() {
 }
 
 #[test]
-fn mistakes_hidden_behind_mistakes_are_mended_in_turn() {
+fn fix_all_fixes_errors_that_others_hid() {
     let wrong = PROGRAM.replace("answer then", "answer && True then").replace("param base", "parm base");
-    let after = mended(&wrong);
+    let after = fixed(&wrong);
     let right = PROGRAM.replace("answer then", "answer and true then");
     assert_eq!(after.text, right);
     assert_eq!(after.count, 3);
@@ -84,40 +84,42 @@ fn mistakes_hidden_behind_mistakes_are_mended_in_turn() {
 }
 
 #[test]
-fn a_name_that_is_only_near_is_left_to_the_author() {
+fn fix_all_does_not_apply_guessed_names() {
     for (from, to) in
         [("mean(r)\n}", "mean(polic)\n}"), ("mean(r)\n}", "men(r)\n}"), ("temperature: 1", "temprature: 1")]
     {
         let wrong = PROGRAM.replace(from, to);
         let offered = check(&wrong);
         assert!(offered.iter().any(|d| d.fix.is_some()), "an editor offers it: {offered:?}");
-        let after = mended(&wrong);
+        let after = fixed(&wrong);
         assert_eq!((after.text, after.count), (wrong, 0));
     }
 }
 
 #[test]
-fn one_bad_change_does_not_keep_the_others_from_being_made() {
+fn fix_all_skips_a_harmful_fix_and_applies_the_rest() {
     let bad = change(vec![(at(0, 1), "worse")]);
     let good = change(vec![(at(2, 3), "y")]);
-    let known = |d: &Diagnostic, message: &str| Diagnostic { message: message.into(), ..d.clone() };
-    let (bad, good) = (known(&bad, "bad"), known(&good, "good"));
+    let with_message = |d: &Diagnostic, message: &str| Diagnostic { message: message.into(), ..d.clone() };
+    let bad = with_message(&bad, "bad");
+    let good = with_message(&good, "good");
+
     let after = fix_all("a b", &|text: &str| match text {
         "a b" => vec![bad.clone(), good.clone()],
         "a y" => vec![bad.clone()],
-        _ => vec![bad.clone(), good.clone(), known(&bad, "another")],
+        _ => vec![bad.clone(), good.clone(), with_message(&bad, "another")],
     });
     assert_eq!((after.text.as_str(), after.count), ("a y", 1));
 }
 
 #[test]
-fn a_clean_text_stays_as_it_is() {
-    let after = mended(PROGRAM);
+fn fix_all_leaves_a_clean_text_unchanged() {
+    let after = fixed(PROGRAM);
     assert_eq!((after.text.as_str(), after.count), (PROGRAM, 0));
 }
 
 #[test]
-fn mending_ends_when_every_change_brings_the_next() {
+fn fix_all_terminates_on_endless_fixes() {
     let endless = |text: &str| {
         let end = text.len();
         vec![
@@ -130,15 +132,15 @@ fn mending_ends_when_every_change_brings_the_next() {
 }
 
 #[test]
-fn whatever_is_missing_mending_leaves_no_worse_text_and_is_done_at_once() {
+fn fix_all_is_idempotent_and_adds_no_syntax_errors() {
     let syntax = |text: &str| rlhf_lang::syntax::parse(FILE, text).1.len();
-    // Every third character: all of them find nothing more and take seconds.
+    // Delete every third character in turn. Trying all of them takes seconds and finds nothing more.
     for (i, c) in PROGRAM.char_indices().step_by(3) {
         let broken = format!("{}{}", &PROGRAM[..i], &PROGRAM[i + c.len_utf8()..]);
-        let once = mended(&broken);
+        let once = fixed(&broken);
         assert!(syntax(&once.text) <= syntax(&broken), "{}", once.text);
         assert_eq!(once.count == 0, once.text == broken, "{broken}");
-        let twice = mended(&once.text);
+        let twice = fixed(&once.text);
         assert_eq!((twice.text, twice.count), (once.text, 0), "{broken}");
     }
 }
@@ -152,13 +154,13 @@ fn offered(text: &str) -> Vec<String> {
 }
 
 #[test]
-fn a_word_is_offered_only_where_the_text_parses_with_it() {
+fn keyword_fix_is_offered_only_if_the_result_parses() {
     assert_eq!(offered("parm n: int = 1"), ["write `param`"]);
     assert_eq!(offered("step {}\nerate(policy, 1)"), [""; 0]);
 }
 
 #[test]
-fn a_separator_before_a_doc_line_changes_no_meaning() {
+fn format_keeps_a_doc_comment_after_a_semicolon() {
     let text = "/// one\n;/// two\nfn f(x: float[..]) -> float[..] = x\n";
     let doc = |t: &str| rlhf_lang::syntax::parse(rlhf_lang::source::FileId(0), t).0.items[0].doc.clone();
     let laid_out = rlhf_lang::fmt::format(text).text;

@@ -1,11 +1,11 @@
-//! The one layout.
+//! The formatter.
 
 use rlhf_lang::fmt::format;
 
 use crate::syntax_dump::*;
 
 /// Formats; checks that a second time changes nothing and that the tree is the same.
-fn laid_out(text: &str) -> String {
+fn formatted(text: &str) -> String {
     let once = format(text);
     assert_eq!(once.diagnostics, vec![], "{text}");
     let twice = format(&once.text);
@@ -15,12 +15,12 @@ fn laid_out(text: &str) -> String {
 }
 
 #[test]
-fn the_sample_program_is_a_fixed_point() {
+fn format_leaves_the_sample_program_unchanged() {
     assert_eq!(format(GRPO).text, GRPO);
 }
 
 #[test]
-fn spaces_and_lines_come_back() {
+fn format_restores_spaces_and_line_breaks() {
     let squeezed: String = GRPO
         .lines()
         .map(|line| {
@@ -36,7 +36,8 @@ fn spaces_and_lines_come_back() {
         })
         .collect();
     assert_ne!(squeezed, GRPO);
-    assert_eq!(laid_out(&squeezed), GRPO);
+    assert_eq!(formatted(&squeezed), GRPO);
+
     let stretched: String = GRPO
         .lines()
         .map(|line| {
@@ -48,11 +49,11 @@ fn spaces_and_lines_come_back() {
             }
         })
         .collect();
-    assert_eq!(laid_out(&stretched), GRPO);
+    assert_eq!(formatted(&stretched), GRPO);
 }
 
 #[test]
-fn comments_and_blank_lines_stay() {
+fn format_keeps_comments_and_blank_lines() {
     let text = "
 // first
 
@@ -79,11 +80,11 @@ step over d {   // opener
 
 }
 // end";
-    insta::assert_snapshot!(laid_out(text));
+    insta::assert_snapshot!(formatted(text));
 }
 
 #[test]
-fn long_calls_are_broken_one_argument_a_line() {
+fn format_breaks_long_calls_per_argument() {
     let text = r#"
 model policy = causal(base, optim: adamw(lr: warmup(lr, 5), betas: [0.9, 0.999], weight_decay: 0.01, eps: 1e-8), lora: {rank: 8, alpha: 16})
 data d = parquet("data/a-rather-long-name.parquet") { question: text from "The question", answer: text from "The answer" }
@@ -95,11 +96,11 @@ step over d[B: 8] {
   sum = (aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa + bbbbbbbbbbbbbbbbbbbbbbbbbbbbbb) * (ccccccccccccccccccccccc + dddddddddddddddd)
 }
 "#;
-    insta::assert_snapshot!(laid_out(text));
+    insta::assert_snapshot!(formatted(text));
 }
 
 #[test]
-fn comments_inside_a_call_break_it() {
+fn format_breaks_a_call_that_contains_comments() {
     let text = "step over d {
   x = f(a, // first
     // above b
@@ -115,11 +116,11 @@ fn comments_inside_a_call_break_it() {
     , y)
 }
 ";
-    insta::assert_snapshot!(laid_out(text));
+    insta::assert_snapshot!(formatted(text));
 }
 
 #[test]
-fn bindings_on_adjacent_lines_are_aligned_and_nothing_else() {
+fn format_aligns_only_adjacent_bindings() {
     let text = "
 param a: int = 1
 param longer: int = 2
@@ -143,11 +144,11 @@ roll on gpus(0,1) {dp:1}
 train policy on gpus(0,1) {micro:8}
 }
 ";
-    insta::assert_snapshot!(laid_out(text));
+    insta::assert_snapshot!(formatted(text));
 }
 
 #[test]
-fn spaces_around_every_mark() {
+fn format_normalizes_spaces_around_punctuation() {
     let text = r#"
 use "mine.rlhf"{f,g,}
 param a:int in-1..=-2
@@ -167,11 +168,11 @@ next s={a:1}
 eval every-2 over d{}
 "#;
 
-    insta::assert_snapshot!(laid_out(text));
+    insta::assert_snapshot!(formatted(text));
 }
 
 #[test]
-fn what_does_not_parse_is_unchanged() {
+fn format_keeps_unparsable_pieces_verbatim() {
     let text = "param   a:int=1\nparam   b   int=2 // c\nstep over d {\nx=1\n  y  =  (  2\nz=3\n   foo   bar\n}\n";
     let once = format(text);
     assert_eq!(once.diagnostics.len(), 3);
@@ -180,7 +181,7 @@ fn what_does_not_parse_is_unchanged() {
 }
 
 #[test]
-fn a_block_without_its_end_is_unchanged() {
+fn format_keeps_an_unclosed_block_verbatim() {
     let text = GRPO.replacen("    log kl: mean(k3(lp, ref))\n  }\n", "    log   kl: 1\n", 1);
     let once = format(&text);
     assert_eq!(once.diagnostics.len(), 1);
@@ -188,7 +189,7 @@ fn a_block_without_its_end_is_unchanged() {
 }
 
 #[test]
-fn empty_texts_stay_empty() {
+fn format_keeps_empty_texts_empty() {
     for text in ["", "\n", "  \n\n\t"] {
         assert_eq!(format(text).text, "");
     }

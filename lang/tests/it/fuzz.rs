@@ -120,7 +120,7 @@ fn mutate(text: &str, edits: &[Edit]) -> String {
 }
 
 /// The characters that layout never touches.
-fn inked(text: &str) -> String {
+fn without_layout(text: &str) -> String {
     let white = |c: &char| c.is_whitespace() || "\u{feff},;".contains(*c);
     text.chars().filter(|c| !white(c)).collect()
 }
@@ -134,6 +134,7 @@ fn check(text: &str) -> Result<(), TestCaseError> {
             prop_assert!(text.get(label.span.range()).is_some(), "{:?}", diagnostic);
         }
     }
+
     let mut end = 0;
     for item in &tree.items {
         prop_assert!(item.span.lo as usize >= end && !text[item.span.range()].is_empty());
@@ -141,10 +142,11 @@ fn check(text: &str) -> Result<(), TestCaseError> {
     }
     let bad = file(&tree).contains("BAD");
     prop_assert!(!bad || !diagnostics.is_empty(), "a silent Bad");
+
     let once = format(text);
     let again = format(&once.text);
     prop_assert_eq!(&again.text, &once.text);
-    prop_assert_eq!(inked(&once.text), inked(text));
+    prop_assert_eq!(without_layout(&once.text), without_layout(text));
     if diagnostics.is_empty() {
         prop_assert_eq!(again.diagnostics.len(), 0);
         prop_assert_eq!(file(&parse(FileId(0), &once.text).0), file(&tree));
@@ -156,7 +158,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 500, failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn mutated_programs_are_read_and_laid_out(
+    fn parse_and_format_handle_mutated_programs(
         other in any::<bool>(),
         edits in prop::collection::vec(edit(), 1..6),
     ) {
@@ -165,7 +167,7 @@ proptest! {
 
     /// Any white space between two words of a statement means the same.
     #[test]
-    fn layout_undoes_any_white_space(
+    fn format_normalizes_any_white_space(
         other in any::<bool>(),
         gaps in prop::collection::vec(prop::sample::select(vec![" ", "   ", "\t", "\n", "\n   ", "\r\n"]), 400),
     ) {
@@ -184,13 +186,13 @@ proptest! {
     }
 
     #[test]
-    fn any_text_is_read_and_laid_out(text in "\\PC{0,80}") {
+    fn parse_and_format_handle_any_text(text in "\\PC{0,80}") {
         check(&text)?;
         parse_expression(FileId(0), &text);
     }
 
     #[test]
-    fn any_row_of_tokens_is_read_and_laid_out(
+    fn parse_and_format_handle_any_token_sequence(
         tokens in prop::collection::vec(
             prop::sample::select(vec![
                 "a", "b", "1", "\"t\"", "(", ")", "[", "]", "{", "}", ",", ":", "=", "==", "..", ".", "-",

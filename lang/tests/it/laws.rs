@@ -26,14 +26,14 @@ enum Term {
     Call(&'static str, Box<Term>),
     Pair(&'static str, Box<Term>, Box<Term>),
     If(&'static str, [Box<Term>; 4]),
-    /// The axes to remove; those that cannot be are left out.
+    /// A reduction, with a bit mask of the axes to remove. Axes that cannot be reduced are ignored.
     Reduce(&'static str, u8, Box<Term>),
-    /// Along `T`, where the term has it.
+    /// A sequence operator along `T`, applied only if the term has that axis.
     Along(&'static str, Box<Term>),
 }
 
 impl Term {
-    /// The axes it has, where a leaf has those of `leaves`.
+    /// The term's axes, given those of each leaf.
     fn axes(&self, leaves: &[Axes]) -> Axes {
         match self {
             Term::Leaf(i) => leaves[*i].clone(),
@@ -42,8 +42,8 @@ impl Term {
             Term::Pair(_, a, b) => &a.axes(leaves) | &b.axes(leaves),
             Term::If(_, parts) => parts.iter().flat_map(|p| p.axes(leaves)).collect(),
             Term::Reduce(_, wanted, a) => {
-                let all = a.axes(leaves);
-                &all - &removed(*wanted, &all)
+                let present = a.axes(leaves);
+                &present - &removed(*wanted, &present)
             }
             Term::Along(_, a) => a.axes(leaves),
         }
@@ -62,8 +62,8 @@ impl Term {
                 format!("(if {} {op} {} then {} else {})", write(a), write(b), write(c), write(d))
             }
             Term::Reduce(op, wanted, a) => {
-                let gone = removed(*wanted, &a.axes(leaves));
-                if gone.is_empty() { write(a) } else { format!("{op}({}, {})", write(a), list(&gone, axes)) }
+                let reduced = removed(*wanted, &a.axes(leaves));
+                if reduced.is_empty() { write(a) } else { format!("{op}({}, {})", write(a), list(&reduced, axes)) }
             }
             Term::Along(f, a) => {
                 if a.axes(leaves).contains(&2) {
@@ -77,9 +77,9 @@ impl Term {
 }
 
 /// The wanted axes that can be reduced: while `T` remains, the axes that it is ragged over remain.
-fn removed(wanted: u8, all: &Axes) -> Axes {
-    let gone: Axes = all.iter().copied().filter(|a| wanted >> a & 1 == 1).collect();
-    if all.contains(&2) && !gone.contains(&2) { Axes::new() } else { gone }
+fn removed(wanted: u8, present: &Axes) -> Axes {
+    let reduced: Axes = present.iter().copied().filter(|a| wanted >> a & 1 == 1).collect();
+    if present.contains(&2) && !reduced.contains(&2) { Axes::new() } else { reduced }
 }
 
 fn list(axes: &Axes, names: &[&str]) -> String {
@@ -150,7 +150,7 @@ fn expression(text: &str, library: &str, inputs: &[Input]) -> Expression {
     let load = |path: &str| (path == "lib.rlhf").then(|| library.to_string());
     match compile_expression(text, &uses, inputs, &load) {
         Ok(e) => e,
-        Err((_, found)) => panic!("{text}\n{library}\n{found:#?}"),
+        Err((_, errors)) => panic!("{text}\n{library}\n{errors:#?}"),
     }
 }
 
@@ -208,19 +208,21 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
     #[test]
-    fn a_term_has_the_axes_of_the_model(t in term(4, true)) {
-        let (leaves, names) = (input_axes(), input_names());
+    fn inferred_axes_match_the_reference_rules(t in term(4, true)) {
+        let leaves = input_axes();
+        let names = input_names();
         let text = t.text(&leaves, &names, &AXES);
         let e = expression(&text, "", &inputs(&names, &AXES));
         prop_assert_eq!(result_axes(&e), named(&t.axes(&leaves), &AXES), "{}", text);
     }
 
     #[test]
-    fn a_call_is_its_body_with_the_arguments_put_in(
+    fn function_call_equals_its_inlined_body(
         body in term(4, true),
         args in prop::array::uniform3(term(4, false)),
     ) {
-        let (leaves, names) = (input_axes(), input_names());
+        let leaves = input_axes();
+        let names = input_names();
         // The last argument has the axis `T`, as the signature wants.
         let mut given: Vec<String> = args.iter().map(|a| a.text(&leaves, &names, &AXES)).collect();
         given.push("x".into());
@@ -230,13 +232,13 @@ proptest! {
         let call = format!("f({}, B, G)", given.join(", "));
         let inlined: Vec<String> = given.iter().map(|g| format!("({g})")).collect();
         let inlined = body.text(&given_axes, &inlined, &AXES);
-        let all = inputs(&names, &AXES);
-        let (call, inlined) = (expression(&call, &library, &all), expression(&inlined, "", &all));
+        let declared = inputs(&names, &AXES);
+        let (call, inlined) = (expression(&call, &library, &declared), expression(&inlined, "", &declared));
         prop_assert_eq!(meaning(&call), meaning(&inlined), "{}", library);
     }
 
     #[test]
-    fn a_call_in_a_step_is_its_body_there(body in term(4, true)) {
+    fn function_call_in_a_step_equals_its_inlined_body(body in term(4, true)) {
         let leaves = [Axes::new(), first(1), first(2), first(3)];
         let library = function(&body, &["a", "b", "c", "d"], &leaves);
         let names = ["t", "q", "r", "x"].map(str::to_string);
@@ -246,7 +248,7 @@ proptest! {
     }
 
     #[test]
-    fn a_body_in_braces_is_its_value_with_the_bindings_put_in(
+    fn block_body_equals_its_inlined_bindings(
         parts in prop::array::uniform3(term(4, false)),
         op in prop::sample::select(vec!["+", "-", "*", "/"]),
     ) {
@@ -255,26 +257,27 @@ proptest! {
         let head = "fn f(a: float[..], b: float[..], c: float[..], d: float[.., T]) -> float[..]";
         let plain = format!("{head} = ({p} {op} ({q})) * ({r})\n");
         let bound = format!("{head} {{\n  u = {p} {op} ({q})\n  v = {r}\n  return u * v\n}}\n");
-        let all = inputs(&input_names(), &AXES);
+        let declared = inputs(&input_names(), &AXES);
         let call = "f(s, q, r, x)";
-        let (plain, bound) = (expression(call, &plain, &all), expression(call, &bound, &all));
+        let (plain, bound) = (expression(call, &plain, &declared), expression(call, &bound, &declared));
         prop_assert_eq!(meaning(&plain), meaning(&bound));
     }
 
     #[test]
-    fn the_names_of_parameters_change_nothing(body in term(4, true)) {
+    fn parameter_names_do_not_affect_the_result(body in term(4, true)) {
         let leaves = input_axes();
-        let all = inputs(&input_names(), &AXES);
+        let declared = inputs(&input_names(), &AXES);
         let call = "f(s, q, r, x, B, G)";
-        let one = expression(call, &function(&body, &["a", "b", "c", "d"], &leaves), &all);
+        let one = expression(call, &function(&body, &["a", "b", "c", "d"], &leaves), &declared);
         // The names of the caller's own values, in another order.
-        let two = expression(call, &function(&body, &["x", "r", "q", "s"], &leaves), &all);
+        let two = expression(call, &function(&body, &["x", "r", "q", "s"], &leaves), &declared);
         prop_assert_eq!(meaning(&one), meaning(&two));
     }
 
     #[test]
-    fn the_names_of_axes_and_inputs_change_nothing(t in term(4, true)) {
-        let (leaves, names) = (input_axes(), input_names());
+    fn axis_and_input_names_do_not_affect_the_result(t in term(4, true)) {
+        let leaves = input_axes();
+        let names = input_names();
         let others = ["u1", "u2", "u3", "u4"].map(str::to_string);
         let axes = ["Z", "Y", "X"];
         let one = expression(&t.text(&leaves, &names, &AXES), "", &inputs(&names, &AXES));
@@ -290,43 +293,45 @@ proptest! {
     }
 
     #[test]
-    fn the_order_of_operands_does_not_change_the_axes(
+    fn operand_order_does_not_affect_axes(
         a in term(4, true),
         b in term(4, true),
         op in prop::sample::select(vec!["+", "-", "*", "/", "<", "=="]),
     ) {
-        let (leaves, names) = (input_axes(), input_names());
+        let leaves = input_axes();
+        let names = input_names();
         let (x, y) = (a.text(&leaves, &names, &AXES), b.text(&leaves, &names, &AXES));
-        let all = inputs(&names, &AXES);
-        let one = expression(&format!("({x}) {op} ({y})"), "", &all);
-        let two = expression(&format!("({y}) {op} ({x})"), "", &all);
+        let declared = inputs(&names, &AXES);
+        let one = expression(&format!("({x}) {op} ({y})"), "", &declared);
+        let two = expression(&format!("({y}) {op} ({x})"), "", &declared);
         prop_assert_eq!(result_axes(&one), result_axes(&two));
         let union = &a.axes(&leaves) | &b.axes(&leaves);
         prop_assert_eq!(result_axes(&one), named(&union, &AXES));
     }
 
     #[test]
-    fn the_order_of_reduced_axes_changes_nothing(
+    fn reduction_ignores_the_order_of_axes(
         t in term(4, false),
         op in prop::sample::select(vec!["mean", "sum", "std", "var", "min", "max", "count"]),
         order in Just(vec![0usize, 1, 2]).prop_shuffle(),
     ) {
-        let (leaves, names) = (input_axes(), input_names());
+        let leaves = input_axes();
+        let names = input_names();
         let has = t.axes(&leaves);
         prop_assume!(!has.is_empty());
         let text = t.text(&leaves, &names, &AXES);
-        let all = inputs(&names, &AXES);
+        let declared = inputs(&names, &AXES);
         let shuffled: Vec<&str> = order.iter().filter(|a| has.contains(a)).map(|a| AXES[*a]).collect();
         let written = format!("{op}({text}, [{}])", shuffled.join(", "));
         let sorted = format!("{op}({text}, {})", list(&has, &AXES));
         let none = format!("{op}({text})");
-        let meant = meaning(&expression(&sorted, "", &all));
-        prop_assert_eq!(&meaning(&expression(&written, "", &all)), &meant);
-        prop_assert_eq!(&meaning(&expression(&none, "", &all)), &meant);
+        let meant = meaning(&expression(&sorted, "", &declared));
+        prop_assert_eq!(&meaning(&expression(&written, "", &declared)), &meant);
+        prop_assert_eq!(&meaning(&expression(&none, "", &declared)), &meant);
     }
 
     #[test]
-    fn a_function_of_element_wise_operators_takes_any_axes_and_keeps_them(
+    fn elementwise_function_preserves_any_axes(
         body in term(2, false),
         which in 0..4usize,
         other in 0..4usize,
@@ -336,15 +341,15 @@ proptest! {
             "fn f(a: float[..], b: float[..]) -> float[..] = {}\n",
             body.text(&[Axes::new(), Axes::new()], &names, &AXES)
         );
-        let all = inputs(&input_names(), &AXES);
+        let declared = inputs(&input_names(), &AXES);
         let call = format!("f({}, {})", INPUTS[which].0, INPUTS[other].0);
-        let e = expression(&call, &library, &all);
+        let e = expression(&call, &library, &declared);
         let axes = body.axes(&[first(INPUTS[which].1), first(INPUTS[other].1)]);
         prop_assert_eq!(result_axes(&e), named(&axes, &AXES), "{}", library);
     }
 
     #[test]
-    fn a_text_compiles_to_the_same_graph_every_time(body in term(4, true)) {
+    fn compile_gives_a_deterministic_graph(body in term(4, true)) {
         let names = ["t", "q", "r", "x"].map(str::to_string);
         let leaves = [Axes::new(), first(1), first(2), first(3)];
         let text = body.text(&leaves, &names, &AXES);
@@ -355,14 +360,14 @@ proptest! {
     }
 
     #[test]
-    fn a_broken_text_gives_the_same_diagnostics_every_time(at in 0..600usize, c in "[(){}=a1]") {
+    fn compile_gives_deterministic_diagnostics(at in 0..600usize, c in "[(){}=a1]") {
         let text = include_str!("sema/grpo.rlhf");
         let at = (0..=at.min(text.len())).rev().find(|i| text.is_char_boundary(*i)).unwrap_or(0);
         let broken = format!("{}{c}{}", &text[..at], &text[at..]);
-        let found = || {
+        let errors = || {
             let request = Request { name: "law.rlhf", text: &broken, overrides: &[], load: &|_| None };
             compile(&request).diagnostics
         };
-        prop_assert_eq!(found(), found());
+        prop_assert_eq!(errors(), errors());
     }
 }

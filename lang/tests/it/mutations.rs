@@ -3,7 +3,7 @@
 use crate::mutate;
 
 #[test]
-fn mutated_programs_are_read_mended_and_laid_out() {
+fn mutated_programs_can_be_parsed_fixed_and_formatted() {
     let seen = mutate::run(7, 6000, (4, 12));
     assert!(seen.wrong.is_empty(), "{}", seen.wrong.join("\n====\n"));
     assert!(seen.compiled >= 500 && seen.fixes > 50 && seen.formatted > 50, "{seen:?}");

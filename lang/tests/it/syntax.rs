@@ -13,13 +13,13 @@ fn each(show: impl std::ops::Fn(&str) -> String, texts: &[&str]) -> String {
 }
 
 #[test]
-fn the_sample_program_parses() {
+fn parse_reads_the_sample_program() {
     let tree = items(GRPO);
     insta::assert_snapshot!(tree);
 }
 
 #[test]
-fn all_items() {
+fn parse_reads_every_kind_of_item() {
     let trees = each(
         items,
         &[
@@ -57,7 +57,7 @@ fn all_items() {
 }
 
 #[test]
-fn all_statements() {
+fn parse_reads_every_kind_of_statement() {
     let trees = each(
         statement,
         &[
@@ -84,7 +84,7 @@ fn all_statements() {
 }
 
 #[test]
-fn words_are_soft() {
+fn soft_keywords_can_be_names() {
     let trees = each(
         statement,
         &[
@@ -105,7 +105,7 @@ fn words_are_soft() {
 }
 
 #[test]
-fn all_expressions() {
+fn parse_reads_every_kind_of_expression() {
     let trees = each(
         value,
         &[
@@ -179,6 +179,7 @@ fn spans_are_exact() {
     let mut seen = vec![];
     let file = good(text);
     let slice = |span: rlhf_lang::source::Span| text[span.range()].to_string();
+
     fn walk(e: &Expr, seen: &mut Vec<rlhf_lang::source::Span>) {
         seen.push(e.span);
         match &e.kind {
@@ -197,6 +198,7 @@ fn spans_are_exact() {
             _ => {}
         }
     }
+
     for item in &file.items {
         seen.push(item.span);
         match &item.kind {
@@ -222,7 +224,7 @@ fn spans_are_exact() {
 }
 
 #[test]
-fn expressions_of_a_file_have_numbers_of_their_own() {
+fn expression_ids_are_unique_and_contiguous() {
     let file = good(GRPO);
     let debug = format!("{file:?}");
     let mut ids: Vec<u32> =
@@ -257,7 +259,7 @@ fn docs_and_comments_are_kept() {
 }
 
 #[test]
-fn line_ends_and_marks_of_other_systems_are_white_space() {
+fn parse_treats_crlf_and_bom_as_white_space() {
     let file = good("\u{feff}param a: int = 1\r\n// c\r\nstep over d {\r\n  x =\u{a0}1\r\n  y = 2\r\n}\r\n");
     assert_eq!(syntax_dump::file(&file), "(param a int = 1)\n(step d (x = 1) (y = 2))");
     assert_eq!(file.comments[0].text, " c");

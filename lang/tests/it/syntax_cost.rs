@@ -6,19 +6,19 @@ use rlhf_lang::source::FileId;
 use rlhf_lang::syntax::parse_expression;
 
 /// Rule calls one token may cost; backtracking that doubles with depth goes far beyond.
-const CALLS_A_TOKEN: usize = 150;
+const CALLS_PER_TOKEN: usize = 150;
 
 fn parses_within(text: &str, tokens: usize) -> bool {
-    let calls = NonZeroUsize::new(tokens * CALLS_A_TOKEN);
+    let calls = NonZeroUsize::new(tokens * CALLS_PER_TOKEN);
     pest::set_call_limit(calls);
-    // A limit that even the tokens exceed breaks the invariant that any text scans.
+    // Tokenising panics if it alone exceeds the limit.
     let parsed = std::panic::catch_unwind(|| parse_expression(FileId(0), text));
     pest::set_call_limit(None);
     parsed.is_ok_and(|(_, diagnostics)| diagnostics.is_empty())
 }
 
 #[test]
-fn nesting_costs_a_constant_a_token() {
+fn parse_cost_is_linear_in_nesting_depth() {
     if !rlhf_test_support::child::is_alone() {
         return;
     }

@@ -14,12 +14,12 @@ fn read(text: &str) -> String {
 }
 
 /// The one message of a text that stands between two good items.
-fn one(broken: &str) -> String {
+fn item(broken: &str) -> String {
     let text = format!("param before: int = 1\n{broken}\nparam after: int = 2\n");
     let (tree, diagnostics) = parse(FileId(0), &text);
     let tree = file(&tree);
-    let kept = tree.starts_with("(param before int = 1)") && tree.ends_with("(param after int = 2)");
-    said(&text, &diagnostics, kept, &tree)
+    let keeps_neighbours = tree.starts_with("(param before int = 1)") && tree.ends_with("(param after int = 2)");
+    single_message(&text, &diagnostics, keeps_neighbours, &tree)
 }
 
 /// The one message of a statement that stands between two good ones.
@@ -27,26 +27,27 @@ fn statement(broken: &str) -> String {
     let text = format!("step over d {{\n  before = 1\n  {broken}\n  after = 2\n}}\nparam last: int = 1\n");
     let (tree, diagnostics) = parse(FileId(0), &text);
     let tree = file(&tree);
-    let kept = tree.starts_with("(step d (before = 1)") && tree.contains("(after = 2))\n(param last int = 1)");
-    said(&text, &diagnostics, kept, &tree)
+    let keeps_neighbours =
+        tree.starts_with("(step d (before = 1)") && tree.contains("(after = 2))\n(param last int = 1)");
+    single_message(&text, &diagnostics, keeps_neighbours, &tree)
 }
 
 /// The message; marked when there is not exactly one, or the good neighbours are lost.
-fn said(text: &str, diagnostics: &[Diagnostic], kept: bool, tree: &str) -> String {
-    let said = messages(text, diagnostics);
+fn single_message(text: &str, diagnostics: &[Diagnostic], keeps_neighbours: bool, tree: &str) -> String {
+    let shown = messages(text, diagnostics);
     for fix in diagnostics.iter().filter_map(|d| d.fix.as_ref()) {
-        let mut mended = text.to_string();
+        let mut fixed = text.to_string();
         for (span, replacement) in fix.edits.iter().rev() {
-            mended.replace_range(span.range(), replacement);
+            fixed.replace_range(span.range(), replacement);
         }
-        let left = parse(FileId(0), &mended).1;
-        if !left.is_empty() {
-            return format!("UNEXPECTED after the fix: {}", messages(&mended, &left));
+        let remaining = parse(FileId(0), &fixed).1;
+        if !remaining.is_empty() {
+            return format!("UNEXPECTED after the fix: {}", messages(&fixed, &remaining));
         }
     }
-    match (diagnostics.len(), kept) {
-        (1, true) => said,
-        (count, _) => format!("UNEXPECTED: {count} messages\n{said}\n{tree}"),
+    match (diagnostics.len(), keeps_neighbours) {
+        (1, true) => shown,
+        (count, _) => format!("UNEXPECTED: {count} messages\n{shown}\n{tree}"),
     }
 }
 
@@ -55,17 +56,17 @@ fn expression(text: &str) -> String {
     messages(text, &diagnostics)
 }
 
-fn each(say: impl Fn(&str) -> String, texts: &[&str]) -> String {
-    let show = |text: &&str| format!("{text}\n    {}", say(text));
-    let all = texts.iter().map(show).collect::<Vec<_>>().join("\n");
-    assert!(!all.contains("UNEXPECTED"), "{all}");
-    all
+fn each(diagnose: impl Fn(&str) -> String, texts: &[&str]) -> String {
+    let show = |text: &&str| format!("{text}\n    {}", diagnose(text));
+    let report = texts.iter().map(show).collect::<Vec<_>>().join("\n");
+    assert!(!report.contains("UNEXPECTED"), "{report}");
+    report
 }
 
 #[test]
-fn broken_items() {
-    let said = each(
-        one,
+fn broken_items_give_one_message_each() {
+    let shown = each(
+        item,
         &[
             "param clip float in 0..1 = 0.2",
             "param clip: = 0.2",
@@ -121,12 +122,12 @@ fn broken_items() {
             "step over d {\n return 3\n}",
         ],
     );
-    insta::assert_snapshot!(said);
+    insta::assert_snapshot!(shown);
 }
 
 #[test]
-fn broken_statements() {
-    let said = each(
+fn broken_statements_give_one_message_each() {
+    let shown = each(
         statement,
         &[
             "r = if a = b then 1 else 0",
@@ -216,13 +217,13 @@ fn broken_statements() {
             "train policy, {\n    minimize x\n  }",
         ],
     );
-    insta::assert_snapshot!(said);
+    insta::assert_snapshot!(shown);
 }
 
 #[test]
-fn broken_expressions() {
-    let said = each(expression, &["", "1 +", "x y", "f(x", "x = 3", "mean(x))", "\"abc", "a\nb", ")", "1 2 3", "x;"]);
-    insta::assert_snapshot!(said);
+fn broken_expressions_are_reported() {
+    let shown = each(expression, &["", "1 +", "x y", "f(x", "x = 3", "mean(x))", "\"abc", "a\nb", ")", "1 2 3", "x;"]);
+    insta::assert_snapshot!(shown);
 }
 
 #[test]
@@ -233,7 +234,7 @@ fn two_broken_lines_are_two_messages() {
 }
 
 #[test]
-fn a_block_that_is_not_closed_ends_where_its_indentation_does() {
+fn unclosed_block_ends_with_its_indentation() {
     let inner = GRPO.replacen("    log kl: mean(k3(lp, ref))\n  }\n", "    log kl: mean(k3(lp, ref))\n", 1);
     insta::assert_snapshot!("inner", read(&inner));
     let outer = GRPO.replacen("len(roll, T))\n}\n", "len(roll, T))\n", 1);
@@ -250,7 +251,7 @@ fn python_comments_are_read_and_reported_once() {
 }
 
 #[test]
-fn a_python_comment_within_brackets_may_hold_any_character() {
+fn python_comment_in_brackets_may_hold_any_character() {
     for comment in ["#ä", "#é)", "#\u{1f600} 2]", "# (ä", "#"] {
         let text = format!("step over d {{\n  x = mean(r {comment}\n  , B)\n  y = [1 {comment}\n}}\n");
         let (_, diagnostics) = parse(FileId(0), &text);

@@ -3,7 +3,7 @@
 use rlhf_lang::compile::{Compiled, OverrideProblemKind, Request, compile};
 use rlhf_lang::graph::{Base, Const, Graph, ModelKind, NodeKind, Schedule};
 
-/// Its columns have the names of bindings and params of `ppo`.
+/// A task whose columns have the names of bindings and params of `ppo`.
 const TICKETS: &str = r#"
 param limit: int = 7
 data tickets = csv("tickets.csv") { ref: text, target: text, r: text }
@@ -65,7 +65,7 @@ fn shipped_tasks_with_a_reward_serve_the_main_algorithms_without_a_warning() {
 }
 
 #[test]
-fn a_task_alone_has_its_score_checked() {
+fn task_score_is_checked_without_an_algorithm() {
     assert_reports(&TICKETS.replace("roll.answer", "roll.anser"), &[], "E010", "answer");
 }
 
@@ -77,7 +77,7 @@ fn task_columns_hide_no_name_of_the_algorithm() {
 }
 
 #[test]
-fn a_lacking_task_is_shown_beside_the_algorithm() {
+fn task_mismatch_points_at_both_task_and_algorithm() {
     for algorithm in ["dpo", "opsd", "gigpo"] {
         let Compiled { diagnostics, sources, .. } = compiled(algorithm, &["task=tickets.rlhf"]);
         let mut places = Vec::from_iter(diagnostics[0].labels.iter().map(|label| &sources.get(label.span.file).name));
@@ -95,14 +95,14 @@ fn defaults_come_from_the_command_then_the_chosen_task_then_the_program() {
 }
 
 #[test]
-fn the_length_follows_the_data() {
+fn run_length_defaults_to_one_epoch_of_custom_data() {
     assert_eq!(graph("grpo", &["prompts=mine.csv"]).schedule, Schedule::Epochs(1));
     assert_eq!(graph("grpo", &["epochs=3"]).schedule, Schedule::Epochs(3));
     assert_eq!(graph("grpo", &["prompts=mine.csv", "steps=5"]).schedule, Schedule::Iterations(5));
 }
 
 #[test]
-fn the_rate_follows_the_adapter_and_the_width() {
+fn default_learning_rate_depends_on_lora_and_model_width() {
     assert_eq!(setting("sft", &["lora=16"], "lr"), 2e-4);
     assert_eq!(setting("grpo", &["hidden_size=4096"], "lr"), 1e-6);
 }
@@ -114,7 +114,7 @@ fn beta_adds_a_reference_model_only_above_zero() {
 }
 
 #[test]
-fn temperature_is_that_of_samples_and_not_of_greedy_responses() {
+fn temperature_setting_leaves_greedy_rollouts_greedy() {
     let graph = graph("remax", &["temperature=0.6"]);
     let mut temperatures = Vec::from_iter(graph.kinds().filter_map(|kind| match kind {
         NodeKind::Generate { sampling, .. } => Some(sampling.temperature),
@@ -151,7 +151,7 @@ fn options_and_columns_are_set_from_the_command_line() {
 }
 
 #[test]
-fn wrong_and_idle_settings_are_reported_with_a_way_out() {
+fn invalid_and_ineffective_settings_are_reported_with_help() {
     for (program, words, code, part) in [
         ("grpo", &["num_generations=4"][..], "E012", "`group=`"),
         ("reward", &["weight_decay=0.1"], "E012", "`judge.optim.weight_decay=`"),

@@ -12,7 +12,7 @@ pub struct Grammar {
     expressions: HashMap<String, Regex>,
 }
 
-/// A rule that is open: its end and what is inside.
+/// A `begin` rule whose `end` has not matched yet.
 #[derive(Clone)]
 struct Open<'g> {
     rule: &'g Value,
@@ -48,24 +48,26 @@ impl Grammar {
             let Some(top) = stack.last().cloned() else {
                 break;
             };
+
             let end = top.rule["end"].as_str();
             let end = end.and_then(|e| Some((None, self.find(e, line, at)?)));
-            let inside = self.rules(&top.rule["patterns"]);
-            let found = inside.into_iter().filter_map(|rule| {
+            let rules = self.rules(&top.rule["patterns"]);
+            let matches = rules.into_iter().filter_map(|rule| {
                 let expression = rule["match"].as_str().or(rule["begin"].as_str())?;
                 Some((Some(rule), self.find(expression, line, at)?))
             });
-            let candidates = end.into_iter().chain(found);
-            // The first of those that begin earliest.
+            let candidates = end.into_iter().chain(matches);
+            // The earliest match wins; of several at one position, the first.
             let Some((rule, region)) = candidates.min_by_key(|(_, r)| start(r)) else {
                 break;
             };
+
             let (lo, hi) = region.pos(0).unwrap_or((line.len(), line.len()));
             fill(scopes, base + lo, stack, None);
             match rule {
                 None => {
-                    let own = top.rule["endCaptures"].clone();
-                    paint(scopes, base, &region, stack, &own, None);
+                    let end_captures = top.rule["endCaptures"].clone();
+                    fill_captures(scopes, base, &region, stack, &end_captures, None);
                     fill(scopes, base + hi, stack, None);
                     stack.pop();
                 }
@@ -73,7 +75,7 @@ impl Grammar {
                     let scope = rule["name"].as_str();
                     let is_begin = rule["begin"].is_string();
                     let captures = if is_begin { &rule["beginCaptures"] } else { &rule["captures"] };
-                    paint(scopes, base, &region, stack, captures, scope);
+                    fill_captures(scopes, base, &region, stack, captures, scope);
                     fill(scopes, base + hi, stack, scope);
                     if is_begin {
                         stack.push(Open { rule, scope });
@@ -101,7 +103,7 @@ impl Grammar {
         Some(region)
     }
 
-    /// Rules with their includes put in.
+    /// The rules of a `patterns` list, with includes expanded.
     fn rules<'g>(&'g self, patterns: &'g Value) -> Vec<&'g Value> {
         let mut rules = vec![];
         for rule in patterns.as_array().into_iter().flatten() {
@@ -121,10 +123,10 @@ fn start(region: &Region) -> usize {
     region.pos(0).map_or(usize::MAX, |(lo, _)| lo)
 }
 
-/// Scopes up to a byte: those of the open rules, and of the rule that has just matched.
-fn fill(scopes: &mut Vec<String>, to: usize, stack: &[Open], own: Option<&str>) {
+/// Extends `scopes` up to byte `to` with the scopes of the open rules and of the rule that has just matched.
+fn fill(scopes: &mut Vec<String>, to: usize, stack: &[Open], matched_scope: Option<&str>) {
     let mut names: Vec<&str> = stack.iter().filter_map(|o| o.scope).collect();
-    names.extend(own);
+    names.extend(matched_scope);
     let joined = names.join(" ");
     while scopes.len() < to {
         scopes.push(joined.clone());
@@ -132,7 +134,14 @@ fn fill(scopes: &mut Vec<String>, to: usize, stack: &[Open], own: Option<&str>) 
 }
 
 /// The scopes of a match with its captures, in order.
-fn paint(scopes: &mut Vec<String>, base: usize, region: &Region, stack: &[Open], captures: &Value, own: Option<&str>) {
+fn fill_captures(
+    scopes: &mut Vec<String>,
+    base: usize,
+    region: &Region,
+    stack: &[Open],
+    captures: &Value,
+    matched_scope: Option<&str>,
+) {
     for i in 0..region.len() {
         let Some((lo, hi)) = region.pos(i) else {
             continue;
@@ -140,9 +149,9 @@ fn paint(scopes: &mut Vec<String>, base: usize, region: &Region, stack: &[Open],
         let Some(name) = captures[i.to_string()]["name"].as_str() else {
             continue;
         };
-        fill(scopes, base + lo, stack, own);
+        fill(scopes, base + lo, stack, matched_scope);
         let mut names: Vec<&str> = stack.iter().filter_map(|o| o.scope).collect();
-        names.extend(own);
+        names.extend(matched_scope);
         names.push(name);
         let joined = names.join(" ");
         while scopes.len() < base + hi {

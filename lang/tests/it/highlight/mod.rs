@@ -49,16 +49,17 @@ fn scope(text: &str, word: &str) -> String {
         !before.is_some_and(is_word) && !after.is_some_and(is_word)
     });
     let (at, _) = whole.unwrap_or_else(|| panic!("`{word}` is in the text"));
+
     let scopes = grammar().scopes(text);
-    let of = &scopes[at..at + word.len()];
-    assert!(of.iter().all(|s| s == &of[0]), "`{word}` has one colour: {of:?}");
-    of[0].clone()
+    let word_scopes = &scopes[at..at + word.len()];
+    assert!(word_scopes.iter().all(|s| s == &word_scopes[0]), "`{word}` has one colour: {word_scopes:?}");
+    word_scopes[0].clone()
 }
 
-fn expect(text: &str, word: &str, wanted: &str) {
-    let found = scope(text, word);
-    let innermost = found.split(' ').next_back().unwrap_or_default();
-    assert!(innermost.starts_with(wanted), "`{word}` in `{text}` is `{found}`, not `{wanted}`");
+fn expect(text: &str, word: &str, expected: &str) {
+    let actual = scope(text, word);
+    let innermost = actual.split(' ').next_back().unwrap_or_default();
+    assert!(innermost.starts_with(expected), "`{word}` in `{text}` is `{actual}`, not `{expected}`");
 }
 
 /// The words that the parser's grammar names as keywords.
@@ -71,18 +72,18 @@ fn keywords() -> BTreeSet<String> {
 }
 
 #[test]
-fn every_keyword_is_one_in_its_place() {
-    let all = keywords();
-    assert!(all.len() > 25, "{all:?}");
-    for word in all {
-        let found = scope(KEYWORDS, &word);
-        let wanted = ["keyword.", "constant.language"];
-        assert!(wanted.iter().any(|w| found.starts_with(w)), "`{word}` is `{found}`");
+fn grammar_highlights_every_keyword() {
+    let words = keywords();
+    assert!(words.len() > 25, "{words:?}");
+    for word in words {
+        let actual = scope(KEYWORDS, &word);
+        let expected = ["keyword.", "constant.language"];
+        assert!(expected.iter().any(|w| actual.starts_with(w)), "`{word}` is `{actual}`");
     }
 }
 
 #[test]
-fn every_built_in_name_has_its_colour() {
+fn grammar_highlights_every_builtin() {
     for entry in entries() {
         let name = entry.name;
         match entry.chapter {
@@ -112,20 +113,20 @@ fn every_built_in_name_has_its_colour() {
 }
 
 #[test]
-fn a_word_out_of_its_place_is_a_name() {
+fn grammar_treats_soft_keywords_as_names_elsewhere() {
     for word in ["train", "log", "next", "rows", "data", "model", "step", "in", "from", "over"] {
-        let found = scope(&format!("  {word} = 1"), word);
-        assert!(!found.contains("keyword"), "`{word} = 1`: {found}");
-        let found = scope(&format!("  x = f({word}: 1)"), word);
-        assert!(found.starts_with("variable.parameter"), "`{word}: 1`: {found}");
-        let found = scope(&format!("  x = y.{word}"), word);
-        assert!(!found.contains("keyword"), "`y.{word}`: {found}");
+        let actual = scope(&format!("  {word} = 1"), word);
+        assert!(!actual.contains("keyword"), "`{word} = 1`: {actual}");
+        let actual = scope(&format!("  x = f({word}: 1)"), word);
+        assert!(actual.starts_with("variable.parameter"), "`{word}: 1`: {actual}");
+        let actual = scope(&format!("  x = y.{word}"), word);
+        assert!(!actual.contains("keyword"), "`y.{word}`: {actual}");
     }
     assert!(scope("  x = mean + 1", "mean").is_empty());
 }
 
 #[test]
-fn numbers_texts_comments_and_axes_have_their_colours() {
+fn grammar_highlights_numbers_strings_comments_and_axes() {
     for number in ["8", "0.2", "1e-5", "2.5e+3", "1_000"] {
         expect(&format!("  x = {number} * y"), number, "constant.numeric");
     }
@@ -146,7 +147,7 @@ fn numbers_texts_comments_and_axes_have_their_colours() {
 }
 
 #[test]
-fn the_shipped_programs_leave_every_bracket_closed() {
+fn grammar_closes_every_scope_in_shipped_programs() {
     for (name, text) in rlhf_shipped::algorithms() {
         let scopes = grammar().scopes(text);
         assert_eq!(scopes.len(), text.len(), "{name}");
@@ -156,7 +157,7 @@ fn the_shipped_programs_leave_every_bracket_closed() {
 }
 
 #[test]
-fn the_extension_is_valid_json_and_names_files_that_exist() {
+fn extension_manifest_is_valid_and_names_existing_files() {
     let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../editors/vscode");
     let read = |name: &str| -> serde_json::Value {
         let text = std::fs::read_to_string(folder.join(name)).expect("the extension's file");

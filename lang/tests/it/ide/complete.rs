@@ -4,7 +4,7 @@ use rlhf_lang::ide::Completion;
 
 use super::{PROGRAM, document, marked};
 
-/// Completions at the mark in a line put before the `log` of the step of the program.
+/// Completions at the cursor mark `§` in a line that is inserted into the step of `PROGRAM`.
 fn in_step(line: &str) -> Vec<Completion> {
     at_mark(&PROGRAM.replace("  log reward", &format!("  {line}\n  log reward")))
 }
@@ -26,7 +26,7 @@ fn first(offers: &[Completion]) -> Vec<&str> {
 }
 
 #[test]
-fn a_reduction_offers_the_axes_of_its_operand_first() {
+fn completion_in_a_reduction_ranks_operand_axes_first() {
     assert_eq!(first(&in_step("x = mean(ref, §)")), ["B", "G", "T"]);
     assert_eq!(first(&in_step("x = mean(ref, §")), ["B", "G", "T"]);
     assert_eq!(first(&in_step("x = mean(r, §)")), ["B", "G"]);
@@ -38,18 +38,18 @@ fn a_reduction_offers_the_axes_of_its_operand_first() {
 }
 
 #[test]
-fn a_list_of_axes_offers_nothing_but_axes() {
+fn completion_in_an_axis_list_offers_only_axes() {
     assert_eq!(labels(&in_step("x = mean(ref, [§])")), ["B", "G", "T"]);
 }
 
 #[test]
-fn an_argument_that_is_an_axis_offers_axes() {
+fn completion_of_an_axis_argument_offers_axes() {
     assert_eq!(first(&in_step("x = group_relative(r, §)")), ["B", "G"]);
     assert_eq!(first(&in_step("x = half(r, ref, §")), ["B", "G"]);
 }
 
 #[test]
-fn a_call_offers_the_labels_that_are_not_given() {
+fn completion_in_a_call_offers_unused_labels() {
     let offers = in_step("x = generate(policy, question, temperature: 1, §)[S: ..8]");
     let offered = labels(&offers);
     assert!(offered.contains(&"top_p") && offered.contains(&"stop"));
@@ -62,7 +62,7 @@ fn a_call_offers_the_labels_that_are_not_given() {
 }
 
 #[test]
-fn an_expression_offers_names_columns_and_operators_in_scope() {
+fn completion_in_an_expression_offers_names_in_scope() {
     let offers = in_step("x = §");
     let offered = labels(&offers);
     for name in ["roll", "ref", "adv", "question", "answer", "batch", "half", "k3", "exp"] {
@@ -77,7 +77,7 @@ fn an_expression_offers_names_columns_and_operators_in_scope() {
 }
 
 #[test]
-fn a_function_that_is_not_imported_brings_its_import() {
+fn completion_of_a_library_function_adds_its_import() {
     let offers = in_step("x = cli§");
     let clipped = offers.iter().find(|c| c.label == "clipped").expect("offered");
     assert!(clipped.also[0].1.contains("use std.ppo { clipped }"));
@@ -87,7 +87,7 @@ fn a_function_that_is_not_imported_brings_its_import() {
 }
 
 #[test]
-fn a_member_of_a_rollout_is_offered_behind_its_point() {
+fn completion_after_a_dot_offers_rollout_members() {
     assert_eq!(labels(&in_step("x = roll.§")), ["age", "answer", "finished", "given", "logp", "text", "thought"]);
     assert_eq!(labels(&in_step("x = roll.te§")), ["age", "answer", "finished", "given", "logp", "text", "thought"]);
     assert_eq!(labels(&in_step("x = mean(roll.§")), ["age", "answer", "finished", "given", "logp", "text", "thought"]);
@@ -97,7 +97,7 @@ fn a_member_of_a_rollout_is_offered_behind_its_point() {
 }
 
 #[test]
-fn a_statement_and_an_item_begin_with_their_words() {
+fn completion_at_line_start_offers_keywords() {
     assert_eq!(labels(&in_step("§")), ["assert", "log", "next", "rows", "train"]);
     assert_eq!(labels(&in_step("tr§")), ["assert", "log", "next", "rows", "train"]);
     let text = PROGRAM.replace("    minimize", "    §\n    minimize");
@@ -110,7 +110,7 @@ fn a_statement_and_an_item_begin_with_their_words() {
 }
 
 #[test]
-fn keywords_are_followed_by_what_they_take() {
+fn completion_after_a_keyword_offers_its_operands() {
     assert_eq!(labels(&in_step("train §")), ["anchor", "policy"]);
     let text = PROGRAM.replace("step over sums", "step over §");
     assert_eq!(labels(&at_mark(&text)), ["held", "sums"]);
@@ -125,7 +125,7 @@ fn keywords_are_followed_by_what_they_take() {
 }
 
 #[test]
-fn use_offers_modules_and_their_functions() {
+fn completion_in_use_offers_modules_and_functions() {
     assert!(labels(&at_mark("use §")).contains(&"std.kl"));
     assert!(labels(&at_mark("use std.§")).contains(&"kl"));
     let offers = at_mark("use std.kl { k1, § }\n");
@@ -135,7 +135,7 @@ fn use_offers_modules_and_their_functions() {
 }
 
 #[test]
-fn a_choice_offers_its_cases() {
+fn completion_of_a_choice_offers_its_cases() {
     let text = PROGRAM.replace("\"hard\" | \"soft\" = \"soft\"", "\"hard\" | \"soft\" = §");
     let offers = at_mark(&text);
     assert_eq!(labels(&offers), ["hard", "soft"]);
@@ -145,7 +145,7 @@ fn a_choice_offers_its_cases() {
 }
 
 #[test]
-fn comments_texts_and_new_names_offer_nothing() {
+fn completion_is_empty_in_comments_strings_and_new_names() {
     for line in ["// §", "x = contains(roll.text, \"§\")", "x = 1§"] {
         assert!(in_step(line).is_empty(), "{line}");
     }
@@ -154,19 +154,20 @@ fn comments_texts_and_new_names_offer_nothing() {
 }
 
 #[test]
-fn an_open_bracket_above_does_not_reach_the_next_statement() {
+fn completion_ignores_an_unclosed_bracket_in_an_earlier_statement() {
     let offers = in_step("x = mean(ref, [B,\n  y = §");
     assert!(labels(&offers).contains(&"ref"));
     assert!(labels(&offers).contains(&"exp"));
 }
 
 #[test]
-fn environments_are_offered_behind_with_and_episodes_have_their_members() {
+fn completion_offers_environments_and_episode_members() {
     let with = |line: &str| {
         let program = PROGRAM.replace("  log reward", &format!("  {line}\n  log reward"));
         format!("{program}\n/// Its rules.\nenv game() = python(\"g.py:Game\", turns: 2)\n")
     };
     assert_eq!(first(&at_mark(&with("play = generate(policy, chat(question), with: §"))), ["game"]);
+
     let play = "play = generate(anchor, chat(question), with: game())[U: ..8]";
     let members = [
         "age",
@@ -185,10 +186,11 @@ fn environments_are_offered_behind_with_and_episodes_have_their_members() {
     ];
     assert_eq!(labels(&at_mark(&with(&format!("{play}\n  x = play.§")))), members);
     assert_eq!(labels(&at_mark("env game() = §")), ["openenv", "python"]);
-    for (line, told) in
+
+    for (line, expected_doc) in
         [(play.replace("game", "ga§me"), "Its rules."), (format!("{play}\n  x = play.tur§ns"), "number of turns")]
     {
         let (text, at) = marked(&with(&line));
-        assert!(document(&text).hover(at).is_some_and(|hover| hover.doc.contains(told)), "{line}");
+        assert!(document(&text).hover(at).is_some_and(|hover| hover.doc.contains(expected_doc)), "{line}");
     }
 }

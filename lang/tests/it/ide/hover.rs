@@ -5,15 +5,15 @@ use rlhf_lang::source::{FileId, Span};
 use super::{PROGRAM, document, find};
 
 /// The hover at the `n`th occurrence of a text, `plus` bytes into it.
-fn hover(what: &str, n: usize, plus: u32) -> (String, String) {
+fn hover(needle: &str, n: usize, plus: u32) -> (String, String) {
     let document = document(PROGRAM);
-    let hover = document.hover(find(PROGRAM, what, n) + plus);
-    let hover = hover.unwrap_or_else(|| panic!("nothing is shown at `{what}`"));
+    let hover = document.hover(find(PROGRAM, needle, n) + plus);
+    let hover = hover.unwrap_or_else(|| panic!("nothing is shown at `{needle}`"));
     (hover.code, hover.doc)
 }
 
 #[test]
-fn the_program_of_these_tests_has_no_problems() {
+fn fixture_program_has_no_problems() {
     let document = document(PROGRAM);
     let problems = document.compiled().diagnostics.iter();
     let problems: Vec<_> = problems.filter(|d| d.code != "L002").collect();
@@ -21,13 +21,13 @@ fn the_program_of_these_tests_has_no_problems() {
 }
 
 #[test]
-fn a_binding_has_its_type_with_axes() {
+fn hover_on_a_binding_shows_type_and_axes() {
     assert_eq!(hover("r    =", 0, 0).0, "r: int[B, G]");
     assert_eq!(hover("lp * adv", 0, 0).0, "lp: float[B, G, T]");
 }
 
 #[test]
-fn a_rollout_has_its_axes_and_their_sizes() {
+fn hover_on_a_rollout_shows_axis_sizes() {
     let (code, doc) = hover("roll =", 0, 1);
     assert_eq!(code, "roll: rollout[B, G, T]");
     assert!(doc.contains("`axis T: ..16 over [B, G]`"), "{doc}");
@@ -35,7 +35,7 @@ fn a_rollout_has_its_axes_and_their_sizes() {
 }
 
 #[test]
-fn a_model_says_which_version_is_read() {
+fn hover_on_a_model_shows_the_version_read() {
     assert!(hover("generate(policy", 0, 10).1.contains("from the start of the step"));
     assert!(hover("logp(policy", 0, 6).1.contains("being trained in `train policy`"));
     assert!(hover("generate(policy", 1, 10).1.contains("after the latest update"));
@@ -43,16 +43,16 @@ fn a_model_says_which_version_is_read() {
 }
 
 #[test]
-fn a_param_has_its_declaration_and_its_doc() {
+fn hover_on_a_param_shows_declaration_and_doc() {
     let (code, doc) = hover("[B: batch", 0, 4);
     assert_eq!(code, "param batch: int in 1.. = 4");
     assert_eq!(doc, "Prompts.");
 }
 
 #[test]
-fn a_function_of_the_library_has_its_signature_doc_and_module() {
-    for (what, n) in [("group_relative", 0), ("group_relative", 1)] {
-        let (code, doc) = hover(what, n, 0);
+fn hover_on_a_library_function_shows_signature_doc_and_module() {
+    for (needle, n) in [("group_relative", 0), ("group_relative", 1)] {
+        let (code, doc) = hover(needle, n, 0);
         assert_eq!(
             code,
             "fn group_relative(r: float[..], g: axis, eps: float = 1e-4, biased: bool = false, before: float = 1e30, after: float = 1e30) -> float[..]"
@@ -63,21 +63,21 @@ fn a_function_of_the_library_has_its_signature_doc_and_module() {
 }
 
 #[test]
-fn a_function_of_the_file_has_its_signature_and_doc() {
+fn hover_on_a_local_function_shows_signature_and_doc() {
     let (code, doc) = hover("half(r", 0, 0);
     assert!(code.starts_with("fn half(x: float[..], y: float[.., T], g: axis"));
     assert_eq!(doc, "Half of the distance.");
 }
 
 #[test]
-fn an_argument_has_its_declared_type_and_that_of_the_first_call() {
+fn hover_on_an_argument_shows_declared_and_inferred_types() {
     let (code, doc) = hover("(y, T)", 0, 1);
     assert_eq!(code, "y: float[.., T]");
     assert_eq!(doc, "`float[B, G, T]` in the first call.");
 }
 
 #[test]
-fn built_in_words_have_their_reference() {
+fn hover_on_a_builtin_shows_its_reference_entry() {
     assert!(hover("mean(y", 0, 0).0.starts_with("mean(x: float[..]"));
     assert!(hover("generate(", 0, 0).0.starts_with("generate(model: model"));
     assert!(hover("train policy", 0, 0).1.contains("new version"));
@@ -92,40 +92,40 @@ fn built_in_words_have_their_reference() {
 }
 
 #[test]
-fn a_member_has_its_type_here() {
+fn hover_on_a_member_shows_its_type() {
     assert_eq!(hover("roll.text", 0, 6).0, ".text: text[B, G]");
     assert_eq!(hover("best.text", 0, 6).0, ".text: text[rows]");
 }
 
 #[test]
-fn a_label_says_what_it_takes() {
+fn hover_on_a_label_shows_its_parameter() {
     assert_eq!(hover("temperature: 1", 0, 0).0, "temperature: float = 1");
     assert_eq!(hover("scale: 2", 0, 0).0, "scale: float");
     assert!(hover("iterations: 60", 0, 0).0.starts_with("step over"));
 }
 
 #[test]
-fn a_column_has_its_type_and_the_name_in_the_file() {
+fn hover_on_a_column_shows_type_and_key() {
     let (code, doc) = hover("== answer", 0, 4);
     assert_eq!(code, "answer: text[B]");
     assert_eq!(doc, "Column `result` of `sums`.");
 }
 
 #[test]
-fn an_expression_has_the_type_of_its_innermost_part() {
+fn hover_on_an_expression_shows_the_innermost_type() {
     assert_eq!(hover("lp * adv", 0, 3).0, "float[B, G, T]");
     assert_eq!(hover("== answer", 0, 0).0, "bool[B, G]");
 }
 
 #[test]
-fn a_comment_and_white_space_have_nothing() {
+fn hover_is_empty_on_comments_and_white_space() {
     let document = document(PROGRAM);
     assert_eq!(document.hover(5), None);
     assert_eq!(document.hover(find(PROGRAM, "\n\nstep", 0) + 1), None);
 }
 
 #[test]
-fn a_function_that_nothing_calls_still_has_its_names() {
+fn hover_works_in_an_uncalled_function() {
     let text = "fn f(x: float[.., T], k: float = 1) -> float[..] {\n  y = x * k\n  return mean(y, T)\n}\n";
     let document = document(text);
     let x = document.hover(find(text, "x * k", 0)).expect("an argument");
@@ -135,7 +135,7 @@ fn a_function_that_nothing_calls_still_has_its_names() {
 }
 
 #[test]
-fn hints_stand_behind_bindings_and_arguments() {
+fn inlay_hints_follow_bindings_and_arguments() {
     let document = document(PROGRAM);
     let whole = Span::new(FileId(0), 0, PROGRAM.len());
     let hints = document.hints(whole);
@@ -146,11 +146,13 @@ fn hints_stand_behind_bindings_and_arguments() {
             format!("{}{}", line.unwrap_or_default().trim_start(), h.text)
         })
         .collect();
+
     assert!(shown.contains(&"roll: rollout[B, G, T]".to_string()), "{shown:#?}");
     assert!(shown.contains(&"r: int[B, G]".to_string()), "{shown:#?}");
     assert!(shown.contains(&"lp: float[B, G, T]".to_string()), "{shown:#?}");
     assert!(shown.contains(&"d: float[B, G]".to_string()), "{shown:#?}");
     assert!(shown.iter().any(|s| s.ends_with("g: axis as G")), "{shown:#?}");
-    let few = Span::new(FileId(0), 0, find(PROGRAM, "model policy", 0) as usize);
-    assert!(document.hints(few).is_empty());
+
+    let header = Span::new(FileId(0), 0, find(PROGRAM, "model policy", 0) as usize);
+    assert!(document.hints(header).is_empty());
 }

@@ -16,14 +16,14 @@ fn programs() -> Vec<&'static str> {
     algorithms.chain(modules).chain([PROGRAM]).collect()
 }
 
-/// The text in the standard layout, if it is not in it.
+/// The formatted text, if formatting changes it.
 pub fn formatted(text: &str) -> Option<String> {
     let new = rlhf_lang::fmt::format(text).text;
     (new != text).then_some(new)
 }
 
-/// Asks everything at a byte.
-fn ask(document: &Document, at: u32) {
+/// Runs every query that takes an offset.
+fn query_at(document: &Document, at: u32) {
     let _ = document.hover(at);
     let _ = document.definition(at);
     let _ = document.references(at);
@@ -32,7 +32,7 @@ fn ask(document: &Document, at: u32) {
     let _ = document.complete(at);
 }
 
-fn ask_all(document: &Document) {
+fn query_document(document: &Document) {
     let length = document.source().text.len();
     let whole = Span::new(FileId(0), 0, length);
     let _ = document.hints(whole);
@@ -41,55 +41,58 @@ fn ask_all(document: &Document) {
 }
 
 #[test]
-fn the_tree_and_the_facts_agree_on_every_definition() {
+fn definition_agrees_with_the_compiler() {
     for text in programs() {
         let document = document(text);
-        let own = document.compiled().file.id;
-        for o in &document.compiled().facts.names {
-            let Some(def) = o.def.filter(|_| o.span.file == own && o.kind != NameKind::Unknown) else {
+        let main_file = document.compiled().file.id;
+        for occurrence in &document.compiled().facts.names {
+            let Some(def) =
+                occurrence.def.filter(|_| occurrence.span.file == main_file && occurrence.kind != NameKind::Unknown)
+            else {
                 continue;
             };
-            let name = document.source().slice(o.span);
-            // An axis of a signature alone: the facts name its function.
-            if def.file == own && document.source().slice(def) != name {
+            let name = document.source().slice(occurrence.span);
+            // For an axis that only a signature declares, the facts point at the function.
+            if def.file == main_file && document.source().slice(def) != name {
                 continue;
             }
-            let found = document.definition(o.span.lo);
-            assert_eq!(found, Some(def), "`{name}` at {}", o.span.lo);
+            let definition = document.definition(occurrence.span.lo);
+            assert_eq!(definition, Some(def), "`{name}` at {}", occurrence.span.lo);
         }
     }
 }
 
 #[test]
-fn every_name_of_the_facts_has_a_hover() {
+fn hover_exists_for_every_resolved_name() {
     for text in programs() {
         let document = document(text);
-        let own = document.compiled().file.id;
-        for o in &document.compiled().facts.names {
-            if o.span.file == own && o.kind != NameKind::Unknown {
-                let name = document.source().slice(o.span);
-                assert!(document.hover(o.span.lo).is_some(), "`{name}`");
+        let main_file = document.compiled().file.id;
+        for occurrence in &document.compiled().facts.names {
+            if occurrence.span.file == main_file && occurrence.kind != NameKind::Unknown {
+                let name = document.source().slice(occurrence.span);
+                assert!(document.hover(occurrence.span.lo).is_some(), "`{name}`");
             }
         }
     }
 }
 
 #[test]
-fn a_renamed_program_has_the_same_problems() {
+fn rename_preserves_diagnostics() {
     for text in programs() {
         let before = check(text);
         let codes = |c: &rlhf_lang::Compiled| -> Vec<String> { c.diagnostics.iter().map(|d| d.code.clone()).collect() };
-        let whole = document(text);
-        let names: Vec<Span> = whole
+        let original = document(text);
+        let names: Vec<Span> = original
             .compiled()
             .facts
             .names
             .iter()
-            .map(|o| o.span)
-            .filter(|s| s.file == whole.compiled().file.id)
+            .map(|occurrence| occurrence.span)
+            .filter(|s| s.file == original.compiled().file.id)
             .collect();
+
         for span in names {
-            let Ok(mut edits) = whole.rename(span.lo, "fresh_name") else {
+            let Ok(mut edits) = original.rename(span.lo, "fresh_name") else {
                 continue;
             };
             edits.sort_by_key(|(s, _)| std::cmp::Reverse(s.lo));
@@ -97,26 +100,27 @@ fn a_renamed_program_has_the_same_problems() {
             for (s, new) in edits {
                 renamed.replace_range(s.range(), &new);
             }
+
             let after = check(&renamed);
-            assert_eq!(codes(&before), codes(&after), "{}\n{renamed}", whole.source().slice(span));
+            assert_eq!(codes(&before), codes(&after), "{}\n{renamed}", original.source().slice(span));
         }
     }
 }
 
 #[test]
-fn every_byte_of_a_program_has_answers() {
+fn queries_do_not_panic_at_any_offset() {
     for text in [PROGRAM, "", "step", "use", "// ", "\"", "fn f("] {
         let document = document(text);
-        ask_all(&document);
+        query_document(&document);
         for at in 0..=text.len() as u32 + 2 {
-            ask(&document, at);
+            query_at(&document, at);
         }
     }
 }
 
 #[test]
-fn what_is_offered_first_after_a_cut_leaves_a_program_that_answers() {
-    // Cut off behind every token, as while it is typed.
+fn completion_does_not_panic_on_truncated_programs() {
+    // Truncate the program after every token, as while it is typed.
     for (at, _) in PROGRAM.char_indices().filter(|(_, c)| " ([,.:=".contains(*c)) {
         let text = &PROGRAM[..=at];
         document(text).complete(text.len() as u32);
@@ -124,7 +128,7 @@ fn what_is_offered_first_after_a_cut_leaves_a_program_that_answers() {
 }
 
 #[test]
-fn names_are_found_at_the_end_of_a_long_program() {
+fn hover_works_at_the_end_of_a_long_program() {
     let mut long = PROGRAM.to_string();
     for i in 0..200 {
         long.push_str(&format!("\nfn f{i}(x: float[.., T]) -> float[..] = mean(x, T)\n"));
@@ -140,10 +144,10 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 96, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn no_edit_of_a_program_makes_an_answer_panic(
+    fn queries_do_not_panic_after_random_edits(
         at in 0..PROGRAM.len(),
         length in 0usize..12,
-        put in "[ -~äß😀\n]{0,6}",
+        inserted in "[ -~äß😀\n]{0,6}",
         asked in 0..PROGRAM.len(),
     ) {
         let floor = |mut i: usize| {
@@ -152,11 +156,11 @@ proptest! {
             i
         };
         let mut text = PROGRAM.to_string();
-        text.replace_range(floor(at)..floor(at + length), &put);
+        text.replace_range(floor(at)..floor(at + length), &inserted);
         let document = document(&text);
-        ask_all(&document);
-        for i in [asked, at, at + put.len(), text.len()] {
-            ask(&document, i as u32);
+        query_document(&document);
+        for i in [asked, at, at + inserted.len(), text.len()] {
+            query_at(&document, i as u32);
         }
         if let Some((span, new)) = rlhf_lang::ide::format(&text) {
             let mut edited = text.clone();

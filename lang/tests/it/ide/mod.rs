@@ -9,7 +9,7 @@ mod reference;
 use rlhf_lang::compile::{Compiled, Request, compile};
 use rlhf_lang::ide::Document;
 
-/// A program in which every test finds what it asks for.
+/// The program that the tests of this module query.
 pub const PROGRAM: &str = r#"//! A program to ask about.
 use std.grpo { group_relative }
 use std.kl { k3 }
@@ -57,21 +57,21 @@ pub fn check(text: &str) -> Compiled {
     compile(&Request { name: "test.rlhf", text, overrides: &[], load: &|_| None })
 }
 
-/// A text ready for questions.
+/// Compiles a text and indexes it for queries.
 pub fn document(text: &str) -> Document {
     Document::new(check(text))
 }
 
-/// A text without the mark `|`, and the byte at which it stands.
+/// A text without the cursor mark `§`, and the mark's offset.
 pub fn marked(text: &str) -> (String, u32) {
     let at = text.rfind('§').expect("the text has a mark");
     (text.replace('§', ""), at as u32)
 }
 
 /// The byte of the `n`th occurrence of a text in the program, from 0.
-pub fn find(text: &str, what: &str, n: usize) -> u32 {
-    let mut found = text.match_indices(what);
-    found.nth(n).map(|(i, _)| i as u32).expect("it is there")
+pub fn find(text: &str, needle: &str, n: usize) -> u32 {
+    let mut matches = text.match_indices(needle);
+    matches.nth(n).map(|(i, _)| i as u32).expect("it is there")
 }
 
 /// Codes with the messages, one a line, for a failing assertion to show.

@@ -5,11 +5,11 @@ use rlhf_lang::source::{FileId, Span};
 
 use super::{PROGRAM, check, document, find, marked, messages};
 
-/// The file and the text of the line that the name at the `n`th occurrence of a text is defined in.
-fn definition(what: &str, n: usize) -> (String, String) {
+/// The file name and the source line that define the name at the `n`th occurrence of `needle`.
+fn definition(needle: &str, n: usize) -> (String, String) {
     let document = document(PROGRAM);
-    let span = document.definition(find(PROGRAM, what, n));
-    let span = span.unwrap_or_else(|| panic!("`{what}` is defined nowhere"));
+    let span = document.definition(find(PROGRAM, needle, n));
+    let span = span.unwrap_or_else(|| panic!("`{needle}` is defined nowhere"));
     let source = document.compiled().sources.get(span.file);
     let (line, _) = source.line_column(span.lo);
     let text = source.text.lines().nth(line - 1).unwrap_or_default();
@@ -17,7 +17,7 @@ fn definition(what: &str, n: usize) -> (String, String) {
 }
 
 #[test]
-fn names_lead_to_their_definitions() {
+fn definition_finds_local_names() {
     assert_eq!(definition("roll)", 0).1, definition("roll.text", 0).1);
     assert!(definition("adv, T", 0).1.starts_with("adv  ="));
     assert!(definition("batch]", 0).1.starts_with("param batch"));
@@ -30,7 +30,7 @@ fn names_lead_to_their_definitions() {
 }
 
 #[test]
-fn functions_of_the_library_lead_into_it() {
+fn definition_finds_library_functions() {
     let (file, line) = definition("k3(lp", 0);
     assert_eq!(file, "std.kl");
     assert!(line.starts_with("fn k3("));
@@ -40,11 +40,11 @@ fn functions_of_the_library_lead_into_it() {
 }
 
 #[test]
-fn built_in_words_are_defined_nowhere() {
+fn definition_is_none_for_builtins() {
     let document = document(PROGRAM);
-    for what in ["mean(", "generate", "minimize", "float", "// ", "temperature"] {
-        let at = PROGRAM.find(what).unwrap_or(2);
-        assert_eq!(document.definition(at as u32), None, "{what}");
+    for needle in ["mean(", "generate", "minimize", "float", "// ", "temperature"] {
+        let at = PROGRAM.find(needle).unwrap_or(2);
+        assert_eq!(document.definition(at as u32), None, "{needle}");
     }
 }
 
@@ -58,7 +58,7 @@ fn references_are_every_mention_in_scope() {
     assert_eq!(document.references(find(PROGRAM, "scale: float", 0)).len(), 3);
 }
 
-/// The program with the name at the mark given another.
+/// The program after renaming the name at the cursor mark.
 fn renamed(text: &str, to: &str) -> Result<String, String> {
     let (mut text, at) = marked(text);
     let mut edits = document(&text).rename(at, to)?;
@@ -69,26 +69,26 @@ fn renamed(text: &str, to: &str) -> Result<String, String> {
     Ok(text)
 }
 
-fn mark(what: &str, n: usize) -> String {
-    let at = find(PROGRAM, what, n) as usize;
+fn mark(needle: &str, n: usize) -> String {
+    let at = find(PROGRAM, needle, n) as usize;
     format!("{}§{}", &PROGRAM[..at], &PROGRAM[at..])
 }
 
 #[test]
-fn a_binding_is_renamed_wherever_it_is_meant() {
+fn rename_changes_every_use_of_a_binding() {
     let text = renamed(&mark("ref  =", 0), "scored").expect("a free name");
     assert_eq!(text.matches("scored").count(), 3);
     assert_eq!(check(&text).diagnostics.len(), check(PROGRAM).diagnostics.len());
 }
 
 #[test]
-fn an_argument_is_renamed_with_its_labels() {
+fn rename_of_an_argument_changes_its_labels() {
     let text = renamed(&mark("scale:", 0), "factor").expect("a free name");
     assert!(text.contains("factor: float = 0.5") && text.contains("factor: 2"));
 }
 
 #[test]
-fn a_column_keeps_its_name_in_the_file() {
+fn rename_of_a_column_keeps_its_key_in_the_file() {
     let text = renamed(&mark("question)", 0), "q").expect("a free name");
     assert!(text.contains("{ q: text from \"question\","), "{text}");
     let text = renamed(&mark("answer then", 0), "a").expect("a free name");
@@ -96,8 +96,8 @@ fn a_column_keeps_its_name_in_the_file() {
 }
 
 #[test]
-fn a_name_that_cannot_be_taken_is_refused_with_a_reason() {
-    let refused = |what: &str, to: &str| renamed(&mark(what, 0), to).expect_err(to);
+fn rename_rejects_invalid_and_taken_names() {
+    let refused = |needle: &str, to: &str| renamed(&mark(needle, 0), to).expect_err(to);
     assert_eq!(refused("ref  =", "adv"), "`adv` is already a name, on line 28");
     assert!(refused("ref  =", "question").contains("already a name"));
     assert!(refused("ref  =", "if").contains("keyword"));
@@ -109,8 +109,8 @@ fn a_name_that_cannot_be_taken_is_refused_with_a_reason() {
 }
 
 #[test]
-fn what_is_defined_elsewhere_is_refused_with_a_reason() {
-    let refused = |what: &str| renamed(&mark(what, 0), "new").expect_err(what);
+fn rename_rejects_names_defined_elsewhere() {
+    let refused = |needle: &str| renamed(&mark(needle, 0), "new").expect_err(needle);
     assert!(refused("k3(lp").contains("std.kl"));
     assert!(refused("warmup").contains("std.prelude"));
     assert!(refused("mean(").contains("part of the language"));
@@ -120,7 +120,7 @@ fn what_is_defined_elsewhere_is_refused_with_a_reason() {
 }
 
 #[test]
-fn a_name_in_text_that_does_not_parse_is_refused() {
+fn rename_rejects_a_name_used_in_unparsable_text() {
     let broken = PROGRAM.replace("  log reward", "  z = ref +* 2\n  log reward");
     let at = find(&broken, "ref  =", 0) as usize;
     let text = format!("{}§{}", &broken[..at], &broken[at..]);
@@ -129,7 +129,7 @@ fn a_name_in_text_that_does_not_parse_is_refused() {
 }
 
 #[test]
-fn the_outline_has_items_with_what_they_bind() {
+fn outline_lists_items_and_their_bindings() {
     let document = document(PROGRAM);
     let symbols = document.symbols();
     let step = symbols.iter().find(|s| s.kind == SymbolKind::Step).expect("a step");
@@ -142,7 +142,7 @@ fn the_outline_has_items_with_what_they_bind() {
 }
 
 #[test]
-fn formatting_is_one_edit_of_what_differs() {
+fn format_edit_covers_only_the_changed_range() {
     let text = PROGRAM.replace("ref  = logp", "ref=logp");
     let (span, new) = format(&text).expect("a text that is not in the layout");
     let mut formatted = text.clone();
@@ -153,7 +153,7 @@ fn formatting_is_one_edit_of_what_differs() {
 }
 
 #[test]
-fn a_fix_is_offered_where_its_problem_is() {
+fn code_action_is_offered_only_at_its_diagnostic() {
     let text = PROGRAM.replace("log reward: mean(r)", "log reward: meen(r)");
     let document = document(&text);
     let at = find(&text, "meen", 0);

@@ -9,21 +9,23 @@ use super::{check, messages};
 fn program(entry: &Entry) -> String {
     let example = &entry.example;
     let binds = example.split_whitespace().nth(1) == Some("=");
-    let item = matches!(entry.chapter, Chapter::Item | Chapter::Model | Chapter::Source) && !binds
+    let is_item = matches!(entry.chapter, Chapter::Item | Chapter::Model | Chapter::Source) && !binds
         || example.starts_with("fn ");
-    let statement = ["train", "log ", "next", "rows", "assert"].iter().any(|w| example.starts_with(w)) || binds;
-    let (items, body) = match (item, statement) {
+    let is_statement = ["train", "log ", "next", "rows", "assert"].iter().any(|w| example.starts_with(w)) || binds;
+    let (items, body) = match (is_item, is_statement) {
         (true, _) => (example.clone(), String::new()),
         (_, true) => (String::new(), example.replace('\n', "\n  ")),
         _ => (String::new(), format!("z = {example}")),
     };
+
     let train = if body.starts_with("train ") { "" } else { "train policy { minimize -mean(logp(policy, roll) * r) }" };
-    // A moving average and a critic read models that the others do not.
+    // The examples of `value` and `score` need a scalar model.
     let models = match entry.name {
         "value" => "model critic = scalar(base, per: token)",
         "score" => "model judge = scalar(base, per: response)",
         _ => "",
     };
+
     format!(
         "param base: checkpoint = \"model\"\n\
          data d = jsonl(\"d.jsonl\") {{ question: text, answer: text, messages: chat, nums: int[] }}\n\
@@ -38,17 +40,17 @@ fn program(entry: &Entry) -> String {
 }
 
 #[test]
-fn every_example_of_the_reference_is_in_order() {
+fn reference_examples_compile() {
     for entry in entries().iter().filter(|e| !e.example.is_empty()) {
         let text = program(entry);
         let compiled = check(&text);
-        let wrong = compiled.diagnostics.iter().any(|d| d.level == Level::Error);
-        assert!(!wrong, "{}:\n{text}\n{}", entry.name, messages(&compiled));
+        let has_error = compiled.diagnostics.iter().any(|d| d.level == Level::Error);
+        assert!(!has_error, "{}:\n{text}\n{}", entry.name, messages(&compiled));
     }
 }
 
 #[test]
-fn the_labels_of_every_call_are_those_of_its_signature() {
+fn reference_signatures_list_the_accepted_labels() {
     let mut tried = 0;
     for entry in entries() {
         let call = match entry.chapter {
@@ -65,22 +67,25 @@ fn the_labels_of_every_call_are_those_of_its_signature() {
             "data d = jsonl(\"d.jsonl\") {{ question: text }}\n\
              step over d[B: 4], iterations: 10 {{\n  {call}\n}}\n"
         );
+
+        // The error about an unknown label lists the accepted ones.
         let compiled = check(&text);
-        let takes = compiled
+        let accepted = compiled
             .diagnostics
             .iter()
             .filter_map(|d| d.help.as_deref()?.strip_prefix("it takes `("))
             .find_map(|h| h.strip_suffix(")`"));
-        let Some(takes) = takes else {
+        let Some(accepted) = accepted else {
             let refused = compiled.diagnostics.iter().any(|d| d.code == "E025");
             assert!(refused, "{}: {}", entry.name, messages(&compiled));
             continue;
         };
+
         tried += 1;
-        let takes: Vec<&str> = takes.split(", ").map(|s| s.trim_end_matches(['?', ':'])).collect();
+        let accepted: Vec<&str> = accepted.split(", ").map(|s| s.trim_end_matches(['?', ':'])).collect();
         let arguments = entry.arguments();
-        let written: Vec<&str> = arguments.iter().map(|a| a.label).collect();
-        assert_eq!(written, takes, "{}", entry.name);
+        let documented: Vec<&str> = arguments.iter().map(|a| a.label).collect();
+        assert_eq!(documented, accepted, "{}", entry.name);
     }
     assert!(tried > 40, "{tried}");
 }

@@ -21,7 +21,7 @@ pub fn read(path: &str) -> String {
 }
 
 pub struct Page {
-    /// From the root of the repository.
+    /// The path from the root of the repository.
     pub path: String,
     pub name: String,
     /// The page's Markdown.
@@ -30,11 +30,11 @@ pub struct Page {
 
 /// A fenced block.
 pub struct Block {
-    /// The words behind the fence.
+    /// The words of the fence's info string.
     pub info: Vec<String>,
     /// The block's lines.
     pub text: String,
-    /// Where these lines stand in the page.
+    /// The byte range of the block's lines in the page.
     pub range: Range<usize>,
     /// The page and the line of the fence, for messages.
     pub place: String,
@@ -46,20 +46,20 @@ pub fn pages() -> Vec<Page> {
 }
 
 /// The pages of a folder and its subfolders in order, without their READMEs.
-pub fn pages_in(place: &str) -> Vec<Page> {
-    let paths = markdown_files(place).into_iter();
+pub fn pages_in(folder: &str) -> Vec<Page> {
+    let paths = markdown_files(folder).into_iter();
     let paths = paths.filter(|path| !path.ends_with("/README.md"));
     let pages: Vec<Page> = paths.map(Page::read).collect();
-    assert!(!pages.is_empty(), "{place} has no pages");
+    assert!(!pages.is_empty(), "{folder} has no pages");
     pages
 }
 
 /// Sorted paths of the Markdown files under a folder of the repository.
-pub fn markdown_files(place: &str) -> Vec<String> {
+pub fn markdown_files(folder: &str) -> Vec<String> {
     let mut paths = vec![];
-    for entry in std::fs::read_dir(root().join(place)).expect("the folder is there") {
+    for entry in std::fs::read_dir(root().join(folder)).expect("the folder is there") {
         let entry = entry.expect("an entry");
-        let path = format!("{place}/{}", entry.file_name().display());
+        let path = format!("{folder}/{}", entry.file_name().display());
         if path.ends_with(".md") {
             paths.push(path);
         } else if entry.path().is_dir() && entry.file_name() != "node_modules" {
@@ -79,10 +79,12 @@ impl Page {
     /// The page's fenced blocks, in order.
     pub fn blocks(&self) -> Vec<Block> {
         let mut blocks = vec![];
+
+        // The open block's info string, the offset of its text, and the line of its fence.
         let mut open: Option<(Vec<String>, usize, usize)> = None;
-        let mut at = 0;
+        let mut offset = 0;
         for (number, line) in self.text.split_inclusive('\n').enumerate() {
-            let next = at + line.len();
+            let next = offset + line.len();
             if let Some(info) = line.strip_prefix("```") {
                 match open.take() {
                     None => {
@@ -91,14 +93,15 @@ impl Page {
                     }
                     Some((info, from, fence)) => blocks.push(Block {
                         info,
-                        text: self.text[from..at].to_string(),
-                        range: from..at,
+                        text: self.text[from..offset].to_string(),
+                        range: from..offset,
                         place: format!("{}:{fence}", self.path),
                     }),
                 }
             }
-            at = next;
+            offset = next;
         }
+
         assert!(open.is_none(), "{}: a block is not closed", self.name);
         blocks
     }
@@ -117,12 +120,12 @@ impl Page {
 }
 
 impl Block {
-    /// Whether a word stands behind the fence.
+    /// Whether the info string has this word.
     pub fn is(&self, word: &str) -> bool {
         self.info.iter().any(|w| w == word)
     }
 
-    /// The value of `key=value` behind the fence.
+    /// The value of `key=value` in the info string.
     pub fn option(&self, key: &str) -> Option<&str> {
         self.info.iter().find_map(|w| w.strip_prefix(key)?.strip_prefix('='))
     }

@@ -17,10 +17,12 @@ pub struct Mutant {
 /// The program with each sign, comparison and pair of arguments that reaches a loss changed in turn.
 pub fn mutants(text: &str) -> Vec<Mutant> {
     let file = check(text, &[]).file;
-    let mut read = BTreeSet::new();
+    let mut used_names = BTreeSet::new();
     let mut edits = vec![];
+
+    // Walking backwards, a binding is mutated only if a later statement that reaches a loss reads it.
     for statement in statements(&file).into_iter().rev() {
-        let mut open = match &statement.kind {
+        let mut pending = match &statement.kind {
             StmtKind::Minimize(loss) => {
                 if !matches!(loss.kind, ExprKind::Unary { .. }) {
                     edits.push((loss.span, format!("-({})", slice(text, loss.span))));
@@ -28,18 +30,19 @@ pub fn mutants(text: &str) -> Vec<Mutant> {
                 vec![loss]
             }
             StmtKind::Rows { cond, .. } => vec![cond],
-            StmtKind::Bind { name, value } if read.contains(&name.text) => vec![value],
+            StmtKind::Bind { name, value } if used_names.contains(&name.text) => vec![value],
             _ => vec![],
         };
-        while let Some(expr) = open.pop() {
+        while let Some(expr) = pending.pop() {
             match &expr.kind {
                 ExprKind::Call { callee, .. } if ["generate", "answer", "chat"].contains(&&*callee.text) => continue,
-                ExprKind::Name(name) => read.extend([name]),
+                ExprKind::Name(name) => used_names.extend([name]),
                 _ => edits.extend(replacements(text, expr).into_iter().map(|new| (expr.span, new))),
             }
-            open.extend(operands(expr));
+            pending.extend(operands(expr));
         }
     }
+
     edits.sort_by_key(|(span, _)| span.lo);
     let mutant = |(span, new): (Span, String)| Mutant {
         edit: Vec::from_iter(format!("{} => {new}", slice(text, span)).split_whitespace()).join(" "),
@@ -69,12 +72,18 @@ pub fn renamed(text: &str) -> String {
             _ => {}
         }
     }
-    for own in compiled.facts.names.iter().filter(|own| own.span.file == FileId(0) && own.kind != NameKind::Function) {
-        if let Some(definition) = own.def.filter(|span| span.file == FileId(0) && !kept.contains(span))
-            && slice(text, definition) == slice(text, own.span)
-            && !matches!(own.kind, NameKind::Axis(_) | NameKind::Data(_))
+
+    for occurrence in compiled
+        .facts
+        .names
+        .iter()
+        .filter(|occurrence| occurrence.span.file == FileId(0) && occurrence.kind != NameKind::Function)
+    {
+        if let Some(definition) = occurrence.def.filter(|span| span.file == FileId(0) && !kept.contains(span))
+            && slice(text, definition) == slice(text, occurrence.span)
+            && !matches!(occurrence.kind, NameKind::Axis(_) | NameKind::Data(_))
         {
-            edits.insert([own.span.lo, own.span.hi], name(definition));
+            edits.insert([occurrence.span.lo, occurrence.span.hi], name(definition));
         }
     }
     for statement in statements(&compiled.file) {
@@ -82,11 +91,13 @@ pub fn renamed(text: &str) -> String {
             edits.extend(metrics.iter().map(|(metric, _)| ([metric.span.lo, metric.span.hi], name(metric.span))));
         }
     }
+
     // The facts omit a rollout that is the argument of `len`.
     for call in regex::Regex::new(r"\blen\((\w+),").expect("a valid pattern").captures_iter(text) {
         let spans = call.get(1).map(|rollout| Span::new(FileId(0), rollout.start(), rollout.end()));
         edits.extend(spans.map(|span| ([span.lo, span.hi], name(span))));
     }
+
     let mut text = text.to_string();
     for ([lo, hi], new) in edits.into_iter().rev() {
         text.replace_range(lo as usize..hi as usize, &new);
@@ -100,11 +111,11 @@ fn statements(file: &File) -> Vec<&Stmt> {
         ItemKind::Step(step) => &step.body[..],
         _ => &[],
     });
-    let all = step.flat_map(|statement| match &statement.kind {
+    let flattened = step.flat_map(|statement| match &statement.kind {
         StmtKind::Train { body, .. } => &body[..],
         _ => std::slice::from_ref(statement),
     });
-    all.collect()
+    flattened.collect()
 }
 
 fn operands(expr: &Expr) -> Vec<&Expr> {
@@ -122,16 +133,17 @@ fn operands(expr: &Expr) -> Vec<&Expr> {
 fn replacements(text: &str, expr: &Expr) -> Vec<String> {
     use BinaryOp::*;
     let between = |lo: u32, hi: u32| &text[lo as usize..hi as usize];
-    let operand = |own: &Expr| match (&expr.kind, &own.kind) {
+    let operand = |child: &Expr| match (&expr.kind, &child.kind) {
         (ExprKind::Binary { .. }, ExprKind::Binary { .. }) | (_, ExprKind::If { .. }) => {
-            format!("({})", slice(text, own.span))
+            format!("({})", slice(text, child.span))
         }
-        _ => slice(text, own.span).to_string(),
+        _ => slice(text, child.span).to_string(),
     };
     let swapped = |a: &Expr, b: &Expr| {
         let before = between(expr.span.lo, a.span.lo);
         [before, &operand(b), between(a.span.hi, b.span.lo), &operand(a), between(b.span.hi, expr.span.hi)].concat()
     };
+
     match &expr.kind {
         ExprKind::Unary { op: UnaryOp::Neg | UnaryOp::Not, operand } => vec![slice(text, operand.span).into()],
         ExprKind::If { then, otherwise, .. } => vec![swapped(then, otherwise)],

@@ -18,32 +18,35 @@ use edits::{mutants, renamed};
 const MIN_REPORTED_PERCENT: f64 = 85.0;
 
 #[test]
-fn most_harmful_mutants_are_reported_whatever_their_names() {
+fn check_reports_most_harmful_mutants_regardless_of_names() {
     let labels = include_str!("harmless.txt").lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     let labels = BTreeSet::from_iter(labels);
     let mut unused = labels.clone();
     let mut harmless = 0;
     let mut harmful = 0;
     let mut missed = vec![];
+
     for (name, text) in &crate::released::programs() {
         let anonymous = renamed(text);
         assert_eq!(messages(&check(&anonymous, &[])), "", "{anonymous}");
         for (mutant, twin) in mutants(text).into_iter().zip(mutants(&anonymous)) {
-            let found = codes(&mutant.text);
-            if found.iter().any(|code| code.starts_with('E')) {
+            let reported_codes = codes(&mutant.text);
+            if reported_codes.iter().any(|code| code.starts_with('E')) {
                 continue;
             }
-            assert_eq!(found, codes(&twin.text), "names decide the warnings of {name}: {}", mutant.edit);
+            assert_eq!(reported_codes, codes(&twin.text), "names decide the warnings of {name}: {}", mutant.edit);
+
             if labels.contains(&*mutant.edit) {
                 unused.remove(&*mutant.edit);
                 harmless += 1;
             } else {
                 harmful += 1;
-                missed.extend(found.is_empty().then(|| format!("{name}: {}\n", mutant.edit)));
+                missed.extend(reported_codes.is_empty().then(|| format!("{name}: {}\n", mutant.edit)));
             }
         }
     }
     assert!(unused.is_empty(), "harmless.txt has edits that no program gives: {unused:#?}");
+
     let reported = harmful - missed.len();
     let percent = 100.0 * reported as f64 / harmful as f64;
     let report = format!(
@@ -51,6 +54,7 @@ fn most_harmful_mutants_are_reported_whatever_their_names() {
          # Another {harmless} are model-labelled as harmless in harmless.txt.\n\n{}",
         missed.concat()
     );
+
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/mutants/missed.txt");
     if std::env::var_os("UPDATE_SPEC").is_some() {
         std::fs::write(&path, &report).expect("the sources are writable");
@@ -61,6 +65,6 @@ fn most_harmful_mutants_are_reported_whatever_their_names() {
 
 /// The codes of errors and warnings, except those about unused names and L016, which compares names of arguments.
 fn codes(text: &str) -> BTreeSet<String> {
-    let found = check(text, &[]).diagnostics.into_iter().filter(|d| d.level != Level::Hint).map(|d| d.code);
-    found.filter(|code| !["L001", "L002", "L003", "L016"].contains(&&**code)).collect()
+    let reported_codes = check(text, &[]).diagnostics.into_iter().filter(|d| d.level != Level::Hint).map(|d| d.code);
+    reported_codes.filter(|code| !["L001", "L002", "L003", "L016"].contains(&&**code)).collect()
 }

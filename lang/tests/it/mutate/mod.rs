@@ -151,7 +151,7 @@ pub fn seeds() -> Vec<&'static str> {
     seeds
 }
 
-/// One to six edits: text put in, a stretch taken out, a stretch copied elsewhere.
+/// Applies one to six random edits: insertions, deletions and copies.
 pub fn mutate(seed: &str, random: &mut Random) -> String {
     let mut text = seed.to_string();
     for _ in 0..=random.below(6) {
@@ -177,12 +177,11 @@ fn boundary(text: &str, at: usize) -> usize {
     (0..=at).rev().find(|i| text.is_char_boundary(*i)).unwrap_or(0)
 }
 
-/// Whether pieces that were parsed before may be taken again. Timing one parse in 64 from nothing
-/// finds the slow ones.
+/// The state of the parser's cache. One parse in 64 is timed with a cold cache, which finds the slow ones.
 #[derive(PartialEq)]
-enum Memory {
-    Kept,
-    Forgotten,
+enum ParseCache {
+    Warm,
+    Cold,
 }
 
 /// Results of checking mutated programs.
@@ -195,7 +194,7 @@ pub struct Seen {
     /// Items of the seeds, and those that mutants still have.
     pub items: usize,
     pub survived: usize,
-    /// Nanoseconds a byte of the slowest parse, the best of ten where it matters.
+    /// Nanoseconds per byte of the slowest parse. A slow parse counts with the best of up to ten timings.
     pub slowest: f64,
     /// Violated properties, each with the text.
     pub wrong: Vec<String>,
@@ -214,11 +213,12 @@ impl Seen {
     }
 }
 
-/// Parses `count` mutants; lays out one in `every.0` and compiles one in `every.1`.
+/// Parses `count` mutants; formats one in `every.0` and compiles one in `every.1`.
 pub fn run(seed: u64, count: usize, every: (usize, usize)) -> Seen {
     let mut random = Random::new(seed);
     let texts = seeds();
     let trees: Vec<Vec<String>> = texts.iter().map(|t| names(&parse(FileId(0), t).0)).collect();
+
     let mut seen = Seen::default();
     for i in 0..count {
         let which = random.below(texts.len());
@@ -226,19 +226,20 @@ pub fn run(seed: u64, count: usize, every: (usize, usize)) -> Seen {
         let before = seen.wrong.len();
         let outcome = catch_unwind(AssertUnwindSafe(|| {
             let mut seen = Seen::default();
-            let memory = match i % 64 {
-                0 => Memory::Forgotten,
-                _ => Memory::Kept,
+            let cache = match i % 64 {
+                0 => ParseCache::Cold,
+                _ => ParseCache::Warm,
             };
-            parsed(&text, &trees[which], &memory, &mut seen);
+            check_parse(&text, &trees[which], &cache, &mut seen);
             if i % every.0 == 0 {
-                laid_out(&text, &mut seen);
+                check_format(&text, &mut seen);
             }
             if i % every.1 == 0 {
-                compiled(&text, &mut seen);
+                check_compile(&text, &mut seen);
             }
             seen
         }));
+
         match outcome {
             Ok(one) => seen.add(one),
             Err(_) => seen.wrong.push("a panic".into()),
@@ -271,31 +272,34 @@ fn names(file: &File) -> Vec<String> {
     file.items.iter().filter_map(|i| name(&i.kind)).collect()
 }
 
-fn parsed(text: &str, items: &[String], memory: &Memory, seen: &mut Seen) {
+fn check_parse(text: &str, items: &[String], cache: &ParseCache, seen: &mut Seen) {
     let time = |best: Duration| {
-        if *memory == Memory::Forgotten {
+        if *cache == ParseCache::Cold {
             forget();
         }
-        let start = worked();
+        let start = thread_cpu_time();
         let parsed = parse(FileId(0), text);
-        (parsed, best.min(worked().saturating_sub(start)))
+        (parsed, best.min(thread_cpu_time().saturating_sub(start)))
     };
+
     let ((file, diagnostics), mut best) = time(Duration::MAX);
-    let a_byte = |d: Duration| d.as_nanos() as f64 / text.len().max(64) as f64;
-    // A slow parse is taken again: most are another process's.
+    let nanos_per_byte = |d: Duration| d.as_nanos() as f64 / text.len().max(64) as f64;
+    // Time a slow parse again, since other processes cause most outliers.
     for _ in 0..9 {
-        if a_byte(best) > seen.slowest.max(500.0) {
+        if nanos_per_byte(best) > seen.slowest.max(500.0) {
             best = time(best).1;
         }
     }
+
     seen.texts += 1;
-    seen.slowest = seen.slowest.max(a_byte(best));
-    point_into(text, &diagnostics, seen);
-    let mut left = names(&file);
+    seen.slowest = seen.slowest.max(nanos_per_byte(best));
+    check_spans(text, &diagnostics, seen);
+
+    let mut remaining = names(&file);
     seen.items += items.len();
     for item in items {
-        if let Some(at) = left.iter().position(|n| n == item) {
-            left.swap_remove(at);
+        if let Some(at) = remaining.iter().position(|n| n == item) {
+            remaining.swap_remove(at);
             seen.survived += 1;
         }
     }
@@ -304,7 +308,7 @@ fn parsed(text: &str, items: &[String], memory: &Memory, seen: &mut Seen) {
     }
 }
 
-fn point_into(text: &str, diagnostics: &[Diagnostic], seen: &mut Seen) {
+fn check_spans(text: &str, diagnostics: &[Diagnostic], seen: &mut Seen) {
     for d in diagnostics {
         let fixes = d.fix.iter().flat_map(|f| f.edits.iter().map(|(s, _)| *s));
         let mut spans = d.labels.iter().map(|l| l.span).chain(fixes);
@@ -314,8 +318,8 @@ fn point_into(text: &str, diagnostics: &[Diagnostic], seen: &mut Seen) {
     }
 }
 
-/// Laying out twice is laying out once, and what parses means the same.
-fn laid_out(text: &str, seen: &mut Seen) {
+/// Checks that formatting is idempotent and preserves the tree.
+fn check_format(text: &str, seen: &mut Seen) {
     let once = format(text);
     if format(&once.text).text != once.text {
         seen.wrong.push("the layout of the layout differs".into());
@@ -329,7 +333,7 @@ fn laid_out(text: &str, seen: &mut Seen) {
     }
 }
 
-/// The tree without places and numbers of expressions.
+/// The tree as text, without its spans.
 fn shape_of(file: &File) -> String {
     let mut out = String::new();
     let text = format!("{:?}", file.items);
@@ -344,48 +348,52 @@ fn shape_of(file: &File) -> String {
     out + rest
 }
 
-fn compiled(text: &str, seen: &mut Seen) {
+fn check_compile(text: &str, seen: &mut Seen) {
     seen.compiled += 1;
     let compiled = program(text);
-    point_into(text, &compiled.diagnostics, seen);
+    check_spans(text, &compiled.diagnostics, seen);
     for d in &compiled.diagnostics {
-        fixed(text, &compiled, d, seen);
+        check_fix(text, &compiled, d, seen);
     }
 }
 
 /// A fix leaves a text that parses no worse and no longer has the diagnostic.
-fn fixed(text: &str, compiled: &Compiled, d: &Diagnostic, seen: &mut Seen) {
-    let (mut text, mut at) = (text.to_string(), d.clone());
-    let broken = |c: &Compiled| c.diagnostics.iter().filter(|d| d.code == "E001").count();
-    let mut before = broken(compiled);
+fn check_fix(text: &str, compiled: &Compiled, diagnostic: &Diagnostic, seen: &mut Seen) {
+    let mut text = text.to_string();
+    let mut current = diagnostic.clone();
+    let syntax_errors = |c: &Compiled| c.diagnostics.iter().filter(|diagnostic| diagnostic.code == "E001").count();
+    let mut before = syntax_errors(compiled);
+
     // `)))` is mended a bracket at a time.
     for _ in 0..30 {
-        let Some(edits) = own_edits(&at) else {
+        let Some(edits) = main_file_edits(&current) else {
             return;
         };
         for (span, with) in &edits {
             text.replace_range(span.range(), with);
         }
         seen.fixes += 1;
+
         let after = program(&text);
-        if broken(&after) > before && touches(&after, &edits) {
-            seen.wrong.push(format!("a fix broke the text: {d:?}\n{text}\n----"));
+        if syntax_errors(&after) > before && touches(&after, &edits) {
+            seen.wrong.push(format!("a fix broke the text: {diagnostic:?}\n{text}\n----"));
         }
-        before = broken(&after);
-        let place = moved(&at, &edits);
+        before = syntax_errors(&after);
+
+        let place = offset_after(&current, &edits);
         let same = |o: &&Diagnostic| {
             let lo = o.span().map(|s| i64::from(s.lo));
-            o.code == at.code && o.message == at.message && lo == place
+            o.code == current.code && o.message == current.message && lo == place
         };
         match after.diagnostics.iter().find(same) {
-            Some(again) => at = again.clone(),
+            Some(again) => current = again.clone(),
             None => return,
         }
     }
-    seen.wrong.push(format!("a fix kept its diagnostic: {d:?}\n{text}\n----"));
+    seen.wrong.push(format!("a fix kept its diagnostic: {diagnostic:?}\n{text}\n----"));
 }
 
-/// Whether a syntax error stands where an edit was made; elsewhere it was hidden before.
+/// Whether a syntax error overlaps an edit. One elsewhere was only hidden before the edit.
 fn touches(after: &Compiled, edits: &[(Span, String)]) -> bool {
     let errors = after.diagnostics.iter().filter(|d| d.code == "E001");
     errors.filter_map(Diagnostic::span).any(|at| {
@@ -395,14 +403,14 @@ fn touches(after: &Compiled, edits: &[(Span, String)]) -> bool {
 }
 
 /// The edits of a fix of the program itself, last first.
-fn own_edits(d: &Diagnostic) -> Option<Vec<(Span, String)>> {
+fn main_file_edits(d: &Diagnostic) -> Option<Vec<(Span, String)>> {
     let mut edits = d.fix.as_ref()?.edits.clone();
     edits.sort_by_key(|(s, _)| std::cmp::Reverse(s.lo));
     edits.iter().all(|(s, _)| s.file == FileId(0)).then_some(edits)
 }
 
 /// Where a diagnostic would stand after edits.
-fn moved(d: &Diagnostic, edits: &[(Span, String)]) -> Option<i64> {
+fn offset_after(d: &Diagnostic, edits: &[(Span, String)]) -> Option<i64> {
     let at = d.span()?;
     let before = edits.iter().filter(|(s, _)| s.hi <= at.lo);
     let shift: i64 = before.map(|(s, with)| with.len() as i64 - i64::from(s.hi - s.lo)).sum();
@@ -413,8 +421,8 @@ fn program(text: &str) -> Compiled {
     compile(&Request { name: "test.rlhf", text, overrides: &[], load: &|_| None })
 }
 
-/// Time that this thread has computed: what else the machine does is not counted.
-fn worked() -> Duration {
+/// The CPU time of this thread, which excludes other load on the machine.
+fn thread_cpu_time() -> Duration {
     let time = clock_gettime(ClockId::ThreadCPUTime);
     // Both parts of a clock's time are positive.
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)

@@ -37,23 +37,23 @@ const CRITIC: &str = "model critic = scalar(base, per: token, optim: adamw(lr: 1
 const JUDGE: &str = "model judge = scalar(\"judge\", per: response)";
 
 #[test]
-fn a_critic_gives_a_value_before_each_token_and_one_after_the_last() {
+fn value_gives_token_values_and_an_end_value_in_one_pass() {
     let g = graph(CRITIC, "v = value(critic, roll)\nlog v: mean(v), end: mean(v.end)");
-    let all = types(&g);
-    assert!(all.contains(&"v: float[B, G, T]".into()), "{all:?}");
-    assert!(all.contains(&"v.end: float[B, G]".into()), "{all:?}");
+    let shown = types(&g);
+    assert!(shown.contains(&"v: float[B, G, T]".into()), "{shown:?}");
+    assert!(shown.contains(&"v.end: float[B, G]".into()), "{shown:?}");
     let passes = g.dag.order().filter(|id| matches!(g.dag.node(*id).kind, NodeKind::Forward(_)));
     assert_eq!(passes.count(), 1, "one pass gives both");
 }
 
 #[test]
-fn a_judge_gives_a_score_for_each_response() {
+fn score_gives_one_number_per_response() {
     let g = graph(JUDGE, "s = score(judge, roll)\nlog s: mean(s)");
     assert!(types(&g).contains(&"s: float[B, G]".into()));
 }
 
 #[test]
-fn a_live_value_of_a_trained_critic_is_an_output_of_its_train() {
+fn value_inside_train_is_an_output_of_the_train_node() {
     let g = graph(CRITIC, "old = value(critic, roll)\ntrain critic { minimize mean((value(critic, roll) - old) ^ 2) }");
     let train = g.dag.order().find_map(|id| match &g.dag.node(id).kind {
         NodeKind::Train(t) => Some(t.clone()),
@@ -64,7 +64,7 @@ fn a_live_value_of_a_trained_critic_is_an_output_of_its_train() {
 }
 
 #[test]
-fn a_verb_names_the_head_that_it_reads() {
+fn verbs_reject_a_model_with_the_wrong_head() {
     assert_eq!(
         error(JUDGE, "v = value(judge, roll)\nlog v: mean(v)"),
         "E033 `value` reads a per-token scalar head, but `judge` is `scalar(per: response)`"
@@ -93,13 +93,14 @@ fn models_take_adapters_and_random_weights() {
 }
 
 #[test]
-fn a_state_is_read_as_the_iteration_began_and_set_once() {
+fn state_is_updated_by_exactly_one_next() {
     let g =
         graph("state beta: float = 0.1", "log beta: beta\nnext beta = if mean(r) > 0.5 then beta * 2 else beta / 2");
     let next = g.dag.order().find(|id| matches!(g.dag.node(*id).kind, NodeKind::Next { .. }));
     assert_eq!(g.dag.node(next.expect("a next node")).name, "next beta");
     assert!(g.exprs.iter().any(|e| matches!(e.op, Op::State(_))));
-    for (items, statements, said) in [
+
+    for (items, statements, expected) in [
         ("", "next beta = 1", "E010 no state or model `beta` in this file"),
         ("", "next r = r", "E010 `r` is not a state, so it has no next value"),
         ("state b: int = 1", "log b: b\nnext b = 0.5", "E017 `b` is `int`, and `0.5` is `float`"),
@@ -108,12 +109,12 @@ fn a_state_is_read_as_the_iteration_began_and_set_once() {
         ("state b: text = \"x\"", "log c: mean(r)", "E017 a state is a number, not `text`"),
         ("state b: int = 0.5", "log b: b", "E017 `b` is `int`, but its initial value `0.5` is not"),
     ] {
-        assert_eq!(error(items, statements), said, "{items} {statements}");
+        assert_eq!(error(items, statements), expected, "{items} {statements}");
     }
 }
 
 #[test]
-fn a_frozen_model_moves_towards_the_version_that_an_iteration_leaves() {
+fn ema_update_runs_after_training_and_after_reads() {
     let g = graph(
         "model ema = frozen(policy)",
         "ref = logp(ema, roll)\nlog ref: mean(ref)\nnext ema = lerp(ema, policy, 0.01)",
@@ -123,19 +124,20 @@ fn a_frozen_model_moves_towards_the_version_that_an_iteration_leaves() {
         g.dag.edges().filter(|(_, _, e)| matches!(e, Edge::Version(_))).map(|(a, b, _)| (named(a), named(b))).collect();
     assert!(versions.contains(&("train policy", "next ema")), "{versions:?}");
     assert!(versions.contains(&("ref", "next ema")), "{versions:?}");
-    for (statements, said) in [
+
+    for (statements, expected) in [
         ("next policy = lerp(policy, anchor, 0.1)", "E021 `policy` is not frozen: its next version comes from `train`"),
         ("next anchor = lerp(policy, anchor, 0.1)", "E033 the next `anchor` starts from `anchor`, not from `policy`"),
         ("next anchor = lerp(anchor, policy, 2)", "E018 `rate` cannot be 2"),
         ("next anchor = 0.5", "E033 `0.5` is not a model that `anchor` can be updated from"),
         ("x = lerp(r, r, 0.5)", "E025 `lerp` cannot appear here"),
     ] {
-        assert_eq!(error("", &format!("ref = logp(anchor, roll)\nlog ref: mean(ref)\n{statements}")), said);
+        assert_eq!(error("", &format!("ref = logp(anchor, roll)\nlog ref: mean(ref)\n{statements}")), expected);
     }
 }
 
 #[test]
-fn a_part_of_the_rows_narrows_what_meets_it() {
+fn rows_restricts_values_to_the_selected_rows() {
     let g = graph(
         "",
         "rows D = B where std(r, G) > 0, limit: 2\nhalf = sum(r, [D, G])\nlog half: half\ntrain policy {\n  lp = logp(policy, roll)\n  minimize -mean(mean(clamp(lp, -9, 0) * r, T), [D, G])\n}",
@@ -145,7 +147,8 @@ fn a_part_of_the_rows_narrows_what_meets_it() {
     let restricted: Vec<String> =
         g.exprs.iter().filter(|e| matches!(e.op, Op::Restrict(_))).map(|e| g.show_type(&e.ty)).collect();
     assert!(restricted.contains(&"int[D, G]".into()), "{restricted:?}");
-    for (statements, said) in [
+
+    for (statements, expected) in [
         ("rows D = B where r > 0", "E032 `where` needs one boolean for each of `B`; this has axes `[B, G]`"),
         ("rows D = G where mean(r, G) > 0", "E030 `G` is not the row axis"),
         ("rows D = B where mean(r, G)", "E017 `where` takes a boolean, and `mean(r, G)` is a number"),
@@ -154,12 +157,12 @@ fn a_part_of_the_rows_narrows_what_meets_it() {
             "E030 `r` has axes `[D, G]`, so it cannot be reduced over `E`",
         ),
     ] {
-        assert_eq!(error("", statements), said, "{statements}");
+        assert_eq!(error("", statements), expected, "{statements}");
     }
 }
 
 #[test]
-fn picked_and_top_responses_have_token_axes_of_their_own() {
+fn pick_and_top_create_new_token_axes() {
     let g = graph(
         "",
         "best = pick(roll, G, argmax(r, G))\ntwo = top(roll, G, by: r, k: 2)\nold = pick(roll.logp, G, argmax(r, G))\ntrain policy {\n  a = logp(policy, best)\n  b = logp(policy, two)\n  minimize -mean(mean(a - old, T)) - mean(mean(b, T), [B, G])\n}",
@@ -174,7 +177,8 @@ fn picked_and_top_responses_have_token_axes_of_their_own() {
         })
         .collect();
     assert_eq!(selections, ["pick", "top"]);
-    for (statements, said) in [
+
+    for (statements, expected) in [
         ("best = pick(roll, G, r)", "E030 `pick` along `G` takes one index, and `r` still has the axis `G`"),
         (
             "i = 1 - index(B)\ntrain policy { minimize mean(logp(policy, roll) * pick(r, B, i)) }",
@@ -188,12 +192,12 @@ fn picked_and_top_responses_have_token_axes_of_their_own() {
             "E031 two different response axes, both named `T`, cannot be combined element by element",
         ),
     ] {
-        assert_eq!(error("", statements), said, "{statements}");
+        assert_eq!(error("", statements), expected, "{statements}");
     }
 }
 
 #[test]
-fn a_judge_can_be_asked_about_every_response() {
+fn generate_accepts_one_prompt_per_response() {
     let g = graph(
         "model asked = causal(\"judge\")",
         "verdict = generate(asked, \"Is this right? \" + roll.text, temperature: 0)[V: ..4]\nok = if contains(verdict.text, \"yes\") then 1 else 0\nlog ok: mean(ok)",
@@ -203,7 +207,7 @@ fn a_judge_can_be_asked_about_every_response() {
 }
 
 #[test]
-fn a_plan_holds_layouts_and_nothing_that_changes_a_number() {
+fn place_accepts_layouts_and_rejects_numeric_options() {
     let g = graph(
         "place test on cluster(nodes: 1, gpus: 4) {\n  roll on gpus(0, 4) { tp: 2 }\n  train policy on gpus(0, 4) { dp: 4, zero: 1, micro: 8, offload: host, recompute: true }\n}",
         "log b: mean(r)",
@@ -211,6 +215,7 @@ fn a_plan_holds_layouts_and_nothing_that_changes_a_number() {
     let place = g.place.expect("a plan");
     assert_eq!((place.calls[0].dp, place.calls[0].tp), (2, 2), "what is left is data parallel");
     assert_eq!(place.calls[1].settings[2], ("offload".into(), Setting::Word("host".into())));
+
     let plan = |options: &str| {
         error(&format!("place test on cluster(gpus: 4) {{ roll on gpus(0, 4) {{ {options} }} }}"), "log b: mean(r)")
     };
@@ -222,7 +227,7 @@ fn a_plan_holds_layouts_and_nothing_that_changes_a_number() {
 }
 
 #[test]
-fn sources_are_named_by_the_language() {
+fn data_and_reward_sources_are_validated() {
     let g = graph(
         "data e = hf(\"openai/gsm8k\", split: \"test\") { question: text }\nreward web(r: text) -> float = http(\"http://localhost:1/s\", timeout: 1, otherwise: 0)\nreward cmd(r: text) -> float = command(\"./score\", timeout: 1, otherwise: 0)",
         "a = web(roll.text)\nb = cmd(roll.text)\nlog a: mean(a), b: mean(b)",
@@ -236,7 +241,7 @@ fn sources_are_named_by_the_language() {
 }
 
 #[test]
-fn the_graph_of_everything_reads_as_text() {
+fn graph_with_many_node_kinds_renders_as_text() {
     let g = graph(
         &format!("{CRITIC}\n{JUDGE}\nstate beta: float = 0.1\nmodel ema = frozen(policy)"),
         "ref = logp(ema, roll)\ns = score(judge, roll)\nv = value(critic, roll)\nrows D = B where std(s, G) > 0\nbest = pick(roll, G, argmax(s, G))\ntrain policy {\n  lp = logp(policy, best)\n  minimize -mean(mean(lp, T))\n}\nnext beta = beta / 2\nnext ema = lerp(ema, policy, 0.01)\nlog a: mean(s, [D, G]), v: mean(v), ref: mean(ref), beta: beta",

@@ -10,13 +10,13 @@ fn input(name: &str, axes: &[(&str, Option<usize>)]) -> Input {
 fn compile(text: &str, uses: &[&str], inputs: &[Input]) -> Result<Expression, Vec<String>> {
     let uses: Vec<String> = uses.iter().map(|u| u.to_string()).collect();
     compile_expression(text, &uses, inputs, &|_| None)
-        .map_err(|(_, found)| found.into_iter().map(|d| format!("{} {}", d.code, d.message)).collect())
+        .map_err(|(_, errors)| errors.into_iter().map(|d| format!("{} {}", d.code, d.message)).collect())
 }
 
 fn formula(text: &str, uses: &[&str], inputs: &[Input]) -> String {
     match compile(text, uses, inputs) {
         Ok(e) => format!("{}: {}", show::formula(&e.graph, e.value), e.graph.show_type(&e.graph.expr(e.value).ty)),
-        Err(found) => found.join("\n"),
+        Err(errors) => errors.join("\n"),
     }
 }
 
@@ -31,7 +31,7 @@ fn inputs_are_values_in_order_and_share_axes_by_name() {
 }
 
 #[test]
-fn a_sequence_operator_makes_a_uniform_axis_a_sequence() {
+fn sequence_operator_makes_a_uniform_axis_ragged() {
     let inputs = [input("r", &[("B", Some(2)), ("T", Some(3))]), input("v", &[("B", Some(2)), ("T", Some(3))])];
     let e = compile("gae(r, v, 1, 0.95)", &["std.advantage"], &inputs).expect("compiles");
     assert_eq!(e.graph.axes[1].size, AxisSize::Ragged(3));
@@ -40,7 +40,7 @@ fn a_sequence_operator_makes_a_uniform_axis_a_sequence() {
 }
 
 #[test]
-fn a_sequence_is_the_innermost_axis() {
+fn sequence_axis_must_be_innermost() {
     let inputs = [input("x", &[("T", Some(3)), ("B", Some(2))])];
     assert_eq!(
         formula("suffix_sum(x, T)", &[], &inputs),
@@ -98,14 +98,14 @@ fn inputs_that_disagree_are_reported() {
 }
 
 #[test]
-fn verbs_have_no_place_in_an_expression() {
+fn expression_rejects_verbs_and_incomplete_text() {
     assert!(formula("logp(a, b)", &[], &[]).starts_with("E020"));
     assert!(formula("", &[], &[]).starts_with("E0"));
     assert!(formula("1 +", &[], &[]).starts_with("E001"));
 }
 
 #[test]
-fn softmax_of_the_user_hides_that_of_the_prelude() {
+fn imported_function_shadows_the_prelude() {
     let load = |_: &str| Some("fn softmax(x: float) = x + 1\nfn logsumexp(x: float) = 2 * softmax(x)".to_string());
     let compiled = compile_expression("logsumexp(softmax(1))", &["mine.rlhf".into()], &[], &load).unwrap();
     assert_eq!(show::formula(&compiled.graph, compiled.value), "6");

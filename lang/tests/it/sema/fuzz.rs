@@ -99,7 +99,7 @@ fn swapped(edits: &[(usize, usize)]) -> String {
 }
 
 /// Labels and fixes lie inside their texts, between whole characters.
-fn point_into_texts(sources: &Sources, diagnostics: &[Diagnostic]) {
+fn assert_valid_spans(sources: &Sources, diagnostics: &[Diagnostic]) {
     for d in diagnostics {
         let fixes = d.fix.iter().flat_map(|f| f.edits.iter().map(|(s, _)| *s));
         for span in d.labels.iter().map(|l| l.span).chain(fixes) {
@@ -109,13 +109,13 @@ fn point_into_texts(sources: &Sources, diagnostics: &[Diagnostic]) {
     }
 }
 
-/// Compiles a text and holds the answer against what every answer must be.
-fn answered(text: &str) -> Compiled {
+/// Compiles a text, and asserts that spans are valid and that a program has either a graph or an error.
+fn compile_checked(text: &str) -> Compiled {
     let compiled = check(text, &[]);
-    point_into_texts(&compiled.sources, &compiled.diagnostics);
+    assert_valid_spans(&compiled.sources, &compiled.diagnostics);
     let failed = compiled.diagnostics.iter().any(|d| d.level == Level::Error);
-    let runs = compiled.file.items.iter().any(|i| matches!(i.kind, ItemKind::Step(_)));
-    assert_eq!(compiled.graph.is_some(), runs && !failed, "{text}");
+    let has_step = compiled.file.items.iter().any(|i| matches!(i.kind, ItemKind::Step(_)));
+    assert_eq!(compiled.graph.is_some(), has_step && !failed, "{text}");
     compiled
 }
 
@@ -123,8 +123,8 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 120, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn mutated_programs_give_an_answer(edits in prop::collection::vec((0usize..4000, 0usize..12, 0usize..1000), 1..5)) {
-        let compiled = answered(&mutant(&edits));
+    fn compile_handles_mutated_programs(edits in prop::collection::vec((0usize..4000, 0usize..12, 0usize..1000), 1..5)) {
+        let compiled = compile_checked(&mutant(&edits));
         if let Some(graph) = &compiled.graph {
             show::text(graph);
             show::svg(graph);
@@ -132,8 +132,8 @@ proptest! {
     }
 
     #[test]
-    fn programs_with_other_words_give_an_answer(edits in prop::collection::vec((0usize..1000, 0usize..1000), 1..4)) {
-        let compiled = answered(&swapped(&edits));
+    fn compile_handles_replaced_words(edits in prop::collection::vec((0usize..1000, 0usize..1000), 1..4)) {
+        let compiled = compile_checked(&swapped(&edits));
         if let Some(graph) = &compiled.graph {
             show::text(graph);
             show::svg(graph);
@@ -141,37 +141,37 @@ proptest! {
     }
 
     #[test]
-    fn any_expression_gives_an_answer(words in prop::collection::vec(0usize..1000, 0..12)) {
+    fn compile_expression_handles_any_word_sequence(words in prop::collection::vec(0usize..1000, 0..12)) {
         let text: Vec<&str> = words.iter().map(|w| WORDS[w % WORDS.len()]).collect();
         let inputs = [
             Input { name: "r".into(), axes: vec![("B".into(), Some(2)), ("G".into(), Some(3))], elem: Elem::Float },
             Input { name: "lp".into(), axes: vec![("B".into(), Some(2)), ("G".into(), Some(3)), ("T".into(), None)], elem: Elem::Float },
         ];
         match compile_expression(&text.join(" "), &["std.ppo".into()], &inputs, &|_| None) {
-            Ok(made) => prop_assert!((made.value.0 as usize) < made.graph.exprs.len()),
+            Ok(expression) => prop_assert!((expression.value.0 as usize) < expression.graph.exprs.len()),
             Err((sources, diagnostics)) => {
                 prop_assert!(diagnostics.iter().any(|d| d.level == Level::Error));
-                point_into_texts(&sources, &diagnostics);
+                assert_valid_spans(&sources, &diagnostics);
             }
         }
     }
 
     #[test]
-    fn any_text_gives_an_answer(text in ".{0,300}") {
-        answered(&text);
+    fn compile_handles_any_text(text in ".{0,300}") {
+        compile_checked(&text);
     }
 }
 
 #[test]
-fn truncated_programs_give_an_answer() {
+fn compile_handles_truncated_programs() {
     for (at, _) in SEED.char_indices().step_by(17) {
-        answered(&SEED[..at]);
-        answered(&SEED[at..]);
+        compile_checked(&SEED[..at]);
+        compile_checked(&SEED[at..]);
     }
 }
 
 #[test]
-fn functions_that_double_at_every_level_are_stopped() {
+fn inlining_stops_at_exponential_growth() {
     let mut text = String::from("fn f0(x: float[..]) -> float[..] = x + 1\n");
     for i in 1..40 {
         text += &format!("fn f{i}(x: float[..]) -> float[..] = f{0}(x) + f{0}(x * {i})\n", i - 1);

@@ -6,8 +6,8 @@ use super::{check, messages};
 
 fn grpo(overrides: &[(&str, &str)]) -> Graph {
     let compiled = check(include_str!("grpo.rlhf"), overrides);
-    let said = messages(&compiled);
-    compiled.graph.unwrap_or_else(|| panic!("{said}"))
+    let errors = messages(&compiled);
+    compiled.graph.unwrap_or_else(|| panic!("{errors}"))
 }
 
 fn names(graph: &Graph, scope: Scope) -> Vec<&str> {
@@ -20,7 +20,7 @@ fn node<'g>(graph: &'g Graph, name: &str) -> &'g NodeKind {
 }
 
 #[test]
-fn grpo_has_the_nodes_its_text_names() {
+fn grpo_lowers_to_the_expected_nodes() {
     let graph = grpo(&[]);
     let mut step = names(&graph, Scope::Step);
     step.sort();
@@ -28,11 +28,13 @@ fn grpo_has_the_nodes_its_text_names() {
     assert_eq!(names(&graph, Scope::Eval(0)), ["held", "best"]);
     assert_eq!(graph.schedule, Schedule::Iterations(60));
     assert_eq!(graph.name, "test");
+
     let NodeKind::Generate { members, chat, .. } = node(&graph, "roll") else {
         panic!("roll generates");
     };
-    let made: Vec<Member> = members.iter().map(|(m, _)| *m).collect();
-    assert_eq!((made, *chat), (vec![Member::Text, Member::Logp], true));
+    let produced: Vec<Member> = members.iter().map(|(m, _)| *m).collect();
+    assert_eq!((produced, *chat), (vec![Member::Text, Member::Logp], true));
+
     let NodeKind::Train(train) = node(&graph, "train policy") else {
         panic!("train trains");
     };
@@ -42,7 +44,7 @@ fn grpo_has_the_nodes_its_text_names() {
 }
 
 #[test]
-fn the_shipped_programs_are_clean() {
+fn shipped_programs_have_no_warnings() {
     for (name, text) in rlhf_shipped::algorithms() {
         let compiled = check(text, &[]);
         assert_eq!(messages(&compiled), "", "{name}");
@@ -51,12 +53,12 @@ fn the_shipped_programs_are_clean() {
 }
 
 #[test]
-fn grpo_reads_as_text() {
+fn grpo_renders_as_text() {
     insta::assert_snapshot!(show::text(&grpo(&[])));
 }
 
 #[test]
-fn versions_order_the_step_and_the_evaluation() {
+fn version_edges_order_sampling_training_and_evaluation() {
     let graph = grpo(&[]);
     let named = |id| graph.dag.node(id).name.as_str();
     let versions: Vec<(&str, &str)> = graph
@@ -80,7 +82,7 @@ fn overrides_become_constants() {
 }
 
 #[test]
-fn a_graph_survives_serialisation() {
+fn graph_round_trips_through_json() {
     let graph = grpo(&[]);
     let text = serde_json::to_string(&graph).expect("a graph serialises");
     let back: Graph = serde_json::from_str(&text).expect("and comes back");
@@ -89,7 +91,7 @@ fn a_graph_survives_serialisation() {
 }
 
 #[test]
-fn compiling_twice_gives_the_same() {
+fn compile_is_deterministic() {
     let texts: Vec<String> = (0..2).map(|_| serde_json::to_string(&grpo(&[])).expect("a graph serialises")).collect();
     assert_eq!(texts[0], texts[1]);
 }
@@ -103,22 +105,22 @@ fn operands_precede_their_users() {
 }
 
 #[test]
-fn what_nothing_reads_is_not_produced() {
+fn unused_calls_are_pruned() {
     let text = include_str!("grpo.rlhf").replace("minimize", "_unused = logp(anchor, roll)\n    minimize");
     let text = text.replace("  adv  =", "  _h = entropy(policy, roll)\n  adv  =");
     let compiled = check(&text, &[]);
-    let said = messages(&compiled);
-    let graph = compiled.graph.unwrap_or_else(|| panic!("{said}"));
+    let errors = messages(&compiled);
+    let graph = compiled.graph.unwrap_or_else(|| panic!("{errors}"));
     let same = grpo(&[]);
     assert_eq!(names(&graph, Scope::Step), names(&same, Scope::Step));
 }
 
 #[test]
-fn verbs_on_one_model_rollout_and_temperature_are_one_pass() {
+fn forward_calls_with_the_same_inputs_share_one_pass() {
     let text = include_str!("grpo.rlhf").replace("  adv  =", "  h = entropy(anchor, roll)\n  log h: mean(h)\n  adv  =");
     let compiled = check(&text, &[]);
-    let said = messages(&compiled);
-    let graph = compiled.graph.unwrap_or_else(|| panic!("{said}"));
+    let errors = messages(&compiled);
+    let graph = compiled.graph.unwrap_or_else(|| panic!("{errors}"));
     let NodeKind::Forward(f) = node(&graph, "ref") else {
         panic!("ref is a pass");
     };
@@ -127,17 +129,17 @@ fn verbs_on_one_model_rollout_and_temperature_are_one_pass() {
 }
 
 #[test]
-fn grpo_reads_as_mermaid() {
+fn grpo_renders_as_mermaid() {
     insta::assert_snapshot!(show::mermaid(&grpo(&[])));
 }
 
 #[test]
-fn what_reads_a_version_is_told_from_what_makes_the_next() {
+fn graph_text_distinguishes_old_and_new_model_versions() {
     let text =
         include_str!("grpo.rlhf").replace("  log reward:", "  next anchor = lerp(anchor, policy, 0.01)\n  log reward:");
     let compiled = check(&text, &[]);
-    let said = messages(&compiled);
-    let graph = compiled.graph.unwrap_or_else(|| panic!("{said}"));
+    let errors = messages(&compiled);
+    let graph = compiled.graph.unwrap_or_else(|| panic!("{errors}"));
     let text = show::text(&graph);
     for part in
         ["score by anchor@start", "policy@start after roll", "anchor@start after ref", "policy@new from train policy"]
@@ -147,7 +149,7 @@ fn what_reads_a_version_is_told_from_what_makes_the_next() {
 }
 
 #[test]
-fn the_drawing_overlaps_nowhere() {
+fn svg_boxes_do_not_overlap() {
     let svg = show::svg(&grpo(&[]));
     // Boxes and label backgrounds: the first rectangle is the page.
     let number = |tag: &str, key: &str| -> f64 {
@@ -158,6 +160,7 @@ fn the_drawing_overlaps_nowhere() {
     let boxes: Vec<[f64; 4]> =
         svg.split("<rect").skip(2).map(|t| ["x", "y", "width", "height"].map(|k| number(t, k))).collect();
     assert!(boxes.len() > 15);
+
     for (i, a) in boxes.iter().enumerate() {
         for b in &boxes[..i] {
             let apart = a[0] + a[2] <= b[0] || b[0] + b[2] <= a[0] || a[1] + a[3] <= b[1] || b[1] + b[3] <= a[1];

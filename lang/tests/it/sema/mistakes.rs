@@ -92,7 +92,7 @@ const PREFIX_VARIANTS: &[(&str, &str, &str)] = &[
 ];
 
 #[test]
-fn each_variant_has_its_warnings_and_no_others() {
+fn lints_report_exactly_the_expected_codes_per_variant() {
     assert_codes(PROGRAM, VARIANTS);
 }
 
@@ -119,10 +119,10 @@ fn stale_ratio_spares_a_regression_on_rewards() {
         ("(adv * X) ^ 2", true),
     ] {
         let gain = gain.replace('X', "sum(logp(policy, roll) - roll.logp, T)");
-        let found =
+        let diagnostics =
             check(&program.replace("clipped(exp(logp(policy, roll) - roll.logp), adv)", &gain), &[]).diagnostics;
-        assert!(found.iter().all(|d| d.level != Level::Error), "{gain}: {found:?}");
-        assert_eq!(found.iter().any(|d| d.code == "M111" || d.code == "M141"), warns, "{gain}");
+        assert!(diagnostics.iter().all(|d| d.level != Level::Error), "{gain}: {diagnostics:?}");
+        assert_eq!(diagnostics.iter().any(|d| d.code == "M111" || d.code == "M141"), warns, "{gain}");
     }
 }
 
@@ -135,8 +135,9 @@ fn answer_takes_a_boolean_end() {
 fn assert_codes(program: &str, variants: &[(&str, &str, &str)]) {
     let wrong = variants.iter().filter_map(|(old, new, expected)| {
         assert!(program.contains(old), "{old}");
-        let found = check(&program.replace(old, new), &[]).diagnostics;
-        let codes = Vec::from_iter(found.iter().filter(|d| d.level != Level::Hint).map(|d| d.code.as_str())).join(" ");
+        let diagnostics = check(&program.replace(old, new), &[]).diagnostics;
+        let codes =
+            Vec::from_iter(diagnostics.iter().filter(|d| d.level != Level::Hint).map(|d| d.code.as_str())).join(" ");
         (codes != *expected).then(|| format!("{new}: {codes}"))
     });
     assert_eq!(Vec::from_iter(wrong), [""; 0]);

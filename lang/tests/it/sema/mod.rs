@@ -1,4 +1,4 @@
-//! From text to graph: what each rule finds, what grpo becomes, and that no text makes it panic.
+//! From text to graph: the diagnostics of each rule, the graph of GRPO, and robustness against any text.
 
 mod calls;
 mod expression;
@@ -22,8 +22,8 @@ pub fn check(text: &str, overrides: &[(&str, &str)]) -> Compiled {
 
 /// Codes with the messages, one a line, for a failing assertion to show.
 pub fn messages(compiled: &Compiled) -> String {
-    let told = compiled.diagnostics.iter().filter(|d| d.level != Level::Hint);
-    let lines = told.map(|d| {
+    let serious = compiled.diagnostics.iter().filter(|d| d.level != Level::Hint);
+    let lines = serious.map(|d| {
         let at = d.span().map_or(String::new(), |s| {
             let source = compiled.sources.get(s.file);
             format!("{}:{}", source.name, source.line_column(s.lo).0)
@@ -33,7 +33,7 @@ pub fn messages(compiled: &Compiled) -> String {
     lines.collect()
 }
 
-/// Items and statements in a small program around them.
+/// Wraps a fragment of items or statements in a small program.
 pub fn program(fragment: &str) -> String {
     let items = ["use", "param", "data", "model", "reward", "env", "fn", "state", "place", "eval"];
     let is_comment = |l: &&str| l.starts_with("//");
@@ -41,18 +41,20 @@ pub fn program(fragment: &str) -> String {
     if fragment.contains("data d =") {
         return fragment.to_string();
     }
+
     let (items, body) = if items.contains(&first) { (fragment, "") } else { ("", fragment) };
-    let whole = items.contains("step over");
+    let has_step = items.contains("step over");
     let anchor =
-        if body.contains("anchor") || (body.is_empty() && !whole) { "model anchor = frozen(policy)" } else { "" };
+        if body.contains("anchor") || (body.is_empty() && !has_step) { "model anchor = frozen(policy)" } else { "" };
     let header = format!(
         "/// Where weights start.\nparam base: checkpoint = \"model\"\n\
          data d = jsonl(\"d.jsonl\") {{ question: text, answer: text }}\n\
          model policy = causal(base, optim: adamw(lr: 1e-5))\n{anchor}\n"
     );
-    if whole {
+    if has_step {
         return format!("{header}{items}\n");
     }
+
     let reads = if body.is_empty() { "  ref = logp(anchor, roll)\n  log ref: mean(ref)\n" } else { "" };
     let train = if body.contains("train ") {
         ""

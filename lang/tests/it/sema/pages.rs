@@ -16,9 +16,9 @@ fn examples<'p>(page: &'p str, heading: &str) -> Vec<Example<'p>> {
     let from = page.find(&title).expect("a page has both examples") + title.len();
     let section = page[from..].split("\n## ").next().unwrap_or_default();
     let blocks = section.split("```rlhf\n").skip(1);
-    let found: Vec<_> = blocks.filter_map(|b| b.split("```").next()).map(example).collect();
-    assert!(!found.is_empty(), "an example is a block of rlhf: {page}");
-    found
+    let parsed: Vec<_> = blocks.filter_map(|b| b.split("```").next()).map(example).collect();
+    assert!(!parsed.is_empty(), "an example is a block of rlhf: {page}");
+    parsed
 }
 
 fn example(block: &str) -> Example<'_> {
@@ -31,8 +31,8 @@ fn example(block: &str) -> Example<'_> {
 }
 
 #[test]
-fn every_failing_example_has_its_code() {
-    let mut wrong = String::new();
+fn failing_examples_report_their_code() {
+    let mut failures = String::new();
     for &Rule { code, page, .. } in RULES.iter().filter(|rule| rule.is_static()) {
         for (block, overrides) in examples(page, "Fails") {
             let compiled = check(&program(block), &overrides);
@@ -42,20 +42,20 @@ fn every_failing_example_has_its_code() {
                 .iter()
                 .filter(|d| d.level != Level::Hint && d.code.starts_with(['E', 'M', 'P', 'D']));
             if !fires || (!code.starts_with('L') && others.any(|d| d.code != code)) {
-                wrong += &format!("{code}\n{}\n", messages(&compiled));
+                failures += &format!("{code}\n{}\n", messages(&compiled));
             }
         }
     }
-    assert!(wrong.is_empty(), "failing examples that say something else:\n{wrong}");
+    assert!(failures.is_empty(), "failing examples that say something else:\n{failures}");
 }
 
 #[test]
-fn every_passing_example_is_clean() {
-    let mut wrong = String::new();
+fn passing_examples_have_no_diagnostics() {
+    let mut failures = String::new();
     for &Rule { code, page, .. } in RULES.iter().filter(|rule| rule.is_static()) {
         for (block, overrides) in examples(page, "Passes") {
             let compiled = check(&program(block), &overrides);
-            let found: Vec<_> = compiled
+            let diagnostics: Vec<_> = compiled
                 .diagnostics
                 .iter()
                 // Bindings and params of a fragment need not be used, except where that is the subject.
@@ -64,22 +64,23 @@ fn every_passing_example_is_clean() {
                     code.starts_with('L') && d.code == code || !matches!(d.code.as_str(), "L001" | "L002" | "L003")
                 })
                 .collect();
-            if !found.is_empty() {
-                wrong += &format!("{code}\n{}\n", messages(&compiled));
+            if !diagnostics.is_empty() {
+                failures += &format!("{code}\n{}\n", messages(&compiled));
             }
         }
     }
-    assert!(wrong.is_empty(), "passing examples that say something:\n{wrong}");
+    assert!(failures.is_empty(), "passing examples that say something:\n{failures}");
 }
 
 #[test]
-fn every_file_of_a_rule_is_in_the_table_under_its_code_and_name() {
+fn rule_table_matches_the_rule_files() {
     assert!(RULES.is_sorted_by(|a, b| a.code < b.code), "codes are in order");
     for rule in RULES {
         assert!(rule.page.starts_with(&format!("# {}: ", rule.code)), "{}", rule.file);
         let name = rule.name().replace('-', "_");
         assert_eq!(rule.file, format!("{}_{name}.md", rule.code.to_lowercase()));
     }
+
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/lint");
     for entry in std::fs::read_dir(folder).expect("the rules are there") {
         let file = entry.expect("an entry").file_name().display().to_string();
@@ -92,7 +93,7 @@ fn every_file_of_a_rule_is_in_the_table_under_its_code_and_name() {
 }
 
 #[test]
-fn allowing_what_is_reported_after_compiling_is_not_called_useless() {
+fn allow_of_a_later_stage_code_is_not_reported_as_useless() {
     for (code, is_useless) in [("P216", false), ("D303", false), ("M118", false), ("M109", true), ("D999", true)] {
         let compiled = check(&program(&format!("// allow({code}): known\nlog spread: std(r)\n")), &[]);
         assert_eq!(compiled.diagnostics.iter().any(|d| d.code == "L008"), is_useless, "{code}");

@@ -11,13 +11,13 @@ fn modules() -> impl Iterator<Item = &'static str> {
 }
 
 /// An argument that fits a parameter.
-fn argument(p: &FnParam, all: &[FnParam]) -> String {
-    let along_tokens = all.iter().any(|p| p.name.text == "t");
+fn argument(p: &FnParam, params: &[FnParam]) -> String {
+    let along_tokens = params.iter().any(|p| p.name.text == "t");
     let of_tokens = |p: &FnParam| p.ty.axes.as_ref().is_some_and(|a| a.len() > 1);
     match (&p.ty.kind, &p.ty.axes) {
         (TypeKind::Name(n), _) if n == "axis" && p.name.text == "t" => "T".into(),
         (TypeKind::Name(n), _) if n == "axis" => "G".into(),
-        (TypeKind::Name(n), _) if n == "axes" && all.iter().any(of_tokens) => "[B, G, T]".into(),
+        (TypeKind::Name(n), _) if n == "axes" && params.iter().any(of_tokens) => "[B, G, T]".into(),
         (TypeKind::Name(n), _) if n == "axes" => "[B, G]".into(),
         (TypeKind::Name(n), None) if n == "int" => "3".into(),
         (TypeKind::Name(n), None) if n == "bool" => "true".into(),
@@ -29,7 +29,7 @@ fn argument(p: &FnParam, all: &[FnParam]) -> String {
 }
 
 #[test]
-fn every_function_lowers_with_all_its_arguments_and_with_none_of_its_defaults() {
+fn stdlib_functions_lower_with_and_without_optional_arguments() {
     let input = |name: &str, axes: &[(&str, Option<usize>)]| Input {
         name: name.into(),
         axes: axes.iter().map(|(n, s)| (n.to_string(), *s)).collect(),
@@ -37,6 +37,7 @@ fn every_function_lowers_with_all_its_arguments_and_with_none_of_its_defaults() 
     };
     let inputs =
         [input("r", &[("B", Some(2)), ("G", Some(3))]), input("x", &[("B", Some(2)), ("G", Some(3)), ("T", None)])];
+
     let mut count = 0;
     for module in modules() {
         let text = rlhf_stdlib::module(module).expect("listed modules exist");
@@ -48,8 +49,9 @@ fn every_function_lowers_with_all_its_arguments_and_with_none_of_its_defaults() 
             };
             count += 1;
             assert!(item.doc.is_some(), "{module}.{} has no doc", f.name.text);
-            for defaults in [true, false] {
-                let given = f.params.iter().filter(|p| defaults || p.default.is_none());
+
+            for with_optional in [true, false] {
+                let given = f.params.iter().filter(|p| with_optional || p.default.is_none());
                 let args: Vec<String> = given.map(|p| argument(p, &f.params)).collect();
                 let call = format!("{}({})", f.name.text, args.join(", "));
                 let uses = match module {
@@ -57,8 +59,8 @@ fn every_function_lowers_with_all_its_arguments_and_with_none_of_its_defaults() 
                     other => vec![other.to_string()],
                 };
                 let result = compile_expression(&call, &uses, &inputs, &|_| None);
-                if let Err((_, found)) = result {
-                    panic!("{module}: {call}: {found:?}");
+                if let Err((_, errors)) = result {
+                    panic!("{module}: {call}: {errors:?}");
                 }
             }
         }
@@ -67,14 +69,14 @@ fn every_function_lowers_with_all_its_arguments_and_with_none_of_its_defaults() 
 }
 
 /// The value of a schedule in an iteration of a run.
-fn value(graph: &Graph, e: ExprRef, at: f64, of: f64) -> f64 {
+fn value(graph: &Graph, e: ExprRef, iteration: f64, iterations: f64) -> f64 {
     let x = graph.expr(e);
-    let arg = |i: usize| value(graph, x.args[i], at, of);
+    let arg = |i: usize| value(graph, x.args[i], iteration, iterations);
     match &x.op {
         Op::Number(v) => *v,
         Op::Bool(b) => f64::from(*b),
-        Op::Iteration => at,
-        Op::Iterations => of,
+        Op::Iteration => iteration,
+        Op::Iterations => iterations,
         Op::Binary(Binary::Add) => arg(0) + arg(1),
         Op::Binary(Binary::Sub) => arg(0) - arg(1),
         Op::Binary(Binary::Mul) => arg(0) * arg(1),
@@ -90,9 +92,9 @@ fn value(graph: &Graph, e: ExprRef, at: f64, of: f64) -> f64 {
 }
 
 fn schedule(text: &str, iterations: usize) -> Vec<f64> {
-    let made = compile_expression(text, &[], &[], &|_| None);
-    let made = made.unwrap_or_else(|(_, found)| panic!("{text}: {found:?}"));
-    (1..=iterations).map(|i| value(&made.graph, made.value, i as f64, iterations as f64)).collect()
+    let expression = compile_expression(text, &[], &[], &|_| None);
+    let expression = expression.unwrap_or_else(|(_, errors)| panic!("{text}: {errors:?}"));
+    (1..=iterations).map(|i| value(&expression.graph, expression.value, i as f64, iterations as f64)).collect()
 }
 
 #[test]

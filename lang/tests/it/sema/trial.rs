@@ -54,22 +54,22 @@ fn warnings(body: &str) -> String {
     messages(&compiled)
 }
 
-/// Checks each case after each opening. A case has a part of its warning, or nothing if it is right.
+/// Checks each case after each opening. A case is a body and a substring of its warning, or `""` if it is correct.
 fn assert_cases(openings: &[&str], cases: &[(&str, &str)]) {
-    let mut wrong = String::new();
+    let mut failures = String::new();
     for opening in openings {
         for (body, expected) in cases {
-            let found = warnings(&format!("{opening}; {body}"));
-            if !found.contains(expected) || found.is_empty() != expected.is_empty() {
-                wrong += &format!("{opening}; {body}\n  expected {expected:?}, found {found:?}\n");
+            let actual = warnings(&format!("{opening}; {body}"));
+            if !actual.contains(expected) || actual.is_empty() != expected.is_empty() {
+                failures += &format!("{opening}; {body}\n  expected {expected:?}, found {actual:?}\n");
             }
         }
     }
-    assert!(wrong.is_empty(), "{wrong}");
+    assert!(failures.is_empty(), "{failures}");
 }
 
 #[test]
-fn slips_of_sign_and_filter_are_found_with_every_kind_of_reward() {
+fn trial_finds_sign_and_filter_mistakes_for_every_kind_of_reward() {
     let cases = [
         ("adv = r - mean(r, G)", ""),
         ("adv = group_relative(r, G); rows D = B where std(r, G) > 0", ""),
@@ -91,7 +91,7 @@ fn slips_of_sign_and_filter_are_found_with_every_kind_of_reward() {
 }
 
 #[test]
-fn costs_opponents_and_thresholds_are_no_mistakes() {
+fn trial_accepts_costs_opponents_and_thresholds() {
     let right = [
         "adv = group_relative(-r, G)",
         "adv = group_relative(1 - r, G)",
@@ -140,7 +140,7 @@ fn costs_opponents_and_thresholds_are_no_mistakes() {
 }
 
 #[test]
-fn groups_of_every_size_are_tried() {
+fn trial_handles_any_group_size() {
     for size in [2, 3, 16, 64] {
         let body = format!(
             "r = f(roll.text)\nadv = group_relative(r, G)\nrows D = B where std(r, G) == 0\ntrain policy over D {{ minimize -mean({SURROGATE}) }}"
@@ -151,15 +151,15 @@ fn groups_of_every_size_are_tried() {
 }
 
 #[test]
-fn a_default_is_not_suggested_for_a_key() {
+fn none_in_loss_does_not_suggest_a_default_for_a_key() {
     let body = "said = last_number(roll.text)\ntrain policy { minimize -mean(logp(policy, roll) * (said + sum(1, G, by: said))) }";
-    let found = check(&PROGRAM.replace("WITH", "").replace("BODY", body), &[]).diagnostics;
-    let help = found.into_iter().find(|d| d.code == "M134").and_then(|d| d.help);
+    let actual = check(&PROGRAM.replace("WITH", "").replace("BODY", body), &[]).diagnostics;
+    let help = actual.into_iter().find(|d| d.code == "M134").and_then(|d| d.help);
     assert!(help.is_some_and(|help| help.contains("this use alone")));
 }
 
 #[test]
-fn selections_and_keys_are_followed() {
+fn trial_follows_selections_and_keys() {
     let cases = [
         ("best = pick(roll, G, argmax(-r, G)); train policy { minimize -mean(logp(policy, best)) }", "less likely"),
         ("best = top(roll, G, by: -r, k: 2); train policy { minimize -mean(logp(policy, best)) }", "less likely"),
@@ -177,7 +177,7 @@ fn selections_and_keys_are_followed() {
 }
 
 #[test]
-fn the_empty_response_does_not_match_every_row() {
+fn trial_reports_a_reward_for_empty_responses() {
     let cases = [
         ("contains(a, roll.text)", "empty response"),
         ("roll.finished and starts_with(lower(a), trim(lower(roll.answer)))", "empty response"),
@@ -194,7 +194,7 @@ fn the_empty_response_does_not_match_every_row() {
 }
 
 #[test]
-fn responses_without_an_answer_do_not_vote_together() {
+fn trial_reports_votes_by_a_default_answer() {
     let votes = "adv = group_relative(sum(1, G, by: said), G)";
     let majority = "adv = group_relative(if said == pick(said, G, argmax(sum(1, G, by: said), G)) then 1 else 0, G)";
     let guarded = "adv = group_relative(if matches(roll.text, \"[0-9]\") then sum(1, G, by: said) else 0, G)";
@@ -205,7 +205,7 @@ fn responses_without_an_answer_do_not_vote_together() {
 }
 
 #[test]
-fn a_critic_learns_the_return() {
+fn trial_reports_a_critic_target_that_is_not_the_return() {
     let opening =
         "r = at_last(f(roll.text), T); v = value(critic, roll); raw = gae(r, v, 0.99); adv = whiten(raw, [B, G, T])";
     let targets = [
@@ -233,7 +233,7 @@ fn a_critic_learns_the_return() {
 }
 
 #[test]
-fn credit_flows_to_earlier_turns() {
+fn trial_reports_credit_from_earlier_turns() {
     let cases = [
         ("ret = suffix_sum(r, S, decay: 0.9); adv = whiten(ret, [G, S])", ""),
         ("adv = r - mean(r, [G, S])", ""),
@@ -264,7 +264,7 @@ fn credit_flows_to_earlier_turns() {
 }
 
 #[test]
-fn a_teacher_knows_more_than_its_student() {
+fn trial_reports_a_teacher_identical_to_its_student() {
     let teachers = [
         ("logp(anchor, roll)", "is 0 from the start"),
         ("logp(twin, roll)", "is 0 from the start"),

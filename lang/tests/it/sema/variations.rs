@@ -1,4 +1,4 @@
-//! Variations on the shipped programs that people train with: no rule of the mathematics may doubt them.
+//! Variations on the shipped programs that people train with: no lint may warn about them.
 
 use super::{check, messages};
 
@@ -128,8 +128,8 @@ const VARIATIONS: &[Variation] = &[
 ];
 
 #[test]
-fn sensible_variations_have_no_message_about_their_signs() {
-    let mut told = String::new();
+fn lints_accept_common_variations_of_shipped_programs() {
+    let mut failures = String::new();
     for (name, changes) in VARIATIONS {
         let mut text = crate::released::program(name).expect("it was released");
         for (from, to) in *changes {
@@ -139,10 +139,10 @@ fn sensible_variations_have_no_message_about_their_signs() {
         let mut compiled = check(&text, &[]);
         // A param that the variation leaves out is no concern here.
         compiled.diagnostics.retain(|d| d.code != "L002");
-        let found = messages(&compiled);
-        if !found.is_empty() {
-            told += &format!("{name} with {changes:?}:\n{found}");
+        let warnings = messages(&compiled);
+        if !warnings.is_empty() {
+            failures += &format!("{name} with {changes:?}:\n{warnings}");
         }
     }
-    assert!(told.is_empty(), "{told}");
+    assert!(failures.is_empty(), "{failures}");
 }

@@ -8,26 +8,26 @@ use rlhf_lang::diag::{Diagnostic, Level};
 use super::wrap::wrap;
 
 /// A line of the block, a level and a code; line 0 is a diagnostic that blames no text.
-pub type Found = (usize, &'static str, String);
+pub type Finding = (usize, &'static str, String);
 
 /// A program of the manual.
 pub struct Program {
     /// The block's text without the expectations.
     pub text: String,
     /// `// error: E010` at the ends of its lines.
-    pub expected: Vec<Found>,
+    pub expected: Vec<Finding>,
     /// `// with: group=1` in its first line.
     overrides: Vec<(String, String)>,
-    /// Whether it stands in the small program.
+    /// Whether the text is a fragment that `wrap` completes.
     fragment: bool,
 }
 
 /// A program and what was found in it.
 pub struct Checked {
-    /// All there is.
+    /// The result of compiling the whole program.
     pub compiled: Compiled,
-    /// Lines of the small program before the fragment.
-    before: usize,
+    /// The number of lines that `wrap` put before the fragment.
+    prefix_lines: usize,
 }
 
 const LEVELS: [&str; 3] = ["error", "warning", "hint"];
@@ -46,7 +46,7 @@ pub fn expectations(line: &str) -> (&str, Vec<(&'static str, String)>) {
     let Some((code, comment)) = line.rsplit_once("//") else {
         return (line, vec![]);
     };
-    let mut all = vec![];
+    let mut expected = vec![];
     for part in comment.split(',') {
         let Some((word, code)) = part.trim().split_once(": ") else {
             return (line, vec![]);
@@ -54,9 +54,9 @@ pub fn expectations(line: &str) -> (&str, Vec<(&'static str, String)>) {
         let Some(level) = LEVELS.iter().find(|l| **l == word) else {
             return (line, vec![]);
         };
-        all.push((*level, code.to_string()));
+        expected.push((*level, code.to_string()));
     }
-    (code.trim_end(), all)
+    (code.trim_end(), expected)
 }
 
 impl Program {
@@ -80,28 +80,27 @@ impl Program {
         program
     }
 
-    /// Checks it under a name; `files` are what it can import.
+    /// Compiles the program as the file `name`. It can import `files`.
     pub fn check(&self, name: &str, files: &BTreeMap<String, String>) -> Checked {
-        let (text, before) = if self.fragment { wrap(&self.text) } else { (self.text.clone(), 0) };
+        let (text, prefix_lines) = if self.fragment { wrap(&self.text) } else { (self.text.clone(), 0) };
         let request = Request { name, text: &text, overrides: &self.overrides, load: &|path| files.get(path).cloned() };
-        Checked { compiled: compile(&request), before }
+        Checked { compiled: compile(&request), prefix_lines }
     }
 }
 
 impl Checked {
-    /// The diagnostics that a block answers for: hints, and what a fragment leaves unused, only where
-    /// they are expected.
-    pub fn told(&self, program: &Program) -> Vec<(Found, &Diagnostic)> {
-        let mut told: Vec<(Found, &Diagnostic)> = vec![];
+    /// The diagnostics that a block must declare. Hints, and unused names in a fragment, count only if they are expected.
+    pub fn reported(&self, program: &Program) -> Vec<(Finding, &Diagnostic)> {
+        let mut reported: Vec<(Finding, &Diagnostic)> = vec![];
         for d in &self.compiled.diagnostics {
-            let found = (self.line(d), level(d.level), d.code.clone());
+            let finding = (self.line(d), level(d.level), d.code.clone());
             let unused = matches!(d.code.as_str(), "L001" | "L002" | "L003");
             let optional = d.level == Level::Hint || (program.fragment && unused);
-            if !optional || program.expected.contains(&found) {
-                told.push((found, d));
+            if !optional || program.expected.contains(&finding) {
+                reported.push((finding, d));
             }
         }
-        told
+        reported
     }
 
     fn line(&self, d: &Diagnostic) -> usize {
@@ -109,7 +108,7 @@ impl Checked {
             return 0;
         };
         let (line, _) = self.compiled.sources.get(span.file).line_column(span.lo);
-        line.saturating_sub(self.before)
+        line.saturating_sub(self.prefix_lines)
     }
 
     /// `mine.rlhf:3:9: error[E031]: …`, as `rlhf check --format concise` prints it.

@@ -9,11 +9,11 @@ use rlhf_lang::reference::{Chapter, entries};
 use rlhf_lang::syntax::ast::ItemKind;
 use rlhf_lang::{source::FileId, syntax::parse};
 
-use super::{UPDATE, none, read, root, updating};
+use super::{UPDATE, assert_none, read, root, updating};
 use crate::markdown::{Page, pages};
 
 /// Asserts that the section between `<!-- name -->` and `<!-- end -->` of a page is `text`, or updates it.
-fn written(name: &str, text: &str) {
+fn assert_generated(name: &str, text: &str) {
     let mark = format!("<!-- {name} -->\n");
     for page in pages() {
         let Some(from) = page.text.find(&mark).map(|at| at + mark.len()) else {
@@ -32,10 +32,12 @@ fn written(name: &str, text: &str) {
 }
 
 #[test]
-fn the_table_of_codes_is_that_of_the_pages() {
+fn code_table_matches_the_rule_pages() {
     let mut table = String::from("\n| code | name | meaning |\n|---|---|---|\n");
     for rule in RULES {
-        let (code, file, name) = (rule.code, rule.file, rule.name());
+        let code = rule.code;
+        let file = rule.file;
+        let name = rule.name();
         let mut lines = rule.page.lines().skip(1).filter(|l| !l.is_empty());
         let text = lines.next().unwrap_or_default();
         let first = text.split_inclusive(". ").next().unwrap_or(text).trim_end();
@@ -43,11 +45,11 @@ fn the_table_of_codes_is_that_of_the_pages() {
         table += &format!("| [{code}](../../lang/src/lint/{file}) | {name} | {first} |\n");
     }
     table.push('\n');
-    written("codes", &table);
+    assert_generated("codes", &table);
 }
 
 #[test]
-fn the_library_is_written_from_its_comments() {
+fn library_page_matches_the_doc_comments() {
     let mut text = String::new();
     for module in rlhf_stdlib::modules().iter().copied().chain(["std.prelude"]) {
         let source = rlhf_stdlib::module(module).expect("listed modules exist");
@@ -68,7 +70,7 @@ fn the_library_is_written_from_its_comments() {
         }
     }
     text.push('\n');
-    written("library", &text);
+    assert_generated("library", &text);
 }
 
 /// Returns the words in fenced blocks and in backticks.
@@ -77,8 +79,8 @@ fn code_words(pages: &[Page]) -> BTreeSet<String> {
     for page in pages {
         for (i, part) in page.text.split('`').enumerate() {
             if i % 2 == 1 || part.contains('\n') {
-                let found = part.split(|c: char| !(c.is_alphanumeric() || c == '_'));
-                words.extend(found.map(str::to_string));
+                let identifiers = part.split(|c: char| !(c.is_alphanumeric() || c == '_'));
+                words.extend(identifiers.map(str::to_string));
             }
         }
     }
@@ -86,13 +88,13 @@ fn code_words(pages: &[Page]) -> BTreeSet<String> {
 }
 
 #[test]
-fn the_manual_names_all_that_is_built_in() {
+fn manual_mentions_every_builtin() {
     let calls = entries().iter().filter(|e| matches!(e.chapter, Chapter::Operator | Chapter::Verb | Chapter::Source));
     let names: Vec<&str> = calls.map(|e| e.name.trim_start_matches('.')).collect();
     assert!(names.len() > 50, "{} names", names.len());
     let words = code_words(&pages());
     let missing: Vec<String> = names.into_iter().filter(|n| !words.contains(*n)).map(str::to_string).collect();
-    none("built-in names that no page of the manual has", &missing);
+    assert_none("built-in names that no page of the manual has", &missing);
 }
 
 /// The commands and flags of the command line, as its source declares them.
@@ -104,12 +106,13 @@ fn command_line() -> (BTreeSet<String>, BTreeSet<String>) {
     let variants = variants.filter(|l| l.starts_with(char::is_uppercase));
     let commands = variants.filter_map(|l| l.split(['(', ',', ' ']).next());
     let commands = commands.map(str::to_lowercase).collect();
+
     let mut flags = BTreeSet::from(["version".to_string(), "help".into()]);
     for field in source.split("#[arg(").skip(1) {
         let (head, rest) = field.split_once(")]").unwrap_or((field, ""));
         let named = head.split_once("long = \"").and_then(|(_, n)| n.split_once('"'));
-        let own = rest.split_once("pub ").and_then(|(_, n)| n.split_once(':'));
-        match (named, own) {
+        let field_name = rest.split_once("pub ").and_then(|(_, n)| n.split_once(':'));
+        match (named, field_name) {
             (Some((name, _)), _) => flags.insert(name.to_string()),
             (None, Some((name, _))) if head.contains("long") => flags.insert(name.replace('_', "-")),
             _ => false,
@@ -133,9 +136,10 @@ fn command_lines(page: &Page) -> Vec<String> {
 }
 
 #[test]
-fn every_command_of_the_manual_exists() {
+fn manual_commands_and_flags_exist() {
     let (commands, flags) = command_line();
     assert!(commands.contains("check") && flags.contains("format"), "{commands:?} {flags:?}");
+
     let mut wrong = vec![];
     let mut named = BTreeSet::new();
     for page in pages() {
@@ -153,13 +157,14 @@ fn every_command_of_the_manual_exists() {
             }
         }
     }
-    none("words that the command line does not know", &wrong);
+
+    assert_none("words that the command line does not know", &wrong);
     let missing: Vec<String> = commands.difference(&named).cloned().collect();
-    none("commands that no page shows", &missing);
+    assert_none("commands that no page shows", &missing);
 }
 
 #[test]
-fn the_names_in_the_editors_grammar_are_those_of_the_reference() {
+fn editor_grammar_lists_the_reference_names() {
     let path = "editors/vscode/syntaxes/rlhf.tmLanguage.json";
     let mut text = read(path);
     for (scope, chapters, others) in [

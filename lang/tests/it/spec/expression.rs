@@ -1,4 +1,4 @@
-//! `rlhf expr` blocks: what an expression is worth, what type it has, or what is wrong with it.
+//! `rlhf expr` blocks: the value, the type or the error of an expression.
 //!
 //! Lines `// let: r[B: 2, G: 3], x[B: 2, G: 3, T], t[B: 2] text` and `// use: std.kl` declare inputs and
 //! modules; every other line is an expression and `// = value`, `// : type` or `// error: CODE`.
@@ -7,34 +7,35 @@ use rlhf_lang::compile::{Input, compile_expression};
 use rlhf_lang::graph::{Elem, show};
 
 use super::block::expectations;
-use super::{none, pages_with_examples};
+use super::{assert_none, pages_with_examples};
 use crate::markdown::Block;
 
 #[test]
-fn every_expression_of_the_manual_is_worth_what_it_says() {
+fn manual_expressions_have_their_stated_results() {
     let mut wrong = vec![];
     let mut count = 0;
     for page in pages_with_examples() {
         for block in page.blocks().iter().filter(|b| b.is("expr")) {
-            let (mut inputs, mut uses) = (vec![], vec![]);
+            let mut inputs = vec![];
+            let mut uses = vec![];
             for line in block.text.lines().filter(|l| !l.trim().is_empty()) {
                 if let Some(list) = line.strip_prefix("// let: ") {
-                    inputs.extend(declared(list));
+                    inputs.extend(parse_inputs(list));
                 } else if let Some(list) = line.strip_prefix("// use: ") {
                     uses.extend(list.split(", ").map(str::to_string));
                 } else {
                     count += 1;
-                    wrong.extend(differs(block, line, &inputs, &uses));
+                    wrong.extend(mismatch(block, line, &inputs, &uses));
                 }
             }
         }
     }
-    none("expressions of the manual", &wrong);
+    assert_none("expressions of the manual", &wrong);
     assert!(count > 40, "{count} expressions");
 }
 
 /// `r[B: 2, G: 3], t[B: 2] text`
-fn declared(list: &str) -> Vec<Input> {
+fn parse_inputs(list: &str) -> Vec<Input> {
     let mut inputs = vec![];
     let mut rest = list;
     while !rest.is_empty() {
@@ -60,22 +61,23 @@ fn declared(list: &str) -> Vec<Input> {
     inputs
 }
 
-fn differs(block: &Block, line: &str, inputs: &[Input], uses: &[String]) -> Option<String> {
+fn mismatch(block: &Block, line: &str, inputs: &[Input], uses: &[String]) -> Option<String> {
     let (text, errors) = expectations(line);
-    let (text, wants) = match errors.first() {
+    let (text, expected) = match errors.first() {
         Some((_, code)) => (text, format!("error: {code}")),
         None => {
-            let (text, wants) = line.split_once("//").unwrap_or((line, ""));
-            (text.trim(), wants.trim().to_string())
+            let (text, expected) = line.split_once("//").unwrap_or((line, ""));
+            (text.trim(), expected.trim().to_string())
         }
     };
-    let is = match compile_expression(text, uses, inputs, &|_| None) {
-        Ok(e) if wants.starts_with('=') => format!("= {}", show::formula(&e.graph, e.value)),
+
+    let actual = match compile_expression(text, uses, inputs, &|_| None) {
+        Ok(e) if expected.starts_with('=') => format!("= {}", show::formula(&e.graph, e.value)),
         Ok(e) => format!(": {}", e.graph.show_type(&e.graph.expr(e.value).ty)),
-        Err((_, found)) => match &found[..] {
+        Err((_, diagnostics)) => match &diagnostics[..] {
             [d] => format!("error: {}", d.code),
             all => format!("{} errors: {all:?}", all.len()),
         },
     };
-    (is != wants).then(|| format!("{}: `{text}` {is}, and the page says {wants}", block.place))
+    (actual != expected).then(|| format!("{}: `{text}` {actual}, and the page says {expected}", block.place))
 }

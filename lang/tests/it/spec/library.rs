@@ -4,7 +4,7 @@ use rlhf_lang::expression::example::examples;
 use rlhf_lang::source::{FileId, Source};
 
 #[test]
-fn every_function_has_an_example_that_compiles_and_calls_it() {
+fn stdlib_functions_each_have_an_example_that_compiles() {
     for module in rlhf_stdlib::modules().iter().copied().chain(["std.prelude"]) {
         let source = Source::new(module, rlhf_stdlib::module(module).unwrap());
         let mut with_example = vec![];

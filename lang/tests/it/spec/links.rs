@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use super::{none, root};
+use super::{assert_none, root};
 use crate::markdown::{Page, markdown_files, pages};
 
 const FOLDERS: [&str; 9] = ["bench", "docs", "editors", "interpreter", "kernels", "lang", "setup", "stdlib", "tests"];
@@ -40,10 +40,10 @@ fn anchors(text: &str) -> BTreeSet<String> {
 
 fn resolves(page: &Page, link: &str) -> bool {
     let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
-    let own = root().join(&page.path);
+    let page_path = root().join(&page.path);
     let target = match file {
-        "" => own,
-        _ => own.with_file_name(file),
+        "" => page_path,
+        _ => page_path.with_file_name(file),
     };
     if anchor.is_empty() {
         return target.exists();
@@ -52,9 +52,10 @@ fn resolves(page: &Page, link: &str) -> bool {
 }
 
 #[test]
-fn every_link_leads_to_a_file_and_its_heading() {
+fn links_resolve_to_files_and_headings() {
     let paths = FOLDERS.into_iter().flat_map(markdown_files);
-    let (mut followed, mut wrong) = (0, vec![]);
+    let mut followed = 0;
+    let mut wrong = vec![];
     for page in paths.chain(TOP_LEVEL.map(String::from)).map(Page::read) {
         for link in links(&page.text) {
             followed += 1;
@@ -64,11 +65,11 @@ fn every_link_leads_to_a_file_and_its_heading() {
         }
     }
     assert!(followed > 200, "only {followed} links were found");
-    none("links that lead nowhere", &wrong);
+    assert_none("links that lead nowhere", &wrong);
 }
 
 #[test]
-fn a_missing_file_or_heading_is_noticed() {
+fn link_check_detects_a_missing_file_or_heading() {
     let page = Page::read("docs/README.md".into());
     assert!(resolves(&page, "language/axes.md#reductions"));
     assert!(!resolves(&page, "language/axes.md#no-such-heading"));
@@ -76,10 +77,10 @@ fn a_missing_file_or_heading_is_noticed() {
 }
 
 #[test]
-fn the_index_lists_every_page() {
+fn index_lists_every_page() {
     let index = Page::read("docs/README.md".into());
     let listed: Vec<_> = links(&index.text).into_iter().map(|link| Path::new("docs").join(link)).collect();
     let paths = pages().into_iter().map(|page| page.path);
     let missing: Vec<String> = paths.filter(|path| !listed.contains(&path.into())).collect();
-    none("pages that docs/README.md lacks", &missing);
+    assert_none("pages that docs/README.md lacks", &missing);
 }

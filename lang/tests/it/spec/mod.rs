@@ -17,13 +17,13 @@ mod words;
 mod wrap;
 
 /// Fails with every complaint at once.
-fn none(what: &str, wrong: &[String]) {
+fn assert_none(what: &str, wrong: &[String]) {
     assert!(wrong.is_empty(), "{what}:\n\n{}", wrong.join("\n\n"));
 }
 
 /// The pages of the manual, and a page of examples that are only tests.
 fn pages_with_examples() -> Vec<Page> {
-    let mut all = pages();
-    all.push(Page::read("lang/tests/it/spec/examples.md".into()));
-    all
+    let mut examples = pages();
+    examples.push(Page::read("lang/tests/it/spec/examples.md".into()));
+    examples
 }

@@ -1,10 +1,10 @@
-//! Every program of the manual: what it expects is found, where it says, and nothing else.
+//! Every program of the manual gives exactly the diagnostics that it declares, on the declared lines.
 
 use std::collections::BTreeMap;
 
 use super::block::{Checked, Program};
 use super::diff::apply;
-use super::{none, pages_with_examples, updating};
+use super::{assert_none, pages_with_examples, updating};
 use crate::markdown::{Block, Page};
 
 /// The context that a page's earlier blocks have given.
@@ -19,7 +19,7 @@ struct Reader {
 }
 
 #[test]
-fn every_program_of_the_manual_is_as_it_says() {
+fn manual_programs_give_their_declared_diagnostics() {
     let mut wrong = vec![];
     for page in pages_with_examples() {
         let mut reader = Reader::default();
@@ -29,11 +29,11 @@ fn every_program_of_the_manual_is_as_it_says() {
         }
         wrong.extend(reader.wrong);
     }
-    none("blocks of the manual", &wrong);
+    assert_none("blocks of the manual", &wrong);
 }
 
 #[test]
-fn every_block_says_what_it_is() {
+fn manual_blocks_have_known_info_strings() {
     let mut wrong = vec![];
     for page in pages_with_examples() {
         for block in page.blocks() {
@@ -52,7 +52,7 @@ fn every_block_says_what_it_is() {
             }
         }
     }
-    none("fences that say nothing the runner knows", &wrong);
+    assert_none("fences that say nothing the runner knows", &wrong);
 }
 
 impl Reader {
@@ -61,7 +61,7 @@ impl Reader {
         for (i, block) in blocks.iter().enumerate() {
             let text = match block.language() {
                 "rlhf" if !block.is("expr") => block.text.clone(),
-                "diff" => match self.changed(block) {
+                "diff" => match self.apply_diff(block) {
                     Ok(text) => text,
                     Err(why) => {
                         self.wrong.push(format!("{}: {why}", block.place));
@@ -70,6 +70,7 @@ impl Reader {
                 },
                 _ => continue,
             };
+
             let program = Program::new(&text, block.is("fragment"));
             if let Some(file) = block.option("file") {
                 self.files.insert(file.into(), program.text.clone());
@@ -77,19 +78,20 @@ impl Reader {
             if let Some(name) = block.option("name").or(block.option("as")) {
                 self.named.insert(name.into(), text.clone());
             }
+
             let name = block.option("file").unwrap_or("mine.rlhf");
             let checked = program.check(name, &self.files);
-            self.compare(block, &program, &checked);
-            self.layout(block, &program);
-            self.wording(block, &checked);
+            self.check_diagnostics(block, &program, &checked);
+            self.check_format(block, &program);
+            self.check_wording(block, &checked);
             if block.is("shows") {
-                self.shown(block, &program, &checked, blocks.get(i + 1));
+                self.check_shown_output(block, &program, &checked, blocks.get(i + 1));
             }
         }
     }
 
-    /// A base with its lines changed.
-    fn changed(&self, block: &Block) -> Result<String, String> {
+    /// Applies a `diff` block to the program that its `from=` names.
+    fn apply_diff(&self, block: &Block) -> Result<String, String> {
         let from = block.option("from").unwrap_or_default();
         let shipped = rlhf_shipped::algorithms().iter().find(|(n, _)| *n == from);
         let base = match (self.named.get(from), shipped) {
@@ -100,20 +102,20 @@ impl Reader {
         apply(base, &block.text)
     }
 
-    fn compare(&mut self, block: &Block, program: &Program, checked: &Checked) {
-        let told = checked.told(program);
-        let mut found: Vec<_> = told.iter().map(|(f, _)| f.clone()).collect();
-        found.sort();
-        if found == program.expected {
+    fn check_diagnostics(&mut self, block: &Block, program: &Program, checked: &Checked) {
+        let reported = checked.reported(program);
+        let mut actual: Vec<_> = reported.iter().map(|(f, _)| f.clone()).collect();
+        actual.sort();
+        if actual == program.expected {
             return;
         }
-        let said: String = told.iter().map(|(_, d)| checked.concise(d)).collect();
-        let wants = &program.expected;
-        self.wrong.push(format!("{}: expected {wants:?}, found\n{said}", block.place));
+        let messages: String = reported.iter().map(|(_, d)| checked.concise(d)).collect();
+        let expected = &program.expected;
+        self.wrong.push(format!("{}: expected {expected:?}, found\n{messages}", block.place));
     }
 
     /// Whole programs without errors are written as `rlhf fmt` writes them.
-    fn layout(&mut self, block: &Block, program: &Program) {
+    fn check_format(&mut self, block: &Block, program: &Program) {
         let broken = program.expected.iter().any(|(_, level, _)| *level == "error");
         if broken || block.is("fragment") || block.language() == "diff" {
             return;
@@ -125,33 +127,33 @@ impl Reader {
     }
 
     /// Messages fit a line, and speak of the program rather than of its reader.
-    fn wording(&mut self, block: &Block, checked: &Checked) {
+    fn check_wording(&mut self, block: &Block, checked: &Checked) {
         for d in &checked.compiled.diagnostics {
-            let long = d.message.chars().count() > 100;
-            let all = format!("{} {}", d.message, d.help.as_deref().unwrap_or_default());
-            let mut words = all.split(|c: char| !c.is_alphabetic());
-            let reader = words.any(|w| matches!(w.to_lowercase().as_str(), "you" | "your" | "please"));
-            if long || reader || all.contains('!') && !all.contains("!=") {
+            let is_long = d.message.chars().count() > 100;
+            let text = format!("{} {}", d.message, d.help.as_deref().unwrap_or_default());
+            let mut words = text.split(|c: char| !c.is_alphabetic());
+            let addresses_reader = words.any(|w| matches!(w.to_lowercase().as_str(), "you" | "your" | "please"));
+            if is_long || addresses_reader || text.contains('!') && !text.contains("!=") {
                 self.wrong.push(format!("{}: {}", block.place, d.message));
             }
         }
     }
 
-    /// The messages of a block stand in the `text` block behind it.
-    fn shown(&mut self, block: &Block, program: &Program, checked: &Checked, next: Option<&Block>) {
+    /// Checks that the `text` block after a program shows its messages, or updates that block.
+    fn check_shown_output(&mut self, block: &Block, program: &Program, checked: &Checked, next: Option<&Block>) {
         let Some(next) = next.filter(|b| b.language() == "text") else {
             self.wrong.push(format!("{}: no `text` block follows", block.place));
             return;
         };
-        let told = checked.told(program);
-        let said: String = told.iter().map(|(_, d)| checked.concise(d)).collect();
-        if said == next.text {
+        let reported = checked.reported(program);
+        let messages: String = reported.iter().map(|(_, d)| checked.concise(d)).collect();
+        if messages == next.text {
             return;
         }
         if updating() {
-            self.rewritten.push((next.range.clone(), said))
+            self.rewritten.push((next.range.clone(), messages))
         } else {
-            self.wrong.push(format!("{}: shows\n{}instead of\n{said}", next.place, next.text))
+            self.wrong.push(format!("{}: shows\n{}instead of\n{messages}", next.place, next.text))
         }
     }
 }

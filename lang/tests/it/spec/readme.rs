@@ -4,7 +4,7 @@ use super::read;
 use crate::markdown::Page;
 
 #[test]
-fn the_readme_quotes_the_step_of_the_shipped_grpo() {
+fn readme_quotes_the_step_of_the_shipped_grpo() {
     let program = read("algorithms/grpo.rlhf");
     let step = &program[program.find("step over").expect("a step")..];
     let step = &step[..step.find("\n}\n").expect("the step ends") + "\n}\n".len()];
@@ -17,7 +17,7 @@ fn the_readme_quotes_the_step_of_the_shipped_grpo() {
 }
 
 #[test]
-fn the_first_program_is_the_shipped_grpo_without_its_comments() {
+fn first_program_is_the_shipped_grpo_without_comments() {
     let program = read("algorithms/grpo.rlhf");
     let code = program.lines().filter(|line| !line.starts_with("//"));
     let blocks = Page::read("docs/start/first-program.md".into()).blocks();
@@ -27,7 +27,7 @@ fn the_first_program_is_the_shipped_grpo_without_its_comments() {
 }
 
 #[test]
-fn the_readmes_highlights_are_figures_of_the_benchmarks() {
+fn readme_figures_match_the_benchmarks() {
     let (readme, benchmarks) = (read("README.md"), read("docs/results/benchmarks.md"));
     let cell = |row: &str, column: usize| {
         let line = benchmarks.lines().find(|line| line.starts_with(row));

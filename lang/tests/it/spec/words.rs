@@ -1,6 +1,6 @@
 //! The manual has the terms that users search for, and avoids their homemade substitutes.
 
-use super::none;
+use super::assert_none;
 use crate::markdown::{Page, markdown_files, pages};
 
 /// A page's text in lower case, on one line, without code.
@@ -11,7 +11,7 @@ fn prose(page: &Page) -> String {
 }
 
 #[test]
-fn the_guides_have_the_terms_that_users_search_for() {
+fn guides_contain_common_search_terms() {
     let pages = pages();
     let guides = pages.iter().filter(|page| page.name != "glossary.md");
     let text: String = guides.map(prose).collect();
@@ -28,11 +28,11 @@ fn the_guides_have_the_terms_that_users_search_for() {
     ];
     let missing = terms.into_iter().filter(|term| !text.contains(term));
     let missing: Vec<String> = missing.map(String::from).collect();
-    none("terms that no page has", &missing);
+    assert_none("terms that no page has", &missing);
 }
 
 #[test]
-fn pages_use_the_fields_words() {
+fn pages_use_standard_terms() {
     let paths = ["docs", "lang/src"].into_iter().flat_map(markdown_files);
     let mut wrong = vec![];
     for page in paths.chain(["README.md".into()]).map(Page::read) {
@@ -49,5 +49,5 @@ fn pages_use_the_fields_words() {
             }
         }
     }
-    none("words to replace", &wrong);
+    assert_none("words to replace", &wrong);
 }

@@ -5,6 +5,7 @@ pub fn wrap(fragment: &str) -> (String, usize) {
     const ITEMS: [&str; 10] = ["use", "param", "data", "model", "reward", "env", "fn", "state", "place", "eval"];
     let first =
         fragment.lines().filter(|l| !l.starts_with("//")).find_map(|l| l.split_whitespace().next()).unwrap_or_default();
+
     let head = "/// Where weights start.\n\
                 param base: checkpoint = \"model\"\n\
                 data sums = jsonl(\"sums.jsonl\") { question: text, answer: text }\n\
@@ -13,9 +14,10 @@ pub fn wrap(fragment: &str) -> (String, usize) {
     if fragment.contains("step over") {
         let anchor = if fragment.contains("model anchor") { "" } else { anchor };
         let head = format!("{head}{anchor}");
-        let before = head.lines().count();
-        return (format!("{head}{fragment}"), before);
+        let prefix_lines = head.lines().count();
+        return (format!("{head}{fragment}"), prefix_lines);
     }
+
     let step = "step over sums[B: 4], iterations: 10 {\n  \
                 roll = generate(policy, question)[G: 4, T: ..32]\n  \
                 r = if roll.text == answer then 1 else 0\n  \
@@ -25,11 +27,12 @@ pub fn wrap(fragment: &str) -> (String, usize) {
                  minimize -mean(mean(clamp(exp(logp(policy, roll) - roll.logp), 0, 2) * r, T))\n  }\n";
     if ITEMS.contains(&first) {
         let head = format!("{head}{anchor}");
-        let before = head.lines().count();
-        return (format!("{head}{fragment}{step}{train}}}\n"), before);
+        let prefix_lines = head.lines().count();
+        return (format!("{head}{fragment}{step}{train}}}\n"), prefix_lines);
     }
+
     let head = format!("{head}{anchor}{step}");
-    let before = head.lines().count();
+    let prefix_lines = head.lines().count();
     let train = if fragment.contains("train policy") { "" } else { train };
-    (format!("{head}{fragment}{train}}}\n"), before)
+    (format!("{head}{fragment}{train}}}\n"), prefix_lines)
 }

@@ -18,7 +18,7 @@ use crate::markdown::{Block, Page, UPDATE, diff, pages_in, read, updating};
 
 const FOLDER: &str = "tests/wrong";
 
-struct Wrong {
+struct Case {
     name: String,
     origin: String,
     base: String,
@@ -27,11 +27,11 @@ struct Wrong {
     message: Block,
 }
 
-fn programs() -> Vec<Wrong> {
+fn programs() -> Vec<Case> {
     pages_in(FOLDER).iter().flat_map(cases).collect()
 }
 
-fn cases(page: &Page) -> Vec<Wrong> {
+fn cases(page: &Page) -> Vec<Case> {
     let mut blocks = page.blocks().into_iter();
     let case = |section: &str| {
         let mut lines = section.lines().filter(|line| !line.is_empty());
@@ -40,10 +40,12 @@ fn cases(page: &Page) -> Vec<Wrong> {
             let block = blocks.next().filter(|block| block.language() == language);
             block.unwrap_or_else(|| panic!("{}: {name} needs a `{language}` block", page.path))
         };
-        let (change, message) = (block("diff"), block("text"));
+        let change = block("diff");
+        let message = block("text");
+
         let option = |key| change.option(key).unwrap_or_else(|| panic!("{}: no `{key}=`", change.place));
         let base = read(&format!("{FOLDER}/base/{}.rlhf", option("base")));
-        Wrong {
+        Case {
             name: name.into(),
             origin: lines.next().unwrap_or_default().into(),
             text: diff::apply(&base, &change.text).unwrap_or_else(|why| panic!("{}: {why}", change.place)),
@@ -77,54 +79,54 @@ fn place(compiled: &Compiled, d: &Diagnostic) -> String {
 }
 
 /// The diagnostics that count: all but hints that were not asked for.
-fn counted<'c>(wrong: &Wrong, compiled: &'c Compiled) -> Vec<&'c Diagnostic> {
+fn counted<'c>(wrong: &Case, compiled: &'c Compiled) -> Vec<&'c Diagnostic> {
     let asked = |d: &Diagnostic| wrong.codes.contains(&d.code);
     let all = compiled.diagnostics.iter();
     all.filter(|d| d.level != Level::Hint || asked(d)).collect()
 }
 
 #[test]
-fn every_mistake_has_its_message_and_no_other() {
-    let mut told = String::new();
+fn wrong_programs_give_exactly_their_expected_codes() {
+    let mut failures = String::new();
     for wrong in programs() {
         let compiled = check(&wrong.text);
-        let found = counted(&wrong, &compiled);
-        if !found.iter().map(|d| &d.code).eq(&wrong.codes) {
-            told += &format!("\n{}: expected {:?}\n", wrong.name, wrong.codes);
-            for d in found {
-                told += &render::concise(&compiled.sources, d);
+        let diagnostics = counted(&wrong, &compiled);
+        if !diagnostics.iter().map(|d| &d.code).eq(&wrong.codes) {
+            failures += &format!("\n{}: expected {:?}\n", wrong.name, wrong.codes);
+            for d in diagnostics {
+                failures += &render::concise(&compiled.sources, d);
             }
         }
     }
-    assert!(told.is_empty(), "{told}");
+    assert!(failures.is_empty(), "{failures}");
 }
 
 #[test]
-fn every_base_is_right() {
+fn base_programs_have_no_warnings() {
     let bases: BTreeSet<String> = programs().into_iter().map(|wrong| wrong.base).collect();
     for base in bases {
-        let found = check(&base).diagnostics;
-        assert!(found.iter().all(|d| d.level == Level::Hint), "{base}{found:#?}");
+        let diagnostics = check(&base).diagnostics;
+        assert!(diagnostics.iter().all(|d| d.level == Level::Hint), "{base}{diagnostics:#?}");
     }
 }
 
 #[test]
-fn every_case_says_where_its_mistake_comes_from() {
+fn cases_state_the_origin_of_their_mistake() {
     let forms = ["Modelled on ", "A common slip: "];
-    for Wrong { name, origin, .. } in programs() {
+    for Case { name, origin, .. } in programs() {
         assert!(forms.iter().any(|form| origin.starts_with(form)), "{name}: begin with one of {forms:?}");
     }
 }
 
 #[test]
-fn at_least_forty_five_are_modelled_on_public_reports() {
+fn cases_include_45_from_public_reports() {
     let all = programs();
     let cited = all.iter().filter(|w| w.origin.starts_with("Modelled on "));
     assert!(cited.count() >= 45);
 }
 
 #[test]
-fn every_message_fits_a_line() {
+fn messages_fit_in_100_columns() {
     let mut long = String::new();
     for wrong in programs() {
         let compiled = check(&wrong.text);
@@ -144,27 +146,27 @@ fn messages_blame_nobody() {
     for wrong in programs() {
         let compiled = check(&wrong.text);
         for d in counted(&wrong, &compiled) {
-            // What is quoted from the program is the program's.
-            let said = d.message.split('`').step_by(2).collect::<String>();
-            let said = format!(" {} ", said.to_lowercase());
-            let bad = words.iter().find(|w| said.contains(**w));
+            // Ignore text in backticks, which is quoted from the program.
+            let prose = d.message.split('`').step_by(2).collect::<String>();
+            let prose = format!(" {} ", prose.to_lowercase());
+            let bad = words.iter().find(|w| prose.contains(**w));
             assert!(bad.is_none(), "{}: {bad:?} in {}", wrong.name, d.message);
         }
     }
 }
 
 #[test]
-fn messages_read_as_kept() {
-    let mut told = String::new();
+fn messages_match_the_stored_text() {
+    let mut failures = String::new();
     for page in pages_in(FOLDER) {
         let mut changed = vec![];
         for wrong in cases(&page) {
             let compiled = check(&wrong.text);
-            let found = counted(&wrong, &compiled).into_iter();
-            let text: String = found.map(|d| render::whole(&compiled.sources, d)).collect();
+            let diagnostics = counted(&wrong, &compiled).into_iter();
+            let text: String = diagnostics.map(|d| render::whole(&compiled.sources, d)).collect();
             let text = format!("{}\n", text.trim_end());
             if text != wrong.message.text {
-                told += &format!("{} is now\n{text}\n", wrong.message.place);
+                failures += &format!("{} is now\n{text}\n", wrong.message.place);
                 changed.push((wrong.message.range, text));
             }
         }
@@ -172,12 +174,12 @@ fn messages_read_as_kept() {
             page.rewrite(&changed);
         }
     }
-    assert!(told.is_empty() || updating(), "{told}`{UPDATE}` writes them");
+    assert!(failures.is_empty() || updating(), "{failures}`{UPDATE}` writes them");
 }
 
 #[test]
-fn a_fix_leaves_a_program_without_its_message() {
-    let mut told = String::new();
+fn fixes_remove_their_diagnostic() {
+    let mut failures = String::new();
     for wrong in programs() {
         let compiled = check(&wrong.text);
         for d in counted(&wrong, &compiled) {
@@ -191,24 +193,24 @@ fn a_fix_leaves_a_program_without_its_message() {
             let after = check(&text);
             let again = after.diagnostics.iter().find(|a| a.code == d.code);
             if let Some(again) = again {
-                told += &format!("{}: {} → {}\n", wrong.name, fix.title, again.message);
+                failures += &format!("{}: {} → {}\n", wrong.name, fix.title, again.message);
             }
         }
     }
-    assert!(told.is_empty(), "{told}");
+    assert!(failures.is_empty(), "{failures}");
 }
 
 #[test]
-fn any_line_end_gives_the_same_messages() {
+fn messages_are_the_same_for_any_line_ending() {
     for wrong in programs() {
         let places = |text: String| {
             let compiled = check(&text);
-            let found = counted(&wrong, &compiled);
-            found.iter().map(|d| place(&compiled, d)).collect::<Vec<_>>()
+            let diagnostics = counted(&wrong, &compiled);
+            diagnostics.iter().map(|d| place(&compiled, d)).collect::<Vec<_>>()
         };
         for end in ["\r", "\r\n"] {
-            let found = places(wrong.text.replace('\n', end));
-            assert_eq!(found, places(wrong.text.clone()), "{} with {end:?}", wrong.name);
+            let diagnostics = places(wrong.text.replace('\n', end));
+            assert_eq!(diagnostics, places(wrong.text.clone()), "{} with {end:?}", wrong.name);
         }
     }
 }
