@@ -35,11 +35,11 @@ impl Dag {
         &self.inner.inner()[index(id)]
     }
 
-    /// Makes `writer` the model whose tokenizer reads the texts of an `answer`. No edge depends on that.
-    pub fn set_tokenizer(&mut self, answer: NodeId, writer: super::ModelId) {
+    /// Sets the model whose tokenizer encodes the texts of an `answer`. No edge depends on it.
+    pub fn set_tokenizer(&mut self, answer: NodeId, tokenizer_model: super::ModelId) {
         let node = petgraph::data::DataMapMut::node_weight_mut(&mut self.inner, index(answer));
         if let Some(super::NodeKind::Answer { model, .. }) = node.map(|node| &mut node.kind) {
-            *model = writer;
+            *model = tokenizer_model;
         }
     }
 
@@ -68,13 +68,15 @@ impl Dag {
         let inner = self.inner.inner();
         inner
             .edge_references()
-            .map(|e| (NodeId(e.source().index() as u32), NodeId(e.target().index() as u32), e.weight()))
+            .map(|edge| (NodeId(edge.source().index() as u32), NodeId(edge.target().index() as u32), edge.weight()))
     }
 
     /// Incoming edges of a node, with their sources.
     pub fn inputs(&self, id: NodeId) -> impl Iterator<Item = (NodeId, &Edge)> + '_ {
         let inner = self.inner.inner();
-        inner.edges_directed(index(id), Direction::Incoming).map(|e| (NodeId(e.source().index() as u32), e.weight()))
+        inner
+            .edges_directed(index(id), Direction::Incoming)
+            .map(|edge| (NodeId(edge.source().index() as u32), edge.weight()))
     }
 }
 
@@ -82,6 +84,7 @@ fn index(id: NodeId) -> NodeIndex {
     NodeIndex::new(id.0 as usize)
 }
 
+/// The serialized form of a [`Dag`]. Edges are (source, target, payload).
 #[derive(Serialize, Deserialize)]
 struct Flat {
     nodes: Vec<Node>,
@@ -89,25 +92,27 @@ struct Flat {
 }
 
 impl Serialize for Dag {
-    fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let inner = self.inner.inner();
         // Nodes are never removed, so indices are dense and insertion order is index order.
         let nodes = inner.node_indices().map(|i| inner[i].clone()).collect();
-        let edges = self.edges().map(|(a, b, e)| (a.0, b.0, e.clone())).collect();
-        Flat { nodes, edges }.serialize(s)
+        let edges = self.edges().map(|(from, to, edge)| (from.0, to.0, edge.clone())).collect();
+        Flat { nodes, edges }.serialize(serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for Dag {
-    fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
-        let flat = Flat::deserialize(d)?;
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let flat = Flat::deserialize(deserializer)?;
+
         let mut dag = Dag::default();
-        let count = flat.nodes.len() as u32;
+        let node_count = flat.nodes.len() as u32;
         for node in flat.nodes {
             dag.add(node);
         }
+
         for (from, to, edge) in flat.edges {
-            if from >= count || to >= count || !dag.connect(NodeId(from), NodeId(to), edge) {
+            if from >= node_count || to >= node_count || !dag.connect(NodeId(from), NodeId(to), edge) {
                 return Err(serde::de::Error::custom("the edges do not form an acyclic graph"));
             }
         }

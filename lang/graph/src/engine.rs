@@ -74,11 +74,12 @@ impl Engine {
     }
 }
 
-/// The help for a text that is not the URL of a server.
+/// A help message if `text` is not a valid server URL.
 pub fn url_mistake(text: &str) -> Option<&'static str> {
     let Some(address) = text.strip_prefix("http://").or(text.strip_prefix("https://")) else {
         return Some("a URL begins with `http://` or `https://`, as in `\"http://localhost:8000\"`");
     };
+
     let (_, port) = address.split(['/', '?', '#']).next()?.rsplit_once(':')?;
     (port.parse::<u128>().ok()? > u16::MAX.into()).then_some("a port is a number up to 65535")
 }
@@ -96,16 +97,16 @@ impl EngineKind {
     /// the end tokens before `min_tokens`. vLLM also renormalizes after its filters, and raises temperatures to 0.01.
     /// SGLang ignores the temperature with `top_k: 1`.
     pub(super) fn alters_logp(self, sampling: &Sampling) -> bool {
-        let is_raised = sampling.temperature > 0.0 && sampling.temperature < 0.01;
-        sampling.min_tokens > 0
-            || match self {
-                EngineKind::Vllm => sampling.truncation().is_some() || is_raised,
-                EngineKind::Sglang => sampling.top_k == Some(1),
-            }
+        let raises_temperature = sampling.temperature > 0.0 && sampling.temperature < 0.01;
+        let alters_distribution = match self {
+            EngineKind::Vllm => sampling.truncation().is_some() || raises_temperature,
+            EngineKind::Sglang => sampling.top_k == Some(1),
+        };
+        sampling.min_tokens > 0 || alters_distribution
     }
 
-    /// The filter that the server combines with `top_p` in another way than scoring does: SGLang takes top-p of the mass before
-    /// top-k, and vLLM of the mass after min-p.
+    /// The filter that the server applies in a different order, relative to `top_p`, than our forward passes do.
+    /// SGLang applies top-p before top-k, and vLLM applies it after min-p.
     pub fn reordered_filter(self, sampling: &Sampling) -> Option<&'static str> {
         let filters = sampling.truncation().filter(|filters| filters.top_p.is_some())?;
         match self {
@@ -138,7 +139,7 @@ impl Graph {
 
     /// Whether the program has an engine, and all its calls name the same servers.
     pub fn has_one_engine(&self) -> bool {
-        let mut all = self.engines().map(|(.., engine)| (engine.kind, engine.urls()));
-        all.next().is_some_and(|first| all.all(|other| other == first))
+        let mut engines = self.engines().map(|(.., engine)| (engine.kind, engine.urls()));
+        engines.next().is_some_and(|first| engines.all(|other| other == first))
     }
 }

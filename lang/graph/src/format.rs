@@ -66,7 +66,7 @@ impl DataFormat {
         DataFormat::all().find(|format| format.name() == name)
     }
 
-    /// The format of a file by any of its usual extensions, which that of a compression may follow.
+    /// The format for any of its usual file extensions. A compression suffix such as `.gz` is ignored.
     pub fn of_file(path: &str) -> Option<DataFormat> {
         let (stem, extension) = path.rsplit_once('.')?;
         match &*extension.to_lowercase() {
@@ -80,13 +80,14 @@ impl DataFormat {
         }
     }
 
-    /// The format for a path's file extension.
+    /// The format whose name is exactly the path's extension.
     pub fn of_path(path: &str) -> Option<DataFormat> {
         DataFormat::named(path.rsplit_once('.')?.1).filter(|format| DataFormat::FILES.contains(format))
     }
 }
 
-/// The entries of a list such as `a.jsonl,b/*.csv`. Only a comma after an extension or a `*` separates, since names may hold commas.
+/// Splits a list such as `a.jsonl,b/*.csv`. File names may contain commas, so a comma is a separator only after a known
+/// extension or a `*`.
 pub fn listed_paths(list: &str) -> Vec<&str> {
     let mut paths = vec![];
     let mut start = 0;
@@ -97,6 +98,7 @@ pub fn listed_paths(list: &str) -> Vec<&str> {
             start = comma + 1;
         }
     }
+
     paths.push(&list[start..]);
     paths
 }

@@ -184,7 +184,7 @@ pub enum Builtin {
 
 impl Builtin {
     pub fn named(name: &str) -> Option<Builtin> {
-        Builtin::all().find(|(own, _)| *own == name).map(|(_, builtin)| builtin)
+        Builtin::all().find(|(candidate, _)| *candidate == name).map(|(_, builtin)| builtin)
     }
 
     pub fn names() -> impl Iterator<Item = &'static str> {
@@ -197,9 +197,9 @@ impl Builtin {
     }
 
     fn all() -> impl Iterator<Item = (&'static str, Builtin)> {
-        let unary = Unary::NAMED.iter().map(|&(n, op)| (n, Builtin::Unary(op)));
-        let reduce = Reduce::NAMED.iter().map(|&(n, op)| (n, Self::Reduce(op)));
-        let text = TextOp::NAMED.iter().map(|&(n, op)| (n, Builtin::Text(op)));
+        let unary = Unary::NAMED.iter().map(|&(name, op)| (name, Builtin::Unary(op)));
+        let reduce = Reduce::NAMED.iter().map(|&(name, op)| (name, Self::Reduce(op)));
+        let text = TextOp::NAMED.iter().map(|&(name, op)| (name, Builtin::Text(op)));
         unary.chain(reduce).chain(OTHERS.iter().copied()).chain(text)
     }
 }

@@ -158,7 +158,7 @@ pub struct Param {
     pub span: Span,
 }
 
-/// The source that leaves out a dataset and its evaluations.
+/// The override, as in `held=none`, that disables a dataset and its evaluations.
 pub const NO_DATA: &str = "none";
 
 /// Whether the value of a param may be shown.
@@ -214,10 +214,10 @@ pub enum Const {
 impl std::fmt::Display for Const {
     fn fmt(&self, f: &mut std::fmt::Formatter) -> std::fmt::Result {
         match self {
-            Const::Bool(v) => v.fmt(f),
-            Const::Int(v) => v.fmt(f),
-            Const::Float(v) => v.fmt(f),
-            Const::Text(v) => write!(f, "{v:?}"),
+            Const::Bool(value) => value.fmt(f),
+            Const::Int(value) => value.fmt(f),
+            Const::Float(value) => value.fmt(f),
+            Const::Text(value) => write!(f, "{value:?}"),
         }
     }
 }
@@ -226,8 +226,8 @@ impl Const {
     /// The numeric value, if the constant is a number.
     pub fn number(&self) -> Option<f64> {
         match self {
-            Const::Int(v) => Some(*v as f64),
-            Const::Float(v) => Some(*v),
+            Const::Int(value) => Some(*value as f64),
+            Const::Float(value) => Some(*value),
             _ => None,
         }
     }
@@ -439,53 +439,53 @@ impl Graph {
     }
 
     /// An expression.
-    pub fn expr(&self, e: ExprRef) -> &Expr {
-        &self.exprs[e.0 as usize]
+    pub fn expr(&self, id: ExprRef) -> &Expr {
+        &self.exprs[id.0 as usize]
     }
 
     /// An axis.
-    pub fn axis(&self, a: AxisId) -> &Axis {
-        &self.axes[a.0 as usize]
+    pub fn axis(&self, id: AxisId) -> &Axis {
+        &self.axes[id.0 as usize]
     }
 
     /// A value.
-    pub fn value(&self, v: ValueId) -> &Value {
-        &self.values[v.0 as usize]
+    pub fn value(&self, id: ValueId) -> &Value {
+        &self.values[id.0 as usize]
     }
 
     /// A model.
-    pub fn model(&self, m: ModelId) -> &Model {
-        &self.models[m.0 as usize]
+    pub fn model(&self, id: ModelId) -> &Model {
+        &self.models[id.0 as usize]
     }
 
     /// Whether the program updates a model: by `train`, or by `next` for a frozen one.
-    pub fn changes(&self, m: ModelId) -> bool {
-        self.kinds().any(|kind| kind.changes() == Some(m))
+    pub fn changes(&self, id: ModelId) -> bool {
+        self.kinds().any(|kind| kind.changes() == Some(id))
     }
 
     /// The kind of a model; for a frozen model, the kind of its origin.
-    pub fn head(&self, m: ModelId) -> &ModelKind {
-        match &self.model(m).kind {
+    pub fn head(&self, id: ModelId) -> &ModelKind {
+        match &self.model(id).kind {
             ModelKind::Frozen(of) => match self.models.get(of.0 as usize) {
                 Some(origin) => &origin.kind,
-                None => &self.model(m).kind,
+                None => &self.model(id).kind,
             },
             kind => kind,
         }
     }
 
-    /// The axis at the start of a chain of selections.
-    pub fn origin(&self, a: AxisId) -> AxisId {
-        let mut a = a;
-        while let Some(of) = self.axis(a).of {
-            a = of;
+    /// The original axis that `axis` was selected from, through any number of selections.
+    pub fn origin(&self, axis: AxisId) -> AxisId {
+        let mut origin = axis;
+        while let Some(source) = self.axis(origin).of {
+            origin = source;
         }
-        a
+        origin
     }
 
     /// A rollout.
-    pub fn rollout(&self, r: RolloutId) -> &Rollout {
-        &self.rollouts[r.0 as usize]
+    pub fn rollout(&self, id: RolloutId) -> &Rollout {
+        &self.rollouts[id.0 as usize]
     }
 
     /// The `generate` or `answer` that produced a rollout, looking through selections.
@@ -518,14 +518,14 @@ impl Graph {
 
     /// Whether the program reads a member of a sampled rollout, or of a selection from it.
     pub fn reads(&self, sampled: RolloutId, wanted: Member) -> bool {
-        let reading = self.kinds().filter(|kind| kind.members().iter().any(|(member, _)| *member == wanted));
-        reading.filter_map(|kind| self.maker(kind.rollout()?)?.rollout()).any(|rollout| rollout == sampled)
+        let readers = self.kinds().filter(|kind| kind.members().iter().any(|(member, _)| *member == wanted));
+        readers.filter_map(|kind| self.maker(kind.rollout()?)?.rollout()).any(|rollout| rollout == sampled)
     }
 
     /// Whether the program reads the rewards of an environment's episodes.
     pub fn reads_reward(&self, env: RewardId) -> bool {
-        let reading = self.kinds().filter(|kind| kind.members().iter().any(|(member, _)| member.is_reward()));
-        reading.filter_map(NodeKind::rollout).any(|rollout| self.environment(rollout) == Some(env))
+        let readers = self.kinds().filter(|kind| kind.members().iter().any(|(member, _)| member.is_reward()));
+        readers.filter_map(NodeKind::rollout).any(|rollout| self.environment(rollout) == Some(env))
     }
 
     /// The rollout whose tokens a prompt begins with.
@@ -573,12 +573,13 @@ impl Graph {
     pub fn responses_per_update(&self, train: &Train) -> Option<usize> {
         let rounds = self.refill.filter(|_| train.over.is_none()).map_or(1, |refill| refill.rounds);
         let rows = train.minibatch.or(self.trained_rows(train).map(|rows| rows.saturating_mul(rounds)))?;
-        let per_row = |forward: &Forward| {
+
+        let responses_per_row = |forward: &Forward| {
             let axes = self.rollout(forward.rollout).axes();
-            let within = self.steps(axes[0]).into_iter().chain(axes.into_iter().skip(1));
-            within.fold(1, |count: usize, axis| count.saturating_mul(self.most(axis).unwrap_or(1)))
+            let inner_axes = self.steps(axes[0]).into_iter().chain(axes.into_iter().skip(1));
+            inner_axes.fold(1, |count: usize, axis| count.saturating_mul(self.most(axis).unwrap_or(1)))
         };
-        Some(rows.saturating_mul(train.forwards.iter().map(per_row).fold(0, usize::saturating_add)))
+        Some(rows.saturating_mul(train.forwards.iter().map(responses_per_row).fold(0, usize::saturating_add)))
     }
 
     /// The ragged axis of steps whose elements are the rows along `axis`.
@@ -594,12 +595,14 @@ impl Graph {
         match self.axis(axis).size {
             AxisSize::Fixed(n) | AxisSize::Ragged(n) | AxisSize::Subset(Some(n)) => Some(n),
             AxisSize::Subset(None) => self.most(self.axis(axis).of?),
-            AxisSize::Steps(steps) => self
-                .axis(steps)
-                .parents
-                .iter()
-                .try_fold(self.most(steps)?, |n, a| Some(n.saturating_mul(self.most(*a)?))),
-            AxisSize::Vocabulary(most) => most,
+            AxisSize::Steps(steps) => {
+                let mut size = self.most(steps)?;
+                for parent in &self.axis(steps).parents {
+                    size = size.saturating_mul(self.most(*parent)?);
+                }
+                Some(size)
+            }
+            AxisSize::Vocabulary(top_k) => top_k,
             AxisSize::Rows(_) => None,
         }
     }
@@ -607,10 +610,10 @@ impl Graph {
     /// An expression and all its subexpressions, operands first. Bound names are expanded to their definitions.
     pub fn unfolded(&self, root: ExprRef) -> BTreeSet<ExprRef> {
         let mut parts = BTreeSet::new();
-        let mut open = vec![root];
-        while let Some(e) = open.pop() {
-            if parts.insert(e) {
-                open.extend(self.expr(e).args.iter().copied().chain(self.definition(e)));
+        let mut pending = vec![root];
+        while let Some(id) = pending.pop() {
+            if parts.insert(id) {
+                pending.extend(self.expr(id).args.iter().copied().chain(self.definition(id)));
             }
         }
         parts

@@ -74,19 +74,22 @@ impl super::Graph {
                 names.extend(headers.iter().flat_map(|(_, value)| header_variables(value)).map(|(_, name)| name));
             }
         }
+
         for (.., engine) in self.engines() {
             names.extend(engine.token.as_deref().into_iter().chain(engine.admin_variable()));
         }
         names
     }
 
-    /// The rounding that the program declares for a model. A model without an optimizer takes that of its origin, or of the first
-    /// trained model with its checkpoint, so that a policy and its reference start with the same weights; else of the first of all.
+    /// The bf16 rounding of a model. A frozen model uses its origin's. Any other model without an optimizer uses that of
+    /// the first trained model with the same checkpoint, so that a policy and its reference start with equal weights.
+    /// If there is no such model, it uses that of the first trained model.
     pub fn rounding(&self, id: ModelId) -> Option<Rounding> {
         let model = self.model(id);
         if let ModelKind::Frozen(origin) = model.kind {
             return self.rounding(origin);
         }
+
         let same_checkpoint = self.models.iter().filter(|other| other.kind.checkpoint() == model.kind.checkpoint());
         std::iter::once(model)
             .chain(same_checkpoint)
@@ -305,7 +308,7 @@ pub struct PythonOptions {
     /// Present for `agent(…)`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub agent: Option<Agent>,
-    /// `None` leaves a thought inline if the text shows its tags.
+    /// How the model's reasoning is passed. With `None`, it stays inline if its tags appear in the decoded text.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub thoughts: Option<Thoughts>,
     /// The roles of an agent that are trained; empty leaves that to the run.
@@ -317,7 +320,7 @@ pub struct PythonOptions {
     /// The paths of an environment's reward functions over `environments`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rewards: Vec<String>,
-    /// Whether a reward's further parameters get the row's columns of their names.
+    /// Whether a reward's undeclared parameters are filled from the row's columns of the same names.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub columns: bool,
     /// Whether the run has replaced the declared code. A reward then gets only the `args` that it takes.
@@ -326,7 +329,7 @@ pub struct PythonOptions {
     /// Whether the reward is a term of a task's `score`, whose first argument is the response.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_score: bool,
-    /// Whether the run itself sets a score's `otherwise`, which then replaces none too.
+    /// Whether `otherwise` also replaces a result of none. True if the command line sets it for a `score`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub replaces_none: bool,
 }
@@ -433,6 +436,6 @@ pub struct Judge {
 /// The range and name of each `$NAME` or `${NAME}` in a header value.
 pub fn header_variables(value: &str) -> impl Iterator<Item = (Range<usize>, &str)> {
     static VARIABLE: LazyLock<Regex> =
-        LazyLock::new(|| Regex::new(r"\$\{(\w+)\}|\$(\w+)").expect("it is written here"));
-    VARIABLE.find_iter(value).map(|found| (found.range(), found.as_str().trim_matches(['$', '{', '}'])))
+        LazyLock::new(|| Regex::new(r"\$\{(\w+)\}|\$(\w+)").expect("the pattern is a valid constant"));
+    VARIABLE.find_iter(value).map(|variable| (variable.range(), variable.as_str().trim_matches(['$', '{', '}'])))
 }

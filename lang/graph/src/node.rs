@@ -67,7 +67,7 @@ pub enum NodeKind {
         /// The external inference engine; `None` samples on the ranks.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         engine: Option<Box<Engine>>,
-        /// The responses that are made, and their given beginnings.
+        /// The options `where:`, `prefix:` and `keep:`.
         #[serde(default, skip_serializing_if = "Start::is_plain")]
         start: Start,
         /// The resulting rollout.
@@ -176,11 +176,11 @@ impl NodeKind {
             NodeKind::Map { expr, .. } | NodeKind::Next { expr, .. } => vec![*expr],
             NodeKind::EmaUpdate { rate, .. } => vec![*rate],
             &NodeKind::Select { mut by, .. } => Vec::from_iter(by.operand().copied()),
-            NodeKind::Train(t) => t.roots().chain(t.condition).collect(),
+            NodeKind::Train(train) => train.roots().chain(train.condition).collect(),
         }
     }
 
-    /// The models that answer roles of a `generate` node's agent, beside the node's own.
+    /// The models that play roles of a `generate` node's agent, other than the node's primary model.
     pub fn other_models(&self) -> BTreeSet<ModelId> {
         match self {
             NodeKind::Generate { model, with: Some(with), .. } => {
@@ -193,8 +193,8 @@ impl NodeKind {
     /// The forward passes that the node runs.
     pub fn forwards(&self) -> &[Forward] {
         match self {
-            NodeKind::Forward(f) => std::slice::from_ref(f),
-            NodeKind::Train(t) => &t.forwards,
+            NodeKind::Forward(forward) => std::slice::from_ref(forward),
+            NodeKind::Train(train) => &train.forwards,
             _ => &[],
         }
     }
@@ -208,7 +208,7 @@ impl NodeKind {
             | NodeKind::Select { members, .. } => members.iter().map(|(_, v)| *v).collect(),
             NodeKind::Next { .. } | NodeKind::Append(_) | NodeKind::EmaUpdate { .. } => vec![],
             NodeKind::Forward(_) | NodeKind::Train(_) => {
-                let outputs = self.forwards().iter().flat_map(|f| &f.outputs);
+                let outputs = self.forwards().iter().flat_map(|forward| &forward.outputs);
                 outputs.map(|(_, v)| *v).collect()
             }
             NodeKind::Reward { value, .. } | NodeKind::Latest { value, .. } | NodeKind::Map { value, .. } => {

@@ -81,14 +81,14 @@ impl Cluster {
 impl Placed {
     /// The span of a setting, or of the whole line if it is absent.
     pub fn at(&self, name: &str) -> Span {
-        let found = self.spans.iter().find(|(n, _)| n == name);
-        found.map_or(self.span, |(_, s)| *s)
+        let entry = self.spans.iter().find(|(key, _)| key == name);
+        entry.map_or(self.span, |(_, span)| *span)
     }
 
     /// An integer setting.
     pub fn int(&self, name: &str) -> Option<usize> {
-        let found = self.settings.iter().find(|(n, _)| n == name);
-        match found.map(|(_, s)| s) {
+        let entry = self.settings.iter().find(|(n, _)| n == name);
+        match entry.map(|(_, setting)| setting) {
             Some(Setting::Int(n)) => Some(*n),
             _ => None,
         }

@@ -28,8 +28,9 @@ pub struct Append {
     pub axes: Vec<AxisId>,
     /// A boolean over some of `axes`.
     pub condition: ExprRef,
-    /// Cells by column, each with its axes in addition to `axes`.
+    /// The cells of value columns: the column index, the value, and its axes in addition to `axes`.
     pub values: Vec<(usize, ExprRef, Vec<AxisId>)>,
+    /// The cells of rollout columns, by column index.
     pub rollouts: Vec<(usize, RolloutId)>,
 }
 
@@ -44,7 +45,7 @@ pub enum Priority {
 
 impl Priority {
     pub fn expr(self) -> ExprRef {
-        let (Priority::Score(e) | Priority::Weight(e)) = self;
-        e
+        let (Priority::Score(expr) | Priority::Weight(expr)) = self;
+        expr
     }
 }

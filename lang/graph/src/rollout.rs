@@ -36,16 +36,16 @@ enum StoredAxes {
     Several(Vec<AxisId>),
 }
 
-fn write_axes<S: Serializer>(axes: &[AxisId], to: S) -> Result<S::Ok, S::Error> {
+fn write_axes<S: Serializer>(axes: &[AxisId], serializer: S) -> Result<S::Ok, S::Error> {
     match axes {
         [] | [_] => StoredAxes::Single(axes.first().copied()),
         _ => StoredAxes::Several(axes.to_vec()),
     }
-    .serialize(to)
+    .serialize(serializer)
 }
 
-fn read_axes<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<AxisId>, D::Error> {
-    Ok(match StoredAxes::deserialize(from)? {
+fn read_axes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<AxisId>, D::Error> {
+    Ok(match StoredAxes::deserialize(deserializer)? {
         StoredAxes::Single(axis) => Vec::from_iter(axis),
         StoredAxes::Several(axes) => axes,
     })

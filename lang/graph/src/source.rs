@@ -103,6 +103,7 @@ impl Source {
         while !self.text.is_char_boundary(offset) {
             offset -= 1;
         }
+
         let line = self.lines().partition_point(|l| *l as usize <= offset).max(1) - 1;
         let before = &self.text[self.lines()[line] as usize..offset];
         let units = match encoding {
@@ -120,16 +121,17 @@ impl Source {
         };
         let text = self.line(line as usize + 1).unwrap_or_default();
         let text = text.trim_end_matches(['\n', '\r']);
-        let mut left = units as usize;
+
+        let mut remaining_units = units as usize;
         for (at, c) in text.char_indices() {
             let width = match encoding {
                 Encoding::Utf8 => c.len_utf8(),
                 Encoding::Utf16 => c.len_utf16(),
             };
-            if left < width {
+            if remaining_units < width {
                 return start + at as u32;
             }
-            left -= width;
+            remaining_units -= width;
         }
         start + text.len() as u32
     }
@@ -169,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn positions_and_offsets_are_inverse_in_both_encodings() {
+    fn offset_inverts_position_in_both_encodings() {
         let text = "a = \"ä😀\"\r\n\nb = 1";
         let source = Source::new("x", text);
         let ends = text.char_indices().map(|(i, _)| i).chain([text.len()]);
@@ -184,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_position_outside_of_the_text_is_the_nearest_inside() {
+    fn offset_clamps_positions_outside_the_text() {
         let source = Source::new("x", "ä😀\nb");
         assert_eq!(source.offset(0, 99, Encoding::Utf16), 6);
         assert_eq!(source.offset(9, 0, Encoding::Utf16), 8);

@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_position_is_in_the_first_slice_that_ends_after_it() {
+    fn slice_of_agrees_with_slice_end() {
         for (oldest, limit) in [(3, 16), (2, 7), (5, 3), (0, 4)] {
             let stale = Staleness { newest: 0, oldest };
             for position in 0..limit {

@@ -4,13 +4,13 @@ use serde::{Deserialize, Serialize};
 
 use super::{ExprRef, NodeKind, RolloutId};
 
-/// The responses that a call makes, and their given beginnings. All expressions are over some axes of the responses.
+/// Which responses a call samples, and the prefix that each begins with. All expressions broadcast to the responses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Start {
     /// A boolean. Where it is false, the response is empty.
     pub condition: Option<ExprRef>,
     pub prefix: Option<Prefix>,
-    /// The most tokens of the prefix that are kept.
+    /// Maximum number of prefix tokens to keep.
     pub keep: Option<ExprRef>,
 }
 
@@ -19,7 +19,8 @@ pub struct Start {
 pub enum Prefix {
     /// A text, which is continued.
     Text(ExprRef),
-    /// The text of an `answer`, with its end token and its limit. Unlike that rollout, it is known for batches that begin early.
+    /// The text of an `answer`, with EOS appended and truncated to `limit` tokens. The text is used instead of the
+    /// `answer`'s rollout, since it is also available for batches that `stale:` samples ahead.
     Answer { text: ExprRef, limit: usize },
     /// The responses of another rollout.
     Rollout(RolloutId),
@@ -31,7 +32,7 @@ impl Start {
         *self == Start::default()
     }
 
-    /// The expressions that it reads.
+    /// The expressions of `where:`, `prefix:` and `keep:`.
     pub fn operands(&mut self) -> impl Iterator<Item = &mut ExprRef> {
         let text = match &mut self.prefix {
             Some(Prefix::Text(text) | Prefix::Answer { text, .. }) => Some(text),
@@ -40,7 +41,7 @@ impl Start {
         self.condition.iter_mut().chain(text).chain(&mut self.keep)
     }
 
-    /// The rollout whose tokens it reads.
+    /// The rollout that supplies the prefix, if any.
     pub fn source(&self) -> Option<RolloutId> {
         match self.prefix {
             Some(Prefix::Rollout(rollout)) => Some(rollout),

@@ -137,11 +137,11 @@ impl Diagnostic {
 
     /// Attaches a fix that needs the user's confirmation.
     pub fn guess(self, title: impl Into<String>, edits: Vec<(Span, String)>) -> Self {
-        let mut d = self.fix(title, edits);
-        if let Some(fix) = &mut d.fix {
+        let mut diagnostic = self.fix(title, edits);
+        if let Some(fix) = &mut diagnostic.fix {
             fix.certainty = Certainty::Guess;
         }
-        d
+        diagnostic
     }
 
     /// The code; `None` if there is none, or if this version of rlhf does not have it.

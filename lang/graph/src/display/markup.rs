@@ -25,7 +25,7 @@ mod tests {
     use super::escaped;
 
     #[test]
-    fn markup_and_control_characters_become_text() {
+    fn escaped_replaces_markup_and_control_characters() {
         assert_eq!(
             escaped("<b a=\"1\" c='2'>&\u{0}\u{1b}\r\n\t"),
             "&lt;b a=&quot;1&quot; c=&#39;2&#39;&gt;&amp;\u{fffd}\u{fffd}\u{fffd}\n\t"

@@ -17,24 +17,26 @@ pub fn number(x: f64) -> String {
 
 /// Whole numbers are written in full, very small and very large ones with an exponent.
 fn significant(x: f64, digits: i32) -> String {
-    let size = x.abs();
+    let magnitude = x.abs();
     if !x.is_finite() {
         return NONE.into();
     }
     if x == 0.0 {
         return "0".into();
     }
-    if !(1e-3..1e7).contains(&size) {
+
+    if !(1e-3..1e7).contains(&magnitude) {
         let text = format!("{x:.2e}");
         let (digits, exponent) = text.split_once('e').unwrap_or((&text, "0"));
-        return format!("{}e{exponent}", trimmed(digits));
+        return format!("{}e{exponent}", trim_trailing_zeros(digits));
     }
-    let decimals = (digits - 1 - size.log10().floor() as i32).clamp(0, 5);
-    trimmed(&format!("{x:.*}", decimals as usize)).into()
+
+    let decimals = (digits - 1 - magnitude.log10().floor() as i32).clamp(0, 5);
+    trim_trailing_zeros(&format!("{x:.*}", decimals as usize)).into()
 }
 
 /// Removes trailing zeros after the decimal point.
-fn trimmed(digits: &str) -> &str {
+fn trim_trailing_zeros(digits: &str) -> &str {
     if digits.contains('.') { digits.trim_end_matches('0').trim_end_matches('.') } else { digits }
 }
 
@@ -59,14 +61,16 @@ pub fn duration(seconds: f64) -> String {
         s if s.abs() < 0.1 => return format!("{} ms", number((s * 1e4).round() / 10.0)),
         _ => (),
     }
+
     // 59.96 would round to 60 s.
     if !seconds.is_finite() || seconds < 59.95 {
         return format!("{} s", number(seconds));
     }
-    let whole = seconds.round() as u64;
-    match whole {
-        0..3600 => format!("{} min {} s", whole / 60, whole % 60),
-        _ => format!("{} h {} min", whole / 3600, whole % 3600 / 60),
+
+    let total_seconds = seconds.round() as u64;
+    match total_seconds {
+        0..3600 => format!("{} min {} s", total_seconds / 60, total_seconds % 60),
+        _ => format!("{} h {} min", total_seconds / 3600, total_seconds % 3600 / 60),
     }
 }
 
@@ -133,20 +137,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_have_three_digits_that_count() {
+    fn number_keeps_three_significant_digits() {
         let shown = [0.0, 0.5, 0.123456, 0.0012345, -1.0, 21.34, 12345.6, 1.234e-4, 2e9, f64::NAN];
         assert_eq!(shown.map(number), ["0", "0.5", "0.123", "0.00123", "-1", "21.3", "12346", "1.23e-4", "2e9", "–"]);
     }
 
     #[test]
-    fn metrics_keep_four_digits() {
+    fn metric_keeps_four_significant_digits() {
         let shown = [0.123456, 0.0012345, 21.34, 12345.6, 1.234e-4].map(metric);
         assert_eq!(shown, ["0.1235", "0.00123", "21.34", "12346", "1.23e-4"]);
         assert_eq!(metric(None), "–");
     }
 
     #[test]
-    fn quantities_have_units() {
+    fn quantities_are_formatted_with_their_units() {
         assert_eq!(
             [1e-5, 0.00172, 0.1284, 19.84, 59.97, 492.0, 11_100.0, f64::NAN].map(duration),
             ["0 ms", "1.7 ms", "0.128 s", "19.8 s", "1 min 0 s", "8 min 12 s", "3 h 5 min", "– s"]

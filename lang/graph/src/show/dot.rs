@@ -9,6 +9,7 @@ pub fn dot(graph: &Graph) -> String {
         "digraph {} {{\n  rankdir=TB;\n  node [fontname=\"sans-serif\", shape=box, style=\"rounded\"];\n  edge [fontname=\"sans-serif\", fontsize=10];\n",
         quoted(&graph.name)
     );
+
     for (scope, title) in scopes(graph) {
         let id = match scope {
             Scope::Step => "cluster_step".to_string(),
@@ -20,6 +21,7 @@ pub fn dot(graph: &Graph) -> String {
         }
         out += "  }\n";
     }
+
     for (from, to, edge) in graph.dag.edges() {
         let style = match edge {
             Edge::Version(_) => ", style=dashed",

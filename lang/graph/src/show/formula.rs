@@ -4,27 +4,28 @@ use crate::{AxisId, AxisSize, Binary, Builtin, ExprRef, Graph, KeyMatch, Op, Red
 
 /// Maximum number of operations before a formula ends in `…`. Shared subexpressions are repeated, so a formula can be
 /// far longer than its DAG.
-const LENGTH: usize = 80;
+const MAX_OPS: usize = 80;
 
 /// An expression as text; values appear by their names.
 pub fn formula(graph: &Graph, e: ExprRef) -> String {
-    let mut writer = Writer { graph, left: LENGTH };
+    let mut writer = Writer { graph, remaining_ops: MAX_OPS };
     writer.write(e, 0)
 }
 
 struct Writer<'g> {
     graph: &'g Graph,
-    left: usize,
+    remaining_ops: usize,
 }
 
 impl Writer<'_> {
-    /// Formats `e` in a context of precedence `outer`; an operator of lower precedence gets parentheses.
-    fn write(&mut self, e: ExprRef, outer: u8) -> String {
-        if self.left == 0 {
+    /// Formats `id` in a context of precedence `outer`; an operator of lower precedence gets parentheses.
+    fn write(&mut self, id: ExprRef, outer: u8) -> String {
+        if self.remaining_ops == 0 {
             return "…".into();
         }
-        self.left -= 1;
-        let expr = self.graph.expr(e);
+        self.remaining_ops -= 1;
+
+        let expr = self.graph.expr(id);
         let args = &expr.args;
         match &expr.op {
             Op::Number(v) => number(*v),
@@ -48,10 +49,10 @@ impl Writer<'_> {
             Op::Unary(u) => self.call(Builtin::Unary(*u), args, &[]),
             Op::Binary(b) => self.binary(*b, args[0], args[1], outer),
             Op::Select => {
-                let c = self.write(args[0], 0);
-                let a = self.write(args[1], 0);
-                let b = self.write(args[2], 0);
-                parens(format!("if {c} then {a} else {b}"), 0, outer.min(1))
+                let condition = self.write(args[0], 0);
+                let then = self.write(args[1], 0);
+                let otherwise = self.write(args[2], 0);
+                parens(format!("if {condition} then {then} else {otherwise}"), 0, outer.min(1))
             }
             Op::Clamp => self.call(Builtin::Clamp, args, &[]),
             Op::Stop => self.call(Builtin::Stop, args, &[]),
@@ -60,8 +61,8 @@ impl Writer<'_> {
                 if *biased {
                     extra.push("biased: true".into());
                 }
-                let share = args.get(1).filter(|operand| !self.is_score_mask(**operand));
-                extra.extend(share.map(|share| self.write(*share, 0)));
+                let quantile = args.get(1).filter(|operand| !self.is_score_mask(**operand));
+                extra.extend(quantile.map(|quantile| self.write(*quantile, 0)));
                 self.call(Builtin::Reduce(*op), &args[..1], &extra)
             }
             Op::Keyed { op, axes, matching, .. } => {
@@ -125,7 +126,7 @@ impl Writer<'_> {
     }
 
     fn binary(&mut self, op: Binary, a: ExprRef, b: ExprRef, outer: u8) -> String {
-        let (sign, level) = match op {
+        let (symbol, precedence) = match op {
             Binary::Min => return self.call(Builtin::Reduce(Reduce::Min), &[a, b], &[]),
             Binary::Max => return self.call(Builtin::Reduce(Reduce::Max), &[a, b], &[]),
             Binary::Or => ("or", 1),
@@ -143,11 +144,12 @@ impl Writer<'_> {
             Binary::Rem => ("%", 5),
             Binary::Pow => ("^", 8),
         };
+
         // `^` is right-associative, the others are left-associative.
-        let right = u8::from(op == Binary::Pow);
-        let x = self.write(a, level + right);
-        let y = self.write(b, level + 1 - right);
-        parens(format!("{x} {sign} {y}"), level, outer)
+        let right_associative = u8::from(op == Binary::Pow);
+        let left = self.write(a, precedence + right_associative);
+        let right = self.write(b, precedence + 1 - right_associative);
+        parens(format!("{left} {symbol} {right}"), precedence, outer)
     }
 
     fn call(&mut self, function: Builtin, args: &[ExprRef], extra: &[String]) -> String {
@@ -175,8 +177,8 @@ impl Writer<'_> {
     }
 }
 
-fn parens(text: String, level: u8, outer: u8) -> String {
-    if level < outer {
+fn parens(text: String, precedence: u8, outer: u8) -> String {
+    if precedence < outer {
         return format!("({text})");
     }
     text

@@ -20,15 +20,16 @@ pub(super) struct Drawing {
     pub edges: Vec<Vec<(f64, f64, f64)>>,
 }
 
-const GAP: f64 = 24.0;
+const CELL_GAP: f64 = 24.0;
 /// Gap between two layers; all bends lie in it.
-const RISE: f64 = 22.0;
+const LAYER_GAP: f64 = 22.0;
 const MARGIN: f64 = 24.0;
 /// Width of an unlabelled edge.
-const LINE: f64 = 10.0;
+const EDGE_WIDTH: f64 = 10.0;
 /// Iterations of ordering and of placement; enough for graphs this small.
 const ROUNDS: usize = 24;
 
+/// A node, or the part of an edge within one layer. `above` and `below` are the indices of the connected cells.
 struct Cell {
     layer: usize,
     width: f64,
@@ -41,6 +42,7 @@ struct Cell {
 pub(super) fn layout(input: &LayoutInput) -> Drawing {
     let ranks = ranks(input);
     let mut cells: Vec<Cell> = input.nodes.iter().zip(&ranks).map(|((w, h), rank)| cell(2 * rank, *w, *h)).collect();
+
     let mut chains: Vec<Vec<usize>> = vec![];
     for (from, to, w, h) in &input.edges {
         let top = 2 * ranks[*from];
@@ -49,28 +51,32 @@ pub(super) fn layout(input: &LayoutInput) -> Drawing {
         let mut above = *from;
         // The label sits on the layer below its source.
         for layer in top + 1..bottom {
-            let (w, h) = if layer == top + 1 { (*w, *h) } else { (LINE, 0.0) };
-            let at = cells.len();
+            let (w, h) = if layer == top + 1 { (*w, *h) } else { (EDGE_WIDTH, 0.0) };
+            let index = cells.len();
             cells.push(cell(layer, w, h));
-            link(&mut cells, above, at);
-            chain.push(at);
-            above = at;
+            link(&mut cells, above, index);
+            chain.push(index);
+            above = index;
         }
         link(&mut cells, above, *to);
         chains.push(chain);
     }
+
     let mut layers = by_layer(&cells);
-    order(&mut layers, &mut cells);
-    place(&layers, &mut cells);
+    reduce_crossings(&mut layers, &mut cells);
+    assign_x_positions(&layers, &mut cells);
+
+    // Shift the drawing so that its leftmost cell begins at the margin.
     let left = cells.iter().map(|c| c.x - c.width / 2.0).fold(f64::INFINITY, f64::min);
     let left = if left.is_finite() { left } else { 0.0 };
     cells.iter_mut().for_each(|c| c.x += MARGIN - left);
+
     let (bands, height) = bands(&layers, &cells);
     let centre = |i: usize| {
         let (top, bottom) = bands[cells[i].layer];
         (cells[i].x, (top + bottom) / 2.0)
     };
-    let stretch = |i: usize| {
+    let segment = |i: usize| {
         let (top, bottom) = bands[cells[i].layer];
         (cells[i].x, top, bottom)
     };
@@ -78,7 +84,7 @@ pub(super) fn layout(input: &LayoutInput) -> Drawing {
         width: cells.iter().map(|c| c.x + c.width / 2.0).fold(0.0, f64::max) + MARGIN,
         height,
         nodes: (0..input.nodes.len()).map(centre).collect(),
-        edges: chains.iter().map(|chain| chain.iter().map(|i| stretch(*i)).collect()).collect(),
+        edges: chains.iter().map(|chain| chain.iter().map(|i| segment(*i)).collect()).collect(),
     }
 }
 
@@ -116,23 +122,25 @@ fn by_layer(cells: &[Cell]) -> Vec<Vec<usize>> {
 }
 
 /// Reduces crossings by the barycentre heuristic, sweeping downwards and upwards.
-fn order(layers: &mut [Vec<usize>], cells: &mut [Cell]) {
+fn reduce_crossings(layers: &mut [Vec<usize>], cells: &mut [Cell]) {
     let count = layers.len();
     for round in 0..ROUNDS {
         for (i, cell) in layers.iter().flat_map(|l| l.iter().enumerate()) {
             cells[*cell].x = i as f64;
         }
-        let down = round % 2 == 0;
+
+        let is_downward = round % 2 == 0;
         for step in 0..count {
-            let layer = if down { step } else { count - 1 - step };
-            let mean = |i: usize| {
-                let near = if down { &cells[i].above } else { &cells[i].below };
-                match near.len() {
+            let layer = if is_downward { step } else { count - 1 - step };
+            let barycentre = |i: usize| {
+                let neighbours = if is_downward { &cells[i].above } else { &cells[i].below };
+                match neighbours.len() {
                     0 => cells[i].x,
-                    n => near.iter().map(|j| cells[*j].x).sum::<f64>() / n as f64,
+                    n => neighbours.iter().map(|j| cells[*j].x).sum::<f64>() / n as f64,
                 }
             };
-            let mut keyed: Vec<(f64, usize)> = layers[layer].iter().map(|i| (mean(*i), *i)).collect();
+
+            let mut keyed: Vec<(f64, usize)> = layers[layer].iter().map(|i| (barycentre(*i), *i)).collect();
             keyed.sort_by(|a, b| a.0.total_cmp(&b.0));
             layers[layer] = keyed.into_iter().map(|(_, i)| i).collect();
             for (x, i) in layers[layer].iter().enumerate() {
@@ -143,48 +151,52 @@ fn order(layers: &mut [Vec<usize>], cells: &mut [Cell]) {
 }
 
 /// Assigns x positions: each cell near the mean of its neighbours, in order and without overlap.
-fn place(layers: &[Vec<usize>], cells: &mut [Cell]) {
+fn assign_x_positions(layers: &[Vec<usize>], cells: &mut [Cell]) {
     for layer in layers {
         let mut x = 0.0;
         for i in layer {
             cells[*i].x = x + cells[*i].width / 2.0;
-            x += cells[*i].width + GAP;
+            x += cells[*i].width + CELL_GAP;
         }
     }
+
     for round in 0..ROUNDS {
         let mut order: Vec<usize> = (0..layers.len()).collect();
         if round % 2 == 1 {
             order.reverse();
         }
         for layer in order {
-            settle(&layers[layer], cells, round % 2 == 0);
+            align_layer(&layers[layer], cells, round % 2 == 0);
         }
     }
 }
 
-fn settle(layer: &[usize], cells: &mut [Cell], down: bool) {
+/// Moves the cells of one layer towards their neighbours in the previous layer of the sweep.
+fn align_layer(layer: &[usize], cells: &mut [Cell], down: bool) {
     let target: Vec<f64> = layer
         .iter()
         .map(|i| {
-            let c = &cells[*i];
-            let near = match (down, c.above.is_empty(), c.below.is_empty()) {
-                (_, true, true) => return c.x,
-                (true, false, _) | (false, _, true) => &c.above,
-                _ => &c.below,
+            let cell = &cells[*i];
+            let neighbours = match (down, cell.above.is_empty(), cell.below.is_empty()) {
+                (_, true, true) => return cell.x,
+                (true, false, _) | (false, _, true) => &cell.above,
+                _ => &cell.below,
             };
-            near.iter().map(|j| cells[*j].x).sum::<f64>() / near.len() as f64
+            neighbours.iter().map(|j| cells[*j].x).sum::<f64>() / neighbours.len() as f64
         })
         .collect();
+
     // Cells are pushed apart from the left and from the right; the mean of both results keeps the gaps.
-    let apart = |a: usize, b: usize| (cells[a].width + cells[b].width) / 2.0 + GAP;
+    let min_distance = |a: usize, b: usize| (cells[a].width + cells[b].width) / 2.0 + CELL_GAP;
     let mut right = target.clone();
     for k in 1..layer.len() {
-        right[k] = right[k].max(right[k - 1] + apart(layer[k - 1], layer[k]));
+        right[k] = right[k].max(right[k - 1] + min_distance(layer[k - 1], layer[k]));
     }
     let mut left = target;
     for k in (1..layer.len()).rev() {
-        left[k - 1] = left[k - 1].min(left[k] - apart(layer[k - 1], layer[k]));
+        left[k - 1] = left[k - 1].min(left[k] - min_distance(layer[k - 1], layer[k]));
     }
+
     for (k, i) in layer.iter().enumerate() {
         cells[*i].x = (left[k] + right[k]) / 2.0;
     }
@@ -197,7 +209,7 @@ fn bands(layers: &[Vec<usize>], cells: &[Cell]) -> (Vec<(f64, f64)>, f64) {
     for layer in layers {
         let tallest = layer.iter().map(|i| cells[*i].height).fold(0.0, f64::max);
         bands.push((y, y + tallest));
-        y += tallest + RISE;
+        y += tallest + LAYER_GAP;
     }
-    (bands, y - RISE + MARGIN)
+    (bands, y - LAYER_GAP + MARGIN)
 }

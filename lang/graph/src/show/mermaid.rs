@@ -17,8 +17,9 @@ pub fn mermaid(graph: &Graph) -> String {
         }
         out += "  end\n";
     }
+
     for wire in wires(graph) {
-        let lines: Vec<String> = wire.lines.iter().map(|l| escaped(l)).collect();
+        let lines: Vec<String> = wire.lines.iter().map(|line| escaped(line)).collect();
         let text = lines.join("<br/>");
         let arrow = if wire.version { format!("-. \"{text}\" .->") } else { format!("-- \"{text}\" -->") };
         out += &format!("  n{} {arrow} n{}\n", wire.from.0, wire.to.0);

@@ -27,11 +27,11 @@ fn describe(graph: &Graph, id: NodeId) -> String {
                 super::AxisSize::Fixed(n) => count(n, "row"),
                 _ => "every row".into(),
             };
-            let filter = filter.map(|e| format!(" where {}", short(&formula(graph, e))));
+            let filter = filter.map(|expr| format!(" where {}", truncate(&formula(graph, expr))));
             let priority = match graph.priority(*axis) {
-                Some(super::Priority::Score(e)) => format!(" by {}", short(&formula(graph, e))),
-                Some(super::Priority::Weight(e)) => {
-                    format!(" weight {}", short(&formula(graph, e)))
+                Some(super::Priority::Score(expr)) => format!(" by {}", truncate(&formula(graph, expr))),
+                Some(super::Priority::Weight(expr)) => {
+                    format!(" weight {}", truncate(&formula(graph, expr)))
                 }
                 None => String::new(),
             };
@@ -42,20 +42,22 @@ fn describe(graph: &Graph, id: NodeId) -> String {
             text.extend(
                 node.kind.other_models().into_iter().map(|other| format!(" and {}", version(graph, other, node.scope))),
             );
-            text += &format!(", from {}", short(&prompt(graph, *from, *chat)));
+            text += &format!(", from {}", truncate(&prompt(graph, *from, *chat)));
             if let Some(with) = with {
                 text += &format!(", with {}", graph.rewards[with.env.0 as usize].name);
             }
+
             match start.prefix {
                 Some(Prefix::Rollout(source)) => text += &format!(", prefix {}", graph.rollout(source).name),
                 Some(Prefix::Text(given) | Prefix::Answer { text: given, .. }) => {
-                    text += &format!(", prefix {}", short(&formula(graph, given)))
+                    text += &format!(", prefix {}", truncate(&formula(graph, given)))
                 }
                 None => {}
             }
             for (name, operand) in [("keep", start.keep), ("where", start.condition)] {
-                text.extend(operand.map(|e| format!(", {name} {}", short(&formula(graph, e)))));
+                text.extend(operand.map(|expr| format!(", {name} {}", truncate(&formula(graph, expr)))));
             }
+
             text += &format!(", temperature {}", sampling.temperature);
             if let Some(p) = sampling.top_p {
                 text += &format!(", top_p {p}");
@@ -72,10 +74,11 @@ fn describe(graph: &Graph, id: NodeId) -> String {
             if sampling.replay_routing {
                 text += ", routing replayed";
             }
+
             match *stale {
                 super::Stale::Plain(0) => {}
                 super::Stale::Plain(_) => text += ", one version old",
-                super::Stale::Range(a, b) => text += &format!(", {a} to {b} versions old"),
+                super::Stale::Range(newest, oldest) => text += &format!(", {newest} to {oldest} versions old"),
             }
             if sampling.min_tokens > 0 {
                 text += &format!(", min_tokens {}", sampling.min_tokens);
@@ -87,22 +90,22 @@ fn describe(graph: &Graph, id: NodeId) -> String {
             text
         }
         NodeKind::Answer { prompt: from, chat, text, .. } => {
-            format!("{} as responses to {}", short(&formula(graph, *text)), short(&prompt(graph, *from, *chat)))
+            format!("{} as responses to {}", truncate(&formula(graph, *text)), truncate(&prompt(graph, *from, *chat)))
         }
         NodeKind::Select { from, by, .. } => {
             let from = &graph.rollout(*from).name;
             match by {
-                Selection::Prompt { prompt: e, chat, .. } => {
-                    format!("put {from} behind {}", short(&prompt(graph, *e, *chat)))
+                Selection::Prompt { prompt: expr, chat, .. } => {
+                    format!("put {from} behind {}", truncate(&prompt(graph, *expr, *chat)))
                 }
                 Selection::Latest(_) => format!("recall the latest responses of {from} to these rows"),
                 Selection::Pooled(_) => format!("replay earlier responses of {from}"),
                 Selection::Steps { separator: None, .. } => format!("split {from} into turns"),
                 Selection::Steps { separator: Some(at), .. } if graph.expr(*at).ty.elem == Elem::Bool => {
-                    format!("split {from} at {}", short(&formula(graph, *at)))
+                    format!("split {from} at {}", truncate(&formula(graph, *at)))
                 }
                 Selection::Steps { separator: Some(separator), .. } => {
-                    format!("split {from} after {}", short(&formula(graph, *separator)))
+                    format!("split {from} after {}", truncate(&formula(graph, *separator)))
                 }
                 Selection::Pick { .. } => format!("pick one response of {from}"),
                 Selection::Top { into, .. } => match graph.axis(*into).size {
@@ -117,21 +120,21 @@ fn describe(graph: &Graph, id: NodeId) -> String {
         NodeKind::EmaUpdate { model, toward, .. } => {
             format!("move {} towards {}", graph.model(*model).name, graph.model(*toward).name)
         }
-        NodeKind::Forward(f) => format!("score by {}", version(graph, f.model, node.scope)),
+        NodeKind::Forward(forward) => format!("score by {}", version(graph, forward.model, node.scope)),
         NodeKind::Reward { reward, .. } => {
             format!("reward {}", graph.rewards[reward.0 as usize].name)
         }
         NodeKind::Map { .. } => "compute".into(),
-        NodeKind::Train(t) => {
-            let mut text = format!("make the next version of {}", graph.model(t.model).name);
-            if let Some(over) = t.over {
+        NodeKind::Train(train) => {
+            let mut text = format!("make the next version of {}", graph.model(train.model).name);
+            if let Some(over) = train.over {
                 text += &format!(" over {}", graph.axis(over).name);
             }
-            if let Some(n) = t.minibatch {
+            if let Some(n) = train.minibatch {
                 text += &format!(", minibatch {n}");
             }
-            if t.epochs > 1 {
-                text += &format!(", {}", count(t.epochs, "epoch"));
+            if train.epochs > 1 {
+                text += &format!(", {}", count(train.epochs, "epoch"));
             }
             text
         }
@@ -146,7 +149,7 @@ fn prompt(graph: &Graph, prompt: ExprRef, chat: bool) -> String {
 }
 
 /// Truncates a formula that shares a line; the text rendering shows it in full.
-fn short(formula: &str) -> String {
+fn truncate(formula: &str) -> String {
     const LONGEST: usize = 48;
     if formula.chars().count() <= LONGEST {
         return formula.into();
@@ -173,24 +176,24 @@ fn version(graph: &Graph, model: ModelId, scope: Scope) -> String {
 }
 
 /// Whether a node makes the next version of a model.
-fn makes(graph: &Graph, id: NodeId, model: ModelId) -> bool {
+fn updates_model(graph: &Graph, id: NodeId, model: ModelId) -> bool {
     graph.dag.node(id).kind.changes() == Some(model)
 }
 
 /// The label of an edge: `roll.logp: float[B, G, T]`, `policy@new`.
 fn label(graph: &Graph, from: NodeId, edge: &Edge) -> String {
     match edge {
-        Edge::Data(v) => {
-            let v = graph.value(*v);
-            format!("{}: {}", v.name, graph.show_type(&v.ty))
+        Edge::Data(value) => {
+            let value = graph.value(*value);
+            format!("{}: {}", value.name, graph.show_type(&value.ty))
         }
         Edge::Rollout(r) => {
             let rollout = graph.rollout(*r);
             format!("{}: {}", rollout.name, tokens(graph, rollout))
         }
-        Edge::Version(m) => {
-            let which = if makes(graph, from, *m) { "new" } else { "start" };
-            format!("{}@{which}", graph.model(*m).name)
+        Edge::Version(model) => {
+            let which = if updates_model(graph, from, *model) { "new" } else { "start" };
+            format!("{}@{which}", graph.model(*model).name)
         }
     }
 }
@@ -216,8 +219,8 @@ fn wires(graph: &Graph) -> Vec<Wire> {
     for (from, to, edge) in graph.dag.edges() {
         let version = matches!(edge, Edge::Version(_));
         let text = label(graph, from, edge);
-        let known = wires.iter_mut().find(|w| (w.from, w.to, w.version) == (from, to, version));
-        match known {
+        let existing = wires.iter_mut().find(|w| (w.from, w.to, w.version) == (from, to, version));
+        match existing {
             Some(wire) => wire.lines.push(text),
             None => wires.push(Wire { from, to, version, lines: vec![text] }),
         }

@@ -6,9 +6,9 @@ use crate::display::markup;
 use crate::{Graph, NodeId, NodeKind, Scope};
 
 /// Upper estimates of a character's width in the 13 px and 11 px fonts.
-const WIDE: f64 = 7.6;
-const NARROW: f64 = 6.3;
-const LINE: f64 = 14.0;
+const TITLE_CHAR_WIDTH: f64 = 7.6;
+const TEXT_CHAR_WIDTH: f64 = 6.3;
+const LINE_HEIGHT: f64 = 14.0;
 
 /// An edge between two boxes, given by their indices.
 struct Wire {
@@ -26,54 +26,61 @@ pub fn svg(graph: &Graph) -> String {
         .into_iter()
         .map(|w| Wire { from: index(w.from), to: index(w.to), dashed: w.version, lines: w.lines })
         .collect();
+
     let boxes: Vec<(String, String)> =
         nodes.iter().map(|id| (graph.dag.node(*id).name.clone(), describe(graph, *id))).collect();
     let input = LayoutInput {
         nodes: boxes
             .iter()
-            .map(|(name, what)| (text_width(name, WIDE).max(text_width(what, NARROW)) + 28.0, 46.0))
+            .map(|(name, description)| {
+                (text_width(name, TITLE_CHAR_WIDTH).max(text_width(description, TEXT_CHAR_WIDTH)) + 28.0, 46.0)
+            })
             .collect(),
         edges: wires
             .iter()
             .map(|w| {
-                let width = w.lines.iter().map(|l| text_width(l, NARROW)).fold(0.0, f64::max);
-                (w.from, w.to, width + 8.0, w.lines.len() as f64 * LINE + 4.0)
+                let width = w.lines.iter().map(|l| text_width(l, TEXT_CHAR_WIDTH)).fold(0.0, f64::max);
+                (w.from, w.to, width + 8.0, w.lines.len() as f64 * LINE_HEIGHT + 4.0)
             })
             .collect(),
     };
-    let place = layout(&input);
+    let drawing = layout(&input);
+
     let mut out = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {w:.0} {h:.0}\" width=\"{w:.0}\" height=\"{h:.0}\" font-family=\"system-ui, sans-serif\">\n<title>{}</title>\n<defs><marker id=\"tip\" viewBox=\"0 0 8 8\" refX=\"7\" refY=\"4\" markerWidth=\"7\" markerHeight=\"7\" orient=\"auto\"><path d=\"M0 0L8 4L0 8z\" fill=\"#667\"/></marker></defs>\n<rect width=\"100%\" height=\"100%\" fill=\"#fff\"/>\n",
         escaped(&graph.name),
-        w = place.width,
-        h = place.height,
+        w = drawing.width,
+        h = drawing.height,
     );
+
     for (i, wire) in wires.iter().enumerate() {
-        line(&mut out, &input, &place, i, wire);
+        draw_edge(&mut out, &input, &drawing, i, wire);
     }
     for (i, wire) in wires.iter().enumerate() {
-        label_text(&mut out, &input, &place, i, wire);
+        draw_label(&mut out, &input, &drawing, i, wire);
     }
     for (i, id) in nodes.iter().enumerate() {
-        node_box(&mut out, graph, *id, &boxes[i], input.nodes[i], place.nodes[i]);
+        draw_node(&mut out, graph, *id, &boxes[i], input.nodes[i], drawing.nodes[i]);
     }
     out + "</svg>\n"
 }
 
 /// Draws an edge from the bottom of its source, through its segments, to the top of its target.
-fn line(out: &mut String, input: &LayoutInput, place: &Drawing, i: usize, wire: &Wire) {
-    let (fx, fy) = place.nodes[wire.from];
-    let (tx, ty) = place.nodes[wire.to];
-    let start = (fx, fy + input.nodes[wire.from].1 / 2.0);
-    let end = (tx, ty - input.nodes[wire.to].1 / 2.0 - 2.0);
+fn draw_edge(out: &mut String, input: &LayoutInput, drawing: &Drawing, i: usize, wire: &Wire) {
+    let (from_x, from_y) = drawing.nodes[wire.from];
+    let (to_x, to_y) = drawing.nodes[wire.to];
+    let start = (from_x, from_y + input.nodes[wire.from].1 / 2.0);
+    let end = (to_x, to_y - input.nodes[wire.to].1 / 2.0 - 2.0);
+
     let mut path = format!("M{:.1} {:.1}", start.0, start.1);
-    let mut at = start;
-    for (x, top, bottom) in &place.edges[i] {
-        path += &curve(at, (*x, *top));
+    let mut cursor = start;
+    for (x, top, bottom) in &drawing.edges[i] {
+        path += &curve(cursor, (*x, *top));
         path += &format!("L{x:.1} {bottom:.1}");
-        at = (*x, *bottom);
+        cursor = (*x, *bottom);
     }
-    path += &curve(at, end);
+    path += &curve(cursor, end);
+
     let dash = if wire.dashed { " stroke-dasharray=\"5 4\"" } else { "" };
     *out += &format!(
         "<path d=\"{path}\" fill=\"none\" stroke=\"#667\" stroke-width=\"1.2\"{dash} marker-end=\"url(#tip)\"/>\n"
@@ -85,8 +92,8 @@ fn curve(a: (f64, f64), b: (f64, f64)) -> String {
     format!("C{:.1} {middle:.1} {:.1} {middle:.1} {:.1} {:.1}", a.0, b.0, b.0, b.1)
 }
 
-fn label_text(out: &mut String, input: &LayoutInput, place: &Drawing, i: usize, wire: &Wire) {
-    let Some((x, top, bottom)) = place.edges[i].first() else {
+fn draw_label(out: &mut String, input: &LayoutInput, drawing: &Drawing, i: usize, wire: &Wire) {
+    let Some((x, top, bottom)) = drawing.edges[i].first() else {
         return;
     };
     let y = (top + bottom) / 2.0;
@@ -96,21 +103,22 @@ fn label_text(out: &mut String, input: &LayoutInput, place: &Drawing, i: usize, 
         x - w / 2.0,
         y - h / 2.0,
     );
+
     let style = if wire.dashed { " font-style=\"italic\"" } else { "" };
     for (k, text) in wire.lines.iter().enumerate() {
         *out += &format!(
             "<text x=\"{x:.1}\" y=\"{:.1}\" font-size=\"11\" text-anchor=\"middle\" fill=\"#334\"{style}>{}</text>\n",
-            y - h / 2.0 + LINE * (k as f64 + 0.85),
+            y - h / 2.0 + LINE_HEIGHT * (k as f64 + 0.85),
             escaped(text),
         );
     }
 }
 
-fn node_box(
+fn draw_node(
     out: &mut String,
     graph: &Graph,
     id: NodeId,
-    (name, what): &(String, String),
+    (name, description): &(String, String),
     (w, h): (f64, f64),
     (x, y): (f64, f64),
 ) {
@@ -128,6 +136,7 @@ fn node_box(
         Scope::Step => "",
         Scope::Eval(_) => " stroke-dasharray=\"2 2\"",
     };
+
     let left = x - w / 2.0;
     let top = y - h / 2.0;
     *out += &format!(
@@ -135,7 +144,7 @@ fn node_box(
         top + 19.0,
         escaped(name),
         top + 36.0,
-        escaped(what),
+        escaped(description),
     );
 }
 
