@@ -38,9 +38,9 @@ impl Sema<'_> {
             None => {}
         }
 
-        if self.live.is_none() {
+        if self.train_block.is_none() {
             let text = format!("assert {}", self.graph.assertions.len() + 1);
-            condition = self.map(&Name { text, span }, condition, span);
+            condition = self.add_map_node(&Name { text, span }, condition, span);
         }
         Some(Assertion { condition, message, span })
     }

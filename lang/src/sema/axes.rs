@@ -8,13 +8,13 @@ use crate::source::Span;
 use super::{Env, Sema, Val};
 
 /// The maximum number of tokens that one call may sample or read, over all responses.
-const ELEMENTS: usize = 1_000_000_000_000;
+const MAX_TOKENS_PER_CALL: usize = 1_000_000_000_000;
 
 impl Sema<'_> {
-    /// Rejects a rollout whose total number of tokens exceeds [`ELEMENTS`].
-    pub(crate) fn fits_one_call(&mut self, axes: &[AxisId], max: usize, span: Span) -> Option<()> {
+    /// Rejects a rollout whose total number of tokens exceeds [`MAX_TOKENS_PER_CALL`].
+    pub(crate) fn check_call_size(&mut self, axes: &[AxisId], max: usize, span: Span) -> Option<()> {
         let responses = axes.iter().filter_map(|a| self.fixed_size(*a)).fold(1, usize::saturating_mul);
-        if responses.saturating_mul(max) <= ELEMENTS {
+        if responses.saturating_mul(max) <= MAX_TOKENS_PER_CALL {
             return Some(());
         }
         self.fail(
@@ -23,7 +23,7 @@ impl Sema<'_> {
                 span,
                 format!("{responses} responses of up to {max} tokens are too many for one call"),
             )
-            .help(format!("one call can have at most {ELEMENTS} tokens in total")),
+            .help(format!("one call can have at most {MAX_TOKENS_PER_CALL} tokens in total")),
         )
     }
 
@@ -38,7 +38,7 @@ impl Sema<'_> {
 
     /// Sorts axes into canonical order: by introduction, with a ragged one last. A selection takes the position of its
     /// source axis.
-    pub(crate) fn ordered(&self, mut axes: Vec<AxisId>) -> Vec<AxisId> {
+    pub(crate) fn sorted_axes(&self, mut axes: Vec<AxisId>) -> Vec<AxisId> {
         axes.sort_by_key(|a| (self.is_ragged(*a), self.graph.origin(*a), *a));
         axes.dedup();
         axes
@@ -46,111 +46,116 @@ impl Sema<'_> {
 
     /// Broadcasts `operands`, each with its span, and returns the result's axes. An operand over all rows is narrowed
     /// to the row subset of another operand.
-    pub(crate) fn join(&mut self, operands: &mut [(ExprRef, Span)], span: Span) -> Option<Vec<AxisId>> {
+    pub(crate) fn join_axes(&mut self, operands: &mut [(ExprRef, Span)], span: Span) -> Option<Vec<AxisId>> {
         self.narrow(operands);
         self.align_steps(operands);
+
         let mut axes: Vec<AxisId> = vec![];
         let mut ragged: Option<(AxisId, Span)> = None;
-        for (e, at) in operands.iter() {
-            for a in self.ty(*e).axes.clone() {
-                if axes.contains(&a) {
+        for (operand, at) in operands.iter() {
+            for axis in self.ty(*operand).axes.clone() {
+                if axes.contains(&axis) {
                     continue;
                 }
-                let other = axes.iter().copied().find(|b| self.graph.origin(*b) == self.graph.origin(a));
-                axes.push(a);
-                if !self.is_ragged(a) {
-                    if let Some(b) = other {
-                        return self.parts_differ(b, a, span);
+                let same_origin =
+                    axes.iter().copied().find(|existing| self.graph.origin(*existing) == self.graph.origin(axis));
+                axes.push(axis);
+                if !self.is_ragged(axis) {
+                    if let Some(existing) = same_origin {
+                        return self.selection_mismatch(existing, axis, span);
                     }
                     continue;
                 }
                 if let Some((first, first_at)) = ragged {
-                    return self.ragged_mismatch(first, first_at, a, *at, span);
+                    return self.ragged_mismatch(first, first_at, axis, *at, span);
                 }
-                ragged = Some((a, *at));
+                ragged = Some((axis, *at));
             }
         }
+
         self.check_one_dataset(&axes, span)?;
-        if let Some((t, at)) = ragged {
-            let parents = self.graph.axis(t).parents.clone();
-            let stray = axes.iter().find(|a| **a != t && !parents.contains(a));
+        if let Some((tokens, at)) = ragged {
+            let parents = self.graph.axis(tokens).parents.clone();
+            let stray = axes.iter().find(|axis| **axis != tokens && !parents.contains(axis));
             if let Some(stray) = stray.copied() {
-                return self.stray_axis(t, at, stray, span);
+                return self.stray_axis(tokens, at, stray, span);
             }
         }
-        Some(self.ordered(axes))
+        Some(self.sorted_axes(axes))
     }
 
     /// E031 for two different selections of one axis.
-    fn parts_differ<T>(&mut self, a: AxisId, b: AxisId, span: Span) -> Option<T> {
-        let an = self.axis_name(a).to_string();
-        let bn = self.axis_name(b).to_string();
-        let of = self.axis_name(self.graph.origin(a)).to_string();
-        let what = if an == bn {
-            format!("these are two different selections of `{of}`")
+    fn selection_mismatch<T>(&mut self, a: AxisId, b: AxisId, span: Span) -> Option<T> {
+        let a_name = self.axis_name(a).to_string();
+        let b_name = self.axis_name(b).to_string();
+        let origin = self.axis_name(self.graph.origin(a)).to_string();
+        let problem = if a_name == b_name {
+            format!("these are two different selections of `{origin}`")
         } else {
-            format!("`{an}` and `{bn}` are different selections of `{of}`")
+            format!("`{a_name}` and `{b_name}` are different selections of `{origin}`")
         };
         self.fail(
             Diagnostic::error(
                 Code::RaggedMismatch,
                 span,
-                format!("{what} and cannot be combined element by element"),
+                format!("{problem} and cannot be combined element by element"),
             )
             .help(match self.graph.steps(a).or(self.graph.steps(b)) { Some(_) => "for rollouts that continue from steps, first reduce over the tokens and the group, which leaves one number per step", None => "reduce each first" }),
         )
     }
 
+    /// Reports operands with two different ragged axes.
     fn ragged_mismatch<T>(&mut self, a: AxisId, a_at: Span, b: AxisId, b_at: Span, span: Span) -> Option<T> {
-        let an = self.axis_name(a).to_string();
-        let bn = self.axis_name(b).to_string();
-        let what = if an == bn {
-            format!("two different response axes, both named `{an}`, cannot be combined element by element")
+        let a_name = self.axis_name(a).to_string();
+        let b_name = self.axis_name(b).to_string();
+        let message = if a_name == b_name {
+            format!("two different response axes, both named `{a_name}`, cannot be combined element by element")
         } else {
-            format!("`{an}` and `{bn}` are different response axes and cannot be combined element by element")
+            format!("`{a_name}` and `{b_name}` are different response axes and cannot be combined element by element")
         };
         let help = format!(
-            "reduce each first: `sum({}, {an})`, `sum({}, {bn})`",
+            "reduce each first: `sum({}, {a_name})`, `sum({}, {b_name})`",
             self.quote(a_at).trim_matches('`'),
             self.quote(b_at).trim_matches('`'),
         );
         self.fail(
-            Diagnostic::error(Code::RaggedMismatch, span, what)
-                .label(a_at, format!("over `{an}`"))
-                .label(b_at, format!("over `{bn}`"))
+            Diagnostic::error(Code::RaggedMismatch, span, message)
+                .label(a_at, format!("over `{a_name}`"))
+                .label(b_at, format!("over `{b_name}`"))
                 .help(help),
         )
     }
 
-    fn stray_axis<T>(&mut self, t: AxisId, at: Span, stray: AxisId, span: Span) -> Option<T> {
-        let over = self.graph.axis(t).parents.clone();
-        let tn = self.axis_name(t).to_string();
-        let sn = self.axis_name(stray).to_string();
+    /// Reports that the ragged axis `tokens` is combined with an axis that is not one of its parents.
+    fn stray_axis<T>(&mut self, tokens: AxisId, at: Span, stray: AxisId, span: Span) -> Option<T> {
+        let parents = self.graph.axis(tokens).parents.clone();
+        let tokens_name = self.axis_name(tokens).to_string();
+        let stray_name = self.axis_name(stray).to_string();
         let message = format!(
-            "the response axis `{tn}` has its own length for each of `{}`, so it cannot be combined with `{sn}`",
-            self.show_axes(&over)
+            "the response axis `{tokens_name}` has its own length for each of `{}`, so it cannot be combined with `{stray_name}`",
+            self.show_axes(&parents)
         );
         self.fail(
             Diagnostic::error(Code::RaggedMismatch, span, message)
-                .label(at, format!("over `{tn}`"))
-                .help(format!("reduce over `{tn}` or `{sn}` first")),
+                .label(at, format!("over `{tokens_name}`"))
+                .help(format!("reduce over `{tokens_name}` or `{stray_name}` first")),
         )
     }
 
-    /// Resolves an axis argument such as `T` or `[B, G]`; `of` is the value that must have these axes.
+    /// Resolves an axis argument such as `T` or `[B, G]`; `operand` is the value that must have these axes.
     pub(crate) fn axes_argument(
         &mut self,
         arg: &Expr,
         env: &mut Env,
-        of: Option<(ExprRef, Span)>,
+        operand: Option<(ExprRef, Span)>,
         verb: &str,
     ) -> Option<Vec<(AxisId, Span)>> {
         match &arg.kind {
-            ExprKind::Paren(inner) => self.axes_argument(inner, env, of, verb),
+            ExprKind::Paren(inner) => self.axes_argument(inner, env, operand, verb),
             ExprKind::List(entries) => {
                 let mut axes: Vec<(AxisId, Span)> = vec![];
                 for entry in entries {
-                    for (axis, at) in self.axes_argument(entry, env, of, verb)? {
+                    for (axis, at) in self.axes_argument(entry, env, operand, verb)? {
                         if let Some((_, first)) = axes.iter().find(|(a, _)| *a == axis) {
                             let name = self.axis_name(axis).to_string();
                             return self.fail(
@@ -172,21 +177,24 @@ impl Sema<'_> {
                 if let Some((val, def)) = &local {
                     self.record_val(arg.span, Some(*def), val);
                 }
+
                 match local.map(|(val, _)| val) {
-                    Some(Val::Axis(a)) => self.of(vec![(a, arg.span)], of, verb),
-                    Some(Val::Axes(axes)) => self.of(axes.into_iter().map(|a| (a, arg.span)).collect(), of, verb),
+                    Some(Val::Axis(a)) => self.match_operand_axes(vec![(a, arg.span)], operand, verb),
+                    Some(Val::Axes(axes)) => {
+                        self.match_operand_axes(axes.into_iter().map(|a| (a, arg.span)).collect(), operand, verb)
+                    }
                     Some(Val::Poison) => None,
-                    Some(_) => self.not_an_axis(arg, of),
-                    None => match of {
+                    Some(_) => self.not_an_axis(arg, operand),
+                    None => match operand {
                         Some(x) if self.resolves(name, env) => self.not_an_axis(arg, Some(x)),
-                        Some(_) if self.is_lost(name, env) => None,
+                        Some(_) if self.may_be_unparsed(name, env) => None,
                         Some(x) => self.no_such_axis(name, arg.span, x, verb),
-                        None => self.unknown(name, arg.span, env),
+                        None => self.unknown_name(name, arg.span, env),
                     },
                 }
             }
             ExprKind::Bad => None,
-            _ => self.not_an_axis(arg, of),
+            _ => self.not_an_axis(arg, operand),
         }
     }
 
@@ -194,18 +202,19 @@ impl Sema<'_> {
         self.item(name, env.module).is_some()
     }
 
-    fn of(
+    /// Maps each axis to the operand's version of it, which may be a selection. Fails if the operand lacks one.
+    fn match_operand_axes(
         &mut self,
         mut axes: Vec<(AxisId, Span)>,
-        of: Option<(ExprRef, Span)>,
+        operand: Option<(ExprRef, Span)>,
         verb: &str,
     ) -> Option<Vec<(AxisId, Span)>> {
-        if let Some(x) = of {
-            for (a, span) in &mut axes {
-                match self.axis_in(x.0, *a) {
-                    Some(own) => *a = own,
+        if let Some(x) = operand {
+            for (axis, span) in &mut axes {
+                match self.axis_in(x.0, *axis) {
+                    Some(matching) => *axis = matching,
                     None => {
-                        let name = self.axis_name(*a).to_string();
+                        let name = self.axis_name(*axis).to_string();
                         return self.no_such_axis(&name, *span, x, verb);
                     }
                 }
@@ -222,96 +231,108 @@ impl Sema<'_> {
         verb: &str,
     ) -> Option<T> {
         let axes = self.ty(x).axes.clone();
-        let what = self.quote(at);
+        let quoted = self.quote(at);
         let message = if axes.is_empty() {
-            format!("{what} is one number without axes, so it cannot be {verb} `{name}`")
+            format!("{quoted} is one number without axes, so it cannot be {verb} `{name}`")
         } else {
-            format!("{what} has axes `{}`, so it cannot be {verb} `{name}`", self.show_axes(&axes))
+            format!("{quoted} has axes `{}`, so it cannot be {verb} `{name}`", self.show_axes(&axes))
         };
         let shown = self.show_axes(&axes);
-        let mut d = Diagnostic::error(Code::NoSuchAxis, span, message).label(at, format!("axes `{shown}`"));
-        let part = axes.iter().find(|a| self.graph.axis(**a).of.is_some_and(|of| self.axis_name(of) == name));
+        let mut error = Diagnostic::error(Code::NoSuchAxis, span, message).label(at, format!("axes `{shown}`"));
+
+        let selection =
+            axes.iter().find(|a| self.graph.axis(**a).of.is_some_and(|source| self.axis_name(source) == name));
         if axes.first().is_some_and(|a| self.graph.steps(*a).is_some()) {
-            d = d.help(format!(
+            error = error.help(format!(
                 "reduce over `{}` first; the result has the axes of the steps",
                 self.show_axes(&axes[1..])
             ));
-        } else if let Some(part) = part {
-            d = d.help(format!("`{}` is the selected part of `{name}`", self.axis_name(*part)));
+        } else if let Some(selection) = selection {
+            error = error.help(format!("`{}` is the selected part of `{name}`", self.axis_name(*selection)));
         } else if !axes.is_empty() {
             let names: Vec<&str> = axes.iter().map(|a| self.axis_name(*a)).collect();
-            d = d.help(format!("it can be {verb} `{}`", names.join("` or `")));
+            error = error.help(format!("it can be {verb} `{}`", names.join("` or `")));
         }
-        self.fail(d)
+        self.fail(error)
     }
 
-    fn not_an_axis<T>(&mut self, arg: &Expr, of: Option<(ExprRef, Span)>) -> Option<T> {
-        let what = self.quote(arg.span);
-        let mut d = Diagnostic::error(Code::NoSuchAxis, arg.span, format!("{what} is not an axis"));
-        if let Some((x, _)) = of {
+    fn not_an_axis<T>(&mut self, arg: &Expr, operand: Option<(ExprRef, Span)>) -> Option<T> {
+        let quoted = self.quote(arg.span);
+        let mut error = Diagnostic::error(Code::NoSuchAxis, arg.span, format!("{quoted} is not an axis"));
+        if let Some((x, _)) = operand {
             let axes = self.ty(x).axes.clone();
-            d = d.help(format!("the axes here are `{}`", self.show_axes(&axes)));
+            error = error.help(format!("the axes here are `{}`", self.show_axes(&axes)));
         }
-        self.fail(d)
+        self.fail(error)
     }
 
     /// E035 if a reduction keeps a ragged axis but removes an axis that it is ragged over.
-    pub(crate) fn keeps_parents(&mut self, removed: &[AxisId], kept: &[AxisId], at: Span, span: Span) -> Option<()> {
+    pub(crate) fn check_parents_kept(
+        &mut self,
+        removed: &[AxisId],
+        kept: &[AxisId],
+        at: Span,
+        span: Span,
+    ) -> Option<()> {
         let Some(ragged) = kept.iter().copied().find(|a| self.is_ragged(*a)) else {
             return Some(());
         };
         let parents = &self.graph.axis(ragged).parents;
-        let Some(lost) = removed.iter().copied().find(|a| parents.contains(a)) else {
+        let Some(removed_parent) = removed.iter().copied().find(|a| parents.contains(a)) else {
             return Some(());
         };
-        let t = self.axis_name(ragged).to_string();
-        let b = self.axis_name(lost).to_string();
-        let what = self.quote(at);
+
+        let ragged_name = self.axis_name(ragged).to_string();
+        let parent_name = self.axis_name(removed_parent).to_string();
+        let quoted = self.quote(at);
         self.fail(
             Diagnostic::error(
                 Code::TokensRemain,
                 span,
-                format!("{what} cannot be reduced over `{b}` while `{t}` remains: responses differ in length"),
+                format!("{quoted} cannot be reduced over `{parent_name}` while `{ragged_name}` remains: responses differ in length"),
             )
-            .help(format!("reduce over `{t}` first, or over both: `[{b}, {t}]`")),
+            .help(format!("reduce over `{ragged_name}` first, or over both: `[{parent_name}, {ragged_name}]`")),
         )
     }
 
-    pub(crate) fn one_fixed(&mut self, name: &str, axes: &[AxisId], span: Span) -> Option<usize> {
+    /// Checks that `axes` is a single axis that is not ragged, and returns its size, or `usize::MAX` if that is unknown.
+    pub(crate) fn single_fixed_axis(&mut self, name: &str, axes: &[AxisId], span: Span) -> Option<usize> {
         if self.batches().iter().any(|batch| axes == [batch.rows] && self.graph.pool(batch.data).is_some()) {
-            let d = Diagnostic::error(
+            let error = Diagnostic::error(
                 Code::WrongKindOfAxis,
                 span,
                 format!("`{name}` has nothing to choose from while the pool is empty"),
             );
-            return self.fail(d.help("choose a pool's rows on the `step` line, as in `kept[R: 2] by kept.score`"));
+            return self.fail(error.help("choose a pool's rows on the `step` line, as in `kept[R: 2] by kept.score`"));
         }
+
         if let [a] = axes
             && !self.is_ragged(*a)
         {
             return Some(self.fixed_size(*a).unwrap_or(usize::MAX));
         }
-        let named: Vec<&str> = axes.iter().map(|a| self.axis_name(*a)).collect();
-        let found = match axes {
+
+        let names: Vec<&str> = axes.iter().map(|a| self.axis_name(*a)).collect();
+        let problem = match axes {
             [] => "there is none".to_string(),
-            [_] => format!("`{}` has a length for each response", named[0]),
-            _ => format!("`[{}]` names {}", named.join(", "), axes.len()),
+            [_] => format!("`{}` has a length for each response", names[0]),
+            _ => format!("`[{}]` names {}", names.join(", "), axes.len()),
         };
         self.fail(
-            Diagnostic::error(Code::WrongKindOfAxis, span, format!("`{name}` takes one axis of fixed size; {found}"))
+            Diagnostic::error(Code::WrongKindOfAxis, span, format!("`{name}` takes one axis of fixed size; {problem}"))
                 .help(format!("as in `{name}(x, G)`")),
         )
     }
 
-    /// Resolves the ragged axis of a sequence operator; `of`, if given, must have it.
+    /// Resolves the ragged axis of a sequence operator; `operand`, if given, must have it.
     pub(crate) fn sequence_axis(
         &mut self,
         arg: &Expr,
         env: &mut Env,
-        of: Option<(ExprRef, Span)>,
+        operand: Option<(ExprRef, Span)>,
         operator: &str,
     ) -> Option<AxisId> {
-        let axes = self.axes_argument(arg, env, of, "taken along")?;
+        let axes = self.axes_argument(arg, env, operand, "taken along")?;
         let [(axis, _)] = axes[..] else {
             return self.fail(Diagnostic::error(
                 Code::WrongKindOfAxis,
@@ -319,14 +340,16 @@ impl Sema<'_> {
                 format!("`{operator}` works along one axis, and {} are named", axes.len()),
             ));
         };
+
         if self.is_ragged(axis) {
             return Some(axis);
         }
-        if self.bare {
+        if self.is_standalone {
             // The expression is lowered again with this axis as a sequence.
             self.sequences.insert(axis);
             return Some(axis);
         }
+
         let name = self.axis_name(axis).to_string();
         self.fail(
             Diagnostic::error(

@@ -8,26 +8,32 @@ use super::builtin::names_axes;
 use super::{Env, Sema};
 
 impl Sema<'_> {
-    /// Repeats a number along those of the `named` token and group axes that it lacks. The operator reports any others.
-    pub(super) fn broadcast(&mut self, (mut x, at): (ExprRef, Span), named: &Expr, env: &mut Env) -> Option<ExprRef> {
-        if !self.is_number(x) || !names_axes(named, env) {
+    /// Repeats a number along those of the `axes_arg` token and group axes that it lacks. The operator reports any others.
+    pub(super) fn broadcast(
+        &mut self,
+        (mut x, at): (ExprRef, Span),
+        axes_arg: &Expr,
+        env: &mut Env,
+    ) -> Option<ExprRef> {
+        if !self.is_number(x) || !names_axes(axes_arg, env) {
             return Some(x);
         }
 
-        for (axis, span) in self.axes_argument(named, env, None, "taken along")? {
+        for (axis, span) in self.axes_argument(axes_arg, env, None, "taken along")? {
             if self.can_repeat(x, axis) {
-                // `x` stays a term of a sum, where M123 finds a reward that is counted at every token.
+                // Broadcast as `x + 0 * index`. As a summand, `x` is visible to M123, the lint for a reward that is counted
+                // at every token.
                 let zero = self.number(0.0, true, span);
                 let positions = self.index(axis, span);
-                let zeros = self.pair(Binary::Mul, (zero, span), (positions, span), Elem::Int, at)?;
-                x = self.pair(Binary::Add, (x, at), (zeros, span), self.elem(x), at)?;
+                let zeros = self.elementwise(Binary::Mul, (zero, span), (positions, span), Elem::Int, at)?;
+                x = self.elementwise(Binary::Add, (x, at), (zeros, span), self.elem(x), at)?;
             }
         }
         Some(x)
     }
 
     fn can_repeat(&self, x: ExprRef, axis: AxisId) -> bool {
-        let has_tokens = self.ty(x).axes.iter().any(|own| self.is_ragged(*own));
+        let has_tokens = self.ty(x).axes.iter().any(|existing| self.is_ragged(*existing));
         let has_positions = self.is_ragged(axis) || self.fixed_size(axis).is_some() && !self.is_rows(axis);
         has_positions && !has_tokens && self.axis_in(x, axis).is_none()
     }

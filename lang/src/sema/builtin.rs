@@ -3,7 +3,7 @@
 use crate::ast::{Arg, Expr, ExprKind, Name};
 use crate::diag::{Code, Diagnostic};
 use crate::expression::IndexedAxis;
-use crate::graph::{AxisId, AxisSize, Binary, Builtin, Const, Elem, ExprRef, Op, Reduce, TextOp, Type, Unary};
+use crate::graph::{AxisId, AxisSize, Binary, Builtin, Elem, ExprRef, Op, Reduce, TextOp, Type, Unary};
 use crate::source::Span;
 
 use super::args::{label, optional, required};
@@ -13,18 +13,18 @@ impl Sema<'_> {
     /// A built-in operator other than the verbs.
     pub(crate) fn operator(
         &mut self,
-        b: Builtin,
+        builtin: Builtin,
         span: Span,
         callee: &Name,
         args: &[Arg],
         env: &mut Env,
     ) -> Option<ExprRef> {
         let name = callee.text.as_str();
-        match b {
+        match builtin {
             Builtin::Unary(op) => {
-                let found = self.arguments(callee, args, &[required("x")])?;
-                let (x, at) = self.operand(found[0], env)?;
-                self.need_number(name, x, at)?;
+                let [x_arg] = self.fixed_arguments(callee, args, &[required("x")])?;
+                let (x, at) = self.operand(x_arg, env)?;
+                self.check_number(name, x, at)?;
                 let elem = match op {
                     Unary::Abs | Unary::Relu => self.elem(x),
                     Unary::Sign | Unary::Floor | Unary::Ceil | Unary::Round => Elem::Int,
@@ -34,23 +34,24 @@ impl Sema<'_> {
                 Some(self.emit(Op::Unary(op), vec![x], Type { elem, axes }, span))
             }
             Builtin::Stop => {
-                let found = self.arguments(callee, args, &[required("x")])?;
-                let (x, at) = self.operand(found[0], env)?;
-                self.need_number(name, x, at)?;
+                let [x_arg] = self.fixed_arguments(callee, args, &[required("x")])?;
+                let (x, at) = self.operand(x_arg, env)?;
+                self.check_number(name, x, at)?;
                 let ty = self.ty(x).clone();
                 Some(self.emit(Op::Stop, vec![x], ty, span))
             }
             Builtin::Clamp => {
                 let slots = [required("x"), required("lo"), required("hi")];
-                let found = self.arguments(callee, args, &slots)?;
+                let matched = self.arguments(callee, args, &slots)?;
                 let mut operands = vec![];
-                for f in found {
-                    let (x, at) = self.operand(f, env)?;
-                    self.need_number(name, x, at)?;
+                for argument in matched {
+                    let (x, at) = self.operand(argument, env)?;
+                    self.check_number(name, x, at)?;
                     operands.push((x, at));
                 }
-                self.limits(operands[1], operands[2])?;
-                let axes = self.join(&mut operands, span)?;
+                self.check_clamp_limits(operands[1], operands[2])?;
+
+                let axes = self.join_axes(&mut operands, span)?;
                 let elem = self.promoted(operands[0].0, operands[1].0);
                 let elem = if elem == Elem::Int { self.elem(operands[2].0) } else { elem };
                 let args = operands.iter().map(|(x, _)| *x).collect();
@@ -68,14 +69,14 @@ impl Sema<'_> {
             Builtin::Replaced => self.is_replaced(span, callee, args),
             Builtin::Uniform => self.uniform(span, callee, args, env),
             Builtin::Append => {
-                let d = Diagnostic::error(Code::Misplaced, span, "`append` cannot appear here");
-                self.fail(d.help("it adds rows to a `pool` after `next`: `next kept = append(B, said: roll)`"))
+                let error = Diagnostic::error(Code::Misplaced, span, "`append` cannot appear here");
+                self.fail(error.help("it adds rows to a `pool` after `next`: `next kept = append(B, said: roll)`"))
             }
             Builtin::Lerp => {
-                let d = Diagnostic::error(Code::Misplaced, span, "`lerp` cannot appear here");
-                self.fail(d.help("it blends models after `next`: `next anchor = lerp(anchor, policy, 0.01)`"))
+                let error = Diagnostic::error(Code::Misplaced, span, "`lerp` cannot appear here");
+                self.fail(error.help("it blends models after `next`: `next anchor = lerp(anchor, policy, 0.01)`"))
             }
-            _ => self.sequence(b, span, callee, args, env),
+            _ => self.sequence_operator(builtin, span, callee, args, env),
         }
     }
 
@@ -83,35 +84,34 @@ impl Sema<'_> {
     /// numbers.
     fn uniform(&mut self, span: Span, callee: &Name, args: &[Arg], env: &mut Env) -> Option<ExprRef> {
         if args.len() > 1 {
-            let d = Diagnostic::error(Code::WrongArguments, span, "`uniform` takes its axes as one list");
-            return self.fail(d.help("as in `uniform([B, G])`, from 0 to 1; scale the result for another range"));
+            let error = Diagnostic::error(Code::WrongArguments, span, "`uniform` takes its axes as one list");
+            return self.fail(error.help("as in `uniform([B, G])`, from 0 to 1; scale the result for another range"));
         }
-        let found = self.arguments(callee, args, &[optional("axes")])?;
+
+        let [axes_arg] = self.fixed_arguments(callee, args, &[optional("axes")])?;
         self.in_body(span, "uniform")?;
-        let named = found[0].map_or(Some(vec![]), |e| self.axes_argument(e, env, None, "drawn over"))?;
+
+        let named_axes = axes_arg.map_or(Some(vec![]), |e| self.axes_argument(e, env, None, "drawn over"))?;
         let mut lengths = vec![];
-        for (axis, at) in named {
+        for (axis, at) in named_axes {
             if let AxisSize::Vocabulary(_) = self.graph.axis(axis).size {
                 return self.fail(
                     Diagnostic::error(Code::WrongKindOfAxis, at, "`uniform` cannot draw over the vocabulary")
                         .help("draw over rows, groups or tokens"),
                 );
             }
-            lengths.push((self.condition(axis).unwrap_or_else(|| self.index(axis, at)), at));
+            lengths.push((self.subset_condition(axis).unwrap_or_else(|| self.index(axis, at)), at));
         }
-        let ty = Type { elem: Elem::Float, axes: self.join(&mut lengths, span)? };
+
+        let ty = Type { elem: Elem::Float, axes: self.join_axes(&mut lengths, span)? };
         let stream = self.graph.exprs.iter().filter(|e| matches!(e.op, Op::Uniform(_))).count();
-        let drawn = self.emit(Op::Uniform(stream as u32), lengths.into_iter().map(|(x, _)| x).collect(), ty, span);
-        Some(self.map(callee, drawn, span))
+        let samples = self.emit(Op::Uniform(stream as u32), lengths.into_iter().map(|(x, _)| x).collect(), ty, span);
+        Some(self.add_map_node(callee, samples, span))
     }
 
     /// E018 if the lower limit of `clamp` exceeds the upper one.
-    fn limits(&mut self, lo: (ExprRef, Span), hi: (ExprRef, Span)) -> Option<()> {
-        let number = |x: ExprRef| match self.as_const(x) {
-            Some(Const::Float(v)) => Some(v),
-            Some(Const::Int(v)) => Some(v as f64),
-            _ => None,
-        };
+    fn check_clamp_limits(&mut self, lo: (ExprRef, Span), hi: (ExprRef, Span)) -> Option<()> {
+        let number = |x: ExprRef| self.as_const(x)?.number();
         match (number(lo.0), number(hi.0)) {
             (Some(low), Some(high)) if low > high => self.fail(
                 Diagnostic::error(
@@ -126,17 +126,19 @@ impl Sema<'_> {
         }
     }
 
-    pub(crate) fn operand(&mut self, e: Option<&Expr>, env: &mut Env) -> Option<(ExprRef, Span)> {
-        let e = e?;
-        Some((self.expr(e, env)?, e.span))
+    /// Lowers a required argument, and returns it with its span.
+    pub(crate) fn operand(&mut self, expr: Option<&Expr>, env: &mut Env) -> Option<(ExprRef, Span)> {
+        let expr = expr?;
+        Some((self.expr(expr, env)?, expr.span))
     }
 
     /// `mean(x, T)`, and `min(a, b)` when `b` is not an axis.
     fn reduction(&mut self, op: Reduce, span: Span, callee: &Name, args: &[Arg], env: &mut Env) -> Option<ExprRef> {
         let name = callee.text.as_str();
         if args.iter().filter_map(|arg| arg.label.as_ref()).any(|l| matches!(l.text.as_str(), "by" | "upto")) {
-            return self.keyed(op, span, callee, args, env);
+            return self.keyed_reduction(op, span, callee, args, env);
         }
+
         let pairwise = match op {
             Reduce::Min => Some(Binary::Min),
             Reduce::Max => Some(Binary::Max),
@@ -147,17 +149,19 @@ impl Sema<'_> {
             && second.label.is_none()
             && !names_axes(&second.value, env)
         {
-            let found = self.arguments(callee, args, &[required("a"), required("b")])?;
-            let a = self.operand(found[0], env);
-            let b = self.operand(found[1], env);
+            let [a_arg, b_arg] = self.fixed_arguments(callee, args, &[required("a"), required("b")])?;
+            // Both operands are lowered before failing, so that both report their errors.
+            let a = self.operand(a_arg, env);
+            let b = self.operand(b_arg, env);
             let a = a?;
             let b = b?;
             for x in [a, b] {
-                self.need_number(name, x.0, x.1)?;
+                self.check_number(name, x.0, x.1)?;
             }
             let elem = self.promoted(a.0, b.0);
-            return self.pair(op, a, b, elem, span);
+            return self.elementwise(op, a, b, elem, span);
         }
+
         let mut slots = vec![required("x"), optional("axes")];
         if matches!(op, Reduce::Std | Reduce::Var) {
             slots.push(label("biased"));
@@ -168,202 +172,224 @@ impl Sema<'_> {
         if op == Reduce::Quantile {
             slots = vec![required("x"), required("axes"), required("q")];
         }
-        let found = self.arguments(callee, args, &slots)?;
-        let (x, at) = self.operand(found[0], env)?;
-        let elem = self.reduced(op, name, x, at)?;
-        let (biased, share) = match found.get(2).copied().flatten() {
-            Some(e) if op == Reduce::Quantile => {
-                let q = self.real(e, env, "q", (0.0, 1.0))?;
-                (false, Some(self.number(q, false, e.span)))
+        let matched = self.arguments(callee, args, &slots)?;
+        let axes_arg = matched[1];
+        let (x, at) = self.operand(matched[0], env)?;
+        let elem = self.reduction_elem(op, name, x, at)?;
+        let (biased, quantile) = match matched.get(2).copied().flatten() {
+            Some(expr) if op == Reduce::Quantile => {
+                let q = self.real(expr, env, "q", (0.0, 1.0))?;
+                (false, Some(self.number(q, false, expr.span)))
             }
-            Some(e) => (self.bool_of(e, env, "biased")?, None),
+            Some(expr) => (self.bool_of(expr, env, "biased")?, None),
             None => (false, None),
         };
-        let x = match found[1] {
-            // Any other value without the axis was more likely reduced once too often.
-            Some(e) if op == Reduce::Sum && self.as_const(x).is_some() => self.broadcast((x, at), e, env)?,
-            Some(e) => self.narrow_to_named(x, e, env),
+
+        let x = match axes_arg {
+            // Only constants are broadcast, as in `sum(1, G)`. Any other value that lacks the axis is probably a mistake.
+            Some(expr) if op == Reduce::Sum && self.as_const(x).is_some() => self.broadcast((x, at), expr, env)?,
+            Some(expr) => self.narrow_to_named(x, expr, env),
             None => x,
         };
-        let all = self.ty(x).axes.clone();
-        let axes: Vec<AxisId> = match found[1] {
-            Some(e) => {
-                let named = self.axes_argument(e, env, Some((x, at)), "reduced over")?;
+        let operand_axes = self.ty(x).axes.clone();
+        let axes: Vec<AxisId> = match axes_arg {
+            Some(expr) => {
+                let named = self.axes_argument(expr, env, Some((x, at)), "reduced over")?;
                 named.into_iter().map(|(a, _)| a).collect()
             }
-            None => all.clone(),
+            None => operand_axes.clone(),
         };
-        let mut axes = self.ordered(axes);
+        let mut axes = self.sorted_axes(axes);
+
         let x = match self.vocabulary.axis(x) {
-            Some(v) if found[1].is_none() || axes.contains(&v) => {
-                axes.retain(|a| *a != v);
+            Some(vocabulary) if axes_arg.is_none() || axes.contains(&vocabulary) => {
+                axes.retain(|a| *a != vocabulary);
                 self.over_vocabulary(op, x, elem, span)?
             }
             _ => x,
         };
-        let kept: Vec<AxisId> = all.into_iter().filter(|a| !axes.contains(a)).collect();
-        self.keeps_parents(&axes, &kept, at, span)?;
+        let kept: Vec<AxisId> = operand_axes.into_iter().filter(|a| !axes.contains(a)).collect();
+        self.check_parents_kept(&axes, &kept, at, span)?;
         if op == Reduce::Argmax {
-            self.one_fixed(name, &axes, span)?;
+            self.single_fixed_axis(name, &axes, span)?;
         }
-        let alone = pairwise.is_some() && found[1].is_none() && self.as_const(x).is_some();
-        if axes.is_empty() && !alone && !matches!(op, Reduce::Count | Reduce::Std | Reduce::Var) {
+
+        let lacks_second_operand = pairwise.is_some() && axes_arg.is_none() && self.as_const(x).is_some();
+        if axes.is_empty() && !lacks_second_operand && !matches!(op, Reduce::Count | Reduce::Std | Reduce::Var) {
             // A scalar is its own reduction.
             return Some(x);
         }
         if axes.is_empty() {
-            let what = self.quote(at);
-            let d = Diagnostic::error(
+            let quoted = self.quote(at);
+            let error = Diagnostic::error(
                 Code::NoSuchAxis,
                 span,
-                format!("{what} is a single number, so `{name}` has no axis to reduce"),
+                format!("{quoted} is a single number, so `{name}` has no axis to reduce"),
             );
             return self.fail(match pairwise {
-                Some(_) => d.help(format!("`{name}(a, b)` chooses between two; `{name}(x, T)` along an axis")),
-                None => d,
+                Some(_) => error.help(format!("`{name}(a, b)` chooses between two; `{name}(x, T)` along an axis")),
+                None => error,
             });
         }
+
         let op = Op::Reduce { op, axes, biased };
-        let args = [x].into_iter().chain(share).collect();
+        let args = [x].into_iter().chain(quantile).collect();
         Some(self.emit(op, args, Type { elem, axes: kept }, span))
     }
 
     /// The element type of a reduction.
-    pub(super) fn reduced(&mut self, op: Reduce, name: &str, x: ExprRef, at: Span) -> Option<Elem> {
-        let is = self.elem(x);
-        let number = self.is_number(x);
+    pub(super) fn reduction_elem(&mut self, op: Reduce, name: &str, x: ExprRef, at: Span) -> Option<Elem> {
+        let elem = self.elem(x);
+        let is_number = self.is_number(x);
         match op {
-            Reduce::Any | Reduce::All if is == Elem::Bool => Some(Elem::Bool),
+            Reduce::Any | Reduce::All if elem == Elem::Bool => Some(Elem::Bool),
             Reduce::Any | Reduce::All => self.wrong_type(&format!("`{name}`"), "a boolean", x, at),
-            Reduce::Count if number || is == Elem::Bool => Some(Elem::Int),
-            Reduce::Mean if is == Elem::Bool => Some(Elem::Float),
-            Reduce::Sum if is == Elem::Bool => Some(Elem::Int),
-            _ if !number => self.wrong_type(&format!("`{name}`"), "a number", x, at),
-            Reduce::Sum | Reduce::Min | Reduce::Max => Some(is),
+            Reduce::Count if is_number || elem == Elem::Bool => Some(Elem::Int),
+            Reduce::Mean if elem == Elem::Bool => Some(Elem::Float),
+            Reduce::Sum if elem == Elem::Bool => Some(Elem::Int),
+            _ if !is_number => self.wrong_type(&format!("`{name}`"), "a number", x, at),
+            Reduce::Sum | Reduce::Min | Reduce::Max => Some(elem),
             Reduce::Argmax => Some(Elem::Int),
             _ => Some(Elem::Float),
         }
     }
 
     /// Operators along one axis.
-    fn sequence(&mut self, b: Builtin, span: Span, callee: &Name, args: &[Arg], env: &mut Env) -> Option<ExprRef> {
+    fn sequence_operator(
+        &mut self,
+        builtin: Builtin,
+        span: Span,
+        callee: &Name,
+        args: &[Arg],
+        env: &mut Env,
+    ) -> Option<ExprRef> {
         let name = callee.text.as_str();
-        let slots = match b {
+        let slots = match builtin {
             Builtin::Index => vec![required("axis")],
             Builtin::Shift => vec![required("x"), required("axis"), optional("by"), optional("fill")],
             Builtin::SuffixSum | Builtin::PrefixSum => vec![required("x"), required("axis"), optional("decay")],
             _ => vec![required("x"), required("axis")],
         };
-        let found = self.arguments(callee, args, &slots)?;
-        if b == Builtin::Index {
-            // Inside `train` rows have no index, since minibatching would change it.
-            let axis = match self.axes_argument(found[0]?, env, None, "taken along")?[..] {
-                [(rows, _)]
-                    if self.live.is_none() && self.batches().iter().any(|batch| batch.rows == rows) && !self.bare =>
-                {
-                    rows
-                }
-                [(group, _)]
-                    if self.fixed_size(group).is_some()
-                        && !self.is_rows(group)
-                        && self.indexed_axis == IndexedAxis::Group =>
-                {
-                    group
-                }
-                _ => self.sequence_axis(found[0]?, env, None, name)?,
-            };
+        let matched = self.arguments(callee, args, &slots)?;
+
+        if builtin == Builtin::Index {
+            let axis = self.index_axis(matched[0]?, env)?;
             return Some(self.index(axis, span));
         }
-        if b == Builtin::Len
-            && let Some(Val::Rollout(r)) = self.rollout_argument(found[0]?, env)
+        if builtin == Builtin::Len
+            && let Some(Val::Rollout(rollout)) = self.rollout_argument(matched[0]?, env)
         {
-            return self.rollout_length(r, found[0]?.span, found[1]?, env, span);
-        }
-        let (x, at) = self.operand(found[0], env)?;
-        let axes = self.ty(x).axes.clone();
-        let without = |axis| -> Vec<AxisId> { axes.iter().copied().filter(|a| *a != axis).collect() };
-        if b != Builtin::Len {
-            self.need_number(name, x, at)?;
-        }
-        if b == Builtin::AtLast {
-            let axis = self.sequence_axis(found[1]?, env, None, name)?;
-            if axes.contains(&axis) {
-                let what = self.quote(at);
-                let t = self.axis_name(axis).to_string();
-                return self.fail(Diagnostic::error(
-                    Code::WrongKindOfAxis,
-                    at,
-                    format!("`at_last` takes one number per response, but {what} already has the token axis `{t}`"),
-                ));
-            }
-            let i = self.index(axis, span);
-            if let Some(placed) = self.at_last_of_step((x, at), axis, span) {
-                return Some(placed);
-            }
-            let mut operands = [(x, at), (i, span)];
-            let axes = self.join(&mut operands, span)?;
-            // On a row subset, the token axis is that of the subset.
-            let axis = axes.iter().copied().find(|a| self.is_ragged(*a)).unwrap_or(axis);
-            let ty = Type { elem: self.elem(x), axes };
-            return Some(self.emit(Op::AtLast(axis), vec![operands[0].0], ty, span));
+            return self.rollout_length(rollout, matched[0]?.span, matched[1]?, env, span);
         }
 
-        let keeps_axis = matches!(b, Builtin::SuffixSum | Builtin::PrefixSum | Builtin::Shift);
-        let x = if keeps_axis { self.broadcast((x, at), found[1]?, env)? } else { x };
-        let axis = self.sequence_axis(found[1]?, env, Some((x, at)), name)?;
+        let (x, at) = self.operand(matched[0], env)?;
+        let axes = self.ty(x).axes.clone();
+        let axes_without = |axis| -> Vec<AxisId> { axes.iter().copied().filter(|a| *a != axis).collect() };
+        if builtin != Builtin::Len {
+            self.check_number(name, x, at)?;
+        }
+        if builtin == Builtin::AtLast {
+            let axis = self.sequence_axis(matched[1]?, env, None, name)?;
+            return self.at_last((x, at), axis, span);
+        }
+
+        let keeps_axis = matches!(builtin, Builtin::SuffixSum | Builtin::PrefixSum | Builtin::Shift);
+        let x = if keeps_axis { self.broadcast((x, at), matched[1]?, env)? } else { x };
+        let axis = self.sequence_axis(matched[1]?, env, Some((x, at)), name)?;
         let elem = self.elem(x);
-        Some(match b {
+        Some(match builtin {
             Builtin::Len => {
-                let ty = Type { elem: Elem::Int, axes: without(axis) };
+                let ty = Type { elem: Elem::Int, axes: axes_without(axis) };
                 self.emit(Op::Len(axis), vec![x], ty, span)
             }
             Builtin::First | Builtin::Last => {
-                let op = if b == Builtin::Last { Op::Last(axis) } else { Op::First(axis) };
-                let ty = Type { elem, axes: without(axis) };
+                let op = if builtin == Builtin::Last { Op::Last(axis) } else { Op::First(axis) };
+                let ty = Type { elem, axes: axes_without(axis) };
                 self.emit(op, vec![x], ty, span)
             }
             Builtin::SuffixSum | Builtin::PrefixSum => {
-                let decay = match found[2] {
-                    Some(_) => self.operand(found[2], env)?,
+                let decay = match matched[2] {
+                    Some(_) => self.operand(matched[2], env)?,
                     None => (self.number(1.0, true, span), span),
                 };
-                self.need_number(name, decay.0, decay.1)?;
-                let op = if b == Builtin::SuffixSum { Op::SuffixSum(axis) } else { Op::PrefixSum(axis) };
+                self.check_number(name, decay.0, decay.1)?;
+                let op = if builtin == Builtin::SuffixSum { Op::SuffixSum(axis) } else { Op::PrefixSum(axis) };
                 let mut operands = [(x, at), decay];
-                let axes = self.join(&mut operands, span)?;
+                let axes = self.join_axes(&mut operands, span)?;
                 let elem = self.promoted(x, decay.0);
-                let op = self.along(op, &axes);
+                let op = self.retarget(op, &axes);
                 let [(x, _), (decay, _)] = operands;
                 self.emit(op, vec![x, decay], Type { elem, axes }, span)
             }
             _ => {
-                let by = match found[2] {
-                    Some(e) => {
-                        let by = self.real(e, env, "by", (-1e9, 1e9))?;
+                let by = match matched[2] {
+                    Some(expr) => {
+                        let by = self.real(expr, env, "by", (-1e9, 1e9))?;
                         if by.fract() != 0.0 {
-                            return self.bad_option(e, "by", "a whole number");
+                            return self.bad_option(expr, "by", "a whole number");
                         }
                         by as i64
                     }
                     None => 1,
                 };
-                let fill = match found[3] {
-                    Some(_) => self.operand(found[3], env)?,
+                let fill = match matched[3] {
+                    Some(_) => self.operand(matched[3], env)?,
                     None => (self.number(0.0, true, span), span),
                 };
-                self.need_number(name, fill.0, fill.1)?;
+                self.check_number(name, fill.0, fill.1)?;
+
                 let mut operands = [(x, at), fill];
-                let axes = self.join(&mut operands, span)?;
+                let axes = self.join_axes(&mut operands, span)?;
                 let elem = self.promoted(x, fill.0);
-                let op = self.along(Op::Shift { axis, by }, &axes);
+                let op = self.retarget(Op::Shift { axis, by }, &axes);
                 let [(x, _), (fill, _)] = operands;
                 self.emit(op, vec![x, fill], Type { elem, axes }, span)
             }
         })
     }
 
+    /// Resolves the argument of `index`: a row axis, a group axis or a ragged axis.
+    fn index_axis(&mut self, arg: &Expr, env: &mut Env) -> Option<AxisId> {
+        if let [(axis, _)] = self.axes_argument(arg, env, None, "taken along")?[..] {
+            // Inside `train` rows have no index, since minibatching would change it.
+            let is_batch = self.batches().iter().any(|batch| batch.rows == axis);
+            if is_batch && self.train_block.is_none() && !self.is_standalone {
+                return Some(axis);
+            }
+
+            let is_group = self.fixed_size(axis).is_some() && !self.is_rows(axis);
+            if is_group && self.indexed_axis == IndexedAxis::Group {
+                return Some(axis);
+            }
+        }
+        self.sequence_axis(arg, env, None, "index")
+    }
+
+    /// Lowers `at_last(x, T)`, which places `x` on the last token of each response or step.
+    fn at_last(&mut self, (x, at): (ExprRef, Span), axis: AxisId, span: Span) -> Option<ExprRef> {
+        if self.ty(x).axes.contains(&axis) {
+            let quoted = self.quote(at);
+            let tokens = self.axis_name(axis);
+            let message =
+                format!("`at_last` takes one number per response, but {quoted} already has the token axis `{tokens}`");
+            return self.fail(Diagnostic::error(Code::WrongKindOfAxis, at, message));
+        }
+
+        let positions = self.index(axis, span);
+        if let Some(placed) = self.at_last_of_step((x, at), axis, span) {
+            return Some(placed);
+        }
+
+        let mut operands = [(x, at), (positions, span)];
+        let axes = self.join_axes(&mut operands, span)?;
+        // On a row subset, the token axis is that of the subset.
+        let axis = axes.iter().copied().find(|a| self.is_ragged(*a)).unwrap_or(axis);
+        let ty = Type { elem: self.elem(x), axes };
+        Some(self.emit(Op::AtLast(axis), vec![operands[0].0], ty, span))
+    }
+
     /// Retargets a sequence operator to the ragged axis of its result, which differs on a row subset.
-    fn along(&self, op: Op, axes: &[AxisId]) -> Op {
+    fn retarget(&self, op: Op, axes: &[AxisId]) -> Op {
         let Some(axis) = axes.iter().copied().find(|a| self.is_ragged(*a)) else {
             return op;
         };
@@ -375,6 +401,7 @@ impl Sema<'_> {
         }
     }
 
+    /// The position of each element along `axis`.
     pub(crate) fn index(&mut self, axis: AxisId, span: Span) -> ExprRef {
         let mut axes = self.graph.axis(axis).parents.clone();
         axes.push(axis);
@@ -383,13 +410,14 @@ impl Sema<'_> {
     }
 
     /// The rollout that an argument names; reports nothing if it is something else.
-    fn rollout_argument(&mut self, e: &Expr, env: &mut Env) -> Option<Val> {
-        if let ExprKind::Member { base, .. } = &e.kind
+    fn rollout_argument(&mut self, expr: &Expr, env: &mut Env) -> Option<Val> {
+        if let ExprKind::Member { base, .. } = &expr.kind
             && self.named_batch(base, env).is_some()
         {
-            return self.val(e, env);
+            return self.val(expr, env);
         }
-        let ExprKind::Name(name) = &e.kind else {
+
+        let ExprKind::Name(name) = &expr.kind else {
             return None;
         };
         let local = env.find(name)?;
@@ -400,18 +428,22 @@ impl Sema<'_> {
         Some(local.val.clone())
     }
 
-    /// `len(roll, T)`
+    /// Lowers `len(roll, T)`, or `len(steps, S)` for the number of steps.
     fn rollout_length(
         &mut self,
-        r: crate::graph::RolloutId,
+        rollout: crate::graph::RolloutId,
         at: Span,
         axis: &Expr,
         env: &mut Env,
         span: Span,
     ) -> Option<ExprRef> {
-        let steps = self.graph.steps(self.graph.rollout(r).rows);
-        let is_named = |steps: &AxisId| matches!(&axis.kind, ExprKind::Name(name) if matches!(env.find(name).map(|l| &l.val), Some(Val::Axis(a)) if a == steps));
-        let tokens = steps.filter(is_named).unwrap_or(self.graph.rollout(r).tokens);
+        let steps = self.graph.steps(self.graph.rollout(rollout).rows);
+        let is_named = |steps: &AxisId| {
+            let ExprKind::Name(name) = &axis.kind else { return false };
+            env.find(name).is_some_and(|local| matches!(local.val, Val::Axis(bound) if bound == *steps))
+        };
+        let tokens = steps.filter(is_named).unwrap_or(self.graph.rollout(rollout).tokens);
+
         let index = self.index(tokens, at);
         let named = self.sequence_axis(axis, env, Some((index, at)), "len")?;
         let mut axes = self.ty(index).axes.clone();
@@ -430,8 +462,8 @@ impl Sema<'_> {
 }
 
 /// Whether an argument is written as axes.
-pub(super) fn names_axes(e: &Expr, env: &mut Env) -> bool {
-    match &e.kind {
+pub(super) fn names_axes(expr: &Expr, env: &mut Env) -> bool {
+    match &expr.kind {
         ExprKind::List(_) => true,
         ExprKind::Paren(inner) => names_axes(inner, env),
         ExprKind::Name(name) => env.find(name).is_some_and(|l| matches!(l.val, Val::Axis(_) | Val::Axes(_))),

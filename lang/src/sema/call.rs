@@ -6,7 +6,7 @@ use crate::graph::{AxisId, Builtin, Elem, ExprRef, ForwardOutput};
 use crate::source::Span;
 
 use super::args::{optional, required};
-use super::{CallSite, Def, Env, LocalKind, Sema, Val, describe, nearest};
+use super::{CallSite, Def, Env, LocalKind, PRELUDE, Sema, Val, describe, nearest};
 
 /// Bindings of a signature's axis names in one call.
 type Axes = Vec<(String, AxisId)>;
@@ -22,14 +22,15 @@ impl Sema<'_> {
     ) -> Option<Val> {
         let name = callee.text.as_str();
         let item = self.callee_item(callee, args, env.module);
-        let verb = match (&item, Builtin::named(name)) {
+        let builtin = match (&item, Builtin::named(name)) {
             (None, Some(b)) => Some(b),
             _ => None,
         };
         self.record_callee(callee, env.module);
+
         if let Some(first) = axes.first()
             && !matches!(
-                verb,
+                builtin,
                 Some(
                     Builtin::Generate
                         | Builtin::Answer
@@ -44,9 +45,10 @@ impl Sema<'_> {
                     .help("only `generate`, `answer`, `split`, `latest` and `logp` take an axis bracket"),
             );
         }
-        match (item, verb) {
+
+        match (item, builtin) {
             (Some(Def::Fn { module, item }), _) => self.inline(module, item, span, callee, args, env),
-            (Some(Def::Reward(r)), _) => self.reward_call(r, span, callee, args, env).map(Val::Expr),
+            (Some(Def::Reward(reward)), _) => self.reward_call(reward, span, callee, args, env).map(Val::Expr),
             (Some(Def::Score), _) => self.task_score(span, callee, args, env, None),
             (Some(Def::WithKl), _) => self.with_kl(span, callee, args, env),
             (Some(Def::Poison), _) => None,
@@ -54,11 +56,11 @@ impl Sema<'_> {
                 self.fail(Diagnostic::error(Code::WrongType, callee.span, format!("`{name}` is not a function")))
             }
             (None, Some(Builtin::Chat)) => self.prompt(span, callee, args, env),
-            (None, Some(Builtin::Pass(_))) if self.live.is_some() && !axes.is_empty() => {
+            (None, Some(Builtin::Pass(_))) if self.train_block.is_some() && !axes.is_empty() => {
                 self.distribution(span, callee, args, axes, env, None)
             }
-            (None, Some(Builtin::Pass(output))) if self.live.is_some() => {
-                self.score(output, span, callee, args, env, None)
+            (None, Some(Builtin::Pass(output))) if self.train_block.is_some() => {
+                self.forward_call(output, span, callee, args, env, None)
             }
             (None, Some(Builtin::Generate | Builtin::Answer | Builtin::Split | Builtin::Latest | Builtin::Pass(_))) => {
                 self.unnamed_call(span, name)
@@ -92,32 +94,34 @@ impl Sema<'_> {
             return self.fail(Diagnostic::error(Code::WrongType, callee.span, format!("`{name}` is not a function")));
         }
         self.no_reward_outside_run(name, callee.span, env.module)?;
-        if self.lost_items(env.module) || !self.missing.insert((env.module, name.to_string())) {
+        if self.has_unparsed_items(env.module) || !self.missing.insert((env.module, name.to_string())) {
             return None;
         }
+
         let mut names: Vec<String> = Builtin::names().map(|n| n.to_string()).collect();
-        for m in [env.module, 1] {
-            if let Some(m) = self.modules.get(m) {
-                names.extend(m.names.keys().cloned());
+        for visible in [env.module, PRELUDE] {
+            if let Some(visible) = self.modules.get(visible) {
+                names.extend(visible.names.keys().cloned());
             }
         }
         names.sort();
-        let mut d = Diagnostic::error(Code::UnknownName, callee.span, format!("no function `{name}` in this file"));
+
+        let mut error = Diagnostic::error(Code::UnknownName, callee.span, format!("no function `{name}` in this file"));
         if let Some(module) = rlhf_stdlib::modules()
             .iter()
-            .find(|m| rlhf_stdlib::module(m).is_some_and(|t| t.contains(&format!("fn {name}("))))
+            .find(|path| rlhf_stdlib::module(path).is_some_and(|text| text.contains(&format!("fn {name}("))))
         {
-            d = d.help(format!("import it: `use {module} {{ {name} }}`"));
+            error = error.help(format!("import it: `use {module} {{ {name} }}`"));
         } else if matches!(name, "kl" | "kl_div" | "kl_divergence" | "jsd" | "logits" | "probs") {
-            d = d.help("use `full_kl(p, q, V)` from std.kl on `logp(m, roll)[V]` for the exact KL, or `k3(lp, ref)` for an estimate from the sampled tokens");
+            error = error.help("use `full_kl(p, q, V)` from std.kl on `logp(m, roll)[V]` for the exact KL, or `k3(lp, ref)` for an estimate from the sampled tokens");
         } else if let Some(help) = foreign_function_help(name) {
-            d = d.help(help);
-        } else if let Some(near) = nearest(name, names.iter().map(String::as_str)) {
-            d = d
-                .help(format!("a similar name is in scope: `{near}`"))
-                .guess(format!("use `{near}`"), vec![(callee.span, near.to_string())]);
+            error = error.help(help);
+        } else if let Some(similar) = nearest(name, names.iter().map(String::as_str)) {
+            error = error
+                .help(format!("a similar name is in scope: `{similar}`"))
+                .guess(format!("use `{similar}`"), vec![(callee.span, similar.to_string())]);
         }
-        self.fail(d)
+        self.fail(error)
     }
 
     /// Inlines a call of a function.
@@ -130,69 +134,75 @@ impl Sema<'_> {
         args: &[Arg],
         env: &mut Env,
     ) -> Option<Val> {
-        let f = &*self.function(module, item)?;
+        let function = &*self.function(module, item)?;
         self.inlined.insert((module, item));
-        self.no_recursion(module, item, callee)?;
-        let slots: Vec<_> = f
+        self.check_no_recursion(module, item, callee)?;
+
+        let slots: Vec<_> = function
             .params
             .iter()
-            .map(|p| match p.default {
-                Some(_) => optional(&p.name.text),
-                None => required(&p.name.text),
+            .map(|param| match param.default {
+                Some(_) => optional(&param.name.text),
+                None => required(&param.name.text),
             })
             .collect();
-        let found = self.arguments(callee, args, &slots)?;
-        self.record_import(module, &f.name.text);
+        let matched = self.arguments(callee, args, &slots)?;
+        self.record_import(module, &function.name.text);
         self.misplaced_arguments(callee, args, &slots, env);
-        let mut inner = Env { columns: self.is_of_task(module), ..Env::of(module) };
+
+        let mut callee_env = Env { columns: self.is_task_module(module), ..Env::of(module) };
         let mut axes: Axes = vec![];
         // Axis arguments come first, since the types of the other arguments may refer to them.
-        for wanted in [true, false] {
-            for (p, given) in f.params.iter().zip(&found) {
-                if is_axis(&p.ty.kind) != wanted {
+        for is_axis_pass in [true, false] {
+            for (param, given) in function.params.iter().zip(&matched) {
+                if is_axis(&param.ty.kind) != is_axis_pass {
                     continue;
                 }
-                let val = match (given, &p.default) {
-                    (Some(e), _) => self.argument(&p.ty, e, env, wanted)?,
-                    (None, Some(d)) => {
+                let val = match (given, &param.default) {
+                    (Some(expr), _) => self.argument(&param.ty, expr, env, is_axis_pass)?,
+                    (None, Some(default)) => {
                         self.stack.push((module, item));
-                        let val = self.argument(&p.ty, d, &mut inner, wanted);
+                        let val = self.argument(&param.ty, default, &mut callee_env, is_axis_pass);
                         self.stack.pop();
                         val?
                     }
                     (None, None) => return None,
                 };
-                if let Val::Axis(a) = val {
-                    axes.push((p.name.text.clone(), a));
+                if let Val::Axis(axis) = val {
+                    axes.push((param.name.text.clone(), axis));
                 }
-                let at = given.map_or(callee.span, |e| e.span);
-                self.argument_type(f, p, &val, at, &mut axes)?;
-                self.record_val(p.name.span, Some(p.name.span), &val);
-                inner.push(&p.name, val, LocalKind::Argument);
+                let at = given.map_or(callee.span, |expr| expr.span);
+                self.check_argument_type(function, param, &val, at, &mut axes)?;
+                self.record_val(param.name.span, Some(param.name.span), &val);
+                callee_env.push(&param.name, val, LocalKind::Argument);
             }
         }
-        for (name, a) in &axes {
-            if inner.find(name).is_none() {
-                let name = Name { text: name.clone(), span: f.name.span };
-                inner.push(&name, Val::Axis(*a), LocalKind::Axis);
+
+        // The body can also use the axis names that the parameters' types have bound.
+        for (name, axis) in &axes {
+            if callee_env.find(name).is_none() {
+                let name = Name { text: name.clone(), span: function.name.span };
+                callee_env.push(&name, Val::Axis(*axis), LocalKind::Axis);
             }
         }
+
         self.stack.push((module, item));
-        let given = f.params.iter().zip(&found);
-        let given = given.filter_map(|(p, e)| Some((p.name.text.clone(), e.as_ref()?.span)));
+        let given = function.params.iter().zip(&matched);
+        let given = given.filter_map(|(param, expr)| Some((param.name.text.clone(), expr.as_ref()?.span)));
         let args = given.collect();
         self.sites.push(CallSite { span, args });
-        let val = self.function_body(f, &mut inner);
-        let val = val.filter(|val| self.function_result(f, val, &axes).is_some());
+        let val = self.function_body(function, &mut callee_env);
+        let val = val.filter(|val| self.check_result_type(function, val, &axes).is_some());
         self.sites.pop();
         self.stack.pop();
         val
     }
 
-    fn no_recursion(&mut self, module: usize, item: usize, callee: &Name) -> Option<()> {
+    fn check_no_recursion(&mut self, module: usize, item: usize, callee: &Name) -> Option<()> {
         let Some(start) = self.stack.iter().position(|s| *s == (module, item)) else {
             return Some(());
         };
+
         let mut path: Vec<String> = self.stack[start..]
             .iter()
             .filter_map(|(m, i)| Some(format!("`{}`", self.function_name(*m, *i)?.text)))
@@ -209,7 +219,7 @@ impl Sema<'_> {
     }
 
     fn record_import(&mut self, module: usize, name: &str) {
-        if module > 1 {
+        if module > PRELUDE {
             let name = format!("{}.{name}", self.modules[module].name);
             if !self.graph.imports.contains(&name) {
                 self.graph.imports.push(name);
@@ -217,34 +227,43 @@ impl Sema<'_> {
         }
     }
 
-    fn argument(&mut self, ty: &crate::ast::Type, e: &Expr, env: &mut Env, axis: bool) -> Option<Val> {
-        if !axis {
-            return self.val(e, env);
+    fn argument(&mut self, ty: &crate::ast::Type, expr: &Expr, env: &mut Env, expects_axes: bool) -> Option<Val> {
+        if !expects_axes {
+            return self.val(expr, env);
         }
-        let named = self.axes_argument(e, env, None, "taken over")?;
+
+        let named = self.axes_argument(expr, env, None, "taken over")?;
         let axes: Vec<AxisId> = named.into_iter().map(|(a, _)| a).collect();
         match (&ty.kind, &axes[..]) {
             (_, [one]) => Some(Val::Axis(*one)),
             (TypeKind::Name(n), _) if n == "axes" => Some(Val::Axes(axes)),
             _ => self.fail(Diagnostic::error(
                 Code::WrongType,
-                e.span,
+                expr.span,
                 format!("one axis is expected here, and {} are named", axes.len()),
             )),
         }
     }
 
     /// Checks an argument against its declared type, and binds new axis names.
-    fn argument_type(&mut self, f: &Fn, p: &crate::ast::FnParam, val: &Val, at: Span, axes: &mut Axes) -> Option<()> {
-        let what = format!("`{}` of `{}`", p.name.text, f.name.text);
-        let TypeKind::Name(ty) = &p.ty.kind else {
-            let ty = self.quote(p.ty.span);
-            return self
-                .fail(Diagnostic::error(Code::WrongType, p.ty.span, format!("a function argument cannot be {ty}")).help(
+    fn check_argument_type(
+        &mut self,
+        function: &Fn,
+        param: &crate::ast::FnParam,
+        val: &Val,
+        at: Span,
+        axes: &mut Axes,
+    ) -> Option<()> {
+        let subject = format!("`{}` of `{}`", param.name.text, function.name.text);
+        let TypeKind::Name(ty) = &param.ty.kind else {
+            let ty = self.quote(param.ty.span);
+            let message = format!("a function argument cannot be {ty}");
+            return self.fail(Diagnostic::error(Code::WrongType, param.ty.span, message).help(
                 "arguments are `float`, `int`, `bool`, `text`, `chat`, `json`, `image`, `axis`, `axes`, `model` or `rollout`",
             ));
         };
-        let ok = match (ty.as_str(), val) {
+
+        let type_matches = match (ty.as_str(), val) {
             ("axis" | "axes", _) => return Some(()),
             ("model", Val::Model(_)) | ("rollout", Val::Rollout(_)) => return Some(()),
             ("model" | "rollout", _) => false,
@@ -259,29 +278,30 @@ impl Sema<'_> {
                 ("float" | "int" | "bool" | "text" | "chat", _) => false,
                 _ => {
                     return self.fail(
-                        Diagnostic::error(Code::WrongType, p.ty.span, format!("no type `{ty}`"))
+                        Diagnostic::error(Code::WrongType, param.ty.span, format!("no type `{ty}`"))
                             .help("arguments are `float`, `int`, `bool`, `text`, `chat`, `json`, `axis`, `axes`, `model` or `rollout`"),
                     );
                 }
             },
             _ => false,
         };
-        if !ok {
-            let got = self.quote(at);
-            let is = self.describe_val(val);
-            let message = format!("{what} takes `{ty}`, and {got} is {is}");
-            let mut d = Diagnostic::error(Code::WrongType, at, message).label(p.name.span, "declared here");
+        if !type_matches {
+            let quoted = self.quote(at);
+            let actual = self.describe_val(val);
+            let message = format!("{subject} takes `{ty}`, and {quoted} is {actual}");
+            let mut error = Diagnostic::error(Code::WrongType, at, message).label(param.name.span, "declared here");
             if let Val::Expr(x) = val
                 && self.elem(*x) == Elem::Bool
             {
-                d = d.help("`if … then 1 else 0` converts a boolean to a number");
-            } else if ty == "int" && (p.name.text == "warmup" || f.name.text == "warmup") {
-                d = d.help("a warm-up counts iterations; `warmup_ratio(0.1)` is a tenth of the run");
+                error = error.help("`if … then 1 else 0` converts a boolean to a number");
+            } else if ty == "int" && (param.name.text == "warmup" || function.name.text == "warmup") {
+                error = error.help("a warm-up counts iterations; `warmup_ratio(0.1)` is a tenth of the run");
             }
-            return self.fail(d);
+            return self.fail(error);
         }
+
         let Val::Expr(x) = val else { return Some(()) };
-        self.match_axes(&what, p.ty.axes.as_deref(), *x, at, axes)
+        self.match_axes(&subject, param.ty.axes.as_deref(), *x, at, axes)
     }
 
     pub(crate) fn describe_val(&self, val: &Val) -> &'static str {
@@ -298,51 +318,58 @@ impl Sema<'_> {
         }
     }
 
+    /// Checks the axes of `x` against a pattern such as `[.., T]`, and adds the names that it binds to `axes`.
     fn match_axes(
         &mut self,
-        what: &str,
+        subject: &str,
         patterns: Option<&[AxisPattern]>,
         x: ExprRef,
         at: Span,
         axes: &mut Axes,
     ) -> Option<()> {
-        let have = self.ty(x).axes.clone();
+        let actual = self.ty(x).axes.clone();
         let patterns = patterns.unwrap_or(&[]);
-        let rest = patterns.iter().any(|p| matches!(p, AxisPattern::Rest(_)));
+        let has_rest = patterns.iter().any(|pattern| matches!(pattern, AxisPattern::Rest(_)));
         let names: Vec<&Name> = patterns
             .iter()
-            .filter_map(|p| match p {
+            .filter_map(|pattern| match pattern {
                 AxisPattern::Name(n) => Some(n),
                 AxisPattern::Rest(_) => None,
             })
             .collect();
-        let mut free: Vec<AxisId> = have.clone();
-        let mut open = vec![];
-        let mut fits = rest || names.len() == have.len();
+
+        // A bound name must match its axis. The other names bind to the last of the remaining axes.
+        let mut unmatched: Vec<AxisId> = actual.clone();
+        let mut unbound_names = vec![];
+        let mut fits = has_rest || names.len() == actual.len();
         for n in &names {
             match axes.iter().find(|(name, _)| *name == n.text) {
                 Some((_, a)) => {
-                    let own = free.iter().copied().find(|f| self.same_axis(*f, *a));
-                    fits &= own.is_some();
-                    free.retain(|f| Some(*f) != own);
+                    let matching = unmatched.iter().copied().find(|axis| self.same_axis(*axis, *a));
+                    fits &= matching.is_some();
+                    unmatched.retain(|axis| Some(*axis) != matching);
                 }
-                None => open.push(n.text.clone()),
+                None => unbound_names.push(n.text.clone()),
             }
         }
-        fits &= open.len() <= free.len();
+        fits &= unbound_names.len() <= unmatched.len();
         if fits {
-            let tail = free.split_off(free.len() - open.len());
-            axes.extend(open.into_iter().zip(tail));
+            let tail = unmatched.split_off(unmatched.len() - unbound_names.len());
+            axes.extend(unbound_names.into_iter().zip(tail));
             return Some(());
         }
-        let got = self.quote(at);
-        let wants = patterns_text(patterns);
-        let shown =
-            if have.is_empty() { "is one number".to_string() } else { format!("has axes `{}`", self.show_axes(&have)) };
-        let mut d = if patterns.is_empty() {
-            Diagnostic::error(Code::NotAScalar, at, format!("{what} is one number, and {got} {shown}"))
+
+        let quoted = self.quote(at);
+        let expected = patterns_text(patterns);
+        let shown = if actual.is_empty() {
+            "is one number".to_string()
         } else {
-            Diagnostic::error(Code::NoSuchAxis, at, format!("{what} has axes `{wants}`, and {got} {shown}"))
+            format!("has axes `{}`", self.show_axes(&actual))
+        };
+        let mut error = if patterns.is_empty() {
+            Diagnostic::error(Code::NotAScalar, at, format!("{subject} is one number, and {quoted} {shown}"))
+        } else {
+            Diagnostic::error(Code::NoSuchAxis, at, format!("{subject} has axes `{expected}`, and {quoted} {shown}"))
         };
         let bound: Vec<String> = names
             .iter()
@@ -351,22 +378,22 @@ impl Sema<'_> {
             .map(|(name, a)| format!("`{name}` is `{}` here", self.axis_name(*a)))
             .collect();
         if !bound.is_empty() {
-            d = d.help(bound.join(", "));
+            error = error.help(bound.join(", "));
         }
-        self.fail(d)
+        self.fail(error)
     }
 
-    fn function_body(&mut self, f: &Fn, env: &mut Env) -> Option<Val> {
-        for stmt in &f.bindings {
+    fn function_body(&mut self, function: &Fn, env: &mut Env) -> Option<Val> {
+        for stmt in &function.bindings {
             match &stmt.kind {
                 _ if self.is_too_large() => return None,
                 crate::ast::StmtKind::Bind { name, value } => {
                     if let Some(first) = env.find(&name.text).map(|l| l.span) {
-                        self.duplicate(name, first);
+                        self.report_duplicate(name, first);
                         continue;
                     }
                     let val = self.val(value, env).unwrap_or(Val::Poison);
-                    if self.is_of_task(env.module) {
+                    if self.is_task_module(env.module) {
                         self.name_reward_call(&val, &name.text);
                     }
                     self.record_val(name.span, Some(name.span), &val);
@@ -382,41 +409,44 @@ impl Sema<'_> {
                 }
             }
         }
-        self.val(&f.value, env)
+        self.val(&function.value, env)
     }
 
-    fn function_result(&mut self, f: &Fn, val: &Val, axes: &Axes) -> Option<()> {
-        let (Some(ty), Val::Expr(x)) = (&f.result, val) else {
+    /// Checks a function's result against its declared type.
+    fn check_result_type(&mut self, function: &Fn, val: &Val, axes: &Axes) -> Option<()> {
+        let (Some(ty), Val::Expr(x)) = (&function.result, val) else {
             return Some(());
         };
-        let have = self.ty(*x).axes.clone();
+        let actual = self.ty(*x).axes.clone();
         let elem_fits = match (&ty.kind, self.elem(*x)) {
             (TypeKind::Name(n), Elem::Float | Elem::Int) if n == "float" => true,
             (TypeKind::Name(n), elem) => n == elem.name(),
             _ => true,
         };
+
         let patterns = ty.axes.as_deref().unwrap_or(&[]);
-        let rest = patterns.iter().any(|p| matches!(p, AxisPattern::Rest(_)));
+        let has_rest = patterns.iter().any(|pattern| matches!(pattern, AxisPattern::Rest(_)));
         let named: Vec<&Name> = patterns
             .iter()
-            .filter_map(|p| match p {
+            .filter_map(|pattern| match pattern {
                 AxisPattern::Name(n) => Some(n),
                 AxisPattern::Rest(_) => None,
             })
             .collect();
-        let contained = named
+        let has_named_axes = named
             .iter()
-            .all(|n| axes.iter().any(|(name, a)| *name == n.text && have.iter().any(|h| self.same_axis(*h, *a))));
-        if elem_fits && contained && (rest || named.len() == have.len()) {
+            .all(|n| axes.iter().any(|(name, a)| *name == n.text && actual.iter().any(|h| self.same_axis(*h, *a))));
+        if elem_fits && has_named_axes && (has_rest || named.len() == actual.len()) {
             return Some(());
         }
+
         let declared = self.quote(ty.span);
-        let got = self.graph.show_type(self.ty(*x));
+        let actual_type = self.graph.show_type(self.ty(*x));
         self.fail(
             Diagnostic::error(
                 Code::WrongType,
-                f.value.span,
-                format!("`{}` declares {declared} but returns `{got}` here", f.name.text),
+                function.value.span,
+                format!("`{}` declares {declared} but returns `{actual_type}` here", function.name.text),
             )
             .label(ty.span, "declared here"),
         )
@@ -430,7 +460,7 @@ fn is_axis(kind: &TypeKind) -> bool {
 fn patterns_text(patterns: &[AxisPattern]) -> String {
     let names: Vec<&str> = patterns
         .iter()
-        .map(|p| match p {
+        .map(|pattern| match pattern {
             AxisPattern::Rest(_) => "..",
             AxisPattern::Name(n) => n.text.as_str(),
         })

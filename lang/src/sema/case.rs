@@ -4,13 +4,13 @@ use crate::ast::{BinaryOp, Expr, ExprKind, ItemKind, TypeKind};
 use crate::diag::{Code, Diagnostic};
 use crate::source::Span;
 
-use super::{Env, Sema, nearest};
+use super::{Env, PROGRAM, Sema, nearest};
 
 impl Sema<'_> {
     /// Warns when `param == "text"` can never be true. A param is a constant by the time the two are
     /// compared, so this reads the tree.
-    pub(crate) fn impossible_case(&mut self, op: BinaryOp, sides: (&Expr, &Expr), env: &mut Env) {
-        if !matches!(op, BinaryOp::Eq | BinaryOp::Ne) || env.module != 0 {
+    pub(crate) fn warn_impossible_case(&mut self, op: BinaryOp, sides: (&Expr, &Expr), env: &mut Env) {
+        if !matches!(op, BinaryOp::Eq | BinaryOp::Ne) || env.module != PROGRAM {
             return;
         }
         let (name, text, at) = match (&sides.0.kind, &sides.1.kind) {
@@ -18,6 +18,7 @@ impl Sema<'_> {
             (ExprKind::Text(t), ExprKind::Name(n)) => (n, t, sides.0.span),
             _ => return,
         };
+
         if env.find(name).is_some() || !self.is_param(name) {
             return;
         }
@@ -27,12 +28,13 @@ impl Sema<'_> {
         if cases.contains(text) {
             return;
         }
+
         let always = match op {
             BinaryOp::Eq => "false",
             _ => "true",
         };
-        let quoted: Vec<String> = cases.iter().map(|c| format!("\"{c}\"")).collect();
-        let d = Diagnostic::warning(
+        let quoted: Vec<String> = cases.iter().map(|case| format!("\"{case}\"")).collect();
+        let warning = Diagnostic::warning(
             Code::ImpossibleCase,
             at,
             format!("`{name}` is never \"{text}\", so this comparison is always {always}"),
@@ -41,18 +43,18 @@ impl Sema<'_> {
         .help(format!("it is one of {}", quoted.join(", ")));
         self.report(match nearest(text, cases.iter().map(String::as_str)) {
             // The fix is offered only for a case that needs no escapes.
-            Some(near) if !near.contains(|c: char| c.is_control() || "\\\"".contains(c)) => {
-                d.guess(format!("use \"{near}\""), vec![(at, format!("\"{near}\""))])
+            Some(similar) if !similar.contains(|c: char| c.is_control() || "\\\"".contains(c)) => {
+                warning.guess(format!("use \"{similar}\""), vec![(at, format!("\"{similar}\""))])
             }
-            _ => d,
+            _ => warning,
         });
     }
 
     /// The cases of a param and where they are declared.
     fn cases(&self, name: &str) -> Option<(Vec<String>, Span)> {
-        self.modules[0].file.items.iter().find_map(|i| match &i.kind {
-            ItemKind::Param(p) if p.name.text == name => match &p.ty.kind {
-                TypeKind::Enum(cases) => Some((cases.iter().map(|(c, _)| c.clone()).collect(), p.ty.span)),
+        self.modules[PROGRAM].file.items.iter().find_map(|item| match &item.kind {
+            ItemKind::Param(param) if param.name.text == name => match &param.ty.kind {
+                TypeKind::Enum(cases) => Some((cases.iter().map(|(case, _)| case.clone()).collect(), param.ty.span)),
                 _ => None,
             },
             _ => None,

@@ -39,20 +39,21 @@ impl Sema<'_> {
             }
             _ => at,
         };
+
         let kind = match def {
-            Def::Param(i) => match self.graph.params.get(*i) {
-                Some(p) => NameKind::Value(Type::scalar(p.value.elem())),
+            Def::Param(index) => match self.graph.params.get(*index) {
+                Some(param) => NameKind::Value(Type::scalar(param.value.elem())),
                 None => NameKind::Unknown,
             },
-            Def::Data(d) => NameKind::Data(*d),
-            Def::Model(m) => NameKind::Model(*m),
-            Def::Reward(r) => NameKind::Reward(*r),
+            Def::Data(data) => NameKind::Data(*data),
+            Def::Model(model) => NameKind::Model(*model),
+            Def::Reward(reward) => NameKind::Reward(*reward),
             Def::State(s) => match self.graph.states.get(s.0 as usize) {
                 Some(s) => NameKind::Value(Type::scalar(s.elem)),
                 None => NameKind::Unknown,
             },
             Def::Fn { .. } | Def::FromTask | Def::Score | Def::WithKl => NameKind::Function,
-            // It is recorded once it has a value.
+            // A setting is recorded once it has a value.
             Def::Setting => return,
             Def::Poison => NameKind::Unknown,
         };
@@ -71,10 +72,10 @@ impl Sema<'_> {
     }
 
     /// Records the type of an AST expression.
-    pub(crate) fn record_type(&mut self, e: &Expr, val: &Option<Val>) {
+    pub(crate) fn record_type(&mut self, expr: &Expr, val: &Option<Val>) {
         if let Some(Val::Expr(x)) = val {
             let ty = self.ty(*x).clone();
-            self.facts.values.push((e.span, ty));
+            self.facts.values.push((expr.span, ty));
         }
     }
 
@@ -86,7 +87,7 @@ impl Sema<'_> {
             data: self.graph.data.clone(),
             rewards: self.graph.rewards.clone(),
             rollouts: self.graph.rollouts.clone(),
-            agents: (0..self.origins.len() as u32).map(RolloutId).filter(|r| self.is_of_agent(*r)).collect(),
+            agents: (0..self.origins.len() as u32).map(RolloutId).filter(|r| self.has_agent(*r)).collect(),
             episodes: (0..self.origins.len() as u32).map(RolloutId).filter(|r| self.has_environment(*r)).collect(),
             ..std::mem::take(&mut self.facts)
         }

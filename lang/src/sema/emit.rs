@@ -8,7 +8,7 @@ use crate::graph::{Const, Elem, Expr, ExprRef, Op, Type};
 use crate::source::Span;
 
 use super::fold::fold;
-use super::{Sema, VISITS};
+use super::{MAX_VISITS, Sema};
 
 impl Sema<'_> {
     /// Adds an expression, or finds the equal one.
@@ -17,7 +17,7 @@ impl Sema<'_> {
         self.by_response(e)
     }
 
-    /// Like [`Sema::emit`], but keeps the axes as given.
+    /// Like [`Sema::emit`], but does not convert per-step values to the ragged layout.
     pub(crate) fn intern(&mut self, op: Op, args: Vec<ExprRef>, ty: Type, span: Span) -> ExprRef {
         if !args.is_empty() && ty.axes.is_empty() {
             let constants: Option<Vec<Const>> = args.iter().map(|a| self.as_const(*a)).collect();
@@ -31,26 +31,29 @@ impl Sema<'_> {
         if op == Op::Clamp && self.is_unlimited(&args) {
             return args[0];
         }
+
         // Inside an imported function, the span is that of the call in the program.
-        let own = self.responsible_file(span);
-        let span = match self.sites.iter().find(|s| s.span.file == own) {
-            Some(site) if span.file != own => site.span,
+        let user_file = self.responsible_file(span);
+        let span = match self.sites.iter().find(|s| s.span.file == user_file) {
+            Some(site) if span.file != user_file => site.span,
             _ => span,
         };
+
         let key = fingerprint(&op, &args, ty.elem);
-        let same = |e: &ExprRef| {
-            let known = self.graph.expr(*e);
+        let is_equal = |id: &ExprRef| {
+            let known = self.graph.expr(*id);
             known.op == op && known.args == args && known.ty == ty
         };
-        if let Some(known) = self.known.get(&key).and_then(|all| all.iter().find(|e| same(e))) {
+        if let Some(known) = self.interned.get(&key).and_then(|candidates| candidates.iter().find(|id| is_equal(id))) {
             return *known;
         }
-        let e = ExprRef(self.graph.exprs.len() as u32);
+
+        let id = ExprRef(self.graph.exprs.len() as u32);
         self.graph.exprs.push(Expr { op, args, ty, span });
-        self.known.entry(key).or_default().push(e);
-        self.count_expr(e);
-        self.follow_vocabulary(e);
-        e
+        self.interned.entry(key).or_default().push(id);
+        self.count_expr(id);
+        self.follow_vocabulary(id);
+        id
     }
 
     /// Whether a `clamp` has limits of ±1e30 or more, which functions use as "no limit" defaults.
@@ -63,16 +66,16 @@ impl Sema<'_> {
     }
 
     /// A constant number.
-    pub(crate) fn number(&mut self, v: f64, int: bool, span: Span) -> ExprRef {
-        let elem = if int { Elem::Int } else { Elem::Float };
-        self.emit(Op::Number(v), vec![], Type::scalar(elem), span)
+    pub(crate) fn number(&mut self, value: f64, is_int: bool, span: Span) -> ExprRef {
+        let elem = if is_int { Elem::Int } else { Elem::Float };
+        self.emit(Op::Number(value), vec![], Type::scalar(elem), span)
     }
 
     /// The value of a constant expression.
-    pub(crate) fn as_const(&self, e: ExprRef) -> Option<Const> {
-        let e = self.graph.expr(e);
-        match &e.op {
-            Op::Number(v) if e.ty.elem == Elem::Int => Some(Const::Int(*v as i64)),
+    pub(crate) fn as_const(&self, expr: ExprRef) -> Option<Const> {
+        let expr = self.graph.expr(expr);
+        match &expr.op {
+            Op::Number(v) if expr.ty.elem == Elem::Int => Some(Const::Int(*v as i64)),
             Op::Number(v) => Some(Const::Float(*v)),
             Op::Bool(b) => Some(Const::Bool(*b)),
             Op::Text(t) => Some(Const::Text(t.clone())),
@@ -83,13 +86,13 @@ impl Sema<'_> {
     /// Counts a visited tree node; false, with one message, when there are too many.
     pub(crate) fn visit(&mut self, span: Span) -> bool {
         self.visits += 1;
-        if self.visits == VISITS + 1 {
+        if self.visits == MAX_VISITS + 1 {
             self.report(
                 Diagnostic::error(Code::TooLarge, span, "inlining the functions of this program makes it too large")
                     .help("the size doubles at each level where a function calls another twice; call it once and bind the result"),
             );
         }
-        self.visits <= VISITS
+        self.visits <= MAX_VISITS
     }
 }
 

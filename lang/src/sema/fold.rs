@@ -9,19 +9,20 @@ pub(crate) fn fold(op: &Op, args: &[Const]) -> Option<Op> {
         Const::Float(v) => Some(*v),
         _ => None,
     };
-    let truth = |i: usize| match args.get(i)? {
+    let boolean = |i: usize| match args.get(i)? {
         Const::Bool(b) => Some(*b),
         _ => None,
     };
+
     match op {
-        Op::Unary(Unary::Not) => Some(Op::Bool(!truth(0)?)),
+        Op::Unary(Unary::Not) => Some(Op::Bool(!boolean(0)?)),
         Op::Unary(u) => finite(unary(*u, number(0)?)?),
         Op::Binary(b) => match (args.first()?, args.get(1)?) {
             (Const::Text(x), Const::Text(y)) => text(*b, x, y),
             (Const::Bool(x), Const::Bool(y)) => logic(*b, *x, *y),
             _ => binary(*b, number(0)?, number(1)?),
         },
-        Op::Select => constant(args.get(if truth(0)? { 1 } else { 2 })?),
+        Op::Select => constant(args.get(if boolean(0)? { 1 } else { 2 })?),
         Op::Clamp => finite(number(0)?.max(number(1)?).min(number(2)?)),
         Op::Stop => constant(args.first()?),
         Op::OnText(TextOp::Concat) => match (args.first()?, args.get(1)?) {

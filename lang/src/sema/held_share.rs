@@ -10,12 +10,12 @@ impl Sema<'_> {
     pub(super) fn training_rows_name(&self) -> Option<String> {
         let over = &self.written_step()?.batches.first()?.over.text;
         Some(match &self.task {
-            Some(task) if task.imported_rows.as_ref() == Some(over) => self.given_name(&task.rows.name.text).into(),
+            Some(task) if task.imported_rows.as_ref() == Some(over) => self.override_name(&task.rows.name.text).into(),
             _ => over.clone(),
         })
     }
 
-    /// Gives each dataset that was replaced by a number that share of the training data.
+    /// Applies overrides such as `held=0.1`, which make a dataset that fraction of the training data.
     pub(super) fn hold_out_shares(&mut self) {
         for index in 0..self.graph.data.len() {
             let given = self.replacement(&self.graph.data[index].name);
@@ -46,7 +46,8 @@ impl Sema<'_> {
             return self.refuse_override(&held.name, Diagnostic::error(Code::BadValue, held.span, message).help(help));
         }
 
-        // Readers take a column from another text than its dataset's for a setting, so both parts need the same text.
+        // Data readers treat a column that is declared in another file than its dataset as set on the command line. The
+        // held-out part inherits the training columns, so its span must be in the training dataset's file.
         let span = if held.span.file == source.span.file { held.span } else { source.span };
         self.graph.data[index] = Data { name: held.name, span, ..source };
         self.graph.data[index].options.part = Some(DataPart::held_out(share));

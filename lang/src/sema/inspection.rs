@@ -11,17 +11,18 @@ use super::{Sema, Val};
 impl Sema<'_> {
     /// Adds a binding to the table, if it is a value of the step.
     pub(super) fn list_binding(&mut self, name: &Name, val: &Val) {
-        let (Val::Expr(expr) | Val::Prompt(expr), Some(Scope::Step)) = (val, self.body.as_ref().map(|body| body.scope))
-        else {
+        let (Val::Expr(expr) | Val::Prompt(expr)) = val else { return };
+        if self.body.as_ref().is_none_or(|body| body.scope != Scope::Step) {
             return;
-        };
+        }
+
         let value = self.vocabulary.axis(*expr).map_or(BoundValue::Expr(*expr), |_| BoundValue::Vocabulary);
-        let block = self.live.as_ref().map(|block| block.model);
+        let block = self.train_block.as_ref().map(|block| block.model);
         self.graph.inspection.bindings.push(Binding { name: name.text.clone(), block, value });
     }
 }
 
-/// The new ids of what the removal of dead code keeps.
+/// The old and new ids of the expressions and values that survive dead-code elimination.
 pub(super) struct KeptIds<'a> {
     pub exprs: &'a BTreeMap<ExprRef, ExprRef>,
     pub values: &'a BTreeMap<ValueId, ValueId>,
@@ -29,6 +30,7 @@ pub(super) struct KeptIds<'a> {
 
 /// Renumbers the bindings, and copies their dead expressions to [`Graph::inspection`]. `graph` still has the old ids.
 pub(super) fn keep_bindings(graph: &mut Graph, kept: &KeptIds, dead_maps: &BTreeMap<ValueId, ExprRef>) {
+    // A removed `Map` node produces no value, so its readers use its expression instead.
     let inlined = |expr: &Expr| match expr.op {
         Op::Value(value) if dead_maps.contains_key(&value) => {
             Expr { op: Op::Stop, args: vec![dead_maps[&value]], ..expr.clone() }
@@ -37,15 +39,16 @@ pub(super) fn keep_bindings(graph: &mut Graph, kept: &KeptIds, dead_maps: &BTree
     };
 
     let mut dead = BTreeMap::new();
-    let mut open = Vec::from_iter(bound_exprs(graph).map(|id| *id));
-    while let Some(id) = open.pop() {
+    let mut pending = Vec::from_iter(bound_exprs(graph).map(|id| *id));
+    while let Some(id) = pending.pop() {
         if !kept.exprs.contains_key(&id) && !dead.contains_key(&id) {
             let expr = inlined(graph.expr(id));
-            open.extend(&expr.args);
+            pending.extend(&expr.args);
             dead.insert(id, expr);
         }
     }
 
+    // Operands have smaller ids and come first. An expression that reads a removed call gets no new id.
     let mut new_ids = kept.exprs.clone();
     for (id, expr) in dead {
         let op = match expr.op {

@@ -2,16 +2,16 @@
 
 use crate::ast::{self, ItemKind};
 use crate::diag::{Code, Diagnostic};
-use crate::graph::{DataId, ModelId, NodeKind, Reward, RewardId, RewardSource, StateId};
+use crate::graph::{DataId, ModelId, Node, NodeKind, Reward, RewardId, RewardSource, StateId};
 use crate::source::Span;
 
-use super::{Def, Sema};
+use super::{Def, PROGRAM, Sema, UsedItem};
 
 impl Sema<'_> {
     /// Lowers the program. Module 0 must be parsed, and the prelude must be module 1.
     pub(crate) fn program(&mut self, overrides: &[(String, String)]) {
         self.overrides = overrides.to_vec();
-        self.imports(0);
+        self.imports(PROGRAM);
         self.link_lone_task();
         self.params();
         for file in self.written_files() {
@@ -20,25 +20,27 @@ impl Sema<'_> {
         }
         self.hold_out_shares();
 
-        let file = self.modules[0].file.clone();
+        let file = self.modules[PROGRAM].file.clone();
         for item in &file.items {
             match &item.kind {
-                ItemKind::Model(m) => self.model(m),
-                ItemKind::Place(p) => self.only_place(p, item.span),
+                ItemKind::Model(model) => self.model(model),
+                ItemKind::Place(place) => self.only_place(place, item.span),
                 _ => {}
             }
         }
+
         let steps = file.items.iter().filter(|i| matches!(i.kind, ItemKind::Step(_)));
-        let mut first = None;
+        let mut first_step = None;
         for item in steps {
-            match first {
-                None => first = Some(item.span),
+            match first_step {
+                None => first_step = Some(item.span),
                 Some(at) => self.report(
                     Diagnostic::error(Code::DuplicateName, item.span, "a program has one `step`")
                         .label(at, "the first one"),
                 ),
             }
         }
+
         // Evaluations read the models after the step, regardless of their position in the file.
         for item in &file.items {
             if let ItemKind::Step(step) = &item.kind {
@@ -48,19 +50,19 @@ impl Sema<'_> {
                 break;
             }
         }
-        if !self.is_of_task(0) {
-            self.evaluations(0);
+        if !self.is_task_module(PROGRAM) {
+            self.evaluations(PROGRAM);
         }
         self.task_evaluations();
         self.note_rewards_in_data();
 
-        self.unknown_params();
-        self.idle_settings();
-        self.misspelt_task_names();
-        self.uncalled_functions(&file, first.is_some());
+        self.report_unknown_params();
+        self.warn_ineffective_overrides();
+        self.warn_misspelt_task_names();
+        self.check_uncalled_functions(&file, first_step.is_some());
         // An evaluation that is left out may be the only use of an item.
-        if first.is_some() && !self.graph.params.iter().any(|param| self.is_left_out(&param.name)) {
-            self.unused_items(&file);
+        if first_step.is_some() && !self.graph.params.iter().any(|param| self.is_left_out(&param.name)) {
+            self.warn_unused_items(&file);
         }
     }
 
@@ -82,15 +84,18 @@ impl Sema<'_> {
         let mut items: Vec<&ast::Item> = file.items.iter().collect();
         // Per-row states and pools refer to a dataset, which may be declared later.
         items.sort_by_key(|item| match &item.kind {
-            ItemKind::State(s) if s.ty.axes.is_some() => 2,
-            ItemKind::Data(d) if d.is_pool() => 1,
+            ItemKind::State(state_item) if state_item.ty.axes.is_some() => 2,
+            ItemKind::Data(data_item) if data_item.is_pool() => 1,
             _ => 0,
         });
+
         for item in items {
             match &item.kind {
-                ItemKind::Data(d) if self.is_left_out(&d.name.text) => self.define(module, &d.name, Def::Poison),
-                ItemKind::Data(d) => {
-                    let declared = self.data_with_options(d);
+                ItemKind::Data(data_item) if self.is_left_out(&data_item.name.text) => {
+                    self.define(module, &data_item.name, Def::Poison)
+                }
+                ItemKind::Data(data_item) => {
+                    let declared = self.data_with_options(data_item);
                     let def = match self.data(&declared).and_then(|data| self.replace_data(data)) {
                         Some(data) => {
                             self.graph.data.push(data);
@@ -98,22 +103,25 @@ impl Sema<'_> {
                         }
                         None => Def::Poison,
                     };
-                    self.define(module, &d.name, def);
+                    self.define(module, &data_item.name, def);
                 }
-                ItemKind::State(s) => {
-                    let def = match self.state(s) {
+                ItemKind::State(state_item) => {
+                    let def = match self.state(state_item) {
                         Some(state) => {
                             self.graph.states.push(state);
                             Def::State(StateId(self.graph.states.len() as u32 - 1))
                         }
                         None => Def::Poison,
                     };
-                    self.define(module, &s.name, def);
+                    self.define(module, &state_item.name, def);
                 }
-                // The first call of a task's `score` declares it, or what the run puts in its place.
-                ItemKind::Reward(r) if r.name.text == "score" && self.is_of_task(module) => {}
-                ItemKind::Reward(r) => {
-                    let declared = ast::Reward { source: self.with_options(&r.name.text, &r.source), ..r.clone() };
+                // A task's `score`, or its replacement by `score=`, is declared lazily at its first call.
+                ItemKind::Reward(reward_item) if reward_item.name.text == "score" && self.is_task_module(module) => {}
+                ItemKind::Reward(reward_item) => {
+                    let declared = ast::Reward {
+                        source: self.with_options(&reward_item.name.text, &reward_item.source),
+                        ..reward_item.clone()
+                    };
                     let def = match self.reward(&declared).and_then(|reward| self.replace_reward(reward)) {
                         Some(reward) => {
                             self.graph.rewards.push(reward);
@@ -121,17 +129,17 @@ impl Sema<'_> {
                         }
                         None => Def::Poison,
                     };
-                    self.define(module, &r.name, def);
+                    self.define(module, &reward_item.name, def);
                 }
-                ItemKind::Model(m) => {
-                    let def = match self.model_kind(m) {
+                ItemKind::Model(model_item) => {
+                    let def = match self.model_kind(model_item) {
                         Some(model) => {
                             self.graph.models.push(model);
                             Def::Model(ModelId(self.graph.models.len() as u32 - 1))
                         }
                         None => Def::Poison,
                     };
-                    self.define(module, &m.name, def);
+                    self.define(module, &model_item.name, def);
                 }
                 _ => {}
             }
@@ -140,50 +148,51 @@ impl Sema<'_> {
 
     /// Tells the datasets whether rewards may ask for columns that are not declared.
     fn note_rewards_in_data(&mut self) {
-        let in_python = |r: &Reward| r.turns.is_none() && matches!(r.source, RewardSource::Python { .. });
+        let is_python_reward = |r: &Reward| r.turns.is_none() && matches!(r.source, RewardSource::Python { .. });
         for data in &mut self.graph.data {
-            data.has_python_reward = self.graph.rewards.iter().any(in_python);
+            data.has_python_reward = self.graph.rewards.iter().any(is_python_reward);
             data.options.reads_all_columns = self.graph.rewards.iter().any(|reward| reward.options.columns);
         }
     }
 
     /// The program's `step`, as it is written.
     pub(crate) fn written_step(&self) -> Option<&ast::Step> {
-        self.modules[0].file.items.iter().find_map(|item| match &item.kind {
+        self.modules[PROGRAM].file.items.iter().find_map(|item| match &item.kind {
             ItemKind::Step(step) => Some(step),
             _ => None,
         })
     }
 
     /// Lowers a `place` item; E011 if the program already has one.
-    pub(crate) fn only_place(&mut self, p: &ast::Place, span: Span) {
+    pub(crate) fn only_place(&mut self, place: &ast::Place, span: Span) {
         if let Some(first) = &self.graph.place {
             let first = first.span;
             self.report(
-                Diagnostic::error(Code::DuplicateName, p.program.span, "a program has one `place`")
+                Diagnostic::error(Code::DuplicateName, place.program.span, "a program has one `place`")
                     .label(first, "the first one"),
             );
             return;
         }
-        self.graph.place = self.plan(p, span);
+        self.graph.place = self.plan(place, span);
     }
 
     /// L001 and L011: states that nothing reads or nothing changes.
-    fn idle_states(&mut self) {
-        for i in 0..self.graph.states.len() {
-            let name = self.graph.states[i].name.clone();
-            let span = self.graph.states[i].span;
+    fn warn_unused_states(&mut self) {
+        for index in 0..self.graph.states.len() {
+            let name = self.graph.states[index].name.clone();
+            let span = self.graph.states[index].span;
             if name.starts_with('_') {
                 continue;
             }
-            let changes =
-                |n: &crate::graph::Node| matches!(&n.kind, NodeKind::Next { state, .. } if state.0 as usize == i);
-            if !self.used.contains(&('s', i)) {
+
+            let updates_state =
+                |node: &Node| matches!(&node.kind, NodeKind::Next { state, .. } if state.0 as usize == index);
+            if !self.used.contains(&UsedItem::State(index)) {
                 self.report(
                     Diagnostic::warning(Code::UnusedBinding, span, format!("`{name}` is never used"))
                         .help("remove it, or begin its name with `_` to keep it"),
                 );
-            } else if !self.nodes.iter().any(changes) {
+            } else if !self.nodes.iter().any(updates_state) {
                 self.report(
                     Diagnostic::warning(Code::UnchangingState, span, format!("`{name}` never changes"))
                         .help(format!("`next {name} = …` in `step` changes it; a constant is a `param`")),
@@ -193,44 +202,55 @@ impl Sema<'_> {
     }
 
     /// L002 and L003: declarations that are never used.
-    fn unused_items(&mut self, file: &ast::File) {
+    fn warn_unused_items(&mut self, file: &ast::File) {
         if self.failed() {
             return;
         }
-        for i in 0..self.graph.params.len() {
-            let p = &self.graph.params[i];
-            // Shared params may serve only other runs.
-            let is_own = self.settings.module.is_none() || self.overrides.is_empty() && p.span.file == file.id;
-            if is_own && !self.used.contains(&('p', i)) && !p.name.starts_with('_') {
-                let d = Diagnostic::warning(
+
+        for index in 0..self.graph.params.len() {
+            let param = &self.graph.params[index];
+            // With `std.settings`, a param that is unused here may be needed with other overrides or algorithms.
+            let should_be_used =
+                self.settings.module.is_none() || self.overrides.is_empty() && param.span.file == file.id;
+            if should_be_used && !self.used.contains(&UsedItem::Param(index)) && !param.name.starts_with('_') {
+                let warning = Diagnostic::warning(
                     Code::UnusedParam,
-                    p.span,
-                    format!("`{}` is never used; overriding it would have no effect", p.name),
+                    param.span,
+                    format!("`{}` is never used; overriding it would have no effect", param.name),
                 )
                 .help("use it in the program, or remove it");
-                self.report(d);
+                self.report(warning);
             }
         }
-        for i in 0..self.graph.models.len() {
-            let m = &self.graph.models[i];
-            if !self.used.contains(&('m', i)) && !m.name.starts_with('_') {
-                let d =
-                    Diagnostic::warning(Code::UnusedModel, m.span, format!("`{}` is loaded and never called", m.name))
-                        .help("remove it: its weights waste memory");
-                self.report(d);
+
+        for index in 0..self.graph.models.len() {
+            let model = &self.graph.models[index];
+            if !self.used.contains(&UsedItem::Model(index)) && !model.name.starts_with('_') {
+                let warning = Diagnostic::warning(
+                    Code::UnusedModel,
+                    model.span,
+                    format!("`{}` is loaded and never called", model.name),
+                )
+                .help("remove it: its weights waste memory");
+                self.report(warning);
             }
         }
-        self.idle_states();
-        self.idle_pools();
+
+        self.warn_unused_states();
+        self.warn_unused_pools();
+
         for item in &file.items {
-            if let ItemKind::Reward(r) = &item.kind
-                && let Some((Def::Reward(id), _)) = self.modules[0].names.get(&r.name.text)
-                && !self.used.contains(&('r', id.0 as usize))
+            if let ItemKind::Reward(reward) = &item.kind
+                && let Some((Def::Reward(id), _)) = self.modules[PROGRAM].names.get(&reward.name.text)
+                && !self.used.contains(&UsedItem::Reward(id.0 as usize))
             {
-                let d =
-                    Diagnostic::warning(Code::UnusedBinding, r.name.span, format!("`{}` is never used", r.name.text))
-                        .help("remove it, or begin its name with `_` to keep it");
-                self.report(d);
+                let warning = Diagnostic::warning(
+                    Code::UnusedBinding,
+                    reward.name.span,
+                    format!("`{}` is never used", reward.name.text),
+                )
+                .help("remove it, or begin its name with `_` to keep it");
+                self.report(warning);
             }
         }
     }

@@ -37,7 +37,7 @@ struct Term {
 struct TermSearch<'a> {
     graph: &'a Graph,
     sources: &'a Sources,
-    /// By expression.
+    /// Whether each expression of the graph has a gradient, by its id.
     has_gradient: Vec<bool>,
     visits: usize,
     /// The expressions that follow those of the graph.
@@ -72,19 +72,19 @@ impl TermSearch<'_> {
             return None;
         }
 
-        // So does a difference from a constant, such as `lp - ref`.
+        // A per-token difference from a constant, such as `lp - ref`, is not split either.
         let sides = [0, 1].map(|side| self.split(sum.args[side]));
         if !is_scalar && sides.iter().all(Option::is_none) && !sum.args.iter().all(|arg| self.has_gradient(*arg)) {
             return None;
         }
 
         let zero = self.add(Expr { op: Op::Number(0.0), args: vec![], ty: Type::scalar(Elem::Int), span: sum.span });
-        let of_zeros = Expr { args: vec![zero; 2], ..sum.clone() };
+        let sum_of_zeros = Expr { args: vec![zero; 2], ..sum.clone() };
         let mut terms = vec![];
         for (side, side_terms) in sides.into_iter().enumerate() {
-            for mut term in side_terms.unwrap_or_else(|| vec![self.whole(sum.args[side], sum)]) {
+            for mut term in side_terms.unwrap_or_else(|| vec![self.unsplit_term(sum.args[side], sum)]) {
                 term.is_negated ^= side == 1 && sum.op == Op::Binary(Binary::Sub);
-                term.expr = self.with_operand(&of_zeros, side, term.expr);
+                term.expr = self.with_operand(&sum_of_zeros, side, term.expr);
                 terms.push(term);
             }
         }
@@ -106,7 +106,7 @@ impl TermSearch<'_> {
     }
 
     /// An operand of a sum as one term, under its name if it has one.
-    fn whole(&self, id: ExprRef, sum: &Expr) -> Term {
+    fn unsplit_term(&self, id: ExprRef, sum: &Expr) -> Term {
         let expr = self.graph.expr(id);
         let binding = self.graph.inspection.bindings.iter().find(|binding| binding.value == BoundValue::Expr(id));
         let text = match binding {

@@ -31,22 +31,23 @@ const MEMBERS: [(&str, Member, Elem); 19] = [
 
 impl Sema<'_> {
     /// Resolves a member such as `roll.text`, adding it to its node on first use.
-    pub(crate) fn member(&mut self, r: RolloutId, name: &str, span: Span) -> Option<ExprRef> {
-        let Some(&(_, member, elem)) = MEMBERS.iter().find(|(own, ..)| *own == name) else {
-            let d = Diagnostic::error(Code::UnknownName, span, format!("a rollout has no member `{name}`"));
+    pub(crate) fn member(&mut self, id: RolloutId, name: &str, span: Span) -> Option<ExprRef> {
+        let Some(&(_, member, elem)) = MEMBERS.iter().find(|(candidate, ..)| *candidate == name) else {
+            let error = Diagnostic::error(Code::UnknownName, span, format!("a rollout has no member `{name}`"));
             if matches!(name, "length" | "lengths" | "len" | "size" | "num_tokens") {
-                let rollout = self.graph.rollout(r);
-                return self.fail(d.help(format!(
+                let rollout = self.graph.rollout(id);
+                return self.fail(error.help(format!(
                     "`len({}, {})` counts the tokens of each response",
                     rollout.name,
                     self.axis_name(rollout.tokens)
                 )));
             }
-            if let Some(near) = nearest(name, MEMBERS.iter().map(|(name, ..)| *name)) {
-                let d = d.help(format!("a similar one: `{near}`"));
-                return self.fail(d.guess(format!("use `{near}`"), vec![(span, near.to_string())]));
+            if let Some(similar) = nearest(name, MEMBERS.iter().map(|(name, ..)| *name)) {
+                let error = error.help(format!("a similar one: `{similar}`"));
+                return self.fail(error.guess(format!("use `{similar}`"), vec![(span, similar.to_string())]));
             }
-            let members = match (self.has_environment(r), self.split_source(r)) {
+
+            let members = match (self.has_environment(id), self.split_source(id)) {
                 (true, Some(_)) => "`observation`, `reward`, `step`, `logp` and `finished`",
                 (true, None) => {
                     "`logp`, `age`, `finished`, `failed`, `reward`, `turn_reward`, `turn`, `turns` and `chat`"
@@ -54,74 +55,78 @@ impl Sema<'_> {
                 (false, Some(_)) => "`before`, `step`, `logp` and `finished`",
                 (false, None) => "`logp`, `age`, `finished` and `assistant`",
             };
-            let of_agent = if self.is_of_agent(r) { "`role`, `threads`, " } else { "" };
-            return self.fail(d.help(format!("the members are `text`, `answer`, `thought`, {of_agent}{members}")));
+            let agent_members = if self.has_agent(id) { "`role`, `threads`, " } else { "" };
+            return self
+                .fail(error.help(format!("the members are `text`, `answer`, `thought`, {agent_members}{members}")));
         };
-        let rollout = self.graph.rollout(r).name.clone();
+
+        let rollout = self.graph.rollout(id).name.clone();
         let (message, help) = match member {
-            Member::Before | Member::Step if self.split_source(r).is_none() => (
+            Member::Before | Member::Step if self.split_source(id).is_none() => (
                 format!("`{rollout}` is not made of steps, so it has no `{name}`"),
                 format!("divide it into steps first: `steps = split({rollout}, \"\\n\")[S: ..8]`"),
             ),
-            Member::Observation if self.split_source(r).is_none() || !self.has_environment(r) => (
+            Member::Observation if self.split_source(id).is_none() || !self.has_environment(id) => (
                 format!("`{rollout}` is not made of turns, so it has no `observation`"),
                 "split episodes first: `turns = split(play)[S: ..8]`".into(),
             ),
-            Member::Role | Member::Threads if !self.is_of_agent(r) => (
+            Member::Role | Member::Threads if !self.has_agent(id) => (
                 format!("`{rollout}` is not played by an agent, so it has no `{name}`"),
                 "`rlhf doc agent` shows how to declare one".into(),
             ),
-            Member::Assistant if !self.of_messages(r) => (
+            Member::Assistant if !self.has_message_responses(id) => (
                 format!("the responses of `{rollout}` are not chat messages"),
                 "`answer(messages)` on a chat marks which tokens are the assistant's".into(),
             ),
-            Member::Answer | Member::Thought if self.of_messages(r) => (
+            Member::Answer | Member::Thought if self.has_message_responses(id) => (
                 format!("the responses of `{rollout}` are messages of the data, so it has no `{name}`"),
                 format!("`{rollout}.text` is their content"),
             ),
-            Member::Logp if self.origins[r.0 as usize].temperature.is_none() => (
+            Member::Logp if self.origins[id.0 as usize].temperature.is_none() => (
                 format!("`{rollout}` was not sampled, so it has no `logp`"),
                 format!("`logp(m, {rollout})` scores it with a model"),
             ),
-            Member::Age | Member::Given if self.origins[r.0 as usize].temperature.is_none() => (
+            Member::Age | Member::Given if self.origins[id.0 as usize].temperature.is_none() => (
                 format!("`{rollout}` was not sampled, so it has no `{name}`"),
                 "only the tokens of `generate` have one".into(),
             ),
             Member::Reward | Member::TurnReward | Member::Turn | Member::Turns | Member::Chat | Member::Failed
-                if !self.has_environment(r) =>
+                if !self.has_environment(id) =>
             {
                 (
                     format!("`{rollout}` has no environment, so it has no `{name}`"),
                     "use `generate(…, with: game(…))` to sample with an environment".into(),
                 )
             }
-            _ => return Some(self.produced(r, (member, elem), &format!("{rollout}.{name}"), span)),
+            _ => return Some(self.member_value(id, (member, elem), &format!("{rollout}.{name}"), span)),
         };
         self.fail(Diagnostic::error(Code::UnknownName, span, message).help(help))
     }
 
-    /// An expression with `.answer` in place of the `.text` that it selects or trims. `None` if it has no such `.text`.
+    /// Rewrites an expression that selects or trims `roll.text` to use `roll.answer`, which omits the reasoning. `None` if it
+    /// reads no such `.text`.
     pub(crate) fn answer_in(&mut self, text: ExprRef) -> Option<ExprRef> {
         let Expr { op, mut args, ty, span } = self.graph.expr(text).clone();
-        let selected = match op {
+        let text_operands = match op {
             Op::Value(value) => return self.answer_of_value(value, span),
             Op::Select => 1..3,
             Op::Pick(_)
             | Op::Top { .. }
             | Op::Restrict(_)
             | Op::OnText(TextOp::Trim | TextOp::Lower | TextOp::Upper) => 0..1,
-            // The joined text keeps its tags. It has no answer if the last response in it is all thought.
+            // A concatenation keeps its reasoning tags. It becomes empty if its last response has reasoning but no answer.
             Op::OnText(TextOp::Concat) => {
                 let (response, answer) = args.iter().rev().find_map(|arg| Some((*arg, self.answer_in(*arg)?)))?;
                 let empty = (self.intern(Op::Text(String::new()), vec![], Type::scalar(Elem::Text), span), span);
                 let is_unanswered = self.binary(BinaryOp::Eq, (answer, span), empty, span)?;
                 let has_text = self.binary(BinaryOp::Ne, (response, span), empty, span)?;
-                let is_thought = self.binary(BinaryOp::And, (is_unanswered, span), (has_text, span), span)?;
-                return self.select((is_thought, span), empty, (text, span), span);
+                let is_only_thought = self.binary(BinaryOp::And, (is_unanswered, span), (has_text, span), span)?;
+                return self.select((is_only_thought, span), empty, (text, span), span);
             }
             _ => return None,
         };
-        for arg in &mut args[selected] {
+
+        for arg in &mut args[text_operands] {
             *arg = self.answer_in(*arg).unwrap_or(*arg);
         }
         (args != self.graph.expr(text).args).then(|| self.intern(op, args, ty, span))
@@ -131,7 +136,8 @@ impl Sema<'_> {
         match &self.nodes.iter().find(|node| node.kind.values().contains(&value))?.kind {
             NodeKind::Map { expr, .. } => self.answer_in(*expr),
             kind if kind.members().contains(&(Member::Text, value)) => {
-                let sampled = kind.rollout().filter(|r| self.origins[r.0 as usize].temperature.is_some())?;
+                let sampled =
+                    kind.rollout().filter(|rollout| self.origins[rollout.0 as usize].temperature.is_some())?;
                 self.member(sampled, "answer", span)
             }
             _ => None,
@@ -139,38 +145,41 @@ impl Sema<'_> {
     }
 
     /// A rollout as the beginning of a prompt.
-    pub(crate) fn history(&mut self, r: RolloutId, span: Span) -> ExprRef {
-        self.refuse_latest_as_prompt(r, span);
-        let name = self.graph.rollout(r).name.clone();
-        self.produced(r, (Member::History, Elem::Chat), &name, span)
+    pub(crate) fn history(&mut self, rollout: RolloutId, span: Span) -> ExprRef {
+        self.refuse_latest_as_prompt(rollout, span);
+        let name = self.graph.rollout(rollout).name.clone();
+        self.member_value(rollout, (Member::History, Elem::Chat), &name, span)
     }
 
     /// Whether the responses are episodes with an environment.
-    pub(crate) fn has_environment(&self, r: RolloutId) -> bool {
-        self.environment_of(r).is_some()
+    pub(crate) fn has_environment(&self, rollout: RolloutId) -> bool {
+        self.environment_of(rollout).is_some()
     }
 
-    pub(crate) fn is_of_agent(&self, r: RolloutId) -> bool {
-        self.environment_of(r).is_some_and(|env| env.options.agent.is_some())
+    pub(crate) fn has_agent(&self, rollout: RolloutId) -> bool {
+        self.environment_of(rollout).is_some_and(|env| env.options.agent.is_some())
     }
 
-    pub(crate) fn environment_of(&self, r: RolloutId) -> Option<&Reward> {
-        match &self.nodes[self.origins[r.0 as usize].node].kind {
+    pub(crate) fn environment_of(&self, rollout: RolloutId) -> Option<&Reward> {
+        match &self.nodes[self.origins[rollout.0 as usize].node].kind {
             NodeKind::Generate { with, .. } => Some(&self.graph.rewards[with.as_ref()?.env.0 as usize]),
-            NodeKind::Select { from, .. } if *from != r => self.environment_of(*from),
+            NodeKind::Select { from, .. } if *from != rollout => self.environment_of(*from),
             _ => None,
         }
     }
 
     /// Whether the responses are messages of the data.
-    fn of_messages(&self, r: RolloutId) -> bool {
-        let node = &self.nodes[self.origins[r.0 as usize].node];
+    fn has_message_responses(&self, rollout: RolloutId) -> bool {
+        let node = &self.nodes[self.origins[rollout.0 as usize].node];
         matches!(&node.kind, NodeKind::Answer { text, .. } if self.elem(*text) == Elem::Chat)
     }
 
-    fn produced(&mut self, r: RolloutId, (member, elem): (Member, Elem), name: &str, span: Span) -> ExprRef {
-        let rollout = self.graph.rollout(self.split_source(r).filter(|_| member == Member::Step).unwrap_or(r));
-        let per_token = member == Member::Role && self.split_source(r).is_none()
+    /// The value of a member, which is added to the outputs of the rollout's node on first use.
+    fn member_value(&mut self, id: RolloutId, (member, elem): (Member, Elem), name: &str, span: Span) -> ExprRef {
+        // `.step` has an element per token of the unsplit responses.
+        let unsplit = self.split_source(id).filter(|_| member == Member::Step);
+        let rollout = self.graph.rollout(unsplit.unwrap_or(id));
+        let per_token = member == Member::Role && self.split_source(id).is_none()
             || matches!(
                 member,
                 Member::Step
@@ -182,10 +191,12 @@ impl Sema<'_> {
                     | Member::TurnReward
             );
         let ty = Type { elem, axes: rollout.axes().into_iter().chain(per_token.then_some(rollout.tokens)).collect() };
-        let node = self.origins[r.0 as usize].node;
+
+        let node = self.origins[id.0 as usize].node;
         if let Some(&(_, value)) = self.nodes[node].kind.members().iter().find(|(m, _)| *m == member) {
             return self.emit(Op::Value(value), vec![], ty, span);
         }
+
         let value = self.value(name, ty.clone(), self.nodes[node].span);
         if let NodeKind::Generate { members, .. }
         | NodeKind::Answer { members, .. }

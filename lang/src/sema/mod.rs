@@ -77,10 +77,25 @@ pub(crate) use scope::{Env, LocalKind};
 
 /// Maximum number of tree nodes that one compilation may visit, inlined functions included. Ordinary programs are
 /// thousands of times smaller; the limit stops exponential inlining.
-const VISITS: usize = 200_000;
+const MAX_VISITS: usize = 200_000;
 
 /// Maximum nesting depth of expressions and function calls.
-const DEPTH: usize = 160;
+const MAX_DEPTH: usize = 160;
+
+/// The index of the program in [`Sema::modules`].
+const PROGRAM: usize = 0;
+
+/// The index of the prelude in [`Sema::modules`].
+const PRELUDE: usize = 1;
+
+/// An item that the program uses, by its index in the graph.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum UsedItem {
+    Param(usize),
+    Model(usize),
+    State(usize),
+    Reward(usize),
+}
 
 /// The result of resolving a name or lowering an expression.
 #[derive(Clone, Debug)]
@@ -166,11 +181,11 @@ pub(crate) struct Sema<'a> {
     /// Nodes so far, every one after those it reads.
     pub nodes: Vec<Node>,
     /// Expressions by structural hash, for hash-consing.
-    pub known: HashMap<u64, Vec<ExprRef>>,
+    pub interned: HashMap<u64, Vec<ExprRef>>,
     /// The step or evaluation being lowered.
     pub body: Option<Body>,
     /// The `train` block being lowered.
-    pub live: Option<TrainBlock>,
+    pub train_block: Option<TrainBlock>,
     /// Metrics logged so far: whether in an evaluation, the name, and its span.
     pub logged: Vec<(bool, String, Span)>,
     /// Models trained so far in the step, and where.
@@ -187,7 +202,7 @@ pub(crate) struct Sema<'a> {
     pub origins: Vec<Origin>,
     /// Values of columns by node and column.
     pub columns: HashMap<(usize, usize), ExprRef>,
-    /// Functions being inlined.
+    /// Functions being inlined, as (module, item) indices.
     pub stack: Vec<(usize, usize)>,
     /// The calls being inlined, outermost first.
     pub sites: Vec<CallSite>,
@@ -197,18 +212,18 @@ pub(crate) struct Sema<'a> {
     pub inlined: BTreeSet<(usize, usize)>,
     /// Tree nodes visited.
     pub visits: usize,
-    /// The other sizes that have limits.
+    /// Counters for the limits on chains of operations and on constant texts.
     pub size: size::Size,
     /// Current nesting.
     pub depth: usize,
     /// Params, models, states and rewards in use, for the warnings about unused ones.
-    pub used: BTreeSet<(char, usize)>,
+    pub used: BTreeSet<UsedItem>,
     /// Params without a usable value.
     pub unset: BTreeSet<usize>,
     /// Fixed axes that a sequence operator was applied to, in a command-line expression.
     pub sequences: BTreeSet<AxisId>,
     /// Whether the input is a command-line expression rather than a program.
-    pub bare: bool,
+    pub is_standalone: bool,
     /// The meaning of `index` along a fixed axis.
     pub indexed_axis: IndexedAxis,
     /// Name resolutions and types, for editors.
@@ -223,8 +238,8 @@ pub(crate) struct Sema<'a> {
     pub settings: settings::Settings,
     /// The program's task, if it imports one.
     pub task: Option<task::Task>,
-    /// Whether the task could not be loaded, so that any param may be one of its own.
-    pub has_lost_task: bool,
+    /// Whether the task could not be loaded, so that an unknown override may be one of its params.
+    pub task_failed_to_load: bool,
 }
 
 impl<'a> Sema<'a> {
@@ -235,11 +250,11 @@ impl<'a> Sema<'a> {
             override_problems: vec![],
             load,
             modules: vec![],
-            graph: empty(name),
+            graph: empty_graph(name),
             nodes: vec![],
-            known: HashMap::new(),
+            interned: HashMap::new(),
             body: None,
-            live: None,
+            train_block: None,
             logged: vec![],
             trained: vec![],
             nexts: vec![],
@@ -258,7 +273,7 @@ impl<'a> Sema<'a> {
             used: BTreeSet::new(),
             unset: BTreeSet::new(),
             sequences: BTreeSet::new(),
-            bare: false,
+            is_standalone: false,
             indexed_axis: IndexedAxis::default(),
             facts: Facts::default(),
             missing: BTreeSet::new(),
@@ -266,7 +281,7 @@ impl<'a> Sema<'a> {
             overrides: vec![],
             settings: settings::Settings::default(),
             task: None,
-            has_lost_task: false,
+            task_failed_to_load: false,
         }
     }
 
@@ -287,7 +302,8 @@ impl<'a> Sema<'a> {
         }
     }
 
-    /// The text that answers for a span: the task for what it says or calls, and otherwise the program.
+    /// The user's file in which to report a problem at `span`: the task, if the span or a call that leads to it is in the
+    /// task, and otherwise the program.
     pub(crate) fn responsible_file(&self, span: Span) -> FileId {
         let is_involved = |task: &FileId| span.file == *task || self.sites.iter().any(|site| site.span.file == *task);
         self.task_file().filter(is_involved).unwrap_or(FileId(0))
@@ -295,10 +311,10 @@ impl<'a> Sema<'a> {
 
     /// Moves an error inside an imported function to the argument that caused it, or else to the call. At most one is
     /// kept per call.
-    fn relocate_to_caller(&mut self, mut d: Diagnostic) -> Option<Diagnostic> {
-        let own = self.responsible_file(d.span().unwrap_or_default());
+    fn relocate_to_caller(&mut self, mut diagnostic: Diagnostic) -> Option<Diagnostic> {
+        let user_file = self.responsible_file(diagnostic.span().unwrap_or_default());
         // These errors are in the library's own text.
-        let of_text = [
+        let library_errors = [
             Code::Syntax,
             Code::UnknownName,
             Code::DuplicateName,
@@ -307,13 +323,15 @@ impl<'a> Sema<'a> {
             Code::Import,
             Code::BadRegex,
         ];
-        let foreign = d.span().filter(|s| s.file != own);
-        let Some(at) = foreign.filter(|_| !d.has_code_in(&of_text)) else {
-            return Some(d);
+        let library_span = diagnostic.span().filter(|s| s.file != user_file);
+        let Some(at) = library_span.filter(|_| !diagnostic.has_code_in(&library_errors)) else {
+            return Some(diagnostic);
         };
-        let Some(call) = self.sites.iter().find(|s| s.span.file == own).map(|s| s.span) else {
-            return Some(d);
+        let Some(call) = self.sites.iter().find(|s| s.span.file == user_file).map(|s| s.span) else {
+            return Some(diagnostic);
         };
+
+        // While the text at fault is a parameter's name, follow it to the caller's argument.
         let mut target = at;
         for site in self.sites.iter().rev() {
             let word = self.sources.get(target.file).slice(target).to_string();
@@ -321,25 +339,27 @@ impl<'a> Sema<'a> {
                 Some((_, given)) => target = *given,
                 None => break,
             }
-            if target.file == own {
+            if target.file == user_file {
                 break;
             }
         }
-        if target.file != own {
+        if target.file != user_file {
             target = call;
         }
-        let within = |d: &Diagnostic| {
-            let first = d.span();
-            first.is_some_and(|s| s.file == own && call.lo <= s.lo && s.hi <= call.hi)
+
+        let is_inside_call = |diagnostic: &Diagnostic| {
+            let first = diagnostic.span();
+            first.is_some_and(|s| s.file == user_file && call.lo <= s.lo && s.hi <= call.hi)
         };
-        if self.diagnostics.iter().any(|known| known.level == d.level && within(known)) {
+        if self.diagnostics.iter().any(|reported| reported.level == diagnostic.level && is_inside_call(reported)) {
             return None;
         }
+
         let library = self.sources.get(at.file).name.clone();
-        d.labels[0].span = target;
-        d.labels.retain(|l| l.span.file == own);
-        d.labels.push(crate::diag::Label { span: at, text: format!("used here in {library}") });
-        Some(d)
+        diagnostic.labels[0].span = target;
+        diagnostic.labels.retain(|l| l.span.file == user_file);
+        diagnostic.labels.push(crate::diag::Label { span: at, text: format!("used here in {library}") });
+        Some(diagnostic)
     }
 
     pub(crate) fn failed(&self) -> bool {
@@ -380,13 +400,14 @@ impl<'a> Sema<'a> {
         }
     }
 
+    /// Adds a named output of a node to the graph.
     pub(crate) fn value(&mut self, name: &str, ty: Type, span: Span) -> ValueId {
         self.graph.values.push(crate::graph::Value { name: name.into(), ty, span });
         ValueId(self.graph.values.len() as u32 - 1)
     }
 }
 
-fn empty(name: &str) -> Graph {
+fn empty_graph(name: &str) -> Graph {
     Graph {
         name: name.into(),
         doc: String::new(),
@@ -417,19 +438,21 @@ pub(crate) fn nearest<'n>(name: &str, names: impl Iterator<Item = &'n str>) -> O
     // Any two short names are within a small edit distance.
     let limit = match name.chars().count() {
         0..=2 => 0,
-        n => (n / 3).max(1),
+        length => (length / 3).max(1),
     };
-    let alike = |n: &&str| n.eq_ignore_ascii_case(name);
-    let names: Vec<&str> = names.filter(|n| *n != name).collect();
-    if let Some(same) = names.iter().copied().find(alike) {
+
+    let differs_only_in_case = |candidate: &&str| candidate.eq_ignore_ascii_case(name);
+    let names: Vec<&str> = names.filter(|candidate| *candidate != name).collect();
+    if let Some(same) = names.iter().copied().find(differs_only_in_case) {
         return Some(same);
     }
+
     names
         .into_iter()
-        .map(|n| (strsim::osa_distance(name, n), n))
-        .filter(|(d, n)| *d <= limit && *d < n.chars().count())
+        .map(|candidate| (strsim::osa_distance(name, candidate), candidate))
+        .filter(|(distance, candidate)| *distance <= limit && *distance < candidate.chars().count())
         .min()
-        .map(|(_, n)| n)
+        .map(|(_, candidate)| candidate)
 }
 
 /// An element type as messages name it, with an article.

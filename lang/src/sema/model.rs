@@ -6,15 +6,15 @@ use crate::graph::{Base, Dtype, Init, Lora, Model, ModelId, ModelKind, Per};
 use crate::source::Span;
 
 use super::args::{label, optional, required};
-use super::{Def, Env, Sema, nearest};
+use super::{Def, Env, PROGRAM, Sema, UsedItem, nearest};
 
 /// The kinds of models.
 const KINDS: [&str; 3] = ["causal", "scalar", "frozen"];
 
 /// The largest rank of an adapter.
-const RANK: usize = 65_536;
+const MAX_LORA_RANK: usize = 65_536;
 
-/// The range of `image_tokens:`. Rounding to whole rows and columns leaves too little of fewer.
+/// The range of `image_tokens:`. Below the minimum, rounding to whole rows and columns of patches loses too much.
 const IMAGE_TOKENS: (usize, usize) = (16, 1 << 20);
 
 fn is_labelled(arg: &Arg, name: &str) -> bool {
@@ -40,8 +40,8 @@ fn without_options(name: &Name, kind: ModelKind) -> Model {
 
 impl Sema<'_> {
     /// Lowers the kind of a model; its options are read by [`Sema::model`] once all models are declared.
-    pub(crate) fn model_kind(&mut self, m: &ast::Model) -> Option<Model> {
-        let call = self.with_options(&m.name.text, &m.value);
+    pub(crate) fn model_kind(&mut self, item: &ast::Model) -> Option<Model> {
+        let call = self.with_options(&item.name.text, &item.value);
         let (callee, args) = self.source_call(&call)?;
         let (kind, init) = match callee.text.as_str() {
             "causal" => {
@@ -57,18 +57,17 @@ impl Sema<'_> {
             // Resolved later, once the other model is declared.
             "frozen" => (ModelKind::Frozen(ModelId(u32::MAX)), Init::Checkpoint),
             other => {
-                let d = Diagnostic::error(Code::UnknownName, callee.span, format!("no kind of model `{other}`"));
+                let error = Diagnostic::error(Code::UnknownName, callee.span, format!("no kind of model `{other}`"));
                 return self.fail(match nearest(other, KINDS.into_iter()) {
-                    Some(near) => d
-                        .help(format!("a similar one: `{near}`"))
-                        .guess(format!("use `{near}`"), vec![(callee.span, near.into())]),
-                    None => {
-                        d.help("the kinds are `causal(checkpoint)`, `scalar(checkpoint, per: …)` and `frozen(model)`")
-                    }
+                    Some(similar) => error
+                        .help(format!("a similar one: `{similar}`"))
+                        .guess(format!("use `{similar}`"), vec![(callee.span, similar.into())]),
+                    None => error
+                        .help("the kinds are `causal(checkpoint)`, `scalar(checkpoint, per: …)` and `frozen(model)`"),
                 });
             }
         };
-        Some(Model { init, ..without_options(&m.name, kind) })
+        Some(Model { init, ..without_options(&item.name, kind) })
     }
 
     /// Adds a model that no item declares, such as the reward model of `score=`.
@@ -86,9 +85,9 @@ impl Sema<'_> {
     /// The checkpoint of a model and whether its weights are read.
     fn checkpoint(&mut self, callee: &Name, args: &[Arg]) -> Option<(String, Span, Init)> {
         let mut init = Init::Checkpoint;
-        let mut at = args.iter().find(|a| a.label.is_none()).map(|a| &a.value);
-        if let Some(e) = args.iter().find(|a| is_labelled(a, "init")) {
-            let (random, inner) = self.source_call(&e.value)?;
+        let mut checkpoint_arg = args.iter().find(|a| a.label.is_none()).map(|a| &a.value);
+        if let Some(init_arg) = args.iter().find(|a| is_labelled(a, "init")) {
+            let (random, init_args) = self.source_call(&init_arg.value)?;
             if random.text != "random" {
                 let message = format!("no initialisation `{}`", random.text);
                 return self.fail(
@@ -96,18 +95,19 @@ impl Sema<'_> {
                         .help("use `random(config: checkpoint)` for randomly initialised weights"),
                 );
             }
-            let found = self.arguments(random, inner, &[optional("config")])?;
+            let [config_arg] = self.fixed_arguments(random, init_args, &[optional("config")])?;
             init = Init::Random;
-            at = found[0].or(at);
+            checkpoint_arg = config_arg.or(checkpoint_arg);
         }
-        let Some(at) = at else {
+
+        let Some(checkpoint_arg) = checkpoint_arg else {
             let name = &callee.text;
             return self.fail(
                 Diagnostic::error(Code::WrongArguments, callee.span, format!("`{name}` takes a checkpoint"))
                     .help(format!("a directory or a Hugging Face id, as in `{name}(base)`")),
             );
         };
-        Some((self.text_of(at, &mut Env::of(0), "checkpoint")?, at.span, init))
+        Some((self.text_of(checkpoint_arg, &mut Env::of_program(), "checkpoint")?, checkpoint_arg.span, init))
     }
 
     /// `per: token` or `per: response`
@@ -123,23 +123,24 @@ impl Sema<'_> {
     }
 
     /// A bare word, or text.
-    pub(crate) fn word(&mut self, e: &Expr, what: &str) -> Option<String> {
-        match &e.kind {
-            ExprKind::Name(n) if self.item(n, self.module_of(e.span)).is_none() => Some(n.clone()),
-            _ => self.text_of(e, &mut Env::of(0), what),
+    pub(crate) fn word(&mut self, expr: &Expr, what: &str) -> Option<String> {
+        match &expr.kind {
+            ExprKind::Name(n) if self.item(n, self.module_of(expr.span)).is_none() => Some(n.clone()),
+            _ => self.text_of(expr, &mut Env::of_program(), what),
         }
     }
 
-    /// A model's options.
-    pub(crate) fn model(&mut self, m: &ast::Model) {
-        let Some((Def::Model(id), _)) = self.modules[0].names.get(&m.name.text).cloned() else {
+    /// Lowers a model's options.
+    pub(crate) fn model(&mut self, item: &ast::Model) {
+        let Some((Def::Model(id), _)) = self.modules[PROGRAM].names.get(&item.name.text).cloned() else {
             return;
         };
         // A duplicate name resolves to the first declaration, which is already lowered.
-        if self.graph.models[id.0 as usize].span != m.name.span {
+        if self.graph.models[id.0 as usize].span != item.name.span {
             return;
         }
-        let call = self.with_options(&m.name.text, &m.value);
+
+        let call = self.with_options(&item.name.text, &item.value);
         self.model_options(id, &call);
     }
 
@@ -147,7 +148,7 @@ impl Sema<'_> {
         let Some((callee, args)) = self.source_call(call) else {
             return;
         };
-        let frozen = callee.text == "frozen";
+        let is_frozen = callee.text == "frozen";
         let slots: &[_] = match callee.text.as_str() {
             "frozen" => &[required("model"), label("dtype")],
             // `checkpoint`, `init` and `per` are read with the model's kind.
@@ -175,115 +176,122 @@ impl Sema<'_> {
                 label("image_tokens"),
             ],
         };
-        let Some(found) = self.arguments(callee, args, slots) else {
+        let Some(matched) = self.arguments(callee, args, slots) else {
             return;
         };
-        if frozen
-            && let Some(e) = found[0]
-            && let Some(of) = self.frozen_model(e, id)
+        let option = |name: &str| matched[slots.iter().position(|slot| slot.name == name)?];
+
+        if is_frozen
+            && let Some(expr) = option("model")
+            && let Some(of) = self.frozen_model(expr, id)
         {
             self.graph.models[id.0 as usize].kind = ModelKind::Frozen(of);
         }
-        if let Some(e) = found[1] {
-            self.graph.models[id.0 as usize].dtype = self.dtype(e);
+        if let Some(expr) = option("dtype") {
+            self.graph.models[id.0 as usize].dtype = self.dtype(expr);
         }
-        if let Some(e) = found.get(2).copied().flatten() {
-            self.graph.models[id.0 as usize].optim = self.optim(e);
+        if let Some(expr) = option("optim") {
+            self.graph.models[id.0 as usize].optim = self.optim(expr);
         }
-        if let Some(e) = found.get(3).copied().flatten() {
-            self.graph.models[id.0 as usize].lora = self.lora(e);
+        if let Some(expr) = option("lora") {
+            self.graph.models[id.0 as usize].lora = self.lora(expr);
         }
-        let named = |name: &str| found[slots.iter().position(|slot| slot.name == name)?];
-        if let Some(e) = named("f32_residual") {
+
+        if let Some(expr) = option("f32_residual") {
             self.graph.models[id.0 as usize].f32_residual =
-                self.bool_of(e, &mut Env::of(0), "f32_residual") == Some(true);
+                self.bool_of(expr, &mut Env::of_program(), "f32_residual") == Some(true);
         }
-        if let Some(e) = named("template") {
+        if let Some(expr) = option("template") {
             self.graph.models[id.0 as usize].template =
-                self.text_of(e, &mut Env::of(0), "template").filter(|path| !path.is_empty());
+                self.text_of(expr, &mut Env::of_program(), "template").filter(|path| !path.is_empty());
         }
-        if let Some(e) = named("image_tokens").filter(|e| !self.is_switched_off(e)) {
+        if let Some(expr) = option("image_tokens").filter(|expr| !self.is_switched_off(expr)) {
             self.graph.models[id.0 as usize].image_tokens =
-                self.integer(e, &mut Env::of(0), "image_tokens", IMAGE_TOKENS);
+                self.integer(expr, &mut Env::of_program(), "image_tokens", IMAGE_TOKENS);
         }
-        if let Some(e) = named("balance") {
+        if let Some(expr) = option("balance") {
             let is_weight = |v: f64| v >= 0.0 && v.is_finite();
             self.graph.models[id.0 as usize].balance =
-                self.real_where(e, &mut Env::of(0), "balance", is_weight, "0 or more");
+                self.real_where(expr, &mut Env::of_program(), "balance", is_weight, "0 or more");
         }
     }
 
-    /// `{rank: 16, alpha: 32, targets: ["q_proj", "v_proj"]}`
-    fn lora(&mut self, e: &Expr) -> Option<Lora> {
-        let ExprKind::Record(args) = &e.kind else {
-            return self.bad_option(e, "lora", "a record such as `{rank: 16, alpha: 32}`");
+    /// Lowers `{rank: 16, alpha: 32, targets: ["q_proj", "v_proj"]}`.
+    fn lora(&mut self, expr: &Expr) -> Option<Lora> {
+        let ExprKind::Record(args) = &expr.kind else {
+            return self.bad_option(expr, "lora", "a record such as `{rank: 16, alpha: 32}`");
         };
-        let callee = Name { text: "lora".into(), span: e.span };
+        let callee = Name { text: "lora".into(), span: expr.span };
         let slots = [label("rank"), label("alpha"), label("targets"), label("bits"), label("tokens")];
-        let found = self.arguments(&callee, args, &slots)?;
-        let mut env = Env::of(0);
-        let Some(rank) = found[0] else {
+        let options = self.fixed_arguments(&callee, args, &slots)?;
+        let [rank_arg, alpha_arg, targets_arg, bits_arg, tokens_arg] = options;
+
+        let mut env = Env::of_program();
+        let Some(rank) = rank_arg else {
             return self.fail(
-                Diagnostic::error(Code::WrongArguments, e.span, "`lora` needs `rank:`")
+                Diagnostic::error(Code::WrongArguments, expr.span, "`lora` needs `rank:`")
                     .help("as in `lora: {rank: 16, alpha: 32}`"),
             );
         };
         if self.is_switched_off(rank) {
-            found
-                .into_iter()
-                .flatten()
-                .for_each(|option| self.skip_option(option, "there is no adapter; add `lora=16`"));
+            for option in options.into_iter().flatten() {
+                self.skip_option(option, "there is no adapter; add `lora=16`");
+            }
             return None;
         }
-        let rank = self.integer(rank, &mut env, "rank", (1, RANK))?;
-        let alpha = match found[1] {
-            Some(a) => self.real_where(a, &mut env, "alpha", |v| v > 0.0 && v.is_finite(), "above 0")?,
+
+        let rank = self.integer(rank, &mut env, "rank", (1, MAX_LORA_RANK))?;
+        let alpha = match alpha_arg {
+            Some(value) => self.real_where(value, &mut env, "alpha", |v| v > 0.0 && v.is_finite(), "above 0")?,
             None => rank as f64,
         };
-        let targets = match found[2] {
-            Some(t) => self.texts_of(t, &mut env, "targets")?,
+        let targets = match targets_arg {
+            Some(list) => self.texts_of(list, &mut env, "targets")?,
             None => vec![],
         };
-        let base = self.bits(found[3], [(4, Base::Nf4), (16, Base::Full)])?;
-        let tokens = match found[4] {
+        let base = self.bits(bits_arg, [(4, Base::Nf4), (16, Base::Full)])?;
+        let tokens = match tokens_arg {
             Some(tokens) => self.texts_of(tokens, &mut env, "tokens")?,
             None => vec![],
         };
         Some(Lora { rank, alpha, targets, base, tokens })
     }
 
-    fn frozen_model(&mut self, e: &Expr, id: ModelId) -> Option<ModelId> {
-        let mut env = Env::of(0);
-        let super::Val::Model(of) = self.val(e, &mut env)? else {
-            let text = self.quote(e.span);
+    /// Resolves the argument of `frozen(…)` in the declaration of model `id`.
+    fn frozen_model(&mut self, expr: &Expr, id: ModelId) -> Option<ModelId> {
+        let mut env = Env::of_program();
+        let super::Val::Model(origin) = self.val(expr, &mut env)? else {
+            let text = self.quote(expr.span);
             return self.fail(Diagnostic::error(
                 Code::WrongModel,
-                e.span,
+                expr.span,
                 format!("`frozen` takes a model, and {text} is not one"),
             ));
         };
-        if of == id {
-            let text = self.quote(e.span);
-            return self.fail(Diagnostic::error(Code::Cycle, e.span, format!("{text} is frozen from itself")));
+
+        if origin == id {
+            let text = self.quote(expr.span);
+            return self.fail(Diagnostic::error(Code::Cycle, expr.span, format!("{text} is frozen from itself")));
         }
-        if matches!(self.graph.model(of).kind, ModelKind::Frozen(_)) {
-            let text = self.quote(e.span);
+        if matches!(self.graph.model(origin).kind, ModelKind::Frozen(_)) {
+            let text = self.quote(expr.span);
             return self.fail(
-                Diagnostic::error(Code::WrongModel, e.span, format!("{text} is frozen already"))
+                Diagnostic::error(Code::WrongModel, expr.span, format!("{text} is frozen already"))
                     .help("freeze the model that it was frozen from"),
             );
         }
-        self.used.insert(('m', of.0 as usize));
-        Some(of)
+
+        self.used.insert(UsedItem::Model(origin.0 as usize));
+        Some(origin)
     }
 
-    fn dtype(&mut self, e: &Expr) -> Option<Dtype> {
-        let word = self.word(e, "dtype")?;
+    fn dtype(&mut self, expr: &Expr) -> Option<Dtype> {
+        let word = self.word(expr, "dtype")?;
         match word.as_str() {
             "f32" => Some(Dtype::F32),
             "bf16" => Some(Dtype::Bf16),
             _ => self.fail(
-                Diagnostic::error(Code::BadOption, e.span, format!("no dtype `{word}`")).help("use `f32` or `bf16`"),
+                Diagnostic::error(Code::BadOption, expr.span, format!("no dtype `{word}`")).help("use `f32` or `bf16`"),
             ),
         }
     }

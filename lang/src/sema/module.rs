@@ -9,7 +9,7 @@ use crate::graph::{DataId, ModelId, RewardId, StateId};
 use crate::source::{Source, Span};
 use crate::syntax::library::Library;
 
-use super::{Sema, nearest};
+use super::{PROGRAM, Sema, nearest};
 
 /// The definition that an item's name resolves to.
 #[derive(Clone, Debug)]
@@ -71,15 +71,16 @@ impl Sema<'_> {
             library: None,
             functions: BTreeMap::new(),
         });
+
         let file = self.modules[index].file.clone();
         for (i, item) in file.items.iter().enumerate() {
-            if let ItemKind::Fn(f) = &item.kind {
+            if let ItemKind::Fn(function) = &item.kind {
                 let def = Def::Fn { module: index, item: i };
-                self.define(index, &f.name, def);
-                for (i, p) in f.params.iter().enumerate() {
-                    let first = f.params[..i].iter().find(|q| q.name.text == p.name.text);
+                self.define(index, &function.name, def);
+                for (i, param) in function.params.iter().enumerate() {
+                    let first = function.params[..i].iter().find(|earlier| earlier.name.text == param.name.text);
                     if let Some(first) = first {
-                        self.duplicate(&p.name, first.name.span);
+                        self.report_duplicate(&param.name, first.name.span);
                     }
                 }
             }
@@ -114,120 +115,127 @@ impl Sema<'_> {
 
     /// A function's tree.
     pub(crate) fn function(&mut self, module: usize, item: usize) -> Option<Rc<ast::Fn>> {
-        let m = self.modules.get_mut(module)?;
-        if let Some(known) = m.functions.get(&item) {
-            return Some(known.clone());
+        let owner = self.modules.get_mut(module)?;
+        if let Some(cached) = owner.functions.get(&item) {
+            return Some(cached.clone());
         }
-        let made = match &m.library {
+
+        let function = match &owner.library {
             Some(library) => library.function(item)?,
-            None => match &m.file.items.get(item)?.kind {
+            None => match &owner.file.items.get(item)?.kind {
                 ItemKind::Fn(f) => f.clone(),
                 _ => return None,
             },
         };
-        let made = Rc::new(made);
-        m.functions.insert(item, made.clone());
-        Some(made)
+        let function = Rc::new(function);
+        owner.functions.insert(item, function.clone());
+        Some(function)
     }
 
     /// Resolves the imports of a module.
     pub(crate) fn imports(&mut self, index: usize) {
         let file = self.modules[index].file.clone();
         for item in &file.items {
-            if let ItemKind::Use(u) = &item.kind {
-                self.import(index, u);
+            if let ItemKind::Use(import) = &item.kind {
+                self.import(index, import);
             }
         }
         self.modules[index].open = false;
     }
 
-    fn import(&mut self, index: usize, u: &Use) {
-        if index == 0 && self.names_task(u) {
-            return self.import_task(u);
+    fn import(&mut self, index: usize, import: &Use) {
+        if index == PROGRAM && self.names_task(import) {
+            return self.import_task(import);
         }
-        let target = match &u.path {
+
+        let target = match &import.path {
             UsePath::Dotted(names) => {
                 let path: Vec<&str> = names.iter().map(|n| n.text.as_str()).collect();
                 let span = match (names.first(), names.last()) {
-                    (Some(a), Some(b)) => a.span.to(b.span),
+                    (Some(first), Some(last)) => first.span.to(last.span),
                     _ => return,
                 };
-                self.standard(&path.join("."), span)
+                self.load_standard_module(&path.join("."), span)
             }
-            UsePath::File(path, span) => self.other_file(&self.imported_path(index, path), *span),
+            UsePath::File(path, span) => self.load_file(&self.imported_path(index, path), *span),
         };
-        for name in &u.names {
+
+        for name in &import.names {
             let def = match target {
                 None => Def::Poison,
-                Some(t) => self.exported(index, t, name),
+                Some(module) => self.exported(index, module, name),
             };
             self.define(index, name, def);
         }
     }
 
-    /// The path of an import, from the program's folder. A task's imports are relative to its own folder, since it serves programs
-    /// in any other.
+    /// The path of an import, relative to the program's folder. A task's imports are written relative to the task's own
+    /// folder, since programs anywhere may use it.
     fn imported_path(&self, importer: usize, path: &str) -> String {
         let is_within_task = |task: &&str| self.modules[..=importer].iter().any(|m| m.open && m.name == *task);
-        match self.given("task").filter(is_within_task).and_then(|task| task.rsplit_once('/')) {
+        match self.override_value("task").filter(is_within_task).and_then(|task| task.rsplit_once('/')) {
             Some((folder, _)) if !path.starts_with(['/', '~']) => format!("{folder}/{path}"),
             _ => path.into(),
         }
     }
 
-    /// A module of the standard library.
-    pub(crate) fn standard(&mut self, path: &str, span: Span) -> Option<usize> {
+    /// Loads a module of the standard library, and returns its index.
+    pub(crate) fn load_standard_module(&mut self, path: &str, span: Span) -> Option<usize> {
         if let Some(known) = self.modules.iter().position(|m| m.name == path) {
             return Some(known);
         }
         if path == "std.settings" {
-            return self.declarations(path);
+            return self.load_declarations(path);
         }
+
         let Some(text) = rlhf_stdlib::module(path) else {
             let modules = rlhf_stdlib::modules();
-            let mut d = Diagnostic::error(Code::Import, span, format!("no module `{path}`"));
-            d = match nearest(path, modules.iter().copied()) {
-                Some(near) => d
-                    .help(format!("a similar one: `{near}`"))
-                    .guess(format!("use `{near}`"), vec![(span, near.to_string())]),
-                None => d.help(format!("the modules are {}", modules.join(", "))),
+            let mut error = Diagnostic::error(Code::Import, span, format!("no module `{path}`"));
+            error = match nearest(path, modules.iter().copied()) {
+                Some(similar) => error
+                    .help(format!("a similar one: `{similar}`"))
+                    .guess(format!("use `{similar}`"), vec![(span, similar.to_string())]),
+                None => error.help(format!("the modules are {}", modules.join(", "))),
             };
-            return self.fail(d);
+            return self.fail(error);
         };
+
         let index = self.add_library(path, text);
         self.imports(index);
         Some(index)
     }
 
     /// Imports a library file, relative to the program.
-    pub(crate) fn other_file(&mut self, path: &str, span: Span) -> Option<usize> {
+    pub(crate) fn load_file(&mut self, path: &str, span: Span) -> Option<usize> {
         if let Some(known) = self.modules.iter().position(|m| m.name == path) {
             if self.modules[known].open {
-                let open = self.modules[known..].iter().filter(|m| m.open);
-                let mut names: Vec<String> = open.map(|m| format!("`{}`", m.name)).collect();
+                let importing = self.modules[known..].iter().filter(|m| m.open);
+                let mut names: Vec<String> = importing.map(|m| format!("`{}`", m.name)).collect();
                 names.push(format!("`{path}`"));
-                let around = names.join(" → ");
+                let cycle = names.join(" → ");
                 return self.fail(
-                    Diagnostic::error(Code::Cycle, span, format!("circular import: {around}"))
+                    Diagnostic::error(Code::Cycle, span, format!("circular import: {cycle}"))
                         .help("move what both need into a file that imports neither"),
                 );
             }
             return Some(known);
         }
+
         if !self.imported.iter().any(|p| p == path) {
             self.imported.push(path.into());
         }
         let Some(text) = (self.load)(path) else {
-            let start = if self.given("task") == Some(path) { "working directory" } else { "program's folder" };
+            let base = if self.override_value("task") == Some(path) { "working directory" } else { "program's folder" };
             return self.fail(
                 Diagnostic::error(Code::Import, span, format!("no file `{path}`"))
-                    .help(format!("the path is relative to the {start}")),
+                    .help(format!("the path is relative to the {base}")),
             );
         };
+
         let index = self.add_module(path, &text);
         let file = self.modules[index].file.clone();
         if file.items.iter().any(|i| matches!(i.kind, ItemKind::Step(_))) {
-            let help = if self.bare {
+            let help = if self.is_standalone {
                 "an expression can use one program"
             } else {
                 "only files without `step` can be imported"
@@ -236,13 +244,15 @@ impl Sema<'_> {
                 Diagnostic::error(Code::Import, span, format!("`{path}` is a program, not a library")).help(help),
             );
         }
+
         self.imports(index);
         Some(index)
     }
 
     /// Brings every function of a module or file into the scope of an expression.
     pub(crate) fn use_all(&mut self, into: usize, path: &str, span: Span) {
-        let target = if path.ends_with(".rlhf") { self.other_file(path, span) } else { self.standard(path, span) };
+        let target =
+            if path.ends_with(".rlhf") { self.load_file(path, span) } else { self.load_standard_module(path, span) };
         let Some(module) = target else {
             return;
         };
@@ -251,37 +261,40 @@ impl Sema<'_> {
         self.modules[into].names.extend(names);
     }
 
-    fn exported(&mut self, into: usize, module: usize, name: &Name) -> Def {
+    /// The definition of a name that `importer` imports from `module`. Reports a missing one.
+    fn exported(&mut self, importer: usize, module: usize, name: &Name) -> Def {
         // A library re-exports its imports.
         if let Some((def @ (Def::Fn { .. } | Def::Setting | Def::WithKl), _)) =
             self.modules[module].names.get(&name.text)
         {
             return def.clone();
         }
-        if self.lost_items(module) {
+        if self.has_unparsed_items(module) {
             return Def::Poison;
         }
+
         let path = self.modules[module].name.clone();
-        let mut d = Diagnostic::error(Code::Import, name.span, format!("`{path}` has no function `{}`", name.text));
+        let mut error = Diagnostic::error(Code::Import, name.span, format!("`{path}` has no function `{}`", name.text));
         let names: Vec<String> = self.modules[module].names.keys().cloned().collect();
         // Suppress follow-up errors at the calls of the function that was probably meant.
-        for meant in &names {
-            let near = strsim::osa_distance(&name.text, meant) <= 3 || meant.starts_with(&name.text);
-            if near {
-                self.missing.insert((into, meant.clone()));
+        for candidate in &names {
+            let similar = strsim::osa_distance(&name.text, candidate) <= 3 || candidate.starts_with(&name.text);
+            if similar {
+                self.missing.insert((importer, candidate.clone()));
             }
         }
-        let begins = || {
+
+        let by_prefix = || {
             let mut names = names.iter().map(String::as_str);
             names.find(|n| n.starts_with(&name.text))
         };
-        d = match nearest(&name.text, names.iter().map(String::as_str)).or_else(begins) {
-            Some(near) => d
-                .help(format!("a similar one: `{near}`"))
-                .guess(format!("use `{near}`"), vec![(name.span, near.to_string())]),
-            None => d.help(format!("it has {}", names.join(", "))),
+        error = match nearest(&name.text, names.iter().map(String::as_str)).or_else(by_prefix) {
+            Some(similar) => error
+                .help(format!("a similar one: `{similar}`"))
+                .guess(format!("use `{similar}`"), vec![(name.span, similar.to_string())]),
+            None => error.help(format!("it has {}", names.join(", "))),
         };
-        self.report(d);
+        self.report(error);
         Def::Poison
     }
 
@@ -291,7 +304,7 @@ impl Sema<'_> {
         let known = self.modules[module].names.get(&name.text);
         if let Some((_, first)) = known.filter(|(known, _)| !matches!(known, Def::Poison)) {
             let first = *first;
-            self.duplicate(name, first);
+            self.report_duplicate(name, first);
             return;
         }
         self.record_def(name.span, name.span, &def);
@@ -310,7 +323,8 @@ impl Sema<'_> {
         }
     }
 
-    pub(crate) fn duplicate(&mut self, name: &Name, first: Span) {
+    /// Reports that `name` is already bound at `first`.
+    pub(crate) fn report_duplicate(&mut self, name: &Name, first: Span) {
         let message = if first.file == name.span.file {
             let line = self.line(first);
             format!("`{}` is already bound on line {line}", name.text)

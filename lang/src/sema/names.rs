@@ -4,109 +4,118 @@ use crate::ast::{self, AxisPattern, Expr, ExprKind, Fn, ItemKind, Name, StmtKind
 use crate::diag::{Code, Diagnostic};
 use crate::graph::Builtin;
 
-use super::{Env, LocalKind, Sema, Val};
+use super::{Env, LocalKind, PROGRAM, Sema, Val};
 
 impl Sema<'_> {
     /// L005 for functions named like a built-in one. Also checks the uncalled functions of the main file; in a program
     /// they get L001.
-    pub(crate) fn uncalled_functions(&mut self, file: &ast::File, program: bool) {
-        for (i, item) in file.items.iter().enumerate() {
-            let ItemKind::Fn(f) = &item.kind else {
+    pub(crate) fn check_uncalled_functions(&mut self, file: &ast::File, is_program: bool) {
+        for (index, item) in file.items.iter().enumerate() {
+            let ItemKind::Fn(function) = &item.kind else {
                 continue;
             };
-            if Builtin::named(&f.name.text).is_some() && !(f.name.text == "score" && self.is_of_task(0)) {
-                let message = format!("`{0}` hides the built-in `{0}` in this file", f.name.text);
+            if Builtin::named(&function.name.text).is_some()
+                && !(function.name.text == "score" && self.is_task_module(PROGRAM))
+            {
+                let message = format!("`{0}` hides the built-in `{0}` in this file", function.name.text);
                 self.report(
-                    Diagnostic::warning(Code::ShadowedBuiltin, f.name.span, message).help("choose another name"),
+                    Diagnostic::warning(Code::ShadowedBuiltin, function.name.span, message).help("choose another name"),
                 );
             }
-            if self.inlined.contains(&(0, i)) {
+
+            if self.inlined.contains(&(PROGRAM, index)) {
                 continue;
             }
-            self.function_names(f, i);
+            self.check_function_names(function, index);
             // `score=` takes the place of `default_score`.
-            let is_default = f.name.text == "default_score" && self.task.is_some();
-            if program && !is_default && !self.failed() && !f.name.text.starts_with('_') {
+            let is_default = function.name.text == "default_score" && self.task.is_some();
+            if is_program && !is_default && !self.failed() && !function.name.text.starts_with('_') {
                 self.report(
-                    Diagnostic::warning(Code::UnusedBinding, f.name.span, format!("`{}` is never used", f.name.text))
-                        .help("remove it, or begin its name with `_` to keep it"),
+                    Diagnostic::warning(
+                        Code::UnusedBinding,
+                        function.name.span,
+                        format!("`{}` is never used", function.name.text),
+                    )
+                    .help("remove it, or begin its name with `_` to keep it"),
                 );
             }
         }
     }
 
-    fn function_names(&mut self, f: &Fn, item: usize) {
-        let mut env = Env::of(0);
-        let push = |env: &mut Env, name: &Name| env.push(name, Val::Poison, LocalKind::Argument);
-        for p in &f.params {
-            for axis in p.ty.axes.iter().flatten() {
+    fn check_function_names(&mut self, function: &Fn, item: usize) {
+        let mut env = Env::of_program();
+        let declare = |env: &mut Env, name: &Name| env.push(name, Val::Poison, LocalKind::Argument);
+        for param in &function.params {
+            for axis in param.ty.axes.iter().flatten() {
                 if let AxisPattern::Name(n) = axis {
-                    push(&mut env, n);
+                    declare(&mut env, n);
                 }
             }
-            push(&mut env, &p.name);
+            declare(&mut env, &param.name);
         }
+
         // The stack entry makes messages say "this function".
-        self.stack.push((0, item));
-        for p in &f.params {
-            if let Some(d) = &p.default {
-                self.expression_names(d, &mut env);
+        self.stack.push((PROGRAM, item));
+        for param in &function.params {
+            if let Some(default) = &param.default {
+                self.check_expr_names(default, &mut env);
             }
         }
-        for s in &f.bindings {
-            if let StmtKind::Bind { name, value } = &s.kind {
-                self.expression_names(value, &mut env);
-                push(&mut env, name);
+        for statement in &function.bindings {
+            if let StmtKind::Bind { name, value } = &statement.kind {
+                self.check_expr_names(value, &mut env);
+                declare(&mut env, name);
             }
         }
-        self.expression_names(&f.value, &mut env);
+        self.check_expr_names(&function.value, &mut env);
         self.stack.pop();
     }
 
-    fn expression_names(&mut self, e: &Expr, env: &mut Env) {
-        if self.depth >= super::DEPTH || !self.visit(e.span) {
+    fn check_expr_names(&mut self, expr: &Expr, env: &mut Env) {
+        if self.depth >= super::MAX_DEPTH || !self.visit(expr.span) {
             return;
         }
+
         self.depth += 1;
-        match &e.kind {
+        match &expr.kind {
             ExprKind::Name(name) => {
-                let known = env.find(name).is_some()
-                    || self.item(name, 0).is_some()
-                    || self.is_of_task(0) && self.task_definition(name).is_some()
+                let is_defined = env.find(name).is_some()
+                    || self.item(name, PROGRAM).is_some()
+                    || self.is_task_module(PROGRAM) && self.task_definition(name).is_some()
                     || matches!(name.as_str(), "iteration" | "iterations");
-                if !known {
-                    self.unknown::<()>(name, e.span, env);
+                if !is_defined {
+                    self.unknown_name::<()>(name, expr.span, env);
                 }
             }
             ExprKind::Call { callee, args, .. } => {
-                if self.item(&callee.text, 0).is_none() && Builtin::named(&callee.text).is_none() {
+                if self.item(&callee.text, PROGRAM).is_none() && Builtin::named(&callee.text).is_none() {
                     self.unknown_function::<()>(callee, env);
                 }
-                for a in args {
-                    self.expression_names(&a.value, env);
+                for arg in args {
+                    self.check_expr_names(&arg.value, env);
                 }
             }
             ExprKind::Record(args) => {
-                for a in args {
-                    self.expression_names(&a.value, env);
+                for arg in args {
+                    self.check_expr_names(&arg.value, env);
                 }
             }
             ExprKind::List(entries) => {
-                for x in entries {
-                    self.expression_names(x, env);
+                for child in entries {
+                    self.check_expr_names(child, env);
                 }
             }
-            ExprKind::Member { base: x, .. } | ExprKind::Unary { operand: x, .. } | ExprKind::Paren(x) => {
-                self.expression_names(x, env)
+            ExprKind::Member { base: child, .. } | ExprKind::Unary { operand: child, .. } | ExprKind::Paren(child) => {
+                self.check_expr_names(child, env)
             }
             ExprKind::Binary { left, right, .. } => {
-                self.expression_names(left, env);
-                self.expression_names(right, env);
+                self.check_expr_names(left, env);
+                self.check_expr_names(right, env);
             }
             ExprKind::If { cond, then, otherwise } => {
-                self.expression_names(cond, env);
-                self.expression_names(then, env);
-                self.expression_names(otherwise, env);
+                self.check_expr_names(cond, env);
+                self.check_expr_names(then, env);
+                self.check_expr_names(otherwise, env);
             }
             _ => {}
         }

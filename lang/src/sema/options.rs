@@ -1,6 +1,6 @@
 //! Options that an item gets from elsewhere: from a shared record, or from the command line, as in `policy.optim.eps=1e-6`.
 //!
-//! They are put into a copy of the item's tree, and so are checked like those that it has itself.
+//! They are inserted into a copy of the item's syntax tree, so they are checked like the options written there.
 
 use crate::ast::{self, Arg, Expr, ExprId, ExprKind, Name};
 use crate::diag::{Code, Diagnostic};
@@ -19,7 +19,7 @@ const DATA_OPTIONS: [&str; 3] = ["split", "config", "trl"];
 const PROMPT_PARTS: [&str; 3] = ["system", "input", "history"];
 
 /// The maximum number of names in the path of an option.
-const PATH_LENGTH: usize = 8;
+const MAX_PATH_LENGTH: usize = 8;
 
 impl Sema<'_> {
     /// The call that defines an item, with shared records spread into it and the run's options set.
@@ -28,7 +28,7 @@ impl Sema<'_> {
         if let ExprKind::Call { args, .. } = &mut call.kind {
             self.spread_records(args);
         }
-        for name in self.given_options(item) {
+        for name in self.option_overrides(item) {
             self.set_option(&name, &mut call);
         }
         call
@@ -37,17 +37,17 @@ impl Sema<'_> {
     /// A dataset with the run's options, and with its columns mapped as in `prompts.prompt=question`.
     pub(super) fn data_with_options(&mut self, declared: &ast::Data) -> ast::Data {
         let mut data = declared.clone();
-        data.name.text = self.given_name(&declared.name.text).into();
+        data.name.text = self.override_name(&declared.name.text).into();
 
         // Held-out rows from the command line are laid out like the training rows, unless they are mapped themselves.
         let training = self.training_rows_name().filter(|_| self.replacement(&data.name.text).is_some());
         let is_trained = |step: &ast::Step| step.batches.iter().any(|batch| batch.over.text == data.name.text);
         let inherited = training.filter(|_| !self.written_step().is_some_and(is_trained));
-        for name in inherited.map_or(vec![], |training| self.given_options(&training)) {
+        for name in inherited.map_or(vec![], |training| self.option_overrides(&training)) {
             self.map_column(&name, &mut data);
         }
 
-        for name in self.given_options(&data.name.text) {
+        for name in self.option_overrides(&data.name.text) {
             if self.map_column(&name, &mut data).is_none() {
                 self.set_option(&name, &mut data.source);
             }
@@ -55,20 +55,24 @@ impl Sema<'_> {
         data
     }
 
-    /// Applies `DATA.COLUMN=NAME`. A column that is not declared is added, for a form or a reward. `None` for an option.
+    /// Applies the override `DATA.COLUMN=NAME`. An undeclared column is added, since `trl:` or a reward may read it.
+    /// Returns `None` if the override is not a column of this dataset, as with `DATA.split=test`.
     fn map_column(&mut self, name: &str, data: &mut ast::Data) -> Option<()> {
         let (item, column) = name.split_once('.')?;
         let span = Span { lo: 0, ..self.option_value(name)?.span };
+
         if data.columns.iter().all(|declared| declared.name.text != column) {
             let is_workbook = matches!(&data.source.kind, ExprKind::Call { callee, .. } if callee.text == "xlsx");
             if DATA_OPTIONS.contains(&column) || is_workbook && column == "sheet" || data.is_pool() {
                 return None;
             }
+
             let declared = Vec::from_iter(data.columns.iter().map(|column| column.name.text.as_str()));
             let has_reward = self.replaceable_sources().iter().any(|source| source.keyword == "reward");
             let is_typo = nearest(column, declared.iter().copied().chain(DATA_OPTIONS)).is_some();
-            let has_forms = matches!(&data.source.kind, ExprKind::Call { args, .. } if args.iter().flat_map(|arg| &arg.label).any(|name| name.text == "trl"));
-            let is_prompt_part = has_forms && PROMPT_PARTS.contains(&column);
+            let has_trl_option =
+                matches!(&data.source.kind, ExprKind::Call { args, .. } if labelled(args, "trl").is_some());
+            let is_prompt_part = has_trl_option && PROMPT_PARTS.contains(&column);
             if !is_prompt_part && (is_typo || !has_reward) {
                 if item != data.name.text {
                     return None;
@@ -89,7 +93,7 @@ impl Sema<'_> {
 
         let mapped = data.columns.iter_mut().find(|declared| declared.name.text == column)?;
         mapped.name.span = span;
-        mapped.from = Some((self.given(name)?.into(), span));
+        mapped.from = Some((self.override_value(name)?.into(), span));
         self.record_override(&Name { text: name.into(), span }, "option", "The column's name in the data.".into());
         Some(())
     }
@@ -103,8 +107,8 @@ impl Sema<'_> {
         Some(fields.clone())
     }
 
-    /// Passes over an option of something that is switched off. `--help` still lists its setting, and a value from the command
-    /// line gets L002.
+    /// Skips an option of a disabled feature, such as `alpha` without LoRA. `--help` still lists its setting, and a value from
+    /// the command line gets L002.
     pub(super) fn skip_option(&mut self, option: &Expr, help: &str) {
         if let ExprKind::Name(name) = &option.kind {
             self.shared_param(name);
@@ -116,6 +120,7 @@ impl Sema<'_> {
         }
     }
 
+    /// Replaces each argument that names a shared record by the record's fields. Explicit arguments take precedence.
     fn spread_records(&mut self, args: &mut Vec<Arg>) {
         let mut shared = vec![];
         args.retain(|arg| {
@@ -130,14 +135,15 @@ impl Sema<'_> {
     }
 
     /// The run's options of an item, in an order that does not depend on the command line.
-    pub(super) fn given_options(&self, item: &str) -> Vec<String> {
+    pub(super) fn option_overrides(&self, item: &str) -> Vec<String> {
         let names = self.overrides.iter().map(|(name, _)| name);
         let of_item = names.filter(|name| name.split_once('.').is_some_and(|(first, _)| first == item));
-        let mut names = Vec::from_iter(of_item.filter(|name| name.split('.').count() <= PATH_LENGTH).cloned());
+        let mut names = Vec::from_iter(of_item.filter(|name| name.split('.').count() <= MAX_PATH_LENGTH).cloned());
         names.sort();
         names
     }
 
+    /// Applies an override such as `policy.optim.eps=1e-6` to `call`, creating the records along its path.
     fn set_option(&mut self, name: &str, call: &mut Expr) -> Option<()> {
         let value = self.option_value(name)?;
         let span = Span::new(value.span.file, 0, name.len());
@@ -165,28 +171,29 @@ impl Sema<'_> {
         Some(())
     }
 
-    /// Reads a value as a literal, a list, a record, a range or a call. Anything else is text, which so needs no quotes.
+    /// Parses an override's value as a literal, list, record, range or call. Anything else is text, so text needs no quotes.
     fn option_value(&mut self, name: &str) -> Option<Expr> {
-        let value = self.given(name)?.to_string();
-        let word = format!("{name}={value}");
-        let known = self.sources.iter().find(|(_, source)| source.name == COMMAND_LINE && source.text == word);
-        let file = known.map(|(id, _)| id).unwrap_or_else(|| self.sources.add(Source::new(COMMAND_LINE, &word)));
+        let value = self.override_value(name)?.to_string();
+        let assignment = format!("{name}={value}");
+        let existing = self.sources.iter().find(|(_, source)| source.name == COMMAND_LINE && source.text == assignment);
+        let file =
+            existing.map(|(id, _)| id).unwrap_or_else(|| self.sources.add(Source::new(COMMAND_LINE, &assignment)));
 
-        // With blanks in place of the name, the spans fit the whole word.
+        // Padding in place of `name=` makes the parsed spans point into the whole assignment.
         let start = name.len() + 1;
         let (parsed, errors) = crate::syntax::parse_expression(file, &(" ".repeat(start) + &value));
         let is_text = match parsed.kind {
             ExprKind::Name(_) | ExprKind::Member { .. } | ExprKind::Binary { .. } => true,
             _ => !errors.is_empty(),
         };
-        let text = Expr { id: ExprId(0), span: Span::new(file, start, word.len()), kind: ExprKind::Text(value) };
+        let text = Expr { id: ExprId(0), span: Span::new(file, start, assignment.len()), kind: ExprKind::Text(value) };
         Some(if is_text { text } else { parsed })
     }
 }
 
 /// The position of the argument with this label.
 pub(super) fn labelled(args: &[Arg], label: &str) -> Option<usize> {
-    args.iter().position(|arg| arg.label.as_ref().is_some_and(|own| own.text == label))
+    args.iter().position(|arg| arg.label.as_ref().is_some_and(|name| name.text == label))
 }
 
 /// Appends the options whose labels `args` does not have.

@@ -1,4 +1,5 @@
-//! A program as a lone expression sees it: functions and params, with inputs in place of what only a run has.
+//! Use of a program by a standalone expression, as in `rlhf eval`. Its functions and params are available, and the
+//! expression's inputs replace its states and columns.
 
 use crate::ast::ItemKind;
 use crate::compile::Request;
@@ -6,22 +7,25 @@ use crate::diag::{Code, Diagnostic};
 use crate::graph::{Op, ValueId};
 use crate::source::Span;
 
-use super::{Def, Sema, Val};
+use super::{Def, PROGRAM, Sema, UsedItem, Val};
 
 impl Sema<'_> {
-    /// Adds a program as module 0, and evaluates its params. Those of the `inputs` that name a param set it.
+    /// Adds a program as module 0, and evaluates its params. An input with a param's name overrides that param.
     ///
     /// Returns the errors of the params without a value, which matter only if the expression reads them.
     pub(crate) fn open_program(&mut self, program: &Request, inputs: &[(String, String)]) -> Vec<Diagnostic> {
         self.overrides = program.overrides.to_vec();
         self.add_module(program.name, program.text);
         self.add_prelude();
-        self.imports(0);
+        self.imports(PROGRAM);
         self.link_lone_task();
 
         for (name, value) in inputs {
             let is_of_task = self.task.as_ref().is_some_and(|task| self.declaration(task.module, name).is_some());
-            if is_of_task || self.declaration(0, name).is_some() || matches!(self.item(name, 0), Some(Def::Setting)) {
+            if is_of_task
+                || self.declaration(PROGRAM, name).is_some()
+                || matches!(self.item(name, PROGRAM), Some(Def::Setting))
+            {
                 self.overrides.push((name.clone(), value.clone()));
             }
         }
@@ -33,24 +37,24 @@ impl Sema<'_> {
     pub(crate) fn report_read_params(&mut self, errors: Vec<Diagnostic>) {
         for error in errors {
             let index = self.graph.params.iter().position(|param| Some(param.span) == error.span());
-            if index.is_some_and(|index| self.used.contains(&('p', index))) {
+            if index.is_some_and(|index| self.used.contains(&UsedItem::Param(index))) {
                 self.report(error);
             }
         }
     }
 
-    /// Whether a lone expression has reached a state or a column, which get their values from a run.
+    /// Whether a standalone expression needs an input for `name`: a state or a column, which only a run can supply.
     pub(super) fn needs_input(&self, name: &str, module: usize) -> bool {
         let declares = |module: usize| {
             self.modules[module].file.items.iter().any(|item| match &item.kind {
                 ItemKind::State(state) => state.name.text == name,
                 ItemKind::Data(data) => {
-                    self.is_of_task(module) && data.columns.iter().any(|column| column.name.text == name)
+                    self.is_task_module(module) && data.columns.iter().any(|column| column.name.text == name)
                 }
                 _ => false,
             })
         };
-        self.bare && (declares(module) || matches!(self.item(name, module), Some(Def::FromTask)))
+        self.is_standalone && (declares(module) || matches!(self.item(name, module), Some(Def::FromTask)))
     }
 
     /// The input that stands for a state or a column.
@@ -63,10 +67,12 @@ impl Sema<'_> {
         Some(Val::Expr(self.emit(Op::Value(ValueId(index as u32)), vec![], ty, span)))
     }
 
-    /// E025 if a lone expression calls a reward.
+    /// E025 if a standalone expression calls a reward.
     pub(super) fn no_reward_outside_run(&mut self, name: &str, span: Span, module: usize) -> Option<()> {
-        let mut items = [0, module].into_iter().flat_map(|module| &self.modules[module].file.items);
-        if !self.bare || !items.any(|item| matches!(&item.kind, ItemKind::Reward(reward) if reward.name.text == name)) {
+        let mut items = [PROGRAM, module].into_iter().flat_map(|module| &self.modules[module].file.items);
+        if !self.is_standalone
+            || !items.any(|item| matches!(&item.kind, ItemKind::Reward(reward) if reward.name.text == name))
+        {
             return Some(());
         }
         let error =

@@ -5,11 +5,11 @@ use crate::diag::{Code, Diagnostic};
 use crate::graph::{Cluster, Placed, Setting, WrittenPlan};
 use crate::source::Span;
 
-use super::args::{ROWS, label, required};
+use super::args::{MAX_ROWS, label, required};
 use super::{Env, Sema, nearest};
 
 /// The maximum number of devices in a cluster or a range.
-const DEVICES: usize = 1_000_000;
+const MAX_DEVICES: usize = 1_000_000;
 
 /// The type of a setting's value.
 #[derive(Clone, Copy, PartialEq)]
@@ -59,11 +59,11 @@ const RESULT_SETTINGS: [(&str, &str); 20] = [
 ];
 
 impl Sema<'_> {
-    pub(crate) fn plan(&mut self, p: &ast::Place, span: Span) -> Option<WrittenPlan> {
-        let cluster = self.cluster(&p.cluster)?;
+    pub(crate) fn plan(&mut self, place: &ast::Place, span: Span) -> Option<WrittenPlan> {
+        let cluster = self.cluster(&place.cluster)?;
         let mut calls: Vec<Placed> = vec![];
-        for call in &p.calls {
-            let Some(placed) = self.placed(call) else {
+        for call in &place.calls {
+            let Some(placed) = self.placed_call(call) else {
                 continue;
             };
             if let Some(first) = calls.iter().find(|c| c.name == placed.name) {
@@ -79,13 +79,14 @@ impl Sema<'_> {
                 );
                 continue;
             }
+
             calls.push(placed);
         }
-        Some(WrittenPlan { program: p.program.text.clone(), cluster, calls, span })
+        Some(WrittenPlan { program: place.program.text.clone(), cluster, calls, span })
     }
 
-    fn cluster(&mut self, e: &Expr) -> Option<Cluster> {
-        let (callee, args) = self.source_call(e)?;
+    fn cluster(&mut self, expr: &Expr) -> Option<Cluster> {
+        let (callee, args) = self.source_call(expr)?;
         if callee.text != "cluster" {
             return self.fail(
                 Diagnostic::error(
@@ -96,25 +97,26 @@ impl Sema<'_> {
                 .help("as in `on cluster(nodes: 1, gpus: 8, device: \"h100-80g\")`"),
             );
         }
+
         let slots = [label("nodes"), label("gpus"), label("device")];
-        let found = self.arguments(callee, args, &slots)?;
-        let mut env = Env::of(0);
-        let nodes = match found[0] {
-            Some(n) => self.integer(n, &mut env, "nodes", (1, DEVICES))?,
+        let [nodes_arg, gpus_arg, device_arg] = self.fixed_arguments(callee, args, &slots)?;
+        let mut env = Env::of_program();
+        let nodes = match nodes_arg {
+            Some(n) => self.integer(n, &mut env, "nodes", (1, MAX_DEVICES))?,
             None => 1,
         };
-        let gpus = match found[1] {
-            Some(n) => self.integer(n, &mut env, "gpus", (1, DEVICES))?,
+        let gpus = match gpus_arg {
+            Some(n) => self.integer(n, &mut env, "gpus", (1, MAX_DEVICES))?,
             None => 1,
         };
-        let device = match found[2] {
-            Some(d) => self.text_of(d, &mut env, "device")?,
+        let device = match device_arg {
+            Some(name) => self.text_of(name, &mut env, "device")?,
             None => "cpu".into(),
         };
-        Some(Cluster { nodes, gpus, device, span: e.span })
+        Some(Cluster { nodes, gpus, device, span: expr.span })
     }
 
-    fn placed(&mut self, call: &ast::PlaceCall) -> Option<Placed> {
+    fn placed_call(&mut self, call: &ast::PlaceCall) -> Option<Placed> {
         let (callee, args) = self.source_call(&call.devices)?;
         if callee.text != "gpus" {
             return self.fail(
@@ -126,16 +128,18 @@ impl Sema<'_> {
                 .help("as in `on gpus(0, 8)`: the first device, and one past the last"),
             );
         }
-        let found = self.arguments(callee, args, &[required("from"), required("to")])?;
-        let mut env = Env::of(0);
-        let lo = self.integer(found[0]?, &mut env, "from", (0, DEVICES))?;
-        let hi = self.integer(found[1]?, &mut env, "to", (0, DEVICES))?;
+
+        let [from_arg, to_arg] = self.fixed_arguments(callee, args, &[required("from"), required("to")])?;
+        let mut env = Env::of_program();
+        let lo = self.integer(from_arg?, &mut env, "from", (0, MAX_DEVICES))?;
+        let hi = self.integer(to_arg?, &mut env, "to", (0, MAX_DEVICES))?;
         if hi <= lo {
             return self.fail(
                 Diagnostic::error(Code::BadOption, call.devices.span, format!("`gpus({lo}, {hi})` is an empty range"))
                     .help("the second number is one past the last device"),
             );
         }
+
         let name = if call.train { format!("train {}", call.name.text) } else { call.name.text.clone() };
         let mut placed = Placed {
             name,
@@ -150,6 +154,7 @@ impl Sema<'_> {
             spans: vec![],
             span: call.span,
         };
+
         for option in &call.options {
             self.setting(option, &mut placed)?;
         }
@@ -169,7 +174,7 @@ impl Sema<'_> {
             );
         };
         let Some((_, ty)) = SETTINGS.iter().find(|(n, _)| *n == name.text) else {
-            return self.no_setting(name);
+            return self.unknown_setting(name);
         };
         if placed.spans.iter().any(|(n, _)| *n == name.text) {
             return self.fail(Diagnostic::error(
@@ -178,11 +183,12 @@ impl Sema<'_> {
                 format!("`{}` is given twice", name.text),
             ));
         }
-        let mut env = Env::of(0);
+
+        let mut env = Env::of_program();
         let e = &option.value;
         let lowest = usize::from(name.text != "zero");
         let value = match ty {
-            SettingType::Int => Setting::Int(self.integer(e, &mut env, &name.text, (lowest, ROWS))?),
+            SettingType::Int => Setting::Int(self.integer(e, &mut env, &name.text, (lowest, MAX_ROWS))?),
             SettingType::Bool => Setting::Bool(self.bool_of(e, &mut env, &name.text)?),
             SettingType::Word(words) => {
                 let word = match &e.kind {
@@ -198,6 +204,7 @@ impl Sema<'_> {
                 Setting::Word(word)
             }
         };
+
         placed.spans.push((name.text.clone(), e.span));
         match (name.text.as_str(), &value) {
             ("dp", Setting::Int(n)) => placed.dp = *n,
@@ -215,26 +222,28 @@ impl Sema<'_> {
     }
 
     /// P215 for a setting that would change results; E016 for an unknown one.
-    fn no_setting<T>(&mut self, name: &Name) -> Option<T> {
-        if let Some((_, belongs)) = RESULT_SETTINGS.iter().find(|(n, _)| *n == name.text) {
+    fn unknown_setting<T>(&mut self, name: &Name) -> Option<T> {
+        if let Some((_, proper_place)) = RESULT_SETTINGS.iter().find(|(n, _)| *n == name.text) {
             return self.fail(
                 Diagnostic::error(
                     Code::ScheduleChangesMath,
                     name.span,
-                    format!("`{}` changes results, so it belongs in {belongs}, not in `place`", name.text),
+                    format!("`{}` changes results, so it belongs in {proper_place}, not in `place`", name.text),
                 )
                 .help("a plan only sets devices and sharding; it never changes the results"),
             );
         }
+
         let known = SETTINGS.iter().map(|(n, _)| *n);
-        let d = Diagnostic::error(Code::WrongArguments, name.span, format!("a plan has no setting `{}`", name.text));
+        let error =
+            Diagnostic::error(Code::WrongArguments, name.span, format!("a plan has no setting `{}`", name.text));
         self.fail(match nearest(&name.text, known.clone()) {
-            Some(near) => d
-                .help(format!("a similar one: `{near}`"))
-                .guess(format!("use `{near}`"), vec![(name.span, near.into())]),
+            Some(similar) => error
+                .help(format!("a similar one: `{similar}`"))
+                .guess(format!("use `{similar}`"), vec![(name.span, similar.into())]),
             None => {
                 let list: Vec<&str> = known.collect();
-                d.help(format!("the settings are `{}`", list.join("`, `")))
+                error.help(format!("the settings are `{}`", list.join("`, `")))
             }
         })
     }

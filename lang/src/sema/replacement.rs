@@ -7,8 +7,8 @@ use crate::diag::{Code, Diagnostic};
 use crate::graph::{Const, Data, DataFormat, ExprRef, NO_DATA, Reward, RewardSource, listed_paths};
 use crate::source::Span;
 
-use super::Sema;
 use super::args::required;
+use super::{PROGRAM, Sema};
 
 /// The name and the keyword of an item whose source can be replaced.
 pub fn replaceable(item: &Item) -> Option<(&Name, &'static str)> {
@@ -39,35 +39,36 @@ impl Sema<'_> {
             let columns = if let ItemKind::Data(data) = &item.kind { &data.columns[..] } else { &[] };
             let columns =
                 columns.iter().map(|column| column.from.as_ref().map_or(&column.name.text, |(source, _)| source));
-            let name = Name { text: self.given_name(&name.text).into(), span: name.span };
+            let name = Name { text: self.override_name(&name.text).into(), span: name.span };
             sources.push(Replaceable { name, keyword, columns: columns.cloned().collect() });
         }
 
-        // These names mean the same with every task.
+        // The training rows, `held` and `score` can be replaced even if the task does not declare them under these names.
         if let Some(task) = &self.task {
-            let score = self.item("score", 0).is_some() || self.task_definition("score").is_some();
+            let score = self.item("score", PROGRAM).is_some() || self.task_definition("score").is_some();
             let shared =
                 [(task.imported_rows.as_deref(), "data"), (Some("held"), "data"), (score.then_some("score"), "reward")];
             for (name, keyword) in shared {
                 if let Some(name) = name.filter(|name| sources.iter().all(|known| known.name.text != *name)) {
-                    let span = self.item_at(name, 0).map_or(task.rows.name.span, |(_, span)| span);
+                    let span = self.item_at(name, PROGRAM).map_or(task.rows.name.span, |(_, span)| span);
                     sources.push(Replaceable { name: Name { text: name.into(), span }, keyword, columns: vec![] });
                 }
             }
-            sources.retain(|source| self.declaration(0, &source.name.text).is_none());
+            sources.retain(|source| self.declaration(PROGRAM, &source.name.text).is_none());
         }
         sources
     }
 
     /// Records the overrides that name items.
-    pub(super) fn replacements(&mut self) {
+    pub(super) fn record_replacements(&mut self) {
         for Replaceable { name, keyword, .. } in self.replaceable_sources() {
             self.record_override(&name, keyword, format!("The source of `{}`.", name.text));
         }
     }
 
+    /// The source that the command line gives for an item, if any.
     pub(super) fn replacement(&self, name: &str) -> Option<&str> {
-        self.graph.params.iter().find(|param| param.name == self.given_name(name))?.source()
+        self.graph.params.iter().find(|param| param.name == self.override_name(name))?.source()
     }
 
     /// Whether a dataset was given as `none`, which leaves out its evaluations.
@@ -76,24 +77,24 @@ impl Sema<'_> {
     }
 
     /// E013 if anything but an evaluation reads a dataset that is left out.
-    pub(super) fn not_left_out(&mut self, name: &Name) -> Option<()> {
+    pub(super) fn check_not_left_out(&mut self, name: &Name) -> Option<()> {
         if !self.is_left_out(&name.text) {
             return Some(());
         }
-        let d =
+        let error =
             Diagnostic::error(Code::BadValue, name.span, format!("`{}={NO_DATA}` leaves this without rows", name.text));
-        self.refuse_override(&name.text, d.help("only the data of an evaluation can be left out"))
+        self.refuse_override(&name.text, error.help("only the data of an evaluation can be left out"))
     }
 
-    /// `replaced(prompts)`
+    /// Lowers `replaced(prompts)`.
     pub(super) fn is_replaced(&mut self, span: Span, callee: &Name, args: &[Arg]) -> Option<ExprRef> {
         let item = self.arguments(callee, args, &[required("item")])?[0]?;
         let name = if let ExprKind::Name(name) = &item.kind { name.as_str() } else { "" };
         let is_replaced = match (name, &self.task) {
             ("task", Some(task)) => task.is_chosen,
             ("score", Some(_)) => self.is_score_replaced(),
-            _ if self.has_lost_task => return None,
-            _ if self.replaceable_sources().iter().any(|known| known.name.text == self.given_name(name)) => {
+            _ if self.task_failed_to_load => return None,
+            _ if self.replaceable_sources().iter().any(|known| known.name.text == self.override_name(name)) => {
                 self.replacement(name).is_some_and(|source| source != NO_DATA)
             }
             _ => return self.bad_option(item, "replaced", "the name of a `data`, `reward` or `env` item"),
@@ -105,13 +106,16 @@ impl Sema<'_> {
     pub(super) fn replace_data(&mut self, declared: Data) -> Option<Data> {
         let Some(given) = self.replacement(&declared.name) else { return Some(declared) };
         if given.is_empty() || given.contains("://") {
-            let d =
+            let error =
                 Diagnostic::error(Code::BadValue, declared.span, format!("`{}={given}` names no data", declared.name));
             return self.refuse_override(
                 &declared.name,
-                d.help("give a local file, a glob, or a Hugging Face dataset as `ID`, `ID:SPLIT` or `ID:CONFIG:SPLIT`"),
+                error.help(
+                    "give a local file, a glob, or a Hugging Face dataset as `ID`, `ID:SPLIT` or `ID:CONFIG:SPLIT`",
+                ),
             );
         }
+
         let data = Data { path: given.into(), split: None, config: None, path_span: declared.span, ..declared.clone() };
         if let Some((path, sheet)) = given.rsplit_once(':')
             && DataFormat::of_file(path) == Some(DataFormat::Xlsx)
@@ -128,6 +132,7 @@ impl Sema<'_> {
             let sheet = declared.split.filter(|_| format == DataFormat::Xlsx && declared.format == format);
             return Some(Data { format, split: sheet, ..data });
         }
+
         let (folders, name) = given.split_at(given.rfind('/').unwrap_or(0));
         let mut parts = name.splitn(3, ':').map(String::from);
         let path = format!("{folders}{}", parts.next()?);
@@ -143,22 +148,25 @@ impl Sema<'_> {
         }
     }
 
-    /// Calls a URL, or Python code. The options stay, except for the secrets and headers of another host.
+    /// Replaces a reward's source by a URL or a Python path. Its options are kept, but its secrets and headers are dropped
+    /// if the host changes.
     pub(super) fn with_source(&mut self, mut reward: Reward, given: String) -> Option<Reward> {
         let is_url = given.contains("://");
         if is_url && reward.options.agent.is_some() {
-            let d = Diagnostic::error(
+            let error = Diagnostic::error(
                 Code::BadValue,
                 reward.span,
                 format!("`{}` cannot be a URL, since it is an agent", reward.name),
             );
-            return self.refuse_override(&reward.name, d.help("name its function, as in `agent.py:play`"));
+            return self.refuse_override(&reward.name, error.help("name its function, as in `agent.py:play`"));
         }
+
         let mut source = if is_url {
             self.http_source((given, reward.span), None, None)?
         } else {
             self.local_source("path", given, reward.span)?
         };
+
         let is_same_host = origin(&source) == origin(&reward.source);
         if let (
             RewardSource::Http { headers, judge, .. },
@@ -171,6 +179,7 @@ impl Sema<'_> {
         if !is_same_host {
             reward.secrets.clear();
         }
+
         reward.options.columns = !is_url && reward.turns.is_none();
         reward.options.is_replaced = true;
         Some(Reward { source, ..reward })

@@ -12,12 +12,13 @@ use super::{Env, Sema};
 const EXAMPLE: &str = "as in `generate({ planner: a, worker: b }, with: team(question))`";
 
 impl Sema<'_> {
-    /// The first argument of `generate`: one of its models, and all by role if it is a record.
-    pub(super) fn samplers(&mut self, e: &Expr, env: &mut Env) -> Option<(ModelId, BTreeMap<String, ModelId>)> {
+    /// Lowers the first argument of `generate` to its primary model and, if it is a record, the model of each role.
+    pub(super) fn samplers(&mut self, expr: &Expr, env: &mut Env) -> Option<(ModelId, BTreeMap<String, ModelId>)> {
         let mut roles = BTreeMap::new();
-        let ExprKind::Record(fields) = &e.kind else {
-            return Some((self.sampler(e, env)?, roles));
+        let ExprKind::Record(fields) = &expr.kind else {
+            return Some((self.sampler(expr, env)?, roles));
         };
+
         for field in fields {
             let Some(role) = field.label.as_ref().filter(|role| !roles.contains_key(&role.text)) else {
                 return self.fail(
@@ -27,9 +28,12 @@ impl Sema<'_> {
             };
             roles.insert(role.text.clone(), self.sampler(&field.value, env)?);
         }
+
         match roles.values().min() {
             Some(first) => Some((*first, roles)),
-            None => self.fail(Diagnostic::error(Code::WrongArguments, e.span, "`generate` has no model").help(EXAMPLE)),
+            None => {
+                self.fail(Diagnostic::error(Code::WrongArguments, expr.span, "`generate` has no model").help(EXAMPLE))
+            }
         }
     }
 
@@ -44,40 +48,48 @@ impl Sema<'_> {
         if roles.is_empty() {
             return Some(());
         }
+
         let Some(with) = with.filter(|with| self.graph.rewards[with.env.0 as usize].options.agent.is_some()) else {
             return self
                 .fail(Diagnostic::error(Code::WrongModel, at, "only an agent has a model per role").help(EXAMPLE));
         };
         let agent = &self.graph.rewards[with.env.0 as usize];
         if let Some(role) = agent.options.roles.iter().find(|role| !roles.contains_key(*role)) {
-            let d = Diagnostic::error(
+            let error = Diagnostic::error(
                 Code::WrongArguments,
                 at,
                 format!("`{}` trains the role {role:?}, which has no model here", agent.name),
             );
-            return self.fail(d.help("add it, or remove it from `roles:`"));
+            return self.fail(error.help("add it, or remove it from `roles:`"));
         }
         if sampling.replay_routing {
-            let d = Diagnostic::error(Code::BadOption, at, "the routing of several models cannot be replayed");
-            return self.fail(d.help("leave out `replay_routing:`"));
+            let error = Diagnostic::error(Code::BadOption, at, "the routing of several models cannot be replayed");
+            return self.fail(error.help("leave out `replay_routing:`"));
         }
+
         with.roles = roles;
         Some(())
     }
 
-    fn sampler(&mut self, e: &Expr, env: &mut Env) -> Option<ModelId> {
-        let model = self.model_argument(e, "generate", env)?;
-        self.reads_tokens(model, "generate", e.span)?;
+    fn sampler(&mut self, expr: &Expr, env: &mut Env) -> Option<ModelId> {
+        let model = self.model_argument(expr, "generate", env)?;
+        self.check_lm_head(model, "generate", expr.span)?;
         Some(model)
     }
 }
 
 /// Gives each call with roles a primary model that changes, since `stale:` is ignored for a frozen one.
 pub(super) fn prefer_trained(nodes: &mut [Node]) {
-    let changed = Vec::from_iter(nodes.iter().filter_map(|node| node.kind.changes()));
+    let updated_models = Vec::from_iter(nodes.iter().filter_map(|node| node.kind.changes()));
     for node in nodes {
         if let NodeKind::Generate { model, with: Some(with), .. } = &mut node.kind {
-            *model = with.roles.values().copied().filter(|own| changed.contains(own)).min().unwrap_or(*model);
+            *model = with
+                .roles
+                .values()
+                .copied()
+                .filter(|candidate| updated_models.contains(candidate))
+                .min()
+                .unwrap_or(*model);
         }
     }
 }

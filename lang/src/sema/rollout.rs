@@ -9,11 +9,11 @@ use crate::graph::{
 };
 use crate::source::Span;
 
-use super::args::{GROUP, ROWS, TOKENS, label, optional, required};
+use super::args::{MAX_GROUP, MAX_ROWS, MAX_TOKENS, label, optional, required};
 use super::{Def, Env, LocalKind, Origin, Sema, Val, describe};
 
 impl Sema<'_> {
-    /// `generate(m, prompt, temperature: 1, …)[G: n, T: ..max]`
+    /// Lowers `generate(m, prompt, temperature: 1, …)[G: n, T: ..max]`.
     pub(crate) fn generate(
         &mut self,
         span: Span,
@@ -45,109 +45,90 @@ impl Sema<'_> {
             label("prefix"),
             label("keep"),
         ];
-        let found = self.arguments(callee, args, &slots)?;
+        let matched = self.arguments(callee, args, &slots)?;
+        let option = |name: &str| matched[slots.iter().position(|slot| slot.name == name)?];
+
         let scope = self.in_body(span, "generate")?;
-        if self.live.is_some() {
+        if self.train_block.is_some() {
             return self.fail(
                 Diagnostic::error(Code::Misplaced, span, "`generate` cannot appear in a `train` block")
                     .help("responses are sampled before `train`, by the version at the start of the step"),
             );
         }
-        let (model, roles) = self.samplers(found[0]?, env)?;
-        let (prompt, chat) = match found[1] {
-            Some(e) if has_agent == Some(true) => {
-                let d = Diagnostic::error(Code::WrongArguments, e.span, "an agent writes its own prompts");
-                return self.fail(d.help(
+
+        let (model, roles) = self.samplers(option("model")?, env)?;
+        let (prompt, chat) = match option("prompt") {
+            Some(expr) if has_agent == Some(true) => {
+                let error = Diagnostic::error(Code::WrongArguments, expr.span, "an agent writes its own prompts");
+                return self.fail(error.help(
                     "remove this one, and pass the agent what it needs: `generate(policy, with: solver(question))`",
                 ));
             }
-            Some(e) => self.prompt_argument(e, env)?,
+            Some(expr) => self.prompt_argument(expr, env)?,
             None => (self.constant(&Const::Text(String::new()), span), true),
         };
-        let temperature = match found[2] {
-            Some(e) => self.real(e, env, "temperature", (0.0, 100.0))?,
-            None => 1.0,
-        };
-        let top_p = match found[3] {
-            Some(e) => Some(self.real(e, env, "top_p", (1e-6, 1.0))?),
-            None => None,
-        };
-        let top_k = match found[4] {
-            Some(e) => Some(self.integer(e, env, "top_k", (1, ROWS))?),
-            None => None,
-        };
-        let min_tokens = match found[5] {
-            Some(e) => self.integer(e, env, "min_tokens", (0, TOKENS))?,
-            None => 0,
-        };
-        let stop = match found[6] {
-            Some(e) => self.stop_texts(e, env)?,
-            None => vec![],
-        };
-        let min_p = match found[10] {
-            Some(e) => Some(self.real(e, env, "min_p", (0.0, 1.0))?).filter(|p| *p > 0.0),
-            None => None,
-        };
-        let excludes_stop = match found[11] {
-            Some(e) => !self.bool_of(e, env, "include_stop")?,
-            None => false,
-        };
-        let sampling = Sampling {
-            temperature,
-            top_p,
-            top_k,
-            min_tokens,
-            stop,
-            min_p,
-            excludes_stop,
-            renormalize: found[12].map_or(Some(false), |e| self.bool_of(e, env, "renormalize"))?,
-            replay_routing: found[13].map_or(Some(false), |e| self.bool_of(e, env, "replay_routing"))?,
-        };
-        let stale = match found[7] {
-            Some(e) => self.stale(e, env)?,
+
+        let sampling = self.sampling(option, env)?;
+        let Sampling { temperature, min_tokens, .. } = sampling;
+        let stale = match option("stale") {
+            Some(expr) => self.stale(expr, env)?,
             None => Stale::Plain(0),
         };
-        let engine = match found[9] {
-            Some(e) => Some(Box::new(self.engine(e, env)?)),
+        let engine = match option("engine") {
+            Some(expr) => Some(Box::new(self.engine(expr, env)?)),
             None => None,
         };
+
         if temperature > 2.0 && engine.as_ref().is_some_and(|engine| engine.kind == EngineKind::Vllm) {
             let message = format!("vLLM takes temperatures up to 2, and this is {temperature}");
-            let d = Diagnostic::error(Code::BadOption, found[2]?.span, message);
-            return self.fail(d.help("lower it, or sample with `sglang(…)` or without `engine:`"));
+            let error = Diagnostic::error(Code::BadOption, option("temperature")?.span, message);
+            return self.fail(error.help("lower it, or sample with `sglang(…)` or without `engine:`"));
         }
         if sampling.replay_routing && engine.is_some() {
-            let d = Diagnostic::error(Code::BadOption, found[13]?.span, "the routing of an engine cannot be replayed");
-            return self.fail(d.help("sample without `engine:`, or leave out `replay_routing:`"));
+            let error = Diagnostic::error(
+                Code::BadOption,
+                option("replay_routing")?.span,
+                "the routing of an engine cannot be replayed",
+            );
+            return self.fail(error.help("sample without `engine:`, or leave out `replay_routing:`"));
         }
-        let mut asked = (prompt, found[1].map_or(span, |e| e.span));
-        let (mut with, mut over) = match found[8] {
+
+        let mut prompt_operand = (prompt, option("prompt").map_or(span, |expr| expr.span));
+        let (mut with, mut prompt_axes) = match option("with") {
             Some(_) if !chat => {
-                let d = Diagnostic::error(
+                let error = Diagnostic::error(
                     Code::WrongType,
-                    asked.1,
+                    prompt_operand.1,
                     "an environment needs a chat prompt, but this prompt is plain text",
                 );
-                return self.fail(d.help("wrap it in `chat(…)`"));
+                return self.fail(error.help("wrap it in `chat(…)`"));
             }
-            Some(e) => self.with(e, &mut asked, env).map(|(with, over)| (Some(with), over))?,
+            Some(expr) => self
+                .environment_argument(expr, &mut prompt_operand, env)
+                .map(|(with, prompt_axes)| (Some(with), prompt_axes))?,
             None => (None, self.ty(prompt).axes.clone()),
         };
-        let mut prompt = asked.0;
-        self.assign_roles(roles, with.as_mut(), &sampling, found[0]?.span)?;
-        if let Some(e) = found[15].filter(|_| with.is_some()) {
-            let d = Diagnostic::error(Code::BadOption, e.span, "an episode cannot have a `prefix:`");
-            return self.fail(d.help("put the text into the prompt, or leave out `with:`"));
+        let mut prompt = prompt_operand.0;
+        self.assign_roles(roles, with.as_mut(), &sampling, option("model")?.span)?;
+        if let Some(expr) = option("prefix").filter(|_| with.is_some()) {
+            let error = Diagnostic::error(Code::BadOption, expr.span, "an episode cannot have a `prefix:`");
+            return self.fail(error.help("put the text into the prompt, or leave out `with:`"));
         }
+
         let group = self.group_binder(callee, axes, env)?;
-        let mut start = self.start(StartArguments { condition: found[14], prefix: found[15], keep: found[16] }, env)?;
+        let mut start = self.start(
+            StartArguments { condition: option("where"), prefix: option("prefix"), keep: option("keep") },
+            env,
+        )?;
         if !start.is_plain() {
-            let others = with.iter_mut().flat_map(|with| &mut with.args).chain([&mut prompt]).collect();
-            let joint = self.join_start(&mut start, others, span)?;
-            // Only the start may differ within a group.
-            over = joint.into_iter().filter(|axis| Some(*axis) != group || over.contains(axis)).collect();
+            let other_operands = with.iter_mut().flat_map(|with| &mut with.args).chain([&mut prompt]).collect();
+            let joint_axes = self.join_start(&mut start, other_operands, span)?;
+            // `where:`, `prefix:` and `keep:` may vary along the group axis, which does not make it an axis of the prompts.
+            prompt_axes =
+                joint_axes.into_iter().filter(|axis| Some(*axis) != group || prompt_axes.contains(axis)).collect();
         }
-        let (rollout, max) = self.rollout(name, callee, axes, group, env, &over)?;
+
+        let (rollout, max_tokens) = self.rollout(name, callee, axes, group, env, &prompt_axes)?;
         self.origins.push(Origin {
             node: self.nodes.len(),
             temperature: Some(temperature),
@@ -170,15 +151,58 @@ impl Sema<'_> {
             },
             span,
         });
-        if min_tokens > max {
-            let at = found[5].map_or(span, |e| e.span);
+
+        if min_tokens > max_tokens {
+            let at = option("min_tokens").map_or(span, |expr| expr.span);
             return self.fail(Diagnostic::error(
                 Code::BadOption,
                 at,
-                format!("`min_tokens: {min_tokens}` is more than the {max} tokens a response may have"),
+                format!("`min_tokens: {min_tokens}` is more than the {max_tokens} tokens a response may have"),
             ));
         }
         Some(Val::Rollout(rollout))
+    }
+
+    /// Lowers the sampling options of `generate`, which `option` looks up by name.
+    fn sampling<'e>(&mut self, option: impl Fn(&str) -> Option<&'e Expr>, env: &mut Env) -> Option<Sampling> {
+        Some(Sampling {
+            temperature: match option("temperature") {
+                Some(expr) => self.real(expr, env, "temperature", (0.0, 100.0))?,
+                None => 1.0,
+            },
+            top_p: match option("top_p") {
+                Some(expr) => Some(self.real(expr, env, "top_p", (1e-6, 1.0))?),
+                None => None,
+            },
+            top_k: match option("top_k") {
+                Some(expr) => Some(self.integer(expr, env, "top_k", (1, MAX_ROWS))?),
+                None => None,
+            },
+            min_tokens: match option("min_tokens") {
+                Some(expr) => self.integer(expr, env, "min_tokens", (0, MAX_TOKENS))?,
+                None => 0,
+            },
+            stop: match option("stop") {
+                Some(expr) => self.stop_texts(expr, env)?,
+                None => vec![],
+            },
+            min_p: match option("min_p") {
+                Some(expr) => Some(self.real(expr, env, "min_p", (0.0, 1.0))?).filter(|p| *p > 0.0),
+                None => None,
+            },
+            excludes_stop: match option("include_stop") {
+                Some(expr) => !self.bool_of(expr, env, "include_stop")?,
+                None => false,
+            },
+            renormalize: match option("renormalize") {
+                Some(expr) => self.bool_of(expr, env, "renormalize")?,
+                None => false,
+            },
+            replay_routing: match option("replay_routing") {
+                Some(expr) => self.bool_of(expr, env, "replay_routing")?,
+                None => false,
+            },
+        })
     }
 
     /// Whether `with:` calls an agent; `None` if its callee is not declared.
@@ -193,32 +217,32 @@ impl Sema<'_> {
     }
 
     /// `stale: 1` or `stale: 0..3`.
-    fn stale(&mut self, e: &Expr, env: &mut Env) -> Option<Stale> {
-        match &e.kind {
+    fn stale(&mut self, expr: &Expr, env: &mut Env) -> Option<Stale> {
+        match &expr.kind {
             ExprKind::Range { lo: Some(lo), hi: Some(hi) } => {
                 let newest = self.integer(lo, env, "stale", (0, Staleness::MAX))?;
                 let oldest = self.integer(hi, env, "stale", (0, Staleness::MAX))?;
                 if newest > oldest {
-                    let d = Diagnostic::error(
+                    let diagnostic = Diagnostic::error(
                         Code::BadOption,
-                        e.span,
+                        expr.span,
                         format!("`stale: {newest}..{oldest}` is an empty range"),
                     );
-                    return self.fail(d.help(format!("the smaller age comes first: `{oldest}..{newest}`")));
+                    return self.fail(diagnostic.help(format!("the smaller age comes first: `{oldest}..{newest}`")));
                 }
                 Some(Stale::Range(newest, oldest))
             }
             ExprKind::Paren(inner) => self.stale(inner, env),
-            ExprKind::Range { .. } => self.bad_option(e, "stale", "a closed range"),
+            ExprKind::Range { .. } => self.bad_option(expr, "stale", "a closed range"),
             _ => {
-                let k = self.integer(e, env, "stale", (0, ROWS))?;
+                let k = self.integer(expr, env, "stale", (0, MAX_ROWS))?;
                 if k > 1 {
-                    let d = Diagnostic::warning(
+                    let diagnostic = Diagnostic::warning(
                         Code::PlainStaleness,
-                        e.span,
+                        expr.span,
                         format!("`stale: {k}` samples with weights that are one version old, as `stale: 1` does"),
                     );
-                    self.report(d.help(format!(
+                    self.report(diagnostic.help(format!(
                         "`stale: {k}..{k}` is exactly {k} versions old; `stale: 0..{k}` continues long responses under newer weights"
                     )));
                 }
@@ -237,7 +261,8 @@ impl Sema<'_> {
         env: &mut Env,
         name: &Name,
     ) -> Option<Val> {
-        let found = self.arguments(callee, args, &[required("prompt"), optional("text"), label("end")])?;
+        let [prompt_arg, text_arg, end_arg] =
+            self.fixed_arguments(callee, args, &[required("prompt"), optional("text"), label("end")])?;
         let scope = self.in_body(span, "answer")?;
         if self.graph.models.is_empty() {
             return self.fail(Diagnostic::error(
@@ -246,25 +271,26 @@ impl Sema<'_> {
                 "`answer` needs a model's tokenizer, but this program declares no model",
             ));
         }
-        let first = found[0]?;
-        let (prompt, chat) = self.prompt_argument(first, env)?;
-        let (prompt, text) = match found[1] {
-            Some(second) => self.with_response((prompt, chat), first.span, second, env)?,
-            None => self.conversation(prompt, first.span)?,
+
+        let prompt_expr = prompt_arg?;
+        let (prompt, chat) = self.prompt_argument(prompt_expr, env)?;
+        let (prompt, text) = match text_arg {
+            Some(response) => self.with_response((prompt, chat), prompt_expr.span, response, env)?,
+            None => self.split_conversation(prompt, prompt_expr.span)?,
         };
 
-        let mut operands = vec![(prompt, first.span), (text, span)];
-        if let Some(e) = found[2] {
-            operands.push((self.end_argument(e, env)?, e.span));
+        let mut operands = vec![(prompt, prompt_expr.span), (text, span)];
+        if let Some(expr) = end_arg {
+            operands.push((self.end_argument(expr, env)?, expr.span));
         }
-        let over = self.join(&mut operands, span)?;
-        let [prompt, text] = [0, 1].map(|at| operands[at].0);
+        let prompt_axes = self.join_axes(&mut operands, span)?;
+        let [prompt, text] = [0, 1].map(|index| operands[index].0);
         let end = operands.get(2).map(|(end, _)| *end).filter(|end| self.graph.expr(*end).op != Op::Bool(true));
 
         if axes.len() != 1 {
-            return self.response_axis(callee, axes);
+            return self.bad_response_axis(callee, axes);
         }
-        let (rollout, _) = self.rollout(name, callee, axes, None, env, &over)?;
+        let (rollout, _) = self.rollout(name, callee, axes, None, env, &prompt_axes)?;
         self.origins.push(Origin { node: self.nodes.len(), temperature: None, truncation: None });
         self.nodes.push(Node {
             name: name.text.clone(),
@@ -285,37 +311,37 @@ impl Sema<'_> {
     }
 
     /// `end:`, which has one boolean per response.
-    fn end_argument(&mut self, e: &Expr, env: &mut Env) -> Option<ExprRef> {
-        let end = self.expr(e, env)?;
+    fn end_argument(&mut self, expr: &Expr, env: &mut Env) -> Option<ExprRef> {
+        let end = self.expr(expr, env)?;
         if self.elem(end) != Elem::Bool {
-            return self.wrong_type("`end:`", "a boolean", end, e.span);
+            return self.wrong_type("`end:`", "a boolean", end, expr.span);
         }
-        self.per_response(end, "end", e.span)
+        self.per_response(end, "end", expr.span)
     }
 
     /// The prompt and its response: a text, or the messages that continue a chat.
     fn with_response(
         &mut self,
         (mut prompt, is_chat): (ExprRef, bool),
-        of: Span,
-        e: &Expr,
+        prompt_span: Span,
+        expr: &Expr,
         env: &mut Env,
     ) -> Option<(ExprRef, ExprRef)> {
-        let (text, at) = self.operand(Some(e), env)?;
+        let (text, at) = self.operand(Some(expr), env)?;
         match (self.elem(prompt), self.elem(text)) {
             (_, Elem::Text) | (Elem::Chat, Elem::Chat) => {}
             (_, Elem::Chat) if is_chat && self.sources.get(at.file).slice(at) == "prompt" => {
-                let d = Diagnostic::error(Code::WrongType, at, "`prompt` is in the place of the response");
-                return self.fail(d.label(of, "the prompt").help("`answer` takes the prompt first"));
+                let error = Diagnostic::error(Code::WrongType, at, "`prompt` is in the place of the response");
+                return self.fail(error.label(prompt_span, "the prompt").help("`answer` takes the prompt first"));
             }
-            (_, Elem::Chat) if is_chat => prompt = self.as_messages(prompt, of),
+            (_, Elem::Chat) if is_chat => prompt = self.as_messages(prompt, prompt_span),
             (_, Elem::Chat) => {
-                let what = self.quote(at);
-                let prompt = self.quote(of);
-                let message = format!("{what} is a chat, and the prompt {prompt} is text");
-                let d = Diagnostic::error(Code::WrongType, at, message).label(of, "the prompt");
-                let whole = what.trim_matches('`');
-                return self.fail(d.help(match self.other_chat(whole) {
+                let quoted = self.quote(at);
+                let prompt = self.quote(prompt_span);
+                let message = format!("{quoted} is a chat, and the prompt {prompt} is text");
+                let error = Diagnostic::error(Code::WrongType, at, message).label(prompt_span, "the prompt");
+                let whole = quoted.trim_matches('`');
+                return self.fail(error.help(match self.other_chat(whole) {
                     Some(other) => format!(
                         "use the common prefix as the prompt: `p = common_prefix({whole}, {other})`, then `answer(p, remove_prefix({whole}, p))`"
                     ),
@@ -325,8 +351,9 @@ impl Sema<'_> {
             }
             _ => return self.wrong_type("`answer`", "text or a chat", text, at),
         }
+
         let text = self.by_step(text);
-        self.over_rows(text, at)?;
+        self.check_not_per_token(text, at)?;
         Some((prompt, text))
     }
 
@@ -335,74 +362,77 @@ impl Sema<'_> {
         let data = self.datasets().next()?;
         let chats = data.columns.iter().filter(|c| c.elem == Elem::Chat);
         let names: Vec<&str> = chats.map(|c| c.name.as_str()).collect();
-        let known = names.contains(&column);
-        names.into_iter().find(|name| known && *name != column)
+        let is_chat_column = names.contains(&column);
+        names.into_iter().find(|name| is_chat_column && *name != column)
     }
 
     /// Splits a conversation into the messages before the first assistant message, and the rest.
-    fn conversation(&mut self, whole: ExprRef, at: Span) -> Option<(ExprRef, ExprRef)> {
-        if self.elem(whole) != Elem::Chat {
-            let what = self.quote(at);
-            let message = format!("`answer` takes a prompt and a response, or one chat; {what} is text");
+    fn split_conversation(&mut self, messages: ExprRef, at: Span) -> Option<(ExprRef, ExprRef)> {
+        if self.elem(messages) != Elem::Chat {
+            let quoted = self.quote(at);
+            let message = format!("`answer` takes a prompt and a response, or one chat; {quoted} is text");
             return self
                 .fail(Diagnostic::error(Code::WrongArguments, at, message).help("as in `answer(question, answer)`"));
         }
-        let prompt = self.on_chat(TextOp::Opening, vec![whole], at);
-        let rest = self.on_chat(TextOp::RemovePrefix, vec![whole, prompt], at);
+
+        let prompt = self.on_chat(TextOp::Opening, vec![messages], at);
+        let rest = self.on_chat(TextOp::RemovePrefix, vec![messages, prompt], at);
         Some((prompt, rest))
     }
 
-    pub(crate) fn prompt_argument(&mut self, e: &Expr, env: &mut Env) -> Option<(ExprRef, bool)> {
-        let prompt = if let Some(name) = self.task_prompt_name(e, env) {
-            self.record_callee(&Name { text: name.into(), span: e.span }, env.module);
-            self.task_prompt(name, e.span)
+    /// Lowers a prompt. The flag says whether the chat template is applied to it.
+    pub(crate) fn prompt_argument(&mut self, expr: &Expr, env: &mut Env) -> Option<(ExprRef, bool)> {
+        let prompt = if let Some(name) = self.task_prompt_name(expr, env) {
+            self.record_callee(&Name { text: name.into(), span: expr.span }, env.module);
+            self.task_prompt(name, expr.span)
         } else {
-            self.val(e, env)
+            self.val(expr, env)
         };
         let (x, chat) = match prompt? {
             Val::Prompt(x) => (x, true),
             Val::Poison => return None,
-            Val::Rollout(r) => (self.history(r, e.span), true),
+            Val::Rollout(rollout) => (self.history(rollout, expr.span), true),
             Val::Expr(x) if self.elem(x) == Elem::Chat => (x, true),
             Val::Expr(x) if self.elem(x) == Elem::Text => (x, false),
             Val::Expr(x) => {
-                let text = self.quote(e.span);
-                let is = describe(self.elem(x));
+                let text = self.quote(expr.span);
+                let actual = describe(self.elem(x));
                 return self.fail(Diagnostic::error(
                     Code::WrongType,
-                    e.span,
-                    format!("a prompt is text or a chat, and {text} is {is}"),
+                    expr.span,
+                    format!("a prompt is text or a chat, and {text} is {actual}"),
                 ));
             }
             _ => {
-                let text = self.quote(e.span);
+                let text = self.quote(expr.span);
                 return self.fail(Diagnostic::error(
                     Code::WrongType,
-                    e.span,
+                    expr.span,
                     format!("a prompt is text or a chat, and {text} is neither"),
                 ));
             }
         };
+
         let x = self.by_step(x);
-        self.over_rows(x, e.span)?;
+        self.check_not_per_token(x, expr.span)?;
         Some((x, chat))
     }
 
     /// Checks that a prompt or an answer has no ragged axis.
-    fn over_rows(&mut self, x: ExprRef, at: Span) -> Option<()> {
-        self.axes_of_prompts(&self.ty(x).axes.clone(), at)
+    fn check_not_per_token(&mut self, x: ExprRef, at: Span) -> Option<()> {
+        self.check_prompt_axes(&self.ty(x).axes.clone(), at)
     }
 
-    pub(crate) fn axes_of_prompts(&mut self, axes: &[AxisId], at: Span) -> Option<()> {
+    pub(crate) fn check_prompt_axes(&mut self, axes: &[AxisId], at: Span) -> Option<()> {
         let ragged = axes.iter().copied().find(|a| self.is_ragged(*a));
 
-        let what = self.quote(at);
-        if let Some(t) = ragged {
-            let t = self.axis_name(t).to_string();
+        let quoted = self.quote(at);
+        if let Some(tokens) = ragged {
+            let tokens = self.axis_name(tokens).to_string();
             return self.fail(Diagnostic::error(
                 Code::AxisBracket,
                 at,
-                format!("{what} is text for each token of `{t}`; a prompt or an answer is one text"),
+                format!("{quoted} is text for each token of `{tokens}`; a prompt or an answer is one text"),
             ));
         }
         Some(())
@@ -423,7 +453,7 @@ impl Sema<'_> {
         }
     }
 
-    /// The token axis that a bracket introduces, and the rollout over it.
+    /// Declares the token axis of a bracket and the rollout over it. Returns the rollout and its token limit.
     pub(super) fn rollout(
         &mut self,
         name: &Name,
@@ -435,10 +465,10 @@ impl Sema<'_> {
     ) -> Option<(RolloutId, usize)> {
         let (rows, over) = self.prompt_axes(prompts)?;
         let ([tokens] | [_, tokens]) = binders else {
-            return self.response_axis(callee, binders);
+            return self.bad_response_axis(callee, binders);
         };
-        let Some(Size::Ragged(max)) = &tokens.size else {
-            return self.response_axis(callee, binders);
+        let Some(Size::Ragged(max_tokens)) = &tokens.size else {
+            return self.bad_response_axis(callee, binders);
         };
         if let Some(shared) = group.filter(|g| *g == rows || over.contains(g)) {
             let message = format!(
@@ -451,55 +481,62 @@ impl Sema<'_> {
                     .help("leave it out for one response per prompt, or introduce an axis with a new name"),
             );
         }
-        let max = self.integer(max, env, &tokens.name.text, (1, TOKENS))?;
+
+        let max_tokens = self.integer(max_tokens, env, &tokens.name.text, (1, MAX_TOKENS))?;
         let parents = [&[rows], &over[..], group.as_slice()].concat();
-        self.fits_one_call(&parents, max, tokens.span)?;
-        if !self.free_name(&tokens.name, env) {
+        self.check_call_size(&parents, max_tokens, tokens.span)?;
+        if !self.check_name_free(&tokens.name, env) {
             return None;
         }
-        let axis = self.new_axis(&tokens.name.text, AxisSize::Ragged(max), parents, tokens.span);
+
+        let axis = self.new_axis(&tokens.name.text, AxisSize::Ragged(max_tokens), parents, tokens.span);
         let at = tokens.name.span;
         self.record_val(at, Some(at), &Val::Axis(axis));
         env.push(&tokens.name, Val::Axis(axis), LocalKind::Axis);
         self.graph.rollouts.push(Rollout { name: name.text.clone(), rows, over, group, tokens: axis });
-        Some((RolloutId(self.graph.rollouts.len() as u32 - 1), max))
+        Some((RolloutId(self.graph.rollouts.len() as u32 - 1), max_tokens))
     }
 
     /// `G: n` introduces an axis, `G` alone takes the one that exists.
-    fn group(&mut self, g: &AxisBinder, callee: &Name, binders: &[AxisBinder], env: &mut Env) -> Option<AxisId> {
-        match &g.size {
-            Some(Size::Fixed(n)) => {
-                let n = self.integer(n, env, &g.name.text, (1, GROUP))?;
-                if let Some((Val::Axis(known), first)) = env.find(&g.name.text).map(|l| (l.val.clone(), l.span))
-                    && self.fixed_size(known) == Some(n)
-                    && !self.is_rows(known)
+    fn group(&mut self, binder: &AxisBinder, callee: &Name, binders: &[AxisBinder], env: &mut Env) -> Option<AxisId> {
+        match &binder.size {
+            Some(Size::Fixed(size)) => {
+                let size = self.integer(size, env, &binder.name.text, (1, MAX_GROUP))?;
+                if let Some((Val::Axis(existing), first)) = env.find(&binder.name.text).map(|l| (l.val.clone(), l.span))
+                    && self.fixed_size(existing) == Some(size)
+                    && !self.is_rows(existing)
                 {
-                    let name = &g.name.text;
-                    let d = Diagnostic::error(Code::DuplicateName, g.span, format!("the axis `{name}` exists already"))
-                        .label(first, "introduced here");
-                    let d = d.help(format!("write `{name}` alone, as in `[{name}, U: ..64]`, to share it; a new name gives an independent axis"));
-                    return self.fail(d.fix("share the axis", vec![(g.span, name.clone())]));
+                    let name = &binder.name.text;
+                    let error = Diagnostic::error(
+                        Code::DuplicateName,
+                        binder.span,
+                        format!("the axis `{name}` exists already"),
+                    )
+                    .label(first, "introduced here");
+                    let error = error.help(format!("write `{name}` alone, as in `[{name}, U: ..64]`, to share it; a new name gives an independent axis"));
+                    return self.fail(error.fix("share the axis", vec![(binder.span, name.clone())]));
                 }
-                if !self.free_name(&g.name, env) {
+
+                if !self.check_name_free(&binder.name, env) {
                     return None;
                 }
-                let axis = self.new_axis(&g.name.text, AxisSize::Fixed(n), vec![], g.span);
-                self.record_val(g.name.span, Some(g.name.span), &Val::Axis(axis));
-                env.push(&g.name, Val::Axis(axis), LocalKind::Axis);
+                let axis = self.new_axis(&binder.name.text, AxisSize::Fixed(size), vec![], binder.span);
+                self.record_val(binder.name.span, Some(binder.name.span), &Val::Axis(axis));
+                env.push(&binder.name, Val::Axis(axis), LocalKind::Axis);
                 Some(axis)
             }
-            Some(Size::Ragged(_)) => self.response_axis(callee, binders),
-            None => match env.find(&g.name.text).map(|l| l.val.clone()) {
+            Some(Size::Ragged(_)) => self.bad_response_axis(callee, binders),
+            None => match env.find(&binder.name.text).map(|l| l.val.clone()) {
                 Some(Val::Axis(a)) if self.fixed_size(a).is_some() => Some(a),
                 Some(Val::Poison) => None,
-                None if self.is_lost(&g.name.text, env) => None,
+                None if self.may_be_unparsed(&binder.name.text, env) => None,
                 _ => self.fail(
                     Diagnostic::error(
                         Code::AxisBracket,
-                        g.span,
-                        format!("no axis `{}` of fixed size exists here", g.name.text),
+                        binder.span,
+                        format!("no axis `{}` of fixed size exists here", binder.name.text),
                     )
-                    .help(format!("`{}: 8` introduces one", g.name.text)),
+                    .help(format!("`{}: 8` introduces one", binder.name.text)),
                 ),
             },
         }
@@ -507,13 +544,14 @@ impl Sema<'_> {
 
     /// Splits the axes of prompts into the row axis and the others.
     fn prompt_axes(&mut self, prompts: &[AxisId]) -> Option<(AxisId, Vec<AxisId>)> {
-        let rows = self.batches().first()?.rows;
-        let own = prompts.iter().copied().find(|a| self.is_rows(*a));
-        let beside = prompts.iter().copied().filter(|a| Some(*a) != own).collect();
-        Some((own.unwrap_or(rows), beside))
+        let default_rows = self.batches().first()?.rows;
+        let prompt_rows = prompts.iter().copied().find(|a| self.is_rows(*a));
+        let other_axes = prompts.iter().copied().filter(|a| Some(*a) != prompt_rows).collect();
+        Some((prompt_rows.unwrap_or(default_rows), other_axes))
     }
 
-    fn response_axis<T>(&mut self, callee: &Name, binders: &[AxisBinder]) -> Option<T> {
+    /// Reports a bracket that lacks a valid response axis.
+    fn bad_response_axis<T>(&mut self, callee: &Name, binders: &[AxisBinder]) -> Option<T> {
         let at = match (binders.first(), binders.last()) {
             (Some(a), Some(b)) => a.span.to(b.span),
             _ => callee.span,
@@ -528,6 +566,7 @@ impl Sema<'_> {
             let message = format!("`{name}` needs a response axis with its limit in `[ … ]`");
             return self.fail(Diagnostic::error(Code::AxisBracket, at, message).help(help));
         };
+
         if let Some(Size::Fixed(n)) = &last.size {
             // The token limit was written as a fixed size.
             let axis = &last.name.text;
@@ -535,15 +574,16 @@ impl Sema<'_> {
             let size = size.trim_matches('`').to_string();
             let message =
                 format!("`{axis}: {size}` is a fixed size, but the last axis of `{name}` must be a token limit");
-            let point = Span { hi: n.span.lo, ..n.span };
-            let d = Diagnostic::error(Code::AxisBracket, last.span, message);
+            let insertion_point = Span { hi: n.span.lo, ..n.span };
+            let error = Diagnostic::error(Code::AxisBracket, last.span, message);
             return self.fail(match binders {
-                [_] | [_, _] => d
+                [_] | [_, _] => error
                     .help(format!("`{axis}: ..{size}` is at most {size} tokens"))
-                    .fix(format!("write `{axis}: ..{size}`"), vec![(point, "..".into())]),
-                _ => d.help(help),
+                    .fix(format!("write `{axis}: ..{size}`"), vec![(insertion_point, "..".into())]),
+                _ => error.help(help),
             });
         }
+
         let needs = match name.as_str() {
             "generate" | "latest" => "a response axis with its limit, and at most one axis before it",
             _ => "one response axis with its limit",

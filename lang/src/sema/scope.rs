@@ -5,10 +5,10 @@ use crate::diag::{Code, Diagnostic};
 use crate::graph::{Builtin, Const, Elem, ExprRef, Op, Scope, Type};
 use crate::source::Span;
 
-use super::{Def, Sema, Val, nearest};
+use super::{Def, PRELUDE, PROGRAM, Sema, UsedItem, Val, nearest};
 
 /// Maximum number of unknown names that get a spelling suggestion.
-const SUGGESTIONS: usize = 200;
+const MAX_SUGGESTIONS: usize = 200;
 
 /// The kind of a local name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,15 +43,20 @@ pub(crate) struct Env {
     /// Names that are bound further down, with their spans, for a better message.
     pub later: Vec<(String, Span)>,
     /// Whether a statement failed to parse, and so may have bound any name.
-    pub lost_names: bool,
+    pub has_unparsed_names: bool,
     /// Whether a value failed to parse, and so may have introduced axes.
-    pub lost_axes: bool,
+    pub has_unparsed_axes: bool,
 }
 
 impl Env {
     /// The items of a file and no locals.
     pub(crate) fn of(module: usize) -> Self {
         Env { module, ..Env::default() }
+    }
+
+    /// The items of the program and no locals.
+    pub(crate) fn of_program() -> Self {
+        Env::of(PROGRAM)
     }
 
     pub(crate) fn push(&mut self, name: &Name, val: Val, kind: LocalKind) {
@@ -78,6 +83,7 @@ impl Sema<'_> {
                 val => Some(val),
             };
         }
+
         if self.needs_input(name, env.module) {
             return self.input(name, span);
         }
@@ -88,15 +94,17 @@ impl Sema<'_> {
             self.record_val(span, Some(def), &Val::Expr(column));
             return Some(Val::Expr(column));
         }
+
         if let Some((def, at)) = self.item_at(name, env.module) {
             self.record_def(span, at, &def);
             return self.item_value(&def, name, span);
         }
+
         let counter = match name {
             "iteration" => Op::Iteration,
             "iterations" => Op::Iterations,
             _ => {
-                return self.unqualified_pool_column(name, span).and_then(|()| self.unknown(name, span, env));
+                return self.unqualified_pool_column(name, span).and_then(|()| self.unknown_name(name, span, env));
             }
         };
         let val = Val::Expr(self.counter(counter, span));
@@ -111,19 +119,19 @@ impl Sema<'_> {
 
     /// An item, and where it is defined.
     pub(crate) fn item_at(&self, name: &str, module: usize) -> Option<(Def, Span)> {
-        let own = self.modules.get(module)?.names.get(name);
-        let prelude = || self.modules.get(1)?.names.get(name);
-        own.or_else(prelude).cloned()
+        let in_module = self.modules.get(module)?.names.get(name);
+        let prelude = || self.modules.get(PRELUDE)?.names.get(name);
+        in_module.or_else(prelude).cloned()
     }
 
     fn item_value(&mut self, def: &Def, name: &str, span: Span) -> Option<Val> {
         match def {
-            Def::Param(i) => {
-                self.used.insert(('p', *i));
-                if self.unset.contains(i) {
+            Def::Param(param) => {
+                self.used.insert(UsedItem::Param(*param));
+                if self.unset.contains(param) {
                     return None;
                 }
-                let value = self.graph.params.get(*i)?.value.clone();
+                let value = self.graph.params.get(*param)?.value.clone();
                 Some(Val::Expr(self.constant(&value, span)))
             }
             Def::Setting => {
@@ -132,15 +140,15 @@ impl Sema<'_> {
             }
             Def::FromTask => self.in_body(span, name).and_then(|_| self.task_value(name, span)),
             Def::Fn { module, item }
-                if self.is_of_task(*module) && self.function(*module, *item)?.params.is_empty() =>
+                if self.is_task_module(*module) && self.function(*module, *item)?.params.is_empty() =>
             {
                 self.task_value(name, span)
             }
-            Def::Model(m) => Some(Val::Model(*m)),
-            Def::State(s) => {
-                self.used.insert(('s', s.0 as usize));
-                let ty = self.state_type(*s, span)?;
-                Some(Val::Expr(self.emit(Op::State(*s), vec![], ty, span)))
+            Def::Model(model) => Some(Val::Model(*model)),
+            Def::State(state) => {
+                self.used.insert(UsedItem::State(state.0 as usize));
+                let ty = self.state_type(*state, span)?;
+                Some(Val::Expr(self.emit(Op::State(*state), vec![], ty, span)))
             }
             Def::Data(_) => self.fail(
                 Diagnostic::error(Code::WrongType, span, format!("`{name}` is a dataset, not a value"))
@@ -150,7 +158,7 @@ impl Sema<'_> {
                 Diagnostic::error(Code::WrongType, span, format!("`{name}` is a function and needs its arguments"))
                     .help(format!("as in `{name}(…)`")),
             ),
-            Def::Poison => self.not_left_out(&Name { text: name.into(), span }).and(None),
+            Def::Poison => self.check_not_left_out(&Name { text: name.into(), span }).and(None),
         }
     }
 
@@ -169,51 +177,55 @@ impl Sema<'_> {
     }
 
     /// Whether an unknown name may come from text whose syntax error is already reported.
-    pub(crate) fn is_lost(&self, name: &str, env: &Env) -> bool {
-        let axis = name.starts_with(char::is_uppercase);
-        let lost = env.lost_names || (axis && env.lost_axes) || self.lost_items(env.module);
-        lost && self.failed()
+    pub(crate) fn may_be_unparsed(&self, name: &str, env: &Env) -> bool {
+        let may_be_axis = name.starts_with(char::is_uppercase);
+        let has_parse_error =
+            env.has_unparsed_names || (may_be_axis && env.has_unparsed_axes) || self.has_unparsed_items(env.module);
+        has_parse_error && self.failed()
     }
 
     /// Whether an item of a file did not parse.
-    pub(crate) fn lost_items(&self, module: usize) -> bool {
+    pub(crate) fn has_unparsed_items(&self, module: usize) -> bool {
         let items = self.modules.get(module).map(|m| &m.file.items);
-        items.is_some_and(|i| i.iter().any(|i| matches!(i.kind, ItemKind::Bad(None))))
+        items.is_some_and(|items| items.iter().any(|item| matches!(item.kind, ItemKind::Bad(None))))
     }
 
-    /// The columns of the data that a body reads: `` `d { question: text, … }` ``.
-    fn near_columns(&self, env: &Env) -> Option<String> {
-        let data = self.datasets().next().filter(|_| env.module == 0)?;
+    /// An abridged declaration of the body's first dataset, for messages.
+    fn abridged_dataset(&self, env: &Env) -> Option<String> {
+        let data = self.datasets().next().filter(|_| env.module == PROGRAM)?;
         Some(format!("`data {} = … {{ … }}`", data.name))
     }
 
     /// Reports an unknown name, with a similar name or its later binding.
-    pub(crate) fn unknown<T>(&mut self, name: &str, span: Span, env: &Env) -> Option<T> {
-        if self.is_lost(name, env) || !self.missing.insert((env.module, name.to_string())) {
+    pub(crate) fn unknown_name<T>(&mut self, name: &str, span: Span, env: &Env) -> Option<T> {
+        if self.may_be_unparsed(name, env) || !self.missing.insert((env.module, name.to_string())) {
             return None;
         }
-        let place = self.place();
-        let mut d = Diagnostic::error(Code::UnknownName, span, format!("no `{name}` in {place}"));
+
+        let place = self.context_name();
+        let mut error = Diagnostic::error(Code::UnknownName, span, format!("no `{name}` in {place}"));
         if let Some((_, later)) = env.later.iter().find(|(n, _)| n == name) {
-            d = Diagnostic::error(Code::UnknownName, span, format!("`{name}` is used before it is bound"))
+            error = Diagnostic::error(Code::UnknownName, span, format!("`{name}` is used before it is bound"))
                 .label(*later, "bound here")
                 .help("a binding can be read only below it");
         } else if let Some(later) = self.param_below(name, env) {
-            d = Diagnostic::error(Code::UnknownName, span, format!("`{name}` is declared further down"))
+            error = Diagnostic::error(Code::UnknownName, span, format!("`{name}` is declared further down"))
                 .label(later, "declared here")
                 .help("a default may use the params above it");
-        } else if env.module == 0
-            && !self.is_of_task(0)
+        } else if env.module == PROGRAM
+            && !self.is_task_module(PROGRAM)
             && let Some(defined) = self.task_definition(name)
         {
-            d = d.label(defined, "the task has it").help("add it to the names that the program imports from its task");
-        } else if let Some(near) = self.near_column(name, env) {
-            d = Diagnostic::error(Code::UnknownName, span, format!("no column `{name}` in this dataset"))
-                .help(format!("a similar one: `{near}`"))
-                .guess(format!("use `{near}`"), vec![(span, near)]);
+            error = error
+                .label(defined, "the task has it")
+                .help("add it to the names that the program imports from its task");
+        } else if let Some(similar) = self.near_column(name, env) {
+            error = Diagnostic::error(Code::UnknownName, span, format!("no column `{name}` in this dataset"))
+                .help(format!("a similar one: `{similar}`"))
+                .guess(format!("use `{similar}`"), vec![(span, similar)]);
         } else if Builtin::named(name).is_some() {
-            d = Diagnostic::error(Code::WrongType, span, format!("`{name}` is a function and needs its arguments"))
-                .help(match self.near_columns(env) {
+            error = Diagnostic::error(Code::WrongType, span, format!("`{name}` is a function and needs its arguments"))
+                .help(match self.abridged_dataset(env) {
                     Some(columns) => {
                         format!("as in `{name}(…)`; as a column it is missing from {columns}")
                     }
@@ -221,23 +233,23 @@ impl Sema<'_> {
                 });
         } else {
             // Each suggestion scans all names in scope, so their number is limited.
-            let names = if self.missing.len() > SUGGESTIONS { vec![] } else { self.names_in_scope(env) };
-            if let Some(near) = nearest(name, names.iter().map(String::as_str)) {
-                d = d
-                    .help(format!("a similar name is in scope: `{near}`"))
-                    .guess(format!("use `{near}`"), vec![(span, near.to_string())]);
+            let names = if self.missing.len() > MAX_SUGGESTIONS { vec![] } else { self.names_in_scope(env) };
+            if let Some(similar) = nearest(name, names.iter().map(String::as_str)) {
+                error = error
+                    .help(format!("a similar name is in scope: `{similar}`"))
+                    .guess(format!("use `{similar}`"), vec![(span, similar.to_string())]);
             } else if name == "V" && env.columns {
-                d = d.help("the vocabulary axis exists only after a line such as `q = logp(teacher, roll)[V]`");
+                error = error.help("the vocabulary axis exists only after a line such as `q = logp(teacher, roll)[V]`");
             } else if let Some(columns) = self.column_list(env) {
-                d = d.help(columns);
+                error = error.help(columns);
             }
         }
-        self.fail(d)
+        self.fail(error)
     }
 
     /// A param of the program that is declared further down.
     fn param_below(&self, name: &str, env: &Env) -> Option<Span> {
-        let file = &self.modules.get(env.module).filter(|_| env.module == 0)?.file;
+        let file = &self.modules.get(env.module).filter(|_| env.module == PROGRAM)?.file;
         file.items.iter().find_map(|item| match &item.kind {
             ItemKind::Param(p) if p.name.text == name => Some(p.name.span),
             _ => None,
@@ -266,9 +278,9 @@ impl Sema<'_> {
         for data in self.datasets().filter(|_| env.columns) {
             names.extend(data.columns.iter().map(|c| c.name.clone()));
         }
-        for m in [env.module, 1] {
-            if let Some(m) = self.modules.get(m) {
-                names.extend(m.names.keys().cloned());
+        for module in [env.module, PRELUDE] {
+            if let Some(module) = self.modules.get(module) {
+                names.extend(module.names.keys().cloned());
             }
         }
         names.extend(["iteration".to_string(), "iterations".to_string()]);
@@ -278,17 +290,17 @@ impl Sema<'_> {
     }
 
     /// The current context, as messages name it.
-    pub(crate) fn place(&self) -> &'static str {
+    pub(crate) fn context_name(&self) -> &'static str {
         if !self.stack.is_empty() {
             return "this function";
         }
-        if self.live.is_some() {
+        if self.train_block.is_some() {
             return "this `train` block";
         }
         match self.body.as_ref().map(|b| b.scope) {
             Some(Scope::Step) => "this step",
             Some(Scope::Eval(_)) => "this evaluation",
-            None if self.bare => "this expression",
+            None if self.is_standalone => "this expression",
             None => "this file",
         }
     }

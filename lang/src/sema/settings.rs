@@ -9,7 +9,7 @@ use crate::graph::{Const, Node, NodeKind, Schedule, Stale};
 use crate::source::Span;
 
 use super::override_problem::OverrideProblemKind;
-use super::{Def, Sema};
+use super::{Def, PROGRAM, Sema, UsedItem};
 
 /// The shared params of the program that is being lowered.
 #[derive(Default)]
@@ -22,7 +22,7 @@ pub(crate) struct Settings {
 
 impl Sema<'_> {
     /// Loads `std.settings`, `std.task` or a shipped task. A stored run has its own copies of these.
-    pub(crate) fn declarations(&mut self, path: &str) -> Option<usize> {
+    pub(crate) fn load_declarations(&mut self, path: &str) -> Option<usize> {
         if let Some(known) = self.modules.iter().position(|module| module.name == path) {
             return Some(known);
         }
@@ -46,7 +46,7 @@ impl Sema<'_> {
         }
 
         let mut visible =
-            Vec::from_iter(self.modules[0].names.iter().filter(|(_, (def, _))| matches!(def, Def::Setting)));
+            Vec::from_iter(self.modules[PROGRAM].names.iter().filter(|(_, (def, _))| matches!(def, Def::Setting)));
         visible.sort_by_key(|(_, (_, span))| span.lo);
         let visible = Vec::from_iter(visible.into_iter().map(|(name, (_, span))| (name.clone(), *span)));
         for (name, span) in visible {
@@ -69,8 +69,9 @@ impl Sema<'_> {
         if let Some(known) = self.graph.params.iter().position(|param| param.name == name) {
             return Some(known);
         }
+
         let (declared, doc) = self.merged_declaration(name)?;
-        if self.settings.open.iter().any(|open| open == name) {
+        if self.settings.open.iter().any(|pending| pending == name) {
             let message =
                 format!("the default of `{name}` depends on itself: `{}` → `{name}`", self.settings.open.join("` → `"));
             return self
@@ -85,7 +86,10 @@ impl Sema<'_> {
         (self.stack, self.sites) = callers;
 
         // `epochs=` sets the length, whatever the default number of steps.
-        if name == "steps" && self.given("steps").is_none() && self.given("epochs").is_some() && self.is_param("epochs")
+        if name == "steps"
+            && self.override_value("steps").is_none()
+            && self.override_value("epochs").is_some()
+            && self.is_param("epochs")
         {
             self.graph.params[index].value = Const::Int(0);
         }
@@ -95,7 +99,7 @@ impl Sema<'_> {
     /// Reads a setting that the compiler applies by itself.
     pub(super) fn setting_value(&mut self, name: &str) -> Option<Const> {
         let index = self.shared_param(name).filter(|index| !self.unset.contains(index))?;
-        self.used.insert(('p', index));
+        self.used.insert(UsedItem::Param(index));
         Some(self.graph.params[index].value.clone())
     }
 
@@ -115,12 +119,12 @@ impl Sema<'_> {
     }
 
     /// L002 for the overrides that have no effect.
-    pub(super) fn idle_settings(&mut self) {
+    pub(super) fn warn_ineffective_overrides(&mut self) {
         if self.settings.module.is_none() || self.failed() {
             return;
         }
         for (index, param) in self.graph.params.clone().iter().enumerate().filter(|(_, param)| param.overridden) {
-            if let Some(help) = self.why_idle(&param.name, index) {
+            if let Some(help) = self.no_effect_reason(&param.name, index) {
                 let message = format!("`{}=` has no effect on this run", param.name);
                 let warning = Diagnostic::warning(Code::UnusedParam, param.span, message).help(help);
                 self.report_override(&param.name, OverrideProblemKind::NoEffect, warning);
@@ -128,7 +132,8 @@ impl Sema<'_> {
         }
     }
 
-    fn why_idle(&self, name: &str, index: usize) -> Option<&'static str> {
+    /// The reason why overriding a param has no effect; `None` if it has one.
+    fn no_effect_reason(&self, name: &str, index: usize) -> Option<&'static str> {
         Some(match name {
             "epochs" if self.is_param("steps") && matches!(self.graph.schedule, Schedule::Iterations(_)) => {
                 "`steps=` sets the length; give only one of the two"
@@ -137,7 +142,7 @@ impl Sema<'_> {
                 "the ratio is 1 in the first update on a rollout; `passes=2` makes a second one"
             }
             "score" if self.task.is_some() && !self.has_scored() => "neither the algorithm nor an evaluation reads it",
-            _ if self.used.contains(&('p', index)) => return None,
+            _ if self.used.contains(&UsedItem::Param(index)) => return None,
             "bits" => "only the base of an adapter is quantized; add `lora=16`",
             "system" | "thinking" => "it needs a prompt that goes through the chat template",
             "temperature" => "each `generate` or the task's `sampling()` sets its own, or nothing is sampled",
@@ -165,15 +170,17 @@ impl Sema<'_> {
         }
     }
 
-    /// A param's declaration for this run. The type and the range are the program's, else the library's, else the task's. The
-    /// default is that of a chosen task, else the program's, else that of its own task, else the library's.
+    /// Merges the declarations of a shared param, and returns the result with its doc comment. The precedence is:
+    ///
+    /// * for the type and the range: the program, `std.settings`, the task;
+    /// * for the default: a task chosen for this run, the program, the program's own task, `std.settings`.
     fn merged_declaration(&self, name: &str) -> Option<(ast::Param, String)> {
-        let program = self.declaration(0, name);
+        let program = self.declaration(PROGRAM, name);
         let library = self.declaration(self.settings.module?, name);
         let task = self.task.as_ref().and_then(|task| self.declaration(task.module, name));
         let chosen = task.filter(|_| self.task.as_ref().is_some_and(|task| task.is_chosen));
 
-        // A task's secret stays one, whatever type the others give it.
+        // A param that the task declares `secret` stays secret, whatever its type in the other files.
         let task_secret = task.filter(|(param, _)| matches!(&param.ty.kind, ast::TypeKind::Name(ty) if ty == "secret"));
         let (declared, _) = task_secret.or(program).or(library).or(task)?;
         let (with_default, _) = chosen.or(program).or(task).or(library)?;

@@ -4,9 +4,9 @@ use crate::diag::{Code, Diagnostic};
 use crate::graph::{ExprRef, Op};
 use crate::source::Span;
 
-use super::{Sema, VISITS};
+use super::{MAX_VISITS, Sema};
 
-/// Maximum number of operations that each read the one before. Lints and the planner recurse along such a chain.
+/// Maximum length of a chain of dependent operations. Lints and the planner recurse along such a chain.
 const MAX_CHAIN: usize = 5000;
 
 /// Maximum number of nodes. The time to check and to run a graph grows with its square.
@@ -63,14 +63,14 @@ impl Sema<'_> {
 
     /// Whether E015 has ended the lowering of expressions.
     pub(super) fn is_too_large(&self) -> bool {
-        self.visits > VISITS
+        self.visits > MAX_VISITS
     }
 
     /// Reports E015 once, and ends the lowering of expressions.
     fn too_large(&mut self, span: Span, message: String, help: &str) {
         if !self.is_too_large() {
             self.report(Diagnostic::error(Code::TooLarge, span, message).help(help));
-            self.visits = VISITS + 1;
+            self.visits = MAX_VISITS + 1;
         }
     }
 }

@@ -17,48 +17,53 @@ pub(super) struct StartArguments<'e> {
 
 impl Sema<'_> {
     /// Lowers the `where:` of a call, which has one boolean per response.
-    pub(super) fn call_condition(&mut self, e: &Expr, env: &mut Env) -> Option<ExprRef> {
-        let x = self.expr(e, env)?;
+    pub(super) fn call_condition(&mut self, expr: &Expr, env: &mut Env) -> Option<ExprRef> {
+        let x = self.expr(expr, env)?;
         if self.elem(x) != Elem::Bool {
-            return self.wrong_type("`where:`", "a boolean", x, e.span);
+            return self.wrong_type("`where:`", "a boolean", x, expr.span);
         }
-        self.per_response(x, "where", e.span)
+        self.per_response(x, "where", expr.span)
     }
 
     pub(super) fn start(&mut self, args: StartArguments, env: &mut Env) -> Option<Start> {
         let mut start = Start::default();
-        if let Some(e) = args.condition {
-            start.condition = Some(self.call_condition(e, env)?);
+        if let Some(expr) = args.condition {
+            start.condition = Some(self.call_condition(expr, env)?);
         }
-        if let Some(e) = args.prefix {
-            start.prefix = Some(self.prefix(e, env)?);
+        if let Some(expr) = args.prefix {
+            start.prefix = Some(self.prefix(expr, env)?);
         }
-        if let Some(e) = args.keep {
+
+        if let Some(expr) = args.keep {
             if start.prefix.is_none() {
-                let d = Diagnostic::error(
+                let error = Diagnostic::error(
                     Code::WrongArguments,
-                    e.span,
+                    expr.span,
                     "`keep:` counts the tokens of a `prefix:`, and this call has none",
                 );
-                return self.fail(d.help("add `prefix:`, or choose responses with `where:`"));
+                return self.fail(error.help("add `prefix:`, or choose responses with `where:`"));
             }
-            let x = self.expr(e, env)?;
-            if !matches!(self.elem(x), Elem::Int | Elem::Float) {
-                return self.wrong_type("`keep:`", "a number of tokens", x, e.span);
+
+            let keep = self.expr(expr, env)?;
+            if !matches!(self.elem(keep), Elem::Int | Elem::Float) {
+                return self.wrong_type("`keep:`", "a number of tokens", keep, expr.span);
             }
-            if let Op::Number(count) = self.graph.expr(x).op
+            if let Op::Number(count) = self.graph.expr(keep).op
                 && (count < 0.0 || count.fract() != 0.0)
             {
-                let d =
-                    Diagnostic::error(Code::BadOption, e.span, format!("`keep:` is a number of tokens, not {count}"));
-                return self.fail(d.help("for a share, multiply by the prefix's `len`"));
+                let error = Diagnostic::error(
+                    Code::BadOption,
+                    expr.span,
+                    format!("`keep:` is a number of tokens, not {count}"),
+                );
+                return self.fail(error.help("for a share, multiply by the prefix's `len`"));
             }
-            start.keep = Some(self.per_response(x, "keep", e.span)?);
+            start.keep = Some(self.per_response(keep, "keep", expr.span)?);
         }
         Some(start)
     }
 
-    /// Broadcasts a start with the `others` of its call's operands, and returns their joint axes.
+    /// Broadcasts `where:`, `prefix:` and `keep:` with the call's other operands, in place, and returns their joint axes.
     pub(super) fn join_start(
         &mut self,
         start: &mut Start,
@@ -66,17 +71,24 @@ impl Sema<'_> {
         span: Span,
     ) -> Option<Vec<AxisId>> {
         let source = start.source();
-        let all = Vec::from_iter(others.into_iter().chain(start.operands()));
-        let mut operands = Vec::from_iter(all.iter().map(|x| (**x, self.graph.expr(**x).span)));
-        let of_source = source.map_or(vec![], |source| self.graph.rollout(source).axes());
-        for axis in &of_source {
-            operands
-                .push((self.emit(Op::Index(*axis), vec![], Type { elem: Elem::Int, axes: vec![*axis] }, span), span));
+        let targets = Vec::from_iter(others.into_iter().chain(start.operands()));
+        let mut operands = Vec::from_iter(targets.iter().map(|x| (**x, self.graph.expr(**x).span)));
+
+        // A rollout is not an expression, so index expressions bring its axes into the broadcast.
+        let prefix_axes = source.map_or(vec![], |source| self.graph.rollout(source).axes());
+        for axis in &prefix_axes {
+            let positions = self.emit(Op::Index(*axis), vec![], Type { elem: Elem::Int, axes: vec![*axis] }, span);
+            operands.push((positions, span));
         }
-        let axes = self.join(&mut operands, span)?;
-        all.into_iter().zip(operands).for_each(|(x, (joined, _))| *x = joined);
-        if let Some(lost) = of_source.iter().skip(1).find(|axis| !axes.contains(axis)) {
-            let message = format!("the prefix has all of `{}`, and the call only a selection", self.axis_name(*lost));
+
+        let axes = self.join_axes(&mut operands, span)?;
+        for (target, (joined, _)) in targets.into_iter().zip(operands) {
+            *target = joined;
+        }
+
+        if let Some(missing) = prefix_axes.iter().skip(1).find(|axis| !axes.contains(axis)) {
+            let message =
+                format!("the prefix has all of `{}`, and the call only a selection", self.axis_name(*missing));
             return self.fail(
                 Diagnostic::error(Code::RaggedMismatch, span, message).help("pass the selected responses as `prefix:`"),
             );
@@ -84,38 +96,39 @@ impl Sema<'_> {
         Some(axes)
     }
 
-    fn prefix(&mut self, e: &Expr, env: &mut Env) -> Option<Prefix> {
-        match self.val(e, env)? {
+    fn prefix(&mut self, expr: &Expr, env: &mut Env) -> Option<Prefix> {
+        match self.val(expr, env)? {
             Val::Poison => None,
-            Val::Expr(x) if self.elem(x) == Elem::Text => self.per_response(x, "prefix", e.span).map(Prefix::Text),
-            Val::Rollout(r) if !self.has_environment(r) && self.split_source(r).is_none() => {
-                Some(self.rollout_prefix(r))
+            Val::Expr(x) if self.elem(x) == Elem::Text => self.per_response(x, "prefix", expr.span).map(Prefix::Text),
+            Val::Rollout(rollout) if !self.has_environment(rollout) && self.split_source(rollout).is_none() => {
+                Some(self.rollout_prefix(rollout))
             }
             _ => {
                 let message = format!(
                     "`prefix:` takes a text or whole responses of one turn, and {} is neither",
-                    self.quote(e.span)
+                    self.quote(expr.span)
                 );
                 self.fail(
-                    Diagnostic::error(Code::WrongType, e.span, message)
+                    Diagnostic::error(Code::WrongType, expr.span, message)
                         .help("steps, episodes and chats are continued as the prompt"),
                 )
             }
         }
     }
 
-    fn rollout_prefix(&self, r: RolloutId) -> Prefix {
-        let declared = self.graph.rollout(r);
-        match (&self.nodes[self.origins[r.0 as usize].node].kind, self.graph.most(declared.tokens)) {
+    fn rollout_prefix(&self, rollout: RolloutId) -> Prefix {
+        let declared = self.graph.rollout(rollout);
+        match (&self.nodes[self.origins[rollout.0 as usize].node].kind, self.graph.most(declared.tokens)) {
             (&NodeKind::Answer { text, end: None, .. }, Some(limit))
                 if self.elem(text) == Elem::Text && self.ty(text).axes == declared.axes() =>
             {
                 Prefix::Answer { text, limit }
             }
-            _ => Prefix::Rollout(r),
+            _ => Prefix::Rollout(rollout),
         }
     }
 
+    /// Checks that the argument `label` has no token axis. A per-step value is converted to one row per step.
     pub(super) fn per_response(&mut self, x: ExprRef, label: &str, at: Span) -> Option<ExprRef> {
         let x = self.by_step(x);
         let Some(tokens) = self.ty(x).axes.iter().copied().find(|axis| self.is_ragged(*axis)) else {

@@ -9,13 +9,13 @@ use crate::diag::{Code, Diagnostic};
 use crate::graph::{AxisId, AxisSize, Binary, Const, Elem, ExprRef, NodeKind, Op, Rollout, RolloutId, Selection, Type};
 use crate::source::Span;
 
-use super::args::{GROUP, label, optional, required};
+use super::args::{MAX_GROUP, label, optional, required};
 use super::{Env, LocalKind, Sema, Val};
 
 const EXAMPLE: &str = "as in `steps = split(roll, \"\\n\")[S: ..8]`";
 
 impl Sema<'_> {
-    /// `split(roll, "\n")[S: ..8]`
+    /// Lowers `split(roll, "\n")[S: ..8]`.
     pub(crate) fn split(
         &mut self,
         span: Span,
@@ -25,32 +25,36 @@ impl Sema<'_> {
         env: &mut Env,
         name: &Name,
     ) -> Option<Val> {
-        let found = self.arguments(callee, args, &[required("rollout"), optional("separator"), label("at")])?;
+        let [rollout_arg, separator_arg, at_arg] =
+            self.fixed_arguments(callee, args, &[required("rollout"), optional("separator"), label("at")])?;
         let scope = self.in_body(span, "split")?;
-        let Val::Rollout(from) = self.val(found[0]?, env)? else {
-            let message = format!("`split` takes a rollout, and {} is not one", self.quote(found[0]?.span));
-            return self.fail(Diagnostic::error(Code::WrongType, found[0]?.span, message).help(EXAMPLE));
+        let Val::Rollout(from) = self.val(rollout_arg?, env)? else {
+            let message = format!("`split` takes a rollout, and {} is not one", self.quote(rollout_arg?.span));
+            return self.fail(Diagnostic::error(Code::WrongType, rollout_arg?.span, message).help(EXAMPLE));
         };
-        let whole = self.graph.rollout(from).clone();
-        if self.graph.steps(whole.rows).is_some() {
-            let d = Diagnostic::error(
+
+        let source = self.graph.rollout(from).clone();
+        if self.graph.steps(source.rows).is_some() {
+            let error = Diagnostic::error(
                 Code::WrongType,
-                found[0]?.span,
-                format!("`{}` has turns or steps already", whole.name),
+                rollout_arg?.span,
+                format!("`{}` has turns or steps already", source.name),
             );
-            return self.fail(d.help("split the rollout that they came from"));
+            return self.fail(error.help("split the rollout that they came from"));
         }
-        let separator = match (self.has_environment(from), found[1], found[2]) {
+
+        let separator = match (self.has_environment(from), separator_arg, at_arg) {
             (true, None, None) => None,
             (true, ..) => {
-                let d = Diagnostic::error(
+                let error = Diagnostic::error(
                     Code::WrongType,
-                    found[0]?.span,
-                    format!("`{}` has turns or steps already", whole.name),
+                    rollout_arg?.span,
+                    format!("`{}` has turns or steps already", source.name),
                 );
-                return self.fail(d.help(format!("`split({})[S: ..8]` gives the turns of its episodes", whole.name)));
+                return self
+                    .fail(error.help(format!("`split({})[S: ..8]` gives the turns of its episodes", source.name)));
             }
-            (false, Some(e), None) | (false, None, Some(e)) => Some(self.step_boundary(e, &whole, env)?),
+            (false, Some(expr), None) | (false, None, Some(expr)) => Some(self.step_boundary(expr, &source, env)?),
             _ => {
                 return self.fail(
                     Diagnostic::error(Code::WrongArguments, span, "`split` needs either a separator or `at:`")
@@ -58,7 +62,8 @@ impl Sema<'_> {
                 );
             }
         };
-        let [AxisBinder { name: named, size: Some(Size::Ragged(most)), span: at }] = axes else {
+
+        let [AxisBinder { name: axis_name, size: Some(Size::Ragged(max_steps)), span: at }] = axes else {
             return self.fail(
                 Diagnostic::error(
                     Code::AxisBracket,
@@ -68,39 +73,45 @@ impl Sema<'_> {
                 .help(EXAMPLE),
             );
         };
-        let most = self.integer(most, env, &named.text, (1, GROUP))?;
-        if let Some(turns) = self.environment_of(from).and_then(|env| env.turns).filter(|turns| *turns > most) {
-            let d =
-                Diagnostic::error(Code::BadOption, *at, format!("an episode may have {turns} turns, more than {most}"));
-            return self.fail(d.help(format!("write `{}: ..{turns}`", named.text)));
+        let max_steps = self.integer(max_steps, env, &axis_name.text, (1, MAX_GROUP))?;
+        if let Some(turns) = self.environment_of(from).and_then(|env| env.turns).filter(|turns| *turns > max_steps) {
+            let error = Diagnostic::error(
+                Code::BadOption,
+                *at,
+                format!("an episode may have {turns} turns, more than {max_steps}"),
+            );
+            return self.fail(error.help(format!("write `{}: ..{turns}`", axis_name.text)));
         }
-        self.free_name(named, env).then_some(())?;
-        let of = self.graph.axis(whole.tokens).clone();
-        let axis = self.new_axis(&named.text, AxisSize::Ragged(most), of.parents.clone(), *at);
-        self.record_val(named.span, Some(named.span), &Val::Axis(axis));
-        env.push(named, Val::Axis(axis), LocalKind::Axis);
-        let product: Vec<&str> = of.parents.iter().chain([&axis]).map(|a| self.axis_name(*a)).collect();
-        let rows = self.new_axis(&product.join("·"), AxisSize::Steps(axis), vec![], *at);
-        let tokens = self.new_axis(&of.name, of.size, vec![rows], of.span);
-        self.graph.axes[rows.0 as usize].of = Some(whole.rows);
-        self.graph.axes[tokens.0 as usize].of = Some(whole.tokens);
-        let made = Rollout { name: name.text.clone(), rows, over: vec![], group: None, tokens };
-        Some(Val::Rollout(self.derived_rollout(from, Selection::Steps { separator, axis }, made, scope, span)))
+
+        self.check_name_free(axis_name, env).then_some(())?;
+        let source_tokens = self.graph.axis(source.tokens).clone();
+        let axis = self.new_axis(&axis_name.text, AxisSize::Ragged(max_steps), source_tokens.parents.clone(), *at);
+        self.record_val(axis_name.span, Some(axis_name.span), &Val::Axis(axis));
+        env.push(axis_name, Val::Axis(axis), LocalKind::Axis);
+
+        // The new rollout has one row per step, along an axis named like `B·G·S`.
+        let axis_names: Vec<&str> = source_tokens.parents.iter().chain([&axis]).map(|a| self.axis_name(*a)).collect();
+        let rows = self.new_axis(&axis_names.join("·"), AxisSize::Steps(axis), vec![], *at);
+        let tokens = self.new_axis(&source_tokens.name, source_tokens.size, vec![rows], source_tokens.span);
+        self.graph.axes[rows.0 as usize].of = Some(source.rows);
+        self.graph.axes[tokens.0 as usize].of = Some(source.tokens);
+        let steps = Rollout { name: name.text.clone(), rows, over: vec![], group: None, tokens };
+        Some(Val::Rollout(self.derived_rollout(from, Selection::Steps { separator, axis }, steps, scope, span)))
     }
 
-    /// A constant separator, or a boolean for each token of `whole`.
-    fn step_boundary(&mut self, e: &Expr, whole: &Rollout, env: &mut Env) -> Option<ExprRef> {
-        if let ExprKind::List(_) = e.kind {
-            return self.bad_option(e, "separator", "one text");
+    /// A constant separator, or a boolean for each token of `source`.
+    fn step_boundary(&mut self, expr: &Expr, source: &Rollout, env: &mut Env) -> Option<ExprRef> {
+        if let ExprKind::List(_) = expr.kind {
+            return self.bad_option(expr, "separator", "one text");
         }
-        let x = self.expr(e, env)?;
-        if self.elem(x) == Elem::Bool && self.live.is_none() && self.ty(x).axes.last() == Some(&whole.tokens) {
+        let x = self.expr(expr, env)?;
+        if self.elem(x) == Elem::Bool && self.train_block.is_none() && self.ty(x).axes.last() == Some(&source.tokens) {
             return Some(x);
         }
         match self.as_const(x) {
-            Some(Const::Text(text)) if text.is_empty() => self.bad_option(e, "separator", "one character or more"),
+            Some(Const::Text(text)) if text.is_empty() => self.bad_option(expr, "separator", "one character or more"),
             Some(Const::Text(_)) => Some(x),
-            _ => self.bad_option(e, "separator", "a constant text, or above `train` a boolean per token"),
+            _ => self.bad_option(expr, "separator", "a constant text, or above `train` a boolean per token"),
         }
     }
 
@@ -125,12 +136,12 @@ impl Sema<'_> {
 
     /// Converts a value with a step axis to one row per step.
     pub(crate) fn by_step(&mut self, x: ExprRef) -> ExprRef {
-        self.steps_of(x).map_or(x, |steps| self.at_rows(x, self.graph.rollout(steps).rows))
+        self.steps_of(x).map_or(x, |steps| self.regroup_along(x, self.graph.rollout(steps).rows))
     }
 
     /// Converts `x` to one row per step if `other` has that layout.
     pub(crate) fn match_step_layout(&mut self, x: ExprRef, other: ExprRef) -> ExprRef {
-        self.ty(other).axes.first().copied().map_or(x, |rows| self.at_rows(x, rows))
+        self.ty(other).axes.first().copied().map_or(x, |rows| self.regroup_along(x, rows))
     }
 
     /// Brings operands to their finest common layout: one row per step, or the tokens of the steps.
@@ -152,10 +163,10 @@ impl Sema<'_> {
     pub(crate) fn at_last_of_step(&mut self, x: (ExprRef, Span), tokens: AxisId, span: Span) -> Option<ExprRef> {
         let step = self.step_of_tokens(x.0, tokens, span)?;
         let ty = self.ty(step).clone();
-        let [beyond, zero] = [-1.0, 0.0].map(|n| self.number(n, true, span));
-        let next = self.emit(Op::Shift { axis: *ty.axes.last()?, by: -1 }, vec![step, beyond], ty, span);
-        let ends = self.pair(Binary::Ne, (step, span), (next, span), Elem::Bool, span)?;
-        self.select((ends, span), x, (zero, span), span)
+        let [past_end, zero] = [-1.0, 0.0].map(|n| self.number(n, true, span));
+        let next_step = self.emit(Op::Shift { axis: *ty.axes.last()?, by: -1 }, vec![step, past_end], ty, span);
+        let is_last_token = self.elementwise(Binary::Ne, (step, span), (next_step, span), Elem::Bool, span)?;
+        self.select((is_last_token, span), x, (zero, span), span)
     }
 
     /// The step of each token, at the rows of `x`, if `x` has an element per step of these tokens.
@@ -163,24 +174,28 @@ impl Sema<'_> {
         let steps = self.steps_of(x).filter(|steps| self.same_axis(self.graph.rollout(*steps).tokens, tokens))?;
         let step = self.member(steps, "step", span)?;
         let step = self.narrow_to(step, self.ty(x).axes[0]);
-        (self.ty(step).axes.split_last()?.1 == self.ty(x).axes.split_last()?.1).then_some(step)
+
+        let (_, step_parents) = self.ty(step).axes.split_last()?;
+        let (_, x_parents) = self.ty(x).axes.split_last()?;
+        (step_parents == x_parents).then_some(step)
     }
 
     /// The `split` whose ragged axis a value has.
     fn steps_of(&self, x: ExprRef) -> Option<RolloutId> {
         let last = self.graph.origin(*self.ty(x).axes.last()?);
-        let found = self.graph.rollouts.iter().position(|r| self.graph.steps(r.rows) == Some(last));
-        Some(RolloutId(found? as u32))
+        let index = self.graph.rollouts.iter().position(|r| self.graph.steps(r.rows) == Some(last));
+        Some(RolloutId(index? as u32))
     }
 
-    fn at_rows(&mut self, x: ExprRef, rows: AxisId) -> ExprRef {
+    /// Regroups `x` along `rows`, if that axis has one row per step and `x` broadcasts to those steps.
+    fn regroup_along(&mut self, x: ExprRef, rows: AxisId) -> ExprRef {
         let Some(steps) = self.graph.steps(rows) else {
             return x;
         };
         let parents = self.graph.axis(steps).parents.clone();
         let x = self.narrow_to(x, parents[0]);
-        let own = &self.ty(x).axes;
-        if own.is_empty() || !own.iter().all(|a| *a == steps || parents.contains(a)) {
+        let axes = &self.ty(x).axes;
+        if axes.is_empty() || !axes.iter().all(|a| *a == steps || parents.contains(a)) {
             return x;
         }
         self.regrouped(x, steps, vec![rows])

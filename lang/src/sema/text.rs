@@ -20,29 +20,31 @@ impl Sema<'_> {
         env: &mut Env,
     ) -> Option<ExprRef> {
         let name = callee.text.as_str();
-        let (second, elem) = signature(op);
+        let (second_slot, elem) = signature(op);
         let mut slots = vec![required("x")];
-        slots.extend(second.map(required));
+        slots.extend(second_slot.map(required));
         let may_be_none = matches!(op, TextOp::Number | TextOp::LastNumber | TextOp::Extract);
         slots.extend(may_be_none.then(|| label("otherwise")));
-        let mut found = self.arguments(callee, args, &slots)?;
-        let otherwise = found.pop_if(|_| may_be_none).flatten();
+        let mut matched = self.arguments(callee, args, &slots)?;
+        let otherwise = matched.pop_if(|_| may_be_none).flatten();
+
         let mut operands = vec![];
-        for f in &found {
-            let (x, at) = self.operand(*f, env)?;
+        for argument in &matched {
+            let (x, at) = self.operand(*argument, env)?;
             if self.elem(x) != Elem::Text {
                 return self.wrong_type(&format!("`{name}`"), "text", x, at);
             }
             operands.push((x, at));
         }
+
         if matches!(op, TextOp::Matches | TextOp::Extract) {
             let (x, at) = operands[1];
             let Some(Const::Text(pattern)) = self.as_const(x) else {
-                let what = self.quote(at);
+                let quoted = self.quote(at);
                 return self.fail(Diagnostic::error(
                     Code::BadOption,
                     at,
-                    format!("the regular expression of `{name}` must be known before the run, but {what} is not"),
+                    format!("the regular expression of `{name}` must be known before the run, but {quoted} is not"),
                 ));
             };
             if let Err(error) = regex::Regex::new(&pattern) {
@@ -56,20 +58,22 @@ impl Sema<'_> {
                 );
             }
         }
-        let axes = self.join(&mut operands, span)?;
+
+        let axes = self.join_axes(&mut operands, span)?;
         let args = operands.iter().map(|(x, _)| *x).collect();
         let x = (self.emit(Op::OnText(op), args, Type { elem, axes }, span), span);
         if otherwise.is_none() {
             return Some(x.0);
         }
-        let other = self.operand(otherwise, env)?;
-        let wants = super::describe(elem);
-        if super::describe(self.elem(other.0)) != wants {
-            return self.wrong_type("`otherwise`", wants, other.0, other.1);
+
+        let fallback = self.operand(otherwise, env)?;
+        let expected = super::describe(elem);
+        if super::describe(self.elem(fallback.0)) != expected {
+            return self.wrong_type("`otherwise`", expected, fallback.0, fallback.1);
         }
         // Only none is unequal to itself.
-        let is_there = self.pair(Binary::Eq, x, x, Elem::Bool, span)?;
-        self.select((is_there, span), x, other, span)
+        let is_present = self.elementwise(Binary::Eq, x, x, Elem::Bool, span)?;
+        self.select((is_present, span), x, fallback, span)
     }
 }
 
@@ -89,39 +93,42 @@ impl Sema<'_> {
             TextOp::RemovePrefix => "prefix",
             _ => "y",
         };
-        let found = self.arguments(callee, args, &[required("x"), required(second)])?;
-        let (x, at) = self.operand(found[0], env)?;
-        let (y, other) = self.operand(found[1], env)?;
+        let [x_arg, y_arg] = self.fixed_arguments(callee, args, &[required("x"), required(second)])?;
+        let (x, x_span) = self.operand(x_arg, env)?;
+        let (y, y_span) = self.operand(y_arg, env)?;
+
         let elem = self.elem(x);
         if !matches!(elem, Elem::Text | Elem::Chat) {
-            return self.wrong_type(&name, "text or a chat", x, at);
+            return self.wrong_type(&name, "text or a chat", x, x_span);
         }
         if self.elem(y) != elem {
             let second = match elem {
                 Elem::Chat => "a second chat",
                 _ => "a second text",
             };
-            return self.wrong_type(&name, second, y, other);
+            return self.wrong_type(&name, second, y, y_span);
         }
-        let mut operands = vec![(x, at), (y, other)];
-        let axes = self.join(&mut operands, span)?;
+
+        let mut operands = vec![(x, x_span), (y, y_span)];
+        let axes = self.join_axes(&mut operands, span)?;
         let args = operands.iter().map(|(x, _)| *x).collect();
         Some(self.emit(Op::OnText(op), args, Type { elem, axes }, span))
     }
 
-    /// `text(x)`, `text(x, decimals: 2)`
+    /// Lowers `text(x)`, `text(x, decimals: 2)`.
     pub(crate) fn text(&mut self, span: Span, callee: &Name, args: &[Arg], env: &mut Env) -> Option<ExprRef> {
-        let found = self.arguments(callee, args, &[required("x"), label("decimals")])?;
-        let (x, at) = self.operand(found[0], env)?;
-        let decimals = match found[1] {
-            Some(e) => {
-                self.need_number("text(…, decimals:)", x, at)?;
-                Some(self.integer(e, env, "decimals", (0, 17))?)
+        let [x_arg, decimals_arg] = self.fixed_arguments(callee, args, &[required("x"), label("decimals")])?;
+        let (x, at) = self.operand(x_arg, env)?;
+        let decimals = match decimals_arg {
+            Some(expr) => {
+                self.check_number("text(…, decimals:)", x, at)?;
+                Some(self.integer(expr, env, "decimals", (0, 17))?)
             }
             None => None,
         };
+
         let ty = Type { elem: Elem::Text, axes: self.ty(x).axes.clone() };
-        let known = match (self.elem(x), self.as_const(x)) {
+        let folded = match (self.elem(x), self.as_const(x)) {
             (Elem::Text, _) => return Some(x),
             (Elem::Chat | Elem::Image | Elem::ImageList, _) => {
                 return self.wrong_type("`text`", "a number or a list", x, at);
@@ -129,28 +136,31 @@ impl Sema<'_> {
             (_, Some(Const::Bool(truth))) => Some(truth.to_string()),
             (elem, constant) => constant.and_then(|c| c.number()).and_then(|x| in_prompt(x, elem, decimals)),
         };
-        if let Some(text) = known {
+        if let Some(text) = folded {
             return Some(self.emit(Op::Text(text), vec![], ty, span));
         }
+
         let mut operands = vec![x];
         if let Some(n) = decimals {
-            let whole = Type::scalar(Elem::Int);
-            operands.push(self.emit(Op::Number(n as f64), vec![], whole, span));
+            let int_type = Type::scalar(Elem::Int);
+            operands.push(self.emit(Op::Number(n as f64), vec![], int_type, span));
         }
         Some(self.emit(Op::OnText(TextOp::Text), operands, ty, span))
     }
 
-    /// `join(nums, ", ")`
+    /// Lowers `join(nums, ", ")`.
     pub(crate) fn join_items(&mut self, span: Span, callee: &Name, args: &[Arg], env: &mut Env) -> Option<ExprRef> {
         if args.len() == 3 || args.get(1).is_some_and(|arg| super::builtin::names_axes(&arg.value, env)) {
             return self.join_along(span, callee, args, env);
         }
-        let found = self.arguments(callee, args, &[required("list"), required("separator")])?;
-        let list = self.operand(found[0], env)?;
-        let separator = self.operand(found[1], env)?;
+
+        let [list_arg, separator_arg] =
+            self.fixed_arguments(callee, args, &[required("list"), required("separator")])?;
+        let list = self.operand(list_arg, env)?;
+        let separator = self.operand(separator_arg, env)?;
         if self.elem(list.0) == Elem::Text && self.ty(list.0).axes.len() > 1 {
-            let d = Diagnostic::error(Code::WrongType, span, "`join` of texts needs the axis along which they lie");
-            return self.fail(d.help("as in `join(roll.text, G, \"\\n\")`"));
+            let error = Diagnostic::error(Code::WrongType, span, "`join` of texts needs the axis along which they lie");
+            return self.fail(error.help("as in `join(roll.text, G, \"\\n\")`"));
         }
         if !self.elem(list.0).is_json() {
             return self.wrong_type("`join`", "a column of lists", list.0, list.1);
@@ -158,40 +168,43 @@ impl Sema<'_> {
         if self.elem(separator.0) != Elem::Text {
             return self.wrong_type("`separator` of `join`", "text", separator.0, separator.1);
         }
-        self.joined(TextOp::Join, [list, separator], span)
+        self.binary_text_op(TextOp::Join, [list, separator], span)
     }
 
-    /// `join(roll.text, G, "\n")`
+    /// Lowers `join(roll.text, G, "\n")`.
     fn join_along(&mut self, span: Span, callee: &Name, args: &[Arg], env: &mut Env) -> Option<ExprRef> {
-        let found = self.arguments(callee, args, &[required("list"), required("axis"), required("separator")])?;
-        let (x, at) = self.operand(found[0], env)?;
+        let [list_arg, axis_arg, separator_arg] =
+            self.fixed_arguments(callee, args, &[required("list"), required("axis"), required("separator")])?;
+        let (x, at) = self.operand(list_arg, env)?;
         if self.elem(x) != Elem::Text {
             return self.wrong_type("`join` along an axis", "text", x, at);
         }
-        let x = self.narrow_to_named(x, found[1]?, env);
+
+        let x = self.narrow_to_named(x, axis_arg?, env);
         let mut axes = self.ty(x).axes.clone();
         let is_per_token = self.graph.rollouts.iter().any(|r| axes.iter().any(|a| self.graph.origin(*a) == r.tokens));
-        let ([(axis, _)], false) =
-            (&self.axes_argument(found[1]?, env, Some((x, at)), "joined along")?[..], is_per_token)
-        else {
-            let d = Diagnostic::error(
+        let named = self.axes_argument(axis_arg?, env, Some((x, at)), "joined along")?;
+        if named.len() != 1 || is_per_token {
+            let error = Diagnostic::error(
                 Code::WrongKindOfAxis,
-                found[1]?.span,
+                axis_arg?.span,
                 "`join` takes one axis, and no text per token",
             );
-            return self.fail(d.help("as in `join(roll.text, G, \"\\n\")`; join twice for two axes"));
-        };
-        axes.retain(|a| a != axis);
-        self.keeps_parents(&[*axis], &axes, at, span)?;
-        let separator = Const::Text(self.text_of(found[2]?, env, "separator")?);
-        let args = vec![x, self.constant(&separator, found[2]?.span)];
-        Some(self.emit(Op::JoinAlong(*axis), args, Type { elem: Elem::Text, axes }, span))
+            return self.fail(error.help("as in `join(roll.text, G, \"\\n\")`; join twice for two axes"));
+        }
+
+        let (axis, _) = named[0];
+        axes.retain(|a| *a != axis);
+        self.check_parents_kept(&[axis], &axes, at, span)?;
+        let separator = Const::Text(self.text_of(separator_arg?, env, "separator")?);
+        let args = vec![x, self.constant(&separator, separator_arg?.span)];
+        Some(self.emit(Op::JoinAlong(axis), args, Type { elem: Elem::Text, axes }, span))
     }
 
-    /// `opening(messages)`
+    /// Lowers `opening(messages)`.
     pub(crate) fn opening(&mut self, span: Span, callee: &Name, args: &[Arg], env: &mut Env) -> Option<ExprRef> {
-        let found = self.arguments(callee, args, &[required("x")])?;
-        let (x, at) = self.operand(found[0], env)?;
+        let [x_arg] = self.fixed_arguments(callee, args, &[required("x")])?;
+        let (x, at) = self.operand(x_arg, env)?;
         if self.elem(x) != Elem::Chat {
             return self.wrong_type("`opening`", "a chat", x, at);
         }

@@ -7,9 +7,9 @@ use crate::graph::{
 };
 use crate::source::Span;
 
-use super::args::{ROWS, label};
+use super::args::{MAX_ROWS, label};
 use super::tree::bound_names;
-use super::{Env, Sema, TrainBlock, Val};
+use super::{Env, Sema, TrainBlock, UsedItem, Val};
 
 /// The loss, metrics and assertions collected from a `train` block.
 #[derive(Default)]
@@ -21,7 +21,7 @@ pub(crate) struct TrainBody {
 }
 
 impl Sema<'_> {
-    pub(crate) fn minimize(&mut self, e: &Expr, span: Span, env: &mut Env, train: &mut TrainBody) {
+    pub(crate) fn minimize(&mut self, expr: &Expr, span: Span, env: &mut Env, train: &mut TrainBody) {
         if let Some((_, first)) = train.loss {
             self.report(
                 Diagnostic::error(Code::NothingToMinimize, span, "this `train` block has two `minimize`")
@@ -30,9 +30,10 @@ impl Sema<'_> {
             );
             return;
         }
-        train.loss = Some((self.scalar(e, env, "`minimize`"), e.span));
+        train.loss = Some((self.scalar(expr, env, "`minimize`"), expr.span));
     }
 
+    /// Lowers `train model over rows, options { body }` to one node.
     pub(crate) fn train(
         &mut self,
         (name, over): (&Name, Option<&Name>),
@@ -48,37 +49,40 @@ impl Sema<'_> {
                 format!("`train` takes a model, and `{}` is not one", name.text),
             ));
         };
-        self.used.insert(('m', model.0 as usize));
-        self.trainable(name, model)?;
+        self.used.insert(UsedItem::Model(model.0 as usize));
+        self.check_trainable(name, model)?;
+
         let callee = Name { text: "train".into(), span: name.span };
         let slots = [label("minibatch"), label("epochs"), label("shuffle")];
-        let found = self.arguments(&callee, options, &slots)?;
-        let minibatch = match found[0] {
-            Some(e) => Some(self.integer(e, env, "minibatch", (1, ROWS))?),
+        let [minibatch_arg, epochs_arg, shuffle_arg] = self.fixed_arguments(&callee, options, &slots)?;
+        let minibatch = match minibatch_arg {
+            Some(expr) => Some(self.integer(expr, env, "minibatch", (1, MAX_ROWS))?),
             None => None,
         };
         let over = match over {
             Some(over) => Some(self.row_axis(over, env)?),
             None => None,
         };
-        let epochs = match found[1] {
-            Some(e) => self.integer(e, env, "epochs", (1, ROWS))?,
+        let epochs = match epochs_arg {
+            Some(expr) => self.integer(expr, env, "epochs", (1, MAX_ROWS))?,
             None => 1,
         };
-        let shuffle = match found[2] {
-            Some(e) => self.bool_of(e, env, "shuffle")?,
+        let shuffle = match shuffle_arg {
+            Some(expr) => self.bool_of(expr, env, "shuffle")?,
             None => true,
         };
-        self.live = Some(TrainBlock { model, block: span, forwards: vec![] });
-        let start = env.locals.len();
-        let outer = std::mem::replace(&mut env.later, bound_names(body));
+
+        self.train_block = Some(TrainBlock { model, block: span, forwards: vec![] });
+        let first_local = env.locals.len();
+        let outer_later = std::mem::replace(&mut env.later, bound_names(body));
         let mut collected = TrainBody::default();
         self.statements(body, env, &mut vec![], Some(&mut collected));
-        self.warn_unused(env, start);
-        env.locals.truncate(start);
-        env.later = outer;
-        let forwards = self.live.take().map_or(vec![], |l| l.forwards);
+        self.warn_unused(env, first_local);
+        env.locals.truncate(first_local);
+        env.later = outer_later;
+        let forwards = self.train_block.take().map_or(vec![], |l| l.forwards);
         self.trained.push((model, name.span));
+
         let loss = match collected.loss {
             Some((loss, _)) => loss?,
             // The `minimize` may be a statement that failed to parse.
@@ -94,11 +98,13 @@ impl Sema<'_> {
                 );
             }
         };
-        let over = over.or_else(|| minibatch.and(self.counted_rows(&forwards)));
-        if let Some((n, e)) = minibatch.zip(found[0]) {
-            self.divides(n, over.unwrap_or(self.batches().first()?.rows), e)?;
+
+        let over = over.or_else(|| minibatch.and(self.minibatch_axis(&forwards)));
+        if let Some((size, expr)) = minibatch.zip(minibatch_arg) {
+            self.check_minibatch_size(size, over.unwrap_or(self.batches().first()?.rows), expr)?;
         }
-        let condition = over.and_then(|rows| self.condition(rows));
+
+        let condition = over.and_then(|rows| self.subset_condition(rows));
         self.nodes.push(Node {
             name: format!("train {}", name.text),
             scope: Scope::Step,
@@ -119,7 +125,8 @@ impl Sema<'_> {
         Some(())
     }
 
-    fn trainable(&mut self, name: &Name, model: ModelId) -> Option<()> {
+    /// Checks that a model has an optimizer, is not frozen, and is not yet trained in this step.
+    fn check_trainable(&mut self, name: &Name, model: ModelId) -> Option<()> {
         if let Some((_, first)) = self.trained.iter().find(|(m, _)| *m == model) {
             let first = *first;
             return self.fail(
@@ -135,21 +142,22 @@ impl Sema<'_> {
                 .help("put both losses into one `train`: `minimize a + b`"),
             );
         }
+
         let m = self.graph.model(model);
         let declared = m.span;
         match (&m.kind, &m.optim) {
-            (ModelKind::Frozen(of), _) => {
-                let of = self.graph.models.get(of.0 as usize).map(|m| m.name.clone());
-                let mut d = Diagnostic::error(
+            (ModelKind::Frozen(origin), _) => {
+                let origin = self.graph.models.get(origin.0 as usize).map(|m| m.name.clone());
+                let mut error = Diagnostic::error(
                     Code::FrozenTrained,
                     name.span,
                     format!("`{}` is frozen and cannot be trained", name.text),
                 )
                 .label(declared, "frozen here");
-                if let Some(of) = of {
-                    d = d.help(format!("`train {of}` trains the model it is frozen from"));
+                if let Some(origin) = origin {
+                    error = error.help(format!("`train {origin}` trains the model it is frozen from"));
                 }
-                self.fail(d)
+                self.fail(error)
             }
             (_, None) if !self.failed() => self.fail(
                 Diagnostic::error(Code::NoOptimizer, name.span, format!("`{}` has no optimizer", name.text))
@@ -162,49 +170,52 @@ impl Sema<'_> {
 
     /// The rows that `minibatch:` counts without `over`: the rows that `top` selected for all forward passes, else
     /// those of the first dataset that a pass reads. `None` for the rows of the step's first dataset.
-    fn counted_rows(&self, forwards: &[Forward]) -> Option<AxisId> {
+    fn minibatch_axis(&self, forwards: &[Forward]) -> Option<AxisId> {
         let rows: Vec<AxisId> = forwards.iter().map(|f| self.graph.rollout(f.rollout).rows).collect();
         let first = *rows.first()?;
-        let counted = if self.fixed_size(first).is_some() && rows.iter().all(|own| *own == first) {
+        let counted = if self.fixed_size(first).is_some() && rows.iter().all(|axis| *axis == first) {
             first
         } else {
-            rows.iter().map(|own| self.graph.origin(*own)).min()?
+            rows.iter().map(|axis| self.graph.origin(*axis)).min()?
         };
         (counted != self.batches().first()?.rows).then_some(counted)
     }
 
     /// M110: the minibatch size must divide the batch size. For rows selected by `top`, it may instead divide the size
     /// before the selection.
-    fn divides(&mut self, n: usize, rows: AxisId, e: &Expr) -> Option<()> {
+    fn check_minibatch_size(&mut self, minibatch: usize, rows: AxisId, expr: &Expr) -> Option<()> {
         let (AxisSize::Fixed(batch) | AxisSize::Subset(Some(batch))) = self.graph.axis(rows).size else {
             return Some(());
         };
-        let all = self.fixed_size(rows).and(self.fixed_size(self.graph.origin(rows)));
-        if batch.is_multiple_of(n) || all.is_some_and(|all| all.is_multiple_of(n)) {
+        let unselected_size = self.fixed_size(rows).and(self.fixed_size(self.graph.origin(rows)));
+        if batch.is_multiple_of(minibatch) || unselected_size.is_some_and(|size| size.is_multiple_of(minibatch)) {
             return Some(());
         }
-        let near: Vec<String> = divisors(batch, n).iter().map(usize::to_string).collect();
+
+        let valid_sizes: Vec<String> = divisors(batch, minibatch).iter().map(usize::to_string).collect();
         let at = self.graph.axis(rows).span;
         let axis = self.axis_name(rows).to_string();
         self.fail(
             Diagnostic::error(
                 Code::IndivisibleBatch,
-                e.span,
-                format!("`minibatch: {n}` does not divide the {batch} rows of `{axis}`"),
+                expr.span,
+                format!("`minibatch: {minibatch}` does not divide the {batch} rows of `{axis}`"),
             )
             .label(at, format!("{batch} rows"))
-            .help(format!("valid values: {}", near.join(", "))),
+            .help(format!("valid values: {}", valid_sizes.join(", "))),
         )
     }
 }
 
 /// The divisors of `batch` nearest to `n`, six at most, in order.
 fn divisors(batch: usize, n: usize) -> Vec<usize> {
-    let mut all: Vec<usize> =
-        (1..=batch.isqrt()).filter(|d| batch.is_multiple_of(*d)).flat_map(|d| [d, batch / d]).collect();
-    all.sort_by_key(|d| (d.abs_diff(n), *d));
-    all.dedup();
-    all.truncate(6);
-    all.sort_unstable();
-    all
+    let mut divisors: Vec<usize> = (1..=batch.isqrt())
+        .filter(|divisor| batch.is_multiple_of(*divisor))
+        .flat_map(|divisor| [divisor, batch / divisor])
+        .collect();
+    divisors.sort_by_key(|divisor| (divisor.abs_diff(n), *divisor));
+    divisors.dedup();
+    divisors.truncate(6);
+    divisors.sort_unstable();
+    divisors
 }

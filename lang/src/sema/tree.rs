@@ -17,18 +17,18 @@ pub(crate) fn bound_names(body: &[Stmt]) -> Vec<(String, Span)> {
 /// Binds the axes of a failed call as poisoned names.
 pub(super) fn poison_axes(axes: &[AxisBinder], env: &mut Env) -> Option<Val> {
     // Without a bracket, the intended axes are unknown.
-    env.lost_axes |= axes.is_empty();
-    for a in axes {
-        if env.find(&a.name.text).is_none() {
-            env.push(&a.name, Val::Poison, LocalKind::Axis);
+    env.has_unparsed_axes |= axes.is_empty();
+    for binder in axes {
+        if env.find(&binder.name.text).is_none() {
+            env.push(&binder.name, Val::Poison, LocalKind::Axis);
         }
     }
     None
 }
 
 /// Whether an expression did not parse.
-pub(super) fn is_bad(e: &Expr) -> bool {
-    match &e.kind {
+pub(super) fn is_bad(expr: &Expr) -> bool {
+    match &expr.kind {
         ExprKind::Bad => true,
         ExprKind::Paren(x) => is_bad(x),
         ExprKind::Call { args, .. } => args.iter().any(|a| is_bad(&a.value)),
@@ -37,11 +37,11 @@ pub(super) fn is_bad(e: &Expr) -> bool {
 }
 
 /// Whether an expression reads a name.
-pub(super) fn mentions(e: &Expr, name: &str) -> bool {
-    let any = |args: &[ast::Arg]| args.iter().any(|a| mentions(&a.value, name));
-    match &e.kind {
+pub(super) fn mentions(expr: &Expr, name: &str) -> bool {
+    let any_mentions = |args: &[ast::Arg]| args.iter().any(|arg| mentions(&arg.value, name));
+    match &expr.kind {
         ExprKind::Name(n) => n == name,
-        ExprKind::Call { args, .. } | ExprKind::Record(args) => any(args),
+        ExprKind::Call { args, .. } | ExprKind::Record(args) => any_mentions(args),
         ExprKind::Member { base, .. } => mentions(base, name),
         ExprKind::Unary { operand, .. } => mentions(operand, name),
         ExprKind::Binary { left, right, .. } => mentions(left, name) || mentions(right, name),

@@ -4,7 +4,7 @@ use crate::diag::{Code, Diagnostic};
 use crate::graph::Param;
 
 use super::override_problem::OverrideProblemKind;
-use super::{Sema, nearest};
+use super::{PROGRAM, Sema, nearest};
 
 /// Arguments of TRL's configurations and scripts, each with our names for it in order of preference. A name with a leading dot
 /// is an option of the trained model.
@@ -59,16 +59,17 @@ const TRL_NAMES: &[(&str, &[&str])] = &[
 ];
 
 impl Sema<'_> {
-    /// Reports the overrides that nothing has taken.
-    pub(crate) fn unknown_params(&mut self) {
-        if self.lost_items(0) || self.has_lost_task {
+    /// Reports the overrides that match no param, item or option.
+    pub(crate) fn report_unknown_params(&mut self) {
+        if self.has_unparsed_items(PROGRAM) || self.task_failed_to_load {
             return;
         }
+
         // After an error, the item of an option may not have been lowered.
         let has_failed = self.failed();
         for (name, _) in self.overrides.clone() {
             if self.graph.params.iter().all(|param| param.name != name) && !(has_failed && name.contains('.')) {
-                let message = format!("`{}` has no parameter `{name}`", self.modules[0].name);
+                let message = format!("`{}` has no parameter `{name}`", self.modules[PROGRAM].name);
                 let error = Diagnostic::bare(Code::UnknownParam, message).help(self.param_help(&name));
                 self.report_override(&name, OverrideProblemKind::UnknownName, error);
             }
@@ -98,9 +99,10 @@ impl Sema<'_> {
         if self.task.is_some() && ["top_p", "top_k", "min_p", "stop"].contains(&name) {
             return format!("it is an option of `generate`, which a task sets with `fn sampling() = {{ {name}: … }}`");
         }
-        if let Some(near) = nearest(name, names.iter().copied()).and_then(|near| params.iter().find(|p| p.name == near))
+        if let Some(similar) =
+            nearest(name, names.iter().copied()).and_then(|similar| params.iter().find(|p| p.name == similar))
         {
-            return format!("similar: `{}`", declaration(near));
+            return format!("similar: `{}`", declaration(similar));
         }
 
         let mut help =
@@ -111,6 +113,7 @@ impl Sema<'_> {
         help
     }
 
+    /// This program's equivalent of a TRL argument.
     fn our_name(&self, trl_name: &str, exists: impl Fn(&str) -> bool) -> Option<String> {
         let (_, candidates) = TRL_NAMES.iter().find(|(name, _)| *name == trl_name)?;
         let ours = candidates.iter().find(|ours| ours.starts_with('.') || exists(ours))?;

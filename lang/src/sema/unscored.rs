@@ -1,6 +1,6 @@
 //! Masks for the responses that a task's `score` leaves unscored, so that no algorithm has to mention them.
 //!
-//! Such a score is none, and so is what is computed from it element by element. Reductions leave those elements out, and an
+//! Such a score is none, which propagates through element-wise operations. Reductions leave those elements out, and an
 //! operation that combines one with a gradient gives 0. The pass runs after the lints, which judge formulas as written.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,11 +13,13 @@ pub(crate) fn add_masks(graph: &mut Graph) {
     if !graph.rewards.iter().any(|reward| reward.may_leave_unscored()) {
         return;
     }
-    let used = graph.exprs.len();
+
+    // The expressions of `--inspect` are rewritten last, and split off again at the end.
+    let training_expr_count = graph.exprs.len();
     graph.exprs.append(&mut graph.inspection.exprs);
     let trained = graph.kinds().filter(|kind| matches!(kind, NodeKind::Train(_))).flat_map(NodeKind::values).collect();
     let mut masked = MaskedExprs { trained, ..MaskedExprs::default() };
-    masked.extend_to(graph, used);
+    masked.extend_to(graph, training_expr_count);
 
     for id in Vec::from_iter(graph.dag.order()) {
         let mut kind = graph.dag.node(id).kind.clone();
@@ -43,14 +45,14 @@ pub(crate) fn add_masks(graph: &mut Graph) {
         assertion.condition = masked.id(assertion.condition);
     }
 
-    let used = masked.exprs.len();
+    let training_expr_count = masked.exprs.len();
     masked.extend_to(graph, graph.exprs.len());
     super::inspection::bound_exprs(graph).for_each(|id| *id = masked.id(*id));
-    graph.inspection.exprs = masked.exprs.split_off(used);
+    graph.inspection.exprs = masked.exprs.split_off(training_expr_count);
     graph.exprs = masked.exprs;
 }
 
-/// [`add_masks`] for a lone expression, whose inputs `scores` may be none, and whose inputs `trained` have a gradient.
+/// [`add_masks`] for a standalone expression, whose inputs `scores` may be none, and whose inputs `trained` have a gradient.
 pub(crate) fn with_masks(
     graph: &mut Graph,
     root: ExprRef,
@@ -81,7 +83,7 @@ struct MaskedExprs {
 }
 
 impl MaskedExprs {
-    /// Adds the next expressions of a graph, until it has the first `count`.
+    /// Rewrites the graph's expressions below index `count` that are not yet rewritten.
     fn extend_to(&mut self, graph: &Graph, count: usize) {
         let gradients = graph.depends_on(&self.trained, Expr::differentiable_args);
 
@@ -137,7 +139,7 @@ impl MaskedExprs {
         id
     }
 
-    /// Adds an operation that needs numbers. `ratio * adv` is 0 without an advantage, and so is `value - ret` without a return.
+    /// Adds an operation that must not see none. For an unscored response, `ratio * adv` and `value - ret` both become 0.
     fn absorb_none(&mut self, mut expr: Expr) -> ExprRef {
         let needs_mask = matches!(expr.op, Op::Binary(_) | Op::Clamp) && expr.op != Op::Binary(Binary::Mul);
         let operands = std::mem::take(&mut expr.args);

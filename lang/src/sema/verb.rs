@@ -8,9 +8,10 @@ use crate::graph::{
 use crate::source::Span;
 
 use super::args::{label, required};
-use super::{Env, Sema, Val};
+use super::{Env, Sema, UsedItem, Val};
 
 impl Sema<'_> {
+    /// The current step or evaluation. Reports the use of `verb` outside both.
     pub(crate) fn in_body(&mut self, span: Span, verb: &str) -> Option<Scope> {
         match &self.body {
             Some(body) => Some(body.scope),
@@ -21,19 +22,19 @@ impl Sema<'_> {
         }
     }
 
-    pub(crate) fn model_argument(&mut self, e: &Expr, verb: &str, env: &mut Env) -> Option<ModelId> {
-        match self.val(e, env)? {
-            Val::Model(m) => {
-                self.used.insert(('m', m.0 as usize));
-                self.not_after_training(m, e.span)?;
-                Some(m)
+    pub(crate) fn model_argument(&mut self, expr: &Expr, verb: &str, env: &mut Env) -> Option<ModelId> {
+        match self.val(expr, env)? {
+            Val::Model(model) => {
+                self.used.insert(UsedItem::Model(model.0 as usize));
+                self.check_not_after_training(model, expr.span)?;
+                Some(model)
             }
             Val::Poison => None,
             _ => {
-                let text = self.quote(e.span);
+                let text = self.quote(expr.span);
                 self.fail(Diagnostic::error(
                     Code::WrongModel,
-                    e.span,
+                    expr.span,
                     format!("`{verb}` takes a model first, and {text} is not one"),
                 ))
             }
@@ -41,16 +42,17 @@ impl Sema<'_> {
     }
 
     /// E023: a model cannot be read after its `train` in the same step.
-    fn not_after_training(&mut self, m: ModelId, span: Span) -> Option<()> {
+    fn check_not_after_training(&mut self, model: ModelId, span: Span) -> Option<()> {
         let in_step = self.body.as_ref().is_some_and(|b| b.scope == Scope::Step);
-        let Some((_, first)) = self.trained.iter().find(|(t, _)| *t == m) else {
+        let Some((_, first)) = self.trained.iter().find(|(trained, _)| *trained == model) else {
             return Some(());
         };
         if !in_step {
             return Some(());
         }
+
         let first = *first;
-        let name = self.graph.model(m).name.clone();
+        let name = self.graph.model(model).name.clone();
         let line = self.line(first);
         self.fail(
             Diagnostic::error(
@@ -64,51 +66,53 @@ impl Sema<'_> {
     }
 
     /// E033 unless a model has the head that an output needs.
-    fn check_head(&mut self, m: ModelId, output: ForwardOutput, verb: &str, at: Span) -> Option<()> {
+    fn check_head(&mut self, model: ModelId, output: ForwardOutput, verb: &str, at: Span) -> Option<()> {
         let per = match output {
             ForwardOutput::Logp | ForwardOutput::Entropy | ForwardOutput::Distribution => {
-                return self.reads_tokens(m, verb, at);
+                return self.check_lm_head(model, verb, at);
             }
             ForwardOutput::Value | ForwardOutput::End => Per::Token,
             ForwardOutput::Score => Per::Response,
         };
-        let is = match self.graph.head(m) {
+        let actual = match self.graph.head(model) {
             ModelKind::Scalar { per: has, .. } if *has == per => return Some(()),
             ModelKind::Scalar { per, .. } => format!("`scalar(per: {})`", per.name()),
             _ => "a language model".to_string(),
         };
-        if !self.wrong_head.insert(m) {
+
+        if !self.wrong_head.insert(model) {
             // Already reported at the model's first use.
             return None;
         }
-        let name = self.graph.model(m).name.clone();
-        let declared = self.graph.model(m).span;
-        let reads = match per {
+        let name = self.graph.model(model).name.clone();
+        let declared = self.graph.model(model).span;
+        let expected = match per {
             Per::Token => "a per-token scalar head",
             Per::Response => "a per-response scalar head",
         };
         self.fail(
-            Diagnostic::error(Code::WrongModel, at, format!("`{verb}` reads {reads}, but `{name}` is {is}"))
+            Diagnostic::error(Code::WrongModel, at, format!("`{verb}` reads {expected}, but `{name}` is {actual}"))
                 .label(declared, "declared here")
                 .help(format!("as in `model {name} = scalar(checkpoint, per: {})`", per.name())),
         )
     }
 
     /// E033 unless a model gives distributions over tokens.
-    pub(crate) fn reads_tokens(&mut self, m: ModelId, verb: &str, at: Span) -> Option<()> {
-        let ModelKind::Scalar { per, .. } = self.graph.head(m) else {
+    pub(crate) fn check_lm_head(&mut self, model: ModelId, verb: &str, at: Span) -> Option<()> {
+        let ModelKind::Scalar { per, .. } = self.graph.head(model) else {
             return Some(());
         };
-        let verb_for = match per {
+        let suitable_verb = match per {
             Per::Token => "value",
             Per::Response => "score",
         };
-        if !self.wrong_head.insert(m) {
+        if !self.wrong_head.insert(model) {
             return None;
         }
+
         let per = per.name();
-        let name = self.graph.model(m).name.clone();
-        let declared = self.graph.model(m).span;
+        let name = self.graph.model(model).name.clone();
+        let declared = self.graph.model(model).span;
         self.fail(
             Diagnostic::error(
                 Code::WrongModel,
@@ -116,7 +120,7 @@ impl Sema<'_> {
                 format!("`{verb}` reads a language model, but `{name}` is `scalar(per: {per})`"),
             )
             .label(declared, "declared here")
-            .help(format!("`{verb_for}({name}, …)` reads it; a language model is `causal(…)`")),
+            .help(format!("`{suitable_verb}({name}, …)` reads it; a language model is `causal(…)`")),
         )
     }
 
@@ -131,44 +135,36 @@ impl Sema<'_> {
     }
 
     /// `v.end` on a result of `value`: the value of the state after the last token.
-    pub(crate) fn value_end(&mut self, v: ValueId, span: Span) -> Option<ExprRef> {
-        let gives = |f: &Forward| f.outputs.contains(&(ForwardOutput::Value, v));
-        let live = self.live.as_ref();
-        let live = live.and_then(|l| l.forwards.iter().position(gives));
-        let node = self.nodes.iter().position(|n| matches!(&n.kind, NodeKind::Forward(f) if gives(f)));
-        let pass = match (live, node) {
-            (Some(i), _) => self.live.as_ref()?.forwards.get(i)?.clone(),
-            (None, Some(i)) => match &self.nodes[i].kind {
-                NodeKind::Forward(f) => f.clone(),
-                _ => return None,
-            },
-            (None, None) => return None,
-        };
-        let ty = self.output_type(pass.rollout, ForwardOutput::End);
-        let known = output_of(&pass, ForwardOutput::End);
-        let value = match known {
+    pub(crate) fn value_end(&mut self, values: ValueId, span: Span) -> Option<ExprRef> {
+        let pass = self.critic_pass(values)?;
+        let rollout = pass.rollout;
+        let existing = output_of(pass, ForwardOutput::End);
+
+        let ty = self.output_type(rollout, ForwardOutput::End);
+        let end = match existing {
             Some(end) => end,
             None => {
-                let of = self.graph.value(v).clone();
-                let end = self.value(&format!("{}.end", of.name), ty.clone(), of.span);
-                let output = (ForwardOutput::End, end);
-                match (live, node) {
-                    (Some(i), _) => self.live.as_mut()?.forwards.get_mut(i)?.outputs.push(output),
-                    (None, Some(i)) => {
-                        if let NodeKind::Forward(f) = &mut self.nodes[i].kind {
-                            f.outputs.push(output);
-                        }
-                    }
-                    (None, None) => {}
-                }
+                let declared = self.graph.value(values).clone();
+                let end = self.value(&format!("{}.end", declared.name), ty.clone(), declared.span);
+                self.critic_pass(values)?.outputs.push((ForwardOutput::End, end));
                 end
             }
         };
-        Some(self.emit(Op::Value(value), vec![], ty, span))
+        Some(self.emit(Op::Value(end), vec![], ty, span))
+    }
+
+    /// The forward pass whose `value(…)` output is `values`, in the current `train` block or among the nodes.
+    fn critic_pass(&mut self, values: ValueId) -> Option<&mut Forward> {
+        let in_block = self.train_block.iter_mut().flat_map(|block| &mut block.forwards);
+        let in_nodes = self.nodes.iter_mut().filter_map(|node| match &mut node.kind {
+            NodeKind::Forward(forward) => Some(forward),
+            _ => None,
+        });
+        in_block.chain(in_nodes).find(|forward| forward.outputs.contains(&(ForwardOutput::Value, values)))
     }
 
     /// `logp(m, roll)`, `entropy(m, roll)`, `value(m, roll)`, `score(m, roll)`: outputs of one pass.
-    pub(crate) fn score(
+    pub(crate) fn forward_call(
         &mut self,
         output: ForwardOutput,
         span: Span,
@@ -177,41 +173,45 @@ impl Sema<'_> {
         env: &mut Env,
         name: Option<&Name>,
     ) -> Option<Val> {
-        let distribution = matches!(output, ForwardOutput::Logp | ForwardOutput::Entropy | ForwardOutput::Distribution);
+        let uses_lm_head = matches!(output, ForwardOutput::Logp | ForwardOutput::Entropy | ForwardOutput::Distribution);
         let mut slots = vec![required("model"), required("rollout")];
-        if distribution {
+        if uses_lm_head {
             slots.push(label("temperature"));
         }
         slots.push(label("prompt"));
-        let mut found = self.arguments(callee, args, &slots)?;
-        let prompt = found.pop()?;
+        let mut matched = self.arguments(callee, args, &slots)?;
+        let prompt = matched.pop()?;
+        let [model_arg, rollout_arg] = *matched.first_chunk()?;
+        let temperature_arg = matched.get(2).copied().flatten();
+
         let scope = self.in_body(span, &callee.text)?;
-        let model = self.model_argument(found[0]?, &callee.text, env)?;
-        self.check_head(model, output, &callee.text, found[0]?.span)?;
-        let rollout = match self.val(found[1]?, env)? {
+        let model = self.model_argument(model_arg?, &callee.text, env)?;
+        self.check_head(model, output, &callee.text, model_arg?.span)?;
+        let rollout = match self.val(rollout_arg?, env)? {
             Val::Rollout(r) => r,
             Val::Poison => return None,
             _ => {
-                let text = self.quote(found[1]?.span);
+                let text = self.quote(rollout_arg?.span);
                 return self.fail(
                     Diagnostic::error(
                         Code::WrongType,
-                        found[1]?.span,
+                        rollout_arg?.span,
                         format!("`{}` takes a rollout, and {text} is not one", callee.text),
                     )
                     .help("`generate` and `answer` return rollouts"),
                 );
             }
         };
-        let rollout = prompt.map_or(Some(rollout), |e| self.with_prompt(rollout, model, e, env))?;
-        let sampled_at = self.origins[rollout.0 as usize].temperature;
-        let temperature = match found.get(2).copied().flatten() {
-            Some(e) => self.real(e, env, "temperature", (1e-6, 100.0))?,
-            None if !distribution => 1.0,
+        let rollout = prompt.map_or(Some(rollout), |expr| self.with_prompt(rollout, model, expr, env))?;
+
+        let sampling_temperature = self.origins[rollout.0 as usize].temperature;
+        let temperature = match temperature_arg {
+            Some(expr) => self.real(expr, env, "temperature", (1e-6, 100.0))?,
+            None if !uses_lm_head => 1.0,
             // A greedy rollout is scored at temperature 1.
-            None => sampled_at.filter(|t| *t > 0.0).unwrap_or(1.0),
+            None => sampling_temperature.filter(|t| *t > 0.0).unwrap_or(1.0),
         };
-        let shown = match name {
+        let output_name = match name {
             Some(n) => n.text.clone(),
             None => format!("{}({}, {})", callee.text, self.graph.model(model).name, self.graph.rollout(rollout).name),
         };
@@ -221,14 +221,15 @@ impl Sema<'_> {
             rollout,
             outputs: vec![],
             temperature,
-            truncation: self.origins[rollout.0 as usize].truncation.filter(|_| distribution),
+            truncation: self.origins[rollout.0 as usize].truncation.filter(|_| uses_lm_head),
             span,
         };
-        let live = self.live.as_ref().is_some_and(|l| l.model == model);
-        if !live && name.is_none() {
+
+        let is_differentiable = self.train_block.as_ref().is_some_and(|block| block.model == model);
+        if !is_differentiable && name.is_none() {
             let text = self.quote(span);
             let other = self.graph.model(model).name.clone();
-            let outside = match output {
+            let help = match output {
                 ForwardOutput::Value | ForwardOutput::End => format!(
                     "train `{other}` in its own block, `train {other} {{ minimize … }}`, or bind this above `train` to use it as a constant"
                 ),
@@ -240,23 +241,26 @@ impl Sema<'_> {
                     span,
                     format!("{text} is a model call and needs a name of its own"),
                 )
-                .help(outside),
+                .help(help),
             );
         }
-        let known = self.pass(&pass, live, scope);
-        if let Some(v) = known.and_then(|f| output_of(f, output)) {
+
+        // Calls with the same model, rollout and temperature share one pass.
+        let existing = self.find_pass(&pass, is_differentiable, scope);
+        if let Some(v) = existing.and_then(|forward| output_of(forward, output)) {
             let ty = self.graph.value(v).ty.clone();
             return Some(Val::Expr(self.emit(Op::Value(v), vec![], ty, span)));
         }
+
         let ty = self.output_type(rollout, output);
-        let value = self.value(&shown, ty.clone(), at);
-        match self.pass(&pass, live, scope) {
-            Some(f) => f.outputs.push((output, value)),
+        let value = self.value(&output_name, ty.clone(), at);
+        match self.find_pass(&pass, is_differentiable, scope) {
+            Some(forward) => forward.outputs.push((output, value)),
             None => {
                 let pass = Forward { outputs: vec![(output, value)], ..pass };
-                match &mut self.live {
-                    Some(l) if live => l.forwards.push(pass),
-                    _ => self.nodes.push(Node { name: shown, scope, kind: NodeKind::Forward(pass), span }),
+                match &mut self.train_block {
+                    Some(block) if is_differentiable => block.forwards.push(pass),
+                    _ => self.nodes.push(Node { name: output_name, scope, kind: NodeKind::Forward(pass), span }),
                 }
             }
         }
@@ -264,19 +268,22 @@ impl Sema<'_> {
     }
 
     /// The pass of the same model, rollout and temperature, if there is one.
-    fn pass(&mut self, wanted: &Forward, live: bool, scope: Scope) -> Option<&mut Forward> {
-        let same =
-            |f: &Forward| f.model == wanted.model && f.rollout == wanted.rollout && f.temperature == wanted.temperature;
-        if live {
-            return self.live.as_mut()?.forwards.iter_mut().find(|f| same(f));
+    fn find_pass(&mut self, wanted: &Forward, is_differentiable: bool, scope: Scope) -> Option<&mut Forward> {
+        let is_same = |forward: &Forward| {
+            forward.model == wanted.model
+                && forward.rollout == wanted.rollout
+                && forward.temperature == wanted.temperature
+        };
+        if is_differentiable {
+            return self.train_block.as_mut()?.forwards.iter_mut().find(|forward| is_same(forward));
         }
-        self.nodes.iter_mut().find_map(|n| match &mut n.kind {
-            NodeKind::Forward(f) if n.scope == scope && same(f) => Some(f),
+        self.nodes.iter_mut().find_map(|node| match &mut node.kind {
+            NodeKind::Forward(forward) if node.scope == scope && is_same(forward) => Some(forward),
             _ => None,
         })
     }
 }
 
-fn output_of(f: &Forward, output: ForwardOutput) -> Option<ValueId> {
-    f.outputs.iter().find(|(o, _)| *o == output).map(|(_, v)| *v)
+fn output_of(forward: &Forward, output: ForwardOutput) -> Option<ValueId> {
+    forward.outputs.iter().find(|(o, _)| *o == output).map(|(_, v)| *v)
 }

@@ -1,6 +1,6 @@
 //! `with_kl(loss, roll)`: the setting `beta` for algorithms that have no KL penalty of their own.
 //!
-//! It is no library function, because the reference model must not exist when `beta` is 0.
+//! It cannot be a library function, because the reference model must not exist when `beta` is 0.
 
 use crate::ast::{Arg, Name};
 use crate::diag::{Code, Diagnostic};
@@ -11,10 +11,10 @@ use crate::source::Span;
 
 impl Sema<'_> {
     pub(crate) fn with_kl(&mut self, span: Span, callee: &Name, args: &[Arg], env: &mut Env) -> Option<Val> {
-        let found = self.arguments(callee, args, &[required("loss"), required("rollout")])?;
-        let loss = self.val(found[0]?, env)?;
-        let rollout = self.val(found[1]?, env)?;
-        let Some(policy) = self.live.as_ref().map(|block| block.model) else {
+        let [loss_arg, rollout_arg] = self.fixed_arguments(callee, args, &[required("loss"), required("rollout")])?;
+        let loss = self.val(loss_arg?, env)?;
+        let rollout = self.val(rollout_arg?, env)?;
+        let Some(policy) = self.train_block.as_ref().map(|block| block.model) else {
             let diagnostic = Diagnostic::error(Code::Misplaced, span, "`with_kl` is outside `train`");
             return self.fail(diagnostic.help("as in `minimize with_kl(mean(loss), roll)`"));
         };
@@ -27,14 +27,8 @@ impl Sema<'_> {
         let mut values = vec![loss];
         for (model, name) in [(policy, None), (anchor, Some(&reference))] {
             let (args, mut env) = self.as_arguments(&[Val::Model(model), rollout.clone()], span);
-            values.push(self.score(
-                ForwardOutput::Logp,
-                span,
-                &Name { text: "logp".into(), span },
-                &args,
-                &mut env,
-                name,
-            )?);
+            let logp = Name { text: "logp".into(), span };
+            values.push(self.forward_call(ForwardOutput::Logp, span, &logp, &args, &mut env, name)?);
         }
         self.inline_with(self.function_of(self.settings.module?, "plus_kl")?, callee, &values)
     }

@@ -5,13 +5,13 @@ use std::rc::Rc;
 use crate::ast::{self, Item, ItemKind, Name, Use, UsePath};
 use crate::diag::{Code, Diagnostic, Label, Level};
 use crate::sema::replacement::replaceable;
-use crate::sema::{Def, Sema, nearest};
+use crate::sema::{Def, PROGRAM, Sema, UsedItem, nearest};
 use crate::source::Span;
 
 use super::{HELD, Task};
 
-/// The functions by which a task speaks to any algorithm.
-const PARTS: [&str; 5] = ["prompt", "score", "sampling", "fits", "default_score"];
+/// The function names that have a special meaning in a task.
+const TASK_FUNCTIONS: [&str; 5] = ["prompt", "score", "sampling", "fits", "default_score"];
 
 impl Sema<'_> {
     /// Whether an import of the program names its task: `task.sums`, or a file from which it takes the step's rows.
@@ -25,45 +25,48 @@ impl Sema<'_> {
     /// Loads the task of this run, and defines the names that the program imports from it.
     pub(crate) fn import_task(&mut self, import: &Use) {
         let is_linked = self.link_task(import).is_some();
-        self.has_lost_task |= !is_linked;
+        self.task_failed_to_load |= !is_linked;
         for name in &import.names {
             // Datasets get their definition when they are declared.
             let def = if is_linked { self.task_export(name) } else { None };
-            self.define(0, name, def.unwrap_or(Def::Poison));
+            self.define(PROGRAM, name, def.unwrap_or(Def::Poison));
         }
     }
 
-    /// Makes a file without a step its own task, if it has rows and a prompt or a score.
+    /// Treats the main file as a task, so that it can be checked alone, if it has data and a task's items but no step.
     pub(crate) fn link_lone_task(&mut self) {
-        let items = &self.modules[0].file.items;
-        let is_role = |item: &Item| match &item.kind {
-            ItemKind::Fn(function) => PARTS.contains(&&*function.name.text),
+        let items = &self.modules[PROGRAM].file.items;
+        let is_task_item = |item: &Item| match &item.kind {
+            ItemKind::Fn(function) => TASK_FUNCTIONS.contains(&&*function.name.text),
             ItemKind::Reward(reward) => reward.name.text == "score",
             ItemKind::Eval(_) => true,
             _ => false,
         };
-        let is_of_program =
+        let is_program_item =
             |item: &Item| matches!(item.kind, ItemKind::Step(_) | ItemKind::Model(_) | ItemKind::Bad(None));
-        let is_task = items.iter().any(is_role) && !items.iter().any(is_of_program);
-        if self.task.is_none() && is_task && self.first_data(0).is_some() {
-            self.task = self.task_of(0, Span::default());
+
+        let is_task = items.iter().any(is_task_item) && !items.iter().any(is_program_item);
+        if self.task.is_none() && is_task && self.first_data(PROGRAM).is_some() {
+            self.task = self.task_of(PROGRAM, Span::default());
         }
     }
 
     /// Gives the program the task's datasets and rewards that it imports, once they are declared.
     pub(crate) fn export_task_items(&mut self) {
-        let Some(task) = self.task.as_ref().filter(|task| task.module != 0) else { return };
+        let Some(task) = self.task.as_ref().filter(|task| task.module != PROGRAM) else { return };
         let items = self.modules[task.module].names.clone();
 
-        for (name, (def, _)) in self.modules[0].names.iter_mut().filter(|(_, (def, _))| matches!(def, Def::FromTask)) {
-            let own_name = if task.imported_rows.as_ref() == Some(name) { &task.rows.name.text } else { name };
-            if let Some((item @ (Def::Data(_) | Def::Reward(_) | Def::Poison), _)) = items.get(own_name) {
+        for (name, (def, _)) in
+            self.modules[PROGRAM].names.iter_mut().filter(|(_, (def, _))| matches!(def, Def::FromTask))
+        {
+            let name_in_task = if task.imported_rows.as_ref() == Some(name) { &task.rows.name.text } else { name };
+            if let Some((item @ (Def::Data(_) | Def::Reward(_) | Def::Poison), _)) = items.get(name_in_task) {
                 *def = item.clone();
             }
         }
     }
 
-    /// Adds the task's place to the errors from `first` on. The program may be right with the task that it names.
+    /// Adds a label on the chosen task to the errors from index `first` on: the program may be correct with its default task.
     pub(crate) fn blame_chosen_task(&mut self, first: usize) {
         let Some(task) = self.task.as_ref().filter(|task| task.is_chosen) else { return };
         let span = task.rows.name.span;
@@ -73,8 +76,8 @@ impl Sema<'_> {
         }
     }
 
-    /// The name by which the command line calls an item. For the training rows it may use the program's name.
-    pub(crate) fn given_name<'s>(&'s self, name: &'s str) -> &'s str {
+    /// An item's name on the command line. The task's training rows also go by the name under which the program imports them.
+    pub(crate) fn override_name<'s>(&'s self, name: &'s str) -> &'s str {
         let task = self.task.as_ref().filter(|task| task.rows.name.text == name);
         let is_given = |alias: &&str| self.overrides.iter().any(|(given, _)| given.split('.').next() == Some(*alias));
         task.and_then(|task| task.imported_rows.as_deref()).filter(is_given).unwrap_or(name)
@@ -94,18 +97,19 @@ impl Sema<'_> {
             ItemKind::Data(data) => &data.columns[..],
             _ => &[],
         });
+
         let mut declared = items.chain(columns.map(|column| &column.name));
         let function = module.names.get(name).map(|(_, span)| *span);
         function.or_else(|| Some(declared.find(|declared| declared.text == name)?.span))
     }
 
-    /// The place that editors show for an import from the task. For a name that the task leaves open, it is the task's rows.
+    /// The definition that editors show for an import from the task; the task's dataset if it does not define the name.
     pub(crate) fn imported_definition(&self, name: &str) -> Option<Span> {
         self.task_definition(name).or(self.task.as_ref().map(|task| task.rows.name.span))
     }
 
     /// E042, with the place that needs a name and the task that lacks it.
-    pub(super) fn lacking<T>(&mut self, name: &Name) -> Option<T> {
+    pub(super) fn missing_from_task<T>(&mut self, name: &Name) -> Option<T> {
         let task = self.task.as_ref()?;
         let wanted = &name.text;
         let help = match wanted.as_str() {
@@ -128,7 +132,7 @@ impl Sema<'_> {
     }
 
     fn link_task(&mut self, import: &Use) -> Option<()> {
-        let (own, span) = match &import.path {
+        let (default_task, span) = match &import.path {
             UsePath::Dotted(path) => (path[1].text.clone(), path[0].span.to(path[1].span)),
             UsePath::File(path, span) => (path.clone(), *span),
         };
@@ -140,46 +144,48 @@ impl Sema<'_> {
         let imported_rows = import.names.iter().find(|name| self.is_stepped_over(name)).map(|name| name.text.clone());
 
         // A program's own param of that name keeps its meaning.
-        let given = self.given("task").filter(|_| self.declaration(0, "task").is_none()).map(String::from);
-        let has_own_prompts = imported_rows.as_deref() == Some("prompts") && self.given("prompts").is_some();
+        let given =
+            self.override_value("task").filter(|_| self.declaration(PROGRAM, "task").is_none()).map(String::from);
+        let has_own_prompts = imported_rows.as_deref() == Some("prompts") && self.override_value("prompts").is_some();
         let name = match &given {
             Some(given) => given,
-            None if has_own_prompts && !is_file(&own) => "prompts",
-            None => &own,
+            None if has_own_prompts && !is_file(&default_task) => "prompts",
+            None => &default_task,
         };
         self.warn_of_own_task_param();
         if given.is_some() {
             self.record_override(&Name { text: "task".into(), span }, "task", "The task.".into());
         }
 
-        let module = if is_file(name) { self.other_file(name, span) } else { self.shipped_task(name, span) }?;
-        self.task = Some(Task { is_chosen: name != own, imported_rows, ..self.task_of(module, span)? });
+        let module = if is_file(name) { self.load_file(name, span) } else { self.shipped_task(name, span) }?;
+        self.task = Some(Task { is_chosen: name != default_task, imported_rows, ..self.task_of(module, span)? });
         self.check_task_items(module);
         Some(())
     }
 
     /// L016 if a value that looks like a task goes to the program's own param `task`.
     fn warn_of_own_task_param(&mut self) -> Option<()> {
-        let (param, _) = self.declaration(0, "task")?;
+        let (param, _) = self.declaration(PROGRAM, "task")?;
         let is_task = |given: &&str| given.ends_with(".rlhf") || rlhf_stdlib::tasks().any(|task| task == *given);
-        let given = self.given("task").filter(is_task)?;
+        let given = self.override_value("task").filter(is_task)?;
         let message = format!("`task={given}` sets this param of `{}`, and chooses no task", self.graph.name);
         let help = format!("name a general algorithm, as in `grpo task={given}`");
         self.fail(Diagnostic::warning(Code::MisplacedArgument, param.name.span, message).help(help))
     }
 
     fn shipped_task(&mut self, name: &str, span: Span) -> Option<usize> {
-        if let Some(module) = self.declarations(&format!("task.{name}")) {
+        if let Some(module) = self.load_declarations(&format!("task.{name}")) {
             return Some(module);
         }
         let tasks = Vec::from_iter(rlhf_stdlib::tasks());
         let help = match nearest(name, tasks.iter().copied()) {
-            Some(near) => format!("a similar one: `{near}`"),
+            Some(similar) => format!("a similar one: `{similar}`"),
             None => format!("a task is a `.rlhf` file, or one of {}", tasks.join(", ")),
         };
         self.fail(Diagnostic::error(Code::Import, span, format!("no task `{name}`")).help(help))
     }
 
+    /// Builds the task of a module, and adds a `held` dataset to it if the run asks for one.
     fn task_of(&mut self, module: usize, imported_at: Span) -> Option<Task> {
         let Some(rows) = self.first_data(module).cloned() else {
             let message = format!("`{}` is not a task: it has no rows", self.modules[module].name);
@@ -192,20 +198,20 @@ impl Sema<'_> {
         };
 
         // Any task takes `held=`, with the columns of its training rows.
-        let mut items = self.modules[module].file.items.iter().chain(&self.modules[0].file.items);
+        let mut items = self.modules[module].file.items.iter().chain(&self.modules[PROGRAM].file.items);
         let has_held = items.any(|item| replaceable(item).is_some_and(|(name, _)| name.text == HELD));
-        if !has_held && self.given(HELD).is_some() {
+        if !has_held && self.override_value(HELD).is_some() {
             let held = ast::Data { name: Name { text: HELD.into(), ..rows.name }, ..rows.clone() };
             let item = Item { span: rows.name.span, doc: None, kind: ItemKind::Data(held) };
             Rc::make_mut(&mut self.modules[module].file).items.push(item);
         }
 
-        let defaults = self.declarations("std.task")?;
+        let defaults = self.load_declarations("std.task")?;
         Some(Task { module, defaults, is_chosen: false, rows, imported_rows: None, scoring: Default::default() })
     }
 
     fn check_task_items(&mut self, module: usize) {
-        let program = self.modules[0].file.clone();
+        let program = self.modules[PROGRAM].file.clone();
         for item in &self.modules[module].file.clone().items {
             if matches!(item.kind, ItemKind::Model(_) | ItemKind::State(_) | ItemKind::Place(_)) {
                 let help = "move it to the algorithm; for a reward model, write `fn default_score() = \"DIRECTORY\"`";
@@ -216,33 +222,38 @@ impl Sema<'_> {
 
             // The command line could not tell two sources of one name apart.
             let Some((name, _)) = replaceable(item) else { continue };
-            if let Some((twin, _)) = program.items.iter().filter_map(replaceable).find(|(own, _)| own.text == name.text)
+            if let Some((duplicate, _)) =
+                program.items.iter().filter_map(replaceable).find(|(other, _)| other.text == name.text)
             {
-                self.duplicate(twin, name.span);
+                self.report_duplicate(duplicate, name.span);
             }
         }
     }
 
-    /// L001 for a task's unused name that resembles one with a meaning. Other unused names may serve another algorithm.
-    pub(crate) fn misspelt_task_names(&mut self) -> Option<()> {
+    /// L001 for an unused name of the task that resembles a setting or a task function. Other unused names get no warning,
+    /// since another algorithm may read them.
+    pub(crate) fn warn_misspelt_task_names(&mut self) -> Option<()> {
         let module = self.task.as_ref()?.module;
-        let mut known = Vec::from_iter(self.modules[self.settings.module?].names.keys().cloned());
-        known.extend(PARTS.map(String::from));
+        let mut special_names = Vec::from_iter(self.modules[self.settings.module?].names.keys().cloned());
+        special_names.extend(TASK_FUNCTIONS.map(String::from));
 
         for (name, (def, span)) in self.modules[module].names.clone() {
             let is_used = match def {
                 Def::Fn { module, item } => self.inlined.contains(&(module, item)),
-                Def::Setting => {
-                    self.graph.params.iter().enumerate().any(|(i, p)| p.name == name && self.used.contains(&('p', i)))
-                }
+                Def::Setting => self
+                    .graph
+                    .params
+                    .iter()
+                    .enumerate()
+                    .any(|(i, p)| p.name == name && self.used.contains(&UsedItem::Param(i))),
                 _ => true,
             };
             if !is_used
-                && !known.contains(&name)
-                && let Some(near) = nearest(&name, known.iter().map(String::as_str))
+                && !special_names.contains(&name)
+                && let Some(similar) = nearest(&name, special_names.iter().map(String::as_str))
             {
                 let warning = Diagnostic::warning(Code::UnusedBinding, span, format!("`{name}` is never used"));
-                self.report(warning.help(format!("a similar name has a meaning in a task: `{near}`")));
+                self.report(warning.help(format!("a similar name has a meaning in a task: `{similar}`")));
             }
         }
         Some(())
@@ -259,7 +270,7 @@ impl Sema<'_> {
         {
             return Some(Def::FromTask);
         }
-        if self.lost_items(task.module) { None } else { self.lacking(name) }
+        if self.has_unparsed_items(task.module) { None } else { self.missing_from_task(name) }
     }
 
     fn first_data(&self, module: usize) -> Option<&ast::Data> {

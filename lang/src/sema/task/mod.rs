@@ -1,4 +1,4 @@
-//! Tasks: the rows, prompt, reward and held-out measure that a program imports, and that `task=` exchanges.
+//! Tasks: the rows, prompt, reward and evaluation that a program imports, and that `task=` replaces.
 //!
 //! A task is a module with names of its own. Its items are lowered into the program's graph, so no later stage knows of tasks.
 
@@ -14,14 +14,14 @@ use crate::ast::{self, Arg, Expr, ExprId, ExprKind, ItemKind, Name};
 use crate::graph::{DataId, ModelId, ModelKind};
 use crate::source::{FileId, Span};
 
-use super::{Def, Env, LocalKind, Sema, Val};
+use super::{Def, Env, LocalKind, PROGRAM, Sema, Val};
 
 /// The name of a task's held-out rows.
 const HELD: &str = "held";
 
 /// The task of the program that is being lowered.
 pub(crate) struct Task {
-    /// The task's text. It is module 0 if a task is checked on its own.
+    /// The index of the task's module. It is module 0 if a task is checked on its own.
     pub module: usize,
     /// `std.task`, which has the defaults for what a task leaves out.
     pub defaults: usize,
@@ -35,9 +35,9 @@ pub(crate) struct Task {
 }
 
 impl Sema<'_> {
-    /// The module in whose text a span is. An option from the command line belongs to the program.
+    /// The module that contains a span. An option from the command line belongs to the program.
     pub(crate) fn module_of(&self, span: Span) -> usize {
-        self.modules.iter().position(|module| module.file.id == span.file).unwrap_or(0)
+        self.modules.iter().position(|module| module.file.id == span.file).unwrap_or(PROGRAM)
     }
 
     pub(crate) fn task_file(&self) -> Option<FileId> {
@@ -45,17 +45,18 @@ impl Sema<'_> {
     }
 
     /// Whether a module is the task or its defaults, whose functions may read the columns of the current rows.
-    pub(crate) fn is_of_task(&self, module: usize) -> bool {
+    pub(crate) fn is_task_module(&self, module: usize) -> bool {
         self.task.as_ref().is_some_and(|task| [task.module, task.defaults].contains(&module))
     }
 
     /// The texts whose items are lowered: the task's, then the program's.
     pub(crate) fn written_files(&self) -> Vec<Rc<ast::File>> {
-        let task = self.task.as_ref().map(|task| task.module).filter(|module| *module != 0);
-        task.into_iter().chain([0]).map(|module| self.modules[module].file.clone()).collect()
+        let task = self.task.as_ref().map(|task| task.module).filter(|module| *module != PROGRAM);
+        task.into_iter().chain([PROGRAM]).map(|module| self.modules[module].file.clone()).collect()
     }
 
-    /// Whether a text may name the columns of a dataset. A program imports those of its task, so that they hide none of its names.
+    /// Whether a dataset's columns are in scope at a span. A program must import its task's columns, so that they cannot
+    /// shadow its own names.
     pub(crate) fn sees_columns(&self, at: Span, data: DataId) -> bool {
         let is_task = |file: FileId| Some(file) == self.task_file();
         is_task(self.graph.data[data.0 as usize].span.file) == is_task(at.file)
@@ -70,7 +71,7 @@ impl Sema<'_> {
         }
         match self.column(name, declared) {
             Some(column) => Some(Val::Expr(column)),
-            None => self.lacking(&Name { text: name.into(), span }),
+            None => self.missing_from_task(&Name { text: name.into(), span }),
         }
     }
 
@@ -87,13 +88,13 @@ impl Sema<'_> {
         let is_evaluation = |item: &ast::Item| matches!(item.kind, ItemKind::Eval(_));
         let has_evaluation = self.written_files().iter().any(|file| file.items.iter().any(is_evaluation));
         let rows = match self.item_at(HELD, module) {
-            // A task that is checked alone has no step to try its prompt and its score.
-            None if module == 0 => self.item_at(&self.task.as_ref()?.rows.name.text, 0),
+            // A task that is checked alone has no step, so an evaluation on its training rows checks its prompt and score.
+            None if module == PROGRAM => self.item_at(&self.task.as_ref()?.rows.name.text, PROGRAM),
             held => held,
         };
-        let has_score = self.has_own_reward() || self.has_scored() || self.given("score").is_some();
-        // Held-out rows that the run asks for must not go unread, so a missing score is then an error.
-        if !has_evaluation && (has_score || self.given(HELD).is_some()) {
+        let has_score = self.has_own_reward() || self.has_scored() || self.override_value("score").is_some();
+        // With `held=`, lower the evaluation even without a score: an error is better than ignoring the rows.
+        if !has_evaluation && (has_score || self.override_value(HELD).is_some()) {
             self.modules[defaults].names.insert(HELD.into(), rows?);
             self.evaluations(defaults);
         }
@@ -102,7 +103,7 @@ impl Sema<'_> {
 
     /// The model that a task evaluates: the first language model that is trained. A task on its own gets a stand-in.
     fn policy(&mut self) -> Option<ModelId> {
-        if self.task.as_ref()?.module == 0 {
+        if self.task.as_ref()?.module == PROGRAM {
             let kind = ModelKind::Causal { checkpoint: String::new(), span: Span::default() };
             let name = Name { text: "policy".into(), span: self.task.as_ref()?.rows.name.span };
             return Some(self.add_model(&name, kind));

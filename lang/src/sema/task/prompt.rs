@@ -13,7 +13,7 @@ impl Sema<'_> {
         let ExprKind::Name(name) = &argument.kind else { return None };
         let is_imported = matches!(self.item(name, env.module), Some(Def::FromTask));
         let is_prompt = if name == "prompt" {
-            is_imported || self.is_of_task(env.module)
+            is_imported || self.is_task_module(env.module)
         } else {
             is_imported && name.ends_with("_prompt")
         };
@@ -32,7 +32,7 @@ impl Sema<'_> {
         let system = self.text_setting("system")?;
         if !system.is_empty() {
             let system = self.constant(&Const::Text(system), span);
-            chat = self.joined(TextOp::System, [(system, span), (chat, span)], span)?;
+            chat = self.binary_text_op(TextOp::System, [(system, span), (chat, span)], span)?;
         }
 
         let thinking = self.text_setting("thinking")?;
@@ -60,6 +60,8 @@ impl Sema<'_> {
                 _ => {}
             }
         }
+
+        // An agent writes its own prompts.
         if labelled(&args, "with").is_some_and(|with| self.is_agent(&args[with].value) == Some(true)) {
             args.remove(prompt);
         }
@@ -71,11 +73,11 @@ impl Sema<'_> {
         if Some(self.graph.data[batch.data.0 as usize].span.file) != self.task_file() {
             return written;
         }
-        let conditions = [written, self.is_prompt_short(span), self.is_response_short(span)];
+        let conditions = [written, self.prompt_length_filter(span), self.response_length_filter(span)];
         let mut conditions = conditions.into_iter().flatten();
         let first = conditions.next()?;
-        let filter =
-            conditions.try_fold(first, |all, next| self.binary(BinaryOp::And, (all, span), (next, span), span))?;
+        let filter = conditions
+            .try_fold(first, |combined, next| self.binary(BinaryOp::And, (combined, span), (next, span), span))?;
 
         if self.nodes.len() > batch.load + 1 || self.ty(filter).axes != [batch.rows] {
             let message =
@@ -85,19 +87,22 @@ impl Sema<'_> {
         Some(filter)
     }
 
-    fn is_prompt_short(&mut self, span: Span) -> Option<ExprRef> {
+    /// The row condition of `prompt_limit`; `None` if that is off.
+    fn prompt_length_filter(&mut self, span: Span) -> Option<ExprRef> {
         let limit = self.setting_value("prompt_limit").filter(|limit| *limit != Const::Int(0))?;
         let prompt = match self.task_prompt("prompt", span)? {
             Val::Prompt(chat) if self.elem(chat) == Elem::Chat => Val::Expr(chat),
             prompt => prompt,
         };
+
         let (args, mut env) = self.as_arguments(&[prompt], span);
         let tokens = self.token_count(span, &Name { text: "tokens".into(), span }, &args, &mut env)?;
         let limit = self.constant(&limit, span);
         self.binary(BinaryOp::Le, (tokens, span), (limit, span), span)
     }
 
-    fn is_response_short(&mut self, span: Span) -> Option<ExprRef> {
+    /// The row condition of `skip_long`, which is the task's `fits()`; `None` if that is off.
+    fn response_length_filter(&mut self, span: Span) -> Option<ExprRef> {
         self.function_of(self.task.as_ref()?.module, "fits")?;
         self.setting_value("skip_long").filter(|skips| *skips == Const::Bool(true))?;
         match self.task_value("fits", span)? {

@@ -6,7 +6,7 @@ use crate::graph::{
     Const, Elem, ExprRef, ForwardOutput, Metric, ModelId, ModelKind, Op, Per, Reduce, RewardId, RolloutId, Scope, Type,
 };
 use crate::sema::args::{label, required};
-use crate::sema::{Def, Env, Sema, Val};
+use crate::sema::{Def, Env, PROGRAM, Sema, Val};
 use crate::source::Span;
 
 use super::score_list::ScoreEntry;
@@ -14,7 +14,8 @@ use super::score_list::ScoreEntry;
 /// The state of a task's `score`.
 #[derive(Default)]
 pub(crate) struct Scoring {
-    /// The terms of the sum. The first call declares them, so that a program without one loads no reward. Empty after an error.
+    /// The terms of the sum. They are declared at the first call, so a program that never calls `score` loads no reward.
+    /// Empty after an error.
     terms: Option<Vec<Term>>,
     /// The mean of each term in the body that is being lowered, if there are several.
     metrics: Vec<Metric>,
@@ -50,7 +51,7 @@ impl Sema<'_> {
     pub(crate) fn callee_item(&self, callee: &Name, args: &[Arg], module: usize) -> Option<Def> {
         let item = self.item(&callee.text, module);
         let is_imported = matches!(item, Some(Def::FromTask));
-        if callee.text == "score" && (is_imported || self.is_of_task(module)) {
+        if callee.text == "score" && (is_imported || self.is_task_module(module)) {
             let has_model = args.iter().filter(|arg| arg.label.is_none()).count() > 1;
             return (!has_model).then_some(Def::Score);
         }
@@ -70,12 +71,13 @@ impl Sema<'_> {
         env: &mut Env,
         bound: Option<&Name>,
     ) -> Option<Val> {
-        let found = self.arguments(callee, args, &[required("rollout"), label("before")])?;
-        let Val::Rollout(rollout) = self.val(found[0]?, env)? else {
-            let message = format!("`score` takes a rollout, and {} is not one", self.quote(found[0]?.span));
-            return self.fail(Diagnostic::error(Code::WrongType, found[0]?.span, message).help("as in `score(roll)`"));
+        let [rollout_arg, before_arg] = self.fixed_arguments(callee, args, &[required("rollout"), label("before")])?;
+        let Val::Rollout(rollout) = self.val(rollout_arg?, env)? else {
+            let message = format!("`score` takes a rollout, and {} is not one", self.quote(rollout_arg?.span));
+            return self
+                .fail(Diagnostic::error(Code::WrongType, rollout_arg?.span, message).help("as in `score(roll)`"));
         };
-        let continued = match found[1] {
+        let continued = match before_arg {
             Some(before) => Some((rollout, self.expr(before, env)?)),
             None => None,
         };
@@ -186,7 +188,7 @@ impl Sema<'_> {
         rest.iter().try_fold(*first, |left, right| self.binary(op, (left, span), (*right, span), span))
     }
 
-    /// One number per response.
+    /// Lowers one term of the score to a number per response.
     fn term_value(&mut self, scorer: Scorer, rollout: RolloutId, call: &Name, node: &Name) -> Option<ExprRef> {
         let span = call.span;
         let value = match scorer {
@@ -194,7 +196,7 @@ impl Sema<'_> {
                 .inline_with(function, call, &[Val::Rollout(rollout)])
                 .inspect(|value| self.name_reward_call(value, &node.text))?,
             Scorer::Environment if self.has_environment(rollout) => Val::Expr(self.member(rollout, "reward", span)?),
-            Scorer::Environment => return self.lacking(call),
+            Scorer::Environment => return self.missing_from_task(call),
             Scorer::Reward(reward) => {
                 let values = self.reward_arguments(reward, rollout, span)?;
                 let (args, mut env) = self.as_arguments(&values, span);
@@ -208,7 +210,7 @@ impl Sema<'_> {
             }
             Scorer::Model(model) => {
                 let (args, mut env) = self.as_arguments(&[Val::Model(model), Val::Rollout(rollout)], span);
-                self.score(ForwardOutput::Score, span, call, &args, &mut env, Some(node))?
+                self.forward_call(ForwardOutput::Score, span, call, &args, &mut env, Some(node))?
             }
         };
 
@@ -226,7 +228,7 @@ impl Sema<'_> {
         }
     }
 
-    /// A reward gets the response first, and then what the task has under the names of its other parameters.
+    /// The arguments of a reward: the response, then the task's columns or functions named like its other parameters.
     fn reward_arguments(&mut self, reward: RewardId, rollout: RolloutId, span: Span) -> Option<Vec<Val>> {
         let mut values = vec![Val::Expr(self.scored_member(rollout, "text", span)?)];
         for (name, _) in self.graph.rewards[reward.0 as usize].params.clone().iter().skip(1) {
@@ -271,7 +273,7 @@ impl Sema<'_> {
 
     /// The value of `score=` if the run gives none: the program's `default_score()`, the task's, or else `task`.
     fn default_score(&mut self, call: Span) -> Option<(String, Span)> {
-        for module in [0, self.task.as_ref()?.module] {
+        for module in [PROGRAM, self.task.as_ref()?.module] {
             let Some((module, item)) = self.function_of(module, "default_score") else { continue };
             let value = &self.function(module, item)?.value;
             let list = self.text_of(value, &mut Env::of(module), "default_score")?;
@@ -288,6 +290,7 @@ impl Sema<'_> {
             Const::Text(list) => list,
             other => other.to_string(),
         };
+
         let parse = |weight: &str| weight.trim().parse().ok().filter(|weight: &f64| weight.is_finite());
         match list.split(',').map(parse).collect::<Option<Vec<f64>>>() {
             Some(weights) if weights.len() == rewards => Some(weights),
@@ -304,24 +307,24 @@ impl Sema<'_> {
 
     fn declare_scorer(&mut self, entry: &ScoreEntry, name: &Name) -> Option<Scorer> {
         let super::Task { module, defaults, .. } = *self.task.as_ref()?;
-        let own = self.reward_item(module, "score");
+        let task_reward = self.reward_item(module, "score");
         let (declared, source) = match entry {
             ScoreEntry::Model(checkpoint) => {
                 let kind = ModelKind::Scalar { checkpoint: checkpoint.clone(), per: Per::Response, span: name.span };
                 return Some(Scorer::Model(self.add_model(name, kind)));
             }
-            ScoreEntry::Task if own.is_none() => {
+            ScoreEntry::Task if task_reward.is_none() => {
                 return Some(self.function_of(module, "score").map_or(Scorer::Environment, Scorer::Function));
             }
-            ScoreEntry::Task => (own?, None),
+            ScoreEntry::Task => (task_reward?, None),
             ScoreEntry::LlmJudge => (self.reward_item(defaults, "llm_judge")?, None),
             ScoreEntry::Python(source) | ScoreEntry::Service(source) => {
-                (own.or_else(|| self.reward_item(defaults, "score"))?, Some(source.clone()))
+                (task_reward.or_else(|| self.reward_item(defaults, "score"))?, Some(source.clone()))
             }
         };
 
         // `score.timeout=…` sets the option of each reward in a list, and `right.timeout=…` that of one.
-        let given = [self.given_options("score"), self.given_options(&name.text)].concat();
+        let given = [self.option_overrides("score"), self.option_overrides(&name.text)].concat();
         let options = self.with_options("score", &declared.source);
         let options = self.with_options(&name.text, &options);
         let name =
@@ -330,6 +333,7 @@ impl Sema<'_> {
         if let Some(source) = source {
             reward = self.with_source(reward, source)?;
         }
+
         reward.options.is_score = true;
         reward.options.replaces_none = given.iter().any(|option| option.ends_with(".otherwise"));
         self.graph.rewards.push(reward);
@@ -343,7 +347,7 @@ impl Sema<'_> {
         })
     }
 
-    /// `judge`, or else `judge_2`, `judge_3`, …
+    /// A name that no model or reward has: `judge`, or else `judge_2`, `judge_3`, …
     pub(super) fn unused_item_name(&self, stem: &str) -> String {
         let models = self.graph.models.iter().map(|model| &model.name);
         let taken = Vec::from_iter(models.chain(self.graph.rewards.iter().map(|reward| &reward.name)));
