@@ -60,24 +60,26 @@ pub fn compile(request: &Request) -> Compiled {
     sema.add_prelude();
     sema.graph.doc = sema.modules[0].file.doc.clone();
     sema.program(request.overrides);
+
     let file = (*sema.modules[0].file).clone();
     let params = sema.graph.params.clone();
-    let runs = file.items.iter().any(|i| matches!(i.kind, ast::ItemKind::Step(_)));
+    let has_step = file.items.iter().any(|i| matches!(i.kind, ast::ItemKind::Step(_)));
     let failed = sema.failed();
     let replaceable = sema.replaceable_sources();
     let task = sema.task_file();
-    let written = sema.written_files();
+    let user_files = sema.written_files();
     let facts = sema.take_facts();
     let imports = std::mem::take(&mut sema.imported);
     let mut diagnostics = std::mem::take(&mut sema.diagnostics);
     let mut override_problems = std::mem::take(&mut sema.override_problems);
     let modules = std::mem::take(&mut sema.modules).into_iter().skip(1);
     let libraries = modules.map(|m| Rc::unwrap_or_clone(m.file)).collect();
+
     if failed {
         // An error may have hidden the uses of a binding.
         diagnostics.retain(|d| d.code != Code::UnusedBinding);
     }
-    let (graph, sources) = if failed || !runs {
+    let (graph, sources) = if failed || !has_step {
         (None, sema.sources)
     } else {
         let (mut graph, sources) = sema.finish();
@@ -87,12 +89,14 @@ pub fn compile(request: &Request) -> Compiled {
         crate::sema::loss_terms::add_terms(&mut graph, &sources);
         (Some(graph), sources)
     };
-    for file in &written {
+
+    for file in &user_files {
         diagnostics = crate::lint::allow(file, &sources, diagnostics);
     }
     // An `allow` in a task may be meant for another algorithm.
     diagnostics.retain(|d| d.code != Code::UselessAllow || d.span().map(|span| span.file) != task);
     override_problems.retain(|problem| diagnostics.contains(&problem.diagnostic));
+
     let failed = diagnostics.iter().any(|d| d.level == Level::Error);
     let graph = graph.filter(|_| !failed);
     diagnostics.sort_by_key(|d| d.span().map(|s| (s.file, s.lo)));

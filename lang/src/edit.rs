@@ -21,36 +21,36 @@ pub fn apply(text: &str, file: FileId, diagnostics: &[Diagnostic]) -> Option<App
     let mut edits: Vec<(Span, &str)> = vec![];
     let mut count = 0;
     for fix in diagnostics.iter().filter_map(|d| d.fix.as_ref()) {
-        let mut own: Vec<(Span, &str)> = vec![];
-        let fits = fix.edits.iter().all(|(span, new)| {
-            let free = |(other, _): &(Span, &str)| !overlap(*span, *other);
-            let fits = span.file == file
-                && text.get(span.range()).is_some_and(|old| old != new)
-                && edits.iter().all(free)
-                && own.iter().all(free);
-            own.push((*span, new));
-            fits
-        });
-        if fits && !own.is_empty() {
-            edits.append(&mut own);
+        let accepted = edits.len();
+        for (span, new) in &fix.edits {
+            let changes_text = span.file == file && text.get(span.range()).is_some_and(|old| old != new);
+            if !changes_text || edits.iter().any(|(other, _)| overlap(*span, *other)) {
+                // A fix is applied completely or not at all.
+                edits.truncate(accepted);
+                break;
+            }
+            edits.push((*span, new));
+        }
+        if edits.len() > accepted {
             count += 1;
         }
     }
     if edits.is_empty() {
         return None;
     }
+
     edits.sort_by_key(|(span, _)| span.lo);
     let mut out = String::new();
     let mut places = vec![];
-    let mut at = 0;
+    let mut copied_to = 0;
     for (span, new) in edits {
-        out.push_str(&text[at..span.range().start]);
+        out.push_str(&text[copied_to..span.range().start]);
         let lo = out.len();
         out.push_str(new);
         places.push(Span::new(file, lo, out.len()));
-        at = span.range().end;
+        copied_to = span.range().end;
     }
-    out.push_str(&text[at..]);
+    out.push_str(&text[copied_to..]);
     Some(Applied { text: out, count, places })
 }
 

@@ -11,7 +11,7 @@ pub use crate::edit::{Applied, apply};
 use crate::source::{FileId, Span};
 
 /// Maximum number of rounds on one text. Every kept fix removes a diagnostic, so few texts come near it.
-const LIMIT: usize = 400;
+const MAX_ROUNDS: usize = 400;
 
 /// A text after all applicable fixes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,24 +27,27 @@ pub fn fix_all(text: &str, check: &dyn Fn(&str) -> Vec<Diagnostic>) -> Fixed {
     let mut fixed = Fixed { text: text.into(), count: 0 };
     let mut rejected: BTreeSet<String> = BTreeSet::new();
     let mut state = State::new(text, check(text));
-    for _ in 0..LIMIT {
-        let mut open = state.diagnostics.clone();
-        open.retain(|d| {
-            let fix = d.fix.as_ref();
-            fix.is_some_and(|f| f.certainty == Certainty::Sure && !rejected.contains(&key(d, f)))
+
+    for _ in 0..MAX_ROUNDS {
+        let mut fixable = state.diagnostics.clone();
+        fixable.retain(|diagnostic| {
+            let fix = diagnostic.fix.as_ref();
+            fix.is_some_and(|f| f.certainty == Certainty::Sure && !rejected.contains(&fix_key(diagnostic, f)))
         });
+
         // Applying all fixes at once nearly always works; otherwise they are tried one at a time.
-        let mut better = step(&state, &open, check);
-        if better.is_none() {
-            for d in &open {
-                better = step(&state, std::slice::from_ref(d), check);
-                if better.is_some() {
+        let mut improved = try_fixes(&state, &fixable, check);
+        if improved.is_none() {
+            for diagnostic in &fixable {
+                improved = try_fixes(&state, std::slice::from_ref(diagnostic), check);
+                if improved.is_some() {
                     break;
                 }
-                rejected.extend(d.fix.as_ref().map(|f| key(d, f)));
+                rejected.extend(diagnostic.fix.as_ref().map(|f| fix_key(diagnostic, f)));
             }
         }
-        let Some((next, count)) = better else { break };
+
+        let Some((next, count)) = improved else { break };
         fixed.count += count;
         fixed.text.clone_from(&next.text);
         state = next;
@@ -87,34 +90,37 @@ impl State {
     /// The number of errors of each stage.
     fn errors(&self) -> BTreeMap<CheckStage, usize> {
         let mut count = BTreeMap::new();
-        for d in self.diagnostics.iter().filter(|d| d.level == Level::Error) {
-            *count.entry(CheckStage::of(d)).or_default() += 1;
+        for diagnostic in self.diagnostics.iter().filter(|diagnostic| diagnostic.level == Level::Error) {
+            *count.entry(CheckStage::of(diagnostic)).or_default() += 1;
         }
         count
     }
 }
 
-/// The text with the fixes of `open`, if that improves it.
-fn step(state: &State, open: &[Diagnostic], check: &dyn Fn(&str) -> Vec<Diagnostic>) -> Option<(State, usize)> {
-    let applied = apply(&state.text, FileId(0), open)?;
+/// The text with the fixes of `fixable`, if that improves it.
+fn try_fixes(state: &State, fixable: &[Diagnostic], check: &dyn Fn(&str) -> Vec<Diagnostic>) -> Option<(State, usize)> {
+    let applied = apply(&state.text, FileId(0), fixable)?;
     let next = State::new(&applied.text, check(&applied.text));
-    let stage = open.iter().map(CheckStage::of).max()?;
+
+    let stage = fixable.iter().map(CheckStage::of).max()?;
     let before = state.errors();
     let after = next.errors();
-    let grown = after.iter().any(|(s, n)| *s <= stage && *n > before.get(s).copied().unwrap_or(0));
-    let wanted = |d: &&Diagnostic| open.iter().any(|o| same(o, d));
-    let left = next.diagnostics.iter().filter(wanted).count();
-    let gone = left + applied.count <= state.diagnostics.iter().filter(wanted).count();
+    let has_more_errors = after.iter().any(|(s, n)| *s <= stage && *n > before.get(s).copied().unwrap_or(0));
+
+    let is_targeted = |d: &&Diagnostic| fixable.iter().any(|target| is_same_problem(target, d));
+    let remaining = next.diagnostics.iter().filter(is_targeted).count();
+    let are_resolved = remaining + applied.count <= state.diagnostics.iter().filter(is_targeted).count();
+
     let has_new_error = next.diagnostics.iter().any(|d| {
         d.level == Level::Error
             && CheckStage::of(d) <= stage
-            && !state.diagnostics.iter().any(|b| same(b, d))
-            && d.span().is_some_and(|s| applied.places.iter().any(|p| touches(s, *p)))
+            && !state.diagnostics.iter().any(|old| is_same_problem(old, d))
+            && d.span().is_some_and(|s| applied.places.iter().any(|edited| touches(s, *edited)))
     });
-    (!grown && gone && !has_new_error).then_some((next, applied.count))
+    (!has_more_errors && are_resolved && !has_new_error).then_some((next, applied.count))
 }
 
-fn same(a: &Diagnostic, b: &Diagnostic) -> bool {
+fn is_same_problem(a: &Diagnostic, b: &Diagnostic) -> bool {
     (&a.code, &a.message) == (&b.code, &b.message)
 }
 
@@ -123,7 +129,7 @@ fn touches(a: Span, b: Span) -> bool {
 }
 
 /// A key for a fix that omits its position, which moves as the text changes.
-fn key(d: &Diagnostic, fix: &Fix) -> String {
+fn fix_key(d: &Diagnostic, fix: &Fix) -> String {
     let new: Vec<&str> = fix.edits.iter().map(|(_, new)| new.as_str()).collect();
     format!("{} {} {new:?}", d.code, d.message)
 }

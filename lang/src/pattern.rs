@@ -36,50 +36,58 @@ pub(crate) fn tex_mistake(pattern: &str) -> Option<Mistake> {
 
 /// The first mistake in a pattern that searches a response.
 pub(crate) fn mistake(pattern: &str, hir: &Hir) -> Option<Mistake> {
-    let found = |message: &str, help: &str| Some(Mistake { message: message.into(), help: help.into() });
+    let report = |message: &str, help: &str| Some(Mistake { message: message.into(), help: help.into() });
     let parts = sequence(hir);
-    let is = |at: usize, look| *parts[at].kind() == HirKind::Look(look);
-    let consumes = |parts: &[&Hir]| parts.iter().any(|part| part.properties().minimum_len() > Some(0));
+    let is_anchor = |index: usize, look| *parts[index].kind() == HirKind::Look(look);
+    let consumes_text = |parts: &[&Hir]| parts.iter().any(|part| part.properties().minimum_len() > Some(0));
     if let Some(tex) = tex_mistake(pattern) {
         return Some(tex);
     }
-    if (0..parts.len())
-        .any(|at| is(at, Look::End) && consumes(&parts[at..]) || is(at, Look::Start) && consumes(&parts[..at]))
-    {
-        return found(
+
+    let is_misplaced_anchor = |index: usize| {
+        (is_anchor(index, Look::End) && consumes_text(&parts[index..]))
+            || (is_anchor(index, Look::Start) && consumes_text(&parts[..index]))
+    };
+    if (0..parts.len()).any(is_misplaced_anchor) {
+        return report(
             "`^` and `$` are the ends of the whole text, so this never matches",
             "escape a literal one, as in `r\"\\$\"`; after `(?m)` they are the ends of a line",
         );
     }
-    let spans_lines = |at: usize| {
-        let before = parts[..at].iter().rev().find_map(|part| literal(part)).unwrap_or_default().to_lowercase();
+
+    // A `.*` probably has to cross lines after `^`, after a closing tag, or inside a tag such as `<think>`.
+    let spans_lines = |index: usize| {
+        let before = parts[..index].iter().rev().find_map(|part| literal(part)).unwrap_or_default().to_lowercase();
         let tag = &before[before.rfind('<').unwrap_or(0)..];
-        let is_whole = is(0, Look::Start) && (at == 1 || tag.starts_with("</"));
-        is_line(parts[at])
-            && consumes(&parts[at + 1..])
-            && (is_whole || tag.starts_with("</") || LONG_TAGS.iter().any(|long| tag.starts_with(long)))
+        let starts_anchored = is_anchor(0, Look::Start) && (index == 1 || tag.starts_with("</"));
+        is_single_line_wildcard(parts[index])
+            && consumes_text(&parts[index + 1..])
+            && (starts_anchored || tag.starts_with("</") || LONG_TAGS.iter().any(|long| tag.starts_with(long)))
     };
     if !pattern.contains("[^") && (0..parts.len()).any(spans_lines) {
-        return found(
+        return report(
             "`.` stops at a line break, so this fails on text of several lines",
             "begin the pattern with `(?s)`; write `[^\\n]` if one line is meant",
         );
     }
+
+    // `[answer]` and `[yes|no]` are character classes, which is rarely intended.
     let classes = pattern.split('[').skip(1).filter_map(|rest| Some(rest.split_once(']')?.0));
-    let is_words = |class: &str| {
+    let is_word_list = |class: &str| {
         class.contains('|') && class.split('|').all(|word| word.len() > 1 && word.chars().all(char::is_alphabetic))
     };
-    if let Some(tag) = classes.clone().find(|class| {
+    let is_unescaped_tag = |class: &str| {
         BRACKETED_TAGS.contains(&class.trim_start_matches('/').to_lowercase().as_str())
             && !pattern.contains(&format!("\\[{class}"))
-    }) {
-        return found(
+    };
+    if let Some(tag) = classes.clone().find(|class| is_unescaped_tag(class)) {
+        return report(
             &format!("`[{tag}]` matches a single character"),
             &format!("escape the brackets: `r\"\\[{tag}\\]\"`"),
         );
     }
-    if let Some(class) = classes.into_iter().find(|class| is_words(class)) {
-        return found(
+    if let Some(class) = classes.into_iter().find(|class| is_word_list(class)) {
+        return report(
             &format!("`[{class}]` matches a single character"),
             &format!("write `(?:{class})` for one of these words"),
         );
@@ -97,10 +105,13 @@ pub(crate) fn capture_mistake(hir: &Hir) -> Option<Mistake> {
         HirKind::Capture(group) if group.index == 1 => Some(group.sub.kind().clone()),
         _ => None,
     };
-    let is_repeated =
-        |part: &Hir| matches!(part.kind(), HirKind::Repetition(r) if r.max != Some(1) && first_group(&r.sub).is_some());
+    let is_repeated = |part: &Hir| match part.kind() {
+        HirKind::Repetition(repetition) => repetition.max != Some(1) && first_group(&repetition.sub).is_some(),
+        _ => false,
+    };
+
     let (message, help) = match first_group(parts.last()?) {
-        Some(HirKind::Repetition(r)) if !r.greedy => (
+        Some(HirKind::Repetition(repetition)) if !repetition.greedy => (
             "a lazy group at the end of a pattern takes as little as it can",
             "remove its `?`, or write what follows it",
         ),
@@ -126,7 +137,7 @@ pub(crate) fn required_text(hir: &Hir) -> String {
     sequence(hir).into_iter().filter_map(text).collect()
 }
 
-/// The consecutive parts of a pattern, through its groups.
+/// The consecutive parts of a pattern, with its groups flattened.
 fn sequence(hir: &Hir) -> Vec<&Hir> {
     match hir.kind() {
         HirKind::Concat(parts) => parts.iter().flat_map(sequence).collect(),
@@ -143,7 +154,7 @@ fn literal(hir: &Hir) -> Option<&str> {
 }
 
 /// Whether a pattern is `.*` or `.+` without `(?s)`.
-fn is_line(hir: &Hir) -> bool {
+fn is_single_line_wildcard(hir: &Hir) -> bool {
     let HirKind::Repetition(repeated) = hir.kind() else {
         return false;
     };

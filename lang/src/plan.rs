@@ -29,41 +29,47 @@ pub fn compile_plan(request: &Request, graph: &Graph, sources: &Sources) -> Plan
     sema.overrides = request.overrides.to_vec();
     sema.imports(0);
     sema.params();
+
     let file = sema.modules[0].file.clone();
-    let mut items: Vec<Span> = vec![];
+    let mut place_spans: Vec<Span> = vec![];
     for item in &file.items {
-        if let ItemKind::Place(p) = &item.kind {
-            items.push(item.span);
-            sema.only_place(p, item.span);
+        if let ItemKind::Place(block) = &item.kind {
+            place_spans.push(item.span);
+            sema.only_place(block, item.span);
         }
     }
-    let within = |d: &Diagnostic| {
+
+    let is_inside_place = |d: &Diagnostic| {
         let at = d.span();
-        at.is_some_and(|s| items.iter().any(|i| i.file == s.file && i.lo <= s.lo && s.hi <= i.hi))
+        at.is_some_and(|s| place_spans.iter().any(|i| i.file == s.file && i.lo <= s.lo && s.hi <= i.hi))
     };
-    let mut found = std::mem::take(&mut sema.diagnostics);
+    let mut diagnostics = std::mem::take(&mut sema.diagnostics);
     let place = sema.graph.place.take();
-    if items.is_empty() && found.is_empty() {
-        let whole = Span::new(file.id, 0, request.text.len().min(1));
-        found.push(
-            Diagnostic::error(Code::UnknownName, whole, format!("`{}` contains no `place` block", request.name))
+    if place_spans.is_empty() && diagnostics.is_empty() {
+        let file_start = Span::new(file.id, 0, request.text.len().min(1));
+        diagnostics.push(
+            Diagnostic::error(Code::UnknownName, file_start, format!("`{}` contains no `place` block", request.name))
                 .help("as in `place grpo on cluster(nodes: 1, gpus: 8) { … }`"),
         );
-    } else if place.is_some() || found.iter().any(within) {
+    } else if place.is_some() || diagnostics.iter().any(is_inside_place) {
         // Errors outside the `place` item do not matter, since that program is not run.
-        found.retain(within);
+        diagnostics.retain(is_inside_place);
     }
+
     if let Some(place) = &place {
         let planned = Graph { place: Some(place.clone()), ..graph.clone() };
-        found.extend(lint::check_plan(&planned, &sema.sources));
+        diagnostics.extend(lint::check_plan(&planned, &sema.sources));
     }
+
+    // Drop the lints that an `allow` comment silences.
     let text = sema.sources.get(file.id);
-    found.retain(|d| {
+    diagnostics.retain(|d| {
         let line = d.span().filter(|s| s.file == file.id);
         let line = line.map(|s| text.line_column(s.lo).0);
         d.is_language_error() || !line.is_some_and(|line| lint::allowed(text, line, &d.code))
     });
-    found.sort_by_key(|d| d.span().map(|s| (s.file, s.lo)));
-    let failed = found.iter().any(|d| d.level == Level::Error);
-    Planned { place: place.filter(|_| !failed), sources: sema.sources, diagnostics: found }
+
+    diagnostics.sort_by_key(|d| d.span().map(|s| (s.file, s.lo)));
+    let failed = diagnostics.iter().any(|d| d.level == Level::Error);
+    Planned { place: place.filter(|_| !failed), sources: sema.sources, diagnostics }
 }
