@@ -42,14 +42,15 @@ pub struct OwnSamples {
 impl Drift {
     /// Compares log-probabilities `[tokens]`, over the ranks of `shapes`; none without tokens.
     pub fn between(trained: &Tensor, sampled: &Tensor, shapes: &Shapes) -> Option<Drift> {
-        let gap = trained.to_kind(Kind::Double) - sampled.to_kind(Kind::Double);
-        let sums = [gap.ones_like(), gap.abs(), gap.expm1().abs().gt(CLIP)].map(|of| of.sum(Kind::Double));
+        let log_ratio = trained.to_kind(Kind::Double) - sampled.to_kind(Kind::Double);
+        let sums = [log_ratio.ones_like(), log_ratio.abs(), log_ratio.expm1().abs().gt(CLIP)]
+            .map(|per_token| per_token.sum(Kind::Double));
         let sums = shapes.all_reduce(&Tensor::stack(&sums, 0), Combine::Sum);
-        let [tokens, gaps, outside] = [0, 1, 2].map(|at| sums.double_value(&[at]));
-        (tokens > 0.0).then(|| Drift { tokens, mean: gaps / tokens, outside: outside / tokens })
+        let [tokens, abs_sum, outside] = [0, 1, 2].map(|at| sums.double_value(&[at]));
+        (tokens > 0.0).then(|| Drift { tokens, mean: abs_sum / tokens, outside: outside / tokens })
     }
 
-    /// The drift over the tokens of both.
+    /// The token-weighted mean of two drifts.
     fn joined(self, other: Drift) -> Drift {
         let tokens = self.tokens + other.tokens;
         let average = |own: f64, others: f64| (own * self.tokens + others * other.tokens) / tokens;
@@ -62,7 +63,7 @@ impl Drift {
         self.mean <= MEAN_LIMIT * (1.0 + margin) && self.outside <= OUTSIDE_LIMIT + margin * OUTSIDE_LIMIT.sqrt()
     }
 
-    /// Adds this iteration to the `total` of earlier ones. Returns its own drift if that is too large, else the total if that is.
+    /// Adds this iteration to `total`. Returns the first of the two that exceeds the limits, if any.
     fn excess(self, total: &mut Drift) -> Option<Drift> {
         *total = total.joined(self);
         [self, *total].into_iter().find(|drift| !drift.is_tolerable())
@@ -71,7 +72,8 @@ impl Drift {
     /// R404 if the same weights should have given the same log-probabilities and did not. Stale samples have the trained
     /// weights only in iteration 1.
     pub fn warning(self, total: &mut Drift, graph: &Graph, train: &Train, iteration: usize) -> Option<Fault> {
-        let own = OwnSamples::of(graph, train).filter(|own| own.stale == 0 || iteration == 1)?;
+        let samples = OwnSamples::of(graph, train).filter(|samples| samples.stale == 0 || iteration == 1)?;
+
         self.excess(total).map(|drift| {
             let scope = if drift.tokens > self.tokens { " over all iterations" } else { "" };
             let message = format!(
@@ -82,7 +84,8 @@ impl Drift {
                 1.0 - CLIP,
                 1.0 + CLIP
             );
-            let forward = &train.forwards[own.forward];
+
+            let forward = &train.forwards[samples.forward];
             let help = match sampler(graph, forward.rollout) {
                 Some(NodeKind::Generate { engine: Some(engine), .. }) => format!(
                     "{} computes with other kernels than training. Start it in the model's dtype and without quantization, or correct \
@@ -98,9 +101,9 @@ impl Drift {
 }
 
 impl OwnSamples {
-    /// The first such call among those with the freshest samples.
+    /// Finds the forward call over the model's least stale samples; the first, if there are several.
     pub fn of(graph: &Graph, train: &Train) -> Option<OwnSamples> {
-        let own = |(index, forward): (usize, &Forward)| {
+        let candidate = |(index, forward): (usize, &Forward)| {
             let NodeKind::Generate { model, sampling, stale, .. } = sampler(graph, forward.rollout)
                 .filter(|kind| has_sampled_logp(graph, kind) && kind.other_models().is_empty())?
             else {
@@ -114,7 +117,7 @@ impl OwnSamples {
                 },
             })
         };
-        train.forwards.iter().enumerate().filter_map(own).min_by_key(|own| own.stale)
+        train.forwards.iter().enumerate().filter_map(candidate).min_by_key(|samples| samples.stale)
     }
 }
 
@@ -149,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn chance_does_not_warn_and_a_lasting_or_sudden_excess_does() {
+    fn drift_warns_of_lasting_or_sudden_excess_but_not_of_noise() {
         assert_eq!(first_warning([12, 0, 1, 2].repeat(250)), None);
         assert_eq!(first_warning([12; 20]), Some(5));
         assert_eq!(first_warning([0; 999].into_iter().chain([30])), Some(1000));
@@ -159,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn ratios_that_average_one_are_drift_all_the_same() {
+    fn drift_is_detected_when_ratios_average_one() {
         // Ratios of 0.5, 1.5, 1 and 1.
         let trained = Tensor::from_slice(&[0.25f64, 0.75, 0.5, 0.5]).log();
         let drift =

@@ -62,11 +62,11 @@ impl Evidence<'_> {
                 let value = self.output(*id)?;
                 let mut numbers = value.tensor()?.f_detach()?;
                 if per_token(*output) {
-                    numbers = self.moved(&numbers, (forward, rollout), groups)?;
+                    numbers = self.move_to_holders(&numbers, (forward, rollout), groups)?;
                 }
 
                 if let Some(distributions) = self.env.distributions.get(id) {
-                    let states = self.moved(&distributions.states, (forward, rollout), groups)?;
+                    let states = self.move_to_holders(&distributions.states, (forward, rollout), groups)?;
                     let addresses = addresses(numbers.numel()) * numbers.f_gt(0.0)?;
                     env.insert_distributions(graph, *id, distributions.with_states(states), &addresses);
                 } else {
@@ -84,7 +84,12 @@ impl Evidence<'_> {
     }
 
     /// Moves a tensor with one row per token of this replica to the holders.
-    fn moved(&self, rows: &Tensor, (forward, rollout): (&Forward, &Rollout), groups: &ProcessGroups) -> Result<Tensor> {
+    fn move_to_holders(
+        &self,
+        rows: &Tensor,
+        (forward, rollout): (&Forward, &Rollout),
+        groups: &ProcessGroups,
+    ) -> Result<Tensor> {
         let tokens = self.env.shapes.ragged(self.setup.graph.rollout(forward.rollout).tokens);
         let Some(tokens) = tokens.filter(|_| !groups.is_alone()) else {
             return Ok(rows.shallow_clone());

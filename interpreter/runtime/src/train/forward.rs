@@ -22,18 +22,20 @@ use crate::value::Shapes;
 /// Runs a forward node with `model`, its copy of the weights. Per-token outputs go to the holders of their responses, the others to
 /// all ranks.
 pub fn forward(setup: &Setup, node: NodeId, forward: &Forward, model: &Model, frame: &mut Frame) -> Result<()> {
-    let (graph, groups) = (setup.graph, &model.groups);
+    let graph = setup.graph;
+    let groups = &model.groups;
     let rollout = frame.input(graph, forward)?;
     setup.check_readable(forward, rollout.longest(), rollout.largest_token())?;
+
     let results = compute((setup, node), forward, model, rollout, &frame.env.shapes)?;
     for (output, id, result) in results {
         if output == ForwardOutput::Distribution {
             // The head is read later, when the model may have changed or left its device.
-            let stays = !graph.changes(forward.model) && groups.layout.offload.is_none();
-            let head = if stays { model.whole_head() } else { model.whole_head().copy() };
+            let is_stable = !graph.changes(forward.model) && groups.layout.offload.is_none();
+            let head = if is_stable { model.whole_head() } else { model.whole_head().copy() };
             let addresses = addresses(result.size()[0] as usize);
-            let of = Distributions::new(result, &head, &model.config, forward);
-            frame.env.insert_distributions(graph, id, of, &addresses);
+            let distributions = Distributions::new(result, &head, &model.config, forward);
+            frame.env.insert_distributions(graph, id, distributions, &addresses);
         } else {
             let value = outputs::value(graph, id, &result, &frame.env.shapes)?;
             frame.env.values.insert(id, value);
@@ -64,14 +66,16 @@ pub fn rescore(
         truncation: sampling.scored_truncation(),
         span: node.span,
     };
+
     let group = if responses.len() == rollout.infos.len() { rollout.group } else { 1 };
     let picked = rollout.pick(rollout.id, responses, group);
     let (.., logp) = compute((setup, id), &forward, model, &picked, shapes)?.remove(0);
     drop(picked);
+
     let mut logp = Vec::<f32>::try_from(logp.f_to_kind(Kind::Float)?)?.into_iter();
     for response in responses {
-        if let Some(own) = rollout.held[*response].as_mut().map(Rc::make_mut) {
-            own.logp = logp.by_ref().take(own.tokens.len()).collect();
+        if let Some(held) = rollout.held[*response].as_mut().map(Rc::make_mut) {
+            held.logp = logp.by_ref().take(held.tokens.len()).collect();
         }
     }
     Ok(())
@@ -89,23 +93,26 @@ fn compute(
     let tokens = *setup.scoring_tokens.get().expect("the ranks agree on their sizes before any call");
     let batching = Batching::scoring(model, &setup.layout(node), rollout, tokens);
     let assigned = partition::partition(rollout, groups.layout.batch_shards(), batching.unit());
+
     let shares = Shares::new(groups);
     let replays = setup.graph.own_sampling(forward).is_some_and(|sampling| sampling.replay_routing);
     let rollout = if replays { rollout } else { &rollout.without_routing() };
-    let own = [shares.fetch(rollout, &assigned, Contents::Routing, shapes)?];
-    let all = [Vec::from_iter(0..rollout.prompts())];
-    let batch = &merged_batch::merge(std::slice::from_ref(forward), &own, &all)[0];
-    let (_, computed) = MergedForward::new((batch, &assigned), &own, model, batching)?.score(model)?.remove(0);
+    let local = [shares.fetch(rollout, &assigned, Contents::Routing, shapes)?];
+    let all_prompts = [Vec::from_iter(0..rollout.prompts())];
+    let batch = &merged_batch::merge(std::slice::from_ref(forward), &local, &all_prompts)[0];
+    let (_, computed) = MergedForward::new((batch, &assigned), &local, model, batching)?.score(model)?.remove(0);
 
-    let (routes, offsets) = (shares.to_holders(rollout, &assigned, &setup.program.sections), own[0].offsets());
-    let on_holders = |own| routes.rows(own, |r| offsets[r], |r| rollout.infos[r].tokens);
+    // Per-token outputs return to their holders. The others are zero outside this share, so a sum gathers them.
+    let routes = shares.to_holders(rollout, &assigned, &setup.program.sections);
+    let offsets = local[0].offsets();
+    let on_holders = |tensor| routes.rows(tensor, |r| offsets[r], |r| rollout.infos[r].tokens);
     let among_shares = Shapes::default().among(Some(groups.batch.clone()));
     let mut results = vec![];
     for (output, id) in &forward.outputs {
         let result = match (computed.states.as_ref(), computed.outputs.get(*output)) {
             (Some(states), _) if *output == ForwardOutput::Distribution => on_holders(states)?,
-            (_, Some(own)) if per_token(*output) => on_holders(own)?,
-            (_, Some(own)) => among_shares.all_reduce(own, Combine::Sum),
+            (_, Some(tensor)) if per_token(*output) => on_holders(tensor)?,
+            (_, Some(tensor)) => among_shares.all_reduce(tensor, Combine::Sum),
             (_, None) => continue,
         };
         results.push((*output, *id, result));

@@ -1,8 +1,8 @@
 //! The gradient of a loss at one micro-batch, at a cost that does not grow with the minibatch.
 //!
-//! The loss's terms are evaluated on a window: the rows that the micro-batch touches, and where a term reads single responses,
-//! only its members of their groups. The few responses in a window that belong to other micro-batches have zeros, and those
-//! of other replicas have no tokens.
+//! The loss's terms are evaluated on a *window*: the rows that the micro-batch touches. If the terms read single
+//! responses, the window is narrowed further to the micro-batch's members of each group. Within a window, responses of
+//! other micro-batches have zero outputs, and responses of other replicas have no tokens.
 
 use std::collections::HashMap;
 
@@ -25,7 +25,7 @@ pub struct LocalLoss<'a> {
     whole: WeightedTerms,
     /// By forward call: the minibatch row that each row of its rollout belongs to.
     origins: Vec<Vec<usize>>,
-    /// The rows of the latest window. The parts of a long group follow each other, and share them.
+    /// The latest window, cached because consecutive micro-batches of a long group have the same rows.
     latest: Option<RowWindow>,
     /// Model outputs in all windows so far.
     pub evaluated: usize,
@@ -58,66 +58,73 @@ impl<'a> LocalLoss<'a> {
     }
 
     /// The loss's gradient with respect to the outputs of one micro-batch.
-    pub fn gradients(&mut self, pieces: &[OutputSlice]) -> Result<OutputGradients> {
+    pub fn gradients(&mut self, slices: &[OutputSlice]) -> Result<OutputGradients> {
         // A term of single responses reads one forward call; a term of rows reads all, which then have the same rows.
-        let together = match self.coupling {
+        let slices_per_window = match self.coupling {
             Coupling::Response => 1,
-            _ => pieces.len().max(1),
+            _ => slices.len().max(1),
         };
         let mut gradients = vec![];
-        for pieces in pieces.chunks(together) {
-            gradients.extend(self.in_one_window(pieces)?);
+        for slices in slices.chunks(slices_per_window) {
+            gradients.extend(self.window_gradients(slices)?);
         }
         Ok(gradients)
     }
 
-    fn in_one_window(&mut self, pieces: &[OutputSlice]) -> Result<OutputGradients> {
-        let window = self.row_window(&pieces[0])?;
-        let (mut terms, mut members) = (window.terms.clone(), None);
+    fn window_gradients(&mut self, slices: &[OutputSlice]) -> Result<OutputGradients> {
+        let window = self.row_window(&slices[0])?;
+        let mut terms = window.terms.clone();
+        let mut members = None;
         if self.coupling == Coupling::Response {
-            members = Some(self.narrow(&pieces[0], &mut terms)?);
+            members = Some(self.narrow(&slices[0], &mut terms)?);
         }
-        let (mut live, mut leaves) = (HashMap::new(), vec![]);
-        for piece in pieces {
-            let subset = self.subset(piece, &window, members.as_deref())?;
-            let mut own = vec![];
-            for (output, id) in &self.train.forwards[piece.forward].outputs {
-                let Some(outputs) = piece.outputs.get(*output) else {
+
+        // Scatter the outputs into the window, as autograd leaves.
+        let mut values = HashMap::new();
+        let mut leaves = vec![];
+        for slice in slices {
+            let subset = self.subset(slice, &window, members.as_deref())?;
+            let mut slice_leaves = vec![];
+            for (output, id) in &self.train.forwards[slice.forward].outputs {
+                let Some(outputs) = slice.outputs.get(*output) else {
                     continue;
                 };
                 let leaf = subset.scatter(*output, &outputs.detach())?.to_kind(Kind::Double).set_requires_grad(true);
                 self.evaluated += leaf.numel();
-                live.insert(*id, outputs::value(self.graph, *id, &leaf, &terms.shapes)?);
-                own.push((*output, leaf));
+                values.insert(*id, outputs::value(self.graph, *id, &leaf, &terms.shapes)?);
+                slice_leaves.push((*output, leaf));
             }
-            leaves.push((piece.forward, subset, own));
+            leaves.push((slice.forward, subset, slice_leaves));
         }
-        let forwards: Vec<usize> = pieces.iter().map(|piece| piece.forward).collect();
-        terms.backward(self.graph, &forwards, live)?;
+
+        let forwards: Vec<usize> = slices.iter().map(|slice| slice.forward).collect();
+        terms.backward(self.graph, &forwards, values)?;
         self.latest = Some(window);
+
         let mut gradients = vec![];
-        for (forward, subset, own) in leaves {
-            for (output, leaf) in own.iter().filter(|(_, leaf)| leaf.grad().defined()) {
+        for (forward, subset, slice_leaves) in leaves {
+            for (output, leaf) in slice_leaves.iter().filter(|(_, leaf)| leaf.grad().defined()) {
                 gradients.push((forward, *output, subset.gather(*output, &leaf.grad())?));
             }
         }
         Ok(gradients)
     }
 
-    fn rollout(&self, piece: &OutputSlice) -> &'a graph::Rollout {
-        self.graph.rollout(self.train.forwards[piece.forward].rollout)
+    fn rollout(&self, slice: &OutputSlice) -> &'a graph::Rollout {
+        self.graph.rollout(self.train.forwards[slice.forward].rollout)
     }
 
-    /// Responses in each row of a piece's rollout.
-    fn per_row(&self, piece: &OutputSlice) -> usize {
-        self.rollouts[piece.forward].infos.len() / self.origins[piece.forward].len()
+    /// Responses in each row of a slice's rollout.
+    fn per_row(&self, slice: &OutputSlice) -> usize {
+        self.rollouts[slice.forward].infos.len() / self.origins[slice.forward].len()
     }
 
-    /// The rows that a piece touches.
-    fn row_window(&mut self, piece: &OutputSlice) -> Result<RowWindow> {
-        let axis = self.graph.origin(self.rollout(piece).rows);
-        let (per_row, origins) = (self.per_row(piece), &self.origins[piece.forward]);
-        let rows = distinct(piece.responses.iter().map(|r| origins[r / per_row]));
+    /// The rows that a slice touches.
+    fn row_window(&mut self, slice: &OutputSlice) -> Result<RowWindow> {
+        let axis = self.graph.origin(self.rollout(slice).rows);
+        let per_row = self.per_row(slice);
+        let origins = &self.origins[slice.forward];
+        let rows = distinct(slice.responses.iter().map(|r| origins[r / per_row]));
         match self.latest.take() {
             Some(latest) if latest.axis == axis && latest.rows == rows => Ok(latest),
             _ => Ok(RowWindow {
@@ -129,10 +136,12 @@ impl<'a> LocalLoss<'a> {
         }
     }
 
-    /// Restricts `terms` to the positions that a piece has along the axes within a row. Returns the responses that are left of each row.
-    fn narrow(&self, piece: &OutputSlice, terms: &mut WeightedTerms) -> Result<Vec<usize>> {
-        let (rollout, responses) = (self.rollout(piece), piece.responses);
-        let (mut members, mut stride) = (vec![0], self.per_row(piece));
+    /// Restricts `terms` to the positions that a slice has along the axes within a row. Returns the responses that are left of each row.
+    fn narrow(&self, slice: &OutputSlice, terms: &mut WeightedTerms) -> Result<Vec<usize>> {
+        let rollout = self.rollout(slice);
+        let responses = slice.responses;
+        let mut members = vec![0];
+        let mut stride = self.per_row(slice);
         for axis in rollout.axes().into_iter().skip(1) {
             let length = self.whole.shapes.length(axis)?;
             stride /= length;
@@ -145,27 +154,32 @@ impl<'a> LocalLoss<'a> {
         Ok(members)
     }
 
-    /// The index of a piece's responses in a window that has these `members` of each row, or all.
-    fn subset(&self, piece: &OutputSlice, window: &RowWindow, members: Option<&[usize]>) -> Result<ResponseIndex> {
-        let per_row = self.per_row(piece);
+    /// The index of a slice's responses in a window that has these `members` of each row, or all.
+    fn subset(&self, slice: &OutputSlice, window: &RowWindow, members: Option<&[usize]>) -> Result<ResponseIndex> {
+        let per_row = self.per_row(slice);
         let members = members.map_or_else(|| (0..per_row).collect(), <[usize]>::to_vec);
-        let rows = window.left.get(&self.rollout(piece).rows).into_iter().flatten();
-        let all: Vec<usize> = rows.flat_map(|row| members.iter().map(move |member| row * per_row + member)).collect();
-        let place: HashMap<usize, usize> = all.iter().copied().zip(0..).collect();
-        let own: Option<Vec<usize>> = piece.responses.iter().map(|r| place.get(r).copied()).collect();
-        let own = own.ok_or_else(|| Fault::internal("a response of a micro-batch lies outside its rows"))?;
-        let (held, mut offsets) = (&self.rollouts[piece.forward].held, vec![0]);
-        for (at, response) in all.iter().enumerate() {
-            offsets.push(offsets[at] + held[*response].as_ref().map_or(0, |own| own.tokens.len()));
+        let rows = window.left.get(&self.rollout(slice).rows).into_iter().flatten();
+        let in_window: Vec<usize> =
+            rows.flat_map(|row| members.iter().map(move |member| row * per_row + member)).collect();
+
+        let position_of: HashMap<usize, usize> = in_window.iter().copied().zip(0..).collect();
+        let positions: Option<Vec<usize>> = slice.responses.iter().map(|r| position_of.get(r).copied()).collect();
+        let positions =
+            positions.ok_or_else(|| Fault::internal("a response of a micro-batch lies outside its rows"))?;
+
+        let held = &self.rollouts[slice.forward].held;
+        let mut offsets = vec![0];
+        for (at, response) in in_window.iter().enumerate() {
+            offsets.push(offsets[at] + held[*response].as_ref().map_or(0, |held| held.tokens.len()));
         }
-        Ok(ResponseIndex::new(&offsets, &own))
+        Ok(ResponseIndex::new(&offsets, &positions))
     }
 }
 
 /// The distinct positions, ascending.
 fn distinct(positions: impl Iterator<Item = usize>) -> Vec<usize> {
-    let mut all: Vec<usize> = positions.collect();
-    all.sort_unstable();
-    all.dedup();
-    all
+    let mut sorted: Vec<usize> = positions.collect();
+    sorted.sort_unstable();
+    sorted.dedup();
+    sorted
 }

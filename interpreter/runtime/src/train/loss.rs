@@ -26,7 +26,7 @@ use crate::frame::{Contents, Rollout, per_token};
 use crate::model::Model;
 
 /// [`super::update`] without the optimizer step: computes loss and metrics, and accumulates the gradient. `grad_norm` is NaN.
-pub fn measure(
+pub fn forward_backward(
     graph: &Graph,
     train: &Train,
     env: &mut Env,
@@ -34,15 +34,20 @@ pub fn measure(
     model: &mut Model,
     micro_tokens: usize,
 ) -> Result<Update> {
+    // Divide the responses among the replicas.
     let needed = needed_rows::by_forward(graph, train, env, rollouts)?;
     let batching = Batching::training(model, micro_tokens, Coupling::of(graph, train));
     let batches = merged_batch::merge(&train.forwards, rollouts, &needed);
-    let count = model.groups.layout.batch_shards();
-    let assigned =
-        merged_batch::partition((graph, &train.forwards, &env.shapes), (&batches, rollouts), (count, batching.unit()))?;
+    let share_count = model.groups.layout.batch_shards();
+    let assigned = merged_batch::partition(
+        (graph, &train.forwards, &env.shapes),
+        (&batches, rollouts),
+        (share_count, batching.unit()),
+    )?;
     // The loss may also read the tokens of responses that no pass computes.
-    let share_of = |id: u64| assigned.get(&id).copied().unwrap_or(id as usize % count);
+    let share_of = |id: u64| assigned.get(&id).copied().unwrap_or(id as usize % share_count);
 
+    // Move each response, with its values, to its replica.
     let shares = Shares::new(&model.groups);
     let fetch = |(forward, rollout): (&Forward, &Rollout)| {
         let rollout = if graph.own_sampling(forward).is_some() { rollout } else { &rollout.without_routing() };
@@ -51,6 +56,7 @@ pub fn measure(
     };
     let rollouts = &train.forwards.iter().zip(rollouts).map(fetch).collect::<Result<Vec<_>>>()?;
     shares.distribute(graph, train, env, share_of)?;
+
     let mut passes = vec![];
     for batch in &batches {
         let assigned = Vec::from_iter(batch.responses.iter().map(|response| share_of(response.id)));
@@ -62,11 +68,13 @@ pub fn measure(
     if !is_single && loss.is_separable(&passes) {
         return loss.by_micro_batch(&mut passes, model);
     }
+
+    // The loss needs all outputs first. With several micro-batches, the backward pass then repeats each forward pass.
     let mut outputs = vec![];
     for pass in &mut passes {
-        outputs.extend(if is_single { pass.open(model)? } else { pass.score(model)? });
+        outputs.extend(if is_single { pass.forward_single(model)? } else { pass.score(model)? });
     }
-    let (update, gradients) = loss.at_once(outputs, model)?;
+    let (update, gradients) = loss.differentiate(outputs, model)?;
     let routing = merged_forward::backward(&mut passes, model, GradSource::Known(&gradients))?;
     Ok(Update { routing, ..update })
 }
@@ -93,6 +101,7 @@ impl Loss<'_> {
             let count = self.env.shapes.length(rows(0));
             rows(pass) == rows(0) && count.is_ok_and(|count| prompts == [count; 2])
         };
+
         match (Coupling::of(self.graph, self.train), passes) {
             // All ranks evaluate such a loss together.
             _ if self.reads_vocabulary() => false,
@@ -114,44 +123,48 @@ impl Loss<'_> {
 
     /// Runs every micro-batch forward and backward once, and evaluates the loss itself when all are done.
     fn by_micro_batch(&mut self, passes: &mut [MergedForward], model: &mut Model) -> Result<Update> {
-        let (graph, train) = (self.graph, self.train);
+        let Loss { graph, train, .. } = *self;
         let mut local = LocalLoss::new(graph, train, self.env, self.rollouts)?;
-        let source = GradSource::Own(&mut |pieces| local.gradients(pieces));
+        let source = GradSource::Own(&mut |slices| local.gradients(slices));
         let routing = merged_forward::backward(passes, model, source)?;
         let differentiated = local.evaluated;
+
         let mut outputs = vec![];
         for pass in passes {
             outputs.extend(pass.take_outputs(model));
         }
         self.bind(&outputs)?;
-        let update = self.update(&tch::no_grad(|| self.value())?, &outputs)?;
+        let update = self.measurements(&tch::no_grad(|| self.value())?, &outputs)?;
         Ok(Update { differentiated, routing, ..update })
     }
 
     /// The loss and its gradients, given all outputs of this replica.
-    fn at_once(&mut self, outputs: ForwardOutputs, model: &mut Model) -> Result<(Update, OutputGradients)> {
+    fn differentiate(&mut self, outputs: ForwardOutputs, model: &mut Model) -> Result<(Update, OutputGradients)> {
         let _range = nvtx::range("loss");
         let graph = self.graph;
         let tape = self.env.tape.insert(Rc::new(Tape::new(&model.groups))).clone();
         let leaves = self.bind(&outputs)?;
+
+        // A loss over the vocabulary is differentiated with respect to the hidden states and the LM head.
         let head = self.reads_vocabulary().then(|| model.whole_head());
         let mut d_states = vec![];
-        for (index, own) in &outputs {
+        for (index, computed) in &outputs {
             let forward = &self.train.forwards[*index];
-            if let (Some(value), Some(states), Some(head)) = (outputs::distribution(forward), &own.states, &head) {
+            if let (Some(value), Some(states), Some(head)) = (outputs::distribution(forward), &computed.states, &head) {
                 let grad = states.f_zeros_like()?;
-                let of = Distributions {
+                let distributions = Distributions {
                     grad: Some(grad.shallow_clone()),
                     ..Distributions::new(states.shallow_clone(), head, &model.config, forward)
                 };
-                let addresses = addresses(own.is_computed.numel()) * &own.is_computed;
-                self.env.insert_distributions(graph, value, of, &addresses);
+                let addresses = addresses(computed.is_computed.numel()) * &computed.is_computed;
+                self.env.insert_distributions(graph, value, distributions, &addresses);
                 d_states.push((*index, ForwardOutput::Distribution, grad));
             }
         }
+
         let loss = self.value()?;
         let recorded = (&loss, tape.position());
-        let update = self.update(&loss, &outputs)?;
+        let update = self.measurements(&loss, &outputs)?;
         let backward = |d_head: Option<&Tensor>| tape.backward(graph, &self.env.shapes, recorded, d_head);
         match head {
             Some(_) => model.add_head_gradient(backward)?,
@@ -160,6 +173,7 @@ impl Loss<'_> {
         for (.., grad) in &d_states {
             tape.sum_within_replica(grad);
         }
+
         // A leaf that the loss does not reach has a gradient of zero.
         let gradient = |(index, output, leaf): (usize, ForwardOutput, Tensor)| {
             let gradient = Some(leaf.grad()).filter(Tensor::defined);
@@ -171,18 +185,18 @@ impl Loss<'_> {
     /// Binds all outputs but distributions as values of the program, and returns them as autograd leaves. Collective.
     fn bind(&mut self, outputs: &ForwardOutputs) -> Result<Leaves> {
         let mut leaves = vec![];
-        for (index, own) in outputs {
+        for (index, computed) in outputs {
             for (output, value) in &self.train.forwards[*index].outputs {
-                let Some(tensor) = own.outputs.get(*output) else {
+                let Some(tensor) = computed.outputs.get(*output) else {
                     continue;
                 };
                 let leaf = tensor.detach().to_kind(Kind::Double).set_requires_grad(true);
-                let all = if per_token(*output) {
+                let gathered = if per_token(*output) {
                     leaf.shallow_clone()
                 } else {
                     expr::all_reduce(&leaf, &self.env.shapes, self.env.tape.as_deref())
                 };
-                let shaped = outputs::value(self.graph, *value, &all, &self.env.shapes)?;
+                let shaped = outputs::value(self.graph, *value, &gathered, &self.env.shapes)?;
                 self.env.values.insert(*value, shaped);
                 leaves.push((*index, *output, leaf));
             }
@@ -195,32 +209,35 @@ impl Loss<'_> {
     }
 
     /// The measurements of the update; an error for a loss that is not finite.
-    fn update(&self, loss: &Tensor, outputs: &ForwardOutputs) -> Result<Update> {
-        let (graph, train, env) = (self.graph, self.train, &*self.env);
+    fn measurements(&self, loss: &Tensor, outputs: &ForwardOutputs) -> Result<Update> {
+        let Loss { graph, train, .. } = *self;
+        let env = &*self.env;
         let metrics = train.metrics.iter();
-        let metrics = metrics.map(|m| expr::eval(graph, m.expr, env)?.as_f64());
+        let metrics = metrics.map(|metric| expr::eval(graph, metric.expr, env)?.as_f64());
         let metrics = tch::no_grad(|| metrics.collect::<Result<Vec<f64>>>())?;
+
         let loss = loss.double_value(&[]);
         if !loss.is_finite() {
             let message = format!("the loss of `train {}` became {loss}", graph.model(train.model).name);
             return Err(Fault::code(Code::NotFinite, message).at(graph.expr(train.loss).span));
         }
+
         Ok(Update {
             loss,
             grad_norm: f64::NAN,
             metrics,
             routing: RoutingMetrics::default(),
             drift: self.drift(outputs),
-            differentiated: outputs.iter().map(|(_, own)| own.outputs.count()).sum(),
+            differentiated: outputs.iter().map(|(_, computed)| computed.outputs.count()).sum(),
         })
     }
 
     /// The drift of the call over the model's own samples, if there is one with tokens.
     fn drift(&self, outputs: &ForwardOutputs) -> Option<Drift> {
         let index = OwnSamples::of(self.graph, self.train)?.forward;
-        let (_, own) = outputs.iter().find(|(call, _)| *call == index)?;
-        let compared = own.is_computed.logical_and(&self.rollouts[index].is_sampled());
-        let [trained, sampled] = [own.outputs.get(ForwardOutput::Logp)?, &self.rollouts[index].logp()]
+        let (_, computed) = outputs.iter().find(|(call, _)| *call == index)?;
+        let compared = computed.is_computed.logical_and(&self.rollouts[index].is_sampled());
+        let [trained, sampled] = [computed.outputs.get(ForwardOutput::Logp)?, &self.rollouts[index].logp()]
             .map(|logp| logp.masked_select(&compared));
         Drift::between(&trained, &sampled, &self.env.shapes)
     }

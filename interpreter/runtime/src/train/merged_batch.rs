@@ -45,65 +45,75 @@ pub fn merge<'a>(forwards: &'a [Forward], rollouts: &[Rollout], needed: &[Vec<us
         let rollout = &rollouts[call];
         needed[call].iter().map(move |p| rollout.infos[p * rollout.group].prompt_hash)
     };
-    let mut alike: Vec<Vec<usize>> = vec![];
+
+    let mut mergeable: Vec<Vec<usize>> = vec![];
     for (call, forward) in forwards.iter().enumerate() {
-        let joins = |first: usize| outputs::same_head(&forwards[first], forward) && hashes(first).eq(hashes(call));
-        match alike.iter_mut().find(|of| joins(of[0])) {
-            Some(of) => of.push(call),
-            None => alike.push(vec![call]),
+        let can_merge_with =
+            |first: usize| outputs::same_head(&forwards[first], forward) && hashes(first).eq(hashes(call));
+        match mergeable.iter_mut().find(|set| can_merge_with(set[0])) {
+            Some(set) => set.push(call),
+            None => mergeable.push(vec![call]),
         }
     }
+
     let batch = |calls: Vec<usize>| MergedBatch::new(&forwards[calls[0]], calls, rollouts, needed);
-    alike.into_iter().map(batch).collect()
+    mergeable.into_iter().map(batch).collect()
 }
 
-/// The share of each response that the `batches` of an update compute, by its identity.
+/// Divides the responses of an update among the replicas. Returns the share of each response, by its id.
 pub fn partition(
     (graph, forwards, shapes): (&Graph, &[Forward], &Shapes),
     (batches, rollouts): (&[MergedBatch], &[Rollout]),
     (shares, unit): (usize, Unit),
 ) -> Result<HashMap<u64, usize>> {
-    let all = || batches.iter().flat_map(|batch| &batch.responses);
+    let all_responses = || batches.iter().flat_map(|batch| &batch.responses);
     let assigned = batches.iter().flat_map(|batch| partition::partition(batch, shares, unit));
-    let assigned = HashMap::from_iter(all().map(|response| response.id).zip(assigned));
-    if assigned.len() == all().count() {
+    let assigned = HashMap::from_iter(all_responses().map(|response| response.id).zip(assigned));
+    if assigned.len() == all_responses().count() {
         return Ok(assigned);
     }
-    // A response that is computed twice has its per-token values on one replica. So the rows of the data stay whole.
+
+    // Some response is in two batches, and its per-token values must be on one replica. So assign whole data rows
+    // instead.
     let mut rows = vec![];
     for (forward, rollout) in forwards.iter().zip(rollouts) {
         let axis = graph.rollout(forward.rollout).rows;
         let positions = shapes.positions(axis, graph.origin(axis))?;
         rows.push((graph.origin(axis), rollout.infos.len() / positions.len().max(1), positions));
     }
-    let row = |response: &MergedResponse| {
-        let (axis, each, positions) = &rows[response.call];
-        (*axis, positions[response.index / each])
+    let row_of = |response: &MergedResponse| {
+        let (axis, per_row, positions) = &rows[response.call];
+        (*axis, positions[response.index / per_row])
     };
+
     let mut tokens = BTreeMap::new();
     for batch in batches {
         for (prompt, responses) in batch.responses.chunks(batch.group).enumerate() {
-            *tokens.entry(row(&responses[0])).or_default() += batch.row(prompt);
+            *tokens.entry(row_of(&responses[0])).or_default() += batch.row(prompt);
         }
     }
+
     let assigned = partition::partition(&RowTokens(tokens.values().copied().collect()), shares, unit);
     let assigned = BTreeMap::from_iter(tokens.into_keys().zip(assigned));
     let of_batch = |batch: &MergedBatch| {
         let groups = batch.responses.chunks(batch.group);
-        Vec::from_iter(groups.flat_map(|own| own.iter().map(|response| (response.id, assigned[&row(&own[0])]))))
+        Vec::from_iter(
+            groups.flat_map(|group| group.iter().map(|response| (response.id, assigned[&row_of(&group[0])]))),
+        )
     };
     Ok(batches.iter().flat_map(of_batch).collect())
 }
 
 impl<'a> MergedBatch<'a> {
     fn new(forward: &'a Forward, calls: Vec<usize>, rollouts: &[Rollout], needed: &[Vec<usize>]) -> Self {
-        let (mut responses, mut prompts) = (vec![], vec![]);
-        for at in 0..needed[calls[0]].len() {
-            let mut prompt = 0;
+        let mut responses = vec![];
+        let mut prompts = vec![];
+        for prompt in 0..needed[calls[0]].len() {
+            let mut prompt_tokens = 0;
             for &call in &calls {
-                for index in rollouts[call].responses_of(&needed[call][at..=at]) {
+                for index in rollouts[call].responses_of(&needed[call][prompt..=prompt]) {
                     let info = &rollouts[call].infos[index];
-                    prompt = prompt.max(info.prompt_tokens);
+                    prompt_tokens = prompt_tokens.max(info.prompt_tokens);
                     responses.push(MergedResponse {
                         call,
                         index,
@@ -113,7 +123,7 @@ impl<'a> MergedBatch<'a> {
                     });
                 }
             }
-            prompts.push(prompt);
+            prompts.push(prompt_tokens);
         }
         MergedBatch { forward, group: calls.iter().map(|call| rollouts[*call].group).sum(), calls, responses, prompts }
     }
@@ -137,7 +147,7 @@ impl Lengths for MergedBatch<'_> {
     }
 }
 
-/// The tokens of rows that are assigned out whole.
+/// The token counts of data rows, for a partition that never splits a row.
 struct RowTokens(Vec<usize>);
 
 impl Lengths for RowTokens {

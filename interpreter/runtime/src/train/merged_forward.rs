@@ -18,7 +18,8 @@ pub struct MergedForward<'a> {
     forward: &'a Forward,
     /// This replica's share of the merged batch.
     pub split: ReplicaBatch,
-    open: Option<SavedPass>,
+    /// The activations that [`MergedForward::forward_single`] has saved.
+    saved: Option<SavedPass>,
     /// The outputs of the micro-batches so far, for each call with its index.
     outputs: ForwardOutputs,
 }
@@ -49,22 +50,24 @@ pub enum GradSource<'s> {
 /// Runs the backward passes, which accumulate into the gradient of `model`. For an MoE, returns the metrics of their
 /// tokens on all ranks.
 pub fn backward(passes: &mut [MergedForward], model: &mut Model, mut source: GradSource) -> Result<RoutingMetrics> {
-    let whole = total_routing(passes, model);
+    let total_stats = total_routing(passes, model);
     let count = passes.len();
-    let mut own = RouterStats::default();
+    let mut local_stats = RouterStats::default();
     for (i, pass) in passes.iter_mut().enumerate() {
-        own.merge(&pass.backward(model, &mut source, whole.as_ref(), count - 1 - i)?);
+        local_stats.merge(&pass.backward(model, &mut source, total_stats.as_ref(), count - 1 - i)?);
     }
     // A replica without a last pass joins the gradient reduction here, before any other collective.
     model.last_backward(|_| ());
+
     let routing = model.config.routing.as_ref();
     Ok(routing.map_or_else(RoutingMetrics::default, |routing| RoutingMetrics {
-        drift: own.drift(&model.groups),
-        balance: own.joined(&model.groups, routing.experts).balance(),
+        drift: local_stats.drift(&model.groups),
+        balance: local_stats.joined(&model.groups, routing.experts).balance(),
     }))
 }
 
-/// The routing of all passes' tokens, where the MoE balance loss needs it. A pass that is the only one needs no other.
+/// The routing of the whole minibatch, from an extra forward pass, for the MoE balance loss. `None` if there is no such
+/// loss, or if a single pass sees all tokens anyway.
 fn total_routing(passes: &[MergedForward], model: &Model) -> Option<RouterStats> {
     model.config.balance()?;
     let routing = model.config.routing.as_ref()?;
@@ -74,6 +77,7 @@ fn total_routing(passes: &[MergedForward], model: &Model) -> Option<RouterStats>
     {
         return None;
     }
+
     let mut router_stats = RouterStats::default();
     for pass in passes {
         for batch in &pass.split.micro_batches {
@@ -97,7 +101,7 @@ impl<'a> MergedForward<'a> {
         Ok(MergedForward {
             forward: batch.forward,
             split: ReplicaBatch::new((batch, assigned), rollouts, &model.groups, batching)?,
-            open: None,
+            saved: None,
             outputs: batch.calls.iter().map(zeros).collect(),
         })
     }
@@ -107,17 +111,17 @@ impl<'a> MergedForward<'a> {
         for batch in &self.split.micro_batches {
             let _range = nvtx::range("scoring pass");
             let (outputs, states) = outputs::score(model, &batch.rows, self.forward);
-            keep(&mut self.outputs, batch, &outputs, states)?;
+            store_outputs(&mut self.outputs, batch, &outputs, states)?;
         }
         Ok(self.take_outputs(model))
     }
 
     /// Runs the forward pass of the only micro-batch and saves its activations, so that the backward pass need not repeat it.
-    pub fn open(&mut self, model: &Model) -> Result<ForwardOutputs> {
+    pub fn forward_single(&mut self, model: &Model) -> Result<ForwardOutputs> {
         if let Some(batch) = self.split.micro_batches.first() {
-            let saved = self.open.insert(SavedPass::forward(model, batch, self.forward));
+            let saved = self.saved.insert(SavedPass::forward(model, batch, self.forward));
             let states = outputs::distribution(self.forward).and_then(|_| saved.states(model));
-            keep(&mut self.outputs, batch, &saved.outputs(), states)?;
+            store_outputs(&mut self.outputs, batch, &saved.outputs(), states)?;
         }
         Ok(self.take_outputs(model))
     }
@@ -130,19 +134,21 @@ impl<'a> MergedForward<'a> {
         std::mem::take(&mut self.outputs)
     }
 
-    /// Runs the micro-batches forward and backward in 1F1B order; `later` passes of the update follow. Returns the routing of this
-    /// rank's tokens.
+    /// Runs the micro-batches forward and backward in 1F1B order. `later_passes` is the number of passes of this update that
+    /// follow. Returns the routing of this rank's tokens.
     fn backward(
         &mut self,
         model: &mut Model,
         source: &mut GradSource,
-        whole: Option<&RouterStats>,
-        later: usize,
+        total_stats: Option<&RouterStats>,
+        later_passes: usize,
     ) -> Result<RouterStats> {
-        let (batches, stages) = (&self.split.micro_batches, &model.groups.stages);
-        let (stage, stages) = (stages.group_rank(), stages.members().len());
+        let batches = &self.split.micro_batches;
+        let stage = model.groups.stages.group_rank();
+        let stages = model.groups.stages.members().len();
         let order = micro_batches::one_forward_one_backward(stage, stages, batches.len());
-        let mut in_flight: Vec<Option<SavedPass>> = batches.iter().map(|_| self.open.take()).collect();
+
+        let mut in_flight: Vec<Option<SavedPass>> = batches.iter().map(|_| self.saved.take()).collect();
         let mut router_stats = RouterStats::default();
         for action in order {
             let (PipelineAction::Forward(i) | PipelineAction::Backward(i)) = action;
@@ -152,38 +158,45 @@ impl<'a> MergedForward<'a> {
                 in_flight[i] = Some(saved);
                 continue;
             }
-            if let Some(own) = saved.router_stats().filter(|_| !batch.is_filler()) {
-                router_stats.merge(own);
+
+            if let Some(stats) = saved.router_stats().filter(|_| !batch.is_filler()) {
+                router_stats.merge(stats);
             }
             let (saved, by_call) = match &mut *source {
                 // A filler has no part in the program's loss, nor in the balance loss.
                 _ if batch.is_filler() => (saved.part_of(Some(&RouterStats::default())), vec![]),
-                GradSource::Known(all) => (saved.part_of(whole), slices_of(all, batch)?),
+                GradSource::Known(known) => (saved.part_of(total_stats), gradient_slices(known, batch)?),
                 GradSource::Own(differentiate) => {
                     let _range = nvtx::range("loss");
                     let outputs = saved.outputs();
-                    keep(&mut self.outputs, batch, &outputs, None)?;
-                    (saved.part_of(whole), differentiate(&output_slices(batch, &outputs)?)?)
+                    store_outputs(&mut self.outputs, batch, &outputs, None)?;
+                    (saved.part_of(total_stats), differentiate(&output_slices(batch, &outputs)?)?)
                 }
             };
-            let gradients = over_micro_batch(by_call, batch)?;
+
+            let gradients = scatter_gradients(by_call, batch)?;
             let backward = |model: &mut Model| {
                 saved.backward(model, |output| {
                     let (_, gradient) = gradients.iter().find(|(o, _)| *o == output)?;
                     Some(gradient.shallow_clone())
                 })
             };
-            if later == 0 && i + 1 == batches.len() { model.last_backward(backward) } else { backward(model) }
+            if later_passes == 0 && i + 1 == batches.len() { model.last_backward(backward) } else { backward(model) }
         }
         Ok(router_stats)
     }
 }
 
 /// Writes a micro-batch's outputs, and its hidden states if this stage has them, into those of its calls.
-fn keep(all: &mut ForwardOutputs, batch: &MicroBatch, outputs: &Outputs, states: Option<Tensor>) -> Result<()> {
-    for (call, all) in all {
+fn store_outputs(
+    by_call: &mut ForwardOutputs,
+    batch: &MicroBatch,
+    outputs: &Outputs,
+    states: Option<Tensor>,
+) -> Result<()> {
+    for (call, target) in by_call {
         if let Some(slice) = batch.slice(*call) {
-            all.write(slice, outputs, states.as_ref())?;
+            target.write(slice, outputs, states.as_ref())?;
         }
     }
     Ok(())
@@ -203,27 +216,27 @@ fn output_slices<'b>(batch: &'b MicroBatch, outputs: &Outputs) -> Result<Vec<Out
 }
 
 /// A micro-batch's part of the gradients of whole calls.
-fn slices_of(all: &OutputGradients, batch: &MicroBatch) -> Result<OutputGradients> {
-    let mut own = vec![];
-    for (call, output, gradient) in all {
+fn gradient_slices(gradients: &OutputGradients, batch: &MicroBatch) -> Result<OutputGradients> {
+    let mut slices = vec![];
+    for (call, output, gradient) in gradients {
         if let Some(slice) = batch.slice(*call) {
-            own.push((*call, *output, slice.in_call.gather(*output, gradient)?));
+            slices.push((*call, *output, slice.in_call.gather(*output, gradient)?));
         }
     }
-    Ok(own)
+    Ok(slices)
 }
 
 /// Scatters the gradients of a micro-batch's slices into its own order. An output without any is left out.
-fn over_micro_batch(gradients: OutputGradients, batch: &MicroBatch) -> Result<Vec<(ForwardOutput, Tensor)>> {
-    let mut all: Vec<(ForwardOutput, Tensor)> = vec![];
+fn scatter_gradients(gradients: OutputGradients, batch: &MicroBatch) -> Result<Vec<(ForwardOutput, Tensor)>> {
+    let mut by_output: Vec<(ForwardOutput, Tensor)> = vec![];
     for (call, output, gradient) in gradients {
         let Some(slice) = batch.slice(call) else {
             continue;
         };
-        match all.iter().find(|(known, _)| *known == output) {
+        match by_output.iter().find(|(known, _)| *known == output) {
             Some((_, whole)) => slice.in_micro_batch.write(output, whole, &gradient)?,
-            None => all.push((output, slice.in_micro_batch.scatter(output, &gradient)?)),
+            None => by_output.push((output, slice.in_micro_batch.scatter(output, &gradient)?)),
         }
     }
-    Ok(all)
+    Ok(by_output)
 }

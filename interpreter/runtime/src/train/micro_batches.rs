@@ -55,7 +55,7 @@ impl Batching {
 pub struct ReplicaBatch {
     /// The replica's micro-batches, then fillers.
     pub micro_batches: Vec<MicroBatch>,
-    /// Micro-batches of the replica that has most.
+    /// The largest number of micro-batches on any replica.
     most: usize,
     /// Whether a prompt and all its responses are in one micro-batch, on every replica.
     pub has_whole_groups: bool,
@@ -69,7 +69,7 @@ pub struct MicroBatch {
     /// The micro-batch's responses, by call. A filler has none: it is a dummy pass over one token, so that all replicas issue the
     /// same collectives, and adds nothing to any loss.
     pub slices: Vec<CallSlice>,
-    /// For each prompt, whether another micro-batch computes it for the first responses of its group.
+    /// For each prompt, whether it is a repeat: its group is split, and another micro-batch has the first responses.
     pub repeated: Vec<bool>,
 }
 
@@ -81,7 +81,7 @@ pub struct CallSlice {
     /// Indices in the call's rollout, ascending.
     pub responses: Vec<usize>,
     pub in_micro_batch: ResponseIndex,
-    /// Their index among the responses of the call, and among its tokens on this replica.
+    /// The position of the responses within the whole call, and within its tokens on this replica.
     pub in_call: ResponseIndex,
 }
 
@@ -96,12 +96,14 @@ impl ReplicaBatch {
         let has_output = |r: usize| batch.responses[r].has_output;
         let schedule = Schedule::of_shares(batch, assigned, has_output, &groups.layout, batching.budget)
             .swap_remove(groups.batch.group_rank());
+
         let offsets = Vec::from_iter(rollouts.iter().map(Rollout::offsets));
         let micro_batch = |responses: &Vec<usize>| MicroBatch::new(batch, responses, rollouts, &offsets);
         let mut micro_batches: Vec<_> = schedule.micro_batches.iter().map(micro_batch).collect::<Result<_>>()?;
         if batching.in_lockstep {
             micro_batches.resize_with(schedule.most, MicroBatch::filler);
         }
+
         micro_batches.iter().try_for_each(|micro_batch| micro_batch.check(batching.budget))?;
         Ok(ReplicaBatch { micro_batches, most: schedule.most, has_whole_groups: schedule.has_whole_groups })
     }
@@ -129,28 +131,33 @@ impl MicroBatch {
             env_tokens: vec![vec![]; parts.len() * group],
             routing: vec![Default::default(); parts.len() * group],
         };
-        let (mut placed, mut repeated) = (vec![], vec![]);
+
+        let mut placed = vec![];
+        let mut repeated = vec![];
         for (prompt, part) in parts.iter().enumerate() {
-            for (here, response) in (prompt * group..).zip(*part) {
+            for (position, response) in (prompt * group..).zip(*part) {
                 let response = batch.responses[*response];
-                let own = rollouts[response.call].held(response.index)?;
-                rows.prompts.resize(prompt + 1, own.prompt.clone());
-                (rows.responses[here], rows.env_tokens[here]) = (own.tokens.clone(), own.env_tokens.clone());
-                rows.routing[here] = rollouts[response.call].routing(response.index)?;
-                placed.push((here, response));
+                let held = rollouts[response.call].held(response.index)?;
+                rows.prompts.resize(prompt + 1, held.prompt.clone());
+                rows.responses[position] = held.tokens.clone();
+                rows.env_tokens[position] = held.env_tokens.clone();
+                rows.routing[position] = rollouts[response.call].routing(response.index)?;
+                placed.push((position, response));
             }
-            let first = part[0] / batch.group() * batch.group();
-            let counting = (first..first + batch.group()).find(|r| batch.responses[*r].has_output);
-            repeated.push(counting.is_some_and(|r| !part.contains(&r)));
+
+            let group_start = part[0] / batch.group() * batch.group();
+            let first_computed = (group_start..group_start + batch.group()).find(|r| batch.responses[*r].has_output);
+            repeated.push(first_computed.is_some_and(|r| !part.contains(&r)));
         }
-        let own_offsets = rows.offsets();
+
+        let local_offsets = rows.offsets();
         let slice = |&call: &usize| {
-            let own = placed.iter().filter(|(_, response)| response.call == call);
-            let (here, responses): (Vec<usize>, Vec<usize>) =
-                own.map(|(here, response)| (*here, response.index)).unzip();
-            (!here.is_empty()).then(|| CallSlice {
+            let of_call = placed.iter().filter(|(_, response)| response.call == call);
+            let (positions, responses): (Vec<usize>, Vec<usize>) =
+                of_call.map(|(position, response)| (*position, response.index)).unzip();
+            (!positions.is_empty()).then(|| CallSlice {
                 call,
-                in_micro_batch: ResponseIndex::new(&own_offsets, &here),
+                in_micro_batch: ResponseIndex::new(&local_offsets, &positions),
                 in_call: ResponseIndex::new(&offsets[call], &responses),
                 responses,
             })
@@ -174,7 +181,8 @@ impl MicroBatch {
 
     /// Refuses a pass larger than the memory forecast counts on. On a small model nothing else would notice it.
     fn check(&self, budget: Budget) -> Result<()> {
-        let (rows, tokens) = (&self.rows, self.rows.total());
+        let rows = &self.rows;
+        let tokens = rows.total();
         let fits = match budget.prompts {
             Some(most) => rows.prompts.len() <= most,
             None => {
@@ -217,7 +225,7 @@ mod tests {
     use PipelineAction::{Backward as B, Forward as F};
 
     #[test]
-    fn a_stage_runs_ahead_by_as_many_as_come_after_it() {
+    fn one_forward_one_backward_warms_up_once_per_later_stage() {
         assert_eq!(one_forward_one_backward(0, 1, 2), [F(0), B(0), F(1), B(1)]);
         let first = [F(0), F(1), F(2), B(0), F(3), B(1), B(2), B(3)];
         assert_eq!(one_forward_one_backward(0, 3, 4), first);

@@ -38,7 +38,7 @@ pub use drift::Drift;
 use evidence::Evidence;
 pub(crate) use evidence::record_on_mesh;
 pub(crate) use forward::{forward, rescore};
-pub use loss::measure;
+pub use loss::forward_backward;
 pub(crate) use model_changes::ModelChanges;
 pub(crate) use outputs::distribution;
 pub use step::{OptimizerStep, RoutingMetrics, Update, update};
@@ -46,7 +46,7 @@ pub use step::{OptimizerStep, RoutingMetrics, Update, update};
 /// A schedule that ends at 0 may fall below it by this much through rounding.
 const ROUNDING: f64 = 1e-15;
 
-/// Consecutive iterations without a gradient after which R405 warns: so many are no chance.
+/// Consecutive iterations without a gradient after which R405 warns. Fewer may happen by chance.
 const ZERO_GRAD_STREAK: usize = 5;
 /// Gradient norms below this are rounding noise.
 const ZERO_GRAD: f64 = 1e-8;
@@ -55,7 +55,7 @@ const ZERO_GRAD: f64 = 1e-8;
 pub(crate) struct Trainer<'a> {
     setup: &'a Setup<'a>,
     stop: &'a Stop,
-    /// Tokens of a micro-batch at most.
+    /// The maximum number of tokens in a micro-batch.
     micro_tokens: usize,
     /// Tokens above which a pass recomputes its activations.
     recompute_above: usize,
@@ -96,31 +96,20 @@ impl<'a> Trainer<'a> {
         let Some(optim) = &graph.model(train.model).optim else {
             return Err(Fault::new(format!("`{name}` has no `optim`, so it cannot be trained")).at(node.span));
         };
-        let lr = expr::eval(graph, optim.lr, &frame.env)?.as_f64()?;
-        if !(lr.is_finite() && lr >= -ROUNDING) {
-            let message = format!(
-                "iteration {}: the learning rate of `{name}` is {lr:e}; it must be finite and at least 0",
-                frame.iteration
-            );
-            let fault = Fault::code(Code::NotFinite, message).at(graph.expr(optim.lr).span);
-            let fault = inspect::explain_value(fault, graph, frame, optim.lr)?.fault;
-            return Err(fault.help("`max(…, 0)` keeps a schedule from becoming negative"));
-        }
-        let lr = lr.max(0.0);
-        for forward in &train.forwards {
-            let rollout = frame.input(graph, forward)?;
-            self.setup.check_readable(forward, rollout.longest(), rollout.largest_token())?;
-        }
+        let lr = self.learning_rate(optim.lr, name, frame)?;
+        self.check_rollouts(train, frame)?;
 
         let can_hide_nan = inspect::has_real_values(self.setup) && !inspect::masked_in_updates(graph, train).is_empty();
         let mut updates: Vec<Update> = vec![];
         let mut attempts = 0;
-        let mut skips = false;
+        let mut has_empty_minibatch = false;
+
         for epoch in 0..train.epochs {
             let key = [self.setup.job.seed, philox::hash(&node.name), frame.iteration as u64, epoch as u64];
             let minibatches = minibatches::of_epoch(graph, train, frame, key)?;
             let total = train.epochs * minibatches.len();
-            skips |= minibatches.is_empty();
+            has_empty_minibatch |= minibatches.is_empty();
+
             for minibatch in &minibatches {
                 events::emit(Event::Progress {
                     iteration: frame.iteration,
@@ -128,9 +117,11 @@ impl<'a> Trainer<'a> {
                     done: updates.len(),
                     total,
                 });
+
+                // An empty selection has no gradient, but Adam's momentum would still move the weights.
                 let (mut env, rollouts) = minibatches::select(graph, train, frame, minibatch)?;
                 if needed_rows::reads_nothing(graph, train, &env)? {
-                    skips = true;
+                    has_empty_minibatch = true;
                     continue;
                 }
                 let Some(optimizer) = local.optimizer.as_mut() else {
@@ -140,8 +131,9 @@ impl<'a> Trainer<'a> {
                 local.model.recompute_above = self.recompute_above;
                 let step = OptimizerStep { optimizer, lr, clip_norm: optim.clip_norm };
                 let model = &mut local.model;
-                let measured = measure(graph, train, &mut env, &rollouts, model, self.micro_tokens);
+                let outcome = forward_backward(graph, train, &mut env, &rollouts, model, self.micro_tokens);
                 attempts += 1;
+
                 let evidence = Evidence {
                     setup: self.setup,
                     train,
@@ -151,35 +143,26 @@ impl<'a> Trainer<'a> {
                     env: &env,
                     can_hide_nan,
                 };
-                let Some(done) = self.apply(measured, step, model, &evidence, node.span)? else {
+                let Some(update) = self.check_and_step(outcome, step, model, &evidence, node.span)? else {
                     continue;
                 };
 
-                let total = self.total_drift.entry(train.model).or_default();
-                if updates.is_empty()
-                    && let Some(warning) =
-                        done.drift.and_then(|drift| drift.warning(total, graph, train, frame.iteration))
-                {
-                    self.setup.warn_once(warning);
+                if updates.is_empty() {
+                    self.warn_of_drift(&update, train, frame.iteration);
                 }
-                updates.push(done);
+                updates.push(update);
             }
         }
 
         if attempts == 0 && inspect::is_due(self.setup, frame.iteration) {
-            record_on_mesh(
-                self.setup,
-                &InspectedBatch { frame, model: Some(train.model), update: None },
-                None,
-                &local.model.groups,
-            )?;
+            let batch = InspectedBatch { frame, model: Some(train.model), update: None };
+            record_on_mesh(self.setup, &batch, None, &local.model.groups)?;
         }
-        if skips && !is_paused(graph, &frame.env) {
-            self.setup.warn_once(nothing_left(graph, train).at(node.span));
+        if has_empty_minibatch && !is_paused(graph, &frame.env) {
+            self.setup.warn_once(no_rows_warning(graph, train).at(node.span));
         }
-        let skipped = self.skipped.get(name).into_iter().flatten();
-        let skipped = skipped.filter(|at| **at == frame.iteration).count();
-        let skipped = (self.setup.job.skip_non_finite > 0).then_some(skipped);
+
+        let skipped = self.skipped_in(name, frame.iteration);
         let summary = metrics::summarize(train, &updates, lr, skipped);
         metrics::record(graph, train, &summary, frame);
         Ok(())
@@ -207,9 +190,10 @@ impl<'a> Trainer<'a> {
                 .at(span)
                 .help("0 leaves the model unchanged, 1 copies the other model's weights"));
         }
+
         if rate > 0.0 {
-            let blend = || tch::no_grad(|| copies.update_ema(id, rate)).map(|()| ((), true));
-            self.changes.make(self.stop, (model, frame.iteration), blend)?;
+            let update = || tch::no_grad(|| copies.update_ema(id, rate)).map(|()| ((), true));
+            self.changes.make(self.stop, (model, frame.iteration), update)?;
         }
         Ok(())
     }
@@ -223,16 +207,18 @@ impl<'a> Trainer<'a> {
             _ => None,
         });
         let trains: Vec<_> = trains.collect();
+
         // After the block's own metrics come the loss and the norm; without rows both are NaN.
-        let moves = trains.iter().any(|(_, train)| {
+        let has_gradient = trains.iter().any(|(_, train)| {
             let numbers = metrics::recorded(graph, train, frame);
             let norm = numbers.get(train.metrics.len() + 1);
             norm.is_some_and(|norm| *norm > ZERO_GRAD)
         });
-        self.zero_grad_streak = if moves { 0 } else { self.zero_grad_streak + 1 };
+        self.zero_grad_streak = if has_gradient { 0 } else { self.zero_grad_streak + 1 };
         let (Some((node, _)), ZERO_GRAD_STREAK) = (trains.first(), self.zero_grad_streak) else {
             return;
         };
+
         let message = format!("{ZERO_GRAD_STREAK} iterations had no gradient: the model is not learning");
         let fault = Fault::code(Code::NothingLearnt, message).help(
             "most often all responses to a prompt get the same reward; samples.jsonl in the run's directory has \
@@ -241,10 +227,53 @@ impl<'a> Trainer<'a> {
         self.setup.warn_once(fault.at(node.span));
     }
 
+    /// Evaluates the learning rate `schedule` of the model `name`. R401 if it is negative or not finite.
+    fn learning_rate(&self, schedule: ExprRef, name: &str, frame: &Frame) -> Result<f64> {
+        let graph = self.setup.graph;
+        let lr = expr::eval(graph, schedule, &frame.env)?.as_f64()?;
+        if lr.is_finite() && lr >= -ROUNDING {
+            return Ok(lr.max(0.0));
+        }
+
+        let message = format!(
+            "iteration {}: the learning rate of `{name}` is {lr:e}; it must be finite and at least 0",
+            frame.iteration
+        );
+        let fault = Fault::code(Code::NotFinite, message).at(graph.expr(schedule).span);
+        let fault = inspect::explain_value(fault, graph, frame, schedule)?.fault;
+        Err(fault.help("`max(…, 0)` keeps a schedule from becoming negative"))
+    }
+
+    /// Fails if a rollout is too long for the model, or has a token outside its vocabulary.
+    fn check_rollouts(&self, train: &Train, frame: &Frame) -> Result<()> {
+        for forward in &train.forwards {
+            let rollout = frame.input(self.setup.graph, forward)?;
+            self.setup.check_readable(forward, rollout.longest(), rollout.largest_token())?;
+        }
+        Ok(())
+    }
+
+    /// Warns once if the log-probabilities in an iteration's first update are too far from those of sampling.
+    fn warn_of_drift(&mut self, first_update: &Update, train: &Train, iteration: usize) {
+        let total = self.total_drift.entry(train.model).or_default();
+        if let Some(drift) = first_update.drift
+            && let Some(warning) = drift.warning(total, self.setup.graph, train, iteration)
+        {
+            self.setup.warn_once(warning);
+        }
+    }
+
+    /// The number of a model's non-finite updates in an iteration; `None` without `--skip-non-finite`.
+    fn skipped_in(&self, name: &str, iteration: usize) -> Option<usize> {
+        let iterations = self.skipped.get(name).into_iter().flatten();
+        let count = iterations.filter(|skipped| **skipped == iteration).count();
+        (self.setup.job.skip_non_finite > 0).then_some(count)
+    }
+
     /// Checks an update whose gradient is accumulated, and takes its optimizer step. Returns none if it is skipped.
-    fn apply(
+    fn check_and_step(
         &mut self,
-        measured: Result<Update>,
+        outcome: Result<Update>,
         step: OptimizerStep,
         model: &mut Model,
         evidence: &Evidence,
@@ -254,23 +283,23 @@ impl<'a> Trainer<'a> {
         let train = evidence.train;
         let iteration = evidence.frame.iteration;
 
-        let has_outputs = measured.as_ref().err().is_none_or(|fault| fault.diagnostic.code == Code::NotFinite);
+        let has_outputs = outcome.as_ref().err().is_none_or(|fault| fault.diagnostic.code == Code::NotFinite);
         if has_outputs {
             evidence.check_assertions(&model.groups)?;
         }
-        if measured.is_ok() {
+        if outcome.is_ok() {
             evidence.warn_of_hidden_nan(&model.groups)?;
         }
 
         // The record comes before the step, since a loss over the vocabulary reads the LM head again.
         let is_inspected = evidence.number == 1 && inspect::is_due(self.setup, iteration);
-        if is_inspected && measured.is_ok() {
+        if is_inspected && outcome.is_ok() {
             evidence.record(&evidence.on_holders(&model.groups)?, &model.groups, None)?;
         }
 
-        let applied = measured.and_then(|update| {
+        let applied = outcome.and_then(|update| {
             let grad_norm = self.changes.make(self.stop, (train.model, iteration), || {
-                let grad_norm = step.take(model);
+                let grad_norm = step.apply(model);
                 Ok((grad_norm, grad_norm.is_finite()))
             })?;
             update.with_norm(grad_norm, graph, train)
@@ -301,11 +330,12 @@ impl<'a> Trainer<'a> {
         let skipped = self.skipped.entry(name.into()).or_default();
         let allowed = self.setup.job.skip_non_finite;
         if skipped.len() >= allowed {
-            let way_out = format!("`--skip-non-finite {}` skips this update, also on resuming", skipped.len() + 1);
+            let remedy = format!("`--skip-non-finite {}` skips this update, also on resuming", skipped.len() + 1);
             let help = fault.diagnostic.help.get_or_insert_default();
-            *help = if help.is_empty() { way_out } else { format!("{help}. {way_out}") };
+            *help = if help.is_empty() { remedy } else { format!("{help}. {remedy}") };
             return Err(fault);
         }
+
         skipped.push(iteration);
         fault.diagnostic.message += &format!("; the update is skipped ({} of at most {allowed})", skipped.len());
         model.discard_gradient();
@@ -318,17 +348,16 @@ impl<'a> Trainer<'a> {
 
 /// Whether an empty selection has a condition on the iteration or on a scalar state: then training pauses on purpose.
 fn is_paused(graph: &Graph, env: &Env) -> bool {
-    let is_clock =
+    let depends_on_time =
         |e: ExprRef| matches!(graph.expr(e).op, Op::Iteration | Op::State(_)) && graph.expr(e).ty.axes.is_empty();
     graph.exprs.iter().any(|expr| {
         matches!(expr.op, Op::Restrict(part) if env.shapes.length(part).is_ok_and(|n| n == 0))
-            && graph.unfolded(expr.args[1]).into_iter().any(is_clock)
+            && graph.unfolded(expr.args[1]).into_iter().any(depends_on_time)
     })
 }
 
-/// The warning for a skipped update. A loss over no rows has no gradient, and an optimizer step would still move the weights by its
-/// moments.
-fn nothing_left(graph: &Graph, train: &Train) -> Fault {
+/// The warning for an update that is skipped because it has no rows.
+fn no_rows_warning(graph: &Graph, train: &Train) -> Fault {
     let name = &graph.model(train.model).name;
     Fault::new(format!("no row is left for an update of `train {name}`, which is skipped")).help(
         "a larger batch gives more rows to choose from; log the `count` of the condition to see how many are left",

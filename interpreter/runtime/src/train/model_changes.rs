@@ -7,7 +7,7 @@ use rlhf_graph::ModelId;
 use crate::fault::Result;
 use crate::stop::Stop;
 
-/// The optimizer steps and EMA updates of this start.
+/// The optimizer steps and EMA updates since this process started.
 #[derive(Debug, Default)]
 pub struct ModelChanges {
     /// Changes by model; none for one whose weights are partly changed.
@@ -30,13 +30,15 @@ impl ModelChanges {
         if self.iteration < iteration {
             stop.commit(iteration)?;
         }
+
         let before = self.count(model);
         // The model stays marked as partly changed if `change` fails or unwinds.
         self.counts.insert(model, None);
         let (result, has_changed) = change()?;
         self.counts.insert(model, before.map(|count| count + usize::from(has_changed)));
         if has_changed {
-            (self.iteration, self.in_call) = (iteration, Some(model));
+            self.iteration = iteration;
+            self.in_call = Some(model);
         }
         Ok(result)
     }

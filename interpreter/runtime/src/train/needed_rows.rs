@@ -12,13 +12,13 @@ use crate::frame::Rollout;
 /// The prompts that each forward call of a minibatch has to compute, ascending.
 pub fn by_forward(graph: &Graph, train: &Train, env: &Env, rollouts: &[Rollout]) -> Result<Vec<Vec<usize>>> {
     let roots = Vec::from_iter(train.roots());
-    let of = |(forward, rollouts): (&Forward, &Rollout)| {
-        let count = env.shapes.length(graph.rollout(forward.rollout).rows)?;
-        let each = rollouts.prompts() / count.max(1);
+    let needed_prompts = |(forward, rollouts): (&Forward, &Rollout)| {
+        let row_count = env.shapes.length(graph.rollout(forward.rollout).rows)?;
+        let prompts_per_row = rollouts.prompts() / row_count.max(1);
         let rows = rows_read(graph, &roots, forward, env)?.into_iter();
-        Ok(rows.flat_map(|row| row * each..(row + 1) * each).collect())
+        Ok(rows.flat_map(|row| row * prompts_per_row..(row + 1) * prompts_per_row).collect())
     };
-    train.forwards.iter().zip(rollouts).map(of).collect()
+    train.forwards.iter().zip(rollouts).map(needed_prompts).collect()
 }
 
 /// The positions in a minibatch that each forward call computes.
@@ -34,8 +34,12 @@ pub fn positions_by_forward(graph: &Graph, train: &Train, env: &Env) -> Result<V
 
 /// Whether the loss reads no row of any forward call, because all of its rows were filtered out.
 pub fn reads_nothing(graph: &Graph, train: &Train, env: &Env) -> Result<bool> {
-    let is_unread = |forward| rows_read(graph, &[train.loss], forward, env).map(|rows| rows.is_empty());
-    train.forwards.iter().try_fold(true, |all, forward| Ok(all && is_unread(forward)?))
+    for forward in &train.forwards {
+        if !rows_read(graph, &[train.loss], forward, env)?.is_empty() {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 /// The rows of a forward call at which `roots` read one of its outputs.

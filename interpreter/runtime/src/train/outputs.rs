@@ -18,7 +18,8 @@ use crate::value::{Shapes, Value};
 #[derive(Debug, Default)]
 pub struct Outputs(Vec<(ForwardOutput, Tensor)>);
 
-/// A replica's outputs of one forward call: over the tokens that it holds, or over all responses. What it has not computed is 0.
+/// A replica's outputs of one forward call. Per-token outputs cover the tokens that it holds, the others all responses.
+/// Entries that it has not computed are 0.
 #[derive(Debug)]
 pub struct CallOutputs {
     pub outputs: Outputs,
@@ -31,7 +32,7 @@ pub struct CallOutputs {
 impl CallOutputs {
     /// The outputs before any pass, for the responses of a rollout that this rank holds.
     pub fn zeros(model: &Model, forward: &Forward, rollout: &Rollout) -> CallOutputs {
-        let tokens = rollout.own().map(|(_, own)| own.tokens.len() as i64).sum::<i64>();
+        let tokens = rollout.own().map(|(_, response)| response.tokens.len() as i64).sum::<i64>();
         let zeros = |output| {
             let count = if per_token(output) { tokens } else { rollout.infos.len() as i64 };
             (output, Tensor::zeros([count], (model.dtype().wide().kind(), Device::Cpu)))
@@ -43,30 +44,38 @@ impl CallOutputs {
             }
             RequestedHead::Scalar(_) => requested(forward),
         };
-        let like = (model.dtype().kind(), model.device());
+
+        let options = (model.dtype().kind(), model.device());
         CallOutputs {
             outputs: Outputs(outputs.into_iter().map(zeros).collect()),
-            states: distribution(forward).map(|_| Tensor::zeros([tokens, model.config.hidden as i64], like)),
+            states: distribution(forward).map(|_| Tensor::zeros([tokens, model.config.hidden as i64], options)),
             is_computed: Tensor::zeros([tokens], (Kind::Bool, Device::Cpu)),
         }
     }
 
     /// Stores a slice of a micro-batch's outputs, and of its hidden states if this stage has them.
     pub fn write(&mut self, slice: &CallSlice, outputs: &Outputs, states: Option<&Tensor>) -> Result<()> {
-        let all = self.outputs.0.iter().filter_map(|(output, all)| Some((*output, all, outputs.get(*output)?)));
-        let states = self.states.as_ref().zip(states).map(|(all, own)| (ForwardOutput::Distribution, all, own));
-        for (output, all, own) in all.chain(states) {
-            slice.in_call.write(output, all, &slice.in_micro_batch.gather(output, own)?)?;
+        let copy = |output, target: &Tensor, source: &Tensor| {
+            slice.in_call.write(output, target, &slice.in_micro_batch.gather(output, source)?)
+        };
+
+        for (output, target) in &self.outputs.0 {
+            if let Some(source) = outputs.get(*output) {
+                copy(*output, target, source)?;
+            }
+        }
+        if let (Some(target), Some(source)) = (&self.states, states) {
+            copy(ForwardOutput::Distribution, target, source)?;
         }
         slice.in_call.mark_tokens(&self.is_computed)
     }
 
     /// Gives every pipeline stage the outputs of the last one, since each takes a part of the loss.
     pub fn share_among_stages(&self, model: &Model) {
-        let (stages, last) = (&model.groups.stages, model.groups.layout.pp - 1);
-        let all = self.outputs.0.iter().map(|(_, all)| all).chain(&self.states);
-        for all in all.filter(|all| last > 0 && all.numel() > 0) {
-            unwind_if_lost(stages.broadcast(all, last));
+        let last_stage = model.groups.layout.pp - 1;
+        let tensors = self.outputs.0.iter().map(|(_, tensor)| tensor).chain(&self.states);
+        for tensor in tensors.filter(|tensor| last_stage > 0 && tensor.numel() > 0) {
+            unwind_if_lost(model.groups.stages.broadcast(tensor, last_stage));
         }
     }
 }
@@ -74,8 +83,8 @@ impl CallOutputs {
 impl Outputs {
     /// The tensor of an output, if it was requested.
     pub fn get(&self, output: ForwardOutput) -> Option<&Tensor> {
-        let found = self.0.iter().find(|(o, _)| *o == output);
-        found.map(|(_, tensor)| tensor)
+        let entry = self.0.iter().find(|(o, _)| *o == output);
+        entry.map(|(_, tensor)| tensor)
     }
 
     /// The total length of all outputs.
@@ -85,20 +94,19 @@ impl Outputs {
 
     /// The outputs of some responses.
     pub fn select(&self, index: &ResponseIndex) -> Result<Outputs> {
-        let each = self.0.iter();
-        let each = each.map(|(output, tensor)| Ok((*output, index.gather(*output, tensor)?)));
-        Ok(Outputs(each.collect::<Result<_>>()?))
+        let selected = self.0.iter().map(|(output, tensor)| Ok((*output, index.gather(*output, tensor)?)));
+        Ok(Outputs(selected.collect::<Result<_>>()?))
     }
 
     fn of_values(values: &ScalarValues, outputs: &[ForwardOutput]) -> Outputs {
-        let of = |output| {
+        let entry = |output| {
             if per_token(output) {
                 (output, values.before.shallow_clone())
             } else {
                 (output, values.after.shallow_clone())
             }
         };
-        Outputs(outputs.iter().copied().map(of).collect())
+        Outputs(outputs.iter().copied().map(entry).collect())
     }
 
     fn of_scores(logp: Tensor, entropy: Option<Tensor>) -> Outputs {
@@ -192,7 +200,8 @@ impl SavedPass {
         }
     }
 
-    /// Makes this pass one of several whose routing is `whole`, for the MoE balance loss. Without `whole` it is the only one.
+    /// Gives the MoE balance loss the routing of the `whole` minibatch. With `None` it uses the routing of this pass
+    /// alone.
     pub fn part_of(self, whole: Option<&RouterStats>) -> SavedPass {
         match (self, whole) {
             (SavedPass::Language(pass), Some(whole)) => SavedPass::Language(Box::new(pass.part_of(whole))),
@@ -239,10 +248,10 @@ impl SavedPass {
                 grads.before = grads.before.zeros_like();
                 grads.after = grads.after.zeros_like();
                 for output in outputs {
-                    let Some(d) = gradient(output) else {
+                    let Some(grad) = gradient(output) else {
                         continue;
                     };
-                    if per_token(output) { grads.before += d } else { grads.after += d }
+                    if per_token(output) { grads.before += grad } else { grads.after += grad }
                 }
                 pass.backward(model, &grads);
             }

@@ -20,7 +20,7 @@ use crate::value::{Data, HeldResponse, Move, Ragged, Routes, Shapes, Value, stor
 /// The ranks of a call, by their share of a batch.
 pub struct Shares<'a> {
     groups: &'a ProcessGroups,
-    /// Global ranks, ascending.
+    /// The global ranks of each share, ascending.
     ranks: Vec<Vec<usize>>,
 }
 
@@ -28,8 +28,8 @@ impl<'a> Shares<'a> {
     pub fn new(groups: &'a ProcessGroups) -> Shares<'a> {
         let mesh = Mesh { first: groups.all.members()[0], layout: groups.layout };
         let mut ranks = vec![vec![]; mesh.layout.batch_shards()];
-        for (rank, at) in mesh.ranks().filter_map(|rank| Some((rank, mesh.coordinates(rank)?))) {
-            ranks[at.dp / mesh.layout.cp].push(rank);
+        for (rank, coordinates) in mesh.ranks().filter_map(|rank| Some((rank, mesh.coordinates(rank)?))) {
+            ranks[coordinates.dp / mesh.layout.cp].push(rank);
         }
         Shares { groups, ranks }
     }
@@ -48,18 +48,20 @@ impl<'a> Shares<'a> {
         let mesh = self.groups.all.members();
         let sections = Vec::from_iter(sections.iter().filter(|ranks| mesh.binary_search(&ranks.start).is_ok()));
         let moves = rollout.infos.iter().zip(assigned).enumerate().flat_map(|(item, (info, share))| {
-            let computed = &self.ranks[*share];
+            let replica_ranks = &self.ranks[*share];
             sections.iter().map(move |section| {
                 let to = section.start + info.slot.holder(section.len());
-                let from = computed[computed.binary_search(&to).unwrap_or(item % computed.len())];
+
+                // A holder that has computed the response needs no transfer. Otherwise the senders take turns.
+                let from = replica_ranks[replica_ranks.binary_search(&to).unwrap_or(item % replica_ranks.len())];
                 Move { item, from: from - mesh[0], to: to - mesh[0] }
             })
         });
         Routes::new(&*self.groups.all, moves)
     }
 
-    /// Makes the shares the holders of a minibatch: each gets the tokens of the responses that `share_of` gives it, by their
-    /// identity. Sharded values that the block does not read are dropped. Collective.
+    /// Moves the per-token values of a minibatch to the replicas that compute them. `share_of` maps a response's id to
+    /// its share. Sharded values that the `train` block does not read are dropped. Collective.
     pub fn distribute(
         &self,
         graph: &Graph,
@@ -67,21 +69,23 @@ impl<'a> Shares<'a> {
         env: &mut Env,
         share_of: impl Fn(u64) -> usize,
     ) -> Result<()> {
-        let before = env.shapes.clone();
-        let Some(section) = before.group().filter(|_| !self.groups.is_alone()) else {
+        let old_shapes = env.shapes.clone();
+        let Some(section) = old_shapes.group().filter(|_| !self.groups.is_alone()) else {
             return Ok(());
         };
+
+        // Reshard each token axis, and keep its routes for the values.
         let mut axes = BTreeMap::new();
-        for (axis, own) in before.ragged_axes() {
-            let Some(responses) = &own.responses else {
+        for (axis, old_axis) in old_shapes.ragged_axes() {
+            let Some(responses) = &old_axis.responses else {
                 continue;
             };
             let assigned = Vec::from_iter(responses.iter().map(|r| HeldResponse { holder: share_of(r.id), ..*r }));
             let moves = responses.iter().zip(&assigned).map(|(from, to)| (from.holder, to.holder));
             let routes = self.routes(section, moves);
-            let after = Ragged::of_responses(own.parents.clone(), assigned, self.groups.batch.group_rank());
-            env.shapes.insert_ragged(axis, after);
-            axes.insert(axis, (routes, own));
+            let new_axis = Ragged::of_responses(old_axis.parents.clone(), assigned, self.groups.batch.group_rank());
+            env.shapes.insert_ragged(axis, new_axis);
+            axes.insert(axis, (routes, old_axis));
         }
         env.shapes = std::mem::take(&mut env.shapes).among(Some(self.groups.batch.clone()));
 
@@ -94,17 +98,19 @@ impl<'a> Shares<'a> {
                 None if value.sharded_items().is_none() => value,
                 _ if !read.contains(&id) => continue,
                 None => self.moved_texts(value, section, &env.shapes)?,
-                Some(((routes, own), after)) => match env.distributions.get_mut(&id) {
-                    Some(of) => {
+                Some(((routes, old_axis), new_axis)) => match env.distributions.get_mut(&id) {
+                    Some(distributions) => {
                         let rows = value.numbers()?;
-                        let start = |row: usize| rows.get(own.offsets[row]).map_or(0, |address| *address as usize - 1);
-                        *of = Rc::new(of.with_states(routes.rows(&of.states, start, |row| own.length(row))?));
-                        Value::num(value.axes.clone(), &addresses(after.tokens()))
+                        let start =
+                            |row: usize| rows.get(old_axis.offsets[row]).map_or(0, |address| *address as usize - 1);
+                        let states = routes.rows(&distributions.states, start, |row| old_axis.length(row))?;
+                        *distributions = Rc::new(distributions.with_states(states));
+                        Value::num(value.axes.clone(), &addresses(new_axis.tokens()))
                     }
                     None => {
-                        let sizes = storage(&value.axes, &before)?;
+                        let sizes = storage(&value.axes, &old_shapes)?;
                         let leading = sizes[..sizes.len() - 1].iter().product::<i64>() as usize;
-                        value.moved_tokens(routes, leading, [own, after])?
+                        value.moved_tokens(routes, leading, [old_axis, new_axis])?
                     }
                 },
             };
@@ -118,7 +124,8 @@ impl<'a> Shares<'a> {
         let Some(sharded) = value.sharded_items() else {
             return Ok(value);
         };
-        let (members, count) = (self.members_in(section), self.ranks.len());
+        let members = self.members_in(section);
+        let count = self.ranks.len();
         let items = sharded.moved(section, |item| members[item % count].iter().copied())?;
         let holders = (0..sharded.holders.len()).map(|item| item % count).collect();
         Ok(Value::new(value.axes, Data::sharded(items, holders, shapes)))

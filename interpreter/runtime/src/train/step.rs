@@ -5,7 +5,7 @@ use rlhf_graph::{Graph, Train};
 use rlhf_kernels::cuda::nvtx;
 
 use super::drift::Drift;
-use super::loss::measure;
+use super::loss::forward_backward;
 use crate::expr::Env;
 use crate::fault::{Fault, Result};
 use crate::frame::Rollout;
@@ -23,7 +23,8 @@ pub struct Update {
     pub routing: RoutingMetrics,
     /// The drift from sampling before the step, where a rollout is the model's own.
     pub drift: Option<Drift>,
-    /// Model outputs at which the loss was differentiated, each counted as often as it was: the cost of the loss on the host.
+    /// The number of model outputs that the loss was differentiated at, with repeats. It measures the loss's cost on
+    /// the host.
     pub differentiated: usize,
 }
 
@@ -60,21 +61,21 @@ pub fn update(
     step: OptimizerStep,
     micro_tokens: usize,
 ) -> Result<Update> {
-    let measured = measure(graph, train, env, rollouts, model, micro_tokens)?;
-    let grad_norm = step.take(model);
-    measured.with_norm(grad_norm, graph, train)
+    let update = forward_backward(graph, train, env, rollouts, model, micro_tokens)?;
+    let grad_norm = step.apply(model);
+    update.with_norm(grad_norm, graph, train)
 }
 
 impl OptimizerStep<'_> {
     /// Steps the optimizer, unless the gradient is not finite. Returns the gradient's norm.
-    pub(super) fn take(self, model: &mut Model) -> f64 {
+    pub(super) fn apply(self, model: &mut Model) -> f64 {
         let _range = nvtx::range("optimizer step");
         self.optimizer.step(model, self.lr, self.clip_norm)
     }
 }
 
 impl Update {
-    /// R401 for a norm that is not finite.
+    /// Records the gradient norm. R401 if it is not finite.
     pub(super) fn with_norm(self, grad_norm: f64, graph: &Graph, train: &Train) -> Result<Update> {
         if grad_norm.is_finite() {
             return Ok(Update { grad_norm, ..self });
