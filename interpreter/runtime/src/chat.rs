@@ -16,24 +16,27 @@ use crate::fault::{Fault, Result};
 use crate::generate::{self, GenerationRequest, SampleKey, Sampling, TokenizerInfo};
 use crate::model::{Checkpoint, Model, ModelPart};
 
-/// Answers every line until there is none left or `stop` is raised. A conversation that cannot be answered gets a diagnostic
-/// and ends nothing.
+/// Answers each line until the input ends or `stop` is raised. A conversation that cannot be answered gets a
+/// diagnostic, and the chat continues.
 pub fn run(job: &ChatJob, lines: impl Iterator<Item = String>, stop: &AtomicBool) -> Result<()> {
     device::set_threads(job.threads)?;
     let dir = Path::new(&job.checkpoint);
     let adapter = job.adapter.as_deref().map(Path::new);
     let text_folder = files::text_folder(dir, adapter);
-    let tokens = Tokenizer::load(text_folder)?;
+    let tokenizer = Tokenizer::load(text_folder)?;
+
     let part = ModelPart { device: device::first(job.device)?, ..ModelPart::whole() };
-    let stored = Checkpoint::open(dir, adapter)?;
-    let model = stored.language(job.dtype.into(), &part)?;
-    let tokens = tokens.with_images(ImageLayout::load(&model.config, &[text_folder, dir], None));
-    if !tokens.has_template() {
+    let checkpoint = Checkpoint::open(dir, adapter)?;
+    let model = checkpoint.language(job.dtype.into(), &part)?;
+    let tokenizer = tokenizer.with_images(ImageLayout::load(&model.config, &[text_folder, dir], None));
+    if !tokenizer.has_template() {
         let text = "this model has no chat template: it continues each line as plain text".into();
         emit(Event::Note { text });
     }
-    let chat = Chat { job, padding_ids: tokens.padding_ids(model.config.vocab), tokens, model };
+
+    let chat = Chat { job, padding_ids: tokenizer.padding_ids(model.config.vocab), tokenizer, model };
     emit(Event::Ready { iterations: 0, done: 0 });
+
     for (turn, line) in (0..).zip(lines) {
         let messages = serde_json::from_str(&line).map_err(|e| Fault::new(format!("not a conversation: {e}")))?;
         emit(match chat.answer(messages, turn, stop) {
@@ -46,7 +49,7 @@ pub fn run(job: &ChatJob, lines: impl Iterator<Item = String>, stop: &AtomicBool
 
 struct Chat<'a> {
     job: &'a ChatJob,
-    tokens: Tokenizer,
+    tokenizer: Tokenizer,
     model: Model,
     padding_ids: Vec<u32>,
 }
@@ -54,19 +57,21 @@ struct Chat<'a> {
 impl Chat<'_> {
     /// Streams one answer. Returns whether it ended by EOS.
     fn answer(&self, messages: Vec<Message>, turn: u64, stop: &AtomicBool) -> Result<bool> {
-        let Chat { job, tokens, model, padding_ids } = self;
+        let Chat { job, tokenizer, model, padding_ids } = self;
         store::expire(0, Default::default);
         let conversation = rlhf_data::with_images(Conversation::new(messages))?;
-        let prompt = match conversation.messages.last().filter(|_| !tokens.has_template()) {
-            Some(last) => tokens.prompt(TextOrChatRef::Text(&last.text()))?,
-            None => tokens.prompt(TextOrChatRef::Chat(&conversation))?,
+        let prompt = match conversation.messages.last().filter(|_| !tokenizer.has_template()) {
+            Some(last) => tokenizer.prompt(TextOrChatRef::Text(&last.text()))?,
+            None => tokenizer.prompt(TextOrChatRef::Chat(&conversation))?,
         };
+
         let length = prompt.len();
         let positions = model.config.positions;
         if length >= positions {
             let message = format!("the conversation has {length} tokens, and the model has {positions} positions");
             return Err(Fault::new(message).help("`/clear` begins a new one"));
         }
+
         let prompts = [prompt.into()];
         let sampling = Sampling {
             temperature: job.temperature,
@@ -75,19 +80,22 @@ impl Chat<'_> {
         };
         let key = SampleKey { seed: job.seed, call: philox::hash("chat"), iteration: turn };
         let request = GenerationRequest { max_rows: 1, ..GenerationRequest::new(&prompts, &[0], 1, &sampling, key) };
-        let ending = TokenizerInfo { eos: tokens.eos(), padding_ids, decode: &|ids| tokens.decode(ids) };
+        let tokenizer_info = TokenizerInfo { eos: tokenizer.eos(), padding_ids, decode: &|ids| tokenizer.decode(ids) };
+
         let sent = RefCell::new(String::new());
-        let send = |whole: &str| {
+        let send = |answer: &str| {
             let mut sent = sent.borrow_mut();
-            let text: String = whole.chars().skip(sent.chars().count()).collect();
+            let text: String = answer.chars().skip(sent.chars().count()).collect();
             sent.push_str(&text);
             emit(Event::Text { text });
         };
         // A character whose bytes lie in several tokens is held back until it is complete.
-        let grown =
-            |new: generate::NewToken| send(tokens.decode(new.tokens).trim_end_matches(char::REPLACEMENT_CHARACTER));
-        let generated = generate::stream(model, ending, &request, &mut |_| !stop.load(Ordering::SeqCst), &grown)?;
-        send(&tokens.decode(&generated.responses[0]));
+        let on_token =
+            |new: generate::NewToken| send(tokenizer.decode(new.tokens).trim_end_matches(char::REPLACEMENT_CHARACTER));
+
+        let generated =
+            generate::stream(model, tokenizer_info, &request, &mut |_| !stop.load(Ordering::SeqCst), &on_token)?;
+        send(&tokenizer.decode(&generated.responses[0]));
         Ok(generated.finished[0])
     }
 }

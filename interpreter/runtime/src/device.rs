@@ -14,12 +14,12 @@ pub fn first(kind: job::DeviceType) -> Result<Device> {
     if kind == job::DeviceType::Cpu {
         return Ok(Device::Cpu);
     }
-    let why = match cuda::libtorch() {
+    let reason = match cuda::libtorch() {
         Ok(1..) => return Ok(Device::Cuda(0)),
         Ok(0) => cuda::why_no_gpu(),
         Err(error) => error.message,
     };
-    Err(Fault::device(format!("no GPU can be used: {why}")).help("`--device cpu` runs the same program on the CPU"))
+    Err(Fault::device(format!("no GPU can be used: {reason}")).help("`--device cpu` runs the same program on the CPU"))
 }
 
 /// Sets the number of CPU threads, for libtorch and for the kernels.
@@ -32,7 +32,7 @@ pub fn set_threads(threads: usize) -> Result<()> {
 const TOO_FEW_GPUS: &str = "each rank needs its own GPU: list one per rank of this machine in `CUDA_VISIBLE_DEVICES`, or \
     lower `--ranks` to the number of visible GPUs";
 
-/// Refuses ranks that would share a GPU. Where each sees a single one, only together can they tell whether it is the same.
+/// Fails if two ranks have the same GPU. It compares UUIDs, since ranks that each see one GPU all call it GPU 0.
 pub fn distinct(uuids: &[String]) -> Result<()> {
     match first_duplicate(uuids) {
         None => Ok(()),
@@ -45,16 +45,16 @@ pub fn distinct(uuids: &[String]) -> Result<()> {
 }
 
 /// Indices of the first two equal elements.
-fn first_duplicate<T: PartialEq>(all: &[T]) -> Option<(usize, usize)> {
-    let first = |(second, own)| Some((all[..second].iter().position(|other| other == own)?, second));
-    all.iter().enumerate().find_map(first)
+fn first_duplicate<T: PartialEq>(items: &[T]) -> Option<(usize, usize)> {
+    let first = |(second, item)| Some((items[..second].iter().position(|other| other == item)?, second));
+    items.iter().enumerate().find_map(first)
 }
 
 /// Used and total bytes of a GPU. libtorch's caching allocator frees memory only for a CUDA graph capture, so the first is the
 /// peak since the last one.
 pub fn memory(ordinal: usize) -> Option<(u64, u64)> {
-    let (free, all) = cuda::gpu(ordinal).and_then(|gpu| gpu.memory()).ok()?;
-    Some(((all - free) as u64, all as u64))
+    let (free, total) = cuda::gpu(ordinal).and_then(|gpu| gpu.memory()).ok()?;
+    Some(((total - free) as u64, total as u64))
 }
 
 /// Synchronizes with a device, and reports its asynchronous errors.
@@ -66,14 +66,14 @@ pub fn settle(device: Device) -> Result<()> {
 }
 
 /// The CUDA ordinal of a rank, given its index among the ranks that see the same `gpus`.
-pub fn ordinal(place: usize, gpus: usize) -> Result<usize> {
-    match place {
+pub fn ordinal(local_rank: usize, gpus: usize) -> Result<usize> {
+    match local_rank {
         // If a scheduler gave several ranks the same GPU, `distinct` names them.
         _ if gpus == 1 && env::var_os(VISIBLE_DEVICES).is_some() => Ok(0),
-        _ if place < gpus => Ok(place),
+        _ if local_rank < gpus => Ok(local_rank),
         _ => {
             let visible = describe_visible(gpus);
-            let message = format!("rank {place} of this machine has no GPU: {visible}");
+            let message = format!("rank {local_rank} of this machine has no GPU: {visible}");
             Err(Fault::device(message).help(TOO_FEW_GPUS))
         }
     }
@@ -81,11 +81,11 @@ pub fn ordinal(place: usize, gpus: usize) -> Result<usize> {
 
 /// Describes the number of visible GPUs, and the variable that limits it.
 fn describe_visible(gpus: usize) -> String {
-    let shown = env::var(VISIBLE_DEVICES).map(|shown| format!(" by `{VISIBLE_DEVICES}={shown}`"));
-    let shown = shown.unwrap_or_default();
+    let cause = env::var(VISIBLE_DEVICES).map(|cause| format!(" by `{VISIBLE_DEVICES}={cause}`"));
+    let cause = cause.unwrap_or_default();
     match gpus {
-        1 => format!("1 is visible{shown}"),
-        _ => format!("{gpus} are visible{shown}"),
+        1 => format!("1 is visible{cause}"),
+        _ => format!("{gpus} are visible{cause}"),
     }
 }
 
@@ -104,13 +104,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_rank_has_a_gpu_of_its_own() {
+    fn ordinal_requires_one_gpu_per_rank() {
         assert_eq!(ordinal(3, 4).ok(), Some(3));
         assert!(ordinal(4, 4).is_err());
     }
 
     #[test]
-    fn the_first_two_ranks_with_one_gpu_are_found() {
+    fn first_duplicate_finds_the_earliest_repeat() {
         assert_eq!(first_duplicate(&[7, 5, 9]), None);
         assert_eq!(first_duplicate(&[7, 5, 9, 5, 7]), Some((1, 3)));
     }

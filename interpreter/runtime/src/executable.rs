@@ -25,7 +25,7 @@ use crate::save::export;
 use crate::stop::IS_ORPHANED;
 
 /// Time that a rank may go without progress once its parent is gone.
-const ORPHANED: Duration = Duration::from_secs(5);
+const ORPHAN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs the subcommand on the command line.
 pub fn main() -> ExitCode {
@@ -49,6 +49,7 @@ pub fn main() -> ExitCode {
         ["collectives", path, ..] => run_collectives(path, &args[2..]),
         _ => Err(Fault::new("usage: rlhf-rank run|eval|examples|profile|chat|export|doctor JOB.json")),
     };
+
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(fault) => {
@@ -65,7 +66,8 @@ fn run(path: &str, rank_args: &[String]) -> Result<()> {
     let rank_args = RankArgs::read(rank_args).map_err(Fault::new)?;
     let stop = stop_flag(rank_args.as_ref());
     progress::report_to(|warning| emit(Event::Diagnostic(warning)));
-    // A file beyond `ulimit -f` is then an error of writing, and no longer the end of the process.
+
+    // With a handler, exceeding `ulimit -f` fails the write instead of killing the process.
     let _ = signal_hook::flag::register(SIGXFSZ, Arc::default());
     std::thread::spawn(|| {
         loop {
@@ -73,6 +75,7 @@ fn run(path: &str, rank_args: &[String]) -> Result<()> {
             std::thread::sleep(Duration::from_millis(HEARTBEAT_MILLIS));
         }
     });
+
     let job: Job = read(path)?;
     secrets::learn_graph(&job.graph);
     let outcome = interpret::run(&job, rank_args.as_ref(), &stop);
@@ -119,15 +122,15 @@ fn run_trial(rank_args: &[String]) -> Result<()> {
 
 /// Reads the input in a thread, so that an answer ends when nobody waits for it any more.
 fn run_chat(path: &str) -> Result<()> {
-    static GONE: AtomicBool = AtomicBool::new(false);
+    static INPUT_CLOSED: AtomicBool = AtomicBool::new(false);
     let (send, lines) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
         let mut input = std::io::stdin().lines().map_while(std::io::Result::ok);
         // Sending fails only when the chat is over.
         let _ = input.try_for_each(|line| send.send(line));
-        GONE.store(true, Ordering::SeqCst);
+        INPUT_CLOSED.store(true, Ordering::SeqCst);
     });
-    chat::run(&read(path)?, lines.into_iter(), &GONE)
+    chat::run(&read(path)?, lines.into_iter(), &INPUT_CLOSED)
 }
 
 fn run_export(job: ExportJob) -> Result<()> {
@@ -165,31 +168,41 @@ fn stop_flag(rank_args: Option<&RankArgs>) -> Arc<AtomicBool> {
         let _ = signal_hook::flag::register(signal, flag.clone());
         let _ = signal_hook::flag::register(signal, progress::stopping_flag());
     }
+
     let raised = flag.clone();
-    let several = rank_args.is_some();
+    let has_peers = rank_args.is_some();
     std::thread::spawn(move || {
         for line in std::io::stdin().lock().lines().map_while(std::io::Result::ok) {
             if line.trim() == "stop" {
                 raised.store(true, Ordering::SeqCst);
             }
         }
+
+        // The input has ended, so the parent is gone.
         IS_ORPHANED.store(true, Ordering::SeqCst);
         raised.store(true, Ordering::SeqCst);
+
         // A committed iteration is finished, unless it waits for a reward that may never end.
-        wait_for_silence();
+        wait_until_idle();
         progress::cancel();
-        if several {
-            wait_for_silence();
+        if has_peers {
+            wait_until_idle();
             kill_self();
         }
     });
     flag
 }
 
-fn wait_for_silence() {
-    let mut steps = None;
-    while steps.replace(progress::steps()) != steps {
-        std::thread::sleep(ORPHANED);
+/// Returns once the rank has made no progress for [`ORPHAN_TIMEOUT`].
+fn wait_until_idle() {
+    let mut steps = progress::steps();
+    loop {
+        std::thread::sleep(ORPHAN_TIMEOUT);
+        let latest = progress::steps();
+        if latest == steps {
+            return;
+        }
+        steps = latest;
     }
 }
 

@@ -16,7 +16,8 @@ use crate::fault::{Fault, Result};
 /// The key of the [`Commitment`].
 const COMMITMENT: &str = "commitment";
 
-/// Raised when the `rlhf` that started this rank is gone. To the other processes of the run that is a loss, not a wish to stop.
+/// Set when the `rlhf` process that started this rank is gone. The other ranks treat that as a failure, not as a stop
+/// request.
 pub static IS_ORPHANED: AtomicBool = AtomicBool::new(false);
 
 /// One rank's part in the stop protocol, shared by its main thread and its watchdog.
@@ -77,7 +78,7 @@ impl Stop {
         if iteration <= commitment.iteration { Ok(()) } else { Err(Fault::cancelled()) }
     }
 
-    /// Fails if this rank knows that the run ends before an iteration, so that none of it need begin.
+    /// Fails if the run is known to end before `iteration`, so that the caller does not start it.
     pub fn reaches(&self, iteration: usize) -> Result<()> {
         if self.is_asked() || progress::is_cancelled() { self.commit(iteration) } else { Ok(()) }
     }
@@ -98,19 +99,20 @@ impl Stop {
         self.control.abort(Traffic::Collectives);
     }
 
-    /// One poll of the watchdog: closes the run if a stop was requested, and cancels calls once that is due. `counted` is the
+    /// One poll of the watchdog: closes the run if a stop was requested, and cancels calls once that is due. `reported` is the
     /// iteration that this rank has already reported as finished. Returns the end of a run that is closed.
-    pub(crate) fn poll(&self, counted: &mut Option<usize>) -> Result<Option<StopTime>> {
+    pub(crate) fn poll(&self, reported: &mut Option<usize>) -> Result<Option<StopTime>> {
         let commitment =
             self.update(
                 |commitment| {
                     if self.is_asked() { commitment.closed(StopTime::AfterIteration) } else { commitment }
                 },
             )?;
+
         let is_due = match commitment.end {
             Some(StopTime::AtOnce) => true,
             Some(StopTime::AfterIteration) if self.done() >= commitment.iteration => {
-                let is_new = counted.replace(commitment.iteration) != Some(commitment.iteration);
+                let is_new = reported.replace(commitment.iteration) != Some(commitment.iteration);
                 self.control.add(&format!("finished/{}", commitment.iteration), is_new.into())? == self.ranks as i64
             }
             Some(StopTime::AfterIteration) | None => false,
@@ -148,9 +150,12 @@ mod tests {
     use rlhf_comm::alone::Alone;
 
     #[test]
-    fn a_committed_iteration_is_finished_and_no_later_one_begins() {
-        let (world, asked) = (Alone::default(), Arc::new(AtomicBool::new(false)));
-        let (trainer, signalled) = (Stop::new(&world, Arc::default()), Stop::new(&world, asked.clone()));
+    fn commit_refuses_later_iterations_after_a_stop_request() {
+        let world = Alone::default();
+        let asked = Arc::new(AtomicBool::new(false));
+        let trainer = Stop::new(&world, Arc::default());
+        let signalled = Stop::new(&world, asked.clone());
+
         assert!(trainer.commit(3).is_ok());
         asked.store(true, Ordering::SeqCst);
         assert!(signalled.reaches(3).is_ok());
@@ -159,9 +164,11 @@ mod tests {
     }
 
     #[test]
-    fn a_rank_that_fails_takes_back_the_iteration_that_it_cannot_finish() {
+    fn leave_withdraws_an_unfinished_iteration() {
         let world = Alone::default();
-        let (trainer, failing) = (Stop::new(&world, Arc::default()), Stop::new(&world, Arc::default()));
+        let trainer = Stop::new(&world, Arc::default());
+        let failing = Stop::new(&world, Arc::default());
+
         failing.finished(2);
         assert!(trainer.commit(3).is_ok());
         failing.leave(StopTime::AfterIteration);

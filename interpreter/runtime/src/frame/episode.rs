@@ -109,6 +109,7 @@ impl Episode {
             branched
                 .or_else(|| turns[..turn].iter().rposition(|earlier| earlier[0].get("thread") == first.get("thread")))
         };
+
         let path = Vec::from_iter(std::iter::successors(Some(turn), parent));
         let request = self.request.iter().filter(|_| path.contains(&0));
         let messages = request.chain(path.iter().rev().flat_map(|turn| turns[*turn]));
@@ -117,17 +118,18 @@ impl Episode {
 
     /// One turn as an episode of its own.
     pub fn turn(&self, turn: usize) -> Episode {
-        let is_own = |message: &Message| {
+        let is_sampled = |message: &Message| {
             message.role() == "assistant" && message.get("thread").is_some() == message.get("model").is_some()
         };
-        let replies = self.messages.split(is_own).nth(turn).filter(|_| turn > 0).unwrap_or(&self.request);
+        let replies = self.messages.split(is_sampled).nth(turn).filter(|_| turn > 0).unwrap_or(&self.request);
         let reward = self.rewards.get(turn).copied().unwrap_or(0.0);
+
         Episode {
             observation: match turn {
                 0 if replies.is_empty() => self.opening.clone(),
                 _ => Vec::from_iter(replies.iter().map(Message::text)).join("\n"),
             },
-            messages: Vec::from_iter(self.messages.iter().filter(|m| is_own(m)).nth(turn).cloned()),
+            messages: Vec::from_iter(self.messages.iter().filter(|m| is_sampled(m)).nth(turn).cloned()),
             rewards: vec![reward],
             has_failed: self.has_failed,
             reward,
@@ -138,10 +140,10 @@ impl Episode {
 
     /// The turn of each of the `tokens` that the model generated, and the reward there: a turn's reward is on its last token.
     pub fn by_token(&self, tokens: usize) -> impl Iterator<Item = (usize, f64)> {
-        (0..tokens).map(move |at| {
-            let turn = self.env_tokens.partition_point(|reply| reply.before <= at);
+        (0..tokens).map(move |position| {
+            let turn = self.env_tokens.partition_point(|reply| reply.before <= position);
             let end = self.env_tokens.get(turn).map_or(tokens, |reply| reply.before);
-            let is_last = at + 1 == end;
+            let is_last = position + 1 == end;
             (turn, if is_last { self.rewards[turn] } else { 0.0 })
         })
     }
@@ -152,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_episode_of_a_resume_state_of_format_3_is_read() {
+    fn episode_deserializes_from_state_format_3() {
         let stored = r#"{"opening":"","prompt":[1],"told":[{"before":2,"tokens":[3]}],"messages":[],
             "rewards":[0.0,1.0],"reward":1.0,"end":"done","has_failed":false}"#;
         let episode: Episode = serde_json::from_str(stored).unwrap();

@@ -104,10 +104,10 @@ impl Frame {
         if self.pool_rows.contains_key(&axis) {
             return self.load_pooled(graph, axis, columns);
         }
-        let taken: Vec<usize> = columns.iter().map(|(column, _)| *column).collect();
-        let values = data::values(table, &taken, axis, &self.rows[&axis])?;
-        let named = columns.iter().map(|(_, value)| *value);
-        self.env.values.extend(named.zip(values));
+        let indices: Vec<usize> = columns.iter().map(|(column, _)| *column).collect();
+        let values = data::values(table, &indices, axis, &self.rows[&axis])?;
+        let value_ids = columns.iter().map(|(_, value)| *value);
+        self.env.values.extend(value_ids.zip(values));
         Ok(())
     }
 
@@ -187,9 +187,9 @@ impl Frame {
     pub fn prompt_rows(&self, graph: &Graph, rollout: RolloutId) -> Result<Vec<usize>> {
         let declared = graph.rollout(rollout);
         let shapes = &self.env.shapes;
-        let beside = numel(&declared.over, shapes)?;
+        let prompts_per_row = numel(&declared.over, shapes)?;
         let rows = self.data_rows(graph, declared.rows)?.into_iter();
-        Ok(rows.flat_map(|r| std::iter::repeat_n(r, beside)).collect())
+        Ok(rows.flat_map(|r| std::iter::repeat_n(r, prompts_per_row)).collect())
     }
 
     /// The tokens of a rollout that has been sampled.
@@ -211,11 +211,12 @@ impl Frame {
     /// For each element of `axes`, the index of the response of a rollout there. The first axis is that of its rows, or a part of it.
     pub fn response_indices(&self, graph: &Graph, rollout: RolloutId, axes: &[AxisId]) -> Result<Vec<usize>> {
         let shapes = &self.env.shapes;
-        let mut own = graph.rollout(rollout).axes();
-        let positions = Vec::from_iter(shapes.positions(axes[0], own[0])?.into_iter().map(|row| row as i64));
-        let indices = flat_indices(&own, shapes)?.f_index_select(0, &Tensor::f_from_slice(&positions)?)?;
-        own[0] = axes[0];
-        Ok(align(&Value::num(own, &indices), axes, shapes)?.numbers()?.into_iter().map(|r| r as usize).collect())
+        let mut rollout_axes = graph.rollout(rollout).axes();
+        let positions = Vec::from_iter(shapes.positions(axes[0], rollout_axes[0])?.into_iter().map(|row| row as i64));
+        let indices = flat_indices(&rollout_axes, shapes)?.f_index_select(0, &Tensor::f_from_slice(&positions)?)?;
+        rollout_axes[0] = axes[0];
+        let aligned = align(&Value::num(rollout_axes, &indices), axes, shapes)?;
+        Ok(aligned.numbers()?.into_iter().map(|index| index as usize).collect())
     }
 
     /// Evaluates an expression for each prompt of a rollout: broadcast over its rows and the axes beside them.

@@ -50,16 +50,18 @@ impl PoolRow {
             };
             images.extend(reference::images(&text));
         }
+
         for PooledResponse { held, chat, .. } in self.responses.values().flatten() {
             let messages = held
                 .iter()
-                .flat_map(|own| &own.episode)
+                .flat_map(|response| &response.episode)
                 .flat_map(|episode| episode.request.iter().chain(&episode.messages));
-            let written = held.iter().flat_map(|own| &own.written).flat_map(|written| written.messages.iter());
+            let written =
+                held.iter().flat_map(|response| &response.written).flat_map(|written| written.messages.iter());
             for message in chat.messages.iter().chain(messages).chain(written) {
                 images.extend(reference::images(&message.text()));
             }
-            images.extend(held.iter().flat_map(|own| own.images()));
+            images.extend(held.iter().flat_map(|response| response.images()));
         }
         images
     }
@@ -70,12 +72,17 @@ impl PoolRows {
     pub fn extend(&mut self, rows: Vec<PoolRow>, pool: Pool) {
         let next = self.0.keys().next_back().map_or(0, |last| last + 1);
         self.0.extend((next..).zip(rows.into_iter().map(Rc::new)));
-        let mut left = HashMap::new();
+
+        // With `per`, the size applies to each source row separately.
+        let key = |row: &PoolRow| pool.per.map(|_| row.source);
+        let mut remaining = HashMap::new();
         for row in self.0.values() {
-            *left.entry(pool.per.map(|_| row.source)).or_insert(0) += 1;
+            *remaining.entry(key(row)).or_insert(0) += 1;
         }
         self.0.retain(|_, row| {
-            *left.entry(pool.per.map(|_| row.source)).and_modify(|n| *n -= 1).or_default() < pool.size
+            let newer = remaining.entry(key(row)).or_default();
+            *newer -= 1;
+            *newer < pool.size
         });
     }
 }
@@ -83,36 +90,42 @@ impl PoolRows {
 impl Frame {
     /// Evaluates the rows that an `append` adds when the iteration ends. Collective over the section.
     pub fn append(&mut self, graph: &Graph, append: &Append) -> Result<()> {
-        let (shapes, axes) = (&self.env.shapes, &append.axes[..]);
+        let shapes = &self.env.shapes;
+        let axes = &append.axes[..];
         let eval = |e, axes: &[AxisId]| align(&expr::eval(graph, e, &self.env)?, axes, shapes);
-        let (holds, sources) = (eval(append.condition, axes)?.numbers()?, self.data_rows(graph, axes[0])?);
+        let holds = eval(append.condition, axes)?.numbers()?;
+        let sources = self.data_rows(graph, axes[0])?;
         let count = holds.len();
-        let new = |at: usize| PoolRow {
+        let empty_row = |index: usize| PoolRow {
             iteration: self.iteration,
-            source: sources[at * sources.len() / count],
+            source: sources[index * sources.len() / count],
             ..PoolRow::default()
         };
-        let mut rows = Vec::from_iter((0..count).map(new));
-        for (column, e, own) in &append.values {
-            let cells = eval(*e, &[axes, own].concat())?.scalars()?;
-            for (at, cell) in cells.iter().enumerate() {
-                rows[at * count / cells.len()].cells.entry(*column).or_default().push(cell.clone());
+        let mut rows = Vec::from_iter((0..count).map(empty_row));
+
+        for (column, e, column_axes) in &append.values {
+            let cells = eval(*e, &[axes, column_axes].concat())?.scalars()?;
+            for (index, cell) in cells.iter().enumerate() {
+                rows[index * count / cells.len()].cells.entry(*column).or_default().push(cell.clone());
             }
         }
+
         for (column, id) in &append.rollouts {
             let rollout = self.rollout(graph, *id)?;
-            let own = graph.rollout(*id).axes();
-            let by_row = Vec::from_iter(axes.iter().chain(own[1..].iter().filter(|a| !axes.contains(a))).copied());
+            let column_axes = graph.rollout(*id).axes();
+            let by_row =
+                Vec::from_iter(axes.iter().chain(column_axes[1..].iter().filter(|a| !axes.contains(a))).copied());
             let indices = self.response_indices(graph, *id, &by_row)?;
-            for (at, &r) in indices.iter().enumerate() {
+            for (index, &r) in indices.iter().enumerate() {
                 let response = PooledResponse {
                     info: rollout.infos[r],
                     held: rollout.held[r].clone(),
                     chat: rollout.chats[r].clone(),
                 };
-                rows[at * count / indices.len()].responses.entry(*column).or_default().push(response);
+                rows[index * count / indices.len()].responses.entry(*column).or_default().push(response);
             }
         }
+
         let kept = rows.into_iter().zip(holds).filter_map(|(row, holds)| (holds != 0.0).then_some(row));
         self.appended.push((append.data, kept.collect()));
         Ok(())
@@ -124,7 +137,7 @@ impl Frame {
     }
 
     /// A `rollout` column for the rows of the batch. A row without an entry has empty responses.
-    pub fn latest_rollout(&self, graph: &Graph, pools: &Pools, of: PoolColumn, id: RolloutId) -> Result<Rollout> {
+    pub fn latest_rollout(&self, graph: &Graph, pools: &Pools, column: PoolColumn, id: RolloutId) -> Result<Rollout> {
         // A pass needs a prompt, though nothing follows it.
         let empty = Rc::new(Response {
             prompt: [0].into(),
@@ -132,16 +145,17 @@ impl Frame {
             ..Response::default()
         });
         let info = ResponseInfo::of(&empty, false)?;
-        let (place, ranks) = self.env.shapes.place();
+        let (group_rank, ranks) = self.env.shapes.place();
         let absent = |_| PooledResponse {
             info,
-            held: (info.slot.holder(ranks) == place).then(|| empty.clone()),
+            held: (info.slot.holder(ranks) == group_rank).then(|| empty.clone()),
             chat: Conversation::user(""),
         };
+
         let mut responses = vec![];
-        for entry in self.latest_entries(pools, of.data, graph.rollout(id).rows) {
+        for entry in self.latest_entries(pools, column.data, graph.rollout(id).rows) {
             match entry {
-                Some(row) => responses.extend(self.aged(row, of.column)),
+                Some(row) => responses.extend(self.aged(row, column.column)),
                 None => responses.extend((0..self.group_size(graph, id)?).map(absent)),
             }
         }
@@ -153,7 +167,7 @@ impl Frame {
         &mut self,
         graph: &Graph,
         pools: &Pools,
-        of: PoolColumn,
+        column: PoolColumn,
         otherwise: Option<ExprRef>,
         id: ValueId,
     ) -> Result<()> {
@@ -163,11 +177,12 @@ impl Frame {
             Some(e) => align(&expr::eval(graph, e, &self.env)?, &ty.axes, shapes)?.scalars()?,
             None => vec![empty_cell(ty.elem); numel(&ty.axes, shapes)?],
         };
+
         for (cells, entry) in
-            cells.chunks_mut(numel(&ty.axes[1..], shapes)?).zip(self.latest_entries(pools, of.data, ty.axes[0]))
+            cells.chunks_mut(numel(&ty.axes[1..], shapes)?).zip(self.latest_entries(pools, column.data, ty.axes[0]))
         {
             if let Some(row) = entry {
-                cells.clone_from_slice(&row.cells[&of.column]);
+                cells.clone_from_slice(&row.cells[&column.column]);
             }
         }
         self.env.values.insert(id, Value::from_scalars(ty.axes.clone(), ty.elem, cells, shapes)?);
@@ -181,11 +196,12 @@ impl Frame {
         self.rows[&rows].iter().map(|row| newest.get(row).copied()).collect()
     }
 
+    /// The responses of a cell, with their ages increased by the iterations that they have spent in the pool.
     fn aged(&self, row: &PoolRow, column: usize) -> impl Iterator<Item = PooledResponse> {
         row.responses[&column].iter().map(|response| {
             let mut held = response.held.clone();
-            if let Some(own) = held.as_mut().filter(|own| !own.ages.is_empty()) {
-                Rc::make_mut(own).ages.iter_mut().for_each(|age| *age += (self.iteration - row.iteration) as u32);
+            if let Some(contents) = held.as_mut().filter(|contents| !contents.ages.is_empty()) {
+                Rc::make_mut(contents).ages.iter_mut().for_each(|age| *age += (self.iteration - row.iteration) as u32);
             }
             PooledResponse { info: response.info, held, chat: response.chat.clone() }
         })
@@ -194,8 +210,8 @@ impl Frame {
     /// Binds columns of the pool's batch along `axis`.
     pub(super) fn load_pooled(&mut self, graph: &Graph, axis: AxisId, columns: &[(usize, ValueId)]) -> Result<()> {
         for (column, id) in columns {
-            let (ty, cells) =
-                (&graph.value(*id).ty, self.pool_rows[&axis].iter().flat_map(|row| row.cells[column].clone()));
+            let ty = &graph.value(*id).ty;
+            let cells = self.pool_rows[&axis].iter().flat_map(|row| row.cells[column].clone());
             let value = Value::from_scalars(ty.axes.clone(), ty.elem, cells.collect(), &self.env.shapes)?;
             self.env.values.insert(*id, value);
         }
@@ -204,7 +220,8 @@ impl Frame {
 }
 
 fn rollout_of(id: RolloutId, responses: impl IntoIterator<Item = PooledResponse>) -> Rollout {
-    let (infos, contents) = responses.into_iter().map(|own| (own.info, (own.held, own.chat))).unzip();
+    let (infos, contents) =
+        responses.into_iter().map(|response| (response.info, (response.held, response.chat))).unzip();
     Rollout::new(id, 1, infos, contents)
 }
 

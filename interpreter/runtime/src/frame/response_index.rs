@@ -43,9 +43,9 @@ impl ResponseIndex {
     }
 
     /// Writes an output of these responses into that of the larger batch.
-    pub fn write(&self, output: ForwardOutput, all: &Tensor, own: &Tensor) -> Result<()> {
-        let own = own.f_to_kind(all.kind())?;
-        let _ = all.shallow_clone().f_index_copy_(0, &self.index(output).to_device(all.device()), &own)?;
+    pub fn write(&self, output: ForwardOutput, target: &Tensor, source: &Tensor) -> Result<()> {
+        let source = source.f_to_kind(target.kind())?;
+        let _ = target.shallow_clone().f_index_copy_(0, &self.index(output).to_device(target.device()), &source)?;
         Ok(())
     }
 
@@ -56,11 +56,11 @@ impl ResponseIndex {
     }
 
     /// Gathers these responses' part of an output of the larger batch.
-    pub fn gather(&self, output: ForwardOutput, all: &Tensor) -> Result<Tensor> {
-        if self.is_ascending && self.index(output).size()[0] == all.size()[0] {
-            return Ok(all.shallow_clone());
+    pub fn gather(&self, output: ForwardOutput, source: &Tensor) -> Result<Tensor> {
+        if self.is_ascending && self.index(output).size()[0] == source.size()[0] {
+            return Ok(source.shallow_clone());
         }
-        Ok(all.f_index_select(0, &self.index(output).to_device(all.device()))?)
+        Ok(source.f_index_select(0, &self.index(output).to_device(source.device()))?)
     }
 
     fn index(&self, output: ForwardOutput) -> &Tensor {

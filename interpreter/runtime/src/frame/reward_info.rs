@@ -63,12 +63,12 @@ impl Frame {
     pub fn merge_reward_info(&mut self, mut rounds: Vec<Frame>) {
         for (id, mut info) in std::mem::take(&mut rounds[0].reward_info).into_iter().collect::<BTreeMap<_, _>>() {
             let later = rounds.iter().filter_map(|round| round.reward_info.get(&id));
-            let mut all = BTreeMap::<String, Vec<f64>>::new();
-            for (name, x) in std::iter::once(&info).chain(later).flat_map(|r| &r.metrics) {
-                all.entry(name.clone()).or_default().push(*x);
+            let mut by_metric = BTreeMap::<String, Vec<f64>>::new();
+            for (name, value) in std::iter::once(&info).chain(later).flat_map(|r| &r.metrics) {
+                by_metric.entry(name.clone()).or_default().push(*value);
             }
-            let mean = |(name, xs): (String, Vec<f64>)| (name, xs.iter().sum::<f64>() / xs.len() as f64);
-            info.metrics = all.into_iter().map(mean).collect();
+            let mean = |(name, values): (String, Vec<f64>)| (name, values.iter().sum::<f64>() / values.len() as f64);
+            info.metrics = by_metric.into_iter().map(mean).collect();
             self.record_reward_info(id, info);
         }
     }

@@ -102,8 +102,8 @@ impl Response {
     /// A sampled response with its tokens and their log-probabilities. An episode has its own prompt.
     pub fn sampled(prompt: Arc<[u32]>, (tokens, logp): (Vec<u32>, Vec<f32>), episode: Option<Episode>) -> Response {
         Response {
-            prompt: episode.as_ref().map_or(prompt, |own| own.prompt[..].into()),
-            env_tokens: episode.as_ref().map_or(vec![], |own| own.env_tokens.clone()),
+            prompt: episode.as_ref().map_or(prompt, |episode| episode.prompt[..].into()),
+            env_tokens: episode.as_ref().map_or(vec![], |episode| episode.env_tokens.clone()),
             tokens,
             logp,
             routing: RoutingRecords::default(),
@@ -196,6 +196,7 @@ impl ResponseInfo {
             finished,
             ..ResponseInfo::default()
         };
+
         let Some(episode) = &response.episode else {
             return Ok(plain);
         };
@@ -214,7 +215,8 @@ impl ResponseInfo {
 }
 
 impl Rollout {
-    /// New responses, which get their identities here. They are in groups of `group` if all groups have one prompt each.
+    /// Makes a rollout, and assigns the ids of its responses. Each run of `group` responses must share a prompt; see
+    /// [`Rollout::regrouped`].
     pub fn new(
         id: RolloutId,
         group: usize,
@@ -229,7 +231,8 @@ impl Rollout {
 
     /// A rollout that one rank holds whole, with `logp` `[tokens]`.
     pub fn whole(id: RolloutId, rows: &TokenBatch, logp: &Tensor) -> Result<Rollout> {
-        let (logp, offsets) = (Vec::<f32>::try_from(logp.to_kind(tch::Kind::Float))?, rows.offsets());
+        let logp = Vec::<f32>::try_from(logp.to_kind(tch::Kind::Float))?;
+        let offsets = rows.offsets();
         let response = |r: usize| Response {
             prompt: rows.prompts[r / rows.group].clone(),
             tokens: rows.responses[r].clone(),
@@ -237,8 +240,9 @@ impl Rollout {
             logp: logp[offsets[r]..offsets[r + 1]].to_vec(),
             ..Response::default()
         };
+
         let held = Vec::from_iter((0..rows.responses.len()).map(|r| Some(Rc::new(response(r)))));
-        let infos = held.iter().flatten().map(|own| ResponseInfo::of(own, true));
+        let infos = held.iter().flatten().map(|response| ResponseInfo::of(response, true));
         let chats = vec![Conversation::user(""); held.len()];
         Ok(Rollout::new(id, rows.group, infos.collect::<Result<_>>()?, (held, chats)))
     }
@@ -252,14 +256,16 @@ impl Rollout {
         Rollout::new(parts[0].id, group, infos, (held, chats))
     }
 
-    /// This rollout in groups of `group` if each has one prompt, and else with a prompt for every response.
+    /// This rollout with the group size `group` if the responses of every such group share a prompt, and with group
+    /// size 1 otherwise.
     pub fn regrouped(self, group: usize) -> Rollout {
-        let is_alike = |of: &[ResponseInfo]| of.iter().all(|info| info.prompt_hash == of[0].prompt_hash);
-        let is_shared = group > 0 && self.infos.chunks(group).all(is_alike);
+        let shares_prompt =
+            |members: &[ResponseInfo]| members.iter().all(|info| info.prompt_hash == members[0].prompt_hash);
+        let is_shared = group > 0 && self.infos.chunks(group).all(shares_prompt);
         Rollout { group: if is_shared { group } else { 1 }, ..self }
     }
 
-    /// This rollout for a pass that does not read its routing, which then moves to no other rank.
+    /// A copy whose MoE routing is neither read nor sent to other ranks.
     pub fn without_routing(&self) -> Rollout {
         let infos = self.infos.iter().map(|info| ResponseInfo { routing_words: 0, ..*info });
         Rollout { infos: infos.collect(), ..self.clone() }
@@ -306,21 +312,21 @@ impl Rollout {
 
     /// The responses that this rank holds, with their indices.
     pub fn own(&self) -> impl Iterator<Item = (usize, &Response)> + Clone {
-        let all = self.held.iter().enumerate();
-        all.filter_map(|(r, held)| Some((r, held.as_deref()?)))
+        self.held.iter().enumerate().filter_map(|(r, held)| Some((r, held.as_deref()?)))
     }
 
     /// The sampled log-probabilities of this rank's tokens, f32 `[tokens]`.
     pub fn logp(&self) -> Tensor {
-        Tensor::from_slice(&Vec::from_iter(self.own().flat_map(|(_, own)| own.logp.iter().copied())))
+        Tensor::from_slice(&Vec::from_iter(self.own().flat_map(|(_, response)| response.logp.iter().copied())))
     }
 
     /// Whether each of this rank's tokens was sampled rather than given by `prefix:`, bool `[tokens]`; a scalar if all were.
     pub fn is_sampled(&self) -> Tensor {
-        if self.own().all(|(_, own)| own.given == 0) {
+        if self.own().all(|(_, response)| response.given == 0) {
             return Tensor::from(true);
         }
-        let flags = self.own().flat_map(|(_, own)| (0..own.tokens.len()).map(|at| at >= own.given));
+        let flags =
+            self.own().flat_map(|(_, response)| (0..response.tokens.len()).map(|position| position >= response.given));
         Tensor::from_slice(&Vec::from_iter(flags))
     }
 
@@ -328,7 +334,7 @@ impl Rollout {
     pub fn offsets(&self) -> Vec<usize> {
         let mut offsets = vec![0];
         for (r, held) in self.held.iter().enumerate() {
-            offsets.push(offsets[r] + held.as_ref().map_or(0, |own| own.tokens.len()));
+            offsets.push(offsets[r] + held.as_ref().map_or(0, |response| response.tokens.len()));
         }
         offsets
     }
@@ -338,26 +344,29 @@ impl Rollout {
         self.infos.iter().map(|info| info.tokens).sum()
     }
 
-    /// The tokens of the longest sequence. Of episodes, whose threads are separate sequences, it knows those that this rank holds.
+    /// The length of the longest sequence. Each thread of an episode is a sequence; only the episodes that this rank
+    /// holds are counted.
     pub fn longest(&self) -> usize {
         let plain = self.infos.iter().filter(|info| info.env_tokens == 0).map(|info| info.prompt_tokens + info.tokens);
-        let episodes =
-            self.own().filter(|(_, own)| !own.env_tokens.is_empty()).flat_map(|(_, own)| own.thread_lengths());
+        let episodes = self
+            .own()
+            .filter(|(_, response)| !response.env_tokens.is_empty())
+            .flat_map(|(_, response)| response.thread_lengths());
         plain.chain(episodes).max().unwrap_or(0)
     }
 
     /// The largest token id that this rank has.
     pub fn largest_token(&self) -> Option<u32> {
-        let largest = |(_, own): (usize, &Response)| {
-            let replies = own.env_tokens.iter().flat_map(|reply| &reply.tokens);
-            tokens::text_ids(own.prompt.iter().chain(&own.tokens).chain(replies)).max()
+        let largest = |(_, response): (usize, &Response)| {
+            let replies = response.env_tokens.iter().flat_map(|reply| &reply.tokens);
+            tokens::text_ids(response.prompt.iter().chain(&response.tokens).chain(replies)).max()
         };
         self.own().filter_map(largest).max()
     }
 
     /// The prompt of a response that this rank holds, as messages.
     pub fn chat(&self, response: usize) -> Conversation {
-        match self.held[response].as_ref().and_then(|own| own.episode.as_ref()) {
+        match self.held[response].as_ref().and_then(|held| held.episode.as_ref()) {
             Some(episode) if !episode.request.is_empty() => Conversation::new(episode.request.clone()),
             Some(episode) => self.chats[response].with_opening(&episode.opening),
             None => self.chats[response].clone(),

@@ -36,7 +36,7 @@ impl Contents {
 impl ResponseInfo {
     const WORDS: usize = 7;
 
-    /// i64 `[infos, 7]`, without identities.
+    /// Packs infos into i64 `[infos, 7]`, without their ids.
     pub fn pack(infos: &[ResponseInfo]) -> Tensor {
         let pair = |high: usize, low: usize| ((high as u64) << 32 | low as u64) as i64;
         let words = infos.iter().flat_map(|info| {
@@ -84,23 +84,25 @@ impl ResponseInfo {
                 reward: f64::from_bits(reward as u64),
             }
         };
+
         let words = Vec::<i64>::try_from(words.f_reshape(-1)?)?;
         Ok(words.as_chunks().0.iter().map(info).collect())
     }
 
-    /// The infos of all responses, which have these `slots` among the first `ranks` of a group. Each rank passes those of its slots.
+    /// All-gathers the infos of a rollout. `slots` assigns its responses to the first `ranks` members of `group`, and
+    /// each rank passes the infos of the responses that it holds.
     pub fn all_gather(
         (group, ranks): (Option<&dyn Group>, usize),
         slots: &[Slot],
-        own: Vec<ResponseInfo>,
+        local: Vec<ResponseInfo>,
     ) -> Result<Vec<ResponseInfo>> {
-        let mut all = own;
+        let mut infos = local;
         if let Some(group) = group {
             let holders = Vec::from_iter(slots.iter().map(|slot| slot.holder(ranks)));
-            all = ResponseInfo::unpack(&all_gather_items(group, &holders, &ResponseInfo::pack(&all))?)?;
+            infos = ResponseInfo::unpack(&all_gather_items(group, &holders, &ResponseInfo::pack(&infos))?)?;
         }
         let with_slot = |(info, slot): (ResponseInfo, &Slot)| ResponseInfo { slot: *slot, ..info };
-        Ok(all.into_iter().zip(slots).map(with_slot).collect())
+        Ok(infos.into_iter().zip(slots).map(with_slot).collect())
     }
 }
 
@@ -111,15 +113,17 @@ impl Rollout {
         for response in &routes.kept {
             moved.held[*response].clone_from(&self.held[*response]);
         }
-        let all = Vec::from_iter(0..self.infos.len());
+
+        let all_responses = Vec::from_iter(0..self.infos.len());
         let parts = Contents::ALL.into_iter().filter(|part| *part <= contents);
-        let exchange = |part| match self.packed_size(&all, part) {
+        let exchange = |part| match self.packed_size(&all_responses, part) {
             // A part that no response has needs no collective.
             0 => routes.received().map(|_| self.pack(&[], part)).collect(),
-            _ => routes.vectors(|own| self.pack(own, part), |own| self.packed_size(own, part)),
+            _ => routes.vectors(|indices| self.pack(indices, part), |indices| self.packed_size(indices, part)),
         };
         let parts = parts.map(exchange).collect::<Result<Vec<_>>>()?;
-        for (member, responses) in routes.received().enumerate().filter(|(_, own)| !own.is_empty()) {
+
+        for (member, responses) in routes.received().enumerate().filter(|(_, indices)| !indices.is_empty()) {
             moved.unpack(responses, &Vec::from_iter(parts.iter().map(|part| part[member].shallow_clone())))?;
         }
         Ok(moved)
@@ -129,35 +133,38 @@ impl Rollout {
     /// repeats the previous one, its tokens, and a position and an id for each token of the environment. A negative id
     /// before a reply is its thread.
     pub fn pack(&self, responses: &[usize], part: Contents) -> Result<Tensor> {
-        let mut encoded = vec![];
+        let mut image_bytes = vec![];
         let mut ids = vec![];
         let mut routing = vec![];
         let mut logp = vec![];
         let mut episodes = vec![];
         for (response, has_prompt) in self.with_prompts(responses) {
-            let own = self.held(response)?;
+            let held = self.held(response)?;
             match part {
                 Contents::Images => {
                     if has_prompt {
-                        images::pack(own.prompt_images(), &mut encoded)?;
+                        images::pack(held.prompt_images(), &mut image_bytes)?;
                     }
-                    images::pack(own.later_images(), &mut encoded)?;
+                    images::pack(held.later_images(), &mut image_bytes)?;
                 }
                 Contents::Tokens => {
-                    let prompt = own.prompt.iter().filter(|_| has_prompt);
-                    ids.extend(prompt.chain(&own.tokens).map(|id| *id as i32));
-                    for EnvTokens { before, tokens, thread } in &own.env_tokens {
-                        ids.extend([*before as i32, -(*thread as i32)].iter().filter(|_| *thread > 0));
+                    let prompt = held.prompt.iter().filter(|_| has_prompt);
+                    ids.extend(prompt.chain(&held.tokens).map(|id| *id as i32));
+                    for EnvTokens { before, tokens, thread } in &held.env_tokens {
+                        if *thread > 0 {
+                            ids.extend([*before as i32, -(*thread as i32)]);
+                        }
                         ids.extend(tokens.iter().flat_map(|id| [*before as i32, *id as i32]));
                     }
                 }
                 Contents::Routing => routing.extend_from_slice(&self.routing(response)?),
-                Contents::Logp => logp.extend(&own.logp),
-                Contents::Episode => episodes.push(pack_json(own.episode.as_slice())?),
+                Contents::Logp => logp.extend(&held.logp),
+                Contents::Episode => episodes.push(pack_json(held.episode.as_slice())?),
             }
         }
+
         Ok(match part {
-            Contents::Images => Tensor::f_from_data_size(&encoded, &[encoded.len() as i64 / 8], Kind::Int64)?,
+            Contents::Images => Tensor::f_from_data_size(&image_bytes, &[image_bytes.len() as i64 / 8], Kind::Int64)?,
             Contents::Tokens => Tensor::f_from_slice(&ids)?,
             Contents::Routing => Tensor::f_from_slice::<i64>(&routing)?,
             Contents::Logp => Tensor::f_from_slice::<f32>(&logp)?,
@@ -187,10 +194,12 @@ impl Rollout {
         if encoded.numel() > 0 {
             images::unpack(&Vec::<u8>::try_from(encoded.f_view_dtype(Kind::Uint8)?)?);
         }
+
         let mut ids = Vec::<i32>::try_from(&parts[Contents::Tokens as usize])?.into_iter().map(|id| id as u32);
         let mut routing = &part(Contents::Routing).map_or(Ok(vec![]), Vec::<i64>::try_from)?[..];
         let mut logp = part(Contents::Logp).map_or(Ok(vec![]), Vec::<f32>::try_from)?.into_iter();
         let mut episodes = part(Contents::Episode).map_or(Ok(vec![]), unpack_json)?.into_iter();
+
         let mut prompt: Arc<[u32]> = Arc::default();
         for (response, has_prompt) in Vec::from_iter(self.with_prompts(responses)) {
             let info = self.infos[response];
@@ -204,7 +213,8 @@ impl Rollout {
                 thread: (pairs[0][1] as i32).min(0).unsigned_abs() as usize,
                 tokens: pairs.iter().map(|[_, id]| *id).filter(|id| *id as i32 >= 0).collect(),
             };
-            let mut own = Response {
+
+            let mut unpacked = Response {
                 prompt: prompt.clone(),
                 tokens,
                 given: info.given,
@@ -214,11 +224,11 @@ impl Rollout {
                 episode: episodes.next(),
                 ..Response::default()
             };
-            // The episode also has the replies without tokens, which end a turn all the same.
-            if let Some(episode) = &own.episode {
-                own.env_tokens = episode.env_tokens.clone();
+            // Prefer the episode's replies: they include empty ones, which are not packed but still end a turn.
+            if let Some(episode) = &unpacked.episode {
+                unpacked.env_tokens = episode.env_tokens.clone();
             }
-            self.held[response] = Some(Rc::new(own));
+            self.held[response] = Some(Rc::new(unpacked));
         }
         Ok(())
     }

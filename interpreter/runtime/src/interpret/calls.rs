@@ -20,6 +20,7 @@ impl Rank<'_> {
         let job = self.setup.job;
         let node = job.graph.dag.node(id);
         let start = Instant::now();
+
         // These nodes are too quick to be announced or timed.
         let is_local = matches!(node.kind, NodeKind::Load { .. } | NodeKind::Map { .. } | NodeKind::Latest { .. });
         if !is_local {
@@ -28,6 +29,7 @@ impl Rank<'_> {
             }
             self.begin_instruction(&node.name, frame.iteration);
         }
+
         let _range = nvtx::range(&format!("call {}", node.name));
         guarded(|| {
             self.dispatch(id, node, frame)?;
@@ -40,10 +42,12 @@ impl Rank<'_> {
             self.trainer.changes.end_call();
             tch::no_grad(|| frame.env.settle(&job.graph))
         })
-        .map_err(|f| self.with_memory_forecast(id, f).at(node.span))?;
+        .map_err(|fault| self.with_memory_forecast(id, fault).at(node.span))?;
+
+        // Weight sync to an engine is reported apart from the call's time.
         if !is_local {
-            let syncing = frame.weight_sync(&node.name).unwrap_or_default().seconds();
-            frame.seconds.insert(node.name.clone(), (start.elapsed().as_secs_f64() - syncing).max(0.0));
+            let sync_seconds = frame.weight_sync(&node.name).unwrap_or_default().seconds();
+            frame.seconds.insert(node.name.clone(), (start.elapsed().as_secs_f64() - sync_seconds).max(0.0));
         }
         Ok(())
     }
@@ -118,17 +122,19 @@ impl Rank<'_> {
         let FaultKind::OutOfMemory { detail } = &fault.kind else {
             return fault;
         };
+
         let rank = self.setup.rank;
         let call = &self.setup.job.graph.dag.node(id).name;
-        let counted = self.setup.job.counted.get(rank).copied().unwrap_or(0);
-        let all = match self.setup.device {
-            Device::Cuda(ordinal) => device::memory(ordinal).map(|(_, all)| all),
+        let forecast = self.setup.job.counted.get(rank).copied().unwrap_or(0);
+        let capacity = match self.setup.device {
+            Device::Cuda(ordinal) => device::memory(ordinal).map(|(_, capacity)| capacity),
             _ => None,
         };
-        let of = all.map_or(String::new(), |all| format!(" of {}", number::bytes(all)));
+
+        let of_capacity = capacity.map_or(String::new(), |capacity| format!(" of {}", number::bytes(capacity)));
         fault.diagnostic.message = format!(
-            "`{call}` on rank {rank} ran out of memory; the plan expected {}{of}: {detail}",
-            number::bytes(counted)
+            "`{call}` on rank {rank} ran out of memory; the plan expected {}{of_capacity}: {detail}",
+            number::bytes(forecast)
         );
         fault.help(format!(
             "to use less memory, try {}; `rlhf plan` forecasts the effect",
@@ -139,10 +145,11 @@ impl Rank<'_> {
     /// The changes that would lower a call's memory, without the settings that its plan already has.
     fn memory_remedies(&self, id: NodeId) -> Vec<&'static str> {
         let Job { graph, placement, .. } = self.setup.job;
-        let layout = |id| placement.mesh(id).map(|m| m.layout).unwrap_or_default();
+        let layout = |id| placement.mesh(id).map(|mesh| mesh.layout).unwrap_or_default();
         let trains = |id| matches!(graph.dag.node(id).kind, NodeKind::Train(_));
         let samples = matches!(graph.dag.node(id).kind, NodeKind::Generate { .. });
         let keeps_optimizer = |id| trains(id) && layout(id).offload.is_none();
+
         [
             (trains(id) && !layout(id).recompute, "`recompute: true` in `place`"),
             (graph.dag.order().any(keeps_optimizer), "`offload: optimizer` on `train` in `place`"),
@@ -151,7 +158,7 @@ impl Rank<'_> {
             (true, "or more ranks"),
         ]
         .into_iter()
-        .filter_map(|(applies, way)| applies.then_some(way))
+        .filter_map(|(applies, remedy)| applies.then_some(remedy))
         .collect()
     }
 

@@ -20,7 +20,7 @@ const MIN_RESPONSES: usize = 32;
 #[derive(Default)]
 pub struct ConstantRewards {
     iterations: usize,
-    /// By the reward's index.
+    /// The history of each reward, by its index.
     histories: BTreeMap<usize, History>,
 }
 

@@ -22,14 +22,18 @@ impl Schedule<'_> {
         earlier: &BatchRows,
     ) -> Result<Vec<usize>> {
         let graph = self.setup.graph;
-        let per = graph.loads(Scope::Step).find(|(own, ..)| Some(*own) == graph.pool(data).and_then(|pool| pool.per));
+        let source_data = graph.pool(data).and_then(|pool| pool.per);
+        let source_load = graph.loads(Scope::Step).find(|(loaded, ..)| Some(*loaded) == source_data);
+        let sources = source_load.map(|(_, axis, _)| BTreeSet::from_iter(&earlier[&axis]));
+
+        // A pool per dataset offers only the rows that came from that dataset's current batch.
         let rows = self.position().pools.get(&data).into_iter().flat_map(|pool| &pool.0);
-        let sources = per.map(|(_, axis, _)| BTreeSet::from_iter(&earlier[&axis]));
-        let candidates = rows.filter(|(_, row)| sources.as_ref().is_none_or(|own| own.contains(&row.source)));
+        let candidates = rows.filter(|(_, row)| sources.as_ref().is_none_or(|sources| sources.contains(&row.source)));
         self.draw(load, candidates.map(|(number, _)| *number).collect(), &BTreeSet::new(), iteration, iteration)
     }
 
-    /// Up to a batch of distinct `candidates`. `by` takes the `pending` ones last. `key` differs between the draws from one dataset.
+    /// Draws at most one batch of distinct `candidates`. With `by`, the `pending` rows rank last. `key` seeds the draw,
+    /// and must differ between draws from one dataset.
     pub(super) fn draw(
         &self,
         (data, axis, filter): Load,
@@ -38,11 +42,12 @@ impl Schedule<'_> {
         iteration: usize,
         key: usize,
     ) -> Result<Vec<usize>> {
-        let (graph, priority) = (self.setup.graph, self.setup.graph.priority(axis));
+        let graph = self.setup.graph;
+        let priority = graph.priority(axis);
         let frame = self.candidate_frame(data, axis, iteration, candidates)?;
         let candidates = &frame.rows[&axis];
-        let numbers = |e: Option<_>| match e {
-            Some(e) => align(&expr::eval(graph, e, &frame.env)?, &[axis], &frame.env.shapes)?.numbers(),
+        let evaluate = |root: Option<_>| match root {
+            Some(root) => align(&expr::eval(graph, root, &frame.env)?, &[axis], &frame.env.shapes)?.numbers(),
             None => Ok(vec![1.0; candidates.len()]),
         };
         let stream = Stream::new(
@@ -50,27 +55,32 @@ impl Schedule<'_> {
             philox::hash(&format!("rows {}", graph.data[data.0 as usize].name)),
             key as u64,
         );
+
+        // Entries are (sort key, random tie-breaker, row); the smallest keys are drawn.
         let mut ranked = vec![];
-        for ((row, holds), x) in candidates.iter().zip(numbers(filter)?).zip(numbers(priority.map(Priority::expr))?) {
-            let u = stream.uniform(*row as u64, 0, 0);
-            let invalid = |e, help| {
-                Err(Fault::code(Code::NotFinite, format!("this is {x} for row {} in iteration {iteration}", row + 1))
-                    .at(graph.expr(e).span)
-                    .help(help))
+        let conditions = evaluate(filter)?;
+        let scores = evaluate(priority.map(Priority::expr))?;
+        for ((row, holds), score) in candidates.iter().zip(conditions).zip(scores) {
+            let uniform = stream.uniform(*row as u64, 0, 0);
+            let invalid = |root, help| {
+                let message = format!("this is {score} for row {} in iteration {iteration}", row + 1);
+                Err(Fault::code(Code::NotFinite, message).at(graph.expr(root).span).help(help))
             };
+
             match priority {
                 _ if holds == 0.0 => self.record_usage(data, *row, RowUsage::Filtered),
-                Some(Priority::Score(e)) if x.is_nan() => {
-                    return invalid(e, "a score cannot be none; `where` leaves such rows out");
+                Some(Priority::Score(root)) if score.is_nan() => {
+                    return invalid(root, "a score cannot be none; `where` leaves such rows out");
                 }
-                Some(Priority::Score(_)) => ranked.push((-x, u, *row)),
-                Some(Priority::Weight(e)) if !(x >= 0.0 && x.is_finite()) => {
-                    return invalid(e, "a weight is finite and at least 0; `clamp` keeps it so");
+                Some(Priority::Score(_)) => ranked.push((-score, uniform, *row)),
+                Some(Priority::Weight(root)) if !(score >= 0.0 && score.is_finite()) => {
+                    return invalid(root, "a weight is finite and at least 0; `clamp` keeps it so");
                 }
                 // Exponential waiting times give a weighted sample without replacement (Efraimidis and Spirakis, 2006).
-                _ => ranked.extend((x > 0.0).then(|| (-(-u).ln_1p() / x, u, *row))),
+                _ => ranked.extend((score > 0.0).then(|| (-(-uniform).ln_1p() / score, uniform, *row))),
             }
         }
+
         ranked.sort_by(|a, b| a.0.total_cmp(&b.0).then(a.1.total_cmp(&b.1)));
         if let Some(Priority::Score(_)) = priority {
             ranked.sort_by_key(|(.., row)| pending.contains(row));
@@ -109,11 +119,13 @@ impl Schedule<'_> {
     }
 
     fn whole_column(&self, data: DataId, axis: AxisId, column: usize) -> Result<Value> {
-        let (table, mut known) = (&self.setup.tables[data.0 as usize], self.whole_columns.borrow_mut());
-        if let Some(value) = known.get(&(data, column)) {
+        let table = &self.setup.tables[data.0 as usize];
+        let mut cache = self.whole_columns.borrow_mut();
+        if let Some(value) = cache.get(&(data, column)) {
             return Ok(value.clone());
         }
+
         let value = data::values(table, &[column], axis, &Vec::from_iter(0..table.rows()))?.remove(0);
-        Ok(known.entry((data, column)).or_insert(value).clone())
+        Ok(cache.entry((data, column)).or_insert(value).clone())
     }
 }

@@ -58,7 +58,8 @@ impl GpuUsage {
 
 impl Utilization {
     fn begin(&mut self) {
-        (self.sum, self.count) = (0.0, 0);
+        self.sum = 0.0;
+        self.count = 0;
     }
 
     fn add(&mut self, busy: f64) {
@@ -79,9 +80,10 @@ impl Utilization {
 /// Polls until the readings are dropped; none if NVML is missing or fails.
 fn watch(ordinal: usize, readings: &Weak<Mutex<Utilization>>) -> Option<()> {
     let nvml = Nvml::builder().lib_path(OsStr::new(NVML)).init().ok()?;
-    // The library counts all GPUs of the machine, CUDA those that this process may use.
+    // Look the GPU up by UUID: NVML numbers all GPUs of the machine, CUDA only the visible ones.
     let uuid = gpu(ordinal).and_then(|gpu| gpu.uuid()).ok()?;
     let device = nvml.device_by_uuid(uuid).ok()?;
+
     while let Some(readings) = readings.upgrade() {
         let percent = device.utilization_rates().ok()?.gpu;
         let mut readings = readings.lock().unwrap_or_else(PoisonError::into_inner);
@@ -97,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_iteration_has_the_mean_of_its_own_readings_or_the_last_one() {
+    fn utilization_is_the_iteration_mean_or_the_last_reading() {
         let mut readings = Utilization::default();
         assert_eq!(readings.mean(), None);
         readings.add(0.25);

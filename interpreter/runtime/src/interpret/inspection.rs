@@ -11,14 +11,14 @@ use crate::train;
 
 impl Rank<'_> {
     /// Warns of the iterations that `--inspect` names and that this launch does not run.
-    pub fn warn_of_unreached_inspections(&self, begun: usize) {
+    pub fn warn_of_unreached_inspections(&self, resumed_after: usize) {
         let last = self.setup.last;
         for iteration in &self.setup.job.inspect {
             let reason = match *iteration {
                 _ if !inspect::has_real_values(self.setup) => "`--only-rank` computes no real values".into(),
                 0 => "iterations count from 1".into(),
                 iteration if iteration > last => format!("the run ends after iteration {last}"),
-                iteration if iteration <= begun => format!("the run resumes after iteration {begun}"),
+                iteration if iteration <= resumed_after => format!("the run resumes after iteration {resumed_after}"),
                 _ => continue,
             };
             self.setup.warn(Fault::new(format!("`--inspect {iteration}` has no effect: {reason}")));
@@ -53,7 +53,8 @@ impl Rank<'_> {
         failure.fault
     }
 
-    /// Looks at a finished step. In a program that trains nothing, this is where it is asserted and recorded.
+    /// Checks a finished step for hidden NaNs. If the program trains nothing, also checks its assertions and records
+    /// the batch.
     pub fn inspect_step(&self, frame: &Frame) -> Result<()> {
         let setup = self.setup;
         let reporter = setup.program.reporter;

@@ -1,4 +1,4 @@
-//! The end of an iteration: the tally that the ranks exchange, and the report of rank 0.
+//! The end of an iteration: the ranks sum their tallies (bytes of weights moved, requests to save), and rank 0 reports.
 //!
 //! If ranks [overlap iterations](rlhf_plan::program::RankProgram), a rank closes one before its first update in the next, or
 //! else after its calls of the next. So sampling waits for no other model's training, and no rank gets further ahead.
@@ -22,7 +22,7 @@ use crate::save::{Position, run_lengths};
 pub struct OpenIteration {
     /// The values computed so far.
     pub frame: Frame,
-    /// The position that it began at.
+    /// The data position at the start of the iteration.
     pub before: Position,
     /// The start of its reported time.
     pub start: Instant,
@@ -30,11 +30,11 @@ pub struct OpenIteration {
     pub summary: Option<Summary>,
     /// This rank's tally, if it was sent without waiting for the others'.
     pub announced: Option<Tensor>,
-    /// Bytes of weights that all ranks have moved, once they have said so.
+    /// Bytes of weights that all ranks have moved; 0 until the tallies are summed.
     pub moved_bytes: u64,
 }
 
-/// The iteration that this rank has begun last, of at least one.
+/// The most recently started iteration. `open` must not be empty.
 pub fn newest(open: &mut VecDeque<OpenIteration>) -> &mut OpenIteration {
     let last = open.len() - 1;
     &mut open[last]
@@ -43,17 +43,17 @@ pub fn newest(open: &mut VecDeque<OpenIteration>) -> &mut OpenIteration {
 impl Rank<'_> {
     /// Agrees with the other ranks whether it is time to save. Returns the bytes of weights that all ranks have
     /// moved since the last time.
-    fn agree(&mut self) -> Result<u64> {
+    fn all_reduce_tally(&mut self) -> Result<u64> {
         let tally = self.tally();
         self.comm.all().all_reduce(&tally, Combine::Sum)?;
-        Ok(self.apply(&tally))
+        Ok(self.apply_tally(&tally))
     }
 
     /// Sends this rank's tally to all others, and waits for none.
     pub fn announce(&mut self) -> Result<Tensor> {
         let tally = self.tally();
         let parcel = vec![tally.shallow_clone()];
-        let others = self.others();
+        let others = self.other_ranks();
         guarded(|| {
             let mut others = others.iter();
             others.try_for_each(|other| self.comm.messages().send(Topic::End, &parcel, *other))
@@ -62,18 +62,18 @@ impl Rank<'_> {
     }
 
     /// Receives the others' tallies after [`Rank::announce`]. Returns the bytes of weights that all ranks have moved.
-    fn collect(&mut self, announced: Tensor) -> Result<u64> {
+    fn receive_tallies(&mut self, announced: Tensor) -> Result<u64> {
         let mut sum = announced;
         if self.comm.messages().is_fake() {
-            return Ok(self.apply(&sum));
+            return Ok(self.apply_tally(&sum));
         }
-        for other in self.others() {
+        for other in self.other_ranks() {
             let parcel = guarded(|| self.comm.messages().receive(Topic::End, other))?;
             let tally = parcel.first();
             // Not in place: this rank's tally may still be in flight.
             sum = &sum + tally.ok_or_else(|| Fault::internal("a rank has sent an empty report"))?;
         }
-        Ok(self.apply(&sum))
+        Ok(self.apply_tally(&sum))
     }
 
     /// The bytes of weights that this rank has moved since the last tally, and its two requests to save.
@@ -83,14 +83,13 @@ impl Rank<'_> {
     }
 
     /// Applies the sum of all ranks' tallies. Returns the bytes that they moved.
-    fn apply(&mut self, sum: &Tensor) -> u64 {
+    fn apply_tally(&mut self, sum: &Tensor) -> u64 {
         self.saver.agreed([1, 2].map(|i| sum.int64_value(&[i]) > 0));
         sum.int64_value(&[0]) as u64
     }
 
-    fn others(&self) -> Vec<usize> {
-        let own = self.setup.rank;
-        (0..self.setup.world_size).filter(|rank| *rank != own).collect()
+    fn other_ranks(&self) -> Vec<usize> {
+        (0..self.setup.world_size).filter(|rank| *rank != self.setup.rank).collect()
     }
 
     /// Closes the iteration before the newest, if it is still open.
@@ -103,16 +102,20 @@ impl Rank<'_> {
         let Some(oldest) = open.front_mut() else {
             return Ok(());
         };
+
         let iteration = oldest.frame.iteration;
         self.timeline.gather(iteration, self.comm.messages())?;
         oldest.moved_bytes = match oldest.announced.take() {
-            Some(announced) => self.collect(announced)?,
-            None => self.agree()?,
+            Some(announced) => self.receive_tallies(announced)?,
+            None => self.all_reduce_tally()?,
         };
+
         // An iteration without an update is not committed yet, and a reported one is never taken back.
         self.watchdog.stop().commit(iteration)?;
         self.watchdog.stop().finished(iteration);
-        open.pop_front().map_or(Ok(()), |oldest| self.report(oldest, open.front()))?;
+        if let Some(oldest) = open.pop_front() {
+            self.report(oldest, open.front())?;
+        }
 
         if open.is_empty() {
             self.timeline.realign(iteration, self.comm.messages())?;
@@ -124,20 +127,26 @@ impl Rank<'_> {
     /// Reports an iteration that all ranks have finished. Only rank 0 has the program's metrics.
     /// If the `next` iteration has begun, the reported time ends at its start.
     pub fn report(&mut self, mut ended: OpenIteration, next: Option<&OpenIteration>) -> Result<()> {
-        let moved_bytes = ended.announced.take().map_or(Ok(ended.moved_bytes), |announced| self.collect(announced))?;
-        let (mut frame, is_alone) = (ended.frame, self.setup.job.only_rank.is_some());
+        let moved_bytes = match ended.announced.take() {
+            Some(announced) => self.receive_tallies(announced)?,
+            None => ended.moved_bytes,
+        };
+        let mut frame = ended.frame;
+        let has_fake_peers = self.setup.job.only_rank.is_some();
         let Summary { mut report, samples, lengths } = match ended.summary {
             Some(summary) => summary,
             // A rank with fake peers logs its own times.
-            None if is_alone => {
+            None if has_fake_peers => {
                 Summary { report: frame.report(), samples: vec![], lengths: run_lengths(self.setup, &frame) }
             }
             None if self.setup.rank == 0 => self.receive_summary()?,
             None => return Ok(()),
         };
+
         frame.metrics.clone_from(&report.metrics);
         self.trainer.warn_of_zero_gradients(&frame);
         self.saver.log_samples(&samples, &lengths);
+
         report.seconds.extend(frame.seconds);
         report.moved_bytes = moved_bytes;
         report.total_seconds = (next.map_or_else(Instant::now, |next| next.start) - ended.start).as_secs_f64();
@@ -145,6 +154,7 @@ impl Rank<'_> {
             gpu_usage.read(&mut report);
             gpu_usage.begin();
         }
+
         self.saver.log_metrics("step", &report);
         self.timeline.write(lengths);
         events::emit(Event::Iteration(report));

@@ -1,4 +1,4 @@
-//! This rank's counts by call, and the file that reports them.
+//! This rank's performance counters (tokens, passes, bytes sent) by call, and the file that reports them.
 
 use std::path::Path;
 
@@ -42,7 +42,9 @@ impl Ledger {
 
     /// Writes the counts into a run directory.
     pub fn write(mut self, out: &Path, saved_bytes: u64) -> std::io::Result<()> {
-        (self.rank.peak_memory, self.rank.saved_bytes) = (device::peak_memory(), saved_bytes);
+        self.rank.peak_memory = device::peak_memory();
+        self.rank.saved_bytes = saved_bytes;
+
         untrusted::folder(&out.join(RANKS))?;
         let json = serde_json::to_vec(&self.rank)?;
         disk::put(&out.join(rank_counts(self.rank.rank)), &json)

@@ -28,14 +28,17 @@ impl Schedule<'_> {
         let Some(depth) = calls().map(|node| graph.staleness(node).lookahead()).max() else {
             return Ok(None);
         };
+
         let prompts = BTreeSet::from_iter(calls().flat_map(|node| node.kind.exprs()).flat_map(|e| graph.unfolded(e)));
         let rounds = graph.refill.filter(|refill| refill.rows == axis).map_or(1, |refill| refill.rounds);
         let is_adaptive = graph.priority(axis).is_some_and(|priority| {
             graph.unfolded(priority.expr()).iter().any(|e| matches!(graph.expr(*e).op, Op::State(_)))
         });
-        let usable = (self.setup.scheduled + 1 - iteration).saturating_mul(rounds);
+
+        // Fill the queue, but not beyond the end of the run.
+        let remaining_batches = (self.setup.scheduled + 1 - iteration).saturating_mul(rounds);
         let queue = position.queues.entry(graph.data[data.0 as usize].name.clone()).or_default();
-        while queue.len() < usable.min(depth + 1) {
+        while queue.len() < remaining_batches.min(depth + 1) {
             let number = queue.back().map_or((iteration - 1) * rounds + round + 1, |last| last.number + 1);
             // With `rounds:` the iteration that will use a batch is not known.
             let prompt_iteration = if rounds == 1 { number } else { iteration };
@@ -46,6 +49,7 @@ impl Schedule<'_> {
                 Err(fault) if fault.diagnostic.code == Code::TooFewRows && !queue.is_empty() => break,
                 rows => rows?,
             };
+
             let mut batch = QueuedBatch {
                 number,
                 rows,
@@ -53,6 +57,8 @@ impl Schedule<'_> {
                 reached: vec![iteration; depth + 1],
                 ..QueuedBatch::default()
             };
+
+            // Snapshot the states that the prompts read, so that the prompts stay fixed while the batch is queued.
             for (id, value) in self.frame(prompt_iteration, [(axis, batch.rows.clone())].into())?.env.states {
                 if prompts.iter().any(|e| graph.expr(*e).op == Op::State(id)) {
                     batch.states.insert(id.0, value.numbers()?.into_iter().map(f64::to_bits).collect());
@@ -60,21 +66,23 @@ impl Schedule<'_> {
             }
             queue.push_back(batch);
         }
+
         let mut batches = vec![];
-        for (at, batch) in queue.iter_mut().enumerate() {
-            batch.reached[at] = iteration;
+        for (index, batch) in queue.iter_mut().enumerate() {
+            batch.reached[index] = iteration;
             batches.push((batch.clone(), self.prompt_frame(batch, axis, &prompts)?));
         }
         queue.pop_front();
         Ok(Some(batches))
     }
 
-    /// Draws the queued batches of a dataset again: their row numbers mean other rows now, or none.
+    /// Redraws the queued batches of a dataset that has changed, since their row numbers are no longer valid.
     pub(super) fn redraw_queue(&self, load @ (data, ..): Load, position: &mut Position) -> Result<()> {
         let name = &self.setup.graph.data[data.0 as usize].name;
         let Some((queue, cursor)) = position.queues.get_mut(name).zip(position.cursors.get_mut(name)) else {
             return Ok(());
         };
+
         *cursor = cursor.saturating_sub(queue.iter().map(|batch| batch.rows.len()).sum());
         let mut pending = BTreeSet::new();
         for mut batch in std::mem::take(queue) {
@@ -94,6 +102,8 @@ impl Schedule<'_> {
     fn prompt_frame(&self, batch: &QueuedBatch, axis: AxisId, prompts: &BTreeSet<ExprRef>) -> Result<Frame> {
         let graph = self.setup.graph;
         let mut frame = self.frame_over(batch.iteration, axis, batch.rows.clone())?;
+
+        // Restore the states from the time when the batch was queued.
         for (StateId(id), value) in &mut frame.env.states {
             let Some(bits) = batch.states.get(id) else {
                 continue;
@@ -105,6 +115,7 @@ impl Schedule<'_> {
                 _ => Value::num(value.axes.clone(), &numbers),
             };
         }
+
         for name in prompts {
             if let (Op::Value(id), Some(definition)) = (&graph.expr(*name).op, graph.definition(*name)) {
                 let value = expr::eval(graph, definition, &frame.env)?;

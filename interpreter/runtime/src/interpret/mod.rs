@@ -53,7 +53,7 @@ use ledger::Ledger;
 use schedule::Schedule;
 use truncation::TruncationCounts;
 
-/// One rank of a run. Each part owns its state, and the loop hands it what it needs of the others.
+/// One rank of a run. Each component owns its state; the loop passes it references to the others.
 struct Rank<'a> {
     setup: &'a Setup<'a>,
     watchdog: &'a Watchdog,
@@ -84,31 +84,35 @@ pub fn run(job: &Job, rank_args: Option<&RankArgs>, stop: &Arc<AtomicBool>) -> R
         heartbeat: meeting.rank_args.is_some().then_some(FaultPolicy::from_env()?.heartbeat_timeout),
     };
     let watchdog = &Watchdog::start(&*meeting.world, meeting.hosts.clone(), meeting.device, limits, stop.clone());
+
     let setup = &mut None;
     let started = guarded(move || Rank::start(job, meeting, watchdog, setup));
     let mut rank = started.map_err(|fault| watchdog.explain(fault))?;
     rank.timeline.end_between("load models");
     events::emit(Event::Ready { iterations: rank.setup.last, done: rank.saver.resumed().iteration });
+
     let mut open = VecDeque::new();
     let fault = guarded(|| rank.training_loop(&mut open)).err();
-    let ended = guarded(|| rank.shut_down(fault, open));
+    let outcome = guarded(|| rank.shut_down(fault, open));
+
     watchdog.end();
     rank.timeline.flush();
-    // Workers, and what they have started, end before anybody hears that the run is over.
+    // Stop the workers and their child processes before reporting that the run is over.
     drop((rank.rewards, rank.generator));
     if rank.setup.world_size > 1 {
         rank.ledger.attribute(OTHER);
         // A failure to write the counts does not fail a run that has saved.
         let _ = rank.ledger.write(job.out.as_ref(), rank.saver.saved_bytes());
     }
-    let verdict = ended?;
+
+    let verdict = outcome?;
     rank.schedule.report_rows(rank.saver.resumed().iteration);
     events::emit(Event::Done {
         iteration: verdict.iteration,
         stopped: verdict.is_stopped,
         complete: verdict.is_complete,
         peak_memory: match rank.setup.device {
-            Device::Cuda(ordinal) => device::memory(ordinal).map_or(0, |(taken, _)| taken),
+            Device::Cuda(ordinal) => device::memory(ordinal).map_or(0, |(used, _)| used),
             _ => device::peak_memory(),
         },
     });
@@ -116,16 +120,17 @@ pub fn run(job: &Job, rank_args: Option<&RankArgs>, stop: &Arc<AtomicBool>) -> R
 }
 
 impl Rank<'_> {
-    /// All iterations with their evaluations. If it fails, `open` has those that a save may need.
+    /// Runs all iterations and evaluations. On failure, `open` keeps the unreported iterations for the last save.
     fn training_loop(&mut self, open: &mut VecDeque<OpenIteration>) -> Result<()> {
         let last = self.setup.last;
-        let begun = self.saver.resumed().iteration;
-        self.watchdog.stop().finished(begun);
-        self.warn_of_unreached_inspections(begun);
+        let resumed_after = self.saver.resumed().iteration;
+        self.watchdog.stop().finished(resumed_after);
+        self.warn_of_unreached_inspections(resumed_after);
         if !self.saver.resumed().evaluated {
-            self.evaluate_and_save(begun, open)?;
+            self.evaluate_and_save(resumed_after, open)?;
         }
-        for iteration in begun + 1..=last {
+
+        for iteration in resumed_after + 1..=last {
             // Sample, score and train.
             self.watchdog.stop().reaches(iteration)?;
             let range = nvtx::range("iteration");
@@ -146,17 +151,20 @@ impl Rank<'_> {
         Ok(())
     }
 
-    /// Runs the evaluations after an iteration, then saves on all ranks together if that is due. After the last iteration `run` saves,
-    /// except that a rank with fake peers tries the save of mid-run, which takes more memory.
+    /// Runs the evaluations after an iteration, then saves a checkpoint if one is due. The save after the last
+    /// iteration is left to `shut_down`. Under `--only-rank` it happens here too, to measure a mid-run save, which
+    /// takes more memory.
     fn evaluate_and_save(&mut self, iteration: usize, open: &mut VecDeque<OpenIteration>) -> Result<()> {
         let job = self.setup.job;
-        self.evaluations(iteration)?;
+        self.run_evaluations(iteration)?;
         self.timeline.end_between("log metrics");
+
         let is_due = iteration > 0 && (self.setup.evaluates_after(iteration) || self.saver.is_due());
         let has_next_iteration = iteration < self.setup.last || job.only_rank.is_some();
         if !is_due || !has_next_iteration || job.no_save {
             return Ok(());
         }
+
         // A run that resumes here needs the metrics of all earlier iterations.
         self.close(open)?;
         self.watchdog.stop().reaches(iteration + 1)?;
@@ -182,38 +190,42 @@ impl Rank<'_> {
         {
             gpu_usage.begin();
         }
+
         let before = self.schedule.position().clone();
         let mut position = before.clone();
         let frame = self.schedule.step_frame(iteration, &mut position, None)?;
         self.timeline.end_in_step("read batch");
         open.push_back(OpenIteration { frame, before, start, summary: None, announced: None, moved_bytes: 0 });
 
-        let own = newest(open);
-        self.refresh_prefetched(&mut own.frame)?;
-        let done = self.refill(&mut own.frame, &mut position)?;
-        if done > 0 {
+        let current = newest(open);
+        self.refresh_prefetched(&mut current.frame)?;
+        let executed = self.refill(&mut current.frame, &mut position)?;
+        if executed > 0 {
             self.timeline.end_in_step("join rounds");
         }
-        let reads = program.step[done..].iter().take_while(|instruction| !self.is_update(**instruction)).count();
-        let (reads, updates) = program.step[done..].split_at(reads);
-        self.run_list(reads, Scope::Step, &mut own.frame)?;
+
+        // Sample and score: run everything before the first update.
+        let remaining = &program.step[executed..];
+        let first_update = remaining.iter().take_while(|instruction| !self.is_update(**instruction)).count();
+        let (reads, updates) = remaining.split_at(first_update);
+        self.run_list(reads, Scope::Step, &mut current.frame)?;
 
         // No model changes before all ranks have finished the previous iteration, so a failure leaves updates of one at most.
         if !updates.is_empty() {
             self.close_previous(open)?;
         }
-        let own = newest(open);
-        self.run_list(updates, Scope::Step, &mut own.frame)?;
+        let current = newest(open);
+        self.run_list(updates, Scope::Step, &mut current.frame)?;
 
-        self.inspect_step(&own.frame)?;
-        own.summary = self.summarize(&mut own.frame)?;
+        self.inspect_step(&current.frame)?;
+        current.summary = self.summarize(&mut current.frame)?;
         self.timeline.end_in_step("compute metrics");
         self.timeline.submit(iteration, self.comm.messages())?;
-        self.schedule.advance(position, &mut own.frame);
-        own.announced = program.overlaps.then(|| self.announce()).transpose()?;
+        self.schedule.advance(position, &mut current.frame);
+        current.announced = program.overlaps.then(|| self.announce()).transpose()?;
 
         // The frame may stay open during the next iteration, whose calls need the memory of its hidden states.
-        own.frame.env.distributions.clear();
+        current.frame.env.distributions.clear();
         self.close_previous(open)
     }
 
@@ -268,7 +280,7 @@ impl Rank<'_> {
     }
 
     /// Runs the evaluations that are due after an iteration.
-    fn evaluations(&mut self, iteration: usize) -> Result<()> {
+    fn run_evaluations(&mut self, iteration: usize) -> Result<()> {
         let mut report = Report { iteration, ..Report::default() };
         let mut stored_rows = vec![];
         for (index, eval) in self.setup.graph.evals.iter().enumerate() {
@@ -276,11 +288,14 @@ impl Rank<'_> {
                 continue;
             }
             self.watchdog.stop().reaches(iteration + 1)?;
+
             let start = Instant::now();
             let rows = self.schedule.eval_rows(index);
             let mut frame = self.schedule.frame(iteration, rows)?;
             let scope = Scope::Eval(index as u32);
             self.run_list(&self.setup.program.evals[index], scope, &mut frame)?;
+
+            // Only the first section computes metrics.
             if self.setup.program.section(self.setup.rank).start > 0 {
                 continue;
             }
@@ -289,12 +304,12 @@ impl Rank<'_> {
             }
             stored_rows.extend(evaluation_rows(self.setup, index, &mut frame)?);
 
-            let part = frame.report();
-            report.metrics.extend(part.metrics);
-            report.seconds.extend(part.seconds);
+            let eval_report = frame.report();
+            report.metrics.extend(eval_report.metrics);
+            report.seconds.extend(eval_report.seconds);
             report.total_seconds += start.elapsed().as_secs_f64();
-            report.sampled_tokens += part.sampled_tokens;
-            report.engine_bytes += part.engine_bytes;
+            report.sampled_tokens += eval_report.sampled_tokens;
+            report.engine_bytes += eval_report.engine_bytes;
         }
 
         self.saver.log_evaluation_rows(iteration, &stored_rows);

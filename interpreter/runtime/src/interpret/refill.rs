@@ -1,7 +1,8 @@
 //! Dynamic sampling (`rounds:`): the beginning of the step runs for one batch after another until enough rows meet a condition.
 //!
-//! Then it runs once more for all these rows together. The results of models and rewards are concatenated on the ranks that
-//! hold them, and what they have read keeps its value; all else is computed anew. The rest of the step sees one large batch.
+//! The rounds are then joined into one large batch for the rest of the step. Results of models and rewards are
+//! concatenated on the ranks that hold them, and their inputs keep the values of their round. All other values are
+//! recomputed.
 
 use rlhf_graph::{Graph, Refill, Scope};
 use rlhf_plan::program::Instruction;
@@ -22,31 +23,36 @@ impl Rank<'_> {
         let Some((refill, node)) = graph.refill.zip(condition) else {
             return Ok(0);
         };
-        let before = step.iter().take_while(|i| **i != Instruction::Call(node));
-        let list = &step[..=before.count()];
-        let mut rounds = self.rounds(refill, list, frame, position)?;
 
+        let condition_index = step.iter().take_while(|instruction| **instruction != Instruction::Call(node)).count();
+        let list = &step[..=condition_index];
+        let mut rounds = self.run_rounds(refill, list, frame, position)?;
+
+        // Make one frame over the rows of all rounds.
         let mut rows = frame.rows.clone();
-        let all = rounds.iter().flat_map(|round| &round.rows[&refill.rows]);
-        rows.insert(refill.rows, all.copied().collect());
+        let drawn_rows = rounds.iter().flat_map(|round| &round.rows[&refill.rows]);
+        rows.insert(refill.rows, drawn_rows.copied().collect());
         *frame = Frame { lookahead: frame.lookahead.clone(), ..self.schedule.frame(frame.iteration, rows)? };
         for (id, rollout) in rounds.iter().flat_map(|round| &round.rollouts) {
             frame.joined_slots.entry(*id).or_default().extend(rollout.infos.iter().map(|info| info.slot));
         }
         frame.env.has_unscored = rounds.iter().any(|round| round.env.has_unscored);
-        keep_inputs(graph, &mut rounds, frame)?;
+        pin_inputs(graph, &mut rounds, frame)?;
+
+        // Recompute local values, and concatenate the results of models and rewards.
         for &instruction in list {
             match instruction {
                 Instruction::Call(id) if self.setup.job.placement.mesh(id).is_none() => self.call(id, frame)?,
                 Instruction::Receive { node, from } if self.setup.program.senders(node)[0] != from => {}
                 Instruction::Call(id) | Instruction::Receive { node: id, .. } => {
                     let node = graph.dag.node(id);
-                    join_rounds(self.setup, node, &rounds, frame).map_err(|f| f.at(node.span))?
+                    join_rounds(self.setup, node, &rounds, frame).map_err(|fault| fault.at(node.span))?
                 }
                 _ => {}
             }
         }
         frame.env.pinned.clear();
+
         for (name, seconds) in rounds.iter().flat_map(|round| &round.seconds) {
             *frame.seconds.entry(name.clone()).or_default() += seconds;
         }
@@ -59,14 +65,15 @@ impl Rank<'_> {
     }
 
     /// Runs the rounds, at least one, and returns their frames.
-    fn rounds(
+    fn run_rounds(
         &mut self,
         refill: Refill,
         list: &[Instruction],
         first: &Frame,
         position: &mut Position,
     ) -> Result<Vec<Frame>> {
-        let (mut rounds, mut kept) = (vec![], 0);
+        let mut rounds = vec![];
+        let mut kept = 0;
         loop {
             let mut frame = match rounds.last() {
                 None => Frame {
@@ -77,6 +84,7 @@ impl Rank<'_> {
                 before => self.schedule.step_frame(first.iteration, position, before)?,
             };
             self.run_list(list, Scope::Step, &mut frame)?;
+
             let holds = frame.env.values[&refill.condition].numbers()?;
             kept += holds.iter().sum::<f64>() as usize;
             rounds.push(frame);
@@ -87,8 +95,9 @@ impl Rank<'_> {
     }
 }
 
-/// Gives the `joined` frame the inputs of calls that it would compute differently than their rounds did. Collective over the section.
-fn keep_inputs(graph: &Graph, rounds: &mut [Frame], joined: &mut Frame) -> Result<()> {
+/// Pins the inputs of calls in the `joined` frame to the values that they had in their rounds, where recomputing would
+/// change them. Collective over the section.
+fn pin_inputs(graph: &Graph, rounds: &mut [Frame], joined: &mut Frame) -> Result<()> {
     for (id, first) in &rounds[0].read_ahead {
         let parts = Vec::from_iter(rounds.iter().map(|round| (round.read_ahead[id].clone(), &round.env.shapes)));
         let value = match graph.refilled_axis(&first.axes) {
@@ -97,18 +106,19 @@ fn keep_inputs(graph: &Graph, rounds: &mut [Frame], joined: &mut Frame) -> Resul
         };
         joined.read_ahead.insert(*id, value);
     }
-    for e in graph.per_round_exprs() {
-        let ty = &graph.expr(e).ty;
+
+    for input in graph.per_round_exprs() {
+        let ty = &graph.expr(input).ty;
         // A section has only the values that its own calls need.
-        let Some(position) = graph.refilled_axis(&ty.axes).filter(|_| rounds[0].env.knows(graph, e)) else {
+        let Some(position) = graph.refilled_axis(&ty.axes).filter(|_| rounds[0].env.knows(graph, input)) else {
             continue;
         };
         let mut parts = vec![];
         for Frame { env, .. } in rounds.iter_mut() {
-            let value = tch::no_grad(|| expr::eval_kept(graph, e, env))?;
+            let value = tch::no_grad(|| expr::eval_kept(graph, input, env))?;
             parts.push((value.gathered(&env.shapes)?, &env.shapes));
         }
-        joined.env.pinned.insert(e, concat(&parts, position, ty.elem)?);
+        joined.env.pinned.insert(input, concat(&parts, position, ty.elem)?);
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! The status lines that say how many rows a run uses of those given, and which of their columns.
 //!
-//! The number follows from the run's length, and is said at the start. Where `where`, `by`, `weight` or `rounds:` decide as the run
-//! goes, that is an upper bound, and the count follows at the end.
+//! The number of rows follows from the run's length, and is printed at the start. If `where`, `by`, `weight` or
+//! `rounds:` choose rows at run time, it is an upper bound, and the exact count is printed at the end.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ use crate::data::{self, Order};
 use crate::events;
 use crate::fault::Fault;
 
-/// The furthest that a row has come since the ranks started.
+/// The use of a row since the ranks started. A later variant overrides an earlier one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum RowUsage {
     Unread,
@@ -51,7 +51,7 @@ impl Schedule<'_> {
         }
     }
 
-    /// Names what the other datasets ignore, unless the training rows have that too.
+    /// Reports the ignored columns of held-out datasets, unless the line about the training data already names them.
     fn announce_held_out(&self) {
         let loads = self.reported_loads().into_iter().filter(|_| self.setup.last > 0);
         let training = Vec::from_iter(loads.map(|(data, ..)| self.data_use(data)).chain([DataUse::default()]));
@@ -66,7 +66,7 @@ impl Schedule<'_> {
         }
     }
 
-    /// The account of all rows of a dataset, under the chat template of the first call that tokenizes.
+    /// A summary of what is read from a dataset, under the chat template of the first call that tokenizes.
     fn data_use(&self, data: DataId) -> DataUse {
         let graph = self.setup.graph;
         let tokenizer = graph.kinds().find_map(|kind| match kind {
@@ -92,7 +92,9 @@ impl Schedule<'_> {
                 ("skipped by `where`", number_of(RowUsage::Filtered)),
                 ("not drawn", number_of(RowUsage::Unread)),
             ] {
-                text.extend((rows > 0).then(|| format!("; {rows} {reason}")));
+                if rows > 0 {
+                    text += &format!("; {rows} {reason}");
+                }
             }
             events::emit(Event::Note { text });
         }
@@ -119,13 +121,13 @@ impl Schedule<'_> {
         let batch = self.setup.graph.most(axis).unwrap_or(1);
         let iterations = self.setup.last;
 
-        let is_bound = self.is_chosen_at_run_time(load);
-        let used = if is_bound {
+        let is_upper_bound = self.is_chosen_at_run_time(load);
+        let used = if is_upper_bound {
             rows.min(iterations.saturating_mul(batch).saturating_mul(self.rounds(load)))
         } else {
             distinct_rows(self.order(data), rows, batch, iterations)
         };
-        let bound = if is_bound { "at most " } else { "" };
+        let bound = if is_upper_bound { "at most " } else { "" };
         let share = self.share_of_rows(data, used);
         let mut text = format!("data  {bound}{share}, in {} of {batch}", count(iterations, "iteration"));
 
@@ -136,7 +138,7 @@ impl Schedule<'_> {
         let remainder = rows % batch;
         if iterations < epoch {
             text += &format!("; an epoch would take {epoch}");
-        } else if epoch > 0 && remainder > 0 && (used < rows || !is_bound) {
+        } else if epoch > 0 && remainder > 0 && (used < rows || !is_upper_bound) {
             text += &format!("; an epoch leaves out {}, too few for a batch", count(remainder, "row"));
         }
         text

@@ -60,6 +60,8 @@ impl<'a> Schedule<'a> {
             whole_columns: RefCell::default(),
             row_usage: RefCell::default(),
         };
+
+        // Fail early if a dataset is too small.
         for (data, axis, _) in setup.graph.loads(Scope::Step).filter(|(data, ..)| setup.graph.pool(*data).is_none()) {
             schedule.batch_at(data, axis, 0)?;
         }
@@ -90,6 +92,7 @@ impl<'a> Schedule<'a> {
                 self.position.pools.entry(data).or_default().extend(rows, pool);
             }
         }
+
         let graph = self.setup.graph;
         for (data, axis, _) in graph.loads(Scope::Step) {
             frame.rows[&axis].iter().for_each(|row| self.record_usage(data, *row, RowUsage::Used));
@@ -114,6 +117,7 @@ impl<'a> Schedule<'a> {
         for (axis, rows) in &rows {
             env.shapes.set(*axis, rows.len());
         }
+
         let graph = self.setup.graph;
         let pools = graph.loads(Scope::Step).filter(|(data, ..)| graph.pool(*data).is_some());
         let pool_rows = pools.filter_map(|(data, axis, _)| {
@@ -123,30 +127,31 @@ impl<'a> Schedule<'a> {
     }
 
     /// A frame over rows of one dataset, its columns loaded.
-    pub fn frame_over(&self, iteration: usize, of: AxisId, rows: Vec<usize>) -> Result<Frame> {
+    pub fn frame_over(&self, iteration: usize, row_axis: AxisId, rows: Vec<usize>) -> Result<Frame> {
         let graph = self.setup.graph;
-        let mut frame = self.frame(iteration, [(of, rows)].into())?;
+        let mut frame = self.frame(iteration, [(row_axis, rows)].into())?;
         for id in graph.dag.order() {
             if let NodeKind::Load { data, axis, columns, .. } = &graph.dag.node(id).kind
-                && *axis == of
+                && *axis == row_axis
             {
-                frame.load((graph, &self.setup.tables[data.0 as usize]), of, columns)?;
+                frame.load((graph, &self.setup.tables[data.0 as usize]), row_axis, columns)?;
             }
         }
         Ok(frame)
     }
 
-    /// The states as a frame over some rows reads them.
+    /// The values of all states, with per-row states restricted to `rows`.
     fn states_at(&self, rows: &BatchRows) -> Result<HashMap<StateId, Value>> {
-        let (graph, mut states) = (self.setup.graph, self.position.states.clone());
+        let graph = self.setup.graph;
+        let mut states = self.position.states.clone();
         for node in graph.dag.order() {
             if let NodeKind::Load { data, axis, .. } = graph.dag.node(node).kind
                 && let Some(rows) = rows.get(&axis)
             {
                 let rows = Tensor::f_from_slice(&rows.iter().map(|row| *row as i64).collect::<Vec<_>>())?;
-                let is_own = |id: &StateId| graph.states[id.0 as usize].per == Some(data);
-                for (id, all) in self.position.states.iter().filter(|(id, _)| is_own(id)) {
-                    states.insert(*id, Value::new(vec![axis], all.data.take(&rows)?));
+                let is_per_row = |id: &StateId| graph.states[id.0 as usize].per == Some(data);
+                for (id, state) in self.position.states.iter().filter(|(id, _)| is_per_row(id)) {
+                    states.insert(*id, Value::new(vec![axis], state.data.take(&rows)?));
                 }
             }
         }
@@ -159,6 +164,7 @@ impl<'a> Schedule<'a> {
         let may_be_unscored = frame.env.has_unscored && expr::reads_score(graph, value);
         let mut value = tch::no_grad(|| expr::eval(graph, value, &frame.env))?;
         let numbers = value.numbers()?;
+
         // A state keeps its value where no response was scored.
         let is_unscored = |number: &f64| may_be_unscored && number.is_nan();
         if let Some(number) = numbers.iter().find(|number| !number.is_finite() && !is_unscored(number)) {
@@ -166,55 +172,60 @@ impl<'a> Schedule<'a> {
             return Err(Fault::code(Code::NotFinite, message)
                 .help("every later iteration would read it; `if` or `clamp` keeps it finite"));
         }
+
+        // A per-row state changes only at the rows of this batch.
         let State { per, key, .. } = graph.states[state.0 as usize];
         if let Some((data, batch, _)) = graph.loads(Scope::Step).find(|(data, ..)| Some(*data) == per) {
-            let mut all = self.position.states[&state].numbers()?;
+            let mut per_row = self.position.states[&state].numbers()?;
             let rows = frame.data_rows(graph, *value.axes.first().unwrap_or(&batch))?;
             let written =
                 rows.into_iter().zip(numbers.iter().copied().cycle()).filter(|(_, number)| !is_unscored(number));
             match key {
-                Some(column) => set_by_key(&mut all, written, &self.row_keys(data, batch, column)?),
-                None => written.for_each(|(row, number)| all[row] = number),
+                Some(column) => set_by_key(&mut per_row, written, &self.row_keys(data, batch, column)?),
+                None => written.for_each(|(row, number)| per_row[row] = number),
             }
-            let all = Tensor::f_from_slice(&all)?;
+            let per_row = Tensor::f_from_slice(&per_row)?;
             value = match value.data {
-                Data::Bool(_) => Value::bool(vec![], &all),
-                _ => Value::num(vec![], &all),
+                Data::Bool(_) => Value::bool(vec![], &per_row),
+                _ => Value::num(vec![], &per_row),
             };
         } else if numbers.iter().any(is_unscored) {
             value = frame.env.states[&state].clone();
         }
+
         frame.next.insert(state, value);
         Ok(())
     }
 
-    /// The frame of an iteration, with the next batch of each dataset. The round after `before` has a new batch only of the rows
-    /// that `rounds:` refills.
-    pub fn step_frame(&self, iteration: usize, position: &mut Position, before: Option<&Frame>) -> Result<Frame> {
+    /// The frame of an iteration, with the next batch of each dataset. `previous` is the previous round of `rounds:`, if
+    /// any; then only the refilled dataset advances.
+    pub fn step_frame(&self, iteration: usize, position: &mut Position, previous: Option<&Frame>) -> Result<Frame> {
         let graph = self.setup.graph;
-        let mut rows = before.map_or(BatchRows::new(), |before| before.rows.clone());
-        let mut read_ahead = before.map_or(HashMap::new(), |before| before.read_ahead.clone());
+        let mut rows = previous.map_or(BatchRows::new(), |previous| previous.rows.clone());
+        let mut read_ahead = previous.map_or(HashMap::new(), |previous| previous.read_ahead.clone());
         let mut lookahead = BTreeMap::new();
-        let round = before.map_or(0, |before| before.round + 1);
-        let earlier = before
-            .zip(graph.refill)
-            .into_iter()
-            .flat_map(|(before, refill)| before.earlier_rows.iter().chain(&before.rows[&refill.rows]));
-        let earlier_rows = BTreeSet::from_iter(earlier.copied());
+        let round = previous.map_or(0, |previous| previous.round + 1);
+        let mut earlier_rows = BTreeSet::new();
+        if let (Some(previous), Some(refill)) = (previous, graph.refill) {
+            earlier_rows.extend(previous.earlier_rows.iter().chain(&previous.rows[&refill.rows]).copied());
+        }
+
         for load @ (data, axis, _) in graph.loads(Scope::Step) {
-            if before.is_some() && graph.refill.is_none_or(|refill| refill.rows != axis) {
+            if previous.is_some() && graph.refill.is_none_or(|refill| refill.rows != axis) {
                 continue;
             }
             if graph.pool(data).is_some() {
                 rows.insert(axis, self.pool_batch(load, iteration, &rows)?);
             } else if let Some(queue) = self.advance_queue(load, (iteration, round), &earlier_rows, position)? {
-                rows.insert(axis, queue[0].0.rows.clone());
-                read_ahead.extend(queue[0].1.read_ahead.clone());
+                let (oldest, prompt_frame) = &queue[0];
+                rows.insert(axis, oldest.rows.clone());
+                read_ahead.extend(prompt_frame.read_ahead.clone());
                 lookahead.insert(axis, queue.into());
             } else {
                 rows.insert(axis, self.next_batch(load, iteration, &earlier_rows, &mut position.cursors)?);
             }
         }
+
         let mut frame = Frame { round, earlier_rows, lookahead, read_ahead, ..self.frame(iteration, rows)? };
         frame.env.random.round = frame.round;
         Ok(frame)
@@ -230,19 +241,19 @@ impl<'a> Schedule<'a> {
     ) -> Result<Vec<usize>> {
         let graph = self.setup.graph;
         let cursor = cursors.entry(graph.data[data.0 as usize].name.clone()).or_default();
-        let (rows, read) = match (filter, graph.priority(axis)) {
+        let (rows, rows_read) = match (filter, graph.priority(axis)) {
             (_, Some(priority)) => {
-                let all = (0..self.setup.tables[data.0 as usize].rows()).collect();
-                let drawn = self.draw((data, axis, filter), all, pending, iteration, *cursor)?;
+                let candidates = (0..self.setup.tables[data.0 as usize].rows()).collect();
+                let drawn = self.draw((data, axis, filter), candidates, pending, iteration, *cursor)?;
                 (
-                    self.filled((data, axis, filter.unwrap_or(priority.expr())), iteration, drawn)?,
+                    self.fill_batch((data, axis, filter.unwrap_or(priority.expr())), iteration, drawn)?,
                     graph.most(axis).unwrap_or(1),
                 )
             }
-            (Some(filter), None) => self.filtered((data, axis, filter), iteration, *cursor)?,
+            (Some(filter), None) => self.filtered_batch((data, axis, filter), iteration, *cursor)?,
             (None, None) => (self.batch_at(data, axis, *cursor)?, graph.most(axis).unwrap_or(1)),
         };
-        *cursor += read;
+        *cursor += rows_read;
         Ok(rows)
     }
 
@@ -259,66 +270,78 @@ impl<'a> Schedule<'a> {
         let graph = self.setup.graph;
         let rows = self.setup.tables[data.0 as usize].rows();
         let batch = graph.most(axis).unwrap_or(1);
-        let (read, batches) = (cursor / batch, data::batches(rows, batch).max(1));
-        let epoch = (read / batches) as u64;
+        let batches_read = cursor / batch;
+        let per_epoch = data::batches(rows, batch).max(1);
+        let epoch = (batches_read / per_epoch) as u64;
+
         if rows < batch && matches!(graph.schedule, rlhf_graph::Schedule::Epochs(_)) {
             // The check has warned of these repeats.
-            let all = data::batch_rows(self.order(data), epoch, rows, rows, 0)?;
-            return Ok(all.into_iter().cycle().take(batch).collect());
+            let epoch_rows = data::batch_rows(self.order(data), epoch, rows, rows, 0)?;
+            return Ok(epoch_rows.into_iter().cycle().take(batch).collect());
         }
-        data::batch_rows(self.order(data), epoch, rows, batch, read % batches)
+        data::batch_rows(self.order(data), epoch, rows, batch, batches_read % per_epoch)
             .map_err(|f| f.at(graph.data[data.0 as usize].path_span))
     }
 
     /// A batch of the next rows that meet a condition, and how many were read for it.
-    fn filtered(
+    fn filtered_batch(
         &self,
         (data, axis, filter): (DataId, AxisId, ExprRef),
         iteration: usize,
         cursor: usize,
     ) -> Result<(Vec<usize>, usize)> {
         let graph = self.setup.graph;
-        let all = self.setup.tables[data.0 as usize].rows();
+        let row_count = self.setup.tables[data.0 as usize].rows();
         let batch = graph.most(axis).unwrap_or(1);
-        let (mut taken, mut read) = (vec![], 0);
+        let mut taken = vec![];
+        let mut read = 0;
+
         // Tokenizing and reading images are slow, so few rows beyond the batch are tried.
         let counts_tokens =
             expr::subexpressions(graph, filter).into_iter().any(|e| graph.expr(e).op == Op::OnText(TextOp::Tokens));
         let block_rows = if counts_tokens || self.setup.tables[data.0 as usize].has_images() { batch } else { BLOCK };
-        // The rest of this epoch and the next one show every row.
-        for (epoch, first) in [(cursor / all, cursor % all), (cursor / all + 1, 0)] {
-            for block in data::batch_rows(self.order(data), epoch as u64, all, all, 0)?[first..].chunks(block_rows) {
+
+        // The rest of this epoch and the whole next one cover every row.
+        for (epoch, first) in [(cursor / row_count, cursor % row_count), (cursor / row_count + 1, 0)] {
+            let epoch_rows = data::batch_rows(self.order(data), epoch as u64, row_count, row_count, 0)?;
+            for block in epoch_rows[first..].chunks(block_rows) {
                 let frame = self.frame_over(iteration, axis, block.to_vec())?;
-                let known: BTreeSet<usize> = taken.iter().copied().collect();
+                let already_taken: BTreeSet<usize> = taken.iter().copied().collect();
                 for (row, holds) in block.iter().zip(expr::eval(graph, filter, &frame.env)?.numbers()?) {
                     read += 1;
                     if holds == 0.0 {
                         self.record_usage(data, *row, RowUsage::Filtered);
                     }
-                    taken.extend((holds != 0.0 && !known.contains(row)).then_some(*row));
+                    if holds != 0.0 && !already_taken.contains(row) {
+                        taken.push(*row);
+                    }
                     if taken.len() == batch {
                         return Ok((taken, read));
                     }
                 }
             }
         }
-        Ok((self.filled((data, axis, filter), iteration, taken)?, read))
+        Ok((self.fill_batch((data, axis, filter), iteration, taken)?, read))
     }
 
-    /// A batch of the rows that a condition has left, which are repeated if they are too few.
-    fn filled(
+    /// Fills a batch by repeating the rows that meet a condition. Fails if there are none.
+    fn fill_batch(
         &self,
         (data, axis, filter): (DataId, AxisId, ExprRef),
         iteration: usize,
         taken: Vec<usize>,
     ) -> Result<Vec<usize>> {
-        let (graph, all) = (self.setup.graph, self.setup.tables[data.0 as usize].rows());
+        let graph = self.setup.graph;
+        let row_count = self.setup.tables[data.0 as usize].rows();
         let batch = graph.most(axis).unwrap_or(1);
         if taken.len() == batch {
             return Ok(taken);
         }
-        let message =
-            format!("iteration {iteration}: {} of {all} rows meet this condition; a batch has {batch}", taken.len());
+
+        let message = format!(
+            "iteration {iteration}: {} of {row_count} rows meet this condition; a batch has {batch}",
+            taken.len()
+        );
         let fault = Fault::code(Code::TooFewRows, message).at(graph.expr(filter).span);
         if taken.is_empty() {
             return Err(fault.help(
@@ -327,7 +350,7 @@ impl<'a> Schedule<'a> {
             ));
         }
         // The check warns of a dataset that is too small whatever the condition.
-        if taken.len() < all {
+        if taken.len() < row_count {
             self.setup.warn_once(fault.help("they are repeated to fill it"));
         }
         Ok(taken.into_iter().cycle().take(batch).collect())
@@ -336,7 +359,7 @@ impl<'a> Schedule<'a> {
     /// The order of a dataset's rows. Each dataset of the step has its own.
     pub(super) fn order(&self, data: DataId) -> Order {
         let loads = self.setup.graph.loads(Scope::Step);
-        let earlier = loads.take_while(|(own, ..)| *own != data).count();
+        let earlier = loads.take_while(|(loaded, ..)| *loaded != data).count();
         match self.setup.graph.order {
             RowOrder::Shuffled => Order::Seeded(self.setup.job.seed ^ (earlier as u64) << 48),
             RowOrder::Data => Order::Data,
@@ -344,7 +367,7 @@ impl<'a> Schedule<'a> {
     }
 }
 
-/// The states before the first iteration. One per row has an element for every row of its dataset.
+/// The initial values of the states. A per-row state has an element for every row of its dataset.
 fn first_states(graph: &Graph, tables: &[Table]) -> HashMap<StateId, Value> {
     let first = |state: &State| {
         let rows = Vec::from_iter(state.per.map(|data| tables[data.0 as usize].rows() as i64));
@@ -356,15 +379,16 @@ fn first_states(graph: &Graph, tables: &[Table]) -> HashMap<StateId, Value> {
     (0..).map(StateId).zip(graph.states.iter().map(first)).collect()
 }
 
-/// Gives all rows of each written row's key the mean of the numbers that were written to that key.
-fn set_by_key(all: &mut [f64], written: impl Iterator<Item = (usize, f64)>, keys: &[u64]) {
+/// Averages the `written` (row, number) pairs by key, and sets every row with such a key to that mean.
+fn set_by_key(per_row: &mut [f64], written: impl Iterator<Item = (usize, f64)>, keys: &[u64]) {
     let mut means: HashMap<u64, (f64, f64)> = HashMap::new();
     for (row, number) in written {
         let (count, mean) = means.entry(keys[row]).or_default();
         *count += 1.0;
         *mean += (number - *mean) / *count;
     }
-    for (own, key) in all.iter_mut().zip(keys) {
-        *own = means.get(key).map_or(*own, |(_, mean)| *mean);
+
+    for (value, key) in per_row.iter_mut().zip(keys) {
+        *value = means.get(key).map_or(*value, |(_, mean)| *mean);
     }
 }

@@ -44,6 +44,7 @@ fn check_reader(setup: &Setup, reward: &Reward, rollout: &Rollout) {
     {
         return;
     }
+
     let tokenizer = setup.tokenizer_of(rollout.id);
     let mut responses = rollout.own().map(|(_, response)| response).take(MAX_INSPECTED);
     let Some(response) = responses.find(|response| split_thought(tokenizer, response).is_some()) else { return };
@@ -70,10 +71,12 @@ fn check_unanswered(setup: &Setup, node: &Node, rollout: &Rollout, frame: &Frame
 
     let scores = scores.numbers()?;
     let group_size = frame.group_size(graph, rollout.id)?.max(1);
-    let lowest =
+    let group_minima =
         Vec::from_iter(scores.chunks(group_size).map(|group| group.iter().copied().fold(f64::INFINITY, f64::min)));
-    let is_favoured = |at: usize| scores.get(at).is_some_and(|score| *score > lowest[at / group_size]);
-    let favoured = rollout.own().filter(|(at, _)| is_favoured(*at)).take(MAX_INSPECTED);
+    let is_favoured = |response_index: usize| {
+        scores.get(response_index).is_some_and(|score| *score > group_minima[response_index / group_size])
+    };
+    let favoured = rollout.own().filter(|(response_index, _)| is_favoured(*response_index)).take(MAX_INSPECTED);
 
     let tokenizer = setup.tokenizer_of(rollout.id);
     if favoured.filter_map(|(_, response)| split_thought(tokenizer, response)).any(|turn| turn.answer.is_empty()) {

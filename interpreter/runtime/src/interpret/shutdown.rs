@@ -1,4 +1,5 @@
-//! The end of a run, however it comes: the ranks compare where they are, save what is consistent, and agree on the failure.
+//! Shutdown after success, a stop or a failure: the ranks compare their progress, save what is consistent, and agree on
+//! the error to report.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
@@ -19,9 +20,12 @@ impl Rank<'_> {
     /// Ends the run with all other ranks, after this rank's loop has ended or has failed with `fault`.
     pub fn shut_down(&mut self, fault: Option<Fault>, mut open: VecDeque<OpenIteration>) -> Result<Verdict> {
         let stop = self.watchdog.stop();
+
+        // A lost connection or a cancellation only follows from a cause elsewhere.
         let is_consequence = |fault: &Fault| fault.lost.is_some() || progress::is_cancelled();
         let stall = self.watchdog.failure().filter(|_| fault.is_some());
-        let own = stall.or(fault.clone().filter(|fault| !is_consequence(fault)));
+        let local_cause = stall.or(fault.clone().filter(|fault| !is_consequence(fault)));
+
         if let Some(fault) = &fault {
             if self.setup.program.overlaps && !is_consequence(fault) {
                 // A rank that fails ahead of the others lets them finish its last iteration, unless the run already ends earlier.
@@ -36,11 +40,14 @@ impl Rank<'_> {
                 self.trainer.changes.distrust_call();
             }
         }
+
         let orphaned = fault.as_ref().filter(|_| IS_ORPHANED.load(Ordering::SeqCst));
         let orphaned = orphaned.map(|_| Fault::code(Code::RankLost, "the `rlhf` process that started it has exited"));
         // The signal that stops a rank may have ended a program that its reward had started.
-        let failure = orphaned.as_ref().or(own.as_ref().filter(|_| !stop.is_asked()));
+        let failure = orphaned.as_ref().or(local_cause.as_ref().filter(|_| !stop.is_asked()));
         let status = self.status(&open, fault.is_some(), failure);
+
+        // Agree on what can be saved, and save it.
         self.saver.join();
         let verdict = self
             .saver
@@ -48,31 +55,36 @@ impl Rank<'_> {
             .and_then(|verdict| self.save_last(&verdict, &mut open).map(|saved| (verdict, saved)));
         let (verdict, saved) = match verdict {
             Ok(ended) => {
-                // Messages that nobody takes would hold up the exit.
+                // Unreceived messages would block the exit.
                 self.comm.abort(Traffic::Messages);
                 ended
             }
             Err(lost) => {
                 self.comm.abort(Traffic::Checkpoints);
                 self.saver.save_alone(&status, &self.copies, self.watchdog);
-                return Err(self.watchdog.explain(own.unwrap_or(lost)));
+                return Err(self.watchdog.explain(local_cause.unwrap_or(lost)));
             }
         };
-        let failure = match (&verdict.failure, own) {
-            (Some(_), Some(own)) => Some(own),
+
+        // Choose the error to report. This rank's own has more detail than another's.
+        let failure = match (&verdict.failure, local_cause) {
+            (Some(_), Some(local_cause)) => Some(local_cause),
             (Some((rank, failure)), None) => {
                 Some(Fault::of_other_rank(&self.watchdog.hosts().describe(*rank), failure))
             }
             (None, _) if verdict.is_complete || !verdict.is_early || (verdict.is_stopped && verdict.is_resumable) => {
                 None
             }
-            (None, own) => Some(own.or(fault.filter(|fault| fault.lost.is_some())).unwrap_or_else(Fault::cancelled)),
+            (None, local_cause) => {
+                Some(local_cause.or(fault.filter(|fault| fault.lost.is_some())).unwrap_or_else(Fault::cancelled))
+            }
         };
         let Some(failure) = failure else {
             return saved.map(|()| verdict);
         };
-        if let Err(unsaved) = saved {
-            self.setup.warn(unsaved);
+
+        if let Err(save_error) = saved {
+            self.setup.warn(save_error);
         } else if !verdict.is_resumable && !verdict.models.is_empty() && !self.setup.job.no_save {
             let message = format!(
                 "the saved models may have some updates of iteration {}, which did not finish",
@@ -87,40 +99,45 @@ impl Rank<'_> {
     }
 
     fn status(&self, open: &VecDeque<OpenIteration>, is_early: bool, failure: Option<&Fault>) -> RankStatus {
-        let (stop, changes) = (self.watchdog.stop(), &self.trainer.changes);
+        let stop = self.watchdog.stop();
+        let changes = &self.trainer.changes;
         let changed = self.setup.changed_models().into_iter();
         let held = changed.filter(|(_, copy)| self.copies.get(*copy).is_ok());
+
         let next = self.saver.resumed().iteration + 1;
         let mut rollouts = Vec::from_iter(self.saver.resumed_rollouts().into_iter().map(|node| (next, node)));
         for (node, _) in self.setup.stale_calls() {
             let id = self.setup.graph.dag.node(NodeId(node)).kind.rollout();
-            let bound = open.iter().filter(|open| id.is_some_and(|id| open.frame.rollouts.contains_key(&id)));
-            rollouts.extend(bound.map(|open| (open.frame.iteration, node)));
+            let sampled = open.iter().filter(|open| id.is_some_and(|id| open.frame.rollouts.contains_key(&id)));
+            rollouts.extend(sampled.map(|open| (open.frame.iteration, node)));
         }
-        let known = open.front().map_or(stop.done(), |o| o.frame.iteration - 1);
+
+        let last_closed = open.front().map_or(stop.done(), |oldest| oldest.frame.iteration - 1);
         RankStatus {
             done: stop.done(),
-            earliest: known.max(changes.latest_iteration()),
+            earliest: last_closed.max(changes.latest_iteration()),
             changes: held.map(|(id, _)| (id.0, changes.count(id))).collect(),
             rollouts,
-            failure: failure.map(|f| (f.diagnostic.code.clone(), f.diagnostic.message.clone())),
+            failure: failure.map(|fault| (fault.diagnostic.code.clone(), fault.diagnostic.message.clone())),
             is_asked: stop.is_asked(),
             is_early,
         }
     }
 
-    /// Writes the last save. The outer error is one of the connection, the inner one of the disk.
+    /// Writes the last save. The outer error is a broken connection, the inner one a failed write.
     fn save_last(&mut self, verdict: &Verdict, open: &mut VecDeque<OpenIteration>) -> Result<Result<()>> {
         self.watchdog.note_last_save();
         let iteration = verdict.iteration;
+
         // If iterations overlap, the last one that all have finished may not be reported yet.
-        let is_unreported = open.front().is_some_and(|o| o.frame.iteration <= iteration);
+        let is_unreported = open.front().is_some_and(|oldest| oldest.frame.iteration <= iteration);
         if let Some(last) = is_unreported.then(|| open.pop_front()).flatten()
             && self.setup.rank == 0
             && let Err(fault) = guarded(|| self.report(last, open.front()))
         {
             self.setup.warn(fault);
         }
+
         let training = TrainingState {
             copies: &self.copies,
             position: open.front().map_or(self.schedule.position(), |next| &next.before),

@@ -43,6 +43,7 @@ impl<'a> Rank<'a> {
         let world = meeting.world.clone();
         let device = meeting.device;
         let mut machines = meeting.machines.clone();
+
         let resumed = ResumeState::read(job.resume.as_deref(), &job.graph)?;
         let mut template_time = job.template_time;
         if world.size() > 1 {
@@ -52,11 +53,14 @@ impl<'a> Rank<'a> {
         }
         doctor::choose_kernels(job, &meeting)?;
         let writers = Arc::new(Writers::connect(job, &*world)?);
+
+        // Derive this rank's instructions.
         let mut placement = job.placement.clone();
         match machines.block() {
             // One machine can rehearse the routes of a plan for several.
             Some(size) if size == world.size() => machines = Machines::blocks(size, placement.machine),
-            // Small results prefer a sender nearby only where machines are blocks; weights always do.
+            // Results of calls prefer a sender on the same machine only if machines are equal blocks of consecutive
+            // ranks. Weight transfers prefer one in any case.
             block => placement.machine = block.unwrap_or(world.size()),
         }
         let mut program = RankProgram::new(&job.graph, &placement, world.rank());
@@ -69,19 +73,23 @@ impl<'a> Rank<'a> {
         let mut rewards = StartingRewards::new(job, world.rank());
         let setup = &*slot.insert(Setup::load(job, program, world.size(), device, template_time)?);
         let environments = Environments::start(job, setup.rank)?;
-        let reports = setup.rank == job.only_rank.unwrap_or(0);
-        let logs = reports.then(|| RunLogs::open(Path::new(&job.out)));
+
+        let is_reporter = setup.rank == job.only_rank.unwrap_or(0);
+        let logs = is_reporter.then(|| RunLogs::open(Path::new(&job.out)));
         let logs = logs.transpose()?;
         let gpu_usage = match device {
-            Device::Cuda(ordinal) if reports => Some(GpuUsage::new(ordinal)),
+            Device::Cuda(ordinal) if is_reporter => Some(GpuUsage::new(ordinal)),
             _ => None,
         };
+
         let mut copies = WeightCopies::connect(setup, &*world, machines)?;
         let mut comm = Communicator::connect(world, &setup.program, device)?;
         let timeline = Timeline::connect(setup, resumed.iteration, comm.messages())?;
         let mut schedule = Schedule::new(setup, comm.group(setup.program.section(setup.rank)).clone())?;
         schedule.announce_length(resumed.iteration);
         let engines = Engines::connect(setup, writers.clone())?;
+
+        // Check the inputs before any weight is read.
         let plain_calls = check_lengths(setup, &schedule, &engines)?;
         setup.check_vocabularies()?;
         setup.warn_of_assumed_positions();
@@ -100,6 +108,7 @@ impl<'a> Rank<'a> {
         let trainer = Trainer::new(setup, watchdog.stop(), &sizes, skipped);
         let mut saver = Saver::new(setup, writers, logs, resumed, sizes.pass_tokens)?;
         let mut generator = Generator::new(setup, environments, engines, sizes.kv_caches);
+
         match saver.load_resume_state(&copies)? {
             None => copies.load_models(None, comm.messages())?,
             Some(state) => {
@@ -169,24 +178,27 @@ fn check_lengths(setup: &Setup, schedule: &Schedule, engines: &Engines) -> Resul
         let Some(table) = table_of(setup, call.prompt).filter(|_| takes_all) else {
             continue;
         };
+
         let count = setup.tables[table].rows().min(CHECKED_ROWS);
         let mut frame = schedule.frame_over(0, rows, (0..count).collect())?;
         frame.env.settle(graph)?;
-        // The arguments of an environment may give a prompt axes whose lengths only a run knows.
 
+        // The arguments of an environment may give a prompt axes whose lengths only a run knows.
         if !declared.over.is_empty() || !graph.expr(call.prompt).ty.axes.contains(&declared.rows) {
             continue;
         }
-        let asked = call.prompts(&frame).map_err(|f| f.at(node.span))?;
-        call.within(engines.context(id)).tokenize(&asked, 0..asked.len(), &frame).map_err(|f| f.at(node.span))?;
-        if asked.iter().all(|prompt| matches!(prompt.said(), TextOrChatRef::Text(_))) {
+        let prompts = call.prompts(&frame).map_err(|fault| fault.at(node.span))?;
+        call.within(engines.context(id))
+            .tokenize(&prompts, 0..prompts.len(), &frame)
+            .map_err(|fault| fault.at(node.span))?;
+        if prompts.iter().all(|prompt| matches!(prompt.as_input(), TextOrChatRef::Text(_))) {
             plain_calls.push(id);
         }
     }
     Ok(plain_calls)
 }
 
-/// The dataset whose columns are all that an expression reads, if that is so.
+/// The index of a dataset, if the expression reads columns of that dataset and nothing else.
 fn table_of(setup: &Setup, root: ExprRef) -> Option<usize> {
     let graph = setup.graph;
     let mut loaded = HashMap::new();
@@ -195,6 +207,7 @@ fn table_of(setup: &Setup, root: ExprRef) -> Option<usize> {
             loaded.extend(columns.iter().map(|(_, value)| (*value, data.0 as usize)));
         }
     }
+
     let mut tables = values_read(graph, root).map(|value| loaded.get(&value).copied());
     let first = tables.next()?;
     first.filter(|_| tables.all(|table| table == first))

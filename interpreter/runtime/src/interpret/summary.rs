@@ -24,10 +24,12 @@ pub struct Summary {
 impl Rank<'_> {
     /// Computes the summary if this rank's section reports. Rank 0 gets it at once if it is in that section, and else by a message.
     pub fn summarize(&mut self, frame: &mut Frame) -> Result<Option<Summary>> {
-        let (setup, reporter) = (self.setup, self.setup.program.reporter);
+        let setup = self.setup;
+        let reporter = setup.program.reporter;
         if setup.program.section(setup.rank).start != reporter {
             return Ok(None);
         }
+
         for metric in &setup.graph.metrics {
             frame.report_metric(setup.graph, metric)?;
         }
@@ -52,7 +54,7 @@ impl Rank<'_> {
     /// Waits for the next summary from another section.
     pub fn receive_summary(&mut self) -> Result<Summary> {
         let parcel = guarded(|| self.comm.messages().receive(Topic::Summary, self.setup.program.reporter))?;
-        let summary = parcel.first().map(unpack_json).transpose()?.and_then(|mut all| all.pop());
+        let summary = parcel.first().map(unpack_json).transpose()?.and_then(|mut summaries| summaries.pop());
         summary.ok_or_else(|| Fault::internal("a rank has sent an empty report"))
     }
 }

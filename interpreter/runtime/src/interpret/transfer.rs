@@ -19,23 +19,27 @@ use crate::train::{distribution, metrics};
 use crate::value::{Data, Ragged, Value, numel, row_index, storage};
 
 impl Rank<'_> {
-    /// Sends the results of a node to a rank of another section. Of responses and per-token values it gets those that it holds.
+    /// Sends the results of a node to rank `to` of another section. Responses and per-token values are sent only if
+    /// `to` is their holder.
     pub fn send(&mut self, id: NodeId, to: usize, frame: &Frame) -> Result<()> {
         let setup = self.setup;
         let node = self.setup.graph.dag.node(id);
-        let own = setup.program.section(setup.rank);
-        let other = setup.program.section(to);
+        let source = setup.program.section(setup.rank);
+        let target = setup.program.section(to);
         let is_sent = |slot: Slot| {
-            own.start + slot.holder(own.len()) == setup.rank && other.start + slot.holder(other.len()) == to
+            source.start + slot.holder(source.len()) == setup.rank && target.start + slot.holder(target.len()) == to
         };
-        let is_first = own.start + Slot::overlapping(to - other.start, other.len(), own.len()).start == setup.rank;
+        let is_first =
+            source.start + Slot::overlapping(to - target.start, target.len(), source.len()).start == setup.rank;
+
         guarded(|| {
             let mut parcel = match &node.kind {
                 NodeKind::Generate { rollout, model, .. } => {
                     let rollout = frame.rollout(setup.graph, *rollout)?;
                     // Only the sampling model reads its routing, and the first section saves the pools.
                     let mut copies = setup.program.copies.iter().filter(|copy| copy.model == *model);
-                    let needs_routing = other.start == 0 || copies.any(|copy| copy.mesh.ranks().contains(&other.start));
+                    let needs_routing =
+                        target.start == 0 || copies.any(|copy| copy.mesh.ranks().contains(&target.start));
                     let rollout = if needs_routing { rollout } else { &rollout.without_routing() };
                     let sent = (0..rollout.infos.len()).filter(|r| is_sent(rollout.infos[*r].slot));
                     let mut parcel = rollout::to_parcel(rollout, &sent.collect::<Vec<_>>())?;
@@ -45,34 +49,36 @@ impl Rank<'_> {
                 NodeKind::Forward(forward) => {
                     let mut parcel = vec![];
                     for (output, id) in &forward.outputs {
-                        let mut all = flat(*id, frame)?;
+                        let mut values = flat(*id, frame)?;
                         if per_token(*output) {
                             let tokens = token_axis(setup, *id, frame)?;
                             let sent = slots(tokens).filter(|(_, slot)| is_sent(*slot));
                             let sent = sent.map(|(r, _)| tokens.offsets[r]..tokens.offsets[r + 1]);
-                            all = all.f_index_select(0, &row_index(sent, all.device()))?;
+                            values = values.f_index_select(0, &row_index(sent, values.device()))?;
                         }
-                        parcel.push(all.f_view(-1)?);
+                        parcel.push(values.f_view(-1)?);
                     }
                     let head = distribution(forward).and_then(|id| frame.env.distributions.get(&id));
-                    parcel.extend(head.filter(|_| is_first).map(|of| of.head.reshape(-1)));
+                    parcel.extend(head.filter(|_| is_first).map(|distributions| distributions.head.reshape(-1)));
                     parcel
                 }
                 NodeKind::Reward { value, .. } => {
-                    let info = frame.reward_info.get(&id).ok_or_else(absent)?;
+                    let info = frame.reward_info.get(&id).ok_or_else(missing_result)?;
                     vec![flat(*value, frame)?, pack_json(&[info])?]
                 }
                 NodeKind::Train(train) => vec![Tensor::f_from_slice(&metrics::recorded(setup.graph, train, frame))?],
                 _ => return Err(never_sent(node)),
             };
+
             let seconds = frame.seconds.get(&node.name).copied().unwrap_or_default();
             parcel.push(Tensor::from_slice(&[seconds]));
             self.comm.messages().send(Topic::Results(id), &parcel, to)
         })
-        .map_err(|f| f.at(node.span))
+        .map_err(|fault| fault.at(node.span))
     }
 
-    /// Waits for the results of a node that ran in another section. The instruction of its first sender receives from all.
+    /// Waits for the results of a node that ran in another section. There is one `Receive` per sender: the first
+    /// receives from all of them, and the others do nothing.
     pub fn receive(&mut self, id: NodeId, from: usize, frame: &mut Frame) -> Result<()> {
         let setup = self.setup;
         let node = self.setup.graph.dag.node(id);
@@ -81,12 +87,14 @@ impl Rank<'_> {
             return Ok(());
         }
         self.begin_instruction(&node.name, frame.iteration);
-        let own = setup.program.section(setup.rank);
-        let other = setup.program.section(from);
+
+        let target = setup.program.section(setup.rank);
+        let source = setup.program.section(from);
         let sender = |slot: Slot| {
-            let is_own = own.start + slot.holder(own.len()) == setup.rank;
-            is_own.then(|| other.start + slot.holder(other.len()) - from)
+            let is_held_here = target.start + slot.holder(target.len()) == setup.rank;
+            is_held_here.then(|| source.start + slot.holder(source.len()) - from)
         };
+
         guarded(|| {
             if self.comm.messages().is_fake() {
                 synthesize(setup, id, &self.copies, frame)?;
@@ -94,9 +102,10 @@ impl Rank<'_> {
             }
             let mut parcels = self.comm.messages().receive_all(Topic::Results(id), &senders)?;
             for parcel in &mut parcels {
-                let seconds = parcel.pop().ok_or_else(absent)?;
+                let seconds = parcel.pop().ok_or_else(missing_result)?;
                 frame.seconds.insert(node.name.clone(), seconds.double_value(&[0]));
             }
+
             match (&node.kind, &parcels[0][..]) {
                 (NodeKind::Generate { .. }, [.., weight_sync]) => {
                     if let Some(cost) = unpack_json(weight_sync)?.pop() {
@@ -106,11 +115,11 @@ impl Rank<'_> {
                 }
                 (NodeKind::Forward(forward), first) => {
                     let outputs = (0..forward.outputs.len())
-                        .map(|at| joined_output((setup, forward, at), &parcels, sender, frame));
+                        .map(|index| joined_output((setup, forward, index), &parcels, sender, frame));
                     bind_outputs(setup, forward, outputs.collect::<Result<_>>()?, first.last(), frame)?;
                 }
                 (NodeKind::Reward { value, .. }, [scores, info]) => {
-                    frame.record_reward_info(id, unpack_json(info)?.pop().ok_or_else(absent)?);
+                    frame.record_reward_info(id, unpack_json(info)?.pop().ok_or_else(missing_result)?);
                     bind(setup, *value, scores, frame)?;
                 }
                 (NodeKind::Train(train), [numbers]) => {
@@ -120,15 +129,16 @@ impl Rank<'_> {
             }
             tch::no_grad(|| frame.env.settle(setup.graph))
         })
-        .map_err(|f| f.at(node.span))
+        .map_err(|fault| fault.at(node.span))
     }
 
-    /// Weight sync: reshards into a copy the weights that another has at this point of the program, unless it has them already.
+    /// Weight sync: reshards the current weights of copy `from` into copy `to`, unless it is up to date.
     pub fn reallocate(&mut self, (from, to): (CopyId, CopyId), scope: Scope, frame: &mut Frame) -> Result<()> {
         let program = &self.setup.program;
         // Within the step, only an EMA and a prefetch read a model as this iteration's training leaves it.
-        let after = scope != Scope::Step || program.toward.values().chain(&program.prefetched).any(|copy| *copy == to);
-        self.sync_weights((from, to), frame.iteration - usize::from(!after), scope, frame)
+        let is_after_update =
+            scope != Scope::Step || program.toward.values().chain(&program.prefetched).any(|copy| *copy == to);
+        self.sync_weights((from, to), frame.iteration - usize::from(!is_after_update), scope, frame)
     }
 
     /// Refreshes the prefetched copies in the first iteration of a resumed run, for which none has prefetched them.
@@ -156,11 +166,12 @@ impl Rank<'_> {
         if self.copies.has_version(to, version) {
             return Ok(());
         }
+
         let declared = self.setup.graph.model(model);
         let name = format!("move {}", declared.name);
         self.begin_instruction(&name, frame.iteration);
 
-        // A receiver may still be sampling, which is not the time of the move.
+        // Start the clock only when the receivers are ready: they may still be sampling.
         guarded(|| self.copies.await_receivers((from, to), self.comm.messages())).map_err(|f| f.at(declared.span))?;
 
         let start = Instant::now();
@@ -173,9 +184,9 @@ impl Rank<'_> {
         self.timeline.end_instruction(Instruction::Reallocate { from, to }, scope);
 
         // A rank that only receives late or prefetched weights mostly waits for their training, which is not counted as a move.
-        let gives = self.setup.program.copy(from).mesh.ranks();
+        let senders = self.setup.program.copy(from).mesh.ranks();
         let awaits_training = self.setup.program.copy(to).late || self.setup.program.prefetched.contains(&to);
-        if gives.contains(&self.setup.rank) || !awaits_training {
+        if senders.contains(&self.setup.rank) || !awaits_training {
             *frame.seconds.entry(name).or_default() += start.elapsed().as_secs_f64();
         }
         Ok(())
@@ -187,6 +198,7 @@ fn synthesize(setup: &Setup, id: NodeId, copies: &WeightCopies, frame: &mut Fram
     let graph = setup.graph;
     let shapes = &frame.env.shapes;
     let count = |id: ValueId| numel(&graph.value(id).ty.axes, shapes).map(|count| count as i64);
+
     match &graph.dag.node(id).kind {
         NodeKind::Generate { .. } => rollout::synthesize(setup, id, frame),
         NodeKind::Forward(forward) => {
@@ -227,21 +239,22 @@ pub fn join_rounds(setup: &Setup, node: &Node, rounds: &[Frame], frame: &mut Fra
     match &node.kind {
         NodeKind::Generate { .. } => rollout::join_rounds(setup, node, rounds, frame),
         NodeKind::Forward(forward) => {
-            let head = distribution(forward).and_then(|id| rounds[0].env.distributions.get(&id));
+            let distributions = distribution(forward).and_then(|id| rounds[0].env.distributions.get(&id));
+            let head = distributions.map(|distributions| &distributions.head);
             let outputs = forward.outputs.iter().map(|(_, id)| joined(*id));
-            bind_outputs(setup, forward, outputs.collect::<Result<_>>()?, head.map(|of| &of.head), frame)
+            bind_outputs(setup, forward, outputs.collect::<Result<_>>()?, head, frame)
         }
         NodeKind::Reward { value, .. } => bind(setup, *value, &joined(*value)?, frame),
         _ => Err(never_sent(node)),
     }
 }
 
-/// This rank's elements of a result, as a vector; of distributions, the hidden states.
+/// This rank's elements of a result, as a vector. For distributions, returns the hidden states.
 fn flat(id: ValueId, frame: &Frame) -> Result<Tensor> {
-    if let Some(of) = frame.env.distributions.get(&id) {
-        return Ok(of.states.shallow_clone());
+    if let Some(distributions) = frame.env.distributions.get(&id) {
+        return Ok(distributions.states.shallow_clone());
     }
-    match &frame.env.values.get(&id).ok_or_else(absent)?.data {
+    match &frame.env.values.get(&id).ok_or_else(missing_result)?.data {
         Data::Num(numbers) => Ok(numbers.detach().contiguous().view(-1)),
         Data::Bool(flags) => Ok(flags.to_kind(Kind::Int64).contiguous().view(-1)),
         Data::Text(texts) => pack_json(&texts.iter().map(Option::as_deref).collect::<Vec<_>>()),
@@ -275,45 +288,49 @@ fn bind_outputs(
     head: Option<&Tensor>,
     frame: &mut Frame,
 ) -> Result<()> {
-    for ((output, id), own) in forward.outputs.iter().zip(outputs) {
+    for ((output, id), tensor) in forward.outputs.iter().zip(outputs) {
         if *output != ForwardOutput::Distribution {
-            bind(setup, *id, &own, frame)?;
+            bind(setup, *id, &tensor, frame)?;
             continue;
         }
-        let addresses = addresses(own.size()[0] as usize);
-        let of = Distributions::new(own, head.ok_or_else(absent)?, setup.config(forward.model), forward);
-        frame.env.insert_distributions(setup.graph, *id, of, &addresses);
+        let addresses = addresses(tensor.size()[0] as usize);
+        let distributions =
+            Distributions::new(tensor, head.ok_or_else(missing_result)?, setup.config(forward.model), forward);
+        frame.env.insert_distributions(setup.graph, *id, distributions, &addresses);
     }
     Ok(())
 }
 
-/// Output `at` of a forward call from the parcels of its senders, which have their responses in order.
+/// Output `index` of a forward call from the parcels of its senders, which have their responses in order.
 fn joined_output(
-    (setup, forward, at): (&Setup, &Forward, usize),
+    (setup, forward, index): (&Setup, &Forward, usize),
     parcels: &[Parcel],
     sender: impl Fn(Slot) -> Option<usize>,
     frame: &Frame,
 ) -> Result<Tensor> {
-    let (output, id) = forward.outputs[at];
+    let (output, id) = forward.outputs[index];
     if !per_token(output) {
-        return Ok(parcels[0][at].shallow_clone());
+        return Ok(parcels[0][index].shallow_clone());
     }
-    let mut all = Tensor::f_cat(&Vec::from_iter(parcels.iter().map(|parcel| &parcel[at])), 0)?;
+
+    let mut received = Tensor::f_cat(&Vec::from_iter(parcels.iter().map(|parcel| &parcel[index])), 0)?;
     if output == ForwardOutput::Distribution {
         let hidden = setup.config(forward.model).hidden as i64;
-        all = all.f_view([all.size()[0] / hidden, hidden])?;
+        received = received.f_view([received.size()[0] / hidden, hidden])?;
     }
+
+    // Reorder the tokens from the order of the senders to that of the responses.
     let tokens = token_axis(setup, id, frame)?;
     let mut arrived = Vec::from_iter(slots(tokens).filter_map(|(r, slot)| Some((sender(slot)?, r))));
     arrived.sort_unstable();
-    let places = arrived.into_iter().map(|(_, r)| tokens.offsets[r]..tokens.offsets[r + 1]);
-    Ok(all.f_empty_like()?.f_index_copy_(0, &row_index(places, all.device()), &all)?)
+    let token_ranges = arrived.into_iter().map(|(_, r)| tokens.offsets[r]..tokens.offsets[r + 1]);
+    Ok(received.f_empty_like()?.f_index_copy_(0, &row_index(token_ranges, received.device()), &received)?)
 }
 
 /// The token axis of a per-token value.
 fn token_axis<'f>(setup: &Setup, id: ValueId, frame: &'f Frame) -> Result<&'f Ragged> {
     let axis = setup.graph.value(id).ty.axes.last();
-    Ok(axis.and_then(|axis| frame.env.shapes.ragged(*axis)).ok_or_else(absent)?)
+    Ok(axis.and_then(|axis| frame.env.shapes.ragged(*axis)).ok_or_else(missing_result)?)
 }
 
 /// The rows of a token axis with their slots.
@@ -321,7 +338,7 @@ fn slots(tokens: &Ragged) -> impl Iterator<Item = (usize, Slot)> {
     tokens.responses.iter().flatten().map(|response| response.slot).enumerate()
 }
 
-fn absent() -> Fault {
+fn missing_result() -> Fault {
     Fault::internal("transfer: the result has not been computed yet")
 }
 

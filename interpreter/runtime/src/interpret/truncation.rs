@@ -14,7 +14,7 @@ const WINDOW_ITERATIONS: usize = 10;
 const WINDOW_RESPONSES: usize = 512;
 /// Fewer responses come from too few prompts to judge by.
 const MIN_RESPONSES: usize = 64;
-/// A limit of up to this many tokens asks for a label, not for a text that ends.
+/// With a limit this small the response is a label, which is not expected to end with EOS.
 const LABEL_TOKENS: usize = 2;
 
 /// Counts of the recent responses of each `generate` call of the step.

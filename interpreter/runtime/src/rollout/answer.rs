@@ -26,37 +26,41 @@ pub fn answer(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
         return Err(Fault::internal("expected an `Answer` node"));
     };
     let call = RolloutCall::of(setup, node)?;
-    let max = call.max_tokens;
-    let asked = call.prompts(frame)?;
+    let max_tokens = call.max_tokens;
+    let prompts = call.prompts(frame)?;
+
     let shapes = &frame.env.shapes;
-    let (place, ranks) = shapes.place();
-    // The outputs of earlier rounds lie with the holders that their responses had then.
-    let joined = frame.joined_slots.get(&call.rollout).filter(|slots| slots.len() == asked.len());
-    let in_order = || Vec::from_iter((0..asked.len()).map(|r| Slot::new((r, asked.len()), (0, 1))));
+    let (group_rank, ranks) = shapes.place();
+    // When rounds are joined, responses keep their slots, since their outputs are already on those holders.
+    let joined = frame.joined_slots.get(&call.rollout).filter(|slots| slots.len() == prompts.len());
+    let in_order = || Vec::from_iter((0..prompts.len()).map(|r| Slot::new((r, prompts.len()), (0, 1))));
     let slots = joined.cloned().unwrap_or_else(in_order);
-    let own = Vec::from_iter((0..asked.len()).filter(|r| slots[*r].holder(ranks) == place));
-    let written = conversations(&frame.per_prompt(setup.graph, *text, call.rollout)?, &own)?;
-    let endings = endings(call, *end, asked.len(), frame)?;
-    let mut answers = tokenize(call, &asked, &endings, &own, &written, frame)?;
+    let held_indices = Vec::from_iter((0..prompts.len()).filter(|r| slots[*r].holder(ranks) == group_rank));
+
+    let written = conversations(&frame.per_prompt(setup.graph, *text, call.rollout)?, &held_indices)?;
+    let endings = endings(call, *end, prompts.len(), frame)?;
+    let mut answers = tokenize(call, &prompts, &endings, &held_indices, &written, frame)?;
+
     let reporter = setup.program.reporter_of(node.scope);
-    let mut remarks = Vec::from_iter(answers.iter_mut().flat_map(|a| a.warnings.drain(..)));
-    remarks.extend(answered_episodes::missing_prompt(call, &asked, frame));
+    let mut warnings = Vec::from_iter(answers.iter_mut().flat_map(|a| a.warnings.drain(..)));
+    warnings.extend(answered_episodes::missing_prompt(call, &prompts, frame));
     if let Some(section) = shapes.ranks() {
-        remarks = gather_json(section, remarks, 0)?;
+        warnings = gather_json(section, warnings, 0)?;
     }
-    for remark in remarks {
-        setup.warn_once_by(reporter, Fault::from(Box::new(remark)).at(node.span));
+    for warning in warnings {
+        setup.warn_once_by(reporter, Fault::from(Box::new(warning)).at(node.span));
     }
-    let lengths = own.iter().zip(&answers).map(|(r, answer)| (*r, answer.prompt.len()));
+    let lengths = held_indices.iter().zip(&answers).map(|(r, answer)| (*r, answer.prompt.len()));
     call.check_lengths(&lengths.collect::<Vec<_>>(), frame)?;
 
+    // Truncate the responses that this rank holds.
     let longest = answers.iter().map(|r| r.response.len()).max().unwrap_or(0);
-    let mut held = vec![None; asked.len()];
+    let mut held = vec![None; prompts.len()];
     let mut infos = vec![];
     let mut assistant = vec![];
-    for ((r, mut answer), written) in own.into_iter().zip(answers).zip(written) {
-        let finished = answer.response.len() <= max;
-        answer.response.truncate(max);
+    for ((r, mut answer), written) in held_indices.into_iter().zip(answers).zip(written) {
+        let finished = answer.response.len() <= max_tokens;
+        answer.response.truncate(max_tokens);
         answer.response.truncate(without_last_image(&answer.response));
         if answer.response.iter().any(|id| is_image(*id)) && !setup.graph.reads(call.rollout, Member::Assistant) {
             let message = format!(
@@ -66,6 +70,7 @@ pub fn answer(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
             return Err(Fault::code(Code::InvalidImage, message)
                 .help("mask the loss with `.assistant`, or make those messages part of the prompt"));
         }
+
         assistant.extend(answer.assistant.into_iter().take(answer.response.len()));
         let response = Response {
             prompt: answer.prompt.into(),
@@ -78,11 +83,13 @@ pub fn answer(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
         infos.push(ResponseInfo::of(&response, finished)?);
         held[r] = Some(Rc::new(response));
     }
+
     let mut infos = ResponseInfo::all_gather((shapes.group(), ranks), &slots, infos)?;
     let truncated = infos.iter().filter(|info| !info.finished).count();
     if truncated > 0 {
         let longest = shapes.all_reduce(&Tensor::from(longest as i64), Combine::Max).int64_value(&[]);
-        let message = format!("{truncated} of {} texts are longer than {max} tokens and were truncated", infos.len());
+        let message =
+            format!("{truncated} of {} texts are longer than {max_tokens} tokens and were truncated", infos.len());
         setup.warn_once_by(
             reporter,
             Fault::code(Code::TextTruncated, message).at(node.span).help(format!(
@@ -96,10 +103,12 @@ pub fn answer(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
     for (info, ending) in infos.iter_mut().zip(endings) {
         info.finished &= ending == Ending::Closed && info.tokens > 0;
     }
-    let rollout = Rollout::new(call.rollout, 1, infos, (held, asked.iter().map(Prompt::chat).collect()));
+
+    let rollout = Rollout::new(call.rollout, 1, infos, (held, prompts.iter().map(Prompt::chat).collect()));
     frame.answer_tokens += rollout.tokens() as u64;
     bind_rollout(setup, rollout, members, frame)?;
-    for (_, id) in members.iter().filter(|(m, _)| *m == Member::Assistant) {
+
+    for (_, id) in members.iter().filter(|(member, _)| *member == Member::Assistant) {
         let axes = setup.graph.value(*id).ty.axes.clone();
         let value = Value::from_bool(axes, &assistant, &frame.env.shapes)?;
         frame.env.values.insert(*id, value);
@@ -141,25 +150,25 @@ fn warn_of_equal_pair(call: RolloutCall, held: &[Option<Rc<Response>>], frame: &
 }
 
 /// Some elements of a value of chats or texts.
-fn conversations(value: &Value, own: &[usize]) -> Result<Vec<Conversation>> {
+fn conversations(value: &Value, indices: &[usize]) -> Result<Vec<Conversation>> {
     if let Data::Chat(chats) = &value.data {
-        return Ok(own.iter().map(|i| chats[*i].clone()).collect());
+        return Ok(indices.iter().map(|i| chats[*i].clone()).collect());
     }
     let texts = value.texts()?;
     let plain = |i: &usize| Conversation::new([Message::new(PLAIN_TEXT, texts[*i].as_deref().unwrap_or_default())]);
-    Ok(own.iter().map(plain).collect())
+    Ok(indices.iter().map(plain).collect())
 }
 
 /// Tokenizes some prompts of a rollout with their responses, without truncation.
 fn tokenize(
     call: RolloutCall,
-    asked: &[Prompt],
+    prompts: &[Prompt],
     endings: &[Ending],
-    own: &[usize],
+    indices: &[usize],
     responses: &[Conversation],
     frame: &Frame,
 ) -> Result<Vec<EncodedExample>> {
-    let tokens = call.setup.tokenizer(call.model);
+    let tokenizer = call.setup.tokenizer(call.model);
     let rows = call.rows(frame)?;
     let is_unmasked = trains_every_token(call);
     // A program may also answer with what a model has sampled, which can be empty.
@@ -170,22 +179,23 @@ fn tokenize(
         let of_row = |diagnostic| in_row(diagnostic, row_number(&rows, i));
         // An episode that was skipped, or failed before its first turn, has no messages.
         if is_episode && response.messages.is_empty() {
-            let prompt = tokens.prompt(asked[i].said()).map_err(of_row)?;
+            let prompt = tokenizer.prompt(prompts[i].as_input()).map_err(of_row)?;
             return Ok(EncodedExample { prompt, ..EncodedExample::default() });
         }
 
-        let mut answer =
-            tokens.encode_example_with(asked[i].said(), TextOrChatRef::from(response), endings[i]).map_err(of_row)?;
+        let mut answer = tokenizer
+            .encode_example_with(prompts[i].as_input(), TextOrChatRef::from(response), endings[i])
+            .map_err(of_row)?;
         if is_unmasked {
             answer.warnings.extend(unmasked_message(response));
         }
         answer.warnings.extend(empty_answer(response).filter(|_| is_from_data));
-        for remark in &mut answer.warnings {
-            remark.message = format!("row {}: {}", row_number(&rows, i), remark.message);
+        for warning in &mut answer.warnings {
+            warning.message = format!("row {}: {}", row_number(&rows, i), warning.message);
         }
         Ok(answer)
     };
-    own.iter().zip(responses).map(answer).collect()
+    indices.iter().zip(responses).map(answer).collect()
 }
 
 /// Whether a `train` block reads the responses' log-probabilities, and nothing reads `.assistant`.

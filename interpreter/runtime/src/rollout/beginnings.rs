@@ -59,12 +59,14 @@ impl<'a> Beginnings<'a> {
         let env = &batch.frame.env;
         let eval = |e: ExprRef| align(&expr::eval(graph, e, env)?, &graph.rollout(call.rollout).axes(), &env.shapes);
         let numbers = |e: Option<ExprRef>| e.map(|e| eval(e)?.numbers()).transpose();
+
         let prefixes = match start.prefix {
             None => None,
             Some(Prefix::Text(text)) => Some(Prefixes::Texts(eval(text)?)),
             Some(Prefix::Answer { text, limit }) => Some(Prefixes::Answers { texts: eval(text)?, limit }),
             Some(Prefix::Rollout(source)) => Some(fetch(call, batch, source)?),
         };
+
         Ok(Beginnings {
             call,
             batch,
@@ -84,6 +86,7 @@ impl<'a> Beginnings<'a> {
             return Ok(OpenResponse { has_ended: true, episode, ..OpenResponse::default() });
         }
         self.call.warn_if_ended(prompt);
+
         let row = self.row(index);
         let keep = self.keep.as_ref().map_or(f64::INFINITY, |keep| keep[index]);
         if keep.is_nan() || keep < 0.0 {
@@ -93,7 +96,8 @@ impl<'a> Beginnings<'a> {
         let Some(prefixes) = self.prefixes.as_ref().filter(|_| keep >= 1.0) else {
             return Ok(OpenResponse::default());
         };
-        let (mut tokens, is_whole) = self.prefix(prefixes, index, prompt)?;
+
+        let (mut tokens, is_finished) = self.prefix(prefixes, index, prompt)?;
         let kept = tokens.len().min(keep as usize);
         if kept > max_tokens {
             let message = format!("the prefix of row {row} has {kept} tokens and was truncated to {max_tokens}");
@@ -103,14 +107,16 @@ impl<'a> Beginnings<'a> {
             setup.warn_once_on_rank(format!("prefix {}", node.name), warning);
         }
         let given = kept.min(max_tokens);
-        let finished = is_whole && given == tokens.len();
+        let finished = is_finished && given == tokens.len();
         tokens.truncate(given);
+
         let vocab = setup.config(model).vocab;
         if let Some(token) = tokens.iter().find(|token| **token as usize >= vocab) {
             return Err(
                 Fault::new(format!("the prefix of row {row} has token {token}; the model has {vocab}")).help(RESIZE)
             );
         }
+
         Ok(OpenResponse {
             tokens,
             given,
@@ -131,25 +137,28 @@ impl<'a> Beginnings<'a> {
             Prefixes::Texts(texts) => (texts, None),
             Prefixes::Answers { texts, limit } => (texts, Some(*limit)),
         };
+
         let text = texts.texts()?[index].clone().unwrap_or_default();
-        let asked = self.prompt(index);
-        let known = self.last_encoded.take().filter(|last| last.prompt == asked && last.text == text);
-        let tokens = match (known, answer_limit) {
+        let prompt_index = self.prompt(index);
+        let cached = self.last_encoded.take().filter(|last| last.prompt == prompt_index && last.text == text);
+        let tokens = match (cached, answer_limit) {
             (Some(last), _) => Ok(last.tokens),
             (None, None) => tokenizer.encode_prefix(prompt, &text),
             (None, Some(limit)) => {
-                let example = tokenizer.encode_example(self.batch.asked[asked].said(), TextOrChatRef::Text(&text));
+                let example =
+                    tokenizer.encode_example(self.batch.prompts[prompt_index].as_input(), TextOrChatRef::Text(&text));
                 example.map(|example| example.response.into_iter().take(limit).collect())
             }
         };
-        let tokens = tokens.map_err(|d| in_row(d, self.row(index)))?;
-        self.last_encoded.set(Some(EncodedPrefix { prompt: asked, text, tokens: tokens.clone() }));
-        let is_whole = tokens.last().is_some_and(|last| tokenizer.eos().contains(last));
-        Ok((tokens, is_whole))
+        let tokens = tokens.map_err(|error| in_row(error, self.row(index)))?;
+        self.last_encoded.set(Some(EncodedPrefix { prompt: prompt_index, text, tokens: tokens.clone() }));
+
+        let is_finished = tokens.last().is_some_and(|last| tokenizer.eos().contains(last));
+        Ok((tokens, is_finished))
     }
 
     fn prompt(&self, response: usize) -> usize {
-        response * self.batch.asked.len() / self.batch.assignment.slots.len()
+        response * self.batch.prompts.len() / self.batch.assignment.slots.len()
     }
 
     fn row(&self, response: usize) -> usize {
@@ -166,6 +175,7 @@ fn fetch(call: RolloutCall, batch: &RoundBatch, source: RolloutId) -> Result<Pre
     let Some(section) = frame.env.shapes.ranks() else {
         return Ok(Prefixes::Responses { source: source.clone(), indices });
     };
+
     let ranks = section.members();
     let mut wanted = BTreeSet::new();
     for (to, rank) in ranks.iter().enumerate() {

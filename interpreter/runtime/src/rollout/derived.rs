@@ -24,27 +24,30 @@ pub fn select(setup: &Setup, node: &Node, pools: &Pools, frame: &mut Frame) -> R
     let graph = setup.graph;
     let parents = |r: RolloutId| graph.axis(graph.rollout(r).tokens).parents.as_slice();
     let group = frame.group_size(graph, rollout)?;
-    let whole = || frame.rollouts.get(&from).ok_or_else(|| missing(graph, from));
+    let source = || frame.rollouts.get(&from).ok_or_else(|| missing(graph, from));
+
     let selected = match *by {
         Selection::Pick { .. } | Selection::Top { .. } => {
             let chosen = tch::no_grad(|| expr::responses(graph, by, parents(from), parents(rollout), &mut frame.env))?;
-            Ok(whole()?.pick(rollout, &chosen, group))
+            Ok(source()?.pick(rollout, &chosen, group))
         }
         Selection::Prompt { prompt, chat, model } => {
-            graph.continued(prompt).map_or(Ok(()), |earlier| setup.check_vocabulary(model, earlier))?;
+            if let Some(earlier) = graph.continued(prompt) {
+                setup.check_vocabulary(model, earlier)?;
+            }
             let prompts = expr::eval(graph, prompt, &frame.env)?;
             let prompts = align(&prompts, parents(from), &frame.env.shapes)?;
             let rows = frame.prompt_rows(graph, from)?.into_iter();
             let rows: Vec<usize> = rows.flat_map(|row| vec![row; group]).collect();
             let prompts = Prompt::all(&prompts, chat, &rows)?;
-            let prompted = with_prompts(whole()?, &prompts, &rows, setup.tokenizer(model), &frame.env.shapes)?;
+            let prompted = with_prompts(source()?, &prompts, &rows, setup.tokenizer(model), &frame.env.shapes)?;
             Ok(Rollout { id: rollout, ..prompted.regrouped(group) })
         }
         Selection::Pooled(column) => Ok(frame.pooled_rollout(graph, rollout, column).regrouped(group)),
         Selection::Latest(of) => Ok(frame.latest_rollout(graph, pools, of, rollout)?.regrouped(group)),
         Selection::Steps { separator, axis } => {
             let separator = separator.map(|e| expr::eval(graph, e, &frame.env)).transpose()?;
-            split_steps(setup, whole()?, separator.as_ref(), rollout, axis, &mut frame.env.shapes)
+            split_steps(setup, source()?, separator.as_ref(), rollout, axis, &mut frame.env.shapes)
         }
     };
     bind_rollout(setup, selected?, members, frame)
@@ -53,99 +56,108 @@ pub fn select(setup: &Setup, node: &Node, pools: &Pools, frame: &mut Frame) -> R
 /// Splits every response into steps, and gives both axes of the steps their lengths.
 fn split_steps(
     setup: &Setup,
-    whole: &Rollout,
+    source: &Rollout,
     separator: Option<&Value>,
     rollout: RolloutId,
     axis: AxisId,
     shapes: &mut Shapes,
 ) -> Result<Rollout> {
     let graph = setup.graph;
-    let tokens = setup.tokenizer_of(rollout);
-    let most = graph.most(axis).unwrap_or(1);
-    let decode = |ids: &[u32]| tokens.decode(ids);
+    let tokenizer = setup.tokenizer_of(rollout);
+    let max_steps = graph.most(axis).unwrap_or(1);
+    let decode = |ids: &[u32]| tokenizer.decode(ids);
+
     let mut steps = vec![];
     let mut infos = vec![];
     let mut counts = vec![];
     let mut flags = separator.and_then(|at| at.numbers().ok()).into_iter().flatten();
-    for (r, own) in whole.own() {
-        let ids = &own.tokens;
+    for (r, original) in source.own() {
+        let ids = &original.tokens;
+
+        // Steps end at a separator text, at per-token flags, or else at the turns of an episode.
         let ranges = match separator.map(|value| &value.data) {
-            Some(Data::Text(text)) => step_ranges(ids, text[0].as_deref().unwrap_or_default(), most, &decode),
+            Some(Data::Text(text)) => step_ranges(ids, text[0].as_deref().unwrap_or_default(), max_steps, &decode),
             Some(_) => {
                 let flags = Vec::from_iter(flags.by_ref().take(ids.len()));
-                ranges_from((1..ids.len()).filter(|at| flags[*at] != 0.0).take(most - 1), ids.len())
+                ranges_from((1..ids.len()).filter(|at| flags[*at] != 0.0).take(max_steps - 1), ids.len())
             }
-            None => ranges_from(own.env_tokens.iter().map(|reply| reply.before), ids.len()),
+            None => ranges_from(original.env_tokens.iter().map(|reply| reply.before), ids.len()),
         };
         counts.push(ranges.len() as i64);
+
         for (index, step) in ranges.into_iter().enumerate() {
-            // Alone, a step would lose the space that some tokenizers drop at the beginning.
+            // Decode the step in context: some tokenizers drop the leading space of a text.
             let text = separator
                 .and_then(|_| decode(&ids[..step.end]).strip_prefix(&decode(&ids[..step.start])).map(Arc::from));
             let response = Response {
-                prompt: own.context(step.start).into(),
-                episode: own.episode.as_ref().map(|episode| episode.turn(index)),
+                prompt: original.context(step.start).into(),
+                episode: original.episode.as_ref().map(|episode| episode.turn(index)),
                 tokens: ids[step.clone()].to_vec(),
-                given: own.given.min(step.end).saturating_sub(step.start),
-                logp: own.logp[step.clone()].to_vec(),
-                routing: own.routing_of(&step),
-                ages: own.ages.get(step.clone()).unwrap_or_default().to_vec(),
+                given: original.given.min(step.end).saturating_sub(step.start),
+                logp: original.logp[step.clone()].to_vec(),
+                routing: original.routing_of(&step),
+                ages: original.ages.get(step.clone()).unwrap_or_default().to_vec(),
                 text: Arc::new(text.map_or_else(OnceLock::new, OnceLock::from)),
                 ..Response::default()
             };
-            infos.push(ResponseInfo::of(&response, step.end < ids.len() || whole.infos[r].finished)?);
+            infos.push(ResponseInfo::of(&response, step.end < ids.len() || source.infos[r].finished)?);
             steps.push(Rc::new(response));
         }
     }
+
+    // Every rank needs the number and the lengths of all steps.
     let (_, ranks) = shapes.place();
     if let Some(section) = shapes.ranks() {
-        let holders = Vec::from_iter(whole.infos.iter().map(|info| info.slot.holder(ranks)));
+        let holders = Vec::from_iter(source.infos.iter().map(|info| info.slot.holder(ranks)));
         counts = all_gather_items(section, &holders, &Tensor::f_from_slice(&counts)?)?.try_into()?;
     }
     // The response of each step.
     let responses = Vec::from_iter(counts.iter().enumerate().flat_map(|(r, count)| vec![r; *count as usize]));
-    let slots = Vec::from_iter(responses.iter().map(|r| whole.infos[*r].slot));
+    let slots = Vec::from_iter(responses.iter().map(|r| source.infos[*r].slot));
     let infos = ResponseInfo::all_gather((shapes.group(), ranks), &slots, infos)?;
     let mut steps = steps.into_iter();
-    let held = responses.iter().map(|r| whole.held[*r].as_ref().and_then(|_| steps.next())).collect();
-    let chats = responses.iter().map(|r| whole.chat(*r)).collect();
+    let held = responses.iter().map(|r| source.held[*r].as_ref().and_then(|_| steps.next())).collect();
+    let chats = responses.iter().map(|r| source.chat(*r)).collect();
 
     let parents = &graph.axis(axis).parents;
-    let per_row = whole.infos.len() / shapes.length(parents[0])?.max(1);
-    let offsets = (0..=counts.len()).map(|r| responses.partition_point(|of| *of < r));
+    let per_row = source.infos.len() / shapes.length(parents[0])?.max(1);
+    let offsets = (0..=counts.len()).map(|r| responses.partition_point(|response_index| *response_index < r));
     shapes.set_ragged(axis, parents.clone(), offsets.collect());
     shapes.set_part(graph.rollout(rollout).rows, parents[0], responses.iter().map(|r| r / per_row).collect());
     Ok(Rollout::new(rollout, 1, infos, (held, chats)))
 }
 
-/// The responses of a rollout after other prompts, which belong to these rows of the data. Equal neighbours are tokenized once.
+/// Replaces the prompt of each response. `rows` has their data rows, for errors. Adjacent equal prompts are tokenized
+/// once.
 fn with_prompts(
-    whole: &Rollout,
-    asked: &[Prompt],
+    source: &Rollout,
+    prompts: &[Prompt],
     rows: &[usize],
-    tokens: &Tokenizer,
+    tokenizer: &Tokenizer,
     shapes: &Shapes,
 ) -> Result<Rollout> {
-    let mut prompted = Rollout { chats: asked.iter().map(Prompt::chat).collect(), ..whole.without_routing() };
+    let mut prompted = Rollout { chats: prompts.iter().map(Prompt::chat).collect(), ..source.without_routing() };
     let mut infos = vec![];
     let mut last: Option<(&Prompt, Arc<[u32]>)> = None;
-    for (r, own) in whole.own() {
-        let prompt = match last.take().filter(|(before, _)| **before == asked[r]) {
+    for (r, original) in source.own() {
+        let prompt = match last.take().filter(|(before, _)| **before == prompts[r]) {
             Some((_, ids)) => ids,
-            None => tokens.prompt(asked[r].said()).map_err(|d| in_row(d, rows[r] + 1))?.into(),
+            None => tokenizer.prompt(prompts[r].as_input()).map_err(|error| in_row(error, rows[r] + 1))?.into(),
         };
-        last = Some((&asked[r], prompt.clone()));
+        last = Some((&prompts[r], prompt.clone()));
 
-        // After an empty prompt, `answer` has made a document's first token the prompt. No response can follow nothing.
-        let prompt = if prompt.is_empty() && own.written.is_some() { own.prompt.clone() } else { prompt };
+        // A response needs a prompt. For an empty one, `answer` has used the document's first token, so keep that.
+        let prompt = if prompt.is_empty() && original.written.is_some() { original.prompt.clone() } else { prompt };
         if prompt.is_empty() {
             return Err(Fault::new(format!("the prompt of row {} has no tokens", rows[r] + 1)));
         }
-        let response = Response { prompt, routing: Default::default(), ..own.clone() };
-        infos.push(ResponseInfo::of(&response, whole.infos[r].finished)?);
+
+        let response = Response { prompt, routing: Default::default(), ..original.clone() };
+        infos.push(ResponseInfo::of(&response, source.infos[r].finished)?);
         prompted.held[r] = Some(Rc::new(response));
     }
-    let slots = Vec::from_iter(whole.infos.iter().map(|info| info.slot));
+
+    let slots = Vec::from_iter(source.infos.iter().map(|info| info.slot));
     let infos = ResponseInfo::all_gather((shapes.group(), shapes.place().1), &slots, infos)?;
     for (info, new) in prompted.infos.iter_mut().zip(infos) {
         info.prompt_hash = new.prompt_hash;
@@ -162,8 +174,8 @@ fn ranges_from(starts: impl Iterator<Item = usize>, len: usize) -> Vec<Range<usi
 }
 
 /// The token range of each step. A step ends with the token that completes a separator; a blank one joins a neighbour, and step
-/// `most` takes the rest.
-fn step_ranges(ids: &[u32], separator: &str, most: usize, decode: &dyn Fn(&[u32]) -> String) -> Vec<Range<usize>> {
+/// `max_steps` takes the rest.
+fn step_ranges(ids: &[u32], separator: &str, max_steps: usize, decode: &dyn Fn(&[u32]) -> String) -> Vec<Range<usize>> {
     let mut steps: Vec<Range<usize>> = vec![];
     let mut start: usize = 0;
     let is_blank = |step: &Range<usize>| decode(&ids[step.clone()]).trim().is_empty();
@@ -173,7 +185,8 @@ fn step_ranges(ids: &[u32], separator: &str, most: usize, decode: &dyn Fn(&[u32]
         if end < ids.len() && !decode(&ids[tail..end]).contains(separator) {
             continue;
         }
-        let joins = steps.len() == most || is_blank(&(start..end)) || steps.last().is_some_and(is_blank);
+
+        let joins = steps.len() == max_steps || is_blank(&(start..end)) || steps.last().is_some_and(is_blank);
         match steps.last_mut() {
             Some(last) if joins => last.end = end,
             _ => steps.push(start..end),
@@ -188,7 +201,7 @@ mod tests {
     use super::step_ranges;
 
     #[test]
-    fn steps_end_behind_separators_and_none_is_blank() {
+    fn step_ranges_end_after_separators_and_are_never_blank() {
         let decode = |ids: &[u32]| ids.iter().map(|id| *id as u8 as char).collect();
         for (separator, most, expected) in
             [("\n", 8, "\na\n\n|b\n|c\n "), ("\n", 2, "a\n|b\nc\nd"), ("\n\n", 8, "a\nb\n\n|c"), (".", 8, "")]

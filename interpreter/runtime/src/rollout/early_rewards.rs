@@ -24,7 +24,8 @@ use crate::value::Value;
 pub struct EarlyCalls {
     pub node: NodeId,
     pub stream: CallStream,
-    /// The arguments and the context of each call that has not begun, by response. They lack its text and its tokens.
+    /// The arguments and context of each call that has not started, by response. The response's text and tokens are
+    /// filled in when it ends.
     waiting: RefCell<HashMap<usize, (Vec<Json>, RunContext)>>,
     texts: Vec<TextParam>,
     rule: TextRule,
@@ -45,13 +46,14 @@ impl Rewards<'_> {
     /// Prepares the rewards whose arguments are the text of a `generate` call's responses, and values that are known before it.
     /// Collective over the section.
     pub(super) fn early_calls(&self, call: RolloutCall, batch: &RoundBatch, frame: &Frame) -> Result<Vec<EarlyCalls>> {
-        let RoundBatch { asked, assignment, .. } = batch;
+        let RoundBatch { prompts, assignment, .. } = batch;
         let setup = call.setup;
         let graph = call.setup.graph;
         let members = call.node.kind.members().iter().filter(|(member, _)| member.is_text());
         let Some((_, text)) = members.clone().next() else {
             return Ok(vec![]);
         };
+
         let member_of = |arg: &ExprRef| {
             members.clone().find(|(_, value)| graph.expr(*arg).op == Op::Value(*value)).map(|(member, _)| *member)
         };
@@ -61,10 +63,11 @@ impl Rewards<'_> {
             |e: &ExprRef| graph.expr(*e).ty.axes.iter().any(|a| matches!(graph.axis(*a).size, AxisSize::Ragged(_)));
         let is_known =
             |arg: &ExprRef| frame.env.knows(graph, *arg) && !subexpressions(graph, *arg).iter().any(has_lengths);
+
         // With `rounds:` the calls after the condition are made once for all rounds.
         let condition = graph.refill.and_then(|refill| graph.node_of(refill.condition));
         let list = setup.program.list(call.node.scope).iter();
-        let mut found = vec![];
+        let mut early_calls = vec![];
         for instruction in list.take_while(|i| Some(**i) != condition.map(Instruction::Call)) {
             let Instruction::Call(id) = *instruction else {
                 continue;
@@ -80,6 +83,8 @@ impl Rewards<'_> {
             {
                 continue;
             }
+
+            // The text is a placeholder until the response ends.
             let evaluated = |arg: &ExprRef| {
                 if is_text(arg) {
                     Ok(Value::from_text(vec![], vec![None]))
@@ -92,50 +97,54 @@ impl Rewards<'_> {
             if !callers.has(setup.rank) || !started.workers()?.calls_singly() {
                 continue;
             }
-            let own = assignment.responses(setup.rank);
-            let own = Vec::from_iter(own.filter(|r| callers.of(assignment.slots[*r]) == setup.rank));
+
+            let responses = assignment.responses(setup.rank);
+            let responses = Vec::from_iter(responses.filter(|r| callers.of(assignment.slots[*r]) == setup.rank));
             let declared = &graph.rewards[reward.0 as usize];
-            let arguments = reward_calls::arguments(declared, &values, axes, shapes, &own)?;
-            let mut context = self.context(id, started.workers()?, &own, frame)?;
+            let arguments = reward_calls::arguments(declared, &values, axes, shapes, &responses)?;
+            let mut context = self.context(id, started.workers()?, &responses, frame)?;
             let group = frame.group_size(graph, call.rollout)?;
-            let prompt = |r: &usize| prompt_json(graph, call.prompt, &asked[r / group].chat());
-            context.prompts = own.iter().filter(|_| started.asks_prompts).map(prompt).collect();
-            let contexts = (0..own.len()).map(|at| context.select(&[at]));
+            let prompt = |r: &usize| prompt_json(graph, call.prompt, &prompts[r / group].chat());
+            context.prompts = responses.iter().filter(|_| started.asks_prompts).map(prompt).collect();
+            let contexts = (0..responses.len()).map(|at| context.select(&[at]));
+
             let texts = declared.params.iter().cloned().enumerate().filter_map(|(position, (name, elem))| {
                 Some(TextParam { position, name, elem, member: member_of(&args[position])? })
             });
-            found.push(EarlyCalls {
+            early_calls.push(EarlyCalls {
                 node: id,
                 stream: CallStream::start(started.workers()?.clone()),
-                waiting: RefCell::new(own.iter().copied().zip(arguments.into_iter().zip(contexts)).collect()),
+                waiting: RefCell::new(responses.iter().copied().zip(arguments.into_iter().zip(contexts)).collect()),
                 texts: texts.collect(),
                 rule: TextRule::of(setup, call.rollout),
                 asks_tokens: started.asks_tokens,
                 asks_texts: started.asks_texts,
             });
         }
-        Ok(found)
+        Ok(early_calls)
     }
 }
 
 impl EarlyCalls {
     /// Begins the call for a response that has ended, if this rank makes it. Its text is decoded on the stream's thread.
-    pub fn begin(&self, own: &RoundResponse, tokens: &[u32]) {
-        let Some((mut arguments, mut context)) = self.waiting.borrow_mut().remove(&own.index) else {
+    pub fn begin(&self, ended: &RoundResponse, tokens: &[u32]) {
+        let Some((mut arguments, mut context)) = self.waiting.borrow_mut().remove(&ended.index) else {
             return;
         };
+
         let response = Response {
-            prompt: own.prompt.clone(),
+            prompt: ended.prompt.clone(),
             tokens: tokens.to_vec(),
-            given: own.state.given,
-            text: own.text.clone(),
+            given: ended.state.given,
+            text: ended.text.clone(),
             ..Response::default()
         };
         let rule = self.rule.clone();
         let texts = self.texts.clone();
         let asks_tokens = self.asks_tokens;
         let asks_texts = self.asks_texts;
-        self.stream.submit(own.index, move || {
+
+        self.stream.submit(ended.index, move || {
             for TextParam { position, name, elem, member } in texts {
                 arguments[position] = argument(&name, elem, &Scalar::Text(Some(rule.member(member, &response))));
             }

@@ -87,14 +87,17 @@ impl<'a> Generator<'a> {
         let mut inexact = vec![];
         let mut early_rewards = vec![];
         let mut weight_syncs = vec![];
+
+        // One pass is usual. More follow while episodes wait for another role's model, or are restarted.
         let models = Vec::from_iter([call.model].into_iter().chain(node.kind.other_models()));
         for model in models.iter().cycle() {
             round.model = *model;
-            let (mut sampled, begun) = self.sample(&round, copies, messages, rewards, frame)?;
-            early_rewards.extend(begun);
+            let (mut sampled, reward_calls) = self.sample(&round, copies, messages, rewards, frame)?;
+            early_rewards.extend(reward_calls);
             weight_syncs.extend(sampled.weight_sync.take());
             inexact.append(&mut sampled.inexact);
             round.extend(sampled);
+
             let mesh = &*copies.model(id)?.groups.all;
             if !round.awaits_other_model(mesh)? && !round.restart_lost(frame.iteration, mesh)? {
                 break;
@@ -132,7 +135,8 @@ impl<'a> Generator<'a> {
         let NodeKind::Generate { sampling, with, engine, .. } = &node.kind else {
             return Err(Fault::internal("expected a `Generate` node"));
         };
-        let prompts = round.per_group(|own| own.prompt.clone());
+
+        let prompts = round.per_group(|response| response.prompt.clone());
         let slices = round.slices();
         let mut sampler: Box<dyn Sampler> = match engine {
             None => Box::new(LocalSampler::new(setup, id, model, copies)?),
@@ -144,11 +148,12 @@ impl<'a> Generator<'a> {
                 messages,
             }),
         };
+
         let request = GenerationRequest {
             prompts: &prompts,
-            rows: &round.per_group(|own| round.batches[own.batch].keys[own.prompt_index]),
+            rows: &round.per_group(|response| round.batches[response.batch].keys[response.prompt_index]),
             group: round.group,
-            first_samples: &round.per_group(|own| own.sample),
+            first_samples: &round.per_group(|response| response.sample),
             slices: &slices,
             sampling: &sampler_options(sampling, call.max_tokens),
             key: SampleKey {
@@ -164,14 +169,16 @@ impl<'a> Generator<'a> {
             Some(with) => Some(self.environments.episodes(call, with.env, round.episodes(with, &request)?)),
             None => None,
         };
+
         // Only single turns that these ranks sample are streamed.
         let early_rewards = match (with, engine) {
             (None, None) => rewards.early_calls(call, &round.batches[0], frame)?,
             _ => vec![],
         };
-        for own in round.responses.iter().filter(|own| own.state.has_ended) {
-            begin_rewards(&early_rewards, own, &own.state.tokens);
+        for response in round.responses.iter().filter(|response| response.state.has_ended) {
+            begin_rewards(&early_rewards, response, &response.state.tokens);
         }
+
         let tokenizer = setup.tokenizer(model);
         let padding_ids = self.padding_ids.entry(model);
         let sampled = sampler.sample(SampleCall {
@@ -207,7 +214,7 @@ impl<'a> Generator<'a> {
         if (rescores_all || has_prefix || !inexact.is_empty()) && self.setup.graph.reads(call.rollout, Member::Logp) {
             for model in [call.model].into_iter().chain(call.node.kind.other_models()) {
                 round.model = model;
-                round.rescore(copies.sampler(id, model)?, |s| rescores_all || inexact.contains(&s))?;
+                round.rescore(copies.sampler(id, model)?, |response| rescores_all || inexact.contains(&response))?;
             }
         }
 
@@ -222,6 +229,7 @@ impl<'a> Generator<'a> {
             }
             round.record(iteration, open);
         }
+
         round.settle_episodes();
         round.rollout(0, copies.model(id)?)
     }
@@ -279,15 +287,15 @@ fn report_warnings(setup: &Setup, node: &Node, warnings: &[Fault]) {
 
 /// A sampler's poll callback: it feeds the watchdog, and emits progress events at most four times a second.
 fn report_progress(node: &Node, iteration: usize, total: usize) -> impl FnMut(GenerationProgress) -> bool {
-    let mut emitted = Instant::now();
-    let mut before = GenerationProgress::default();
+    let mut last_emitted = Instant::now();
+    let mut previous = GenerationProgress::default();
     move |progress| {
         // A server is also polled while nothing advances.
-        if std::mem::replace(&mut before, progress) != progress || rlhf_base::progress::is_cancelled() {
+        if std::mem::replace(&mut previous, progress) != progress || rlhf_base::progress::is_cancelled() {
             heartbeat();
         }
-        if emitted.elapsed().as_millis() >= 250 {
-            emitted = Instant::now();
+        if last_emitted.elapsed().as_millis() >= 250 {
+            last_emitted = Instant::now();
             events::emit(Event::Progress { iteration, call: node.name.clone(), done: progress.tokens, total });
         }
         true
@@ -297,11 +305,11 @@ fn report_progress(node: &Node, iteration: usize, total: usize) -> impl FnMut(Ge
 /// The capacity of a call's KV cache beside the largest prefill pass of these prompts or of their responses.
 fn kv_cache(call: RolloutCall, budget: Option<&CacheBudget>, prompts: &[Arc<[u32]>]) -> CacheSize {
     let longest = prompts.iter().map(|prompt| prompt.len()).max().unwrap_or(0);
-    let together = match call.setup.graph.environment(call.rollout) {
+    let batched_tokens = match call.setup.graph.environment(call.rollout) {
         Some(_) => SIZES.gpu_prefill_tokens,
         None => generate::prefill_tokens(prompts),
     };
     let last_chunk = SIZES.gpu_chunk_tokens + (longest + call.max_tokens) / KEYS_PER_TOKEN;
-    let largest = together.max(longest).max(last_chunk);
+    let largest = batched_tokens.max(longest).max(last_chunk);
     budget.map_or(CacheSize::UNLIMITED, |b| b.beside_prefill(largest))
 }

@@ -31,27 +31,29 @@ pub struct Assignment {
 
 impl Assignment {
     /// The assignment depends only on the prompts and the plan, so it is the same on all ranks and in a resumed run.
-    pub fn new(call: RolloutCall, mesh: Mesh, asked: &[Prompt], frame: &Frame) -> Result<Assignment> {
+    pub fn new(call: RolloutCall, mesh: Mesh, prompts: &[Prompt], frame: &Frame) -> Result<Assignment> {
         let NodeKind::Generate { with, engine, .. } = &call.node.kind else {
             return Err(Fault::internal("expected a `Generate` node"));
         };
-        let batch = (asked.len(), frame.group_size(call.setup.graph, call.rollout)?);
+        let batch = (prompts.len(), frame.group_size(call.setup.graph, call.rollout)?);
         let sampling = Mesh { layout: if engine.is_some() { Layout::default() } else { mesh.layout }, ..mesh };
         let replicas = sampling.layout.dp;
-        // An environment compares the beginnings of a group's episodes.
+
+        // With an environment, groups stay whole: one runner checks that their episodes begin alike.
         let shares = if replicas == 1 || with.is_some() {
             SamplingShares::whole(batch, replicas)
         } else {
-            let measured = (0..asked.len()).step_by(asked.len().div_ceil(MEASURED_PROMPTS).max(1));
-            let measured = call.tokenize(asked, measured, frame)?;
+            let measured = (0..prompts.len()).step_by(prompts.len().div_ceil(MEASURED_PROMPTS).max(1));
+            let measured = call.tokenize(prompts, measured, frame)?;
             let mean = measured.iter().map(|ids| ids.len()).sum::<usize>() / measured.len().max(1);
             SamplingShares::new(batch, replicas, (mean, call.max_tokens))
         };
+
         let mut slots = vec![Slot::default(); batch.0 * batch.1];
         for replica in 0..replicas {
-            let own = Vec::from_iter(shares.responses(replica));
-            for (index, response) in own.iter().enumerate() {
-                slots[*response] = Slot::new((index, own.len()), (replica, replicas));
+            let responses = Vec::from_iter(shares.responses(replica));
+            for (index, response) in responses.iter().enumerate() {
+                slots[*response] = Slot::new((index, responses.len()), (replica, replicas));
             }
         }
         Ok(Assignment { shares, slots, mesh, sampling })
@@ -67,7 +69,7 @@ impl Assignment {
         self.replica(rank).into_iter().flat_map(|replica| self.shares.parts(replica))
     }
 
-    /// The responses of these parts.
+    /// The responses that a global rank samples.
     pub fn responses(&self, rank: usize) -> impl Iterator<Item = usize> {
         self.replica(rank).into_iter().flat_map(|replica| self.shares.responses(replica))
     }
@@ -77,7 +79,7 @@ impl Assignment {
     pub fn distribute(
         &self,
         call: RolloutCall,
-        asked: &[Prompt],
+        prompts: &[Prompt],
         sampled: Vec<(usize, Response, bool)>,
         mesh: &dyn Group,
         frame: &Frame,
@@ -86,25 +88,27 @@ impl Assignment {
         let replicas = self.sampling.layout.dp;
         let senders = self.sampling.layout.dp * self.sampling.layout.tp;
         let mut held = vec![None; self.slots.len()];
-        let mut own = vec![];
-        let mut known = vec![None; if mesh.is_fake() { self.slots.len() } else { 0 }];
+        let mut contributed = vec![];
+        let mut sampled_infos = vec![None; if mesh.is_fake() { self.slots.len() } else { 0 }];
         for (r, response, finished) in sampled {
-            if let Some(known) = known.get_mut(r) {
-                *known = Some(ResponseInfo::of(&response, finished)?);
+            if let Some(info) = sampled_infos.get_mut(r) {
+                *info = Some(ResponseInfo::of(&response, finished)?);
             }
             if self.slots[r].holder(senders) == mesh.group_rank() {
-                own.push((r, ResponseInfo::of(&response, finished)?));
+                contributed.push((r, ResponseInfo::of(&response, finished)?));
             }
             held[r] = Some(Rc::new(response));
         }
-        own.sort_unstable_by_key(|(r, _)| *r);
-        let own = own.into_iter().map(|(_, info)| info).collect();
-        let mut infos = ResponseInfo::all_gather((Some(mesh), senders), &self.slots, own)?;
+
+        contributed.sort_unstable_by_key(|(r, _)| *r);
+        let contributed = contributed.into_iter().map(|(_, info)| info).collect();
+        let mut infos = ResponseInfo::all_gather((Some(mesh), senders), &self.slots, contributed)?;
         if mesh.is_fake() {
             let group = frame.group_size(call.setup.graph, call.rollout)?;
-            infos = synthetic::infos(&known, group, &self.slots);
+            infos = synthetic::infos(&sampled_infos, group, &self.slots);
         }
 
+        // A holder in the replica that sampled a response has it already.
         let sections = call.setup.program.sections_of(&self.mesh);
         let moves = self.slots.iter().enumerate().flat_map(|(item, slot)| {
             sections.iter().map(move |section| {
@@ -114,7 +118,7 @@ impl Assignment {
                 Move { item, from: if has_sampled { to } else { slot.holder(senders) }, to }
             })
         });
-        let rollout = sampled_rollout(call, asked, infos, held, frame)?;
+        let rollout = sampled_rollout(call, prompts, infos, held, frame)?;
         rollout.moved(&Routes::new(mesh, moves), Contents::Episode)
     }
 
@@ -159,6 +163,7 @@ pub fn from_parcels(
             sent[from].push(r);
         }
     }
+
     let held = vec![None; infos.len()];
     let mut rollout = sampled_rollout(call, &call.prompts(frame)?, infos, held, frame)?;
     for (responses, parcel) in sent.iter().zip(parcels) {
@@ -170,12 +175,12 @@ pub fn from_parcels(
 /// Binds a synthetic rollout for one that fake peers in another section would send.
 pub fn synthesize(setup: &Setup, id: NodeId, frame: &mut Frame) -> Result<()> {
     let call = RolloutCall::of(setup, setup.graph.dag.node(id))?;
-    let asked = call.prompts(frame)?;
+    let prompts = call.prompts(frame)?;
     let mesh = setup.job.placement.mesh(id).copied().unwrap_or_default();
-    let slots = Assignment::new(call, mesh, &asked, frame)?.slots;
-    let prompts = call.tokenize(&asked, 0..asked.len(), frame)?;
-    let (infos, held) = synthetic::responses(&prompts, call.max_tokens, &slots, frame.env.shapes.place())?;
-    bind(call, sampled_rollout(call, &asked, infos, held, frame)?, frame)
+    let slots = Assignment::new(call, mesh, &prompts, frame)?.slots;
+    let prompt_tokens = call.tokenize(&prompts, 0..prompts.len(), frame)?;
+    let (infos, held) = synthetic::responses(&prompt_tokens, call.max_tokens, &slots, frame.env.shapes.place())?;
+    bind(call, sampled_rollout(call, &prompts, infos, held, frame)?, frame)
 }
 
 /// Binds the rollouts that a `generate` node made in several rounds as one.
@@ -187,13 +192,13 @@ pub fn join_rounds(setup: &Setup, node: &Node, rounds: &[Frame], frame: &mut Fra
 
 fn sampled_rollout(
     call: RolloutCall,
-    asked: &[Prompt],
+    prompts: &[Prompt],
     infos: Vec<ResponseInfo>,
     held: Vec<Option<Rc<Response>>>,
     frame: &Frame,
 ) -> Result<Rollout> {
     let group = frame.group_size(call.setup.graph, call.rollout)?;
-    let chats = asked.iter().flat_map(|prompt| vec![prompt.chat(); group]).collect();
+    let chats = prompts.iter().flat_map(|prompt| vec![prompt.chat(); group]).collect();
     let rollout = Rollout::new(call.rollout, group, infos, (held, chats));
     // Each episode has its own prompt.
     Ok(match call.setup.graph.environment(call.rollout) {
@@ -205,9 +210,9 @@ fn sampled_rollout(
 /// Adds a sampled rollout to a frame.
 pub fn bind(call: RolloutCall, mut sampled: Rollout, frame: &mut Frame) -> Result<()> {
     if call.setup.graph.reads(call.rollout, Member::Age) {
-        // The responses of joined rounds have their ages.
-        for own in sampled.held.iter_mut().flatten().filter(|own| own.ages.is_empty()) {
-            Rc::make_mut(own).ages = sampling_round::ages(call, own, frame);
+        // Responses of joined rounds already have their ages.
+        for response in sampled.held.iter_mut().flatten().filter(|response| response.ages.is_empty()) {
+            Rc::make_mut(response).ages = sampling_round::ages(call, response, frame);
         }
     }
     frame.sampled_tokens += sampled.infos.iter().map(|info| info.tokens - info.given).sum::<usize>();

@@ -27,7 +27,7 @@ pub fn bind_rollout(setup: &Setup, sampled: Rollout, members: &[(Member, ValueId
     let graph = setup.graph;
     let graph::Rollout { rows, tokens, .. } = *graph.rollout(sampled.id);
     let shapes = &mut frame.env.shapes;
-    let (place, ranks) = shapes.place();
+    let (group_rank, ranks) = shapes.place();
     let holders = Vec::from_iter(sampled.infos.iter().map(|info| info.slot.holder(ranks)));
     let responses = sampled.infos.iter().zip(&holders).map(|(info, &holder)| HeldResponse {
         id: info.id,
@@ -36,45 +36,52 @@ pub fn bind_rollout(setup: &Setup, sampled: Rollout, members: &[(Member, ValueId
         holder,
     });
     let parents = graph.axis(tokens).parents.clone();
-    shapes.insert_ragged(tokens, Ragged::of_responses(parents, responses.collect(), place));
+    shapes.insert_ragged(tokens, Ragged::of_responses(parents, responses.collect(), group_rank));
 
     // For a rollout made by `split`: the first step of each step's response.
     let first = graph.rollouts.iter().find(|r| r.rows == rows);
     let is_split = first.is_some_and(|first| first.tokens == tokens);
     let steps = graph.steps(rows).filter(|_| is_split).and_then(|axis| shapes.ragged(axis));
-    let firsts = steps.iter().flat_map(|steps| steps.offsets.windows(2));
-    let firsts = Vec::from_iter(firsts.flat_map(|own| vec![own[0]; own[1] - own[0]]));
+    let first_steps = steps.iter().flat_map(|steps| steps.offsets.windows(2));
+    let first_steps = Vec::from_iter(first_steps.flat_map(|bounds| vec![bounds[0]; bounds[1] - bounds[0]]));
 
     let rule = TextRule::of(setup, sampled.id);
     let joined = |steps: Range<usize>| {
         let held = sampled.held[steps].iter().flatten();
-        Vec::from_iter(held.map(|own| own.text(&rule.tokenizer))).concat()
+        Vec::from_iter(held.map(|response| response.text(&rule.tokenizer))).concat()
     };
+
     for (member, id) in members {
         let axes = || graph.value(*id).ty.axes.clone();
         let numbers = |numbers: Vec<f64>| Value::from_f64(axes(), &numbers, shapes);
-        let of_infos = |of: fn(&ResponseInfo) -> f64| numbers(sampled.infos.iter().map(of).collect());
+        let of_infos = |get: fn(&ResponseInfo) -> f64| numbers(sampled.infos.iter().map(get).collect());
         let held = || sampled.held.iter().map(Option::as_deref).enumerate();
-        let texts = |of: &dyn Fn(usize, &Response) -> Arc<str>| {
-            let all = held().map(|(r, own)| Some(own.map_or_else(Arc::default, |own| of(r, own))));
-            Value::new(axes(), Data::sharded(Data::Text(all.collect()), holders.clone(), shapes))
+        let texts = |get: &dyn Fn(usize, &Response) -> Arc<str>| {
+            let items =
+                held().map(|(r, response)| Some(response.map_or_else(Arc::default, |response| get(r, response))));
+            Value::new(axes(), Data::sharded(Data::Text(items.collect()), holders.clone(), shapes))
         };
-        let chats = |of: &dyn Fn(usize, &Response) -> Conversation| {
-            let all = held().map(|(r, own)| own.map_or_else(|| sampled.chats[r].clone(), |own| of(r, own)));
-            Value::new(axes(), Data::sharded(Data::Chat(all.collect()), holders.clone(), shapes))
+        let chats = |get: &dyn Fn(usize, &Response) -> Conversation| {
+            let items = held()
+                .map(|(r, response)| response.map_or_else(|| sampled.chats[r].clone(), |response| get(r, response)));
+            Value::new(axes(), Data::sharded(Data::Chat(items.collect()), holders.clone(), shapes))
         };
-        let by_token = sampled
-            .own()
-            .flat_map(|(_, own)| own.episode.iter().flat_map(|episode| episode.by_token(own.tokens.len())));
+        let by_token = sampled.own().flat_map(|(_, response)| {
+            response.episode.iter().flat_map(|episode| episode.by_token(response.tokens.len()))
+        });
+
         let value = match member {
-            Member::Text | Member::Answer | Member::Thought => texts(&|_, own| rule.member(*member, own)),
+            Member::Text | Member::Answer | Member::Thought => texts(&|_, response| rule.member(*member, response)),
             Member::Logp => Value::num(axes(), &sampled.logp()),
-            Member::Age => numbers(sampled.own().flat_map(|(_, own)| &own.ages).map(|age| f64::from(*age)).collect())?,
+            Member::Age => {
+                numbers(sampled.own().flat_map(|(_, response)| &response.ages).map(|age| f64::from(*age)).collect())?
+            }
             Member::Finished => {
                 Value::from_bool(axes(), &Vec::from_iter(sampled.infos.iter().map(|info| info.finished)), shapes)?
             }
             Member::Given => {
-                let flags = sampled.own().flat_map(|(_, own)| (0..own.tokens.len()).map(|at| at < own.given));
+                let flags =
+                    sampled.own().flat_map(|(_, response)| (0..response.tokens.len()).map(|at| at < response.given));
                 Value::from_bool(axes(), &Vec::from_iter(flags), shapes)?
             }
             Member::Failed => {
@@ -86,30 +93,36 @@ pub fn bind_rollout(setup: &Setup, sampled: Rollout, members: &[(Member, ValueId
             Member::Turns => of_infos(|info| info.turns as f64)?,
             Member::Turn => numbers(by_token.map(|(turn, _)| turn as f64).collect())?,
             Member::TurnReward => numbers(by_token.map(|(_, reward)| reward).collect())?,
-            Member::Chat => {
-                chats(&|_, own| Conversation::new(own.episode.as_ref().map_or(vec![], |e| e.messages.clone())))
-            }
-            Member::Threads => {
-                numbers(held().map(|(_, own)| own.map_or(0.0, |own| own.thread_lengths().len() as f64)).collect())?
-                    .of_holders(holders.clone(), shapes)?
-            }
-            Member::Role if steps.is_some() => texts(&|_, own| token_roles(own).next().unwrap_or_default()),
-            Member::Role => {
-                Value::from_text(axes(), sampled.own().flat_map(|(_, own)| token_roles(own)).map(Some).collect())
-            }
-            Member::Observation => texts(&|_, own| own.episode.as_ref().map_or("", |turn| &turn.observation).into()),
-            Member::Before => texts(&|r, _| joined(firsts[r]..r).into()),
-            Member::Step => {
-                numbers(sampled.own().flat_map(|(r, own)| vec![(r - firsts[r]) as f64; own.tokens.len()]).collect())?
-            }
-            Member::History if steps.is_some() => chats(&|r, own| {
-                let before = Message::new("assistant", joined(firsts[r]..r));
-                sampled.chat(r).followed_by(&[before]).with_token_ids(own.prompt.clone())
+            Member::Chat => chats(&|_, response| {
+                Conversation::new(response.episode.as_ref().map_or(vec![], |e| e.messages.clone()))
             }),
-            Member::History => chats(&|r, own| history(sampled.chat(r), own, &rule.tokenizer)),
+            Member::Threads => {
+                let count = |response: &Response| response.thread_lengths().len() as f64;
+                let counts = held().map(|(_, response)| response.map_or(0.0, count));
+                numbers(counts.collect())?.of_holders(holders.clone(), shapes)?
+            }
+            Member::Role if steps.is_some() => texts(&|_, response| token_roles(response).next().unwrap_or_default()),
+            Member::Role => {
+                let roles = sampled.own().flat_map(|(_, response)| token_roles(response));
+                Value::from_text(axes(), roles.map(Some).collect())
+            }
+            Member::Observation => {
+                texts(&|_, response| response.episode.as_ref().map_or("", |turn| &turn.observation).into())
+            }
+            Member::Before => texts(&|r, _| joined(first_steps[r]..r).into()),
+            Member::Step => {
+                let step_of = |r: usize| (r - first_steps[r]) as f64;
+                numbers(sampled.own().flat_map(|(r, response)| vec![step_of(r); response.tokens.len()]).collect())?
+            }
+            Member::History if steps.is_some() => chats(&|r, response| {
+                let before = Message::new("assistant", joined(first_steps[r]..r));
+                sampled.chat(r).followed_by(&[before]).with_token_ids(response.prompt.clone())
+            }),
+            Member::History => chats(&|r, response| history(sampled.chat(r), response, &rule.tokenizer)),
         };
         frame.env.values.insert(*id, value);
     }
+
     episode::metrics::report(graph, &sampled, frame)?;
     frame.rollouts.insert(sampled.id, sampled);
     Ok(())
@@ -124,7 +137,7 @@ impl TextRule {
         TextRule { tokenizer: setup.tokenizer_of(rollout).clone(), excluding: excluding.cloned() }
     }
 
-    /// One of the three members of a response.
+    /// The `.text`, `.answer` or `.thought` of a response.
     pub fn member(&self, member: Member, response: &Response) -> Arc<str> {
         let text = || self.text(response);
         let part = match member {
@@ -135,6 +148,7 @@ impl TextRule {
         if self.excluding.is_none() {
             return part.into();
         }
+
         let stop = &response.text(&self.tokenizer)[text().len()..];
         part.strip_suffix(stop).or(part.strip_suffix(stop.trim())).unwrap_or(&part).into()
     }
@@ -167,17 +181,20 @@ impl TextRule {
         let Some(sampling) = &self.excluding else {
             return text;
         };
-        // A stop string within the prefix or the first `min_tokens` ended nothing; the one that did reaches into the last token.
-        let passed = match (sampling.min_tokens + response.given, tokens.split_last()) {
+
+        // A stop string inside the prefix or the first `min_tokens` did not end the response. So in those cases, only a
+        // match that reaches into the last token counts.
+        let ignored_bytes = match (sampling.min_tokens + response.given, tokens.split_last()) {
             (1.., Some((_, earlier))) => {
-                let [all, earlier] = [tokens, earlier].map(|ids| self.tokenizer.decode(ids).len());
-                text.len().saturating_sub(all.saturating_sub(earlier))
+                let [total, earlier] = [tokens, earlier].map(|ids| self.tokenizer.decode(ids).len());
+                text.len().saturating_sub(total.saturating_sub(earlier))
             }
             _ => 0,
         };
-        let found = sampling.stop.iter().flat_map(|s| text.match_indices(s));
-        let found = found.filter(|(at, stop)| at + stop.len() > passed);
-        let end = found.map(|(at, _)| at).min();
+
+        let matches = sampling.stop.iter().flat_map(|s| text.match_indices(s));
+        let matches = matches.filter(|(start, stop)| start + stop.len() > ignored_bytes);
+        let end = matches.map(|(start, _)| start).min();
         text[..end.unwrap_or(text.len())].into()
     }
 }
@@ -188,8 +205,8 @@ fn history(prompt: Conversation, response: &Response, tokenizer: &Tokenizer) -> 
         Some(episode) => episode.messages.clone(),
         None => vec![Message::new("assistant", &*response.text(tokenizer))],
     };
-    let read = messages.iter().rposition(|message| message.role() == "assistant").map_or(0, |last| last + 1);
-    prompt.followed_by(&messages[..read]).with_token_ids(response.context(response.tokens.len()).into())
+    let end = messages.iter().rposition(|message| message.role() == "assistant").map_or(0, |last| last + 1);
+    prompt.followed_by(&messages[..end]).with_token_ids(response.context(response.tokens.len()).into())
 }
 
 /// The role of each token of an agent's episode.

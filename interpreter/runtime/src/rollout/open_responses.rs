@@ -20,7 +20,7 @@ pub type OpenBatches = BTreeMap<BatchKey, OpenBatch>;
 /// A response so far.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct OpenResponse {
-    /// The checksum of its prompt and its beginning. Format 3 has none.
+    /// The checksum of the prompt and the prefix. Format 3 has none.
     pub prompt: Option<u64>,
     #[serde(skip)]
     pub tokens: Vec<u32>,
@@ -44,7 +44,7 @@ pub struct OpenBatch {
     pub responses: BTreeMap<usize, Rc<OpenResponse>>,
     /// The iteration that has taken it from the queue.
     pub used_in: Option<usize>,
-    /// Whether this rank writes them in a save.
+    /// Whether this rank writes the batch's responses in a save.
     pub is_saved_here: bool,
 }
 
@@ -69,6 +69,7 @@ impl OpenResponses {
             }
             Ok::<_, Fault>(())
         };
+
         match stored {
             StoredResponses::Open(ranks) => {
                 for [index, tokens, routing] in ranks {
@@ -86,7 +87,7 @@ impl OpenResponses {
     /// The open batches of an iteration, for its sampling rounds to change. Further calls with that iteration return the same ones.
     pub fn during(&mut self, iteration: usize) -> &mut OpenBatches {
         let inherited = self.unused_after(iteration - 1).map(|(key, batch)| (*key, batch.clone())).collect();
-        self.0.retain(|of, _| of + 1 >= iteration);
+        self.0.retain(|stored_iteration, _| stored_iteration + 1 >= iteration);
         // Only saves still read the earlier iteration.
         for (_, batches) in self.0.range_mut(..iteration) {
             batches.retain(|_, batch| batch.is_saved_here);
@@ -99,12 +100,14 @@ impl OpenResponses {
         let mut entries: Vec<IndexEntry<&OpenResponse>> = vec![];
         let mut words = vec![];
         for (key, batch) in self.unused_after(iteration).filter(|(_, batch)| batch.is_saved_here) {
-            for (index, own) in &batch.responses {
-                entries.push((*key, *index, own.tokens.len(), own));
-                words.extend(token_words::pack(&own.tokens, &own.logp));
+            for (index, response) in &batch.responses {
+                entries.push((*key, *index, response.tokens.len(), response));
+                words.extend(token_words::pack(&response.tokens, &response.logp));
             }
         }
-        let routing = token_words::pack_routing(&Vec::from_iter(entries.iter().map(|(.., own)| &own.routing)))?;
+
+        let routing =
+            token_words::pack_routing(&Vec::from_iter(entries.iter().map(|(.., response)| &response.routing)))?;
         Ok([pack_json(&entries)?, Tensor::f_from_slice(&words)?, routing])
     }
 
@@ -130,6 +133,7 @@ fn from_format_3(
         };
         ((iteration + 1, 0), index, length as usize / 2, response)
     };
+
     let tokens = Vec::<i64>::try_from(tokens)?.into_iter().map(|token| token as u32);
     let tokens = Vec::from_iter(tokens);
     let logp = Vec::<f32>::try_from(logp.f_to_kind(Kind::Float)?)?;

@@ -21,7 +21,8 @@ pub enum Prompt {
 }
 
 impl Prompt {
-    /// The elements of a value, which belong to these rows of the data.
+    /// Converts each element of a value to a prompt. With `chat`, a text becomes a user message. `rows` has their data
+    /// rows, for errors.
     pub fn all(value: &Value, chat: bool, rows: &[usize]) -> Result<Vec<Prompt>> {
         match &value.data {
             Data::Chat(chats) => {
@@ -51,7 +52,7 @@ impl Prompt {
     }
 
     /// The prompt as a tokenizer's input.
-    pub fn said(&self) -> TextOrChatRef<'_> {
+    pub fn as_input(&self) -> TextOrChatRef<'_> {
         match self {
             Prompt::Text(text) => TextOrChatRef::Text(text),
             Prompt::Chat(chat) => TextOrChatRef::Chat(chat),
@@ -111,7 +112,7 @@ impl<'a> RolloutCall<'a> {
         }
     }
 
-    /// The `turns:` of its environment, or 1.
+    /// The `turns:` of the call's environment, or 1.
     pub fn max_turns(self) -> usize {
         let graph = self.setup.graph;
         graph.environment(self.rollout).and_then(|env| graph.rewards[env.0 as usize].turns).unwrap_or(1)
@@ -127,26 +128,29 @@ impl<'a> RolloutCall<'a> {
         Prompt::all(&value, self.chat, &self.rows(frame)?)
     }
 
-    /// Tokenizes some of the prompts, and refuses those that the model cannot continue.
+    /// Tokenizes the prompts at `indices`, and refuses those that the model cannot continue.
     pub fn tokenize(
         self,
-        asked: &[Prompt],
-        own: impl Iterator<Item = usize>,
+        prompts: &[Prompt],
+        indices: impl Iterator<Item = usize>,
         frame: &Frame,
     ) -> Result<Vec<Arc<[u32]>>> {
-        let (rows, mut lengths) = (self.rows(frame)?, vec![]);
+        let rows = self.rows(frame)?;
+        let mut lengths = vec![];
         let encode = |i: usize| {
-            let ids = self.setup.tokenizer(self.model).prompt(asked[i].said());
-            let ids = ids.map_err(|d| in_row(d, row_number(&rows, i)))?;
+            let ids = self.setup.tokenizer(self.model).prompt(prompts[i].as_input());
+            let ids = ids.map_err(|error| in_row(error, row_number(&rows, i)))?;
             lengths.push((i, ids.len()));
             Ok(ids.into())
         };
-        let ids = own.map(encode).collect::<Result<_>>()?;
+
+        let ids = indices.map(encode).collect::<Result<_>>()?;
         self.check_lengths(&lengths, frame)?;
         Ok(ids)
     }
 
-    /// M150 if a response would be sampled after EOS. A single such token may be the BOS.
+    /// M150 if a response would be sampled after EOS. A prompt of one token is exempt, since BOS and EOS may have the
+    /// same id.
     pub fn warn_if_ended(self, prompt: &[u32]) {
         if let [_, .., last] = prompt
             && self.setup.tokenizer(self.model).eos().contains(last)
@@ -161,7 +165,8 @@ impl<'a> RolloutCall<'a> {
     /// Refuses prompts that leave too few positions for the response, and empty ones that a model has to continue. `lengths` has
     /// the index and the tokens of each.
     pub fn check_lengths(self, lengths: &[(usize, usize)], frame: &Frame) -> Result<()> {
-        let (graph, max) = (self.setup.graph, self.max_tokens);
+        let graph = self.setup.graph;
+        let max_tokens = self.max_tokens;
         let empty = lengths.iter().find(|(_, length)| *length == 0);
         if let (NodeKind::Generate { .. }, Some((i, _))) = (&self.node.kind, empty) {
             let row = row_number(&self.rows(frame)?, *i);
@@ -169,25 +174,27 @@ impl<'a> RolloutCall<'a> {
                 .at(graph.expr(self.prompt).span)
                 .help("a model needs at least one token to continue from"));
         }
+
         let positions = self.setup.config(self.model).positions;
         let context = self.context.filter(|context| *context < positions);
         let positions = context.unwrap_or(positions);
         let longest = lengths.iter().copied().max_by_key(|(_, length)| *length);
-        let Some((at, length)) = longest.filter(|(_, length)| length + max > positions) else {
+        let Some((index, length)) = longest.filter(|(_, length)| length + max_tokens > positions) else {
             return Ok(());
         };
+
         let model = &graph.model(self.model).name;
-        let row = row_number(&self.rows(frame)?, at);
+        let row = row_number(&self.rows(frame)?, index);
         let limit = match context {
             Some(_) => format!("the engine's context of {positions} tokens"),
             None => format!("`{model}`'s {positions} positions"),
         };
-        let message = format!("prompt of {length} tokens (row {row}) + response ≤ {max} exceeds {limit}");
+        let message = format!("prompt of {length} tokens (row {row}) + response ≤ {max_tokens} exceeds {limit}");
         let help = match positions.saturating_sub(length) {
             _ if context.is_some() => format!(
                 "give the server {} more tokens of context (vLLM's `--max-model-len`, SGLang's `--context-length`) and a KV cache \
                 that holds them, or lower the response's limit",
-                length + max - positions
+                length + max_tokens - positions
             ),
             0 => "the prompt alone is too long: leave it out or shorten it".to_string(),
             room => format!("responses of at most {room} tokens fit, or leave out longer prompts"),

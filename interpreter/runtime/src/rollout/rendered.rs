@@ -86,26 +86,28 @@ impl<'a> Renderer<'a> {
 
     /// Response `r` in the reward model's tokens.
     fn render(&mut self, rollout: &Rollout, r: usize) -> Result<Response> {
-        let own = rollout.held(r)?;
+        let response = rollout.held(r)?;
         let prompt = if self.has_own_prompt { rollout.chats[r].clone() } else { rollout.chat(r) };
         // The limit of the axis bounds the memory of a pass, so a truncated answer is read from its tokens.
-        let written = own.written.as_ref().filter(|written| rollout.infos[r].finished || written.messages.len() > 1);
+        let written =
+            response.written.as_ref().filter(|written| rollout.infos[r].finished || written.messages.len() > 1);
 
         let messages = written.filter(|written| written.plain_text().is_none());
-        if let Some(before) = prompt.continued_text().filter(|_| own.episode.is_none() && messages.is_none()) {
-            let ids = self.encode_text(&before, &self.continuation(own, written))?;
+        if let Some(prompt_text) = prompt.continued_text().filter(|_| response.episode.is_none() && messages.is_none())
+        {
+            let ids = self.encode_text(&prompt_text, &self.continuation(response, written))?;
             return Ok(self.divide(&prompt, ids));
         }
         if !self.reader.has_template() {
-            return self.unrendered(own);
+            return self.unrendered(response);
         }
 
-        // Attached token ids are another model's.
+        // Drop any attached token ids: they belong to another model's tokenizer.
         let prompt = prompt.with(prompt.messages.clone());
         let Some(messages) = messages else {
-            let chat = match &own.episode {
+            let chat = match &response.episode {
                 Some(episode) => episode_chat(&prompt, episode),
-                None => answered(&prompt, &[self.message(&prompt, own, written)]),
+                None => answered(&prompt, &[self.message(&prompt, response, written)]),
             };
             let ids = self.encode_chat(&chat)?;
             return Ok(self.divide(&prompt, ids));
@@ -115,15 +117,15 @@ impl<'a> Renderer<'a> {
         let prompt = if prompt.variables().count() > 0 { prompt } else { messages.with(prompt.messages) };
         let mut ids = self.reader.encode_chat(&prompt.followed_by(&messages.messages), Turn::Closed)?;
         if !rollout.infos[r].finished {
-            ids.truncate(self.shared_tokens(&prompt).len() + 1 + own.tokens.len());
+            ids.truncate(self.shared_tokens(&prompt).len() + 1 + response.tokens.len());
             ids.truncate(without_last_image(&ids));
         }
         Ok(self.divide(&prompt, ids))
     }
 
     /// A response's own tokens, for a reward model that has no template for its chat.
-    fn unrendered(&self, own: &Response) -> Result<Response> {
-        if own.tokens.is_empty() {
+    fn unrendered(&self, response: &Response) -> Result<Response> {
+        if response.tokens.is_empty() {
             // A skipped response has nothing to score, but a pass needs a prompt.
             return Ok(Response { prompt: [0].into(), ..Response::default() });
         }
@@ -136,40 +138,41 @@ impl<'a> Renderer<'a> {
         let message = format!("`{name}` has no chat template, so it reads chats in that of the model that wrote them");
         let first = self.setup.program.section(self.setup.rank).start;
         self.setup.warn_once_by(first, Fault::new(message).at(span).help(help));
-        Ok(own.clone())
+        Ok(response.clone())
     }
 
     /// The text of a response without its end token, which the data or an ordinary token may spell out.
-    fn text(&self, own: &Response, written: Option<&Conversation>) -> String {
+    fn text(&self, response: &Response, written: Option<&Conversation>) -> String {
         let text: Arc<str> = match written.and_then(Conversation::plain_text) {
             Some(text) => text.into(),
-            None if own.written.is_some() => self.writer.decode(&own.tokens).into(),
-            None => self.text_rule.member(Member::Text, own),
+            None if response.written.is_some() => self.writer.decode(&response.tokens).into(),
+            None => self.text_rule.member(Member::Text, response),
         };
-        let end = own.tokens.last().filter(|id| self.writer.eos().contains(id)).and_then(|id| self.writer.text_of(*id));
+        let end =
+            response.tokens.last().filter(|id| self.writer.eos().contains(id)).and_then(|id| self.writer.text_of(*id));
         end.and_then(|end| text.trim_end().strip_suffix(&end)).unwrap_or(&text).into()
     }
 
     /// [`Renderer::text`] with the space that some tokenizers drop when they decode a first token.
-    fn continuation(&self, own: &Response, written: Option<&Conversation>) -> String {
+    fn continuation(&self, response: &Response, written: Option<&Conversation>) -> String {
         let drops_space = |&first: &u32| {
             let alone = self.writer.decode(&[first]);
             self.writer.decode(&[first, first]) == format!("{alone} {alone}")
         };
-        let text = self.text(own, written);
-        if written.is_none() && own.tokens.first().is_some_and(drops_space) { format!(" {text}") } else { text }
+        let text = self.text(response, written);
+        if written.is_none() && response.tokens.first().is_some_and(drops_space) { format!(" {text}") } else { text }
     }
 
     /// A response of one turn as a message.
-    fn message(&self, prompt: &Conversation, own: &Response, written: Option<&Conversation>) -> Message {
+    fn message(&self, prompt: &Conversation, response: &Response, written: Option<&Conversation>) -> Message {
         if Turn::of_prompt(&prompt.messages) == Turn::Continued {
-            return Message::new("assistant", self.continuation(own, written));
+            return Message::new("assistant", self.continuation(response, written));
         }
         // Decoding removes such marks, and would join the thought to the answer.
         if written.is_none() && self.thought_marks == ThoughtMarks::Hidden {
-            return own.split(self.writer).message(Thoughts::Separate);
+            return response.split(self.writer).message(Thoughts::Separate);
         }
-        Message::new("assistant", self.text(own, written))
+        Message::new("assistant", self.text(response, written))
     }
 
     /// A plain prompt, its continuation and the end token.
@@ -195,7 +198,8 @@ impl<'a> Renderer<'a> {
         Ok([example.prompt, example.response].concat())
     }
 
-    /// Divides a sequence into a prompt, which a pass computes once for a group, and the rest. The score does not depend on where.
+    /// Splits a sequence into a prompt, which a pass computes once per group, and the rest. The score does not depend
+    /// on the split point.
     fn divide(&mut self, prompt: &Conversation, mut ids: Vec<u32>) -> Response {
         while ids.len() > 1 && ids.last() == self.rule.padding.as_ref() {
             ids.pop();
@@ -213,9 +217,10 @@ impl<'a> Renderer<'a> {
         if let Some((_, ids)) = self.latest.as_ref().filter(|(latest, _)| latest == prompt) {
             return ids.clone();
         }
+
         let text = prompt.continued_text();
-        let said = text.as_deref().map_or(TextOrChatRef::Chat(prompt), TextOrChatRef::Text);
-        let mut ids = self.reader.prompt(said).unwrap_or_default();
+        let input = text.as_deref().map_or(TextOrChatRef::Chat(prompt), TextOrChatRef::Text);
+        let mut ids = self.reader.prompt(input).unwrap_or_default();
         ids.pop();
         self.latest.insert((prompt.clone(), ids.into())).1.clone()
     }

@@ -15,22 +15,22 @@ pub fn arguments(
     shapes: &Shapes,
     calls: &[usize],
 ) -> Result<Vec<Vec<Json>>> {
-    let mut all = vec![vec![]; calls.len()];
+    let mut by_call = vec![vec![]; calls.len()];
     for (position, arg) in args.iter().enumerate() {
         let scalars = align(arg, axes, shapes)?.scalars()?;
-        for (own, call) in all.iter_mut().zip(calls) {
-            own.push(argument_at(reward, position, &scalars[*call]));
+        for (call_args, call) in by_call.iter_mut().zip(calls) {
+            call_args.push(argument_at(reward, position, &scalars[*call]));
         }
     }
-    Ok(all)
+    Ok(by_call)
 }
 
 /// The name of one of `count` calls in messages. `rows` has the data row at each position of their first axis.
 pub fn call_name(call: usize, count: usize, rows: &[usize]) -> String {
-    let each = count.checked_div(rows.len()).unwrap_or(0).max(1);
-    match rows.get(call / each) {
-        Some(row) if each == 1 => format!("row {}", row + 1),
-        Some(row) => format!("row {}, response {}", row + 1, call % each + 1),
+    let per_row = count.checked_div(rows.len()).unwrap_or(0).max(1);
+    match rows.get(call / per_row) {
+        Some(row) if per_row == 1 => format!("row {}", row + 1),
+        Some(row) => format!("row {}, response {}", row + 1, call % per_row + 1),
         None => format!("call {}", call + 1),
     }
 }

@@ -43,7 +43,8 @@ pub struct Callers {
 }
 
 impl StartingRewards {
-    /// Starts the workers of every reward whose mesh begins with this rank. Under `--only-rank` no other rank can tell how it is called.
+    /// Starts the workers of every reward whose mesh begins with this rank. Under `--only-rank` any rank of the mesh
+    /// starts them, since no peer can tell it the function's signature.
     pub fn new(job: &Job, rank: usize) -> StartingRewards {
         let start = |reward| {
             meshes(job, reward)
@@ -55,27 +56,31 @@ impl StartingRewards {
     }
 
     /// The rewards, once they have started. Collective.
-    pub fn join(mut self, job: &Job, all: &dyn Group) -> Result<Vec<StartedReward>> {
-        self.wait(job, all)?;
+    pub fn join(mut self, job: &Job, world: &dyn Group) -> Result<Vec<StartedReward>> {
+        self.wait(job, world)?;
         Ok(self.started)
     }
 
-    /// Returns when the workers of `all` ranks have taken the GPU memory of their imports. A model may span several GPUs.
-    pub fn load_onto_gpus(&mut self, job: &Job, all: &dyn Group) -> Result<()> {
-        self.wait(job, all)?;
-        let own = self.started.iter().filter_map(|reward| reward.workers.as_ref());
-        own.filter(|workers| workers.uses_gpu()).try_for_each(|workers| workers.start_all())?;
-        vote::barrier(all)
+    /// Waits until the workers of all ranks have allocated the GPU memory of their imports. A reward's model may span
+    /// several GPUs.
+    pub fn load_onto_gpus(&mut self, job: &Job, world: &dyn Group) -> Result<()> {
+        self.wait(job, world)?;
+        let local_workers = self.started.iter().filter_map(|reward| reward.workers.as_ref());
+        local_workers.filter(|workers| workers.uses_gpu()).try_for_each(|workers| workers.start_all())?;
+        vote::barrier(world)
     }
 
-    /// Waits for the workers, tells `all` ranks how their functions are called, and starts those of the other callers.
-    fn wait(&mut self, job: &Job, all: &dyn Group) -> Result<()> {
-        let rank = all.group_rank();
+    /// Waits for the workers, tells all ranks how their functions are called, and starts the workers of the other
+    /// callers.
+    fn wait(&mut self, job: &Job, world: &dyn Group) -> Result<()> {
+        let rank = world.group_rank();
         for (id, thread) in (0..).map(RewardId).zip(self.threads.drain(..)) {
-            let mut workers = thread.map(joined).transpose()?;
+            let mut workers = thread.map(join_thread).transpose()?;
+
+            // Ranks without workers contribute zeros, so the maximum tells them the signature.
             let asks = |workers: &RewardWorkers, field| i64::from(workers.asks(field));
-            let known = workers.as_ref().map_or([0; 4], |workers| {
-                let callers = workers.max_callers().min(all.members().len()) as i64;
+            let signature = workers.as_ref().map_or([0; 4], |workers| {
+                let callers = workers.max_callers().min(world.members().len()) as i64;
                 [
                     callers,
                     asks(workers, ContextField::CompletionIds),
@@ -83,15 +88,20 @@ impl StartingRewards {
                     asks(workers, ContextField::Texts),
                 ]
             });
-            let known = Tensor::from_slice(&known);
-            all.all_reduce(&known, Combine::Max)?;
-            let [callers, asks_tokens, asks_prompts, asks_texts] = [0, 1, 2, 3].map(|at| known.int64_value(&[at]));
+            let signature = Tensor::from_slice(&signature);
+            world.all_reduce(&signature, Combine::Max)?;
+            let [callers, asks_tokens, asks_prompts, asks_texts] = [0, 1, 2, 3].map(|at| signature.int64_value(&[at]));
+
             let max_callers = callers.max(1) as usize;
-            let own = meshes(job, id).map(|mesh| Callers::new(mesh, max_callers));
-            if let Some(count) = own.filter(|callers| callers.has(rank)).map(|callers| callers.count).max() {
-                let own = workers.take().map_or_else(|| joined(start(job, id, rank)), Ok)?;
-                workers = Some(own.shared_by(count));
+            let caller_sets = meshes(job, id).map(|mesh| Callers::new(mesh, max_callers));
+            if let Some(count) = caller_sets.filter(|callers| callers.has(rank)).map(|callers| callers.count).max() {
+                let started = match workers.take() {
+                    Some(started) => started,
+                    None => join_thread(start(job, id, rank))?,
+                };
+                workers = Some(started.shared_by(count));
             }
+
             self.started.push(StartedReward {
                 workers: workers.map(Arc::new),
                 max_callers,
@@ -144,7 +154,7 @@ impl Callers {
 /// The ranks of each call of a reward.
 fn meshes(job: &Job, reward: RewardId) -> impl Iterator<Item = Range<usize>> {
     let calls = job.graph.dag.order().filter(
-        move |id| matches!(job.graph.dag.node(*id).kind, NodeKind::Reward { reward: own, .. } if own == reward),
+        move |id| matches!(job.graph.dag.node(*id).kind, NodeKind::Reward { reward: called, .. } if called == reward),
     );
     calls.filter_map(|id| Some(job.placement.mesh(id)?.ranks()))
 }
@@ -157,6 +167,6 @@ fn start(job: &Job, reward: RewardId, rank: usize) -> JoinHandle<rlhf_base::Resu
     std::thread::spawn(move || RewardWorkers::start(&reward, &base, &python)?.with_cache(&answers, rank))
 }
 
-fn joined(thread: JoinHandle<rlhf_base::Result<RewardWorkers>>) -> Result<RewardWorkers> {
+fn join_thread(thread: JoinHandle<rlhf_base::Result<RewardWorkers>>) -> Result<RewardWorkers> {
     Ok(thread.join().map_err(|panic| unwound(&*panic))??)
 }

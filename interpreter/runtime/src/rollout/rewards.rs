@@ -24,11 +24,11 @@ use crate::value::{Move, Routes, Shapes, Value, align, gather_json, numel};
 use crate::{events, expr};
 
 /// The calls that this rank makes for a reward node. They hold no tensors, so that several rewards can be called concurrently.
-struct OwnCalls<'p> {
+struct LocalCalls<'p> {
     node: NodeId,
     /// `None` on a rank that does not call the reward.
     workers: Option<&'p RewardWorkers>,
-    /// Their positions among the calls that are made, ascending.
+    /// The positions of this rank's calls among the calls of all ranks, ascending.
     indices: Vec<usize>,
     arguments: Vec<Vec<Json>>,
     context: RunContext,
@@ -51,37 +51,42 @@ impl<'a> Rewards<'a> {
     /// took their place. Collective over `ranks`, the sections of its callers, which all get the scores.
     pub fn score(&self, id: NodeId, ranks: &dyn Group, frame: &mut Frame) -> Result<()> {
         if !frame.early_rewards.contains_key(&id) {
-            let ready = self.ready(id, frame)?;
+            let ready = self.ready_calls(id, frame)?;
             let results = std::thread::scope(|scope| {
-                let make = |own: OwnCalls| match own.workers {
-                    Some(workers) => workers.call((&own.indices, &own.arguments), &own.context, own.stream),
+                let run = |calls: LocalCalls| match calls.workers {
+                    Some(workers) => workers.call((&calls.indices, &calls.arguments), &calls.context, calls.stream),
                     None => Ok(Answers::default()),
                 };
-                let threads = Vec::from_iter(ready.into_iter().map(|own| (own.node, scope.spawn(move || make(own)))));
+                let threads =
+                    Vec::from_iter(ready.into_iter().map(|calls| (calls.node, scope.spawn(move || run(calls)))));
                 Vec::from_iter(threads.into_iter().map(|(node, thread)| (node, thread.join())))
             });
             for (node, result) in results {
                 frame.early_rewards.insert(node, result.map_err(|panic| unwound(&*panic))?);
             }
         }
+
+        // One rank gathers and checks all answers, then broadcasts the scores.
         let graph = self.setup.graph;
         let answers = frame.early_rewards.remove(&id);
         let answers = answers.ok_or_else(|| Fault::internal("a reward's results are read before it is called"))??;
-        let (reward, _, value) = parts(graph.dag.node(id))?;
+        let (reward, _, value) = reward_parts(graph.dag.node(id))?;
         let axes = &graph.value(value).ty.axes;
-        let first = self.callers(id, reward).1.first() - ranks.members()[0];
-        let answers = gather_json(ranks, vec![answers], first)?;
+        let root = self.callers(id, reward).1.first() - ranks.members()[0];
+        let answers = gather_json(ranks, vec![answers], root)?;
 
         let mut scores = vec![0.0; numel(axes, &frame.env.shapes)?];
         let mut details = vec![];
         let called = self.called(id, frame)?;
-        if ranks.group_rank() == first {
+        if ranks.group_rank() == root {
             let (scored, info) = self.settle(id, answers, &called, frame)?;
-            (scores, details) = (scored.values, vec![(scored.texts, info)]);
+            scores = scored.values;
+            details = vec![(scored.texts, info)];
         }
         let scores = Tensor::f_from_slice(&scores)?;
-        ranks.broadcast(&scores, first)?;
-        let (texts, info) = broadcast_json_from(ranks, details, first)?.pop().unwrap_or_default();
+        ranks.broadcast(&scores, root)?;
+        let (texts, info) = broadcast_json_from(ranks, details, root)?.pop().unwrap_or_default();
+
         let declared = &graph.rewards[reward.0 as usize];
         let scores = Vec::try_from(scores)?;
         let scores = reward_calls::result(declared, &scores, &texts, axes, &frame.env.shapes)?;
@@ -99,13 +104,13 @@ impl<'a> Rewards<'a> {
     fn called(&self, id: NodeId, frame: &Frame) -> Result<Vec<usize>> {
         let graph = self.setup.graph;
         let node = graph.dag.node(id);
-        let axes = &graph.value(parts(node)?.2).ty.axes;
-        let all = 0..numel(axes, &frame.env.shapes)?;
+        let axes = &graph.value(reward_parts(node)?.2).ty.axes;
+        let elements = 0..numel(axes, &frame.env.shapes)?;
         let NodeKind::Reward { condition: Some(condition), .. } = node.kind else {
-            return Ok(all.collect());
+            return Ok(elements.collect());
         };
         let holds = align(&expr::eval(graph, condition, &frame.env)?, axes, &frame.env.shapes)?.numbers()?;
-        Ok(all.filter(|call| holds[*call] != 0.0).collect())
+        Ok(elements.filter(|call| holds[*call] != 0.0).collect())
     }
 
     /// The results of all calls from the answers of all callers, with their metrics.
@@ -118,11 +123,12 @@ impl<'a> Rewards<'a> {
     ) -> Result<(Scored, RewardInfo)> {
         let graph = self.setup.graph;
         let node = self.setup.graph.dag.node(id);
-        let (reward, args, value) = parts(node)?;
+        let (reward, args, value) = reward_parts(node)?;
         let axes = &graph.value(value).ty.axes;
         let shapes = &frame.env.shapes;
         let count = numel(axes, shapes)?;
         let rows = data_rows(graph, axes, frame)?;
+
         let workers = self.rewards[reward.0 as usize].workers()?;
         let mut scored =
             workers.settle(answers, called.len(), &|call| reward_calls::call_name(called[call], count, &rows))?;
@@ -131,6 +137,7 @@ impl<'a> Rewards<'a> {
             scatter(&mut scored.texts, called, count);
             scatter(&mut scored.logs.extra, called, count);
         }
+
         let mut logs = std::mem::take(&mut scored.logs);
         if workers.reward().result == Elem::Text {
             logs.extra.resize(scored.texts.len(), Map::new());
@@ -140,10 +147,12 @@ impl<'a> Rewards<'a> {
         } else {
             scored.texts.clear();
         }
+
         // A reward may log a `failed` of its own.
         let is_taken = logs.metrics.contains_key(FAILED);
         let key = if is_taken { "calls/failed" } else { FAILED };
         logs.metrics.insert(key.into(), scored.failed);
+
         if let Some(warning) = scored.warning.take() {
             events::emit(Fault::from(Box::new(warning)).at(node.span).warning());
         }
@@ -151,32 +160,34 @@ impl<'a> Rewards<'a> {
         Ok((scored, RewardInfo::of(name(graph, id), logs, target)))
     }
 
-    /// A reward and those that directly follow it, as far as this section calls them and has their arguments.
-    fn ready(&self, first: NodeId, frame: &mut Frame) -> Result<Vec<OwnCalls<'_>>> {
+    /// Prepares the calls of reward `first`, and of the reward nodes directly after it that this section can already
+    /// call.
+    fn ready_calls(&self, first: NodeId, frame: &mut Frame) -> Result<Vec<LocalCalls<'_>>> {
         let graph = self.setup.graph;
         let order = graph.order(graph.dag.node(first).scope);
-        let mut ready = vec![self.own_calls(first, frame)?];
+        let mut ready = vec![self.local_calls(first, frame)?];
         for id in order.into_iter().skip_while(|id| *id != first).skip(1) {
             let node = graph.dag.node(id);
             let NodeKind::Reward { .. } = &node.kind else {
                 break;
             };
-            let is_own = self.setup.program.callers[&id.0].contains(&self.setup.rank);
-            if !is_own || !node.kind.exprs().iter().all(|arg| frame.env.knows(graph, *arg)) {
+            let is_caller = self.setup.program.callers[&id.0].contains(&self.setup.rank);
+            if !is_caller || !node.kind.exprs().iter().all(|arg| frame.env.knows(graph, *arg)) {
                 break;
             }
-            ready.push(self.own_calls(id, frame).map_err(|f| f.at(node.span))?);
+            ready.push(self.local_calls(id, frame).map_err(|f| f.at(node.span))?);
         }
         Ok(ready)
     }
 
     /// Evaluates the arguments of a reward, and brings those of each call to its caller. Collective over the section.
-    fn own_calls(&self, id: NodeId, frame: &mut Frame) -> Result<OwnCalls<'_>> {
+    fn local_calls(&self, id: NodeId, frame: &mut Frame) -> Result<LocalCalls<'_>> {
         let graph = self.setup.graph;
         let rank = self.setup.rank;
-        let (reward, args, value) = parts(graph.dag.node(id))?;
+        let (reward, args, value) = reward_parts(graph.dag.node(id))?;
         let axes = &graph.value(value).ty.axes;
         let shapes = &frame.env.shapes;
+
         let (started, callers) = self.callers(id, reward);
         let target = scored_responses(graph, args, axes, shapes);
         let target = target.and_then(|target| Some((frame.rollouts.get(&target.rollout)?, target.responses)));
@@ -187,9 +198,10 @@ impl<'a> Rewards<'a> {
         let called = self.called(id, frame)?;
         let (positions, indices): (Vec<usize>, Vec<usize>) =
             called.iter().enumerate().filter(|(_, call)| caller_of[**call] == rank).unzip();
+
         // A caller in another section gets its arguments there.
         let section = self.setup.program.section(rank);
-        let member = |call: usize| {
+        let caller_in_section = |call: usize| {
             (section.contains(&caller_of[call]) && called.binary_search(&call).is_ok())
                 .then(|| caller_of[call] - section.start)
         };
@@ -198,17 +210,19 @@ impl<'a> Rewards<'a> {
         for arg in args {
             let value = align(&expr::eval_sharded(graph, *arg, &frame.env)?, axes, shapes)?;
             values.push(match value.sharded_items().zip(shapes.group()) {
-                Some((sharded, group)) => Value::new(axes.clone(), sharded.moved(group, member)?),
+                Some((sharded, group)) => Value::new(axes.clone(), sharded.moved(group, caller_in_section)?),
                 None => value,
             });
         }
+
         let workers = callers.has(rank).then(|| started.workers()).transpose()?;
         let context = workers.map(|workers| self.context(id, workers, &indices, frame));
         let mut context = context.transpose()?.unwrap_or_default();
         if let Some((sampled, responses)) = &target {
-            self.add_responses(&mut context, id, sampled, responses, &member, frame)?;
+            self.add_responses(&mut context, id, sampled, responses, &caller_in_section, frame)?;
         }
-        Ok(OwnCalls {
+
+        Ok(LocalCalls {
             node: id,
             workers: workers.map(Arc::as_ref),
             arguments: reward_calls::arguments(&graph.rewards[reward.0 as usize], &values, axes, shapes, &indices)?,
@@ -237,9 +251,10 @@ impl<'a> Rewards<'a> {
         let node = self.setup.graph.dag.node(id);
         let key = philox::hash(&format!("reward {} {} {}", node.name, node.scope == Scope::Step, frame.round));
         let stream = Stream::new(self.setup.job.seed, key, frame.iteration as u64);
-        // 31 bits, which every generator takes.
+        // Seeds have 31 bits, so that every random number generator accepts them.
         let seed = |number: usize| (stream.uniform(number as u64, 0, 0) * f64::from(i32::MAX)) as u32;
-        let axes = &graph.value(parts(node)?.2).ty.axes;
+
+        let axes = &graph.value(reward_parts(node)?.2).ty.axes;
         let group_size = numel(axes.get(1..).unwrap_or_default(), &frame.env.shapes)?.max(1);
         let mut context = RunContext {
             groups: calls.iter().map(|call| call / group_size).collect(),
@@ -248,21 +263,23 @@ impl<'a> Rewards<'a> {
             trainer_state: self.progress(node.scope, frame.iteration),
             ..RunContext::default()
         };
+
         let Some(data) = self.data_of(node) else {
             workers.check_columns([(&*node.name, &BTreeSet::new())])?;
             return Ok(context);
         };
         workers.check_columns(self.setup.tables[data].names.by_source(&graph.data[data].name))?;
         context.data_source = graph.data[data].path.clone();
+
         let rows = data_rows(graph, axes, frame)?;
         if workers.asks(ContextField::Rows) && !rows.is_empty() {
-            let each = numel(axes, &frame.env.shapes)? / rows.len();
-            let mut read = HashMap::new();
-            for row in calls.iter().map(|call| rows[call / each]) {
-                if let Entry::Vacant(unread) = read.entry(row) {
+            let calls_per_row = numel(axes, &frame.env.shapes)? / rows.len();
+            let mut row_cache = HashMap::new();
+            for row in calls.iter().map(|call| rows[call / calls_per_row]) {
+                if let Entry::Vacant(unread) = row_cache.entry(row) {
                     unread.insert(Arc::new(self.setup.tables[data].for_rewards(row)?));
                 }
-                context.rows.push(read[&row].clone());
+                context.rows.push(row_cache[&row].clone());
             }
         }
         Ok(context)
@@ -280,7 +297,7 @@ impl<'a> Rewards<'a> {
         frame: &Frame,
     ) -> Result<()> {
         let graph = self.setup.graph;
-        let (reward, args, _) = parts(graph.dag.node(id))?;
+        let (reward, args, _) = reward_parts(graph.dag.node(id))?;
         let started = &self.rewards[reward.0 as usize];
         // A score's argument may join a response to the text that it continues.
         let is_joined = graph.rewards[reward.0 as usize].options.is_score
@@ -290,27 +307,29 @@ impl<'a> Rewards<'a> {
         let Some(section) = frame.env.shapes.group().filter(|_| is_asked) else {
             return Ok(());
         };
-        let asked = prompt(graph, sampled.id);
+
+        let prompt_expr = prompt(graph, sampled.id);
         let of_call = |call: usize| {
             let r = responses[call];
-            let tokens = sampled.held[r].as_ref().filter(|_| started.asks_tokens).map(|own| own.tokens.clone());
-            let prompt = started.asks_prompts.then(|| match asked {
-                Some(asked) => prompt_json(graph, asked, &sampled.chats[r]),
+            let tokens =
+                sampled.held[r].as_ref().filter(|_| started.asks_tokens).map(|response| response.tokens.clone());
+            let prompt = started.asks_prompts.then(|| match prompt_expr {
+                Some(prompt_expr) => prompt_json(graph, prompt_expr, &sampled.chats[r]),
                 None => json!(sampled.chat(r)),
             });
-            let texts = rule
-                .as_ref()
-                .zip(sampled.held[r].as_ref())
-                .and_then(|(rule, own)| if is_joined { rule.for_continued(own) } else { Some(rule.for_rewards(own)) });
+            let texts = rule.as_ref().zip(sampled.held[r].as_ref()).and_then(|(rule, response)| {
+                if is_joined { rule.for_continued(response) } else { Some(rule.for_rewards(response)) }
+            });
             (tokens, Vec::from_iter(prompt), texts)
         };
+
         let moves = responses.iter().enumerate().filter_map(|(item, r)| {
             let from = sampled.infos[*r].slot.holder(section.members().len());
             Some(Move { item, from, to: caller(item)? })
         });
-        let mut own = Routes::new(section, moves).items(of_call)?;
-        own.sort_by_key(|(call, _)| *call);
-        for (_, (tokens, prompt, texts)) in own {
+        let mut received = Routes::new(section, moves).items(of_call)?;
+        received.sort_by_key(|(call, _)| *call);
+        for (_, (tokens, prompt, texts)) in received {
             context.texts.extend(started.asks_texts.then_some(texts));
             context.completion_ids.extend(tokens);
             context.prompts.extend(prompt);
@@ -326,8 +345,8 @@ impl<'a> Rewards<'a> {
         // Steps belong to the rows of their responses.
         let of_steps = rows.and_then(|rows| graph.axis(graph.steps(rows)?).parents.first());
         let rows = of_steps.map(|axis| graph.origin(*axis)).or(rows);
-        let found = graph.loads(node.scope).find(|(_, axis, _)| rows.is_none_or(|rows| rows == *axis));
-        found.filter(|(data, ..)| graph.pool(*data).is_none()).map(|(data, ..)| data.0 as usize)
+        let load = graph.loads(node.scope).find(|(_, axis, _)| rows.is_none_or(|rows| rows == *axis));
+        load.filter(|(data, ..)| graph.pool(*data).is_none()).map(|(data, ..)| data.0 as usize)
     }
 
     /// The trainer's state. An evaluation comes after its iteration, everything else is in the middle of it.
@@ -358,7 +377,7 @@ fn scatter<T: Default>(items: &mut Vec<T>, positions: &[usize], count: usize) {
 }
 
 /// The reward that a node calls, its arguments, and its result.
-fn parts(node: &Node) -> Result<(RewardId, &[ExprRef], ValueId)> {
+fn reward_parts(node: &Node) -> Result<(RewardId, &[ExprRef], ValueId)> {
     match &node.kind {
         NodeKind::Reward { reward, args, value, .. } => Ok((*reward, args, *value)),
         _ => Err(Fault::internal(format!("`{}` is not a reward", node.name))),
@@ -376,26 +395,29 @@ fn scored_responses(graph: &Graph, args: &[ExprRef], axes: &[AxisId], shapes: &S
     let lengths =
         |axes: &[AxisId]| -> Option<Vec<usize>> { axes.iter().map(|axis| shapes.length(*axis).ok()).collect() };
     let declared = graph.rollout(rollout);
-    let own = declared.axes();
-    // The calls may be made for a part of the rows.
-    let along = own.iter().map(|own| {
-        let mut places = axes.iter().map(|axis| shapes.positions(*axis, *own).ok());
-        let at = places.position(|places| places.is_some())?;
-        Some((at, shapes.positions(axes[at], *own).ok()?))
+    let rollout_axes = declared.axes();
+
+    // Match each axis of the rollout to an axis of the calls, which may select only some of its positions.
+    let matches = rollout_axes.iter().map(|rollout_axis| {
+        let mut call_axes = axes.iter().enumerate();
+        call_axes.find_map(|(dim, axis)| Some((dim, shapes.positions(*axis, *rollout_axis).ok()?)))
     });
-    let along: Vec<(usize, Vec<usize>)> = along.collect::<Option<_>>()?;
-    let all = lengths(axes)?;
-    let own = lengths(&own)?;
+    let matches: Vec<(usize, Vec<usize>)> = matches.collect::<Option<_>>()?;
+    let call_shape = lengths(axes)?;
+    let rollout_shape = lengths(&rollout_axes)?;
+
+    // Unravel a call's flat index, map its coordinates to the rollout's axes, and flatten them again.
     let response = |call: usize| {
-        let mut place = vec![0; all.len()];
+        let mut coordinates = vec![0; call_shape.len()];
         let mut rest = call;
-        for (place, length) in place.iter_mut().zip(&all).rev() {
-            (*place, rest) = (rest % length, rest / length);
+        for (coordinate, length) in coordinates.iter_mut().zip(&call_shape).rev() {
+            *coordinate = rest % length;
+            rest /= length;
         }
-        let places = along.iter().map(|(at, positions)| positions[place[*at]]);
-        places.zip(&own).fold(0, |sum, (at, length)| sum * length + at)
+        let mapped = matches.iter().map(|(dim, positions)| positions[coordinates[*dim]]);
+        mapped.zip(&rollout_shape).fold(0, |index, (coordinate, length)| index * length + coordinate)
     };
-    Some(ScoredResponses { rollout, responses: (0..all.iter().product()).map(response).collect() })
+    Some(ScoredResponses { rollout, responses: (0..call_shape.iter().product()).map(response).collect() })
 }
 
 /// The prompt expression of a rollout; none for a selection, which keeps its prompts per response.
@@ -420,9 +442,9 @@ pub(super) fn external(kind: &NodeKind) -> Option<RewardId> {
 /// The prefix of a call's metrics: the name of its reward or environment, or of the call where there are several.
 pub(super) fn name(graph: &Graph, id: NodeId) -> String {
     let node = graph.dag.node(id);
-    let of = |id: NodeId| external(&graph.dag.node(id).kind);
-    let calls = graph.order(node.scope).into_iter().filter(|other| of(*other) == of(id));
-    match of(id).filter(|_| calls.count() == 1) {
+    let reward_of = |id: NodeId| external(&graph.dag.node(id).kind);
+    let calls = graph.order(node.scope).into_iter().filter(|other| reward_of(*other) == reward_of(id));
+    match reward_of(id).filter(|_| calls.count() == 1) {
         Some(reward) => graph.rewards[reward.0 as usize].name.clone(),
         None => node.name.clone(),
     }

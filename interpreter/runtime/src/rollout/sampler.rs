@@ -60,8 +60,8 @@ impl<'a> LocalSampler<'a> {
     pub fn new(setup: &Setup, id: NodeId, model: ModelId, copies: &'a mut WeightCopies) -> Result<Self> {
         copies.free_gradients();
         let model = copies.sampler(id, model)?;
-        if let Some(why) = generate::slow_path(model).filter(|_| model.groups.all.group_rank() == 0) {
-            setup.warn_once_on_rank(why.into(), Fault::new(why));
+        if let Some(reason) = generate::slow_path(model).filter(|_| model.groups.all.group_rank() == 0) {
+            setup.warn_once_on_rank(reason.into(), Fault::new(reason));
         }
         Ok(LocalSampler { model, max_rows: setup.layout(id).decode.unwrap_or(generate::MAX_ROWS) })
     }
@@ -76,7 +76,8 @@ impl Sampler for LocalSampler<'_> {
         // ZeRO-3 shards are all-gathered once for the whole call.
         let gathered = self.model.is_sharded().then(|| self.model.gathered());
         let model = gathered.as_ref().unwrap_or(self.model);
-        let (request, ending, poll) = (call.request, call.ending, call.poll);
+
+        let SampleCall { request, ending, poll, .. } = call;
         let sample = |environment: Option<&mut dyn Environment>| match environment {
             None => generate::stream(model, ending, request, poll, call.on_token)
                 .inspect(|generated| count_load(request, generated)),

@@ -1,5 +1,6 @@
-//! A sampling round: one execution of a `generate` call. It advances each open batch to the end of its slice, and so completes the
-//! oldest. Each repetition of the language's `rounds:` is a sampling round too.
+//! A sampling round: one execution of a `generate` call. Partial rollouts divide a response into *slices*, one per
+//! round. A round advances each open batch by one slice, which completes the oldest batch. Each repetition of `rounds:`
+//! is a sampling round too.
 //!
 //! Without partial rollouts a round has one batch of one slice. A response stays with the replica that began it. A round samples only
 //! what its slices lack, so a resumed run may repeat a round whose responses were stored.
@@ -47,7 +48,7 @@ pub struct RoundBatch<'a> {
     /// The frame of its prompts.
     pub frame: &'a Frame,
     /// All its prompts, and their RNG keys.
-    pub asked: Vec<Prompt>,
+    pub prompts: Vec<Prompt>,
     pub keys: Vec<u64>,
     pub assignment: Assignment,
     /// The end of its slice, in tokens and in turns.
@@ -85,42 +86,48 @@ impl<'a> SamplingRound<'a> {
             [] => vec![((frame.iteration, frame.round), frame)],
             queue => queue.iter().map(|(batch, frame)| ((batch.number, 0), frame)).collect(),
         };
+
         let mut batches = vec![];
         let mut responses = vec![];
-        for (at, (key, frame)) in frames.into_iter().enumerate() {
-            let asked = call.prompts(frame)?;
-            let slice = stale.lookahead() - at;
+        for (batch_index, (key, frame)) in frames.into_iter().enumerate() {
+            let prompts = call.prompts(frame)?;
+            let slice = stale.lookahead() - batch_index;
             let batch = RoundBatch {
                 key,
                 frame,
                 keys: sample_keys(&call.rows(frame)?),
-                assignment: Assignment::new(call, mesh, &asked, frame)?,
-                asked,
+                assignment: Assignment::new(call, mesh, &prompts, frame)?,
+                prompts,
                 token_end: stale.slice_end(slice, call.max_tokens),
                 turn_end: stale.slice_end(slice, call.max_turns()),
             };
-            let prompts = call.tokenize(&batch.asked, batch.assignment.parts(rank).map(|(prompt, _)| prompt), frame)?;
-            let checksums = Vec::from_iter(prompts.iter().map(|prompt| (stale.oldest > 0).then(|| checksum(prompt))));
+
+            let prompt_tokens =
+                call.tokenize(&batch.prompts, batch.assignment.parts(rank).map(|(prompt, _)| prompt), frame)?;
+            let checksums =
+                Vec::from_iter(prompt_tokens.iter().map(|prompt| (stale.oldest > 0).then(|| checksum(prompt))));
             let group = frame.group_size(call.setup.graph, call.rollout)?;
             let beginnings = Beginnings::new(call, &batch)?;
-            for (own, index) in batch.assignment.responses(rank).enumerate() {
-                let part = own / batch.assignment.shares.size;
-                let mut new = beginnings.response(index, &prompts[part])?;
-                let is_plain = new.tokens.is_empty() && !new.has_ended;
-                new.prompt = checksums[part].map(|sum| if is_plain { sum } else { sum ^ checksum(&new.tokens) });
+            for (local_index, index) in batch.assignment.responses(rank).enumerate() {
+                let part = local_index / batch.assignment.shares.size;
+                let mut fresh = beginnings.response(index, &prompt_tokens[part])?;
+                let is_plain = fresh.tokens.is_empty() && !fresh.has_ended;
+                fresh.prompt = checksums[part].map(|sum| if is_plain { sum } else { sum ^ checksum(&fresh.tokens) });
+
                 let begun = open.get(&key).and_then(|batch| batch.responses.get(&index));
                 // A resumed run may have other prompts, if its data or its rewards have changed.
-                let begun = begun.filter(|state| state.prompt.is_none() || state.prompt == new.prompt);
-                let unscored = begun.map_or(new.given, |_| 0);
-                let state = begun.cloned().unwrap_or_else(|| Rc::new(new));
+                let begun = begun.filter(|state| state.prompt.is_none() || state.prompt == fresh.prompt);
+                let unscored = begun.map_or(fresh.given, |_| 0);
+                let state = begun.cloned().unwrap_or_else(|| Rc::new(fresh));
+
                 let turns = state.episode.as_ref().map_or(0, |(episode, _)| episode.rewards.len());
                 let start = state.tokens.len();
                 responses.push(RoundResponse {
-                    batch: at,
+                    batch: batch_index,
                     index,
                     prompt_index: index / group,
                     sample: index % group,
-                    prompt: prompts[part].clone(),
+                    prompt: prompt_tokens[part].clone(),
                     start,
                     end: if state.has_ended || turns >= batch.turn_end { start } else { batch.token_end.max(start) },
                     state,
@@ -131,6 +138,8 @@ impl<'a> SamplingRound<'a> {
             }
             batches.push(batch);
         }
+
+        // The sampler takes one group size: the greatest common divisor over the batches.
         let divides_all = |size: &usize| batches.iter().all(|batch| batch.assignment.shares.size.is_multiple_of(*size));
         let group = (1..=batches[0].assignment.shares.size).rfind(divides_all).unwrap_or(1);
         Ok(SamplingRound { id, call, model: call.model, batches, responses, group, restarts: 0 })
@@ -142,11 +151,11 @@ impl<'a> SamplingRound<'a> {
     }
 
     pub fn slices(&self) -> Vec<Slice<'_>> {
-        let slices = self.responses.iter().map(|own| Slice {
-            prefix: &own.state.tokens,
-            given: own.state.given,
-            end: if own.is_due(self.call, self.model) { own.end } else { own.state.tokens.len() },
-            iteration: self.batches[own.batch].key.0 as u64,
+        let slices = self.responses.iter().map(|response| Slice {
+            prefix: &response.state.tokens,
+            given: response.state.given,
+            end: if response.is_due(self.call, self.model) { response.end } else { response.state.tokens.len() },
+            iteration: self.batches[response.batch].key.0 as u64,
         });
         slices.collect()
     }
@@ -155,20 +164,24 @@ impl<'a> SamplingRound<'a> {
     pub fn episodes<'s>(&'s self, with: &'s With, request: &GenerationRequest<'s>) -> Result<EpisodeConfig<'s>> {
         let starts = self.batches.iter().map(|batch| episode::starts(self.call, with, batch));
         let starts = starts.collect::<Result<Vec<_>>>()?;
-        let is_counted = self.responses.iter().all(|own| own.is_sampled);
+        let is_counted = self.responses.iter().all(|response| response.is_sampled);
+
         Ok(EpisodeConfig {
-            starts: self.per_group(|own| starts[own.batch][own.prompt_index].clone()),
+            starts: self.per_group(|response| starts[response.batch][response.prompt_index].clone()),
             group: self.group,
-            open: self.responses.iter().map(|own| own.state.episode.clone().unwrap_or_default()).collect(),
+            open: self.responses.iter().map(|response| response.state.episode.clone().unwrap_or_default()).collect(),
             slices: request.slices,
             sampling: request.sampling,
-            due: self.responses.partition_point(|own| own.batch == 0 && !is_counted),
+            due: self.responses.partition_point(|response| response.batch == 0 && !is_counted),
             restarts: self.restarts,
             roles: &with.roles,
             model: self.model,
-            has_waiting: self.responses.iter().any(|own| !own.is_sampled && !own.is_due(self.call, self.model)),
+            has_waiting: self
+                .responses
+                .iter()
+                .any(|response| !response.is_sampled && !response.is_due(self.call, self.model)),
             reads_roles: !with.roles.is_empty() || self.call.setup.graph.reads(self.call.rollout, Member::Role),
-            tokens: self.call.setup.tokenizer(self.call.model),
+            tokenizer: self.call.setup.tokenizer(self.call.model),
             is_scored: self.call.setup.graph.reads_reward(with.env),
         })
     }
@@ -178,20 +191,21 @@ impl<'a> SamplingRound<'a> {
         let mut logp = generated.logp.into_iter();
         let mut episodes = episodes.into_iter();
         let mut routing = generated.routing.into_iter();
-        for (own, (tokens, finished)) in
+        for (response, (tokens, finished)) in
             self.responses.iter_mut().zip(generated.responses.into_iter().zip(generated.finished))
         {
             let episode = episodes.next();
             let records = routing.next().filter(|records| !records.is_empty());
-            if own.state.has_ended && (own.is_sampled || own.state.tokens.is_empty()) {
+            if response.state.has_ended && (response.is_sampled || response.state.tokens.is_empty()) {
                 // An episode that never began gets its prompt only when its group is whole.
-                Rc::make_mut(&mut own.state).episode = episode;
-            } else if own.is_due(self.call, self.model) && own.end > own.start {
-                let state = Rc::make_mut(&mut own.state);
+                Rc::make_mut(&mut response.state).episode = episode;
+            } else if response.is_due(self.call, self.model) && response.end > response.start {
+                let state = Rc::make_mut(&mut response.state);
                 state.logp.extend(logp.by_ref().take(tokens.len()));
                 if let Some(records) = records {
                     // Given tokens have no records, nor have those that an earlier version of rlhf has stored.
-                    let missing = vec![NO_RECORD; own.start * (records.len() / tokens.len()) - state.routing.len()];
+                    let missing =
+                        vec![NO_RECORD; response.start * (records.len() / tokens.len()) - state.routing.len()];
                     state.routing = [&state.routing[..], &missing, &records].concat().into();
                 }
                 state.tokens.extend(tokens);
@@ -199,13 +213,15 @@ impl<'a> SamplingRound<'a> {
                     Some((_, progress)) => progress.paused.is_none(),
                     None => finished || state.tokens.len() == self.call.max_tokens,
                 };
-                (state.finished, state.episode) = (finished, episode);
+                state.finished = finished;
+                state.episode = episode;
             }
         }
-        for own in &mut self.responses {
-            let turns = own.state.episode.as_ref().map_or(0, |(episode, _)| episode.rewards.len());
-            let has_room = own.state.tokens.len() < own.end && turns < self.batches[own.batch].turn_end;
-            own.is_sampled = !has_room || own.next_model(self.call).is_none();
+
+        for response in &mut self.responses {
+            let turns = response.state.episode.as_ref().map_or(0, |(episode, _)| episode.rewards.len());
+            let has_room = response.state.tokens.len() < response.end && turns < self.batches[response.batch].turn_end;
+            response.is_sampled = !has_room || response.next_model(self.call).is_none();
         }
     }
 
@@ -220,22 +236,26 @@ impl<'a> SamplingRound<'a> {
         if self.call.setup.graph.environment(self.call.rollout).is_none() {
             return Ok(false);
         }
-        for own in &mut self.responses {
-            if let Some((lost, _)) = own.state.episode.as_ref().filter(|(_, progress)| progress.is_lost) {
+
+        for response in &mut self.responses {
+            if let Some((lost, _)) = response.state.episode.as_ref().filter(|(_, progress)| progress.is_lost) {
                 let episode =
                     Episode { retried: lost.retried.clone(), restarted_in: Some(iteration), ..Episode::default() };
                 let episode = Some((episode, Default::default()));
-                own.state = Rc::new(OpenResponse { prompt: own.state.prompt, episode, ..OpenResponse::default() });
-                own.start = 0;
-                own.is_sampled = false;
+                response.state =
+                    Rc::new(OpenResponse { prompt: response.state.prompt, episode, ..OpenResponse::default() });
+                response.start = 0;
+                response.is_sampled = false;
             }
         }
+
         self.restarts += 1;
         self.has_unsampled(mesh)
     }
 
     fn has_unsampled(&self, mesh: &dyn Group) -> Result<bool> {
-        let unsampled = Tensor::f_from_slice(&[self.responses.iter().filter(|own| !own.is_sampled).count() as i64])?;
+        let unsampled =
+            Tensor::f_from_slice(&[self.responses.iter().filter(|response| !response.is_sampled).count() as i64])?;
         unwind_if_lost(mesh.all_reduce(&unsampled, Combine::Sum));
         Ok(unsampled.int64_value(&[0]) > 0)
     }
@@ -245,19 +265,20 @@ impl<'a> SamplingRound<'a> {
     pub fn settle_episodes(&mut self) {
         let groups = self.responses.chunk_by_mut(|a, b| (a.batch, a.prompt_index) == (b.batch, b.prompt_index));
         for group in groups.filter(|group| group[0].batch == 0) {
-            let episodes = group.iter().filter_map(|own| Some(&own.state.episode.as_ref()?.0));
+            let episodes = group.iter().filter_map(|response| Some(&response.state.episode.as_ref()?.0));
             let rewards = Vec::from_iter(
                 episodes
-                    .filter(|own| !matches!(own.end, EpisodeEnd::Unasked | EpisodeEnd::Skipped))
-                    .map(|own| own.reward),
+                    .filter(|episode| !matches!(episode.end, EpisodeEnd::Unasked | EpisodeEnd::Skipped))
+                    .map(|episode| episode.reward),
             );
-            for own in group {
-                if let Some(trained) = episode::side_calls::omit(&own.state) {
-                    own.state = Rc::new(trained);
+
+            for response in group {
+                if let Some(trained) = episode::side_calls::omit(&response.state) {
+                    response.state = Rc::new(trained);
                 }
-                if own.state.tokens.is_empty()
+                if response.state.tokens.is_empty()
                     && let Some((episode @ Episode { end: EpisodeEnd::Unasked, .. }, _)) =
-                        &mut Rc::make_mut(&mut own.state).episode
+                        &mut Rc::make_mut(&mut response.state).episode
                 {
                     episode.reward = (1..)
                         .zip(&rewards)
@@ -272,10 +293,15 @@ impl<'a> SamplingRound<'a> {
     pub fn rescore(&mut self, model: &Model, inexact: impl Fn(usize) -> bool) -> Result<()> {
         let setup = self.call.setup;
         let mesh = &*model.groups.all;
-        for (at, batch) in self.batches.iter().enumerate() {
+        for (batch_index, batch) in self.batches.iter().enumerate() {
+            // All replicas agree on the responses to rescore.
             let mut flags = vec![i64::from(mesh.is_fake()); batch.assignment.slots.len()];
-            for (s, own) in self.responses.iter().enumerate().filter(|(_, own)| own.batch == at) {
-                flags[own.index] = i64::from(own.unscored > 0 || own.end > own.start && inexact(s));
+            for (position, response) in self.responses.iter().enumerate() {
+                if response.batch != batch_index {
+                    continue;
+                }
+                flags[response.index] =
+                    i64::from(response.unscored > 0 || response.end > response.start && inexact(position));
             }
             let flags = Tensor::f_from_slice(&flags)?;
             unwind_if_lost(mesh.all_reduce(&flags, Combine::Sum));
@@ -284,17 +310,24 @@ impl<'a> SamplingRound<'a> {
             if chosen.is_empty() {
                 continue;
             }
-            let mut rollout = self.rollout(at, model)?;
+
+            let mut rollout = self.rollout(batch_index, model)?;
             train::rescore((setup, self.id), model, &mut rollout, &chosen, &batch.frame.env.shapes)?;
             let scored = batch.assignment.recall(setup, &rollout, &chosen, mesh)?;
-            for (s, own) in
-                self.responses.iter_mut().enumerate().filter(|(_, own)| own.batch == at && flags[own.index] > 0)
-            {
-                let others = own.tokens_of_others(self.call, self.model);
-                let logp = &mut Rc::make_mut(&mut own.state).logp;
-                let tokens = own.start - own.unscored..if inexact(s) { logp.len() } else { own.start };
-                let scored = &scored.held(own.index)?.logp;
-                tokens.filter(|at| others.get(*at) != Some(&true)).for_each(|at| logp[at] = scored[at]);
+
+            for (position, response) in self.responses.iter_mut().enumerate() {
+                if response.batch != batch_index || flags[response.index] <= 0 {
+                    continue;
+                }
+                let is_foreign = response.tokens_of_others(self.call, self.model);
+                let logp = &mut Rc::make_mut(&mut response.state).logp;
+                let end = if inexact(position) { logp.len() } else { response.start };
+                let scored = &scored.held(response.index)?.logp;
+                for token in response.start - response.unscored..end {
+                    if is_foreign.get(token) != Some(&true) {
+                        logp[token] = scored[token];
+                    }
+                }
             }
         }
         Ok(())
@@ -302,11 +335,11 @@ impl<'a> SamplingRound<'a> {
 
     /// Records the responses for later rounds and for saves. `iteration` uses the oldest batch.
     pub fn record(&self, iteration: usize, open: &mut OpenBatches) {
-        for (at, batch) in self.batches.iter().enumerate() {
-            let own = self.responses.iter().filter(|own| own.batch == at);
+        for (batch_index, batch) in self.batches.iter().enumerate() {
+            let in_batch = self.responses.iter().filter(|response| response.batch == batch_index);
             let recorded = OpenBatch {
-                responses: own.map(|own| (own.index, own.state.clone())).collect(),
-                used_in: (at == 0).then_some(iteration),
+                responses: in_batch.map(|response| (response.index, response.state.clone())).collect(),
+                used_in: (batch_index == 0).then_some(iteration),
                 is_saved_here: batch.assignment.leads_replica(self.call.setup.rank),
             };
             open.insert(batch.key, recorded);
@@ -314,26 +347,28 @@ impl<'a> SamplingRound<'a> {
     }
 
     /// The responses of a batch so far, on their holders. Collective over the mesh of `model`.
-    pub fn rollout(&self, at: usize, model: &Model) -> Result<Rollout> {
-        let response = |own: &RoundResponse| {
-            let state = &own.state;
+    pub fn rollout(&self, batch_index: usize, model: &Model) -> Result<Rollout> {
+        let response = |sampled: &RoundResponse| {
+            let state = &sampled.state;
             let mut episode = state.episode.as_ref().map(|(episode, _)| episode.clone());
             if let Some(paused) = episode.as_mut().filter(|_| !state.has_ended) {
                 paused.env_tokens.retain(|reply| reply.before < state.tokens.len());
             }
-            let response = Response::sampled(own.prompt.clone(), (state.tokens.clone(), state.logp.clone()), episode);
+            let response =
+                Response::sampled(sampled.prompt.clone(), (state.tokens.clone(), state.logp.clone()), episode);
             (
-                own.index,
-                Response { text: own.text.clone(), given: state.given, routing: state.routing.clone(), ..response },
+                sampled.index,
+                Response { text: sampled.text.clone(), given: state.given, routing: state.routing.clone(), ..response },
                 state.finished,
             )
         };
-        let batch = &self.batches[at];
-        let own = self.responses.iter().filter(|own| own.batch == at);
+
+        let batch = &self.batches[batch_index];
+        let in_batch = self.responses.iter().filter(|sampled| sampled.batch == batch_index);
         batch.assignment.distribute(
             self.call,
-            &batch.asked,
-            own.map(response).collect(),
+            &batch.prompts,
+            in_batch.map(response).collect(),
             &*model.groups.all,
             batch.frame,
         )
@@ -359,7 +394,7 @@ impl RoundResponse {
         let roles = Vec::from_iter(episode.roles().chain(progress.pending_role()));
         let sampler =
             |at: usize| model_of(call, roles.get(episode.env_tokens.partition_point(|reply| reply.before <= at))?);
-        (0..self.state.tokens.len()).map(|at| sampler(at).is_some_and(|own| own != model)).collect()
+        (0..self.state.tokens.len()).map(|at| sampler(at).is_some_and(|sampler| sampler != model)).collect()
     }
 }
 
@@ -376,6 +411,7 @@ pub fn ages(call: RolloutCall, response: &Response, frame: &Frame) -> Vec<u32> {
     let turns = call.max_turns();
     let queued = call.queue(frame).first();
     let episode = response.episode.as_ref();
+
     let age = |position: usize| {
         let turn = response.env_tokens.partition_point(|reply| reply.before <= position);
         let origin = episode.and_then(|episode| episode.origins.get(turn).copied());
@@ -393,8 +429,14 @@ pub fn ages(call: RolloutCall, response: &Response, frame: &Frame) -> Vec<u32> {
 /// The RNG key of each prompt: its row in the dataset, and above those 32 bits how many prompts of that row came before. With the
 /// call's name, the iteration, the seed, the sample and the position, no two tokens of a run share a random number.
 fn sample_keys(rows: &[usize]) -> Vec<u64> {
-    let mut before = HashMap::new();
-    rows.iter().map(|row| *row as u64 | *before.entry(row).and_modify(|n| *n += 1).or_insert(0u64) << 32).collect()
+    let mut occurrences: HashMap<usize, u64> = HashMap::new();
+    let mut keys = Vec::with_capacity(rows.len());
+    for &row in rows {
+        let earlier = occurrences.entry(row).or_default();
+        keys.push(row as u64 | *earlier << 32);
+        *earlier += 1;
+    }
+    keys
 }
 
 /// The RNG key of a call: evaluations and the repetitions of `rounds:` have other keys than the step.

@@ -25,22 +25,25 @@ impl BroadcastGroup {
         let Device::Cuda(ordinal) = device else {
             return Err(Fault::internal("NCCL broadcast: the rank has no GPU"));
         };
+
         let sizes = in_parallel(servers, |server| server.world_size())?;
         let ranks_before = |server: usize| 1 + sizes[..server].iter().sum::<usize>();
         let size = ranks_before(servers.len());
         let group = BroadcastGroup {
             servers: servers.iter().copied().cloned().collect(),
-            sender: Broadcaster::new(ordinal, size, Duration::from_secs_f64(engine.timeout)).map_err(failed)?,
+            sender: Broadcaster::new(ordinal, size, Duration::from_secs_f64(engine.timeout))
+                .map_err(broadcast_fault)?,
         };
+
         let id = group.sender.id();
-        group.together(
-            |at| servers[at].join_broadcast(&id, ranks_before(at), size),
-            || group.sender.join().map_err(failed),
+        group.run_collective(
+            |server_index| servers[server_index].join_broadcast(&id, ranks_before(server_index), size),
+            || group.sender.join().map_err(broadcast_fault),
         )?;
         Ok(group)
     }
 
-    /// Whether these are its servers.
+    /// Whether the group consists of exactly these servers.
     pub fn has(&self, servers: &[&Server]) -> bool {
         self.servers.iter().map(|server| &server.url).eq(servers.iter().map(|server| &server.url))
     }
@@ -59,38 +62,43 @@ impl BroadcastGroup {
             },
             shape: tensor.shape.clone(),
         }));
-        self.together(
-            |at| self.servers[at].receive_broadcast(&tensors, label),
+
+        self.run_collective(
+            |server| self.servers[server].receive_broadcast(&tensors, label),
             || {
                 // After a failure the leader still takes part in the collectives of the call's other ranks.
                 let mut sent = Ok(());
                 ranks.stream(&export, &mut |tensor| sent = sent.clone().and_then(|()| self.sender.send(&tensor)))?;
-                sent.map_err(failed)
+                sent.map_err(broadcast_fault)
             },
         )?;
         Ok(export.files.sizes().iter().sum())
     }
 
-    /// Runs this rank's side of a collective beside the request that makes each server run its own. A refused request aborts it.
-    fn together(
+    /// Runs this rank's side of a collective, `local`, while `request` makes each server run its side. If either fails,
+    /// the collective is aborted.
+    fn run_collective(
         &self,
         request: impl Fn(usize) -> rlhf_base::Result<()> + Sync,
-        own: impl FnOnce() -> Result<()>,
+        local: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
-        let all = Vec::from_iter(0..self.servers.len());
+        let servers = Vec::from_iter(0..self.servers.len());
         std::thread::scope(|scope| {
-            let theirs = scope.spawn(|| in_parallel(&all, |at| request(*at).inspect_err(|_| self.sender.abort())));
-            let own = guarded(own).inspect_err(|_| self.sender.abort());
-            let theirs = theirs.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-            match own {
+            let remote =
+                scope.spawn(|| in_parallel(&servers, |server| request(*server).inspect_err(|_| self.sender.abort())));
+            let local = guarded(local).inspect_err(|_| self.sender.abort());
+            let remote = remote.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+
+            // A server's error explains an aborted broadcast better than NCCL's does.
+            match local {
                 Err(cause) if cause.diagnostic.code != Code::EngineFailed => Err(cause),
-                own => theirs.and(own),
+                local => remote.and(local),
             }
         })
     }
 }
 
-fn failed(error: CommError) -> Fault {
+fn broadcast_fault(error: CommError) -> Fault {
     Fault::code(Code::EngineFailed, format!("the NCCL broadcast to the engine failed: {error}"))
         .help("NCCL_DEBUG=WARN shows the cause; without `transfer:` the weights go through the run directory")
 }

@@ -24,21 +24,22 @@ pub struct VersionFolders {
 impl VersionFolders {
     /// Rank 0 removes the folders that a killed run has left.
     pub fn new(rank: usize, writers: &Writers) -> Result<VersionFolders> {
-        let start = format!("{:016x}", writers.token);
+        let launch_id = format!("{:016x}", writers.token);
         let entries = (rank == 0).then(|| fs::read_dir(&writers.out).ok()).flatten();
         for entry in entries.into_iter().flatten().flatten() {
             let name = entry.file_name();
             let rest = name.to_str().and_then(|name| name.strip_prefix(PREFIX));
-            // Earlier versions of rlhf named no start.
+            // Folders of earlier versions of rlhf have no launch id.
             let (rank, id) = rest.map_or(("", ""), |rest| rest.split_once('-').unwrap_or((rest, "")));
-            let is_start = id.is_empty() || id.len() == start.len() && u64::from_str_radix(id, 16).is_ok();
-            if rank.parse::<usize>().is_ok() && is_start && id != start {
+            let is_launch_id = id.is_empty() || id.len() == launch_id.len() && u64::from_str_radix(id, 16).is_ok();
+            if rank.parse::<usize>().is_ok() && is_launch_id && id != launch_id {
                 remove(&entry.path());
             }
         }
+
         Ok(VersionFolders {
             out: std::path::absolute(&writers.out)?,
-            name: format!("{PREFIX}{rank}-{start}"),
+            name: format!("{PREFIX}{rank}-{launch_id}"),
             written: HashMap::new(),
             count: 0,
         })

@@ -58,6 +58,7 @@ impl Engines {
                     .at(engine.span)
                     .help("add `--device cuda`, or remove `transfer:`"));
             }
+
             let leader = setup.job.placement.mesh(id).map_or(0, |mesh| mesh.first);
             let urls = urls(setup.graph, engine)?;
             if leader == setup.rank {
@@ -86,6 +87,7 @@ impl Sampler for RemoteSampler<'_> {
         config.positions = config.positions.min(self.engines.context(self.id).unwrap_or(usize::MAX));
         let Engines { servers, writers, state } = &mut *self.engines;
         let mut ranks = CallRanks { model: self.model, writers, messages: self.messages };
+
         let mut sampled = Sampled::default();
         let mut end = CallEnd::default();
         if let Some(servers) = servers.get(&self.id) {
@@ -101,6 +103,7 @@ impl Sampler for RemoteSampler<'_> {
                 if prompt.iter().any(|id| rlhf_image::tokens::is_image(*id)) {
                     return Err(rlhf_image::unsupported_by_engine().into());
                 }
+
                 let iteration = request.key.iteration as usize;
                 let mut sync = WeightSync::run(self.engine, servers, self.id, iteration, prompt, &mut ranks, state)?;
                 let mut external = External {
@@ -118,6 +121,7 @@ impl Sampler for RemoteSampler<'_> {
         } else {
             end = ranks.follow()?;
         }
+
         Ok(Sampled { inexact: end.inexact, weight_sync: Some(end.cost), ..sampled })
     }
 }
@@ -126,9 +130,10 @@ impl Sampler for RemoteSampler<'_> {
 fn urls(graph: &Graph, engine: &Engine) -> Result<Vec<String>> {
     let variable = Engine::URLS_VARIABLE;
     let given = Engine::split_urls(&std::env::var(variable).unwrap_or_default());
-    let fail = |wrong: &str, help| {
-        Err(Fault::code(Code::EngineFailed, format!("{variable} {wrong}")).at(engine.span).help(help))
+    let fail = |problem: &str, help| {
+        Err(Fault::code(Code::EngineFailed, format!("{variable} {problem}")).at(engine.span).help(help))
     };
+
     if given.is_empty() {
         Ok(engine.urls())
     } else if !graph.has_one_engine() {

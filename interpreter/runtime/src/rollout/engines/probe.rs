@@ -8,11 +8,12 @@ use rlhf_workers::engine::{SampleRequest, SampledResponse, Server};
 use super::tasks::CallRanks;
 use crate::fault::Result;
 
-/// Temperature of a probe. Above 1 it meets unlikely tokens, which tell weights and temperatures apart, and rounding counts less.
+/// The temperature of a probe. Above 1 it samples unlikely tokens, whose log-probabilities reveal wrong weights or a
+/// wrong temperature, and rounding matters less.
 const PROBE_TEMPERATURE: f64 = 1.5;
 /// Median difference of log-probabilities that other kernels and dtypes do not explain.
 const TOLERANCE: f64 = 0.1;
-/// A change of log-probabilities too large for a server to give the same bits.
+/// If the log-probabilities of two versions differ by more than this, a server cannot answer identically for both.
 const CHANGED: f64 = 1e-3;
 
 /// The probes of one model on one server.
@@ -27,7 +28,7 @@ pub struct Probes {
 struct Probe {
     version: String,
     sampled: SampledResponse,
-    own: Vec<f64>,
+    expected: Vec<f64>,
 }
 
 impl Probes {
@@ -53,46 +54,55 @@ impl Probes {
         version: &str,
         ranks: &CallRanks,
     ) -> Result<rlhf_base::Result<()>> {
-        let other_weights = |how: String| {
+        let other_weights = |evidence: String| {
             let help = "it reads another folder under the run directory's path, quantizes the weights, or was started with another model";
-            Ok(Err(server.fault(&format!("has different weights from `{version}`: {how}"), help)))
+            Ok(Err(server.fault(&format!("has different weights from `{version}`: {evidence}"), help)))
         };
         let vocab = ranks.model.shard.config.vocab;
         if let Some(token) = sampled.tokens.iter().find(|t| **t as usize >= vocab) {
             return other_weights(format!("it returned token {token}, and the model has {vocab}"));
         }
+
         let scored = |temperature| ranks.score(&self.request.prompt, &sampled.tokens, temperature);
-        let own = scored(PROBE_TEMPERATURE)?;
-        let theirs = Vec::from_iter(sampled.logp.iter().map(|x| f64::from(*x)));
-        let is_stale = |p: &&Probe| p.version != version && p.sampled == sampled && distance(&p.own, &own) > CHANGED;
+        let expected = scored(PROBE_TEMPERATURE)?;
+        let reported = Vec::from_iter(sampled.logp.iter().map(|x| f64::from(*x)));
+
+        let is_stale = |probe: &&Probe| {
+            probe.version != version && probe.sampled == sampled && distance(&probe.expected, &expected) > CHANGED
+        };
         if let Some(old) = self.earlier.iter().find(is_stale) {
-            let does = format!("samples with a stale version: it answers as `{}` did, not as `{version}`", old.version);
-            return Ok(Err(server.fault(&does, "it has ignored the new weights; check its log")));
+            let problem =
+                format!("samples with a stale version: it answers as `{}` did, not as `{version}`", old.version);
+            return Ok(Err(server.fault(&problem, "it has ignored the new weights; check its log")));
         }
-        let gap = distance(&own, &theirs);
+
+        // Some servers report log-probabilities before applying the temperature.
+        let gap = distance(&expected, &reported);
         let is_suspect = gap > if self.earlier.is_empty() { CHANGED } else { TOLERANCE };
-        if is_suspect && distance(&scored(1.0)?, &theirs) < TOLERANCE.min(gap / 2.0) {
+        if is_suspect && distance(&scored(1.0)?, &reported) < TOLERANCE.min(gap / 2.0) {
             let help = match server.kind {
                 EngineKind::Vllm => "start vLLM with `--logprobs-mode processed_logprobs`",
                 EngineKind::Sglang => "start SGLang without SGLANG_RETURN_ORIGINAL_LOGPROB",
             };
-            let does = format!("gives the log-probabilities of temperature 1 when asked for {PROBE_TEMPERATURE}");
-            return Err(server.fault(&does, help).into());
+            let problem = format!("gives the log-probabilities of temperature 1 when asked for {PROBE_TEMPERATURE}");
+            return Err(server.fault(&problem, help).into());
         }
         if gap > TOLERANCE {
             return other_weights(format!("its log-probabilities are off by {gap:.2} per token"));
         }
+
+        // Keep the first probe and the latest two.
         if self.earlier.len() == 3 {
             self.earlier.remove(1);
         }
-        self.earlier.push(Probe { version: version.into(), sampled, own });
+        self.earlier.push(Probe { version: version.into(), sampled, expected });
         Ok(Ok(()))
     }
 }
 
 /// The median difference: an MoE router that rounds differently changes a few tokens by much.
 fn distance(a: &[f64], b: &[f64]) -> f64 {
-    let mut all: Vec<f64> = a.iter().zip(b).map(|(a, b)| (a - b).abs()).collect();
-    all.sort_by(f64::total_cmp);
-    all[all.len() / 2]
+    let mut differences: Vec<f64> = a.iter().zip(b).map(|(a, b)| (a - b).abs()).collect();
+    differences.sort_by(f64::total_cmp);
+    differences[differences.len() / 2]
 }

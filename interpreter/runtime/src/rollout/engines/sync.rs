@@ -1,4 +1,5 @@
-//! Weight sync with inference servers: decides what each server lacks, sends it, and probes now and then.
+//! Weight sync with inference servers: finds the weights that each server lacks, sends them, and periodically verifies
+//! them with a probe.
 //!
 //! A model with LoRA is sent as its base, once, and then as adapters. The base comes from the ranks rather than from the server's own
 //! checkpoint, which an earlier run may have replaced, and which differs from an NF4 base or one with an adapter merged in.
@@ -32,7 +33,7 @@ const BASE: &str = "-base";
 
 /// A leader's knowledge of its servers, between calls.
 pub struct SyncState {
-    /// The beginning of this start's labels. Two runs both have a `policy-3`.
+    /// The prefix of all labels, unique to this launch: a version name such as `policy-3` recurs in other runs.
     prefix: String,
     folders: VersionFolders,
     /// The contents of each server that was loaded, by URL.
@@ -100,6 +101,7 @@ impl<'a, 'r> WeightSync<'a, 'r> {
             Scope::Step => format!("{name}-{}", iteration.saturating_sub(1 + lag)),
             Scope::Eval(_) => format!("{name}-{iteration}"),
         };
+
         let mut sync = WeightSync { engine, servers, ranks, state, version, prompt, cost: WeightSyncCost::default() };
         sync.update(&Vec::from_iter(servers))?;
         Ok(sync)
@@ -121,8 +123,11 @@ impl<'a, 'r> WeightSync<'a, 'r> {
         if !sends_adapter {
             self.deliver(servers, WeightForm::Merged)??;
         }
+
+        // Remove the folders that no server uses any more.
         let SyncState { prefix, folders, loaded, .. } = &mut *self.state;
-        let labels = || loaded.values().flat_map(|has| has.version.adapter.iter().chain([&has.version.label]));
+        let labels =
+            || loaded.values().flat_map(|contents| contents.version.adapter.iter().chain([&contents.version.label]));
         folders
             .retain(|name| name.ends_with(BASE) || labels().any(|label| label.strip_prefix(&**prefix) == Some(name)));
         Ok(())
@@ -139,39 +144,45 @@ impl<'a, 'r> WeightSync<'a, 'r> {
             }
         };
         let wanted = WeightVersion { label: self.label(&name), adapter: adapter.as_ref().map(|name| self.label(name)) };
+
         self.confirm(servers)?;
-        let those = |differs: &dyn Fn(&WeightVersion) -> bool| {
+        let servers_where = |differs: &dyn Fn(&WeightVersion) -> bool| {
             Vec::from_iter(servers.iter().copied().filter(|server| differs(&self.state.loaded[&server.url].version)))
         };
-        let outdated = those(&|has| *has != wanted);
-        let lacking = those(&|has| has.label != wanted.label);
+        let outdated = servers_where(&|version| *version != wanted);
+        let lacking_weights = servers_where(&|version| version.label != wanted.label);
+
         // The adapter is tried first, so that no base is written in vain.
-        if let Err(refusal) = self.load_adapter(&lacking, adapter.as_deref())? {
+        if let Err(refusal) = self.load_adapter(&lacking_weights, adapter.as_deref())? {
             return Ok(Err(refusal));
         }
-        self.load_weights(&lacking, &name, form)?;
-        let mut due = vec![];
+        self.load_weights(&lacking_weights, &name, form)?;
+
+        let mut to_probe = vec![];
         for server in &outdated {
-            let has = self.state.loaded.entry(server.url.clone()).or_default();
-            has.version = wanted.clone();
-            let loads = has.loads.entry((model.id, form)).or_default();
+            let contents = self.state.loaded.entry(server.url.clone()).or_default();
+            contents.version = wanted.clone();
+            let loads = contents.loads.entry((model.id, form)).or_default();
             *loads += 1;
             // An adapter starts at zero, so a server that misreads it shows only later.
             let is_early = *loads <= PROBED_LOADS || adapter.is_some() && loads.is_power_of_two();
-            due.extend((is_early || loads.is_multiple_of(PROBE_EVERY)).then_some(*server));
+            if is_early || loads.is_multiple_of(PROBE_EVERY) {
+                to_probe.push(*server);
+            }
         }
+
         if let Err(refusal) = self.load_adapter(&outdated, adapter.as_deref())? {
             return Ok(Err(refusal));
         }
-        self.probe(&due)
+        self.probe(&to_probe)
     }
 
     /// Asks the servers which weights they have, and forgets the contents of those that have restarted.
     fn confirm(&mut self, servers: &[&Server]) -> Result<()> {
         let answers = in_parallel(servers, |server| Ok((server.label()?, server.failures())))?;
         for (server, (label, failures)) in servers.iter().zip(answers) {
-            let has = self.state.loaded.entry(server.url.clone()).or_default();
-            if !has.loads.is_empty() && label != has.version.label {
+            let contents = self.state.loaded.entry(server.url.clone()).or_default();
+            if !contents.loads.is_empty() && label != contents.version.label {
                 if label.starts_with(LABEL_PREFIX) && !label.starts_with(&self.state.prefix) {
                     return Err(server
                         .fault("has the weights of another run", "each run needs servers of its own")
@@ -180,9 +191,10 @@ impl<'a, 'r> WeightSync<'a, 'r> {
                 let restart = server
                     .fault("has lost its weights, and gets them again", "it was probably restarted; check its log");
                 events::emit(Fault::from(restart).warning());
-                (*has, self.state.broadcast) = (ServerContents::default(), None);
+                *contents = ServerContents::default();
+                self.state.broadcast = None;
             }
-            has.failures = failures;
+            contents.failures = failures;
         }
         Ok(())
     }
@@ -212,6 +224,7 @@ impl<'a, 'r> WeightSync<'a, 'r> {
         let Some((name, adapters)) = name.zip(model.shard.adapters()).filter(|_| !servers.is_empty()) else {
             return Ok(Ok(()));
         };
+
         // Every rank has all adapters.
         let folder = self.folder(name, |ranks, folder| {
             let flat = export::finite(name, model.shard.trained().shallow_clone())?;
@@ -219,6 +232,7 @@ impl<'a, 'r> WeightSync<'a, 'r> {
             adapters.save(&ranks.writers.out.join(folder), base, Base::Full.into())?;
             Ok((flat.numel() * flat.kind().elt_size_in_bytes()) as u64)
         })?;
+
         let label = self.label(name);
         let answers =
             timed(&mut self.cost.load, || in_parallel(servers, |server| server.load_adapter(&folder, &label)))?;
@@ -237,12 +251,13 @@ impl<'a, 'r> WeightSync<'a, 'r> {
     fn probe(&mut self, servers: &[&Server]) -> Result<rlhf_base::Result<()>> {
         let model = self.ranks.model;
         for server in servers {
-            let has = &self.state.loaded[&server.url];
+            let contents = &self.state.loaded[&server.url];
             let probes = self.state.probes.entry((server.url.clone(), model.id));
             let probes =
                 probes.or_insert_with(|| Probes::new(self.prompt, server.context.min(model.shard.config.positions)));
+
             let verdict = timed(&mut self.cost.probe, || {
-                match server.sample(&probes.request, &has.version, has.failures)? {
+                match server.sample(&probes.request, &contents.version, contents.failures)? {
                     Some(sampled) => probes.check(server, sampled, &self.version, self.ranks),
                     // The server has restarted. Its first request notices that too, and leads to a new load and probe.
                     None => Ok(Ok(())),
@@ -266,8 +281,8 @@ impl SyncedServers for WeightSync<'_, '_> {
     }
 
     fn version(&self, server: usize) -> (WeightVersion, u64) {
-        let has = &self.state.loaded[&self.servers[server].url];
-        (has.version.clone(), has.failures)
+        let contents = &self.state.loaded[&self.servers[server].url];
+        (contents.version.clone(), contents.failures)
     }
 
     fn restore(&mut self, server: usize) -> Result<()> {

@@ -71,7 +71,9 @@ impl CallRanks<'_> {
     /// The log-probabilities of one response, computed in the call's own layout.
     pub fn score(&self, prompt: &[u32], response: &[u32], temperature: f64) -> Result<Vec<f64>> {
         self.announce(Task::Score { prompt: prompt.into(), response: response.into(), temperature })?;
-        let (shard, _payload) = (self.model.shard, counts::sending(Payload::Activations));
+
+        let shard = self.model.shard;
+        let _payload = counts::sending(Payload::Activations);
         let rows = TokenBatch { responses: vec![response.into()], ..TokenBatch::unanswered(vec![prompt.into()]) };
         let logp = shard.score(&rows, temperature, false).logp;
         shard.groups.stages.broadcast(&logp, shard.groups.layout.pp - 1)?;

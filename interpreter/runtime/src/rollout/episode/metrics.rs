@@ -31,18 +31,20 @@ pub fn report(graph: &Graph, sampled: &Rollout, frame: &mut Frame) -> Result<()>
     let Some(id) = graph.dag.order().find(has_episodes) else {
         return Ok(());
     };
+
     let count = sampled.infos.len().max(1) as f64;
-    let own =
-        sampled.own().filter(|(response, _)| sampled.infos[*response].has_metrics).filter_map(|(response, own)| {
-            let episode = own.episode.as_ref()?;
+    let local =
+        sampled.own().filter(|(response, _)| sampled.infos[*response].has_metrics).filter_map(|(response, held)| {
+            let episode = held.episode.as_ref()?;
             let unasked = (episode.end == EpisodeEnd::Unasked).then(|| "unasked".into());
             let events = episode.retried.iter().map(|cause| cause.metric()).chain(unasked).collect();
             Some(EpisodeMetrics { response, numbers: episode.metrics.clone(), events })
         });
     let mut metrics = match frame.env.shapes.ranks().filter(|_| sampled.infos.iter().any(|info| info.has_metrics)) {
-        Some(section) => broadcast_json(section, reduce(gather_json(section, own.collect(), 0)?, count))?,
-        None => reduce(own.collect(), count),
+        Some(section) => broadcast_json(section, reduce(gather_json(section, local.collect(), 0)?, count))?,
+        None => reduce(local.collect(), count),
     };
+
     // An agent may return a `failed` of its own.
     let key = if metrics.iter().any(|(key, _)| key == FAILED) { "episodes/failed" } else { FAILED };
     metrics.push((key.into(), sampled.infos.iter().filter(|info| info.has_failed).count() as f64 / count));
@@ -64,6 +66,7 @@ fn reduce(mut episodes: Vec<EpisodeMetrics>, count: f64) -> Vec<(String, f64)> {
             *events.entry(key).or_default() += 1.0;
         }
     }
-    let means = numbers.into_iter().map(|(key, all)| (key, all.iter().sum::<f64>() / all.len() as f64));
+
+    let means = numbers.into_iter().map(|(key, values)| (key, values.iter().sum::<f64>() / values.len() as f64));
     means.chain(events.into_iter().map(|(key, sum)| (key, sum / count))).collect()
 }

@@ -43,9 +43,9 @@ impl Environments {
         let mut started = HashMap::new();
         for id in job.graph.dag.order() {
             if let NodeKind::Generate { with: Some(With { env, .. }), engine, .. } = &job.graph.dag.node(id).kind
-                && let Some(at) = job.placement.mesh(id).and_then(|mesh| mesh.coordinates(rank))
-                && (at.tp, at.pp) == (0, 0)
-                && (engine.is_none() || at.dp == 0)
+                && let Some(coordinates) = job.placement.mesh(id).and_then(|mesh| mesh.coordinates(rank))
+                && (coordinates.tp, coordinates.pp) == (0, 0)
+                && (engine.is_none() || coordinates.dp == 0)
                 && !started.contains_key(env)
             {
                 let declared = &job.graph.rewards[env.0 as usize];
@@ -80,6 +80,7 @@ pub fn with_environment(
     let Some(episodes) = episodes else {
         return Ok(Sampled { generated: sample(None)?, ..Sampled::default() });
     };
+
     let mut model = model.clone();
     model.positions = model.positions.min(episodes.positions);
     let is_first = groups.tensor.group_rank() == 0 && groups.stages.group_rank() == 0;
@@ -87,6 +88,7 @@ pub fn with_environment(
     let runner = workers.map(|workers| EpisodeRunner::new(workers, episodes.config, &model));
     let mut environment =
         ReplicaEnvironment { runner: runner.transpose()?, groups, max_episodes: episodes.max_episodes };
+
     let generated = sample(Some(&mut environment))?;
     let (episodes, warnings) = environment.finish()?;
     Ok(Sampled { generated, episodes, warnings, ..Sampled::default() })
@@ -94,7 +96,7 @@ pub fn with_environment(
 
 /// The start of the episodes of each prompt of a batch.
 pub(super) fn starts(call: RolloutCall, with: &With, batch: &RoundBatch) -> Result<Vec<EpisodeStart>> {
-    let RoundBatch { frame, asked, keys, .. } = batch;
+    let RoundBatch { frame, prompts, keys, .. } = batch;
     let setup = call.setup;
     let node = call.node;
     let params = &setup.graph.rewards[with.env.0 as usize].params;
@@ -103,6 +105,7 @@ pub(super) fn starts(call: RolloutCall, with: &With, batch: &RoundBatch) -> Resu
         let value = frame.per_prompt(setup.graph, *arg, call.rollout)?;
         columns.push((name, cells(&value, name, *elem)?));
     }
+
     let rows = call.rows(frame)?;
     // A group's episodes have one seed, and every evaluation has the same seeds.
     let iteration = match node.scope {
@@ -110,14 +113,14 @@ pub(super) fn starts(call: RolloutCall, with: &With, batch: &RoundBatch) -> Resu
         Scope::Eval(_) => 0,
     };
     let key = format!("{} {}", setup.job.seed, call_key(node, batch.key));
-    let start = |(i, asked): (usize, &Prompt)| EpisodeStart {
-        chat: asked.chat(),
+    let start = |(i, prompt): (usize, &Prompt)| EpisodeStart {
+        chat: prompt.chat(),
         arguments: columns.iter().map(|(name, cells)| (*name, cells[i].clone())).collect(),
-        // 31 bits, which every generator takes.
+        // Seeds have 31 bits, so that every random number generator accepts them.
         seed: (philox::hash(&format!("{} {iteration} {key}", keys[i])) >> 33) as u32,
         row: rows[i],
         first_id: philox::hash(&format!("{i} {iteration} {key}")) as usize,
         pause_after: batch.turn_end,
     };
-    Ok(asked.iter().enumerate().map(start).collect())
+    Ok(prompts.iter().enumerate().map(start).collect())
 }

@@ -24,10 +24,10 @@ impl ReplicaEnvironment<'_> {
         Ok((self.broadcast(episodes)?, warnings))
     }
 
-    fn broadcast<T: Serialize + DeserializeOwned>(&self, own: Vec<T>) -> Result<Vec<T>> {
+    fn broadcast<T: Serialize + DeserializeOwned>(&self, local: Vec<T>) -> Result<Vec<T>> {
         // The first stage is some batches ahead of the last. If it waited for that one, only one stage would work at a time.
         let ProcessGroups { tensor, stages, .. } = self.groups;
-        let values = if tensor.group_rank() == 0 { post_json(&**stages, own)? } else { own };
+        let values = if tensor.group_rank() == 0 { post_json(&**stages, local)? } else { local };
         broadcast_json(&**tensor, values)
     }
 }
@@ -56,13 +56,15 @@ impl Environment for ReplicaEnvironment<'_> {
     }
 
     fn observations(&mut self, load: EngineLoad) -> Result<Vec<(usize, Observation)>> {
-        let own = self.runner.as_mut().map(|runner| runner.observations(load)).transpose()?;
-        // A reference takes its image to the other ranks.
-        let with_images = |own: (usize, Observation)| {
-            (String::from_iter(own.1.images().into_iter().map(rlhf_image::reference::of)), own)
+        let local = self.runner.as_mut().map(|runner| runner.observations(load)).transpose()?;
+
+        // Serializing an image's reference attaches its bytes, so the other ranks receive the images too.
+        let with_images = |(response, observation): (usize, Observation)| {
+            let references = String::from_iter(observation.images().into_iter().map(rlhf_image::reference::of));
+            (references, (response, observation))
         };
-        let all = self.broadcast(own.into_iter().flatten().map(with_images).collect())?;
-        Ok(all.into_iter().map(|(_, observation)| observation).collect())
+        let received = self.broadcast(local.into_iter().flatten().map(with_images).collect())?;
+        Ok(received.into_iter().map(|(_, observation)| observation).collect())
     }
 }
 

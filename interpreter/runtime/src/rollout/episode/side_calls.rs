@@ -8,42 +8,54 @@ use crate::rollout::open_responses::OpenResponse;
 
 /// A response without its side calls; `None` if it has none.
 pub fn omit(response: &OpenResponse) -> Option<OpenResponse> {
-    let (whole, progress) = response.episode.as_ref().filter(|(episode, _)| !episode.side_roles.is_empty())?;
-    let mut episode = Episode { env_tokens: vec![], messages: vec![], rewards: vec![], ..whole.clone() };
-    let exchanges = whole.messages.split_inclusive(|message| message.get("model").is_some());
-    let turns = batch::turns(&whole.prompt, &response.tokens, &whole.env_tokens).zip(whole.roles().zip(exchanges));
+    let (original, progress) = response.episode.as_ref().filter(|(episode, _)| !episode.side_roles.is_empty())?;
+    let mut episode = Episode { env_tokens: vec![], messages: vec![], rewards: vec![], ..original.clone() };
+    let exchanges = original.messages.split_inclusive(|message| message.get("model").is_some());
+    let turns =
+        batch::turns(&original.prompt, &response.tokens, &original.env_tokens).zip(original.roles().zip(exchanges));
+
     let mut threads = vec![];
     let mut kept = vec![];
     let mut start = 0;
     let mut omitted_tokens = 0;
-    for (turn, ((thread, [read, written]), (role, mut messages))) in turns.enumerate() {
-        let tokens = start..start + written.len();
+    for (turn, ((thread, [input, output]), (role, mut messages))) in turns.enumerate() {
+        let tokens = start..start + output.len();
         start = tokens.end;
-        if whole.side_roles.contains(role) {
-            omitted_tokens += written.len();
+        if original.side_roles.contains(role) {
+            omitted_tokens += output.len();
             continue;
         }
+
+        // Renumber the remaining threads.
         if !threads.contains(&thread) {
             threads.push(thread);
         }
         let thread = threads.partition_point(|earlier| *earlier < thread);
+
+        // The input of the first remaining turn becomes the prompt.
         if !kept.is_empty() {
-            episode.env_tokens.push(EnvTokens { before: tokens.start - omitted_tokens, tokens: read.to_vec(), thread });
+            episode.env_tokens.push(EnvTokens {
+                before: tokens.start - omitted_tokens,
+                tokens: input.to_vec(),
+                thread,
+            });
         } else if turn > 0 {
             let request = messages.split_off(..messages.len() - 1)?;
             episode.request = request.iter().map(|message| message.without(&["thread"])).collect();
-            episode.prompt = read.to_vec();
+            episode.prompt = input.to_vec();
         }
+
         for message in messages.iter().map(|message| message.with("thread", thread)) {
             let parent = message
                 .get("continues")
                 .and_then(|parent| episode.origins.iter().position(|origin| *parent == origin.turn));
             episode.messages.push(parent.map(|parent| message.with("continues", parent)).unwrap_or(message));
         }
-        episode.rewards.push(whole.rewards[turn]);
+        episode.rewards.push(original.rewards[turn]);
         episode.origins.push(TurnOrigin { turn, omitted_tokens });
         kept.push(tokens);
     }
+
     Some(OpenResponse {
         tokens: select(&response.tokens, 1, &kept),
         logp: select(&response.logp, 1, &kept),

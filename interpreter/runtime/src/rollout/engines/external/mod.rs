@@ -79,6 +79,7 @@ impl External<'_> {
     ) -> Result<(Generated, Vec<usize>)> {
         let request = self.request;
         check(self.model, request)?;
+
         let mut progress =
             GenerationProgress { rows: request.prompts.len() * request.group, ..GenerationProgress::default() };
         let mut sequences = vec![RemoteSequence::default(); progress.rows];
@@ -87,12 +88,14 @@ impl External<'_> {
             Router::new(request.prompts.len(), request.group, self.servers.all().len(), request.max_rows, max_episodes);
         let (answers, arrived) = channel();
         let mut in_flight = 0;
+
         while progress.done < progress.rows && poll(progress) {
+            // Admit new responses while the servers have room.
             let mut observations = vec![];
             let mut ended = vec![];
-            while let Some((s, server)) = router.admit() {
-                let slice = request.slice(s);
-                sequences[s] = RemoteSequence {
+            while let Some((index, server)) = router.admit() {
+                let slice = request.slice(index);
+                sequences[index] = RemoteSequence {
                     server,
                     tokens: slice.prefix.to_vec(),
                     end: slice.end,
@@ -100,80 +103,86 @@ impl External<'_> {
                     ..RemoteSequence::default()
                 };
                 match &mut environment {
-                    _ if slice.budget() == 0 => ended.push(s),
-                    Some(environment) => environment.reset(s),
+                    _ if slice.budget() == 0 => ended.push(index),
+                    Some(environment) => environment.reset(index),
                     None => observations.push((
-                        s,
+                        index,
                         Observation::Resumed {
-                            prompt: request.prompts[s / request.group].to_vec(),
+                            prompt: request.prompts[index / request.group].to_vec(),
                             context: slice.prefix.to_vec(),
                             turn: slice.given,
                         },
                     )),
                 }
             }
+
+            // Send a request for each response that has its next input.
             if let Some(environment) = &mut environment {
-                observations.extend(environment.observations(if in_flight == 0 && ended.is_empty() {
-                    EngineLoad::Idle
-                } else {
-                    EngineLoad::Busy
-                })?);
+                let load = if in_flight == 0 && ended.is_empty() { EngineLoad::Idle } else { EngineLoad::Busy };
+                observations.extend(environment.observations(load)?);
             }
-            for (s, observation) in observations {
+            for (index, observation) in observations {
                 if !observation.images().is_empty() {
                     return Err(rlhf_image::unsupported_by_engine().into());
                 }
                 match observation {
                     Observation::Prompt(tokens) | Observation::Reply(tokens) => {
-                        sequences[s].context.extend(tokens);
-                        sequences[s].turn = sequences[s].tokens.len();
+                        sequences[index].context.extend(tokens);
+                        sequences[index].turn = sequences[index].tokens.len();
                     }
                     Observation::Resumed { prompt, context, turn } => {
-                        (sequences[s].context, sequences[s].turn) = ([prompt, context].concat(), turn)
+                        sequences[index].context = [prompt, context].concat();
+                        sequences[index].turn = turn;
                     }
                     Observation::Limits(limits) => {
-                        sequences[s].limits = limits;
+                        sequences[index].limits = limits;
                         continue;
                     }
                     Observation::Over => {
-                        ended.push(s);
+                        ended.push(index);
                         continue;
                     }
                 }
-                self.send(s, &sequences[s], &answers);
+                self.send(index, &sequences[index], &answers);
                 in_flight += 1;
             }
+
+            // Collect the answers. Block only if nothing else can advance.
             let first = (in_flight > 0 && ended.is_empty()).then(|| arrived.recv_timeout(POLL_INTERVAL).ok()).flatten();
-            for (s, answer) in first.into_iter().chain(arrived.try_iter()) {
-                let sequence = &mut sequences[s];
+            for (index, answer) in first.into_iter().chain(arrived.try_iter()) {
+                let sequence = &mut sequences[index];
                 if !self.receive(sequence, answer?)? {
-                    self.send(s, sequence, &answers);
+                    self.send(index, sequence, &answers);
                     continue;
                 }
                 in_flight -= 1;
                 let turn = Turn {
                     tokens: &sequence.tokens[sequence.turn..],
                     finished: sequence.finished,
-                    room: (self.left(sequence) > 0).then(|| self.free_positions(sequence) - 1),
+                    room: (self.tokens_left(sequence) > 0).then(|| self.free_positions(sequence) - 1),
                 };
                 progress.tokens += turn.tokens.len().min(sequence.logp.len());
                 match &mut environment {
-                    Some(environment) if !turn.finished && turn.room.is_some() => environment.pause(s),
-                    Some(environment) => environment.step(s, turn),
-                    None => ended.push(s),
+                    Some(environment) if !turn.finished && turn.room.is_some() => environment.pause(index),
+                    Some(environment) => environment.step(index, turn),
+                    None => ended.push(index),
                 }
             }
-            for s in ended {
+
+            for index in ended {
                 progress.done += 1;
-                router.release(sequences[s].server);
-                sequences[s].context = vec![];
+                router.release(sequences[index].server);
+                sequences[index].context = vec![];
             }
         }
-        let with_bans = (0..progress.rows).filter(|s| !sequences[*s].rejected.is_empty()).collect();
+
+        let with_bans = (0..progress.rows).filter(|index| !sequences[*index].rejected.is_empty()).collect();
+        let new_tokens =
+            |mut sequence: RemoteSequence| sequence.tokens.split_off(sequence.tokens.len() - sequence.logp.len());
         let generated = Generated {
-            logp: sequences.iter().flat_map(|s| s.logp.iter().copied()).collect(),
-            finished: sequences.iter().map(|s| s.finished).collect(),
-            responses: sequences.into_iter().map(|mut s| s.tokens.split_off(s.tokens.len() - s.logp.len())).collect(),
+            logp: sequences.iter().flat_map(|sequence| sequence.logp.iter().copied()).collect(),
+            finished: sequences.iter().map(|sequence| sequence.finished).collect(),
+            responses: sequences.into_iter().map(new_tokens).collect(),
             routing: vec![],
             complete: progress.done == progress.rows,
         };
@@ -184,32 +193,36 @@ impl External<'_> {
         self.positions.saturating_sub(sequence.context.len())
     }
 
-    fn left(&self, sequence: &RemoteSequence) -> usize {
+    /// The tokens that a sequence may still sample in its turn.
+    fn tokens_left(&self, sequence: &RemoteSequence) -> usize {
         (self.request.sampling.max_tokens - sequence.tokens.len())
             .min(self.free_positions(sequence))
             .min(sequence.limits.left(sequence.tokens.len() - sequence.turn))
     }
 
-    /// Requests the rest of the current turn of response `s`, without waiting for it.
-    fn send(&self, s: usize, sequence: &RemoteSequence, answers: &Answers) {
+    /// Requests the rest of the current turn of response `index`, without waiting for it.
+    fn send(&self, index: usize, sequence: &RemoteSequence, answers: &Answers) {
         let request = self.request;
         let sampling = request.sampling;
         let key = request.key;
         let sampled = sequence.tokens.len();
-        let max_tokens = self.left(sequence).min(sequence.end - sampled);
-        let (row, sample) = request.key_of(s);
+        let max_tokens = self.tokens_left(sequence).min(sequence.end - sampled);
+
+        let (row, sample) = request.key_of(index);
         let seed = key.seed;
         let call = key.call;
-        let iteration = request.slice(s).iteration;
-        let mut place = format!("{seed} {call} {iteration} {row} {sample} {sampled}");
+        let iteration = request.slice(index).iteration;
+        let mut seed_key = format!("{seed} {call} {iteration} {row} {sample} {sampled}");
+
         // A ban changes the log-probabilities that servers report, so padding ids are banned only once a response has drawn one.
         // With a new seed this is rejection sampling.
         let mut banned = vec![];
         if !sequence.rejected.is_empty() {
-            place += &format!(" {}", sequence.rejected.len());
+            seed_key += &format!(" {}", sequence.rejected.len());
             banned.extend(sequence.rejected.iter().rev().chain(self.ending.padding_ids).take(MAX_BANNED));
         }
-        let ask = SampleRequest {
+
+        let sample_request = SampleRequest {
             prompt: sequence.context.clone(),
             max_tokens,
             min_tokens: sampling.min_tokens.saturating_sub(sampled).min(max_tokens),
@@ -220,14 +233,15 @@ impl External<'_> {
             stop: [&sampling.stop[..], &sequence.limits.stop].concat(),
             eos: self.ending.eos.to_vec(),
             banned,
-            // 31 bits, which every generator takes.
-            seed: (philox::hash(&place) >> 33) as u32,
+            // Seeds have 31 bits, so that every random number generator accepts them.
+            seed: (philox::hash(&seed_key) >> 33) as u32,
         };
+
         let server = self.servers.all()[sequence.server].clone();
         let (version, failures) = self.servers.version(sequence.server);
         let answers = answers.clone();
-        // After a failure nobody waits for the others.
-        std::thread::spawn(move || drop(answers.send((s, server.sample(&ask, &version, failures)))));
+        // The thread is detached, so that a failed call need not wait for the other requests.
+        std::thread::spawn(move || drop(answers.send((index, server.sample(&sample_request, &version, failures)))));
     }
 
     /// Appends an answer up to where local decoding would have ended the turn, and returns whether it has ended or paused. A server may stop
@@ -244,6 +258,7 @@ impl External<'_> {
             return self.servers.restore(sequence.server).map(|()| false);
         };
         sequence.restarts = 0;
+
         for (token, logp) in answer.tokens.into_iter().zip(answer.logp) {
             let is_padding = self.ending.padding_ids.binary_search(&token).is_ok();
             if is_padding && sequence.rejected.len() < MAX_BANNED {
@@ -256,6 +271,7 @@ impl External<'_> {
                     .fault(&format!("returned token {token}, which the tokenizer does not have"), help)
                     .into());
             }
+
             sequence.context.push(token);
             sequence.tokens.push(token);
             sequence.logp.push(logp);
@@ -265,7 +281,7 @@ impl External<'_> {
                 sequence.turn,
                 sequence.given,
             );
-            if sequence.finished || self.left(sequence) == 0 || sequence.tokens.len() == sequence.end {
+            if sequence.finished || self.tokens_left(sequence) == 0 || sequence.tokens.len() == sequence.end {
                 return Ok(true);
             }
         }

@@ -36,6 +36,7 @@ impl Router {
         if self.servers.iter().map(|load| load.open).sum::<usize>() >= self.total {
             return None;
         }
+
         let free = self.servers.iter_mut().enumerate().filter(|(_, load)| load.open < self.per_server);
         let (server, load) = free.min_by_key(|(_, load)| (load.waiting.is_empty(), load.open))?;
         if load.waiting.is_empty() {
@@ -61,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_waits_for_its_server_while_the_next_goes_to_a_free_one() {
+    fn router_keeps_a_group_on_one_server() {
         let mut router = Router::new(3, 3, 2, 2, None);
         assert_eq!(admitted(&mut router), [(0, 0), (1, 0), (3, 1), (4, 1)]);
         router.release(1);
@@ -73,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn an_environment_limits_the_episodes_of_all_servers() {
+    fn router_limits_episodes_across_servers() {
         let mut router = Router::new(4, 2, 2, 256, Some(3));
         assert_eq!(admitted(&mut router), [(0, 0), (1, 0), (2, 1)]);
     }

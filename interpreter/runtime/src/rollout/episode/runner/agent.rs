@@ -15,17 +15,17 @@ const EFFORT: &str = "reasoning_effort";
 
 /// The reason for which a request gets no turn.
 enum RequestError {
-    /// The episode's end if the agent gives up, and the error that it gets.
+    /// The agent gets an error: the episode's end if it then gives up, and the error's code and message.
     Refused(EpisodeEnd, Refusal, String),
-    /// The model would not read one of the messages, which ends the run.
+    /// The chat template would drop a message, or an image is invalid. This ends the run.
     Unread(Fault),
 }
 
 impl EpisodeRunner<'_> {
     /// Begins the turn that an agent asks for, or ends its episode.
-    pub(super) fn serve(&mut self, e: usize, mut outcome: StepResult) -> Result<(), Fault> {
+    pub(super) fn serve(&mut self, index: usize, mut outcome: StepResult) -> Result<(), Fault> {
         let Some(mut request) = outcome.request.take() else {
-            self.end_agent(e, outcome);
+            self.end_agent(index, outcome);
             return Ok(());
         };
         if !self.config.roles.is_empty() && !self.config.roles.contains_key(&request.role) {
@@ -37,84 +37,95 @@ impl EpisodeRunner<'_> {
                 "add it to the first argument of `generate`, which has {:?}",
                 Vec::from_iter(self.config.roles.keys())
             );
-            return Err(self.located(e, Fault::code(Code::EnvironmentFailed, message).help(help)));
+            return Err(self.located(index, Fault::code(Code::EnvironmentFailed, message).help(help)));
         }
+
         self.warn_of_ignored(&request);
         // An effort also switches thinking on or off, as in vLLM.
         if let Some(thinks) = request.variables.get(EFFORT).map(|effort| effort != "none") {
             request.variables.entry("enable_thinking").or_insert(thinks.into());
         }
-        let (tokens, thread) = match self.tokenize_or_restart(e, &mut request) {
-            Ok(found) => found,
-            Err(RequestError::Unread(fault)) => return Err(self.located(e, fault)),
+
+        let (tokens, thread) = match self.tokenize_or_restart(index, &mut request) {
+            Ok(tokenized) => tokenized,
+            Err(RequestError::Unread(fault)) => return Err(self.located(index, fault)),
             Err(RequestError::Refused(end, code, message)) => {
-                self.episodes[e].end = end;
-                self.env.submit(self.id(e), &Request::Refuse { code, message });
+                self.episodes[index].end = end;
+                self.env.submit(self.id(index), &Request::Refuse { code, message });
                 return Ok(());
             }
         };
-        self.env.accept(self.id(e));
+        self.env.accept(self.id(index));
+
         let mut messages = std::mem::take(&mut request.messages);
-        let branches = |turn: &usize| last_thread(&self.episodes[e].env_tokens[..*turn]) != thread;
+        let branches = |turn: &usize| last_thread(&self.episodes[index].env_tokens[..*turn]) != thread;
         if let Some((turn, first)) = request.continues.filter(branches).zip(messages.first_mut()) {
             *first = first.with("continues", turn);
         }
-        request.max_tokens = Some(request.max_tokens.unwrap_or(usize::MAX).min(self.tokens_left(e) - tokens.len()));
-        let episode = &mut self.episodes[e];
-        (episode.end, self.progress[e].request) = (EpisodeEnd::Done, Some(*request));
+        request.max_tokens = Some(request.max_tokens.unwrap_or(usize::MAX).min(self.tokens_left(index) - tokens.len()));
+
+        let episode = &mut self.episodes[index];
+        episode.end = EpisodeEnd::Done;
+        self.progress[index].request = Some(*request);
         if episode.rewards.is_empty() {
-            (episode.request, episode.prompt) = (messages, tokens.clone());
-            if self.asks_other_model(e) {
-                self.hand_over(e);
+            episode.request = messages;
+            episode.prompt = tokens.clone();
+            if self.asks_other_model(index) {
+                self.hand_over(index);
             } else {
-                self.send_limits(e);
-                self.observations.push((e, Observation::Prompt(tokens)));
+                self.send_limits(index);
+                self.observations.push((index, Observation::Prompt(tokens)));
             }
         } else {
             episode.messages.extend(messages.iter().map(|message| message.with("thread", thread)));
-            self.next_turn(e, tokens, thread);
+            self.next_turn(index, tokens, thread);
         }
         Ok(())
     }
 
-    pub(super) fn asks_other_model(&self, e: usize) -> bool {
-        let model = self.progress[e].request.as_ref().and_then(|request| self.config.roles.get(&request.role));
+    pub(super) fn asks_other_model(&self, index: usize) -> bool {
+        let model = self.progress[index].request.as_ref().and_then(|request| self.config.roles.get(&request.role));
         model.is_some_and(|model| *model != self.config.model)
     }
 
     /// Pauses an episode until the model of its request samples.
-    pub(super) fn hand_over(&mut self, e: usize) {
+    pub(super) fn hand_over(&mut self, index: usize) {
         self.config.has_waiting = true;
-        self.pause(e);
+        self.pause(index);
     }
 
     /// Answers a request with the model's turn.
-    pub(super) fn complete(&mut self, e: usize, request: &ChatRequest, Turn { tokens, finished, .. }: Turn) {
-        let is_spent = self.tokens_left(e) == 0;
-        let (episode, tokenizer) = (&mut self.episodes[e], self.config.tokens);
-        let context = batch::context(&episode.prompt, &self.sampled[e], &episode.env_tokens);
+    pub(super) fn complete(&mut self, index: usize, request: &ChatRequest, Turn { tokens, finished, .. }: Turn) {
+        let is_spent = self.tokens_left(index) == 0;
+        let episode = &mut self.episodes[index];
+        let tokenizer = self.config.tokenizer;
+        let context = batch::context(&episode.prompt, &self.sampled[index], &episode.env_tokens);
         let prompt = &context[..context.len() - tokens.len()];
+
         let tools = request
             .variables
             .get("tools")
             .and_then(|tools| tools.as_array())
             .filter(|_| request.calls_tools && finished)
             .map(|schemas| tool_calls::unchecked(schemas));
-        let tools = tools
-            .as_deref()
-            .and_then(|schemas| Some(Tools { format: self.form.or_else(|| tokenizer.call_format().ok())?, schemas }));
+        let tools = tools.as_deref().and_then(|schemas| {
+            Some(Tools { format: self.call_format.or_else(|| tokenizer.call_format().ok())?, schemas })
+        });
         let mut split = tokenizer.split(prompt, tokens, tools);
         for (number, call) in split.calls.iter_mut().flatten().enumerate() {
             // These ids are unique in an episode.
             call.id.get_or_insert_with(|| format!("c{:05}{number:03}", episode.rewards.len()));
         }
+
         let message = split.message(self.thoughts);
         episode.messages.push(message.with("thread", last_thread(&episode.env_tokens)).with("model", &*request.role));
-        self.progress[e].truncated.extend((!finished).then_some(episode.rewards.len()));
+        if !finished {
+            self.progress[index].truncated.push(episode.rewards.len());
+        }
         episode.rewards.push(0.0);
         if !finished
             && (is_spent
-                || self.sampled[e].len() == self.config.sampling.max_tokens
+                || self.sampled[index].len() == self.config.sampling.max_tokens
                 || context.len() == self.model.positions)
         {
             episode.end = EpisodeEnd::Tokens;
@@ -122,38 +133,43 @@ impl EpisodeRunner<'_> {
         if !message.text().starts_with(&split.answer) || !split.thought.is_empty() {
             self.warn_of_inline_thought();
         }
+
         let completion = Completion { message, finished, prompt_tokens: prompt.len(), completion_tokens: tokens.len() };
-        self.env.submit(self.id(e), &Request::Complete(completion));
+        self.env.submit(self.id(index), &Request::Complete(completion));
     }
 
     /// Tells the sampler the limits of the request that an episode is about to answer, if it has one.
-    pub(super) fn send_limits(&mut self, e: usize) {
-        if let Some(ChatRequest { max_tokens, stop, .. }) = &self.progress[e].request {
+    pub(super) fn send_limits(&mut self, index: usize) {
+        if let Some(ChatRequest { max_tokens, stop, .. }) = &self.progress[index].request {
             self.observations
-                .push((e, Observation::Limits(TurnLimits { max_tokens: *max_tokens, stop: stop.clone() })));
+                .push((index, Observation::Limits(TurnLimits { max_tokens: *max_tokens, stop: stop.clone() })));
         }
     }
 
     /// Tokenizes a request. If the template puts a new message before earlier turns, the request becomes one for a new thread.
     /// If it refuses or drops one of several leading system messages, they are joined.
-    fn tokenize_or_restart(&mut self, e: usize, request: &mut ChatRequest) -> Result<(Vec<u32>, usize), RequestError> {
-        match (self.tokenize(e, request), request.continues) {
+    fn tokenize_or_restart(
+        &mut self,
+        index: usize,
+        request: &mut ChatRequest,
+    ) -> Result<(Vec<u32>, usize), RequestError> {
+        match (self.tokenize(index, request), request.continues) {
             (Err(RequestError::Unread(_)), Some(turn)) => {
-                let history = self.episodes[e].history(turn);
+                let history = self.episodes[index].history(turn);
                 request.messages.splice(..0, history);
                 request.continues = None;
-                self.tokenize_or_restart(e, request)
+                self.tokenize_or_restart(index, request)
             }
             (Err(error @ (RequestError::Unread(_) | RequestError::Refused(_, Refusal::InvalidPrompt, _))), None) => {
                 request.messages = with_one_system_message(&request.messages).ok_or(error)?;
-                self.tokenize(e, request)
+                self.tokenize(index, request)
             }
             (tokenized, _) => tokenized,
         }
     }
 
     /// The tokens that the model reads before it answers a request, and their thread.
-    fn tokenize(&mut self, e: usize, request: &ChatRequest) -> Result<(Vec<u32>, usize), RequestError> {
+    fn tokenize(&mut self, index: usize, request: &ChatRequest) -> Result<(Vec<u32>, usize), RequestError> {
         let limit = |end, what: &str| {
             RequestError::Refused(end, Refusal::EpisodeLimit, format!("The episode has used up its {what}."))
         };
@@ -164,19 +180,25 @@ impl EpisodeRunner<'_> {
                 RequestError::Refused(EpisodeEnd::Done, Refusal::InvalidPrompt, fault.diagnostic.message.clone())
             }
         };
-        let (episode, sampled, tokenizer) = (&self.episodes[e], &self.sampled[e], self.config.tokens);
-        let (replies, turns) = (&episode.env_tokens, episode.rewards.len());
+
+        let episode = &self.episodes[index];
+        let sampled = &self.sampled[index];
+        let tokenizer = self.config.tokenizer;
+        let replies = &episode.env_tokens;
+        let turns = episode.rewards.len();
         if Some(turns) >= self.env.declared.turns {
             return Err(limit(EpisodeEnd::Turns, "turns"));
         }
         if sampled.len() >= self.config.sampling.max_tokens {
             return Err(limit(EpisodeEnd::Tokens, "tokens"));
         }
-        if request.calls_tools && self.form.is_none() {
-            self.form = Some(tokenizer.call_format().map_err(|d| invalid(d.into()))?);
+        if request.calls_tools && self.call_format.is_none() {
+            self.call_format = Some(tokenizer.call_format().map_err(|error| invalid(error.into()))?);
             self.env.warnings.extend(tokenizer.unlisted_tools());
         }
-        let known = request.continues.map_or(vec![], |turn| {
+
+        // Keep the tokens of the turn that the request continues, and encode only the new messages.
+        let context = request.continues.map_or(vec![], |turn| {
             let end = replies.get(turn).map_or(sampled.len(), |next| next.before);
             batch::context(&episode.prompt, &sampled[..end], &replies[..turn])
         });
@@ -188,40 +210,43 @@ impl EpisodeRunner<'_> {
         };
         let encode = || match request.continues {
             Some(turn) => {
-                tokenizer.reply(&chat(episode.history(turn)), &known, &request.messages, rlhf_text::Turn::Open)
+                tokenizer.reply(&chat(episode.history(turn)), &context, &request.messages, rlhf_text::Turn::Open)
             }
             None => tokenizer.encode_chat(&chat(request.messages.clone()), end),
         };
-        let (bytes, positions) =
-            (request.messages.iter().map(|message| message.text().len()).sum(), self.model.positions);
-        let encoded = self.encode_within(bytes, positions.saturating_sub(known.len() + 1), encode).map_err(invalid)?;
-        let Some(new) = encoded.filter(|new| known.len() + new.len() < positions) else {
+
+        let bytes = request.messages.iter().map(|message| message.text().len()).sum();
+        let positions = self.model.positions;
+        let encoded =
+            self.encode_within(bytes, positions.saturating_sub(context.len() + 1), encode).map_err(invalid)?;
+        let Some(new_tokens) = encoded.filter(|new_tokens| context.len() + new_tokens.len() < positions) else {
             let message =
                 format!("This model's maximum context length is {positions} tokens, and the messages exceed it.");
             return Err(RequestError::Refused(EpisodeEnd::Context, Refusal::ContextLengthExceeded, message));
         };
-        if known.len() + new.len() < 2 {
+        if context.len() + new_tokens.len() < 2 {
             return Err(invalid(Fault::new("The messages have fewer than two tokens.")));
         }
+
         // A second continuation of a turn is a new thread, with a copy of its tokens.
         let continued = request.continues.map(|turn| (last_thread(&replies[..turn]), &replies[turn..]));
-        let (tokens, thread) =
-            match continued.filter(|(thread, later)| later.iter().all(|reply| reply.thread != *thread)) {
-                Some((thread, _)) => (new, thread),
-                None => ([known, new].concat(), 1 + replies.iter().map(|reply| reply.thread).max().unwrap_or(0)),
-            };
-        if tokens.len() >= self.tokens_left(e) {
+        let continued = continued.filter(|(thread, later)| later.iter().all(|reply| reply.thread != *thread));
+        let (tokens, thread) = match continued {
+            Some((thread, _)) => (new_tokens, thread),
+            None => ([context, new_tokens].concat(), 1 + replies.iter().map(|reply| reply.thread).max().unwrap_or(0)),
+        };
+        if tokens.len() >= self.tokens_left(index) {
             return Err(limit(EpisodeEnd::Tokens, "tokens"));
         }
         Ok((tokens, thread))
     }
 
     /// The rest of an episode's `tokens:`.
-    fn tokens_left(&self, e: usize) -> usize {
-        let episode = &self.episodes[e];
-        let read = episode.env_tokens.iter().map(|reply| reply.tokens.len()).sum::<usize>();
-        let most = self.env.declared.options.agent.and_then(|agent| agent.tokens).unwrap_or(u32::MAX as usize);
-        most - episode.prompt.len() - read - self.sampled[e].len()
+    fn tokens_left(&self, index: usize) -> usize {
+        let episode = &self.episodes[index];
+        let reply_tokens = episode.env_tokens.iter().map(|reply| reply.tokens.len()).sum::<usize>();
+        let limit = self.env.declared.options.agent.and_then(|agent| agent.tokens).unwrap_or(u32::MAX as usize);
+        limit - episode.prompt.len() - reply_tokens - self.sampled[index].len()
     }
 
     fn has_warning(&self, code: Code) -> bool {
@@ -245,7 +270,7 @@ impl EpisodeRunner<'_> {
     fn warn_of_ignored(&mut self, request: &ChatRequest) {
         let sampling = self.config.sampling;
         let declared = &self.env.declared;
-        let followed = [
+        let in_effect = [
             ("temperature", sampling.temperature),
             ("top_p", sampling.top_p.unwrap_or(1.0)),
             ("min_p", sampling.min_p.unwrap_or(0.0)),
@@ -255,12 +280,14 @@ impl EpisodeRunner<'_> {
         let ignored = request
             .ignored
             .iter()
-            .filter(|(name, value)| value.as_f64().is_none_or(|x| !followed.contains(&(name, x))));
-        let template = self.config.tokens.template().unwrap_or_default();
+            .filter(|(name, value)| value.as_f64().is_none_or(|x| !in_effect.contains(&(name, x))));
+
+        let template = self.config.tokenizer.template().unwrap_or_default();
         let unread = request.variables.iter().filter(|(name, value)| {
             let stops_thinking = *name == EFFORT && *value == "none" && template.contains("enable_thinking");
             *name != "tools" && !stops_thinking && !template.contains(*name)
         });
+
         let names = Vec::from_iter(ignored.chain(unread).map(|(name, _)| name.escape_debug().to_string())).join("`, `");
         let message = format!("`{}` sets `{names}` in its requests, without effect", declared.name);
         if !names.is_empty() && self.env.warnings.iter().all(|warning| warning.message != message) {

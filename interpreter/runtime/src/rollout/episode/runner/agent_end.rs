@@ -11,55 +11,59 @@ const POLICY: &str = "policy";
 
 impl EpisodeRunner<'_> {
     /// Puts the reward on the last trained turn, or that of each role on its last turn.
-    pub(super) fn end_agent(&mut self, e: usize, outcome: StepResult) {
+    pub(super) fn end_agent(&mut self, index: usize, outcome: StepResult) {
         if outcome.truncated {
-            self.mark_side_roles_of_unscored(e);
+            self.mark_side_roles_of_unscored(index);
         } else if outcome.role_rewards.is_empty() || !self.env.declared.options.roles.is_empty() {
-            self.mark_side_roles(e);
+            self.mark_side_roles(index);
         }
-        self.close(e);
-        let episode = &mut self.episodes[e];
+        self.close(index);
+
+        let episode = &mut self.episodes[index];
         match episode.last_trained_turn() {
+            // A limit has already ended the episode.
             last if episode.end != EpisodeEnd::Done && (last.is_some() || episode.rewards.is_empty()) => {}
-            Some(last) if self.progress[e].truncated.contains(&last) => episode.end = EpisodeEnd::Tokens,
+            Some(last) if self.progress[index].truncated.contains(&last) => episode.end = EpisodeEnd::Tokens,
             Some(_) => {}
             None => {
                 episode.end = EpisodeEnd::Unasked;
                 episode.has_failed = true;
-                self.progress[e].failure = Some((self.location(e), EpisodeFailure::unasked()));
+                self.progress[index].failure = Some((self.location(index), EpisodeFailure::unasked()));
                 return;
             }
         }
+
         episode.metrics = outcome.metrics;
         for (role, reward) in &outcome.role_rewards {
-            let last = Vec::from_iter(episode.roles()).iter().rposition(|own| own == role);
+            let last = Vec::from_iter(episode.roles()).iter().rposition(|turn_role| turn_role == role);
             if let Some(turn) = last.filter(|_| !episode.side_roles.contains(role)) {
                 episode.rewards[turn] += reward;
                 episode.reward += reward;
             }
         }
         let otherwise = self.env.declared.otherwise.as_ref().and_then(|value| value.number());
-        self.add_reward(e, otherwise.filter(|_| outcome.truncated).unwrap_or(outcome.reward));
+        self.add_reward(index, otherwise.filter(|_| outcome.truncated).unwrap_or(outcome.reward));
     }
 
     /// Marks side roles in an episode without a result, unless its roles may be players with a reward each.
-    pub(super) fn mark_side_roles_of_unscored(&mut self, e: usize) {
-        if !self.env.declared.options.roles.is_empty() || self.episodes[e].roles().any(|role| role == POLICY) {
-            self.mark_side_roles(e);
+    pub(super) fn mark_side_roles_of_unscored(&mut self, index: usize) {
+        if !self.env.declared.options.roles.is_empty() || self.episodes[index].roles().any(|role| role == POLICY) {
+            self.mark_side_roles(index);
         }
     }
 
     /// Marks the roles that `roles:` does not list. Without that option, a program that ignores roles trains one: R413.
-    fn mark_side_roles(&mut self, e: usize) {
+    fn mark_side_roles(&mut self, index: usize) {
         let declared = &self.env.declared;
         let listed = &declared.options.roles;
-        let episode = &self.episodes[e];
+        let episode = &self.episodes[index];
         let main = episode.roles().find(|role| *role == POLICY).or(episode.roles().next()).unwrap_or(POLICY);
         let is_trained = |role: &str| match &listed[..] {
             [] => self.config.reads_roles || role == main,
-            listed => listed.iter().any(|own| own == role),
+            listed => listed.iter().any(|listed_role| listed_role == role),
         };
         let side = Vec::from_iter(episode.roles().filter(|role| !is_trained(role)).map(String::from));
+
         if let Some(first) = side.first().filter(|_| listed.is_empty()) {
             let message = format!(
                 "`{}` also asks for the model {first:?}, and only the turns of {main:?} are trained",
@@ -70,6 +74,6 @@ impl EpisodeRunner<'_> {
             );
             self.env.warnings.push(Diagnostic::warning(Code::SideCall, declared.span, message).help(help));
         }
-        self.episodes[e].side_roles.extend(side);
+        self.episodes[index].side_roles.extend(side);
     }
 }

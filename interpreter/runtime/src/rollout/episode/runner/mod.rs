@@ -77,7 +77,7 @@ pub struct EpisodeConfig<'a> {
     /// The number of episodes, from the first, that must end in this call.
     pub due: usize,
     pub sampling: &'a Sampling,
-    pub tokens: &'a Tokenizer,
+    pub tokenizer: &'a Tokenizer,
     /// Whether the program reads the episodes' rewards.
     pub is_scored: bool,
     pub reads_roles: bool,
@@ -90,13 +90,14 @@ pub struct EpisodeConfig<'a> {
     pub restarts: u32,
 }
 
-/// Runs the episodes of a call against the environment's workers.
+/// Runs the episodes of a call against the environment's workers. Methods address an episode by its `index` in the
+/// call.
 pub struct EpisodeRunner<'a> {
     env: &'a mut Environment,
     config: EpisodeConfig<'a>,
     model: &'a Config,
     /// The format of tool calls, if there are tools.
-    form: Option<CallFormat>,
+    call_format: Option<CallFormat>,
     thoughts: Thoughts,
     episodes: Vec<Episode>,
     waiting: Vec<Waiting>,
@@ -128,25 +129,26 @@ struct PendingTurn {
 impl<'a> EpisodeRunner<'a> {
     /// D316 and D317 where the model's template cannot hold these episodes.
     pub fn new(env: &'a mut Environment, mut config: EpisodeConfig<'a>, model: &'a Config) -> Result<Self> {
-        let mut form = None;
+        let mut call_format = None;
         if !env.tools.is_empty() {
             let may_be_factory =
                 matches!(&env.tools[..], [only] if only["function"]["parameters"]["required"].is_null());
-            form = Some(config.tokens.call_format().map_err(|mut d| {
-                if let Some(help) = d.help.as_mut().filter(|_| may_be_factory) {
+            call_format = Some(config.tokenizer.call_format().map_err(|mut diagnostic| {
+                if let Some(help) = diagnostic.help.as_mut().filter(|_| may_be_factory) {
                     *help += "; a function that returns an environment needs `args: {}`";
                 }
-                d
+                diagnostic
             })?);
-            env.warnings.extend(config.tokens.unlisted_tools());
+            env.warnings.extend(config.tokenizer.unlisted_tools());
             for start in &mut config.starts {
                 let tools = [("tools".into(), json!(env.tools))];
                 start.chat = start.chat.clone().add_variables(tools);
             }
         } else if env.declared.turns > Some(1) {
-            config.tokens.check_reply(&Message::new("user", ""))?;
+            config.tokenizer.check_reply(&Message::new("user", ""))?;
         }
-        // Code that TRL scores gets what TRL would pass.
+
+        // An environment with TRL-style reward functions gets the arguments that TRL would pass.
         let follows_trl = env.declared.has_reward_functions();
         if follows_trl {
             env.schemas = tool_calls::unchecked(&env.schemas);
@@ -154,9 +156,10 @@ impl<'a> EpisodeRunner<'a> {
                 start.arguments["prompt"] = json!(start.chat);
             }
         }
+
         let count = config.starts.len() * config.group;
         let (episodes, progress) = std::mem::take(&mut config.open).into_iter().unzip();
-        let thoughts = env.declared.options.thoughts.unwrap_or_else(|| match config.tokens.thought_marks() {
+        let thoughts = env.declared.options.thoughts.unwrap_or_else(|| match config.tokenizer.thought_marks() {
             _ if follows_trl => Thoughts::Separate,
             ThoughtMarks::Hidden => Thoughts::Separate,
             ThoughtMarks::Visible | ThoughtMarks::Unknown => Thoughts::Inline,
@@ -166,7 +169,7 @@ impl<'a> EpisodeRunner<'a> {
             env,
             config,
             model,
-            form,
+            call_format,
             thoughts,
             episodes,
             waiting: vec![Waiting::Reset; count],
@@ -176,69 +179,78 @@ impl<'a> EpisodeRunner<'a> {
         })
     }
 
-    pub(super) fn reset(&mut self, e: usize) {
-        self.indices.insert(self.id(e), e);
-        if let Some(log) = self.progress[e].paused.take().filter(|_| self.env.has_state) {
-            self.env.restore(self.id(e), log);
-            return self.resume(e);
+    /// Starts an episode, or resumes a paused one.
+    pub(super) fn reset(&mut self, index: usize) {
+        self.indices.insert(self.id(index), index);
+        if let Some(log) = self.progress[index].paused.take().filter(|_| self.env.has_state) {
+            self.env.restore(self.id(index), log);
+            return self.resume(index);
         }
+
         // Stateless tools get a new worker after a pause, with a new seed.
-        let start = self.start(e);
+        let start = self.start(index);
         let request = Request::Reset {
             arguments: start.arguments.clone(),
-            seed: start.seed ^ self.config.slices[e].prefix.len() as u32,
+            seed: start.seed ^ self.config.slices[index].prefix.len() as u32,
         };
-        self.env.submit(self.id(e), &request);
+        self.env.submit(self.id(index), &request);
     }
 
-    pub(super) fn step(&mut self, e: usize, Turn { tokens, finished, room }: Turn) {
-        let episode = &self.episodes[e];
-        self.sampled[e].splice(episode.env_tokens.last().map_or(0, |reply| reply.before).., tokens.iter().copied());
-        if let Some(request) = self.progress[e].request.take() {
-            return self.complete(e, &request, Turn { tokens, finished, room });
+    /// Passes a sampled turn to the environment, or to the agent that requested it.
+    pub(super) fn step(&mut self, index: usize, Turn { tokens, finished, room }: Turn) {
+        let episode = &self.episodes[index];
+        let turn_start = episode.env_tokens.last().map_or(0, |reply| reply.before);
+        self.sampled[index].splice(turn_start.., tokens.iter().copied());
+        if let Some(request) = self.progress[index].request.take() {
+            return self.complete(index, &request, Turn { tokens, finished, room });
         }
-        let asked = episode.env_tokens.last().map_or(&episode.prompt, |reply| &reply.tokens);
-        let tools = self.form.filter(|_| finished).map(|format| Tools { format, schemas: &self.env.schemas });
-        let split = self.config.tokens.split(asked, tokens, tools);
+
+        let turn_prompt = episode.env_tokens.last().map_or(&episode.prompt, |reply| &reply.tokens);
+        let tools = self.call_format.filter(|_| finished).map(|format| Tools { format, schemas: &self.env.schemas });
+        let split = self.config.tokenizer.split(turn_prompt, tokens, tools);
         let message = split.message(self.thoughts);
         let text = if self.env.declared.reads_answers() { split.answer } else { message.text().into() };
         let attempts = split.calls;
-        self.episodes[e].messages.push(message);
-        self.episodes[e].rewards.push(0.0);
+        self.episodes[index].messages.push(message);
+        self.episodes[index].rewards.push(0.0);
+
+        // With tools, a turn without a call is the final answer.
         let is_text = self.env.declared.has_reward_functions() && attempts.iter().any(ParsedCall::is_err);
-        if self.form.is_some() && (attempts.is_empty() || is_text) {
-            return self.conclude(e, if finished { EpisodeEnd::Done } else { EpisodeEnd::Tokens });
+        if self.call_format.is_some() && (attempts.is_empty() || is_text) {
+            return self.conclude(index, if finished { EpisodeEnd::Done } else { EpisodeEnd::Tokens });
         }
+
         let calls = attempts.iter().flatten().cloned().collect();
-        self.env.submit(self.id(e), &Request::Turn { text, calls });
-        self.waiting[e] = Waiting::Turn(PendingTurn { tokens: tokens.to_vec(), finished, room, attempts });
+        self.env.submit(self.id(index), &Request::Turn { text, calls });
+        self.waiting[index] = Waiting::Turn(PendingTurn { tokens: tokens.to_vec(), finished, room, attempts });
     }
 
     /// Pauses an episode. It keeps its worker if the environment has a state.
-    pub(super) fn pause(&mut self, e: usize) {
+    pub(super) fn pause(&mut self, index: usize) {
         if !self.env.has_state {
-            self.env.release(self.id(e));
+            self.env.release(self.id(index));
         }
-        self.env.suspend(self.id(e));
-        self.progress[e].paused = Some(self.env.log(self.id(e)));
-        self.observations.push((e, Observation::Over));
+        self.env.suspend(self.id(index));
+        self.progress[index].paused = Some(self.env.log(self.id(index)));
+        self.observations.push((index, Observation::Over));
     }
 
+    /// Processes the workers' answers, and returns the sampler's next inputs by episode.
     pub(super) fn observations(&mut self, load: EngineLoad) -> Result<Vec<(usize, Observation)>> {
         let waits = load == EngineLoad::Idle && self.observations.is_empty();
         for (id, outcome) in self.env.poll(if waits { IDLE } else { Duration::ZERO })? {
-            let e = self.indices[&id];
-            self.episodes[e].retried.extend(self.env.take_retried(id));
-            match (std::mem::take(&mut self.waiting[e]), outcome) {
-                (_, Ok(outcome)) if self.env.declared.options.agent.is_some() => self.serve(e, outcome)?,
-                (Waiting::Reset, Ok(outcome)) => self.open(e, outcome.observations.concat())?,
-                (Waiting::Turn(turn), Ok(outcome)) => self.reply(e, &turn, outcome)?,
+            let index = self.indices[&id];
+            self.episodes[index].retried.extend(self.env.take_retried(id));
+            match (std::mem::take(&mut self.waiting[index]), outcome) {
+                (_, Ok(outcome)) if self.env.declared.options.agent.is_some() => self.serve(index, outcome)?,
+                (Waiting::Reset, Ok(outcome)) => self.open(index, outcome.observations.concat())?,
+                (Waiting::Turn(turn), Ok(outcome)) => self.reply(index, &turn, outcome)?,
                 (Waiting::Reward, Ok(outcome)) => {
-                    self.add_reward(e, outcome.reward);
-                    self.episodes[e].metrics = outcome.metrics;
-                    self.close(e);
+                    self.add_reward(index, outcome.reward);
+                    self.episodes[index].metrics = outcome.metrics;
+                    self.close(index);
                 }
-                (waiting, Err(failed)) => self.fail(e, waiting, failed)?,
+                (waiting, Err(failed)) => self.fail(index, waiting, failed)?,
             }
         }
         Ok(std::mem::take(&mut self.observations))
@@ -246,22 +258,25 @@ impl<'a> EpisodeRunner<'a> {
 
     /// The episodes, all of which have ended or paused, and warnings about them. Failures count when their batch is due.
     pub(super) fn finish(mut self) -> Result<(Vec<OpenEpisode>, Vec<Fault>)> {
-        if self.config.has_waiting || self.progress.iter().any(|own| own.is_lost) {
+        if self.config.has_waiting || self.progress.iter().any(|progress| progress.is_lost) {
             return Ok((self.episodes.into_iter().zip(self.progress).collect(), vec![]));
         }
-        let failures = Vec::from_iter(self.progress[..self.config.due].iter().filter_map(|own| own.failure.clone()));
-        let judged = self.env.check_failures(&failures, self.due().count())?;
-        let mut warnings = Vec::from_iter(judged.map(|d| Fault::from(Box::new(d))));
+
+        let failures =
+            Vec::from_iter(self.progress[..self.config.due].iter().filter_map(|progress| progress.failure.clone()));
+        let failure_warning = self.env.check_failures(&failures, self.due().count())?;
+        let mut warnings = Vec::from_iter(failure_warning.map(|warning| Fault::from(Box::new(warning))));
         let others = self.env.warnings.drain(..);
-        warnings.extend(others.map(|d| Fault::from(Box::new(d))));
+        warnings.extend(others.map(|warning| Fault::from(Box::new(warning))));
         warnings.extend(self.warnings_of_ends());
+
         let name = &self.env.declared.name;
         let groups = self.episodes.chunks_mut(self.config.group);
         for (start, group) in self.config.starts.iter().zip(groups) {
             let mut prompts = group.iter().map(|episode| &episode.prompt).filter(|prompt| !prompt.is_empty());
             let first = match prompts.next() {
                 Some(prompt) => prompt.clone(),
-                None => self.config.tokens.chat(&start.chat)?,
+                None => self.config.tokenizer.chat(&start.chat)?,
             };
             if prompts.any(|prompt| *prompt != first) {
                 let message = format!("`{name}` began the episodes of row {} differently", start.row + 1);
@@ -283,46 +298,51 @@ impl<'a> EpisodeRunner<'a> {
         self.episodes[..self.config.due].iter().filter(|episode| episode.end != EpisodeEnd::Skipped)
     }
 
-    fn id(&self, e: usize) -> usize {
-        self.start(e).first_id.wrapping_add(e % self.config.group)
+    /// The id by which the workers know an episode.
+    fn id(&self, index: usize) -> usize {
+        self.start(index).first_id.wrapping_add(index % self.config.group)
     }
 
     /// Gives the sampler all tokens of an episode's current thread.
-    fn resume(&mut self, e: usize) {
-        self.send_limits(e);
-        let episode = &self.episodes[e];
-        let mut prompt = batch::context(&episode.prompt, &self.sampled[e], &episode.env_tokens);
+    fn resume(&mut self, index: usize) {
+        self.send_limits(index);
+        let episode = &self.episodes[index];
+        let mut prompt = batch::context(&episode.prompt, &self.sampled[index], &episode.env_tokens);
         // A thread that is passed as a prompt stays in the prefix cache while others run. A decode step reads its last token.
         let has_threads = episode.env_tokens.iter().any(|reply| reply.thread > 0);
         let context = prompt.split_off(if has_threads { prompt.len() - 1 } else { episode.prompt.len() });
         let turn = episode.env_tokens.last().map_or(0, |reply| reply.before);
-        self.observations.push((e, Observation::Resumed { prompt, context, turn }));
+        self.observations.push((index, Observation::Resumed { prompt, context, turn }));
     }
 
     /// Adds the tokens before the next turn, and pauses the episode if its slice has ended.
-    fn next_turn(&mut self, e: usize, tokens: Vec<u32>, thread: usize) {
-        let (episode, before) = (&mut self.episodes[e], self.sampled[e].len());
-        let (turns, previous) = (episode.rewards.len(), batch::last_thread(&episode.env_tokens));
+    fn next_turn(&mut self, index: usize, tokens: Vec<u32>, thread: usize) {
+        let episode = &mut self.episodes[index];
+        let before = self.sampled[index].len();
+        let turns = episode.rewards.len();
+        let previous_thread = batch::last_thread(&episode.env_tokens);
         episode.env_tokens.push(EnvTokens { before, tokens: tokens.clone(), thread });
-        if before >= self.config.slices[e].end || turns >= self.start(e).pause_after {
-            self.pause(e);
-        } else if self.asks_other_model(e) {
-            self.hand_over(e);
-        } else if thread != previous {
-            self.resume(e);
+
+        if before >= self.config.slices[index].end || turns >= self.start(index).pause_after {
+            self.pause(index);
+        } else if self.asks_other_model(index) {
+            self.hand_over(index);
+        } else if thread != previous_thread {
+            self.resume(index);
         } else {
-            self.send_limits(e);
-            self.observations.push((e, Observation::Reply(tokens)));
+            self.send_limits(index);
+            self.observations.push((index, Observation::Reply(tokens)));
         }
     }
 
-    fn start(&self, e: usize) -> &EpisodeStart {
-        &self.config.starts[e / self.config.group]
+    fn start(&self, index: usize) -> &EpisodeStart {
+        &self.config.starts[index / self.config.group]
     }
 
-    fn location(&self, e: usize) -> String {
-        let (row, response) = (self.start(e).row + 1, e % self.config.group + 1);
-        match self.episodes[e].rewards.len() {
+    fn location(&self, index: usize) -> String {
+        let row = self.start(index).row + 1;
+        let response = index % self.config.group + 1;
+        match self.episodes[index].rewards.len() {
             0 if self.env.declared.options.agent.is_some() => {
                 format!("row {row}, response {response}, before its first turn")
             }
@@ -332,70 +352,80 @@ impl<'a> EpisodeRunner<'a> {
     }
 
     /// Prefixes a fault with the row, the response and the turn.
-    fn located(&self, e: usize, mut fault: Fault) -> Fault {
-        fault.diagnostic.message = format!("{}: {}", self.location(e), fault.diagnostic.message);
+    fn located(&self, index: usize, mut fault: Fault) -> Fault {
+        fault.diagnostic.message = format!("{}: {}", self.location(index), fault.diagnostic.message);
         fault
     }
 
-    fn open(&mut self, e: usize, opening: String) -> Result<()> {
-        if !self.episodes[e].prompt.is_empty() {
-            self.resume(e);
+    /// Tokenizes the prompt with the text that `reset` returned, and begins the first turn.
+    fn open(&mut self, index: usize, opening: String) -> Result<()> {
+        if !self.episodes[index].prompt.is_empty() {
+            self.resume(index);
             return Ok(());
         }
+
         let positions = self.model.positions;
-        let encode = || self.config.tokens.chat(&self.start(e).chat.with_opening(&opening));
+        let encode = || self.config.tokenizer.chat(&self.start(index).chat.with_opening(&opening));
         let Some(prompt) =
-            self.encode_within(opening.len(), positions - 1, encode).map_err(|fault| self.located(e, fault))?
+            self.encode_within(opening.len(), positions - 1, encode).map_err(|fault| self.located(index, fault))?
         else {
-            let message =
-                format!("the prompt of row {} is longer than the model's {positions} positions", self.start(e).row + 1);
+            let message = format!(
+                "the prompt of row {} is longer than the model's {positions} positions",
+                self.start(index).row + 1
+            );
             return Err(Fault::code(Code::ContextOverflow, message)
                 .help("it includes the tool descriptions and what `reset` returns: shorten these"));
         };
-        self.observations.push((e, Observation::Prompt(prompt.clone())));
-        (self.episodes[e].prompt, self.episodes[e].opening) = (prompt, opening);
+
+        self.observations.push((index, Observation::Prompt(prompt.clone())));
+        self.episodes[index].prompt = prompt;
+        self.episodes[index].opening = opening;
         Ok(())
     }
 
-    fn reply(&mut self, e: usize, turn: &PendingTurn, outcome: StepResult) -> Result<()> {
-        self.add_reward(e, outcome.reward);
+    /// Applies the environment's reply to a turn: begins the next turn, or ends the episode.
+    fn reply(&mut self, index: usize, turn: &PendingTurn, outcome: StepResult) -> Result<()> {
+        self.add_reward(index, outcome.reward);
         let bytes: usize = outcome.observations.iter().map(String::len).sum();
         let messages = self.messages(turn, outcome.observations, outcome.lists);
+
         let next = match turn.room {
             _ if !turn.finished => Err(EpisodeEnd::Tokens),
             _ if outcome.done => Err(EpisodeEnd::Done),
             _ if outcome.truncated => Err(EpisodeEnd::Truncated),
-            _ if Some(self.episodes[e].rewards.len()) >= self.env.declared.turns => Err(EpisodeEnd::Turns),
+            _ if Some(self.episodes[index].rewards.len()) >= self.env.declared.turns => Err(EpisodeEnd::Turns),
             None => Err(EpisodeEnd::Tokens),
             Some(room) => {
-                let episode = &self.episodes[e];
-                let history = self.start(e).chat.with_opening(&episode.opening).followed_by(&episode.messages);
-                let encode = || self.config.tokens.reply(&history, &turn.tokens, &messages, rlhf_text::Turn::Open);
+                let episode = &self.episodes[index];
+                let history = self.start(index).chat.with_opening(&episode.opening).followed_by(&episode.messages);
+                let encode = || self.config.tokenizer.reply(&history, &turn.tokens, &messages, rlhf_text::Turn::Open);
                 self.encode_within(bytes, room, encode)
-                    .map_err(|fault| self.located(e, fault))?
+                    .map_err(|fault| self.located(index, fault))?
                     .ok_or(EpisodeEnd::Context)
             }
         };
-        let episode = &mut self.episodes[e];
+
+        let episode = &mut self.episodes[index];
         if next.is_ok() || (1..=MAX_BYTES_PER_TOKEN * self.model.positions).contains(&bytes) {
             episode.messages.extend(messages);
         }
         match next {
-            Ok(tokens) => self.next_turn(e, tokens, 0),
-            Err(end) => self.conclude(e, end),
+            Ok(tokens) => self.next_turn(index, tokens, 0),
+            Err(end) => self.conclude(index, end),
         }
         Ok(())
     }
 
     /// The reply as messages: the user's, or a result for each tool call, with an error for one that did not parse.
-    fn messages(&self, turn: &PendingTurn, said: Vec<String>, lists: Vec<Option<Json>>) -> Vec<Message> {
-        let mut said = said.into_iter();
-        if self.form.is_none() {
-            return said.map(|text| Message::new("user", text)).collect();
+    fn messages(&self, turn: &PendingTurn, replies: Vec<String>, lists: Vec<Option<Json>>) -> Vec<Message> {
+        let mut replies = replies.into_iter();
+        if self.call_format.is_none() {
+            return replies.map(|text| Message::new("user", text)).collect();
         }
         let mut lists = lists.into_iter();
         let result = |(number, attempt): (usize, &ParsedCall)| {
-            let text = attempt.as_ref().map_or_else(|why| error(why), |_| said.next().unwrap_or_default());
+            let text =
+                attempt.as_ref().map_or_else(|reason| error_json(reason), |_| replies.next().unwrap_or_default());
             let result = tool_calls::result(attempt, number, &text);
             match attempt.as_ref().ok().and_then(|_| lists.next()?) {
                 Some(list) => tool_calls::with_list(&result, list),
@@ -415,11 +445,13 @@ impl<'a> EpisodeRunner<'a> {
         if bytes > MAX_BYTES_PER_TOKEN * room {
             return Ok(None);
         }
-        let (tokens, vocab) = match encode() {
+        let tokens = match encode() {
             Err(too_long) if too_long.code == Code::ContextOverflow => return Ok(None),
-            tokens => (tokens?, self.model.vocab),
+            tokens => tokens?,
         };
-        // Damage shows here with its row and turn, and not in a pass.
+        let vocab = self.model.vocab;
+
+        // Verify images here, where the error can name the row and turn, rather than in a forward pass.
         images([&*tokens]).into_iter().try_for_each(|image| store::get(image)?.verify())?;
         if let Some(token) = text_ids(&tokens).find(|token| *token as usize >= vocab) {
             let name = &self.env.declared.name;
@@ -430,70 +462,75 @@ impl<'a> EpisodeRunner<'a> {
         Ok((tokens.len() <= room).then_some(tokens))
     }
 
-    fn add_reward(&mut self, e: usize, reward: f64) {
-        let episode = &mut self.episodes[e];
+    fn add_reward(&mut self, index: usize, reward: f64) {
+        let episode = &mut self.episodes[index];
         episode.reward += reward;
         if let Some(last) = episode.last_trained_turn() {
             episode.rewards[last] += reward;
         }
     }
 
-    fn conclude(&mut self, e: usize, end: EpisodeEnd) {
-        self.episodes[e].end = end;
+    /// Ends an episode, and requests its final reward if the program reads that.
+    fn conclude(&mut self, index: usize, end: EpisodeEnd) {
+        self.episodes[index].end = end;
         if !self.config.is_scored {
-            return self.close(e);
+            return self.close(index);
         }
-        self.waiting[e] = Waiting::Reward;
-        let episode = &self.episodes[e];
+
+        self.waiting[index] = Waiting::Reward;
+        let episode = &self.episodes[index];
         let score = self.env.declared.has_reward_functions().then(|| Request::Score {
-            prompts: json!(self.start(e).chat.with_opening(&episode.opening)),
+            prompts: json!(self.start(index).chat.with_opening(&episode.opening)),
             completions: json!(Vec::from_iter(episode.messages.iter().map(tool_calls::for_rewards))),
-            completion_ids: self.config.tokens.with_placeholders(&batch::context(
+            completion_ids: self.config.tokenizer.with_placeholders(&batch::context(
                 &[],
-                &self.sampled[e],
+                &self.sampled[index],
                 &episode.env_tokens,
             )),
         });
-        self.env.submit(self.id(e), &score.unwrap_or(Request::Reward));
+        self.env.submit(self.id(index), &score.unwrap_or(Request::Reward));
     }
 
-    fn close(&mut self, e: usize) {
-        self.env.release(self.id(e));
-        self.observations.push((e, Observation::Over));
+    fn close(&mut self, index: usize) {
+        self.env.release(self.id(index));
+        self.observations.push((index, Observation::Over));
     }
 
-    fn fail(&mut self, e: usize, waiting: Waiting, failed: EpisodeFailure) -> Result<()> {
-        let location = self.location(e);
+    /// Handles a failed request: restarts the episode, reports a tool's error to the model, or ends with `otherwise`.
+    fn fail(&mut self, index: usize, waiting: Waiting, failed: EpisodeFailure) -> Result<()> {
+        let location = self.location(index);
         if self.env.try_restart(&location, &failed, self.config.restarts)? {
-            self.episodes[e].retried.insert(failed.cause());
-            self.progress[e].is_lost = true;
-            self.close(e);
+            self.episodes[index].retried.insert(failed.cause());
+            self.progress[index].is_lost = true;
+            self.close(index);
             return Ok(());
         }
-        self.episodes[e].has_failed = true;
+
+        self.episodes[index].has_failed = true;
         let otherwise = self.env.otherwise(&location, &failed);
-        self.progress[e].failure.get_or_insert((location, failed.clone()));
+        self.progress[index].failure.get_or_insert((location, failed.clone()));
         match waiting {
             // Stateless tools lose nothing with their worker.
-            Waiting::Reset if !self.env.has_state => self.open(e, String::new()),
+            Waiting::Reset if !self.env.has_state => self.open(index, String::new()),
             Waiting::Turn(turn) if !self.env.has_state => {
-                let said = vec![error(failed.what()); turn.attempts.len()];
-                let outcome = StepResult { observations: said, ..StepResult::default() };
-                self.reply(e, &turn, outcome)
+                let errors = vec![error_json(failed.what()); turn.attempts.len()];
+                let outcome = StepResult { observations: errors, ..StepResult::default() };
+                self.reply(index, &turn, outcome)
             }
             _ => {
-                self.mark_side_roles_of_unscored(e);
-                let episode = &mut self.episodes[e];
+                self.mark_side_roles_of_unscored(index);
+                let episode = &mut self.episodes[index];
                 episode.rewards.fill(0.0);
-                (episode.reward, episode.end) = (0.0, EpisodeEnd::Failed);
-                self.add_reward(e, otherwise?);
-                self.close(e);
+                episode.reward = 0.0;
+                episode.end = EpisodeEnd::Failed;
+                self.add_reward(index, otherwise?);
+                self.close(index);
                 Ok(())
             }
         }
     }
 }
 
-fn error(why: &str) -> String {
+fn error_json(why: &str) -> String {
     json!({ "error": why }).to_string()
 }

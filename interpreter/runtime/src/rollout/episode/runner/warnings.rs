@@ -8,11 +8,13 @@ use crate::frame::{Episode, EpisodeEnd};
 
 impl EpisodeRunner<'_> {
     pub(super) fn warnings_of_ends(&self) -> Vec<Fault> {
-        let (name, is_agent) = (&self.env.declared.name, self.env.declared.options.agent.is_some());
+        let name = &self.env.declared.name;
+        let is_agent = self.env.declared.options.agent.is_some();
         let mut warnings = vec![];
-        let all = |holds: fn(&Episode) -> bool| self.due().next().is_some() && self.due().all(holds);
-        if let Some(e) = self.episodes.iter().position(|episode| episode.end == EpisodeEnd::Context) {
-            let (what, help) = if is_agent {
+        let all_due = |holds: fn(&Episode) -> bool| self.due().next().is_some() && self.due().all(holds);
+
+        if let Some(index) = self.episodes.iter().position(|episode| episode.end == EpisodeEnd::Context) {
+            let (subject, help) = if is_agent {
                 ("a thread", "such episodes end unfinished; shorten the agent's messages")
             } else {
                 (
@@ -21,18 +23,19 @@ impl EpisodeRunner<'_> {
                 )
             };
             let message = format!(
-                "{what} of `{name}` on {} does not fit into the model's {} positions",
-                self.location(e),
+                "{subject} of `{name}` on {} does not fit into the model's {} positions",
+                self.location(index),
                 self.model.positions
             );
             warnings.push(Fault::code(Code::ContextOverflow, message).help(help));
         }
-        let mut trained =
+
+        let mut trained_roles =
             self.due().filter_map(|episode| episode.roles().find(|role| !episode.side_roles.contains(*role)));
         if !self.config.reads_roles
             && self.env.declared.options.roles.is_empty()
-            && let Some(first) = trained.next()
-            && let Some(other) = trained.find(|role| *role != first)
+            && let Some(first) = trained_roles.next()
+            && let Some(other) = trained_roles.find(|role| *role != first)
         {
             let message = format!(
                 "`{name}` is trained on {:?} in some episodes and on {:?} in others",
@@ -41,14 +44,15 @@ impl EpisodeRunner<'_> {
             );
             warnings.push(Fault::code(Code::SideCall, message).help("name the models that are trained with `roles:`"));
         }
-        if is_agent && all(|episode| episode.rewards.is_empty()) {
+
+        if is_agent && all_due(|episode| episode.rewards.is_empty()) {
             let help = "its client must use `OPENAI_BASE_URL` and no cache, and `tokens:` must exceed its first prompt";
             warnings.push(
                 Fault::new(format!("no request of `{name}` was answered, so there is nothing to train on")).help(help),
             );
         } else if self.env.declared.turns > Some(1)
             && (!is_agent || self.sampled.iter().any(|tokens| tokens.len() == self.config.sampling.max_tokens))
-            && all(|episode| episode.end == EpisodeEnd::Tokens && episode.env_tokens.is_empty())
+            && all_due(|episode| episode.end == EpisodeEnd::Tokens && episode.env_tokens.is_empty())
         {
             let message = format!("no episode with `{name}` had a second turn: each used up its tokens in the first");
             let help = "the limit of the response axis is for all turns together; raise it, or end turns with `stop:`";
