@@ -14,21 +14,20 @@ use crate::setup::{Setup, adapter};
 /// The fingerprint of each checkpoint that a resumed run reads weights from, by the name of its model.
 pub fn fingerprints(setup: &Setup) -> Result<BTreeMap<String, u32>> {
     let graph = setup.graph;
-    let mut found = BTreeMap::new();
-    for mut id in (0..graph.models.len() as u32)
-        .map(ModelId)
-        .filter(|id| !setup.is_stored_whole(*id) || setup.config(*id).tower.is_ok())
-    {
+    let mut by_model = BTreeMap::new();
+    let reads_checkpoint = |id: &ModelId| !setup.is_stored_whole(*id) || setup.config(*id).tower.is_ok();
+    for mut id in (0..graph.models.len() as u32).map(ModelId).filter(reads_checkpoint) {
         while let ModelKind::Frozen(origin) = graph.model(id).kind {
             id = origin;
         }
-        let (declared, index) = (graph.model(id), id.0 as usize);
-        if declared.init == Init::Checkpoint && !found.contains_key(&declared.name) {
-            let own = fingerprint(Path::new(&setup.job.checkpoints[index]), adapter(setup.job, id));
-            found.insert(declared.name.clone(), own.map_err(|f| f.at(declared.span))?);
+        let declared = graph.model(id);
+        let index = id.0 as usize;
+        if declared.init == Init::Checkpoint && !by_model.contains_key(&declared.name) {
+            let checksum = fingerprint(Path::new(&setup.job.checkpoints[index]), adapter(setup.job, id));
+            by_model.insert(declared.name.clone(), checksum.map_err(|f| f.at(declared.span))?);
         }
     }
-    Ok(found)
+    Ok(by_model)
 }
 
 impl Saver<'_> {
@@ -44,6 +43,7 @@ impl Saver<'_> {
         let has_changed = |now: &BTreeMap<String, u32>, before: &BTreeMap<String, u32>, name: &str| {
             now.get(name).zip(before.get(name)).is_some_and(|(now, before)| now != before)
         };
+
         for id in self.changed_data() {
             let data = &graph.data[id.0 as usize];
             let images = if self.setup.tables[id.0 as usize].has_images() { " or one of its images" } else { "" };
@@ -53,6 +53,7 @@ impl Saver<'_> {
                 "the run resumes with the rows as they are now; its results will differ from those of an uninterrupted run",
             ));
         }
+
         let scripts = UserCode::checksums(&graph.rewards, self.setup.job.base.as_ref());
         for reward in &graph.rewards {
             if has_changed(&scripts, &self.resumed.scripts, &reward.name) {
@@ -62,6 +63,7 @@ impl Saver<'_> {
                 ));
             }
         }
+
         for (model, dir) in graph.models.iter().zip(&self.setup.job.checkpoints) {
             if !has_changed(&self.weights, &self.resumed.weights, &model.name) {
                 continue;

@@ -91,7 +91,7 @@ pub struct WrittenFiles {
 }
 
 impl Directory {
-    /// The files of tensors. Only ranks that `can_write` get one; rank 0 always can.
+    /// The writer and the holders of each tensor file. Only ranks that `can_write` become writers; rank 0 always can.
     pub fn files(&self, can_write: &[bool]) -> Vec<FileRanks> {
         let holders = self.holders.clone();
         match &self.content {
@@ -103,16 +103,17 @@ impl Directory {
                 holders.map(|rank| FileRanks { writer: writer(rank), holders: rank..end(rank) }).collect()
             }
             DirectoryKind::Model(export) => {
+                // Each file goes to the rank with the fewest bytes so far.
                 let mut loads: Vec<(u64, usize)> =
                     holders.clone().filter(|rank| can_write[*rank]).map(|rank| (0, rank)).collect();
-                let deal = |size: u64| {
-                    let least = loads.iter_mut().min().map(|(load, rank)| {
+                let assign = |size: u64| {
+                    let least_loaded = loads.iter_mut().min().map(|(load, rank)| {
                         *load += size;
                         *rank
                     });
-                    FileRanks { writer: least.unwrap_or(0), holders: holders.clone() }
+                    FileRanks { writer: least_loaded.unwrap_or(0), holders: holders.clone() }
                 };
-                export.files.sizes().into_iter().map(deal).collect()
+                export.files.sizes().into_iter().map(assign).collect()
             }
             DirectoryKind::Adapter(..) => vec![FileRanks { writer: 0, holders }],
         }
@@ -131,10 +132,11 @@ impl Directory {
                 .collect(),
             DirectoryKind::State(_) | DirectoryKind::Adapter(..) => HashMap::new(),
         };
+
         let mut by_file = vec![vec![]; files];
-        for (at, part) in self.parts.iter().enumerate() {
+        for (index, part) in self.parts.iter().enumerate() {
             let file = match &self.content {
-                DirectoryKind::State(state) if at < state.model_parts => rank,
+                DirectoryKind::State(state) if index < state.model_parts => rank,
                 DirectoryKind::State(_) => rank - rank % self.response_stride(),
                 DirectoryKind::Model(_) => file_of[part.0.tensor.as_str()],
                 DirectoryKind::Adapter(..) => 0,
@@ -149,12 +151,13 @@ impl Directory {
         let DirectoryKind::Model(export) = &self.content else {
             return vec![];
         };
-        let (mut parts, kind): (Vec<WritablePart>, _) = (vec![], export.dtype.kind());
+        let kind = export.dtype.kind();
+        let mut parts: Vec<WritablePart> = vec![];
         for parameter in export.files.parameters(file) {
             let Rectangle { rows, columns } = Rectangle::whole(&parameter.extent.whole);
             for rows in [0..rows.end / 2, rows.end / 2..rows.end] {
-                let (tensor, columns) = (parameter.name.clone(), columns.clone());
-                let rectangle = Rectangle { rows, columns };
+                let tensor = parameter.name.clone();
+                let rectangle = Rectangle { rows, columns: columns.clone() };
                 let zeros = Tensor::zeros(rectangle.shape(), (kind, Device::Cpu));
                 let info = PartInfo { tensor, rectangle, kind };
                 parts.push((info, Box::new(move || zeros.shallow_clone())));
@@ -163,7 +166,8 @@ impl Directory {
         parts
     }
 
-    /// Writes one of its files into `dir`, or discards it, given the parts of all holders. Non-finite tensors are refused.
+    /// Writes one file into `dir` from the parts of all holders; without `dir` the bytes are discarded. Non-finite
+    /// tensors are refused.
     pub fn write_file(&self, file: usize, dir: Option<&Path>, parts: &[WritablePart]) -> Result<Option<WrittenShard>> {
         let finite = |fetch: &dyn Fn() -> Tensor| export::finite(&self.name, fetch());
         let mut by_tensor: HashMap<&str, Vec<_>> = HashMap::new();
@@ -175,6 +179,7 @@ impl Directory {
             let whole = Rectangle::whole(shape).assemble(parts, |fetch, _| finite(fetch))?;
             whole.ok_or_else(|| Fault::internal(format!("the ranks do not hold all of `{tensor}`")))
         };
+
         match &self.content {
             DirectoryKind::State(_) if parts.is_empty() => Ok(None),
             DirectoryKind::State(state) => {
@@ -188,8 +193,9 @@ impl Directory {
                 export.files.write(file, dir, &|parameter| whole(&parameter.name, &parameter.extent.whole))?;
                 Ok(None)
             }
-            DirectoryKind::Adapter(_, map, (base, held)) => dir.map_or(Ok(None), |dir| {
-                map.as_ref().clone().over(whole(ADAPTERS, &[map.count])?.view(-1)).save(dir, base, (*held).into())?;
+            DirectoryKind::Adapter(_, map, (base, base_format)) => dir.map_or(Ok(None), |dir| {
+                let adapters = map.as_ref().clone().over(whole(ADAPTERS, &[map.count])?.view(-1));
+                adapters.save(dir, base, (*base_format).into())?;
                 Ok(None)
             }),
         }
@@ -214,6 +220,7 @@ impl Directory {
         if let Some(failure) = receipts.iter().find_map(|receipt| receipt.failure.clone()) {
             return Err(failure);
         }
+
         std::fs::create_dir_all(dir)?;
         match &self.content {
             DirectoryKind::State(state) => {
@@ -225,6 +232,7 @@ impl Directory {
                     state_json.updates.merge(receipt.updates);
                     shards.extend(receipt.shards);
                 }
+
                 let mut index = SaveIndex::new(dir, &state.save_id);
                 index_shards(&mut index, shards)?;
                 index.write(JOB, &format!("{:#}", secrets::sealed_json(&state.job).map_err(std::io::Error::from)?))?;

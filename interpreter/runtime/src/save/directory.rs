@@ -11,21 +11,23 @@ use crate::fault::{Fault, Result};
 
 /// Makes `<out>/<name>` atomically, on one rank. `write` fills an empty directory.
 pub fn write_whole(out: &Path, name: &str, write: impl FnOnce(&Path) -> Result<()>) -> Result<PathBuf> {
-    let fresh = out.join(format!("{STAGING}{name}"));
-    let written = untrusted::folder(&fresh).map_err(Fault::from).and_then(|()| write(&fresh));
-    publish(&fresh, &out.join(name), written)
+    let staging = out.join(format!("{STAGING}{name}"));
+    let written = untrusted::folder(&staging).map_err(Fault::from).and_then(|()| write(&staging));
+    publish(&staging, &out.join(name), written)
 }
 
-/// Gives `fresh` the name `place` if it was `written`, and removes it otherwise. An earlier directory survives whatever fails.
-pub fn publish(fresh: &Path, place: &Path, written: Result<()>) -> Result<PathBuf> {
-    let published = written.and_then(|()| Ok(put_in_place(fresh, place)?));
-    // It is unfinished or the earlier one, and takes space. The next start removes what stays.
-    let _ = fs::remove_dir_all(fresh);
-    published.map(|()| place.into()).map_err(|mut fault| {
+/// Renames `staging` to `target` if it was `written`, and removes it otherwise. An earlier directory at `target` survives
+/// any failure.
+pub fn publish(staging: &Path, target: &Path, written: Result<()>) -> Result<PathBuf> {
+    let published = written.and_then(|()| Ok(put_in_place(staging, target)?));
+    // `staging` now holds an unfinished save or the replaced one. If this fails, the next launch removes it.
+    let _ = fs::remove_dir_all(staging);
+
+    published.map(|()| target.into()).map_err(|mut fault| {
         let earlier =
-            if place.exists() { "the earlier checkpoint is intact" } else { "there is no earlier checkpoint" };
+            if target.exists() { "the earlier checkpoint is intact" } else { "there is no earlier checkpoint" };
         let diagnostic = &mut fault.diagnostic;
-        diagnostic.message = format!("cannot save `{}`: {}; {earlier}", place.display(), diagnostic.message);
+        diagnostic.message = format!("cannot save `{}`: {}; {earlier}", target.display(), diagnostic.message);
         if diagnostic.code.is_empty() {
             diagnostic.help = Some("free some space; a new run writes elsewhere with `--out`".into());
         }
@@ -37,31 +39,31 @@ pub fn publish(fresh: &Path, place: &Path, written: Result<()>) -> Result<PathBu
 pub fn remove_unfinished(out: &Path) {
     for entry in fs::read_dir(out).into_iter().flatten().flatten() {
         if entry.file_name().to_string_lossy().starts_with(STAGING) {
-            // One that stays only takes space.
+            // A failure only wastes disk space.
             let _ = fs::remove_dir_all(entry.path());
         }
     }
 }
 
-/// Renames `fresh` to `place`. With an atomic exchange, `place` is a complete directory at every moment. Without one, as on NFS,
+/// Renames `staging` to `target`. With an atomic exchange, `target` is a complete directory at every moment. Without one, as on NFS,
 /// the earlier directory briefly has another name.
-fn put_in_place(fresh: &Path, place: &Path) -> io::Result<()> {
-    File::open(fresh)?.sync_all()?;
-    if !place.exists() {
-        fs::rename(fresh, place)?;
-    } else if exchange(fresh, place).is_err() {
-        let old = place.with_extension(REPLACED);
+fn put_in_place(staging: &Path, target: &Path) -> io::Result<()> {
+    File::open(staging)?.sync_all()?;
+    if !target.exists() {
+        fs::rename(staging, target)?;
+    } else if exchange(staging, target).is_err() {
+        let old = target.with_extension(REPLACED);
         if old.exists() {
             fs::remove_dir_all(&old)?;
         }
-        fs::rename(place, &old)?;
-        if let Err(e) = fs::rename(fresh, place) {
-            fs::rename(&old, place)?;
+        fs::rename(target, &old)?;
+        if let Err(e) = fs::rename(staging, target) {
+            fs::rename(&old, target)?;
             return Err(e);
         }
-        fs::rename(&old, fresh)?;
+        fs::rename(&old, staging)?;
     }
-    place.parent().map_or(Ok(()), |out| File::open(out)?.sync_all())
+    target.parent().map_or(Ok(()), |out| File::open(out)?.sync_all())
 }
 
 #[cfg(target_os = "linux")]

@@ -1,4 +1,4 @@
-//! The wait of a last save for a disk that is full or unreachable. The weights exist only in memory until it ends.
+//! Retries of the last save while the disk is full or unreachable. Until it succeeds, the weights exist only in memory.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -30,7 +30,7 @@ impl<'a> DiskWait<'a> {
         DiskWait { setup, stop, was_stopped: stop.is_asked(), first_failure: None }
     }
 
-    /// Pauses after a failed attempt, for `--patience` in all. Returns whether another is to follow.
+    /// Pauses after a failed attempt, up to a total of `--patience`. Returns whether to try again.
     pub fn pause(&mut self, failures: &[Fault]) -> bool {
         let patience = Duration::from_secs_f64(self.setup.job.patience);
         let waited = self.first_failure.map_or(Duration::ZERO, |time| time.elapsed());
@@ -38,12 +38,15 @@ impl<'a> DiskWait<'a> {
         let Some(failure) = failure.filter(|_| waited < patience && !self.is_cancelled()) else {
             return false;
         };
+
         if self.first_failure.is_none() {
             self.setup.warn(Fault::new(&failure.diagnostic.message).help(format!(
                 "the weights are still in memory: free some space, and the run saves them. It waits for {} (`--patience`)",
                 number::duration(patience.as_secs_f64())
             )));
         }
+
+        // Exponential backoff: pause for as long as has been waited so far.
         let start = *self.first_failure.get_or_insert_with(Instant::now);
         let until = patience.min(waited + waited.clamp(FIRST_PAUSE, LONGEST_PAUSE));
         while start.elapsed() < until && !self.is_cancelled() {

@@ -28,7 +28,7 @@ pub struct SourceCheckpoint {
     dir: PathBuf,
     /// The directory of its tokenizer; an adapter may have one of its own.
     text: PathBuf,
-    tokens: Arc<Tokenizer>,
+    tokenizer: Arc<Tokenizer>,
     decoding: Decoding,
     /// The chat template that replaces the checkpoint's.
     template: Option<String>,
@@ -63,13 +63,14 @@ pub fn write_narrowed(dir: &Path, saved: &Path) -> Result<()> {
     let source = SourceCheckpoint {
         dir: saved.into(),
         text: saved.into(),
-        tokens: Arc::new(Tokenizer::load(saved)?),
+        tokenizer: Arc::new(Tokenizer::load(saved)?),
         decoding: Decoding::default(),
         template: None,
         has_images: checkpoint.config.tower.is_ok(),
         image_limit: None,
         score_position: None,
     };
+
     let export = Export::new(&checkpoint.config, Dtype::Bf16, source, 1)?;
     for file in 0..export.files.sizes().len() {
         export.files.write(file, Some(dir), &|parameter| {
@@ -134,7 +135,7 @@ impl SourceCheckpoint {
         SourceCheckpoint {
             dir: PathBuf::from(&setup.job.checkpoints[model.0 as usize]),
             text: text_folder(setup.job, model).into(),
-            tokens: setup.tokenizer(model).clone(),
+            tokenizer: setup.tokenizer(model).clone(),
             decoding: setup.decoding(model),
             template: template(setup.job, model).cloned(),
             has_images: setup.reads_images(model),
@@ -151,6 +152,7 @@ impl SourceCheckpoint {
         if !files::has_image_processor(&self.text) {
             files::PROCESSOR.iter().try_for_each(|name| copy(&self.dir.join(name), &dir.join(name)))?;
         }
+
         if let Some(template) = &self.template {
             return write_text(&dir.join("chat_template.jinja"), template);
         }
@@ -192,33 +194,35 @@ impl SourceCheckpoint {
 
         let padding = match head {
             HeadKind::Language => None,
-            _ => self.tokens.padding(),
+            _ => self.tokenizer.padding(),
         };
-        let common = Tokenizer::portable_json(&self.text)?;
-        if let Some((tokenizer, _)) = &common {
+        let portable = Tokenizer::portable_json(&self.text)?;
+        if let Some((tokenizer, _)) = &portable {
             write_text(&dir.join("tokenizer.json"), tokenizer)?;
         }
+
         for name in ["tokenizer_config.json", "special_tokens_map.json"] {
-            let before = json_object(&self.text.join(name))?;
-            let mut entries = before.clone();
+            let original = json_object(&self.text.join(name))?;
+            let mut entries = original.clone();
             if let Some(padding) = &padding {
                 entries.insert("pad_token".into(), padding.text.clone().into());
             }
             if name == "tokenizer_config.json" {
-                // As in config.json, it names Python files of the source.
+                // `auto_map` names Python files of the source, which are not copied.
                 entries.remove("auto_map");
                 if self.template.is_some() {
                     entries.remove("chat_template");
                 }
-                if let Some((_, special)) = &common {
+                if let Some((_, special)) = &portable {
                     entries.insert("tokenizer_class".into(), "PreTrainedTokenizerFast".into());
                     for (token, text) in special {
                         entries.entry(token.clone()).or_insert(text.clone());
                     }
                 }
             }
-            let is_there = name == "tokenizer_config.json" || !before.is_empty();
-            if entries != before && is_there {
+
+            let is_wanted = name == "tokenizer_config.json" || !original.is_empty();
+            if entries != original && is_wanted {
                 write_json(&dir.join(name), &entries)?;
             }
         }

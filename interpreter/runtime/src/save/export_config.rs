@@ -11,7 +11,7 @@ use crate::model::{Config, Dtype, HeadKind};
 pub type Entries = Map<String, Value>;
 
 /// Turns the source's `config.json` into that of the trained model, with keys that transformers 4 and 5 both read.
-pub fn describe(entries: &mut Entries, (whole, dtype): (&Config, Dtype), padding: Option<&Padding>) {
+pub fn describe(entries: &mut Entries, (config, dtype): (&Config, Dtype), padding: Option<&Padding>) {
     let dtype = match dtype {
         Dtype::F64 => "float64",
         Dtype::F32 => "float32",
@@ -19,31 +19,33 @@ pub fn describe(entries: &mut Entries, (whole, dtype): (&Config, Dtype), padding
     };
     let was_tied = Config::from_json(&Value::Object(entries.clone())).is_ok_and(|c| c.tied);
     let update = |entries: &mut Entries| {
-        both(entries, ["dtype", "torch_dtype"], dtype.into());
-        for_both_versions(entries);
+        set_both(entries, ["dtype", "torch_dtype"], dtype.into());
+        add_compatible_keys(entries);
         // The weights may have a head of their own whatever the source said, and `text_config` may disagree with the rest.
-        if was_tied != whole.tied || whole.composite.is_some() {
-            entries.insert("tie_word_embeddings".into(), whole.tied.into());
+        if was_tied != config.tied || config.composite.is_some() {
+            entries.insert("tie_word_embeddings".into(), config.tied.into());
         }
     };
+
     update(entries);
-    if let MtpLayers::Appended(key) = whole.family.names.mtp {
+    if let MtpLayers::Appended(key) = config.family.names.mtp {
         // Multi-token prediction layers are not saved.
         entries.insert(key.into(), 0.into());
     }
-    if whole.composite.is_none() {
+    if config.composite.is_none() {
         // Kimi K2 has DeepSeek-V3's class under a `model_type` that only its own Python files define.
-        entries.insert("model_type".into(), whole.family.model_type.into());
+        entries.insert("model_type".into(), config.family.model_type.into());
     }
     if let Some(Value::Object(decoder)) = entries.get_mut("text_config") {
         update(decoder);
     }
-    if whole.head == HeadKind::Language {
+
+    if config.head == HeadKind::Language {
         return;
     }
-    let class = match whole.composite.filter(|_| entries.contains_key("vision_config")) {
+    let class = match config.composite.filter(|_| entries.contains_key("vision_config")) {
         Some(class) => class.architecture.replace("ConditionalGeneration", "SequenceClassification"),
-        None => classification(whole.family),
+        None => classification(config.family),
     };
     entries.insert("architectures".into(), json!([class]));
     // transformers counts the labels here; without them it would make a head of two.
@@ -55,26 +57,26 @@ pub fn describe(entries: &mut Entries, (whole, dtype): (&Config, Dtype), padding
 }
 
 /// Adds, for keys that only one of transformers 4 and 5 reads, those of the other.
-fn for_both_versions(entries: &mut Entries) {
-    rotary(entries);
+fn add_compatible_keys(entries: &mut Entries) {
+    add_legacy_rope_keys(entries);
     let experts = ["num_experts", "num_local_experts"];
     if let Some(count) = experts.iter().find_map(|key| entries.get(*key)).cloned() {
-        both(entries, experts, count);
+        set_both(entries, experts, count);
     }
-    // It names Python files of the source. The model was computed as transformers' own class does it.
+    // `auto_map` names Python files of the source, but the run computed the model as transformers' own class does.
     entries.remove("auto_map");
     // Weights are saved dequantized.
     entries.remove(rlhf_checkpoint::quantization::KEY);
 }
 
-fn both(entries: &mut Entries, keys: [&str; 2], value: Value) {
+fn set_both(entries: &mut Entries, keys: [&str; 2], value: Value) {
     for key in keys {
         entries.insert(key.into(), value.clone());
     }
 }
 
 /// RoPE settings: transformers 5 writes `rope_parameters`, which 4 does not know. If there is `rope_scaling` too, both read that.
-fn rotary(entries: &mut Entries) {
+fn add_legacy_rope_keys(entries: &mut Entries) {
     let is_scaled = entries.get("rope_scaling").is_some_and(Value::is_object);
     let Some(Value::Object(parameters)) = entries.get("rope_parameters").filter(|_| !is_scaled) else {
         return;
@@ -85,23 +87,25 @@ fn rotary(entries: &mut Entries) {
         entries.extend(local.map(|theta| ("rope_local_base_freq".into(), theta.clone())));
         scaling = full;
     }
+
     // GPT-NeoX has keys of its own.
-    let [theta, part] = match entries.get("model_type").and_then(Value::as_str) {
+    let [theta, fraction] = match entries.get("model_type").and_then(Value::as_str) {
         Some("gpt_neox") => ["rotary_emb_base", "rotary_pct"],
         _ => ["rope_theta", "partial_rotary_factor"],
     };
-    for (inner, outer) in [("rope_theta", theta), ("partial_rotary_factor", part)] {
+    for (inner, outer) in [("rope_theta", theta), ("partial_rotary_factor", fraction)] {
         if let Some(value) = scaling.remove(inner) {
             entries.insert(outer.into(), value);
         }
     }
+
     let kind = ["rope_type", "type"].iter().find_map(|key| scaling.get(*key)).cloned();
     let kind = kind.unwrap_or_else(|| "default".into());
     if kind == "default" && !scaling.contains_key("mrope_section") {
         return;
     }
     if entries.get("model_type").is_some_and(|family| family == "phi3") {
-        // It takes these three alone, and reads the rest beside them.
+        // Phi-3's `rope_scaling` accepts exactly three keys. The original length belongs at the top level.
         let key = "original_max_position_embeddings";
         if let (None, Some(original)) = (entries.get(key), scaling.get(key)) {
             entries.insert(key.into(), original.clone());
@@ -122,21 +126,22 @@ mod tests {
 
     /// `tests/reference/saved_configs.py` wrote the fixture.
     #[test]
-    fn a_configuration_of_transformers_5_has_the_words_of_4_too() {
+    fn add_compatible_keys_gives_transformers_4_its_keys() {
         let text = include_str!("../../tests/fixtures/configs.json");
         let models: Vec<Value> = serde_json::from_str(text).expect("a list");
         for model in models {
-            let mut made = entries(model["five"].clone());
-            for_both_versions(&mut made);
-            let words = entries(model["four"].clone()).into_iter().filter(|(key, value)| {
+            let mut converted = entries(model["five"].clone());
+            add_compatible_keys(&mut converted);
+
+            let expected = entries(model["four"].clone()).into_iter().filter(|(key, value)| {
                 let is_read = ["rope", "rotary", "experts", "original"].iter().any(|part| key.contains(part));
                 is_read && !value.is_null()
             });
-            for (key, value) in words {
-                assert_eq!(made.get(&key), Some(&value), "{key} of {}", model["four"]);
+            for (key, value) in expected {
+                assert_eq!(converted.get(&key), Some(&value), "{key} of {}", model["four"]);
             }
-            // Their own words stay.
-            assert_eq!(made.get("rope_parameters"), model["five"].get("rope_parameters"));
+            // The keys of version 5 stay.
+            assert_eq!(converted.get("rope_parameters"), model["five"].get("rope_parameters"));
         }
     }
 }

@@ -24,7 +24,7 @@ enum SavePart {
 
 impl Saver<'_> {
     /// Waits for all ranks to end, and agrees on what to save. Rank 0 leaves out what is on disk already.
-    pub fn verdict(&self, own: &RankStatus) -> Result<Verdict> {
+    pub fn verdict(&self, status: &RankStatus) -> Result<Verdict> {
         let decide = |ranks: &[RankStatus]| {
             let mut verdict = Verdict::of(ranks);
             let iteration = verdict.iteration;
@@ -32,6 +32,7 @@ impl Saver<'_> {
             verdict.is_complete = iteration >= self.setup.scheduled && is_evaluated && verdict.failure.is_none();
             verdict.is_stopped &= !verdict.is_complete;
             verdict.is_scored = self.score_at(iteration).is_some();
+
             if verdict.is_scored && verdict.is_resumable && iteration > 0 {
                 let changed = self.setup.changed_models();
                 verdict.models = changed.iter().map(|(model, _)| model.0).collect();
@@ -39,6 +40,7 @@ impl Saver<'_> {
             if self.setup.job.no_save || (verdict.is_resumable && self.saved_models == Some(iteration)) {
                 verdict.models.clear();
             }
+
             let is_needed = if verdict.is_complete {
                 self.setup.job.only_rank.is_none()
             } else {
@@ -47,14 +49,16 @@ impl Saver<'_> {
             verdict.saves_state &= !self.setup.job.no_save && is_needed && self.resumed.can_save_state_at(iteration);
             Some(verdict)
         };
+
         loop {
-            if let Decision::End(verdict) = roll_call(&self.writers, RollCallAnswer::Ended(own.clone()), decide)? {
+            if let Decision::End(verdict) = roll_call(&self.writers, RollCallAnswer::Ended(status.clone()), decide)? {
                 return Ok(verdict);
             }
         }
     }
 
-    /// Writes the last save, and waits for a full disk. The outer error is one of the connection, the inner one of the disk.
+    /// Writes the last save, and retries while the disk is full. The outer error is a broken connection, the inner one
+    /// a failed write.
     pub fn save_last(&mut self, verdict: &Verdict, training: &TrainingState, stop: &Stop) -> Result<Result<()>> {
         let iteration = verdict.iteration;
         let mut models = self.setup.changed_models();
@@ -63,9 +67,11 @@ impl Saver<'_> {
         if verdict.saves_state && verdict.is_complete {
             unsaved.push(SavePart::State(StateKind::End));
         } else if verdict.saves_state {
-            // A scheduler may kill the job before all is written.
+            // A scheduler may kill the job before all is written, so the state goes first, unless the models may be the
+            // best so far.
             unsaved.insert(usize::from(verdict.is_scored), SavePart::State(StateKind::Resume));
         }
+
         let mut wait = DiskWait::new(self.setup, stop);
         let mut prepared = self.prepare_models(training.copies, iteration, &models);
         let failures = loop {
@@ -89,12 +95,14 @@ impl Saver<'_> {
                     Ok(()) => {}
                 }
             }
+
             failures.extend(prepared.and(logs).err());
             if !self.writers.roll_call((), |_| wait.pause(&failures))? {
                 break failures;
             }
             prepared = self.write_merged_bases(training.copies, &models);
         };
+
         for (model, copy) in self.setup.changed_models() {
             let is_saved = verdict.models.contains(&model.0) || self.saved_models == Some(iteration);
             // A run that was told to stop leaves without reading its source again.
@@ -106,21 +114,22 @@ impl Saver<'_> {
     }
 
     /// Saves the models that rank 0 holds unsharded, when other ranks are lost.
-    pub fn save_alone(&self, own: &RankStatus, copies: &WeightCopies, watchdog: &Watchdog) {
-        let is_whole = |(model, copy): &(ModelId, CopyId)| {
+    pub fn save_alone(&self, status: &RankStatus, copies: &WeightCopies, watchdog: &Watchdog) {
+        let can_save = |(model, copy): &(ModelId, CopyId)| {
             let layout = self.setup.program.copy(*copy).mesh.layout;
-            let is_changed = own.changes.get(&model.0).is_some_and(|n| *n > Some(0));
+            let is_changed = status.changes.get(&model.0).is_some_and(|n| *n > Some(0));
             layout.tp * layout.pp * layout.expert_replicas() == 1 && layout.zero == 0 && is_changed
         };
         let mut models = self.setup.changed_models();
-        models.retain(is_whole);
+        models.retain(can_save);
         if self.setup.rank > 0 || self.setup.job.no_save || models.is_empty() {
             return;
         }
+
         watchdog.note_save_alone();
         let save = || {
-            self.prepare_models(copies, own.done, &models)?;
-            let snapshot = self.snapshot(own.done, copies, &models, Replicas::OnlyThis)?;
+            self.prepare_models(copies, status.done, &models)?;
+            let snapshot = self.snapshot(status.done, copies, &models, Replicas::OnlyThis)?;
             snapshot.write(&self.writers.alone()?)
         };
         if let Err(fault) = save() {

@@ -42,12 +42,16 @@ impl LiveExport<'_> {
     /// Writes a checkpoint into `dir`, divided among the ranks as a save is. Returns the bytes of its tensors. A failure to write
     /// is returned on the first rank.
     pub fn write(self, form: WeightForm, dir: &Path, writers: &Writers, messages: &mut Messages) -> Result<u64> {
-        let (ranks, _payload) = (&*self.shard.groups.all, counts::sending(Payload::Weights));
+        let ranks = &*self.shard.groups.all;
+        let _payload = counts::sending(Payload::Weights);
         let holders = ranks.members()[0]..ranks.members()[0] + ranks.members().len();
+
         // The files belong where the first rank has its run directory.
-        let sees = |rank: usize| rank == holders.start || writers.can_write[rank] && writers.can_write[holders.start];
-        let can_write = Vec::from_iter((0..holders.end).map(sees));
+        let sees_dir =
+            |rank: usize| rank == holders.start || writers.can_write[rank] && writers.can_write[holders.start];
+        let can_write = Vec::from_iter((0..holders.end).map(sees_dir));
         let export = Arc::new(self.plan(holders.clone().filter(|rank| can_write[*rank]).count())?);
+
         let parts = self.shard.owned_weights(Replicas::All, form);
         let info = |part: &OwnedPart| PartInfo {
             tensor: part.tensor.into(),
@@ -60,6 +64,7 @@ impl LiveExport<'_> {
             holders,
             parts: parts.iter().map(info).zip(0..).collect(),
         };
+
         let written = write_files(&can_write, &directory, Some(dir), &|index| (parts[index].numbers)(), messages)?;
         let receipts = gather_json(ranks, vec![directory.receipt(written)], 0)?;
         if ranks.group_rank() == 0 {
@@ -70,13 +75,15 @@ impl LiveExport<'_> {
 
     /// Passes each tensor of `export`, with adapters merged, to `send` on the first rank.
     pub fn stream(self, export: &Export, send: &mut dyn FnMut(Tensor)) -> Result<()> {
-        let (groups, _payload) = (&self.shard.groups, counts::sending(Payload::Weights));
+        let groups = &self.shard.groups;
+        let _payload = counts::sending(Payload::Weights);
         let mut parts: HashMap<&str, Vec<OwnedPart>> = HashMap::new();
         for part in self.shard.owned_weights(Replicas::All, WeightForm::Merged) {
             parts.entry(part.tensor).or_default().push(part);
         }
+
         // Every element has one owner, so the sum is exact.
-        let whole = |parameter: &Parameter| {
+        let gather = |parameter: &Parameter| {
             let whole = Tensor::f_zeros(
                 Rectangle::whole(&parameter.extent.whole).shape(),
                 (export.dtype.kind(), self.shard.device()),
@@ -88,12 +95,13 @@ impl LiveExport<'_> {
             rlhf_base::progress::advance();
             Ok(whole)
         };
+
         if groups.all.group_rank() > 0 {
             let mut parameters = (0..export.files.sizes().len()).flat_map(|file| export.files.parameters(file));
-            return parameters.try_for_each(|parameter| whole(parameter).map(drop));
+            return parameters.try_for_each(|parameter| gather(parameter).map(drop));
         }
         for tensor in export.files.tensors() {
-            send(export::finite(&self.setup.graph.model(self.id).name, export.files.values(tensor, &whole)?)?);
+            send(export::finite(&self.setup.graph.model(self.id).name, export.files.values(tensor, &gather)?)?);
         }
         Ok(())
     }

@@ -15,8 +15,8 @@ use serde_json::{Map, Value};
 use crate::fault::{Fault, Result};
 use crate::frame::EpisodeEnd;
 
-/// Bytes of lines that wait for a full disk at most; later ones are dropped.
-const UNWRITTEN: usize = 64 << 20;
+/// The limit on the lines that are buffered while the disk is full. Later lines are dropped.
+const MAX_UNWRITTEN_BYTES: usize = 64 << 20;
 
 /// The files of a run directory that this rank writes.
 pub struct RunLogs {
@@ -26,7 +26,7 @@ pub struct RunLogs {
     _lock: File,
 }
 
-/// A file of JSON lines. Those that a full disk does not take wait in memory for the next try.
+/// A file of JSON lines. Lines that cannot be written stay in memory for the next flush.
 struct Log {
     path: PathBuf,
     unwritten: String,
@@ -84,8 +84,9 @@ impl RunLogs {
     /// Opens the files of an existing run directory for appending.
     pub fn open(out: &Path) -> Result<Self> {
         let lock = untrusted::append(&out.join(owner::LOCK))?;
-        // A file system without locks cannot keep anybody away.
+        // On a file system without locks, the run continues unprotected.
         let _ = flock(&lock, FlockOperation::NonBlockingLockShared);
+
         let log = |name| Log { path: out.join(name), unwritten: String::new() };
         let metrics = log(METRICS);
         // A run on given responses has no samples, but every run has metrics.
@@ -120,7 +121,7 @@ impl RunLogs {
 
 impl Log {
     fn push(&mut self, line: &str) {
-        if self.unwritten.len() < UNWRITTEN {
+        if self.unwritten.len() < MAX_UNWRITTEN_BYTES {
             self.unwritten += &rlhf_text::big_integers::unwrap(&secrets::mask_known_in_json(line));
         }
     }
@@ -130,18 +131,19 @@ impl Log {
         if self.unwritten.is_empty() {
             return Ok(());
         }
+
         let appended = untrusted::append(&self.path).and_then(|mut file| {
-            let before = file.metadata()?.len();
+            let old_len = file.metadata()?.len();
             let written = file.write_all(self.unwritten.as_bytes());
-            let mut whole = self.unwritten.len();
+            let mut complete_bytes = self.unwritten.len();
             if written.is_err() {
-                // The part of a line that a full disk took would become one with the next.
-                let taken = file.metadata()?.len().saturating_sub(before) as usize;
-                let mut bytes = self.unwritten.bytes().take(taken);
-                whole = bytes.rposition(|byte| byte == b'\n').map_or(0, |end| end + 1);
-                file.set_len(before + whole as u64)?;
+                // Remove a partly written line, which would otherwise merge with the next.
+                let written_bytes = file.metadata()?.len().saturating_sub(old_len) as usize;
+                let mut bytes = self.unwritten.bytes().take(written_bytes);
+                complete_bytes = bytes.rposition(|byte| byte == b'\n').map_or(0, |end| end + 1);
+                file.set_len(old_len + complete_bytes as u64)?;
             }
-            self.unwritten.drain(..whole);
+            self.unwritten.drain(..complete_bytes);
             written
         });
         appended.map_err(|e| cannot_write(&self.path, &e))

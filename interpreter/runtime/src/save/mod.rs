@@ -157,7 +157,8 @@ impl<'a> Saver<'a> {
         }
     }
 
-    /// Notes that no evaluation is left after an iteration. A `report` of some may make its models the best ones.
+    /// Records that the evaluations after an iteration are done. Their `report`, if any, is logged and gives the score
+    /// for `--keep-best`.
     pub fn evaluated(&mut self, iteration: usize, report: Option<&Report>) {
         self.evaluated = Some(iteration);
         if let Some(report) = report {
@@ -180,6 +181,7 @@ impl<'a> Saver<'a> {
         if self.setup.rank > 0 {
             return [false; 2];
         }
+
         if matches!(&self.pending, Some(save) if save.thread.is_finished()) {
             self.join();
         }
@@ -214,11 +216,12 @@ impl<'a> Saver<'a> {
         blocked: Duration,
         (is_saved, writing): (bool, Duration),
     ) {
-        let (cost, now) = (SaveCost { blocked, writing }, Instant::now());
-        self.model_timer.saved(cost, now);
+        let cost = SaveCost { blocked, writing };
+        let now = Instant::now();
+        self.model_timer.record_end(cost, now);
         self.saved_models = is_saved.then_some(iteration);
         if let Some(evaluated) = state {
-            self.state_timer.saved(cost, now);
+            self.state_timer.record_end(cost, now);
             self.saved_state = is_saved.then_some((iteration, evaluated));
         }
     }
@@ -233,11 +236,13 @@ impl<'a> Saver<'a> {
                 "that is slow, and resuming needs the directory on every machine: name one on a shared file system with `--out`",
             ));
         }
+
         for (id, copy) in self.setup.changed_models() {
             let holders = self.setup.program.copy(copy).mesh.ranks();
             let writers = holders.filter(|rank| self.writers.can_write[*rank]).count();
             let source = SourceCheckpoint::of(self.setup, id);
-            let (config, dtype) = (self.setup.model_shape(id), copies.dtype(copy));
+            let config = self.setup.model_shape(id);
+            let dtype = copies.dtype(copy);
             let export = Export::new(&config, dtype, source, writers)?;
             self.exports.insert(id, Arc::new(export));
             self.adapter_bases.insert(id, snapshot::adapters_base(self.setup.job, id)?);
@@ -248,13 +253,16 @@ impl<'a> Saver<'a> {
     /// Saves the models after an iteration, and the resume state if it is due. All ranks take part. A failure is a warning: a full
     /// disk must not end training that may still be saved later.
     pub fn save_checkpoint(&mut self, iteration: usize, training: &TrainingState) -> Result<()> {
-        let (start, _range) = (Instant::now(), nvtx::range("save"));
+        let start = Instant::now();
+        let _range = nvtx::range("save");
         self.join();
+
         let state = self.state_timer.due().then(|| self.is_evaluated(iteration));
-        self.model_timer.begun();
+        self.model_timer.record_start();
         if state.is_some() {
-            self.state_timer.begun();
+            self.state_timer.record_start();
         }
+
         let changed = self.setup.changed_models();
         if let Err(fault) = self.prepare_models(training.copies, iteration, &changed) {
             self.setup.warn(fault);
@@ -264,7 +272,10 @@ impl<'a> Saver<'a> {
         if state.is_some() {
             self.save_resume_state(&mut snapshot, training, StateKind::Resume, logs)?;
         }
-        let (writers, rank) = (self.writers.clone(), self.setup.rank);
+
+        // If a host copy would be too large, write synchronously from the live models.
+        let writers = self.writers.clone();
+        let rank = self.setup.rank;
         if snapshot.bytes() > self.setup.job.snapshot_memory {
             let fetch = |index: usize| snapshot.fetchers[index]();
             let written = write_in_mid_run(&writers, rank, &snapshot.save, &fetch);
@@ -272,6 +283,7 @@ impl<'a> Saver<'a> {
             self.record_end(iteration, state, start.elapsed(), written);
             return Ok(());
         }
+
         let (save, copies) = snapshot.copied();
         let thread = thread::spawn(move || write_in_mid_run(&writers, rank, &save, &|i| copies[i].shallow_clone()));
         self.pending = Some(PendingSave { iteration, state, blocked: start.elapsed(), thread });
@@ -294,9 +306,11 @@ impl<'a> Saver<'a> {
         models.iter().try_for_each(|(model, copy)| guarded(|| self.write_merged_base(*model, copies.dtype(*copy))))
     }
 
-    /// Writes `<run>/<model>-base` once, on rank 0, for new adapters on a merged one: no other checkpoint has their base.
+    /// Writes `<run>/<model>-base` once, on rank 0, if new adapters are trained on top of a merged adapter. No other
+    /// checkpoint has that base.
     fn write_merged_base(&self, id: ModelId, dtype: Dtype) -> Result<()> {
-        let (job, out) = (self.setup.job, Path::new(&self.setup.job.out));
+        let job = self.setup.job;
+        let out = Path::new(&job.out);
         let name = base_folder(&job.graph.model(id).name);
         if self.setup.rank > 0
             || job.only_rank.is_some()
@@ -305,6 +319,7 @@ impl<'a> Saver<'a> {
         {
             return Ok(());
         }
+
         let base = read_model(self.setup, id, dtype, &ModelPart::whole())?;
         let source = SourceCheckpoint::of(self.setup, id);
         directory::write_whole(out, &name, |dir| export::write(dir, &base, source)).map(drop)
@@ -318,6 +333,7 @@ fn write_in_mid_run(writers: &Writers, rank: usize, save: &Save, fetch: FetchPar
         Decision::Save => writers.write(save, fetch).map(|()| true),
         Decision::Again | Decision::End(_) => Ok(false),
     });
+
     // The main thread reports a lost rank.
     if let Err(fault @ Fault { lost: None, .. }) = &saved
         && rank == 0

@@ -66,33 +66,32 @@ pub fn vectors(setup: &Setup, data: DataId, pool: &PoolRows) -> Result<Vec<(Stri
     let mut routing = vec![];
     for (&number, row) in pool.0.iter().filter(|_| setup.program.section(setup.rank).start == 0) {
         let cells = row.cells.iter().map(|(column, cells)| (*column, cells.iter().cloned().map(Cell::from).collect()));
-        rows.extend((setup.rank == 0).then(|| StoredRow {
-            number,
-            iteration: row.iteration,
-            source: row.source,
-            cells: cells.collect(),
-        }));
+        if setup.rank == 0 {
+            rows.push(StoredRow { number, iteration: row.iteration, source: row.source, cells: cells.collect() });
+        }
+
         for (&column, cell) in &row.responses {
-            for (at, PooledResponse { info, held, chat }) in cell.iter().enumerate() {
-                let Some(own) = held else { continue };
-                words.extend(token_words::pack(&own.tokens, &own.logp));
-                routing.push(&own.routing);
+            for (index, PooledResponse { info, held, chat }) in cell.iter().enumerate() {
+                let Some(response) = held else { continue };
+                words.extend(token_words::pack(&response.tokens, &response.logp));
+                routing.push(&response.routing);
                 responses.push(StoredResponse {
-                    place: (number, column, at),
+                    place: (number, column, index),
                     slot: info.slot.0,
                     length: info.tokens,
                     given: info.given,
                     finished: info.finished,
-                    prompt: own.prompt.clone(),
-                    images: own.images().map(rlhf_image::reference::of).collect(),
+                    prompt: response.prompt.clone(),
+                    images: response.images().map(rlhf_image::reference::of).collect(),
                     chat: chat.exact(),
-                    written: own.written.as_ref().map(Conversation::exact),
-                    episode: own.episode.clone(),
-                    ages: own.ages.chunk_by(PartialEq::eq).map(|run| (run[0], run.len())).collect(),
+                    written: response.written.as_ref().map(Conversation::exact),
+                    episode: response.episode.clone(),
+                    ages: response.ages.chunk_by(PartialEq::eq).map(|run| (run[0], run.len())).collect(),
                 });
             }
         }
     }
+
     let parts = [
         pack_json(&rows)?,
         pack_json(&responses)?,
@@ -105,28 +104,32 @@ pub fn vectors(setup: &Setup, data: DataId, pool: &PoolRows) -> Result<Vec<(Stri
 /// Reads a pool from the shards of these `ranks`, one at a time, and keeps the responses that this rank now holds.
 pub fn read(setup: &Setup, data: DataId, stored: &StoredState, ranks: &[usize]) -> Result<PoolRows> {
     let section = setup.program.section(setup.rank);
-    let (mut rows, mut responses) = (BTreeMap::new(), BTreeMap::new());
+    let mut rows = BTreeMap::new();
+    let mut responses = BTreeMap::new();
     for rank in ranks {
         let [cells, index, words, routing] = names(setup, data, *rank).map(|name| stored.vector(&name));
         for StoredRow { number, iteration, source, cells } in unpack_json(&cells?)? {
-            let cells = cells.into_iter().map(|(column, own)| (column, own.into_iter().map(Scalar::from).collect()));
+            let cells =
+                cells.into_iter().map(|(column, cells)| (column, cells.into_iter().map(Scalar::from).collect()));
             rows.insert(number, PoolRow { iteration, source, cells: cells.collect(), ..PoolRow::default() });
         }
+
         let mut words = &Vec::<i64>::try_from(words?)?[..];
         let mut routing = &Vec::<i64>::try_from(routing?)?[..];
-        for own in unpack_json::<StoredResponse>(&index?)? {
+        for entry in unpack_json::<StoredResponse>(&index?)? {
             let response = Response {
-                given: own.given,
-                written: own.written.map(Conversation::from),
-                ages: own.ages.into_iter().flat_map(|(age, count)| vec![age; count]).collect(),
+                given: entry.given,
+                written: entry.written.map(Conversation::from),
+                ages: entry.ages.into_iter().flat_map(|(age, count)| vec![age; count]).collect(),
                 routing: token_words::unpack_routing(&mut routing)?,
-                ..Response::sampled(own.prompt, token_words::unpack(&mut words, own.length)?, own.episode)
+                ..Response::sampled(entry.prompt, token_words::unpack(&mut words, entry.length)?, entry.episode)
             };
-            let info = ResponseInfo { slot: Slot(own.slot), ..ResponseInfo::of(&response, own.finished)? };
+            let info = ResponseInfo { slot: Slot(entry.slot), ..ResponseInfo::of(&response, entry.finished)? };
             let held = (section.start + info.slot.holder(section.len()) == setup.rank).then(|| Rc::new(response));
-            responses.insert(own.place, PooledResponse { info, held, chat: own.chat.into() });
+            responses.insert(entry.place, PooledResponse { info, held, chat: entry.chat.into() });
         }
     }
+
     for ((number, column, _), response) in responses {
         rows.entry(number).or_default().responses.entry(column).or_default().push(response);
     }

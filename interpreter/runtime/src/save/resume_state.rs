@@ -1,7 +1,7 @@
 //! The resume state: all that a run needs to resume as if it had never ended.
 //!
-//! It is of the end of an iteration, complete or absent, and independent of the layout. `state.json` is a [`ResumeState`]; the
-//! tensors are described in [`crate::model::io::stored_state`].
+//! A resume state describes the end of an iteration, is written atomically, and does not depend on the parallel layout.
+//! `state.json` is a [`ResumeState`]; the tensors are described in [`crate::model::io::stored_state`].
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::path::Path;
@@ -24,7 +24,7 @@ use crate::ranks::{LocalCopy, WeightCopies};
 use crate::setup::step_load;
 use crate::value::{Data, Value};
 
-/// Changes when an older reader would go wrong.
+/// The version of the format. Increase it when an older reader would misread a new state.
 const FORMAT_VERSION: u32 = 6;
 
 /// The contents of `state.json`.
@@ -45,7 +45,8 @@ pub struct ResumeState {
     /// Fingerprints of the checkpoints that a resumed run reads, by model. Since format 3.
     #[serde(default)]
     pub weights: BTreeMap<String, u32>,
-    /// States by name, as Rust writes numbers: reading gives the same bits. Those per row have spaces between.
+    /// The states by name, as text that parses back to the same bits. The elements of a per-row state are separated by
+    /// spaces.
     states: BTreeMap<String, String>,
     /// The position in the data. Since format 2.
     #[serde(default)]
@@ -125,24 +126,26 @@ impl ResumeState {
         let Some(dir) = dir else {
             return Ok(ResumeState::default());
         };
+
         let path = Path::new(dir).join(STATE);
-        let unreadable = |why: String| {
-            Fault::new(format!("`{}` cannot be read: {why}", path.display()))
+        let unreadable = |reason: String| {
+            Fault::new(format!("`{}` cannot be read: {reason}", path.display()))
                 .help("every machine of the run needs the run directory")
         };
         let text = match SaveIndex::open(Path::new(dir))? {
             Some(index) => index.read(STATE)?,
             None => std::fs::read_to_string(&path).map_err(|e| unreadable(e.to_string()))?,
         };
-        let mut read: ResumeState = serde_json::from_str(&text).map_err(|e| unreadable(e.to_string()))?;
-        if read.format_version == 1 {
+        let mut state: ResumeState = serde_json::from_str(&text).map_err(|e| unreadable(e.to_string()))?;
+
+        if state.format_version == 1 {
             // Every iteration took one batch of one dataset.
-            read.cursors
-                .extend(step_load(graph).map(|(data, batch)| (graph.data[data].name.clone(), read.iteration * batch)));
-        } else if !(2..=FORMAT_VERSION).contains(&read.format_version) {
+            let cursor = step_load(graph).map(|(data, batch)| (graph.data[data].name.clone(), state.iteration * batch));
+            state.cursors.extend(cursor);
+        } else if !(2..=FORMAT_VERSION).contains(&state.format_version) {
             return Err(unreadable("another version of rlhf wrote it".into()));
         }
-        Ok(read)
+        Ok(state)
     }
 
     /// Whether a run that resumed from here can save its state after an iteration. Format 1 has late adapters merged, so they
@@ -177,11 +180,13 @@ impl Saver<'_> {
                 updates.skipped.insert(name.clone(), skipped);
             }
         }
+
         let states = graph.states.iter().enumerate().map(|(i, state)| {
             let value = position.states.get(&StateId(i as u32));
             let text = value.map(state_to_text).transpose()?;
             Ok((state.name.clone(), text.unwrap_or_default()))
         });
+
         Ok(ResumeState {
             format_version: FORMAT_VERSION,
             iteration,
@@ -214,7 +219,8 @@ impl Saver<'_> {
         };
         self.compare_inputs()?;
         let changed_data = self.changed_data();
-        let (mut states, mut responses) = (HashMap::new(), vec![]);
+
+        let mut states = HashMap::new();
         let graph = self.setup.graph;
         for (i, state) in graph.states.iter().enumerate() {
             let text = self.resumed.states.get(&state.name);
@@ -224,11 +230,13 @@ impl Saver<'_> {
                 Some(rows) => Fault::new(format!("`{}` was not stored for {rows} rows", state.name))
                     .at(state.span)
                     .help("per-row state can only resume with the rows that the run began with"),
-                None => self.lacking(&state.name),
+                None => self.missing_state(&state.name),
             })?;
             states.insert(StateId(i as u32), value);
         }
+
         let stored = StoredState::open(dir, &self.resumed.shards)?;
+        let mut responses = vec![];
         for node in graph.dag.order().filter(|id| graph.staleness(graph.dag.node(*id)).oldest > 0) {
             // Unlike a prompt, the arguments of a stored episode cannot be compared with its new row.
             let has_episodes = matches!(graph.dag.node(node).kind, NodeKind::Generate { with: Some(_), .. });
@@ -237,10 +245,12 @@ impl Saver<'_> {
                 responses.push((node, self.stored_responses(&stored, node)?));
             }
         }
+
         let pools = (0..graph.data.len() as u32).map(DataId).filter(|data| graph.pool(*data).is_some());
         let pools = pools
             .map(|data| Ok((data, super::pools::read(self.setup, data, &stored, &self.resumed.shards)?)))
             .collect::<Result<_>>()?;
+
         Ok(Some(Restored {
             tensors: stored,
             changed_data,
@@ -260,6 +270,7 @@ impl Saver<'_> {
             let part = |index| stored.vector(&format!("next-rollout/{}/{index}", graph.dag.node(node).name));
             return Ok(StoredResponses::Whole([part(0)?, part(1)?, part(2)?, part(3)?]));
         }
+
         let of_rank = |rank: &usize| {
             let [index, tokens, routing] = response_vectors(graph, node, *rank);
             Ok([stored.vector(&index)?, stored.vector(&tokens)?, stored.vector(&routing)?])
@@ -271,23 +282,26 @@ impl Saver<'_> {
     pub fn restore(&self, stored: &StoredState, id: CopyId, part: &ModelPart, local: &mut LocalCopy) -> Result<()> {
         let copy = self.setup.program.copy(id);
         let name = &self.setup.graph.model(copy.model).name;
-        let whole = self.setup.model_shape(copy.model);
-        let fill =
-            |model: &Model, of: &str, buffer, tensor: &Tensor| stored.fill((model, &whole), (name, of), buffer, tensor);
+        let config = self.setup.model_shape(copy.model);
+        let fill = |model: &Model, stored_name: &str, buffer, tensor: &Tensor| {
+            stored.fill((model, &config), (name, stored_name), buffer, tensor)
+        };
+
         let LocalCopy { model, optimizer, average, interim } = local;
         let late = self.late_copies(&self.resumed_rollouts());
         if copy.late {
             if self.resumed.format_version == 1 && model.adapters().is_some() {
-                let merged = interim.insert(Model::blank(&whole, model.dtype(), part)?);
+                let merged = interim.insert(Model::blank(&config, model.dtype(), part)?);
                 return fill(merged, LATE, Buffer::Weights, merged.flat());
             }
-            // Stored rollouts replace the late weights. The newest sample any further round that `rounds:` now asks for.
+            // If the rollouts were stored instead of the late weights, load the current weights. They sample any
+            // further round that `rounds:` needs.
             let buffer = if late.contains_key(&copy.model) { LATE } else { WEIGHTS };
             fill(model, buffer, Buffer::Weights, model.trained())?;
             model.after_step();
         } else if let Some(optimizer) = optimizer {
             let steps = self.resumed.updates.updates.get(name);
-            let steps = steps.ok_or_else(|| self.lacking(name))?;
+            let steps = steps.ok_or_else(|| self.missing_state(name))?;
             optimizer.resume(model, *steps, |model, buffer, tensor| match buffer {
                 Buffer::FirstMoment => fill(model, MOMENTS[0], buffer, tensor),
                 Buffer::SecondMoment => fill(model, MOMENTS[1], buffer, tensor),
@@ -310,7 +324,7 @@ impl Saver<'_> {
         nodes.filter(|node| self.resumed.rollouts.contains(name(node))).collect()
     }
 
-    fn lacking(&self, name: &str) -> Fault {
+    fn missing_state(&self, name: &str) -> Fault {
         Fault::new(format!("`{}` has no state for `{name}`", self.setup.job.resume.as_deref().unwrap_or_default()))
             .help("it belongs to another program; a new run can start from the trained model instead")
     }
@@ -339,7 +353,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn states_keep_every_bit() {
+    fn state_text_round_trips_exactly() {
         for x in [0.1, 1.0 / 3.0, 5e-324, -1e300, 2.0] {
             let value = state_from_text(&state_to_text(&Value::scalar(x)).expect("a number"), &[]);
             let read = value.and_then(|v| v.as_f64().ok()).expect("a number");

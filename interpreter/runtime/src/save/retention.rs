@@ -68,19 +68,21 @@ impl Retention {
         if iteration == 0 {
             return Ok(());
         }
-        let fill = |dir: &Path| Ok(models.iter().try_for_each(|model| disk::link_into(model, dir))?);
+
+        let link_models = |dir: &Path| Ok(models.iter().try_for_each(|model| disk::link_into(model, dir))?);
         if let Some(score) = score.filter(|score| self.is_best(score)) {
-            write_whole(&self.out, BEST, |dir| fill(dir).and_then(|()| write_json(&dir.join(SCORE), &score)))?;
+            write_whole(&self.out, BEST, |dir| link_models(dir).and_then(|()| write_json(&dir.join(SCORE), &score)))?;
             self.best = Some(score);
         }
         if self.keep.last > 0 {
-            write_whole(&self.out, &format!("{KEPT}{iteration}"), fill)?;
+            write_whole(&self.out, &format!("{KEPT}{iteration}"), link_models)?;
         }
         self.prune(iteration, models)
     }
 
-    /// Removes all but the latest kept checkpoints. Those of later iterations, which a resumed run is about to repeat, count only
-    /// once it has reached them. One with logs was kept for being ahead of the resume state, and expires when its models are `saved` again.
+    /// Removes all but the latest `--keep` checkpoints up to `iteration`. Later ones stay until a resumed run reaches
+    /// them. A checkpoint that contains logs was kept because it was ahead of the resume state; it expires when all its
+    /// models are `saved` again.
     fn prune(&self, iteration: usize, saved: &[PathBuf]) -> Result<()> {
         let is_superseded = |kept: PathBuf| {
             let mut models = fs::read_dir(&kept).into_iter().flatten().flatten().filter(|entry| entry.path().is_dir());
@@ -93,6 +95,7 @@ impl Retention {
             let expires = self.keep.last > 0 || is_superseded(entry.path());
             (number <= iteration && expires).then(|| (number, entry.path()))
         });
+
         let mut kept: Vec<(usize, PathBuf)> = numbered.collect();
         kept.sort();
         for (_, path) in kept.iter().rev().skip(self.keep.last) {

@@ -23,6 +23,7 @@ impl Saver<'_> {
         let Some(lost) = copies.get(copy).ok().and_then(|c| c.model.merge_loss()) else {
             return;
         };
+
         let percent = 100.0 * lost;
         let message = format!(
             "iteration {iteration}: merging the adapters into bf16 rounds away {percent:.0} % of their change in the saved `{name}`"
@@ -34,17 +35,19 @@ impl Saver<'_> {
     /// Warns if other tools would lose much of a saved f32 model's change by loading it in bf16.
     pub(super) fn warn_of_narrowing(&self, copies: &WeightCopies, id: ModelId, copy: CopyId) {
         let setup = self.setup;
-        let is_read = setup.graph.model(origin(setup.graph, id)).init == Init::Checkpoint;
+        let has_source = setup.graph.model(origin(setup.graph, id)).init == Init::Checkpoint;
         let measures = setup.rank == setup.program.copy(copy).mesh.first && setup.job.only_rank.is_none();
-        if !measures || !is_read || copies.dtype(copy) != Dtype::F32 {
+        if !measures || !has_source || copies.dtype(copy) != Dtype::F32 {
             return;
         }
+
         let source = Path::new(&setup.job.checkpoints[id.0 as usize]);
         // The model is saved already, so a source that has gone since is no failure.
         let Ok(Some(lost)) = guarded(|| copies.get(copy)?.model.narrowing_loss(&Checkpoint::open(source, None)?))
         else {
             return;
         };
+
         let name = &setup.graph.model(id).name;
         let percent = 100.0 * lost;
         let message = format!(

@@ -32,6 +32,7 @@ pub fn sample_lines(setup: &Setup, frame: &Frame) -> Result<Vec<String>> {
             }
         }
     }
+
     if let Some(section) = frame.env.shapes.ranks() {
         lines = gather_json(section, lines, 0)?;
         lines.sort_unstable();

@@ -120,12 +120,14 @@ impl Saver<'_> {
         (id, copy): (ModelId, CopyId),
         replicas: Replicas,
     ) -> Result<()> {
-        let (declared, export) = (self.setup.graph.model(id), &self.exports[&id]);
+        let declared = self.setup.graph.model(id);
+        let export = &self.exports[&id];
         let local = copies.get(copy).ok().map(|local| &local.model);
         let holders = match replicas {
             Replicas::All => self.setup.program.copy(copy).mesh.ranks(),
             Replicas::OnlyThis => 0..1,
         };
+
         let parts = local.map(|model| {
             let parts = model.owned_weights(replicas, WeightForm::Merged);
             snapshot.add_parts(parts, model.dtype().kind(), str::to_string)
@@ -136,6 +138,7 @@ impl Saver<'_> {
             holders: holders.clone(),
             parts: parts.unwrap_or_default(),
         });
+
         let Some(lora) = &declared.lora else {
             return Ok(());
         };
@@ -161,10 +164,12 @@ impl Saver<'_> {
         kind: StateKind,
         logs: Result<()>,
     ) -> Result<()> {
-        let (graph, copies) = (self.setup.graph, training.copies);
+        let graph = self.setup.graph;
+        let copies = training.copies;
         let is_left_out =
             |model| kind == StateKind::End && !self.setup.job.keep.optimizer && self.setup.is_stored_whole(model);
 
+        // Weights, optimizer moments and late weights.
         let mut buffers = vec![];
         let mut exported_models = vec![];
         for (model, copy) in self.setup.changed_models() {
@@ -184,36 +189,40 @@ impl Saver<'_> {
                 ]);
             }
         }
-        let stored = &training.sampled_ahead;
-        for (model, copy) in self.late_copies(stored).into_iter().filter(|(model, _)| !is_left_out(*model)) {
+        let sampled_ahead = &training.sampled_ahead;
+        for (model, copy) in self.late_copies(sampled_ahead).into_iter().filter(|(model, _)| !is_left_out(*model)) {
             if let Ok(local) = copies.get(copy) {
                 let weights = local.model.trained().shallow_clone();
                 buffers.push((model, local, LATE, Buffer::Weights, weights));
             }
         }
+
         let mut parts = vec![];
-        for (model, local, stored, buffer, values) in buffers {
-            let name = |tensor: &str| tensor_name(&graph.model(model).name, stored, tensor);
+        for (model, local, buffer_name, buffer, values) in buffers {
+            let name = |tensor: &str| tensor_name(&graph.model(model).name, buffer_name, tensor);
             let owned = local.model.owned_parts(buffer, &values);
             parts.extend(snapshot.add_parts(owned, values.kind(), name));
         }
         let model_parts = parts.len();
-        let mut named = vec![];
+
+        // Open responses and pools.
+        let mut named_vectors = vec![];
         for (node, vectors) in &training.responses {
-            named.extend(
+            named_vectors.extend(
                 response_vectors(graph, *node, self.setup.rank)
                     .into_iter()
                     .zip(vectors.iter().map(Tensor::shallow_clone)),
             );
         }
         for (data, pool) in &training.position.pools {
-            named.extend(super::pools::vectors(self.setup, *data, pool)?);
+            named_vectors.extend(super::pools::vectors(self.setup, *data, pool)?);
         }
-        for (name, vector) in named.iter().filter(|(_, vector)| vector.numel() > 0) {
+        for (name, vector) in named_vectors.iter().filter(|(_, vector)| vector.numel() > 0) {
             let part = OwnedPart::within(vector, 0, "", Rectangle::of_vector(0..vector.size()[0]));
             parts.extend(snapshot.add_parts(vec![part], vector.kind(), |_| name.clone()));
         }
-        let mut state_json = self.resume_state(snapshot.save.iteration, training, stored)?;
+
+        let mut state_json = self.resume_state(snapshot.save.iteration, training, sampled_ahead)?;
         state_json.exported_models = exported_models;
         let job = Job { pass_tokens: self.micro_tokens, ..self.setup.job.clone() };
         let save_id = self.writers.next_save_id();
@@ -234,6 +243,7 @@ pub(super) fn adapters_base(job: &Job, id: ModelId) -> Result<(String, Base)> {
     let mut format = declared.lora.as_ref().map_or(Base::Full, |lora| lora.base);
     let mut name = declared.kind.checkpoint().unwrap_or_default().to_string();
     let mut is_local = false;
+
     match continuation(job, id)? {
         None => {}
         Some((_, Continuation::Merged(_))) => {
@@ -241,14 +251,15 @@ pub(super) fn adapters_base(job: &Job, id: ModelId) -> Result<(String, Base)> {
             return Ok((absolute(&dir)?, Base::Full));
         }
         Some((dir, Continuation::Continued)) => {
-            let first = Adapter::load(dir)?;
-            if first.is_on_nf4() {
+            let adapter = Adapter::load(dir)?;
+            if adapter.is_on_nf4() {
                 format = Base::Nf4;
             }
-            name = first.base.unwrap_or_default();
+            name = adapter.base.unwrap_or_default();
             is_local = dir.join(&name).is_dir();
         }
     }
+
     // A hub id means the same everywhere; a path does only when it is absolute.
     if is_local || name.starts_with('~') || files::find(Path::new(&job.base), &name).is_some() {
         name = absolute(Path::new(&job.checkpoints[id.0 as usize]))?;

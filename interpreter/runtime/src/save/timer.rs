@@ -38,7 +38,7 @@ impl SaveTimer {
         self.next.take_if(|next| *next <= now).is_some()
     }
 
-    /// Takes in the ranks' agreement.
+    /// Marks a save as due if the ranks have agreed on one.
     pub fn set_due(&mut self, due: bool) {
         self.due |= due;
     }
@@ -48,13 +48,14 @@ impl SaveTimer {
         self.due
     }
 
-    pub fn begun(&mut self) {
-        (self.next, self.due) = (None, false);
+    pub fn record_start(&mut self) {
+        self.next = None;
+        self.due = false;
     }
 
-    pub fn saved(&mut self, cost: SaveCost, now: Instant) {
-        let earned = (cost.blocked * PER_BLOCKED).max(cost.writing * PER_WRITING);
-        self.next = Some(now + self.min_interval.max(earned));
+    pub fn record_end(&mut self, cost: SaveCost, now: Instant) {
+        let interval = (cost.blocked * PER_BLOCKED).max(cost.writing * PER_WRITING);
+        self.next = Some(now + self.min_interval.max(interval));
     }
 }
 
@@ -63,12 +64,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn saves_are_a_minute_apart_and_further_where_they_take_long() {
+    fn save_timer_waits_a_minute_or_longer_after_slow_saves() {
         let now = Instant::now();
         let after = |blocked, writing, seconds| {
             let [blocked, writing, later] = [blocked, writing, seconds].map(Duration::from_secs);
             let mut timer = SaveTimer::new(MIN_INTERVAL, now);
-            timer.saved(SaveCost { blocked, writing }, now);
+            timer.record_end(SaveCost { blocked, writing }, now);
             timer.expire(now + later)
         };
         assert!(!after(1, 1, 59) && after(1, 1, 60));

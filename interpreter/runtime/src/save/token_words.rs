@@ -12,8 +12,8 @@ pub fn pack<'a>(tokens: &'a [u32], logp: &'a [f32]) -> impl Iterator<Item = i64>
 
 /// Takes `length` tokens from the front of `words`.
 pub fn unpack(words: &mut &[i64], length: usize) -> Result<(Vec<u32>, Vec<f32>)> {
-    let own = take(words, length)?;
-    Ok(own.iter().map(|word| (*word as u32, f32::from_bits((word >> 32) as u32))).unzip())
+    let packed = take(words, length)?;
+    Ok(packed.iter().map(|word| (*word as u32, f32::from_bits((word >> 32) as u32))).unzip())
 }
 
 /// The records of each response, after the number of their words; empty if no response has any.

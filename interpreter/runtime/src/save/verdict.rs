@@ -21,7 +21,7 @@ pub enum RollCallAnswer {
 pub enum Decision {
     /// All ranks save in mid-run.
     Save,
-    /// Some have ended and some have not: those skip their save, and the others ask again.
+    /// Only some ranks have ended. The others skip their mid-run save, and the ended ones repeat the roll call.
     Again,
     End(Verdict),
 }
@@ -71,10 +71,10 @@ pub struct Verdict {
 /// One roll call. `end` is called on rank 0 when all ranks have ended.
 pub fn roll_call(
     writers: &Writers,
-    own: RollCallAnswer,
+    local_answer: RollCallAnswer,
     end: impl FnOnce(&[RankStatus]) -> Option<Verdict>,
 ) -> Result<Decision> {
-    writers.roll_call(own, |answers: Vec<RollCallAnswer>| {
+    writers.roll_call(local_answer, |answers: Vec<RollCallAnswer>| {
         let ranks = answers.len();
         let ended = answers.into_iter().filter_map(|answer| match answer {
             RollCallAnswer::MidRun => None,
@@ -89,20 +89,26 @@ pub fn roll_call(
 }
 
 impl Verdict {
-    /// The most that can be saved, given the states of all ranks.
+    /// Decides what is consistent to save, given the states of all ranks.
     pub(super) fn of(ranks: &[RankStatus]) -> Verdict {
         let iteration = ranks.iter().map(|rank| rank.done).min().unwrap_or(0);
         let failure = ranks.iter().enumerate().find_map(|(number, rank)| Some((number, rank.failure.clone()?)));
         let is_early = ranks.iter().any(|rank| rank.is_early);
+
         let mut changes: BTreeMap<u32, Option<usize>> = BTreeMap::new();
         let mut rollouts = BTreeSet::new();
         for rank in ranks {
             for (model, count) in &rank.changes {
-                changes.entry(*model).and_modify(|all| *all = all.filter(|all| Some(*all) == *count)).or_insert(*count);
+                // A model is consistent only if all its shards have had the same number of changes.
+                let agreed = changes.entry(*model).or_insert(*count);
+                if agreed != count {
+                    *agreed = None;
+                }
             }
-            let next = rank.rollouts.iter().filter(|(of, _)| *of == iteration + 1);
+            let next = rank.rollouts.iter().filter(|(sampled_for, _)| *sampled_for == iteration + 1);
             rollouts.extend(next.map(|(_, node)| *node));
         }
+
         let is_resumable = ranks.iter().all(|rank| rank.earliest <= iteration) && changes.values().all(Option::is_some);
         let is_updated = changes.values().any(|count| *count != Some(0));
         let is_saved = |(_, count): &(&u32, &Option<usize>)| count.is_some() && (is_updated || !is_early);
@@ -130,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sampler_that_is_ahead_stores_its_rollout_with_the_state_of_the_trainer() {
+    fn verdict_keeps_the_next_rollout_of_a_sampler_that_is_ahead() {
         let sampler = RankStatus {
             done: 4,
             earliest: 3,
@@ -144,14 +150,14 @@ mod tests {
     }
 
     #[test]
-    fn after_an_update_in_an_unfinished_iteration_only_the_model_is_saved() {
+    fn verdict_saves_only_the_model_after_a_partial_iteration() {
         let updated = RankStatus { earliest: 4, ..trainer(3, Some(4)) };
         let verdict = Verdict::of(&[updated.clone(), updated]);
         assert_eq!((verdict.saves_state, verdict.models), (false, vec![0]));
     }
 
     #[test]
-    fn shards_of_different_ages_are_never_saved() {
+    fn verdict_never_saves_shards_with_different_update_counts() {
         for other in [Some(4), None] {
             let verdict = Verdict::of(&[trainer(3, Some(3)), trainer(3, other)]);
             assert_eq!((verdict.saves_state, verdict.models), (false, vec![]));

@@ -57,7 +57,8 @@ pub type FetchPart<'a> = &'a dyn Fn(usize) -> Tensor;
 impl Writers {
     /// Connects all ranks, and finds those that see the run directory of rank 0.
     pub fn connect(job: &Job, world: &dyn World) -> Result<Writers> {
-        let (now, pid) = (std::time::SystemTime::now(), std::process::id());
+        let now = std::time::SystemTime::now();
+        let pid = std::process::id();
         let mut writers = Writers {
             group: world.for_checkpoints()?,
             out: PathBuf::from(&job.out),
@@ -68,6 +69,7 @@ impl Writers {
             retention: Arc::new(Mutex::new(Retention::new(job))),
             owner: job.owner.clone().filter(|_| world.rank() == 0),
         };
+
         if world.rank() == 0 {
             directory::remove_unfinished(&writers.out);
         }
@@ -77,7 +79,7 @@ impl Writers {
         Ok(writers)
     }
 
-    /// Rank 0 by itself, when others are lost.
+    /// Writers that consist of rank 0 alone, for a save after other ranks are lost.
     pub fn alone(&self) -> Result<Writers> {
         Ok(Writers {
             group: Alone::default().for_checkpoints()?,
@@ -94,15 +96,15 @@ impl Writers {
     /// Gathers the ranks' answers on rank 0, and broadcasts its decision.
     pub fn roll_call<T: Serialize + DeserializeOwned, D: Serialize + DeserializeOwned>(
         &self,
-        own: T,
+        answer: T,
         decide: impl FnOnce(Vec<T>) -> D,
     ) -> Result<D> {
         guarded(|| {
             let mut messages = self.messages();
-            let Some(all) = self.gather(&mut messages, own)? else {
+            let Some(answers) = self.gather(&mut messages, answer)? else {
                 return receive(&mut messages, 0);
             };
-            let decision = decide(all);
+            let decision = decide(answers);
             if self.group.group_rank() == 0 {
                 (1..self.group.members().len()).try_for_each(|rank| send(&messages, &decision, rank))?;
             }
@@ -117,7 +119,7 @@ impl Writers {
         }
     }
 
-    /// The id of the next save, which all ranks have alike while none is under way.
+    /// The id of the next save. It is the same on all ranks while no save is in progress.
     pub fn next_save_id(&self) -> String {
         format!("{:016x}-{}", self.token, 1 + self.saves.load(Ordering::SeqCst))
     }
@@ -127,21 +129,24 @@ impl Writers {
         let staging = self.staging(1 + self.saves.fetch_add(1, Ordering::SeqCst));
         let written = guarded(|| self.write_directories(save, &staging, fetch));
         if self.group.group_rank() == 0 {
-            // The next start removes what stays.
+            // If this fails, the next launch removes the directory.
             let _ = std::fs::remove_dir_all(&staging);
         }
+
         // All ranks get the same fault, and `lost` does not travel.
         let failure = written?.map(|fault| Fault { lost: None, ..fault });
         let failure = self.roll_call((), |_| failure)?;
         failure.map_or(Ok(()), Err)
     }
 
-    /// Writes every directory, and returns the first failure on rank 0. An error is one of the connection.
+    /// Writes every directory. Returns the first failure to write, on rank 0; `Err` means that the connection broke.
     fn write_directories(&self, save: &Save, staging: &Path, fetch: FetchPart) -> Result<Option<Fault>> {
         let mut messages = self.messages();
-        let (mut failure, mut models) = (None, vec![]);
+        let mut failure = None;
+        let mut models = vec![];
         let is_model = |directory: &&Directory| !matches!(directory.content, DirectoryKind::State(_));
         let model_count = save.directories.iter().filter(is_model).count();
+
         for directory in &save.directories {
             let dir = staging.join(&directory.name);
             let target = (!messages.is_fake()).then_some(&*dir);
@@ -152,6 +157,8 @@ impl Writers {
                 failure = failure.or(written.err());
                 continue;
             }
+
+            // Only rank 0 completes and publishes the directory.
             let Some(receipts) = self.gather(&mut messages, directory.receipt(written))? else {
                 continue;
             };
@@ -159,6 +166,7 @@ impl Writers {
             if completed.is_ok() && is_model(&directory) {
                 completed = write_json(&dir.join(ITERATION), &serde_json::json!({ "iteration": save.iteration }));
             }
+
             self.exit_if_replaced();
             let published = directory::publish(&dir, &self.out.join(&directory.name), completed).and_then(|path| {
                 if !is_model(&directory) {
@@ -175,6 +183,7 @@ impl Writers {
             });
             failure = failure.or(published.err());
         }
+
         if let Some((failure, score)) = failure.as_mut().zip(save.score.as_ref())
             && model_count > 0
             && self.retention.lock().unwrap_or_else(PoisonError::into_inner).is_best(score)
@@ -184,22 +193,24 @@ impl Writers {
         Ok(failure)
     }
 
-    /// Lets every rank look for a directory that rank 0 makes: in its own run directory, and under the path that rank 0 has.
+    /// Finds the ranks that share rank 0's file system. Rank 0 creates a directory, and each rank looks for it under
+    /// its own path of the run directory and under rank 0's.
     fn probe(&mut self) -> Result<()> {
-        let first = std::path::absolute(&self.out)?;
-        let (token, first) = self.roll_call((), |_| {
+        let root_out = std::path::absolute(&self.out)?;
+        let (token, root_out) = self.roll_call((), |_| {
             // If it cannot be made, no other rank finds it.
             let _ = std::fs::create_dir(self.staging(0));
-            (self.token, first)
+            (self.token, root_out)
         })?;
         self.token = token;
+
         let name = self.staging(0).file_name().unwrap_or_default().to_owned();
-        let found = [self.out.clone(), first].into_iter().find(|out| out.join(&name).is_dir());
-        self.can_write = self.roll_call(found.is_some() || self.group.group_rank() == 0, |all| {
+        let shared_out = [self.out.clone(), root_out].into_iter().find(|out| out.join(&name).is_dir());
+        self.can_write = self.roll_call(shared_out.is_some() || self.group.group_rank() == 0, |answers| {
             let _ = std::fs::remove_dir(self.staging(0));
-            all
+            answers
         })?;
-        self.out = found.unwrap_or(self.out.clone());
+        self.out = shared_out.unwrap_or(self.out.clone());
         Ok(())
     }
 
@@ -208,16 +219,16 @@ impl Writers {
     }
 
     /// The answers of all ranks on rank 0, and none on the others. Fake peers answer as this rank does, which then stands for rank 0.
-    fn gather<T: Serialize + DeserializeOwned>(&self, messages: &mut Messages, own: T) -> Result<Option<Vec<T>>> {
+    fn gather<T: Serialize + DeserializeOwned>(&self, messages: &mut Messages, answer: T) -> Result<Option<Vec<T>>> {
         if messages.is_fake() {
-            let all = vec![&own; self.group.members().len()];
-            return Ok(unpack_json(&pack_json(&[all])?)?.pop());
+            let answers = vec![&answer; self.group.members().len()];
+            return Ok(unpack_json(&pack_json(&[answers])?)?.pop());
         }
         if self.group.group_rank() > 0 {
-            return send(messages, &own, 0).map(|()| None);
+            return send(messages, &answer, 0).map(|()| None);
         }
         let others = (1..self.group.members().len()).map(|rank| receive(messages, rank));
-        std::iter::once(Ok(own)).chain(others).collect::<Result<_>>().map(Some)
+        std::iter::once(Ok(answer)).chain(others).collect::<Result<_>>().map(Some)
     }
 
     fn messages(&self) -> Messages {
@@ -225,8 +236,8 @@ impl Writers {
     }
 }
 
-/// Sends this rank's parts to their writers, and writes its own files, one at a time. The inner
-/// error is one of writing, after which all that others send is still received.
+/// Sends this rank's parts to their writers, and writes its own files, one at a time. The outer error is a broken
+/// connection. The inner one is a failed write, after which this rank still receives all parts.
 pub(super) fn write_files(
     can_write: &[bool],
     directory: &Directory,
@@ -234,41 +245,49 @@ pub(super) fn write_files(
     fetch: FetchPart,
     messages: &mut Messages,
 ) -> Result<Result<WrittenFiles>> {
-    let (rank, files) = (messages.group_rank(), directory.files(can_write));
-    let own = directory.parts_by_file(rank, files.len());
+    let rank = messages.group_rank();
+    let files = directory.files(can_write);
+    let local_parts = directory.parts_by_file(rank, files.len());
     let mut written = Ok(());
     let mut outcome = WrittenFiles::default();
-    for (file, parts) in files.iter().zip(&own) {
+
+    // Send the parts of files that other ranks write.
+    for (file, parts) in files.iter().zip(&local_parts) {
         if !file.holders.contains(&rank) || file.writer == rank {
             continue;
         }
         let labels: Vec<String> = parts.iter().map(|(info, _)| info.rectangle.label(&info.tensor)).collect();
         send(messages, &labels, file.writer)?;
         for (_, index) in parts {
-            // A part that cannot be made, for want of memory say, is an empty parcel: the ranks stay in step.
+            // If a part cannot be fetched, for example for lack of memory, send an empty parcel to keep the ranks in
+            // step.
             let part = guarded(|| Ok(fetch(*index).to_device(Device::Cpu)));
             let parcel = Vec::from_iter(part.as_ref().ok().map(Tensor::shallow_clone));
             messages.send(Topic::Checkpoint, &parcel, file.writer)?;
             written = written.and(part.map(drop));
         }
     }
+
+    // Receive the parts of this rank's files, and write them.
     for (number, file) in (0..).zip(&files).filter(|(_, f)| f.writer == rank) {
         let mut parts: Vec<WritablePart> = vec![];
         let mut holders = file.holders.clone();
         if messages.is_fake() && matches!(directory.content, DirectoryKind::State(_)) {
             holders = rank..rank + 1;
         } else if messages.is_fake() && holders != (rank..rank + 1) {
-            (parts, holders) = (directory.blank_parts(number), 0..0);
+            parts = directory.blank_parts(number);
+            holders = 0..0;
         }
         for holder in holders {
             if holder != rank {
                 parts.extend(receive_parts(messages, holder)?);
                 continue;
             }
-            for (info, index) in &own[number] {
+            for (info, index) in &local_parts[number] {
                 parts.push((info.clone(), Box::new(|| fetch(*index))));
             }
         }
+
         let shard = written.and_then(|()| guarded(|| directory.write_file(number, dir, &parts)));
         written = shard.map(|shard| outcome.shards.extend(shard));
         outcome.bytes += parts.iter().map(|(info, _)| info.bytes()).sum::<u64>();

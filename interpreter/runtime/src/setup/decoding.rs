@@ -6,7 +6,8 @@ use rlhf_graph::{ModelId, NodeKind, Sampling, Scope};
 use super::Setup;
 
 impl Setup<'_> {
-    /// The sampler is that of the model's first `generate` that is not greedy: in the step, or else in an evaluation.
+    /// The generation settings to save with a model. The sampler is that of its first `generate` that is not greedy: in
+    /// the step, or else in an evaluation.
     pub fn decoding(&self, id: ModelId) -> Decoding {
         let graph = self.graph;
         let mut nodes = Vec::from_iter(graph.dag.order().map(|node| graph.dag.node(node)));

@@ -15,14 +15,15 @@ use crate::fault::{Fault, Result};
 use crate::model::{Checkpoint, HeadKind, LoraConfig};
 
 impl Setup<'_> {
-    /// A model's `lora:` with the ids of its tokens. Those of an adapter that it continues are trained further.
+    /// A model's `lora:` with its tokens resolved to ids. If it continues an adapter, that adapter's trained tokens are
+    /// included.
     pub fn lora_config(&self, id: ModelId, lora: &Lora) -> Result<LoraConfig> {
         let declared = self.graph.model(id);
 
         let mut tokens = BTreeSet::new();
         for token in &lora.tokens {
-            let found = token_id(token, self.tokenizer(id).id_of(token), self.config(id), &declared.name);
-            tokens.insert(found.map_err(|error| Fault::from(error).at(declared.span))?);
+            let resolved = token_id(token, self.tokenizer(id).id_of(token), self.config(id), &declared.name);
+            tokens.insert(resolved.map_err(|error| Fault::from(error).at(declared.span))?);
         }
         tokens.extend(&self.continued_tokens[id.0 as usize]);
 

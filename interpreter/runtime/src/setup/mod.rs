@@ -48,7 +48,7 @@ pub struct Setup<'a> {
     pub scheduled: usize,
     /// The last iteration of this run; `--iterations` may make it less than `scheduled`.
     pub last: usize,
-    /// By model; models of one checkpoint share theirs.
+    /// The tokenizer of each model. Models of one checkpoint share it.
     pub tokenizers: Vec<Arc<Tokenizer>>,
     configs: Vec<Config>,
     /// By model: the tokens with trained rows in the adapter that it continues.
@@ -72,11 +72,13 @@ impl<'a> Setup<'a> {
         let graph = &job.graph;
         let load = |data| rlhf_data::load(data, Path::new(&job.base), Path::new(&job.out));
         let tables: Vec<Table> = graph.data.iter().map(load).collect::<rlhf_base::Result<_>>()?;
+
         // An epoch's incomplete last batch is dropped, unless it is the only one.
         let scheduled = step_load(graph).map_or(0, |(table, batch)| match graph.schedule {
             Schedule::Iterations(n) => n,
             Schedule::Epochs(epochs) => epochs * data::batches(tables[table].rows(), batch).max(1),
         });
+
         let configs = configs(job)?;
         Ok(Setup {
             scoring_tokens: OnceLock::new(),
@@ -219,11 +221,11 @@ fn configs(job: &Job) -> Result<Vec<Config>> {
         let dir = Path::new(&job.checkpoints[index]);
 
         let config = match (&model.kind, model.init) {
-            // Declared after its origin.
+            // A frozen model is declared after its origin, whose configuration is therefore loaded.
             (ModelKind::Frozen(origin), _) => Ok(configs[origin.0 as usize].clone()),
             (_, Init::Random) => Config::load(dir).map_err(Fault::from),
             (_, Init::Checkpoint) => {
-                Checkpoint::open(dir, adapter(job, ModelId(index as u32))).map(|found| found.config)
+                Checkpoint::open(dir, adapter(job, ModelId(index as u32))).map(|checkpoint| checkpoint.config)
             }
         };
         configs.push(config.map_err(|f| f.at(model.span))?);
@@ -238,14 +240,14 @@ pub fn continuation(job: &Job, id: ModelId) -> Result<Option<(&Path, Continuatio
     let (Some(dir), Some(lora), Init::Checkpoint) = (adapter(job, id), &declared.lora, declared.init) else {
         return Ok(None);
     };
-    let found = Continuation::of(dir, lora.rank, &lora.targets);
-    let found = found.map_err(|e| Fault::from(e).at(declared.span))?;
-    Ok(Some((dir, found)))
+    let continuation = Continuation::of(dir, lora.rank, &lora.targets);
+    let continuation = continuation.map_err(|e| Fault::from(e).at(declared.span))?;
+    Ok(Some((dir, continuation)))
 }
 
 fn tokenizers(job: &Job, configs: &[Config], time: Option<i64>) -> Result<Vec<Arc<Tokenizer>>> {
     let mut loaded = HashMap::new();
-    let mut all = vec![];
+    let mut by_model = vec![];
     for (id, model) in (0..).map(ModelId).zip(&job.graph.models) {
         let dir = text_folder(job, id);
         let source = template(job, id);
@@ -257,20 +259,21 @@ fn tokenizers(job: &Job, configs: &[Config], time: Option<i64>) -> Result<Vec<Ar
                 source: source.cloned(),
                 base: Some(job.checkpoints[id.0 as usize].clone().into()),
             };
-            let tokens = Tokenizer::load_with(dir, options).map_err(|d| Fault::from(d).at(model.span))?;
+            let tokenizer = Tokenizer::load_with(dir, options).map_err(|error| Fault::from(error).at(model.span))?;
             let index = id.0 as usize;
-            let tokens = tokens.with_images(ImageLayout::load(
+            let tokenizer = tokenizer.with_images(ImageLayout::load(
                 &configs[index],
                 &[dir, Path::new(&job.checkpoints[index])],
                 image_tokens,
             ));
-            // Models may share a tokenizer.
+
+            // Models may share a tokenizer, so it gets the longest context of any.
             let positions = configs.iter().map(|config| config.positions).max();
-            entry.insert(Arc::new(tokens.with_context_length(positions.unwrap_or(0))));
+            entry.insert(Arc::new(tokenizer.with_context_length(positions.unwrap_or(0))));
         }
-        all.push(loaded[&key].clone());
+        by_model.push(loaded[&key].clone());
     }
-    Ok(all)
+    Ok(by_model)
 }
 
 /// The text of a model's `template:`.

@@ -41,10 +41,10 @@ pub struct ScoreRule {
 }
 
 impl ScorePosition {
-    /// The file that records it for an adapter.
+    /// The file that records the position for an adapter.
     pub const ADAPTER_FILE: &str = "tokenizer_config.json";
 
-    /// Its entry in `config.json`.
+    /// The key and value that record the position in `config.json`.
     pub fn entry(self) -> (String, Json) {
         (KEY.into(), json!(self))
     }

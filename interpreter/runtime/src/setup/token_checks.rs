@@ -17,11 +17,14 @@ impl Setup<'_> {
         else {
             return Ok(());
         };
-        let (own, theirs) = (self.tokenizer(model), self.tokenizer(maker));
-        let compare = || Arc::ptr_eq(own, theirs) || own.reads_tokens_of(theirs);
+
+        let reader = self.tokenizer(model);
+        let writer = self.tokenizer(maker);
+        let compare = || Arc::ptr_eq(reader, writer) || reader.reads_tokens_of(writer);
         if *self.shared_vocabularies.borrow_mut().entry((model, maker)).or_insert_with(compare) {
             return Ok(());
         }
+
         let [name, maker] = [model, maker].map(|id| &graph.model(id).name);
         let rollout = &graph.rollout(rollout).name;
         let message = format!("`{name}` uses a different tokenizer from `{maker}`, whose tokens `{rollout}` holds");
@@ -40,6 +43,7 @@ impl Setup<'_> {
                 self.check_vocabulary(*model, source).map_err(|fault| fault.at(node.span))?;
             }
         }
+
         for forward in dag.order().flat_map(|id| dag.node(id).kind.forwards()) {
             if self.rendering_rule(forward).is_none() {
                 self.check_vocabulary(forward.model, forward.rollout).map_err(|fault| fault.at(forward.span))?;
@@ -71,7 +75,9 @@ impl Setup<'_> {
     /// `length` tokens with its prompt, and `largest` is the largest token id.
     pub fn check_readable(&self, forward: &Forward, length: usize, largest: Option<u32>) -> Result<()> {
         let index = forward.model.0 as usize;
-        let (name, config) = (&self.graph.models[index].name, &self.configs[index]);
+        let name = &self.graph.models[index].name;
+        let config = &self.configs[index];
+
         if length > config.positions {
             return Err(Fault::code(
                 Code::ContextOverflow,
@@ -80,6 +86,7 @@ impl Setup<'_> {
             .at(forward.span)
             .help("lower the limit of the response axis, or leave out longer prompts"));
         }
+
         if let Some(token) = largest.filter(|t| *t as usize >= config.vocab) {
             return Err(Fault::new(format!(
                 "token {token} is outside `{name}`'s vocabulary of {}; its tokenizer does not match its weights",

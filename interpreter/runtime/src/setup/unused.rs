@@ -15,7 +15,7 @@ use crate::events;
 use crate::fault::{Fault, Result};
 use crate::model::{Checkpoint, HeadKind};
 
-/// Names of one kind that the line spells out. Settings are few, and each matters; tensors are many and alike.
+/// The maximum number of names that a clause lists. Settings are few, and each matters; tensors are many and alike.
 const SHOWN_SETTINGS: usize = 24;
 const SHOWN_TENSORS: usize = 3;
 
@@ -31,7 +31,7 @@ const DROPOUT_KEYS: [&str; 7] = [
 ];
 
 /// The clauses of a checkpoint's line.
-struct Account {
+struct Clauses {
     /// Clauses by which the model may differ from the one that its author ran.
     unexpected: Vec<String>,
     /// Clauses that are usual for published models.
@@ -61,7 +61,7 @@ impl Setup<'_> {
         };
         let checkpoint = Checkpoint::open(Path::new(&self.job.checkpoints[id.0 as usize]), adapter(self.job, id))?;
 
-        let Account { mut unexpected, mut usual } = self.account(id, &checkpoint)?;
+        let Clauses { mut unexpected, mut usual } = self.clauses(id, &checkpoint)?;
         for clauses in [&mut unexpected, &mut usual] {
             clauses.retain(|clause| shown.insert((name.into(), clause.clone())));
         }
@@ -98,7 +98,7 @@ impl Setup<'_> {
         Ok(rates.filter(|(_, rate)| *rate > 0.0).map(|(key, rate)| format!("{key}: {rate}")).collect())
     }
 
-    fn account(&self, id: ModelId, checkpoint: &Checkpoint) -> Result<Account> {
+    fn clauses(&self, id: ModelId, checkpoint: &Checkpoint) -> Result<Clauses> {
         let dir = Path::new(&self.job.checkpoints[id.0 as usize]);
         let text_folder = text_folder(self.job, id);
         let leftovers = checkpoint.leftovers()?;
@@ -130,7 +130,7 @@ impl Setup<'_> {
             clause("unused generation settings", &generation, SHOWN_SETTINGS),
             clause("unused multi-token prediction tensors", &leftovers.mtp, 1),
         ];
-        Ok(Account {
+        Ok(Clauses {
             unexpected: unexpected.into_iter().flatten().collect(),
             usual: usual.into_iter().flatten().collect(),
         })

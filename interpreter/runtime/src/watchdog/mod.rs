@@ -30,10 +30,11 @@ use stall::{Note, Stall};
 const TICK: Duration = Duration::from_millis(100);
 /// Polls of the store per tick at most, from all ranks together.
 const POLLS_PER_TICK: usize = 128;
-/// The time that the ranks of a stalled run get to meet for a save, and then to leave that meeting.
+/// The time that the ranks of a stalled run get to join the last save. After twice this time the process exits.
 const GRACE: Duration = Duration::from_secs(5);
-/// The time for which the news of a lost rank spreads, before exiting ranks break the connections of those that lack it.
-const SPREADING: Duration = heartbeat::INTERVAL.saturating_mul(2);
+/// The delay between detecting a lost rank and exiting, so that all ranks learn the cause before their connections
+/// break.
+const EXIT_DELAY: Duration = heartbeat::INTERVAL.saturating_mul(2);
 
 /// The time limits of a watchdog.
 #[derive(Clone, Copy, Debug)]
@@ -203,37 +204,47 @@ impl WatchState {
     /// Publishes this rank's progress and polls the other ranks', until the run is over.
     fn poll(&self) -> Result<()> {
         let pause = TICK * self.ranks.div_ceil(POLLS_PER_TICK) as u32;
-        let (mut steps, mut cpu, mut total) = (progress::steps(), cpu_time(), 0);
-        let (mut counted, mut noted) = (None, None);
+        let mut steps = progress::steps();
+        let mut cpu = cpu_time();
+        let mut total = 0;
+        let mut reported_iteration = None;
+        let mut published = None;
+
         while !self.is_over.load(Ordering::SeqCst) {
             if self.control.has_lost_a_rank() {
                 self.stop.leave(StopTime::AtOnce);
             }
-            let stop_time = self.stop.poll(&mut counted)?;
+            let stop_time = self.stop.poll(&mut reported_iteration)?;
             *lock(&self.stop_time) = stop_time;
-            let (steps_before, cpu_before) = (steps, cpu);
-            (steps, cpu) = (progress::steps(), cpu_time());
-            // A rank that waits for its GPU spins, but on the CPU only work takes time.
-            let computes = self.device == Device::Cpu && cpu - cpu_before > pause / 4;
-            let now = self.control.add("progress", (steps != steps_before || computes).into())?;
+
+            // Add this rank's progress to the shared counter.
+            let steps_before = std::mem::replace(&mut steps, progress::steps());
+            let cpu_before = std::mem::replace(&mut cpu, cpu_time());
+            // CPU time counts as progress only without a GPU: a rank that waits for its GPU spins.
+            let is_computing = self.device == Device::Cpu && cpu - cpu_before > pause / 4;
+            let new_total = self.control.add("progress", (steps != steps_before || is_computing).into())?;
             self.unanswered.store(0, Ordering::SeqCst);
-            if std::mem::replace(&mut total, now) != now {
+            if std::mem::replace(&mut total, new_total) != new_total {
                 self.silent.store(0, Ordering::SeqCst);
                 *lock(&self.stall) = None;
             }
-            let (silence, warning) = (duration(&self.silent), self.warning);
+
+            // Ranks publish their state after a third of the warning time, so that a stall can be attributed after two
+            // thirds.
+            let silence = duration(&self.silent);
+            let warning = self.warning;
             let note = Note {
                 silent_at: (silence >= warning / 3).then_some(total),
                 is_waiting: silence >= warning / 3 && self.control.is_waiting(),
                 place: lock(&self.place).clone(),
             };
-            if noted.as_ref() != Some(&note) {
+            if published.as_ref() != Some(&note) {
                 note.publish(&*self.control, self.rank)?;
-                noted = Some(note);
+                published = Some(note);
             }
             if silence >= warning * 2 / 3 && lock(&self.stall).is_none() {
-                let found = Stall::find(&*self.control, self.ranks, total, &self.hosts)?;
-                *lock(&self.stall) = found;
+                let stall = Stall::find(&*self.control, self.ranks, total, &self.hosts)?;
+                *lock(&self.stall) = stall;
             }
             thread::park_timeout(pause);
         }
@@ -271,7 +282,7 @@ impl WatchState {
             events::emit(Event::ClusterFault { silent_rank: Some(lost.rank) });
             lost.fault(&self.hosts)
         });
-        if duration(&self.since_loss) == SPREADING {
+        if duration(&self.since_loss) == EXIT_DELAY {
             self.abandon_peers(failure);
         }
         self.since_loss.fetch_add(1, Ordering::SeqCst);
@@ -303,6 +314,7 @@ impl WatchState {
             Some(stall) if duration(&self.unanswered) < warning => stall,
             _ => Stall::of_store(&self.hosts),
         };
+
         if reaches(warning) {
             events::emit(stall().fault(warning, self.patience).warning());
         }
@@ -317,6 +329,7 @@ impl WatchState {
                 None => self.cancel_calls(),
             }
         }
+
         let overdue = lock(&self.overdue).as_mut().map(|ticks| {
             *ticks += 1;
             TICK * *ticks

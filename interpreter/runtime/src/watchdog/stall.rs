@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 use crate::fault::{Fault, Result};
 
 /// Ranks that a message names at most.
-const NAMED: usize = 3;
+const MAX_NAMED_RANKS: usize = 3;
 /// Characters of a location that are published: the store returns a kilobyte per key.
-const LONGEST_PLACE: usize = 60;
+const MAX_PLACE_CHARS: usize = 60;
 
 /// The state of a rank, as its watchdog publishes it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -37,7 +37,7 @@ pub struct Stall {
 
 impl Note {
     pub fn publish(&self, control: &dyn Control, rank: usize) -> Result<()> {
-        let short = Note { place: self.place.chars().take(LONGEST_PLACE).collect(), ..self.clone() };
+        let short = Note { place: self.place.chars().take(MAX_PLACE_CHARS).collect(), ..self.clone() };
         Ok(control.set(&format!("note/{rank}"), &serde_json::json!(short).to_string())?)
     }
 }
@@ -70,27 +70,29 @@ impl Stall {
         ))
     }
 
-    /// Blames the frozen ranks, else those that wait for nobody, else all.
+    /// Blames the frozen ranks; if there are none, the ranks that are not waiting for another; failing that, all ranks.
     fn among(notes: &[Note], total: i64, hosts: &Hosts) -> Stall {
-        let those =
-            |is: &dyn Fn(&Note) -> bool| -> Vec<usize> { (0..notes.len()).filter(|rank| is(&notes[*rank])).collect() };
-        let frozen = those(&|note| note.silent_at != Some(total));
+        let ranks_where = |predicate: &dyn Fn(&Note) -> bool| -> Vec<usize> {
+            (0..notes.len()).filter(|rank| predicate(&notes[*rank])).collect()
+        };
+        let frozen = ranks_where(&|note| note.silent_at != Some(total));
         let frozen_rank = frozen.first().copied();
         let is_cluster_fault = frozen_rank.is_some() || notes.iter().all(|note| note.is_waiting);
 
-        let candidates = [frozen, those(&|note| !note.is_waiting), those(&|_| true)];
+        let candidates = [frozen, ranks_where(&|note| !note.is_waiting), ranks_where(&|_| true)];
         let blamed = candidates.into_iter().find(|ranks| !ranks.is_empty()).unwrap_or_default();
+
         let mut named: Vec<String> = blamed
             .iter()
-            .take(NAMED)
+            .take(MAX_NAMED_RANKS)
             .map(|rank| match (hosts.describe(*rank), &notes[*rank].place[..], frozen_rank) {
                 (who, "", _) => format!("{who} does not respond"),
                 (who, place, Some(_)) => format!("{who} does not respond, last seen at {place}"),
                 (who, place, None) => format!("{who} is at {place}"),
             })
             .collect();
-        if blamed.len() > NAMED {
-            named.push(format!("and {} more", blamed.len() - NAMED));
+        if blamed.len() > MAX_NAMED_RANKS {
+            named.push(format!("and {} more", blamed.len() - MAX_NAMED_RANKS));
         }
         Stall { ranks: named.join("; "), frozen_rank, is_cluster_fault }
     }
@@ -101,9 +103,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_frozen_rank_is_blamed_before_a_busy_one_and_that_before_those_that_wait() {
+    fn stall_blames_frozen_then_busy_then_waiting_ranks() {
         let note = |silent_at, is_waiting| Note { silent_at, is_waiting, place: "`r` of iteration 3".into() };
-        let (waiting, busy, frozen) = (note(Some(9), true), note(Some(9), false), note(Some(4), true));
+        let waiting = note(Some(9), true);
+        let busy = note(Some(9), false);
+        let frozen = note(Some(4), true);
         let hosts = Hosts::new(["a", "a", "b", "b", "b"]);
         let stall = |notes: &[&Note]| Stall::among(&notes.iter().copied().cloned().collect::<Vec<_>>(), 9, &hosts);
         let stalls = [stall(&[&waiting, &busy, &frozen]), stall(&[&waiting, &busy]), stall(&[&waiting; 5])];

@@ -12,7 +12,7 @@ use crate::expr::{self, Env};
 use crate::fault::Result;
 use crate::value::Value;
 
-/// Operations between a metric and its reductions that are followed at most, which bounds the recursion.
+/// The maximum number of operations between a metric and its reductions. It bounds the recursion.
 const MAX_DEPTH: usize = 32;
 
 /// A row's part of a metric. The metric is Σ weight·value / Σ weight.
