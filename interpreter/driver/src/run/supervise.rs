@@ -64,7 +64,8 @@ impl Launch {
         inbox: &mut Inbox,
         policy: &FaultPolicy,
     ) -> Result<Option<Failure>> {
-        let Launch { job, local, .. } = &self;
+        let job = &self.job;
+        let local = &self.local;
         let out = Path::new(&job.out);
         let start = Instant::now();
         reporter.send(super::Event::Launched { dir: out.into() });
@@ -74,7 +75,8 @@ impl Launch {
         let mut trackers = None;
         let heartbeat = Heartbeat::new(Duration::from_secs_f64(job.patience), policy.heartbeat_timeout);
         let killed = self.relay(&mut ranks, heartbeat, &mut trackers, reporter, inbox);
-        let Launch { job, local, .. } = &self;
+        let job = &self.job;
+        let local = &self.local;
         let out = Path::new(&job.out);
         reporter.summary.seconds = start.elapsed().as_secs_f64();
 
