@@ -31,6 +31,7 @@ pub fn batch_rows(order: Order, epoch: u64, rows: usize, batch: usize, index: us
     if index >= count {
         return Err(Fault::internal(format!("batch {index} of an epoch of {count} batches does not exist")));
     }
+
     let batch = index * batch..(index + 1) * batch;
     Ok(match order {
         Order::Seeded(seed) => permutation(&[seed, epoch], rows)[batch].to_vec(),
@@ -44,6 +45,7 @@ pub fn permutation(key: &[u64], n: usize) -> Vec<usize> {
     for part in key {
         random.0 = random.next() ^ *part;
     }
+
     let mut order: Vec<usize> = (0..n).collect();
     for i in (1..n).rev() {
         order.swap(i, random.below(i as u64 + 1) as usize);

@@ -20,29 +20,32 @@ pub(super) struct VerdictCache {
     path: Option<PathBuf>,
     _lock: Option<File>,
     /// When this process began to wait for the lock.
-    asked: SystemTime,
+    waiting_since: SystemTime,
 }
 
 impl VerdictCache {
-    /// Waits until no other process is checking the same.
+    /// Waits until no other process is running the same checks.
     pub fn lock(job: &DoctorJob) -> Result<VerdictCache> {
         let name = format!("verdicts-{:016x}.json", key(job)?);
         let folder = disk::path_from_env("RLHF_KERNELS");
         let folder = folder.filter(|folder| fs::create_dir_all(folder).is_ok());
         let path = folder.map(|folder| folder.join(name));
+
         let lock = path.as_ref().and_then(|path| File::create(path.with_extension("lock")).ok());
-        let asked = SystemTime::now();
+        let waiting_since = SystemTime::now();
         // On a file system without locks every rank checks for itself.
         let lock = lock.filter(|file| flock(file, FlockOperation::LockExclusive).is_ok());
-        Ok(VerdictCache { path, _lock: lock, asked })
+        Ok(VerdictCache { path, _lock: lock, waiting_since })
     }
 
-    /// The kept findings. If a busy machine may be the cause of one, they serve only the ranks that waited for them.
+    /// The cached findings. A busy machine can make a check hang or run out of memory, so such findings serve only the
+    /// ranks that were already waiting for them.
     pub fn read(&self) -> Option<Vec<Finding>> {
         let path = self.path.as_ref()?;
         let findings: Vec<Finding> = serde_json::from_slice(&fs::read(path).ok()?).ok()?;
-        let is_transient = |f: &Finding| matches!(f.verdict, Verdict::Unchecked | Verdict::Hung);
-        let is_new = fs::metadata(path).ok()?.modified().ok()? >= self.asked;
+
+        let is_transient = |finding: &Finding| matches!(finding.verdict, Verdict::Unchecked | Verdict::Hung);
+        let is_new = fs::metadata(path).ok()?.modified().ok()? >= self.waiting_since;
         (is_new || !findings.iter().any(is_transient)).then_some(findings)
     }
 

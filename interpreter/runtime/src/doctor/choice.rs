@@ -29,14 +29,15 @@ pub fn choose_kernels(job: &Job, meeting: &Meeting) -> Result<()> {
     let Device::Cuda(gpu) = meeting.device else {
         return Ok(());
     };
-    let mut own = forced()?;
+
+    let mut local = forced_fallbacks()?;
     if is_checked(job) {
-        match checked(job, gpu) {
-            Ok(found) => own = found.into_iter().chain(own).collect(),
-            Err(why) => emit(Event::Note { text: format!("the kernels were not checked: {why}") }),
+        match checked_fallbacks(job, gpu) {
+            Ok(from_checks) => local = from_checks.into_iter().chain(local).collect(),
+            Err(fault) => emit(Event::Note { text: format!("the kernels were not checked: {fault}") }),
         }
     }
-    let mut fallbacks = of_all_ranks(&own, world)?;
+    let mut fallbacks = union_over_ranks(&local, world)?;
     choose_collectives(job, meeting, &mut fallbacks)?;
 
     let paths = fallbacks.keys().filter_map(|name| FastPath::named(name));
@@ -55,22 +56,23 @@ pub(super) fn is_checked(job: &Job) -> bool {
     env::var(DOCTOR).as_deref() != Ok("off") && !job.exact
 }
 
-fn forced() -> Result<Fallbacks> {
-    let given = env::var(FALLBACK).unwrap_or_default();
-    let all: Vec<&str> = FastPath::ALL.iter().map(|path| path.name()).collect();
-    let names = match given.as_str() {
-        "all" => all.clone(),
-        _ => given.split(',').map(str::trim).filter(|name| !name.is_empty()).collect(),
+fn forced_fallbacks() -> Result<Fallbacks> {
+    let setting = env::var(FALLBACK).unwrap_or_default();
+    let known_names: Vec<&str> = FastPath::ALL.iter().map(|path| path.name()).collect();
+    let names = match setting.as_str() {
+        "all" => known_names.clone(),
+        _ => setting.split(',').map(str::trim).filter(|name| !name.is_empty()).collect(),
     };
-    match names.iter().find(|name| !all.contains(name)) {
+
+    match names.iter().find(|name| !known_names.contains(name)) {
         Some(name) => Err(Fault::new(format!("{FALLBACK} names `{name}`, which is no kernel"))
-            .help(format!("it takes `all`, or some of {}", all.join(", ")))),
+            .help(format!("it takes `all`, or some of {}", known_names.join(", ")))),
         None => Ok(names.into_iter().map(|name| (name.into(), Reason::Forced)).collect()),
     }
 }
 
 /// The verdicts for this card and the job's models, from the cache or else from the short checks.
-fn checked(job: &Job, gpu: usize) -> Result<Fallbacks> {
+fn checked_fallbacks(job: &Job, gpu: usize) -> Result<Fallbacks> {
     let mut models = vec![];
     for (id, directory) in (0..).map(ModelId).zip(&job.checkpoints) {
         let dtype = work::dtype(&job.graph, id, job.dtype);
@@ -79,10 +81,12 @@ fn checked(job: &Job, gpu: usize) -> Result<Fallbacks> {
     models.sort_by_cached_key(cache::shape);
     models.dedup_by_key(|model| cache::shape(model));
     let job = DoctorJob { models, device: job.device, gpu, threads: job.threads, is_short: true, done: vec![] };
+
     let cache = VerdictCache::lock(&job)?;
     if let Some(findings) = cache.read() {
         return Ok(doctor::fallbacks(&findings));
     }
+
     emit(Event::Note { text: "check the kernels, once for this GPU and these models".into() });
     let findings = supervisor::examine(&job, |_| {})?;
     cache.write(&findings);
@@ -90,15 +94,16 @@ fn checked(job: &Job, gpu: usize) -> Result<Fallbacks> {
 }
 
 /// The union of all ranks' fallbacks, each with its reason of highest precedence.
-fn of_all_ranks(own: &Fallbacks, world: &dyn World) -> Result<Fallbacks> {
+fn union_over_ranks(local: &Fallbacks, world: &dyn World) -> Result<Fallbacks> {
     const REASONS: [Reason; 3] = [Reason::Slower, Reason::Forced, Reason::Faulty];
-    let code = |path: &FastPath| own.get(path.name()).map_or(-1, |reason| *reason as i64);
+    let code = |path: &FastPath| local.get(path.name()).map_or(-1, |reason| *reason as i64);
     let codes = Tensor::from_slice(&FastPath::ALL.iter().map(code).collect::<Vec<_>>());
     let ranks: Vec<usize> = (0..world.size()).collect();
     world.group(&ranks)?.all_reduce(&codes, Combine::Max)?;
-    let all = FastPath::ALL.iter().zip(Vec::<i64>::try_from(&codes)?);
+
+    let path_codes = FastPath::ALL.iter().zip(Vec::<i64>::try_from(&codes)?);
     let entry = |(path, code): (&FastPath, i64)| Some((path.name().into(), REASONS[usize::try_from(code).ok()?]));
-    Ok(all.filter_map(entry).collect())
+    Ok(path_codes.filter_map(entry).collect())
 }
 
 /// R409, if any kernel is faulty. The symmetric all-reduce has its own warning.
@@ -106,6 +111,7 @@ fn warning(fallbacks: &Fallbacks) -> Option<Fault> {
     let kernels = fallbacks.iter().filter(|(name, _)| *name != FastPath::SymmetricAllReduce.name());
     let faulty = kernels.filter(|(_, reason)| **reason == Reason::Faulty);
     let names: Vec<String> = faulty.map(|(name, _)| format!("`{name}`")).collect();
+
     let message = match &names[..] {
         [] => return None,
         [name] => format!("the kernel {name} failed its check on this GPU, so the run takes its slower fallback"),

@@ -22,6 +22,7 @@ pub(super) fn choose_collectives(job: &Job, meeting: &Meeting, fallbacks: &mut F
     let Some(rank_args) = meeting.rank_args.as_ref().filter(|rank_args| rank_args.ranks > 1) else {
         return Ok(());
     };
+
     let vote = TrialVote::new(meeting, "symmetric")?;
     let wants_symmetric = vote.any(is_asked)? && !fallbacks.contains_key(SYMMETRIC.name());
     let groups = if wants_symmetric { symmetric_groups(job, meeting) } else { vec![] };
@@ -49,7 +50,7 @@ pub(super) fn choose_collectives(job: &Job, meeting: &Meeting, fallbacks: &mut F
     Ok(())
 }
 
-/// The tensor-parallel groups that decode within one machine, in one order on all ranks. Says so if there is none.
+/// The tensor-parallel groups that decode within one machine, in the same order on all ranks. Emits a note if there is none.
 fn symmetric_groups(job: &Job, meeting: &Meeting) -> Vec<Vec<usize>> {
     let mut groups = BTreeSet::new();
     for mesh in job.placement.tensor_parallel_samplers(&job.graph) {
@@ -96,8 +97,8 @@ fn choose_all_reduce(meeting: &Meeting, objection: Option<Finding>, fallbacks: &
 fn open_buffers(job: &Job, meeting: &Meeting, groups: &[Vec<usize>]) -> Result<Option<Finding>> {
     let world = &meeting.world;
     // All groups connect first, since a rank that fails leaves out its later ones.
-    let own = groups.iter().filter(|members| members.contains(&world.rank()));
-    let groups = own.map(|members| world.group(members)).collect::<rlhf_comm::Result<Vec<_>>>()?;
+    let memberships = groups.iter().filter(|members| members.contains(&world.rank()));
+    let groups = memberships.map(|members| world.group(members)).collect::<rlhf_comm::Result<Vec<_>>>()?;
 
     let finding = CheckedCollective::SymmetricAllReduce.provisional(world.size());
     // The wait ends before the watchdog takes it for a stall.

@@ -71,7 +71,7 @@ impl CheckedCollective {
         }
     }
 
-    /// The finding of a check that does not end.
+    /// The finding that stands if the check crashes before it reports a result.
     pub fn provisional(self, gpus: usize) -> Finding {
         let (name, _) = COLLECTIVES.iter().find(|(_, listed)| *listed == self).expect("all are listed");
         Finding {
@@ -197,8 +197,8 @@ fn examine_nccl(
         _ => everyone.clone(),
     };
     let ranks = group.members().len();
-    let place = group.group_rank();
-    let before = (place + ranks - 1) % ranks;
+    let group_rank = group.group_rank();
+    let previous = (group_rank + ranks - 1) % ranks;
 
     // Small whole numbers, whose sums are exact in any order, also over thousands of ranks.
     let len = if is_emulated(device) { 1 << 8 } else { effort.elements / ranks.next_power_of_two() as i64 };
@@ -206,8 +206,8 @@ fn examine_nccl(
     let factor = |rank: usize| (rank % 8 + 1) as f64;
     let total: f64 = (0..ranks).map(factor).sum();
     let shard = |index: usize, factor: f64| ramp.narrow(0, index as i64 * len, len) * factor;
-    let whole = &ramp * factor(place);
-    let part = shard(place, factor(place));
+    let whole = &ramp * factor(group_rank);
+    let part = shard(group_rank, factor(group_rank));
     let received = part.zeros_like();
     let exchanged = whole.zeros_like();
     let rows = vec![len; ranks];
@@ -220,6 +220,7 @@ fn examine_nccl(
         }
         _ => None,
     };
+
     let run = || -> Result<()> {
         match (collective, &graph) {
             (_, Some(graph)) => graph.launch()?,
@@ -231,8 +232,8 @@ fn examine_nccl(
             (AllToAll, _) => group.all_to_all(&whole, &rows, &exchanged, &rows)?,
             (Broadcast, _) => group.broadcast(&whole, 0)?,
             (Ring, _) => {
-                let sending = group.send(&part, (place + 1) % ranks)?;
-                group.receive(&received, before)?;
+                let sending = group.send(&part, (group_rank + 1) % ranks)?;
+                group.receive(&received, previous)?;
                 sending.wait()?;
             }
         }
@@ -242,22 +243,22 @@ fn examine_nccl(
     run()?;
 
     // The bytes over each link, as in the bus bandwidth of nccl-tests.
-    let others = (ranks - 1) * bytes(&part);
+    let peer_bytes = (ranks - 1) * bytes(&part);
     let (result, expected, moved) = match collective {
-        AllReduce | CapturedAllReduce | SymmetricAllReduce => (&whole, &ramp * total, 2 * others),
+        AllReduce | CapturedAllReduce | SymmetricAllReduce => (&whole, &ramp * total, 2 * peer_bytes),
         AllGather | OverlappedAllGather => {
             let shards: Vec<Tensor> = (0..ranks).map(|rank| shard(rank, factor(rank))).collect();
-            (&whole, Tensor::cat(&shards, 0), others)
+            (&whole, Tensor::cat(&shards, 0), peer_bytes)
         }
-        ReduceScatter | OverlappedReduceScatter => (&part, shard(place, total), others),
+        ReduceScatter | OverlappedReduceScatter => (&part, shard(group_rank, total), peer_bytes),
         AllToAll => {
-            let shards: Vec<Tensor> = (0..ranks).map(|rank| shard(place, factor(rank))).collect();
-            (&exchanged, Tensor::cat(&shards, 0), others)
+            let shards: Vec<Tensor> = (0..ranks).map(|rank| shard(group_rank, factor(rank))).collect();
+            (&exchanged, Tensor::cat(&shards, 0), peer_bytes)
         }
         Broadcast => (&whole, &ramp * factor(0), bytes(&whole)),
-        Ring => (&received, shard(before, factor(before)), bytes(&part)),
+        Ring => (&received, shard(previous, factor(previous)), bytes(&part)),
     };
-    // On the host, so that the verdict does not travel by what it judges. It is a barrier too.
+    // The vote runs on the host, so that it does not depend on the collective under test. It is also a barrier.
     let is_wrong = vote::any(&*everyone, !result.equal(&expected))?;
 
     let start = Instant::now();

@@ -21,7 +21,7 @@ pub(super) struct Subject {
     pub device: Device,
     /// Tokens of a pass: enough to fill a GPU, and few where one is emulated. Checks derive their batch sizes from it.
     pub tokens: i64,
-    declared: graph::Dtype,
+    declared_dtype: graph::Dtype,
     layers: Vec<(Layer, usize)>,
     draws: Cell<u32>,
 }
@@ -36,8 +36,8 @@ pub(super) struct Case<'s> {
 }
 
 impl Subject {
-    pub fn new(config: Config, declared: graph::Dtype, device: Device) -> Subject {
-        let dtype = Dtype::from(declared);
+    pub fn new(config: Config, declared_dtype: graph::Dtype, device: Device) -> Subject {
+        let dtype = Dtype::from(declared_dtype);
         Subject {
             layers: Layer::distinct(&config),
             config,
@@ -49,13 +49,13 @@ impl Subject {
                 _ if is_emulated(device) => 24,
                 _ => 4096,
             },
-            declared,
+            declared_dtype,
             draws: Cell::new(0),
         }
     }
 
     pub fn label(&self) -> String {
-        format!("{} {}", self.config.family.model_type, self.declared.name())
+        format!("{} {}", self.config.family.model_type, self.declared_dtype.name())
     }
 
     /// The GPU; none on a CPU.
@@ -94,11 +94,12 @@ impl Subject {
 
     /// [`Subject::random`] in another dtype.
     pub fn random_as(&self, kind: Kind, shape: &[i64]) -> Tensor {
-        let (len, seed) = (shape.iter().product::<i64>(), self.draws.replace(self.draws.get() + 1));
-        let places = Tensor::arange(len.min(PERIOD), tch::kind::DOUBLE_CPU);
-        let period = ((places * 12.9898 + f64::from(seed) + 0.5).sin() * 43_758.545_3).frac() * 2.0;
-        let all = period.to_kind(kind).to_device(self.device).repeat([len / PERIOD + 1]);
-        all.narrow(0, 0, len).view(shape)
+        let len = shape.iter().product::<i64>();
+        let seed = self.draws.replace(self.draws.get() + 1);
+        let indices = Tensor::arange(len.min(PERIOD), tch::kind::DOUBLE_CPU);
+        let period = ((indices * 12.9898 + f64::from(seed) + 0.5).sin() * 43_758.545_3).frac() * 2.0;
+        let repeated = period.to_kind(kind).to_device(self.device).repeat([len / PERIOD + 1]);
+        repeated.narrow(0, 0, len).view(shape)
     }
 
     pub fn restart_random(&self) {
@@ -127,7 +128,7 @@ impl Case<'_> {
         Case { tolerance, ..self }
     }
 
-    /// This case for an op that is bound by memory bandwidth, and has to move so many bytes.
+    /// This case for an op that is bound by memory bandwidth, and has to read and write `bytes` in total.
     pub fn moving(self, bytes: usize) -> Self {
         Case { bytes: Some(bytes), ..self }
     }

@@ -22,7 +22,10 @@ pub(super) fn examine(job: &DoctorJob, mut report: impl FnMut(&Finding)) -> Resu
         let mut command = Command::new(std::env::current_exe()?);
         command.arg(WORKER);
         let (mut worker, events) = start(command, &job)?;
-        let (mut provisional, mut reported) = (None, None);
+
+        // A worker announces each check with a provisional finding, which stands if the worker dies in it.
+        let mut provisional = None;
+        let mut last_error = None;
         let is_hung = loop {
             let deadline = Instant::now() + Duration::from_secs(HANG_SECONDS);
             match progress::receive(&events, Some(deadline)) {
@@ -32,21 +35,23 @@ pub(super) fn examine(job: &DoctorJob, mut report: impl FnMut(&Finding)) -> Resu
                     report(&finding);
                     job.done.push(finding);
                 }
-                Ok(Event::Diagnostic(diagnostic)) => reported = Some(diagnostic.message),
+                Ok(Event::Diagnostic(diagnostic)) => last_error = Some(diagnostic.message),
                 Ok(_) => {}
-                Err(end) => break end == RecvTimeoutError::Timeout,
+                Err(error) => break error == RecvTimeoutError::Timeout,
             }
         };
+
         if is_hung {
             worker.kill()?;
         }
         let status = worker.wait()?;
-        let why = reported.unwrap_or_else(|| format!("the process ended with {status}"));
+
+        let reason = last_error.unwrap_or_else(|| format!("the process ended with {status}"));
         let finding = match provisional {
             None if status.success() => return Ok(job.done),
             Some(finding) if !progress::is_cancelled() && is_hung => finding.hung(),
-            Some(finding) if !progress::is_cancelled() => finding.because(why),
-            _ => return Err(Fault::device(why)),
+            Some(finding) if !progress::is_cancelled() => finding.because(reason),
+            _ => return Err(Fault::device(reason)),
         };
         report(&finding);
         job.done.push(finding);
@@ -58,11 +63,12 @@ pub(super) fn start(mut command: Command, job: &impl Serialize) -> Result<(Child
     let mut worker = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
     let (mut input, output) = worker.stdin.take().zip(worker.stdout.take()).expect("both are pipes");
     input.write_all(&serde_json::to_vec(job).map_err(std::io::Error::from)?)?;
-    let (send, events) = channel();
+
+    let (sender, events) = channel();
     std::thread::spawn(move || {
         let lines = BufReader::new(output).split(b'\n').map_while(std::io::Result::ok);
-        let mut all = lines.filter_map(|line| serde_json::from_slice(&line).ok());
-        all.try_for_each(|event| send.send(event).ok())
+        let mut parsed = lines.filter_map(|line| serde_json::from_slice(&line).ok());
+        parsed.try_for_each(|event| sender.send(event).ok())
     });
     Ok((worker, events))
 }

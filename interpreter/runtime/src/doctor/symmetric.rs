@@ -73,11 +73,11 @@ pub(super) fn examine(
 fn agrees_at_all_sizes(group: &dyn Group, gpu: usize, kind: Kind) -> Result<bool> {
     let (bytes, width, replays) =
         if is_emulated(Device::Cuda(gpu)) { (1 << 10, 32, 8) } else { (SYMMETRIC_BYTES, 4096, 300) };
-    let most_rows = (bytes / kind.elt_size_in_bytes()) as i64 / width;
+    let max_rows = (bytes / kind.elt_size_in_bytes()) as i64 / width;
 
     // A rank that has seen a wrong sum continues, since its peers may have seen none.
     let mut all_agree = true;
-    for rows in [1, 3, 16, 100, 256].into_iter().filter(|rows| *rows < most_rows).chain([most_rows]) {
+    for rows in [1, 3, 16, 100, 256].into_iter().filter(|rows| *rows < max_rows).chain([max_rows]) {
         all_agree &= agrees(group, gpu, &view(group, &[rows, width], kind)?, replays)?;
     }
     Ok(all_agree)
@@ -118,14 +118,14 @@ fn time(group: &dyn Group, gpu: usize, tensor: &Tensor) -> Result<f64> {
     group.all_reduce(tensor, Combine::Sum)?;
     let graph = capture(gpu, || (0..TIMED_CALLS).try_for_each(|_| group.all_reduce(tensor, Combine::Sum)))?;
 
-    let mut least = Duration::MAX;
+    let mut fastest = Duration::MAX;
     for _ in 0..TIMED_REPLAYS {
         let start = Instant::now();
         graph.launch()?;
         group.synchronize()?;
-        least = least.min(start.elapsed());
+        fastest = fastest.min(start.elapsed());
     }
-    Ok((least / TIMED_CALLS).as_secs_f64())
+    Ok((fastest / TIMED_CALLS).as_secs_f64())
 }
 
 /// Captures collectives, and the work around them, in a CUDA graph.

@@ -46,7 +46,8 @@ impl HangLimits {
         HangLimits { usual: time_limit(job.placement.ranks), patience: Duration::from_secs_f64(job.patience) }
     }
 
-    /// Time after which a check counts as hung. Without a fallback that ends the run, and a healthy NCCL may connect for minutes.
+    /// Time after which a check counts as hung. A collective without a fallback gets the whole patience: its hang
+    /// ends the run, and a healthy NCCL may take minutes to connect.
     pub fn of(self, check: &Finding) -> Duration {
         match check.fast_path {
             _ if std::env::var(TEST_HANG).is_ok_and(|name| name == check.check) => TEST_LIMIT,
@@ -82,7 +83,8 @@ pub(super) fn first_objection(
     command.arg(TRIAL).args(rank_args.words()).envs(gloo::child_world(TRIAL));
     let (mut child, events) = supervisor::start(command, checks)?;
     // The child lives until the vote is over: its end would look like a failure to the others.
-    let objection = watch(HangLimits::new(job), &events, &vote).and_then(|own| vote.first_objection(own));
+    let objection =
+        watch(HangLimits::new(job), &events, &vote).and_then(|local_objection| vote.first_objection(local_objection));
     child.kill()?;
     child.wait()?;
 
@@ -106,8 +108,8 @@ fn watch(limits: HangLimits, events: &Receiver<Event>, vote: &TrialVote) -> Resu
     // A child that cannot start, as on a GPU in exclusive mode, says nothing about the collectives.
     let mut provisional = Finding { check: "rendezvous".into(), verdict: Verdict::Unchecked, ..Finding::default() };
     let mut limit = limits.usual;
-    let mut begun = Instant::now();
-    let mut reported = None;
+    let mut started = Instant::now();
+    let mut last_error = None;
     let mut announces_delay = vote.ranks.group_rank() == 0;
 
     loop {
@@ -116,22 +118,22 @@ fn watch(limits: HangLimits, events: &Receiver<Event>, vote: &TrialVote) -> Resu
             Ok(Event::Checking(finding)) => {
                 provisional = finding;
                 limit = limits.of(&provisional);
-                begun = Instant::now();
-                reported = None;
+                started = Instant::now();
+                last_error = None;
             }
             Ok(Event::Checked(finding)) if finding.verdict != Verdict::Agrees => return Ok(Some(finding)),
             Ok(Event::AllChecked) => return Ok(None),
-            Ok(Event::Diagnostic(diagnostic)) => reported = Some(diagnostic.message),
+            Ok(Event::Diagnostic(diagnostic)) => last_error = Some(diagnostic.message),
             Ok(_) => {}
             Err(RecvTimeoutError::Disconnected) => {
-                let why = reported.unwrap_or_else(|| "the process crashed".into());
-                return Ok(Some(provisional.because(format!("rank {}: {why}", vote.ranks.group_rank()))));
+                let reason = last_error.unwrap_or_else(|| "the process crashed".into());
+                return Ok(Some(provisional.because(format!("rank {}: {reason}", vote.ranks.group_rank()))));
             }
-            Err(RecvTimeoutError::Timeout) if begun.elapsed() > limit => {
+            Err(RecvTimeoutError::Timeout) if started.elapsed() > limit => {
                 return Ok(Some(provisional.hung().because(format!("no result within {} s", limit.as_secs()))));
             }
             Err(RecvTimeoutError::Timeout) if vote.first_objector()?.is_some() => return Ok(None),
-            Err(RecvTimeoutError::Timeout) if announces_delay && begun.elapsed() > limits.usual => {
+            Err(RecvTimeoutError::Timeout) if announces_delay && started.elapsed() > limits.usual => {
                 announces_delay = false;
                 let text = format!(
                     "wait  `{}` is slow or hung; `--patience` gives it {} s",
@@ -160,19 +162,19 @@ impl TrialVote {
     }
 
     /// Whether any rank says yes.
-    pub fn any(&self, own: bool) -> Result<bool> {
-        vote::any(&*self.ranks, own)
+    pub fn any(&self, local_vote: bool) -> Result<bool> {
+        vote::any(&*self.ranks, local_vote)
     }
 
     /// The earliest of the ranks' objections.
-    pub fn first_objection(&self, own: Option<Finding>) -> Result<Option<Finding>> {
-        if own.is_some() {
+    pub fn first_objection(&self, local_objection: Option<Finding>) -> Result<Option<Finding>> {
+        if local_objection.is_some() {
             self.control.exchange(self.key, "", &self.ranks.group_rank().to_string())?;
         }
-        if self.any(own.is_some())?
+        if self.any(local_objection.is_some())?
             && let Some(rank) = self.first_objector()?
         {
-            return Ok(broadcast_json_from(&*self.ranks, Vec::from_iter(own), rank)?.pop());
+            return Ok(broadcast_json_from(&*self.ranks, Vec::from_iter(local_objection), rank)?.pop());
         }
         Ok(None)
     }

@@ -20,6 +20,7 @@ pub fn read(graph: &Graph, inputs: &[(ValueId, Json)]) -> Result<Env> {
         let input = graph.value(*id);
         lengths.measure(&input.name, json, &input.ty.axes, &mut Vec::new())?;
     }
+
     let mut env = Env { shapes: lengths.shapes(), iteration: 1.0, iterations: 1.0, ..Env::default() };
     for (id, json) in inputs {
         let input = graph.value(*id);
@@ -32,11 +33,11 @@ pub fn read(graph: &Graph, inputs: &[(ValueId, Json)]) -> Result<Env> {
 /// Nested lists over the value's axes.
 pub fn write(value: &Value, elem: Elem, shapes: &Shapes) -> Result<Json> {
     let items: Vec<Json> = match &value.data {
-        Data::Num(t) => to_f64s(t)?.into_iter().map(|x| number(x, elem)).collect(),
-        Data::Bool(t) => to_bools(t)?.into_iter().map(Json::Bool).collect(),
-        Data::Text(v) => v.iter().map(|t| serde_json::json!(t.as_deref())).collect(),
-        Data::Chat(v) => v.iter().map(|c| serde_json::json!(c)).collect(),
-        Data::Json(v) => v.iter().map(|x| Json::clone(x)).collect(),
+        Data::Num(tensor) => to_f64s(tensor)?.into_iter().map(|x| number(x, elem)).collect(),
+        Data::Bool(tensor) => to_bools(tensor)?.into_iter().map(Json::Bool).collect(),
+        Data::Text(elements) => elements.iter().map(|item| serde_json::json!(item.as_deref())).collect(),
+        Data::Chat(elements) => elements.iter().map(|chat| serde_json::json!(chat)).collect(),
+        Data::Json(elements) => elements.iter().map(|x| Json::clone(x)).collect(),
         Data::Sharded(_) => return write(&value.clone().gathered(shapes)?, elem, shapes),
     };
     let index = StorageIndex::new(&value.axes, shapes)?;
@@ -63,72 +64,91 @@ struct AxisLengths<'g> {
 }
 
 impl AxisLengths<'_> {
-    fn measure(&mut self, name: &str, json: &Json, axes: &[AxisId], at: &mut Vec<(AxisId, usize)>) -> Result<()> {
-        let Some(axis) = axes.get(at.len()).copied() else {
+    fn measure(
+        &mut self,
+        name: &str,
+        json: &Json,
+        axes: &[AxisId],
+        coordinates: &mut Vec<(AxisId, usize)>,
+    ) -> Result<()> {
+        let Some(axis) = axes.get(coordinates.len()).copied() else {
             return Ok(());
         };
-        let place = path(name, at.iter().map(|(_, i)| *i));
+        let location = path(name, coordinates.iter().map(|(_, i)| *i));
         let Json::Array(items) = json else {
             return Err(Fault::new(format!(
-                "`{place}` is {}; expected a list along `{}`",
+                "`{location}` is {}; expected a list along `{}`",
                 describe(json),
                 self.graph.axis(axis).name
             )));
         };
-        self.note(name, &place, axis, items.len(), at)?;
+
+        self.record_length(name, &location, axis, items.len(), coordinates)?;
         for (i, item) in items.iter().enumerate() {
-            at.push((axis, i));
-            self.measure(name, item, axes, at)?;
-            at.pop();
+            coordinates.push((axis, i));
+            self.measure(name, item, axes, coordinates)?;
+            coordinates.pop();
         }
         Ok(())
     }
 
-    fn note(&mut self, name: &str, place: &str, axis: AxisId, found: usize, at: &[(AxisId, usize)]) -> Result<()> {
+    /// Records the length of one list, and fails if an earlier list has given the axis another length.
+    fn record_length(
+        &mut self,
+        name: &str,
+        location: &str,
+        axis: AxisId,
+        actual: usize,
+        coordinates: &[(AxisId, usize)],
+    ) -> Result<()> {
         let info = self.graph.axis(axis);
-        let (expected, first) = if let AxisSize::Ragged(_) = info.size {
+        let (expected, first_input) = if let AxisSize::Ragged(_) = info.size {
             let mut row = 0;
             let mut rows = 1;
             for parent in &info.parents {
                 let length = self.dense.get(parent).map_or(0, |(n, _)| *n);
-                let i = at.iter().find(|(a, _)| a == parent).map_or(0, |(_, i)| *i);
+                let i = coordinates.iter().find(|(a, _)| a == parent).map_or(0, |(_, i)| *i);
                 row = row * length + i;
                 rows *= length;
             }
-            let (lengths, first) = self.ragged.entry(axis).or_insert_with(|| (vec![None; rows], name.to_string()));
+            let (lengths, first_input) =
+                self.ragged.entry(axis).or_insert_with(|| (vec![None; rows], name.to_string()));
             match lengths.get_mut(row) {
-                Some(slot) => (*slot.get_or_insert(found), first),
-                None => (found, first),
+                Some(slot) => (*slot.get_or_insert(actual), first_input),
+                None => (actual, first_input),
             }
         } else {
-            let (length, first) = self.dense.entry(axis).or_insert_with(|| (found, name.to_string()));
-            (*length, first)
+            let (length, first_input) = self.dense.entry(axis).or_insert_with(|| (actual, name.to_string()));
+            (*length, first_input)
         };
-        if expected == found {
+        if expected == actual {
             return Ok(());
         }
-        let there = if first == name { "the list before" } else { first.as_str() };
-        Err(Fault::new(format!("`{place}` has {found} elements along `{}`; `{there}` has {expected}", info.name))
+
+        let other = if first_input == name { "the list before" } else { first_input.as_str() };
+        Err(Fault::new(format!("`{location}` has {actual} elements along `{}`; `{other}` has {expected}", info.name))
             .help("only the rows of a ragged axis may differ in length"))
     }
 
     fn shapes(&self) -> Shapes {
         let mut shapes = Shapes::fixed(self.graph);
-        for (axis, (n, _)) in &self.dense {
-            shapes.set(*axis, *n);
+        for (axis, (length, _)) in &self.dense {
+            shapes.set(*axis, *length);
         }
         for (axis, (lengths, _)) in &self.ragged {
             let mut offsets = vec![0];
-            for n in lengths {
-                offsets.push(offsets[offsets.len() - 1] + n.unwrap_or(0));
+            for length in lengths {
+                offsets.push(offsets[offsets.len() - 1] + length.unwrap_or(0));
             }
             shapes.set_ragged(*axis, self.graph.axis(*axis).parents.clone(), offsets);
         }
+
         // Without any rows, no list along the ragged axis was met.
         for (i, axis) in self.graph.axes.iter().enumerate() {
             let id = AxisId(i as u32);
-            let empty = axis.parents.iter().any(|p| self.dense.get(p).is_some_and(|(n, _)| *n == 0));
-            if matches!(axis.size, AxisSize::Ragged(_)) && empty && !shapes.contains(id) {
+            let has_no_rows =
+                axis.parents.iter().any(|parent| self.dense.get(parent).is_some_and(|(length, _)| *length == 0));
+            if matches!(axis.size, AxisSize::Ragged(_)) && has_no_rows && !shapes.contains(id) {
                 shapes.set_ragged(id, axis.parents.clone(), vec![0]);
             }
         }
@@ -140,82 +160,82 @@ impl AxisLengths<'_> {
 struct StorageIndex<'s> {
     axes: &'s [AxisId],
     shapes: &'s Shapes,
-    own: Vec<AxisId>,
+    dims: Vec<AxisId>,
     sizes: Vec<i64>,
 }
 
 impl<'s> StorageIndex<'s> {
     fn new(axes: &'s [AxisId], shapes: &'s Shapes) -> Result<Self> {
-        Ok(StorageIndex { axes, shapes, own: dims(axes, shapes), sizes: storage(axes, shapes)? })
+        Ok(StorageIndex { axes, shapes, dims: dims(axes, shapes), sizes: storage(axes, shapes)? })
     }
 
-    fn coordinate(&self, axis: &AxisId, at: &[usize]) -> usize {
+    fn coordinate(&self, axis: &AxisId, coordinates: &[usize]) -> usize {
         let k = self.axes.iter().position(|a| a == axis);
-        k.and_then(|k| at.get(k)).copied().unwrap_or(0)
+        k.and_then(|k| coordinates.get(k)).copied().unwrap_or(0)
     }
 
     /// The row of the ragged axis that the outer coordinates name.
-    fn row(&self, parents: &[AxisId], at: &[usize]) -> Result<usize> {
+    fn row(&self, parents: &[AxisId], coordinates: &[usize]) -> Result<usize> {
         let mut row = 0;
         for parent in parents {
-            row = row * self.shapes.length(*parent)? + self.coordinate(parent, at);
+            row = row * self.shapes.length(*parent)? + self.coordinate(parent, coordinates);
         }
         Ok(row)
     }
 
     /// The length of the list at the outer coordinates.
-    fn length(&self, at: &[usize]) -> Result<usize> {
-        let axis = self.axes[at.len()];
+    fn length(&self, coordinates: &[usize]) -> Result<usize> {
+        let axis = self.axes[coordinates.len()];
         match self.shapes.ragged(axis) {
             None => self.shapes.length(axis),
             Some(ragged) => {
-                let row = self.row(&ragged.parents, at)?;
+                let row = self.row(&ragged.parents, coordinates)?;
                 Ok(ragged.offsets[row + 1] - ragged.offsets[row])
             }
         }
     }
 
-    fn position(&self, at: &[usize]) -> Result<usize> {
+    fn position(&self, coordinates: &[usize]) -> Result<usize> {
         let mut position = 0;
-        for (axis, size) in self.own.iter().zip(&self.sizes) {
-            position = position * *size as usize + self.coordinate(axis, at);
+        for (axis, size) in self.dims.iter().zip(&self.sizes) {
+            position = position * *size as usize + self.coordinate(axis, coordinates);
         }
         if let Some((axis, ragged)) = ragged_of(self.axes, self.shapes) {
-            let row = self.row(&ragged.parents, at)?;
-            let token = ragged.offsets[row] + self.coordinate(&axis, at);
+            let row = self.row(&ragged.parents, coordinates)?;
+            let token = ragged.offsets[row] + self.coordinate(&axis, coordinates);
             position = position * ragged.tokens() + token;
         }
         Ok(position)
     }
 
-    fn nest(&self, items: &[Json], at: &mut Vec<usize>) -> Result<Json> {
-        if at.len() == self.axes.len() {
-            return Ok(items[self.position(at)?].clone());
+    fn nest(&self, items: &[Json], coordinates: &mut Vec<usize>) -> Result<Json> {
+        if coordinates.len() == self.axes.len() {
+            return Ok(items[self.position(coordinates)?].clone());
         }
         let mut list = Vec::new();
-        for i in 0..self.length(at)? {
-            at.push(i);
-            list.push(self.nest(items, at)?);
-            at.pop();
+        for i in 0..self.length(coordinates)? {
+            coordinates.push(i);
+            list.push(self.nest(items, coordinates)?);
+            coordinates.pop();
         }
         Ok(Json::Array(list))
     }
 
-    /// Leaves in storage order.
-    fn leaves<'j>(
+    /// Writes each leaf, with its coordinates, to its storage position in `out`.
+    fn collect_leaves<'j>(
         &self,
         json: &'j Json,
-        at: &mut Vec<usize>,
+        coordinates: &mut Vec<usize>,
         out: &mut [Option<(&'j Json, Vec<usize>)>],
     ) -> Result<()> {
-        if at.len() == self.axes.len() {
-            out[self.position(at)?] = Some((json, at.clone()));
+        if coordinates.len() == self.axes.len() {
+            out[self.position(coordinates)?] = Some((json, coordinates.clone()));
             return Ok(());
         }
         for (i, item) in json.as_array().into_iter().flatten().enumerate() {
-            at.push(i);
-            self.leaves(item, at, out)?;
-            at.pop();
+            coordinates.push(i);
+            self.collect_leaves(item, coordinates, out)?;
+            coordinates.pop();
         }
         Ok(())
     }
@@ -223,7 +243,8 @@ impl<'s> StorageIndex<'s> {
 
 fn value(name: &str, json: &Json, ty: &Type, shapes: &Shapes) -> Result<Value> {
     let mut leaves = vec![None; numel(&ty.axes, shapes)?];
-    StorageIndex::new(&ty.axes, shapes)?.leaves(json, &mut Vec::new(), &mut leaves)?;
+    StorageIndex::new(&ty.axes, shapes)?.collect_leaves(json, &mut Vec::new(), &mut leaves)?;
+
     let expected = match ty.elem {
         Elem::Float | Elem::Int => "a number",
         Elem::Bool => "true or false",
@@ -231,12 +252,14 @@ fn value(name: &str, json: &Json, ty: &Type, shapes: &Shapes) -> Result<Value> {
         Elem::Chat => "a list of {role, content}",
         other => other.name(),
     };
+
     let mut scalars = vec![];
     for leaf in leaves {
-        let (json, at) = leaf.ok_or_else(|| Fault::new(format!("`{name}` lacks elements")))?;
+        let (json, coordinates) = leaf.ok_or_else(|| Fault::new(format!("`{name}` lacks elements")))?;
         scalars.push(scalar(json, ty.elem).ok_or_else(|| {
-            let (place, found) = (path(name, at.into_iter()), describe(json));
-            Fault::new(format!("`{place}` is {found}; expected {expected}"))
+            let location = path(name, coordinates.into_iter());
+            let actual = describe(json);
+            Fault::new(format!("`{location}` is {actual}; expected {expected}"))
         })?);
     }
     Value::from_scalars(ty.axes.clone(), ty.elem, scalars, shapes)
@@ -263,8 +286,8 @@ fn scalar(json: &Json, elem: Elem) -> Option<Scalar> {
     fits.then(|| Scalar::Json(Arc::new(json.clone())))
 }
 
-fn path(name: &str, at: impl Iterator<Item = usize>) -> String {
-    at.fold(name.to_string(), |p, i| format!("{p}[{i}]"))
+fn path(name: &str, coordinates: impl Iterator<Item = usize>) -> String {
+    coordinates.fold(name.to_string(), |p, i| format!("{p}[{i}]"))
 }
 
 fn describe(json: &Json) -> String {

@@ -45,13 +45,15 @@ pub fn run(request: &EvalRequest) -> Result<Json> {
     if !request.grad.is_empty() {
         require_number(graph, request.root)?;
     }
-    let leaves = request.grad.iter().map(|id| leaf(&mut env, *id, graph)).collect::<Result<Vec<_>>>()?;
+
+    let leaves = request.grad.iter().map(|id| make_leaf(&mut env, *id, graph)).collect::<Result<Vec<_>>>()?;
     let value = expr::eval_kept(graph, request.root, &mut env)?;
     let ty = &graph.expr(request.root).ty;
     let mut answer = json!({ "value": write(&value, ty.elem, &env.shapes)? });
+
     let mut gradients = Map::new();
-    let found = gradients_by(&value, &leaves)?;
-    for (id, gradient) in request.grad.iter().zip(&found) {
+    let tensors = gradients_by(&value, &leaves)?;
+    for (id, gradient) in request.grad.iter().zip(&tensors) {
         let input = graph.value(*id);
         let gradient = Value::num(input.ty.axes.clone(), gradient);
         let gradient = write(&gradient, Elem::Float, &env.shapes)?;
@@ -67,8 +69,8 @@ pub fn run(request: &EvalRequest) -> Result<Json> {
 
 fn require_number(graph: &Graph, root: ExprRef) -> Result<()> {
     let expr = graph.expr(root);
-    let is = graph.show_type(&expr.ty);
-    let message = format!("a gradient needs a scalar, and this is {is}");
+    let type_name = graph.show_type(&expr.ty);
+    let message = format!("a gradient needs a scalar, and this is {type_name}");
     let help = match expr.ty.elem {
         Elem::Float | Elem::Int if expr.ty.axes.is_empty() => return Ok(()),
         Elem::Float | Elem::Int => "reduce it first, as in `mean(…)` or `sum(…)`",
@@ -78,12 +80,12 @@ fn require_number(graph: &Graph, root: ExprRef) -> Result<()> {
     Err(Fault::new(message).at(expr.span).help(help))
 }
 
-fn leaf(env: &mut Env, id: ValueId, graph: &Graph) -> Result<Tensor> {
+fn make_leaf(env: &mut Env, id: ValueId, graph: &Graph) -> Result<Tensor> {
     let name = &graph.value(id).name;
-    match env.values.get_mut(&id).map(|v| &mut v.data) {
-        Some(Data::Num(t)) => {
-            *t = t.f_set_requires_grad(true)?;
-            Ok(t.shallow_clone())
+    match env.values.get_mut(&id).map(|value| &mut value.data) {
+        Some(Data::Num(tensor)) => {
+            *tensor = tensor.f_set_requires_grad(true)?;
+            Ok(tensor.shallow_clone())
         }
         Some(other) => {
             Err(Fault::new(format!("`{name}` holds {}, so there is no gradient with respect to it", other.kind())))
@@ -94,12 +96,13 @@ fn leaf(env: &mut Env, id: ValueId, graph: &Graph) -> Result<Tensor> {
 
 /// The value's gradient with respect to every leaf; 0 for a leaf it does not depend on.
 fn gradients_by(value: &Value, leaves: &[Tensor]) -> Result<Vec<Tensor>> {
-    let mut found = match &value.data {
-        Data::Num(t) if t.requires_grad() => Tensor::f_run_backward(&[t], leaves, false, false)?,
+    let gradients = match &value.data {
+        Data::Num(tensor) if tensor.requires_grad() => Tensor::f_run_backward(&[tensor], leaves, false, false)?,
         _ => vec![],
-    }
-    .into_iter();
-    let or_zero = |leaf: &Tensor| match found.next().filter(Tensor::defined) {
+    };
+    let mut gradients = gradients.into_iter();
+
+    let or_zero = |leaf: &Tensor| match gradients.next().filter(Tensor::defined) {
         Some(gradient) => Ok(gradient),
         None => Ok(leaf.f_zeros_like()?.f_detach()?),
     };

@@ -15,67 +15,69 @@ pub type Demand = HashMap<ValueId, Vec<bool>>;
 
 /// The masks over `rows` of all values that `roots` read. Subsets must be known by now.
 pub fn demand(graph: &Graph, roots: &[ExprRef], rows: AxisId, shapes: &Shapes) -> Result<Demand> {
-    let masks = RowMasks { graph, rows, shapes, all: vec![true; shapes.length(rows)?] };
-    let len = roots.iter().map(|r| r.0 as usize + 1).max().unwrap_or(0);
+    let masks = RowMasks { graph, rows, shapes, all_rows: vec![true; shapes.length(rows)?] };
+    let len = roots.iter().map(|root| root.0 as usize + 1).max().unwrap_or(0);
     let mut needed: Vec<Option<Vec<bool>>> = vec![None; len];
     for root in roots {
         needed[root.0 as usize] = Some(masks.members(&graph.expr(*root).ty));
     }
-    let mut found = Demand::new();
-    // Operands precede their users.
+
+    let mut by_value = Demand::new();
+    // Operands precede their users, so a mask is complete when this reverse pass reaches it.
     for i in (0..len).rev() {
-        let Some(own) = needed[i].take() else {
+        let Some(demanded) = needed[i].take() else {
             continue;
         };
-        let e = ExprRef(i as u32);
-        if let Op::Value(value) = graph.expr(e).op
-            && masks.row_axis(&graph.expr(e).ty).is_some()
+        let id = ExprRef(i as u32);
+        if let Op::Value(value) = graph.expr(id).op
+            && masks.row_axis(&graph.expr(id).ty).is_some()
         {
-            add(found.entry(value).or_default(), &own);
+            union_into(by_value.entry(value).or_default(), &demanded);
         }
-        for (arg, rows) in masks.operands(e, &own) {
-            add(needed[arg.0 as usize].get_or_insert_default(), &rows);
+        for (arg, rows) in masks.operands(id, &demanded) {
+            union_into(needed[arg.0 as usize].get_or_insert_default(), &rows);
         }
     }
-    Ok(found)
+    Ok(by_value)
 }
 
-fn add(all: &mut Vec<bool>, more: &[bool]) {
-    all.resize(more.len(), false);
-    all.iter_mut().zip(more).for_each(|(a, b)| *a |= *b);
+fn union_into(mask: &mut Vec<bool>, more: &[bool]) {
+    mask.resize(more.len(), false);
+    mask.iter_mut().zip(more).for_each(|(a, b)| *a |= *b);
 }
 
 struct RowMasks<'a> {
     graph: &'a Graph,
     rows: AxisId,
     shapes: &'a Shapes,
-    all: Vec<bool>,
+    all_rows: Vec<bool>,
 }
 
 impl RowMasks<'_> {
-    /// The operands of an expression and the rows each is read at, where `own` of its rows are read.
-    fn operands(&self, e: ExprRef, own: &[bool]) -> Vec<(ExprRef, Vec<bool>)> {
-        let expr = self.graph.expr(e);
-        let apart = match expr.op {
+    /// The operands of an expression, each with the rows at which it is read when the expression is read at `demanded`.
+    fn operands(&self, id: ExprRef, demanded: &[bool]) -> Vec<(ExprRef, Vec<bool>)> {
+        let expr = self.graph.expr(id);
+        let keeps_rows_apart = match expr.op {
             Op::Top { into, .. } if self.shapes.part(into).is_some() => true,
             Op::Pick(axis) | Op::Top { axis, .. } => self.graph.origin(axis) != self.rows,
             Op::Keyed { ref axes, .. } => axes.iter().all(|a| self.graph.origin(*a) != self.rows),
             _ => true,
         };
-        let count = match expr.op {
+        let read_operands = match expr.op {
             // The condition has been read already.
             Op::Restrict(_) => 1,
             _ => expr.args.len(),
         };
-        let row_by_row = apart && self.row_axis(&expr.ty).is_some();
+
+        let row_by_row = keeps_rows_apart && self.row_axis(&expr.ty).is_some();
         let rows_of = |arg: &ExprRef| {
             let mut rows = self.members(&self.graph.expr(*arg).ty);
             if row_by_row && self.row_axis(&self.graph.expr(*arg).ty).is_some() {
-                rows.iter_mut().zip(own).for_each(|(r, own)| *r &= *own);
+                rows.iter_mut().zip(demanded).for_each(|(is_read, is_demanded)| *is_read &= *is_demanded);
             }
             (*arg, rows)
         };
-        expr.args.iter().take(count).map(rows_of).collect()
+        expr.args.iter().take(read_operands).map(rows_of).collect()
     }
 
     fn row_axis(&self, ty: &Type) -> Option<AxisId> {
@@ -90,9 +92,10 @@ impl RowMasks<'_> {
             .filter(|axis| *axis != self.rows)
             .and_then(|axis| self.shapes.positions(axis, self.rows).ok());
         let Some(positions) = positions else {
-            return self.all.clone();
+            return self.all_rows.clone();
         };
-        let mut rows = vec![false; self.all.len()];
+
+        let mut rows = vec![false; self.all_rows.len()];
         for position in positions {
             rows[position] = true;
         }

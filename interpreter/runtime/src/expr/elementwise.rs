@@ -17,13 +17,14 @@ pub(super) fn gives_bool(op: Binary) -> bool {
 pub(super) fn apply(op: &Op, args: &[&Value], axes: &[AxisId], shapes: &Shapes) -> Result<Value> {
     let operand = |i: usize| -> Result<&Value> { args.get(i).copied().ok_or_else(|| super::missing_operand(i)) };
     let tensor = |i: usize| -> Result<Tensor> {
-        let v = operand(i)?;
-        align_tensor(&v.tensor()?, &v.axes, axes, shapes)
+        let value = operand(i)?;
+        align_tensor(&value.tensor()?, &value.axes, axes, shapes)
     };
     let flags = |i: usize| -> Result<Tensor> {
-        let v = operand(i)?;
-        align_tensor(v.flags()?, &v.axes, axes, shapes)
+        let value = operand(i)?;
+        align_tensor(value.flags()?, &value.axes, axes, shapes)
     };
+
     let mut data = match op {
         Op::Unary(Unary::Not) => Data::Bool(flags(0)?.f_logical_not()?),
         Op::Unary(Unary::IsScored) => Data::Bool(unary(Unary::IsScored, &tensor(0)?)?),
@@ -45,9 +46,10 @@ pub(super) fn apply(op: &Op, args: &[&Value], axes: &[AxisId], shapes: &Shapes) 
         },
         _ => return Err(Fault::internal("the operation is not element-wise")),
     };
+
     // The operands' axes together may be fewer than the result's, as for a constant.
-    if let Data::Num(t) | Data::Bool(t) = &mut data {
-        *t = t.f_expand(storage(axes, shapes)?, false)?;
+    if let Data::Num(result) | Data::Bool(result) = &mut data {
+        *result = result.f_expand(storage(axes, shapes)?, false)?;
     }
     Ok(Value::new(axes.to_vec(), data))
 }
@@ -117,7 +119,8 @@ fn compare_texts(op: Binary, a: &Value, b: &Value, axes: &[AxisId], shapes: &Sha
 
 fn select_items(condition: &Value, yes: &Value, no: &Value, axes: &[AxisId], shapes: &Shapes) -> Result<Value> {
     let condition = to_bools(align(condition, axes, shapes)?.flags()?)?;
-    let (yes, no) = (align(yes, axes, shapes)?, align(no, axes, shapes)?);
+    let yes = align(yes, axes, shapes)?;
+    let no = align(no, axes, shapes)?;
     let data = match (&yes.data, &no.data) {
         (Data::Text(a), Data::Text(b)) => Data::Text(choose(&condition, a, b)),
         (Data::Chat(a), Data::Chat(b)) => Data::Chat(choose(&condition, a, b)),
@@ -130,5 +133,9 @@ fn select_items(condition: &Value, yes: &Value, no: &Value, axes: &[AxisId], sha
 }
 
 fn choose<T: Clone>(condition: &[bool], yes: &[T], no: &[T]) -> Vec<T> {
-    condition.iter().zip(yes.iter().zip(no)).map(|(c, (y, n))| if *c { y.clone() } else { n.clone() }).collect()
+    condition
+        .iter()
+        .zip(yes.iter().zip(no))
+        .map(|(holds, (if_true, if_false))| if *holds { if_true.clone() } else { if_false.clone() })
+        .collect()
 }

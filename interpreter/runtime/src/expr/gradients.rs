@@ -17,7 +17,7 @@ const MAX_PASSES: usize = 200;
 /// A loss with its gradients.
 pub(crate) struct LeafGradients {
     pub loss: f64,
-    /// The gradient at each leaf; none at one that is no number in the loss.
+    /// The gradient at each leaf; none if the leaf is not a numeric part of the loss.
     pub at_leaves: Vec<Option<Value>>,
     shapes: Shapes,
 }

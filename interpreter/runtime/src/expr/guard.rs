@@ -14,8 +14,8 @@ use super::{Evaluation, elementwise};
 use crate::fault::{Fault, Result};
 use crate::value::{Data, Value, align};
 
-/// Nesting depth up to which each `if` is guarded separately; deeper, an
-/// inner `if` is an operand like any other. It bounds the work on shared branches.
+/// Nesting depth up to which each `if` is guarded separately. A deeper `if` is treated as an ordinary operand, which
+/// bounds the work on shared branches.
 const MAX_DEPTH: usize = 4;
 
 /// The elements a branch is taken for.
@@ -26,21 +26,23 @@ struct Mask<'a> {
 }
 
 impl Evaluation<'_> {
-    pub(super) fn select(&self, e: ExprRef) -> Result<Value> {
-        let expr = self.graph.expr(e);
+    pub(super) fn select(&self, id: ExprRef) -> Result<Value> {
+        let expr = self.graph.expr(id);
         let shapes = &self.shapes;
         let [condition, yes, no] = expr.args.as_slice() else {
             return Err(Fault::internal("`if` does not have three operands"));
         };
         let axes = &expr.ty.axes;
-        if !self.live[e.0 as usize] {
+        if !self.live[id.0 as usize] {
             let args = [self.value(*condition), self.value(*yes), self.value(*no)];
             return elementwise::apply(&Op::Select, &args, axes, shapes);
         }
+
         let condition = align(self.value(*condition), axes, shapes)?;
         let taken = condition.flags()?;
         let untaken = taken.f_logical_not()?;
-        let (yes, no) = (self.where_taken(*yes, taken, axes)?, self.where_taken(*no, &untaken, axes)?);
+        let yes = self.where_taken(*yes, taken, axes)?;
+        let no = self.where_taken(*no, &untaken, axes)?;
         elementwise::apply(&Op::Select, &[&condition, &yes, &no], axes, shapes)
     }
 
@@ -54,59 +56,64 @@ impl Evaluation<'_> {
         if !self.live[root.0 as usize] {
             return Ok(self.value(root).clone());
         }
+
+        // The cone is the element-wise part of the branch, from its root down.
         let mut cone = BTreeSet::new();
         let mut stack = vec![root];
-        while let Some(e) = stack.pop() {
-            if self.inside(e, mask) && cone.insert(e) {
-                let args = &self.graph.expr(e).args;
+        while let Some(id) = stack.pop() {
+            if self.is_recomputed(id, mask) && cone.insert(id) {
+                let args = &self.graph.expr(id).args;
                 // The branches of an inner `if` are computed under its own masks.
-                if self.graph.expr(e).op != Op::Select {
+                if self.graph.expr(id).op != Op::Select {
                     stack.extend(args);
                 }
             }
         }
-        let mut done: HashMap<ExprRef, Value> = HashMap::new();
-        for e in cone {
-            let value = self.in_cone(e, mask, &done).map_err(|fault| fault.at(self.graph.expr(e).span))?;
-            done.insert(e, value);
+
+        let mut recomputed: HashMap<ExprRef, Value> = HashMap::new();
+        for id in cone {
+            let value = self.recompute(id, mask, &recomputed).map_err(|fault| fault.at(self.graph.expr(id).span))?;
+            recomputed.insert(id, value);
         }
-        match done.remove(&root) {
+        match recomputed.remove(&root) {
             Some(value) => Ok(value),
             None => self.masked(root, mask),
         }
     }
 
     /// Whether the expression is computed again under the mask.
-    fn inside(&self, e: ExprRef, mask: &Mask) -> bool {
-        self.live[e.0 as usize]
-            && !self.leaves.contains(&e)
-            && match self.graph.expr(e).op {
+    fn is_recomputed(&self, id: ExprRef, mask: &Mask) -> bool {
+        self.live[id.0 as usize]
+            && !self.leaves.contains(&id)
+            && match self.graph.expr(id).op {
                 Op::Unary(_) | Op::Binary(_) | Op::Clamp => true,
                 Op::Select => mask.depth < MAX_DEPTH,
                 _ => false,
             }
     }
 
-    fn in_cone(&self, e: ExprRef, mask: &Mask, done: &HashMap<ExprRef, Value>) -> Result<Value> {
-        let expr = self.graph.expr(e);
+    /// Computes one operation again, from `recomputed` operands or else from masked ones.
+    fn recompute(&self, id: ExprRef, mask: &Mask, recomputed: &HashMap<ExprRef, Value>) -> Result<Value> {
+        let expr = self.graph.expr(id);
         let shapes = &self.shapes;
         if let (Op::Select, [condition, yes, no]) = (&expr.op, expr.args.as_slice()) {
             let condition = align(self.value(*condition), mask.axes, shapes)?;
-            let here = condition.flags()?;
-            let branch = |e: ExprRef, here: &Tensor| {
-                let inner = Mask { taken: &mask.taken.f_logical_and(here)?, axes: mask.axes, depth: mask.depth + 1 };
-                self.guarded(e, &inner)
+            let holds = condition.flags()?;
+            let branch = |id: ExprRef, holds: &Tensor| {
+                let inner = Mask { taken: &mask.taken.f_logical_and(holds)?, axes: mask.axes, depth: mask.depth + 1 };
+                self.guarded(id, &inner)
             };
-            let yes = branch(*yes, here)?;
-            let no = branch(*no, &here.f_logical_not()?)?;
+            let yes = branch(*yes, holds)?;
+            let no = branch(*no, &holds.f_logical_not()?)?;
             return elementwise::apply(&expr.op, &[&condition, &yes, &no], mask.axes, shapes);
         }
+
         let args = expr
             .args
             .iter()
-            .map(|a| match done.get(a) {
+            .map(|arg| match recomputed.get(arg) {
                 Some(value) => Ok(value.clone()),
-                None => self.masked(*a, mask),
+                None => self.masked(*arg, mask),
             })
             .collect::<Result<Vec<_>>>()?;
         let args: Vec<&Value> = args.iter().collect();
@@ -114,15 +121,16 @@ impl Evaluation<'_> {
     }
 
     /// An operand's value, detached where the mask is false.
-    fn masked(&self, e: ExprRef, mask: &Mask) -> Result<Value> {
-        let value = self.value(e);
-        if !self.live[e.0 as usize] {
+    fn masked(&self, id: ExprRef, mask: &Mask) -> Result<Value> {
+        let value = self.value(id);
+        if !self.live[id.0 as usize] {
             return Ok(value.clone());
         }
+
         // Broadcast first, so that each use of an element is masked separately.
         let mut value = align(value, mask.axes, &self.shapes)?;
-        if let Data::Num(t) = &value.data {
-            value.data = Data::Num(t.f_where_self(mask.taken, &t.f_detach()?)?);
+        if let Data::Num(tensor) = &value.data {
+            value.data = Data::Num(tensor.f_where_self(mask.taken, &tensor.f_detach()?)?);
         }
         Ok(value)
     }

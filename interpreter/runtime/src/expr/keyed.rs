@@ -15,9 +15,19 @@ struct Statistics {
     count: f64,
     sum: f64,
     mean: f64,
+    /// The sum of squared deviations from the mean.
     squares: f64,
     min: f64,
     max: f64,
+}
+
+/// An element in the sort by segment and key.
+struct KeyedElement {
+    /// The flat index over the axes that are not reduced.
+    segment: u32,
+    key: f64,
+    /// The position in storage order.
+    index: u32,
 }
 
 /// Evaluates [`rlhf_graph::Op::Keyed`] over `axes`. Collective; tokens are all-gathered if it compares several responses.
@@ -30,33 +40,49 @@ pub(super) fn reduce(
     nones: Nones,
 ) -> Result<Value> {
     let x = Value::num(x.axes.clone(), &if op == Reduce::Count { present(x)? } else { x.tensor()? });
-    let (mut x, mut key, mut whole) =
-        (align(&x, axes, shapes)?, align(&keys(key, shapes)?, axes, shapes)?, shapes.clone());
+    let mut x = align(&x, axes, shapes)?;
+    let mut key = align(&keys(key, shapes)?, axes, shapes)?;
+    let mut whole = shapes.clone();
+
     let gathered = shapes.sharded(axes).filter(|tokens| tokens.parents.iter().any(|a| along.contains(a)));
     if gathered.is_some() {
         (x, whole) = with_all_tokens(&x, shapes, None)?;
         (key, _) = with_all_tokens(&key, shapes, None)?;
     }
+
     let kept = Vec::from_iter(axes.iter().copied().filter(|a| !along.contains(a)));
-    let (x, key, segment) = (x.numbers()?, key.numbers()?, segments(&kept, axes, &whole)?);
-    let mut order =
-        Vec::from_iter((0..x.len()).filter(|i| !key[*i].is_nan()).map(|i| (segment[i] as u32, key[i], i as u32)));
-    order.sort_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)));
+    let x = x.numbers()?;
+    let key = key.numbers()?;
+    let segment = segments(&kept, axes, &whole)?;
+    let element = |i: usize| KeyedElement { segment: segment[i] as u32, key: key[i], index: i as u32 };
+    let mut order = Vec::from_iter((0..x.len()).filter(|i| !key[*i].is_nan()).map(element));
+    order.sort_by(|a, b| a.segment.cmp(&b.segment).then(a.key.total_cmp(&b.key)));
+
     let mut results = vec![Statistics::default().result(op, biased); x.len()];
-    for segment in order.chunk_by(|a, b| a.0 == b.0) {
+    for segment in order.chunk_by(|a, b| a.segment == b.segment) {
         let mut statistics = Statistics::default();
-        for equal in segment.chunk_by(|a, b| a.1 == b.1) {
+        for equal in segment.chunk_by(|a, b| a.key == b.key) {
             if matching == KeyMatch::Equal {
                 statistics = Statistics::default();
             }
-            let elements = equal.iter().map(|(.., i)| x[*i as usize]);
-            elements.filter(|x| nones == Nones::Propagated || !x.is_nan()).for_each(|x| statistics.add(x));
-            equal.iter().for_each(|(.., i)| results[*i as usize] = statistics.result(op, biased));
+            for element in equal {
+                let number = x[element.index as usize];
+                if nones == Nones::Propagated || !number.is_nan() {
+                    statistics.add(number);
+                }
+            }
+            for element in equal {
+                results[element.index as usize] = statistics.result(op, biased);
+            }
         }
     }
+
     let mut results = Value::from_f64(axes.to_vec(), &results, &whole)?.tensor()?;
-    if let Some((own, all)) = gathered.zip(axes.last().and_then(|a| whole.ragged(*a))) {
-        let held = own.lengths().into_iter().zip(&all.offsets).map(|(length, start)| *start..start + length);
+
+    // If tokens were gathered, each rank keeps only the results at its own tokens.
+    if let Some((local_axis, whole_axis)) = gathered.zip(axes.last().and_then(|a| whole.ragged(*a))) {
+        let held =
+            local_axis.lengths().into_iter().zip(&whole_axis.offsets).map(|(length, start)| *start..start + length);
         results = results.f_index_select(-1, &row_index(held, Device::Cpu))?;
     }
     Ok(match op {
@@ -68,10 +94,10 @@ pub(super) fn reduce(
 /// Keys as numbers. A text becomes a 62-bit hash on its holder, so that no text is gathered. Collective.
 pub fn keys(key: &Value, shapes: &Shapes) -> Result<Value> {
     match &key.data {
-        Data::Sharded(own) => {
-            keys(&Value::new(key.axes.clone(), own.items.clone()), shapes)?.of_holders(own.holders.clone(), shapes)
-        }
+        Data::Sharded(sharded) => keys(&Value::new(key.axes.clone(), sharded.items.clone()), shapes)?
+            .of_holders(sharded.holders.clone(), shapes),
         Data::Text(texts) => {
+            // These bits are always those of a positive, normal f64.
             let hashes = texts.iter().map(|text| {
                 text.as_deref().map_or(f64::NAN, |text| f64::from_bits((philox::hash(text) >> 2) + (1 << 52)))
             });
@@ -95,6 +121,7 @@ impl Statistics {
         } else if x > self.max {
             self.max = x;
         }
+
         let offset = x - self.mean;
         self.count += 1.0;
         self.sum += x;

@@ -101,20 +101,21 @@ impl Env {
         }
 
         for expr in &graph.exprs {
-            let (part, of) = match expr.op {
+            let (part, parent) = match expr.op {
                 Op::Restrict(part) => (part, graph.axis(part).of.unwrap_or(part)),
                 Op::Top { axis, into } => (into, axis),
                 _ => continue,
             };
+
             let by = *expr.args.get(1).ok_or_else(|| missing_operand(1))?;
-            let is_per_row = graph.expr(by).ty.axes == [of];
+            let is_per_row = graph.expr(by).ty.axes == [parent];
             if is_per_row && self.shapes.part(part).is_none() && self.knows(graph, by) {
                 let by = eval(graph, by, self)?;
                 let kept = match expr.op {
                     Op::Restrict(_) => choose::kept(graph, part, &by)?,
-                    _ => choose::largest(graph, (of, part), &by, &self.shapes)?,
+                    _ => choose::largest(graph, (parent, part), &by, &self.shapes)?,
                 };
-                self.shapes.set_part(part, of, kept);
+                self.shapes.set_part(part, parent, kept);
             }
         }
         Ok(())
@@ -134,41 +135,42 @@ impl Env {
 
 /// An expression and all its subexpressions, operands first.
 pub(crate) fn subexpressions(graph: &Graph, root: ExprRef) -> BTreeSet<ExprRef> {
-    let (mut found, mut open) = (BTreeSet::new(), vec![root]);
-    while let Some(e) = open.pop() {
-        if found.insert(e) {
-            open.extend(&graph.expr(e).args);
+    let mut visited = BTreeSet::new();
+    let mut pending = vec![root];
+    while let Some(id) = pending.pop() {
+        if visited.insert(id) {
+            pending.extend(&graph.expr(id).args);
         }
     }
-    found
+    visited
 }
 
 /// The values that an expression reads.
 pub(crate) fn values_read(graph: &Graph, root: ExprRef) -> impl Iterator<Item = ValueId> {
     let parts = subexpressions(graph, root).into_iter();
-    parts.filter_map(|e| match graph.expr(e).op {
+    parts.filter_map(|id| match graph.expr(id).op {
         Op::Value(value) => Some(value),
         _ => None,
     })
 }
 
-/// Whether the none of an unscored response can reach an expression. It passes through no condition.
+/// Whether an expression can be none because a response is unscored. None does not propagate through booleans.
 pub(crate) fn reads_score(graph: &Graph, root: ExprRef) -> bool {
     let mut seen = BTreeSet::new();
-    let mut open = vec![root];
-    while let Some(id) = open.pop() {
+    let mut pending = vec![root];
+    while let Some(id) = pending.pop() {
         let expr = graph.expr(id);
         if expr.ty.elem == Elem::Bool || !seen.insert(id) {
             continue;
         }
-        open.extend(&expr.args);
+        pending.extend(&expr.args);
 
         let Op::Value(value) = expr.op else { continue };
         match graph.node_of(value).map(|node| &graph.dag.node(node).kind) {
             Some(NodeKind::Reward { reward, .. }) if graph.rewards[reward.0 as usize].may_leave_unscored() => {
                 return true;
             }
-            Some(NodeKind::Map { expr, .. }) => open.push(*expr),
+            Some(NodeKind::Map { expr, .. }) => pending.push(*expr),
             _ => {}
         }
     }
@@ -182,22 +184,23 @@ pub fn eval(graph: &Graph, root: ExprRef, env: &Env) -> Result<Value> {
 
 /// [`eval`], but texts stay with their holders.
 pub fn eval_sharded(graph: &Graph, root: ExprRef, env: &Env) -> Result<Value> {
-    Ok(evaluated(graph, root, env)?.0)
+    Ok(eval_with_shapes(graph, root, env)?.0)
 }
 
 /// Evaluates an expression whose value is stored, and adds the axes made by its selections to `env`.
 pub fn eval_kept(graph: &Graph, root: ExprRef, env: &mut Env) -> Result<Value> {
-    let (value, shapes) = evaluated(graph, root, env)?;
+    let (value, shapes) = eval_with_shapes(graph, root, env)?;
     env.shapes = shapes;
     Ok(value)
 }
 
-fn evaluated(graph: &Graph, root: ExprRef, env: &Env) -> Result<(Value, Shapes)> {
+fn eval_with_shapes(graph: &Graph, root: ExprRef, env: &Env) -> Result<(Value, Shapes)> {
     let mut evaluation = Evaluation::new(graph, env, &[root], &HashMap::new());
     evaluation.run()?;
+
     let expr = graph.expr(root);
     let value = align(evaluation.value(root), &expr.ty.axes, &evaluation.shapes);
-    Ok((value.map_err(|f| f.at(expr.span))?, evaluation.shapes))
+    Ok((value.map_err(|fault| fault.at(expr.span))?, evaluation.shapes))
 }
 
 struct Evaluation<'a> {
@@ -209,6 +212,7 @@ struct Evaluation<'a> {
     needed: Vec<bool>,
     /// True where a gradient can flow through the expression to a leaf.
     live: Vec<bool>,
+    /// The value of each expression that has been computed.
     memo: Vec<Option<Value>>,
     /// Expressions whose values are replaced by autograd leaves, at which gradients stop.
     leaves: Vec<ExprRef>,
@@ -222,9 +226,9 @@ enum LeafValues {
 }
 
 impl<'a> Evaluation<'a> {
-    /// Expressions that are `given` are not computed, nor are their operands for them.
+    /// Prepares to compute `roots`. Expressions that are `given` take those values, so their operands are not needed.
     fn new(graph: &'a Graph, env: &'a Env, roots: &[ExprRef], given: &HashMap<ExprRef, Value>) -> Self {
-        let len = roots.iter().map(|r| r.0 as usize + 1).max().unwrap_or(0);
+        let len = roots.iter().map(|root| root.0 as usize + 1).max().unwrap_or(0);
         let mut needed = vec![false; len];
         for root in roots {
             needed[root.0 as usize] = true;
@@ -237,6 +241,7 @@ impl<'a> Evaluation<'a> {
                 }
             }
         }
+
         Evaluation {
             graph,
             env,
@@ -249,31 +254,34 @@ impl<'a> Evaluation<'a> {
         }
     }
 
-    /// Operands precede their users, so one pass in order of index suffices.
+    /// Computes all needed expressions. Operands precede their users, so one pass in order of index suffices.
     fn run(&mut self) -> Result<()> {
         for i in 0..self.memo.len() {
             if !self.needed[i] {
                 continue;
             }
-            let e = ExprRef(i as u32);
-            self.live[i] = self.is_live(e);
+            let id = ExprRef(i as u32);
+            self.live[i] = self.is_live(id);
+
             let is_absent = |arg: &ExprRef| self.memo[arg.0 as usize].is_none();
             let is_sharded = |arg: &ExprRef| self.value(*arg).sharded_items().is_some();
-            let expr = self.graph.expr(e);
+            let expr = self.graph.expr(id);
             let value = match expr.op {
-                Op::OverVocabulary(..) => self.over_vocabulary(e),
+                Op::OverVocabulary(..) => self.over_vocabulary(id),
                 // Expressions with the vocabulary axis are computed inside their reduction.
                 Op::Vocabulary(_) => continue,
                 _ if expr.args.iter().any(is_absent) => continue,
-                Op::Pick(_) | Op::Top { .. } | Op::Restrict(_) => self.chosen(e),
-                Op::Stop | Op::Regroup(_) | Op::Len(_) | Op::Keyed { .. } => self.one(e),
-                _ if expr.args.iter().any(is_sharded) => self.on_sharded(e),
-                _ => self.one(e),
+                Op::Pick(_) | Op::Top { .. } | Op::Restrict(_) => self.eval_selection(id),
+                Op::Stop | Op::Regroup(_) | Op::Len(_) | Op::Keyed { .. } => self.eval_op(id),
+                _ if expr.args.iter().any(is_sharded) => self.eval_on_holders(id),
+                _ => self.eval_op(id),
             };
+
             // A pinned expression is still computed, for the axes that its selections make.
-            let value = self.env.pinned.get(&e).cloned().map_or(value, Ok);
-            let mut value = value.map_err(|fault| fault.at(self.graph.expr(e).span))?;
-            if matches!(value.data, Data::Num(_)) && self.leaves.contains(&e) {
+            let value = self.env.pinned.get(&id).cloned().map_or(value, Ok);
+            let mut value = value.map_err(|fault| fault.at(self.graph.expr(id).span))?;
+
+            if matches!(value.data, Data::Num(_)) && self.leaves.contains(&id) {
                 let computed = align(&value, &expr.ty.axes, &self.shapes)?.tensor()?;
                 let leaf = match self.leaf_values {
                     LeafValues::Zeros => computed.f_zeros_like()?,
@@ -288,23 +296,23 @@ impl<'a> Evaluation<'a> {
     }
 
     /// The value of an expression that [`Evaluation::run`] has computed.
-    fn value(&self, e: ExprRef) -> &Value {
-        self.memo[e.0 as usize].as_ref().expect("operands precede their users")
+    fn value(&self, id: ExprRef) -> &Value {
+        self.memo[id.0 as usize].as_ref().expect("operands precede their users")
     }
 
-    fn is_live(&self, e: ExprRef) -> bool {
-        let expr = self.graph.expr(e);
+    fn is_live(&self, id: ExprRef) -> bool {
+        let expr = self.graph.expr(id);
         match &expr.op {
-            Op::Value(v) => match self.env.values.get(v).map(|v| &v.data) {
-                Some(Data::Num(t)) => t.requires_grad(),
+            Op::Value(value) => match self.env.values.get(value).map(|value| &value.data) {
+                Some(Data::Num(tensor)) => tensor.requires_grad(),
                 _ => false,
             },
-            Op::Vocabulary(_) => self.distributions(e).is_some_and(|of| of.grad.is_some()),
+            Op::Vocabulary(_) => self.distributions(id).is_some_and(|distributions| distributions.grad.is_some()),
             Op::Stop | Op::Len(_) | Op::Index(_) | Op::OnText(_) | Op::Keyed { .. } => false,
             Op::Unary(Unary::Not | Unary::IsScored) => false,
             Op::Binary(op) if elementwise::gives_bool(*op) => false,
             Op::Reduce { op: Reduce::Any | Reduce::All | Reduce::Count | Reduce::Argmax, .. } => false,
-            _ => expr.args.iter().any(|a| self.live[a.0 as usize]),
+            _ => expr.args.iter().any(|arg| self.live[arg.0 as usize]),
         }
     }
 
@@ -313,22 +321,24 @@ impl<'a> Evaluation<'a> {
         if self.env.skips_none(self.graph, reduction) { Nones::Skipped } else { Nones::Propagated }
     }
 
-    fn one(&self, e: ExprRef) -> Result<Value> {
-        let expr = self.graph.expr(e);
+    /// Computes one operation from the values of its operands.
+    fn eval_op(&self, id: ExprRef) -> Result<Value> {
+        let expr = self.graph.expr(id);
         let shapes = &self.shapes;
-        let taped = (shapes, self.env.tape.as_deref().filter(|_| self.live[e.0 as usize]));
+        let shapes_and_tape = (shapes, self.env.tape.as_deref().filter(|_| self.live[id.0 as usize]));
         let axes = &expr.ty.axes;
         let arg = |i: usize| -> Result<&Value> {
-            let e = expr.args.get(i).ok_or_else(|| missing_operand(i))?;
-            Ok(self.value(*e))
+            let id = expr.args.get(i).ok_or_else(|| missing_operand(i))?;
+            Ok(self.value(*id))
         };
-        let args = || Vec::from_iter(expr.args.iter().map(|e| self.value(*e)));
+        let args = || Vec::from_iter(expr.args.iter().map(|id| self.value(*id)));
+
         match &expr.op {
             Op::Number(x) => Ok(Value::scalar(*x)),
             Op::Bool(b) => Ok(Value::bool(vec![], &Tensor::from(*b))),
-            Op::Text(t) => Ok(Value::from_text(vec![], vec![Some(t.as_str().into())])),
-            Op::Value(v) => self.env.values.get(v).cloned().ok_or_else(|| {
-                let name = self.graph.values.get(v.0 as usize).map(|v| v.name.as_str());
+            Op::Text(text) => Ok(Value::from_text(vec![], vec![Some(text.as_str().into())])),
+            Op::Value(value) => self.env.values.get(value).cloned().ok_or_else(|| {
+                let name = self.graph.values.get(value.0 as usize).map(|value| value.name.as_str());
                 Fault::internal(format!("`{}` has not been computed yet", name.unwrap_or("a value")))
             }),
             Op::Iteration => Ok(Value::scalar(self.env.iteration)),
@@ -337,23 +347,23 @@ impl<'a> Evaluation<'a> {
                 align(&Value::bool(vec![], &Tensor::from(true)), axes, shapes)
             }
             Op::Unary(_) | Op::Binary(_) | Op::Clamp => elementwise::apply(&expr.op, &args(), axes, shapes),
-            Op::Select => self.select(e),
+            Op::Select => self.select(id),
             Op::Stop => match &arg(0)?.data {
-                Data::Num(t) => Ok(Value::num(arg(0)?.axes.clone(), &t.f_detach()?)),
+                Data::Num(tensor) => Ok(Value::num(arg(0)?.axes.clone(), &tensor.f_detach()?)),
                 _ => arg(0).cloned(),
             },
             Op::Reduce { op, axes: removed, biased } => {
                 let share = if *op == Reduce::Quantile { arg(1)?.as_f64()? } else { 0.0 };
-                reduce::reduce(arg(0)?, *op, removed, (*biased, share), axes, taped, self.nones(e))
+                reduce::reduce(arg(0)?, *op, removed, (*biased, share), axes, shapes_and_tape, self.nones(id))
             }
             Op::Keyed { op, axes: along, biased, matching } => {
-                keyed::reduce([arg(0)?, arg(1)?], (*op, *biased, *matching), along, axes, shapes, self.nones(e))
+                keyed::reduce([arg(0)?, arg(1)?], (*op, *biased, *matching), along, axes, shapes, self.nones(id))
             }
             Op::JoinAlong(_) => strings::join_along(arg(0)?, arg(1)?, axes, shapes),
             Op::Uniform(stream) => random::uniform(self.graph, *stream, self.env, axes, shapes),
             Op::Shift { axis, by } => sequence::shift(arg(0)?, arg(1)?, *axis, *by, axes, shapes),
-            Op::First(axis) => sequence::end(arg(0)?, *axis, RowEnd::First, axes, taped),
-            Op::Last(axis) => sequence::end(arg(0)?, *axis, RowEnd::Last, axes, taped),
+            Op::First(axis) => sequence::end(arg(0)?, *axis, RowEnd::First, axes, shapes_and_tape),
+            Op::Last(axis) => sequence::end(arg(0)?, *axis, RowEnd::Last, axes, shapes_and_tape),
             Op::AtLast(axis) => sequence::at_last(arg(0)?, *axis, axes, shapes),
             Op::SuffixSum(axis) => sequence::running_sum(arg(0)?, arg(1)?, *axis, RowEnd::Last, axes, shapes),
             Op::PrefixSum(axis) => sequence::running_sum(arg(0)?, arg(1)?, *axis, RowEnd::First, axes, shapes),
@@ -363,7 +373,7 @@ impl<'a> Evaluation<'a> {
             Op::Index(axis) => sequence::index(*axis, axes, shapes),
             Op::State(state) => self.env.states.get(state).cloned().ok_or_else(|| {
                 let name = self.graph.states.get(state.0 as usize);
-                let name = name.map_or("a state", |s| s.name.as_str());
+                let name = name.map_or("a state", |declared| declared.name.as_str());
                 Fault::new(format!("`{name}` has no value outside a run"))
             }),
             Op::Vocabulary(_) | Op::Likeliest(_) | Op::OverVocabulary(..) => {

@@ -17,7 +17,7 @@ use crate::value::{Data, Shapes, Value, align, restrict};
 
 /// The label of a finite element.
 const FINITE: f64 = f64::INFINITY;
-/// The label of what is none because its response has no score.
+/// The label of an element that is none because its response has no score.
 const UNSCORED: f64 = -1.0;
 
 /// The first operation at fault.
@@ -92,11 +92,14 @@ impl<'a> NonFiniteTrace<'a> {
         let Some((labels, numbers)) = self.label(root, env)? else {
             return Ok(None);
         };
+
         let labels =
             without_unscored(&labels.tensor()?)?.f_masked_fill(&is_wrong(&numbers).f_logical_not()?, FINITE)?;
         let label = least(&labels, &env.shapes)?;
-        let Some(source) = self.sources.iter().rfind(|source| label != FINITE && source.first_label <= label as usize)
-        else {
+        if label == FINITE {
+            return Ok(None);
+        }
+        let Some(source) = self.sources.iter().rfind(|source| source.first_label <= label as usize) else {
             return Ok(None);
         };
 
@@ -169,9 +172,10 @@ impl<'a> NonFiniteTrace<'a> {
                 Ok(Value::num(axes.clone(), &preferring_faults(&operand(0).tensor()?, least)?))
             }
             Op::Pick(_) | Op::Restrict(_) if expr.args[0] != expr.args[1] && labels.contains_key(&expr.args[0]) => {
+                // Repeats the selection with the operand's labels in place of its numbers.
                 let slot = expr.args[0].0 as usize;
                 let numbers = evaluation.memo[slot].replace(operand(0).clone());
-                let selected = evaluation.chosen(id);
+                let selected = evaluation.eval_selection(id);
                 evaluation.memo[slot] = numbers;
                 selected
             }

@@ -21,9 +21,10 @@ pub(super) fn uniform(graph: &Graph, call: u32, env: &Env, axes: &[AxisId], shap
         Some((_, ragged)) => ragged.lengths(),
         None => vec![1; numel(axes, shapes)?],
     };
+
     let is_refilled = graph.refill.is_some_and(|refill| axes.contains(&refill.rows));
-    let first = if is_refilled { env.random.round * lengths.len() } else { 0 };
-    let numbers = (first as u64..)
+    let first_row = if is_refilled { env.random.round * lengths.len() } else { 0 };
+    let numbers = (first_row as u64..)
         .zip(lengths)
         .flat_map(|(row, length)| (0..length as u32).map(move |position| stream.uniform(row, 0, position)));
     Value::from_f64(axes.to_vec(), &Vec::from_iter(numbers), shapes)

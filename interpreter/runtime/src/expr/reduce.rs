@@ -22,7 +22,7 @@ use crate::value::{
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Nones {
     Propagated,
-    /// They belong to unscored responses. The result is none only if all elements are.
+    /// Elements that are none belong to unscored responses, and are left out. The result is none only if all elements are.
     Skipped,
 }
 
@@ -36,38 +36,43 @@ pub(super) fn reduce(
     (shapes, tape): (&Shapes, Option<&Tape>),
     nones: Nones,
 ) -> Result<Value> {
-    if let Some(lost) = removed.iter().find(|a| !value.axes.contains(a)) {
-        return Err(Fault::internal(format!("reduction: the value has no axis {}", lost.0)));
+    if let Some(missing) = removed.iter().find(|a| !value.axes.contains(a)) {
+        return Err(Fault::internal(format!("reduction: the value has no axis {}", missing.0)));
     }
-    let is_across = |ragged: &Arc<Ragged>| ragged.parents.iter().any(|a| removed.contains(a));
-    if op == Reduce::Quantile && shapes.sharded(&value.axes).is_some_and(is_across) {
-        let (all, whole) = with_all_tokens(value, shapes, tape)?;
-        return reduce(&all, op, removed, (biased, share), axes, (&whole, tape), nones);
+
+    // A quantile cannot be combined from per-rank results, so the tokens are gathered.
+    let crosses_responses = |ragged: &Arc<Ragged>| ragged.parents.iter().any(|a| removed.contains(a));
+    if op == Reduce::Quantile && shapes.sharded(&value.axes).is_some_and(crosses_responses) {
+        let (gathered, whole) = with_all_tokens(value, shapes, tape)?;
+        return reduce(&gathered, op, removed, (biased, share), axes, (&whole, tape), nones);
     }
+
     let x = match op {
         Reduce::Count => present(value)?,
         Reduce::Any | Reduce::All => value.flags()?.f_to_kind(Kind::Double)?,
         _ => value.tensor()?,
     };
-    let fold = Fold::new(&x, &value.axes, removed, (shapes, tape))?;
-    let x = &fold.x;
+    let input = SegmentedInput::new(&x, &value.axes, removed, (shapes, tape))?;
+    let x = &input.x;
+
     let mut data = match op {
-        _ if nones == Nones::Skipped => Data::Num(fold.without_nones(op, biased, share)?),
-        Reduce::Sum | Reduce::Count => Data::Num(fold.sum(x)?),
-        Reduce::Mean => Data::Num(fold.mean()?),
-        Reduce::Var => Data::Num(fold.var(biased)?),
-        Reduce::Std => Data::Num(sqrt_with_flat_zero(&fold.var(biased)?)?),
-        Reduce::Max => Data::Num(fold.max(x)?),
-        Reduce::Min => Data::Num(fold.max(&x.f_neg()?)?.f_neg()?),
-        Reduce::Any => Data::Bool(fold.sum(x)?.f_gt(0.0)?),
-        Reduce::All => Data::Bool(fold.sum(x)?.f_eq_tensor(&fold.counts)?),
-        Reduce::Quantile => Data::Num(fold.quantile(x, share)?),
-        Reduce::Argmax => Data::Num(fold.argmax()?),
+        _ if nones == Nones::Skipped => Data::Num(input.without_nones(op, biased, share)?),
+        Reduce::Sum | Reduce::Count => Data::Num(input.sum(x)?),
+        Reduce::Mean => Data::Num(input.mean()?),
+        Reduce::Var => Data::Num(input.var(biased)?),
+        Reduce::Std => Data::Num(sqrt_with_flat_zero(&input.var(biased)?)?),
+        Reduce::Max => Data::Num(input.max(x)?),
+        Reduce::Min => Data::Num(input.max(&x.f_neg()?)?.f_neg()?),
+        Reduce::Any => Data::Bool(input.sum(x)?.f_gt(0.0)?),
+        Reduce::All => Data::Bool(input.sum(x)?.f_eq_tensor(&input.counts)?),
+        Reduce::Quantile => Data::Num(input.quantile(x, share)?),
+        Reduce::Argmax => Data::Num(input.argmax()?),
     };
-    if let Data::Num(t) | Data::Bool(t) = &mut data {
-        *t = t.f_reshape(storage(&fold.kept, shapes)?)?;
+
+    if let Data::Num(tensor) | Data::Bool(tensor) = &mut data {
+        *tensor = tensor.f_reshape(storage(&input.kept, shapes)?)?;
     }
-    align(&Value::new(fold.kept, data), axes, shapes)
+    align(&Value::new(input.kept, data), axes, shapes)
 }
 
 /// Reduces a value along its last axis, if that is ragged.
@@ -97,13 +102,13 @@ pub(crate) fn sum_by_row(value: &Value, rows: AxisId, origin: AxisId, shapes: &S
 
 /// The mask that `count` sums: 1 for true, for a value that is not none, and for a conversation.
 pub(super) fn present(value: &Value) -> Result<Tensor> {
-    let from = |flags: Vec<f64>| -> Result<Tensor> { Ok(Tensor::f_from_slice(&flags)?) };
+    let to_tensor = |flags: Vec<f64>| -> Result<Tensor> { Ok(Tensor::f_from_slice(&flags)?) };
     match &value.data {
         Data::Bool(t) => Ok(t.f_to_kind(Kind::Double)?),
         Data::Num(t) => Ok(t.f_isnan()?.f_logical_not()?.f_to_kind(Kind::Double)?),
-        Data::Text(v) => from(v.iter().map(|t| f64::from(t.is_some())).collect()),
-        Data::Chat(v) => from(vec![1.0; v.len()]),
-        Data::Json(v) => from(v.iter().map(|x| f64::from(!x.is_null())).collect()),
+        Data::Text(items) => to_tensor(items.iter().map(|t| f64::from(t.is_some())).collect()),
+        Data::Chat(items) => to_tensor(vec![1.0; items.len()]),
+        Data::Json(items) => to_tensor(items.iter().map(|x| f64::from(!x.is_null())).collect()),
         Data::Sharded(_) => value.tensor(),
     }
 }
@@ -115,7 +120,7 @@ fn sqrt_with_flat_zero(x: &Tensor) -> Result<Tensor> {
 }
 
 /// The input as `[kept…, elements]`, with the segments of its last dimension.
-struct Fold<'a> {
+struct SegmentedInput<'a> {
     x: Tensor,
     /// Segment id of each element, if the last dimension has several results.
     segments: Option<Tensor>,
@@ -127,75 +132,86 @@ struct Fold<'a> {
     ranks: Option<(&'a Shapes, Option<&'a Tape>)>,
 }
 
-impl<'a> Fold<'a> {
+impl<'a> SegmentedInput<'a> {
     fn new(
         x: &Tensor,
         axes: &[AxisId],
         removed: &[AxisId],
         (shapes, tape): (&'a Shapes, Option<&'a Tape>),
-    ) -> Result<Fold<'a>> {
-        let own = dims(axes, shapes);
+    ) -> Result<SegmentedInput<'a>> {
+        let dense_axes = dims(axes, shapes);
         let remaining = |axes: &[AxisId]| -> Vec<AxisId> {
             let left = axes.iter().filter(|a| !removed.contains(a));
             left.copied().collect()
         };
         let sizes = storage(axes, shapes)?;
-        // Counting gives flat tensors.
+        // `present` gives a flat tensor for texts, conversations and lists.
         let x = x.f_reshape(&sizes)?;
-        let (reduced, kept): (Vec<usize>, Vec<usize>) = (0..own.len()).partition(|i| removed.contains(&own[*i]));
+
+        let (reduced, kept): (Vec<usize>, Vec<usize>) =
+            (0..dense_axes.len()).partition(|i| removed.contains(&dense_axes[*i]));
         let product = |dims: &[usize]| dims.iter().map(|d| sizes[*d]).product::<i64>();
-        let mut kept_axes: Vec<AxisId> = kept.iter().map(|i| own[*i]).collect();
-        let mut lead: Vec<i64> = kept.iter().map(|i| sizes[*i]).collect();
+        let mut kept_axes: Vec<AxisId> = kept.iter().map(|i| dense_axes[*i]).collect();
+        let mut leading_sizes: Vec<i64> = kept.iter().map(|i| sizes[*i]).collect();
         let mut order: Vec<i64> = kept.iter().map(|i| *i as i64).collect();
         let reduced_dims = reduced.iter().map(|i| *i as i64);
-        let whole = |x: Tensor, lead: Vec<i64>, n: i64, kept: Vec<AxisId>| -> Result<Fold> {
-            Ok(Fold {
-                x: reshape_last(&x, lead, n)?,
+        let unsegmented = |x: Tensor, leading_sizes: Vec<i64>, n: i64, kept: Vec<AxisId>| -> Result<SegmentedInput> {
+            Ok(SegmentedInput {
+                x: reshape_last(&x, leading_sizes, n)?,
                 segments: None,
                 counts: Tensor::from(n as f64),
                 kept,
                 ranks: None,
             })
         };
+
+        // Without a ragged axis, the reduced dimensions move to the end and are flattened.
         let Some((token_axis, ragged)) = ragged_of(axes, shapes) else {
             order.extend(reduced_dims);
-            return whole(x.f_permute(&order)?, lead, product(&reduced), kept_axes);
+            return unsegmented(x.f_permute(&order)?, leading_sizes, product(&reduced), kept_axes);
         };
+
+        // A token axis that is kept is one more leading dimension.
         let tokens = ragged.tokens() as i64;
         if !removed.contains(&token_axis) {
             if removed.iter().any(|a| ragged.parents.contains(a)) {
                 return Err(Fault::new("an axis cannot be reduced while another is ragged over it"));
             }
-            order.push(own.len() as i64);
+            order.push(dense_axes.len() as i64);
             order.extend(reduced_dims);
-            lead.push(tokens);
+            leading_sizes.push(tokens);
             let kept = remaining(axes);
-            return whole(x.f_permute(&order)?, lead, product(&reduced), kept);
+            return unsegmented(x.f_permute(&order)?, leading_sizes, product(&reduced), kept);
         }
+
+        // The token axis is reduced: the last dimension holds all tokens once per element of the reduced dense axes.
         order.extend(reduced_dims);
-        order.push(own.len() as i64);
+        order.push(dense_axes.len() as i64);
         let copies = product(&reduced);
         let x = x.f_permute(&order)?;
         let parents = remaining(&ragged.parents);
         let ranks = shapes.sharded(axes).map(|_| (shapes, tape));
         if parents.is_empty() && ranks.is_none() {
-            return whole(x, lead, copies * tokens, kept_axes);
+            return unsegmented(x, leading_sizes, copies * tokens, kept_axes);
         }
+
         // Segment id of each row, then of each token.
         let ids = flat_indices(&parents, shapes)?;
-        let count = ids.numel() as i64;
+        let segment_count = ids.numel() as i64;
         let ids = align(&Value::num(parents.clone(), &ids), &ragged.parents, shapes)?;
-        let of_row = ids.tensor()?.f_to_kind(Kind::Int64)?.f_reshape(-1)?;
-        let segments = of_row.f_index_select(0, &ragged.row_of()?)?.f_repeat(copies)?;
+        let row_segments = ids.tensor()?.f_to_kind(Kind::Int64)?.f_reshape(-1)?;
+        let segments = row_segments.f_index_select(0, &ragged.row_of()?)?.f_repeat(copies)?;
+
         let lengths = (0..ragged.rows()).map(|row| (copies as usize * ragged.length(row)) as f64);
-        let counts = Tensor::f_zeros(count, (Kind::Double, Device::Cpu))?.f_index_add(
+        let counts = Tensor::f_zeros(segment_count, (Kind::Double, Device::Cpu))?.f_index_add(
             0,
-            &of_row,
+            &row_segments,
             &Tensor::f_from_slice(&lengths.collect::<Vec<_>>())?,
         )?;
+
         kept_axes.extend(&parents);
-        Ok(Fold {
-            x: reshape_last(&x, lead, copies * tokens)?,
+        Ok(SegmentedInput {
+            x: reshape_last(&x, leading_sizes, copies * tokens)?,
             segments: Some(segments),
             counts,
             kept: kept_axes,
@@ -204,7 +220,7 @@ impl<'a> Fold<'a> {
     }
 
     /// `[kept…, results]` filled with a number.
-    fn results(&self, x: &Tensor, fill: f64) -> Result<Tensor> {
+    fn filled_results(&self, x: &Tensor, fill: f64) -> Result<Tensor> {
         let mut sizes = x.size();
         if let Some(last) = sizes.last_mut() {
             *last = self.counts.numel() as i64;
@@ -213,13 +229,13 @@ impl<'a> Fold<'a> {
     }
 
     fn sum(&self, x: &Tensor) -> Result<Tensor> {
-        let own = match &self.segments {
+        let local = match &self.segments {
             None => x.f_sum_dim_intlist(-1, false, Kind::Double)?,
-            Some(ids) => self.results(x, 0.0)?.f_index_add(-1, ids, x)?,
+            Some(ids) => self.filled_results(x, 0.0)?.f_index_add(-1, ids, x)?,
         };
         Ok(match self.ranks {
-            Some((shapes, tape)) => tape::all_reduce(&own, shapes, tape),
-            None => own,
+            Some((shapes, tape)) => tape::all_reduce(&local, shapes, tape),
+            None => local,
         })
     }
 
@@ -238,15 +254,17 @@ impl<'a> Fold<'a> {
     fn var(&self, biased: bool) -> Result<Tensor> {
         let centred = self.x.f_sub(&self.broadcast(&self.mean()?)?)?;
         let squares = self.sum(&centred.f_square()?)?;
+
         // The mean of equal elements may be rounded, and their variance is 0 all the same.
         let x = self.x.f_detach()?;
         let largest = |x: &Tensor| self.segments.as_ref().map_or_else(|| self.max(x), |ids| self.largest(x, ids));
-        let is_flat = largest(&x)?.f_add(&largest(&x.f_neg()?)?)?.f_eq(0.0)?;
-        let squares = squares.f_masked_fill(&is_flat.f_logical_and(&squares.f_isfinite()?)?, 0.0)?;
-        let free = if biased { self.counts.shallow_clone() } else { self.counts.f_sub_scalar(1.0)? };
+        let is_constant = largest(&x)?.f_add(&largest(&x.f_neg()?)?)?.f_eq(0.0)?;
+        let squares = squares.f_masked_fill(&is_constant.f_logical_and(&squares.f_isfinite()?)?, 0.0)?;
+
+        let degrees_of_freedom = if biased { self.counts.shallow_clone() } else { self.counts.f_sub_scalar(1.0)? };
         // No elements: 0 / 1. One element without bias: 0 / 0, which is none.
-        let none = self.counts.f_eq(0.0)?;
-        Ok(squares.f_div(&free.f_masked_fill(&none, 1.0)?)?)
+        let is_empty = self.counts.f_eq(0.0)?;
+        Ok(squares.f_div(&degrees_of_freedom.f_masked_fill(&is_empty, 1.0)?)?)
     }
 
     /// A reduction over the elements that are not none. The variance of a single one is 0.
@@ -290,31 +308,35 @@ impl<'a> Fold<'a> {
             let empty = x.size().last() == Some(&0);
             return if empty { self.sum(x) } else { Ok(x.f_amax(-1, false)?) };
         };
+
         let best = self.largest(x, ids)?;
-        let at = x.f_eq_tensor(&self.broadcast(&best)?)?.f_logical_and(&x.f_isfinite()?)?;
-        let ties = self.sum(&at.f_to_kind(Kind::Double)?)?.f_detach()?.f_clamp_min(1.0)?;
+        let is_max = x.f_eq_tensor(&self.broadcast(&best)?)?.f_logical_and(&x.f_isfinite()?)?;
+        let ties = self.sum(&is_max.f_to_kind(Kind::Double)?)?.f_detach()?.f_clamp_min(1.0)?;
         let zero = Tensor::from(0.0);
-        let shared = self.sum(&x.f_where_self(&at, &zero)?)?.f_div(&ties)?;
+        let shared = self.sum(&x.f_where_self(&is_max, &zero)?)?.f_div(&ties)?;
         // The value is `best` to the last bit; the difference is 0 and carries the gradient.
         Ok(best.f_add(&shared.f_sub(&shared.f_detach()?)?)?)
     }
 
     /// Maximum of each segment, detached; NaN if an element is NaN, 0 for an empty segment.
     fn largest(&self, x: &Tensor, ids: &Tensor) -> Result<Tensor> {
-        let (numbers, ids) = (to_f64s(x)?, to_i64s(ids)?);
-        let result = self.results(x, 0.0)?;
+        let numbers = to_f64s(x)?;
+        let ids = to_i64s(ids)?;
+        let result = self.filled_results(x, 0.0)?;
         let mut best: Vec<Option<f64>> = vec![None; result.numel()];
         let count = self.counts.numel();
+
         for (lead, row) in numbers.chunks(ids.len().max(1)).enumerate() {
             for (x, id) in row.iter().zip(&ids) {
                 let slot = &mut best[lead * count + *id as usize];
                 *slot = Some(match *slot {
-                    Some(b) if b.is_nan() || b >= *x => b,
+                    Some(maximum) if maximum.is_nan() || maximum >= *x => maximum,
                     _ => *x,
                 });
             }
         }
-        let best = Vec::from_iter(best.into_iter().map(|b| b.unwrap_or(f64::NEG_INFINITY)));
+
+        let best = Vec::from_iter(best.into_iter().map(|maximum| maximum.unwrap_or(f64::NEG_INFINITY)));
         let mut best = Tensor::f_from_slice(&best)?.f_reshape(result.size())?;
         if let Some((shapes, _)) = self.ranks {
             best = shapes.all_reduce(&best, Combine::Max);
@@ -322,20 +344,22 @@ impl<'a> Fold<'a> {
         Ok(best.f_masked_fill(&self.counts.f_eq(0.0)?, 0.0)?)
     }
 
-    /// Quantile, interpolated between two elements that share the gradient. None if any element is, unless
-    /// `x`, the input, has it replaced.
+    /// Quantile, interpolated between two elements that share the gradient. The order is that of `self.x`, and the
+    /// values are those of `x`: the result is none if an element of `x` is.
     fn quantile(&self, x: &Tensor, share: f64) -> Result<Tensor> {
         let numbers = to_f64s(&self.x)?;
         let width = self.x.size().last().copied().unwrap_or(0) as usize;
         let ids = self.segments.as_ref().map_or(Ok(vec![0; width]), to_i64s)?;
-        let result = |i: &usize| (i / width, ids[i % width]);
+
+        let segment_of = |i: &usize| (i / width, ids[i % width]);
         let mut order: Vec<usize> = (0..numbers.len()).filter(|i| !numbers[*i].is_nan()).collect();
-        order.sort_by(|a, b| result(a).cmp(&result(b)).then(numbers[*a].total_cmp(&numbers[*b])));
+        order.sort_by(|a, b| segment_of(a).cmp(&segment_of(b)).then(numbers[*a].total_cmp(&numbers[*b])));
+
         let mut weights = vec![0.0; numbers.len()];
-        for sorted in order.chunk_by(|a, b| result(a) == result(b)) {
-            let at = share * (sorted.len() - 1) as f64;
-            weights[sorted[at.floor() as usize]] += 1.0 - at.fract();
-            weights[sorted[at.ceil() as usize]] += at.fract();
+        for sorted in order.chunk_by(|a, b| segment_of(a) == segment_of(b)) {
+            let position = share * (sorted.len() - 1) as f64;
+            weights[sorted[position.floor() as usize]] += 1.0 - position.fract();
+            weights[sorted[position.ceil() as usize]] += position.fract();
         }
         let weights = Tensor::f_from_slice(&weights)?.f_reshape(self.x.size())?;
         self.sum(&x.f_mul(&weights)?)
@@ -347,15 +371,16 @@ impl<'a> Fold<'a> {
             return Err(Fault::new("`argmax` takes one axis that is not ragged"));
         }
         let x = self.x.f_detach()?;
-        let n = x.size().last().copied().unwrap_or(0);
-        if n == 0 {
+        let len = x.size().last().copied().unwrap_or(0);
+        if len == 0 {
             return Err(Fault::new("`argmax` over no elements"));
         }
+
         let x = x.f_masked_fill(&x.f_isnan()?, f64::NEG_INFINITY)?;
-        let largest = x.f_eq_tensor(&x.f_amax(-1, true)?)?;
-        let positions = arange(n as usize)?.f_to_kind(Kind::Double)?;
-        let beyond = Tensor::from(n as f64);
-        Ok(positions.f_where_self(&largest, &beyond)?.f_amin(-1, false)?)
+        let is_max = x.f_eq_tensor(&x.f_amax(-1, true)?)?;
+        let positions = arange(len as usize)?.f_to_kind(Kind::Double)?;
+        let beyond = Tensor::from(len as f64);
+        Ok(positions.f_where_self(&is_max, &beyond)?.f_amin(-1, false)?)
     }
 }
 

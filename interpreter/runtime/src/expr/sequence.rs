@@ -27,7 +27,7 @@ struct PackedRows {
 }
 
 impl PackedRows {
-    /// `axes` are those of the tensors to come; they contain `axis`.
+    /// The layout for values over `axes`, which contain `axis`.
     fn new(axes: &[AxisId], axis: AxisId, shapes: &Shapes) -> Result<PackedRows> {
         if let Some(ragged) = shapes.ragged(axis) {
             let mut row_axes = dims(axes, shapes);
@@ -37,6 +37,7 @@ impl PackedRows {
         if ragged_of(axes, shapes).is_some() {
             return Err(Fault::new("a sequence operation along an axis that another is ragged beside"));
         }
+
         let row_axes: Vec<AxisId> = axes.iter().filter(|a| **a != axis).copied().collect();
         let mut axes = row_axes.clone();
         axes.push(axis);
@@ -59,7 +60,7 @@ impl PackedRows {
     }
 }
 
-/// Keeps booleans booleans through an operation on numbers.
+/// Converts the numeric `result` back to booleans if the operand `x` has booleans.
 fn keep_bool(x: &Value, result: Value) -> Result<Value> {
     match &x.data {
         Data::Bool(_) => Ok(Value::bool(result.axes.clone(), &result.tensor()?)),
@@ -70,20 +71,23 @@ fn keep_bool(x: &Value, result: Value) -> Result<Value> {
 /// `y_t = x_{t-by}`, and `fill` where that lies outside the row.
 pub(super) fn shift(x: &Value, fill: &Value, axis: AxisId, by: i64, axes: &[AxisId], shapes: &Shapes) -> Result<Value> {
     let rows = PackedRows::new(axes, axis, shapes)?;
-    let mut from = Vec::with_capacity(rows.ragged.tokens());
+    let mut sources = Vec::with_capacity(rows.ragged.tokens());
     let mut inside = Vec::with_capacity(rows.ragged.tokens());
-    for w in rows.ragged.offsets.windows(2) {
-        let (lo, hi) = (w[0] as i64, w[1] as i64);
-        for t in lo..hi {
+    for bounds in rows.ragged.offsets.windows(2) {
+        let start = bounds[0] as i64;
+        let end = bounds[1] as i64;
+        for t in start..end {
             let source = t.saturating_sub(by);
-            let there = (lo..hi).contains(&source);
-            inside.push(there);
-            from.push(if there { source } else { t });
+            let is_inside = (start..end).contains(&source);
+            inside.push(is_inside);
+            sources.push(if is_inside { source } else { t });
         }
     }
-    let (source, fill_at) = (rows.tensor(x, shapes)?, rows.tensor(fill, shapes)?);
-    let moved = source.f_index_select(-1, &Tensor::f_from_slice(&from)?)?;
-    let y = moved.f_where_self(&Tensor::f_from_slice(&inside)?, &fill_at)?;
+
+    let source = rows.tensor(x, shapes)?;
+    let fill_values = rows.tensor(fill, shapes)?;
+    let moved = source.f_index_select(-1, &Tensor::f_from_slice(&sources)?)?;
+    let y = moved.f_where_self(&Tensor::f_from_slice(&inside)?, &fill_values)?;
     keep_bool(x, rows.tokens(&y, axes, shapes)?)
 }
 
@@ -97,19 +101,21 @@ pub(super) fn end(
 ) -> Result<Value> {
     let rows = PackedRows::new(&x.axes, axis, shapes)?;
     let tensor = rows.tensor(x, shapes)?;
-    // One more element, 0, which the empty rows read.
+
+    // Empty rows read the 0 that is appended after the last token.
     let tokens = rows.ragged.tokens();
-    let at: Vec<i64> = rows
+    let positions: Vec<i64> = rows
         .ragged
         .offsets
         .windows(2)
-        .map(|w| match which {
-            _ if w[0] == w[1] => tokens as i64,
-            RowEnd::First => w[0] as i64,
-            RowEnd::Last => w[1] as i64 - 1,
+        .map(|bounds| match which {
+            _ if bounds[0] == bounds[1] => tokens as i64,
+            RowEnd::First => bounds[0] as i64,
+            RowEnd::Last => bounds[1] as i64 - 1,
         })
         .collect();
-    let mut y = with_zero(&tensor)?.f_index_select(-1, &Tensor::f_from_slice(&at)?)?;
+
+    let mut y = append_zero(&tensor)?.f_index_select(-1, &Tensor::f_from_slice(&positions)?)?;
     if shapes.sharded(&[axis]).is_some() {
         y = tape::all_reduce(&y, shapes, tape);
     }
@@ -119,14 +125,15 @@ pub(super) fn end(
 /// `x` on the last element of each row, 0 on the others.
 pub(super) fn at_last(x: &Value, axis: AxisId, axes: &[AxisId], shapes: &Shapes) -> Result<Value> {
     let rows = PackedRows::new(axes, axis, shapes)?;
-    let mut last = vec![false; rows.ragged.tokens()];
-    for w in rows.ragged.offsets.windows(2) {
-        if w[1] > w[0] {
-            last[w[1] - 1] = true;
+    let mut is_last = vec![false; rows.ragged.tokens()];
+    for bounds in rows.ragged.offsets.windows(2) {
+        if bounds[1] > bounds[0] {
+            is_last[bounds[1] - 1] = true;
         }
     }
+
     let per_token = rows.tensor(x, shapes)?;
-    let y = per_token.f_where_self(&Tensor::f_from_slice(&last)?, &Tensor::from(0.0))?;
+    let y = per_token.f_where_self(&Tensor::f_from_slice(&is_last)?, &Tensor::from(0.0))?;
     rows.tokens(&y, axes, shapes)
 }
 
@@ -148,9 +155,9 @@ pub(super) fn index(axis: AxisId, axes: &[AxisId], shapes: &Shapes) -> Result<Va
         None => Value::num(vec![axis], &arange(shapes.length(axis)?)?),
         Some(ragged) => {
             let positions: Vec<f64> = ragged.lengths().iter().flat_map(|n| (0..*n).map(|t| t as f64)).collect();
-            let mut own = ragged.parents.clone();
-            own.push(axis);
-            Value::from_f64(own, &positions, shapes)?
+            let mut token_axes = ragged.parents.clone();
+            token_axes.push(axis);
+            Value::from_f64(token_axes, &positions, shapes)?
         }
     };
     align(&value, axes, shapes)
@@ -166,7 +173,8 @@ pub(super) fn running_sum(
     shapes: &Shapes,
 ) -> Result<Value> {
     let rows = PackedRows::new(axes, axis, shapes)?;
-    let (x, decay) = (rows.tensor(x, shapes)?, rows.tensor(decay, shapes)?);
+    let x = rows.tensor(x, shapes)?;
+    let decay = rows.tensor(decay, shapes)?;
     let y = if x.requires_grad() || decay.requires_grad() {
         scan_with_grad(&x, &decay, &rows.ragged, from)?
     } else {
@@ -177,16 +185,17 @@ pub(super) fn running_sum(
 
 /// The scan without autograd: one loop over the elements.
 fn scan(x: &Tensor, decay: &Tensor, ragged: &Ragged, from: RowEnd) -> Result<Tensor> {
-    let (mut y, d) = (to_f64s(x)?, to_f64s(decay)?);
+    let mut y = to_f64s(x)?;
+    let decays = to_f64s(decay)?;
     let tokens = ragged.tokens();
     for start in (0..y.len()).step_by(tokens.max(1)) {
-        for w in ragged.offsets.windows(2) {
+        for bounds in ragged.offsets.windows(2) {
             let mut carry = 0.0;
             let mut step = |t: usize| {
-                y[t] += d[t] * carry;
+                y[t] += decays[t] * carry;
                 carry = y[t];
             };
-            let row = start + w[0]..start + w[1];
+            let row = start + bounds[0]..start + bounds[1];
             match from {
                 RowEnd::Last => row.rev().for_each(&mut step),
                 RowEnd::First => row.for_each(&mut step),
@@ -203,46 +212,51 @@ fn scan_with_grad(x: &Tensor, decay: &Tensor, ragged: &Ragged, from: RowEnd) -> 
     if longest == 0 {
         return Ok(x.shallow_clone());
     }
-    // `[longest, rows]` of token positions, each row counted from the end where the sum starts, and
-    // for each token its index in that table.
-    let (count, beyond) = (ragged.rows(), ragged.tokens() as i64);
-    let mut table = vec![beyond; longest * count];
-    let mut place = vec![0i64; ragged.tokens()];
-    for (row, w) in ragged.offsets.windows(2).enumerate() {
+
+    // `table` `[longest, rows]` has the token positions of each row in scan order, padded with the position of an appended 0.
+    // `table_index` is its inverse.
+    let rows = ragged.rows();
+    let padding = ragged.tokens() as i64;
+    let mut table = vec![padding; longest * rows];
+    let mut table_index = vec![0i64; ragged.tokens()];
+    for (row, bounds) in ragged.offsets.windows(2).enumerate() {
         for i in 0..lengths[row] {
             let token = match from {
-                RowEnd::Last => w[1] - 1 - i,
-                RowEnd::First => w[0] + i,
+                RowEnd::Last => bounds[1] - 1 - i,
+                RowEnd::First => bounds[0] + i,
             };
-            table[i * count + row] = token as i64;
-            place[token] = (i * count + row) as i64;
+            table[i * rows + row] = token as i64;
+            table_index[token] = (i * rows + row) as i64;
         }
     }
     let table = Tensor::f_from_slice(&table)?;
-    let steps = |t: &Tensor| -> Result<Vec<Tensor>> {
-        let mut sizes = t.size();
+
+    let steps = |tensor: &Tensor| -> Result<Vec<Tensor>> {
+        let mut sizes = tensor.size();
         sizes.pop();
-        sizes.extend([longest as i64, count as i64]);
-        let laid = with_zero(t)?.f_index_select(-1, &table)?.f_reshape(&sizes)?;
-        Ok(laid.f_unbind(-2)?)
+        sizes.extend([longest as i64, rows as i64]);
+        let padded = append_zero(tensor)?.f_index_select(-1, &table)?.f_reshape(&sizes)?;
+        Ok(padded.f_unbind(-2)?)
     };
+
     let mut sums: Vec<Tensor> = Vec::with_capacity(longest);
-    for (x, d) in steps(x)?.iter().zip(steps(decay)?) {
+    for (x, step_decay) in steps(x)?.iter().zip(steps(decay)?) {
         let y = match sums.last() {
             None => x.shallow_clone(),
-            Some(before) => x.f_add(&d.f_mul(before)?)?,
+            Some(previous) => x.f_add(&step_decay.f_mul(previous)?)?,
         };
         sums.push(y);
     }
-    let mut flat = x.size();
-    flat.pop();
-    flat.push((longest * count) as i64);
-    let all = Tensor::f_stack(&sums, -2)?.f_reshape(&flat)?;
-    Ok(all.f_index_select(-1, &Tensor::f_from_slice(&place)?)?)
+
+    let mut flat_sizes = x.size();
+    flat_sizes.pop();
+    flat_sizes.push((longest * rows) as i64);
+    let stacked = Tensor::f_stack(&sums, -2)?.f_reshape(&flat_sizes)?;
+    Ok(stacked.f_index_select(-1, &Tensor::f_from_slice(&table_index)?)?)
 }
 
 /// `[lead…, tokens]` with one more 0 at the end.
-fn with_zero(t: &Tensor) -> Result<Tensor> {
+fn append_zero(t: &Tensor) -> Result<Tensor> {
     let mut sizes = t.size();
     if let Some(last) = sizes.last_mut() {
         *last = 1;

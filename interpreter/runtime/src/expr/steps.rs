@@ -8,7 +8,7 @@ use crate::value::{Shapes, Value, align, ragged_of};
 
 /// Converts between the ragged form and one row per step, which have the same storage.
 pub(super) fn regroup(x: &Value, steps: AxisId, axes: &[AxisId], shapes: &Shapes) -> Result<Value> {
-    let parents = &shapes.ragged(steps).ok_or_else(unknown)?.parents;
+    let parents = &shapes.ragged(steps).ok_or_else(steps_not_split)?.parents;
     let data =
         if axes.contains(&steps) { x.data.clone() } else { align(x, &[&parents[..], &[steps]].concat(), shapes)?.data };
     Ok(Value::new(axes.to_vec(), data))
@@ -17,13 +17,14 @@ pub(super) fn regroup(x: &Value, steps: AxisId, axes: &[AxisId], shapes: &Shapes
 /// Gathers `x` `[.., S]` at `step` `[.., T]`.
 pub(super) fn at_tokens(x: &Value, step: &Value, shapes: &Shapes) -> Result<Value> {
     let ((_, steps), (_, tokens)) =
-        ragged_of(&x.axes, shapes).zip(ragged_of(&step.axes, shapes)).ok_or_else(unknown)?;
-    let first: Vec<i64> = steps.offsets.iter().map(|at| *at as i64).collect();
-    let first = Tensor::f_from_slice(&first)?.f_index_select(0, &tokens.row_of()?)?;
-    let index = first.f_add(&step.tensor()?.f_to_kind(Kind::Int64)?)?;
+        ragged_of(&x.axes, shapes).zip(ragged_of(&step.axes, shapes)).ok_or_else(steps_not_split)?;
+
+    let first_steps: Vec<i64> = steps.offsets.iter().map(|offset| *offset as i64).collect();
+    let first_steps = Tensor::f_from_slice(&first_steps)?.f_index_select(0, &tokens.row_of()?)?;
+    let index = first_steps.f_add(&step.tensor()?.f_to_kind(Kind::Int64)?)?;
     Ok(Value::new(step.axes.clone(), x.data.take(&index)?))
 }
 
-fn unknown() -> Fault {
+fn steps_not_split() -> Fault {
     Fault::internal("steps are read before they are split")
 }

@@ -38,7 +38,7 @@ pub(super) fn join_along(x: &Value, separator: &Value, axes: &[AxisId], shapes: 
     }
     require_room(parts.iter().map(|texts| texts.iter().flatten().map(|text| text.len() + separator.len()).sum()))?;
 
-    let join = |own: Vec<Option<&str>>| Some(own.into_iter().collect::<Option<Vec<_>>>()?.join(separator).into());
+    let join = |texts: Vec<Option<&str>>| Some(texts.into_iter().collect::<Option<Vec<_>>>()?.join(separator).into());
     Ok(Value::from_text(axes.to_vec(), parts.into_iter().map(join).collect()))
 }
 
@@ -77,11 +77,11 @@ fn compile(pattern: Option<&Expr>) -> Result<Regex> {
     let Some(Expr { op: Op::Text(text), span, .. }) = pattern else {
         return Err(Fault::new("a regular expression must be a constant"));
     };
-    Regex::new(text).map_err(|e| {
-        let why = e.to_string();
+    Regex::new(text).map_err(|error| {
+        let reason = error.to_string();
         // The last line names the reason; those before draw the pattern.
-        let why = why.lines().last().unwrap_or("").trim_start_matches("error: ");
-        Fault::new(format!("`{text}` is not a regular expression: {why}"))
+        let reason = reason.lines().last().unwrap_or("").trim_start_matches("error: ");
+        Fault::new(format!("`{text}` is not a regular expression: {reason}"))
             .at(*span)
             .help("the syntax is that of the regex crate: no look-around, no back-references")
     })

@@ -25,21 +25,22 @@ pub struct Tape {
 
 #[derive(Debug)]
 enum Entry {
-    AllReduce { own: Tensor, sum: Tensor },
+    AllReduce { local: Tensor, sum: Tensor },
     Vocabulary(ExprRef, VocabularyReduction),
 }
 
 /// The sum of a tensor over the ranks of `shapes`. With a tape it has a gradient.
-pub fn all_reduce(own: &Tensor, shapes: &Shapes, tape: Option<&Tape>) -> Tensor {
+pub fn all_reduce(local: &Tensor, shapes: &Shapes, tape: Option<&Tape>) -> Tensor {
     if shapes.ranks().is_none() {
-        return own.shallow_clone();
+        return local.shallow_clone();
     }
-    let sum = shapes.all_reduce(own, Combine::Sum);
+
+    let sum = shapes.all_reduce(local, Combine::Sum);
     let Some(tape) = tape else {
         return sum;
     };
     let sum = sum.set_requires_grad(true);
-    tape.entries.borrow_mut().push(Entry::AllReduce { own: own.shallow_clone(), sum: sum.shallow_clone() });
+    tape.entries.borrow_mut().push(Entry::AllReduce { local: local.shallow_clone(), sum: sum.shallow_clone() });
     sum
 }
 
@@ -57,7 +58,7 @@ impl Tape {
         self.entries.borrow().len()
     }
 
-    /// Differentiates `loss`, which the entries before `position` have led to. Adds this rank's share to the gradients of the
+    /// Differentiates `loss`, which depends only on the entries before `position`. Adds this rank's share to the gradients of the
     /// leaves, of hidden states and of the LM head.
     pub fn backward(
         &self,
@@ -77,17 +78,20 @@ impl Tape {
             if !result.requires_grad() {
                 continue;
             }
-            // Keeps a result that the loss reads without a gradient in the autograd graph.
-            let with = &surrogate + result.sum(None) * 0.0;
-            let mut grad = Tensor::f_run_backward(&[with], &[result], true, false)?.remove(0);
+
+            // The zero term keeps `result` in the autograd graph, even if the loss reads it without a gradient.
+            let connected = &surrogate + result.sum(None) * 0.0;
+            let mut grad = Tensor::f_run_backward(&[connected], &[result], true, false)?.remove(0);
             if let Entry::AllReduce { .. } = entry {
                 grad = shapes.all_reduce(&grad, Combine::Sum);
             }
             if grad.any().int64_value(&[]) == 0 {
                 continue;
             }
+
+            // Chain rule: the term `input · grad` passes the gradient on to the entry's input.
             match entry {
-                Entry::AllReduce { own, .. } => surrogate = &surrogate + (own * grad).sum(None),
+                Entry::AllReduce { local, .. } => surrogate = &surrogate + (local * grad).sum(None),
                 Entry::Vocabulary(_, reduction) => {
                     for (operand, grad) in reduction.backward(graph, &grad, d_head)? {
                         self.sum_within_replica(&grad);
@@ -96,6 +100,7 @@ impl Tape {
                 }
             }
         }
+
         if surrogate.requires_grad() {
             surrogate.f_backward()?;
         }
@@ -105,7 +110,7 @@ impl Tape {
     /// The result of a reduction over the vocabulary that was recorded.
     pub(super) fn reduction(&self, root: ExprRef) -> Option<Tensor> {
         self.entries.borrow().iter().find_map(|entry| match entry {
-            Entry::Vocabulary(e, reduction) if *e == root => Some(reduction.result.shallow_clone()),
+            Entry::Vocabulary(id, reduction) if *id == root => Some(reduction.result.shallow_clone()),
             _ => None,
         })
     }

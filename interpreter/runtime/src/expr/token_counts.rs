@@ -65,6 +65,7 @@ impl TokenCounts {
         if cache.len() == MAX_CACHED {
             cache.clear();
         }
+
         rlhf_base::progress::advance();
         let tokenizer = self.tokenizers.get(model).ok_or_else(|| Fault::new("`tokens` has no value outside a run"))?;
         let count = after.map_or_else(|| tokenizer.count(counted), |prompt| tokenizer.count_after(counted, prompt))?;

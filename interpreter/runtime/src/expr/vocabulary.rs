@@ -45,7 +45,7 @@ pub fn addresses(tokens: usize) -> Tensor {
 }
 
 impl Distributions {
-    /// The head may be flat.
+    /// Distributions without a gradient. `head` may be flattened.
     pub fn new(states: Tensor, head: &Tensor, config: &Config, forward: &Forward) -> Self {
         Distributions {
             states,
@@ -70,10 +70,16 @@ impl Distributions {
 
 impl Env {
     /// Stores distributions. Their value is the address of each token's hidden state.
-    pub fn insert_distributions(&mut self, graph: &Graph, id: ValueId, of: Distributions, addresses: &Tensor) {
+    pub fn insert_distributions(
+        &mut self,
+        graph: &Graph,
+        id: ValueId,
+        distributions: Distributions,
+        addresses: &Tensor,
+    ) {
         let axes = graph.value(id).ty.axes.clone();
         self.values.insert(id, Value::num(axes, addresses));
-        self.distributions.insert(id, Rc::new(of));
+        self.distributions.insert(id, Rc::new(distributions));
     }
 }
 
@@ -85,7 +91,7 @@ pub(super) struct VocabularyReduction {
     sources: BTreeMap<ExprRef, Source>,
     operands: BTreeMap<ExprRef, Operand>,
     /// The tokens that this rank computes, on the host.
-    own: Tensor,
+    local_tokens: Tensor,
     tiling: Tiling,
     /// f64 `[tokens]`; 0 at tokens that a source has not computed, which nothing reads.
     pub result: Tensor,
@@ -94,7 +100,7 @@ pub(super) struct VocabularyReduction {
 /// A forward pass that a reduction reads.
 #[derive(Debug)]
 struct Source {
-    of: Rc<Distributions>,
+    distributions: Rc<Distributions>,
     /// The row of its states for each token that this rank computes, on their device.
     rows: Tensor,
 }
@@ -102,10 +108,10 @@ struct Source {
 /// An operand without the vocabulary axis.
 #[derive(Debug)]
 struct Operand {
-    /// `[tokens]`, on the host.
-    all: Tensor,
-    /// At this rank's tokens, on the device.
-    own: Tensor,
+    /// The values at all tokens, `[tokens]`, on the host.
+    full: Tensor,
+    /// The values at this rank's tokens, on the device.
+    local: Tensor,
 }
 
 /// The sizes in which logits are computed.
@@ -117,20 +123,21 @@ struct Tiling {
     chunk: i64,
     /// Tokens of a chunk on which the formula runs at a time: with its gradient it holds about a dozen such tensors.
     slice: i64,
-    /// The dtype and the device of the formula.
-    like: (Kind, Device),
+    /// The dtype in which the formula is computed.
+    kind: Kind,
+    device: Device,
 }
 
 impl Tiling {
-    fn of(head: &Tensor) -> Tiling {
-        // A CPU is best served by what stays near its cache. On a GPU, products with few tokens would wait for the head's memory.
+    fn for_head(head: &Tensor) -> Tiling {
+        // On a CPU, small chunks stay in the cache. On a GPU, a GEMM with few tokens would be bound by reading the LM head.
         let logits = match head.device() {
             Device::Cpu => [SIZES.head_logits / 8; 2],
             _ => [SIZES.loss_logits, SIZES.head_logits],
         };
         let vocabulary = head.size()[0];
-        let [chunk, slice] = logits.map(|most| (most / vocabulary).max(1));
-        Tiling { vocabulary, chunk, slice, like: (wide(head.kind()), head.device()) }
+        let [chunk, slice] = logits.map(|max_logits| (max_logits / vocabulary).max(1));
+        Tiling { vocabulary, chunk, slice, kind: wide(head.kind()), device: head.device() }
     }
 
     /// An LM head, or its gradient, without padding rows.
@@ -142,16 +149,25 @@ impl Tiling {
 /// Consecutive tokens of this rank.
 struct Chunk {
     tokens: Range<i64>,
-    /// Hidden states `[tokens, hidden]` and logits `[tokens, vocabulary]`, by source.
-    sources: BTreeMap<ExprRef, [Tensor; 2]>,
+    sources: BTreeMap<ExprRef, ChunkOutputs>,
+}
+
+/// The outputs of one forward pass at the tokens of a chunk.
+struct ChunkOutputs {
+    /// `[tokens, hidden]`.
+    hidden: Tensor,
+    /// `[tokens, vocabulary]`.
+    logits: Tensor,
 }
 
 impl Evaluation<'_> {
     pub(super) fn over_vocabulary(&self, root: ExprRef) -> Result<Value> {
-        let (axes, tape) = (&self.graph.expr(root).ty.axes, self.env.tape.as_ref());
-        if let Some(known) = tape.and_then(|tape| tape.reduction(root)) {
-            return Ok(Value::num(axes.clone(), &known));
+        let axes = &self.graph.expr(root).ty.axes;
+        let tape = self.env.tape.as_ref();
+        if let Some(recorded) = tape.and_then(|tape| tape.reduction(root)) {
+            return Ok(Value::num(axes.clone(), &recorded));
         }
+
         let reduction = self.reduction(root)?;
         tch::no_grad(|| reduction.forward(self.graph))?;
         let result = reduction.result.shallow_clone();
@@ -163,10 +179,10 @@ impl Evaluation<'_> {
     }
 
     /// The distributions below an `Op::Vocabulary`.
-    pub(super) fn distributions(&self, e: ExprRef) -> Option<&Rc<Distributions>> {
-        let expr = self.graph.expr(e);
+    pub(super) fn distributions(&self, id: ExprRef) -> Option<&Rc<Distributions>> {
+        let expr = self.graph.expr(id);
         match expr.op {
-            Op::Value(id) => self.env.distributions.get(&id),
+            Op::Value(value) => self.env.distributions.get(&value),
             _ => self.distributions(*expr.args.first()?),
         }
     }
@@ -174,51 +190,61 @@ impl Evaluation<'_> {
     fn reduction(&self, root: ExprRef) -> Result<VocabularyReduction> {
         let axes = &self.graph.expr(root).ty.axes;
         let tokens = numel(axes, &self.shapes)?;
-        let (mut parts, mut operands, mut sources) = (BTreeSet::new(), BTreeMap::new(), BTreeMap::new());
-        let mut open = vec![root];
-        while let Some(e) = open.pop() {
-            let expr = self.graph.expr(e);
-            if let Some(value) = &self.memo[e.0 as usize] {
+
+        // Walks down from the reduction to the forward passes, and to the operands that already have values.
+        let mut parts = BTreeSet::new();
+        let mut operands = BTreeMap::new();
+        let mut sources = BTreeMap::new();
+        let mut pending = vec![root];
+        while let Some(id) = pending.pop() {
+            let expr = self.graph.expr(id);
+            if let Some(value) = &self.memo[id.0 as usize] {
                 let value = align(value, axes, &self.shapes)?;
                 let tensor = match value.data {
                     Data::Bool(flags) => flags,
                     _ => value.tensor()?,
                 };
-                operands.insert(e, tensor);
-            } else if let (Op::Vocabulary(_), Some(of)) = (&expr.op, self.distributions(e)) {
+                operands.insert(id, tensor);
+            } else if let (Op::Vocabulary(_), Some(distributions)) = (&expr.op, self.distributions(id)) {
                 let addresses = self.value(expr.args[0]).tensor()?.to_kind(Kind::Int64);
-                sources.insert(e, (of, Vec::<i64>::try_from(addresses)?));
-            } else if parts.insert(e) {
-                open.extend(&expr.args);
+                sources.insert(id, (distributions, Vec::<i64>::try_from(addresses)?));
+            } else if parts.insert(id) {
+                pending.extend(&expr.args);
             }
         }
-        let computed = |token: &i64| sources.values().all(|(_, all)| all[*token as usize] > 0);
+
+        // The ranks of a replica divide the tokens that every source has computed.
+        let computed = |token: &i64| sources.values().all(|(_, addresses)| addresses[*token as usize] > 0);
         let computed: Vec<i64> = (0..tokens as i64).filter(computed).collect();
-        let (place, ranks) = self.env.tape.as_ref().map_or((0, 1), |tape| tape.place_in_replica());
-        let own = &computed[part(computed.len(), ranks, place)];
-        let heads = sources.values().map(|(of, _)| &of.head);
+        let (rank, ranks) = self.env.tape.as_ref().map_or((0, 1), |tape| tape.place_in_replica());
+        let local_tokens = &computed[part(computed.len(), ranks, rank)];
+
+        let heads = sources.values().map(|(distributions, _)| &distributions.head);
         let head = heads.min_by_key(|head| head.size()[0]);
-        let tiling = Tiling::of(head.expect("the vocabulary comes from a pass"));
-        let source = |(e, (of, all)): (&ExprRef, &(&Rc<Distributions>, Vec<i64>))| {
-            let rows = Vec::from_iter(own.iter().map(|token| all[*token as usize] - 1));
-            let (of, rows) = (Rc::clone(of), Tensor::from_slice(&rows).to_device(of.states.device()));
-            (*e, Source { of, rows })
+        let tiling = Tiling::for_head(head.expect("the vocabulary comes from a pass"));
+
+        let source = |(id, (distributions, addresses)): (&ExprRef, &(&Rc<Distributions>, Vec<i64>))| {
+            let rows = Vec::from_iter(local_tokens.iter().map(|token| addresses[*token as usize] - 1));
+            let rows = Tensor::from_slice(&rows).to_device(distributions.states.device());
+            (*id, Source { distributions: Rc::clone(distributions), rows })
         };
         let sources = sources.iter().map(source).collect();
-        let own = Tensor::from_slice(own);
-        let operand = |(e, all): (ExprRef, Tensor)| {
-            let kind = match all.kind() {
+
+        let local_tokens = Tensor::from_slice(local_tokens);
+        let operand = |(id, full): (ExprRef, Tensor)| {
+            let kind = match full.kind() {
                 Kind::Bool => Kind::Bool,
-                _ => tiling.like.0,
+                _ => tiling.kind,
             };
-            let own = all.detach().index_select(0, &own).to_kind(kind).to_device(tiling.like.1);
-            (e, Operand { all, own })
+            let local = full.detach().index_select(0, &local_tokens).to_kind(kind).to_device(tiling.device);
+            (id, Operand { full, local })
         };
+
         Ok(VocabularyReduction {
             parts,
             sources,
             operands: operands.into_iter().map(operand).collect(),
-            own,
+            local_tokens,
             tiling,
             result: Tensor::zeros([tokens as i64], (Kind::Double, Device::Cpu)),
         })
@@ -228,70 +254,73 @@ impl Evaluation<'_> {
 impl VocabularyReduction {
     /// Fills the result at this rank's tokens.
     fn forward(&self, graph: &Graph) -> Result<()> {
-        let own = Tensor::empty(self.own.size(), self.tiling.like);
+        let local = Tensor::empty(self.local_tokens.size(), (self.tiling.kind, self.tiling.device));
         for chunk in self.chunks() {
             for slice in self.slices(&chunk) {
-                rows(&own, &slice).copy_(&self.of_slice(graph, &self.leaves(&chunk, &slice))?);
+                rows(&local, &slice).copy_(&self.reduce_slice(graph, &self.leaves(&chunk, &slice))?);
             }
         }
-        self.result.shallow_clone().copy_(&self.scattered(&own));
+        self.result.shallow_clone().copy_(&self.scattered(&local));
         Ok(())
     }
 
     /// Values at this rank's tokens as f64 `[tokens]` on the host, with 0 at the others.
-    fn scattered(&self, own: &Tensor) -> Tensor {
-        let own = own.to_device(Device::Cpu).to_kind(Kind::Double);
-        self.result.zeros_like().index_copy_(0, &self.own, &own)
+    fn scattered(&self, local: &Tensor) -> Tensor {
+        let local = local.to_device(Device::Cpu).to_kind(Kind::Double);
+        self.result.zeros_like().index_copy_(0, &self.local_tokens, &local)
     }
 
     fn chunks(&self) -> impl Iterator<Item = Chunk> {
-        let (count, size) = (self.own.size()[0], self.tiling.chunk);
+        let count = self.local_tokens.size()[0];
+        let size = self.tiling.chunk;
         (0..count).step_by(size as usize).map(move |start| {
             let tokens = start..count.min(start + size);
-            let sources = self.sources.iter().map(|(e, source)| {
-                let hidden = source.of.states.index_select(0, &rows(&source.rows, &tokens));
-                let logits = logits(&hidden, &self.tiling.unpadded(&source.of.head));
-                (*e, [hidden, logits])
+            let sources = self.sources.iter().map(|(id, source)| {
+                let hidden = source.distributions.states.index_select(0, &rows(&source.rows, &tokens));
+                let logits = logits(&hidden, &self.tiling.unpadded(&source.distributions.head));
+                (*id, ChunkOutputs { hidden, logits })
             });
             Chunk { sources: sources.collect(), tokens }
         })
     }
 
     fn slices(&self, chunk: &Chunk) -> impl Iterator<Item = Range<i64>> + use<> {
-        let (slice, end) = (self.tiling.slice, chunk.tokens.end);
+        let slice = self.tiling.slice;
+        let end = chunk.tokens.end;
         let starts = chunk.tokens.clone().step_by(slice as usize);
         starts.map(move |start| start..end.min(start + slice))
     }
 
     /// Logits `[len, vocabulary]` and operands `[len]` of a slice.
     fn leaves(&self, chunk: &Chunk, slice: &Range<i64>) -> BTreeMap<ExprRef, Tensor> {
-        let sources = chunk.sources.iter().map(|(e, [_, logits])| {
-            let leaf = chunk.rows(logits, slice).to_kind(self.tiling.like.0).detach();
-            (*e, leaf.set_requires_grad(self.sources[e].of.grad.is_some()))
+        let sources = chunk.sources.iter().map(|(id, ChunkOutputs { logits, .. })| {
+            let leaf = chunk.rows(logits, slice).to_kind(self.tiling.kind).detach();
+            (*id, leaf.set_requires_grad(self.sources[id].distributions.grad.is_some()))
         });
-        let operands = self
-            .operands
-            .iter()
-            .map(|(e, Operand { all, own })| (*e, rows(own, slice).detach().set_requires_grad(all.requires_grad())));
+        let operands = self.operands.iter().map(|(id, Operand { full, local })| {
+            (*id, rows(local, slice).detach().set_requires_grad(full.requires_grad()))
+        });
         sources.chain(operands).collect()
     }
 
     /// The reduction of one slice, `[len]`.
-    fn of_slice(&self, graph: &Graph, leaves: &BTreeMap<ExprRef, Tensor>) -> Result<Tensor> {
+    fn reduce_slice(&self, graph: &Graph, leaves: &BTreeMap<ExprRef, Tensor>) -> Result<Tensor> {
         let full = |tensor| Value::new(AXES.into(), Data::Num(tensor));
-        let (mut values, mut shapes) = (BTreeMap::new(), Shapes::default());
+        let mut values = BTreeMap::new();
+        let mut shapes = Shapes::default();
         shapes.set(AXES[1], self.tiling.vocabulary as usize);
-        for (e, leaf) in leaves {
+        for (id, leaf) in leaves {
             shapes.set(AXES[0], leaf.size()[0] as usize);
-            let value = match (self.sources.get(e), leaf.kind()) {
-                (Some(source), _) => full(source.of.logp(leaf)),
+            let value = match (self.sources.get(id), leaf.kind()) {
+                (Some(source), _) => full(source.distributions.logp(leaf)),
                 (None, Kind::Bool) => Value::new(vec![AXES[0]], Data::Bool(leaf.shallow_clone())),
                 (None, _) => Value::new(vec![AXES[0]], Data::Num(leaf.shallow_clone())),
             };
-            values.insert(*e, value);
+            values.insert(*id, value);
         }
-        for e in &self.parts {
-            let expr = graph.expr(*e);
+
+        for id in &self.parts {
+            let expr = graph.expr(*id);
             let args: Vec<&Value> = expr.args.iter().map(|arg| &values[arg]).collect();
             let value = match expr.op {
                 Op::OverVocabulary(op, _) => {
@@ -312,8 +341,12 @@ impl VocabularyReduction {
                 Op::Stop => full(args[0].tensor()?.detach()),
                 _ => elementwise::apply(&expr.op, &args, &AXES, &shapes)?,
             };
-            values.insert(*e, value);
-            values.retain(|done, _| self.parts.range(*e..).skip(1).any(|later| graph.expr(*later).args.contains(done)));
+            values.insert(*id, value);
+
+            // Frees the tensors that no later part reads.
+            values.retain(|operand, _| {
+                self.parts.range(*id..).skip(1).any(|later| graph.expr(*later).args.contains(operand))
+            });
         }
         Err(Fault::internal("the expression does not reduce the vocabulary axis"))
     }
@@ -325,43 +358,49 @@ impl VocabularyReduction {
         grad: &Tensor,
         d_head: Option<&Tensor>,
     ) -> Result<Vec<(&Tensor, Tensor)>> {
-        let (kind, device) = self.tiling.like;
-        let grad = grad.index_select(0, &self.own).to_kind(kind).to_device(device);
-        let live = self.operands.iter().filter(|(_, operand)| operand.all.requires_grad());
-        let d_operands: BTreeMap<_, _> = live.map(|(e, _)| (*e, grad.zeros_like())).collect();
+        let Tiling { kind, device, .. } = self.tiling;
+        let grad = grad.index_select(0, &self.local_tokens).to_kind(kind).to_device(device);
+        let live = self.operands.iter().filter(|(_, operand)| operand.full.requires_grad());
+        let d_operands: BTreeMap<_, _> = live.map(|(id, _)| (*id, grad.zeros_like())).collect();
+
         for chunk in self.chunks() {
-            let trained = self.sources.iter().filter(|(_, source)| source.of.grad.is_some());
-            let d_logits = trained.map(|(e, Source { of, .. })| {
-                (*e, Tensor::zeros(chunk.sources[e][1].size(), (of.head.kind(), device)))
+            let trained = self.sources.iter().filter(|(_, source)| source.distributions.grad.is_some());
+            let d_logits = trained.map(|(id, Source { distributions, .. })| {
+                (*id, Tensor::zeros(chunk.sources[id].logits.size(), (distributions.head.kind(), device)))
             });
             let d_logits: BTreeMap<_, _> = d_logits.collect();
+
             for slice in self.slices(&chunk) {
                 let leaves = self.leaves(&chunk, &slice);
-                let reduced = self.of_slice(graph, &leaves)?;
+                let reduced = self.reduce_slice(graph, &leaves)?;
                 if !reduced.requires_grad() {
                     break;
                 }
                 (rows(&grad, &slice) * reduced).sum(None).f_backward()?;
-                let of_operands = d_operands.iter().map(|(e, all)| (e, rows(all, &slice)));
-                let of_sources = d_logits.iter().map(|(e, all)| (e, chunk.rows(all, &slice)));
-                for (e, mut target) in of_operands.chain(of_sources) {
-                    if leaves[e].grad().defined() {
-                        target.copy_(&leaves[e].grad());
+
+                let operand_targets = d_operands.iter().map(|(id, gradient)| (id, rows(gradient, &slice)));
+                let source_targets = d_logits.iter().map(|(id, gradient)| (id, chunk.rows(gradient, &slice)));
+                for (id, mut target) in operand_targets.chain(source_targets) {
+                    if leaves[id].grad().defined() {
+                        target.copy_(&leaves[id].grad());
                     }
                 }
             }
-            for (e, d_logits) in &d_logits {
-                let Source { of, rows: all } = &self.sources[e];
-                let d_hidden = times(d_logits, &self.tiling.unpadded(&of.head));
-                if let Some(grad) = &of.grad {
-                    let _ = grad.shallow_clone().index_add_(0, &rows(all, &chunk.tokens), &d_hidden);
+
+            // The backward pass through the LM head.
+            for (id, d_logits) in &d_logits {
+                let Source { distributions, rows: state_rows } = &self.sources[id];
+                let d_hidden = times(d_logits, &self.tiling.unpadded(&distributions.head));
+                if let Some(grad) = &distributions.grad {
+                    let _ = grad.shallow_clone().index_add_(0, &rows(state_rows, &chunk.tokens), &d_hidden);
                 }
                 if let Some(d_head) = d_head {
-                    linear_backward(&chunk.sources[e][0], d_logits, &mut self.tiling.unpadded(d_head));
+                    linear_backward(&chunk.sources[id].hidden, d_logits, &mut self.tiling.unpadded(d_head));
                 }
             }
         }
-        let on_host = |(e, own)| (&self.operands[&e].all, self.scattered(&own));
+
+        let on_host = |(id, local)| (&self.operands[&id].full, self.scattered(&local));
         Ok(d_operands.into_iter().map(on_host).collect())
     }
 }

@@ -30,28 +30,33 @@ pub struct WeightedTerms {
 impl WeightedTerms {
     /// The weights and constants of the whole minibatch, whose values are in `env`. Collective.
     pub fn new(graph: &Graph, train: &Train, env: &Env) -> Result<WeightedTerms> {
-        let (terms, mut env) = (Terms::of(graph, train), env.clone());
+        let terms = Terms::of(graph, train);
+        let mut env = env.clone();
+
         // No weight depends on the model's outputs, so zeros stand in for them.
         for (_, id) in train.forwards.iter().flat_map(|forward| &forward.outputs) {
             let axes = graph.value(*id).ty.axes.clone();
             let zeros = Tensor::f_zeros(storage(&axes, &env.shapes)?, (Kind::Double, Device::Cpu))?;
             env.values.insert(*id, Value::num(axes, &zeros));
         }
+
         let tape = env.tape.insert(Rc::default()).clone();
         let mut upper = Evaluation::new(graph, &env, &[train.loss], &HashMap::new());
         upper.leaves = terms.terms.iter().map(|(term, _)| *term).collect();
         upper.run()?;
         let loss = upper.value(train.loss).tensor()?;
         tape.backward(graph, &upper.shapes, (&loss, tape.position()), None)?;
+
         // Contiguous, since selecting from a broadcast view would copy all of it for every micro-batch.
-        let stored = |value: &Value, e: ExprRef| {
+        let stored = |value: &Value, id: ExprRef| {
             let whole = value.clone().gathered(&upper.shapes)?;
-            let mut value = align(&whole, &graph.expr(e).ty.axes, &upper.shapes)?;
+            let mut value = align(&whole, &graph.expr(id).ty.axes, &upper.shapes)?;
             if let Data::Num(tensor) | Data::Bool(tensor) = &mut value.data {
                 *tensor = tensor.f_detach()?.f_contiguous()?;
             }
-            Ok((e, value))
+            Ok((id, value))
         };
+
         let weights = upper.leaves.iter().filter_map(|term| {
             let Value { axes, data } = upper.value(*term);
             let Data::Num(leaf) = data else { return None };
@@ -62,7 +67,8 @@ impl WeightedTerms {
             }
             Some(stored(&Value::num(axes.clone(), &grad), *term))
         });
-        let constants = terms.constants.iter().map(|e| stored(upper.value(*e), *e));
+
+        let constants = terms.constants.iter().map(|id| stored(upper.value(*id), *id));
         Ok(WeightedTerms {
             has_unscored: env.has_unscored,
             weights: weights.collect::<Result<_>>()?,
@@ -86,15 +92,18 @@ impl WeightedTerms {
 
     /// Adds the loss's gradient to the `live` outputs of some `forwards`, which are leaves over [`WeightedTerms::shapes`].
     pub fn backward(&self, graph: &Graph, forwards: &[usize], live: HashMap<ValueId, Value>) -> Result<()> {
-        let own = self.terms.terms.iter();
-        let own = own.filter(|(term, forward)| forwards.contains(forward) && self.weights.contains_key(term));
-        let roots: Vec<ExprRef> = own.map(|(term, _)| *term).collect();
+        let terms = self.terms.terms.iter();
+        let terms = terms.filter(|(term, forward)| forwards.contains(forward) && self.weights.contains_key(term));
+        let roots: Vec<ExprRef> = terms.map(|(term, _)| *term).collect();
+
         let env = Env { shapes: self.shapes.clone(), values: live, has_unscored: self.has_unscored, ..Env::default() };
         let mut lower = Evaluation::new(graph, &env, &roots, &self.constants);
         lower.run()?;
+
         let mut sum = Tensor::from(0.0);
         for term in roots {
-            let (axes, weight) = (&self.weights[&term].axes, self.weights[&term].tensor()?);
+            let axes = &self.weights[&term].axes;
+            let weight = self.weights[&term].tensor()?;
             let value = if self.terms.has_branches {
                 lower.where_taken(term, &weight.f_ne(0.0)?, axes)?
             } else {

@@ -16,10 +16,10 @@ pub fn dependents(
     }));
 
     let mut dependents = BTreeSet::new();
-    for (e, expr) in (0..).map(ExprRef).zip(&graph.exprs) {
+    for (id, expr) in (0..).map(ExprRef).zip(&graph.exprs) {
         let definition = value_of(expr).and_then(|value| definitions.get(&value));
         if is_source(expr) || operands(expr).iter().chain(definition).any(|operand| dependents.contains(operand)) {
-            dependents.insert(e);
+            dependents.insert(id);
         }
     }
     dependents
@@ -42,7 +42,9 @@ pub fn rewards(graph: &Graph) -> BTreeSet<ExprRef> {
                 .any(|(output, _)| matches!(output, ForwardOutput::Score | ForwardOutput::Value | ForwardOutput::End)),
             _ => false,
         };
-        values.extend(kind.values().into_iter().filter(|_| judges));
+        if judges {
+            values.extend(kind.values());
+        }
     }
 
     let is_source = |expr: &Expr| matches!(expr.op, Op::Len(_)) || reads_any(expr, &values);

@@ -1,4 +1,4 @@
-//! R422 and R424: training on tokens of a model's rollout that it did not sample, but another role's model or `prefix:` gave.
+//! R422 and R424: training a model on tokens that it did not sample, which come from another role's model or from `prefix:`.
 
 use std::collections::BTreeMap;
 
@@ -85,7 +85,7 @@ impl Guard for OtherRoles {
             return Ok(None);
         }
 
-        // A loss without a reward may imitate other roles too. It is wrong only if it passes over the model's own tokens.
+        // A loss without a reward may imitate other roles too. It is wrong only if it ignores the model's own tokens.
         if let Terms::All = self.terms {
             let has_own = Tensor::from(i64::from(samplers.contains(&Some(model))));
             let has_own = frame.env.shapes.all_reduce(&has_own, Combine::Max).int64_value(&[]) > 0;
@@ -95,12 +95,13 @@ impl Guard for OtherRoles {
         }
 
         let name = &graph.model(model).name;
-        let play = &graph.rollout(rollout).name;
+        let rollout_name = &graph.rollout(rollout).name;
         let others = self.roles_of(|other| other != model).join(" or ");
-        let message =
-            format!("`{name}` is trained on tokens of `{play}` that another model sampled, in the role {others}");
-        let mask = self.roles_of(|own| own == model).join(&format!(" or {play}.role == "));
-        let help = format!("mask the loss by the model's own role: `if {play}.role == {mask} then … else 0`");
+        let message = format!(
+            "`{name}` is trained on tokens of `{rollout_name}` that another model sampled, in the role {others}"
+        );
+        let mask = self.roles_of(|sampler| sampler == model).join(&format!(" or {rollout_name}.role == "));
+        let help = format!("mask the loss by the model's own role: `if {rollout_name}.role == {mask} then … else 0`");
         Ok(Some(Fault::code(self.code(), message).help(help).at(self.span)))
     }
 }
@@ -133,16 +134,19 @@ impl Guard for GivenTokens {
         let graph = setup.graph;
         let rollout = frame.rollout(graph, self.forward.rollout)?;
         let given: usize = rollout.infos.iter().map(|info| info.given).sum();
-        let is_given = rollout.own().flat_map(|(_, own)| (0..own.tokens.len()).map(|at| at < own.given));
+        let is_given = rollout
+            .own()
+            .flat_map(|(_, response)| (0..response.tokens.len()).map(|position| position < response.given));
         if given == 0 || !self.reach.reaches(is_given, &frame.env)? {
             return Ok(None);
         }
 
-        let roll = &graph.rollout(rollout.id).name;
+        let rollout_name = &graph.rollout(rollout.id).name;
         let model = &graph.model(self.forward.model).name;
-        let message = format!("the prefix of `{roll}` gets a policy gradient, though `{model}` did not sample it");
+        let message =
+            format!("the prefix of `{rollout_name}` gets a policy gradient, though `{model}` did not sample it");
         let help = format!(
-            "{given} of this batch's {} tokens are given; mask the term with `if {roll}.given then 0 else …`, or put the text into the prompt",
+            "{given} of this batch's {} tokens are given; mask the term with `if {rollout_name}.given then 0 else …`, or put the text into the prompt",
             rollout.tokens()
         );
         Ok(Some(Fault::code(self.code(), message).help(help).at(self.span)))

@@ -52,7 +52,7 @@ impl<'a> Guards<'a> {
                 return true;
             }
 
-            // A guard never ends a run. Its node reports a lost rank next, or an expression of the program that fails.
+            // A guard never ends a run. If a rank is lost or an expression fails, the node itself reports that next.
             let warning = match tch::no_grad(|| guard.check(setup, frame)) {
                 Ok(Some(warning)) => warning,
                 Err(fault) if fault.lost.is_none() => {

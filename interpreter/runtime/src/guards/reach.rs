@@ -24,9 +24,9 @@ pub enum Terms {
 /// The treatment of masks that read `.given`.
 #[derive(Clone, Copy, PartialEq)]
 pub enum GivenMasks {
-    /// Like any other mask.
+    /// The masks are evaluated like any other.
     Evaluated,
-    /// They end every path, as the program has chosen its tokens there.
+    /// The masks end every path, as the program has chosen its tokens there.
     Closed,
     /// `.given` is false, as on a sampled token.
     False,
@@ -45,16 +45,16 @@ impl Reach {
     pub fn of(graph: &Graph, train: &Train, logp: ValueId, terms: Terms, masks: GivenMasks) -> Option<Reach> {
         let mut builder = Builder::new(graph, train, masks);
         let mut paths: HashMap<ExprRef, Paths> = HashMap::new();
-        for e in subexpressions(graph, train.loss) {
-            let expr = graph.expr(e);
-            let mut total = Paths { all: (expr.op == Op::Value(logp)).then_some(e), rewarded: None };
+        for id in subexpressions(graph, train.loss) {
+            let expr = graph.expr(id);
+            let mut total = Paths { all: (expr.op == Op::Value(logp)).then_some(id), rewarded: None };
             let first = usize::from(expr.op == Op::Select);
             for (position, operand) in (first..).zip(expr.differentiable_args()) {
                 let through = builder.through(expr, position, paths[operand]);
                 total.all = builder.sum(expr, total.all, through.all);
                 total.rewarded = builder.sum(expr, total.rewarded, through.rewarded);
             }
-            paths.insert(e, total);
+            paths.insert(id, total);
         }
 
         let count = match terms {
@@ -139,7 +139,7 @@ impl<'g> Builder<'g> {
             Op::Select => Some(expr.args[0]),
             _ => None,
         };
-        let reward = weight.filter(|e| !self.differentiable.contains(e)).and_then(|e| self.is_rewarded(e));
+        let reward = weight.filter(|id| !self.differentiable.contains(id)).and_then(|id| self.is_rewarded(id));
         let newly_rewarded = self.product(expr, paths.all, reward);
         let rewarded = self.sum(expr, paths.rewarded, newly_rewarded);
         Paths { all: self.apply(expr, position, paths.all), rewarded: self.apply(expr, position, rewarded) }
@@ -182,39 +182,39 @@ impl<'g> Builder<'g> {
     }
 
     /// Positive where a factor or a condition is not 0.
-    fn is_nonzero(&mut self, e: ExprRef) -> Count {
-        if let Some(known) = self.nonzero.get(&e) {
-            return *known;
+    fn is_nonzero(&mut self, id: ExprRef) -> Count {
+        if let Some(cached) = self.nonzero.get(&id) {
+            return *cached;
         }
 
-        let expr = self.graph.expr(e);
+        let expr = self.graph.expr(id);
         let count = match expr.op {
-            _ if self.is_closed(e) || self.assumed(e) == Some(false) => None,
-            _ if !self.live.contains(&e) => Some(self.compare_with_zero(Binary::Ne, e)),
+            _ if self.is_closed(id) || self.assumed(id) == Some(false) => None,
+            _ if !self.live.contains(&id) => Some(self.compare_with_zero(Binary::Ne, id)),
             Op::Stop => self.is_nonzero(expr.args[0]),
             Op::Binary(Binary::Mul | Binary::And) => {
-                let [left, right] = [0, 1].map(|at| self.is_nonzero(expr.args[at]));
+                let [left, right] = [0, 1].map(|position| self.is_nonzero(expr.args[position]));
                 self.product(expr, left, right)
             }
-            _ => self.unknown(e),
+            _ => self.unknown(id),
         };
-        self.nonzero.insert(e, count);
+        self.nonzero.insert(id, count);
         count
     }
 
     /// Positive where a weight comes from a reward: not in the second branch of `if own then adv else 0.1`.
-    fn is_rewarded(&mut self, e: ExprRef) -> Count {
-        if !self.rewards.contains(&e) || self.is_closed(e) {
+    fn is_rewarded(&mut self, id: ExprRef) -> Count {
+        if !self.rewards.contains(&id) || self.is_closed(id) {
             return None;
         }
-        if let Some(known) = self.rewarded.get(&e) {
-            return *known;
+        if let Some(cached) = self.rewarded.get(&id) {
+            return *cached;
         }
 
-        let expr = self.graph.expr(self.graph.definition(e).unwrap_or(e));
+        let expr = self.graph.expr(self.graph.definition(id).unwrap_or(id));
         let operands = match expr.op {
             Op::Select if !self.rewards.contains(&expr.args[0]) => Some([1, 2]),
-            Op::Binary(Binary::Add | Binary::Sub | Binary::Mul) if self.reads_origin.contains(&e) => Some([0, 1]),
+            Op::Binary(Binary::Add | Binary::Sub | Binary::Mul) if self.reads_origin.contains(&id) => Some([0, 1]),
             _ => None,
         };
         let count = match operands {
@@ -227,36 +227,36 @@ impl<'g> Builder<'g> {
             }
             None => Some(self.number(expr, 1.0)),
         };
-        self.rewarded.insert(e, count);
+        self.rewarded.insert(id, count);
         count
     }
 
     /// The factor for an operand that needs the model. It lets every path pass, unless it may be the mask that a guard asks for.
-    fn unknown(&mut self, e: ExprRef) -> Count {
-        let may_mask = self.reads_origin.contains(&e) && self.masks != GivenMasks::False;
-        (!may_mask).then(|| self.number(self.graph.expr(e), 1.0))
+    fn unknown(&mut self, id: ExprRef) -> Count {
+        let may_mask = self.reads_origin.contains(&id) && self.masks != GivenMasks::False;
+        (!may_mask).then(|| self.number(self.graph.expr(id), 1.0))
     }
 
-    fn is_closed(&self, e: ExprRef) -> bool {
-        self.masks == GivenMasks::Closed && self.reads_given.contains(&e)
+    fn is_closed(&self, id: ExprRef) -> bool {
+        self.masks == GivenMasks::Closed && self.reads_given.contains(&id)
     }
 
     /// The value of `.given` or its negation under [`GivenMasks::False`].
-    fn assumed(&self, e: ExprRef) -> Option<bool> {
-        let expr = self.graph.expr(e);
+    fn assumed(&self, id: ExprRef) -> Option<bool> {
+        let expr = self.graph.expr(id);
         match expr.op {
-            _ if self.masks != GivenMasks::False || !self.reads_given.contains(&e) => None,
-            Op::Value(_) => self.graph.definition(e).map_or(Some(false), |definition| self.assumed(definition)),
+            _ if self.masks != GivenMasks::False || !self.reads_given.contains(&id) => None,
+            Op::Value(_) => self.graph.definition(id).map_or(Some(false), |definition| self.assumed(definition)),
             Op::Restrict(_) => self.assumed(expr.args[0]),
             Op::Unary(Unary::Not) => self.assumed(expr.args[0]).map(|holds| !holds),
             _ => None,
         }
     }
 
-    fn compare_with_zero(&mut self, comparison: Binary, e: ExprRef) -> ExprRef {
-        let expr = self.graph.expr(e);
+    fn compare_with_zero(&mut self, comparison: Binary, id: ExprRef) -> ExprRef {
+        let expr = self.graph.expr(id);
         let zero = self.number(expr, 0.0);
-        self.push(expr, Op::Binary(comparison), vec![e, zero])
+        self.push(expr, Op::Binary(comparison), vec![id, zero])
     }
 
     fn sum(&mut self, like: &Expr, left: Count, right: Count) -> Count {

@@ -98,10 +98,12 @@ impl Guard for SkippedResponses {
         let mut counts = BTreeSet::from_iter(counts.map(|(reduction, _)| reduction.expr));
         counts.insert(self.condition);
 
-        Ok(mixed.iter().filter(|(reduction, _)| !counts.contains(&reduction.expr)).find_map(|(reduction, groups)| {
-            let group = groups.iter().find(|group| reduction.is_distorted(graph, group, &counts))?;
-            Some(self.warning(graph, reduction, group))
-        }))
+        for (reduction, groups) in mixed.iter().filter(|(reduction, _)| !counts.contains(&reduction.expr)) {
+            if let Some(group) = groups.iter().find(|group| reduction.is_distorted(graph, group, &counts)) {
+                return Ok(Some(self.warning(graph, reduction, group)));
+            }
+        }
+        Ok(None)
     }
 }
 
@@ -122,9 +124,9 @@ impl SkippedResponses {
         let infos = &frame.rollout(graph, self.rollout)?.infos;
         let mut groups: BTreeMap<usize, Group> = BTreeMap::new();
         // An unscored response is none, and already left out.
-        for (at, element) in elements.into_iter().enumerate().filter(|(_, element)| !element.is_nan()) {
-            let group = groups.entry(results[at] as usize).or_default();
-            let side = if is_skipped(&infos[responses[at]]) { &mut group.skipped } else { &mut group.sampled };
+        for (index, element) in elements.into_iter().enumerate().filter(|(_, element)| !element.is_nan()) {
+            let group = groups.entry(results[index] as usize).or_default();
+            let side = if is_skipped(&infos[responses[index]]) { &mut group.skipped } else { &mut group.sampled };
             side.push(element);
         }
         Ok(groups.into_values().filter(|group| !group.sampled.is_empty() && !group.skipped.is_empty()).collect())
@@ -166,7 +168,7 @@ impl Statistic {
     }
 }
 
-/// The other empty responses are episodes that failed, or whose agent never asked the policy.
+/// Whether `where:` has skipped a response. Other empty responses are episodes that failed, or whose agent never asked the policy.
 fn is_skipped(info: &ResponseInfo) -> bool {
     info.tokens == 0 && !info.has_failed && !info.has_metrics
 }
@@ -174,10 +176,10 @@ fn is_skipped(info: &ResponseInfo) -> bool {
 /// The nodes whose results the ranks of a node have under every plan.
 fn inputs(graph: &Graph, needs: &Needs, node: NodeId) -> BTreeSet<NodeId> {
     let mut inputs = BTreeSet::new();
-    let mut open = needs.inputs(node).to_vec();
-    while let Some(id) = open.pop() {
+    let mut pending = needs.inputs(node).to_vec();
+    while let Some(id) = pending.pop() {
         if inputs.insert(id) && matches!(graph.dag.node(id).kind, NodeKind::Map { .. } | NodeKind::Select { .. }) {
-            open.extend(needs.inputs(id));
+            pending.extend(needs.inputs(id));
         }
     }
     inputs
@@ -190,13 +192,13 @@ fn reductions(graph: &Graph, node: NodeId, parts: &BTreeSet<ExprRef>, condition:
     let origins = |axes: &[AxisId]| BTreeSet::from_iter(axes.iter().map(|axis| graph.origin(*axis)));
     let varying = origins(&graph.expr(condition).ty.axes);
 
-    let divisions = parts.iter().map(|e| graph.expr(*e)).filter(|expr| expr.op == Op::Binary(Binary::Div));
-    let fractions = Vec::from_iter(divisions.map(|expr| [0, 1].map(|at| graph.unfolded(expr.args[at]))));
+    let divisions = parts.iter().map(|part| graph.expr(*part)).filter(|expr| expr.op == Op::Binary(Binary::Div));
+    let fractions = Vec::from_iter(divisions.map(|expr| [0, 1].map(|index| graph.unfolded(expr.args[index]))));
 
     let mut reductions = vec![];
-    for e in parts.difference(&live) {
-        let Op::Reduce { op, axes, .. } = &graph.expr(*e).op else { continue };
-        let operand = graph.expr(*e).args[0];
+    for part in parts.difference(&live) {
+        let Op::Reduce { op, axes, .. } = &graph.expr(*part).op else { continue };
+        let operand = graph.expr(*part).args[0];
         let along = origins(axes);
         if is_ragged(graph, graph.expr(operand))
             || varying.is_disjoint(&along)
@@ -212,21 +214,26 @@ fn reductions(graph: &Graph, node: NodeId, parts: &BTreeSet<ExprRef>, condition:
             .into_iter()
             .filter_map(NodeKind::rollout)
             .any(|other| along.is_subset(&origins(&graph.rollout(other).axes())));
-        let is_divisor = fractions.iter().any(|[above, below]| below.contains(e) && !above.contains(e));
+        let is_divisor =
+            fractions.iter().any(|[numerator, denominator]| denominator.contains(part) && !numerator.contains(part));
         let Some(rollout) = conditional.first().and_then(|kind| kind.rollout()).filter(|_| !is_filled) else {
             continue;
         };
 
-        let divisors =
-            fractions.iter().filter(|[above, _]| above.contains(e)).flat_map(|[_, below]| below).copied().collect();
+        let divisors = fractions
+            .iter()
+            .filter(|[numerator, _]| numerator.contains(part))
+            .flat_map(|[_, denominator]| denominator)
+            .copied()
+            .collect();
         reductions.push(Statistic {
-            expr: *e,
+            expr: *part,
             rollout,
             op: *op,
             axes: axes.clone(),
             divisors,
             is_divisor,
-            span: span(graph, node, *e),
+            span: span(graph, node, *part),
         });
     }
     reductions
@@ -236,19 +243,20 @@ fn reductions(graph: &Graph, node: NodeId, parts: &BTreeSet<ExprRef>, condition:
 fn samplers(graph: &Graph, root: ExprRef, condition: ExprRef) -> Vec<&NodeKind> {
     let mut rollouts = BTreeSet::new();
     let mut seen = BTreeSet::from([condition]);
-    let mut open = vec![root];
-    while let Some(e) = open.pop() {
-        if !seen.insert(e) {
+    let mut pending = vec![root];
+    while let Some(part) = pending.pop() {
+        if !seen.insert(part) {
             continue;
         }
-        let expr = graph.expr(e);
-        open.extend(&expr.args);
+
+        let expr = graph.expr(part);
+        pending.extend(&expr.args);
         if let Op::Len(tokens) = expr.op {
             let mut ids = graph.kinds().filter_map(NodeKind::rollout);
             rollouts.extend(ids.find(|id| graph.rollout(*id).tokens == graph.origin(tokens)));
         }
         match value_of(expr).and_then(|value| graph.node_of(value)).map(|id| &graph.dag.node(id).kind) {
-            Some(kind @ (NodeKind::Map { .. } | NodeKind::Reward { .. })) => open.extend(kind.exprs()),
+            Some(kind @ (NodeKind::Map { .. } | NodeKind::Reward { .. })) => pending.extend(kind.exprs()),
             Some(NodeKind::Forward(forward)) => rollouts.extend([forward.rollout]),
             kind => rollouts.extend(kind.and_then(NodeKind::rollout)),
         }
@@ -256,9 +264,13 @@ fn samplers(graph: &Graph, root: ExprRef, condition: ExprRef) -> Vec<&NodeKind> 
     rollouts.into_iter().filter_map(|rollout| graph.maker(rollout)).collect()
 }
 
-/// The span of a part of a node. For a part of a library function, that of the statement which calls it.
+/// The span of a part of a node. A part of a library function gets the span of the statement that calls it.
 fn span(graph: &Graph, node: NodeId, part: ExprRef) -> Span {
-    let has_part = |id: &NodeId| matches!(graph.dag.node(*id).kind, NodeKind::Map { expr, .. } if subexpressions(graph, expr).contains(&part));
+    let has_part = |id: &NodeId| match graph.dag.node(*id).kind {
+        NodeKind::Map { expr, .. } => subexpressions(graph, expr).contains(&part),
+        _ => false,
+    };
     let statement = graph.dag.node(graph.dag.order().find(has_part).unwrap_or(node)).span;
-    Some(graph.expr(part).span).filter(|own| own.file == statement.file).unwrap_or(statement)
+    let part_span = graph.expr(part).span;
+    if part_span.file == statement.file { part_span } else { statement }
 }

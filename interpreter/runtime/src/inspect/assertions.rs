@@ -9,7 +9,7 @@ use crate::fault::{Fault, Result};
 use crate::frame::{BatchRows, Frame};
 use crate::setup::Setup;
 
-/// R430 for the first assertion that fails. They read the frame, or else a `minibatch`: its positions and its values.
+/// R430 for the first assertion that fails. Assertions read the `minibatch` (its rows and values) if there is one, else the frame.
 pub fn first_failed(
     setup: &Setup,
     assertions: &[Assertion],
@@ -19,19 +19,22 @@ pub fn first_failed(
     if assertions.is_empty() || !super::has_real_values(setup) {
         return Ok(None);
     }
+
     let _no_grad = tch::no_grad_guard();
     let graph = setup.graph;
     let (rows, env) = minibatch.unzip();
     let mut env = env.unwrap_or(&frame.env).clone();
 
     for assertion in assertions {
-        let Some(mut found) = false_part(graph, assertion.condition, &mut env)? else { continue };
+        let Some(mut violation) = false_part(graph, assertion.condition, &mut env)? else { continue };
 
         // In the step a condition is the value of its own node, whose formula is evaluated again only to explain a failure.
-        if let Some(formula) = graph.definition(assertion.condition).filter(|_| minibatch.is_none()) {
-            found = false_part(graph, formula, &mut env)?.unwrap_or(found);
+        if minibatch.is_none()
+            && let Some(formula) = graph.definition(assertion.condition)
+        {
+            violation = false_part(graph, formula, &mut env)?.unwrap_or(violation);
         }
-        let (condition, element) = found;
+        let (condition, element) = violation;
 
         let place = Place::of(&element, graph, frame, rows);
         let operands = where_operands_are(graph, &compared_numbers(graph, condition, &element, &env)?);

@@ -1,4 +1,4 @@
-//! A failure at one element of a batch, and the words for its place and its numbers.
+//! A failure at one element of a batch, and how messages describe its location and operands.
 
 use rlhf_base::secrets;
 use rlhf_graph::display::{abridged, number};
@@ -36,7 +36,7 @@ pub(super) struct Place {
 }
 
 impl Place {
-    /// `minibatch` has the positions in the frame of the element's rows, unless those are the frame's own.
+    /// Locates an element. If it belongs to a minibatch, `minibatch` maps its rows to positions in the frame.
     pub fn of(element: &Element, graph: &Graph, frame: &Frame, minibatch: Option<&BatchRows>) -> Place {
         let mut parts = vec![];
         let mut row = None;

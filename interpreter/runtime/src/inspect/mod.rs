@@ -64,7 +64,7 @@ pub struct InspectedBatch<'a> {
     pub update: Option<&'a InspectedUpdate<'a>>,
 }
 
-/// Whether values are real. Those of a rank with fake peers are neither checked nor recorded.
+/// Whether values are real. The values of a rank with fake peers are neither checked nor recorded.
 pub fn has_real_values(setup: &Setup) -> bool {
     setup.job.only_rank.is_none()
 }

@@ -140,7 +140,7 @@ impl Blame<'_> {
     }
 }
 
-/// The way out for an operation whose result is not finite.
+/// The help text for an operation whose result is not finite.
 fn advice(graph: &Graph, origin: &Origin) -> &'static str {
     let expr = graph.expr(origin.expr);
     let counts_tokens = |id: ExprRef| match &graph.expr(id).op {

@@ -16,14 +16,14 @@ use crate::setup::Setup;
 use crate::value::{Data, Shapes, Value, gather_json};
 use crate::{eval, expr};
 
-/// Numbers in the records of one iteration. Each takes up to 16 bytes of JSON.
+/// Maximum count of numbers in the records of one iteration. Each takes up to 16 bytes of JSON.
 const MAX_NUMBERS: usize = 2_400_000;
-/// Rows of each dataset in a record.
+/// Maximum number of rows of each dataset in a record.
 const MAX_ROWS: usize = 64;
-/// A row counts as pushed if it has this share of the strongest row's push.
+/// A row counts as pushed if it has this share of the strongest row's push, which is the negated gradient of the loss.
 const NOTABLE_PUSH: f64 = 0.07;
 
-/// The record. Only the first rank of the section gets all tokens.
+/// Builds the record. Only the first rank of the section gets all tokens.
 pub(super) fn build(
     setup: &Setup,
     named: NamedValues,
@@ -81,28 +81,28 @@ pub(super) fn build(
 struct RowSelection {
     /// Positions in the batch, ascending.
     rows: BatchRows,
-    /// For each row axis, the index among those of the row to show first.
+    /// For each row axis, the row to show first, as an index into `rows`.
     focus: BTreeMap<AxisId, usize>,
     token_limit: Option<usize>,
 }
 
 impl RowSelection {
-    /// As many whole rows as fit into `room` numbers. If not even one does, its responses are truncated.
-    fn within(room: usize, named: &NamedValues) -> Result<RowSelection> {
-        let room = room / named.frame.rows.len().max(1);
+    /// As many whole rows as fit into `budget` numbers. If not even one does, its responses are truncated.
+    fn within(budget: usize, named: &NamedValues) -> Result<RowSelection> {
+        let budget = budget / named.frame.rows.len().max(1);
         let mut selection = RowSelection::default();
         for axis in named.frame.rows.keys().copied() {
-            let mut candidates = by_interest(named, axis)?;
+            let mut candidates = rows_by_priority(named, axis)?;
             let costs = row_costs(named, axis)?;
 
             let mut total = 0;
             let fitting = candidates.iter().take(MAX_ROWS).take_while(|row| {
                 total += costs[**row].whole;
-                total <= room
+                total <= budget
             });
             let count = fitting.count();
             if let (0, Some(first)) = (count, candidates.first()) {
-                let limit = (room / costs[*first].per_position.max(1)).max(1);
+                let limit = (budget / costs[*first].per_position.max(1)).max(1);
                 selection.token_limit = Some(selection.token_limit.map_or(limit, |earlier| earlier.min(limit)));
             }
 
@@ -116,12 +116,14 @@ impl RowSelection {
 }
 
 /// The positions that can be recorded: the one at fault, then those that the loss pushes, then the others.
-fn by_interest(named: &NamedValues, axis: AxisId) -> Result<Vec<usize>> {
+fn rows_by_priority(named: &NamedValues, axis: AxisId) -> Result<Vec<usize>> {
     let env = &named.frame.env;
     let mut pushes = vec![0.0; named.frame.rows[&axis].len()];
     for entry in named.entries.iter().filter(|entry| entry.kind == ValueKind::Push) {
         let push = &env.values[&entry.id];
-        let Some(rows) = push.axes.iter().copied().find(|own| named.graph.origin(*own) == axis) else { continue };
+        let Some(rows) = push.axes.iter().copied().find(|push_axis| named.graph.origin(*push_axis) == axis) else {
+            continue;
+        };
         let magnitudes = Value::num(push.axes.clone(), &push.tensor()?.f_abs()?);
         for (total, magnitude) in pushes.iter_mut().zip(expr::sum_by_row(&magnitudes, rows, axis, &env.shapes)?) {
             *total += magnitude;
@@ -144,7 +146,7 @@ fn by_interest(named: &NamedValues, axis: AxisId) -> Result<Vec<usize>> {
 #[derive(Clone, Default)]
 struct RowCost {
     whole: usize,
-    /// For one token of each of its responses.
+    /// The numbers that one token of each of the row's responses adds.
     per_position: usize,
 }
 
@@ -204,14 +206,14 @@ fn recorded_value(
 
     let describes = |id: &RolloutId| {
         let rollout = graph.rollout(*id);
-        let is_own = |axis: &AxisId| {
+        let is_rollout_axis = |axis: &AxisId| {
             let is_steps = !is_tokens(axis) && shapes.ragged(*axis).is_some();
             rollout.axes().contains(axis) || rollout.tokens == *axis || is_steps
         };
         // A member of the steps of a rollout also describes the whole responses.
         let is_owner =
             entry.rollout.is_none_or(|owner| owner == *id || graph.steps(graph.rollout(owner).rows).is_some());
-        is_owner && !value.axes.is_empty() && value.axes.iter().all(is_own)
+        is_owner && !value.axes.is_empty() && value.axes.iter().all(is_rollout_axis)
     };
 
     let sources = source_rollouts(graph, entry.expr.into_iter().flat_map(|id| expr::values_read(graph, id)));
@@ -246,7 +248,7 @@ fn shorten(json: &mut Json, depth: usize, limit: usize) {
 }
 
 /// Joins the nested lists of all ranks on the first. Each has empty lists for the responses of the others.
-fn with_all_sequences(own: Json, axes: &[AxisId], shapes: &Shapes) -> Result<Json> {
+fn with_all_sequences(local: Json, axes: &[AxisId], shapes: &Shapes) -> Result<Json> {
     fn fill(joined: &mut Json, part: Json) {
         match (joined, part) {
             (Json::Array(joined), Json::Array(part)) if joined.is_empty() => *joined = part,
@@ -258,9 +260,9 @@ fn with_all_sequences(own: Json, axes: &[AxisId], shapes: &Shapes) -> Result<Jso
     }
 
     let Some(section) = shapes.sharded(axes).and(shapes.ranks()) else {
-        return Ok(own);
+        return Ok(local);
     };
     let mut joined = Json::Array(vec![]);
-    gather_json(section, vec![own], 0)?.into_iter().for_each(|part| fill(&mut joined, part));
+    gather_json(section, vec![local], 0)?.into_iter().for_each(|part| fill(&mut joined, part));
     Ok(joined)
 }

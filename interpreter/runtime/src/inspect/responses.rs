@@ -71,7 +71,7 @@ pub(super) fn recorded(
     })
 }
 
-/// The room that a response's prompt and replies take, in numbers. A number takes as much as several tokens of text.
+/// The size of a response's prompt and replies in a record, in units of one number, which is about two tokens of text.
 pub(super) fn context_cost(info: &ResponseInfo) -> usize {
     (info.prompt_tokens.min(CONTEXT_CHARS) + info.env_tokens) / 2
 }

@@ -19,7 +19,7 @@ use crate::model::vote;
 use crate::value::{Data, Value, align};
 use crate::{eval, expr};
 
-/// Bindings of the step, and of a `train` block, that are recorded at most. A program of 100 lines has fewer.
+/// Maximum number of recorded bindings of the step, and of each `train` block. A program of 100 lines has fewer.
 const MAX_BINDINGS: usize = 200;
 /// Characters of a term's text.
 const TERM_CHARS: usize = 120;
@@ -152,7 +152,7 @@ impl<'g> NamedValues<'g> {
         }
     }
 
-    /// Computes a binding. It refuses a text that no record has room for, before later bindings make more of it.
+    /// Computes a binding. It refuses a text that no record has room for, before later bindings make it longer.
     fn recordable(&mut self, binding: ExprRef) -> Result<Value> {
         let value = expr::eval_kept(self.graph, binding, &mut self.frame.env)?;
 
@@ -280,7 +280,7 @@ impl<'g> NamedValues<'g> {
         Ok(())
     }
 
-    /// An earlier value of the same name, which this one hides, gets a trailing underscore.
+    /// Adds a value. An earlier value of the same name, which this one shadows, gets a trailing underscore.
     fn add(&mut self, name: &str, kind: ValueKind, elem: Elem, value: Value) -> &mut NamedValue {
         if self.entries.iter().any(|entry| entry.name == name) {
             let hidden = self.entries.iter_mut().filter(|entry| entry.name.trim_end_matches('_') == name);

@@ -7,17 +7,17 @@ use rlhf_plan::estimate::profile::{Op, Point};
 use tch::Device;
 
 use super::timing::Stopwatch;
-use super::{FEW, MORE, ProfiledModel, layer};
+use super::{DEEP_LAYERS, ProfiledModel, SHALLOW_LAYERS, seconds_per_layer};
 use crate::fault::Result;
 use crate::generate::{GenerationRequest, SampleKey, Sampling, TokenizerInfo, generate};
 use crate::model::{HeadKind, Model};
 
 /// Batch sizes of decode steps. Beyond the last, the time per response is constant.
-const TOGETHER: [usize; 4] = [1, 4, 16, 64];
+const DECODE_BATCHES: [usize; 4] = [1, 4, 16, 64];
 /// Batch sizes of prefill passes.
-const PROMPTS: [usize; 3] = [1, 4, 16];
+const PREFILL_BATCHES: [usize; 3] = [1, 4, 16];
 /// Tokens of each prompt.
-const PROMPT: usize = 32;
+const PROMPT_TOKENS: usize = 32;
 /// Decode steps that are timed.
 const STEPS: usize = 8;
 /// Decode steps on a GPU, which runs several between two host syncs.
@@ -25,25 +25,27 @@ const GPU_STEPS: usize = 32;
 
 /// Seconds per layer in prefill and in a decode step, and seconds to sample a token.
 pub fn measure(subject: &ProfiledModel, stopwatch: &Stopwatch) -> Result<Vec<Point>> {
-    let few = subject.model(FEW, HeadKind::Language)?;
-    let more = subject.model(MORE, HeadKind::Language)?;
+    let shallow = subject.model(SHALLOW_LAYERS, HeadKind::Language)?;
+    let deep = subject.model(DEEP_LAYERS, HeadKind::Language)?;
+
     let mut points = vec![];
-    for prompts in PROMPTS {
-        let prefill = |model: &Model| stopwatch.sustained_of(|| steps(model, prompts, 1, 1));
-        let seconds = layer(prefill(&few)?, prefill(&more)?);
-        let tokens = (prompts * PROMPT) as f64;
-        points.push(subject.point(Op::Prefill, tokens, PROMPT as f64 / 2.0, seconds));
+    for prompts in PREFILL_BATCHES {
+        let prefill = |model: &Model| stopwatch.sustained_of(|| time_steps(model, prompts, 1, 1));
+        let seconds = seconds_per_layer(prefill(&shallow)?, prefill(&deep)?);
+        let tokens = (prompts * PROMPT_TOKENS) as f64;
+        points.push(subject.point(Op::Prefill, tokens, PROMPT_TOKENS as f64 / 2.0, seconds));
     }
-    for together in TOGETHER {
-        // As many prompts as responses to each, about.
-        let group = 1 << (together.ilog2() / 2);
-        let taken = match few.device() {
+
+    for batch in DECODE_BATCHES {
+        // The number of prompts is about the number of responses per prompt.
+        let group = 1 << (batch.ilog2() / 2);
+        let timed_steps = match shallow.device() {
             Device::Cpu => STEPS,
             _ => GPU_STEPS,
         };
         let step = |model: &Model| {
             stopwatch.sustained(|| {
-                let mut seconds = steps(model, together / group, group, taken + 1)?;
+                let mut seconds = time_steps(model, batch / group, group, timed_steps + 1)?;
                 if model.device() == Device::Cpu {
                     return Ok([seconds.iter().sum::<f64>() / seconds.len() as f64]);
                 }
@@ -53,36 +55,43 @@ pub fn measure(subject: &ProfiledModel, stopwatch: &Stopwatch) -> Result<Vec<Poi
                 Ok([seconds[seconds.len() / 2]])
             })
         };
-        let a = step(&few)?[0];
-        let b = step(&more)?[0];
-        let rows = together as f64;
-        let context = (PROMPT + taken / 2) as f64;
-        let seconds = layer(a, b);
+
+        let shallow_seconds = step(&shallow)?[0];
+        let deep_seconds = step(&deep)?[0];
+        let rows = batch as f64;
+        let context = (PROMPT_TOKENS + timed_steps / 2) as f64;
+        let seconds = seconds_per_layer(shallow_seconds, deep_seconds);
         points.push(subject.point(Op::Decode, rows, context, seconds));
-        let rest = a - FEW as f64 * seconds;
-        points.push(subject.point(Op::Sample, rows, 0.0, rest));
+        let sampling_seconds = shallow_seconds - SHALLOW_LAYERS as f64 * seconds;
+        points.push(subject.point(Op::Sample, rows, 0.0, sampling_seconds));
     }
     Ok(points)
 }
 
-/// Samples responses of so many tokens; seconds of every step but the first.
-fn steps(model: &Model, prompts: usize, group: usize, tokens: usize) -> Result<Vec<f64>> {
+/// Samples responses of length `tokens`, and returns the seconds of every step but the first.
+fn time_steps(model: &Model, prompts: usize, group: usize, tokens: usize) -> Result<Vec<f64>> {
     // Equal prompts would be computed once.
-    let prompt = |row: usize| (0..PROMPT).map(|i| (row + i % 7) as u32 % model.config.vocab as u32).collect();
+    let prompt = |row: usize| (0..PROMPT_TOKENS).map(|i| (row + i % 7) as u32 % model.config.vocab as u32).collect();
     let sampling = Sampling { max_tokens: tokens, ignore_eos: true, ..Sampling::default() };
     let rows: Vec<u64> = (0..prompts as u64).collect();
     let prompts: Vec<Arc<[u32]>> = (0..prompts).map(prompt).collect();
     let key = SampleKey { seed: 0, call: 0, iteration: 0 };
     let request = GenerationRequest::new(&prompts, &rows, group, &sampling, key);
-    let ending = TokenizerInfo { eos: &[], padding_ids: &[], decode: &|_| String::new() };
+    let tokenizer = TokenizerInfo { eos: &[], padding_ids: &[], decode: &|_| String::new() };
+
     // A GPU takes several steps between two polls.
     let start = Instant::now();
-    let mut marks = vec![];
-    generate(model, ending, &request, &mut |progress| {
+    let mut polls = vec![];
+    generate(model, tokenizer, &request, &mut |progress| {
         let now = start.elapsed().as_secs_f64();
-        marks.push((now, progress.tokens / progress.rows));
+        polls.push((now, progress.tokens / progress.rows));
         true
     })?;
-    let step = |pair: &[(f64, usize)]| (pair[1].0 - pair[0].0) / (pair[1].1 - pair[0].1) as f64;
-    Ok(marks.windows(2).map(step).collect())
+
+    let step = |pair: &[(f64, usize)]| {
+        let (start_time, start_step) = pair[0];
+        let (end_time, end_step) = pair[1];
+        (end_time - start_time) / (end_step - start_step) as f64
+    };
+    Ok(polls.windows(2).map(step).collect())
 }

@@ -25,7 +25,7 @@ const SATURATED: f64 = 0.1;
 pub struct Topology(Vec<Vec<usize>>);
 
 impl Topology {
-    /// Groups so many ranks by machine.
+    /// Groups the ranks by machine.
     pub fn new(ranks: usize, machines: &Machines, hosts: &Hosts) -> Result<Topology> {
         let leaders = (0..ranks).filter(|rank| machines.of(*rank) == *rank);
         let nodes = Vec::from_iter(leaders.map(|leader| machines.local_ranks(leader)));
@@ -73,14 +73,14 @@ impl Topology {
 
 /// Creates the groups of a partition of the ranks, and returns this rank's unless it is alone.
 fn own_group(world: &dyn World, partition: &[Vec<usize>]) -> Result<Option<Arc<dyn Group>>> {
-    let mut own = None;
+    let mut joined = None;
     for members in partition.iter().filter(|members| members.len() > 1) {
         let group = world.group(members)?;
         if members.contains(&world.rank()) {
-            own = Some(group);
+            joined = Some(group);
         }
     }
-    Ok(own)
+    Ok(joined)
 }
 
 /// The link that explains the times of a small and a large all-reduce, which all groups run at once. The slowest group counts.

@@ -32,8 +32,8 @@ use timing::Stopwatch;
 const PATIENCE: Duration = Duration::from_secs(300);
 
 /// Layers of the two models that are compared.
-const FEW: usize = 1;
-const MORE: usize = 4;
+const SHALLOW_LAYERS: usize = 1;
+const DEEP_LAYERS: usize = 4;
 
 /// Measures the links and all models. The first rank of each machine reports the same results.
 pub fn run(job: &ProfileJob, rank_args: Option<&RankArgs>) -> Result<()> {
@@ -41,18 +41,18 @@ pub fn run(job: &ProfileJob, rank_args: Option<&RankArgs>) -> Result<()> {
     let Meeting { world, device, machines, hosts, .. } = meet(rank_args, job.device, (PATIENCE, Waits::Limited))?;
     let topology = Topology::new(world.size(), &machines, &hosts)?;
 
-    let process = match device {
+    let process_bytes = match device {
         Device::Cuda(ordinal) => {
             // The first matrix product allocates cuBLAS's workspace.
             let numbers = Tensor::ones([64, 64], (Kind::Float, device));
             drop(numbers.matmul(&numbers));
             device::settle(device)?;
-            device::memory(ordinal).map_or(0, |(taken, _)| taken)
+            device::memory(ordinal).map_or(0, |(used, _)| used)
         }
         _ => peak_memory(),
     };
     let stopwatch = Stopwatch::new(&*world, device)?;
-    let [process] = stopwatch.maximum([process as f64])?;
+    let [process_bytes] = stopwatch.maximum([process_bytes as f64])?;
     let capacity = capacity(&stopwatch)?;
 
     let link = topology.inside(&*world, &stopwatch)?;
@@ -76,7 +76,7 @@ pub fn run(job: &ProfileJob, rank_args: Option<&RankArgs>) -> Result<()> {
             ranks: topology.local_size(),
             threads: job.threads,
             link,
-            process: process as u64,
+            process: process_bytes as u64,
             profile: Profile { points },
             network,
             capacity: Some(capacity),
@@ -110,13 +110,13 @@ impl ProfiledModel {
     fn read(directory: &Path, dtype: graph::Dtype, device: Device) -> Result<ProfiledModel> {
         let config = Config::load(directory)?;
         let path = directory.join("config.json");
-        let unreadable = |e: String| Fault::new(format!("`{}`: {e}", path.display()));
-        let text = std::fs::read_to_string(&path).map_err(|e| unreadable(e.to_string()))?;
-        let json = serde_json::from_str(&text).map_err(|e| unreadable(e.to_string()))?;
+        let unreadable = |error: String| Fault::new(format!("`{}`: {error}", path.display()));
+        let text = std::fs::read_to_string(&path).map_err(|error| unreadable(error.to_string()))?;
+        let json = serde_json::from_str(&text).map_err(|error| unreadable(error.to_string()))?;
         Ok(ProfiledModel { config, shape: ModelShape::from_config(&json).map_err(unreadable)?, dtype, device })
     }
 
-    /// A model of this architecture with so many layers and random weights.
+    /// A model of this architecture with the given depth and random weights.
     fn model(&self, layers: usize, head: HeadKind) -> Result<Model> {
         let mut config = self.config.with_layers(layers);
         config.head = head;
@@ -141,6 +141,6 @@ impl ProfiledModel {
 const SHORTEST: f64 = 1e-7;
 
 /// Seconds per layer, from two models of different depth.
-fn layer(few: f64, more: f64) -> f64 {
-    (more - few) / (MORE - FEW) as f64
+fn seconds_per_layer(shallow_seconds: f64, deep_seconds: f64) -> f64 {
+    (deep_seconds - shallow_seconds) / (DEEP_LAYERS - SHALLOW_LAYERS) as f64
 }

@@ -11,11 +11,11 @@ use crate::fault::Result;
 
 /// Seconds for which work is repeated without a pause. A single short run would escape a CPU quota or a power limit.
 const WINDOW: f64 = 0.2;
-/// Repetitions in a window at most.
+/// Maximum number of repetitions in a window.
 const MAX_REPETITIONS: usize = 16;
 /// Windows of a measurement. Their median counts, so that a burst of other load does not.
 const WINDOWS: usize = 3;
-/// Seconds of work that is timed only once after its warm-up.
+/// Seconds above which work is timed only once after its warm-up.
 const LONG: f64 = 1.0;
 
 /// Repeats a measurement in lockstep on all ranks.
@@ -27,8 +27,8 @@ pub struct Stopwatch {
 
 impl Stopwatch {
     pub fn new(world: &dyn World, device: Device) -> Result<Stopwatch> {
-        let all: Vec<usize> = (0..world.size()).collect();
-        Ok(Stopwatch { ranks: world.group(&all)?, device })
+        let members: Vec<usize> = (0..world.size()).collect();
+        Ok(Stopwatch { ranks: world.group(&members)?, device })
     }
 
     /// The seconds of each of `N` parts that `measure` times, under sustained load and on the slowest rank.
@@ -74,8 +74,8 @@ impl Stopwatch {
     }
 
     /// The elementwise maximum over all ranks. Also a barrier.
-    pub fn maximum<const N: usize>(&self, own: [f64; N]) -> Result<[f64; N]> {
-        let numbers = Tensor::from_slice(&own);
+    pub fn maximum<const N: usize>(&self, local: [f64; N]) -> Result<[f64; N]> {
+        let numbers = Tensor::from_slice(&local);
         self.ranks.all_reduce(&numbers, Combine::Max)?;
         Ok(std::array::from_fn(|i| numbers.double_value(&[i as i64])))
     }
@@ -92,8 +92,8 @@ impl Stopwatch {
     /// The [`Stopwatch::sustained`] seconds of work that has one part.
     pub fn sustained_of<T>(&self, mut work: impl FnMut() -> Result<T>) -> Result<f64> {
         let [seconds] = self.sustained(|| {
-            let (done, seconds) = self.time(&mut work);
-            done.map(|_| [seconds])
+            let (outcome, seconds) = self.time(&mut work);
+            outcome.map(|_| [seconds])
         })?;
         Ok(seconds)
     }

@@ -25,14 +25,15 @@ pub fn check_same_job(job: &Job, resumed: &impl Serialize, ranks: &dyn Group, ho
         same_inputs::check_version(inputs, ranks, hosts)?;
     }
 
-    let mut graph = bare(&job.graph);
+    let mut graph = comparable_graph(&job.graph);
     // A launcher declares the dtype only if it is not the default of its own device.
     for model in graph.models.iter_mut().filter(|model| model.dtype == Some(job.dtype)) {
         model.dtype = None;
     }
+
     let params = &graph.params;
-    let names: Vec<&str> = params.iter().map(|p| p.name.as_str()).collect();
-    let values: Vec<u64> = params.iter().map(|p| digest(&p.value)).collect();
+    let names: Vec<&str> = params.iter().map(|param| param.name.as_str()).collect();
+    let values: Vec<u64> = params.iter().map(|param| digest(&param.value)).collect();
     let settings = [
         ("program", digest(&(&job.graph.name, &names))),
         (PARAMS, digest(&values)),
@@ -51,11 +52,13 @@ pub fn check_same_job(job: &Job, resumed: &impl Serialize, ranks: &dyn Group, ho
     let different = differing(ranks, &settings.map(|(_, digest)| digest))?;
     let different = different.first().map(|index| settings[*index]);
 
-    // Other files can cause another graph or plan, and other params or states can cause other files.
-    if let Some(inputs) = job.machine_inputs.as_ref().filter(|_| !matches!(different, Some((PARAMS | STATE, _)))) {
+    // Reports the cause first: different files can change the graph or plan, but different params or states can change the files.
+    if let Some(inputs) = job.machine_inputs.as_ref()
+        && !matches!(different, Some((PARAMS | STATE, _)))
+    {
         same_inputs::check_files(inputs, ranks, hosts)?;
     }
-    let Some((setting, mut own)) = different else {
+    let Some((setting, mut local_digest)) = different else {
         return Ok(());
     };
 
@@ -70,20 +73,20 @@ pub fn check_same_job(job: &Job, resumed: &impl Serialize, ranks: &dyn Group, ho
         _ => "start each with the same command line and the same files",
     }
     .to_string();
-    // All have as many params: their names are the same.
+    // The names of the params agree, so all ranks pass equally many digests.
     if setting == PARAMS
         && let Some(index) = differing(ranks, &values)?.first()
     {
-        own = values[*index];
+        local_digest = values[*index];
         subject = format!("`{}`", params[*index].name);
-        help = format!("here it is {}; start each with the same command line", value(&params[*index].value));
+        help = format!("here it is {}; start each with the same command line", to_json(&params[*index].value));
     }
 
-    let is_different = broadcast_json(ranks, vec![own])? != [own];
+    let is_different = broadcast_json(ranks, vec![local_digest])? != [local_digest];
     same_inputs::refuse_difference(is_different.then_some(subject), &help, ranks, hosts)
 }
 
-/// Whether iterations may overlap. All ranks must agree, since they end an iteration by other messages then.
+/// Whether iterations may overlap. All ranks must agree, since they end an iteration with different messages then.
 pub fn allows_overlap() -> Result<bool> {
     match &*std::env::var_os(OVERLAP).unwrap_or_default().to_string_lossy() {
         "" | "on" => Ok(true),
@@ -101,7 +104,7 @@ pub fn template_time(job: &Job, ranks: &dyn Group) -> Result<Option<i64>> {
 }
 
 /// The program without paths, which may differ between machines, and without the plan, which is compared by itself.
-fn bare(graph: &Graph) -> Graph {
+fn comparable_graph(graph: &Graph) -> Graph {
     let mut graph = graph.clone();
     graph.place = None;
     graph.imports.clear();
@@ -118,26 +121,27 @@ fn bare(graph: &Graph) -> Graph {
     graph
 }
 
-fn value(value: &impl Serialize) -> String {
+fn to_json(value: &impl Serialize) -> String {
     serde_json::to_string(value).unwrap_or_default()
 }
 
 /// A hash that is not negative as an i64, so that it can be negated.
 fn digest(setting: &impl Serialize) -> u64 {
-    philox::hash(&value(setting)) >> 1
+    philox::hash(&to_json(setting)) >> 1
 }
 
 /// The indices at which the ranks' values differ; the same on all ranks.
-fn differing(ranks: &dyn Group, own: &[u64]) -> Result<Vec<usize>> {
-    let numbers: Vec<i64> = own.iter().map(|n| *n as i64).collect();
-    let opposite = numbers.iter().map(|n| -n);
-    let both: Vec<i64> = numbers.iter().copied().chain(opposite).collect();
-    let both = Tensor::from_slice(&both);
+fn differing(ranks: &dyn Group, digests: &[u64]) -> Result<Vec<usize>> {
+    let numbers: Vec<i64> = digests.iter().map(|n| *n as i64).collect();
+    let negated = numbers.iter().map(|n| -n);
+    let extremes: Vec<i64> = numbers.iter().copied().chain(negated).collect();
+    let extremes = Tensor::from_slice(&extremes);
+
     // One all-reduce gives the maximum and the negated minimum.
-    ranks.all_reduce(&both, Combine::Max)?;
-    let both = Vec::<i64>::try_from(&both)?;
-    let places = 0..own.len();
-    Ok(places.filter(|i| both[*i] != -both[own.len() + i]).collect())
+    ranks.all_reduce(&extremes, Combine::Max)?;
+    let extremes = Vec::<i64>::try_from(&extremes)?;
+    let indices = 0..digests.len();
+    Ok(indices.filter(|i| extremes[*i] != -extremes[digests.len() + i]).collect())
 }
 
 /// The rendezvous of a run. Fails if the plan is for another number of ranks.
@@ -145,6 +149,7 @@ pub fn rendezvous(job: &Job, rank_args: Option<&RankArgs>) -> Result<Meeting> {
     if let Some(rank) = job.only_rank {
         return rendezvous::with_fake_peers(rank, job.placement.ranks, job.device);
     }
+
     let meeting = rendezvous::meet(rank_args, job.device, (Duration::from_secs_f64(job.patience), Waits::Watched))?;
     match rank_args.filter(|rank_args| rank_args.ranks != job.placement.ranks) {
         Some(rank_args) => {

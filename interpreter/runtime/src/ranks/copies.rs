@@ -29,7 +29,7 @@ pub struct LocalCopy {
     pub optimizer: Option<AdamW>,
     /// The EMA state, if it follows another model.
     pub average: Option<Ema>,
-    /// Merged late weights from a resume state of format 1, which calls read until the adapters are next synced.
+    /// Merged stale weights from a resume state of format 1, which calls read until the adapters are next synced.
     pub interim: Option<Model>,
 }
 
@@ -41,7 +41,7 @@ pub struct WeightCopies<'a> {
     /// This rank's process groups in the forward calls whose `cp` is not that of their copy, by node.
     call_groups: BTreeMap<u32, ProcessGroups>,
     local: Vec<Option<LocalCopy>>,
-    /// The iteration at whose end each copy had its weights. Every rank knows it of every copy that it reshards.
+    /// The version of each copy: the iteration after which its weights were taken. Every rank that reshards a copy knows it.
     versions: Vec<usize>,
     /// Resharding plans, each made on first use.
     plans: HashMap<(CopyId, CopyId), ReshardPlan>,
@@ -54,16 +54,16 @@ impl<'a> WeightCopies<'a> {
     /// Creates the process groups of every copy. Nothing is loaded yet.
     pub fn connect(setup: &'a Setup, world: &dyn World, machines: Machines) -> Result<Self> {
         let towers = towers(setup);
-        let exchanging = all_to_all_meshes(setup.job, world)?;
+        let all_to_all = all_to_all_meshes(setup.job, world)?;
         let parts = setup.program.copies.iter();
         let parts = parts.map(|copy| {
             let rounding = model_rounding(setup.job, copy.model);
             let f32_residual = setup.graph.model(origin(setup.graph, copy.model)).f32_residual;
             let tower = Some(towers[copy.model.0 as usize].clone());
-            let exchanges = exchanging
+            let uses_all_to_all = all_to_all
                 .iter()
                 .any(|mesh| mesh.ranks() == copy.mesh.ranks() && mesh.layout.tp == copy.mesh.layout.tp);
-            let logits = if exchanges { LogitsExchange::AllToAll } else { LogitsExchange::AllGather };
+            let logits = if uses_all_to_all { LogitsExchange::AllToAll } else { LogitsExchange::AllGather };
             Ok(ModelPart::of(world, &copy.mesh, setup.device)?.map(|part| ModelPart {
                 groups: ProcessGroups { logits, ..part.groups },
                 rounding,
@@ -73,15 +73,18 @@ impl<'a> WeightCopies<'a> {
             }))
         });
         let parts = parts.collect::<rlhf_comm::Result<Vec<_>>>()?;
+
         let mut call_groups = BTreeMap::new();
         for (&node, &copy) in &setup.program.copy_of {
-            let (mut mesh, cp) = (setup.program.copy(copy).mesh, setup.layout(NodeId(node)).cp);
+            let mut mesh = setup.program.copy(copy).mesh;
+            let cp = setup.layout(NodeId(node)).cp;
             let is_forward = matches!(setup.graph.dag.node(NodeId(node)).kind, NodeKind::Forward(_));
             if is_forward && cp != mesh.layout.cp {
                 mesh.layout.cp = cp;
                 call_groups.extend(ProcessGroups::new(world, &mesh)?.map(|groups| (node, groups)));
             }
         }
+
         Ok(WeightCopies {
             setup,
             call_groups,
@@ -136,8 +139,8 @@ impl<'a> WeightCopies<'a> {
 
     /// The copy that a call reads or changes.
     pub fn id(&self, node: NodeId) -> Result<CopyId> {
-        let found = self.setup.program.copy_of.get(&node.0).copied();
-        found.ok_or_else(|| Fault::internal("the plan assigns no copy of the weights to this call"))
+        let copy = self.setup.program.copy_of.get(&node.0).copied();
+        copy.ok_or_else(|| Fault::internal("the plan assigns no copy of the weights to this call"))
     }
 
     /// This rank's shard of a copy.
@@ -175,23 +178,26 @@ impl<'a> WeightCopies<'a> {
     /// Any loaded copy of a model in the model's own dtype that is sharded like `mesh`. Valid before training begins.
     pub(super) fn sharded_like(&self, model: ModelId, mesh: &Mesh) -> Option<&Model> {
         let copies = self.setup.program.copies.iter().zip(&self.local);
-        let own = copies.filter(|(c, _)| c.model == model && (!c.exact || trained_lora(self.setup, model).is_some()));
-        let mut alike = own.filter(|(c, _)| c.mesh.shards_like(mesh));
+        let of_model = copies
+            .filter(|(copy, _)| copy.model == model && (!copy.exact || trained_lora(self.setup, model).is_some()));
+        let mut alike = of_model.filter(|(copy, _)| copy.mesh.shards_like(mesh));
         alike.find_map(|(_, local)| Some(&local.as_ref()?.model))
     }
 
     /// Runs the EMA update of a node.
     pub fn update_ema(&mut self, node: NodeId, rate: f64) -> Result<()> {
-        let (moved, toward) = (self.id(node)?, self.setup.program.toward.get(&node.0));
+        let follower = self.id(node)?;
+        let toward = self.setup.program.toward.get(&node.0);
         let toward =
             *toward.ok_or_else(|| Fault::internal("EMA update: the plan has no copy of the model to follow"))?;
-        let average = self.get_mut(moved)?.average.take();
+        let average = self.get_mut(follower)?.average.take();
         let mut average = average.ok_or_else(|| Fault::internal("EMA update: the updated model has no EMA buffer"))?;
+
         let target = ema_target(self.setup, self.setup.program.copy(toward).model);
-        for (at, piece) in self.get(toward)?.exact() {
-            average.step_from(at, &self.get(moved)?.model, &piece, target, rate);
+        for (offset, piece) in self.get(toward)?.exact() {
+            average.step_from(offset, &self.get(follower)?.model, &piece, target, rate);
         }
-        self.get_mut(moved)?.average = Some(average);
+        self.get_mut(follower)?.average = Some(average);
         Ok(())
     }
 
@@ -217,6 +223,7 @@ impl<'a> WeightCopies<'a> {
         let weights = local.map(|local| local.tensor(Buffer::Weights));
         let source = self.get(from).ok().map(|local| local.tensor(self.buffer(from, to)));
         self.moved += self.plan(from, to)?.execute(Topic::Weights(to), (source, weights), messages)?;
+
         self.versions[target] = iteration;
         if let Some(local) = self.local[target].as_mut().filter(|local| local.model.adapters().is_some()) {
             local.model.after_step();
@@ -236,14 +243,16 @@ impl<'a> WeightCopies<'a> {
     }
 
     fn place(&mut self, id: CopyId, device: Device) -> Result<()> {
-        let follows = |i: &Instruction| matches!(i, Instruction::Reallocate { to, .. } if *to == id);
-        let follows = self.setup.program.instructions().any(follows);
+        let syncs_copy =
+            |instruction: &Instruction| matches!(instruction, Instruction::Reallocate { to, .. } if *to == id);
+        let is_synced = self.setup.program.instructions().any(syncs_copy);
         let local = self.get_mut(id)?;
-        let changed = follows || local.optimizer.is_some() || local.average.is_some();
+        let is_mutable = is_synced || local.optimizer.is_some() || local.average.is_some();
+
         if let Some(optimizer) = &mut local.optimizer {
             optimizer.place(device);
         }
-        local.model.place(device, changed);
+        local.model.place(device, is_mutable);
         if let Some(average) = &mut local.average {
             average.place(device);
         }
@@ -264,8 +273,9 @@ impl<'a> WeightCopies<'a> {
         if self.setup.device != Device::Cpu {
             plan.warm_up(Topic::Weights(to), messages)?;
         }
+
         let flat = |model: Option<&Model>| Some(model?.flat().shallow_clone());
-        let buffers = (flat(self.get(from).ok().map(|c| &c.model)), flat(base));
+        let buffers = (flat(self.get(from).ok().map(|local| &local.model)), flat(base));
         plan.execute(Topic::Weights(to), buffers, messages)?;
         Ok(())
     }
@@ -317,8 +327,8 @@ impl<'a> WeightCopies<'a> {
 
     /// The buffer that is synced from a copy: an EMA follows the master weights, which an optimizer keeps for bf16 models.
     fn buffer(&self, from: CopyId, to: CopyId) -> Buffer {
-        let narrow = self.dtype(from) == Dtype::Bf16;
-        if self.setup.program.copy(to).exact && narrow { Buffer::Master } else { Buffer::Weights }
+        let is_bf16 = self.dtype(from) == Dtype::Bf16;
+        if self.setup.program.copy(to).exact && is_bf16 { Buffer::Master } else { Buffer::Weights }
     }
 }
 
@@ -344,9 +354,9 @@ impl LocalCopy {
         if !self.model.is_plain() {
             return Box::new(self.model.merged_pieces());
         }
-        let master = self.optimizer.as_ref().and_then(|o| o.master());
-        let all = master.map_or(self.model.flat().shallow_clone(), |m| self.model.exact(m));
-        Box::new(std::iter::once((0, all)))
+        let master = self.optimizer.as_ref().and_then(|optimizer| optimizer.master());
+        let weights = master.map_or(self.model.flat().shallow_clone(), |shard| self.model.exact(shard));
+        Box::new(std::iter::once((0, weights)))
     }
 
     /// The buffer that has the weights at their highest precision, and its tensor.

@@ -37,7 +37,7 @@ pub(super) fn model_rounding(job: &Job, id: ModelId) -> model::Rounding {
 
 /// The vision tower of each model. Models of one checkpoint and dtype share theirs.
 pub(super) fn towers(setup: &Setup) -> Vec<Arc<VisionTower>> {
-    let mut all: Vec<Arc<VisionTower>> = vec![];
+    let mut per_model: Vec<Arc<VisionTower>> = vec![];
     for (id, checkpoint) in (0..).map(ModelId).zip(&setup.job.checkpoints) {
         let source = TowerSource {
             checkpoint: checkpoint.into(),
@@ -45,15 +45,16 @@ pub(super) fn towers(setup: &Setup) -> Vec<Arc<VisionTower>> {
             dtype: model_dtype(setup.job, id),
             device: setup.device,
         };
-        all.push(all.iter().find(|tower| tower.source == source).cloned().unwrap_or_else(|| VisionTower::new(source)));
+        let shared = per_model.iter().find(|tower| tower.source == source).cloned();
+        per_model.push(shared.unwrap_or_else(|| VisionTower::new(source)));
     }
-    all
+    per_model
 }
 
 /// The directory of the PEFT adapter that a model's `lora:` continues.
-fn continued(job: &Job, id: ModelId) -> Result<Option<&Path>> {
-    let found = continuation(job, id)?;
-    Ok(found.and_then(|(dir, way)| (way == Continuation::Continued).then_some(dir)))
+fn continued_adapter(job: &Job, id: ModelId) -> Result<Option<&Path>> {
+    let adapter = continuation(job, id)?;
+    Ok(adapter.and_then(|(dir, mode)| (mode == Continuation::Continued).then_some(dir)))
 }
 
 /// The source of the changed models of a run that resumes.
@@ -72,60 +73,69 @@ impl WeightCopies<'_> {
         let mut ids: Vec<CopyId> = (0..self.setup.program.copies.len() as u32).map(CopyId).collect();
         // A frozen model is declared after its origin, whose weights it may take.
         ids.sort_by_key(|id| (self.setup.program.copy(*id).model, *id));
+
         for (index, &id) in ids.iter().enumerate() {
             let copy = *self.setup.program.copy(id);
-            let (declared, part) = (graph.model(copy.model), self.part(id).cloned());
+            let declared = graph.model(copy.model);
+            let part = self.part(id).cloned();
             let shape = self.setup.model_shape(copy.model);
             let donor = self.donor(id, &ids[..index]);
             let is_exported = restore.is_some_and(|restore| restore.exported_models.contains(&declared.name));
             let is_filled = self.is_restored(copy.model) && !is_exported;
+
             let blank = part.as_ref().filter(|_| donor.is_some() || is_filled);
             let blank = blank
                 .map(|part| Model::blank(&shape, self.dtype(id), part))
                 .transpose()
-                .map_err(|f| f.at(declared.span))?;
+                .map_err(|fault| fault.at(declared.span))?;
             if let Some(donor) = donor {
                 self.copy_base((donor, id), blank.as_ref(), messages)?;
             }
+
+            // A rank outside the mesh has nothing to load, though it may have sent weights above.
             let Some(part) = part else {
                 continue;
             };
+
             let mut model = match blank {
                 Some(blank) if is_filled => blank,
-                _ if is_exported => self.load_exported(id, &part).map_err(|f| f.at(declared.span))?,
+                _ if is_exported => self.load_exported(id, &part).map_err(|fault| fault.at(declared.span))?,
                 // It may be made from another copy, whose `cp` differs.
                 base => self.load(id, &part, base)?.with_groups(&part.groups),
             };
             if let (Some(routing), Some(weight)) = (&mut model.config.routing, declared.balance) {
                 routing.balance = weight;
             }
-            let changed = |kind: &dyn Fn(&NodeKind) -> bool| {
-                let of = self.setup.program.copy_of.iter().filter(|(_, c)| **c == id);
-                let mut nodes = of.map(|(node, _)| &graph.dag.node(graph::NodeId(*node)).kind);
+
+            let is_used_by = |kind: &dyn Fn(&NodeKind) -> bool| {
+                let uses = self.setup.program.copy_of.iter().filter(|(_, used)| **used == id);
+                let mut nodes = uses.map(|(node, _)| &graph.dag.node(graph::NodeId(*node)).kind);
                 nodes.any(kind)
             };
-            let trained = changed(&|kind| matches!(kind, NodeKind::Train(_)));
-            let follows = changed(&|kind| matches!(kind, NodeKind::EmaUpdate { .. }));
-            let optim = declared.optim.as_ref().filter(|_| trained);
+            let is_trained = is_used_by(&|kind| matches!(kind, NodeKind::Train(_)));
+            let is_ema = is_used_by(&|kind| matches!(kind, NodeKind::EmaUpdate { .. }));
+            let optim = declared.optim.as_ref().filter(|_| is_trained);
             let mut local = LocalCopy {
                 optimizer: optim.map(|optim| {
                     let betas = (optim.beta1, optim.beta2);
                     AdamW::with_moments(&model, betas, optim.eps, optim.weight_decay, optim.moments.into())
                 }),
-                average: follows.then(|| Ema::new(&model)),
+                average: is_ema.then(|| Ema::new(&model)),
                 interim: None,
                 model,
             };
             if let Some(restore) = restore.filter(|_| is_filled) {
                 (restore.fill)(id, &part, &mut local)?;
             }
+
             self.put(id, local);
             if copy.mesh.layout.offload == Some(Offload::Host) {
                 // The next model may need its memory.
                 self.offload(id)?;
             }
         }
-        // Adapters come last: frozen models are made from them as they were at the start.
+
+        // Adapters come last: frozen models must be made from the initial adapters, not the restored ones.
         for id in ids {
             let is_done = self.is_restored(self.setup.program.copy(id).model);
             let part = self.part(id).filter(|_| !is_done).cloned();
@@ -155,18 +165,21 @@ impl WeightCopies<'_> {
         self.setup.job.resume.is_some() && self.setup.is_stored_whole(model)
     }
 
-    /// The copy among those `loaded` from which another is resharded, so that the checkpoint is read once. All ranks find the same.
+    /// The copy among those `loaded` from which another is resharded, so that the checkpoint is read once. All ranks choose the same one.
     fn donor(&self, id: CopyId, loaded: &[CopyId]) -> Option<CopyId> {
         let graph = self.setup.graph;
         let origin = |model| origin(graph, model);
-        let (copy, dtype) = (self.setup.program.copy(id), self.dtype(id));
-        let (root, declared) = (origin(copy.model), graph.model(origin(copy.model)));
-        let is_read = declared.init == Init::Checkpoint
+        let copy = self.setup.program.copy(id);
+        let dtype = self.dtype(id);
+        let root = origin(copy.model);
+        let declared = graph.model(origin(copy.model));
+        let is_plain_checkpoint = declared.init == Init::Checkpoint
             && origin(root) == root
             && declared.lora.as_ref().is_none_or(|lora| lora.base == Base::Full);
-        if !is_read || self.is_restored(copy.model) || dtype != model_dtype(self.setup.job, root) {
+        if !is_plain_checkpoint || self.is_restored(copy.model) || dtype != model_dtype(self.setup.job, root) {
             return None;
         }
+
         let holds_base = |other: &&CopyId| {
             let model = self.setup.program.copy(**other).model;
             // A frozen copy may have the adapters merged.
@@ -174,13 +187,14 @@ impl WeightCopies<'_> {
             has_base && !self.is_restored(model) && self.dtype(**other) == dtype
         };
         let mut donors = loaded.iter().filter(holds_base);
+
         let is_sharded_alike = |other: &CopyId| {
             self.setup.program.copy(*other).model == root
                 && self.setup.program.copy(*other).mesh.shards_like(&copy.mesh)
         };
-        // Then `load` takes or shares the weights that are on this rank.
-        let is_here = (copy.model != root || declared.lora.is_some()) && donors.clone().any(is_sharded_alike);
-        donors.next().copied().filter(|_| !is_here)
+        // No donor is needed if `load` can copy or share weights that are already on this rank.
+        let has_local_source = (copy.model != root || declared.lora.is_some()) && donors.clone().any(is_sharded_alike);
+        donors.next().copied().filter(|_| !has_local_source)
     }
 
     /// Makes a copy from its `base`, if that has come from another copy, else from the copies on this rank or from the checkpoint.
@@ -190,9 +204,10 @@ impl WeightCopies<'_> {
         let dtype = self.dtype(id);
         let declared = graph.model(copy.model);
         let base_of = |id, dtype| base.map_or_else(|| read_model(self.setup, id, dtype, part), Ok);
+
         let ModelKind::Frozen(origin) = declared.kind else {
             let Some(lora) = declared.lora.as_ref().filter(|_| graph.changes(copy.model)) else {
-                return self.with_first_adapters(copy.model, base_of(copy.model, dtype)?);
+                return self.with_initial_adapters(copy.model, base_of(copy.model, dtype)?);
             };
             let mut model = match self.sharded_like(copy.model, &copy.mesh) {
                 Some(other) => other.anchor(dtype),
@@ -200,36 +215,39 @@ impl WeightCopies<'_> {
             };
             let init = WeightInit { seed: self.setup.job.seed, model: &declared.name };
             let lora = self.setup.lora_config(copy.model, lora)?;
-            model.adapt(&self.setup.model_shape(copy.model), &lora, &init).map_err(|f| f.at(declared.span))?;
-            if let Some(dir) = continued(self.setup.job, copy.model)? {
-                model.continue_from(dir).map_err(|f| f.at(declared.span))?;
+            model.adapt(&self.setup.model_shape(copy.model), &lora, &init).map_err(|fault| fault.at(declared.span))?;
+            if let Some(dir) = continued_adapter(self.setup.job, copy.model)? {
+                model.continue_from(dir).map_err(|fault| fault.at(declared.span))?;
             }
             return Ok(model);
         };
-        let here = |mut model: Model| -> Result<Model> {
+
+        let on_device = |mut model: Model| -> Result<Model> {
             // The origin may be on the host.
             model.place(part.device, true);
             Ok(model)
         };
         match self.sharded_like(origin, &copy.mesh).filter(|_| !self.is_restored(origin)) {
-            Some(first) if graph.changes(copy.model) || first.dtype() != dtype => here(first.snapshot_in(dtype)),
-            Some(first) => self.with_first_adapters(origin, here(first.anchor(dtype))?),
+            Some(source) if graph.changes(copy.model) || source.dtype() != dtype => {
+                on_device(source.snapshot_in(dtype))
+            }
+            Some(source) => self.with_initial_adapters(origin, on_device(source.anchor(dtype))?),
             // The origin is sharded differently, or has the weights of the resume state.
             None => {
-                let read = base_of(origin, model_dtype(self.setup.job, origin))?;
-                let read = self.with_first_adapters(origin, read)?;
-                let serves = read.dtype() == dtype && (read.is_plain() || !graph.changes(copy.model));
-                Ok(if serves { read } else { read.snapshot_in(dtype) })
+                let initial = base_of(origin, model_dtype(self.setup.job, origin))?;
+                let initial = self.with_initial_adapters(origin, initial)?;
+                let is_usable = initial.dtype() == dtype && (initial.is_plain() || !graph.changes(copy.model));
+                Ok(if is_usable { initial } else { initial.snapshot_in(dtype) })
             }
         }
     }
 
     /// A model's initial weights, frozen, given its base: with the adapter that its `lora:` continues, if there is one.
-    fn with_first_adapters(&self, id: ModelId, mut base: Model) -> Result<Model> {
+    fn with_initial_adapters(&self, id: ModelId, mut base: Model) -> Result<Model> {
         let declared = self.setup.graph.model(id);
-        if let (Some(dir), Some(lora)) = (continued(self.setup.job, id)?, &declared.lora) {
+        if let (Some(dir), Some(lora)) = (continued_adapter(self.setup.job, id)?, &declared.lora) {
             base.adapt_frozen(&self.setup.model_shape(id), &self.setup.lora_config(id, lora)?, &declared.name, dir)
-                .map_err(|f| f.at(declared.span))?;
+                .map_err(|fault| fault.at(declared.span))?;
         }
         Ok(base)
     }
@@ -244,6 +262,7 @@ pub fn read_model(setup: &Setup, id: ModelId, dtype: model::Dtype, part: &ModelP
         ModelKind::Scalar { checkpoint, span, .. } => (checkpoint, HeadKind::Scalar, *span),
         ModelKind::Frozen(origin) => return read_model(setup, *origin, dtype, part),
     };
+
     let init = WeightInit { seed: setup.job.seed, model: &declared.name };
     let dir = Path::new(&setup.job.checkpoints[index]);
     let note = |text: String| {
@@ -251,10 +270,11 @@ pub fn read_model(setup: &Setup, id: ModelId, dtype: model::Dtype, part: &ModelP
             events::emit(Event::Note { text });
         }
     };
-    let trained = setup.graph.changes(id);
+    let is_trained = setup.graph.changes(id);
     let adapter = adapter(setup.job, id);
     let base = declared.lora.as_ref().map_or(Base::Full, |lora| lora.base);
     let part = &ModelPart { base: base.into(), rounding: model_rounding(setup.job, id), ..part.clone() };
+
     let mut has_scalar_head = setup.config(id).head == HeadKind::Scalar;
     let model = match declared.init {
         Init::Random => {
@@ -263,14 +283,15 @@ pub fn read_model(setup: &Setup, id: ModelId, dtype: model::Dtype, part: &ModelP
         }
         Init::Checkpoint => {
             let stored = Checkpoint::open(dir, adapter);
-            let mut stored = stored.map_err(|f| f.at(span))?;
+            let mut stored = stored.map_err(|fault| fault.at(span))?;
+
             let mut text = format!("loading {} from {checkpoint}", declared.name);
             if stored.is_on_nf4() {
                 text += ", on its base in NF4";
             }
             match continuation(setup.job, id)? {
                 Some((_, Continuation::Continued)) => stored = stored.unmerged(),
-                Some((_, Continuation::Merged(why))) => text += &format!(", merged since {why}"),
+                Some((_, Continuation::Merged(reason))) => text += &format!(", merged since {reason}"),
                 None => {}
             }
             has_scalar_head = stored.has_scalar_head();
@@ -278,23 +299,26 @@ pub fn read_model(setup: &Setup, id: ModelId, dtype: model::Dtype, part: &ModelP
                 text += ", with a new `score.weight`";
             }
             note(text);
+
             if part.groups.all.group_rank() == 0
-                && let Some(lost) = stored.merge_loss(dtype, part).map_err(|f| f.at(span))?
+                && let Some(lost) = stored.merge_loss(dtype, part).map_err(|fault| fault.at(span))?
             {
-                let warning = rounded_away(checkpoint, lost, base).at(span);
+                let warning = merge_loss_warning(checkpoint, lost, base).at(span);
                 setup.warn_once_on_rank(warning.diagnostic.message.clone(), warning);
             }
             if let Some(remark) = stored.remark() {
                 setup.warn_once(remark.at(span));
             }
+
             match head {
                 HeadKind::Language => stored.language(dtype, part),
                 HeadKind::Scalar => stored.scalar(dtype, &init, part),
             }
         }
     };
-    let model = model.map_err(|f| f.at(span))?;
-    if head == HeadKind::Scalar && !has_scalar_head && !trained && !is_origin(setup.graph, index) {
+    let model = model.map_err(|fault| fault.at(span))?;
+
+    if head == HeadKind::Scalar && !has_scalar_head && !is_trained && !is_origin(setup.graph, index) {
         let name = &declared.name;
         let message = format!("`{name}` gives random scores: `{checkpoint}` has no scalar head and nothing trains one");
         let help = "use a trained reward model or critic, such as `runs/reward/judge`";
@@ -304,7 +328,7 @@ pub fn read_model(setup: &Setup, id: ModelId, dtype: model::Dtype, part: &ModelP
 }
 
 /// The warning that merging the adapter `checkpoint` loses a share of its change.
-fn rounded_away(checkpoint: &str, lost: f64, base: Base) -> Fault {
+fn merge_loss_warning(checkpoint: &str, lost: f64, base: Base) -> Fault {
     let (format, wider) = match base {
         Base::Full => ("bf16", "`dtype: f32` merges it exactly"),
         Base::Nf4 => ("NF4", "without `bits: 4` less is lost"),
@@ -316,6 +340,5 @@ fn rounded_away(checkpoint: &str, lost: f64, base: Base) -> Fault {
 
 /// Whether another model is the frozen copy of this one.
 fn is_origin(graph: &Graph, index: usize) -> bool {
-    let of = |m: &graph::Model| matches!(m.kind, ModelKind::Frozen(of) if of.0 as usize == index);
-    graph.models.iter().any(of)
+    graph.models.iter().any(|model| matches!(model.kind, ModelKind::Frozen(origin) if origin.0 as usize == index))
 }

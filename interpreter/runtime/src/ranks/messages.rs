@@ -18,7 +18,7 @@ use crate::fault::{Fault, Result, guarded, unwind_if_lost};
 use crate::frame::Contents;
 use crate::value::{pack_json, unpack_json};
 
-/// Tensors of one parcel at most: a rollout's contents and infos, its weight sync and its seconds.
+/// Maximum number of tensors in a parcel: a rollout's contents and infos, its weight sync and its seconds.
 const MAX_TENSORS: usize = Contents::ALL.len() + 3;
 
 /// The tag of a parcel.
@@ -66,7 +66,7 @@ impl Topic {
         }
     }
 
-    fn of(number: i64) -> Topic {
+    fn from_number(number: i64) -> Topic {
         match number {
             0.. => Topic::Results(NodeId(number as u32)),
             i64::MIN => Topic::End,
@@ -90,16 +90,16 @@ pub struct Messages {
     ranks: Arc<dyn Group>,
     /// The device on which tensors from other GPUs arrive.
     device: Device,
-    /// Arrived and not yet taken, by sender and topic.
+    /// Parcels that have arrived before they were asked for, by sender and topic.
     early: HashMap<(usize, Topic), VecDeque<Parcel>>,
     /// The ranks that send nothing more.
-    left: HashSet<usize>,
+    departed: HashSet<usize>,
 }
 
 impl Messages {
     /// `ranks` is a group of all ranks, which nothing else uses.
     pub fn new(ranks: Arc<dyn Group>, device: Device) -> Messages {
-        Messages { ranks, device, early: HashMap::new(), left: HashSet::new() }
+        Messages { ranks, device, early: HashMap::new(), departed: HashSet::new() }
     }
 
     /// This rank.
@@ -119,11 +119,12 @@ impl Messages {
 
     /// Sends a parcel, and returns the handles of its tensors. A wait for them does not end if the receiver leaves.
     pub(super) fn begin_send(&self, topic: Topic, parcel: &Parcel, to: usize) -> Result<Vec<Sending>> {
+        // The header has the topic and the number of tensors, then for each tensor its dtype and device, and its length.
         let mut header = vec![0i64; 2 + 2 * MAX_TENSORS];
         header[0] = topic.number();
         header[1] = parcel.len() as i64;
         for (i, tensor) in parcel.iter().enumerate() {
-            let kind = KINDS.iter().position(|k| *k == tensor.kind());
+            let kind = KINDS.iter().position(|supported| *supported == tensor.kind());
             let kind = kind.ok_or_else(|| Fault::internal("a message has a tensor of an unsupported dtype"))?;
             let on_gpu = tensor.device() != Device::Cpu;
             header[2 + 2 * i] = (2 * kind + usize::from(on_gpu)) as i64;
@@ -133,6 +134,7 @@ impl Messages {
             let _payload = counts::sending(Payload::Values);
             unwind_if_lost(self.ranks.send(&Tensor::from_slice(&header), to));
         }
+
         let tensors = parcel.iter().filter(|tensor| tensor.numel() > 0);
         Ok(tensors.map(|tensor| unwind_if_lost(self.ranks.send(&tensor.contiguous(), to))).collect())
     }
@@ -153,38 +155,44 @@ impl Messages {
 
     /// Waits for one parcel from each of several ranks. GPU tensors arrive in one NCCL group call.
     pub fn receive_all(&mut self, topic: Topic, from: &[usize]) -> Result<Vec<Parcel>> {
-        let (mut parcels, mut open) = (vec![], vec![]);
+        let mut parcels = vec![];
+        let mut pending = vec![];
         if self.is_fake() && !from.is_empty() {
             let message = "`--only-rank` cannot simulate a message that this rank waits for";
             return Err(Fault::new(message).help("try another rank, or run all of them"));
         }
+
         for &from in from {
             parcels.push(loop {
                 let early = self.early.get_mut(&(from, topic));
                 if let Some(parcel) = early.and_then(VecDeque::pop_front) {
                     break parcel;
                 }
-                if self.left.contains(&from) {
-                    self.receive_into(&open);
+                if self.departed.contains(&from) {
+                    self.receive_into(&pending);
                     return Err(Fault::cancelled());
                 }
-                let (other, parcel) = self.receive_header(from)?;
-                if other == Topic::Leaving {
-                    self.left.insert(from);
+
+                let (arrived_topic, parcel) = self.receive_header(from)?;
+                if arrived_topic == Topic::Leaving {
+                    self.departed.insert(from);
                     continue;
                 }
                 let tensors = parcel.iter().filter(|tensor| tensor.numel() > 0);
                 let tensors = tensors.map(|tensor| (tensor.shallow_clone(), from));
-                if other == topic {
-                    open.extend(tensors);
+                if arrived_topic == topic {
+                    pending.extend(tensors);
                     break parcel;
                 }
+
+                // A parcel of another topic is received now, and buffered.
                 self.receive_into(&tensors.collect::<Vec<_>>());
-                let early = self.early.entry((from, other)).or_default();
+                let early = self.early.entry((from, arrived_topic)).or_default();
                 early.push_back(parcel);
             });
         }
-        self.receive_into(&open);
+
+        self.receive_into(&pending);
         Ok(parcels)
     }
 
@@ -193,6 +201,7 @@ impl Messages {
         let header = Tensor::zeros([2 + 2 * MAX_TENSORS as i64], (Kind::Int64, Device::Cpu));
         unwind_if_lost(self.ranks.receive(&header, from));
         let header = Vec::<i64>::try_from(&header)?;
+
         let tensor = |part: &[i64]| {
             let kind = KINDS.get(part[0] as usize / 2).copied();
             let device = match part[0] % 2 {
@@ -202,7 +211,7 @@ impl Messages {
             Tensor::empty([part[1]], (kind.unwrap_or(Kind::Double), device))
         };
         let parts = header[2..].chunks(2).take(header[1] as usize);
-        Ok((Topic::of(header[0]), parts.map(tensor).collect()))
+        Ok((Topic::from_number(header[0]), parts.map(tensor).collect()))
     }
 
     fn receive_into(&self, tensors: &[(Tensor, usize)]) {
@@ -215,24 +224,24 @@ impl Messages {
 const KINDS: [Kind; 5] = [Kind::Int64, Kind::Float, Kind::Double, Kind::BFloat16, Kind::Int];
 
 /// Broadcasts values from the first member of a group.
-pub fn broadcast_json<T: Serialize + DeserializeOwned>(group: &dyn Group, own: Vec<T>) -> Result<Vec<T>> {
-    broadcast_json_from(group, own, 0)
+pub fn broadcast_json<T: Serialize + DeserializeOwned>(group: &dyn Group, values: Vec<T>) -> Result<Vec<T>> {
+    broadcast_json_from(group, values, 0)
 }
 
 /// [`broadcast_json`] by messages, so that the first member does not wait for the others.
-pub fn post_json<T: Serialize + DeserializeOwned>(group: &dyn Group, own: Vec<T>) -> Result<Vec<T>> {
+pub fn post_json<T: Serialize + DeserializeOwned>(group: &dyn Group, values: Vec<T>) -> Result<Vec<T>> {
     if group.members().len() == 1 {
-        return Ok(own);
+        return Ok(values);
     }
 
     if group.group_rank() == 0 {
-        let words = pack_json(&own)?;
+        let words = pack_json(&values)?;
         let length = Tensor::from_slice(&[words.numel() as i64]);
         for member in 1..group.members().len() {
             group.send(&length, member)?;
             group.send(&words, member)?;
         }
-        return Ok(own);
+        return Ok(values);
     }
 
     let length = Tensor::from_slice(&[0i64]);
@@ -245,15 +254,17 @@ pub fn post_json<T: Serialize + DeserializeOwned>(group: &dyn Group, own: Vec<T>
 /// Broadcasts values from one member of a group.
 pub fn broadcast_json_from<T: Serialize + DeserializeOwned>(
     group: &dyn Group,
-    own: Vec<T>,
+    values: Vec<T>,
     from: usize,
 ) -> Result<Vec<T>> {
     if group.members().len() == 1 {
-        return Ok(own);
+        return Ok(values);
     }
-    let mut words = pack_json(&own)?;
+
+    let mut words = pack_json(&values)?;
     let length = Tensor::from_slice(&[words.numel() as i64]);
     group.broadcast(&length, from)?;
+
     if group.group_rank() != from {
         words = Tensor::empty([length.int64_value(&[0])], (Kind::Int64, Device::Cpu));
     }

@@ -55,7 +55,7 @@ impl Machines {
     }
 
     fn named<T: PartialEq>(names: &[T]) -> Machines {
-        Machines(names.iter().filter_map(|own| names.iter().position(|name| name == own)).collect())
+        Machines(names.iter().filter_map(|machine| names.iter().position(|name| name == machine)).collect())
     }
 
     /// The id of a rank's machine.
@@ -95,17 +95,19 @@ pub fn meet(
     let maximum = getrlimit(Resource::Nofile).maximum;
     // If the limit stays, a run that needs more reports that.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+
     // A machine without GPUs says so before it waits for others.
-    let first = device::first(kind)?;
+    let first_device = device::first(kind)?;
     let Some(&RankArgs { rank, ranks, ref meet }) = rank_args else {
         return Ok(Meeting {
             world: Rc::new(Alone::default()),
-            device: first,
+            device: first_device,
             machines: Machines::blocks(1, 1),
             hosts: Hosts::local(1),
             rank_args: None,
         });
     };
+
     if rank > 0 {
         check_reachable(rank, meet, patience)?;
     }
@@ -115,29 +117,33 @@ pub fn meet(
         }
     })?;
     gloo.watch(|detail| events::abort(Fault::mismatch(&detail)));
+
     let machine = machine_name();
     let identities = gloo.gather("machine", &format!("{} {}", digest(&machine), host_name()))?;
-    let (ids, names): (Vec<_>, Vec<_>) = identities.iter().map(|both| both.split_once(' ').unwrap_or_default()).unzip();
+    let (ids, names): (Vec<_>, Vec<_>) =
+        identities.iter().map(|identity| identity.split_once(' ').unwrap_or_default()).unzip();
     let machines = Machines::named(&ids);
     let hosts = Hosts::new(names);
-    let limited = |gloo: Gloo| match waits {
+
+    let with_timeout = |gloo: Gloo| match waits {
         Waits::Limited => gloo,
         Waits::Watched => gloo.without_time_limit(),
     };
     if kind == job::DeviceType::Cpu {
         return Ok(Meeting {
-            world: counted(limited(gloo)),
-            device: first,
+            world: counted(with_timeout(gloo)),
+            device: first_device,
             machines,
             hosts,
             rank_args: rank_args.cloned(),
         });
     }
+
     let visible = cuda::uuids()?;
     // Ranks that see the same GPUs take them in turn.
     let views = gloo.gather("view", &digest(&format!("{machine} {visible:?}")))?;
-    let place = views[..rank].iter().filter(|view| **view == views[rank]).count();
-    let ordinal = device::ordinal(place, visible.len())?;
+    let local_index = views[..rank].iter().filter(|view| **view == views[rank]).count();
+    let ordinal = device::ordinal(local_index, visible.len())?;
     device::distinct(&gloo.gather("gpu", &visible[ordinal])?)?;
     if rank == 0 && (0..ranks).any(|other| views[other] != views[machines.of(other)]) {
         warn(
@@ -146,8 +152,9 @@ pub fn meet(
              `--gpus-per-task` or `--gpu-bind`",
         );
     }
+
     Ok(Meeting {
-        world: counted(Nccl::new(limited(gloo), ordinal)?),
+        world: counted(Nccl::new(with_timeout(gloo), ordinal)?),
         device: Device::Cuda(ordinal),
         machines,
         hosts,
@@ -155,7 +162,7 @@ pub fn meet(
     })
 }
 
-/// The rendezvous of a rank with fake peers. All count as local to its machine, which rehearses the routes of the plan's machines.
+/// The rendezvous of a rank with fake peers. All peers count as ranks of its machine, which rehearses the routes of the plan's machines.
 pub fn with_fake_peers(rank: usize, ranks: usize, kind: job::DeviceType) -> Result<Meeting> {
     Ok(Meeting {
         world: counted(Fake::new(rank, ranks)?),
@@ -220,7 +227,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranks_know_their_machines_in_any_layout() {
+    fn machines_group_ranks_in_any_layout() {
         let layout = |names: &str| Machines::named(names.as_bytes());
         assert_eq!(layout("abab"), Machines(vec![0, 1, 0, 1]));
         let blocks = ["aaaa", "aabb", "aab", "abab", "abb"].map(|names| layout(names).block());

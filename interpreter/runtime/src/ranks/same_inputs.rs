@@ -15,22 +15,23 @@ use super::rendezvous::Hosts;
 use super::{broadcast_json, broadcast_json_from};
 use crate::fault::{Fault, Result};
 
-/// Hosts that a message lists at most.
+/// Maximum number of hosts that a message lists.
 const LISTED_HOSTS: usize = 4;
 
 const SAME_FILES: &str = "copy one version to all machines, or put it on a shared file system";
 
 /// Fails on all ranks unless they have the same version of rlhf.
-pub fn check_version(own: &MachineInputs, ranks: &dyn Group, hosts: &Hosts) -> Result<()> {
-    let first = broadcast_json(ranks, vec![own.version.clone()])?.concat();
-    let difference = (first != own.version).then(|| format!("version of rlhf ({first} and {})", own.version));
+pub fn check_version(local: &MachineInputs, ranks: &dyn Group, hosts: &Hosts) -> Result<()> {
+    let of_rank_0 = broadcast_json(ranks, vec![local.version.clone()])?.concat();
+    let difference =
+        (of_rank_0 != local.version).then(|| format!("version of rlhf ({of_rank_0} and {})", local.version));
     refuse_difference(difference, "install the same version on all machines", ranks, hosts)
 }
 
 /// Fails on all ranks unless they have the same program, code, data and checkpoints.
-pub fn check_files(own: &MachineInputs, ranks: &dyn Group, hosts: &Hosts) -> Result<()> {
-    let first = broadcast_json(ranks, own.inputs.clone())?;
-    let difference = differing_input(&first, &own.inputs).or_else(|| differing_input(&own.inputs, &first));
+pub fn check_files(local: &MachineInputs, ranks: &dyn Group, hosts: &Hosts) -> Result<()> {
+    let of_rank_0 = broadcast_json(ranks, local.inputs.clone())?;
+    let difference = differing_input(&of_rank_0, &local.inputs).or_else(|| differing_input(&local.inputs, &of_rank_0));
     refuse_difference(difference.map(|input| format!("version of {input}")), SAME_FILES, ranks, hosts)
 }
 
@@ -41,10 +42,11 @@ pub fn check_imports(job: &Job, ranks: &dyn Group, hosts: &Hosts) -> Result<()> 
     }
     let digest = |path: &Path| Some(philox::hash(&untrusted::read(&Path::new(&job.base).join(path)).ok()?));
     let imported = if ranks.group_rank() == 0 { imported_files(job) } else { BTreeSet::new() };
-    let first = broadcast_json(ranks, imported.into_iter().filter_map(|path| Some((digest(&path)?, path))).collect())?;
+    let of_rank_0 =
+        broadcast_json(ranks, imported.into_iter().filter_map(|path| Some((digest(&path)?, path))).collect())?;
 
     // A machine without the file imports it from another path, or reports the failed import.
-    let different = first.iter().find(|(expected, path)| digest(path).is_some_and(|own| own != *expected));
+    let different = of_rank_0.iter().find(|(expected, path)| digest(path).is_some_and(|local| local != *expected));
     refuse_difference(different.map(|(_, path)| format!("version of `{}`", path.display())), SAME_FILES, ranks, hosts)
 }
 
@@ -55,6 +57,7 @@ pub(super) fn refuse_difference(
     ranks: &dyn Group,
     hosts: &Hosts,
 ) -> Result<()> {
+    // Each rank contributes a nonzero hash of its difference, or 0.
     let mut ids = vec![0i64; ranks.members().len()];
     ids[ranks.group_rank()] = difference.as_ref().map_or(0, |text| (philox::hash(text) >> 1) as i64 | 1);
     let ids = Tensor::from_slice(&ids);
@@ -69,8 +72,8 @@ pub(super) fn refuse_difference(
         hosts.of(0)
     );
 
-    let alike = (0..ids.len()).filter(|other| ids[*other] == ids[rank]).map(|other| hosts.of(other));
-    let others = BTreeSet::from_iter(alike.filter(|host| *host != hosts.of(rank)));
+    let affected = (0..ids.len()).filter(|other| ids[*other] == ids[rank]).map(|other| hosts.of(other));
+    let others = BTreeSet::from_iter(affected.filter(|host| *host != hosts.of(rank)));
     if !others.is_empty() {
         message +=
             &format!(", as do the ranks on {}", Vec::from_iter(others.iter().copied().take(LISTED_HOSTS)).join(", "));
@@ -81,13 +84,14 @@ pub(super) fn refuse_difference(
     Err(Fault::new(message).help(help))
 }
 
-/// Names an input of one machine that another does not have. Paths may differ, so one without a namesake is found by its content.
+/// Names an input of one machine that another does not have. Paths may differ, so an input whose label the other lacks
+/// is matched by its content.
 fn differing_input(inputs: &[InputDigests], others: &[InputDigests]) -> Option<String> {
     let content = |input: &InputDigests| input.files.last().map(|file| file.digest.clone());
     let changed = inputs.iter().find_map(|input| {
-        let mut namesakes = others.iter().filter(|other| other.label == input.label).peekable();
-        let other = *namesakes.peek()?;
-        namesakes.all(|other| content(other) != content(input)).then(|| match differing_file(input, other) {
+        let mut same_label = others.iter().filter(|other| other.label == input.label).peekable();
+        let other = *same_label.peek()?;
+        same_label.all(|other| content(other) != content(input)).then(|| match differing_file(input, other) {
             Some(file) => format!("`{file}` in {}", input.label),
             None => input.label.clone(),
         })

@@ -14,10 +14,11 @@ use crate::events::emit;
 use crate::fault::Result;
 use crate::sizes::SIZES;
 
-/// The minimum of all ranks' sizes. NCCL has connected and the rewards have loaded, but no model has.
+/// The minimum of all ranks' sizes. Call it after NCCL has connected and the rewards have loaded, and before models load.
 pub fn agree(job: &Job, device: Device, ranks: &dyn Group) -> Result<MemorySizes> {
     let reduced = reduced(job, device, ranks.group_rank());
     report_shortfall(reduced.map_or(0, |(bytes, _)| bytes), ranks)?;
+
     let mut sizes = reduced.map(|(_, sizes)| sizes.clone()).unwrap_or_else(|| MemorySizes {
         pass_tokens: job.pass_tokens,
         scoring_tokens: job.scoring_tokens.unwrap_or(SCORING_TOKENS as usize),
@@ -26,15 +27,18 @@ pub fn agree(job: &Job, device: Device, ranks: &dyn Group) -> Result<MemorySizes
     });
     sizes.pass_tokens = sizes.pass_tokens.min(job.pass_tokens);
     sizes.recompute_above = sizes.recompute_above.min(SIZES.recompute_above);
-    let mut all = vec![&mut sizes.pass_tokens, &mut sizes.scoring_tokens, &mut sizes.recompute_above];
+
+    let mut fields = vec![&mut sizes.pass_tokens, &mut sizes.scoring_tokens, &mut sizes.recompute_above];
     for CacheBudget { capacity, .. } in sizes.kv_caches.values_mut() {
-        all.extend([&mut capacity.tokens, &mut capacity.sequences]);
+        fields.extend([&mut capacity.tokens, &mut capacity.sequences]);
     }
-    let negated: Vec<i64> = all.iter().map(|size| -i64::try_from(**size).unwrap_or(i64::MAX)).collect();
+
+    // The minimum over ranks is the negated maximum of the negated sizes.
+    let negated: Vec<i64> = fields.iter().map(|size| -i64::try_from(**size).unwrap_or(i64::MAX)).collect();
     let negated = Tensor::from_slice(&negated);
     ranks.all_reduce(&negated, Combine::Max)?;
-    for (size, least) in all.into_iter().zip(Vec::<i64>::try_from(&negated)?) {
-        *size = -least as usize;
+    for (size, negated_minimum) in fields.into_iter().zip(Vec::<i64>::try_from(&negated)?) {
+        *size = -negated_minimum as usize;
     }
     Ok(sizes)
 }
@@ -52,8 +56,8 @@ fn reduced(job: &Job, device: Device, rank: usize) -> Option<(u64, &MemorySizes)
 }
 
 /// Names the largest shortfall of all ranks, if there is any.
-fn report_shortfall(own: u64, ranks: &dyn Group) -> Result<()> {
-    let largest = Tensor::from_slice(&[own as i64]);
+fn report_shortfall(local_bytes: u64, ranks: &dyn Group) -> Result<()> {
+    let largest = Tensor::from_slice(&[local_bytes as i64]);
     ranks.all_reduce(&largest, Combine::Max)?;
     if let bytes @ 1.. = largest.int64_value(&[0]) {
         let bytes = number::bytes(bytes as u64);

@@ -49,7 +49,7 @@ impl SharedClock {
                 let answer = messages.receive(Topic::Clock, parent)?.pop();
                 let answer = answer.ok_or_else(|| Fault::internal("clock synchronization: a rank has sent no time"))?;
 
-                trips.push(ClockReading { asked, told: answer.int64_value(&[0]), answered: self.unix_time() });
+                trips.push(ClockReading { asked, parent_time: answer.int64_value(&[0]), answered: self.unix_time() });
                 self.launch = answer.int64_value(&[1]);
             }
             self.origin_time += correction(&trips);
@@ -72,15 +72,15 @@ impl SharedClock {
 /// A reading of the parent's clock, between two of this rank's.
 struct ClockReading {
     asked: i64,
-    told: i64,
+    parent_time: i64,
     answered: i64,
 }
 
 /// The time to add to this rank's clock. A clock that no round trip contradicts is left alone: on one machine it is exact.
 fn correction(trips: &[ClockReading]) -> i64 {
-    let least = trips.iter().map(|trip| trip.told - trip.answered).max().unwrap_or(0);
-    let most = trips.iter().map(|trip| trip.told - trip.asked).min().unwrap_or(0);
-    if (least..=most).contains(&0) { 0 } else { least.midpoint(most) }
+    let lower_bound = trips.iter().map(|trip| trip.parent_time - trip.answered).max().unwrap_or(0);
+    let upper_bound = trips.iter().map(|trip| trip.parent_time - trip.asked).min().unwrap_or(0);
+    if (lower_bound..=upper_bound).contains(&0) { 0 } else { lower_bound.midpoint(upper_bound) }
 }
 
 #[cfg(test)]
@@ -90,8 +90,11 @@ mod tests {
     #[test]
     fn clock_correction_follows_the_fastest_messages() {
         for skew in [0, 3_600_000_000, -5_000] {
-            let trip =
-                |asked, there, back| ClockReading { asked, told: asked + there + skew, answered: asked + there + back };
+            let trip = |asked, there, back| ClockReading {
+                asked,
+                parent_time: asked + there + skew,
+                answered: asked + there + back,
+            };
             assert_eq!(correction(&[trip(0, 90_000, 40), trip(100_000, 40, 7_000)]), skew);
         }
     }

@@ -8,7 +8,7 @@ use rlhf_plan::program::Instruction;
 
 use crate::setup::Setup;
 
-/// Work of the step that no forecast has.
+/// A span of the step that the planner does not estimate.
 pub(super) fn in_step(name: String) -> TimedSpan {
     TimedSpan { name, ..TimedSpan::default() }
 }

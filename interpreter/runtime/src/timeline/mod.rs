@@ -27,11 +27,11 @@ use clock::SharedClock;
 pub use load::count_load;
 use writer::{GatheredRecord, TimelineWriter};
 
-/// Most spans of a rank in one iteration.
+/// Maximum number of spans of a rank in one iteration.
 const MAX_SPANS: usize = 512;
 /// Microseconds below which a span is omitted, unless it is a model call, a reward or a move.
 const SHORTEST: u64 = 500;
-/// Most records that rank 0 receives per iteration, on average over a long run.
+/// Maximum number of records that rank 0 receives per iteration, on average over a long run.
 const RECORDS_PER_ITERATION: usize = 128;
 /// Number of consecutive iterations that are recorded together: one that overlaps is drawn with its neighbours.
 const BURST: usize = 4;
@@ -89,7 +89,7 @@ impl<'a> Timeline<'a> {
         self.end_span(labels::of_instruction(self.setup, instruction, scope));
     }
 
-    /// Ends a span of the step that is no instruction.
+    /// Ends a span of the step that is not an instruction.
     pub fn end_in_step(&mut self, name: &str) {
         self.end_span(labels::in_step(name.into()));
     }
@@ -186,7 +186,7 @@ fn append(record: &mut RankRecord, span: TimedSpan) {
     let is_minor = span.kind.is_none();
     let is_full = record.spans.len() == MAX_SPANS;
     match record.spans.last_mut() {
-        // A result is sent to each of its receivers by another instruction.
+        // A result is sent to each of its receivers by a separate instruction; their spans are merged.
         Some(last) if is_minor && last.name == span.name && last.end == span.start => {
             last.end = span.end;
             last.waited += span.waited;

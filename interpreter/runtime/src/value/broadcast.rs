@@ -45,45 +45,48 @@ pub(crate) fn flat_indices(axes: &[AxisId], shapes: &Shapes) -> Result<Tensor> {
 /// Broadcasts or permutes a value to `axes`, in full storage form.
 pub fn align(value: &Value, axes: &[AxisId], shapes: &Shapes) -> Result<Value> {
     let sizes = storage(axes, shapes)?;
-    let full = |t: &Tensor| -> Result<Tensor> {
-        let t = align_tensor(t, &value.axes, axes, shapes)?;
-        Ok(t.f_expand(&sizes, false)?)
+    let expand = |tensor: &Tensor| -> Result<Tensor> {
+        let tensor = align_tensor(tensor, &value.axes, axes, shapes)?;
+        Ok(tensor.f_expand(&sizes, false)?)
     };
+
     let data = match &value.data {
-        Data::Num(t) => Data::Num(full(t)?),
-        Data::Bool(t) => Data::Bool(full(t)?),
+        Data::Num(tensor) => Data::Num(expand(tensor)?),
+        Data::Bool(tensor) => Data::Bool(expand(tensor)?),
         other if value.axes == axes => other.clone(),
-        other => other.take(&full(&flat_indices(&value.axes, shapes)?)?)?,
+        other => other.take(&expand(&flat_indices(&value.axes, shapes)?)?)?,
     };
     Ok(Value::new(axes.to_vec(), data))
 }
 
 /// Reshapes a tensor over `from` so that libtorch broadcasts it over `to`: missing axes have
 /// size 1.
-pub(crate) fn align_tensor(t: &Tensor, from: &[AxisId], to: &[AxisId], shapes: &Shapes) -> Result<Tensor> {
+pub(crate) fn align_tensor(tensor: &Tensor, from: &[AxisId], to: &[AxisId], shapes: &Shapes) -> Result<Tensor> {
     if from == to {
-        return Ok(t.shallow_clone());
+        return Ok(tensor.shallow_clone());
     }
     if from.is_empty() {
-        return Ok(t.f_reshape(vec![1i64; storage(to, shapes)?.len()])?);
+        return Ok(tensor.f_reshape(vec![1i64; storage(to, shapes)?.len()])?);
     }
+
     let to_dims = dims(to, shapes);
     match (ragged_of(from, shapes), ragged_of(to, shapes)) {
-        (None, None) => place(t, from, to, 0),
-        (Some((a, _)), Some((b, _))) if a == b => place(t, &dims(from, shapes), &to_dims, 1),
+        (None, None) => arrange_dims(tensor, from, to, 0),
+        (Some((a, _)), Some((b, _))) if a == b => arrange_dims(tensor, &dims(from, shapes), &to_dims, 1),
         (None, Some((_, ragged))) => {
-            let (parents, own): (Vec<_>, Vec<_>) = from.iter().partition(|a| ragged.parents.contains(a));
+            let (parents, dense): (Vec<_>, Vec<_>) = from.iter().partition(|a| ragged.parents.contains(a));
             if parents.is_empty() {
-                return place(&t.f_unsqueeze(-1)?, &own, &to_dims, 1);
+                return arrange_dims(&tensor.f_unsqueeze(-1)?, &dense, &to_dims, 1);
             }
-            // [own…, every parent…] → [own…, rows] → [own…, tokens]
-            let mut order = own.clone();
+
+            // [dense…, every parent…] → [dense…, rows] → [dense…, tokens]
+            let mut order = dense.clone();
             order.extend(&ragged.parents);
-            let rows = place(t, from, &order, 0)?.f_expand(storage(&order, shapes)?, false)?;
-            let mut flat = storage(&own, shapes)?;
-            flat.push(ragged.rows() as i64);
-            let tokens = rows.f_reshape(&flat)?.f_index_select(-1, &ragged.row_of()?)?;
-            place(&tokens, &own, &to_dims, 1)
+            let rows = arrange_dims(tensor, from, &order, 0)?.f_expand(storage(&order, shapes)?, false)?;
+            let mut flat_sizes = storage(&dense, shapes)?;
+            flat_sizes.push(ragged.rows() as i64);
+            let tokens = rows.f_reshape(&flat_sizes)?.f_index_select(-1, &ragged.row_of()?)?;
+            arrange_dims(&tokens, &dense, &to_dims, 1)
         }
         _ => Err(Fault::new("two ragged axes cannot be combined element by element")),
     }
@@ -91,25 +94,27 @@ pub(crate) fn align_tensor(t: &Tensor, from: &[AxisId], to: &[AxisId], shapes: &
 
 /// Moves the dimensions of `from` to where `to` has them, with size 1 for those that are missing.
 /// The last `tail` dimensions stay last.
-fn place(t: &Tensor, from: &[AxisId], to: &[AxisId], tail: usize) -> Result<Tensor> {
-    let find = |a: &AxisId| from.iter().position(|b| a == b);
-    if let Some(lost) = from.iter().find(|a| !to.contains(a)) {
+fn arrange_dims(tensor: &Tensor, from: &[AxisId], to: &[AxisId], tail: usize) -> Result<Tensor> {
+    let source_dim = |a: &AxisId| from.iter().position(|b| a == b);
+    if let Some(missing) = from.iter().find(|a| !to.contains(a)) {
         return Err(Fault::internal(format!(
             "axis {} is missing from the result of an element-wise operation",
-            lost.0
+            missing.0
         )));
     }
-    let mut order: Vec<i64> = to.iter().filter_map(find).map(|i| i as i64).collect();
+
+    let mut order: Vec<i64> = to.iter().filter_map(source_dim).map(|i| i as i64).collect();
     order.extend((0..tail).map(|i| (from.len() + i) as i64));
-    let t = t.f_permute(&order)?;
-    let own = t.size();
-    let mut own = own.iter();
+    let tensor = tensor.f_permute(&order)?;
+
+    let permuted_sizes = tensor.size();
+    let mut permuted_sizes = permuted_sizes.iter();
     let mut sizes = Vec::with_capacity(to.len() + tail);
     for axis in to {
-        let size = find(axis).and_then(|_| own.next());
+        let size = source_dim(axis).and_then(|_| permuted_sizes.next());
         sizes.push(size.copied().unwrap_or(1));
     }
-    sizes.extend(own);
+    sizes.extend(permuted_sizes);
     // A view: only dimensions of size 1 are added.
-    Ok(t.f_reshape(&sizes)?)
+    Ok(tensor.f_reshape(&sizes)?)
 }

@@ -12,16 +12,23 @@ pub fn concat(parts: &[(Value, &Shapes)], position: usize, elem: Elem) -> Result
     let axes = first.axes.clone();
     // Rows are the outermost parent of a ragged axis, whose storage is the last dimension.
     let dim = if ragged_of(&axes, shapes).is_some() { -1 } else { position as i64 };
+
     if let Data::Num(_) | Data::Bool(_) = first.data {
-        let all = Tensor::f_cat(&parts.iter().map(|(part, _)| part.tensor()).collect::<Result<Vec<_>>>()?, dim)?;
-        return Ok(if matches!(first.data, Data::Bool(_)) { Value::bool(axes, &all) } else { Value::num(axes, &all) });
+        let joined = Tensor::f_cat(&parts.iter().map(|(part, _)| part.tensor()).collect::<Result<Vec<_>>>()?, dim)?;
+        return Ok(if matches!(first.data, Data::Bool(_)) {
+            Value::bool(axes, &joined)
+        } else {
+            Value::num(axes, &joined)
+        });
     }
+
+    // Other elements are appended, then reordered by concatenating their indices as tensors.
     let mut scalars = vec![];
     let mut indices = vec![];
     for (part, shapes) in parts {
         indices.push(flat_indices(&axes, shapes)? + scalars.len() as i64);
         scalars.extend(part.scalars()?);
     }
-    let all = Value::from_scalars(axes, elem, scalars, shapes)?;
-    Ok(Value::new(all.axes, all.data.take(&Tensor::f_cat(&indices, dim)?)?))
+    let joined = Value::from_scalars(axes, elem, scalars, shapes)?;
+    Ok(Value::new(joined.axes, joined.data.take(&Tensor::f_cat(&indices, dim)?)?))
 }

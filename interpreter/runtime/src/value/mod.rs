@@ -62,12 +62,12 @@ impl Clone for Data {
     /// Tensors share their storage and their autograd history.
     fn clone(&self) -> Self {
         match self {
-            Data::Num(t) => Data::Num(t.shallow_clone()),
-            Data::Bool(t) => Data::Bool(t.shallow_clone()),
-            Data::Text(v) => Data::Text(v.clone()),
-            Data::Chat(v) => Data::Chat(v.clone()),
-            Data::Json(v) => Data::Json(v.clone()),
-            Data::Sharded(v) => Data::Sharded(v.clone()),
+            Data::Num(tensor) => Data::Num(tensor.shallow_clone()),
+            Data::Bool(tensor) => Data::Bool(tensor.shallow_clone()),
+            Data::Text(items) => Data::Text(items.clone()),
+            Data::Chat(items) => Data::Chat(items.clone()),
+            Data::Json(items) => Data::Json(items.clone()),
+            Data::Sharded(items) => Data::Sharded(items.clone()),
         }
     }
 }
@@ -117,7 +117,10 @@ impl Value {
 
     /// Elements in storage order; `elem` is their type.
     pub fn from_scalars(axes: Vec<AxisId>, elem: Elem, scalars: Vec<Scalar>, shapes: &Shapes) -> Result<Value> {
-        let (mut numbers, mut texts, mut chats, mut jsons) = (vec![], vec![], vec![], vec![]);
+        let mut numbers = vec![];
+        let mut texts = vec![];
+        let mut chats = vec![];
+        let mut jsons = vec![];
         for scalar in scalars {
             match scalar {
                 Scalar::Num(_) | Scalar::Bool(_) => numbers.extend(scalar.number()),
@@ -126,6 +129,7 @@ impl Value {
                 Scalar::Json(json) => jsons.push(json),
             }
         }
+
         let tensor = || Ok::<_, Fault>(Tensor::f_from_slice(&numbers)?.f_reshape(storage(&axes, shapes)?)?);
         let data = match elem {
             Elem::Float | Elem::Int => Data::Num(tensor()?),
@@ -142,29 +146,29 @@ impl Value {
     /// The elements in storage order.
     pub fn scalars(&self) -> Result<Vec<Scalar>> {
         Ok(match &self.data {
-            Data::Num(t) => to_f64s(t)?.into_iter().map(Scalar::Num).collect(),
-            Data::Bool(t) => to_bools(t)?.into_iter().map(Scalar::Bool).collect(),
-            Data::Text(v) => v.iter().cloned().map(Scalar::Text).collect(),
-            Data::Chat(v) => v.iter().cloned().map(Scalar::Chat).collect(),
-            Data::Json(v) => v.iter().cloned().map(Scalar::Json).collect(),
-            other @ Data::Sharded(_) => return Err(other.instead_of("a value that this rank has")),
+            Data::Num(tensor) => to_f64s(tensor)?.into_iter().map(Scalar::Num).collect(),
+            Data::Bool(tensor) => to_bools(tensor)?.into_iter().map(Scalar::Bool).collect(),
+            Data::Text(items) => items.iter().cloned().map(Scalar::Text).collect(),
+            Data::Chat(items) => items.iter().cloned().map(Scalar::Chat).collect(),
+            Data::Json(items) => items.iter().cloned().map(Scalar::Json).collect(),
+            other @ Data::Sharded(_) => return Err(other.type_mismatch("a value that this rank has")),
         })
     }
 
     /// The tensor of a number or a boolean, booleans as 0 and 1.
     pub fn tensor(&self) -> Result<Tensor> {
         match &self.data {
-            Data::Num(t) => Ok(t.shallow_clone()),
-            Data::Bool(t) => Ok(t.f_to_kind(Kind::Double)?),
-            other => Err(other.instead_of("numbers")),
+            Data::Num(tensor) => Ok(tensor.shallow_clone()),
+            Data::Bool(tensor) => Ok(tensor.f_to_kind(Kind::Double)?),
+            other => Err(other.type_mismatch("numbers")),
         }
     }
 
     /// The tensor of a boolean.
     pub fn flags(&self) -> Result<&Tensor> {
         match &self.data {
-            Data::Bool(t) => Ok(t),
-            other => Err(other.instead_of("booleans")),
+            Data::Bool(tensor) => Ok(tensor),
+            other => Err(other.type_mismatch("booleans")),
         }
     }
 
@@ -172,7 +176,7 @@ impl Value {
     pub fn texts(&self) -> Result<&[Option<Arc<str>>]> {
         match &self.data {
             Data::Text(texts) => Ok(texts),
-            other => Err(other.instead_of("text")),
+            other => Err(other.type_mismatch("text")),
         }
     }
 
@@ -203,40 +207,40 @@ impl Data {
         }
     }
 
-    fn instead_of(&self, expected: &str) -> Fault {
+    fn type_mismatch(&self, expected: &str) -> Fault {
         Fault::new(format!("expected {expected}, found {}", self.kind()))
     }
 
     /// Gathers the elements at `index`, which holds positions in storage order; tensors take its shape.
     pub(crate) fn take(&self, index: &Tensor) -> Result<Data> {
         Ok(match self {
-            Data::Num(t) => Data::Num(take_tensor(t, index)?),
-            Data::Bool(t) => Data::Bool(take_tensor(t, index)?),
-            Data::Text(v) => Data::Text(take_vec(v, index)?),
-            Data::Chat(v) => Data::Chat(take_vec(v, index)?),
-            Data::Json(v) => Data::Json(take_vec(v, index)?),
-            Data::Sharded(v) => v.take(index)?,
+            Data::Num(tensor) => Data::Num(take_tensor(tensor, index)?),
+            Data::Bool(tensor) => Data::Bool(take_tensor(tensor, index)?),
+            Data::Text(items) => Data::Text(take_vec(items, index)?),
+            Data::Chat(items) => Data::Chat(take_vec(items, index)?),
+            Data::Json(items) => Data::Json(take_vec(items, index)?),
+            Data::Sharded(items) => items.take(index)?,
         })
     }
 }
 
-fn take_tensor(t: &Tensor, index: &Tensor) -> Result<Tensor> {
-    let flat = t.f_reshape(-1)?.f_index_select(0, &index.f_reshape(-1)?)?;
+fn take_tensor(tensor: &Tensor, index: &Tensor) -> Result<Tensor> {
+    let flat = tensor.f_reshape(-1)?.f_index_select(0, &index.f_reshape(-1)?)?;
     Ok(flat.f_reshape(index.size())?)
 }
 
-fn take_vec<T: Clone>(v: &[T], index: &Tensor) -> Result<Vec<T>> {
-    Ok(to_i64s(index)?.into_iter().map(|i| v[i as usize].clone()).collect())
+fn take_vec<T: Clone>(items: &[T], index: &Tensor) -> Result<Vec<T>> {
+    Ok(to_i64s(index)?.into_iter().map(|i| items[i as usize].clone()).collect())
 }
 
-pub(crate) fn to_f64s(t: &Tensor) -> Result<Vec<f64>> {
-    Ok(t.f_detach()?.f_reshape(-1)?.try_into()?)
+pub(crate) fn to_f64s(tensor: &Tensor) -> Result<Vec<f64>> {
+    Ok(tensor.f_detach()?.f_reshape(-1)?.try_into()?)
 }
 
-pub(crate) fn to_i64s(t: &Tensor) -> Result<Vec<i64>> {
-    Ok(t.f_reshape(-1)?.try_into()?)
+pub(crate) fn to_i64s(tensor: &Tensor) -> Result<Vec<i64>> {
+    Ok(tensor.f_reshape(-1)?.try_into()?)
 }
 
-pub(crate) fn to_bools(t: &Tensor) -> Result<Vec<bool>> {
-    Ok(t.f_reshape(-1)?.try_into()?)
+pub(crate) fn to_bools(tensor: &Tensor) -> Result<Vec<bool>> {
+    Ok(tensor.f_reshape(-1)?.try_into()?)
 }

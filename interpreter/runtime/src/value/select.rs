@@ -22,75 +22,82 @@ pub fn restrict<K: Copy + Eq + Hash>(
     if let Some(row) = rows.iter().find(|r| **r >= length) {
         return Err(Fault::internal(format!("row {row} of {length} does not exist")));
     }
-    let left = shapes.within(axis, rows);
-    let mut part = shapes.clone();
-    part.set(axis, rows.len());
+
+    let positions_by_axis = shapes.within(axis, rows);
+    let mut restricted = shapes.clone();
+    restricted.set(axis, rows.len());
     let mut indices = HashMap::new();
-    for (own, positions) in &left {
-        if let Some(subset) = shapes.part(*own) {
+    for (selected_axis, positions) in &positions_by_axis {
+        if let Some(subset) = shapes.part(*selected_axis) {
             // New position of each of the subset's rows along its parent axis.
             let positions = positions.iter().map(|position| subset.kept[*position]);
-            let kept = match left.get(&subset.of) {
-                Some(above) => {
-                    let place: HashMap<usize, usize> = above.iter().copied().zip(0..).collect();
-                    positions.filter_map(|row| place.get(&row).copied()).collect()
+            let kept = match positions_by_axis.get(&subset.of) {
+                Some(parent_rows) => {
+                    let new_position: HashMap<usize, usize> = parent_rows.iter().copied().zip(0..).collect();
+                    positions.filter_map(|row| new_position.get(&row).copied()).collect()
                 }
                 // The restricted axis is the subset itself.
                 None => positions.collect(),
             };
-            part.set_part(*own, subset.of, kept);
+            restricted.set_part(*selected_axis, subset.of, kept);
         }
         let index: Vec<i64> = positions.iter().map(|r| *r as i64).collect();
-        indices.insert(*own, Tensor::f_from_slice(&index)?);
+        indices.insert(*selected_axis, Tensor::f_from_slice(&index)?);
     }
-    let mut tokens_of = HashMap::new();
+
+    let mut token_indices = HashMap::new();
     for (token_axis, ragged) in shapes.ragged_axes() {
         let mut parents = ragged.parents.iter().enumerate();
-        if let Some((at, index)) = parents.find_map(|(at, p)| Some((at, indices.get(p)?))) {
-            let (selected, tokens) = rows_of(ragged, at, index, shapes)?;
-            part.insert_ragged(token_axis, selected);
-            tokens_of.insert(token_axis, tokens);
+        if let Some((parent_dim, index)) =
+            parents.find_map(|(parent_dim, parent)| Some((parent_dim, indices.get(parent)?)))
+        {
+            let (selected, tokens) = restrict_ragged(ragged, parent_dim, index, shapes)?;
+            restricted.insert_ragged(token_axis, selected);
+            token_indices.insert(token_axis, tokens);
         }
     }
+
     let values = values
         .iter()
-        .map(|(key, value)| Ok((*key, one(value, shapes, &indices, &tokens_of)?)))
+        .map(|(key, value)| Ok((*key, restrict_value(value, shapes, &indices, &token_indices)?)))
         .collect::<Result<_>>()?;
-    Ok((part, values))
+    Ok((restricted, values))
 }
 
-/// The axis of the kept rows, and the old position of every token that is kept.
-fn rows_of(ragged: &Ragged, at: usize, index: &Tensor, shapes: &Shapes) -> Result<(Ragged, Tensor)> {
+/// Selects `index` along one parent of a ragged axis. Returns the new axis, and the old position of each of its tokens.
+fn restrict_ragged(ragged: &Ragged, parent_dim: usize, index: &Tensor, shapes: &Shapes) -> Result<(Ragged, Tensor)> {
     let sizes = storage(&ragged.parents, shapes)?;
-    let outer: i64 = sizes[..at].iter().product();
-    let inner: i64 = sizes[at + 1..].iter().product();
+    let outer: i64 = sizes[..parent_dim].iter().product();
+    let inner: i64 = sizes[parent_dim + 1..].iter().product();
+
     let index = to_i64s(index)?;
-    let blocks = (0..outer).flat_map(|before| index.iter().map(move |i| (before, *i)));
-    let firsts = blocks.map(|(before, i)| (before * sizes[at] + i) * inner);
-    let kept: Vec<i64> = firsts.flat_map(|first| first..first + inner).collect();
+    let blocks = (0..outer).flat_map(|block| index.iter().map(move |i| (block, *i)));
+    let starts = blocks.map(|(block, i)| (block * sizes[parent_dim] + i) * inner);
+    let kept: Vec<i64> = starts.flat_map(|start| start..start + inner).collect();
     ragged.select(ragged.parents.clone(), &kept)
 }
 
-fn one(
+fn restrict_value(
     value: &Value,
     shapes: &Shapes,
     indices: &HashMap<AxisId, Tensor>,
-    tokens_of: &HashMap<AxisId, Tensor>,
+    token_indices: &HashMap<AxisId, Tensor>,
 ) -> Result<Value> {
     let sizes = storage(&value.axes, shapes)?;
-    let own = dims(&value.axes, shapes).iter().enumerate().find_map(|(dim, a)| Some((dim, indices.get(a)?)));
-    let tokens = ragged_of(&value.axes, shapes).and_then(|(a, _)| tokens_of.get(&a));
-    let (dim, index) = match (own, tokens) {
+    let dense = dims(&value.axes, shapes).iter().enumerate().find_map(|(dim, axis)| Some((dim, indices.get(axis)?)));
+    let tokens = ragged_of(&value.axes, shapes).and_then(|(axis, _)| token_indices.get(&axis));
+    let (dim, index) = match (dense, tokens) {
         (Some((dim, index)), _) => (dim as i64, index),
         (None, Some(tokens)) => (-1, tokens),
         (None, None) => return Ok(value.clone()),
     };
+
     // Tensors are selected from directly, at the cost of what is kept.
-    let kept = |all: &Tensor| all.f_reshape(&sizes)?.f_index_select(dim, index);
+    let select = |tensor: &Tensor| tensor.f_reshape(&sizes)?.f_index_select(dim, index);
     let data = match &value.data {
-        Data::Num(numbers) => Data::Num(kept(numbers)?),
-        Data::Bool(flags) => Data::Bool(kept(flags)?),
-        other => other.take(&kept(&flat_indices(&value.axes, shapes)?)?)?,
+        Data::Num(numbers) => Data::Num(select(numbers)?),
+        Data::Bool(flags) => Data::Bool(select(flags)?),
+        other => other.take(&select(&flat_indices(&value.axes, shapes)?)?)?,
     };
     Ok(Value::new(value.axes.clone(), data))
 }

@@ -59,31 +59,33 @@ impl Ragged {
     /// `offsets` has one entry more than the parents have elements.
     pub fn new(parents: Vec<AxisId>, offsets: Vec<usize>) -> Ragged {
         let mut row_of = Vec::with_capacity(offsets.last().copied().unwrap_or(0));
-        for (row, w) in offsets.windows(2).enumerate() {
-            row_of.resize(w[1], row as i64);
+        for (row, bounds) in offsets.windows(2).enumerate() {
+            row_of.resize(bounds[1], row as i64);
         }
         Ragged { parents, row_of, offsets, responses: None }
     }
 
-    /// The token axis of these responses, as the member `place` stores it.
-    pub fn of_responses(parents: Vec<AxisId>, responses: Vec<HeldResponse>, place: usize) -> Ragged {
+    /// The token axis of these responses, as the member `group_rank` stores it.
+    pub fn of_responses(parents: Vec<AxisId>, responses: Vec<HeldResponse>, group_rank: usize) -> Ragged {
         let mut offsets = vec![0];
         for (row, response) in responses.iter().enumerate() {
-            offsets.push(offsets[row] + if response.holder == place { response.tokens } else { 0 });
+            offsets.push(offsets[row] + if response.holder == group_rank { response.tokens } else { 0 });
         }
         Ragged { responses: Some(responses), ..Ragged::new(parents, offsets) }
     }
 
-    /// Some rows as an axis over `parents`, and the old index of each of its tokens.
+    /// Selects `rows` as a new axis over `parents`. Also returns the old index of each of its tokens.
     pub(crate) fn select(&self, parents: Vec<AxisId>, rows: &[i64]) -> Result<(Ragged, Tensor)> {
         let rows = rows.iter().map(|row| *row as usize);
-        let (mut offsets, mut tokens) = (vec![0], vec![]);
+        let mut offsets = vec![0];
+        let mut tokens = vec![];
         for row in rows.clone() {
             tokens.extend(self.offsets[row] as i64..self.offsets[row + 1] as i64);
             offsets.push(tokens.len());
         }
+
         let selected = Ragged {
-            responses: self.responses.as_ref().map(|all| rows.map(|row| all[row]).collect()),
+            responses: self.responses.as_ref().map(|responses| rows.map(|row| responses[row]).collect()),
             ..Ragged::new(parents, offsets)
         };
         Ok((selected, Tensor::f_from_slice(&tokens)?))
@@ -114,7 +116,7 @@ impl Ragged {
 
     /// The tokens that this rank stores of each row.
     pub fn lengths(&self) -> Vec<usize> {
-        self.offsets.windows(2).map(|w| w[1] - w[0]).collect()
+        self.offsets.windows(2).map(|bounds| bounds[1] - bounds[0]).collect()
     }
 }
 
@@ -172,12 +174,12 @@ impl Shapes {
     }
 
     /// The reduction of a tensor over the ranks, detached.
-    pub fn all_reduce(&self, own: &Tensor, how: Combine) -> Tensor {
-        let all = own.detach().contiguous().copy();
-        if let Some(group) = self.ranks().filter(|_| all.numel() > 0) {
-            unwind_if_lost(group.all_reduce(&all, how));
+    pub fn all_reduce(&self, local: &Tensor, combine: Combine) -> Tensor {
+        let reduced = local.detach().contiguous().copy();
+        if let Some(group) = self.ranks().filter(|_| reduced.numel() > 0) {
+            unwind_if_lost(group.all_reduce(&reduced, combine));
         }
-        all
+        reduced
     }
 
     /// Sets the positions that a subset of `of` keeps.
@@ -195,20 +197,19 @@ impl Shapes {
         self.parts.get(&axis)
     }
 
-    /// The positions of `rows` of an axis along it and along all its nested subsets: those
-    /// of a subset that lie in `rows`, in the order of `rows`.
+    /// Maps `axis` to `rows`, and each of its nested subsets to the subset's positions that lie in `rows`, in their order.
     pub fn within(&self, axis: AxisId, rows: &[usize]) -> HashMap<AxisId, Vec<usize>> {
-        let mut found = HashMap::from([(axis, rows.to_vec())]);
+        let mut by_axis = HashMap::from([(axis, rows.to_vec())]);
         let mut parts: Vec<(&AxisId, &Arc<Subset>)> = self.parts.iter().collect();
         // A subset is declared after its parent.
         parts.sort_unstable_by_key(|(axis, _)| **axis);
         for (axis, part) in parts {
-            if let Some(rows) = found.get(&part.of) {
-                let own = rows.iter().filter_map(|r| part.of_row.get(r)).flatten().copied().collect();
-                found.insert(*axis, own);
+            if let Some(rows) = by_axis.get(&part.of) {
+                let positions = rows.iter().filter_map(|row| part.of_row.get(row)).flatten().copied().collect();
+                by_axis.insert(*axis, positions);
             }
         }
-        found
+        by_axis
     }
 
     /// The positions of an axis in terms of `origin`, which is the axis itself or an ancestor.
@@ -216,11 +217,12 @@ impl Shapes {
         if axis == origin {
             return Ok((0..self.length(axis)?).collect());
         }
+
         let part = self
             .part(axis)
             .ok_or_else(|| Fault::internal(format!("axis {} is not a subset of another axis", axis.0)))?;
-        let above = self.positions(part.of, origin)?;
-        Ok(part.kept.iter().map(|r| above[*r]).collect())
+        let parent_positions = self.positions(part.of, origin)?;
+        Ok(part.kept.iter().map(|row| parent_positions[*row]).collect())
     }
 
     /// The length of a dense axis.

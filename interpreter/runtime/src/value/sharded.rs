@@ -33,8 +33,8 @@ enum Item {
 }
 
 impl Data {
-    /// `items` with a holder for each, if `shapes` has a group. Also in a group of one, so that all sections of a mesh agree
-    /// on what is sharded.
+    /// Marks `items` as sharded if `shapes` has a group, even a group of one rank, so that all sections of a mesh agree
+    /// on which values are sharded.
     pub fn sharded(items: Data, holders: Vec<usize>, shapes: &Shapes) -> Data {
         match shapes.group() {
             Some(_) => Data::Sharded(Box::new(ShardedItems { items, holders })),
@@ -42,31 +42,31 @@ impl Data {
         }
     }
 
-    fn item(&self, at: usize) -> Item {
+    fn item(&self, position: usize) -> Item {
         match self {
-            Data::Text(texts) => Item::Text(texts[at].clone()),
-            Data::Chat(chats) => Item::Chat(chats[at].exact()),
-            Data::Json(jsons) => Item::Json(jsons[at].clone()),
+            Data::Text(texts) => Item::Text(texts[position].clone()),
+            Data::Chat(chats) => Item::Chat(chats[position].exact()),
+            Data::Json(jsons) => Item::Json(jsons[position].clone()),
             Data::Num(_) | Data::Bool(_) | Data::Sharded(_) => Item::Json(Arc::default()),
         }
     }
 
     /// `count` elements of this type: the given ones, and placeholders.
     fn with_items(&self, count: usize, items: impl IntoIterator<Item = (usize, Item)>) -> Data {
-        let mut all = match self {
+        let mut data = match self {
             Data::Text(_) => Data::Text(vec![None; count]),
             Data::Chat(_) => Data::Chat(vec![Conversation::user(""); count]),
             _ => Data::Json(vec![Arc::default(); count]),
         };
-        for (at, item) in items {
-            match (&mut all, item) {
-                (Data::Text(texts), Item::Text(text)) => texts[at] = text,
-                (Data::Chat(chats), Item::Chat(chat)) => chats[at] = chat.into(),
-                (Data::Json(jsons), Item::Json(json)) => jsons[at] = json,
+        for (position, item) in items {
+            match (&mut data, item) {
+                (Data::Text(texts), Item::Text(text)) => texts[position] = text,
+                (Data::Chat(chats), Item::Chat(chat)) => chats[position] = chat.into(),
+                (Data::Json(jsons), Item::Json(json)) => jsons[position] = json,
                 _ => {}
             }
         }
-        all
+        data
     }
 }
 
@@ -85,7 +85,7 @@ impl ShardedItems {
             .iter()
             .enumerate()
             .flat_map(|(item, &from)| to(item).into_iter().map(move |to| Move { item, from, to }));
-        let items = Routes::new(group, moves).items(|at| self.items.item(at))?;
+        let items = Routes::new(group, moves).items(|position| self.items.item(position))?;
         Ok(self.items.with_items(self.holders.len(), items))
     }
 }
@@ -106,39 +106,41 @@ impl Value {
         };
         let data = match group.members().len() {
             1 => sharded.items.clone(),
-            all => sharded.moved(group, |_| 0..all)?,
+            ranks => sharded.moved(group, |_| 0..ranks)?,
         };
         Ok(Value { data, ..self })
     }
 
-    /// The result of an element-wise operation of which each element is right only on its holder. Numbers are all-gathered, and
+    /// Completes an element-wise result whose elements are valid only on their holders. Numbers are all-gathered, and
     /// other elements stay sharded.
     pub fn of_holders(self, holders: Vec<usize>, shapes: &Shapes) -> Result<Value> {
-        let (Data::Num(all) | Data::Bool(all)) = &self.data else {
+        let (Data::Num(tensor) | Data::Bool(tensor)) = &self.data else {
             return Ok(Value::new(self.axes, Data::sharded(self.data, holders, shapes)));
         };
         let Some(group) = shapes.ranks() else {
             return Ok(self);
         };
-        let own = (0i64..).zip(&holders).filter(|(_, holder)| **holder == group.group_rank());
-        let own = Tensor::f_from_slice(&Vec::from_iter(own.map(|(at, _)| at)))?;
-        let own = all.f_reshape(-1)?.f_index_select(0, &own)?.f_to_kind(Kind::Double)?;
-        let found = all_gather_items(group, &holders, &own)?.f_reshape(all.size())?;
+
+        let held = (0i64..).zip(&holders).filter(|(_, holder)| **holder == group.group_rank());
+        let held = Tensor::f_from_slice(&Vec::from_iter(held.map(|(position, _)| position)))?;
+        let local = tensor.f_reshape(-1)?.f_index_select(0, &held)?.f_to_kind(Kind::Double)?;
+        let gathered = all_gather_items(group, &holders, &local)?.f_reshape(tensor.size())?;
         Ok(match self.data {
-            Data::Bool(_) => Value::bool(self.axes, &found),
-            _ => Value::num(self.axes, &found),
+            Data::Bool(_) => Value::bool(self.axes, &gathered),
+            _ => Value::num(self.axes, &gathered),
         })
     }
 
-    /// Moves a value whose last axis has the tokens of `before` along `routes`, whose items are its rows, to where `after` has them.
-    /// It has `leading` elements for each token.
+    /// Moves a per-token value from the sharding `before` to the sharding `after`. The items of `routes` are responses,
+    /// and each token has `leading` elements.
     pub fn moved_tokens(&self, routes: &Routes, leading: usize, [before, after]: [&Ragged; 2]) -> Result<Value> {
         if !matches!(self.data, Data::Num(_) | Data::Bool(_)) {
             return self.moved_items(routes, leading, [before, after]);
         }
+
         let mut sizes = self.tensor()?.size();
-        let own = self.tensor()?.f_reshape([leading as i64, before.tokens() as i64])?.f_transpose(0, 1)?;
-        let rows = routes.rows(&own, |row| before.offsets[row], |row| before.length(row))?;
+        let by_token = self.tensor()?.f_reshape([leading as i64, before.tokens() as i64])?.f_transpose(0, 1)?;
+        let rows = routes.rows(&by_token, |row| before.offsets[row], |row| before.length(row))?;
         sizes.splice(sizes.len() - 1.., [after.tokens() as i64]);
         let moved = rows.f_transpose(0, 1)?.f_reshape(sizes)?;
         Ok(match self.data {
@@ -148,11 +150,15 @@ impl Value {
     }
 
     fn moved_items(&self, routes: &Routes, leading: usize, [before, after]: [&Ragged; 2]) -> Result<Value> {
-        let elements = |of: &Ragged, row: usize| {
-            let (start, end, all) = (of.offsets[row], of.offsets[row + 1], of.tokens());
-            (0..leading).flat_map(move |lead| lead * all + start..lead * all + end)
+        let elements = |ragged: &Ragged, row: usize| {
+            let start = ragged.offsets[row];
+            let end = ragged.offsets[row + 1];
+            let tokens = ragged.tokens();
+            (0..leading).flat_map(move |lead| lead * tokens + start..lead * tokens + end)
         };
-        let rows = routes.items(|row| Vec::from_iter(elements(before, row).map(|at| self.data.item(at))))?;
+
+        let rows =
+            routes.items(|row| Vec::from_iter(elements(before, row).map(|position| self.data.item(position))))?;
         let items = rows.into_iter().flat_map(|(row, items)| elements(after, row).zip(items));
         Ok(Value::new(self.axes.clone(), self.data.with_items(leading * after.tokens(), items)))
     }

@@ -5,49 +5,54 @@ use rlhf_kernels::delta::{ChunkedDelta, States, Weights};
 use rlhf_kernels::tree_attention::Branch;
 use tch::{Kind, Tensor};
 
-use super::Built;
+use super::BuiltCase;
 use crate::doctor::subject::Subject;
 
 /// Forward and backward over two responses that share a prompt, then two prefill passes over the same rows as three sequences.
-pub fn chunked(s: &Subject) -> Built<'_> {
-    let shape = s.ops().find_map(|op| match op {
+pub fn chunked(subject: &Subject) -> BuiltCase<'_> {
+    let shape = subject.ops().find_map(|op| match op {
         Op::GatedDelta(op) => Some(op.shape),
         _ => None,
     });
-    let applies = s.gpu().is_some() && s.kind == Kind::BFloat16;
+    let applies = subject.gpu().is_some() && subject.kind == Kind::BFloat16;
     let Some(shape) = shape.filter(|shape| applies && shape.fits_fused_kernels()) else {
         return Ok(None);
     };
-    let all = s.tokens as usize;
-    let ranges = [0..all / 3, all / 3..all / 2, all / 2..all];
+
+    let len = subject.tokens as usize;
+    let ranges = [0..len / 3, len / 3..len / 2, len / 2..len];
     let tree = ranges
         .clone()
-        .map(|tokens| Branch { before: Vec::from_iter((tokens.start > 0).then_some(0..all / 3)), tokens });
+        .map(|tokens| Branch { before: Vec::from_iter((tokens.start > 0).then_some(0..len / 3)), tokens });
     let sequences = ranges.map(|tokens| Branch { before: vec![], tokens });
-    let [training, prefill] = [tree, sequences].map(|branches| ChunkedDelta::new(shape, &branches, (s.kind, s.device)));
+    let [training, prefill] =
+        [tree, sequences].map(|branches| ChunkedDelta::new(shape, &branches, (subject.kind, subject.device)));
+
     let weights = Weights {
-        taps: s.random(&[shape.channels() as i64, shape.taps as i64]),
-        log_rate: s.random(&[shape.heads as i64]) - 3.0,
-        bias: s.random(&[shape.heads as i64]),
-        norm: s.random(&[shape.value_dim as i64]),
+        taps: subject.random(&[shape.channels() as i64, shape.taps as i64]),
+        log_rate: subject.random(&[shape.heads as i64]) - 3.0,
+        bias: subject.random(&[shape.heads as i64]),
+        norm: subject.random(&[shape.value_dim as i64]),
     };
-    let projected = s.random(&[s.tokens, shape.width() as i64]);
-    let d_out = s.random(&[s.tokens, shape.values() as i64]);
-    let mut states = States::new(shape, 1, s.device);
+    let projected = subject.random(&[subject.tokens, shape.width() as i64]);
+    let d_out = subject.random(&[subject.tokens, shape.values() as i64]);
+
+    let mut states = States::new(shape, 1, subject.device);
     (0..3).for_each(|slot| states.begin(slot, None));
     let states = states.of_slots(0..3);
-    Ok(Some(s.case(move || {
+
+    Ok(Some(subject.case(move || {
         let training = training.as_ref().map_err(Clone::clone)?;
         let prefill = prefill.as_ref().map_err(Clone::clone)?;
         let states = states.as_ref().map_err(Clone::clone)?;
 
-        let mut d = weights.map(|weight| weight.zeros_like().to_kind(Kind::Float));
+        let mut d_weights = weights.map(|weight| weight.zeros_like().to_kind(Kind::Float));
         Ok(vec![
             training.forward(&projected, &weights)?,
-            training.backward(&projected, &weights, &d_out, &mut d)?,
-            d.taps,
-            // Alone, the few elements of one of these can all be near zero.
-            Tensor::cat(&[d.log_rate, d.bias, d.norm], 0),
+            training.backward(&projected, &weights, &d_out, &mut d_weights)?,
+            d_weights.taps,
+            // These small gradients are compared together: one alone may be near zero everywhere, which inflates its relative error.
+            Tensor::cat(&[d_weights.log_rate, d_weights.bias, d_weights.norm], 0),
             prefill.advance(&projected, &weights, states, 0)?,
             prefill.advance(&projected, &weights, states, 0)?,
         ])

@@ -20,25 +20,26 @@ use crate::fault::Result;
 pub(super) struct Check {
     pub name: &'static str,
     pub path: FastPath,
-    pub taken: Taken,
+    pub adoption: Adoption,
     /// Builds the case; none if the model does not use the fast path on this device.
-    pub case: for<'s> fn(&'s Subject) -> Built<'s>,
+    pub case: for<'s> fn(&'s Subject) -> BuiltCase<'s>,
 }
 
 /// The condition under which a run takes a fast path that agrees with its fallback.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Taken {
+pub(super) enum Adoption {
     Always,
     /// The fallback is an optimised kernel too, and may be faster on some GPUs.
     IfFaster,
 }
 
-type Built<'s> = Result<Option<Case<'s>>>;
+/// A case, or none if the model does not use the fast path on this device.
+type BuiltCase<'s> = Result<Option<Case<'s>>>;
 
 macro_rules! checks {
-    ($($name:literal $path:ident $taken:ident $case:path,)*) => {
+    ($($name:literal $path:ident $adoption:ident $case:path,)*) => {
         pub(super) const CHECKS: &[Check] = &[
-            $(Check { name: $name, path: FastPath::$path, taken: Taken::$taken, case: $case }),*
+            $(Check { name: $name, path: FastPath::$path, adoption: Adoption::$adoption, case: $case }),*
         ];
     };
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use rlhf_checkpoint::routing::Scoring;
 use tch::Tensor;
 
-use super::Built;
+use super::BuiltCase;
 use crate::doctor::subject::{Case, Subject};
 use crate::fault::{Fault, Result};
 use crate::generate::{GenerationRequest, SampleKey, Sampling, TokenizerInfo, generate};
@@ -15,26 +15,27 @@ use crate::model::{Dtype, HeadKind, Model};
 const VOCABULARY: usize = 256;
 
 /// Replayed steps against eager ones, which launch the same kernels.
-pub fn cuda_graph(s: &Subject) -> Built<'_> {
-    if s.gpu().is_none() || !CAPTURED.iter().all(|path| path.is_enabled()) {
+pub fn cuda_graph(subject: &Subject) -> BuiltCase<'_> {
+    if subject.gpu().is_none() || !CAPTURED.iter().all(|path| path.is_enabled()) {
         return Ok(None);
     }
-    let model = small_model(s, s.dtype)?;
-    Ok((model.has_cuda_decoder() && model.has_cuda_graph()).then(|| generation(s, model)))
+    let model = small_model(subject, subject.dtype)?;
+    Ok((model.has_cuda_decoder() && model.has_cuda_graph()).then(|| generation(subject, model)))
 }
 
-/// The cached decoder against whole forward passes. In bf16 the two would soon draw other tokens.
-pub fn cpu_decode(s: &Subject) -> Built<'_> {
-    if s.gpu().is_some() {
+/// The cached decoder against whole forward passes. In bf16 the two would soon sample different tokens.
+pub fn cpu_decode(subject: &Subject) -> BuiltCase<'_> {
+    if subject.gpu().is_some() {
         return Ok(None);
     }
-    Ok(Some(generation(s, small_model(s, Dtype::F32)?)))
+    Ok(Some(generation(subject, small_model(subject, Dtype::F32)?)))
 }
 
 /// Two layers with the subject's token mixers, narrow MLPs and a small vocabulary.
-fn small_model(s: &Subject, dtype: Dtype) -> Result<Model> {
-    let mut config = s.config.with_layers(2);
-    (config.head, config.vocab) = (HeadKind::Language, VOCABULARY);
+fn small_model(subject: &Subject, dtype: Dtype) -> Result<Model> {
+    let mut config = subject.config.with_layers(2);
+    config.head = HeadKind::Language;
+    config.vocab = VOCABULARY;
     config.intermediate = config.intermediate.min(128);
     if let Some(delta) = &mut config.delta {
         delta.layers = vec![true, false];
@@ -46,28 +47,32 @@ fn small_model(s: &Subject, dtype: Dtype) -> Result<Model> {
             routing.experts = routing.experts.min(2 * routing.top_k);
         }
     }
-    let model = Model::noise(&config, dtype, s.device)?;
-    // Both builds of the case need the same weights. Those of norms are 1.
+
+    let model = Model::noise(&config, dtype, subject.device)?;
+    // Both builds of the case need the same weights. Norm weights stay 1.
     let flat = model.flat();
-    let random = s.random_as(dtype.kind(), &flat.size()) / (config.hidden as f64).sqrt();
+    let random = subject.random_as(dtype.kind(), &flat.size()) / (config.hidden as f64).sqrt();
     flat.shallow_clone().copy_(&random.masked_fill(&flat.eq(1.0), 1.0));
     Ok(model)
 }
 
 /// Samples two responses to a prompt; the results are the tokens and their log-probabilities.
-fn generation<'s>(s: &Subject, model: Model) -> Case<'s> {
+fn generation<'s>(subject: &Subject, model: Model) -> Case<'s> {
     let prompts: [Arc<[u32]>; 1] = [(3..6).collect()];
     let sampling =
-        Sampling { max_tokens: (s.tokens as usize / 64).clamp(4, 24), ignore_eos: true, ..Sampling::default() };
-    s.case(move || {
+        Sampling { max_tokens: (subject.tokens as usize / 64).clamp(4, 24), ignore_eos: true, ..Sampling::default() };
+
+    subject.case(move || {
         let key = SampleKey { seed: 0, call: 0, iteration: 0 };
         let request = GenerationRequest::new(&prompts, &[0], 2, &sampling, key);
-        let ending = TokenizerInfo { eos: &[], padding_ids: &[], decode: &|_| String::new() };
-        let generated = generate(&model, ending, &request, &mut |_| true)?;
-        if let Some(why) = crate::generate::capture_failure().filter(|_| rlhf_kernels::FastPath::CudaGraph.is_enabled())
+        let tokenizer = TokenizerInfo { eos: &[], padding_ids: &[], decode: &|_| String::new() };
+        let generated = generate(&model, tokenizer, &request, &mut |_| true)?;
+        if let Some(reason) = crate::generate::capture_failure()
+            && rlhf_kernels::FastPath::CudaGraph.is_enabled()
         {
-            return Err(Fault::device(why));
+            return Err(Fault::device(reason));
         }
+
         let tokens: Vec<i64> = generated.responses.concat().into_iter().map(i64::from).collect();
         Ok(vec![Tensor::from_slice(&tokens), Tensor::from_slice(&generated.logp)])
     })

@@ -2,11 +2,11 @@
 
 use tch::{Kind, Tensor};
 
-use super::Built;
+use super::BuiltCase;
 use crate::doctor::subject::Subject;
 use crate::model::TowerAttention;
 
-pub fn flash_attention(subject: &Subject) -> Built<'_> {
+pub fn flash_attention(subject: &Subject) -> BuiltCase<'_> {
     if subject.kind == Kind::Float {
         return Ok(None);
     }
@@ -14,7 +14,7 @@ pub fn flash_attention(subject: &Subject) -> Built<'_> {
 }
 
 /// A whole image, and the same patches in windows of two sizes.
-pub fn attention(subject: &Subject) -> Built<'_> {
+pub fn attention(subject: &Subject) -> BuiltCase<'_> {
     let (Ok(tower), Some(_)) = (&subject.config.tower, subject.gpu()) else {
         return Ok(None);
     };

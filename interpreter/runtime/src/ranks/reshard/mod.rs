@@ -62,9 +62,10 @@ impl ReshardPlanner {
 
     /// Plans the transfer of a buffer of `len` elements that is replicated on both meshes, as LoRA adapters are.
     pub fn replicated(&self, len: u64, from: &Mesh, to: &Mesh) -> Result<ReshardPlan> {
-        let all = reallocate::Tile { matrix: 0, rows: 0..1, columns: 0..len, at: 0, pitch: len };
-        let [sources, targets] = [from, to]
-            .map(|mesh| mesh.ranks().map(|rank| RankShard { rank, tiles: vec![all.clone()] }).collect::<Vec<_>>());
+        let whole_buffer = reallocate::Tile { matrix: 0, rows: 0..1, columns: 0..len, at: 0, pitch: len };
+        let [sources, targets] = [from, to].map(|mesh| {
+            mesh.ranks().map(|rank| RankShard { rank, tiles: vec![whole_buffer.clone()] }).collect::<Vec<_>>()
+        });
         self.between(&sources, &targets)
     }
 
@@ -209,12 +210,12 @@ fn missing_weights() -> Fault {
 }
 
 fn sources(pieces: &[Piece]) -> Vec<Tile> {
-    let tile = |p: &Piece| tile(p, p.from_at, p.from_pitch);
+    let tile = |piece: &Piece| tile(piece, piece.from_at, piece.from_pitch);
     pieces.iter().map(tile).collect()
 }
 
 fn targets(pieces: &[Piece]) -> Vec<Tile> {
-    let tile = |p: &Piece| tile(p, p.to_at, p.to_pitch);
+    let tile = |piece: &Piece| tile(piece, piece.to_at, piece.to_pitch);
     pieces.iter().map(tile).collect()
 }
 

@@ -21,27 +21,27 @@ fn fixture() -> PathBuf {
 
 /// All layouts of the model on up to eight ranks; those of three replicas use ZeRO-3.
 fn layouts() -> Vec<Mesh> {
-    let mut all = vec![];
+    let mut meshes = vec![];
     for (tp, pp) in [(1, 1), (2, 1), (4, 1), (1, 2), (2, 2), (4, 2)] {
         for dp in 1..=RANKS / (tp * pp) {
             let plain = Layout { dp, tp, pp, ..Layout::default() };
             let zero = if dp == 3 { 3 } else { 0 };
             let layout = Layout { zero, ..plain };
-            // Some begin behind rank 0, so that meshes overlap in part.
+            // Some meshes begin after rank 0, so that meshes overlap in part.
             let first = (RANKS - layout.ranks()) * (dp % 2);
-            all.push(Mesh { first, layout });
+            meshes.push(Mesh { first, layout });
         }
     }
-    all
+    meshes
 }
 
 /// This rank's shard of the model, read from the checkpoint.
 fn held(mesh: &Mesh, rank: usize) -> Option<Tensor> {
-    let at = mesh.coordinates(rank)?;
-    let part = ModelPart { shard: mesh.shard(at), ..ModelPart::whole() };
+    let coordinates = mesh.coordinates(rank)?;
+    let part = ModelPart { shard: mesh.shard(coordinates), ..ModelPart::whole() };
     let model = Model::load_part(&fixture(), Dtype::F32, &part).expect("a model");
     Some(match mesh.layout.zero {
-        3 => model.share_of(at.dp, mesh.layout.dp),
+        3 => model.share_of(coordinates.dp, mesh.layout.dp),
         _ => model.flat().shallow_clone(),
     })
 }
@@ -49,11 +49,11 @@ fn held(mesh: &Mesh, rank: usize) -> Option<Tensor> {
 /// One rank's test: a round trip keeps every bit, and no more elements are sent than necessary.
 fn every_pair(world: Arc<dyn World>) {
     let rank = world.rank();
-    let all: Vec<usize> = (0..RANKS).collect();
-    let mut messages = Messages::new(world.dedicated_group("messages", &all).expect("a group"), Device::Cpu);
+    let members: Vec<usize> = (0..RANKS).collect();
+    let mut messages = Messages::new(world.dedicated_group("messages", &members).expect("a group"), Device::Cpu);
     let config = Config::load(&fixture()).expect("a shape");
     let meshes = layouts();
-    let own: Vec<Option<Tensor>> = meshes.iter().map(|mesh| held(mesh, rank)).collect();
+    let expected: Vec<Option<Tensor>> = meshes.iter().map(|mesh| held(mesh, rank)).collect();
     let matrices = ShardMap::new(&config);
 
     // Some pairs have two machines, so that ranks forward, and three waves for a whole model.
@@ -68,12 +68,14 @@ fn every_pair(world: Arc<dyn World>) {
         for (j, to) in meshes.iter().enumerate().skip(i) {
             let planner = if (i + j) % 11 == 0 { &in_waves } else { &at_once };
             let topic = Topic::Weights(CopyId((i * meshes.len() + j) as u32));
-            let mut back = own[i].as_ref().map(Tensor::zeros_like);
-            let there = own[j].as_ref().map(Tensor::zeros_like);
-            let clone = |t: &Option<Tensor>| t.as_ref().map(Tensor::shallow_clone);
-            for (source, target, buffers) in
-                [(from, to, [clone(&own[i]), clone(&there)]), (to, from, [clone(&there), clone(&back)])]
-            {
+            let mut returned = expected[i].as_ref().map(Tensor::zeros_like);
+            let resharded = expected[j].as_ref().map(Tensor::zeros_like);
+            let clone = |tensor: &Option<Tensor>| tensor.as_ref().map(Tensor::shallow_clone);
+
+            for (source, target, buffers) in [
+                (from, to, [clone(&expected[i]), clone(&resharded)]),
+                (to, from, [clone(&resharded), clone(&returned)]),
+            ] {
                 let plan = planner.sharded(&config, (source, Buffer::Weights), target).expect("a plan");
                 sent_bytes += plan.execute(topic, buffers.into(), &mut messages).expect("it arrives");
                 if rank == 0 {
@@ -81,17 +83,18 @@ fn every_pair(world: Arc<dyn World>) {
                     least_bytes += 4 * reallocate::lower_bound(&sources, &targets, &|_| 0).ranks;
                 }
             }
-            if let (Some(there), Some(own)) = (&there, &own[j]) {
-                assert!(there.equal(own), "{from:?} to {to:?} on rank {rank}");
+
+            if let (Some(resharded), Some(expected)) = (&resharded, &expected[j]) {
+                assert!(resharded.equal(expected), "{from:?} to {to:?} on rank {rank}");
             }
-            if let (Some(back), Some(own)) = (back.take(), &own[i]) {
-                assert!(back.equal(own), "{to:?} back to {from:?} on rank {rank}");
+            if let (Some(returned), Some(expected)) = (returned.take(), &expected[i]) {
+                assert!(returned.equal(expected), "{to:?} back to {from:?} on rank {rank}");
             }
         }
     }
 
     let excess = Tensor::from_slice(&[sent_bytes as i64 - least_bytes as i64]);
-    world.group(&all).and_then(|group| group.all_reduce(&excess, Combine::Sum)).expect("a sum");
+    world.group(&members).and_then(|group| group.all_reduce(&excess, Combine::Sum)).expect("a sum");
     assert_eq!(excess.int64_value(&[0]), 0);
 }
 
@@ -108,7 +111,7 @@ fn on_ranks(ranks: usize, test: fn(Arc<dyn World>)) {
 }
 
 #[test]
-fn weights_reach_every_layout_and_come_back_bit_for_bit_by_the_least_traffic() {
+fn reshard_round_trips_between_all_layouts_with_minimal_traffic() {
     on_ranks(RANKS, every_pair);
 }
 
