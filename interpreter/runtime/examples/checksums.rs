@@ -16,11 +16,12 @@ const REPETITIONS: usize = 101;
 fn main() -> Result<()> {
     let tensors = Vec::from_iter((0..TENSORS).map(|_| Tensor::rand(SHAPE, (Kind::Float, Device::Cpu))));
     let parts = || {
-        Vec::from_iter(tensors.iter().enumerate().map(|(at, tensor)| {
-            let label = Rectangle::whole(&SHAPE).label(&at.to_string());
+        Vec::from_iter(tensors.iter().enumerate().map(|(index, tensor)| {
+            let label = Rectangle::whole(&SHAPE).label(&index.to_string());
             (label, LazyTensor::fallible(Kind::Float, &SHAPE, || Ok(tensor.shallow_clone())))
         }))
     };
+
     let mut ratios = vec![];
     for _ in 0..REPETITIONS {
         let plain = seconds(|dir| write_tensors(Some(dir), "plain", parts()))?;
@@ -28,6 +29,7 @@ fn main() -> Result<()> {
         println!("{plain:.3} s without checksums, {checked:.3} s with them");
         ratios.push(checked / plain);
     }
+
     ratios.sort_by(f64::total_cmp);
     println!(
         "ratio {:.3} (quartiles {:.3} to {:.3})",

@@ -25,8 +25,9 @@ fn main() -> Outcome {
     if layout.ranks() == 1 {
         return measure(&arguments, &ModelPart::whole());
     }
-    if let Ok(place) = std::env::var(RANK) {
-        let (rank, meet) = place.split_once('@').ok_or("a rank and an address")?;
+
+    if let Ok(rank_and_address) = std::env::var(RANK) {
+        let (rank, meet) = rank_and_address.split_once('@').ok_or("a rank and an address")?;
         let world = Gloo::rendezvous(&Rendezvous {
             rank: rank.parse()?,
             ranks: layout.ranks(),
@@ -36,6 +37,7 @@ fn main() -> Outcome {
         let part = ModelPart::of(&world, &Mesh { first: 0, layout }, Device::Cpu)?;
         return measure(&arguments, &part.ok_or("a rank of the mesh")?);
     }
+
     let meet = meeting_point();
     let start = |rank| {
         let mut command = Command::new(&arguments[0]);
@@ -61,35 +63,39 @@ fn measure(arguments: &[String], part: &ModelPart) -> Outcome {
     let prompt = number(5, 44)?;
     let response = number(6, 32)?;
     let threads = number(7, 2)?;
+
     tch::set_num_threads(threads as i32);
     rlhf_kernels::parallel::set_threads(threads)?;
     let model = Model::load_part(Path::new(dir), dtype, part)?;
+
     let ids = |p: usize| -> Arc<[u32]> { (0..prompt).map(|i| (100 + 37 * p + i * 11) as u32 % 4000).collect() };
     let prompts: Vec<Arc<[u32]>> = (0..prompts).map(ids).collect();
     let rows: Vec<u64> = (0..prompts.len() as u64).collect();
     let sampling = Sampling { max_tokens: response, ignore_eos: true, ..Sampling::default() };
     let key = SampleKey { seed: 0, call: 1, iteration: 0 };
     let request = GenerationRequest::new(&prompts, &rows, group, &sampling, key);
-    let ending = TokenizerInfo { eos: &[], padding_ids: &[], decode: &|_| String::new() };
+    let tokenizer = TokenizerInfo { eos: &[], padding_ids: &[], decode: &|_| String::new() };
+
     for _ in 0..3 {
         let start = Instant::now();
-        let mut marks = Vec::new();
-        generate(&model, ending, &request, &mut |_| {
-            marks.push(start.elapsed().as_secs_f64() * 1e3);
+        let mut poll_times = Vec::new();
+        generate(&model, tokenizer, &request, &mut |_| {
+            poll_times.push(start.elapsed().as_secs_f64() * 1e3);
             true
         })?;
         if part.groups.all.group_rank() > 0 {
             continue;
         }
-        let mut steps: Vec<f64> = marks.windows(2).map(|w| w[1] - w[0]).collect();
+
+        let mut steps: Vec<f64> = poll_times.windows(2).map(|pair| pair[1] - pair[0]).collect();
         steps.sort_by(f64::total_cmp);
-        let all = marks[marks.len() - 1];
+        let total_ms = poll_times[poll_times.len() - 1];
         println!(
-            "prefill and first token {:.1} ms; a step: best {:.1}, median {:.1} ms; all {all:.0} ms, {:.0} tokens/s",
-            marks[0],
+            "prefill and first token {:.1} ms; a step: best {:.1}, median {:.1} ms; all {total_ms:.0} ms, {:.0} tokens/s",
+            poll_times[0],
             steps.first().copied().unwrap_or(f64::NAN),
             steps.get(steps.len() / 2).copied().unwrap_or(f64::NAN),
-            (prompts.len() * group * response) as f64 / all * 1e3,
+            (prompts.len() * group * response) as f64 / total_ms * 1e3,
         );
     }
     Ok(())

@@ -74,24 +74,37 @@ fn decode(model: &Model, rows: usize, sampling: &Sampling) -> Outcome<(Vec<Vec<u
     let numbers: Vec<u64> = (0..rows as u64).collect();
     let key = SampleKey { seed: 0, call: 1, iteration: 0 };
     let request = GenerationRequest::new(&prompts, &numbers, 1, sampling, key);
-    let ending = TokenizerInfo { eos: &[], padding_ids: &[], decode: &|_| String::new() };
+    let tokenizer = TokenizerInfo { eos: &[], padding_ids: &[], decode: &|_| String::new() };
+
     let start = Instant::now();
-    let mut marks = vec![];
-    let made = generate(model, ending, &request, &mut |progress| {
-        marks.push((start.elapsed().as_secs_f64(), progress.tokens / rows));
+    let mut polls = vec![];
+    let generated = generate(model, tokenizer, &request, &mut |progress| {
+        polls.push((start.elapsed().as_secs_f64(), progress.tokens / rows));
         true
     })?;
+
     // The first poll follows prefill, the second follows CUDA graph capture.
-    let from = marks.get(1).or(marks.first()).copied().unwrap_or_default();
-    let to = marks.last().copied().unwrap_or_default();
-    let steps = (to.1 - from.1).max(1) as f64;
-    Ok((made.responses, (to.0 - from.0) / steps))
+    let (start_time, start_step) = polls.get(1).or(polls.first()).copied().unwrap_or_default();
+    let (end_time, end_step) = polls.last().copied().unwrap_or_default();
+    let steps = (end_step - start_step).max(1) as f64;
+    Ok((generated.responses, (end_time - start_time) / steps))
 }
 
-/// Greedy tokens before and after an optimizer step in f32, scores, and the step.
+/// The results of one device that are compared.
+struct DeviceResults {
+    /// Greedy tokens before and after an optimizer step.
+    tokens: Vec<Vec<u32>>,
+    logp: Tensor,
+    /// The gradient norm.
+    norm: f64,
+    /// The weights after the step.
+    weights: Tensor,
+}
+
+/// Compares decoding, scoring and an optimizer step in f32 with the CPU.
 fn compare(dir: &Path, gpu: Device, sizes: &Sizes) -> Outcome<()> {
     let greedy = Sampling { temperature: 0.0, max_tokens: sizes.greedy, ignore_eos: true, ..Sampling::default() };
-    let mut found = vec![];
+    let mut results = vec![];
     for device in [gpu, Device::Cpu] {
         let mut model = load(dir, Dtype::F32, device)?;
         let mut tokens = decode(&model, 4, &greedy)?.0;
@@ -104,33 +117,40 @@ fn compare(dir: &Path, gpu: Device, sizes: &Sizes) -> Outcome<()> {
         let weights = model.flat().to_device(Device::Cpu);
         // The CUDA graphs captured before must use the new weights.
         tokens.extend(decode(&model, 4, &greedy)?.0);
-        found.push((tokens, logp, norm, weights));
+        results.push(DeviceResults { tokens, logp, norm, weights });
     }
-    let ours = &found[0];
-    let theirs = &found[1];
+
+    let on_gpu = &results[0];
+    let on_cpu = &results[1];
     // Responses diverge after a tie that rounding decides.
-    let alike = |(a, b): (&Vec<_>, &Vec<_>)| a.iter().zip(b).take_while(|(a, b)| a == b).count();
-    let alike: usize = ours.0.iter().zip(&theirs.0).map(alike).sum();
-    let all: usize = ours.0.iter().map(Vec::len).sum();
-    let apart = |a: &Tensor, b: &Tensor| (a - b).abs().max().double_value(&[]);
-    println!("in f32 against the CPU: {alike} of {all} greedy tokens come before a difference");
-    println!("  log-probabilities apart by at most {:.1e}", apart(&ours.1, &theirs.1));
-    println!("  gradient norms {:.6} and {:.6}", ours.2, theirs.2);
-    println!("  weights after a step apart by at most {:.1e}", apart(&ours.3, &theirs.3));
-    let right = 2 * alike >= all && apart(&ours.1, &theirs.1) < 1e-2 && (ours.2 / theirs.2 - 1.0).abs() < 1e-3;
-    if right { Ok(()) } else { Err("the GPU's results differ from the CPU's".into()) }
+    let common_prefix = |(a, b): (&Vec<_>, &Vec<_>)| a.iter().zip(b).take_while(|(a, b)| a == b).count();
+    let matching: usize = on_gpu.tokens.iter().zip(&on_cpu.tokens).map(common_prefix).sum();
+    let total: usize = on_gpu.tokens.iter().map(Vec::len).sum();
+    let max_difference = |a: &Tensor, b: &Tensor| (a - b).abs().max().double_value(&[]);
+
+    println!("in f32 against the CPU: {matching} of {total} greedy tokens come before a difference");
+    println!("  log-probabilities apart by at most {:.1e}", max_difference(&on_gpu.logp, &on_cpu.logp));
+    println!("  gradient norms {:.6} and {:.6}", on_gpu.norm, on_cpu.norm);
+    println!("  weights after a step apart by at most {:.1e}", max_difference(&on_gpu.weights, &on_cpu.weights));
+
+    let agrees = 2 * matching >= total
+        && max_difference(&on_gpu.logp, &on_cpu.logp) < 1e-2
+        && (on_gpu.norm / on_cpu.norm - 1.0).abs() < 1e-3;
+    if agrees { Ok(()) } else { Err("the GPU's results differ from the CPU's".into()) }
 }
 
 /// Tokens per second, against the time to read the weights once per step.
 fn decoding(dir: &Path, gpu: Device, sizes: &Sizes) -> Outcome<()> {
     let model = load(dir, Dtype::Bf16, gpu)?;
     let bytes = 2.0 * model.flat().numel() as f64;
-    let from = Tensor::zeros([1 << 28], (Kind::BFloat16, gpu));
-    let mut to = from.zeros_like();
-    let copy = least(gpu, || to.copy_(&from))?;
+
+    let source = Tensor::zeros([1 << 28], (Kind::BFloat16, gpu));
+    let mut target = source.zeros_like();
+    let copy_seconds = best_seconds(gpu, || target.copy_(&source))?;
     // A copy reads and writes.
-    let bandwidth = 2.0 * 2.0 * from.numel() as f64 / copy;
+    let bandwidth = 2.0 * 2.0 * source.numel() as f64 / copy_seconds;
     println!("\nmemory copies {:.0} GB/s", bandwidth / 1e9);
+
     println!("\n| decoding in bf16, rows | tokens/s | ms per step | of the bandwidth floor |\n|---|---|---|---|");
     let sampling = Sampling { max_tokens: sizes.response, ignore_eos: true, ..Sampling::default() };
     for &rows in sizes.rows {
@@ -148,42 +168,44 @@ fn decoding(dir: &Path, gpu: Device, sizes: &Sizes) -> Outcome<()> {
 /// FLOP/s of a training step, against those of a large GEMM.
 fn training(dir: &Path, gpu: Device, sizes: &Sizes) -> Outcome<()> {
     let square = Tensor::ones([sizes.matrix, sizes.matrix], (Kind::BFloat16, gpu));
-    let product = least(gpu, || drop(square.matmul(&square)))?;
-    let most = 2.0 * (sizes.matrix as f64).powi(3) / product;
+    let gemm_seconds = best_seconds(gpu, || drop(square.matmul(&square)))?;
+    let peak_flops = 2.0 * (sizes.matrix as f64).powi(3) / gemm_seconds;
+
     let mut model = load(dir, Dtype::Bf16, gpu)?;
     let mut adamw = AdamW::new(&model, (0.9, 0.999), 1e-8, 0.0);
     let rows = rows(sizes.prompts, 128, 256);
     let tokens = (sizes.prompts * (128 + 8 * 256)) as f64;
-    let seconds = least(gpu, || {
+    let seconds = best_seconds(gpu, || {
         let live = LivePass::forward(&model, &rows, 1.0, false);
         let d_logp = live.logp().ones_like() * -1e-3;
         live.backward(&mut model, &d_logp, None);
         adamw.step(&mut model, 1e-6, Some(1.0));
     })?;
+
     // Two FLOPs per weight forward, four backward, and the recomputed logits.
-    let work = 6.0 * tokens * model.flat().numel() as f64;
+    let flops = 6.0 * tokens * model.flat().numel() as f64;
     println!("\n| training in bf16 | tokens/s | TFLOP/s | of a large product |\n|---|---|---|---|");
     println!(
         "| {tokens} tokens per step | {:.0} | {:.1} | {:.0} % of {:.0} |",
         tokens / seconds,
-        work / seconds / 1e12,
-        100.0 * work / seconds / most,
-        most / 1e12
+        flops / seconds / 1e12,
+        100.0 * flops / seconds / peak_flops,
+        peak_flops / 1e12
     );
     Ok(())
 }
 
 /// The best of a few timings, after a warm-up.
-fn least(device: Device, mut work: impl FnMut()) -> Outcome<f64> {
-    let mut least = f64::INFINITY;
+fn best_seconds(device: Device, mut work: impl FnMut()) -> Outcome<f64> {
+    let mut best = f64::INFINITY;
     for turn in 0..6 {
         settle(device)?;
         let start = Instant::now();
         work();
         settle(device)?;
         if turn > 0 {
-            least = least.min(start.elapsed().as_secs_f64());
+            best = best.min(start.elapsed().as_secs_f64());
         }
     }
-    Ok(least)
+    Ok(best)
 }

@@ -15,7 +15,7 @@ use rlhf_runtime::model::{Dtype, Model};
 
 const PROMPTS: usize = 64;
 const GROUP: usize = 8;
-const TOGETHER: usize = 64;
+const DECODE_BATCH: usize = 64;
 const LONGEST: usize = 400;
 
 /// The length of a response follows from its first tokens.
@@ -30,46 +30,55 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let prompt = |p: usize| (0..44).map(|i| (100 + 37 * p + i * 11) as u32).collect();
     let prompts: Vec<Arc<[u32]>> = (0..PROMPTS).map(prompt).collect();
     let rows: Vec<u64> = (0..PROMPTS as u64).collect();
+
     // A stop string this long makes every token of a response be detokenised.
     let stop = ".".repeat(LONGEST);
     let sampling = Sampling { max_tokens: LONGEST, stop: vec![stop.clone()], ..Sampling::default() };
-    let ending =
+    let tokenizer =
         TokenizerInfo { eos: &[], padding_ids: &[], decode: &|tokens| stop.repeat(usize::from(is_over(tokens))) };
-    let mut room = 0;
+
+    let mut peak_capacity = 0;
     let mut unused = 0;
     let mut recomputed = 0;
     let mut sample = |part: Range<usize>, cache: CacheSize| {
         let key = SampleKey { seed: 0, call: 1, iteration: 0 };
         let plain = GenerationRequest::new(&prompts[part.clone()], &rows[part], GROUP, &sampling, key);
-        let request = GenerationRequest { max_rows: TOGETHER, cache, ..plain };
-        generate(&model, ending, &request, &mut |now| {
-            recomputed = now.recomputed;
-            room = room.max(now.cached.capacity);
-            unused = unused.max((now.cached.capacity - now.cached.tokens).div_ceil(now.cached.sequences.max(1)));
+        let request = GenerationRequest { max_rows: DECODE_BATCH, cache, ..plain };
+        generate(&model, tokenizer, &request, &mut |progress| {
+            recomputed = progress.recomputed;
+            peak_capacity = peak_capacity.max(progress.cached.capacity);
+            unused = unused
+                .max((progress.cached.capacity - progress.cached.tokens).div_ceil(progress.cached.sequences.max(1)));
             true
         })
     };
+
     let start = Instant::now();
     let mut in_waves = vec![];
-    for first in (0..PROMPTS).step_by(TOGETHER / GROUP) {
-        in_waves.extend(sample(first..first + TOGETHER / GROUP, CacheSize::UNLIMITED)?.responses);
+    for first in (0..PROMPTS).step_by(DECODE_BATCH / GROUP) {
+        in_waves.extend(sample(first..first + DECODE_BATCH / GROUP, CacheSize::UNLIMITED)?.responses);
     }
     let waves = start.elapsed().as_secs_f64();
+
     let responses = sample(0..PROMPTS, CacheSize::UNLIMITED)?.responses;
     let continuous = start.elapsed().as_secs_f64() - waves;
-    let quarter =
-        CacheSize { tokens: (TOGETHER * LONGEST + TOGETHER / GROUP * prompts[0].len()) / 4, ..CacheSize::UNLIMITED };
+
+    let quarter = CacheSize {
+        tokens: (DECODE_BATCH * LONGEST + DECODE_BATCH / GROUP * prompts[0].len()) / 4,
+        ..CacheSize::UNLIMITED
+    };
     let in_quarter = sample(0..PROMPTS, quarter)?.responses;
     let bounded = start.elapsed().as_secs_f64() - waves - continuous;
     if responses != in_waves || responses != in_quarter {
         return Err("the three ways drew different tokens".into());
     }
+
     let mut lengths: Vec<usize> = responses.iter().map(Vec::len).collect();
     lengths.sort_unstable();
     let long = lengths.iter().filter(|length| **length == LONGEST).count();
     println!("{} responses, median {} tokens, {long} of {LONGEST}", lengths.len(), lengths[lengths.len() / 2]);
     println!("waves {waves:.0} s, continuous {continuous:.0} s: {:.2} times as fast", waves / continuous);
-    println!("cache: at most {room} positions, at most {unused} unused per sequence");
+    println!("cache: at most {peak_capacity} positions, at most {unused} unused per sequence");
     let sampled: usize = lengths.iter().sum();
     println!(
         "a cache of {} positions: {bounded:.0} s, the same {sampled} tokens, {recomputed} computed again ({:.1} %)",

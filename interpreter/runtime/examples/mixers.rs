@@ -17,21 +17,23 @@ const THREADS: usize = 2;
 fn main() -> Outcome<()> {
     tch::set_num_threads(THREADS as i32);
     rlhf_kernels::parallel::set_threads(THREADS)?;
+
     // The heads of Qwen3-0.6B and of Qwen3.5-0.8B.
     let attention =
         model(json!({ "model_type": "qwen3", "num_attention_heads": 16, "num_key_value_heads": 8, "head_dim": 128 }))?;
     let delta = model(json!({
         "model_type": "qwen3_5_text", "layer_types": vec!["linear_attention"; LAYERS], "linear_num_key_heads": 16, "linear_num_value_heads": 16,
     }))?;
+
     println!("prompts × responses   Qwen3, ms   gated delta, ms   ratio");
     for (prompts, group) in [(1, 1), (8, 1), (4, 8)] {
-        let mut a = f64::MAX;
-        let mut b = f64::MAX;
+        let mut attention_ms = f64::MAX;
+        let mut delta_ms = f64::MAX;
         for _ in 0..3 {
-            a = a.min(step(&attention, prompts, group)?);
-            b = b.min(step(&delta, prompts, group)?);
+            attention_ms = attention_ms.min(step(&attention, prompts, group)?);
+            delta_ms = delta_ms.min(step(&delta, prompts, group)?);
         }
-        println!("{prompts:7} × {group:<9} {a:11.2} {b:17.2} {:7.2}", b / a);
+        println!("{prompts:7} × {group:<9} {attention_ms:11.2} {delta_ms:17.2} {:7.2}", delta_ms / attention_ms);
     }
     Ok(())
 }
@@ -55,13 +57,15 @@ fn step(model: &Model, prompts: usize, group: usize) -> Outcome<f64> {
     let sampling = Sampling { max_tokens: STEPS, ignore_eos: true, ..Sampling::default() };
     let key = SampleKey { seed: 0, call: 0, iteration: 0 };
     let request = GenerationRequest::new(&prompts, &rows, group, &sampling, key);
-    let ending = TokenizerInfo { eos: &[], padding_ids: &[], decode: &|_| String::new() };
-    let mut marks = vec![];
-    generate(model, ending, &request, &mut |_| {
-        marks.push(Instant::now());
+    let tokenizer = TokenizerInfo { eos: &[], padding_ids: &[], decode: &|_| String::new() };
+
+    let mut poll_times = vec![];
+    generate(model, tokenizer, &request, &mut |_| {
+        poll_times.push(Instant::now());
         true
     })?;
-    let mut steps: Vec<_> = marks.windows(2).map(|pair| pair[1] - pair[0]).collect();
+
+    let mut steps: Vec<_> = poll_times.windows(2).map(|pair| pair[1] - pair[0]).collect();
     steps.sort();
     Ok(steps[steps.len() / 2].as_secs_f64() * 1e3 / LAYERS as f64)
 }

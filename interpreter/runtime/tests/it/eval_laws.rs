@@ -38,6 +38,7 @@ fn batch(seed: u64) -> Batch {
     let rows = 3 + (random.next() % 4) as usize;
     // The first two differ, so that the axis is ragged in every part.
     let lengths: Vec<usize> = (0..rows).map(|i| 1 + i % 2 * 3 + (random.next() % 3) as usize).collect();
+
     let ragged = |lo: f64, hi: f64, random: &mut Random| {
         let rows = lengths.iter().map(|n| random.row(*n, lo, hi));
         rows.collect::<Vec<_>>()
@@ -48,13 +49,23 @@ fn batch(seed: u64) -> Batch {
         let rows = lp.iter();
         rows.map(|row| row.iter().map(|x| near(x, random)).collect()).collect::<Vec<_>>()
     };
-    let (old, far) = (near(&mut random), near(&mut random));
-    let (v, was, ret) =
-        (ragged(-1.0, 1.0, &mut random), ragged(-1.0, 1.0, &mut random), ragged(-1.0, 1.0, &mut random));
+    let old = near(&mut random);
+    let reference = near(&mut random);
+    let values = ragged(-1.0, 1.0, &mut random);
+    let old_values = ragged(-1.0, 1.0, &mut random);
+    let returns = ragged(-1.0, 1.0, &mut random);
     let mut adv = random.row(rows, 0.2, 2.0);
     adv.iter_mut().step_by(2).for_each(|a| *a = -*a);
+
     Batch {
-        tokens: vec![("lp", lp), ("old", old), ("ref", far), ("v", v), ("was", was), ("ret", ret)],
+        tokens: vec![
+            ("lp", lp),
+            ("old", old),
+            ("ref", reference),
+            ("v", values),
+            ("was", old_values),
+            ("ret", returns),
+        ],
         numbers: vec![
             ("adv", adv),
             ("win", random.row(rows, -2.0, -0.2)),
@@ -90,7 +101,7 @@ impl Batch {
     }
 
     /// The batch before the first update, when it is on-policy.
-    fn fresh(mut self) -> Batch {
+    fn on_policy(mut self) -> Batch {
         let lp = self.tokens[0].1.clone();
         for (name, data) in &mut self.tokens {
             if ["old", "ref"].contains(name) {
@@ -183,16 +194,17 @@ const LOSSES: &[(&[&str], &str, Per, &str)] = &[
 ];
 
 /// Objectives that take their own mean.
-const WHOLE: &[&str] = &["ppo_loss", "critic_loss", "dpo_loss", "remax_loss"];
+const SELF_AVERAGING: &[&str] = &["ppo_loss", "critic_loss", "dpo_loss", "remax_loss"];
 
 /// Functions of these modules that are computed before an update, over the whole batch.
-const BEFORE: &[&str] = &["bco_shift", "reference_point", "adaptive", "running_mean", "running_var", "ppo_advantages"];
+const BEFORE_UPDATE: &[&str] =
+    &["bco_shift", "reference_point", "adaptive", "running_mean", "running_var", "ppo_advantages"];
 
 /// Functions that are only logged.
 const METRICS: [&str; 1] = ["pair_accuracy"];
 
 #[test]
-fn every_loss_of_the_library_is_under_both_laws() {
+fn loss_tables_cover_the_standard_library() {
     let mut missing = vec![];
     for module in ["ppo", "value", "kl", "sft", "dpo", "preference", "kto", "reward"] {
         let text = rlhf_stdlib::module(&format!("std.{module}")).unwrap();
@@ -200,10 +212,11 @@ fn every_loss_of_the_library_is_under_both_laws() {
             let Some((name, _)) = line.strip_prefix("fn ").and_then(|l| l.split_once('(')) else {
                 continue;
             };
+
             let call = format!("{name}(");
             let programs = SURROGATES.iter().map(|(program, _)| *program);
             let mut programs = programs.chain(LOSSES.iter().map(|(_, program, _, _)| *program));
-            if !programs.any(|p| p.contains(&call)) && !BEFORE.contains(&name) && !METRICS.contains(&name) {
+            if !programs.any(|p| p.contains(&call)) && !BEFORE_UPDATE.contains(&name) && !METRICS.contains(&name) {
                 missing.push(format!("std.{module}.{name}"));
             }
         }
@@ -214,64 +227,70 @@ fn every_loss_of_the_library_is_under_both_laws() {
 /// The mean over tokens, or over responses.
 fn mean(program: &str, per: Per) -> String {
     match per {
-        _ if WHOLE.iter().any(|name| program.contains(name)) => program.into(),
+        _ if SELF_AVERAGING.iter().any(|name| program.contains(name)) => program.into(),
         Per::Token => format!("mean({program}, [B, T])"),
         Per::Response => format!("mean({program}, B)"),
     }
 }
 
 #[test]
-fn at_a_ratio_of_one_every_surrogate_has_the_policy_gradient() {
+fn surrogates_have_the_policy_gradient_on_policy() {
     for seed in 0..12 {
-        let batch = batch(seed).fresh();
-        let all: Vec<usize> = (0..batch.rows()).collect();
-        let given = batch.part(&all);
+        let batch = batch(seed).on_policy();
+        let all_rows: Vec<usize> = (0..batch.rows()).collect();
+        let given = batch.part(&all_rows);
+
         for (surrogate, per) in SURROGATES {
             let plain = match per {
                 Per::Token => "adv * lp",
                 Per::Response => "mean(adv * lp, T)",
             };
-            let theirs = Program::new(&mean(plain, *per), PPO, &given).gradient("lp");
-            let ours = Program::new(&mean(surrogate, *per), PPO, &given).gradient("lp");
-            let what = format!("seed {seed}: {surrogate}");
-            assert_close(&what, &ours, &theirs, 1e-12);
-            assert!(flat(&theirs).iter().any(|g| *g != 0.0), "{what}");
+            let expected = Program::new(&mean(plain, *per), PPO, &given).gradient("lp");
+            let actual = Program::new(&mean(surrogate, *per), PPO, &given).gradient("lp");
+            let label = format!("seed {seed}: {surrogate}");
+            assert_close(&label, &actual, &expected, 1e-12);
+            assert!(flat(&expected).iter().any(|g| *g != 0.0), "{label}");
         }
     }
 }
 
-fn law_of_parts(seed: u64, uses: &[&str], program: &str, per: Per, by: &str) {
+fn assert_micro_batches_match(seed: u64, uses: &[&str], program: &str, per: Per, by: &str) {
     let batch = batch(seed);
-    let all: Vec<usize> = (0..batch.rows()).collect();
+    let all_rows: Vec<usize> = (0..batch.rows()).collect();
     let count = |rows: &[usize]| match per {
         Per::Token => batch.tokens(rows) as f64,
         Per::Response => rows.len() as f64,
     };
+
     let text = mean(program, per);
-    let what = format!("seed {seed}: {program} by {by}");
-    let whole = Program::new(&text, uses, &batch.part(&all));
-    let (value, gradient) = (whole.value(), whole.gradient(by));
-    let (mut sum, mut grads) = (0.0, vec![]);
-    for rows in all.chunks(2) {
+    let label = format!("seed {seed}: {program} by {by}");
+    let whole = Program::new(&text, uses, &batch.part(&all_rows));
+    let value = whole.value();
+    let gradient = whole.gradient(by);
+
+    let mut sum = 0.0;
+    let mut grads = vec![];
+    for rows in all_rows.chunks(2) {
         let part = Program::new(&text, uses, &batch.part(rows));
-        let weight = count(rows) / count(&all);
+        let weight = count(rows) / count(&all_rows);
         sum += weight * part.value().as_f64().expect("one number");
         let gradient = flat(&part.gradient(by));
         grads.extend(gradient.iter().map(|g| weight * g));
     }
-    assert_close(&what, &json!(sum), &value, 1e-12);
+
+    assert_close(&label, &json!(sum), &value, 1e-12);
     let flat_gradient: Json = flat(&gradient).into();
-    assert_close(&what, &grads.into(), &flat_gradient, 1e-12);
+    assert_close(&label, &grads.into(), &flat_gradient, 1e-12);
 }
 
 #[test]
-fn a_batch_in_parts_has_the_loss_and_the_gradient_of_the_whole() {
+fn micro_batches_sum_to_the_loss_and_gradient_of_the_batch() {
     for seed in 20..23 {
         for (surrogate, per) in SURROGATES {
-            law_of_parts(seed, PPO, surrogate, *per, "lp");
+            assert_micro_batches_match(seed, PPO, surrogate, *per, "lp");
         }
         for (uses, program, per, by) in LOSSES {
-            law_of_parts(seed, uses, program, *per, by);
+            assert_micro_batches_match(seed, uses, program, *per, by);
         }
     }
 }

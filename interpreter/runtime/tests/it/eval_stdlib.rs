@@ -15,25 +15,27 @@ fn given(name: &str, axes: &[&str], data: &Json) -> Given {
 }
 
 #[test]
-fn values_and_gradients_equal_trl_and_openrlhf() {
+fn stdlib_values_and_gradients_match_trl_and_openrlhf() {
     let fixture = fixture();
     for case in CASES {
-        let all = inputs(&fixture, case);
-        let all: Vec<Given> = all.iter().map(|i| given(i.name, i.axes, &i.data)).collect();
-        let program = Program::new(case.program, case.uses, &all);
-        let says = expected(&fixture, case);
-        assert_close(case.path, &program.value(), &says.value, TOLERANCE);
+        let case_inputs = inputs(&fixture, case);
+        let case_inputs: Vec<Given> = case_inputs.iter().map(|i| given(i.name, i.axes, &i.data)).collect();
+        let program = Program::new(case.program, case.uses, &case_inputs);
+
+        let reference = expected(&fixture, case);
+        assert_close(case.path, &program.value(), &reference.value, TOLERANCE);
+
         let gradients: Vec<Json> = case.by.iter().map(|by| program.gradient(by)).collect();
-        for (gradient, (by, theirs)) in gradients.iter().zip(&says.gradients) {
-            let what = format!("{} by {by}", case.path);
-            assert_close(&what, gradient, theirs, TOLERANCE);
+        for (gradient, (by, theirs)) in gradients.iter().zip(&reference.gradients) {
+            let label = format!("{} by {by}", case.path);
+            assert_close(&label, gradient, theirs, TOLERANCE);
         }
-        if let Some(norm) = says.norm {
+        if let Some(norm) = reference.norm {
             let ours = logits_norm(&fixture, &gradients);
-            let what = format!("{}, gradient", case.path);
-            assert_close(&what, &json!(ours), &json!(norm), TOLERANCE);
+            let label = format!("{}, gradient", case.path);
+            assert_close(&label, &json!(ours), &json!(norm), TOLERANCE);
         } else {
-            assert_eq!(gradients.len(), says.gradients.len(), "{}", case.path);
+            assert_eq!(gradients.len(), reference.gradients.len(), "{}", case.path);
         }
     }
 }
@@ -70,17 +72,19 @@ fn paths(json: &Json, path: &str, out: &mut Vec<String>) {
 }
 
 #[test]
-fn no_number_of_trl_or_openrlhf_is_left_without_a_program() {
+fn stdlib_cases_cover_every_trl_and_openrlhf_fixture() {
     let fixture = fixture();
     // `margin` is a case of TRL's reward model and an input of OpenRLHF's.
-    let mut all = vec!["trl/reward/margin".to_string()];
+    let mut fixture_paths = vec!["trl/reward/margin".to_string()];
     for peer in ["openrlhf", "trl"] {
-        paths(&fixture[peer], peer, &mut all);
+        paths(&fixture[peer], peer, &mut fixture_paths);
     }
-    let known = |p: &String| CASES.iter().any(|c| c.path == p) || LEFT_OUT.iter().any(|(left, _)| left == p);
-    let missing: Vec<&String> = all.iter().filter(|p| !known(p)).collect();
+
+    let is_covered =
+        |path: &String| CASES.iter().any(|case| case.path == path) || LEFT_OUT.iter().any(|(left, _)| left == path);
+    let missing: Vec<&String> = fixture_paths.iter().filter(|path| !is_covered(path)).collect();
     assert!(missing.is_empty(), "{missing:?}");
-    assert!(all.len() > 65, "{} cases", all.len());
+    assert!(fixture_paths.len() > 65, "{} cases", fixture_paths.len());
 }
 
 fn library() -> Json {
@@ -88,10 +92,11 @@ fn library() -> Json {
 }
 
 #[test]
-fn functions_without_a_case_equal_the_papers_formulas() {
+fn stdlib_functions_match_the_formulas_of_their_papers() {
     let library = library();
     let cases = library["cases"].as_array().unwrap();
     assert!(cases.len() > 55, "{} cases", cases.len());
+
     for case in cases {
         let text = case["program"].as_str().unwrap();
         let uses: Vec<String> = serde_json::from_value(case["uses"].clone()).unwrap();
@@ -103,20 +108,22 @@ fn functions_without_a_case_equal_the_papers_formulas() {
                 (name.clone(), axes, input["data"].clone())
             })
             .collect();
+
         let program = Program::new(text, &uses, &inputs);
         assert_close(text, &program.value(), &case["value"], 1e-9);
         for (by, theirs) in case["gradients"].as_object().unwrap() {
-            let what = format!("{text} by {by}");
-            assert_close(&what, &program.gradient(by), theirs, 1e-9);
+            let label = format!("{text} by {by}");
+            assert_close(&label, &program.gradient(by), theirs, 1e-9);
         }
     }
 }
 
 #[test]
-fn learning_rates_equal_those_of_transformers() {
+fn learning_rate_schedules_match_transformers() {
     let library = library();
     let rates = library["rates"].as_array().unwrap();
     assert!(rates.len() > 10);
+
     for rate in rates {
         let text = rate["program"].as_str().unwrap();
         let program = Program::new(text, &["std.optim"], &[]);

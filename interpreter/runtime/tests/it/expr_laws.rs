@@ -21,14 +21,15 @@ impl Random {
     fn below(&mut self, n: u64) -> u64 {
         self.next() % n
     }
-    /// In −1.5..1.5, and never within 0.02 of another draw's kink at 0.
+    /// In −1.5..1.5, and at least 0.02 away from 0, where `abs` and `relu` have no derivative.
     fn real(&mut self) -> f64 {
         let x = (self.next() >> 11) as f64 / (1u64 << 53) as f64 * 1.48 + 0.02;
         if self.below(2) == 0 { x } else { -x }
     }
 }
 
-struct World {
+/// The inputs of [`expressions`]: `x` and `d` over `[B, G, T]`, `r` over `[B, G]`, `u` over `[B, W]` and `h` over `[B]`.
+struct RandomInputs {
     x: Json,
     d: Json,
     r: Json,
@@ -36,9 +37,10 @@ struct World {
     h: Json,
 }
 
-fn world(seed: u64) -> World {
+fn random_inputs(seed: u64) -> RandomInputs {
     let mut random = Random(seed);
-    let (rows, group) = (1 + random.below(4), 1 + random.below(3));
+    let rows = 1 + random.below(4);
+    let group = 1 + random.below(3);
     let lengths: Vec<Vec<u64>> = (0..rows).map(|_| (0..group).map(|_| random.below(6)).collect()).collect();
     let mut ragged = |lengths: &[Vec<u64>]| -> Json {
         let row = |row: &Vec<u64>, random: &mut Random| -> Json {
@@ -46,62 +48,69 @@ fn world(seed: u64) -> World {
         };
         lengths.iter().map(|l| row(l, &mut random)).collect()
     };
-    let (x, d) = (ragged(&lengths), ragged(&lengths));
+
+    let x = ragged(&lengths);
+    let d = ragged(&lengths);
     let dense: Vec<Vec<u64>> = (0..rows).map(|_| vec![group]).collect();
     let r: Json = ragged(&dense).as_array().unwrap().iter().map(|row| row[0].clone()).collect();
     let h: Json = ragged(&[vec![rows]])[0][0].clone();
     let words: Vec<Vec<u64>> = (0..rows).map(|i| vec![(i * 2 + seed) % 4]).collect();
     let u: Json = ragged(&words).as_array().unwrap().iter().map(|row| row[0].clone()).collect();
-    World { x, d, r, u, h }
+    RandomInputs { x, d, r, u, h }
 }
 
 /// Every operation a gradient flows through, in expressions that mix axes.
-fn expressions(b: &mut Build) -> Vec<(&'static str, ExprRef)> {
-    let x = b.input("x", Elem::Float, &[B, G, T]);
-    let d = b.input("d", Elem::Float, &[B, G, T]);
-    let r = b.input("r", Elem::Float, &[B, G]);
-    let h = b.input("h", Elem::Float, &[B]);
-    let u = b.input("u", Elem::Float, &[B, W]);
-    let (zero, half, two) = (b.num(0.0), b.num(0.5), b.num(2.0));
-    let mut all = vec![
-        ("x*d", b.bin(Binary::Mul, x, d)),
-        ("x+r", b.bin(Binary::Add, x, r)),
-        ("h-x", b.bin(Binary::Sub, h, x)),
-        ("r/h", b.bin(Binary::Div, r, h)),
+fn expressions(build: &mut Build) -> Vec<(&'static str, ExprRef)> {
+    let x = build.input("x", Elem::Float, &[B, G, T]);
+    let d = build.input("d", Elem::Float, &[B, G, T]);
+    let r = build.input("r", Elem::Float, &[B, G]);
+    let h = build.input("h", Elem::Float, &[B]);
+    let u = build.input("u", Elem::Float, &[B, W]);
+    let zero = build.num(0.0);
+    let half = build.num(0.5);
+    let two = build.num(2.0);
+
+    let mut cases = vec![
+        ("x*d", build.bin(Binary::Mul, x, d)),
+        ("x+r", build.bin(Binary::Add, x, r)),
+        ("h-x", build.bin(Binary::Sub, h, x)),
+        ("r/h", build.bin(Binary::Div, r, h)),
         // G is no parent of W: it keeps a dimension beside the tokens.
-        ("u*r", b.bin(Binary::Mul, u, r)),
-        ("u*h", b.bin(Binary::Mul, u, h)),
-        ("min", b.bin(Binary::Min, x, r)),
-        ("max", b.bin(Binary::Max, d, h)),
-        ("shift", b.along(Op::Shift { axis: T, by: 2 }, &[x, r])),
-        ("shift back", b.along(Op::Shift { axis: T, by: -1 }, &[x, zero])),
-        ("suffix", b.along(Op::SuffixSum(T), &[x, d])),
-        ("prefix", b.along(Op::PrefixSum(T), &[x, d])),
-        ("suffix, decay a row", b.along(Op::SuffixSum(T), &[x, h])),
-        ("suffix, one decay", b.along(Op::SuffixSum(T), &[d, half])),
-        ("suffix along G", b.along(Op::SuffixSum(G), &[r, h])),
-        ("suffix beside G", b.along(Op::SuffixSum(W), &[u, r])),
-        ("first", b.without(Op::First(T), x, T)),
-        ("last", b.without(Op::Last(T), x, T)),
-        ("last in G", b.without(Op::Last(G), r, G)),
-        ("at last", b.push(Op::AtLast(T), &[r], Elem::Float, &[B, G, T])),
-        ("mean T", b.reduce(Reduce::Mean, x, &[T])),
-        ("mean G T", b.reduce(Reduce::Mean, x, &[G, T])),
-        ("mean B T", b.reduce(Reduce::Mean, x, &[B, T])),
-        ("mean all", b.reduce(Reduce::Mean, x, &[B, G, T])),
-        ("var all", b.reduce_as(Reduce::Var, x, &[B, G, T], true)),
-        ("var T", b.reduce_as(Reduce::Var, x, &[T], true)),
-        ("var B T", b.reduce_as(Reduce::Var, x, &[T, B], true)),
-        ("max T", b.reduce(Reduce::Max, x, &[T])),
-        ("min B T", b.reduce(Reduce::Min, x, &[B, T])),
-        ("sum B", b.reduce(Reduce::Sum, r, &[B])),
-        ("min G", b.reduce(Reduce::Min, r, &[G])),
+        ("u*r", build.bin(Binary::Mul, u, r)),
+        ("u*h", build.bin(Binary::Mul, u, h)),
+        ("min", build.bin(Binary::Min, x, r)),
+        ("max", build.bin(Binary::Max, d, h)),
+        ("shift", build.along(Op::Shift { axis: T, by: 2 }, &[x, r])),
+        ("shift back", build.along(Op::Shift { axis: T, by: -1 }, &[x, zero])),
+        ("suffix", build.along(Op::SuffixSum(T), &[x, d])),
+        ("prefix", build.along(Op::PrefixSum(T), &[x, d])),
+        ("suffix, decay a row", build.along(Op::SuffixSum(T), &[x, h])),
+        ("suffix, one decay", build.along(Op::SuffixSum(T), &[d, half])),
+        ("suffix along G", build.along(Op::SuffixSum(G), &[r, h])),
+        ("suffix beside G", build.along(Op::SuffixSum(W), &[u, r])),
+        ("first", build.without(Op::First(T), x, T)),
+        ("last", build.without(Op::Last(T), x, T)),
+        ("last in G", build.without(Op::Last(G), r, G)),
+        ("at last", build.push(Op::AtLast(T), &[r], Elem::Float, &[B, G, T])),
+        ("mean T", build.reduce(Reduce::Mean, x, &[T])),
+        ("mean G T", build.reduce(Reduce::Mean, x, &[G, T])),
+        ("mean B T", build.reduce(Reduce::Mean, x, &[B, T])),
+        ("mean all", build.reduce(Reduce::Mean, x, &[B, G, T])),
+        ("var all", build.reduce_as(Reduce::Var, x, &[B, G, T], true)),
+        ("var T", build.reduce_as(Reduce::Var, x, &[T], true)),
+        ("var B T", build.reduce_as(Reduce::Var, x, &[T, B], true)),
+        ("max T", build.reduce(Reduce::Max, x, &[T])),
+        ("min B T", build.reduce(Reduce::Min, x, &[B, T])),
+        ("sum B", build.reduce(Reduce::Sum, r, &[B])),
+        ("min G", build.reduce(Reduce::Min, r, &[G])),
     ];
-    let ur = b.bin(Binary::Mul, u, r);
-    all.push(("mean G beside W", b.reduce(Reduce::Mean, ur, &[G])));
-    all.push(("sum W beside G", b.reduce(Reduce::Sum, ur, &[W])));
-    all.push(("var all of B G W", b.reduce_as(Reduce::Var, ur, &[B, G, W], true)));
-    all.push(("max B W", b.reduce(Reduce::Max, ur, &[B, W])));
+
+    let ur = build.bin(Binary::Mul, u, r);
+    cases.push(("mean G beside W", build.reduce(Reduce::Mean, ur, &[G])));
+    cases.push(("sum W beside G", build.reduce(Reduce::Sum, ur, &[W])));
+    cases.push(("var all of B G W", build.reduce_as(Reduce::Var, ur, &[B, G, W], true)));
+    cases.push(("max B W", build.reduce(Reduce::Max, ur, &[B, W])));
+
     for op in [
         Unary::Neg,
         Unary::Exp,
@@ -113,34 +122,36 @@ fn expressions(b: &mut Build) -> Vec<(&'static str, ExprRef)> {
         Unary::Relu,
         Unary::Tanh,
     ] {
-        all.push(("unary", b.un(op, x)));
+        cases.push(("unary", build.un(op, x)));
     }
-    let square = b.bin(Binary::Mul, x, x);
-    let near = b.bin(Binary::Add, square, half);
+
+    let square = build.bin(Binary::Mul, x, x);
+    let positive = build.bin(Binary::Add, square, half);
     for op in [Unary::Log, Unary::Log1p, Unary::Sqrt] {
-        all.push(("unary of positive", b.un(op, near)));
+        cases.push(("unary of positive", build.un(op, positive)));
     }
-    all.push(("pow", b.bin(Binary::Pow, near, d)));
-    all.push(("square", b.bin(Binary::Pow, x, two)));
-    let top = b.bin(Binary::Add, near, two);
-    all.push(("clamp", b.clamp(x, zero, near)));
-    all.push(("clamp both", b.clamp(d, r, top)));
-    let c = b.bin(Binary::Gt, x, r);
-    let yes = b.un(Unary::Exp, x);
-    let inner = b.bin(Binary::Lt, d, h);
-    let deep = b.select(inner, square, r);
-    let twice = b.bin(Binary::Mul, deep, yes);
-    all.push(("if in if", b.select(c, yes, twice)));
-    let mean = b.reduce(Reduce::Mean, x, &[T]);
-    let relative = b.bin(Binary::Sub, x, mean);
-    all.push(("if over a mean", b.select(c, relative, d)));
-    all
+    cases.push(("pow", build.bin(Binary::Pow, positive, d)));
+    cases.push(("square", build.bin(Binary::Pow, x, two)));
+    let top = build.bin(Binary::Add, positive, two);
+    cases.push(("clamp", build.clamp(x, zero, positive)));
+    cases.push(("clamp both", build.clamp(d, r, top)));
+
+    let condition = build.bin(Binary::Gt, x, r);
+    let yes = build.un(Unary::Exp, x);
+    let inner = build.bin(Binary::Lt, d, h);
+    let deep = build.select(inner, square, r);
+    let twice = build.bin(Binary::Mul, deep, yes);
+    cases.push(("if in if", build.select(condition, yes, twice)));
+    let mean = build.reduce(Reduce::Mean, x, &[T]);
+    let relative = build.bin(Binary::Sub, x, mean);
+    cases.push(("if over a mean", build.select(condition, relative, d)));
+    cases
 }
 
-fn inputs(b: &Build, w: &World) -> Vec<(rlhf_lang::graph::ValueId, Json)> {
-    [("x", &w.x), ("d", &w.d), ("r", &w.r), ("u", &w.u), ("h", &w.h)]
+fn inputs(build: &Build, data: &RandomInputs) -> Vec<(rlhf_lang::graph::ValueId, Json)> {
+    [("x", &data.x), ("d", &data.d), ("r", &data.r), ("u", &data.u), ("h", &data.h)]
         .into_iter()
-        .map(|(name, json)| (b.id(name), json.clone()))
+        .map(|(name, json)| (build.id(name), json.clone()))
         .collect()
 }
 
@@ -156,44 +167,50 @@ fn numbers(json: &Json) -> Vec<f64> {
     leaves(&mut json).iter().map(|j| j.as_f64().unwrap()).collect()
 }
 
-/// `sum(sin-like weights · y)`: a weight that differs from element to element.
-fn scalar(b: &mut Build, y: ExprRef) -> ExprRef {
-    let axes = b.axes(y);
+/// `sum(weight · y)`, with a weight that differs from element to element.
+fn weighted_sum(build: &mut Build, y: ExprRef) -> ExprRef {
+    let axes = build.axes(y);
     if axes.is_empty() {
         return y;
     }
-    let mut weight = b.num(0.7);
+
+    let mut weight = build.num(0.7);
     for axis in axes.clone() {
-        let of: Vec<_> = match axis {
+        let index_axes: Vec<_> = match axis {
             T => vec![B, G, T],
             W => vec![B, W],
             other => vec![other],
         };
-        let i = b.push(Op::Index(axis), &[], Elem::Float, &of);
-        let s = b.num(0.37 + f64::from(axis.0) / 7.0);
-        let scaled = b.bin(Binary::Mul, i, s);
-        weight = b.bin(Binary::Add, weight, scaled);
+        let i = build.push(Op::Index(axis), &[], Elem::Float, &index_axes);
+        let step = build.num(0.37 + f64::from(axis.0) / 7.0);
+        let scaled = build.bin(Binary::Mul, i, step);
+        weight = build.bin(Binary::Add, weight, scaled);
     }
-    let wy = b.bin(Binary::Mul, weight, y);
-    b.reduce(Reduce::Sum, wy, &axes)
+    let wy = build.bin(Binary::Mul, weight, y);
+    build.reduce(Reduce::Sum, wy, &axes)
 }
 
 #[test]
-fn gradients_equal_finite_differences() {
+fn gradients_match_finite_differences() {
     for seed in 0..4 {
-        let w = world(seed);
-        let mut b = Build::new();
-        let all = expressions(&mut b);
-        for (name, y) in all {
-            let root = scalar(&mut b, y);
-            let inputs = inputs(&b, &w);
-            let at = |inputs| {
-                let request = EvalRequest { graph: b.graph.clone(), root, inputs, grad: vec![] };
+        let data = random_inputs(seed);
+        let mut build = Build::new();
+        let cases = expressions(&mut build);
+        for (name, y) in cases {
+            let root = weighted_sum(&mut build, y);
+            let inputs = inputs(&build, &data);
+            let value_at = |inputs| {
+                let request = EvalRequest { graph: build.graph.clone(), root, inputs, grad: vec![] };
                 run(&request).unwrap()["value"].as_f64().unwrap()
             };
+
             for input in 0..inputs.len() {
-                let request =
-                    EvalRequest { graph: b.graph.clone(), root, inputs: inputs.clone(), grad: vec![inputs[input].0] };
+                let request = EvalRequest {
+                    graph: build.graph.clone(),
+                    root,
+                    inputs: inputs.clone(),
+                    grad: vec![inputs[input].0],
+                };
                 let gradient = numbers(&run(&request).unwrap()["grad"]);
                 // Two elements of each input, chosen by the seed.
                 for k in 0..2usize {
@@ -201,14 +218,15 @@ fn gradients_equal_finite_differences() {
                         continue;
                     }
                     let i = (seed as usize * 7 + k * 5 + input) % gradient.len();
-                    let moved = |by: f64| {
+                    let perturbed = |by: f64| {
                         let mut inputs = inputs.clone();
                         let leaf = leaves(&mut inputs[input].1).remove(i);
                         *leaf = json!(leaf.as_f64().unwrap() + by);
-                        at(inputs)
+                        value_at(inputs)
                     };
+
                     let h = 1e-5;
-                    let numerical = (moved(h) - moved(-h)) / (2.0 * h);
+                    let numerical = (perturbed(h) - perturbed(-h)) / (2.0 * h);
                     let error = (numerical - gradient[i]).abs();
                     assert!(
                         error <= 1e-6 * (1.0 + numerical.abs()),
@@ -226,70 +244,75 @@ fn permuted(json: &Json, order: &[usize]) -> Json {
 }
 
 fn close(a: &Json, b: &Json) -> bool {
-    let (a, b) = (numbers(a), numbers(b));
+    let a = numbers(a);
+    let b = numbers(b);
     a.len() == b.len() && a.iter().zip(&b).all(|(a, b)| (a - b).abs() <= 1e-12 * (1.0 + b.abs()))
 }
 
 #[test]
-fn rows_in_another_order_give_the_result_in_that_order() {
+fn expressions_are_equivariant_under_row_permutations() {
     for seed in 20..40 {
-        let w = world(seed);
-        let rows = w.h.as_array().unwrap().len();
+        let data = random_inputs(seed);
+        let rows = data.h.as_array().unwrap().len();
         let mut random = Random(seed);
         let mut order: Vec<usize> = (0..rows).collect();
         for i in (1..rows).rev() {
             order.swap(i, random.below(i as u64 + 1) as usize);
         }
-        let mut b = Build::new();
-        let all = expressions(&mut b);
-        let plain = read(&b.graph, &inputs(&b, &w)).unwrap();
-        let moved = World {
-            x: permuted(&w.x, &order),
-            d: permuted(&w.d, &order),
-            r: permuted(&w.r, &order),
-            u: permuted(&w.u, &order),
-            h: permuted(&w.h, &order),
+
+        let mut build = Build::new();
+        let cases = expressions(&mut build);
+        let plain = read(&build.graph, &inputs(&build, &data)).unwrap();
+        let shuffled = RandomInputs {
+            x: permuted(&data.x, &order),
+            d: permuted(&data.d, &order),
+            r: permuted(&data.r, &order),
+            u: permuted(&data.u, &order),
+            h: permuted(&data.h, &order),
         };
-        let moved = read(&b.graph, &inputs(&b, &moved)).unwrap();
+        let shuffled = read(&build.graph, &inputs(&build, &shuffled)).unwrap();
         let restricted = plain.restrict(B, &order).unwrap();
-        for (name, y) in all {
-            let value = eval(&b.graph, y, &plain).unwrap();
+
+        for (name, y) in cases {
+            let value = eval(&build.graph, y, &plain).unwrap();
             let mut expected = write(&value, Elem::Float, &plain.shapes).unwrap();
             if value.axes.contains(&B) {
                 expected = permuted(&expected, &order);
             }
-            for env in [&moved, &restricted] {
-                let value = eval(&b.graph, y, env).unwrap();
-                let found = write(&value, Elem::Float, &env.shapes).unwrap();
-                assert!(close(&found, &expected), "seed {seed}, {name}: {found} against {expected}");
+            for env in [&shuffled, &restricted] {
+                let value = eval(&build.graph, y, env).unwrap();
+                let actual = write(&value, Elem::Float, &env.shapes).unwrap();
+                assert!(close(&actual, &expected), "seed {seed}, {name}: {actual} against {expected}");
             }
         }
     }
 }
 
 #[test]
-fn a_subset_of_the_rows_is_what_those_rows_alone_give() {
+fn restrict_equals_evaluating_the_selected_rows_alone() {
     for seed in 50..60 {
-        let w = world(seed);
-        let rows = w.h.as_array().unwrap().len();
+        let data = random_inputs(seed);
+        let rows = data.h.as_array().unwrap().len();
         let order: Vec<usize> = (0..rows).rev().step_by(2).collect();
-        let mut b = Build::new();
-        let all = expressions(&mut b);
-        let part = World {
-            x: permuted(&w.x, &order),
-            d: permuted(&w.d, &order),
-            r: permuted(&w.r, &order),
-            u: permuted(&w.u, &order),
-            h: permuted(&w.h, &order),
+        let mut build = Build::new();
+        let cases = expressions(&mut build);
+
+        let part = RandomInputs {
+            x: permuted(&data.x, &order),
+            d: permuted(&data.d, &order),
+            r: permuted(&data.r, &order),
+            u: permuted(&data.u, &order),
+            h: permuted(&data.h, &order),
         };
-        let alone = read(&b.graph, &inputs(&b, &part)).unwrap();
-        let restricted = read(&b.graph, &inputs(&b, &w)).unwrap().restrict(B, &order).unwrap();
-        for (name, y) in all {
-            let [a, c] = [&alone, &restricted].map(|env| {
-                let value = eval(&b.graph, y, env).unwrap();
+        let alone = read(&build.graph, &inputs(&build, &part)).unwrap();
+        let restricted = read(&build.graph, &inputs(&build, &data)).unwrap().restrict(B, &order).unwrap();
+
+        for (name, y) in cases {
+            let [expected, actual] = [&alone, &restricted].map(|env| {
+                let value = eval(&build.graph, y, env).unwrap();
                 write(&value, Elem::Float, &env.shapes).unwrap()
             });
-            assert!(close(&a, &c), "seed {seed}, {name}: {a} against {c}");
+            assert!(close(&expected, &actual), "seed {seed}, {name}: {expected} against {actual}");
         }
     }
 }

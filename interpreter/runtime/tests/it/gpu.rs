@@ -80,7 +80,7 @@ fn on(device: Device) -> ModelPart {
     ModelPart { device, ..ModelPart::whole() }
 }
 
-/// A shard of such a model, with some configuration fields changed.
+/// A shard of a [`model`], with some configuration fields changed.
 fn model_with(
     name: &str,
     dtype: Dtype,
@@ -97,17 +97,18 @@ fn model_with(
     for (key, value) in changes {
         config[*key] = (*value).into();
     }
+
     let dir = tempfile::tempdir()?;
     fs::write(dir.path().join("config.json"), config.to_string())?;
-    let draws = WeightInit { seed: 5, model: name };
-    Ok(Model::draw_part(dir.path(), HeadKind::Language, dtype, &draws, &part)?)
+    let init = WeightInit { seed: 5, model: name };
+    Ok(Model::draw_part(dir.path(), HeadKind::Language, dtype, &init, &part)?)
 }
 
 fn ids(seed: u32, len: u32) -> Vec<u32> {
     (0..len).map(|i| (seed * 31 + i * i * 7 + i) % 48).collect()
 }
 
-/// Prompts with responses of all lengths, none and one among them.
+/// Prompts with responses of all lengths, including 0 and 1.
 fn rows() -> TokenBatch {
     TokenBatch {
         prompts: vec![ids(1, 9).into(), ids(2, 3).into()],
@@ -119,10 +120,10 @@ fn rows() -> TokenBatch {
 }
 
 /// The largest difference relative to the largest number.
-fn relative(a: &Tensor, b: &Tensor) -> f64 {
-    let far = |t: &Tensor| t.abs().max().double_value(&[]);
-    let there = |t: &Tensor| t.to_device(Device::Cpu).to_kind(Kind::Double);
-    far(&(there(a) - there(b))) / far(&there(b)).max(1e-30)
+fn relative_error(a: &Tensor, b: &Tensor) -> f64 {
+    let max_magnitude = |tensor: &Tensor| tensor.abs().max().double_value(&[]);
+    let on_host = |tensor: &Tensor| tensor.to_device(Device::Cpu).to_kind(Kind::Double);
+    max_magnitude(&(on_host(a) - on_host(b))) / max_magnitude(&on_host(b)).max(1e-30)
 }
 
 /// Each rank's communication calls in a training step, on CPUs or on GPUs.
@@ -137,14 +138,14 @@ fn step_on_ranks(
     name: &str,
     dtype: Dtype,
     layout: Layout,
-    on: job::DeviceType,
+    device_type: job::DeviceType,
     rows: &TokenBatch,
 ) -> Vec<([Tensor; 3], Vec<Call>)> {
     let meet = &meeting_point();
     let ranks = layout.ranks();
     let run = |rank: usize| -> Result<_, Box<dyn std::error::Error>> {
         let gloo = Gloo::rendezvous(&Rendezvous { rank, ranks, meet, timeout: Duration::from_secs(120) })?;
-        let (world, device): (Arc<dyn World>, _) = match on {
+        let (world, device): (Arc<dyn World>, _) = match device_type {
             job::DeviceType::Cpu => (Arc::new(gloo), Device::Cpu),
             job::DeviceType::Cuda => (Arc::new(Nccl::new(gloo, rank)?), Device::Cuda(rank)),
         };
@@ -154,11 +155,12 @@ fn step_on_ranks(
         let mut model = model_with(name, dtype, part, &[])?;
         Ok((step(&mut model, rows)?, world.calls()))
     };
+
     let run = |rank| run(rank).map_err(|e| e.to_string());
     thread::scope(|scope| {
         let started: Vec<_> = (0..ranks).map(|rank| scope.spawn(move || run(rank))).collect();
         let ended = started.into_iter().map(|rank| rank.join().expect("no panic"));
-        ended.map(|calls| calls.unwrap_or_else(|why| panic!("{why}"))).collect()
+        ended.map(|calls| calls.unwrap_or_else(|message| panic!("{message}"))).collect()
     })
 }
 
@@ -190,58 +192,63 @@ fn step(model: &mut Model, rows: &TokenBatch) -> Result<[Tensor; 3], Box<dyn std
     live.backward(model, &weight, Some(&(&weight * 0.3)));
     let gradient = model.gradient().ok_or("there is a gradient")?.copy();
     assert_eq!(gradient.device(), model.device());
+
     let mut adamw = AdamW::new(model, (0.9, 0.95), 1e-4, 0.1);
     adamw.step(model, 1e-3, Some(1.0));
     Ok([logp, gradient, model.flat().copy()])
 }
 
 #[test]
-fn scores_gradients_and_steps_are_those_of_the_cpu() -> Outcome {
+fn gpu_scores_gradients_and_steps_match_the_cpu() -> Outcome {
     if !has_gpu() {
         return Ok(());
     }
+
     for name in MODELS {
-        let ours = step(&mut model(name, Dtype::F32, GPU)?, &rows())?;
-        let theirs = step(&mut model(name, Dtype::F32, Device::Cpu)?, &rows())?;
-        for (what, (a, b)) in ["scores", "gradient", "weights"].iter().zip(ours.iter().zip(&theirs)) {
-            let off = relative(a, b);
-            assert!(off < 1e-4, "{name}: {what} {off}");
+        let on_gpu = step(&mut model(name, Dtype::F32, GPU)?, &rows())?;
+        let on_cpu = step(&mut model(name, Dtype::F32, Device::Cpu)?, &rows())?;
+        for (quantity, (a, b)) in ["scores", "gradient", "weights"].iter().zip(on_gpu.iter().zip(&on_cpu)) {
+            let error = relative_error(a, b);
+            assert!(error < 1e-4, "{name}: {quantity} {error}");
         }
     }
     Ok(())
 }
 
 #[test]
-fn ragged_attention_in_bf16_is_that_of_the_cpu() -> Outcome {
+fn ragged_attention_in_bf16_matches_the_cpu() -> Outcome {
     if !has_gpu() {
         return Ok(());
     }
+
     for name in ["qwen2", "mistral-window", "llama-untied-biases"] {
         let [logp, gradient, _] = step(&mut model(name, Dtype::Bf16, GPU)?, &rows())?;
         let [cpu_logp, cpu_gradient, _] = step(&mut model(name, Dtype::Bf16, Device::Cpu)?, &rows())?;
-        let off = relative(&logp, &cpu_logp);
-        assert!(off < 0.02, "{name}: scores {off}");
-        let off = relative(&gradient, &cpu_gradient);
-        assert!(off < 0.05, "{name}: gradient {off}");
+        let error = relative_error(&logp, &cpu_logp);
+        assert!(error < 0.02, "{name}: scores {error}");
+        let error = relative_error(&gradient, &cpu_gradient);
+        assert!(error < 0.05, "{name}: gradient {error}");
     }
     Ok(())
 }
 
 #[test]
-fn nested_prefixes_in_bf16_are_attended_to_as_on_the_cpu() -> Outcome {
+fn attention_over_nested_prefixes_in_bf16_matches_the_cpu() -> Outcome {
     if !has_gpu() {
         return Ok(());
     }
-    // Prompts begin alike, and so do some responses.
-    let after = |first: Vec<u32>, seed, len| [first, ids(seed, len)].concat();
+
+    // The prompts share a prefix, and so do some responses.
+    let extended = |first: Vec<u32>, seed, len| [first, ids(seed, len)].concat();
     let nested = TokenBatch {
-        prompts: [2, 3].map(|seed| after(ids(1, 2), seed, 9).into()).into(),
+        prompts: [2, 3].map(|seed| extended(ids(1, 2), seed, 9).into()).into(),
         group: 4,
-        responses: (0..8).map(|i| after(ids(i / 2, i % 3), i + 9, 3)).collect(),
+        responses: (0..8).map(|i| extended(ids(i / 2, i % 3), i + 9, 3)).collect(),
         env_tokens: vec![],
         routing: vec![],
     };
     let single = rows().select_part(0..1);
+
     for (name, window, rows) in [
         ("qwen3", 0, &nested),
         ("qwen3", 0, &single),
@@ -251,44 +258,48 @@ fn nested_prefixes_in_bf16_are_attended_to_as_on_the_cpu() -> Outcome {
         let changes = &[("sliding_window", window)][..usize::from(window > 0)];
         let on = |device| step(&mut model_with(name, Dtype::Bf16, on(device), changes)?, rows);
         let ([logp, gradient, _], [cpu_logp, cpu_gradient, _]) = (on(GPU)?, on(Device::Cpu)?);
-        let off = [relative(&logp, &cpu_logp), relative(&gradient, &cpu_gradient)];
-        assert!(off[0] < 0.02 && off[1] < 0.05, "{name}: {off:?}");
+        let error = [relative_error(&logp, &cpu_logp), relative_error(&gradient, &cpu_gradient)];
+        assert!(error[0] < 0.02 && error[1] < 0.05, "{name}: {error:?}");
     }
     Ok(())
 }
 
 #[test]
-fn context_parallel_flash_attention_is_that_of_one_gpu() -> Outcome {
+fn context_parallel_flash_attention_matches_one_gpu() -> Outcome {
     if !has_gpus("3") {
         return Ok(());
     }
+
     for (name, layout) in
         [("qwen3", "d3c3"), ("mistral-window", "d2c2rc"), ("gpt-oss", "d2c2"), ("deepseek-v3", "d2c2")]
     {
         let [logp, gradient, _] = step(&mut model(name, Dtype::Bf16, GPU)?, &rows())?;
         let ranks = step_on_ranks(name, Dtype::Bf16, layout.parse()?, job::DeviceType::Cuda, &rows());
+
         let mut sum = gradient.zeros_like().to_device(Device::Cpu);
-        for ([own_logp, own_gradient, _], _) in &ranks {
-            assert!(relative(own_logp, &logp) < 0.02, "{name}");
-            sum += own_gradient.to_device(Device::Cpu);
+        for ([rank_logp, rank_gradient, _], _) in &ranks {
+            assert!(relative_error(rank_logp, &logp) < 0.02, "{name}");
+            sum += rank_gradient.to_device(Device::Cpu);
         }
-        let off = relative(&sum, &gradient);
-        assert!(off < 0.05, "{name}: gradient {off}");
+        let error = relative_error(&sum, &gradient);
+        assert!(error < 0.05, "{name}: gradient {error}");
     }
     Ok(())
 }
 
 #[test]
-fn an_optimizer_on_the_host_takes_the_steps_of_one_on_the_gpu() -> Outcome {
+fn offloaded_optimizer_matches_the_optimizer_on_the_gpu() -> Outcome {
     if !has_gpus_with(&[("RLHF_TEST_SIZES", "small")]) {
         return Ok(());
     }
     first(job::DeviceType::Cuda)?;
+
     let trained = |dtype, moments, offload| -> Result<_, Box<dyn std::error::Error>> {
         let mut part = on(GPU);
         part.groups.layout.offload = offload;
         let mut model = model_with("qwen2", dtype, part, &[])?;
         let mut adamw = AdamW::with_moments(&model, (0.9, 0.95), 1e-4, 0.1, moments);
+
         // Each row has one term of the embedding's gradient, so that no sum depends on its order.
         let rows = TokenBatch { responses: vec![vec![3, 4, 5]], ..TokenBatch::unanswered(vec![[1, 2].into()]) };
         for _ in 0..3 {
@@ -297,27 +308,30 @@ fn an_optimizer_on_the_host_takes_the_steps_of_one_on_the_gpu() -> Outcome {
             live.backward(&mut model, &d_logp, None);
             adamw.step(&mut model, 1e-2, Some(1.0));
         }
+
         let mut state = Vec::from(adamw.moments());
         state.extend(adamw.master().map(Tensor::shallow_clone));
-        assert!(offload.is_none() || state.iter().all(|all| all.device() == Device::Cpu));
+        assert!(offload.is_none() || state.iter().all(|tensor| tensor.device() == Device::Cpu));
         state.push(model.flat().shallow_clone());
-        Ok(Vec::from_iter(state.iter().map(|all| all.to_device(Device::Cpu))))
+        Ok(Vec::from_iter(state.iter().map(|tensor| tensor.to_device(Device::Cpu))))
     };
+
     for (dtype, moments) in
         [(Dtype::Bf16, MomentFormat::Full), (Dtype::Bf16, MomentFormat::Bytes), (Dtype::F32, MomentFormat::Full)]
     {
-        let ours = trained(dtype, moments, Some(Offload::Optimizer))?;
-        assert!(ours[0].numel() > 4 * 1001, "buckets reuse their memory");
-        assert!(ours == trained(dtype, moments, None)?, "{dtype:?} {moments:?}");
+        let offloaded = trained(dtype, moments, Some(Offload::Optimizer))?;
+        assert!(offloaded[0].numel() > 4 * 1001, "buckets reuse their memory");
+        assert!(offloaded == trained(dtype, moments, None)?, "{dtype:?} {moments:?}");
     }
     Ok(())
 }
 
 #[test]
-fn slow_a_vocabulary_in_chunks_is_scored_as_on_the_cpu() -> Outcome {
+fn slow_chunked_vocabulary_scoring_matches_the_cpu() -> Outcome {
     if !has_gpu() {
         return Ok(());
     }
+
     // With 300 tokens, a vocabulary chunk is 56064 wide; every second response falls in the other chunk.
     let response = |i: u32| ids(i, 5).iter().map(|id| id + i % 2 * 57_000).collect();
     let rows = TokenBatch { group: 30, responses: (0..60).map(response).collect(), ..rows() };
@@ -325,9 +339,10 @@ fn slow_a_vocabulary_in_chunks_is_scored_as_on_the_cpu() -> Outcome {
         let size = [("vocab_size", 60_000)];
         step(&mut model_with("qwen2", Dtype::F32, on(device), &size)?, &rows)
     };
+
     let ([logp, gradient, _], [cpu_logp, cpu_gradient, _]) = (on(GPU)?, on(Device::Cpu)?);
-    let off = [relative(&logp, &cpu_logp), relative(&gradient, &cpu_gradient)];
-    assert!(off.iter().all(|off| *off < 1e-4), "{off:?}");
+    let error = [relative_error(&logp, &cpu_logp), relative_error(&gradient, &cpu_gradient)];
+    assert!(error.iter().all(|error| *error < 1e-4), "{error:?}");
     Ok(())
 }
 
@@ -349,12 +364,12 @@ fn sample(model: &Model, sampling: &Sampling) -> Result<Generated, rlhf_runtime:
         cache: CacheSize::UNLIMITED,
         routing: Some(RoutingDetail::Experts),
     };
-    let ending = TokenizerInfo {
+    let tokenizer = TokenizerInfo {
         eos: &[2, 7],
         padding_ids: &PADDING_IDS,
         decode: &|ids| ids.iter().map(|n| char::from(b'a' + (n % 26) as u8)).collect(),
     };
-    generate(model, ending, &request, &mut |_| true)
+    generate(model, tokenizer, &request, &mut |_| true)
 }
 
 /// The responses of [`sample`] with their prompts and their routing.
@@ -369,10 +384,11 @@ fn sampled_rows(sampled: &Generated) -> TokenBatch {
 }
 
 #[test]
-fn a_gpu_records_the_routing_that_a_cpu_records() -> Outcome {
+fn recorded_routing_matches_the_cpu() -> Outcome {
     if !has_gpu() {
         return Ok(());
     }
+
     // Two rounds of steps, within which some responses end.
     let sampling = Sampling { max_tokens: 12, ..Sampling::default() };
     let expected = sample(&model("mixtral", Dtype::F32, Device::Cpu)?, &sampling)?.routing;
@@ -382,17 +398,18 @@ fn a_gpu_records_the_routing_that_a_cpu_records() -> Outcome {
 }
 
 #[test]
-fn a_slow_path_of_decoding_is_named() -> Outcome {
+fn decoding_names_the_reason_for_a_fallback() -> Outcome {
     if !has_gpu() {
         return Ok(());
     }
-    let why = |name, device, dim| {
+
+    let reason = |name, device, dim| {
         let model = model_with(name, Dtype::F32, on(device), &[("head_dim", dim)]);
         model.map(|model| slow_path(&model).unwrap_or("fast"))
     };
-    assert_eq!([why("qwen3", GPU, 8)?, why("gpt-oss", Device::Cpu, 8)?], ["fast"; 2]);
-    assert!(why("qwen3", GPU, 584)?.contains("no KV cache"));
-    assert!(why("gpt-oss", GPU, 8)?.contains("no CUDA graph"));
+    assert_eq!([reason("qwen3", GPU, 8)?, reason("gpt-oss", Device::Cpu, 8)?], ["fast"; 2]);
+    assert!(reason("qwen3", GPU, 584)?.contains("no KV cache"));
+    assert!(reason("gpt-oss", GPU, 8)?.contains("no CUDA graph"));
     Ok(())
 }
 
@@ -412,30 +429,33 @@ fn moe(name: &str, lora: Option<usize>) -> Result<Model, Box<dyn std::error::Err
 }
 
 #[test]
-fn slow_moe_kernels_train_as_the_loop_over_experts() -> Outcome {
+fn slow_moe_kernels_match_the_loop_over_experts() -> Outcome {
     if !has_gpus("2") {
         return Ok(());
     }
+
     let cases = [("gpt-oss", None), ("glm4-moe", None), ("qwen3-moe", Some(4))];
     let steps = || -> Result<Vec<[Tensor; 3]>, Box<dyn std::error::Error>> {
-        let mut all = vec![];
+        let mut results = vec![];
         for (name, lora) in cases {
-            all.push(step(&mut moe(name, lora)?, &rows())?);
+            results.push(step(&mut moe(name, lora)?, &rows())?);
         }
         for layout in ["t2", "t2e2"] {
             let ranks = step_on_ranks("gpt-oss", Dtype::Bf16, layout.parse()?, job::DeviceType::Cuda, &rows());
-            all.extend(ranks.into_iter().map(|(numbers, _)| numbers));
+            results.extend(ranks.into_iter().map(|(numbers, _)| numbers));
         }
-        Ok(all)
+        Ok(results)
     };
+
     let grouped = steps()?;
     let again = step(&mut moe(cases[0].0, None)?, &rows())?;
     assert!(again.iter().zip(&grouped[0]).all(|(a, b)| a.equal(b)));
+
     FastPath::GroupedGemm.disable();
     for (case, (ours, looped)) in grouped.iter().zip(steps()?).enumerate() {
-        let off = [0, 1].map(|i| relative(&ours[i], &looped[i]));
-        println!("{case} {off:?}");
-        assert!(off[0] < 0.02 && off[1] < 0.05, "case {case}: {off:?}");
+        let error = [0, 1].map(|i| relative_error(&ours[i], &looped[i]));
+        println!("{case} {error:?}");
+        assert!(error[0] < 0.02 && error[1] < 0.05, "case {case}: {error:?}");
     }
     Ok(())
 }
@@ -445,14 +465,17 @@ fn stacked_experts_are_saved_from_the_gpu_and_the_host_together() -> Outcome {
     if !has_gpu() {
         return Ok(());
     }
+
     let model = model("gpt-oss", Dtype::F32, Device::Cpu)?;
-    let (mixed, plain) = (tempfile::tempdir()?, tempfile::tempdir()?);
+    let mixed = tempfile::tempdir()?;
+    let plain = tempfile::tempdir()?;
     WeightFiles::new(&model.config, Dtype::F32, 1).write(0, Some(mixed.path()), &|parameter| {
-        let is_own = parameter.name.contains("experts.0.");
-        let device = if is_own { GPU } else { Device::Cpu };
+        let is_on_gpu = parameter.name.contains("experts.0.");
+        let device = if is_on_gpu { GPU } else { Device::Cpu };
         Ok(parameter.slot.view(model.flat()).to_device(device))
     })?;
     model.save(plain.path())?;
+
     let read = |dir: &Path| fs::read(dir.join("model.safetensors"));
     assert!(read(mixed.path())? == read(plain.path())?);
     Ok(())
@@ -460,54 +483,60 @@ fn stacked_experts_are_saved_from_the_gpu_and_the_host_together() -> Outcome {
 
 /// The last batch has one token, so that some ranks send no rows and others receive none.
 #[test]
-fn slow_moe_kernels_train_experts_that_replicas_divide() -> Outcome {
+fn slow_moe_kernels_match_the_loop_under_expert_parallelism() -> Outcome {
     if !has_gpus("4") {
         return Ok(());
     }
+
     let one_token = TokenBatch { responses: vec![ids(3, 1)], ..TokenBatch::unanswered(vec![ids(1, 1).into()]) };
     let cases = [("d2e2", rows()), ("d2t2e4", one_token)];
     let steps = || -> Result<Vec<_>, String> {
-        let mut all = vec![];
+        let mut results = vec![];
         for (layout, rows) in &cases {
             let on = job::DeviceType::Cuda;
-            all.extend(step_on_ranks("gpt-oss", Dtype::Bf16, layout.parse()?, on, rows));
+            results.extend(step_on_ranks("gpt-oss", Dtype::Bf16, layout.parse()?, on, rows));
         }
-        Ok(all)
+        Ok(results)
     };
+
     let grouped = steps()?;
     FastPath::GroupedGemm.disable();
     for (rank, ((ours, _), (looped, _))) in grouped.iter().zip(steps()?).enumerate() {
-        let off = [0, 1].map(|i| relative(&ours[i], &looped[i]));
-        assert!(off[0] < 0.02 && off[1] < 0.05, "{rank}: {off:?}");
+        let error = [0, 1].map(|i| relative_error(&ours[i], &looped[i]));
+        assert!(error[0] < 0.02 && error[1] < 0.05, "{rank}: {error:?}");
     }
     Ok(())
 }
 
 #[test]
-fn slow_an_moe_decodes_in_a_cuda_graph_what_it_scores() -> Outcome {
+fn slow_moe_decoding_in_a_cuda_graph_matches_scoring() -> Outcome {
     if !has_gpu() {
         return Ok(());
     }
+
     let captured = || cuda::gpu(0).map(|gpu| gpu.captured_graphs());
     let sampling = Sampling { max_tokens: 5, ignore_eos: true, ..Sampling::default() };
     for (name, lora) in [("gpt-oss", None), ("deepseek-v3", None), ("glm4-moe-lite", Some(4)), ("qwen3-moe", Some(4))] {
-        let (model, before) = (moe(name, lora)?, captured()?);
+        let model = moe(name, lora)?;
+        let before = captured()?;
         assert_eq!(slow_path(&model), None, "{name}");
         let sampled = sample(&model, &sampling)?;
         assert_eq!(captured()? - before, 1, "{name}");
+
         let scored = model.score(&sampled_rows(&sampled), 1.0, false).logp;
-        let off = relative(&Tensor::from_slice(&sampled.logp), &scored);
-        println!("{name} {off}");
-        assert!(off < 0.05, "{name}: {off}");
+        let error = relative_error(&Tensor::from_slice(&sampled.logp), &scored);
+        println!("{name} {error}");
+        assert!(error < 0.05, "{name}: {error}");
     }
     Ok(())
 }
 
 #[test]
-fn an_f32_residual_brings_decoding_scoring_and_gradients_closer_to_f32() -> Outcome {
+fn f32_residual_reduces_the_error_of_decoding_scoring_and_gradients() -> Outcome {
     if !has_gpu() {
         return Ok(());
     }
+
     let sampling = Sampling { temperature: 0.7, max_tokens: 4, ignore_eos: true, ..Sampling::default() };
     for device in [Device::Cpu, GPU] {
         let errors = |f32_residual| -> Result<[f64; 3], Box<dyn std::error::Error>> {
@@ -519,12 +548,18 @@ fn an_f32_residual_brings_decoding_scoring_and_gradients_closer_to_f32() -> Outc
             }
             let mut exact = model.snapshot_in(Dtype::F32);
             exact.place(Device::Cpu, true);
+
             let sampled = sample(&model, &sampling)?;
             let [logp, gradient, _] = step(&mut model, &sampled_rows(&sampled))?;
             let [exact_logp, exact_gradient, _] = step(&mut exact, &sampled_rows(&sampled))?;
             let decoded = Tensor::from_slice(&sampled.logp);
-            Ok([relative(&decoded, &exact_logp), relative(&logp, &exact_logp), relative(&gradient, &exact_gradient)])
+            Ok([
+                relative_error(&decoded, &exact_logp),
+                relative_error(&logp, &exact_logp),
+                relative_error(&gradient, &exact_gradient),
+            ])
         };
+
         let [wide, narrow] = [errors(true)?, errors(false)?];
         assert!(wide.iter().all(|error| *error < 0.03) && narrow[1] > 3.0 * wide[1], "{device:?}: {wide:?} {narrow:?}");
     }
@@ -532,73 +567,88 @@ fn an_f32_residual_brings_decoding_scoring_and_gradients_closer_to_f32() -> Outc
 }
 
 #[test]
-fn attention_sinks_have_their_gradient_under_flash_attention() -> Outcome {
+fn attention_sink_gradients_under_flash_attention_match_the_cpu() -> Outcome {
     if !has_gpu() {
         return Ok(());
     }
+
     // With all experts selected, rounding cannot change the routing.
     let gradient = |device| -> Result<Tensor, Box<dyn std::error::Error>> {
         let mut model = model_with("gpt-oss", Dtype::Bf16, on(device), &[("num_experts_per_tok", 4)])?;
-        let [_, all, _] = step(&mut model, &rows())?;
-        let of_attention = model.layout().parameters.iter().filter(|p| p.name.contains("self_attn"));
-        Ok(Tensor::cat(&of_attention.map(|p| p.slot.view(&all).view(-1)).collect::<Vec<_>>(), 0))
+        let [_, flat_gradient, _] = step(&mut model, &rows())?;
+        let of_attention = model.layout().parameters.iter().filter(|parameter| parameter.name.contains("self_attn"));
+        Ok(Tensor::cat(
+            &of_attention.map(|parameter| parameter.slot.view(&flat_gradient).view(-1)).collect::<Vec<_>>(),
+            0,
+        ))
     };
-    let off = relative(&gradient(GPU)?, &gradient(Device::Cpu)?);
-    assert!(off < 0.05, "{off}");
+
+    let error = relative_error(&gradient(GPU)?, &gradient(Device::Cpu)?);
+    assert!(error < 0.05, "{error}");
     Ok(())
 }
 
 #[test]
-fn slow_responses_are_those_of_the_cpu() -> Outcome {
+fn slow_sampled_responses_match_the_cpu() -> Outcome {
     if !has_gpu() {
         return Ok(());
     }
-    let free = Sampling { max_tokens: 20, ..Sampling::default() };
-    let ways = [
-        Sampling { temperature: 0.0, ignore_eos: true, ..free.clone() },
-        Sampling { min_tokens: 6, ..free.clone() },
-        Sampling { top_k: Some(20), top_p: Some(0.9), stop: vec!["ab".into()], ..free.clone() },
-        Sampling { max_tokens: 1, ..free },
+
+    let base = Sampling { max_tokens: 20, ..Sampling::default() };
+    let settings = [
+        Sampling { temperature: 0.0, ignore_eos: true, ..base.clone() },
+        Sampling { min_tokens: 6, ..base.clone() },
+        Sampling { top_k: Some(20), top_p: Some(0.9), stop: vec!["ab".into()], ..base.clone() },
+        Sampling { max_tokens: 1, ..base },
     ];
+
     for name in MODELS {
-        let (gpu, cpu) = (model(name, Dtype::F32, GPU)?, model(name, Dtype::F32, Device::Cpu)?);
-        for sampling in &ways {
-            let (ours, theirs) = (sample(&gpu, sampling)?, sample(&cpu, sampling)?);
-            assert_eq!(ours.responses, theirs.responses, "{name}: {sampling:?}");
-            let mut tokens = ours.responses.iter().flatten();
+        let gpu = model(name, Dtype::F32, GPU)?;
+        let cpu = model(name, Dtype::F32, Device::Cpu)?;
+        for sampling in &settings {
+            let on_gpu = sample(&gpu, sampling)?;
+            let on_cpu = sample(&cpu, sampling)?;
+            assert_eq!(on_gpu.responses, on_cpu.responses, "{name}: {sampling:?}");
+            let mut tokens = on_gpu.responses.iter().flatten();
             assert!(!tokens.any(|token| PADDING_IDS.contains(token)), "{name}");
-            assert_eq!(ours.finished, theirs.finished, "{name}: {sampling:?}");
-            let pairs = ours.logp.iter().zip(&theirs.logp);
-            let off = pairs.map(|(a, b)| (a - b).abs()).fold(0.0, f32::max);
-            assert!(off < 1e-4, "{name}: {off}");
+            assert_eq!(on_gpu.finished, on_cpu.finished, "{name}: {sampling:?}");
+
+            let pairs = on_gpu.logp.iter().zip(&on_cpu.logp);
+            let error = pairs.map(|(a, b)| (a - b).abs()).fold(0.0, f32::max);
+            assert!(error < 1e-4, "{name}: {error}");
         }
     }
     Ok(())
 }
 
 #[test]
-fn decoding_on_tensor_cores_gives_the_log_probabilities_of_the_cpu() -> Outcome {
+fn tensor_core_decoding_matches_the_log_probabilities_of_the_cpu() -> Outcome {
     if !has_gpu() {
         return Ok(());
     }
+
     let sampling = Sampling { max_tokens: 20, temperature: 0.0, ignore_eos: true, ..Sampling::default() };
     let decode = |name, device| -> Result<Generated, Box<dyn std::error::Error>> {
         let model = model_with(name, Dtype::Bf16, on(device), &[("head_dim", 16)])?;
         Ok(sample(&model, &sampling)?)
     };
+
     let names = ["qwen3", "mistral-window"];
     let fast = names.map(|name| decode(name, GPU));
     rlhf_kernels::FastPath::TensorCoreAttention.disable();
+
     for (name, fast) in names.into_iter().zip(fast) {
-        let (fast, plain, cpu) = (fast?, decode(name, GPU)?, decode(name, Device::Cpu)?);
+        let fast = fast?;
+        let plain = decode(name, GPU)?;
+        let cpu = decode(name, Device::Cpu)?;
         // Tensor cores round the softmax's weights.
         assert_ne!(fast.logp, plain.logp, "{name}");
         for ours in [fast, plain] {
             // Rounding may change a token, and so all that follow it.
             let mut errors = vec![];
-            for (i, (own, theirs)) in ours.responses.iter().zip(&cpu.responses).enumerate() {
-                let same = own.iter().zip(theirs).take_while(|(a, b)| a == b).count();
-                let tokens = (i * sampling.max_tokens..).take(same);
+            for (i, (response, expected)) in ours.responses.iter().zip(&cpu.responses).enumerate() {
+                let common_len = response.iter().zip(expected).take_while(|(a, b)| a == b).count();
+                let tokens = (i * sampling.max_tokens..).take(common_len);
                 errors.extend(tokens.map(|at| (ours.logp[at] - cpu.logp[at]).abs()));
             }
             let mean = errors.iter().sum::<f32>() / errors.len() as f32;
@@ -609,33 +659,37 @@ fn decoding_on_tensor_cores_gives_the_log_probabilities_of_the_cpu() -> Outcome 
 }
 
 #[test]
-fn slow_fused_gated_delta_layers_are_as_near_to_the_cpu_as_unfused_ones() -> Outcome {
+fn slow_fused_gated_delta_is_about_as_accurate_as_unfused() -> Outcome {
     // With small sizes the pass recomputes its activations.
     if !has_gpus_with(&[("RLHF_TEST_SIZES", "small")]) {
         return Ok(());
     }
     assert_eq!(first(job::DeviceType::Cuda)?, GPU);
+
     let step = |dtype, device| step(&mut model("qwen3-5", dtype, device)?, &rows());
     // The reference is in f32: in bf16 the CPU would share its roundings with the unfused method.
-    let (cpu, fused) = (step(Dtype::F32, Device::Cpu)?, step(Dtype::Bf16, GPU)?);
+    let cpu = step(Dtype::F32, Device::Cpu)?;
+    let fused = step(Dtype::Bf16, GPU)?;
     FastPath::ChunkedDelta.disable();
     let unfused = step(Dtype::Bf16, GPU)?;
-    for (i, what) in ["scores", "gradient"].into_iter().enumerate() {
-        let [ours, plain] = [&fused, &unfused].map(|numbers| relative(&numbers[i], &cpu[i]));
-        assert!(ours < 3.0 * plain, "{what}: {ours} against {plain}");
+
+    for (i, quantity) in ["scores", "gradient"].into_iter().enumerate() {
+        let [fused_error, unfused_error] = [&fused, &unfused].map(|numbers| relative_error(&numbers[i], &cpu[i]));
+        assert!(fused_error < 3.0 * unfused_error, "{quantity}: {fused_error} against {unfused_error}");
     }
     assert!(!fused[1].equal(&unfused[1]), "the kernels round differently");
     Ok(())
 }
 
 #[test]
-fn slow_a_step_is_captured_once_for_all_iterations() -> Outcome {
+fn slow_cuda_graphs_are_reused_across_iterations() -> Outcome {
     if !has_gpu() {
         return Ok(());
     }
+
     let captured = || cuda::gpu(0).map(|gpu| gpu.captured_graphs());
     // One has sliding windows in some layers, one learned positions.
-    for (name, positions, most, last) in [
+    for (name, positions, max_graphs, final_tokens) in [
         // The last responses go on for more than a round.
         ("qwen2", "max_position_embeddings", 3, 260),
         // A prompt may be beyond the window or not.
@@ -644,8 +698,10 @@ fn slow_a_step_is_captured_once_for_all_iterations() -> Outcome {
     ] {
         let before = captured()?;
         let long = |device| model_with(name, Dtype::F32, on(device), &[(positions, 512)]);
-        let (mut gpu, cpu) = (long(GPU)?, long(Device::Cpu)?);
-        let mut all = vec![];
+        let mut gpu = long(GPU)?;
+        let cpu = long(Device::Cpu)?;
+
+        let mut earlier = vec![];
         for iteration in 0..4 {
             let sampling = Sampling {
                 max_tokens: 20,
@@ -654,38 +710,44 @@ fn slow_a_step_is_captured_once_for_all_iterations() -> Outcome {
                 ignore_eos: iteration == 0,
                 ..Sampling::default()
             };
-            let (ours, theirs) = (sample(&gpu, &sampling)?, sample(&cpu, &sampling)?);
-            assert_eq!(ours.responses, theirs.responses, "{name}: {iteration}");
-            assert!(!all.contains(&ours.responses), "{name}: {iteration}");
-            all.push(ours.responses);
+            let on_gpu = sample(&gpu, &sampling)?;
+            let on_cpu = sample(&cpu, &sampling)?;
+            assert_eq!(on_gpu.responses, on_cpu.responses, "{name}: {iteration}");
+            assert!(!earlier.contains(&on_gpu.responses), "{name}: {iteration}");
+            earlier.push(on_gpu.responses);
             let _numbers = step(&mut gpu, &rows())?;
             cpu.flat().shallow_clone().copy_(gpu.flat());
         }
+
         // One CUDA graph each for four, two and one responses.
-        let steps = captured()? - before;
-        assert!((1..=most).contains(&steps), "{name}: {steps}");
+        let graphs = captured()? - before;
+        assert!((1..=max_graphs).contains(&graphs), "{name}: {graphs}");
+
         // Weights at new addresses invalidate the captured graphs.
         gpu.place(Device::Cpu, true);
         gpu.place(GPU, true);
-        let long = Sampling { max_tokens: last, ignore_eos: true, ..Sampling::default() };
-        let (ours, theirs) = (sample(&gpu, &long)?, sample(&cpu, &long)?);
-        assert_eq!(ours.responses, theirs.responses, "{name}");
-        assert!(captured()? - before > steps, "{name}");
+        let long = Sampling { max_tokens: final_tokens, ignore_eos: true, ..Sampling::default() };
+        let on_gpu = sample(&gpu, &long)?;
+        let on_cpu = sample(&cpu, &long)?;
+        assert_eq!(on_gpu.responses, on_cpu.responses, "{name}");
+        assert!(captured()? - before > graphs, "{name}");
     }
     Ok(())
 }
 
 #[test]
-fn a_model_comes_back_from_the_host_as_it_went() -> Outcome {
+fn offload_and_reload_preserve_the_weights() -> Outcome {
     if !has_gpu() {
         return Ok(());
     }
+
     let mut model = model("qwen2", Dtype::F32, GPU)?;
     let before = model.score(&rows(), 1.0, false).logp;
     model.place(Device::Cpu, true);
     assert!(model.score(&rows(), 1.0, false).logp.allclose(&before, 1e-5, 1e-5, false));
     model.place(GPU, true);
     assert!(model.score(&rows(), 1.0, false).logp.equal(&before));
+
     // Unchanged weights are already in the host buffer, so nothing is copied.
     let _ = model.flat().shallow_clone().zero_();
     model.place(Device::Cpu, false);
@@ -695,17 +757,19 @@ fn a_model_comes_back_from_the_host_as_it_went() -> Outcome {
 }
 
 #[test]
-fn a_kv_cache_that_cannot_be_allocated_is_retried_smaller() -> Outcome {
+fn kv_cache_allocation_retries_with_a_smaller_size() -> Outcome {
     const MEMORY: usize = 64 << 20;
     if !has_gpus_with(&[("RLHF_GPU_MEMORY", &MEMORY.to_string())]) {
         return Ok(());
     }
+
     let long = |device| model_with("qwen2", Dtype::F32, on(device), &[("max_position_embeddings", 1 << 17)]);
     let gpu = long(GPU)?;
     // Every text contains the empty stop string, so responses end at `min_tokens`.
     let sampling = Sampling { max_tokens: 100_000, min_tokens: 4, stop: vec![String::new()], ..Sampling::default() };
     let responses = sample(&gpu, &sampling)?.responses;
     assert_eq!(responses, sample(&long(Device::Cpu)?, &sampling)?.responses);
+
     let per_token = 2 * gpu.config.layers * gpu.config.kv_heads * gpu.config.head_dim * size_of::<f32>();
     assert!(responses.len() * sampling.max_tokens * per_token > MEMORY);
     Ok(())

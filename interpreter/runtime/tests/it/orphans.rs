@@ -4,12 +4,13 @@ use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, Stdio};
 
 #[test]
-fn a_rank_that_waits_for_others_ends_when_nobody_listens_to_it() {
+fn blocked_rank_exits_when_its_launcher_is_gone() {
     let folder = tempfile::tempdir().expect("a temporary directory");
-    // Reading its job, it waits for a writer that never comes, as it could wait for another rank.
+    // The job is a FIFO without a writer, so the rank blocks, as it would while waiting for another rank.
     let job = folder.path().join("job.json");
-    let made = Command::new("mkfifo").arg(&job).status();
-    assert!(made.expect("mkfifo is part of every system").success());
+    let status = Command::new("mkfifo").arg(&job).status();
+    assert!(status.expect("mkfifo is part of every system").success());
+
     let mut rank = Command::new(env!("CARGO_BIN_EXE_rlhf-rank"))
         .arg("run")
         .arg(&job)
@@ -19,6 +20,7 @@ fn a_rank_that_waits_for_others_ends_when_nobody_listens_to_it() {
         .process_group(0)
         .spawn()
         .expect("the rank starts");
+
     drop(rank.stdin.take());
     assert_eq!(rank.wait().expect("it ends").signal(), Some(9));
 }

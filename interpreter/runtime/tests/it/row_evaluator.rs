@@ -55,7 +55,8 @@ impl Random {
         let part = |c: char| match GRAMMAR.iter().find(|(symbol, ..)| *symbol == c) {
             Some((_, leaves, _)) if depth == 0 => self.pick(leaves).to_string(),
             Some((.., forms)) => {
-                let (form, depth) = (self.pick(forms), self.pick(&[0, depth - 1, depth - 1]));
+                let form = self.pick(forms);
+                let depth = self.pick(&[0, depth - 1, depth - 1]);
                 self.expand(form, depth)
             }
             None => c.to_string(),
@@ -127,38 +128,44 @@ fn loaded(graph: &Graph, folder: &std::path::Path) -> Env {
 }
 
 #[test]
-fn every_expression_over_a_row_has_the_value_and_the_filter_that_a_rank_computes() {
+fn row_evaluator_matches_the_ranks_on_random_programs() {
     let folder = tempfile::tempdir().expect("a temporary directory");
-    let (path, mut compared) = (folder.path().join("rows.jsonl"), 0);
+    let path = folder.path().join("rows.jsonl");
+    let mut compared = 0;
     for seed in 0..PROGRAMS {
         let mut random = Random { seed, draws: 0 };
         std::fs::write(&path, String::from_iter((0..ROWS).map(|_| random.row()))).expect("a small file");
         let text = random.program();
         let compiled = compile(&Request { name: "p.rlhf", text: &text, overrides: &[], load: &|_| None });
         let graph = compiled.graph.unwrap_or_else(|| panic!("{text}\n{:#?}", compiled.diagnostics));
+
         let rows = rlhf_data::read(&graph.data[0], &path, Extent::All).expect("JSON lines").rows;
-        let (env, compiler) = (loaded(&graph, folder.path()), RowCompiler::new(&graph));
-        let of_rank = |e| eval(&graph, e, &env).and_then(|value| value.scalars());
+        let env = loaded(&graph, folder.path());
+        let compiler = RowCompiler::new(&graph);
+        let eval_on_rank = |id| eval(&graph, id, &env).and_then(|value| value.scalars());
         let (.., filter) = graph.loads(Scope::Step).next().expect("one dataset");
-        let kept = of_rank(filter.expect("a `where`")).expect("it reads columns alone");
-        for e in (0..graph.exprs.len() as u32).map(ExprRef) {
-            let (expr, shown) = (compiler.compile(e), formula(&graph, e));
+        let kept = eval_on_rank(filter.expect("a `where`")).expect("it reads columns alone");
+
+        for id in (0..graph.exprs.len() as u32).map(ExprRef) {
+            let expr = compiler.compile(id);
+            let shown = formula(&graph, id);
             // Without the rollout the rank evaluates all that a row determines.
-            let Ok(expected) = of_rank(e) else {
-                let unknown = expr.unknown().map(|e| &graph.expr(e).op);
+            let Ok(expected) = eval_on_rank(id) else {
+                let unknown = expr.unknown().map(|id| &graph.expr(id).op);
                 assert!(matches!(unknown, Some(Op::Value(_) | Op::Reduce { .. })), "{shown}");
                 continue;
             };
-            if matches!(graph.expr(e).op, Op::Reduce { .. }) {
-                assert_eq!(expr.unknown(), Some(e), "{shown}");
+            if matches!(graph.expr(id).op, Op::Reduce { .. }) {
+                assert_eq!(expr.unknown(), Some(id), "{shown}");
                 continue;
             }
+
             for ((row, expected), kept) in rows.iter().zip(expected.iter().cycle()).zip(&kept) {
-                let found = expr.eval(row);
-                let is_right = found.value.as_ref().is_some_and(|value| agree(value, expected));
-                assert!(is_right, "seed {seed}: {shown} is {expected:?}, not {found:?}, in {row:?}");
+                let actual = expr.eval(row);
+                let is_right = actual.value.as_ref().is_some_and(|value| agree(value, expected));
+                assert!(is_right, "seed {seed}: {shown} is {expected:?}, not {actual:?}, in {row:?}");
                 let is_dropped = expr.data().is_some() && *kept == Scalar::Bool(false);
-                assert_eq!(found.is_filtered_out, is_dropped, "seed {seed}: {shown} in {row:?}");
+                assert_eq!(actual.is_filtered_out, is_dropped, "seed {seed}: {shown} in {row:?}");
                 compared += 1;
             }
         }

@@ -62,36 +62,40 @@ fn rows() -> TokenBatch {
 /// Two updates of a loss over log-probabilities and entropies, and the log-probabilities after them.
 fn step(model: &mut Model) -> Step {
     let groups = model.groups.clone();
-    let numbers = |t: &Tensor| {
+    let numbers = |tensor: &Tensor| {
         // Context-parallel ranks have the same outputs.
-        let all = t.to_kind(Kind::Double) / groups.layout.cp as f64;
-        groups.sum_over_rows(&all);
-        Vec::<f64>::try_from(&all).expect("numbers")
+        let summed = tensor.to_kind(Kind::Double) / groups.layout.cp as f64;
+        groups.sum_over_rows(&summed);
+        Vec::<f64>::try_from(&summed).expect("numbers")
     };
+
     let mut optimizer = AdamW::new(model, (0.9, 0.99), 1e-8, 0.01);
-    let all = rows();
-    // The first share of the batch has everything; the others take part without rows.
-    let counts = match groups.batch.group_rank() {
+    let batch = rows();
+    // Only the first data-parallel rank's rows count; the others take part with a weight of 0.
+    let weight = match groups.batch.group_rank() {
         0 => 1.0,
         _ => 0.0,
     };
+
     let mut norms = [0.0; 2];
-    let mut first = None;
+    let mut first_outputs = None;
     for norm in &mut norms {
-        let live = LivePass::forward(model, &all, 0.7, true);
-        let (logp, entropy) = (live.logp() * counts, live.entropy().expect("asked for") * counts);
-        first.get_or_insert((numbers(&logp), numbers(&entropy)));
+        let live = LivePass::forward(model, &batch, 0.7, true);
+        let logp = live.logp() * weight;
+        let entropy = live.entropy().expect("asked for") * weight;
+        first_outputs.get_or_insert((numbers(&logp), numbers(&entropy)));
         let grad = Tensor::linspace(-1.0, 1.0, logp.numel() as i64, (Kind::Double, logp.device()));
-        live.backward(model, &(&grad * counts), Some(&(grad.square() * counts)));
+        live.backward(model, &(&grad * weight), Some(&(grad.square() * weight)));
         *norm = optimizer.step(model, 1e-3, Some(1.0));
     }
-    let (logp, entropy) = first.expect("a step");
-    let after = model.score(&all, 1.0, false).logp * counts;
+
+    let (logp, entropy) = first_outputs.expect("a step");
+    let after = model.score(&batch, 1.0, false).logp * weight;
     Step { logp, entropy, norms, after: numbers(&after) }
 }
 
 /// Loads a model in this layout, one shard per rank, and returns each rank's result.
-fn on_ranks<T: Send + 'static>(name: &'static str, dtype: Dtype, layout: Layout, each: fn(&mut Model) -> T) -> Vec<T> {
+fn on_ranks<T: Send + 'static>(name: &'static str, dtype: Dtype, layout: Layout, work: fn(&mut Model) -> T) -> Vec<T> {
     let meet = meeting_point();
     let mesh = Mesh { first: 0, layout };
     let ranks = layout.ranks();
@@ -102,22 +106,23 @@ fn on_ranks<T: Send + 'static>(name: &'static str, dtype: Dtype, layout: Layout,
             assert_eq!(world.size(), ranks);
             let part = ModelPart::of(&world, &mesh, Device::Cpu).expect("groups").expect("a rank of the mesh");
             let mut model = Model::load_part(&folder(name), dtype, &part).expect("a model");
-            each(&mut model)
+            work(&mut model)
         }
     };
+
     let threads: Vec<_> = (0..ranks).map(|rank| std::thread::spawn(run(rank, meet.clone()))).collect();
     threads.into_iter().map(|t| t.join().expect("a rank")).collect()
 }
 
-fn close(a: &[f64], b: &[f64], what: &str) {
-    assert_eq!(a.len(), b.len(), "{what}");
+fn assert_close(a: &[f64], b: &[f64], label: &str) {
+    assert_eq!(a.len(), b.len(), "{label}");
     for (a, b) in a.iter().zip(b) {
-        assert!((a - b).abs() <= 1e-10 * (1.0 + b.abs()), "{what}: {a} {b}");
+        assert!((a - b).abs() <= 1e-10 * (1.0 + b.abs()), "{label}: {a} {b}");
     }
 }
 
 #[test]
-fn slow_every_sharding_of_every_family_gives_the_numbers_of_the_whole_model() {
+fn slow_sharded_training_matches_the_whole_model_in_every_family() {
     let plain = Layout::default();
     let layout_of = |dp, tp, pp| Layout { dp, tp, pp, ..plain };
     let layouts = [
@@ -132,7 +137,8 @@ fn slow_every_sharding_of_every_family_gives_the_numbers_of_the_whole_model() {
         Layout { zero: 2, ..layout_of(2, 1, 2) },
         Layout { cp: 3, ..layout_of(3, 1, 1) },
     ];
-    let mut wrong = HashMap::new();
+
+    let mut mismatches = HashMap::new();
     for name in FAMILIES {
         let mut model = Model::load(&folder(name), Dtype::F64).expect("a model");
         let whole = step(&mut model);
@@ -142,26 +148,27 @@ fn slow_every_sharding_of_every_family_gives_the_numbers_of_the_whole_model() {
             .filter(|layout| layout.tp == 1 || name != "olmo3")
             .filter(|layout| layout.cp == 1 || !name.starts_with("qwen3-5"))
         {
-            let found = std::panic::catch_unwind(|| {
-                for (rank, found) in on_ranks(name, Dtype::F64, layout, step).iter().enumerate() {
-                    close(&found.logp, &whole.logp, &format!("logp on rank {rank}"));
-                    close(&found.entropy, &whole.entropy, &format!("entropy on rank {rank}"));
-                    close(&found.norms, &whole.norms, &format!("norms on rank {rank}"));
-                    close(&found.after, &whole.after, &format!("after on rank {rank}"));
+            let outcome = std::panic::catch_unwind(|| {
+                for (rank, sharded) in on_ranks(name, Dtype::F64, layout, step).iter().enumerate() {
+                    assert_close(&sharded.logp, &whole.logp, &format!("logp on rank {rank}"));
+                    assert_close(&sharded.entropy, &whole.entropy, &format!("entropy on rank {rank}"));
+                    assert_close(&sharded.norms, &whole.norms, &format!("norms on rank {rank}"));
+                    assert_close(&sharded.after, &whole.after, &format!("after on rank {rank}"));
                 }
             });
-            if let Err(why) = found {
-                let text = why.downcast_ref::<String>().cloned().unwrap_or_default();
-                wrong.insert((name, format!("{layout:?}")), text);
+            if let Err(panic) = outcome {
+                let text = panic.downcast_ref::<String>().cloned().unwrap_or_default();
+                mismatches.insert((name, format!("{layout:?}")), text);
             }
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
+
+    assert!(mismatches.is_empty(), "{mismatches:#?}");
 }
 
 /// Shared experts, biases, a dense first layer and gated DeltaNet, each with one and with two replicas of an expert.
 #[test]
-fn experts_that_replicas_divide_give_the_numbers_of_the_whole_model() {
+fn expert_parallel_training_matches_the_whole_model() {
     for (name, layouts) in [
         ("mixtral", ["d2e2", "d4e2z3"]),
         ("gpt-oss", ["d2t2e4z3sprc", "d4e2z1"]),
@@ -170,18 +177,18 @@ fn experts_that_replicas_divide_give_the_numbers_of_the_whole_model() {
     ] {
         let whole = step(&mut Model::load(&folder(name), Dtype::F64).expect("a model"));
         for layout in layouts {
-            let what = format!("{name} {layout}");
-            for found in on_ranks(name, Dtype::F64, layout.parse().expect("a layout"), step) {
-                close(&found.logp, &whole.logp, &what);
-                close(&found.norms, &whole.norms, &what);
-                close(&found.after, &whole.after, &what);
+            let label = format!("{name} {layout}");
+            for sharded in on_ranks(name, Dtype::F64, layout.parse().expect("a layout"), step) {
+                assert_close(&sharded.logp, &whole.logp, &label);
+                assert_close(&sharded.norms, &whole.norms, &label);
+                assert_close(&sharded.after, &whole.after, &label);
             }
         }
     }
 }
 
 #[test]
-fn a_rank_holds_the_parameters_that_the_planner_counts() {
+fn shard_size_matches_the_planner() {
     let config = Config::load(&folder("glm4-moe")).expect("a configuration");
     let layout: Layout = "d4e4".parse().expect("a layout");
     let shape = ModelShape::of(&config).expect("a shape");
@@ -194,27 +201,29 @@ fn a_rank_holds_the_parameters_that_the_planner_counts() {
 /// Outputs and gradient norms of passes with 1, 2 and 50 packed tokens, so that some ranks have no token or predict none.
 fn short_and_long_passes(model: &mut Model) -> Vec<f64> {
     let mut optimizer = AdamW::new(model, (0.9, 0.99), 1e-8, 0.0);
-    let mut found = vec![];
+    let mut outputs = vec![];
     for (prompt, responses) in [(1, [1, 0]), (2, [1, 1]), (9, [30, 13])] {
         let rows = TokenBatch {
             group: 2,
             responses: responses.map(|len| (0..len).map(|i| i + len % 7).collect()).into(),
             ..TokenBatch::unanswered(vec![(1..=prompt).collect()])
         };
+
         let live = LivePass::forward(model, &rows, 1.0, false);
-        let (logp, states) = (live.logp(), live.states(model).expect("the last stage"));
+        let logp = live.logp();
+        let states = live.states(model).expect("the last stage");
         for output in [&logp, &states] {
-            found.extend(Vec::<f64>::try_from(output.view(-1)).expect("numbers"));
+            outputs.extend(Vec::<f64>::try_from(output.view(-1)).expect("numbers"));
         }
         live.with_state_gradient(Some(states.sin())).backward(model, &logp.cos(), None);
-        found.push(optimizer.step(model, 1e-3, None));
+        outputs.push(optimizer.step(model, 1e-3, None));
     }
-    found
+    outputs
 }
 
 /// In f32 a CPU has a kernel for attention, and in f64 libtorch's operators.
 #[test]
-fn context_parallel_ranks_give_the_numbers_of_one_for_passes_of_any_length() {
+fn context_parallel_training_matches_one_rank_at_any_length() {
     for (name, layout, dtype, tolerance) in [
         ("gemma2", "d4c4", Dtype::F32, 1e-3),
         ("gpt-oss", "d3c3z3rc", Dtype::F32, 1e-3),
@@ -223,9 +232,9 @@ fn context_parallel_ranks_give_the_numbers_of_one_for_passes_of_any_length() {
         let mut model = Model::load(&folder(name), dtype).expect("a model");
         let whole = short_and_long_passes(&mut model);
         let layout = layout.parse().expect("a layout");
-        for found in on_ranks(name, dtype, layout, short_and_long_passes) {
-            assert_eq!(found.len(), whole.len());
-            for (a, b) in found.iter().zip(&whole) {
+        for sharded in on_ranks(name, dtype, layout, short_and_long_passes) {
+            assert_eq!(sharded.len(), whole.len());
+            for (a, b) in sharded.iter().zip(&whole) {
                 assert!((a - b).abs() <= tolerance * (1.0 + b.abs()), "{name}: {a} {b}");
             }
         }

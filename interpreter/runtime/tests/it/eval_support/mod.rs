@@ -23,9 +23,10 @@ fn lengths(data: &Json, depth: usize) -> Option<usize> {
             _ => items.iter().for_each(|i| collect(i, depth - 1, out)),
         }
     }
-    let mut all = vec![];
-    collect(data, depth, &mut all);
-    all.iter().all(|n| *n == all[0]).then_some(all[0])
+
+    let mut at_depth = vec![];
+    collect(data, depth, &mut at_depth);
+    at_depth.iter().all(|n| *n == at_depth[0]).then_some(at_depth[0])
 }
 
 impl Program {
@@ -39,11 +40,13 @@ impl Program {
                 elem: Elem::Float,
             })
             .collect();
+
         let uses: Vec<String> = uses.iter().map(|u| u.as_ref().to_string()).collect();
         let compiled = match compile_expression(program, &uses, &typed, &|_| None) {
             Ok(compiled) => compiled,
             Err((_, diagnostics)) => panic!("{program}: {diagnostics:?}"),
         };
+
         let inputs = given.iter().enumerate();
         Program {
             names: given.iter().map(|(name, _, _)| name.clone()).collect(),
@@ -64,17 +67,18 @@ impl Program {
 
     /// The gradient of the program's scalar value with respect to an input.
     pub fn gradient(&self, by: &str) -> Json {
-        let place = self.names.iter().position(|n| n == by);
-        let place = place.unwrap_or_else(|| panic!("no input {by}"));
-        let request = EvalRequest { grad: vec![ValueId(place as u32)], ..self.request.clone() };
+        let index = self.names.iter().position(|n| n == by);
+        let index = index.unwrap_or_else(|| panic!("no input {by}"));
+        let request = EvalRequest { grad: vec![ValueId(index as u32)], ..self.request.clone() };
         run(&request).expect("it evaluates")["grad"].clone()
     }
 
-    /// The value of a schedule in iteration `at` of a run of `of`.
-    pub fn in_iteration(&self, at: usize, of: usize) -> f64 {
+    /// The value of a schedule in iteration `iteration` of a run of `iterations`.
+    pub fn in_iteration(&self, iteration: usize, iterations: usize) -> f64 {
         let graph = &self.request.graph;
         let mut env = read(graph, &self.request.inputs).expect("no inputs");
-        (env.iteration, env.iterations) = (at as f64, of as f64);
+        env.iteration = iteration as f64;
+        env.iterations = iterations as f64;
         let value = rlhf_runtime::expr::eval(graph, self.request.root, &env);
         value.expect("it evaluates").numbers().expect("one number")[0]
     }
@@ -89,12 +93,13 @@ pub fn flat(json: &Json) -> Vec<f64> {
     }
 }
 
-/// Equal within `tolerance` of the largest number of the list.
-pub fn assert_close(what: &str, ours: &Json, theirs: &Json, tolerance: f64) {
-    let (a, b) = (flat(ours), flat(theirs));
-    assert_eq!(a.len(), b.len(), "{what}: {ours} against {theirs}");
+/// Asserts equality within `tolerance` of the largest number of the list.
+pub fn assert_close(label: &str, ours: &Json, theirs: &Json, tolerance: f64) {
+    let a = flat(ours);
+    let b = flat(theirs);
+    assert_eq!(a.len(), b.len(), "{label}: {ours} against {theirs}");
     let largest = b.iter().fold(0.0f64, |m, x| m.max(x.abs()));
     for (a, b) in a.iter().zip(&b) {
-        assert!((a - b).abs() <= tolerance * largest, "{what}: {ours} against {theirs}");
+        assert!((a - b).abs() <= tolerance * largest, "{label}: {ours} against {theirs}");
     }
 }

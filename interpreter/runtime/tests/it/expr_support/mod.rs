@@ -93,17 +93,17 @@ impl Build {
     }
 
     fn union(&self, args: &[ExprRef]) -> Vec<AxisId> {
-        let mut all: Vec<AxisId> = vec![];
-        for e in args {
-            for axis in self.axes(*e) {
-                if !all.contains(&axis) {
-                    all.push(axis);
+        let mut axes: Vec<AxisId> = vec![];
+        for arg in args {
+            for axis in self.axes(*arg) {
+                if !axes.contains(&axis) {
+                    axes.push(axis);
                 }
             }
         }
         // The axes of these tests are numbered from the outermost in.
-        all.sort();
-        all
+        axes.sort();
+        axes
     }
 
     pub fn num(&mut self, x: f64) -> ExprRef {
@@ -129,10 +129,10 @@ impl Build {
         self.push(Op::Binary(op), &[a, b], elem, &axes)
     }
 
-    pub fn select(&mut self, c: ExprRef, a: ExprRef, b: ExprRef) -> ExprRef {
-        let axes = self.union(&[c, a, b]);
-        let elem = self.graph.expr(a).ty.elem;
-        self.push(Op::Select, &[c, a, b], elem, &axes)
+    pub fn select(&mut self, condition: ExprRef, if_true: ExprRef, if_false: ExprRef) -> ExprRef {
+        let axes = self.union(&[condition, if_true, if_false]);
+        let elem = self.graph.expr(if_true).ty.elem;
+        self.push(Op::Select, &[condition, if_true, if_false], elem, &axes)
     }
 
     pub fn clamp(&mut self, x: ExprRef, lo: ExprRef, hi: ExprRef) -> ExprRef {
@@ -155,12 +155,13 @@ impl Build {
         self.push(op, &[x], elem, &axes)
     }
 
-    /// An operation along a sequence that keeps the axes of its operands together.
+    /// An operation along a sequence whose result has the union of its operands' axes.
     pub fn along(&mut self, op: Op, args: &[ExprRef]) -> ExprRef {
         let axes = self.union(args);
         self.push(op, args, Elem::Float, &axes)
     }
 
+    /// An operation that removes `axis` from its operand.
     pub fn without(&mut self, op: Op, x: ExprRef, axis: AxisId) -> ExprRef {
         let mut axes = self.axes(x);
         axes.retain(|a| *a != axis);

@@ -9,18 +9,21 @@ fn flat(x: &tch::Tensor) -> Result<Vec<f32>, tch::TchError> {
 }
 
 #[test]
-fn frequencies_of_20000_samples_match_the_softmax() -> Outcome {
+fn sampled_frequencies_match_the_softmax() -> Outcome {
     let model = load("llama-tied-gqa", Dtype::F32)?;
     let prompt = [5, 9, 31];
     let sampling = Sampling { temperature: 0.8, max_tokens: 1, ..Sampling::default() };
     let draws = 20_000;
     let generated = run(&model, &prompts(&[&prompt]), draws, &sampling)?;
+
     let logits = model.forward_logits(&prompt).get(2) / 0.8;
     let expected = flat(&logits.softmax(-1, Kind::Float))?;
     let mut counts = vec![0f64; expected.len()];
     generated.responses.iter().for_each(|r| counts[r[0] as usize] += 1.0);
+
     for (token, (count, &p)) in counts.iter().zip(&expected).enumerate() {
-        let (n, p) = (draws as f64, f64::from(p));
+        let n = draws as f64;
+        let p = f64::from(p);
         let bound = 5.0 * (n * p * (1.0 - p)).sqrt() + 1.0;
         assert!((count - n * p).abs() < bound, "token {token}: {count}, expected {}", n * p);
     }
@@ -39,7 +42,7 @@ fn sampled_and_scored(model: &Model, scorer: &Model) -> Result<(Vec<f32>, Vec<f3
 }
 
 #[test]
-fn sampled_log_probabilities_equal_the_models_score() -> Outcome {
+fn sampled_log_probabilities_match_scoring() -> Outcome {
     for name in FIXTURES.into_iter().chain(FAMILIES.iter().copied()) {
         let model = load(name, Dtype::F32)?;
         let (sampled, scored) = sampled_and_scored(&model, &model)?;
@@ -58,6 +61,7 @@ fn bf16_decoding_is_exact_unless_the_cpu_rounds_activations_to_bf16() -> Outcome
     let rounds_activations = is_x86_feature_detected!("avx512bf16");
     #[cfg(not(target_arch = "x86_64"))]
     let rounds_activations = false;
+
     for name in FIXTURES {
         let half = load(name, Dtype::Bf16)?;
         let rounded = load(name, Dtype::F32)?;
@@ -74,20 +78,22 @@ fn bf16_decoding_is_exact_unless_the_cpu_rounds_activations_to_bf16() -> Outcome
 }
 
 #[test]
-fn a_response_depends_on_neither_the_batch_nor_its_bounds() -> Outcome {
+fn sampling_is_invariant_to_batch_composition_and_size() -> Outcome {
     let model = load("llama-untied-biases", Dtype::F32)?;
     let prompts: Vec<Arc<[u32]>> =
         (0..13u32).map(|i| (0..1 + i * 5 % 23).map(|t| (i * 7 + t * 3) % 48).collect()).collect();
     let sampling = Sampling { max_tokens: 30, ..Sampling::default() };
     let group = 3;
-    let all = run(&model, &prompts, group, &sampling)?;
-    assert!(all.responses.iter().any(|r| r.len() < 30), "some responses end early");
+
+    let full_batch = run(&model, &prompts, group, &sampling)?;
+    assert!(full_batch.responses.iter().any(|response| response.len() < 30), "some responses end early");
     let offsets: Vec<usize> = std::iter::once(0)
-        .chain(all.responses.iter().scan(0, |at, r| {
-            *at += r.len();
-            Some(*at)
+        .chain(full_batch.responses.iter().scan(0, |end, response| {
+            *end += response.len();
+            Some(*end)
         }))
         .collect();
+
     for (first, count, max_rows) in [(0, 13, 1), (0, 13, 10), (4, 1, 64), (7, 5, 64), (2, 9, 7)] {
         let rows: Vec<u64> = (first as u64..(first + count) as u64).collect();
         let request = GenerationRequest {
@@ -103,23 +109,25 @@ fn a_response_depends_on_neither_the_batch_nor_its_bounds() -> Outcome {
             routing: None,
         };
         let part = ask(&model, &request, &[])?;
+
         let range = first * group..(first + count) * group;
-        assert_eq!(part.responses, all.responses[range.clone()]);
-        assert_eq!(part.finished, all.finished[range.clone()]);
-        let logp = &all.logp[offsets[range.start]..offsets[range.end]];
+        assert_eq!(part.responses, full_batch.responses[range.clone()]);
+        assert_eq!(part.finished, full_batch.finished[range.clone()]);
+        let logp = &full_batch.logp[offsets[range.start]..offsets[range.end]];
         assert!(part.logp.iter().zip(logp).all(|(a, b)| a.to_bits() == b.to_bits()));
     }
     Ok(())
 }
 
 #[test]
-fn long_prompts_give_the_same_samples_whatever_is_computed_beside_them() -> Outcome {
+fn sampling_is_invariant_to_prefill_chunking() -> Outcome {
     let model = load("mistral", Dtype::F32)?;
     // Together more than one prefill chunk, with the boundary inside a prompt.
     let prompts: Vec<Arc<[u32]>> =
         (0..24u32).map(|i| (0..25 + i % 9).map(|t| (i * 5 + t * t) % 48).collect()).collect();
     let sampling = Sampling { max_tokens: 6, ..Sampling::default() };
-    let all = run(&model, &prompts, 2, &sampling)?;
+    let full_batch = run(&model, &prompts, 2, &sampling)?;
+
     for row in [0, 17, 18, 23] {
         let request = GenerationRequest {
             first_samples: &[],
@@ -133,13 +141,13 @@ fn long_prompts_give_the_same_samples_whatever_is_computed_beside_them() -> Outc
             cache: CacheSize::UNLIMITED,
             routing: None,
         };
-        assert_eq!(ask(&model, &request, &[])?.responses, all.responses[2 * row..2 * row + 2]);
+        assert_eq!(ask(&model, &request, &[])?.responses, full_batch.responses[2 * row..2 * row + 2]);
     }
     Ok(())
 }
 
 #[test]
-fn the_same_key_draws_the_same_and_every_part_of_it_matters() -> Outcome {
+fn sampling_is_reproducible_and_depends_on_every_part_of_the_key() -> Outcome {
     let model = load("llama-tied-gqa", Dtype::F32)?;
     let prompts = prompts(&[&[5, 9, 31]]);
     let sampling = Sampling { max_tokens: 24, ignore_eos: true, ..Sampling::default() };
@@ -158,9 +166,11 @@ fn the_same_key_draws_the_same_and_every_part_of_it_matters() -> Outcome {
         };
         ask(&model, &request, &[])
     };
+
     let base = draw(3, KEY)?;
     assert_eq!(draw(3, KEY)?, base);
     assert_ne!(base.responses[0], base.responses[1], "samples of a group differ");
+
     let others = [
         draw(4, KEY)?,
         draw(3, SampleKey { seed: 12, ..KEY })?,
@@ -174,18 +184,19 @@ fn the_same_key_draws_the_same_and_every_part_of_it_matters() -> Outcome {
 }
 
 #[test]
-fn top_k_and_top_p_keep_to_their_tokens() -> Outcome {
+fn top_k_and_top_p_sample_only_the_likeliest_tokens() -> Outcome {
     let model = load("llama-tied-gqa", Dtype::F32)?;
     let prompt = [5, 9, 31];
-    let p = flat(&model.forward_logits(&prompt).get(2).softmax(-1, Kind::Float))?;
-    let mut order: Vec<usize> = (0..p.len()).collect();
-    order.sort_by(|&a, &b| p[b].total_cmp(&p[a]));
+    let probabilities = flat(&model.forward_logits(&prompt).get(2).softmax(-1, Kind::Float))?;
+    let mut order: Vec<usize> = (0..probabilities.len()).collect();
+    order.sort_by(|&a, &b| probabilities[b].total_cmp(&probabilities[a]));
     let mut sum = 0.0;
-    let nucleus = order.iter().position(|&t| {
-        sum += p[t];
+    let nucleus = order.iter().position(|&token| {
+        sum += probabilities[token];
         sum >= 0.6
     });
     let nucleus = nucleus.ok_or("no nucleus")? + 1;
+
     let plain = Sampling { max_tokens: 1, ..Sampling::default() };
     let cases = [(Sampling { top_k: Some(4), ..plain.clone() }, 4), (Sampling { top_p: Some(0.6), ..plain }, nucleus)];
     for (sampling, kept) in cases {

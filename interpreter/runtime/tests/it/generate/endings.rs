@@ -7,9 +7,10 @@ fn plain() -> Sampling {
 }
 
 #[test]
-fn an_end_of_sequence_token_ends_a_response_and_belongs_to_it() -> Outcome {
+fn eos_ends_a_response_and_is_included_in_it() -> Outcome {
     let model = load("qwen2", Dtype::F32)?;
     let generated = run(&model, &prompts(&[&[5, 9], &[7]]), 20, &plain())?;
+
     let mut ended = 0;
     for (response, finished) in generated.responses.iter().zip(&generated.finished) {
         assert_eq!(*finished, response.last() == Some(&2));
@@ -18,6 +19,7 @@ fn an_end_of_sequence_token_ends_a_response_and_belongs_to_it() -> Outcome {
         ended += usize::from(*finished);
     }
     assert!(ended > 0, "some response ends early");
+
     let tokens: usize = generated.responses.iter().map(Vec::len).sum();
     assert_eq!(generated.logp.len(), tokens);
     assert!(generated.complete);
@@ -25,7 +27,7 @@ fn an_end_of_sequence_token_ends_a_response_and_belongs_to_it() -> Outcome {
 }
 
 #[test]
-fn min_tokens_puts_the_end_off() -> Outcome {
+fn min_tokens_delays_eos_and_stop_strings() -> Outcome {
     let model = load("qwen2", Dtype::F32)?;
     let sampling = Sampling { min_tokens: 25, stop: vec!["a".into()], ..plain() };
     let generated = run(&model, &prompts(&[&[5, 9], &[7]]), 20, &sampling)?;
@@ -37,10 +39,11 @@ fn min_tokens_puts_the_end_off() -> Outcome {
 }
 
 #[test]
-fn rows_of_the_head_without_a_token_are_never_drawn() -> Outcome {
+fn padding_ids_are_never_sampled() -> Outcome {
     let model = load("qwen2", Dtype::F32)?;
     let prompts = prompts(&[&[5, 9], &[7]]);
     let padding: Vec<u32> = (1..48).filter(|id| id % 3 != 2).collect();
+
     for (temperature, top_p, min_tokens) in [(1.0, None, 0), (3.0, Some(0.9), 5), (0.0, None, 3)] {
         let sampling = Sampling { temperature, top_p, min_tokens, ..plain() };
         let request = GenerationRequest {
@@ -74,14 +77,16 @@ fn ignore_eos_forces_the_length() -> Outcome {
 }
 
 #[test]
-fn a_stop_string_ends_a_response_with_the_token_that_completes_it() -> Outcome {
+fn stop_string_ends_a_response_at_the_token_that_completes_it() -> Outcome {
     let model = load("llama-tied-gqa", Dtype::F32)?;
-    let free = Sampling { ignore_eos: true, ..plain() };
-    let unstopped = run(&model, &prompts(&[&[5, 9], &[7]]), 8, &free)?;
+    let without_stop = Sampling { ignore_eos: true, ..plain() };
+    let unstopped = run(&model, &prompts(&[&[5, 9], &[7]]), 8, &without_stop)?;
+
     // Two letters in a row that some response has.
     let stop = letters(&unstopped.responses[3][6..8]);
-    let sampling = Sampling { stop: vec!["never".into(), stop.clone()], ..free };
+    let sampling = Sampling { stop: vec!["never".into(), stop.clone()], ..without_stop };
     let stopped = run(&model, &prompts(&[&[5, 9], &[7]]), 8, &sampling)?;
+
     for (i, response) in stopped.responses.iter().enumerate() {
         let text = letters(&unstopped.responses[i]);
         let expected = text.find(&stop).map_or(text.len(), |at| at + stop.len());
@@ -93,7 +98,7 @@ fn a_stop_string_ends_a_response_with_the_token_that_completes_it() -> Outcome {
 }
 
 #[test]
-fn a_poll_that_says_no_ends_the_call_with_what_there_is() -> Outcome {
+fn generate_returns_partial_responses_when_cancelled() -> Outcome {
     let model = load("llama-tied-gqa", Dtype::F32)?;
     let prompts = prompts(&[&[5, 9], &[7], &[1, 2, 3]]);
     let sampling = Sampling { ignore_eos: true, ..plain() };
@@ -109,44 +114,47 @@ fn a_poll_that_says_no_ends_the_call_with_what_there_is() -> Outcome {
         cache: CacheSize::UNLIMITED,
         routing: None,
     };
-    let ending = TokenizerInfo { eos: &[2], padding_ids: &[], decode: &letters };
-    let mut seen = Vec::new();
-    let generated = generate(&model, ending, &request, &mut |now| {
-        seen.push(now);
-        now.tokens < 90
+    let tokenizer = TokenizerInfo { eos: &[2], padding_ids: &[], decode: &letters };
+
+    let mut polls = Vec::new();
+    let generated = generate(&model, tokenizer, &request, &mut |progress| {
+        polls.push(progress);
+        progress.tokens < 90
     })?;
+
     assert!(!generated.complete);
     let lengths: Vec<usize> = generated.responses.iter().map(Vec::len).collect();
     assert_eq!(lengths, [40, 40, 5, 5, 0, 0]);
-    let last = seen.last().map(|now| (now.rows, now.done, now.tokens));
+    let last = polls.last().map(|progress| (progress.rows, progress.done, progress.tokens));
     assert_eq!(last, Some((6, 2, 90)));
     Ok(())
 }
 
 #[test]
-fn requests_without_a_meaning_are_refused_in_words() -> Outcome {
+fn generate_rejects_invalid_requests() -> Outcome {
     let model = load("llama-tied-gqa", Dtype::F32)?;
-    let refused = |ids: &[&[u32]], group: usize, sampling: Sampling| {
+    let error_of = |ids: &[&[u32]], group: usize, sampling: Sampling| {
         let result = run(&model, &prompts(ids), group, &sampling);
         result.err().map(|fault| fault.to_string()).unwrap_or_default()
     };
-    let with = |change: fn(&mut Sampling)| {
+    let modified = |change: fn(&mut Sampling)| {
         let mut sampling = plain();
         change(&mut sampling);
         sampling
     };
+
     let long = vec![1; 230];
     let cases = [
-        (refused(&[&[5], &[]], 1, plain()), "the prompt of row 1 is empty"),
-        (refused(&[&[5]], 0, plain()), "a group of 0 responses"),
-        (refused(&[&[48]], 1, plain()), "the prompt of row 0 has token 48; the model has 48"),
+        (error_of(&[&[5], &[]], 1, plain()), "the prompt of row 1 is empty"),
+        (error_of(&[&[5]], 0, plain()), "a group of 0 responses"),
+        (error_of(&[&[48]], 1, plain()), "the prompt of row 0 has token 48; the model has 48"),
         (
-            refused(&[&long], 1, plain()),
+            error_of(&[&long], 1, plain()),
             "the prompt of row 0 has 230 tokens and its response up to 40: more than the model's 256 positions",
         ),
-        (refused(&[&[5]], 1, with(|s| s.temperature = f64::NAN)), "temperature NaN is outside `0..`"),
-        (refused(&[&[5]], 1, with(|s| s.top_p = Some(0.0))), "top_p 0 is outside `0..1`"),
-        (refused(&[&[5]], 1, with(|s| s.top_k = Some(0))), "top_k 0 leaves no token"),
+        (error_of(&[&[5]], 1, modified(|s| s.temperature = f64::NAN)), "temperature NaN is outside `0..`"),
+        (error_of(&[&[5]], 1, modified(|s| s.top_p = Some(0.0))), "top_p 0 is outside `0..1`"),
+        (error_of(&[&[5]], 1, modified(|s| s.top_k = Some(0))), "top_k 0 leaves no token"),
     ];
     for (message, expected) in cases {
         assert_eq!(message, expected);
@@ -155,7 +163,7 @@ fn requests_without_a_meaning_are_refused_in_words() -> Outcome {
 }
 
 #[test]
-fn weights_that_are_not_numbers_are_an_error_that_says_where() -> Outcome {
+fn generate_reports_the_position_of_a_nan_logit() -> Outcome {
     let model = load("llama-tied-gqa", Dtype::F32)?;
     let _ = model.weights.norm.weight.shallow_clone().fill_(f64::NAN);
     let fault = run(&model, &prompts(&[&[5, 9]]), 2, &plain());
@@ -166,11 +174,12 @@ fn weights_that_are_not_numbers_are_an_error_that_says_where() -> Outcome {
 }
 
 #[test]
-fn no_prompts_and_no_tokens_are_fine() -> Outcome {
+fn generate_accepts_zero_prompts_and_zero_tokens() -> Outcome {
     let model = load("llama-tied-gqa", Dtype::F32)?;
     assert_eq!(run(&model, &[], 4, &plain())?.responses.len(), 0);
-    let none = Sampling { max_tokens: 0, ..plain() };
-    let generated = run(&model, &prompts(&[&[5]]), 4, &none)?;
+
+    let zero_tokens = Sampling { max_tokens: 0, ..plain() };
+    let generated = run(&model, &prompts(&[&[5]]), 4, &zero_tokens)?;
     assert_eq!(generated.responses, vec![Vec::<u32>::new(); 4]);
     assert!(generated.complete);
     Ok(())

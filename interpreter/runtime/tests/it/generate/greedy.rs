@@ -23,11 +23,12 @@ fn smollm2() -> Result<PathBuf, String> {
 }
 
 #[test]
-fn twenty_prompts_continue_as_in_transformers() -> Outcome {
+fn greedy_decoding_matches_transformers() -> Outcome {
     let expected: Expected = serde_json::from_str(include_str!("../../generate/greedy.json"))?;
     let model = Model::load(&smollm2()?, Dtype::F32)?;
     let prompts: Vec<Arc<[u32]>> = expected.cases.iter().map(|c| Arc::from(&c.prompt[..])).collect();
     assert_eq!(prompts.len(), 20);
+
     let rows: Vec<u64> = (0..20).collect();
     let sampling = Sampling { temperature: 0.0, max_tokens: expected.new_tokens, ..Sampling::default() };
     let request = GenerationRequest {
@@ -42,8 +43,9 @@ fn twenty_prompts_continue_as_in_transformers() -> Outcome {
         cache: CacheSize::UNLIMITED,
         routing: None,
     };
-    let ending = TokenizerInfo { eos: &expected.eos, padding_ids: &[], decode: &letters };
-    let generated = generate(&model, ending, &request, &mut |_| true)?;
+    let tokenizer = TokenizerInfo { eos: &expected.eos, padding_ids: &[], decode: &letters };
+    let generated = generate(&model, tokenizer, &request, &mut |_| true)?;
+
     for (i, case) in expected.cases.iter().enumerate() {
         assert_eq!(generated.responses[i], case.response, "prompt {i}");
         let ended = case.response.last().is_some_and(|t| expected.eos.contains(t));
@@ -53,16 +55,17 @@ fn twenty_prompts_continue_as_in_transformers() -> Outcome {
 }
 
 #[test]
-fn greedy_takes_the_largest_logit_of_the_whole_sequence_at_every_step() -> Outcome {
+fn greedy_decoding_takes_the_argmax_of_a_full_forward_pass() -> Outcome {
     for name in FIXTURES.into_iter().chain(FAMILIES.iter().copied()) {
         let model = load(name, Dtype::F32)?;
         let prompts = prompts(&[&[5, 9, 31], &[17], &[40, 3, 3, 8, 22, 1, 19]]);
         let sampling = Sampling { temperature: 0.0, max_tokens: 20, ignore_eos: true, ..Sampling::default() };
         let generated = run(&model, &prompts, 1, &sampling)?;
+
         for (prompt, response) in prompts.iter().zip(&generated.responses) {
             assert_eq!(response.len(), 20);
-            let whole = [&prompt[..], response].concat();
-            let logits = model.forward_logits(&whole);
+            let sequence = [&prompt[..], response].concat();
+            let logits = model.forward_logits(&sequence);
             for (i, &token) in response.iter().enumerate() {
                 let row = logits.get((prompt.len() + i - 1) as i64);
                 let best = row.max().double_value(&[]);

@@ -57,6 +57,6 @@ fn run(model: &Model, prompts: &[Arc<[u32]>], group: usize, sampling: &Sampling)
 }
 
 fn ask(model: &Model, request: &GenerationRequest, padding_ids: &[u32]) -> Result<Generated, Fault> {
-    let ending = TokenizerInfo { eos: &[2], padding_ids, decode: &letters };
-    generate(model, ending, request, &mut |_| true)
+    let tokenizer = TokenizerInfo { eos: &[2], padding_ids, decode: &letters };
+    generate(model, tokenizer, request, &mut |_| true)
 }

@@ -9,7 +9,7 @@ use super::*;
 
 const GROUP: usize = 4;
 
-/// The responses with a KV cache of this size, and the last and the largest progress that `poll` saw.
+/// The responses with a KV cache of this size, and the last progress, in which the cache's sizes are their peaks.
 fn sample(model: &Model, limit: usize, cache: CacheSize) -> Result<(Generated, GenerationProgress), Fault> {
     let prompts: Vec<Arc<[u32]>> = (0..6u32).map(|i| (0..1 + i * 7).map(|t| (i + t * 3) % 48).collect()).collect();
     let request = GenerationRequest {
@@ -24,33 +24,35 @@ fn sample(model: &Model, limit: usize, cache: CacheSize) -> Result<(Generated, G
         cache,
         routing: None,
     };
-    let ending = TokenizerInfo { eos: &[2], padding_ids: &[], decode: &letters };
-    let mut seen = GenerationProgress::default();
-    let generated = generate(model, ending, &request, &mut |now| {
-        let most = seen.cached;
-        seen = now;
-        seen.cached.capacity = most.capacity.max(now.cached.capacity);
-        seen.cached.sequences = most.sequences.max(now.cached.sequences);
+    let tokenizer = TokenizerInfo { eos: &[2], padding_ids: &[], decode: &letters };
+
+    let mut progress = GenerationProgress::default();
+    let generated = generate(model, tokenizer, &request, &mut |current| {
+        let peak = progress.cached;
+        progress = current;
+        progress.cached.capacity = peak.capacity.max(current.cached.capacity);
+        progress.cached.sequences = peak.sequences.max(current.cached.sequences);
         true
     })?;
-    Ok((generated, seen))
+    Ok((generated, progress))
 }
 
 #[test]
-fn preempted_responses_have_the_same_bits_and_the_pool_is_never_exceeded() -> Outcome {
+fn kv_cache_limit_holds_and_preemption_changes_no_bit() -> Outcome {
     for name in ["qwen2", "gemma3", "gpt2", "mixtral", "qwen3-5", "deepseek-v3"] {
         let model = load(name, Dtype::F32)?;
         let limit = (model.config.positions - 36).min(90);
-        let (free, unlimited) = sample(&model, limit, CacheSize::UNLIMITED)?;
+        let (expected, unlimited) = sample(&model, limit, CacheSize::UNLIMITED)?;
         assert_eq!(unlimited.recomputed, 0, "{name}");
+
         let mut recomputed = 0;
         // The longest prompt with a response at the limit has five pages.
         for pages in [5, 6, 8, 11, 16] {
             let cache = CacheSize { tokens: pages * PAGE, ..CacheSize::UNLIMITED };
-            let (bounded, seen) = sample(&model, limit, cache)?;
-            assert_eq!(bounded, free, "{name} in {pages} pages");
-            assert!(seen.cached.capacity <= cache.tokens, "{name}: {seen:?}");
-            recomputed += seen.recomputed;
+            let (bounded, progress) = sample(&model, limit, cache)?;
+            assert_eq!(bounded, expected, "{name} in {pages} pages");
+            assert!(progress.cached.capacity <= cache.tokens, "{name}: {progress:?}");
+            recomputed += progress.recomputed;
         }
         assert!(recomputed > 0 || limit <= PAGE, "{name} was never preempted");
     }
@@ -58,12 +60,12 @@ fn preempted_responses_have_the_same_bits_and_the_pool_is_never_exceeded() -> Ou
 }
 
 #[test]
-fn a_response_that_exceeds_the_pool_runs_alone() -> Outcome {
+fn kv_cache_too_small_for_a_response_runs_it_alone() -> Outcome {
     let model = load("qwen2", Dtype::F32)?;
-    let none = CacheSize { tokens: 0, sequences: 0 };
-    let (alone, seen) = sample(&model, 25, none)?;
+    let empty = CacheSize { tokens: 0, sequences: 0 };
+    let (alone, progress) = sample(&model, 25, empty)?;
     assert_eq!(alone, sample(&model, 25, CacheSize::UNLIMITED)?.0);
-    assert_eq!((seen.cached.sequences, seen.recomputed), (2, 0));
+    assert_eq!((progress.cached.sequences, progress.recomputed), (2, 0));
     Ok(())
 }
 
@@ -71,14 +73,14 @@ fn a_response_that_exceeds_the_pool_runs_alone() -> Outcome {
 fn recurrent_states_stay_within_their_limit() -> Outcome {
     let model = load("qwen3-5", Dtype::F32)?;
     let five = CacheSize { sequences: 5, ..CacheSize::UNLIMITED };
-    let (bounded, seen) = sample(&model, 25, five)?;
+    let (bounded, progress) = sample(&model, 25, five)?;
     assert_eq!(bounded, sample(&model, 25, CacheSize::UNLIMITED)?.0);
-    assert_eq!(seen.cached.sequences, 5);
+    assert_eq!(progress.cached.sequences, 5);
     Ok(())
 }
 
 #[test]
-fn a_sliding_window_releases_its_pages_and_scoring_agrees() -> Outcome {
+fn sliding_window_releases_pages_and_matches_scoring() -> Outcome {
     const TOKENS: usize = 20 * PAGE;
     for name in ["mistral-window", "gemma3"] {
         let mut model = load(name, Dtype::F32)?;
@@ -86,13 +88,15 @@ fn a_sliding_window_releases_its_pages_and_scoring_agrees() -> Outcome {
         let prompts = prompts(&[&[5, 9, 31]]);
         let sampling = Sampling { max_tokens: TOKENS, ignore_eos: true, ..Sampling::default() };
         let request = GenerationRequest::new(&prompts, &[0], 2, &sampling, KEY);
-        let ending = TokenizerInfo { eos: &[], padding_ids: &[], decode: &letters };
+        let tokenizer = TokenizerInfo { eos: &[], padding_ids: &[], decode: &letters };
+
         let mut peak = 0;
-        let Generated { responses, logp, .. } = generate(&model, ending, &request, &mut |now| {
-            peak = now.cached.capacity.max(peak);
-            assert_eq!(now.recomputed, 0);
+        let Generated { responses, logp, .. } = generate(&model, tokenizer, &request, &mut |current| {
+            peak = current.cached.capacity.max(peak);
+            assert_eq!(current.recomputed, 0);
             true
         })?;
+
         let kept: usize = model.config.windows.iter().map(|window| window.map_or(TOKENS, |_| 2 * PAGE)).sum();
         assert_eq!(peak, PAGE + (2 * kept).div_ceil(model.config.layers), "{name}");
         let rows = TokenBatch { group: 2, responses, ..TokenBatch::unanswered(prompts) };

@@ -44,8 +44,8 @@ fn one_thread_each() {
     tch::set_num_threads(1);
 }
 
-/// Runs `each` as every rank of a mesh, and returns their results.
-fn on_ranks<T: Send>(layout: Layout, each: impl Fn(&ModelPart) -> T + Sync) -> Vec<T> {
+/// Runs `work` as every rank of a mesh, and returns their results.
+fn on_ranks<T: Send>(layout: Layout, work: impl Fn(&ModelPart) -> T + Sync) -> Vec<T> {
     let meet = meeting_point();
     let rank = |rank: usize| {
         one_thread_each();
@@ -57,8 +57,9 @@ fn on_ranks<T: Send>(layout: Layout, each: impl Fn(&ModelPart) -> T + Sync) -> V
         });
         let world = world.expect("all ranks meet");
         let part = ModelPart::of(&world, &Mesh { first: 0, layout }, Device::Cpu).expect("groups");
-        each(&part.expect("a rank of the mesh"))
+        work(&part.expect("a rank of the mesh"))
     };
+
     thread::scope(|scope| {
         let threads: Vec<_> = (0..layout.ranks()).map(|r| scope.spawn(move || rank(r))).collect();
         let results = threads.into_iter().map(|t| t.join());
@@ -97,10 +98,10 @@ fn draw(model: &Model, sampling: &Sampling) -> Result<Generated, Fault> {
         cache: CacheSize::UNLIMITED,
         routing: None,
     };
-    let drawn = ask(model, &request, &PADDING_IDS)?;
-    let mut tokens = drawn.responses.iter().flatten();
+    let sampled = ask(model, &request, &PADDING_IDS)?;
+    let mut tokens = sampled.responses.iter().flatten();
     assert!(!tokens.any(|token| PADDING_IDS.contains(token)));
-    Ok(drawn)
+    Ok(sampled)
 }
 
 fn load_part(name: &str, dtype: Dtype, part: &ModelPart) -> Model {
@@ -109,58 +110,66 @@ fn load_part(name: &str, dtype: Dtype, part: &ModelPart) -> Model {
 }
 
 /// Describes the first difference, if there is one.
-fn difference(found: &Generated, whole: &Generated) -> Option<String> {
-    if found.responses != whole.responses {
-        let (found, whole) = (&found.responses, &whole.responses);
-        return Some(format!("{found:?}\nnot\n{whole:?}"));
+fn difference(actual: &Generated, whole: &Generated) -> Option<String> {
+    if actual.responses != whole.responses {
+        let actual = &actual.responses;
+        let whole = &whole.responses;
+        return Some(format!("{actual:?}\nnot\n{whole:?}"));
     }
-    let pairs = found.logp.iter().zip(&whole.logp);
-    let far = pairs.map(|(a, b)| (a - b).abs()).fold(0.0, f32::max);
-    let same = found.finished == whole.finished && found.complete == whole.complete;
-    (far > 1e-4 || !same).then(|| format!("log-probabilities differ by {far}"))
+
+    let pairs = actual.logp.iter().zip(&whole.logp);
+    let max_error = pairs.map(|(a, b)| (a - b).abs()).fold(0.0, f32::max);
+    let ends_agree = actual.finished == whole.finished && actual.complete == whole.complete;
+    (max_error > 1e-4 || !ends_agree).then(|| format!("log-probabilities differ by {max_error}"))
 }
 
 #[test]
-fn slow_every_sharding_of_every_family_draws_the_tokens_of_the_whole_model() -> Outcome {
+fn slow_sharded_sampling_matches_the_whole_model_in_every_family() -> Outcome {
     one_thread_each();
-    let mut wrong = Vec::new();
+    let mut mismatches = Vec::new();
     let mut whole = Vec::new();
     for name in FAMILIES {
-        let (model, plain) = (load(name, Dtype::F32)?, load(name, Dtype::F64)?);
-        for (way, sampling) in samplings() {
-            let drawn = draw(&model, &sampling)?;
+        let model = load(name, Dtype::F32)?;
+        let plain = load(name, Dtype::F64)?;
+        for (setting, sampling) in samplings() {
+            let sampled = draw(&model, &sampling)?;
             // The decoder without a cache is the reference.
             let plain = draw(&plain, &sampling)?;
-            wrong.extend(difference(&drawn, &plain).map(|d| format!("{name}, {way}: {d}")));
-            whole.push(drawn);
+            mismatches.extend(difference(&sampled, &plain).map(|detail| format!("{name}, {setting}: {detail}")));
+            whole.push(sampled);
         }
     }
+
     for layout in LAYOUTS {
         let parsed: Layout = layout.parse()?;
         // These models' gated DeltaNet layers have two key heads.
         let names = FAMILIES.map(|name| Some(name).filter(|_| parsed.tp <= 2 || !name.starts_with("qwen3-5")));
         let ranks = on_ranks(parsed, |part| {
-            let mut drawn = Vec::new();
+            let mut sampled = Vec::new();
             for name in names {
                 let Some(name) = name else {
-                    drawn.extend(samplings().iter().map(|_| None));
+                    sampled.extend(samplings().iter().map(|_| None));
                     continue;
                 };
                 let model = load_part(name, Dtype::F32, part);
-                drawn.extend(samplings().iter().map(|(_, s)| Some(draw(&model, s))));
+                sampled.extend(samplings().iter().map(|(_, sampling)| Some(draw(&model, sampling))));
             }
-            drawn
+            sampled
         });
-        let ways = samplings();
-        for (rank, drawn) in ranks.into_iter().enumerate() {
-            for (i, (drawn, whole)) in drawn.into_iter().zip(&whole).enumerate() {
-                let (name, way) = (FAMILIES[i / ways.len()], ways[i % ways.len()].0);
-                let difference = drawn.transpose()?.and_then(|drawn| difference(&drawn, whole));
-                wrong.extend(difference.map(|d| format!("{layout} rank {rank}, {name}, {way}: {d}")));
+
+        let settings = samplings();
+        for (rank, sampled) in ranks.into_iter().enumerate() {
+            for (i, (sampled, whole)) in sampled.into_iter().zip(&whole).enumerate() {
+                let name = FAMILIES[i / settings.len()];
+                let setting = settings[i % settings.len()].0;
+                let difference = sampled.transpose()?.and_then(|sampled| difference(&sampled, whole));
+                mismatches
+                    .extend(difference.map(|detail| format!("{layout} rank {rank}, {name}, {setting}: {detail}")));
             }
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+
+    assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
     Ok(())
 }
 
@@ -172,10 +181,11 @@ struct Calls {
 }
 
 #[test]
-fn a_call_that_fails_or_is_stopped_does_so_on_all_ranks_and_leaves_nothing_behind() -> Outcome {
+fn generate_fails_or_stops_on_all_ranks_and_the_next_call_works() -> Outcome {
     let name = "llama-tied-gqa";
     let (_, sampling) = samplings().swap_remove(0);
     let whole = draw(&load(name, Dtype::F32)?, &sampling)?;
+
     for dtype in [Dtype::F32, Dtype::F64] {
         for layout in ["t2", "p2", "t2p2"] {
             let ranks = on_ranks(layout.parse()?, |part| {
@@ -184,6 +194,7 @@ fn a_call_that_fails_or_is_stopped_does_so_on_all_ranks_and_leaves_nothing_behin
                 let _ = model.flat().shallow_clone().fill_(f64::NAN);
                 let failed = draw(&model, &sampling).err().map(|fault| fault.to_string());
                 model.flat().shallow_clone().copy_(&weights);
+
                 let request = GenerationRequest {
                     first_samples: &[],
                     slices: &[],
@@ -196,18 +207,19 @@ fn a_call_that_fails_or_is_stopped_does_so_on_all_ranks_and_leaves_nothing_behin
                     cache: CacheSize::UNLIMITED,
                     routing: None,
                 };
-                let ending = TokenizerInfo { eos: &[2], padding_ids: &[], decode: &letters };
-                let few = &mut |now: GenerationProgress| now.tokens < 7;
-                let stopped = generate(&model, ending, &request, few);
+                let tokenizer = TokenizerInfo { eos: &[2], padding_ids: &[], decode: &letters };
+                let stop_early = &mut |progress: GenerationProgress| progress.tokens < 7;
+                let stopped = generate(&model, tokenizer, &request, stop_early);
                 Calls {
                     failed,
                     stopped: stopped.expect("a part of the responses"),
                     last: draw(&model, &sampling).expect("responses"),
                 }
             });
+
             for calls in ranks {
-                let why = "the logit of token 0 is not finite at token 0 of response 0 to row 0";
-                assert_eq!(calls.failed.as_deref(), Some(why), "{layout}");
+                let expected = "the logit of token 0 is not finite at token 0 of response 0 to row 0";
+                assert_eq!(calls.failed.as_deref(), Some(expected), "{layout}");
                 assert!(!calls.stopped.complete, "{layout}");
                 assert_eq!(difference(&calls.last, &whole), None, "{layout}");
             }

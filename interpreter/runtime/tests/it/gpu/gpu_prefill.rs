@@ -64,6 +64,7 @@ impl Environment for Scripted<'_> {
         let Some(len) = self.scenario.replies.get(earlier) else {
             return self.send(episode, Observation::Over);
         };
+
         let tokens = ids(turn.tokens[0], *len);
         self.send(episode, Observation::Reply(tokens.clone()));
         let before = (earlier + 1) * self.scenario.turn_tokens;
@@ -76,7 +77,7 @@ impl Environment for Scripted<'_> {
 
     fn observations(&mut self, _: EngineLoad) -> Result<Vec<(usize, Observation)>, Fault> {
         let due = self.pending.extract_if(.., |(polls, ..)| *polls == 0);
-        let due = due.map(|(_, episode, seen)| (episode, seen)).collect();
+        let due = due.map(|(_, episode, observation)| (episode, observation)).collect();
         self.pending.iter_mut().for_each(|(polls, ..)| *polls -= 1);
         Ok(due)
     }
@@ -122,19 +123,21 @@ impl Scenario {
             cache: self.cache,
             routing: Some(RoutingDetail::Experts),
         };
-        let ending = TokenizerInfo { eos: &[], padding_ids: &[], decode: &|ids| "x".repeat(ids.len()) };
+        let tokenizer = TokenizerInfo { eos: &[], padding_ids: &[], decode: &|ids| "x".repeat(ids.len()) };
         let mut environment =
             Scripted { scenario: self, pending: vec![], env_tokens: vec![vec![]; self.prompts.len() * self.group] };
+
         let mut progress = GenerationProgress::default();
-        let poll = &mut |now| {
-            progress = now;
+        let poll = &mut |current| {
+            progress = current;
             true
         };
         let generated = if self.replies.is_empty() {
-            generate(model, ending, &request, poll)?
+            generate(model, tokenizer, &request, poll)?
         } else {
-            generate_episodes(model, ending, &request, &mut environment, poll)?
+            generate_episodes(model, tokenizer, &request, &mut environment, poll)?
         };
+
         let rows = TokenBatch {
             prompts: self.prompts.clone(),
             group: self.group,
@@ -150,15 +153,16 @@ impl Played {
     /// The relative difference from the log-probabilities that `model` gives the whole sequences.
     fn difference(&self, model: &Model) -> f64 {
         let scored = model.score(&self.rows, 1.0, false).logp;
-        relative(&Tensor::from_slice(&self.logp), &scored)
+        relative_error(&Tensor::from_slice(&self.logp), &scored)
     }
 }
 
 #[test]
-fn slow_replies_and_shared_prefixes_give_the_scores_of_the_cpu() -> Outcome {
+fn slow_prefill_of_replies_and_shared_prefixes_matches_the_cpu() -> Outcome {
     if !has_small_gpus() {
         return Ok(());
     }
+
     // With all experts selected, rounding cannot change the routing.
     let all_experts: &[_] = &[("num_experts_per_tok", 4)];
     for (name, changes, dtype, tolerance) in [
@@ -176,8 +180,8 @@ fn slow_replies_and_shared_prefixes_give_the_scores_of_the_cpu() -> Outcome {
         let gpu = model_with(name, dtype, on(GPU), changes)?;
         let cpu = model_with(name, dtype, on(Device::Cpu), changes)?;
         for scenario in [Scenario::episodes(), Scenario::single_turn()] {
-            let off = scenario.play(&gpu)?.difference(&cpu);
-            assert!(off < tolerance, "{name} in {dtype:?}: {off}");
+            let error = scenario.play(&gpu)?.difference(&cpu);
+            assert!(error < tolerance, "{name} in {dtype:?}: {error}");
         }
     }
     Ok(())
@@ -188,13 +192,14 @@ fn slow_delays_and_preemption_change_an_episode_only_by_rounding() -> Outcome {
     if !has_small_gpus() {
         return Ok(());
     }
-    for (name, small) in [("qwen3", 54), ("qwen3-5", 54), ("deepseek-v3", 54), ("gemma3", 54)] {
+    for (name, small_pool) in [("qwen3", 54), ("qwen3-5", 54), ("deepseek-v3", 54), ("gemma3", 54)] {
         let model = model(name, Dtype::F32, GPU)?;
         let plain = Scenario::episodes().play(&model)?;
         // The smaller pool admits both episodes, and their replies then exceed it.
-        for (delay, tokens) in [(4, usize::MAX), (1, small)] {
+        for (delay, tokens) in [(4, usize::MAX), (1, small_pool)] {
             let mut scenario = Scenario::episodes();
-            (scenario.delay, scenario.cache.tokens) = (delay, tokens);
+            scenario.delay = delay;
+            scenario.cache.tokens = tokens;
             let played = scenario.play(&model)?;
             assert_eq!(played.progress.recomputed > 0, tokens < usize::MAX, "{name}");
             assert_eq!(played.rows, plain.rows, "{name}");
@@ -214,18 +219,19 @@ fn sharded_models_prefill_replies_and_shared_prefixes() -> Outcome {
             let played = Scenario::episodes().play(&model_with(name, Dtype::F32, part.clone(), &[])?)?;
             Ok(played.difference(&model(name, Dtype::F32, Device::Cpu)?))
         })?;
-        for off in differences {
-            assert!(off < 1e-4, "{name} under {layout}: {off}");
+        for error in differences {
+            assert!(error < 1e-4, "{name} under {layout}: {error}");
         }
     }
     Ok(())
 }
 
 #[test]
-fn slow_a_reply_takes_one_prefill_chunk_and_no_decode_step() -> Outcome {
+fn slow_prefill_of_a_reply_takes_one_chunk_and_no_decode_step() -> Outcome {
     if !has_gpu() {
         return Ok(());
     }
+
     let size = [("num_hidden_layers", 1), ("max_position_embeddings", 512)];
     let model = model_with("mistral-window", Dtype::F32, on(GPU), &size)?;
     let scenario = Scenario { group: 4, turn_tokens: 8, max_tokens: 60, replies: vec![64; 4], ..Scenario::episodes() };

@@ -8,11 +8,11 @@ use rlhf_plan::logits::LogitsExchange;
 use super::gpu_prefill::{Played, Scenario};
 use super::*;
 
-/// Runs `each` as every rank of a layout, on a thread and a GPU of its own, and counts what it sends.
+/// Runs `work` as every rank of a layout, on a thread and a GPU of its own, and counts what it sends.
 pub(super) fn on_gpus<T: Send>(
     layout: &str,
     logits: LogitsExchange,
-    each: impl Fn(&ModelPart) -> Result<T, Box<dyn Error>> + Sync,
+    work: impl Fn(&ModelPart) -> Result<T, Box<dyn Error>> + Sync,
 ) -> Result<Vec<T>, String> {
     let mesh = Mesh { first: 0, layout: layout.parse()? };
     let meet = &meeting_point();
@@ -27,10 +27,10 @@ pub(super) fn on_gpus<T: Send>(
         let world = Recorded::counting(Arc::new(Nccl::new(gloo, rank)?), counts::sent);
         let mut part = ModelPart::of(&world, &mesh, Device::Cuda(rank))?.ok_or("a rank of the mesh")?;
         part.groups.logits = logits;
-        each(&part)
+        work(&part)
     };
 
-    let run = |rank| run(rank).map_err(|why| why.to_string());
+    let run = |rank| run(rank).map_err(|failure| failure.to_string());
     thread::scope(|scope| {
         let threads = Vec::from_iter(mesh.ranks().map(|rank| scope.spawn(move || run(rank))));
         threads.into_iter().map(|thread| thread.join().expect("no panic")).collect()
@@ -48,15 +48,16 @@ fn assert_same(sharded: &Played, whole: &Played, case: &str) {
     // Stages sum their records, so a missing one may be any negative number.
     let records = |played: &Played| Vec::from_iter(played.routing.concat().into_iter().map(|word| word.max(-1)));
     assert_eq!(records(sharded), records(whole), "{case}");
-    let off = relative(&Tensor::from_slice(&sharded.logp), &Tensor::from_slice(&whole.logp));
-    assert!(off < 1e-4, "{case}: {off}");
+    let error = relative_error(&Tensor::from_slice(&sharded.logp), &Tensor::from_slice(&whole.logp));
+    assert!(error < 1e-4, "{case}: {error}");
 }
 
 #[test]
-fn logits_by_rows_give_one_rank_s_tokens_for_a_fraction_of_the_bytes() -> Outcome {
+fn logits_all_to_all_samples_the_same_tokens_with_less_traffic() -> Outcome {
     if !has_gpus("4") {
         return Ok(());
     }
+
     // Four divides neither the vocabulary nor the six rows, and two ranks get no row of the prefill.
     const VOCABULARY: u32 = 2003;
     let scenario = responses(3, 4);
@@ -74,20 +75,21 @@ fn logits_by_rows_give_one_rank_s_tokens_for_a_fraction_of_the_bytes() -> Outcom
 
     // An all-gather sends each logit to three ranks, and an all-to-all three of four logits to one.
     let logits = f64::from((2 + 3 * 6) * VOCABULARY * 4);
-    let by_rows = sent_by_all(LogitsExchange::AllToAll)?;
-    let saved = (sent_by_all(LogitsExchange::AllGather)? - by_rows) as f64 / logits;
+    let all_to_all_bytes = sent_by_all(LogitsExchange::AllToAll)?;
+    let saved = (sent_by_all(LogitsExchange::AllGather)? - all_to_all_bytes) as f64 / logits;
     assert!((saved - 2.25).abs() < 0.05, "{saved}");
 
     FastPath::Sampler.disable();
-    assert_eq!(sent_by_all(LogitsExchange::AllToAll)?, by_rows);
+    assert_eq!(sent_by_all(LogitsExchange::AllToAll)?, all_to_all_bytes);
     Ok(())
 }
 
 #[test]
-fn logits_by_rows_report_a_nan_on_every_rank() -> Outcome {
+fn logits_all_to_all_reports_a_nan_on_every_rank() -> Outcome {
     if !has_gpus("2") {
         return Ok(());
     }
+
     let faults = on_gpus("t2", LogitsExchange::AllToAll, |part| {
         let model = model_with("qwen3", Dtype::F32, part.clone(), &[])?;
         let _ = model.flat().shallow_clone().fill_(f64::NAN);
@@ -140,10 +142,11 @@ fn pipelined_decoding_has_a_batch_in_flight_for_each_stage() -> Outcome {
 }
 
 #[test]
-fn slow_pipelined_episodes_with_preemption_give_one_rank_s_tokens_and_routing() -> Outcome {
+fn slow_pipelined_episodes_with_preemption_match_one_rank() -> Outcome {
     if !has_gpus_with(&[("RLHF_GPU_COUNT", "4"), ("RLHF_TEST_SIZES", "small")]) {
         return Ok(());
     }
+
     // An MoE, recurrent states, and sliding windows.
     for (name, pool) in [("qwen3-moe", 74), ("qwen3-5", 74), ("gemma3", 52)] {
         let mut scenario = Scenario { group: 2, ..Scenario::episodes() };

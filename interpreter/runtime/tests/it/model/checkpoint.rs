@@ -7,7 +7,7 @@ use rlhf_plan::shape::ModelShape;
 use rlhf_runtime::model::{Checkpoint, Config, Dtype, Model, ModelPart, parameter_count};
 use tch::{Kind, Tensor};
 
-use super::{FIXTURES, Outcome, apart, fixture, folder};
+use super::{FIXTURES, Outcome, fixture, folder, max_difference};
 
 /// A copy of a fixture to break.
 pub(super) fn copied(name: &str) -> Result<tempfile::TempDir, std::io::Error> {
@@ -20,7 +20,7 @@ pub(super) fn copied(name: &str) -> Result<tempfile::TempDir, std::io::Error> {
 }
 
 /// The message and the help with which loading fails.
-pub(super) fn refusal(dir: &Path) -> Result<String, String> {
+pub(super) fn load_error(dir: &Path) -> Result<String, String> {
     match Model::load(dir, Dtype::F32) {
         Ok(_) => Err(format!("{} should not load", dir.display())),
         Err(fault) => {
@@ -47,19 +47,21 @@ pub(super) fn edit_weights(dir: &Path, change: impl Fn(&mut Vec<(String, Tensor)
 }
 
 #[test]
-fn a_directory_that_is_not_a_checkpoint_is_refused() -> Outcome {
-    assert_eq!(refusal(Path::new("no/such/place"))?, "no checkpoint directory `DIR` []");
+fn load_rejects_a_directory_without_a_checkpoint() -> Outcome {
+    assert_eq!(load_error(Path::new("no/such/place"))?, "no checkpoint directory `DIR` []");
+
     let dir = tempfile::tempdir()?;
-    let message = refusal(dir.path())?;
+    let message = load_error(dir.path())?;
     assert!(message.starts_with("cannot read `DIR/config.json`: No such file"), "{message}");
+
     fs::copy(folder("qwen2").join("config.json"), dir.path().join("config.json"))?;
-    let message = refusal(dir.path())?;
+    let message = load_error(dir.path())?;
     assert!(message.starts_with("no weights in `DIR` [expected model.safetensors"), "{message}");
     Ok(())
 }
 
 #[test]
-fn what_config_json_asks_for_and_is_not_there_is_said() -> Outcome {
+fn load_names_invalid_config_fields() -> Outcome {
     let cases = [
         (
             "LlamaForCausalLM",
@@ -92,17 +94,18 @@ fn what_config_json_asks_for_and_is_not_there_is_said() -> Outcome {
             "`DIR/config.json`: rotary scaling `spiral` is not supported [supported: default, linear, dynamic, llama3, yarn, longrope]",
         ),
     ];
+
     for (from, to, expected) in cases {
         let dir = copied("llama-tied-gqa")?;
         edit_config(dir.path(), from, to)?;
-        let said = refusal(dir.path())?;
-        assert!(said.starts_with(expected), "{said}");
+        let message = load_error(dir.path())?;
+        assert!(message.starts_with(expected), "{message}");
     }
     Ok(())
 }
 
 #[test]
-fn options_whose_mathematics_is_not_written_are_named_with_their_value() -> Outcome {
+fn load_names_unsupported_options_and_their_values() -> Outcome {
     let cases = [
         (
             "gpt2",
@@ -155,19 +158,20 @@ fn options_whose_mathematics_is_not_written_are_named_with_their_value() -> Outc
             "`num_experts_per_tok` is 9; a layer has 4 experts",
         ),
     ];
+
     for (name, from, to, expected) in cases {
         let dir = copied(name)?;
         edit_config(dir.path(), from, to)?;
-        let message = refusal(dir.path())?;
-        let said = message.strip_prefix("`DIR/config.json`: ");
-        let said = said.ok_or("config.json is named")?;
-        assert!(said.starts_with(expected), "{said}");
+        let message = load_error(dir.path())?;
+        let detail = message.strip_prefix("`DIR/config.json`: ");
+        let detail = detail.ok_or("config.json is named")?;
+        assert!(detail.starts_with(expected), "{detail}");
     }
     Ok(())
 }
 
 #[test]
-fn a_body_stored_without_its_prefix_loads_with_what_old_files_hold_beside() -> Outcome {
+fn load_accepts_unprefixed_names_and_legacy_mask_buffers() -> Outcome {
     let dir = copied("gpt2")?;
     edit_weights(dir.path(), |tensors| {
         for (name, _) in tensors.iter_mut() {
@@ -176,14 +180,15 @@ fn a_body_stored_without_its_prefix_loads_with_what_old_files_hold_beside() -> O
         let mask = Tensor::ones([1, 1, 4, 4], tch::kind::FLOAT_CPU);
         tensors.push(("h.0.attn.bias".into(), mask));
     })?;
+
     let bare = Model::load(dir.path(), Dtype::F32)?;
     let full = Model::load(&folder("gpt2"), Dtype::F32)?;
-    assert_eq!(apart(bare.flat(), full.flat()), 0.0);
+    assert_eq!(max_difference(bare.flat(), full.flat()), 0.0);
     Ok(())
 }
 
 #[test]
-fn sequences_stay_where_frequencies_do_not_change() -> Outcome {
+fn config_limits_positions_to_constant_rope_frequencies() -> Outcome {
     assert_eq!(Config::load(&folder("llama-dynamic"))?.positions, 128);
     assert_eq!(Config::load(&folder("phi3-longrope"))?.positions, 64);
     assert_eq!(Config::load(&folder("mistral-window"))?.positions, 128);
@@ -191,81 +196,84 @@ fn sequences_stay_where_frequencies_do_not_change() -> Outcome {
 }
 
 #[test]
-fn a_tensor_that_does_not_fit_is_named() -> Outcome {
+fn load_names_missing_extra_and_mismatched_tensors() -> Outcome {
     let dir = copied("llama-tied-gqa")?;
-    edit_weights(dir.path(), |t| t.retain(|(n, _)| n != "model.norm.weight"))?;
+    edit_weights(dir.path(), |tensors| tensors.retain(|(name, _)| name != "model.norm.weight"))?;
     assert_eq!(
-        refusal(dir.path())?,
+        load_error(dir.path())?,
         "`DIR` has no tensor `model.norm.weight` [copy or download the checkpoint again, or save it again in full]"
     );
 
     let dir = copied("llama-tied-gqa")?;
     let extra = Tensor::zeros([2], tch::kind::FLOAT_CPU);
-    edit_weights(dir.path(), |t| t.push(("model.extra.weight".into(), extra.copy())))?;
+    edit_weights(dir.path(), |tensors| tensors.push(("model.extra.weight".into(), extra.copy())))?;
     assert_eq!(
-        refusal(dir.path())?,
+        load_error(dir.path())?,
         "`DIR` holds a tensor `model.extra.weight` that LlamaForCausalLM does not have []"
     );
 
     let dir = copied("llama-tied-gqa")?;
     edit_config(dir.path(), "\"intermediate_size\": 40", "\"intermediate_size\": 41")?;
     assert_eq!(
-        refusal(dir.path())?,
+        load_error(dir.path())?,
         "tensor `model.layers.0.mlp.gate_proj.weight` in `DIR/model.safetensors` has shape [40, 24]; config.json implies [41, 24] [a size that config.json leaves out is its family's default]"
     );
 
     let dir = copied("llama-tied-gqa")?;
-    edit_weights(dir.path(), |t| t[3].1 = t[3].1.to_kind(Kind::Int))?;
-    let message = refusal(dir.path())?;
+    edit_weights(dir.path(), |tensors| tensors[3].1 = tensors[3].1.to_kind(Kind::Int))?;
+    let message = load_error(dir.path())?;
     assert!(message.ends_with("is stored as I32 [supported: F32, BF16, F16, F64]"), "{message}");
 
     let dir = copied("llama-tied-gqa")?;
     edit_config(dir.path(), "\"tie_word_embeddings\": true", "\"tie_word_embeddings\": false")?;
-    let message = refusal(dir.path())?;
+    let message = load_error(dir.path())?;
     assert!(message.starts_with("`DIR` has no tensor `lm_head.weight` [`tie_word"), "{message}");
     Ok(())
 }
 
 #[test]
-fn a_file_that_is_cut_off_is_refused() -> Outcome {
+fn load_rejects_truncated_missing_and_foreign_files() -> Outcome {
     for keep in [3, 100, 30_000] {
         let dir = copied("llama-tied-gqa")?;
         let path = dir.path().join("model.safetensors");
         fs::OpenOptions::new().write(true).open(&path)?.set_len(keep)?;
-        let message = refusal(dir.path())?;
+        let message = load_error(dir.path())?;
         assert!(message.starts_with("`DIR/model.safetensors` is truncated: "), "{message}");
     }
+
     let dir = copied("llama3-scaled-sharded")?;
     fs::remove_file(dir.path().join("model-00002-of-00003.safetensors"))?;
     assert_eq!(
-        refusal(dir.path())?,
+        load_error(dir.path())?,
         "`DIR/model.safetensors.index.json` names `model-00002-of-00003.safetensors`, which is missing [copy or download the file as well]"
     );
+
     let dir = copied("llama-tied-gqa")?;
     fs::write(dir.path().join("model.safetensors"), [b"\x10\0\0\0\0\0\0\0".as_slice(), &[b'x'; 64]].concat())?;
-    let message = refusal(dir.path())?;
+    let message = load_error(dir.path())?;
     assert!(message.starts_with("`DIR/model.safetensors` is not a safetensors file"), "{message}");
-    for (text, said) in [
+
+    for (text, expected) in [
         ("version https://git-lfs.github.com/spec/v1\noid sha256:0\nsize 9\n", "is a Git LFS pointer [`git lfs pull`"),
         ("<!DOCTYPE html><html></html>", "is a web page, not weights"),
     ] {
         fs::write(dir.path().join("model.safetensors"), text)?;
-        let message = refusal(dir.path())?;
-        assert!(message.contains(said), "{message}");
+        let message = load_error(dir.path())?;
+        assert!(message.contains(expected), "{message}");
     }
     Ok(())
 }
 
 /// Checks that `dir` loads with the weights of the fixture `name`.
-fn is_unchanged(dir: &Path, name: &str) -> Outcome {
+fn assert_same_weights(dir: &Path, name: &str) -> Outcome {
     let read = Model::load(dir, Dtype::F32)?;
     let whole = Model::load(&folder(name), Dtype::F32)?;
-    assert_eq!(apart(read.flat(), whole.flat()), 0.0);
+    assert_eq!(max_difference(read.flat(), whole.flat()), 0.0);
     Ok(())
 }
 
 #[test]
-fn names_are_read_with_what_wrappers_put_in() -> Outcome {
+fn load_strips_wrapper_prefixes_from_tensor_names() -> Outcome {
     type Rename = fn(&str) -> String;
     let cases: [Rename; 4] = [
         |name| format!("_orig_mod.{name}"),
@@ -273,6 +281,7 @@ fn names_are_read_with_what_wrappers_put_in() -> Outcome {
         |name| name.replace("layers.0.", "layers.0._fsdp_wrapped_module."),
         |name| format!("model.{name}"),
     ];
+
     for rename in cases {
         let dir = copied("llama-untied-biases")?;
         edit_weights(dir.path(), |tensors| {
@@ -281,13 +290,13 @@ fn names_are_read_with_what_wrappers_put_in() -> Outcome {
             let head = Tensor::zeros([1, 24], tch::kind::FLOAT_CPU);
             tensors.push(("v_head.summary.weight".into(), head));
         })?;
-        is_unchanged(dir.path(), "llama-untied-biases")?;
+        assert_same_weights(dir.path(), "llama-untied-biases")?;
     }
     Ok(())
 }
 
 #[test]
-fn a_tensor_that_is_stored_twice_is_read_only_if_both_are_the_same() -> Outcome {
+fn load_accepts_a_duplicate_tensor_only_if_equal() -> Outcome {
     let twice = |change: f64| -> Result<tempfile::TempDir, Box<dyn std::error::Error>> {
         let dir = copied("llama-untied-biases")?;
         edit_weights(dir.path(), |tensors| {
@@ -297,9 +306,9 @@ fn a_tensor_that_is_stored_twice_is_read_only_if_both_are_the_same() -> Outcome 
         })?;
         Ok(dir)
     };
-    is_unchanged(twice(0.0)?.path(), "llama-untied-biases")?;
+    assert_same_weights(twice(0.0)?.path(), "llama-untied-biases")?;
     assert_eq!(
-        refusal(twice(0.5)?.path())?,
+        load_error(twice(0.5)?.path())?,
         "`model.embed_tokens.weight` is stored twice with different values: as `embed_tokens.weight` in \
          `DIR/model.safetensors` and as `model.embed_tokens.weight` in `DIR/model.safetensors` [remove the one that is \
          out of date]"
@@ -308,15 +317,16 @@ fn a_tensor_that_is_stored_twice_is_read_only_if_both_are_the_same() -> Outcome 
     // One tensor in two shards.
     let dir = copied("llama3-scaled-sharded")?;
     let [first, last] = [1, 3].map(|i| format!("model-0000{i}-of-00003.safetensors"));
-    let from = Tensor::read_safetensors(dir.path().join(&first))?;
-    let mut to = Tensor::read_safetensors(dir.path().join(&last))?;
-    let (name, tensor) = from.first().ok_or("a tensor")?;
-    to.push((name.clone(), tensor.copy()));
-    Tensor::write_safetensors(&to, dir.path().join(&last))?;
-    is_unchanged(dir.path(), "llama3-scaled-sharded")?;
-    to.last_mut().ok_or("a tensor")?.1 = tensor + 1.0;
-    Tensor::write_safetensors(&to, dir.path().join(&last))?;
-    let message = refusal(dir.path())?;
+    let first_shard = Tensor::read_safetensors(dir.path().join(&first))?;
+    let mut last_shard = Tensor::read_safetensors(dir.path().join(&last))?;
+    let (name, tensor) = first_shard.first().ok_or("a tensor")?;
+    last_shard.push((name.clone(), tensor.copy()));
+    Tensor::write_safetensors(&last_shard, dir.path().join(&last))?;
+    assert_same_weights(dir.path(), "llama3-scaled-sharded")?;
+
+    last_shard.last_mut().ok_or("a tensor")?.1 = tensor + 1.0;
+    Tensor::write_safetensors(&last_shard, dir.path().join(&last))?;
+    let message = load_error(dir.path())?;
     assert!(
         message.starts_with(&format!("`{name}` is stored twice"))
             && message.contains(&first)
@@ -327,9 +337,9 @@ fn a_tensor_that_is_stored_twice_is_read_only_if_both_are_the_same() -> Outcome 
 }
 
 #[test]
-fn a_tied_model_takes_another_head_that_is_stored() -> Outcome {
-    let f = fixture("llama-tied-gqa")?;
-    let tied = f.model.forward_logits(&f.sequence);
+fn load_unties_a_stored_lm_head_that_differs() -> Outcome {
+    let case = fixture("llama-tied-gqa")?;
+    let tied = case.model.forward_logits(&case.sequence);
     let with_head = |factor: f64| -> Result<tempfile::TempDir, Box<dyn std::error::Error>> {
         let dir = copied("llama-tied-gqa")?;
         edit_weights(dir.path(), |tensors| {
@@ -339,19 +349,20 @@ fn a_tied_model_takes_another_head_that_is_stored() -> Outcome {
         })?;
         Ok(dir)
     };
+
     let same = with_head(1.0)?;
-    let found = Checkpoint::open(same.path(), None)?;
-    assert!(found.config.tied && found.remark().is_none());
-    is_unchanged(same.path(), "llama-tied-gqa")?;
+    let checkpoint = Checkpoint::open(same.path(), None)?;
+    assert!(checkpoint.config.tied && checkpoint.remark().is_none());
+    assert_same_weights(same.path(), "llama-tied-gqa")?;
 
     // Logits are linear in the head.
     let other = with_head(2.0)?;
-    let found = Checkpoint::open(other.path(), None)?;
-    let remark = found.remark().ok_or("a remark")?.to_string();
+    let checkpoint = Checkpoint::open(other.path(), None)?;
+    let remark = checkpoint.remark().ok_or("a remark")?.to_string();
     assert!(remark.contains("its own `lm_head.weight`"), "{remark}");
-    let model = found.language(Dtype::F32, &ModelPart::whole())?;
+    let model = checkpoint.language(Dtype::F32, &ModelPart::whole())?;
     assert!(!model.config.tied);
-    assert!(apart(&model.forward_logits(&f.sequence), &(tied * 2.0)) < 1e-4);
+    assert!(max_difference(&model.forward_logits(&case.sequence), &(tied * 2.0)) < 1e-4);
 
     // A file may have the head alone, and then it is the embedding.
     let dir = copied("llama-tied-gqa")?;
@@ -359,19 +370,20 @@ fn a_tied_model_takes_another_head_that_is_stored() -> Outcome {
         let embed = tensors.iter_mut().find(|(n, _)| n == "model.embed_tokens.weight");
         embed.expect("an embedding").0 = "lm_head.weight".into();
     })?;
-    is_unchanged(dir.path(), "llama-tied-gqa")
+    assert_same_weights(dir.path(), "llama-tied-gqa")
 }
 
 #[test]
-fn a_saved_model_loads_as_it_was() -> Outcome {
+fn save_and_load_round_trip() -> Outcome {
     for name in FIXTURES {
         for dtype in [Dtype::F32, Dtype::Bf16] {
             let model = Model::load(&folder(name), dtype)?;
             let dir = tempfile::tempdir()?;
             fs::copy(folder(name).join("config.json"), dir.path().join("config.json"))?;
             model.save(dir.path())?;
-            let again = Model::load(dir.path(), dtype)?;
-            assert_eq!(apart(model.flat(), again.flat()), 0.0);
+
+            let reloaded = Model::load(dir.path(), dtype)?;
+            assert_eq!(max_difference(model.flat(), reloaded.flat()), 0.0);
             let stored = Tensor::read_safetensors(dir.path().join("model.safetensors"))?;
             assert!(stored.iter().all(|(_, t)| t.kind() == dtype.kind()));
             assert_eq!(stored.len(), model.layout().parameters.len());
@@ -382,32 +394,33 @@ fn a_saved_model_loads_as_it_was() -> Outcome {
 }
 
 #[test]
-fn a_failed_save_leaves_the_earlier_file() -> Outcome {
-    let f = fixture("qwen2")?;
+fn failed_save_keeps_the_earlier_file() -> Outcome {
+    let case = fixture("qwen2")?;
     // A directory in the file's place makes the rename fail after everything was written.
     let dir = tempfile::tempdir()?;
     let blocked = dir.path().join("model.safetensors");
     fs::create_dir_all(blocked.join("inside"))?;
-    let fault = f.model.save(dir.path()).err().ok_or("the place is taken")?;
+    let fault = case.model.save(dir.path()).err().ok_or("the place is taken")?;
     assert!(fault.to_string().starts_with("cannot write `"), "{fault}");
     assert!(blocked.join("inside").is_dir());
     assert_eq!(fs::read_dir(dir.path())?.count(), 1, "nothing else is left behind");
 
-    let fault = f.model.save(Path::new("/dev/null/x")).err().ok_or("not a directory")?;
+    let fault = case.model.save(Path::new("/dev/null/x")).err().ok_or("not a directory")?;
     assert!(fault.to_string().starts_with("cannot write `/dev/null/x`"), "{fault}");
     Ok(())
 }
 
 #[cfg(target_os = "linux")]
 #[test]
-fn a_full_disk_is_said_and_the_earlier_file_survives() -> Outcome {
+fn save_reports_a_full_disk_and_keeps_the_earlier_file() -> Outcome {
     // /dev/full answers every write as a full disk does.
-    let f = fixture("qwen2")?;
+    let case = fixture("qwen2")?;
     let dir = copied("qwen2")?;
     let before = fs::read(dir.path().join("model.safetensors"))?;
     let partial = format!(".model.safetensors.{}", std::process::id());
     std::os::unix::fs::symlink("/dev/full", dir.path().join(&partial))?;
-    let fault = f.model.save(dir.path()).err().ok_or("the disk is full")?;
+
+    let fault = case.model.save(dir.path()).err().ok_or("the disk is full")?;
     assert!(fault.to_string().contains("No space left"), "{fault}");
     assert!(fault.diagnostic.help.is_some());
     assert_eq!(fs::read(dir.path().join("model.safetensors"))?, before);
@@ -416,7 +429,7 @@ fn a_full_disk_is_said_and_the_earlier_file_survives() -> Outcome {
 }
 
 #[test]
-fn parameters_are_counted_without_weights() -> Outcome {
+fn parameter_count_matches_the_loaded_model() -> Outcome {
     for name in FIXTURES {
         let config = Config::load(&folder(name))?;
         let model = Model::load(&folder(name), Dtype::F32)?;
@@ -426,7 +439,7 @@ fn parameters_are_counted_without_weights() -> Outcome {
 }
 
 #[test]
-fn the_planner_counts_the_same_parameters() -> Outcome {
+fn parameter_count_matches_the_planner() -> Outcome {
     for name in FIXTURES.iter().chain(super::FAMILIES) {
         let config = Config::load(&folder(name))?;
         let planned = ModelShape::of(&config)?.parameters();
@@ -436,13 +449,14 @@ fn the_planner_counts_the_same_parameters() -> Outcome {
 }
 
 #[test]
-fn a_snapshot_does_not_follow_the_model() -> Outcome {
-    let f = fixture("qwen2")?;
-    let frozen = f.model.snapshot();
-    let before = frozen.forward_logits(&f.sequence);
-    let mut flat = f.model.flat().shallow_clone();
+fn snapshot_is_independent_of_later_updates() -> Outcome {
+    let case = fixture("qwen2")?;
+    let frozen = case.model.snapshot();
+    let before = frozen.forward_logits(&case.sequence);
+
+    let mut flat = case.model.flat().shallow_clone();
     flat *= 1.5;
-    assert_eq!(apart(&frozen.forward_logits(&f.sequence), &before), 0.0);
-    assert!(apart(&f.model.forward_logits(&f.sequence), &before) > 1e-3);
+    assert_eq!(max_difference(&frozen.forward_logits(&case.sequence), &before), 0.0);
+    assert!(max_difference(&case.model.forward_logits(&case.sequence), &before) > 1e-3);
     Ok(())
 }

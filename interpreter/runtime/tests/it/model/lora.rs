@@ -10,10 +10,10 @@ use rlhf_runtime::model::{
 };
 use tch::{Kind, Tensor};
 
-use super::{Expected, Outcome, apart, expected, folder, load_nearest, relative};
+use super::{Expected, Outcome, expected, folder, load_nearest, max_difference, relative_error};
 
 /// The initialisation of `tests/reference/lora_steps.py`.
-const DRAWS: WeightInit = WeightInit { seed: 3, model: "policy" };
+const INIT: WeightInit = WeightInit { seed: 3, model: "policy" };
 
 fn lora(targets: &[&str]) -> LoraConfig {
     LoraConfig { rank: 4, alpha: 6.0, targets: targets.iter().map(|t| t.to_string()).collect(), tokens: vec![] }
@@ -24,13 +24,13 @@ fn language(dtype: Dtype) -> Result<Model, Box<dyn std::error::Error>> {
 }
 
 fn with_lora(mut model: Model) -> Result<Model, Box<dyn std::error::Error>> {
-    model.adapt(&model.config.clone(), &lora(&[]), &DRAWS)?;
+    model.adapt(&model.config.clone(), &lora(&[]), &INIT)?;
     Ok(model)
 }
 
 fn classifier(dtype: Dtype) -> Result<Model, Box<dyn std::error::Error>> {
-    let mut model = Model::load_scalar(&folder("llama-classifier"), dtype, &DRAWS)?;
-    model.adapt(&model.config.clone(), &lora(&["q_proj", "mlp.down_proj"]), &DRAWS)?;
+    let mut model = Model::load_scalar(&folder("llama-classifier"), dtype, &INIT)?;
+    model.adapt(&model.config.clone(), &lora(&["q_proj", "mlp.down_proj"]), &INIT)?;
     Ok(model)
 }
 
@@ -75,13 +75,14 @@ fn saved(model: &Model) -> Result<HashMap<String, Tensor>, Box<dyn std::error::E
     Ok(tensors.into_iter().collect())
 }
 
-fn compare(name: &str, model: &Model, norms: &[f64]) -> Outcome {
+fn assert_matches_reference(name: &str, model: &Model, norms: &[f64]) -> Outcome {
     let path = folder(name).join("lora.safetensors");
     let mut theirs: HashMap<_, _> = Tensor::read_safetensors(path)?.into_iter().collect();
     let expected = Vec::<f64>::try_from(theirs.remove("norms").ok_or("norms")?)?;
     for (norm, expected) in norms.iter().zip(&expected) {
         assert!((norm / expected - 1.0).abs() < 1e-4, "{name}: {norms:?} {expected}");
     }
+
     let ours = saved(model)?;
     let sorted = |tensors: &HashMap<String, Tensor>| {
         let mut names: Vec<String> = tensors.keys().cloned().collect();
@@ -90,28 +91,28 @@ fn compare(name: &str, model: &Model, norms: &[f64]) -> Outcome {
     };
     assert_eq!(sorted(&ours), sorted(&theirs));
     for (tensor, expected) in &theirs {
-        let off = apart(&ours[tensor], expected);
-        assert!(off < 2e-5, "{name}: {tensor} {off}");
+        let error = max_difference(&ours[tensor], expected);
+        assert!(error < 2e-5, "{name}: {tensor} {error}");
     }
     Ok(())
 }
 
 #[test]
-fn three_clipped_steps_of_a_language_model_equal_pytorchs() -> Outcome {
+fn lora_steps_of_a_language_model_match_pytorch() -> Outcome {
     let mut model = language(Dtype::F32)?;
     let norms = language_steps(&mut model)?;
-    compare("llama-tied-gqa", &model, &norms)
+    assert_matches_reference("llama-tied-gqa", &model, &norms)
 }
 
 #[test]
-fn three_clipped_steps_of_a_classifier_train_its_head_whole() -> Outcome {
+fn lora_steps_of_a_classifier_with_a_full_head_match_pytorch() -> Outcome {
     let mut model = classifier(Dtype::F32)?;
     let norms = classifier_steps(&mut model)?;
-    compare("llama-classifier", &model, &norms)
+    assert_matches_reference("llama-classifier", &model, &norms)
 }
 
 #[test]
-fn before_the_first_step_an_adapted_model_is_its_base() -> Outcome {
+fn lora_model_equals_its_base_before_training() -> Outcome {
     for dtype in [Dtype::F32, Dtype::Bf16] {
         let plain = Model::load(&folder("llama-tied-gqa"), dtype)?;
         assert!(merged(&language(dtype)?).equal(plain.flat()));
@@ -120,17 +121,19 @@ fn before_the_first_step_an_adapted_model_is_its_base() -> Outcome {
 }
 
 #[test]
-fn a_step_moves_the_targets_alone_and_never_the_base() -> Outcome {
+fn lora_step_changes_only_the_targets() -> Outcome {
     for dtype in [Dtype::F32, Dtype::Bf16] {
-        let plain = Model::load_scalar(&folder("llama-classifier"), dtype, &DRAWS)?;
+        let plain = Model::load_scalar(&folder("llama-classifier"), dtype, &INIT)?;
         let mut model = classifier(dtype)?;
         let anchor = model.anchor(dtype);
         classifier_steps(&mut model)?;
+
         for parameter in &model.layout().parameters {
             let name = parameter.name.trim_end_matches(".weight");
-            let moves = ["q_proj", "mlp.down_proj", "score"].iter().any(|t| name.ends_with(t));
-            let (now, then) = (parameter.slot.view(&merged(&model)), parameter.slot.view(plain.flat()));
-            assert_eq!(!now.equal(&then), moves, "{}", parameter.name);
+            let is_target = ["q_proj", "mlp.down_proj", "score"].iter().any(|t| name.ends_with(t));
+            let trained = parameter.slot.view(&merged(&model));
+            let initial = parameter.slot.view(plain.flat());
+            assert_eq!(!trained.equal(&initial), is_target, "{}", parameter.name);
         }
         assert!(anchor.flat().equal(plain.flat()));
     }
@@ -138,13 +141,15 @@ fn a_step_moves_the_targets_alone_and_never_the_base() -> Outcome {
 }
 
 #[test]
-fn a_frozen_copy_shares_the_base_and_one_of_another_type_does_not() -> Outcome {
+fn anchor_shares_the_lora_base_of_the_same_dtype() -> Outcome {
     let model = language(Dtype::F32)?;
     let anchor = model.anchor(Dtype::F32);
     assert_eq!(anchor.flat().data_ptr(), model.anchor(Dtype::F32).flat().data_ptr());
     assert_eq!(anchor.flat().data_ptr(), model.flat().data_ptr());
+
     let half = model.anchor(Dtype::Bf16);
     assert_eq!((half.dtype(), half.flat().kind()), (Dtype::Bf16, Kind::BFloat16));
+
     let plain = Model::load(&folder("llama-tied-gqa"), Dtype::F32)?;
     let copy = plain.anchor(Dtype::F32);
     assert_ne!(copy.flat().data_ptr(), plain.flat().data_ptr());
@@ -152,12 +157,13 @@ fn a_frozen_copy_shares_the_base_and_one_of_another_type_does_not() -> Outcome {
 }
 
 #[test]
-fn merged_weights_are_base_and_adapters_rounded_once() -> Outcome {
+fn merged_weights_are_base_plus_adapters_rounded_once() -> Outcome {
     for (dtype, tolerance) in [(Dtype::F32, 1e-6), (Dtype::Bf16, 0.0)] {
         let mut model = with_lora(load_nearest("llama-tied-gqa", dtype)?)?;
         language_steps(&mut model)?;
         let adapter = saved(&model)?;
         let plain = load_nearest("llama-tied-gqa", dtype)?;
+
         let mut adapted = 0;
         for parameter in &model.layout().parameters {
             let base = parameter.slot.view(plain.flat());
@@ -171,8 +177,8 @@ fn merged_weights_are_base_and_adapters_rounded_once() -> Outcome {
                 }
                 _ => base,
             };
-            let off = apart(&parameter.slot.view(&merged(&model)), &expected);
-            assert!(off <= tolerance, "{} {off}", parameter.name);
+            let error = max_difference(&parameter.slot.view(&merged(&model)), &expected);
+            assert!(error <= tolerance, "{} {error}", parameter.name);
         }
         assert_eq!(adapted, 2 * 7);
     }
@@ -180,7 +186,7 @@ fn merged_weights_are_base_and_adapters_rounded_once() -> Outcome {
 }
 
 #[test]
-fn only_adapters_have_gradients() -> Outcome {
+fn lora_allocates_gradients_only_for_adapters() -> Outcome {
     let mut model = language(Dtype::F32)?;
     language_steps(&mut model)?;
     let gradient = model.gradient().ok_or("a gradient")?;
@@ -190,63 +196,70 @@ fn only_adapters_have_gradients() -> Outcome {
 }
 
 #[test]
-fn a_base_in_four_bits_trains_as_its_rounded_weights_do_in_full() -> Outcome {
+fn lora_on_nf4_trains_like_its_dequantized_base() -> Outcome {
     for name in ["llama-tied-gqa", "gpt2", "gpt-neox", "phi3", "qwen3-moe", "qwen3-5-moe"] {
         let part = ModelPart { base: BaseFormat::Nf4, ..ModelPart::whole() };
-        let mut small = Model::load_part(&folder(name), Dtype::F32, &part)?;
-        let mut full = small.snapshot();
-        let off = relative(full.flat(), Model::load(&folder(name), Dtype::F32)?.flat());
-        assert!((0.01..0.1).contains(&off), "{name}: {off}");
+        let mut quantized = Model::load_part(&folder(name), Dtype::F32, &part)?;
+        let mut full = quantized.snapshot();
+        let error = relative_error(full.flat(), Model::load(&folder(name), Dtype::F32)?.flat());
+        assert!((0.01..0.1).contains(&error), "{name}: {error}");
+
         let Expected { rows, tensors, sequence, .. } = expected(name)?;
-        for model in [&mut small, &mut full] {
-            model.adapt(&model.config.clone(), &lora(&[]), &DRAWS)?;
+        for model in [&mut quantized, &mut full] {
+            model.adapt(&model.config.clone(), &lora(&[]), &INIT)?;
             let mut adamw = adamw(model);
             for _ in 0..2 {
                 LivePass::forward(model, &rows, 1.0, false).backward(model, &tensors["weight"], None);
                 adamw.step(model, 1e-2, Some(1.0));
             }
         }
-        assert!(small.trained().equal(full.trained()), "{name}");
-        let logits = small.forward_logits(&sequence);
-        let off = apart(&small.snapshot().forward_logits(&sequence), &logits);
-        assert!(off < 2e-4, "{name}: {off}");
-        assert!(apart(&small.anchor(Dtype::F32).forward_logits(&sequence), &logits) > 0.01, "{name}");
+
+        assert!(quantized.trained().equal(full.trained()), "{name}");
+        let logits = quantized.forward_logits(&sequence);
+        let error = max_difference(&quantized.snapshot().forward_logits(&sequence), &logits);
+        assert!(error < 2e-4, "{name}: {error}");
+        assert!(max_difference(&quantized.anchor(Dtype::F32).forward_logits(&sequence), &logits) > 0.01, "{name}");
     }
     Ok(())
 }
 
 #[test]
-fn bf16_trains_adapters_in_f32() -> Outcome {
-    let (mut full, mut half) = (language(Dtype::F32)?, language(Dtype::Bf16)?);
+fn lora_on_bf16_trains_adapters_in_f32() -> Outcome {
+    let mut full = language(Dtype::F32)?;
+    let mut half = language(Dtype::Bf16)?;
     let norms = language_steps(&mut full)?;
     let half_norms = language_steps(&mut half)?;
     for (a, b) in norms.iter().zip(&half_norms) {
         assert!((a / b - 1.0).abs() < 0.1, "{norms:?} {half_norms:?}");
     }
-    let (full, half) = (saved(&full)?, saved(&half)?);
+
+    let full = saved(&full)?;
+    let half = saved(&half)?;
     for (name, tensor) in &half {
         assert_eq!(tensor.kind(), Kind::Float);
         // Adam's first steps follow the gradient's sign, so single elements may diverge.
-        let off = relative(tensor, &full[name]);
-        assert!(off < 0.3, "{name} {off}");
+        let error = relative_error(tensor, &full[name]);
+        assert!(error < 0.3, "{name} {error}");
     }
     Ok(())
 }
 
 #[test]
-fn the_configuration_says_what_peft_needs() -> Outcome {
+fn adapter_config_has_the_fields_that_peft_needs() -> Outcome {
     let dir = tempfile::tempdir()?;
     let read = |model: &Model| -> Result<serde_json::Value, Box<dyn std::error::Error>> {
         model.adapters().ok_or("adapters")?.save(dir.path(), "org/base", BaseFormat::Full)?;
         let text = std::fs::read_to_string(dir.path().join("adapter_config.json"))?;
         Ok(serde_json::from_str(&text)?)
     };
+
     let config = read(&language(Dtype::F32)?)?;
     assert_eq!(config["peft_type"], "LORA");
     assert_eq!(config["task_type"], "CAUSAL_LM");
     assert_eq!(config["base_model_name_or_path"], "org/base");
     assert_eq!((&config["r"], &config["lora_alpha"]), (&4.into(), &6.0.into()));
     assert_eq!(config["target_modules"].as_array().map(Vec::len), Some(7));
+
     let config = read(&classifier(Dtype::F32)?)?;
     assert_eq!(config["task_type"], "SEQ_CLS");
     assert_eq!(config["modules_to_save"], serde_json::json!(["score"]));
@@ -260,7 +273,7 @@ fn lora_on_tables_changes_the_chosen_rows_and_survives_saving() -> Outcome {
     for config in [with_tokens, lora(&["q_proj", "lm_head"])] {
         let base = folder("llama-tied-gqa");
         let mut model = Model::load(&base, Dtype::F32)?;
-        model.adapt(&model.config.clone(), &config, &DRAWS)?;
+        model.adapt(&model.config.clone(), &config, &INIT)?;
         language_steps(&mut model)?;
 
         let plain = model.snapshot();
@@ -280,11 +293,11 @@ fn lora_on_tables_changes_the_chosen_rows_and_survives_saving() -> Outcome {
 }
 
 #[test]
-fn a_target_that_no_layer_has_is_named_with_those_there_are() -> Outcome {
+fn adapt_rejects_an_unknown_target_and_lists_the_valid_ones() -> Outcome {
     let mut model = Model::load(&folder("llama-tied-gqa"), Dtype::F32)?;
     for target in ["c_attn", "_proj", "layers.9.mlp.up_proj"] {
         let fault =
-            model.adapt(&model.config.clone(), &lora(&["q_proj", target]), &DRAWS).err().ok_or("no such layer")?;
+            model.adapt(&model.config.clone(), &lora(&["q_proj", target]), &INIT).err().ok_or("no such layer")?;
         assert_eq!(fault.to_string(), format!("`policy` has no linear layer `{target}` to adapt"));
         assert_eq!(
             fault.diagnostic.help.as_deref(),
@@ -303,41 +316,43 @@ fn with_adapter(base: &str, adapter: &Path) -> Result<Checkpoint, Fault> {
 }
 
 #[test]
-fn a_saved_adapter_on_its_base_is_the_merged_model() -> Outcome {
+fn saved_adapter_reloads_as_the_merged_model() -> Outcome {
     let dir = tempfile::tempdir()?;
     for dtype in [Dtype::F32, Dtype::Bf16] {
         let mut model = language(dtype)?;
         language_steps(&mut model)?;
         model.adapters().ok_or("adapters")?.save(dir.path(), "base", BaseFormat::Full)?;
-        let again = with_adapter("llama-tied-gqa", dir.path())?.language(dtype, &ModelPart::whole())?;
-        assert!(again.flat().equal(&merged(&model)));
+        let reloaded = with_adapter("llama-tied-gqa", dir.path())?.language(dtype, &ModelPart::whole())?;
+        assert!(reloaded.flat().equal(&merged(&model)));
     }
+
     // The head of a classifier comes from the adapter too.
     let mut model = classifier(Dtype::F32)?;
     classifier_steps(&mut model)?;
     model.adapters().ok_or("adapters")?.save(dir.path(), "base", BaseFormat::Full)?;
-    let again = with_adapter("llama-classifier", dir.path())?;
-    let again = again.scalar(Dtype::F32, &DRAWS, &ModelPart::whole())?;
-    assert!(again.flat().equal(&merged(&model)));
+    let reloaded = with_adapter("llama-classifier", dir.path())?;
+    let reloaded = reloaded.scalar(Dtype::F32, &INIT, &ModelPart::whole())?;
+    assert!(reloaded.flat().equal(&merged(&model)));
     Ok(())
 }
 
 #[test]
-fn an_adapter_of_another_kind_or_model_is_refused() -> Outcome {
+fn adapter_loading_rejects_unsupported_kinds_and_wrong_shapes() -> Outcome {
     let dir = tempfile::tempdir()?;
     let model = language(Dtype::F32)?;
     model.adapters().ok_or("adapters")?.save(dir.path(), "base", BaseFormat::Full)?;
     let path = dir.path().join("adapter_config.json");
-    let sound = std::fs::read_to_string(&path)?;
+    let valid = std::fs::read_to_string(&path)?;
     let refused = |from: &str, to: &str| -> Result<String, Box<dyn std::error::Error>> {
-        assert!(sound.contains(from), "{from}");
-        std::fs::write(&path, sound.replace(from, to))?;
+        assert!(valid.contains(from), "{from}");
+        std::fs::write(&path, valid.replace(from, to))?;
         let opened = with_adapter("llama-tied-gqa", dir.path());
-        let read = opened.and_then(|c| c.language(Dtype::F32, &ModelPart::whole()));
+        let read = opened.and_then(|checkpoint| checkpoint.language(Dtype::F32, &ModelPart::whole()));
         let fault = read.err().ok_or("refused")?;
-        let said = fault.to_string();
-        Ok(said.replace(&dir.path().display().to_string(), "DIR"))
+        let message = fault.to_string();
+        Ok(message.replace(&dir.path().display().to_string(), "DIR"))
     };
+
     let init = "\"init_lora_weights\": true";
     let cases = [
         ("LORA", "IA3", "config.json`: IA3 adapters are not supported"),
@@ -357,13 +372,14 @@ fn an_adapter_of_another_kind_or_model_is_refused() -> Outcome {
         ("\"use_dora\": false", "\"use_dora\": true", "has no magnitudes for `model.layers.0.self_attn.q_proj`"),
     ];
     for (from, to, expected) in cases {
-        let said = refused(from, to)?;
-        assert!(said.contains(expected), "{said}");
+        let message = refused(from, to)?;
+        assert!(message.contains(expected), "{message}");
     }
-    std::fs::write(&path, &sound)?;
+
+    std::fs::write(&path, &valid)?;
     // Wider layers than the adapter's.
     let other = with_adapter("grpo_step", dir.path());
-    let fault = other.and_then(|c| c.language(Dtype::F32, &ModelPart::whole()));
+    let fault = other.and_then(|checkpoint| checkpoint.language(Dtype::F32, &ModelPart::whole()));
     let fault = fault.err().ok_or("refused")?;
     assert!(fault.to_string().contains("has shape"), "{fault}");
     Ok(())
@@ -385,17 +401,18 @@ const ADAPTERS: [(&str, &str); 11] = [
 ];
 
 #[test]
-fn adapters_of_peft_give_its_logits() -> Outcome {
+fn peft_adapters_reproduce_the_logits_of_peft() -> Outcome {
     for (base, name) in ADAPTERS {
         let dir = folder("adapters").join(name);
         let model = with_adapter(base, &dir)?.language(Dtype::F32, &ModelPart::whole())?;
         let theirs = Tensor::read_safetensors(dir.join("expected.safetensors"))?;
         let theirs: HashMap<_, _> = theirs.into_iter().collect();
         let Expected { sequence, .. } = expected(base)?;
-        let off = apart(&model.forward_logits(&sequence), &theirs["logits"]);
-        assert!(off < 2e-4, "{name}: {off}");
+
+        let error = max_difference(&model.forward_logits(&sequence), &theirs["logits"]);
+        assert!(error < 2e-4, "{name}: {error}");
         let plain = Model::load(&folder(base), Dtype::F32)?.forward_logits(&sequence);
-        assert!(apart(&plain, &theirs["logits"]) > 0.05, "{name} changes something");
+        assert!(max_difference(&plain, &theirs["logits"]) > 0.05, "{name} changes something");
     }
     Ok(())
 }

@@ -56,6 +56,7 @@ fn expected(name: &str) -> Result<Expected, Box<dyn std::error::Error>> {
         env_tokens: vec![],
         routing: vec![],
     };
+
     let tensors = Tensor::read_safetensors(dir.join("expected.safetensors"))?;
     Ok(Expected {
         sequence: serde_json::from_value(json["sequence"].clone())?,
@@ -65,17 +66,17 @@ fn expected(name: &str) -> Result<Expected, Box<dyn std::error::Error>> {
 }
 
 fn fixture(name: &str) -> Result<Fixture, Box<dyn std::error::Error>> {
-    let found = expected(name)?;
+    let reference = expected(name)?;
     Ok(Fixture {
         model: Model::load(&folder(name), Dtype::F32)?,
-        sequence: found.sequence,
-        rows: found.rows,
-        expected: found.tensors,
+        sequence: reference.sequence,
+        rows: reference.rows,
+        expected: reference.tensors,
     })
 }
 
 /// The largest absolute difference.
-fn apart(a: &Tensor, b: &Tensor) -> f64 {
+fn max_difference(a: &Tensor, b: &Tensor) -> f64 {
     assert_eq!(a.size(), b.size());
     let difference = a.to_kind(Kind::Double) - b.to_kind(Kind::Double);
     match difference.numel() {
@@ -85,7 +86,7 @@ fn apart(a: &Tensor, b: &Tensor) -> f64 {
 }
 
 /// The L2 norm of the difference, relative to that of `b`.
-fn relative(a: &Tensor, b: &Tensor) -> f64 {
+fn relative_error(a: &Tensor, b: &Tensor) -> f64 {
     let difference = (a.to_kind(Kind::Double) - b.to_kind(Kind::Double)).norm();
     difference.double_value(&[]) / b.to_kind(Kind::Double).norm().double_value(&[]).max(1e-12)
 }
