@@ -7,20 +7,23 @@ use rlhf_lang::lint;
 use rlhf_lang::source::{FileId, Source, Sources};
 
 /// Drops the allowed diagnostics. The compiler checks that the comment gives a reason.
-pub fn silence(mut found: Vec<Diagnostic>, sources: &Sources) -> Vec<Diagnostic> {
+pub fn silence(mut diagnostics: Vec<Diagnostic>, sources: &Sources) -> Vec<Diagnostic> {
     // Reading the comments costs a pass over the program, and many findings share a line.
-    let mut known: HashMap<(FileId, usize, String), bool> = HashMap::new();
-    found.retain(|d| {
+    let mut allowed_by_line: HashMap<(FileId, usize, String), bool> = HashMap::new();
+    diagnostics.retain(|diagnostic| {
         // Rows of data are sources too, and their text allows nothing.
-        let Some((span, source)) = d.span().and_then(|span| Some((span, program_or_task(sources, span.file)?))) else {
+        let Some((span, source)) =
+            diagnostic.span().and_then(|span| Some((span, program_or_task(sources, span.file)?)))
+        else {
             return true;
         };
+
         let (line, _) = source.line_column(span.lo);
-        let key = (span.file, line, d.code.clone());
-        let allowed = known.entry(key).or_insert_with(|| lint::allowed(source, line, &d.code));
+        let key = (span.file, line, diagnostic.code.clone());
+        let allowed = allowed_by_line.entry(key).or_insert_with(|| lint::allowed(source, line, &diagnostic.code));
         !*allowed
     });
-    found
+    diagnostics
 }
 
 fn program_or_task(sources: &Sources, file: FileId) -> Option<&Source> {
@@ -34,18 +37,24 @@ mod tests {
     use rlhf_lang::source::Span;
 
     #[test]
-    fn a_comment_on_the_line_or_above_it_silences_one_code() {
+    fn silence_drops_one_code_allowed_on_or_above_the_line() {
         let text = "a = 1 // allow(D303): short\n//allow(D309): meant\n// and more\nb = 2\nc = 3\n";
         let mut sources = Sources::default();
         let file = sources.add(Source::new("p.rlhf", text));
-        let at = |code: &str, part: &str| {
+        let warning_at = |code: &str, part: &str| {
             let lo = text.find(part).expect("it is there");
             Diagnostic::warning(code, Span::new(file, lo, lo + 1), "x")
         };
-        let found = vec![at("D303", "a = 1"), at("D309", "a = 1"), at("D309", "b = 2"), at("D309", "c = 3")];
-        let kept = silence(found, &sources);
-        let left: Vec<u32> = kept.iter().filter_map(|d| Some(d.span()?.lo)).collect();
+        let diagnostics = vec![
+            warning_at("D303", "a = 1"),
+            warning_at("D309", "a = 1"),
+            warning_at("D309", "b = 2"),
+            warning_at("D309", "c = 3"),
+        ];
+
+        let kept = silence(diagnostics, &sources);
+        let offsets: Vec<u32> = kept.iter().filter_map(|diagnostic| Some(diagnostic.span()?.lo)).collect();
         let place = text.find("c = 3").expect("it is there") as u32;
-        assert_eq!(left, [0, place]);
+        assert_eq!(offsets, [0, place]);
     }
 }

@@ -23,25 +23,31 @@ pub(super) fn settled<'g>(
         let forwards = graph.kinds().flat_map(NodeKind::forwards);
         forwards.filter(|forward| forward.model == model).all(|forward| reads_text(graph, forward))
     };
-    let mut replaces = |reader: ModelId, writer: ModelId| {
+
+    let mut should_replace = |reader: ModelId, writer: ModelId| {
         let gives_way = tokenizes_again(writer) && !tokenizes_again(reader);
-        let local = |model| TokenizerSource::of(graph, model, folder);
-        let (reader, writer) = (local(reader)?, local(writer)?);
+        let source_of = |model| TokenizerSource::of(graph, model, folder);
+        let reader = source_of(reader)?;
+        let writer = source_of(writer)?;
         // Loading takes time, and nearly all pairs are copies of one tokenizer.
-        if sizes(&reader.folder) == sizes(&writer.folder) {
+        if tokenizer_file_sizes(&reader.folder) == tokenizer_file_sizes(&writer.folder) {
             return None;
         }
-        let (reader, writer) = (load(&reader).ok()?, load(&writer).ok()?);
+
+        let reader = load(&reader).ok()?;
+        let writer = load(&writer).ok()?;
         Some((gives_way || writer.reads_tokens_of(&reader)) && !reader.reads_tokens_of(&writer))
     };
+
     let mut settled = Cow::Borrowed(graph);
     for (id, kind) in graph.dag.order().zip(graph.kinds()) {
         let &NodeKind::Answer { model: mut writer, .. } = kind else {
             continue;
         };
+
         let forwards = graph.kinds().flat_map(NodeKind::forwards);
         for forward in forwards.filter(|forward| graph.maker(forward.rollout) == Some(kind)) {
-            if forward.model != writer && replaces(forward.model, writer) == Some(true) {
+            if forward.model != writer && should_replace(forward.model, writer) == Some(true) {
                 writer = forward.model;
                 settled.to_mut().dag.set_tokenizer(id, writer);
             }
@@ -51,7 +57,7 @@ pub(super) fn settled<'g>(
 }
 
 /// Lengths of the files that name tokens.
-fn sizes(dir: &Path) -> Vec<Option<u64>> {
+fn tokenizer_file_sizes(dir: &Path) -> Vec<Option<u64>> {
     let size = |file| Some(dir.join(file).metadata().ok()?.len());
     files::untouched().map(size).collect()
 }

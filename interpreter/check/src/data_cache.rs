@@ -16,8 +16,17 @@ use rlhf_hub::progress::{Observer, Task};
 /// A file's path, length and mtime; none for a missing file.
 pub type Stamp = Option<(PathBuf, u64, u128)>;
 
-/// The cache key of rows: paths, format, columns, extent, options, and the split or sheet.
-type RowsKey = (Vec<PathBuf>, DataFormat, Vec<(String, Elem)>, Extent, DataOptions, Option<String>);
+/// The cache key of a dataset's rows.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct RowsKey {
+    pub paths: Vec<PathBuf>,
+    format: DataFormat,
+    columns: Vec<(String, Elem)>,
+    extent: Extent,
+    options: DataOptions,
+    /// The split or sheet.
+    split: Option<String>,
+}
 
 /// A dataset's files.
 pub struct Files {
@@ -28,11 +37,12 @@ pub struct Files {
     unread: Vec<String>,
 }
 
-/// The files of a dataset; none of one on the hub that is not on this machine.
+/// Finds the files of a dataset. `None` for a pool, and for a hub dataset that has not been downloaded.
 pub fn locate(data: &Data, folder: &Path, extent: Extent) -> Result<Option<Files>, Box<Diagnostic>> {
     if data.pool.is_some() {
         return Ok(None);
     }
+
     let mut data = data.clone();
     if data.format == DataFormat::Hf {
         match hub::local_dataset(&data, folder) {
@@ -40,6 +50,7 @@ pub fn locate(data: &Data, folder: &Path, extent: Extent) -> Result<Option<Files
             None => return Ok(None),
         }
     }
+
     let parts = rlhf_data::data_files(&data, folder)?;
     let paths: Vec<PathBuf> = parts.iter().map(|p| p.path.clone()).collect();
     let mut stamps = match data.format {
@@ -57,7 +68,14 @@ pub fn locate(data: &Data, folder: &Path, extent: Extent) -> Result<Option<Files
 
     // Cells of a csv file are read as the program declares them.
     let columns = data.columns.iter().map(|c| (c.source.clone(), c.elem));
-    let key = (paths, data.format, columns.collect(), extent, data.options, data.split);
+    let key = RowsKey {
+        paths,
+        format: data.format,
+        columns: columns.collect(),
+        extent,
+        options: data.options,
+        split: data.split,
+    };
     Ok(Some(Files { key, parts, stamps, unread: split.unread }))
 }
 
@@ -72,20 +90,20 @@ pub struct DataCache {
 pub struct RowLoader<'a> {
     data_cache: &'a mut DataCache,
     files: &'a [Option<Files>],
-    /// The rows that each dataset was found to have.
+    /// The row count of each dataset, once a complete pass has counted it.
     counts: Vec<Option<usize>>,
     /// Receiver of the progress of a pass over all rows.
     pub observer: &'a dyn Observer,
 }
 
 /// True if all rows were read; the error names the unreadable file.
-type Read = Result<bool, Box<(Data, ReadError)>>;
+type ReadResult = Result<bool, Box<(Data, ReadError)>>;
 
 impl<'a> RowLoader<'a> {
     /// Drops the cached rows of files that are not among `files`.
     pub fn new(data_cache: &'a mut DataCache, files: &'a [Option<Files>]) -> RowLoader<'a> {
-        let asked = |key: &RowsKey| files.iter().flatten().any(|f| f.key == *key);
-        data_cache.tables.retain(|key, _| asked(key));
+        let is_needed = |key: &RowsKey| files.iter().flatten().any(|f| f.key == *key);
+        data_cache.tables.retain(|key, _| is_needed(key));
         let counts = vec![None; files.len()];
         RowLoader { data_cache, files, counts, observer: &() }
     }
@@ -93,45 +111,48 @@ impl<'a> RowLoader<'a> {
     /// D339 for the parts of a dataset that give no rows or values.
     pub fn unread_parts(&self, index: usize, data: &Data) -> Vec<Diagnostic> {
         let Some(files) = &self.files[index] else { return vec![] };
-        rlhf_data::unread_parts::check(data, &files.parts, &files.unread, files.key.3)
+        rlhf_data::unread_parts::check(data, &files.parts, &files.unread, files.key.extent)
     }
 
     /// The file stamps of each dataset.
     pub fn stamps(&self) -> Vec<&'a [Stamp]> {
-        let of = |files: &'a Option<Files>| files.as_ref().map_or(&[][..], |f| &f.stamps);
-        self.files.iter().map(of).collect()
+        let stamps_of = |files: &'a Option<Files>| files.as_ref().map_or(&[][..], |f| &f.stamps);
+        self.files.iter().map(stamps_of).collect()
     }
 
-    /// Streams the rows of a dataset in batches; `doing` labels the progress bar. None for a dataset that is
+    /// Streams the rows of a dataset in batches; `activity` labels the progress bar. None for a dataset that is
     /// not on this machine.
     pub fn for_each_batch(
         &mut self,
         index: usize,
-        doing: &str,
+        activity: &str,
         observe: &mut dyn FnMut(&[Row]) -> ControlFlow<()>,
-    ) -> Option<Read> {
+    ) -> Option<ReadResult> {
         let files = self.files.get(index)?.as_ref()?;
-        let extent = files.key.3;
+        let extent = files.key.extent;
         if extent == Extent::Head {
             return Some(self.data_cache.head(files).map(|rows| {
                 let _ = observe(&rows.rows);
                 rows.complete
             }));
         }
+
         let name = files.parts.first().map_or("", |part| &part.data.path);
         let label = &match files.parts.len() {
-            0 | 1 => format!("{doing} `{name}`"),
-            n => format!("{doing} `{name}` and {} more", n - 1),
+            0 | 1 => format!("{activity} `{name}`"),
+            n => format!("{activity} `{name}` and {} more", n - 1),
         };
         let total = self.counts[index].map(|rows| rows as u64);
         let progress = self.observer.begin(Task::Rows { label, total });
+
         let mut count = 0;
         let read = rlhf_data::stream(&files.parts, extent, &mut |batch| {
-            let next = observe(batch);
+            let flow = observe(batch);
             count += batch.len();
             progress.advance(batch.len() as i64);
-            next
+            flow
         });
+
         if let Ok(true) = read {
             self.counts[index] = Some(count);
         }
@@ -147,10 +168,11 @@ impl<'a> RowLoader<'a> {
 
 impl DataCache {
     fn head(&mut self, files: &Files) -> Result<Arc<Rows>, Box<(Data, ReadError)>> {
-        let kept = self.tables.get(&files.key);
-        if let Some((_, rows)) = kept.filter(|(at, _)| *at == files.stamps) {
+        let cached = self.tables.get(&files.key);
+        if let Some((_, rows)) = cached.filter(|(stamps, _)| *stamps == files.stamps) {
             return Ok(rows.clone());
         }
+
         let rows = Arc::new(rlhf_data::read_files(&files.parts, Extent::Head)?);
         let entry = (files.stamps.clone(), rows.clone());
         self.tables.insert(files.key.clone(), entry);

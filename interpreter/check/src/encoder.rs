@@ -138,7 +138,7 @@ impl<'a> Encoder<'a> {
         exprs.any(|expr| expr.data().is_some())
     }
 
-    /// `row 3 of `train.jsonl``
+    /// The row's position and file, for messages.
     pub fn place(&self, row: &Row) -> String {
         format!("{} of `{}`", row.place(), row.file(self.path))
     }
@@ -179,22 +179,24 @@ impl<'a> Encoder<'a> {
     /// Tokenises the prompt and the response of a row; empty for a row that a `where` filters out.
     pub fn example(&self, row: &Row) -> Example {
         let row = &TokenizedRow { row, encoder: self };
-        let [asked, answer] = [&self.call.prompt, &self.call.response].map(|expr| Some(expr.as_ref()?.eval(row)));
-        if asked.iter().chain(&answer).any(|found| found.is_filtered_out) {
+        let [question, answer] = [&self.call.prompt, &self.call.response].map(|expr| Some(expr.as_ref()?.eval(row)));
+        if question.iter().chain(&answer).any(|evaluated| evaluated.is_filtered_out) {
             let is_dropped_by_tokens = self.call.prompt.iter().any(|prompt| !prompt.eval(row.row).is_filtered_out);
             return Example { is_dropped_by_tokens, ..Example::default() };
         }
+
         // A prompt that is none is D302; a response that is none is empty.
-        let asked = asked.and_then(|found| match found.value? {
-            _ if found.has_none => None,
+        let question = question.and_then(|evaluated| match evaluated.value? {
+            _ if evaluated.has_none => None,
             Scalar::Text(text) if self.call.chat => Some(TextOrChat::Chat(Conversation::user(&*text?))),
             value => text_or_chat(value),
         });
-        let answer = answer.and_then(|found| text_or_chat(found.value?));
-        let written = |made: &TextOrChat| matches!(made, TextOrChat::Text(_)) || self.tokens.has_template();
-        let lacks_template = !asked.iter().all(written);
-        let example = match (asked.filter(written), answer.filter(written)) {
-            (Some(asked), answer) => self.encode(asked, answer),
+        let answer = answer.and_then(|evaluated| text_or_chat(evaluated.value?));
+
+        let can_render = |input: &TextOrChat| matches!(input, TextOrChat::Text(_)) || self.tokens.has_template();
+        let lacks_template = !question.iter().all(can_render);
+        let example = match (question.filter(can_render), answer.filter(can_render)) {
+            (Some(question), answer) => self.encode(question, answer),
             // The prompt is unknown; it could change the response's tokens only at the boundary.
             (None, answer @ Some(TextOrChat::Text(_))) => {
                 Example { prompt: None, ..self.encode(TextOrChat::Text("?".into()), answer) }
@@ -204,24 +206,25 @@ impl<'a> Encoder<'a> {
         Example { lacks_template, ..example }
     }
 
-    fn encode(&self, asked: TextOrChat, answer: Option<TextOrChat>) -> Example {
-        let is_document = matches!(&asked, TextOrChat::Text(text) if text.is_empty());
+    fn encode(&self, question: TextOrChat, answer: Option<TextOrChat>) -> Example {
+        let is_document = matches!(&question, TextOrChat::Text(text) if text.is_empty());
         let mut example = Example { is_document, ..Example::default() };
-        if let TextOrChat::Chat(chat) = &asked {
+        if let TextOrChat::Chat(chat) = &question {
             example.chat = Some(match &answer {
                 Some(TextOrChat::Chat(answer)) => chat.followed_by(&answer.messages),
                 _ => chat.clone(),
             });
         }
-        let asked = said(&asked);
+
+        let question = borrowed(&question);
         let ending = if self.call.is_open_ended { Ending::Open } else { Ending::Closed };
         let prompt = match answer {
-            None => self.tokens.prompt(asked),
+            None => self.tokens.prompt(question),
             Some(TextOrChat::Chat(answer)) if answer.messages.is_empty() => {
                 example.fault = Some(EncodeError::Unanswered);
                 return example;
             }
-            Some(source) => self.tokens.encode_example_with(asked, said(&source), ending).map(|answer| {
+            Some(source) => self.tokens.encode_example_with(question, borrowed(&source), ending).map(|answer| {
                 example.response = Some(Response {
                     source,
                     ids: answer.response,
@@ -231,6 +234,7 @@ impl<'a> Encoder<'a> {
                 answer.prompt
             }),
         };
+
         match prompt {
             Ok(ids) => example.prompt = Some(ids),
             Err(why) => example.fault = Some(EncodeError::Refused(why)),
@@ -239,7 +243,7 @@ impl<'a> Encoder<'a> {
     }
 }
 
-/// A row on which `tokens` is known.
+/// A row with a tokenizer, so that `tokens(…)` can be evaluated on it.
 struct TokenizedRow<'a> {
     row: &'a Row,
     encoder: &'a Encoder<'a>,
@@ -255,9 +259,9 @@ impl Cells for TokenizedRow<'_> {
     }
 }
 
-fn name(expr: Option<&RowExpr>, otherwise: &str) -> String {
+fn name(expr: Option<&RowExpr>, fallback: &str) -> String {
     let column = expr.and_then(RowExpr::main_column);
-    column.map_or(otherwise.into(), |name| format!("`{name}`"))
+    column.map_or(fallback.into(), |name| format!("`{name}`"))
 }
 
 fn text_or_chat(value: Scalar) -> Option<TextOrChat> {
@@ -271,8 +275,8 @@ fn text_or_chat(value: Scalar) -> Option<TextOrChat> {
     }
 }
 
-fn said(made: &TextOrChat) -> TextOrChatRef<'_> {
-    match made {
+fn borrowed(input: &TextOrChat) -> TextOrChatRef<'_> {
+    match input {
         TextOrChat::Text(text) => TextOrChatRef::Text(text),
         TextOrChat::Chat(chat) => TextOrChatRef::Chat(chat),
     }
@@ -299,14 +303,14 @@ impl Tally {
         self.first.get_or_insert_with(|| encoder.row(row));
     }
 
-    /// Counts a row if `holds`.
+    /// Counts a row if the condition holds.
     pub fn add_if(&mut self, holds: bool, encoder: &Encoder, row: &Row) {
         if holds {
             self.add(encoder, row);
         }
     }
 
-    /// `, and in 2 more rows`; nothing where the first is the only one.
+    /// The end of a message, such as `, and in 2 more rows`; empty for a single row.
     pub fn more(&self) -> String {
         match self.count {
             0 | 1 => String::new(),

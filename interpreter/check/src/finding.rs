@@ -53,14 +53,20 @@ impl Finding {
     }
 
     /// Attaches another crate's diagnostic to a part of the program.
-    pub fn from_diagnostic(d: Diagnostic, place: Subject) -> Finding {
-        Finding { code: d.code, level: d.level, message: d.message, help: d.help.unwrap_or_default(), place }
+    pub fn from_diagnostic(diagnostic: Diagnostic, place: Subject) -> Finding {
+        Finding {
+            code: diagnostic.code,
+            level: diagnostic.level,
+            message: diagnostic.message,
+            help: diagnostic.help.unwrap_or_default(),
+            place,
+        }
     }
 
     /// Attaches another crate's diagnostic about a row, whose position then precedes the message.
-    pub fn in_row(row: &str, d: &Diagnostic, place: Subject) -> Finding {
-        let mut finding = Finding::from_diagnostic(d.clone(), place);
-        finding.message = format!("{row}: {}", d.message);
+    pub fn in_row(row: &str, diagnostic: &Diagnostic, place: Subject) -> Finding {
+        let mut finding = Finding::from_diagnostic(diagnostic.clone(), place);
+        finding.message = format!("{row}: {}", diagnostic.message);
         finding
     }
 

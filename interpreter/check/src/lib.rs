@@ -60,7 +60,7 @@ type LoadedTokenizer = Result<Arc<Tokenizer>, Box<Diagnostic>>;
 pub enum Scripts {
     /// Call them on the gold answers of the data.
     Run,
-    /// As [`Scripts::Run`] for a run that starts at once: a reward that could only be imported is left to its ranks.
+    /// Like [`Scripts::Run`], just before a run. If a trial would only import the reward, that is left to the ranks.
     BeforeRun,
     /// Read their source without running it, as an editor must.
     LeaveOut,
@@ -102,6 +102,7 @@ pub fn announce_scripts(graph: &Graph, folder: &Path, observer: &dyn Observer) {
             RewardSource::Http { .. } => None,
         });
     let scripts = Vec::from_iter(scripts.collect::<BTreeSet<_>>()).join(", ");
+
     if !scripts.is_empty()
         && let Some(key) = result_cache::key(&("announced", folder.canonicalize().ok(), &scripts))
     {
@@ -142,48 +143,53 @@ impl Session {
         sources: &mut Sources,
         observer: &dyn Observer,
     ) -> Vec<Diagnostic> {
-        let graph = &*answer_tokenizer::settled(graph, folder, &mut |source| cached(&mut self.tokenizers, source));
+        let graph = &*answer_tokenizer::settled(graph, folder, &mut |source| load_cached(&mut self.tokenizers, source));
         let mut view = View::of(graph, folder);
         settings_advice::name_limits(&mut view, graph, sources);
-        let mut found = vec![];
+
+        let mut diagnostics = vec![];
         let mut files = vec![];
         for (index, data) in graph.data.iter().enumerate() {
             let extent = rule::row_count::extent(graph, index, extent);
-            files.push(data_cache::locate(data, folder, extent).unwrap_or_else(|d| {
-                found.push(*d);
+            files.push(data_cache::locate(data, folder, extent).unwrap_or_else(|error| {
+                diagnostics.push(*error);
                 None
             }));
         }
         self.untried = rule::unchecked::untried(graph, &view, &files, self.scripts);
+
         let mut data_cache = std::mem::take(&mut self.data_cache);
         let mut loader = RowLoader::new(&mut data_cache, &files);
         loader.observer = observer;
-        found.extend(self.rows(graph, &view, &mut loader, extent, sources));
-        found.extend(rule::unchecked::check(graph, &view));
-        found.extend(rule::checkpoint::check(graph, folder));
-        found.extend(rule::images::check(graph, &view));
-        found.extend(graph.models.iter().filter_map(|model| read_template(model, folder).err().map(|d| *d)));
+        diagnostics.extend(self.check_rows(graph, &view, &mut loader, extent, sources));
+        diagnostics.extend(rule::unchecked::check(graph, &view));
+        diagnostics.extend(rule::checkpoint::check(graph, folder));
+        diagnostics.extend(rule::images::check(graph, &view));
+        diagnostics
+            .extend(graph.models.iter().filter_map(|model| read_template(model, folder).err().map(|error| *error)));
+
         let rewards = graph.rewards.iter();
         let unresolved: Vec<Option<Diagnostic>> = rewards.map(|r| rule::reward::check(r, folder)).collect();
         let resolved: Vec<bool> = unresolved.iter().map(Option::is_none).collect();
-        found.extend(unresolved.into_iter().flatten());
+        diagnostics.extend(unresolved.into_iter().flatten());
 
-        found.extend(rule::environment::check(graph, folder));
+        diagnostics.extend(rule::environment::check(graph, folder));
 
-        let mut findings = self.tokens(graph, &view, &mut loader, extent);
+        let mut findings = self.check_tokens(graph, &view, &mut loader, extent);
         if self.scripts != Scripts::LeaveOut {
             findings.extend(self.try_rewards(graph, &view, &mut loader, &resolved, folder, extent));
         }
         self.data_cache = data_cache;
-        let mut said = HashSet::new();
-        findings.retain(|f| said.insert((f.code.clone(), f.message.clone())));
-        found.extend(findings.iter().map(|f| f.diagnostic(&view)));
-        allow::silence(found, sources)
+
+        let mut seen = HashSet::new();
+        findings.retain(|finding| seen.insert((finding.code.clone(), finding.message.clone())));
+        diagnostics.extend(findings.iter().map(|finding| finding.diagnostic(&view)));
+        allow::silence(diagnostics, sources)
     }
 
     /// Says how each dataset is read, and shows the first `shown_rows` rows of the step as tokens.
     pub fn preview(&mut self, graph: &Graph, folder: &Path, extent: Extent, shown_rows: usize) -> Preview {
-        let mut load = |source: &TokenizerSource| cached(&mut self.tokenizers, source);
+        let mut load = |source: &TokenizerSource| load_cached(&mut self.tokenizers, source);
         let graph = &*answer_tokenizer::settled(graph, folder, &mut load);
         let view = View::of(graph, folder);
         let files = Vec::from_iter(graph.data.iter().map(|data| data_cache::locate(data, folder, extent).ok()?));
@@ -205,7 +211,7 @@ impl Session {
     }
 
     /// Runs the rules that need only rows. A clean result is cached, and then no row is read.
-    fn rows(
+    fn check_rows(
         &mut self,
         graph: &Graph,
         view: &View,
@@ -217,34 +223,37 @@ impl Session {
         let Some(key) = result_cache::key(&row_rule_inputs(graph, view, &stamps, extent)) else {
             return without_tokens::check(graph, view, loader, sources);
         };
-        let mut found = vec![];
+
+        let mut diagnostics = vec![];
         self.cache.get_or_compute(&key, || {
-            found = without_tokens::check(graph, view, loader, sources);
-            found.is_empty().then(Vec::new)
+            diagnostics = without_tokens::check(graph, view, loader, sources);
+            diagnostics.is_empty().then(Vec::new)
         });
-        found
+        diagnostics
     }
 
     /// Runs the rules that need a tokenizer, cached under all their inputs.
-    fn tokens(&mut self, graph: &Graph, view: &View, loader: &mut RowLoader, extent: Extent) -> Vec<Finding> {
-        let of_calls = view.calls.iter().filter_map(|call| call.tokenizer.as_ref());
-        let sources = BTreeSet::from_iter(of_calls.chain(view.readers.iter().map(|reader| &reader.tokenizer)));
-        let parts = Vec::from_iter(sources.into_iter().map(|source| (source.clone(), source.stamps())));
-        self.tokenizers.retain(|of, _| parts.contains(of));
-        if parts.is_empty() {
+    fn check_tokens(&mut self, graph: &Graph, view: &View, loader: &mut RowLoader, extent: Extent) -> Vec<Finding> {
+        let call_tokenizers = view.calls.iter().filter_map(|call| call.tokenizer.as_ref());
+        let sources = BTreeSet::from_iter(call_tokenizers.chain(view.readers.iter().map(|reader| &reader.tokenizer)));
+        let stamped_sources = Vec::from_iter(sources.into_iter().map(|source| (source.clone(), source.stamps())));
+        self.tokenizers.retain(|source, _| stamped_sources.contains(source));
+        if stamped_sources.is_empty() {
             return vec![];
         }
-        let formats = Vec::from_iter(graph.data.iter().map(|d| (&d.path, d.format, d.options)));
+
+        let formats = Vec::from_iter(graph.data.iter().map(|data| (&data.path, data.format, data.options)));
         // The number of rows read also depends on the batch size.
         let extents = (0..graph.data.len()).map(|index| rule::row_count::extent(graph, index, extent));
         let extents: Vec<String> = extents.map(|extent| format!("{extent:?}")).collect();
-        let inputs = ("tokens", (&view.calls, &view.readers), (&parts, &formats, loader.stamps()), extents);
+        let inputs = ("tokens", (&view.calls, &view.readers), (&stamped_sources, &formats, loader.stamps()), extents);
         let Some(key) = result_cache::key(&inputs) else {
             return vec![];
         };
+
         let tokenizers = &mut self.tokenizers;
         self.cache.get_or_compute(&key, || {
-            let mut load = |source: &TokenizerSource| cached(tokenizers, source);
+            let mut load = |source: &TokenizerSource| load_cached(tokenizers, source);
             Some(with_tokens::check(view, loader, extent, &mut load))
         })
     }
@@ -259,17 +268,20 @@ impl Session {
         folder: &Path,
         extent: Extent,
     ) -> Vec<Finding> {
-        let (users, stamps) = (python::of_user(), loader.stamps());
-        let what = match extent {
+        let user_python = python::of_user();
+        let stamps = loader.stamps();
+        let trial_kind = match extent {
             Extent::All => "gold of all",
             _ if self.scripts == Scripts::BeforeRun => "gold",
             _ => "gold and result",
         };
-        let mut found = vec![];
+
+        let mut findings = vec![];
         let python = || python::for_rewards(graph, folder);
         let workers = Vec::from_iter(graph.rewards.iter().map(|reward| TrialWorkers::new(reward, folder, &python)));
         // Ranks report a failed import only after they have loaded their models.
         let is_imported_soon = self.scripts == Scripts::BeforeRun && rule::checkpoint::load_quickly(graph, folder);
+
         for scoring in &view.scorings {
             let index = scoring.reward.0 as usize;
             if resolved.get(index) != Some(&true) {
@@ -279,11 +291,12 @@ impl Session {
             if is_imported_soon && !rule::reward_trial::needs_rows(view, scoring, reward) {
                 continue;
             }
-            let Some(key) = trial_key(what, reward, (view, scoring), &stamps, (folder, &users)) else {
+            let Some(key) = trial_key(trial_kind, reward, (view, scoring), &stamps, (folder, &user_python)) else {
                 continue;
             };
-            let mut unremembered = None;
-            found.extend(self.cache.get_or_compute(&key, || {
+
+            let mut uncached = None;
+            findings.extend(self.cache.get_or_compute(&key, || {
                 let trial = rule::reward_trial::check(view, scoring, &workers[index], loader, extent);
                 // A run shows a wrong result in its first batch, and makes no calls that the data does not ask for.
                 if self.scripts != Scripts::BeforeRun
@@ -292,27 +305,28 @@ impl Session {
                 {
                     return Some(vec![wrong]);
                 }
+
                 match trial {
                     Trial::Sound => Some(vec![]),
                     Trial::Wrong(finding) => Some(vec![finding]),
                     Trial::Inconclusive(finding) => {
-                        unremembered = Some(finding);
+                        uncached = Some(finding);
                         None
                     }
                 }
             }));
-            found.extend(unremembered);
+            findings.extend(uncached);
         }
-        found
+        findings
     }
 }
 
 /// The cache key of a reward's trial; none for a reward that is not tried.
 fn trial_key(
-    what: &str,
+    trial_kind: &str,
     reward: &Reward,
     (view, scoring): (&View, &RewardCall),
-    data: &[&[Stamp]],
+    data_stamps: &[&[Stamp]],
     (folder, python): (&Path, &str),
 ) -> Option<String> {
     let (code, scripts) = match &reward.source {
@@ -329,11 +343,12 @@ fn trial_key(
         // A service may be slow, or bill its calls.
         RewardSource::Http { .. } => return None,
     };
+
     let scripts: Vec<Stamp> = scripts.iter().map(|p| stamp(p)).collect();
     result_cache::key(&(
-        (what, &reward.name, &reward.params, reward.result),
+        (trial_kind, &reward.name, &reward.params, reward.result),
         (code, scripts, reward.timeout, reward.workers, python, &reward.secrets, &reward.options),
-        (&view.calls, scoring, scoring.reward.0, data),
+        (&view.calls, scoring, scoring.reward.0, data_stamps),
     ))
 }
 
@@ -349,6 +364,7 @@ fn row_rule_inputs<'a>(
         let columns: Vec<_> = columns.collect();
         (&d.format, &d.path, &d.split, &d.config, d.options, columns)
     });
+
     let nodes = graph.dag.order().map(|id| graph.dag.node(id));
     let loads = nodes.filter_map(|node| match &node.kind {
         NodeKind::Load { data, axis, columns, .. } => {
@@ -357,6 +373,7 @@ fn row_rule_inputs<'a>(
         }
         _ => None,
     });
+
     let calls = view.calls.iter();
     let calls = calls.map(|call| (call.scope, &call.prompt, &call.response));
     (
@@ -369,7 +386,7 @@ fn row_rule_inputs<'a>(
     )
 }
 
-fn cached(
+fn load_cached(
     tokenizers: &mut HashMap<(TokenizerSource, Vec<Stamp>), LoadedTokenizer>,
     source: &TokenizerSource,
 ) -> LoadedTokenizer {

@@ -19,21 +19,22 @@ const MAX_SOURCE_BYTES: u64 = 4 << 20;
 
 /// The absolute paths of the files that a program names, and of the modules that those import from their folders or the program's.
 pub fn local_code(graph: &Graph, folder: &Path) -> BTreeSet<PathBuf> {
-    let mut found = BTreeSet::new();
+    let mut code_files = BTreeSet::new();
     for script in graph.rewards.iter().flat_map(|reward| named_files(reward, folder)) {
         let above_package = script.ancestors().skip(1).find(|dir| !dir.join("__init__.py").exists());
         let roots = [disk::parent(&script), above_package.unwrap_or(folder).into(), folder.into()];
-        let mut open = vec![script];
-        while let Some(path) = open.pop() {
+
+        let mut pending = vec![script];
+        while let Some(path) = pending.pop() {
             if let Ok(path) = path.canonicalize()
                 && path.is_file()
-                && found.insert(path.clone())
+                && code_files.insert(path.clone())
             {
-                open.extend(imported_files(&path, &roots).unwrap_or_default());
+                pending.extend(imported_files(&path, &roots).unwrap_or_default());
             }
         }
     }
-    found
+    code_files
 }
 
 fn named_files(reward: &Reward, folder: &Path) -> Vec<PathBuf> {
@@ -70,6 +71,7 @@ fn is_code(path: &Path) -> bool {
 fn imported_files(path: &Path, roots: &[PathBuf]) -> Option<Vec<PathBuf>> {
     path.metadata().ok().filter(|file| file.len() <= MAX_SOURCE_BYTES)?;
     let text = untrusted::read(path).ok().filter(|text| !text.contains('\0'))?;
+
     let is_python = path.extension() == Some("py".as_ref())
         || text.lines().next()?.starts_with("#!") && text.lines().next()?.contains("python");
     if !is_python {
@@ -79,26 +81,29 @@ fn imported_files(path: &Path, roots: &[PathBuf]) -> Option<Vec<PathBuf>> {
             names.flat_map(|name| roots.iter().map(move |root| root.join(name))).filter(|path| is_code(path)).collect(),
         );
     }
+
     let tree = parse(&text)?;
     let source = |node: Node| &text[node.byte_range()];
     let mut paths = vec![];
-    let mut open = vec![tree.root_node()];
-    while let Some(node) = open.pop() {
+    let mut pending = vec![tree.root_node()];
+    while let Some(node) = pending.pop() {
         if !matches!(node.kind(), "import_statement" | "import_from_statement") {
-            open.extend(children(node));
+            pending.extend(children(node));
             continue;
         }
+
         let from = node.child_by_field_name("module_name").map_or("", source);
+        // Each leading dot of a relative import goes up one level.
         let roots = match from.len() - from.trim_start_matches('.').len() {
             0 => roots.to_vec(),
             level => Vec::from_iter(path.ancestors().nth(level).map(PathBuf::from)),
         };
+
         let mut cursor = node.walk();
         let names = node.children_by_field_name("name", &mut cursor);
-        for name in names
-            .map(|name| source(name.child_by_field_name("name").unwrap_or(name)))
-            .chain(["__init__"].into_iter().filter(|_| !from.is_empty()))
-        {
+        let names = names.map(|name| source(name.child_by_field_name("name").unwrap_or(name)));
+        let package_init = (!from.is_empty()).then_some("__init__");
+        for name in names.chain(package_init) {
             paths.extend(roots.iter().flat_map(|root| module_files(root, &format!("{from}.{name}"))));
         }
     }

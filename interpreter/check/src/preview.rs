@@ -33,11 +33,11 @@ pub struct DataPreview {
     pub trained: bool,
     /// The number of rows that were read.
     pub rows: usize,
-    /// Those of them that the step's `where` keeps.
+    /// The number of read rows that the step's `where` keeps.
     pub rows_used: usize,
-    /// Whether they are all rows.
+    /// Whether the whole dataset was read.
     pub complete: bool,
-    /// Their form and their columns.
+    /// The form and the columns of the rows.
     #[serde(flatten)]
     pub usage: DataUse,
 }
@@ -107,14 +107,14 @@ pub(crate) fn compute(
         });
 
         for row in head.rows.iter().filter(is_used).take(shown_rows) {
-            let of_step = encoders.iter().filter(|encoder| encoder.call.scope == Scope::Step);
-            preview.rows.extend(of_step.filter_map(|encoder| show(graph, encoder, &data.name, row)));
+            let step_encoders = encoders.iter().filter(|encoder| encoder.call.scope == Scope::Step);
+            preview.rows.extend(step_encoders.filter_map(|encoder| show(graph, encoder, &data.name, row)));
         }
     }
     preview
 }
 
-/// `None` if only a run knows the prompt, or the template refuses it.
+/// Tokenizes a row for display. `None` if only a run knows the prompt, or the template refuses it.
 fn show(graph: &Graph, encoder: &Encoder, data: &str, row: &Row) -> Option<ShownRow> {
     let call = encoder.call;
     let example = encoder.example(row);

@@ -44,17 +44,20 @@ fn measure<T: Clone + Serialize + DeserializeOwned>(
 ) -> Option<T> {
     let view = View::of(graph, folder);
     let calls = view.calls.iter().enumerate();
-    let mut step = calls.filter(|(_, call)| call.scope == Scope::Step);
-    step.find_map(|(index, call)| {
-        let (data, own) = (&graph.data[call.prompt.as_ref()?.data()?], call.tokenizer.as_ref()?);
+    let mut step_calls = calls.filter(|(_, call)| call.scope == Scope::Step);
+    step_calls.find_map(|(index, call)| {
+        let data = &graph.data[call.prompt.as_ref()?.data()?];
+        let source = call.tokenizer.as_ref()?;
         let files = data_cache::locate(data, folder, Extent::Head).ok()??;
+
         let prompt = (&call.prompt, call.chat);
-        let read = (&data.format, data.options, &files.stamps);
-        let key = result_cache::key(&(name, prompt, read, (own, own.stamps())))?;
+        let data_inputs = (&data.format, data.options, &files.stamps);
+        let key = result_cache::key(&(name, prompt, data_inputs, (source, source.stamps())))?;
+
         cache.get_or_compute(&key, || {
             let rows = rlhf_data::read_files(&files.parts, Extent::Head).ok()?.rows;
-            let tokens = own.load().ok()?;
-            let encoder = Encoder::new(&view, index, &tokens)?;
+            let tokenizer = source.load().ok()?;
+            let encoder = Encoder::new(&view, index, &tokenizer)?;
             let prompts = rows.iter().filter_map(|row| encoder.example(row).prompt);
             Some(statistic(&Vec::from_iter(prompts)))
         })
@@ -76,9 +79,10 @@ step over sums[B: 1], iterations: 1 {
 "#;
 
     #[test]
-    fn prompts_are_measured_again_only_when_the_rows_have_changed() {
+    fn prompt_tokens_is_cached_until_rows_change() {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let (folder, cache) = (dir.path(), dir.path().join("check"));
+        let folder = dir.path();
+        let cache = dir.path().join("check");
         let small = Path::new(env!("CARGO_MANIFEST_DIR")).join("../text/tests/fixtures/tokenizer");
         std::fs::create_dir(folder.join("model")).expect("a folder");
         for file in ["tokenizer.json", "tokenizer_config.json"] {
@@ -88,6 +92,7 @@ step over sums[B: 1], iterations: 1 {
             let row = format!("{{\"question\": \"{question}\"}}\n");
             std::fs::write(folder.join("sums.jsonl"), row).expect("a small file");
         };
+
         let compiled = compile(&Request { name: "p.rlhf", text: PROGRAM, overrides: &[], load: &|_| None });
         let graph = compiled.graph.expect("the program is sound");
         // Every command has its own cache object over the same folder.
@@ -95,12 +100,14 @@ step over sums[B: 1], iterations: 1 {
 
         rows("1 + 1 =");
         let short = measure().expect("the rows have prompts");
+
         let entries = std::fs::read_dir(&cache).expect("something is remembered");
         for entry in entries {
             let path = entry.expect("an entry").path();
             std::fs::write(path, "0.5").expect("a small file");
         }
         assert_eq!(measure(), Some(0.5), "what is remembered counts");
+
         rows("1 + 1 + 1 + 1 + 1 + 1 =");
         assert!(measure() > Some(short));
     }

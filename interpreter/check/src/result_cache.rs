@@ -43,20 +43,22 @@ impl<T: Clone + Default + Serialize + DeserializeOwned> ResultCache<T> {
         ResultCache { folder: self.folder.clone(), entries: HashMap::new() }
     }
 
-    /// Returns the cached result, or computes and stores it. If `find` gives none, nothing is stored.
-    pub fn get_or_compute(&mut self, key: &str, find: impl FnOnce() -> Option<T>) -> T {
-        if let Some(known) = self.entries.get(key) {
-            return known.clone();
+    /// Returns the cached result, or computes and stores it. If `compute` gives none, nothing is stored.
+    pub fn get_or_compute(&mut self, key: &str, compute: impl FnOnce() -> Option<T>) -> T {
+        if let Some(cached) = self.entries.get(key) {
+            return cached.clone();
         }
-        let compute = || find().inspect(|found| self.store(key, found));
-        let Some(found) = self.stored(key).or_else(compute) else {
+
+        let compute_and_store = || compute().inspect(|value| self.store(key, value));
+        let Some(value) = self.stored(key).or_else(compute_and_store) else {
             return T::default();
         };
+
         if self.entries.len() >= MAX_IN_MEMORY {
             self.entries.clear();
         }
-        self.entries.insert(key.into(), found.clone());
-        found
+        self.entries.insert(key.into(), value.clone());
+        value
     }
 
     fn stored(&self, key: &str) -> Option<T> {
@@ -64,15 +66,16 @@ impl<T: Clone + Default + Serialize + DeserializeOwned> ResultCache<T> {
         serde_json::from_str(&text).ok()
     }
 
-    fn store(&self, key: &str, found: &T) {
+    fn store(&self, key: &str, value: &T) {
         // Two processes may write one entry, so it appears by renaming a complete file.
         let write = |folder: &Path| -> std::io::Result<()> {
             std::fs::create_dir_all(folder)?;
             let file = tempfile::NamedTempFile::new_in(folder)?;
-            serde_json::to_writer(&file, &secrets::in_strings(serde_json::to_value(found)?, &secrets::mask))?;
+            serde_json::to_writer(&file, &secrets::in_strings(serde_json::to_value(value)?, &secrets::mask))?;
             file.persist(folder.join(key)).map_err(|e| e.error)?;
             prune(folder)
         };
+
         if let Some(folder) = &self.folder {
             // If the write fails, the next command computes it again.
             let _ = write(folder);
@@ -84,11 +87,12 @@ impl<T: Clone + Default + Serialize + DeserializeOwned> ResultCache<T> {
 fn prune(folder: &Path) -> std::io::Result<()> {
     let mut entries: Vec<(SystemTime, PathBuf)> = std::fs::read_dir(folder)?
         .flatten()
-        .filter_map(|e| Some((e.metadata().ok()?.modified().ok()?, e.path())))
+        .filter_map(|entry| Some((entry.metadata().ok()?.modified().ok()?, entry.path())))
         .collect();
     entries.sort();
-    let old = entries.len().saturating_sub(MAX_ON_DISK);
-    for (_, path) in entries.into_iter().take(old) {
+
+    let excess = entries.len().saturating_sub(MAX_ON_DISK);
+    for (_, path) in entries.into_iter().take(excess) {
         std::fs::remove_file(path)?;
     }
     Ok(())
@@ -96,8 +100,8 @@ fn prune(folder: &Path) -> std::io::Result<()> {
 
 /// A digest of a result's inputs, and of this executable's version and mtime.
 pub fn key(inputs: &impl Serialize) -> Option<String> {
-    let own = std::env::current_exe().ok().and_then(|p| stamp(&p));
-    let text = serde_json::to_vec(&(env!("CARGO_PKG_VERSION"), own, inputs)).ok()?;
+    let executable = std::env::current_exe().ok().and_then(|p| stamp(&p));
+    let text = serde_json::to_vec(&(env!("CARGO_PKG_VERSION"), executable, inputs)).ok()?;
     let digest = Sha256::digest(&text);
     Some(digest.iter().map(|byte| format!("{byte:02x}")).collect())
 }
@@ -124,19 +128,20 @@ mod tests {
     }
 
     #[test]
-    fn a_finding_is_found_once_also_by_the_next_command() {
+    fn get_or_compute_reuses_results_from_memory_and_disk() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let folder = dir.path().join("check");
         let mut cache = Findings::at(Some(folder.clone()));
         let first = cache.get_or_compute("a", || Some(vec![finding("one")]));
         assert_eq!(cache.get_or_compute("a", || panic!("it is known")), first);
+
         let mut next = Findings::at(Some(folder));
         assert_eq!(next.get_or_compute("a", || panic!("it is stored")), first);
         assert_eq!(next.get_or_compute("b", || Some(vec![])), []);
     }
 
     #[test]
-    fn what_was_not_found_out_is_looked_for_again() {
+    fn get_or_compute_does_not_cache_none() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let mut cache = Findings::at(Some(dir.path().into()));
         assert_eq!(cache.get_or_compute("a", || None), []);
@@ -144,23 +149,24 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_not_there_has_no_stamp() {
+    fn stamp_is_none_for_missing_file() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         assert_eq!(stamp(&dir.path().join("x")), None);
     }
 
     #[test]
-    fn what_cannot_be_read_or_written_is_found_again() {
+    fn get_or_compute_tolerates_unreadable_and_unwritable_cache() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         std::fs::write(dir.path().join("a"), "not JSON").expect("a small file");
         let mut cache = Findings::at(Some(dir.path().into()));
         assert_eq!(cache.get_or_compute("a", || Some(vec![])), []);
+
         let mut nowhere = Findings::at(Some(dir.path().join("a/check")));
         assert_eq!(nowhere.get_or_compute("b", || Some(vec![finding("two")])).len(), 1);
     }
 
     #[test]
-    fn only_the_newest_entries_are_kept() {
+    fn prune_limits_entries_on_disk() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let mut cache = Findings::at(Some(dir.path().into()));
         for i in 0..MAX_ON_DISK + 10 {
@@ -171,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_changes_with_what_was_looked_at() {
+    fn key_changes_with_file_stamp() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let file = dir.path().join("x");
         std::fs::write(&file, "a").expect("a small file");

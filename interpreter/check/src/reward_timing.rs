@@ -20,6 +20,7 @@ pub fn reward_seconds(graph: &Graph, folder: &Path, scripts: Scripts) -> Vec<Rew
     if seconds.is_empty() {
         return seconds;
     }
+
     let mut cache: ResultCache<Option<RewardTime>> = ResultCache::user();
     let view = View::of(graph, folder);
     let data = graph.data.iter();
@@ -27,22 +28,23 @@ pub fn reward_seconds(graph: &Graph, folder: &Path, scripts: Scripts) -> Vec<Rew
     let mut data_cache = DataCache::default();
     let mut loader = RowLoader::new(&mut data_cache, &files);
     let stamps = loader.stamps();
+
     // Another Python is tried only when a reward runs, so the cache key has the user's.
-    let user = python::of_user();
+    let user_python = python::of_user();
     for scoring in &view.scorings {
         let index = scoring.reward.0 as usize;
         let reward = &graph.rewards[index];
-        let of = (&view, scoring);
-        let Some(key) = trial_key("time", reward, of, &stamps, (folder, &user)) else {
+
+        let Some(key) = trial_key("time", reward, (&view, scoring), &stamps, (folder, &user_python)) else {
             continue;
         };
+
         let measured = cache.get_or_compute(&key, || {
             if scripts == Scripts::LeaveOut {
                 return None;
             }
             let python = python::for_rewards(graph, folder);
-            let own = (folder, python.as_str());
-            Some(seconds_per_call(&view, scoring, reward, &mut loader, own))
+            Some(seconds_per_call(&view, scoring, reward, &mut loader, (folder, python.as_str())))
         });
         if let Some(slower) = measured.filter(|time| time.seconds > seconds[index].seconds) {
             seconds[index] = slower;

@@ -35,13 +35,14 @@ trait Check {
 impl Check for Folder {
     fn check_rows(&self, session: &mut Session, program: &str, extent: Extent) -> (Sources, Vec<Diagnostic>) {
         let compiled = compile::compile(&Request { name: "p.rlhf", text: program, overrides: &[], load: &|_| None });
-        let (mut sources, mut found) = (compiled.sources, compiled.diagnostics);
+        let mut sources = compiled.sources;
+        let mut diagnostics = compiled.diagnostics;
         if let Some(graph) = &compiled.graph {
-            found.extend(session.check(graph, self.path(), extent, &mut sources, &()));
+            diagnostics.extend(session.check(graph, self.path(), extent, &mut sources, &()));
         }
         // Whether a comment has an effect is only known with the data.
-        found.retain(|d| d.code != "L008");
-        (sources, found)
+        diagnostics.retain(|d| d.code != "L008");
+        (sources, diagnostics)
     }
 }
 
@@ -53,54 +54,61 @@ step over rows[B: 1], iterations: 1 {\n  \
   train policy { minimize -mean(logp(policy, told)) }\n\
 }\n";
 
-fn codes(found: &[Diagnostic]) -> Vec<&str> {
-    found.iter().map(|d| d.code.as_str()).collect()
+fn codes(diagnostics: &[Diagnostic]) -> Vec<&str> {
+    diagnostics.iter().map(|d| d.code.as_str()).collect()
 }
 
 #[test]
-fn a_finding_moves_with_the_program_without_being_looked_for_again() {
+fn cached_finding_follows_program_edits() {
     let folder = Folder::new();
     folder.write("rows.jsonl", "{\"question\": \"2 + 3 =\", \"answer\": \"It is five.\"}\n");
     let mut session = Session::with(ResultCache::at(Some(folder.path().join("cache"))), Scripts::Run);
-    let (sources, found) = folder.check_in(&mut session, PROGRAM);
-    assert_eq!(codes(&found), ["D303"]);
-    let span = found[0].span().expect("a place");
+
+    let (sources, diagnostics) = folder.check_in(&mut session, PROGRAM);
+    assert_eq!(codes(&diagnostics), ["D303"]);
+    let span = diagnostics[0].span().expect("a place");
     assert_eq!(sources.get(span.file).slice(span), "W: ..4");
+
     // The tokenizer is not even read: the finding is cached.
     let moved = format!("// a line more\n{}", PROGRAM.replace("1e-5", "2e-5"));
     let mut next = Session::with(ResultCache::at(Some(folder.path().join("cache"))), Scripts::Run);
     let (_, later) = folder.check_in(&mut next, &moved);
     assert!(next.tokenizers.is_empty());
-    assert_eq!(later[0].message, found[0].message);
+    assert_eq!(later[0].message, diagnostics[0].message);
     assert_eq!(later[0].span().map(|s| s.lo), Some(span.lo + 15));
-    // A larger limit is another question.
+
+    // A different limit has a different cache key.
     let (_, wide) = folder.check_in(&mut next, &PROGRAM.replace("..4", "..40"));
     assert!(wide.is_empty(), "{wide:#?}");
     assert_eq!(next.tokenizers.len(), 1);
 }
 
 #[test]
-fn a_changed_file_is_looked_at_again() {
+fn cache_is_invalidated_by_changed_data_or_template() {
     let folder = Folder::new();
     folder.write("rows.jsonl", "{\"question\": \"2\", \"answer\": \"5\"}\n");
     let mut session = Session::with(ResultCache::at(None), Scripts::Run);
     assert!(folder.check_in(&mut session, PROGRAM).1.is_empty());
+
     folder.write("rows.jsonl", "{\"question\": \"2\", \"answer\": \"It is five.\"}\n");
     assert_eq!(codes(&folder.check_in(&mut session, PROGRAM).1), ["D303"]);
+
     std::fs::remove_file(folder.path().join("model/chat_template.jinja")).expect("it was there");
-    let found = folder.check_in(&mut session, PROGRAM).1;
-    assert_eq!(codes(&found), ["D310", "D303"]);
+    let diagnostics = folder.check_in(&mut session, PROGRAM).1;
+    assert_eq!(codes(&diagnostics), ["D310", "D303"]);
 }
 
 #[test]
-fn rows_that_were_sound_are_not_read_again_before_the_file_or_a_batch_changes() {
+fn clean_rows_are_cached_until_file_or_batch_changes() {
     let folder = Folder::new();
     folder.write("rows.jsonl", "{\"question\": \"2\", \"answer\": \"5\"}\n");
     let session = || Session::with(ResultCache::at(Some(folder.path().join("cache"))), Scripts::Run);
     assert!(folder.check_in(&mut session(), PROGRAM).1.is_empty());
+
     let mut next = session();
     assert!(folder.check_in(&mut next, PROGRAM).1.is_empty());
     assert!(next.data_cache.tables.is_empty());
+
     let larger = PROGRAM.replace("[B: 1]", "[B: 2]");
     assert_eq!(codes(&folder.check_in(&mut next, &larger).1), ["D314"]);
     // Findings about rows are not cached: the next command reports them again.
@@ -110,7 +118,7 @@ fn rows_that_were_sound_are_not_read_again_before_the_file_or_a_batch_changes() 
 }
 
 #[test]
-fn a_checkpoint_that_is_not_here_silences_what_needs_it() {
+fn missing_checkpoint_skips_tokenizer_rules() {
     let folder = Folder::new();
     folder.write("rows.jsonl", "{\"question\": \"2\", \"answer\": \"It is five.\"}\n");
     let program = PROGRAM.replace("\"model\"", "\"nobody/nothing\"");
@@ -118,18 +126,18 @@ fn a_checkpoint_that_is_not_here_silences_what_needs_it() {
 }
 
 #[test]
-fn a_prompt_made_of_columns_and_texts_is_followed() {
+fn context_overflow_is_found_in_concatenated_prompt() {
     let folder = Folder::new();
     folder.write("rows.jsonl", "{\"question\": \"2\", \"answer\": \"5\"}\n");
     folder.write("model/config.json", "{\"max_position_embeddings\": 30}");
     let program = PROGRAM.replace("chat(question)", "\"A long instruction goes before it: \" + question");
-    let (_, found) = folder.check(&program);
-    assert_eq!(codes(&found), ["M119"]);
-    assert!(found[0].message.starts_with("prompt of "), "{}", found[0].message);
+    let (_, diagnostics) = folder.check(&program);
+    assert_eq!(codes(&diagnostics), ["M119"]);
+    assert!(diagnostics[0].message.starts_with("prompt of "), "{}", diagnostics[0].message);
 }
 
 #[test]
-fn a_reward_that_fails_on_the_right_answer_says_so_and_an_editor_never_runs_one() {
+fn reward_trial_reports_failure_unless_scripts_are_disabled() {
     let folder = Folder::new();
     folder.write("rows.jsonl", "{\"question\": \"2\", \"answer\": \"5\"}\n");
     folder.write("exact.py", "def score(response, answer):\n    return 1 / (len(answer) - 1)\n");
@@ -140,16 +148,18 @@ fn a_reward_that_fails_on_the_right_answer_says_so_and_an_editor_never_runs_one(
         roll = generate(policy, chat(question), temperature: 1)[G: 2, T: ..4]\n\
         r = exact(roll.text, answer)\n\
         train policy { minimize -mean((r - mean(r, G)) * logp(policy, roll)) }\n}\n";
-    let (_, found) = folder.check(program);
-    let d = found.iter().find(|d| d.code == "R403").expect("the reward divides by zero");
+
+    let (_, diagnostics) = folder.check(program);
+    let d = diagnostics.iter().find(|d| d.code == "R403").expect("the reward divides by zero");
     assert_eq!(d.level, Level::Warning);
     assert_eq!(
         d.message,
         "with `answer` as the response, `exact` failed on row 1: line 2, ZeroDivisionError: division by zero"
     );
+
     let mut editor = Session::with(ResultCache::at(None), Scripts::LeaveOut);
-    let (_, found) = folder.check_in(&mut editor, program);
-    assert!(found.iter().all(|d| d.code != "R403"), "{found:#?}");
+    let (_, diagnostics) = folder.check_in(&mut editor, program);
+    assert!(diagnostics.iter().all(|d| d.code != "R403"), "{diagnostics:#?}");
 }
 
 const SCORED: &str = "data rows = jsonl(\"rows.jsonl\") { question: text, answer: text }\n\
@@ -161,7 +171,7 @@ const SCORED: &str = "data rows = jsonl(\"rows.jsonl\") { question: text, answer
     train policy { minimize -mean((r - mean(r, G)) * logp(policy, roll)) }\n}\n";
 
 #[test]
-fn a_module_that_the_reward_imports_is_looked_at_again_when_it_changes() {
+fn reward_trial_repeats_when_imported_module_changes() {
     let folder = Folder::new();
     folder.write("rows.jsonl", "{\"question\": \"2\", \"answer\": \"5\"}\n");
     folder.write(
@@ -169,37 +179,40 @@ fn a_module_that_the_reward_imports_is_looked_at_again_when_it_changes() {
         "import os, sys\nsys.dont_write_bytecode = True\n\
          sys.path.insert(0, os.path.dirname(__file__))\nfrom rules.exact import score\n",
     );
+
     let mut session = Session::with(ResultCache::at(None), Scripts::Run);
     for (result, expected) in [("0", true), ("1.0", false)] {
         folder.write("rules/exact.py", &format!("def score(response, answer): return {result}\n"));
-        let (_, found) = folder.check_in(&mut session, SCORED);
-        assert_eq!(codes(&found).contains(&"D313"), expected, "{found:#?}");
+        let (_, diagnostics) = folder.check_in(&mut session, SCORED);
+        assert_eq!(codes(&diagnostics).contains(&"D313"), expected, "{diagnostics:#?}");
     }
 }
 
 #[test]
-fn a_column_that_identifies_the_problem_is_not_tried_as_its_answer() {
+fn reward_trial_ignores_identifier_columns() {
     for (column, is_tried) in [("result", true), ("seed", false), ("task_id", false)] {
         let folder = Folder::new();
         folder.write("rows.jsonl", &format!("{{\"question\": \"2\", \"{column}\": \"5\"}}\n"));
         folder.write("exact.py", &format!("def score(response, {column}): return 0\n"));
         let mut session = Session::with(ResultCache::at(None), Scripts::Run);
-        let (_, found) = folder.check_in(&mut session, &SCORED.replace("answer", column));
-        assert_eq!(codes(&found).contains(&"D313"), is_tried, "{found:#?}");
+        let (_, diagnostics) = folder.check_in(&mut session, &SCORED.replace("answer", column));
+        assert_eq!(codes(&diagnostics).contains(&"D313"), is_tried, "{diagnostics:#?}");
     }
 }
 
 #[test]
-fn without_a_python_it_is_not_known_whether_a_reward_is_sound() {
+fn reward_trial_is_inconclusive_without_python() {
     let folder = Folder::new();
     folder.write("rows.jsonl", "{\"question\": \"2\", \"answer\": \"5\"}\n");
     folder.write("exact.py", "def score(response, answer): return 0\n");
+
     let compiled = compile::compile(&Request { name: "p.rlhf", text: SCORED, overrides: &[], load: &|_| None });
     let graph = compiled.graph.expect("the program is right");
     let view = View::of(&graph, folder.path());
     let located = data_cache::locate(&graph.data[0], folder.path(), Extent::Head);
     let files = [located.expect("the file is there")];
     let mut data_cache = DataCache::default();
+
     let trial = reward_trial::check(
         &view,
         &view.scorings[0],
@@ -211,17 +224,19 @@ fn without_a_python_it_is_not_known_whether_a_reward_is_sound() {
 }
 
 #[test]
-fn a_session_keeps_what_its_last_check_used_and_folders_without_files_apart() {
+fn session_keeps_only_rows_and_tokenizers_of_last_check() {
     let folder = Folder::new();
     folder.write("rows.jsonl", "{\"question\": \"2\", \"answer\": \"5\"}\n");
     folder.write("more.jsonl", "{\"question\": \"3\", \"answer\": \"5\"}\n");
     let mut session = Session::with(ResultCache::at(None), Scripts::Run);
+
     for (rows, model) in [("rows", "model"), ("more", "other"), ("more", "none")] {
         std::fs::create_dir_all(folder.path().join("none")).expect("a folder");
         let program =
             PROGRAM.replace("rows.jsonl", &format!("{rows}.jsonl")).replace("\"model\"", &format!("\"{model}\""));
         folder.check_in(&mut session, &program);
-        let tables: Vec<String> = session.data_cache.tables.keys().map(|k| k.0[0].display().to_string()).collect();
+        let tables: Vec<String> =
+            session.data_cache.tables.keys().map(|key| key.paths[0].display().to_string()).collect();
         assert!(tables.len() == 1 && tables[0].ends_with(&format!("{rows}.jsonl")), "{tables:?}");
         let all = session.tokenizers.keys().all(|(f, _)| f.folder.ends_with(model));
         assert!(all && session.tokenizers.len() <= 1);
@@ -229,7 +244,7 @@ fn a_session_keeps_what_its_last_check_used_and_folders_without_files_apart() {
 }
 
 #[test]
-fn rows_of_the_evaluation_that_are_trained_on_are_counted() {
+fn overlap_counts_evaluation_rows_that_are_trained_on() {
     let folder = Folder::new();
     let row = |n: u32| format!("{{\"question\": \"{n}\", \"answer\": \"5\"}}\n");
     folder.write("rows.jsonl", &(0..10).map(row).collect::<String>());
@@ -244,16 +259,17 @@ fn rows_of_the_evaluation_that_are_trained_on_are_counted() {
             1,
         )
     );
-    let (sources, found) = folder.check(&program);
-    assert_eq!(codes(&found), ["M118"]);
-    assert_eq!(found[0].message, "3 of 5 rows of `held.jsonl` are in `rows.jsonl` too, which the step trains on");
-    assert!(found[0].help.as_ref().is_some_and(|h| h.contains("row 1")));
-    let span = found[0].span().expect("a place");
+
+    let (sources, diagnostics) = folder.check(&program);
+    assert_eq!(codes(&diagnostics), ["M118"]);
+    assert_eq!(diagnostics[0].message, "3 of 5 rows of `held.jsonl` are in `rows.jsonl` too, which the step trains on");
+    assert!(diagnostics[0].help.as_ref().is_some_and(|h| h.contains("row 1")));
+    let span = diagnostics[0].span().expect("a place");
     assert_eq!(sources.get(span.file).slice(span), "\"held.jsonl\"");
 }
 
 #[test]
-fn a_held_out_set_whose_questions_are_others_is_no_overlap_though_its_answers_are_the_same() {
+fn overlap_ignores_equal_answers_to_different_questions() {
     let folder = Folder::new();
     let rows = |names: [u32; 3]| {
         let row = |n| format!("{{\"question\": \"{n}\", \"prompt\": \"{n}\", \"answer\": \"5\"}}\n");
@@ -273,14 +289,15 @@ fn a_held_out_set_whose_questions_are_others_is_no_overlap_though_its_answers_ar
             )
         )
     };
+
     for column in ["question", "prompt"] {
-        let (_, found) = folder.check(&over(column));
-        assert!(found.is_empty(), "{column}: {found:#?}");
+        let (_, diagnostics) = folder.check(&over(column));
+        assert!(diagnostics.is_empty(), "{column}: {diagnostics:#?}");
     }
 }
 
 #[test]
-fn a_text_that_doubles_with_every_line_is_left_to_the_run() {
+fn exponentially_growing_prompt_is_not_evaluated() {
     let folder = Folder::new();
     folder.write("rows.jsonl", "{\"question\": \"2\", \"answer\": \"5\"}\n");
     let lines: String = (0..40).map(|i| format!("  t{} = t{i} + t{i}\n", i + 1)).collect();
@@ -292,31 +309,32 @@ fn a_text_that_doubles_with_every_line_is_left_to_the_run() {
 }
 
 #[test]
-fn every_mark_of_the_template_is_looked_for_in_every_row() {
+fn template_markers_are_searched_in_every_row() {
     let folder = Folder::new();
     let row = |q: &str| json!({"question": q, "answer": "5"}).to_string() + "\n";
     let rows: String = ["2<|end|>", "<|start|>2", "2"].map(row).concat();
     folder.write("rows.jsonl", &rows);
-    let (_, found) = folder.check(&PROGRAM.replace("..4", "..40"));
-    let d = found.iter().find(|d| d.code == "D309");
+    let (_, diagnostics) = folder.check(&PROGRAM.replace("..4", "..40"));
+    let d = diagnostics.iter().find(|d| d.code == "D309");
     let message = &d.expect("two rows have a mark").message;
     assert!(message.ends_with("(2 of 3 rows)"), "{message}");
 }
 
 #[test]
-fn csv_and_json_are_checked_as_jsonl_is() {
+fn missing_column_is_reported_for_csv_and_json() {
     let folder = Folder::new();
     folder.write("rows.csv", "question,anwser\n2,5\n");
     folder.write("rows.json", "[{\"question\": \"2\", \"anwser\": \"5\"}]");
+
     for (format, message) in [
         ("csv", "`rows.csv` has no column `answer` (row 1 (line 2) has `question`, `anwser`)"),
         ("json", "`rows.json` has no column `answer` (row 1 has `question`, `anwser`)"),
     ] {
         let program =
             PROGRAM.replacen("jsonl(", &format!("{format}("), 1).replace("rows.jsonl", &format!("rows.{format}"));
-        let (_, found) = folder.check(&program);
-        assert_eq!(codes(&found), ["D301"], "{format}: {found:#?}");
-        assert_eq!(found[0].message, message);
+        let (_, diagnostics) = folder.check(&program);
+        assert_eq!(codes(&diagnostics), ["D301"], "{format}: {diagnostics:#?}");
+        assert_eq!(diagnostics[0].message, message);
     }
 }
 
@@ -325,7 +343,7 @@ proptest! {
 
     /// Any data and any template give diagnostics whose spans are in the program.
     #[test]
-    fn no_data_and_no_template_bring_the_check_down(
+    fn check_never_panics_on_arbitrary_data_and_templates(
         cells in prop::collection::vec((".{0,20}", ".{0,20}"), 0..6),
         role in "[a-z]{0,9}",
         template in "(\\{%-? |\\{\\{ |messages|\\[0\\]|\\.content| -?%\\}|\\}\\}|if |endif|[a-z ]){0,8}",
@@ -340,14 +358,16 @@ proptest! {
         if broken {
             folder.write("model/chat_template.jinja", &template);
         }
-        let (sources, found) = folder.check(PROGRAM);
+        let (sources, diagnostics) = folder.check(PROGRAM);
+
         let talks: String = cells
             .iter()
             .map(|(q, a)| json!({"talk": [{"role": role, "content": q}], "answer": a}).to_string() + "\n")
             .collect();
         folder.write("rows.jsonl", &talks);
         let (_, more) = folder.check(&conversations::over_chats());
-        for d in found.iter().chain(&more) {
+
+        for d in diagnostics.iter().chain(&more) {
             let span = d.span().expect("a place");
             prop_assert!(span.range().end <= sources.get(span.file).text.len() + 20, "{d:?}");
             prop_assert!(!d.message.contains('\n'), "{}", d.message);

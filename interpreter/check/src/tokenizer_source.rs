@@ -32,16 +32,12 @@ pub fn read_template(model: &Model, folder: &Path) -> Result<Option<String>> {
     if model.stored_template.is_some() {
         return Ok(model.stored_template.clone());
     }
-    model
-        .template
-        .as_ref()
-        .map(|name| {
-            read(name, folder).map_err(|help| {
-                let message = format!("the chat template `{name}` cannot be read");
-                Box::new(Diagnostic::error(Code::NoTemplate, model.span, message).help(help))
-            })
-        })
-        .transpose()
+    let Some(name) = &model.template else { return Ok(None) };
+
+    read(name, folder).map(Some).map_err(|help| {
+        let message = format!("the chat template `{name}` cannot be read");
+        Box::new(Diagnostic::error(Code::NoTemplate, model.span, message).help(help))
+    })
 }
 
 impl TokenizerSource {
@@ -58,16 +54,16 @@ impl TokenizerSource {
 
     /// The tokenizer, which knows the model's context length.
     pub fn load(&self) -> Result<Tokenizer> {
-        let mut tokens = Tokenizer::load_with(
+        let mut tokenizer = Tokenizer::load_with(
             &self.folder,
             TemplateOptions { time: None, source: self.template.clone(), base: self.base.clone() },
         )?;
         if let Some(images) = self.images() {
-            tokens = tokens.with_images(images);
+            tokenizer = tokenizer.with_images(images);
         }
         Ok(match encoder::shape(&self.folder) {
-            Some(shape) => tokens.with_context_length(shape.positions as usize),
-            None => tokens,
+            Some(shape) => tokenizer.with_context_length(shape.positions as usize),
+            None => tokenizer,
         })
     }
 

@@ -30,7 +30,7 @@ pub struct Call {
     pub prompt: Option<RowExpr>,
     /// Whether the prompt goes through the chat template.
     pub chat: bool,
-    /// Whether each row decides that, as with `trl:`.
+    /// Whether each row decides if the template applies, as with `trl:`.
     pub has_trl_forms: bool,
     /// Whether the prompt has `images:`.
     pub has_images: bool,
@@ -48,7 +48,7 @@ pub struct Call {
     pub axis: String,
     /// The most tokens of a response.
     pub limit: usize,
-    /// The param that is that limit, if one is.
+    /// The param that sets `limit`, if any.
     pub limit_param: Option<String>,
     /// Whether the program has the settings `skip_long` and `prompt_limit`.
     pub has_length_settings: bool,
@@ -66,7 +66,16 @@ pub struct Call {
     #[serde(skip)]
     pub unknown: [Option<ExprRef>; 2],
     #[serde(skip)]
-    spans: [Span; 4],
+    spans: CallSpans,
+}
+
+/// The parts of a call that a diagnostic can point at.
+#[derive(Clone, Debug)]
+struct CallSpans {
+    call: Span,
+    prompt: Span,
+    response: Span,
+    limit: Span,
 }
 
 impl Call {
@@ -145,32 +154,32 @@ impl View {
             filters: vec![None; graph.data.len()],
             rewards: graph.rewards.iter().map(|r| r.span).collect(),
         };
+
         for (data, _, filter) in graph.loads(Scope::Step) {
             view.filters[data.0 as usize] = filter.map(|filter| compiler.compile(filter));
         }
         for id in graph.dag.order() {
-            view.call(graph, &compiler, (folder, &tokenizers), graph.dag.node(id));
+            view.add_call(graph, &compiler, (folder, &tokenizers), graph.dag.node(id));
         }
-        view.forwards(graph, &tokenizers);
-        view.score(graph, &compiler);
+        view.add_readers(graph, &tokenizers);
+        view.add_reward_calls(graph, &compiler);
         view
     }
 
     /// The span of a subject in this version of the program.
     pub fn span(&self, place: Subject) -> Span {
-        let of = |i: usize, part: usize| self.calls.get(i).map(|c| c.spans[part]);
         let span = match place {
-            Subject::Call(i) => of(i, 0),
-            Subject::Prompt(i) => of(i, 1),
-            Subject::Response(i) => of(i, 2),
-            Subject::Limit(i) => of(i, 3),
+            Subject::Call(i) => self.calls.get(i).map(|call| call.spans.call),
+            Subject::Prompt(i) => self.calls.get(i).map(|call| call.spans.prompt),
+            Subject::Response(i) => self.calls.get(i).map(|call| call.spans.response),
+            Subject::Limit(i) => self.calls.get(i).map(|call| call.spans.limit),
             Subject::TokenReader(i) => self.readers.get(i).map(|r| r.span),
             Subject::Reward(i) => self.rewards.get(i).copied(),
         };
         span.unwrap_or_default()
     }
 
-    fn call(
+    fn add_call(
         &mut self,
         graph: &Graph,
         compiler: &RowCompiler,
@@ -191,15 +200,19 @@ impl View {
         let AxisSize::Ragged(limit) = axis.size else {
             return;
         };
+
         // A column's span is its declaration; the text to change is the call.
         let span = |e: ExprRef| {
-            let own = graph.expr(e).span;
-            let inside = own.file == node.span.file && own.lo >= node.span.lo && own.hi <= node.span.hi;
-            if inside { own } else { node.span }
+            let expr_span = graph.expr(e).span;
+            let is_inside =
+                expr_span.file == node.span.file && expr_span.lo >= node.span.lo && expr_span.hi <= node.span.hi;
+            if is_inside { expr_span } else { node.span }
         };
-        let (compiled, response) = (compiler.compile(prompt), text.map(|e| compiler.compile(e)));
+        let compiled = compiler.compile(prompt);
+        let response = text.map(|e| compiler.compile(e));
         let rows = graph.origin(graph.rollout(rollout).rows);
         let load = graph.loads(node.scope).find(|(_, axis, _)| *axis == rows);
+
         self.calls.push(Call {
             unknown: [compiled.unknown(), response.as_ref().and_then(RowExpr::unknown)],
             name: node.name.clone(),
@@ -225,11 +238,11 @@ impl View {
             trained: trained(graph, rollout),
             rollout,
             scope: node.scope,
-            spans: [node.span, span(prompt), span(text.unwrap_or(prompt)), axis.span],
+            spans: CallSpans { call: node.span, prompt: span(prompt), response: span(text.unwrap_or(prompt)), limit: axis.span },
         });
     }
 
-    fn forwards(&mut self, graph: &Graph, tokenizers: &[Option<TokenizerSource>]) {
+    fn add_readers(&mut self, graph: &Graph, tokenizers: &[Option<TokenizerSource>]) {
         for id in graph.dag.order() {
             let node = graph.dag.node(id);
             let continued = match node.kind {
@@ -242,13 +255,14 @@ impl View {
             };
             let forwards = node.kind.forwards().iter().map(|f| (f.model, f.rollout, f.span, reads_text(graph, f)));
             let continued = continued.into_iter().map(|(model, rollout, span)| (model, rollout, span, false));
+
             for (model, rollout, span, reads_text) in forwards.chain(continued) {
                 if let Some(call) = self.call_of(rollout)
                     && let Some(tokenizer) = &tokenizers[model.0 as usize]
                     && self.calls[call]
                         .tokenizer
                         .iter()
-                        .any(|own| own.folder != tokenizer.folder || tokenizer.limits_images_unlike(own))
+                        .any(|writer| writer.folder != tokenizer.folder || tokenizer.limits_images_unlike(writer))
                 {
                     self.readers.push(TokenReader {
                         model: graph.model(model).name.clone(),
@@ -262,7 +276,7 @@ impl View {
         }
     }
 
-    fn score(&mut self, graph: &Graph, compiler: &RowCompiler) {
+    fn add_reward_calls(&mut self, graph: &Graph, compiler: &RowCompiler) {
         for id in graph.order(Scope::Step) {
             let NodeKind::Reward { reward, args, .. } = &graph.dag.node(id).kind else {
                 continue;
@@ -271,6 +285,7 @@ impl View {
             if graph.rewards[reward.0 as usize].result == Elem::Text {
                 continue;
             }
+
             let args = args.iter().map(|arg| {
                 self.response(graph, *arg)
                     .map(|call| Argument::Response { call })

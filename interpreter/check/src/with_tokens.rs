@@ -20,59 +20,65 @@ use super::tokenizer_source::TokenizerSource;
 use super::view::View;
 
 /// Rows that are tokenised in parallel, and whose tokens are in memory at once.
-const SLICE: usize = 512;
+const PARALLEL_ROWS: usize = 512;
 /// Token budget of a quick check, which bounds the time an editor waits.
-const QUICK: usize = 1 << 18;
+const QUICK_TOKENS: usize = 1 << 18;
 
-/// Checks the rows against the tokenizers, the chat templates and the models: all, or else up to [`QUICK`] tokens.
+/// Checks the rows against the tokenizers, the chat templates and the models: all, or else up to [`QUICK_TOKENS`] tokens.
 pub fn check(
     view: &View,
     loader: &mut RowLoader,
     extent: Extent,
     load: &mut dyn FnMut(&TokenizerSource) -> LoadedTokenizer,
 ) -> Vec<Finding> {
-    let mut found = vec![];
-    let mut loaded = vec![];
+    let mut findings = vec![];
+    let mut tokenizers = vec![];
     for (index, call) in view.calls.iter().enumerate() {
         let tokens = call.tokenizer.as_ref().map(&mut *load).transpose();
-        loaded.push(tokens.unwrap_or_else(|d| {
-            found.push(Finding::from_diagnostic(*d, Subject::Call(index)));
+        tokenizers.push(tokens.unwrap_or_else(|error| {
+            findings.push(Finding::from_diagnostic(*error, Subject::Call(index)));
             None
         }));
     }
-    let encoder = |index: usize| Encoder::new(view, index, loaded[index].as_ref()?);
-    let mut encoders: Vec<Encoder> = (0..loaded.len()).filter_map(encoder).collect();
+
+    let encoder = |index: usize| Encoder::new(view, index, tokenizers[index].as_ref()?);
+    let mut encoders: Vec<Encoder> = (0..tokenizers.len()).filter_map(encoder).collect();
     let mut stats = RowStats::new(&encoders);
-    let sets: BTreeSet<usize> = encoders.iter().filter_map(Encoder::data).collect();
-    for data in sets {
+    let datasets: BTreeSet<usize> = encoders.iter().filter_map(Encoder::data).collect();
+    for data in datasets {
         // Further rows say nothing new about constant prompts.
         let varies = |encoder: &Encoder| encoder.data() == Some(data) && encoder.reads_columns();
         let is_quick = extent != Extent::All || !encoders.iter().any(varies);
-        let (mut spent, mut is_whole) = (0, true);
+
+        let mut tokens_seen = 0;
+        let mut is_within_budget = true;
         let read = loader.for_each_batch(data, "tokenising", &mut |rows| {
-            let (mut done, before) = (0, spent);
-            while done < rows.len() {
-                if is_quick && spent >= QUICK {
-                    is_whole = false;
+            let mut rows_done = 0;
+            let tokens_before_batch = tokens_seen;
+            while rows_done < rows.len() {
+                if is_quick && tokens_seen >= QUICK_TOKENS {
+                    is_within_budget = false;
                     return ControlFlow::Break(());
                 }
+
                 let count = if is_quick {
                     // As many rows as should fit at the mean length so far, growing at most fivefold.
-                    let fit = (QUICK - spent) * done / (spent - before).max(1);
-                    fit.clamp(1, 1 + 4 * done)
+                    let fit = (QUICK_TOKENS - tokens_seen) * rows_done / (tokens_seen - tokens_before_batch).max(1);
+                    fit.clamp(1, 1 + 4 * rows_done)
                 } else {
-                    SLICE
+                    PARALLEL_ROWS
                 };
-                let next = rows.len().min(done + count);
-                spent += stats.observe(&encoders, data, &rows[done..next]);
-                done = next;
+                let next = rows.len().min(rows_done + count);
+                tokens_seen += stats.observe(&encoders, data, &rows[rows_done..next]);
+                rows_done = next;
             }
             ControlFlow::Continue(())
         });
+
         for (i, encoder) in encoders.iter_mut().enumerate() {
             match read {
                 _ if encoder.data() != Some(data) => {}
-                Some(Ok(complete)) => encoder.complete = complete && is_whole,
+                Some(Ok(complete)) => encoder.complete = complete && is_within_budget,
                 // An unreadable file gets no further findings.
                 _ => {
                     stats.calls[i] = CallStats::default();
@@ -81,29 +87,34 @@ pub fn check(
             }
         }
     }
+
     let longest = length::longest_by_limit(encoders.iter().zip(stats.calls.iter().map(|call| &call.lengths)));
     for ((encoder, stats), longest) in encoders.iter().zip(stats.calls).zip(longest) {
-        found.extend(stats.template.findings(encoder));
-        found.extend(turns::check(encoder));
-        found.extend(stats.images.findings(encoder, view));
-        found.extend(stats.lengths.findings(encoder, longest));
-        found.extend(stats.special.findings(encoder));
-        let here = Subject::Call(encoder.index);
-        let named = found.iter().any(|f| f.code == Code::TokenWithoutEmbedding && f.place == here);
+        findings.extend(stats.template.findings(encoder));
+        findings.extend(turns::check(encoder));
+        findings.extend(stats.images.findings(encoder, view));
+        findings.extend(stats.lengths.findings(encoder, longest));
+        findings.extend(stats.special.findings(encoder));
+
+        let subject = Subject::Call(encoder.index);
+        let has_row_finding =
+            findings.iter().any(|finding| finding.code == Code::TokenWithoutEmbedding && finding.place == subject);
         // A row with such a token is a better message than the vocabulary sizes.
-        let others = tokenizer::check_agreement(encoder).into_iter();
-        found.extend(others.filter(|f| !named || f.code != Code::TokenWithoutEmbedding));
+        let mismatches = tokenizer::check_agreement(encoder).into_iter();
+        findings.extend(mismatches.filter(|finding| !has_row_finding || finding.code != Code::TokenWithoutEmbedding));
     }
+
     for pair in stats.pairs {
-        pair.findings(&encoders, &mut found);
+        pair.findings(&encoders, &mut findings);
     }
+
     for (index, reader) in view.readers.iter().enumerate() {
-        let makers = &loaded[reader.call];
-        if let (Ok(own), Some(makers)) = (load(&reader.tokenizer), makers) {
-            found.extend(tokenizer::check_vocabulary(view, index, &own, makers));
+        let writer_tokenizer = &tokenizers[reader.call];
+        if let (Ok(reader_tokenizer), Some(writer_tokenizer)) = (load(&reader.tokenizer), writer_tokenizer) {
+            findings.extend(tokenizer::check_vocabulary(view, index, &reader_tokenizer, writer_tokenizer));
         }
     }
-    found
+    findings
 }
 
 /// Statistics of the rows so far.
@@ -132,6 +143,7 @@ impl RowStats {
             encoders.iter().map(|encoder| example(encoder).unwrap_or_default()).collect()
         };
         let encoded: Vec<Vec<Example>> = rows.par_iter().map(encode).collect();
+
         let mut tokens = 0;
         for (row, examples) in rows.iter().zip(encoded) {
             for ((stats, encoder), example) in self.calls.iter_mut().zip(encoders).zip(&examples) {

@@ -15,16 +15,19 @@ use super::view::View;
 
 /// Checks the rows. Texts of data files that diagnostics point into are added to `sources`.
 pub fn check(graph: &Graph, view: &View, loader: &mut RowLoader, sources: &mut Sources) -> Vec<Diagnostic> {
-    let mut found = vec![];
+    let mut diagnostics = vec![];
     let mut overlap = Overlap::new(graph, view);
-    let mut lacking = BTreeMap::new();
+    let mut missing_prompts = BTreeMap::new();
+
     for (index, data) in graph.data.iter().enumerate() {
         let mut problems = vec![None; data.columns.len()];
-        let mut unseen = None;
-        let mut nulls = BTreeMap::new();
+        let mut unseen_media = None;
+        let mut null_prompts = BTreeMap::new();
         let mut parses = nones::parses(graph);
         parses.retain(|parse| parse.value.data() == Some(index));
-        let (mut count, mut kept_count) = (0, 0);
+        let mut count = 0;
+        let mut kept_count = 0;
+
         let read = loader.for_each_batch(index, "reading", &mut |rows| {
             let kept: Vec<_> = match &view.filters[index] {
                 Some(filter) => rows.par_iter().filter(|row| !filter.eval(*row).is_filtered_out).collect(),
@@ -32,41 +35,45 @@ pub fn check(graph: &Graph, view: &View, loader: &mut RowLoader, sources: &mut S
             };
             count += rows.len();
             kept_count += kept.len();
+
             columns::check_cells(data, rows, &mut problems);
-            unseen = unseen.take().or_else(|| rlhf_data::media::check(data, kept.iter().copied()));
-            columns::check_prompts(view, (index, data), rows, &mut nulls);
+            unseen_media = unseen_media.take().or_else(|| rlhf_data::media::check(data, kept.iter().copied()));
+            columns::check_prompts(view, (index, data), rows, &mut null_prompts);
             parses.iter_mut().for_each(|parse| parse.observe(rows));
             overlap.observe(index, rows, &kept);
             ControlFlow::Continue(())
         });
-        found.extend(loader.unread_parts(index, data));
+
+        diagnostics.extend(loader.unread_parts(index, data));
         match read {
             None => {}
-            Some(Err(wrong)) => {
-                let (part, unreadable) = *wrong;
-                found.push(*unreadable.with_excerpt(&part, sources));
+            Some(Err(error)) => {
+                let (part, unreadable) = *error;
+                diagnostics.push(*unreadable.with_excerpt(&part, sources));
             }
             Some(Ok(complete)) => {
                 // A prompt and its responses share their images.
                 let mut problems: Vec<Diagnostic> = problems.into_iter().flatten().collect();
                 problems.dedup_by(|next, first| next.code == Code::InvalidImage && next.message == first.message);
-                found.extend(problems);
-                found.extend(row_count::check(graph, index, count, kept_count, complete));
-                found.extend(nones::findings(parses, graph, &data.path));
-                found.extend(unseen);
-                lacking.extend(nulls);
+                diagnostics.extend(problems);
+                diagnostics.extend(row_count::check(graph, index, count, kept_count, complete));
+                diagnostics.extend(nones::findings(parses, graph, &data.path));
+                diagnostics.extend(unseen_media);
+                missing_prompts.extend(null_prompts);
                 overlap.read(index, complete);
             }
         }
     }
+
     let mut spans = vec![];
-    for d in lacking.into_values() {
+    for diagnostic in missing_prompts.into_values() {
         // Two calls may lack one column.
-        if !spans.contains(&d.span()) {
-            spans.push(d.span());
-            found.push(d);
+        if !spans.contains(&diagnostic.span()) {
+            spans.push(diagnostic.span());
+            diagnostics.push(diagnostic);
         }
     }
-    found.extend(overlap.findings());
-    found
+
+    diagnostics.extend(overlap.findings());
+    diagnostics
 }

@@ -15,9 +15,11 @@ use rlhf_hub::{self as hub, unloadable};
 
 /// A hint whether the adapter is continued or merged, or D315 if its weights cannot be read. `span` names the checkpoint.
 pub fn check(model: &Model, span: Span, folder: &Path) -> Option<Diagnostic> {
-    let (name, checkpoint) = (&model.name, model.kind.checkpoint()?);
+    let name = &model.name;
+    let checkpoint = model.kind.checkpoint()?;
     let lora = model.lora.as_ref().filter(|_| model.init == Init::Checkpoint)?;
     let dir = hub::adapter(checkpoint, folder)?;
+
     let (message, help) = match Continuation::of(&dir, lora.rank, &lora.targets) {
         Err(error) => return Some(unloadable::diagnostic(error, span)),
         Ok(Continuation::Continued) => {

@@ -14,23 +14,26 @@ use rlhf_hub::{self as hub, Parts, unloadable};
 
 /// Checks the checkpoints that are on this machine, in a directory or in the cache; the hub is not asked.
 pub fn check(graph: &Graph, folder: &Path) -> Vec<Diagnostic> {
-    let (mut found, mut loads) = (vec![], BTreeMap::new());
+    let mut diagnostics = vec![];
+    let mut loadable = BTreeMap::new();
     for model in &graph.models {
         let Some((checkpoint, span)) = model.kind.checkpoint_at() else {
             continue;
         };
-        let is_sound = *loads.entry(checkpoint).or_insert_with(|| {
-            let wrong = of(checkpoint, span, folder);
-            found.extend(wrong.clone());
-            wrong.is_none()
+
+        let is_loadable = *loadable.entry(checkpoint).or_insert_with(|| {
+            let problem = check_loadable(checkpoint, span, folder);
+            diagnostics.extend(problem.clone());
+            problem.is_none()
         });
-        if is_sound {
-            found.extend(declaration(model, checkpoint, span, folder));
-            found.extend(super::adapter::check(model, span, folder));
+        if is_loadable {
+            diagnostics.extend(check_declaration(model, checkpoint, span, folder));
+            diagnostics.extend(super::adapter::check(model, span, folder));
         }
     }
-    found.extend(graph.dag.order().filter_map(|id| replay_without_experts(graph, graph.dag.node(id), folder)));
-    found
+
+    diagnostics.extend(graph.dag.order().filter_map(|id| replay_without_experts(graph, graph.dag.node(id), folder)));
+    diagnostics
 }
 
 /// Whether all models are on this machine, and small enough to load in about the time of a Python import.
@@ -51,6 +54,7 @@ fn replay_without_experts(graph: &Graph, node: &Node, folder: &Path) -> Option<D
     };
     let checkpoint = graph.head(*model).checkpoint().filter(|_| sampling.replay_routing)?;
     let config = Config::load(&hub::local_config(checkpoint, folder)?).ok()?;
+
     config.routing.is_none().then(|| {
         let message = format!("`{}` has `replay_routing: true`, and `{checkpoint}` has no experts", node.name);
         Diagnostic::error(Code::NoCheckpoint, node.span, message)
@@ -58,31 +62,33 @@ fn replay_without_experts(graph: &Graph, node: &Node, folder: &Path) -> Option<D
     })
 }
 
-fn of(checkpoint: &str, span: Span, folder: &Path) -> Option<Diagnostic> {
+fn check_loadable(checkpoint: &str, span: Span, folder: &Path) -> Option<Diagnostic> {
     if let Some(Err(error)) = hub::adapter(checkpoint, folder).map(|dir| Adapter::load(&dir)) {
         return Some(unloadable::diagnostic(error, span));
     }
+
     // This comes before missing files: converting a tokenizer does not help a family that does not load.
     let refusal = hub::local_config(checkpoint, folder).and_then(|dir| unloadable::refusal(checkpoint, &dir, span));
     refusal.or_else(|| {
         // A partial checkpoint can be checked; the run reports what is missing.
-        let mut d = *hub::local_path(checkpoint, span, folder, Parts::Shape)
+        let mut diagnostic = *hub::local_path(checkpoint, span, folder, Parts::Shape)
             .err()
             .filter(|_| hub::local_tokenizer(checkpoint, folder).is_none())?;
-        d.code = Code::NoCheckpoint.into();
+        diagnostic.code = Code::NoCheckpoint.into();
         // An earlier run may still have to make it.
-        d.level = Level::Warning;
-        Some(d)
+        diagnostic.level = Level::Warning;
+        Some(diagnostic)
     })
 }
 
 /// The error for a model that asks for a part that its checkpoint does not have.
-fn declaration(model: &Model, checkpoint: &str, span: Span, folder: &Path) -> Option<Diagnostic> {
+fn check_declaration(model: &Model, checkpoint: &str, span: Span, folder: &Path) -> Option<Diagnostic> {
     let config = Config::load(&hub::local_config(checkpoint, folder)?).ok()?;
     let reads_language_head = matches!(model.kind, ModelKind::Causal { .. }) && model.init == Init::Checkpoint;
     if let Err(error) = super::adapter::check_options(model, &config, folder) {
         return Some(Diagnostic::error(Code::NoCheckpoint, span, error.message).help(error.help.unwrap_or_default()));
     }
+
     let (message, help) = if reads_language_head && config.head == HeadKind::Scalar {
         let class = classification(config.family);
         (format!("`{checkpoint}` is a {class}, without a language-model head"), "load it with `scalar(…)`")

@@ -12,50 +12,52 @@ use rlhf_text::row::RowExpr;
 use crate::finding::Subject;
 use crate::view::{Call, View};
 
-/// Checks the next rows; `found` holds the first problem of each column.
-pub fn check_cells(data: &Data, rows: &[Row], found: &mut [Option<Diagnostic>]) {
-    for (column, found) in data.columns.iter().zip(found) {
+/// Checks the next rows; `problems` holds the first problem of each column.
+pub fn check_cells(data: &Data, rows: &[Row], problems: &mut [Option<Diagnostic>]) {
+    for (column, first_problem) in data.columns.iter().zip(problems) {
         // A column that earlier rows lack may still appear.
-        let there = |row: &Row| row.object.contains_key(&column.source);
-        if found.as_ref().is_some_and(|d| d.code == Code::MissingColumn) && rows.iter().any(there) {
-            *found = None;
+        let has_column = |row: &Row| row.object.contains_key(&column.source);
+        if first_problem.as_ref().is_some_and(|d| d.code == Code::MissingColumn) && rows.iter().any(has_column) {
+            *first_problem = None;
         }
-        if found.is_none() {
+        if first_problem.is_none() {
             let problem = |row| rlhf_data::problem(data, column, row);
-            *found = rows.par_iter().find_map_first(problem);
+            *first_problem = rows.par_iter().find_map_first(problem);
         }
     }
 }
 
-/// Checks the next rows of the dataset at `index` for prompts that are none, which no model can answer. `found` holds
+/// Checks the next rows of the dataset at `index` for prompts that are none, which no model can answer. `problems` holds
 /// the first D302 of each call, by its index.
 pub fn check_prompts(
     view: &View,
     (index, data): (usize, &Data),
     rows: &[Row],
-    found: &mut BTreeMap<usize, Diagnostic>,
+    problems: &mut BTreeMap<usize, Diagnostic>,
 ) {
-    for (i, call) in view.calls.iter().enumerate() {
-        let is_open = |prompt: &&RowExpr| prompt.data() == Some(index) && !found.contains_key(&i);
-        let Some(prompt) = call.prompt.as_ref().filter(is_open) else {
+    for (call_index, call) in view.calls.iter().enumerate() {
+        let needs_check = |prompt: &&RowExpr| prompt.data() == Some(index) && !problems.contains_key(&call_index);
+        let Some(prompt) = call.prompt.as_ref().filter(needs_check) else {
             continue;
         };
+
         let is_none = |row: &&Row| {
             let value = prompt.eval(*row);
             value.has_none && !value.is_filtered_out
         };
         if let Some(row) = rows.par_iter().find_first(is_none) {
-            found.insert(i, null(data, (call, view.span(Subject::Prompt(i))), row));
+            problems.insert(call_index, missing_prompt(data, (call, view.span(Subject::Prompt(call_index))), row));
         }
     }
 }
 
 /// Blames a cell without a value if the prompt reads one, and else the prompt's expression.
-fn null(data: &Data, (call, prompt): (&Call, Span), row: &Row) -> Diagnostic {
-    let none = |source: &&str| row.object.get(*source).is_some_and(|cell| cell.is_null());
-    let source = call.prompt.iter().flat_map(|p| p.columns()).find(none);
+fn missing_prompt(data: &Data, (call, prompt): (&Call, Span), row: &Row) -> Diagnostic {
+    let is_null_cell = |source: &&str| row.object.get(*source).is_some_and(|cell| cell.is_null());
+    let source = call.prompt.iter().flat_map(|p| p.columns()).find(is_null_cell);
     let column = data.columns.iter().find(|c| Some(&*c.source) == source);
-    let (what, span, help) = match column {
+
+    let (problem, span, help) = match column {
         Some(column) => (
             format!("`{}` has no value", column.source),
             column.span,
@@ -67,7 +69,10 @@ fn null(data: &Data, (call, prompt): (&Call, Span), row: &Row) -> Diagnostic {
             "leave such rows out with `where`, or give `extract` an `otherwise:`",
         ),
     };
-    let (place, file, name) = (row.place(), row.file(&data.path), &call.name);
-    let message = format!("{place} of `{file}`: {what}, and `{name}` needs a prompt");
+
+    let place = row.place();
+    let file = row.file(&data.path);
+    let name = &call.name;
+    let message = format!("{place} of `{file}`: {problem}, and `{name}` needs a prompt");
     Diagnostic::error(Code::WrongColumnType, span, message).help(help)
 }

@@ -30,9 +30,10 @@ struct Class {
 struct Method {
     name: String,
     line: usize,
-    /// Arguments beside `self`, and those of them without a default.
-    takes: Vec<String>,
-    needs: Vec<String>,
+    /// The parameters other than `self`.
+    parameters: Vec<String>,
+    /// The parameters without a default.
+    required: Vec<String>,
     /// Whether it has `*args` or `**kwargs`, or a decorator.
     takes_any: bool,
     /// The lengths of the tuples that its `return` statements spell out.
@@ -45,17 +46,19 @@ pub fn check(graph: &Graph, folder: &Path) -> Vec<Diagnostic> {
     ids.filter_map(|(id, env)| check_one(env, graph.reads_reward(id), folder)).collect()
 }
 
-/// `is_read` tells whether the program reads the environment's rewards.
+/// Checks one environment. `is_read` tells whether the program reads its rewards.
 fn check_one(env: &Reward, is_read: bool, folder: &Path) -> Option<Diagnostic> {
     let RewardSource::Python { file, function, span } = &env.source else {
         return None;
     };
     let definition = definition(env, folder)?;
+
     let unrewarded = no_reward(&definition).filter(|_| is_read && !env.has_reward_functions());
-    if let Some((what, help)) = mistake(&definition, env).or(unrewarded) {
-        let message = format!("`{function}` of `{file}` {what}");
+    if let Some((problem, help)) = signature_mismatch(&definition, env).or(unrewarded) {
+        let message = format!("`{function}` of `{file}` {problem}");
         return Some(Diagnostic::error(Code::RewardUnresolvable, *span, message).help(help));
     }
+
     let Definition::Class(class) = definition else {
         return None;
     };
@@ -66,6 +69,7 @@ fn check_one(env: &Reward, is_read: bool, folder: &Path) -> Option<Diagnostic> {
         );
         return Some(Diagnostic::warning(Code::RewardUnresolvable, *span, message).help(help));
     }
+
     let message = format!("`{}` gives rewards, and the program reads none", env.name);
     let help = "read them as `.reward` of its rollout";
     let unread = Diagnostic::warning(Code::UnusedReward, env.span, message).help(help);
@@ -81,37 +85,42 @@ pub fn has_tools(env: &Reward, folder: &Path) -> bool {
 }
 
 /// A mismatch between the definition and how it is called: the message and the help.
-fn mistake(definition: &Definition, env: &Reward) -> Option<(String, String)> {
+fn signature_mismatch(definition: &Definition, env: &Reward) -> Option<(String, String)> {
     let declared: Vec<&String> = env.params.iter().map(|(name, _)| name).collect();
     let Definition::Class(class) = definition else {
-        let what = format!("has no `reset` that could take `{}`", declared.first()?);
+        let problem = format!("has no `reset` that could take `{}`", declared.first()?);
         return Some((
-            what,
+            problem,
             "a tool gets its arguments from the model; only a class gets arguments from the row".into(),
         ));
     };
+
     let listed: String = declared.iter().map(|name| format!(", {name}")).collect();
-    let reset =
+    let reset_help =
         format!("`def reset(self{listed}):` gets the arguments of `{}` by name, and may take a `seed`", env.name);
-    let step = "`def step(self, text):` gets what the model wrote, and returns `reply, reward, done`".to_string();
+    let step_help = "`def step(self, text):` gets what the model wrote, and returns `reply, reward, done`".to_string();
+
     if class.is_plain && class.method("reset").is_none() {
-        return Some(("has no `reset`".into(), reset));
+        return Some(("has no `reset`".into(), reset_help));
     }
     if class.is_plain && !class.has_actions() {
-        return Some(("has no `step`, and no methods that are tools".into(), step));
+        return Some(("has no `step`, and no methods that are tools".into(), step_help));
     }
+
     if let Some(method) = class.method("step") {
-        let (line, needs) = (method.line, method.needs.len());
-        if needs > 1 || method.takes.is_empty() && !method.takes_any {
-            let what = format!("has a `step` with {needs} arguments in line {line}");
-            return Some((what, step + "; `tools: [\"step\", …]` makes it a tool"));
+        let line = method.line;
+        let required_count = method.required.len();
+        if required_count > 1 || method.parameters.is_empty() && !method.takes_any {
+            let problem = format!("has a `step` with {required_count} arguments in line {line}");
+            return Some((problem, step_help + "; `tools: [\"step\", …]` makes it a tool"));
         }
         let wrong = method.returns.iter().find(|n| !(3..=5).contains(*n));
         if let Some(count) = wrong.filter(|_| !method.takes_any) {
-            let what = format!("has a `step` that returns {count} values, in line {line}");
-            return Some((what, step));
+            let problem = format!("has a `step` that returns {count} values, in line {line}");
+            return Some((problem, step_help));
         }
     }
+
     let method = class.method("reset")?;
     let is_given = |name: &String| {
         declared.contains(&name)
@@ -119,13 +128,16 @@ fn mistake(definition: &Definition, env: &Reward) -> Option<(String, String)> {
             || name == "options"
             || name == "prompt" && env.has_reward_functions()
     };
-    let takes = |name: &String| method.takes_any || method.takes.iter().any(|own| own == name || own == "options");
-    let what = match method.needs.iter().find(|name| !is_given(name)) {
+    let accepts = |name: &String| {
+        method.takes_any || method.parameters.iter().any(|parameter| parameter == name || parameter == "options")
+    };
+
+    let problem = match method.required.iter().find(|name| !is_given(name)) {
         Some(name) => format!("needs `{name}`"),
-        None => format!("takes no `{}`", declared.iter().find(|name| !takes(name))?),
+        None => format!("takes no `{}`", declared.iter().find(|name| !accepts(name))?),
     };
     let line = method.line;
-    Some((format!("has a `reset` that {what}, in line {line}"), reset))
+    Some((format!("has a `reset` that {problem}, in line {line}"), reset_help))
 }
 
 fn no_reward(definition: &Definition) -> Option<(String, String)> {
@@ -155,7 +167,7 @@ impl Class {
     }
 
     fn has_actions(&self) -> bool {
-        let actions = self.methods.iter().filter(|m| m.name != "close" || !m.needs.is_empty());
+        let actions = self.methods.iter().filter(|m| m.name != "close" || !m.required.is_empty());
         let mut names = actions.map(|method| method.name.as_str());
         names.any(|name| !name.starts_with('_') && !["reset", "get_reward"].contains(&name))
     }
@@ -169,17 +181,19 @@ fn definition(env: &Reward, folder: &Path) -> Option<Definition> {
     if env.options.agent.is_some() || env.options.tools.iter().any(|tools| !tools.is_empty()) {
         return None;
     }
+
     let text = std::fs::read_to_string(UserCode::local_file(folder, file)?).ok()?;
     let tree = parse(&text)?;
-    let mut statements = children(tree.root_node()).into_iter().map(inner);
+    let mut statements = children(tree.root_node()).into_iter().map(unwrap_statement);
     let node =
         statements.rfind(|node| field(*node, "name", &text).or(field(*node, "left", &text)) == Some(function))?;
+
     match node.kind() {
         "class_definition" => {
             let body = children(node.child_by_field_name("body")?);
-            let binds = |node: &Node| match inner(*node).kind() {
+            let may_define_methods = |node: &Node| match unwrap_statement(*node).kind() {
                 "assignment" => {
-                    matches!(field(inner(*node), "left", &text), Some("step" | "reset"))
+                    matches!(field(unwrap_statement(*node), "left", &text), Some("step" | "reset"))
                 }
                 kind => !["function_definition", "string", "comment", "pass_statement"].contains(&kind),
             };
@@ -187,7 +201,7 @@ fn definition(env: &Reward, folder: &Path) -> Option<Definition> {
                 methods: body.iter().filter_map(|node| method(*node, &text)).collect(),
                 is_plain: node.child_by_field_name("superclasses").is_none()
                     && node.parent()?.kind() == "module"
-                    && !body.iter().any(binds),
+                    && !body.iter().any(may_define_methods),
                 names_reward: rlhf_text::pattern(r"\b(get_)?reward\b").is_match(&text),
             }))
         }
@@ -206,30 +220,35 @@ fn definition(env: &Reward, folder: &Path) -> Option<Definition> {
 }
 
 fn method(statement: Node, text: &str) -> Option<Method> {
-    let node = inner(statement);
+    let node = unwrap_statement(statement);
     let parameters = children(node.child_by_field_name("parameters")?);
     let mut method = Method {
         name: field(node, "name", text)?.into(),
         line: node.start_position().row + 1,
         takes_any: node != statement,
         has_docstring: node == statement
-            && node.child_by_field_name("body")?.named_child(0).is_some_and(|first| inner(first).kind() == "string"),
+            && node
+                .child_by_field_name("body")?
+                .named_child(0)
+                .is_some_and(|first| unwrap_statement(first).kind() == "string"),
         ..Method::default()
     };
+
     for parameter in parameters.iter().filter(|p| node == statement && p.kind() != "comment").skip(1) {
         match text[parameter.byte_range()].split([':', '=']).next()?.trim() {
             "*" | "/" => {}
             name if name.starts_with('*') => method.takes_any = true,
             name => {
-                method.takes.push(name.into());
+                method.parameters.push(name.into());
                 if parameter.child_by_field_name("value").is_none() {
-                    method.needs.push(name.into());
+                    method.required.push(name.into());
                 }
             }
         }
     }
-    let mut open = children(node);
-    while let Some(part) = open.pop() {
+
+    let mut pending = children(node);
+    while let Some(part) = pending.pop() {
         match (part.kind(), part.named_child(0)) {
             ("function_definition", _) => {}
             ("return_statement", Some(values)) if ["expression_list", "tuple"].contains(&values.kind()) => {
@@ -237,14 +256,14 @@ fn method(statement: Node, text: &str) -> Option<Method> {
                     children(values).iter().map(Node::kind).filter(|kind| *kind != "comment").collect();
                 method.returns.extend((!kinds.contains(&"list_splat")).then_some(kinds.len()));
             }
-            _ => open.extend(children(part)),
+            _ => pending.extend(children(part)),
         }
     }
     Some(method)
 }
 
-/// A statement without its decorators; the expression that is a statement.
-fn inner(statement: Node) -> Node {
+/// The definition inside a decorated statement, or the expression inside an expression statement.
+fn unwrap_statement(statement: Node) -> Node {
     let expression = statement.named_child(0).filter(|_| statement.kind() == "expression_statement");
     statement.child_by_field_name("definition").or(expression).unwrap_or(statement)
 }

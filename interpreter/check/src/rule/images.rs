@@ -25,6 +25,7 @@ impl ImageStats {
         if self.first.is_none() && example.prompt.iter().flatten().any(|id| is_image(*id)) {
             self.first = Some(encoder.place(row));
         }
+
         if let Some(EncodeError::Refused(why)) = &example.fault
             && rlhf_image::is_image_error(why)
             && self.refused.is_none()
@@ -38,40 +39,45 @@ impl ImageStats {
 
     /// The findings about the call, its engine, and the other models that read its tokens.
     pub fn findings(self, encoder: &Encoder, view: &View) -> Vec<Finding> {
-        let mut found = Vec::from_iter(self.refused);
+        let mut findings = Vec::from_iter(self.refused);
         let Some(row) = &self.first else {
-            return found;
+            return findings;
         };
+
         // `check` reports a call that has `images:`.
         if encoder.call.has_engine && !encoder.call.has_images {
-            found.push(Finding::in_row(row, &rlhf_image::unsupported_by_engine(), Subject::Call(encoder.index)));
+            findings.push(Finding::in_row(row, &rlhf_image::unsupported_by_engine(), Subject::Call(encoder.index)));
         }
+
         for (index, reader) in view.readers.iter().enumerate().filter(|(_, reader)| reader.call == encoder.index) {
             let why = reader.tokenizer.images().and_then(|layout| match layout {
-                Ok(own) => size_mismatch(reader, &own, encoder.call),
+                Ok(reader_layout) => size_mismatch(reader, &reader_layout, encoder.call),
                 Err(why) => Some(*why),
             });
-            found.extend(why.map(|why| Finding::in_row(row, &why, Subject::TokenReader(index))));
+            findings.extend(why.map(|why| Finding::in_row(row, &why, Subject::TokenReader(index))));
         }
-        found
+        findings
     }
 }
 
 /// D328 for a model that would get the images of a call in other sizes than its own.
-fn size_mismatch(reader: &TokenReader, own: &ImageLayout, call: &Call) -> Option<Diagnostic> {
+fn size_mismatch(reader: &TokenReader, reader_layout: &ImageLayout, call: &Call) -> Option<Diagnostic> {
     if reader.reads_text {
         return None;
     }
 
     let source = call.tokenizer.as_ref()?;
-    let given = source.images()?.ok()?;
-    let setting = if !own.is_compatible_with(&given) {
+    let call_layout = source.images()?.ok()?;
+    let setting = if !reader_layout.is_compatible_with(&call_layout) {
         "image processor"
-    } else if reader.tokenizer.limits_images_unlike(source) && own.longest_edge() != given.longest_edge() {
+    } else if reader.tokenizer.limits_images_unlike(source)
+        && reader_layout.longest_edge() != call_layout.longest_edge()
+    {
         "`image_tokens:`"
     } else {
         return None;
     };
+
     let message =
         format!("`{}` gets images that are scaled for `{}`, whose {setting} differs", reader.model, call.model);
     let help = "give both the same image processor and `image_tokens:`, which a saved model keeps from its training; or add `prompt:` to this call, which tokenizes the prompt again";
@@ -86,37 +92,46 @@ pub fn has_images(graph: &Graph, prompt: ExprRef) -> bool {
 
 /// The findings that need no rows: images for an engine, and a block whose models never get the images of its dataset.
 pub fn check(graph: &Graph, view: &View) -> Vec<Diagnostic> {
-    let mut found = vec![];
+    let mut diagnostics = vec![];
     for (index, reader) in view.readers.iter().enumerate() {
         let call = &view.calls[reader.call];
         // The rows do not show an environment's images.
         if !call.has_images
             && graph.declares_images()
             && graph.environment(call.rollout).is_some()
-            && let Some(Ok(own)) = reader.tokenizer.images()
+            && let Some(Ok(reader_layout)) = reader.tokenizer.images()
         {
-            found.extend(
-                size_mismatch(reader, &own, call).map(|why| why.label(view.span(Subject::TokenReader(index)), "")),
+            diagnostics.extend(
+                size_mismatch(reader, &reader_layout, call)
+                    .map(|why| why.label(view.span(Subject::TokenReader(index)), "")),
             );
         }
     }
+
     for (index, call) in view.calls.iter().enumerate() {
         if call.has_images && call.has_engine {
-            found.push(rlhf_image::unsupported_by_engine().label(view.span(Subject::Call(index)), ""));
+            diagnostics.push(rlhf_image::unsupported_by_engine().label(view.span(Subject::Call(index)), ""));
         }
-        let is_alike = |other: &&Call| other.scope == call.scope && other.data == call.data;
+
+        let shares_rows = |other: &&Call| other.scope == call.scope && other.data == call.data;
         let column = call.data.and_then(|data| view.data[data].columns.iter().find(|column| column.elem.is_image()));
-        let is_seen =
-            view.calls.iter().filter(is_alike).any(|call| call.has_images || gives_images_to_environment(graph, call));
-        if let Some(column) =
-            column.filter(|_| !is_seen && !view.calls[..index].iter().any(|earlier| is_alike(&earlier)))
+        let is_seen = view
+            .calls
+            .iter()
+            .filter(shares_rows)
+            .any(|call| call.has_images || gives_images_to_environment(graph, call));
+        let is_first_call = !view.calls[..index].iter().any(|earlier| shares_rows(&earlier));
+        if let Some(column) = column
+            && !is_seen
+            && is_first_call
         {
             let message = format!("`{}` does not get the images in `{}`", call.model, column.name);
             let help = format!("write `chat(…, images: {})`, or `// allow(D326)` if the text is enough", column.name);
-            found.push(Diagnostic::warning(Code::UnseenMedia, view.span(Subject::Prompt(index)), message).help(help));
+            diagnostics
+                .push(Diagnostic::warning(Code::UnseenMedia, view.span(Subject::Prompt(index)), message).help(help));
         }
     }
-    found
+    diagnostics
 }
 
 fn gives_images_to_environment(graph: &Graph, call: &Call) -> bool {

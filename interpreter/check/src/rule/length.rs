@@ -77,46 +77,52 @@ impl LengthStats {
             let finding = || Finding::in_row(&encoder.place(row), why, Subject::Call(encoder.index));
             self.too_long.get_or_insert_with(finding);
         }
+
         if let Some(prompt) = &example.prompt {
             let length = prompt.len();
-            if self.prompt.as_ref().is_none_or(|(most, _)| length >= *most) {
+            if self.prompt.as_ref().is_none_or(|(longest, _)| length >= *longest) {
                 self.prompt = Some((length, encoder.row(row)));
             }
             self.empty_prompts.add_if(prompt.is_empty(), encoder, row);
         }
+
         let Some(response) = &example.response else {
             return;
         };
         self.responses += 1;
         self.longest = self.longest.max(response.ids.len());
         self.truncated.add_if(response.ids.len() > encoder.call.limit, encoder, row);
-        let known = !encoder.call.trained || example.misnamed_assistant(encoder).is_some();
-        if let Some(why) = unsupervised(response, encoder.call.limit).filter(|_| !known) {
-            let is_alike = |n: &UnsupervisedRows| discriminant(&n.why) == discriminant(&why);
-            let at = self.unsupervised.iter().position(is_alike).unwrap_or_else(|| {
+
+        // The template rule reports a misnamed assistant.
+        if encoder.call.trained
+            && example.misnamed_assistant(encoder).is_none()
+            && let Some(why) = unsupervised(response, encoder.call.limit)
+        {
+            let has_same_cause = |other: &UnsupervisedRows| discriminant(&other.why) == discriminant(&why);
+            let index = self.unsupervised.iter().position(has_same_cause).unwrap_or_else(|| {
                 let rows = Tally::default();
                 self.unsupervised.push(UnsupervisedRows { why, rows });
                 self.unsupervised.len() - 1
             });
-            let known = &mut self.unsupervised[at];
-            known.why = known.why.max(why);
-            known.rows.add(encoder, row);
+            let group = &mut self.unsupervised[index];
+            group.why = group.why.max(why);
+            group.rows.add(encoder, row);
         }
     }
 
     /// The findings about lengths.
     pub fn findings(self, encoder: &Encoder, longest: Longest) -> Vec<Finding> {
-        let found = [
+        let findings = [
             self.mostly_dropped(encoder),
             self.empty_prompts(encoder),
             self.too_long.clone().or_else(|| self.overflow(encoder, longest)),
             self.truncated(encoder, longest),
         ];
-        let unsupervised = self.unsupervised.iter().map(|n| n.findings(encoder, self.responses));
-        found.into_iter().flatten().chain(unsupervised).collect()
+        let unsupervised = self.unsupervised.iter().map(|group| group.findings(encoder, self.responses));
+        findings.into_iter().flatten().chain(unsupervised).collect()
     }
 
-    /// D314
+    /// D314: a condition on `tokens` drops more than half of the rows.
     fn mostly_dropped(&self, encoder: &Encoder) -> Option<Finding> {
         let message = format!(
             "the condition on `tokens` leaves out {} {}{} rows",
@@ -130,28 +136,32 @@ impl LengthStats {
             .then(|| Finding::error(Code::TooFewRows, Subject::Prompt(encoder.index), message, help).with_level(level))
     }
 
-    /// D302
+    /// D302: prompts without a token.
     fn empty_prompts(&self, encoder: &Encoder) -> Option<Finding> {
         let first = self.empty_prompts.first.as_ref()?;
-        let (name, more) = (encoder.prompt_name(), self.empty_prompts.more());
+        let name = encoder.prompt_name();
+        let more = self.empty_prompts.more();
         let message = format!("{first}: {name} is empty, and `{}` needs a prompt{more}", encoder.call.name);
         let help = "a model needs at least one token to continue from: leave such rows out";
         Some(Finding::error(Code::WrongColumnType, Subject::Prompt(encoder.index), message, help))
     }
 
-    /// M119
+    /// M119: the longest prompt and the response limit exceed the context length.
     fn overflow(&self, encoder: &Encoder, longest: Longest) -> Option<Finding> {
-        let (positions, limit) = (encoder.positions?, encoder.call.limit);
+        let positions = encoder.positions?;
+        let limit = encoder.call.limit;
         let model = &encoder.call.model;
         let length = self.prompt.as_ref().map_or(0, |(length, _)| *length);
         if length + limit <= positions {
             return None;
         }
+
         let prompt = match &self.prompt {
             Some((_, row)) => format!("prompt of {length} tokens ({row}) + "),
             None => String::new(),
         };
         let message = format!("{prompt}response ≤ {limit} exceeds `{model}`'s {positions} positions");
+
         let mut help = match positions.saturating_sub(longest.prompt) {
             0 => "the prompt alone is too long: leave it out or shorten it".into(),
             left if encoder.call.limit_param.is_some() => {
@@ -165,7 +175,7 @@ impl LengthStats {
         Some(Finding::error(Code::ContextOverflow, Subject::Call(encoder.index), message, help))
     }
 
-    /// D303
+    /// D303: responses that exceed their limit.
     fn truncated(&self, encoder: &Encoder, longest: Longest) -> Option<Finding> {
         let first = self.truncated.first.as_ref()?;
         let call = encoder.call;
@@ -195,6 +205,7 @@ impl LengthStats {
         if !encoder.complete {
             help += "; `check --all-rows` measures the later rows too";
         }
+
         let place = Subject::Limit(encoder.index);
         Some(Finding::warning(Code::TextTruncated, place, message, help))
     }
@@ -205,22 +216,26 @@ fn unsupervised(response: &Response, limit: usize) -> Option<Cause> {
         TextOrChat::Text(text) => return text.trim().is_empty().then_some(Cause::Empty),
         TextOrChat::Chat(chat) => chat,
     };
-    let learnt = || chat.messages.iter().filter(|m| m.is_trained());
-    if !learnt().any(Message::has_content) {
+
+    let trained_messages = || chat.messages.iter().filter(|m| m.is_trained());
+    if !trained_messages().any(Message::has_content) {
         return Some(Cause::NoAssistantToken);
     }
-    match response.loss_mask.iter().position(|said| *said) {
+    match response.loss_mask.iter().position(|is_trained| *is_trained) {
         None => Some(Cause::NoAssistantToken),
         Some(first) if first >= limit => Some(Cause::Truncated(first)),
-        Some(_) => (!learnt().all(Message::has_content)).then_some(Cause::EmptyMessage),
+        Some(_) => (!trained_messages().all(Message::has_content)).then_some(Cause::EmptyMessage),
     }
 }
 
 impl UnsupervisedRows {
-    /// D305
-    fn findings(&self, encoder: &Encoder, all: usize) -> Finding {
-        let (name, limit, more) = (encoder.response_name(), encoder.call.limit, self.rows.more());
+    /// D305: an error if no row has a supervised token, otherwise a warning.
+    fn findings(&self, encoder: &Encoder, total_rows: usize) -> Finding {
+        let name = encoder.response_name();
+        let limit = encoder.call.limit;
+        let more = self.rows.more();
         let row = self.rows.first.as_deref().unwrap_or_default();
+
         let (why, help) = match self.why {
             Cause::Empty => (
                 format!("{name} is empty"),
@@ -245,10 +260,11 @@ impl UnsupervisedRows {
                 ),
             ),
         };
+
         let message = format!("no response token of {row} reaches the loss: {why}{more}");
         let finding = Finding::error(Code::NoSupervisedToken, Subject::Response(encoder.index), message, help);
         // The other rows of a minibatch still teach something.
-        if self.rows.count < all { finding.with_level(Level::Warning) } else { finding }
+        if self.rows.count < total_rows { finding.with_level(Level::Warning) } else { finding }
     }
 }
 
@@ -257,11 +273,11 @@ impl UnsupervisedRows {
 pub struct ResponsePair {
     /// Indices of the two encoders.
     pub of: [usize; 2],
-    /// Rows that have both.
+    /// Rows that have both responses.
     both: usize,
     /// Rows in which truncation removes every difference.
     lost: usize,
-    /// The limit that would keep a difference in each of them.
+    /// The smallest limit that keeps a difference in every such row.
     needed: usize,
 }
 
@@ -291,6 +307,7 @@ impl ResponsePair {
             return;
         };
         self.both += 1;
+
         let kept = |r: &'_ Response, encoder: usize| r.ids.len().min(encoders[encoder].call.limit);
         if x.ids != y.ids && x.ids[..kept(x, a)] == y.ids[..kept(y, b)] {
             let common = x.ids.iter().zip(&y.ids).take_while(|(p, q)| p == q);
@@ -300,20 +317,22 @@ impl ResponsePair {
     }
 
     /// D304: truncation makes two responses to one prompt equal. It replaces their D303, which has the same cause.
-    pub fn findings(&self, encoders: &[Encoder], found: &mut Vec<Finding>) {
+    pub fn findings(&self, encoders: &[Encoder], findings: &mut Vec<Finding>) {
         if self.lost == 0 {
             return;
         }
+
         let [a, b] = self.of.map(|i| &encoders[i]);
         let both = [Subject::Limit(a.index), Subject::Limit(b.index)];
-        found.retain(|f| f.code != Code::TextTruncated || !both.contains(&f.place));
+        findings.retain(|f| f.code != Code::TextTruncated || !both.contains(&f.place));
+
         let limit = a.call.limit_of(a.call.limit);
         let needed = if a.call.limit_param.is_some() {
             a.call.limit_of(self.needed)
         } else {
             format!("a limit of {}", self.needed)
         };
-        found.push(Finding::error(
+        findings.push(Finding::error(
             Code::ResponseCutEntirely,
             Subject::Limit(a.index),
             format!(

@@ -10,7 +10,7 @@ use rlhf_text::row::{RowCompiler, RowExpr, Scalar};
 use serde::Serialize;
 
 /// Characters from the end of a cell that a message shows.
-const SHOWN: usize = 40;
+const SHOWN_CHARS: usize = 40;
 
 /// An expression such as `number(extract(answer, "#### (.*)"))`, or a text that a response is compared with whole.
 #[derive(Serialize)]
@@ -40,20 +40,22 @@ struct NoneCounts {
 /// The outermost parses of a program that a row determines.
 pub fn parses(graph: &Graph) -> Vec<Parse> {
     let compiler = RowCompiler::new(graph);
-    let mut found: Vec<Parse> = vec![];
+    let mut parses: Vec<Parse> = vec![];
     let exprs = (0..graph.exprs.len() as u32).rev().map(ExprRef);
     for expr in exprs.filter(|e| may_be_none(graph.expr(*e))) {
         let contains = |outer: &Parse| graph.unfolded(outer.expr).contains(&expr);
-        if !found.iter().any(contains) {
-            found.extend(Parse::of(graph, &compiler, expr));
+        if !parses.iter().any(contains) {
+            parses.extend(Parse::of(graph, &compiler, expr));
         }
     }
+
+    // Comparisons in which the row determines exactly one text; the other is known only in a run.
     for comparison in &graph.exprs {
         if let Op::Binary(Binary::Eq) | Op::OnText(TextOp::Contains | TextOp::EndsWith) = comparison.op {
             let texts = comparison.args.iter().filter(|arg| graph.expr(**arg).ty.elem == Elem::Text);
             let known = texts.filter_map(|arg| Some((*arg, compiler.compile(*arg).known()?)));
             if let Ok([(expr, value)]) = <[_; 1]>::try_from(Vec::from_iter(known)) {
-                found.push(Parse {
+                parses.push(Parse {
                     value,
                     text: None,
                     is_guarded: true,
@@ -64,15 +66,15 @@ pub fn parses(graph: &Graph) -> Vec<Parse> {
             }
         }
     }
-    found
+    parses
 }
 
 /// The warnings about the parses of the dataset at `path`.
 pub fn findings(parses: Vec<Parse>, graph: &Graph, path: &str) -> Vec<Diagnostic> {
     let parses = parses.into_iter().rev();
-    let mut found = Vec::from_iter(parses.filter_map(|parse| parse.warning(graph, path)));
-    found.dedup();
-    found
+    let mut warnings = Vec::from_iter(parses.filter_map(|parse| parse.warning(graph, path)));
+    warnings.dedup();
+    warnings
 }
 
 fn may_be_none(expr: &Expr) -> bool {
@@ -89,8 +91,10 @@ impl Parse {
             Op::Restrict(_) => !reads(&other.args[1]),
             _ => false,
         };
+
         let mut filters = graph.loads(Scope::Step).filter_map(|(.., filter)| filter);
         let is_in_filter = filters.any(|filter| reads(&filter));
+
         let innermost = graph.unfolded(expr).into_iter().find(|e| may_be_none(graph.expr(*e)))?;
         Some(Parse {
             text: Some(compiler.compile(graph.expr(innermost).args[0])),
@@ -104,10 +108,10 @@ impl Parse {
 
     /// Whether it is none in a row; `None` for a row that no run computes it for.
     fn fails(&self, row: &Row) -> Option<bool> {
-        let found = self.value.eval(row);
-        let last_line = || found.value.as_ref()?.text()?.lines().last();
-        (self.is_in_filter || !found.is_filtered_out).then(|| match self.text {
-            Some(_) => found.has_none,
+        let evaluated = self.value.eval(row);
+        let last_line = || evaluated.value.as_ref()?.text()?.lines().last();
+        (self.is_in_filter || !evaluated.is_filtered_out).then(|| match self.text {
+            Some(_) => evaluated.has_none,
             None => last_line().is_some_and(|line| line.contains("#### ")),
         })
     }
@@ -118,6 +122,7 @@ impl Parse {
         let mut failed = rows.iter().zip(&results).filter(|(_, fails)| **fails == Some(true));
         self.counts.rows += results.iter().flatten().count();
         self.counts.nones += failed.clone().count();
+
         if let (None, Some((row, _))) = (&self.counts.first, failed.next()) {
             let text = self.text.as_ref().unwrap_or(&self.value).eval(row).value;
             let text = text.as_ref().and_then(Scalar::text).unwrap_or_default();
@@ -129,7 +134,9 @@ impl Parse {
     fn warning(self, graph: &Graph, path: &str) -> Option<Diagnostic> {
         let NoneCounts { rows, nones, first } = self.counts;
         let is_often = nones == rows || !self.is_guarded && nones * 10 >= rows;
-        let ((place, text), e) = (first.filter(|_| is_often)?, self.expr);
+        let (place, text) = first.filter(|_| is_often)?;
+        let e = self.expr;
+
         let is_whole = self.text.is_none();
         let parsers = graph.unfolded(e).into_iter().map(|e| graph.expr(e)).filter(|e| may_be_none(e));
         let wants_number = is_whole || parsers.map(|e| &e.op).eq([&Op::OnText(TextOp::Number)]);
@@ -139,11 +146,13 @@ impl Parse {
             }
             _ => "a comparison with none is false, so no response to such a row is right",
         };
-        let is = if is_whole { "is compared as a whole, and has text before its number" } else { "is none" };
-        let (shown, rows) = (formula(graph, e), rlhf_data::count(rows));
-        let message = format!("`{shown}` {is} in {nones} of {rows}");
-        let end = &text[text.char_indices().rev().nth(SHOWN).map_or(0, |(at, _)| at)..];
-        let help = format!("{place} of `{path}` ends in {end:?}; {advice}");
+
+        let problem = if is_whole { "is compared as a whole, and has text before its number" } else { "is none" };
+        let shown = formula(graph, e);
+        let rows = rlhf_data::count(rows);
+        let message = format!("`{shown}` {problem} in {nones} of {rows}");
+        let tail = &text[text.char_indices().rev().nth(SHOWN_CHARS).map_or(0, |(offset, _)| offset)..];
+        let help = format!("{place} of `{path}` ends in {tail:?}; {advice}");
         Some(Diagnostic::warning(Code::ColumnGivesNone, graph.expr(e).span, message).help(help))
     }
 }

@@ -33,7 +33,7 @@ struct SplitPair<'a> {
     test: usize,
     train: usize,
     columns: Vec<&'a str>,
-    held: Vec<HeldOutRow>,
+    held_out: Vec<HeldOutRow>,
     trained: HashSet<u64>,
 }
 
@@ -48,39 +48,44 @@ struct HeldOutRow {
 impl<'a> Overlap<'a> {
     /// Pairs each evaluation's dataset with those of the step.
     pub fn new(graph: &'a Graph, view: &'a View) -> Overlap<'a> {
-        let (mut trained, mut held) = (vec![], vec![]);
+        let mut trained = vec![];
+        let mut held_out = vec![];
         for id in graph.dag.order() {
             let node = graph.dag.node(id);
             let NodeKind::Load { data, columns, .. } = &node.kind else {
                 continue;
             };
+
             let data = data.0 as usize;
             let names = columns.iter().map(|(c, _)| &graph.data[data].columns[*c]);
             let read = DataUse { data, scope: node.scope, columns: names.map(|c| c.source.as_str()).collect() };
             match node.scope {
                 Scope::Step => trained.push(read),
-                Scope::Eval(_) => held.push(read),
+                Scope::Eval(_) => held_out.push(read),
             }
         }
+
         let mut pairs: Vec<SplitPair> = vec![];
-        for test in &held {
+        for test in &held_out {
             for train in &trained {
-                let (test_data, train_data) = (test.data, train.data);
-                let known = |p: &SplitPair| (p.test, p.train) == (test_data, train_data);
-                let Some(columns) = shared(graph, view, test, train) else {
+                let test_data = test.data;
+                let train_data = train.data;
+                let is_same_pair = |p: &SplitPair| (p.test, p.train) == (test_data, train_data);
+                let Some(columns) = identifying_columns(graph, view, test, train) else {
                     continue;
                 };
-                if !same_file(graph, test_data, train_data) && !pairs.iter().any(known) {
+                if !same_file(graph, test_data, train_data) && !pairs.iter().any(is_same_pair) {
                     pairs.push(SplitPair {
                         test: test_data,
                         train: train_data,
                         columns,
-                        held: vec![],
+                        held_out: vec![],
                         trained: HashSet::new(),
                     });
                 }
             }
         }
+
         Overlap { graph, pairs, complete: vec![None; graph.data.len()], state: RandomState::new() }
     }
 
@@ -93,11 +98,12 @@ impl<'a> Overlap<'a> {
                 let text = serde_json::to_string(&(cells?, row.implicit_images().map(|(_, cell)| cell))).ok()?;
                 Some(self.state.hash_one(text))
             };
+
             if pair.train == data {
                 pair.trained.extend(kept.iter().copied().filter_map(digest));
             }
             if pair.test == data {
-                pair.held.extend(rows.iter().map(|row| HeldOutRow {
+                pair.held_out.extend(rows.iter().map(|row| HeldOutRow {
                     digest: digest(row),
                     number: row.number as u32,
                     line: row.line.map(|line| line as u32),
@@ -114,61 +120,73 @@ impl<'a> Overlap<'a> {
     /// One warning for each pair of datasets.
     pub fn findings(self) -> Vec<Diagnostic> {
         let pairs = self.pairs.iter();
-        let found = pairs.filter_map(|pair| {
+        let warnings = pairs.filter_map(|pair| {
             self.complete[pair.train]?;
-            common(self.graph, pair, self.complete[pair.test]?)
+            overlap_warning(self.graph, pair, self.complete[pair.test]?)
         });
-        found.collect()
+        warnings.collect()
     }
 }
 
 /// The columns that both use, if they identify a row: different questions may share an answer, so they must
 /// include all columns of the prompt. If the prompt is unknown, both must use the same columns, more than one,
 /// and one of them a text.
-fn shared<'a>(graph: &Graph, view: &View, test: &DataUse<'a>, train: &DataUse<'a>) -> Option<Vec<&'a str>> {
+fn identifying_columns<'a>(
+    graph: &Graph,
+    view: &View,
+    test: &DataUse<'a>,
+    train: &DataUse<'a>,
+) -> Option<Vec<&'a str>> {
     let both: Vec<&str> = test.columns.intersection(&train.columns).copied().collect();
     let prompts = [prompt_columns(view, test), prompt_columns(view, train)].concat();
-    let enough = if !prompts.is_empty() {
+    let identifies_row = if !prompts.is_empty() {
         prompts.iter().all(|column| both.contains(column))
     } else {
         let columns = graph.data[test.data].columns.iter();
         let mut texts = columns.filter(|c| matches!(c.elem, Elem::Text | Elem::Chat));
         test.columns == train.columns && both.len() > 1 && texts.any(|c| both.contains(&c.source.as_str()))
     };
-    (enough && !both.is_empty()).then_some(both)
+    (identifies_row && !both.is_empty()).then_some(both)
 }
 
 /// The columns that the prompts read; those of the responses if no prompt reads any.
-fn prompt_columns<'v>(view: &'v View, of: &DataUse) -> Vec<&'v str> {
-    let calls = view.calls.iter().filter(|c| c.scope == of.scope && !c.is_reprompt);
-    let read = |expr: Option<&'v RowExpr>| {
-        let expr = expr.filter(|r| r.data() == Some(of.data));
+fn prompt_columns<'v>(view: &'v View, data_use: &DataUse) -> Vec<&'v str> {
+    let calls = view.calls.iter().filter(|call| call.scope == data_use.scope && !call.is_reprompt);
+    let columns_of = |expr: Option<&'v RowExpr>| {
+        let expr = expr.filter(|r| r.data() == Some(data_use.data));
         expr.map_or(vec![], RowExpr::columns)
     };
-    let prompts = calls.clone().flat_map(|c| read(c.prompt.as_ref()));
+
+    let prompts = calls.clone().flat_map(|call| columns_of(call.prompt.as_ref()));
     let prompts: Vec<&str> = prompts.collect();
     if !prompts.is_empty() {
         prompts
     } else {
         // A prompt that is not known may read any column.
-        let constant = calls.filter(|c| c.prompt.is_some());
-        constant.flat_map(|c| read(c.response.as_ref())).collect()
+        let constant = calls.filter(|call| call.prompt.is_some());
+        constant.flat_map(|call| columns_of(call.response.as_ref())).collect()
     }
 }
 
 fn same_file(graph: &Graph, a: usize, b: usize) -> bool {
-    let (a, b) = (&graph.data[a], &graph.data[b]);
+    let a = &graph.data[a];
+    let b = &graph.data[b];
     (&a.path, &a.split, &a.config) == (&b.path, &b.split, &b.config)
 }
 
-fn common(graph: &Graph, pair: &SplitPair, complete: bool) -> Option<Diagnostic> {
-    let twice = |row: &&HeldOutRow| row.digest.is_some_and(|d| pair.trained.contains(&d));
-    let first = pair.held.iter().find(twice)?;
-    let count = pair.held.iter().filter(twice).count();
-    let (test, train) = (&graph.data[pair.test], &graph.data[pair.train]);
-    let (all, of) = (pair.held.len(), if complete { "" } else { "the first " });
-    let message =
-        format!("{count} of {of}{all} rows of `{}` are in `{}` too, which the step trains on", test.path, train.path);
+fn overlap_warning(graph: &Graph, pair: &SplitPair, complete: bool) -> Option<Diagnostic> {
+    let is_trained_on = |row: &&HeldOutRow| row.digest.is_some_and(|d| pair.trained.contains(&d));
+    let first = pair.held_out.iter().find(is_trained_on)?;
+    let count = pair.held_out.iter().filter(is_trained_on).count();
+
+    let test = &graph.data[pair.test];
+    let train = &graph.data[pair.train];
+    let total = pair.held_out.len();
+    let qualifier = if complete { "" } else { "the first " };
+    let message = format!(
+        "{count} of {qualifier}{total} rows of `{}` are in `{}` too, which the step trains on",
+        test.path, train.path
+    );
     let place = rlhf_data::place(first.number as usize, first.line.map(|line| line as usize));
     Some(
         Diagnostic::warning(Code::TrainTestOverlap, test.path_span, message)

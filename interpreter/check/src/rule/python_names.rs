@@ -21,25 +21,29 @@ enum Scope {
 pub fn names(text: &str) -> Option<Vec<String>> {
     let tree = parse(text)?;
     let mut names = vec![];
+
     // An explicit stack, since source may nest deeper than recursion allows.
     let mut pending = vec![(tree.root_node(), Scope::Module)];
     while let Some((node, scope)) = pending.pop() {
-        let dynamic = node.kind() == "identifier" && DYNAMIC.contains(&&text[node.byte_range()]);
-        if dynamic || node.kind() == "wildcard_import" {
+        let is_dynamic = node.kind() == "identifier" && DYNAMIC.contains(&&text[node.byte_range()]);
+        if is_dynamic || node.kind() == "wildcard_import" {
             return None;
         }
+
         match (node.kind(), scope) {
-            ("global_statement", _) => targets(node, text, &mut names),
-            (_, Scope::Module) => bind(node, text, &mut names),
+            ("global_statement", _) => collect_targets(node, text, &mut names),
+            (_, Scope::Module) => collect_bindings(node, text, &mut names),
             (_, Scope::Inner) => {}
         }
-        let opens = matches!(node.kind(), "function_definition" | "class_definition" | "lambda");
-        let body = node.child_by_field_name("body").filter(|_| opens);
+
+        let opens_scope = matches!(node.kind(), "function_definition" | "class_definition" | "lambda");
+        let body = node.child_by_field_name("body").filter(|_| opens_scope);
         for child in children(node) {
             let inner = body.is_some_and(|b| b.id() == child.id());
             pending.push((child, if inner { Scope::Inner } else { scope }));
         }
     }
+
     names.sort();
     names.dedup();
     Some(names)
@@ -58,21 +62,21 @@ pub fn children(node: Node) -> Vec<Node> {
 }
 
 /// Collects the names that a module-level statement or expression binds itself, without its children.
-fn bind(node: Node, text: &str, names: &mut Vec<String>) {
+fn collect_bindings(node: Node, text: &str, names: &mut Vec<String>) {
     let field = match node.kind() {
         "function_definition" | "class_definition" | "named_expression" => "name",
         "assignment" | "for_statement" | "type_alias_statement" => "left",
         // `with … as x`, `except … as x`, `case … as x`
-        "as_pattern_target" | "case_pattern" => return targets(node, text, names),
-        "import_statement" | "import_from_statement" => return imported(node, text, names),
+        "as_pattern_target" | "case_pattern" => return collect_targets(node, text, names),
+        "import_statement" | "import_from_statement" => return collect_imports(node, text, names),
         _ => return,
     };
     if let Some(target) = node.child_by_field_name(field) {
-        targets(target, text, names);
+        collect_targets(target, text, names);
     }
 }
 
-fn imported(node: Node, text: &str, names: &mut Vec<String>) {
+fn collect_imports(node: Node, text: &str, names: &mut Vec<String>) {
     let mut cursor = node.walk();
     for name in node.children_by_field_name("name", &mut cursor) {
         let alias = name.child_by_field_name("alias");
@@ -83,7 +87,7 @@ fn imported(node: Node, text: &str, names: &mut Vec<String>) {
 }
 
 /// `a`, `a, b`, `(a, *b)`; attributes and subscripts bind no name.
-fn targets(node: Node, text: &str, names: &mut Vec<String>) {
+fn collect_targets(node: Node, text: &str, names: &mut Vec<String>) {
     let mut pending = vec![node];
     while let Some(node) = pending.pop() {
         match node.kind() {
@@ -99,7 +103,7 @@ mod tests {
     use super::names;
 
     #[test]
-    fn every_way_to_bind_a_name_at_the_top_level_is_seen() {
+    fn names_finds_every_top_level_binding() {
         let text = "import os, json as j, numpy.linalg\n\
                     from rules import exact, close as near\n\
                     def plain(x):\n    inner = 1\n    def nested(): pass\n    return inner\n\
@@ -115,7 +119,8 @@ mod tests {
                     try:\n    from fast import quick\nexcept ImportError:\n    quick_too = None\n\
                     with open('x') as handle:\n    inside = 1\n\
                     \"\"\"def quoted(x): pass\"\"\"\n";
-        let found = names(text).expect("it parses");
+
+        let bound = names(text).expect("it parses");
         for name in [
             "os",
             "j",
@@ -139,15 +144,15 @@ mod tests {
             "quick_too",
             "inside",
         ] {
-            assert!(found.iter().any(|n| n == name), "{name}: {found:?}");
+            assert!(bound.iter().any(|n| n == name), "{name}: {bound:?}");
         }
         for name in ["inner", "nested", "method", "attribute", "quoted", "linalg", "close"] {
-            assert!(!found.iter().any(|n| n == name), "{name}");
+            assert!(!bound.iter().any(|n| n == name), "{name}");
         }
     }
 
     #[test]
-    fn a_name_bound_from_within_a_function_or_an_expression_is_seen() {
+    fn names_finds_global_walrus_and_pattern_bindings() {
         for text in [
             "def make():\n    global score\n    score = len\nmake()\n",
             "class A:\n    def b(self):\n        def c():\n            global a, score\n",
@@ -160,8 +165,8 @@ mod tests {
             "match f:\n    case [1, score]: pass\n",
             "match f:\n    case 1 as score: pass\n",
         ] {
-            let found = names(text).expect("it parses");
-            assert!(found.iter().any(|n| n == "score"), "{text}: {found:?}");
+            let bound = names(text).expect("it parses");
+            assert!(bound.iter().any(|n| n == "score"), "{text}: {bound:?}");
         }
         for text in [
             "def f():\n    print(score := 1)\n",
@@ -169,19 +174,19 @@ mod tests {
             "a.score = 1\nb[score] = 2\n",
             "# score = 1\n'score'\n",
         ] {
-            let found = names(text).expect("it parses");
-            assert!(!found.iter().any(|n| n == "score"), "{text}: {found:?}");
+            let bound = names(text).expect("it parses");
+            assert!(!bound.iter().any(|n| n == "score"), "{text}: {bound:?}");
         }
     }
 
     #[test]
-    fn a_text_nested_deeper_than_calls_may_be_is_read() {
+    fn names_handles_deep_nesting() {
         let deep = format!("a = {}1{}\n", "(".repeat(20_000), ")".repeat(20_000));
-        assert!(names(&deep).is_none_or(|found| found == ["a"]));
+        assert!(names(&deep).is_none_or(|bound| bound == ["a"]));
     }
 
     #[test]
-    fn what_only_running_shows_is_left_open() {
+    fn names_is_none_for_dynamic_bindings_and_syntax_errors() {
         for text in [
             "from rules import *\n",
             "globals()['score'] = len\n",

@@ -13,7 +13,7 @@ use super::python_names;
 /// Reports a missing script, or one that does not define the function.
 pub fn check(reward: &Reward, folder: &Path) -> Option<Diagnostic> {
     let RewardSource::Python { file, function, span } = &reward.source else {
-        return program(reward, folder);
+        return missing_executable(reward, folder);
     };
     let scoring = reward.options.rewards.iter().map(|path| path.rsplit_once(':').unwrap_or((file, path)));
     let mut paths = [(file.as_str(), function.as_str())].into_iter().chain(scoring);
@@ -29,21 +29,23 @@ fn missing_name(reward: &Reward, file: &str, function: &str, span: Span, folder:
         Ok(UserCode::Module) => std::fs::read_to_string(UserCode::local_file(folder, file)?).ok()?,
         Err(missing) => return Some(*missing),
     };
+
     let names = python_names::names(&text)?;
     if names.iter().any(|n| Some(n.as_str()) == function.split('.').next()) {
         return None;
     }
-    let shown = names.iter().map(String::as_str);
-    let shown = shown.filter(|n| !n.starts_with('_'));
-    let mut d = reward::no_function(file, function, shown, span);
+
+    let public_names = names.iter().map(String::as_str);
+    let public_names = public_names.filter(|n| !n.starts_with('_'));
+    let mut diagnostic = reward::no_function(file, function, public_names, span);
     if reward.turns.is_some() {
-        d.message = format!("`{file}` has no class or function `{function}`");
+        diagnostic.message = format!("`{file}` has no class or function `{function}`");
     }
-    Some(d)
+    Some(diagnostic)
 }
 
 /// Reports a missing executable, without starting it.
-fn program(reward: &Reward, folder: &Path) -> Option<Diagnostic> {
+fn missing_executable(reward: &Reward, folder: &Path) -> Option<Diagnostic> {
     let RewardSource::Command { command, .. } = &reward.source else {
         return None;
     };
@@ -53,7 +55,8 @@ fn program(reward: &Reward, folder: &Path) -> Option<Diagnostic> {
     {
         return None;
     }
+
     let python = Python { executable: PathBuf::new(), log: None, start: IMPORT_TIMEOUT };
     let started = RewardWorkers::start(reward, folder, &python);
-    started.err().map(|d| *d)
+    started.err().map(|diagnostic| *diagnostic)
 }

@@ -13,7 +13,7 @@ use crate::view::{RewardCall, View};
 #[derive(Default)]
 pub struct RewardColumns {
     pub names: ColumnNames,
-    /// The one among the function's parameters that is named like a gold answer.
+    /// The function's parameter that is named like a gold answer.
     pub gold: Option<String>,
 }
 
@@ -32,10 +32,12 @@ pub fn find(
             rows.iter().for_each(|row| names.add(&view.data[data], row));
             ControlFlow::Continue(())
         });
+
         // Other rules report a dataset that cannot be read.
         if names.all.is_empty() {
             continue;
         }
+
         workers.check_columns(names.by_source(&view.data[data].name))?;
         let required = workers.required_columns(&view.data[data].name, &names.all)?;
         if data == scoring.data[0] {

@@ -23,13 +23,13 @@ use crate::finding::{Finding, Subject};
 use crate::view::{Argument, Call, RewardCall, View};
 
 /// Rows tried by a quick check.
-const ROWS: usize = 64;
-/// Calls between two looks at the clock.
-const SLICE: usize = 8;
+const QUICK_ROWS: usize = 64;
+/// Calls between two checks of the time limit.
+const CALLS_PER_CHUNK: usize = 8;
 /// Directory entries searched for the modules that a script may import.
-const FILES: usize = 1024;
-/// Depth of that search below the script's folder.
-const DEPTH: usize = 2;
+const MAX_SEARCHED_ENTRIES: usize = 1024;
+/// Folder levels below a script that are searched for modules.
+const MAX_SEARCH_DEPTH: usize = 2;
 /// A reward that takes longer to call is left to the run.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for an import, which may load large packages. It does not count for the calls.
@@ -90,7 +90,7 @@ pub fn needs_rows(view: &View, scoring: &RewardCall, reward: &Reward) -> bool {
     reward.options.columns || gold(view, scoring, reward).is_some()
 }
 
-/// Calls the reward with the gold answer as the response: on the first [`ROWS`], or on all that [`TIME_FOR_ALL`] allows.
+/// Calls the reward with the gold answer as the response: on the first [`QUICK_ROWS`], or on all that [`TIME_FOR_ALL`] allows.
 pub fn check(
     view: &View,
     scoring: &RewardCall,
@@ -104,46 +104,51 @@ pub fn check(
         Ok(columns) => columns,
         Err(missing) => return Trial::Wrong(Finding::from_diagnostic(*missing, place)),
     };
+
     let undeclared = columns.gold.as_deref().zip(scoring.data.first()).map(|(name, data)| (name, name, *data));
     let Some((name, source, data)) = gold(view, scoring, reward).or(undeclared) else {
-        return import(workers, place);
+        return try_import(workers, place);
     };
     workers.has_gold.set(true);
-    let (most, slice, timeout) = match extent {
-        Extent::All => (usize::MAX, SLICE * 32, TIME_FOR_ALL),
-        _ => (ROWS, SLICE, TIMEOUT),
+
+    let (max_rows, chunk_size, timeout) = match extent {
+        Extent::All => (usize::MAX, CALLS_PER_CHUNK * 32, TIME_FOR_ALL),
+        _ => (QUICK_ROWS, CALLS_PER_CHUNK, TIMEOUT),
     };
-    let mut tried = TrialStats::default();
+    let mut stats = TrialStats::default();
     let context = RewardContext { names: columns.names, ..RewardContext::new(view, scoring, (source, data)) };
+
     let mut start = None;
-    let doing = format!("trying `{}` on", reward.name);
-    let mut end = None;
-    let read = loader.for_each_batch(data, &doing, &mut |rows| {
-        let (rows, arguments) = calls(scoring, reward, rows, source, most - tried.rows);
-        for (rows, arguments) in rows.chunks(slice).zip(arguments.chunks(slice)) {
+    let activity = format!("trying `{}` on", reward.name);
+    let mut early_end = None;
+    let read = loader.for_each_batch(data, &activity, &mut |rows| {
+        let (rows, arguments) = calls(scoring, reward, rows, source, max_rows - stats.rows);
+        for (rows, arguments) in rows.chunks(chunk_size).zip(arguments.chunks(chunk_size)) {
             if workers.get().is_ok() && start.get_or_insert_with(Instant::now).elapsed() >= timeout {
-                end = Some(EarlyEnd::TimedOut("the trial", timeout));
+                early_end = Some(EarlyEnd::TimedOut("the trial", timeout));
                 return ControlFlow::Break(());
             }
-            end = workers
+
+            early_end = workers
                 .get()
-                .and_then(|workers| EarlyEnd::of("a call", TIMEOUT, || tried.add(workers, rows, arguments, &context)))
+                .and_then(|workers| EarlyEnd::of("a call", TIMEOUT, || stats.add(workers, rows, arguments, &context)))
                 .err();
-            if end.is_some() {
+            if early_end.is_some() {
                 return ControlFlow::Break(());
             }
         }
-        if tried.rows < most { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        if stats.rows < max_rows { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
-    match (read, end) {
+
+    match (read, early_end) {
         (None | Some(Err(_)), _) => Trial::Sound,
         (_, Some(EarlyEnd::Failed(failed))) => failure(*failed, place, name, reward),
-        (_, Some(EarlyEnd::TimedOut(what, limit))) if tried.rows == 0 => too_slow(what, limit, place, reward),
-        _ if tried.rows == 0 => import(workers, place),
-        (_, Some(_)) if extent != Extent::All => Trial::Inconclusive(tried.not_all(place, reward, timeout)),
-        (_, end) => match tried.never_positive(place, name, reward) {
+        (_, Some(EarlyEnd::TimedOut(stage, limit))) if stats.rows == 0 => too_slow(stage, limit, place, reward),
+        _ if stats.rows == 0 => try_import(workers, place),
+        (_, Some(_)) if extent != Extent::All => Trial::Inconclusive(stats.incomplete_hint(place, reward, timeout)),
+        (_, early_end) => match stats.never_positive(place, name, reward) {
             Some(finding) => Trial::Wrong(finding),
-            None if end.is_some() => Trial::Wrong(tried.not_all(place, reward, timeout)),
+            None if early_end.is_some() => Trial::Wrong(stats.incomplete_hint(place, reward, timeout)),
             None => Trial::Sound,
         },
     }
@@ -170,9 +175,9 @@ pub fn check_result(
     let data = *scoring.data.first()?;
     let head = loader.head(data)?;
     let calls = head.rows.iter().filter_map(|row| Some((row, arguments_with(scoring, reward, row, MADE_UP_RESPONSE)?)));
-    let (rows, calls): (Vec<_>, Vec<_>) = calls.take(SLICE).unzip();
+    let (rows, calls): (Vec<_>, Vec<_>) = calls.take(CALLS_PER_CHUNK).unzip();
     let context = RewardContext { names, ..RewardContext::new(view, scoring, ("", data)) };
-    let (kind, wrong) = workers.wrong_result(&calls, &context.setting(workers, &rows).ok()?)?;
+    let (kind, wrong) = workers.wrong_result(&calls, &context.run_context(workers, &rows).ok()?)?;
 
     // Another value, such as an empty list of matches, may be peculiar to this response.
     let level = if kind == ResultKind::Dict { Level::Error } else { Level::Warning };
@@ -184,16 +189,17 @@ pub fn check_result(
     )
 }
 
-/// Only importing shows whether an installed module has a function, and whether `args:` fit it.
-fn import(workers: &TrialWorkers, place: Subject) -> Trial {
+/// Imports the reward if only that can show whether an installed module has the function, or whether `args:` fit it.
+fn try_import(workers: &TrialWorkers, place: Subject) -> Trial {
     let TrialWorkers { reward, folder, .. } = *workers;
     let is_module = matches!(&reward.source, RewardSource::Python { file, .. } if UserCode::find(folder, file) == Some(UserCode::Module));
     if !is_module && !reward.options.columns && reward.options.args.is_none() {
         return Trial::Sound;
     }
+
     match workers.get() {
         Ok(_) => Trial::Sound,
-        Err(EarlyEnd::TimedOut(what, limit)) => too_slow(what, limit, place, reward),
+        Err(EarlyEnd::TimedOut(stage, limit)) => too_slow(stage, limit, place, reward),
         Err(EarlyEnd::Failed(failed)) => failure(*failed, place, "", reward),
     }
 }
@@ -210,13 +216,13 @@ enum EarlyEnd {
 impl EarlyEnd {
     /// Runs `work`. A failure after its `limit` counts as a timeout, which is not reported as a fault of the reward.
     fn of<T>(
-        what: &'static str,
+        stage: &'static str,
         limit: Duration,
         work: impl FnOnce() -> Result<T, Box<Diagnostic>>,
     ) -> Result<T, EarlyEnd> {
         let start = Instant::now();
         work().map_err(|failed| {
-            if start.elapsed() >= limit { EarlyEnd::TimedOut(what, limit) } else { EarlyEnd::Failed(failed) }
+            if start.elapsed() >= limit { EarlyEnd::TimedOut(stage, limit) } else { EarlyEnd::Failed(failed) }
         })
     }
 }
@@ -227,9 +233,10 @@ struct TrialStats {
     rows: usize,
     /// The first row and its answer.
     first: Option<(String, String)>,
-    /// The first score; `differ` is set once a score is positive or another one.
+    /// The first score.
     value: Option<f64>,
-    differ: bool,
+    /// Whether any score was positive or differed from the first.
+    is_informative: bool,
     /// Whether the function scores one response, so that it may lack a `return` if all results are none.
     calls_singly: bool,
 }
@@ -242,14 +249,16 @@ impl TrialStats {
         arguments: &[Vec<Json>],
         context: &RewardContext,
     ) -> Result<(), Box<Diagnostic>> {
-        let setting = context.setting(workers, rows)?;
-        let values = workers.score(arguments, &setting, &|i| place(rows[i]))?.values;
+        let run_context = context.run_context(workers, rows)?;
+        let values = workers.score(arguments, &run_context, &|i| place(rows[i]))?.values;
+
         // NaN marks a row that the reward leaves to other rewards.
         for value in values.into_iter().filter(|value| !value.is_nan()) {
             let first = *self.value.get_or_insert(value);
-            self.differ |= value > 0.0 || value != first;
+            self.is_informative |= value > 0.0 || value != first;
         }
-        let first = || (place(rows[0]), brief(&rows[0].object[context.answers]));
+
+        let first = || (place(rows[0]), abbreviate(&rows[0].object[context.answers]));
         self.first.get_or_insert_with(first);
         self.rows += rows.len();
         self.calls_singly = workers.calls_singly();
@@ -258,10 +267,11 @@ impl TrialStats {
 
     fn never_positive(&self, place: Subject, name: &str, reward: &Reward) -> Option<Finding> {
         let value = match self.value {
-            Some(value) if !self.differ => value.to_string(),
+            Some(value) if !self.is_informative => value.to_string(),
             None if self.calls_singly => "None".into(),
             _ => return None,
         };
+
         let (row, answer) = self.first.as_ref()?;
         Some(Finding::warning(
             Code::RewardNeverPositive,
@@ -275,7 +285,7 @@ impl TrialStats {
         ))
     }
 
-    fn not_all(&self, place: Subject, reward: &Reward, limit: Duration) -> Finding {
+    fn incomplete_hint(&self, place: Subject, reward: &Reward, limit: Duration) -> Finding {
         let seconds = limit.as_secs();
         let finding = Finding::warning(
             Code::RewardNeverPositive,
@@ -306,15 +316,18 @@ pub fn seconds_per_call(
     let answer = gold(view, scoring, reward).map(|(_, source, data)| (source, data));
     let (source, data) = answer.or(question(view, scoring))?;
     let first = loader.head(data)?;
-    let (rows, arguments) = calls(scoring, reward, &first.rows, source, ROWS);
+    let (rows, arguments) = calls(scoring, reward, &first.rows, source, QUICK_ROWS);
+
     let workers = start_workers(reward, folder, python).ok()?;
     workers.start_all().ok()?;
-    let setting = RewardContext::new(view, scoring, (source, data)).setting(&workers, &rows).ok()?;
+    let run_context = RewardContext::new(view, scoring, (source, data)).run_context(&workers, &rows).ok()?;
+
     let score = |arguments: &[Vec<Json>]| {
         let start = Instant::now();
-        let scored = workers.score(arguments, &setting, &|_| String::new());
+        let scored = workers.score(arguments, &run_context, &|_| String::new());
         scored.ok().map(|_| start.elapsed().as_secs_f64())
     };
+
     // Warm-up call.
     score(arguments.get(..1)?)?;
     Some(RewardTime {
@@ -323,35 +336,36 @@ pub fn seconds_per_call(
     })
 }
 
-/// At most `most` rows with the arguments of their calls, each with the gold answer as the response.
+/// At most `max_rows` rows with the arguments of their calls, each with the gold answer as the response.
 fn calls<'r>(
     scoring: &RewardCall,
     reward: &Reward,
     rows: &'r [Row],
     source: &str,
-    most: usize,
+    max_rows: usize,
 ) -> (Vec<&'r Row>, Vec<Vec<Json>>) {
     let call = |row| Some((row, arguments(scoring, reward, row, source)?));
-    rows.iter().filter_map(call).take(most).collect()
+    rows.iter().filter_map(call).take(max_rows).collect()
 }
 
 /// The Python files that a script may import, itself included: in its folder and in the folders there,
-/// at most [`FILES`] of them.
+/// at most [`MAX_SEARCHED_ENTRIES`] of them.
 pub fn scripts(script: &Path) -> Vec<PathBuf> {
     let mut scripts = vec![script.to_path_buf()];
     let mut folders = VecDeque::from([(rlhf_base::disk::parent(script), 0)]);
-    let mut left = FILES;
+    let mut remaining = MAX_SEARCHED_ENTRIES;
     while let Some((folder, depth)) = folders.pop_front() {
         let entries = std::fs::read_dir(&folder).into_iter().flatten().flatten();
-        let mut entries: Vec<DirEntry> = entries.take(left).collect();
-        left -= entries.len();
+        let mut entries: Vec<DirEntry> = entries.take(remaining).collect();
+        remaining -= entries.len();
         entries.sort_by_key(DirEntry::file_name);
+
         for entry in entries {
             let path = entry.path();
             let name = entry.file_name();
             let hidden = name.as_encoded_bytes().starts_with(b".") || name == "__pycache__";
             match entry.file_type() {
-                Ok(t) if t.is_dir() && depth < DEPTH && !hidden => folders.push_back((path, depth + 1)),
+                Ok(t) if t.is_dir() && depth < MAX_SEARCH_DEPTH && !hidden => folders.push_back((path, depth + 1)),
                 _ if path.extension().is_some_and(|e| e == "py") => scripts.push(path),
                 _ => {}
             }
@@ -360,7 +374,7 @@ pub fn scripts(script: &Path) -> Vec<PathBuf> {
     scripts
 }
 
-fn brief(cell: &Json) -> String {
+fn abbreviate(cell: &Json) -> String {
     let text = cell.to_string();
     match text.char_indices().nth(40) {
         Some((end, _)) => format!("{}…", &text[..end]),
@@ -376,8 +390,8 @@ fn start_workers(reward: &Reward, folder: &Path, python: &str) -> Result<RewardW
     Ok(RewardWorkers::start(&reward, folder, &python)?.for_trial())
 }
 
-fn too_slow(what: &str, limit: Duration, place: Subject, reward: &Reward) -> Trial {
-    not_tried(&format!("{what} took longer than {} s", limit.as_secs()), place, reward)
+fn too_slow(stage: &str, limit: Duration, place: Subject, reward: &Reward) -> Trial {
+    not_tried(&format!("{stage} took longer than {} s", limit.as_secs()), place, reward)
 }
 
 fn not_tried(reason: &str, place: Subject, reward: &Reward) -> Trial {
@@ -388,20 +402,20 @@ fn not_tried(reason: &str, place: Subject, reward: &Reward) -> Trial {
     )
 }
 
-fn failure(d: Diagnostic, place: Subject, name: &str, reward: &Reward) -> Trial {
-    match d.known_code() {
+fn failure(diagnostic: Diagnostic, place: Subject, name: &str, reward: &Reward) -> Trial {
+    match diagnostic.known_code() {
         // Without a Python nothing is known.
-        None => not_tried(&d.message, place, reward),
+        None => not_tried(&diagnostic.message, place, reward),
         Some(Code::RewardFailed) => {
-            let message = format!("with `{name}` as the response, {}", d.message);
-            let help = d.help.unwrap_or_default();
+            let message = format!("with `{name}` as the response, {}", diagnostic.message);
+            let help = diagnostic.help.unwrap_or_default();
             Trial::Wrong(Finding::warning(Code::RewardFailed, place, message, help))
         }
-        _ => Trial::Inconclusive(Finding::from_diagnostic(d, place)),
+        _ => Trial::Inconclusive(Finding::from_diagnostic(diagnostic, place)),
     }
 }
 
-/// A column of the prompt.
+/// The first column of the prompt, and the index of its dataset.
 fn question<'a>(view: &'a View, scoring: &RewardCall) -> Option<(&'a str, usize)> {
     let prompt = view.calls.get(response(scoring)?)?.prompt.as_ref()?;
     let column = prompt.columns().into_iter().next()?;
@@ -418,6 +432,8 @@ fn response(scoring: &RewardCall) -> Option<usize> {
 
 /// The column with the gold answer: an argument that is no part of the prompt, by its name or because it is the
 /// only one. A `target` that is a number, or is passed beside numbers, is a goal to reach, as in Countdown.
+///
+/// Returns the column's name in the program, its name in the file, and the index of its dataset.
 fn gold<'a>(view: &View, scoring: &'a RewardCall, reward: &Reward) -> Option<(&'a str, &'a str, usize)> {
     let prompt = view.calls.get(response(scoring)?)?.prompt.as_ref();
     let columns = scoring.args.iter().filter_map(|a| match a {
@@ -427,22 +443,24 @@ fn gold<'a>(view: &View, scoring: &'a RewardCall, reward: &Reward) -> Option<(&'
         }
         _ => None,
     });
-    let others: Vec<_> = columns
+
+    let candidates: Vec<_> = columns
         .filter(|(_, source, _)| !prompt.is_some_and(|p| p.columns().contains(source)))
         .filter(|(name, ..)| {
             let last_word = name.rsplit('_').next().unwrap_or(name);
             !IDENTIFIERS.contains(&&*last_word.to_lowercase())
         })
         .collect();
-    let named = others.iter().find(|(name, ..)| {
+
+    let named = candidates.iter().find(|(name, ..)| {
         let name = name.to_lowercase();
         GOLD.iter().any(|g| name.contains(g))
     });
     let is_plain = reward.params.iter().all(|(_, elem)| matches!(elem, Elem::Text | Elem::Chat));
-    match (named, &others[..]) {
+    match (named, &candidates[..]) {
         (Some(named), _) => Some(*named),
         (None, [only]) if !only.0.contains("target") || is_plain => Some(*only),
-        (None, _) if is_plain => others.iter().copied().find(|(name, ..)| name.contains("target")),
+        (None, _) if is_plain => candidates.iter().copied().find(|(name, ..)| name.contains("target")),
         _ => None,
     }
 }
@@ -492,8 +510,8 @@ impl<'v> RewardContext<'v> {
     }
 
     /// The context for one call of the reward per row.
-    fn setting(&self, workers: &RewardWorkers, rows: &[&Row]) -> Result<RunContext, Box<Diagnostic>> {
-        let mut setting = RunContext {
+    fn run_context(&self, workers: &RewardWorkers, rows: &[&Row]) -> Result<RunContext, Box<Diagnostic>> {
+        let mut run_context = RunContext {
             data_source: self.data.path.clone(),
             trainer_state: TrainerState {
                 max_steps: 100,
@@ -503,21 +521,22 @@ impl<'v> RewardContext<'v> {
             },
             ..RunContext::default()
         };
+
         if workers.asks(ContextField::Prompts) {
             let prompt = self.call.and_then(|call| call.prompt.as_ref());
             let value = |row: &Row| prompt?.eval(row).value;
             let text = |row: &&Row| value(row).map_or(Json::Null, |prompt| argument("prompt", Elem::Text, &prompt));
-            setting.prompts = rows.iter().map(text).collect();
+            run_context.prompts = rows.iter().map(text).collect();
         }
         if workers.asks(ContextField::Rows) {
             for row in rows {
-                setting.rows.push(self.names.filled(row.for_rewards(self.data)?).into());
+                run_context.rows.push(self.names.filled(row.for_rewards(self.data)?).into());
             }
         }
         if workers.asks(ContextField::CompletionIds) {
-            setting.completion_ids = rows.iter().map(|row| self.ids(row)).collect();
+            run_context.completion_ids = rows.iter().map(|row| self.ids(row)).collect();
         }
-        Ok(setting)
+        Ok(run_context)
     }
 
     /// The tokens of a row's answer; one per word if there is no tokenizer.
@@ -526,9 +545,10 @@ impl<'v> RewardContext<'v> {
             Some(Json::String(text)) => text.clone(),
             other => other.map(Json::to_string).unwrap_or_default(),
         };
+
         let tokens = self.tokens.get_or_init(|| self.call?.tokenizer.as_ref()?.load().ok());
-        let known = tokens.as_ref().and_then(|t| t.encode(&text, false).ok());
+        let encoded = tokens.as_ref().and_then(|t| t.encode(&text, false).ok());
         let words = || (1..).zip(text.split_whitespace()).map(|(i, _)| i).collect();
-        known.unwrap_or_else(words)
+        encoded.unwrap_or_else(words)
     }
 }

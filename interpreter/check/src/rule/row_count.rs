@@ -5,7 +5,8 @@ use rlhf_lang::diag::{Code, Diagnostic};
 use rlhf_lang::graph::{AxisSize, Graph, NodeKind, Schedule, Scope};
 use rlhf_lang::source::Span;
 
-/// The file has no rows; or, read to its end, fewer than a batch, or fewer that the step's `where` may keep.
+/// Reports an empty file. If the file was read completely, also reports too few rows for a batch, before the step's
+/// `where` (`count`) or after it (`kept`).
 pub fn check(graph: &Graph, index: usize, count: usize, kept: usize, complete: bool) -> Option<Diagnostic> {
     let data = &graph.data[index];
     if count == 0 {
@@ -14,12 +15,14 @@ pub fn check(graph: &Graph, index: usize, count: usize, kept: usize, complete: b
     if !complete {
         return None;
     }
+
     let (batch, span) = batch(graph, index)?;
     let rows = rlhf_data::count(count);
     let is_param = graph.params.iter().any(|param| param.name == "batch" && param.value.number() == Some(batch as f64));
     let setting = if is_param { format!(": `batch={count}`") } else { String::new() };
     let help = format!("add rows, or take at most {count} at a time{setting}");
-    let is_trained_on = graph.loads(Scope::Step).any(|(of, ..)| of.0 as usize == index);
+
+    let is_trained_on = graph.loads(Scope::Step).any(|(loaded, ..)| loaded.0 as usize == index);
     if count < batch && kept > 0 && is_trained_on && matches!(graph.schedule, Schedule::Epochs(_)) {
         let message = format!("{rows} cannot fill one batch of {batch}, so rows are repeated");
         let warning = Diagnostic::warning(Code::TooFewRows, data.path_span, message);
@@ -27,11 +30,12 @@ pub fn check(graph: &Graph, index: usize, count: usize, kept: usize, complete: b
     }
     if count < batch {
         let message = format!("{rows} cannot fill one batch of {batch}");
-        let d = Diagnostic::error(Code::TooFewRows, data.path_span, message)
+        let error = Diagnostic::error(Code::TooFewRows, data.path_span, message)
             .label(span, format!("takes {batch} rows at a time"));
-        return Some(d.help(help));
+        return Some(error.help(help));
     }
-    let (.., filter) = graph.loads(Scope::Step).find(|(of, ..)| of.0 as usize == index)?;
+
+    let (.., filter) = graph.loads(Scope::Step).find(|(loaded, ..)| loaded.0 as usize == index)?;
     let span = graph.expr(filter.filter(|_| kept < batch)?).span;
     let message = format!("{kept} of {rows} can meet this condition; a batch has {batch}");
     Some(match kept {
@@ -41,10 +45,10 @@ pub fn check(graph: &Graph, index: usize, count: usize, kept: usize, complete: b
 }
 
 /// The extent to read so that the batch size can be checked: a large batch needs more than the first rows.
-pub fn extent(graph: &Graph, index: usize, asked: Extent) -> Extent {
-    match (asked, batch(graph, index)) {
+pub fn extent(graph: &Graph, index: usize, requested: Extent) -> Extent {
+    match (requested, batch(graph, index)) {
         (Extent::Head, Some((batch, _))) if batch > rlhf_data::HEAD => Extent::First(batch),
-        _ => asked,
+        _ => requested,
     }
 }
 

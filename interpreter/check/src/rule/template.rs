@@ -26,15 +26,16 @@ const MAX_ROLES: usize = 64;
 pub struct TemplateStats {
     /// D311 of the first conversation that the template fails to render.
     refused: Option<Finding>,
-    /// The roles so far, and the first that the template drops or that is a typo.
+    /// The roles seen so far.
     roles: BTreeSet<String>,
+    /// D311 of the first role that the template drops or that is a typo.
     wrong_role: Option<Finding>,
     prompts: usize,
     /// Prompts that already contain the template's markers, and the first marker.
     marked: Tally,
     mark: Option<String>,
     /// D308 or D324 of the first prompt that renders differently when an answer follows.
-    broken: Option<Finding>,
+    prefix_mismatch: Option<Finding>,
     /// Conversations without an answer.
     unanswered: Tally,
     /// Warnings from rendering the answers: the first of each code.
@@ -49,36 +50,40 @@ impl TemplateStats {
         let (Some(chat), None) = (&example.chat, example.too_long()) else {
             return;
         };
+
         match (&example.fault, example.misnamed_assistant(encoder)) {
             (Some(EncodeError::Refused(why)), _) if rlhf_image::is_image_error(why) => {}
             (Some(EncodeError::Refused(why)), _) if why.has_code_in(&[Code::TemplateNotAPrefix, Code::TextNotRead]) => {
                 let finding = || Finding::in_row(&encoder.place(row), why, Subject::Call(encoder.index));
-                self.broken.get_or_insert_with(finding);
+                self.prefix_mismatch.get_or_insert_with(finding);
             }
             (Some(EncodeError::Refused(why)), _) => {
                 self.refused.get_or_insert_with(|| match example.unknown_role(encoder) {
-                    Some(role) => unknown(encoder, row, role, ""),
+                    Some(role) => role_error(encoder, row, role, ""),
                     None => refusal(encoder, row, why),
                 });
             }
             (_, Some(role)) => {
-                let finding = || unknown(encoder, row, role, "; answers need the role `assistant`");
+                let finding = || role_error(encoder, row, role, "; answers need the role `assistant`");
                 self.refused.get_or_insert_with(finding);
             }
             (Some(EncodeError::Unanswered), None) => self.unanswered.add(encoder, row),
             (None, None) => {}
         }
+
         if example.prompt.is_none() {
             return;
         }
         self.prompts += 1;
-        for (at, message) in chat.messages.iter().enumerate() {
-            let is_open = self.wrong_role.is_none() && self.roles.len() < MAX_ROLES;
+
+        for (index, message) in chat.messages.iter().enumerate() {
+            let tracks_roles = self.wrong_role.is_none() && self.roles.len() < MAX_ROLES;
             // A template may leave out the text beside a call.
-            if is_open && message.calls().is_empty() && self.roles.insert(message.role().into()) {
-                self.wrong_role = wrong_role(encoder, row, chat, at);
+            if tracks_roles && message.calls().is_empty() && self.roles.insert(message.role().into()) {
+                self.wrong_role = wrong_role(encoder, row, chat, index);
             }
         }
+
         let in_text = |mark: &&String| {
             let mut messages = chat.messages.iter();
             messages.any(|m| m.text().contains(mark.as_str()))
@@ -87,17 +92,18 @@ impl TemplateStats {
             self.marked.add(encoder, row);
             self.mark.get_or_insert_with(|| mark.clone());
         }
+
         // A row counts once per code, however many of its messages or fields have that warning.
         let mut codes = BTreeSet::new();
         let dropped_tools = encoder.tokens.dropped_tools(chat);
         let remarks = example.response.iter().flat_map(|r| &r.remarks).chain(&dropped_tools);
         for remark in remarks.filter(|remark| codes.insert(&remark.code)) {
             let known = self.remarks.iter().position(|(d, _)| d.code == remark.code);
-            let at = known.unwrap_or_else(|| {
+            let index = known.unwrap_or_else(|| {
                 self.remarks.push((remark.clone(), Tally::default()));
                 self.remarks.len() - 1
             });
-            self.remarks[at].1.add(encoder, row);
+            self.remarks[index].1.add(encoder, row);
         }
     }
 
@@ -107,27 +113,31 @@ impl TemplateStats {
             return vec![];
         }
         if !encoder.tokens.has_template() {
-            return Vec::from_iter((self.lacks_template || !encoder.call.has_trl_forms).then(|| no_template(encoder)));
+            let needs_template = self.lacks_template || !encoder.call.has_trl_forms;
+            return if needs_template { vec![no_template(encoder)] } else { vec![] };
         }
-        let found = [
+
+        let findings = [
             self.refused.clone().or(self.wrong_role.clone()),
             self.applied_twice(encoder),
-            self.broken.clone(),
+            self.prefix_mismatch.clone(),
             self.unanswered(encoder),
         ];
-        let found = found.into_iter().flatten();
+        let findings = findings.into_iter().flatten();
+
         let remarks = self.remarks.iter().map(|(remark, rows)| {
             let row = rows.first.as_deref().unwrap_or_default();
             let mut finding = Finding::in_row(row, remark, Subject::Response(encoder.index));
             finding.message += &rows.more();
             finding
         });
-        found.chain(remarks).collect()
+        findings.chain(remarks).collect()
     }
 
-    /// D309
+    /// D309: prompts that already contain the template's markers.
     fn applied_twice(&self, encoder: &Encoder) -> Option<Finding> {
-        let (first, mark) = (self.marked.first.as_ref()?, self.mark.as_ref()?);
+        let first = self.marked.first.as_ref()?;
+        let mark = self.mark.as_ref()?;
         let name = encoder.prompt_name();
         let (message, help) = if encoder.has_chat_response() {
             (
@@ -151,14 +161,16 @@ impl TemplateStats {
                 ),
             )
         };
+
         let place = Subject::Prompt(encoder.index);
         Some(Finding::warning(Code::TemplateAppliedTwice, place, message, help + &plain_form(encoder)))
     }
 
-    /// D305
+    /// D305: conversations without an assistant message.
     fn unanswered(&self, encoder: &Encoder) -> Option<Finding> {
         let first = self.unanswered.first.as_ref()?;
-        let (name, more) = (encoder.response_name(), self.unanswered.more());
+        let name = encoder.response_name();
+        let more = self.unanswered.more();
         let message = format!("{first} has no response: {name} has no assistant message{more}");
         let help = "leave such rows out of the data: there is nothing to learn from them";
         Some(Finding::error(Code::NoSupervisedToken, Subject::Response(encoder.index), message, help))
@@ -170,7 +182,7 @@ fn plain_form(encoder: &Encoder) -> String {
     if encoder.call.has_trl_forms { format!("; {PLAIN_FORM} applies no template to text") } else { String::new() }
 }
 
-/// D310
+/// D310: the checkpoint has no chat template.
 fn no_template(encoder: &Encoder) -> Finding {
     Finding::error(
         Code::NoTemplate,
@@ -192,26 +204,29 @@ fn refusal(encoder: &Encoder, row: &Row, why: &Diagnostic) -> Finding {
     Finding::error(Code::UnknownRole, Subject::Prompt(encoder.index), message, help)
 }
 
-/// D311 if the role of message `at` is a typo, or if the template drops the message.
-fn wrong_role(encoder: &Encoder, row: &Row, chat: &Conversation, at: usize) -> Option<Finding> {
-    let (role, known) = (chat.messages[at].role(), &encoder.roles);
+/// D311 if the role of message `index` is a typo, or if the template drops the message.
+fn wrong_role(encoder: &Encoder, row: &Row, chat: &Conversation, index: usize) -> Option<Finding> {
+    let role = chat.messages[index].role();
+    let known = &encoder.roles;
     if !known.contains(role) && alike(role, known.iter().map(String::as_str)).is_some() {
-        return Some(unknown(encoder, row, role, ""));
+        return Some(role_error(encoder, row, role, ""));
     }
     let more = "; the message's content is left out of the prompt";
-    left_out(encoder.tokens, chat, at).then(|| unknown(encoder, row, role, more))
+    drops_message(encoder.tokens, chat, index).then(|| role_error(encoder, row, role, more))
 }
 
-fn unknown(encoder: &Encoder, row: &Row, role: &str, more: &str) -> Finding {
-    let (row, known) = (encoder.place(row), &encoder.roles);
+fn role_error(encoder: &Encoder, row: &Row, role: &str, more: &str) -> Finding {
+    let row = encoder.place(row);
+    let known = &encoder.roles;
     if known.contains(role) {
         let message = format!("{row}: the chat template drops a message with the role `{role}` from this conversation");
         let help = "move its text into another message, or set another template with `template:`";
         return Finding::error(Code::UnknownRole, Subject::Prompt(encoder.index), message, help);
     }
+
     let message = format!("{row}: role `{role}` is not one this template knows");
     let help = match alike(role, known.iter().map(String::as_str)) {
-        Some(near) => format!("a similar one: `{near}`{more}"),
+        Some(similar) => format!("a similar one: `{similar}`{more}"),
         None => {
             let names: Vec<String> = known.iter().map(|r| format!("`{r}`")).collect();
             format!("it knows {}{more}", names.join(", "))
@@ -231,7 +246,7 @@ pub fn roles(tokens: &Tokenizer) -> BTreeSet<String> {
 }
 
 /// Whether a message leaves no trace in the conversation.
-fn left_out(tokens: &Tokenizer, chat: &Conversation, index: usize) -> bool {
+fn drops_message(tokens: &Tokenizer, chat: &Conversation, index: usize) -> bool {
     let mut probed = chat.messages.to_vec();
     probed[index] = probed[index].with("content", PROBE);
     let rendered = tokens.render(&chat.with(probed), Turn::Open);
@@ -243,9 +258,11 @@ pub fn marks(tokens: &Tokenizer) -> Vec<String> {
     let Ok(text) = tokens.render(&Conversation::user(PROBE), Turn::Open) else {
         return vec![];
     };
-    // Short ones, such as `<s>`, mean something else in other texts.
+
+    // Short special tokens, such as `<s>`, also occur in ordinary text.
     let mut marks = tokens.special();
     marks.retain(|t| t.len() > 3 && text.contains(t.as_str()));
+
     let before = text.split(PROBE).next().unwrap_or_default().trim();
     if before.chars().count() > 3 {
         marks.push(before.into());

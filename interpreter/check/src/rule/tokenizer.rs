@@ -13,13 +13,13 @@ use crate::view::View;
 pub struct SpecialTokenStats {
     prompts: usize,
     /// Prompts that begin with two BOS tokens.
-    twice: Tally,
+    double_bos: Tally,
     /// Responses that continue after an EOS token, and the first such token.
-    inside: Tally,
+    inner_eos: Tally,
     end: Option<u32>,
     /// Rows with a token beyond the embedding, and the first such token.
-    beyond: Tally,
-    unknown: Option<u32>,
+    beyond_embedding: Tally,
+    first_beyond_id: Option<u32>,
 }
 
 impl SpecialTokenStats {
@@ -27,50 +27,55 @@ impl SpecialTokenStats {
     pub fn observe(&mut self, encoder: &Encoder, row: &Row, example: &Example) {
         let eos = encoder.tokens.eos();
         let mut ids: Vec<&[u32]> = vec![];
+
         if let Some(prompt) = &example.prompt {
             self.prompts += 1;
             ids.push(prompt);
             let bos = encoder.tokens.bos();
-            let twice = matches!(prompt[..], [a, b, ..] if Some(a) == bos && Some(b) == bos);
-            self.twice.add_if(twice, encoder, row);
+            let double_bos = matches!(prompt[..], [a, b, ..] if Some(a) == bos && Some(b) == bos);
+            self.double_bos.add_if(double_bos, encoder, row);
         }
+
         if let Some(response) = &example.response {
             ids.push(&response.ids);
             let before = &response.ids[..response.ids.len().saturating_sub(1)];
             let end = before.iter().find(|id| eos.contains(id));
             // A whole text may be a rendered conversation, in which each turn has its end.
             if let Some(end) = end.filter(|_| matches!(response.source, TextOrChat::Text(_)) && !example.is_document) {
-                self.inside.add(encoder, row);
+                self.inner_eos.add(encoder, row);
                 self.end.get_or_insert(*end);
             }
         }
+
         let embedding = encoder.embedding.map_or(u32::MAX, |rows| rows as u32);
         if let Some(id) = rlhf_image::tokens::text_ids(ids.into_iter().flatten()).find(|id| *id >= embedding) {
-            self.beyond.add(encoder, row);
-            self.unknown.get_or_insert(id);
+            self.beyond_embedding.add(encoder, row);
+            self.first_beyond_id.get_or_insert(id);
         }
     }
 
     /// The findings about special tokens.
     pub fn findings(self, encoder: &Encoder) -> Vec<Finding> {
-        let found = [self.twice(encoder), self.inside(encoder), self.beyond(encoder)];
-        found.into_iter().flatten().collect()
+        let findings = [self.double_bos(encoder), self.inner_eos(encoder), self.beyond_embedding(encoder)];
+        findings.into_iter().flatten().collect()
     }
 
     /// D306: the data or the template writes a BOS token, and the tokenizer adds another.
-    fn twice(&self, encoder: &Encoder) -> Option<Finding> {
-        let (first, bos) = (self.twice.first.as_ref()?, encoder.tokens.bos()?);
-        let mark = encoder.tokens.text_of(bos).unwrap_or_default();
-        let rows = format!("{} {}{} rows", self.twice.count, encoder.of(), self.prompts);
+    fn double_bos(&self, encoder: &Encoder) -> Option<Finding> {
+        let first = self.double_bos.first.as_ref()?;
+        let bos = encoder.tokens.bos()?;
+        let token = encoder.tokens.text_of(bos).unwrap_or_default();
+        let rows = format!("{} {}{} rows", self.double_bos.count, encoder.of(), self.prompts);
+
         let (message, help) = if encoder.call.chat {
             (
-                format!("the template writes `{mark}` twice at the start of a prompt ({rows})"),
-                format!("the template writes one itself: leave `{mark}` out of the messages"),
+                format!("the template writes `{token}` twice at the start of a prompt ({rows})"),
+                format!("the template writes one itself: leave `{token}` out of the messages"),
             )
         } else {
             (
-                format!("{} starts with `{mark}` and the tokenizer adds another ({rows})", encoder.prompt_name()),
-                format!("the tokenizer writes one before every plain prompt: leave `{mark}` out of the data"),
+                format!("{} starts with `{token}` and the tokenizer adds another ({rows})", encoder.prompt_name()),
+                format!("the tokenizer writes one before every plain prompt: leave `{token}` out of the data"),
             )
         };
         Some(Finding::warning(
@@ -81,46 +86,50 @@ impl SpecialTokenStats {
         ))
     }
 
-    /// D318
-    fn inside(&self, encoder: &Encoder) -> Option<Finding> {
-        let (first, end) = (self.inside.first.as_ref()?, self.end?);
-        let mark = encoder.tokens.text_of(end).unwrap_or_default();
-        let (name, more) = (encoder.response_name(), self.inside.more());
-        let message = format!("{first}: {name} continues after `{mark}`, which ends a response{more}");
+    /// D318: a response continues after an EOS token.
+    fn inner_eos(&self, encoder: &Encoder) -> Option<Finding> {
+        let first = self.inner_eos.first.as_ref()?;
+        let end = self.end?;
+        let token = encoder.tokens.text_of(end).unwrap_or_default();
+        let name = encoder.response_name();
+        let more = self.inner_eos.more();
+        let message = format!("{first}: {name} continues after `{token}`, which ends a response{more}");
         let help = "the model learns to stop there and never generates the rest: remove the token from the data";
         let place = Subject::Response(encoder.index);
         Some(Finding::warning(Code::EndInsideResponse, place, message, help))
     }
 
-    /// D320
-    fn beyond(&self, encoder: &Encoder) -> Option<Finding> {
-        let (first, id) = (self.beyond.first.as_ref()?, self.unknown?);
-        let mark = encoder.tokens.text_of(id).unwrap_or_default();
-        let (model, rows) = (&encoder.call.model, encoder.embedding?);
+    /// D320: a row has a token id beyond the embedding.
+    fn beyond_embedding(&self, encoder: &Encoder) -> Option<Finding> {
+        let first = self.beyond_embedding.first.as_ref()?;
+        let id = self.first_beyond_id?;
+        let token = encoder.tokens.text_of(id).unwrap_or_default();
+        let model = &encoder.call.model;
+        let rows = encoder.embedding?;
         let message = format!(
-            "{first} has `{mark}`, token {id}, and the embedding of `{model}` has {rows} rows{}",
-            self.beyond.more()
+            "{first} has `{token}`, token {id}, and the embedding of `{model}` has {rows} rows{}",
+            self.beyond_embedding.more()
         );
-        Some(Finding::error(Code::TokenWithoutEmbedding, Subject::Call(encoder.index), message, RESIZE))
+        Some(Finding::error(Code::TokenWithoutEmbedding, Subject::Call(encoder.index), message, RESIZE_HELP))
     }
 }
 
 /// The help for an embedding that is too small.
-const RESIZE: &str = "tokens were added to the tokenizer alone: `model.resize_token_embeddings(len(tokenizer))` in \
+const RESIZE_HELP: &str = "tokens were added to the tokenizer alone: `model.resize_token_embeddings(len(tokenizer))` in \
     transformers adds embedding rows for them";
 
 /// Checks the tokenizer against the template and the model, without rows.
 pub fn check_agreement(encoder: &Encoder) -> Vec<Finding> {
-    let found = [end(encoder), size(encoder)];
-    found.into_iter().flatten().collect()
+    let findings = [unlisted_end(encoder), embedding_too_small(encoder)];
+    findings.into_iter().flatten().collect()
 }
 
 /// D319: the template ends an answer with a token at which the checkpoint's own settings do not stop.
-fn end(encoder: &Encoder) -> Option<Finding> {
+fn unlisted_end(encoder: &Encoder) -> Option<Finding> {
     let end = encoder.tokens.unlisted_end().filter(|_| encoder.call.chat)?;
-    let mark = encoder.tokens.text_of(end.id)?;
+    let token = encoder.tokens.text_of(end.id)?;
     let message = format!(
-        "`{}`'s template ends an answer with `{mark}`, and generation_config.json does not list it",
+        "`{}`'s template ends an answer with `{token}`, and generation_config.json does not list it",
         encoder.call.model,
     );
     let help = format!(
@@ -132,7 +141,7 @@ fn end(encoder: &Encoder) -> Option<Finding> {
 }
 
 /// D320: tokens without a row of the embedding. Rows without a token are padding.
-fn size(encoder: &Encoder) -> Option<Finding> {
+fn embedding_too_small(encoder: &Encoder) -> Option<Finding> {
     let rows = encoder.embedding?;
     let last = encoder.tokens.last_id()? as usize;
     (last >= rows).then(|| {
@@ -141,16 +150,21 @@ fn size(encoder: &Encoder) -> Option<Finding> {
             encoder.call.model,
             last + 1
         );
-        Finding::warning(Code::TokenWithoutEmbedding, Subject::Call(encoder.index), message, RESIZE)
+        Finding::warning(Code::TokenWithoutEmbedding, Subject::Call(encoder.index), message, RESIZE_HELP)
     })
 }
 
-/// M120: the reader at `index`, whose tokenizer is `own`, cannot read the tokens of `makers`.
-pub fn check_vocabulary(view: &View, index: usize, own: &Tokenizer, makers: &Tokenizer) -> Option<Finding> {
+/// M120: the reader at `index` cannot read the tokens that `writer_tokenizer` produces.
+pub fn check_vocabulary(
+    view: &View,
+    index: usize,
+    reader_tokenizer: &Tokenizer,
+    writer_tokenizer: &Tokenizer,
+) -> Option<Finding> {
     let reader = view.readers.get(index)?;
     let call = view.calls.get(reader.call)?;
     let needs_template = call.chat && !call.has_trl_forms;
-    if reader.reads_text && (own.has_template() || !needs_template) {
+    if reader.reads_text && (reader_tokenizer.has_template() || !needs_template) {
         return None;
     }
 
@@ -159,7 +173,7 @@ pub fn check_vocabulary(view: &View, index: usize, own: &Tokenizer, makers: &Tok
     } else {
         "use checkpoints that share a tokenizer for both models"
     };
-    (!own.reads_tokens_of(makers)).then(|| {
+    (!reader_tokenizer.reads_tokens_of(writer_tokenizer)).then(|| {
         Finding::error(
             Code::TokenizerMismatch,
             Subject::TokenReader(index),

@@ -28,7 +28,8 @@ impl TemplateNeeds {
     /// The needs of the call that makes `rollout` from `prompt`; `folder` is the program's.
     pub fn of(graph: &Graph, prompt: ExprRef, rollout: RolloutId, folder: &Path) -> TemplateNeeds {
         let env = graph.environment(rollout).map(|env| &graph.rewards[env.0 as usize]);
-        let (mut expr, mut options) = (graph.expr(prompt), vec![]);
+        let mut expr = graph.expr(prompt);
+        let mut options = vec![];
         while expr.op == Op::OnText(TextOp::Options)
             && let Op::Text(json) = &graph.expr(expr.args[1]).op
         {
@@ -36,6 +37,7 @@ impl TemplateNeeds {
             options.extend(named.keys().cloned());
             expr = graph.expr(expr.args[0]);
         }
+
         let is_sampled = matches!(graph.maker(rollout), Some(NodeKind::Generate { .. }));
         TemplateNeeds {
             tools: env.is_some_and(|env| environment::has_tools(env, folder)),
@@ -54,6 +56,7 @@ pub fn check(encoder: &Encoder) -> Vec<Finding> {
     let Some(template) = encoder.tokens.template() else {
         return vec![];
     };
+
     let needs = &encoder.call.needs;
     let refusal = match needs {
         TemplateNeeds { tools: true, .. } => {
@@ -62,26 +65,34 @@ pub fn check(encoder: &Encoder) -> Vec<Finding> {
         TemplateNeeds { replies: true, .. } => encoder.tokens.check_reply(&Message::new("user", "")).err(),
         _ => None,
     };
-    let mut found = Vec::from_iter(refusal.map(|d| Finding::from_diagnostic(*d, Subject::Call(encoder.index))));
+    let mut findings =
+        Vec::from_iter(refusal.map(|diagnostic| Finding::from_diagnostic(*diagnostic, Subject::Call(encoder.index))));
+
     let missing_end = (needs.replies || encoder.has_chat_response()).then(|| encoder.tokens.missing_end()).flatten();
-    found.extend(missing_end.map(|d| Finding::from_diagnostic(d, Subject::Call(encoder.index))));
-    found.extend(unmarked_thoughts(encoder));
+    findings.extend(missing_end.map(|diagnostic| Finding::from_diagnostic(diagnostic, Subject::Call(encoder.index))));
+    findings.extend(unmarked_thoughts(encoder));
+
     let words = template.split(|c: char| !c.is_alphanumeric() && c != '_');
     for option in needs.options.iter().filter(|option| !words.clone().any(|word| word == *option)) {
         let message = format!("the chat template of `{}` never reads `{option}`", encoder.call.model);
-        let near = rlhf_base::files::alike(option, words.clone());
-        let help =
-            near.map_or("it changes nothing, so leave it out".into(), |near| format!("a similar name in it: `{near}`"));
-        found.push(Finding::warning(Code::UnknownTemplateOption, Subject::Prompt(encoder.index), message, help));
+        let similar = rlhf_base::files::alike(option, words.clone());
+        let help = similar.map_or("it changes nothing, so leave it out".into(), |similar| {
+            format!("a similar name in it: `{similar}`")
+        });
+        findings.push(Finding::warning(Code::UnknownTemplateOption, Subject::Prompt(encoder.index), message, help));
     }
-    found
+    findings
 }
 
-/// D325
+/// D325: the template's thoughts cannot be told from its answers.
 fn unmarked_thoughts(encoder: &Encoder) -> Option<Finding> {
     let Call { name, model, needs, .. } = encoder.call;
     let place = Subject::Call(encoder.index);
-    match (needs.text || needs.answers).then(|| encoder.tokens.thought_marks())? {
+    if !needs.text && !needs.answers {
+        return None;
+    }
+
+    match encoder.tokens.thought_marks() {
         ThoughtMarks::Unknown => {
             let message = format!(
                 "the chat template of `{model}` marks thoughts in an unknown way, so they would be read as answers"

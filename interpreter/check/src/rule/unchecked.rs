@@ -11,28 +11,31 @@ use crate::data_cache::Files;
 use crate::finding::Subject;
 use crate::view::View;
 
-/// One hint for each, which names the first operand that only a run has.
+/// One hint per unchecked condition, prompt or response, naming the first operand that is only known at run time.
 pub fn check(graph: &Graph, view: &View) -> Vec<Diagnostic> {
-    let hint = |what: String, span, unknown| {
-        let message = format!("{what}: `{}` is only known at run time", formula(graph, unknown));
+    let hint = |problem: String, span, unknown| {
+        let message = format!("{problem}: `{}` is only known at run time", formula(graph, unknown));
         Diagnostic::hint(Code::NotChecked, span, message)
     };
-    let mut found = Vec::from_iter(graph.loads(Scope::Step).filter_map(|(data, _, filter)| {
+
+    let mut hints = Vec::from_iter(graph.loads(Scope::Step).filter_map(|(data, _, filter)| {
         let unknown = view.filters[data.0 as usize].as_ref()?.unknown()?;
-        let what = "this condition cannot be checked in full".into();
+        let problem = "this condition cannot be checked in full".into();
         let help = "every row that could meet it is checked as if it did";
-        Some(hint(what, graph.expr(filter?).span, unknown).help(help))
+        Some(hint(problem, graph.expr(filter?).span, unknown).help(help))
     }));
+
     for (index, call) in view.calls.iter().enumerate() {
         let parts = [("prompt", Subject::Prompt(index)), ("response", Subject::Response(index))];
         for ((part, subject), unknown) in parts.into_iter().zip(call.unknown) {
-            let what = format!("the {part} of `{}` is not checked", call.name);
+            let problem = format!("the {part} of `{}` is not checked", call.name);
             let help = "if it is too long or does not fit the chat template, the run reports it";
-            let unknown = unknown.filter(|e| !is_generated(graph, *e) && !is_prompt_of_another_row(graph, *e));
-            found.extend(unknown.map(|e| hint(what, view.span(subject), e).help(help)));
+            let unknown =
+                unknown.filter(|operand| !is_generated(graph, *operand) && !is_prompt_of_another_row(graph, *operand));
+            hints.extend(unknown.map(|operand| hint(problem, view.span(subject), operand).help(help)));
         }
     }
-    found
+    hints
 }
 
 /// One sentence for each dataset that is not read, and for each reward or environment that is not called.
@@ -41,6 +44,7 @@ pub fn untried(graph: &Graph, view: &View, files: &[Option<Files>], scripts: Scr
     let mut lines = Vec::from_iter(unread.map(|(data, _)| {
         format!("`{}` was not read, since it is not on this machine; no reward was tried on it", data.path)
     }));
+
     for (index, reward) in (0..).zip(&graph.rewards) {
         let mut calls = view.scorings.iter().filter(|call| call.reward.0 == index);
         let reason = match reward.source {
@@ -56,20 +60,20 @@ pub fn untried(graph: &Graph, view: &View, files: &[Option<Files>], scripts: Scr
 }
 
 /// Whether a text comes from a model or a pool. Nobody expects it to be checked, so it gets no hint.
-fn is_generated(graph: &Graph, e: ExprRef) -> bool {
-    let mut makers = graph.unfolded(e).into_iter().filter_map(|part| match graph.expr(part).op {
+fn is_generated(graph: &Graph, operand: ExprRef) -> bool {
+    let mut producers = graph.unfolded(operand).into_iter().filter_map(|part| match graph.expr(part).op {
         Op::Value(value) => graph.node_of(value),
         _ => None,
     });
-    makers.any(|id| match &graph.dag.node(id).kind {
+    producers.any(|id| match &graph.dag.node(id).kind {
         NodeKind::Load { data, .. } => graph.pool(*data).is_some(),
         kind => kind.rollout().is_some(),
     })
 }
 
 /// Whether a text is picked among the prompts of an `answer`, which are checked there.
-fn is_prompt_of_another_row(graph: &Graph, e: ExprRef) -> bool {
-    let expr = graph.expr(e);
+fn is_prompt_of_another_row(graph: &Graph, operand: ExprRef) -> bool {
+    let expr = graph.expr(operand);
     matches!(expr.op, Op::Pick(_))
         && graph.kinds().any(|kind| matches!(kind, NodeKind::Answer { prompt, .. } if *prompt == expr.args[0]))
 }

@@ -10,11 +10,12 @@ use super::{Check, Extent, Folder, PROGRAM, ResultCache, SCORED, Scripts, Sessio
 static MEMORY: PeakAlloc = PeakAlloc;
 
 #[test]
-fn memory_does_not_grow_with_the_number_of_rows() {
+fn all_rows_memory_does_not_grow_with_row_count() {
     // The allocator counts what all tests hold, so this one has a process of its own.
     if !rlhf_test_support::child::is_alone() {
         return;
     }
+
     let folder = Folder::new();
     // The column that no one reads makes rows long, and the check short.
     let unread = "x".repeat(2500);
@@ -26,35 +27,40 @@ fn memory_does_not_grow_with_the_number_of_rows() {
         }
         folder.write("rows.jsonl", &text);
         drop(text);
+
         let mut session = Session::with(ResultCache::at(None), Scripts::Run);
         let before = MEMORY.current_usage();
         MEMORY.reset_peak_usage();
-        let (_, found) = folder.check_rows(&mut session, PROGRAM, Extent::All);
-        assert!(found.is_empty(), "{found:#?}");
+        let (_, diagnostics) = folder.check_rows(&mut session, PROGRAM, Extent::All);
+        assert!(diagnostics.is_empty(), "{diagnostics:#?}");
         MEMORY.peak_usage().saturating_sub(before)
     };
+
     // In memory, the rows of the second file would take over 45 MB more than those of the first.
-    let (few, many) = (peak(2_000), peak(20_000));
+    let few = peak(2_000);
+    let many = peak(20_000);
     assert!(many < few + (20 << 20), "{few} bytes, then {many}");
 }
 
 #[test]
-fn the_first_rows_are_fewer_where_a_fixed_text_is_long() {
+fn quick_check_reads_fewer_rows_for_long_prompts() {
     let folder = Folder::new();
     let row = "{\"question\": \"2<|end|>\", \"answer\": \"5\"}\n";
     folder.write("rows.jsonl", &row.repeat(200));
     let long = "All of this stands before each question. ".repeat(250);
     let program = PROGRAM.replace("chat(question)", &format!("chat(\"{long}\" + question)"));
-    let (_, found) = folder.check(&program);
-    assert_eq!(codes(&found), ["D309"]);
-    assert!(found[0].message.contains(" of the first "), "{}", found[0].message);
+
+    let (_, diagnostics) = folder.check(&program);
+    assert_eq!(codes(&diagnostics), ["D309"]);
+    assert!(diagnostics[0].message.contains(" of the first "), "{}", diagnostics[0].message);
+
     let mut session = Session::with(ResultCache::at(None), Scripts::Run);
     let (_, all) = folder.check_rows(&mut session, &program, Extent::All);
     assert!(all[0].message.ends_with("(200 of 200 rows)"), "{}", all[0].message);
 }
 
 #[test]
-fn a_reward_is_tried_on_every_row() {
+fn all_rows_tries_reward_on_every_row() {
     let folder = Folder::new();
     let row = |i: usize| {
         let answer = if i == 91 { "unknown" } else { "5" };
@@ -62,16 +68,18 @@ fn a_reward_is_tried_on_every_row() {
     };
     folder.write("rows.jsonl", &(1..=200).map(row).collect::<String>());
     folder.write("exact.py", "def score(response, answer):\n    return float(int(answer) == int(response))\n");
+
     let mut session = Session::with(ResultCache::at(None), Scripts::Run);
-    let (_, found) = folder.check_in(&mut session, SCORED);
-    assert!(!codes(&found).contains(&"R403"), "{found:#?}");
-    let (_, found) = folder.check_rows(&mut session, SCORED, Extent::All);
-    let d = found.iter().find(|d| d.code == "R403").expect("row 91 has no number");
+    let (_, diagnostics) = folder.check_in(&mut session, SCORED);
+    assert!(!codes(&diagnostics).contains(&"R403"), "{diagnostics:#?}");
+
+    let (_, diagnostics) = folder.check_rows(&mut session, SCORED, Extent::All);
+    let d = diagnostics.iter().find(|d| d.code == "R403").expect("row 91 has no number");
     assert!(d.message.contains("failed on row 91: "), "{}", d.message);
 }
 
 #[test]
-fn a_large_batch_is_held_against_all_rows_and_no_more_of_them_than_it_takes() {
+fn row_count_reads_exactly_one_large_batch() {
     let folder = Folder::new();
     let row = "{\"question\": \"2\", \"answer\": \"5\"}\n";
     let program = PROGRAM.replace("[B: 1]", "[B: 3000]");

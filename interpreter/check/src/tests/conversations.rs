@@ -10,35 +10,37 @@ pub fn over_chats() -> String {
 }
 
 #[test]
-fn a_conversation_that_the_template_refuses_is_named_with_the_reason() {
+fn template_refusal_is_reported_with_its_reason() {
     let folder = Folder::new();
     let talk = |role: &str| json!({"talk": [{"role": role, "content": "2"}], "answer": "5"});
     folder.write("rows.jsonl", &format!("{}\n{}\n", talk("user"), talk("system")));
     let strict = "{% if messages[0].role == 'system' %}{{ raise_exception('no system turn') }}{% endif %}";
     folder.write("model/chat_template.jinja", &format!("{strict}{TEMPLATE}"));
-    let (_, found) = folder.check(&over_chats());
-    assert_eq!(codes(&found), ["D311"]);
+
+    let (_, diagnostics) = folder.check(&over_chats());
+    assert_eq!(codes(&diagnostics), ["D311"]);
     assert_eq!(
-        found[0].message,
+        diagnostics[0].message,
         "row 2 of `rows.jsonl`: the chat template refused this conversation: no system turn \
          (line 1 of the template)"
     );
 }
 
 #[test]
-fn a_role_that_the_template_leaves_out_is_named() {
+fn role_dropped_by_template_is_reported() {
     let folder = Folder::new();
     let row = json!({"talk": [
         {"role": "user", "content": "2"}, {"role": "narrator", "content": "later"}
     ], "answer": "5"});
     folder.write("rows.jsonl", &row.to_string());
-    let (_, found) = folder.check(&over_chats());
-    assert!(found.is_empty(), "this template writes every role: {found:#?}");
+    let (_, diagnostics) = folder.check(&over_chats());
+    assert!(diagnostics.is_empty(), "this template writes every role: {diagnostics:#?}");
+
     let picky = "{%- for m in messages -%}{%- if m['role'] == 'user' -%}<|start|>{{ m.content }}\
                  {%- endif -%}{%- endfor -%}{%- if add_generation_prompt -%}<|end|>{%- endif -%}";
     folder.write("model/chat_template.jinja", picky);
-    let (_, found) = folder.check(&over_chats());
-    let d = found.iter().find(|d| d.code == "D311").expect("a role is left out");
+    let (_, diagnostics) = folder.check(&over_chats());
+    let d = diagnostics.iter().find(|d| d.code == "D311").expect("a role is left out");
     assert_eq!(d.message, "row 1 of `rows.jsonl`: role `narrator` is not one this template knows");
     assert!(d.help.as_ref().is_some_and(|h| h.contains("it knows")));
 }
@@ -55,23 +57,25 @@ fn message(role: &str, content: &str) -> Value {
     json!({"role": role, "content": content})
 }
 
-/// Conversations like each other, but for the 300th.
-fn rows(odd: &Value) -> String {
+/// 400 identical conversations, except that row 300 is `faulty`.
+fn rows(faulty: &Value) -> String {
     let plain = [message("user", "2 + 3 ="), message("assistant", "5")];
     let row = |i: usize| match i {
-        300 => json!({ "messages": odd }),
+        300 => json!({ "messages": faulty }),
         _ => json!({ "messages": plain }),
     };
     (1..=400).map(|i| row(i).to_string() + "\n").collect()
 }
 
 #[test]
-fn every_fault_of_a_conversation_in_the_middle_of_a_file_is_named_by_its_row() {
+fn conversation_faults_are_reported_with_their_row() {
     let folder = Folder::new();
     folder.write("model/config.json", "{\"max_position_embeddings\": 160}");
     let strict = "{% if messages[0].role == 'system' %}{{ raise_exception('no system turn') }}{% endif %}";
     folder.write("model/chat_template.jinja", &format!("{strict}{TEMPLATE}"));
-    let (ask, long) = (message("user", "2 + 3 ="), "long ".repeat(24));
+
+    let ask = message("user", "2 + 3 =");
+    let long = "long ".repeat(24);
     let faults = [
         (json!([ask]), "D305", "row 300 has no response: `messages` has no assistant message"),
         (
@@ -101,19 +105,20 @@ fn every_fault_of_a_conversation_in_the_middle_of_a_file_is_named_by_its_row() {
             "row 300: `messages` already contains `<|end|>`, which the template writes again",
         ),
     ];
-    for (odd, code, said) in faults {
-        folder.write("rows.jsonl", &rows(&odd));
+
+    for (faulty, code, expected) in faults {
+        folder.write("rows.jsonl", &rows(&faulty));
         let mut session = Session::with(ResultCache::at(None), Scripts::Run);
         let (_, quick) = folder.check_in(&mut session, TALKS);
-        assert!(quick.is_empty(), "{odd}: {quick:#?}");
-        let (_, found) = folder.check_rows(&mut session, TALKS, Extent::All);
-        assert_eq!(codes(&found), [code], "{odd}: {found:#?}");
-        assert_eq!(found[0].message, said);
+        assert!(quick.is_empty(), "{faulty}: {quick:#?}");
+        let (_, diagnostics) = folder.check_rows(&mut session, TALKS, Extent::All);
+        assert_eq!(codes(&diagnostics), [code], "{faulty}: {diagnostics:#?}");
+        assert_eq!(diagnostics[0].message, expected);
     }
 }
 
 #[test]
-fn an_answer_that_the_limit_cuts_off_whole_is_a_warning_and_an_error_where_it_is_all() {
+fn fully_truncated_answer_is_an_error_only_in_all_rows() {
     let folder = Folder::new();
     let after = |words: usize| {
         let told = message("tool", &"word ".repeat(words));
@@ -121,11 +126,12 @@ fn an_answer_that_the_limit_cuts_off_whole_is_a_warning_and_an_error_where_it_is
     };
     let program =
         TALKS.replace("messages: chat", "prompt: chat, rest: chat").replace("answer(messages)", "answer(prompt, rest)");
+
     for (rows, level) in [(after(20) + &after(1), "Warning"), (after(20), "Error")] {
         folder.write("rows.jsonl", &rows);
-        let (_, found) = folder.check(&program.replace("B: 4", "B: 1"));
-        assert_eq!(codes(&found), ["D303", "D305"], "{found:#?}");
-        let d = &found[1];
+        let (_, diagnostics) = folder.check(&program.replace("B: 4", "B: 1"));
+        assert_eq!(codes(&diagnostics), ["D303", "D305"], "{diagnostics:#?}");
+        let d = &diagnostics[1];
         assert_eq!(format!("{:?}", d.level), level);
         assert_eq!(
             d.message,
@@ -135,27 +141,29 @@ fn an_answer_that_the_limit_cuts_off_whole_is_a_warning_and_an_error_where_it_is
 }
 
 #[test]
-fn turns_that_a_template_writes_in_another_way_later_are_named() {
+fn template_that_rewrites_earlier_turns_is_reported() {
     let folder = Folder::new();
     // The last answer alone keeps its thinking.
     let forgetful = "{%- for m in messages -%}<|start|>{{ m.role }}\n\
         {%- if m.role == 'assistant' and loop.last -%}<think>{%- endif -%}{{ m.content }}<|end|>\
         {%- endfor -%}{%- if add_generation_prompt -%}<|start|>assistant\n{%- endif -%}";
     folder.write("model/chat_template.jinja", forgetful);
+
     let turn = [message("user", "2 + 3 ="), message("assistant", "5")];
     let twice = [turn.clone(), turn].concat();
     folder.write("rows.jsonl", &json!({ "messages": twice }).to_string());
-    let (_, found) = folder.check(&TALKS.replace("B: 4", "B: 1").replace("..60", "..200"));
-    assert_eq!(codes(&found), ["D308"], "{found:#?}");
+
+    let (_, diagnostics) = folder.check(&TALKS.replace("B: 4", "B: 1").replace("..60", "..200"));
+    assert_eq!(codes(&diagnostics), ["D308"], "{diagnostics:#?}");
     assert!(
-        found[0].message.starts_with("row 1: the template removes text from earlier turns"),
+        diagnostics[0].message.starts_with("row 1: the template removes text from earlier turns"),
         "{}",
-        found[0].message
+        diagnostics[0].message
     );
 }
 
 #[test]
-fn chosen_and_rejected_conversations_are_looked_at_behind_what_they_share() {
+fn preference_pairs_are_checked_after_their_common_prefix() {
     let folder = Folder::new();
     let program = "data rows = jsonl(\"rows.jsonl\") { chosen: chat, rejected: chat }\n\
         model policy = causal(\"model\", optim: adamw(1e-5))\n\
@@ -170,24 +178,27 @@ fn chosen_and_rejected_conversations_are_looked_at_behind_what_they_share() {
         let whole = |text: &str| json!([message("user", "2 + 3 ="), message("assistant", text)]);
         json!({"chosen": whole(chosen), "rejected": whole(rejected)}).to_string() + "\n"
     };
+
     folder.write("rows.jsonl", &(pair("5", "6") + &pair("5", "")));
-    let (_, found) = folder.check(program);
-    assert_eq!(codes(&found), ["D305"], "{found:#?}");
+    let (_, diagnostics) = folder.check(program);
+    assert_eq!(codes(&diagnostics), ["D305"], "{diagnostics:#?}");
     assert_eq!(
-        found[0].message,
+        diagnostics[0].message,
         "no response token of row 2 reaches the loss: the assistant's messages in `rejected` are empty"
     );
+
     folder.write("rows.jsonl", &pair(&("a".repeat(40) + "5"), &("a".repeat(40) + "6")));
     assert_eq!(codes(&folder.check(program).1), ["D304"]);
 }
 
 #[test]
-fn a_row_with_two_dropped_fields_counts_once() {
+fn dropped_fields_count_once_per_row() {
     let folder = Folder::new();
     let answer = json!({"role": "assistant", "content": "5", "thinking": "add", "reasoning_content": "add"});
     folder.write("rows.jsonl", &rows(&json!([message("user", "2 + 3 ="), answer])));
+
     let mut session = Session::with(ResultCache::at(None), Scripts::Run);
-    let (_, found) = folder.check_rows(&mut session, TALKS, Extent::All);
-    assert_eq!(codes(&found), ["D311"]);
-    assert!(found[0].message.ends_with("of message 2"), "{found:#?}");
+    let (_, diagnostics) = folder.check_rows(&mut session, TALKS, Extent::All);
+    assert_eq!(codes(&diagnostics), ["D311"]);
+    assert!(diagnostics[0].message.ends_with("of message 2"), "{diagnostics:#?}");
 }

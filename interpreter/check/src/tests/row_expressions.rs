@@ -36,12 +36,12 @@ fn check(filter: &str, body: &str) -> Vec<Diagnostic> {
     folder().check(&program(filter, body)).1
 }
 
-fn told(prompt: &str) -> String {
+fn answer_call(prompt: &str) -> String {
     format!("told = answer({prompt}, answer)[W: ..8]")
 }
 
 #[test]
-fn a_computed_prompt_is_too_long_exactly_if_its_value_is() {
+fn computed_prompt_is_measured_by_its_value() {
     let constant = format!("{:?}", "count on ".repeat(20));
     for (prompt, expected) in [
         ("extract(question, \"Task: (.*)\")", &["M119"][..]),
@@ -52,22 +52,22 @@ fn a_computed_prompt_is_too_long_exactly_if_its_value_is() {
         ("chat(text(chars(question) / 2), system: answer)", &[]),
         (&constant, &["M119"]),
     ] {
-        assert_eq!(codes(&check("", &told(prompt))), expected, "{prompt}");
+        assert_eq!(codes(&check("", &answer_call(prompt))), expected, "{prompt}");
     }
 }
 
 #[test]
-fn a_computed_response_a_selected_prompt_and_the_prompt_of_a_forward_pass_are_checked() {
+fn length_rules_cover_computed_responses_selections_and_forward_prompts() {
     let response = "told = answer(answer, if level == 3 then question else answer)[W: ..8]";
     assert_eq!(codes(&check("", response)), ["D303"]);
     let top = "told = answer(top(question, B, by: level, k: 1), \"5\")[W: ..8]";
     assert_eq!(codes(&check("", top)), ["M119"]);
-    let pass = told("answer") + "\nlp = logp(policy, told, prompt: question)\nlog teacher: mean(lp)";
+    let pass = answer_call("answer") + "\nlp = logp(policy, told, prompt: question)\nlog teacher: mean(lp)";
     assert_eq!(codes(&check("", &pass)), ["M119"]);
 }
 
 #[test]
-fn rows_that_a_condition_filters_out_are_not_checked() {
+fn where_excludes_rows_from_checks() {
     for (filter, expected) in [
         ("", &["M119"][..]),
         ("where chars(question) < 100", &[]),
@@ -76,23 +76,23 @@ fn rows_that_a_condition_filters_out_are_not_checked() {
         ("where _seen < 1 and level < 3", &["D323"]),
         ("where _seen < 1 or level < 3", &["D323", "M119"]),
     ] {
-        assert_eq!(codes(&check(filter, &told("question"))), expected, "{filter}");
+        assert_eq!(codes(&check(filter, &answer_call("question"))), expected, "{filter}");
     }
 }
 
 #[test]
-fn a_condition_that_too_few_rows_meet_is_reported_as_the_run_would() {
+fn where_that_keeps_too_few_rows_is_reported() {
     for (filter, level, message) in
         [("where level > 3", Level::Error, "0 of 3 rows"), ("where level == 1", Level::Warning, "1 of 3 rows")]
     {
-        let found = check(filter, &told("question"));
-        assert_eq!((codes(&found), found[0].level), (vec!["D314"], level));
-        assert!(found[0].message.starts_with(message), "{found:#?}");
+        let diagnostics = check(filter, &answer_call("question"));
+        assert_eq!((codes(&diagnostics), diagnostics[0].level), (vec!["D314"], level));
+        assert!(diagnostics[0].message.starts_with(message), "{diagnostics:#?}");
     }
 }
 
 #[test]
-fn a_prompt_is_refused_exactly_if_it_is_none_in_a_row_that_is_used() {
+fn none_prompt_is_refused_only_in_used_rows() {
     let digit = "extract(question, \"[0-9]\")";
     for (filter, prompt, expected) in [
         ("", digit, Some("row 3 of `rows.jsonl`: this expression is none")),
@@ -100,8 +100,8 @@ fn a_prompt_is_refused_exactly_if_it_is_none_in_a_row_that_is_used() {
         ("", "chat(answer, system: note)", Some("row 1 of `rows.jsonl`: `note` has no value")),
         ("", "if note == note then note else answer", None),
     ] {
-        let found = check(filter, &told(prompt));
-        let refusal = found.iter().find(|d| d.code == "D302");
+        let diagnostics = check(filter, &answer_call(prompt));
+        let refusal = diagnostics.iter().find(|d| d.code == "D302");
         let start = refusal.and_then(|d| d.message.split(", and").next());
         assert_eq!(start, expected, "{prompt}");
     }
@@ -109,7 +109,7 @@ fn a_prompt_is_refused_exactly_if_it_is_none_in_a_row_that_is_used() {
 
 #[test]
 fn nones_are_counted_in_the_rows_that_are_used() {
-    let body = told("answer") + "\nlog n: mean(number(if level > 0 then answer else question))";
+    let body = answer_call("answer") + "\nlog n: mean(number(if level > 0 then answer else question))";
     let message = |filter| Some(check(filter, &body).into_iter().find(|d| d.code == "D322")?.message);
     assert!(message("").is_some_and(|m| m.ends_with("is none in 1 of 3 rows")));
     assert!(message("where level > 1").is_some_and(|m| m.ends_with("is none in 1 of 2 rows")));
@@ -117,46 +117,46 @@ fn nones_are_counted_in_the_rows_that_are_used() {
 }
 
 #[test]
-fn an_operand_that_only_a_run_has_is_named() {
+fn unchecked_hint_names_run_time_operand() {
     let first = "first = generate(policy, answer)[T: ..4]\n";
-    let generated = check("", &(first.to_string() + &told("question + first.text")));
+    let generated = check("", &(first.to_string() + &answer_call("question + first.text")));
     assert!(generated.iter().all(|d| d.code != "D323"));
     for (body, part, operand) in [
-        (told("question + text(iteration)"), "prompt", "iteration"),
-        (told("question + text(_seen)"), "prompt", "_seen"),
-        (told("question + text(max(level, B))"), "prompt", "max(level, B)"),
+        (answer_call("question + text(iteration)"), "prompt", "iteration"),
+        (answer_call("question + text(_seen)"), "prompt", "_seen"),
+        (answer_call("question + text(max(level, B))"), "prompt", "max(level, B)"),
     ] {
-        let found = check("", &body);
-        let hints = found.iter().filter(|d| d.code == "D323");
+        let diagnostics = check("", &body);
+        let hints = diagnostics.iter().filter(|d| d.code == "D323");
         let message = format!("the {part} of `told` is not checked: `{operand}` is only known at run time");
         assert_eq!(Vec::from_iter(hints.map(|d| (d.level, &d.message))), [(Level::Hint, &message)]);
     }
 }
 
 #[test]
-fn a_changed_condition_is_not_answered_from_the_cache() {
+fn cache_is_invalidated_by_changed_condition() {
     let folder = folder();
     for (filter, expected) in
         [("where level < 3", &[][..]), ("where level < 4", &["M119"]), ("where level < 1", &["D314"])]
     {
         let mut session = Session::with(ResultCache::at(Some(folder.path().join("cache"))), Scripts::Run);
-        let (_, found) = folder.check_in(&mut session, &program(filter, &told("question")));
-        assert_eq!(codes(&found), expected, "{filter}");
+        let (_, diagnostics) = folder.check_in(&mut session, &program(filter, &answer_call("question")));
+        assert_eq!(codes(&diagnostics), expected, "{filter}");
     }
 }
 
 #[test]
-fn a_reward_is_not_tried_on_rows_that_are_filtered_out() {
+fn reward_trial_skips_filtered_rows() {
     let folder = folder();
     folder.write("exact.py", "def score(response, answer): return int(answer)\n");
     for (filter, fails) in [("", true), (" where answer != \"x\"", false)] {
-        let (_, found) = folder.check(&SCORED.replace("[B: 1]", &format!("[B: 1]{filter}")));
-        assert_eq!(codes(&found).contains(&"R403"), fails, "{found:#?}");
+        let (_, diagnostics) = folder.check(&SCORED.replace("[B: 1]", &format!("[B: 1]{filter}")));
+        assert_eq!(codes(&diagnostics).contains(&"R403"), fails, "{diagnostics:#?}");
     }
 }
 
 #[test]
-fn rows_that_the_step_filters_out_may_be_evaluated_on() {
+fn overlap_ignores_filtered_rows() {
     let folder = folder();
     folder.write("held.jsonl", "{\"question\": \"Task: 2\", \"answer\": \"5\"}\n");
     let eval = "\ndata held = jsonl(\"held.jsonl\") { question: text, answer: text }
@@ -166,7 +166,7 @@ fn rows_that_the_step_filters_out_may_be_evaluated_on() {
           log loss: mean(lp)
         }";
     for (filter, overlaps) in [("where level < 3", true), ("where level > 1", false)] {
-        let (_, found) = folder.check(&(program(filter, &told("question")) + eval));
-        assert_eq!(codes(&found).contains(&"M118"), overlaps, "{found:#?}");
+        let (_, diagnostics) = folder.check(&(program(filter, &answer_call("question")) + eval));
+        assert_eq!(codes(&diagnostics).contains(&"M118"), overlaps, "{diagnostics:#?}");
     }
 }
