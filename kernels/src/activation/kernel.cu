@@ -60,6 +60,7 @@ KERNEL(activation_times, activation::THREADS, activation::Gated) {
     const Floats row = a.x.from(2 * blockIdx.x * a.width), out = a.out.from(blockIdx.x * a.width);
     const i64 at = 4 * (i64(blockIdx.y) * activation::THREADS + threadIdx.x), count = a.width - at;
     if (count <= 0) return;
+
     Four x = row.get_four(at, count);
     const Four up = row.from(a.width).get_four(at, count);
     for (int i = 0; i < 4; i++) x.x[i] = activation::activate(a.activation, x.x[i]) * up.x[i];
@@ -69,6 +70,7 @@ KERNEL(activation_times, activation::THREADS, activation::Gated) {
 KERNEL(activation_apply, activation::THREADS, activation::Apply) {
     const i64 at = 4 * (i64(blockIdx.x) * activation::THREADS + threadIdx.x), count = a.count - at;
     if (count <= 0) return;
+
     Four x = a.x.get_four(at, count);
     for (int i = 0; i < 4; i++) x.x[i] = activation::activate(a.activation, x.x[i]);
     a.x.set_four(at, count, x);
@@ -79,6 +81,7 @@ KERNEL(activation_backward, activation::THREADS, activation::Backward) {
     const Floats x = a.x.from(a.halves * row), d_x = a.d_x.from(a.halves * row), out = a.out.from(row);
     const i64 at = 4 * (i64(blockIdx.y) * activation::THREADS + threadIdx.x), count = a.width - at;
     if (count <= 0) return;
+
     const Four gate = x.get_four(at, count), d_y = out.get_four(at, count);
     const Four up = a.halves == 2 ? x.from(a.width).get_four(at, count) : Four{{1, 1, 1, 1}};
     Four d_gate, d_up, y;
@@ -88,6 +91,7 @@ KERNEL(activation_backward, activation::THREADS, activation::Backward) {
         d_up.x[i] = d_y.x[i] * activated;
         y.x[i] = activated * up.x[i];
     }
+
     d_x.set_four(at, count, d_gate);
     if (a.halves == 2) d_x.from(a.width).set_four(at, count, d_up);
     out.set_four(at, count, y);

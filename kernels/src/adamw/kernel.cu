@@ -88,6 +88,7 @@ KERNEL(adamw_step, adamw::THREADS, adamw::Step) {
     const float scale = float(min_of(a.max_norm / (norm + 1e-6), 1.0));
     const i64 at = 4 * (i64(blockIdx.x) * adamw::THREADS + threadIdx.x), count = a.count - at;
     if (count <= 0) return;
+
     const Floats weights = {a.weights, F32}, first = {a.first, F32}, second = {a.second, F32};
     const Four g = a.gradient.get_four(at, count);
     u8 *of_first = static_cast<u8 *>(a.first) + at, *of_second = static_cast<u8 *>(a.second) + at;
@@ -103,12 +104,14 @@ KERNEL(adamw_step, adamw::THREADS, adamw::Step) {
         m = first.get_four(at, count);
         v = second.get_four(at, count);
     }
+
     for (int i = 0; i < 4; i++) {
         const float grad = g.x[i] * scale;
         m.x[i] = interpolate(m.x[i], grad, a.rate1);
         v.x[i] = interpolate(v.x[i], grad * grad, a.rate2);
         w.x[i] = w.x[i] * a.keep - a.lr * (m.x[i] / (sqrtf(v.x[i]) * a.correction + a.eps));
     }
+
     if (a.bytes) {
         for (int i = 0; i < 4; i++)
             if (i < count) adamw::encode(m.x[i], v.x[i], a.dither, of_first[i], of_second[i]);

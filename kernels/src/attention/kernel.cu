@@ -70,11 +70,13 @@ template <int EACH, int DIM, int POSITIONS = WARP> DEVICE void attend(const Atte
     __shared__ PerQuery<EACH> queries[WARPS][DIM];
     __shared__ PerQuery<EACH> weights[WARPS][WARP];
     if (!a.step.is_active()) return;
+
     const i64 step = *a.step.done;
     Split split = a.splits[blockIdx.x];
     split.skipped += blockIdx.z * EACH * WARPS;
     split.queries = min_of(split.queries - blockIdx.z * EACH * WARPS, i64(EACH * WARPS));
     if (split.queries <= 0) return;
+
     const int warp = threadIdx.x / WARP, lane = threadIdx.x % WARP, dim = int(a.dim);
     const i64 kv_head = blockIdx.y, heads = a.kv_heads * a.group_size;
     // Query i of this warp is query `warp + i * WARPS` of the split, so a few queries spread over the warps too.
@@ -108,10 +110,11 @@ template <int EACH, int DIM, int POSITIONS = WARP> DEVICE void attend(const Atte
     const i64 start = split.start + kv_head * split.head;
     for (i64 first = masked; first < len; first += POSITIONS) {
         const int positions = int(min_of(i64(POSITIONS), len - first));
-        // The values of the last round have been read.
+        // Wait until all warps have read the previous values, which the keys overwrite.
         __syncthreads();
         load(tile, a.cached.keys().from(start + first * dim), positions, dim);
         __syncthreads();
+
         PerQuery<EACH> scores = {};
         if (lane < positions) {
             for (int d = 0; d < dim; d++) {
@@ -120,6 +123,7 @@ template <int EACH, int DIM, int POSITIONS = WARP> DEVICE void attend(const Atte
                 UNROLL for (int i = 0; i < EACH; i++) scores.x[i] = fmaf(key, query.x[i], scores.x[i]);
             }
         }
+
         UNROLL for (int i = 0; i < EACH; i++) {
             if (!is_active(i)) continue;
             float score = scores.x[i] * a.scale;
@@ -134,7 +138,8 @@ template <int EACH, int DIM, int POSITIONS = WARP> DEVICE void attend(const Atte
             UNROLL for (int j = 0; j < DIM / WARP; j++) result[i][j] *= kept;
         }
         weights[warp][lane] = scores;
-        // The keys have been read.
+
+        // Wait until all warps have read the keys, which the values overwrite.
         __syncthreads();
         load(tile, a.cached.values().from(start + first * dim), positions, dim);
         __syncthreads();
@@ -216,11 +221,13 @@ template <int DIM, int SLICES = 1> DEVICE void attend_on_tensor_cores(const Atte
     const int width = int(a.dim) - slice * DIM;
     Tile<DIM> *keys = tiles[slice];
     Tile<DIM> *values = tiles[IS_LATENT ? slice : 1];
+
     const Split split = a.splits[blockIdx.x];
     const i64 step = *a.step.done, start = split.start + blockIdx.y * split.head + slice * DIM;
     const u16 *cached_keys = static_cast<const u16 *>(a.cached.keys().start) + start;
     const u16 *cached_values = static_cast<const u16 *>(a.cached.values().start) + start;
     if (!a.step.is_active() || split.queries == 0) return;
+
     const int lane = threadIdx.x % WARP, column = lane % 4 * 2, dim = int(a.dim);
     const int len = int(max_of(i64(0), min_of(split.max_len, split.first_len + step)));
     // The first position of the split inside a window.
@@ -269,6 +276,7 @@ template <int DIM, int SLICES = 1> DEVICE void attend_on_tensor_cores(const Atte
             mma(scores[1], queries[j], {k.x[2], k.x[3]});
         }
         if (IS_LATENT) sum_over_warps<SLICES>(scores, stage);
+
         float x[2][4];
         UNROLL for (int n = 0; n < 8; n++) x[n / 4][n % 4] = scores[n % 4 / 2].x[n / 4 * 2 + n % 2] * a.scale;
         if (a.cap < INFINITY) {
@@ -285,6 +293,7 @@ template <int DIM, int SLICES = 1> DEVICE void attend_on_tensor_cores(const Atte
                 next = Max()(next, x[i][n]);
             }
             next = quad_reduce(next, Max());
+
             // A maximum of -INFINITY means that all positions so far were masked.
             const float shift = next == -INFINITY ? 0 : next;
             const float kept = approximate_exp2((top[i] - shift) * LOG2_E);
@@ -340,6 +349,7 @@ KERNEL(attention_join, attention::THREADS, attention::Attend, 5) {
     const Row row = a.rows[blockIdx.x];
     const i64 heads = a.kv_heads * a.group_size, head = i64(blockIdx.y) * WARPS + threadIdx.x / WARP;
     if (!a.step.is_active() || head >= heads) return;
+
     const int dim = int(a.dim), count = int(row.count);
     for (int d = threadIdx.x % WARP * 4; d < dim; d += 4 * WARP) {
         Four result = {};
@@ -354,6 +364,7 @@ KERNEL(attention_join, attention::THREADS, attention::Attend, 5) {
                 sums_and_tops[i] = *reinterpret_cast<const Two *>(part + dim);
                 next = Max()(next, sums_and_tops[i].x[1]);
             }
+
             const float shift = next == -INFINITY ? 0 : next, kept = exponential(top - shift);
             top = next;
             sum *= kept;
@@ -366,6 +377,7 @@ KERNEL(attention_join, attention::THREADS, attention::Attend, 5) {
                 UNROLL for (int j = 0; j < 4; j++) result.x[j] = fmaf(weight, counts ? values[i].x[j] : 0, result.x[j]);
             }
         }
+
         const i64 at = blockIdx.x * heads + head;
         if (a.lse && d == 0) a.lse[at] = count > 0 ? top + logf(sum) : 0;
         UNROLL for (int j = 0; j < 4; j++) result.x[j] = count > 0 ? result.x[j] / sum : 0;

@@ -4,13 +4,13 @@
 
 namespace fused_delta {
 
-// Tokens of a chunk, taps of the convolution at most, and the two sizes to which heads are padded with zeros.
+// Tokens per chunk, the maximum number of convolution taps, and the two sizes to which heads are padded with zeros.
 constexpr int CHUNK = 64, TAPS = 4, NARROW = 32, WIDE = 128;
 constexpr int THREADS = 128, WARPS = THREADS / WARP, GRADIENT_THREADS = 256;
 
 struct Chunk {
     i64 row, count, branch;
-    // The rows before it in its sequence, oldest first. -1 is the newest entry of the initial conv state.
+    // The rows before the chunk in its sequence, oldest first. -1 is the newest entry of the initial conv state.
     i64 earlier[TAPS - 1];
 };
 
@@ -24,7 +24,8 @@ struct Edge {
     i64 row, first, end;
 };
 
-// β, γ, and the decay from the chunk's start to each token and from each token to its end. Padding neither writes nor decays.
+// β, γ, and two decays of each token: `since` is `decay_from_start` of `scan.rs`, and `until` is its `decay_to_end`.
+// Padding neither writes nor decays.
 struct alignas(16) Decays {
     float beta[CHUNK], gamma[CHUNK], since[CHUNK], until[CHUNK];
 };
@@ -68,7 +69,7 @@ struct Layer {
     DEVICE u16 *keys(i64 row, i64 head) const { return queries(row, head) + key_heads * dim; }
     DEVICE u16 *values(i64 row, i64 head) const { return mixed + (row * mixed_heads() + 2 * key_heads + head) * dim; }
 
-    // Where a token's β is in the projection; its decay is `heads` further.
+    // The index of a token's β in the projection; its decay is `heads` elements later.
     DEVICE i64 beta_at(i64 row, i64 head) const { return (row + 1) * width() - 2 * heads + head; }
     DEVICE float strength(i64 row, i64 head) const { return from_bf16(projected[beta_at(row, head) + heads]) + bias.get(head); }
 
@@ -116,6 +117,7 @@ struct Convolution {
         channel = (is_unit ? head * a.key_dim : pairs * a.key_dim + (head - pairs) * a.value_dim) + first;
         count = int((is_unit ? a.key_dim : a.value_dim) - first);
         padded = int(a.dim - first);
+
         // The first value head whose conv state has these channels, and their place in it.
         const int part = head < a.key_heads ? 0 : is_unit ? 1 : 2;
         const i64 owner = (head - part * a.key_heads) * (is_unit ? a.share() : 1), own = part * a.key_dim + first;
@@ -123,6 +125,7 @@ struct Convolution {
             const i64 real = tap - TAPS + a.taps;
             UNROLL for (int i = 0; i < 4; i++) factors[tap].x[i] = i < count && real >= 0 ? a.factors.get((channel + i) * a.taps + real) : 0;
         }
+
         UNROLL for (int tap = 1; tap < TAPS; tap++) {
             const i64 row = chunk.earlier[tap - 1], held = a.taps - 1 + row;
             window[tap] = load(a.projected + row * a.width() + channel, row >= 0 ? count : 0);
@@ -146,6 +149,7 @@ struct Convolution {
 // The gradient of a lane's channels of Q, K or V. A query or key sums over the heads that share it.
 DEVICE Four mixed_gradient(const Layer &a, const Convolution &conv, i64 row, i64 head) {
     if (!conv.is_unit) return load(a.values(row, head - 2 * a.key_heads) + 4 * lane(), conv.padded);
+
     const bool is_query = head < a.key_heads;
     const i64 first = row * a.heads + (is_query ? head : head - a.key_heads) * a.share();
     Four sum = {};
@@ -200,7 +204,7 @@ template <int ROWS, int COLUMNS> struct alignas(16) Tile {
     DEVICE FragmentA right_transposed(int i, int j) const { return load_matrices(across(i, j)); }
 };
 
-// A lane holds elements 0 to 7 of a block, of a left factor as of sums.
+// The position of a lane's element `e`, 0 to 7, in a block. Left factors and sums have the same layout.
 DEVICE int row_of(int e) { return lane() / 4 + e / 2 % 2 * 8; }
 DEVICE int column_of(int e) { return lane() % 4 * 2 + e % 2 + e / 4 * 8; }
 DEVICE float element(const FragmentA &left, int e) { return float_of(e % 2 ? left.x[e / 2] & 0xffff0000u : left.x[e / 2] << 16); }
@@ -248,7 +252,7 @@ DEVICE void await_copies() {
     __syncthreads();
 }
 
-// D at (i, j).
+// Element (i, j) of the decay matrix D.
 DEVICE float between(const Decays &decays, int i, int j) {
     return j <= i ? exponential(min_of(decays.gamma[i] - decays.gamma[j], 0.0f)) : 0;
 }
@@ -350,12 +354,14 @@ template <int DIM> struct Scan {
         fetch(own.chunk, a.values(0, head), a.mixed_heads() * DIM);
         if (a.cached) add_state(a.cached_state(branch, head), int(a.key_dim), int(a.value_dim));
         else if (own.parent >= 0) add_state(carried(own.parent), DIM, DIM);
+
         for (i64 index = own.chunk; index < end; index++) {
             const i64 row = a.chunks[index].row, count = a.chunks[index].count;
             const Tile<CHUNK, DIM> &k = shared.k[index % 2];
             const Decays &decays = shared.decays[index % 2];
             await_copies();
             fetch_triangles(row, count);
+
             Sums known[TOKENS] = {}, read[TOKENS] = {};
             UNROLL for (int d = 0; d < KEYS; d++) {
                 const FragmentA before = rounded_state(d, a.states, index);
@@ -364,6 +370,7 @@ template <int DIM> struct Scan {
                     read[t].add_product(before, shared.q.right_transposed(t, d));
                 }
             }
+
             FragmentA wanted[TOKENS], written[TOKENS];
             UNROLL for (int t = 0; t < TOKENS; t++) {
                 const FragmentA v = shared.v.left_transposed(t, warp());
@@ -374,6 +381,7 @@ template <int DIM> struct Scan {
                 }
                 wanted[t] = known[t].rounded();
             }
+
             await_copies();
             if (index + 1 < end) fetch(index + 1, a.values(0, head), a.mixed_heads() * DIM);
             decay(decays);
@@ -388,28 +396,32 @@ template <int DIM> struct Scan {
                 add_tokens(u.rounded(), k, t);
             }
         }
+
         if (a.cached) store_state(a.cached_state(branch, head), int(a.key_dim), int(a.value_dim));
         else if (own.children > 0) store_state(carried(branch), DIM, DIM);
     }
 
-    // `state` is the state's gradient, and `shared.v` the gradient of O.
+    // The backward scan. Here `state` holds the state's gradient, and `shared.v` the gradient of O.
     DEVICE void backward() {
         const Branch &own = a.branches[branch];
         const i64 first = own.chunk, last = first + own.chunks - 1;
         fetch(last, a.read + head * DIM, a.heads * DIM);
         for (i64 child = own.child; child < own.child + own.children; child++) add_state(carried(child - a.roots), DIM, DIM);
+
         for (i64 index = last; index >= first; index--) {
             const i64 row = a.chunks[index].row, count = a.chunks[index].count;
             const Tile<CHUNK, DIM> &k = shared.k[index % 2];
             const Decays &decays = shared.decays[index % 2];
             await_copies();
             fetch_triangles(row, count);
+
             Sums d_u[TOKENS] = {};
             UNROLL for (int d = 0; d < KEYS; d++) {
                 const FragmentA d_after = rounded_state(d, a.d_states, index);
                 UNROLL for (int t = 0; t < TOKENS; t++) d_u[t].add_product(d_after, k.right_transposed(t, d));
             }
             decay(decays);
+
             FragmentA d_read[TOKENS], d_written[TOKENS];
             UNROLL for (int t = 0; t < TOKENS; t++) {
                 d_read[t] = shared.v.left_transposed(t, warp());
@@ -421,6 +433,7 @@ template <int DIM> struct Scan {
                 }
                 add_tokens(decayed.rounded(), shared.q, t);
             }
+
             await_copies();
             if (index > first) fetch(index - 1, a.read + head * DIM, a.heads * DIM);
             UNROLL for (int t = TOKENS - 1; t >= 0; t--) {
@@ -436,6 +449,7 @@ template <int DIM> struct Scan {
                 add_tokens(d_wanted.rounded(), k, t);
             }
         }
+
         if (own.parent >= 0) store_state(carried(branch - a.roots), DIM, DIM);
     }
 };
@@ -494,6 +508,7 @@ DEVICE void decay_gradients(const Layer &a, const Chunk &chunk, const Decays &de
     }
     __syncthreads();
     if (token >= CHUNK) return;
+
     // A token's log decay is in γ of the tokens from it on, and in `until` of those before it.
     float d_decay = 0, d_log_rate = 0, d_strength = 0;
     for (int i = 0; i < CHUNK; i++) d_decay += (i < token ? parts.of_earlier[i] : parts.of_later[i]) + parts.of_all[i];
@@ -505,6 +520,7 @@ DEVICE void decay_gradients(const Layer &a, const Chunk &chunk, const Decays &de
         d_x[0] = to_bf16(d_beta * decays.beta[token] * (1 - decays.beta[token]));
         d_x[a.heads] = to_bf16(d_strength);
     }
+
     d_log_rate = warp_reduce(d_log_rate, Sum());
     d_strength = warp_reduce(d_strength, Sum());
     float *sums = a.d_decays + (2 * i64(blockIdx.x) + warp()) * 2 * a.heads + head;
@@ -518,6 +534,7 @@ template <int DIM> DEVICE void chunk_gradients(const Layer &a) {
     const Decays &decays = shared.decays;
     const int head = blockIdx.y, count = int(chunk.count), stride = int(a.heads) * DIM, t = warp() % 4, half = warp() / 4;
     const i64 own = blockIdx.x * a.heads + head, first = (chunk.row * a.heads + head) * DIM;
+
     const auto fetch = [&](int slice) {
         ValueSlice<DIM> &to = shared.slices[slice % 2];
         to.d_read.template fetch<BLOCK>(a.read + first + slice * NARROW, stride, count);
@@ -537,6 +554,7 @@ template <int DIM> DEVICE void chunk_gradients(const Layer &a) {
     for (int slice = 0; slice < SLICES; slice++) {
         await_copies();
         if (slice + 1 < SLICES) fetch(slice + 1);
+
         ValueSlice<DIM> &in = shared.slices[slice % 2];
         for (int v = 0; v < NARROW / 16; v++) {
             const FragmentA d_read = in.d_read.left(t, v), written = in.written.left(t, v), d_wanted = in.d_wanted.left(t, v);
@@ -552,8 +570,10 @@ template <int DIM> DEVICE void chunk_gradients(const Layer &a) {
                 d_k[d].add_product(written, in.d_after.right(v, KEYS * half + d));
             }
         }
+
         for (int at = 8 * threadIdx.x; at < NARROW * DIM; at += 8 * BLOCK)
             d_whole = dot(eight(&in.before.x[at / DIM][at % DIM]), eight(&in.d_after.x[at / DIM][at % DIM]), d_whole);
+
         const int token = threadIdx.x / 4, column = threadIdx.x % 4 * 8;
         if (token < count) {
             Eight &v = eight(a.values(chunk.row + token, head) + slice * NARROW + column);
@@ -569,6 +589,7 @@ template <int DIM> DEVICE void chunk_gradients(const Layer &a) {
     GradientParts &parts = shared.parts;
     parts.d_beta[8 + threadIdx.x % 4][threadIdx.x / 4] = of_values;
     parts.d_whole[threadIdx.x / CHUNK][threadIdx.x % CHUNK] = d_whole;
+
     // Gradients of the lane's two tokens.
     float d_beta[2] = {}, d_since[2] = {}, d_until[2] = {};
     UNROLL for (int d = 0; d < KEYS; d++) {
@@ -584,6 +605,7 @@ template <int DIM> DEVICE void chunk_gradients(const Layer &a) {
             d_k[d][e] = fmaf(decays.beta[i], erased, d_k[d][e]);
         }
     }
+
     UNROLL for (int s = 0; s < 2; s++) {
         const int block = 2 * half + s;
         Sums qk = {}, kk = {};
@@ -604,6 +626,7 @@ template <int DIM> DEVICE void chunk_gradients(const Layer &a) {
         store_block(&parts.d_qk.x[16 * t][16 * block], CHUNK + 8, 16, d_qk[s].rounded());
         store_block(&parts.d_kk.x[16 * t][16 * block], CHUNK + 8, 16, d_kk[s].rounded());
     }
+
     UNROLL for (int r = 0; r < 2; r++) {
         const int i = 16 * t + row_of(2 * r), part = 4 * half + lane() % 4;
         parts.d_beta[part][i] = d_beta[r], parts.d_since[part][i] = d_since[r], parts.d_until[part][i] = d_until[r];
@@ -646,6 +669,7 @@ KERNEL(delta_mix, fused_delta::THREADS, fused_delta::Layer) {
     const Chunk &chunk = a.chunks[blockIdx.x];
     const i64 head = blockIdx.y * WARPS + warp(), end = chunk.row + chunk.count;
     if (head >= a.mixed_heads()) return;
+
     Convolution conv(a, chunk, head);
     for (i64 row = chunk.row; row < end; row++) {
         Four x = conv.next(a, row);
@@ -662,6 +686,7 @@ KERNEL(delta_mix_backward, fused_delta::THREADS, fused_delta::Layer) {
     const Chunk &chunk = a.chunks[blockIdx.x];
     const i64 head = blockIdx.y * WARPS + warp(), first = chunk.row, count = chunk.count;
     if (head >= a.mixed_heads()) return;
+
     Convolution conv(a, chunk, head);
     Four d_window[TAPS] = {}, d_factors[TAPS] = {};
     for (int token = 0; token < count + TAPS - 1; token++) {
@@ -682,6 +707,7 @@ KERNEL(delta_mix_backward, fused_delta::THREADS, fused_delta::Layer) {
                 }
             }
         }
+
         // The oldest row of the window has its whole gradient.
         if (token >= TAPS - 1) {
             store(a.d_projected + (first + token - (TAPS - 1)) * a.width() + conv.channel, conv.count, d_window[0]);
@@ -692,6 +718,7 @@ KERNEL(delta_mix_backward, fused_delta::THREADS, fused_delta::Layer) {
         UNROLL for (int tap = 1; tap < TAPS; tap++) d_window[tap - 1] = d_window[tap];
         d_window[TAPS - 1] = {};
     }
+
     float *sums = a.d_factors + (blockIdx.x * a.channels() + conv.channel) * a.taps;
     UNROLL for (int i = 0; i < 4; i++)
         UNROLL for (int tap = 0; tap < TAPS; tap++)
@@ -704,6 +731,7 @@ KERNEL(delta_join_edges, fused_delta::THREADS, fused_delta::Layer) {
     const Edge edge = a.edges[blockIdx.x];
     const i64 channel = blockIdx.y * THREADS + threadIdx.x;
     if (channel >= a.channels()) return;
+
     u16 &d_x = a.d_projected[edge.row * a.width() + channel];
     float sum = from_bf16(d_x);
     for (i64 at = edge.first; at < edge.end; at++) sum += a.d_earlier[a.edge_sources[at] * a.channels() + channel];
@@ -716,6 +744,7 @@ KERNEL(delta_keep_windows, fused_delta::THREADS, fused_delta::Layer) {
     const Branch &branch = a.branches[blockIdx.x];
     const Chunk &last = a.chunks[branch.chunk + branch.chunks - 1];
     const int head = blockIdx.y, dk = int(a.key_dim), keys = int(a.key_heads) * dk, query = head / a.share() * dk;
+
     for (int own = threadIdx.x; own < 2 * dk + a.value_dim; own += THREADS) {
         const i64 channel = own < 2 * dk ? own / dk * keys + query + own % dk : 2 * keys + head * a.value_dim + own - 2 * dk;
         float *end = a.cached_window(blockIdx.x, head, own) + a.taps - 1;
@@ -736,12 +765,14 @@ KERNEL(delta_triangles, fused_delta::THREADS, fused_delta::Layer) {
     const int count = int(a.chunks[blockIdx.x].count), token = threadIdx.x, t = warp(), stride = int(a.heads) * 2 * CHUNK;
     shared.q.fetch<THREADS>(a.queries(row, head), a.mixed_heads() * a.dim, count, a.dim);
     shared.k.fetch<THREADS>(a.keys(row, head), a.mixed_heads() * a.dim, count, a.dim);
+
     if (token < CHUNK) {
         const bool exists = token < count;
         decays.beta[token] = exists ? sigmoid(from_bf16(a.projected[a.beta_at(row + token, head)])) : 0;
         shared.log_decay[token] = exists ? -exponential(a.log_rate.get(head)) * softplus(a.strength(row + token, head)) : 0;
     }
     __syncthreads();
+
     if (token < CHUNK) {
         float gamma = 0, rest = 0;
         for (int i = 0; i < count; i++) {
@@ -800,6 +831,7 @@ KERNEL(delta_gate, fused_delta::THREADS, fused_delta::Layer) {
     const Chunk &chunk = a.chunks[blockIdx.x];
     const i64 head = blockIdx.y * WARPS + warp(), count = a.value_dim - 4 * lane(), end = chunk.row + chunk.count;
     if (head >= a.heads) return;
+
     const Four weight = a.norm.get_four(4 * lane(), count);
     for (i64 row = chunk.row; row < end; row++) {
         const Gated x(a, row, head);
@@ -815,6 +847,7 @@ KERNEL(delta_gate_backward, fused_delta::THREADS, fused_delta::Layer) {
     const Chunk &chunk = a.chunks[blockIdx.x];
     const i64 head = blockIdx.y * WARPS + warp(), count = a.value_dim - 4 * lane(), end = chunk.row + chunk.count;
     if (head >= a.heads) return;
+
     const Four weight = a.norm.get_four(4 * lane(), count);
     Four d_weight = {};
     for (i64 row = chunk.row; row < end; row++) {
@@ -826,10 +859,12 @@ KERNEL(delta_gate_backward, fused_delta::THREADS, fused_delta::Layer) {
             d_weight.x[i] = fmaf(d_scaled, x.normed.x[i], d_weight.x[i]);
             d.x[i] = d_scaled * weight.x[i];
         }
+
         const float along = warp_dot(d, x.normed) / a.value_dim;
         UNROLL for (int i = 0; i < 4; i++) d.x[i] = fmaf(-along, x.normed.x[i], d.x[i]) * x.inv_norm;
         store(a.read + x.read_at, a.dim - 4 * lane(), d);
         store(a.d_projected + x.gate_at, count, d_gate);
     }
+
     Floats{a.d_norm + (blockIdx.x * a.heads + head) * a.value_dim + 4 * lane(), F32}.set_four(0, count, d_weight);
 }

@@ -31,6 +31,7 @@ struct Update {
     DEVICE float in_memory(float *column, int dk, int dv, float value) const {
         float known = 0, read = 0;
         for (int i = 0; i < dk; i++) known = fmaf(column[i * dv], k[i], known);
+
         const float added = written(value, known);
         for (int i = 0; i < dk; i++) {
             const float s = fmaf(k[i], added, decay * column[i * dv]);
@@ -49,6 +50,7 @@ struct Update {
         column += first * SQUARE;
         UNROLL for (int i = 0; i < HELD; i++) held[i] = column[i * SQUARE];
         UNROLL for (int i = 0; i < HELD; i++) known = fmaf(held[i], k[first + i], known);
+
         const float added = written(value, known + __shfl_xor_sync(WHOLE_WARP, known, 16));
         UNROLL for (int i = 0; i < HELD; i++) {
             const float s = fmaf(k[first + i], added, decay * held[i]);
@@ -70,6 +72,7 @@ KERNEL(delta_advance, delta::THREADS, delta::Advance, 3) {
     if (count == 0)
         for (i64 j = threadIdx.x; j < dv; j += THREADS) a.out.set(blockIdx.x * values + head * dv + j, 0);
     if (count <= 0) return;
+
     const i64 each = dk * dv + (a.taps - 1) * (2 * dk + dv), query = head / (a.heads / a.key_heads) * dk;
     float *state = reinterpret_cast<float *>(a.runs[2 * blockIdx.x]) + (a.before + head) * each;
     const auto squares = [&](const float *x, i64 len) {
@@ -77,6 +80,7 @@ KERNEL(delta_advance, delta::THREADS, delta::Advance, 3) {
         for (i64 i = threadIdx.x; i < len; i += THREADS) sum += x[i] * x[i];
         return block_reduce<THREADS>(sum, 0.0f, Sum());
     };
+
     for (i64 row = blockIdx.x; row < blockIdx.x + count; row++) {
         const Floats x = a.projected.from(row * (channels + values + 2 * a.heads));
         for (int own = threadIdx.x; own < 2 * dk + dv; own += THREADS) {
@@ -92,11 +96,13 @@ KERNEL(delta_advance, delta::THREADS, delta::Advance, 3) {
             (own < dk ? q[own] : own < 2 * dk ? k[own - dk] : v[own - 2 * dk]) = sum * sigmoid(sum);
         }
         __syncthreads();
+
         const float of_q = 1 / sqrtf((squares(q, dk) + a.unit_eps) * dk), of_k = 1 / sqrtf(squares(k, dk) + a.unit_eps);
         const float beta = sigmoid(x.get(channels + values + head));
         const float strength = x.get(channels + values + a.heads + head) + a.bias.get(head);
         const float softplus = max_of(strength, 0.0f) + log1pf(exponential(-fabsf(strength)));
         const float decay = exponential(-exponential(a.log_rate.get(head)) * softplus);
+
         const Update update = {q, k, decay, beta, of_k};
         if (dk == SQUARE && dv == SQUARE) {
             // A warp takes its 32 columns in two halves.
@@ -108,6 +114,7 @@ KERNEL(delta_advance, delta::THREADS, delta::Advance, 3) {
         } else {
             for (int j = threadIdx.x; j < dv; j += THREADS) v[j] = update.in_memory(state + j, dk, dv, v[j]) * of_q;
         }
+
         // Each thread reads only the columns that it wrote.
         const float inv_norm = 1 / sqrtf(squares(v, dv) / dv + a.eps);
         for (i64 j = threadIdx.x; j < dv; j += THREADS) {

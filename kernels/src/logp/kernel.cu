@@ -68,6 +68,7 @@ KERNEL(logp_fold, logp::THREADS, logp::Fold) {
     using namespace logp;
     const i64 row = blockIdx.x, width = a.chunk.width;
     const Floats logits = a.chunk.logits.from(row * width);
+
     float top = -INFINITY, sum = 0, mean = 0;
     for (i64 at = 4 * threadIdx.x; at < width; at += 4 * THREADS) {
         Four z = logits.get_four(at, width - at);
@@ -77,6 +78,7 @@ KERNEL(logp_fold, logp::THREADS, logp::Fold) {
             next = Max()(next, z.x[i]);
         }
         if (next == -INFINITY) continue;
+
         if (next != top && sum > 0) {
             const float shift = top - next, factor = exponential(shift);
             mean = factor * fmaf(shift, sum, mean);
@@ -90,6 +92,7 @@ KERNEL(logp_fold, logp::THREADS, logp::Fold) {
             if (weight != 0) mean = fmaf(weight, shift, mean);
         }
     }
+
     const float all_top = block_reduce<THREADS>(top, -INFINITY, Max());
     double own_sum = sum, own_mean = mean;
     rescale(own_sum, own_mean, double(top) - all_top);
@@ -111,6 +114,7 @@ KERNEL(logp_fold, logp::THREADS, logp::Fold) {
         own_mean += mean;
         chosen += sums[2 * a.all.rows];
     }
+
     a.all.tops[row] = next;
     sums[0] = own_sum;
     sums[a.all.rows] = own_mean;
@@ -142,6 +146,7 @@ KERNEL(logp_gradient, logp::THREADS, logp::Gradient) {
     const float entropy = float(norm - sums[a.all.rows] / sums[0]);
     const float d_logp = a.d_logp[row], d_entropy = a.d_entropy ? a.d_entropy[row] : 0;
     const i64 target = a.chunk.targets[row] - a.chunk.first;
+
     const i64 stride = i64(4) * THREADS * gridDim.y;
     for (i64 at = 4 * (i64(blockIdx.y) * THREADS + threadIdx.x); at < width; at += stride) {
         Four x = logits.get_four(at, width - at);

@@ -80,6 +80,7 @@ DEVICE void limit_groups(float *eligible, int experts, int groups, int top_group
         merits[group] = key(best + second, group);
     }
     __syncwarp();
+
     for (int e = threadIdx.x; e < experts; e += WARP) {
         int better = 0;
         for (int group = 0; group < groups; group++) better += merits[group] > merits[e / each];
@@ -98,6 +99,7 @@ KERNEL(moe_route, WARP, moe::Route) {
     __shared__ float scores[MOST_EXPERTS], eligible[MOST_EXPERTS];
     const int lane = threadIdx.x;
     const i64 token = blockIdx.x;
+
     float largest = -INFINITY, sum = 0;
     for (int e = lane; e < a.experts; e += WARP) largest = Max()(largest, scores[e] = a.logits.get(token * a.experts + e));
     if (a.groups == 0) {
@@ -127,6 +129,7 @@ KERNEL(moe_route, WARP, moe::Route) {
         a.selected[first + choice] = expert;
         a.top_scores[first + choice] = scores[expert];
     }
+
     for (int choice = lane; choice < a.top_k; choice += WARP)
         a.weights[first + choice] = a.top_scores[first + choice] / (a.normalises ? total + 1e-20f : 1) * a.factor;
 }
@@ -142,12 +145,14 @@ KERNEL(moe_sort, moe::THREADS, moe::Sort) {
         earlier += expert >= 0 && expert < own;
         count += expert == own;
     }
+
     const int in_warp = warp_prefix_sum(count);
     if (threadIdx.x % WARP == WARP - 1) of_warps[threadIdx.x / WARP] = in_warp;
     // The reduction's barriers also publish `of_warps`.
     int row = block_reduce<THREADS>(earlier, 0, Sum()) + in_warp - count;
     for (u32 warp = 0; warp < threadIdx.x / WARP; warp++) row += of_warps[warp];
     if (threadIdx.x == THREADS - 1) a.order.ends[own] = row + count;
+
     for (i64 copy = threadIdx.x; copy < a.count; copy += THREADS) {
         const i64 expert = a.selected[copy] - a.first_expert;
         if (own == 0 && (expert < 0 || expert >= a.order.experts)) a.order.rows[copy] = -1;
@@ -179,6 +184,7 @@ KERNEL(moe_scale, moe::THREADS, moe::Move) {
 KERNEL(moe_combine, moe::THREADS, moe::Move) {
     const i64 at = moe::own_column(), count = a.width - at, first = i64(blockIdx.x) * a.order.top_k;
     if (count <= 0) return;
+
     Four sum = {};
     for (i64 copy = first; copy < first + a.order.top_k; copy++) {
         const int row = a.order.rows[copy];

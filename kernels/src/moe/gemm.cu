@@ -80,6 +80,7 @@ template <u32 ROWS, u32 COLUMNS> struct Tile {
             }
             return;
         }
+
         for (u32 i = threadIdx.x; i < ROWS * COLUMNS; i += blockDim.x) {
             const int row = i / COLUMNS, column = i % COLUMNS;
             *at(row, column) = from.has(row, column) ? from.start[row * from.pitch + column] : 0;
@@ -148,6 +149,7 @@ DEVICE void multiply(Corner<const u16> left, Source right, int depth, Corner<T> 
         Right<Shape::COLUMNS, Shape::DEPTH> right;
     };
     Stage(&stages)[STAGES] = dynamic_shared<Stage[STAGES]>();
+
     const u32 lane = threadIdx.x % WARP, warp = threadIdx.x / WARP;
     const u32 top = warp / WARPS_ACROSS * Shape::WARP_ROWS, side = warp % WARPS_ACROSS * Shape::WARP_COLUMNS;
     const bool has_outputs = out.has(top, side);
@@ -176,6 +178,7 @@ DEVICE void multiply(Corner<const u16> left, Source right, int depth, Corner<T> 
         }
         commit_copies();
         if (next < STAGES - 1 || !has_outputs) continue;
+
         Stage &stage = stages[(next + 1) % STAGES];
         const u32 odd = lane / 8 % 2 * 8, upper = lane / 16 * 8;
         UNROLL for (u32 at = 0; at < Shape::DEPTH; at += 16) {
@@ -219,6 +222,7 @@ template <int ROWS> DEVICE Rows scheduled(const Product &a) {
         for (int expert = each * lane; expert < last; expert++) tiles += (rows_of(a.ends, expert).count + ROWS - 1) / ROWS;
         if (lane == 0) found.count = 0;
         __syncwarp();
+
         int tile = int(blockIdx.z * gridDim.x + blockIdx.x) - (warp_prefix_sum(tiles) - tiles);
         for (int expert = each * lane; expert < last && tile >= 0; expert++) {
             const Rows rows = rows_of(a.ends, expert);
@@ -252,10 +256,11 @@ KERNEL(grouped_forward_small, grouped::THREADS, grouped::Product) { grouped::for
 
 KERNEL(grouped_forward_nf4, grouped::THREADS, grouped::Nf4Product) {
     using namespace grouped;
-    // The barrier of `scheduled` publishes them.
+    // The barrier in `scheduled` makes the levels visible to all threads.
     __shared__ float levels[16];
     UNROLL for (int i = 0; i < 16; i++)
         if (threadIdx.x == 0) levels[i] = a.levels[i];
+
     const Nf4Corner all = {reinterpret_cast<const u8 *>(a.product.weights), levels, int(a.pitch), int(a.product.columns),
                            int(a.skipped), int(a.skipped + a.product.depth)};
     forward<Small>(a.product, [&](int expert) {
@@ -265,7 +270,7 @@ KERNEL(grouped_forward_nf4, grouped::THREADS, grouped::Nf4Product) {
     });
 }
 
-// dy W, on the same grid.
+// dy W, on the grid of `grouped_forward`.
 KERNEL(grouped_backward_input, grouped::THREADS, grouped::Product) {
     using namespace grouped;
     const Rows rows = scheduled<Large::ROWS>(a);

@@ -25,6 +25,7 @@ DEVICE void set_eight(Floats to, const float (&x)[8]) {
         static_cast<Four *>(to.start)[1] = {{x[4], x[5], x[6], x[7]}};
         return;
     }
+
     EightHalves halves;
     if (to.kind == BF16) {
         UNROLL for (int i = 0; i < 4; i++) halves.pairs[i] = to_bf16(x[2 * i]) | u32(to_bf16(x[2 * i + 1])) << 16;
@@ -43,10 +44,12 @@ KERNEL(nf4_expand, nf4::THREADS, nf4::Expand) {
     UNROLL for (int i = 0; i < 16; i++)
         if (threadIdx.x == 0) levels[i] = a.levels[i];
     __syncthreads();
+
     const Floats out = a.out.from(blockIdx.x * a.columns);
     const auto block = [&](u32 at) { return a.blocks + blockIdx.x * a.pitch + at / BLOCK * BYTES; };
     const auto scale = [&](u32 at) { return *reinterpret_cast<const float *>(block(at)); };
     const auto word = [&](u32 at) { return reinterpret_cast<const u32 *>(block(at))[1 + at % BLOCK / 8]; };
+
     const u32 skipped = u32(a.skipped), columns = u32(a.columns);
     const u32 vectorised = skipped % 8 == 0 && reinterpret_cast<u64>(out.start) % 16 == 0 ? columns / 8 * 8 : 0;
     for (u32 first = 8 * threadIdx.x; first < vectorised; first += AHEAD * 8 * THREADS) {
@@ -62,6 +65,7 @@ KERNEL(nf4_expand, nf4::THREADS, nf4::Expand) {
             if (first + i * 8 * THREADS < vectorised) set_eight(out.from(first + i * 8 * THREADS), x);
         }
     }
+
     for (u32 column = vectorised + threadIdx.x; column < columns; column += THREADS) {
         const u32 at = skipped + column;
         out.set(column, levels[word(at) >> at % 8 * 4 & 15] * scale(at));

@@ -44,6 +44,7 @@ template <bool CENTRED> DEVICE void norm(const Norm &a) {
         });
         return block_reduce<THREADS>(sum, 0.0f, Sum()) / a.width;
     };
+
     if (a.branch.start) {
         // The norm reads the sum as it was rounded. A thread reads only the elements that it wrote, so no barrier is needed.
         const Floats branch = a.branch.from(blockIdx.x * a.width);
@@ -54,6 +55,7 @@ template <bool CENTRED> DEVICE void norm(const Norm &a) {
             x.set_four(at, count, sum);
         });
     }
+
     const float mean = CENTRED ? mean_of([](float x) { return x; }) : 0;
     const float scale = 1 / sqrtf(mean_of([&](float x) { return (x - mean) * (x - mean); }) + a.eps);
     each_four([&](i64 at, i64 count) {
@@ -83,6 +85,7 @@ KERNEL(norm_backward, norms::THREADS, norms::Backward) {
         for (i64 at = threadIdx.x; at < a.width; at += THREADS) sum += term(at);
         return block_reduce<THREADS>(sum, 0.0f, Sum()) / a.width;
     };
+
     for (i64 row = blockIdx.x; row < a.rows; row += gridDim.x) {
         const Floats x = a.x.from(row * a.width), d_y = a.d_y.from(row * a.width), d_x = a.d_x.from(row * a.width);
         const float mean = a.centred ? mean_of([&](i64 at) { return x.get(at); }) : 0;
@@ -91,6 +94,7 @@ KERNEL(norm_backward, norms::THREADS, norms::Backward) {
         const float scale = 1 / sqrtf(mean_of([&](i64 at) { return centred(at) * centred(at); }) + a.eps);
         const float along = mean_of([&](i64 at) { return d_normed(at) * centred(at); }) * scale;
         const float centre = a.centred ? mean_of(d_normed) : 0;
+
         for (i64 at = threadIdx.x; at < a.width; at += THREADS) {
             const float normed = centred(at) * scale, grad = d_y.get(at);
             d_x.set(at, d_x.get(at) + (d_normed(at) - centre - normed * along) * scale);

@@ -57,10 +57,11 @@ DEVICE Four times_weight(const Pass &a, const Heads &heads, int at, Four x) {
     return x;
 }
 
-// Four elements of a head after RoPE; `direction` -1 is the inverse rotation. `load` gives four of those before.
+// Four elements of a head after RoPE; `direction` -1 is the inverse rotation. `load` returns four unrotated elements.
 template <class Load> DEVICE Four rotated(const Pass &a, i64 row, int at, float direction, Load load) {
     Four x = load(at);
     if (at >= 2 * a.half) return x;
+
     const bool first = at < a.half;
     const i64 angle = row * a.half + (first ? at : at - a.half);
     const Four other = load(first ? at + a.half : at - a.half);
@@ -107,6 +108,7 @@ KERNEL(qk_norm_forward, qk_norm::THREADS, qk_norm::Pass) {
             squares += dot(x, x);
             if (heads.unnormed.start) heads.unnormed.set_four(saved + element(f), x);
         }
+
         // The rotation is linear, so the norm's scale can come after it.
         const float scale = 1 / sqrtf(mean(a, squares) + a.eps);
         UNROLL for (int f = 0; f < FOURS; f++) {
@@ -131,6 +133,7 @@ KERNEL(qk_norm_backward, qk_norm::THREADS, qk_norm::Pass) {
             squares += dot(x[f], x[f]);
             products += dot(d_normed[f], x[f]);
         }
+
         const float scale = 1 / sqrtf(mean(a, squares) + a.eps), along = mean(a, products) * scale;
         UNROLL for (int f = 0; f < FOURS; f++) {
             Four d_x;
@@ -142,6 +145,7 @@ KERNEL(qk_norm_backward, qk_norm::THREADS, qk_norm::Pass) {
             if (element(f) < a.dim) head.set_four(element(f), d_x);
         }
     });
+
     Four *part = a.parts + (i64(blockIdx.y) * gridDim.x * WARPS + warp_of_grid()) * a.dim / 4;
     UNROLL for (int f = 0; f < FOURS; f++)
         if (element(f) < a.dim) part[element(f) / 4] = d_weight[f];

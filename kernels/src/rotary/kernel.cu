@@ -33,7 +33,7 @@ struct Store {
     Floats queries;
     KvPointers cached;
     Norm query_norm, key_norm;
-    // [positions, turned]: cosines, then sines.
+    // [positions, rotary_dim]: cosines, then sines.
     const float *angles;
     // Rotated elements per head.
     i64 rotary_dim;
@@ -56,6 +56,7 @@ DEVICE void norm_and_rotate(const Store &a, const Norm &norm, i64 position, cons
     const auto element = [&](i64 d) {
         return norm.weight.start ? from.get(d) * scale * (norm.weight.get(d) + norm.offset) : from.get(d);
     };
+
     const float *cosines = a.angles + position * a.rotary_dim, *sines = cosines + a.rotary_dim / 2;
     for (i64 d = lane; d < a.dim; d += WARP) {
         float x = element(d);
@@ -88,6 +89,7 @@ KERNEL(rotary_store, rotary::THREADS, rotary::Store) {
     const i64 step = *a.step.done;
     const Place place = a.places[row];
     if (place.head == 0) return;
+
     const Floats from = a.qkv.from((row * all + head) * a.dim);
     // Cache offset of the row's first head.
     const i64 first = step < place.left ? place.element + step * a.dim : place.later + (step - place.left) * a.dim;

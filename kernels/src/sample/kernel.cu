@@ -125,6 +125,7 @@ DEVICE Partial online_softmax(const Row &row, int s) {
         for (int i = 0; i < AHEAD; i++) part.sum += exponential((x[i] - top) * row.scale);
         part.top = top;
     }
+
     const float top = warp_reduce(part.top, Max());
     if (part.top != -INFINITY) part.sum *= exponential((part.top - top) * row.scale);
     return {top, warp_reduce(part.sum, Sum())};
@@ -160,9 +161,11 @@ template <class Number, class Passes> DEVICE Crossing find_crossing(int count, N
     }
     double sum = __shfl_up_sync(WHOLE_WARP, all, 1);
     if (lane == 0) sum = 0;
+
     const int passing = warp_reduce(own > 0 && passes(all) ? lane : WARP, min_of<int>);
     const int last = warp_reduce(own > 0 ? lane : -1, max_of<int>);
     if (last < 0) return {-1, 0};
+
     const int chosen = passing < WARP ? passing : last;
     int at = -1;
     double before = sum;
@@ -227,6 +230,7 @@ DEVICE Kept radix_select(const Row &row, bool counting, double need, float least
         histogram.clear();
         if (threadIdx.x == 0 && !is_listed) list_len = 0;
         __syncthreads();
+
         const auto count = [&](u64 own) {
             if (!own || own >> (shift + 10) != rank >> (shift + 10)) return;
             histogram.add(int(own >> shift & (BINS - 1)), mass_of(weight_of(own)));
@@ -249,6 +253,7 @@ DEVICE Kept radix_select(const Row &row, bool counting, double need, float least
         }
         __syncthreads();
         is_listed = fits;
+
         const int lane = threadIdx.x % WARP;
         if (sums_row) within = double(block_reduce<THREADS>(all, u64(0), Sum()));
         if (shift == 50 && !counting) need *= within;
@@ -260,11 +265,13 @@ DEVICE Kept radix_select(const Row &row, bool counting, double need, float least
         above += last.before;
         rank |= u64(bin) << shift;
         fits = histogram.count(bin) <= LISTED;
+
         if (shift >= 30) {
             double more = 0;
             for (int i = bin + 1 + lane; i < BINS; i += WARP) more += histogram.mass(i);
             heavier += warp_reduce(more, Sum());
         }
+
         if (shift == 30) {
             // All tokens in this bin have the same weight.
             const double alike = histogram.count(bin), each = histogram.mass(bin) / alike;
@@ -300,6 +307,7 @@ KERNEL(sample_rows, sample::THREADS, sample::Draws, 1) {
     if (!a.step.is_active()) return;
     const i64 step = *a.step.done, place = step * gridDim.x + blockIdx.x;
     const Request &request = a.requests[blockIdx.x];
+
     // A skipped request is another rank's. Zeros leave that rank's results intact in a sum.
     if (request.logits_row < 0) {
         if (threadIdx.x == 0) {
@@ -309,6 +317,7 @@ KERNEL(sample_rows, sample::THREADS, sample::Draws, 1) {
         }
         return;
     }
+
     const i64 position = request.position + step;
     const bool greedy = a.temperature <= 0;
     const double divisor = greedy ? 1 : a.temperature;
@@ -328,6 +337,7 @@ KERNEL(sample_rows, sample::THREADS, sample::Draws, 1) {
         if (threadIdx.x % WARP == 0) tops[s] = found.top, sums[s] = found.sum;
     }
     __syncthreads();
+
     const bool has_segment = threadIdx.x < SEGMENTS;
     row.top = block_reduce<THREADS>(has_segment ? tops[threadIdx.x] : -INFINITY, -INFINITY, Max());
     if (!(row.top < INFINITY && row.top > -INFINITY)) {
@@ -344,6 +354,7 @@ KERNEL(sample_rows, sample::THREADS, sample::Draws, 1) {
         }
         return;
     }
+
     if (has_segment && tops[threadIdx.x] != -INFINITY) {
         sums[threadIdx.x] *= exponential((tops[threadIdx.x] - row.top) * row.scale);
     }
@@ -383,6 +394,7 @@ KERNEL(sample_rows, sample::THREADS, sample::Draws, 1) {
         const float heaviest = row.weight(top), unit = float_of((254 - (bits_of(heaviest) >> 23)) << 23);
         // All lighter tokens together have less than half of what top-p leaves out.
         const float negligible = min_of(float((1 - a.top_p) / 2 / row.vocabulary), 1.0f) * heaviest;
+
         // Top-k, then top-p among the tokens that it keeps.
         for (int filter = a.top_k > 0 ? 0 : 1; filter < (a.top_p < 1 ? 2 : 1); filter++) {
             const bool counting = filter == 0;
@@ -391,6 +403,7 @@ KERNEL(sample_rows, sample::THREADS, sample::Draws, 1) {
             kept = {max_of(kept.rank, found.rank), found.mass};
         }
         kept.rank = max_of(kept.rank, u64(bits_of(float(a.min_p) * heaviest)) << 30);
+
         if (kept.rank > 1) {
             for (int s = warp; s < SEGMENTS; s += THREADS / WARP) {
                 const bool reaches = row.start(s) < row.vocabulary && row.may_reach(s, weight_of(kept.rank));
@@ -399,6 +412,7 @@ KERNEL(sample_rows, sample::THREADS, sample::Draws, 1) {
             }
             __syncthreads();
         }
+
         const double open = block_reduce<THREADS>(has_segment ? sums[threadIdx.x] : 0.0, 0.0, Sum());
         const double target = philox::uniform(request.key, request.row, u32(request.sample), u32(position)) * open;
         const Crossing segment = find_crossing(
@@ -415,6 +429,7 @@ KERNEL(sample_rows, sample::THREADS, sample::Draws, 1) {
             if (crossing.at >= 0) token = first + crossing.at;
         }
     }
+
     if (threadIdx.x == 0) {
         a.all_tokens[place] = token;
         a.tokens[blockIdx.x] = max_of(token, i64(0));

@@ -54,6 +54,7 @@ struct Walk {
             row = 0;
             column = first - current.start;
         }
+
         i64 at_row = row, at_column = column + by;
         if (at_column >= current.columns) {
             // At most `by` is left, so 32 bits hold it, and a longer row is not passed again.
