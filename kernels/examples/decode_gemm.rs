@@ -40,18 +40,23 @@ fn main() -> Result<(), KernelError> {
     let threads = arguments.next().and_then(Result::ok).unwrap_or(2);
     tch::set_num_threads(threads as i32);
     rlhf_kernels::parallel::set_threads(threads)?;
+
     for kind in [Kind::Float, Kind::BFloat16] {
         let random = |out: i64, inputs: i64| (Tensor::randn([out, inputs], tch::kind::FLOAT_CPU) * 0.02).to_kind(kind);
         // Queries, keys and values; output; gate; up; down.
         let shapes = [(QKV, HIDDEN), (HIDDEN, HIDDEN), (INNER, HIDDEN), (INNER, HIDDEN), (HIDDEN, INNER)];
         let layers: Vec<[Tensor; 5]> = (0..LAYERS).map(|_| shapes.map(|(out, inputs)| random(out, inputs))).collect();
         let head = random(VOCABULARY, HIDDEN);
-        let (x, z) = (random(rows as i64, HIDDEN), random(rows as i64, INNER));
-        let (px, pz) = (panels(rows, HIDDEN), panels(rows, INNER));
-        let mut residual = px.clone();
+
+        let x = random(rows as i64, HIDDEN);
+        let z = random(rows as i64, INNER);
+        let x_panels = panels(rows, HIDDEN);
+        let z_panels = panels(rows, INNER);
+        let mut residual = x_panels.clone();
         let mut qkv = Panels::new(QKV as usize);
         let mut inner = Panels::new(INNER as usize);
         let mut scores = vec![0f32; rows * VOCABULARY as usize];
+
         let mut torch = [f64::INFINITY; 5];
         let mut ours = [f64::INFINITY; 5];
         for _ in 0..REPEATS {
@@ -64,17 +69,23 @@ fn main() -> Result<(), KernelError> {
                     product(&x, up);
                 });
                 time(&mut torch[3], || product(&z, down));
-                let (w_qkv, out, down) = (linear(w_qkv)?, linear(out)?, linear(down)?);
-                let (gate, up) = (linear(gate)?, linear(up)?);
-                time(&mut ours[0], || project(&px, &w_qkv, &mut qkv));
-                time(&mut ours[1], || accumulate(&px, &out, &mut residual));
-                time(&mut ours[2], || gated(&px, Activation::Silu, &gate, &up, &mut inner));
-                time(&mut ours[3], || accumulate(&pz, &down, &mut residual));
+
+                let w_qkv = linear(w_qkv)?;
+                let out = linear(out)?;
+                let down = linear(down)?;
+                let gate = linear(gate)?;
+                let up = linear(up)?;
+                time(&mut ours[0], || project(&x_panels, &w_qkv, &mut qkv));
+                time(&mut ours[1], || accumulate(&x_panels, &out, &mut residual));
+                time(&mut ours[2], || gated(&x_panels, Activation::Silu, &gate, &up, &mut inner));
+                time(&mut ours[3], || accumulate(&z_panels, &down, &mut residual));
             }
+
             let w = Matrix::of(&head)?;
             time(&mut torch[4], || drop(x.matmul(&head.tr())));
-            time(&mut ours[4], || logits(&px, &w, &mut scores));
+            time(&mut ours[4], || logits(&x_panels, &w, &mut scores));
         }
+
         let step = |best: [f64; 5]| best[..4].iter().sum::<f64>() * LAYERS as f64 + best[4];
         println!(
             "{kind:?}, {rows} rows, {threads} threads: libtorch {:.1} ms, panels {:.1} ms",

@@ -15,9 +15,12 @@ fn main() -> Result<(), KernelError> {
     let threads = arguments.next().and_then(Result::ok).unwrap_or(2);
     tch::set_num_threads(threads as i32);
     rlhf_kernels::parallel::set_threads(threads as usize)?;
+
     let random = |rows, columns| Tensor::randn([rows, columns], tch::kind::FLOAT_CPU);
     for (out, inputs) in [(960, 576), (3072, 576), (576, 1536)] {
-        let (x, weight, d_y) = (random(tokens, inputs), random(out, inputs), random(tokens, out));
+        let x = random(tokens, inputs);
+        let weight = random(out, inputs);
+        let d_y = random(tokens, out);
         for (name, a, b) in
             [("output", &x, &weight.tr()), ("input's gradient", &d_y, &weight), ("weight's gradient", &d_y.tr(), &x)]
         {
@@ -27,7 +30,9 @@ fn main() -> Result<(), KernelError> {
                 product(&mut sum);
                 (2 * tokens * out * inputs) as f64 / start.elapsed().as_secs_f64() / 1e9
             };
-            let (mut library, mut ours) = (0f64, 0f64);
+
+            let mut library = 0f64;
+            let mut ours = 0f64;
             for _ in 0..REPEATS {
                 library = library.max(speed(&|sum| drop(sum.addmm_(a, b))));
                 ours = ours.max(speed(&|sum| add_product(sum, a, b)));

@@ -58,7 +58,8 @@ pub(crate) unsafe fn load_transposed(row: impl Fn(usize) -> *const u8, bytes: us
 #[inline]
 #[target_feature(enable = "avx512f")]
 pub(crate) fn transposed(v: [__m512; WORDS]) -> [__m512; WORDS] {
-    let (mut blocks, mut out) = (v, v);
+    let mut blocks = v;
+    let mut out = v;
     for i in [0, 4, 8, 12] {
         let low = [_mm512_unpacklo_ps(v[i], v[i + 1]), _mm512_unpacklo_ps(v[i + 2], v[i + 3])];
         let high = [_mm512_unpackhi_ps(v[i], v[i + 1]), _mm512_unpackhi_ps(v[i + 2], v[i + 3])];
@@ -67,6 +68,7 @@ pub(crate) fn transposed(v: [__m512; WORDS]) -> [__m512; WORDS] {
         blocks[i + 2] = _mm512_shuffle_ps::<0x44>(high[0], high[1]);
         blocks[i + 3] = _mm512_shuffle_ps::<0xee>(high[0], high[1]);
     }
+
     for i in 0..4 {
         let even = [
             _mm512_shuffle_f32x4::<0x88>(blocks[i], blocks[i + 4]),

@@ -19,11 +19,13 @@ const GELU_SCALE: f32 = 1.595_769;
 /// e^x for x ≤ 88, within 2 ulp; 0 below −87.33.
 #[inline(always)]
 pub(crate) fn exp<const FMA: bool>(x: f32) -> f32 {
+    // Range reduction: x = n · ln 2 + r, so e^x = 2ⁿ · e^r.
     let clamped = if x < UNDERFLOW { UNDERFLOW } else { x };
     let shifted = madd::<FMA>(clamped, LOG2_E, ROUND);
     let n = shifted - ROUND;
     let r = madd::<FMA>(n, -LN2_HIGH, clamped);
     let r = madd::<FMA>(n, -LN2_LOW, r);
+
     // Minimax polynomial of (e^r − 1 − r) / r² on |r| ≤ ln 2 / 2.
     let p = 1.987_569_1e-4;
     let p = madd::<FMA>(p, r, 1.398_2e-3);
@@ -32,6 +34,8 @@ pub(crate) fn exp<const FMA: bool>(x: f32) -> f32 {
     let p = madd::<FMA>(p, r, 1.666_666_5e-1);
     let p = madd::<FMA>(p, r, 0.5);
     let y = madd::<FMA>(p, r * r, r) + 1.0;
+
+    // 2ⁿ, built from its exponent bits.
     let power = shifted.to_bits().wrapping_sub(ROUND.to_bits()).wrapping_add(127) << 23;
     let y = y * f32::from_bits(power);
     if x < UNDERFLOW { 0.0 } else { y }
@@ -49,13 +53,15 @@ pub(crate) fn round_to_bf16(x: f32) -> bf16 {
 /// Σ term(a, b) over two slices of one length, in an order that vectorises.
 #[inline(always)]
 pub(crate) fn sum_of(a: &[f32], b: &[f32], term: impl Fn(f32, f32) -> f32) -> f32 {
-    let ((a, a_rest), (b, b_rest)) = (a.as_chunks::<16>(), b.as_chunks::<16>());
+    let (a, a_rest) = a.as_chunks::<16>();
+    let (b, b_rest) = b.as_chunks::<16>();
     let mut sums = [0f32; 16];
     for (a, b) in a.iter().zip(b) {
         for lane in 0..16 {
             sums[lane] += term(a[lane], b[lane]);
         }
     }
+
     let rest: f32 = a_rest.iter().zip(b_rest).map(|(a, b)| term(*a, *b)).sum();
     sums.iter().sum::<f32>() + rest
 }
@@ -137,13 +143,14 @@ mod tests {
             }
             x += 0.0137;
         }
+
         assert_eq!(exp::<false>(0.0), 1.0);
         assert_eq!(exp::<false>(f32::NEG_INFINITY), 0.0);
         assert_eq!(exp::<false>(-1e30), 0.0);
     }
 
     #[test]
-    fn rounding_to_bf16_agrees_with_the_half_crate() {
+    fn round_to_bf16_matches_half_crate() {
         for upper in 0..=u32::from(u16::MAX) {
             for lower in [0, 1, 0x7fff, 0x8000, 0x8001, 0xffff] {
                 let x = f32::from_bits(upper << 16 | lower);
@@ -153,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn silu_follows_its_formula_to_the_ends() {
+    fn silu_matches_formula_at_extreme_inputs() {
         for x in [-200.0f32, -90.0, -5.0, -0.1, 0.0, 0.3, 8.0, 120.0] {
             let exact = f64::from(x) / (1.0 + (-f64::from(x)).exp());
             let y = f64::from(silu::<false>(x));

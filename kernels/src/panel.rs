@@ -173,7 +173,8 @@ impl Panels {
 
     /// Adds `factor` times row `from` of `other` to row `r`.
     pub fn add_row(&mut self, r: usize, other: &Panels, from: usize, factor: f32) {
-        let (to, lane) = (r % LANES, from % LANES);
+        let to = r % LANES;
+        let lane = from % LANES;
         let source = other.panel(from / LANES);
         for (sum, x) in self.panel_mut(r / LANES).iter_mut().zip(source) {
             sum.0[to] += factor * x.0[lane];
@@ -213,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_come_back_as_they_went_in() {
+    fn panels_round_trip_rows() {
         let values: Vec<f32> = (0..19 * 5).map(|i| i as f32).collect();
         let panels = Panels::from_rows(&values, 5);
         assert_eq!(panels.panels(), 2);
@@ -223,11 +224,12 @@ mod tests {
     }
 
     #[test]
-    fn a_tensor_of_panels_is_added_or_taken_over() {
+    fn panels_round_trip_through_tensor_and_add() {
         let values: Vec<f32> = (0..19 * 5).map(|i| i as f32).collect();
         let panels = Panels::from_rows(&values, 5);
         let tensor = panels.to_tensor();
         assert_eq!(tensor.size(), Panels::empty_tensor(19, 5).size());
+
         let mut other = Panels::new(5);
         other.clear(19);
         other.copy_tensor(&tensor);

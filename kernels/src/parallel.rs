@@ -16,11 +16,11 @@ pub fn set_threads(threads: usize) -> Result<(), KernelError> {
 
 /// Runs `work(0)` to `work(items - 1)`, in any order, on the compute threads.
 pub fn for_each(items: usize, work: impl Fn(usize) + Sync) {
-    // Behind a reference, rayon's machinery is compiled once for all kernels.
-    each(items, &work);
+    // With a trait object, rayon's generic code is compiled once for all kernels.
+    for_each_dyn(items, &work);
 }
 
-fn each(items: usize, work: &(dyn Fn(usize) + Sync)) {
+fn for_each_dyn(items: usize, work: &(dyn Fn(usize) + Sync)) {
     match items {
         0 => {}
         1 => work(0),
@@ -39,10 +39,10 @@ pub(crate) fn rows_per_chunk(width: usize) -> usize {
 /// Runs `work` on the index and the elements of each row of `out`, on the compute threads.
 pub fn for_each_row<T: Send>(out: &mut [T], width: usize, work: impl Fn(usize, &mut [T]) + Sync) {
     let rows = out.len() / width;
-    let each = rows_per_chunk(width);
+    let chunk_rows = rows_per_chunk(width);
     let out = SharedSlice::new(out);
-    for_each(rows.div_ceil(each), |chunk| {
-        for row in chunk * each..rows.min((chunk + 1) * each) {
+    for_each(rows.div_ceil(chunk_rows), |chunk| {
+        for row in chunk * chunk_rows..rows.min((chunk + 1) * chunk_rows) {
             // SAFETY: each row is in one chunk.
             work(row, unsafe { out.slice(row * width, width) });
         }

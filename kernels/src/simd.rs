@@ -33,17 +33,17 @@ pub(crate) fn prefetch<E>(start: *const E, len: usize) {
     let _ = (start, len);
 }
 
-/// Splits `0..len` into short runs, and before each prefetches what lies further on in every stream of `len` elements. Hardware
-/// prefetchers stop at page boundaries, which halves the bandwidth of one core.
+/// Splits `0..len` into short runs. Before each run, it prefetches later elements of every stream. Hardware prefetchers
+/// stop at page boundaries, which halves the bandwidth of one core.
 #[inline(always)]
 pub(crate) fn streamed<E, const N: usize>(streams: [*const E; N], len: usize) -> impl Iterator<Item = Range<usize>> {
     const RUN: usize = 128;
     const AHEAD_BYTES: usize = 2048;
-    (0..len).step_by(RUN).map(move |at| {
+    (0..len).step_by(RUN).map(move |offset| {
         for stream in streams {
-            prefetch(stream.wrapping_add(at).wrapping_byte_add(AHEAD_BYTES), RUN);
+            prefetch(stream.wrapping_add(offset).wrapping_byte_add(AHEAD_BYTES), RUN);
         }
-        at..len.min(at + RUN)
+        offset..len.min(offset + RUN)
     })
 }
 
@@ -56,19 +56,19 @@ macro_rules! dispatch {
             #[cfg(target_arch = "x86_64")]
             {
                 #[target_feature(enable = "avx2,fma")]
-                fn wide($($arg: $ty),*) $(-> $ret)? {
+                fn with_avx2($($arg: $ty),*) $(-> $ret)? {
                     $body::<true>($($arg),*)
                 }
                 #[target_feature(enable = "avx512f,avx512bw,fma")]
-                fn widest($($arg: $ty),*) $(-> $ret)? {
+                fn with_avx512($($arg: $ty),*) $(-> $ret)? {
                     $body::<true>($($arg),*)
                 }
                 if $crate::avx512::is_available() {
-                    // SAFETY: the CPU has the features that `widest` is compiled for.
-                    return unsafe { widest($($arg),*) };
+                    // SAFETY: the CPU has the features that `with_avx512` is compiled for.
+                    return unsafe { with_avx512($($arg),*) };
                 } else if $crate::simd::avx2() {
-                    // SAFETY: the CPU has the features that `wide` is compiled for.
-                    return unsafe { wide($($arg),*) };
+                    // SAFETY: the CPU has the features that `with_avx2` is compiled for.
+                    return unsafe { with_avx2($($arg),*) };
                 }
             }
             $body::<{ $crate::simd::BASELINE_FMA }>($($arg),*)

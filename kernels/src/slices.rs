@@ -42,6 +42,7 @@ fn converted(tensor: &Tensor, kind: Kind) -> Tensor {
     let ((Kind::Float, Kind::BFloat16) | (Kind::BFloat16, Kind::Float)) = (tensor.kind(), kind) else {
         return tensor.to_kind(kind);
     };
+
     let out = Tensor::empty(tensor.size(), (kind, Device::Cpu));
     let from = Reals::of(tensor);
     let to = Reals::of(&out);
@@ -107,26 +108,29 @@ pub(crate) fn map_chunks<const I: usize, const O: usize>(
         Output::InPlace(tensor) => (tensor.contiguous(), tensor, true),
     });
     let inputs = inputs.map(Tensor::contiguous);
+
     let width = |matrix: &Tensor| matrix.size()[1] as usize;
-    let from = inputs.each_ref().map(|x| (Reals::of(x), width(x)));
-    let to = outputs.each_ref();
-    let to = to.map(|(y, _, is_read)| (Reals::of(y), width(y), *is_read));
+    let sources = inputs.each_ref().map(|x| (Reals::of(x), width(x)));
+    let targets = outputs.each_ref();
+    let targets = targets.map(|(y, _, is_read)| (Reals::of(y), width(y), *is_read));
+
     let rows = outputs[0].0.size()[0] as usize;
-    let each = rows_per_chunk(to[0].1);
-    for_each(rows.div_ceil(each), |chunk| {
-        let first = chunk * each;
-        let count = each.min(rows - first);
+    let chunk_rows = rows_per_chunk(targets[0].1);
+    for_each(rows.div_ceil(chunk_rows), |chunk| {
+        let first = chunk * chunk_rows;
+        let count = chunk_rows.min(rows - first);
         let mut widened = [const { vec![] }; I];
         let mut unrounded = [const { vec![] }; O];
         let mut widened = widened.iter_mut();
         let mut buffers = unrounded.iter_mut();
+
         // SAFETY: each row is in one chunk, and nothing writes the inputs.
         unsafe {
-            let inputs = from.map(|(x, width)| {
+            let inputs = sources.map(|(x, width)| {
                 let buffer = widened.next().expect("a buffer per input");
                 x.in_f32(first * width, count * width, buffer)
             });
-            let outputs = to.map(|(y, width, is_read)| {
+            let outputs = targets.map(|(y, width, is_read)| {
                 let buffer = buffers.next().expect("a buffer per output");
                 if let Reals::F32(y) = y {
                     return y.slice(first * width, count * width);
@@ -138,11 +142,14 @@ pub(crate) fn map_chunks<const I: usize, const O: usize>(
                 &mut buffer[..]
             });
             work(first, count, inputs, outputs);
-            for ((y, width, _), buffer) in to.iter().zip(&unrounded) {
+
+            // An f32 output was written in place, and its buffer is empty.
+            for ((y, width, _), buffer) in targets.iter().zip(&unrounded) {
                 y.write(first * width, buffer);
             }
         }
     });
+
     for (contiguous, tensor, _) in outputs {
         if !tensor.is_contiguous() {
             tensor.copy_(&contiguous);

@@ -70,6 +70,7 @@ impl<'a> Elements<'a> {
         if len == 0 {
             return Err(KernelError::invalid("expected a tensor with elements"));
         }
+
         match tensor.kind() {
             // SAFETY: a contiguous CPU f32 tensor owns `len` aligned elements at `data`, alive as long as it.
             Kind::Float => Ok(Elements::F32(unsafe { std::slice::from_raw_parts(data as *const f32, len) })),
@@ -115,11 +116,12 @@ pub fn prefer_huge_pages(tensor: &Tensor) {
     #[cfg(target_os = "linux")]
     if tensor.device() == Device::Cpu && tensor.is_contiguous() {
         const HUGE_PAGE: usize = 2 << 20;
-        let (start, bytes) = (tensor.data_ptr().cast::<u8>(), tensor.numel() * tensor.kind().elt_size_in_bytes());
-        let before = start.align_offset(HUGE_PAGE).min(bytes);
-        let len = (bytes - before) / HUGE_PAGE * HUGE_PAGE;
+        let start = tensor.data_ptr().cast::<u8>();
+        let bytes = tensor.numel() * tensor.kind().elt_size_in_bytes();
+        let padding = start.align_offset(HUGE_PAGE).min(bytes);
+        let len = (bytes - padding) / HUGE_PAGE * HUGE_PAGE;
         // SAFETY: the range lies in the tensor, and the advice changes no contents. A refusal only costs speed.
-        unsafe { libc::madvise(start.add(before).cast(), len, libc::MADV_HUGEPAGE) };
+        unsafe { libc::madvise(start.add(padding).cast(), len, libc::MADV_HUGEPAGE) };
     }
     let _ = tensor;
 }
@@ -129,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_matrix_reads_the_tensor_in_place() -> Result<(), KernelError> {
+    fn matrix_reads_f32_and_bf16_tensors() -> Result<(), KernelError> {
         let tensor = Tensor::from_slice(&[1f32, 2.0, 3.0, 4.0, 5.0, 6.0]).reshape([2, 3]);
         assert_eq!(Matrix::of(&tensor)?.row(1).collect::<Vec<_>>(), [4.0, 5.0, 6.0]);
         let half = tensor.to_kind(Kind::BFloat16);
@@ -138,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_in_place_is_refused() {
+    fn matrix_refuses_unsupported_strides_dtypes_and_ranks() {
         let tensor = Tensor::from_slice(&[1f32, 2.0, 3.0, 4.0]).reshape([2, 2]);
         assert!(Elements::of(&tensor.tr()).is_err());
         assert!(Elements::of(&tensor.to_kind(Kind::Double)).is_err());

@@ -72,19 +72,19 @@ pub(crate) mod trials {
 
     /// Pseudo-random f64 values within ±2 that every dtype represents exactly.
     pub(crate) fn numbers(seed: u32, shape: &[i64]) -> Tensor {
-        let places = Tensor::arange(shape.iter().product::<i64>(), tch::kind::DOUBLE_CPU);
-        let scattered = ((places * 12.9898 + f64::from(seed) + 0.5).sin() * 43758.5453).frac() * 2.0;
+        let indices = Tensor::arange(shape.iter().product::<i64>(), tch::kind::DOUBLE_CPU);
+        let scattered = ((indices * 12.9898 + f64::from(seed) + 0.5).sin() * 43758.5453).frac() * 2.0;
         scattered.to_kind(Kind::BFloat16).to_kind(Kind::Double).view(shape)
     }
 
-    /// `error` is relative to the largest magnitude.
+    /// Asserts that two tensors agree within `tolerance`, relative to the largest expected magnitude.
     #[track_caller]
-    pub(crate) fn assert_near(ours: &Tensor, expected: &Tensor, error: f64) {
+    pub(crate) fn assert_near(ours: &Tensor, expected: &Tensor, tolerance: f64) {
         assert_eq!(ours.size(), expected.size());
         if ours.numel() > 0 {
             let largest = |t: &Tensor| t.abs().max().double_value(&[]);
-            let off = largest(&(ours.to_kind(Kind::Double) - expected));
-            assert!(off <= error * largest(expected), "{off} in {:?} {:?}", ours.kind(), ours.size());
+            let max_error = largest(&(ours.to_kind(Kind::Double) - expected));
+            assert!(max_error <= tolerance * largest(expected), "{max_error} in {:?} {:?}", ours.kind(), ours.size());
         }
     }
 }

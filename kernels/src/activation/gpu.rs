@@ -49,7 +49,9 @@ pub fn forward(machine: &impl Machine, gate: Gate, x: &Tensor, out: &mut Tensor)
         out.copy_(&Variant::Reference.gate(gate, x)?);
         return Ok(());
     }
-    let (f, width) = (gate.activation(), out.size()[1] as usize);
+
+    let f = gate.activation();
+    let width = out.size()[1] as usize;
     if let Gate::Gated(_) = gate {
         return act_and_mul(machine, f, width, Span::of(x)?, Out::of(out)?);
     }
@@ -68,6 +70,7 @@ pub fn act_and_mul(
     let rows = out.len().checked_div(width).unwrap_or(0);
     out.expect_len(rows * width, "outputs: whole rows")?;
     x.expect_len(2 * rows * width, "elements of gate and up")?;
+
     let arguments = GatedArguments {
         x: x.floats(),
         out: out.floats(),
@@ -98,6 +101,7 @@ pub(super) fn backward(
     let halves = if matches!(gate, Gate::Gated(_)) { 2 } else { 1 };
     x.expect_len(halves * out.len(), "inputs")?;
     d_x.expect_len(x.len(), "input gradients")?;
+
     let arguments = GradArguments {
         x: x.floats(),
         d_x: d_x.floats(),

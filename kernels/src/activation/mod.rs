@@ -59,19 +59,22 @@ mod tests {
     use tch::{Kind, Tensor};
 
     #[test]
-    fn it_equals_libtorch() -> Result<(), tch::TchError> {
-        let (rows, features) = (21, 40);
+    fn cpu_activations_match_libtorch() -> Result<(), tch::TchError> {
+        let rows = 21;
+        let features = 40;
         let index = Tensor::f_arange(rows * features, tch::kind::FLOAT_CPU)?;
         // The reference is in f64: libtorch's own GELU in f32 is as far off as the tolerance.
         let gate = (index.sin() * 18.0).to_kind(Kind::Double);
         let up = ((index * 0.7).cos() * 2.0).to_kind(Kind::Double);
+
         let values = |t: &Tensor| -> Result<Vec<f32>, tch::TchError> { t.to_kind(Kind::Float).try_into() };
-        let alike = |ours: &Panels, theirs: &Tensor| -> Result<(), tch::TchError> {
+        let assert_close = |ours: &Panels, theirs: &Tensor| -> Result<(), tch::TchError> {
             for (a, b) in ours.to_rows().iter().zip(values(theirs)?) {
                 assert!((a - b).abs() < 2e-6 * (1.0 + b.abs()), "{a} {b}");
             }
             Ok(())
         };
+
         let cases = [
             (Activation::Silu, gate.silu()),
             (Activation::Gelu, gate.gelu("none")),
@@ -85,37 +88,41 @@ mod tests {
                 act_and_mul(activation, panels.panel_mut(p), ups.panel(p));
                 apply(activation, plain.panel_mut(p));
             }
-            alike(&panels, &(&expected * &up))?;
-            alike(&plain, &expected)?;
+            assert_close(&panels, &(&expected * &up))?;
+            assert_close(&plain, &expected)?;
         }
         Ok(())
     }
 
     #[test]
-    fn a_gpu_gets_the_same_numbers() -> Result<(), KernelError> {
+    fn gpu_activations_match_cpu() -> Result<(), KernelError> {
         let flat = |t: &Tensor| Vec::<f32>::try_from(t.to_kind(Kind::Float).reshape([-1])).expect("numbers");
         for (rows, width, kind) in [(3, 5, Kind::Float), (2, 1300, Kind::Float), (4, 64, Kind::BFloat16)] {
             let x = Tensor::randn([rows, 2 * width], tch::kind::FLOAT_CPU) * 20.0;
             let x = x.to_kind(kind);
             for activation in [Activation::Silu, Activation::Gelu, Activation::GeluTanh] {
                 let half = |at| Panels::from_rows(&flat(&x.narrow(1, at, width)), width as usize);
-                let (mut gates, ups, mut plain) = (half(0), half(width), half(0));
+                let mut gates = half(0);
+                let ups = half(width);
+                let mut plain = half(0);
                 for p in 0..gates.panels() {
                     act_and_mul(activation, gates.panel_mut(p), ups.panel(p));
                     apply(activation, plain.panel_mut(p));
                 }
+
                 let mut out = x.narrow(1, 0, width).zeros_like().contiguous();
                 gpu::act_and_mul(&Host, activation, width as usize, Span::of(&x)?, Out::of(&mut out)?)?;
-                let mut alone = x.narrow(1, 0, width).copy().contiguous();
-                gpu::apply(&Host, activation, Out::of(&mut alone)?)?;
-                let exact = if kind == Kind::Float { 1e-6 } else { 8e-3 };
+                let mut ungated = x.narrow(1, 0, width).copy().contiguous();
+                gpu::apply(&Host, activation, Out::of(&mut ungated)?)?;
+
+                let tolerance = if kind == Kind::Float { 1e-6 } else { 8e-3 };
                 // An activation near 0 is a small difference of values as large as the gate.
-                let of = |at| x.narrow(1, at, width).abs().to_kind(Kind::Float);
-                let large = flat(&(of(0) * (of(width) + 1.0) + 1.0));
-                for (ours, expected) in [(out, gates), (alone, plain)] {
+                let magnitude = |at| x.narrow(1, at, width).abs().to_kind(Kind::Float);
+                let error_scale = flat(&(magnitude(0) * (magnitude(width) + 1.0) + 1.0));
+                for (ours, expected) in [(out, gates), (ungated, plain)] {
                     let expected = expected.to_rows();
-                    for ((a, b), large) in flat(&ours).iter().zip(expected).zip(&large) {
-                        assert!((a - b).abs() <= exact * large, "{activation:?}: {a}, {b}");
+                    for ((a, b), error_scale) in flat(&ours).iter().zip(expected).zip(&error_scale) {
+                        assert!((a - b).abs() <= tolerance * error_scale, "{activation:?}: {a}, {b}");
                     }
                 }
             }

@@ -14,11 +14,13 @@ use crate::{FastPath, KernelError, Variant};
 impl Variant {
     /// The MLP's activation, `f(gate) · up` or `f(x)`: `[rows, width]`.
     pub fn gate(&self, gate: Gate, wide: &Tensor) -> Result<Tensor, KernelError> {
-        let (f, pitch) = (gate.activation(), wide.size()[1] as usize);
+        let f = gate.activation();
+        let pitch = wide.size()[1] as usize;
         let width = match gate {
             Gate::Gated(_) => pitch / 2,
             Gate::Plain(_) => pitch,
         };
+
         let mut out = Tensor::empty([wide.size()[0], width as i64], (wide.kind(), wide.device()));
         match self.or_fallback(FastPath::Activation) {
             Variant::Reference => out.copy_(&reference(gate, &widened(wide))),
@@ -32,10 +34,13 @@ impl Variant {
     pub fn gate_backward(&self, gate: Gate, wide: &Tensor, d_out: Tensor) -> Result<(Tensor, Tensor), KernelError> {
         let f = gate.activation();
         let width = d_out.size()[1] as usize;
-        let (mut d_wide, mut out) = (wide.empty_like(), d_out);
+
+        let mut d_wide = wide.empty_like();
+        let mut out = d_out;
         match self.or_fallback(FastPath::Activation) {
             Variant::Reference => {
-                let (input, d_out) = (widened(wide), widened(&out));
+                let input = widened(wide);
+                let d_out = widened(&out);
                 d_wide.copy_(&reference_backward(gate, &input, &d_out));
                 out.copy_(&reference(gate, &input));
             }
@@ -67,17 +72,17 @@ fn reference(gate: Gate, wide: &Tensor) -> Tensor {
 }
 
 fn reference_backward(gate: Gate, wide: &Tensor, d_out: &Tensor) -> Tensor {
-    let through = |x: &Tensor, d_y: &Tensor| match gate.activation() {
+    let activation_grad = |x: &Tensor, d_y: &Tensor| match gate.activation() {
         Activation::Silu => x.silu_backward(d_y),
         Activation::Gelu => x.gelu_backward(d_y, "none"),
         Activation::GeluTanh => x.gelu_backward(d_y, "tanh"),
     };
     match gate {
-        Gate::Plain(_) => through(wide, d_out),
+        Gate::Plain(_) => activation_grad(wide, d_out),
         Gate::Gated(f) => {
             let halves = wide.chunk(2, 1);
             let d_up = d_out * reference(Gate::Plain(f), &halves[0]);
-            Tensor::cat(&[through(&halves[0], &(d_out * &halves[1])), d_up], 1)
+            Tensor::cat(&[activation_grad(&halves[0], &(d_out * &halves[1])), d_up], 1)
         }
     }
 }
@@ -111,26 +116,31 @@ dispatch! { fn backward(f: Activation, row: &[f32], d_wide: &mut [f32], out: &mu
 
 #[inline(always)]
 fn backward_body<const FMA: bool>(f: Activation, wide: &[f32], d_wide: &mut [f32], out: &mut [f32]) {
-    let ((x, up), (d_x, d_up)) = (wide.split_at(out.len()), d_wide.split_at_mut(out.len()));
+    // `out` holds the output's gradient on entry. Without a gate, `up` and `d_up` are empty.
+    let (x, up) = wide.split_at(out.len());
+    let (d_x, d_up) = d_wide.split_at_mut(out.len());
     d_up.copy_from_slice(&out[..up.len()]);
-    let all = d_x.iter_mut().zip(out.iter_mut()).zip(x);
+
+    let elements = d_x.iter_mut().zip(out.iter_mut()).zip(x);
     match f {
         Activation::Silu => {
-            for ((d, y), x) in all {
+            for ((d, y), x) in elements {
                 (*d, *y) = (*y * silu_grad::<FMA>(*x), silu::<FMA>(*x));
             }
         }
         Activation::Gelu => {
-            for ((d, y), x) in all {
+            for ((d, y), x) in elements {
                 (*d, *y) = (*y * gelu_grad::<FMA>(*x), gelu(*x));
             }
         }
         Activation::GeluTanh => {
-            for ((d, y), x) in all {
+            for ((d, y), x) in elements {
                 (*d, *y) = (*y * gelu_tanh_grad::<FMA>(*x), gelu_tanh::<FMA>(*x));
             }
         }
     }
+
+    // The product rule for `f(x) · up`.
     for (((d_x, d_up), y), up) in d_x.iter_mut().zip(d_up).zip(out).zip(up) {
         (*d_x, *d_up, *y) = (*d_x * up, *d_up * *y, *y * up);
     }
@@ -142,18 +152,19 @@ mod tests {
     use crate::variant::trials::{all, assert_near, numbers};
 
     #[test]
-    fn fused_gates_and_gradients_are_those_of_libtorch() -> Result<(), KernelError> {
+    fn gate_and_gate_backward_match_reference() -> Result<(), KernelError> {
         for f in [Activation::Silu, Activation::Gelu, Activation::GeluTanh] {
             for (gate, width) in [(Gate::Gated(f), 1031), (Gate::Plain(f), 2062)] {
                 for spread in [2.0, 128.0] {
-                    let (wide, d_out) = (numbers(1, &[20, 2062]) * spread, numbers(2, &[20, width]));
+                    let wide = numbers(1, &[20, 2062]) * spread;
+                    let d_out = numbers(2, &[20, width]);
                     let (d_wide, out) = Variant::Reference.gate_backward(gate, &wide, d_out.copy())?;
-                    for (variant, kind, error) in &all()[1..] {
+                    for (variant, kind, tolerance) in &all()[1..] {
                         let wide = wide.to_kind(*kind);
-                        assert_near(&variant.gate(gate, &wide)?, &out, *error);
+                        assert_near(&variant.gate(gate, &wide)?, &out, *tolerance);
                         let ours = variant.gate_backward(gate, &wide, d_out.to_kind(*kind))?;
-                        assert_near(&ours.0, &d_wide, *error);
-                        assert_near(&ours.1, &out, *error);
+                        assert_near(&ours.0, &d_wide, *tolerance);
+                        assert_near(&ours.1, &out, *tolerance);
                     }
                 }
             }

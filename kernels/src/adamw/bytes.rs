@@ -4,7 +4,8 @@
 //! bits: six levels per octave from 2⁻⁷⁰ to 2¹⁵. The first is stored divided by the root of the second, with a sign and four levels
 //! per octave from 2⁻¹¹ to 2⁵. A step changes a moment by less than a level, so rounding is dithered, by the step count alone.
 //!
-//! The second moment keeps that noise for a thousand steps, and its root divides: with eight bits, updates would be 5 % too large.
+//! Rounding noise stays in the second moment for about a thousand steps, and the update divides by its root. With only
+//! eight bits for it, updates would be 5 % too large.
 
 use tch::{Device, Tensor};
 
@@ -19,16 +20,16 @@ const SECOND_STEP: u32 = (1 << 23) / 6;
 /// Dequantises both moments to f32 on the host.
 pub fn decoded(codes: [&Tensor; 2]) -> [Tensor; 2] {
     let codes = codes.map(|codes| codes.to_device(Device::Cpu));
-    mapped([slice(&codes[0]), slice(&codes[1])], decode)
+    map_pairs([slice(&codes[0]), slice(&codes[1])], decode)
 }
 
 /// Quantises both moments to the nearest codes, on the host; the inverse of [`decoded`].
 pub fn encoded(moments: [&Tensor; 2]) -> [Tensor; 2] {
     let [first, second] = moments.map(|moment| AsF32::of(&moment.to_device(Device::Cpu)));
-    mapped([&first, &second], |moments| encode(moments, Dither([RATIO_STEP / 2, SECOND_STEP / 2])))
+    map_pairs([&first, &second], |moments| encode(moments, Dither([RATIO_STEP / 2, SECOND_STEP / 2])))
 }
 
-fn mapped<A: Copy, B: tch::kind::Element + Copy>([a, b]: [&[A]; 2], map: impl Fn([A; 2]) -> [B; 2]) -> [Tensor; 2] {
+fn map_pairs<A: Copy, B: tch::kind::Element + Copy>([a, b]: [&[A]; 2], map: impl Fn([A; 2]) -> [B; 2]) -> [Tensor; 2] {
     let [mut first, mut second] = [(); 2].map(|()| Tensor::empty([a.len() as i64], (B::KIND, Device::Cpu)));
     for ((x, y), (a, b)) in slice_mut(&mut first).iter_mut().zip(slice_mut(&mut second)).zip(a.iter().zip(b)) {
         [*x, *y] = map([*a, *b]);
@@ -53,21 +54,24 @@ impl Dither {
 #[inline(always)]
 pub(super) fn decode(codes: [u8; 2]) -> [f32; 2] {
     let [first, second] = codes.map(u32::from);
-    let (sign, size) = ((first & 128) << 24, first & 63);
+    let sign = (first & 128) << 24;
+    let ratio_level = first & 63;
     let second = second_of(second << 1 | first >> 6 & 1);
-    let ratio = if size == 0 { 0.0 } else { f32::from_bits(sign | (RATIO_LEAST + size * RATIO_STEP)) };
+    let ratio = if ratio_level == 0 { 0.0 } else { f32::from_bits(sign | (RATIO_LEAST + ratio_level * RATIO_STEP)) };
     [ratio * second.sqrt(), second]
 }
 
 #[inline(always)]
 pub(super) fn encode([first, second]: [f32; 2], Dither(dither): Dither) -> [u8; 2] {
-    let level = |x: f32, least: u32, step: u32, dither: u32| {
-        x.abs().to_bits().saturating_sub(least).wrapping_add(dither) / step
+    let level = |x: f32, min_bits: u32, step: u32, dither: u32| {
+        x.abs().to_bits().saturating_sub(min_bits).wrapping_add(dither) / step
     };
+
     let second = level(second, SECOND_LEAST, SECOND_STEP, dither[1]).min(511);
     let ratio = first / second_of(second).sqrt();
-    let size = level(ratio, RATIO_LEAST, RATIO_STEP, dither[0]).min(63);
-    let first = ratio.to_bits() >> 24 & 128 | (second & 1) << 6 | size;
+    let ratio_level = level(ratio, RATIO_LEAST, RATIO_STEP, dither[0]).min(63);
+
+    let first = ratio.to_bits() >> 24 & 128 | (second & 1) << 6 | ratio_level;
     [first as u8, (second >> 1) as u8]
 }
 

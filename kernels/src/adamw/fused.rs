@@ -66,8 +66,10 @@ impl Variant {
         gradient: &Tensor,
         buffers: &mut Buffers,
     ) -> Result<(), KernelError> {
-        let (scale, rates) = (rule.clipping(norm), rule.rates(count));
+        let scale = rule.clipping(norm);
+        let rates = rule.rates(count);
         let Buffers { weights, rounded, moments: [first, second] } = buffers;
+
         match self.or_fallback(FastPath::AdamW) {
             Variant::Gpu(machine) => {
                 let state = gpu::GpuState {
@@ -78,12 +80,13 @@ impl Variant {
                 };
                 // A copy from the host would wait for the GPU.
                 let squares = Tensor::full([1], norm * norm, (Kind::Double, gradient.device()));
-                let (squares, gradient) = (Span::of(&squares)?, Span::of(gradient)?);
+                let squares = Span::of(&squares)?;
+                let gradient = Span::of(gradient)?;
                 return rule.step_on_gpu(machine, count, squares, gradient, state);
             }
             Variant::Reference => {
                 let [gradient, weights, first, second] =
-                    [gradient, &*weights, &*first, &*second].map(|all| all.split(PIECE, 0));
+                    [gradient, &*weights, &*first, &*second].map(|buffer| buffer.split(PIECE, 0));
                 let pieces = weights.into_iter().zip(first.into_iter().zip(second));
                 for (gradient, (weights, (first, second))) in gradient.iter().zip(pieces) {
                     rule.reference(count, scale, gradient, [weights, first, second]);
@@ -96,6 +99,7 @@ impl Variant {
                 return Ok(());
             }
         }
+
         if let Some(rounded) = rounded {
             rounded.copy_(weights);
         }
@@ -109,12 +113,15 @@ impl AdamW {
     fn reference(&self, count: i32, scale: f64, gradient: &Tensor, mut state: [Tensor; 3]) {
         if state[1].kind() == Kind::Uint8 {
             let mut host = state.each_ref().map(|t| t.to_device(Device::Cpu));
-            let ([weights, first, second], gradient) = (&mut host, gradient.to_device(Device::Cpu));
+            let [weights, first, second] = &mut host;
+            let gradient = gradient.to_device(Device::Cpu);
             self.rates(count).sweep_bytes(scale, &gradient, weights, [first, second]);
             return state.iter_mut().zip(&host).for_each(|(to, t)| to.copy_(t));
         }
+
         let [mut weights, mut first, mut second] = state;
-        let ((beta1, beta2), gradient) = (self.betas, gradient * scale);
+        let (beta1, beta2) = self.betas;
+        let gradient = gradient * scale;
         let first = first.lerp_(&gradient, 1.0 - beta1) / (1.0 - beta1.powi(count));
         let second = second.lerp_(&gradient.square(), 1.0 - beta2) / (1.0 - beta2.powi(count));
         weights *= 1.0 - self.lr * self.weight_decay;
@@ -141,6 +148,7 @@ impl Rates {
     }
 }
 
+/// Applies `step` to every element's gradient, weight and moments, in parallel chunks, and refreshes `rounded`.
 fn sweep<M: Element + Copy + Send>(
     gradient: &Tensor,
     weights: &mut Tensor,
@@ -148,18 +156,21 @@ fn sweep<M: Element + Copy + Send>(
     moments: [&mut Tensor; 2],
     step: impl Fn(f32, &mut f32, [M; 2]) -> [M; 2] + Sync + Copy,
 ) {
-    let (gradient, rounded) = (slice::<f32>(gradient), rounded.map(Reals::of));
+    let gradient = slice::<f32>(gradient);
+    let rounded = rounded.map(Reals::of);
     let weights = SharedSlice::new(slice_mut::<f32>(weights));
     let moments = moments.map(|moment| SharedSlice::new(slice_mut::<M>(moment)));
+
     for_each(gradient.len().div_ceil(CHUNK), |chunk| {
         // A copy of the coefficients stays in registers.
-        let (at, step) = (chunk * CHUNK, step);
-        let len = CHUNK.min(gradient.len() - at);
+        let (start, step) = (chunk * CHUNK, step);
+        let len = CHUNK.min(gradient.len() - start);
         // SAFETY: chunks do not overlap.
-        let weights = unsafe { weights.slice(at, len) };
+        let weights = unsafe { weights.slice(start, len) };
         // SAFETY: as above.
-        let [first, second] = moments.map(|moment| unsafe { moment.slice(at, len) });
-        let gradient = &gradient[at..][..len];
+        let [first, second] = moments.map(|moment| unsafe { moment.slice(start, len) });
+        let gradient = &gradient[start..][..len];
+
         let floats = streamed([gradient.as_ptr(), weights.as_ptr()], len);
         for (run, _) in floats.zip(streamed([first.as_ptr(), second.as_ptr()], len)) {
             let moments = first[run.clone()].iter_mut().zip(&mut second[run.clone()]);
@@ -168,9 +179,10 @@ fn sweep<M: Element + Copy + Send>(
                 [*m, *v] = step(*g, w, [*m, *v]);
             }
         }
+
         if let Some(rounded) = rounded {
             // SAFETY: as above.
-            unsafe { rounded.write(at, weights) };
+            unsafe { rounded.write(start, weights) };
         }
     });
 }
@@ -189,12 +201,14 @@ mod tests {
     }
 
     #[test]
-    fn every_variant_takes_the_plain_steps() -> Result<(), KernelError> {
+    fn adamw_variants_match_reference() -> Result<(), KernelError> {
         let len = CHUNK + 5;
         for (variant, kind, _) in all().into_iter().filter(|(_, kind, _)| *kind != Kind::BFloat16) {
             let mut ours = buffers(numbers(0, &[len as i64]).to_kind(kind), kind);
             let mut plain = ours.weights.to_kind(Kind::Float).copy();
-            let (first, second) = (&mut vec![0.0; len], &mut vec![0.0; len]);
+            let first = &mut vec![0.0; len];
+            let second = &mut vec![0.0; len];
+
             for count in 1..4 {
                 let gradient = numbers(count as u32, &[len as i64]);
                 let norm = variant.squares(&gradient.to_kind(kind))?.sqrt();
@@ -213,22 +227,25 @@ mod tests {
     }
 
     #[test]
-    fn moments_in_bytes_follow_noisy_gradients_of_any_size() -> Result<(), KernelError> {
-        let sizes = (numbers(0, &[501]) * 4.0 - 8.0).exp();
-        let walk = |variant: Variant, moments: Kind| -> Result<Buffers, KernelError> {
-            let mut buffers = buffers(sizes.zeros_like().to_kind(Kind::Float), moments);
+    fn adamw_8bit_tracks_f32_on_noisy_gradients_of_any_scale() -> Result<(), KernelError> {
+        let magnitudes = (numbers(0, &[501]) * 4.0 - 8.0).exp();
+        let train = |variant: Variant, moments: Kind| -> Result<Buffers, KernelError> {
+            let mut buffers = buffers(magnitudes.zeros_like().to_kind(Kind::Float), moments);
             for count in 1..=3000 {
                 // Moments rounded to the nearest level would miss that the gradients shrink.
-                let gradient = (numbers(count as u32, &[501]) + 0.3) * &sizes * 0.9995f64.powi(count);
+                let gradient = (numbers(count as u32, &[501]) + 0.3) * &magnitudes * 0.9995f64.powi(count);
                 variant.adamw(&RULE, count, 0.5, &gradient.to_kind(Kind::Float), &mut buffers)?;
             }
             Ok(buffers)
         };
-        let (exact, ours) = (walk(Variant::Cpu, Kind::Float)?, walk(Variant::Cpu, Kind::Uint8)?);
-        let off = ((&ours.weights - &exact.weights).norm() / exact.weights.norm()).double_value(&[]);
+
+        let exact = train(Variant::Cpu, Kind::Float)?;
+        let ours = train(Variant::Cpu, Kind::Uint8)?;
+        let relative_error = ((&ours.weights - &exact.weights).norm() / exact.weights.norm()).double_value(&[]);
         let bias = (ours.weights.mean(None) / exact.weights.mean(None)).double_value(&[]);
-        assert!(off < 0.2 && (bias - 1.0).abs() < 0.05, "{off} {bias}");
-        assert_eq!(walk(Variant::Gpu(Box::new(Host)), Kind::Uint8)?.weights, ours.weights);
+        assert!(relative_error < 0.2 && (bias - 1.0).abs() < 0.05, "{relative_error} {bias}");
+        assert_eq!(train(Variant::Gpu(Box::new(Host)), Kind::Uint8)?.weights, ours.weights);
+
         let stored = bytes::decoded(ours.moments.each_ref());
         assert_eq!(bytes::decoded(bytes::encoded(stored.each_ref()).each_ref()), stored);
         Ok(())

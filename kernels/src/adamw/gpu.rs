@@ -80,7 +80,8 @@ pub fn squares(
 ) -> Result<(), KernelError> {
     parts.expect_len(PARTS, "scratch elements")?;
     sum.expect_len(1, "sum")?;
-    let each = SquaresArguments { gradient: gradient.floats(), count: gradient.len() as i64, parts: parts.start() };
+
+    let partial = SquaresArguments { gradient: gradient.floats(), count: gradient.len() as i64, parts: parts.start() };
     let blocks = gradient.len().div_ceil(BLOCK).min(PARTS);
     let total = TotalArguments {
         parts: parts.start(),
@@ -88,9 +89,10 @@ pub fn squares(
         squares: sum.start(),
         more: i64::from(begin == Begin::Continue),
     };
+
     // SAFETY: the struct mirrors the kernel's, and the sizes fit. The second kernel starts after the first.
     unsafe {
-        launch(machine, &SQUARES, [blocks, 1, 1], &each)?;
+        launch(machine, &SQUARES, [blocks, 1, 1], &partial)?;
         launch(machine, &TOTAL, [1, 1, 1], &total)
     }
 }
@@ -115,6 +117,7 @@ impl AdamW {
         if let Some(rounded) = &state.rounded {
             rounded.expect_len(len, "rounded weights")?;
         }
+
         let arguments = StepArguments {
             gradient: gradient.floats(),
             rounded: state.rounded.map_or(Floats::NULL, |r| r.floats()),

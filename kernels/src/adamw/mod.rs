@@ -36,10 +36,15 @@ pub struct State<'a> {
 #[derive(Clone, Copy)]
 #[repr(C)]
 struct Rates {
+    /// `1 − lr · weight_decay`.
     keep: f32,
+    /// `1 − β₁`.
     rate1: f32,
+    /// `1 − β₂`.
     rate2: f32,
+    /// The learning rate times the first moment's bias correction.
     lr: f32,
+    /// The bias correction of the second moment's root.
     correction: f32,
     eps: f32,
     dither: bytes::Dither,
@@ -54,9 +59,12 @@ impl AdamW {
         if !norm.is_finite() {
             return;
         }
+
         let scale = self.clipping(norm);
         let (beta1, beta2) = self.betas;
-        let (bias1, bias2) = (1.0 - beta1.powi(count), 1.0 - beta2.powi(count));
+        let bias1 = 1.0 - beta1.powi(count);
+        let bias2 = 1.0 - beta2.powi(count);
+
         let moments = state.first.iter_mut().zip(state.second);
         for ((w, g), (m, v)) in state.weights.iter_mut().zip(gradient).zip(moments) {
             let g = f64::from(*g) * scale;

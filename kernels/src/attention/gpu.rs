@@ -9,8 +9,8 @@ use crate::cuda::{
 use crate::{FastPath, KernelError};
 
 const THREADS: u32 = 128;
-/// Largest page size, in positions. A thread block reads one page as a split: enough that its output is small beside its input,
-/// few enough to fill a GPU.
+/// Largest page size, in positions. A thread block reads one page as a split. This size keeps a block's output small
+/// relative to its input, and still gives enough blocks to fill a GPU.
 pub const LARGEST_PAGE: usize = 256;
 /// Largest head size: that of DeepSeek's latents with their RoPE key.
 pub const LARGEST_HEAD: usize = 576;
@@ -18,12 +18,12 @@ pub const LARGEST_HEAD: usize = 576;
 const SPLIT_FIELDS: usize = 10;
 /// Fields of `struct Row` in the kernel.
 const ROW_FIELDS: usize = 3;
-/// Queries of a split at most: the rows of a tensor-core product.
+/// Maximum queries per split: the rows of a tensor-core product.
 const SPLIT_QUERIES: usize = 16;
 /// Bytes of a vectorised load or an asynchronous copy.
 const ALIGNMENT: u64 = 16;
 /// Heads that a thread block of [`JOIN`] merges.
-const JOINED: usize = 4;
+const HEADS_PER_JOIN: usize = 4;
 
 const NARROW: Kernel = sources::ATTENTION.kernel("attention_narrow", THREADS);
 const WIDE: Kernel = sources::ATTENTION.kernel("attention_wide", THREADS);
@@ -75,7 +75,7 @@ pub enum CacheContents {
 /// One layer of [`KvTensors`].
 #[derive(Clone, Copy, Debug)]
 pub struct KvLayer<'a> {
-    all: &'a KvTensors,
+    cache: &'a KvTensors,
     index: usize,
 }
 
@@ -100,7 +100,8 @@ pub struct AttentionPlan {
     capacity: usize,
     parts: usize,
     rows: usize,
-    cache: usize,
+    /// Elements that a layer's keys must have.
+    cache_len: usize,
 }
 
 /// The splits of an [`AttentionPlan`] under construction.
@@ -145,10 +146,11 @@ struct AttendArguments {
 impl PagedLayout {
     /// Reserves `capacities[i]` positions in slot `i`, in pages of `page`. The head size is a multiple of 4, at most [`LARGEST_HEAD`].
     pub fn new(shape: AttentionShape, page: usize, capacities: &[usize]) -> Result<Self, KernelError> {
-        let whole = shape.dim.is_multiple_of(4) && shape.heads.is_multiple_of(shape.kv_heads);
-        if shape.dim > LARGEST_HEAD || !whole {
+        let is_divisible = shape.dim.is_multiple_of(4) && shape.heads.is_multiple_of(shape.kv_heads);
+        if shape.dim > LARGEST_HEAD || !is_divisible {
             return Err(KernelError::unsupported(format!("attention on a GPU does not support {shape:?}")));
         }
+
         let mut pages = PageTable::new(page);
         for (slot, positions) in capacities.iter().enumerate() {
             pages.reserve(slot, *positions);
@@ -187,7 +189,8 @@ impl PagedLayout {
 
     /// Element offset of KV head `head` at a position of a slot.
     pub fn element(&self, slot: usize, head: usize, position: usize) -> usize {
-        let (page, size) = (self.pages.page(slot, position), self.pages.size());
+        let page = self.pages.page(slot, position);
+        let size = self.pages.size();
         ((page * self.shape.kv_heads + head) * size + position % size) * self.shape.dim
     }
 }
@@ -216,6 +219,7 @@ impl KvTensors {
         if !tensors.is_empty() && tensors.len() != self.count {
             return Err(KernelError::invalid(format!("{} layers are not {}", tensors.len(), self.count)));
         }
+
         addresses.resize(2 * self.count, 0);
         self.table.refill(&addresses)?;
         self.tensors = tensors;
@@ -227,6 +231,7 @@ impl KvTensors {
         let mut tensors = std::mem::take(&mut self.tensors);
         let empty = |len: usize| Tensor::empty([len as i64], (self.kind, device));
         tensors.resize_with(self.count, || [empty(0), empty(0)]);
+
         let grown = |tensor: &Tensor| {
             let larger = empty(len);
             larger.narrow(0, 0, tensor.numel() as i64).copy_(tensor);
@@ -249,21 +254,21 @@ impl KvTensors {
 
     /// One layer, as kernels take it.
     pub fn layer(&self, index: usize) -> KvLayer<'_> {
-        KvLayer { all: self, index }
+        KvLayer { cache: self, index }
     }
 }
 
 impl KvLayer<'_> {
     /// Fails unless keys and values each have at least `len` elements.
     pub(crate) fn expect_len(&self, len: usize) -> Result<(), KernelError> {
-        match self.all.tensors.get(self.index) {
+        match self.cache.tensors.get(self.index) {
             Some([keys, _]) if keys.numel() >= len => Ok(()),
             _ => Err(KernelError::invalid(format!("layer {} has no cache of {len} elements", self.index))),
         }
     }
 
     pub(crate) fn cached(&self) -> KvPointers {
-        KvPointers { places: self.all.table.start(2 * self.index), kind: kind_code(self.all.kind) }
+        KvPointers { places: self.cache.table.start(2 * self.index), kind: kind_code(self.cache.kind) }
     }
 }
 
@@ -277,9 +282,9 @@ impl AttentionPlan {
         steps: usize,
         device: Device,
     ) -> Result<Self, KernelError> {
-        let mut reads = AttentionPlan::idle(slots.shape, rule, places.len(), device)?;
-        reads.refill(slots, places, steps)?;
-        Ok(reads)
+        let mut plan = AttentionPlan::idle(slots.shape, rule, places.len(), device)?;
+        plan.refill(slots, places, steps)?;
+        Ok(plan)
     }
 
     /// A plan of `rows` idle rows.
@@ -293,26 +298,29 @@ impl AttentionPlan {
             capacity: 0,
             parts: 0,
             rows,
-            cache: 0,
+            cache_len: 0,
         })
     }
 
-    /// Plans the first rows anew, as [`AttentionPlan::new`] does; the others are idle. CUDA graphs captured with as many
-    /// [`blocks`](Self::blocks) stay valid unless it returns false: then the capacity was exceeded, and
-    /// [`scratch`](Self::scratch) may have grown.
+    /// Replans the first rows, as [`AttentionPlan::new`] does; the others are idle. Returns whether the plan fits its
+    /// previous capacity. If so, CUDA graphs captured with the same number of [`blocks`](Self::blocks) stay valid. If
+    /// not, [`scratch`](Self::scratch) may have grown.
     pub fn refill(&mut self, slots: &PagedLayout, places: &[TokenSlot], steps: usize) -> Result<bool, KernelError> {
         if places.len() > self.rows {
             return Err(KernelError::invalid(format!("{} places for {} rows", places.len(), self.rows)));
         }
+
         let mut splits = Splits { slots, entries: vec![], parts: 0 };
-        let more = steps.saturating_sub(1);
+        let later_steps = steps.saturating_sub(1);
         // Full attention is a window longer than any sequence.
         let window = self.rule.window.map_or(i64::MAX / 2, |window| window as i64);
         let window_start = |place: &TokenSlot| {
             let total = place.context.map_or(0, |c| c.len) + place.own.len;
             total as i64 - window
         };
-        let (mut entries, mut first) = (vec![steps as i64], 0);
+
+        let mut entries = vec![steps as i64];
+        let mut first_row = 0;
         for group in places.chunk_by(|a, b| a.context.is_some() && a.context == b.context) {
             let before = group[0].context.map_or(0, |c| c.len);
             let context = group[0].context.map(|context| ReadSpan {
@@ -320,37 +328,41 @@ impl AttentionPlan {
                 len: [context.len; 2],
                 before: 0,
                 window_start: group.iter().map(window_start).min().unwrap_or(0),
-                rows: (first, group.len()),
+                rows: (first_row, group.len()),
             });
-            let shared = context.map_or(Ok(0), |context| splits.read(context, 0))?;
-            for (row, place) in (first..).zip(group) {
+            let prefix_splits = context.map_or(Ok(0), |context| splits.add_span(context, 0))?;
+
+            for (row, place) in (first_row..).zip(group) {
                 let own = ReadSpan {
                     slot: place.own.slot,
-                    len: [place.own.len, place.own.len + more],
+                    len: [place.own.len, place.own.len + later_steps],
                     before,
                     window_start: window_start(place),
                     rows: (row, 1),
                 };
-                let count = shared + splits.read(own, shared)?;
+                let count = prefix_splits + splits.add_span(own, prefix_splits)?;
                 entries.extend([splits.parts as i64, count as i64, window_start(place)]);
                 splits.parts += count;
             }
-            first += group.len();
+            first_row += group.len();
         }
-        let (count, parts) = (splits.entries.len() / SPLIT_FIELDS, splits.parts);
+
+        let count = splits.entries.len() / SPLIT_FIELDS;
+        let parts = splits.parts;
         let fits = count <= self.capacity && parts <= self.parts;
         if !fits {
             // Lengths vary between batches, so leave headroom.
-            let step = parts.next_power_of_two().div_ceil(8);
-            self.parts = self.parts.max(parts.next_multiple_of(step));
+            let granularity = parts.next_power_of_two().div_ceil(8);
+            self.parts = self.parts.max(parts.next_multiple_of(granularity));
             self.capacity = self.capacity.max(count.next_power_of_two());
         }
+
         self.splits = count;
         entries.resize(self.first_split(), 0);
         entries.extend(splits.entries);
         entries.resize(self.first_split() + SPLIT_FIELDS * self.capacity, 0);
         self.table.refill(&entries)?;
-        self.cache = slots.len();
+        self.cache_len = slots.len();
         Ok(fits)
     }
 
@@ -391,10 +403,11 @@ impl AttentionPlan {
         if !(scratch.start() | queries.start()).is_multiple_of(ALIGNMENT) {
             return Err(KernelError::invalid(format!("scratch and queries must be aligned to {ALIGNMENT} bytes")));
         }
-        layer.expect_len(self.cache)?;
+        layer.expect_len(self.cache_len)?;
         queries.expect_len(self.rows * heads * dim, "elements of queries")?;
         out.expect_len(self.rows * heads * dim, "elements of results")?;
         lse.iter().try_for_each(|lse| lse.expect_len(self.rows * heads, "elements of the log-sum-exp"))?;
+
         let arguments = AttendArguments {
             splits: self.table.start(self.first_split()),
             rows: self.table.start(1),
@@ -410,7 +423,8 @@ impl AttentionPlan {
             scale: self.rule.scale,
             cap: self.rule.cap.unwrap_or(f32::INFINITY),
         };
-        let is_bf16 = [queries.kind(), layer.all.kind] == [Kind::BFloat16; 2];
+
+        let is_bf16 = [queries.kind(), layer.cache.kind] == [Kind::BFloat16; 2];
         let on_tensor_cores = self.cores == Cores::Tensor
             && FastPath::TensorCoreAttention.is_enabled()
             && is_bf16
@@ -419,13 +433,14 @@ impl AttentionPlan {
             (true, ..=64) => (&MMA_64, SPLIT_QUERIES),
             (true, 65..=128) => (&MMA_128, SPLIT_QUERIES),
             (true, 129..=256) => (&MMA_256, SPLIT_QUERIES),
-            (true, _) if layer.all.contents == CacheContents::Latents => (&MMA_LATENT, SPLIT_QUERIES),
+            (true, _) if layer.cache.contents == CacheContents::Latents => (&MMA_LATENT, SPLIT_QUERIES),
             (false, ..=128) => (&NARROW, SPLIT_QUERIES),
             (false, 129..=256) => (&WIDE, SPLIT_QUERIES / 2),
             _ => (&WIDEST, SPLIT_QUERIES / 4),
         };
+
         let blocks = [self.blocks(), kv_heads, SPLIT_QUERIES / queries_per_block];
-        let joins = [self.rows, heads.div_ceil(JOINED), 1];
+        let joins = [self.rows, heads.div_ceil(HEADS_PER_JOIN), 1];
         // SAFETY: the struct mirrors the kernels', and the sizes fit. The second kernel starts after the first.
         unsafe {
             launch(machine, kernel, blocks, &arguments)?;
@@ -436,25 +451,27 @@ impl AttentionPlan {
 
 impl Splits<'_> {
     /// Adds the splits of a span, and returns their number per row. Each row's partial results are numbered from `part` on.
-    fn read(&mut self, of: ReadSpan, part: usize) -> Result<usize, KernelError> {
-        let [now, most] = of.len;
-        self.slots.check(of.slot, most)?;
-        let head = |head, at| self.slots.element(of.slot, head, at);
+    fn add_span(&mut self, span: ReadSpan, part: usize) -> Result<usize, KernelError> {
+        let [first_len, last_len] = span.len;
+        self.slots.check(span.slot, last_len)?;
+
+        let offset = |head, position| self.slots.element(span.slot, head, position);
         let shape = self.slots.shape;
-        let (row, rows) = of.rows;
+        let (row, rows) = span.rows;
         let queries = rows * shape.group_size();
-        let masked = usize::try_from(of.window_start - of.before as i64).unwrap_or(0);
+        let masked = usize::try_from(span.window_start - span.before as i64).unwrap_or(0);
         let page = self.slots.pages.size();
-        let starts = (masked / page * page..most).step_by(page);
+        let starts = (masked / page * page..last_len).step_by(page);
+
         for (i, start) in starts.clone().enumerate() {
             for skipped in (0..queries).step_by(SPLIT_QUERIES) {
                 let split: [i64; SPLIT_FIELDS] = [
-                    head(0, start) as i64,
-                    (head(1, start) - head(0, start)) as i64,
-                    (of.before + start) as i64,
-                    page.min(most - start) as i64,
-                    now as i64 - start as i64,
-                    of.window_start,
+                    offset(0, start) as i64,
+                    (offset(1, start) - offset(0, start)) as i64,
+                    (span.before + start) as i64,
+                    page.min(last_len - start) as i64,
+                    first_len as i64 - start as i64,
+                    span.window_start,
                     row as i64,
                     skipped as i64,
                     SPLIT_QUERIES.min(queries - skipped) as i64,

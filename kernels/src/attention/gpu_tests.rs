@@ -14,7 +14,7 @@ type Groups = Vec<(usize, Vec<usize>)>;
 
 /// One random KV cache in both CPU and GPU layout, and the last token of each sample. bf16 represents all values exactly,
 /// and positions that were never written hold NaN on the GPU.
-struct Filled {
+struct CacheFixture {
     cache: KvCache,
     slots: PagedLayout,
     keys: Tensor,
@@ -29,7 +29,7 @@ fn contents(shape: AttentionShape) -> CacheContents {
     if shape.kv_heads == 1 && shape.dim > 256 { CacheContents::Latents } else { CacheContents::KeysAndValues }
 }
 
-fn fill(shape: AttentionShape, groups: &Groups) -> Result<Filled, KernelError> {
+fn fill(shape: AttentionShape, groups: &Groups) -> Result<CacheFixture, KernelError> {
     let mut capacities = vec![];
     let mut places = vec![];
     for (prompt, samples) in groups {
@@ -41,8 +41,10 @@ fn fill(shape: AttentionShape, groups: &Groups) -> Result<Filled, KernelError> {
             capacities.push(*len);
         }
     }
+
     let slots = PagedLayout::new(shape, 64, &capacities)?;
     let mut cache = KvCache::new(shape, capacities.iter().copied());
+
     let numbers = |len: usize| {
         let numbers = Tensor::randn([len as i64], (Kind::Float, Device::Cpu));
         numbers.to_kind(Kind::BFloat16).to_kind(Kind::Float)
@@ -50,12 +52,16 @@ fn fill(shape: AttentionShape, groups: &Groups) -> Result<Filled, KernelError> {
     let list = |t: &Tensor| Vec::<f32>::try_from(t).map_err(KernelError::backend);
     let keys = numbers(slots.len());
     let values = if contents(shape) == CacheContents::Latents { keys.copy() } else { numbers(slots.len()) };
-    let (all_keys, all_values) = (list(&keys)?, list(&values)?);
+    let all_keys = list(&keys)?;
+    let all_values = list(&values)?;
     let AttentionShape { heads, kv_heads, dim, .. } = shape;
     let queries = list(&numbers(places.len() * heads * dim))?;
-    let (mut left, mut unwritten) = (vec![], vec![true; slots.len()]);
+
+    let mut unused_queries = vec![];
+    let mut unwritten = vec![true; slots.len()];
     for (slot, capacity) in capacities.iter().enumerate() {
-        let (mut rows, mut own) = (vec![], vec![]);
+        let mut rows = vec![];
+        let mut own = vec![];
         for position in 0..*capacity {
             own.push(TokenSlot { position, context: None, own: Prefix { slot, len: position + 1 } });
             rows.extend(std::iter::repeat_n(0.0, heads * dim));
@@ -68,35 +74,39 @@ fn fill(shape: AttentionShape, groups: &Groups) -> Result<Filled, KernelError> {
             }
         }
         let qkv = Panels::from_rows(&rows, (heads + 2 * kv_heads) * dim);
-        store(&mut cache, 0, &qkv, &own, None, &mut left);
+        store(&mut cache, 0, &qkv, &own, None, &mut unused_queries);
     }
+
     let unwritten = Tensor::from_slice(&unwritten);
-    let [keys, values] = [keys, values].map(|all| all.masked_fill(&unwritten, f64::NAN));
-    Ok(Filled { cache, slots, keys, values, places, queries })
+    let [keys, values] = [keys, values].map(|tensor| tensor.masked_fill(&unwritten, f64::NAN));
+    Ok(CacheFixture { cache, slots, keys, values, places, queries })
 }
 
-/// The kernels' output at step `done`, from a plan made for step 0.
-fn by_kernel(
-    filled: &Filled,
+/// The kernels' output at step `step_index`, from a plan made for step 0.
+fn run_kernels(
+    fixture: &CacheFixture,
     rule: &ScoreConfig,
-    done: usize,
+    step_index: usize,
     (kind, cores): (Kind, Cores),
 ) -> Result<[Tensor; 2], KernelError> {
-    let mut places = filled.places.clone();
-    places.iter_mut().for_each(|place| place.own.len -= done);
-    let mut reads = AttentionPlan::new(&filled.slots, &places, rule, done + 1, Device::Cpu)?;
-    reads.cores = cores;
-    let [keys, values] = [&filled.keys, &filled.values].map(|t| t.to_kind(kind));
-    let queries = Tensor::from_slice(&filled.queries).to_kind(kind);
-    let step = Tensor::from_slice(&[done as i64]);
+    let mut places = fixture.places.clone();
+    places.iter_mut().for_each(|place| place.own.len -= step_index);
+    let mut plan = AttentionPlan::new(&fixture.slots, &places, rule, step_index + 1, Device::Cpu)?;
+    plan.cores = cores;
+
+    let [keys, values] = [&fixture.keys, &fixture.values].map(|t| t.to_kind(kind));
+    let queries = Tensor::from_slice(&fixture.queries).to_kind(kind);
+    let step = Tensor::from_slice(&[step_index as i64]);
     let mut out = queries.zeros_like();
-    let mut lse = Tensor::zeros([(places.len() * filled.slots.shape().heads) as i64], tch::kind::FLOAT_CPU);
+    let mut lse = Tensor::zeros([(places.len() * fixture.slots.shape().heads) as i64], tch::kind::FLOAT_CPU);
     // Stale scratch is NaN.
-    let mut scratch = Tensor::full([reads.scratch() as i64], f64::NAN, (Kind::Float, Device::Cpu));
-    let mut layers = KvTensors::new(1, contents(filled.slots.shape()), kind, Device::Cpu)?;
+    let mut scratch = Tensor::full([plan.scratch() as i64], f64::NAN, (Kind::Float, Device::Cpu));
+    let mut layers = KvTensors::new(1, contents(fixture.slots.shape()), kind, Device::Cpu)?;
     layers.hold(vec![[keys, values]])?;
-    let (scratch, queries) = (Out::of(&mut scratch)?, Span::of(&queries)?);
-    reads.attend(
+
+    let scratch = Out::of(&mut scratch)?;
+    let queries = Span::of(&queries)?;
+    plan.attend(
         &Host,
         Span::of(&step)?,
         layers.layer(0),
@@ -107,20 +117,27 @@ fn by_kernel(
     Ok([out.to_kind(Kind::Float), lse])
 }
 
-/// Compares the output and the log-sum-exp at step `done` with the CPU's, for each dtype and kind of cores.
-fn compare(filled: &Filled, rule: &ScoreConfig, done: usize, ways: &[(Kind, Cores)]) -> Result<(), KernelError> {
-    let AttentionShape { heads, dim, .. } = filled.slots.shape();
-    let (mut out, mut lse) = (Panels::new(heads * dim), Panels::new(heads));
-    attend(&filled.cache, 0, &filled.queries, &filled.places, rule, &mut out, Some(&mut lse));
+/// Compares the output and the log-sum-exp at step `step_index` with the CPU's, for each dtype and kind of cores.
+fn compare(
+    fixture: &CacheFixture,
+    rule: &ScoreConfig,
+    step_index: usize,
+    modes: &[(Kind, Cores)],
+) -> Result<(), KernelError> {
+    let AttentionShape { heads, dim, .. } = fixture.slots.shape();
+    let mut out = Panels::new(heads * dim);
+    let mut lse = Panels::new(heads);
+    attend(&fixture.cache, 0, &fixture.queries, &fixture.places, rule, &mut out, Some(&mut lse));
     let expected = [out, lse].map(|panels| Tensor::from_slice(&panels.to_rows()));
-    for way in ways {
+
+    for mode in modes {
         // bf16 rounds the output, and on tensor cores the weights. Scores are exact in every dtype.
-        let errors = [if way.0 == Kind::Float { 2e-5 } else { 1e-2 }, 2e-5];
-        let found = by_kernel(filled, rule, done, *way)?;
-        for ((ours, expected), error) in found.iter().zip(&expected).zip(errors) {
-            if !ours.allclose(expected, error, error, false) {
-                let off = (ours - expected).abs().max();
-                panic!("{way:?}, head size {dim}: off by {off:?}");
+        let tolerances = [if mode.0 == Kind::Float { 2e-5 } else { 1e-2 }, 2e-5];
+        let actual = run_kernels(fixture, rule, step_index, *mode)?;
+        for ((ours, expected), tolerance) in actual.iter().zip(&expected).zip(tolerances) {
+            if !ours.allclose(expected, tolerance, tolerance, false) {
+                let max_error = (ours - expected).abs().max();
+                panic!("{mode:?}, head size {dim}: off by {max_error:?}");
             }
         }
     }
@@ -140,7 +157,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(50))]
 
     #[test]
-    fn the_kernels_attend_as_the_cpu_does(
+    fn paged_attention_gpu_matches_cpu(
         groups in groups(),
         (heads, kv_heads, dim) in prop::sample::select(SHAPES.to_vec()),
         window in prop::sample::select(vec![None, None, Some(1usize), Some(40), Some(300)]),
@@ -149,19 +166,19 @@ proptest! {
         cores in prop::sample::select(vec![Cores::Tensor, Cores::Tensor, Cores::Cuda]),
     ) {
         let shape = AttentionShape { layers: 1, heads, kv_heads, dim };
-        let filled = fill(shape, &groups)?;
+        let fixture = fill(shape, &groups)?;
         let rule = ScoreConfig { window, cap, ..ScoreConfig::plain(dim) };
         // Every sample had a position before the first step.
-        let shortest = filled.places.iter().map(|place| place.own.len).min().unwrap_or(1);
-        let ways = [(Kind::Float, Cores::Cuda), (Kind::BFloat16, cores)];
-        compare(&filled, &rule, steps.min(shortest - 1), &ways)?;
+        let shortest = fixture.places.iter().map(|place| place.own.len).min().unwrap_or(1);
+        let modes = [(Kind::Float, Cores::Cuda), (Kind::BFloat16, cores)];
+        compare(&fixture, &rule, steps.min(shortest - 1), &modes)?;
     }
 }
 
 /// A prompt with two splits of queries per page, more partial results than the join loads at once, and windows that begin in the
 /// prompt, at another position for each sample.
 #[test]
-fn tensor_cores_attend_at_every_head_size() -> Result<(), KernelError> {
+fn paged_attention_on_tensor_cores_supports_every_head_size() -> Result<(), KernelError> {
     for (dim, window, cap) in [
         (64, None, None),
         (80, Some(90), None),
@@ -170,37 +187,38 @@ fn tensor_cores_attend_at_every_head_size() -> Result<(), KernelError> {
         (256, Some(150), Some(1.5)),
     ] {
         let shape = AttentionShape { layers: 1, heads: 14, kv_heads: 2, dim };
-        let filled = fill(shape, &vec![(470, vec![3, 65, 48]), (0, vec![17])])?;
+        let fixture = fill(shape, &vec![(470, vec![3, 65, 48]), (0, vec![17])])?;
         let rule = ScoreConfig { window, cap, ..ScoreConfig::plain(dim) };
-        compare(&filled, &rule, 2, &[(Kind::BFloat16, Cores::Tensor)])?;
+        compare(&fixture, &rule, 2, &[(Kind::BFloat16, Cores::Tensor)])?;
     }
     Ok(())
 }
 
 #[test]
-fn latents_and_other_wide_heads_are_attended_to_on_both_kinds_of_cores() -> Result<(), KernelError> {
+fn paged_attention_supports_latents_and_wide_heads() -> Result<(), KernelError> {
     for (heads, kv_heads, dim) in [(20, 1, 576), (3, 1, 288), (2, 2, 264)] {
-        let filled = fill(AttentionShape { layers: 1, heads, kv_heads, dim }, &vec![(70, vec![3, 50])])?;
-        compare(&filled, &ScoreConfig::plain(dim), 2, &[(Kind::BFloat16, Cores::Tensor), (Kind::Float, Cores::Cuda)])?;
+        let fixture = fill(AttentionShape { layers: 1, heads, kv_heads, dim }, &vec![(70, vec![3, 50])])?;
+        compare(&fixture, &ScoreConfig::plain(dim), 2, &[(Kind::BFloat16, Cores::Tensor), (Kind::Float, Cores::Cuda)])?;
     }
     Ok(())
 }
 
 #[test]
-fn a_key_that_is_nan_spoils_its_own_row_alone() -> Result<(), KernelError> {
+fn paged_attention_confines_nan_key_to_its_row() -> Result<(), KernelError> {
     let shape = AttentionShape { layers: 1, heads: 1, kv_heads: 1, dim: 16 };
-    let filled = fill(shape, &vec![(70, vec![1, 1])])?;
-    let _ = filled.keys.get(filled.slots.element(1, 0, 0) as i64).fill_(f64::NAN);
+    let fixture = fill(shape, &vec![(70, vec![1, 1])])?;
+    let _ = fixture.keys.get(fixture.slots.element(1, 0, 0) as i64).fill_(f64::NAN);
+
     for cores in [Cores::Tensor, Cores::Cuda] {
-        let [out, _] = by_kernel(&filled, &ScoreConfig::plain(16), 0, (Kind::BFloat16, cores))?;
-        let spoiled = out.view([2, 16]).isnan().sum_dim_intlist(1, false, None);
-        assert_eq!(spoiled, Tensor::from_slice(&[16i64, 0]), "{cores:?}");
+        let [out, _] = run_kernels(&fixture, &ScoreConfig::plain(16), 0, (Kind::BFloat16, cores))?;
+        let nan_counts = out.view([2, 16]).isnan().sum_dim_intlist(1, false, None);
+        assert_eq!(nan_counts, Tensor::from_slice(&[16i64, 0]), "{cores:?}");
     }
     Ok(())
 }
 
 #[test]
-fn a_group_reads_its_prompt_once() -> Result<(), KernelError> {
+fn attention_plan_reads_shared_prompt_once() -> Result<(), KernelError> {
     let shape = AttentionShape { layers: 1, heads: 4, kv_heads: 2, dim: 64 };
     let slots = PagedLayout::new(shape, 256, &[512, 10, 10, 10, 10, 10, 10, 10, 10])?;
     let place = |slot, len| TokenSlot {
@@ -208,35 +226,39 @@ fn a_group_reads_its_prompt_once() -> Result<(), KernelError> {
         context: Some(Prefix { slot: 0, len: 500 }),
         own: Prefix { slot, len },
     };
-    let reads = |len, steps| {
+    let plan = |len, steps| {
         let places: Vec<TokenSlot> = (1..9).map(|slot| place(slot, len)).collect();
         AttentionPlan::new(&slots, &places, &ScoreConfig::plain(64), steps, Device::Cpu)
     };
+
     // Two splits of the prompt for 8 · 2 queries, and one split per sample.
-    assert_eq!(reads(10, 1)?.splits, 2 + 8);
-    assert_eq!(reads(4, 7)?.splits, 2 + 8);
+    assert_eq!(plan(10, 1)?.splits, 2 + 8);
+    assert_eq!(plan(4, 7)?.splits, 2 + 8);
     // The slots have no second page.
-    assert!(reads(257, 1).is_err() && reads(250, 8).is_err());
+    assert!(plan(257, 1).is_err() && plan(250, 8).is_err());
     Ok(())
 }
 
 #[test]
-fn beyond_the_last_step_nothing_is_written() -> Result<(), KernelError> {
+fn paged_attention_writes_nothing_outside_planned_steps() -> Result<(), KernelError> {
     let shape = AttentionShape { layers: 1, heads: 2, kv_heads: 1, dim: 8 };
     let slots = PagedLayout::new(shape, 9, &[9])?;
     let place = TokenSlot { position: 4, context: None, own: Prefix { slot: 0, len: 5 } };
-    let reads = AttentionPlan::new(&slots, &[place], &ScoreConfig::plain(8), 3, Device::Cpu)?;
+    let plan = AttentionPlan::new(&slots, &[place], &ScoreConfig::plain(8), 3, Device::Cpu)?;
     let numbers = |len: usize| Tensor::ones([len as i64], (Kind::Float, Device::Cpu));
     let queries = numbers(16);
     let mut layers = KvTensors::new(1, CacheContents::KeysAndValues, Kind::Float, Device::Cpu)?;
     layers.hold(vec![[(); 2].map(|()| numbers(slots.len()))])?;
-    for (done, written) in [(-1i64, false), (0, true), (2, true), (3, false)] {
-        let (mut scratch, mut out) = (numbers(reads.scratch()), numbers(16) * 7.0);
-        let step = Tensor::from_slice(&[done]);
-        let (scratch, to) = (Out::of(&mut scratch)?, Out::of(&mut out)?);
-        reads.attend(&Host, Span::of(&step)?, layers.layer(0), scratch, Span::of(&queries)?, (to, None))?;
+
+    for (step_index, written) in [(-1i64, false), (0, true), (2, true), (3, false)] {
+        let mut scratch = numbers(plan.scratch());
+        let mut out = numbers(16) * 7.0;
+        let step = Tensor::from_slice(&[step_index]);
+        let scratch = Out::of(&mut scratch)?;
+        let to = Out::of(&mut out)?;
+        plan.attend(&Host, Span::of(&step)?, layers.layer(0), scratch, Span::of(&queries)?, (to, None))?;
         let expected = if written { 1.0 } else { 7.0 };
-        assert_eq!(out, numbers(16) * expected, "step {done}");
+        assert_eq!(out, numbers(16) * expected, "step {step_index}");
     }
     Ok(())
 }

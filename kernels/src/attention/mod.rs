@@ -58,7 +58,7 @@ impl ScoreConfig {
 
 /// The part of a span inside the sliding window.
 #[derive(Clone, Copy, Debug)]
-struct Visible {
+struct VisibleSpan {
     slot: usize,
     /// First computed position: a multiple of sixteen.
     start: usize,
@@ -68,20 +68,25 @@ struct Visible {
     len: usize,
 }
 
-impl Visible {
+impl VisibleSpan {
     /// The span without its first `outside` positions.
-    fn of(span: Prefix, outside: usize) -> Option<Visible> {
+    fn of(span: Prefix, outside: usize) -> Option<VisibleSpan> {
         let start = outside / LANES * LANES;
-        (outside < span.len).then(|| Visible { slot: span.slot, start, masked: outside - start, len: span.len - start })
+        (outside < span.len).then(|| VisibleSpan {
+            slot: span.slot,
+            start,
+            masked: outside - start,
+            len: span.len - start,
+        })
     }
 
     /// The visible parts of a token's shared prefix and of its own span.
-    fn by(place: &TokenSlot, window: Option<usize>) -> impl Iterator<Item = Visible> + Clone {
+    fn of_token(place: &TokenSlot, window: Option<usize>) -> impl Iterator<Item = VisibleSpan> + Clone {
         let before = place.context.map_or(0, |c| c.len);
         let total = before + place.own.len;
         let outside = window.map_or(0, |w| total.saturating_sub(w));
-        let context = place.context.and_then(|c| Visible::of(c, outside));
-        let own = Visible::of(place.own, outside.saturating_sub(before));
+        let context = place.context.and_then(|c| VisibleSpan::of(c, outside));
+        let own = VisibleSpan::of(place.own, outside.saturating_sub(before));
         context.into_iter().chain(own)
     }
 }
@@ -103,10 +108,13 @@ pub fn store(
     assert_eq!(qkv.rows(), places.len(), "a row for each place");
     assert_eq!(qkv.features(), width + 2 * kv_heads * dim, "queries, keys and values");
     assert!(rotary.is_none_or(|rotary| rotary.dim() <= dim), "elements of a head");
+
     queries.resize(places.len() * width, 0.0);
     let queries = SharedSlice::new(queries);
-    let (shape, table) = (cache.shape, &cache.table);
+    let shape = cache.shape;
+    let table = &cache.table;
     let pages: Vec<_> = cache.pages.iter_mut().map(|page| SharedSlice::new(Lanes::floats_mut(page))).collect();
+
     for_each(qkv.panels(), |p| {
         let mut row = vec![0f32; qkv.features()];
         for (r, place) in places.iter().enumerate().skip(p * LANES).take(LANES) {
@@ -119,13 +127,14 @@ pub fn store(
             }
             // SAFETY: a row's queries are its own.
             unsafe { queries.slice(r * width, width) }.copy_from_slice(q);
+
             let page = pages[table.page(place.own.slot, place.own.len - 1)];
-            let at = (place.own.len - 1) % PAGE;
+            let in_page = (place.own.len - 1) % PAGE;
             for h in 0..kv_heads {
                 let (key, value) = shape.within_page(layer, h);
                 for i in 0..dim {
-                    let key = (key + at / LANES * dim + i) * LANES + at % LANES;
-                    let value = (value + i / LANES * PAGE + at) * LANES + i % LANES;
+                    let key = (key + in_page / LANES * dim + i) * LANES + in_page % LANES;
+                    let value = (value + i / LANES * PAGE + in_page) * LANES + i % LANES;
                     // SAFETY: no other token is written at this position, so these elements are this row's alone.
                     unsafe {
                         page.write(key, k[h * dim + i]);
@@ -154,6 +163,7 @@ pub fn attend(
     let group_size = cache.shape.group_size();
     assert_eq!(queries.len(), places.len() * width, "queries of each place");
     assert_eq!(out.features(), width, "the output's features");
+
     out.resize(places.len());
     let floats = SharedSlice::new(out.floats_mut());
     let lse = lse.map(|lse| {
@@ -161,25 +171,28 @@ pub fn attend(
         lse.resize(places.len());
         SharedSlice::new(lse.floats_mut())
     });
+
     // One work item per panel and KV head: rows of a group read the same prompt, and items write different cache lines.
     for_each(places.len().div_ceil(LANES) * kv_heads, |item| {
-        let (p, head) = (item / kv_heads, item % kv_heads);
-        let mut work = Workspace::new(group_size, dim);
+        let p = item / kv_heads;
+        let head = item % kv_heads;
+        let mut workspace = Workspace::new(group_size, dim);
         let rows = places.iter().enumerate().skip(p * LANES).take(LANES);
         for (r, place) in rows {
             let first = r * width + head * group_size * dim;
-            let spans = Visible::by(place, rule.window);
+            let spans = VisibleSpan::of_token(place, rule.window);
             let q = &queries[first..first + group_size * dim];
-            work.attend(cache, layer, head, q, rule, spans);
-            for (i, &value) in work.result.iter().enumerate() {
+            workspace.attend(cache, layer, head, q, rule, spans);
+
+            for (i, &value) in workspace.result.iter().enumerate() {
                 let at = Panels::index(width, r, head * group_size * dim + i);
                 // SAFETY: a row's features of a head are this item's alone.
                 unsafe { floats.write(at, value) };
             }
             if let Some(lse) = lse {
-                for (h, (top, sum)) in (head * group_size..).zip(&work.sums_of_exp) {
+                for (h, (max_score, sum)) in (head * group_size..).zip(&workspace.sums_of_exp) {
                     // SAFETY: as above.
-                    unsafe { lse.write(Panels::index(heads, r, h), top + sum.ln()) };
+                    unsafe { lse.write(Panels::index(heads, r, h), max_score + sum.ln()) };
                 }
             }
         }
@@ -197,7 +210,7 @@ struct Workspace {
     sums: Vec<Lanes>,
     /// `[group_size, dim]`.
     result: Vec<f32>,
-    /// Of each query head the largest scaled score m, and Σ exp(score − m).
+    /// Per query head: the largest scaled score m, and Σ exp(score − m).
     sums_of_exp: Vec<(f32, f32)>,
 }
 
@@ -222,25 +235,29 @@ impl Workspace {
         head: usize,
         q: &[f32],
         rule: &ScoreConfig,
-        spans: impl Iterator<Item = Visible> + Clone,
+        spans: impl Iterator<Item = VisibleSpan> + Clone,
     ) {
-        let (group_size, dim) = (self.group_size, self.dim);
+        let group_size = self.group_size;
+        let dim = self.dim;
         let (keys, values) = cache.shape.within_page(layer, head);
         let total: usize = spans.clone().map(|s| s.len).sum();
         self.scores.resize(group_size * total, 0.0);
-        let mut at = 0;
+
+        // Scores, q kᵀ.
+        let mut offset = 0;
         for span in spans.clone() {
-            let Visible { start, len, .. } = span;
-            let scores = &mut self.scores[at..at + group_size * len];
+            let VisibleSpan { start, len, .. } = span;
+            let scores = &mut self.scores[offset..offset + group_size * len];
             for (b, position) in (start..start + len).step_by(LANES).enumerate() {
                 let first = keys + position % PAGE / LANES * dim;
                 let page = cache.page(span.slot, position);
-                rows(&page[first..first + dim], q, &mut self.tiles);
+                dot_rows(&page[first..first + dim], q, &mut self.tiles);
                 let live = LANES.min(len - b * LANES);
                 for (scores, tile) in scores.chunks_exact_mut(len).zip(&self.tiles) {
                     scores[b * LANES..b * LANES + live].copy_from_slice(&tile.0[..live]);
                 }
             }
+
             let softcap = |s: &mut f32, cap: f32| *s = cap * (*s * (rule.scale / cap)).tanh();
             for scores in scores.chunks_exact_mut(len) {
                 if let Some(cap) = rule.cap {
@@ -248,71 +265,76 @@ impl Workspace {
                 }
                 scores[..span.masked].fill(f32::NEG_INFINITY);
             }
-            at += group_size * len;
+            offset += group_size * len;
         }
 
-        // Soft-capped scores are already scaled.
+        // Unnormalised softmax over all spans. Soft-capped scores are already scaled.
         let scale = rule.cap.map_or(rule.scale, |_| 1.0);
         for (h, sum_of_exp) in self.sums_of_exp.iter_mut().enumerate() {
-            let (mut top, mut norm) = (f32::NEG_INFINITY, 0.0);
-            each_span(&mut self.scores, group_size, spans.clone(), h, |scores| {
-                top = scores.iter().fold(top, |top, &s| top.max(s));
+            let mut max_score = f32::NEG_INFINITY;
+            let mut denominator = 0.0;
+            for_each_span(&mut self.scores, group_size, spans.clone(), h, |scores| {
+                max_score = scores.iter().fold(max_score, |max_score, &s| max_score.max(s));
             });
-            each_span(&mut self.scores, group_size, spans.clone(), h, |scores| {
-                norm += exponentials(scores, scale, top);
+            for_each_span(&mut self.scores, group_size, spans.clone(), h, |scores| {
+                denominator += exponentials(scores, scale, max_score);
             });
-            *sum_of_exp = (top * scale, norm);
+            *sum_of_exp = (max_score * scale, denominator);
         }
 
+        // The weighted sum of the values, page by page.
         self.result.fill(0.0);
-        at = 0;
+        offset = 0;
         for span in spans {
-            let Visible { start, len, .. } = span;
-            let weights = &self.scores[at..at + group_size * len];
+            let VisibleSpan { start, len, .. } = span;
+            let weights = &self.scores[offset..offset + group_size * len];
             let panels = cache.shape.value_panels();
             self.sums.fill(Lanes::ZERO);
-            let mut done = 0;
-            while done < len {
-                let within = (start + done) % PAGE;
-                let count = (PAGE - within).min(len - done);
-                let page = &cache.page(span.slot, start + done)[values + within..];
+
+            let mut consumed = 0;
+            while consumed < len {
+                let in_page = (start + consumed) % PAGE;
+                let count = (PAGE - in_page).min(len - consumed);
+                let page = &cache.page(span.slot, start + consumed)[values + in_page..];
                 for (weights, sums) in weights.chunks_exact(len).zip(self.sums.chunks_exact_mut(panels)) {
-                    add_weighted(page, &weights[done..done + count], sums);
+                    add_weighted(page, &weights[consumed..consumed + count], sums);
                 }
-                done += count;
+                consumed += count;
             }
+
             for (result, sums) in self.result.chunks_exact_mut(dim).zip(self.sums.chunks_exact(panels)) {
                 for (result, sum) in result.chunks_mut(LANES).zip(sums) {
                     result.iter_mut().zip(sum.0).for_each(|(r, s)| *r += s);
                 }
             }
-            at += group_size * len;
+            offset += group_size * len;
         }
-        for (result, (_, norm)) in self.result.chunks_exact_mut(dim).zip(&self.sums_of_exp) {
-            result.iter_mut().for_each(|r| *r /= norm);
+
+        for (result, (_, denominator)) in self.result.chunks_exact_mut(dim).zip(&self.sums_of_exp) {
+            result.iter_mut().for_each(|r| *r /= denominator);
         }
     }
 }
 
 /// `out[n] = Σ_k w[n][k] · x[k]` for all of `out`.
-fn rows(x: &[Lanes], w: &[f32], out: &mut [Lanes]) {
+fn dot_rows(x: &[Lanes], w: &[f32], out: &mut [Lanes]) {
     for (i, out) in out.chunks_mut(FULL).enumerate() {
         tile::compute(x, w, i * FULL, Half::No, out);
     }
 }
 
-/// Runs `each` on the scores of query head `h` in every span.
-fn each_span(
+/// Runs `visit` on the scores of query head `h` in every span.
+fn for_each_span(
     scores: &mut [f32],
     group_size: usize,
-    spans: impl Iterator<Item = Visible>,
+    spans: impl Iterator<Item = VisibleSpan>,
     h: usize,
-    mut each: impl FnMut(&mut [f32]),
+    mut visit: impl FnMut(&mut [f32]),
 ) {
-    let mut at = 0;
-    for Visible { len, .. } in spans {
-        each(&mut scores[at + h * len..at + (h + 1) * len]);
-        at += group_size * len;
+    let mut offset = 0;
+    for VisibleSpan { len, .. } in spans {
+        visit(&mut scores[offset + h * len..offset + (h + 1) * len]);
+        offset += group_size * len;
     }
 }
 
@@ -336,34 +358,35 @@ fn add_weighted_body<const FMA: bool>(values: &[Lanes], weights: &[f32], sums: &
 #[inline(always)]
 fn add_panels<const FMA: bool, const N: usize>(values: &[Lanes], weights: &[f32], sums: &mut [Lanes; N]) {
     let panels: [&[Lanes]; N] = std::array::from_fn(|b| &values[b * PAGE..][..weights.len()]);
-    let mut own = *sums;
+    let mut accumulators = *sums;
     for (k, &weight) in weights.iter().enumerate() {
-        for (sum, panel) in own.iter_mut().zip(panels) {
+        for (sum, panel) in accumulators.iter_mut().zip(panels) {
             for (sum, &value) in sum.0.iter_mut().zip(&panel[k].0) {
                 *sum = madd::<FMA>(weight, value, *sum);
             }
         }
     }
-    *sums = own;
+    *sums = accumulators;
 }
 
 dispatch! {
-    /// `scores = exp((scores − top) · scale)`; returns their sum.
-    fn exponentials(scores: &mut [f32], scale: f32, top: f32) -> f32 = exponentials_body
+    /// `scores = exp((scores − max_score) · scale)`; returns their sum.
+    fn exponentials(scores: &mut [f32], scale: f32, max_score: f32) -> f32 = exponentials_body
 }
 
 #[inline(always)]
-fn exponentials_body<const FMA: bool>(scores: &mut [f32], scale: f32, top: f32) -> f32 {
+fn exponentials_body<const FMA: bool>(scores: &mut [f32], scale: f32, max_score: f32) -> f32 {
     let mut sums = [0f32; LANES];
     let mut chunks = scores.chunks_exact_mut(LANES);
     for chunk in &mut chunks {
         for (s, sum) in chunk.iter_mut().zip(&mut sums) {
-            *s = exp::<FMA>((*s - top) * scale);
+            *s = exp::<FMA>((*s - max_score) * scale);
             *sum += *s;
         }
     }
+
     for (s, sum) in chunks.into_remainder().iter_mut().zip(&mut sums) {
-        *s = exp::<FMA>((*s - top) * scale);
+        *s = exp::<FMA>((*s - max_score) * scale);
         *sum += *s;
     }
     sums.iter().sum()

@@ -38,17 +38,17 @@ impl PageTable {
 
     /// Returns a slot's pages to the free list.
     pub fn release(&mut self, slot: usize) {
-        if let Some(own) = self.of_slot.get_mut(slot) {
-            self.released.extend(std::mem::take(own).pages);
+        if let Some(entry) = self.of_slot.get_mut(slot) {
+            self.released.extend(std::mem::take(entry).pages);
         }
     }
 
     /// Releases the pages of a slot that end before a reserved position.
     pub fn release_before(&mut self, slot: usize, position: usize) {
-        if let Some(own) = self.of_slot.get_mut(slot) {
-            let count = (position / self.size).saturating_sub(own.skipped);
-            self.released.extend(own.pages.drain(..count));
-            own.skipped += count;
+        if let Some(entry) = self.of_slot.get_mut(slot) {
+            let count = (position / self.size).saturating_sub(entry.skipped);
+            self.released.extend(entry.pages.drain(..count));
+            entry.skipped += count;
         }
     }
 
@@ -74,12 +74,12 @@ impl PageTable {
 
     /// Capacity of a slot, in positions.
     pub fn capacity(&self, slot: usize) -> usize {
-        self.of_slot.get(slot).map_or(0, |own| own.skipped + own.pages.len()) * self.size
+        self.of_slot.get(slot).map_or(0, |entry| entry.skipped + entry.pages.len()) * self.size
     }
 
     /// The page that holds a reserved position.
     pub fn page(&self, slot: usize, position: usize) -> usize {
-        let own = &self.of_slot[slot];
-        own.pages[position / self.size - own.skipped]
+        let entry = &self.of_slot[slot];
+        entry.pages[position / self.size - entry.skipped]
     }
 }

@@ -8,7 +8,7 @@ use super::{AttentionShape, ScoreConfig, TokenSlot};
 use crate::{KernelError, Variant};
 
 /// Elements of the keys that are gathered at a time, unless one row has more.
-const GATHERED: i64 = 1 << 25;
+const MAX_GATHERED_ELEMENTS: i64 = 1 << 25;
 
 /// The places of each row's sequence in the KV cache, for several decoding steps. Later rows of a batch are idle.
 ///
@@ -31,6 +31,7 @@ impl PagedRows {
         let shape = slots.shape();
         let len = |place: &TokenSlot| place.context.map_or(0, |c| c.len) + place.own.len;
         let longest = places.iter().map(len).max().unwrap_or(1) + steps - 1;
+
         let mut cells = Vec::with_capacity(places.len() * longest);
         for (row, place) in places.iter().enumerate() {
             let context = place.context.map(|c| (c.slot, c.len));
@@ -41,9 +42,10 @@ impl PagedRows {
             }
             cells.resize((row + 1) * longest, 0);
         }
-        let column = |of: &dyn Fn(&TokenSlot) -> usize| {
-            let all: Vec<i64> = places.iter().map(|place| of(place) as i64).collect();
-            Tensor::from_slice(&all).to_device(device).unsqueeze(1)
+
+        let column = |value_of: &dyn Fn(&TokenSlot) -> usize| {
+            let values: Vec<i64> = places.iter().map(|place| value_of(place) as i64).collect();
+            Tensor::from_slice(&values).to_device(device).unsqueeze(1)
         };
         let heads = Tensor::arange(shape.kv_heads as i64, (Kind::Int64, device));
         PagedRows {
@@ -55,7 +57,9 @@ impl PagedRows {
         }
     }
 
-    /// [`SlotMapping::store`](crate::rotary::gpu::SlotMapping::store). `norms` are the per-head norms of queries and keys with
+    /// The fallback of [`SlotMapping::store`](crate::rotary::gpu::SlotMapping::store).
+    ///
+    /// `norms` are the per-head norms of queries and keys with
     /// their weights; `rope` is a [`table`](crate::rotary::Rotary::table) with its rotary dimension.
     pub fn store(
         &self,
@@ -66,9 +70,11 @@ impl PagedRows {
         cache: &[Tensor; 2],
         queries: &Tensor,
     ) -> Result<(), KernelError> {
-        let (rows, [heads, kv_heads, dim]) = (self.cells.size()[0], self.sizes());
+        let rows = self.cells.size()[0];
+        let [heads, kv_heads, dim] = self.sizes();
         let mut qkv = qkv.narrow(0, 0, rows).to_kind(Kind::Float).copy();
         let parts = qkv.view([rows, -1, dim]).split_with_sizes([heads, kv_heads, kv_heads], 1);
+
         for ((rule, weight), part) in norms.into_iter().flatten().zip(&parts) {
             let normed = Variant::Reference.norm(rule, &part.reshape([-1, dim]), weight, None)?;
             part.shallow_clone().copy_(&normed.view_as(part));
@@ -76,13 +82,15 @@ impl PagedRows {
         if let Some((table, rotary_dim)) = rope {
             let positions = (&self.positions + step).view(-1);
             let angles = table.view([-1, 2, *rotary_dim as i64 / 2]).index_select(0, &positions);
-            let (cos, sin) = (angles.select(1, 0), angles.select(1, 1));
+            let cos = angles.select(1, 0);
+            let sin = angles.select(1, 1);
             Variant::Reference.rotate(&mut qkv, [heads + kv_heads, dim], &cos, &sin)?;
         }
+
         queries.narrow(0, 0, rows).copy_(&parts[0].flatten(1, 2));
         let cells = self.cells.gather(1, &(&self.newest + step), false);
         let cells = (cells.unsqueeze(1) + &self.heads).view(-1);
-        // Keys come last, since they may be the values too.
+        // Keys are written last: in a cache of latents, keys and values share their memory.
         for (cache, part) in cache.iter().zip(&parts[1..]).rev() {
             let part = part.reshape([-1, dim]).to_kind(cache.kind());
             let _ = cache.view([-1, dim]).index_copy_(0, &cells, &part);
@@ -90,7 +98,7 @@ impl PagedRows {
         Ok(())
     }
 
-    /// [`AttentionPlan::attend`](super::gpu::AttentionPlan::attend).
+    /// The fallback of [`AttentionPlan::attend`](super::gpu::AttentionPlan::attend).
     pub fn attend(
         &self,
         step: &Tensor,
@@ -99,38 +107,45 @@ impl PagedRows {
         queries: &Tensor,
         (out, lse): (&Tensor, Option<&Tensor>),
     ) {
-        let ([_, kv_heads, dim], size) = (self.sizes(), self.cells.size());
-        let (rows, longest) = (size[0], size[1]);
-        for all in [out].into_iter().chain(lse) {
-            let _ = all.shallow_clone().zero_();
+        let [_, kv_heads, dim] = self.sizes();
+        let size = self.cells.size();
+        let rows = size[0];
+        let longest = size[1];
+        for tensor in [out].into_iter().chain(lse) {
+            let _ = tensor.shallow_clone().zero_();
         }
+
         let columns = Tensor::arange(longest, (Kind::Int64, out.device()));
         let window = rule.window.map_or(longest, |window| window as i64);
-        let together = (GATHERED / (longest * kv_heads * dim)).max(1);
-        for first in (0..rows).step_by(together as usize) {
-            let count = together.min(rows - first);
-            let own = |all: &Tensor| all.narrow(0, first, count);
-            let (cells, newest) = (own(&self.cells), own(&self.newest) + step);
+        let rows_per_gather = (MAX_GATHERED_ELEMENTS / (longest * kv_heads * dim)).max(1);
+        for first in (0..rows).step_by(rows_per_gather as usize) {
+            let count = rows_per_gather.min(rows - first);
+            let slice_rows = |tensor: &Tensor| tensor.narrow(0, first, count);
+            let cells = slice_rows(&self.cells);
+            let newest = slice_rows(&self.newest) + step;
             let age = &newest - &columns;
             let is_masked = age.lt(0).logical_or(&age.ge(window));
-            // Masked places may hold NaN, so the newest token is read in their stead.
+
+            // Masked positions may hold NaN, so the newest token is read instead.
             let cells = cells.gather(1, &newest, false).where_self(&is_masked, &cells);
             let cells = (cells.unsqueeze(1) + &self.heads).view(-1);
-            let [keys, values] = cache.each_ref().map(|all| {
-                let gathered = all.view([-1, dim]).index_select(0, &cells);
+            let [keys, values] = cache.each_ref().map(|tensor| {
+                let gathered = tensor.view([-1, dim]).index_select(0, &cells);
                 gathered.to_kind(Kind::Float).view([count, kv_heads, longest, dim])
             });
-            let queries = own(queries).to_kind(Kind::Float).view([count, kv_heads, -1, dim]);
+
+            let queries = slice_rows(queries).to_kind(Kind::Float).view([count, kv_heads, -1, dim]);
             let mut scores = queries.matmul(&keys.transpose(2, 3)) * f64::from(rule.scale);
             if let Some(cap) = rule.cap.map(f64::from) {
                 scores = (scores / cap).tanh() * cap;
             }
             let is_masked = is_masked.view([count, 1, 1, longest]);
             let scores = scores.masked_fill(&is_masked, f64::NEG_INFINITY);
-            let mixed = scores.softmax(3, Kind::Float).matmul(&values);
-            own(out).copy_(&mixed.view([count, -1]));
+
+            let attended = scores.softmax(3, Kind::Float).matmul(&values);
+            slice_rows(out).copy_(&attended.view([count, -1]));
             if let Some(lse) = lse {
-                own(lse).copy_(&scores.logsumexp(3, false).view([count, -1]));
+                slice_rows(lse).copy_(&scores.logsumexp(3, false).view([count, -1]));
             }
         }
     }

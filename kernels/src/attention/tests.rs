@@ -13,23 +13,31 @@ fn flat(x: &Tensor) -> Vec<f32> {
 /// Causal attention of a whole sequence by libtorch: `[len, heads · dim]` from `[len, (heads + 2 kv) · dim]`.
 fn reference(qkv: &Tensor, shape: AttentionShape, frequencies: &[f32], rule: &ScoreConfig) -> Tensor {
     let len = qkv.size()[0];
-    let (heads, kv, dim) = (shape.heads as i64, shape.kv_heads as i64, shape.dim as i64);
+    let heads = shape.heads as i64;
+    let kv = shape.kv_heads as i64;
+    let dim = shape.dim as i64;
     let part = |from: i64, n: i64| {
         let part = qkv.narrow(1, from * dim, n * dim);
         part.reshape([len, n, dim]).transpose(0, 1)
     };
     let angles = Tensor::arange(len, tch::kind::FLOAT_CPU).outer(&Tensor::from_slice(frequencies));
     let rope = |x: Tensor| {
-        let (a, b) = (x.narrow(2, 0, dim / 2), x.narrow(2, dim / 2, dim / 2));
-        let (c, s) = (angles.cos(), angles.sin());
+        let a = x.narrow(2, 0, dim / 2);
+        let b = x.narrow(2, dim / 2, dim / 2);
+        let c = angles.cos();
+        let s = angles.sin();
         Tensor::cat(&[&a * &c - &b * &s, &b * &c + &a * &s], 2)
     };
-    let spread = |x: Tensor| x.repeat_interleave_self_int(heads / kv, 0, None);
-    let (q, k, v) = (rope(part(0, heads)), spread(rope(part(heads, kv))), spread(part(heads + kv, kv)));
+    let repeat_kv = |x: Tensor| x.repeat_interleave_self_int(heads / kv, 0, None);
+
+    let q = rope(part(0, heads));
+    let k = repeat_kv(rope(part(heads, kv)));
+    let v = repeat_kv(part(heads + kv, kv));
     let mut scores = q.matmul(&k.transpose(1, 2)) * f64::from(rule.scale);
     if let Some(cap) = rule.cap {
         scores = (scores / f64::from(cap)).tanh() * f64::from(cap);
     }
+
     let window = rule.window.map_or(len, |w| w as i64);
     let mask = Tensor::ones([len, len], (Kind::Bool, tch::Device::Cpu)).tril(0).triu(1 - window).logical_not();
     let weights = scores.masked_fill(&mask, f64::NEG_INFINITY).softmax(-1, Kind::Float);
@@ -43,23 +51,27 @@ fn rules(dim: usize) -> [ScoreConfig; 3] {
 }
 
 #[test]
-fn prefill_then_decoding_equals_attention_of_the_whole_sequence() {
+fn paged_attention_prefill_then_decode_matches_full_attention() {
     let shapes = [(4, 2, 16, 23, 20), (9, 3, 64, 44, 3), (8, 1, 8, 1, 18), (2, 1, 8, 5, 40), (2, 2, 40, 33, 1)];
     let cases = (0..3).flat_map(|rule| shapes.map(|shape| (rule, shape)));
-    for (case, (heads, kv_heads, dim, prompt, more)) in cases {
+    for (case, (heads, kv_heads, dim, prompt, decode_steps)) in cases {
         let shape = AttentionShape { layers: 2, heads, kv_heads, dim };
         let features = (heads + 2 * kv_heads) * dim;
         let frequencies: Vec<f32> = (0..dim / 2).map(|i| 0.7f32.powi(i as i32)).collect();
-        let rotary = Rotary::new(&frequencies, prompt + more);
+        let rotary = Rotary::new(&frequencies, prompt + decode_steps);
+
         // Two samples share the prompt and differ after it.
         let samples = 2;
         let rule = rules(dim)[case];
-        let start = Tensor::randn([prompt as i64, features as i64], tch::kind::FLOAT_CPU);
-        let ends: Vec<Tensor> =
-            (0..samples).map(|_| Tensor::randn([more as i64, features as i64], tch::kind::FLOAT_CPU)).collect();
-        let expected: Vec<Vec<f32>> = ends
+        let prompt_qkv = Tensor::randn([prompt as i64, features as i64], tch::kind::FLOAT_CPU);
+        let response_qkvs: Vec<Tensor> =
+            (0..samples).map(|_| Tensor::randn([decode_steps as i64, features as i64], tch::kind::FLOAT_CPU)).collect();
+
+        let expected: Vec<Vec<f32>> = response_qkvs
             .iter()
-            .map(|end| flat(&reference(&Tensor::cat(&[&start, end], 0), shape, &frequencies, &rule)))
+            .map(|response_qkv| {
+                flat(&reference(&Tensor::cat(&[&prompt_qkv, response_qkv], 0), shape, &frequencies, &rule))
+            })
             .collect();
         let width = heads * dim;
         let check = |ours: Vec<f32>, sample: usize, first: usize| {
@@ -69,18 +81,18 @@ fn prefill_then_decoding_equals_attention_of_the_whole_sequence() {
             }
         };
 
-        let mut cache = KvCache::new(shape, [prompt, more, more]);
+        let mut cache = KvCache::new(shape, [prompt, decode_steps, decode_steps]);
         let mut queries = Vec::new();
         let mut out = Panels::new(width);
         let places: Vec<TokenSlot> = (0..prompt)
             .map(|position| TokenSlot { position, context: None, own: Prefix { slot: 0, len: position + 1 } })
             .collect();
-        let qkv = Panels::from_rows(&flat(&start), features);
+        let qkv = Panels::from_rows(&flat(&prompt_qkv), features);
         store(&mut cache, 1, &qkv, &places, Some(&rotary), &mut queries);
         attend(&cache, 1, &queries, &places, &rule, &mut out, None);
         check(out.to_rows(), 0, 0);
 
-        for step in 0..more {
+        for step in 0..decode_steps {
             let places: Vec<TokenSlot> = (0..samples)
                 .map(|s| TokenSlot {
                     position: prompt + step,
@@ -88,8 +100,9 @@ fn prefill_then_decoding_equals_attention_of_the_whole_sequence() {
                     own: Prefix { slot: 1 + s, len: step + 1 },
                 })
                 .collect();
-            let now: Vec<f32> = ends.iter().flat_map(|end| flat(&end.get(step as i64))).collect();
-            let qkv = Panels::from_rows(&now, features);
+            let step_qkv: Vec<f32> =
+                response_qkvs.iter().flat_map(|response_qkv| flat(&response_qkv.get(step as i64))).collect();
+            let qkv = Panels::from_rows(&step_qkv, features);
             store(&mut cache, 1, &qkv, &places, Some(&rotary), &mut queries);
             attend(&cache, 1, &queries, &places, &rule, &mut out, None);
             for s in 0..samples {

@@ -8,7 +8,7 @@ use super::nvrtc::{Artifact, Nvrtc};
 use crate::{KernelError, philox};
 
 /// Environment variable with the folder that caches compiled kernels across runs.
-const FOLDER: &str = "RLHF_KERNELS";
+const CACHE_VARIABLE: &str = "RLHF_KERNELS";
 
 /// Headers that kernels include, by their `#include` path.
 const HEADERS: [(&str, &str); 3] = [
@@ -20,7 +20,7 @@ const HEADERS: [(&str, &str); 3] = [
 /// Compiles a source for GPUs of compute capability `major`.`minor` and newer ones.
 pub fn ptx(source: &Source, (major, minor): (i32, i32)) -> Result<String, KernelError> {
     let options = options(&format!("compute_{major}{minor}"));
-    let bytes = Nvrtc::open()?.compile(source.path, &included(source), &options, Artifact::Ptx)?;
+    let bytes = Nvrtc::open()?.compile(source.path, &inline_headers(source), &options, Artifact::Ptx)?;
     Ok(String::from_utf8_lossy(&bytes).trim_end_matches('\0').into())
 }
 
@@ -28,12 +28,15 @@ pub fn ptx(source: &Source, (major, minor): (i32, i32)) -> Result<String, Kernel
 /// older minor version than the compiler's.
 pub fn cubin(source: &Source, (major, minor): (i32, i32), folder: Option<&Path>) -> Result<Vec<u8>, KernelError> {
     let nvrtc = Nvrtc::open()?;
-    let (text, options) = (included(source), options(&format!("sm_{major}{minor}")));
+    let text = inline_headers(source);
+    let options = options(&format!("sm_{major}{minor}"));
+
     let key = philox::hash(&format!("{:?} {options:?} {text}", nvrtc.version()));
     let path = folder.map(|folder| folder.join(format!("sm_{major}{minor}-{key:016x}")));
-    if let Some(kept) = path.as_deref().and_then(read) {
-        return Ok(kept);
+    if let Some(cached) = path.as_deref().and_then(read) {
+        return Ok(cached);
     }
+
     let code = nvrtc.compile(source.path, &text, &options, Artifact::Cubin)?;
     if let (Some(folder), Some(path)) = (folder, path) {
         // Without a cache the next run compiles again.
@@ -44,7 +47,7 @@ pub fn cubin(source: &Source, (major, minor): (i32, i32), folder: Option<&Path>)
 
 /// The module image for the driver: a cubin, or NUL-terminated PTX for a GPU that is newer than the compiler.
 pub(super) fn image(source: &Source, capability: (i32, i32)) -> Result<Vec<u8>, KernelError> {
-    let folder = env::var_os(FOLDER).filter(|v| !v.is_empty()).map(PathBuf::from);
+    let folder = env::var_os(CACHE_VARIABLE).filter(|v| !v.is_empty()).map(PathBuf::from);
     cubin(source, capability, folder.as_deref())
         .or_else(|_| Ok((ptx(source, capability.min((8, 0)))? + "\0").into_bytes()))
 }
@@ -72,18 +75,19 @@ fn options(architecture: &str) -> [String; 4] {
 }
 
 /// The source with its headers inlined, since no source files exist at run time.
-fn included(source: &Source) -> String {
-    let mut whole = String::new();
+fn inline_headers(source: &Source) -> String {
+    let mut text = String::new();
     for (number, line) in source.text.lines().enumerate() {
         let header = HEADERS.iter().find(|(name, _)| line.strip_prefix("#include \"") == Some(&format!("{name}\"")));
         match header {
             Some((name, header)) => {
                 let header = header.replace("#pragma once", "");
-                let (path, next) = (source.path, number + 2);
-                whole += &format!("#line 1 \"{name}\"\n{header}\n#line {next} \"{path}\"\n");
+                let path = source.path;
+                let next = number + 2;
+                text += &format!("#line 1 \"{name}\"\n{header}\n#line {next} \"{path}\"\n");
             }
-            None => whole += &format!("{line}\n"),
+            None => text += &format!("{line}\n"),
         }
     }
-    whole
+    text
 }

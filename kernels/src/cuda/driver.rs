@@ -8,8 +8,8 @@ use crate::KernelError;
 pub fn version() -> Option<(i32, i32)> {
     let mut version = 0;
     // SAFETY: NVIDIA's library runs nothing on loading that depends on this process, and the call writes one number.
-    let is_told = unsafe { sys::is_culib_present() && sys::cuDriverGetVersion(&mut version).result().is_ok() };
-    is_told.then_some((version / 1000, version % 1000 / 10))
+    let is_reported = unsafe { sys::is_culib_present() && sys::cuDriverGetVersion(&mut version).result().is_ok() };
+    is_reported.then_some((version / 1000, version % 1000 / 10))
 }
 
 /// A model of GPU.
@@ -30,6 +30,7 @@ pub fn card(ordinal: usize) -> Result<Card, KernelError> {
         CU_DEVICE_ATTRIBUTE_MULTIPROCESSOR_COUNT as SM_COUNT,
     };
     version().ok_or_else(|| KernelError::unsupported(why_no_gpu()))?;
+
     let query = || -> Result<Card, DriverError> {
         result::init()?;
         let device = result::device::get(ordinal as i32)?;
@@ -46,14 +47,15 @@ pub fn card(ordinal: usize) -> Result<Card, KernelError> {
 
 /// Explains why libtorch finds no GPU, and what to install.
 pub fn why_no_gpu() -> String {
-    let loaded = std::fs::read_to_string("/proc/self/maps").unwrap_or_default();
-    let is_for_13 = loaded.lines().any(|line| line.contains("libcudart") && line.contains(".so.13"));
+    let mappings = std::fs::read_to_string("/proc/self/maps").unwrap_or_default();
+    let is_built_for_cuda_13 = mappings.lines().any(|line| line.contains("libcudart") && line.contains(".so.13"));
+
     match version() {
         None => "NVIDIA's driver is not installed: there is no libcuda.so".into(),
         Some((major @ ..12, minor)) => {
             format!("the driver supports CUDA {major}.{minor}, and torch needs 12: driver 525 or newer")
         }
-        Some((12, minor)) if is_for_13 => format!(
+        Some((12, minor)) if is_built_for_cuda_13 => format!(
             "the driver supports CUDA 12.{minor}, and this torch is built for CUDA 13, which needs driver 580 or newer. \
              Without LIBTORCH, rlhf gets a build for this driver"
         ),
@@ -64,11 +66,12 @@ pub fn why_no_gpu() -> String {
 /// UUIDs of the visible GPUs, formatted as by [`Gpu::uuid`](super::Gpu::uuid). Allocates no GPU memory.
 pub fn uuids() -> Result<Vec<String>, KernelError> {
     version().ok_or_else(|| KernelError::unsupported(why_no_gpu()))?;
+
     let uuid = |ordinal| {
         let uuid = result::device::get_uuid(result::device::get(ordinal)?)?;
         Ok(super::gpu::format_uuid(uuid.bytes.map(|byte| byte as u8)))
     };
     let count = result::init().and_then(|()| result::device::get_count());
-    let all: Result<_, DriverError> = count.and_then(|count| (0..count).map(uuid).collect());
-    all.map_err(|error| KernelError::backend(error).context("the GPUs cannot be listed"))
+    let uuids: Result<_, DriverError> = count.and_then(|count| (0..count).map(uuid).collect());
+    uuids.map_err(|error| KernelError::backend(error).context("the GPUs cannot be listed"))
 }

@@ -49,6 +49,7 @@ pub fn gpu(ordinal: usize) -> Result<Gpu, KernelError> {
     if let Some(gpu) = open.iter().find(|gpu| gpu.ordinal() == ordinal) {
         return Ok(gpu.clone());
     }
+
     let gpu = Gpu::open(ordinal)?;
     open.push(gpu.clone());
     Ok(gpu)
@@ -67,6 +68,7 @@ impl Gpu {
         if !unsafe { sys::is_culib_present() } {
             return Err(KernelError::unsupported("NVIDIA's driver is not installed: there is no libcuda.so"));
         }
+
         let libtorch = Libtorch::open()?;
         let context = CudaContext::new(ordinal);
         Ok(Gpu {
@@ -103,8 +105,8 @@ impl Gpu {
     pub fn synchronize(&self) -> Result<(), KernelError> {
         let stream = self.stream()?;
         // SAFETY: the stream is live.
-        let done = self.bind().and_then(|()| unsafe { result::stream::synchronize(stream) });
-        done.map_err(|error| KernelError::backend(error).context(format!("work on {self:?} failed")))
+        let status = self.bind().and_then(|()| unsafe { result::stream::synchronize(stream) });
+        status.map_err(|error| KernelError::backend(error).context(format!("work on {self:?} failed")))
     }
 
     pub(super) fn ordinal(&self) -> usize {
@@ -142,6 +144,7 @@ impl Gpu {
         if let Some(function) = functions.get(name) {
             return Ok(*function);
         }
+
         let module = match modules.get(source.path) {
             Some(module) => *module,
             None => {
@@ -153,6 +156,7 @@ impl Gpu {
                 module
             }
         };
+
         let c_name = CString::new(name).map_err(KernelError::backend)?;
         // SAFETY: the module was loaded and is never unloaded.
         let function = unsafe { result::module::get_function(module, c_name) }.map_err(failed)?;
@@ -167,11 +171,12 @@ impl Gpu {
         use sys::CUfunction_attribute::{
             CU_FUNC_ATTRIBUTE_MAX_DYNAMIC_SHARED_SIZE_BYTES as DYNAMIC, CU_FUNC_ATTRIBUTE_SHARED_SIZE_BYTES as STATIC,
         };
-        let (limit, mut fixed) = (self.context.attribute(LIMIT)?, 0);
+        let limit = self.context.attribute(LIMIT)?;
+        let mut static_bytes = 0;
         // SAFETY: the function's module is loaded.
         unsafe {
-            sys::cuFuncGetAttribute(&raw mut fixed, STATIC, function).result()?;
-            sys::cuFuncSetAttribute(function, DYNAMIC, limit - fixed).result()
+            sys::cuFuncGetAttribute(&raw mut static_bytes, STATIC, function).result()?;
+            sys::cuFuncSetAttribute(function, DYNAMIC, limit - static_bytes).result()
         }
     }
 }
@@ -192,8 +197,11 @@ impl Machine for Gpu {
     ) -> Result<(), KernelError> {
         let failed = |error| KernelError::backend(error).context(format!("{} cannot run", kernel.name));
         self.bind().map_err(failed)?;
-        let (function, stream) = (self.function(kernel.source, kernel.name)?, self.stream()?);
-        let (threads, shared) = ((kernel.threads, 1, 1), kernel.shared_bytes);
+
+        let function = self.function(kernel.source, kernel.name)?;
+        let stream = self.stream()?;
+        let threads = (kernel.threads, 1, 1);
+        let shared = kernel.shared_bytes;
         // The driver copies the arguments before it returns and writes to none.
         let mut arguments = [arguments.cast_mut()];
         // SAFETY: the function's module stays loaded; the rest is the caller's promise.
@@ -204,7 +212,7 @@ impl Machine for Gpu {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn a_uuid_is_written_as_nvidia_does() {
+    fn format_uuid_matches_nvidia_tools() {
         let uuid = std::array::from_fn(|i| 0xa0 + i as u8);
         let expected = "GPU-a0a1a2a3-a4a5-a6a7-a8a9-aaabacadaeaf";
         assert_eq!(super::format_uuid(uuid), expected);

@@ -17,7 +17,7 @@ use crate::KernelError;
 /// existed before the capture must stay alive and in place while it is used.
 pub struct CudaGraph {
     gpu: Gpu,
-    work: sys::CUgraphExec,
+    executable: sys::CUgraphExec,
     _memory: Arc<GraphMemory>,
 }
 
@@ -45,21 +45,24 @@ impl Gpu {
         let failed = |error| KernelError::backend(error).context(format!("work on {self:?} cannot be captured"));
         self.bind().map_err(failed)?;
         self.load_all()?;
+
         let captures = self.captures.lock();
         let mut captures = captures.unwrap_or_else(PoisonError::into_inner);
         let stream = captures.stream().map_err(failed)?;
         let memory = captures.memory(self);
+
         let capture = Capture::begin(self, stream, &memory)?;
-        let made = work(self)?;
+        let output = work(self)?;
         let graph = capture.end().map_err(failed)?;
+
         // SAFETY: the graph was captured, and its executable instance does not need it.
-        let work = unsafe {
-            let work = result::graph::instantiate(graph, sys::CUgraphInstantiate_flags(0));
-            result::graph::destroy(graph).and(work)
+        let executable = unsafe {
+            let executable = result::graph::instantiate(graph, sys::CUgraphInstantiate_flags(0));
+            result::graph::destroy(graph).and(executable)
         };
-        let graph = CudaGraph { gpu: self.clone(), work: work.map_err(failed)?, _memory: memory };
+        let graph = CudaGraph { gpu: self.clone(), executable: executable.map_err(failed)?, _memory: memory };
         captures.graphs += 1;
-        Ok((graph, made))
+        Ok((graph, output))
     }
 
     /// Number of CUDA graphs captured so far.
@@ -76,14 +79,14 @@ impl CudaGraph {
         self.gpu.bind().map_err(failed)?;
         let stream = self.gpu.stream()?;
         // SAFETY: the graph and the stream are live.
-        unsafe { result::graph::launch(self.work, stream) }.map_err(failed)
+        unsafe { result::graph::launch(self.executable, stream) }.map_err(failed)
     }
 }
 
 impl Drop for CudaGraph {
     fn drop(&mut self) {
         // SAFETY: the graph has no other owner; CUDA frees a running graph when it ends. A failure changes nothing.
-        let _ = self.gpu.bind().and_then(|()| unsafe { result::graph::exec_destroy(self.work) });
+        let _ = self.gpu.bind().and_then(|()| unsafe { result::graph::exec_destroy(self.executable) });
     }
 }
 
@@ -122,20 +125,22 @@ struct Capture<'a> {
     gpu: &'a Gpu,
     stream: sys::CUstream,
     /// libtorch's previous stream.
-    before: TorchStream,
+    previous_stream: TorchStream,
     /// `None` once the capture has ended.
     allocations: Option<AllocationGuard<'a>>,
 }
 
 impl<'a> Capture<'a> {
     fn begin(gpu: &'a Gpu, stream: sys::CUstream, memory: &'a GraphMemory) -> Result<Self, KernelError> {
-        let before = gpu.libtorch.stream(gpu.ordinal());
-        let mut now = before;
-        now.id = stream as i64;
-        gpu.libtorch.set_stream(now);
+        let previous_stream = gpu.libtorch.stream(gpu.ordinal());
+        let mut capture_stream = previous_stream;
+        capture_stream.id = stream as i64;
+        gpu.libtorch.set_stream(capture_stream);
+
         // Warm-up: cuBLAS allocates its workspace at a thread's first matrix product on a stream, and keeps it beyond the graphs' memory.
         let device = Device::Cuda(gpu.ordinal());
         let product = Tensor::f_ones([8, 8], (Kind::Float, device)).and_then(|x| x.f_matmul(&x));
+
         // Relaxed mode: calls of other threads, such as allocations, do not invalidate the capture.
         let mode = sys::CUstreamCaptureMode::CU_STREAM_CAPTURE_MODE_RELAXED;
         let begun = product.map_err(KernelError::backend).and_then(|_| {
@@ -145,10 +150,10 @@ impl<'a> Capture<'a> {
             Ok(allocations)
         });
         let allocations = begun.map_err(|error| {
-            gpu.libtorch.set_stream(before);
+            gpu.libtorch.set_stream(previous_stream);
             error.context(format!("{gpu:?} cannot capture work"))
         })?;
-        Ok(Capture { gpu, stream, before, allocations: Some(allocations) })
+        Ok(Capture { gpu, stream, previous_stream, allocations: Some(allocations) })
     }
 
     fn end(mut self) -> Result<sys::CUgraph, DriverError> {
@@ -158,7 +163,7 @@ impl<'a> Capture<'a> {
     }
 
     fn stop(&mut self) -> Result<sys::CUgraph, DriverError> {
-        self.gpu.libtorch.set_stream(self.before);
+        self.gpu.libtorch.set_stream(self.previous_stream);
         // SAFETY: the stream has been capturing since `begin`.
         let graph = unsafe { result::stream::end_capture(self.stream) };
         self.allocations = None;

@@ -45,10 +45,11 @@ impl Libtorch {
                     "this libtorch has no CUDA support, which comes with PyTorch's CUDA build: {reason}"
                 ))
             })?;
-            let found = Libtorch::find(&library);
+
+            let functions = Libtorch::find(&library);
             // The registered ops must stay loaded.
             std::mem::forget(library);
-            found.map_err(|e| {
+            functions.map_err(|e| {
                 KernelError::unsupported(format!("libtorch is not the version that rlhf was built for: {e}"))
             })
         });

@@ -9,7 +9,7 @@ use crate::KernelError;
 /// Read-only view of `len` elements of device memory.
 #[derive(Clone, Copy, Debug)]
 pub struct Span<'a, T> {
-    at: u64,
+    address: u64,
     len: usize,
     kind: Kind,
     borrowed: PhantomData<&'a [T]>,
@@ -95,9 +95,9 @@ impl IndexTable {
         entries.map_err(KernelError::backend)
     }
 
-    /// Address of entry `at`.
-    pub(crate) fn start(&self, at: usize) -> u64 {
-        self.0.data_ptr() as u64 + (at * size_of::<i64>()) as u64
+    /// Address of entry `index`.
+    pub(crate) fn start(&self, index: usize) -> u64 {
+        self.0.data_ptr() as u64 + (index * size_of::<i64>()) as u64
     }
 }
 
@@ -120,7 +120,8 @@ impl StepCounter {
 impl<'a, T: Element> Span<'a, T> {
     /// All elements of a contiguous tensor on a GPU.
     pub fn of(tensor: &'a Tensor) -> Result<Self, KernelError> {
-        let (kind, device) = (tensor.kind(), tensor.device());
+        let kind = tensor.kind();
+        let device = tensor.device();
         // Tests emulate kernels on the CPU.
         let on_gpu = device.is_cuda() || cfg!(test) && device == Device::Cpu;
         if !on_gpu || !tensor.is_contiguous() || !T::KINDS.contains(&kind) {
@@ -129,7 +130,7 @@ impl<'a, T: Element> Span<'a, T> {
                 T::KINDS
             )));
         }
-        Ok(Span { at: tensor.data_ptr() as u64, len: tensor.numel(), kind, borrowed: PhantomData })
+        Ok(Span { address: tensor.data_ptr() as u64, len: tensor.numel(), kind, borrowed: PhantomData })
     }
 }
 
@@ -158,7 +159,7 @@ impl<T> Span<'_, T> {
 
     /// Address of the first element.
     pub(crate) fn start(&self) -> u64 {
-        self.at
+        self.address
     }
 
     /// Fails unless the span has `len` elements; `what` names them in the error.
@@ -173,7 +174,7 @@ impl<T> Span<'_, T> {
 
 impl Span<'_, Real> {
     pub(crate) fn floats(&self) -> Floats {
-        Floats { start: self.at, kind: kind_code(self.kind) }
+        Floats { start: self.address, kind: kind_code(self.kind) }
     }
 }
 

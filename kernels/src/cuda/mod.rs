@@ -58,11 +58,11 @@ pub struct Kernel {
 
 impl Kernel {
     /// The most shared memory that a block can have on every GPU from capability 8.0 on; 8.6, 8.9 and 12.0 have no more.
-    const MOST_SHARED_BYTES: usize = 99 << 10;
+    const MAX_SHARED_BYTES: usize = 99 << 10;
 
     /// This kernel with dynamic shared memory, which it reaches through `dynamic_shared` of `tensor_core.h`.
     pub const fn with_shared(self, bytes: usize) -> Kernel {
-        assert!(bytes <= Kernel::MOST_SHARED_BYTES);
+        assert!(bytes <= Kernel::MAX_SHARED_BYTES);
         Kernel { shared_bytes: bytes as u32, ..self }
     }
 }
@@ -119,6 +119,7 @@ pub(crate) unsafe fn launch<A: Copy>(
     if blocks.contains(&0) {
         return Ok(());
     }
+
     LAUNCHED.with_borrow_mut(|names| names.as_mut().map(|names| names.insert(kernel.name)));
     let arguments = (&raw const *arguments).cast();
     // SAFETY: by the caller's promise.
@@ -139,7 +140,7 @@ pub fn launched_by<T>(work: impl FnOnce() -> T) -> (T, BTreeSet<&'static str>) {
 
 /// Grid dimensions for a launch; `None` beyond CUDA's limits.
 fn grid([x, y, z]: [usize; 3]) -> Option<[u32; 3]> {
-    let within = |n: usize, most: u32| u32::try_from(n).ok().filter(|n| *n <= most);
+    let within = |n: usize, limit: u32| u32::try_from(n).ok().filter(|n| *n <= limit);
     Some([within(x, i32::MAX as u32)?, within(y, 65_535)?, within(z, 65_535)?])
 }
 

@@ -39,8 +39,8 @@ impl Nvrtc {
             let newest = driver::version().map_or(13, |(major, _)| major);
             let mut names = (12..=newest).rev().map(|major| format!("libnvrtc.so.{major}"));
             // SAFETY: NVIDIA's library runs nothing on loading that depends on this process.
-            let found = names.find_map(|name| unsafe { Library::new(name.as_str()) }.ok());
-            found.map(Nvrtc).ok_or_else(|| {
+            let library = names.find_map(|name| unsafe { Library::new(name.as_str()) }.ok());
+            library.map(Nvrtc).ok_or_else(|| {
                 KernelError::unsupported(format!(
                     "NVRTC, the compiler of CUDA kernels, was not found: libnvrtc.so.{newest} comes with PyTorch's wheels \
                      for CUDA and with CUDA's toolkit; set RLHF_CUDA or LD_LIBRARY_PATH to its folder"
@@ -51,7 +51,8 @@ impl Nvrtc {
     }
 
     pub(super) fn version(&self) -> Option<(c_int, c_int)> {
-        let (mut major, mut minor) = (0, 0);
+        let mut major = 0;
+        let mut minor = 0;
         // SAFETY: the signature is that of nvrtc.h.
         unsafe {
             let version: unsafe extern "C" fn(*mut c_int, *mut c_int) -> c_int = self.function("nvrtcVersion").ok()?;
@@ -68,7 +69,8 @@ impl Nvrtc {
         output: Artifact,
     ) -> Result<Vec<u8>, KernelError> {
         let c_text = |text: &str| CString::new(text).map_err(|e| KernelError::invalid(format!("{name}: {e}")));
-        let (c_name, text) = (c_text(name)?, c_text(text)?);
+        let c_name = c_text(name)?;
+        let text = c_text(text)?;
         let options: Vec<CString> = options.iter().map(|option| c_text(option)).collect::<Result<_, _>>()?;
         let pointers: Vec<*const c_char> = options.iter().map(|option| option.as_ptr()).collect();
         // SAFETY: the signatures are those of nvrtc.h, and all strings outlive the program, which is destroyed here.
@@ -84,12 +86,13 @@ impl Nvrtc {
             let compile: unsafe extern "C" fn(NvrtcProgram, c_int, Texts) -> c_int =
                 self.function("nvrtcCompileProgram")?;
             let destroy: unsafe extern "C" fn(*mut NvrtcProgram) -> c_int = self.function("nvrtcDestroyProgram")?;
+
             let mut program = null_mut();
-            checked(create(&mut program, text.as_ptr(), c_name.as_ptr(), 0, null(), null()))?;
-            let made = match checked(compile(program, pointers.len() as c_int, pointers.as_ptr())) {
-                Ok(()) => self.take(program, output),
+            check_status(create(&mut program, text.as_ptr(), c_name.as_ptr(), 0, null(), null()))?;
+            let artifact = match check_status(compile(program, pointers.len() as c_int, pointers.as_ptr())) {
+                Ok(()) => self.read_artifact(program, output),
                 Err(error) => {
-                    let log = self.take(program, Artifact::Log).unwrap_or_default();
+                    let log = self.read_artifact(program, Artifact::Log).unwrap_or_default();
                     Err(KernelError::unsupported(format!(
                         "{name}: {error}\n{}",
                         String::from_utf8_lossy(&log).trim_end_matches('\0')
@@ -97,13 +100,15 @@ impl Nvrtc {
                 }
             };
             destroy(&mut program);
-            made
+            artifact
         }
     }
 
+    /// Copies an output of a compilation out of NVRTC.
+    ///
     /// # Safety
     /// The program was created and is not destroyed.
-    unsafe fn take(&self, program: NvrtcProgram, output: Artifact) -> Result<Vec<u8>, KernelError> {
+    unsafe fn read_artifact(&self, program: NvrtcProgram, output: Artifact) -> Result<Vec<u8>, KernelError> {
         let name = match output {
             Artifact::Ptx => "nvrtcGetPTX",
             Artifact::Cubin => "nvrtcGetCUBIN",
@@ -114,14 +119,17 @@ impl Nvrtc {
             let size: unsafe extern "C" fn(NvrtcProgram, *mut usize) -> c_int =
                 self.function(&format!("{name}Size"))?;
             let get: unsafe extern "C" fn(NvrtcProgram, *mut u8) -> c_int = self.function(name)?;
+
             let mut length = 0;
-            checked(size(program, &mut length))?;
+            check_status(size(program, &mut length))?;
             let mut bytes = vec![0; length];
-            checked(get(program, bytes.as_mut_ptr()))?;
+            check_status(get(program, bytes.as_mut_ptr()))?;
             Ok(bytes)
         }
     }
 
+    /// Looks up a function of the library.
+    ///
     /// # Safety
     /// `F` is the function's type.
     unsafe fn function<F: Copy>(&self, name: &str) -> Result<F, KernelError> {
@@ -131,7 +139,7 @@ impl Nvrtc {
     }
 }
 
-fn checked(result: c_int) -> Result<(), KernelError> {
+fn check_status(result: c_int) -> Result<(), KernelError> {
     match result {
         0 => Ok(()),
         code => Err(KernelError { kind: KernelErrorKind::Backend, message: format!("NVRTC fails with error {code}") }),

@@ -27,6 +27,7 @@ impl Pinned {
         let buffer = buffer.map_err(KernelError::backend)?;
         let start = buffer.data_ptr().addr();
         let tensor = buffer.narrow(0, ((start.next_multiple_of(PAGE) - start) / width) as i64, len as i64);
+
         gpu.bind().map_err(|error| KernelError::backend(error).context(format!("{gpu:?} cannot be used")))?;
         // SAFETY: the memory belongs to the tensor, which is kept until it is unpinned.
         let pinned = unsafe { sys::cuMemHostRegister_v2(tensor.data_ptr(), bytes, 0) };

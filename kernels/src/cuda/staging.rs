@@ -26,49 +26,60 @@ impl Gpu {
         if !host.iter().all(is_vector) {
             return Err(KernelError::invalid("expected contiguous vectors on the host"));
         }
+
         let failed =
             |error| KernelError::backend(error).context(format!("a copy between the host and {self:?} failed"));
         let longest = buckets.iter().map(|b| b.end - b.start).max().unwrap_or(0);
         let shape = [SLOTS.min(buckets.len()) as i64, longest];
-        let slots = host.iter().map(|all| Tensor::f_empty(shape, (all.kind(), Device::Cuda(self.ordinal()))));
+        let slots = host.iter().map(|tensor| Tensor::f_empty(shape, (tensor.kind(), Device::Cuda(self.ordinal()))));
         let slots: Vec<Tensor> = slots.collect::<Result<_, _>>().map_err(KernelError::backend)?;
+
         // A bucket's elements of each tensor, on the host and on the GPU.
         let views = |index: usize| {
             let bucket = buckets.get(index).filter(|bucket| !bucket.is_empty());
-            let both = bucket.into_iter().flat_map(|bucket| {
-                host.iter().zip(&slots).map(|(all, slots)| {
-                    let (slot, len) = (slots.get((index % SLOTS) as i64), bucket.end - bucket.start);
-                    (all.narrow(0, bucket.start, len), slot.narrow(0, 0, len))
+            let pairs = bucket.into_iter().flat_map(|bucket| {
+                host.iter().zip(&slots).map(|(tensor, slots)| {
+                    let slot = slots.get((index % SLOTS) as i64);
+                    let len = bucket.end - bucket.start;
+                    (tensor.narrow(0, bucket.start, len), slot.narrow(0, 0, len))
                 })
             });
-            Vec::from_iter(both)
+            Vec::from_iter(pairs)
         };
         let bytes = |view: &Tensor| view.numel() * view.kind().elt_size_in_bytes();
+
         self.bind().map_err(failed)?;
         let compute = self.stream()?;
-        // They are dropped before `slots`, also after a failure, and wait for their copies then.
+        // The streams are dropped before `slots`, even after a failure, and dropping them waits for their copies.
         let upload = CopyStream::new().map_err(failed)?;
         let download = CopyStream::new().map_err(failed)?;
+
+        // Round r uploads bucket r, updates bucket r − 1 and downloads bucket r − 2.
         for round in 0..buckets.len() + SLOTS - 1 {
             // Each slot passes to the next stream. The first upload also waits for earlier users of the slots' memory.
-            for (next, last) in [(download.0, compute), (compute, upload.0), (upload.0, download.0)] {
-                wait_for(next, last).map_err(failed)?;
+            for (waiting, previous) in [(download.0, compute), (compute, upload.0), (upload.0, download.0)] {
+                wait_for(waiting, previous).map_err(failed)?;
             }
+
             for (from, to) in views(round) {
-                let (to, start) = (to.data_ptr() as u64, from.data_ptr());
+                let to = to.data_ptr() as u64;
+                let start = from.data_ptr();
                 // SAFETY: both views have this many bytes and outlive the stream, and no other stream uses the slot in this round.
                 let queued = unsafe { sys::cuMemcpyHtoDAsync_v2(to, start, bytes(&from), upload.0) };
                 queued.result().map_err(failed)?;
             }
+
             for (to, from) in round.checked_sub(2).map(views).unwrap_or_default() {
-                let (start, from) = (to.data_ptr(), from.data_ptr() as u64);
+                let start = to.data_ptr();
+                let from = from.data_ptr() as u64;
                 // SAFETY: as above.
                 let queued = unsafe { sys::cuMemcpyDtoHAsync_v2(start, from, bytes(&to), download.0) };
                 queued.result().map_err(failed)?;
             }
+
             let arrived = round.checked_sub(1).map(views).unwrap_or_default();
             if !arrived.is_empty() {
-                update(round - 1, &Vec::from_iter(arrived.into_iter().map(|(_, own)| own)));
+                update(round - 1, &Vec::from_iter(arrived.into_iter().map(|(_, on_gpu)| on_gpu)));
             }
         }
         download.synchronize().map_err(failed)

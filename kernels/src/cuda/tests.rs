@@ -9,7 +9,7 @@ use crate::KernelError;
 use crate::philox::Stream;
 
 #[test]
-fn every_source_is_also_compiled_for_the_cpu() {
+fn emulator_includes_every_source() {
     for source in SOURCES {
         let line = format!("#include \"../{}\"", source.path);
         assert!(include_str!("host.cpp").contains(&line), "kernels/src/cuda/host.cpp needs `{line}`");
@@ -19,7 +19,7 @@ fn every_source_is_also_compiled_for_the_cpu() {
 // PyTorch for macOS comes without NVRTC.
 #[cfg(not(target_os = "macos"))]
 #[test]
-fn slow_every_source_compiles_for_gpus_from_the_t4_to_the_rtx_5090_without_spills() {
+fn slow_sources_compile_without_spills_from_t4_to_rtx_5090() {
     use rayon::prelude::*;
     // NVRTC's front end is the slower half, and makes the same PTX within each of these families.
     let families: [&[(i32, i32)]; 3] = [&[(7, 5)], &[(8, 0), (8, 9), (9, 0)], &[(10, 0), (12, 0)]];
@@ -28,13 +28,15 @@ fn slow_every_source_compiles_for_gpus_from_the_t4_to_the_rtx_5090_without_spill
         let ptx = ptx(source, family[0]).unwrap_or_else(|error| panic!("{error}"));
         let target = format!(".target sm_{}{}", family[0].0, family[0].1);
         assert!(ptx.contains(&target), "{}: {ptx}", source.path);
+
         let kernels = source.text.matches("\nKERNEL(").count();
         assert!(kernels > 0, "{} has no kernel", source.path);
         assert_eq!(ptx.matches(".entry ").count(), kernels, "{}", source.path);
         // Arrays that are not in registers are in local memory, which is hundreds of times slower.
         assert!(!ptx.contains(".local "), "{} has arrays in memory", source.path);
+
         for capability in family {
-            let report = assembled(&ptx, *capability);
+            let report = assemble(&ptx, *capability);
             println!("{report}");
             // Older GPUs load these kernels, and never launch them.
             if *capability < (8, 0) && source.path == "delta/fused.cu" {
@@ -48,7 +50,7 @@ fn slow_every_source_compiles_for_gpus_from_the_t4_to_the_rtx_5090_without_spill
 
 /// Assembles a cubin with the `ptxas` of PyTorch's wheel, and returns its register report.
 #[cfg(not(target_os = "macos"))]
-fn assembled(ptx: &str, (major, minor): (i32, i32)) -> String {
+fn assemble(ptx: &str, (major, minor): (i32, i32)) -> String {
     let folder = tempfile::tempdir().expect("a temporary directory");
     std::fs::write(folder.path().join("kernel.ptx"), ptx).expect("a file");
     let torch = std::env::var("LIBTORCH").expect("./test sets it");
@@ -57,6 +59,7 @@ fn assembled(ptx: &str, (major, minor): (i32, i32)) -> String {
         .current_dir(folder.path())
         .output()
         .expect("ptxas starts");
+
     let report = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(output.status.success(), "{report}");
     report
@@ -64,15 +67,17 @@ fn assembled(ptx: &str, (major, minor): (i32, i32)) -> String {
 
 #[cfg(not(target_os = "macos"))]
 #[test]
-fn a_cubin_is_compiled_once_unless_its_file_is_damaged() -> Result<(), Box<dyn std::error::Error>> {
+fn cubin_is_cached_unless_file_is_damaged() -> Result<(), Box<dyn std::error::Error>> {
     let folder = tempfile::tempdir()?;
     let compile = |capability| cubin(&sources::NORM, capability, Some(folder.path()));
     let code = compile((8, 0))?;
     assert!(code.starts_with(b"\x7fELF"));
+
     let path = std::fs::read_dir(folder.path())?.next().ok_or("nothing is kept")??.path();
     std::fs::write(&path, [*b"kept", crc32fast::hash(b"kept").to_le_bytes()].concat())?;
     assert_eq!(compile((8, 0))?, b"kept");
     assert!(compile((10, 0))?.starts_with(b"\x7fELF"));
+
     std::fs::write(&path, &code[..100])?;
     assert!(compile((8, 0))? == code);
     Ok(())
@@ -80,7 +85,7 @@ fn a_cubin_is_compiled_once_unless_its_file_is_damaged() -> Result<(), Box<dyn s
 
 #[cfg(not(target_os = "macos"))]
 #[test]
-fn a_mistake_is_shown_where_it_is() {
+fn ptx_error_names_source_line() {
     let source = Source {
         path: "wrong/kernel.cu",
         text: "#include \"../cuda/device.h\"\n\nKERNEL(wrong, 32, u64) { return missing; }\n",
@@ -90,7 +95,7 @@ fn a_mistake_is_shown_where_it_is() {
 }
 
 #[test]
-fn a_grid_has_the_sizes_that_a_launch_takes() {
+fn grid_rejects_sizes_beyond_cuda_limits() {
     assert_eq!(grid([7, 1, 65_535]), Some([7, 1, 65_535]));
     assert_eq!(grid([1 << 31, 1, 1]), None);
     assert_eq!(grid([1, 65_536, 1]), None);
@@ -111,7 +116,7 @@ struct Conversion {
 }
 
 /// Applies an element-wise kernel.
-fn mapped(name: &'static str, from: &Tensor, to: Kind) -> Result<Tensor, KernelError> {
+fn map_elements(name: &'static str, from: &Tensor, to: Kind) -> Result<Tensor, KernelError> {
     let mut out = Tensor::zeros(from.size(), (to, Device::Cpu));
     let numbers = Conversion {
         from: Span::<Real>::of(from)?.floats(),
@@ -123,59 +128,61 @@ fn mapped(name: &'static str, from: &Tensor, to: Kind) -> Result<Tensor, KernelE
     Ok(out)
 }
 
-fn singles(tensor: &Tensor) -> Vec<f32> {
+fn to_f32_vec(tensor: &Tensor) -> Vec<f32> {
     Vec::try_from(tensor.to_kind(Kind::Float)).expect("a flat tensor")
 }
 
-fn same(a: f32, b: f32) -> bool {
+fn same_bits(a: f32, b: f32) -> bool {
     a.to_bits() == b.to_bits() || a.is_nan() && b.is_nan()
 }
 
 #[test]
-fn every_half_is_read_and_written_exactly() -> Result<(), KernelError> {
-    let all: Vec<i16> = (i16::MIN..=i16::MAX).collect();
+fn device_conversion_round_trips_every_f16_and_bf16() -> Result<(), KernelError> {
+    let bit_patterns: Vec<i16> = (i16::MIN..=i16::MAX).collect();
     for kind in [Kind::Half, Kind::BFloat16] {
-        let halves = Tensor::from_slice(&all).view_dtype(kind);
-        let read = mapped("tests_convert", &halves, Kind::Float)?;
-        for (bits, ours) in all.iter().zip(singles(&read)) {
+        let halves = Tensor::from_slice(&bit_patterns).view_dtype(kind);
+        let read = map_elements("tests_convert", &halves, Kind::Float)?;
+        for (bits, ours) in bit_patterns.iter().zip(to_f32_vec(&read)) {
             let exact = match kind {
                 Kind::Half => f16::from_bits(*bits as u16).to_f32(),
                 _ => bf16::from_bits(*bits as u16).to_f32(),
             };
-            assert!(same(ours, exact), "{kind:?} {bits:#x}: {ours} is not {exact}");
+            assert!(same_bits(ours, exact), "{kind:?} {bits:#x}: {ours} is not {exact}");
         }
-        let written = mapped("tests_convert", &read, kind)?;
-        let pairs = singles(&written).into_iter().zip(singles(&read));
-        assert!(pairs.into_iter().all(|(a, b)| same(a, b)), "{kind:?}");
+
+        let written = map_elements("tests_convert", &read, kind)?;
+        let pairs = to_f32_vec(&written).into_iter().zip(to_f32_vec(&read));
+        assert!(pairs.into_iter().all(|(a, b)| same_bits(a, b)), "{kind:?}");
     }
     Ok(())
 }
 
 #[test]
-fn singles_are_rounded_to_the_nearest_half() -> Result<(), KernelError> {
+fn device_conversion_rounds_f32_to_nearest() -> Result<(), KernelError> {
     // All exponents, with mantissas at and beside the midpoint between two half-precision values.
     let fractions = [0, 1, 0xfff, 0x1000, 0x1001, 0x2fff, 0x3000, 0x3001, 0x7fff, 0x8000, 0x8001, 0x18000, 0x7fffff];
     let numbers = (0..512u32).flat_map(|top| fractions.map(|rest| f32::from_bits(top << 23 | rest)));
     let numbers: Vec<f32> = numbers.collect();
     let tensor = Tensor::from_slice(&numbers);
+
     for kind in [Kind::Half, Kind::BFloat16] {
-        let rounded = singles(&mapped("tests_convert", &tensor, kind)?);
+        let rounded = to_f32_vec(&map_elements("tests_convert", &tensor, kind)?);
         for (x, ours) in numbers.iter().zip(rounded) {
             let exact = match kind {
                 Kind::Half => f16::from_f32(*x).to_f32(),
                 _ => bf16::from_f32(*x).to_f32(),
             };
-            assert!(same(ours, exact), "{kind:?} of {x:e}: {ours:e} is not {exact:e}");
+            assert!(same_bits(ours, exact), "{kind:?} of {x:e}: {ours:e} is not {exact:e}");
         }
     }
     Ok(())
 }
 
 #[test]
-fn exponentials_are_those_of_the_cpu() -> Result<(), KernelError> {
+fn device_exp_matches_cpu() -> Result<(), KernelError> {
     let mut numbers: Vec<f32> = (0..40_000).map(|i| i as f32 * 0.0043 - 88.0).collect();
     numbers.extend([f32::NEG_INFINITY, -1e30, -0.0]);
-    let ours = singles(&mapped("tests_exponential", &Tensor::from_slice(&numbers), Kind::Float)?);
+    let ours = to_f32_vec(&map_elements("tests_exponential", &Tensor::from_slice(&numbers), Kind::Float)?);
     for (x, ours) in numbers.iter().zip(ours).filter(|(x, _)| **x < 88.0) {
         assert_eq!(ours, crate::math::exp::<true>(*x), "exp({x})");
     }
@@ -192,12 +199,14 @@ struct Uniforms {
 }
 
 #[test]
-fn uniforms_are_those_of_the_cpu() -> Result<(), KernelError> {
-    let (stream, row) = (Stream::new(3, 4, 5), 1 << 40 | 77);
+fn device_philox_matches_cpu() -> Result<(), KernelError> {
+    let stream = Stream::new(3, 4, 5);
+    let row = 1 << 40 | 77;
     let mut out = Tensor::zeros([500], (Kind::Double, Device::Cpu));
     let uniforms = Uniforms { to: Out::<f64>::of(&mut out)?.start(), count: 500, row, key: stream.key() };
     // SAFETY: the struct mirrors the kernel's, and the tensor is on the CPU, where it runs.
     unsafe { launch(&Host, &kernel("tests_uniform", 32), [1, 1, 1], &uniforms) }?;
+
     for i in 0..500u32 {
         assert_eq!(out.double_value(&[i64::from(i)]), stream.uniform(row, i, i * i));
     }
@@ -205,7 +214,7 @@ fn uniforms_are_those_of_the_cpu() -> Result<(), KernelError> {
 }
 
 #[test]
-fn a_barrier_that_some_threads_miss_is_an_error_and_the_next_kernel_runs() {
+fn emulator_reports_missed_barrier_and_recovers() {
     // SAFETY: the kernel takes a number.
     let run = |missing: u64| unsafe { launch(&Host, &kernel("tests_astray", 64), [2, 1, 1], &missing) };
     assert!(run(40).is_err());
@@ -232,7 +241,7 @@ fn products(kernel: &Kernel, [a, b]: [&Tensor; 2], pending: i64) -> Result<Tenso
 }
 
 #[test]
-fn tensor_cores_multiply_matrices_once_their_copies_have_arrived() -> Result<(), KernelError> {
+fn emulated_tensor_cores_need_completed_async_copies() -> Result<(), KernelError> {
     use crate::variant::trials::{assert_near, numbers};
     let [a, b] = [1, 2].map(|seed| numbers(seed, &[16, 16]));
     let expected = Tensor::stack(&[a.matmul(&b.tr()), a.matmul(&b)], 0);

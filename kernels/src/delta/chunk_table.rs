@@ -30,22 +30,28 @@ pub(super) struct ChunkTable {
 
 impl ChunkTable {
     pub(super) fn new(branches: &[Branch], device: Device) -> Result<ChunkTable, KernelError> {
-        let mut after: HashMap<usize, Vec<&Branch>> = HashMap::new();
+        let mut by_parent_end: HashMap<usize, Vec<&Branch>> = HashMap::new();
         for branch in branches {
             let end = branch.before.last().map_or(0, |before| before.end);
-            after.entry(end).or_default().push(branch);
+            by_parent_end.entry(end).or_default().push(branch);
         }
-        let mut continuing = |end: usize| after.remove(&end).unwrap_or_default().into_iter();
+        let mut take_children = |end: usize| by_parent_end.remove(&end).unwrap_or_default().into_iter();
+
         // Each branch with its parent and the rows before it.
         let no_rows: [i64; EARLIER] = std::array::from_fn(|i| i as i64 - EARLIER as i64);
-        let mut queue: Vec<_> = continuing(0).map(|root| (root, -1, no_rows)).collect();
-        let (mut chunks, mut tree, mut parents) = (vec![], vec![], 0);
+        let mut queue: Vec<_> = take_children(0).map(|root| (root, -1, no_rows)).collect();
+        let mut chunks = vec![];
+        let mut tree = vec![];
+        let mut parents = 0;
         let mut sources: BTreeMap<i64, Vec<i64>> = BTreeMap::new();
         let mut depths = Vec::from_iter(std::iter::once(0..queue.len()));
+
+        // Breadth first, so that a parent's final state is known before its children start.
         while let Some(depth) = depths.last().filter(|depth| !depth.is_empty()).cloned() {
             for index in depth.clone() {
                 let (branch, parent, mut earlier) = queue[index];
-                let (first, child) = (chunks.len(), queue.len());
+                let first = chunks.len();
+                let first_child = queue.len();
                 for start in branch.tokens.clone().step_by(CHUNK) {
                     let end = branch.tokens.end.min(start + CHUNK);
                     for (source, row) in ((chunks.len() * EARLIER) as i64..).zip(earlier) {
@@ -57,28 +63,35 @@ impl ChunkTable {
                         earlier[EARLIER - 1] = row as i64;
                     }
                 }
-                queue.extend(continuing(branch.tokens.end).map(|own| (own, index as i64, earlier)));
-                let [first, count, child, children] =
-                    [first, chunks.len() - first, child, queue.len() - child].map(|n| n as i64);
-                tree.extend([first, count, parent, child, children]);
+
+                queue.extend(take_children(branch.tokens.end).map(|next| (next, index as i64, earlier)));
+                let [first, count, first_child, children] =
+                    [first, chunks.len() - first, first_child, queue.len() - first_child].map(|n| n as i64);
+                tree.extend([first, count, parent, first_child, children]);
                 if children > 0 {
                     parents = index + 1;
                 }
             }
             depths.push(depth.end..queue.len());
         }
+
+        // The branches must cover all rows in order, and the walk must have reached each.
         let rows = branches.iter().try_fold(0, |row, Branch { tokens, .. }| {
             (tokens.start == row && !tokens.is_empty()).then_some(tokens.end)
         });
         let rows = rows.filter(|_| queue.len() == branches.len()).ok_or_else(|| {
             KernelError::invalid("branches are not contiguous, or one continues from the middle of another")
         })?;
-        let (mut edges, mut edge_sources) = (vec![], vec![]);
-        for (row, own) in sources.range(0..) {
+
+        // An edge is a row that the convolution of a later chunk reads. Negative rows precede their sequence.
+        let mut edges = vec![];
+        let mut edge_sources = vec![];
+        for (row, readers) in sources.range(0..) {
             let first = edge_sources.len() as i64;
-            edges.extend([*row, first, first + own.len() as i64]);
-            edge_sources.extend(own);
+            edges.extend([*row, first, first + readers.len() as i64]);
+            edge_sources.extend(readers);
         }
+
         let arrays = [chunks.as_flattened().as_flattened(), &tree, &edges, &edge_sources];
         Ok(ChunkTable {
             table: IndexTable::new(&arrays.concat(), device)?,

@@ -74,7 +74,7 @@ struct Arguments {
     eps: [f32; 2],
 }
 
-/// The addresses in [`Arguments`]; 0 for what a pass does not have.
+/// The buffer addresses in [`Arguments`]; 0 for a buffer that a pass does not use.
 #[derive(Clone, Copy, Default)]
 #[repr(C)]
 struct Buffers {
@@ -113,6 +113,7 @@ impl Fused {
         if !shape.fits_fused_kernels() {
             return Err(KernelError::invalid(format!("{shape:?} is not for these kernels")));
         }
+
         let is_narrow = shape.key_dim.max(shape.value_dim) <= NARROW.dim;
         Ok(Fused {
             machine,
@@ -130,18 +131,22 @@ impl Fused {
         weights: &Weights<Tensor>,
         cached: Option<(&SequenceStates, usize)>,
     ) -> Result<Tensor, KernelError> {
-        let (shape, table) = (&self.shape, &self.table);
-        let mut a = self.arguments(projected, weights)?;
+        let shape = &self.shape;
+        let table = &self.table;
+        let mut args = self.arguments(projected, weights)?;
         if let Some((states, layer)) = cached {
             states.expect_fit(shape, layer, [table.roots(), table.children()])?;
-            (a.buffers.cached, a.before) = (states.addresses(), (layer * shape.heads) as i64);
+            args.buffers.cached = states.addresses();
+            args.before = (layer * shape.heads) as i64;
         }
-        let _live = self.read(&mut a)?;
+
+        let _forward_buffers = self.run_recurrence(&mut args)?;
         if cached.is_some() {
-            self.run(&KEEP_WINDOWS, [table.roots(), shape.heads], &a)?;
+            self.run(&KEEP_WINDOWS, [table.roots(), shape.heads], &args)?;
         }
-        let out = self.bf16(&mut a.buffers.out, &[table.rows, shape.values()])?;
-        self.run(&GATE, [table.chunks, shape.heads.div_ceil(WARPS)], &a)?;
+
+        let out = self.alloc_bf16(&mut args.buffers.out, &[table.rows, shape.values()])?;
+        self.run(&GATE, [table.chunks, shape.heads.div_ceil(WARPS)], &args)?;
         Ok(out)
     }
 
@@ -153,30 +158,37 @@ impl Fused {
         d_out: &Tensor,
         d_weights: &mut Weights<Tensor>,
     ) -> Result<Tensor, KernelError> {
-        let (shape, table, kernels) = (&self.shape, &self.table, self.kernels);
-        let (rows, chunks, heads, dim) = (table.rows, table.chunks, shape.heads, kernels.dim);
-        let mut a = self.arguments(projected, weights)?;
-        a.buffers.out = self.activations(d_out, shape.values())?;
-        let _written = self.bf16(&mut a.buffers.written, &[rows, heads, dim])?;
-        let _states = self.bf16(&mut a.buffers.states, &[chunks, heads, dim, dim])?;
-        let _live = self.read(&mut a)?;
+        let shape = &self.shape;
+        let table = &self.table;
+        let kernels = self.kernels;
+        let rows = table.rows;
+        let chunks = table.chunks;
+        let heads = shape.heads;
+        let dim = kernels.dim;
+        let mut args = self.arguments(projected, weights)?;
+        args.buffers.out = self.activations(d_out, shape.values())?;
 
-        let d_projected = self.bf16(&mut a.buffers.d_projected, &[rows, shape.width()])?;
-        let d_norm = self.f32(&mut a.buffers.d_norm, &[chunks * heads, shape.value_dim])?;
-        self.run(&GATE_BACKWARD, [chunks, heads.div_ceil(WARPS)], &a)?;
+        // Recompute the forward pass. `args` holds only addresses, so the unused bindings keep the buffers alive.
+        let _written = self.alloc_bf16(&mut args.buffers.written, &[rows, heads, dim])?;
+        let _states = self.alloc_bf16(&mut args.buffers.states, &[chunks, heads, dim, dim])?;
+        let _forward_buffers = self.run_recurrence(&mut args)?;
 
-        let _d_wanted = self.bf16(&mut a.buffers.d_wanted, &[rows, heads, dim])?;
-        let _d_states = self.bf16(&mut a.buffers.d_states, &[chunks, heads, dim, dim])?;
-        let _carried = self.f32(&mut a.buffers.carried, &[table.children(), heads, dim, dim])?;
-        self.scan(&kernels.scan_backward, table.depths.iter().rev(), a)?;
-        let d_decays = self.f32(&mut a.buffers.d_decays, &[2 * chunks, 2, heads])?;
-        self.run(&kernels.gradients, [chunks, heads], &a)?;
+        let d_projected = self.alloc_bf16(&mut args.buffers.d_projected, &[rows, shape.width()])?;
+        let d_norm = self.alloc_f32(&mut args.buffers.d_norm, &[chunks * heads, shape.value_dim])?;
+        self.run(&GATE_BACKWARD, [chunks, heads.div_ceil(WARPS)], &args)?;
+
+        let _d_wanted = self.alloc_bf16(&mut args.buffers.d_wanted, &[rows, heads, dim])?;
+        let _d_states = self.alloc_bf16(&mut args.buffers.d_states, &[chunks, heads, dim, dim])?;
+        let _carried = self.alloc_f32(&mut args.buffers.carried, &[table.children(), heads, dim, dim])?;
+        self.scan(&kernels.scan_backward, table.depths.iter().rev(), args)?;
+        let d_decays = self.alloc_f32(&mut args.buffers.d_decays, &[2 * chunks, 2, heads])?;
+        self.run(&kernels.gradients, [chunks, heads], &args)?;
 
         let channels = shape.channels();
-        let _d_earlier = self.f32(&mut a.buffers.d_earlier, &[chunks, EARLIER, channels])?;
-        let d_taps = self.f32(&mut a.buffers.d_factors, &[chunks, channels, shape.taps])?;
-        self.run(&MIX_BACKWARD, [chunks, self.mixed_heads().div_ceil(WARPS)], &a)?;
-        self.run(&JOIN_EDGES, [table.edges, channels.div_ceil(THREADS)], &a)?;
+        let _d_earlier = self.alloc_f32(&mut args.buffers.d_earlier, &[chunks, EARLIER, channels])?;
+        let d_taps = self.alloc_f32(&mut args.buffers.d_factors, &[chunks, channels, shape.taps])?;
+        self.run(&MIX_BACKWARD, [chunks, self.mixed_heads().div_ceil(WARPS)], &args)?;
+        self.run(&JOIN_EDGES, [table.edges, channels.div_ceil(THREADS)], &args)?;
 
         let [d_taps, d_decays, d_norm] = [d_taps, d_decays, d_norm].map(|parts| parts.sum_dim_intlist(0, false, None));
         d_weights.taps += d_taps;
@@ -187,20 +199,24 @@ impl Fused {
     }
 
     /// Computes the heads' outputs before their norm. Returns the buffers that it adds to the arguments.
-    fn read(&self, a: &mut Arguments) -> Result<[Tensor; 4], KernelError> {
-        let (table, heads, dim) = (&self.table, self.shape.heads, self.kernels.dim);
-        let (rows, chunks) = (table.rows, table.chunks);
+    fn run_recurrence(&self, args: &mut Arguments) -> Result<[Tensor; 4], KernelError> {
+        let table = &self.table;
+        let heads = self.shape.heads;
+        let dim = self.kernels.dim;
+        let rows = table.rows;
+        let chunks = table.chunks;
         let buffers = [
-            self.bf16(&mut a.buffers.mixed, &[rows, self.mixed_heads(), dim])?,
-            self.bf16(&mut a.buffers.triangles, &[rows, heads, 2, CHUNK])?,
-            self.f32(&mut a.buffers.decays, &[chunks, heads, 4, CHUNK])?,
-            self.bf16(&mut a.buffers.read, &[rows, heads, dim])?,
+            self.alloc_bf16(&mut args.buffers.mixed, &[rows, self.mixed_heads(), dim])?,
+            self.alloc_bf16(&mut args.buffers.triangles, &[rows, heads, 2, CHUNK])?,
+            self.alloc_f32(&mut args.buffers.decays, &[chunks, heads, 4, CHUNK])?,
+            self.alloc_bf16(&mut args.buffers.read, &[rows, heads, dim])?,
         ];
-        let _carried = self.f32(&mut a.buffers.carried, &[table.parents, heads, dim, dim])?;
-        self.run(&MIX, [chunks, self.mixed_heads().div_ceil(WARPS)], a)?;
-        self.run(&TRIANGLES, [chunks, heads], a)?;
-        self.scan(&self.kernels.scan, table.depths.iter(), *a)?;
-        a.buffers.carried = 0;
+        let _carried = self.alloc_f32(&mut args.buffers.carried, &[table.parents, heads, dim, dim])?;
+
+        self.run(&MIX, [chunks, self.mixed_heads().div_ceil(WARPS)], args)?;
+        self.run(&TRIANGLES, [chunks, heads], args)?;
+        self.scan(&self.kernels.scan, table.depths.iter(), *args)?;
+        args.buffers.carried = 0;
         Ok(buffers)
     }
 
@@ -209,20 +225,20 @@ impl Fused {
         &self,
         kernel: &Kernel,
         depths: impl Iterator<Item = &'d Range<usize>>,
-        mut a: Arguments,
+        mut args: Arguments,
     ) -> Result<(), KernelError> {
         for depth in depths {
-            a.first_branch = depth.start as i64;
+            args.first_branch = depth.start as i64;
             let blocks = depth.len() * self.shape.heads * self.kernels.slices;
-            self.run(kernel, [blocks, 1], &a)?;
+            self.run(kernel, [blocks, 1], &args)?;
         }
         Ok(())
     }
 
-    fn run(&self, kernel: &Kernel, [x, y]: [usize; 2], a: &Arguments) -> Result<(), KernelError> {
+    fn run(&self, kernel: &Kernel, [x, y]: [usize; 2], args: &Arguments) -> Result<(), KernelError> {
         // SAFETY: the struct mirrors the kernels'. The buffers that a kernel reads are live, and are sized by the table and the
         // shape, as the grids are.
-        unsafe { launch(&self.machine, kernel, [x, y, 1], a) }
+        unsafe { launch(&self.machine, kernel, [x, y, 1], args) }
     }
 
     fn arguments(&self, projected: &Tensor, weights: &Weights<Tensor>) -> Result<Arguments, KernelError> {
@@ -255,11 +271,11 @@ impl Fused {
         2 * self.shape.key_heads + self.shape.heads
     }
 
-    fn bf16(&self, address: &mut u64, size: &[usize]) -> Result<Tensor, KernelError> {
+    fn alloc_bf16(&self, address: &mut u64, size: &[usize]) -> Result<Tensor, KernelError> {
         self.buffer(address, size, Kind::BFloat16)
     }
 
-    fn f32(&self, address: &mut u64, size: &[usize]) -> Result<Tensor, KernelError> {
+    fn alloc_f32(&self, address: &mut u64, size: &[usize]) -> Result<Tensor, KernelError> {
         self.buffer(address, size, Kind::Float)
     }
 

@@ -22,15 +22,17 @@ pub(super) fn advance<'a>(
     let table = table.map_err(KernelError::backend)?;
     let weights = weights.map(|weight| weight.to_kind(Kind::Float));
     let _ = out.zero_();
+
     let longest = table.chunks(2).map(|entry| entry[1]).max().unwrap_or(0);
     for token in 0..longest {
         let running = (0..).zip(table.chunks(2)).filter(|(_, entry)| entry[1] > token);
         let (rows, mut states): (Vec<i64>, Vec<Tensor>) =
             running.map(|(first, entry)| (first + token, by_address[&entry[0]].get(layer as i64))).unzip();
         let rows = Tensor::from_slice(&rows).to_device(out.device());
+
         let x = projected.index_select(0, &rows).to_kind(Kind::Float);
-        let (read, next) = one_token(shape, &weights, &x, &Tensor::stack(&states, 0));
-        let _ = out.index_copy_(0, &rows, &read.to_kind(out.kind()));
+        let (output, next) = one_token(shape, &weights, &x, &Tensor::stack(&states, 0));
+        let _ = out.index_copy_(0, &rows, &output.to_kind(out.kind()));
         for (state, next) in states.iter_mut().zip(next.unbind(0)) {
             state.copy_(&next);
         }
@@ -41,32 +43,41 @@ pub(super) fn advance<'a>(
 /// The outputs `[sequences, values]` and next states after one token of each sequence; `states` is `[sequences, heads, state]`.
 fn one_token(shape: &Delta, weights: &Weights<Tensor>, x: &Tensor, states: &Tensor) -> (Tensor, Tensor) {
     let [heads, dk, dv, taps] = [shape.heads, shape.key_dim, shape.value_dim, shape.taps].map(|n| n as i64);
-    let (keys, values) = (shape.keys() as i64, shape.values() as i64);
+    let keys = shape.keys() as i64;
+    let values = shape.values() as i64;
     let sum = |x: Tensor, dim: i64| x.sum_dim_intlist(dim, true, Kind::Float);
+
     // From `[n, channels]` to each head's own queries, keys and values, `[n, heads, 2 dk + dv]`.
     let by_head = |channels: &Tensor| {
         let parts = channels.split_with_sizes([keys, keys, values], 1);
-        let shared = |part: &Tensor| {
+        let repeat_for_heads = |part: &Tensor| {
             let part = part.unflatten(1, [-1, 1, dk]);
             part.expand([-1, -1, heads * dk / keys, -1], false).flatten(1, 2)
         };
-        let own = parts[2].unflatten(1, [heads, dv]);
-        Tensor::cat(&[shared(&parts[0]), shared(&parts[1]), own], 2)
+        let head_values = parts[2].unflatten(1, [heads, dv]);
+        Tensor::cat(&[repeat_for_heads(&parts[0]), repeat_for_heads(&parts[1]), head_values], 2)
     };
+
     let x = x.split_with_sizes([2 * keys + values, values, heads, heads], 1);
     let state = states.narrow(2, 0, dk * dv).unflatten(2, [dk, dv]);
     let history = states.slice(2, dk * dv, None, 1).unflatten(2, [2 * dk + dv, taps - 1]);
+
+    // Causal convolution, then L2 normalisation of queries and keys.
     let inputs = Tensor::cat(&[history, by_head(&x[0]).unsqueeze(3)], 3);
-    let factors = by_head(&weights.taps.view([-1, taps]).tr()).permute([1, 2, 0]);
-    let mixed = sum(&inputs * factors, 3).silu().split_with_sizes([dk, dk, dv], 2);
+    let conv_weights = by_head(&weights.taps.view([-1, taps]).tr()).permute([1, 2, 0]);
+    let mixed = sum(&inputs * conv_weights, 3).silu().split_with_sizes([dk, dk, dv], 2);
     let [q, k] = [0, 1].map(|i| &mixed[i] * (sum(mixed[i].square(), 2) + UNIT_EPS).rsqrt());
+
+    // The gated delta rule.
     let beta = x[2].sigmoid().view([-1, heads, 1, 1]);
     let decay = (-weights.log_rate.exp() * (&x[3] + &weights.bias).softplus()).exp();
     let state = state * decay.view([-1, heads, 1, 1]);
-    let written = (mixed[2].transpose(2, 3) - sum(&state * &k, 2)) * beta;
-    let state = state + k * written;
-    let read = sum(&state * q, 2).squeeze_dim(2) / (dk as f64).sqrt();
-    let normed = &read * (sum(read.square(), 2) / dv as f64 + shape.eps).rsqrt() * &weights.norm;
+    let update = (mixed[2].transpose(2, 3) - sum(&state * &k, 2)) * beta;
+    let state = state + k * update;
+    let output = sum(&state * q, 2).squeeze_dim(2) / (dk as f64).sqrt();
+
+    // Gated RMSNorm.
+    let normed = &output * (sum(output.square(), 2) / dv as f64 + shape.eps).rsqrt() * &weights.norm;
     let next = [state, inputs.narrow(3, 1, taps - 1)].map(|part| part.flatten(2, 3));
     (normed.flatten(1, 2) * x[1].silu(), Tensor::cat(&next, 2))
 }

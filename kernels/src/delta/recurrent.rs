@@ -65,10 +65,10 @@ impl StateTable {
 impl SequenceStates {
     /// A view of each sequence's state in a layer, `[heads, state]`.
     pub fn layer(&self, layer: usize) -> Vec<Tensor> {
-        self.states.iter().map(|all| all.get(layer as i64)).collect()
+        self.states.iter().map(|state| state.get(layer as i64)).collect()
     }
 
-    /// The address of the table of their addresses.
+    /// The device address of the table of state pointers.
     pub(super) fn addresses(&self) -> u64 {
         self.addresses.start(0)
     }
@@ -140,19 +140,22 @@ impl States {
         out.widen(shape.values());
         out.resize(slots.len());
         let out = SharedSlice::new(out.floats_mut());
+
         let mut states: Vec<_> =
             runs(slots).map(|rows| (self.of_slot[&slots[rows.start]].get(layer as i64), rows)).collect();
         let runs: Vec<_> =
             states.iter_mut().map(|(state, rows)| (SharedSlice::new(slice_mut::<f32>(state)), rows.clone())).collect();
+
         // Threads begin at different heads, whose outputs are in different cache lines.
         for_each(shape.heads * runs.len(), |item| {
-            let (head, (state, rows)) = (item / runs.len(), &runs[item % runs.len()]);
+            let head = item / runs.len();
+            let (state, rows) = &runs[item % runs.len()];
             // SAFETY: a head of a sequence is one item's alone.
             let state = unsafe { state.slice(head * shape.state(), shape.state()) };
             for row in rows.clone() {
                 let read = one_token(&shape, weights, head, projected, row, state);
                 for (feature, x) in (head * shape.value_dim..).zip(read) {
-                    // SAFETY: so is its output.
+                    // SAFETY: only this item writes this head's output for these rows.
                     unsafe { out.write(Panels::index(shape.values(), row, feature), x) };
                 }
             }
@@ -161,12 +164,12 @@ impl States {
 
     /// Assigns slots to the table's first rows; valid until one of these slots is released.
     pub fn fill(&self, table: &mut StateTable, slots: &[usize]) {
-        let mut numbers = vec![[0; 2]; table.0.size()[0] as usize];
+        let mut entries = vec![[0; 2]; table.0.size()[0] as usize];
         for rows in runs(slots) {
-            numbers[rows.clone()].fill([0, -1]);
-            numbers[rows.start] = [self.of_slot[&slots[rows.start]].data_ptr() as i64, rows.len() as i64];
+            entries[rows.clone()].fill([0, -1]);
+            entries[rows.start] = [self.of_slot[&slots[rows.start]].data_ptr() as i64, rows.len() as i64];
         }
-        table.0.copy_(&Tensor::from_slice(numbers.as_flattened()).view([-1, 2]));
+        table.0.copy_(&Tensor::from_slice(entries.as_flattened()).view([-1, 2]));
     }
 
     /// [`States::advance`] on a GPU, from `[rows, width]` to `[rows, values]`. It allocates nothing.
@@ -179,7 +182,8 @@ impl States {
         projected: &Tensor,
         out: &mut Tensor,
     ) -> Result<(), KernelError> {
-        let (shape, rows) = (&self.shape, table.0.size()[0] as usize);
+        let shape = &self.shape;
+        let rows = table.0.size()[0] as usize;
         if layer >= self.layers || shape.key_dim.max(shape.value_dim) > States::WIDEST {
             return Err(KernelError::invalid(format!("layer {layer} of {shape:?} is not for this kernel")));
         }
@@ -187,10 +191,12 @@ impl States {
             let states = self.of_slot.values();
             return plain::advance(shape, weights, (states, layer), &table.0, projected, out);
         }
+
         let projected = Span::<Real>::of(projected)?;
         projected.expect_len(rows * shape.width(), "inputs")?;
         let out = Out::<Real>::of(out)?;
         out.expect_len(rows * shape.values(), "outputs")?;
+
         let arguments = AdvanceArguments {
             projected: projected.floats(),
             out: out.floats(),
@@ -207,16 +213,20 @@ impl States {
 
 /// The rows of each slot.
 fn runs(slots: &[usize]) -> impl Iterator<Item = std::ops::Range<usize>> {
-    slots.chunk_by(|a, b| a == b).scan(0, |end, run| Some(std::mem::replace(end, *end + run.len())..*end))
+    slots.chunk_by(|a, b| a == b).scan(0, |end, run| {
+        let start = *end;
+        *end += run.len();
+        Some(start..*end)
+    })
 }
 
 dispatch! {
     /// Updates a head's state with one row's token, and returns the head's output.
-    fn one_token(shape: &Delta, weights: &Weights<&[f32]>, head: usize, projected: &Panels, row: usize, state: &mut [f32]) -> Vec<f32> = body
+    fn one_token(shape: &Delta, weights: &Weights<&[f32]>, head: usize, projected: &Panels, row: usize, state: &mut [f32]) -> Vec<f32> = one_token_body
 }
 
 #[inline(always)]
-fn body<const FMA: bool>(
+fn one_token_body<const FMA: bool>(
     shape: &Delta,
     weights: &Weights<&[f32]>,
     head: usize,
@@ -224,54 +234,67 @@ fn body<const FMA: bool>(
     row: usize,
     state: &mut [f32],
 ) -> Vec<f32> {
-    let (key_dim, value_dim, taps) = (shape.key_dim, shape.value_dim, shape.taps);
+    let key_dim = shape.key_dim;
+    let value_dim = shape.value_dim;
+    let taps = shape.taps;
     let panel = projected.panel(row / LANES);
     let input = |feature: usize| panel[feature].0[row % LANES];
     let (state, history) = state.split_at_mut(key_dim * value_dim);
-    let query = head / (shape.heads / shape.key_heads) * key_dim;
-    let value = head * value_dim;
-    let (key, values) = (shape.keys() + query, 2 * shape.keys() + value);
-    let channels = [query..query + key_dim, key..key + key_dim, values..values + value_dim];
+
+    // Causal convolution, which also shifts the new input into the conv state.
+    let query_start = head / (shape.heads / shape.key_heads) * key_dim;
+    let head_offset = head * value_dim;
+    let key_start = shape.keys() + query_start;
+    let value_start = 2 * shape.keys() + head_offset;
+    let channels =
+        [query_start..query_start + key_dim, key_start..key_start + key_dim, value_start..value_start + value_dim];
     let mut mixed = vec![0.0; 2 * key_dim + value_dim];
-    for (own, channel) in channels.into_iter().flatten().enumerate() {
-        let factors = &weights.taps[channel * taps..][..taps];
-        let earlier = &mut history[own * (taps - 1)..][..taps - 1];
+    for (local, channel) in channels.into_iter().flatten().enumerate() {
+        let conv_weights = &weights.taps[channel * taps..][..taps];
+        let earlier = &mut history[local * (taps - 1)..][..taps - 1];
         let mut later = input(channel);
-        mixed[own] = later * factors[taps - 1];
-        for (x, factor) in earlier.iter_mut().zip(factors).rev() {
-            mixed[own] += *x * factor;
+        mixed[local] = later * conv_weights[taps - 1];
+        for (x, factor) in earlier.iter_mut().zip(conv_weights).rev() {
+            mixed[local] += *x * factor;
             std::mem::swap(x, &mut later);
         }
     }
     mixed.iter_mut().for_each(|x| *x = silu::<FMA>(*x));
-    let (pair, v) = mixed.split_at_mut(2 * key_dim);
-    for unit in pair.chunks_exact_mut(key_dim) {
+
+    let (qk, v) = mixed.split_at_mut(2 * key_dim);
+    for unit in qk.chunks_exact_mut(key_dim) {
         let inv_norm = (sum_of(unit, unit, |x, _| x * x) + UNIT_EPS as f32).sqrt().recip();
         unit.iter_mut().for_each(|x| *x *= inv_norm);
     }
-    let (q, k) = pair.split_at(key_dim);
-    let strengths = shape.channels() + shape.values() + head;
-    let beta = 1.0 / (1.0 + (-input(strengths)).exp());
-    let strength = input(strengths + shape.heads) + weights.bias[head];
-    let decay = (-weights.log_rate[head].exp() * (strength.max(0.0) + (-strength.abs()).exp().ln_1p())).exp();
+    let (q, k) = qk.split_at(key_dim);
 
-    let mut read = vec![0.0; value_dim];
+    // β is a sigmoid. The decay has a softplus, in the form that cannot overflow.
+    let beta_feature = shape.channels() + shape.values() + head;
+    let beta = 1.0 / (1.0 + (-input(beta_feature)).exp());
+    let dt = input(beta_feature + shape.heads) + weights.bias[head];
+    let decay = (-weights.log_rate[head].exp() * (dt.max(0.0) + (-dt.abs()).exp().ln_1p())).exp();
+
+    // The delta rule: u = β (v − decay · Sᵀ k), then S = decay · S + k uᵀ, and the output is Sᵀ q.
+    // `output` first holds Sᵀ k, and u overwrites `v`.
+    let mut output = vec![0.0; value_dim];
     for (state_row, k) in state.chunks_exact(value_dim).zip(k) {
-        read.iter_mut().zip(state_row).for_each(|(sum, s)| *sum = madd::<FMA>(*s, *k, *sum));
+        output.iter_mut().zip(state_row).for_each(|(sum, s)| *sum = madd::<FMA>(*s, *k, *sum));
     }
-    for (v, known) in v.iter_mut().zip(&mut read) {
-        *v = beta * (*v - decay * std::mem::take(known));
+    for (v, predicted) in v.iter_mut().zip(&mut output) {
+        *v = beta * (*v - decay * std::mem::take(predicted));
     }
     for ((state_row, k), q) in state.chunks_exact_mut(value_dim).zip(k).zip(q) {
-        for ((s, new), sum) in state_row.iter_mut().zip(&*v).zip(&mut read) {
-            *s = madd::<FMA>(*k, *new, decay * *s);
+        for ((s, update), sum) in state_row.iter_mut().zip(&*v).zip(&mut output) {
+            *s = madd::<FMA>(*k, *update, decay * *s);
             *sum = madd::<FMA>(*s, *q, *sum);
         }
     }
-    let mean = sum_of(&read, &read, |x, _| x * x) / (key_dim * value_dim) as f32;
+
+    // Gated RMSNorm, with the query's scale 1 / √key_dim folded in.
+    let mean = sum_of(&output, &output, |x, _| x * x) / (key_dim * value_dim) as f32;
     let inv_norm = ((mean + shape.eps as f32) * key_dim as f32).sqrt().recip();
-    for (j, x) in read.iter_mut().enumerate() {
-        *x *= inv_norm * weights.norm[j] * silu::<FMA>(input(shape.channels() + value + j));
+    for (j, x) in output.iter_mut().enumerate() {
+        *x *= inv_norm * weights.norm[j] * silu::<FMA>(input(shape.channels() + head_offset + j));
     }
-    read
+    output
 }

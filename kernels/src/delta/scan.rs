@@ -9,7 +9,7 @@ use tch::Tensor;
 #[derive(Debug)]
 pub(super) struct Order {
     /// Each chunk's predecessor, counted from 1; 0 for a chunk that begins a sequence.
-    pub(super) from: Tensor,
+    pub(super) predecessors: Tensor,
     /// First chunk and chunk count of each round; a round depends only on earlier ones.
     pub(super) rounds: Vec<(i64, i64)>,
 }
@@ -29,20 +29,25 @@ pub(super) struct Inputs {
 /// The recurrence's inputs and intermediate results.
 pub(super) struct Scan {
     inputs: Inputs,
-    /// D.
-    between: Tensor,
-    /// Decay from the chunk's start to each token, and from each token to the chunk's end.
-    since: Tensor,
-    until: Tensor,
-    /// K Kᵀ ⊙ D below the diagonal, and Q Kᵀ ⊙ D.
+    /// D: the decay between each pair of tokens of a chunk.
+    decay_matrix: Tensor,
+    /// e^γ: the decay from the chunk's start to each token.
+    decay_from_start: Tensor,
+    /// The decay from each token to the chunk's end.
+    decay_to_end: Tensor,
+    /// K Kᵀ ⊙ D below the diagonal.
     overlaps: Tensor,
+    /// Q Kᵀ ⊙ D.
     attention: Tensor,
+    /// (I + A)⁻¹.
     inverse: Tensor,
-    /// S and U.
-    before: Tensor,
+    /// S: the state before each chunk.
+    incoming_states: Tensor,
+    /// U: the values that the tokens write to the state.
     written: Tensor,
 }
 
+/// Transposes each matrix of a batch.
 fn t(matrices: &Tensor) -> Tensor {
     matrices.transpose(-2, -1)
 }
@@ -53,7 +58,7 @@ pub(super) fn sums(x: &Tensor) -> Tensor {
 }
 
 /// Selects the last token of each chunk.
-fn last(x: &Tensor) -> Tensor {
+fn last_token(x: &Tensor) -> Tensor {
     x.narrow(2, x.size()[2] - 1, 1)
 }
 
@@ -62,94 +67,126 @@ impl Scan {
     pub(super) fn new(order: &Order, inputs: Inputs, initial: Option<&Tensor>) -> (Scan, Tensor) {
         let Inputs { q, k, v, beta, decay } = &inputs;
         let gamma = decay.cumsum(2, decay.kind());
-        let between = (&gamma - t(&gamma)).tril(0).exp().tril(0);
-        let (since, until) = (gamma.exp(), (last(&gamma) - &gamma).exp());
-        let overlaps = (k.matmul(&t(k)) * &between).tril(-1);
+        // The inner `tril` keeps the positive exponents above the diagonal from overflowing.
+        let decay_matrix = (&gamma - t(&gamma)).tril(0).exp().tril(0);
+        let decay_from_start = gamma.exp();
+        let decay_to_end = (last_token(&gamma) - &gamma).exp();
+
+        let overlaps = (k.matmul(&t(k)) * &decay_matrix).tril(-1);
         let identity = Tensor::eye(k.size()[2], (k.kind(), k.device())).expand_as(&overlaps);
         let inverse = (&overlaps * beta).linalg_solve_triangular(&identity, false, true, true);
-        let (states, written, left) = (zero_states(&inputs), v.empty_like(), k * &until);
+
+        // Only the states are sequential. The chunks of one round are computed together.
+        let states = zero_states(&inputs);
+        let written = v.empty_like();
+        let decayed_keys = k * &decay_to_end;
         for &(first, count) in &order.rounds {
-            let own = |all: &Tensor| all.narrow(0, first, count);
+            let in_round = |chunks: &Tensor| chunks.narrow(0, first, count);
             let state = match initial {
                 Some(initial) if first == 0 => initial.shallow_clone(),
-                _ => states.index_select(0, &own(&order.from)),
+                _ => states.index_select(0, &in_round(&order.predecessors)),
             };
-            let new = own(&inverse).matmul(&((own(v) - own(k).matmul(&state) * own(&since)) * own(beta)));
-            states.narrow(0, first + 1, count).copy_(&(state * last(&own(&since)) + t(&own(&left)).matmul(&new)));
-            own(&written).copy_(&new);
+            let updates = in_round(&inverse)
+                .matmul(&((in_round(v) - in_round(k).matmul(&state) * in_round(&decay_from_start)) * in_round(beta)));
+            states.narrow(0, first + 1, count).copy_(
+                &(state * last_token(&in_round(&decay_from_start)) + t(&in_round(&decayed_keys)).matmul(&updates)),
+            );
+            in_round(&written).copy_(&updates);
         }
-        let (before, after) = (states.index_select(0, &order.from), states.narrow(0, 1, k.size()[0]));
+
+        let incoming_states = states.index_select(0, &order.predecessors);
+        let outgoing_states = states.narrow(0, 1, k.size()[0]);
         if let Some(initial) = initial {
-            before.narrow(0, 0, initial.size()[0]).copy_(initial);
+            incoming_states.narrow(0, 0, initial.size()[0]).copy_(initial);
         }
+
         let scan = Scan {
-            attention: q.matmul(&t(k)) * &between,
-            before,
+            attention: q.matmul(&t(k)) * &decay_matrix,
+            incoming_states,
             inputs,
-            between,
-            since,
-            until,
+            decay_matrix,
+            decay_from_start,
+            decay_to_end,
             overlaps,
             inverse,
             written,
         };
-        (scan, after)
+        (scan, outgoing_states)
     }
 
     /// The heads' outputs, `[chunks, heads, tokens, value_dim]`.
     pub(super) fn output(&self) -> Tensor {
-        self.inputs.q.matmul(&self.before) * &self.since + self.attention.matmul(&self.written)
+        self.inputs.q.matmul(&self.incoming_states) * &self.decay_from_start + self.attention.matmul(&self.written)
     }
 
     /// The gradients of the inputs, given that of the output.
     pub(super) fn backward(self, order: &Order, d_out: &Tensor) -> Inputs {
         let Inputs { q, k, v, beta, .. } = &self.inputs;
-        let (left, d_read) = (k * &self.until, d_out * &self.since);
-        let (d_after, d_wanted) = self.states_backward(order, &left, d_out, &d_read);
+        let decayed_keys = k * &self.decay_to_end;
+        let d_read = d_out * &self.decay_from_start;
+        let (d_outgoing, d_rhs) = self.states_backward(order, &decayed_keys, d_out, &d_read);
+
         let d_attention = d_out.matmul(&t(&self.written));
-        let d_system = -d_wanted.matmul(&t(&self.written)).tril(-1);
-        let (d_v, known) = (&d_wanted * beta, k.matmul(&self.before));
-        let (d_known, d_left) = (-&d_v * &self.since, self.written.matmul(&t(&d_after)));
-        let d_qk = &d_attention * &self.between;
-        let d_kk = &d_system * beta * &self.between;
-        let of_beta = d_system * &self.overlaps;
-        // Terms that only cancel are left out (the diagonal, the last token's `until`): their rounding would swamp a strong decay.
-        let of_between = (d_attention * &self.attention).tril(-1) + &of_beta * beta;
-        let of_until = sums(&(&d_left * left));
-        let _ = last(&of_until).zero_();
-        let d_gamma = sums(&of_between) - sums(&t(&of_between))
-            + sums(&(&d_read * q.matmul(&self.before) + &d_known * &known))
-            - &of_until;
+        let d_system = -d_rhs.matmul(&t(&self.written)).tril(-1);
+        let d_v = &d_rhs * beta;
+        let predicted = k.matmul(&self.incoming_states);
+        let d_predicted = -&d_v * &self.decay_from_start;
+        let d_decayed_keys = self.written.matmul(&t(&d_outgoing));
+        let d_qk = &d_attention * &self.decay_matrix;
+        let d_kk = &d_system * beta * &self.decay_matrix;
+        let beta_terms = d_system * &self.overlaps;
+
+        // Terms that cancel exactly are omitted (the diagonal, and the last token's `decay_to_end`): under a strong
+        // decay, their rounding errors would exceed the gradient.
+        let matrix_terms = (d_attention * &self.attention).tril(-1) + &beta_terms * beta;
+        let to_end_terms = sums(&(&d_decayed_keys * decayed_keys));
+        let _ = last_token(&to_end_terms).zero_();
+        let d_gamma = sums(&matrix_terms) - sums(&t(&matrix_terms))
+            + sums(&(&d_read * q.matmul(&self.incoming_states) + &d_predicted * &predicted))
+            - &to_end_terms;
         // Every token of a chunk contributes to its last γ.
-        let d_last = sums(&t(&of_until)) + sums(&t(&sums(&(d_after * &self.before)))) * last(&self.since);
+        let d_last = sums(&t(&to_end_terms))
+            + sums(&t(&sums(&(d_outgoing * &self.incoming_states)))) * last_token(&self.decay_from_start);
+
         Inputs {
-            q: d_qk.matmul(k) + d_read.matmul(&t(&self.before)),
+            q: d_qk.matmul(k) + d_read.matmul(&t(&self.incoming_states)),
             k: t(&d_qk).matmul(q)
                 + (&d_kk + t(&d_kk)).matmul(k)
-                + d_known.matmul(&t(&self.before))
-                + d_left * &self.until,
+                + d_predicted.matmul(&t(&self.incoming_states))
+                + d_decayed_keys * &self.decay_to_end,
             v: d_v,
-            beta: sums(&(d_wanted * (v - known * &self.since))) + sums(&of_beta),
+            beta: sums(&(d_rhs * (v - predicted * &self.decay_from_start))) + sums(&beta_terms),
             decay: d_gamma.flip(2).cumsum(2, q.kind()).flip(2) + d_last,
         }
     }
 
-    /// The gradients of the state after each chunk and of β (V − e^γ K S), from the last round to the first.
-    fn states_backward(&self, order: &Order, left: &Tensor, d_out: &Tensor, d_read: &Tensor) -> (Tensor, Tensor) {
+    /// The gradients of the state after each chunk and of the right-hand side β (V − e^γ K S), from the last round to
+    /// the first.
+    fn states_backward(
+        &self,
+        order: &Order,
+        decayed_keys: &Tensor,
+        d_out: &Tensor,
+        d_read: &Tensor,
+    ) -> (Tensor, Tensor) {
         let Inputs { q, k, beta, .. } = &self.inputs;
-        let (mut d_states, d_wanted) = (zero_states(&self.inputs), d_out.empty_like());
+        let mut d_states = zero_states(&self.inputs);
+        let d_rhs = d_out.empty_like();
         let d_written = t(&self.attention).matmul(d_out);
-        let d_before = t(q).matmul(d_read);
-        let erasing = k * beta * &self.since;
+        let d_incoming = t(q).matmul(d_read);
+        let erasing = k * beta * &self.decay_from_start;
+
         for &(first, count) in order.rounds.iter().rev() {
-            let own = |all: &Tensor| all.narrow(0, first, count);
-            let d_after = d_states.narrow(0, first + 1, count);
-            let d_own = t(&own(&self.inverse)).matmul(&(own(&d_written) + own(left).matmul(&d_after)));
-            let d_state = d_after * last(&own(&self.since)) + own(&d_before) - t(&own(&erasing)).matmul(&d_own);
-            let _ = d_states.index_add_(0, &own(&order.from), &d_state);
-            own(&d_wanted).copy_(&d_own);
+            let in_round = |chunks: &Tensor| chunks.narrow(0, first, count);
+            let d_outgoing = d_states.narrow(0, first + 1, count);
+            let d_round_rhs = t(&in_round(&self.inverse))
+                .matmul(&(in_round(&d_written) + in_round(decayed_keys).matmul(&d_outgoing)));
+            let d_state = d_outgoing * last_token(&in_round(&self.decay_from_start)) + in_round(&d_incoming)
+                - t(&in_round(&erasing)).matmul(&d_round_rhs);
+            let _ = d_states.index_add_(0, &in_round(&order.predecessors), &d_state);
+            in_round(&d_rhs).copy_(&d_round_rhs);
         }
-        (d_states.narrow(0, 1, k.size()[0]), d_wanted)
+        (d_states.narrow(0, 1, k.size()[0]), d_rhs)
     }
 }
 

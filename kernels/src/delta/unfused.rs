@@ -13,7 +13,7 @@ use crate::tree_attention::Branch;
 pub(super) struct Unfused {
     shape: Delta,
     /// Per convolution tap, the row that it reads for each token. The sequences' initial conv states follow the last token.
-    read: Vec<Tensor>,
+    tap_rows: Vec<Tensor>,
     /// The number of branches without a parent.
     roots: usize,
     /// Each branch's last row.
@@ -26,82 +26,99 @@ pub(super) struct Unfused {
 }
 
 /// Activations between the projection and the recurrence, in at least f32, each `[rows, …]`.
-struct Front {
+struct Activations {
     /// The convolution's input, followed by the initial conv states, and its output.
     channels: Tensor,
     convolved: Tensor,
     /// L2-normalised queries and keys, `[rows, 2 · key_heads, key_dim]`, and their inverse norms.
-    units: Tensor,
+    unit_qk: Tensor,
     inv_norm: Tensor,
     values: Tensor,
     gate: Tensor,
     beta: Tensor,
     /// The softplus's input, and the log decay.
-    strength: Tensor,
+    dt: Tensor,
     decay: Tensor,
 }
 
 impl Unfused {
     pub(super) fn new(shape: Delta, branches: &[Branch], device: Device) -> Unfused {
         let count = branches.last().map_or(0, |branch| branch.tokens.end);
-        let size = branches.iter().map(|branch| branch.tokens.len()).fold(1, usize::max).min(CHUNK);
-        // Each row's predecessor, and the chunks with their rounds.
-        let mut earlier: Vec<usize> = (0..=count).map(|row| row.wrapping_sub(1)).collect();
-        earlier[count] = count;
-        let (mut chunks, mut round_after) = (vec![], vec![0; count + 1]);
+        let chunk_size = branches.iter().map(|branch| branch.tokens.len()).fold(1, usize::max).min(CHUNK);
+
+        // Split the branches into chunks. A chunk runs one round after the chunk of its preceding row; the row `count`
+        // stands for no predecessor.
+        let mut previous_row: Vec<usize> = (0..=count).map(|row| row.wrapping_sub(1)).collect();
+        previous_row[count] = count;
+        let mut chunks = vec![];
+        let mut round_after = vec![0; count + 1];
         for branch in branches {
-            earlier[branch.tokens.start] = branch.before.last().map_or(count, |before| before.end - 1);
-            for start in branch.tokens.clone().step_by(size) {
-                let rows = start..branch.tokens.end.min(start + size);
-                let round = round_after[earlier[start]];
+            previous_row[branch.tokens.start] = branch.before.last().map_or(count, |prefix| prefix.end - 1);
+            for start in branch.tokens.clone().step_by(chunk_size) {
+                let rows = start..branch.tokens.end.min(start + chunk_size);
+                let round = round_after[previous_row[start]];
                 round_after[rows.end - 1] = round + 1;
                 chunks.push((round, rows));
             }
         }
         chunks.sort_by_key(|(round, _)| *round);
-        let (mut rows, mut places) = (vec![count; chunks.len() * size], vec![0; count]);
-        for (p, (_, own)) in chunks.iter().enumerate() {
-            for (place, row) in (p * size..).zip(own.clone()) {
-                (rows[place], places[row]) = (row, place);
+
+        let mut rows = vec![count; chunks.len() * chunk_size];
+        let mut places = vec![0; count];
+        for (chunk, (_, chunk_rows)) in chunks.iter().enumerate() {
+            for (place, row) in (chunk * chunk_size..).zip(chunk_rows.clone()) {
+                rows[place] = row;
+                places[row] = place;
             }
         }
-        let before = |start: usize| places.get(earlier[start]).map_or(0, |place| place / size + 1);
-        let from: Vec<usize> = chunks.iter().map(|(_, own)| before(own.start)).collect();
+
+        let previous_chunk = |start: usize| places.get(previous_row[start]).map_or(0, |place| place / chunk_size + 1);
+        let predecessors: Vec<usize> = chunks.iter().map(|(_, chunk_rows)| previous_chunk(chunk_rows.start)).collect();
         let counts = chunks.chunk_by(|a, b| a.0 == b.0).map(|round| round.len() as i64);
-        let rounds = counts.scan(0, |first, count| Some((std::mem::replace(first, *first + count), count))).collect();
+        let mut rounds = vec![];
+        let mut first_chunk = 0;
+        for count in counts {
+            rounds.push((first_chunk, count));
+            first_chunk += count;
+        }
+
         let on_device = |numbers: &[usize]| {
             Tensor::from_slice(&numbers.iter().map(|n| *n as i64).collect::<Vec<_>>()).to_device(device)
         };
+
+        // For the convolution, a sequence's first token follows the rows of its initial conv state.
         let roots = Vec::from_iter(branches.iter().filter(|branch| branch.before.is_empty()));
         let window = shape.taps - 1;
-        earlier.truncate(count);
+        previous_row.truncate(count);
         for root in &roots {
-            let held = earlier.len()..earlier.len() + window;
-            earlier[root.tokens.start] = held.end - 1;
-            earlier.extend(held.map(|row| row - 1));
+            let state_rows = previous_row.len()..previous_row.len() + window;
+            previous_row[root.tokens.start] = state_rows.end - 1;
+            previous_row.extend(state_rows.map(|row| row - 1));
         }
+
         let ends = Vec::from_iter(branches.iter().map(|branch| branch.tokens.end - 1));
-        let back = std::iter::successors(Some(Vec::from_iter(0..count)), |rows| {
-            Some(rows.iter().map(|row| earlier[*row]).collect())
+        let shifted_rows = std::iter::successors(Some(Vec::from_iter(0..count)), |rows| {
+            Some(rows.iter().map(|row| previous_row[*row]).collect())
         });
-        let mut read: Vec<Tensor> = back.take(shape.taps).map(|rows| on_device(&rows)).collect();
-        read.reverse();
+        let mut tap_rows: Vec<Tensor> = shifted_rows.take(shape.taps).map(|rows| on_device(&rows)).collect();
+        tap_rows.reverse();
+
         Unfused {
             shape,
-            read,
+            tap_rows,
             roots: roots.len(),
             ends: on_device(&ends),
-            rows: on_device(&rows).view([-1, size as i64]),
+            rows: on_device(&rows).view([-1, chunk_size as i64]),
             places: on_device(&places),
-            order: Order { from: on_device(&from), rounds },
+            order: Order { predecessors: on_device(&predecessors), rounds },
         }
     }
 
     pub(super) fn forward(&self, projected: &Tensor, weights: &Weights<Tensor>) -> Tensor {
         let weights = widened(weights);
-        let front = self.front(projected, &weights, None);
-        let (scan, _) = Scan::new(&self.order, self.inputs(&front), None);
-        self.gated(scan, &front, &weights).to_kind(projected.kind())
+        let activations = self.activations(projected, &weights, None);
+        let (scan, _) = Scan::new(&self.order, self.inputs(&activations), None);
+        self.gated(scan, &activations, &weights).to_kind(projected.kind())
     }
 
     pub(super) fn advance(
@@ -111,39 +128,43 @@ impl Unfused {
         states: &SequenceStates,
         layer: usize,
     ) -> Result<Tensor, KernelError> {
-        let (shape, weights) = (&self.shape, widened(weights));
+        let shape = &self.shape;
+        let weights = widened(weights);
         states.expect_fit(shape, layer, [self.roots, self.ends.numel() - self.roots])?;
         let states = states.layer(layer);
-        let all = Tensor::stack(&states, 0).to_kind(weights.taps.kind());
-        let [key_dim, value_dim, window, share] =
+        let stacked = Tensor::stack(&states, 0).to_kind(weights.taps.kind());
+
+        let [key_dim, value_dim, window, group_size] =
             [shape.key_dim, shape.value_dim, shape.taps - 1, shape.heads / shape.key_heads].map(|n| n as i64);
-        let parts = all.split_with_sizes([key_dim * value_dim, (2 * key_dim + value_dim) * window], 2);
+        let parts = stacked.split_with_sizes([key_dim * value_dim, (2 * key_dim + value_dim) * window], 2);
         let mut recurrent = parts[0].unflatten(2, [key_dim, value_dim]);
-        // Each `[sequences, window, key_heads, share, dim]`: the heads that share a key have a copy of its conv state each.
+        // Each `[sequences, window, key_heads, group_size, dim]`: the heads that share a key have a copy of its conv state each.
         let windows = parts[1]
             .unflatten(2, [2 * key_dim + value_dim, window])
             .permute([0, 3, 1, 2])
-            .unflatten(2, [shape.key_heads as i64, share])
+            .unflatten(2, [shape.key_heads as i64, group_size])
             .split_with_sizes([key_dim, key_dim, value_dim], 4);
         let distinct = [windows[0].narrow(3, 0, 1), windows[1].narrow(3, 0, 1), windows[2].shallow_clone()];
         let initial = Tensor::cat(&distinct.each_ref().map(|part| part.flatten(2, 4)), 2);
-        let front = self.front(projected, &weights, Some(initial.flatten(0, 1)));
-        let (scan, after) = Scan::new(&self.order, self.inputs(&front), Some(&recurrent));
 
+        let activations = self.activations(projected, &weights, Some(initial.flatten(0, 1)));
+        let (scan, outgoing_states) = Scan::new(&self.order, self.inputs(&activations), Some(&recurrent));
+
+        // Store the final states. `recurrent` and `windows` are views of `stacked`.
         let last_chunks = self.places.index_select(0, &self.ends).floor_divide_scalar(self.rows.size()[1]);
-        recurrent.copy_(&after.index_select(0, &last_chunks));
-        drop(after);
-        for (tap, read) in (0..).zip(&self.read[1..]) {
-            let rows = front.channels.index_select(0, &read.index_select(0, &self.ends));
+        recurrent.copy_(&outgoing_states.index_select(0, &last_chunks));
+        drop(outgoing_states);
+        for (tap, tap_rows) in (0..).zip(&self.tap_rows[1..]) {
+            let rows = activations.channels.index_select(0, &tap_rows.index_select(0, &self.ends));
             let sizes = [shape.keys(), shape.keys(), shape.values()].map(|n| n as i64);
-            for ((to, like), new) in windows.iter().zip(&distinct).zip(rows.split_with_sizes(sizes, 1)) {
-                to.select(1, tap).copy_(&new.reshape_as(&like.select(1, tap)));
+            for ((stored, template), new) in windows.iter().zip(&distinct).zip(rows.split_with_sizes(sizes, 1)) {
+                stored.select(1, tap).copy_(&new.reshape_as(&template.select(1, tap)));
             }
         }
-        for (mut state, new) in states.into_iter().zip(all.unbind(0)) {
+        for (mut state, new) in states.into_iter().zip(stacked.unbind(0)) {
             state.copy_(&new);
         }
-        Ok(self.gated(scan, &front, &weights).to_kind(projected.kind()))
+        Ok(self.gated(scan, &activations, &weights).to_kind(projected.kind()))
     }
 
     pub(super) fn backward(
@@ -154,117 +175,130 @@ impl Unfused {
         d_weights: &mut Weights<Tensor>,
     ) -> Tensor {
         let weights = widened(weights);
-        let front = self.front(projected, &weights, None);
-        let (scan, _) = Scan::new(&self.order, self.inputs(&front), None);
+        let activations = self.activations(projected, &weights, None);
+        let (scan, _) = Scan::new(&self.order, self.inputs(&activations), None);
         let (normed, inv_norm) = self.normed(&scan);
+
         let d_out = d_out.to_kind(normed.kind()).view_as(&normed);
-        let d_gate = front.gate.silu_backward(&(&d_out * &normed * &weights.norm));
-        let d_scaled = d_out * front.gate.silu();
+        let d_gate = activations.gate.silu_backward(&(&d_out * &normed * &weights.norm));
+        let d_scaled = d_out * activations.gate.silu();
         d_weights.norm += sum_rows(&(&d_scaled * &normed).flatten(0, 1));
         let d_normed = d_scaled * &weights.norm;
         let d_read = (&d_normed - &normed * sums(&(&d_normed * &normed)) / self.shape.value_dim as f64) * inv_norm;
-        let d = scan.backward(&self.order, &self.to_chunks(&d_read));
+        let d_inputs = scan.backward(&self.order, &self.to_chunks(&d_read));
 
-        let d_decay = self.to_rows(&d.decay).flatten(1, 2);
-        let d_strength = -&d_decay * weights.log_rate.exp() * front.strength.sigmoid();
-        d_weights.log_rate += sum_rows(&(d_decay * &front.decay));
-        d_weights.bias += sum_rows(&d_strength);
-        let d_beta = self.to_rows(&d.beta).flatten(1, 2) * &front.beta * (1.0 - &front.beta);
-        let d_channels = self.channels_backward(&front, &d, &weights.taps, &mut d_weights.taps);
-        Tensor::cat(&[d_channels, d_gate.flatten(1, 2), d_beta, d_strength], 1).to_kind(projected.kind())
+        let d_decay = self.to_rows(&d_inputs.decay).flatten(1, 2);
+        let d_dt = -&d_decay * weights.log_rate.exp() * activations.dt.sigmoid();
+        d_weights.log_rate += sum_rows(&(d_decay * &activations.decay));
+        d_weights.bias += sum_rows(&d_dt);
+        let d_beta = self.to_rows(&d_inputs.beta).flatten(1, 2) * &activations.beta * (1.0 - &activations.beta);
+        let d_channels = self.channels_backward(&activations, &d_inputs, &weights.taps, &mut d_weights.taps);
+        Tensor::cat(&[d_channels, d_gate.flatten(1, 2), d_beta, d_dt], 1).to_kind(projected.kind())
     }
 
+    /// Computes the activations before the recurrence.
+    ///
     /// `windows` are the initial conv states, `[roots · (taps − 1), channels]`; zeros by default.
-    fn front(&self, projected: &Tensor, weights: &Weights<Tensor>, windows: Option<Tensor>) -> Front {
+    fn activations(&self, projected: &Tensor, weights: &Weights<Tensor>, windows: Option<Tensor>) -> Activations {
         let shape = &self.shape;
-        let (rows, heads) = (projected.size()[0], shape.heads as i64);
+        let rows = projected.size()[0];
+        let heads = shape.heads as i64;
         let parts = projected
             .to_kind(weights.taps.kind())
             .split_with_sizes([shape.channels() as i64, shape.values() as i64, heads, heads], 1);
+
         let windows = windows.unwrap_or_else(|| {
             let size = [self.roots * (shape.taps - 1), shape.channels()].map(|n| n as i64);
             Tensor::zeros(size, (weights.taps.kind(), projected.device()))
         });
         let channels = Tensor::cat(&[&parts[0], &windows], 0);
         let mut convolved = parts[0].zeros_like();
-        for (tap, read) in (0..).zip(&self.read) {
-            let _ = convolved.addcmul_(&channels.index_select(0, read), &weights.taps.select(1, tap).contiguous());
+        for (tap, tap_rows) in (0..).zip(&self.tap_rows) {
+            let _ = convolved.addcmul_(&channels.index_select(0, tap_rows), &weights.taps.select(1, tap).contiguous());
         }
+
         let activated = convolved.silu().split_with_sizes([2 * shape.keys() as i64, shape.values() as i64], 1);
         let pairs = activated[0].reshape([rows, -1, shape.key_dim as i64]);
         let inv_norm = (sums(&pairs.square()) + UNIT_EPS).rsqrt();
-        let strength = &parts[3] + &weights.bias;
-        Front {
+        let dt = &parts[3] + &weights.bias;
+        Activations {
             channels,
             convolved,
-            units: pairs * &inv_norm,
+            unit_qk: pairs * &inv_norm,
             inv_norm,
             values: activated[1].reshape([rows, heads, -1]),
             gate: parts[1].reshape([rows, heads, -1]),
             beta: parts[2].sigmoid(),
-            decay: -weights.log_rate.exp() * strength.softplus(),
-            strength,
+            decay: -weights.log_rate.exp() * dt.softplus(),
+            dt,
         }
     }
 
-    fn inputs(&self, front: &Front) -> Inputs {
+    fn inputs(&self, activations: &Activations) -> Inputs {
         let shape = &self.shape;
-        let rows = front.units.size()[0];
-        let share = (shape.heads / shape.key_heads) as i64;
-        let of_heads = |units: &Tensor| {
-            let repeated = units.unsqueeze(2).expand([-1, -1, share, -1], false);
+        let rows = activations.unit_qk.size()[0];
+        let group_size = (shape.heads / shape.key_heads) as i64;
+        let repeat_for_heads = |unit_qk: &Tensor| {
+            let repeated = unit_qk.unsqueeze(2).expand([-1, -1, group_size, -1], false);
             self.to_chunks(&repeated.reshape([rows, shape.heads as i64, -1]))
         };
-        let pair = front.units.chunk(2, 1);
+
+        let pair = activations.unit_qk.chunk(2, 1);
         Inputs {
-            q: of_heads(&pair[0]) / (shape.key_dim as f64).sqrt(),
-            k: of_heads(&pair[1]),
-            v: self.to_chunks(&front.values),
-            beta: self.to_chunks(&front.beta.unsqueeze(2)),
-            decay: self.to_chunks(&front.decay.unsqueeze(2)),
+            q: repeat_for_heads(&pair[0]) / (shape.key_dim as f64).sqrt(),
+            k: repeat_for_heads(&pair[1]),
+            v: self.to_chunks(&activations.values),
+            beta: self.to_chunks(&activations.beta.unsqueeze(2)),
+            decay: self.to_chunks(&activations.decay.unsqueeze(2)),
         }
     }
 
     /// The gradient of the convolution's input, given the chunked gradients of queries, keys and values.
-    fn channels_backward(&self, front: &Front, d: &Inputs, taps: &Tensor, d_taps: &mut Tensor) -> Tensor {
-        let (shape, rows) = (&self.shape, front.units.size()[0]);
-        let of_keys = |d: &Tensor| {
+    fn channels_backward(&self, activations: &Activations, d: &Inputs, taps: &Tensor, d_taps: &mut Tensor) -> Tensor {
+        let shape = &self.shape;
+        let rows = activations.unit_qk.size()[0];
+        let sum_over_group = |d: &Tensor| {
             self.to_rows(d).view([rows, shape.key_heads as i64, -1, shape.key_dim as i64]).sum_dim_intlist(
                 2,
                 false,
                 d.kind(),
             )
         };
-        let d_units = Tensor::cat(&[of_keys(&d.q) / (shape.key_dim as f64).sqrt(), of_keys(&d.k)], 1);
-        let d_pairs = (&d_units - &front.units * sums(&(&d_units * &front.units))) * &front.inv_norm;
+
+        let d_unit_qk = Tensor::cat(&[sum_over_group(&d.q) / (shape.key_dim as f64).sqrt(), sum_over_group(&d.k)], 1);
+        let d_pairs =
+            (&d_unit_qk - &activations.unit_qk * sums(&(&d_unit_qk * &activations.unit_qk))) * &activations.inv_norm;
         let d_values = self.to_rows(&d.v).flatten(1, 2);
         let d_activated = Tensor::cat(&[d_pairs.flatten(1, 2), d_values], 1);
-        let d_convolved = front.convolved.silu_backward(&d_activated);
-        let mut d_channels = front.channels.zeros_like();
-        for (tap, read) in (0..).zip(&self.read) {
-            let _ = d_taps.select(1, tap).g_add_(&sum_rows(&(front.channels.index_select(0, read) * &d_convolved)));
-            let _ = d_channels.index_add_(0, read, &(&d_convolved * taps.select(1, tap).contiguous()));
+        let d_convolved = activations.convolved.silu_backward(&d_activated);
+
+        let mut d_channels = activations.channels.zeros_like();
+        for (tap, tap_rows) in (0..).zip(&self.tap_rows) {
+            let _ = d_taps
+                .select(1, tap)
+                .g_add_(&sum_rows(&(activations.channels.index_select(0, tap_rows) * &d_convolved)));
+            let _ = d_channels.index_add_(0, tap_rows, &(&d_convolved * taps.select(1, tap).contiguous()));
         }
         d_channels.narrow(0, 0, rows)
     }
 
     /// The layer's output, `[rows, values]`.
-    fn gated(&self, scan: Scan, front: &Front, weights: &Weights<Tensor>) -> Tensor {
+    fn gated(&self, scan: Scan, activations: &Activations, weights: &Weights<Tensor>) -> Tensor {
         let (normed, _) = self.normed(&scan);
         drop(scan);
-        (normed * &weights.norm * front.gate.silu()).flatten(1, 2)
+        (normed * &weights.norm * activations.gate.silu()).flatten(1, 2)
     }
 
     /// Each head's output after RMS normalisation, and its inverse RMS.
     fn normed(&self, scan: &Scan) -> (Tensor, Tensor) {
-        let read = self.to_rows(&scan.output());
-        let inv_norm = (sums(&read.square()) / self.shape.value_dim as f64 + self.shape.eps).rsqrt();
-        (read * &inv_norm, inv_norm)
+        let output = self.to_rows(&scan.output());
+        let inv_norm = (sums(&output.square()) / self.shape.value_dim as f64 + self.shape.eps).rsqrt();
+        (output * &inv_norm, inv_norm)
     }
 
     /// `[rows, heads, width]` to `[chunks, heads, tokens, width]`.
     fn to_chunks(&self, rows: &Tensor) -> Tensor {
-        let chosen = with_zeros(rows).index_select(0, &self.rows.view(-1));
+        let chosen = with_zero_row(rows).index_select(0, &self.rows.view(-1));
         chosen.unflatten(0, self.rows.size()).transpose(1, 2).contiguous()
     }
 
@@ -280,7 +314,7 @@ fn widened(weights: &Weights<Tensor>) -> Weights<Tensor> {
     })
 }
 
-fn with_zeros(rows: &Tensor) -> Tensor {
+fn with_zero_row(rows: &Tensor) -> Tensor {
     Tensor::cat(&[rows, &rows.narrow(0, 0, 1).zeros_like()], 0)
 }
 

@@ -8,7 +8,7 @@ use std::ffi::{c_char, c_int};
 use tch::{Device, Kind, Tensor};
 use torch_sys::C_tensor;
 
-use super::{bridged, shifted};
+use super::{call_bridge, shifted_output};
 use crate::{FastPath, KernelError};
 
 unsafe extern "C" {
@@ -19,7 +19,7 @@ unsafe extern "C" {
         scale: f64,
         mask: i64,
         out: *mut *mut C_tensor,
-        why: *mut c_char,
+        message: *mut c_char,
         capacity: usize,
     ) -> c_int;
 }
@@ -40,7 +40,7 @@ pub struct Sequences {
 #[derive(Debug)]
 pub struct Saved(super::Saved);
 
-/// Whether it supports this device, dtype and head size.
+/// Whether memory-efficient attention supports this device, dtype and head size.
 pub fn serves(device: Device, kind: Kind, dim: usize) -> bool {
     device.is_cuda() && kind != Kind::Double && dim.is_multiple_of(4) && FastPath::EfficientAttention.is_enabled()
 }
@@ -74,9 +74,10 @@ impl Sequences {
         let [q, k, v] = qkv.each_ref().map(batched);
         let tensors = [&q, &k, &v, &packed.queries, &packed.keys].map(|tensor| tensor.as_ptr());
         let [queries, keys] = packed.longest;
-        // SAFETY: five live tensors go in, and the bridge fills the buffers as `bridged` requires.
+
+        // SAFETY: five live tensors go in, and the bridge fills the buffers as `call_bridge` requires.
         let saved = unsafe {
-            bridged(|out, why, capacity| {
+            call_bridge(|out, message, capacity| {
                 rlhf_kernels_efficient_forward(
                     tensors.as_ptr(),
                     queries,
@@ -84,7 +85,7 @@ impl Sequences {
                     packed.scale,
                     self.mask(),
                     out,
-                    why,
+                    message,
                     capacity,
                 )
             })
@@ -114,7 +115,7 @@ impl Sequences {
             &k,
             &v,
             None,
-            &shifted(&saved.out, grad, d_lse).contiguous(),
+            &shifted_output(&saved.out, grad, d_lse).contiguous(),
             Some(&packed.queries),
             Some(&packed.keys),
             packed.longest[0],

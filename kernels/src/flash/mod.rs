@@ -23,7 +23,7 @@ unsafe extern "C" {
         is_causal: bool,
         window: i64,
         out: *mut *mut C_tensor,
-        why: *mut c_char,
+        message: *mut c_char,
         capacity: usize,
     ) -> c_int;
 }
@@ -64,9 +64,9 @@ impl Saved {
         self.lse.tr()
     }
 
-    /// The results of calls with consecutive queries, at least one, as one result.
+    /// Concatenates the results of one or more calls along their queries.
     pub fn concat(mut parts: Vec<Saved>) -> Saved {
-        if let [_, _, ..] = &parts[..] {
+        if parts.len() > 1 {
             let out = Tensor::cat(&Vec::from_iter(parts.iter().map(|part| &part.out)), 0);
             let lse = Tensor::cat(&Vec::from_iter(parts.iter().map(|part| &part.lse)), 1);
             (parts[0].out, parts[0].lse) = (out, lse);
@@ -87,10 +87,11 @@ impl Saved {
     ///
     /// Given the merged result, [`Sequences::backward`] of each call returns that call's part of the gradients.
     pub fn merge(&mut self, other: &Saved) {
-        let none = f64::NEG_INFINITY;
-        let lse = other.lse.nan_to_num(f64::NAN, none, none);
-        let share = (&lse - &self.lse).sigmoid_().to_kind(self.out.kind());
-        let _ = self.out.lerp_tensor_(&other.out, &share.tr().unsqueeze(-1));
+        // FlashAttention reports +∞ for a query without keys, whose weight must be 0.
+        let no_keys = f64::NEG_INFINITY;
+        let lse = other.lse.nan_to_num(f64::NAN, no_keys, no_keys);
+        let other_weight = (&lse - &self.lse).sigmoid_().to_kind(self.out.kind());
+        let _ = self.out.lerp_tensor_(&other.out, &other_weight.tr().unsqueeze(-1));
         let _ = self.lse.logaddexp_out(&self.lse, &lse);
     }
 }
@@ -99,16 +100,17 @@ impl Sequences {
     /// Causal sequences, at least one, with these query and key lengths. Scores are multiplied by `scale`; a query attends to at
     /// most `window` keys, its own included.
     pub fn new(lengths: &[(i64, i64)], scale: f64, window: Option<usize>, device: Device) -> Self {
-        let starts = |of: fn(&(i64, i64)) -> i64| {
+        let starts = |length_of: fn(&(i64, i64)) -> i64| {
             let mut end = 0;
             let ends = lengths.iter().map(|pair| {
-                end += of(pair);
+                end += length_of(pair);
                 end as i32
             });
             let starts: Vec<i32> = std::iter::once(0).chain(ends).collect();
             Tensor::from_slice(&starts).to_device(device)
         };
-        let longest = |of: fn(&(i64, i64)) -> i64| lengths.iter().map(of).max().unwrap_or(0);
+        let longest = |length_of: fn(&(i64, i64)) -> i64| lengths.iter().map(length_of).max().unwrap_or(0);
+
         Sequences {
             queries: starts(|pair| pair.0),
             keys: starts(|pair| pair.1),
@@ -129,9 +131,10 @@ impl Sequences {
         let tensors = [q, k, v, &self.queries, &self.keys].map(|tensor| tensor.as_ptr());
         let [queries, keys] = self.longest;
         let window = self.window.map_or(0, |window| window as i64);
-        // SAFETY: five live tensors go in, and the bridge fills the buffers as `bridged` requires.
+
+        // SAFETY: five live tensors go in, and the bridge fills the buffers as `call_bridge` requires.
         let saved = unsafe {
-            bridged(|out, why, capacity| {
+            call_bridge(|out, message, capacity| {
                 rlhf_kernels_flash_forward(
                     tensors.as_ptr(),
                     queries,
@@ -140,7 +143,7 @@ impl Sequences {
                     self.is_causal,
                     window,
                     out,
-                    why,
+                    message,
                     capacity,
                 )
             })
@@ -166,8 +169,8 @@ impl Sequences {
             q,
             k,
             v,
-            &shifted(&saved.out, grad, d_lse),
-            // The kernel ignores its strides.
+            &shifted_output(&saved.out, grad, d_lse),
+            // The kernel ignores the strides of the log-sum-exp.
             &saved.lse.contiguous(),
             &self.queries,
             &self.keys,
@@ -186,7 +189,7 @@ impl Sequences {
 }
 
 /// The output that makes a backward op account for the gradient of the log-sum-exp: see [`Sequences::backward`].
-fn shifted(out: &Tensor, grad: &Tensor, d_lse: Option<&Tensor>) -> Tensor {
+fn shifted_output(out: &Tensor, grad: &Tensor, d_lse: Option<&Tensor>) -> Tensor {
     let Some(d_lse) = d_lse else {
         return out.shallow_clone();
     };
@@ -200,13 +203,16 @@ fn shifted(out: &Tensor, grad: &Tensor, d_lse: Option<&Tensor>) -> Tensor {
 /// # Safety
 ///
 /// `forward` writes four new tensors and returns 0, or else a message that is shorter than its buffer.
-unsafe fn bridged(forward: impl FnOnce(*mut *mut C_tensor, *mut c_char, usize) -> c_int) -> Result<Saved, KernelError> {
+unsafe fn call_bridge(
+    forward: impl FnOnce(*mut *mut C_tensor, *mut c_char, usize) -> c_int,
+) -> Result<Saved, KernelError> {
     let mut out = [null_mut::<C_tensor>(); 4];
-    let mut why = [0 as c_char; 512];
-    if forward(out.as_mut_ptr(), why.as_mut_ptr(), why.len()) != 0 {
+    let mut message = [0 as c_char; 512];
+    if forward(out.as_mut_ptr(), message.as_mut_ptr(), message.len()) != 0 {
         // SAFETY: the buffer was zeroed, so the message is NUL-terminated.
-        return Err(KernelError::backend(unsafe { CStr::from_ptr(why.as_ptr()) }.to_string_lossy()));
+        return Err(KernelError::backend(unsafe { CStr::from_ptr(message.as_ptr()) }.to_string_lossy()));
     }
+
     // SAFETY: each is a new tensor that nothing else owns.
     let [out, lse, first, second] = out.map(|tensor| unsafe { Tensor::from_ptr(tensor) });
     Ok(Saved { out, lse, state: [first, second] })

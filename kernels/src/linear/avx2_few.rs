@@ -32,6 +32,7 @@ impl FewRows {
         if !(1..=FEW).contains(&live) || !has_whole_loads || !crate::simd::avx2() {
             return None;
         }
+
         let rows = live.next_power_of_two();
         let panel = x.panel(x.panels() - 1);
         let values = (0..panel.len() * rows).map(|at| panel[at >> rows.ilog2()].0[at & (rows - 1)]);
@@ -78,22 +79,24 @@ fn tile<E: WeightElement, const G: usize, const R: usize>(x: &[[f32; R]], w: &[E
     assert_eq!(w.len(), G * GROUP * inputs);
     let per_load = LOAD / size_of::<E>();
     let mut sums = [[_mm256_setzero_ps(); R]; G];
-    let mut at = w.as_ptr();
+    let mut cursor = w.as_ptr();
     // The next tile's weights follow these; each group is prefetched in two streams, which read faster than one.
-    let mut ahead = w.as_ptr_range().end.cast::<i8>();
-    let stream = size_of_val(w) / (2 * G);
+    let mut prefetch = w.as_ptr_range().end.cast::<i8>();
+    let stream_bytes = size_of_val(w) / (2 * G);
+
     for x in x.chunks_exact(per_load) {
         for (group, sums) in sums.iter_mut().enumerate() {
             for half in [2 * group, 2 * group + 1] {
-                _mm_prefetch::<_MM_HINT_T1>(ahead.wrapping_add(stream.wrapping_mul(half)));
+                _mm_prefetch::<_MM_HINT_T1>(prefetch.wrapping_add(stream_bytes.wrapping_mul(half)));
             }
+
             let mut add = |k: usize, weights| {
                 for (sum, x) in sums.iter_mut().zip(x[k]) {
                     *sum = _mm256_fmadd_ps(_mm256_set1_ps(x), weights, *sum);
                 }
             };
             // SAFETY: each row of the group has a weight for every input of this chunk.
-            let words = unsafe { load_transposed(at.add((group * GROUP).wrapping_mul(inputs)), inputs) };
+            let words = unsafe { load_transposed(cursor.add((group * GROUP).wrapping_mul(inputs)), inputs) };
             for (index, word) in words.into_iter().enumerate() {
                 if size_of::<E>() == size_of::<f32>() {
                     add(index, _mm256_castsi256_ps(word));
@@ -103,8 +106,9 @@ fn tile<E: WeightElement, const G: usize, const R: usize>(x: &[[f32; R]], w: &[E
                 }
             }
         }
-        at = at.wrapping_add(per_load);
-        ahead = ahead.wrapping_add(GROUP * LOAD / 2);
+
+        cursor = cursor.wrapping_add(per_load);
+        prefetch = prefetch.wrapping_add(GROUP * LOAD / 2);
     }
     sums
 }

@@ -26,13 +26,13 @@ pub(super) struct Words<'a> {
     depth: usize,
     /// The panels of more than [`FEW`] rows.
     panels: Cow<'a, [Lanes]>,
-    /// A last panel of fewer, `[depth][rows]` with the rows padded to a power of two. Every thread reads it, and a whole panel
-    /// would move up to sixteen times as many cache lines between their cores.
-    few: Vec<f32>,
+    /// The last panel if it has at most [`FEW`] rows: `[depth][rows]`, with the rows padded to a power of two. Every
+    /// thread reads it, and a whole panel would move up to sixteen times as many cache lines between their cores.
+    few_rows: Vec<f32>,
 }
 
 impl<'a> Words<'a> {
-    /// `x` for a product with `w`; none if these kernels cannot compute that.
+    /// Packs `x` for a product with `w`; `None` if these kernels do not support the CPU or the shape.
     pub(super) fn new(x: &'a Panels, w: &Matrix) -> Option<Self> {
         let terms = match w.elements {
             Elements::Bf16(_) => 2,
@@ -44,11 +44,12 @@ impl<'a> Words<'a> {
 
     #[target_feature(enable = "avx512f,avx512bw")]
     fn of(x: &'a Panels, terms: usize) -> Self {
-        let (full, few_rows) = match x.rows() % LANES {
+        let (full, padded_rows) = match x.rows() % LANES {
             rows @ 1..=FEW => (x.rows() / LANES, rows.next_power_of_two()),
             _ => (x.panels(), 0),
         };
         let (panels, last) = x.data().split_at(full * x.features());
+
         let word = |features: &[Lanes]| {
             let mut word = features[0];
             if let [even, odd] = features {
@@ -59,14 +60,16 @@ impl<'a> Words<'a> {
             }
             word
         };
-        let mut few = vec![0.0; last.len() / terms * few_rows];
-        for (to, features) in few.chunks_mut(few_rows.max(1)).zip(last.chunks_exact(terms)) {
+
+        let mut few_rows = vec![0.0; last.len() / terms * padded_rows];
+        for (to, features) in few_rows.chunks_mut(padded_rows.max(1)).zip(last.chunks_exact(terms)) {
             // SAFETY: the mask covers the elements of `to`.
             unsafe {
                 let word = _mm512_load_ps(word(features).0.as_ptr());
                 _mm512_mask_storeu_ps(to.as_mut_ptr(), (1 << to.len()) - 1, word);
             }
         }
+
         let mut pairs = vec![];
         if terms == 2 {
             pairs.reserve(panels.len() / 2);
@@ -74,11 +77,12 @@ impl<'a> Words<'a> {
                 pairs.push(word(features));
             }
         }
+
         Words {
             terms,
             depth: x.features() / terms,
             panels: if terms == 2 { Cow::Owned(pairs) } else { Cow::Borrowed(panels) },
-            few,
+            few_rows,
         }
     }
 
@@ -112,12 +116,12 @@ impl<'a> Words<'a> {
                 return wide::<TERMS, 2>([first, second], w, features, out);
             }
             for (p, out) in panels.clone().zip(out) {
-                match (panel(p), self.few.len() / self.depth) {
+                match (panel(p), self.few_rows.len() / self.depth) {
                     (Some(x), _) => wide::<TERMS, 1>([x], w, features, std::array::from_mut(out)),
-                    (None, 1) => narrow::<TERMS, 1>(self.few.as_chunks().0, w, features, out),
-                    (None, 2) => narrow::<TERMS, 2>(self.few.as_chunks().0, w, features, out),
-                    (None, 4) => narrow::<TERMS, 4>(self.few.as_chunks().0, w, features, out),
-                    (None, _) => narrow::<TERMS, FEW>(self.few.as_chunks().0, w, features, out),
+                    (None, 1) => narrow::<TERMS, 1>(self.few_rows.as_chunks().0, w, features, out),
+                    (None, 2) => narrow::<TERMS, 2>(self.few_rows.as_chunks().0, w, features, out),
+                    (None, 4) => narrow::<TERMS, 4>(self.few_rows.as_chunks().0, w, features, out),
+                    (None, _) => narrow::<TERMS, FEW>(self.few_rows.as_chunks().0, w, features, out),
                 }
             }
         }
@@ -169,10 +173,11 @@ unsafe fn tile<const TERMS: usize, const P: usize, const N: usize>(
         // One pointer addresses three rows, as `p`, `p + pitch` and `p + 2 · pitch`; twelve would not fit the registers.
         let mut rows: [*const f32; 4] = std::array::from_fn(|i| w.wrapping_add(3 * i * depth));
         // The next tile's weights follow these; they are prefetched while this tile is computed.
-        let mut ahead = w.wrapping_add(N * depth);
+        let mut prefetch = w.wrapping_add(N * depth);
+
         for k in 0..depth {
-            _mm_prefetch::<_MM_HINT_T1>(ahead.cast());
-            ahead = ahead.wrapping_add(N);
+            _mm_prefetch::<_MM_HINT_T1>(prefetch.cast());
+            prefetch = prefetch.wrapping_add(N);
             let mut values = [_mm512_setzero_ps(); P];
             for (value, x) in values.iter_mut().zip(x) {
                 *value = _mm512_load_ps(x.as_ptr().add(k).cast());
@@ -187,6 +192,7 @@ unsafe fn tile<const TERMS: usize, const P: usize, const N: usize>(
                 *row = row.wrapping_add(1);
             }
         }
+
         for (n, sums) in sums.iter().enumerate() {
             for (out, sum) in out.iter_mut().zip(sums) {
                 _mm512_store_ps(out[first + n].0.as_mut_ptr(), *sum);
@@ -212,7 +218,8 @@ unsafe fn narrow<const TERMS: usize, const R: usize>(
     let (whole, rest) = x.as_chunks::<WORDS>();
     for (i, out) in out[..features].chunks_mut(WORDS).enumerate() {
         let mut sums = [_mm512_setzero_ps(); WORDS];
-        let (w, last) = (w.wrapping_add(i * WORDS * depth), out.len() - 1);
+        let w = w.wrapping_add(i * WORDS * depth);
+        let last = out.len() - 1;
         // The last row is repeated as padding.
         let rows: [*const f32; WORDS] = std::array::from_fn(|n| w.wrapping_add(n.min(last) * depth));
         // SAFETY: each row has a word for every step of `x`.
@@ -222,24 +229,28 @@ unsafe fn narrow<const TERMS: usize, const R: usize>(
                     *sum = madd::<TERMS>(_mm512_set1_ps(*x), weights, *sum);
                 }
             };
+
             for (x, k) in whole.iter().zip((0..).step_by(WORDS)) {
                 let weights = load_transposed(|n| rows[n].add(k).cast(), size_of::<__m512>());
                 // The next sixteen rows are prefetched in address order, one cache line per step to avoid bursts.
-                let ahead = w.wrapping_add(WORDS * (depth + k));
+                let prefetch = w.wrapping_add(WORDS * (depth + k));
                 // Unrolled by hand, so that the weights stay in registers.
                 macro_rules! steps {
                     ($($step:literal)*) => {$(
-                        _mm_prefetch::<_MM_HINT_T1>(ahead.wrapping_add(WORDS * $step).cast());
+                        _mm_prefetch::<_MM_HINT_T1>(prefetch.wrapping_add(WORDS * $step).cast());
                         add(&x[$step], weights[$step]);
                     )*};
                 }
                 steps!(0 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15);
             }
+
             if !rest.is_empty() {
-                let (k, bytes) = (depth - rest.len(), size_of::<f32>() * rest.len());
+                let k = depth - rest.len();
+                let bytes = size_of::<f32>() * rest.len();
                 let weights = load_transposed(|n| rows[n].add(k).cast(), bytes);
                 rest.iter().zip(weights).for_each(|(x, weights)| add(x, weights));
             }
+
             for (out, sum) in out.iter_mut().zip(transposed(sums)) {
                 _mm512_store_ps(out.0.as_mut_ptr(), sum);
             }

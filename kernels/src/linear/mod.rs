@@ -48,7 +48,7 @@ struct Product<'a> {
 
 impl<'a> Product<'a> {
     fn new(x: &'a Panels, w: Matrix<'a>) -> Self {
-        check(x, &w);
+        assert_shapes(x, &w);
         #[cfg(target_arch = "x86_64")]
         let words = avx512::Words::new(x, &w);
         Product {
@@ -76,6 +76,7 @@ impl<'a> Product<'a> {
         if let Some(words) = &self.words {
             return words.multiply(panels, w, out);
         }
+
         let x = self.x;
         let features = w.len() / self.w.columns;
         #[cfg(target_arch = "x86_64")]
@@ -86,6 +87,7 @@ impl<'a> Product<'a> {
             }
             _ => panels.clone(),
         };
+
         for first in (0..features).step_by(HALF) {
             for (p, out) in panels.clone().zip(&mut *out) {
                 let (half, size) = if x.live(p) <= LANES / 2 { (Half::Yes, HALF) } else { (Half::No, FULL) };
@@ -104,9 +106,10 @@ fn for_each_block(
     compute: impl Fn(&Extent, &mut Block) + Sync,
     store: impl Fn(usize, usize, &[Lanes]) + Sync,
 ) {
-    let across = features.div_ceil(FEATURES);
-    for_each(panels.div_ceil(PANELS) * across, |item| {
-        let (group, first) = (item / across * PANELS, item % across * FEATURES);
+    let feature_blocks = features.div_ceil(FEATURES);
+    for_each(panels.div_ceil(PANELS) * feature_blocks, |item| {
+        let group = item / feature_blocks * PANELS;
+        let first = item % feature_blocks * FEATURES;
         let mut block = EMPTY;
         for panels in ranges(group..panels.min(group + PANELS), block.len()) {
             let features = first..features.min(first + FEATURES);
@@ -121,13 +124,13 @@ fn for_each_block(
 
 impl Extent {
     /// The computed outputs of each panel.
-    fn of<'b>(&self, block: &'b mut Block) -> impl Iterator<Item = &'b mut [Lanes]> {
+    fn outputs_in<'b>(&self, block: &'b mut Block) -> impl Iterator<Item = &'b mut [Lanes]> {
         let panels = block[..self.panels.len()].iter_mut();
         panels.map(|out| &mut out[..self.features.len()])
     }
 }
 
-fn check(x: &Panels, w: &Matrix) {
+fn assert_shapes(x: &Panels, w: &Matrix) {
     assert_eq!(x.features(), w.columns, "the input's features");
     assert_eq!(w.elements.len(), w.rows * w.columns, "the weight's elements");
     assert!(w.columns > 0, "a layer without inputs");
@@ -160,22 +163,23 @@ impl<'a> Linear<'a> {
     }
 
     /// A closure that computes a [`Block`] of the layer's outputs for `x`.
-    fn outputs<'x>(&'x self, x: &'x Panels, narrowed: &'x mut Panels) -> impl Fn(&Extent, &mut Block) + Sync {
+    fn outputs<'x>(&'x self, x: &'x Panels, lora_hidden: &'x mut Panels) -> impl Fn(&Extent, &mut Block) + Sync {
         let product = Product::new(x, self.weight);
-        let term = self.low_rank.map(|LowRank { a, b }| {
-            narrowed.widen(a.rows);
-            project(x, &Linear::new(a, None), narrowed);
-            Product::new(narrowed, b)
+        let lora_product = self.low_rank.map(|LowRank { a, b }| {
+            lora_hidden.widen(a.rows);
+            project(x, &Linear::new(a, None), lora_hidden);
+            Product::new(lora_hidden, b)
         });
+
         move |extent, block| {
             product.block(extent, block);
-            for out in extent.of(block) {
+            for out in extent.outputs_in(block) {
                 add_bias(self.bias, extent.features.start, out);
             }
-            if let Some(term) = &term {
+            if let Some(lora_product) = &lora_product {
                 let mut sums = EMPTY;
-                term.block(extent, &mut sums);
-                extent.of(block).zip(&sums).for_each(|(out, sums)| add(out, sums));
+                lora_product.block(extent, &mut sums);
+                extent.outputs_in(block).zip(&sums).for_each(|(out, sums)| add(out, sums));
             }
         }
     }
@@ -188,45 +192,53 @@ pub fn project(x: &Panels, layer: &Linear, y: &mut Panels) {
 
 /// [`project`] with an epilogue on each [`Block`].
 fn project_with(x: &Panels, layer: &Linear, y: &mut Panels, epilogue: impl Fn(&Extent, &mut Block) + Sync) {
-    let (features, mut narrowed) = (layer.weight.rows, Panels::default());
+    let features = layer.weight.rows;
+    let mut lora_hidden = Panels::default();
     y.resize(x.rows());
     assert_eq!(features, y.features(), "the output's features");
-    let (y, outputs) = (SharedSlice::new(y.data_mut()), layer.outputs(x, &mut narrowed));
+
+    let y = SharedSlice::new(y.data_mut());
+    let outputs = layer.outputs(x, &mut lora_hidden);
     let compute = |extent: &Extent, block: &mut Block| {
         outputs(extent, block);
         epilogue(extent, block);
     };
     for_each_block(x.panels(), features, compute, |p, first, out| {
-        // SAFETY: panel and block of features are one item's alone.
+        // SAFETY: only this work item writes these features of this panel.
         unsafe { y.slice(p * features + first, out.len()) }.copy_from_slice(out);
     });
 }
 
 /// `y += x Wᵀ + b`: a projection fused with the residual add.
 pub fn accumulate(x: &Panels, layer: &Linear, y: &mut Panels) {
-    let (features, mut narrowed) = (layer.weight.rows, Panels::default());
+    let features = layer.weight.rows;
+    let mut lora_hidden = Panels::default();
     assert_eq!((y.rows(), y.features()), (x.rows(), features), "the output");
-    let (y, outputs) = (SharedSlice::new(y.data_mut()), layer.outputs(x, &mut narrowed));
+
+    let y = SharedSlice::new(y.data_mut());
+    let outputs = layer.outputs(x, &mut lora_hidden);
     for_each_block(x.panels(), features, outputs, |p, first, out| {
-        // SAFETY: panel and block of features are one item's alone.
+        // SAFETY: only this work item writes these features of this panel.
         add(unsafe { y.slice(p * features + first, out.len()) }, out);
     });
 }
 
 /// `y = f(x Wᵀ + b)`: the up projection and activation of an ungated MLP.
 pub fn activated(x: &Panels, activation: Activation, layer: &Linear, y: &mut Panels) {
-    project_with(x, layer, y, |extent, block| extent.of(block).for_each(|out| activation::apply(activation, out)));
+    project_with(x, layer, y, |extent, block| {
+        extent.outputs_in(block).for_each(|out| activation::apply(activation, out))
+    });
 }
 
 /// `y = f(x Gᵀ) · (x Uᵀ)`: the gate and up projections of a gated MLP, fused with SwiGLU or GeGLU.
 pub fn gated(x: &Panels, activation: Activation, gate: &Linear, up: &Linear, y: &mut Panels) {
     assert_eq!(up.weight.rows, y.features(), "the output's features");
-    let mut narrowed = Panels::default();
-    let up = up.outputs(x, &mut narrowed);
+    let mut lora_hidden = Panels::default();
+    let up = up.outputs(x, &mut lora_hidden);
     project_with(x, gate, y, |extent, block| {
         let mut ups = EMPTY;
         up(extent, &mut ups);
-        for (out, ups) in extent.of(block).zip(&ups) {
+        for (out, ups) in extent.outputs_in(block).zip(&ups) {
             activation::act_and_mul(activation, out, ups);
         }
     });
@@ -236,12 +248,14 @@ pub fn gated(x: &Panels, activation: Activation, gate: &Linear, up: &Linear, y: 
 pub fn logits(x: &Panels, w: &Matrix, y: &mut [f32]) {
     let vocabulary = w.rows;
     assert_eq!(y.len(), x.rows() * vocabulary, "the logits");
-    let (y, product) = (SharedSlice::new(y), Product::new(x, *w));
+
+    let y = SharedSlice::new(y);
+    let product = Product::new(x, *w);
     let compute = |extent: &Extent, block: &mut Block| product.block(extent, block);
     for_each_block(x.panels(), vocabulary, compute, |p, first, sums| {
         for lane in 0..x.live(p) {
             let row = p * LANES + lane;
-            // SAFETY: row and block of features are one item's alone.
+            // SAFETY: only this work item writes these features of this row.
             let out = unsafe { y.slice(row * vocabulary + first, sums.len()) };
             for (o, s) in out.iter_mut().zip(sums) {
                 *o = s.0[lane];

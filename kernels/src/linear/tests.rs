@@ -42,7 +42,7 @@ const SHAPES: [(i64, i64, i64); 8] =
     [(2, 70, 17), (29, 34, 53), (1, 7, 5), (3, 64, 48), (8, 33, 13), (16, 96, 31), (37, 65, 100), (100, 48, 24)];
 
 #[test]
-fn every_form_equals_libtorch() {
+fn linear_ops_match_libtorch() {
     for (rows, inputs, outputs) in SHAPES {
         for kind in [Kind::Float, Kind::BFloat16] {
             let x = random([rows, inputs]);
@@ -50,12 +50,13 @@ fn every_form_equals_libtorch() {
             let b = random([outputs, inputs]).to_kind(kind);
             let bias = random([1, outputs]);
             let bias_values = flat(&bias);
-            let seen = if kind == Kind::BFloat16 && inputs % 2 == 0 && has_bf16() {
+
+            let rounded_x = if kind == Kind::BFloat16 && inputs % 2 == 0 && has_bf16() {
                 x.to_kind(Kind::BFloat16).to_kind(Kind::Float)
             } else {
                 x.shallow_clone()
             };
-            let [ya, yb] = [&a, &b].map(|w| seen.matmul(&w.to_kind(Kind::Float).tr()));
+            let [ya, yb] = [&a, &b].map(|w| rounded_x.matmul(&w.to_kind(Kind::Float).tr()));
             let input = panels(&x);
 
             let mut projected = Panels::new(outputs as usize);
@@ -83,7 +84,7 @@ fn every_form_equals_libtorch() {
 }
 
 #[test]
-fn a_row_does_not_depend_on_the_rows_beside_it() {
+fn logits_are_batch_invariant() {
     for (kind, width) in [129, 130, 136].into_iter().flat_map(|width| [(Kind::Float, width), (Kind::BFloat16, width)]) {
         let w = random([77, width as i64]).to_kind(kind);
         let values = flat(&random([70, width as i64]));
@@ -93,18 +94,21 @@ fn a_row_does_not_depend_on_the_rows_beside_it() {
             logits(&input, &linear(&w).weight, &mut y);
             y
         };
-        let all = run(0, 70);
+
+        let full_batch = run(0, 70);
         for rows in 1..=40 {
             let first = 7 * rows % 30;
-            assert_eq!(run(first, rows), all[first * 77..(first + rows) * 77]);
+            assert_eq!(run(first, rows), full_batch[first * 77..(first + rows) * 77]);
         }
     }
 }
 
 #[test]
-fn every_f32_microkernel_gives_the_same_bits() {
-    let (x, w) = (panels(&random([16, 129])), random([FULL as i64, 129]));
-    let (mut fastest, mut tiled) = (Panels::new(FULL), [Lanes::ZERO; FULL]);
+fn f32_microkernels_are_bit_identical() {
+    let x = panels(&random([16, 129]));
+    let w = random([FULL as i64, 129]);
+    let mut fastest = Panels::new(FULL);
+    let mut tiled = [Lanes::ZERO; FULL];
     project(&x, &linear(&w), &mut fastest);
     tile::compute(x.panel(0), &flat(&w), 0, Half::No, &mut tiled);
     assert_eq!(fastest.panel(0), tiled);

@@ -74,6 +74,7 @@ unsafe fn tile<E: WeightElement, const FMA: bool, const N: usize, const L: usize
             }
         }
     };
+
     for k in 0..inputs {
         let mut weights = [0f32; N];
         for (n, weight) in weights.iter_mut().enumerate() {
@@ -82,6 +83,7 @@ unsafe fn tile<E: WeightElement, const FMA: bool, const N: usize, const L: usize
         }
         step(k, &weights);
     }
+
     for (out, sum) in out.iter_mut().zip(&sums) {
         out.0[..L].copy_from_slice(sum);
     }
@@ -92,14 +94,14 @@ unsafe fn tile<E: WeightElement, const FMA: bool, const N: usize, const L: usize
 /// # Safety
 /// As for [`tile`].
 #[inline(always)]
-unsafe fn any<E: WeightElement, const FMA: bool>(x: &[Lanes], w: *const E, half: Half, out: &mut [Lanes]) {
+unsafe fn dispatch_tile<E: WeightElement, const FMA: bool>(x: &[Lanes], w: *const E, half: Half, out: &mut [Lanes]) {
     // SAFETY: the caller's promise; the single-feature calls stay within the `out.len()` rows.
     unsafe {
         match (half, out.len()) {
             (Half::No, FULL) => tile::<E, FMA, FULL, LANES>(x, w, out),
             (Half::Yes, HALF) => tile::<E, FMA, HALF, { LANES / 2 }>(x, w, out),
-            (_, few) => {
-                for n in 0..few {
+            (_, features) => {
+                for n in 0..features {
                     tile::<E, FMA, 1, LANES>(x, w.add(n * x.len()), &mut out[n..n + 1]);
                 }
             }
@@ -122,8 +124,8 @@ pub(crate) fn compute<E: WeightElement>(x: &[Lanes], w: &[E], first: usize, half
     #[cfg(target_arch = "x86_64")]
     if crate::simd::avx2() {
         // SAFETY: the CPU has the features, and `rows` holds `out.len()` rows of `x.len()` elements.
-        return unsafe { super::avx2::any(x, rows.as_ptr(), half, out) };
+        return unsafe { super::avx2::dispatch_tile(x, rows.as_ptr(), half, out) };
     }
     // SAFETY: `rows` holds `out.len()` rows of `x.len()` elements.
-    unsafe { any::<E, { crate::simd::BASELINE_FMA }>(x, rows.as_ptr(), half, out) }
+    unsafe { dispatch_tile::<E, { crate::simd::BASELINE_FMA }>(x, rows.as_ptr(), half, out) }
 }

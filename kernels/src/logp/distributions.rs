@@ -29,37 +29,43 @@ pub struct Distributions {
 impl Distributions {
     /// Empty statistics, before the first chunk.
     pub fn new(targets: &Tensor, temperature: f64) -> Distributions {
-        let (rows, like) = (targets.size()[0], (Kind::Double, targets.device()));
+        let rows = targets.size()[0];
+        let options = (Kind::Double, targets.device());
         Distributions {
             temperature,
             targets: targets.contiguous(),
-            tops: Tensor::full([rows], f64::NEG_INFINITY, like),
-            sums: Tensor::zeros([3, rows], like),
+            tops: Tensor::full([rows], f64::NEG_INFINITY, options),
+            sums: Tensor::zeros([3, rows], options),
         }
     }
 
     /// Accumulates a chunk of logits, `[rows, tokens]`, that starts at token id `first`.
     pub fn fold(&mut self, logits: &Tensor, first: i64) -> Result<(), KernelError> {
         if !FastPath::Logp.is_enabled() {
-            self.fold_plainly(logits, first);
+            self.fold_unfused(logits, first);
             return Ok(());
         }
         if let Variant::Gpu(machine) = Variant::of(logits)? {
             return self.on_gpu(|mut sums| sums.fold(&machine, &self.chunk(logits, first)?, FoldMode::Later));
         }
-        let (width, scale) = (logits.size()[1] as usize, (1.0 / self.temperature) as f32);
-        let (logits, targets) = (&*AsF32::of(logits), slice::<i64>(&self.targets));
+
+        let width = logits.size()[1] as usize;
+        let scale = (1.0 / self.temperature) as f32;
+        let logits = &*AsF32::of(logits);
+        let targets = slice::<i64>(&self.targets);
         let tops = SharedSlice::new(slice_mut::<f64>(&mut self.tops));
         let sums = SharedSlice::new(slice_mut::<f64>(&mut self.sums));
-        let (rows, each) = (targets.len(), rows_per_chunk(width));
-        for_each(rows.div_ceil(each), |chunk| {
-            for row in chunk * each..rows.min((chunk + 1) * each) {
+
+        let rows = targets.len();
+        let chunk_rows = rows_per_chunk(width);
+        for_each(rows.div_ceil(chunk_rows), |chunk| {
+            for row in chunk * chunk_rows..rows.min((chunk + 1) * chunk_rows) {
                 // SAFETY: each row is in one chunk.
-                let (top, [sum, mean, chosen]) =
+                let (top, [sum, weighted_sum, target]) =
                     unsafe { (&mut tops.slice(row, 1)[0], [0, 1, 2].map(|i| &mut sums.slice(i * rows + row, 1)[0])) };
                 let logits = &logits[row * width..][..width];
-                fold(logits, scale, [top, sum, mean]);
-                *chosen += logits.get((targets[row] - first) as usize).map_or(0.0, |x| f64::from(x * scale));
+                fold(logits, scale, [top, sum, weighted_sum]);
+                *target += logits.get((targets[row] - first) as usize).map_or(0.0, |x| f64::from(x * scale));
             }
         });
         Ok(())
@@ -70,16 +76,17 @@ impl Distributions {
         let tops = self.tops.copy();
         maximum(&tops);
         if !FastPath::Logp.is_enabled() {
-            self.rescale_plainly(tops);
+            self.rescale_unfused(tops);
         } else if let Variant::Gpu(machine) = Variant::of(&self.targets)? {
             self.on_gpu(|mut sums| sums.rescale(&machine, Span::of(&tops)?))?;
         } else {
-            let (sums, means) = slice_mut::<f64>(&mut self.sums).split_at_mut(tops.numel());
-            for ((sum, mean), shift) in sums.iter_mut().zip(means).zip(slice(&(&self.tops - &tops))) {
-                rescale(sum, mean, *shift);
+            let (sums, weighted_sums) = slice_mut::<f64>(&mut self.sums).split_at_mut(tops.numel());
+            for ((sum, weighted_sum), shift) in sums.iter_mut().zip(weighted_sums).zip(slice(&(&self.tops - &tops))) {
+                rescale(sum, weighted_sum, *shift);
             }
             self.tops = tops;
         }
+
         sum(&self.sums);
         Ok(())
     }
@@ -92,8 +99,9 @@ impl Distributions {
             self.on_gpu(|sums| sums.scores(machine, Out::of(&mut logp)?, Some(Out::of(&mut entropy)?)))?;
             return Ok([logp, entropy]);
         }
-        let [sum, mean, chosen] = [0, 1, 2].map(|i| self.sums.get(i));
-        Ok([chosen - &self.tops - sum.log(), sum.log() - mean / sum].map(|x| x.to_kind(Kind::Float)))
+
+        let [sum, weighted_sum, target] = [0, 1, 2].map(|i| self.sums.get(i));
+        Ok([target - &self.tops - sum.log(), sum.log() - weighted_sum / sum].map(|x| x.to_kind(Kind::Float)))
     }
 
     /// The statistics of the selected rows.
@@ -112,33 +120,40 @@ impl Distributions {
         kind: Kind,
     ) -> Result<Tensor, KernelError> {
         if !FastPath::Logp.is_enabled() {
-            let d_logits = self.gradient_plainly(logits, first, d_logp, d_entropy);
+            let d_logits = self.gradient_unfused(logits, first, d_logp, d_entropy);
             return Ok(d_logits.to_kind(kind));
         }
+
         let mut d_logits = Tensor::empty(logits.size(), (kind, logits.device()));
         if let Variant::Gpu(machine) = Variant::of(logits)? {
             let chunk = self.chunk(logits, first)?;
             let d_entropy = d_entropy.map(Span::of).transpose()?;
-            let (d_logp, out) = (Span::of(d_logp)?, Out::of(&mut d_logits)?);
+            let d_logp = Span::of(d_logp)?;
+            let out = Out::of(&mut d_logits)?;
             self.on_gpu(|sums| sums.gradient(&machine, &chunk, d_logp, d_entropy, out))?;
             return Ok(d_logits);
         }
-        let (scale, targets) = ((1.0 / self.temperature) as f32, slice::<i64>(&self.targets));
-        let (tops, sums) = (slice::<f64>(&self.tops), slice::<f64>(&self.sums));
-        let (d_logp, d_entropy) = (slice::<f32>(d_logp), d_entropy.map(slice::<f32>));
+
+        let scale = (1.0 / self.temperature) as f32;
+        let targets = slice::<i64>(&self.targets);
+        let tops = slice::<f64>(&self.tops);
+        let sums = slice::<f64>(&self.sums);
+        let d_logp = slice::<f32>(d_logp);
+        let d_entropy = d_entropy.map(slice::<f32>);
+
         map_rows([logits], [Output::Fresh(&mut d_logits)], |i, [logits], [out]| {
-            let norm = sums[i].ln();
+            let log_sum = sums[i].ln();
             let row = RowStats {
                 scale,
                 top: tops[i] as f32,
-                norm: norm as f32,
-                entropy: (norm - sums[tops.len() + i] / sums[i]) as f32,
+                log_sum: log_sum as f32,
+                entropy: (log_sum - sums[tops.len() + i] / sums[i]) as f32,
                 d_logp: d_logp[i],
                 d_entropy: d_entropy.map_or(0.0, |d| d[i]),
             };
             grads(logits, row, out);
-            if let Some(chosen) = out.get_mut((targets[i] - first) as usize) {
-                *chosen += d_logp[i] * scale;
+            if let Some(target) = out.get_mut((targets[i] - first) as usize) {
+                *target += d_logp[i] * scale;
             }
         });
         Ok(d_logits)
@@ -161,70 +176,76 @@ impl Distributions {
 
 /// The fallback, in libtorch's operators.
 impl Distributions {
-    fn fold_plainly(&mut self, logits: &Tensor, first: i64) {
+    fn fold_unfused(&mut self, logits: &Tensor, first: i64) {
         let z = logits.to_kind(Kind::Float) / self.temperature;
         let tops = self.tops.maximum(&z.amax(1, false).to_kind(Kind::Double));
         let shifted = &z - tops.to_kind(Kind::Float).unsqueeze(1);
-        self.rescale_plainly(tops);
-        let (weights, (column, is_here)) = (shifted.exp(), self.target_columns(logits, first));
-        let chosen = z.gather(1, &column, false) * is_here;
-        let means = &weights * shifted;
-        let sums = [weights, means, chosen].map(|x| x.sum_dim_intlist(1, false, Kind::Double));
+        self.rescale_unfused(tops);
+
+        let weights = shifted.exp();
+        let (column, is_in_chunk) = self.target_columns(logits, first);
+        let target = z.gather(1, &column, false) * is_in_chunk;
+        let weighted_sums = &weights * shifted;
+        let sums = [weights, weighted_sums, target].map(|x| x.sum_dim_intlist(1, false, Kind::Double));
         self.sums += Tensor::stack(&sums, 0);
     }
 
-    fn rescale_plainly(&mut self, tops: Tensor) {
-        let [mut sum, mut mean] = [0, 1].map(|i| self.sums.get(i));
+    fn rescale_unfused(&mut self, tops: Tensor) {
+        let [mut sum, mut weighted_sum] = [0, 1].map(|i| self.sums.get(i));
         // Before the first chunk the maximum is −∞.
         let shift = (&self.tops - &tops).masked_fill(&sum.eq(0.0), 0.0);
-        mean.copy_(&((&mean + &shift * &sum) * shift.exp()));
+        weighted_sum.copy_(&((&weighted_sum + &shift * &sum) * shift.exp()));
         sum *= shift.exp();
         self.tops = tops;
     }
 
-    fn gradient_plainly(&self, logits: &Tensor, first: i64, d_logp: &Tensor, d_entropy: Option<&Tensor>) -> Tensor {
+    fn gradient_unfused(&self, logits: &Tensor, first: i64, d_logp: &Tensor, d_entropy: Option<&Tensor>) -> Tensor {
         let column = |x: Tensor| x.to_kind(Kind::Float).unsqueeze(1);
-        let (sum, mean, d_logp) = (self.sums.get(0), self.sums.get(1), d_logp.unsqueeze(1));
+        let sum = self.sums.get(0);
+        let weighted_sum = self.sums.get(1);
+        let d_logp = d_logp.unsqueeze(1);
         let logp = logits.to_kind(Kind::Float) / self.temperature - column(&self.tops + sum.log());
         let factor = match d_entropy {
-            Some(d) => (&logp + column(sum.log() - mean / &sum)) * d.unsqueeze(1) + &d_logp,
+            Some(d) => (&logp + column(sum.log() - weighted_sum / &sum)) * d.unsqueeze(1) + &d_logp,
             None => d_logp.shallow_clone(),
         };
-        let (targets, is_here) = self.target_columns(logits, first);
-        (-logp.exp() * factor).scatter_add_(1, &targets, &(d_logp * is_here)) / self.temperature
+
+        let (targets, is_in_chunk) = self.target_columns(logits, first);
+        (-logp.exp() * factor).scatter_add_(1, &targets, &(d_logp * is_in_chunk)) / self.temperature
     }
 
     /// Each target's column in a chunk, `[rows, 1]`, and whether it is in the chunk.
     fn target_columns(&self, logits: &Tensor, first: i64) -> (Tensor, Tensor) {
-        let own = self.targets.unsqueeze(1) - first;
-        let column = own.clamp(0, logits.size()[1] - 1);
-        let is_here = column.eq_tensor(&own);
-        (column, is_here)
+        let offsets = self.targets.unsqueeze(1) - first;
+        let column = offsets.clamp(0, logits.size()[1] - 1);
+        let is_in_chunk = column.eq_tensor(&offsets);
+        (column, is_in_chunk)
     }
 }
 
 /// Rescales the sums to a maximum that is higher by `-shift`.
-fn rescale(sum: &mut f64, mean: &mut f64, shift: f64) {
+fn rescale(sum: &mut f64, weighted_sum: &mut f64, shift: f64) {
     if *sum != 0.0 {
-        (*sum, *mean) = (shift.exp() * *sum, shift.exp() * (*mean + shift * *sum));
+        (*sum, *weighted_sum) = (shift.exp() * *sum, shift.exp() * (*weighted_sum + shift * *sum));
     }
 }
 
-dispatch! { fn fold(logits: &[f32], scale: f32, known: [&mut f64; 3]) = fold_body }
+dispatch! { fn fold(logits: &[f32], scale: f32, stats: [&mut f64; 3]) = fold_body }
 
 #[inline(always)]
-fn fold_body<const FMA: bool>(logits: &[f32], scale: f32, [top, sum, mean]: [&mut f64; 3]) {
-    let next = (largest(logits) * scale).max(*top as f32);
-    rescale(sum, mean, *top - f64::from(next));
-    *top = next.into();
+fn fold_body<const FMA: bool>(logits: &[f32], scale: f32, [top, sum, weighted_sum]: [&mut f64; 3]) {
+    let new_top = (largest(logits) * scale).max(*top as f32);
+    rescale(sum, weighted_sum, *top - f64::from(new_top));
+    *top = new_top.into();
+
     let mut weights = [0f32; TERMS];
     for logits in logits.chunks(TERMS) {
         let weights = &mut weights[..logits.len()];
         for (weight, x) in weights.iter_mut().zip(logits) {
-            *weight = exp::<FMA>(x * scale - next);
+            *weight = exp::<FMA>(x * scale - new_top);
         }
         *sum += f64::from(sum_of(weights, logits, |weight, _| weight));
-        *mean += f64::from(sum_of(weights, logits, |weight, x| weight * (x * scale - next)));
+        *weighted_sum += f64::from(sum_of(weights, logits, |weight, x| weight * (x * scale - new_top)));
     }
 }
 
@@ -232,7 +253,7 @@ fn fold_body<const FMA: bool>(logits: &[f32], scale: f32, [top, sum, mean]: [&mu
 struct RowStats {
     scale: f32,
     top: f32,
-    norm: f32,
+    log_sum: f32,
     entropy: f32,
     d_logp: f32,
     d_entropy: f32,
@@ -246,7 +267,7 @@ dispatch! { fn grads(logits: &[f32], row: RowStats, out: &mut [f32]) = grads_bod
 #[inline(always)]
 fn grads_body<const FMA: bool>(logits: &[f32], row: RowStats, out: &mut [f32]) {
     for (out, x) in out.iter_mut().zip(logits) {
-        let logp = x * row.scale - row.top - row.norm;
+        let logp = x * row.scale - row.top - row.log_sum;
         let p = if logp < NEGLIGIBLE { 0.0 } else { exp::<FMA>(logp) };
         *out = -p * (row.d_logp + (logp + row.entropy) * row.d_entropy) * row.scale;
     }
@@ -258,14 +279,16 @@ mod tests {
     use crate::variant::trials::{assert_near, numbers};
 
     #[test]
-    fn chunks_on_the_cpu_give_the_plain_scores_and_gradients() -> Result<(), KernelError> {
+    fn distributions_on_cpu_match_reference_over_chunks() -> Result<(), KernelError> {
         let logits = (numbers(1, &[3, 1500]) * 20.0).to_kind(Kind::Float);
-        let (targets, chunks) = ([0i64, 700, 1499], [(0, 3), (3, 1100), (1103, 397)]);
-        let mut known = Distributions::new(&Tensor::from_slice(&targets), 0.7);
+        let targets = [0i64, 700, 1499];
+        let chunks = [(0, 3), (3, 1100), (1103, 397)];
+        let mut stats = Distributions::new(&Tensor::from_slice(&targets), 0.7);
         for (first, width) in chunks {
-            known.fold(&logits.narrow(1, first, width), first)?;
+            stats.fold(&logits.narrow(1, first, width), first)?;
         }
-        let [logp, entropy] = known.scores()?;
+        let [logp, entropy] = stats.scores()?;
+
         let rule = LogitTransform { cap: None, temperature: 0.7 };
         for (row, target) in (0..).zip(targets) {
             let values = logits.narrow(0, row, 1);
@@ -273,9 +296,9 @@ mod tests {
             assert_near(&logp.get(row), &score.logp.into(), 1e-5);
             assert_near(&entropy.get(row), &score.entropy.into(), 1e-5);
             let [d_logp, d_entropy] = [0.5f32, -2.0].map(|d| Tensor::from_slice(&[d]));
-            let own = known.select(&Tensor::from_slice(&[row]));
+            let row_stats = stats.select(&Tensor::from_slice(&[row]));
             let parts = chunks.iter().map(|&(first, width)| {
-                own.gradient(&values.narrow(1, first, width), first, &d_logp, Some(&d_entropy), Kind::Float)
+                row_stats.gradient(&values.narrow(1, first, width), first, &d_logp, Some(&d_entropy), Kind::Float)
             });
             let ours = Tensor::cat(&parts.collect::<Result<Vec<_>, _>>()?, 1).get(0);
             assert_near(&ours, &Tensor::from_slice(&rule.gradient(slice(&values), target as usize, 0.5, -2.0)), 1e-5);

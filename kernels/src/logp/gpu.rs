@@ -153,6 +153,7 @@ impl Sums<'_> {
         if let Some(entropy) = &entropy {
             entropy.expect_len(self.rows(), "entropies")?;
         }
+
         let arguments = ScoresArguments {
             all: self.arguments()?,
             logp: logp.start(),
@@ -176,6 +177,7 @@ impl Sums<'_> {
             d_entropy.expect_len(self.rows(), "gradients of entropies")?;
         }
         d_logits.expect_len(self.rows() * chunk.width, "gradients of logits")?;
+
         let arguments = GradientArguments {
             chunk: chunk.arguments(self.rows())?,
             all: self.arguments()?,
@@ -184,8 +186,8 @@ impl Sums<'_> {
             d_logits: d_logits.floats(),
         };
         // A block takes 16 elements per thread.
-        let shares = chunk.width.div_ceil(16 * THREADS as usize);
+        let blocks_per_row = chunk.width.div_ceil(16 * THREADS as usize);
         // SAFETY: the struct mirrors the kernel's, and the sizes fit.
-        unsafe { launch(machine, &GRADIENT, [self.rows(), shares, 1], &arguments) }
+        unsafe { launch(machine, &GRADIENT, [self.rows(), blocks_per_row, 1], &arguments) }
     }
 }

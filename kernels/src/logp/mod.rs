@@ -45,11 +45,12 @@ impl LogitTransform {
         let (logps, entropy) = self.distribution(logits);
         let grads = logps.iter().zip(logits).enumerate();
         let grads = grads.map(|(token, (logp, logit))| {
-            let (p, hit) = (logp.exp(), f64::from(u8::from(token == target)));
+            let p = logp.exp();
+            let one_hot = f64::from(u8::from(token == target));
             let d_cap = self.cap.map_or(1.0, |cap| 1.0 - (f64::from(*logit) / cap).tanh().powi(2));
             // A token of probability 0 has no gradient.
-            let mean = if p > 0.0 { p * (logp + entropy) } else { 0.0 };
-            ((hit - p) * d_logp - mean * d_entropy) * d_cap / self.temperature
+            let entropy_term = if p > 0.0 { p * (logp + entropy) } else { 0.0 };
+            ((one_hot - p) * d_logp - entropy_term * d_entropy) * d_cap / self.temperature
         });
         grads.collect()
     }
@@ -58,8 +59,9 @@ impl LogitTransform {
     fn distribution(&self, logits: &[f32]) -> (Vec<f64>, f64) {
         let z: Vec<f64> = logits.iter().map(|x| self.capped(*x)).collect();
         let top = z.iter().copied().fold(f64::NEG_INFINITY, f64::max);
-        let norm = top + z.iter().map(|z| (z - top).exp()).sum::<f64>().ln();
-        let logps: Vec<f64> = z.iter().map(|z| z - norm).collect();
+        let log_sum_exp = top + z.iter().map(|z| (z - top).exp()).sum::<f64>().ln();
+        let logps: Vec<f64> = z.iter().map(|z| z - log_sum_exp).collect();
+
         let possible = logps.iter().filter(|logp| logp.exp() > 0.0);
         let entropy = -possible.map(|logp| logp.exp() * logp).sum::<f64>();
         (logps, entropy)

@@ -8,24 +8,28 @@ use crate::KernelError;
 use crate::cuda::{Bf16, Kernel, Out, Span, launch, sources};
 use crate::nf4::Nf4Layout;
 
-/// A GEMM kernel, with the rows and columns of its tile.
-type Tiled = (Kernel, [usize; 2]);
-
-const fn tiled(name: &'static str, tile: [usize; 2]) -> Tiled {
-    let kernel = sources::MOE_GEMM.kernel(name, 128);
-    (kernel.with_shared(48 << 10), tile)
+/// A GEMM kernel with the size of its output tile.
+struct TiledKernel {
+    kernel: Kernel,
+    /// Rows and columns.
+    tile: [usize; 2],
 }
 
-const FORWARD: Tiled = tiled("grouped_forward", [128, 128]);
-const FORWARD_SMALL: Tiled = tiled("grouped_forward_small", [32, 64]);
-const FORWARD_NF4: Tiled = tiled("grouped_forward_nf4", [32, 64]);
-const BACKWARD_INPUT: Tiled = tiled("grouped_backward_input", [128, 128]);
-const BACKWARD_WEIGHTS: Tiled = tiled("grouped_backward_weights", [128, 128]);
+const fn tiled(name: &'static str, tile: [usize; 2]) -> TiledKernel {
+    let kernel = sources::MOE_GEMM.kernel(name, 128);
+    TiledKernel { kernel: kernel.with_shared(48 << 10), tile }
+}
+
+const FORWARD: TiledKernel = tiled("grouped_forward", [128, 128]);
+const FORWARD_SMALL: TiledKernel = tiled("grouped_forward_small", [32, 64]);
+const FORWARD_NF4: TiledKernel = tiled("grouped_forward_nf4", [32, 64]);
+const BACKWARD_INPUT: TiledKernel = tiled("grouped_backward_input", [128, 128]);
+const BACKWARD_WEIGHTS: TiledKernel = tiled("grouped_backward_weights", [128, 128]);
 
 /// Tiles of rows that run together, and so read the same weights from the L2 cache.
 const ROW_TILES_TOGETHER: usize = 8;
 /// Bound of a matrix's width, so that offsets within a tile fit 32 bits.
-const WIDEST: i64 = 1 << 23;
+const MAX_WIDTH: i64 = 1 << 23;
 
 /// The orientation of a weight matrix, `[outputs, inputs]`, in a GEMM.
 #[derive(Clone, Copy)]
@@ -91,20 +95,24 @@ impl DeviceOrder {
         {
             let [rows, depth] = nf4.size();
             let (out, product) = self.operands(x, start, [depth, rows / self.experts], onto)?;
-            let (blocks, arguments) = (self.grid(&FORWARD_NF4, &out), Nf4Arguments { product, layout });
+            let blocks = self.grid(&FORWARD_NF4, &out);
+            let arguments = Nf4Arguments { product, layout };
             // SAFETY: the struct mirrors the kernel's, the sizes fit, and the sort's offsets are within the rows.
-            unsafe { launch(&self.machine()?, &FORWARD_NF4.0, blocks, &arguments) }?;
+            unsafe { launch(&self.machine()?, &FORWARD_NF4.kernel, blocks, &arguments) }?;
             return Ok(out);
         }
+
         let weights = weights.experts(0..self.experts, self.experts);
         let right = direction.right(&weights.unflatten(0, [self.experts, -1]));
-        let (depth, columns) = (right.size()[1], right.size()[2]);
+        let depth = right.size()[1];
+        let columns = right.size()[2];
         let is_aligned =
             (depth | columns) % 8 == 0 && (x.data_ptr() as usize | weights.data_ptr() as usize).is_multiple_of(16);
         if self.path == MoePath::Torch && onto.is_none() && is_aligned && x.numel() > 0 {
             let out = x.f_internal_grouped_mm(&right, Some(&self.ends), None, None);
             return out.map_err(KernelError::backend);
         }
+
         let tiled = match (direction, self.path) {
             (Direction::Forward, MoePath::SmallTiles) => FORWARD_SMALL,
             (Direction::Forward, _) => FORWARD,
@@ -113,15 +121,18 @@ impl DeviceOrder {
         let start = Span::<Bf16>::of(&weights)?.start();
         let (out, arguments) = self.operands(x, start, [depth, columns], onto)?;
         // SAFETY: the struct mirrors the kernel's, the sizes fit, and the sort's offsets are within the rows.
-        unsafe { launch(&self.machine()?, &tiled.0, self.grid(&tiled, &out), &arguments) }?;
+        unsafe { launch(&self.machine()?, &tiled.kernel, self.grid(&tiled, &out), &arguments) }?;
         Ok(out)
     }
 
     pub fn backward_weights(&self, d_weights: &Tensor, x: &Tensor, d_y: &Tensor) -> Result<(), KernelError> {
-        let (outputs, inputs, mut sums) = (d_y.size()[1], x.size()[1], d_weights.shallow_clone());
+        let outputs = d_y.size()[1];
+        let inputs = x.size()[1];
+        let mut sums = d_weights.shallow_clone();
         let sums = Out::<f32>::of(&mut sums)?;
         let len = self.experts * outputs * inputs;
         sums.expect_len(len as usize, "weight gradients")?;
+
         let arguments = GradientArguments {
             d_y: self.start_of(&Span::of(d_y)?, outputs)?,
             x: self.start_of(&Span::of(x)?, inputs)?,
@@ -130,7 +141,8 @@ impl DeviceOrder {
             outputs,
             inputs,
         };
-        let (kernel, tile) = BACKWARD_WEIGHTS;
+
+        let TiledKernel { kernel, tile } = BACKWARD_WEIGHTS;
         let blocks = [(inputs as usize).div_ceil(tile[1]), (outputs as usize).div_ceil(tile[0]), self.experts as usize];
         // SAFETY: the struct mirrors the kernel's, the sizes fit, and the sort's offsets are within the rows.
         unsafe { launch(&self.machine()?, &kernel, blocks, &arguments) }
@@ -147,6 +159,7 @@ impl DeviceOrder {
         let accumulates = onto.is_some().into();
         let empty = || Tensor::empty([self.rows(), columns], (Kind::BFloat16, x.device()));
         let mut out = onto.unwrap_or_else(empty);
+
         let arguments = ProductArguments {
             x: self.start_of(&Span::of(x)?, depth)?,
             weights,
@@ -161,7 +174,7 @@ impl DeviceOrder {
     }
 
     /// A grid that covers `out` whatever the routing: each expert has at most one partial tile, and a tile has a row.
-    fn grid(&self, (_, tile): &Tiled, out: &Tensor) -> [usize; 3] {
+    fn grid(&self, TiledKernel { tile, .. }: &TiledKernel, out: &Tensor) -> [usize; 3] {
         let rows = self.rows() as usize;
         let row_tiles = (rows / tile[0] + self.experts as usize).min(rows);
         [
@@ -173,7 +186,7 @@ impl DeviceOrder {
 
     /// The address of a matrix that must be `[rows, width]`.
     fn start_of(&self, matrix: &Span<Bf16>, width: i64) -> Result<u64, KernelError> {
-        if width >= WIDEST {
+        if width >= MAX_WIDTH {
             return Err(KernelError::unsupported(format!("{width} columns are too many for a grouped GEMM")));
         }
         matrix.expect_len((self.rows() * width) as usize, "elements of rows")?;

@@ -73,22 +73,26 @@ struct DotsArguments {
 impl DeviceOrder {
     pub fn new(path: MoePath, selected: &Tensor, local: Range<usize>) -> Result<Self, KernelError> {
         let (tokens, top_k) = selected.size2().map_err(KernelError::backend)?;
-        let (experts, count) = (local.len() as i64, tokens * top_k);
+        let experts = local.len() as i64;
+        let count = tokens * top_k;
         if experts == 0 || count >= 1 << 30 {
             return Err(KernelError::unsupported(format!("{count} tokens cannot go to {experts} experts")));
         }
-        let like = (Kind::Int, selected.device());
+
+        let options = (Kind::Int, selected.device());
         let order = DeviceOrder {
             path,
             experts,
             tokens,
             top_k,
-            ends: Tensor::empty([experts], like),
-            indices: Tensor::empty([2, count], like),
+            ends: Tensor::empty([experts], options),
+            indices: Tensor::empty([2, count], options),
         };
-        let (mut ends, mut indices) = (order.ends.shallow_clone(), order.indices.shallow_clone());
+
+        let mut ends = order.ends.shallow_clone();
+        let mut indices = order.indices.shallow_clone();
         let arguments = SortArguments {
-            order: order.at(Out::<i32>::of(&mut indices)?.start(), Out::<i32>::of(&mut ends)?.start()),
+            order: order.permutation_at(Out::<i32>::of(&mut indices)?.start(), Out::<i32>::of(&mut ends)?.start()),
             selected: Span::<i64>::of(selected)?.start(),
             count,
             first_expert: local.start as i64,
@@ -99,23 +103,25 @@ impl DeviceOrder {
     }
 
     pub fn permute(&self, x: &Tensor) -> Result<Tensor, KernelError> {
-        self.moved(&PERMUTE, x, [self.tokens, self.rows()], None)
+        self.move_rows(&PERMUTE, x, [self.tokens, self.rows()], None)
     }
 
     pub fn combine(&self, rows: &Tensor, weights: Option<&Tensor>) -> Result<Tensor, KernelError> {
-        self.moved(&COMBINE, rows, [self.rows(), self.tokens], weights)
+        self.move_rows(&COMBINE, rows, [self.rows(), self.tokens], weights)
     }
 
     pub fn scale(&self, rows: &Tensor, weights: &Tensor) -> Result<Tensor, KernelError> {
-        self.moved(&SCALE, rows, [self.rows(); 2], Some(weights))
+        self.move_rows(&SCALE, rows, [self.rows(); 2], Some(weights))
     }
 
     pub fn dots(&self, left: &Tensor, right: &Tensor) -> Result<Tensor, KernelError> {
-        let (width, like) = (left.size()[1], (Kind::Float, left.device()));
-        let mut out = Tensor::empty([self.tokens, self.top_k], like);
+        let width = left.size()[1];
+        let options = (Kind::Float, left.device());
+        let mut out = Tensor::empty([self.tokens, self.top_k], options);
         let [left, right] = [Span::<Real>::of(left)?, Span::of(right)?];
         left.expect_len((self.rows() * width) as usize, "elements of rows")?;
         right.expect_len(left.len(), "elements of rows")?;
+
         let arguments = DotsArguments {
             order: self.permutation()?,
             left: left.floats(),
@@ -138,8 +144,8 @@ impl DeviceOrder {
         machine(self.ends.device())
     }
 
-    /// The result of a kernel that reads `from`, `[read, width]`, and writes `[written, width]`.
-    fn moved(
+    /// Launches a kernel that reads `from`, `[read, width]`, and returns its output, `[written, width]`.
+    fn move_rows(
         &self,
         kernel: &Kernel,
         from: &Tensor,
@@ -148,12 +154,14 @@ impl DeviceOrder {
     ) -> Result<Tensor, KernelError> {
         let width = from.size()[1];
         let mut to = Tensor::empty([written, width], (from.kind(), from.device()));
-        let (from, weights) = (Span::<Real>::of(from)?, weights.map(Span::<f32>::of));
+        let from = Span::<Real>::of(from)?;
+        let weights = weights.map(Span::<f32>::of);
         from.expect_len((read * width) as usize, "elements of rows")?;
         let weights = weights.transpose()?;
         if let Some(weights) = weights {
             weights.expect_len(self.rows() as usize, "routing weights")?;
         }
+
         let arguments = MoveArguments {
             order: self.permutation()?,
             from: from.floats(),
@@ -169,11 +177,11 @@ impl DeviceOrder {
 
     fn permutation(&self) -> Result<Permutation, KernelError> {
         let [indices, ends] = [Span::<i32>::of(&self.indices)?, Span::of(&self.ends)?];
-        Ok(self.at(indices.start(), ends.start()))
+        Ok(self.permutation_at(indices.start(), ends.start()))
     }
 
     /// The kernels' view of the tables at these addresses.
-    fn at(&self, indices: u64, ends: u64) -> Permutation {
+    fn permutation_at(&self, indices: u64, ends: u64) -> Permutation {
         Permutation {
             rows: indices,
             copies: indices + self.rows() as u64 * size_of::<i32>() as u64,

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use tch::{Device, Kind, Tensor};
 
-use super::{Direction, StackedMatrices, wide};
+use super::{Direction, StackedMatrices, accumulator_kind};
 use crate::product::{add_product, product};
 
 /// The copies of the local experts in expert order. Tensors have exactly one row for each.
@@ -21,15 +21,16 @@ pub(super) struct HostOrder {
 impl HostOrder {
     pub fn new(selected: &Tensor, local: Range<usize>) -> HostOrder {
         let flat = selected.view(-1);
-        let counted = flat.bincount(None::<Tensor>, local.end as i64);
-        let counted = counted.to_device(Device::Cpu);
-        let count = |expert| counted.int64_value(&[expert as i64]);
-        let before = (0..local.start).map(count).sum();
+        let histogram = flat.bincount(None::<Tensor>, local.end as i64);
+        let histogram = histogram.to_device(Device::Cpu);
+        let count = |expert| histogram.int64_value(&[expert as i64]);
+        let first_local = (0..local.start).map(count).sum();
         let counts: Vec<i64> = local.map(count).collect();
         let total = counts.iter().sum();
-        let copies = flat.argsort_stable(true, 0, false).narrow(0, before, total);
-        let numbers = Tensor::arange(total, (flat.kind(), flat.device()));
-        let rows = flat.full_like(total).index_copy_(0, &copies, &numbers);
+
+        let copies = flat.argsort_stable(true, 0, false).narrow(0, first_local, total);
+        let row_indices = Tensor::arange(total, (flat.kind(), flat.device()));
+        let rows = flat.full_like(total).index_copy_(0, &copies, &row_indices);
         HostOrder { rows: rows.view_as(selected), copies, counts }
     }
 
@@ -42,9 +43,11 @@ impl HostOrder {
     }
 
     pub fn combine(&self, rows: &Tensor, weights: Option<&Tensor>) -> Tensor {
-        let (padded, size) = (self.padded(rows), self.rows.size());
-        let like = (wide(rows.kind()), rows.device());
-        let mut sum = Tensor::zeros([size[0], rows.size()[1]], like);
+        let padded = self.padded(rows);
+        let size = self.rows.size();
+        let options = (accumulator_kind(rows.kind()), rows.device());
+
+        let mut sum = Tensor::zeros([size[0], rows.size()[1]], options);
         for choice in 0..size[1] {
             let chosen = padded.index_select(0, &self.rows.select(1, choice));
             sum += match weights {
@@ -61,10 +64,10 @@ impl HostOrder {
     }
 
     pub fn dots(&self, left: &Tensor, right: &Tensor) -> Tensor {
-        let kind = wide(left.kind());
+        let kind = accumulator_kind(left.kind());
         let dots = (left.to_kind(kind) * right).sum_dim_intlist(1, true, kind);
-        let of_copies = self.padded(&dots).index_select(0, &self.rows.view(-1));
-        of_copies.view_as(&self.rows)
+        let per_copy = self.padded(&dots).index_select(0, &self.rows.view(-1));
+        per_copy.view_as(&self.rows)
     }
 
     pub fn product(
@@ -77,26 +80,27 @@ impl HostOrder {
         let right = |expert| direction.right(&self.matrix(weights, expert));
         if let Some(sum) = onto {
             for (expert, first, count) in self.segments() {
-                let [mut sum, x] = [&sum, x].map(|all| all.narrow(0, first, count));
+                let [mut sum, x] = [&sum, x].map(|tensor| tensor.narrow(0, first, count));
                 add_product(&mut sum, &x, &right(expert));
             }
             return sum;
         }
-        let of_expert = |(expert, first, count)| product(&x.narrow(0, first, count), &right(expert), x.kind());
-        match &self.segments().map(of_expert).collect::<Vec<_>>()[..] {
-            [] => of_expert((0, 0, 0)),
+
+        let expert_product = |(expert, first, count)| product(&x.narrow(0, first, count), &right(expert), x.kind());
+        match &self.segments().map(expert_product).collect::<Vec<_>>()[..] {
+            [] => expert_product((0, 0, 0)),
             parts => Tensor::cat(parts, 0),
         }
     }
 
     pub fn backward_weights(&self, d_weights: &Tensor, x: &Tensor, d_y: &Tensor) {
         for (expert, first, count) in self.segments() {
-            let [x, d_y] = [x, d_y].map(|all| all.narrow(0, first, count));
+            let [x, d_y] = [x, d_y].map(|tensor| tensor.narrow(0, first, count));
             add_product(&mut self.matrix(d_weights, expert), &d_y.tr(), &x);
         }
     }
 
-    /// Each expert that has rows, with the first of them and their number.
+    /// The expert, first row and row count of each expert that has rows.
     fn segments(&self) -> impl Iterator<Item = (i64, i64, i64)> {
         let mut end = 0;
         (0..).zip(&self.counts).filter_map(move |(expert, &count)| {

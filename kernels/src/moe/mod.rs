@@ -58,10 +58,12 @@ impl MoePath {
 
 /// The matrices of the local experts, one below the other: `[experts · outputs, inputs]`.
 pub trait StackedMatrices {
-    /// The rows of the experts in `range`, of `count` in all. They need only be valid until the next call.
+    /// The weight rows of the experts in `range`, out of `count` experts. The result need only be valid until the next
+    /// call.
     fn experts(&self, range: Range<i64>, count: i64) -> Tensor;
 
-    /// Their storage, if it is NF4. [`MoePath::SmallTiles`] reads that directly, and so only the experts that have rows.
+    /// The matrices' storage, if it is NF4. [`MoePath::SmallTiles`] reads it directly, and so touches only the experts
+    /// that have rows.
     fn nf4(&self) -> Option<&Nf4> {
         None
     }
@@ -69,8 +71,8 @@ pub trait StackedMatrices {
 
 impl StackedMatrices for Tensor {
     fn experts(&self, range: Range<i64>, count: i64) -> Tensor {
-        let each = self.size()[0] / count;
-        self.slice(0, range.start * each, range.end * each, 1)
+        let rows_per_expert = self.size()[0] / count;
+        self.slice(0, range.start * rows_per_expert, range.end * rows_per_expert, 1)
     }
 }
 
@@ -178,7 +180,7 @@ impl Dispatch {
 }
 
 /// The dtype of scores and sums beside tensors of this dtype: f32 at least.
-fn wide(kind: Kind) -> Kind {
+fn accumulator_kind(kind: Kind) -> Kind {
     match kind {
         Kind::Double => Kind::Double,
         _ => Kind::Float,

@@ -4,7 +4,7 @@ use rlhf_checkpoint::routing::{RouterRule, Scoring};
 use tch::{Kind, Tensor};
 
 use super::gpu::machine;
-use super::{MOST_EXPERTS, MoePath, wide};
+use super::{MOST_EXPERTS, MoePath, accumulator_kind};
 use crate::KernelError;
 use crate::cuda::{Floats, Kernel, Out, Real, Span, launch, sources};
 
@@ -20,9 +20,9 @@ pub struct Routes {
     pub scores: Tensor,
     /// The selected experts, the best first, i64 `[tokens, k]`.
     pub experts: Tensor,
-    /// Their scores, `[tokens, k]`.
+    /// Scores of the selected experts, `[tokens, k]`.
     pub top_scores: Tensor,
-    /// Factors of their outputs, `[tokens, k]`.
+    /// Factors of the selected experts' outputs, `[tokens, k]`.
     pub weights: Tensor,
 }
 
@@ -59,8 +59,8 @@ impl Routes {
     }
 
     fn unfused(rule: &RouterRule, selection_bias: &[f32], logits: &Tensor) -> Routes {
-        let kind = wide(logits.kind());
-        let top = |scores: &Tensor, k: usize| scores.topk(k as i64, -1, true, true);
+        let kind = accumulator_kind(logits.kind());
+        let top_k_of = |scores: &Tensor, k: usize| scores.topk(k as i64, -1, true, true);
         let (scores, eligible) = match rule.scoring {
             Scoring::Softmax => {
                 let scores = logits.softmax(-1, kind);
@@ -72,14 +72,16 @@ impl Routes {
                     [] => scores.shallow_clone(),
                     bias => &scores + Tensor::from_slice(bias).to_device(logits.device()),
                 };
+
+                // A group's score is the sum of its two best experts. Only experts of the best groups are eligible.
                 let grouped = biased.unflatten(1, [groups as i64, -1]);
-                let merits = top(&grouped, 2).0.sum_dim_intlist(-1, false, kind);
-                let excluded = merits.full_like(f64::NEG_INFINITY);
-                let mask = excluded.scatter_value(1, &top(&merits, top_groups).1, 0.0);
+                let group_scores = top_k_of(&grouped, 2).0.sum_dim_intlist(-1, false, kind);
+                let excluded = group_scores.full_like(f64::NEG_INFINITY);
+                let mask = excluded.scatter_value(1, &top_k_of(&group_scores, top_groups).1, 0.0);
                 (scores, (grouped + mask.unsqueeze(2)).flatten(1, 2))
             }
         };
-        Routes::to_experts(rule, scores, top(&eligible, rule.top_k).1)
+        Routes::to_experts(rule, scores, top_k_of(&eligible, rule.top_k).1)
     }
 
     /// Routes tokens to the given `experts`, weighted by their `scores`.
@@ -90,7 +92,8 @@ impl Routes {
     }
 
     fn fused(rule: &RouterRule, selection_bias: &[f32], logits: &Tensor) -> Result<Routes, KernelError> {
-        let (tokens, device) = (logits.size()[0], logits.device());
+        let tokens = logits.size()[0];
+        let device = logits.device();
         let (groups, top_groups) = match rule.scoring {
             Scoring::Softmax => (0, 0),
             Scoring::Sigmoid { groups, top_groups } => (groups, top_groups),
@@ -100,6 +103,7 @@ impl Routes {
         if !fits || !has_whole_groups {
             return Err(KernelError::unsupported(format!("the routing kernel does not support {rule:?}")));
         }
+
         let empty = |width: usize, kind| Tensor::empty([tokens, width as i64], (kind, device));
         let mut routes = Routes {
             scores: empty(rule.experts, Kind::Float),
@@ -107,6 +111,7 @@ impl Routes {
             top_scores: empty(rule.top_k, Kind::Float),
             weights: empty(rule.top_k, Kind::Float),
         };
+
         let logits = Span::<Real>::of(logits)?;
         logits.expect_len(routes.scores.numel(), "router logits")?;
         let arguments = RouteArguments {

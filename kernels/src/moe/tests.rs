@@ -22,8 +22,8 @@ fn choices(tokens: i64, experts: i64) -> Tensor {
         1 | 2 => 0,
         expert => expert,
     };
-    let all: Vec<i64> = (0..tokens).flat_map(|token| [1, second(token)]).collect();
-    Tensor::from_slice(&all).view([tokens, 2])
+    let selected: Vec<i64> = (0..tokens).flat_map(|token| [1, second(token)]).collect();
+    Tensor::from_slice(&selected).view([tokens, 2])
 }
 
 /// Compares a weighted linear layer of experts, and its gradients, with formulas over all experts and tokens.
@@ -33,10 +33,14 @@ fn check(
     local: Range<usize>,
     [outputs, inputs]: [i64; 2],
 ) -> Result<(), KernelError> {
-    let (tokens, experts) = (selected.size()[0], local.len() as i64);
-    let (x, d_y) = (numbers(1, &[tokens, inputs]), numbers(2, &[tokens, outputs]));
-    let (matrices, weights) = (numbers(3, &[experts, outputs, inputs]), numbers(4, &[tokens, 2]));
-    let earlier = numbers(5, &[experts * outputs, inputs]);
+    let tokens = selected.size()[0];
+    let experts = local.len() as i64;
+    let x = numbers(1, &[tokens, inputs]);
+    let d_y = numbers(2, &[tokens, outputs]);
+    let matrices = numbers(3, &[experts, outputs, inputs]);
+    let weights = numbers(4, &[tokens, 2]);
+    let initial_gradient = numbers(5, &[experts * outputs, inputs]);
+
     let ids = Tensor::arange_start(local.start as i64, local.end as i64, tch::kind::INT64_CPU);
     let chosen = selected.unsqueeze(2).eq_tensor(&ids).to_kind(Kind::Double);
     let einsum = |formula, operands: &[&Tensor]| Tensor::einsum(formula, operands, None::<i64>);
@@ -45,45 +49,49 @@ fn check(
     let dots = einsum("tke,to,eoi,ti->tk", &[&chosen, &d_y, &matrices, &x]);
     let d_matrices = einsum("tke,tk,to,ti->eoi", &[&chosen, &weights, &d_y, &x]).flatten(0, 1);
 
-    let (matrices, weights) = (bf16(&matrices.flatten(0, 1)), weights.to_kind(Kind::Float));
+    let matrices = bf16(&matrices.flatten(0, 1));
+    let weights = weights.to_kind(Kind::Float);
     for &path in paths {
         let dispatch = Dispatch::new(path, selected, local.clone())?;
-        let (x, d_y) = (dispatch.permute(&bf16(&x))?, dispatch.permute(&bf16(&d_y))?);
+        let x = dispatch.permute(&bf16(&x))?;
+        let d_y = dispatch.permute(&bf16(&d_y))?;
         let out = dispatch.forward(&x, &matrices, None)?;
         assert_near(&dispatch.combine(&out, Some(&weights))?, &y, 1e-2);
         assert_near(&dispatch.dots(&out, &d_y)?, &dots, 1e-2);
+
         let twice = dispatch.forward(&x, &matrices, Some(out))?;
         assert_near(&dispatch.combine(&twice, Some(&weights))?, &(&y * 2), 1e-2);
+
         let d_rows = dispatch.backward_input(&d_y, &matrices, None)?;
         assert_near(&dispatch.combine(&d_rows, None)?, &d_x, 1e-2);
-        let sums = earlier.to_kind(Kind::Float);
+        let sums = initial_gradient.to_kind(Kind::Float);
         dispatch.backward_weights(&sums, &dispatch.scale(&x, &weights)?, &d_y)?;
-        assert_near(&sums, &(&d_matrices + &earlier), 1e-2);
+        assert_near(&sums, &(&d_matrices + &initial_gradient), 1e-2);
     }
     Ok(())
 }
 
 #[test]
-fn experts_multiply_their_rows_across_tiles_and_pipeline_stages() -> Result<(), KernelError> {
+fn grouped_gemm_spans_tiles_and_pipeline_stages() -> Result<(), KernelError> {
     check(&PATHS, &choices(131, 4), 0..4, [136, 8])?;
     check(&PATHS, &choices(9, 4), 0..4, [8, 328])
 }
 
 #[test]
-fn widths_need_no_alignment() -> Result<(), KernelError> {
+fn grouped_gemm_supports_unaligned_widths() -> Result<(), KernelError> {
     check(&PATHS, &choices(5, 4), 0..4, [13, 1])?;
     check(&PATHS, &choices(5, 4), 0..4, [6, 35])
 }
 
 #[test]
-fn a_rank_computes_its_own_experts_even_without_tokens() -> Result<(), KernelError> {
+fn dispatch_handles_local_expert_subsets_and_empty_batches() -> Result<(), KernelError> {
     check(&PATHS, &choices(20, 6), 2..5, [8, 16])?;
     check(&PATHS, &choices(3, 6), 2..3, [8, 16])?;
     check(&PATHS, &choices(0, 6), 0..6, [8, 16])
 }
 
 #[test]
-fn tiles_are_found_among_more_experts_than_a_warp_has_lanes() -> Result<(), KernelError> {
+fn grouped_gemm_supports_more_experts_than_warp_lanes() -> Result<(), KernelError> {
     check(&[MoePath::SmallTiles], &choices(36, 75), 0..75, [8, 8])
 }
 
@@ -101,7 +109,7 @@ impl StackedMatrices for Quantised {
 }
 
 #[test]
-fn decoding_reads_nf4_with_the_bits_of_the_dequantised_matrix() -> Result<(), KernelError> {
+fn grouped_gemm_on_nf4_is_bit_identical_to_dequantised() -> Result<(), KernelError> {
     let dispatch = Dispatch::new(MoePath::SmallTiles, &choices(3, 4), 0..4)?;
     for columns in [0..64, 72..392] {
         let x = dispatch.permute(&bf16(&numbers(1, &[3, columns.len() as i64])))?;
@@ -109,6 +117,7 @@ fn decoding_reads_nf4_with_the_bits_of_the_dequantised_matrix() -> Result<(), Ke
         nf4.fill(&numbers(2, &[4 * 70, 400]));
         let mut dense = Tensor::zeros(nf4.size(), (Kind::BFloat16, tch::Device::Cpu));
         Variant::Cpu.expand(&nf4, &mut dense)?;
+
         let ours = dispatch.forward(&x, &Quantised(nf4), None)?;
         assert!(ours.equal(&dispatch.forward(&x, &dense, None)?));
     }
@@ -116,7 +125,7 @@ fn decoding_reads_nf4_with_the_bits_of_the_dequantised_matrix() -> Result<(), Ke
 }
 
 #[test]
-fn the_combine_rounds_once() -> Result<(), KernelError> {
+fn combine_rounds_once() -> Result<(), KernelError> {
     // In bf16, 256 + 1 is 256.
     let weights = Tensor::from_slice(&[256f32, 1.0, 1.0]).view([1, 3]);
     let selected = Tensor::from_slice(&[0i64, 1, 2]).view([1, 3]);
@@ -130,7 +139,7 @@ fn the_combine_rounds_once() -> Result<(), KernelError> {
 }
 
 #[test]
-fn the_routing_kernel_selects_and_weighs_as_libtorch() -> Result<(), KernelError> {
+fn routing_kernel_matches_libtorch() -> Result<(), KernelError> {
     let sigmoid = |groups, top_groups| Scoring::Sigmoid { groups, top_groups };
     for (experts, scoring, normalised) in [
         (5, Scoring::Softmax, false),
@@ -140,9 +149,10 @@ fn the_routing_kernel_selects_and_weighs_as_libtorch() -> Result<(), KernelError
     ] {
         let rule = RouterRule { experts, top_k: 4, scoring, normalised, factor: 2.5 };
         // Without ties, whose order libtorch leaves open.
-        let places = Tensor::arange(6 * experts as i64, tch::kind::FLOAT_CPU);
-        let logits = ((&places * 1.7).sin() * 2.0 + (&places * 0.37).cos()).view([6, -1]);
+        let indices = Tensor::arange(6 * experts as i64, tch::kind::FLOAT_CPU);
+        let logits = ((&indices * 1.7).sin() * 2.0 + (&indices * 0.37).cos()).view([6, -1]);
         let bias: Vec<f32> = (0..experts).map(|e| (e as f32).sin() * 0.2).collect();
+
         let ours = Routes::new(MoePath::SmallTiles, &rule, &bias, &logits)?;
         let plain = Routes::new(MoePath::Loop, &rule, &bias, &logits.to_kind(Kind::Double))?;
         assert!(ours.experts.equal(&plain.experts), "{rule:?}");

@@ -101,19 +101,21 @@ impl Nf4 {
 
     /// Quantises host rows that have all columns of the unsharded matrix.
     pub fn fill(&mut self, whole: &Tensor) {
-        let (width, before) = (whole.size()[1] as usize, self.columns.start / BLOCK);
+        let width = whole.size()[1] as usize;
+        let first_block = self.columns.start / BLOCK;
         let whole = &*AsF32::of(whole);
-        let borders: [f32; 15] = std::array::from_fn(|i| (LEVELS[i] + LEVELS[i + 1]) / 2.0);
+        let midpoints: [f32; 15] = std::array::from_fn(|i| (LEVELS[i] + LEVELS[i + 1]) / 2.0);
+
         let mut host = Tensor::zeros(self.blocks.size(), (Kind::Uint8, Device::Cpu));
         let pitch = self.blocks.size()[1] as usize;
         for_each_row(slice_mut::<u8>(&mut host), pitch, |row, out| {
-            let blocks = whole[row * width..][..width].chunks(BLOCK).skip(before);
+            let blocks = whole[row * width..][..width].chunks(BLOCK).skip(first_block);
             for (out, weights) in out.chunks_exact_mut(BYTES).zip(blocks) {
-                // By the total order, so that NaN is not lost.
+                // `total_cmp` keeps a NaN, which `f32::max` would drop.
                 let scale = weights.iter().map(|w| w.abs()).max_by(f32::total_cmp).unwrap_or(0.0);
                 out[..4].copy_from_slice(&scale.to_le_bytes());
                 for (i, weight) in weights.iter().enumerate() {
-                    let level = borders.iter().filter(|b| weight / scale > **b).count();
+                    let level = midpoints.iter().filter(|b| weight / scale > **b).count();
                     out[4 + i / 2] |= (level as u8) << (4 * (i % 2));
                 }
             }
@@ -143,6 +145,7 @@ impl Variant {
     pub fn expand(&self, weights: &Nf4, out: &mut Tensor) -> Result<(), KernelError> {
         let [rows, columns] = weights.size();
         assert_eq!(out.size(), [rows, columns]);
+
         if let Variant::Reference = self.or_fallback(FastPath::Nf4) {
             plain::expand(weights, out);
             return Ok(());
@@ -159,6 +162,7 @@ impl Variant {
             // SAFETY: the struct mirrors the kernel's, and the sizes fit.
             return unsafe { launch(machine, &EXPAND, [rows as usize, 1, 1], &arguments) };
         }
+
         let rows = rows_of(&weights.blocks, &weights.columns);
         map_rows([], [Output::Fresh(out)], |row, [], [out]| rows.part(row, 1).expand(out));
         Ok(())
@@ -180,9 +184,9 @@ impl Nf4Rows<'_> {
     }
 
     pub(crate) fn to_f32(self) -> Vec<f32> {
-        let mut all = vec![0.0; self.len()];
-        self.expand(&mut all);
-        all
+        let mut weights = vec![0.0; self.len()];
+        self.expand(&mut weights);
+        weights
     }
 
     fn expand(&self, out: &mut [f32]) {
@@ -210,24 +214,26 @@ mod tests {
     use crate::variant::trials::{all, assert_near, numbers};
 
     #[test]
-    fn any_columns_have_the_nearest_normal_quantiles_of_their_blocks() -> Result<(), KernelError> {
+    fn nf4_rounds_any_column_range_to_nearest_normal_quantiles() -> Result<(), KernelError> {
         let last = 1.0 - (1.0 / 30.0 + 1.0 / 32.0) / 2.0;
         let side = |count| Tensor::linspace(0.5, last, count, tch::kind::DOUBLE_CPU).special_ndtri();
         let levels = Tensor::cat(&[-side(8), side(9)], 0) / side(9).max();
+
         let whole = numbers(1, &[5, 4400]);
         let rounded = |block: &Tensor| {
             let scale = block.abs().amax(1, true);
             levels.take(&((block / &scale).unsqueeze(2) - &levels).abs().argmin(2, false)) * scale
         };
         let expected = Tensor::cat(&whole.split(64, 1).iter().map(rounded).collect::<Vec<_>>(), 1);
+
         for columns in [0..4400, 0..300, 64..128, 72..1200, 75..226] {
             let expected = expected.narrow(1, columns.start as i64, columns.len() as i64);
             let mut weights = Nf4::blank(5, columns, Device::Cpu);
             weights.fill(&whole);
-            for (variant, kind, error) in all() {
+            for (variant, kind, tolerance) in all() {
                 let mut ours = Tensor::zeros(weights.size(), (kind, Device::Cpu));
                 variant.expand(&weights, &mut ours)?;
-                assert_near(&ours, &expected, error.max(1e-6));
+                assert_near(&ours, &expected, tolerance.max(1e-6));
             }
         }
         Ok(())

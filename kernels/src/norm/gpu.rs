@@ -82,6 +82,7 @@ impl<'a> Norm<'a> {
         let width = self.weight.len();
         d_y.expect_len(x.len(), "output gradients")?;
         d_x.expect_len(x.len(), "input gradients")?;
+
         let arguments = BackwardArguments {
             x: x.floats(),
             d_y: d_y.floats(),

@@ -19,24 +19,28 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(60))]
 
     #[test]
-    fn rows_are_normed_as_on_the_cpu(
-        rows in 1i64..4, width in prop_oneof![1i64..90, 1000i64..3000], layer in any::<bool>(), biased in any::<bool>(),
+    fn norm_gpu_matches_cpu(
+        rows in 1i64..4, width in prop_oneof![1i64..90, 1000i64..3000], is_layer_norm in any::<bool>(), biased in any::<bool>(),
         offset in prop::sample::select(vec![0f32, 1.0]), accumulate in any::<bool>(), half in any::<bool>(),
     ) {
-        let (kind, exact) = if half { (Kind::BFloat16, 0.02) } else { (Kind::Float, 2e-5) };
+        let (kind, tolerance) = if half { (Kind::BFloat16, 0.02) } else { (Kind::Float, 2e-5) };
         let random = |sizes: &[i64]| Tensor::randn(sizes, (Kind::Float, Device::Cpu)).to_kind(kind);
         let x = (random(&[rows, width]) * 3.0 + 1.0).to_kind(kind);
-        let (weight, bias, before) = (random(&[width]), random(&[width]), random(&[rows, width]));
-        let mut ours = before.copy();
+        let weight = random(&[width]);
+        let bias = random(&[width]);
+        let initial = random(&[rows, width]);
+
+        let mut ours = initial.copy();
         let mut run = || {
             let norm = Norm {
-                kind: if layer { NormKind::Layer } else { NormKind::Rms },
+                kind: if is_layer_norm { NormKind::Layer } else { NormKind::Rms },
                 weight: Span::of(&weight)?,
                 bias: biased.then(|| Span::of(&bias)).transpose()?,
                 offset,
                 eps: 1e-5,
             };
-            let (x, y) = (Span::of(&x)?, Out::of(&mut ours)?);
+            let x = Span::of(&x)?;
+            let y = Out::of(&mut ours)?;
             if accumulate { norm.add(&Host, x, y) } else { norm.write(&Host, x, y) }
         };
         run()?;
@@ -45,30 +49,32 @@ proptest! {
         let mut normed = Panels::new(width as usize);
         let scales = numbers(&(weight.to_kind(Kind::Float) + f64::from(offset)));
         let bias = if biased { numbers(&bias) } else { vec![0.0; width as usize] };
-        if layer {
+        if is_layer_norm {
             layer_norm(&panels, &scales, &bias, 1e-5, &mut normed);
         } else {
             rms_norm(&panels, &scales, 1e-5, &mut normed);
         }
-        let rest = bias.iter().cycle().map(|b| if layer { 0.0 } else { *b });
-        let before = numbers(&before).into_iter().map(|y| if accumulate { y } else { 0.0 });
-        for (((ours, normed), rest), before) in numbers(&ours).iter().zip(normed.to_rows()).zip(rest).zip(before) {
-            let expected = normed + rest + before;
-            prop_assert!((ours - expected).abs() <= exact * (1.0 + expected.abs()), "{ours}, {expected}");
+
+        let rms_bias = bias.iter().cycle().map(|b| if is_layer_norm { 0.0 } else { *b });
+        let initial = numbers(&initial).into_iter().map(|y| if accumulate { y } else { 0.0 });
+        for (((ours, normed), rms_bias), initial) in numbers(&ours).iter().zip(normed.to_rows()).zip(rms_bias).zip(initial) {
+            let expected = normed + rms_bias + initial;
+            prop_assert!((ours - expected).abs() <= tolerance * (1.0 + expected.abs()), "{ours}, {expected}");
         }
     }
 }
 
 #[test]
-fn rows_that_are_not_whole_are_refused() -> Result<(), KernelError> {
-    let (x, weight) = (Tensor::ones([7], tch::kind::FLOAT_CPU), Tensor::ones([3], tch::kind::FLOAT_CPU));
+fn norm_gpu_refuses_partial_rows() -> Result<(), KernelError> {
+    let x = Tensor::ones([7], tch::kind::FLOAT_CPU);
+    let weight = Tensor::ones([3], tch::kind::FLOAT_CPU);
     let norm = Norm { kind: NormKind::Rms, weight: Span::of(&weight)?, bias: None, offset: 0.0, eps: 1e-5 };
     assert!(norm.write(&Host, Span::of(&x)?, Out::of(&mut x.copy())?).is_err());
     Ok(())
 }
 
 #[test]
-fn write_sum_gives_the_bits_of_an_addition_and_a_norm() -> Result<(), KernelError> {
+fn write_sum_is_bit_identical_to_add_then_norm() -> Result<(), KernelError> {
     let dtypes = [(Kind::Float, Kind::Float), (Kind::BFloat16, Kind::BFloat16), (Kind::BFloat16, Kind::Float)];
     for (dtype, residual_dtype) in dtypes {
         for (kind, width) in [(NormKind::Rms, 2048), (NormKind::Rms, 7), (NormKind::Layer, 1031)] {

@@ -8,17 +8,18 @@ pub fn layer_norm(x: &Panels, weight: &[f32], bias: &[f32], eps: f32, y: &mut Pa
     assert_eq!((weight.len(), bias.len(), y.features()), (features, features, features), "the norm's features");
     y.resize(x.rows());
     for p in 0..x.panels() {
-        one_panel(x.panel(p), weight, bias, eps, y.panel_mut(p));
+        normalise_panel(x.panel(p), weight, bias, eps, y.panel_mut(p));
     }
 }
 
-fn one_panel(x: &[Lanes], weight: &[f32], bias: &[f32], eps: f32, y: &mut [Lanes]) {
+fn normalise_panel(x: &[Lanes], weight: &[f32], bias: &[f32], eps: f32, y: &mut [Lanes]) {
     let count = x.len() as f32;
     let mut mean = [0f32; LANES];
     for x in x {
         mean.iter_mut().zip(x.0).for_each(|(sum, x)| *sum += x);
     }
     mean.iter_mut().for_each(|sum| *sum /= count);
+
     let mut scale = [0f32; LANES];
     for x in x {
         for ((sum, x), mean) in scale.iter_mut().zip(x.0).zip(mean) {
@@ -26,6 +27,7 @@ fn one_panel(x: &[Lanes], weight: &[f32], bias: &[f32], eps: f32, y: &mut [Lanes
         }
     }
     scale.iter_mut().for_each(|sum| *sum = 1.0 / (*sum / count + eps).sqrt());
+
     for (((x, y), &w), &b) in x.iter().zip(y).zip(weight).zip(bias) {
         for (((y, x), mean), s) in y.0.iter_mut().zip(x.0).zip(mean).zip(scale) {
             *y = (x - mean) * s * w + b;
@@ -39,12 +41,14 @@ mod tests {
     use tch::Tensor;
 
     #[test]
-    fn it_equals_libtorch() -> Result<(), tch::TchError> {
-        let (rows, features) = (21, 40);
+    fn layer_norm_matches_libtorch() -> Result<(), tch::TchError> {
+        let rows = 21;
+        let features = 40;
         let x = Tensor::f_randn([rows, features], tch::kind::FLOAT_CPU)? * 3.0 + 1.0;
         let weight = Tensor::f_randn([features], tch::kind::FLOAT_CPU)?;
         let bias = Tensor::f_randn([features], tch::kind::FLOAT_CPU)?;
         let expected = x.layer_norm([features], Some(&weight), Some(&bias), 1e-5, false);
+
         let values = |t: &Tensor| -> Result<Vec<f32>, tch::TchError> { t.reshape([-1]).try_into() };
         let mut y = Panels::new(features as usize);
         let x = Panels::from_rows(&values(&x)?, features as usize);

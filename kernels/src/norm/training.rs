@@ -36,7 +36,7 @@ impl Variant {
         let mut y = Tensor::empty(x.size(), (kind, x.device()));
         match self.or_fallback(FastPath::Norm) {
             Variant::Reference => {
-                let mut normed = standard(rule, &widened(x)).0 * (widened(weight) + rule.offset);
+                let mut normed = standardise_tensor(rule, &widened(x)).0 * (widened(weight) + rule.offset);
                 if let Some(bias) = bias {
                     normed += bias;
                 }
@@ -46,7 +46,8 @@ impl Variant {
                 gpu::Norm::of(rule, weight, bias)?.write(machine, Span::of(x)?, Out::of(&mut y)?)?
             }
             Variant::Cpu => {
-                let (weight, bias) = (factors(rule, weight), bias.map(AsF32::of));
+                let weight = offset_weights(rule, weight);
+                let bias = bias.map(AsF32::of);
                 let bias = bias.as_deref().unwrap_or(&[]);
                 map_rows([x], [Output::Fresh(&mut y)], |_, [x], [y]| {
                     standardise(rule, x, y);
@@ -68,11 +69,13 @@ impl Variant {
         d_y: &Tensor,
         d_x: &mut Tensor,
     ) -> Result<Tensor, KernelError> {
-        let (rows, width) = (x.size()[0], x.size()[1]);
+        let rows = x.size()[0];
+        let width = x.size()[1];
         match self.or_fallback(FastPath::Norm) {
             Variant::Reference => {
                 let [x, weight, d_y] = &[x, weight, d_y].map(widened);
-                let ((normed, scale), d_normed) = (standard(rule, x), d_y * (weight + rule.offset));
+                let (normed, scale) = standardise_tensor(rule, x);
+                let d_normed = d_y * (weight + rule.offset);
                 *d_x += (centred(rule, &d_normed) - &normed * mean(&(&d_normed * &normed))) * scale;
                 Ok(Tensor::stack(&[&(d_y * normed), d_y], 1).sum_dim_intlist(0, false, None))
             }
@@ -88,7 +91,7 @@ impl Variant {
                 Ok(parts.sum_dim_intlist(0, false, None))
             }
             Variant::Cpu => {
-                let sums = backward(rule, x, &factors(rule, weight), d_y, d_x);
+                let sums = backward(rule, x, &offset_weights(rule, weight), d_y, d_x);
                 Ok(Tensor::from_slice(&sums).view([2, width]))
             }
         }
@@ -97,28 +100,33 @@ impl Variant {
 
 fn backward(rule: &Norm, x: &Tensor, weight: &[f32], d_y: &Tensor, d_x: &mut Tensor) -> Vec<f32> {
     let width = weight.len();
-    let each = rows_per_chunk(width);
-    let mut parts = vec![0.0; (x.size()[0] as usize).div_ceil(each) * 2 * width];
+    let chunk_rows = rows_per_chunk(width);
+    let mut parts = vec![0.0; (x.size()[0] as usize).div_ceil(chunk_rows) * 2 * width];
     let shared = SharedSlice::new(&mut parts);
+
     map_chunks([x, d_y], [Output::InPlace(d_x)], |first, _, [x, d_y], [d_x]| {
         // SAFETY: each chunk has its own sums.
-        let (d_weight, d_bias) = unsafe { shared.slice(first / each * 2 * width, 2 * width) }.split_at_mut(width);
-        let (mut normed, mut d_normed) = (vec![0.0; width], vec![0.0; width]);
-        for at in (0..x.len()).step_by(width) {
-            let scale = standardise(rule, &x[at..][..width], &mut normed);
-            let d_y = &d_y[at..][..width];
+        let (d_weight, d_bias) = unsafe { shared.slice(first / chunk_rows * 2 * width, 2 * width) }.split_at_mut(width);
+        let mut normed = vec![0.0; width];
+        let mut d_normed = vec![0.0; width];
+
+        for start in (0..x.len()).step_by(width) {
+            let scale = standardise(rule, &x[start..][..width], &mut normed);
+            let d_y = &d_y[start..][..width];
             for i in 0..width {
                 d_normed[i] = d_y[i] * weight[i];
                 d_weight[i] += d_y[i] * normed[i];
                 d_bias[i] += d_y[i];
             }
-            let along = sum_of(&d_normed, &normed, |h, n| h * n) / width as f32;
+
+            let projection = sum_of(&d_normed, &normed, |h, n| h * n) / width as f32;
             let centre = centre(rule, &d_normed);
-            for ((d_x, h), n) in d_x[at..].iter_mut().zip(&d_normed).zip(&normed) {
-                *d_x += (h - centre - n * along) * scale;
+            for ((d_x, h), n) in d_x[start..].iter_mut().zip(&d_normed).zip(&normed) {
+                *d_x += (h - centre - n * projection) * scale;
             }
         }
     });
+
     let mut sums = vec![0.0; 2 * width];
     for part in parts.chunks_exact(2 * width) {
         sums.iter_mut().zip(part).for_each(|(sum, x)| *sum += x);
@@ -126,7 +134,7 @@ fn backward(rule: &Norm, x: &Tensor, weight: &[f32], d_y: &Tensor, d_x: &mut Ten
     sums
 }
 
-/// Writes a row's n and returns r.
+/// Writes the standardised row n to `normed`, and returns its scale r.
 fn standardise(rule: &Norm, x: &[f32], normed: &mut [f32]) -> f32 {
     let centre = centre(rule, x);
     let square = sum_of(x, x, |x, _| (x - centre) * (x - centre)) / x.len() as f32;
@@ -142,12 +150,12 @@ fn centre(rule: &Norm, x: &[f32]) -> f32 {
     }
 }
 
-fn factors(rule: &Norm, weight: &Tensor) -> Vec<f32> {
+fn offset_weights(rule: &Norm, weight: &Tensor) -> Vec<f32> {
     AsF32::of(weight).iter().map(|w| w + rule.offset as f32).collect()
 }
 
-/// n and r of the reference.
-fn standard(rule: &Norm, x: &Tensor) -> (Tensor, Tensor) {
+/// [`standardise`] in libtorch's operators: the standardised rows n and their scales r.
+fn standardise_tensor(rule: &Norm, x: &Tensor) -> (Tensor, Tensor) {
     let x = centred(rule, x);
     let scale = (mean(&x.square()) + rule.eps).rsqrt();
     (x * &scale, scale)
@@ -170,24 +178,28 @@ mod tests {
     use crate::variant::trials::{all, assert_near, numbers};
 
     #[test]
-    fn every_variant_gives_the_norms_and_gradients_of_libtorch() -> Result<(), KernelError> {
+    fn norm_variants_match_libtorch_forward_and_backward() -> Result<(), KernelError> {
         for (norm, offset) in [(NormKind::Rms, 1.0), (NormKind::Layer, 0.0)] {
             let rule = Norm { kind: norm, eps: 1e-3, offset };
             for [rows, width] in [[0, 4], [35, 1030], [1030, 7]] {
                 let leaf = |seed, shape: &[i64]| numbers(seed, shape).set_requires_grad(true);
-                let (x, weight, bias) = (leaf(1, &[rows, width]), leaf(2, &[width]), leaf(3, &[width]));
+                let x = leaf(1, &[rows, width]);
+                let weight = leaf(2, &[width]);
+                let bias = leaf(3, &[width]);
                 let y = match norm {
                     NormKind::Rms => x.rms_norm([width], Some(&weight + offset), rule.eps) + &bias,
                     NormKind::Layer => x.layer_norm([width], Some(&weight), Some(&bias), rule.eps, false),
                 };
-                let (d_y, residual) = (numbers(4, &x.size()), numbers(5, &x.size()));
+                let d_y = numbers(4, &x.size());
+                let residual = numbers(5, &x.size());
                 (&y * &d_y).sum(None).backward();
-                for (variant, kind, error) in all() {
-                    let of = |t: &Tensor| t.detach().to_kind(kind).copy();
-                    assert_near(&variant.norm(&rule, &of(&x), &of(&weight), Some(&of(&bias)))?, &y, error);
-                    let mut d_x = of(&residual);
-                    let sums = variant.norm_backward(&rule, &of(&x), &of(&weight), &of(&d_y), &mut d_x)?;
-                    assert_near(&d_x, &(x.grad() + &residual), error);
+
+                for (variant, kind, tolerance) in all() {
+                    let cast = |t: &Tensor| t.detach().to_kind(kind).copy();
+                    assert_near(&variant.norm(&rule, &cast(&x), &cast(&weight), Some(&cast(&bias)))?, &y, tolerance);
+                    let mut d_x = cast(&residual);
+                    let sums = variant.norm_backward(&rule, &cast(&x), &cast(&weight), &cast(&d_y), &mut d_x)?;
+                    assert_near(&d_x, &(x.grad() + &residual), tolerance);
                     assert_near(&sums, &Tensor::stack(&[weight.grad(), bias.grad()], 0), 1e-5);
                 }
             }

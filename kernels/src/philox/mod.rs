@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_published_known_answers_hold() {
+    fn philox_matches_published_test_vectors() {
         let cases = [
             ([0; 4], [0; 2], [0x6627_E8D5, 0xE169_C58D, 0xBC57_AC4C, 0x9B00_DBD8]),
             ([u32::MAX; 4], [u32::MAX; 2], [0x408F_276D, 0x41C8_3B0E, 0xA20B_C7C6, 0x6D54_51FD]),
@@ -85,14 +85,14 @@ mod tests {
     }
 
     #[test]
-    fn the_hash_is_fnv_1a() {
+    fn hash_is_fnv_1a() {
         assert_eq!(hash(""), 0xCBF2_9CE4_8422_2325);
         assert_eq!(hash("a"), 0xAF63_DC4C_8601_EC8C);
         assert_eq!(hash("foobar"), 0x8594_4171_F739_67E8);
     }
 
     #[test]
-    fn uniforms_fill_the_unit_interval_evenly() {
+    fn uniform_passes_chi_square_test() {
         let stream = Stream::new(7, hash("roll"), 3);
         let mut bins = [0u32; 16];
         let draws = 64_000;
@@ -101,6 +101,7 @@ mod tests {
             assert!((0.0..1.0).contains(&u));
             bins[(u * 16.0) as usize] += 1;
         }
+
         // Chi-square with 15 degrees of freedom: 44.3 is passed once in 10,000 by chance.
         let expected = f64::from(draws as u32) / 16.0;
         let chi: f64 = bins.iter().map(|&n| (f64::from(n) - expected).powi(2) / expected).sum();
@@ -108,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn every_part_of_the_key_matters() {
+    fn uniform_depends_on_every_key_and_counter_part() {
         let base = Stream::new(1, 2, 3).uniform(4, 5, 6);
         let others = [
             Stream::new(9, 2, 3).uniform(4, 5, 6),

@@ -17,9 +17,9 @@ const BLOCK_ROWS: usize = 3072;
 /// Rows of an operand per work item; a multiple of every tile's sides.
 const CHUNK: usize = 96;
 /// Multiplications below which other threads take longer to wake than they would help.
-const SMALL: usize = 1 << 21;
+const MIN_PARALLEL_WORK: usize = 1 << 21;
 /// Elements per cache line.
-const ALIGNED: usize = 16;
+const CACHE_LINE: usize = 16;
 
 thread_local! {
     /// The packing buffer, reused between GEMMs.
@@ -55,6 +55,8 @@ pub(crate) fn multiply<E: WeightElement>(
     }
 }
 
+/// [`multiply`] with a given microkernel.
+///
 /// # Safety
 /// The CPU has the instructions of `tile`, which multiplies words of `TERMS` terms.
 pub(super) unsafe fn multiply_by<E: WeightElement, const TERMS: usize, const R: usize, const C: usize>(
@@ -66,19 +68,24 @@ pub(super) unsafe fn multiply_by<E: WeightElement, const TERMS: usize, const R: 
 ) {
     assert_eq!((a.depth, a.rows * b.rows), (b.depth, out.len()));
     assert!(onto.is_none_or(|start| start.len() == out.len()));
-    let threads = if out.len() * a.depth < SMALL { Threads::Caller } else { threads };
-    let size = |f: &Operand<E>| f.rows.min(BLOCK_ROWS).next_multiple_of(CHUNK) * f.depth.min(DEPTH);
+    let threads = if out.len() * a.depth < MIN_PARALLEL_WORK { Threads::Caller } else { threads };
+
+    let packed_len =
+        |operand: &Operand<E>| operand.rows.min(BLOCK_ROWS).next_multiple_of(CHUNK) * operand.depth.min(DEPTH);
     let mut buffer = BUFFER.take();
-    buffer.resize(buffer.len().max(size(&a) + size(&b) + ALIGNED), 0.0);
-    let first = buffer.as_ptr().align_offset(ALIGNED * size_of::<f32>());
-    let (left, right) = buffer[first..].split_at_mut(size(&a));
-    let (left, right) = (left.as_chunks_mut::<R>().0, right.as_chunks_mut::<C>().0);
+    buffer.resize(buffer.len().max(packed_len(&a) + packed_len(&b) + CACHE_LINE), 0.0);
+    let aligned_start = buffer.as_ptr().align_offset(CACHE_LINE * size_of::<f32>());
+    let (left, right) = buffer[aligned_start..].split_at_mut(packed_len(&a));
+    let left = left.as_chunks_mut::<R>().0;
+    let right = right.as_chunks_mut::<C>().0;
+
     let blocks = a.depth.div_ceil(DEPTH * TERMS);
     // A bf16 output keeps its partial sums in f32 between blocks, so that it is rounded once.
     let unrounded = (blocks > 1 && matches!(out, Reals::Bf16(_)))
         .then(|| tch::Tensor::empty([out.len() as i64], tch::kind::FLOAT_CPU));
     let partial = unrounded.as_ref().map_or(out, Reals::of);
-    let mut all = || {
+
+    let mut multiply_blocks = || {
         for terms in ranges(0..a.depth, a.depth.div_ceil(blocks).next_multiple_of(TERMS)) {
             let sums = Output {
                 tile,
@@ -90,22 +97,24 @@ pub(super) unsafe fn multiply_by<E: WeightElement, const TERMS: usize, const R: 
                 let left = a.packed::<TERMS, R>(rows, &terms, left, threads);
                 for columns in ranges(0..b.rows, BLOCK_ROWS) {
                     let right = b.packed::<TERMS, C>(columns, &terms, right, threads);
-                    let across = right.chunks();
-                    threads
-                        .each(left.chunks() * across, |i| sums.add(&left.chunk(i / across), &right.chunk(i % across)));
+                    let column_chunks = right.chunks();
+                    threads.for_each(left.chunks() * column_chunks, |i| {
+                        sums.add(&left.chunk(i / column_chunks), &right.chunk(i % column_chunks))
+                    });
                 }
             }
         }
     };
+
     match threads {
-        Threads::Caller => all(),
-        Threads::All => parallel::run(all),
+        Threads::Caller => multiply_blocks(),
+        Threads::All => parallel::run(multiply_blocks),
     }
     BUFFER.set(buffer);
 }
 
 impl Threads {
-    fn each(self, chunks: usize, work: impl Fn(usize) + Sync) {
+    fn for_each(self, chunks: usize, work: impl Fn(usize) + Sync) {
         match self {
             Threads::Caller => (0..chunks).for_each(work),
             Threads::All => parallel::for_each(chunks, work),
@@ -129,10 +138,11 @@ impl<E: WeightElement> Operand<'_, E> {
         threads: Threads,
     ) -> Packed<'r, N> {
         let depth = terms.len().div_ceil(TERMS);
-        let (shared, each) = (SharedSlice::new(buffer), CHUNK / N * depth);
-        threads.each(rows.len().div_ceil(CHUNK), |i| {
+        let shared = SharedSlice::new(buffer);
+        let chunk_len = CHUNK / N * depth;
+        threads.for_each(rows.len().div_ceil(CHUNK), |i| {
             // SAFETY: each work item has its own part of the buffer.
-            let buffer = unsafe { shared.slice(i * each, each) };
+            let buffer = unsafe { shared.slice(i * chunk_len, chunk_len) };
             self.pack::<TERMS, N>(chunk(&rows, i), terms, buffer);
         });
         Packed { steps: buffer, rows, depth }
@@ -155,7 +165,7 @@ impl<const N: usize> Packed<'_, N> {
         Packed { steps: &self.steps[i * CHUNK / N * self.depth..], rows: chunk(&self.rows, i), depth: self.depth }
     }
 
-    fn each(&self) -> impl Iterator<Item = (Range<usize>, &[[f32; N]])> {
+    fn panels(&self) -> impl Iterator<Item = (Range<usize>, &[[f32; N]])> {
         ranges(self.rows.clone(), N).zip(self.steps.chunks_exact(self.depth))
     }
 }
@@ -172,14 +182,15 @@ struct Output<'a, const R: usize, const C: usize> {
 impl<const R: usize, const C: usize> Output<'_, R, C> {
     /// Computes the output block of these rows and columns, which no other thread writes.
     fn add(&self, left: &Packed<R>, right: &Packed<C>) {
-        for (columns, b) in right.each() {
-            for (rows, a) in left.each() {
+        for (columns, b) in right.panels() {
+            for (rows, a) in left.panels() {
                 let corner = rows.start * self.pitch + columns.start;
                 let from = match self.from {
                     None => Some(std::ptr::null_mut()),
                     Some(Reals::F32(from)) => Some(from.pointer(corner)),
                     Some(Reals::Bf16(_)) => None,
                 };
+
                 // SAFETY: the block lies in the output. An edge tile, or one in bf16, is computed in a temporary.
                 unsafe {
                     if let (Some(from), Reals::F32(to)) = (from, self.to)
@@ -188,11 +199,13 @@ impl<const R: usize, const C: usize> Output<'_, R, C> {
                         (self.tile)(a, b, from, to.pointer(corner), self.pitch);
                         continue;
                     }
+
                     let mut sums = [[0f32; C]; R];
                     for r in 0..rows.len() {
                         self.to.prefetch(corner + r * self.pitch);
                     }
                     (self.tile)(a, b, std::ptr::null(), sums.as_mut_ptr().cast(), C);
+
                     let rows = sums[..rows.len()].iter_mut();
                     for (sums, at) in rows.zip((corner..).step_by(self.pitch)) {
                         let sums = &mut sums[..columns.len()];
@@ -214,7 +227,7 @@ fn chunk(rows: &Range<usize>, i: usize) -> Range<usize> {
 }
 
 /// Splits a range into parts of length `len`; the last may be shorter.
-pub(crate) fn ranges(all: Range<usize>, len: usize) -> impl Iterator<Item = Range<usize>> {
-    let end = all.end;
-    all.step_by(len).map(move |start| start..end.min(start + len))
+pub(crate) fn ranges(range: Range<usize>, len: usize) -> impl Iterator<Item = Range<usize>> {
+    let end = range.end;
+    range.step_by(len).map(move |start| start..end.min(start + len))
 }

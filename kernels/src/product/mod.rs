@@ -19,7 +19,7 @@ use pack::Operand;
 /// `a · b` in dtype `kind`: that of the operands, or a wider one.
 pub fn product(a: &Tensor, b: &Tensor, kind: Kind) -> Tensor {
     let shape = [a.size()[0], b.size()[1]];
-    if is_ours(a, b) {
+    if uses_cpu_kernels(a, b) {
         let out = Tensor::empty(shape, (kind, Device::Cpu));
         multiply(a, b, None, Reals::of(&out));
         out
@@ -32,9 +32,10 @@ pub fn product(a: &Tensor, b: &Tensor, kind: Kind) -> Tensor {
 
 /// `start + a · b`, all of one dtype: a projection fused with the residual add.
 pub fn product_onto(start: &Tensor, a: &Tensor, b: &Tensor) -> Tensor {
-    if !is_ours(a, b) {
+    if !uses_cpu_kernels(a, b) {
         return start.addmm(a, b);
     }
+
     let start = start.contiguous();
     let out = start.empty_like();
     multiply(a, b, Some(Reals::of(&start)), Reals::of(&out));
@@ -43,7 +44,7 @@ pub fn product_onto(start: &Tensor, a: &Tensor, b: &Tensor) -> Tensor {
 
 /// `sum += a · b`. An accumulator of a wider dtype gets the product unrounded, if the device supports that.
 pub fn add_product(sum: &mut Tensor, a: &Tensor, b: &Tensor) {
-    if is_ours(a, b) {
+    if uses_cpu_kernels(a, b) {
         update(sum, |sum| multiply(a, b, Some(sum), sum));
     } else if sum.kind() == a.kind() {
         let _ = sum.addmm_(a, b);
@@ -59,13 +60,14 @@ pub fn has_f32_output(device: Device) -> bool {
     crate::cuda::is_ampere_or_later(device)
 }
 
-fn is_ours(a: &Tensor, b: &Tensor) -> bool {
+fn uses_cpu_kernels(a: &Tensor, b: &Tensor) -> bool {
     a.device() == Device::Cpu && tile::beats_library(a.kind()) && a.numel() > 0 && b.numel() > 0
 }
 
 fn multiply(a: &Tensor, b: &Tensor, onto: Option<Reals>, out: Reals) {
     assert_eq!(a.kind(), b.kind());
-    let (a, b) = (&dense(a), &dense(&b.tr()));
+    let a = &dense(a);
+    let b = &dense(&b.tr());
     match a.kind() {
         Kind::Float => blocked::multiply(operand::<f32>(a), operand(b), onto, out, Threads::All),
         _ => blocked::multiply(operand::<bf16>(a), operand(b), onto, out, Threads::All),
@@ -81,9 +83,11 @@ fn dense(matrix: &Tensor) -> Tensor {
 fn operand<E: WeightElement>(matrix: &Tensor) -> Operand<'_, E> {
     assert_eq!((matrix.kind().elt_size_in_bytes(), matrix.device()), (size_of::<E>(), Device::Cpu));
     let pair = |numbers: Vec<i64>| (numbers[0] as usize, numbers[1] as usize);
-    let ((rows, depth), (across, along)) = (pair(matrix.size()), pair(matrix.stride()));
-    let len = (rows - 1) * across + (depth - 1) * along + 1;
+    let (rows, depth) = pair(matrix.size());
+    let (row_stride, depth_stride) = pair(matrix.stride());
+
+    let len = (rows - 1) * row_stride + (depth - 1) * depth_stride + 1;
     // SAFETY: everything from a tensor's first element to its last is in its storage.
     let elements = unsafe { std::slice::from_raw_parts(matrix.data_ptr().cast(), len) };
-    Operand { elements, rows, depth, across, along }
+    Operand { elements, rows, depth, row_stride, depth_stride }
 }

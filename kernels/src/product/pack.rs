@@ -8,7 +8,7 @@ use crate::linear::tile::WeightElement;
 use crate::simd::prefetch;
 
 /// Prefetch distance while packing columns, in steps.
-const AHEAD: usize = 4;
+const PREFETCH_STEPS: usize = 4;
 
 /// A GEMM operand, `[rows, depth]`. One of its strides is 1.
 #[derive(Clone, Copy)]
@@ -17,20 +17,20 @@ pub(crate) struct Operand<'a, E> {
     pub(super) rows: usize,
     pub(super) depth: usize,
     /// Stride between rows.
-    pub(super) across: usize,
+    pub(super) row_stride: usize,
     /// Stride within a row.
-    pub(super) along: usize,
+    pub(super) depth_stride: usize,
 }
 
 impl<'a, E: WeightElement> Operand<'a, E> {
     /// Contiguous rows of `depth` elements.
     pub(crate) fn row_major(elements: &'a [E], depth: usize) -> Self {
-        Operand { elements, rows: elements.len() / depth, depth, across: depth, along: 1 }
+        Operand { elements, rows: elements.len() / depth, depth, row_stride: depth, depth_stride: 1 }
     }
 
     /// The transpose of [`Operand::row_major`].
     pub(crate) fn column_major(elements: &'a [E], rows: usize) -> Self {
-        Operand { elements, rows, depth: elements.len() / rows, across: 1, along: rows }
+        Operand { elements, rows, depth: elements.len() / rows, row_stride: 1, depth_stride: rows }
     }
 
     /// Packs a block into consecutive panels. Padding rows hold any value; a padding term is 0.
@@ -45,8 +45,9 @@ impl<'a, E: WeightElement> Operand<'a, E> {
             // SAFETY: the CPU has the instructions.
             return unsafe { self.pack_avx512::<TERMS, N>(rows, terms, buffer) };
         }
+
         assert_eq!(TERMS, 1, "only AVX-512 multiplies pairs");
-        if self.along == 1 {
+        if self.depth_stride == 1 {
             self.pack_rows(rows, terms, buffer);
         } else {
             self.pack_columns::<TERMS, N>(rows, terms, buffer);
@@ -63,9 +64,10 @@ impl<'a, E: WeightElement> Operand<'a, E> {
         buffer: &mut [[f32; N]],
     ) {
         use crate::avx512::{WORDS, load_transposed};
-        if self.along != 1 {
+        if self.depth_stride != 1 {
             return self.pack_columns::<TERMS, N>(rows, terms, buffer);
         }
+
         let panels = buffer.chunks_exact_mut(terms.len().div_ceil(TERMS));
         for (rows, panel) in ranges(rows, N).zip(panels) {
             let sources = self.sources::<N>(&rows, terms);
@@ -75,8 +77,9 @@ impl<'a, E: WeightElement> Operand<'a, E> {
                     let at = i * WORDS * TERMS;
                     let row = |n: usize| sources[(first + n).min(N - 1)].as_ptr().wrapping_add(at);
                     for n in 0..WORDS.min(N - first) {
-                        prefetch(row(n).wrapping_add(N * self.across), 1);
+                        prefetch(row(n).wrapping_add(N * self.row_stride), 1);
                     }
+
                     // SAFETY: each source has the terms from `at` on, and each step the lanes from `first` on.
                     unsafe {
                         let bytes = (terms.len() - at) * size_of::<E>();
@@ -94,13 +97,13 @@ impl<'a, E: WeightElement> Operand<'a, E> {
     /// The terms of a panel's rows. The last row is repeated as padding.
     #[inline(always)]
     fn sources<const N: usize>(&self, rows: &Range<usize>, terms: &Range<usize>) -> [&[E]; N] {
-        std::array::from_fn(|n| &self.elements[(rows.start + n).min(rows.end - 1) * self.across..][terms.clone()])
+        std::array::from_fn(|n| &self.elements[(rows.start + n).min(rows.end - 1) * self.row_stride..][terms.clone()])
     }
 
     fn pack_rows<const N: usize>(&self, rows: Range<usize>, terms: &Range<usize>, buffer: &mut [[f32; N]]) {
         for (rows, panel) in ranges(rows, N).zip(buffer.chunks_exact_mut(terms.len())) {
             let sources = self.sources::<N>(&rows, terms);
-            sources.iter().for_each(|row| prefetch(row.as_ptr().wrapping_add(N * self.across), row.len()));
+            sources.iter().for_each(|row| prefetch(row.as_ptr().wrapping_add(N * self.row_stride), row.len()));
             for (k, step) in panel.iter_mut().enumerate() {
                 for (to, row) in step.iter_mut().zip(sources) {
                     // SAFETY: a row has as many terms as the panel has steps.
@@ -119,19 +122,24 @@ impl<'a, E: WeightElement> Operand<'a, E> {
     ) {
         let steps = terms.len().div_ceil(TERMS);
         for (k, terms) in ranges(terms.clone(), TERMS).enumerate() {
-            let column = |term: usize| &self.elements[term * self.along..][rows.clone()];
+            let column = |term: usize| &self.elements[term * self.depth_stride..][rows.clone()];
             for term in terms.clone() {
-                let ahead = AHEAD * TERMS * self.along;
+                let ahead = PREFETCH_STEPS * TERMS * self.depth_stride;
                 prefetch(column(term).as_ptr().wrapping_add(ahead), rows.len());
             }
-            let (first, last) = (column(terms.start), column(terms.end - 1));
-            // The f32 of a bf16 has its bits in the upper half.
-            let upper = if terms.len() == 2 { u32::MAX } else { 0 };
+
+            let first = column(terms.start);
+            let last = column(terms.end - 1);
+            // A bf16 widened to f32 has its bits in the upper half. With an odd number of terms, the last word's second
+            // term is 0.
+            let second_term_mask = if terms.len() == 2 { u32::MAX } else { 0 };
             let word = |first: E, last: E| match TERMS {
                 1 => first.value(),
-                _ => f32::from_bits(first.value().to_bits() >> 16 | last.value().to_bits() & upper),
+                _ => f32::from_bits(first.value().to_bits() >> 16 | last.value().to_bits() & second_term_mask),
             };
-            let ((firsts, first), (lasts, last)) = (first.as_chunks::<N>(), last.as_chunks::<N>());
+
+            let (firsts, first) = first.as_chunks::<N>();
+            let (lasts, last) = last.as_chunks::<N>();
             for (panel, (first, last)) in firsts.iter().zip(lasts).enumerate() {
                 let mut step = [0.0; N];
                 for n in 0..N {
@@ -139,6 +147,7 @@ impl<'a, E: WeightElement> Operand<'a, E> {
                 }
                 buffer[panel * steps + k] = step;
             }
+
             if !first.is_empty() {
                 let step = &mut buffer[firsts.len() * steps + k];
                 *step = [0.0; N];

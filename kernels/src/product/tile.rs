@@ -28,6 +28,7 @@ pub(super) unsafe fn plain<const R: usize, const C: usize>(
             }
         }
     }
+
     for (r, sums) in sums.iter().enumerate() {
         // SAFETY: the caller's promise.
         unsafe { store(sums, from, to, r * pitch) };
@@ -65,6 +66,7 @@ macro_rules! vector_tile {
                 for r in 0..$rows {
                     _mm_prefetch::<_MM_HINT_T0>(to.add(pitch.wrapping_mul(r)).cast());
                 }
+
                 for (a, b) in a.iter().zip(b) {
                     let b = [$load(b.as_ptr()), $load(b.as_ptr().add($lanes))];
                     for r in 0..$rows {

@@ -8,10 +8,11 @@ use crate::cuda::{self, Kernel, Machine, Out, Real, Span, launch, sources};
 use crate::{FastPath, KernelError};
 
 const WARPS: i64 = 4;
-/// Elements of a head at most: eight for each lane.
+/// Maximum head size: eight elements per lane.
 const MAX_DIM: i64 = 256;
-/// Thread blocks for the queries, and for the keys, at most: enough to fill a GPU. Tests reach the limit with few rows.
-const BLOCKS: i64 = if cfg!(test) { 4 } else { 2048 };
+/// Maximum thread blocks for the queries, and as many for the keys: enough to fill a GPU. Tests use a limit that a few
+/// rows reach.
+const MAX_BLOCKS: i64 = if cfg!(test) { 4 } else { 2048 };
 
 const FORWARD: Kernel = sources::QK_NORM.kernel("qk_norm_forward", 32 * WARPS as u32);
 const BACKWARD: Kernel = sources::QK_NORM.kernel("qk_norm_backward", 32 * WARPS as u32);
@@ -64,8 +65,8 @@ impl QkNormRope<'_> {
             && self.is_supported()
     }
 
-    /// Normalises and rotates the queries and keys that begin each row of `qkv`, bf16, in place. Their values before are written to
-    /// `unnormed`, `[rows · heads, dim]` each, for the backward pass.
+    /// Normalises and rotates the queries and keys that begin each row of `qkv`, bf16, in place. The original values
+    /// are saved in `unnormed`, `[rows · heads, dim]` each, for the backward pass.
     pub fn forward(
         &self,
         machine: &impl Machine,
@@ -104,17 +105,21 @@ impl QkNormRope<'_> {
     }
 
     fn is_supported(&self) -> bool {
-        let (dim, half) = (self.dim(), self.half());
+        let dim = self.dim();
+        let half = self.half();
         self.rule.kind == NormKind::Rms && dim % 4 == 0 && half % 4 == 0 && (2 * half..=MAX_DIM).contains(&dim)
     }
 
     fn grid(&self, x: &Tensor) -> [usize; 3] {
         let heads = x.size()[0] * self.heads[0];
-        [((heads + WARPS - 1) / WARPS).min(BLOCKS) as usize, 2, 1]
+        [((heads + WARPS - 1) / WARPS).min(MAX_BLOCKS) as usize, 2, 1]
     }
 
     fn arguments(&self, x: &mut Tensor, unnormed: Option<&[Tensor; 2]>) -> Result<PassArguments, KernelError> {
-        let (rows, pitch, dim, half) = (x.size()[0], x.size()[1], self.dim(), self.half());
+        let rows = x.size()[0];
+        let pitch = x.size()[1];
+        let dim = self.dim();
+        let half = self.half();
         if !self.is_supported()
             || rows * pitch / dim > u32::MAX.into()
             || pitch % 4 != 0
@@ -125,8 +130,9 @@ impl QkNormRope<'_> {
                 self.heads
             )));
         }
+
         // The address of `len` elements, aligned to `unit` of them; null without a tensor.
-        let start = |tensor: Option<&Tensor>, kind: Kind, len: i64, unit: usize| {
+        let address = |tensor: Option<&Tensor>, kind: Kind, len: i64, unit: usize| {
             let Some(span) = tensor.map(Span::<Real>::of).transpose()? else {
                 return Ok(0);
             };
@@ -137,17 +143,19 @@ impl QkNormRope<'_> {
             Ok(span.start())
         };
         let heads = |i: usize, column| {
-            let (count, unnormed) = (self.heads[i], unnormed.map(|both| &both[i]));
+            let count = self.heads[i];
+            let unnormed = unnormed.map(|pair| &pair[i]);
             Ok::<_, KernelError>(HeadsArguments {
-                weight: start(Some(&self.weights[i]), Kind::BFloat16, dim, 1)?,
-                unnormed: start(unnormed, Kind::BFloat16, rows * count * dim, 4)?,
+                weight: address(Some(&self.weights[i]), Kind::BFloat16, dim, 1)?,
+                unnormed: address(unnormed, Kind::BFloat16, rows * count * dim, 4)?,
                 column,
                 count,
             })
         };
-        let angles = |i: usize| start(self.angles.map(|both| &both[i]), Kind::Float, rows * half, 4);
+        let angles = |i: usize| address(self.angles.map(|pair| &pair[i]), Kind::Float, rows * half, 4);
+
         Ok(PassArguments {
-            x: start(Some(x), Kind::BFloat16, rows * pitch, 4)?,
+            x: address(Some(x), Kind::BFloat16, rows * pitch, 4)?,
             queries: heads(0, 0)?,
             keys: heads(1, self.heads[0] * dim)?,
             cos: angles(0)?,
@@ -171,33 +179,40 @@ mod tests {
     use crate::variant::trials::{assert_near, numbers};
 
     #[test]
-    fn the_kernels_are_a_norm_and_a_rotation_with_their_gradients() -> Result<(), KernelError> {
+    fn qk_norm_rope_matches_unfused_forward_and_backward() -> Result<(), KernelError> {
         let rule = Norm { kind: NormKind::Rms, eps: 1e-3, offset: 1.0 };
-        // The last has more heads than the grid has warps.
+        // The last case has more heads than the grid has warps.
         for (rows, heads, dim, half) in
             [(3, [3, 1], 128, 64), (3, [3, 2], 256, 32), (2, [2, 1], 200, 100), (5, [1, 1], 12, 0), (9, [5, 2], 8, 4)]
         {
-            let (both, shape) = (heads[0] + heads[1], [rows, heads[0] + 2 * heads[1], dim]);
+            let qk_heads = heads[0] + heads[1];
+            let shape = [rows, heads[0] + 2 * heads[1], dim];
             let leaf = |seed, shape: &[i64]| numbers(seed, shape).set_requires_grad(true);
-            let (x, weights, d_y) = (leaf(1, &shape), leaf(2, &[2, dim]), numbers(3, &shape));
+            let x = leaf(1, &shape);
+            let weights = leaf(2, &[2, dim]);
+            let d_y = numbers(3, &shape);
             let angles = [4, 5].map(|seed| numbers(seed, &[rows, half]).to_kind(Kind::Float));
+
             let inputs = x.split_with_sizes([heads[0], heads[1], heads[1]], 1);
             let [q, k] = [0, 1].map(|i| inputs[i].rms_norm([dim], Some(weights.get(i as i64) + 1.0), rule.eps));
             let mut y = Tensor::cat(&[&q, &k, &inputs[2]], 1).view([rows, -1]);
-            Variant::Reference.rotate(&mut y, [both, dim], &angles[0], &angles[1])?;
+            Variant::Reference.rotate(&mut y, [qk_heads, dim], &angles[0], &angles[1])?;
             (&y * d_y.view_as(&y)).sum(None).backward();
 
-            let of = |t: &Tensor| t.detach().to_kind(Kind::BFloat16);
+            let to_bf16 = |t: &Tensor| t.detach().to_kind(Kind::BFloat16);
             let fused = QkNormRope {
                 rule,
-                weights: [0, 1].map(|i| of(&weights.get(i))),
+                weights: [0, 1].map(|i| to_bf16(&weights.get(i))),
                 heads,
                 angles: (half > 0).then_some(&angles),
             };
-            let mut unnormed = heads.map(|count| of(&numbers(6, &[rows * count, dim])));
-            let (mut qkv, mut d_qkv) = (of(&x).view_as(&y), of(&d_y).view_as(&y));
+            let mut unnormed = heads.map(|count| to_bf16(&numbers(6, &[rows * count, dim])));
+            let mut qkv = to_bf16(&x).view_as(&y);
+            let mut d_qkv = to_bf16(&d_y).view_as(&y);
+
             fused.forward(&Host, &mut qkv, Some(&mut unnormed))?;
             assert_near(&qkv, &y, 4e-3);
+
             let d_weights = fused.backward(&Host, &mut d_qkv, &unnormed)?;
             assert_near(&d_qkv, &x.grad().view_as(&y), 4e-3);
             assert_near(&d_weights, &weights.grad(), 1e-5);

@@ -10,10 +10,10 @@ use crate::cuda::{Floats, IndexTable, Kernel, Machine, Out, Real, Span, StepCoun
 
 const THREADS: u32 = 128;
 /// Heads per thread block.
-const HEADS: usize = 4;
+const HEADS_PER_BLOCK: usize = 4;
 
 /// Fields of `struct Place` in the kernel.
-const PLACE: usize = 5;
+const PLACE_FIELDS: usize = 5;
 
 const STORE: Kernel = sources::ROTARY.kernel("rotary_store", THREADS);
 
@@ -26,7 +26,7 @@ pub struct SlotMapping {
     rows: usize,
     /// Positions that the RoPE table must cover.
     positions: usize,
-    cache: usize,
+    cache_len: usize,
 }
 
 /// The QKV projection's output, with the QK norm and RoPE to apply.
@@ -100,48 +100,52 @@ impl SlotMapping {
     /// Maps `steps` steps: `places` are the tokens of the first, and every step advances each row by one position. No two
     /// tokens end their own span at the same position of one slot.
     pub fn new(slots: &PagedLayout, places: &[TokenSlot], steps: usize, device: Device) -> Result<Self, KernelError> {
-        let mut writes = SlotMapping::idle(slots.shape(), places.len(), device)?;
-        writes.refill(slots, places, steps)?;
-        Ok(writes)
+        let mut mapping = SlotMapping::idle(slots.shape(), places.len(), device)?;
+        mapping.refill(slots, places, steps)?;
+        Ok(mapping)
     }
 
     /// A mapping of `rows` idle rows.
     pub fn idle(shape: AttentionShape, rows: usize, device: Device) -> Result<Self, KernelError> {
         Ok(SlotMapping {
             shape,
-            table: IndexTable::new(&vec![0; 1 + PLACE * rows], device)?,
+            table: IndexTable::new(&vec![0; 1 + PLACE_FIELDS * rows], device)?,
             rows,
             positions: 0,
-            cache: 0,
+            cache_len: 0,
         })
     }
 
-    /// Maps the first rows anew, as [`SlotMapping::new`] does; the others are idle. Captured CUDA graphs stay valid.
+    /// Remaps the first rows, as [`SlotMapping::new`] does; the others are idle. Captured CUDA graphs stay valid.
     pub fn refill(&mut self, slots: &PagedLayout, places: &[TokenSlot], steps: usize) -> Result<(), KernelError> {
-        let more = steps.saturating_sub(1);
-        let mut entries = Vec::with_capacity(1 + PLACE * self.rows);
+        let later_steps = steps.saturating_sub(1);
+        let mut entries = Vec::with_capacity(1 + PLACE_FIELDS * self.rows);
         entries.push(steps as i64);
+
         for place in places {
-            let (slot, len) = (place.own.slot, place.own.len);
-            slots.check(slot, len + more)?;
-            let at = len.checked_sub(1).ok_or_else(|| KernelError::invalid("a row ends its own span"))?;
-            let first = slots.element(slot, 0, at);
-            let next = slots.element(slot, 1, at);
+            let slot = place.own.slot;
+            let len = place.own.len;
+            slots.check(slot, len + later_steps)?;
+            let position = len.checked_sub(1).ok_or_else(|| KernelError::invalid("a row ends its own span"))?;
+            let first = slots.element(slot, 0, position);
+            let next_head = slots.element(slot, 1, position);
+
             let page = slots.pages.size();
-            let left = page - at % page;
-            if steps > left + page {
+            let left_in_page = page - position % page;
+            if steps > left_in_page + page {
                 return Err(KernelError::invalid(format!("{steps} steps go beyond the next page of {page} positions")));
             }
-            let later = slots.element(slot, 0, at + left.min(more));
-            entries.extend([place.position, first, next - first, left, later].map(|n| n as i64));
+            let next_page = slots.element(slot, 0, position + left_in_page.min(later_steps));
+            entries.extend([place.position, first, next_head - first, left_in_page, next_page].map(|n| n as i64));
         }
+
         if places.len() > self.rows {
             return Err(KernelError::invalid(format!("{} places for {} rows", places.len(), self.rows)));
         }
-        entries.resize(1 + PLACE * self.rows, 0);
+        entries.resize(1 + PLACE_FIELDS * self.rows, 0);
         self.table.refill(&entries)?;
         self.positions = places.iter().map(|p| p.position + steps).max().unwrap_or(0);
-        self.cache = slots.len();
+        self.cache_len = slots.len();
         Ok(())
     }
 
@@ -150,48 +154,49 @@ impl SlotMapping {
         &self,
         machine: &impl Machine,
         step: Span<i64>,
-        from: &QkvInput,
-        to: QkvOutput,
+        input: &QkvInput,
+        output: QkvOutput,
     ) -> Result<(), KernelError> {
         let AttentionShape { heads, kv_heads, dim, .. } = self.shape;
-        let all = heads + 2 * kv_heads;
-        from.qkv.expect_len(self.rows * all * dim, "elements of queries, keys and values")?;
-        to.queries.expect_len(self.rows * heads * dim, "places for queries")?;
-        to.layer.expect_len(self.cache)?;
-        let rotary_dim = from.angles.map_or(0, |angles| angles.dim);
-        if let Some(angles) = &from.angles {
-            let there = angles.table.len();
-            if there < self.positions * rotary_dim || rotary_dim > dim {
+        let total_heads = heads + 2 * kv_heads;
+        input.qkv.expect_len(self.rows * total_heads * dim, "elements of queries, keys and values")?;
+        output.queries.expect_len(self.rows * heads * dim, "places for queries")?;
+        output.layer.expect_len(self.cache_len)?;
+        let rotary_dim = input.angles.map_or(0, |angles| angles.dim);
+        if let Some(angles) = &input.angles {
+            let table_len = angles.table.len();
+            if table_len < self.positions * rotary_dim || rotary_dim > dim {
                 return Err(KernelError::invalid(format!(
-                    "{there} angles of heads of {dim} are not those of {} positions",
+                    "{table_len} angles of heads of {dim} are not those of {} positions",
                     self.positions
                 )));
             }
         }
-        if let Some(norms) = &from.norms {
+        if let Some(norms) = &input.norms {
             norms.queries.expect_len(dim, "weights of the queries' norm")?;
             norms.keys.expect_len(dim, "weights of the keys' norm")?;
         }
+
         let norm = |weight: fn(&QkNormWeights) -> Floats| QkNormArguments {
-            weight: from.norms.as_ref().map_or(Floats::NULL, weight),
-            offset: from.norms.map_or(0.0, |norms| norms.offset),
-            eps: from.norms.map_or(0.0, |norms| norms.eps),
+            weight: input.norms.as_ref().map_or(Floats::NULL, weight),
+            offset: input.norms.map_or(0.0, |norms| norms.offset),
+            eps: input.norms.map_or(0.0, |norms| norms.eps),
         };
         let arguments = StoreArguments {
             places: self.table.start(1),
             step: StepCounter::new(step, &self.table)?,
-            qkv: from.qkv.floats(),
-            queries: to.queries.floats(),
-            cached: to.layer.cached(),
+            qkv: input.qkv.floats(),
+            queries: output.queries.floats(),
+            cached: output.layer.cached(),
             query_norm: norm(|norms| norms.queries.floats()),
             key_norm: norm(|norms| norms.keys.floats()),
-            angles: from.angles.map_or(0, |angles| angles.table.start()),
+            angles: input.angles.map_or(0, |angles| angles.table.start()),
             rotary_dim: rotary_dim as i64,
             heads: heads as i64,
             kv_heads: kv_heads as i64,
             dim: dim as i64,
         };
-        let blocks = [self.rows, all.div_ceil(HEADS), 1];
+        let blocks = [self.rows, total_heads.div_ceil(HEADS_PER_BLOCK), 1];
         // SAFETY: the struct mirrors the kernel's, and the sizes fit.
         unsafe { launch(machine, &STORE, blocks, &arguments) }
     }

@@ -24,20 +24,21 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(60))]
 
     #[test]
-    fn heads_come_to_their_places_as_on_the_cpu(
+    fn kv_store_gpu_matches_cpu(
         (heads, kv_heads, dim) in prop::sample::select(SHAPES.to_vec()),
         // Per row: its length before the first step, and the length of its prefix.
-        rows in prop::collection::vec((1usize..9, 0usize..20), 1..6), done in 0usize..4, later in 0usize..3,
+        rows in prop::collection::vec((1usize..9, 0usize..20), 1..6), step_index in 0usize..4, later_steps in 0usize..3,
         rotary_dim in prop::sample::select(vec![0usize, 2, 10, 16]), normed in any::<bool>(), half in any::<bool>(),
     ) {
         let shape = AttentionShape { layers: 1, heads, kv_heads, dim };
-        let (kind, exact) = if half { (Kind::BFloat16, 0.02) } else { (Kind::Float, 1e-5) };
+        let (kind, tolerance) = if half { (Kind::BFloat16, 0.02) } else { (Kind::Float, 1e-5) };
         let random = |sizes: &[i64]| Tensor::randn(sizes, (Kind::Float, Device::Cpu)).to_kind(kind);
-        let steps = done + later + 1;
+        let steps = step_index + later_steps + 1;
         let capacities: Vec<usize> = rows.iter().map(|(len, _)| len + steps - 1).collect();
-        let places: Vec<TokenSlot> = rows.iter().enumerate().map(|(slot, (len, before))| TokenSlot {
-            position: before + len - 1, context: None, own: Prefix { slot, len: *len },
+        let places: Vec<TokenSlot> = rows.iter().enumerate().map(|(slot, (len, prefix_len))| TokenSlot {
+            position: prefix_len + len - 1, context: None, own: Prefix { slot, len: *len },
         }).collect();
+
         let count = rows.len() as i64;
         let qkv = random(&[count, ((heads + 2 * kv_heads) * dim) as i64]);
         let weights = [(); 2].map(|()| random(&[dim as i64]));
@@ -45,24 +46,26 @@ proptest! {
         let rotary = Rotary::new(&frequencies, 40);
         let mut queries = random(&[count, (heads * dim) as i64]);
 
-        let slots = PagedLayout::new(shape, done + later + 1, &capacities)?;
+        let slots = PagedLayout::new(shape, step_index + later_steps + 1, &capacities)?;
         let empty = Tensor::full([slots.len() as i64], 7.0, (kind, Device::Cpu));
-        let (keys, values) = (empty.copy(), empty);
+        let keys = empty.copy();
+        let values = empty;
         let mut run = || {
             let mut layers = KvTensors::new(1, CacheContents::KeysAndValues, kind, Device::Cpu)?;
             layers.hold(vec![[&keys, &values].map(Tensor::shallow_clone)])?;
-            let writes = SlotMapping::new(&slots, &places, steps, Device::Cpu)?;
-            let (step, table) = (Tensor::from_slice(&[done as i64]), Tensor::from_slice(rotary.table()));
+            let mapping = SlotMapping::new(&slots, &places, steps, Device::Cpu)?;
+            let step = Tensor::from_slice(&[step_index as i64]);
+            let table = Tensor::from_slice(rotary.table());
             let norms = QkNormWeights {
                 queries: Span::of(&weights[0])?, keys: Span::of(&weights[1])?, offset: 1.0, eps: 1e-5,
             };
-            let from = QkvInput {
+            let input = QkvInput {
                 qkv: Span::of(&qkv)?,
                 norms: normed.then_some(norms),
                 angles: (rotary_dim > 0).then_some(RopeTable { table: Span::of(&table)?, dim: rotary_dim }),
             };
-            let to = QkvOutput { queries: Out::of(&mut queries)?, layer: layers.layer(0) };
-            writes.store(&Host, Span::of(&step)?, &from, to)
+            let output = QkvOutput { queries: Out::of(&mut queries)?, layer: layers.layer(0) };
+            mapping.store(&Host, Span::of(&step)?, &input, output)
         };
         run()?;
 
@@ -73,55 +76,62 @@ proptest! {
             rms_norm_heads(&mut panels, 0, heads, &q, 1e-5);
             rms_norm_heads(&mut panels, heads * dim, kv_heads, &k, 1e-5);
         }
+
         let near = |ours: &[f32], expected: &[f32]| {
-            ours.iter().zip(expected).all(|(a, b)| (a - b).abs() <= exact * (1.0 + b.abs()))
+            ours.iter().zip(expected).all(|(a, b)| (a - b).abs() <= tolerance * (1.0 + b.abs()))
         };
-        let (queries, keys, values) = (numbers(&queries), numbers(&keys), numbers(&values));
+        let queries = numbers(&queries);
+        let keys = numbers(&keys);
+        let values = numbers(&values);
         let mut written = vec![false; slots.len()];
         for (r, place) in places.iter().enumerate() {
             let mut row: Vec<f32> = panels.row(r).collect();
-            let (turning, fixed) = row.split_at_mut((heads + kv_heads) * dim);
-            rotary.rotate(place.position + done, dim, turning);
-            let (q, k) = turning.split_at(heads * dim);
+            let (qk, v) = row.split_at_mut((heads + kv_heads) * dim);
+            rotary.rotate(place.position + step_index, dim, qk);
+            let (q, k) = qk.split_at(heads * dim);
             prop_assert!(near(&queries[r * heads * dim..][..heads * dim], q), "queries of row {r}");
             for h in 0..kv_heads {
-                let at = slots.element(place.own.slot, h, place.own.len - 1 + done);
+                let at = slots.element(place.own.slot, h, place.own.len - 1 + step_index);
                 prop_assert!(near(&keys[at..at + dim], &k[h * dim..][..dim]), "keys of row {r}");
-                prop_assert!(near(&values[at..at + dim], &fixed[h * dim..][..dim]), "values of row {r}");
+                prop_assert!(near(&values[at..at + dim], &v[h * dim..][..dim]), "values of row {r}");
                 written[at..at + dim].fill(true);
             }
         }
-        let rest = written.iter().zip(keys.iter().zip(&values)).filter(|(written, _)| !**written);
-        prop_assert!(rest.into_iter().all(|(_, (k, v))| *k == 7.0 && *v == 7.0), "all else stays");
+
+        let untouched = written.iter().zip(keys.iter().zip(&values)).filter(|(written, _)| !**written);
+        prop_assert!(untouched.into_iter().all(|(_, (k, v))| *k == 7.0 && *v == 7.0), "all else stays");
     }
 }
 
 #[test]
-fn places_that_are_not_in_the_cache_and_angles_that_are_missing_are_refused() -> Result<(), KernelError> {
+fn kv_store_refuses_unreserved_slots_and_short_rope_table() -> Result<(), KernelError> {
     let shape = AttentionShape { layers: 1, heads: 1, kv_heads: 1, dim: 4 };
     let slots = PagedLayout::new(shape, 5, &[5])?;
     let place = |slot, len| TokenSlot { position: len, context: None, own: Prefix { slot, len } };
-    let writes = |place, steps| SlotMapping::new(&slots, &[place], steps, Device::Cpu);
-    assert!(writes(place(0, 4), 3).is_err());
-    assert!(writes(place(0, 0), 1).is_err());
-    assert!(writes(place(1, 1), 1).is_err());
-    let writes = writes(place(0, 4), 2)?;
+    let mapping = |place, steps| SlotMapping::new(&slots, &[place], steps, Device::Cpu);
+    assert!(mapping(place(0, 4), 3).is_err());
+    assert!(mapping(place(0, 0), 1).is_err());
+    assert!(mapping(place(1, 1), 1).is_err());
+
+    let mapping = mapping(place(0, 4), 2)?;
     let zeros = |len| Tensor::zeros([len], (Kind::Float, Device::Cpu));
-    let (qkv, step) = (zeros(12), Tensor::from_slice(&[0i64]));
+    let qkv = zeros(12);
+    let step = Tensor::from_slice(&[0i64]);
     let store = |positions| {
         let table = Rotary::new(&[1.0, 0.5], positions);
         let table = Tensor::from_slice(table.table());
         let mut queries = zeros(4);
         let mut layers = KvTensors::new(1, CacheContents::KeysAndValues, Kind::Float, Device::Cpu)?;
         layers.hold(vec![[zeros(20), zeros(20)]])?;
-        let from = QkvInput {
+        let input = QkvInput {
             qkv: Span::of(&qkv)?,
             norms: None,
             angles: Some(RopeTable { table: Span::of(&table)?, dim: 4 }),
         };
-        let to = QkvOutput { queries: Out::of(&mut queries)?, layer: layers.layer(0) };
-        writes.store(&Host, Span::of(&step)?, &from, to)
+        let output = QkvOutput { queries: Out::of(&mut queries)?, layer: layers.layer(0) };
+        mapping.store(&Host, Span::of(&step)?, &input, output)
     };
+
     // The second step is at position 5, the sixth.
     assert_eq!(store(6), Ok(()));
     assert!(store(5).is_err());

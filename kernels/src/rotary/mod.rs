@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_a_rotation_of_each_pair() {
+    fn rotate_turns_each_pair_by_its_angle() {
         let rotary = Rotary::new(&[1.0, 0.25], 9);
         let mut heads = vec![1.0, 2.0, 3.0, 4.0, 0.0, 1.0, 0.0, 0.0];
         rotary.rotate(8, 4, &mut heads);
@@ -81,18 +81,19 @@ mod tests {
     }
 
     #[test]
-    fn position_zero_changes_nothing() {
+    fn rotate_is_identity_at_position_zero() {
         let mut head = vec![1.0, 2.0, 3.0, 4.0];
         Rotary::new(&[1.0, 0.5], 1).rotate(0, 4, &mut head);
         assert_eq!(head, [1.0, 2.0, 3.0, 4.0]);
     }
 
     #[test]
-    fn what_comes_after_the_rotated_part_stays() {
+    fn partial_rope_leaves_rest_of_head() {
         let mut heads = vec![1.0, 0.0, 5.0, 6.0, 0.0, 1.0, 7.0, 8.0];
         Rotary::scaled(&[1.0], 2.0, 2).rotate(1, 4, &mut heads);
         let (s, c) = 1f32.sin_cos();
-        let (s, c) = (2.0 * s, 2.0 * c);
+        let s = 2.0 * s;
+        let c = 2.0 * c;
         assert_eq!(heads, [c, s, 5.0, 6.0, -s, c, 7.0, 8.0]);
     }
 }

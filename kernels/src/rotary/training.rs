@@ -31,17 +31,24 @@ impl Variant {
         cos: &Tensor,
         sin: &Tensor,
     ) -> Result<(), KernelError> {
-        let (rows, pitch, half) = (x.size()[0], x.size()[1], cos.size()[1]);
+        let rows = x.size()[0];
+        let pitch = x.size()[1];
+        let half = cos.size()[1];
         assert!(heads * width <= pitch && 2 * half <= width && cos.size()[0] == rows && sin.size() == cos.size());
+
         match self.or_fallback(FastPath::Rotary) {
             Variant::Reference => {
                 let rotated = x.narrow(1, 0, heads * width).view([rows, heads, width]);
-                let (a, b) = (rotated.narrow(2, 0, half), rotated.narrow(2, half, half));
-                let (cos, sin) = (cos.unsqueeze(1), sin.unsqueeze(1));
+                let a = rotated.narrow(2, 0, half);
+                let b = rotated.narrow(2, half, half);
+                let cos = cos.unsqueeze(1);
+                let sin = sin.unsqueeze(1);
                 rotated.narrow(2, 0, 2 * half).copy_(&Tensor::cat(&[&a * &cos - &b * &sin, &b * cos + &a * sin], 2));
             }
             Variant::Cpu => {
-                let (cos, sin, half) = (slice(cos), slice(sin), half as usize);
+                let cos = slice(cos);
+                let sin = slice(sin);
+                let half = half as usize;
                 map_rows([], [Output::InPlace(x)], |row, [], [x]| {
                     let angles = row * half..(row + 1) * half;
                     rotate_heads(
@@ -78,17 +85,20 @@ mod tests {
     use crate::variant::trials::{all, assert_near, numbers};
 
     #[test]
-    fn every_variant_multiplies_pairs_as_complex_numbers_and_leaves_the_rest() -> Result<(), KernelError> {
-        let (x, cos, sin) = (numbers(1, &[90, 11, 40]), numbers(2, &[90, 15]), numbers(3, &[90, 15]));
+    fn rotate_variants_match_complex_multiplication() -> Result<(), KernelError> {
+        let x = numbers(1, &[90, 11, 40]);
+        let cos = numbers(2, &[90, 15]);
+        let sin = numbers(3, &[90, 15]);
         let expected = x.copy();
         let [mut real, mut imaginary] = [0, 15].map(|at| expected.narrow(1, 0, 9).narrow(2, at, 15));
         let rotated = Tensor::complex(&real, &imaginary) * Tensor::complex(&cos, &sin).unsqueeze(1);
         real.copy_(&rotated.real());
         imaginary.copy_(&rotated.imag());
-        for (variant, kind, error) in all() {
+
+        for (variant, kind, tolerance) in all() {
             let mut ours = x.view([90, -1]).to_kind(kind).copy();
             variant.rotate(&mut ours, [9, 40], &cos.to_kind(Kind::Float), &sin.to_kind(Kind::Float))?;
-            assert_near(&ours, &expected.view([90, -1]), error);
+            assert_near(&ours, &expected.view([90, -1]), tolerance);
         }
         Ok(())
     }

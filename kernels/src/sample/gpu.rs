@@ -10,7 +10,7 @@ use crate::philox::Stream;
 const SAMPLE: Kernel = sources::SAMPLE.kernel("sample_rows", 512);
 
 /// Fields of `struct Request` in the kernel.
-const REQUEST: usize = 8;
+const REQUEST_FIELDS: usize = 8;
 
 /// The draws of one sequence, one token per step, at the uniform numbers of [`Stream::uniform`].
 #[derive(Clone, Copy, Debug)]
@@ -90,32 +90,37 @@ struct SampleArguments {
 impl Requests {
     /// Prepares the draws of `steps` steps on `device`.
     pub fn new(requests: &[StepRequest], steps: usize, device: Device) -> Result<Self, KernelError> {
-        let mut entries = Vec::with_capacity(1 + requests.len() * REQUEST);
+        let mut entries = Vec::with_capacity(1 + requests.len() * REQUEST_FIELDS);
         entries.push(steps as i64);
         let mut bans: Vec<[i64; 2]> = Vec::new();
-        let (mut first, mut latest): (usize, &[u32]) = (0, &[]);
+        let mut first_ban = 0;
+        let mut last_banned: &[u32] = &[];
+
         for request in requests {
             // Most requests ban the same tokens as the previous one.
-            if request.banned != latest {
-                (first, latest) = (bans.len(), request.banned);
-                let mut tokens: Vec<i64> = latest.iter().copied().map(i64::from).collect();
+            if request.banned != last_banned {
+                first_ban = bans.len();
+                last_banned = request.banned;
+                let mut tokens: Vec<i64> = last_banned.iter().copied().map(i64::from).collect();
                 tokens.sort_unstable();
                 let runs = tokens.chunk_by(|a, b| b - a <= 1);
                 bans.extend(runs.map(|run| [run[0], run[run.len() - 1] + 1]));
             }
+
             let [low, high] = request.stream.key().map(i64::from);
-            let request: [i64; REQUEST] = [
+            let request: [i64; REQUEST_FIELDS] = [
                 request.logits_row as i64,
                 request.row as i64,
                 i64::from(request.sample),
                 i64::from(request.position),
-                first as i64,
+                first_ban as i64,
                 bans.len() as i64,
                 i64::from(request.until),
                 high << 32 | low,
             ];
             entries.extend(request);
         }
+
         entries.extend(bans.as_flattened());
         Ok(Requests {
             table: IndexTable::new(&entries, device)?,
@@ -131,36 +136,37 @@ impl Requests {
         &self,
         machine: &impl Machine,
         step: Span<i64>,
-        from: &Logits,
+        input: &Logits,
         tokens: Out<i64>,
         history: History,
     ) -> Result<(), KernelError> {
         tokens.expect_len(self.count, "places for tokens")?;
-        let all = self.steps * self.count;
-        history.tokens.expect_len(all, "places for the tokens of all steps")?;
-        history.logps.expect_len(all, "places for log-probabilities")?;
-        if from.vocabulary > 1 << 30 || from.logits.len() < self.rows * from.vocabulary {
+        let history_len = self.steps * self.count;
+        history.tokens.expect_len(history_len, "places for the tokens of all steps")?;
+        history.logps.expect_len(history_len, "places for log-probabilities")?;
+        if input.vocabulary > 1 << 30 || input.logits.len() < self.rows * input.vocabulary {
             return Err(KernelError::invalid(format!(
                 "{} logits are not {} rows of {}",
-                from.logits.len(),
+                input.logits.len(),
                 self.rows,
-                from.vocabulary
+                input.vocabulary
             )));
         }
-        let top_k = from.rule.top_k.filter(|k| *k < from.vocabulary);
+
+        let top_k = input.rule.top_k.filter(|k| *k < input.vocabulary);
         let arguments = SampleArguments {
-            logits: from.logits.floats(),
-            vocabulary: from.vocabulary as i64,
+            logits: input.logits.floats(),
+            vocabulary: input.vocabulary as i64,
             requests: self.table.start(1),
-            bans: self.table.start(1 + self.count * REQUEST),
+            bans: self.table.start(1 + self.count * REQUEST_FIELDS),
             tokens: tokens.start(),
             all_tokens: history.tokens.start(),
             all_logps: history.logps.start(),
             step: StepCounter::new(step, &self.table)?,
-            temperature: from.rule.temperature,
+            temperature: input.rule.temperature,
             top_k: top_k.map_or(0, |k| k.max(1) as i64),
-            top_p: from.rule.top_p.unwrap_or(1.0),
-            min_p: from.rule.min_p.unwrap_or(0.0),
+            top_p: input.rule.top_p.unwrap_or(1.0),
+            min_p: input.rule.min_p.unwrap_or(0.0),
         };
         // SAFETY: the struct mirrors the kernel's, and the sizes fit.
         unsafe { launch(machine, &SAMPLE, [self.count, 1, 1], &arguments) }

@@ -14,7 +14,7 @@ const PLAIN: Rule = Rule { temperature: 1.0, top_k: None, top_p: None, min_p: No
 const STEP: u32 = 3;
 
 /// The draws of step [`STEP`], from `logits` rounded to `kind`.
-fn by_kernel(
+fn run_kernel(
     logits: &[f32],
     kind: Kind,
     vocabulary: usize,
@@ -27,16 +27,18 @@ fn by_kernel(
     let steps = i64::from(STEP) + 1;
     let requests = Requests::new(requests, steps as usize, Device::Cpu)?;
     let mut tokens = Tensor::zeros([count], (Kind::Int64, Device::Cpu));
-    let mut all = Tensor::full([steps, count], 99, (Kind::Int64, Device::Cpu));
+    let mut all_tokens = Tensor::full([steps, count], 99, (Kind::Int64, Device::Cpu));
     let mut logps = Tensor::zeros([steps, count], (Kind::Float, Device::Cpu));
+
     let from = Logits { logits: Span::of(&logits)?, vocabulary, rule };
-    let history = History { tokens: Out::of(&mut all)?, logps: Out::of(&mut logps)? };
+    let history = History { tokens: Out::of(&mut all_tokens)?, logps: Out::of(&mut logps)? };
     requests.sample(&Host, Span::of(&step)?, &from, Out::of(&mut tokens)?, history)?;
+
     let last = steps - 1;
     // An error code is not passed to the next step.
-    assert_eq!(tokens, all.get(last).clamp_min(0));
-    assert_eq!(all.narrow(0, 0, last), all.narrow(0, 0, last).full_like(99));
-    let draw = |i| drawn(all.int64_value(&[last, i]), logps.double_value(&[last, i]) as f32);
+    assert_eq!(tokens, all_tokens.get(last).clamp_min(0));
+    assert_eq!(all_tokens.narrow(0, 0, last), all_tokens.narrow(0, 0, last).full_like(99));
+    let draw = |i| drawn(all_tokens.int64_value(&[last, i]), logps.double_value(&[last, i]) as f32);
     Ok((0..count).map(draw).collect())
 }
 
@@ -57,9 +59,9 @@ proptest! {
 
     /// Coarse logits make ties; now and then a logit is not finite, or a token is banned.
     #[test]
-    fn the_kernel_draws_what_the_cpu_does(
+    fn sample_gpu_matches_cpu(
         steps in prop::collection::vec(-40i32..41, 1..700),
-        odd in prop::collection::vec((0usize..700, 0usize..40), 0..4),
+        non_finite in prop::collection::vec((0usize..700, 0usize..40), 0..4),
         banned in prop::collection::vec(0u32..700, 0..5),
         temperature in prop::sample::select(vec![0.0, 0.25, 1.0, 1.7]),
         top_k in prop::sample::select(vec![None, None, Some(0), Some(1), Some(7), Some(90), Some(800)]),
@@ -70,7 +72,7 @@ proptest! {
     ) {
         let mut logits: Vec<f32> = steps.iter().map(|x| *x as f32 * size).collect();
         let count = logits.len();
-        for (at, which) in odd {
+        for (at, which) in non_finite {
             let value = [f32::NAN, f32::INFINITY].get(which).copied();
             logits[at % count] = value.unwrap_or(f32::NEG_INFINITY);
         }
@@ -78,12 +80,14 @@ proptest! {
         logits = Vec::try_from(Tensor::from_slice(&logits).to_kind(kind).to_kind(Kind::Float)).expect("numbers");
         // A second row, which the requests read first.
         let rows: Vec<f32> = logits.iter().rev().chain(&logits).copied().collect();
+
         let rule = Rule { temperature, top_k, top_p, min_p };
         let stream = Stream::new(seed, 1, 2);
         let request = |logits_row, sample, until| StepRequest { stream, logits_row, row: seed, sample, position: 40, banned: &banned, until };
         // The last request's ban has ended.
         let requests = [request(1, 0, 50), request(0, 1, 44), request(1, 2, 43)];
-        let draws = by_kernel(&rows, kind, count, rule, &requests)?;
+        let draws = run_kernel(&rows, kind, count, rule, &requests)?;
+
         for (request, draw) in requests.iter().zip(draws) {
             let u = stream.uniform(request.row, request.sample, request.position + STEP);
             let logits_row = &rows[request.logits_row * count..][..count];
@@ -94,7 +98,7 @@ proptest! {
 }
 
 #[test]
-fn a_banned_token_that_outweighs_all_others_leaves_them_as_they_are() -> Result<(), KernelError> {
+fn sample_gpu_handles_dominant_banned_token() -> Result<(), KernelError> {
     let mut logits: Vec<f32> = (0..9000).map(|i| (i * 37 % 101) as f32 * 0.05).collect();
     logits[4321] = 60.0;
     let banned = [4321, 4321, 7];
@@ -105,11 +109,12 @@ fn a_banned_token_that_outweighs_all_others_leaves_them_as_they_are() -> Result<
         Rule { top_p: Some(0.5), ..PLAIN },
         Rule { temperature: 0.0, ..PLAIN },
     ];
+
     for rule in rules {
         let request =
             |sample| StepRequest { stream, logits_row: 0, row: 0, sample, position: 0, banned: &banned, until: 99 };
         let requests: Vec<StepRequest> = (0..8).map(request).collect();
-        let draws = by_kernel(&logits, Kind::Float, logits.len(), rule, &requests)?;
+        let draws = run_kernel(&logits, Kind::Float, logits.len(), rule, &requests)?;
         for (draw, sample) in draws.into_iter().zip(0..) {
             let u = stream.uniform(0, sample, STEP);
             assert!(agrees(draw, &logits, &rule, &banned, u), "{rule:?}: {draw:?} at {u}");
@@ -120,7 +125,7 @@ fn a_banned_token_that_outweighs_all_others_leaves_them_as_they_are() -> Result<
 
 /// Ties among more tokens than shared memory lists, and a few heavy tokens in a light tail, so that most segments are skipped.
 #[test]
-fn filters_keep_the_cpu_s_tokens_in_flat_and_in_peaked_rows() -> Result<(), KernelError> {
+fn sample_gpu_filters_match_cpu_on_flat_and_peaked_rows() -> Result<(), KernelError> {
     const VOCABULARY: usize = 9000;
     let flat = (0..VOCABULARY).map(|i| (i % 3) as f32 * 0.01);
     let peaked = (0..VOCABULARY).map(|i| match i % 401 {
@@ -128,6 +133,7 @@ fn filters_keep_the_cpu_s_tokens_in_flat_and_in_peaked_rows() -> Result<(), Kern
         _ => (i * 37 % 101) as f32 * -0.1 - 8.0,
     });
     let logits: Vec<f32> = flat.chain(peaked).collect();
+
     let banned: Vec<u32> = (8733..9000).chain([802, 8421]).collect();
     let stream = Stream::new(5, 6, 7);
     let request = |sample: u32| StepRequest {
@@ -140,9 +146,10 @@ fn filters_keep_the_cpu_s_tokens_in_flat_and_in_peaked_rows() -> Result<(), Kern
         until: 99,
     };
     let requests: Vec<StepRequest> = (0..4).map(request).collect();
+
     for (top_k, top_p) in [(None, Some(0.2)), (None, Some(0.999)), (Some(15), None), (Some(4000), Some(0.9))] {
         let rule = Rule { top_k, top_p, ..PLAIN };
-        let draws = by_kernel(&logits, Kind::Float, VOCABULARY, rule, &requests)?;
+        let draws = run_kernel(&logits, Kind::Float, VOCABULARY, rule, &requests)?;
         for (draw, request) in draws.into_iter().zip(&requests) {
             let u = stream.uniform(0, request.sample, STEP);
             let row = &logits[request.logits_row * VOCABULARY..][..VOCABULARY];
@@ -153,9 +160,9 @@ fn filters_keep_the_cpu_s_tokens_in_flat_and_in_peaked_rows() -> Result<(), Kern
 }
 
 #[test]
-fn buffers_that_do_not_fit_are_refused() {
+fn sample_gpu_refuses_too_few_logits() {
     let stream = Stream::new(1, 2, 3);
     let request = StepRequest { stream, logits_row: 1, row: 0, sample: 0, position: 0, banned: &[], until: 0 };
-    let error = by_kernel(&[0.0; 12], Kind::Float, 7, PLAIN, &[request]);
+    let error = run_kernel(&[0.0; 12], Kind::Float, 7, PLAIN, &[request]);
     assert_eq!(error.unwrap_err().message, "12 logits are not 2 rows of 7");
 }

@@ -87,6 +87,7 @@ pub fn sample(logits: &[f32], rule: &Rule, banned: &[u32], u: f64, scratch: &mut
     if !top.is_finite() {
         return Err(diagnose(logits));
     }
+
     scratch.fill(logits, top, rule.scale());
     let total = scratch.total();
     let token = if rule.is_greedy() {
@@ -94,11 +95,12 @@ pub fn sample(logits: &[f32], rule: &Rule, banned: &[u32], u: f64, scratch: &mut
     } else {
         scratch.exclude(0, banned);
         scratch.keep_top(rule.top_k, rule.top_p);
-        if let Some(share) = rule.min_p {
-            scratch.keep_min_p(share as f32);
+        if let Some(fraction) = rule.min_p {
+            scratch.keep_min_p(fraction as f32);
         }
         scratch.invert(0.0, u * scratch.total())
     };
+
     let token = token.ok_or(SampleError::NothingLeft)?;
     Ok(Draw { token: token as u32, logp: rule.logp(logits[token], top, total) })
 }
@@ -150,6 +152,7 @@ fn extremes_body<const FMA: bool>(logits: &[f32]) -> (f32, bool) {
             *nan |= u32::from(x.is_nan());
         }
     }
+
     let rest = chunks.remainder();
     let top = tops.iter().chain(rest).fold(f32::NEG_INFINITY, |a, &b| a.max(b));
     let nan = nans.iter().any(|&n| n != 0) || rest.iter().any(|x| x.is_nan());
@@ -169,9 +172,10 @@ fn diagnose(logits: &[f32]) -> SampleError {
 fn first_largest(logits: &[f32], first: usize, banned: &[u32]) -> Option<usize> {
     let mut best = None;
     let mut top = f32::NEG_INFINITY;
-    for (at, &x) in logits.iter().enumerate() {
-        if x > top && !banned.contains(&((first + at) as u32)) {
-            (best, top) = (Some(at), x);
+    for (index, &x) in logits.iter().enumerate() {
+        if x > top && !banned.contains(&((first + index) as u32)) {
+            best = Some(index);
+            top = x;
         }
     }
     best
@@ -221,34 +225,34 @@ impl Scratch {
     /// Zeroes the weights of banned tokens; the weights start at token id `first`.
     fn exclude(&mut self, first: usize, banned: &[u32]) {
         // Adjacent bans, as in vocabulary padding, share a block, which is summed once.
-        let mut open = None;
-        for at in banned.iter().filter_map(|&t| (t as usize).checked_sub(first)) {
-            let Some(weight) = self.weights.get_mut(at) else {
+        let mut dirty_block = None;
+        for index in banned.iter().filter_map(|&t| (t as usize).checked_sub(first)) {
+            let Some(weight) = self.weights.get_mut(index) else {
                 continue;
             };
             *weight = 0.0;
-            let block = at / BLOCK;
-            if let Some(done) = open.replace(block).filter(|done| *done != block) {
-                self.sum_again(done);
+            let block = index / BLOCK;
+            if let Some(previous) = dirty_block.replace(block).filter(|previous| *previous != block) {
+                self.resum_block(previous);
             }
         }
-        if let Some(last) = open {
-            self.sum_again(last);
+        if let Some(last) = dirty_block {
+            self.resum_block(last);
         }
     }
 
-    fn sum_again(&mut self, block: usize) {
+    fn resum_block(&mut self, block: usize) {
         let end = self.weights.len().min((block + 1) * BLOCK);
         self.sums[block] = block_sum(&self.weights[block * BLOCK..end]);
     }
 
     /// Min-p: zeroes the weights below a fraction of the largest.
-    fn keep_min_p(&mut self, share: f32) {
-        let least = share * largest(&self.weights);
+    fn keep_min_p(&mut self, fraction: f32) {
+        let threshold = fraction * largest(&self.weights);
         for weight in &mut self.weights {
-            *weight = if *weight < least { 0.0 } else { *weight };
+            *weight = if *weight < threshold { 0.0 } else { *weight };
         }
-        (0..self.weights.len().div_ceil(BLOCK)).for_each(|block| self.sum_again(block));
+        (0..self.weights.len().div_ceil(BLOCK)).for_each(|block| self.resum_block(block));
     }
 
     /// Zeroes the weights that top-k and top-p leave out.
@@ -258,25 +262,28 @@ impl Scratch {
         if top_k.is_none() && top_p.is_none() {
             return;
         }
+
         let total = self.total();
         // Tokens below this weight have less than 1 − p together: they are outside the kept set. With top-k the
         // total shrinks by an unknown amount, so all are candidates.
-        let least = match (top_k, top_p) {
+        let threshold = match (top_k, top_p) {
             (None, Some(p)) => (1.0 - p) * total / self.weights.len() as f64,
             _ => 0.0,
         };
         let mut order = std::mem::take(&mut self.order);
         order.clear();
         let candidates = self.weights.iter().enumerate();
-        order.extend(candidates.filter(|&(_, &w)| w > 0.0 && f64::from(w) >= least).map(|(token, _)| token as u32));
+        order.extend(candidates.filter(|&(_, &w)| w > 0.0 && f64::from(w) >= threshold).map(|(token, _)| token as u32));
+
         let weight = |token: &u32| self.weights[*token as usize];
-        let heavier = |a: &u32, b: &u32| weight(b).total_cmp(&weight(a)).then(a.cmp(b));
+        let heaviest_first = |a: &u32, b: &u32| weight(b).total_cmp(&weight(a)).then(a.cmp(b));
         if let Some(k) = top_k.map(|k| k.max(1)).filter(|&k| k < order.len()) {
-            order.select_nth_unstable_by(k - 1, heavier);
+            order.select_nth_unstable_by(k - 1, heaviest_first);
             order.truncate(k);
         }
+
         if let Some(p) = top_p {
-            order.sort_unstable_by(heavier);
+            order.sort_unstable_by(heaviest_first);
             let mass = match top_k {
                 Some(_) => order.iter().map(|t| f64::from(weight(t))).sum(),
                 None => total,
@@ -288,6 +295,7 @@ impl Scratch {
             });
             order.truncate(reached.map_or(order.len(), |i| i + 1));
         }
+
         let kept: Vec<f32> = order.iter().map(weight).collect();
         self.weights.fill(0.0);
         self.sums.fill(0.0);
@@ -295,7 +303,7 @@ impl Scratch {
             self.weights[token as usize] = w;
         }
         for &token in &order {
-            self.sum_again(token as usize / BLOCK);
+            self.resum_block(token as usize / BLOCK);
         }
         self.order = order;
     }
@@ -303,15 +311,15 @@ impl Scratch {
     /// Inverse CDF: the index at which the cumulative weight, starting from `before`, exceeds `target`.
     fn invert(&self, before: f64, target: f64) -> Option<usize> {
         let mut sum = before;
-        for (block, &next) in self.sums.iter().enumerate() {
-            if next > 0.0 && sum + next > target {
+        for (block, &block_weight) in self.sums.iter().enumerate() {
+            if block_weight > 0.0 && sum + block_weight > target {
                 let first = block * BLOCK;
                 let end = self.weights.len().min(first + BLOCK);
                 let mut last = None;
-                for (at, &w) in (first..end).zip(&self.weights[first..end]) {
+                for (index, &w) in (first..end).zip(&self.weights[first..end]) {
                     if w > 0.0 {
                         sum += f64::from(w);
-                        last = Some(at);
+                        last = Some(index);
                         if sum > target {
                             break;
                         }
@@ -320,7 +328,7 @@ impl Scratch {
                 // Rounding may leave the running sum just below the block's: then it is the block's last token.
                 return last;
             }
-            sum += next;
+            sum += block_weight;
         }
         self.weights.iter().rposition(|&w| w > 0.0)
     }

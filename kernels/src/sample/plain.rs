@@ -11,7 +11,8 @@ const ROWS: usize = 16;
 /// The tokens and log-probabilities of step `step`, each `[requests]`, as [`drawn`](super::gpu::drawn) reads them. `logits` is
 /// `[rows, vocabulary]`, and there is at least one request.
 pub fn sample(logits: &Tensor, requests: &[StepRequest], step: u32, rule: &Rule) -> [Tensor; 2] {
-    let (device, vocabulary) = (logits.device(), logits.size()[1]);
+    let device = logits.device();
+    let vocabulary = logits.size()[1];
     let draw = |requests: &[StepRequest]| {
         if !requests[0].is_sampled() {
             return [Kind::Int64, Kind::Float]
@@ -19,7 +20,9 @@ pub fn sample(logits: &Tensor, requests: &[StepRequest], step: u32, rule: &Rule)
                 .into();
         }
 
-        let (mut rows, mut uniforms, mut banned) = (vec![], vec![], vec![]);
+        let mut rows = vec![];
+        let mut uniforms = vec![];
+        let mut banned = vec![];
         for (i, request) in (0..).zip(requests) {
             let position = request.position + step;
             rows.push(request.logits_row as i64);
@@ -28,7 +31,8 @@ pub fn sample(logits: &Tensor, requests: &[StepRequest], step: u32, rule: &Rule)
             let tokens = tokens.filter(|token| position < request.until && *token < vocabulary);
             banned.extend(tokens.map(|token| i * vocabulary + token));
         }
-        let [rows, banned] = [rows, banned].map(|all| Tensor::from_slice(&all).to_device(device));
+
+        let [rows, banned] = [rows, banned].map(|indices| Tensor::from_slice(&indices).to_device(device));
         let uniforms = Tensor::from_slice(&uniforms).to_device(device);
         draw_rows(&logits.index_select(0, &rows), &banned, &uniforms, rule)
     };
@@ -38,7 +42,7 @@ pub fn sample(logits: &Tensor, requests: &[StepRequest], step: u32, rule: &Rule)
     [tokens, logps].map(|parts| Tensor::cat(&parts, 0))
 }
 
-/// `banned` indexes the flattened logits.
+/// Draws a token from each row. `banned` indexes the flattened logits.
 fn draw_rows(logits: &Tensor, banned: &Tensor, uniforms: &Tensor, rule: &Rule) -> (Tensor, Tensor) {
     let logps = (logits.to_kind(Kind::Double) / rule.divisor()).log_softmax(1, Kind::Double);
     let allowed = logps.view(-1).index_fill(0, banned, f64::NEG_INFINITY).view_as(&logps);
@@ -50,6 +54,8 @@ fn draw_rows(logits: &Tensor, banned: &Tensor, uniforms: &Tensor, rule: &Rule) -
         sums.gt_tensor(&target).to_kind(Kind::Uint8).argmax(1, true)
     };
     let logp = allowed.gather(1, &tokens, false);
+
+    // The error codes that `drawn` decodes: −1 if no token is left, −2 − token for a logit of NaN or +∞.
     let (is_finite, first_bad) = logits.lt(f64::INFINITY).to_kind(Kind::Uint8).min_dim(1, true);
     let tokens = tokens.masked_fill(&logp.isfinite().logical_not(), -1);
     let tokens = tokens.where_self(&is_finite.ne(0), &(-first_bad - 2));
@@ -72,8 +78,9 @@ fn filtered(mut weights: Tensor, rule: &Rule) -> Tensor {
         }
         weights = weights.scatter(1, &order, &sorted);
     }
+
     match rule.min_p {
-        Some(share) => weights.masked_fill(&weights.lt_tensor(&(weights.amax(1, true) * share)), 0.0),
+        Some(fraction) => weights.masked_fill(&weights.lt_tensor(&(weights.amax(1, true) * fraction)), 0.0),
         None => weights,
     }
 }

@@ -8,15 +8,17 @@ fn reference(logits: &[f32], rule: &Rule, banned: &[u32]) -> Vec<f64> {
     let top = logits.iter().copied().fold(f32::NEG_INFINITY, f32::max);
     let mut p: Vec<f64> = logits.iter().map(|&x| (f64::from(x - top) / rule.temperature).exp()).collect();
     banned.iter().for_each(|&t| p[t as usize] = 0.0);
+
     let mut order: Vec<usize> = (0..p.len()).collect();
     order.sort_by(|&a, &b| p[b].total_cmp(&p[a]).then(a.cmp(&b)));
     order.truncate(rule.top_k.unwrap_or(p.len()));
     let mass: f64 = order.iter().map(|&t| p[t]).sum();
+
     let mut kept = vec![0.0; p.len()];
     let mut sum = 0.0;
-    let least = rule.min_p.unwrap_or(0.0) * p[order[0]];
+    let threshold = rule.min_p.unwrap_or(0.0) * p[order[0]];
     for t in order {
-        if sum < rule.top_p.unwrap_or(2.0) * mass && p[t] >= least {
+        if sum < rule.top_p.unwrap_or(2.0) * mass && p[t] >= threshold {
             kept[t] = p[t];
             sum += p[t];
         }
@@ -31,7 +33,7 @@ fn logits(n: usize) -> Vec<f32> {
 const PLAIN: Rule = Rule { temperature: 1.0, top_k: None, top_p: None, min_p: None };
 
 #[test]
-fn frequencies_of_20000_draws_match_the_definition() {
+fn sample_frequencies_match_reference() {
     let logits = logits(300);
     let rules = [
         PLAIN,
@@ -43,6 +45,7 @@ fn frequencies_of_20000_draws_match_the_definition() {
     ];
     let banned = [4u32, 299];
     let draws = 20_000;
+
     for (i, rule) in rules.iter().enumerate() {
         let stream = Stream::new(i as u64, 1, 0);
         let expected = reference(&logits, rule, &banned);
@@ -53,9 +56,11 @@ fn frequencies_of_20000_draws_match_the_definition() {
             let draw = sample(&logits, rule, &banned, u, &mut scratch).expect("finite logits");
             counts[draw.token as usize] += 1;
         }
+
         for (token, (&count, &p)) in counts.iter().zip(&expected).enumerate() {
             // Five standard deviations of a binomial count, and the support exactly.
-            let (n, mean) = (f64::from(draws as u32), f64::from(draws as u32) * p);
+            let n = f64::from(draws as u32);
+            let mean = f64::from(draws as u32) * p;
             let bound = 5.0 * (n * p * (1.0 - p)).sqrt() + 1.0;
             assert!((f64::from(count) - mean).abs() < bound, "{rule:?} token {token}: {count}, {mean}");
             assert!(p > 0.0 || count == 0, "{rule:?} drew token {token}");
@@ -64,7 +69,7 @@ fn frequencies_of_20000_draws_match_the_definition() {
 }
 
 #[test]
-fn the_draw_inverts_the_cumulative_distribution_in_vocabulary_order() {
+fn sample_inverts_cdf_in_vocabulary_order() {
     let logits = logits(1000);
     let p = reference(&logits, &PLAIN, &[]);
     let mut scratch = Scratch::default();
@@ -80,6 +85,7 @@ fn the_draw_inverts_the_cumulative_distribution_in_vocabulary_order() {
         }
         before += p;
     }
+
     let last = sample(&logits, &PLAIN, &[], 1.0 - f64::EPSILON, &mut scratch);
     assert_eq!(last.map(|d| d.token), Ok(999));
     let first = sample(&logits, &PLAIN, &[], 0.0, &mut scratch);
@@ -93,16 +99,18 @@ fn greedy_takes_the_first_largest_and_reports_temperature_one() {
     let mut row = vec![0f32; 50];
     row[20] = 3.0;
     row[31] = 3.0;
+
     let draw = sample(&row, &greedy, &[], 0.9, &mut scratch).expect("finite logits");
     assert_eq!(draw.token, 20);
     let z = 48.0 + 2.0 * 3f64.exp();
     assert!((f64::from(draw.logp) - (3.0 - z.ln())).abs() < 1e-6);
+
     let draw = sample(&row, &greedy, &[20], 0.9, &mut scratch).expect("finite logits");
     assert_eq!(draw.token, 31);
 }
 
 #[test]
-fn the_logp_ignores_bans_and_filters() {
+fn sample_logp_ignores_bans_and_filters() {
     let logits = logits(64);
     let rule = Rule { temperature: 0.5, top_k: Some(3), top_p: Some(0.5), min_p: Some(0.1) };
     let full = Rule { temperature: 0.5, ..PLAIN };
@@ -113,7 +121,7 @@ fn the_logp_ignores_bans_and_filters() {
 }
 
 #[test]
-fn ties_are_kept_in_vocabulary_order() {
+fn top_k_breaks_ties_by_token_id() {
     let row = [1f32; 10];
     let rule = Rule { top_k: Some(3), ..PLAIN };
     let mut scratch = Scratch::default();
@@ -123,14 +131,14 @@ fn ties_are_kept_in_vocabulary_order() {
 }
 
 #[test]
-fn the_likeliest_token_is_always_kept() {
+fn top_k_always_keeps_likeliest_token() {
     let rule = Rule { top_k: Some(0), ..PLAIN };
     let draw = sample(&[1.0, 5.0, 2.0], &rule, &[], 0.0, &mut Scratch::default());
     assert_eq!(draw.map(|d| d.token), Ok(1));
 }
 
 #[test]
-fn rows_without_a_distribution_are_errors() {
+fn sample_refuses_rows_without_distribution() {
     let mut scratch = Scratch::default();
     let mut draw = |row: &[f32], rule: &Rule, banned: &[u32]| sample(row, rule, banned, 0.5, &mut scratch);
     let greedy = Rule { temperature: 0.0, ..PLAIN };
@@ -147,7 +155,7 @@ fn rows_without_a_distribution_are_errors() {
 }
 
 /// The draw of several ranks, each with the shard of logits between two boundaries.
-fn drawn_in_parts(logits: &[f32], splits: &[usize], rule: &Rule, request: Request) -> Result<Draw, SampleError> {
+fn sample_sharded(logits: &[f32], splits: &[usize], rule: &Rule, request: Request) -> Result<Draw, SampleError> {
     let ends: Vec<usize> = [&[0], splits, &[logits.len()]].concat();
     let requests = [request];
     let part = |pair: &[usize]| VocabShard {
@@ -157,6 +165,7 @@ fn drawn_in_parts(logits: &[f32], splits: &[usize], rule: &Rule, request: Reques
         requests: &requests,
     };
     let parts: Vec<VocabShard> = ends.windows(2).map(part).collect();
+
     let tops = parts.iter().flat_map(VocabShard::tops);
     let tops = [tops.fold(f32::NEG_INFINITY, f32::max)];
     let weights: Vec<f64> = parts.iter().flat_map(|p| p.weights(&tops)).collect();
@@ -169,9 +178,9 @@ fn drawn_in_parts(logits: &[f32], splits: &[usize], rule: &Rule, request: Reques
 proptest::proptest! {
     /// Coarse logits make ties; now and then a logit is not finite, or a token is banned.
     #[test]
-    fn shards_of_a_row_draw_what_the_whole_row_does(
+    fn vocab_parallel_sampling_matches_whole_row(
         steps in proptest::collection::vec(-40i32..41, 1..700),
-        odd in proptest::collection::vec((0usize..700, 0usize..12), 0..4),
+        non_finite in proptest::collection::vec((0usize..700, 0usize..12), 0..4),
         splits in proptest::collection::vec(0usize..701, 0..5),
         banned in proptest::collection::vec(0u32..700, 0..5),
         temperature in proptest::sample::select(vec![0.0, 0.25, 1.0, 1.7]),
@@ -180,15 +189,16 @@ proptest::proptest! {
     ) {
         let mut logits: Vec<f32> = steps.iter().map(|x| *x as f32 * size).collect();
         let count = logits.len();
-        for (at, which) in odd {
+        for (at, which) in non_finite {
             let value = [f32::NAN, f32::INFINITY].get(which).copied();
             logits[at % count] = value.unwrap_or(f32::NEG_INFINITY);
         }
         let mut splits: Vec<usize> = splits.iter().map(|at| at % (count + 1)).collect();
         splits.sort_unstable();
+
         let rule = Rule { temperature, ..PLAIN };
         let whole = sample(&logits, &rule, &banned, u, &mut Scratch::default());
-        let parts = drawn_in_parts(&logits, &splits, &rule, Request { row: 0, banned: &banned, u });
+        let parts = sample_sharded(&logits, &splits, &rule, Request { row: 0, banned: &banned, u });
         match (whole, parts) {
             (Ok(whole), Ok(parts)) => {
                 proptest::prop_assert_eq!(whole.token, parts.token);

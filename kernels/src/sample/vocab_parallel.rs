@@ -41,53 +41,57 @@ impl VocabShard<'_> {
         let weights = requests.map_init(Scratch::default, |scratch, (request, &top)| {
             let row = self.row(request);
             if !top.is_finite() {
-                let reason = matches!(diagnose(row), SampleError::NotFinite { .. });
-                return [0.0, f64::from(u8::from(reason))];
+                let has_bad_logit = matches!(diagnose(row), SampleError::NotFinite { .. });
+                return [0.0, f64::from(u8::from(has_bad_logit))];
             }
+
             scratch.fill(row, top, self.rule.scale());
-            let all = scratch.total();
+            let unfiltered_total = scratch.total();
             if self.rule.is_greedy() {
                 let best = first_largest(row, self.tokens.start, request.banned);
                 let best = best.map_or(f32::NEG_INFINITY, |token| row[token]);
-                return [all, f64::from(best)];
+                return [unfiltered_total, f64::from(best)];
             }
+
             scratch.exclude(self.tokens.start, request.banned);
-            [all, scratch.total()]
+            [unfiltered_total, scratch.total()]
         });
         weights.collect::<Vec<_>>().concat()
     }
 
-    /// The draws whose tokens, or errors, fall in this shard, which has index `place`. `weights` are those of all shards,
+    /// The draws whose tokens, or errors, fall in this shard, which has index `shard_index`. `weights` are those of all shards,
     /// concatenated. Exactly one shard makes each request's draw.
-    pub fn draws(&self, place: usize, tops: &[f32], weights: &[f64]) -> Vec<Option<Result<Draw, SampleError>>> {
+    pub fn draws(&self, shard_index: usize, tops: &[f32], weights: &[f64]) -> Vec<Option<Result<Draw, SampleError>>> {
         let count = self.requests.len();
         let requests = self.requests.par_iter().zip(tops).enumerate();
         let draws = requests.map_init(Scratch::default, |scratch, (i, (request, &top))| {
             let shards = weights.chunks_exact(2 * count);
             let shards = shards.map(|shard| [shard[2 * i], shard[2 * i + 1]]);
-            let total: f64 = shards.clone().map(|[_, allowed]| allowed).sum();
-            let largest = self.rule.is_greedy() || !top.is_finite();
-            let (owner, before) = if largest {
-                (first_of_largest(shards.clone()), 0.0)
+            let allowed_total: f64 = shards.clone().map(|[_, allowed]| allowed).sum();
+            let selects_by_maximum = self.rule.is_greedy() || !top.is_finite();
+            let (owner, before) = if selects_by_maximum {
+                (argmax_shard(shards.clone()), 0.0)
             } else {
-                crossing(shards.clone(), request.u * total)
+                shard_at_weight(shards.clone(), request.u * allowed_total)
             };
-            (owner == place).then(|| {
+
+            (owner == shard_index).then(|| {
                 let row = self.row(request);
                 let first = self.tokens.start;
                 if !top.is_finite() {
                     return Err(to_global(diagnose(row), first));
                 }
+
                 let token = if self.rule.is_greedy() {
                     first_largest(row, first, request.banned)
                 } else {
                     scratch.fill(row, top, self.rule.scale());
                     scratch.exclude(first, request.banned);
-                    scratch.invert(before, request.u * total)
+                    scratch.invert(before, request.u * allowed_total)
                 };
                 let token = token.ok_or(SampleError::NothingLeft)?;
-                let all = shards.map(|[all, _]| all).sum();
-                Ok(Draw { token: (first + token) as u32, logp: self.rule.logp(row[token], top, all) })
+                let unfiltered_total = shards.map(|[unfiltered_total, _]| unfiltered_total).sum();
+                Ok(Draw { token: (first + token) as u32, logp: self.rule.logp(row[token], top, unfiltered_total) })
             })
         });
         draws.collect()
@@ -107,27 +111,28 @@ fn to_global(error: SampleError, first: usize) -> SampleError {
     }
 }
 
-/// The first shard with the largest second number.
-fn first_of_largest(shards: impl Iterator<Item = [f64; 2]>) -> usize {
+/// The first shard with the largest selecting value; see [`VocabShard::weights`].
+fn argmax_shard(shards: impl Iterator<Item = [f64; 2]>) -> usize {
     let mut best = (0, f64::NEG_INFINITY);
-    for (place, [_, allowed]) in shards.enumerate() {
+    for (shard_index, [_, allowed]) in shards.enumerate() {
         if allowed > best.1 {
-            best = (place, allowed);
+            best = (shard_index, allowed);
         }
     }
     best.0
 }
 
 /// The shard in which the cumulative weight exceeds `target`, and the weight before it.
-fn crossing(shards: impl Iterator<Item = [f64; 2]>, target: f64) -> (usize, f64) {
-    let (mut found, mut sum) = ((0, 0.0), 0.0);
-    for (place, [_, allowed]) in shards.enumerate().filter(|(_, [_, allowed])| *allowed > 0.0) {
+fn shard_at_weight(shards: impl Iterator<Item = [f64; 2]>, target: f64) -> (usize, f64) {
+    let mut selected = (0, 0.0);
+    let mut sum = 0.0;
+    for (shard_index, [_, allowed]) in shards.enumerate().filter(|(_, [_, allowed])| *allowed > 0.0) {
         // Rounding may leave the whole sum below the target: then it is the last shard with a weight.
-        found = (place, sum);
+        selected = (shard_index, sum);
         sum += allowed;
         if sum > target {
             break;
         }
     }
-    found
+    selected
 }

@@ -32,8 +32,10 @@ pub(super) fn move_tiles(
     let Device::Cuda(ordinal) = from.device() else {
         return Err(KernelError::invalid(format!("tiles are not moved on {:?}", from.device())));
     };
+
     let side = |tensor: &Tensor, tiles| Side { len: tensor.numel(), tiles };
-    let (source, target) = (side(from, from_tiles), side(to, to_tiles));
+    let source = side(from, from_tiles);
+    let target = side(to, to_tiles);
     let moves = Moves::new(from.kind(), source, target, from.device())?;
     moves.run(&cuda::gpu(ordinal)?, Span::of(from)?, Out::of(to)?)
 }
@@ -58,7 +60,7 @@ pub struct Blend {
 #[derive(Debug)]
 struct Table {
     /// Per tile: first word, pitch, columns, offset in the sequence.
-    numbers: IndexTable,
+    entries: IndexTable,
     /// Tiles on the two sides.
     tiles: [usize; 2],
     words: usize,
@@ -101,21 +103,29 @@ impl Moves {
     pub fn new(kind: Kind, from: Side, to: Side, device: Device) -> Result<Self, KernelError> {
         let size = kind.elt_size_in_bytes();
         let sides = sequences(size, from, to)?;
-        let edges = sides.iter().flat_map(|side| &side.tiles);
-        let edges = edges.fold(16, |all, t| all | t.at | t.columns | if t.rows > 1 { t.pitch } else { 0 });
-        // The largest power of two that divides all of them.
-        let word = 1 << edges.trailing_zeros();
+
+        // The word is the largest power of two, up to 16 bytes, that divides every offset, width and pitch.
+        let mut size_bits: usize = 16;
+        for tile in sides.iter().flat_map(|side| &side.tiles) {
+            size_bits |= tile.at | tile.columns;
+            if tile.rows > 1 {
+                size_bits |= tile.pitch;
+            }
+        }
+        let word = 1 << size_bits.trailing_zeros();
+
         Ok(Moves { table: Table::new(&sides, word, [from.len, to.len], device)?, kind, word })
     }
 
     /// Runs the copy. Both buffers are 16-byte aligned.
     pub fn run(&self, machine: &impl Machine, from: Span<Moved>, to: Out<Moved>) -> Result<(), KernelError> {
         let arguments = MoveArguments {
-            table: self.table.between([from.len(), to.len()])?,
+            table: self.table.arguments([from.len(), to.len()])?,
             from: from.start(),
             to: to.start(),
             word: self.word as i64,
         };
+
         if [from.kind(), to.kind()] != [self.kind; 2] {
             return Err(KernelError::invalid(format!(
                 "expected buffers of {:?}, found {:?} and {:?}",
@@ -127,6 +137,7 @@ impl Moves {
         if !(from.start() | to.start()).is_multiple_of(self.word as u64) {
             return Err(KernelError::invalid("expected buffers that begin at a multiple of 16 bytes"));
         }
+
         // SAFETY: the struct mirrors the kernel's, and the sizes fit.
         unsafe { launch(machine, &MOVE, self.table.blocks(), &arguments) }
     }
@@ -152,8 +163,9 @@ impl Blend {
         if let Some(rounded) = &rounded {
             rounded.expect_len(exact.len(), "rounded elements")?;
         }
+
         let arguments = BlendArguments {
-            table: self.table.between([from.len(), exact.len()])?,
+            table: self.table.arguments([from.len(), exact.len()])?,
             from: from.floats(),
             exact: exact.start(),
             rounded: rounded.map_or(Floats::NULL, |rounded| rounded.floats()),
@@ -168,17 +180,17 @@ impl Blend {
 fn sequences(size: usize, from: Side, to: Side) -> Result<[Sequence; 2], KernelError> {
     let sequence = |side: Side| Sequence::new(side.tiles, size, side.len * size);
     let sides = [sequence(from)?, sequence(to)?];
-    super::fits(&sides[0], &sides[1], size)?;
+    super::check_copyable(&sides[0], &sides[1], size)?;
     Ok(sides)
 }
 
 impl Table {
     fn new(sides: &[Sequence; 2], word: usize, lens: [usize; 2], device: Device) -> Result<Self, KernelError> {
         let tiles = sides.iter().flat_map(|side| side.tiles.iter().zip(&side.starts));
-        let numbers = tiles.flat_map(|(t, start)| [t.at, t.pitch, t.columns, *start]);
-        let numbers: Vec<i64> = numbers.map(|bytes| (bytes / word) as i64).collect();
+        let entries = tiles.flat_map(|(t, start)| [t.at, t.pitch, t.columns, *start]);
+        let entries: Vec<i64> = entries.map(|bytes| (bytes / word) as i64).collect();
         Ok(Table {
-            numbers: IndexTable::new(&numbers, device)?,
+            entries: IndexTable::new(&entries, device)?,
             tiles: [sides[0].tiles.len(), sides[1].tiles.len()],
             words: sides[0].len() / word,
             lens,
@@ -190,15 +202,15 @@ impl Table {
     }
 
     /// The kernels' argument, for buffers of these lengths.
-    fn between(&self, lens: [usize; 2]) -> Result<TableArguments, KernelError> {
+    fn arguments(&self, lens: [usize; 2]) -> Result<TableArguments, KernelError> {
         if lens != self.lens {
             return Err(KernelError::invalid(format!("expected buffers of {:?} elements, found {lens:?}", self.lens)));
         }
         let [from_tiles, to_tiles] = self.tiles;
         Ok(TableArguments {
-            from: self.numbers.start(0),
+            from: self.entries.start(0),
             from_tiles: from_tiles as i64,
-            to: self.numbers.start(4 * from_tiles),
+            to: self.entries.start(4 * from_tiles),
             to_tiles: to_tiles as i64,
             words: self.words as i64,
         })

@@ -33,8 +33,8 @@ pub struct Tile {
 ///
 /// Both tensors are contiguous and on one device, of one kind: f32, f64, f16 or bf16.
 pub fn pack(flat: &Tensor, tiles: &[Tile], out: &mut Tensor) -> Result<(), KernelError> {
-    let all = Tile::whole(out.numel());
-    move_tiles(flat, tiles, out, &[all])
+    let whole = Tile::whole(out.numel());
+    move_tiles(flat, tiles, out, &[whole])
 }
 
 /// Copies `packed`, which holds exactly the tiles, into their places in `flat`: the inverse of [`pack`].
@@ -54,20 +54,24 @@ pub fn move_tiles(from: &Tensor, from_tiles: &[Tile], to: &mut Tensor, to_tiles:
             to.kind()
         )));
     }
+
     if !FastPath::Tiles.is_enabled() {
         return plain::move_tiles(from, from_tiles, to, to_tiles);
     }
     if from.device() != Device::Cpu {
         return gpu::move_tiles(from, from_tiles, to, to_tiles);
     }
+
     let size = from.kind().elt_size_in_bytes();
-    let (from, to) = (Bytes::of(from)?, Bytes::of(to)?);
+    let from = Bytes::of(from)?;
+    let to = Bytes::of(to)?;
     if from.start < to.start + to.len && to.start < from.start + from.len {
         return Err(KernelError::invalid("expected two buffers, found two views of the same memory"));
     }
     let source = Sequence::new(from_tiles, size, from.len)?;
     let target = Sequence::new(to_tiles, size, to.len)?;
-    fits(&source, &target, size)?;
+    check_copyable(&source, &target, size)?;
+
     // SAFETY: `of` found a live buffer of this address and length; `from` is borrowed and `to` is another one.
     let bytes = unsafe { std::slice::from_raw_parts(from.start as *const u8, from.len) };
     // SAFETY: as above; `to` is borrowed mutably and shares no memory with `from`.
@@ -75,7 +79,7 @@ pub fn move_tiles(from: &Tensor, from_tiles: &[Tile], to: &mut Tensor, to_tiles:
     let out = SharedSlice::new(out);
     for_each(source.len().div_ceil(CHUNK), |chunk| {
         let span = chunk * CHUNK..source.len().min((chunk + 1) * CHUNK);
-        source.along(&target, span, |from, to, len| {
+        source.for_each_run(&target, span, |from, to, len| {
             // SAFETY: the target's tiles are disjoint, and each chunk writes its own part of their sequence.
             unsafe { out.slice(to, len) }.copy_from_slice(&bytes[from..from + len]);
         });
@@ -84,7 +88,7 @@ pub fn move_tiles(from: &Tensor, from_tiles: &[Tile], to: &mut Tensor, to_tiles:
 }
 
 /// Fails unless `source` can be written to `target`, both in bytes.
-fn fits(source: &Sequence, target: &Sequence, size: usize) -> Result<(), KernelError> {
+fn check_copyable(source: &Sequence, target: &Sequence, size: usize) -> Result<(), KernelError> {
     if source.len() != target.len() {
         return Err(KernelError::invalid(format!(
             "tiles of {} elements do not fill tiles of {}",
@@ -92,7 +96,7 @@ fn fits(source: &Sequence, target: &Sequence, size: usize) -> Result<(), KernelE
             target.len() / size
         )));
     }
-    target.disjoint()
+    target.check_disjoint()
 }
 
 impl Tile {
@@ -117,6 +121,7 @@ impl Bytes {
             Kind::Float | Kind::Double | Kind::Half | Kind::BFloat16 => {}
             other => return Err(KernelError::invalid(format!("expected floating-point numbers, found {other:?}"))),
         }
+
         let len = tensor.numel() * tensor.kind().elt_size_in_bytes();
         // An empty tensor may have no storage, but a slice needs an address.
         let start = match len {
@@ -148,11 +153,13 @@ impl ByteTile {
                 columns: bytes(tile.columns)?,
             })
         };
-        let wrong = || KernelError::invalid(format!("{tile:?} is not in a buffer of {} elements", capacity / size));
-        let strided = strided().ok_or_else(wrong)?;
+        let out_of_bounds =
+            || KernelError::invalid(format!("{tile:?} is not in a buffer of {} elements", capacity / size));
+        let strided = strided().ok_or_else(out_of_bounds)?;
         if strided.rows == 0 || strided.columns == 0 {
             return Ok(None);
         }
+
         let last = (strided.rows - 1)
             .checked_mul(strided.pitch)
             .and_then(|below| below.checked_add(strided.at)?.checked_add(strided.columns));
@@ -160,7 +167,7 @@ impl ByteTile {
             Some(end) if end <= capacity && (strided.rows == 1 || strided.pitch >= strided.columns) => {
                 Ok(Some(strided.joined()))
             }
-            _ => Err(wrong()),
+            _ => Err(out_of_bounds()),
         }
     }
 
@@ -191,9 +198,13 @@ impl ByteTile {
             return row < self.rows && column < self.columns
                 || row + 1 < self.rows && column + other.columns > self.pitch;
         }
-        let (mut i, mut j) = (0, 0);
+
+        // Different pitches: walk the rows of both tiles in address order.
+        let mut i = 0;
+        let mut j = 0;
         while i < self.rows && j < other.rows {
-            let (a, b) = (self.at + i * self.pitch, other.at + j * other.pitch);
+            let a = self.at + i * self.pitch;
+            let b = other.at + j * other.pitch;
             if a < b + other.columns && b < a + self.columns {
                 return true;
             }
@@ -227,12 +238,12 @@ impl Sequence {
     }
 
     /// Fails if two tiles overlap.
-    fn disjoint(&self) -> Result<(), KernelError> {
+    fn check_disjoint(&self) -> Result<(), KernelError> {
         let mut tiles = self.tiles.clone();
         tiles.sort_unstable_by_key(|tile| tile.at);
         for (i, tile) in tiles.iter().enumerate() {
-            let mut near = tiles[i + 1..].iter().take_while(|t| t.at < tile.end());
-            if near.any(|other| tile.overlaps(other)) {
+            let mut candidates = tiles[i + 1..].iter().take_while(|t| t.at < tile.end());
+            if candidates.any(|other| tile.overlaps(other)) {
                 return Err(KernelError::invalid("two of the tiles to write overlap"));
             }
         }
@@ -241,28 +252,31 @@ impl Sequence {
 
     /// Walks a span of this sequence and of `other` together; `run` gets both offsets and the length of each run that is
     /// contiguous in both.
-    fn along(&self, other: &Sequence, span: Range<usize>, mut run: impl FnMut(usize, usize, usize)) {
+    fn for_each_run(&self, other: &Sequence, span: Range<usize>, mut run: impl FnMut(usize, usize, usize)) {
         if span.is_empty() {
             return;
         }
-        let (mut here, mut there) = (self.seek(span.start), other.seek(span.start));
-        let mut left = span.len();
+
+        let mut source = self.seek(span.start);
+        let mut target = other.seek(span.start);
+        let mut remaining = span.len();
         loop {
-            let len = here.run().min(there.run()).min(left);
-            run(here.at(), there.at(), len);
-            left -= len;
-            if left == 0 {
+            let len = source.run().min(target.run()).min(remaining);
+            run(source.at(), target.at(), len);
+            remaining -= len;
+            if remaining == 0 {
                 return;
             }
-            here.skip(len);
-            there.skip(len);
+            source.skip(len);
+            target.skip(len);
         }
     }
 
     /// A cursor at byte `at` of the sequence, which is not its end.
     fn seek(&self, at: usize) -> Cursor<'_> {
         let tile = self.starts.partition_point(|start| *start <= at) - 1;
-        let (within, columns) = (at - self.starts[tile], self.tiles[tile].columns);
+        let within = at - self.starts[tile];
+        let columns = self.tiles[tile].columns;
         Cursor { tiles: &self.tiles[tile..], row: within / columns, column: within % columns }
     }
 }
@@ -288,10 +302,12 @@ impl Cursor<'_> {
     fn skip(&mut self, len: usize) {
         self.column += len;
         if self.column == self.tiles[0].columns {
-            (self.row, self.column) = (self.row + 1, 0);
+            self.row += 1;
+            self.column = 0;
         }
         if self.row == self.tiles[0].rows {
-            (self.tiles, self.row) = (&self.tiles[1..], 0);
+            self.tiles = &self.tiles[1..];
+            self.row = 0;
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use tch::Tensor;
 
-use super::{ByteTile, Sequence, Tile, fits};
+use super::{ByteTile, Sequence, Tile, check_copyable};
 use crate::KernelError;
 
 /// See [`move_tiles`](super::move_tiles).
@@ -14,22 +14,25 @@ pub(super) fn move_tiles(
 ) -> Result<(), KernelError> {
     let source = Sequence::new(from_tiles, 1, from.numel())?;
     let target = Sequence::new(to_tiles, 1, to.numel())?;
-    fits(&source, &target, 1)?;
+    check_copyable(&source, &target, 1)?;
+
     let mut sources = source.tiles.iter().map(|tile| view(from, tile).reshape(-1));
     // The elements of the current source tile that are not copied yet.
     let mut rest = from.view(-1).narrow(0, 0, 0);
     for tile in &target.tiles {
         let mut strided = view(to, tile);
         let dense = strided.contiguous().view(-1);
-        let mut done = 0;
-        while done < dense.size()[0] {
+        let mut copied = 0;
+        while copied < dense.size()[0] {
             if rest.numel() == 0 {
                 rest = sources.next().expect("both sides are equally long");
             }
-            let len = rest.size()[0].min(dense.size()[0] - done);
-            dense.narrow(0, done, len).copy_(&rest.narrow(0, 0, len));
-            (rest, done) = (rest.slice(0, len, None, 1), done + len);
+            let len = rest.size()[0].min(dense.size()[0] - copied);
+            dense.narrow(0, copied, len).copy_(&rest.narrow(0, 0, len));
+            rest = rest.slice(0, len, None, 1);
+            copied += len;
         }
+
         if !strided.is_contiguous() {
             strided.copy_(&dense.view_as(&strided));
         }

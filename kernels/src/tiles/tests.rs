@@ -12,7 +12,7 @@ fn tile(at: i64, pitch: i64, rows: i64, columns: i64) -> Tile {
 }
 
 /// The elements of tiles, in order.
-pub(super) fn places(tiles: &[Tile]) -> Vec<i64> {
+pub(super) fn element_indices(tiles: &[Tile]) -> Vec<i64> {
     let rows = tiles.iter().flat_map(|t| (0..t.rows).map(|row| (t.at + row * t.pitch, t.columns)));
     rows.flat_map(|(at, len)| at..at + len).collect()
 }
@@ -32,9 +32,11 @@ pub(super) fn tiles() -> impl Strategy<Value = (Vec<Tile>, i64)> {
     let matrix = (1..40i64, 1..30i64, 0..30i64, 0..40i64, 0..5i64);
     let keep = prop::collection::vec(any::<bool>(), 24);
     let matrices = prop::collection::vec(matrix, 1..6).prop_map(|matrices| {
-        let (mut tiles, mut start) = (vec![], 0);
+        let mut tiles = vec![];
+        let mut start = 0;
         for (rows, columns, row, column, gap) in matrices {
-            let (row, column) = (row % (rows + 1), column % (columns + 1));
+            let row = row % (rows + 1);
+            let column = column % (columns + 1);
             for (top, height) in [(0, row), (row, rows - row)] {
                 for (left, width) in [(0, column), (column, columns - column)] {
                     tiles.push(tile(start + top * columns + left, columns, height, width));
@@ -44,6 +46,7 @@ pub(super) fn tiles() -> impl Strategy<Value = (Vec<Tile>, i64)> {
         }
         (tiles, start)
     });
+
     (matrices, keep).prop_flat_map(|((tiles, len), keep)| {
         let kept = tiles.into_iter().zip(keep).filter(|(_, keep)| *keep);
         let kept: Vec<Tile> = kept.map(|(tile, _)| tile).collect();
@@ -53,64 +56,70 @@ pub(super) fn tiles() -> impl Strategy<Value = (Vec<Tile>, i64)> {
 
 proptest! {
     #[test]
-    fn packing_equals_a_copy_element_by_element((tiles, len) in tiles(), kind in 0..4usize) {
+    fn pack_and_unpack_match_elementwise_copy((tiles, len) in tiles(), kind in 0..4usize) {
         let kind = KINDS[kind];
         let flat = buffer(len, kind);
-        let places = places(&tiles);
-        let mut packed = Tensor::zeros([places.len() as i64], (kind, Device::Cpu));
+        let element_indices = element_indices(&tiles);
+        let mut packed = Tensor::zeros([element_indices.len() as i64], (kind, Device::Cpu));
         pack(&flat, &tiles, &mut packed)?;
         let numbers = values(&flat);
-        let expected: Vec<f64> = places.iter().map(|at| numbers[*at as usize]).collect();
+        let expected: Vec<f64> = element_indices.iter().map(|at| numbers[*at as usize]).collect();
         prop_assert_eq!(values(&packed), expected);
 
         let mut back = Tensor::zeros([len], (kind, Device::Cpu));
         unpack(&packed, &tiles, &mut back)?;
         let mut expected = vec![0.0; len as usize];
-        places.iter().for_each(|at| expected[*at as usize] = numbers[*at as usize]);
+        element_indices.iter().for_each(|at| expected[*at as usize] = numbers[*at as usize]);
         prop_assert_eq!(values(&back), expected);
     }
 
     #[test]
-    fn moving_equals_packing_and_unpacking((tiles, len) in tiles(), columns in 1..50i64) {
+    fn move_tiles_matches_pack_then_unpack((tiles, len) in tiles(), columns in 1..50i64) {
         // Views the elements as rows of another width, the last one shorter.
-        let all = places(&tiles).len() as i64;
-        let (rows, rest) = (all / columns, all % columns);
+        let count = element_indices(&tiles).len() as i64;
+        let rows = count / columns;
+        let rest = count % columns;
         let pitch = columns + 3;
-        let others = [tile(2, pitch, rows, columns), tile(2 + rows * pitch, pitch, 1, rest)];
+        let target_tiles = [tile(2, pitch, rows, columns), tile(2 + rows * pitch, pitch, 1, rest)];
         let flat = buffer(len, Kind::Float);
         let empty = Tensor::zeros([(rows + 1) * pitch + 2], (Kind::Float, Device::Cpu));
-        let (mut direct, mut expected) = (empty.copy(), empty);
-        move_tiles(&flat, &tiles, &mut direct, &others)?;
-        let mut packed = Tensor::zeros([all], (Kind::Float, Device::Cpu));
+        let mut direct = empty.copy();
+        let mut expected = empty;
+        move_tiles(&flat, &tiles, &mut direct, &target_tiles)?;
+
+        let mut packed = Tensor::zeros([count], (Kind::Float, Device::Cpu));
         pack(&flat, &tiles, &mut packed)?;
-        unpack(&packed, &others, &mut expected)?;
+        unpack(&packed, &target_tiles, &mut expected)?;
         prop_assert_eq!(values(&direct), values(&expected));
     }
 }
 
 proptest! {
     #[test]
-    fn overlaps_are_found(ats in [0..60i64, 0..60i64], pitches in [5..9i64, 5..9i64], rows in [1..6i64, 1..6i64],
+    fn unpack_detects_overlapping_tiles(offsets in [0..60i64, 0..60i64], pitches in [5..9i64, 5..9i64], rows in [1..6i64, 1..6i64],
         columns in [1..6i64, 1..6i64]) {
-        let tiles = [0, 1].map(|i| tile(ats[i], pitches[i], rows[i], columns[i]));
-        let all = places(&tiles);
-        let different: std::collections::BTreeSet<&i64> = all.iter().collect();
+        let tiles = [0, 1].map(|i| tile(offsets[i], pitches[i], rows[i], columns[i]));
+        let indices = element_indices(&tiles);
+        let distinct: std::collections::BTreeSet<&i64> = indices.iter().collect();
         let mut flat = Tensor::zeros([200], (Kind::Float, Device::Cpu));
-        let written = unpack(&buffer(all.len() as i64, Kind::Float), &tiles, &mut flat);
-        prop_assert_eq!(written.is_ok(), different.len() == all.len());
+        let written = unpack(&buffer(indices.len() as i64, Kind::Float), &tiles, &mut flat);
+        prop_assert_eq!(written.is_ok(), distinct.len() == indices.len());
     }
 }
 
 #[test]
-fn what_several_threads_copy_is_whole() -> Result<(), KernelError> {
-    let (rows, columns) = (1500, 2000);
+fn pack_and_unpack_span_several_thread_chunks() -> Result<(), KernelError> {
+    let rows = 1500;
+    let columns = 2000;
     let flat = buffer(rows * columns, Kind::Float);
     let tiles = [tile(700, columns, rows, 1300), tile(0, columns, rows, 700)];
     let mut packed = Tensor::zeros([rows * columns], (Kind::Float, Device::Cpu));
     pack(&flat, &tiles, &mut packed)?;
+
     let matrix = flat.view([rows, columns]);
     let parts = [(700, 1300), (0, 700)].map(|(at, len)| matrix.narrow(1, at, len).reshape([-1]));
     assert_eq!(packed, Tensor::cat(&parts, 0));
+
     let mut back = flat.zeros_like();
     unpack(&packed, &tiles, &mut back)?;
     assert_eq!(back, flat);
@@ -118,7 +127,7 @@ fn what_several_threads_copy_is_whole() -> Result<(), KernelError> {
 }
 
 #[test]
-fn a_single_row_needs_no_pitch() -> Result<(), KernelError> {
+fn unpack_ignores_pitch_of_single_row() -> Result<(), KernelError> {
     let mut flat = Tensor::zeros([4], (Kind::Float, Device::Cpu));
     let rows = [tile(2, 0, 1, 2), tile(0, 0, 1, 2)];
     unpack(&buffer(4, Kind::Float), &rows, &mut flat)?;
@@ -127,7 +136,7 @@ fn a_single_row_needs_no_pitch() -> Result<(), KernelError> {
 }
 
 #[test]
-fn tiles_outside_the_buffer_are_errors() {
+fn pack_refuses_tiles_outside_buffer() {
     let flat = buffer(20, Kind::Float);
     for wrong in [
         tile(-1, 5, 1, 2),
@@ -145,7 +154,7 @@ fn tiles_outside_the_buffer_are_errors() {
 }
 
 #[test]
-fn buffers_that_do_not_fit_are_errors() {
+fn pack_and_unpack_refuse_mismatched_buffers() {
     let mut flat = buffer(20, Kind::Float);
     let row = tile(0, 5, 1, 5);
     let wrong = |out: &mut Tensor| pack(&flat, &[row], out).expect_err("it does not fit").message;
@@ -153,6 +162,7 @@ fn buffers_that_do_not_fit_are_errors() {
     assert!(wrong(&mut buffer(5, Kind::Double)).contains("one dtype"));
     assert!(wrong(&mut flat.narrow(0, 0, 5)).contains("same memory"));
     assert!(wrong(&mut buffer(10, Kind::Float).view([5, 2]).select(1, 0)).contains("contiguous"));
+
     let overlapping = [tile(0, 5, 3, 2), tile(6, 4, 2, 1)];
     let error = unpack(&buffer(8, Kind::Float), &overlapping, &mut flat);
     assert_eq!(error.unwrap_err().message, "two of the tiles to write overlap");

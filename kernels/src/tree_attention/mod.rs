@@ -54,8 +54,13 @@ pub struct TreeAttention {
     tokens: usize,
 }
 
-/// The elements of `qkv` and of the gathered keys and values.
-type Inputs<'a> = (&'a [f32], Option<&'a [f32]>);
+/// The elements of the inputs, in f32.
+#[derive(Clone, Copy)]
+struct AttentionInputs<'a> {
+    qkv: &'a [f32],
+    /// The gathered keys and values, under context parallelism.
+    gathered: Option<&'a [f32]>,
+}
 
 impl TreeAttention {
     /// `branches` are contiguous: from row 0 on, or from any row of keys and values that are passed as `gathered`.
@@ -74,14 +79,17 @@ impl TreeAttention {
     ///
     /// The second result is the log-sum-exp of each head's scores, f32 `[tokens, heads]`.
     pub fn forward(&self, qkv: &Tensor, gathered: Option<&Tensor>) -> (Tensor, Tensor) {
-        let wide = (AsF32::of(qkv), gathered.map(AsF32::of));
-        let numbers: Inputs = (&wide.0, wide.1.as_deref());
+        let qkv_f32 = AsF32::of(qkv);
+        let gathered_f32 = gathered.map(AsF32::of);
+        let inputs = AttentionInputs { qkv: &qkv_f32, gathered: gathered_f32.as_deref() };
+
         let [out_shape, lse_shape] =
             [self.out_width(), self.shape.heads].map(|width| [self.tokens as i64, width as i64]);
         let mut lse = Tensor::empty(lse_shape, tch::kind::FLOAT_CPU);
         let out = written(&out_shape, qkv.kind(), |out| {
-            let (out, lse) = (SharedSlice::new(out), SharedSlice::new(slice_mut(&mut lse)));
-            for_each(self.items(), |i| WorkItem::new(self, i, numbers).forward(out, lse));
+            let out = SharedSlice::new(out);
+            let lse = SharedSlice::new(slice_mut(&mut lse));
+            for_each(self.items(), |i| WorkItem::new(self, i, inputs).forward(out, lse));
         });
         (out, lse)
     }
@@ -96,10 +104,12 @@ impl TreeAttention {
     ) -> (Tensor, Option<Tensor>) {
         let d_lse = d_lse.map(AsF32::of);
         let d_lse = d_lse.as_deref();
-        let wide = (AsF32::of(qkv), gathered.map(AsF32::of));
-        let numbers: Inputs = (&wide.0, wide.1.as_deref());
+        let qkv_f32 = AsF32::of(qkv);
+        let gathered_f32 = gathered.map(AsF32::of);
+        let inputs = AttentionInputs { qkv: &qkv_f32, gathered: gathered_f32.as_deref() };
         let d_out: &[f32] = &AsF32::of(d_out);
         let AttentionShape { kv_heads, dim, .. } = self.shape;
+
         let mut d_gathered = gathered.map(|kv| Tensor::zeros(kv.size(), tch::kind::FLOAT_CPU));
         let d_qkv = written(&qkv.size(), qkv.kind(), |d_qkv| {
             if gathered.is_some() {
@@ -108,20 +118,22 @@ impl TreeAttention {
             let d_qkv = SharedSlice::new(d_qkv);
             let d_kv = d_gathered.as_mut();
             let d_kv = d_kv.map_or(d_qkv, |d_kv| SharedSlice::new(slice_mut(d_kv)));
+
             let d_prefix = vec![OnceLock::new(); self.items()];
             for_each(self.items(), |i| {
-                let item = WorkItem::new(self, i, numbers);
+                let item = WorkItem::new(self, i, inputs);
                 d_prefix[i].get_or_init(|| item.backward(d_out, d_lse, [d_qkv, d_kv]));
             });
+
             // Prefix gradients are summed in branch order, whichever thread computed them.
             for_each(2 * kv_heads, |i| {
                 let d_prefix = d_prefix.iter().skip(i % kv_heads).step_by(kv_heads).filter_map(OnceLock::get);
-                let columns = self.kv_columns(i, numbers);
+                let columns = self.kv_columns(i, inputs);
                 for (branch, d_prefix) in self.branches.iter().zip(d_prefix) {
-                    for (token, more) in branch.seen().zip(d_prefix[i / kv_heads].chunks_exact(dim)) {
+                    for (token, term) in branch.seen().zip(d_prefix[i / kv_heads].chunks_exact(dim)) {
                         // SAFETY: the columns of one head's keys, or of its values, are one item's alone.
                         let sums = unsafe { d_kv.slice(columns.at(token), dim) };
-                        sums.iter_mut().zip(more).for_each(|(sum, more)| *sum += more);
+                        sums.iter_mut().zip(term).for_each(|(sum, term)| *sum += term);
                     }
                 }
             });
@@ -130,8 +142,8 @@ impl TreeAttention {
     }
 
     /// The columns of a head among those of the keys and then of the values.
-    fn kv_columns(&self, head: usize, (_, gathered): Inputs) -> Columns {
-        let queries = gathered.map_or(self.out_width(), |_| 0);
+    fn kv_columns(&self, head: usize, inputs: AttentionInputs) -> Columns {
+        let queries = inputs.gathered.map_or(self.out_width(), |_| 0);
         Columns {
             first_row: 0,
             first: queries + head * self.shape.dim,
@@ -175,24 +187,24 @@ impl Columns {
     }
 
     /// Writes rows; a work item writes only its own tokens at its own heads.
-    fn scatter(self, numbers: &[f32], matrix: SharedSlice<f32>, tokens: Range<usize>) {
-        for (token, numbers) in tokens.zip(numbers.chunks_exact(self.count)) {
+    fn scatter(self, rows: &[f32], matrix: SharedSlice<f32>, tokens: Range<usize>) {
+        for (token, rows) in tokens.zip(rows.chunks_exact(self.count)) {
             // SAFETY: no two work items have the same tokens and heads.
-            unsafe { matrix.slice(self.at(token), self.count) }.copy_from_slice(numbers);
+            unsafe { matrix.slice(self.at(token), self.count) }.copy_from_slice(rows);
         }
     }
 }
 
 /// A branch at one KV head. The query heads that share it (GQA) are further rows of its GEMMs.
 struct WorkItem<'a> {
-    of: &'a TreeAttention,
+    attention: &'a TreeAttention,
     branch: &'a Branch,
     qkv: &'a [f32],
     queries: Columns,
     out: Columns,
     lse: Columns,
     /// Columns of its keys and of its values.
-    pair: [Columns; 2],
+    kv_columns: [Columns; 2],
     /// Keys and values of all tokens that it attends to, `[positions, dim]`.
     keys: Vec<f32>,
     values: Vec<f32>,
@@ -213,83 +225,100 @@ struct QueryBlock {
 }
 
 impl<'a> WorkItem<'a> {
-    fn new(of: &'a TreeAttention, i: usize, inputs: Inputs<'a>) -> WorkItem<'a> {
-        let (qkv, kv) = (inputs.0, inputs.1.unwrap_or(inputs.0));
-        let AttentionShape { kv_heads, dim, .. } = of.shape;
-        let (branch, head) = (&of.branches[i / kv_heads], i % kv_heads);
-        let (count, pitch) = (of.shape.group_size() * dim, of.qkv_width());
-        let queries = Columns { first_row: of.first, first: head * count, count, pitch };
-        let pair = [head, kv_heads + head].map(|head| of.kv_columns(head, inputs));
-        let [keys, values] = pair.map(|columns| columns.gather(kv, branch.seen()));
+    fn new(attention: &'a TreeAttention, i: usize, inputs: AttentionInputs<'a>) -> WorkItem<'a> {
+        let qkv = inputs.qkv;
+        let kv = inputs.gathered.unwrap_or(qkv);
+        let AttentionShape { kv_heads, dim, .. } = attention.shape;
+        let branch = &attention.branches[i / kv_heads];
+        let head = i % kv_heads;
+        let count = attention.shape.group_size() * dim;
+        let pitch = attention.qkv_width();
+
+        let queries = Columns { first_row: attention.first, first: head * count, count, pitch };
+        let kv_columns = [head, kv_heads + head].map(|head| attention.kv_columns(head, inputs));
+        let [keys, values] = kv_columns.map(|columns| columns.gather(kv, branch.seen()));
+
         WorkItem {
-            of,
+            attention,
             branch,
             qkv,
             queries,
-            out: Columns { pitch: of.out_width(), ..queries },
+            out: Columns { pitch: attention.out_width(), ..queries },
             lse: Columns {
-                first_row: of.first,
-                first: head * of.shape.group_size(),
-                count: of.shape.group_size(),
-                pitch: of.shape.heads,
+                first_row: attention.first,
+                first: head * attention.shape.group_size(),
+                count: attention.shape.group_size(),
+                pitch: attention.shape.heads,
             },
-            pair,
+            kv_columns,
             keys,
             values,
         }
     }
 
     fn forward(&self, out: SharedSlice<f32>, all_lse: SharedSlice<f32>) {
-        let dim = self.of.shape.dim;
+        let dim = self.attention.shape.dim;
         for tokens in ranges(self.branch.tokens.clone(), QUERIES) {
-            let block = self.weights(&tokens);
-            let mixed = Operand::row_major(&block.probabilities, block.seen.len() / dim)
+            let block = self.query_block(&tokens);
+            let attended = Operand::row_major(&block.probabilities, block.seen.len() / dim)
                 .times(Operand::column_major(&self.values[block.seen], dim));
             self.lse.scatter(&block.lse, all_lse, tokens.clone());
-            self.out.scatter(&mixed, out, tokens);
+            self.out.scatter(&attended, out, tokens);
         }
     }
 
     /// Writes the gradients of the branch's own tokens, and returns its terms of the prefix's key and value gradients.
     fn backward(&self, d_out: &[f32], d_lse: Option<&[f32]>, [d_qkv, d_kv]: [SharedSlice<f32>; 2]) -> [Vec<f32>; 2] {
-        let dim = self.of.shape.dim;
-        let mut d_pair = [(); 2].map(|()| vec![0.0; self.keys.len()]);
+        let dim = self.attention.shape.dim;
+        let mut d_keys_values = [(); 2].map(|()| vec![0.0; self.keys.len()]);
         for tokens in ranges(self.branch.tokens.clone(), QUERIES) {
-            let block = self.weights(&tokens);
-            let (seen, probabilities) = (block.seen, block.probabilities);
-            let (width, d_out) = (seen.len() / dim, self.out.gather(d_out, tokens.clone()));
+            let block = self.query_block(&tokens);
+            let seen = block.seen;
+            let probabilities = block.probabilities;
+            let width = seen.len() / dim;
+            let d_out = self.out.gather(d_out, tokens.clone());
+
+            // dP = dO Vᵀ, then back through the softmax and the soft cap.
             let mut d_scores =
                 Operand::row_major(&d_out, dim).times(Operand::row_major(&self.values[seen.clone()], dim));
             let d_lse = d_lse.map(|d_lse| self.lse.gather(d_lse, tokens.clone()));
             let rows = d_scores.chunks_exact_mut(width).zip(probabilities.chunks_exact(width));
             for (row, (d, p)) in rows.enumerate() {
                 let mean = sum_of(d, p, |d, p| d * p) - d_lse.as_ref().map_or(0.0, |d_lse| d_lse[row]);
-                d.iter_mut().zip(p).for_each(|(d, p)| *d = (*d - mean) * p * self.of.rule.scale);
+                d.iter_mut().zip(p).for_each(|(d, p)| *d = (*d - mean) * p * self.attention.rule.scale);
             }
             d_scores.iter_mut().zip(block.d_caps).for_each(|(d, d_cap)| *d *= d_cap);
+
+            // dK += dSᵀ Q and dV += Pᵀ dO.
             let factors = [(&d_scores, &block.queries), (&probabilities, &d_out)];
-            for (sum, (a, b)) in d_pair.iter_mut().zip(factors) {
+            for (sum, (a, b)) in d_keys_values.iter_mut().zip(factors) {
                 let a = Operand::column_major(a, width);
                 let b = Operand::column_major(b, dim);
                 let sum = Reals::from(&mut sum[seen.clone()]);
                 multiply(a, b, Some(sum), sum, Threads::Caller);
             }
+
             let d_queries = Operand::row_major(&d_scores, width).times(Operand::column_major(&self.keys[seen], dim));
             self.queries.scatter(&d_queries, d_qkv, tokens);
         }
+
         [0, 1].map(|i| {
-            let (before, own) = d_pair[i].split_at(self.branch.position() * dim);
-            self.pair[i].scatter(own, d_kv, self.branch.tokens.clone());
-            before.to_vec()
+            let (d_prefix, d_branch) = d_keys_values[i].split_at(self.branch.position() * dim);
+            self.kv_columns[i].scatter(d_branch, d_kv, self.branch.tokens.clone());
+            d_prefix.to_vec()
         })
     }
 
-    fn weights(&self, tokens: &Range<usize>) -> QueryBlock {
-        let (dim, rule) = (self.of.shape.dim, self.of.rule);
-        let (mut scale, window) = (rule.scale, rule.window.unwrap_or(usize::MAX));
+    fn query_block(&self, tokens: &Range<usize>) -> QueryBlock {
+        let dim = self.attention.shape.dim;
+        let rule = self.attention.rule;
+        let mut scale = rule.scale;
+        let window = rule.window.unwrap_or(usize::MAX);
         let oldest = |position: usize| (position + 1).saturating_sub(window);
         let position = self.branch.position() + tokens.start - self.branch.tokens.start;
-        let (first, end) = (oldest(position), position + tokens.len());
+        let first = oldest(position);
+        let end = position + tokens.len();
+
         let queries = self.queries.gather(self.qkv, tokens.clone());
         let seen = first * dim..end * dim;
         let mut scores = Operand::row_major(&queries, dim).times(Operand::row_major(&self.keys[seen.clone()], dim));
@@ -299,10 +328,13 @@ impl<'a> WorkItem<'a> {
             d_caps = scores.iter().map(|x| 1.0 - x * x).collect();
             scale = cap;
         }
+
+        // Each row's softmax covers its window; the masked positions get a probability of 0.
         let mut lse = vec![];
         for (r, row) in scores.chunks_exact_mut(end - first).enumerate() {
-            let own = position + r / self.of.shape.group_size();
-            let (from, to) = (oldest(own) - first, own + 1 - first);
+            let query_position = position + r / self.attention.shape.group_size();
+            let from = oldest(query_position) - first;
+            let to = query_position + 1 - first;
             row[..from].fill(0.0);
             lse.push(softmax(&mut row[from..to], scale));
             row[to..].fill(0.0);
@@ -322,7 +354,7 @@ fn softmax_body<const FMA: bool>(x: &mut [f32], scale: f32) -> f32 {
     for x in x.iter_mut() {
         *x = exp::<FMA>((*x - top) * scale);
     }
-    let share = 1.0 / sum_of(x, x, |x, _| x);
-    x.iter_mut().for_each(|x| *x *= share);
-    top * scale - share.ln()
+    let inverse_sum = 1.0 / sum_of(x, x, |x, _| x);
+    x.iter_mut().for_each(|x| *x *= inverse_sum);
+    top * scale - inverse_sum.ln()
 }

@@ -6,7 +6,7 @@ use super::*;
 use crate::variant::trials::{assert_near, numbers};
 
 #[test]
-fn branches_attend_as_under_a_mask() {
+fn tree_attention_matches_masked_attention_forward_and_backward() {
     let branch = |before: &[(usize, usize)], tokens| Branch {
         before: before.iter().map(|(from, to)| *from..*to).collect(),
         tokens,
@@ -19,6 +19,7 @@ fn branches_attend_as_under_a_mask() {
         branch(&[], 118..120),
     ];
     let shape = AttentionShape { layers: 1, heads: 6, kv_heads: 2, dim: 10 };
+
     for (cap, window) in [(None, None), (Some(2.0), None), (None, Some(7))] {
         let mut mask = vec![f64::NEG_INFINITY; 120 * 120];
         for branch in &branches {
@@ -29,7 +30,9 @@ fn branches_attend_as_under_a_mask() {
                 }
             }
         }
-        let (qkv, d_out) = (numbers(1, &[120, 100]).set_requires_grad(true), numbers(2, &[120, 60]));
+
+        let qkv = numbers(1, &[120, 100]).set_requires_grad(true);
+        let d_out = numbers(2, &[120, 60]);
         let heads =
             |which: [i64; 6]| qkv.view([120, 10, 10]).transpose(0, 1).index_select(0, &Tensor::from_slice(&which));
         let mut scores = heads([0, 1, 2, 3, 4, 5]).bmm(&heads([6, 6, 6, 7, 7, 7]).transpose(1, 2)) * 0.25;
@@ -37,16 +40,17 @@ fn branches_attend_as_under_a_mask() {
             scores = (scores / cap).tanh() * cap;
         }
         let scores = scores + Tensor::from_slice(&mask).view([120, 120]);
-        let (probabilities, lse) = (scores.softmax(-1, None), scores.logsumexp(-1, false).tr());
+        let probabilities = scores.softmax(-1, None);
+        let lse = scores.logsumexp(-1, false).tr();
         let out = probabilities.bmm(&heads([8, 8, 8, 9, 9, 9])).transpose(0, 1).reshape([120, 60]);
         let d_lse = numbers(3, &[120, 6]);
         ((&out * &d_out).sum(None) + (&lse * &d_lse).sum(None)).backward();
 
         let ours = TreeAttention::new(shape, ScoreConfig { scale: 0.25, cap, window }, &branches);
-        let single = qkv.detach().to_kind(Kind::Float);
-        let (our_out, our_lse) = ours.forward(&single, None);
+        let qkv_f32 = qkv.detach().to_kind(Kind::Float);
+        let (our_out, our_lse) = ours.forward(&qkv_f32, None);
         assert_near(&our_out, &out, 2e-6);
         assert_near(&our_lse, &lse, 2e-6);
-        assert_near(&ours.backward(&single, None, &d_out, Some(&d_lse)).0, &qkv.grad(), 2e-6);
+        assert_near(&ours.backward(&qkv_f32, None, &d_out, Some(&d_lse)).0, &qkv.grad(), 2e-6);
     }
 }

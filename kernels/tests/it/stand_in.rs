@@ -28,80 +28,87 @@ fn numbers(shape: &[i64]) -> Tensor {
 }
 
 /// Compares the result of `work` on the GPU with its result on the CPU.
-fn same<const N: usize>(what: &str, given: [&Tensor; N], work: impl Fn([Tensor; N]) -> Tensor) {
-    let expected = work(given.map(Tensor::copy));
-    let found = work(given.map(|x| x.to_device(GPU)));
-    assert_eq!(found.device(), GPU, "{what}");
-    assert_eq!(found.kind(), expected.kind(), "{what}");
-    assert!(found.to_device(Device::Cpu).allclose(&expected, 1e-6, 1e-6, false), "{what}");
+fn assert_matches_cpu<const N: usize>(label: &str, input: [&Tensor; N], work: impl Fn([Tensor; N]) -> Tensor) {
+    let expected = work(input.map(Tensor::copy));
+    let actual = work(input.map(|x| x.to_device(GPU)));
+    assert_eq!(actual.device(), GPU, "{label}");
+    assert_eq!(actual.kind(), expected.kind(), "{label}");
+    assert!(actual.to_device(Device::Cpu).allclose(&expected, 1e-6, 1e-6, false), "{label}");
 }
 
 #[test]
-fn tensors_compute_what_they_do_on_the_cpu() {
+fn stand_in_ops_match_cpu() {
     if !has_gpu(&[]) {
         return;
     }
-    let (x, y) = (numbers(&[6, 8]), numbers(&[8, 5]));
-    let places = Tensor::from_slice(&[3i64, 0, 5, 3]);
-    same("views", [&x], |[x]| x.tr().slice(0, 1, 7, 2).reshape([-1]));
-    same("unfold", [&x], |[x]| x.unfold(1, 3, 2).contiguous());
-    same("numbers", [&x], |[x]| (&x * 2.0 + 1.0).exp() / (1.5 - &x));
-    same("matrix products", [&x, &y], |[x, y]| x.matmul(&y));
-    same("batches", [&x], |[x]| {
+
+    let x = numbers(&[6, 8]);
+    let y = numbers(&[8, 5]);
+
+    let indices = Tensor::from_slice(&[3i64, 0, 5, 3]);
+    assert_matches_cpu("views", [&x], |[x]| x.tr().slice(0, 1, 7, 2).reshape([-1]));
+    assert_matches_cpu("unfold", [&x], |[x]| x.unfold(1, 3, 2).contiguous());
+    assert_matches_cpu("numbers", [&x], |[x]| (&x * 2.0 + 1.0).exp() / (1.5 - &x));
+    assert_matches_cpu("matrix products", [&x, &y], |[x, y]| x.matmul(&y));
+    assert_matches_cpu("batches", [&x], |[x]| {
         let x = x.view([2, 3, 8]);
         x.matmul(&x.transpose(1, 2))
     });
-    same("in place", [&x], |[mut x]| {
+    assert_matches_cpu("in place", [&x], |[mut x]| {
         let _ = x.narrow(0, 1, 2).fill_(7.0);
         let _ = x.g_add_(&x.copy());
         x
     });
-    same("out", [&x, &y], |[x, y]| {
+    assert_matches_cpu("out", [&x, &y], |[x, y]| {
         let out = Tensor::zeros([6, 5], (Kind::Float, x.device()));
         let _ = x.matmul_out(&out, &y);
         out
     });
-    same("out that grows", [&x, &y], |[x, y]| {
+    assert_matches_cpu("out that grows", [&x, &y], |[x, y]| {
         let out = Tensor::empty([0], (Kind::Float, x.device()));
         let _ = x.matmul_out(&out, &y);
         out
     });
-    same("softmax", [&x], |[x]| x.softmax(-1, Kind::Float));
-    same("attention", [&x], |[x]| {
+    assert_matches_cpu("softmax", [&x], |[x]| x.softmax(-1, Kind::Float));
+    assert_matches_cpu("attention", [&x], |[x]| {
         let x = x.view([2, 3, 8]);
         Tensor::scaled_dot_product_attention(&x, &x, &x, None::<Tensor>, 0.0, true, None, false)
     });
-    same("sort", [&x], |[x]| x.sort(1, true).1);
-    same("sums", [&x], |[x]| x.cumsum(1, Kind::Double).sum_dim_intlist([0i64].as_slice(), true, None::<Kind>));
-    same("rows", [&x, &places], |[x, places]| x.index_select(0, &places));
-    same("index", [&x, &places], |[x, places]| x.index(&[Some(places)]));
-    same("scatter", [&x, &places], |[x, places]| {
-        let ones = x.index_select(0, &places).ones_like();
-        x.index_add(0, &places, &ones)
+    assert_matches_cpu("sort", [&x], |[x]| x.sort(1, true).1);
+    assert_matches_cpu("sums", [&x], |[x]| {
+        x.cumsum(1, Kind::Double).sum_dim_intlist([0i64].as_slice(), true, None::<Kind>)
     });
-    same("masks", [&x], |[x]| x.masked_fill(&x.lt(0.0), 9.0).masked_select(&x.gt(0.1)));
-    same("joined", [&x], |[x]| Tensor::cat(&[&x, &x.neg()], 0).to_kind(Kind::BFloat16));
-    same("halves to single", [&x], |[x]| x.to_kind(Kind::Half).softmax(-1, Kind::Double));
+    assert_matches_cpu("rows", [&x, &indices], |[x, indices]| x.index_select(0, &indices));
+    assert_matches_cpu("index", [&x, &indices], |[x, indices]| x.index(&[Some(indices)]));
+    assert_matches_cpu("scatter", [&x, &indices], |[x, indices]| {
+        let ones = x.index_select(0, &indices).ones_like();
+        x.index_add(0, &indices, &ones)
+    });
+    assert_matches_cpu("masks", [&x], |[x]| x.masked_fill(&x.lt(0.0), 9.0).masked_select(&x.gt(0.1)));
+    assert_matches_cpu("joined", [&x], |[x]| Tensor::cat(&[&x, &x.neg()], 0).to_kind(Kind::BFloat16));
+    assert_matches_cpu("halves to single", [&x], |[x]| x.to_kind(Kind::Half).softmax(-1, Kind::Double));
     assert_eq!(x.to_device(GPU).get(1).double_value(&[2]), x.double_value(&[1, 2]));
 }
 
 #[test]
-fn gradients_are_those_of_the_cpu() {
+fn stand_in_gradients_match_cpu() {
     if !has_gpu(&[]) {
         return;
     }
-    let places = Tensor::from_slice(&[3i64, 0, 5, 3]);
-    same("a small model", [&numbers(&[6, 8]), &numbers(&[5, 8]), &places], |[x, y, places]| {
-        let (x, y) = (x.set_requires_grad(true), y.set_requires_grad(true));
-        let rows = Tensor::embedding(&x, &places, -1, false, false);
+    let indices = Tensor::from_slice(&[3i64, 0, 5, 3]);
+    assert_matches_cpu("a small model", [&numbers(&[6, 8]), &numbers(&[5, 8]), &indices], |[x, y, indices]| {
+        let x = x.set_requires_grad(true);
+        let y = y.set_requires_grad(true);
+        let rows = Tensor::embedding(&x, &indices, -1, false, false);
         let logits = rows.layer_norm([8], None::<Tensor>, None::<Tensor>, 1e-5, false).linear(&y, None::<Tensor>);
         let loss = logits.log_softmax(-1, Kind::Float).select(1, 2).square().mean(Kind::Float);
         loss.backward();
         Tensor::cat(&[x.grad(), y.grad()], 0)
     });
+
     // Half-to-float softmax is a single op only on a GPU.
     let x = numbers(&[6, 8]).to_kind(Kind::Half);
-    same("halves", [&x], |[x]| {
+    assert_matches_cpu("halves", [&x], |[x]| {
         let x = x.set_requires_grad(true);
         x.log_softmax(-1, Kind::Float).select(1, 3).sum(Kind::Float).backward();
         x.grad()
@@ -109,27 +116,30 @@ fn gradients_are_those_of_the_cpu() {
 }
 
 #[test]
-fn devices_are_not_mixed() {
+fn stand_in_refuses_mixed_devices() {
     if !has_gpu(&[]) {
         return;
     }
+
     let host = numbers(&[4, 4]);
     let x = host.to_device(GPU);
-    let words = "Expected all tensors to be on the same device, but found at least two devices, cuda:0 and cpu!";
+    let message = "Expected all tensors to be on the same device, but found at least two devices, cuda:0 and cpu!";
     for refused in [x.f_add(&host), host.f_matmul(&x), x.f_index_select(0, &Tensor::from_slice(&[1i64]))] {
         let error = refused.expect_err("a tensor on the CPU").to_string();
-        assert!(error.contains(words), "{error}");
+        assert!(error.contains(message), "{error}");
     }
+
     // A scalar may come from the CPU, and so may indices.
     assert_eq!((&x * Tensor::from(2f32)).device(), GPU);
     assert_eq!(x.index(&[Some(Tensor::from_slice(&[1i64]))]).size(), [1, 4]);
 }
 
 #[test]
-fn gpus_have_their_own_tensors() {
+fn stand_in_keeps_gpus_separate() {
     if !has_gpu(&[("RLHF_GPU_COUNT", "2")]) {
         return;
     }
+
     assert_eq!(cuda::libtorch(), Ok(2));
     let first = numbers(&[4, 4]).to_device(GPU);
     let second = first.to_device(Device::Cuda(1)).set_requires_grad(true);
@@ -137,15 +147,17 @@ fn gpus_have_their_own_tensors() {
     assert_eq!(product.device(), Device::Cuda(1));
     product.sum(Kind::Float).backward();
     assert_eq!(second.grad().device(), Device::Cuda(1));
+
     let error = first.f_add(&second).expect_err("another GPU's").to_string();
     assert!(error.contains("at least two devices, cuda:0 and cuda:1!"), "{error}");
 }
 
 #[test]
-fn memory_ends_where_it_is_told_to() {
+fn stand_in_enforces_memory_limit() {
     if !has_gpu(&[("RLHF_GPU_MEMORY", "4000000")]) {
         return;
     }
+
     let megabyte = || Tensor::f_zeros([1 << 18], (Kind::Float, GPU));
     let three: Vec<_> = (0..3).map(|_| megabyte().expect("it fits")).collect();
     let error = megabyte().expect_err("it does not fit").to_string();
@@ -160,16 +172,18 @@ fn silu(gpu: &Gpu, x: &mut Tensor) -> Result<(), KernelError> {
 }
 
 #[test]
-fn a_graph_runs_operators_and_kernels_again() -> Result<(), KernelError> {
+fn cuda_graph_replays_operators_and_kernels() -> Result<(), KernelError> {
     if !has_gpu(&[]) {
         return Ok(());
     }
+
     let gpu = Gpu::open(0)?;
     let weights = numbers(&[8, 8]);
     let on_gpu = weights.to_device(GPU);
     let mut x = Tensor::zeros([4, 8], (Kind::Float, GPU));
     let mut y = Tensor::ones_like(&x);
     let mut steps = Tensor::zeros([1], (Kind::Int64, GPU));
+
     let (graph, ()) = gpu.capture::<_, KernelError>(|gpu| {
         let _ = x.f_matmul_out(&y, &on_gpu).map_err(KernelError::backend)?;
         silu(gpu, &mut y)?;
@@ -178,12 +192,13 @@ fn a_graph_runs_operators_and_kernels_again() -> Result<(), KernelError> {
     })?;
     // Capture runs nothing.
     assert_eq!((steps.int64_value(&[0]), y.min().double_value(&[])), (0, 1.0));
+
     for seed in 1..4 {
-        let given = numbers(&[4, 8]) * seed;
-        x.copy_(&given);
+        let input = numbers(&[4, 8]) * seed;
+        x.copy_(&input);
         graph.launch()?;
-        let apart = y.to_device(Device::Cpu) - given.matmul(&weights).silu();
-        assert!(apart.abs().max().double_value(&[]) < 1e-5);
+        let difference = y.to_device(Device::Cpu) - input.matmul(&weights).silu();
+        assert!(difference.abs().max().double_value(&[]) < 1e-5);
     }
     assert_eq!(steps.int64_value(&[0]), 3);
     Ok(())
@@ -192,28 +207,31 @@ fn a_graph_runs_operators_and_kernels_again() -> Result<(), KernelError> {
 /// The ops of an MoE router, of sorting tokens by expert, and of token-wise functions. `x` is `[tokens, 8]`.
 fn routed(x: &Tensor) -> Tensor {
     let grouped = x.sigmoid().unflatten(1, [4, -1]);
-    let merits = grouped.sum_dim_intlist(-1, false, Kind::Float);
-    let best = merits.topk(2, -1, true, true).1;
-    let mask = merits.full_like(-9.0).scatter_value(1, &best, 0.0);
+    let group_scores = grouped.sum_dim_intlist(-1, false, Kind::Float);
+    let best = group_scores.topk(2, -1, true, true).1;
+    let mask = group_scores.full_like(-9.0).scatter_value(1, &best, 0.0);
     let eligible = (grouped + mask.unsqueeze(2)).flatten(1, 2);
     let experts = eligible.topk(2, -1, true, true).1;
     let weights = x.softmax(-1, Kind::Float).gather(1, &experts, false);
+
     let (sorted, order) = experts.view(-1).sort_stable(true, 0, false);
-    let all = Tensor::arange(8, (Kind::Int64, x.device()));
-    let offsets = all.searchsorted(&sorted, false, true, "right", None::<Tensor>);
+    let expert_ids = Tensor::arange(8, (Kind::Int64, x.device()));
+    let offsets = expert_ids.searchsorted(&sorted, false, true, "right", None::<Tensor>);
     let tokens = order.floor_divide(&order.full_like(2));
     let rows = x.index_select(0, &tokens) * weights.view(-1).index(&[Some(order)]).unsqueeze(1);
     let sum = x.zeros_like().index_add(0, &tokens, &rows);
+
     let normed = &sum * (sum.square().mean_dim(1, true, Kind::Float) + 0.1).rsqrt();
     let parts = [normed.clamp(-1.0, 1.0), x + offsets.cumsum(0, Kind::Float)];
     Tensor::cat(&parts, 1).constant_pad_nd([0, 3])
 }
 
 #[test]
-fn a_graph_allocates_from_a_pool_that_is_freed_with_the_last_graph() -> Result<(), KernelError> {
+fn cuda_graph_pool_is_freed_with_last_graph() -> Result<(), KernelError> {
     if !has_gpu(&[]) {
         return Ok(());
     }
+
     let gpu = Gpu::open(0)?;
     let mut x = Tensor::empty([5, 8], (Kind::Float, GPU));
     let mut y = Tensor::empty([5, 19], (Kind::Float, GPU));
@@ -221,6 +239,7 @@ fn a_graph_allocates_from_a_pool_that_is_freed_with_the_last_graph() -> Result<(
     drop(gpu.capture::<_, KernelError>(|_| Ok(()))?);
     let free = || gpu.memory().map(|(free, _)| free);
     let without_pool = free()?;
+
     let mut capture = || {
         gpu.capture::<_, KernelError>(|_| {
             y.copy_(&routed(&x));
@@ -232,19 +251,21 @@ fn a_graph_allocates_from_a_pool_that_is_freed_with_the_last_graph() -> Result<(
     let (second, ()) = capture()?;
     assert!(with_pool < without_pool);
     assert_eq!(free()?, with_pool, "graphs share their temporaries");
+
     drop(first);
-    let given = [1, 2, 3].map(|seed| numbers(&[5, 8]) * seed);
-    let mut found = vec![];
-    for given in &given {
-        x.copy_(given);
+    let input = [1, 2, 3].map(|seed| numbers(&[5, 8]) * seed);
+    let mut actual = vec![];
+    for input in &input {
+        x.copy_(input);
         second.launch()?;
-        found.push(y.to_device(Device::Cpu));
+        actual.push(y.to_device(Device::Cpu));
     }
     drop(second);
     assert_eq!(free()?, without_pool);
-    for (found, given) in found.iter().zip(&given) {
-        assert!(found.allclose(&routed(given), 1e-5, 1e-5, false));
+    for (actual, input) in actual.iter().zip(&input) {
+        assert!(actual.allclose(&routed(input), 1e-5, 1e-5, false));
     }
+
     // A result may outlive its capture, and its pool.
     let (third, negated) = gpu.capture::<_, KernelError>(|_| Ok(x.neg()))?;
     third.launch()?;
@@ -254,10 +275,11 @@ fn a_graph_allocates_from_a_pool_that_is_freed_with_the_last_graph() -> Result<(
 }
 
 #[test]
-fn what_a_gpu_cannot_capture_is_refused() -> Result<(), KernelError> {
+fn capture_refuses_synchronising_and_random_ops() -> Result<(), KernelError> {
     if !has_gpu(&[]) {
         return Ok(());
     }
+
     let gpu = Gpu::open(0)?;
     let x = numbers(&[4, 4]).to_device(GPU);
     type Work = fn(&Tensor) -> Result<Tensor, tch::TchError>;
@@ -270,31 +292,36 @@ fn what_a_gpu_cannot_capture_is_refused() -> Result<(), KernelError> {
         |x| x.view(-1).to_kind(Kind::Int64).f_bincount(None::<Tensor>, 4),
         |x| x.f_rand_like(),
     ];
+
     for (i, work) in refused.iter().enumerate() {
         let captured = gpu.capture(|_| work(&x).map_err(KernelError::backend));
         let error = captured.expect_err("it cannot be captured").message;
         assert!(error.contains("when stream is capturing"), "{i}: {error}");
     }
     gpu.capture(|gpu| gpu.synchronize()).expect_err("nothing is waited for");
+
     // Failed captures do not affect later ones.
     let (graph, _) = gpu.capture(|_| x.shallow_clone().f_neg_().map_err(KernelError::backend))?;
     graph.launch()
 }
 
 #[test]
-fn new_memory_is_nan_and_atomic_sums_vary() {
+fn stand_in_poisons_new_memory_and_varies_atomic_sums() {
     if !has_gpu(&[]) {
         return;
     }
+
     for kind in [Kind::Double, Kind::Float, Kind::BFloat16, Kind::Half] {
         let new = Tensor::empty([3], (kind, GPU));
         assert_eq!(new.isnan().all().int64_value(&[]), 1, "{kind:?}");
     }
     assert!(Tensor::empty([3], (Kind::Int, GPU)).min().int64_value(&[]) > 1 << 30);
+
     let rows = numbers(&[500, 8]).to_device(GPU);
     let index = Tensor::zeros([500], (Kind::Int64, GPU));
     let sum = || Tensor::zeros([1, 8], (Kind::Float, GPU)).index_add(0, &index, &rows);
-    let (first, second) = (sum(), sum());
+    let first = sum();
+    let second = sum();
     assert!(!first.equal(&second) && first.allclose(&second, 1e-4, 1e-4, false));
 }
 
@@ -306,35 +333,42 @@ fn attention(
     inputs: [&Tensor; 3],
 ) -> [Tensor; 5] {
     let [q, k, v] = inputs.map(|x| x.to_kind(Kind::Float).set_requires_grad(true));
-    let (mut row, mut column, mut out, mut lse) = (0, 0, vec![], vec![]);
+    let mut row = 0;
+    let mut column = 0;
+    let mut out = vec![];
+    let mut lse = vec![];
     for &(rows, columns) in lengths {
         let group = q.size()[1] / k.size()[1];
         let keys = |x: &Tensor| {
             let part = x.narrow(0, column, columns);
             part.repeat_interleave_self_int(group, 1, None).transpose(0, 1)
         };
-        let places = Tensor::ones([rows, columns], (Kind::Bool, Device::Cpu));
-        let mut seen = places.tril(columns - rows);
+        let full_mask = Tensor::ones([rows, columns], (Kind::Bool, Device::Cpu));
+        let mut mask = full_mask.tril(columns - rows);
         if let Some(window) = window {
-            seen = seen.logical_and(&places.triu(columns - rows - window as i64 + 1));
+            mask = mask.logical_and(&full_mask.triu(columns - rows - window as i64 + 1));
         }
+
         let queries = q.narrow(0, row, rows).transpose(0, 1);
         let scores = queries.matmul(&keys(&k).transpose(1, 2)) * 0.3;
-        let scores = scores.masked_fill(&seen.logical_not(), f64::NEG_INFINITY);
+        let scores = scores.masked_fill(&mask.logical_not(), f64::NEG_INFINITY);
         out.push(scores.softmax(-1, Kind::Float).matmul(&keys(&v)).transpose(0, 1));
         lse.push(scores.logsumexp(-1, false).tr());
         (row, column) = (row + rows, column + columns);
     }
-    let (out, lse) = (Tensor::cat(&out, 0), Tensor::cat(&lse, 0));
+
+    let out = Tensor::cat(&out, 0);
+    let lse = Tensor::cat(&lse, 0);
     ((&out * grad).sum(Kind::Float) + (&lse * d_lse).sum(Kind::Float)).backward();
     [out, lse, q.grad(), k.grad(), v.grad()]
 }
 
 #[test]
-fn flash_attention_is_a_softmax_over_what_is_seen() -> Result<(), KernelError> {
+fn flash_attention_matches_masked_softmax() -> Result<(), KernelError> {
     if !has_gpu(&[]) {
         return Ok(());
     }
+
     let lengths = [(3, 7), (5, 5), (1, 4), (9, 9)];
     let inputs =
         [(18, 4), (25, 2), (25, 2)].map(|(tokens, heads)| numbers(&[tokens, heads, 8]).to_kind(Kind::BFloat16));
@@ -343,15 +377,16 @@ fn flash_attention_is_a_softmax_over_what_is_seen() -> Result<(), KernelError> {
         let sequences = Sequences::new(&lengths, 0.3, window, GPU);
         let [q, k, v] = inputs.each_ref().map(|x| x.to_device(GPU));
         let saved = sequences.forward(&q, &k, &v)?;
-        let down = grad.to_kind(Kind::BFloat16).to_device(GPU);
+        let d_out = grad.to_kind(Kind::BFloat16).to_device(GPU);
         let on_gpu = d_lse.as_ref().map(|d_lse| d_lse.to_device(GPU));
-        let [d_q, d_k, d_v] = sequences.backward(&down, on_gpu.as_ref(), [&q, &k, &v], &saved);
+        let [d_q, d_k, d_v] = sequences.backward(&d_out, on_gpu.as_ref(), [&q, &k, &v], &saved);
+
         let d_lse = d_lse.unwrap_or_else(|| Tensor::from(0f32));
         let expected = attention(&lengths, window, [&grad, &d_lse], inputs.each_ref());
-        for (found, expected) in [&saved.out, &saved.lse(), &d_q, &d_k, &d_v].into_iter().zip(&expected) {
-            let apart = found.to_device(Device::Cpu).to_kind(Kind::Float) - expected;
-            let apart = apart.abs().max().double_value(&[]);
-            assert!(apart < 0.02, "{apart} with window {window:?}");
+        for (actual, expected) in [&saved.out, &saved.lse(), &d_q, &d_k, &d_v].into_iter().zip(&expected) {
+            let difference = actual.to_device(Device::Cpu).to_kind(Kind::Float) - expected;
+            let difference = difference.abs().max().double_value(&[]);
+            assert!(difference < 0.02, "{difference} with window {window:?}");
         }
     }
     Ok(())
@@ -362,6 +397,7 @@ fn pinned_tensors_share_no_page() -> Result<(), KernelError> {
     if !has_gpu(&[]) {
         return Ok(());
     }
+
     let gpu = rlhf_kernels::cuda::gpu(0)?;
     let small = (0..8).map(|_| rlhf_kernels::cuda::Pinned::new(3, Kind::Float, &gpu));
     for pinned in small.collect::<Result<Vec<_>, _>>()? {
