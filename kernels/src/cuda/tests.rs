@@ -19,7 +19,7 @@ fn emulator_includes_every_source() {
 // PyTorch for macOS comes without NVRTC.
 #[cfg(not(target_os = "macos"))]
 #[test]
-fn slow_sources_compile_without_spills_from_t4_to_rtx_5090() {
+fn slow_every_source_compiles_without_spills_from_t4_to_rtx_5090() {
     use rayon::prelude::*;
     // NVRTC's front end is the slower half, and makes the same PTX within each of these families.
     let families: [&[(i32, i32)]; 3] = [&[(7, 5)], &[(8, 0), (8, 9), (9, 0)], &[(10, 0), (12, 0)]];
